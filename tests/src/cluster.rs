@@ -75,6 +75,16 @@ impl Cluster {
         });
     }
 
+    /// Creates the overlay network `net` in a cluster of two, with the idle container `a` on the first machine and `b` on the
+    /// second. Returns both machines.
+    pub fn start_pair(&self) -> (&Lab, &Lab) {
+        let [one, two] = &self.labs[..] else { panic!("there are two") };
+        one.ok(&["network", "create", "-d", "overlay", "net"]);
+        one.run_idle("a", &["--net=net"]);
+        two.run_idle("b", &["--net=net"]);
+        (one, two)
+    }
+
     /// Returns the machine that hosts the bridge.
     pub fn fabric(&self) -> &Host {
         &self.fabric

@@ -265,9 +265,7 @@ impl Docker {
     /// Runs a command directly in a container's namespaces and returns its output. The command must succeed. This avoids `docker
     /// exec`, which starts five large programs.
     pub fn within(&self, container: &str, args: &[&str]) -> String {
-        let output = self.run_beside(self.pid(container), args);
-        assert_eq!(output.code, 0, "{args:?} in {container}: {output:?}");
-        output.stdout.trim_end_matches('\n').into()
+        self.run_beside(self.pid(container), args).succeeded((args, container)).trim_end_matches('\n').into()
     }
 
     /// Sends a request directly to the Docker Engine socket, because starting the `docker` client takes longer than the request.

@@ -184,9 +184,7 @@ impl Host {
 
     /// Runs a shell script, which must succeed, and returns its output.
     pub fn sh(&self, script: &str) -> String {
-        let output = self.run(&["sh", "-ec", script]);
-        assert_eq!(output.code, 0, "`{script}`: {output:?}");
-        output.stdout
+        self.run(&["sh", "-ec", script]).succeeded(script)
     }
 
     /// Starts a process on the machine that listens on a TCP port until the process is dropped.

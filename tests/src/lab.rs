@@ -58,6 +58,13 @@ impl Lab {
         Lab::with(Host::new(), &[])
     }
 
+    /// Starts a daemon and idle containers with these names in the default network.
+    pub fn with_idle(names: &[&str]) -> Lab {
+        let lab = Lab::new();
+        names.iter().for_each(|name| _ = lab.run_idle(name, &[]));
+        lab
+    }
+
     /// Starts a daemon on this machine with these arguments in addition to `--data-dir`.
     pub fn with(host: Host, arguments: &[&str]) -> Lab {
         Lab::on_kernel_without("", host, arguments)

@@ -96,9 +96,7 @@ impl Podman {
 
     /// Runs `podman`, which must succeed, and returns its output without the trailing newline.
     pub fn does(&self, args: &[&str]) -> String {
-        let output = self.podman(args);
-        assert_eq!(output.code, 0, "podman {args:?}: {output:?}");
-        output.stdout.trim_end_matches('\n').into()
+        self.podman(args).succeeded(args).trim_end_matches('\n').into()
     }
 
     /// Runs a container with this script.

@@ -1,5 +1,6 @@
 //! A process on a machine.
 
+use std::fmt::Debug;
 use std::fs;
 use std::io::{self, ErrorKind, Read, Write};
 use std::os::fd::OwnedFd;
@@ -68,6 +69,13 @@ impl Output {
             assert!(!was_killed, "{command:?} hangs: {output:?}");
             output
         })
+    }
+
+    /// Returns the standard output of a process that must have succeeded. `what` describes it in the panic message.
+    #[track_caller]
+    pub fn succeeded(self, what: impl Debug) -> String {
+        assert_eq!(self.code, 0, "{what:?}: {self:?}");
+        self.stdout
     }
 
     /// Waits for a process whose standard streams are pipes.

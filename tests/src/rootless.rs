@@ -142,9 +142,7 @@ impl<'a> User<'a> {
 
     /// Runs a command, which must succeed, and returns its output.
     pub fn does(&self, args: &[&str]) -> String {
-        let output = self.run(args);
-        assert_eq!(output.code, 0, "{args:?}: {output:?}");
-        output.stdout
+        self.run(args).succeeded(args)
     }
 
     /// Runs `vswitchctl`.
@@ -154,9 +152,7 @@ impl<'a> User<'a> {
 
     /// Runs `vswitchctl`, which must succeed.
     pub fn ok(&self, args: &[&str]) -> String {
-        let output = self.ctl(args);
-        assert_eq!(output.code, 0, "{args:?}: {output:?}");
-        output.stdout
+        self.ctl(args).succeeded(args)
     }
 
     /// Runs `vswitchctl` against the daemon at `socket`, and retries until it succeeds, for example while a cluster settles.

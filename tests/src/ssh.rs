@@ -91,9 +91,7 @@ impl<'a> Ssh<'a> {
 
     /// Runs `vswitchctl` on the first machine, which must succeed.
     pub fn ok(&self, args: &[&str]) -> String {
-        let output = self.ctl(args);
-        assert_eq!(output.code, 0, "{args:?}: {output:?}");
-        output.stdout
+        self.ctl(args).succeeded(args)
     }
 }
 

@@ -108,9 +108,7 @@ impl Systemd {
 
     /// Runs a shell script as root, which must succeed, and returns its output.
     pub fn sh(&self, script: &str) -> String {
-        let output = self.run(script);
-        assert_eq!(output.code, 0, "`{script}`: {output:?}");
-        output.stdout
+        self.run(script).succeeded(script)
     }
 
     /// Runs a shell script until it succeeds, and returns its output.

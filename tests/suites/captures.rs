@@ -21,8 +21,7 @@ fn packet_sockets(lab: &Lab, container: &str) -> usize {
 #[test]
 fn a_capture_has_what_the_container_has_sent() {
     const WORDS: usize = 40_000;
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
+    let lab = Lab::with_idle(&["a"]);
     let serve = "seq 100000 199999 | head -n 40000 >/tmp/index.html; exec busybox httpd -f -p 80 -h /tmp";
     lab.ok(&["run", "-d", "--name=web", "--", "sh", "-c", serve]);
     let url = format!("http://{}/", lab.address("web", "bridge"));
@@ -105,9 +104,7 @@ fn a_capture_of_many_interfaces_begins() {
 
 #[test]
 fn a_captured_frame_has_its_vlan_tag() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
-    lab.run_idle("b", &[]);
+    let lab = Lab::with_idle(&["a", "b"]);
     let running = capture(&lab, &["b"]);
     // The kernel strips the VLAN tag from each frame that it receives.
     let tagged = [&[0x20, 7][..], &ETHERTYPE.to_be_bytes(), b"tagged"].concat();
@@ -127,8 +124,7 @@ fn a_captured_frame_has_its_vlan_tag() {
 fn frames_that_a_capture_has_lost_are_counted() {
     /// More frames than fit into all buffers between a container and a client that does not read.
     const MANY: u32 = 40_000;
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
+    let lab = Lab::with_idle(&["a"]);
     let running = capture(&lab, &["a"]);
     running.signal("STOP");
     let (own, sender) = (lab.mac("a", "bridge"), Packet::open(&lab.netns("a"), "eth0"));
@@ -165,8 +161,7 @@ fn frames_that_a_capture_has_lost_are_counted() {
 fn an_interrupted_capture_has_all_frames_up_to_then() {
     /// More frames than the client's connection can buffer.
     const MANY: usize = 1500;
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
+    let lab = Lab::with_idle(&["a"]);
     let (own, sender) = (lab.mac("a", "bridge"), Packet::open(&lab.netns("a"), "eth0"));
     let to_nobody = frame(MacAddr([2, 0, 0, 0, 0, 9]), own, ETHERTYPE, &[7; 1400]);
     for signal in ["INT", "TERM"] {
@@ -206,8 +201,7 @@ fn an_interrupted_capture_has_all_frames_up_to_then() {
 
 #[test]
 fn a_capture_ends_with_the_program_that_reads_it() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
+    let lab = Lab::with_idle(&["a"]);
     // No frames arrive, so the capture must notice the closed pipe without a failed write.
     let mut piped = Process::spawn(&lab, &["sh", "-c", "/mnt/vswitchctl capture a | head -c 4 | wc -c"]);
     assert_eq!((piped.wait(), piped.output().trim()), (0, "4"));
@@ -217,8 +211,7 @@ fn a_capture_ends_with_the_program_that_reads_it() {
 
 #[test]
 fn a_capture_goes_on_without_its_terminal_if_it_is_told_to() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
+    let lab = Lab::with_idle(&["a"]);
     // Ignore SIGHUP, as nohup(1) does.
     let script = format!("trap '' HUP; exec /mnt/vswitchctl capture -w {FILE} a");
     let running = capture_by(&lab, &["sh", "-c", &script]);
@@ -232,8 +225,7 @@ fn a_capture_goes_on_without_its_terminal_if_it_is_told_to() {
 
 #[test]
 fn a_capture_on_a_full_disk_has_the_frames_that_fit() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
+    let lab = Lab::with_idle(&["a"]);
     lab.sh("mkdir /tmp/small; mount -t tmpfs -o size=256k none /tmp/small");
     let file = "/tmp/small/capture.pcapng";
     let mut running = Process::spawn(&lab, &["vswitchctl", "capture", "-w", file, "a"]);
@@ -253,8 +245,7 @@ fn a_capture_on_a_full_disk_has_the_frames_that_fit() {
 
 #[test]
 fn a_capture_ends_at_its_limits_and_invalid_ones_are_refused() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
+    let lab = Lab::with_idle(&["a"]);
     let mut counted = capture(&lab, &["a", "--count=3", "--snaplen=20"]);
     lab.assert_reaches("a", "172.17.0.1");
     lab.assert_reaches("a", "172.17.0.1");

@@ -222,8 +222,7 @@ fn results_have_the_form_of_the_version_and_follow_those_of_others() {
 
 #[test]
 fn a_runtime_chooses_addresses_names_and_ports() {
-    let lab = Lab::new();
-    lab.run_idle("lab", &[]);
+    let lab = Lab::with_idle(&["lab"]);
     let web = Pod::new(&lab, "web").with(
         "runtimeConfig",
         json!({

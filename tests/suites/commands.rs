@@ -116,9 +116,7 @@ fn wait_and_start() {
 
 #[test]
 fn statistics_are_shown_for_people_and_for_programs() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
-    lab.run_idle("b", &[]);
+    let lab = Lab::with_idle(&["a", "b"]);
     lab.assert_reaches("a", "b");
     let (shown, all) = (lab.ok(&["stats"]), lab.ok(&["stats", "--all"]));
     for reason in ["runt", "oversized", "storm_control", "tap_full"] {
@@ -226,8 +224,7 @@ fn control_characters_in_values_are_escaped() {
 
 #[test]
 fn a_detached_exec_keeps_running() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     for flags in ["-d", "-dit"] {
         // The command writes more than a pipe can hold, and only after the client has exited.
         let script =

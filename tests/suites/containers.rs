@@ -186,8 +186,7 @@ fn stop_and_kill() {
 
 #[test]
 fn a_removed_container_frees_its_name_and_address() {
-    let lab = Lab::new();
-    lab.run_idle("box", &[]);
+    let lab = Lab::with_idle(&["box"]);
     assert_says(&lab.fails(&["rm", "box"], 4), &["box"]);
     assert!(lab.inspect("box").state.running);
     assert_eq!(lab.ok(&["rm", "-f", "box"]), "box\n");

@@ -241,9 +241,7 @@ fn a_source_address_that_is_rewritten_is_told() {
 
 #[test]
 fn changes_in_a_container_are_told_with_commands_that_mend_them() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
-    lab.run_idle("b", &[]);
+    let lab = Lab::with_idle(&["a", "b"]);
     // Other kinds of networks and containers do not cause findings either.
     lab.ok(&["network", "create", "--ipv6", "--subnet=10.6.0.0/24", "--subnet=fd00:6::/64", "six"]);
     lab.ok(&["network", "connect", "six", "b"]);

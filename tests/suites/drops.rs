@@ -56,9 +56,7 @@ fn a_dropped_frame_is_told_with_its_reason() {
 
 #[test]
 fn frames_that_no_worker_has_read_are_counted() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
-    lab.run_idle("b", &[]);
+    let lab = Lab::with_idle(&["a", "b"]);
     let (own, sender) = (lab.mac("a", "bridge"), Packet::open(&lab.netns("a"), "eth0"));
     let before = lab.port("a").counters.rx_dropped;
     lab.pause();

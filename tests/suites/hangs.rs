@@ -181,8 +181,7 @@ fn a_container_that_holds_its_own_tap_while_the_daemon_starts() {
 
 #[test]
 fn a_tap_that_is_not_ours_is_held_while_the_daemon_starts() {
-    let mut lab = Lab::new();
-    lab.run_idle("holder", &[]);
+    let mut lab = Lab::with_idle(&["holder"]);
     let namespace = NetNs::open(&lab.netns("holder")).unwrap();
     let _tap = Tap::open(&namespace, "eth7", TapConfig::default()).unwrap();
     lab.kill9();

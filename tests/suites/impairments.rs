@@ -254,8 +254,7 @@ fn impairments_outlive_the_daemon_and_the_process(ports: &str) {
 
 #[test]
 fn errors_name_what_is_wrong() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     let set = |options: &[&str], code, parts: &[&str]| {
         assert_says(&lab.fails(&[&["impair", "set", "c:eth0"], options].concat(), code), parts);
     };
@@ -279,8 +278,7 @@ fn errors_name_what_is_wrong() {
 
 #[test]
 fn impairments_are_listed_in_every_format() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     assert_eq!(lab.ok(&["impair", "set", "c:bridge", "--delay=5ms"]), "c:bridge\n");
     let formats = ["{{.container}} {{.delay_us}}", "json"];
     let [text, json] = formats.map(|format| lab.ok(&["impair", "ls", "--format", format]));

@@ -97,8 +97,7 @@ fn a_deleted_interface_of_an_adopted_namespace_is_made_again() {
 
 #[test]
 fn a_deleted_interface_whose_name_is_taken_is_reported() {
-    let lab = Lab::new();
-    lab.run_idle("victim", &[]);
+    let lab = Lab::with_idle(&["victim"]);
     inside(
         &lab,
         "victim",
@@ -114,9 +113,7 @@ fn a_deleted_interface_whose_name_is_taken_is_reported() {
 
 #[test]
 fn an_interface_that_is_moved_away_is_reported_until_it_is_back() {
-    let lab = Lab::new();
-    lab.run_idle("mover", &[]);
-    lab.run_idle("beside", &[]);
+    let lab = Lab::with_idle(&["mover", "beside"]);
     lab.sh("ip netns add elsewhere");
     let before = addresses_and_routes(&lab, "mover");
     inside(&lab, "mover", "ip link set eth0 netns elsewhere");
@@ -147,9 +144,7 @@ fn an_interface_that_is_moved_away_is_reported_until_it_is_back() {
 
 #[test]
 fn an_interface_that_is_set_down_and_up_again_goes_on() {
-    let lab = Lab::new();
-    lab.run_idle("victim", &[]);
-    lab.run_idle("beside", &[]);
+    let lab = Lab::with_idle(&["victim", "beside"]);
     for _ in 0..3 {
         inside(&lab, "victim", "ip link set eth0 down");
         wait_until(

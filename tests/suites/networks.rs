@@ -160,9 +160,7 @@ fn containers_in_none_and_host_have_no_interface_of_ours() {
 
 #[test]
 fn frames_are_counted_and_their_senders_learned() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
-    lab.run_idle("b", &[]);
+    let lab = Lab::with_idle(&["a", "b"]);
     lab.assert_reaches("a", "b");
     // A frame may be counted after it has arrived.
     eventually("the frames are counted", || {

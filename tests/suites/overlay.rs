@@ -69,10 +69,7 @@ const MULTICAST: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
 #[test]
 fn multicast_passes_between_hosts_and_impairments_hold_there() {
     let cluster = Cluster::joined(2);
-    let [one, two] = &cluster.labs[..] else { panic!("there are two") };
-    one.ok(&["network", "create", "-d", "overlay", "net"]);
-    one.run_idle("a", &["--net=net"]);
-    two.run_idle("b", &["--net=net"]);
+    let (one, two) = cluster.start_pair();
     let [a, b]: [Ipv4Addr; 2] =
         [(one, "a"), (two, "b")].map(|(lab, name)| lab.address(name, "net").parse().unwrap());
     let sender = netns::inside(&one.netns("a"), || UdpSocket::bind((a, 0))).unwrap();
@@ -207,10 +204,7 @@ fn a_host_alone_has_overlay_networks_too() {
 #[test]
 fn nothing_is_answered_on_the_vxlan_port_without_a_cluster() {
     let cluster = Cluster::joined(2);
-    let [one, two] = &cluster.labs[..] else { panic!("there are two") };
-    one.ok(&["network", "create", "-d", "overlay", "net"]);
-    one.run_idle("a", &["--net=net"]);
-    two.run_idle("b", &["--net=net"]);
+    let (one, _) = cluster.start_pair();
     wait_for_name(&cluster, 0, "a", "b");
     one.assert_reaches("a", "b");
     let stranger = cluster.plug(5);
@@ -231,10 +225,7 @@ fn nothing_is_answered_on_the_vxlan_port_without_a_cluster() {
 #[test]
 fn a_datagram_to_another_address_of_a_node_is_not_taken_for_a_frame() {
     let cluster = Cluster::joined(2);
-    let [one, two] = &cluster.labs[..] else { panic!("there are two") };
-    one.ok(&["network", "create", "-d", "overlay", "net"]);
-    one.run_idle("a", &["--net=net"]);
-    two.run_idle("b", &["--net=net"]);
+    let (one, two) = cluster.start_pair();
     wait_for_name(&cluster, 0, "a", "b");
     let second = Ipv4Addr::new(10, 8, 0, 99);
     two.sh(&format!("ip address add {second}/24 dev u0"));
@@ -348,10 +339,7 @@ fn tagged_frames_pass_tunnels_in_kernel() {
 fn tagged_frames_pass(ports: &str, must_merge: bool) {
     let cluster = Cluster::with(2, &["--ports", ports]);
     cluster.join_all();
-    let [one, two] = &cluster.labs[..] else { panic!("there are two") };
-    one.ok(&["network", "create", "-d", "overlay", "net"]);
-    one.run_idle("a", &["--net=net"]);
-    two.run_idle("b", &["--net=net"]);
+    let (one, two) = cluster.start_pair();
     wait_for_name(&cluster, 0, "a", "b");
     one.assert_reaches("a", "b");
     let (a, b) = (one.mac("a", "net"), two.mac("b", "net"));

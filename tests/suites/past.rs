@@ -49,8 +49,7 @@ fn logs_events_and_containers_are_chosen_by_time() {
 
 #[test]
 fn a_name_that_is_near_is_suggested() {
-    let lab = Lab::new();
-    lab.run_idle("database", &[]);
+    let lab = Lab::with_idle(&["database"]);
     lab.ok(&["network", "create", "website"]);
     for (arguments, suggestion) in [
         (&["stop", "databaes"][..], "no such container: databaes (did you mean database?)"),

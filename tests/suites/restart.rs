@@ -253,8 +253,7 @@ fn check_consistency(lab: &Lab) -> anyhow::Result<()> {
 
 #[test]
 fn a_second_daemon_on_the_same_data_is_refused() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
+    let lab = Lab::with_idle(&["a"]);
     let before = lab.ok(&["inspect", "a"]);
     let second = lab.run(&["vswitchd", "--data-dir", DATA_DIR, "--socket", "/run/second.sock"]);
     assert_ne!(second.code, 0, "{second:?}");

@@ -109,8 +109,7 @@ fn pools_and_the_bridge_address_are_the_operators_to_choose() {
 /// Simulates installing Docker after the default network was assigned 172.17.0.0/16, so that Docker's route overlaps with it.
 #[test]
 fn the_advice_for_an_overlap_with_the_default_network_works() {
-    let mut lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let mut lab = Lab::with_idle(&["c"]);
     lab.run_idle("fixed", &["--ip=172.17.0.9"]);
     lab.sh("ip link add docker0 type bridge; ip addr add 172.17.0.1/16 dev docker0; ip link set docker0 up");
     let told = wait_until("info has advice", || lab.ctl(&["info"]).stderr, |told| told.contains("--bip"));

@@ -252,8 +252,7 @@ fn capabilities_limits_of_processes_and_sysctls() {
 /// With --init, pid 1 reaps orphans.
 #[test]
 fn orphans_are_reaped_with_init() {
-    let lab = Lab::new();
-    lab.run_idle("plain", &[]);
+    let lab = Lab::with_idle(&["plain"]);
     lab.run_idle("init", &["--init"]);
     for name in ["plain", "init"] {
         for _ in 0..20 {

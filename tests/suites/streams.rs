@@ -24,8 +24,7 @@ const SLOW_READER: &str = "(sum=0; while n=$(head -c 30000 | wc -c); [ $n -gt 0 
 
 #[test]
 fn a_slow_reader_of_an_exec_gets_everything_and_the_exit_code() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     assert_eq!(pipeline(&lab, "vswitchctl exec c seq 1 1000000 | (sleep 2; wc -c)"), "6888896 code 0");
     assert_eq!(
         pipeline(&lab, &format!("vswitchctl exec c sh -c 'seq 1 200000; exit 7' | {SLOW_READER}")),
@@ -65,8 +64,7 @@ fn a_slow_reader_of_a_foreground_container_gets_everything_and_the_exit_code() {
 
 #[test]
 fn a_reader_that_has_enough_ends_the_client_without_a_word() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     for command in ["exec c", "run --rm --"] {
         let line = format!("vswitchctl {command} seq 1 1000000 | head -n 1");
         assert_eq!(pipeline(&lab, &line), "1 code 0");
@@ -76,8 +74,7 @@ fn a_reader_that_has_enough_ends_the_client_without_a_word() {
 
 #[test]
 fn a_slow_terminal_goes_on_living() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     lab.ok(&["run", "-itd", "--name=shell"]);
     let show = |args: &[&str]| {
         let mut terminal = Terminal::spawn_slow(&lab, args, 8000);
@@ -99,8 +96,7 @@ fn a_slow_terminal_goes_on_living() {
 
 #[test]
 fn an_interrupted_exec_interrupts_its_process() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     let script = "trap 'echo caught; exit 3' INT; echo ready; while :; do sleep 0.05; done";
     for _ in 0..70 {
         let mut exec = Process::spawn(&lab, &["vswitchctl", "exec", "c", "sh", "-c", script]);
@@ -124,8 +120,7 @@ fn an_interrupted_exec_interrupts_its_process() {
 
 #[test]
 fn an_exec_whose_client_is_killed_hangs_up() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     for options in [&[][..], &["-i"]] {
         for _ in 0..70 {
             let words =
@@ -142,8 +137,7 @@ fn an_exec_whose_client_is_killed_hangs_up() {
 
 #[test]
 fn an_exec_that_ignores_signals_is_left_at_the_third() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     let script = "trap 'echo not me' INT; echo ready; while :; do sleep 0.05; done";
     let mut exec = Process::spawn(&lab, &["vswitchctl", "exec", "c", "sh", "-c", script]);
     exec.wait_for("ready\n");
@@ -163,8 +157,7 @@ fn an_exec_that_ignores_signals_is_left_at_the_third() {
 
 #[test]
 fn an_exec_goes_on_without_its_daemon() {
-    let mut lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let mut lab = Lab::with_idle(&["c"]);
     let mut exec =
         Process::spawn(&lab, &["vswitchctl", "exec", "c", "sh", "-c", "echo ready; sleep 4321; true"]);
     exec.wait_for("ready\n");
@@ -181,8 +174,7 @@ fn wait_until_no_process(lab: &Lab, text: &str) {
 
 #[test]
 fn the_last_output_of_an_exec_arrives_whatever_is_typed_at_its_end() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     for _ in 0..50 {
         // The input continues after the command has exited.
         let line = "yes | vswitchctl exec -i c sh -c 'echo last; exit 6' 2>&1; echo code ${PIPESTATUS[1]}";
@@ -253,9 +245,7 @@ fn many_clients_that_do_not_read_harm_nobody() {
 
 #[test]
 fn a_daemon_without_descriptors_kills_nobody() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
-    lab.run_idle("other", &[]);
+    let lab = Lab::with_idle(&["c", "other"]);
     let pid = lab.daemon_pid();
     lab.sh(&format!("prlimit --pid {pid} --nofile=200:200"));
     let mut streams = Vec::new();

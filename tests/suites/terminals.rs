@@ -50,8 +50,7 @@ fn the_window_size_follows() {
 
 #[test]
 fn a_terminal_has_its_size_from_the_beginning() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     for command in [&["run", "-it", "--rm", "--"][..], &["exec", "-it", "c"]] {
         let mut terminal = Terminal::spawn(&lab, &[&["vswitchctl"], command, &["stty", "size"]].concat());
         terminal.wait_for("\n");

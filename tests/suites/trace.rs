@@ -31,9 +31,7 @@ fn reason(trace: &Trace) -> &str {
 
 #[test]
 fn the_way_within_a_network_is_that_of_a_packet() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
-    lab.run_idle("b", &[]);
+    let lab = Lab::with_idle(&["a", "b"]);
     lab.assert_reaches("a", "b");
     for (args, packet) in [
         (&["a", "b"][..], "ping"),
@@ -110,9 +108,7 @@ fn ip(lab: &Lab, container: &str, arguments: &str) {
 
 #[test]
 fn a_receiver_whose_interface_is_down_gets_nothing() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
-    lab.run_idle("b", &[]);
+    let lab = Lab::with_idle(&["a", "b"]);
     ip(&lab, "b", "link set eth0 down");
     let unheard = trace(&lab, &["a", "b"]);
     assert_eq!((reason(&unheard), step(&unheard, "verdict")), ("tap_gone", "dropped: tap_gone"));
@@ -122,9 +118,7 @@ fn a_receiver_whose_interface_is_down_gets_nothing() {
 
 #[test]
 fn faults_inside_of_the_container_are_reported() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
-    lab.run_idle("b", &[]);
+    let lab = Lab::with_idle(&["a", "b"]);
     let inside = |command: &str| ip(&lab, "a", command);
     inside("addr add 172.17.0.77/16 dev eth0");
     inside(&format!("neigh replace {} lladdr 02:00:00:00:00:09 dev eth0", lab.address("b", "bridge")));
@@ -141,9 +135,7 @@ fn faults_inside_of_the_container_are_reported() {
 
 #[test]
 fn impairments_and_links_that_are_down_are_said() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
-    lab.run_idle("b", &[]);
+    let lab = Lab::with_idle(&["a", "b"]);
     lab.ok(&["impair", "set", "a:eth0", "--delay=5ms", "--loss=1%", "--seed=7"]);
     let impaired = trace(&lab, &["a", "b"]);
     assert_eq!(step(&impaired, "link"), "impaired: delay 5ms, loss 1%, seed 7");
@@ -181,9 +173,7 @@ fn a_wire_looks_at_no_address() {
 
 #[test]
 fn a_frame_is_traced_and_invalid_ones_are_refused() {
-    let lab = Lab::new();
-    lab.run_idle("a", &[]);
-    lab.run_idle("b", &[]);
+    let lab = Lab::with_idle(&["a", "b"]);
     let mac = |name: &str| lab.mac(name, "bridge").to_string();
     let frame = format!("{}{}88b50000", mac("b"), mac("a"));
     assert_eq!(step(&trace(&lab, &["a", "--frame", &frame]), "verdict"), "delivered to eth0 of b");

@@ -210,8 +210,7 @@ fn rename_reaches_the_other_hosts() {
 
 #[test]
 fn update_changes_the_policy() {
-    let lab = Lab::new();
-    lab.run_idle("c", &[]);
+    let lab = Lab::with_idle(&["c"]);
     assert_eq!(lab.ok(&["update", "--restart=always", "c"]), "c\n");
     let pid = lab.inspect("c").state.pid;
     lab.sh(&format!("kill -9 {pid}"));

@@ -148,10 +148,7 @@ fn a_crash_and_a_restart_lose_nothing() {
 fn hosts_exchange_frames_without_their_daemons() {
     let mut cluster = Cluster::with(2, &["--ports", "veth"]);
     cluster.join_all();
-    let [one, two] = &cluster.labs[..] else { panic!("there are two") };
-    one.ok(&["network", "create", "-d", "overlay", "net"]);
-    one.run_idle("a", &["--net=net"]);
-    two.run_idle("b", &["--net=net"]);
+    let (one, two) = cluster.start_pair();
     let address = two.address("b", "net");
     one.wait_until_reaches("a", &address);
     let tunnel = |lab: &Lab| lab.stats().tunnel;
