@@ -93,25 +93,31 @@ test-programs:
 # prints the summary.
 PASSES := $(CARGO_TARGET_DIR)/passes
 PASS := tests/pass $(PASSES)
-NEXTEST = $(CARGO) nextest run --locked --offline --workspace -j $(JOBS) $(if $(CI),--profile ci)
+NEXTEST = $(CARGO) nextest run --locked --offline --workspace $(if $(CI),--profile ci)
 CARGO_TEST = $(CARGO) test --locked --offline --workspace --no-fail-fast
 # The non-default I/O engines that this machine supports. If detection fails, the engine `unknown` makes its pass fail.
 ENGINES = $$($(DEBUG)/engines || echo unknown)
 OWN_DAEMONS = $(if $(LAB),$(PASS) "this user's own daemons" $(CARGO_TEST) --test suites rootless:: -- --ignored)
 
-# rustdoc processes one library at a time, so the traffic tests run in parallel with it.
+# The passes that run alongside the main pass, a few tests at a time, on the CPU time that it leaves while its tests wait.
+NEXTEST_ALONGSIDE = $(NEXTEST) -j $$((($(JOBS) + 3) / 4))
+OTHER_PASSES = \
+  for engine in $(ENGINES); do \
+    VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(PASS) "traffic with $$engine" $(LAB) $(NEXTEST_ALONGSIDE) -E '$(ALL_TRAFFIC)'; \
+  done; \
+  [ -n "$(LAB)" ] || VSWITCH_TEST_ROOTLESS=yes $(PASS) "rootless daemons" \
+    $(NEXTEST_ALONGSIDE) -E '$(ROOTLESS_SOME)' -- $(OTHERS_NAMESPACES); \
+  [ -n "$(LAB)" ] || VSWITCH_GATEWAY=sockets $(PASS) "the gateway with sockets" $(NEXTEST_ALONGSIDE) -E '$(BY_SOCKETS)'; \
+  $(PASS) documentation $(CARGO_TEST) --doc
+
+# The fairness tests need the machine to themselves. The pipe carries nothing: unlike `&`, it lets Ctrl-C reach both sides.
 test-nextest:
-	@rm -rf $(PASSES)
+	@rm -rf $(PASSES) && mkdir -p $(PASSES)
 	@$(OWN_DAEMONS)
-	@log=$(CARGO_TARGET_DIR)/doc-tests.log; $(PASS) documentation $(CARGO_TEST) --doc >"$$log" 2>&1 & \
-	for engine in $(ENGINES); do \
-	  VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(PASS) "traffic with $$engine" $(LAB) $(NEXTEST) -E '$(ALL_TRAFFIC)'; \
-	done; \
-	wait; cat "$$log"
-	@[ -n "$(LAB)" ] || VSWITCH_TEST_ROOTLESS=yes $(PASS) "rootless daemons" \
-	  $(NEXTEST) -E '$(ROOTLESS_SOME)' -- $(OTHERS_NAMESPACES)
-	@[ -n "$(LAB)" ] || VSWITCH_GATEWAY=sockets $(PASS) "the gateway with sockets" $(NEXTEST) -E '$(BY_SOCKETS)'
-	@$(PASS) "all tests" $(LAB) $(NEXTEST) -- $(SKIP)
+	@$(PASS) fairness $(LAB) $(NEXTEST) -E 'test(/^fairness::/)'
+	@{ $(OTHER_PASSES); } >$(PASSES)/others.log 2>&1 </dev/null | \
+	  $(PASS) "all tests" $(LAB) $(NEXTEST) -j $(JOBS) -E '!test(/^fairness::/)' -- $(SKIP)
+	@cat $(PASSES)/others.log
 	@$(PASS)
 
 test-cargo:
