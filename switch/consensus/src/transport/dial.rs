@@ -6,21 +6,22 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, UNIX_EPOCH};
 
-use rustls::ClientConfig;
+use rustls::Error::{AlertReceived, InvalidCertificate};
 use rustls::pki_types::ServerName;
+use rustls::{AlertDescription, CertificateError, ClientConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use vswitch_proto::id::{ClusterId, NodeId};
+use vswitch_proto::id::NodeId;
 use vswitch_proto::stored::Levels;
 
 use super::frame::{self, FrameError};
 use super::tls::{Clock, Credentials, CredentialsError, channel, joiner};
 use super::wire::{
     Applicant, ClientFrame, FRAME_BYTES_MAX, HELLO_BYTES_MAX, Hello, Introduction, JOIN_BYTES_MAX,
-    NodeIntroduction, PROVED_JOINS, Refusal, Request, Response, ServerFrame, Verdict, decode, encode,
+    PROVED_JOINS, Refusal, Request, Response, ServerFrame, Verdict, decode, encode,
 };
 use super::{HANDSHAKE_TIMEOUT, SILENCE_TIMEOUT, socket};
 use crate::identity::dns_name;
@@ -131,28 +132,13 @@ pub(super) async fn connect_to_node(
     address: SocketAddr,
     node: NodeId,
     credentials: &Credentials,
-    card: NodeIntroduction,
+    introduction: Introduction,
 ) -> Result<Link, LinkError> {
-    let name = server_name(credentials.identity.cluster, node);
-    let introduction = Introduction::Node(Box::new(card));
-    let work = connect(address, name, credentials.client.clone(), &introduction);
-    let (stream, peer) = timeout(HANDSHAKE_TIMEOUT, work).await.unwrap_or(Err(LinkError::Silent(address)))?;
+    let name = ServerName::try_from(dns_name(credentials.identity.cluster, node));
+    let name = name.expect("made of letters, digits and dots");
+    let (stream, peer) = connect(address, name, credentials.client.clone(), &introduction).await?;
     let incarnation = peer.incarnation.ok_or(LinkError::Malformed(address))?;
     Ok(Link { stream, levels: peer.levels, incarnation, address })
-}
-
-pub(super) async fn probe(
-    address: SocketAddr,
-    node: NodeId,
-    credentials: &Credentials,
-) -> Result<Incarnation, LinkError> {
-    let name = server_name(credentials.identity.cluster, node);
-    let (_, peer) = connect(address, name, credentials.client.clone(), &Introduction::Probe).await?;
-    peer.incarnation.ok_or(LinkError::Malformed(address))
-}
-
-fn server_name(cluster: ClusterId, node: NodeId) -> ServerName<'static> {
-    ServerName::try_from(dns_name(cluster, node)).expect("made of letters, digits and dots")
 }
 
 struct PeerInfo {
@@ -171,9 +157,7 @@ pub async fn join(
 ) -> Result<Response, LinkError> {
     let config = Arc::new(joiner(token.authority, clock)?);
     let name = ServerName::try_from("vswitch.internal").expect("made of letters and a dot");
-    let work = connect(address, name, config, &Introduction::Joiner);
-    let (mut stream, peer) =
-        timeout(HANDSHAKE_TIMEOUT, work).await.unwrap_or(Err(LinkError::Silent(address)))?;
+    let (mut stream, peer) = connect(address, name, config, &Introduction::Joiner).await?;
     if peer.levels.newest < PROVED_JOINS {
         return Err(LinkError::AsksForToken { address, levels: peer.levels });
     }
@@ -206,21 +190,16 @@ async fn connect(
     config: Arc<ClientConfig>,
     introduction: &Introduction,
 ) -> Result<(TlsStream<TcpStream>, PeerInfo), LinkError> {
-    let mut stream = open(address, name, config).await?;
-    let peer = introduce(&mut stream, address, introduction).await?;
-    Ok((stream, peer))
-}
-
-async fn open(
-    address: SocketAddr,
-    name: ServerName<'static>,
-    config: Arc<ClientConfig>,
-) -> Result<TlsStream<TcpStream>, LinkError> {
-    let tcp = socket::connect(address).await;
-    let tcp = tcp.map_err(|source| LinkError::Connect { address, source })?;
-    tcp.set_nodelay(true).map_err(|source| LinkError::Connect { address, source })?;
-    let stream = TlsConnector::from(config).connect(name, tcp).await;
-    stream.map_err(|source| tls_failure(address, source))
+    let connecting = async {
+        let failed = |source| LinkError::Connect { address, source };
+        let tcp = socket::connect(address).await.map_err(failed)?;
+        tcp.set_nodelay(true).map_err(failed)?;
+        let stream = TlsConnector::from(config).connect(name, tcp).await;
+        let mut stream = stream.map_err(|source| tls_failure(address, source))?;
+        let peer = introduce(&mut stream, address, introduction).await?;
+        Ok((stream, peer))
+    };
+    timeout(HANDSHAKE_TIMEOUT, connecting).await.unwrap_or(Err(LinkError::Silent(address)))
 }
 
 async fn introduce<T: AsyncRead + AsyncWrite + Unpin>(
@@ -230,9 +209,13 @@ async fn introduce<T: AsyncRead + AsyncWrite + Unpin>(
 ) -> Result<PeerInfo, LinkError> {
     // In TLS 1.3, the peer's alert about the client certificate arrives with the first read.
     let broken = |source| match source {
-        FrameError::Io(source) if is_unknown_ca(&source) => LinkError::Distrusted(address),
-        FrameError::Io(source) if is_expired(&source) => LinkError::FoundOutOfTime(address),
-        FrameError::Io(source) if is_alert(&source) => LinkError::NotAccepted { address, source },
+        FrameError::Io(source) => match rustls_error(&source) {
+            Some(AlertReceived(AlertDescription::UnknownCA)) => LinkError::Distrusted(address),
+            // The peer also sends this alert for a certificate that is not valid yet.
+            Some(AlertReceived(AlertDescription::CertificateExpired)) => LinkError::FoundOutOfTime(address),
+            Some(AlertReceived(_)) => LinkError::NotAccepted { address, source },
+            _ => LinkError::Broken { address, source: source.into() },
+        },
         source => LinkError::Broken { address, source },
     };
     let ours = Hello::own();
@@ -260,46 +243,25 @@ async fn introduce<T: AsyncRead + AsyncWrite + Unpin>(
 }
 
 fn tls_failure(address: SocketAddr, source: std::io::Error) -> LinkError {
-    use rustls::{CertificateError, Error};
-    match rustls_error(&source) {
-        Some(Error::InvalidCertificate(
-            CertificateError::UnknownIssuer
-            | CertificateError::BadSignature
-            | CertificateError::NotValidForName
-            | CertificateError::NotValidForNameContext { .. },
-        )) => LinkError::Foreign(address),
-        Some(Error::InvalidCertificate(CertificateError::Expired)) => {
-            LinkError::OutOfTime { address, when: OutOfTime::Expired(None) }
+    let Some(InvalidCertificate(error)) = rustls_error(&source) else {
+        return LinkError::Tls { address, source };
+    };
+    let when = match error {
+        CertificateError::UnknownIssuer
+        | CertificateError::BadSignature
+        | CertificateError::NotValidForName
+        | CertificateError::NotValidForNameContext { .. } => return LinkError::Foreign(address),
+        CertificateError::Expired => OutOfTime::Expired(None),
+        CertificateError::ExpiredContext { time, not_after } => {
+            OutOfTime::Expired(Some((time.as_secs(), not_after.as_secs())))
         }
-        Some(Error::InvalidCertificate(CertificateError::ExpiredContext { time, not_after })) => {
-            let when = OutOfTime::Expired(Some((time.as_secs(), not_after.as_secs())));
-            LinkError::OutOfTime { address, when }
+        CertificateError::NotValidYet => OutOfTime::NotYet(None),
+        CertificateError::NotValidYetContext { time, not_before } => {
+            OutOfTime::NotYet(Some((time.as_secs(), not_before.as_secs())))
         }
-        Some(Error::InvalidCertificate(CertificateError::NotValidYet)) => {
-            LinkError::OutOfTime { address, when: OutOfTime::NotYet(None) }
-        }
-        Some(Error::InvalidCertificate(CertificateError::NotValidYetContext { time, not_before })) => {
-            let when = OutOfTime::NotYet(Some((time.as_secs(), not_before.as_secs())));
-            LinkError::OutOfTime { address, when }
-        }
-        _ => LinkError::Tls { address, source },
-    }
-}
-
-fn is_unknown_ca(error: &std::io::Error) -> bool {
-    matches!(rustls_error(error), Some(rustls::Error::AlertReceived(rustls::AlertDescription::UnknownCA)))
-}
-
-/// Returns whether the peer rejected this node's certificate as expired or not yet valid.
-fn is_expired(error: &std::io::Error) -> bool {
-    matches!(
-        rustls_error(error),
-        Some(rustls::Error::AlertReceived(rustls::AlertDescription::CertificateExpired))
-    )
-}
-
-fn is_alert(error: &std::io::Error) -> bool {
-    matches!(rustls_error(error), Some(rustls::Error::AlertReceived(_)))
+        _ => return LinkError::Tls { address, source },
+    };
+    LinkError::OutOfTime { address, when }
 }
 
 fn rustls_error(error: &std::io::Error) -> Option<&rustls::Error> {

@@ -9,7 +9,7 @@ use tokio::task::JoinSet;
 use tokio::time::timeout;
 use vswitch_proto::id::NodeId;
 
-use super::wire::Refusal;
+use super::wire::{Introduction, Refusal};
 use super::{Handler, Transport, dial};
 use crate::incarnations::{Incarnation, Recognition, StaleDirectory};
 use crate::lock;
@@ -65,8 +65,8 @@ pub(super) async fn check_connecting<S: Handler>(
     for address in addresses {
         let credentials = transport.credentials();
         asked.spawn(async move {
-            let found = timeout(PROBE_TIMEOUT, dial::probe(address, node, &credentials)).await;
-            found.ok().and_then(Result::ok).map(|found| (address, found))
+            let probe = dial::connect_to_node(address, node, &credentials, Introduction::Probe);
+            Some((address, timeout(PROBE_TIMEOUT, probe).await.ok()?.ok()?.incarnation))
         });
     }
     let mut answers_itself = false;
@@ -85,10 +85,7 @@ pub(super) async fn check_connecting<S: Handler>(
     let mut incarnations = lock(&transport.incarnations);
     if !answers_itself && incarnations.has_other_connection(node, incarnation.nonce) {
         drop(incarnations);
-        return Err(Refusal::Duplicate {
-            node,
-            at: transport.addresses(node).first().copied().unwrap_or(from),
-        });
+        return Err(Refusal::Duplicate { node, at: transport.address(node).unwrap_or(from) });
     }
     incarnations.accept(node, incarnation);
     Ok(())
@@ -117,7 +114,7 @@ fn judge<S: Handler>(
     at: SocketAddr,
 ) -> Result<Recognition, Refusal> {
     let acknowledged = transport.handler.acknowledged(node);
-    let present = transport.addresses(node).first().copied().unwrap_or(at);
+    let present = transport.address(node).unwrap_or(at);
     let incarnations = lock(&transport.incarnations);
     incarnations.judge(node, incarnation, acknowledged).map_err(|stale| match stale {
         // The current incarnation is connected, so this incarnation is the duplicate.

@@ -58,12 +58,8 @@ pub(super) async fn run<S: Handler>(transport: Arc<Transport<S>>, listener: TcpL
     }
 }
 
-/// Counts of the connections whose peer is not yet authenticated.
-#[derive(Default)]
-struct Handshakes {
-    hosts: HashMap<IpAddr, usize>,
-    all: usize,
-}
+/// For each host, the number of connections whose peer is not yet authenticated.
+type Handshakes = HashMap<IpAddr, usize>;
 
 struct HandshakeSlot {
     handshakes: Arc<Mutex<Handshakes>>,
@@ -73,12 +69,11 @@ struct HandshakeSlot {
 impl HandshakeSlot {
     fn take(handshakes: &Arc<Mutex<Handshakes>>, host: IpAddr) -> Option<HandshakeSlot> {
         let mut held = lock(handshakes);
-        let of_host = held.hosts.get(&host).copied().unwrap_or(0);
-        if held.all >= HANDSHAKES_MAX || of_host >= HANDSHAKES_PER_HOST_MAX {
+        let of_host = held.get(&host).copied().unwrap_or(0);
+        if held.values().sum::<usize>() >= HANDSHAKES_MAX || of_host >= HANDSHAKES_PER_HOST_MAX {
             return None;
         }
-        held.all += 1;
-        held.hosts.insert(host, of_host + 1);
+        held.insert(host, of_host + 1);
         Some(HandshakeSlot { handshakes: handshakes.clone(), host })
     }
 }
@@ -86,11 +81,10 @@ impl HandshakeSlot {
 impl Drop for HandshakeSlot {
     fn drop(&mut self) {
         let mut held = lock(&self.handshakes);
-        held.all -= 1;
-        if let Some(of_host) = held.hosts.get_mut(&self.host) {
+        if let Some(of_host) = held.get_mut(&self.host) {
             *of_host -= 1;
             if *of_host == 0 {
-                held.hosts.remove(&self.host);
+                held.remove(&self.host);
             }
         }
     }
@@ -299,7 +293,7 @@ impl<S: Handler> ConnectedNode<S> {
             return Some(below_level(&self.version, level));
         }
         let is_past = self.open.as_ref().is_some_and(|open| !open.is_current());
-        let at = transport.addresses(node).first().copied().unwrap_or(transport.advertised());
+        let at = transport.address(node).unwrap_or(transport.advertised());
         is_past.then_some(Refusal::Duplicate { node, at })
     }
 }

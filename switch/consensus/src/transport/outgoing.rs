@@ -17,7 +17,9 @@ use vswitch_proto::stored::{Leveled as _, Levels};
 use super::dial::{self, Link, LinkError};
 use super::duplicate_check::{OpenConnection, check_answering};
 use super::frame::{self, FrameError};
-use super::wire::{ClientFrame, FRAME_BYTES_MAX, Refusal, Request, Response, ServerFrame, decode, encode};
+use super::wire::{
+    ClientFrame, FRAME_BYTES_MAX, Introduction, Refusal, Request, Response, ServerFrame, decode, encode,
+};
 use super::{
     ALIVE_INTERVAL, BACKOFF_MAX, BACKOFF_MIN, CallError, Handler, IDLE_TIMEOUT, SILENCE_TIMEOUT, Transport,
 };
@@ -125,7 +127,7 @@ async fn connect<S: Handler>(transport: &Arc<Transport<S>>, node: NodeId) -> Res
         let mut dialled = JoinSet::new();
         for address in addresses {
             let credentials = transport.credentials();
-            let introduction = transport.introduction();
+            let introduction = Introduction::Node(Box::new(transport.introduction()));
             dialled
                 .spawn(async move { dial::connect_to_node(address, node, &credentials, introduction).await });
         }
