@@ -122,7 +122,7 @@ impl GroupHandle {
             violations: Arc::default(),
         };
         let (publish_leader, leader) = watch::channel(view.status.leader);
-        let (publish, view) = watch::channel(view);
+        let (publish, published) = watch::channel(view.clone());
         let cluster_thread = ClusterThread {
             group,
             send: Box::new(send),
@@ -130,17 +130,14 @@ impl GroupHandle {
             reads: HashMap::new(),
             next_read: 0,
             sync_times: SyncTimes::default(),
-            published_sync_times: Arc::default(),
-            commit_times: CommitTimes::default(),
-            failure: None,
-            violations: Arc::default(),
+            view,
             publish,
             publish_leader,
             is_published: true,
         };
         let run = move || vitals.run("the cluster thread", || cluster_thread.run(&received, tick));
         let thread = std::thread::Builder::new().name("cluster".into()).spawn(run)?;
-        Ok((GroupHandle { inputs, view, leader }, thread))
+        Ok((GroupHandle { inputs, view: published, leader }, thread))
     }
 
     pub(super) fn view(&self) -> View {
@@ -210,11 +207,8 @@ struct ClusterThread {
     reads: HashMap<u64, oneshot::Sender<Result<(), ReadLost>>>,
     next_read: u64,
     sync_times: SyncTimes,
-    /// Copy of `sync_times` as of the last tick.
-    published_sync_times: Arc<SyncTimes>,
-    commit_times: CommitTimes,
-    failure: Option<Arc<str>>,
-    violations: Arc<BTreeMap<NodeId, Violations>>,
+    /// The view to publish next. Its `sync_times` are updated only on a tick.
+    view: View,
     publish: watch::Sender<View>,
     publish_leader: watch::Sender<Option<NodeId>>,
     is_published: bool,
@@ -243,7 +237,7 @@ impl ClusterThread {
             let ticks = now >= next_tick;
             if ticks {
                 self.group.tick();
-                self.published_sync_times = Arc::new(self.sync_times.clone());
+                self.view.sync_times = Arc::new(self.sync_times.clone());
                 // Skip the ticks that were missed while the process was paused. Otherwise the leader would appear to have timed
                 // out.
                 next_tick = (next_tick + tick).max(now);
@@ -299,7 +293,7 @@ impl ClusterThread {
     /// outside the Raft group are not counted, because the sender may have just been removed or may be about to be added.
     fn note_violation(&mut self, dropped: &Dropped) {
         let Dropped::NotAllowed { node, role: SenderRole::Learner, message } = *dropped else { return };
-        let violations = Arc::make_mut(&mut self.violations);
+        let violations = Arc::make_mut(&mut self.view.violations);
         let last = Instant::now();
         let violation = violations.entry(node).or_insert_with(|| {
             tracing::error!(
@@ -326,7 +320,7 @@ impl ClusterThread {
         }
         for (request, outcome) in applied {
             let Some(proposal) = self.proposals.remove(&request) else { continue };
-            self.commit_times.add(proposal.since.elapsed());
+            self.view.commit_times.add(proposal.since.elapsed());
             for answer in proposal.answers {
                 _ = answer.send(Proposed::Applied(outcome.clone()));
             }
@@ -344,23 +338,17 @@ impl ClusterThread {
         }
         if let Some(failure) = failure {
             tracing::error!("cluster replication failed on this node: {failure}");
-            self.failure = Some(failure.to_string().into());
+            self.view.failure = Some(failure.to_string().into());
         } else if self.group.role() != RaftRole::Down {
-            self.failure = None;
+            self.view.failure = None;
         }
     }
 
     fn publish(&mut self) {
-        let view = View {
-            state: self.group.machine().clone(),
-            status: Arc::new(self.group.status()),
-            sync_times: self.published_sync_times.clone(),
-            commit_times: self.commit_times,
-            failure: self.failure.clone(),
-            violations: self.violations.clone(),
-        };
-        let leader = view.status.leader;
-        self.publish.send_replace(view);
+        self.view.state = self.group.machine().clone();
+        self.view.status = Arc::new(self.group.status());
+        let leader = self.view.status.leader;
+        self.publish.send_replace(self.view.clone());
         self.publish_leader.send_if_modified(|before| std::mem::replace(before, leader) != leader);
         self.is_published = true;
     }

@@ -63,19 +63,17 @@ pub(super) struct Member {
 struct OpenRequests(Mutex<VecDeque<(RequestId, u64)>>);
 
 impl OpenRequests {
-    fn asked_at(&self, request: RequestId) -> Option<u64> {
-        lock(&self.0).iter().find(|(id, _)| *id == request).map(|(_, asked_at)| *asked_at)
-    }
-
-    fn note(&self, request: RequestId, asked_at: u64) {
+    /// Returns the counter value that is stored with a request. A new request is stored with `requests`.
+    fn asked_at(&self, request: RequestId, requests: u64) -> u64 {
         let mut open_requests = lock(&self.0);
-        if open_requests.iter().any(|(id, _)| *id == request) {
-            return;
+        if let Some((_, asked_at)) = open_requests.iter().find(|(id, _)| *id == request) {
+            return *asked_at;
         }
         if open_requests.len() == OPEN_REQUESTS_MAX {
             open_requests.pop_front();
         }
-        open_requests.push_back((request, asked_at));
+        open_requests.push_back((request, requests));
+        requests
     }
 
     fn remove(&self, request: RequestId) {
@@ -193,9 +191,8 @@ impl Member {
             return Err(NotProposed::Level { needed, allowed }.into());
         }
         let deadline = Instant::now() + self.config.timeout;
-        let at = self.open_requests.asked_at(request).unwrap_or_else(|| self.state().requests());
         // Record the request before waiting, because the client may disconnect.
-        self.open_requests.note(request, at);
+        let at = self.open_requests.asked_at(request, self.state().requests());
         let outcome = self.propose_until(deadline, &change, RequestStamp { request, at }).await;
         if !outcome.as_ref().is_err_and(ClusterError::is_open) {
             self.open_requests.remove(request);
@@ -238,10 +235,8 @@ impl Member {
         if self.view().status.leader.is_none() {
             return Attempt::NotDone;
         }
-        match self
-            .ask_leader(Request::Propose { stamp, change: Box::new(change.clone()) }, CALL_TIMEOUT)
-            .await
-        {
+        let request = Request::Propose { stamp, change: Box::new(change.clone()) };
+        match self.ask_leader(request, CALL_TIMEOUT).await {
             Some(Response::Proposed(outcome)) => Attempt::Settled(Ok(outcome)),
             Some(Response::Denied(denied)) => Attempt::Settled(Err(denied.into())),
             Some(Response::NotLeader { .. } | Response::Busy) => Attempt::NotDone,
