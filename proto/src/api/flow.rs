@@ -67,6 +67,8 @@ pub enum SocketReason {
     Unavailable,
     /// The container has a TAP interface, which cannot use the fast path.
     Tap,
+    /// The port belongs to a virtual machine, which cannot use the fast path.
+    Vm,
     /// `vswitchd` runs with `--gateway=sockets`.
     DaemonOption,
     /// The network has `vswitch.gateway=sockets`.
@@ -123,6 +125,7 @@ impl fmt::Display for SocketReason {
             SocketReason::OrdinaryUser => "ordinary user",
             SocketReason::Unavailable => "see vswitchctl info",
             SocketReason::Tap => "TAP interface",
+            SocketReason::Vm => "virtual machine",
             SocketReason::DaemonOption => "--gateway=sockets",
             SocketReason::NetworkOption => "-o vswitch.gateway=sockets",
             SocketReason::BigTcp => "-o vswitch.big-tcp=on",

@@ -207,7 +207,7 @@ impl Gate {
         let kept = Mutex::new(vec![permit]);
         let gate = Arc::clone(self);
         let number = table.accepted;
-        Ok(Arc::new(Connection { gate, client, number, kept, evicted: Arc::default() }))
+        Ok(Arc::new(Connection { user: id.0, gate, client, number, kept, evicted: Arc::default() }))
     }
 
     fn permit(&self, client: &Client, class: Class) -> Result<Permits, Refusal> {
@@ -223,6 +223,8 @@ impl Gate {
 /// An admitted connection, which holds its slot until it is dropped.
 #[derive(Debug)]
 pub struct Connection {
+    /// ID of the client's user.
+    pub user: u32,
     gate: Arc<Gate>,
     client: Client,
     number: u64,

@@ -1,6 +1,7 @@
 //! The control loop, which reacts to events, cluster state changes and timers. It never waits for a container, a file system or
 //! another node: work that may block runs in tasks and [jobs](crate::control::jobs).
 
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::sync::mpsc;
@@ -11,6 +12,7 @@ use crate::control::reconcile::{self, follow_cluster};
 use crate::control::{Control, ControlEvent};
 use crate::endpoints::lost::{self, port_died};
 use crate::orchestrators::docker::{Docker, ask_engine};
+use vswitch_datapath::gateway::guest::ADVERTISEMENT_INTERVAL;
 
 /// Interval for aging learned addresses, checking interfaces and namespaces, and retrying failures.
 const TICK: Duration = Duration::from_secs(1);
@@ -22,6 +24,8 @@ const FOLLOW_PAUSE: Duration = Duration::from_millis(10);
 pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<ControlEvent>) {
     let mut ticks = tokio::time::interval(TICK);
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let mut advertisements = tokio::time::interval(ADVERTISEMENT_INTERVAL);
+    advertisements.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut cluster = control.daemon.cluster.watch();
     // Apply any changes that occurred since recovery read the cluster state.
     cluster.mark_changed();
@@ -37,6 +41,7 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
                 lost::check(&control, &mut last_checked);
                 reconcile::tick(&control).await;
             }
+            _ = advertisements.tick() => advertise_routers(&control),
             Ok(()) = cluster.changed(), if !is_due => is_due = true,
             () = control.daemon.down_inside_changed.notified(), if !is_due => is_due = true,
             () = tokio::time::sleep_until(due), if is_due => {
@@ -50,6 +55,14 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
             },
         }
     }
+}
+
+/// Sends an IPv6 router advertisement to each virtual machine, so that its default route does not expire.
+fn advertise_routers(control: &Control) {
+    let daemon = Arc::clone(&control.daemon);
+    tokio::task::spawn_blocking(move || {
+        daemon.dataplane.tables().guests.keys().for_each(|port| daemon.dataplane.advertise_router(*port));
+    });
 }
 
 fn follow(control: &Control, docker: &Docker, event: ControlEvent) {

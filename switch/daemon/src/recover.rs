@@ -32,6 +32,7 @@ use crate::control::reconcile::follow_from_nothing;
 use crate::endpoints::ports::{leave_to_podman, publish_soon, publish_while_run, reserve_again};
 use crate::fabric::Fabric;
 use crate::host::interface::orphans;
+use crate::host::vm;
 use crate::networks::create::{create_builtin, move_bridge};
 use crate::networks::subnets;
 use crate::shared::published::Reserved;
@@ -65,6 +66,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     let before = control.snapshot();
     find_shims(control).await;
     remove_unknown(control)?;
+    vm::remove_orphans(&control.daemon.config, &control.state());
     orphans::remove_from_host(&control.daemon, &control.state()).await;
     remove_exited(control).await;
     if let Some(host) = control.state().host_port().map(|host| host.id) {

@@ -37,7 +37,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 use vswitch_proto::api::Route;
-use vswitch_proto::command::{ContainerKind, PublishedPort};
+use vswitch_proto::command::{ContainerKind, PublishedPort, Sockets};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 
 use crate::names::{self, HostsFiles, name_server};
@@ -151,16 +151,17 @@ pub enum Backend {
     Host,
     /// The host's network namespace, from which Docker Engine moves the interface into its container.
     Engine,
+    /// A Unix socket, which takes the place of the interface for a virtual machine.
+    Socket(Sockets),
 }
 
 impl Backend {
     fn of(view: View<'_>, container: &ContainerId) -> Backend {
-        match view.local.container(container).map(|container| &container.kind) {
+        let kind = view.local.container(container).map(|container| &container.kind);
+        match kind {
             Some(kind) if kind.is_host() => Backend::Host,
             Some(ContainerKind::Owned(_)) => Backend::Engine,
-            Some(ContainerKind::Lab(_) | ContainerKind::Adopted(_) | ContainerKind::Vm(_)) | None => {
-                Backend::Namespace
-            }
+            _ => kind.and_then(ContainerKind::sockets).map_or(Backend::Namespace, Backend::Socket),
         }
     }
 }

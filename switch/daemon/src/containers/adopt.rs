@@ -1,7 +1,5 @@
 //! Adopts a network namespace that another program created. vswitchd adds interfaces to it, but does not manage its processes.
 
-use std::collections::BTreeMap;
-
 use vswitch_proto::api::{self, Created, Error, Route, RunNetwork};
 use vswitch_proto::command::{
     self, AdoptSpec, Attachment, Command, ContainerKind, CreateContainer, PortRequest, Runtime,
@@ -18,22 +16,24 @@ use crate::host::namespaces::adoption::{self, Adoptable};
 use crate::host::ports::Publisher;
 use crate::shared::{random_bytes, random_request_id, rejected};
 use vswitch_state::Rejected;
+use vswitch_sys::netns::NetNs;
 
+/// A new container whose processes another program runs.
 pub struct Adoption {
     pub(super) id: ContainerId,
     pub(super) name: Name,
-    pub(super) found: Adoptable,
-    pub(super) labels: BTreeMap<String, String>,
+    pub(super) kind: ContainerKind,
+    /// The adopted namespace. A virtual machine has none.
+    pub(super) namespace: Option<NetNs>,
     pub(super) attachments: Vec<Attachment>,
     pub(super) routes: Vec<Vec<Route>>,
     pub(super) publish: Vec<PortRequest>,
-    pub(super) runtime: Option<Runtime>,
 }
 
 pub async fn adopt(mut change: Change<'_>, request: api::Adopt) -> Result<Created, Error> {
     let control = change.control;
     let api::Adopt { name, pid, netns, mut networks, labels, publish, id: container, runtime } = request;
-    let found = adoption::open(pid, netns).await?;
+    let Adoptable { source, identity, namespace } = adoption::open(pid, netns).await?;
     if networks.is_empty() {
         networks.push(RunNetwork { network: "bridge".into(), ..RunNetwork::default() });
     }
@@ -46,15 +46,24 @@ pub async fn adopt(mut change: Change<'_>, request: api::Adopt) -> Result<Create
     let routes = networks.iter_mut().map(|network| take_routes(&mut network.endpoint));
     let routes = routes.collect::<Result<Vec<_>, _>>()?;
     let attachments = attachments(&mut change, container, &name, networks).await?;
-    let adoption = Adoption { id: container, name, found, labels, attachments, routes, publish, runtime };
+    let kind = ContainerKind::Adopted(AdoptSpec {
+        source,
+        namespace: identity,
+        labels,
+        runtime,
+        publish: publish.clone(),
+    });
+    let adoption =
+        Adoption { id: container, name, kind, namespace: Some(namespace), attachments, routes, publish };
     let subject = Some(Subject::Container(container));
     in_turn(change, subject, move |turn| async move { add(&turn, adoption).await }).await
 }
 
-/// Adds an adopted container. It is marked as running immediately, since there is no process to start.
+/// Adds an adopted container or a virtual machine. It is marked as running immediately, since there is no process to start.
 pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
     let control = &turn.control;
-    let Adoption { id: container, name, found, labels, attachments, routes, publish, runtime } = adoption;
+    let Adoption { id: container, name, kind, namespace, attachments, routes, publish } = adoption;
+    let runtime = kind.runtime();
     if control.state().container(&container).is_some() {
         return Err(rejected(&Rejected::IdTaken(container.to_string())));
     }
@@ -66,17 +75,18 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
     for (attachment, routes) in attachments.iter().zip(routes) {
         keep_routes(control, container, attachment.interface.as_ref(), routes).await?;
     }
-    control.host.namespaces.remember(container, found.namespace);
+    if let Some(namespace) = namespace {
+        control.host.namespaces.remember(container, namespace);
+    }
     let endpoint = |attachment: Attachment| {
         let endpoint = turn.endpoint(&attachment.network);
         (attachment, endpoint)
     };
     let is_podmans = runtime == Some(Runtime::Podman) && !publish.is_empty();
-    let spec = AdoptSpec { source: found.source, namespace: found.identity, labels, runtime, publish };
     let create = CreateContainer {
         id: container,
         name,
-        kind: ContainerKind::Adopted(spec),
+        kind,
         attachments: attachments.into_iter().map(endpoint).collect(),
     };
     let undo = Command::RemoveContainer { container };

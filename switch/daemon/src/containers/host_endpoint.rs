@@ -3,7 +3,7 @@
 use std::collections::BTreeMap;
 
 use vswitch_proto::api::{EndpointConfig, Error, ErrorKind, RunNetwork, Warned};
-use vswitch_proto::command::{Driver, NetnsIdentity};
+use vswitch_proto::command::{AdoptSpec, ContainerKind, Driver, NetnsIdentity};
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
 use super::adopt::{Adoption, add};
@@ -59,15 +59,21 @@ pub async fn connect_host(
         let mut warnings = if turn.control.state().container(&container).is_some() {
             attach(&turn, container, attachments.remove(0)).await?.warnings
         } else {
+            let spec = AdoptSpec {
+                source: namespace.source,
+                namespace: namespace.identity,
+                labels: BTreeMap::new(),
+                runtime: None,
+                publish: Vec::new(),
+            };
             let adoption = Adoption {
                 id: container,
                 name,
-                found: namespace,
-                labels: BTreeMap::new(),
+                kind: ContainerKind::Adopted(spec),
+                namespace: Some(namespace.namespace),
                 routes: vec![Vec::new(); attachments.len()],
                 attachments,
                 publish: Vec::new(),
-                runtime: None,
             };
             add(&turn, adoption).await?.warnings
         };

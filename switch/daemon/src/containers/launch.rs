@@ -9,13 +9,17 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use tokio::time::timeout;
 use vswitch_proto::api::{Error, ErrorKind, Exit};
-use vswitch_proto::command::ContainerKind;
+use vswitch_proto::command::{Bind, ContainerKind};
 use vswitch_proto::id::ContainerId;
+use vswitch_proto::qemu::SOCKETS_IN_CONTAINER;
+use vswitch_proto::text::from_bytes;
 
 use super::prerequisites::network_owner;
+use crate::config::Config;
 use crate::control::Control;
 use crate::host::name_servers::{read_hosts, read_resolv_conf, read_resolv_conf_for_namespace};
 use crate::host::systemd::{self, Scope};
+use crate::host::vm;
 use crate::shared::error;
 use vswitch_runtime::files::{self, ResolverWay};
 use vswitch_runtime::{Launch, LaunchError, Shim, ShimError, cgroup, stop_settings};
@@ -80,6 +84,7 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
         } else {
             (hosts, read_resolv_conf(config))
         };
+        add_socket_volume(config, &mut launch)?;
         prepare(launch, &hosts, &resolv_conf, way)
     });
     let launch = prepared.await.map_err(|reason| error(ErrorKind::Failed, reason))?;
@@ -91,6 +96,20 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
     watch(shim);
     systemd::start_scope(&control.daemon.config, &scope).await;
     drop(permit);
+    Ok(())
+}
+
+/// Gives a container that runs a virtual machine the directory of its sockets as a volume.
+fn add_socket_volume(config: &Config, launch: &mut Launch) -> Result<(), String> {
+    let Some(sockets) = launch.spec.sockets else { return Ok(()) };
+    let directory = vm::prepare_directory(config, &launch.id, sockets);
+    let directory = directory.map_err(|e| format!("cannot create the directory for the sockets: {e}"))?;
+    launch.spec.settings.binds.push(Bind {
+        source: from_bytes(directory.as_os_str().as_encoded_bytes()),
+        target: SOCKETS_IN_CONTAINER.into(),
+        read_only: !sockets.connect,
+        create_source: false,
+    });
     Ok(())
 }
 

@@ -6,7 +6,7 @@
 //! | `Created`, with a waiting init process | `Start` | [`start_created`] | `Running`; on failure `Exited` |
 //! | `Exited` | `Start` | [`relaunch`]; if adopted, [`readopt`] | `Running`; on failure `Exited` |
 //! | `Created`, `Running` | `ProcessExited`, `NamespaceLost` | [`record_exit`] | `Exited`; with `--rm`, removed |
-//! | `Created`, `Exited`; `Running` if adopted | `Remove` | [`delete`] | removed |
+//! | `Created`, `Exited`; `Running` if adopted or a virtual machine | `Remove` | [`delete`] | removed |
 //!
 //! [`stop`](super::stop()) and `kill` only send signals, which lead to `ProcessExited`. After an exit, the restart policy may
 //! schedule a `Start`. Something that the container needs may appear only later: another container, an address or a disk. A
@@ -16,7 +16,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use vswitch_proto::api::{Error, ErrorKind, Exit, Warned};
-use vswitch_proto::command::{Command, ContainerKind, PublishedPort, Scope, Start};
+use vswitch_proto::command::{self, Command, ContainerKind, PublishedPort, Scope, Start};
 use vswitch_proto::id::{ContainerId, EndpointId, RequestId};
 
 use super::launch::{end_process, forget_shim, launch, start_process};
@@ -30,7 +30,7 @@ use crate::control::order::Subject;
 use crate::endpoints::claims::run_elsewhere;
 use crate::endpoints::owned;
 use crate::endpoints::ports::{publish_in_cluster, reserve_again};
-use crate::host::systemd;
+use crate::host::{systemd, vm};
 use crate::networks::overlaps;
 use crate::shared::launches::Launching;
 use crate::shared::published::Reserved;
@@ -66,7 +66,7 @@ pub enum Reason {
 
 /// Runs the transition that an event causes. The caller must hold the container's turn, so that its events never overlap.
 pub async fn handle(control: &Control, id: ContainerId, event: Event<'_>) -> Result<(), Error> {
-    use ContainerKind::{Adopted, Lab, Owned};
+    use ContainerKind::{Adopted, Lab, Owned, Vm};
     use Event::{NamespaceLost, ProcessExited, Remove, Start};
 
     let is_pending = is_restarting(&control.daemon, &id);
@@ -78,6 +78,12 @@ pub async fn handle(control: &Control, id: ContainerId, event: Event<'_>) -> Res
         (Start(_, Reason::ByPolicy | Reason::AfterBoot), _) if !is_pending => {}
         (Start(..), Ok((_, _, Phase::Running))) => cancel_restart(control, &id),
         (Start(turn, _), Ok((container, Adopted(_), _))) => readopt(turn, container).await?,
+        // A virtual machine is always running, unless a crash interrupted its creation or removal.
+        (Start(turn, _), Ok((container, Vm(_), _))) => {
+            let reserved = reserve(turn, container).await?;
+            let start = start_command(control, Some(turn), &id, command::Start::Asked, reserved.ports());
+            commit(control, turn.id, start, None).await?;
+        }
         (Start(turn, _), Ok((container, Lab(_), Phase::Created))) if shim.is_some() => {
             let _launching = Launching::new(&control.daemon, id);
             start_created(control, &id, turn.id, reserve(turn, container).await?).await?;
@@ -331,7 +337,7 @@ async fn delete(control: &Control, found: &Container, request: RequestId) -> Res
     match (&found.kind, &found.phase) {
         // The command never started, so the waiting process can be killed safely.
         (ContainerKind::Lab(_), Phase::Created) => forget_shim(control, &container).await,
-        (ContainerKind::Adopted(_), Phase::Running) => {
+        (ContainerKind::Adopted(_) | ContainerKind::Vm(_), Phase::Running) => {
             control.host.forget_namespace(&container);
             let exited = Command::ContainerExited { container, exit_code: 0, error: String::new() };
             commit(control, random_request_id(), exited, None).await?;
@@ -368,12 +374,13 @@ pub async fn remove_exited(control: &Control) {
     }
 }
 
-/// Releases what a removed container still holds: its namespace handle, pending restart, cgroup and files.
+/// Releases what a removed container still holds: its namespace handle, pending restart, cgroup, sockets and files.
 pub fn clean_up(control: &Control, id: &ContainerId) {
     control.host.forget_namespace(id);
     control.daemon.restarts.forget(id);
     cancel_restart(control, id);
     cgroup::remove_at_once(id);
+    vm::remove_directory(&control.daemon.config, id);
     let dir = control.daemon.container_dir(id);
     if let Err(error) = files::remove(&dir) {
         tracing::warn!(%error, dir = %dir.display(), "cannot remove a container's files; vswitchd will retry at its next start");

@@ -14,6 +14,7 @@ mod settings;
 pub mod shims;
 mod stop;
 mod update;
+mod vm;
 
 pub use adopt::adopt;
 pub use host_endpoint::connect_host;
@@ -21,3 +22,4 @@ pub use lifecycle::{Reason, start};
 pub use run::run;
 pub use stop::{kill, remove, restart, stop, stop_containers_without_scope, wait};
 pub use update::{rename, update};
+pub use vm::add_vm;

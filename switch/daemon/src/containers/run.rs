@@ -2,14 +2,15 @@
 
 use std::path::Path;
 
+use nix::unistd::geteuid;
 use vswitch_proto::api::{self, Created, Error, ErrorKind, RunNetwork};
-use vswitch_proto::command::{Attachment, Command, ContainerKind, CreateContainer, Driver, LabSpec};
+use vswitch_proto::command::{Attachment, Command, ContainerKind, CreateContainer, Driver, LabSpec, Sockets};
 use vswitch_proto::id::{ContainerId, Name};
 
 use super::launch::forget_shim;
 use super::lifecycle::{purge, set_up, start_created};
 use super::names::random_name;
-use super::settings;
+use super::{settings, vm};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::propose;
@@ -48,6 +49,10 @@ pub async fn run(
     check(&request)?;
     settings::spell_alike(&mut request.settings);
     settings::check(&request, &control.daemon.config.data_dir)?;
+    let sockets = match request.sockets.take() {
+        Some(wanted) => Some(vm::resolve(&control.daemon.config, wanted, geteuid().as_raw()).await?),
+        None => None,
+    };
     let seen = control.snapshot();
     let network_of = request.network_container.as_deref();
     let network_of =
@@ -66,7 +71,7 @@ pub async fn run(
         request.hostname = hostname_of_the_host();
     }
     let start = request.start;
-    let spec = spec_from(request, network_of);
+    let spec = spec_from(request, network_of, sockets);
     let new = NewContainer { id: container, name, is_random, spec, attachments, start, size };
     let subject = Some(Subject::Container(container));
     in_turn(change, subject, move |turn| async move { create(&turn, new).await }).await
@@ -225,7 +230,7 @@ fn is_hostname(name: &str) -> bool {
         && edges.iter().all(|b| b.is_some_and(|b| b.is_ascii_alphanumeric()))
 }
 
-fn spec_from(request: api::Run, network_of: Option<ContainerId>) -> LabSpec {
+fn spec_from(request: api::Run, network_of: Option<ContainerId>, sockets: Option<Sockets>) -> LabSpec {
     let is_empty = request.command.is_empty() && request.settings.entrypoint.is_empty();
     let command = if is_empty { vec!["sh".into()] } else { request.command };
     LabSpec {
@@ -240,7 +245,7 @@ fn spec_from(request: api::Run, network_of: Option<ContainerId>) -> LabSpec {
         labels: request.labels,
         settings: request.settings,
         network_of,
-        sockets: None,
+        sockets,
     }
 }
 

@@ -62,6 +62,7 @@ fn check_shared_network(request: &Run) -> Result<(), Error> {
         (settings.domainname.is_some(), "domainname"),
         (!settings.extra_hosts.is_empty(), "custom host-to-IP mapping"),
         (dns, "dns"),
+        (request.sockets.is_some(), "sockets for a virtual machine"),
         (!request.networks.is_empty(), "further networks, addresses or aliases"),
     ] {
         if given {
@@ -77,7 +78,7 @@ fn check_shared_network(request: &Run) -> Result<(), Error> {
     Ok(())
 }
 
-fn check_ports(settings: &Settings) -> Result<(), Error> {
+pub(super) fn check_ports(settings: &Settings) -> Result<(), Error> {
     if settings.publish.len() + settings.expose.len() > RUN_PORTS_MAX {
         return refuse(format!("a container can publish and expose at most {RUN_PORTS_MAX} ports"));
     }

@@ -1,7 +1,9 @@
 //! Packet captures of container traffic, in pcapng format for Wireshark and tcpdump.
 //!
 //! A packet socket in the container's namespace sees all frames, including those on the fast path, and there is no overhead while
-//! no capture runs. Each interface has a task that reads its socket. These tasks start and stop as endpoints are added and
+//! no capture runs. For a virtual machine, the workers copy the frames into a queue that is read like such a socket.
+//!
+//! Each interface has a task that reads its socket. These tasks start and stop as endpoints are added and
 //! removed. They send their pcapng blocks to the client's connection, and all stop when the client disconnects. If the client
 //! reads too slowly, the sockets overflow, and the file records how many frames were lost. To receive the frames that are still
 //! queued, a client stops the capture by its ID and keeps reading.
@@ -11,6 +13,8 @@
 //! cgroups (sched(7)).
 
 use std::collections::BTreeMap;
+use std::io;
+use std::os::fd::{AsRawFd, RawFd};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, LazyLock, Mutex, Weak};
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -32,6 +36,7 @@ use crate::read::locations::Locations;
 use crate::shared::{error, find_container, find_network, lookup_failed, random_bytes};
 use vswitch_datapath::frame::UDP_CHECKSUM_AT;
 use vswitch_dataplane::drop_samples::{DropPlace, DropSample};
+use vswitch_dataplane::vm;
 use vswitch_state::{Container, Interface, LookupError, Object, View};
 use vswitch_sys::packet::{PacketSocket, ReceivedFrame, VNET_BYTES};
 use vswitch_sys::process;
@@ -244,7 +249,7 @@ impl Interfaces {
                 result = Err(error(ErrorKind::Busy, message));
                 break;
             };
-            let socket = match open_packet_socket(&self.control.host.namespaces, container, interface).await {
+            let socket = match Source::open(&self.control, container, interface).await {
                 Ok(socket) => socket,
                 // Continue with the other interfaces.
                 Err(reason) => {
@@ -296,14 +301,60 @@ fn present(view: View<'_>, scope: Scope) -> Vec<(&Container, &Interface)> {
     of.collect()
 }
 
+/// The socket or queue from which the frames of one interface are read.
+enum Source {
+    Interface(PacketSocket),
+    Vm(vm::Capture),
+}
+
+impl Source {
+    /// Starts capturing an interface. An error gives a one-line reason.
+    async fn open(control: &Control, container: &Container, interface: &Interface) -> Result<Source, String> {
+        if container.kind.sockets().is_none() {
+            return open_packet_socket(&control.host.namespaces, container, interface)
+                .await
+                .map(Source::Interface);
+        }
+        let port = interface.port;
+        let opened = control.daemon.blocking(move |daemon| daemon.dataplane.capture_vm(port)).await;
+        let opened = opened.unwrap_or_else(|| Err(io::Error::other("its socket does not exist")));
+        opened
+            .map(Source::Vm)
+            .map_err(|e| format!("cannot capture on {} of {}: {e}", interface.name(), container.name))
+    }
+
+    fn receive(&self, buffer: &mut [u8]) -> io::Result<ReceivedFrame> {
+        match self {
+            Source::Interface(socket) => socket.receive(buffer),
+            Source::Vm(queue) => queue.receive(buffer),
+        }
+    }
+
+    fn take_losses(&self) -> u32 {
+        match self {
+            Source::Interface(socket) => socket.take_losses(),
+            Source::Vm(queue) => queue.take_losses(),
+        }
+    }
+}
+
+impl AsRawFd for Source {
+    fn as_raw_fd(&self) -> RawFd {
+        match self {
+            Source::Interface(socket) => socket.as_raw_fd(),
+            Source::Vm(queue) => queue.as_raw_fd(),
+        }
+    }
+}
+
 #[expect(deprecated, reason = "the socket is owned, so it cannot be closed while it is watched")]
-fn watch(socket: PacketSocket) -> std::io::Result<AsyncFd<PacketSocket>> {
+fn watch(socket: Source) -> io::Result<AsyncFd<Source>> {
     AsyncFd::with_interest(socket, Interest::READABLE)
 }
 
 /// Captures the frames of one interface, holding its permit (`place`) until done.
 async fn read(
-    socket: PacketSocket,
+    socket: Source,
     permit: SemaphorePermit<'static>,
     interface: u32,
     recorder: Recorder,
@@ -356,12 +407,12 @@ async fn read(
 }
 
 /// Receives the next queued frame from a socket, without blocking.
-fn next_frame(socket: &PacketSocket, buffer: &mut [u8]) -> Option<ReceivedFrame> {
+fn next_frame(socket: &Source, buffer: &mut [u8]) -> Option<ReceivedFrame> {
     loop {
         match socket.receive(buffer) {
             Ok(received) => return Some(received),
             // The socket returns this error once when the interface goes down. Frames may still be queued after it.
-            Err(error) if error.kind() == std::io::ErrorKind::NetworkDown => {}
+            Err(error) if error.kind() == io::ErrorKind::NetworkDown => {}
             Err(_) => return None,
         }
     }
@@ -537,7 +588,7 @@ mod tests {
         let recorder = Recorder { chunks, frame_bytes_max: 100, frames_left, end: end_of_all };
         let (keep, end) = oneshot::channel();
         drop(keep);
-        read(socket, PERMITS.acquire().await.unwrap(), 0, recorder, end).await;
+        read(Source::Interface(socket), PERMITS.acquire().await.unwrap(), 0, recorder, end).await;
         let mut rest = &*blocks.recv().await.unwrap();
         let mut frames = 0;
         while let Some((length, kind)) = next_block(rest) {

@@ -20,7 +20,7 @@ use crate::control::Control;
 use crate::host::underlay_probe::Underlay;
 use crate::host::{Host, encryption};
 use crate::read::locations::Locations;
-use crate::read::{info, switch};
+use crate::read::{info, switch, vm};
 use crate::shared::{Daemon, error, random_bytes};
 use findings::{NodeProbes, from_probes};
 use vswitch_datapath::forward::DropReason;
@@ -178,6 +178,8 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
                 port.up |= !down.contains(&port.id) || daemon.launches.is_in_progress(&port.container_id);
             }
             let mut faults = info::faults(daemon, &ports);
+            let mistakes = vm::mistakes(daemon, daemon.snapshot().view());
+            faults.extend(mistakes.into_iter().map(|line| (Severity::Warning, line)));
             faults.extend(recent_drops(daemon));
             faults
         })

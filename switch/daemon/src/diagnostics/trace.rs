@@ -4,6 +4,7 @@
 //! The container's network stack chooses the interface, next hop and source address, so its routing table is queried first.
 //! [`steps`] then follows the frame that the container would send.
 
+use std::cmp::Reverse;
 use std::net::IpAddr;
 
 use vswitch_proto::api::{Error, ErrorKind, Trace, TraceDrop, TraceStep};
@@ -70,7 +71,9 @@ pub async fn trace(control: &Control, from: &str, question: Question) -> Result<
         }
         Question::Service(to, service) => {
             let to = address(view, container, &sources, &to)?;
-            check_interfaces(control, view, &sources, &mut steps).await;
+            if container.kind.sockets().is_none() {
+                check_interfaces(control, view, &sources, &mut steps).await;
+            }
             send(control, &sources, &mut steps, to, service).await?
         }
     };
@@ -206,6 +209,9 @@ async fn send(
     service: Service,
 ) -> Result<Option<TraceDrop>, Error> {
     let (record, _) = sources[0];
+    if record.kind.sockets().is_some() {
+        return send_from_vm(control, sources, steps, to, service).await;
+    }
     let route = control
         .host
         .namespaces
@@ -248,6 +254,43 @@ async fn send(
         Envelope { gateway: link.mac.unwrap_or(interface.mac), container: receiver, source, destination: to };
     let raw = first_packet(&ends, SOURCE_PORT, service);
     follow(steps, &control.host, interface.port, &raw).await
+}
+
+/// Traces the first packet that a virtual machine would send to a service. The guest's routing table cannot be read, so it is
+/// assumed to hold the routes that DHCP provides.
+async fn send_from_vm(
+    control: &Control,
+    sources: &[Source<'_>],
+    steps: &mut Steps<'_>,
+    to: IpAddr,
+    service: Service,
+) -> Result<Option<TraceDrop>, Error> {
+    let (vm, _) = sources[0];
+    let described = interfaces(control.snapshot().view(), vm, 0, &control.daemon.settings()).interfaces;
+    let route = |(_, interface): &Source<'_>| {
+        let known = described.iter().find(|known| known.name == interface.name())?;
+        let own =
+            known.addresses.iter().map(|own| own.address).find(|own| own.addr().is_ipv4() == to.is_ipv4())?;
+        let statics = known.routes.iter().map(|route| (route.destination, route.gateway));
+        let matching = statics.chain([(own, to)]).filter(|(prefix, _)| prefix.contains(&to));
+        let defaults = known.gateways.iter().filter(|gateway| gateway.is_ipv4() == to.is_ipv4());
+        let all =
+            matching.map(|(prefix, hop)| (prefix.prefix_len(), hop)).chain(defaults.map(|hop| (0, *hop)));
+        all.max().map(|(length, next_hop)| (length, Reverse(interface.port), next_hop, own.addr(), known))
+    };
+    let best = sources.iter().filter_map(route).max_by_key(|(length, port, ..)| (*length, *port));
+    let Some((_, Reverse(port), next_hop, source, interface)) = best else {
+        steps.note("route", format!("DHCP gives {} no route to {to}", vm.name));
+        return Ok(Some(no_route(to)));
+    };
+    let hop = if next_hop == to { String::new() } else { format!(", next hop {next_hop}") };
+    steps.note("route", format!("{to} through {}{hop}, if the guest uses DHCP", interface.name));
+    let Some(receiver) = steps.neighbor(port, next_hop) else {
+        steps.note("neighbour", format!("no endpoint in the network has address {next_hop}"));
+        return Ok(Some(no_neighbor(next_hop)));
+    };
+    let ends = Envelope { gateway: interface.mac, container: receiver, source, destination: to };
+    follow(steps, &control.host, port, &first_packet(&ends, SOURCE_PORT, service)).await
 }
 
 async fn follow(

@@ -22,6 +22,7 @@ use crate::host::Host;
 use crate::host::interface::inspect::{Difference, adapted, differences, is_plain, is_word};
 use crate::read::interfaces::interfaces;
 use crate::read::locations::Locations;
+use crate::read::vm::missing_sockets;
 use crate::shared::Daemon;
 use vswitch_consensus::service::{ClusterError, OBSERVE_TIMEOUT};
 use vswitch_datapath::tables::{Network, Tables};
@@ -158,6 +159,7 @@ async fn check_node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> 
             let found = daemon.dataplane.tables();
             let mut messages = outdated_tables(seen_by_tables.view(), &found, &tables);
             messages.extend(outdated_programs(daemon, &seen_by_tables, &tables));
+            messages.extend(missing_sockets(daemon, seen_by_tables.view()));
             (messages, tables)
         })
         .await;
@@ -300,7 +302,8 @@ fn expected_containers(daemon: &Daemon, seen: &Snapshot, tables: &Tables) -> Vec
         };
         let wanted: Vec<_> =
             described.interfaces.into_iter().filter(is_in_effect).map(with_network).collect();
-        let is_there = !wanted.is_empty() && !described.sandbox.is_empty();
+        let is_there =
+            !wanted.is_empty() && !described.sandbox.is_empty() && container.kind.sockets().is_none();
         let enter = is_word(&described.sandbox).then(|| format!("{enter} --net={}", described.sandbox));
         is_there.then(|| ExpectedContainer { container: container.clone(), enter, wanted })
     };

@@ -85,7 +85,8 @@ pub fn check(control: &Control, last: &mut LastChecked) {
 /// Returns the next batch of containers whose interfaces should be checked, rotating through all of them.
 fn next_to_check(control: &Control, last: &mut LastChecked) -> Vec<ContainerId> {
     let state = control.state();
-    let has_interfaces = |c: &&Container| c.phase == Phase::Running && !c.attachments.is_empty();
+    let has_interfaces =
+        |c: &&Container| c.phase == Phase::Running && !c.attachments.is_empty() && c.kind.sockets().is_none();
     let all: BTreeSet<ContainerId> = state.containers().filter(has_interfaces).map(|c| c.id).collect();
     let after = all.iter().filter(|id| last.is_none_or(|last| **id > last));
     let before = all.iter().filter(|id| last.is_some_and(|last| **id <= last));

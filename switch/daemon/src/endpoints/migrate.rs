@@ -25,6 +25,9 @@ pub async fn migrate(control: &Control, container: Option<&str>) -> Result<Migra
     for endpoint in seen.local.endpoints().filter(|e| only.is_none_or(|only| only == e.container)) {
         let Some(interface) = seen.view().interface(endpoint) else { continue };
         let Some(container) = seen.local.container(&endpoint.container) else { continue };
+        if container.kind.sockets().is_some() {
+            continue;
+        }
         let is_made = daemon.dataplane.port_counters(interface.port).is_some();
         if !is_made || daemon.fabric_of(interface.port).is_some() == daemon.makes_veth() {
             continue;

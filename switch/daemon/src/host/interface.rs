@@ -41,6 +41,8 @@ pub enum InterfaceError {
     SetLink(#[from] SetLinkError),
     #[error(transparent)]
     Delete(#[from] io::Error),
+    #[error(transparent)]
+    Socket(io::Error),
     #[error("the interface {0} is in use by another process")]
     InUse(String),
     #[error(

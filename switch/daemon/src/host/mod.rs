@@ -17,8 +17,8 @@ use interface::wire_ends::WireEnds;
 use interface::{InterfaceError, create_in_container, present_name, set_up};
 use namespaces::{NamespaceSource, Namespaces};
 use underlay_probe::ProbeRuns;
-use vswitch_dataplane::tap::{Offloads, Tap, TapConfig};
-use vswitch_dataplane::worker::{DetachError, PortConfig};
+use vswitch_dataplane::tap::{Offloads, TapConfig};
+use vswitch_dataplane::worker::{DetachError, Device, PortConfig};
 use vswitch_netlink as netlink;
 use vswitch_runtime::files::{self, Written};
 use vswitch_state::names;
@@ -39,6 +39,7 @@ pub mod sockets;
 pub mod systemd;
 pub mod tunnels;
 pub mod underlay_probe;
+pub mod vm;
 
 /// Executes actions on this host, and holds the parts that keep track of it.
 pub struct Host {
@@ -72,6 +73,9 @@ impl Host {
             }
             Action::Detach { container, endpoint, port, interface } => {
                 let inside = state.container(&container).filter(|container| container.owner().is_none());
+                if let Some(sockets) = inside.and_then(|container| container.kind.sockets()) {
+                    vm::remove_socket(&self.daemon.config, &container, &interface, sockets);
+                }
                 let source = inside.map(|container| (self.namespaces.of(container), interface));
                 let is_kept = is_kept(&state, &container, &endpoint);
                 self.detach(port, is_kept, source).await;
@@ -119,6 +123,13 @@ impl Host {
         let Some(container) = found else { return Ok(()) };
         let name = container.name.to_string();
         let interface = attach.interface.clone();
+        if let Backend::Socket(sockets) = attach.backend {
+            let made = self.daemon.blocking(move |daemon| {
+                let device = vm::open(&daemon.config, &attach, sockets).map_err(InterfaceError::Socket)?;
+                give_to_workers(daemon, &attach, device)
+            });
+            return made.await.map_err(|error| HostError::Attach { name, interface, error });
+        }
         let Config { tso, uso, .. } = self.daemon.config;
         let offloads = Offloads { no_tso: !tso, no_uso: !uso, no_csum: false };
         let config = TapConfig { persistent: true, must_be_new, offloads, timeout, is_down: false };
@@ -127,7 +138,7 @@ impl Host {
         let container = container.clone();
         let made = blocking(move || {
             let tap = match attach.backend {
-                Backend::Namespace | Backend::Host => {
+                Backend::Namespace | Backend::Host | Backend::Socket(_) => {
                     create_in_container(&daemon, &source.open()?, &attach, config)
                 }
                 Backend::Engine => create_for_engine(&daemon, &container, sandbox, &attach, config),
@@ -175,8 +186,10 @@ impl Host {
         routes: Vec<DefaultRoute>,
     ) -> Result<(), HostError> {
         let found = state.container(container);
-        // Never replace the host's own default routes.
-        let Some(container) = found.filter(|container| !container.kind.is_host()) else { return Ok(()) };
+        // Never replace the host's own default routes. A virtual machine gets its routes by DHCP.
+        let has_routes =
+            |container: &&Container| !container.kind.is_host() && container.kind.sockets().is_none();
+        let Some(container) = found.filter(has_routes) else { return Ok(()) };
         let source = self.namespaces.of(container);
         let name = container.name.to_string();
         let seen = self.daemon.snapshot();
@@ -257,9 +270,13 @@ impl Host {
     }
 }
 
-fn give_to_workers(daemon: &Daemon, attach: &Attach, tap: Tap) -> Result<(), InterfaceError> {
+fn give_to_workers(
+    daemon: &Daemon,
+    attach: &Attach,
+    device: impl Into<Device>,
+) -> Result<(), InterfaceError> {
     let config = PortConfig { link: attach.link, complete_checksums: attach.has_checksums, is_tunnel: false };
-    if let Err(error) = daemon.dataplane.attach_with(attach.port, tap, config) {
+    if let Err(error) = daemon.dataplane.attach_with(attach.port, device, config) {
         if let Some(fabric) = daemon.fabric_of(attach.port) {
             // Report the original error, not a cleanup failure.
             let _ = fabric.detach(attach.port);

@@ -1,14 +1,15 @@
 //! Handlers for `/v1/containers`.
 
+use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use axum::Json as Answer;
-use axum::extract::{Path, State};
+use axum::extract::{Extension, Path, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use serde::Deserialize;
 use vswitch_proto::api::{
-    self, Adopt, Container, ContainerSummary, Created, Exit, Interfaces, PortChange, Run, Top, Update,
+    self, AddVm, Adopt, Container, ContainerSummary, Created, Exit, Interfaces, PortChange, Run, Top, Update,
 };
 use vswitch_proto::id::Name;
 
@@ -16,6 +17,7 @@ use super::failure::{
     At, Caller, CreatedResult, Done, Failure, Forced, Json, JsonResult, Unclaimed, invalid, query, request_id,
 };
 use super::networks::warned;
+use crate::admission::Connection;
 use crate::containers::lifecycle::is_restarting;
 use crate::containers::{self, Reason, shims};
 use crate::control::Control;
@@ -67,7 +69,10 @@ pub async fn inspect_object(At(control, reference): At) -> JsonResult<api::Objec
 fn describe(control: &Control, view: View<'_>, container: &vswitch_state::Container) -> Container {
     let dir = control.daemon.container_dir(&container.id);
     let pid = if container.phase == Phase::Running { shims::pid(&control.daemon, &container.id) } else { 0 };
-    let shown = view::container(view, container, pid, &dir);
+    let mut shown = view::container(view, container, pid, &dir);
+    if container.kind.sockets().is_some() {
+        tokio::task::block_in_place(|| read::vm::add_sockets(&control.daemon, view, container, &mut shown));
+    }
     let restarts = is_restarting(&control.daemon, &container.id);
     Reasons::of(&control.daemon.waits).in_container(&container.id, restarts, shown)
 }
@@ -85,7 +90,7 @@ pub async fn interfaces(At(control, reference): At, uri: Uri) -> JsonResult<Inte
     let pid = shims::pid(&control.daemon, &container.id);
     let settings = control.daemon.settings();
     let found = read::interfaces::interfaces(snapshot.view(), container, pid, &settings);
-    if !check {
+    if !check || container.kind.sockets().is_some() {
         return Ok(Answer(found));
     }
     let interfaces = inspect::check(&control.host.namespaces, container, found.interfaces).await;
@@ -125,6 +130,16 @@ pub async fn adopt(
 ) -> CreatedResult<Created> {
     let created = control.once(request_id(&headers)?, |change| containers::adopt(change, request)).await?;
     Ok((StatusCode::CREATED, Answer(created)))
+}
+
+pub async fn add_vm(
+    Caller(control): Caller,
+    Extension(connection): Extension<Arc<Connection>>,
+    headers: HeaderMap,
+    Json(request): Json<AddVm>,
+) -> CreatedResult<Created> {
+    let add = |change| containers::add_vm(change, request, connection.user);
+    Ok((StatusCode::CREATED, Answer(control.once(request_id(&headers)?, add).await?)))
 }
 
 pub async fn start(

@@ -189,6 +189,7 @@ fn router(control: Control) -> Router {
         .route("/containers/{container}/exec", post(stream::exec))
         .route("/containers/{container}/forward", post(stream::forward))
         .route("/containers/{container}/exec/{exec}/kill", post(stream::kill_exec))
+        .route("/vms", post(containers::add_vm))
         .route("/objects/{object}", get(containers::inspect_object))
         .route("/ports", get(observe::ports))
         .route("/ports/migrate", post(observe::migrate))

@@ -89,6 +89,12 @@ pub async fn forward(
     if container.kind.is_host() {
         return Err(invalid("the target is the host itself, not a container: connect to the port directly"));
     }
+    if container.kind.sockets().is_some() {
+        let name = &container.name;
+        return Err(invalid(format!(
+            "{name} is a virtual machine: publish its port with vswitchctl port add"
+        )));
+    }
     if container.phase != Phase::Running {
         return Err(shims::not_running(container).into());
     }

@@ -229,6 +229,8 @@ fn write_ports(out: &mut Exposition, ports: &[Port]) {
     }
     let help = "1 if the port's interface is working, otherwise 0.";
     write("vswitch_port_up", Kind::Gauge, help, &|port| port.up.into());
+    let help = "1 if the port's link has a carrier, otherwise 0. The port of a virtual machine has none until its guest is connected.";
+    write("vswitch_port_carrier", Kind::Gauge, help, &|port| (!port.link_down).into());
     let help = "Number of ports omitted from the per-port metrics because there are too many.";
     out.single("vswitch_unlisted_ports", Kind::Gauge, help, ports.len() - shown.len());
 }

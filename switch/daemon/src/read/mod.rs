@@ -18,6 +18,7 @@ pub mod settings;
 mod socket_reasons;
 pub mod switch;
 pub mod view;
+pub mod vm;
 pub mod waits;
 
 /// Returns the versions of the daemon, its API and the kernel.

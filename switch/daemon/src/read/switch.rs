@@ -7,7 +7,7 @@ use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{Name, PortId, Vni};
 use vswitch_proto::text::natural_key;
 
-use super::socket_reasons;
+use super::{socket_reasons, vm};
 use crate::fabric::Fabric;
 use crate::shared::port_problems::Problem;
 use crate::shared::{Daemon, error, find_container, find_network};
@@ -60,6 +60,9 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
     };
     let socket_reason = socket_reasons::of_port(daemon, interface.port, network);
     let unpublished = || daemon.published.leading_to(interface.port).and_then(|open| open.problem);
+    let sockets = container.kind.sockets();
+    let device = sockets.map_or("tap", |sockets| sockets.protocol.name());
+    let is_unplugged = sockets.is_some() && !vm::is_running(daemon, interface.port);
     Some(Port {
         id: interface.port,
         network: network.name.clone(),
@@ -73,12 +76,12 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
         ipv4: interface.ipv4,
         ipv6: interface.ipv6,
         mtu: daemon.settings().mtu_of(view, network),
-        path: path.map_or_else(|| "tap".to_owned(), |path| path.to_string()),
+        path: path.map_or_else(|| device.to_owned(), |path| path.to_string()),
         gateway: if is_translated { "kernel" } else { "socket" }.into(),
         gateway_reason: socket_reason.map(|reason| reason.to_string()).unwrap_or_default(),
         rate: rates(network, container.attachment(&network.id)).to_string(),
         up: problem.is_none(),
-        link_down: link_settings(view, network, &container.id).is_down,
+        link_down: link_settings(view, network, &container.id).is_down || is_unplugged,
         problem: problem.or_else(unpublished),
         counters: counters.map(|counters| with_losses(counters, reading.lost_frames)).unwrap_or_default(),
     })

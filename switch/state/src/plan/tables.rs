@@ -16,6 +16,7 @@ use crate::{Interface, Network, gateway_mac};
 use vswitch_datapath::gateway::dns::HOST_NAMES;
 use vswitch_datapath::tables::{self, Map, Names, Overlay, Role, Set};
 
+mod guests;
 mod resolvers;
 
 /// Lowest protocol level at which nodes process the outer ECN field of received VXLAN packets.
@@ -71,7 +72,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
     for network in outdated {
         build(new, network, settings, &docker, &mut tables);
     }
-    resolvers::update(old, new, is_first, &mut tables.resolvers);
+    resolvers::update(old, new, is_first, &mut tables);
     tables
 }
 
@@ -174,7 +175,7 @@ fn port(
     mtu: u32,
 ) -> tables::Port {
     let role = match Backend::of(view, container) {
-        Backend::Namespace | Backend::Engine => Role::Endpoint,
+        Backend::Namespace | Backend::Engine | Backend::Socket(_) => Role::Endpoint,
         Backend::Host => Role::Host,
     };
     tables::Port {

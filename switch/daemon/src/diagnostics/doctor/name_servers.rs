@@ -33,7 +33,7 @@ impl Servers {
     /// Returns the DNS servers that a container uses, if its gateway provides DNS. A container that shares another container's
     /// network namespace is skipped, because both have the same `resolv.conf`.
     fn of(daemon: &Daemon, view: View<'_>, container: &Container) -> Option<Servers> {
-        container.lab().filter(|lab| lab.network_of.is_none())?;
+        container.lab().filter(|lab| lab.network_of.is_none() && lab.sockets.is_none())?;
         let gateway = name_server(view, &container.id)?;
         let file = files::read_resolv_conf(&daemon.container_dir(&container.id)).ok()?;
         let asked_by_gateway = || asked_by_gateway(daemon, view, container).unwrap_or_default();

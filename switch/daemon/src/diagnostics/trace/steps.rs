@@ -13,6 +13,7 @@ use crate::host::Host;
 use crate::host::interface::inspect::{Difference, adapted, differences};
 use crate::read::interfaces::interfaces;
 use crate::read::locations::Locations;
+use crate::read::vm;
 use crate::shared::Daemon;
 use vswitch_datapath::forward::trace::{self, Found, Outcome, closer_look, closer_look_for_host};
 use vswitch_datapath::forward::{Budget, DropReason, EntryPoint, Ingress, Side};
@@ -134,6 +135,11 @@ impl<'a> Steps<'a> {
             return Some(self.end_dropped(DropReason::LinkDown, frame));
         }
         if let Outcome::Delivered(to) = way.outcome
+            && self.note_disconnected(to)
+        {
+            return Some(self.end_dropped(DropReason::VmDisconnected, frame));
+        }
+        if let Outcome::Delivered(to) = way.outcome
             && !self.check_receiver(host, to).await
         {
             return Some(self.end_dropped(DropReason::TapGone, frame));
@@ -149,12 +155,24 @@ impl<'a> Steps<'a> {
         Some(link_settings(self.view, network, &endpoint.container))
     }
 
+    /// Adds a step and returns `true` if the port belongs to a virtual machine whose guest is not connected.
+    fn note_disconnected(&mut self, port: PortId) -> bool {
+        let is_disconnected = self.tables.guests.contains_key(&port) && !vm::is_running(self.daemon, port);
+        if is_disconnected {
+            self.note("link", format!("no guest is connected to {}", self.locations.interface(port)));
+        }
+        is_disconnected
+    }
+
     /// Adds a step if the sender's link is down or impaired. Returns a drop reason if the link passes no frames at all.
     fn sender_link(&mut self, port: PortId) -> Option<DropReason> {
         let LinkSettings { impairment, is_down, .. } = self.link(port)?;
         if is_down {
             self.note("link", format!("the link of {} is down", self.locations.interface(port)));
             return Some(DropReason::LinkDown);
+        }
+        if self.note_disconnected(port) {
+            return Some(DropReason::VmDisconnected);
         }
         let impairment = impairment?;
         self.note("link", format!("impaired: {impairment}"));
@@ -171,6 +189,9 @@ impl<'a> Steps<'a> {
     async fn check_receiver(&mut self, host: &Host, port: PortId) -> bool {
         let Some((_, endpoint, _)) = self.locations.endpoint(port) else { return true };
         let Some(container) = self.view.local.container(&endpoint.container) else { return true };
+        if container.kind.sockets().is_some() {
+            return true;
+        }
         let described = interfaces(self.view, container, 0, &self.daemon.settings()).interfaces;
         // Skip bare interfaces, which another program configures.
         let is_wanted = |wanted: &&Interface| wanted.endpoint_id == endpoint.id && !wanted.is_bare;
@@ -239,15 +260,22 @@ impl<'a> Steps<'a> {
     ) -> String {
         let own = |port| self.daemon.fabric_of(port).and_then(|fabric| fabric.path(port, self.tables));
         let slow = |reason: &str| format!("slow (userspace): {reason}");
+        let device = |port| {
+            if self.tables.guests.contains_key(&port) {
+                "is a virtual machine"
+            } else {
+                "has a TAP interface"
+            }
+        };
         match own(port) {
-            None => return slow("the sender has a TAP interface"),
+            None => return slow(&format!("the sender {}", device(port))),
             Some(PortPath::Slow(reason)) => return slow(&reason.to_string()),
             Some(PortPath::Fast) => {}
         }
         let receiver = match (way.found, &way.outcome) {
             (Some(Found::Registered(_) | Found::OtherEnd), Outcome::Delivered(to)) => match own(*to) {
                 Some(path) => path,
-                None => return slow("the receiver has a TAP interface"),
+                None => return slow(&format!("the receiver {}", device(*to))),
             },
             (_, Outcome::Tunneled(_)) if entry.network.encapsulation == Encapsulation::Encrypted => {
                 return slow("the network is encrypted");

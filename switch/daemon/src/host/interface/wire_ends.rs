@@ -160,5 +160,8 @@ async fn visit_in_turn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'sta
 
 fn is_wire_end(view: View<'_>, endpoint: &Endpoint) -> bool {
     let is_wire = view.network(&endpoint.network).is_some_and(|network| network.kind == NetworkKind::Wire);
-    is_wire && view.interface(endpoint).is_some()
+    // The state of an interface inside a virtual machine is unknown.
+    let is_vm =
+        view.local.container(&endpoint.container).is_some_and(|container| container.kind.sockets().is_some());
+    is_wire && !is_vm && view.interface(endpoint).is_some()
 }

@@ -7,21 +7,19 @@ use std::sync::Arc;
 use vswitch_proto::id::{ContainerId, PortId};
 
 use super::super::changed_interfaces;
-use super::View;
+use super::{Tables, View, guests};
 use crate::{Container, Network};
 use vswitch_datapath::tables::{Map, Resolver};
 
-/// Updates the resolver settings of the containers that changed, or of all containers if there are no tables yet.
-pub(super) fn update(
-    old: View<'_>,
-    new: View<'_>,
-    is_first: bool,
-    resolvers: &mut Map<PortId, Arc<Resolver>>,
-) {
+/// Updates the resolver settings of the containers that changed, or of all containers if there are no tables yet. The DHCP
+/// settings of virtual machines depend on the same changes, so they are updated here too.
+pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut Tables) {
+    let Tables { resolvers, guests, .. } = tables;
     let mut touched: BTreeSet<ContainerId> = BTreeSet::new();
     for (before, after) in changed_interfaces(old, new) {
         if let Some((_, interface)) = before {
             resolvers.remove(&interface.port);
+            guests.remove(&interface.port);
         }
         touched.extend(before.or(after).map(|(endpoint, _)| endpoint.container));
     }
@@ -35,6 +33,7 @@ pub(super) fn update(
     let alone = touched.iter().filter_map(|id| new.local.container(id)).filter(|c| sandbox(c).is_none());
     for container in alone {
         set(new, &[container], resolvers);
+        guests::set(new, container, guests);
     }
     // A Docker container is stored as one entry per network, so group the entries by network namespace.
     let mut groups: BTreeMap<&str, Vec<&Container>> = BTreeMap::new();
