@@ -132,6 +132,7 @@ fn by_name(name: &str, phase: Phase) -> Option<Source> {
         "CONTAINER:INTERFACE" => Source::Interfaces,
         "NODE" => Source::Nodes,
         "COMMAND" | "DIR" | "FILE" | "HOST:CONTAINER[:ro]" | "PATH" | "[unix://]PATH" => Source::Files,
+        "MODEL" => Source::Words(&["e1000", "e1000e", "rtl8139", "virtio-net-pci", "vmxnet3"]),
         "POLICY" => Source::Words(&["always", "no", "on-failure", "unless-stopped"]),
         "SIGNAL" => Source::Words(&["HUP", "INT", "KILL", "QUIT", "TERM", "USR1", "USR2"]),
         _ => return None,

@@ -21,6 +21,7 @@ mod refused;
 mod settings;
 mod switch;
 mod trace;
+mod vm;
 mod volumes;
 
 pub use capture::*;
@@ -40,6 +41,7 @@ pub use pflag::flatten;
 pub use ports::{Exposed, Published, check_port_count, container_port};
 pub use switch::*;
 pub use trace::*;
+pub use vm::*;
 
 use std::ffi::OsString;
 use std::path::PathBuf;
@@ -100,6 +102,9 @@ pub enum Command {
     Ps(PsArgs),
     /// Display detailed information on containers or networks
     Inspect(InspectArgs),
+    /// Connect virtual machines and DPDK applications
+    #[command(subcommand)]
+    Vm(VmCommand),
     /// Manage the cluster
     #[command(subcommand)]
     Cluster(ClusterCommand),

@@ -24,6 +24,7 @@ mod run;
 mod stream;
 mod switch;
 mod trace;
+mod vm;
 
 use outcome::each;
 
@@ -43,6 +44,7 @@ pub async fn execute(cli: Cli, commit: &str) -> Result<u8, Failure> {
         Command::Verb(verb) => verb_of_container(&client, verb).await,
         Command::Ps(args) => container::ps(&client, args).await,
         Command::Inspect(args) => inspect::inspect(&client, args).await,
+        Command::Vm(command) => vm::execute(&client, command).await,
         Command::Cluster(command) => cluster::execute(&client, command).await,
         Command::Node(command) => node::execute(&client, command).await,
         Command::Forward(args) => forward::execute(&client, args).await,

@@ -1,0 +1,157 @@
+//! Commands for virtual machines: add, options.
+
+use std::env::consts::ARCH;
+use std::process::Command;
+
+use vswitch_proto::api::{AddVm, Container, Created, EndpointSocket, Interfaces, SocketConfig};
+use vswitch_proto::command::SocketProtocol;
+use vswitch_proto::id::MacAddr;
+use vswitch_proto::qemu::{self, Nic, Qemu};
+
+use super::outcome::print_created;
+use super::run::resolve_default;
+use crate::args::{VmAddArgs, VmCommand, VmFormat, VmOptionsArgs};
+use crate::client::{Call, Client};
+use crate::failure::{CONFLICT, Failure, print, warn};
+
+/// The socket and the MAC address of a network device.
+type Device = (EndpointSocket, MacAddr);
+
+pub async fn execute(client: &Client, command: VmCommand) -> Result<u8, Failure> {
+    match command {
+        VmCommand::Add(args) => add(client, args).await,
+        VmCommand::Options(args) => options(client, args).await,
+    }
+}
+
+async fn add(client: &Client, args: VmAddArgs) -> Result<u8, Failure> {
+    let protocol = if args.stream { SocketProtocol::Stream } else { SocketProtocol::VhostUser };
+    let request = AddVm {
+        name: args.name,
+        sockets: SocketConfig { protocol, connect: args.connect, owner: args.owner },
+        labels: args.labels.into_iter().collect(),
+        networks: resolve_default(client, args.network.attachments().map_err(Failure::usage)?).await?,
+        publish: super::switch::port_requests(args.publish)?,
+    };
+    let created: Created = client.fetch(Call::post(&["vms"]).body(&request)).await?;
+    print_created(&created)
+}
+
+async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
+    let mut devices = Vec::new();
+    for vm in &args.vms {
+        devices.extend(devices_of(client, vm).await?);
+    }
+    let has_stream = devices.iter().any(|(socket, _)| socket.protocol == SocketProtocol::Stream);
+    print(match args.format {
+        VmFormat::Qemu => line(&for_qemu(&devices, &args)?)?,
+        _ if has_stream => {
+            return Err(Failure::usage(
+                "this format needs vhost-user: add the virtual machine without --stream",
+            ));
+        }
+        VmFormat::Dpdk => line(&for_dpdk(&devices))?,
+        VmFormat::Libvirt => for_libvirt(&devices),
+    })?;
+    Ok(0)
+}
+
+/// Fetches the network devices of a virtual machine, in the order of its interfaces.
+async fn devices_of(client: &Client, vm: &str) -> Result<Vec<Device>, Failure> {
+    let found: Container = client.fetch(Call::get(&["containers", vm])).await?;
+    let listed: Interfaces = client.fetch(Call::get(&["containers", &found.id, "interfaces"])).await?;
+    let devices = listed.interfaces.iter().filter_map(|interface| {
+        let settings = found.network_settings.networks.get(interface.network.as_ref()?.as_str())?;
+        Some((settings.socket.clone()?, interface.mac))
+    });
+    let devices: Vec<Device> = devices.collect();
+    if devices.is_empty() {
+        let remedy = match found.kind.as_str() {
+            "vm" => "connect it with 'vswitchctl network connect'",
+            _ => "specify a virtual machine that 'vswitchctl vm add' created",
+        };
+        return Err(Failure::new(CONFLICT, format_args!("{vm} has no sockets: {remedy}")));
+    }
+    Ok(devices)
+}
+
+/// Joins words for an unquoted command substitution, which a shell splits at whitespace and expands as file name patterns.
+fn line(words: &[String]) -> Result<String, Failure> {
+    match words.iter().find(|word| word.contains(|c: char| c.is_whitespace() || "*?[".contains(c))) {
+        Some(word) => Err(Failure::usage(format_args!(
+            "a shell would change the option {word:?}: avoid spaces and wildcards in interface names and in vswitchd's --socket"
+        ))),
+        None => Ok(words.join(" ") + "\n"),
+    }
+}
+
+fn for_qemu(devices: &[Device], args: &VmOptionsArgs) -> Result<Vec<String>, Failure> {
+    if args.memory < 1 << 20 {
+        return Err(Failure::usage("--memory is less than one megabyte: add a unit, as in 512m"));
+    }
+    let version = args.qemu_version.or_else(installed_qemu);
+    let version =
+        version.ok_or_else(|| Failure::usage("cannot find QEMU: specify its version with --qemu-version"))?;
+    let qemu = Qemu { version, has_kvm: args.kvm };
+    let mut words = qemu::shared_memory(args.memory);
+    if args.kvm {
+        words.extend(["-accel".into(), "kvm".into()]);
+    }
+    for (index, (socket, mac)) in devices.iter().enumerate() {
+        let EndpointSocket { path, protocol, connect, .. } = socket;
+        let model = args.model.as_str();
+        if *protocol == SocketProtocol::VhostUser && !model.starts_with("virtio-net") {
+            let message =
+                format!("{model} does not work with vhost-user: add the virtual machine with --stream");
+            return Err(Failure::usage(message));
+        }
+        let nic = Nic { socket: path, protocol: *protocol, is_server: *connect, mac: *mac, model };
+        words.extend(qemu.nic(index, &nic));
+    }
+    let is_stream_client =
+        |(socket, _): &Device| socket.protocol == SocketProtocol::Stream && !socket.connect;
+    if !qemu.reconnects_streams() && devices.iter().any(is_stream_client) {
+        warn("this QEMU does not reconnect when vswitchd restarts: add the virtual machine with --connect");
+    }
+    Ok(words)
+}
+
+fn installed_qemu() -> Option<(u32, u32)> {
+    // Red Hat's distributions keep QEMU outside the PATH.
+    [format!("qemu-system-{ARCH}"), "/usr/libexec/qemu-kvm".into()].into_iter().find_map(|program| {
+        let output = Command::new(program).arg("--version").output().ok()?;
+        qemu::parse_version(&String::from_utf8_lossy(&output.stdout))
+    })
+}
+
+fn for_dpdk(devices: &[Device]) -> Vec<String> {
+    if devices.iter().any(|(socket, _)| !socket.connect) {
+        warn("DPDK does not reconnect when vswitchd restarts: add the virtual machine with --connect");
+    }
+    let vdevs = devices.iter().enumerate().flat_map(|(index, (socket, mac))| {
+        let server = if socket.connect { ",server=1" } else { "" };
+        [
+            "--vdev".into(),
+            format!("net_virtio_user{index},path={},mac={mac},queue_size=1024{server}", socket.path),
+        ]
+    });
+    ["--no-pci".into(), "--no-huge".into()].into_iter().chain(vdevs).collect()
+}
+
+fn for_libvirt(devices: &[Device]) -> String {
+    let interfaces = devices.iter().map(|(socket, mac)| {
+        let path = socket.path.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;");
+        let source = match socket.connect {
+            true => "mode='server'/>",
+            false => "mode='client'>\n      <reconnect enabled='yes' timeout='1'/>\n    </source>",
+        };
+        format!(
+            "  <interface type='vhostuser'>\n    <mac address='{mac}'/>\n    <source type='unix' path='{path}' {source}\n    \
+             <model type='virtio'/>\n    <driver rx_queue_size='1024'/>\n  </interface>\n"
+        )
+    });
+    format!(
+        "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n<devices>\n{}</devices>\n",
+        interfaces.collect::<String>()
+    )
+}
