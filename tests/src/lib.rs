@@ -71,6 +71,7 @@ pub mod footprint;
 pub mod front_end;
 pub mod frr;
 pub mod fuzz;
+pub mod guest;
 pub mod host;
 pub mod http;
 pub mod hung;

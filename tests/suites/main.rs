@@ -94,5 +94,6 @@ mod traffic;
 mod upgrades;
 mod verbs;
 mod vm_devices;
+mod vms;
 mod vxlan_interop;
 mod wires;

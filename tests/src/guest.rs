@@ -1,0 +1,120 @@
+//! A Linux guest in QEMU, which a test controls through its serial console.
+//!
+//! QEMU emulates the processor, so the tests need no KVM. Booting takes several seconds of CPU time.
+
+use std::io::{BufRead, BufReader, Write};
+use std::os::unix::net::UnixStream;
+use std::path::Path;
+
+use anyhow::Context;
+
+use crate::Host;
+use crate::process::Process;
+use crate::wait::{DEADLINE, eventually};
+
+/// Directory with the guest's kernel, drivers and busybox, which `packaging/setup` downloads.
+const FILES: &str = "/var/cache/vswitch/guest";
+
+/// Script that builds `/tmp/initrd` from the files in the current directory. The guest runs each line that it reads from its
+/// console, and then prints the exit code. `/dhcp` is the event script for busybox's DHCP clients.
+const MAKE_INITRD: &str = r#"
+mkdir -p /tmp/guest/bin /tmp/guest/etc /tmp/guest/proc /tmp/guest/sys /tmp/guest/dev /tmp/guest/tmp
+cp busybox /tmp/guest/bin
+cp modules/*.ko /tmp/guest
+cd /tmp/guest
+cat >init <<'END'
+#!/bin/busybox sh
+/bin/busybox --install -s /bin
+mount -t proc proc /proc; mount -t sysfs sys /sys; mount -t devtmpfs dev /dev
+echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad
+for module in /*.ko; do insmod $module; done
+for interface in /sys/class/net/*; do ip link set ${interface##*/} up; done
+stty -echo
+printf '\nexit code 0\n'
+while read -r line; do sh -ec "$line" </dev/null; printf '\nexit code %s\n' $?; done
+END
+cat >dhcp <<'END'
+#!/bin/sh
+[ "$1" = bound ] || exit 0
+[ -z "$ipv6" ] || exec ip address add $ipv6/128 dev $interface
+ip link set $interface mtu $mtu
+ip address add $ip/$mask dev $interface
+echo "$hostname.$domain"
+[ -z "$router" ] || ip route | grep -q default || { ip route add default via $router; echo nameserver $dns >/etc/resolv.conf; }
+END
+chmod 0755 init dhcp
+find . | bin/busybox cpio -o -H newc >/tmp/initrd
+"#;
+
+/// Returns whether the guest's files exist. If they do not, prints that the test is skipped.
+pub fn is_available() -> bool {
+    let exists = Path::new(FILES).exists();
+    if !exists {
+        eprintln!("skipped: {FILES} is missing; packaging/setup test downloads it");
+    }
+    exists
+}
+
+/// Builds the guest's initramfs on a machine, and returns the QEMU options that boot it.
+pub fn boot_options(host: &Host) -> String {
+    host.sh(&format!("cd {FILES}\n{MAKE_INITRD}"));
+    format!(
+        "-accel tcg -nodefaults -display none -no-reboot -kernel {FILES}/vmlinuz -initrd /tmp/initrd \
+         -append 'console=ttyS0 loglevel=1 no_timer_check cryptomgr.notests mitigations=off panic=-1'"
+    )
+}
+
+pub struct Guest {
+    qemu: Process,
+    console: BufReader<UnixStream>,
+}
+
+impl Guest {
+    /// Boots a guest and waits for its shell. `prefix` is a command that runs QEMU, for example as another user.
+    pub fn boot(host: &Host, prefix: &[String], options: &str) -> Guest {
+        let boot = boot_options(host);
+        let script = format!("exec qemu-system-x86_64 {boot} -serial unix:/tmp/console,server=on {options}");
+        let words: Vec<&str> = prefix.iter().map(String::as_str).chain(["sh", "-c", &script]).collect();
+        let qemu = Process::spawn(host, &words);
+        let connect = || UnixStream::connect(host.path("/tmp/console")).with_context(|| qemu.output());
+        let console = eventually("QEMU has a console", connect);
+        console.set_read_timeout(Some(DEADLINE)).expect("the timeout is not zero");
+        let mut guest = Guest { qemu, console: BufReader::new(console) };
+        guest.read_result();
+        guest
+    }
+
+    /// Runs one line of shell commands in the guest, and returns the exit code and the trimmed output.
+    pub fn run(&mut self, line: &str) -> (i32, String) {
+        writeln!(self.console.get_mut(), "{line}").unwrap_or_else(|e| panic!("{e}: {}", self.qemu.output()));
+        self.read_result()
+    }
+
+    /// Runs commands that must succeed, and returns their output.
+    pub fn sh(&mut self, line: &str) -> String {
+        let (code, output) = self.run(line);
+        assert_eq!(code, 0, "`{line}` in the guest: {output}\nQEMU: {}", self.qemu.output());
+        output
+    }
+
+    /// Repeats commands until they succeed, and returns their output.
+    pub fn eventually(&mut self, line: &str) -> String {
+        eventually(&format!("`{line}` succeeds in the guest"), || match self.run(line) {
+            (0, output) => Ok(output),
+            (_, output) => anyhow::bail!("{output}\nQEMU: {}", self.qemu.output()),
+        })
+    }
+
+    fn read_result(&mut self) -> (i32, String) {
+        let mut output = String::new();
+        loop {
+            let mut line = String::new();
+            let read = self.console.read_line(&mut line);
+            assert!(matches!(read, Ok(1..)), "{read:?} after {output}\nQEMU: {}", self.qemu.output());
+            if let Some(code) = line.trim_end().strip_prefix("exit code ") {
+                return (code.parse().expect("an exit code is a number"), output.trim().into());
+            }
+            output.push_str(&line.replace('\r', ""));
+        }
+    }
+}

@@ -1,0 +1,170 @@
+//! Virtual machines as ports. Here, the tests themselves use the stream sockets; those in `with_users` boot real guests.
+
+use std::io::{Read, Write};
+use std::os::unix::net::UnixStream;
+
+use vswitch_proto::api::{Created, EndpointSocket, SocketStatus};
+use vswitch_proto::id::MacAddr;
+use vswitch_tests::ctl::assert_says;
+use vswitch_tests::packet::{Packet, frame, holds};
+use vswitch_tests::wait::{DEADLINE, wait_until};
+use vswitch_tests::{Host, Lab};
+
+mod with_users;
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+fn socket(host: &Host, vm: &str, network: &str) -> EndpointSocket {
+    host.endpoint(vm, network).socket.unwrap()
+}
+
+fn wait_for_status(host: &Host, vm: &str, network: &str, status: SocketStatus) {
+    wait_until(&format!("{vm} is {status:?}"), || socket(host, vm, network), |found| found.status == status);
+}
+
+/// Connects to a stream socket as its guest.
+fn plug(lab: &Lab, vm: &str, network: &str) -> UnixStream {
+    let stream = UnixStream::connect(lab.path(socket(lab, vm, network).path)).unwrap();
+    wait_for_status(lab, vm, network, SocketStatus::Running);
+    stream
+}
+
+fn send(mut stream: &UnixStream, source: MacAddr, payload: &[u8]) {
+    let frame = frame(MacAddr::BROADCAST, source, 0x88b5, payload);
+    stream.write_all(&[&(frame.len() as u32).to_be_bytes()[..], &frame].concat()).unwrap();
+}
+
+/// Reads frames from a stream socket up to the one that contains `marker`, and returns them.
+fn receive_until(mut stream: &UnixStream, marker: &[u8]) -> Vec<Vec<u8>> {
+    stream.set_read_timeout(Some(DEADLINE)).unwrap();
+    let mut frames: Vec<Vec<u8>> = Vec::new();
+    while !frames.last().is_some_and(|frame| holds(frame, marker)) {
+        let mut length = [0; 4];
+        stream.read_exact(&mut length).unwrap();
+        let mut frame = vec![0; u32::from_be_bytes(length) as usize];
+        stream.read_exact(&mut frame).unwrap();
+        frames.push(frame);
+    }
+    frames
+}
+
+#[test]
+fn a_virtual_machine_is_managed_like_a_container() {
+    let mut lab = Lab::new();
+    lab.ok(&words("network create --wire cable"));
+    lab.run_idle("c", &["--net=bridge", "--net=cable"]);
+    let id = lab.ok(&words("vm add --name vm --stream -l a=b"));
+    lab.ok(&words("network connect --interface wan cable vm"));
+    let directory = format!("/run/vswitch/vswitchd.vm/{}", &id[..12]);
+    assert_eq!(socket(&lab, "vm", "cable").path, format!("{directory}/wan.sock"));
+    assert_eq!(
+        lab.sh(&format!("cd {directory}; stat -c '%n %a' . *")),
+        ". 755\neth0.sock 600\nwan.sock 600\n"
+    );
+    assert_eq!(lab.ok(&words("ps -f label=a --format {{.Owner}},{{.Command}}")), "vm,\"stream\"\n");
+    assert_says(&lab.ctl(&words("trace c vm")).stdout, &["vm_disconnected"]);
+    assert!(lab.port("vm").up && lab.port("vm").link_down);
+
+    let (bridge, wire, mac) =
+        (plug(&lab, "vm", "bridge"), plug(&lab, "vm", "cable"), lab.mac("vm", "bridge"));
+    assert_eq!((lab.port("vm").path.as_str(), lab.port("vm").link_down), ("stream", false));
+    assert_says(&lab.ok(&words("trace vm c")), &["through eth0", "virtual machine", "delivered"]);
+    assert_says(&lab.ok(&words("trace vm 203.0.113.80 --tcp 80")), &["next hop 172.17.0.1"]);
+    let [at_bridge, at_wire] = ["eth0", "eth1"].map(|interface| Packet::open(&lab.netns("c"), interface));
+    let other = MacAddr([2, 0, 0, 0, 0, 9]);
+    send(&bridge, other, b"spoofed");
+    wait_until(
+        "doctor names the MAC address",
+        || lab.ctl(&["doctor"]).stdout,
+        |found| found.contains("02:00:00:00:00:09 instead of"),
+    );
+    lab.ok(&words("impair set vm:eth0 --loss 100%"));
+    send(&bridge, mac, b"impaired");
+    wait_until("the frame is lost", || lab.dropped("impair_loss"), |count| *count == 1);
+    lab.ok(&words("impair rm vm:eth0"));
+    lab.ok(&words("update --rate 1mbit vm"));
+    send(&bridge, mac, b"allowed");
+    let frames = at_bridge.drain_until(b"allowed");
+    assert!(!frames.iter().any(|frame| holds(frame, b"spoofed") || holds(frame, b"impaired")));
+    assert_eq!(lab.port("vm").rate, "1mbit");
+    send(&wire, other, b"any source");
+    at_wire.drain_until(b"any source");
+    at_wire.send(&frame(other, mac, 0x88b5, b"and back")).unwrap();
+    receive_until(&wire, b"and back");
+    assert_says(&lab.http("GET", "/metrics", "").body, &["vswitch_port_carrier{", "container=\"vm\""]);
+
+    // A length that no frame has closes the connection.
+    (&bridge).write_all(&[0xff; 4]).unwrap();
+    wait_for_status(&lab, "vm", "bridge", SocketStatus::Waiting);
+    assert_says(&lab.ctl(&["doctor"]).stdout, &["eth0 of vm", &socket(&lab, "vm", "bridge").error]);
+    lab.sh(&format!("rm {directory}/eth0.sock; mkdir /run/vswitch/vswitchd.vm/0123456789ab"));
+    assert_says(&lab.ctl(&["verify"]).stdout, &["eth0.sock is missing"]);
+    lab.kill9();
+    lab.start();
+    lab.ok(&words("rename vm renamed"));
+    send(&plug(&lab, "renamed", "bridge"), mac, b"restarted");
+    at_bridge.drain_until(b"restarted");
+    assert!(!lab.http("POST", "/v1/ports/migrate", "").body.contains("renamed"));
+    lab.ok(&words("network disconnect cable renamed"));
+    assert_eq!(lab.sh("cd /run/vswitch/vswitchd.vm; ls *"), "eth0.sock\n");
+    lab.ok(&words("rm renamed"));
+    assert_eq!(lab.sh("ls /run/vswitch/vswitchd.vm"), "");
+}
+
+#[test]
+fn options_are_printed_and_mistakes_are_explained() {
+    let lab = Lab::new();
+    lab.run_idle("c", &[]);
+    lab.ok(&words("vm add --name a --connect"));
+    lab.ok(&words("vm add --name s --stream"));
+    let (path, mac) = (socket(&lab, "a", "bridge").path, lab.mac("a", "bridge"));
+    assert_eq!(
+        lab.ok(&words("vm options a --format dpdk")),
+        format!(
+            "--no-pci --no-huge --vdev net_virtio_user0,path={path},mac={mac},queue_size=1024,server=1\n"
+        )
+    );
+    assert_says(&lab.ok(&words("vm options a --format libvirt")), &[&format!("path='{path}' mode='server'")]);
+    let old = lab.ctl(&words("vm options s --qemu-version 7.2 --model e1000 --kvm"));
+    assert_says(&(old.stdout + &old.stderr), &["-accel kvm", "-device e1000,", "does not reconnect"]);
+    for (command, code, message) in [
+        ("vm options a --qemu-version 9.2 --model e1000", 2, "--stream"),
+        ("vm options a --memory 512", 2, "add a unit"),
+        ("vm options s --format dpdk", 2, "needs vhost-user"),
+        ("vm options c", 4, "has no sockets"),
+        ("vm add --name a", 4, "already in use"),
+        ("vm add --name b --net host", 2, "cannot give it a socket"),
+        ("vm add --name b --owner no-such-user", 2, "there is no user"),
+        ("stop a", 2, "is a virtual machine"),
+        ("forward a 8080:80", 2, "publish"),
+    ] {
+        assert_says(&lab.fails(&words(command), code), &[message]);
+    }
+    lab.sh("chmod 0777 /run/vswitch/vswitchd.vm");
+    assert_says(&lab.fails(&words("vm add --name b"), 1), &["only vswitchd can write to"]);
+    assert_eq!(lab.names(), ["s", "a", "c"]);
+}
+
+#[test]
+fn a_container_that_runs_a_virtual_machine_has_sockets_instead_of_interfaces() {
+    let mut lab = Lab::new();
+    let request = r#"{"name": "node", "sockets": {"protocol": "stream"},
+        "command": ["sh", "-c", "test -S /run/vswitch-vm/eth0.sock && exec sleep 100000"]}"#;
+    lab.http("POST", "/v1/containers", request).parsed::<Created>();
+    lab.ok(&words("restart -t 0 node"));
+    lab.kill9();
+    lab.start();
+    lab.ok(&words("network create second"));
+    lab.ok(&words("network connect second node"));
+    assert_eq!(
+        lab.exec_ok("node", &["sh", "-c", "echo $(ls /sys/class/net /run/vswitch-vm | grep -v :)"]),
+        "eth0.sock eth1.sock lo\n"
+    );
+    let _inside = UnixStream::connect(lab.file("node", "/run/vswitch-vm/eth0.sock")).unwrap();
+    wait_for_status(&lab, "node", "bridge", SocketStatus::Running);
+    assert_says(&lab.ok(&["verify"]), &["No problems."]);
+    lab.ok(&words("rm -f node"));
+    assert_eq!(lab.sh("ls /run/vswitch/vswitchd.vm"), "");
+}
