@@ -9,7 +9,9 @@ use vswitch_tests::pages::machine::{Machines, Reader};
 use vswitch_tests::pages::{Page, Step};
 
 /// Prefixes of commands that the test machines cannot run, each with the reason or with the test that covers the command.
-const ELSEWHERE: [(&str, &str); 3] = [
+const ELSEWHERE: [(&str, &str); 5] = [
+    ("qemu-system-x86_64 ", "it needs a disk image; the suite `vms` boots guests with the same options"),
+    ("dpdk-testpmd ", "the benchmark runs it"),
     ("make ", "CI runs `make lint` and `make test`; `packaging/install` changes the machine that it runs on"),
     ("apt install ", "it installs what `make deb` has built"),
     (PERF, "it measures for minutes; `arguments_in_sentences_are_understood` reads its arguments"),
@@ -48,6 +50,7 @@ pages! {
     host: "docs/host.md", Root;
     impair: "docs/impair.md", Root;
     outbound: "docs/outbound.md", Root;
+    vms: "docs/vms.md", Root;
     wires: "docs/wires.md", Root;
     troubleshooting: "docs/troubleshooting.md", Root;
     monitoring: "docs/monitoring.md", Root;

@@ -55,6 +55,7 @@ pub const GROUPS: &[(&str, &[Route])] = &[
         ("POST /v1/containers?rows=integer&columns=integer", json::<Run>(), json::<Created>(),
             "Create a container and, unless `start` is false, start it. `rows` and `columns` set the terminal size."),
         ("POST /v1/containers/adopt", json::<Adopt>(), json::<Created>(), "Register an existing network namespace as a container."),
+        ("POST /v1/vms", json::<AddVm>(), json::<Created>(), "Register a virtual machine as a container, and create its sockets."),
         ("GET /v1/containers/{container}", Empty, json::<Container>(), "Inspect a container."),
         ("DELETE /v1/containers/{container}?force=boolean&unclaimed=boolean", Empty, Empty, "Remove a container."),
         ("POST /v1/containers/{container}/start", Empty, json::<Warned>(), "Start a container."),
