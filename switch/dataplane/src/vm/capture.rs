@@ -13,6 +13,7 @@ use arc_swap::ArcSwap;
 use nix::sys::socket::{
     AddressFamily, MsgFlags, SockFlag, SockType, recvmsg, sendmsg, setsockopt, socketpair, sockopt,
 };
+use vswitch_datapath::forward::coalesce;
 use vswitch_proto::wire::vnet_hdr::HEADER_BYTES;
 use vswitch_sys::lock;
 use vswitch_sys::packet::{ReceivedFrame, VNET_BYTES};
@@ -20,8 +21,8 @@ use vswitch_sys::packet::{ReceivedFrame, VNET_BYTES};
 /// Size of a capture's queue. Without privileges, `net.core.wmem_max` limits it.
 const QUEUE_BYTES: usize = 4 << 20;
 
-/// Maximum number of slices in a record. The NAT gateway's frames have the most slices, fewer than 20.
-const PIECES_MAX: usize = 32;
+/// Maximum number of slices in a record. A frame that was coalesced from a tunnel has the most slices, one for each segment.
+const PIECES_MAX: usize = 4 + coalesce::SEGMENTS_MAX;
 
 #[derive(Debug)]
 struct Queue {
