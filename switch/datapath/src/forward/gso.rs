@@ -110,8 +110,8 @@ impl Segmenter {
     ) -> Result<(), DropReason> {
         let template = Template::new(vxlan, frame).ok_or(DropReason::TunnelUnsegmentable)?;
         let segment_bytes = usize::from(frame.vnet().gso_size);
-        let payload = &frame.bytes()[template.frame_header_bytes()..];
-        let datagram_bytes = template.bytes() + segment_bytes.min(payload.len());
+        let payload = &frame.bytes()[template.bytes - vxlan.len()..];
+        let datagram_bytes = template.bytes + segment_bytes.min(payload.len());
         if datagram_bytes > SEND_BYTES_MAX {
             return Err(DropReason::TunnelTooBig);
         }
@@ -129,7 +129,7 @@ impl Segmenter {
             }
             let mut slices = [IoSlice::new(&[]); 2 * DATAGRAMS_MAX];
             for (index, (pair, header)) in group.clone().zip(slices.chunks_mut(2).zip(self.slab.iter())) {
-                pair[0] = IoSlice::new(&header[..template.bytes()]);
+                pair[0] = IoSlice::new(&header[..template.bytes]);
                 pair[1] = IoSlice::new(piece(payload, segment_bytes, index));
             }
             send(&Datagrams::pairs(&slices[..2 * group.len()]));
@@ -152,91 +152,104 @@ struct SegmentPosition {
     offset: usize,
 }
 
-/// The headers of a frame that are repeated for each segment.
-struct Template<'a> {
-    vxlan: &'a [u8; vxlan::HEADER_BYTES],
-    frame_headers: &'a [u8],
-    headers: Headers,
-    is_tcp: bool,
+/// The headers of a frame that are repeated for each segment. The fields that differ between segments are zero.
+struct Template {
+    /// The VXLAN header, followed by the frame's headers.
+    header: [u8; HEADER_BYTES_MAX],
+    bytes: usize,
+    network_at: usize,
+    transport_at: usize,
+    /// The IP ID of the first segment and the sum of the IP header, or `None` for IPv6.
+    ipv4: Option<(u16, Sum)>,
+    /// The sequence number and the flags of the frame, or `None` for UDP.
+    tcp: Option<(u32, u8)>,
+    /// Sum of the transport header and of the pseudo-header without its length.
+    transport_sum: Sum,
 }
 
-impl<'a> Template<'a> {
+impl Template {
     /// Extracts the headers of a GSO frame, or returns `None` if the frame cannot be segmented.
-    fn new(vxlan: &'a [u8; vxlan::HEADER_BYTES], frame: &Frame<'a>) -> Option<Template<'a>> {
+    fn new(vxlan: &[u8; vxlan::HEADER_BYTES], frame: &Frame<'_>) -> Option<Template> {
         let bytes = frame.bytes();
         // With a routing header, the checksum covers the final destination instead of the one in the IP header.
         let headers = Headers::parse(bytes).filter(|headers| !headers.is_routed)?;
-        let transport = &bytes[headers.transport_at..];
         let (is_tcp, transport_bytes) = match frame.vnet().gso_type {
-            GSO_TCPV4 | GSO_TCPV6 => (true, tcp_header_bytes(transport)?),
+            GSO_TCPV4 | GSO_TCPV6 => (true, tcp_header_bytes(&bytes[headers.transport_at..])?),
             GSO_UDP_L4 => (false, UDP_HEADER_BYTES),
             _ => return None,
         };
         let frame_headers = bytes.get(..headers.transport_at + transport_bytes)?;
-        let fits = vxlan.len() + frame_headers.len() <= HEADER_BYTES_MAX;
-        fits.then_some(Template { vxlan, frame_headers, headers, is_tcp })
+        let mut header = [0; HEADER_BYTES_MAX];
+        header[..vxlan.len()].copy_from_slice(vxlan);
+        let copy = header[vxlan.len()..].get_mut(..frame_headers.len())?;
+        copy.copy_from_slice(frame_headers);
+        let (ip, transport) =
+            copy[headers.network_at..].split_at_mut(headers.transport_at - headers.network_at);
+        let ipv4 = (!headers.is_ipv6).then(|| {
+            let identification = u16::from_be_bytes([ip[4], ip[5]]);
+            ip[2..6].fill(0);
+            ip[10..12].fill(0);
+            (identification, Sum::default().bytes(ip))
+        });
+        let tcp = is_tcp.then(|| {
+            let sequence = u32::from_be_bytes([transport[4], transport[5], transport[6], transport[7]]);
+            transport[TCP_CHECKSUM_AT.into()..][..2].fill(0);
+            (sequence, std::mem::take(&mut transport[TCP_FLAGS_AT]))
+        });
+        // These bytes hold TCP's sequence number, or UDP's length and checksum.
+        transport[4..8].fill(0);
+        let transport_sum =
+            Sum::pseudo_header(headers.addresses(bytes), headers.protocol, 0).bytes(transport);
+        Some(Template {
+            header,
+            bytes: vxlan.len() + frame_headers.len(),
+            network_at: vxlan.len() + headers.network_at,
+            transport_at: vxlan.len() + headers.transport_at,
+            ipv4,
+            tcp,
+            transport_sum,
+        })
     }
 
-    fn frame_header_bytes(&self) -> usize {
-        self.frame_headers.len()
-    }
-
-    fn bytes(&self) -> usize {
-        self.vxlan.len() + self.frame_headers.len()
-    }
-
+    /// Writes the headers of a segment. The checksums are computed from the fields' values, because reading back bytes that
+    /// were just written stalls the CPU.
     fn write(&self, slot: &mut [u8; HEADER_BYTES_MAX], position: SegmentPosition, payload: &[u8]) {
-        let (vxlan, header) = slot.split_at_mut(self.vxlan.len());
-        vxlan.copy_from_slice(self.vxlan);
-        let header = &mut header[..self.frame_headers.len()];
-        header.copy_from_slice(self.frame_headers);
-        let (lower, transport) = header.split_at_mut(self.headers.transport_at);
-        let transport_bytes = transport.len() + payload.len();
-        if self.headers.is_ipv6 {
-            self.write_ipv6(lower, transport_bytes);
+        slot[..self.bytes].copy_from_slice(&self.header[..self.bytes]);
+        let mut put = |at: usize, value: u16| slot[at..at + 2].copy_from_slice(&value.to_be_bytes());
+        // The casts are safe, because a datagram has at most `SEND_BYTES_MAX` bytes.
+        let packet_bytes = (self.bytes - self.network_at + payload.len()) as u16;
+        let transport_bytes = (self.bytes - self.transport_at + payload.len()) as u16;
+        if let Some((first, sum)) = self.ipv4 {
+            let identification = first.wrapping_add(position.index as u16);
+            put(self.network_at + 2, packet_bytes);
+            put(self.network_at + 4, identification);
+            put(self.network_at + 10, sum.number(packet_bytes).number(identification).checksum());
         } else {
-            self.write_ipv4(lower, transport_bytes, position.index);
+            put(self.network_at + 4, packet_bytes - IPV6_HEADER_BYTES as u16);
         }
-        let addresses = self.headers.addresses(self.frame_headers);
-        let pseudo = Sum::pseudo_header(addresses, self.headers.protocol, transport_bytes);
-        let checksum_at = if self.is_tcp {
-            write_tcp(transport, position);
-            usize::from(TCP_CHECKSUM_AT)
-        } else {
-            transport[4..6].copy_from_slice(&(transport_bytes as u16).to_be_bytes());
-            usize::from(UDP_CHECKSUM_AT)
+        let sum = self.transport_sum.number(transport_bytes).bytes(payload);
+        let Some((first, mut flags)) = self.tcp else {
+            put(self.transport_at + 4, transport_bytes);
+            put(
+                self.transport_at + usize::from(UDP_CHECKSUM_AT),
+                sum.number(transport_bytes).checksum_not_zero(),
+            );
+            return;
         };
-        transport[checksum_at..][..2].fill(0);
-        let sum = pseudo.bytes(transport).bytes(payload);
-        let checksum = if self.is_tcp { sum.checksum() } else { sum.checksum_not_zero() };
-        transport[checksum_at..][..2].copy_from_slice(&checksum.to_be_bytes());
-    }
-
-    fn write_ipv4(&self, lower: &mut [u8], transport_bytes: usize, index: usize) {
-        let ip = &mut lower[self.headers.network_at..];
-        let length = (ip.len() + transport_bytes) as u16;
-        let identification = u16::from_be_bytes([ip[4], ip[5]]).wrapping_add(index as u16);
-        ip[2..4].copy_from_slice(&length.to_be_bytes());
-        ip[4..6].copy_from_slice(&identification.to_be_bytes());
-        ip[10..12].fill(0);
-        let checksum = Sum::default().bytes(ip).checksum();
-        ip[10..12].copy_from_slice(&checksum.to_be_bytes());
-    }
-
-    fn write_ipv6(&self, lower: &mut [u8], transport_bytes: usize) {
-        let ip = &mut lower[self.headers.network_at..];
-        let length = ip.len() - IPV6_HEADER_BYTES + transport_bytes;
-        ip[4..6].copy_from_slice(&(length as u16).to_be_bytes());
-    }
-}
-
-fn write_tcp(tcp: &mut [u8], position: SegmentPosition) {
-    let first = u32::from_be_bytes([tcp[4], tcp[5], tcp[6], tcp[7]]);
-    tcp[4..8].copy_from_slice(&first.wrapping_add(position.offset as u32).to_be_bytes());
-    if position.index > 0 {
-        tcp[TCP_FLAGS_AT] &= !TCP_CWR;
-    }
-    if !position.is_last {
-        tcp[TCP_FLAGS_AT] &= !(TCP_FIN | TCP_PSH);
+        if position.index > 0 {
+            flags &= !TCP_CWR;
+        }
+        if !position.is_last {
+            flags &= !(TCP_FIN | TCP_PSH);
+        }
+        let sequence = first.wrapping_add(position.offset as u32);
+        let (high, low) = ((sequence >> 16) as u16, sequence as u16);
+        put(self.transport_at + 4, high);
+        put(self.transport_at + 6, low);
+        put(
+            self.transport_at + usize::from(TCP_CHECKSUM_AT),
+            sum.number(high).number(low).number(flags.into()).checksum(),
+        );
+        slot[self.transport_at + TCP_FLAGS_AT] = flags;
     }
 }
