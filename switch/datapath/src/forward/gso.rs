@@ -22,7 +22,9 @@ use vswitch_proto::wire::vnet_hdr::{GSO_TCPV4, GSO_TCPV6, GSO_UDP_L4};
 use vswitch_proto::wire::vxlan;
 
 use crate::drops::DropReason;
-use crate::frame::headers::{Headers, IPV6_HEADER_BYTES, UDP_HEADER_BYTES, tcp_header_bytes};
+use crate::frame::headers::{
+    Headers, IPV6_HEADER_BYTES, PROTOCOL_TCP, TCP_HEADER_BYTES_MIN, UDP_HEADER_BYTES, tcp_header_bytes,
+};
 use crate::frame::{DATAGRAMS_MAX, Datagrams, Frame, SEND_BYTES_MAX, TCP_CHECKSUM_AT, UDP_CHECKSUM_AT};
 
 /// Maximum length of a segment's headers: VXLAN, Ethernet, IPv6 with 120 bytes of extension headers, and TCP with 40 bytes of
@@ -42,6 +44,25 @@ pub fn frame_bytes(mtu: u32, encapsulation: Encapsulation) -> u32 {
     let datagram_bytes = (vxlan::HEADER_BYTES + HEADER_BYTES) as u32 + mtu + encapsulation.added_bytes();
     let at_once = (SEND_BYTES_MAX as u32 / datagram_bytes).clamp(1, DATAGRAMS_MAX as u32);
     (at_once * mtu.saturating_sub(INNER) + KEPT).min(65_536)
+}
+
+/// Whether a frame is a TCP segment with an MD5 signature (RFC 2385) or an authentication option (RFC 5925).
+pub fn is_signed(frame: &Frame<'_>) -> bool {
+    const END: u8 = 0;
+    const NO_OPERATION: u8 = 1;
+    const MD5: u8 = 19;
+    const AUTHENTICATION: u8 = 29;
+    let headers = Headers::parse(frame.bytes()).filter(|headers| headers.protocol == PROTOCOL_TCP);
+    let tcp = headers.map_or(&[][..], |headers| &frame.bytes()[headers.transport_at..]);
+    let mut options = tcp_header_bytes(tcp).map_or(&[][..], |bytes| &tcp[TCP_HEADER_BYTES_MIN..bytes]);
+    loop {
+        options = match options {
+            [MD5 | AUTHENTICATION, ..] => return true,
+            [NO_OPERATION, rest @ ..] => rest,
+            [] | [_] | [END, ..] | [_, 0 | 1, ..] => return false,
+            [_, bytes, ..] => options.get(usize::from(*bytes)..).unwrap_or_default(),
+        };
+    }
 }
 
 pub(super) const TCP_FLAGS_AT: usize = 13;

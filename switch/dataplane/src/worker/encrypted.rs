@@ -6,6 +6,7 @@ use std::time::Instant;
 
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::DropReason;
+use vswitch_datapath::forward::gso::is_signed;
 use vswitch_datapath::forward::vxlan::flow_hash;
 use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_datapath::frame::packet::Packet;
@@ -34,9 +35,7 @@ impl TxContext<'_> {
         let mut cost = Cost::default();
         let sent = keys.route(self.now, vtep).map_err(DropReason::from).and_then(|route| {
             let mtu = route.inner_mtu().unwrap_or(u32::MAX);
-            let Some(frame) =
-                frame.fit_into(mtu as usize).or_else(|| frame.fit_into(mtu_min(frame) as usize))
-            else {
+            let Some(frame) = fit_into(frame, mtu).or_else(|| fit_into(frame, mtu_min(frame))) else {
                 cost += sender.and_then(|port| report_too_big(output, port, frame, mtu)).unwrap_or_default();
                 return Err(DropReason::TunnelTooBig);
             };
@@ -57,6 +56,12 @@ impl TxContext<'_> {
         }
         cost
     }
+}
+
+/// Like [`Frame::fit_into`], but never splits a signed TCP segment, because the receiver would reject every piece.
+fn fit_into<'a>(frame: &Frame<'a>, mtu: u32) -> Option<Frame<'a>> {
+    let is_split = |fitted: &Frame<'_>| fitted.vnet().is_gso() && !frame.vnet().is_gso();
+    frame.fit_into(mtu as usize).filter(|fitted| !(is_split(fitted) && is_signed(frame)))
 }
 
 /// Returns the smallest path MTU that the sender of a frame accepts. Packets up to this size are sent whatever the measured MTU is,
