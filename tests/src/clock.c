@@ -1,4 +1,5 @@
-/* Preload library (LD_PRELOAD) that sets the real-time clock of a process ahead by CLOCK_AHEAD_S seconds. */
+/* Preload library (LD_PRELOAD) that sets the real-time clock of a process ahead by CLOCK_AHEAD_S seconds.
+ * Once the file /tmp/suspended exists, the clocks show that the machine was suspended for a day. */
 #define _GNU_SOURCE
 #include <stdlib.h>
 #include <sys/syscall.h>
@@ -12,5 +13,7 @@ int clock_gettime(clockid_t clock, struct timespec *now)
 
     if (!result && clock == CLOCK_REALTIME && ahead)
         now->tv_sec += atol(ahead);
+    if (!result && clock == CLOCK_BOOTTIME && !access("/tmp/suspended", F_OK))
+        now->tv_sec += 86400;
     return result;
 }

@@ -38,8 +38,8 @@ pub struct Lab {
     missing: String,
     /// Whether the daemon pretends to be the next version.
     is_next: bool,
-    /// Environment variable that sets the offset of the daemon's clock from the machine's clock. Empty if there is no offset.
-    clock: String,
+    /// Additional environment variables of the daemon that is being started, each as `NAME=VALUE`.
+    environment: Vec<String>,
     /// Maximum number of file descriptors of the daemon; `None` for the default.
     descriptors: Option<u32>,
     arguments: Vec<String>,
@@ -103,7 +103,7 @@ impl Lab {
             daemon: None,
             missing: String::new(),
             is_next: false,
-            clock: String::new(),
+            environment: Vec::new(),
             descriptors: None,
             arguments,
             has_own_pools: false,
@@ -137,8 +137,9 @@ impl Lab {
         assert!(self.daemon.is_none(), "the daemon runs already");
         let limit = self.descriptors.map(|descriptors| format!("--nofile={descriptors}:{descriptors}"));
         let mut command = match (self.missing.as_str(), &limit) {
-            ("", None) if !self.clock.is_empty() => {
-                vec!["env", "LD_PRELOAD=/tmp/clock.so", &self.clock, "/mnt/vswitchd"]
+            ("", None) if !self.environment.is_empty() => {
+                let variables = self.environment.iter().map(String::as_str);
+                ["env"].into_iter().chain(variables).chain(["/mnt/vswitchd"]).collect()
             }
             ("", None) if self.is_next => vec!["env", "VSWITCH_PRETEND_NEXT_VERSION=1", "/mnt/vswitchd"],
             ("", None) => vec!["vswitchd"],
@@ -190,9 +191,14 @@ impl Lab {
         let compile = ["cc", "-shared", "-fPIC", "-x", "c", "-o", "/tmp/clock.so", "-"];
         let compiled = self.host.run_with_input(&compile, include_bytes!("clock.c"));
         assert_eq!(compiled.code, 0, "`packaging/setup test` installs cc: {compiled:?}");
-        self.clock = format!("CLOCK_AHEAD_S={seconds}");
+        self.start_with_environment(&["LD_PRELOAD=/tmp/clock.so", &format!("CLOCK_AHEAD_S={seconds}")]);
+    }
+
+    /// Starts the daemon with additional environment variables, each as `NAME=VALUE`. Later starts do not have them.
+    pub fn start_with_environment(&mut self, variables: &[&str]) {
+        self.environment = variables.iter().map(|&variable| variable.into()).collect();
         self.start();
-        self.clock.clear();
+        self.environment.clear();
     }
 
     /// Runs the current version of the daemon, which must refuse to start, and returns its error message.
