@@ -8,9 +8,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use nix::time::{ClockId, clock_gettime};
 use tokio::time::{sleep, sleep_until};
 use vswitch_datapath::encryption::{
-    Action, CALL_TIMEOUT, Keyring, Local, Member, PeerState, PeerStatus, cpu_has_aes,
+    Action, CALL_TIMEOUT, Cipher, Keyring, Local, Member, PeerState, PeerStatus,
 };
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig, UnderlayError};
 use vswitch_proto::api::{EncryptedPeers, ProblemArea, Severity};
@@ -27,6 +28,8 @@ const GRACE: Duration = Duration::from_secs(3);
 const REPLY_AGE_MAX: Duration = Duration::from_secs(5);
 /// Time for which [`check_result`] waits for missing replies.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
+/// Time in system suspend after which all keys are replaced. The keyring's clock stops during suspend, so it cannot tell their age.
+const SUSPEND_MAX: Duration = Duration::from_secs(1);
 /// Maximum number of nodes that a message lists by name.
 const NAMED_MAX: usize = 3;
 
@@ -74,6 +77,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
     });
     let mut cluster = daemon.cluster.watch();
     let mut failing_since = BTreeMap::new();
+    let mut ciphers = BTreeMap::new();
     loop {
         cluster.mark_unchanged();
         drive(&daemon, |_, _| ());
@@ -83,6 +87,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
             (state.keyring.status(now), state.keyring.next_poll(now), state.is_open.clone())
         };
         let has_timers = !peers.is_empty();
+        ciphers = log_new_ciphers(&ciphers, &peers);
         let failing = peers.iter().filter(|peer| peer.state != PeerState::Established);
         failing_since =
             failing.map(|peer| (peer.node, failing_since.get(&peer.node).copied().unwrap_or(now))).collect();
@@ -106,6 +111,15 @@ pub async fn keep(daemon: Arc<Daemon>) {
     }
 }
 
+/// Returns the cipher of each peer that has keys, and logs those that differ from `before`.
+fn log_new_ciphers(before: &BTreeMap<NodeId, Cipher>, peers: &[PeerStatus]) -> BTreeMap<NodeId, Cipher> {
+    let ciphers: BTreeMap<_, _> = peers.iter().filter_map(|peer| Some((peer.node, peer.cipher?))).collect();
+    for (node, cipher) in ciphers.iter().filter(|(node, cipher)| before.get(node) != Some(cipher)) {
+        tracing::info!("exchanged {cipher} keys with node {}", node.0);
+    }
+    ciphers
+}
+
 /// Runs [`drive`] from outside the task [`keep`], and wakes that task.
 fn change<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T) -> T {
     let result = drive(daemon, work);
@@ -123,12 +137,22 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
         seen.shared.nodes().map(|node| Member { node: node.id, vtep: node.info.vtep, is_wanted: true });
     state.keyring.configure(now, local, members);
     let dropped = daemon.cluster.key_exchange().dropped_authorities();
-    if std::mem::replace(&mut state.dropped_authorities, dropped) != dropped {
+    let suspended = time_suspended();
+    if state.dropped_authorities != dropped || suspended > state.suspended + SUSPEND_MAX {
+        (state.dropped_authorities, state.suspended) = (dropped, suspended);
         state.keyring.drop_all(now);
     }
     let result = work(&mut state.keyring, now);
     state.keyring.poll(now).into_iter().for_each(|action| execute(daemon, action));
     result
+}
+
+/// Returns the total time for which the host has been suspended since it booted.
+fn time_suspended() -> Duration {
+    let read = |clock| clock_gettime(clock).map_or(Duration::ZERO, Duration::from);
+    // In this order, a delay between the two readings cannot be mistaken for a suspend.
+    let since_boot = read(ClockId::CLOCK_BOOTTIME);
+    since_boot.saturating_sub(read(ClockId::CLOCK_MONOTONIC))
 }
 
 fn execute(daemon: &Arc<Daemon>, action: Action) {
@@ -156,7 +180,7 @@ fn local(daemon: &Daemon, seen: &Snapshot) -> Option<Local> {
         cluster: daemon.cluster.id()?,
         node: me.id,
         address: SocketAddr::new(me.info.vtep, port),
-        has_aes: cpu_has_aes(),
+        has_aes: daemon.keys.has_aes,
         underlay_mtu: daemon.settings().underlay_mtu,
     })
 }
@@ -184,9 +208,9 @@ pub async fn check_result(daemon: &Daemon) -> Option<String> {
     let deadline = Instant::now() + REPLY_TIMEOUT;
     let is_silent = |peer: &&PeerStatus| peer.answered_at.is_none_or(|at| at.elapsed() > REPLY_AGE_MAX);
     loop {
-        let message = unanswered(&daemon.snapshot(), status(daemon).iter().filter(is_silent));
-        if message.is_none() || Instant::now() >= deadline {
-            return message;
+        let peers = status(daemon);
+        if !peers.iter().any(|peer| is_silent(&peer)) || Instant::now() >= deadline {
+            return unanswered(&daemon.snapshot(), peers.iter().filter(is_silent));
         }
         sleep(REPLY_TIMEOUT / 10).await;
     }
@@ -215,14 +239,14 @@ fn problem(seen: &Snapshot, peers: &[PeerStatus]) -> Option<(Severity, String)> 
     Some((Severity::Warning, message))
 }
 
-/// Returns a message about those of the silent peers that have keys and can be called.
+/// Returns a message about those of the silent peers that are running, because they have exchanged keys since their last reply.
 fn unanswered<'a>(seen: &Snapshot, silent: impl Iterator<Item = &'a PeerStatus>) -> Option<String> {
-    let silent: Vec<_> = silent.filter(|peer| peer.address.is_some() && peer.call_error.is_none()).collect();
+    let is_running = |peer: &&PeerStatus| peer.exchanged_at > peer.answered_at && peer.call_error.is_none();
+    let silent: Vec<_> = silent.filter(|peer| peer.address.is_some()).filter(is_running).collect();
     let port = silent.first()?.address?.port();
     let nodes = names(seen, silent.iter().map(|peer| peer.node));
     Some(format!(
-        "encrypted packets to or from {nodes} are lost: if vswitchd runs there, open UDP port {port} in the firewalls on and \
-         between the hosts"
+        "encrypted packets to or from {nodes} are lost: open UDP port {port} in the firewalls on and between the hosts"
     ))
 }
 

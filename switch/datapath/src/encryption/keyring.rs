@@ -139,7 +139,7 @@ impl Keyring {
 
     /// Starts a check of the path to every wanted peer. The results appear in [`Keyring::status`].
     pub fn check_paths(&mut self, now: Instant) {
-        self.peers.values_mut().for_each(|peer| peer.path.check(now));
+        self.peers.values_mut().for_each(|peer| peer.check_path(now));
     }
 
     /// Runs the timers and returns the actions that are due.

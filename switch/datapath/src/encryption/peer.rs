@@ -17,6 +17,8 @@ pub(super) const ASSOCIATIONS_MAX: usize = 4;
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
 /// Time without an echo reply after which the peer is called again.
 const ANSWER_TIMEOUT: Duration = Duration::from_secs(25);
+/// Time without an echo reply after which the peer is called if the check was requested; see [`Peer::check_path`].
+const CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time after which an association that neither node sends with is removed. It exceeds [`ANSWER_TIMEOUT`], so a peer that still
 /// sends with a removed association has already noticed that it needs a new one.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(30);
@@ -46,6 +48,8 @@ pub struct PeerStatus {
     pub cipher: Option<Cipher>,
     /// Time of the peer's latest echo reply, which proves that UDP passes in both directions.
     pub answered_at: Option<Instant>,
+    /// Time of the latest key exchange, which proves that the peer was running.
+    pub exchanged_at: Option<Instant>,
     /// Size of the largest outer IP packet that reaches the peer, if that is less than the interface's MTU.
     pub path_mtu: Option<u32>,
     /// Whether a check of the path is still running, so that `path_mtu` may be about to change.
@@ -86,6 +90,9 @@ pub(super) struct Peer {
     /// The association that the workers sent with at the last poll, and the time since which they have done so.
     current: Option<(Arc<Association>, Instant)>,
     exchanges: u64,
+    exchanged_at: Option<Instant>,
+    /// Time of the latest requested check of the path, until a key exchange succeeds.
+    checked_at: Option<Instant>,
 }
 
 impl Peer {
@@ -101,6 +108,8 @@ impl Peer {
             entries: Vec::new(),
             current: None,
             exchanges: 0,
+            exchanged_at: None,
+            checked_at: None,
         }
     }
 
@@ -144,6 +153,13 @@ impl Peer {
         });
         (self.failed_calls, self.call_error) = (0, None);
         self.exchanges += 1;
+        (self.exchanged_at, self.checked_at) = (Some(now), None);
+    }
+
+    /// Starts a check of the path. If the peer does not reply promptly, it is called, which shows whether it is running at all.
+    pub(super) fn check_path(&mut self, now: Instant) {
+        self.path.check(now);
+        self.checked_at = Some(now);
     }
 
     pub(super) fn fail_call(&mut self, now: Instant, reason: String) {
@@ -227,9 +243,10 @@ impl Peer {
         // One node waits slightly longer, so that a routine renewal takes one call instead of two.
         let delay = if renews_first { Duration::ZERO } else { limits.renew_after / 64 };
         let renewal = current.created_at + limits.renew_after + delay;
-        let silence =
-            self.path.answered_at.map_or(*since, |answered_at| answered_at.max(*since)) + ANSWER_TIMEOUT;
-        Some(renewal.min(silence).max(self.call_timer.due))
+        let heard_at = self.path.answered_at.map_or(*since, |answered_at| answered_at.max(*since));
+        let due = renewal.min(heard_at + ANSWER_TIMEOUT);
+        let unanswered_check = self.checked_at.filter(|checked_at| *checked_at > heard_at);
+        Some(unanswered_check.map_or(due, |at| due.min(at + CHECK_TIMEOUT)).max(self.call_timer.due))
     }
 
     /// Returns the time at which the next echo request is due or the next reply is expected.
@@ -255,6 +272,7 @@ impl Peer {
             address: shown.map(|association| association.address),
             cipher: shown.map(|association| association.cipher),
             answered_at,
+            exchanged_at: self.exchanged_at,
             path_mtu: self.path.reduced_mtu(),
             is_checking: self.path.is_checking(),
             exchanges: self.exchanges,
