@@ -1,5 +1,6 @@
 //! Encrypted overlay networks. The tests search the cables between the hosts for a marker that the containers exchange.
 
+use std::collections::BTreeSet;
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, TcpListener, TcpStream, UdpSocket};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,9 +8,12 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::ensure;
+use serde_json::json;
 use vswitch_proto::api::ClusterFounded;
 use vswitch_proto::id::MacAddr;
+use vswitch_proto::wire::checksum::Sum;
 use vswitch_tests::cluster::{address, address_v6, daemon, join_request_to};
+use vswitch_tests::cni::Pod;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::netns::inside;
@@ -42,6 +46,26 @@ impl Cables {
         let frames = self.drain();
         assert!(frames.iter().any(|frame| is_encrypted(frame)), "{what}: no encrypted packet was seen");
         assert!(!frames.iter().any(|frame| holds(frame, MARKER)), "{what}: the marker is readable");
+    }
+
+    /// Returns the key indexes in the packets from the first host to the second since the last call. No frame may contain the
+    /// marker.
+    fn key_indexes(&self) -> BTreeSet<Vec<u8>> {
+        let frames = self.drain();
+        assert!(!frames.iter().any(|frame| holds(frame, MARKER)), "the marker is readable");
+        let is_wanted = |frame: &&Vec<u8>| is_encrypted(frame) && frame[26..34] == [10, 8, 0, 1, 10, 8, 0, 2];
+        frames.iter().filter(is_wanted).map(|frame| frame[46..50].to_vec()).collect()
+    }
+
+    /// Waits until the first host sends to the second only with other keys than before `change`.
+    fn wait_for_new_keys(&self, from: &UdpSocket, to: &UdpSocket, change: impl FnOnce()) {
+        let key_indexes = || {
+            deliver(from, to, 200);
+            self.key_indexes()
+        };
+        let old = key_indexes();
+        change();
+        wait_until("the keys are replaced", key_indexes, |new| !new.is_empty() && new.is_disjoint(&old));
     }
 }
 
@@ -252,8 +276,7 @@ fn nothing_is_readable_while_the_cluster_changes() {
 
         // The removed node does not learn of its removal, and keeps sending with its keys.
         let (one, three) = (&cluster.labs[0], &cluster.labs[2]);
-        three.sh("nft add table inet cut; nft 'add chain inet cut in { type filter hook input priority 0; }'
-                  nft add rule inet cut in meta l4proto tcp drop");
+        filter_input(three, "meta l4proto tcp drop;");
         let before = one.dropped("no_key");
         let advice = eventually("the node is removed", || {
             let removed = one.ctl(&["node", "rm", "--force", "host2"]);
@@ -265,19 +288,99 @@ fn nothing_is_readable_while_the_cluster_changes() {
         wait_until("its packets are dropped", || one.dropped("no_key"), |count| *count > before + 20);
         check("a removal");
 
-        let key_indexes = || -> Vec<Vec<u8>> {
-            deliver(&a, &b, 200);
-            let frames = cables.drain();
-            assert!(!frames.iter().any(|frame| holds(frame, MARKER)));
-            let is_to_b =
-                |frame: &&Vec<u8>| is_encrypted(frame) && frame[26..34] == [10, 8, 0, 1, 10, 8, 0, 2];
-            frames.iter().filter(is_to_b).map(|frame| frame[46..50].to_vec()).collect()
-        };
-        let old = key_indexes();
-        one.ok(&["cluster", "ca", "rotate"]);
-        wait_until("the keys are replaced", key_indexes, |new| new.iter().all(|index| !old.contains(index)));
+        cables.wait_for_new_keys(&a, &b, || drop(one.ok(&["cluster", "ca", "rotate"])));
         check("a new certificate authority");
     });
+}
+
+/// Replaces the firewall rules for packets that arrive at a host.
+fn filter_input(host: &Host, rules: &str) {
+    let table = format!("table inet wall {{ chain in {{ type filter hook input priority 0; {rules} }}; }}");
+    host.sh(&format!("nft 'add table inet wall; delete table inet wall; {table}'"));
+}
+
+#[test]
+fn a_hundred_renewals_of_chacha20_keys_lose_no_packet() {
+    // With several workers, one could stall under the load of other tests until its packets' keys are several renewals old.
+    let mut cluster = cluster_of(&["tap", "veth"], &["--workers=1"]);
+    assert_eq!(cluster.labs[1].term(), 0);
+    cluster.labs[1].start_with_environment(&["VSWITCH_PRETEND_NO_AES=1", "VSWITCH_KEY_RENEWAL_MS=1"]);
+    cluster.wait_until_settled();
+    let [one, two] = &cluster.labs[..] else { panic!("there are two") };
+    cluster.labs.iter().for_each(|lab| lab.wait_for_log("exchanged ChaCha20-Poly1305 keys"));
+    let (a, b) = (Endpoint::run(one, "a", "blue"), Endpoint::run(two, "b", "blue"));
+    let sockets = [a.udp(false), b.udp(false)];
+    deliver(&sockets[0], &sockets[1], 1);
+    deliver(&sockets[1], &sockets[0], 1);
+    let drops = || ["no_key", "not_authentic", "replayed"].map(|why| one.dropped(why) + two.dropped(why));
+    let (before, cables, mut keys) = (drops(), Cables::watch(&cluster), BTreeSet::new());
+    for round in 0_u32.. {
+        let payload = |number: u8| [&round.to_be_bytes()[..], &[number], &MARKER.repeat(60)].concat();
+        for (from, to) in [(&sockets[0], &sockets[1]), (&sockets[1], &sockets[0])] {
+            (0..16).for_each(|number| _ = from.send_to(&payload(number), to.local_addr().unwrap()).unwrap());
+            to.set_read_timeout(Some(DEADLINE)).unwrap();
+            let (mut buffer, mut number) = ([0; 2000], 0);
+            while number < 16 {
+                let length = to.recv(&mut buffer).expect("no datagram is lost");
+                // `deliver` may have sent its single byte more than once.
+                if length > 1 {
+                    assert_eq!(buffer[..length], payload(number), "after {} keys", keys.len());
+                    number += 1;
+                }
+            }
+        }
+        keys.extend(cables.key_indexes());
+        if keys.len() > 100 {
+            break;
+        }
+        assert!(round < 100_000, "only {} keys were used", keys.len());
+    }
+    stream(b.connect(a, a.ip(false)));
+    cables.assert_secret("TCP");
+    assert_eq!(drops(), before);
+}
+
+#[test]
+fn nothing_is_readable_while_control_messages_are_lost() {
+    let mut cluster = cluster_of(&["veth", "tap"], &[]);
+    let cables = Cables::watch(&cluster);
+    let [a, b] = [0, 1].map(|n| Endpoint::run(&cluster.labs[n], &format!("c{n}"), "blue").udp(false));
+    deliver(&a, &b, 200);
+    deliver(&b, &a, 200);
+    assert_eq!(cluster.labs[1].term(), 0);
+    // The first host stops getting replies, but must not blame a firewall. Replies count for five seconds.
+    thread::sleep(Duration::from_secs(5));
+    let diagnosis = format!("{:?}", cluster.labs[0].ctl(&["doctor"]));
+    assert!(diagnosis.contains("host1") && !diagnosis.contains("encrypted packets"), "{diagnosis}");
+
+    let lose_markers = |two: &Lab, what: &str| {
+        let before = two.dropped("no_key");
+        let send = || {
+            for (from, to) in [(&a, &b), (&b, &a)] {
+                // Nothing listens on this port. Sending fails while an interface has no carrier.
+                _ = from.send_to(MARKER, (to.local_addr().unwrap().ip(), 9));
+            }
+            two.dropped("no_key")
+        };
+        wait_until(&format!("{what}: frames are dropped"), send, |count| *count > before + 20);
+        cables.assert_secret(what);
+    };
+    filter_input(&cluster.labs[1], "meta l4proto tcp drop;");
+    cluster.labs[1].start_with_clock_ahead(0);
+    let two = &cluster.labs[1];
+    lose_markers(two, "lost key exchanges");
+    let exchanges = two.log().matches("keys with node").count();
+    filter_input(two, "udp dport 7946 drop;");
+    let has_new_keys = |log: &String| log.matches("keys with node").count() > exchanges;
+    wait_until("keys are exchanged", || two.log(), has_new_keys);
+    lose_markers(two, "lost confirmations");
+    filter_input(two, "th dport 7946 numgen random mod 3 == 0 drop;");
+    deliver(&a, &b, 200);
+    deliver(&b, &a, 200);
+    cables.assert_secret("random loss");
+
+    filter_input(two, "");
+    cables.wait_for_new_keys(&a, &b, || drop(two.sh("touch /tmp/suspended")));
 }
 
 #[test]
@@ -294,14 +397,13 @@ fn an_occupied_or_blocked_port_is_reported_and_unencrypted_networks_keep_working
     wait_for_drop(one, "no_key");
     assert_says(&one.ctl(&["trace", "a", "b"]).stdout, &["no_key"]);
 
-    two.sh("nft add table inet wall; nft 'add chain inet wall in { type filter hook input priority 0; }'
-            nft add rule inet wall in udp dport 7946 drop");
+    filter_input(two, "udp dport 7946 drop;");
     drop(other_program);
     let lost = ["encrypted packets to or from host1 are lost", "UDP port 7946"];
     wait_for_problem(one, &lost);
     wait_for_health(one, "Encryption: 0 of 1 peers");
     wait_until("doctor reports it", || one.ctl(&["doctor"]).stdout, |shown| shown.contains(lost[0]));
-    two.sh("nft delete table inet wall");
+    filter_input(two, "");
     deliver(&a, &b, 200);
     cables.assert_secret("the faults");
     wait_until("doctor finds no fault", || one.ctl(&["doctor"]).stdout, |shown| !shown.contains("encrypted"));
@@ -325,13 +427,38 @@ fn a_node_can_require_encryption() {
 }
 
 #[test]
+fn cni_pods_get_an_encrypted_network_or_none() {
+    let cluster = Cluster::joined(2);
+    let [one, two] = &cluster.labs[..] else { panic!("there are two") };
+    let config = json!({
+        "cniVersion": "1.1.0", "name": "pods", "type": "vswitch", "driver": "overlay", "options": { "encrypted": "true" },
+    });
+    let [(client, _), (server, added)] = [(one, "client"), (two, "server")].map(|(lab, name)| {
+        let pod = Pod { config: config.clone(), ..Pod::new(lab, name) };
+        let added = pod.does(lab, "ADD");
+        cluster.wait_until_equal();
+        (pod, added)
+    });
+    assert_eq!(added["interfaces"][0]["mtu"], 1418);
+    let ip = added["ips"][0]["address"].as_str().unwrap().split('/').next().unwrap();
+    let bind =
+        |lab: &Lab, pod: &Pod, ip: &str| inside(&lab.path(&pod.netns), || UdpSocket::bind((ip, 0))).unwrap();
+    let cables = Cables::watch(&cluster);
+    deliver(&bind(one, &client, "0.0.0.0"), &bind(two, &server, ip), 1418 - 28);
+    cables.assert_secret("CNI");
+
+    create(&cluster, &["clear"]);
+    let refused = Pod { config, ..Pod::new(one, "third") }.with("name", json!("clear")).fails(one, "ADD", 7);
+    assert_says(&refused, &["encrypted"]);
+}
+
+#[test]
 fn packets_are_fitted_to_a_path_with_a_smaller_mtu() {
     // Without UDP offloads, the firewall sees each packet with its own length.
     let cluster = cluster_of(&["tap", "veth"], &["--no-udp-gso", "--no-udp-gro"]);
     let [one, two] = &cluster.labs[..] else { panic!("there are two") };
     for lab in &cluster.labs {
-        lab.sh("nft add table ip path; nft 'add chain ip path in { type filter hook input priority 0; }'
-                nft 'add rule ip path in meta l4proto udp ip length > 1400 drop'");
+        filter_input(lab, "meta l4proto udp ip length > 1400 drop;");
     }
     let (a, b) = (Endpoint::run(one, "a", "blue"), Endpoint::run(two, "b", "blue"));
     for peer in ["host0", "host1"] {
@@ -340,9 +467,31 @@ fn packets_are_fitted_to_a_path_with_a_smaller_mtu() {
     a.transfer(b, false, 4 << 20);
     b.transfer(a, true, 4 << 20);
     assert_eq!((one.dropped("tunnel_too_big"), two.dropped("tunnel_too_big")), (0, 0));
+
+    let eth0 = Packet::open(&a.netns(), "eth0");
+    eth0.send(&signed_segment(a, b)).unwrap();
+    let mtu = 1318_u16.to_be_bytes();
+    let is_error = |frame: &Vec<u8>| frame[23] == 1 && frame[34..36] == [3, 4] && frame[40..42] == mtu;
+    wait_until("the signed segment is refused", || eth0.drain(), |frames| frames.iter().any(is_error));
     // The ICMP error makes the sender fragment its next datagram.
-    deliver(&a.udp(false), &b.udp(false), 1390);
-    assert!(one.dropped("tunnel_too_big") > 0);
+    deliver(&b.udp(false), &a.udp(false), 1390);
+    assert!(two.dropped("tunnel_too_big") > 0);
+}
+
+/// Builds a frame with a TCP segment that has an MD5 signature, in an IPv4 packet of 1,400 bytes.
+fn signed_segment(from: Endpoint<'_>, to: Endpoint<'_>) -> Vec<u8> {
+    let (IpAddr::V4(source), IpAddr::V4(destination)) = (from.ip(false), to.ip(false)) else {
+        panic!("IPv4")
+    };
+    let mut ip =
+        [&[0x45, 0, 5, 0x78, 0, 0, 0x40, 0, 64, 6, 0, 0][..], &source.octets(), &destination.octets()]
+            .concat();
+    let checksum = Sum::default().bytes(&ip).checksum();
+    ip[10..12].copy_from_slice(&checksum.to_be_bytes());
+    ip.extend([0, 179, 0, 179, 0, 0, 0, 1, 0, 0, 0, 1, 0xa0, 0x10, 1, 0, 0, 0, 0, 0, 1, 1, 19, 18]);
+    ip.resize(1400, 0);
+    let mac = |end: Endpoint<'_>| end.lab.port(end.container).mac;
+    packet::frame(mac(to), mac(from), 0x0800, &ip)
 }
 
 #[test]
