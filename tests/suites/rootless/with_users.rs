@@ -8,6 +8,7 @@ use vswitch_tests::rootless::User;
 use vswitch_tests::wait::eventually;
 
 mod docker;
+mod dpdk;
 mod rights;
 mod several;
 
