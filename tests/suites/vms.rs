@@ -73,12 +73,12 @@ fn a_virtual_machine_is_managed_like_a_container() {
     assert_says(&lab.ok(&words("trace vm c")), &["through eth0", "virtual machine", "delivered"]);
     assert_says(&lab.ok(&words("trace vm 203.0.113.80 --tcp 80")), &["next hop 172.17.0.1"]);
     let [at_bridge, at_wire] = ["eth0", "eth1"].map(|interface| Packet::open(&lab.netns("c"), interface));
-    let other = MacAddr([2, 0, 0, 0, 0, 9]);
+    let other = lab.mac("c", "bridge");
     send(&bridge, other, b"spoofed");
     wait_until(
         "doctor names the MAC address",
         || lab.ctl(&["doctor"]).stdout,
-        |found| found.contains("02:00:00:00:00:09 instead of"),
+        |found| found.contains(&format!("{other} instead of {mac}")),
     );
     lab.ok(&words("impair set vm:eth0 --loss 100%"));
     send(&bridge, mac, b"impaired");

@@ -28,6 +28,11 @@ pub async fn execute(client: &Client, args: ForwardArgs) -> Result<u8, Failure> 
             format_args!("container {container} is not running; start it with: vswitchctl start {container}");
         return Err(Failure::new(CONFLICT, message));
     }
+    if found.network_settings.networks.values().any(|endpoint| endpoint.socket.is_some()) {
+        return Err(Failure::usage(format_args!(
+            "{container} is a virtual machine: publish its port with vswitchctl port add"
+        )));
+    }
     let mut listeners = Vec::new();
     for forwarded in ports {
         for local in flatten(&addresses) {
