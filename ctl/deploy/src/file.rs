@@ -7,7 +7,7 @@ use std::path::{Path, PathBuf};
 use vswitch_cli::failure::{FAILED, Failure, NOT_FOUND, warn};
 use vswitch_lab::extras::variables_of;
 use vswitch_lab::limits::{FILE_BYTES_MAX, SETTINGS_BYTES_MAX};
-use vswitch_lab::template::{Variables, is_template};
+use vswitch_lab::template::{self, Variables, is_template};
 use vswitch_lab::{Environment, Kind, Lab, Node, Problem, read};
 use vswitch_proto::text::{decode, nearest};
 
@@ -40,15 +40,17 @@ impl LabFile {
 
     /// Reads the lab, and returns it with warnings about ignored settings. `here` is this host's name in the cluster.
     pub fn read(&self, here: &str) -> Result<(Lab, Vec<Problem>), Failure> {
-        let mut text = read_text(&self.path)?;
-        if is_template(&text) {
-            text = self.variables()?.render(&text).map_err(|problem| invalid(&self.path, problem))?;
-        }
+        let text = read_text(&self.path)?;
         let variable = |name: &str| std::env::var(name).ok();
         let directory = self.directory();
         let home = std::env::var("HOME").unwrap_or_default();
         let environment = Environment { variable: &variable, directory: &directory, home: &home, host: here };
-        read(&text, &environment).map_err(|problem| invalid(&self.path, problem))
+        let lab = if is_template(&text) {
+            template::read(&text, &self.variables()?, &environment)
+        } else {
+            read(&text, &environment)
+        };
+        lab.map_err(|problem| invalid(&self.path, problem))
     }
 
     /// Reads the variables of a template. For `NAME.EXTENSION`, they default to all YAML and JSON files named `NAME_vars.*`.

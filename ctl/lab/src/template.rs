@@ -1,9 +1,9 @@
 //! Renders a topology file that is a Go template. As in containerlab, the template's data comes from files of variables.
 
 use serde_json::Value as Json;
-use vswitch_template::{Template, TemplateError, Value};
+use vswitch_template::{Problem as Cause, TemplateError, Value, render_topology};
 
-use crate::{Place, Problem, yaml};
+use crate::{Environment, Lab, Place, Problem, yaml};
 
 /// The text that Go prints for a variable that does not exist.
 const NO_VALUE: &str = "<no value>";
@@ -30,30 +30,29 @@ impl Variables {
         Ok(())
     }
 
+    pub fn is_empty(&self) -> bool {
+        self.0.is_empty()
+    }
+
     /// Renders a template with these variables.
     ///
     /// # Errors
-    /// When the template is invalid, or prints a variable that does not exist outside a YAML comment.
+    /// When the template is invalid, prints a variable that does not exist outside a YAML comment, or loops over one. Such a loop
+    /// would run zero times, and `lab up` would remove the nodes that it defines.
     pub fn render(&self, text: &str) -> Result<String, Problem> {
         let locate = |TemplateError { character, problem }| {
             let before: String = text.chars().take(character.saturating_sub(1)).collect();
             let column = before.chars().rev().take_while(|c| *c != '\n').count() as u64 + 1;
             let place = Place { line: before.matches('\n').count() as u64 + 1, column };
-            Problem::at(place, format!("Go template: {problem}"))
+            let advice = match problem {
+                Cause::UndefinedRange(_) => "; define it in a --vars file, as [] if it has no elements",
+                _ => "",
+            };
+            Problem::at(place, format!("Go template: {problem}{advice}"))
         };
-        // A loop over a missing variable runs zero times, so `lab up` would remove the nodes that the loop defines.
-        let loops_over_variable = |action: &str| {
-            let action = action.split("}}").next().unwrap_or_default().trim_start_matches(['-', ' ']);
-            action.starts_with("range ") && (action.contains(" .") || action.contains("$."))
-        };
-        if self.0.is_empty() && text.split("{{").skip(1).any(loops_over_variable) {
-            return Err(Problem::of_file(
-                "the Go template loops over a variable, but has none; pass its variables with --vars",
-            ));
-        }
-        let data = Value::of(&self.0).map_err(Problem::of_file)?;
-        let rendered =
-            text.parse::<Template>().and_then(|template| template.render(&data)).map_err(locate)?;
+        let data =
+            if self.is_empty() { Value::Null } else { Value::of(&self.0).map_err(Problem::of_file)? };
+        let rendered = render_topology(text, &data).map_err(locate)?;
         let lacks_value = |line: &&str| line.contains(NO_VALUE) && !line.starts_with('#');
         if let Some(line) = rendered.lines().map(str::trim).find(lacks_value) {
             return Err(Problem::of_file(format!(
@@ -63,6 +62,27 @@ impl Variables {
         }
         Ok(rendered)
     }
+}
+
+/// Reads a topology file that may be a template. Without variables, a file that cannot be rendered is read as it is, with a
+/// warning, because `{{` also occurs in commands such as `docker ps --format`.
+///
+/// # Errors
+/// When the template cannot be rendered, or as [`crate::read`].
+pub fn read(
+    text: &str,
+    variables: &Variables,
+    environment: &Environment<'_>,
+) -> Result<(Lab, Vec<Problem>), Problem> {
+    let problem = match variables.render(text) {
+        Ok(rendered) => return crate::read(&rendered, environment),
+        Err(problem) if variables.is_empty() => problem,
+        Err(problem) => return Err(problem),
+    };
+    let Ok((lab, mut warnings)) = crate::read(text, environment) else { return Err(problem) };
+    let message = format!("{{{{ is taken as text, because the file cannot be rendered: {}", problem.message);
+    warnings.insert(0, Problem { message, ..problem });
+    Ok((lab, warnings))
 }
 
 fn merge(known: &mut serde_json::Map<String, Json>, entries: serde_json::Map<String, Json>) {
@@ -97,6 +117,23 @@ mod tests {
             ("{{ToJSON .leaves}}", r#"{"count":2,"image":"new"}"#),
             (r#"-f '{{"{{"}}.Id}}'"#, "-f '{{.Id}}'"),
             (" # {{.nothing}}", " # <no value>"),
+            (r#"{{ToJSONPretty (slice 1 (slice "a")) ">" "."}}"#, "[\n>.1,\n>.[\n>..\"a\"\n>.]\n>]"),
+            (
+                r#"{{conv.Join ("a:b" | strings.Split ":") "+"}} {{strings.ReplaceAll "1" "x" 101}}"#,
+                "a+b x0x",
+            ),
+            (
+                r#"{{conv.ToInt "0x10"}} {{conv.ToInt "010"}} {{conv.ToInt "1,000.9"}} {{conv.ToInt 0}}"#,
+                "16 8 1000 0",
+            ),
+            (
+                r#"{{net.CIDRHost 258 "10.3.9.9/16"}} {{net.CIDRHost -2 "10.0.0.0/24"}} {{net.CIDRHost 17 "fd00::/64"}}"#,
+                "10.3.1.2 10.0.0.254 fd00::11",
+            ),
+            (
+                "{{if .no.thing}}{{range .no.thing}}x{{end}}{{end}}{{range .nothing}}x{{else}}none{{end}}",
+                "none",
+            ),
         ] {
             assert_eq!(render(text).as_deref(), Ok(expected));
         }
@@ -106,7 +143,14 @@ mod tests {
     fn mistakes_in_templates_are_refused_by_name() {
         for (text, expected) in [
             ("a: b\nimage: {{ .tag }}", "undefined variable in 'image: <no value>'"),
-            ("a: b\nc: {{ strings.Split 1 }}", "line 2, column 7: Go template: unknown function 'strings"),
+            ("a: b\nc: {{ strings.Cut 1 }}", "line 2, column 7: Go template: unknown function 'strings.Cut'"),
+            ("{{json .name}}", "unknown function 'json'"),
+            ("{{range .spines}}x{{end}}", "loops over 'spines', which is not defined; define it"),
+            ("{{range seq 2}}{{range $.leaves.names}}x{{end}}{{end}}", "loops over 'leaves.names'"),
+            (r#"{{$all := index . "spines"}}{{range $all}}x{{end}}"#, "loops over '$all'"),
+            (r#"{{net.CIDRHost 256 "10.0.0.0/24"}}"#, "256 is out of range"),
+            (r#"{{net.CIDRHost 1 "10.0.0.0/33"}}"#, "is not an IP prefix"),
+            ("{{$a := 1}}{{range 99}}{{$a = slice $a $a}}{{end}}", "'slice' would build a list"),
             ("{{idiv 1 0}}", "'idiv' overflows or divides by zero"),
             ("{{seq 99999999999}}", "the template needs more than"),
             ("{{add .nothing 1}}", "'add' cannot be applied to <no value>"),
@@ -115,9 +159,26 @@ mod tests {
             assert!(message.contains(expected), "no `{expected}` in {message}");
         }
         assert!(Variables::default().add("[1]").is_err());
-        let without_variables =
-            |text| Variables::default().render(text).map_err(|problem| problem.to_string());
-        assert!(without_variables("{{- range $leaf := .leaves }}x{{end}}").unwrap_err().contains("--vars"));
-        assert_eq!(without_variables("{{range seq 2}}{{ . }}{{end}}").as_deref(), Ok("12"));
+    }
+
+    #[test]
+    fn braces_are_text_in_a_file_without_variables_that_is_no_template() {
+        let environment = Environment { variable: &|_| None, directory: "/srv", home: "", host: "" };
+        let read = |nodes: &str, variables: &Variables| {
+            read(&format!("name: x\ntopology:\n  nodes:\n    {nodes}\n"), variables, &environment)
+        };
+        let (none, mut some) = (Variables::default(), Variables::default());
+        some.add("name: x").unwrap();
+        for format in
+            ["{{.Id}}", "{{json .}}", "{{.}}", "{{range .Mounts}}{{.Name}}{{end}}", "{{ a | b", "{{.A.B}}"]
+        {
+            let (lab, warnings) = read(&format!("a: {{cmd: \"ps -f '{format}'\"}}"), &none).unwrap();
+            assert_eq!(lab.nodes["a"].cmd[2], format);
+            assert!(warnings[0].message.starts_with("{{ is taken as text"), "{warnings:?}");
+        }
+        assert!(read("a: {cmd: 'ps -f {{.Id}}'}", &some).unwrap_err().message.contains("undefined variable"));
+        let looped = |over: &str| read(&format!("{{{{range {over}}}}}\n    n{{{{.}}}}:\n{{{{end}}}}"), &none);
+        assert!(looped(".leaves").unwrap_err().message.contains("--vars"));
+        assert_eq!(looped("seq 2").unwrap().0.nodes.len(), 2);
     }
 }

@@ -13,6 +13,9 @@ pub(crate) enum Mode {
     Values,
     /// Renders a table's header row. Each field evaluates to its column heading, and some functions leave headings unchanged.
     Headings,
+    /// Renders a topology file. Its data is nested maps, so a field of a missing key is missing too. A loop over a missing key is
+    /// an error unless the loop has an `else` branch.
+    Topology,
 }
 
 pub(crate) fn render(tree: &Tree, root: &Value, mode: Mode) -> Result<String, Located> {
@@ -95,6 +98,12 @@ impl<'a> Eval<'a> {
                 if self.mode == Mode::Headings {
                     self.print(&value.to_string(), over.at)?;
                     return Ok(Flow::Next);
+                }
+                if self.mode == Mode::Topology
+                    && matches!(value, Value::Null | Value::Unset)
+                    && otherwise.is_empty()
+                {
+                    return fail(over.at, Problem::UndefinedRange(describe(over)));
                 }
                 let items = Items::of(over.at, value)?;
                 if items.len() == 0 {
@@ -272,12 +281,22 @@ fn follow(start: Value, fields: &[String], mode: Mode, at: usize) -> Result<Valu
         value = match (value.entry(field), &value) {
             (Some(inner), _) => inner.clone(),
             (None, Value::Map(_) | Value::UnsetMap) => Value::Null,
+            (None, Value::Null) if mode == Mode::Topology => Value::Null,
             // In the header row, a nested field such as `.A.B` uses the heading of `.A`.
             (None, Value::String(_)) if mode == Mode::Headings => value,
             (None, _) => return fail(at, Problem::NoField { field: field.clone(), of: value.kind() }),
         };
     }
     Ok(value)
+}
+
+/// Names the variable that an expression reads, for an error message.
+fn describe(expr: &Expr) -> String {
+    match &expr.kind {
+        Kind::Path { fields, .. } if !fields.is_empty() => format!("'{}'", fields.join(".")),
+        Kind::Path { base: Base::Variable(name), .. } => format!("'${name}'"),
+        _ => "a value".into(),
+    }
 }
 
 /// Returns Docker's column heading for a label, which is the last part of the label's name.

@@ -1,6 +1,6 @@
 //! Parser of expressions: pipelines, calls, operands.
 
-use crate::functions::{ARGUMENTS_MAX, Function, NAMES};
+use crate::functions::{ARGUMENTS_MAX, Dialect, Function};
 use crate::lex::Token;
 use crate::problem::{DEPTH_MAX, Located, Problem, fail};
 use crate::tree::{Base, Expr, Kind};
@@ -9,8 +9,8 @@ use crate::value::Value;
 pub(crate) type Tokens = [(usize, Token)];
 
 /// Parser for template expressions. It tracks which variables are in scope.
-#[derive(Default)]
 pub(crate) struct Expressions {
+    pub dialect: Dialect,
     pub variables: Vec<String>,
 }
 
@@ -89,13 +89,17 @@ impl Expressions {
         }
     }
 
+    fn function(&self, name: &str) -> Option<Function> {
+        self.dialect.functions().find(|function| function.name() == name)
+    }
+
     /// Parses the name of a function or a path at the start of a command.
     fn head(&self, rest: &mut &Tokens) -> Result<Head, Located> {
         let [(at, token), after @ ..] = *rest else { return Ok(Head::Other) };
         let head = match token {
-            Token::Word(word) => match Function::named(word) {
+            Token::Word(word) => match self.function(word) {
                 Some(function) => Head::Function(*at, function),
-                None => return fail(*at, unknown(word)),
+                None => return fail(*at, unknown(word, self.dialect)),
             },
             Token::Field(fields) if !fields.is_empty() => Head::Path(*at, Base::Dot, fields.clone()),
             Token::Variable(name, fields) if !fields.is_empty() => {
@@ -120,7 +124,7 @@ impl Expressions {
                 return Ok(Expr::path(at, variable(name), fields.clone(), Vec::new()));
             }
             Token::Word(word) if word == "nil" => Kind::Literal(Value::Null),
-            Token::Word(word) => match Function::named(word) {
+            Token::Word(word) => match self.function(word) {
                 Some(function) if function.takes(0) => Kind::Call { function, arguments: Vec::new() },
                 Some(function) => return fail(at, Problem::Arguments(function.name())),
                 None => return fail(at, Problem::Unexpected(word.clone())),
@@ -155,10 +159,13 @@ fn variable(name: &str) -> Base {
     if name.is_empty() { Base::Root } else { Base::Variable(name.into()) }
 }
 
-fn unknown(word: &str) -> Problem {
+fn unknown(word: &str, dialect: Dialect) -> Problem {
     match word {
         "nil" | "if" | "else" | "end" | "range" | "with" | "define" | "template" | "block" | "break"
         | "continue" => Problem::Unexpected(word.into()),
-        _ => Problem::UnknownFunction { name: word.into(), known: NAMES },
+        _ => Problem::UnknownFunction {
+            name: word.into(),
+            known: dialect.functions().map(Function::name).collect(),
+        },
     }
 }

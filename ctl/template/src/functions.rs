@@ -2,41 +2,47 @@
 
 use std::cmp::Ordering;
 
-use crate::problem::{OUTPUT_BYTES_MAX, Problem, STEPS_MAX};
+use crate::containerlab::{arithmetic, host_address, indented_json, list, replace_all, sequence, to_integer};
+use crate::problem::{OUTPUT_BYTES_MAX, Problem};
 use crate::value::Value;
 use crate::{printf, text};
 
 /// Maximum number of arguments in a function call.
 pub(crate) const ARGUMENTS_MAX: usize = 32;
 
+/// The program whose templates are imitated. Both add their own functions to Go's.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Dialect {
+    Docker,
+    Containerlab,
+}
+
 macro_rules! functions {
-    ($($function:ident $name:literal $arguments:expr,)*) => {
+    ($($dialects:pat => { $($function:ident $name:literal $arguments:expr,)* })*) => {
         #[derive(Debug, Clone, Copy, PartialEq, Eq)]
         pub(crate) enum Function {
-            $($function,)*
+            $($($function,)*)*
         }
 
-        /// Names of all functions, for error messages.
-        pub(crate) const NAMES: &[&str] = &[$($name,)*];
+        impl Dialect {
+            pub(crate) fn functions(self) -> impl Iterator<Item = Function> {
+                let groups: [&[Function]; _] =
+                    [$(if matches!(self, $dialects) { &[$(Function::$function),*] } else { &[] }),*];
+                groups.into_iter().flatten().copied()
+            }
+        }
 
         impl Function {
-            pub(crate) fn named(name: &str) -> Option<Function> {
-                match name {
-                    $($name => Some(Function::$function),)*
-                    _ => None,
-                }
-            }
-
             pub(crate) fn name(self) -> &'static str {
                 match self {
-                    $(Function::$function => $name,)*
+                    $($(Function::$function => $name,)*)*
                 }
             }
 
             /// Whether the function accepts this number of arguments.
             pub(crate) fn takes(self, count: usize) -> bool {
                 match self {
-                    $(Function::$function => $arguments.contains(&count),)*
+                    $($(Function::$function => $arguments.contains(&count),)*)*
                 }
             }
         }
@@ -44,40 +50,53 @@ macro_rules! functions {
 }
 
 functions! {
-    Json "json" (1..=1),
-    Join "join" (2..=2),
-    Split "split" (2..=2),
-    Lower "lower" (1..=1),
-    Upper "upper" (1..=1),
-    Title "title" (1..=1),
-    Pad "pad" (3..=3),
-    Truncate "truncate" (2..=2),
-    Print "print" (0..=ARGUMENTS_MAX),
-    Printf "printf" (1..=ARGUMENTS_MAX),
-    Println "println" (0..=ARGUMENTS_MAX),
-    Len "len" (1..=1),
-    Index "index" (1..=ARGUMENTS_MAX),
-    Slice "slice" (1..=4),
-    Eq "eq" (2..=ARGUMENTS_MAX),
-    Ne "ne" (2..=2),
-    Lt "lt" (2..=2),
-    Le "le" (2..=2),
-    Gt "gt" (2..=2),
-    Ge "ge" (2..=2),
-    And "and" (1..=ARGUMENTS_MAX),
-    Or "or" (1..=ARGUMENTS_MAX),
-    Not "not" (1..=1),
-    Html "html" (0..=ARGUMENTS_MAX),
-    Js "js" (0..=ARGUMENTS_MAX),
-    Urlquery "urlquery" (0..=ARGUMENTS_MAX),
-    Add "add" (2..=2),
-    Subtract "subtract" (2..=2),
-    Mul "mul" (2..=2),
-    Div "div" (2..=2),
-    Idiv "idiv" (2..=2),
-    Rem "rem" (2..=2),
-    Seq "seq" (1..=3),
-    ToJson "ToJSON" (1..=1),
+    Dialect::Docker => {
+        Json "json" (1..=1),
+        Join "join" (2..=2),
+        Split "split" (2..=2),
+        Lower "lower" (1..=1),
+        Upper "upper" (1..=1),
+        Title "title" (1..=1),
+        Pad "pad" (3..=3),
+        Truncate "truncate" (2..=2),
+        Slice "slice" (1..=4),
+    }
+    Dialect::Docker | Dialect::Containerlab => {
+        Print "print" (0..=ARGUMENTS_MAX),
+        Printf "printf" (1..=ARGUMENTS_MAX),
+        Println "println" (0..=ARGUMENTS_MAX),
+        Len "len" (1..=1),
+        Index "index" (1..=ARGUMENTS_MAX),
+        Eq "eq" (2..=ARGUMENTS_MAX),
+        Ne "ne" (2..=2),
+        Lt "lt" (2..=2),
+        Le "le" (2..=2),
+        Gt "gt" (2..=2),
+        Ge "ge" (2..=2),
+        And "and" (1..=ARGUMENTS_MAX),
+        Or "or" (1..=ARGUMENTS_MAX),
+        Not "not" (1..=1),
+        Html "html" (0..=ARGUMENTS_MAX),
+        Js "js" (0..=ARGUMENTS_MAX),
+        Urlquery "urlquery" (0..=ARGUMENTS_MAX),
+    }
+    Dialect::Containerlab => {
+        Add "add" (2..=2),
+        Subtract "subtract" (2..=2),
+        Mul "mul" (2..=2),
+        Div "div" (2..=2),
+        Idiv "idiv" (2..=2),
+        Rem "rem" (2..=2),
+        Seq "seq" (1..=3),
+        ToJson "ToJSON" (1..=1),
+        ToJsonPretty "ToJSONPretty" (3..=3),
+        List "slice" (0..=ARGUMENTS_MAX),
+        SplitString "strings.Split" (2..=2),
+        ReplaceAll "strings.ReplaceAll" (3..=3),
+        JoinList "conv.Join" (2..=2),
+        ToInt "conv.ToInt" (1..=1),
+        CidrHost "net.CIDRHost" (2..=2),
+    }
 }
 
 impl Function {
@@ -98,7 +117,7 @@ pub(crate) fn call(function: Function, arguments: &[Value]) -> Result<Value, Pro
             serde_json::to_string(value).map(Value::from).map_err(|_| wrong(value))
         }
         (Function::Len, [value]) => value.len().map(|n| Value::from(to_i64(n))).ok_or_else(|| wrong(value)),
-        (Function::Join, [list, separator]) => join(list, separator),
+        (Function::Join | Function::JoinList, [list, separator]) => join(list, separator),
         (Function::Print, values) => Ok(Value::from(printf::print(values))),
         (Function::Println, values) => Ok(Value::from(printf::println(values))),
         (Function::Printf, [format, values @ ..]) => {
@@ -133,8 +152,16 @@ pub(crate) fn call(function: Function, arguments: &[Value]) -> Result<Value, Pro
             | Function::Idiv
             | Function::Rem,
             [a, b],
-        ) => arithmetic(function, a, b),
+        ) => arithmetic(function.name(), a, b),
         (Function::Seq, bounds) => sequence(bounds),
+        (Function::List, values) => list(values),
+        (Function::ToInt, [value]) => to_integer(value).map(Value::from).ok_or_else(|| wrong(value)),
+        (Function::CidrHost, [number, prefix]) => {
+            host_address(to_integer(number).ok_or_else(|| wrong(number))?, &prefix.to_string())
+        }
+        (Function::ToJsonPretty, [value, prefix, indent]) => {
+            indented_json(value, &prefix.to_string(), &indent.to_string())
+        }
         (_, [value, rest @ ..]) => {
             let of = value.text().ok_or_else(|| wrong(value))?;
             of_text(function, of, rest)
@@ -167,61 +194,15 @@ fn of_text(function: Function, of: &str, rest: &[Value]) -> Result<Value, Proble
             let separator = separator.text().ok_or_else(|| wrong(separator))?;
             Ok(text::split(of, separator).into_iter().map(Value::from).collect())
         }
+        (Function::SplitString, [value]) => {
+            Ok(text::split(&value.to_string(), of).into_iter().map(Value::from).collect())
+        }
+        (Function::ReplaceAll, [replacement, value]) => {
+            let replacement = replacement.text().ok_or_else(|| wrong(replacement))?;
+            replace_all(&value.to_string(), of, replacement)
+        }
         _ => Err(Problem::Arguments(function.name())),
     }
-}
-
-/// Returns the integer that a value is, or that it spells as a string.
-fn whole_number(value: &Value) -> Option<i64> {
-    value.integer().and_then(|number| number.try_into().ok()).or_else(|| value.text()?.parse().ok())
-}
-
-/// Calculates with integers if both operands are integers, and otherwise with floating-point numbers, as `div` always does.
-fn arithmetic(function: Function, a: &Value, b: &Value) -> Result<Value, Problem> {
-    let result = match (whole_number(a), whole_number(b)) {
-        (Some(a), Some(b)) if function != Function::Div => match function {
-            Function::Add => a.checked_add(b),
-            Function::Subtract => a.checked_sub(b),
-            Function::Mul => a.checked_mul(b),
-            Function::Idiv => a.checked_div(b),
-            _ => a.checked_rem(b),
-        }
-        .map(Value::from),
-        _ => {
-            let number = |value: &Value| {
-                let number = value.decimal_value().or_else(|| value.text()?.parse().ok());
-                number.ok_or(Problem::WrongKind { function: function.name(), of: value.kind() })
-            };
-            let (a, b) = (number(a)?, number(b)?);
-            Value::decimal(match function {
-                Function::Add => a + b,
-                Function::Subtract => a - b,
-                Function::Mul => a * b,
-                Function::Div => a / b,
-                Function::Idiv => (a.trunc() / b.trunc()).trunc(),
-                _ => a.trunc() % b.trunc(),
-            })
-        }
-    };
-    result.ok_or(Problem::NoResult(function.name()))
-}
-
-/// Evaluates `seq LAST`, `seq FIRST LAST` and `seq FIRST LAST STEP`. The sequence counts down if `LAST` is below `FIRST`.
-fn sequence(bounds: &[Value]) -> Result<Value, Problem> {
-    let number =
-        |value: &Value| whole_number(value).ok_or(Problem::WrongKind { function: "seq", of: value.kind() });
-    let (first, last, step) = match bounds.iter().map(number).collect::<Result<Vec<i64>, _>>()?[..] {
-        [last] => (1, last, 1),
-        [first, last] => (first, last, 1),
-        [first, last, step] => (first, last, step.unsigned_abs()),
-        _ => return Err(Problem::Arguments("seq")),
-    };
-    let count = first.abs_diff(last).checked_div(step).map_or(0, |steps| steps.saturating_add(1));
-    if count > STEPS_MAX as u64 {
-        return Err(Problem::TooExpensive);
-    }
-    let advance = if last < first { i64::wrapping_sub_unsigned } else { i64::wrapping_add_unsigned };
-    Ok((0..count).map(|n| Value::from(advance(first, n * step))).collect())
 }
 
 fn to_i64(number: usize) -> i64 {

@@ -179,7 +179,14 @@ impl<'a> Lexer<'a> {
             }
             '+' | '-' if starts_number => self.number(),
             c if c.is_ascii_digit() => self.number(),
-            c if is_word(c) => Ok(word_token(self.word())),
+            c if is_word(c) => {
+                let mut word = self.word();
+                // containerlab groups some of its functions under these names.
+                if matches!(word.as_str(), "strings" | "conv" | "net") && self.take(".") {
+                    word = format!("{word}.{}", self.word());
+                }
+                Ok(word_token(word))
+            }
             c => fail(at, Problem::Unexpected(c.escape_default().to_string())),
         }
     }

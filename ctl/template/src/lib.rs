@@ -1,4 +1,4 @@
-//! Go's text/template, as used by Docker's `--format`. This crate does no I/O: it renders a [`Value`] to text.
+//! Go's text/template, as used by Docker's `--format` and by containerlab. This crate does no I/O: it renders a [`Value`] to text.
 //!
 //! | syntax | meaning |
 //! | --- | --- |
@@ -6,7 +6,6 @@
 //! | `{{json X}}` `{{join X "sep"}}` `{{split X "sep"}}` `{{lower X}}` `{{upper X}}` `{{title X}}` `{{pad X 1 2}}` `{{truncate X 3}}` | Docker's functions |
 //! | `{{print X ...}}` `{{printf "%s" X}}` `{{println X ...}}` `{{len X}}` `{{index X "key"}}` `{{slice X 1 2}}` | Go's functions |
 //! | `{{eq X Y}}` `{{ne X Y}}` `{{lt X Y}}` `{{le X Y}}` `{{gt X Y}}` `{{ge X Y}}` `{{and X Y}}` `{{or X Y}}` `{{not X}}` `{{html X}}` `{{js X}}` `{{urlquery X}}` | |
-//! | `{{add X Y}}` `{{subtract X Y}}` `{{mul X Y}}` `{{div X Y}}` `{{idiv X Y}}` `{{rem X Y}}` `{{seq 1 9 2}}` `{{ToJSON X}}` | containerlab's functions |
 //! | `{{if X}}..{{else if Y}}..{{else}}..{{end}}`, `{{with X}}..{{else with Y}}..{{else}}..{{end}}` | conditions |
 //! | `{{range X}}..{{break}}..{{continue}}..{{else}}..{{end}}`, `{{range $v := X}}`, `{{range $k, $v := X}}` | loops over lists, maps and numbers |
 //! | `{{$v := X}}`, `{{$v = X}}` | variables |
@@ -17,16 +16,19 @@
 //! Anything else is a [`TemplateError`] with its position. An unknown field of a struct is an error; a missing key of a
 //! map prints `<no value>`. Fields can be named as in JSON or as in Docker's Go structs.
 //!
+//! A [topology file](render_topology) has containerlab's functions instead of Docker's.
+//!
 //! Templates come from users, so they are limited: [`BYTES_MAX`] of source, [`DEPTH_MAX`] nested blocks or parentheses,
 //! [`CALLS_MAX`] nested calls of named templates, [`STEPS_MAX`] evaluation steps, [`WORK_BYTES_MAX`] processed by
 //! functions, [`OUTPUT_BYTES_MAX`] of output. Parsing and evaluation never panic.
 //!
-//! Modules, each of which imports only those before it: `value`, `problem`, `text`, `printf`, `functions`, `tree`, `lex`,
-//! `expression`, `parse`, `eval`.
+//! Modules, each of which imports only those before it: `value`, `problem`, `text`, `printf`, `containerlab`, `functions`,
+//! `tree`, `lex`, `expression`, `parse`, `eval`.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
 mod build;
+mod containerlab;
 mod eval;
 mod expression;
 mod functions;
@@ -39,6 +41,8 @@ mod tree;
 mod value;
 
 use std::str::FromStr;
+
+use functions::Dialect;
 
 pub use problem::{
     BYTES_MAX, CALLS_MAX, DEPTH_MAX, OUTPUT_BYTES_MAX, Problem, STEPS_MAX, TemplateError, WORK_BYTES_MAX,
@@ -70,7 +74,8 @@ impl Template {
     }
 
     fn parse(source: &str, escapes: bool) -> Result<Template, TemplateError> {
-        let tree = parse::parse(source, escapes).map_err(|located| located.in_source(source))?;
+        let tree =
+            parse::parse(source, Dialect::Docker, escapes).map_err(|located| located.in_source(source))?;
         Ok(Template { source: source.into(), tree })
     }
 
@@ -90,6 +95,16 @@ impl Template {
     pub fn render_headings(&self, headings: &Value) -> Result<String, TemplateError> {
         eval::render(&self.tree, headings, eval::Mode::Headings).map_err(|e| e.in_source(&self.source))
     }
+}
+
+/// Renders a topology file with containerlab's functions. `variables` is a map, or null if there are none.
+///
+/// # Errors
+/// When the template is invalid, loops over a variable that does not exist, or fails as [`Template::render`] does.
+pub fn render_topology(source: &str, variables: &Value) -> Result<String, TemplateError> {
+    let tree = parse::parse(source, Dialect::Containerlab, false);
+    let text = tree.and_then(|tree| eval::render(&tree, variables, eval::Mode::Topology));
+    text.map_err(|located| located.in_source(source))
 }
 
 #[cfg(test)]

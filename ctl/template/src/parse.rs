@@ -1,6 +1,7 @@
 //! Parses the block structure of a template. [`DEPTH_MAX`] limits recursion, both here and when the tree is dropped.
 
 use crate::expression::{Expressions, Tokens};
+use crate::functions::Dialect;
 use crate::lex::{Piece, Token, pieces};
 use crate::problem::{BYTES_MAX, DEPTH_MAX, Located, Problem, fail};
 use crate::tree::{Loop, Node, Pipeline, Target, Tree};
@@ -8,13 +9,13 @@ use crate::value::Value;
 
 /// Parses a template. If `escapes` is set, the sequences `\n` and `\t` in plain text are converted to a newline and a tab,
 /// because shells do not convert them.
-pub(crate) fn parse(source: &str, escapes: bool) -> Result<Tree, Located> {
+pub(crate) fn parse(source: &str, dialect: Dialect, escapes: bool) -> Result<Tree, Located> {
     if source.len() > BYTES_MAX {
         return fail(0, Problem::TooLong);
     }
     let mut parser = Parser {
         pieces: pieces(source)?.into_iter(),
-        expressions: Expressions::default(),
+        expressions: Expressions { dialect, variables: Vec::new() },
         escapes,
         loops: 0,
         tree: Tree::default(),
@@ -214,10 +215,10 @@ impl Parser {
 
     /// Parses the body of a named template. Variables declared outside the body are not in scope.
     fn body(&mut self, at: usize, name: String, depth: usize) -> Result<(), Located> {
-        let outer = std::mem::take(&mut self.expressions);
+        let outer = std::mem::take(&mut self.expressions.variables);
         let loops = std::mem::take(&mut self.loops);
         let (nodes, ending) = self.block(at, depth + 1)?;
-        self.expressions = outer;
+        self.expressions.variables = outer;
         self.loops = loops;
         match ending {
             Ending::End(_) => {

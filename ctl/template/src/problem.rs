@@ -44,7 +44,7 @@ pub enum Problem {
     #[error("the number is too large")]
     NumberTooLarge,
     #[error("unknown function '{name}'; valid functions: {}", .known.join(", "))]
-    UnknownFunction { name: String, known: &'static [&'static str] },
+    UnknownFunction { name: String, known: Vec<&'static str> },
     #[error("'define' inside another block; move it to the top level")]
     NestedDefine,
     #[error("expected a template name in quotes")]
@@ -73,6 +73,12 @@ pub enum Problem {
     WrongKind { function: &'static str, of: &'static str },
     #[error("'{0}' overflows or divides by zero")]
     NoResult(&'static str),
+    #[error("'{0}' is not an IP prefix, such as 192.0.2.0/24")]
+    NotAPrefix(String),
+    #[error("'slice' would build a list with more than {BYTES_MAX} bytes or {DEPTH_MAX} levels")]
+    ListTooLarge,
+    #[error("'range' loops over {0}, which is not defined")]
+    UndefinedRange(String),
     #[error("index or count {0} is out of range")]
     NoElement(String),
     #[error(

@@ -227,7 +227,7 @@ fn mistakes_are_named_with_their_position() {
         ("{{.name}", "character 8: unexpected '}'"),
         (
             "{{foo .}}",
-            "character 3: unknown function 'foo'; valid functions: json, join, split, lower, upper, title, pad, truncate, print, printf, println, len, index, slice, eq, ne, lt, le, gt, ge, and, or, not, html, js, urlquery, add, subtract, mul, div, idiv, rem, seq, ToJSON",
+            "character 3: unknown function 'foo'; valid functions: json, join, split, lower, upper, title, pad, truncate, slice, print, printf, println, len, index, eq, ne, lt, le, gt, ge, and, or, not, html, js, urlquery",
         ),
         ("{{.name .pid}}", "character 3: '.name' is not a function and takes no arguments"),
         ("{{.pid | .name}}", "character 10: '.name' is not a function and takes no arguments"),

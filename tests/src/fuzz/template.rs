@@ -1,7 +1,7 @@
-//! Fuzz target for `--format` templates.
+//! Fuzz target for the templates of `--format` and of topology files.
 
 use serde_json::json;
-use vswitch_template::{BYTES_MAX, OUTPUT_BYTES_MAX, Template, Value};
+use vswitch_template::{BYTES_MAX, OUTPUT_BYTES_MAX, Template, Value, render_topology};
 
 /// Parses any text as a template and renders it. The output respects its limits, and error positions lie
 /// within the template.
@@ -16,11 +16,12 @@ pub fn template(data: &[u8]) {
         "Networks": {"bridge": {"IPAddress": "172.17.0.2", "Aliases": []}},
     }));
     let value = value.expect("JSON is a value");
-    for parsed in [source.parse::<Template>(), Template::of_list(&source)] {
-        let rendered = parsed.and_then(|template| {
-            let _ = template.render_headings(&value);
-            template.render(&value)
-        });
+    let render = |template: Template| {
+        let _ = template.render_headings(&value);
+        template.render(&value)
+    };
+    let formats = [source.parse(), Template::of_list(&source)].map(|parsed| parsed.and_then(render));
+    for rendered in formats.into_iter().chain([render_topology(&source, &value)]) {
         match rendered {
             Ok(text) => assert!(text.len() <= OUTPUT_BYTES_MAX && source.len() <= BYTES_MAX),
             Err(error) => {
