@@ -36,9 +36,9 @@ use crate::transfer::{self, Archive, Entry};
 /// Version of the protocol between the hosts of a lab. Hosts with different versions refuse to work together.
 pub const VERSION: u32 = 1;
 
-/// Revision of the protocol, which counts the additions to [`VERSION`]. Only `lab up` needs them, so that a lab can still be
-/// inspected and removed while its hosts are being upgraded.
-pub const REVISION: u32 = 1;
+/// Revision of the protocol, which counts the additions to [`VERSION`]. A host with an earlier revision is sent only the
+/// requests and steps of revision 0, so that labs keep working while their hosts are being upgraded.
+pub const REVISION: u32 = 2;
 
 /// Maximum size of a request or response, in bytes. Even the largest lab needs only a fraction of this.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;

@@ -16,7 +16,7 @@ use vswitch_proto::id::Name;
 use crate::agent::{Agent, Hello, HostState, REVISION, Request, Response};
 use crate::directory::labs;
 use crate::discovery::NodeStatus;
-use crate::remote::{Remote, other_version};
+use crate::remote::Remote;
 
 /// Information about the local host.
 #[derive(Debug)]
@@ -154,13 +154,14 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Checks that the hosts in the topology file understand every step of a plan.
-    pub fn check_revisions(&self) -> Result<(), Failure> {
-        let is_older = |host: &&HostName| {
-            let connection = self.connections.get(&Some((*host).clone()));
-            matches!(connection, Some(Connection::Remote(remote)) if remote.hello.revision < REVISION)
-        };
-        self.named.iter().find(is_older).map_or(Ok(()), |host| Err(other_version(host)))
+    /// Returns the connected hosts that have an earlier [revision](REVISION) of the protocol.
+    pub fn older(&self) -> BTreeSet<HostName> {
+        let is_older = |connection: &Connection| matches!(connection, Connection::Remote(remote) if remote.hello.revision < REVISION);
+        self.connections
+            .iter()
+            .filter(|(_, connection)| is_older(connection))
+            .filter_map(|(host, _)| host.clone())
+            .collect()
     }
 
     /// The [largest MTU](Hello::tunnel_mtu) of each host that reports one.

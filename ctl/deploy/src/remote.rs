@@ -247,7 +247,7 @@ fn advice(host: &HostName) -> String {
     format!("check that this works: ssh {host} vswitchctl info")
 }
 
-pub fn other_version(host: &HostName) -> Failure {
+fn other_version(host: &HostName) -> Failure {
     Failure::new(
         FAILED,
         format_args!(

@@ -90,7 +90,8 @@ impl Up {
         self.check_reachable(coordinator)?;
         coordinator.unreachable.values().for_each(warn);
         coordinator.check_cluster(&self.here.hello)?;
-        coordinator.check_revisions()?;
+        let older = coordinator.older();
+        older.intersection(&self.lab.hosts()).try_for_each(|host| self.check_older(host))?;
         let hosts: BTreeSet<HostName> =
             coordinator.others().chain(coordinator.unreachable.keys()).cloned().collect();
         set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
@@ -107,8 +108,23 @@ impl Up {
         let is_transient = matches!(&result, Err(failure) if matches!(failure.code(), CONFLICT | NOT_FOUND));
         if is_transient { self.apply(coordinator).await } else { result }?;
         let nodes = self.lab.nodes.values().filter(|node| node.kind == Kind::Linux);
+        let nodes = nodes.filter(|node| node.host.as_ref().is_none_or(|host| !older.contains(host)));
         let watches = nodes.map(|node| (node.host.clone(), (Request::Watch, Vec::new()))).collect();
         coordinator.ask(watches, &never()).await
+    }
+
+    /// Checks that a host with an older vswitchctl can run its part of the lab.
+    fn check_older(&self, host: &HostName) -> Result<(), Failure> {
+        let older = format!("host {host} has an older vswitchctl");
+        if let Some(setting) = self.lab.part(Some(host)).newer_setting() {
+            let message =
+                format!("{older}, which does not support {setting}; upgrade it, or remove that setting");
+            return Err(Failure::new(CONFLICT, message));
+        }
+        warn(format_args!(
+            "{older}, so its nodes do not get CLAB_INTFS and are not restored when they restart"
+        ));
+        Ok(())
     }
 
     /// Checks that all hosts in the topology file are reachable. A host that was removed from the file may be unreachable; a

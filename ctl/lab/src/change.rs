@@ -95,7 +95,8 @@ impl Change {
             return Change::Keep;
         } else if let Some(name) = lost {
             format!("it lost the link on {}", lab.networks[name].ends[&node.name].interface)
-        } else if matches!(node.network_mode, NetworkMode::Container(_)) {
+        } else if there.settings.is_empty() || matches!(node.network_mode, NetworkMode::Container(_)) {
+            // A node without digests of its settings may be on a host whose vswitchctl cannot change links.
             "its links changed".into()
         } else {
             return Change::Relink { old, new };

@@ -7,6 +7,7 @@ use std::str::FromStr;
 use serde::{Deserialize, Serialize};
 
 use crate::links::MTU_MIN;
+use crate::node::Node;
 use crate::plan::Hosts;
 use crate::topology::Lab;
 
@@ -150,6 +151,24 @@ impl Lab {
             )
         };
         too_large.into_iter().map(warning).collect()
+    }
+
+    /// Names the first setting in this part of a lab that version 0.2.0 would ignore or could not run.
+    pub fn newer_setting(&self) -> Option<String> {
+        let of_node = |node: &Node| {
+            let Node { name, extras, startup, .. } = node;
+            let keys = [
+                ("dns", !extras.dns.is_empty()),
+                ("aliases", !extras.aliases.is_empty()),
+                ("healthcheck", extras.healthcheck.is_some()),
+                ("env-files", !extras.env_files.is_empty()),
+                ("startup-delay", startup.delay_s > 0),
+                ("netem", self.links_of(name).values().any(|end| end.netem.is_some())),
+                ("wait-for", startup.healthy_round.or(startup.exit_round).is_some()),
+            ];
+            keys.into_iter().find(|(_, is_used)| *is_used).map(|(key, _)| format!("{key} for node {name}"))
+        };
+        self.nodes.values().find_map(of_node)
     }
 
     /// Returns the bind mount sources that must be copied to `host`. `directory` is the directory of the topology file.

@@ -364,6 +364,15 @@ fn nodes_of_version_0_1_are_kept_until_they_change() {
         .replace("1']}", "1'], netem: {loss: 1}}");
     assert_eq!(explained(&more, &found), Vec::<String>::new());
     assert_eq!(
+        (lab(text).newer_setting(), lab(&more).newer_setting()),
+        (None, Some("netem for node a".into()))
+    );
+    // Its hosts know no steps that change a link.
+    assert_eq!(
+        explained(&text.replace("1']}", "1'], mtu: 1400}"), &found),
+        ["recreating node a: its links changed", "recreating node b: its links changed"]
+    );
+    assert_eq!(
         explained(&text.replace("ip link", "ip addr"), &found),
         ["recreating node a: its settings or links changed"]
     );
