@@ -19,7 +19,7 @@ use vswitch_proto::api::{
     self, Adopt, Connect, ContainerSummary, Created, Disconnect, EndpointConfig, Impaired, Network,
     NetworkCreate, Pool, Run, RunNetwork,
 };
-use vswitch_proto::command::options::MTU_OPTION;
+use vswitch_proto::command::options::{ENCRYPTED_OPTION, MTU_OPTION};
 use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE, Impairment};
 use vswitch_proto::id::Name;
 
@@ -151,12 +151,13 @@ impl Creator {
         // The receiving host coalesces TCP segments from the tunnel, which leaves their checksums incomplete. Have the switch
         // complete them.
         let checksums = network.is_overlay.then(|| (CHECKSUMS_OPTION.into(), "on".into()));
+        let encrypted = network.is_encrypted.then(|| (ENCRYPTED_OPTION.into(), "true".into()));
         let mtu = network.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string()));
         let request = NetworkCreate {
             driver: network.is_overlay.then(|| "overlay".into()),
             wire: network.is_wire,
             ipam_driver: (!network.is_wire).then(|| "null".into()),
-            options: mtu.into_iter().chain(checksums).collect(),
+            options: mtu.into_iter().chain(checksums).chain(encrypted).collect(),
             labels: own.into_iter().chain(file).collect(),
             ..NetworkCreate::named(name.clone())
         };

@@ -5,6 +5,7 @@ use std::fmt::{self, Display};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::links::MTU_MIN;
 use crate::node::Node;
@@ -123,18 +124,25 @@ impl Lab {
         }
     }
 
-    /// Adjusts the MTUs of the links between hosts. `tunnel_mtus` holds the largest MTU that each host can tunnel. If the
-    /// topology file sets no MTU for a link, the link gets one that all of its hosts support. Returns a warning for links whose
-    /// configured MTU is too large.
+    /// Encrypts all links and bridges that span hosts.
+    pub fn encrypt(&mut self) {
+        self.networks.values_mut().for_each(|network| network.is_encrypted = network.is_overlay);
+    }
+
+    /// Adjusts the MTUs of the links between hosts. `tunnel_mtus` holds the largest MTU that each host can tunnel without
+    /// encryption. If the topology file sets no MTU for a link, the link gets one that all of its hosts support. Returns a warning
+    /// for links whose configured MTU is too large.
     pub fn fit_mtus(&mut self, tunnel_mtus: &Hosts<u32>) -> Vec<String> {
         let mut too_large: BTreeMap<(u32, u32), Vec<&str>> = BTreeMap::new();
         for (name, network) in self.networks.iter_mut().filter(|(_, network)| network.is_overlay) {
             let nodes = network.ends.keys().filter_map(|node| self.nodes.get(node));
-            let Some(&limit) = nodes.filter_map(|node| tunnel_mtus.get(&node.host)).min() else { continue };
+            let Some(&least) = nodes.filter_map(|node| tunnel_mtus.get(&node.host)).min() else { continue };
+            let added = if network.is_encrypted { Encapsulation::Encrypted.added_bytes() } else { 0 };
+            let limit = least.saturating_sub(added);
             match network.mtu {
                 Some(mtu) if mtu > limit => too_large.entry((mtu, limit)).or_default().push(name.as_str()),
                 // Without an explicit MTU, vswitchd would derive one from this host alone, which is too large.
-                None if tunnel_mtus.get(&None).is_some_and(|here| *here > limit) => {
+                None if tunnel_mtus.get(&None).is_some_and(|here| *here > least) => {
                     network.mtu = Some(limit.saturating_sub(VLAN_TAGS_BYTES).max(MTU_MIN));
                 }
                 _ => {}

@@ -33,6 +33,9 @@ pub struct Network {
     pub mtu: Option<u32>,
     /// Whether the network's endpoints are on more than one host.
     pub is_overlay: bool,
+    /// Whether the network spans hosts and encrypts its traffic between them.
+    #[serde(default)]
+    pub is_encrypted: bool,
     /// The remote host that all endpoints are on. `None` if any endpoint is local or the endpoints are on several hosts.
     pub host: Option<HostName>,
     /// The connected interfaces, by node name.
@@ -51,7 +54,14 @@ pub struct End {
 
 impl Network {
     fn new(is_wire: bool) -> Network {
-        Network { is_wire, mtu: None, is_overlay: false, host: None, ends: BTreeMap::new() }
+        Network {
+            is_wire,
+            mtu: None,
+            is_overlay: false,
+            is_encrypted: false,
+            host: None,
+            ends: BTreeMap::new(),
+        }
     }
 
     /// Determines which hosts the network is on. A single-host network without a configured MTU gets the default MTU.
@@ -71,7 +81,8 @@ impl Network {
     pub fn summary(&self) -> String {
         let mtu = self.mtu.map(|mtu| format!(" {mtu}")).unwrap_or_default();
         let kind = if self.is_wire { "wire" } else { "bridge" };
-        format!("{kind}{mtu}{}", if self.is_overlay { OVERLAY } else { "" })
+        let encrypted = if self.is_encrypted { " encrypted" } else { "" };
+        format!("{kind}{mtu}{encrypted}{}", if self.is_overlay { OVERLAY } else { "" })
     }
 }
 

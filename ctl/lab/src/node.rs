@@ -223,7 +223,9 @@ impl Node {
             pull: pull(settings.text("image-pull-policy"))?,
             rootfs: settings.text("rootfs").map(|rootfs| places.absolute(&places.fill(&rootfs.text, name))),
             runtime: runtime(settings.text("runtime"))?,
-            is_privileged: is_privileged(settings.text("privileged"))?,
+            is_privileged: settings
+                .text("privileged")
+                .map_or(Ok(true), |text| boolean("privileged", text))?,
             capabilities: settings.list("cap-add").iter().map(|name| name.text.clone()).collect(),
             devices: settings.list("devices").iter().map(|device| device.text.clone()).collect(),
             cmd: split("cmd")?,
@@ -291,16 +293,14 @@ fn pull(text: Option<&Text>) -> Result<Pull, Problem> {
     }
 }
 
-/// Parses the `privileged` setting, accepting every boolean spelling that containerlab accepts. The default is true.
-fn is_privileged(text: Option<&Text>) -> Result<bool, Problem> {
-    let Some(Text { place, text }) = text else { return Ok(true) };
+/// Parses the value of a boolean key, in any spelling that containerlab accepts.
+pub fn boolean(key: &str, Text { place, text }: &Text) -> Result<bool, Problem> {
     match text.to_lowercase().as_str() {
         "true" | "yes" | "on" | "y" => Ok(true),
         "false" | "no" | "off" | "n" => Ok(false),
-        _ => Err(Problem::at(
-            *place,
-            format!("invalid value '{text}' for privileged; expected 'true' or 'false'"),
-        )),
+        _ => {
+            Err(Problem::at(*place, format!("invalid value '{text}' for {key}; expected 'true' or 'false'")))
+        }
     }
 }
 

@@ -12,7 +12,7 @@ use crate::hosts::Copies;
 use crate::levels::{Level, Text, hyphenated, unknown};
 use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORDS_MAX};
 use crate::links::{End, Endpoint, Link, Network, link, networks};
-use crate::node::{HOST, Kind, NetworkMode, Node, Places, address};
+use crate::node::{HOST, Kind, NetworkMode, Node, Places, address, boolean};
 use crate::yaml::{Entry, Yaml, parse};
 use crate::{Place, Problem, startup, variables};
 
@@ -140,28 +140,37 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
     }
     let endpoints = links.iter().map(|link| link.ends.clone()).collect();
     let networks = networks(&name, &nodes, links)?;
-    Ok((Lab { name, management: file.management, nodes, networks, links: endpoints, copies: None }, warnings))
+    let mut lab = Lab { name, management: file.management, nodes, networks, links: endpoints, copies: None };
+    if file.is_encrypted {
+        lab.encrypt();
+    }
+    Ok((lab, warnings))
 }
 
 struct File {
     name: Text,
     prefix: Option<String>,
+    is_encrypted: bool,
     management: Management,
     topology: Topology,
 }
 
-const KEYS: &[&str] = &["name", "prefix", "mgmt", "topology", "settings", "debug"];
+const KEYS: &[&str] = &["name", "prefix", "encrypted", "mgmt", "topology", "settings", "debug"];
 
 impl File {
     fn read(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<File, Problem> {
         let mut name = None;
         let mut prefix = None;
+        let mut is_encrypted = false;
         let mut topology = None;
         let mut management = Management::read(Vec::new(), warnings)?;
         for Entry { place, key, value } in yaml.into_map("the file")? {
             match key.as_str() {
                 "name" => name = Some(Text { place: value.place, text: value.into_text("the lab's name")? }),
                 "prefix" => prefix = Some(value.into_text("prefix")?),
+                "encrypted" => {
+                    is_encrypted = boolean(&key, &Text { place: value.place, text: value.into_text(&key)? })?
+                }
                 "mgmt" => management = Management::read(value.into_map("mgmt")?, warnings)?,
                 "topology" => topology = Some(Topology::read(value, warnings)?),
                 "settings" | "debug" => {
@@ -172,7 +181,13 @@ impl File {
         }
         let missing = |key: &str| Problem::of_file(format!("the file has no '{key}' key, which is required"));
         let name = name.ok_or_else(|| missing("name"))?;
-        Ok(File { name, prefix, management, topology: topology.ok_or_else(|| missing("topology"))? })
+        Ok(File {
+            name,
+            prefix,
+            is_encrypted,
+            management,
+            topology: topology.ok_or_else(|| missing("topology"))?,
+        })
     }
 }
 
