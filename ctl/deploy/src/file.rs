@@ -8,7 +8,7 @@ use vswitch_cli::failure::{FAILED, Failure, NOT_FOUND, warn};
 use vswitch_lab::extras::variables_of;
 use vswitch_lab::limits::{FILE_BYTES_MAX, SETTINGS_BYTES_MAX};
 use vswitch_lab::template::{self, Variables, is_template};
-use vswitch_lab::{Environment, Kind, Lab, Node, Problem, read};
+use vswitch_lab::{Environment, Kind, Lab, Node, Problem, labels, read};
 use vswitch_proto::text::{decode, nearest};
 
 use crate::artifacts::is_generated;
@@ -167,7 +167,8 @@ pub fn read_env_files(lab: &mut Lab) -> Result<(), Failure> {
 pub fn check(lab: &Lab) -> Result<(), Failure> {
     for node in lab.nodes.values() {
         // Warn, because containerlab would connect the nodes to the host's existing bridge.
-        if node.kind == Kind::Bridge && Path::new("/sys/class/net").join(&node.name).join("bridge").exists() {
+        let is_bridge = node.kind == Kind::Bridge || node.labels.contains_key(labels::BRIDGE);
+        if is_bridge && Path::new("/sys/class/net").join(&node.name).join("bridge").exists() {
             warn(format_args!(
                 "the lab creates its own bridge {}; it is not connected to the host's bridge of the same name",
                 node.name

@@ -30,3 +30,6 @@ pub const MANAGEMENT: &str = "lab.management";
 
 /// Label that holds a comma-separated list of the container engines that the lab uses.
 pub const RUNTIMES: &str = "lab.runtimes";
+
+/// Label that marks a node that [runs a bridge](crate::bridges).
+pub const BRIDGE: &str = "lab.bridge";

@@ -13,6 +13,7 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
+pub mod bridges;
 pub mod change;
 pub mod export;
 pub mod extras;

@@ -97,7 +97,7 @@ pub struct Endpoint {
     /// Name of the interface. It need not be valid for a bridge, which has no interfaces.
     pub interface: String,
     mac: Option<MacAddr>,
-    netem: Option<Impairment>,
+    pub netem: Option<Impairment>,
 }
 
 impl Endpoint {
@@ -136,7 +136,7 @@ impl Link {
     }
 }
 
-/// Builds the networks for a lab's links and bridges, keyed by network name.
+/// Builds the networks for a lab's links and bridges, keyed by network name. [Replace](crate::bridges::replace) the bridges first.
 ///
 /// # Errors
 /// When a link does not connect two valid node interfaces.
@@ -162,14 +162,7 @@ pub fn networks(
             ends.iter().partition(|end| nodes[&end.node].kind == Kind::Bridge);
         ends.sort_by_key(|end| &end.node);
         let name = match (&bridges[..], &ends[..]) {
-            ([_], []) => return Err(Problem::at(place, "a bridge cannot have a dummy link")),
-            (_, []) => return Err(Problem::at(place, "two bridges cannot be linked")),
-            ([bridge], _) if bridge.netem.is_some() => {
-                return Err(Problem::at(
-                    bridge.place,
-                    "netem cannot be set on a bridge; set it on the other end of the link",
-                ));
-            }
+            (_, []) => unreachable!("a bridge with such a link has been replaced"),
             ([bridge], _) => format!("{lab}-{}", bridge.node),
             (_, [first, ..]) => format!("{lab}-{}.{}", first.node, first.interface),
         };
@@ -187,7 +180,7 @@ pub fn networks(
         network.mtu = [network.mtu, mtu].into_iter().flatten().min();
         for (node, end) in ends {
             if network.ends.insert(node.clone(), end).is_some() {
-                let message = format!("{node} cannot have two interfaces on the same link or bridge");
+                let message = format!("{node} cannot be linked to itself");
                 return Err(Problem::at(place, message));
             }
         }

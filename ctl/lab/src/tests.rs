@@ -213,6 +213,25 @@ fn nodes_at_a_bridge_share_its_network() {
 }
 
 #[test]
+fn a_bridge_is_a_node_only_if_it_cannot_be_a_network() {
+    for (link, nodes) in [
+        ("endpoints: ['a:e2', 'two:p1']", ""),
+        ("endpoints: ['one:p2', 'a:e2']", "one"),
+        ("endpoints: ['one:p2', 'two:p1']", "one two"),
+        ("endpoints: ['a:e2', 'two:p1'], netem: [{loss: 1}]", ""),
+        ("endpoints: ['a:e2', 'two:p1'], netem: {loss: 1}", "two"),
+        ("type: dummy, endpoint: 'two:p1'", "two"),
+    ] {
+        let lab = lab(&format!(
+            "name: x\ntopology: {{defaults: {{image: frr}}, nodes: {{a: {{}}, one: {{kind: bridge}}, two: {{kind: bridge}}}}, \
+             links: [{{endpoints: ['a:e1', 'one:p1']}}, {{{link}}}]}}\n"
+        ));
+        let found = lab.nodes.values().filter(|node| node.kind == Kind::Linux && node.image.is_none());
+        assert_eq!(found.map(|node| &*node.name).collect::<Vec<_>>().join(" "), nodes, "{link}");
+    }
+}
+
+#[test]
 fn a_name_with_a_comma_is_no_other_setting() {
     let links = r#"[{endpoints: ['a:eth1', 'b:up,rate="1']}]"#;
     let lab = lab(&format!("name: x\ntopology: {{nodes: {{a: {{}}, b: {{}}}}, links: {links}}}\n"));
@@ -317,11 +336,11 @@ fn impossible_links_are_refused_by_name() {
     for (message, expected) in [
         (link("a:eth1", "c:eth1"), "there is no node 'c'"),
         (link("a:eth1", "b"), "NODE:INTERFACE"),
-        (link("a:eth1", "a:eth2"), "a cannot have two interfaces on the same link"),
+        (link("a:eth1", "a:eth2"), "a cannot be linked to itself"),
         (link("a:eth1", "b:ethernet-1/1"), "'ethernet-1/1' is not a valid Linux interface name"),
         (link("a:eth0", "b:eth1"), "eth0 of a is reserved for the management network"),
         (link("a:eth1", "host:sixteen-letters-"), "'sixteen-letters-' is not a valid Linux interface name"),
-        (link("host:eth8", "host:eth9"), "host cannot have two interfaces on the same link"),
+        (link("host:eth8", "host:eth9"), "host cannot be linked to itself"),
         (
             with("a: {}, host: {kind: host, host: h2}", "{endpoints: ['a:eth1', 'host:up']}"),
             "host is a remote host",
@@ -333,10 +352,6 @@ fn impossible_links_are_refused_by_name() {
             "invalid delay '5' in netem",
         ),
         (with("a: {}, b: {}", "{endpoints: ['a:e1', 'b:e1'], netem: {jitter: 5ms}}"), "netem: "),
-        (
-            with("a: {}, b: {kind: bridge}", "{endpoints: ['a:e1', 'b:e1'], netem: [{}, {loss: 1}]}"),
-            "netem cannot be set on a bridge",
-        ),
         (link("a:eth1", "macvlan:eno1"), "type macvlan"),
         (with("a: {}", "{type: vxlan, endpoint: {}}"), "links of type vxlan"),
         (with("a: {}, b: {}", "{endpoints: ['a:eth1', 'b:eth1'], mtu: 10}"), "the MTU '10'"),
@@ -345,7 +360,6 @@ fn impossible_links_are_refused_by_name() {
             with("a: {}, b: {}", "{endpoints: ['a:eth1', 'b:eth1']}, {endpoints: ['a:eth1', 'b:eth2']}"),
             "a:eth1 is used in two links",
         ),
-        (with("a: {kind: bridge}, b: {kind: bridge}", "{endpoints: ['a:e1', 'b:e1']}"), "two bridges"),
         (
             with("a: {}, b: {network-mode: 'container:a'}, c: {network-mode: 'container:b'}", ""),
             "c cannot share",

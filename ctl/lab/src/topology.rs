@@ -14,7 +14,7 @@ use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORD
 use crate::links::{End, Endpoint, Link, Network, link, networks};
 use crate::node::{HOST, Kind, NetworkMode, Node, Places, address, boolean};
 use crate::yaml::{Entry, Yaml, parse};
-use crate::{Place, Problem, startup, variables};
+use crate::{Place, Problem, bridges, startup, variables};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lab {
@@ -134,10 +134,11 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
     let places = Places { before: &before, long_name: &long_name, directory, home, host };
     let mut nodes = file.topology.nodes(&places)?;
     let links = file.topology.links.into_iter().map(|yaml| link(yaml, &mut warnings));
-    let links = links.collect::<Result<Vec<Link>, Problem>>()?;
+    let mut links = links.collect::<Result<Vec<Link>, Problem>>()?;
     if !nodes.contains_key(HOST) && links.iter().any(Link::has_host) {
         nodes.insert(HOST.into(), Node::host(&places)?);
     }
+    bridges::replace(&mut nodes, &mut links, &places)?;
     let endpoints = links.iter().map(|link| link.ends.clone()).collect();
     let networks = networks(&name, &nodes, links)?;
     let mut lab = Lab { name, management: file.management, nodes, networks, links: endpoints, copies: None };
