@@ -58,23 +58,15 @@ impl Container {
         Ok(Process { has_exited: status != "running", has_restarted: restarts > 0, exit_code })
     }
 
-    /// Runs a node's health check once. Without a check, returns the result of the check that the node's image defines.
-    pub async fn is_healthy(&self, check: Option<&Healthcheck>) -> Result<bool, Failure> {
+    /// Runs a node's health check once. Without a check, returns the result of the check that the node's image defines, if any.
+    pub async fn is_healthy(&self, check: Option<&Healthcheck>) -> Result<Option<bool>, Failure> {
         if let Some(Healthcheck { command, timeout_s, .. }) = check {
             let result = timeout(Duration::from_secs((*timeout_s).into()), self.exec(command)).await;
-            return Ok(matches!(result, Ok(Ok(()))));
+            return Ok(Some(matches!(result, Ok(Ok(())))));
         }
-        let health = match self {
-            Container::Engine(engine, name) => {
-                engine.inspect(&[name]).await?.pop().and_then(|found| found.state.health)
-            }
-            _ => None,
-        };
-        let missing = || Failure::usage("another node waits for it to be healthy, but it has no healthcheck");
-        health
-            .filter(|health| !health.status.is_empty())
-            .map(|health| health.status == "healthy")
-            .ok_or_else(missing)
+        let Container::Engine(engine, name) = self else { return Ok(None) };
+        let health = engine.inspect(&[name]).await?.pop().and_then(|found| found.state.health);
+        Ok(health.filter(|health| !health.status.is_empty()).map(|health| health.status == "healthy"))
     }
 
     /// Checks that a container that was just created has not exited.

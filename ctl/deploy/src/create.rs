@@ -13,7 +13,7 @@ use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::change::commands_for;
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
 use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
-use vswitch_lab::startup::Startup;
+use vswitch_lab::startup::{Moment, StageCommand, Startup};
 use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels};
 use vswitch_proto::api::{
     self, Adopt, Connect, ContainerSummary, Created, Disconnect, EndpointConfig, Impaired, Network,
@@ -232,7 +232,9 @@ impl Creator {
 
     /// Starts a node. For the host or an external container, only connects its links.
     async fn add(&self, node: &Node) -> Result<(), Failure> {
+        self.run_stage(node, Moment::BeforeCreation).await?;
         if matches!(node.kind, Kind::ExtContainer | Kind::Host) {
+            self.run_stage(node, Moment::BeforeLinks).await?;
             return self.link(node).await;
         }
         let first_start = *self.first_start.get_or_init(Instant::now);
@@ -261,7 +263,8 @@ impl Creator {
             let request = Run { start: true, ..(self.parse_run)(words)? };
             let created: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
             created.warnings.iter().for_each(warn);
-            return self.record_run(node, &created.id).await;
+            self.record_run(node, &created.id).await?;
+            return self.run_stage(node, Moment::BeforeLinks).await;
         }
         let engine = self.engine(node);
         let of_lab = |other: &String| self.lab.nodes.get(other).map(|node| node.container.as_str());
@@ -278,6 +281,7 @@ impl Creator {
         // Most nodes have no such file.
         let _ = std::fs::remove_file(env_file);
         let id = id?;
+        self.run_stage(node, Moment::BeforeLinks).await?;
         if is_joined && self.lab.links_of(&node.name).is_empty() {
             return Ok(());
         }
@@ -305,7 +309,8 @@ impl Creator {
         let status = remover.status(&node.name).expect("the plan restores only existing nodes");
         if status.runtime.is_none() {
             self.mark_starting(node, &status.container_id).await?;
-            return self.record_run(node, &status.container_id).await;
+            self.record_run(node, &status.container_id).await?;
+            return self.run_stage(node, Moment::BeforeLinks).await;
         }
         let mut impaired: Vec<Impaired> = self.client.fetch(Call::get(&["impairments"])).await?;
         impaired.retain(|link| status.adopted == Some(link.container_id.to_string()));
@@ -319,6 +324,7 @@ impl Creator {
         if pid == 0 {
             return Err(Failure::new(NOT_FOUND, "it exited while it was being restored"));
         }
+        self.run_stage(node, Moment::BeforeLinks).await?;
         self.adopt(node, &engine, pid, &status.container_id).await?;
         for Impaired { network, up, impairment, .. } in impaired {
             let path = |part| ["containers", &name, "interfaces", network.as_str(), part];
@@ -424,7 +430,7 @@ impl Creator {
         if commands.is_empty() {
             return Ok(());
         }
-        self.run_commands(node, commands).await?;
+        self.run_commands(node, &self.container(node).await?, commands).await?;
         self.finish(node).await
     }
 
@@ -498,12 +504,27 @@ impl Creator {
     }
 
     async fn exec(&self, node: &Node) -> Result<(), Failure> {
-        self.run_commands(node, node.exec.iter().map(|command| (&command[..], false)).collect()).await
+        self.run_stage(node, Moment::BeforeExec).await?;
+        let commands = node.exec.iter().map(|command| (&command[..], false)).collect();
+        self.run_commands(node, &self.container(node).await?, commands).await
     }
 
-    /// Runs commands in a node. As in containerlab, a failed command only causes a warning. A command's flag suppresses it.
-    async fn run_commands(&self, node: &Node, commands: Vec<(&[String], bool)>) -> Result<(), Failure> {
-        let container = self.container(node).await?;
+    /// Runs the commands that a node's `stages` have for a moment.
+    async fn run_stage(&self, node: &Node, moment: Moment) -> Result<(), Failure> {
+        for StageCommand { is_on_host, words, .. } in node.commands_at(moment) {
+            let container = if *is_on_host { Container::Host } else { self.container(node).await? };
+            self.run_commands(node, &container, vec![(words.as_slice(), false)]).await?;
+        }
+        Ok(())
+    }
+
+    /// Runs a node's commands. As in containerlab, a failed command only causes a warning. A command's flag suppresses it.
+    async fn run_commands(
+        &self,
+        node: &Node,
+        container: &Container,
+        commands: Vec<(&[String], bool)>,
+    ) -> Result<(), Failure> {
         for (command, may_fail) in commands {
             if let Err(reason) = self.interruptible(container.exec(command)).await?
                 && !may_fail
@@ -518,20 +539,29 @@ impl Creator {
     async fn await_health(&self, node: &Node) -> Result<(), Failure> {
         complain(format_args!("waiting for node {} to be healthy", node.name));
         let container = self.container(node).await?;
-        while !container.is_healthy(node.extras.healthcheck.as_ref()).await? {
-            container.check_running().await?;
+        self.run_stage(node, Moment::BeforeHealthy).await?;
+        loop {
+            match container.is_healthy(node.extras.healthcheck.as_ref()).await? {
+                Some(false) => container.check_running().await?,
+                None if !node.startup.is_health_optional => {
+                    return Err(Failure::usage(
+                        "another node waits for it to be healthy, but it has no healthcheck",
+                    ));
+                }
+                Some(true) | None => return self.run_stage(node, Moment::Healthy).await,
+            }
             sleep(POLL).await;
         }
-        Ok(())
     }
 
     async fn await_exit(&self, node: &Node) -> Result<(), Failure> {
         complain(format_args!("waiting for node {} to exit", node.name));
         let container = self.container(node).await?;
+        self.run_stage(node, Moment::BeforeExit).await?;
         while !container.process().await.map(|process| process.has_exited || process.has_restarted)? {
             sleep(POLL).await;
         }
-        Ok(())
+        self.run_stage(node, Moment::Exited).await
     }
 
     async fn interruptible<T>(&self, work: impl Future<Output = T>) -> Result<T, Failure> {

@@ -1,5 +1,5 @@
-//! The node settings `dns`, `aliases`, `healthcheck` and `env-files`. They are not part of the [digest](crate::Lab::digest),
-//! because nodes that were created by version 0.1 would otherwise count as changed.
+//! The node settings that version 0.2.0 does not have. They are not part of the [digest](crate::Lab::digest), because nodes that
+//! were created by that version would otherwise count as changed.
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -9,6 +9,7 @@ use vswitch_proto::id::Name;
 
 use crate::levels::{Level, Text};
 use crate::node::address;
+use crate::startup::StageCommand;
 use crate::{Place, Problem};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -23,6 +24,8 @@ pub struct Extras {
     pub env_paths: Vec<String>,
     /// The variables from those files. This crate reads no files, so the caller adds them with [`variables_of`].
     pub env_files: BTreeMap<String, String>,
+    #[serde(default)]
+    pub stages: Vec<StageCommand>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -36,11 +39,15 @@ pub struct Healthcheck {
 }
 
 impl Extras {
-    /// `absolute` converts a path in the topology file to an absolute path.
+    /// `absolute` converts a path in the topology file to an absolute path, and `split` a command to its arguments.
     ///
     /// # Errors
     /// When a setting is invalid.
-    pub fn new(settings: &Level, absolute: impl Fn(&str) -> String) -> Result<Extras, Problem> {
+    pub fn new(
+        settings: &Level,
+        absolute: impl Fn(&str) -> String,
+        split: impl Fn(&Text) -> Result<Vec<String>, Problem>,
+    ) -> Result<Extras, Problem> {
         let mut dns = Vec::new();
         for (key, flag) in
             [("dns.servers", "dns"), ("dns.search", "dns-search"), ("dns.options", "dns-option")]
@@ -58,6 +65,7 @@ impl Extras {
             healthcheck: Healthcheck::new(settings)?,
             env_paths: settings.list("env-files").iter().map(|path| absolute(&path.text)).collect(),
             env_files: BTreeMap::new(),
+            stages: StageCommand::all(settings, split)?,
         })
     }
 }

@@ -170,6 +170,7 @@ impl Lab {
                 ("aliases", !extras.aliases.is_empty()),
                 ("healthcheck", extras.healthcheck.is_some()),
                 ("env-files", !extras.env_files.is_empty()),
+                ("exec in stages", !extras.stages.is_empty()),
                 ("startup-delay", startup.delay_s > 0),
                 ("netem", self.links_of(name).values().any(|end| end.netem.is_some())),
                 ("wait-for", startup.healthy_round.or(startup.exit_round).is_some()),

@@ -10,8 +10,9 @@ use std::fmt::Display;
 
 use vswitch_proto::text::nearest;
 
+use crate::startup::Stages;
 use crate::yaml::{Entry, Yaml};
-use crate::{Place, Problem, startup};
+use crate::{Place, Problem};
 
 /// The type of value that a key expects.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -21,7 +22,7 @@ enum Shape {
     Map,
     /// A map with these keys. They are stored as `SECTION.KEY`.
     Section(&'static [(&'static str, Shape)]),
-    /// The `stages` key. Its dependencies are stored in the list `wait-for`.
+    /// The `stages` key. Its dependencies are stored in the list `wait-for`, and its commands in `stages-exec`.
     Stages,
     /// A containerlab key that vswitch ignores with a warning. Any value is accepted.
     Elsewhere,
@@ -148,7 +149,8 @@ impl Level {
                 }
                 Some(Shape::Section(keys)) => self.add(value, keys, &format!("{key}."), &of, warnings)?,
                 Some(Shape::Stages) => {
-                    self.lists.insert("wait-for".into(), startup::dependencies(value, &of, warnings)?);
+                    let Stages { dependencies, commands } = Stages::read(value, &of, warnings)?;
+                    self.lists.extend([("wait-for".into(), dependencies), ("stages-exec".into(), commands)]);
                 }
                 Some(Shape::Elsewhere) => {
                     warnings.push(Problem::at(place, format!("{of} has no effect in vswitch")));

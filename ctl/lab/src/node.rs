@@ -244,7 +244,7 @@ impl Node {
             sysctls: settings.map("sysctls"),
             ports: ports(settings.list("ports"))?,
             binds: binds(settings.list("binds"), name, places)?,
-            extras: Extras::new(settings, |path| places.absolute(&places.fill(path, name)))?,
+            extras: Extras::new(settings, |path| places.absolute(&places.fill(path, name)), command)?,
             startup: Startup::new(settings)?,
             exec: settings.list("exec").iter().map(command).collect::<Result<_, _>>()?,
         })

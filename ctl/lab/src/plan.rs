@@ -17,6 +17,7 @@ use crate::change::{Change, has_network, impairment_changes};
 use crate::hosts::HostName;
 use crate::links::{End, OVERLAY};
 use crate::node::{HOST, Kind, NetworkMode, Node};
+use crate::startup::Moment;
 use crate::topology::Lab;
 
 /// Suffix of a node's container name in `vswitchd` until the node is ready.
@@ -153,7 +154,8 @@ pub fn explain(lab: &Lab, found: &Hosts<Found>) -> Vec<String> {
 /// Computes, for each host, the plan that brings the lab in line with its topology file.
 pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
     let is_starting = is_starting(lab, found);
-    let last_round = lab.nodes.values().map(|node| node.startup.exec_round).max().unwrap_or(0);
+    let last_round = |Node { startup, .. }: &Node| startup.exec_round.max(startup.healthy_round.unwrap_or(0));
+    let last_round = lab.nodes.values().map(last_round).max().unwrap_or(0);
     let plan = |host: &Option<HostName>, found: &Found| {
         let shared = |step: &Step| match step {
             Step::AddNetwork(name) => lab.networks.get(name).is_some_and(|network| network.is_overlay),
@@ -244,7 +246,8 @@ fn add_to_rounds(rounds: &mut [Round], lab: &Lab, node: &Node, found: &Found, ch
     let networks = impairment_changes(lab, node, found, change);
     round.impairments.extend((!networks.is_empty()).then(|| Step::Impair(name(), networks)));
     if is_new || *change == Change::Restore {
-        rounds[startup.exec_round].commands.extend((!node.exec.is_empty()).then(|| Step::Exec(name())));
+        let has_commands = !node.exec.is_empty() || node.commands_at(Moment::BeforeExec).next().is_some();
+        rounds[startup.exec_round].commands.extend(has_commands.then(|| Step::Exec(name())));
         startup
             .healthy_round
             .into_iter()

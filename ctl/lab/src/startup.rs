@@ -24,9 +24,12 @@ pub struct Startup {
     pub exec_round: usize,
     /// The first round that needs the node to be healthy.
     pub healthy_round: Option<usize>,
+    /// Whether only the node's own commands wait for it to be healthy. They also run if the node has no health check.
+    #[serde(default)]
+    pub is_health_optional: bool,
     /// The first round that needs the node to have exited. Such a node may exit at any time.
     pub exit_round: Option<usize>,
-    /// The node's dependencies, as [`dependencies`] returns them.
+    /// The node's dependencies, in the form of [`Stages::dependencies`].
     #[serde(skip)]
     wait_for: Vec<Text>,
 }
@@ -42,49 +45,147 @@ impl Startup {
     }
 }
 
-/// Reads the `stages` key. Returns each dependency as the stage that waits, the stage that it waits for and that stage's node,
-/// separated by spaces.
-///
-/// # Errors
-/// When a stage does not exist, or a value has the wrong type.
-pub fn dependencies(yaml: Yaml, what: &str, warnings: &mut Vec<Problem>) -> Result<Vec<Text>, Problem> {
-    let check = |place: Place, stage: &str| {
-        let message = || format!("'{stage}' is not a stage; use one of {}", STAGES.join(", "));
-        if STAGES.contains(&stage) { Ok(()) } else { Err(Problem::at(place, message())) }
-    };
-    let mut found = Vec::new();
-    for Entry { place, key: own, value } in yaml.into_map(what)? {
-        check(place, &own)?;
-        for Entry { place, key, value } in value.into_map("a stage")? {
-            match key.as_str() {
-                "wait-for" => {}
-                "exec" => {
-                    warnings.push(Problem::at(
-                        place,
-                        format!("exec in {what} has no effect in vswitch; use the node's exec"),
-                    ));
+/// The `stages` key of one level.
+#[derive(Default)]
+pub struct Stages {
+    /// Each dependency as the stage that waits, the stage that it waits for and that stage's node, separated by spaces.
+    pub dependencies: Vec<Text>,
+    /// Each command as the position of its [`Moment`] in time, its target and its text, separated by spaces.
+    pub commands: Vec<Text>,
+}
+
+impl Stages {
+    /// # Errors
+    /// When a stage does not exist, or a value has the wrong type.
+    pub fn read(yaml: Yaml, what: &str, warnings: &mut Vec<Problem>) -> Result<Stages, Problem> {
+        let mut stages = Stages::default();
+        for Entry { place, key: own, value } in yaml.into_map(what)? {
+            let index = position(&Text { place, text: own.clone() }, "stage", &STAGES)?;
+            for Entry { place, key, value } in value.into_map("a stage")? {
+                if key != "wait-for" && key != "exec" {
+                    warnings.push(unknown(place, &key, "a stage", ["wait-for", "exec"].into_iter()));
                     continue;
                 }
-                _ => {
-                    warnings.push(unknown(place, &key, "a stage", ["wait-for"].into_iter()));
-                    continue;
-                }
-            }
-            for dependency in value.into_list("wait-for")? {
-                let (place, mut node, mut stage) = (dependency.place, String::new(), STAGES[0].to_owned());
-                for Entry { place, key, value } in dependency.into_map("an element of wait-for")? {
-                    match key.as_str() {
-                        "node" => node = value.into_text("node of wait-for")?,
-                        "stage" => stage = value.into_text("stage of wait-for")?,
-                        _ => warnings.push(unknown(place, &key, "wait-for", ["node", "stage"].into_iter())),
+                for element in value.into_list(&key)? {
+                    let place = element.place;
+                    if key == "wait-for" {
+                        let [node, stage] =
+                            fields(element, &key, [("node", ""), ("stage", "create")], warnings)?;
+                        position(&stage, "stage", &STAGES)?;
+                        stages
+                            .dependencies
+                            .push(Text { place, text: format!("{own} {} {}", stage.text, node.text) });
+                    } else {
+                        let keys = [("command", ""), ("target", "container"), ("phase", "on-enter")];
+                        let [command, target, phase] = fields(element, &key, keys, warnings)?;
+                        position(&target, "target", &["container", "host"])?;
+                        let time = 2 * index + position(&phase, "phase", &["on-enter", "on-exit"])?;
+                        stages
+                            .commands
+                            .push(Text { place, text: format!("{time} {} {}", target.text, command.text) });
                     }
                 }
-                check(place, &stage)?;
-                found.push(Text { place, text: format!("{own} {stage} {node}") });
             }
         }
+        Ok(stages)
     }
-    Ok(found)
+}
+
+/// Returns the position of a word among the words that are valid for it.
+fn position(Text { place, text }: &Text, what: &str, valid: &[&str]) -> Result<usize, Problem> {
+    let invalid =
+        || Problem::at(*place, format!("'{text}' is not a {what}; use one of {}", valid.join(", ")));
+    valid.iter().position(|word| word == text).ok_or_else(invalid)
+}
+
+/// Reads an element of the list `list`, which is a map of strings. `keys` has the map's keys with their defaults.
+fn fields<const N: usize>(
+    yaml: Yaml,
+    list: &str,
+    keys: [(&str, &str); N],
+    warnings: &mut Vec<Problem>,
+) -> Result<[Text; N], Problem> {
+    let mut texts = keys.map(|(_, default)| Text { place: yaml.place, text: default.into() });
+    for Entry { place, key, value } in yaml.into_map(&format!("an element of {list}"))? {
+        match keys.iter().position(|(known, _)| *known == key) {
+            Some(index) => {
+                texts[index] =
+                    Text { place: value.place, text: value.into_text(&format!("{key} of {list}"))? }
+            }
+            None => warnings.push(unknown(place, &key, list, keys.iter().map(|(known, _)| *known))),
+        }
+    }
+    Ok(texts)
+}
+
+/// A point in a node's start at which the commands of its stages run.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+pub enum Moment {
+    BeforeCreation,
+    /// The container runs. A node without an image already has its links.
+    BeforeLinks,
+    /// The node has its links, and its `exec` commands are next.
+    BeforeExec,
+    BeforeHealthy,
+    Healthy,
+    BeforeExit,
+    Exited,
+}
+
+/// The moments at which a node enters and leaves each of the [`STAGES`].
+const MOMENTS: [Moment; 10] = {
+    use Moment::*;
+    [
+        BeforeCreation,
+        BeforeLinks,
+        BeforeLinks,
+        BeforeExec,
+        BeforeExec,
+        BeforeExec,
+        BeforeHealthy,
+        Healthy,
+        BeforeExit,
+        Exited,
+    ]
+};
+
+/// A command in the `exec` key of a stage.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+pub struct StageCommand {
+    pub moment: Moment,
+    pub is_on_host: bool,
+    pub words: Vec<String>,
+}
+
+impl StageCommand {
+    /// Returns the commands of a node's stages, in the order in which they run. `split` converts a command to its arguments.
+    ///
+    /// # Errors
+    /// When `split` fails.
+    pub fn all(
+        settings: &Level,
+        split: impl Fn(&Text) -> Result<Vec<String>, Problem>,
+    ) -> Result<Vec<StageCommand>, Problem> {
+        let mut commands = Vec::new();
+        for (time, moment) in MOMENTS.into_iter().enumerate() {
+            for Text { place, text } in settings.list("stages-exec") {
+                let Some((target, text)) =
+                    text.strip_prefix(&format!("{time} ")).and_then(|rest| rest.split_once(' '))
+                else {
+                    continue;
+                };
+                let words = split(&Text { place: *place, text: text.into() })?;
+                commands.push(StageCommand { moment, is_on_host: target == "host", words });
+            }
+        }
+        Ok(commands)
+    }
+}
+
+impl Node {
+    pub fn commands_at(&self, moment: Moment) -> impl Iterator<Item = &StageCommand> {
+        self.extras.stages.iter().filter(move |command| command.moment == moment)
+    }
 }
 
 /// One of the two things that a node does in some round, with the node's name.
@@ -195,7 +296,15 @@ pub fn schedule(nodes: &mut BTreeMap<String, Node>) -> Result<(), Problem> {
         };
         *needed = needed.iter().copied().chain([rounds[later]]).min();
     }
-    for (name, Node { startup, .. }) in nodes {
+    let end = rounds.values().max().map_or(0, |last| last + 1);
+    for (name, node) in nodes {
+        let has_commands =
+            node.commands_at(Moment::BeforeHealthy).chain(node.commands_at(Moment::Healthy)).next().is_some();
+        let startup = &mut node.startup;
+        if has_commands && startup.healthy_round.is_none() && node.kind == Kind::Linux {
+            (startup.healthy_round, startup.is_health_optional) =
+                (Some(startup.exit_round.unwrap_or(end)), true);
+        }
         startup.is_dependent =
             startup.wait_for.iter().any(|dependency| dependency.text.starts_with("create "));
         startup.create_round = rounds[&Action::Create(name.clone())];

@@ -317,6 +317,8 @@ fn impossible_settings_are_refused_by_name() {
             "has no healthcheck",
         ),
         (with("a: {stages: {boot: {}}}", ""), "'boot' is not a stage"),
+        (with("a: {stages: {exit: {exec: [{command: ls, phase: late}]}}}", ""), "'late' is not a phase"),
+        (with("a: {stages: {exit: {exec: [{target: host}]}}}", ""), "an exec command is empty"),
         (with("a: {healthcheck: {test: [ls]}}", ""), "must be CMD or CMD-SHELL"),
         (with("a: {aliases: ['b,ip=1']}", ""), "'b,ip=1' is not a valid alias"),
         (with("a: {dns: {servers: [x]}}", ""), "'x' is not a valid address of a DNS server"),
