@@ -191,6 +191,10 @@ impl Creator {
                 Runtime::Podman => "mtu",
             };
             words.extend(management.mtu.map(|mtu| format!("--opt={option}={mtu}")));
+            words.extend(management.bridge.iter().map(|bridge| match runtime {
+                Runtime::Docker => format!("--opt=com.docker.network.bridge.name={bridge}"),
+                Runtime::Podman => format!("--interface-name={bridge}"),
+            }));
             words.push(name.into());
             let created = self.call(&engine, &words).await;
             // Another lab may have created the network in the meantime.
@@ -211,11 +215,20 @@ impl Creator {
         let here = || self.lab.nodes.values().filter(|node| node.image.is_none());
         let has = |address: fn(&Node) -> bool| here().any(address);
         // If the file assigns no addresses, any free subnet will do.
-        let subnet = |text: &str| text.parse::<IpNet>().expect("it is a subnet");
-        let ipv4 = management.ipv4.map(IpNet::V4).or(has(|node| node.ipv4.is_some()).then(|| subnet(IPV4)));
-        let ipv6 = management.ipv6.map(IpNet::V6).or(has(|node| node.ipv6.is_some()).then(|| subnet(IPV6)));
+        let fixed = management.gateways.iter().copied().chain(management.ranges.iter().map(IpNet::addr));
+        let default = |text: &str, is_needed: bool| {
+            let subnet = text.parse::<IpNet>().expect("it is a subnet");
+            (is_needed || fixed.clone().any(|ip| subnet.contains(&ip))).then_some(subnet)
+        };
+        let ipv4 = management.ipv4.map(IpNet::V4).or(default(IPV4, has(|node| node.ipv4.is_some())));
+        let ipv6 = management.ipv6.map(IpNet::V6).or(default(IPV6, has(|node| node.ipv6.is_some())));
         let subnets: Vec<IpNet> = ipv4.into_iter().chain(ipv6).collect();
-        let pool = |subnet| Pool { subnet, gateway: None, ip_range: None, aux_addresses: [].into() };
+        let pool = |subnet: IpNet| Pool {
+            subnet,
+            gateway: management.gateways.iter().copied().find(|gateway| subnet.contains(gateway)),
+            ip_range: management.ranges.iter().copied().find(|range| subnet.contains(range)),
+            aux_addresses: [].into(),
+        };
         let request = NetworkCreate {
             pools: subnets.iter().copied().map(pool).collect(),
             ipv6: ipv6.is_some() || management.has_ipv6 && !management.has_default_subnets,

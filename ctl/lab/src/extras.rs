@@ -26,7 +26,20 @@ pub struct Extras {
     pub env_files: BTreeMap<String, String>,
     #[serde(default)]
     pub stages: Vec<StageCommand>,
+    /// The `run` flags for the keys in `FLAGS`.
+    #[serde(default)]
+    pub flags: Vec<String>,
 }
+
+/// The keys whose values are passed to a flag of `run` unchanged.
+const FLAGS: [(&str, &str); 6] = [
+    ("cgroup-parent", "cgroup-parent"),
+    ("cgroupns-mode", "cgroupns"),
+    ("cpu-set", "cpuset-cpus"),
+    ("pid-mode", "pid"),
+    ("security-opts", "security-opt"),
+    ("shm-size", "shm-size"),
+];
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Healthcheck {
@@ -59,7 +72,12 @@ impl Extras {
         }
         let aliases =
             settings.list("aliases").iter().filter_map(|alias| address(Some(alias), "alias").transpose());
+        let flags = FLAGS.iter().flat_map(|(key, flag)| {
+            let values = settings.text(key).into_iter().chain(settings.list(key));
+            values.map(move |value| format!("--{flag}={}", value.text))
+        });
         Ok(Extras {
+            flags: flags.collect(),
             dns,
             aliases: aliases.collect::<Result<_, _>>()?,
             healthcheck: Healthcheck::new(settings)?,

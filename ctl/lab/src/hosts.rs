@@ -10,7 +10,7 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 use crate::links::MTU_MIN;
 use crate::node::Node;
 use crate::plan::Hosts;
-use crate::topology::Lab;
+use crate::topology::{Lab, Management};
 
 /// Maximum length of a host name (RFC 1035 section 2.3.4), including any `USER@` prefix.
 const HOST_BYTES_MAX: usize = 255;
@@ -171,12 +171,17 @@ impl Lab {
                 ("healthcheck", extras.healthcheck.is_some()),
                 ("env-files", !extras.env_files.is_empty()),
                 ("exec in stages", !extras.stages.is_empty()),
+                (extras.flags.first().map_or("", String::as_str), !extras.flags.is_empty()),
                 ("startup-delay", startup.delay_s > 0),
                 ("netem", self.links_of(name).values().any(|end| end.netem.is_some())),
                 ("wait-for", startup.healthy_round.or(startup.exit_round).is_some()),
             ];
             keys.into_iter().find(|(_, is_used)| *is_used).map(|(key, _)| format!("{key} for node {name}"))
         };
+        let Management { gateways, ranges, bridge, .. } = &self.management;
+        if !gateways.is_empty() || !ranges.is_empty() || bridge.is_some() {
+            return Some("a gateway, range or bridge in mgmt".into());
+        }
         self.nodes.values().find_map(of_node)
     }
 

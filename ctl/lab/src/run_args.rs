@@ -43,7 +43,10 @@ pub fn subnets(management: &Management) -> Vec<String> {
     let ipv4 = management.ipv4.map(|subnet| subnet.to_string()).or_else(|| usual(IPV4));
     let ipv6 = management.ipv6.map(|subnet| subnet.to_string()).or_else(|| usual(IPV6));
     let subnets = ipv4.into_iter().chain(ipv6).map(|subnet| format!("--subnet={subnet}"));
-    management.has_ipv6.then(|| "--ipv6".to_owned()).into_iter().chain(subnets).collect()
+    let gateways = management.gateways.iter().map(|gateway| format!("--gateway={gateway}"));
+    let ranges = management.ranges.iter().map(|range| format!("--ip-range={range}"));
+    let flags = subnets.chain(gateways).chain(ranges);
+    management.has_ipv6.then(|| "--ipv6".to_owned()).into_iter().chain(flags).collect()
 }
 
 /// Returns the arguments for `docker` or `podman` that start a node without its links. `joined` is the container whose network
@@ -55,6 +58,7 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
     // An earlier step has already pulled the image, if the pull policy allows it.
     words.extend(["--tty".into(), "--pull=never".into()]);
     words.extend(node.extras.healthcheck.iter().flat_map(|check| check.flags.clone()));
+    words.extend(node.extras.flags.iter().cloned());
     if node.is_privileged {
         words.push("--privileged".into());
     } else {

@@ -269,6 +269,10 @@ fn the_usual_subnets_are_for_files_without_any() {
         ("{network: b, ipv4-subnet: 172.30.0.0/24}", "--subnet=172.30.0.0/24"),
         ("{ipv6-subnet: '2001:db8::/64'}", "--ipv6 --subnet=2001:db8::/64"),
         ("{ipv4-subnet: auto}", ""),
+        (
+            "{ipv4-subnet: 10.0.0.0/24, ipv4-gw: 10.0.0.9, ipv4-range: 10.0.0.128/25}",
+            "--subnet=10.0.0.0/24 --gateway=10.0.0.9 --ip-range=10.0.0.128/25",
+        ),
         ("{ipv4-subnet: auto, ipv6-subnet: auto}", "--ipv6"),
     ] {
         let lab = lab(&format!("name: x\nmgmt: {management}\ntopology: {{nodes: {{a: {{}}}}}}\n"));
@@ -283,7 +287,7 @@ fn keys_without_effect_are_warnings() {
         try_read(text).unwrap().1,
         [
             "the variable NO is not set, so ${NO} is not expanded",
-            "line 2, column 8: mgmt has the unknown key 'brigde'",
+            "line 2, column 8: mgmt has the unknown key 'brigde' (did you mean bridge?)",
             "line 5, column 9: node a has the unknown key 'imgae' (did you mean image?)",
             "line 5, column 19: license of node a has no effect in vswitch",
             "line 6, column 3: topology has the unknown key 'linsk' (did you mean links?)",
@@ -302,6 +306,8 @@ fn impossible_settings_are_refused_by_name() {
         (refused("name: x"), "no 'topology'"),
         (refused("name: x y\ntopology: {nodes: {a: {}}}"), "line 1, column 7: a lab name may only contain"),
         (refused("name: x\ntopology: {}"), "0 nodes"),
+        (refused("name: x\nmgmt: {ipv4-gw: 10.0.0.1}"), "10.0.0.1 is not in the ipv4-subnet of mgmt"),
+        (refused("name: x\nencrypted: maybe"), "invalid value 'maybe' for encrypted"),
         (with("srl: {kind: nokia_srlinux}", ""), "nodes of kind nokia_srlinux are not supported"),
         (with("a: {exec: ['echo \"']}", ""), "a quotation mark is not closed"),
         (with("a: {binds: [x]}", ""), "the bind 'x' is not"),
@@ -479,7 +485,7 @@ fn names_that_an_engine_would_parse_as_flags_are_refused() {
 
 #[test]
 fn other_settings_are_values_of_their_own_flags() {
-    let keys = ["user", "hostname", "memory", "cpu", "restart-policy", "entrypoint"];
+    let keys = ["user", "hostname", "memory", "cpu", "restart-policy", "entrypoint", "pid-mode", "cpu-set"];
     let texts: String = keys.iter().map(|key| format!("{key}: --bad, ")).collect();
     let lists = "ports: [--bad], cap-add: [--bad], devices: [--bad], binds: ['--bad:/x:--bad']";
     let maps =

@@ -1,18 +1,20 @@
 //! Reads a topology file into a description of the lab.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
-use ipnet::{Ipv4Net, Ipv6Net};
+use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
 use vswitch_proto::address::Prefix;
-use vswitch_proto::id::Name;
+use vswitch_proto::id::{InterfaceName, Name};
 
 use crate::hosts::Copies;
 use crate::levels::{Level, Text, hyphenated, unknown};
 use crate::limits::{NAME_BYTES_MAX, NODES_MAX, SETTINGS_BYTES_MAX, SETTINGS_WORDS_MAX};
 use crate::links::{End, Endpoint, Link, Network, link, networks};
 use crate::node::{HOST, Kind, NetworkMode, Node, Places, address, boolean};
+use crate::run_args::{IPV4, IPV6};
 use crate::yaml::{Entry, Yaml, parse};
 use crate::{Place, Problem, bridges, startup, variables};
 
@@ -41,6 +43,15 @@ pub struct Management {
     pub has_default_subnets: bool,
     pub has_ipv6: bool,
     pub mtu: Option<u32>,
+    /// The gateway addresses of the subnets.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub gateways: Vec<IpAddr>,
+    /// The parts of the subnets from which addresses are assigned automatically.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub ranges: Vec<IpNet>,
+    /// Name of the Linux bridge that Docker or Podman creates for the network.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub bridge: Option<InterfaceName>,
 }
 
 impl Lab {
@@ -81,7 +92,8 @@ impl Lab {
 }
 
 /// The fields of a [`Node`] whose keys in a topology file have other names.
-const KEYS_OF_FIELDS: [(&str, &str); 7] = [
+const KEYS_OF_FIELDS: [(&str, &str); 8] = [
+    ("flags", "container options"),
     ("container", "prefix"),
     ("pull", "image-pull-policy"),
     ("is_privileged", "privileged"),
@@ -192,9 +204,18 @@ impl File {
     }
 }
 
-const MANAGEMENT_KEYS: &[&str] = &["network", "ipv4-subnet", "ipv6-subnet", "mtu"];
-const MANAGEMENT_ELSEWHERE: &[&str] =
-    &["bridge", "ipv4-gw", "ipv6-gw", "ipv4-range", "ipv6-range", "external-access", "driver-opts"];
+const MANAGEMENT_KEYS: &[&str] = &[
+    "network",
+    "ipv4-subnet",
+    "ipv6-subnet",
+    "mtu",
+    "bridge",
+    "ipv4-gw",
+    "ipv6-gw",
+    "ipv4-range",
+    "ipv6-range",
+];
+const MANAGEMENT_ELSEWHERE: &[&str] = &["external-access", "driver-opts"];
 
 impl Management {
     fn read(entries: Vec<Entry>, warnings: &mut Vec<Problem>) -> Result<Management, Problem> {
@@ -216,7 +237,27 @@ impl Management {
         let network = address(given("network"), "network name")?;
         // `Ipv4Net` alone would accept leading zeros.
         address::<Prefix>(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?;
+        let (mut gateways, mut ranges) = (Vec::new(), Vec::new());
+        for (family, default) in [("ipv4", IPV4), ("ipv6", IPV6)] {
+            let subnet = given(&format!("{family}-subnet")).map(|subnet| subnet.text.as_str());
+            let subnet =
+                subnet.or(has_default_subnets.then_some(default)).and_then(|text| text.parse::<IpNet>().ok());
+            let (gateway, range) = (given(&format!("{family}-gw")), given(&format!("{family}-range")));
+            let check = |Text { place, text }: &Text, inner: IpNet| match subnet {
+                Some(subnet) if subnet.contains(&inner) => Ok(inner),
+                _ => Err(Problem::at(*place, format!("{text} is not in the {family}-subnet of mgmt"))),
+            };
+            if let Some((text, ip)) = gateway.zip(address::<IpAddr>(gateway, "gateway address")?) {
+                gateways.push(check(text, ip.into())?.addr());
+            }
+            if let Some((text, range)) = range.zip(address(range, "range, such as 172.20.20.128/25")?) {
+                ranges.push(check(text, range)?);
+            }
+        }
         Ok(Management {
+            gateways,
+            ranges,
+            bridge: address(given("bridge"), "interface name")?,
             network: network.unwrap_or_else(|| "clab".parse().expect("it is a name")),
             ipv4: address(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?,
             ipv6: address(given("ipv6-subnet"), "IPv6 subnet, such as 3fff:172:20:20::/64")?,
