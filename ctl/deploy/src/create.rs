@@ -191,10 +191,13 @@ impl Creator {
                 Runtime::Podman => "mtu",
             };
             words.extend(management.mtu.map(|mtu| format!("--opt={option}={mtu}")));
-            words.extend(management.bridge.iter().map(|bridge| match runtime {
-                Runtime::Docker => format!("--opt=com.docker.network.bridge.name={bridge}"),
-                Runtime::Podman => format!("--interface-name={bridge}"),
-            }));
+            match (&management.bridge, runtime) {
+                (Some(bridge), Runtime::Docker) => {
+                    words.push(format!("--opt=com.docker.network.bridge.name={bridge}"))
+                }
+                (Some(_), Runtime::Podman) => warn("bridge of mgmt has no effect with Podman"),
+                (None, _) => {}
+            }
             words.push(name.into());
             let created = self.call(&engine, &words).await;
             // Another lab may have created the network in the meantime.

@@ -49,7 +49,7 @@ pub struct Management {
     /// The parts of the subnets from which addresses are assigned automatically.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub ranges: Vec<IpNet>,
-    /// Name of the Linux bridge that Docker or Podman creates for the network.
+    /// Name of the Linux bridge that Docker creates for the network.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub bridge: Option<InterfaceName>,
 }
