@@ -104,6 +104,9 @@ pub struct DataPlaneInfo {
     pub tunnels: String,
     #[serde(rename = "VXLANPort")]
     pub vxlan_port: u16,
+    /// Whether the daemon runs with `--require-encryption`.
+    #[serde(default)]
+    pub requires_encryption: bool,
     /// Names of the offloads in use.
     pub offloads: Vec<String>,
     /// Maximum number of flooded frames per second from each port; 0 for no limit.
