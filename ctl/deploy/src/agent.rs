@@ -114,6 +114,9 @@ pub struct Hello {
     /// version.
     #[serde(default)]
     pub tunnel_mtu: Option<u32>,
+    /// Whether the host's `vswitchd` refuses unencrypted links to other hosts.
+    #[serde(default)]
+    pub requires_encryption: bool,
 }
 
 impl Hello {
@@ -122,7 +125,15 @@ impl Hello {
         let node = info.cluster.node_id.clone();
         let overhead = info.data_plane.vtep.parse().ok().map(overhead_bytes);
         let tunnel_mtu = overhead.map(|overhead| info.data_plane.underlay_mtu.saturating_sub(overhead));
-        Hello { version: VERSION, revision: REVISION, name: info.name.clone(), cluster, node, tunnel_mtu }
+        Hello {
+            version: VERSION,
+            revision: REVISION,
+            name: info.name.clone(),
+            cluster,
+            node,
+            tunnel_mtu,
+            requires_encryption: info.data_plane.requires_encryption,
+        }
     }
 }
 

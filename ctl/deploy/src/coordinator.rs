@@ -164,16 +164,23 @@ impl Coordinator {
             .collect()
     }
 
+    /// Returns the greeting of each connected host.
+    fn hellos<'a>(&'a self, here: &'a Hello) -> impl Iterator<Item = (&'a Option<HostName>, &'a Hello)> {
+        self.connections.iter().map(move |(host, connection)| match connection {
+            Connection::Local(_) => (host, here),
+            Connection::Remote(remote) => (host, &remote.hello),
+        })
+    }
+
     /// The [largest MTU](Hello::tunnel_mtu) of each host that reports one.
     pub fn tunnel_mtus(&self, here: &Hello) -> Hosts<u32> {
-        let mtu = |connection: &Connection| match connection {
-            Connection::Local(_) => here.tunnel_mtu,
-            Connection::Remote(remote) => remote.hello.tunnel_mtu,
-        };
-        self.connections
-            .iter()
-            .filter_map(|(host, connection)| Some((host.clone(), mtu(connection)?)))
-            .collect()
+        self.hellos(here).filter_map(|(host, hello)| Some((host.clone(), hello.tunnel_mtu?))).collect()
+    }
+
+    /// Whether this host or a host in the topology file refuses unencrypted links.
+    pub fn requires_encryption(&self, here: &Hello) -> bool {
+        let is_used = |host: &Option<HostName>| host.as_ref().is_none_or(|host| self.named.contains(host));
+        self.hellos(here).any(|(host, hello)| hello.requires_encryption && is_used(host))
     }
 
     /// Returns the hosts that may still have nodes or networks of a lab. These are the hosts that reported some in `state`, plus

@@ -53,6 +53,9 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     let known = hosts_of(&here.labs, &lab.name);
     let agent = Agent::new(client, Some(directory), Some(args.parse_run));
     let mut coordinator = Coordinator::connect(agent, &here.hello, lab.hosts(), known, &stop).await;
+    if coordinator.requires_encryption(&here.hello) {
+        lab.encrypt();
+    }
     lab.fit_mtus(&coordinator.tunnel_mtus(&here.hello)).iter().for_each(warn);
     let up = Up { here, file, lab, runtime: args.runtime, reconfigure: args.reconfigure, stop };
     let result = up.deploy(&mut coordinator).await;
