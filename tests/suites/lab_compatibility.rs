@@ -146,6 +146,22 @@ fn links_are_dummies_lead_to_any_bridge_and_follow_netem() {
     lab.ok(&["impair", "set", "a:eth2", "--delay=1ms"]);
     assert_eq!(up("[{delay: 7ms}]"), "clab-x-a:eth1 7000 0\nclab-x-a:eth2 1000 0\n");
     assert_eq!(lab.ok(&["ps", "-q"]), ids);
+
+    // Both interfaces of a node on one bridge reach a node behind a second bridge.
+    let ends = ["a:eth1 sw:p1", "a:eth2 sw:a-name-longer-than-15-bytes", "sw:p3 far:p1", "far:p2 b:eth1"];
+    let links = ends.map(|ends| format!("{{endpoints: ['{}']}}", ends.replace(' ', "', '"))).join(", ");
+    write(
+        &lab,
+        "a: {}, b: {exec: [ip addr add 192.0.2.2/24 dev eth1]}, sw: {kind: bridge}, far: {kind: bridge}",
+        &links,
+    );
+    lab.ok(&["lab", "up", "--strict", FILE]);
+    for interface in ["eth1", "eth2"] {
+        lab.exec_ok("clab-x-a", &["ip", "addr", "add", "192.0.2.1/24", "dev", interface]);
+        lab.exec_ok("clab-x-b", &["ip", "neigh", "flush", "all"]);
+        lab.wait_until_reaches("clab-x-a", "192.0.2.2");
+        lab.exec_ok("clab-x-a", &["ip", "addr", "flush", "dev", interface]);
+    }
 }
 
 /// Nodes that note their progress in a shared file. `db` becomes healthy only after its command has noted its start.
@@ -158,6 +174,7 @@ topology:
       cmd: sh -c 'sleep 0.3; echo db >>/run/shared/order; exec sleep 9999'
       healthcheck: {test: [CMD-SHELL, grep db /run/shared/order]}
       aliases: [store.example]
+      stages: {healthy: {exec: [{command: sh -c 'echo healthy >>/run/shared/order', phase: on-exit}]}}
     init:
       cmd: sh -c 'sleep 0.3; echo init >>/run/shared/order'
       stages: {create: {wait-for: [{node: db, stage: healthy}]}}
@@ -166,7 +183,13 @@ topology:
       dns: {options: ['ndots:2']}
       startup-delay: 1
       exec: [sh -c 'echo app $ONE $TWO >>/run/shared/order']
-      stages: {create: {wait-for: [{node: init, stage: exit}]}}
+      stages:
+        healthy: {exec: [{command: sh -c 'echo last >>/run/shared/order'}]}
+        configure: {exec: [{command: sh -c 'echo configure >>/run/shared/order'}]}
+        create-links: {exec: [{command: sh -c 'echo links >>/run/shared/order'}]}
+        create:
+          wait-for: [{node: init, stage: exit}]
+          exec: [{command: sh -c 'echo __clabNodeName__ is next >>/tmp/shared/order', target: host}]
 "#;
 
 #[test]
@@ -178,7 +201,10 @@ fn nodes_wait_for_each_other_and_have_their_names_and_variables() {
     let start = Instant::now();
     for _ in 0..2 {
         lab.ok(&["lab", "up", "--strict", FILE]);
-        assert_eq!(lab.sh("cat /tmp/shared/order"), "db\ninit\napp a # b own\n");
+        assert_eq!(
+            lab.sh("cat /tmp/shared/order"),
+            "db\nhealthy\ninit\napp is next\nlinks\nconfigure\napp a # b own\nlast\n"
+        );
         assert!(start.elapsed() >= Duration::from_millis(1600));
     }
     assert_says(&lab.exec_ok("clab-x-app", &["cat", "/etc/resolv.conf"]), &["search lab.example", "ndots:2"]);

@@ -3,9 +3,10 @@
 use std::fs;
 
 use anyhow::ensure;
-use vswitch_tests::cluster::address;
+use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::{Ping, assert_says};
 use vswitch_tests::lab::DATA_DIR;
+use vswitch_tests::packet::{Packet, holds};
 use vswitch_tests::process::{Output, Process};
 use vswitch_tests::rootless::User;
 use vswitch_tests::ssh::{RealSsh, Ssh};
@@ -270,6 +271,19 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
         ssh_does(script);
         assert_says(&ssh.ctl(&["lab", "up", FILE]).stderr, &[told]);
     }
+    // A host with the first revision of the protocol runs the lab, unless its node has a setting that it would ignore.
+    fs::write(first.path("/tmp/ssh"), "#!/bin/sh\n/tmp/away \"$@\" | sed -u 's/\"revision\":[0-9]*,//'\n")
+        .unwrap();
+    write(first, &SLOW.replace("a: {", "a: {startup-delay: 1, "));
+    let up = ssh.ctl(&["lab", "up", FILE]);
+    assert!(up.code == 0 && up.stderr.contains("warning: host host1 has an older vswitchctl"), "{up:?}");
+    write(first, &SLOW.replace("b: {", "b: {startup-delay: 1, "));
+    let refused = ssh.ctl(&["lab", "up", FILE]);
+    assert!(
+        refused.code == 4 && refused.stderr.contains("not support startup-delay for node b"),
+        "{refused:?}"
+    );
+    write(first, SLOW);
     ssh_does("echo no route >&2; exit 255");
     assert_eq!(ssh.ctl(&["lab", "up", FILE]).code, 6);
     let down = ssh.ctl(&["lab", "down", "--name=far"]);
@@ -286,6 +300,52 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
     second.ok(&["lab", "down", "--name=far"]);
     ssh.ok(&["lab", "down", "--force", "--name=far"]);
     assert_eq!(left(&cluster), ["", ""]);
+}
+
+#[test]
+fn links_between_hosts_are_encrypted_if_the_file_or_a_host_requires_it() {
+    const CLEAR: &str = "
+name: far
+topology:
+  defaults: {network-mode: none}
+  nodes:
+    a: {exec: [ip addr add 192.0.2.1/24 dev eth1, ip addr add 198.51.100.1/24 dev eth2]}
+    b: {host: host1, exec: [ip addr add 192.0.2.2/24 dev eth1, ip addr add 198.51.100.2/24 dev eth2]}
+    sw: {kind: bridge}
+  links: [{endpoints: ['a:eth1', 'b:eth1']}, {endpoints: ['a:eth2', 'sw:p1']}, {endpoints: ['b:eth2', 'sw:p2']}]
+";
+    let mut cluster = Cluster::with(1, &[]);
+    cluster.labs.push(daemon(cluster.plug(1), 1, &[]));
+    cluster.labs.push(daemon(cluster.plug(2), 2, &["--require-encryption"]));
+    cluster.join_all();
+    let (ssh, first) = (Ssh::new(&cluster), &cluster.labs[0]);
+    let cable = Packet::open(&cluster.fabric().path("/proc/1/ns/net"), "port0");
+    // Returns the MTU of the wire, and whether the payload of a ping was readable on the wire and on the bridge.
+    let up = |text: &str| {
+        write(first, text);
+        ssh.ok(&["lab", "up", FILE]);
+        let is_readable = |ip: &str| {
+            cable.drain();
+            let command = ["busybox", "ping", "-c1", "-W1", "-s1300", "-p5a", ip];
+            wait_until(
+                "a reaches b",
+                || Ping::of(first.exec("clab-far-a", &command)),
+                |ping| ping.received == 1,
+            );
+            let frames = cable.drain();
+            assert!(frames.iter().any(|frame| frame.len() > 1300), "the ping did not cross the cable");
+            frames.iter().any(|frame| holds(frame, &[0x5a; 32]))
+        };
+        (
+            first.exec_ok("clab-far-a", &["cat", "/sys/class/net/eth1/mtu"]),
+            ["192.0.2.2", "198.51.100.2"].map(is_readable),
+        )
+    };
+    assert_eq!(up(CLEAR), ("1442\n".into(), [true; 2]));
+    let before = nodes(first);
+    assert_eq!(up(&format!("encrypted: true{CLEAR}")), ("1410\n".into(), [false; 2]));
+    assert_eq!(up(&CLEAR.replace("host1", "host2")), ("1410\n".into(), [false; 2]));
+    assert_eq!(nodes(first), before);
 }
 
 mod with_users {
