@@ -14,7 +14,7 @@ use vswitch_lab::change::commands_for;
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
 use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
 use vswitch_lab::startup::{Moment, StageCommand, Startup};
-use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels};
+use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels, vm};
 use vswitch_proto::api::{
     self, Adopt, Connect, ContainerSummary, Created, Disconnect, EndpointConfig, Impaired, Network,
     NetworkCreate, Pool, Run, RunNetwork,
@@ -22,6 +22,7 @@ use vswitch_proto::api::{
 use vswitch_proto::command::options::{ENCRYPTED_OPTION, MTU_OPTION};
 use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE, Impairment};
 use vswitch_proto::id::Name;
+use vswitch_proto::qemu::{self, Qemu};
 
 use crate::RunParser;
 use crate::about;
@@ -168,7 +169,7 @@ impl Creator {
 
     /// Creates the management network in vswitchd and in each container engine that needs it, unless another lab already has.
     async fn add_management(&self) -> Result<(), Failure> {
-        let has_it = |node: &&Node| node.kind == Kind::Linux && node.network_mode == NetworkMode::Management;
+        let has_it = |node: &&Node| node.kind.is_own() && node.network_mode == NetworkMode::Management;
         let nodes = || self.lab.nodes.values().filter(has_it);
         if nodes().any(|node| node.image.is_none()) {
             self.add_builtin_management().await?;
@@ -276,7 +277,12 @@ impl Creator {
             // Insert the label right after `run`. It lists the lab's container engines, so that later commands can find nodes
             // that are unknown to vswitchd.
             words.insert(1, format!("--label={}={}", labels::RUNTIMES, self.names_of_runtimes()));
-            let request = Run { start: true, ..(self.parse_run)(words)? };
+            let mut request = Run { start: true, ..(self.parse_run)(words)? };
+            if let Some(vm) = &node.extras.vm {
+                let qemu = installed_qemu().await?;
+                (request.command, request.sockets) =
+                    (vm.command(&self.lab, node, qemu), Some(vm.sockets(qemu)));
+            }
             let created: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
             created.warnings.iter().for_each(warn);
             self.record_run(node, &created.id).await?;
@@ -593,7 +599,10 @@ impl Creator {
 
     /// Checks that a node that this command created is still running [`STARTUP`] after its start.
     async fn check_running(&self, node: &Node) -> Result<(), Failure> {
-        let is_idle = node.image.is_none() && node.cmd.is_empty() && node.entrypoint.is_empty();
+        let is_idle = node.kind == Kind::Linux
+            && node.image.is_none()
+            && node.cmd.is_empty()
+            && node.entrypoint.is_empty();
         let Some(start) =
             self.started().get(&node.name).copied().flatten().filter(|_| node.startup.exit_round.is_none())
         else {
@@ -616,6 +625,18 @@ impl Creator {
             finished => finished,
         }
     }
+}
+
+/// Finds out the version of this host's QEMU.
+async fn installed_qemu() -> Result<Qemu, Failure> {
+    let output = tokio::process::Command::new(vm::PROGRAM).arg("--version").output().await;
+    let version =
+        output.ok().and_then(|output| qemu::parse_version(&String::from_utf8_lossy(&output.stdout)));
+    let missing = || {
+        Failure::new(FAILED, format_args!("cannot run {}; install QEMU for nodes of kind vm", vm::PROGRAM))
+    };
+    // Only QEMU itself finds out whether its container may use KVM.
+    Ok(Qemu { version: version.ok_or_else(missing)?, has_kvm: false })
 }
 
 /// Where an external container runs.

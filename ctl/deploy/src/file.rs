@@ -179,7 +179,8 @@ pub fn check(lab: &Lab) -> Result<(), Failure> {
             .iter()
             .filter(|bind| !is_generated(lab, node, &bind.source))
             .map(|bind| lab.source(&bind.source));
-        binds.chain(node.rootfs.clone()).try_for_each(|path| check_path(&node.name, &path))?;
+        let disk = node.extras.vm.as_ref().map(|vm| vm.disk.clone());
+        binds.chain(node.rootfs.clone()).chain(disk).try_for_each(|path| check_path(&node.name, &path))?;
     }
     Ok(())
 }

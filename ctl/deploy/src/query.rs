@@ -7,7 +7,7 @@ use serde::Serialize;
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, warn};
 use vswitch_cli::interrupt::never;
-use vswitch_lab::{HostName, labels};
+use vswitch_lab::{HostName, Kind, labels};
 use vswitch_proto::api::ContainerSummary;
 use vswitch_proto::id::Name;
 use vswitch_proto::text::natural_key;
@@ -112,7 +112,7 @@ pub async fn list(client: &Client) -> Result<Vec<LabRow>, Failure> {
     Ok(labs)
 }
 
-/// Finds a node. Returns the lab's name, the node, and the node's host if that is not the local host.
+/// Finds a node that can run commands. Returns the lab's name, the node, and the node's host if that is not the local host.
 pub async fn locate(
     client: &Client,
     selector: &Selector,
@@ -131,6 +131,12 @@ pub async fn locate(
         let message = format!("lab {} has no node {node}; its nodes are {}", lab.name, nodes.join(", "));
         return Err(Failure::new(NOT_FOUND, message));
     };
+    if status.kind == Kind::Vm.as_str() {
+        return Err(Failure::usage(format_args!(
+            "node {node} is a virtual machine; open its serial console on its host with: vswitchctl attach {}",
+            status.name
+        )));
+    }
     let host = lab.hosts.into_iter().find(|host| host.as_str() == status.host);
     Ok((lab.name, status.clone(), host))
 }

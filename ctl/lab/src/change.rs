@@ -41,9 +41,9 @@ impl Change {
         let there = found.nodes.get(&node.name);
         let change = match (node.kind, there) {
             (Kind::Bridge, _) => Change::Keep,
-            (Kind::Linux, None) => Change::Create("it does not exist".into()),
+            (Kind::Linux | Kind::Vm, None) => Change::Create("it does not exist".into()),
             // A node whose exit other nodes wait for has done its work.
-            (Kind::Linux, Some(there))
+            (Kind::Linux | Kind::Vm, Some(there))
                 if node.startup.exit_round.is_some()
                     && !is_starting
                     && !there.is_running
@@ -51,7 +51,7 @@ impl Change {
             {
                 return Change::Keep;
             }
-            (Kind::Linux, Some(there)) => Change::of_existing(lab, node, there, found),
+            (Kind::Linux | Kind::Vm, Some(there)) => Change::of_existing(lab, node, there, found),
             (Kind::Host | Kind::ExtContainer, _) => {
                 let (old, new) = link_changes(lab, node, there.unwrap_or(&FoundNode::default()), found);
                 let is_same = !is_starting && old.is_empty() && new.is_empty();
@@ -95,7 +95,10 @@ impl Change {
             return Change::Keep;
         } else if let Some(name) = lost {
             format!("it lost the link on {}", lab.networks[name].ends[&node.name].interface)
-        } else if there.settings.is_empty() || matches!(node.network_mode, NetworkMode::Container(_)) {
+        } else if there.settings.is_empty()
+            || node.kind == Kind::Vm
+            || matches!(node.network_mode, NetworkMode::Container(_))
+        {
             // A node without digests of its settings may be on a host whose vswitchctl cannot change links.
             "its links changed".into()
         } else {

@@ -17,7 +17,7 @@ pub struct Addresses {
 }
 
 fn container_name(node: &Node) -> &str {
-    if node.kind == Kind::Linux { node.container.as_str() } else { &node.name }
+    if node.kind.is_own() { node.container.as_str() } else { &node.name }
 }
 
 /// Returns an Ansible inventory with one group for each kind of container, and one for each value of the label `ansible-group`.
@@ -28,7 +28,7 @@ pub fn ansible_inventory(lab: &Lab, addresses: &BTreeMap<String, Addresses>) -> 
         if is_plain { name.to_owned() } else { json!(name).to_string() }
     };
     let mut groups: BTreeMap<&str, String> = BTreeMap::new();
-    for node in lab.nodes.values().filter(|node| matches!(node.kind, Kind::Linux | Kind::ExtContainer)) {
+    for node in lab.nodes.values().filter(|node| node.kind.is_own() || node.kind == Kind::ExtContainer) {
         let label = |key: &str| node.labels.get(key).map(String::as_str).filter(|value| !value.is_empty());
         let address = addresses.get(&node.name).map(|found| &found.ipv4);
         let address =

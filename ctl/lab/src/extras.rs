@@ -10,6 +10,7 @@ use vswitch_proto::id::Name;
 use crate::levels::{Level, Text};
 use crate::node::address;
 use crate::startup::StageCommand;
+use crate::vm::Vm;
 use crate::{Place, Problem};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,6 +30,8 @@ pub struct Extras {
     /// The `run` flags for the keys in `FLAGS`.
     #[serde(default)]
     pub flags: Vec<String>,
+    #[serde(default)]
+    pub vm: Option<Vm>,
 }
 
 /// The keys whose values are passed to a flag of `run` unchanged.
@@ -78,6 +81,7 @@ impl Extras {
         });
         Ok(Extras {
             flags: flags.collect(),
+            vm: None,
             dns,
             aliases: aliases.collect::<Result<_, _>>()?,
             healthcheck: Healthcheck::new(settings)?,

@@ -166,6 +166,7 @@ impl Lab {
         let of_node = |node: &Node| {
             let Node { name, extras, startup, .. } = node;
             let keys = [
+                ("kind vm", extras.vm.is_some()),
                 ("dns", !extras.dns.is_empty()),
                 ("aliases", !extras.aliases.is_empty()),
                 ("healthcheck", extras.healthcheck.is_some()),

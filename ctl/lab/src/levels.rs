@@ -36,6 +36,8 @@ const KEYS: &[(&str, Shape)] = &[
     ("image", Shape::Text),
     ("image-pull-policy", Shape::Text),
     ("rootfs", Shape::Text),
+    ("disk", Shape::Text),
+    ("nic", Shape::Text),
     ("cmd", Shape::Text),
     ("entrypoint", Shape::Text),
     ("user", Shape::Text),
@@ -176,6 +178,13 @@ impl Level {
             self.maps.entry(key.clone()).or_default().extend(entries.clone());
         }
         self
+    }
+
+    /// Removes a key, and returns whether it had a value.
+    pub fn remove(&mut self, key: &str) -> bool {
+        self.texts.remove(key).is_some()
+            || self.lists.remove(key).is_some_and(|list| !list.is_empty())
+            || self.maps.remove(key).is_some_and(|map| !map.is_empty())
     }
 
     /// Returns all strings in these settings, including the keys of maps.

@@ -30,6 +30,7 @@ pub mod startup;
 pub mod template;
 pub mod topology;
 pub mod variables;
+pub mod vm;
 pub mod yaml;
 
 pub use hosts::{Copies, HostName};

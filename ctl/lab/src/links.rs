@@ -14,7 +14,7 @@ use crate::limits::NETWORKS_MAX;
 use crate::netem;
 use crate::node::{HOST, Kind, NetworkMode, Node};
 use crate::yaml::{Entry, Value, Yaml};
-use crate::{Place, Problem};
+use crate::{Place, Problem, vm};
 
 /// Default MTU of a link.
 const MTU: u32 = 9500;
@@ -195,7 +195,7 @@ pub fn networks(
 }
 
 /// Derives a stable MAC address for an interface. A recreated node keeps its address, so its neighbors can reach it immediately.
-fn default_mac(interface: &str) -> MacAddr {
+pub(crate) fn default_mac(interface: &str) -> MacAddr {
     let digest = Sha256::digest(interface);
     let mut mac = [0; 6];
     mac.copy_from_slice(&digest[..6]);
@@ -232,13 +232,17 @@ fn check(nodes: &BTreeMap<String, Node>, name: &str, interface: &str, place: Pla
         _ if node.kind == Kind::Host => {
             no(format!("{name} is the local host; write its interface as {HOST}:{interface}"))
         }
+        _ if node.kind == Kind::Vm && vm::device_number(interface).is_none() => no(format!(
+            "{name} is a virtual machine, whose interfaces must be named eth0 to eth{}",
+            vm::DEVICES_MAX - 1
+        )),
         NetworkMode::Host => no(format!("{name} uses the host's network and cannot have links")),
         // Allow links on a node that shares the network namespace of a container outside the lab. Such a node is how the lab
         // connects to that container.
         NetworkMode::Container(other) if nodes.contains_key(other) || node.image.is_none() => {
             no(format!("{name} shares the network of {other}; connect the link to that container instead"))
         }
-        NetworkMode::Management if node.kind == Kind::Linux && interface == "eth0" => no(format!(
+        NetworkMode::Management if node.kind.is_own() && interface == "eth0" => no(format!(
             "eth0 of {name} is reserved for the management network; use another interface, or set network-mode to none"
         )),
         _ => Ok(()),

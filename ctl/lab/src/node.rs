@@ -12,6 +12,7 @@ use crate::hosts::HostName;
 use crate::levels::{Level, Text};
 use crate::limits::PORTS_MAX;
 use crate::startup::Startup;
+use crate::vm::Vm;
 use crate::{Place, Problem};
 
 /// The kind of a node. containerlab's other kinds are vendor network operating systems, which are not supported.
@@ -19,6 +20,8 @@ use crate::{Place, Problem};
 #[serde(rename_all = "kebab-case")]
 pub enum Kind {
     Linux,
+    /// A [virtual machine](crate::vm).
+    Vm,
     Bridge,
     /// The host itself. The node's commands run directly on the host.
     Host,
@@ -27,9 +30,15 @@ pub enum Kind {
 }
 
 impl Kind {
+    /// Whether the lab creates a container for a node of this kind.
+    pub const fn is_own(self) -> bool {
+        matches!(self, Kind::Linux | Kind::Vm)
+    }
+
     pub const fn as_str(self) -> &'static str {
         match self {
             Kind::Linux => "linux",
+            Kind::Vm => "vm",
             Kind::Bridge => "bridge",
             Kind::Host => "host",
             Kind::ExtContainer => "ext-container",
@@ -41,11 +50,11 @@ impl FromStr for Kind {
     type Err = String;
 
     fn from_str(text: &str) -> Result<Kind, String> {
-        let all = [Kind::Linux, Kind::Bridge, Kind::Host, Kind::ExtContainer];
+        let all = [Kind::Linux, Kind::Vm, Kind::Bridge, Kind::Host, Kind::ExtContainer];
         let name = if text.eq_ignore_ascii_case("ovs-bridge") { "bridge" } else { text };
         let found = all.into_iter().find(|kind| kind.as_str().eq_ignore_ascii_case(name));
         found.ok_or_else(|| {
-            format!("nodes of kind {text} are not supported; use linux, bridge, host or ext-container")
+            format!("nodes of kind {text} are not supported; use linux, vm, bridge, host or ext-container")
         })
     }
 }
@@ -212,6 +221,9 @@ impl Node {
             words_of(text).map(|words| words.iter().map(|word| places.fill(word, name)).collect())
         };
         let split = |key: &str| settings.text(key).map_or(Ok(Vec::new()), words);
+        let absolute = |path: &str| places.absolute(&places.fill(path, name));
+        let vm = (kind == Kind::Vm).then(|| Vm::new(settings, place, absolute)).transpose()?;
+        let limit = |key: &str| if vm.is_some() { String::new() } else { str(key) };
         Ok(Node {
             name: name.into(),
             place,
@@ -221,7 +233,7 @@ impl Node {
             container,
             image: settings.text("image").map(image).transpose()?,
             pull: pull(settings.text("image-pull-policy"))?,
-            rootfs: settings.text("rootfs").map(|rootfs| places.absolute(&places.fill(&rootfs.text, name))),
+            rootfs: settings.text("rootfs").map(|rootfs| absolute(&rootfs.text)),
             runtime: runtime(settings.text("runtime"))?,
             is_privileged: settings
                 .text("privileged")
@@ -233,8 +245,8 @@ impl Node {
             // Host names cannot contain underscores (RFC 1123 section 2.1).
             hostname: hostname.unwrap_or_else(|| name.replace('_', "-")),
             user: str("user"),
-            memory: str("memory"),
-            cpu: str("cpu"),
+            memory: limit("memory"),
+            cpu: limit("cpu"),
             restart: str("restart-policy"),
             network_mode: settings.text("network-mode").map_or(Ok(NetworkMode::Management), network_mode)?,
             ipv4: address(settings.text("mgmt-ipv4"), "IPv4 address")?,
@@ -244,7 +256,7 @@ impl Node {
             sysctls: settings.map("sysctls"),
             ports: ports(settings.list("ports"))?,
             binds: binds(settings.list("binds"), name, places)?,
-            extras: Extras::new(settings, |path| places.absolute(&places.fill(path, name)), command)?,
+            extras: Extras { vm, ..Extras::new(settings, absolute, command)? },
             startup: Startup::new(settings)?,
             exec: settings.list("exec").iter().map(command).collect::<Result<_, _>>()?,
         })

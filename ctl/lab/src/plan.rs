@@ -127,7 +127,7 @@ pub type Hosts<T> = BTreeMap<Option<HostName>, T>;
 /// Whether the lab as a whole is starting, as it also does after a reboot. In that case, the `exec` commands of the host and of
 /// external containers run.
 fn is_starting(lab: &Lab, found: &Hosts<Found>) -> bool {
-    let has_own = lab.nodes.values().any(|node| node.kind == Kind::Linux);
+    let has_own = lab.nodes.values().any(|node| node.kind.is_own());
     let nodes = || found.values().flat_map(|found| found.nodes.values());
     let has_ended = |node: &FoundNode| has_own && (node.is_external || !node.is_running);
     nodes().all(has_ended) || nodes().any(|node| !node.is_ready)
@@ -185,7 +185,7 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool, last_round: usize) -> P
         Change::Relink { old, .. } if !old.is_empty() => Some(Step::Disconnect(name.clone(), old.clone())),
         _ => None,
     };
-    let own = || new.iter().copied().filter(|node| node.kind == Kind::Linux);
+    let own = || new.iter().copied().filter(|node| node.kind.is_own());
     let goes = |name: &String, there: &FoundNode| match lab.nodes.get(name) {
         Some(node) => !keeps(node),
         // A container outside the lab keeps its links even if the file does not list it. The host keeps only links that are in

@@ -7,6 +7,7 @@ use crate::labels;
 use crate::node::{Bind, NetworkMode, Node};
 use crate::plan::STARTING_SUFFIX;
 use crate::topology::{Lab, Management};
+use crate::vm::{PROGRAM, management_mac};
 
 /// containerlab's default IPv4 management subnet. Many topology files assign addresses from it.
 pub const IPV4: &str = "172.20.20.0/24";
@@ -102,7 +103,8 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
     words
 }
 
-/// Returns the arguments for `vswitchctl` that start a node with its links. See [`run_image`] for `joined`.
+/// Returns the arguments for `vswitchctl` that start a node with its links. See [`run_image`] for `joined`. For a virtual machine,
+/// the caller must add [QEMU's options](crate::vm::Vm::command).
 pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Vec<String> {
     let mut words = common(lab, node, file, joined.is_some());
     // These come first, so that all other variables override them.
@@ -115,6 +117,9 @@ pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> 
             let mut network = format!("--network=name={},interface=eth0", lab.management.network);
             network.extend(node.ipv4.map(|ip| format!(",ip={ip}")));
             network.extend(node.ipv6.map(|ip| format!(",ip6={ip}")));
+            network.extend(
+                node.extras.vm.as_ref().map(|_| format!(",mac-address={}", management_mac(lab, node))),
+            );
             network.extend(node.extras.aliases.iter().map(|alias| format!(",alias={alias}")));
             words.push(network);
         }
@@ -128,6 +133,11 @@ pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> 
     for (network, end) in links {
         let interface = quoted(&format!("interface={}", end.interface));
         words.push(format!("--network=name={network},{interface},mac-address={}", end.mac));
+    }
+    if let Some(vm) = &node.extras.vm {
+        words.extend(vm.run_flags());
+        words.extend(["--tty", "--", PROGRAM].map(String::from));
+        return words;
     }
     let command: Vec<String> = node.entrypoint.iter().skip(1).chain(&node.cmd).cloned().collect();
     if command.is_empty() && node.entrypoint.is_empty() {

@@ -7,10 +7,10 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 
+use crate::Problem;
 use crate::levels::{Level, Text, unknown};
-use crate::node::{Kind, NetworkMode, Node, address};
+use crate::node::{NetworkMode, Node, address};
 use crate::yaml::{Entry, Yaml};
-use crate::{Place, Problem};
 
 const STAGES: [&str; 5] = ["create", "create-links", "configure", "healthy", "exit"];
 
@@ -230,7 +230,7 @@ fn constraints(nodes: &BTreeMap<String, Node>) -> Result<Vec<Constraint>, Proble
                 Err(Problem::at(*place, format!("{} waits for '{name}', which {reason}", node.name)))
             };
             let Some(other) = nodes.get(name) else { return refuse("is not a node") };
-            if matches!(stage, "healthy" | "exit") && other.kind != Kind::Linux {
+            if matches!(stage, "healthy" | "exit") && !other.kind.is_own() {
                 return refuse("is not a container of the lab");
             }
             if stage == "healthy" && other.image.is_none() && other.extras.healthcheck.is_none() {
@@ -301,7 +301,7 @@ pub fn schedule(nodes: &mut BTreeMap<String, Node>) -> Result<(), Problem> {
         let has_commands =
             node.commands_at(Moment::BeforeHealthy).chain(node.commands_at(Moment::Healthy)).next().is_some();
         let startup = &mut node.startup;
-        if has_commands && startup.healthy_round.is_none() && node.kind == Kind::Linux {
+        if has_commands && startup.healthy_round.is_none() && node.kind.is_own() {
             (startup.healthy_round, startup.is_health_optional) =
                 (Some(startup.exit_round.unwrap_or(end)), true);
         }

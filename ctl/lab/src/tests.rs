@@ -232,6 +232,26 @@ fn a_bridge_is_a_node_only_if_it_cannot_be_a_network() {
 }
 
 #[test]
+fn a_virtual_machine_has_its_own_hardware_and_none_of_the_defaults_for_containers() {
+    let lab = lab("
+name: x
+topology:
+  defaults: {image: frr, cmd: sh, exec: [ls]}
+  nodes: {a: {kind: VM, disk: 'a,b.qcow2', memory: 1.5GB, cpu: 2, nic: e1000}, b: {}}
+  links: [{endpoints: ['a:eth2', 'b:eth1']}]
+");
+    let (node, qemu) = (&lab.nodes["a"], vswitch_proto::qemu::Qemu { version: (7, 2), has_kvm: false });
+    assert_eq!((&node.image, node.exec.len(), node.cmd.len()), (&None, 0, 0));
+    let command = node.extras.vm.as_ref().unwrap().command(&lab, node, qemu).join(" ");
+    let management =
+        format!("mac={} -device e1000 -netdev stream,id=vswitch2,server=on", vm::management_mac(&lab, node));
+    for part in ["-smp 2 -drive file=/srv/labs/a,,b.qcow2,if=ide,snapshot=on -m 1536M", &management] {
+        assert!(command.contains(part), "no `{part}` in {command}");
+    }
+    assert!(!run_builtin(&lab, node, "", None).iter().any(|word| word.starts_with("--memory")));
+}
+
+#[test]
 fn a_name_with_a_comma_is_no_other_setting() {
     let links = r#"[{endpoints: ['a:eth1', 'b:up,rate="1']}]"#;
     let lab = lab(&format!("name: x\ntopology: {{nodes: {{a: {{}}, b: {{}}}}, links: {links}}}\n"));
@@ -328,6 +348,14 @@ fn impossible_settings_are_refused_by_name() {
         (with("a: {healthcheck: {test: [ls]}}", ""), "must be CMD or CMD-SHELL"),
         (with("a: {aliases: ['b,ip=1']}", ""), "'b,ip=1' is not a valid alias"),
         (with("a: {dns: {servers: [x]}}", ""), "'x' is not a valid address of a DNS server"),
+        (with("a: {kind: vm}", ""), "needs the key 'disk'"),
+        (with("a: {disk: a.qcow2}", ""), "node a is of kind linux, which has no key 'disk'"),
+        (with("a: {kind: vm, disk: d, exec: [ls]}", ""), "node a is of kind vm, which has no key 'exec'"),
+        (with("a: {kind: vm, disk: d, memory: 512}", ""), "'512' is not a memory size"),
+        (with("a: {kind: vm, disk: d, cpu: 1.5}", ""), "'1.5' is not a whole number of CPUs"),
+        (with("a: {kind: vm, disk: d, nic: 'e1000,romfile=x'}", ""), "is not a device model"),
+        (with("a: {kind: vm, disk: d, network-mode: host}", ""), "cannot share a network"),
+        (with("a: {kind: vm, disk: d}", "{endpoints: ['a:ge0', 'host:up']}"), "must be named eth0 to eth23"),
         (with("a: {runtime: ignite}", ""), "ignite"),
         (
             with("a: {privileged: nope}", ""),

@@ -16,7 +16,7 @@ use crate::links::{End, Endpoint, Link, Network, link, networks};
 use crate::node::{HOST, Kind, NetworkMode, Node, Places, address, boolean};
 use crate::run_args::{IPV4, IPV6};
 use crate::yaml::{Entry, Yaml, parse};
-use crate::{Place, Problem, bridges, startup, variables};
+use crate::{Place, Problem, bridges, startup, variables, vm};
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Lab {
@@ -92,7 +92,8 @@ impl Lab {
 }
 
 /// The fields of a [`Node`] whose keys in a topology file have other names.
-const KEYS_OF_FIELDS: [(&str, &str); 8] = [
+const KEYS_OF_FIELDS: [(&str, &str); 9] = [
+    ("vm", "virtual hardware"),
     ("flags", "container options"),
     ("container", "prefix"),
     ("pull", "image-pull-policy"),
@@ -324,10 +325,32 @@ impl Topology {
             let group = first(&[own.str("group"), of_kind.str("group"), self.defaults.str("group")]);
             let of_group = self.groups.get(&group).unwrap_or(&none);
             size.add([&self.defaults, of_kind, of_group, own], *place)?;
-            let settings = self.defaults.clone().under(of_kind).under(of_group).under(own);
+            let mut defaults = self.defaults.clone();
+            let mut specific = of_kind.clone().under(of_group).under(own);
+            let is_vm = kind.eq_ignore_ascii_case(Kind::Vm.as_str());
+            let foreign: &[&str] = if is_vm { &vm::CONTAINER_KEYS } else { &["disk", "nic"] };
+            if let Some(key) = foreign.iter().find(|key| specific.remove(key)) {
+                return Err(Problem::at(
+                    *place,
+                    format!("node {name} is of kind {kind}, which has no key '{key}'"),
+                ));
+            }
+            if is_vm {
+                // These defaults are meant for the lab's containers.
+                foreign.iter().chain(&["cmd"]).for_each(|key| _ = defaults.remove(key));
+            }
+            let settings = defaults.under(&specific);
             nodes.insert(name.clone(), Node::new(name, *place, &settings, places)?);
         }
         for node in nodes.values() {
+            if node.kind == Kind::Vm
+                && matches!(node.network_mode, NetworkMode::Host | NetworkMode::Container(_))
+            {
+                return Err(Problem::at(
+                    node.place,
+                    format!("{} is a virtual machine and cannot share a network", node.name),
+                ));
+            }
             if let NetworkMode::Container(other) = &node.network_mode
                 && let Some(other) = nodes.get(other)
                 && (other.kind != Kind::Linux || matches!(other.network_mode, NetworkMode::Container(_)))

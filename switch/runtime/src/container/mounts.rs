@@ -19,7 +19,7 @@ use super::volumes::{VolumeError, Volumes, path_in};
 use crate::launch::Launch;
 use vswitch_sys::mount::{self, Tree};
 
-const DEVICES: [&str; 7] = ["null", "zero", "full", "random", "urandom", "tty", "net/tun"];
+const DEVICES: [&str; 8] = ["null", "zero", "full", "random", "urandom", "tty", "net/tun", "kvm"];
 const OWN_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
 /// Entries in /proc that can modify the host. They are mounted read-only, as in Docker.
 const PROC_READ_ONLY: [&str; 5] = ["bus", "fs", "irq", "sys", "sysrq-trigger"];
