@@ -57,6 +57,7 @@ mod isolation;
 mod kill_switches;
 mod lab_compatibility;
 mod lab_links;
+mod lab_vms;
 mod labs;
 mod labs_over_hosts;
 mod leases;
