@@ -3,7 +3,7 @@
 use std::os::unix::fs::FileTypeExt;
 
 use vswitch_proto::api::{self, EndpointSocket, SocketStatus};
-use vswitch_proto::command::Sockets;
+use vswitch_proto::command::{SocketProtocol, Sockets};
 use vswitch_proto::id::PortId;
 
 use crate::host::vm::socket_path;
@@ -60,8 +60,11 @@ fn failure(status: &Status) -> Option<&str> {
 /// Returns a line for each virtual machine's endpoint that is set up incorrectly, with the fix. Blocks briefly.
 pub fn mistakes(daemon: &Daemon, view: View<'_>) -> Vec<String> {
     let all = view.local.containers().flat_map(|container| endpoints(view, container));
-    let describe = |VmEndpoint { container, network, interface, .. }| {
+    let describe = |VmEndpoint { container, network, interface, sockets }| {
         let status = daemon.dataplane.vm_status(interface.port)?;
+        // QEMU also passes memory that it has mapped privately. The rings in such memory look empty forever.
+        let counters = daemon.dataplane.port_counters(interface.port)?;
+        let is_silent = counters.rx_frames == 0 && counters.tx_frames == 0 && counters.tx_dropped > 0;
         let (mistake, remedy) = if status.lacks_shared_memory {
             ("QEMU does not share the guest's memory, so no frames pass".into(), "use")
         } else if let Some(reason) = failure(&status).filter(|_| status.violations > 0) {
@@ -70,6 +73,15 @@ pub fn mistakes(daemon: &Daemon, view: View<'_>) -> Vec<String> {
             (format!("the guest uses the MAC address {mac} instead of {}", interface.mac), "use")
         } else if status.has_several_queues {
             ("the device has several queues, but only the first carries frames".into(), "use")
+        } else if is_silent
+            && status.state == State::Running
+            && sockets.protocol == SocketProtocol::VhostUser
+            && network.kind.has_addresses()
+        {
+            (
+                "no frame has passed, so the guest's interface is down or its memory lacks share=on".into(),
+                "check its options against",
+            )
         } else {
             return None;
         };
