@@ -119,6 +119,7 @@ fn options_are_printed_and_mistakes_are_explained() {
     lab.run_idle("c", &[]);
     lab.ok(&words("vm add --name a --connect"));
     lab.ok(&words("vm add --name s --stream"));
+    lab.ok(&words("vm add --name comma --interface a,b"));
     let (path, mac) = (socket(&lab, "a", "bridge").path, lab.mac("a", "bridge"));
     assert_eq!(
         lab.ok(&words("vm options a --format dpdk")),
@@ -133,6 +134,7 @@ fn options_are_printed_and_mistakes_are_explained() {
         ("vm options a --qemu-version 9.2 --model e1000", 2, "--stream"),
         ("vm options a --memory 512", 2, "add a unit"),
         ("vm options s --format dpdk", 2, "needs vhost-user"),
+        ("vm options comma --format dpdk", 2, "avoid commas"),
         ("vm options c", 4, "has no sockets"),
         ("vm add --name a", 4, "already in use"),
         ("vm add --name b --net host", 2, "cannot give it a socket"),
@@ -144,7 +146,7 @@ fn options_are_printed_and_mistakes_are_explained() {
     }
     lab.sh("chmod 0777 /run/vswitch/vswitchd.vm");
     assert_says(&lab.fails(&words("vm add --name b"), 1), &["only vswitchd can write to"]);
-    assert_eq!(lab.names(), ["s", "a", "c"]);
+    assert_eq!(lab.names(), ["comma", "s", "a", "c"]);
 }
 
 #[test]

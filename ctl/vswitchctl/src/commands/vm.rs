@@ -50,7 +50,7 @@ async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
                 "this format needs vhost-user: add the virtual machine without --stream",
             ));
         }
-        VmFormat::Dpdk => line(&for_dpdk(&devices))?,
+        VmFormat::Dpdk => line(&for_dpdk(&devices)?)?,
         VmFormat::Libvirt => for_libvirt(&devices),
     })?;
     Ok(0)
@@ -124,7 +124,14 @@ fn installed_qemu() -> Option<(u32, u32)> {
     })
 }
 
-fn for_dpdk(devices: &[Device]) -> Vec<String> {
+fn for_dpdk(devices: &[Device]) -> Result<Vec<String>, Failure> {
+    if let Some((EndpointSocket { path, .. }, _)) =
+        devices.iter().find(|(socket, _)| socket.path.contains(','))
+    {
+        return Err(Failure::usage(format_args!(
+            "DPDK cannot use the socket {path}: avoid commas in interface names and in vswitchd's --socket"
+        )));
+    }
     if devices.iter().any(|(socket, _)| !socket.connect) {
         warn("DPDK does not reconnect when vswitchd restarts: add the virtual machine with --connect");
     }
@@ -135,7 +142,7 @@ fn for_dpdk(devices: &[Device]) -> Vec<String> {
             format!("net_virtio_user{index},path={},mac={mac},queue_size=1024{server}", socket.path),
         ]
     });
-    ["--no-pci".into(), "--no-huge".into()].into_iter().chain(vdevs).collect()
+    Ok(["--no-pci".into(), "--no-huge".into()].into_iter().chain(vdevs).collect())
 }
 
 fn for_libvirt(devices: &[Device]) -> String {

@@ -1,6 +1,6 @@
 //! Registers a virtual machine that another program runs. vswitchd gives it a socket in each of its networks.
 
-use nix::unistd::User;
+use nix::unistd::{User, geteuid};
 use vswitch_proto::api::{AddVm, Created, Error, ErrorKind, RunNetwork, SocketConfig};
 use vswitch_proto::command::{ContainerKind, Settings, Sockets, VmSpec};
 use vswitch_proto::id::ContainerId;
@@ -44,6 +44,7 @@ pub(super) async fn resolve(
 ) -> Result<Sockets, Error> {
     let SocketConfig { protocol, connect, owner } = wanted;
     let owner = match owner {
+        None if config.is_of_user => geteuid().as_raw(),
         None => default_owner,
         // User IDs have another meaning in the daemon's user namespace.
         Some(_) if config.is_of_user => {

@@ -34,7 +34,11 @@ use vswitch_state::plan::Attach;
 use vswitch_sys::replace::ignore_absent;
 
 fn top_directory(config: &Config) -> PathBuf {
-    config.socket.with_extension("vm")
+    // Any other extension is kept, because it may be all that distinguishes the sockets of two daemons.
+    let is_usual = config.socket.extension().is_some_and(|extension| extension == "sock");
+    let mut path = if is_usual { config.socket.with_extension("") } else { config.socket.clone() };
+    path.as_mut_os_string().push(".vm");
+    path
 }
 
 pub fn socket_path(config: &Config, id: &ContainerId, interface: &str) -> PathBuf {
