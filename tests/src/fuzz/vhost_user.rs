@@ -82,11 +82,10 @@ pub fn virtqueue(data: &[u8]) {
     let header_bytes = if mode & 2 == 0 { 12 } else { 10 };
     for _ in 0..SIZE {
         let before = queue.position();
-        let Ok(count @ 1..) = queue.refresh() else { break };
+        let Ok(1..) = queue.refresh() else { break };
         if mode & 4 == 0 {
             let mut expected = chain(&memory_in(&file), before);
             let mut buffer = [0; 200];
-            queue.prefetch(count);
             let taken =
                 queue.take(header_bytes, &mut buffer).ok().map(|bytes| &buffer[..bytes.expect("a chain")]);
             if let Some(bytes) = &mut expected {

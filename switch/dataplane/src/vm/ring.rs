@@ -54,7 +54,6 @@ impl Ring {
         if std::mem::take(&mut self.wants_kicks) {
             self.queue.set_kicks(false);
         }
-        self.queue.prefetch(available.min(Burst::FRAMES_MAX as u16));
         while let Some(slot) = burst.slot()
             && let Some(bytes) = self.take(slot).map_err(|error| self.explain(error))?
         {

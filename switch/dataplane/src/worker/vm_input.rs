@@ -16,12 +16,18 @@ use crate::vm::Burst;
 /// Time for which an empty ring is polled after its last frame.
 const POLL_TIME: Duration = Duration::from_micros(50);
 
+/// Time for which a round keeps polling empty rings if the worker has no other input. Starting a round takes a system call, which
+/// would delay the next frame.
+const SPIN_TIME: Duration = Duration::from_micros(5);
+
 /// The active ports of a worker.
 #[derive(Default)]
 pub(super) struct VmInputs {
     active: Vec<ActivePort>,
     /// Allocated when the first port becomes active.
     burst: Option<Box<Burst>>,
+    /// Whether the I/O engine had input in the previous round.
+    pub(super) has_other_input: bool,
 }
 
 struct ActivePort {
@@ -32,12 +38,13 @@ struct ActivePort {
     is_pollable: bool,
 }
 
-/// The result of checking an active port.
-#[derive(Clone, Copy, PartialEq, Eq)]
+/// The result of checking an active port. The greatest result of all ports decides whether the round continues.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Turn {
-    Forwarded,
-    Waiting,
     Inactive,
+    Empty,
+    OverBudget,
+    Forwarded,
 }
 
 impl VmInputs {
@@ -66,31 +73,38 @@ impl Pipeline {
 
     /// Gives the active ports one burst each, in turn, until all of them are empty or have used up their budget for this round.
     pub(super) fn serve_vms(&mut self) {
-        let VmInputs { mut active, burst } = std::mem::take(&mut self.vms);
+        let VmInputs { mut active, burst, has_other_input } = std::mem::take(&mut self.vms);
         let mut burst = burst.unwrap_or_default();
-        let mut has_forwarded = true;
-        while std::mem::take(&mut has_forwarded) {
-            let now = Instant::now();
+        let mut now = Instant::now();
+        let spins_until = if has_other_input { now } else { now + SPIN_TIME };
+        loop {
+            let mut greatest = Turn::Inactive;
             active.retain_mut(|port| {
                 let turn = self.serve_vm(port, &mut burst, now);
-                has_forwarded |= turn == Turn::Forwarded;
+                greatest = greatest.max(turn);
                 turn != Turn::Inactive
             });
+            match greatest {
+                Turn::Forwarded => {}
+                Turn::Empty if now < spins_until => {}
+                Turn::Empty | Turn::OverBudget | Turn::Inactive => break,
+            }
+            now = Instant::now();
         }
-        self.vms = VmInputs { active, burst: Some(burst) };
+        self.vms = VmInputs { active, burst: Some(burst), has_other_input };
     }
 
     fn serve_vm(&mut self, active: &mut ActivePort, burst: &mut Burst, now: Instant) -> Turn {
         let round = self.round();
         if active.account.is_in_debt(round) {
-            return Turn::Waiting;
+            return Turn::OverBudget;
         }
         let Some(mut input) = self.input(active.port, now) else { return Turn::Inactive };
         let Device::Vm(vm) = &input.link.device else { return Turn::Inactive };
         if vm.receive(burst) == Readiness::Drained {
             let is_polled = active.polled_until.is_some_and(|end| now < end);
             let stays_active = is_polled || vm.prepare_to_sleep() == Readiness::Ready;
-            return if stays_active { Turn::Waiting } else { Turn::Inactive };
+            return if stays_active { Turn::Empty } else { Turn::Inactive };
         }
         // A read from a stream has a cost even if it completes no frame.
         if active.account.charge(Cost::READ + input.forward_burst(burst), round) {

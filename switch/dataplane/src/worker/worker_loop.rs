@@ -102,6 +102,7 @@ impl WorkerLoop {
             let may_sleep =
                 !polls && !self.pipeline.gateway.has_delayed_acks() && self.pipeline.vms.are_idle();
             let round = self.engine.run_round(&mut self.pipeline, may_sleep)?;
+            self.pipeline.vms.has_other_input = round.has_moved;
             if round.is_woken && self.follow_commands()?.is_break() {
                 return Ok(());
             }

@@ -25,8 +25,8 @@ const HEADER_BYTES: usize = 12;
 /// Maximum number of descriptors for one frame. Linux uses about 45 for a frame of 64 KB.
 const DESCRIPTORS_MAX: usize = 512;
 
-/// Distance, in buffers, at which receive buffers are prefetched.
-const PREFETCH_DISTANCE: u16 = 8;
+/// Distance, in chains, at which buffers are prefetched. Most of the time for a frame goes to fetching it from the guest's CPU.
+const PREFETCH_DISTANCE: u16 = 16;
 
 /// The position of a virtqueue in the guest's physical memory.
 #[derive(Debug, Clone, Copy)]
@@ -103,6 +103,8 @@ pub struct Virtqueue {
     known: u16,
     /// The used ring's index.
     published: u16,
+    /// Number of chains, starting at `next`, that have been prefetched.
+    prefetched: u16,
 }
 
 // SAFETY: the pointers refer to `memory`, which is not tied to a thread.
@@ -127,6 +129,7 @@ impl Virtqueue {
             next: 0,
             known: 0,
             published: 0,
+            prefetched: 0,
             memory,
         };
         let position = u16::from_le(queue.used_word(1).load(Relaxed));
@@ -157,22 +160,20 @@ impl Virtqueue {
         Ok(count)
     }
 
-    /// Prefetches the frames of the next `count` chains, so that their cache misses overlap.
-    #[inline]
-    pub fn prefetch(&self, count: u16) {
-        (0..count).for_each(|ahead| self.prefetch_chain(self.next.wrapping_add(ahead)));
-    }
-
+    /// Prefetches the start of the buffers that follow the next chain, so that their cache misses overlap with other work.
     #[inline(always)]
-    fn prefetch_chain(&self, position: u16) {
-        if let Some((_at, _)) = self.largest.locate(self.descriptor(self.head(position)).address) {
-            #[cfg(target_arch = "x86_64")]
-            // SAFETY: a prefetch never faults.
-            unsafe {
-                use std::arch::x86_64::{_MM_HINT_T0, _mm_prefetch};
-                _mm_prefetch(_at.wrapping_add(HEADER_BYTES).cast(), _MM_HINT_T0);
+    fn prefetch(&mut self, direction: u16) {
+        let end = self.known.wrapping_sub(self.next).min(PREFETCH_DISTANCE);
+        for ahead in self.prefetched.max(1)..end {
+            let descriptor = self.descriptor(self.head(self.next.wrapping_add(ahead)));
+            if let Some((at, _)) = self.largest.locate(descriptor.address) {
+                if direction == WRITE {
+                    prefetch(at, false);
+                }
+                prefetch(at.wrapping_add(HEADER_BYTES), direction == WRITE);
             }
         }
+        self.prefetched = end.saturating_sub(1);
     }
 
     /// Copies the next chain into `buffer`, except for its first `skip` bytes and anything that does not fit. Returns the number of
@@ -182,6 +183,7 @@ impl Virtqueue {
         if self.next == self.known {
             return Ok(None);
         }
+        self.prefetch(0);
         let head = self.head(self.next);
         let mut copied = 0;
         let mut copy = |at: *mut u8, bytes: usize| {
@@ -215,11 +217,10 @@ impl Virtqueue {
         rest: &[IoSlice<'_>],
         merges: bool,
     ) -> Result<bool, RingError> {
-        if self.known.wrapping_sub(self.next) > PREFETCH_DISTANCE {
-            self.prefetch_chain(self.next.wrapping_add(PREFETCH_DISTANCE));
-        } else if self.next == self.known && self.refresh()? == 0 {
+        if self.next == self.known && self.refresh()? == 0 {
             return Ok(false);
         }
+        self.prefetch(WRITE);
         header[10..].copy_from_slice(&1u16.to_le_bytes());
         let bytes = header_bytes + start.len() + rest.iter().map(|piece| piece.len()).sum::<usize>();
         let head = self.head(self.next);
@@ -420,6 +421,22 @@ impl Virtqueue {
         // SAFETY: as in `available_word`.
         unsafe { AtomicU16::from_ptr(self.used.add(index)) }
     }
+}
+
+/// Starts loading a cache line. It does nothing on architectures other than x86-64.
+#[inline(always)]
+fn prefetch(at: *const u8, is_for_writing: bool) {
+    #[cfg(target_arch = "x86_64")]
+    // SAFETY: a prefetch never faults and has no visible effect.
+    unsafe {
+        if is_for_writing {
+            std::arch::asm!("prefetchw [{}]", in(reg) at, options(nostack, readonly, preserves_flags));
+        } else {
+            std::arch::asm!("prefetcht0 [{}]", in(reg) at, options(nostack, readonly, preserves_flags));
+        }
+    }
+    #[cfg(not(target_arch = "x86_64"))]
+    let _ = (at, is_for_writing);
 }
 
 /// The bytes of a header and frame that remain to be copied.
