@@ -5,8 +5,8 @@ use vswitch_proto::wire::vnet_hdr::HEADER_BYTES;
 
 const CACHE_LINE_BYTES: usize = 64;
 
-/// A burst is full once it has this many bytes, so that it stays in the first-level cache.
-const FULL_BYTES: usize = 16 << 10;
+/// A burst is full once it has this many bytes, so that it stays in the CPU's own cache.
+const FULL_BYTES: usize = 48 << 10;
 
 /// Space for one frame: its header, the frame, and one extra byte to detect oversized frames.
 const SLOT_BYTES: usize = BUFFER_BYTES + 1;
@@ -27,12 +27,12 @@ impl Default for Burst {
     fn default() -> Burst {
         let buffer: Box<[u8]> = vec![0; CACHE_LINE_BYTES + FULL_BYTES + SLOT_BYTES].into();
         let first = buffer[HEADER_BYTES..].as_ptr().align_offset(CACHE_LINE_BYTES);
-        Burst { buffer, frames: Default::default(), count: 0, first, next: first }
+        Burst { buffer, frames: [(0, 0); Burst::FRAMES_MAX], count: 0, first, next: first }
     }
 }
 
 impl Burst {
-    pub(crate) const FRAMES_MAX: usize = 32;
+    pub(crate) const FRAMES_MAX: usize = 64;
 
     #[inline]
     pub(super) fn clear(&mut self) {

@@ -59,7 +59,7 @@ impl PortInput<'_> {
     /// Forwards a burst from a port that has no rate limit or impairment. Consecutive frames with the same decision are written
     /// together.
     fn forward_unrestricted(&mut self, burst: &Burst) -> Cost {
-        let mut frames: [&[u8]; Burst::FRAMES_MAX] = Default::default();
+        let mut frames: [&[u8]; Burst::FRAMES_MAX] = [&[]; Burst::FRAMES_MAX];
         let (mut cost, mut bytes) = (Cost::default(), 0);
         for (slot, raw) in frames.iter_mut().zip(burst.frames()) {
             *slot = raw;

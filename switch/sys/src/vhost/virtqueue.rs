@@ -167,9 +167,6 @@ impl Virtqueue {
         for ahead in self.prefetched.max(1)..end {
             let descriptor = self.descriptor(self.head(self.next.wrapping_add(ahead)));
             if let Some((at, _)) = self.largest.locate(descriptor.address) {
-                if direction == WRITE {
-                    prefetch(at, false);
-                }
                 prefetch(at.wrapping_add(HEADER_BYTES), direction == WRITE);
             }
         }
