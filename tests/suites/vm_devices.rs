@@ -174,6 +174,15 @@ fn each_kind_of_guest_receives_what_it_can_handle_and_idle_guests_cost_nothing()
         guests[3].send(partial, &segment(4, 1, 0, 10));
         assert_eq!(guests[0].receive(), (partial, segment(4, 1, 0, 10)));
 
+        // A checksum must not overwrite the source address, a port number or an ARP packet after they were checked.
+        let arp = [&segment(1, 5, 0, 10)[..12], &[8, 6], &[0; 46]].concat();
+        for (start, offset, frame) in
+            [(14, 14, segment(1, 2, 0, 10)), (34, 2, segment(1, 5, 0, 10)), (14, 16, arp)]
+        {
+            guests[0].send([1, 0, 0, 0, 0, 0, start, 0, offset, 0], &frame);
+        }
+        switch.wait_for_drops(DropReason::BadVnetHdr, 3);
+
         // A stream may split frames anywhere, and short frames to it are padded.
         let frames = [segment(5, 3, 1, 1460), segment(5, 3, 2, 6)];
         for piece in [with_length(&frames[0]), with_length(&frames[1])].concat().chunks(759) {

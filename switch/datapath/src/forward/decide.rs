@@ -138,6 +138,9 @@ fn check_entry(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Re
             return Err(DropReason::InnerVlan);
         }
     }
+    if !guard::checksum::is_harmless(frame) {
+        return Err(DropReason::BadVnetHdr);
+    }
     let source = frame.ethernet().source();
     if !source.is_unicast() || network.gateway.is_some_and(|gateway| gateway.mac == source) {
         return Err(DropReason::BadSource);

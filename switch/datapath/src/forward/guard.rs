@@ -49,6 +49,7 @@ use crate::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::tables::{EntryPoint, Location, Network, Port, Side};
 use layers::{Ipv6, Upper};
 
+pub(super) mod checksum;
 mod layers;
 
 /// Indicates whether the source MAC address of an accepted frame is registered.

@@ -1,7 +1,7 @@
 //! Reuses a forwarding decision for the next frames of a burst.
 //!
 //! Consecutive frames from a port usually have the same MAC addresses. For an ordinary unicast frame, [`decide`](super::decide)
-//! looks at the rest of the frame only to check its length and to apply port security. A [`Run`] repeats these two checks for each
+//! looks at the rest of the frame only to check its length and to apply port security. A [`Run`] repeats these checks for each
 //! frame, and skips all table lookups.
 
 use vswitch_proto::command::NetworkKind;
@@ -52,6 +52,7 @@ impl<'t> Run<'t> {
         self.entry.network.kind == NetworkKind::Wire
             || frame.bytes().first_chunk() == Some(&self.addresses)
                 && frame.packet_bytes() <= self.mtu
+                && guard::checksum::is_harmless(frame)
                 && guard::check(&self.entry, frame.ethernet()) == Ok(Source::Registered)
     }
 }
