@@ -381,6 +381,10 @@ fn a_bad_guest_harms_only_itself() {
         stream.write_all(&[0xff; 4]).unwrap();
         assert_eq!(switch.closed_because(3, "4294967295 bytes").violations, 1);
 
+        let passes_descriptor = FrontEnd::new(switch.stream(5), 0);
+        passes_descriptor.request(0, &[], &[passes_descriptor.call.as_fd()]);
+        switch.closed_because(5, "file descriptors");
+
         // Frames of an impossible length are only dropped.
         let mut guest = bad(4);
         sends(&mut guest, (BUFFERS, 900_000, 0, 0), 0, 1);

@@ -23,10 +23,14 @@ pub use memory::{GuestMemory, MapError, SharedRegion};
 pub use notifier::Notifier;
 pub use virtqueue::{Layout, RingError, Virtqueue};
 
-/// Receives bytes from a Unix socket without blocking, and appends up to 8 file descriptors that came with them to `descriptors`.
+/// Maximum number of file descriptors in a message (SCM_MAX_FD). The kernel would close any that do not fit into the buffer, and
+/// closing a descriptor can block.
+const DESCRIPTORS_MAX: usize = 253;
+
+/// Receives bytes from a Unix socket without blocking, and appends all file descriptors that came with them to `descriptors`.
 /// Returns the number of bytes, which is 0 at end of file.
 pub fn receive(socket: impl AsFd, buffer: &mut [u8], descriptors: &mut Vec<OwnedFd>) -> io::Result<usize> {
-    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(8))];
+    let mut space = [MaybeUninit::uninit(); rustix::cmsg_space!(ScmRights(DESCRIPTORS_MAX))];
     let mut control = RecvAncillaryBuffer::new(&mut space);
     let flags = RecvFlags::CMSG_CLOEXEC | RecvFlags::DONTWAIT;
     let received = recvmsg(socket, &mut [IoSliceMut::new(buffer)], &mut control, flags)?;

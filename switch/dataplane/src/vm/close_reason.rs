@@ -38,6 +38,8 @@ pub(super) enum CloseReason {
     UnreadReplies,
     #[error("the stream announces a frame of {0} bytes; a vhost-user socket may have been intended")]
     FrameLength(u32),
+    #[error("the guest sent file descriptors through a stream; a vhost-user socket may have been intended")]
+    StreamDescriptors,
 }
 
 impl CloseReason {

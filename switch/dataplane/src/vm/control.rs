@@ -13,7 +13,9 @@ use std::time::{Duration, Instant};
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, getsockopt, socket, sockopt};
+use nix::sys::socket::{
+    AddressFamily, SockFlag, SockType, UnixAddr, connect, getsockopt, setsockopt, socket, sockopt,
+};
 use vswitch_sys::lock;
 
 use super::close_reason::CloseReason;
@@ -118,6 +120,8 @@ impl Control {
     }
 
     fn serve_stream(&self, stream: &Arc<UnixStream>) -> Result<Infallible, CloseReason> {
+        // Otherwise, a worker's read would discard out-of-band data and close any file descriptors that came with it.
+        setsockopt(&**stream, sockopt::OobInline, &true)?;
         self.shared.epoll.add(&**stream, readable())?;
         let (writer, reader) = (StreamWriter::new(Arc::clone(stream)), StreamReader::new(Arc::clone(stream)));
         lock(&self.shared.to_guest).channel = Channel::Stream(writer);

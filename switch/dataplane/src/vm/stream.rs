@@ -1,17 +1,18 @@
 //! The two directions of a stream connection, in the format of QEMU's `-netdev stream`. A stream has no offloads.
 
 use std::collections::VecDeque;
-use std::io::IoSlice;
-use std::os::fd::AsRawFd;
+use std::io::{self, IoSlice};
+use std::os::fd::{AsRawFd, OwnedFd};
 use std::os::unix::net::UnixStream;
 use std::sync::Arc;
 
 use nix::errno::Errno;
 use nix::sys::epoll::{Epoll, EpollEvent, EpollFlags};
-use nix::sys::socket::{MsgFlags, recv, send};
+use nix::sys::socket::{MsgFlags, send};
 use vswitch_datapath::budget::Readiness;
 use vswitch_datapath::frame::FRAME_BYTES_MAX;
 use vswitch_proto::wire::vnet_hdr::{F_NEEDS_CSUM, GSO_NONE, HEADER_BYTES};
+use vswitch_sys::vhost;
 
 use super::close_reason::CloseReason;
 use super::{Burst, SendError, readable};
@@ -31,11 +32,19 @@ pub(super) struct StreamReader {
     /// The range of `buffer` that has been received but not yet passed on.
     start: usize,
     end: usize,
+    /// File descriptors that the guest has sent. Closing one can block, so that is left to the control thread.
+    descriptors: Vec<OwnedFd>,
 }
 
 impl StreamReader {
     pub(super) fn new(socket: Arc<UnixStream>) -> StreamReader {
-        StreamReader { socket, buffer: vec![0; BUFFER_BYTES].into(), start: 0, end: 0 }
+        StreamReader {
+            socket,
+            buffer: vec![0; BUFFER_BYTES].into(),
+            start: 0,
+            end: 0,
+            descriptors: Vec::new(),
+        }
     }
 
     /// Copies complete frames into `burst`, with at most one system call.
@@ -45,11 +54,12 @@ impl StreamReader {
                 self.buffer.copy_within(self.start..self.end, 0);
                 (self.start, self.end) = (0, self.end - self.start);
             }
-            match recv(self.socket.as_raw_fd(), &mut self.buffer[self.end..], MsgFlags::MSG_DONTWAIT) {
+            match vhost::receive(&*self.socket, &mut self.buffer[self.end..], &mut self.descriptors) {
                 Ok(0) => return Err(CloseReason::HungUp),
+                Ok(_) if !self.descriptors.is_empty() => return Err(CloseReason::StreamDescriptors),
                 Ok(bytes) => self.end += bytes,
-                Err(Errno::EAGAIN) => return Ok(Readiness::Drained),
-                Err(errno) => return Err(errno.into()),
+                Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(Readiness::Drained),
+                Err(error) => return Err(error.into()),
             }
         }
         while let Some(slot) = burst.slot()
