@@ -327,6 +327,24 @@ fn blocks(guest: &mut FrontEnd) {
     fcntl(&guest.call, FcntlArg::F_SETFL(OFlag::empty())).unwrap();
 }
 
+/// Blocks each interrupt for less time than the device's timer needs to notice.
+fn blocks_briefly(guest: &mut FrontEnd) {
+    blocks(guest);
+    for _ in 0..40 {
+        guest.send(PLAIN, &[0; 14]);
+        thread::sleep(Duration::from_millis(2));
+        nix::unistd::read(&guest.call, &mut [0; 8]).unwrap();
+        thread::sleep(Duration::from_millis(1));
+        // The device's write may have added 1 to the counter.
+        fcntl(&guest.call, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).unwrap();
+        let _ = nix::unistd::read(&guest.call, &mut [0; 8]);
+        while nix::unistd::write(&guest.call, &(u64::MAX - 1).to_ne_bytes()).is_err() {
+            nix::unistd::read(&guest.call, &mut [0; 8]).unwrap();
+        }
+        fcntl(&guest.call, FcntlArg::F_SETFL(OFlag::empty())).unwrap();
+    }
+}
+
 fn shares_a_file_that_is_not_memory(guest: &mut FrontEnd) {
     let file = File::open("/proc/self/stat").unwrap();
     guest.request(5, &[1, 0, 4096, 0, 0], &[file.as_fd()]);
@@ -352,6 +370,7 @@ const BAD_INPUTS: &[(&str, BadInput)] = &[
     ("tmpfs", shares_a_file_that_is_not_memory),
     ("truncated", shrinks),
     ("blocks", blocks),
+    ("blocks", blocks_briefly),
     ("not supported", |guest| guest.request(99, &[], &[])),
     ("file descriptors", |guest| guest.request(12, &[1], &[])),
     ("does not read", |guest| (0..10_000).for_each(|_| guest.request(1, &[], &[]))),

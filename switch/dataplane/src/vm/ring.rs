@@ -1,11 +1,13 @@
 //! One direction of a vhost-user connection: a virtqueue, its interrupt, and the virtio-net headers of its frames.
 
 use std::io::{self, IoSlice};
-use std::sync::Arc;
+use std::sync::{Arc, Mutex};
+use std::time::{Duration, Instant};
 
 use vswitch_datapath::budget::Readiness;
 use vswitch_datapath::vhost_user::Features;
 use vswitch_proto::wire::vnet_hdr::{F_NEEDS_CSUM, HEADER_BYTES};
+use vswitch_sys::lock;
 use vswitch_sys::vhost::{Notifier, RingError, Virtqueue};
 
 use super::close_reason::CloseReason;
@@ -14,11 +16,19 @@ use super::{Burst, SendError};
 /// Length of the header's fields that describe offloads. The remaining field counts receive buffers.
 const OFFLOAD_BYTES: usize = 10;
 
+/// A guest is disconnected if three of its interrupts block within this time, however briefly. A single one is no proof, because
+/// the daemon may have been suspended.
+const STALL_WINDOW: Duration = Duration::from_secs(1);
+
+/// The times of the last two interrupts of a device that made a thread sleep, oldest first. They outlast a connection.
+pub(super) type Stalls = Arc<Mutex<[Option<Instant>; 2]>>;
+
 #[derive(Debug)]
 pub(super) struct Ring {
     queue: Virtqueue,
     /// The eventfd that interrupts the guest, or `None` if the guest only polls.
     call: Option<Arc<Notifier>>,
+    stalls: Stalls,
     features: Features,
     wants_kicks: bool,
 }
@@ -29,10 +39,11 @@ impl Ring {
     pub(super) fn start(
         mut queue: Virtqueue,
         call: Option<Arc<Notifier>>,
+        stalls: Stalls,
         features: Features,
     ) -> Result<Ring, CloseReason> {
         queue.set_kicks(false);
-        let ring = Ring { queue, call, features, wants_kicks: false };
+        let ring = Ring { queue, call, stalls, features, wants_kicks: false };
         ring.interrupt()?;
         Ok(ring)
     }
@@ -120,10 +131,21 @@ impl Ring {
     }
 
     fn interrupt(&self) -> Result<(), CloseReason> {
-        self.call.as_ref().map_or(Ok(()), |call| call.notify()).map_err(|error| match error.kind() {
-            io::ErrorKind::Interrupted => CloseReason::Blocked,
-            _ => error.into(),
-        })
+        match self.call.as_ref().map(|call| call.notify()) {
+            None | Some(Ok(false)) => Ok(()),
+            Some(Ok(true)) => {
+                let mut stalls = lock(&self.stalls);
+                let [oldest, latest] = *stalls;
+                *stalls = [latest, Some(Instant::now())];
+                if oldest.is_some_and(|at| at.elapsed() < STALL_WINDOW) {
+                    Err(CloseReason::Blocked)
+                } else {
+                    Ok(())
+                }
+            }
+            Some(Err(error)) if error.kind() == io::ErrorKind::Interrupted => Err(CloseReason::Blocked),
+            Some(Err(error)) => Err(error.into()),
+        }
     }
 
     /// Returns the cause of an error. Lost memory reads as zeroes, which can look like any other violation.

@@ -13,6 +13,7 @@ use std::sync::atomic::{Ordering, compiler_fence};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::sys::resource::{UsageWho, getrusage};
 
 /// Maximum time for which a write can block, in nanoseconds.
 const PERIOD_NS: libc::c_long = 10_000_000;
@@ -36,13 +37,16 @@ impl Notifier {
         (is_eventfd && fcntl(&fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).is_ok()).then_some(Notifier(fd))
     }
 
-    /// Increments the counter. Within the next 10 ms, a blocking system call of this thread may fail with EINTR.
+    /// Increments the counter, and returns whether the thread slept meanwhile. That happens if the write blocked briefly, or if this
+    /// process was suspended. Within the next 10 ms, a blocking system call of this thread may fail with EINTR.
     ///
     /// # Errors
-    /// Returns EINTR if the write blocked, and another error if the thread's timer cannot be created.
-    pub fn notify(&self) -> io::Result<()> {
+    /// Returns EINTR if the timer ended a blocked write, and another error if the thread's timer cannot be created.
+    pub fn notify(&self) -> io::Result<bool> {
         let timer =
             TIMER.with(|timer| timer.get_or_init(Timer::new).as_ref().map(|t| t.0).map_err(|e| *e))?;
+        let sleeps = || getrusage(UsageWho::RUSAGE_THREAD).map(|usage| usage.voluntary_context_switches());
+        let sleeps_before = sleeps()?;
         IS_WRITING.set(true);
         compiler_fence(Ordering::SeqCst);
         if RUNNING.replace(Some(timer)).is_none() {
@@ -53,7 +57,7 @@ impl Notifier {
         IS_WRITING.set(false);
         match written {
             // If the counter is full, a notification is already pending.
-            Ok(_) | Err(Errno::EAGAIN) => Ok(()),
+            Ok(_) | Err(Errno::EAGAIN) => Ok(sleeps()? != sleeps_before),
             Err(errno) => Err(errno.into()),
         }
     }
