@@ -23,6 +23,9 @@ const OUTPUT: u64 = 4096;
 /// Cost of each additional datagram in a send call, and of each received datagram.
 const DATAGRAM: u64 = 2048;
 
+/// Cost of one descriptor of a guest's frame, which may cause a page fault.
+const DESCRIPTOR: u64 = 1024;
+
 /// Cost of generating a gateway reply.
 const ANSWER: u64 = 8192;
 
@@ -74,6 +77,16 @@ impl Cost {
     pub fn sent(datagrams: usize, bytes: usize) -> Cost {
         let units = OUTPUT + datagrams.saturating_sub(1) as u64 * DATAGRAM + bytes as u64;
         Cost { units, outputs: datagrams as u64 }
+    }
+
+    /// Returns the cost of following descriptors in a guest's memory.
+    pub fn descriptors(count: usize) -> Cost {
+        Cost { units: count as u64 * DESCRIPTOR, outputs: 0 }
+    }
+
+    /// Returns the additional cost of writing a frame to a device as this many segments.
+    pub fn segmented(segments: usize) -> Cost {
+        Cost { units: segments.saturating_sub(1) as u64 * DATAGRAM, outputs: 0 }
     }
 
     /// Returns the cost of encrypting or decrypting this many bytes.

@@ -86,8 +86,10 @@ pub fn virtqueue(data: &[u8]) {
         if mode & 4 == 0 {
             let mut expected = chain(&memory_in(&file), before);
             let mut buffer = [0; 200];
-            let taken =
-                queue.take(header_bytes, &mut buffer).ok().map(|bytes| &buffer[..bytes.expect("a chain")]);
+            let taken = queue
+                .take(header_bytes, &mut buffer, &mut 0)
+                .ok()
+                .map(|bytes| &buffer[..bytes.expect("a chain")]);
             if let Some(bytes) = &mut expected {
                 *bytes = bytes.iter().skip(header_bytes).take(200).copied().collect();
             }

@@ -1,5 +1,6 @@
 //! The worker's own copy of a guest's frames. Unlike shared memory, it cannot change after port security has checked it.
 
+use vswitch_datapath::budget::Cost;
 use vswitch_datapath::frame::BUFFER_BYTES;
 use vswitch_proto::wire::vnet_hdr::HEADER_BYTES;
 
@@ -21,13 +22,22 @@ pub(crate) struct Burst {
     /// The offset of the first slot. Each slot is placed so that the Ethernet header starts a cache line.
     first: usize,
     next: usize,
+    /// The cost of collecting the frames, beyond that of reading each one.
+    pub(crate) cost: Cost,
 }
 
 impl Default for Burst {
     fn default() -> Burst {
         let buffer: Box<[u8]> = vec![0; CACHE_LINE_BYTES + FULL_BYTES + SLOT_BYTES].into();
         let first = buffer[HEADER_BYTES..].as_ptr().align_offset(CACHE_LINE_BYTES);
-        Burst { buffer, frames: [(0, 0); Burst::FRAMES_MAX], count: 0, first, next: first }
+        Burst {
+            buffer,
+            frames: [(0, 0); Burst::FRAMES_MAX],
+            count: 0,
+            first,
+            next: first,
+            cost: Cost::default(),
+        }
     }
 }
 
@@ -36,7 +46,7 @@ impl Burst {
 
     #[inline]
     pub(super) fn clear(&mut self) {
-        (self.count, self.next) = (0, self.first);
+        (self.count, self.next, self.cost) = (0, self.first, Cost::default());
     }
 
     /// Returns the space for the next frame and its header, or `None` if the burst is full.

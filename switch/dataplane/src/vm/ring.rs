@@ -4,7 +4,7 @@ use std::io::{self, IoSlice};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use vswitch_datapath::budget::Readiness;
+use vswitch_datapath::budget::{Cost, Readiness};
 use vswitch_datapath::vhost_user::Features;
 use vswitch_proto::wire::vnet_hdr::{F_NEEDS_CSUM, HEADER_BYTES};
 use vswitch_sys::lock;
@@ -15,6 +15,9 @@ use super::{Burst, SendError};
 
 /// Length of the header's fields that describe offloads. The remaining field counts receive buffers.
 const OFFLOAD_BYTES: usize = 10;
+
+/// A burst ends once its frames have had this many descriptors. Each of them can cause a page fault.
+const BURST_DESCRIPTORS_MAX: usize = 256;
 
 /// A guest is disconnected if three of its interrupts block within this time, however briefly. A single one is no proof, because
 /// the daemon may have been suspended.
@@ -65,28 +68,31 @@ impl Ring {
         if std::mem::take(&mut self.wants_kicks) {
             self.queue.set_kicks(false);
         }
-        while let Some(slot) = burst.slot()
-            && let Some(bytes) = self.take(slot).map_err(|error| self.explain(error))?
+        let mut descriptors = 0;
+        while descriptors < BURST_DESCRIPTORS_MAX
+            && let Some(slot) = burst.slot()
+            && let Some(bytes) = self.take(slot, &mut descriptors).map_err(|error| self.explain(error))?
         {
             burst.push(bytes);
         }
+        burst.cost = Cost::descriptors(descriptors);
         self.publish()?;
         Ok(Readiness::Ready)
     }
 
     /// Copies the next frame into `slot` with a header of 12 bytes, and returns the length of both.
     #[inline(always)]
-    fn take(&mut self, slot: &mut [u8]) -> Result<Option<usize>, RingError> {
+    fn take(&mut self, slot: &mut [u8], descriptors: &mut usize) -> Result<Option<usize>, RingError> {
         let header_bytes = self.features.header_bytes();
         if !self.features.sends_offloads() {
             slot[..HEADER_BYTES].fill(0);
             return Ok(self
                 .queue
-                .take(header_bytes, &mut slot[HEADER_BYTES..])?
+                .take(header_bytes, &mut slot[HEADER_BYTES..], descriptors)?
                 .map(|bytes| HEADER_BYTES + bytes));
         }
         let missing = HEADER_BYTES - header_bytes;
-        let Some(bytes) = self.queue.take(0, &mut slot[missing..])? else { return Ok(None) };
+        let Some(bytes) = self.queue.take(0, &mut slot[missing..], descriptors)? else { return Ok(None) };
         if missing > 0 {
             slot.copy_within(missing..HEADER_BYTES, 0);
         }
@@ -113,11 +119,12 @@ impl Ring {
         start: &[u8],
         rest: &[IoSlice<'_>],
     ) -> Result<Result<(), SendError>, CloseReason> {
+        self.queue.check_memory()?;
         let features = self.features;
         let Some(header) = features.header_for(header) else { return Ok(Err(SendError::Offload)) };
         match self.queue.put(header, features.header_bytes(), start, rest, features.merges_buffers()) {
             Ok(true) => Ok(Ok(())),
-            Ok(false) => Ok(self.queue.check_memory().map(|()| Err(SendError::Full))?),
+            Ok(false) => Ok(Err(SendError::Full)),
             Err(error) => Err(self.explain(error).into()),
         }
     }

@@ -196,9 +196,9 @@ impl Output {
         let bytes = pieces.iter().map(|piece| piece.len()).sum();
         let frame = FramePrefix { bytes: beginning(pieces), frame_bytes: frame_bytes(bytes) as usize };
         match self.admit(to, bytes, frame) {
-            Some(link) if link.complete_checksums => self.write_completed(to, link, pieces, frame),
+            Some(link) if link.complete_checksums => return self.write_completed(to, link, pieces, frame),
             Some(link) => match link.device.send(pieces) {
-                Err(e) if needs_completion(&e) => self.write_completed(to, link, pieces, frame),
+                Err(e) if needs_completion(&e) => return self.write_completed(to, link, pieces, frame),
                 result => self.count_written(to, link, result, frame),
             },
             None => {}
@@ -213,9 +213,9 @@ impl Output {
         let frame = FramePrefix::from(raw.frame());
         let complete = |link| self.write_completed(to, link, &[IoSlice::new(raw.bytes())], frame);
         match self.admit(to, bytes, frame) {
-            Some(link) if link.complete_checksums => complete(link),
+            Some(link) if link.complete_checksums => return complete(link),
             Some(link) => match link.device.send_raw(to, raw) {
-                Some(Err(e)) if needs_completion(&e) => complete(link),
+                Some(Err(e)) if needs_completion(&e) => return complete(link),
                 Some(result) => self.count_written(to, link, result, frame),
                 None => {}
             },
@@ -282,16 +282,25 @@ impl Output {
     ///
     /// A frame that stays on this host normally has a partial checksum and may contain many segments. The receiving kernel
     /// handles that for its own sockets, but not for programs that read raw frames.
-    fn write_completed(&self, to: PortId, link: &PortLink, pieces: &[IoSlice<'_>], whole: FramePrefix<'_>) {
+    fn write_completed(
+        &self,
+        to: PortId,
+        link: &PortLink,
+        pieces: &[IoSlice<'_>],
+        whole: FramePrefix<'_>,
+    ) -> Cost {
         let buffer = &mut *self.buffer.borrow_mut();
         gather(pieces, buffer);
-        if self
-            .complete(buffer, |pieces| self.count_written(to, link, link.device.send(pieces), whole))
-            .is_err()
-        {
+        let mut segments = 0;
+        let write = |pieces: &[IoSlice<'_>]| {
+            segments += 1;
+            self.count_written(to, link, link.device.send(pieces), whole);
+        };
+        if self.complete(buffer, write).is_err() {
             // The frame is malformed, so the kernel could not complete it either. Write it unchanged.
             self.count_written(to, link, link.device.send(&[IoSlice::new(buffer)]), whole);
         }
+        Cost::written(buffer.len()) + Cost::segmented(segments)
     }
 
     /// Segments a frame and completes its checksums. Calls `each` with the pieces of every resulting frame, which start with an empty

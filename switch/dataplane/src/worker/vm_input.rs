@@ -107,7 +107,7 @@ impl Pipeline {
             return if stays_active { Turn::Empty } else { Turn::Inactive };
         }
         // A read from a stream has a cost even if it completes no frame.
-        if active.account.charge(Cost::READ + input.forward_burst(burst), round) {
+        if active.account.charge(Cost::READ + burst.cost + input.forward_burst(burst), round) {
             input.defer();
         }
         self.end_burst(now);

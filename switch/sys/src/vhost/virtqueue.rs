@@ -25,6 +25,11 @@ const HEADER_BYTES: usize = 12;
 /// Maximum number of descriptors for one frame. Linux uses about 45 for a frame of 64 KB.
 const DESCRIPTORS_MAX: usize = 512;
 
+/// A frame to the guest may use this many descriptors, plus one for each [`BUFFER_BYTES_MIN`] bytes. The work therefore stays in
+/// proportion to the frame's length, which its sender is charged for.
+const SPARE_DESCRIPTORS: usize = 16;
+const BUFFER_BYTES_MIN: usize = 128;
+
 /// Distance, in chains, at which buffers are prefetched. Most of the time for a frame goes to fetching it from the guest's CPU.
 const PREFETCH_DISTANCE: u16 = 16;
 
@@ -55,7 +60,7 @@ pub enum RingError {
     Indirect,
     #[error("a receive buffer is read-only, or a transmit buffer is write-only")]
     Direction,
-    #[error("a frame has more than {DESCRIPTORS_MAX} descriptors, or they form a loop")]
+    #[error("a frame has too many descriptors, or they form a loop")]
     Chain,
     #[error("a receive buffer is shorter than a virtio-net header")]
     ShortBuffer,
@@ -174,9 +179,15 @@ impl Virtqueue {
     }
 
     /// Copies the next chain into `buffer`, except for its first `skip` bytes and anything that does not fit. Returns the number of
-    /// bytes copied, or `None` if no chain was available at the last [`Virtqueue::refresh`].
+    /// bytes copied, or `None` if no chain was available at the last [`Virtqueue::refresh`]. If the chain has several descriptors,
+    /// their number is added to `descriptors`.
     #[inline]
-    pub fn take(&mut self, mut skip: usize, buffer: &mut [u8]) -> Result<Option<usize>, RingError> {
+    pub fn take(
+        &mut self,
+        mut skip: usize,
+        buffer: &mut [u8],
+        descriptors: &mut usize,
+    ) -> Result<Option<usize>, RingError> {
         if self.next == self.known {
             return Ok(None);
         }
@@ -194,7 +205,11 @@ impl Virtqueue {
         };
         match self.single_buffer(head, 0) {
             Some((at, bytes)) => _ = copy(at, bytes),
-            None => self.walk(head, 0, &mut { DESCRIPTORS_MAX }, &mut copy)?,
+            None => {
+                let mut budget = DESCRIPTORS_MAX;
+                self.walk(head, 0, &mut budget, &mut copy)?;
+                *descriptors += DESCRIPTORS_MAX - budget;
+            }
         }
         // Later reads must use the copy.
         compiler_fence(SeqCst);
@@ -253,7 +268,7 @@ impl Virtqueue {
         merges: bool,
     ) -> Result<bool, RingError> {
         let mut source = Pieces::new([&*header, start].into_iter().chain(rest.iter().map(|piece| &**piece)));
-        let mut budget = DESCRIPTORS_MAX;
+        let mut budget = DESCRIPTORS_MAX.min(SPARE_DESCRIPTORS + bytes / BUFFER_BYTES_MIN);
         let mut chains = 0;
         while bytes > 0 {
             let position = self.next.wrapping_add(chains);
