@@ -1,7 +1,7 @@
 //! A guest's memory, mapped from the files that its process has shared.
 //!
 //! The owner of a file can truncate it, and an access to a missing page raises SIGBUS. Seals would prevent that, but DPDK's files
-//! have none. A signal handler therefore replaces the mapping with zeroes and marks the memory as lost. The access then succeeds.
+//! have none. A signal handler therefore replaces the page with zeroes and marks the memory as lost. The access then succeeds.
 #![expect(unsafe_code, reason = "mmap(2) and a signal handler")]
 
 use std::ffi::c_void;
@@ -163,20 +163,17 @@ impl Drop for GuestMemory {
 extern "C" fn replace_lost_pages(_: i32, info: *mut libc::siginfo_t, _: *mut c_void) {
     // SAFETY: the kernel passes a valid `siginfo_t`. The address is used only if the code says that there is one.
     let (code, address) = unsafe { ((*info).si_code, (*info).si_addr() as usize) };
-    let replace = |range: Range<usize>| {
-        let flags = libc::MAP_FIXED | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
-        // SAFETY: the range is guest memory, whose contents may change at any time.
-        unsafe {
-            libc::mmap(range.start as *mut c_void, range.len(), READ_WRITE, flags, -1, 0) != libc::MAP_FAILED
-        }
-    };
     if matches!(code, libc::BUS_ADRERR | libc::BUS_MCEERR_AR)
         && let Some(mapping) = lock(&MAPPINGS).iter().find(|mapping| mapping.addresses.contains(&address))
     {
         mapping.is_lost.store(true, Ordering::Release);
         let page = address - (address - mapping.addresses.start) % mapping.page_bytes;
-        // With strict overcommit accounting, the kernel may refuse to replace the whole mapping.
-        if replace(mapping.addresses.clone()) || replace(page..page + mapping.page_bytes) {
+        let flags = libc::MAP_FIXED | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
+        // Only one page is replaced, because strict overcommit accounting could refuse the whole mapping.
+        // SAFETY: the page is guest memory, whose contents may change at any time.
+        if unsafe { libc::mmap(page as *mut c_void, mapping.page_bytes, READ_WRITE, flags, -1, 0) }
+            != libc::MAP_FAILED
+        {
             return;
         }
     }
