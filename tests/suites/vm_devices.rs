@@ -10,6 +10,7 @@ use std::time::Duration;
 
 use etherparse::PacketBuilder;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
+use nix::sys::eventfd::EventFd;
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -21,6 +22,7 @@ use vswitch_dataplane::vm::{Protocol, Socket, State, Status, VmDevice};
 use vswitch_dataplane::worker::{Dataplane, EngineKind};
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
+use vswitch_sys::vhost::Notifier;
 use vswitch_tests::engines::{config, engines};
 use vswitch_tests::front_end::*;
 use vswitch_tests::wait::{DEADLINE, wait_until};
@@ -327,24 +329,6 @@ fn blocks(guest: &mut FrontEnd) {
     fcntl(&guest.call, FcntlArg::F_SETFL(OFlag::empty())).unwrap();
 }
 
-/// Blocks each interrupt for less time than the device's timer needs to notice.
-fn blocks_briefly(guest: &mut FrontEnd) {
-    blocks(guest);
-    for _ in 0..40 {
-        guest.send(PLAIN, &[0; 14]);
-        thread::sleep(Duration::from_millis(2));
-        nix::unistd::read(&guest.call, &mut [0; 8]).unwrap();
-        thread::sleep(Duration::from_millis(1));
-        // The device's write may have added 1 to the counter.
-        fcntl(&guest.call, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).unwrap();
-        let _ = nix::unistd::read(&guest.call, &mut [0; 8]);
-        while nix::unistd::write(&guest.call, &(u64::MAX - 1).to_ne_bytes()).is_err() {
-            nix::unistd::read(&guest.call, &mut [0; 8]).unwrap();
-        }
-        fcntl(&guest.call, FcntlArg::F_SETFL(OFlag::empty())).unwrap();
-    }
-}
-
 fn shares_a_file_that_is_not_memory(guest: &mut FrontEnd) {
     let file = File::open("/proc/self/stat").unwrap();
     guest.request(5, &[1, 0, 4096, 0, 0], &[file.as_fd()]);
@@ -370,7 +354,6 @@ const BAD_INPUTS: &[(&str, BadInput)] = &[
     ("tmpfs", shares_a_file_that_is_not_memory),
     ("truncated", shrinks),
     ("blocks", blocks),
-    ("blocks", blocks_briefly),
     ("not supported", |guest| guest.request(99, &[], &[])),
     ("file descriptors", |guest| guest.request(12, &[1], &[])),
     ("does not read", |guest| (0..10_000).for_each(|_| guest.request(1, &[], &[]))),
@@ -427,6 +410,28 @@ fn a_bad_guest_harms_only_itself() {
         let mapped = fs::read_to_string("/proc/self/maps").unwrap().matches("memfd:guest").count();
         assert!(mapped < 50, "{mapped} regions are still mapped");
     }
+}
+
+#[test]
+fn an_interrupt_that_blocks_only_briefly_is_noticed() {
+    let event = EventFd::new().unwrap();
+    let notifier = Notifier::new(event.as_fd().try_clone_to_owned().unwrap()).unwrap();
+    assert!(!notifier.notify().unwrap());
+    fcntl(&event, FcntlArg::F_SETFL(OFlag::empty())).unwrap();
+    let block_briefly = || {
+        event.write(1).unwrap();
+        event.read().unwrap();
+        event.write(u64::MAX - 1).unwrap();
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                thread::sleep(Duration::from_millis(2));
+                event.read().unwrap();
+            });
+            notifier.notify().ok()
+        })
+    };
+    // An attempt may also be ended by the timer, or start too late to block.
+    wait_until("the write has slept", block_briefly, |has_slept| *has_slept == Some(true));
 }
 
 /// Fills both rings with descriptors that are often valid, and may point into the rings themselves.
