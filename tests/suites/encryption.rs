@@ -156,7 +156,7 @@ fn no_kind_of_traffic_is_readable(ports: &str) {
     two.run_idle("b", &["--net=blue", "-p", "published=8080,target=80,mode=cluster"]);
     let b = Endpoint::new(two, "b", "blue");
     assert_eq!(one.exec_ok("a", &["cat", "/sys/class/net/eth0/mtu"]), "1418\n");
-    assert_says(&two.ok(&["network", "inspect", "blue"]), &["\"encrypted\""]);
+    assert_says(&two.ok(&["network", "inspect", "blue"]), &["\"encrypted\"", "\"MTU\": 1418"]);
     for (is_v6, header_bytes) in [(false, 28), (true, 48)] {
         deliver(&a.udp(is_v6), &b.udp(is_v6), 1418 - header_bytes);
         stream(b.connect(a, a.ip(is_v6)));

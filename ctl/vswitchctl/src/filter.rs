@@ -301,6 +301,7 @@ mod tests {
             config_from: Default::default(),
             config_only: false,
             wire: false,
+            mtu: None,
             containers: BTreeMap::new(),
             options: BTreeMap::new(),
             labels: labels.iter().map(|(k, v)| ((*k).into(), (*v).into())).collect(),

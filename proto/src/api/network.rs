@@ -186,6 +186,9 @@ pub struct Network {
     /// Whether the network is a wire, a point-to-point network between two containers.
     #[serde(default, skip_serializing_if = "is_false")]
     pub wire: bool,
+    /// MTU of the containers' interfaces on this node, in bytes. Absent for a configuration-only network.
+    #[serde(rename = "MTU", default, skip_serializing_if = "Option::is_none")]
+    pub mtu: Option<u32>,
     /// Running containers in the network, keyed by container ID.
     pub containers: BTreeMap<String, NetworkContainer>,
     pub options: BTreeMap<String, String>,

@@ -62,7 +62,9 @@ pub async fn inspect_object(At(control, reference): At) -> JsonResult<api::Objec
     let snapshot = control.snapshot();
     Ok(Answer(match snapshot.view().find_object(&reference).map_err(lookup_failed)? {
         Object::Container(found) => api::Object::Container(describe(&control, snapshot.view(), found).into()),
-        Object::Network(found) => api::Object::Network(view::network(snapshot.view(), found).into()),
+        Object::Network(found) => {
+            api::Object::Network(view::network(snapshot.view(), &control.daemon.settings(), found).into())
+        }
     }))
 }
 

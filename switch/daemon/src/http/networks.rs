@@ -21,14 +21,15 @@ use crate::shared::lookup_failed;
 pub async fn list(State(control): State<Control>) -> Answer<Vec<Network>> {
     let snapshot = control.snapshot();
     let networks = snapshot.view().networks();
-    Answer(networks.map(|network| view::network(snapshot.view(), network)).collect())
+    let settings = control.daemon.settings();
+    Answer(networks.map(|network| view::network(snapshot.view(), &settings, network)).collect())
 }
 
 pub async fn inspect(At(control, reference): At) -> JsonResult<Network> {
     let snapshot = control.snapshot();
     // Prefer the local network if the name is ambiguous: inspecting is harmless, and plugins look up their networks by name.
     let network = snapshot.view().find_network_here_first(&reference).map_err(lookup_failed)?;
-    Ok(Answer(view::network(snapshot.view(), network)))
+    Ok(Answer(view::network(snapshot.view(), &control.daemon.settings(), network)))
 }
 
 pub async fn compare(At(control, reference): At, Json(request): Json<NetworkCreate>) -> Done {

@@ -15,12 +15,12 @@ use vswitch_proto::id::{EndpointId, Name};
 
 use super::ports::{self, attachments};
 use super::settings;
-use vswitch_state::plan::rates;
+use vswitch_state::plan::{Settings, rates};
 use vswitch_state::shared::Lease;
 use vswitch_state::{Container, Endpoint, Interface, Network, Phase, State, View};
 
 /// Describes a network with its running containers. For an overlay network, these include the containers on all nodes.
-pub fn network(view: View<'_>, network: &Network) -> api::Network {
+pub fn network(view: View<'_>, settings: &Settings, network: &Network) -> api::Network {
     let is_shared = network.driver == Driver::Overlay;
     let containers = if is_shared { leased(view, network) } else { running(view.local, network) };
     let configuration = network.configuration();
@@ -44,6 +44,7 @@ pub fn network(view: View<'_>, network: &Network) -> api::Network {
         },
         config_only: false,
         wire: network.kind == NetworkKind::Wire,
+        mtu: Some(settings.mtu_of(view, network)),
         containers,
         options: network.driver_options(),
         labels: network.labels.clone(),
@@ -73,6 +74,7 @@ fn config_only(network: &Network, configuration: api::NetworkCreate) -> api::Net
         config_from: api::ConfigFrom::default(),
         config_only: true,
         wire: configuration.wire,
+        mtu: None,
         containers: BTreeMap::new(),
         options: configuration.options,
         labels: configuration.labels,
