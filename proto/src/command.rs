@@ -387,6 +387,8 @@ pub struct Attachment {
     pub impairment: Option<Impairment>,
     /// Whether the link was taken down. The interface then has no carrier and passes no frames.
     pub is_down: bool,
+    /// Whether `ipv4` is leased from a LAN's DHCP server, as opposed to being chosen by the user or by vswitch.
+    pub uses_dhcp: bool,
 }
 
 impl Attachment {
@@ -406,6 +408,7 @@ impl Attachment {
             origin: String::new(),
             impairment: None,
             is_down: false,
+            uses_dhcp: false,
         }
     }
 

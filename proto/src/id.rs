@@ -153,6 +153,21 @@ impl fmt::Display for Vni {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PortId(pub u32);
 
+impl PortId {
+    /// Start of the numbers of LAN ports. The ports of containers are numbered upward from 1.
+    const FIRST_LAN: u32 = (1 << 30) - (1 << 24);
+
+    /// Returns the port that connects a network to the LAN of its parent interface.
+    pub const fn of_lan(network: Vni) -> PortId {
+        PortId(PortId::FIRST_LAN + network.get())
+    }
+
+    /// Returns the network that this port connects to a LAN, or `None` for any other port.
+    pub fn lan(self) -> Option<Vni> {
+        Vni::new(self.0.checked_sub(PortId::FIRST_LAN)?)
+    }
+}
+
 impl fmt::Display for PortId {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         self.0.fmt(f)

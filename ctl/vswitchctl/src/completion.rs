@@ -90,7 +90,7 @@ const CONTAINER_KEYS: &[(&str, Option<Source>)] = &[
 
 const NETWORK_KEYS: &[(&str, Option<Source>)] = &[
     ("dangling", BOOLEAN),
-    ("driver", Some(Source::Words(&["bridge", "host", "null", "overlay"]))),
+    ("driver", Some(Source::Words(&["bridge", "host", "macvlan", "null", "overlay"]))),
     ("id", None),
     ("label", None),
     ("name", Some(Source::Networks)),

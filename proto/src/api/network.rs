@@ -49,6 +49,9 @@ pub struct NetworkCreate {
     /// other.
     #[serde(default, skip_serializing_if = "is_false")]
     pub wire: bool,
+    /// Whether a `macvlan` network exists on all nodes of the cluster, which then share its addresses and names.
+    #[serde(default, skip_serializing_if = "is_false")]
+    pub global: bool,
 }
 
 impl NetworkCreate {
@@ -68,6 +71,7 @@ impl NetworkCreate {
             ipam_driver: None,
             ipam_options: BTreeMap::new(),
             wire: false,
+            global: false,
         }
     }
 }

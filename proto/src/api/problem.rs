@@ -53,6 +53,8 @@ pub enum ProblemArea {
     Subnets,
     /// UDP port and keys of encrypted networks.
     Encryption,
+    /// Parent interfaces and DHCP leases of networks that are connected to a LAN.
+    Lan,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]

@@ -13,9 +13,10 @@ use ipnet::IpNet;
 
 use super::NetworkKind::{self, Unaddressed, Wire};
 use super::{Driver, Rate};
-use crate::id::Vni;
+use crate::id::{InterfaceName, Name, Vni};
 use crate::security::{PortSecurity, Servers};
 use crate::wire::encapsulation::Encapsulation;
+use WithParent::{Either, Never, Only};
 
 mod parse;
 
@@ -40,6 +41,8 @@ pub struct NetworkOption {
     pub only: Option<Driver>,
     /// The kinds of network that accept this option even though they have no IP addresses, such as wires.
     pub also_in: &'static [NetworkKind],
+    /// Whether a network with a parent interface accepts the option.
+    pub with_parent: WithParent,
     /// Whether the daemon sets the option for its own use. Users cannot set such an option.
     pub is_reserved: bool,
     /// Additional condition for the value in a new network, given whether that network has IPv6. It does not apply to stored
@@ -47,6 +50,16 @@ pub struct NetworkOption {
     allows: fn(&str, bool) -> bool,
     /// Parses a value into the option's field.
     set: fn(&mut OptionValues, &str) -> Result<(), Mistake>,
+}
+
+/// How an option relates to networks that have a parent interface.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum WithParent {
+    Either,
+    /// The option does not work with a parent, because vswitch is not the LAN's gateway and does not see all of its frames.
+    Never,
+    /// The option exists only together with [`LAN_OPTION`].
+    Only,
 }
 
 /// Defaults for the properties that a table entry omits.
@@ -57,6 +70,7 @@ const DEFAULTS: NetworkOption = NetworkOption {
     values: &[],
     only: None,
     also_in: &[],
+    with_parent: Either,
     is_reserved: false,
     allows: |_, _| true,
     set: |_, _| Ok(()),
@@ -115,16 +129,16 @@ network_options! {
     /// `off` blocks all outbound traffic, including traffic to the host. `--internal` implies `off` and also omits the default
     /// route. Default: `on`.
     EGRESS_OPTION = "vswitch.egress" => egress: bool = true,
-        level: 6, parse: parse::on_off, values: &["on", "off"];
+        level: 6, parse: parse::on_off, values: &["on", "off"], with_parent: Never;
     /// Comma-separated addresses and prefixes. If set, containers can reach only these external destinations.
     EGRESS_ALLOW_OPTION = "vswitch.egress.allow" => egress_allow: Vec<IpNet> = Vec::new(),
-        level: 6, parse: parse::prefixes, values: &["192.0.2.1,10.0.0.0/8"];
+        level: 6, parse: parse::prefixes, values: &["192.0.2.1,10.0.0.0/8"], with_parent: Never;
     /// Comma-separated addresses and prefixes that containers cannot reach. Takes precedence over the allow list.
     EGRESS_DENY_OPTION = "vswitch.egress.deny" => egress_deny: Vec<IpNet> = Vec::new(),
-        level: 6, parse: parse::prefixes, values: &["10.0.0.0/8"];
+        level: 6, parse: parse::prefixes, values: &["10.0.0.0/8"], with_parent: Never;
     /// `on` lets containers reach services on the host's loopback interface at the gateway's address. Default: `off`.
     EGRESS_LOOPBACK_OPTION = "vswitch.egress.loopback" => egress_loopback: bool = false,
-        level: 6, parse: parse::on_off, values: &["on", "off"];
+        level: 6, parse: parse::on_off, values: &["on", "off"], with_parent: Never;
     /// `off` disables the eBPF fast path, so that `vswitchd` forwards every frame in userspace. Default: `on`.
     FASTPATH_OPTION = "vswitch.fastpath" => fast_path: bool = true,
         level: 6, parse: parse::on_off, values: &["on", "off"], also_in: &[Wire];
@@ -141,18 +155,18 @@ network_options! {
     /// `on` blocks direct traffic between containers. They can still reach the gateway, external hosts and published ports.
     /// `com.docker.network.bridge.enable_icc=false` has the same effect. Default: `off`.
     ISOLATE_OPTION = "vswitch.isolate" => isolate: bool = false,
-        level: 9, parse: parse::on_off, values: &["on", "off"];
+        level: 9, parse: parse::on_off, values: &["on", "off"], with_parent: Never;
     /// Docker's bridge option for inter-container communication. `false` is equivalent to `vswitch.isolate=on`.
     ICC_OPTION = "com.docker.network.bridge.enable_icc" => icc: bool = true,
-        level: 9, parse: parse::docker_boolean;
+        level: 9, parse: parse::docker_boolean, with_parent: Never;
     /// `auto` offloads external connections to the kernel where possible, and `sockets` proxies all of them through host
     /// sockets. Defaults to `vswitchd --gateway`.
     GATEWAY_OPTION = "vswitch.gateway" => gateway_offload: Option<bool> = None,
         level: 10, parse: |value| Ok::<_, Mistake>(Some(value == "auto")), values: &["auto", "sockets"],
-        allows: |value, _| matches!(value, "auto" | "sockets");
+        allows: |value, _| matches!(value, "auto" | "sockets"), with_parent: Never;
     /// `on` enables BIG TCP, with frames of up to 192 KiB. Default: `off`.
     BIG_TCP_OPTION = "vswitch.big-tcp" => big_tcp: bool = false,
-        level: 6, parse: parse::on_off, values: &["on", "off"], only: Some(Driver::Bridge);
+        level: 6, parse: parse::on_off, values: &["on", "off"], only: Some(Driver::Bridge), with_parent: Never;
     /// `true`, or no value, encrypts and authenticates the network's traffic between hosts. Default: `false`.
     ENCRYPTED_OPTION = "encrypted" => encrypted: bool = false,
         level: 12, parse: parse::flag, values: &["true", "false"], only: Some(Driver::Overlay), also_in: &[Unaddressed, Wire];
@@ -162,11 +176,32 @@ network_options! {
         also_in: &[Unaddressed, Wire];
     /// Up to 64 comma-separated addresses of VXLAN endpoints outside the cluster, such as Open vSwitch or a Linux VXLAN device.
     VXLAN_REMOTE_OPTION = "vxlan.remote" => static_vteps: Vec<IpAddr> = Vec::new(),
-        level: 6, parse: parse::remotes, values: &["192.0.2.7"], only: Some(Driver::Overlay), also_in: &[Unaddressed];
+        level: 6, parse: parse::remotes, values: &["192.0.2.7"], only: Some(Driver::Overlay), also_in: &[Unaddressed],
+        with_parent: Never;
     /// `true` allows VLAN-tagged frames to and from the endpoints in `vxlan.remote` (RFC 7348, section 6.1). Default: `false`.
     VXLAN_INNER_VLAN_OPTION = "vxlan.inner-vlan" => inner_vlan: bool = false,
         level: 6, parse: parse::from_str, values: &["true", "false"], only: Some(Driver::Overlay), also_in: &[Unaddressed];
+    /// The host interface that connects the network to a LAN. `eth0.42` is VLAN 42 on `eth0`, whether or not an interface with
+    /// that name exists.
+    PARENT_OPTION = "parent" => parent: Option<InterfaceName> = None,
+        level: 13, parse: parse::some, values: &["eth0", "eth0.42"], also_in: &[Unaddressed, Wire], with_parent: Only;
+    /// The node whose `parent` interface connects an overlay network to a LAN. It is always the node that creates the network.
+    PARENT_NODE_OPTION = "vswitch.parent.node" => parent_node: Option<Name> = None,
+        level: 13, parse: parse::some, values: &["node1"], only: Some(Driver::Overlay), also_in: &[Unaddressed],
+        with_parent: Only;
+    /// `on` gets the containers' IPv4 addresses from the DHCP server of the `parent` interface's LAN. Defaults to `on` if the
+    /// network is created without an IPv4 subnet.
+    DHCP_OPTION = "vswitch.dhcp" => dhcp: bool = false,
+        level: 13, parse: parse::on_off, values: &["on", "off"], with_parent: Only;
+    /// Docker's option for the macvlan mode. Only `bridge` is supported.
+    MACVLAN_MODE_OPTION = "macvlan_mode" => macvlan_mode: bool = false,
+        level: 13, parse: |_| Ok::<_, Mistake>(false), values: &["bridge"], also_in: &[Unaddressed], with_parent: Only,
+        allows: |value, _| value == "bridge";
 
+    /// Marks a network that has a parent interface. An old log may hold a rejected command with the option `parent`. That command
+    /// lacks this mark, so it is rejected again when the log is replayed.
+    LAN_OPTION = "vswitch.lan" => lan: bool = false,
+        level: 13, parse: parse::present, is_reserved: true, also_in: &[Unaddressed, Wire];
     /// The configuration of a network created with `--config-only`, as JSON. Containers cannot be connected to such a network.
     CONFIG_ONLY_OPTION = "vswitch.config-only" => config_only: Option<String> = None,
         level: 6, parse: parse::some, is_reserved: true, only: Some(Driver::None);
@@ -199,7 +234,13 @@ impl NetworkOption {
     pub(crate) fn used_in(text: &BTreeMap<String, String>) -> impl Iterator<Item = (&NetworkOption, &str)> {
         let is_external = text.contains_key(EXTERNAL_DRIVER_OPTION);
         let own = text.iter().filter(move |(name, _)| !is_external || name.contains('.'));
-        own.filter_map(|(name, value)| Some((NetworkOption::named(name)?, value.as_str())))
+        let known = own.filter_map(|(name, value)| Some((NetworkOption::named(name)?, value.as_str())));
+        known.filter(|(option, _)| option.exists_among(text))
+    }
+
+    /// Whether this option has a meaning in a network with the options `text`.
+    pub fn exists_among(&self, text: &BTreeMap<String, String>) -> bool {
+        self.with_parent != Only || text.contains_key(LAN_OPTION)
     }
 
     pub fn supports(&self, driver: Driver) -> bool {

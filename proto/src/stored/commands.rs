@@ -25,7 +25,7 @@ use crate::record;
 record!(NodeInfo { name, address, vtep, version, certificate, levels, start } 8 { prefixes });
 record!(unleveled CreateNetwork { id, name, driver, pools, internal, ipv6, options, labels, occupied, builtin } 11 { kind });
 record!(PoolRequest { subnet, gateway, ip_range, aux_addresses });
-record!(Attachment { network, scope, ipv4, ipv6, mac, aliases } 7 { interface, ingress, egress, is_bare, origin } 10 { impairment, is_down });
+record!(Attachment { network, scope, ipv4, ipv6, mac, aliases } 7 { interface, ingress, egress, is_bare, origin } 10 { impairment, is_down } 13 { uses_dhcp });
 record!(Reserve { endpoint, container, container_name, attachment });
 record!(SharedCommand { from, asked_at, change });
 record!(unleveled NewEndpoint { id, lease });
@@ -198,6 +198,7 @@ impl Leveled for ProblemArea {
             | ProblemArea::Ports => OLDEST,
             ProblemArea::Subnets => 8,
             ProblemArea::Encryption => crate::key_exchange::LEVEL,
+            ProblemArea::Lan => 13,
         }
     }
 }

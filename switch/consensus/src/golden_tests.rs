@@ -181,6 +181,7 @@ fn later_local_commands(level: u8) -> Vec<Command> {
     }
     if level >= 13 {
         commands.extend(commands_of_13());
+        commands.extend(lan_commands());
     }
     commands
 }
@@ -209,6 +210,31 @@ fn commands_of_13() -> Vec<Command> {
             attachment,
             endpoint: EndpointId([78; 32]).into(),
         },
+    ]
+}
+
+/// Builds a network that has a parent interface.
+fn on_lan(id: u8, driver: Driver) -> CreateNetwork {
+    let options = [("parent", "eth0.42"), ("vswitch.dhcp", "on"), ("vswitch.lan", "")];
+    let options = options.map(|(name, value)| (name.into(), value.into())).into();
+    CreateNetwork { options, internal: false, ..network(id, driver) }
+}
+
+/// Returns commands that give a container an address from a LAN's DHCP server.
+fn lan_commands() -> Vec<Command> {
+    let attachment = Attachment { uses_dhcp: true, ..attachment(18, Scope::Local) };
+    vec![
+        Command::CreateNetwork(on_lan(18, Driver::Bridge)),
+        Command::Connect {
+            container: ContainerId([2; 32]),
+            attachment,
+            endpoint: EndpointId([79; 32]).into(),
+        },
+        // An earlier level rejected this command, so it must be rejected whenever a log is replayed.
+        Command::CreateNetwork(CreateNetwork {
+            options: map("parent", "eth0"),
+            ..network(19, Driver::Bridge)
+        }),
     ]
 }
 
@@ -470,17 +496,24 @@ fn later_shared_changes(level: u8) -> Vec<SharedChange> {
             SharedChange::SetLink { endpoint, is_down: true },
         ]);
     }
-    if level >= 12 {
-        let levels = Levels::new(OLDEST, 12);
-        let encrypted = |id| CreateNetwork { options: map("encrypted", ""), ..network(id, Driver::Overlay) };
-        changes.extend([
-            // The first network is rejected, because the cluster does not have the level yet.
-            SharedChange::CreateNetwork(encrypted(13)),
+    let raise_to = |level| {
+        let (levels, prefixes) = (Levels::new(OLDEST, level), prefixes.clone());
+        [
             SharedChange::UpdateNode { node: NodeId(1), info: NodeInfo { prefixes, levels, ..info(1) } },
             SharedChange::UpdateNode { node: NodeId(2), info: NodeInfo { levels, ..info(4) } },
-            SharedChange::RaiseLevel { level: 12 },
-            SharedChange::CreateNetwork(encrypted(14)),
-        ]);
+            SharedChange::RaiseLevel { level },
+        ]
+    };
+    if level >= 12 {
+        let encrypted = |id| CreateNetwork { options: map("encrypted", ""), ..network(id, Driver::Overlay) };
+        // The first network is rejected, because the cluster does not have the level yet.
+        changes.push(SharedChange::CreateNetwork(encrypted(13)));
+        changes.extend(raise_to(12));
+        changes.push(SharedChange::CreateNetwork(encrypted(14)));
+    }
+    if level >= 13 {
+        changes.extend(raise_to(13));
+        changes.push(SharedChange::CreateNetwork(on_lan(15, Driver::Overlay)));
     }
     changes
 }
@@ -539,9 +572,9 @@ fn golden_bytes_of_all_levels_are_read() {
         if level >= 11 {
             check_state_of_11(&state);
         }
-        let sockets =
-            [5, 6].map(|id| state.container(&ContainerId([id; 32])).and_then(|vm| vm.kind.sockets()));
-        assert_eq!(sockets, SOCKETS.map(|sockets| (level >= 13).then_some(sockets)));
+        if level >= 13 {
+            check_state_of_13(&state);
+        }
         let state = Shared::from_bytes(&shared).unwrap();
         assert_eq!(state.to_bytes(), shared, "an earlier build reads it again");
         check_shared(&state);
@@ -549,6 +582,7 @@ fn golden_bytes_of_all_levels_are_read() {
         assert_eq!(state.node(NodeId(1)).unwrap().info.prefixes, prefixes);
         let encrypted = [13, 14].map(|id| state.network(&NetworkId([id; 32])).map(|n| n.options.encrypted));
         assert_eq!(encrypted, [None, (level >= 12).then_some(true)]);
+        assert_eq!(state.network(&NetworkId([15; 32])).is_some_and(|lan| lan.has_parent()), level >= 13);
         let end = state.lease(&EndpointId([3; 32]));
         assert_eq!(
             end.map(|lease| (lease.is_down, lease.addresses.ipv4)),
@@ -614,6 +648,16 @@ fn check_state_of_11(state: &State) {
         let end = state.endpoint_at(&ContainerId([2; 32]), &NetworkId([network; 32])).unwrap();
         assert_eq!(end.interface.as_ref().unwrap().addresses().count(), 0);
     }
+}
+
+fn check_state_of_13(state: &State) {
+    let container = |id| state.container(&ContainerId([id; 32])).unwrap();
+    assert_eq!([5, 6].map(|id| container(id).kind.sockets()), SOCKETS.map(Some));
+    assert_eq!(
+        [18, 19].map(|id| state.network(&NetworkId([id; 32])).map(|n| n.options.dhcp)),
+        [Some(true), None]
+    );
+    assert!(container(2).attachments.iter().any(|attachment| attachment.uses_dhcp));
 }
 
 fn check_shared(state: &Shared) {

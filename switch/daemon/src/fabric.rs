@@ -36,12 +36,14 @@ use vswitch_proto::id::PortId;
 use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsError};
 
+mod lan;
 mod nat;
 mod path;
 mod pin;
 mod readings;
 mod tunnel;
 
+pub use lan::WantedLan;
 use nat::SetupFailure;
 pub use path::{PortPath, SlowReason};
 pub use pin::{Earlier, file_beside};
@@ -73,6 +75,8 @@ pub struct Fabric {
     is_follow_pending: AtomicBool,
     /// Interface index of the VXLAN device.
     device: Mutex<Option<u32>>,
+    /// The LAN ports, including those that a previous daemon left. Lock this before `fast`.
+    lans: Mutex<BTreeMap<PortId, lan::LanPort>>,
     mended: Mutex<Mended>,
     /// Whether outbound connections use kernel NAT by default. A network can override this.
     translates: bool,
@@ -200,6 +204,7 @@ impl Fabric {
         let before = fast.totals().unwrap_or_default();
         let tunnels_before = fast.tunnel_counts().unwrap_or_default();
         Ok(Fabric {
+            lans: Mutex::new(lan::find(&namespace)?),
             replaces_maps: !is_new && fast.ports().next().is_none(),
             namespace,
             pin,
@@ -280,9 +285,30 @@ impl Fabric {
         let changed = [Some(new.port), other_end(&tables, new.port)].into_iter().flatten();
         let known = |port| Some((port, entry(&fast, port, *lock(&self.ports).get(&port)?, &tables)?));
         let entries: Vec<_> = changed.filter_map(known).collect();
+        // `follow` reports a failure, which concerns only networks with a parent interface.
+        _ = fast.set_lan_members(lan::members(&tables));
         fast.set_ports(&entries)?;
         fast.set_translated(self.translated(&tables));
         Ok(tap)
+    }
+
+    /// Returns the index of the host's end of a veth pair whose other end has this name and index in the fabric, and brings it up.
+    /// Returns `None` if the pair is missing or the host's end was moved to another namespace.
+    fn host_peer(&self, name: &str, index: u32, here: &NetNs) -> Result<Option<u32>, NetlinkError> {
+        let Some(peer) = netlink::link(&self.namespace, name)?.and_then(|link| link.peer) else {
+            return Ok(None);
+        };
+        let Some(host_end) = netlink::link_at(here, peer)?.filter(|link| link.peer == Some(index)) else {
+            return Ok(None);
+        };
+        if !host_end.up {
+            tracing::warn!(
+                interface = host_end.name,
+                "an interface of vswitchd was down; bringing it back up"
+            );
+            netlink::set_up(here, &host_end.name, true)?;
+        }
+        Ok(Some(host_end.index))
     }
 
     /// Returns the index of the named interface in the fabric.
@@ -407,12 +433,13 @@ impl Fabric {
         netlink::delete_links(&self.namespace, &names.each_ref().map(String::as_str), port.0 + 1)
     }
 
-    /// Removes the interfaces and map entries that a previous daemon left for ports that are not in `known`.
+    /// Removes the interfaces and map entries that a previous daemon left for ports that are not in `known`. LAN ports are
+    /// left to [`Fabric::set_lans`].
     pub fn remove_unknown(&self, known: &BTreeSet<PortId>) -> Result<(), FabricError> {
         let links = netlink::links(&self.namespace)?;
         let mut left: BTreeSet<PortId> = links.iter().filter_map(|link| port_of(&link.name)).collect();
         left.extend(self.fast().ports().map(|(port, ..)| port));
-        let left: Vec<PortId> = left.difference(known).copied().collect();
+        let left: Vec<PortId> = left.difference(known).copied().filter(|port| port.lan().is_none()).collect();
         self.fast().remove_ports(&left)?;
         for port in left {
             tracing::info!(%port, "removing an interface orphaned by a crash");
@@ -452,6 +479,9 @@ impl Fabric {
         let entries =
             ports.into_iter().filter_map(|(port, open)| Some((port, entry(&fast, port, open, &tables)?)));
         let entries: Vec<(PortId, PortEntry)> = entries.collect();
+        if let Err(error) = fast.set_lan_members(lan::members(&tables)) {
+            tracing::warn!(%error, "some containers will not receive frames from their LAN");
+        }
         if let Err(error) = fast.set_ports(&entries) {
             tracing::warn!(%error, "cannot apply a change to the fast path");
             // The next call updates all ports.
@@ -634,11 +664,20 @@ fn entry(fast: &FastPath, id: PortId, open: OpenPort, tables: &Tables) -> Option
         let is_alone = network.kind == NetworkKind::Wire && other_end.is_none();
         // A wire to another host carries VLAN-tagged frames too, so the limit is the tunnel's MTU.
         let mtu = if other_end == Some(FAR_END) { tables.tunnel_mtu } else { port.mtu };
+        // The eBPF programs would accept the port's registered address without further checks.
+        let mut addresses = port.ipv4.map(Into::into).into_iter().chain(port.ipv6.map(Into::into));
+        let is_reserved =
+            network.lan.as_ref().is_some_and(|lan| addresses.any(|ip| lan.reserves(&tables.outside, ip)));
         return Some(PortEntry {
             port: Port { mtu, ..*port },
-            is_slow: open.slow_because.is_some() || network.is_slow || is_alone || leads_to_host(network),
+            is_slow: open.slow_because.is_some()
+                || network.is_slow
+                || is_alone
+                || is_reserved
+                || leads_to_host(network),
             host_guard,
             other_end,
+            has_lan: network.lan_port().is_some(),
         });
     }
     let known = fast.ports().find(|(port, ..)| *port == id).and_then(|(_, _, entry)| entry);

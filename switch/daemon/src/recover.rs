@@ -84,6 +84,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     // Read the link state of the wire endpoints. After a timeout, the rest are read when the daemon starts monitoring them.
     let _ = tokio::time::timeout(QUIET, control.host.wire_ends.read_all()).await;
     follow_from_nothing(control).await;
+    control.host.lans.update().await;
     // Notify third-party network drivers of the containers that exited while the daemon was down.
     for action in ends(before.view(), control.snapshot().view()) {
         Begun::default().push(&control.jobs, action, false, false);

@@ -195,6 +195,13 @@ drop_reasons! {
     /// network, the source must be inside the network, and the destination port must not belong to vswitchd. VLAN tags, tunnel
     /// protocols, IPv4 options and IPv6 extension headers are also blocked.
     GuardHost = "guard_host": "Send to the host's address in this network, from a source address in the same network.",
+    /// In a network with a parent interface, a frame had a VLAN tag or an unregistered MAC address, or a container used the IP
+    /// address of the router, the host or a tunnel endpoint.
+    GuardLan = "guard_lan":
+        "Use only the container's own addresses. For nested MAC addresses, create the network with `-o vswitch.port-security=off`.",
+    /// A machine on the LAN claims the IP address of a container.
+    AddressConflict = "address_conflict":
+        "Give the machine or the container another address, and keep the network's `--ip-range` outside the DHCP server's range.",
     /// Traffic to or from a container exceeded its rate limit.
     RateLimit = "rate_limit": "Raise the limit: `vswitchctl update --rate`.",
     /// The frame was dropped to simulate packet loss on an impaired link.

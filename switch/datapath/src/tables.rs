@@ -158,6 +158,8 @@ pub struct Network {
     pub egress: Egress,
     /// The network's port with the role [`Role::Host`], if any.
     pub host: Option<PortId>,
+    /// The LAN that the network is part of, if it has a parent interface.
+    pub lan: Option<Lan>,
     /// Whether the fast path is disabled, so that all frames pass through workers.
     pub is_slow: bool,
     /// Whether the network is isolated, so that its containers cannot exchange frames with each other.
@@ -169,7 +171,36 @@ pub struct Network {
     pub routes: Vec<(IpNet, IpAddr)>,
 }
 
+/// The part of a network that is behind a host's parent interface.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Lan {
+    /// Where frames for the LAN go: the port with the role [`Role::Lan`], or the host that has that port. `None` if that host has
+    /// left the cluster.
+    pub location: Option<Location>,
+    /// The addresses of the LAN's router.
+    pub routers: Vec<IpAddr>,
+    /// Whether containers may use unregistered MAC addresses, which the switch then learns.
+    pub is_learning: bool,
+}
+
+impl Lan {
+    /// Returns whether an address belongs to the router, this host or a tunnel endpoint. No container may use it, even if port
+    /// security is off, because nodes trust the source addresses of VXLAN packets.
+    pub fn reserves(&self, outside: &Outside, ip: IpAddr) -> bool {
+        self.routers.contains(&ip) || outside.is_node(ip)
+    }
+}
+
 impl Network {
+    /// Returns the network's port with the role [`Role::Lan`], if that port is on this host.
+    #[inline]
+    pub fn lan_port(&self) -> Option<PortId> {
+        match self.lan.as_ref()?.location? {
+            Location::Port(port) => Some(port),
+            Location::Vtep(_) => None,
+        }
+    }
+
     /// Returns whether this MAC address is registered to an endpoint of the network on any host.
     #[inline]
     pub(crate) fn registers(&self, mac: MacAddr) -> bool {
@@ -280,6 +311,8 @@ pub enum Role {
     /// A container on another host whose published ports this host serves. Such a *proxy port* has no device, and the gateway
     /// sends its frames through a tunnel.
     Remote,
+    /// All machines on the LAN of a parent interface, including the host itself.
+    Lan,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

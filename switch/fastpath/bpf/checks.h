@@ -29,6 +29,8 @@ enum check {
 	CHECK_PACKET_TYPE,		/* an inbound packet is addressed to the host interface that received it */
 	CHECK_RECEIVER_MAC,		/* a translated inbound packet is addressed to the port that receives it */
 	CHECK_ERROR_RECEIVER,		/* an ICMP error is addressed to the sender of the packet that it quotes */
+	CHECK_LAN_SOURCE,		/* a frame from a LAN has a unicast source MAC address that no container has */
+	CHECK_LAN_RECEIVER,		/* a frame to a LAN has a unicast destination MAC address that no container has */
 };
 
 /* CHECK(NAME, condition) is simply `condition`. The name lets testing.c omit one check, to show which frames it stops. */
@@ -123,6 +125,17 @@ static __always_inline bool may_send(struct __sk_buff *skb, struct ethernet *eth
 	if (eth->type == bpf_htons(ETH_P_IPV6) && ip->nexthdr == IPPROTO_HOPOPTS)
 		return is_plain_big_tcp(skb, ip, sender);
 	return is_plain_packet(skb, eth, &sender->ipv4, sender->ipv6) && fits_mtu(skb, sender);
+}
+
+/* Replaces may_send() for the LAN port. Machines on the LAN may send packets from any IP address. */
+static __always_inline bool may_send_from_lan(struct __sk_buff *skb, struct ethernet *eth, const struct port *lan)
+{
+	void *ip = eth + 1;
+
+	return CHECK(TAG, !skb->vlan_present) &&
+	       CHECK(LAN_SOURCE, !is_multicast(eth->source) && !is_zero(eth->source) &&
+				 !is_lan_member(lan->network, eth->source)) &&
+	       is_plain_packet(skb, eth, ip_source(ip, IPV4), ip_source(ip, IPV6)) && fits_mtu(skb, lan);
 }
 
 /* Returns whether a frame, or each of its segments, fits the tunnel of a wire to another host. A VLAN tag in the metadata

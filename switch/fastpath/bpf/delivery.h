@@ -59,6 +59,9 @@ static __always_inline int deliver(struct __sk_buff *skb, const struct port *rec
 	bool may_skip_driver = is_to_own_mac && is_flag_set(receiver->slot);
 
 	skb->cb[0] = receiver->host_end;
+	/* The other end of a LAN port has only to_parent(), which needs nothing from the driver. */
+	if (!likely(receiver->lan != LAN_PORT))
+		return redirect_to_peer(skb);
 	/* The tail call returns only if no daemon is running to keep the flags up to date. */
 	if (likely(may_skip_driver && !wire_needs_driver(skb, receiver)))
 		bpf_tail_call(skb, &direct_delivery, 0);

@@ -7,6 +7,7 @@
  *   container -> host end -> from_container -+-> local container
  *                                            +-> VXLAN device -> other host
  *                                            +-> external interface (nat.h)
+ *                                            +-> LAN port -> parent interface (lan.h)
  *                                            +-> TAP -> worker
  *   other host -> VXLAN device -> from_tunnel -+-> local container
  *                                              +-> TAP -> worker
@@ -26,11 +27,14 @@
  * 5. No frame from a container continues into the fabric's own network stack: each one is redirected or dropped. A frame that is
  *    redirected to `lo` is taken by the relay (delivery.h), which sends it to the receiver that has already been chosen.
  * 6. from_worker() checks nothing, so the worker must keep the networks apart for frames on the slow path.
+ * 7. A LAN port belongs to one network like any other port. The daemon gives each VLAN of a parent interface to at most one
+ *    network, and to_parent() drops a frame with a tag of its own.
  *
  * After changing a file in this directory, run `make bpf` and commit the objects. */
 
 #include "checks.h"
 #include "delivery.h"
+#include "lan.h"
 #include "nat.h"
 #include "sockets.h"
 
@@ -56,6 +60,15 @@ static __always_inline int forward_to_host(struct __sk_buff *skb, const struct p
 	return bpf_redirect(receiver->device, 0);
 }
 
+/* Forwards a frame for a machine on the LAN to the network's LAN port. */
+static __always_inline int forward_to_lan(struct __sk_buff *skb, const struct port *sender, __u32 vni)
+{
+	struct endpoint_key key = { .vni = vni, .is_wire = LAN_KEY };
+	struct port *lan = local_endpoint(&key);
+
+	return lan ? forward_locally(skb, sender, lan, true) : SLOW_PATH;
+}
+
 /* Forwards a frame by its destination MAC address, within the sender's network. */
 static __always_inline int forward_in_network(struct __sk_buff *skb, const struct port *sender, bool with_nat)
 {
@@ -63,11 +76,16 @@ static __always_inline int forward_in_network(struct __sk_buff *skb, const struc
 	struct remote_endpoint *remote;
 	struct endpoint_key key;
 	struct port *receiver;
+	__u32 vni;
 
-	if (!eth || !may_send(skb, eth, sender))
+	if (!eth || !(likely(sender->lan != LAN_PORT) ? may_send(skb, eth, sender) : may_send_from_lan(skb, eth, sender)))
 		return SLOW_PATH;
+	vni = READ_ONCE(sender->network);
+	if (sender->lan == LAN_MEMBER &&
+	    CHECK(LAN_RECEIVER, !is_multicast(eth->destination) && !is_lan_member(vni, eth->destination)))
+		return forward_to_lan(skb, sender, vni);
 
-	key = mac_key(READ_ONCE(sender->network), eth->destination);
+	key = mac_key(vni, eth->destination);
 	receiver = local_endpoint(&key);
 	if (receiver) {
 		if (!CHECK(HAIRPIN, receiver->slot != sender->slot) || !may_receive(skb, eth, receiver) ||

@@ -62,6 +62,16 @@ static __always_inline bool same_mac(const __u8 *a, const __u8 *b)
 	return *(__u32 *)a == *(__u32 *)b && *(__u16 *)(a + 4) == *(__u16 *)(b + 4);
 }
 
+static __always_inline bool is_multicast(const __u8 *mac)
+{
+	return mac[0] & 1;
+}
+
+static __always_inline bool is_zero(const __u8 *mac)
+{
+	return !*(__u32 *)mac && !*(__u16 *)(mac + 4);
+}
+
 static __always_inline bool same_address(const void *a, const void *b, bool is_ipv6)
 {
 	const __u64 *a6 = a, *b6 = b;

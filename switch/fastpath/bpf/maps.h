@@ -13,6 +13,7 @@ enum shared_constant {
 	REPLIES_MAX = 16384,
 	TRANSLATIONS_MAX = 32768,
 	TUNNEL_TAPS_MAX = 1024,
+	LAN_MEMBERS_MAX = 16384,
 
 	TUNNEL_SLOT = PORTS_MAX,	/* index of this host's VXLAN counters in `counters` */
 	RELAY_FLAG = PORTS_MAX,		/* index of the relay's flag in `delivery_flags` */
@@ -20,6 +21,9 @@ enum shared_constant {
 	NAT_LINK = (1 << 30) - 1,	/* interface index, in the fabric, of the veth pair to the host */
 	FAR_END = 0xfffffffe,		/* port number that stands for the end of a wire on another host */
 	ONLY_ANSWERS = 0xffff,		/* port.host_guard: the port is on the slow path, but keeps its NAT connections */
+	LAN_MEMBER = 1,			/* port.lan: the port's network has a LAN port on this host */
+	LAN_PORT = 2,			/* port.lan: the port leads to a parent interface (lan.h) */
+	LAN_KEY = 2,			/* endpoint_key.is_wire: the key names the LAN port of its network */
 
 	INBOUND_SCOPE = 0xffff0000,	/* flow_key.scope of inbound NAT packets, combined with their EtherType */
 	UDP_SCOPE = 0x80000000,		/* bit that is flipped in flow_key.scope for UDP */
@@ -35,7 +39,8 @@ enum shared_constant {
 
 /* A switch port on this host. */
 struct port {
-	__u32 slot;		/* index of this entry in `ports` */
+	__u16 slot;		/* index of this entry in `ports` */
+	__u16 lan;		/* LAN_MEMBER, LAN_PORT or 0 */
 	__u32 port;		/* number of the switch port (not a TCP or UDP port), which is never reused */
 	__u32 host_end;		/* interface index of the veth whose peer is in the container */
 	__u32 tap;		/* interface index of the TAP that a worker reads */
@@ -120,6 +125,22 @@ struct nat_entry {
 	struct direction sent, received;
 };
 
+enum lan_mode {
+	LAN_REGISTERED,		/* the switch takes only the frames for MAC addresses in `lan_members` */
+	LAN_LEARNING,		/* the switch also gets a copy of each frame for an unknown MAC address */
+	LAN_WIRE,		/* the switch takes all frames */
+};
+
+/* Parameters of the programs that connect one network to its parent interface. */
+struct lan_settings {
+	__u32 vni;
+	__u32 mode;
+	__u32 pair;		/* interface index, on the host, of the veth pair of the LAN port */
+	__u32 parent;		/* interface index of the parent, or 0 while there is none */
+	__u8 parent_mac[ETH_ALEN];
+	__u16 vlan;		/* the VLAN ID that the programs add and remove, or 0 */
+};
+
 /* Parameters that the daemon sets when it loads a program. The verifier treats them as constants. */
 const volatile struct settings {
 	__u32 local_vtep[4];		/* this host's VTEP address, encoded like tunnel_key.vtep */
@@ -130,6 +151,7 @@ const volatile struct settings {
 	__u32 omitted_check;		/* only testing.c reads this */
 	__u32 tap_count;
 	__u32 taps[TUNNEL_TAPS_MAX];	/* the TAPs on which workers receive frames from tunnels */
+	struct lan_settings lan;
 } settings = {};
 
 #define MAP(name, map_type, key_type, value_type, entries, flags)	\
@@ -146,6 +168,8 @@ MAP(interfaces, HASH, __u32, __u32, 2 * PORTS_MAX, 0);
 /* Endpoint on this host -> slot of its port. Ports on the slow path are not listed. */
 MAP(local_endpoints, HASH, struct endpoint_key, __u32, PORTS_MAX, 0);
 MAP(remote_endpoints, HASH, struct endpoint_key, struct remote_endpoint, REMOTE_ENDPOINTS_MAX, 0);
+/* The set of all endpoints in networks with a LAN port, including those on the slow path and those behind tunnels. */
+MAP(lan_members, HASH, struct endpoint_key, __u32, LAN_MEMBERS_MAX, BPF_F_NO_PREALLOC);
 MAP(ports, ARRAY, __u32, struct port, PORTS_MAX, 0);
 MAP(counters, PERCPU_ARRAY, __u32, struct counts, PORTS_MAX + 1, 0);
 /* The set of TCP connections whose replies must pass through a worker, and the size of that set. */
@@ -188,6 +212,13 @@ static __always_inline struct endpoint_key mac_key(__u32 vni, const __u8 *mac)
 	*(__u32 *)key.id = *(__u32 *)mac;
 	*(__u16 *)(key.id + 4) = *(__u16 *)(mac + 4);
 	return key;
+}
+
+static __always_inline bool is_lan_member(__u32 vni, const __u8 *mac)
+{
+	struct endpoint_key key = mac_key(vni, mac);
+
+	return bpf_map_lookup_elem(&lan_members, &key);
 }
 
 static __always_inline struct endpoint_key wire_key(__u32 vni, __u32 sending_port)

@@ -23,6 +23,7 @@ struct {
 	enum shared_constant constant;
 	enum check check;
 	enum hold hold;
+	enum lan_mode lan_mode;
 	struct tunnel_prefix prefix;
 	struct probe_route route;
 	struct record_header header;

@@ -1,4 +1,4 @@
-//! Attaches eBPF programs to interfaces as tc ingress classifiers (tc-bpf(8), include/uapi/linux/pkt_cls.h), using rtnetlink(7).
+//! Attaches eBPF programs to interfaces as tc classifiers (tc-bpf(8), include/uapi/linux/pkt_cls.h), using rtnetlink(7).
 //! All functions act in the calling thread's network namespace.
 //!
 //! The newer TCX API is not used, because each attachment waits for all CPUs, which takes 10 ms or more.
@@ -16,6 +16,7 @@ const ERROR: u16 = 2;
 const NEW_DISCIPLINE: u16 = 36;
 const NEW_FILTER: u16 = 44;
 const DELETE_DISCIPLINE: u16 = 37;
+const GET_DISCIPLINE: u16 = 38;
 const DELETE_FILTER: u16 = 45;
 const GET_FILTER: u16 = 46;
 
@@ -33,26 +34,33 @@ const CLSACT_HANDLE: u32 = 0xffff_0000;
 /// ETH_P_ALL, for frames of all protocols.
 const ALL: u32 = 3u16.to_be() as u32;
 
-/// The tc handle and priority that identify a filter on an interface.
+/// The tc hook, handle and priority that identify a filter on an interface.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Place {
     /// Distinguishes filters that have the same priority.
     handle: u32,
     priority: u16,
+    hook: u32,
 }
 
 impl Place {
     /// The handle and priority to use on an interface that has no other filters.
-    pub(crate) const ONLY: Place = Place { handle: 1, priority: 1 };
+    pub(crate) const ONLY: Place = Place { handle: 1, priority: 1, hook: INGRESS };
 
     /// Returns a handle and priority that make a filter run after the filters of other software, which can then consume frames
     /// first. The handle distinguishes several daemons on one host.
     pub(crate) const fn behind_others(handle: u32) -> Place {
-        Place { handle, priority: 0xff00 }
+        Place { handle, priority: 0xff00, hook: INGRESS }
+    }
+
+    /// Returns the places of a network's programs on its parent interface, for ingress and for egress. They run just before the
+    /// program for kernel NAT.
+    pub(crate) fn on_parent(handle: u32) -> [Place; 2] {
+        [INGRESS, EGRESS].map(|hook| Place { handle, priority: 0xfe00, hook })
     }
 
     fn numbers(self) -> [u32; 3] {
-        [self.handle, INGRESS, (self.priority as u32) << 16 | ALL]
+        [self.handle, self.hook, (self.priority as u32) << 16 | ALL]
     }
 }
 
@@ -73,7 +81,7 @@ const HEADER_BYTES: usize = 16;
 /// Size of `struct tcmsg`.
 const TC_BYTES: usize = 20;
 
-/// Attaches a program to the ingress hook of an interface, replacing any program at the same `place`.
+/// Attaches a program to an interface, replacing any program at the same `place`.
 pub(crate) fn attach(program: &Program, interface: u32, place: Place) -> io::Result<()> {
     let socket = open()?;
     let discipline =
@@ -139,6 +147,20 @@ pub fn has_foreign_filter(interface: u32) -> io::Result<bool> {
         attribute(attributes, OPTIONS).is_some_and(|options| attribute(options, PROGRAM_NAME) != Some(NAME))
     };
     Ok(filters(interface, INGRESS)?.iter().any(is_foreign))
+}
+
+/// Returns whether an interface has the older `ingress` qdisc. That qdisc has no egress hook, and the kernel would attach an egress
+/// filter to its ingress hook instead.
+///
+/// # Errors
+/// Fails if the netlink request fails.
+pub fn has_ingress_qdisc(interface: u32) -> io::Result<bool> {
+    let all = dump(&open()?, GET_DISCIPLINE, &message(GET_DISCIPLINE, 0, [0; 3], &[])[HEADER_BYTES..])?;
+    let is_it = |qdisc: &Vec<u8>| {
+        qdisc.get(4..8) == Some(&interface.to_ne_bytes())
+            && qdisc.get(TC_BYTES..).and_then(|attributes| attribute(attributes, KIND)) == Some(b"ingress\0")
+    };
+    Ok(all.iter().any(is_it))
 }
 
 /// Lists the filters at a hook.

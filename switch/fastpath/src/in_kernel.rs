@@ -3,6 +3,7 @@
 mod checks;
 mod fabric;
 mod frames;
+mod lan;
 mod model;
 pub(crate) mod mutation;
 mod nat;

@@ -51,7 +51,29 @@ pub(crate) struct Settings {
     pub omitted_check: u32,
     pub tap_count: u32,
     pub taps: [u32; TUNNEL_TAPS_MAX],
+    pub lan: LanSettings,
 }
+
+/// Parameters of the programs that connect one network to its parent interface (`struct lan_settings`).
+#[derive(Debug, Clone, Copy, FromBytes, IntoBytes, Immutable)]
+#[repr(C)]
+pub(crate) struct LanSettings {
+    pub vni: u32,
+    pub mode: u32,
+    pub pair: u32,
+    pub parent: u32,
+    pub parent_mac: [u8; 6],
+    pub vlan: u16,
+}
+
+/// Maximum number of endpoints in all networks that have a LAN port on one host.
+pub(crate) const LAN_MEMBERS_MAX: u32 = 16_384;
+/// Value of `PortValue::lan` for a container whose network has a LAN port on this host.
+pub(crate) const LAN_MEMBER: u16 = 1;
+/// Value of `PortValue::lan` for the LAN port.
+pub(crate) const LAN_PORT: u16 = 2;
+/// Value of `EndpointKey::is_wire` in the key of a network's LAN port.
+pub(crate) const LAN_KEY: u16 = 2;
 
 impl Default for Settings {
     fn default() -> Settings {
@@ -94,11 +116,17 @@ pub(crate) fn wire_key(vni: u32, from: PortId) -> EndpointKey {
     EndpointKey { vni, id: [a, b, c, d, 0, 0], is_wire: 1 }
 }
 
+/// Returns the key of a network's LAN port.
+pub(crate) fn lan_key(vni: u32) -> EndpointKey {
+    EndpointKey { vni, id: [0; 6], is_wire: LAN_KEY }
+}
+
 /// A switch port on this host (`struct port`).
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Default, FromBytes, IntoBytes, Immutable)]
 #[repr(C)]
 pub(crate) struct PortValue {
-    pub slot: u32,
+    pub slot: u16,
+    pub lan: u16,
     pub port: u32,
     pub host_end: u32,
     pub tap: u32,

@@ -44,7 +44,7 @@
 //! new maps are filled ([`FastPath::finish_take_over`]). Connections to external hosts are lost only if the layout of the NAT
 //! maps has changed.
 
-use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
@@ -52,7 +52,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use vswitch_datapath::frame::probe::WAY_AT;
-use vswitch_datapath::tables::{Outside, Port};
+use vswitch_datapath::tables::{Outside, Port, Role};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::wire::vxlan;
 use vswitch_sys::bpf::{LoadError, Program};
@@ -63,7 +63,8 @@ use zerocopy::IntoBytes;
 use delivery::Delivery;
 use filter::Place;
 use layout::{
-    EndpointKey, PortValue, ProbeRoute, RemoteValue, Settings, TUNNEL_SLOT, TunnelKey, endpoint_key, wire_key,
+    EndpointKey, LAN_MEMBER, LAN_PORT, PortValue, ProbeRoute, RemoteValue, Settings, TUNNEL_SLOT, TunnelKey,
+    endpoint_key, lan_key, wire_key,
 };
 use maps::Maps;
 use nat::{Nat, Uplink};
@@ -71,13 +72,14 @@ use nat::{Nat, Uplink};
 mod delivery;
 mod filter;
 pub mod first_packets;
+pub mod lan;
 mod layout;
 mod maps;
 pub mod nat;
 mod program;
 mod replies;
 
-pub use filter::has_foreign_filter;
+pub use filter::{has_foreign_filter, has_ingress_qdisc};
 pub use layout::{Counts, PORTS_MAX, REMOTE_ENDPOINTS_MAX, REPLIES_MAX, TRANSLATIONS_MAX};
 pub use replies::DivertedReplies;
 
@@ -109,6 +111,8 @@ pub struct PortEntry {
     /// The switch port at the other end if this port is part of a wire, or [`FAR_END`] if the other end is on another host. This
     /// port then receives all frames from the other end, and no other frames.
     pub other_end: Option<PortId>,
+    /// Whether the port's network has a LAN port on this host.
+    pub has_lan: bool,
 }
 
 /// Placeholder switch port ID for the end of a wire that is on another host. No real port has this ID.
@@ -208,6 +212,8 @@ pub struct FastPath {
     endpoints: HashMap<EndpointKey, u32>,
     /// Userspace copy of the eBPF map of endpoints on other hosts.
     remote: HashMap<EndpointKey, RemoteValue>,
+    /// Userspace copy of the eBPF map of endpoints in networks with a LAN port.
+    lan_members: HashSet<EndpointKey>,
     /// Accumulated counters of the ports that were removed.
     removed: Counts,
     nat: Nat,
@@ -255,7 +261,11 @@ impl AttachedPort {
     fn key(&self) -> Option<EndpointKey> {
         let PortEntry { port, other_end, .. } = self.entry?;
         let vni = port.vni.get();
-        Some(other_end.map_or_else(|| endpoint_key(vni, port.mac), |from| wire_key(vni, from)))
+        Some(match other_end {
+            Some(from) => wire_key(vni, from),
+            None if port.role == Role::Lan => lan_key(vni),
+            None => endpoint_key(vni, port.mac),
+        })
     }
 
     fn is_fast(&self) -> bool {
@@ -266,7 +276,12 @@ impl AttachedPort {
         let port = self.entry.map(|entry| entry.port);
         let vni = port.map_or(0, |port| port.vni.get());
         PortValue {
-            slot: self.slot,
+            slot: self.slot as u16,
+            lan: match self.entry {
+                Some(entry) if entry.port.role == Role::Lan => LAN_PORT,
+                Some(entry) if entry.has_lan => LAN_MEMBER,
+                _ => 0,
+            },
             port: id.0,
             host_end: self.interfaces.host_end,
             tap: self.interfaces.tap,
@@ -317,6 +332,7 @@ impl FastPath {
             .map_err(Unsupported::Attach)?;
         let ports = maps.read_ports()?;
         let remote = maps.read_remote()?;
+        let lan_members = maps.read_lan_members()?;
         let nat = Nat::load(Arc::clone(&maps))?;
         let mut fast = FastPath {
             fabric,
@@ -327,6 +343,7 @@ impl FastPath {
             ports,
             endpoints: HashMap::new(),
             remote,
+            lan_members,
             removed: Counts::default(),
             nat,
             has_inherited_connections: taken_over.connections,

@@ -1,6 +1,6 @@
 //! Typed access to the eBPF maps.
 
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
@@ -10,7 +10,7 @@ use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::bpf::{LoadError, Map, Program};
 use zerocopy::{FromBytes, IntoBytes};
 
-use crate::layout::{Counts, EndpointKey, FlowKey, NatValue, PortValue, RemoteValue, Settings};
+use crate::layout::{Counts, EndpointKey, FlowKey, LAN_PORT, NatValue, PortValue, RemoteValue, Settings};
 use crate::{AttachedPort, PortEntry, PortInterfaces, program};
 
 /// A map's name in `bpf/maps.h`, and its name in the kernel, by which the next daemon recognizes it.
@@ -28,6 +28,8 @@ pub(crate) const PORT_MAPS: [Names; 7] = [
 ];
 /// The maps that describe NAT connections. They survive a restart.
 pub(crate) const NAT_MAPS: [Names; 2] = [("nat_flows", "vswitch_flows"), ("nat_entries", "vswitch_nat")];
+/// The map of the endpoints in networks with a LAN port. It survives a restart.
+pub(crate) const LAN_MAPS: [Names; 1] = [("lan_members", "vswitch_lan")];
 /// The maps that control delivery to containers. They are recreated on every restart.
 const DELIVERY_MAPS: [Names; 2] =
     [("delivery_flags", "vswitch_flags"), ("direct_delivery", "vswitch_direct")];
@@ -43,6 +45,7 @@ pub(crate) struct Maps {
     diverted: Map,
     flows: Map,
     nat: Map,
+    lan: Map,
     flags: Map,
     direct: Map,
     /// A map of maps that no program uses. Updating it blocks until all running programs have finished (an RCU grace period).
@@ -89,8 +92,8 @@ fn entries<K: FromBytes, V: FromBytes, C: FromIterator<(K, V)>>(map: &Map) -> io
 }
 
 impl Maps {
-    /// Reuses the maps left by the previous daemon, given their IDs. The NAT maps form one group, and all other maps form a
-    /// second group. If any map of a group is missing or has a different layout, the whole group is recreated.
+    /// Reuses the maps left by the previous daemon, given their IDs. The maps of ports, of NAT and of LANs form one
+    /// group each. If any map of a group is missing or has a different layout, the whole group is recreated.
     pub(crate) fn take_over(ids: &[u32]) -> io::Result<(Maps, TakenOver)> {
         let (left_of_ports, left_of_connections) = (open(ids, PORT_MAPS)?, open(ids, NAT_MAPS)?);
         let taken_over =
@@ -98,10 +101,24 @@ impl Maps {
         let [links, macs, ports, counts, remote, replies, diverted] =
             left_of_ports.map_or_else(|| create(PORT_MAPS), Ok)?;
         let [flows, nat] = left_of_connections.map_or_else(|| create(NAT_MAPS), Ok)?;
+        let [lan] = open(ids, LAN_MAPS)?.map_or_else(|| create(LAN_MAPS), Ok)?;
         let grace = Map::create("vswitch_grace", program::object()?.shape("grace_period")?, Some(&links))?;
         let [flags, direct] = create(DELIVERY_MAPS)?;
-        let maps =
-            Maps { links, macs, ports, counts, remote, replies, diverted, flows, nat, flags, direct, grace };
+        let maps = Maps {
+            links,
+            macs,
+            ports,
+            counts,
+            remote,
+            replies,
+            diverted,
+            flows,
+            nat,
+            lan,
+            flags,
+            direct,
+            grace,
+        };
         Ok((maps, taken_over))
     }
 
@@ -109,8 +126,15 @@ impl Maps {
     pub(crate) fn by_name(&self) -> Vec<(&'static str, &Map)> {
         let of_ports =
             [&self.links, &self.macs, &self.ports, &self.counts, &self.remote, &self.replies, &self.diverted];
-        let maps = of_ports.into_iter().chain([&self.flows, &self.nat, &self.flags, &self.direct]);
-        PORT_MAPS.iter().chain(&NAT_MAPS).chain(&DELIVERY_MAPS).map(|(name, _)| *name).zip(maps).collect()
+        let maps = of_ports.into_iter().chain([&self.flows, &self.nat, &self.lan, &self.flags, &self.direct]);
+        PORT_MAPS
+            .iter()
+            .chain(&NAT_MAPS)
+            .chain(&LAN_MAPS)
+            .chain(&DELIVERY_MAPS)
+            .map(|(name, _)| *name)
+            .zip(maps)
+            .collect()
     }
 
     /// Loads a program that uses these maps. See [`program::load`].
@@ -151,7 +175,7 @@ impl Maps {
     }
 
     pub(crate) fn write_port(&self, port: PortValue) -> io::Result<()> {
-        self.ports.update(&port.slot.to_ne_bytes(), port.as_bytes())
+        self.ports.update(&u32::from(port.slot).to_ne_bytes(), port.as_bytes())
     }
 
     /// Returns the port slot of each local endpoint, by endpoint key.
@@ -173,6 +197,19 @@ impl Maps {
 
     pub(crate) fn remove_remote(&self, key: &EndpointKey) -> io::Result<()> {
         self.remote.delete(key.as_bytes()).map(drop)
+    }
+
+    pub(crate) fn read_lan_members(&self) -> io::Result<HashSet<EndpointKey>> {
+        let members: Vec<(EndpointKey, u32)> = entries(&self.lan)?;
+        Ok(members.into_iter().map(|(key, _)| key).collect())
+    }
+
+    pub(crate) fn add_lan_member(&self, key: &EndpointKey) -> io::Result<()> {
+        self.lan.update(key.as_bytes(), &[0; 4])
+    }
+
+    pub(crate) fn remove_lan_member(&self, key: &EndpointKey) -> io::Result<()> {
+        self.lan.delete(key.as_bytes()).map(drop)
     }
 
     pub(crate) fn divert_replies(&self, of: FlowKey) -> io::Result<()> {
@@ -255,16 +292,21 @@ impl Maps {
                 let ipv4 = Some(Ipv4Addr::from(value.ipv4)).filter(|ip| !ip.is_unspecified());
                 let ipv6 = Some(Ipv6Addr::from(value.ipv6)).filter(|ip| !ip.is_unspecified());
                 let is_host = ![0, crate::ONLY_ANSWERS].contains(&value.host_guard);
-                let role = if is_host { Role::Host } else { Role::Endpoint };
+                let role = match value.lan {
+                    LAN_PORT => Role::Lan,
+                    _ if is_host => Role::Host,
+                    _ => Role::Endpoint,
+                };
                 PortEntry {
                     port: Port { role, vni, mac: MacAddr(value.mac), mtu: value.mtu, ipv4, ipv6 },
                     is_slow: value.network == 0,
                     host_guard: value.host_guard,
                     other_end: value.wire.checked_sub(1).map(PortId),
+                    has_lan: value.lan != 0,
                 }
             });
             let interfaces = PortInterfaces { host_end: value.host_end, tap: value.tap };
-            ports.insert(PortId(value.port), AttachedPort { slot: value.slot, interfaces, entry });
+            ports.insert(PortId(value.port), AttachedPort { slot: value.slot.into(), interfaces, entry });
         }
         Ok(ports)
     }

@@ -1,8 +1,8 @@
 //! Per-interface IPv6 settings that must be set through sysctl rather than netlink (Documentation/networking/ip-sysctl.rst).
 //!
 //! As with Docker, IPv6 is disabled on an interface without an IPv6 address, so that the interface joins no multicast groups and
-//! accepts no addresses from routers. In addition, router advertisements are ignored on all interfaces, because vswitch assigns
-//! their addresses and routes.
+//! accepts no addresses from routers. In addition, router advertisements are ignored, because vswitch assigns the addresses
+//! and routes. Interfaces on a LAN are the exception ([`accept_routers`]).
 
 use std::fs::OpenOptions;
 use std::io::{self, Write};
@@ -60,6 +60,14 @@ async fn is_local(handle: &Handle, address: Ipv6Addr) -> bool {
 /// Disables router advertisements on an interface. Advertised routes would affect the whole namespace.
 pub fn ignore_routers(ns: &NetNs, interface: &str) -> Result<(), NetlinkError> {
     ns.run(|| set(interface, "accept_ra", "0")).map_err(NetlinkError::Namespace)
+}
+
+/// Lets an interface configure its IPv6 addresses and routes from router advertisements (SLAAC). This includes routes to prefixes of
+/// up to 64 bits, which Thread border routers advertise for Matter devices.
+pub fn accept_routers(ns: &NetNs, interface: &str) -> Result<(), NetlinkError> {
+    let settings = [("accept_ra", "1"), ("accept_ra_rt_info_max_plen", "64"), ("disable_ipv6", "0")];
+    ns.run(|| settings.into_iter().for_each(|(key, value)| set(interface, key, value)))
+        .map_err(NetlinkError::Namespace)
 }
 
 fn set(interface: &str, key: &str, value: &str) {

@@ -45,6 +45,7 @@ mod host;
 mod ipv6;
 mod link_watch;
 mod moved;
+mod parent;
 mod present;
 mod readings;
 mod resolved_route;
@@ -56,9 +57,10 @@ pub use host::{
     Addresses, Interface, StableAddress, address_changes, addresses, interfaces, path_changes,
     stable_addresses, way_changes,
 };
-pub use ipv6::ignore_routers;
+pub use ipv6::{accept_routers, ignore_routers};
 pub use link_watch::LinkWatch;
 pub use moved::{Route, add_routes, move_link, return_link};
+pub use parent::{Parent, parent, set_promiscuous};
 pub use present::{Present, present};
 pub use readings::{LinkReading, link_readings};
 pub use resolved_route::{ResolvedRoute, resolve_route};

@@ -13,7 +13,7 @@ use vswitch_proto::command::{
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
 use super::endpoint::{Allocation, short_name};
-use super::ledger::{WIRE_ENDS, wire_taken};
+use super::ledger::wire_taken;
 use super::rejected::Holder;
 use super::{ALIASES_MAX, Applied, CONTAINERS_MAX, INTERFACES_MAX, Network, Rejected, State};
 
@@ -560,7 +560,7 @@ impl State {
         let ends = self.containers().filter(|container| container.attachment(&network.id).is_some());
         let ends: Vec<Holder> =
             ends.map(|container| Holder { container: container.name.clone(), node: None }).collect();
-        if ends.len() < WIRE_ENDS { Ok(()) } else { Err(wire_taken(network, ends.into_iter())) }
+        if ends.len() < network.wire_capacity() { Ok(()) } else { Err(wire_taken(network, ends.into_iter())) }
     }
 }
 

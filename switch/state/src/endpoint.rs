@@ -240,6 +240,13 @@ impl State {
         ids.iter().for_each(|id| self.release(id));
     }
 
+    /// Returns the addresses that the endpoints of a network have, and the IPv4 addresses that stopped containers will need.
+    pub fn addresses_in(&self, network: &NetworkId) -> BTreeSet<IpAddr> {
+        let fixed = self.containers().filter_map(|container| container.attachment(network)?.ipv4);
+        let interfaces = self.endpoints_in(network).filter_map(|endpoint| endpoint.interface.as_ref());
+        interfaces.flat_map(Interface::addresses).chain(fixed.map(IpAddr::V4)).collect()
+    }
+
     pub(super) fn holder(&self, endpoint: &Endpoint) -> Holder {
         let container = self.container(&endpoint.container).expect("an endpoint belongs to a container");
         Holder { container: container.name.clone(), node: None }

@@ -3,8 +3,8 @@
 //!
 //! # Subnets
 //! Subnets are IPv4 prefixes from /8 to /30 and IPv6 prefixes from /16 to /126. (A /31 has no address left for a gateway.)
-//! Loopback, link-local, multicast and reserved ranges are rejected. Networks do not overlap, unless Docker chose their subnets.
-//! No subnet overlaps with a prefix that its command lists as `occupied`.
+//! Loopback, link-local, multicast and reserved ranges are rejected. Networks do not overlap, unless Docker chose their subnets
+//! or they are part of a LAN. No subnet overlaps with a prefix that its command lists as `occupied`.
 //!
 //! A network that requests no IPv4 subnet gets the first free subnet from Docker's default pools: 172.17.0.0/16 to 172.31.0.0/16,
 //! then 192.168.0.0/20 to 192.168.240.0/20. An overlay network gets a /24 from 10.0.0.0/8 instead. With `--ipv6` and no IPv6
@@ -26,6 +26,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::{IpNet, Ipv6Net};
 use vswitch_proto::address::{overlap, reserved, v4};
+use vswitch_proto::command::options::LAN_OPTION;
 use vswitch_proto::command::{CreateNetwork, Driver, OVERLAY_POOL, OVERLAY_PREFIX_LEN, PoolRequest};
 use vswitch_proto::id::{Name, NetworkId};
 
@@ -57,6 +58,8 @@ pub(super) fn pools(
         let is_plain = request.pools.is_empty() && !request.ipv6;
         return if is_plain { Ok(Vec::new()) } else { Err(Rejected::WithoutAddresses) };
     }
+    // vswitch neither chooses nor routes the subnet of a LAN, so it may overlap with other networks.
+    let taken = if request.options.contains_key(LAN_OPTION) { &[] } else { taken };
     let mut ipv4 = None;
     let mut ipv6 = None;
     for asked in &request.pools {
@@ -233,6 +236,11 @@ impl Pool {
         let (first, last) = self.hosts();
         let start = cursor.map_or(first, number).clamp(first, last.saturating_add(1));
         self.first_free((start..=last).chain(first..start), is_taken)
+    }
+
+    /// Returns the lowest address that may be allocated and for which `is_taken` is false.
+    pub fn lowest_free(&self, is_taken: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
+        self.next_free(None, is_taken)
     }
 
     /// Returns the next free address in descending order. The search starts at `cursor`, or at the end of the range.

@@ -134,7 +134,7 @@ impl<M: Member> Ledger<M> {
         search: Search<'_>,
         who: &dyn Fn(&M) -> Holder,
     ) -> Result<Grant, Rejected> {
-        if network.kind == NetworkKind::Wire && self.by_key.len() >= WIRE_ENDS {
+        if network.kind == NetworkKind::Wire && self.by_key.len() >= network.wire_capacity() {
             return Err(wire_taken(network, self.members().map(who)));
         }
         let mut ipv4 = None;

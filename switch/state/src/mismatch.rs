@@ -9,7 +9,7 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use vswitch_datapath::tables::Egress;
 use vswitch_proto::api::NetworkCreate;
-use vswitch_proto::command::options::{OptionValues, is_reserved};
+use vswitch_proto::command::options::{LAN_OPTION, OptionValues, is_reserved};
 use vswitch_proto::command::{Driver, NetworkKind};
 use vswitch_proto::id::Name;
 use vswitch_proto::stored::newest;
@@ -125,7 +125,8 @@ impl Network {
             let with = Network { options: text.into(), ..self.clone() };
             let is_own = self.external_driver().is_none() && !is_reserved(option);
             if is_own {
-                let single = [(option.clone(), value.clone())].into();
+                let mark = self.has_parent().then(|| (LAN_OPTION.into(), String::new()));
+                let single = [(option.clone(), value.clone())].into_iter().chain(mark).collect();
                 options::check(&single, self.driver, self.kind, self.ipv6, newest())
                     .map_err(|rejected| mismatch(Difference::Invalid(rejected)))?;
             }
@@ -138,11 +139,12 @@ impl Network {
 
     fn has_driver(&self, asked: &str) -> bool {
         match (self.external_driver(), self.driver) {
-            (Some(external), _) => asked == external,
+            _ if asked == self.driver_name() => true,
+            // A macvlan network is stored with one of these drivers.
             (None, Driver::Bridge) => asked == "bridge",
             (None, Driver::Overlay) => asked == "overlay",
-            (None, Driver::None) => ["null", "none"].contains(&asked),
-            (None, Driver::Host) => asked == "host",
+            (None, Driver::None) => asked == "none",
+            (Some(_), _) | (None, Driver::Host) => false,
         }
     }
 }

@@ -122,12 +122,14 @@ pub fn name_server(view: View<'_>, container: &ContainerId) -> Option<IpAddr> {
 
 /// Returns the gateway address that containers in a network can use as their DNS server.
 pub fn name_server_of(network: &Network) -> Option<IpAddr> {
-    network.ipv4_gateway().map(IpAddr::V4).or_else(|| network.ipv6_gateway().map(IpAddr::V6))
+    network.pools.first().map(|pool| pool.gateway).filter(|_| !network.has_parent())
 }
 
-/// Whether all of a container's networks use third-party drivers, so that it cannot reach a vswitch gateway.
+/// Whether all of a container's networks use third-party drivers or are LANs, so that it cannot reach a vswitch gateway.
 pub fn is_elsewhere(view: View<'_>, container: &Container) -> bool {
-    let is_external = |id| view.network(id).is_some_and(|network| network.external_driver().is_some());
+    let is_external = |id| {
+        view.network(id).is_some_and(|network| network.external_driver().is_some() || network.has_parent())
+    };
     let mut networks = container.attachments.iter().map(|attachment| &attachment.network).peekable();
     networks.peek().is_some() && networks.all(is_external)
 }

@@ -8,13 +8,14 @@ use ipnet::IpNet;
 use vswitch_proto::api::{NetworkCreate, Route};
 use vswitch_proto::command::options::{CHECKSUM_OFFLOAD_LABEL, CONFIG_ONLY_OPTION, is_reserved};
 use vswitch_proto::command::{Attachment, CreateNetwork, Driver, NetworkKind};
-use vswitch_proto::id::{MacAddr, Name, NetworkId, Vni};
-use vswitch_proto::security::Servers;
+use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, Vni};
+use vswitch_proto::security::{PortSecurity, Servers};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::ipam::{self, Pool};
+use super::ledger::WIRE_ENDS;
 use super::options::{self, Options};
-use super::rejected::Holder;
+use super::rejected::{Holder, driver_name};
 use super::{Applied, Container, NETWORKS_MAX, Rejected, State};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -83,6 +84,39 @@ impl Network {
             || self.options.checksums
             || self.is_isolated()
             || self.kind == NetworkKind::Unaddressed
+            || self.is_learning_lan()
+    }
+
+    /// Whether the network has a parent interface, which connects it to a LAN. Such a network has no gateway of its own.
+    pub fn has_parent(&self) -> bool {
+        self.options.parent.is_some()
+    }
+
+    /// Whether the network has a parent interface, and its containers may use MAC addresses that are not registered.
+    pub fn is_learning_lan(&self) -> bool {
+        let is_open =
+            self.kind == NetworkKind::Unaddressed || self.options.port_security == PortSecurity::Off;
+        self.has_parent() && is_open
+    }
+
+    /// Returns the ID under which the parent interface counts as an end of a wire.
+    pub fn parent_end(&self) -> EndpointId {
+        EndpointId(self.id.0)
+    }
+
+    /// Returns the number of containers that a wire can connect. A parent interface is one of its two ends.
+    pub fn wire_capacity(&self) -> usize {
+        WIRE_ENDS - usize::from(self.has_parent())
+    }
+
+    /// Returns the name of the driver as users see it.
+    pub fn driver_name(&self) -> &str {
+        match self.driver {
+            _ if self.kind != NetworkKind::Wire && self.has_parent() && self.encapsulation().is_none() => {
+                "macvlan"
+            }
+            driver => self.external_driver().unwrap_or(driver_name(driver)),
+        }
     }
 
     /// Whether containers are isolated from each other and can reach only the gateway.
@@ -92,7 +126,9 @@ impl Network {
 
     /// Returns the format of the network's frames between hosts, or `None` if the network has no tunnels.
     pub fn encapsulation(&self) -> Option<Encapsulation> {
-        (self.driver == Driver::Overlay).then(|| self.options.encapsulation())
+        // If every node has a parent interface, the LAN carries the frames, and tunnels would form a loop with it.
+        let uses_lan = self.has_parent() && self.options.parent_node.is_none();
+        (self.driver == Driver::Overlay && !uses_lan).then(|| self.options.encapsulation())
     }
 
     pub fn has_own_interfaces(&self) -> bool {
@@ -106,8 +142,8 @@ impl Network {
 
     /// Whether external connections may be offloaded to the kernel. `None` means that the daemon's default applies.
     pub fn is_translated(&self) -> Option<bool> {
-        // Kernel NAT would have to segment BIG TCP frames, so it is disabled.
-        if self.options.big_tcp { Some(false) } else { self.options.gateway_offload }
+        // Kernel NAT would have to segment BIG TCP frames, and a LAN needs no NAT.
+        if self.options.big_tcp || self.has_parent() { Some(false) } else { self.options.gateway_offload }
     }
 
     /// Returns the static routes that the network's containers get in addition to the default route.
@@ -175,8 +211,11 @@ impl Network {
     }
 }
 
-/// Returns the MAC address of the network's gateway.
+/// Returns the MAC address of the network's gateway, or `None` if the switch has no gateway in the network.
 pub fn gateway_mac(network: &Network) -> Option<MacAddr> {
+    if network.has_parent() {
+        return None;
+    }
     network.ipv4_gateway().map(MacAddr::from_ipv4).or_else(|| network.ipv6_gateway().map(MacAddr::from_ipv6))
 }
 

@@ -5,7 +5,9 @@ use std::ops::Deref;
 
 use serde::{Deserialize, Serialize};
 use vswitch_datapath::gateway::egress::is_never_reached;
-use vswitch_proto::command::options::{self, EXTERNAL_DRIVER_OPTION, Mistake, NetworkOption, OptionValues};
+use vswitch_proto::command::options::{
+    self, EXTERNAL_DRIVER_OPTION, LAN_OPTION, Mistake, NetworkOption, OptionValues, WithParent,
+};
 use vswitch_proto::command::{Driver, NetworkKind};
 
 use super::Rejected;
@@ -63,8 +65,13 @@ pub(super) fn check(
     for (name, value) in text {
         let option = NetworkOption::named(name)
             .filter(|option| option.supports(driver) && option.level <= level.max(UNCONDITIONAL_LEVEL))
+            .filter(|option| option.exists_among(text))
             .ok_or_else(|| Rejected::UnknownOption { option: name.clone(), driver })?;
         option.check(value, ipv6, &mut values).map_err(|mistake| invalid(name, value, mistake))?;
+        if option.with_parent == WithParent::Never && text.contains_key(LAN_OPTION) {
+            let (option, value) = (name.clone(), value.clone());
+            return Err(Rejected::InvalidOption { option, value, mistake: Mistake::WithParent });
+        }
         if let Some(prefix) = values.egress_allow.iter().copied().find(is_never_reached) {
             return Err(invalid(name, value, Mistake::Unreachable(prefix)));
         }

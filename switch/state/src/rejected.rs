@@ -50,7 +50,7 @@ pub enum Rejected {
     OneInstance { driver: Driver, existing: Name },
     #[error("driver {} does not support subnets, options, --internal or --ipv6: omit them", driver_name(*.0))]
     DriverTakesNothing(Driver),
-    #[error("unknown driver option {option:?}: valid options are {}; use --label for custom metadata", option_names(*.driver))]
+    #[error("unknown driver option {option:?}: {}", other_options(.option, *.driver))]
     UnknownOption { option: String, driver: Driver },
     #[error(
         "invalid {MTU_OPTION} {0:?}: give a number of bytes from {MTU_MIN} to 65535, at least {IPV6_MTU_MIN} with --ipv6"
@@ -483,7 +483,7 @@ impl Rejected {
 }
 
 /// Returns the name of a driver as Docker writes it.
-fn driver_name(driver: Driver) -> &'static str {
+pub(super) fn driver_name(driver: Driver) -> &'static str {
     match driver {
         Driver::Bridge => "bridge",
         Driver::None => "null",
@@ -492,10 +492,13 @@ fn driver_name(driver: Driver) -> &'static str {
     }
 }
 
-/// Returns the names of the options that a driver accepts, separated by commas.
-fn option_names(driver: Driver) -> String {
+/// Returns advice for an option that a driver does not accept.
+fn other_options(name: &str, driver: Driver) -> String {
     let accepted = NetworkOption::listed().filter(|option| option.supports(driver));
-    accepted.map(|option| option.name).collect::<Vec<_>>().join(", ")
+    let names = accepted.map(|option| option.name).collect::<Vec<_>>().join(", ");
+    let needs_overlay = NetworkOption::named(name).is_some_and(|option| option.only == Some(Driver::Overlay));
+    let hint = if needs_overlay && driver != Driver::Overlay { "it needs -d overlay; " } else { "" };
+    format!("{hint}valid options are {names}; use --label for custom metadata")
 }
 
 fn option_advice(name: &str, mistake: &Mistake) -> String {

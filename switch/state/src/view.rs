@@ -7,11 +7,11 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use vswitch_datapath::tables::Location;
 use vswitch_proto::command::{Attachment, NetworkKind, Scope};
-use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId};
+use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId, PortId};
 use vswitch_proto::stored;
 
-use super::ledger::WIRE_ENDS;
 use super::shared::Lease;
 use super::{Endpoint, Interface, Network, Shared, State};
 
@@ -31,8 +31,8 @@ pub struct Snapshot {
     /// State of the cluster. Empty if the node is not in a cluster.
     pub shared: Arc<Shared>,
     pub node: Option<NodeId>,
-    /// Wire endpoints on this node whose interfaces were set down from inside their containers. This is observed at run time and
-    /// not stored.
+    /// Wire endpoints on this node whose interfaces were set down from inside their containers, and
+    /// [parent interfaces](Network::parent_end) without a carrier. This is observed at run time and not stored.
     pub down_inside: Arc<BTreeSet<EndpointId>>,
 }
 
@@ -78,7 +78,22 @@ impl<'a> View<'a> {
     pub fn way_in(&self, attachments: &[Attachment]) -> Option<NetworkId> {
         let overlays = attachments.iter().filter(|a| a.scope == Scope::Cluster && !a.is_bare);
         let mut networks = overlays.filter_map(|attachment| self.shared.network(&attachment.network));
-        networks.find(|network| !network.internal).map(|network| network.id)
+        networks.find(|network| !network.internal && !network.has_parent()).map(|network| network.id)
+    }
+
+    /// Returns where this node sends a network's frames for the LAN. Returns `None` if the network has no parent interface, or
+    /// names a node that is not in the cluster.
+    pub fn lan_location(self, network: &Network) -> Option<Location> {
+        let here = network.has_parent().then_some(Location::Port(PortId::of_lan(network.vni)))?;
+        let Some(name) = &network.options.parent_node else { return Some(here) };
+        let node = self.shared.nodes().find(|node| node.info.name == *name)?;
+        Some(if node.id == self.me { here } else { Location::Vtep(node.info.vtep) })
+    }
+
+    /// Returns the port that connects a network to a LAN, if that port is on this node.
+    pub fn lan_port(self, network: &Network) -> Option<PortId> {
+        let port = PortId::of_lan(network.vni);
+        (self.lan_location(network) == Some(Location::Port(port))).then_some(port)
     }
 
     /// Whether a network is a wire with both ends connected.
@@ -87,7 +102,7 @@ impl<'a> View<'a> {
             Some(_) => self.local.containers().filter(|c| c.attachment(&network.id).is_some()).count(),
             None => self.shared.leases_in(&network.id).count(),
         };
-        network.kind == NetworkKind::Wire && ends >= WIRE_ENDS
+        network.kind == NetworkKind::Wire && ends >= network.wire_capacity()
     }
 
     /// Returns the endpoint's interface if vswitch itself creates it. Returns `None` if the endpoint is in a cluster network and

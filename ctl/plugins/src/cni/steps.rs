@@ -222,7 +222,7 @@ fn status(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> 
         Failure::new(Failure::LIMITED, message)
     })?;
     let is_shared = || match switch.network(&config.network, false) {
-        Ok(network) => network.driver == "overlay",
+        Ok(network) => network.scope == "global",
         Err(_) => config.network.driver.as_deref() == Some("overlay"),
     };
     let cluster = &info.cluster;

@@ -94,7 +94,8 @@ pub struct NetworkLsArgs {
 
 #[derive(Debug, Args)]
 pub struct NetworkCreateArgs {
-    /// Network driver: bridge (this host only), overlay (all hosts in the cluster) or the name of a Docker network plugin
+    /// Network driver: bridge (this host only), overlay (all hosts in the cluster), macvlan (the LAN of -o parent) or the name of
+    /// a Docker network plugin
     #[arg(short, long, default_value = "bridge")]
     pub driver: String,
     /// Subnet in CIDR format; at most one for IPv4 and one for IPv6
@@ -133,10 +134,11 @@ pub struct NetworkCreateArgs {
     /// Copy the subnets, options and labels from a configuration-only network
     #[arg(long, value_name = "NETWORK")]
     pub config_from: Option<String>,
-    /// Network scope, which must match the driver: local for bridge, global or swarm for overlay
+    /// Network scope: local for bridge, global or swarm for overlay, and either for macvlan
     #[arg(long)]
     pub scope: Option<String>,
-    /// IP address management (IPAM) driver: default (vswitchd), null (no addresses) or the name of a Docker IPAM plugin
+    /// IP address management (IPAM) driver: default (vswitchd), null (no addresses), dhcp (with -o parent) or the name of a
+    /// Docker IPAM plugin
     #[arg(long, value_name = "DRIVER")]
     pub ipam_driver: Option<String>,
     /// Set an IPAM driver option

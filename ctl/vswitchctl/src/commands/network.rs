@@ -112,6 +112,7 @@ async fn create(client: &Client, args: NetworkCreateArgs) -> Result<u8, Failure>
         aux_addresses: &args.aux_addresses,
     };
     check_scope(args.scope.as_deref(), &args.driver)?;
+    let global = args.driver == "macvlan" && matches!(args.scope.as_deref(), Some("global" | "swarm"));
     let mut options: BTreeMap<String, String> = args.options.into_iter().collect();
     if !args.routes.is_empty() {
         let routes = options.get(ROUTE_OPTION).into_iter().chain(&args.routes);
@@ -130,6 +131,7 @@ async fn create(client: &Client, args: NetworkCreateArgs) -> Result<u8, Failure>
         internal: args.internal,
         ipv6: args.ipv6,
         wire: args.wire,
+        global,
         options,
         labels: args.labels.into_iter().collect(),
     };
@@ -142,7 +144,7 @@ fn check_scope(scope: Option<&str>, driver: &str) -> Result<(), Failure> {
     let fits = match scope {
         None | Some("") => true,
         Some("local") => driver != "overlay",
-        Some("global" | "swarm") => driver == "overlay",
+        Some("global" | "swarm") => ["overlay", "macvlan"].contains(&driver),
         Some(_) => false,
     };
     if fits {

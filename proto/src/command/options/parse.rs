@@ -46,6 +46,12 @@ pub enum Mistake {
     Route(#[from] RouteMistake),
     #[error("the endpoints in vxlan.remote cannot decrypt the traffic; omit one of the two options")]
     EncryptedWithRemotes,
+    #[error(
+        "a network with a parent interface is part of the LAN, which vswitch does not route or filter; omit the option"
+    )]
+    WithParent,
+    #[error("a node can connect only its own interfaces to a network; create the network on that node")]
+    OtherNode,
 }
 
 /// Reason why the value of `vswitch.route` is invalid. It is stored like [`Mistake`].

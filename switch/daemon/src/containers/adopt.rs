@@ -11,7 +11,9 @@ use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::endpoints::connect::{attachments, here_first, keep_routes, note_networks, take_routes};
-use crate::endpoints::ports::{discarded, publish_in_cluster, publish_while_run, reserve_for};
+use crate::endpoints::ports::{
+    check_not_on_lan, discarded, publish_in_cluster, publish_while_run, reserve_for,
+};
 use crate::host::namespaces::adoption::{self, Adoptable};
 use crate::host::ports::Publisher;
 use crate::shared::{random_bytes, random_request_id, rejected};
@@ -68,6 +70,7 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
         return Err(rejected(&Rejected::IdTaken(container.to_string())));
     }
     note_networks(control, &attachments).await?;
+    check_not_on_lan(control.snapshot().view(), &publish, &attachments)?;
     let mut warnings = discarded(control, &publish, &attachments);
     let publisher = Publisher { container, name: name.clone(), runtime };
     let reserved = reserve_for(control, publisher, publish.clone(), &attachments).await?;

@@ -108,6 +108,7 @@ fn check_kind(network: &Network) -> Result<(), Error> {
     let name = &network.name;
     let reason = match network.driver {
         _ if network.external_driver().is_some() => "its third-party driver connects only containers",
+        _ if network.has_parent() => "its parent interface already connects it to a host's LAN",
         Driver::None => "it provides no connectivity",
         Driver::Host => "it is the host's own network",
         Driver::Bridge | Driver::Overlay => return Ok(()),

@@ -80,7 +80,7 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
         let (hosts, resolv_conf) = if launch.host_network {
             (names::after_host_file(&read_hosts(config), &hosts, &copy), read_resolv_conf(config))
         } else if way == ResolverWay::Host && launch.spec.settings.dns.servers.is_empty() {
-            (hosts, read_resolv_conf_for_namespace(config))
+            (hosts, read_resolv_conf_for_namespace(daemon, &copy))
         } else {
             (hosts, read_resolv_conf(config))
         };

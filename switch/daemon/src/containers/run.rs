@@ -17,7 +17,7 @@ use crate::control::commit::propose;
 use crate::control::host_jobs::Begun;
 use crate::control::order::Subject;
 use crate::endpoints::connect::{attachments, note_networks};
-use crate::endpoints::ports::{discarded, publish_in_cluster, reserve_for};
+use crate::endpoints::ports::{check_not_on_lan, discarded, publish_in_cluster, reserve_for};
 use crate::host::ports::Publisher;
 use crate::shared::launches::Launching;
 use crate::shared::{error, find_container, random_bytes, random_request_id};
@@ -87,6 +87,7 @@ async fn create(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     let launching = Launching::new(&control.daemon, container);
     let hold = control.jobs.hold(container);
     let wanted = new.spec.settings.port_requests();
+    check_not_on_lan(control.snapshot().view(), &wanted, &new.attachments)?;
     let mut warnings = discarded(control, &wanted, &new.attachments);
     let reserved = match start {
         true => {

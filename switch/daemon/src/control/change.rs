@@ -24,7 +24,8 @@ use super::leases::{self, Held, settle_soon};
 use super::order::{Ordered, Subject};
 use crate::host::drivers::DriverError;
 use crate::host::drivers::ipam::Allocator;
-use crate::shared::{cluster_failed, error, find_network, random_bytes, random_request_id, rejected};
+use crate::host::lan::ChosenAddress;
+use crate::shared::{error, find_network, random_bytes, random_request_id, rejected};
 use vswitch_state::{Applied, LookupError};
 
 /// Timeout for catching up with the cluster when a request names a network that this node does not know.
@@ -43,6 +44,8 @@ pub struct Change<'a> {
     held: Vec<Held>,
     /// Addresses that third-party IPAM drivers have assigned for the change.
     assigned: Vec<Assigned>,
+    /// Addresses on a LAN that were chosen for the change.
+    pub chosen: Vec<ChosenAddress>,
 }
 
 /// A change that is running exclusively: no other change with the same subject is in progress.
@@ -168,7 +171,7 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Error>> + Send + 'static,
 {
-    let Change { control, id, once, endpoints, held, assigned } = change;
+    let Change { control, id, once, endpoints, held, assigned, chosen } = change;
     let waiting = control.order.wait();
     let mut in_progress = Vec::new();
     for permits in &control.permits {
@@ -183,7 +186,7 @@ where
             Some(subject) => Some(turn.control.order.turn(subject).await),
             None => None,
         };
-        let _acquired = (held, assigned);
+        let _acquired = (held, assigned, chosen);
         make(turn).await
     });
     task.await.unwrap_or_else(|ended| Err(if ended.is_panic() { panicked() } else { stopping() }))
@@ -210,6 +213,7 @@ impl<'a> Change<'a> {
             endpoints: BTreeMap::new(),
             held: Vec::new(),
             assigned: Vec::new(),
+            chosen: Vec::new(),
         }
     }
 
@@ -264,7 +268,7 @@ impl<'a> Change<'a> {
         let network = attachment.network;
         let request =
             Reserve { endpoint, container, container_name: name.clone(), attachment: attachment.shared() };
-        let addresses = leases::reserve(self.control, request).await.map_err(cluster_failed)?;
+        let addresses = leases::reserve(self.control, request).await?;
         self.endpoints.insert(network, NewEndpoint { id: endpoint, lease: Some(addresses) });
         Ok(())
     }

@@ -18,13 +18,14 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Notify;
-use vswitch_proto::api::ErrorKind;
+use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Addresses, Reserve, SharedChange};
 use vswitch_proto::id::EndpointId;
 
 use super::Control;
-use crate::shared::random_request_id;
+use crate::host::lan;
 use crate::shared::waits::{Pauses, Wanted};
+use crate::shared::{cluster_failed, random_request_id};
 use vswitch_consensus::service::ClusterError;
 use vswitch_state::Snapshot;
 use vswitch_state::claims::{self, claims};
@@ -135,10 +136,30 @@ async fn settle(control: &Control) -> Result<(), ClusterError> {
 /// Reserves an address lease. The caller must [hold](Leases::hold) the lease. If the cluster grants it after the caller has given
 /// up, the next reconciliation releases it.
 ///
+/// On a LAN, the cluster may choose an address that another machine has. That lease is exchanged for the next one.
+pub async fn reserve(control: &Control, request: Reserve) -> Result<Addresses, Error> {
+    let seen = control.snapshot();
+    let network = seen.shared.network(&request.attachment.network).filter(|network| network.has_parent());
+    let network = network.filter(|_| request.attachment.ipv4.is_none());
+    for _ in 0..lan::PROBED_MAX {
+        let addresses = reserve_once(control, request.clone()).await.map_err(cluster_failed)?;
+        let Some((network, ip)) = network.zip(addresses.ipv4) else { return Ok(addresses) };
+        let is_node = control.daemon.dataplane.tables().outside.is_node(ip.into());
+        if !is_node && control.host.lans.probe(network.vni, addresses.mac, ip).await.is_none() {
+            return Ok(addresses);
+        }
+        let release = SharedChange::Release { endpoints: vec![request.endpoint] };
+        control.daemon.cluster.propose(release, random_request_id()).await.map_err(cluster_failed)?;
+    }
+    Err(lan::no_free_address())
+}
+
+/// Proposes one address lease.
+///
 /// The request may conflict with an obsolete lease of this node, whose endpoint was just removed or was lost in a crash. After a
 /// conflict, all obsolete leases are released and the request is retried once. The retry happens even if there are none, since
 /// [`settle`] may have just released the conflicting lease.
-pub async fn reserve(control: &Control, request: Reserve) -> Result<Addresses, ClusterError> {
+async fn reserve_once(control: &Control, request: Reserve) -> Result<Addresses, ClusterError> {
     let propose = |change| control.daemon.cluster.propose(change, random_request_id());
     let request = SharedChange::Reserve(request);
     let reserved = async {

@@ -136,13 +136,14 @@ pub(super) async fn bring_host(
         let is_own = changed.contains(&container_of(&action));
         begun.push(&control.jobs, action, is_own, recovering);
     }
-    announce(control, &followed.tables, &followed.left.follow(plan.moves));
+    let on_lan = std::mem::take(&mut plan.moves.on_lan);
+    announce(control, &followed.tables, &followed.left.follow(plan.moves), &on_lan);
     begun
 }
 
-/// Announces the new MAC address of each reassigned IP address to the other containers in its network. This runs on a separate
-/// thread, since each frame takes a system call.
-fn announce(control: &Control, tables: &Tables, announcements: &[Announcement]) {
+/// Announces the new MAC address of each reassigned IP address to the other containers in its network, and the addresses in
+/// `on_lan` to their LANs. This runs on a separate thread, since each frame takes a system call.
+fn announce(control: &Control, tables: &Tables, announcements: &[Announcement], on_lan: &[Announcement]) {
     let mut copies = Vec::new();
     for Announcement { vni, ip, mac } in announcements {
         let Some(network) = tables.networks.get(vni) else { continue };
@@ -154,9 +155,13 @@ fn announce(control: &Control, tables: &Tables, announcements: &[Announcement]) 
             continue;
         }
         let owner = network.endpoints.get(mac);
-        let others = network.ports.iter().filter(|port| owner != Some(*port));
+        let others = network.ports.iter().filter(|port| owner != Some(*port) && port.lan().is_none());
         copies.extend(others.map(|port| (*port, *ip, *mac)));
     }
+    copies.extend(on_lan.iter().filter_map(|&Announcement { vni, ip, mac }| {
+        let network = tables.networks.get(&vni)?;
+        (!network.lan.as_ref()?.reserves(&tables.outside, ip)).then_some((network.lan_port()?, ip, mac))
+    }));
     if !copies.is_empty() {
         let daemon = Arc::clone(&control.daemon);
         tokio::task::spawn_blocking(move || {

@@ -24,6 +24,7 @@ use crate::read::{info, switch, vm};
 use crate::shared::{Daemon, error, random_bytes};
 use findings::{NodeProbes, from_probes};
 use vswitch_datapath::forward::DropReason;
+use vswitch_datapath::frame::summary::Summary;
 use vswitch_dataplane::drop_samples::{DropPlace, DropSample};
 use vswitch_sys::process;
 
@@ -52,7 +53,7 @@ const BUSY: &str = "too many diagnostic checks are running: try again in a few s
 const RECENT: Duration = Duration::from_secs(60);
 
 /// Drop reasons that `doctor` reports, because healthy containers and hosts never cause them.
-const REPORTED: [DropReason; 14] = [
+const REPORTED: [DropReason; 16] = [
     DropReason::StormControl,
     DropReason::BadSource,
     DropReason::BadVxlan,
@@ -67,6 +68,8 @@ const REPORTED: [DropReason; 14] = [
     DropReason::GuardNd,
     DropReason::GuardRouter,
     DropReason::GuardDhcp,
+    DropReason::GuardLan,
+    DropReason::AddressConflict,
 ];
 
 /// Minimum file descriptor limit that is enough for hundreds of containers with published ports.
@@ -242,10 +245,13 @@ fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
     };
     let line = |note: DropSample| {
         let reason = note.reason;
+        // Only the frame itself identifies a machine on the LAN.
+        let claim = (reason == DropReason::AddressConflict).then(|| format!(" ({})", Summary(note.bytes())));
         let line = format!(
-            "{} {}: {} {}",
+            "{} {}{}: {} {}",
             reason.name(),
             locations.drop(note.place),
+            claim.unwrap_or_default(),
             reason.cause(),
             reason.remedy()
         );

@@ -10,7 +10,7 @@ use vswitch_proto::id::{ContainerId, Name};
 use super::query::{self, Query};
 use crate::control::Control;
 use crate::read::ports::{self, attachments};
-use crate::read::view::{driver_name, is_shown};
+use crate::read::view::is_shown;
 use crate::shared::Daemon;
 use vswitch_consensus::observer::OBSERVATION_BYTES_MAX;
 use vswitch_consensus::service::OBSERVE_TIMEOUT;
@@ -99,7 +99,7 @@ fn describe(network: &Network) -> TopologyNetwork {
     TopologyNetwork {
         id: network.id,
         name: network.name.clone(),
-        driver: network.external_driver().unwrap_or(driver_name(network.driver)).into(),
+        driver: network.driver_name().into(),
         subnets: network.pools.iter().map(|pool| pool.subnet).collect(),
         remotes: network.options.static_vteps.clone(),
     }

@@ -234,8 +234,8 @@ async fn send(
     let hop = if next_hop == to { String::new() } else { format!(", next hop {next_hop}") };
     steps.note("route", format!("{to} through {}{hop}", link.name));
     let known = steps.neighbor(interface.port, next_hop);
-    // In a network without managed IP addresses, the container first broadcasts a request for the next hop's MAC address.
-    let asked = steps.is_unaddressed(interface.port).then_some(MacAddr::BROADCAST);
+    // On a LAN or in a network without IP addresses, the container first broadcasts a request for the next hop's MAC address.
+    let asked = steps.has_unknown_addresses(interface.port).then_some(MacAddr::BROADCAST);
     let Some(receiver) = neighbor.or(known).or(asked) else {
         steps.note("neighbour", format!("no endpoint in the network has address {next_hop}"));
         return Ok(Some(no_neighbor(next_hop)));

@@ -13,6 +13,7 @@ use vswitch_proto::command::{Attachment, Command, Scope};
 use vswitch_proto::id::{ContainerId, InterfaceName, MacAddr, Name, NetworkId};
 
 use super::claims::check_disconnection;
+use super::lan;
 use super::ports::follow_networks;
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
@@ -22,6 +23,7 @@ use crate::control::order::Subject;
 use crate::host::drivers::DriverError;
 use crate::host::drivers::ipam::Allocator;
 use crate::host::interface::routes;
+use crate::host::lan::dhcp;
 use crate::shared::{
     blocking, error, find_container, lookup_failed, random_bytes, random_request_id, rejected,
 };
@@ -46,9 +48,13 @@ pub async fn connect(
         network = here_first(control, network);
     }
     let routes = take_routes(&mut endpoint)?;
-    let attachment = attachment(&mut change, &network, endpoint).await?;
+    let mut attachment = attachment(&mut change, &network, endpoint).await?;
     let seen = control.snapshot();
     let found = find_container(seen.view(), &reference)?;
+    // A second connection to the same network is rejected below.
+    if found.attachment(&attachment.network).is_none() {
+        lan::assign(&mut change, &found.name, &mut attachment, dhcp::TIMEOUT).await?;
+    }
     if attachment.scope == Scope::Cluster {
         seen.shared.check_wanted(&attachment).map_err(|e| rejected(&e))?;
         let has_one = seen.local.endpoint_at(&found.id, &attachment.network).is_some();
@@ -258,8 +264,9 @@ pub async fn attachments(
 ) -> Result<Vec<Attachment>, Error> {
     let mut attachments = Vec::with_capacity(networks.len());
     for RunNetwork { network, endpoint } in networks {
-        let attachment = attachment(change, &network, endpoint).await?;
+        let mut attachment = attachment(change, &network, endpoint).await?;
         check_subnets(change.control.snapshot().view(), name, &attachments, &attachment)?;
+        lan::assign(change, name, &mut attachment, dhcp::TIMEOUT).await?;
         if attachment.scope == Scope::Cluster {
             change.lease(container, name, &attachment, None).await?;
         }

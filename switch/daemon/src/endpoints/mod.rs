@@ -2,6 +2,7 @@
 
 pub mod claims;
 pub mod connect;
+pub mod lan;
 pub mod link;
 pub mod lost;
 pub mod migrate;

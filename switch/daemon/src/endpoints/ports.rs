@@ -288,6 +288,25 @@ pub async fn follow_networks(control: &Control, id: &ContainerId) -> Result<(), 
     commit(control, random_request_id(), Command::Publish { container: *id, ports }, None).await.map(|_| ())
 }
 
+/// Refuses published ports if a container is on a LAN and has no other network with external connectivity.
+pub fn check_not_on_lan(
+    view: View<'_>,
+    wanted: &[PortRequest],
+    attachments: &[Attachment],
+) -> Result<(), Error> {
+    let mut networks = attachments.iter().filter_map(|attachment| view.network(&attachment.network));
+    let lan = networks.find(|network| network.has_parent() && network.kind.has_addresses());
+    let Some(lan) = lan.filter(|_| !wanted.is_empty() && !has_external_network(view, attachments)) else {
+        return Ok(());
+    };
+    let message = format!(
+        "ports cannot be published in network {}, because the container has its own address on the LAN: omit them, and connect to \
+         that address",
+        lan.name
+    );
+    Err(error(ErrorKind::Invalid, message))
+}
+
 /// Returns a warning if a container requests published ports but has no network that is reachable from outside. For the host
 /// network, the warning uses Docker's wording.
 pub fn discarded(control: &Control, wanted: &[PortRequest], attachments: &[Attachment]) -> Vec<String> {
@@ -311,6 +330,6 @@ pub fn has_external_network(view: View<'_>, attachments: &[Attachment]) -> bool 
         .iter()
         .filter(|attachment| !attachment.is_bare)
         .filter_map(|attachment| view.network(&attachment.network))
-        .filter(|network| network.external_driver().is_none())
+        .filter(|network| network.external_driver().is_none() && !network.has_parent())
         .any(|network| matches!(network.driver, Driver::Bridge | Driver::Overlay) && !network.internal)
 }

@@ -114,22 +114,10 @@ impl Fabric {
     /// Returns the interface index of the veth pair's host end, and brings that end up. Recreates the pair if it is missing or
     /// the host end was moved to another namespace.
     fn require_pair(&self, here: &NetNs) -> Result<u32, FabricError> {
-        let fabric_end = netlink::link(&self.namespace, FABRIC_END)?;
-        let host_end =
-            fabric_end.as_ref().and_then(|link| link.peer).map(|index| netlink::link_at(here, index));
-        if let Some(host_end) = host_end.transpose()?.flatten().filter(|link| link.peer == Some(NAT_LINK)) {
-            if !host_end.up {
-                tracing::warn!(
-                    interface = host_end.name,
-                    "the host's kernel NAT interface was down; bringing it back up"
-                );
-                netlink::set_up(here, &host_end.name, true)?;
-            }
-            return Ok(host_end.index);
+        if let Some(host_end) = self.host_peer(FABRIC_END, NAT_LINK, here)? {
+            return Ok(host_end);
         }
-        if fabric_end.is_some() {
-            netlink::delete_link(&self.namespace, FABRIC_END)?;
-        }
+        netlink::delete_link(&self.namespace, FABRIC_END)?;
         Ok(netlink::add_nat_link(&self.namespace, FABRIC_END, NAT_LINK, here, HOST_END)?)
     }
 

@@ -170,6 +170,14 @@ pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Resul
         netlink::disable_checksum_offload(ns, name)?;
     }
     netlink::configure(ns, name, &link_config(daemon, attach))?;
+    let is_on_lan =
+        daemon.dataplane.tables().port(attach.port).is_some_and(|(_, network)| network.lan.is_some());
+    if is_on_lan
+        && attach.addresses.iter().all(|address| address.addr().is_ipv4())
+        && !attach.addresses.is_empty()
+    {
+        netlink::accept_routers(ns, name)?;
+    }
     let kept = routes::kept(&daemon.container_dir(&attach.container), &attach.interface);
     netlink::add_routes(ns, name, &[routes::of_network(attach), kept].concat())
 }

@@ -31,6 +31,7 @@ pub mod encryption;
 mod error;
 pub mod health;
 pub mod interface;
+pub mod lan;
 pub mod name_servers;
 pub mod namespaces;
 pub mod nat_policy;
@@ -50,13 +51,15 @@ pub struct Host {
     held_open: Mutex<HashSet<ContainerId>>,
     pub probes: Arc<ProbeRuns>,
     pub wire_ends: Arc<WireEnds>,
+    pub lans: Arc<lan::Lans>,
 }
 
 impl Host {
     pub fn new(daemon: Arc<Daemon>) -> Host {
         let namespaces = Arc::new(Namespaces::new(Arc::clone(&daemon)));
         let wire_ends = Arc::new(WireEnds::new(Arc::clone(&daemon), Arc::clone(&namespaces)));
-        Host { daemon, namespaces, wire_ends, probes: Arc::default(), held_open: Mutex::default() }
+        let lans = Arc::new(lan::Lans::new(Arc::clone(&daemon)));
+        Host { daemon, namespaces, wire_ends, lans, probes: Arc::default(), held_open: Mutex::default() }
     }
 
     /// Executes one action of a plan, such as creating an interface. If `recovering` is set, an existing interface is taken over
@@ -223,7 +226,7 @@ impl Host {
         let held_open = || lock(&self.held_open);
         let timeout = if held_open().contains(id) { Duration::ZERO } else { files::HOSTS_TIMEOUT };
         let is_on_host = state.is_on_host_network(container);
-        let is_elsewhere = names::is_elsewhere(vswitch_state::View::alone(state), container);
+        let is_elsewhere = names::is_elsewhere(self.daemon.snapshot().view(), container);
         let special = (is_on_host || is_elsewhere).then(|| (Arc::clone(&self.daemon), container.clone()));
         let write = move || {
             let (hosts, name_server) = match special {
@@ -232,7 +235,7 @@ impl Host {
                     (names::after_host_file(&of_host, &hosts, &container), name_server)
                 }
                 // A container that has left its last vswitch network has no gateway to use as its DNS server.
-                Some((daemon, container)) => (hosts, name_servers::direct_server(&daemon.config, &container)),
+                Some((daemon, container)) => (hosts, name_servers::direct_server(&daemon, &container)),
                 None => (hosts, name_server),
             };
             files::write_name_server(&dir, name_server, timeout)?;

@@ -22,7 +22,7 @@ use crate::config::Config;
 use crate::shared::{Daemon, blocking, random_bytes};
 use vswitch_datapath::gateway::dns::{self, Servers};
 use vswitch_netlink as netlink;
-use vswitch_state::Container;
+use vswitch_state::{Container, Network};
 
 const FILE: &str = "/etc/resolv.conf";
 /// Files in which local stub resolvers (systemd-resolved, NetworkManager and dnsmasq) list their upstream servers.
@@ -253,8 +253,9 @@ fn read_host_file(config: &Config, path: &str) -> String {
 
 /// Adapts the host's `resolv.conf` for a container that has its own network namespace but no gateway for DNS. Loopback and
 /// link-local servers are removed, since the container cannot reach them. If no server remains, the upstream servers of a local
-/// stub resolver are used.
-pub fn read_resolv_conf_for_namespace(config: &Config) -> String {
+/// stub resolver are used, or else the router of the container's LAN.
+pub fn read_resolv_conf_for_namespace(daemon: &Daemon, container: &Container) -> String {
+    let config = &daemon.config;
     let is_reachable = |server: &SocketAddr| match server {
         SocketAddr::V4(server) => !server.ip().is_loopback(),
         SocketAddr::V6(server) => !server.ip().to_canonical().is_loopback() && server.scope_id() == 0,
@@ -263,7 +264,11 @@ pub fn read_resolv_conf_for_namespace(config: &Config) -> String {
     let upstream = UPSTREAM_FILES.iter().map(|path| read_host_file(config, path));
     let usable =
         std::iter::once(own.clone()).chain(upstream).find(|text| listed(text).iter().any(is_reachable));
-    let text = usable.unwrap_or_else(|| {
+    let seen = daemon.snapshot();
+    let networks =
+        container.attachments.iter().filter_map(|attachment| seen.view().network(&attachment.network));
+    let router = networks.filter(|network| network.has_parent()).find_map(Network::ipv4_gateway);
+    let text = usable.or(router.map(|router| format!("nameserver {router}\n{own}"))).unwrap_or_else(|| {
         format!("# The host has no DNS server that this container can reach. Set one with --dns.\n{own}")
     });
     let lines = text.lines().filter(|line| listed(line).iter().all(is_reachable));
@@ -271,9 +276,9 @@ pub fn read_resolv_conf_for_namespace(config: &Config) -> String {
 }
 
 /// Returns the first DNS server for a container without a gateway: the first `--dns` server, or else one of the host's.
-pub fn direct_server(config: &Config, container: &Container) -> Option<IpAddr> {
+pub fn direct_server(daemon: &Daemon, container: &Container) -> Option<IpAddr> {
     let given = container.lab().and_then(|spec| spec.settings.dns.servers.first().copied());
-    given.or_else(|| listed(&read_resolv_conf_for_namespace(config)).first().map(SocketAddr::ip))
+    given.or_else(|| listed(&read_resolv_conf_for_namespace(daemon, container)).first().map(SocketAddr::ip))
 }
 
 /// Parses the DNS servers and options in a `resolv.conf(5)`. If no server is listed, localhost is used.

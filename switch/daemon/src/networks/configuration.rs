@@ -4,7 +4,7 @@ use vswitch_proto::api::{Error, ErrorKind, NetworkCreate, NetworkPrune};
 
 use crate::shared::error;
 use vswitch_proto::command::options::{
-    ATTACHABLE_OPTION, CONFIG_FROM_OPTION, CONFIG_ONLY_OPTION, is_reserved,
+    ATTACHABLE_OPTION, CONFIG_FROM_OPTION, CONFIG_ONLY_OPTION, LAN_OPTION, is_reserved,
 };
 use vswitch_state::{Network, State};
 
@@ -16,7 +16,7 @@ fn invalid(message: impl Into<String>) -> Error {
 /// Docker's.
 pub(super) fn resolve(mut request: NetworkCreate, state: &State) -> Result<NetworkCreate, Error> {
     if let Some(option) = request.options.keys().find(|option| is_reserved(option)) {
-        let flag = option.trim_start_matches("vswitch.");
+        let flag = if option == LAN_OPTION { "opt parent" } else { option.trim_start_matches("vswitch.") };
         return Err(invalid(format!("the option {option} cannot be set directly; use --{flag}")));
     }
     match (request.config_only, request.config_from.take()) {

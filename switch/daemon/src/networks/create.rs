@@ -5,7 +5,7 @@ use vswitch_proto::api::{self, Created, Error, ErrorKind, NetworkCreate};
 use vswitch_proto::command::{Command, CreateNetwork, Driver, NetworkKind, PoolRequest};
 use vswitch_proto::id::NetworkId;
 
-use super::{configuration, kind, overlay, pool, subnets};
+use super::{configuration, kind, lan, overlay, pool, subnets};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, compact, record};
@@ -13,7 +13,9 @@ use crate::control::order::Subject;
 use crate::host::drivers;
 use crate::host::drivers::ipam::Allocator;
 use crate::shared::{error, random_bytes, random_request_id, rejected};
-use vswitch_proto::command::options::{CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION};
+use vswitch_proto::command::options::{
+    CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION, LAN_OPTION,
+};
 use vswitch_state::egress::{check_prefix_options, normalize_options};
 use vswitch_state::{Rejected, default_pools};
 
@@ -25,6 +27,17 @@ pub async fn create(change: Change<'_>, request: NetworkCreate) -> Result<Create
     check_prefix_options(&request.options).map_err(|message| error(ErrorKind::Invalid, message))?;
     let mut request = configuration::resolve(request, &control.state())?;
     normalize_options(&mut request.options);
+    lan::complete(control, &mut request).await?;
+    let has_parent = request.options.contains_key(LAN_OPTION);
+    let created = create_checked(change, request).await;
+    if has_parent {
+        control.host.lans.update().await;
+    }
+    created
+}
+
+async fn create_checked(change: Change<'_>, mut request: NetworkCreate) -> Result<Created, Error> {
+    let control = change.control;
     let kind = kind(&request)?;
     let has_allocator = request.ipam_driver.is_some() && kind.has_addresses();
     if request.driver.as_deref() == Some("overlay") {
@@ -126,7 +139,7 @@ async fn create_local(
     for _ in 0..CHOICES {
         command.pools.clone_from(&asked);
         let warnings = match driver {
-            Driver::Bridge if kind.has_addresses() => {
+            Driver::Bridge if kind.has_addresses() && !command.options.contains_key(LAN_OPTION) => {
                 subnets::complete(&mut command, &control.snapshot(), &control.daemon.config).await?
             }
             _ => Vec::new(),

@@ -105,7 +105,7 @@ fn overlaps<'a>(
         let is_lan = own.iter().any(|address| subnet.contains(address));
         Some(Overlap { network: network.name.clone(), subnet, route, is_lan, is_builtin: network.builtin })
     };
-    let mut found: Vec<Overlap> = networks.filter_map(of).collect();
+    let mut found: Vec<Overlap> = networks.filter(|network| !network.has_parent()).filter_map(of).collect();
     found.sort_by_key(|overlap| !overlap.is_lan);
     found
 }

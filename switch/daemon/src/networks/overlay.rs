@@ -17,7 +17,7 @@ use crate::shared::unanswered::Asked;
 use crate::shared::{cluster_failed, error, random_bytes, rejected};
 use vswitch_consensus::service::ClusterError;
 use vswitch_datapath::frame::headers::VLAN_TAG_BYTES;
-use vswitch_proto::command::options::{MTU_MIN, MTU_OPTION, OptionValues};
+use vswitch_proto::command::options::{LAN_OPTION, MTU_MIN, MTU_OPTION, OptionValues};
 use vswitch_proto::key_exchange;
 use vswitch_state::Rejected;
 use vswitch_state::shared::{Shared, SharedApplied};
@@ -85,12 +85,12 @@ async fn plan(
         builtin: false,
         kind,
     };
-    let warnings = if kind.has_addresses() {
-        subnets::complete_overlay(&mut command, &control.snapshot()).await?
-    } else {
+    let mut warnings = Vec::new();
+    if !kind.has_addresses() {
         store_mtu(control, &mut command);
-        Vec::new()
-    };
+    } else if !command.options.contains_key(LAN_OPTION) {
+        warnings = subnets::complete_overlay(&mut command, &control.snapshot()).await?;
+    }
     Ok((Asked { request, id, command }, warnings))
 }
 

@@ -32,9 +32,19 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool) -> Result<
         _ = control.ask_orchestrators(Vec::new()).await;
     }
     let seen = control.snapshot();
-    if seen.view().network(&network).is_some_and(|network| network.driver == Driver::Overlay) {
-        return overlay::remove(control, network, force, change.id).await;
+    let found = seen.view().network(&network);
+    if found.is_some_and(|network| network.driver == Driver::Overlay) {
+        overlay::remove(control, network, force, change.id).await?;
+    } else {
+        remove_local(change, network, force).await?;
     }
+    if found.is_some_and(Network::has_parent) {
+        control.host.lans.update().await;
+    }
+    Ok(())
+}
+
+async fn remove_local(change: Change<'_>, network: NetworkId, force: bool) -> Result<(), Error> {
     in_turn(change, Some(Subject::Network(network)), move |turn| async move {
         let control = &turn.control;
         let state = control.state();

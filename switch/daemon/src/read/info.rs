@@ -10,7 +10,6 @@ use vswitch_proto::api::{
 use vswitch_proto::command::Role;
 
 use super::switch::{ports, stats};
-use super::view::driver_name;
 use super::{privileges, socket_reasons, version, waits};
 use crate::config::{Config, Engine, Gateway, NO_OFFLOADS, Ports};
 use crate::control::Control;
@@ -214,7 +213,8 @@ pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
 fn networks_by_driver(view: View<'_>) -> BTreeMap<String, u32> {
     let mut found = BTreeMap::new();
     for network in view.networks() {
-        *found.entry(driver_name(network.driver).into()).or_default() += 1;
+        let driver = if network.external_driver().is_some() { "bridge" } else { network.driver_name() };
+        *found.entry(driver.into()).or_default() += 1;
     }
     found
 }

@@ -26,7 +26,9 @@ impl<'a> Locations<'a> {
             let container = self.0.local.container(&endpoint.container)?;
             Some(format!("{} of {}", interface.name(), container.name))
         });
-        found.unwrap_or_else(|| format!("port {port}"))
+        let lan = self.0.networks().find(|network| port.lan() == Some(network.vni));
+        let lan = lan.and_then(|network| Some(format!("the LAN on {}", network.options.parent.as_ref()?)));
+        found.or(lan).unwrap_or_else(|| format!("port {port}"))
     }
 
     /// Describes where a frame was dropped, such as `from eth0 of web`.

@@ -39,7 +39,7 @@ pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<Socke
     let tables = daemon.dataplane.tables();
     match tables.role(port) {
         Some(Role::Remote) => return Some(SocketReason::OtherNode),
-        Some(Role::Host) => return None,
+        Some(Role::Host | Role::Lan) => return None,
         Some(Role::Endpoint) | None => {}
     }
     if !network.kind.has_addresses() {

@@ -140,6 +140,11 @@ pub fn fdb_add(daemon: &Daemon, change: &FdbChange) -> Result<(), Error> {
         let message = format!("{} is the registered address of container {owner}", change.mac);
         return Err(error(ErrorKind::Conflict, message));
     }
+    if network.has_parent() && !network.is_learning_lan() {
+        let message =
+            "a network with a parent interface accepts static entries only with vswitch.port-security=off";
+        return Err(error(ErrorKind::Conflict, message));
+    }
     daemon.fdb.add_static(network.vni, change.mac, interface.port).map_err(static_refused)
 }
 

@@ -32,7 +32,7 @@ pub fn network(view: View<'_>, settings: &Settings, network: &Network) -> api::N
         id: network.id.to_string(),
         created: rfc3339(network.created_at_ms),
         scope: if is_shared { "global" } else { "local" }.into(),
-        driver: network.external_driver().unwrap_or(driver_name(network.driver)).into(),
+        driver: network.driver_name().into(),
         enable_ipv4: network.pools.iter().any(|pool| pool.gateway.is_ipv4()),
         enable_ipv6: network.ipv6,
         ipam: ipam(network),
@@ -64,7 +64,7 @@ fn config_only(network: &Network, configuration: api::NetworkCreate) -> api::Net
         id: network.id.to_string(),
         created: rfc3339(network.created_at_ms),
         scope: "local".into(),
-        driver: network.external_driver().unwrap_or(driver_name(network.driver)).into(),
+        driver: network.driver_name().into(),
         enable_ipv4: true,
         enable_ipv6: configuration.ipv6,
         ipam: api::Ipam { driver: "default".into(), options: BTreeMap::new(), config: config.collect() },
@@ -88,7 +88,11 @@ fn ipam(network: &Network) -> api::Ipam {
         gateway: pool.gateway.to_string(),
         auxiliary_addresses: pool.aux_addresses.iter().map(|(k, v)| (k.clone(), v.to_string())).collect(),
     });
-    let driver = if network.kind.has_addresses() { "default" } else { "null" };
+    let driver = match network.kind.has_addresses() {
+        true if network.options.dhcp => "dhcp",
+        true => "default",
+        false => "null",
+    };
     api::Ipam { driver: driver.into(), options: BTreeMap::new(), config: config.collect() }
 }
 
@@ -158,16 +162,6 @@ fn prefix_len(network: &Network, v6: bool) -> Option<u8> {
         .map(|pool| pool.subnet)
         .find(|net| net.addr().is_ipv6() == v6)
         .map(|net| net.prefix_len())
-}
-
-/// Returns the name of a driver in the API.
-pub fn driver_name(driver: Driver) -> &'static str {
-    match driver {
-        Driver::Bridge => "bridge",
-        Driver::None => "null",
-        Driver::Host => "host",
-        Driver::Overlay => "overlay",
-    }
 }
 
 /// Returns a container's row in a listing.

@@ -11,6 +11,7 @@ use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, PortId, RequestId};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::config::Config;
 use crate::fabric::Fabric;
@@ -148,7 +149,9 @@ impl Daemon {
     /// Checks that `--require-encryption` does not keep this node's containers out of an overlay network.
     pub fn check_encryption(&self, network: &NetworkId) -> Result<(), Error> {
         let shared = self.cluster.state();
-        let is_refused = |network: &&Network| self.config.requires_encryption && !network.options.encrypted;
+        let is_refused = |network: &&Network| {
+            self.config.requires_encryption && network.encapsulation() == Some(Encapsulation::Vxlan)
+        };
         let Some(Network { name, .. }) = shared.network(network).filter(is_refused) else { return Ok(()) };
         let message = format!(
             "overlay network {name} is not encrypted, and vswitchd runs with --require-encryption: use a network that was \

@@ -79,7 +79,11 @@ pub fn decide<'t>(
             .and_then(|_| carry(tables, entry, frame))
             .unwrap_or_else(|| drop(Some(entry), reason));
     }
-    let source = match guard::check(&entry, frame.ethernet()) {
+    let checked = match entry.network.lan {
+        None => guard::check(&entry, frame.ethernet()),
+        Some(_) => guard::check_on_lan(&tables.outside, &entry, frame),
+    };
+    let source = match checked {
         Ok(source) => source,
         Err(Refusal::Drop(reason)) => return drop(Some(entry), reason),
         Err(Refusal::Defend(owner)) => {
@@ -195,7 +199,8 @@ fn find_receiver(
         let is_own = destination == frame.ethernet().source();
         if is_own { Some(entry.location()) } else { fdb.look_up(entry.vni, destination, now) }
     });
-    match location {
+    // Unknown unicast goes only to the LAN, and is never flooded from there: it may be the host's traffic for other machines.
+    match location.or_else(|| network.lan.as_ref()?.location) {
         Some(Location::Port(to)) if entry.port() == Some(to) => Verdict::Drop(DropReason::Hairpin),
         Some(Location::Port(to)) if tables.is_member(entry.vni, to) => give(tables, network, frame, to),
         Some(Location::Vtep(_)) if entry.port().is_none() => Verdict::Drop(DropReason::SplitHorizon),
@@ -276,7 +281,7 @@ fn answer(frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Option<Verdict> {
     {
         return Some(for_switch(Verdict::Gateway, entry));
     }
-    network.overlay.as_ref().filter(|_| entry.port().is_some())?;
+    network.overlay.as_ref().filter(|_| entry.port().is_some() && entry.port() != network.lan_port())?;
     neighbor::owner(network, target, frame.ethernet().source()).map(Verdict::Neighbor)
 }
 

@@ -33,6 +33,11 @@
 //! ([`GuardHeaders`](DropReason::GuardHeaders)) if it has too many headers, or if it is a first fragment that ends before the
 //! upper-layer header (RFC 7112). Fragmented neighbor discovery messages are dropped, as RFC 6980 requires of hosts.
 //!
+//! # LANs
+//! Machines behind a parent interface may use any unregistered address, act as servers, and route packets from any source. They
+//! may not use a container's MAC address or claim its IP address, and their probes reach the container itself. Containers in such
+//! a network may never use a [reserved address](crate::tables::Lan::reserves).
+//!
 //! # Tunnels
 //! Frames from other hosts pass the same checks. `Strict` applies only to local ports, because each cluster node checks its own
 //! ports, and addresses behind static remotes are never registered.
@@ -45,8 +50,9 @@ use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV
 use vswitch_proto::wire::neighbor::solicited;
 
 use crate::drops::DropReason;
+use crate::frame::Frame;
 use crate::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
-use crate::tables::{EntryPoint, Location, Network, Port, Side};
+use crate::tables::{EntryPoint, Location, Network, Outside, Port, Side};
 use layers::{Ipv6, Upper};
 
 pub(super) mod checksum;
@@ -57,6 +63,8 @@ mod layers;
 pub(super) enum Source {
     Registered,
     Unknown,
+    /// The sender is a machine on the LAN, whose address is not learned.
+    Lan,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -94,7 +102,21 @@ pub(super) fn check(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Sour
         Side::Port(_, port) => port.mac == frame.source() && is_from_port(port, frame),
         Side::Tunnel(vtep) => is_from_remote(entry.network, vtep, frame),
     };
-    if is_ordinary { Ok(Source::Registered) } else { check_claims(entry, frame) }
+    if is_ordinary { Ok(Source::Registered) } else { check_claims(None, entry, frame) }
+}
+
+/// Replaces [`check`] in a network that has a parent interface.
+pub(super) fn check_on_lan(
+    outside: &Outside,
+    entry: &EntryPoint<'_>,
+    frame: &Frame<'_>,
+) -> Result<Source, Refusal> {
+    // On the LAN, a tag would select another VLAN.
+    if frame.is_tagged() {
+        Err(DropReason::GuardLan.into())
+    } else {
+        check_claims(Some(outside), entry, frame.ethernet())
+    }
 }
 
 /// Returns whether a frame from a local port can skip the full check. This applies to IPv4 packets from the port's own address,
@@ -138,7 +160,11 @@ fn plain_ipv4_source(frame: &Ethernet<'_>) -> Option<Ipv4Addr> {
 }
 
 #[inline(never)]
-fn check_claims(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Source, Refusal> {
+fn check_claims(
+    outside: Option<&Outside>,
+    entry: &EntryPoint<'_>,
+    frame: &Ethernet<'_>,
+) -> Result<Source, Refusal> {
     let network = entry.network;
     let location = entry.location();
     let registered = match entry.side {
@@ -146,15 +172,29 @@ fn check_claims(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Source, 
         Side::Port(_, port) if port.mac == frame.source() => Some(location),
         _ => network.location(frame.source()),
     };
-    let source = if registered.is_some() { Source::Registered } else { Source::Unknown };
-    if network.security == PortSecurity::Off {
+    let is_port = entry.port().is_some();
+    let lan = network.lan.as_ref();
+    // The tunnel from the host with the parent interface also carries the frames of that host's containers.
+    let is_lan =
+        lan.is_some_and(|lan| lan.location == Some(location)) && (is_port || registered != Some(location));
+    let source = match registered {
+        _ if is_lan => Source::Lan,
+        Some(_) => Source::Registered,
+        None => Source::Unknown,
+    };
+    let is_open = network.security == PortSecurity::Off;
+    if is_open && lan.is_none() {
         return Ok(source);
     }
-    let is_host = entry.is_host();
-    let sender = Sender { network, mac: frame.source(), location, is_port: entry.port().is_some(), is_host };
+    let (mac, is_host) = (frame.source(), entry.is_host());
+    let sender = Sender { network, outside, mac, location, is_port, is_host, is_lan, is_open };
     match registered {
-        Some(location) if location != sender.location => return Err(DropReason::GuardMac.into()),
+        Some(at) if at != location && (is_lan || !is_open) => return Err(DropReason::GuardMac.into()),
         None if sender.is_confined() => return Err(DropReason::GuardUnleased.into()),
+        // The address might belong to a machine on the LAN, and replies to it would not reach the switch.
+        None if is_port && !is_lan && lan.is_some_and(|lan| !lan.is_learning) => {
+            return Err(DropReason::GuardLan.into());
+        }
         _ => {}
     }
     let (ethertype, packet) = layers::untagged(frame).ok_or(DropReason::GuardHeaders)?;
@@ -170,17 +210,23 @@ fn check_claims(entry: &EntryPoint<'_>, frame: &Ethernet<'_>) -> Result<Source, 
 /// The sender of a frame whose source MAC address has already passed port security.
 struct Sender<'t> {
     network: &'t Network,
+    /// The addresses of the nodes, if the network has a parent interface.
+    outside: Option<&'t Outside>,
     mac: MacAddr,
     location: Location,
     is_port: bool,
     /// Whether the sender is the host itself, which might be routing packets from other machines.
     is_host: bool,
+    /// Whether the sender is a machine on the LAN.
+    is_lan: bool,
+    /// Whether port security is off, so that only the reserved addresses of a LAN are protected.
+    is_open: bool,
 }
 
 impl Sender<'_> {
     /// Returns whether the sender is restricted to registered addresses.
     fn is_confined(&self) -> bool {
-        self.is_host || self.is_port && self.network.security == PortSecurity::Strict
+        self.is_host || self.is_port && !self.is_lan && self.network.security == PortSecurity::Strict
     }
 
     /// Returns the MAC address of the endpoint or gateway that owns an IP address.
@@ -206,8 +252,22 @@ impl Sender<'_> {
     }
 
     fn may_have_ip(&self, ip: IpAddr, reason: DropReason) -> Result<(), DropReason> {
+        if !self.is_lan
+            && self
+                .network
+                .lan
+                .as_ref()
+                .zip(self.outside)
+                .is_some_and(|(lan, outside)| lan.reserves(outside, ip))
+        {
+            return Err(DropReason::GuardLan);
+        }
+        if self.is_open || self.is_lan && reason == DropReason::GuardIp {
+            return Ok(());
+        }
         match self.owner(ip) {
             Some(owner) if owner == self.mac || self.is_here(owner) => Ok(()),
+            Some(_) if self.is_lan => Err(DropReason::AddressConflict),
             Some(_) => Err(reason),
             None if self.network.kind.has_addresses() && self.is_confined() && !ip.is_unspecified() => {
                 // A router may forward packets from addresses behind it, but may not claim them in ARP or neighbor discovery.
@@ -219,7 +279,7 @@ impl Sender<'_> {
     }
 
     fn may_have_mac(&self, mac: MacAddr, reason: DropReason) -> Result<(), DropReason> {
-        if mac == self.mac {
+        if mac == self.mac || self.is_open {
             return Ok(());
         }
         match self.network.location(mac) {
@@ -231,11 +291,16 @@ impl Sender<'_> {
         }
     }
 
-    /// Checks a duplicate address probe (ARP or neighbor discovery) for the IP address `target`. Probes from tunnels are
+    /// Returns whether the sender may act as a server even if the network's containers may not.
+    fn may_serve(&self) -> bool {
+        self.is_lan || self.is_open
+    }
+
+    /// Checks a duplicate address probe (ARP or neighbor discovery) for the IP address `target`. Probes from tunnels and LANs are
     /// forwarded, so that the endpoint that has the address replies itself.
     fn check_probe(&self, target: IpAddr, frame: &Ethernet<'_>, reason: DropReason) -> Result<(), Refusal> {
         let owner = self.network.neighbors.get(&target).copied();
-        match owner.filter(|owner| self.is_port && !self.is_here(*owner)) {
+        match owner.filter(|owner| self.is_port && !self.is_lan && !self.is_open && !self.is_here(*owner)) {
             None => Ok(()),
             Some(owner) if solicited(frame) == Some(target) => Err(Refusal::Defend(owner)),
             Some(_) => Err(reason.into()),
@@ -270,7 +335,11 @@ impl Sender<'_> {
 
     fn check_udp(&self, datagram: &[u8], dhcp_client_port: u16) -> Result<(), DropReason> {
         let is_for_client = datagram.get(2..4) == Some(&dhcp_client_port.to_be_bytes());
-        if is_for_client && !self.network.servers.dhcp { Err(DropReason::GuardDhcp) } else { Ok(()) }
+        if is_for_client && !self.network.servers.dhcp && !self.may_serve() {
+            Err(DropReason::GuardDhcp)
+        } else {
+            Ok(())
+        }
     }
 
     fn check_ipv6(&self, packet: &[u8], frame: &Ethernet<'_>) -> Result<(), Refusal> {
@@ -301,7 +370,7 @@ impl Sender<'_> {
         const REASON: DropReason = DropReason::GuardNd;
         let kind = message[0];
         let is_from_router = matches!(kind, ROUTER_ADVERTISEMENT | REDIRECT);
-        if is_from_router && !self.network.servers.router {
+        if is_from_router && !self.network.servers.router && !self.may_serve() {
             return Err(DropReason::GuardRouter.into());
         }
         if is_fragment {

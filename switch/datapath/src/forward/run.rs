@@ -40,10 +40,10 @@ impl<'t> Run<'t> {
         else {
             return None;
         };
-        // The filter for frames to and from the host looks at their contents.
-        let involves_host = entry.is_host() || entry.network.host == Some(to);
+        // Frames to and from the host, and all frames on a LAN, are subject to further checks of their contents.
+        let is_filtered = entry.is_host() || entry.network.host == Some(to) || entry.network.lan.is_some();
         let addresses = *frame.bytes().first_chunk()?;
-        (!involves_host).then_some(Run { to, entry, addresses, mtu: port.mtu as usize })
+        (!is_filtered).then_some(Run { to, entry, addresses, mtu: port.mtu as usize })
     }
 
     /// Returns true only if a later frame from the same port would get the same decision.

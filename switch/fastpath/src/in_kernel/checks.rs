@@ -78,6 +78,7 @@ fn case(check: Check) -> Option<(Port, Vec<u8>)> {
         Check::Extensions => from_ipv6(60, &[&[ICMPV6, 0, 1, 4, 0, 0, 0, 0][..], &advertisement()].concat()),
         Check::Mtu => from_ipv4(TCP, &vec![0; 1500 - 20 + 1]),
         Check::Tag | Check::Segments | Check::SegmentCount | Check::Vtep | Check::Host => return None,
+        Check::LanSource | Check::LanReceiver => return None,
         // These checks apply only to NAT.
         Check::FlowKey | Check::Gateway | Check::PathMtu => return None,
         Check::Ttl | Check::Uplink | Check::Expiry | Check::Keepalive => return None,
@@ -170,6 +171,7 @@ fn the_host_gets_by_the_fast_path_what_decide_would_give_it() {
                 is_slow: false,
                 host_guard: host_guard(&tables.outside),
                 other_end: None,
+                has_lan: false,
             };
             fabric.fast.set_ports(&[(PortId(RECEIVER), entry)]).unwrap();
             let to = fabric.ns.run(|| fabric.fast.test(PortId(SENDER), &frame)).unwrap();

@@ -116,7 +116,10 @@ impl Fabric {
         let interfaces = PortInterfaces { host_end: index(format!("v{id}")), tap: index(format!("t{id}")) };
         self.fast.attach_port(id, interfaces).unwrap();
         self.fast
-            .set_ports(&[(id, PortEntry { port, is_slow: false, host_guard: 0, other_end: None })])
+            .set_ports(&[(
+                id,
+                PortEntry { port, is_slow: false, host_guard: 0, other_end: None, has_lan: false },
+            )])
             .unwrap();
         self.containers.push(Container { ns, id, port });
         let ports: Vec<_> = self.containers.iter().map(|container| (container.id, container.port)).collect();

@@ -101,7 +101,10 @@ impl Dice {
                 ipv4: Some(v4(own)).filter(|_| !self.one_in(10)),
                 ipv6: Some(v6(own)).filter(|_| !self.one_in(10)),
             };
-            all.push((PortId(id), PortEntry { port, is_slow: self.one_in(12), host_guard: 0, other_end }));
+            all.push((
+                PortId(id),
+                PortEntry { port, is_slow: self.one_in(12), host_guard: 0, other_end, has_lan: false },
+            ));
         }
         let mut tables = tables(&all.iter().map(|(id, entry)| (*id, entry.port)).collect::<Vec<_>>());
         let own_ports = vec![self.one_of(&[1, 7946, 40_000, u16::MAX])];
@@ -401,7 +404,7 @@ fn a_source_is_accepted_from_its_own_tunnel_endpoint_only() {
     fast.attach_port(PortId(1), interfaces(&ns)[0]).unwrap();
     fast.set_ports(&[(
         PortId(1),
-        PortEntry { port: port(receiver), is_slow: false, host_guard: 0, other_end: None },
+        PortEntry { port: port(receiver), is_slow: false, host_guard: 0, other_end: None, has_lan: false },
     )])
     .unwrap();
     let remote = RemoteEndpoint { vtep: vtep(1).into(), ipv4: Some(sender.1), ipv6: None };

@@ -27,6 +27,7 @@ macro_rules! checks {
 checks! {
     Tag SourceMac Hairpin EtherType Options SourceIp Dhcp NeighborDiscovery Extensions Mtu Segments SegmentCount
     Vtep Host FlowKey Gateway PathMtu Ttl Uplink Expiry Keepalive PacketType ReceiverMac ErrorReceiver
+    LanSource LanReceiver
 }
 
 impl FastPath {

@@ -534,8 +534,13 @@ fn answers_reach_a_slow_port_and_its_end_is_noted() {
         let mut site = Site::without(None, is_ipv6);
         let Connection { container, remote, container_mac, .. } = site.connection;
         let answer = segment(container_mac, GATEWAY, [remote, container], ACK, b"");
-        let entry =
-            PortEntry { port: port(1, 100, 1500), is_slow: true, host_guard: ONLY_ANSWERS, other_end: None };
+        let entry = PortEntry {
+            port: port(1, 100, 1500),
+            is_slow: true,
+            host_guard: ONLY_ANSWERS,
+            other_end: None,
+            has_lan: false,
+        };
         site.fabric.fast.set_ports(&[(PortId(1), entry)]).unwrap();
         assert_eq!(site.send(&site.outgoing(ACK | FIN, b"question")), None, "a worker forwards it");
         let noted =

@@ -11,7 +11,9 @@ fn entries_that_the_kernel_does_not_have_are_found() {
     let mut fabric = Fabric::without(None);
     let own = port(1, 100, 1500);
     fabric.add(1, own);
-    let entry = |port| [(PortId(1), PortEntry { port, is_slow: false, host_guard: 0, other_end: None })];
+    let entry = |port| {
+        [(PortId(1), PortEntry { port, is_slow: false, host_guard: 0, other_end: None, has_lan: false })]
+    };
     assert_eq!(fabric.fast.find_outdated(&entry(own)).unwrap(), []);
     assert_eq!(fabric.fast.find_outdated(&entry(port(2, 100, 1500))).unwrap(), [PortId(1)]);
 

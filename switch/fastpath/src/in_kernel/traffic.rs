@@ -102,7 +102,7 @@ fn a_slow_port_is_reached_by_the_switch() {
     let (id, port) = (fabric.containers[1].id, fabric.containers[1].port);
     fabric
         .fast
-        .set_ports(&[(id, PortEntry { port, is_slow: true, host_guard: 0, other_end: None })])
+        .set_ports(&[(id, PortEntry { port, is_slow: true, host_guard: 0, other_end: None, has_lan: false })])
         .unwrap();
     let [first, second] = &fabric.containers[..] else { unreachable!() };
     transfer(first, second, second.ipv4().into(), 1_000_000);

@@ -22,7 +22,7 @@ fn ends(fabric: &Fabric, ids: [u32; 2]) -> [(PortId, PortEntry); 2] {
     let [one, two] = ids.map(PortId);
     [(one, two), (two, one)].map(|(id, other)| {
         let port = fabric.containers.iter().find(|container| container.id == id).unwrap().port;
-        (id, PortEntry { port, is_slow: false, host_guard: 0, other_end: Some(other) })
+        (id, PortEntry { port, is_slow: false, host_guard: 0, other_end: Some(other), has_lan: false })
     })
 }
 
@@ -89,7 +89,7 @@ fn far_wire(tunnel_mtu: u32) -> Fabric {
     let off = || std::fs::write("/proc/sys/net/ipv6/conf/all/disable_ipv6", "1").unwrap();
     first.ns.run(off).unwrap();
     let port = Port { mtu: tunnel_mtu, ..first.port };
-    let entry = PortEntry { port, is_slow: false, host_guard: 0, other_end: Some(FAR_END) };
+    let entry = PortEntry { port, is_slow: false, host_guard: 0, other_end: Some(FAR_END), has_lan: false };
     fabric.fast.set_ports(&[(PortId(1), entry)]).unwrap();
     let name = (port.vni, RemoteName::OtherEndOf(PortId(1)));
     let end = RemoteEndpoint { vtep: Ipv4Addr::new(10, 8, 0, 1).into(), ipv4: None, ipv6: None };

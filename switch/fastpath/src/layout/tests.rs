@@ -10,7 +10,8 @@ use zerocopy::IntoBytes;
 use super::*;
 use crate::first_packets::{Hold, RELEASED_TTL, UNTAGGED_SYN};
 use crate::in_kernel::mutation::{Check, TESTING};
-use crate::maps::{NAT_MAPS, PORT_MAPS};
+use crate::lan::LanMode;
+use crate::maps::{LAN_MAPS, NAT_MAPS, PORT_MAPS};
 use crate::{FAR_END, LOOPBACK, NAT_LINK, ONLY_ANSWERS, program};
 
 /// Returns the size of a C struct and the offset of each field, or the size of a C enum and the value of each constant. The
@@ -69,7 +70,7 @@ fn each_map_has_the_layout_that_its_name_stands_for() {
     const HASH: u32 = 1;
     const ARRAY: u32 = 2;
     const PER_CPU_ARRAY: u32 = 6;
-    let found = PORT_MAPS.iter().chain(&NAT_MAPS).map(|(declared, name)| {
+    let found = PORT_MAPS.iter().chain(&NAT_MAPS).chain(&LAN_MAPS).map(|(declared, name)| {
         let shape = program::object().unwrap().shape(declared).unwrap();
         (*name, [shape.kind, shape.flags, shape.key_bytes, shape.value_bytes, shape.entries])
     });
@@ -83,9 +84,10 @@ fn each_map_has_the_layout_that_its_name_stands_for() {
         ("vswitch_taken", [ARRAY, 0, 4, 4, 1]),
         ("vswitch_flows", [HASH, 1, 40, 4, 65_536]),
         ("vswitch_nat", [ARRAY, 1024, 4, 176, 32_768]),
+        ("vswitch_lan", [HASH, 1, 12, 4, 16_384]),
     ];
     assert_eq!(found.collect::<Vec<_>>(), expected);
-    assert_layout!(PortValue, "port", 60, slot 0, port 4, host_end 8, tap 12, network 16, mtu 20, mac 24,
+    assert_layout!(PortValue, "port", 60, slot 0, lan 2, port 4, host_end 8, tap 12, network 16, mtu 20, mac 24,
         host_guard 30, ipv4 32, vni 36, ipv6 40, wire 56);
     assert_layout!(EndpointKey, "endpoint_key", 12, vni 0, id 4, is_wire 10);
     assert_layout!(Counts, "counts", 32, sent_frames 0, sent_bytes 8, received_frames 16, received_bytes 24);
@@ -102,8 +104,9 @@ fn each_map_has_the_layout_that_its_name_stands_for() {
 
 #[test]
 fn c_and_rust_agree_on_the_data_outside_the_maps() {
-    assert_layout!(Settings, "settings", 4136, local_vtep 0, is_ipv6 16, vxlan_device 20, nat_link 24, hold 28,
-        omitted_check 32, tap_count 36, taps 40);
+    assert_layout!(Settings, "settings", 4160, local_vtep 0, is_ipv6 16, vxlan_device 20, nat_link 24, hold 28,
+        omitted_check 32, tap_count 36, taps 40, lan 4136);
+    assert_layout!(LanSettings, "lan_settings", 24, vni 0, mode 4, pair 8, parent 12, parent_mac 16, vlan 22);
     assert_layout!(ProbeRoute, "probe_route", 32, flow_hash 0, tunnel 4);
     assert_layout!(RecordHeader, "record_header", 16, socket 0, length 8, interface 12);
     let (size, prefix) = c_type("tunnel_prefix");
@@ -121,6 +124,10 @@ fn c_and_rust_agree_on_the_constants() {
         ("REPLIES_MAX", REPLIES_MAX),
         ("TRANSLATIONS_MAX", TRANSLATIONS_MAX),
         ("TUNNEL_TAPS_MAX", TUNNEL_TAPS_MAX as u32),
+        ("LAN_MEMBERS_MAX", LAN_MEMBERS_MAX),
+        ("LAN_MEMBER", LAN_MEMBER.into()),
+        ("LAN_PORT", LAN_PORT.into()),
+        ("LAN_KEY", LAN_KEY.into()),
         ("TUNNEL_SLOT", TUNNEL_SLOT),
         ("RELAY_FLAG", RELAY_FLAG),
         ("LOOPBACK", LOOPBACK),
@@ -142,6 +149,9 @@ fn c_and_rust_agree_on_the_constants() {
     let holds =
         ["HOLD_TAGGED", "HOLD_ALL", "HOLD_LOCAL", "HOLD_LOCAL_AND_TAGGED"].map(|name| c_type("hold").1[name]);
     assert_eq!(holds, [0, Hold::All as usize, Hold::Local as usize, Hold::LocalAndTagged as usize]);
+
+    let modes = ["LAN_REGISTERED", "LAN_LEARNING", "LAN_WIRE"].map(|name| c_type("lan_mode").1[name]);
+    assert_eq!(modes, [LanMode::Registered, LanMode::Learning, LanMode::Wire].map(|mode| mode as usize));
 
     let in_c = c_type("check").1.into_iter().map(|(name, value)| (name.replace('_', ""), value));
     let in_rust = Check::ALL.iter().map(|check| (format!("CHECK{check:?}").to_uppercase(), *check as usize));

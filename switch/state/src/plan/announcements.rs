@@ -28,6 +28,8 @@ pub struct Announcement {
 pub struct Moves {
     pub gone: Vec<Announcement>,
     pub come: Vec<Announcement>,
+    /// Addresses that this node must announce to a LAN, where any machine may have had them before.
+    pub on_lan: Vec<Announcement>,
 }
 
 /// Last MAC address of each IP address that currently has no owner.
@@ -52,6 +54,13 @@ pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
     let mut moves = Moves::default();
     let is_here = |vni: &Vni| known.networks.contains_key(vni);
     for (before, after) in changed_interfaces(old, new) {
+        // The lease of a local container is not announced, because it may still fail its ARP probe.
+        if let Some((endpoint, interface)) = after
+            && let Some(vni) =
+                new.network(&endpoint.network).filter(|n| n.has_parent()).map(|n| n.vni).filter(is_here)
+        {
+            moves.on_lan.extend(interface.addresses().map(|ip| Announcement { vni, ip, mac: interface.mac }));
+        }
         for (view, connected, to) in [(old, before, &mut moves.gone), (new, after, &mut moves.come)] {
             let Some((endpoint, interface)) = connected else { continue };
             let network = view.network(&endpoint.network).filter(|n| n.driver == Driver::Bridge);
@@ -63,6 +72,13 @@ pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
         return moves;
     }
     for change in new.shared.changed_leases(old.shared) {
+        if let Some(lease) = change.after.filter(|lease| change.before.is_none() && lease.node != new.me)
+            && let Some(network) =
+                new.shared.network(&lease.network).filter(|n| n.options.parent_node.is_some())
+        {
+            let (vni, mac) = (network.vni, lease.addresses.mac);
+            moves.on_lan.extend(lease.addresses.ips().map(|ip| Announcement { vni, ip, mac }));
+        }
         for (view, lease, to) in [(old, change.before, &mut moves.gone), (new, change.after, &mut moves.come)]
         {
             let Some(lease) = lease else { continue };

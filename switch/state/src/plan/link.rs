@@ -31,6 +31,9 @@ pub fn link_settings(view: View<'_>, network: &Network, container: &ContainerId)
 
 /// Whether the other end of a wire is missing, or its link or interface is down. Like a cable, the wire then has no carrier.
 fn is_cut(view: View<'_>, network: &Network, container: &ContainerId) -> bool {
+    if network.has_parent() {
+        return view.down_inside.contains(&network.parent_end());
+    }
     let is_down = |end: &Endpoint| {
         let attachment =
             view.local.container(&end.container).and_then(|container| container.attachment(&network.id));
@@ -65,7 +68,8 @@ fn touched(old: View<'_>, new: View<'_>) -> BTreeSet<ContainerId> {
     let mut networks: BTreeSet<NetworkId> =
         attachments.map(|attachment| attachment.network).chain(leases.map(|lease| lease.network)).collect();
     let flipped = old.down_inside.symmetric_difference(new.down_inside);
-    networks.extend(flipped.filter_map(|id| Some(new.local.endpoint(id)?.network)));
+    // An end that is not an endpoint is a parent interface, which has the ID of its network.
+    networks.extend(flipped.map(|id| new.local.endpoint(id).map_or(NetworkId(id.0), |end| end.network)));
     let is_wire = |id: &&NetworkId| new.network(id).is_some_and(|network| network.kind == NetworkKind::Wire);
     let ends = networks.iter().filter(is_wire).flat_map(|network| new.local.endpoints_in(network));
     changed.iter().map(|container| container.id).chain(ends.map(|endpoint| endpoint.container)).collect()

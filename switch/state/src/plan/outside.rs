@@ -49,7 +49,11 @@ pub fn outside(
     own_ports.extend(new.shared.nodes().map(|node| node.info.address.port()));
     own_ports.sort_unstable();
     own_ports.dedup();
-    let subnets = new.networks().flat_map(|network| network.pools.iter().map(|pool| pool.subnet));
+    // Containers in other networks reach a LAN as they would without a network on it.
+    let subnets = new
+        .networks()
+        .filter(|network| !network.has_parent())
+        .flat_map(|network| network.pools.iter().map(|pool| pool.subnet));
     let given = here.on_ports.iter().map(|(_, address)| *address);
     let outside = Outside {
         subnets: subnets.chain(given).collect(),

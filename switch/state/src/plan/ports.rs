@@ -54,7 +54,9 @@ pub(super) fn publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
     }
     let container = view.local.container(id).filter(|container| !container.ports.is_empty())?;
     let is_owned = container.owner().is_some();
-    let leads_out = |network| view.network(network).is_some_and(|network| is_owned || !network.internal);
+    let leads_out = |network| {
+        view.network(network).is_some_and(|network| !network.has_parent() && (is_owned || !network.internal))
+    };
     let (endpoint, interface) = view.interfaces_of(id).find(|(endpoint, _)| leads_out(&endpoint.network))?;
     let ports = container.ports.clone();
     Some(Action::Publish { container: *id, endpoint: endpoint.id, port: interface.port, ports })

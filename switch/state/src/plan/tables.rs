@@ -5,7 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use vswitch_proto::command::{Addresses, Driver};
-use vswitch_proto::id::{ContainerId, Name, NetworkId, NodeId, PortId};
+use vswitch_proto::id::{ContainerId, MacAddr, Name, NetworkId, NodeId, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::ports::far_services;
@@ -14,7 +14,7 @@ use crate::names::{Resolvable, resolvable, resolvable_one};
 use crate::shared::Node;
 use crate::{Interface, Network, gateway_mac};
 use vswitch_datapath::gateway::dns::HOST_NAMES;
-use vswitch_datapath::tables::{self, Map, Names, Overlay, Role, Set};
+use vswitch_datapath::tables::{self, Lan, Location, Map, Names, Overlay, Role, Set};
 
 mod guests;
 mod resolvers;
@@ -81,13 +81,14 @@ fn all_ports(table: &tables::Network) -> impl Iterator<Item = &PortId> {
     table.ports.iter().chain(table.overlay.iter().flat_map(|overlay| overlay.remote_ports.values()))
 }
 
-/// Whether a network needs a table on this node. An overlay network needs one only if it has local endpoints or cluster-wide
-/// published ports.
+/// Whether a network needs a table on this node. An overlay network needs one only if it has local endpoints, a LAN port on
+/// this node, or cluster-wide published ports.
 fn has_table(view: View<'_>, network: &Network) -> bool {
     match network.driver {
         Driver::Bridge => true,
         Driver::Overlay => {
             view.local.endpoints_in(&network.id).next().is_some()
+                || view.lan_port(network).is_some()
                 || view.shared.services().any(|(lease, _)| lease.network == network.id)
         }
         Driver::None | Driver::Host => false,
@@ -221,12 +222,12 @@ fn build(
     tables: &mut Tables,
 ) {
     let overlay = match network.driver {
-        Driver::Overlay => {
+        Driver::Overlay if network.encapsulation().is_some() => {
             // A node that is not a member has no leases, and therefore no ports.
             let Some(me) = view.shared.node(view.me) else { return };
             Some(overlay(view, network, me.info.vtep))
         }
-        Driver::Bridge | Driver::None | Driver::Host => None,
+        Driver::Bridge | Driver::Overlay | Driver::None | Driver::Host => None,
     };
     let gateway = gateway_mac(network).map(|mac| tables::Gateway {
         mac,
@@ -263,6 +264,7 @@ fn build(
         add_interface(&mut table, interface, port.role);
         tables.ports.insert(interface.port, port);
     }
+    add_lan(view, network, mtu, &mut table, &mut tables.ports);
     table.ports.sort_unstable();
     let mut remote_ports = table.overlay.as_mut().map(|overlay| &mut overlay.remote_ports);
     for (lease, service) in far_services(view).filter(|(lease, _)| lease.network == network.id) {
@@ -278,6 +280,28 @@ fn build(
     let is_served = remote_ports.is_some_and(|ports| !ports.is_empty());
     if table.overlay.is_none() || !table.ports.is_empty() || is_served {
         tables.networks.insert(network.vni, Arc::new(table));
+    }
+}
+
+/// Adds the LAN of a network that has a parent interface.
+fn add_lan(
+    view: View<'_>,
+    network: &Network,
+    mtu: u32,
+    table: &mut tables::Network,
+    ports: &mut Map<PortId, tables::Port>,
+) {
+    let location = view.lan_location(network);
+    let is_learning = network.is_learning_lan();
+    table.lan = network.has_parent().then(|| Lan { location, routers: gateways(network), is_learning });
+    let Some(port) = view.lan_port(network) else { return };
+    table.ports.push(port);
+    let (vni, mac) = (network.vni, MacAddr::ZERO);
+    ports.insert(port, tables::Port { role: Role::Lan, vni, mac, mtu, ipv4: None, ipv6: None });
+    if table.overlay.is_none() {
+        // Without tunnels, the containers of other nodes are on the LAN.
+        let remote = view.shared.leases_in(&network.id).filter(|lease| lease.node != view.me);
+        table.endpoints.extend(remote.map(|lease| (lease.addresses.mac, port)));
     }
 }
 
@@ -353,6 +377,9 @@ fn overlay(view: View<'_>, network: &Network, mine: IpAddr) -> Overlay {
     let mut static_vteps = network.options.static_vteps.clone();
     static_vteps.retain(|vtep| *vtep != mine);
     flood_vteps.extend(&static_vteps);
+    if let Some(Location::Vtep(vtep)) = view.lan_location(network) {
+        flood_vteps.insert(vtep);
+    }
     Overlay {
         vtep: mine,
         remotes,

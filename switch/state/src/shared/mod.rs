@@ -195,7 +195,7 @@ impl Shared {
             SharedChange::UpdateNode { node, info } => self.update_node(*node, info),
             SharedChange::SetRole { node, role } => self.set_role(*node, *role),
             SharedChange::RemoveNode { node } => self.remove_node(*node),
-            SharedChange::CreateNetwork(request) => self.create_network(request, at_ms),
+            SharedChange::CreateNetwork(request) => self.create_network(from, request, at_ms),
             SharedChange::RemoveNetwork { network } => self.remove_network(network),
             SharedChange::Reserve(request) => self.reserve(from, request),
             SharedChange::Release { endpoints } => self.release(from, endpoints),

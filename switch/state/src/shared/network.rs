@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use ipnet::IpNet;
-use vswitch_proto::command::options::OptionValues;
+use vswitch_proto::command::options::{Mistake, OptionValues, PARENT_NODE_OPTION};
 use vswitch_proto::command::{CreateNetwork, Driver};
 use vswitch_proto::id::{Name, NetworkId, NodeId, Vni};
 
@@ -16,6 +16,7 @@ use super::{Network, Rejected, Shared, SharedApplied};
 impl Shared {
     pub(super) fn create_network(
         &mut self,
+        from: NodeId,
         request: &CreateNetwork,
         at_ms: u64,
     ) -> Result<SharedApplied, Rejected> {
@@ -33,7 +34,14 @@ impl Shared {
         }
         options::check(&request.options, request.driver, request.kind, request.ipv6, self.level)?;
         let pools = ipam::pools(request, &subnets(self.networks()), &self.routed())?;
-        let asked = OptionValues::parse(&request.options).vni;
+        let OptionValues { vni: asked, parent_node, .. } = OptionValues::parse(&request.options);
+        // Otherwise any node could connect its containers to an interface of another node.
+        if let Some(node) =
+            parent_node.filter(|name| self.node(from).is_none_or(|node| node.info.name != *name))
+        {
+            let (option, value) = (PARENT_NODE_OPTION.into(), node.to_string());
+            return Err(Rejected::InvalidOption { option, value, mistake: Mistake::OtherNode });
+        }
         let vni = self.free_vni(asked)?;
         let network = Network::new(request, vni, pools, at_ms);
         network.check_routes()?;

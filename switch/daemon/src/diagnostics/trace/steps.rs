@@ -81,9 +81,11 @@ impl<'a> Steps<'a> {
         gateway.or_else(|| network.neighbors.get(&address).copied())
     }
 
-    /// Returns whether the port's network has no IP addresses managed by vswitch.
-    pub fn is_unaddressed(&self, port: PortId) -> bool {
-        self.tables.port(port).is_some_and(|(_, network)| !network.kind.has_addresses())
+    /// Returns whether the port's network may have IP addresses that vswitch does not know.
+    pub fn has_unknown_addresses(&self, port: PortId) -> bool {
+        self.tables
+            .port(port)
+            .is_some_and(|(_, network)| !network.kind.has_addresses() || network.lan.is_some())
     }
 
     /// Follows a frame from where it enters the switch. Returns the reason if it is not delivered.
@@ -111,7 +113,7 @@ impl<'a> Steps<'a> {
             };
             self.note("source", format!("{} is {source}", frame.ethernet().source()));
             if let Some(found) = way.found {
-                self.note("destination", self.found(found, frame.ethernet().destination()));
+                self.note("destination", self.found(found, entry, frame.ethernet().destination()));
             }
             if let Side::Port(port, settings) = entry.side {
                 let bytes = frame.packet_bytes();
@@ -236,7 +238,7 @@ impl<'a> Steps<'a> {
         }
     }
 
-    fn found(&self, found: Found, destination: MacAddr) -> String {
+    fn found(&self, found: Found, entry: &EntryPoint<'_>, destination: MacAddr) -> String {
         match found {
             Found::Gateway => format!("{destination} is the gateway"),
             Found::Registered(at) => format!("{destination} is registered for {}", self.location(at)),
@@ -246,6 +248,9 @@ impl<'a> Steps<'a> {
             }
             Found::OtherEnd => "not checked: a wire delivers every frame to its other end".into(),
             Found::Group => format!("{destination} is a broadcast or multicast address"),
+            Found::Nowhere if entry.network.lan.is_some() => {
+                format!("{destination} is not a container, so it is on the LAN")
+            }
             Found::Nowhere => format!("{destination} is unknown, so the frame is flooded"),
         }
     }
@@ -277,6 +282,7 @@ impl<'a> Steps<'a> {
                 Some(path) => path,
                 None => return slow(&format!("the receiver {}", device(*to))),
             },
+            (Some(Found::Nowhere), Outcome::Delivered(to)) if to.lan().is_some() => PortPath::Fast,
             (_, Outcome::Tunneled(_)) if entry.network.encapsulation == Encapsulation::Encrypted => {
                 return slow("the network is encrypted");
             }

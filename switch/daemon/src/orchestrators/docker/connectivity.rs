@@ -20,6 +20,7 @@ use crate::control::change::{Change, in_turn};
 use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::endpoints::owned::reclaim;
+use crate::endpoints::ports::check_not_on_lan;
 use crate::host::interface::docker::engine_namespace;
 use crate::host::ports::{Publisher, has_ipv6, reserve};
 use crate::shared::port_problems::Problem;
@@ -87,6 +88,7 @@ async fn replace_ports(
     let families = Families::of(options, &elsewhere);
     let requests = options.ports.iter().map(request).collect::<Result<Vec<_>, _>>()?;
     let requests: Vec<_> = requests.into_iter().filter_map(|request| families.limit(request)).collect();
+    check_not_on_lan(control.snapshot().view(), &requests, &held.attachments)?;
     let has_ipv6 = blocking(has_ipv6).await;
     if is_answered(&requests, &held.ports, has_ipv6) {
         return Ok(());

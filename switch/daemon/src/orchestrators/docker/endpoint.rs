@@ -20,6 +20,7 @@ use vswitch_proto::docker::{
 };
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
 
+use super::lan::DHCP_TIMEOUT;
 use super::leased::{in_time, is_leased};
 use super::wire::free_wire_end;
 use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_network};
@@ -28,6 +29,7 @@ use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::control::reconcile::is_attached;
+use crate::endpoints::lan;
 use crate::endpoints::owned::{self, reclaim};
 use crate::host::interface::docker::{interface_name, remove_qdisc_when_moved};
 use crate::shared::error;
@@ -45,18 +47,21 @@ pub async fn create(
     let control = &docker.control;
     let endpoint = container_of(&request.endpoint);
     let mut change = Change::new(control);
+    let mut wanted = None;
     // Docker may repeat the call, so the endpoint may already exist.
     if endpoint_in(control, &request.network, &request.endpoint)?.is_none() {
         // `free_wire_end` has its own timeout, so extend the deadline by the time that it takes.
         let begun = Instant::now();
         free_wire_end(docker, &request.network).await;
         lease_without_addresses(&mut change, &request, until + begun.elapsed()).await?;
+        wanted = Some(new_attachment(&mut change, &request).await?);
     }
     in_turn(change, Some(Subject::Container(endpoint)), move |turn| async move {
         let control = &turn.control;
         let is_new = endpoint_in(control, &request.network, &request.endpoint)?.is_none();
         if is_new {
-            let new = new_endpoint(&turn, &request)?;
+            let new =
+                new_endpoint(&turn, &request, wanted.ok_or_else(|| unknown_endpoint(&request.endpoint))?)?;
             take_from_forgotten(control, &new).await?;
             let undo = OwnedChange::Remove { endpoint };
             commit(control, turn.id, OwnedChange::Add(new), Some(undo.into())).await?;
@@ -147,12 +152,24 @@ fn v6(ip: IpAddr) -> Result<std::net::Ipv6Addr, Error> {
     }
 }
 
-fn new_endpoint(turn: &Turn, request: &docker::CreateEndpoint) -> Result<CreateContainer, Error> {
-    let unknown = || unknown_network(&request.network);
-    let state = turn.control.state();
-    let network = state.docker_network(&request.network).ok_or_else(unknown)?;
-    let attachment = attachment(network, request)?;
-    let new = match (network.scope, turn.endpoint(&network.network)) {
+/// Builds the attachment of a new endpoint. On a LAN, this obtains or probes its address.
+async fn new_attachment(
+    change: &mut Change<'_>,
+    request: &docker::CreateEndpoint,
+) -> Result<Attachment, Error> {
+    let state = change.control.state();
+    let network = state.docker_network(&request.network).ok_or_else(|| unknown_network(&request.network))?;
+    let mut attachment = attachment(network, request)?;
+    lan::assign(change, &provisional_name(&request.endpoint.short()), &mut attachment, DHCP_TIMEOUT).await?;
+    Ok(attachment)
+}
+
+fn new_endpoint(
+    turn: &Turn,
+    request: &docker::CreateEndpoint,
+    attachment: Attachment,
+) -> Result<CreateContainer, Error> {
+    let new = match (attachment.scope, turn.endpoint(&attachment.network)) {
         (Scope::Local, _) => NewEndpoint::from(request.endpoint),
         (Scope::Cluster, leased @ NewEndpoint { lease: Some(_), .. }) => leased,
         (Scope::Cluster, _) => reserved_endpoint(&turn.control, &attachment)?,

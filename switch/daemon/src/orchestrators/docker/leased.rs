@@ -21,9 +21,12 @@ use vswitch_proto::docker::{self, Answer, Pool};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
 use super::address::{PoolId, given};
+use super::lan::DHCP_TIMEOUT;
 use super::planned::Planned;
 use super::{Docker, conflict, invalid, provisional_name};
+use crate::control::change::Change;
 use crate::control::leases::{self, settle_soon};
+use crate::endpoints::lan;
 use crate::networks::reclaim::adjust;
 use crate::networks::{overlay, subnets};
 use crate::shared::{cluster_failed, error, random_bytes, random_request_id, rejected};
@@ -301,19 +304,30 @@ async fn lease_address(
     family(&reservation).ok_or_else(gone)
 }
 
-async fn reserve(docker: &Docker, attachment: Attachment, until: Instant) -> Result<Reservation, Error> {
+async fn reserve(
+    docker: &Docker,
+    mut attachment: Attachment,
+    mut until: Instant,
+) -> Result<Reservation, Error> {
     let endpoint = EndpointId(random_bytes());
     let network = attachment.network;
     docker.control.daemon.check_encryption(&network)?;
+    let container_name = provisional_name(&endpoint.short());
+    if docker.control.snapshot().shared.network(&network).is_some_and(Network::has_parent) {
+        // The LAN's DHCP server and ARP probes take longer than the cluster.
+        until += DHCP_TIMEOUT;
+        lan::assign(&mut Change::new(&docker.control), &container_name, &mut attachment, DHCP_TIMEOUT)
+            .await?;
+    }
     let _held = docker.control.leases.hold(endpoint);
     let request = Reserve {
         endpoint,
         // The container is not known yet.
         container: ContainerId(endpoint.0),
-        container_name: provisional_name(&endpoint.short()),
-        attachment,
+        container_name,
+        attachment: attachment.shared(),
     };
-    let reserved = async { leases::reserve(&docker.control, request).await.map_err(cluster_failed) };
+    let reserved = leases::reserve(&docker.control, request);
     let reservation = Reservation { endpoint, network, addresses: in_time(until, reserved).await? };
     adjust(&docker.control, DockerChange::Reserve(reservation)).await?;
     Ok(reservation)

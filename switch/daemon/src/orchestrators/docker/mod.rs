@@ -26,6 +26,7 @@ mod endpoint;
 mod engine;
 mod families;
 mod inventory;
+mod lan;
 mod leased;
 mod network;
 mod orphans;

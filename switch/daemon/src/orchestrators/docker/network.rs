@@ -17,7 +17,7 @@ use vswitch_proto::id::{Name, NetworkId};
 use super::address::{parse_name, take_subnets_from_forgotten};
 use super::leased::{ask, make_network, search_shared, settle_by, shared_network};
 use super::planned::Planned;
-use super::{Docker, invalid, provisional_name};
+use super::{Docker, invalid, lan, provisional_name};
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::order::Subject;
@@ -38,7 +38,7 @@ pub async fn create(
     }
     check_prefix_options(&request.options.generic).map_err(invalid)?;
     normalize_options(&mut request.options.generic);
-    let kind = take_kind(&mut request)?;
+    let mut kind = take_kind(&mut request)?;
     let bound = request.options.generic.get(NETWORK_OPTION).map(|name| parse_name(name)).transpose()?;
     let made = match &bound {
         Some(name) if kind.has_addresses() => make_network(docker, name, &request, until).await?,
@@ -46,7 +46,10 @@ pub async fn create(
             search_shared(docker, name, until).await?;
             None
         }
-        None => None,
+        None => {
+            kind = lan::complete_network(&docker.control, &mut request, kind).await?;
+            None
+        }
     };
     let done = create_here(docker, request, kind).await;
     let Some(name) = bound else { return done };

@@ -1,0 +1,255 @@
+//! Assigns the addresses of containers on a LAN, and keeps their DHCP leases.
+//!
+//! Other machines use the same subnet, so an address comes from the LAN's DHCP server or is probed before it is used.
+
+use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr};
+use std::time::Duration;
+
+use sha2::{Digest, Sha256};
+use tokio::time::sleep;
+use tokio_stream::StreamExt;
+use vswitch_netlink as netlink;
+use vswitch_proto::api::{Error, ErrorKind};
+use vswitch_proto::command::{Attachment, Command, Scope};
+use vswitch_proto::id::{MacAddr, Name};
+use vswitch_state::{Container, Network, State};
+
+use super::connect::attach;
+use crate::control::Control;
+use crate::control::change::{Change, in_turn};
+use crate::control::commit::commit;
+use crate::control::order::Subject;
+use crate::fabric::Fabric;
+use crate::host::lan::dhcp::Client;
+use crate::host::lan::{PROBED_MAX, no_free_address};
+use crate::shared::{blocking, cluster_failed, error};
+
+/// Interval between checks of the parent interfaces and the leases, if nothing changes.
+const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// Delay after a change, since more changes usually follow.
+const PAUSE: Duration = Duration::from_millis(20);
+
+/// Completes the MAC and IPv4 address of a new attachment of the container `name`, if the network is on a LAN. `limit` is the time
+/// that a DHCP server may take.
+///
+/// # Errors
+/// Fails if no address is available, or if a requested address belongs to another machine.
+pub async fn assign(
+    change: &mut Change<'_>,
+    name: &Name,
+    attachment: &mut Attachment,
+    limit: Duration,
+) -> Result<(), Error> {
+    let control = change.control;
+    let seen = control.snapshot();
+    let Some(network) = seen.view().network(&attachment.network).filter(|network| network.has_parent())
+    else {
+        return Ok(());
+    };
+    let lans = &control.host.lans;
+    let connected = lans.check(network.vni).await;
+    if let Some(mac) = attachment.mac {
+        check_mac(control, network, mac).await?;
+    }
+    let mac = *attachment
+        .mac
+        .get_or_insert_with(|| stable_mac(&seen.local, &control.daemon.cluster.name(), network, name));
+    attachment.ipv6.map_or(Ok(()), |ip| check_not_node(control, ip.into()))?;
+    match attachment.ipv4 {
+        _ if !network.kind.has_addresses() => {}
+        Some(ip) if lans.dhcp.holds((network.vni, mac), ip) => attachment.uses_dhcp = true,
+        Some(ip) => check_free(control, network, mac, ip).await?,
+        None if network.options.dhcp => {
+            let failed = |reason| {
+                error(
+                    ErrorKind::Failed,
+                    format!("{name} gets no address in network {}: {reason}", network.name),
+                )
+            };
+            connected.map_err(failed)?;
+            let ip = lans
+                .dhcp
+                .acquire((network.vni, mac), name, limit)
+                .await
+                .map_err(|fault| failed(fault.to_string()))?;
+            check_granted(control, network, ip)?;
+            (attachment.ipv4, attachment.uses_dhcp) = (Some(ip), true);
+        }
+        None if attachment.scope == Scope::Local => {
+            attachment.ipv4 = Some(choose(change, network, mac).await?)
+        }
+        // The cluster chooses the address whenever the container starts.
+        None => {}
+    }
+    Ok(())
+}
+
+/// Derives a locally administered MAC address from three names, so that a recreated container keeps its DHCP lease.
+fn stable_mac(state: &State, node: &Name, network: &Network, container: &Name) -> MacAddr {
+    // A renamed container keeps the address of its former name.
+    let taken: Vec<MacAddr> =
+        state.containers().filter_map(|other| other.attachment(&network.id)?.mac).collect();
+    let derive = |attempt: u32| {
+        let digest = Sha256::digest(format!("{node}/{}/{container}/{attempt}", network.name));
+        MacAddr([digest[0] & 0xfc | 0x02, digest[1], digest[2], digest[3], digest[4], digest[5]])
+    };
+    (0..).map(derive).find(|mac| !taken.contains(mac)).expect("there are fewer containers than attempts")
+}
+
+/// Checks that a requested MAC address is not that of the router or of a node, as far as the host's ARP cache knows them.
+async fn check_mac(control: &Control, network: &Network, mac: MacAddr) -> Result<(), Error> {
+    let cache = blocking(|| std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default()).await;
+    let tables = control.daemon.dataplane.tables();
+    let owner = cache.lines().find_map(|line| {
+        let &[ip, _, _, owner, ..] = line.split_whitespace().collect::<Vec<_>>().as_slice() else {
+            return None;
+        };
+        let is_reserved =
+            |ip: &Ipv4Addr| network.ipv4_gateway() == Some(*ip) || tables.outside.is_node((*ip).into());
+        ip.parse().ok().filter(|ip| owner.parse().ok() == Some(mac) && is_reserved(ip))
+    });
+    let message = |ip| {
+        format!("{mac} is the MAC address of {ip}, which is the router or a node: choose another address")
+    };
+    owner.map_or(Ok(()), |ip| Err(error(ErrorKind::Conflict, message(ip))))
+}
+
+/// Chooses the lowest address in a local network's range that no machine on the LAN has.
+async fn choose(change: &mut Change<'_>, network: &Network, mac: MacAddr) -> Result<Ipv4Addr, Error> {
+    let lans = &change.control.host.lans;
+    let tables = change.control.daemon.dataplane.tables();
+    let mut answered = BTreeSet::new();
+    while answered.len() < PROBED_MAX {
+        let Some(chosen) = lans.choose(network, |ip| answered.contains(&ip) || tables.outside.is_node(ip))
+        else {
+            break;
+        };
+        let IpAddr::V4(ip) = chosen.address else { break };
+        if lans.probe(network.vni, mac, ip).await.is_none() {
+            change.chosen.push(chosen);
+            return Ok(ip);
+        }
+        answered.insert(chosen.address);
+    }
+    Err(no_free_address())
+}
+
+fn check_not_node(control: &Control, ip: IpAddr) -> Result<(), Error> {
+    let message = || format!("{ip} is an address of this host or of another node: choose another address");
+    let is_node = control.daemon.dataplane.tables().outside.is_node(ip);
+    if is_node { Err(error(ErrorKind::Conflict, message())) } else { Ok(()) }
+}
+
+/// Checks that no machine on the LAN has an address that the user or a container engine has chosen.
+async fn check_free(control: &Control, network: &Network, mac: MacAddr, ip: Ipv4Addr) -> Result<(), Error> {
+    check_not_node(control, ip.into())?;
+    let Some(owner) = control.host.lans.probe(network.vni, mac, ip).await else { return Ok(()) };
+    let message = format!(
+        "the machine {owner} on the LAN of network {} already has the address {ip}: choose another address, or an --ip-range \
+         without it",
+        network.name
+    );
+    Err(error(ErrorKind::Conflict, message))
+}
+
+/// Checks that a container can use an address from the DHCP server.
+fn check_granted(control: &Control, network: &Network, ip: Ipv4Addr) -> Result<(), Error> {
+    if let Some(pool) = network.pool(false).filter(|pool| !pool.subnet.contains(&IpAddr::V4(ip))) {
+        let message = format!(
+            "the DHCP server assigned {ip}, which is outside the subnet {} of network {}: recreate the network with the LAN's subnet",
+            pool.subnet, network.name
+        );
+        return Err(error(ErrorKind::Conflict, message));
+    }
+    check_not_node(control, ip.into())
+}
+
+/// Follows the parent interfaces and renews the DHCP leases, for as long as the daemon runs.
+pub async fn keep(control: Control) {
+    let mut local = control.daemon.revisions();
+    let mut cluster = control.daemon.cluster.watch();
+    let mut links = None;
+    let mut had_lans = true;
+    loop {
+        local.mark_unchanged();
+        cluster.mark_unchanged();
+        let has_lans = control.snapshot().view().networks().any(Network::has_parent);
+        if has_lans || had_lans {
+            control.host.lans.update().await;
+            for client in control.host.lans.dhcp.take_due(control.snapshot().view()) {
+                tokio::spawn(renew(control.clone(), client));
+            }
+        }
+        had_lans = has_lans || control.daemon.fabric.as_ref().is_ok_and(Fabric::has_lans);
+        // Without notifications, a change of a parent is noticed at the next periodic check.
+        links = if has_lans { links.or_else(|| netlink::path_changes(|_| true).ok()) } else { None };
+        let link_change = async { links.as_mut()?.next().await };
+        tokio::select! {
+            changed = local.changed() => if changed.is_err() { return },
+            changed = cluster.changed() => if changed.is_err() { return },
+            Some(()) = link_change => {}
+            () = sleep(POLL_INTERVAL), if had_lans => {}
+        }
+        sleep(PAUSE).await;
+    }
+}
+
+async fn renew(control: Control, client: Client) {
+    let Client { name, address, .. } = &client;
+    match control.host.lans.dhcp.renew(&client).await {
+        Ok(granted) if granted == *address => {}
+        Ok(granted) => match change_address(&control, &client, granted).await {
+            Ok(()) => {
+                tracing::info!(container = %name, "the DHCP server changed the address from {address} to {granted}")
+            }
+            Err(error) => {
+                tracing::warn!(container = %name, "cannot change the address to {granted}: {}", error.message)
+            }
+        },
+        Err(error) => {
+            tracing::warn!(container = %name, "cannot renew the lease of {address}, which stays in use: {error}")
+        }
+    }
+}
+
+/// Disconnects a container and connects it again with the new address from the DHCP server.
+async fn change_address(control: &Control, client: &Client, address: Ipv4Addr) -> Result<(), Error> {
+    let &Client { container, network, .. } = client;
+    let seen = control.snapshot();
+    let (Some(found), Some(lan)) = (seen.local.container(&container), seen.view().network(&network)) else {
+        return Ok(());
+    };
+    let Some(old) = found.attachment(&network).filter(|old| old.ipv4 == Some(client.address)) else {
+        return Ok(());
+    };
+    if found.owner().is_some() || found.kind.runtime().is_some() {
+        return Err(error(ErrorKind::Conflict, "its container engine does not expect the address to change"));
+    }
+    check_granted(control, lan, address)?;
+    if old.scope == Scope::Cluster {
+        // Without a quorum, the container could not be connected again.
+        control.daemon.cluster.linearizable_read().await.map_err(cluster_failed)?;
+    }
+    control.host.lans.dhcp.keep(client.id);
+    let disconnect = Command::Disconnect { container, network };
+    let subject = Some(Subject::Container(container));
+    in_turn(Change::new(control), subject, move |turn| async move {
+        commit(&turn.control, turn.id, disconnect, None).await
+    })
+    .await?;
+    let changed = reconnect(control, found, Attachment { ipv4: Some(address), ..old.clone() }).await;
+    if changed.is_err() {
+        reconnect(control, found, old.clone()).await?;
+    }
+    changed
+}
+
+async fn reconnect(control: &Control, container: &Container, attachment: Attachment) -> Result<(), Error> {
+    let (mut change, id) = (Change::new(control), container.id);
+    if attachment.scope == Scope::Cluster && container.is_live() {
+        change.lease(id, &container.name, &attachment, None).await?;
+    }
+    let connect = move |turn| async move { attach(&turn, id, attachment).await.map(drop) };
+    in_turn(change, Some(Subject::Container(id)), connect).await
+}

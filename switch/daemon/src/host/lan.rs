@@ -1,0 +1,213 @@
+//! Keeps the networks that have a parent interface connected to their LANs, and talks to the machines there.
+//!
+//! A parent is followed by its name, so it may disappear, return with another index, or change its MAC address. While it is
+//! unusable, the network's containers still reach each other, and the fault is one of the node's problems.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, Ipv4Addr};
+use std::sync::{Arc, Mutex};
+
+use vswitch_fastpath::lan::LanMode;
+use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
+use vswitch_proto::command::NetworkKind;
+use vswitch_proto::id::{EndpointId, MacAddr, Vni};
+use vswitch_state::{Network, Snapshot, View};
+use vswitch_sys::lock;
+
+use crate::fabric::WantedLan;
+use crate::shared::{Daemon, blocking, error};
+use dhcp::Dhcp;
+use parent::{Parent, ParentError};
+
+pub mod dhcp;
+pub mod parent;
+mod probe;
+
+/// Maximum number of faults that the node's problem describes. The rest are only counted.
+const NAMED_MAX: usize = 3;
+
+/// Maximum number of addresses that are probed for one container.
+pub const PROBED_MAX: usize = 256;
+
+/// Returns the error for a container that gets no address because other machines have them.
+pub fn no_free_address() -> Error {
+    let message = "no address in the network's range is free on the LAN: remove containers, or recreate the network with an \
+        --ip-range that no other machine uses";
+    error(ErrorKind::Conflict, message)
+}
+
+/// The LANs of this host.
+pub struct Lans {
+    daemon: Arc<Daemon>,
+    pub dhcp: Dhcp,
+    /// The result of the last update. It is locked during an update.
+    known: Mutex<Known>,
+    /// Addresses that were chosen for changes in progress.
+    chosen: Mutex<BTreeSet<(Vni, IpAddr)>>,
+}
+
+#[derive(Default)]
+struct Known {
+    /// The reason why a network is not connected to its LAN.
+    faults: BTreeMap<Vni, String>,
+    /// The parent interfaces of wires that have no carrier.
+    down_ends: BTreeSet<EndpointId>,
+}
+
+/// Guard that keeps an address from being chosen for a second container before the first container's change is committed.
+pub struct ChosenAddress {
+    lans: Arc<Lans>,
+    network: Vni,
+    pub address: IpAddr,
+}
+
+impl Drop for ChosenAddress {
+    fn drop(&mut self) {
+        lock(&self.lans.chosen).remove(&(self.network, self.address));
+    }
+}
+
+impl Lans {
+    pub fn new(daemon: Arc<Daemon>) -> Lans {
+        Lans {
+            dhcp: Dhcp::new(Arc::clone(&daemon)),
+            daemon,
+            known: Mutex::default(),
+            chosen: Mutex::default(),
+        }
+    }
+
+    /// Makes the LAN ports and DHCP leases match the state and the host's interfaces, and reports the faults.
+    pub async fn update(self: &Arc<Self>) {
+        let lans = Arc::clone(self);
+        blocking(move || lans.update_now()).await;
+    }
+
+    fn update_now(&self) {
+        let daemon = &self.daemon;
+        let mut known = lock(&self.known);
+        let seen = daemon.snapshot();
+        let view = seen.view();
+        // Release leases first, because that needs the port of a network that may be about to go.
+        self.dhcp.release_unused(view);
+        let mut now = Known::default();
+        let mut wanted = Vec::new();
+        for (network, parent) in parents(view) {
+            let fault = match (&daemon.fabric, &parent) {
+                (Err(reason), _) => Some(ParentError::NoFastPath(reason.clone())),
+                (_, Ok(parent)) => parent.fault(),
+                (_, Err(error)) => Some(error.clone()),
+            };
+            now.down_ends.extend(
+                fault.as_ref().filter(|_| network.kind == NetworkKind::Wire).map(|_| network.parent_end()),
+            );
+            now.faults.extend(fault.map(|fault| (network.vni, fault.to_string())));
+            wanted.push(WantedLan {
+                vni: network.vni,
+                mode: mode(network),
+                mtu: daemon.settings().mtu_of(view, network),
+                is_promiscuous: parent.as_ref().is_ok_and(|parent| parent.interface.is_promiscuous),
+                parent: parent.ok().map(|parent| parent.link),
+            });
+        }
+        for (network, error) in
+            daemon.fabric.iter().flat_map(|fabric| fabric.set_lans(&wanted, &daemon.dataplane))
+        {
+            now.faults.entry(network).or_insert_with(|| error.to_string());
+        }
+        for end in known.down_ends.symmetric_difference(&now.down_ends) {
+            daemon.set_down_inside(*end, now.down_ends.contains(end));
+        }
+        self.report(&seen, &now.faults);
+        *known = now;
+    }
+
+    fn report(&self, seen: &Snapshot, faults: &BTreeMap<Vni, String>) {
+        let view = seen.view();
+        // A network of the cluster needs no parent interface on a node that does not use it.
+        let matters = |network: &&Network| {
+            let is_everywhere =
+                view.local.network(&network.id).is_none() && network.options.parent_node.is_none();
+            network.has_parent() && (!is_everywhere || view.local.endpoints_in(&network.id).next().is_some())
+        };
+        let describe = |network: &Network| {
+            let lost_node =
+                network.options.parent_node.as_ref().filter(|_| view.lan_location(network).is_none());
+            let lost_node =
+                lost_node.map(|node| format!("node {node} has left the cluster; add a node with that name"));
+            let fault = faults.get(&network.vni).cloned().or(lost_node)?;
+            Some(format!("network {} is not connected to its LAN: {fault}", network.name))
+        };
+        let mut all: Vec<String> = view.networks().filter(matters).filter_map(describe).collect();
+        all.extend(self.dhcp.faults(view));
+        if all.len() > NAMED_MAX {
+            let more = all.drain(NAMED_MAX..).count();
+            all.push(format!("and {more} more"));
+        }
+        let message = (!all.is_empty()).then(|| all.join("; "));
+        let problem = message.clone().map(|message| (Severity::Error, message));
+        if self.daemon.problems.set(ProblemArea::Lan, problem) {
+            message.inspect(|message| tracing::warn!("{message}"));
+        }
+    }
+
+    /// Makes sure that a network's LAN port is up to date. Returns the reason if frames cannot reach the LAN.
+    pub async fn check(self: &Arc<Self>, network: Vni) -> Result<(), String> {
+        let lans = Arc::clone(self);
+        let check = move || {
+            lans.update_now();
+            lock(&lans.known).faults.get(&network).cloned().map_or(Ok(()), Err)
+        };
+        blocking(check).await
+    }
+
+    /// Chooses the lowest free IPv4 address of a network's range, skipping those for which `is_taken` returns true.
+    pub fn choose(
+        self: &Arc<Self>,
+        network: &Network,
+        is_taken: impl Fn(IpAddr) -> bool,
+    ) -> Option<ChosenAddress> {
+        let mut chosen = lock(&self.chosen);
+        // Read the state under the lock. An address leaves `chosen` only after it has entered the state.
+        let used = self.daemon.state().addresses_in(&network.id);
+        let is_taken = |ip| chosen.contains(&(network.vni, ip)) || used.contains(&ip) || is_taken(ip);
+        let address = network.pool(false)?.lowest_free(is_taken)?;
+        chosen.insert((network.vni, address));
+        Some(ChosenAddress { lans: Arc::clone(self), network: network.vni, address })
+    }
+
+    /// Sends ARP probes for an address on behalf of the interface `mac`. Returns the MAC address of the machine that has the
+    /// address. Returns `None` if no machine answers, or if the LAN port is on another node.
+    pub async fn probe(&self, network: Vni, mac: MacAddr, address: Ipv4Addr) -> Option<MacAddr> {
+        let probe = move |daemon: &Daemon| {
+            let (namespace, interface) = daemon.fabric.as_ref().ok()?.lan_interface(network)?;
+            let found = probe::find_owner(namespace, interface, mac, address);
+            found.inspect_err(|error| tracing::warn!(%error, %address, "cannot send an ARP probe")).ok()?
+        };
+        self.daemon.blocking(probe).await
+    }
+}
+
+/// Returns the networks that have a LAN port on this node, each with its parent interface. If two networks claim the same VLAN of an
+/// interface, only the older one gets it. Otherwise they would be connected to each other.
+pub fn parents(view: View<'_>) -> Vec<(&Network, Result<Parent, ParentError>)> {
+    let mut networks: Vec<&Network> =
+        view.networks().filter(|network| view.lan_port(network).is_some()).collect();
+    networks.sort_by_key(|network| (network.created_at_ms, network.id));
+    let mut found = Vec::new();
+    for network in networks {
+        let name = network.options.parent.as_ref().expect("a network with a LAN port has a parent");
+        let parent =
+            Parent::find(name, network.kind).and_then(|parent| parent.check_free(&found).map(|()| parent));
+        found.push((network, parent));
+    }
+    found
+}
+
+fn mode(network: &Network) -> LanMode {
+    match network.kind {
+        NetworkKind::Wire => LanMode::Wire,
+        _ if network.is_learning_lan() => LanMode::Learning,
+        _ => LanMode::Registered,
+    }
+}
