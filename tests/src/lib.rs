@@ -77,6 +77,7 @@ pub mod http;
 pub mod hung;
 pub mod impairment;
 pub mod lab;
+pub mod lan;
 pub mod name_server;
 pub mod netns;
 pub mod node_settings;

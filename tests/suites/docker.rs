@@ -2,5 +2,5 @@
 //!
 //! All module names begin with `with_docker`, so that they can be excluded when Docker cannot run for lack of root.
 
-mod with_docker;
+pub mod with_docker;
 mod with_docker_of_any_version;

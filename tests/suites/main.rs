@@ -60,6 +60,7 @@ mod lab_links;
 mod lab_vms;
 mod labs;
 mod labs_over_hosts;
+mod lan;
 mod leases;
 mod like_veth;
 mod lost_interfaces;

@@ -49,6 +49,7 @@ pages! {
     backup: "docs/backup.md", Root;
     host: "docs/host.md", Root;
     impair: "docs/impair.md", Root;
+    lan_with_docker: "docs/lan.md", DockerOnLan;
     outbound: "docs/outbound.md", Root;
     vms: "docs/vms.md", Root;
     wires: "docs/wires.md", Root;

@@ -8,7 +8,7 @@ use std::{env, fs};
 
 use vswitch_datapath::forward::DropReason;
 use vswitch_proto::api::{Counter, GatewayStats, ImpairmentStats, PortCounters, TrafficStats, TunnelStats};
-use vswitch_proto::command::options::NetworkOption;
+use vswitch_proto::command::options::{NetworkOption, WithParent};
 use vswitch_proto::command::{Driver, NetworkKind};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab, binary};
@@ -168,6 +168,11 @@ fn options_of_networks_take_the_documented_values() {
     for (driver, name) in [(Driver::Bridge, "bridge"), (Driver::Overlay, "overlay")] {
         let mut accepted = BTreeSet::new();
         for option in NetworkOption::listed() {
+            // These options need a LAN, so the `lan` suite tests them.
+            if option.with_parent == WithParent::Only {
+                accepted.extend(option.supports(driver).then_some(option.name));
+                continue;
+            }
             for value in option.values {
                 let given = format!("{}={value}", option.name);
                 let created =

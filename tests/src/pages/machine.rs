@@ -19,6 +19,7 @@ use super::printed::Values;
 use super::{Step, Typed};
 use crate::ctl::NO_QUORUM;
 use crate::docker::{Docker, IMAGE_FILES, is_late};
+use crate::lan::{Lan, ROUTER};
 use crate::rootless::User;
 use crate::wait::{DEADLINE, eventually};
 use crate::{Cluster, Host, Lab};
@@ -105,6 +106,8 @@ pub enum Reader {
     User,
     /// Root with this distribution's Docker.
     Docker,
+    /// Like `Docker`, on machines whose interface `eth0` is on a LAN with a DHCP server.
+    DockerOnLan,
     /// Root with this distribution's Podman.
     Podman,
     /// Root with the Podman of Debian 13.
@@ -186,6 +189,11 @@ impl PageMachine {
         };
         let number = name.strip_prefix("host").and_then(|number| number.parse().ok());
         wire.connect(number.unwrap_or(100) - 1, &host);
+        if reader == Reader::DockerOnLan {
+            host.sh(&format!(
+                "ip link set u0 down; ip link set u0 name eth0 up; ip route add default via {ROUTER}"
+            ));
+        }
         if !name.is_empty() {
             host.sh(&format!("hostname {name}"));
         }
@@ -193,7 +201,9 @@ impl PageMachine {
         assert_eq!(installed.code, 0, "{installed:?}");
         let mut prefix = vec!["env".to_owned(), "HOME=/root".to_owned()];
         let place = match reader {
-            Reader::Docker => Place::Docker(Box::new(Docker::beside(Lab::without_daemon(host, &[])))),
+            Reader::Docker | Reader::DockerOnLan => {
+                Place::Docker(Box::new(Docker::beside(Lab::without_daemon(host, &[]))))
+            }
             _ => Place::Plain(host),
         };
         if matches!(reader, Reader::Podman | Reader::NewerPodman) {
@@ -253,20 +263,20 @@ pub struct Machines {
     values: Values,
     /// Whether a step has failed. Later steps are then likely to fail too, so they are not retried.
     has_failed: bool,
-    _wire: Cluster,
+    _lan: Lan,
 }
 
 impl Machines {
     /// Starts the machines that these steps need.
     pub fn new<'a>(steps: impl IntoIterator<Item = &'a Step>, reader: Reader) -> Machines {
-        let wire = Cluster::without_daemons();
+        let lan = if reader == Reader::DockerOnLan { Lan::new() } else { Lan::without_router() };
         let names = steps.into_iter().filter_map(|step| match step {
             Step::Type(typed) => Some(typed.host.as_str()),
             Step::Write { .. } => None,
         });
         let names: BTreeSet<&str> = names.collect();
         let all = thread::scope(|scope| {
-            let wire = &wire;
+            let wire = &lan.cluster;
             let start = |name: &'a str| (name, scope.spawn(move || PageMachine::new(wire, name, reader)));
             let starting: Vec<_> = names.into_iter().map(start).collect();
             let started = starting.into_iter().map(|(name, machine)| {
@@ -274,7 +284,7 @@ impl Machines {
             });
             started.collect()
         });
-        Machines { all, values: Values::default(), has_failed: false, _wire: wire }
+        Machines { all, values: Values::default(), has_failed: false, _lan: lan }
     }
 
     /// Performs one step of the page.

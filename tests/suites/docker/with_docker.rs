@@ -32,7 +32,7 @@ mod labs;
 #[path = "names.rs"]
 mod names;
 #[path = "options.rs"]
-mod options;
+pub mod options;
 #[path = "pools.rs"]
 mod pools;
 #[path = "ports.rs"]

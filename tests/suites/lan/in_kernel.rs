@@ -1,0 +1,415 @@
+//! The LAN of one host: addresses, port security, VLANs, wires and faults of the parent.
+
+use std::net::{IpAddr, Ipv4Addr};
+
+use vswitch_proto::id::MacAddr;
+use vswitch_tests::cluster::{self, address};
+use vswitch_tests::ctl::assert_says;
+use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::lan::{Lan, ROUTER, assert_multicast_arrives_once, exchange, mac_of, netns};
+use vswitch_tests::packet::{ETHERTYPE, Packet, frame, holds};
+use vswitch_tests::wait::wait_until;
+use vswitch_tests::{Host, Lab};
+
+mod engines;
+mod hosts;
+
+const RANGE: [&str; 2] = ["--subnet=10.8.0.0/24", "--ip-range=10.8.0.192/28"];
+
+fn create(lab: &Lab, arguments: &[&str]) {
+    lab.ok(&[&["network", "create", "-d", "macvlan"], arguments].concat());
+}
+
+/// Runs a command that must fail with one line that contains `text`.
+fn refuses(lab: &Lab, command: &str, text: &str) {
+    let output = lab.ctl(&command.split(' ').collect::<Vec<_>>());
+    assert!(
+        output.code != 0 && output.stderr.lines().count() == 1 && output.stderr.contains(text),
+        "{command}: {output:?}"
+    );
+}
+
+/// Waits until `doctor` reports all of these texts, or none of them.
+fn wait_for_doctor(lab: &Lab, texts: &[&str], is_expected: bool) {
+    let words = || lab.ctl(&["doctor"]).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+    wait_until(&format!("doctor says {texts:?}: {is_expected}"), words, |shown| {
+        texts.iter().all(|text| shown.contains(text) == is_expected)
+    });
+}
+
+/// Returns everything about a machine's interfaces that a network must restore.
+fn interfaces(host: &Host, parent: &str) -> String {
+    host.sh(&format!(
+        "ip -brief link | grep -v '^vswitch[0-9]'; ip -4 -brief address; ip -4 route
+         for hook in ingress egress; do tc filter show dev {parent} $hook | grep 'vswitch_\\(lan\\|host\\)' || true; done"
+    ))
+}
+
+/// Builds a UDP packet over IPv4 for the router. Its checksums are not valid, which port security does not check.
+fn packet(mac: MacAddr, source: Ipv4Addr, port: u16, marker: &[u8]) -> Vec<u8> {
+    let ip = [&[0x45, 0, 0, 46, 0, 0, 0, 0, 64, 17, 0, 0][..], &source.octets(), &ROUTER.octets()].concat();
+    let udp = [[0, 67], port.to_be_bytes(), [0, 26], [0, 0]].concat();
+    frame(MacAddr([2, 0, 0, 0, 0, 0xfe]), mac, 0x0800, &[&ip, &udp, marker].concat())
+}
+
+fn tagged(mut frame: Vec<u8>, vlan: u8) -> Vec<u8> {
+    frame.splice(12..12, [0x81, 0, 0, vlan]);
+    frame
+}
+
+#[test]
+fn the_host_its_containers_and_the_lan_reach_each_other() {
+    // The parent is a bridge, because a veth delivers all frames even without promiscuous mode.
+    let mut lan = Lan::new();
+    let host = lan.plug(0);
+    host.sh(&format!(
+        "ip address flush dev u0; ip link add br0 type bridge forward_delay 0; ip link set u0 master br0; ip link set br0 up
+         ip address add {}/24 dev br0; ip route add default via {ROUTER}; echo nameserver 127.0.0.53 >/tmp/resolv.conf
+         mount --bind /tmp/resolv.conf /etc/resolv.conf",
+        address(0)
+    ));
+    lan.cluster.labs.push(cluster::daemon(host, 0, &[]));
+    let lab = lan.host(0);
+    let before = interfaces(lab, "br0");
+    refuses(lab, "network create -d macvlan -o parent=u0 lan", "use -o parent=br0");
+    create(lab, &["-o", "parent=br0", "lan"]);
+    let [a, b] = ["a", "b"].map(|name| Endpoint::run(lab, name, "lan"));
+    let c = Endpoint::run(lab, "c", "bridge");
+    lan.wait_for_lease(&["a", &lab.address("a", "lan"), &lab.mac("a", "lan").to_string()], true);
+    let network = lab.inspect_network("lan");
+    assert_eq!((network.driver.as_str(), network.ipam.driver.as_str()), ("macvlan", "dhcp"));
+    assert_says(&lab.exec_ok("a", &["cat", "/etc/resolv.conf"]), &["nameserver 10.8.0.254"]);
+    lab.assert_reaches("a", "b");
+
+    let (router, own) = (netns(lan.router()), netns(lab));
+    for offloads in ["on", "off"] {
+        lab.sh(&format!("for name in u0 br0; do ethtool -K $name tx {offloads}; done >/dev/null"));
+        for other in [&router, &own, &b.netns(), &c.netns()] {
+            exchange(other, &a.netns(), a.ip(false));
+        }
+        exchange(&a.netns(), &router, ROUTER.into());
+        exchange(&a.netns(), &own, address(0).into());
+        exchange(&c.netns(), &router, ROUTER.into());
+    }
+    let trace = lab.ok(&["trace", "a", &ROUTER.to_string()]);
+    assert_says(&trace, &["delivered to the LAN on br0", "fast"]);
+    assert_multicast_arrives_once(&[
+        (a.netns(), a.ip(false)),
+        (b.netns(), b.ip(false)),
+        (own.clone(), address(0).into()),
+        (router.clone(), ROUTER.into()),
+    ]);
+    exchange(&a.netns(), &router, "fd08::fe".parse().unwrap());
+    assert_says(&lab.exec_ok("a", &["ip", "-6", "address"]), &["inet6 fd08:"]);
+
+    // An impaired container is on the slow path, and frames for it must not go to the LAN.
+    lab.ok(&["impair", "set", "b:eth0", "--delay=1ms"]);
+    exchange(&a.netns(), &b.netns(), b.ip(false));
+    exchange(&router, &b.netns(), b.ip(false));
+    lab.ok(&["verify"]);
+    wait_for_doctor(lab, &["overlaps", "LAN"], false);
+
+    lab.ok(&["rm", "-f", "a", "b", "c"]);
+    lab.ok(&["network", "rm", "lan"]);
+    lan.wait_for_lease(&["a"], false);
+    lab.sh("for name in u0 br0; do ethtool -K $name tx on; done >/dev/null");
+    assert_eq!(interfaces(lab, "br0"), before);
+}
+
+#[test]
+fn leases_outlast_the_daemon_and_follow_the_server() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let before = interfaces(lan.host(0), "u0");
+    create(lan.host(0), &["-o", "parent=u0", "lan"]);
+    let ip = Endpoint::run(lan.host(0), "a", "lan").ip(false);
+    let (mac, container) = (lan.host(0).mac("a", "lan"), lan.host(0).netns("a"));
+    lan.host(0).run_idle("fixed", &["--net=lan", "--ip=10.8.0.53"]);
+    exchange(&netns(lan.router()), &container, ip);
+
+    // The server loses its leases while no daemon runs. It then ignores requests to confirm an address.
+    lan.cluster.labs[0].kill9();
+    exchange(&netns(lan.router()), &container, ip);
+    lan.serve("10.8.0.100,10.8.0.149");
+    lan.cluster.labs[0].start();
+    lan.wait_for_lease(&["a", &ip.to_string()], true);
+    lan.wait_for_lease(&["fixed"], false);
+    lan.host(0).ok(&["rm", "-f", "a"]);
+    lan.wait_for_lease(&["a"], false);
+    assert_eq!(Endpoint::run(lan.host(0), "a", "lan").ip(false), ip);
+    assert_eq!(lan.host(0).mac("a", "lan"), mac);
+
+    lan.cluster.labs[0].kill9();
+    lan.serve("10.8.0.160,10.8.0.160");
+    lan.cluster.labs[0].start();
+    let lab = lan.host(0);
+    let look = || lab.exec("a", &["ip", "-4", "address"]).stdout;
+    wait_until("the container has its new address", look, |shown| shown.contains("10.8.0.160/24"));
+    lab.wait_until_reaches("a", &ROUTER.to_string());
+
+    // A daemon other than the one that set the promiscuous flag clears it.
+    lab.ok(&["rm", "-f", "a", "fixed"]);
+    lab.ok(&["network", "rm", "lan"]);
+    assert_eq!(interfaces(lab, "u0"), before);
+}
+
+#[test]
+fn a_silent_dhcp_server_is_reported() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    create(lab, &["-o", "parent=u0", "lan"]);
+    // The LAN's switch delivers unicast frames to one MAC address only.
+    let own = mac_of(lab, "u0");
+    lan.router().sh(&format!(
+        "bridge link set dev port0 learning off flood off; bridge fdb replace {own} dev port0 master static"
+    ));
+    refuses(lab, "run -d --name a --net lan sleep 1000", "no DHCP server answered");
+    assert_eq!(lab.names(), [""; 0]);
+    wait_for_doctor(lab, &["network lan: no DHCP server answered", "several MAC addresses"], true);
+    lan.router().sh("bridge link set dev port0 learning on flood on");
+    lab.run_idle("a", &["--net=lan"]);
+    wait_for_doctor(lab, &["DHCP"], false);
+}
+
+#[test]
+fn containers_never_take_the_addresses_of_other_machines() {
+    let mut lan = Lan::new();
+    (0..2).for_each(|_| lan.add_host(&[]));
+    lan.cluster.join_all();
+    let lab = lan.host(0);
+    lan.router().sh("ip address add 10.8.0.192/24 dev bridge0");
+    let cable = Packet::open(&netns(lan.router()), "port0");
+    for security in ["off", "registered"] {
+        create(
+            lab,
+            &[
+                RANGE[0],
+                RANGE[1],
+                "-o",
+                "parent=u0",
+                "-o",
+                &format!("vswitch.port-security={security}"),
+                "lan",
+            ],
+        );
+        let a = Endpoint::run(lab, "a", "lan");
+        let (own, mac) = (Ipv4Addr::new(10, 8, 0, 193), lab.mac("a", "lan"));
+        assert_eq!(a.ip(false), own);
+        let announcement =
+            [&[0, 1, 8, 0, 6, 4, 0, 1][..], &mac.0, &own.octets(), &[0; 6], &own.octets()].concat();
+        cable.drain_until(&announcement);
+
+        let socket = Packet::open(&a.netns(), "eth0");
+        let nested = MacAddr([2, 0, 0, 0, 9, 9]);
+        for forbidden in [ROUTER, address(0), address(1)] {
+            socket.send(&packet(mac, forbidden, 4789, b"<forbidden>")).unwrap();
+            let claim =
+                [&[0, 1, 8, 0, 6, 4, 0, 2][..], &mac.0, &forbidden.octets(), &[0; 10], b"<forbidden>"]
+                    .concat();
+            socket.send(&frame(MacAddr::BROADCAST, mac, 0x0806, &claim)).unwrap();
+        }
+        socket.send(&tagged(packet(mac, own, 9, b"<forbidden>"), 42)).unwrap();
+        socket.send(&packet(mac_of(lab, "u0"), own, 9, b"<forbidden>")).unwrap();
+        socket.send(&packet(mac, own, 68, b"<dhcp>")).unwrap();
+        socket.send(&packet(nested, own, 9, b"<nested>")).unwrap();
+        // This frame has an unregistered source address, so it follows the others through the worker.
+        socket.send(&packet(mac, Ipv4Addr::new(10, 8, 0, 77), 9, b"<last>")).unwrap();
+        let arrived = cable.drain_until(b"<last>");
+        let has = |marker: &[u8]| arrived.iter().any(|frame| holds(frame, marker));
+        assert_eq!(
+            [has(b"<forbidden>"), has(b"<dhcp>"), has(b"<nested>")],
+            [false, security == "off", security == "off"]
+        );
+        if security == "off" {
+            // The host's frames for other machines are copied to the switch, but must not reach the container.
+            let host = Packet::open(&netns(lab), "u0");
+            for (to, marker) in [(MacAddr([2; 6]), &b"<private>"[..]), (MacAddr::BROADCAST, b"<public>")] {
+                host.send(&frame(to, mac_of(lab, "u0"), ETHERTYPE, marker)).unwrap();
+            }
+            assert!(!socket.drain_until(b"<public>").iter().any(|frame| holds(frame, b"<private>")));
+            Packet::open(&netns(lan.router()), "bridge0")
+                .send(&frame(nested, MacAddr([2, 0, 0, 0, 0, 0xfe]), ETHERTYPE, b"<back>"))
+                .unwrap();
+            socket.drain_until(b"<back>");
+            lab.ok(&["rm", "-f", "a"]);
+            lab.ok(&["network", "rm", "lan"]);
+        }
+    }
+    for (ip, text) in [
+        ("10.8.0.1", "this host"),
+        ("10.8.0.2", "another node"),
+        ("10.8.0.192", "already has"),
+        ("10.8.0.254", "10.8.0.254"),
+    ] {
+        refuses(lab, &format!("run -d --net lan --ip {ip} sleep 1000"), text);
+    }
+    refuses(
+        lab,
+        &format!("run -d --net lan --mac-address {} sleep 1000", mac_of(lan.host(1), "u0")),
+        "10.8.0.2",
+    );
+    lan.router().sh(
+        "ip address add 10.8.0.193/24 dev bridge0; busybox ping -c 1 -W 1 -I 10.8.0.193 10.8.0.99 || true",
+    );
+    wait_for_doctor(lab, &["address_conflict from the LAN on u0", "10.8.0.193", "another address"], true);
+}
+
+#[test]
+fn each_vlan_is_a_network_of_its_own() {
+    let mut lan = Lan::new();
+    (0..2).for_each(|_| lan.add_host(&[]));
+    let lab = lan.host(0);
+    let before = interfaces(lab, "u0");
+    create(lab, &[RANGE[0], RANGE[1], "-o", "parent=u0", "lan"]);
+    for (index, range) in ["--ip-range=10.42.0.16/28", "--ip-range=10.42.0.32/28"].into_iter().enumerate() {
+        create(
+            lan.host(index),
+            &["--subnet=10.42.0.0/24", range, "-o", "parent=u0.42", "-o", "macvlan_mode=bridge", "iot"],
+        );
+    }
+    let (a, b, plain) = (
+        Endpoint::run(lab, "a", "iot"),
+        Endpoint::run(lan.host(1), "b", "iot"),
+        Endpoint::run(lab, "plain", "lan"),
+    );
+    exchange(&a.netns(), &b.netns(), b.ip(false));
+
+    let [in_a, in_plain] = [a, plain].map(|end| Packet::open(&end.netns(), "eth0"));
+    let cable = Packet::open(&netns(lan.router()), "port0");
+    cable.keep_tags();
+    let source = MacAddr([2, 0, 0, 0, 0, 0xfe]);
+    for destination in [MacAddr::BROADCAST, lab.mac("a", "iot"), lab.mac("plain", "lan")] {
+        cable.send(&tagged(frame(destination, source, ETHERTYPE, b"<43>"), 43)).unwrap();
+        cable.send(&tagged(frame(destination, source, ETHERTYPE, b"<42>"), 42)).unwrap();
+        cable.send(&frame(destination, source, ETHERTYPE, b"<untagged>")).unwrap();
+    }
+    let last = frame(MacAddr::BROADCAST, source, ETHERTYPE, b"<last>");
+    [tagged(last.clone(), 42), last].iter().for_each(|frame| cable.send(frame).unwrap());
+    let counts = |socket: &Packet| {
+        let frames = socket.drain_until(b"<last>");
+        [&b"<untagged>"[..], b"<42>", b"<43>"]
+            .map(|marker| frames.iter().filter(|frame| holds(frame, marker)).count())
+    };
+    assert_eq!([counts(&in_a), counts(&in_plain)], [[0, 2, 0], [2, 0, 0]]);
+    let sent = frame(MacAddr::BROADCAST, lab.mac("a", "iot"), ETHERTYPE, b"<out>");
+    in_a.send(&sent).unwrap();
+    assert!(cable.drain_until(b"<out>").contains(&tagged(sent, 42)));
+
+    // The parent stays promiscuous until its last network is removed.
+    lab.ok(&["rm", "-f", "a", "plain"]);
+    lab.ok(&["network", "rm", "lan"]);
+    assert_says(&lab.sh("ip link show u0"), &["PROMISC"]);
+    lab.ok(&["network", "prune", "-f"]);
+    wait_until("the parent is restored", || interfaces(lab, "u0"), |now| *now == before);
+}
+
+#[test]
+fn a_parent_is_followed_by_its_name() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    create(lab, &[RANGE[0], RANGE[1], "-o", "parent=u0", "lan"]);
+    let a = Endpoint::run(lab, "a", "lan");
+    lab.sh("ip link set u0 down");
+    wait_for_doctor(lab, &["network lan is not connected", "ip link set u0 up"], true);
+    lab.sh("ip link delete u0");
+    wait_for_doctor(lab, &["this host has no interface u0"], true);
+    assert_says(&lab.ctl(&["info"]).stderr, &["no interface u0"]);
+    lab.run_idle("b", &["--net=lan"]);
+    lab.assert_reaches("b", "a");
+
+    lan.cluster.connect(0, lab);
+    exchange(&netns(lan.router()), &a.netns(), a.ip(false));
+    lab.sh("ip link set u0 address 02:00:00:00:07:07");
+    exchange(&netns(lab), &a.netns(), a.ip(false));
+    // Other programs remove the filters and the veth pair.
+    for damage in ["tc qdisc delete dev u0 clsact", "ip link delete vswitch-lan0"] {
+        lab.sh(damage);
+        exchange(&netns(lan.router()), &a.netns(), a.ip(false));
+    }
+    wait_for_doctor(lab, &["network lan"], false);
+}
+
+#[test]
+fn mistakes_are_refused_by_name() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    lab.sh("ip link add old type veth peer name other; tc qdisc add dev old ingress");
+    lab.sh("ip link add link other name stacked type macvlan");
+    lab.ok(&["network", "create", "blue"]);
+    lab.ok(&["network", "connect", "blue", "host"]);
+    for (arguments, text) in [
+        ("-d macvlan", "add -o parent="),
+        ("-d macvlan -o parent=eth9", "no interface eth9"),
+        ("-d macvlan -o parent=u0.4095", "no interface u0.4095"),
+        ("-d macvlan -o parent=lo", "not an Ethernet interface"),
+        ("-d macvlan -o parent=vsw-blue", "would create a loop"),
+        ("-d macvlan -o parent=old", "ingress qdisc"),
+        ("-d macvlan -o parent=u0.7", "give --subnet"),
+        ("-d macvlan -o parent=u0 -o macvlan_mode=vepa", "bridge"),
+        ("-d macvlan -o parent=u0 -o vswitch.egress=off", "omit the option"),
+        ("-d macvlan -o parent=u0 -o com.docker.network.driver.mtu=9000", "at most 1500"),
+        ("-d macvlan -o parent=u0 --internal", "omit --internal"),
+        ("-d overlay -o parent=u0", "--scope swarm"),
+        ("--wire -o parent=u0", "10.8.0.1/24"),
+        ("--wire -o parent=other", "would cut off stacked"),
+        ("-o encrypted", "it needs -d overlay"),
+    ] {
+        refuses(lab, &format!("network create {arguments} lan"), text);
+    }
+    create(lab, &[RANGE[0], RANGE[1], "-o", "parent=u0", "lan"]);
+    refuses(lab, "network create -d macvlan -o parent=u0 second", "network lan already uses u0");
+    refuses(lab, "run -d --net lan -p 8080:80 sleep 1000", "its own address on the LAN");
+    refuses(lab, "network connect lan host", "parent interface");
+}
+
+#[test]
+fn an_interface_is_one_end_of_a_wire() {
+    let lab = Lab::new();
+    lab.sh(
+        "ip netns add dut; ip link add eth1 up type veth peer name far netns dut; ip -n dut link set far up",
+    );
+    let before = interfaces(&lab, "eth1");
+    lab.ok(&["network", "create", "--wire", "-o", "parent=eth1", "dut"]);
+    let a = Endpoint::run(&lab, "a", "dut");
+    refuses(&lab, "run -d --net dut sleep 1000", "wire");
+    refuses(
+        &lab,
+        "network create -d macvlan --subnet 10.42.0.0/24 -o parent=eth1.42 iot",
+        "network dut already uses eth1",
+    );
+    let device = lab.path("/run/netns/dut");
+    let [near, far, host] = [(a.netns(), "eth0"), (device.clone(), "far"), (netns(&lab), "eth1")]
+        .map(|(ns, name)| Packet::open(&ns, name));
+    // The kernel reports that the host's frame was dropped.
+    _ = host.send(&frame(MacAddr::BROADCAST, mac_of(&lab, "eth1"), ETHERTYPE, b"<wire><host>"));
+    let (lldp, source) = (MacAddr([0x01, 0x80, 0xc2, 0, 0, 14]), MacAddr([2, 0, 0, 0, 0, 9]));
+    let sent = [
+        frame(lldp, source, 0x88cc, b"<wire>"),
+        tagged(frame(source, source, ETHERTYPE, &[&b"<wire>"[..], &[7; 1494]].concat()), 5),
+        frame(mac_of(&lab, "eth1"), mac_of(&lab, "eth1"), ETHERTYPE, b"<wire><last>"),
+    ];
+    for (from, to) in [(&near, &far), (&far, &near)] {
+        to.keep_tags();
+        sent.iter().for_each(|frame| from.send(frame).unwrap());
+        let mut arrived = to.drain_until(b"<last>");
+        arrived.retain(|frame| holds(frame, b"<wire>"));
+        assert_eq!(arrived, sent);
+    }
+    lab.sh("ip -n dut address add 10.1.0.1/24 dev far");
+    lab.exec_ok("a", &["ip", "address", "add", "10.1.0.2/24", "dev", "eth0"]);
+    for (state, carrier) in [("down", "0\n"), ("up", "1\n")] {
+        lab.sh(&format!("ip -n dut link set far {state}"));
+        wait_until(
+            "the carrier follows",
+            || lab.exec_ok("a", &["cat", "/sys/class/net/eth0/carrier"]),
+            |shown| shown == carrier,
+        );
+    }
+    exchange(&a.netns(), &device, IpAddr::from([10, 1, 0, 1]));
+    lab.ok(&["rm", "-f", "a"]);
+    lab.ok(&["network", "rm", "dut"]);
+    assert_eq!(interfaces(&lab, "eth1"), before);
+}

@@ -1,0 +1,90 @@
+//! Networks with a parent interface, used through Docker, Podman and CNI.
+
+use std::fs;
+
+use serde_json::{Value, json};
+use vswitch_tests::cni::Pod;
+use vswitch_tests::ctl::assert_says;
+use vswitch_tests::docker::Docker;
+use vswitch_tests::lan::{Lan, ROUTER};
+use vswitch_tests::podman::Podman;
+use vswitch_tests::wait::wait_until;
+use vswitch_tests::{Host, Lab};
+
+use super::{RANGE, create, interfaces};
+use crate::docker::with_docker::options::{compose, composes};
+use crate::pages::root;
+
+#[test]
+fn containers_get_addresses_on_the_lan_with_docker() {
+    let lan = Lan::new();
+    let docker = Docker::beside(Lab::with(lan.plug(0), &["--docker-plugin", "--listen=10.8.0.1:7946"]));
+    let before = interfaces(&docker, "u0");
+    let dhcp = ["--ipam-driver=null", "-o", "parent=u0", "-o", "vswitch.dhcp=on"];
+    let range = [RANGE[0], RANGE[1], "--gateway=10.8.0.254", "-o", "parent=u0"];
+    let shared = [
+        RANGE[0],
+        "--ipam-driver=vswitch",
+        "--ipam-opt=vswitch.network=shared",
+        "-o",
+        "vswitch.network=shared",
+    ];
+    for (arguments, prefix) in [(&dhcp[..], "10.8.0.1"), (&range, "10.8.0.19"), (&shared, "10.8.0.1")] {
+        if arguments == shared {
+            create(&docker, &["--scope=swarm", "-o", "parent=u0", "shared"]);
+        }
+        docker.does(&[&["network", "create", "-d", "vswitch"], arguments, &["lan"]].concat());
+        docker.starts("web", &["--net=lan"]);
+        let address = docker.says("{{.NetworkSettings.Networks.lan.IPAddress}}", "web");
+        assert!(address.starts_with(prefix), "{address}");
+        docker.assert_pings("web", &ROUTER.to_string());
+        docker.sh(&format!("busybox ping -c 1 -W 60 {address}"));
+        lan.wait_for_lease(&["web", &address], arguments != range);
+        assert_says(
+            &docker.refuses(&["run", "--rm", "--net=lan", "-p", "8080:80", "busybox", "true"]),
+            &["own address on the LAN"],
+        );
+        docker.does(&["rm", "-f", "web"]);
+        lan.wait_for_lease(&["web"], false);
+        docker.does(&["network", "rm", "lan"]);
+    }
+    docker.ok_again(&["network", "rm", "shared"]);
+
+    let page = fs::read_to_string(root().join("docs/lan.md")).unwrap();
+    let file = page.split("```").nth(1).unwrap().trim_start_matches("yaml").replace("eth0", "u0");
+    composes(&docker, &file);
+    lan.wait_for_lease(&["02:00:00:00:08:01"], true);
+    compose(&docker, "down -t 0");
+    wait_until("the parent is restored", || interfaces(&docker, "u0"), |now| *now == before);
+}
+
+#[test]
+fn a_pod_gets_a_dhcp_address_through_cni() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    let pod = Pod::new(lab, "pod").with("subnet", Value::Null).with("driver", json!("macvlan"));
+    let pod = pod.with("options", json!({ "parent": "u0" }));
+    let result = pod.does(lab, "ADD");
+    let address = result["ips"][0]["address"].as_str().unwrap().trim_end_matches("/24");
+    assert_eq!(result["ips"][0]["gateway"], json!(ROUTER));
+    lan.wait_for_lease(&[address], true);
+    pod.run(lab, &format!("busybox ping -c 1 -W 60 {ROUTER}"));
+    pod.does(lab, "DEL");
+    lan.wait_for_lease(&[address], false);
+}
+
+#[test]
+fn a_container_gets_a_dhcp_address_with_podman() {
+    let Some(host) = Host::with_debian13() else { return };
+    let lan = Lan::new();
+    lan.cluster.connect(0, &host);
+    host.sh(&format!("ip route add default via {ROUTER}"));
+    let podman = Podman::beside(Lab::with(host, &[]), true);
+    podman.does(&["network", "create", "-d", "vswitch", "-o", "parent=u0", "lan"]);
+    podman.serves("web", &["--network=lan"]);
+    lan.wait_for_lease(&["web"], true);
+    podman.within("web", &["ping", "-c", "1", "-W", "60", &ROUTER.to_string()]);
+    podman.does(&["rm", "-f", "-t", "0", "web"]);
+    lan.wait_for_lease(&["web"], false);
+}

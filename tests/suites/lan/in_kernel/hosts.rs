@@ -1,0 +1,90 @@
+//! Networks with a parent interface that span the nodes of a cluster.
+
+use anyhow::ensure;
+use vswitch_tests::cluster::address;
+use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::lan::{Lan, ROUTER, assert_multicast_arrives_once, exchange, netns};
+use vswitch_tests::packet::{Packet, holds};
+use vswitch_tests::wait::eventually;
+
+use super::{RANGE, create, packet, refuses};
+
+/// Starts a container on each of the two nodes, and checks that they reach each other, both hosts and the router.
+fn connect(lan: &Lan) -> [Endpoint<'_>; 2] {
+    lan.cluster.wait_until_equal();
+    let ends = [(0, "a"), (1, "b")].map(|(index, name)| Endpoint::run(lan.host(index), name, "lan"));
+    lan.host(0).wait_until_reaches("a", "b");
+    for end in ends {
+        for other in
+            [netns(lan.router()), netns(lan.host(0)), netns(lan.host(1)), ends[0].netns(), ends[1].netns()]
+        {
+            exchange(&other, &end.netns(), end.ip(false));
+        }
+        exchange(&end.netns(), &netns(lan.router()), ROUTER.into());
+        end.lab.ok(&["verify"]);
+    }
+    let mut members = ends.map(|end| (end.netns(), end.ip(false))).to_vec();
+    members.extend([0, 1].map(|index| (netns(lan.host(index)), address(index).into())));
+    members.push((netns(lan.router()), ROUTER.into()));
+    assert_multicast_arrives_once(&members);
+    ends
+}
+
+#[test]
+fn a_macvlan_network_has_one_address_space_in_the_cluster() {
+    let mut lan = Lan::new();
+    (0..2).for_each(|_| lan.add_host(&[]));
+    lan.cluster.join_all();
+    lan.router().sh("ip address add 10.8.0.192/24 dev bridge0");
+    for addresses in [&RANGE[..], &[]] {
+        let cable = Packet::open(&netns(lan.router()), "port0");
+        create(lan.host(0), &[addresses, &["--scope=swarm", "-o", "parent=u0", "lan"]].concat());
+        let [a, b] = connect(&lan);
+        assert_eq!(lan.host(1).exec_ok("b", &["cat", "/sys/class/net/eth0/mtu"]), "1500\n");
+        refuses(
+            lan.host(1),
+            &format!("run -d --net lan --ip {} sleep 1000", a.ip(false)),
+            &a.ip(false).to_string(),
+        );
+        if addresses.is_empty() {
+            lan.wait_for_lease(&["b", &b.ip(false).to_string()], true);
+        } else {
+            assert_eq!([a, b].map(|end| end.ip(false).to_string()), ["10.8.0.193", "10.8.0.194"]);
+            let claim = [&a.lab.mac("a", "lan").0[..], &[10, 8, 0, 192]].concat();
+            assert!(
+                !cable.drain().iter().any(|frame| holds(frame, &claim)),
+                "an occupied address was announced"
+            );
+        }
+        [a, b].iter().for_each(|end| drop(end.lab.ok(&["rm", "-f", end.container])));
+        lan.host(0).ok_again(&["network", "rm", "lan"]);
+    }
+}
+
+#[test]
+fn an_overlay_network_is_bridged_at_one_node() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    // The other node needs neither the fast path nor a parent interface.
+    lan.add_host(&["--ports", "tap"]);
+    lan.cluster.join_all();
+    lan.host(0).ok(&["network", "create", "-d", "overlay", RANGE[0], RANGE[1], "-o", "parent=u0", "lan"]);
+    let [a, b] = connect(&lan);
+    assert!(!lan.host(1).sh("ip link").contains("PROMISC"));
+
+    // The node with the parent forwards frames even if it has no container, and checks those of other nodes.
+    a.lab.ok(&["rm", "-f", "a"]);
+    exchange(&netns(lan.router()), &b.netns(), b.ip(false));
+    lan.host(0).sh("ip address add 10.8.0.66/24 dev u0");
+    refuses(lan.host(0), "run -d --net lan --ip 10.8.0.1 sleep 1000", "this host");
+    let (socket, router) = (Packet::open(&b.netns(), "eth0"), Packet::open(&netns(lan.router()), "port0"));
+    let mac = b.lab.mac("b", "lan");
+    eventually("the host's new address is protected", || {
+        socket.send(&packet(mac, [10, 8, 0, 66].into(), 9, b"<new>"))?;
+        ensure!(lan.host(0).dropped("guard_lan") > 0);
+        Ok(())
+    });
+    socket.send(&packet(mac, address(0), 4789, b"<forbidden>")).unwrap();
+    socket.send(&packet(mac, [10, 8, 0, 77].into(), 9, b"<last>")).unwrap();
+    assert!(!router.drain_until(b"<last>").iter().any(|frame| holds(frame, b"<forbidden>")));
+}
