@@ -57,7 +57,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo test test-rootless test-kernels docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-vhost bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo test test-rootless test-kernels docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-lan bench-vhost bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
@@ -223,6 +223,11 @@ bench-encryption: ## compare encrypted networks with wireguard-go, Nebula and pl
 	@packaging/setup bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	PATH="/var/cache/vswitch/tunnels/usr/bin:$$PATH" $(RELEASE)/vswitch-perf encryption $(BENCH_ARGS)
+
+bench-lan: ## compare a network on the LAN with the kernel's macvlan driver (needs root; 2 minutes)
+	@packaging/setup bench
+	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
+	$(RELEASE)/vswitch-perf lan $(BENCH_ARGS)
 
 bench-vhost: ## compare vhost-user ports with Open vSwitch and DPDK (needs root; 2 minutes)
 	@packaging/setup bench dpdk

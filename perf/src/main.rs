@@ -10,6 +10,7 @@
 //! | [`captures`] | The effect of a packet capture on throughput |
 //! | [`encryption`] | An encrypted overlay network compared with other tunnels |
 //! | [`vhost`] | vhost-user ports compared with Open vSwitch and DPDK |
+//! | [`lan`] | A network with a parent interface compared with macvlan |
 //! | [`fairness`] | The effect of a container at full load on others |
 //! | [`impairments`] | The accuracy of configured delay, rate and loss |
 //! | [`mod@compare`] | Comparison of two runs |
@@ -37,6 +38,7 @@ mod encryption;
 mod fairness;
 mod impairments;
 mod lab;
+mod lan;
 mod machine;
 mod measure;
 mod metric;
@@ -92,6 +94,9 @@ enum Command {
     /// Measure the accuracy of delay, rate and loss, compared with VDE's wirefilter (needs root)
     #[command(after_help = "Example: vswitch-perf impairments --rounds 3")]
     Impairments(impairments::Impairments),
+    /// Compare a network that has a parent interface with the kernel's macvlan driver (needs root)
+    #[command(after_help = "Example: vswitch-perf lan --rounds 3")]
+    Lan(lan::Lan),
     /// Compare an encrypted overlay network with wireguard-go, Nebula and unencrypted VXLAN (needs root)
     #[command(after_help = "Example: vswitch-perf encryption --rounds 3")]
     Encryption(encryption::Encryption),
@@ -147,6 +152,10 @@ fn act(command: Command) -> anyhow::Result<bool> {
         Command::Fairness(args) => return fairness::run(&args),
         Command::Captures(args) => return captures::run(&args),
         Command::Impairments(args) => impairments::run(&args),
+        Command::Lan(args) => {
+            stop::watch()?;
+            return lan::run(&args);
+        }
         Command::Encryption(args) => {
             stop::watch()?;
             return encryption::run(&args);

@@ -10,8 +10,8 @@ use crate::results::Samples;
 pub mod alone;
 mod iperf;
 mod passage;
-mod rate;
-mod rtt;
+pub mod rate;
+pub mod rtt;
 pub mod tcp;
 
 pub use passage::Passage;

@@ -19,6 +19,7 @@ use crate::machine::{self, Received};
 mod bare;
 mod bridge;
 mod hosts;
+mod lan;
 mod macvlan;
 mod nebula;
 pub mod outside;
@@ -85,6 +86,16 @@ pub enum PeerKind {
     WireguardGo,
     /// Nebula between two hosts, with AES-GCM
     Nebula,
+    /// A container in a vswitch network with a parent interface, and a machine on the LAN
+    VswitchLan,
+    /// vswitch-lan in a network with `-o vswitch.fastpath=off`
+    VswitchLanSlow,
+    /// A container with a macvlan interface, and a machine on the LAN
+    MacvlanLan,
+    /// The host of vswitch-lan itself, and a machine on the LAN
+    VswitchLanHost,
+    /// A host without containers, and a machine on the LAN
+    LanHost,
     /// vswitch gateway to an external server, proxied through host sockets (`--gateway sockets`)
     VswitchGateway,
     /// vswitch gateway to an external server, offloaded to the kernel (`--gateway auto`)
@@ -126,6 +137,9 @@ impl PeerKind {
                 | PeerKind::VswitchVxlanVeth
                 | PeerKind::VswitchVxlanVethSeg
                 | PeerKind::VswitchEncrypted
+                | PeerKind::VswitchLan
+                | PeerKind::VswitchLanSlow
+                | PeerKind::VswitchLanHost
                 | PeerKind::VswitchGateway
                 | PeerKind::VswitchGatewayKernel
         ) || self.is_rootless()
@@ -149,20 +163,25 @@ impl PeerKind {
         matches!(self, PeerKind::WireguardGo | PeerKind::Nebula)
     }
 
+    /// Whether the second station is a machine on the host's LAN.
+    pub const fn is_lan(self) -> bool {
+        PeerKind::VswitchLan as u8 <= self as u8 && self as u8 <= PeerKind::LanHost as u8
+    }
+
     /// Whether this peer supports published ports.
     pub const fn leads_in(self) -> bool {
         self.is_gateway() && !matches!(self, PeerKind::Slirp)
     }
 
-    /// Whether `run` measures this peer for docs/performance.md. The encrypted peers have [their own benchmark](crate::encryption),
-    /// and the others exist to compare versions and settings.
+    /// Whether `run` measures this peer for docs/performance.md. The [encrypted](crate::encryption) and the
+    /// [LAN](crate::lan) peers have benchmarks of their own, and the others exist to compare versions and settings.
     pub const fn is_published(self) -> bool {
         let is_variant = matches!(
             self,
             PeerKind::Bare | PeerKind::VswitchEpoll | PeerKind::VswitchVethSlow | PeerKind::VswitchBigTcp
         );
         let is_encrypted = matches!(self, PeerKind::VswitchEncrypted) || self.is_ip_tunnel();
-        !is_variant && !is_encrypted && !self.is_rootless()
+        !is_variant && !is_encrypted && !self.is_lan() && !self.is_rootless()
     }
 
     /// Returns the vswitch variant to compare with this peer, or `None` for the default variant.
@@ -385,6 +404,7 @@ fn start(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow
         PeerKind::VswitchEncrypted => hosts::set_up_encrypted(lab, dir, setting),
         PeerKind::WireguardGo => wireguard::set_up(lab, dir, wire),
         PeerKind::Nebula => nebula::set_up(lab, dir, wire),
+        _ if kind.is_lan() => lan::set_up(kind, lab, dir, setting),
         _ => outside::set_up(kind, lab, dir, setting),
     }
 }

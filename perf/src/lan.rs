@@ -1,0 +1,96 @@
+//! Compares a network that has a parent interface with the kernel's macvlan driver, and measures its effect on the host's own traffic.
+//!
+//! The peers are measured in interleaved rounds, as in [`crate::run`], and each ratio compares two samples of the same round.
+
+use std::path::PathBuf;
+
+use crate::measure::{rate, rtt, tcp};
+use crate::metric::{Better, Metric};
+use crate::peers::Peer;
+use crate::peers::PeerKind::{self, LanHost, MacvlanLan, VswitchLan, VswitchLanHost, VswitchLanSlow};
+use crate::record::Record;
+use crate::report::table::Table;
+use crate::report::{number, publish};
+use crate::results::{Results, Samples, Suite};
+use crate::{run, stop};
+
+const PEERS: [PeerKind; 5] = [MacvlanLan, VswitchLan, VswitchLanSlow, LanHost, VswitchLanHost];
+
+/// The ratios to report: title, metric, peer, baseline and goal.
+const RATIOS: [(&str, Metric, PeerKind, PeerKind, f64); 5] = [
+    ("TCP throughput, to macvlan", Metric::TcpOne, VswitchLan, MacvlanLan, 0.9),
+    ("64-byte frames per second, to macvlan", Metric::Rate64, VswitchLan, MacvlanLan, 0.8),
+    ("Round-trip time, to macvlan", Metric::RttP50, VswitchLan, MacvlanLan, 1.3),
+    ("TCP throughput on the slow path, to macvlan", Metric::TcpOne, VswitchLanSlow, MacvlanLan, 0.4),
+    (
+        "The host's own TCP throughput, to a host without vswitch",
+        Metric::TcpOne,
+        VswitchLanHost,
+        LanHost,
+        0.95,
+    ),
+];
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Lan {
+    /// Number of samples per result
+    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: u32,
+    /// Directory in which the results are stored for `publish` and `compare`
+    #[arg(long, default_value = "bench-out")]
+    out: PathBuf,
+    /// Directory that contains vswitchd and vswitchctl [default: the directory of vswitch-perf]
+    #[arg(long)]
+    bin_dir: Option<PathBuf>,
+}
+
+/// Measures all peers and prints the table as Markdown. Returns whether every measurement succeeded and met its goal.
+pub fn run(args: &Lan) -> anyhow::Result<bool> {
+    let mut record = Record::begin(Suite::Quick, args.out.join("lan.json"))?;
+    let mut peers = run::set_up(&PEERS, &run::setting(args.bin_dir.as_deref())?, None, &mut record)?;
+    for round in 0..args.rounds {
+        for at in run::order(peers.len(), round as usize) {
+            let step = format!("round {} of {}, {}", round + 1, args.rounds, peers[at].kind);
+            eprintln!("{step}");
+            stop::check()?;
+            let taken = record.taking.take(|samples| measure(&mut peers[at], samples));
+            record.note(taken, &step)?;
+        }
+        record.save()?;
+    }
+    let (table, meets_goals) = ratios(&record.results);
+    let text = table.to_markdown() + "\n" + &publish::machine(&record.results);
+    print!("{text}");
+    publish::save_markdown(&text, &args.out, "lan")?;
+    Ok(record.is_complete() && meets_goals)
+}
+
+fn measure(peer: &mut Peer, samples: &mut Samples) -> anyhow::Result<()> {
+    peer.warm()?;
+    tcp::measure(peer, 1, 1, samples)?;
+    if matches!(peer.kind, MacvlanLan | VswitchLan) {
+        rate::saturated(peer, samples)?;
+        rtt::measure(peer, samples)?;
+    }
+    Ok(())
+}
+
+/// Builds the table of ratios, and returns whether all measured ratios meet their goals.
+fn ratios(results: &Results) -> (Table, bool) {
+    let mut table = Table::new(["Ratio", "Median (range)", "Goal"]);
+    let mut meets_goals = true;
+    for (title, metric, peer, baseline, goal) in RATIOS {
+        let Some(ratio) = results.ratio(metric, peer, baseline) else { continue };
+        let (bound, is_met) = match metric.spec().better {
+            Better::Higher => ("at least", ratio.median >= goal),
+            Better::Lower => ("at most", ratio.median <= goal),
+        };
+        meets_goals &= is_met;
+        table.push([
+            title.to_owned(),
+            number::ratio(&ratio),
+            format!("{bound} {goal}{}", if is_met { "" } else { " (missed)" }),
+        ]);
+    }
+    (table, meets_goals)
+}
