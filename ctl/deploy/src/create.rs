@@ -153,12 +153,17 @@ impl Creator {
         // complete them.
         let checksums = network.is_overlay.then(|| (CHECKSUMS_OPTION.into(), "on".into()));
         let encrypted = network.is_encrypted.then(|| (ENCRYPTED_OPTION.into(), "true".into()));
+        let parent = network.parent.as_ref().map(|parent| ("parent".into(), parent.to_string()));
         let mtu = network.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string()));
         let request = NetworkCreate {
-            driver: network.is_overlay.then(|| "overlay".into()),
+            driver: network
+                .is_overlay
+                .then_some("overlay")
+                .or(parent.as_ref().map(|_| "macvlan"))
+                .map(String::from),
             wire: network.is_wire,
             ipam_driver: (!network.is_wire).then(|| "null".into()),
-            options: mtu.into_iter().chain(checksums).chain(encrypted).collect(),
+            options: mtu.into_iter().chain(checksums).chain(encrypted).chain(parent).collect(),
             labels: own.into_iter().chain(file).collect(),
             ..NetworkCreate::named(name.clone())
         };

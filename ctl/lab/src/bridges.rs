@@ -32,7 +32,10 @@ pub fn replace(
     for Link { ends, .. } in &*links {
         for (index, end) in ends.iter().enumerate().filter(|(_, end)| is_bridge(&end.node)) {
             let is_simple = ends.get(index ^ 1).is_some_and(|other| {
-                !is_bridge(&other.node) && neighbors.insert((&end.node, &other.node)) && end.netem.is_none()
+                !is_bridge(&other.node)
+                    && !other.is_lan(nodes)
+                    && neighbors.insert((&end.node, &other.node))
+                    && end.netem.is_none()
             });
             if !is_simple && !replaced.contains_key(&end.node) {
                 replaced.insert(end.node.clone(), linux_bridge(&nodes[&end.node], places)?);

@@ -175,6 +175,10 @@ impl Lab {
                 (extras.flags.first().map_or("", String::as_str), !extras.flags.is_empty()),
                 ("startup-delay", startup.delay_s > 0),
                 ("netem", self.links_of(name).values().any(|end| end.netem.is_some())),
+                (
+                    "macvlan",
+                    self.links_of(name).keys().any(|network| self.networks[*network].parent.is_some()),
+                ),
                 ("wait-for", startup.healthy_round.or(startup.exit_round).is_some()),
             ];
             keys.into_iter().find(|(_, is_used)| *is_used).map(|(key, _)| format!("{key} for node {name}"))

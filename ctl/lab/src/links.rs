@@ -1,5 +1,6 @@
 //! Links between nodes. Each link becomes a separate point-to-point network (a wire), except that all links to the same bridge
-//! form one network. A dummy link is a bridge with a single interface, which therefore has a carrier.
+//! form one network. A dummy link is a bridge with a single interface, which therefore has a carrier. All `macvlan` links
+//! to the same host interface form one network too.
 
 use std::collections::{BTreeMap, BTreeSet};
 
@@ -19,6 +20,9 @@ use crate::{Place, Problem, vm};
 /// Default MTU of a link.
 const MTU: u32 = 9500;
 
+/// The node name that refers to the LAN of a host interface in links, unless the file defines a node with this name.
+const MACVLAN: &str = "macvlan";
+
 /// The smallest MTU of IPv4 (RFC 791 section 3.2).
 pub(crate) const MTU_MIN: u32 = 68;
 /// The largest MTU of a TAP device.
@@ -36,6 +40,9 @@ pub struct Network {
     /// Whether the network spans hosts and encrypts its traffic between them.
     #[serde(default)]
     pub is_encrypted: bool,
+    /// The host interface whose LAN the network is connected to.
+    #[serde(default)]
+    pub parent: Option<InterfaceName>,
     /// The remote host that all endpoints are on. `None` if any endpoint is local or the endpoints are on several hosts.
     pub host: Option<HostName>,
     /// The connected interfaces, by node name.
@@ -59,19 +66,21 @@ impl Network {
             mtu: None,
             is_overlay: false,
             is_encrypted: false,
+            parent: None,
             host: None,
             ends: BTreeMap::new(),
         }
     }
 
-    /// Determines which hosts the network is on. A single-host network without a configured MTU gets the default MTU.
+    /// Determines which hosts the network is on. A single-host network without a configured MTU gets the default MTU,
+    /// or that of its parent interface.
     fn settle(&mut self, nodes: &BTreeMap<String, Node>) {
         let mut hosts = self.ends.keys().filter_map(|node| nodes.get(node)).map(|node| &node.host);
         if let Some(first) = hosts.next() {
             self.is_overlay = hosts.any(|host| host != first);
             self.host = first.clone().filter(|_| !self.is_overlay);
         }
-        if !self.is_overlay {
+        if !self.is_overlay && self.parent.is_none() {
             let mtu = self.mtu.unwrap_or(MTU);
             self.mtu = Some(if self.is_wire { mtu } else { mtu.min(MTU) });
         }
@@ -81,6 +90,7 @@ impl Network {
     pub fn summary(&self) -> String {
         let mtu = self.mtu.map(|mtu| format!(" {mtu}")).unwrap_or_default();
         let kind = if self.is_wire { "wire" } else { "bridge" };
+        let kind = if self.parent.is_some() { MACVLAN } else { kind };
         let encrypted = if self.is_encrypted { " encrypted" } else { "" };
         format!("{kind}{mtu}{encrypted}{}", if self.is_overlay { OVERLAY } else { "" })
     }
@@ -101,6 +111,11 @@ pub struct Endpoint {
 }
 
 impl Endpoint {
+    /// Whether this end is the LAN of a host interface.
+    pub fn is_lan(&self, nodes: &BTreeMap<String, Node>) -> bool {
+        self.node == MACVLAN && !nodes.contains_key(MACVLAN)
+    }
+
     /// Returns the interface's MAC address in the lab named `lab`.
     pub fn mac(&self, lab: &Name) -> MacAddr {
         self.mac.unwrap_or_else(|| default_mac(&format!("{lab} {} {}", self.node, self.interface)))
@@ -152,11 +167,15 @@ pub fn networks(
     }
     let mut taken = BTreeSet::new();
     for Link { place, mtu, ends } in links {
-        for Endpoint { place, node, interface, .. } in &ends {
+        for Endpoint { place, node, interface, .. } in ends.iter().filter(|end| !end.is_lan(nodes)) {
             check(nodes, node, interface, *place)?;
             if !taken.insert((node.clone(), interface.clone())) {
                 return Err(Problem::at(*place, format!("{node}:{interface} is used in two links")));
             }
+        }
+        if let Some(lan) = ends.iter().position(|end| end.is_lan(nodes)) {
+            add_to_lan(&mut networks, lab, nodes, &ends[lan], ends.get(lan ^ 1), mtu)?;
+            continue;
         }
         let (bridges, mut ends): (Vec<_>, Vec<_>) =
             ends.iter().partition(|end| nodes[&end.node].kind == Kind::Bridge);
@@ -194,6 +213,36 @@ pub fn networks(
     Ok(networks)
 }
 
+/// Adds the `other` end of a `macvlan` link to the network of the host interface that `lan` names.
+fn add_to_lan(
+    networks: &mut BTreeMap<Name, Network>,
+    lab: &Name,
+    nodes: &BTreeMap<String, Node>,
+    lan: &Endpoint,
+    other: Option<&Endpoint>,
+    mtu: Option<u32>,
+) -> Result<(), Problem> {
+    let no = |reason: &str| Err(Problem::at(lan.place, format!("{MACVLAN}:{} {reason}", lan.interface)));
+    let Some(other) = other.filter(|end| !end.is_lan(nodes)) else { return no("must be linked to a node") };
+    let parent = Some(lan.end(lab)?.1.interface);
+    let name = named(format!("{lab}-{MACVLAN}.{}", lan.interface), lan.place)?;
+    let network =
+        networks.entry(name).or_insert_with(|| Network { parent: parent.clone(), ..Network::new(false) });
+    network.mtu = [network.mtu, mtu].into_iter().flatten().min();
+    let (node, end) = other.end(lab)?;
+    if lan.netem.is_some() {
+        no("cannot be impaired; set netem on the node's end of the link")
+    } else if network.parent != parent {
+        no("needs a network name that a bridge already uses; rename that bridge")
+    } else if network.ends.keys().any(|known| nodes[known].host != nodes[&node].host) {
+        no("cannot be linked to nodes on different hosts")
+    } else if network.ends.insert(node, end).is_some() {
+        no("cannot have two links to the same node")
+    } else {
+        Ok(())
+    }
+}
+
 /// Derives a stable MAC address for an interface. A recreated node keeps its address, so its neighbors can reach it immediately.
 pub(crate) fn default_mac(interface: &str) -> MacAddr {
     let digest = Sha256::digest(interface);
@@ -220,7 +269,7 @@ fn check(nodes: &BTreeMap<String, Node>, name: &str, interface: &str, place: Pla
     let no = |reason: String| Err(Problem::at(place, reason));
     let Some(node) = nodes.get(name) else {
         return match name {
-            "macvlan" | "mgmt-net" => no(format!("links of type {name} are not supported; use veth")),
+            "mgmt-net" => no(format!("links of type {name} are not supported; use veth")),
             _ => no(format!("there is no node '{name}', but a link refers to it")),
         };
     };
@@ -266,10 +315,10 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
         entries.iter().find(|entry| entry.key == "type")
     {
         kind = text.to_lowercase();
-        if !matches!(kind.as_str(), "veth" | "dummy" | "host") {
+        if !matches!(kind.as_str(), "veth" | "dummy" | HOST | MACVLAN) {
             return Err(Problem::at(
                 *place,
-                format!("links of type {text} are not supported; use veth, dummy or host"),
+                format!("links of type {text} are not supported; use veth, dummy, host or macvlan"),
             ));
         }
     }
@@ -280,8 +329,13 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
                 ends = endpoints.map(|end| endpoint(end, warnings)).collect::<Result<Vec<_>, _>>()?;
             }
             "endpoint" if kind != "veth" => ends.insert(0, endpoint(value, warnings)?),
-            "host-interface" if kind == "host" => {
-                let value = Value::Text(format!("{HOST}:{}", value.into_text("host-interface of a link")?));
+            "mode" if kind == MACVLAN => {
+                if value.into_text("the mode of a link")? != "bridge" {
+                    return Err(Problem::at(place, "macvlan links support only the mode bridge"));
+                }
+            }
+            "host-interface" if kind == HOST || kind == MACVLAN => {
+                let value = Value::Text(format!("{kind}:{}", value.into_text("host-interface of a link")?));
                 ends.push(endpoint(Yaml { place, value }, warnings)?);
             }
             "netem" => impairments = Some(value),

@@ -221,6 +221,7 @@ fn a_bridge_is_a_node_only_if_it_cannot_be_a_network() {
         ("endpoints: ['a:e2', 'two:p1'], netem: [{loss: 1}]", ""),
         ("endpoints: ['a:e2', 'two:p1'], netem: {loss: 1}", "two"),
         ("type: dummy, endpoint: 'two:p1'", "two"),
+        ("type: macvlan, endpoint: 'two:p1', host-interface: eno1", "two"),
     ] {
         let lab = lab(&format!(
             "name: x\ntopology: {{defaults: {{image: frr}}, nodes: {{a: {{}}, one: {{kind: bridge}}, two: {{kind: bridge}}}}, \
@@ -388,7 +389,16 @@ fn impossible_links_are_refused_by_name() {
             "invalid delay '5' in netem",
         ),
         (with("a: {}, b: {}", "{endpoints: ['a:e1', 'b:e1'], netem: {jitter: 5ms}}"), "netem: "),
-        (link("a:eth1", "macvlan:eno1"), "type macvlan"),
+        (link("a:eth1", "mgmt-net:a1"), "type mgmt-net"),
+        (link("macvlan:eno1", "macvlan:eno2"), "macvlan:eno1 must be linked to a node"),
+        (with("a: {}", "{type: macvlan, mode: vepa}"), "only the mode bridge"),
+        (
+            with(
+                "a: {}, b: {host: h2}",
+                "{endpoints: ['a:e1', 'macvlan:e']}, {endpoints: ['b:e1', 'macvlan:e']}",
+            ),
+            "on different hosts",
+        ),
         (with("a: {}", "{type: vxlan, endpoint: {}}"), "links of type vxlan"),
         (with("a: {}, b: {}", "{endpoints: ['a:eth1', 'b:eth1'], mtu: 10}"), "the MTU '10'"),
         (with("a: {}, b: {}", "{endpoints: ['a:eth1']}"), "a link must have two endpoints, not 1"),
