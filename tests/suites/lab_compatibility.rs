@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::wait_until;
-use vswitch_tests::{Host, Lab};
+use vswitch_tests::{Cluster, Host, Lab};
 
 const FILE: &str = "/tmp/x.clab.yml";
 
@@ -209,4 +209,28 @@ fn nodes_wait_for_each_other_and_have_their_names_and_variables() {
     }
     assert_says(&lab.exec_ok("clab-x-app", &["cat", "/etc/resolv.conf"]), &["search lab.example", "ndots:2"]);
     lab.assert_reaches("clab-x-app", "store.example");
+}
+
+mod in_kernel {
+    use super::*;
+
+    #[test]
+    fn macvlan_links_lead_to_the_lan_of_a_host_interface() {
+        let cluster = Cluster::unjoined(1);
+        let lab = &cluster.labs[0];
+        lab.sh("ip link set u0 mtu 1400");
+        cluster.fabric().sh("ip address add 192.0.2.9/24 dev bridge0");
+        let nodes =
+            "a: {exec: [ip addr add 192.0.2.1/24 dev eth1]}, b: {exec: [ip addr add 192.0.2.2/24 dev eth1]}";
+        let links = "{endpoints: ['a:eth1', 'macvlan:u0']}, \
+                     {type: macvlan, endpoint: {node: b, interface: eth1}, host-interface: u0, mode: bridge}";
+        write(lab, nodes, links);
+        lab.ok(&["lab", "up", "--strict", FILE]);
+        lab.wait_until_reaches("clab-x-a", "192.0.2.9");
+        lab.wait_until_reaches("clab-x-b", "192.0.2.1");
+        assert_eq!(lab.exec_ok("clab-x-b", &["cat", "/sys/class/net/eth1/mtu"]), "1400\n");
+        assert_eq!(lab.ctl(&["lab", "up", FILE]).stderr, "");
+        lab.ok(&["lab", "down", FILE]);
+        assert!(!lab.ok(&["network", "ls"]).contains("macvlan"));
+    }
 }
