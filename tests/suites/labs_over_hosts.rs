@@ -218,6 +218,23 @@ fn a_start_over_hosts_that_is_cut_short_leaves_no_trace() {
     assert_eq!(nodes(second).lines().count(), 1);
 }
 
+/// Hides the protocol revision in the greeting of the second host, which then counts as an older version. `/tmp/away` must be the
+/// stand-in for ssh.
+fn assert_older_host_runs_what_it_supports(first: &Host, ssh: &Ssh<'_>) {
+    fs::write(first.path("/tmp/ssh"), "#!/bin/sh\n/tmp/away \"$@\" | sed -u 's/\"revision\":[0-9]*,//'\n")
+        .unwrap();
+    write(first, &SLOW.replace("a: {", "a: {startup-delay: 1, "));
+    let up = ssh.ctl(&["lab", "up", FILE]);
+    assert!(up.code == 0 && up.stderr.contains("warning: host host1 has an older vswitchctl"), "{up:?}");
+    write(first, &SLOW.replace("b: {", "b: {startup-delay: 1, "));
+    let refused = ssh.ctl(&["lab", "up", FILE]);
+    assert!(
+        refused.code == 4 && refused.stderr.contains("not support startup-delay for node b"),
+        "{refused:?}"
+    );
+    write(first, SLOW);
+}
+
 #[test]
 fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
     let cluster = Cluster::joined(2);
@@ -271,19 +288,7 @@ fn hosts_of_a_lab_may_get_other_names_have_other_labs_and_be_away() {
         ssh_does(script);
         assert_says(&ssh.ctl(&["lab", "up", FILE]).stderr, &[told]);
     }
-    // A host with the first revision of the protocol runs the lab, unless its node has a setting that it would ignore.
-    fs::write(first.path("/tmp/ssh"), "#!/bin/sh\n/tmp/away \"$@\" | sed -u 's/\"revision\":[0-9]*,//'\n")
-        .unwrap();
-    write(first, &SLOW.replace("a: {", "a: {startup-delay: 1, "));
-    let up = ssh.ctl(&["lab", "up", FILE]);
-    assert!(up.code == 0 && up.stderr.contains("warning: host host1 has an older vswitchctl"), "{up:?}");
-    write(first, &SLOW.replace("b: {", "b: {startup-delay: 1, "));
-    let refused = ssh.ctl(&["lab", "up", FILE]);
-    assert!(
-        refused.code == 4 && refused.stderr.contains("not support startup-delay for node b"),
-        "{refused:?}"
-    );
-    write(first, SLOW);
+    assert_older_host_runs_what_it_supports(first, &ssh);
     ssh_does("echo no route >&2; exit 255");
     assert_eq!(ssh.ctl(&["lab", "up", FILE]).code, 6);
     let down = ssh.ctl(&["lab", "down", "--name=far"]);

@@ -155,13 +155,9 @@ impl Coordinator {
     }
 
     /// Returns the connected hosts that have an earlier [revision](REVISION) of the protocol.
-    pub fn older(&self) -> BTreeSet<HostName> {
-        let is_older = |connection: &Connection| matches!(connection, Connection::Remote(remote) if remote.hello.revision < REVISION);
-        self.connections
-            .iter()
-            .filter(|(_, connection)| is_older(connection))
-            .filter_map(|(host, _)| host.clone())
-            .collect()
+    pub fn older(&self, here: &Hello) -> BTreeSet<HostName> {
+        let older = self.hellos(here).filter(|(_, hello)| hello.revision < REVISION);
+        older.filter_map(|(host, _)| host.clone()).collect()
     }
 
     /// Returns the greeting of each connected host.

@@ -93,7 +93,7 @@ impl Up {
         self.check_reachable(coordinator)?;
         coordinator.unreachable.values().for_each(warn);
         coordinator.check_cluster(&self.here.hello)?;
-        let older = coordinator.older();
+        let older = coordinator.older(&self.here.hello);
         older.intersection(&self.lab.hosts()).try_for_each(|host| self.check_older(host))?;
         let hosts: BTreeSet<HostName> =
             coordinator.others().chain(coordinator.unreachable.keys()).cloned().collect();
