@@ -151,6 +151,10 @@ mod tests {
             (r#"{{net.CIDRHost 256 "10.0.0.0/24"}}"#, "256 is out of range"),
             (r#"{{net.CIDRHost 1 "10.0.0.0/33"}}"#, "is not an IP prefix"),
             ("{{$a := 1}}{{range 99}}{{$a = slice $a $a}}{{end}}", "'slice' would build a list"),
+            (
+                r#"{{$s := printf "%2000s" ""}}{{len (strings.Split "" (strings.ReplaceAll " " $s $s))}}"#,
+                "the template needs more than",
+            ),
             ("{{idiv 1 0}}", "'idiv' overflows or divides by zero"),
             ("{{seq 99999999999}}", "the template needs more than"),
             ("{{add .nothing 1}}", "'add' cannot be applied to <no value>"),
@@ -159,6 +163,10 @@ mod tests {
             assert!(message.contains(expected), "no `{expected}` in {message}");
         }
         assert!(Variables::default().add("[1]").is_err());
+        let mut long_key = Variables::default();
+        long_key.add(&format!("m: {{{}: 1}}", "k".repeat(500))).unwrap();
+        let doubled = long_key.render("{{$a := .m}}{{range 8}}{{$a = slice $a $a}}{{end}}");
+        assert!(doubled.unwrap_err().message.contains("'slice' would build a list"));
     }
 
     #[test]

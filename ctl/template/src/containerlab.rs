@@ -129,7 +129,13 @@ pub(crate) fn list(values: &[Value]) -> Result<Value, Problem> {
         *room = left;
         match value {
             Value::List(items) => depth > 0 && items.iter().all(|item| fits(item, depth - 1, room)),
-            Value::Map(entries) => depth > 0 && entries.iter().all(|(_, item)| fits(item, depth - 1, room)),
+            Value::Map(entries) => {
+                let Some(left) = room.checked_sub(entries.iter().map(|(key, _)| key.len()).sum()) else {
+                    return false;
+                };
+                *room = left;
+                depth > 0 && entries.iter().all(|(_, item)| fits(item, depth - 1, room))
+            }
             _ => true,
         }
     }

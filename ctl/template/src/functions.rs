@@ -3,7 +3,7 @@
 use std::cmp::Ordering;
 
 use crate::containerlab::{arithmetic, host_address, indented_json, list, replace_all, sequence, to_integer};
-use crate::problem::{OUTPUT_BYTES_MAX, Problem};
+use crate::problem::{OUTPUT_BYTES_MAX, Problem, STEPS_MAX};
 use crate::value::Value;
 use crate::{printf, text};
 
@@ -192,17 +192,23 @@ fn of_text(function: Function, of: &str, rest: &[Value]) -> Result<Value, Proble
         }
         (Function::Split, [separator]) => {
             let separator = separator.text().ok_or_else(|| wrong(separator))?;
-            Ok(text::split(of, separator).into_iter().map(Value::from).collect())
+            split(of, separator)
         }
-        (Function::SplitString, [value]) => {
-            Ok(text::split(&value.to_string(), of).into_iter().map(Value::from).collect())
-        }
+        (Function::SplitString, [value]) => split(&value.to_string(), of),
         (Function::ReplaceAll, [replacement, value]) => {
             let replacement = replacement.text().ok_or_else(|| wrong(replacement))?;
             replace_all(&value.to_string(), of, replacement)
         }
         _ => Err(Problem::Arguments(function.name())),
     }
+}
+
+fn split(text: &str, separator: &str) -> Result<Value, Problem> {
+    // Each piece takes far more memory than its text.
+    if text.matches(separator).nth(STEPS_MAX).is_some() {
+        return Err(Problem::TooExpensive);
+    }
+    Ok(text::split(text, separator).into_iter().map(Value::from).collect())
 }
 
 fn to_i64(number: usize) -> i64 {
