@@ -19,7 +19,7 @@ use super::volumes::{VolumeError, Volumes, path_in};
 use crate::launch::Launch;
 use vswitch_sys::mount::{self, Tree};
 
-const DEVICES: [&str; 8] = ["null", "zero", "full", "random", "urandom", "tty", "net/tun", "kvm"];
+const DEVICES: [&str; 7] = ["null", "zero", "full", "random", "urandom", "tty", "net/tun"];
 const OWN_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
 /// Entries in /proc that can modify the host. They are mounted read-only, as in Docker.
 const PROC_READ_ONLY: [&str; 5] = ["bus", "fs", "irq", "sys", "sysrq-trigger"];
@@ -112,9 +112,10 @@ fn take_sources(launch: &Launch) -> Result<Sources, MountError> {
         own_files: own_files
             .collect::<io::Result<_>>()
             .step("open the container's hosts, hostname and resolv.conf files")?,
-        // Skip devices that do not exist on the host.
+        // Only a container that runs a virtual machine needs KVM. Skip devices that do not exist on the host.
         devices: DEVICES
             .iter()
+            .chain(launch.spec.sockets.map(|_| &"kvm"))
             .filter_map(|name| Some((*name, Tree::of(&Path::new("/dev").join(name)).ok()?)))
             .collect(),
         proc: Fresh::take(c"proc", Path::new("/proc"), false),
