@@ -199,7 +199,7 @@ impl Creator {
             words.extend(management.mtu.map(|mtu| format!("--opt={option}={mtu}")));
             match (&management.bridge, runtime) {
                 (Some(bridge), Runtime::Docker) => {
-                    words.push(format!("--opt=com.docker.network.bridge.name={bridge}"))
+                    words.push(format!("--opt=com.docker.network.bridge.name={bridge}"));
                 }
                 (Some(_), Runtime::Podman) => warn("bridge of mgmt has no effect with Podman"),
                 (None, _) => {}

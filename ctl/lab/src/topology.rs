@@ -183,7 +183,7 @@ impl File {
                 "name" => name = Some(Text { place: value.place, text: value.into_text("the lab's name")? }),
                 "prefix" => prefix = Some(value.into_text("prefix")?),
                 "encrypted" => {
-                    is_encrypted = boolean(&key, &Text { place: value.place, text: value.into_text(&key)? })?
+                    is_encrypted = boolean(&key, &Text { place: value.place, text: value.into_text(&key)? })?;
                 }
                 "mgmt" => management = Management::read(value.into_map("mgmt")?, warnings)?,
                 "topology" => topology = Some(Topology::read(value, warnings)?),

@@ -24,7 +24,7 @@ pub(crate) fn arithmetic(function: &'static str, a: &Value, b: &Value) -> Result
         _ => {
             let number = |value: &Value| {
                 let number = value.decimal_value().or_else(|| value.text()?.parse().ok());
-                number.ok_or(Problem::WrongKind { function: function, of: value.kind() })
+                number.ok_or(Problem::WrongKind { function, of: value.kind() })
             };
             let (a, b) = (number(a)?, number(b)?);
             Value::decimal(match function {

@@ -12,7 +12,7 @@ use vswitch_proto::command::*;
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId, NodeId, RequestId};
 use vswitch_proto::stored::{Levels, NEWEST, OLDEST};
 use vswitch_state::shared::{self, Shared};
-use vswitch_state::{Phase, State};
+use vswitch_state::{Network, Phase, State};
 
 use super::state_machine::{StateMachine, decode, encode};
 
@@ -582,7 +582,7 @@ fn golden_bytes_of_all_levels_are_read() {
         assert_eq!(state.node(NodeId(1)).unwrap().info.prefixes, prefixes);
         let encrypted = [13, 14].map(|id| state.network(&NetworkId([id; 32])).map(|n| n.options.encrypted));
         assert_eq!(encrypted, [None, (level >= 12).then_some(true)]);
-        assert_eq!(state.network(&NetworkId([15; 32])).is_some_and(|lan| lan.has_parent()), level >= 13);
+        assert_eq!(state.network(&NetworkId([15; 32])).is_some_and(Network::has_parent), level >= 13);
         let end = state.lease(&EndpointId([3; 32]));
         assert_eq!(
             end.map(|lease| (lease.is_down, lease.addresses.ipv4)),

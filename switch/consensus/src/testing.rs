@@ -203,7 +203,7 @@ impl Disk {
             match (survives(), change) {
                 (Survives::Nothing, _) => {}
                 (Survives::Half, Change::Write(at, data)) => {
-                    carry_out(&mut bytes, &Change::Write(*at, data[..data.len() / 2].to_vec()))
+                    carry_out(&mut bytes, &Change::Write(*at, data[..data.len() / 2].to_vec()));
                 }
                 (Survives::Half | Survives::All, change) => carry_out(&mut bytes, change),
             }

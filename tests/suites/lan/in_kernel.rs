@@ -181,18 +181,8 @@ fn containers_never_take_the_addresses_of_other_machines() {
     lan.router().sh("ip address add 10.8.0.192/24 dev bridge0");
     let cable = Packet::open(&netns(lan.router()), "port0");
     for security in ["off", "registered"] {
-        create(
-            lab,
-            &[
-                RANGE[0],
-                RANGE[1],
-                "-o",
-                "parent=u0",
-                "-o",
-                &format!("vswitch.port-security={security}"),
-                "lan",
-            ],
-        );
+        let option = format!("vswitch.port-security={security}");
+        create(lab, &[RANGE[0], RANGE[1], "-o", "parent=u0", "-o", &option, "lan"]);
         let a = Endpoint::run(lab, "a", "lan");
         let (own, mac) = (Ipv4Addr::new(10, 8, 0, 193), lab.mac("a", "lan"));
         assert_eq!(a.ip(false), own);

@@ -77,7 +77,7 @@ pub async fn assign(
             (attachment.ipv4, attachment.uses_dhcp) = (Some(ip), true);
         }
         None if attachment.scope == Scope::Local => {
-            attachment.ipv4 = Some(choose(change, network, mac).await?)
+            attachment.ipv4 = Some(choose(change, network, mac).await?);
         }
         // The cluster chooses the address whenever the container starts.
         None => {}
@@ -201,14 +201,14 @@ async fn renew(control: Control, client: Client) {
         Ok(granted) if granted == *address => {}
         Ok(granted) => match change_address(&control, &client, granted).await {
             Ok(()) => {
-                tracing::info!(container = %name, "the DHCP server changed the address from {address} to {granted}")
+                tracing::info!(container = %name, "the DHCP server changed the address from {address} to {granted}");
             }
             Err(error) => {
-                tracing::warn!(container = %name, "cannot change the address to {granted}: {}", error.message)
+                tracing::warn!(container = %name, "cannot change the address to {granted}: {}", error.message);
             }
         },
         Err(error) => {
-            tracing::warn!(container = %name, "cannot renew the lease of {address}, which stays in use: {error}")
+            tracing::warn!(container = %name, "cannot renew the lease of {address}, which stays in use: {error}");
         }
     }
 }

@@ -81,7 +81,7 @@ impl Fabric {
             match self.leave_parent(port, &mut lans).and_then(|()| self.remove_lan(port, dataplane)) {
                 Ok(()) => drop(lans.remove(&port)),
                 Err(error) => {
-                    tracing::warn!(%error, "cannot disconnect a removed network from its parent interface")
+                    tracing::warn!(%error, "cannot disconnect a removed network from its parent interface");
                 }
             }
         }
