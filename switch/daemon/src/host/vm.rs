@@ -7,7 +7,7 @@
 //! # Other users
 //! The daemon may run as root, so it must not follow a path that the owner of a socket controls.
 //!
-//! - Clients cannot choose paths. The top directory must belong to the daemon, and nobody else may write to it.
+//! - Clients cannot choose paths. The top-level directory must be owned by the daemon and writable only by it.
 //! - If the daemon listens, the directory of the virtual machine belongs to the daemon, too. Its owner gets only the sockets.
 //! - If the daemon connects, that directory belongs to the owner, who can put anything in it. The daemon creates nothing there,
 //!   connects only to a socket of that user, and never descends into a subdirectory.
