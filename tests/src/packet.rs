@@ -111,6 +111,11 @@ pub fn frame(destination: MacAddr, source: MacAddr, ethertype: u16, payload: &[u
     bytes
 }
 
+/// Prepends a virtio-net header that asks for the checksum of the bytes from `start` to be stored at `start + offset`.
+pub fn with_partial_checksum(start: u8, offset: u8, frame: &[u8]) -> Vec<u8> {
+    [&[1, 0, 0, 0, 0, 0, start, 0, offset, 0], frame].concat()
+}
+
 /// Description of a TCP or UDP GSO frame, which the kernel has not segmented yet.
 #[derive(Debug, Clone, Copy)]
 pub struct Uncut<'a> {

@@ -41,6 +41,9 @@ enum check {
 /* Returned instead of a tc action for a frame that goes to a worker. */
 #define SLOW_PATH (-2)
 
+#define AF_INET 2
+#define AF_INET6 10
+
 #define DHCP_CLIENT_PORT 68
 #define DHCPV6_CLIENT_PORT 546
 #define NDISC_FIRST_TYPE 133	/* Router Solicitation (RFC 4861 section 4) */
@@ -158,6 +161,22 @@ static __always_inline bool is_to_high_port(void *ip, bool is_ipv6, const struct
 	return (ip_protocol(ip, is_ipv6) == IPPROTO_TCP || ip_protocol(ip, is_ipv6) == IPPROTO_UDP) && has_address &&
 	       same_address(ip_destination(ip, is_ipv6), is_ipv6 ? host->ipv6 : &host->ipv4, is_ipv6) &&
 	       *(__u8 *)&tcp_or_udp->dest >= host->host_guard;
+}
+
+/* Returns whether a frame has a partial checksum whose position was chosen by a program, through a packet socket or a TAP device.
+ * The interface that completes such a checksum might overwrite a field that has been checked. No helper reports the position, so
+ * a worker must check it. Earlier pointers into the frame become invalid. */
+static __always_inline bool may_overwrite_headers(struct __sk_buff *skb, const struct ethernet *eth)
+{
+	const struct bpf_sock *socket = skb->sk;
+	__u16 first_bytes = *(__u16 *)eth;
+
+	if (!socket || likely(socket->family == AF_INET || socket->family == AF_INET6))
+		return false;
+	/* This helper changes the two bytes unless the frame's checksum is partial. */
+	if (bpf_l4_csum_replace(skb, 0, 0, 1, 0) || !(eth = read_frame(skb, ETH_HLEN)) || *(__u16 *)eth == first_bytes)
+		return true;
+	return bpf_skb_store_bytes(skb, 0, &first_bytes, sizeof(first_bytes), 0);
 }
 
 /* Returns whether a port is clearly allowed to receive a frame. Only the host's own switch port is restricted: it accepts

@@ -61,12 +61,14 @@ static __always_inline int forward_to_host(struct __sk_buff *skb, const struct p
 }
 
 /* Forwards a frame for a machine on the LAN to the network's LAN port. */
-static __always_inline int forward_to_lan(struct __sk_buff *skb, const struct port *sender, __u32 vni)
+static __always_inline int forward_to_lan(struct __sk_buff *skb, struct ethernet *eth, const struct port *sender, __u32 vni)
 {
 	struct endpoint_key key = { .vni = vni, .is_wire = LAN_KEY };
 	struct port *lan = local_endpoint(&key);
 
-	return lan ? forward_locally(skb, sender, lan, true) : SLOW_PATH;
+	if (!lan || may_overwrite_headers(skb, eth))
+		return SLOW_PATH;
+	return forward_locally(skb, sender, lan, true);
 }
 
 /* Forwards a frame by its destination MAC address, within the sender's network. */
@@ -83,7 +85,7 @@ static __always_inline int forward_in_network(struct __sk_buff *skb, const struc
 	vni = READ_ONCE(sender->network);
 	if (sender->lan == LAN_MEMBER &&
 	    CHECK(LAN_RECEIVER, !is_multicast(eth->destination) && !is_lan_member(vni, eth->destination)))
-		return forward_to_lan(skb, sender, vni);
+		return forward_to_lan(skb, eth, sender, vni);
 
 	key = mac_key(vni, eth->destination);
 	receiver = local_endpoint(&key);

@@ -154,6 +154,7 @@ static __always_inline int translate_outbound(struct __sk_buff *skb, struct ethe
 	const struct tcphdr *tcp = ip + ip_header_bytes(is_ipv6);
 	struct nat_entry *nat = find_nat_entry(flow_key(sender->port ^ (is_udp ? UDP_SCOPE : 0), ip, is_ipv6, false), false);
 	__u64 longest = skb->len - ETH_HLEN;
+	__be32 first_word = *(__be32 *)ip;
 
 	if (!nat || !CHECK(GATEWAY, same_mac(eth->destination, nat->gateway_mac) && eth->type == nat->ethertype))
 		return SLOW_PATH;
@@ -170,13 +171,12 @@ static __always_inline int translate_outbound(struct __sk_buff *skb, struct ethe
 
 	/* Track first, so that a worker sees a connection close even while its packets take the slow path. */
 	track(skb, &nat->sent, ip, is_ipv6, is_udp);
-	if (!READ_ONCE(sender->network) || (nat->flags & NOT_OFFLOADED))
+	if (!READ_ONCE(sender->network) || (nat->flags & NOT_OFFLOADED) || may_overwrite_headers(skb, eth))
 		return SLOW_PATH;
 	count_sent(skb, sender->slot, 1);
 	if (is_udp && is_ipv6) {
 		/* Clear the flow label, as the flow's socket does. Another label could lead to another anycast server. */
-		__be32 first_word = *(__be32 *)ip & bpf_htonl(0xfff00000);
-
+		first_word &= bpf_htonl(0xfff00000);
 		bpf_skb_store_bytes(skb, ETH_HLEN, &first_word, sizeof(first_word), 0);
 	}
 	rewrite(skb, nat, false, is_ipv6, is_udp);

@@ -8,6 +8,7 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use nix::sys::socket::{setsockopt, sockopt};
 use vswitch_tests::outside::{OTHER_SERVER, SERVER, address};
+use vswitch_tests::packet::{Packet, holds, with_partial_checksum};
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 
 use super::clients_in_kernel::add_second_way;
@@ -98,6 +99,27 @@ impl SocketPair<'_> {
         self.near.set_nonblocking(true).unwrap();
         assert_eq!(self.near.recv(&mut [0; 100]).unwrap_err().kind(), ErrorKind::WouldBlock);
         self.near.set_nonblocking(false).unwrap();
+    }
+}
+
+#[test]
+fn an_offloaded_checksum_cannot_change_the_destination_of_a_flow() {
+    let site = site();
+    for server in SERVER {
+        let pair = SocketPair::new(&site, "c", (server, 0));
+        pair.wait_for("kernel");
+        let socket = Packet::open(&site.lab.netns("c"), "eth0");
+        pair.near.send(b"<sample>").unwrap();
+        let sample =
+            socket.drain_until(b"<sample>").into_iter().find(|frame| holds(frame, b"<sample>")).unwrap();
+        let udp_at = if server.is_ipv6() { 54 } else { 34 };
+        let before = site.dropped("bad_vnet_hdr");
+        socket.expect_vnet_headers();
+        // These checksums would replace the port numbers.
+        for offset in [0, 2] {
+            socket.send(&with_partial_checksum(udp_at, offset, &sample)).unwrap();
+        }
+        wait_until("both packets are dropped", || site.dropped("bad_vnet_hdr"), |count| *count == before + 2);
     }
 }
 
