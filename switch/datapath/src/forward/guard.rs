@@ -262,7 +262,9 @@ impl Sender<'_> {
         {
             return Err(DropReason::GuardLan);
         }
-        if self.is_open || self.is_lan && reason == DropReason::GuardIp {
+        // Machines on the LAN may route packets from any source, but their claims to an address are always checked.
+        let is_exempt = if self.is_lan { reason == DropReason::GuardIp } else { self.is_open };
+        if is_exempt {
             return Ok(());
         }
         match self.owner(ip) {
