@@ -240,11 +240,12 @@ impl State {
         ids.iter().for_each(|id| self.release(id));
     }
 
-    /// Returns the addresses that the endpoints of a network have, and the IPv4 addresses that stopped containers will need.
+    /// Returns the addresses that the endpoints of a network have, and the fixed addresses that stopped containers will need.
     pub fn addresses_in(&self, network: &NetworkId) -> BTreeSet<IpAddr> {
-        let fixed = self.containers().filter_map(|container| container.attachment(network)?.ipv4);
+        let attachments = self.containers().filter_map(|container| container.attachment(network));
+        let fixed = attachments.flat_map(|fixed| [fixed.ipv4.map(IpAddr::V4), fixed.ipv6.map(IpAddr::V6)]);
         let interfaces = self.endpoints_in(network).filter_map(|endpoint| endpoint.interface.as_ref());
-        interfaces.flat_map(Interface::addresses).chain(fixed.map(IpAddr::V4)).collect()
+        interfaces.flat_map(Interface::addresses).chain(fixed.flatten()).collect()
     }
 
     pub(super) fn holder(&self, endpoint: &Endpoint) -> Holder {

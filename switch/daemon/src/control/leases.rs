@@ -14,6 +14,7 @@
 //! [`keep`] runs this reconciliation after every change, and retries it after a failure.
 
 use std::collections::HashSet;
+use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -140,12 +141,18 @@ async fn settle(control: &Control) -> Result<(), ClusterError> {
 pub async fn reserve(control: &Control, request: Reserve) -> Result<Addresses, Error> {
     let seen = control.snapshot();
     let network = seen.shared.network(&request.attachment.network).filter(|network| network.has_parent());
-    let network = network.filter(|_| request.attachment.ipv4.is_none());
     for _ in 0..lan::PROBED_MAX {
         let addresses = reserve_once(control, request.clone()).await.map_err(cluster_failed)?;
-        let Some((network, ip)) = network.zip(addresses.ipv4) else { return Ok(addresses) };
-        let is_node = control.daemon.dataplane.tables().outside.is_node(ip.into());
-        if !is_node && control.host.lans.probe(network.vni, addresses.mac, ip).await.is_none() {
+        let Some(network) = network else { return Ok(addresses) };
+        // Addresses that the request names have been checked already.
+        let ipv4 = addresses.ipv4.filter(|_| request.attachment.ipv4.is_none());
+        let ipv6 = addresses.ipv6.filter(|_| request.attachment.ipv6.is_none());
+        let mut chosen = ipv4.map(IpAddr::V4).into_iter().chain(ipv6.map(IpAddr::V6));
+        let mut is_taken = chosen.any(|ip| control.daemon.dataplane.tables().outside.is_node(ip));
+        if !is_taken && let Some(ip) = ipv4 {
+            is_taken = control.host.lans.probe(network.vni, addresses.mac, ip).await.is_some();
+        }
+        if !is_taken {
             return Ok(addresses);
         }
         let release = SharedChange::Release { endpoints: vec![request.endpoint] };

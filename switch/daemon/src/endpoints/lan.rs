@@ -3,7 +3,7 @@
 //! Other machines use the same subnet, so an address comes from the LAN's DHCP server or is probed before it is used.
 
 use std::collections::BTreeSet;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
 use sha2::{Digest, Sha256};
@@ -30,7 +30,7 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a change, since more changes usually follow.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Completes the MAC and IPv4 address of a new attachment of the container `name`, if the network is on a LAN. `limit` is the time
+/// Completes the MAC and IP addresses of a new attachment of the container `name`, if the network is on a LAN. `limit` is the time
 /// that a DHCP server may take.
 ///
 /// # Errors
@@ -55,7 +55,13 @@ pub async fn assign(
     let mac = *attachment
         .mac
         .get_or_insert_with(|| stable_mac(&seen.local, &control.daemon.cluster.name(), network, name));
-    attachment.ipv6.map_or(Ok(()), |ip| check_not_node(control, ip.into()))?;
+    match attachment.ipv6 {
+        Some(ip) => check_not_node(control, ip.into())?,
+        None if attachment.scope == Scope::Local && network.pool(true).is_some() => {
+            attachment.ipv6 = Some(choose_ipv6(change, network)?);
+        }
+        None => {}
+    }
     match attachment.ipv4 {
         _ if !network.kind.has_addresses() => {}
         Some(ip) if lans.dhcp.holds((network.vni, mac), ip) => attachment.uses_dhcp = true,
@@ -77,7 +83,7 @@ pub async fn assign(
             (attachment.ipv4, attachment.uses_dhcp) = (Some(ip), true);
         }
         None if attachment.scope == Scope::Local => {
-            attachment.ipv4 = Some(choose(change, network, mac).await?);
+            attachment.ipv4 = Some(choose_ipv4(change, network, mac).await?);
         }
         // The cluster chooses the address whenever the container starts.
         None => {}
@@ -115,13 +121,14 @@ async fn check_mac(control: &Control, network: &Network, mac: MacAddr) -> Result
     owner.map_or(Ok(()), |ip| Err(error(ErrorKind::Conflict, message(ip))))
 }
 
-/// Chooses the lowest address in a local network's range that no machine on the LAN has.
-async fn choose(change: &mut Change<'_>, network: &Network, mac: MacAddr) -> Result<Ipv4Addr, Error> {
+/// Chooses the lowest IPv4 address in a local network's range that no machine on the LAN has.
+async fn choose_ipv4(change: &mut Change<'_>, network: &Network, mac: MacAddr) -> Result<Ipv4Addr, Error> {
     let lans = &change.control.host.lans;
     let tables = change.control.daemon.dataplane.tables();
     let mut answered = BTreeSet::new();
     while answered.len() < PROBED_MAX {
-        let Some(chosen) = lans.choose(network, |ip| answered.contains(&ip) || tables.outside.is_node(ip))
+        let Some(chosen) =
+            lans.choose(network, false, |ip| answered.contains(&ip) || tables.outside.is_node(ip))
         else {
             break;
         };
@@ -133,6 +140,17 @@ async fn choose(change: &mut Change<'_>, network: &Network, mac: MacAddr) -> Res
         answered.insert(chosen.address);
     }
     Err(no_free_address())
+}
+
+/// Chooses the lowest IPv6 address in a local network's range that no node has.
+fn choose_ipv6(change: &mut Change<'_>, network: &Network) -> Result<Ipv6Addr, Error> {
+    let tables = change.control.daemon.dataplane.tables();
+    let chosen = change.control.host.lans.choose(network, true, |ip| tables.outside.is_node(ip));
+    let Some(IpAddr::V6(ip)) = chosen.as_ref().map(|chosen| chosen.address) else {
+        return Err(no_free_address());
+    };
+    change.chosen.extend(chosen);
+    Ok(ip)
 }
 
 fn check_not_node(control: &Control, ip: IpAddr) -> Result<(), Error> {

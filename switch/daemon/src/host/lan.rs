@@ -161,17 +161,18 @@ impl Lans {
         blocking(check).await
     }
 
-    /// Chooses the lowest free IPv4 address of a network's range, skipping those for which `is_taken` returns true.
+    /// Chooses the lowest free IPv4 or IPv6 address of a network's range, skipping those for which `is_taken` returns true.
     pub fn choose(
         self: &Arc<Self>,
         network: &Network,
+        is_ipv6: bool,
         is_taken: impl Fn(IpAddr) -> bool,
     ) -> Option<ChosenAddress> {
         let mut chosen = lock(&self.chosen);
         // Read the state under the lock. An address leaves `chosen` only after it has entered the state.
         let used = self.daemon.state().addresses_in(&network.id);
         let is_taken = |ip| chosen.contains(&(network.vni, ip)) || used.contains(&ip) || is_taken(ip);
-        let address = network.pool(false)?.lowest_free(is_taken)?;
+        let address = network.pool(is_ipv6)?.lowest_free(is_taken)?;
         chosen.insert((network.vni, address));
         Some(ChosenAddress { lans: Arc::clone(self), network: network.vni, address })
     }
