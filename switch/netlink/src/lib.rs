@@ -60,7 +60,7 @@ pub use host::{
 pub use ipv6::{accept_routers, ignore_routers};
 pub use link_watch::LinkWatch;
 pub use moved::{Route, add_routes, move_link, return_link};
-pub use parent::{Parent, parent, set_promiscuous};
+pub use parent::{Parent, parent, set_promiscuous, vlan_name};
 pub use present::{Present, present};
 pub use readings::{LinkReading, link_readings};
 pub use resolved_route::{ResolvedRoute, resolve_route};

@@ -5,7 +5,9 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::AddressScope;
-use netlink_packet_route::link::{LinkAttribute, LinkFlags};
+use netlink_packet_route::link::{
+    InfoData, InfoVlan, LinkAttribute, LinkFlags, LinkInfo, LinkMessage, VlanProtocol,
+};
 use rtnetlink::LinkUnspec;
 use vswitch_sys::netns::NetNs;
 
@@ -52,6 +54,21 @@ pub fn parent(ns: &NetNs, name: &str) -> Result<Option<Parent>, NetlinkError> {
             addresses: addresses.filter_map(address_of).collect(),
             router: defaults.filter(|route| interface_of(route) == Some(index)).find_map(gateway_of),
         }))
+    })
+}
+
+/// Returns the name of the kernel's interface for an IEEE 802.1Q VLAN of the interface `parent`, if there is one.
+pub fn vlan_name(ns: &NetNs, parent: u32, vlan: u16) -> Result<Option<String>, NetlinkError> {
+    let wanted = [InfoVlan::Id(vlan), InfoVlan::Protocol(VlanProtocol::Ieee8021Q)];
+    let has_vlan = |info: &LinkInfo| matches!(info, LinkInfo::Data(InfoData::Vlan(found)) if wanted.iter().all(|each| found.contains(each)));
+    let is_wanted = |message: &LinkMessage| {
+        attribute!(message, LinkAttribute::Link) == Some(&parent)
+            && attribute!(message, LinkAttribute::LinkNetNsId).is_none()
+            && attribute!(message, LinkAttribute::LinkInfo).is_some_and(|infos| infos.iter().any(has_vlan))
+    };
+    visit(ns, async |handle| {
+        let all = list(get_links(&handle).execute(), "interfaces").await?;
+        Ok(all.into_iter().find(is_wanted).map(|message| link_of(message).name))
     })
 }
 

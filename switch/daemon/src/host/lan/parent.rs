@@ -69,18 +69,25 @@ pub enum ParentError {
 }
 
 impl Parent {
-    /// Looks up the interface with this name. If there is none and the name is like `eth0.42`, the result is VLAN 42 of `eth0`.
+    /// Looks up the interface with this name. If there is none and the name is like `eth0.42`, the result is VLAN 42 of `eth0`, or
+    /// the kernel's interface for that VLAN if it has another name.
     pub fn find(name: &InterfaceName, kind: NetworkKind) -> Result<Parent, ParentError> {
         let name = name.as_str();
         let unreadable = |reason: String| ParentError::Unreadable { name: name.into(), reason };
         let here = NetNs::current().map_err(|error| unreadable(error.to_string()))?;
-        let look_up = |name| netlink::parent(&here, name).map_err(|error| unreadable(error.to_string()));
+        let look_up =
+            |name: &str| netlink::parent(&here, name).map_err(|error| unreadable(error.to_string()));
         let tagged = name.rsplit_once('.').and_then(|(base, vlan)| Some((base, vlan.parse::<u16>().ok()?)));
         let (interface, vlan) =
             match (look_up(name)?, tagged.filter(|(base, vlan)| !base.is_empty() && VLANS.contains(vlan))) {
                 (Some(interface), _) => (interface, None),
                 (None, Some((base, vlan))) => {
-                    (look_up(base)?.ok_or(ParentError::Missing(base.into()))?, Some(vlan))
+                    let base = look_up(base)?.ok_or(ParentError::Missing(base.into()))?;
+                    let other_name = netlink::vlan_name(&here, base.link.index, vlan);
+                    match other_name.map_err(|error| unreadable(error.to_string()))? {
+                        Some(other) => (look_up(&other)?.ok_or(ParentError::Missing(other))?, None),
+                        None => (base, Some(vlan)),
+                    }
                 }
                 (None, None) => return Err(ParentError::Missing(name.into())),
             };
