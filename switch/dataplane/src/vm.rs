@@ -92,6 +92,8 @@ pub struct Status {
     pub connections: u64,
     /// Number of connections that were closed because of invalid input.
     pub violations: u64,
+    /// The reason why the last of those connections was closed.
+    pub last_violation: Option<String>,
     /// The reason why the last connection was closed, or why a connection could not be made.
     pub last_close: Option<String>,
     /// Whether the guest's driver has started, but its process has not shared the guest's memory.

@@ -43,6 +43,8 @@ pub fn add_sockets(daemon: &Daemon, view: View<'_>, container: &Container, shown
                 State::Running => SocketStatus::Running,
             },
             error: failure(&found).unwrap_or_default().into(),
+            violations: found.violations,
+            last_violation: found.last_violation.unwrap_or_default(),
         });
     }
 }
@@ -67,7 +69,7 @@ pub fn mistakes(daemon: &Daemon, view: View<'_>) -> Vec<String> {
         let is_silent = counters.rx_frames == 0 && counters.tx_frames == 0 && counters.tx_dropped > 0;
         let (mistake, remedy) = if status.lacks_shared_memory {
             ("QEMU does not share the guest's memory, so no frames pass".into(), "use")
-        } else if let Some(reason) = failure(&status).filter(|_| status.violations > 0) {
+        } else if let Some(reason) = failure(&status).filter(|_| status.last_close == status.last_violation) {
             (format!("its last connection ended because {reason}"), "check its options against")
         } else if let Some(mac) = status.wrong_mac.filter(|_| network.kind.has_addresses()) {
             (format!("the guest uses the MAC address {mac} instead of {}", interface.mac), "use")

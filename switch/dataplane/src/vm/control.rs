@@ -87,9 +87,11 @@ impl Control {
         self.shared.has_seen_mac.store(false, Relaxed);
         {
             let mut status = lock(&self.shared.status);
-            let Status { connections, violations, last_close, .. } = std::mem::take(&mut *status);
+            let Status { connections, violations, last_violation, last_close, .. } =
+                std::mem::take(&mut *status);
             let (state, connections) = (State::Connected, connections + 1);
-            *status = Status { state, connections, violations, last_close, ..Status::default() };
+            *status =
+                Status { state, connections, violations, last_violation, last_close, ..Status::default() };
         }
         let stream = Arc::new(stream);
         let Err(reason) = match protocol {
@@ -148,7 +150,10 @@ impl Control {
         let text = Some(reason.to_string());
         let mut status = lock(&self.shared.status);
         status.state = State::Disconnected;
-        status.violations += u64::from(reason.is_violation());
+        if reason.is_violation() {
+            status.violations += 1;
+            status.last_violation.clone_from(&text);
+        }
         let is_repeated = std::mem::replace(&mut status.last_close, text) == status.last_close;
         let is_first = status.violations == 1;
         drop(status);
