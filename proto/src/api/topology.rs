@@ -30,6 +30,9 @@ pub struct TopologyNetwork {
     /// VXLAN tunnel endpoints outside the cluster.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub remotes: Vec<IpAddr>,
+    /// The host interface that connects the network to a LAN.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub parent: Option<String>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -167,7 +167,8 @@ fn describe(network: &TopologyNetwork) -> Network {
     let subnets = network.subnets.iter().map(ToString::to_string);
     let driver =
         Some(network.driver.clone()).filter(|driver| driver != "bridge" && *driver != *network.name.as_str());
-    let facts: Vec<String> = subnets.chain(driver).collect();
+    let parent = network.parent.as_ref().map(|parent| format!("on {parent}"));
+    let facts: Vec<String> = subnets.chain(driver).chain(parent).collect();
     Network { name: network.name.to_string(), detail: facts.join(" ") }
 }
 

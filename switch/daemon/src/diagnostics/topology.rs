@@ -102,6 +102,7 @@ fn describe(network: &Network) -> TopologyNetwork {
         driver: network.driver_name().into(),
         subnets: network.pools.iter().map(|pool| pool.subnet).collect(),
         remotes: network.options.static_vteps.clone(),
+        parent: network.options.parent.as_ref().filter(|_| network.has_parent()).map(ToString::to_string),
     }
 }
 
