@@ -64,6 +64,11 @@ impl Qemu {
         self.version >= (8, 0)
     }
 
+    /// Whether a vhost-user device must not use MSI-X interrupts. Without KVM, they make QEMU 7.2 crash, but not QEMU 10.
+    pub fn must_avoid_msix(self) -> bool {
+        !self.has_kvm && self.version < (10, 0)
+    }
+
     /// Returns the options for one network device. `index` must be unique within the command line.
     pub fn nic(self, index: usize, nic: &Nic<'_>) -> Vec<String> {
         let Nic { mac, model, .. } = nic;
@@ -79,8 +84,7 @@ impl Qemu {
             return vec!["-netdev".into(), netdev, "-device".into(), device];
         }
         let role = if nic.is_server { ",server=on,wait=off" } else { reconnect };
-        // Without KVM, QEMU 7.2 crashes when a vhost-user device uses MSI-X interrupts. QEMU 10 does not.
-        let vectors = if self.has_kvm || self.version >= (10, 0) { "" } else { ",vectors=0" };
+        let vectors = if self.must_avoid_msix() { ",vectors=0" } else { "" };
         vec![
             "-chardev".into(),
             format!("socket,id={id}-socket,path={path}{role}"),

@@ -1,11 +1,13 @@
 //! Virtual machines as ports. Here, the tests themselves use the stream sockets; those in `with_users` boot real guests.
 
 use std::io::{Read, Write};
+use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
 use vswitch_proto::api::{Created, EndpointSocket, SocketStatus};
 use vswitch_proto::id::MacAddr;
 use vswitch_tests::ctl::assert_says;
+use vswitch_tests::front_end::{FrontEnd, VERSION_1};
 use vswitch_tests::packet::{Packet, frame, holds};
 use vswitch_tests::wait::{DEADLINE, wait_until};
 use vswitch_tests::{Host, Lab};
@@ -99,6 +101,12 @@ fn a_virtual_machine_is_managed_like_a_container() {
     (&bridge).write_all(&[0xff; 4]).unwrap();
     wait_for_status(&lab, "vm", "bridge", SocketStatus::Waiting);
     assert_says(&lab.ctl(&["doctor"]).stdout, &["eth0 of vm", &socket(&lab, "vm", "bridge").error]);
+    // The violation stays on record, but an orderly disconnection is not reported as another one.
+    drop(plug(&lab, "vm", "bridge"));
+    wait_for_status(&lab, "vm", "bridge", SocketStatus::Waiting);
+    let found = socket(&lab, "vm", "bridge");
+    assert!(found.violations == 1 && found.last_violation.contains("4294967295 bytes"), "{found:?}");
+    assert!(!lab.ctl(&["doctor"]).stdout.contains("last connection"));
     lab.sh(&format!("rm {directory}/eth0.sock; mkdir /run/vswitch/vswitchd.vm/0123456789ab"));
     assert_says(&lab.ctl(&["verify"]).stdout, &["eth0.sock is missing"]);
     lab.kill9();
@@ -111,6 +119,40 @@ fn a_virtual_machine_is_managed_like_a_container() {
     assert_eq!(lab.sh("cd /run/vswitch/vswitchd.vm; ls *"), "eth0.sock\n");
     lab.ok(&words("rm renamed"));
     assert_eq!(lab.sh("ls /run/vswitch/vswitchd.vm"), "");
+}
+
+#[test]
+fn doctor_explains_wrong_qemu_options_and_a_virtual_machine_outlasts_a_reboot() {
+    let mut lab = Lab::new();
+    lab.ok(&words("vm add --name vm"));
+    let address = lab.address("vm", "bridge");
+    lab.kill9();
+    lab.sh("rm -r /run/vswitch; cat /proc/sys/kernel/random/uuid >/tmp/boot_id");
+    lab.sh("mount --bind /tmp/boot_id /proc/sys/kernel/random/boot_id");
+    lab.start();
+    assert_eq!(lab.address("vm", "bridge"), address);
+    let connect = || {
+        wait_for_status(&lab, "vm", "bridge", SocketStatus::Waiting);
+        FrontEnd::new(UnixStream::connect(lab.path(socket(&lab, "vm", "bridge").path)).unwrap(), VERSION_1)
+    };
+    let wait_for_doctor = |text: &str| {
+        let words = || lab.ctl(&["doctor"]).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+        wait_until(text, words, |shown| shown.contains(text) && shown.contains("vswitchctl vm options vm"));
+    };
+    // QEMU sends these requests if it has two queues, and then if it has private memory.
+    let qemu = connect();
+    (0..4).for_each(|ring| qemu.request(13, &[ring], &[qemu.call.as_fd()]));
+    wait_for_doctor("several queues");
+    qemu.request(2, &[VERSION_1], &[]);
+    wait_for_doctor("does not share the guest's memory");
+    drop(qemu);
+
+    // This guest never offers a receive buffer.
+    let qemu = connect();
+    assert!(qemu.start());
+    lab.run_idle("c", &[]);
+    lab.ping_in_vain("c", &address);
+    wait_for_doctor("no frame has passed");
 }
 
 #[test]
@@ -128,6 +170,11 @@ fn options_are_printed_and_mistakes_are_explained() {
         )
     );
     assert_says(&lab.ok(&words("vm options a --format libvirt")), &[&format!("path='{path}' mode='server'")]);
+    for (flags, avoids_msix) in [("7.2", true), ("7.2 --kvm", false), ("10", false)] {
+        let xml = lab.ok(&words(&format!("vm options a --format libvirt --qemu-version {flags}")));
+        assert_eq!(xml.contains("name='vectors'"), avoids_msix, "{xml}");
+    }
+    assert_says(&lab.ctl(&words("vm options a --qemu-version 6.2")).stderr, &["7.2 or later"]);
     let old = lab.ctl(&words("vm options s --qemu-version 7.2 --model e1000 --kvm"));
     assert_says(&(old.stdout + &old.stderr), &["-accel kvm", "-device e1000,", "does not reconnect"]);
     for (command, code, message) in [
@@ -135,8 +182,10 @@ fn options_are_printed_and_mistakes_are_explained() {
         ("vm options a --memory 512", 2, "add a unit"),
         ("vm options s --format dpdk", 2, "needs vhost-user"),
         ("vm options comma --format dpdk", 2, "avoid commas"),
+        ("vm options a a", 2, "given twice"),
         ("vm options c", 4, "has no sockets"),
         ("vm add --name a", 4, "already in use"),
+        ("vm add --name b --net container:c", 2, "name a network"),
         ("vm add --name b --net host", 2, "cannot give it a socket"),
         ("vm add --name b --owner no-such-user", 2, "there is no user"),
         ("stop a", 2, "is a virtual machine"),

@@ -80,5 +80,5 @@ pub enum VmFormat {
 }
 
 fn qemu_version(text: &str) -> Result<(u32, u32), &'static str> {
-    qemu::parse_version(text).ok_or("expected a version, such as 9.2")
+    qemu::parse_version(&format!("{text}.0")).ok_or("expected a version, such as 9.2")
 }

@@ -25,6 +25,11 @@ pub async fn execute(client: &Client, command: VmCommand) -> Result<u8, Failure>
 }
 
 async fn add(client: &Client, args: VmAddArgs) -> Result<u8, Failure> {
+    if args.network.shared_with().map_err(Failure::usage)?.is_some() {
+        return Err(Failure::usage(
+            "a virtual machine cannot share a container's network: name a network instead",
+        ));
+    }
     let protocol = if args.stream { SocketProtocol::Stream } else { SocketProtocol::VhostUser };
     let request = AddVm {
         name: args.name,
@@ -40,7 +45,11 @@ async fn add(client: &Client, args: VmAddArgs) -> Result<u8, Failure> {
 async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
     let mut devices = Vec::new();
     for vm in &args.vms {
-        devices.extend(devices_of(client, vm).await?);
+        let own = devices_of(client, vm).await?;
+        if devices.iter().any(|(socket, _): &Device| socket.path == own[0].0.path) {
+            return Err(Failure::usage(format_args!("{vm} is given twice: name each virtual machine once")));
+        }
+        devices.extend(own);
     }
     let has_stream = devices.iter().any(|(socket, _)| socket.protocol == SocketProtocol::Stream);
     print(match args.format {
@@ -51,7 +60,7 @@ async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
             ));
         }
         VmFormat::Dpdk => line(&for_dpdk(&devices)?)?,
-        VmFormat::Libvirt => for_libvirt(&devices),
+        VmFormat::Libvirt => for_libvirt(&devices, find_qemu(&args).is_some_and(Qemu::must_avoid_msix)),
     })?;
     Ok(0)
 }
@@ -89,10 +98,11 @@ fn for_qemu(devices: &[Device], args: &VmOptionsArgs) -> Result<Vec<String>, Fai
     if args.memory < 1 << 20 {
         return Err(Failure::usage("--memory is less than one megabyte: add a unit, as in 512m"));
     }
-    let version = args.qemu_version.or_else(installed_qemu);
-    let version =
-        version.ok_or_else(|| Failure::usage("cannot find QEMU: specify its version with --qemu-version"))?;
-    let qemu = Qemu { version, has_kvm: args.kvm };
+    let qemu = find_qemu(args)
+        .ok_or_else(|| Failure::usage("cannot find QEMU: specify its version with --qemu-version"))?;
+    if qemu.version < (7, 2) {
+        warn("these options are meant for QEMU 7.2 or later, and this QEMU may reject them");
+    }
     let mut words = qemu::shared_memory(args.memory);
     if args.kvm {
         words.extend(["-accel".into(), "kvm".into()]);
@@ -101,8 +111,9 @@ fn for_qemu(devices: &[Device], args: &VmOptionsArgs) -> Result<Vec<String>, Fai
         let EndpointSocket { path, protocol, connect, .. } = socket;
         let model = args.model.as_str();
         if *protocol == SocketProtocol::VhostUser && !model.starts_with("virtio-net") {
-            let message =
-                format!("{model} does not work with vhost-user: add the virtual machine with --stream");
+            let message = format!(
+                "{model} does not work with vhost-user: omit --model to use virtio, or add the virtual machine with --stream"
+            );
             return Err(Failure::usage(message));
         }
         let nic = Nic { socket: path, protocol: *protocol, is_server: *connect, mac: *mac, model };
@@ -114,6 +125,10 @@ fn for_qemu(devices: &[Device], args: &VmOptionsArgs) -> Result<Vec<String>, Fai
         warn("this QEMU does not reconnect when vswitchd restarts: add the virtual machine with --connect");
     }
     Ok(words)
+}
+
+fn find_qemu(args: &VmOptionsArgs) -> Option<Qemu> {
+    Some(Qemu { version: args.qemu_version.or_else(installed_qemu)?, has_kvm: args.kvm })
 }
 
 fn installed_qemu() -> Option<(u32, u32)> {
@@ -145,8 +160,8 @@ fn for_dpdk(devices: &[Device]) -> Result<Vec<String>, Failure> {
     Ok(["--no-pci".into(), "--no-huge".into()].into_iter().chain(vdevs).collect())
 }
 
-fn for_libvirt(devices: &[Device]) -> String {
-    let interfaces = devices.iter().map(|(socket, mac)| {
+fn for_libvirt(devices: &[Device], must_avoid_msix: bool) -> String {
+    let interfaces = devices.iter().enumerate().map(|(index, (socket, mac))| {
         let path = socket.path.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;");
         let source = match socket.connect {
             true => "mode='server'/>",
@@ -154,11 +169,22 @@ fn for_libvirt(devices: &[Device]) -> String {
         };
         format!(
             "  <interface type='vhostuser'>\n    <mac address='{mac}'/>\n    <source type='unix' path='{path}' {source}\n    \
-             <model type='virtio'/>\n    <driver rx_queue_size='1024'/>\n  </interface>\n"
+             <model type='virtio'/>\n    <driver rx_queue_size='1024'/>\n    <alias name='ua-vswitch{index}'/>\n  </interface>\n"
         )
     });
-    format!(
+    let mut xml = format!(
         "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n<devices>\n{}</devices>\n",
         interfaces.collect::<String>()
-    )
+    );
+    if must_avoid_msix {
+        xml += "<qemu:override xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>\n";
+        xml.extend((0..devices.len()).map(|index| {
+            format!(
+                "  <qemu:device alias='ua-vswitch{index}'>\n    <qemu:frontend>\n      \
+                 <qemu:property name='vectors' type='unsigned' value='0'/>\n    </qemu:frontend>\n  </qemu:device>\n"
+            )
+        }));
+        xml += "</qemu:override>\n";
+    }
+    xml
 }
