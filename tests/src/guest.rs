@@ -39,7 +39,7 @@ cat >dhcp <<'END'
 [ -z "$ipv6" ] || exec ip address add $ipv6/128 dev $interface
 ip link set $interface mtu $mtu
 ip address add $ip/$mask dev $interface
-echo "$hostname.$domain"
+echo "$hostname.$domain${router:+ has a router}"
 [ -z "$router" ] || ip route | grep -q default || { ip route add default via $router; echo nameserver $dns >/etc/resolv.conf; }
 END
 chmod 0755 init dhcp

@@ -63,14 +63,18 @@ impl Lan {
         self.cluster.fabric()
     }
 
-    /// Restarts the DHCP server with this range of addresses, and without its leases.
-    pub fn serve(&mut self, range: &str) {
+    pub fn stop_server(&mut self) {
         if let Some(mut server) = self.server.take() {
             server.signal("KILL");
             server.wait();
         }
+    }
+
+    /// Restarts the DHCP server without its leases. `range` has the first and last addresses, and optionally the lease time.
+    pub fn serve(&mut self, range: &str) {
+        self.stop_server();
         self.router().sh(&format!("rm -f {LEASES}"));
-        let (range, leases) = (format!("--dhcp-range={range},1h"), format!("--dhcp-leasefile={LEASES}"));
+        let (range, leases) = (format!("--dhcp-range={range}"), format!("--dhcp-leasefile={LEASES}"));
         let common =
             ["dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--no-ping"];
         let ipv6 = ["--enable-ra", "--dhcp-range=fd08::,ra-only", "--ra-param=bridge0,4"];

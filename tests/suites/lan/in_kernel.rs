@@ -1,4 +1,4 @@
-//! The LAN of one host: addresses, port security, VLANs, wires and faults of the parent.
+//! The LAN of one host: reachability, VLANs, wires and faults of the parent.
 
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -11,8 +11,10 @@ use vswitch_tests::packet::{ETHERTYPE, Packet, frame, holds};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
+mod dhcp;
 mod engines;
 mod hosts;
+mod security;
 
 const RANGE: [&str; 2] = ["--subnet=10.8.0.0/24", "--ip-range=10.8.0.192/28"];
 
@@ -35,6 +37,12 @@ fn wait_for_doctor(lab: &Lab, texts: &[&str], is_expected: bool) {
     wait_until(&format!("doctor says {texts:?}: {is_expected}"), words, |shown| {
         texts.iter().all(|text| shown.contains(text) == is_expected)
     });
+}
+
+/// Returns a machine's addresses and routes, except for the IPv6 addresses and routes that router advertisements add.
+fn addresses(host: &Host) -> String {
+    host.sh("ip -oneline address show permanent | awk '!/vswitch[0-9]/ { print $2, $4 }'
+         ip -4 route; ip -6 route show proto kernel | grep ^fe80")
 }
 
 /// Returns everything about a machine's interfaces that a network must restore.
@@ -70,7 +78,7 @@ fn the_host_its_containers_and_the_lan_reach_each_other() {
     ));
     lan.cluster.labs.push(cluster::daemon(host, 0, &[]));
     let lab = lan.host(0);
-    let before = interfaces(lab, "br0");
+    let (before, addresses_before) = (interfaces(lab, "br0"), addresses(lab));
     refuses(lab, "network create -d macvlan -o parent=u0 lan", "use -o parent=br0");
     create(lab, &["-o", "parent=br0", "lan"]);
     let [a, b] = ["a", "b"].map(|name| Endpoint::run(lab, name, "lan"));
@@ -101,6 +109,7 @@ fn the_host_its_containers_and_the_lan_reach_each_other() {
     ]);
     exchange(&a.netns(), &router, "fd08::fe".parse().unwrap());
     assert_says(&lab.exec_ok("a", &["ip", "-6", "address"]), &["inet6 fd08:"]);
+    assert_eq!(lab.exec_ok("a", &["cat", "/proc/sys/net/ipv6/conf/eth0/accept_ra_rt_info_max_plen"]), "64\n");
 
     // An impaired container is on the slow path, and frames for it must not go to the LAN.
     lab.ok(&["impair", "set", "b:eth0", "--delay=1ms"]);
@@ -108,141 +117,20 @@ fn the_host_its_containers_and_the_lan_reach_each_other() {
     exchange(&router, &b.netns(), b.ip(false));
     lab.ok(&["verify"]);
     wait_for_doctor(lab, &["overlaps", "LAN"], false);
+    assert_says(&lab.ok(&["graph", "--format=mermaid"]), &["10.8.0.0/24 macvlan on br0"]);
+    assert_eq!(addresses(lab), addresses_before);
+
+    lab.sh("nft 'add table ip test; add chain ip test in { type filter hook input priority 0; }'");
+    lab.assert_reaches("a", &address(0).to_string());
+    lab.sh("nft add rule ip test in iifname br0 drop");
+    lab.assert_cannot_reach("a", &address(0).to_string());
+    lab.sh("nft delete table ip test");
 
     lab.ok(&["rm", "-f", "a", "b", "c"]);
     lab.ok(&["network", "rm", "lan"]);
     lan.wait_for_lease(&["a"], false);
     lab.sh("for name in u0 br0; do ethtool -K $name tx on; done >/dev/null");
     assert_eq!(interfaces(lab, "br0"), before);
-}
-
-#[test]
-fn leases_outlast_the_daemon_and_follow_the_server() {
-    let mut lan = Lan::new();
-    lan.add_host(&[]);
-    let before = interfaces(lan.host(0), "u0");
-    create(lan.host(0), &["-o", "parent=u0", "lan"]);
-    let ip = Endpoint::run(lan.host(0), "a", "lan").ip(false);
-    let (mac, container) = (lan.host(0).mac("a", "lan"), lan.host(0).netns("a"));
-    lan.host(0).run_idle("fixed", &["--net=lan", "--ip=10.8.0.53"]);
-    exchange(&netns(lan.router()), &container, ip);
-
-    // The server loses its leases while no daemon runs. It then ignores requests to confirm an address.
-    lan.cluster.labs[0].kill9();
-    exchange(&netns(lan.router()), &container, ip);
-    lan.serve("10.8.0.100,10.8.0.149");
-    lan.cluster.labs[0].start();
-    lan.wait_for_lease(&["a", &ip.to_string()], true);
-    lan.wait_for_lease(&["fixed"], false);
-    lan.host(0).ok(&["rm", "-f", "a"]);
-    lan.wait_for_lease(&["a"], false);
-    assert_eq!(Endpoint::run(lan.host(0), "a", "lan").ip(false), ip);
-    assert_eq!(lan.host(0).mac("a", "lan"), mac);
-
-    lan.cluster.labs[0].kill9();
-    lan.serve("10.8.0.160,10.8.0.160");
-    lan.cluster.labs[0].start();
-    let lab = lan.host(0);
-    let look = || lab.exec("a", &["ip", "-4", "address"]).stdout;
-    wait_until("the container has its new address", look, |shown| shown.contains("10.8.0.160/24"));
-    lab.wait_until_reaches("a", &ROUTER.to_string());
-
-    // A daemon other than the one that set the promiscuous flag clears it.
-    lab.ok(&["rm", "-f", "a", "fixed"]);
-    lab.ok(&["network", "rm", "lan"]);
-    assert_eq!(interfaces(lab, "u0"), before);
-}
-
-#[test]
-fn a_silent_dhcp_server_is_reported() {
-    let mut lan = Lan::new();
-    lan.add_host(&[]);
-    let lab = lan.host(0);
-    create(lab, &["-o", "parent=u0", "lan"]);
-    // The LAN's switch delivers unicast frames to one MAC address only.
-    let own = mac_of(lab, "u0");
-    lan.router().sh(&format!(
-        "bridge link set dev port0 learning off flood off; bridge fdb replace {own} dev port0 master static"
-    ));
-    refuses(lab, "run -d --name a --net lan sleep 1000", "no DHCP server answered");
-    assert_eq!(lab.names(), [""; 0]);
-    wait_for_doctor(lab, &["network lan: no DHCP server answered", "several MAC addresses"], true);
-    lan.router().sh("bridge link set dev port0 learning on flood on");
-    lab.run_idle("a", &["--net=lan"]);
-    wait_for_doctor(lab, &["DHCP"], false);
-}
-
-#[test]
-fn containers_never_take_the_addresses_of_other_machines() {
-    let mut lan = Lan::new();
-    (0..2).for_each(|_| lan.add_host(&[]));
-    lan.cluster.join_all();
-    let lab = lan.host(0);
-    lan.router().sh("ip address add 10.8.0.192/24 dev bridge0");
-    let cable = Packet::open(&netns(lan.router()), "port0");
-    for security in ["off", "registered"] {
-        let option = format!("vswitch.port-security={security}");
-        create(lab, &[RANGE[0], RANGE[1], "-o", "parent=u0", "-o", &option, "lan"]);
-        let a = Endpoint::run(lab, "a", "lan");
-        let (own, mac) = (Ipv4Addr::new(10, 8, 0, 193), lab.mac("a", "lan"));
-        assert_eq!(a.ip(false), own);
-        let announcement =
-            [&[0, 1, 8, 0, 6, 4, 0, 1][..], &mac.0, &own.octets(), &[0; 6], &own.octets()].concat();
-        cable.drain_until(&announcement);
-
-        let socket = Packet::open(&a.netns(), "eth0");
-        let nested = MacAddr([2, 0, 0, 0, 9, 9]);
-        for forbidden in [ROUTER, address(0), address(1)] {
-            socket.send(&packet(mac, forbidden, 4789, b"<forbidden>")).unwrap();
-            let claim =
-                [&[0, 1, 8, 0, 6, 4, 0, 2][..], &mac.0, &forbidden.octets(), &[0; 10], b"<forbidden>"]
-                    .concat();
-            socket.send(&frame(MacAddr::BROADCAST, mac, 0x0806, &claim)).unwrap();
-        }
-        socket.send(&tagged(packet(mac, own, 9, b"<forbidden>"), 42)).unwrap();
-        socket.send(&packet(mac_of(lab, "u0"), own, 9, b"<forbidden>")).unwrap();
-        socket.send(&packet(mac, own, 68, b"<dhcp>")).unwrap();
-        socket.send(&packet(nested, own, 9, b"<nested>")).unwrap();
-        // This frame has an unregistered source address, so it follows the others through the worker.
-        socket.send(&packet(mac, Ipv4Addr::new(10, 8, 0, 77), 9, b"<last>")).unwrap();
-        let arrived = cable.drain_until(b"<last>");
-        let has = |marker: &[u8]| arrived.iter().any(|frame| holds(frame, marker));
-        assert_eq!(
-            [has(b"<forbidden>"), has(b"<dhcp>"), has(b"<nested>")],
-            [false, security == "off", security == "off"]
-        );
-        if security == "off" {
-            // The host's frames for other machines are copied to the switch, but must not reach the container.
-            let host = Packet::open(&netns(lab), "u0");
-            for (to, marker) in [(MacAddr([2; 6]), &b"<private>"[..]), (MacAddr::BROADCAST, b"<public>")] {
-                host.send(&frame(to, mac_of(lab, "u0"), ETHERTYPE, marker)).unwrap();
-            }
-            assert!(!socket.drain_until(b"<public>").iter().any(|frame| holds(frame, b"<private>")));
-            Packet::open(&netns(lan.router()), "bridge0")
-                .send(&frame(nested, MacAddr([2, 0, 0, 0, 0, 0xfe]), ETHERTYPE, b"<back>"))
-                .unwrap();
-            socket.drain_until(b"<back>");
-            lab.ok(&["rm", "-f", "a"]);
-            lab.ok(&["network", "rm", "lan"]);
-        }
-    }
-    for (ip, text) in [
-        ("10.8.0.1", "this host"),
-        ("10.8.0.2", "another node"),
-        ("10.8.0.192", "already has"),
-        ("10.8.0.254", "10.8.0.254"),
-    ] {
-        refuses(lab, &format!("run -d --net lan --ip {ip} sleep 1000"), text);
-    }
-    refuses(
-        lab,
-        &format!("run -d --net lan --mac-address {} sleep 1000", mac_of(lan.host(1), "u0")),
-        "10.8.0.2",
-    );
-    lan.router().sh(
-        "ip address add 10.8.0.193/24 dev bridge0; busybox ping -c 1 -W 1 -I 10.8.0.193 10.8.0.99 || true",
-    );
-    wait_for_doctor(lab, &["address_conflict from the LAN on u0", "10.8.0.193", "another address"], true);
 }
 
 #[test]
@@ -295,6 +183,46 @@ fn each_vlan_is_a_network_of_its_own() {
 }
 
 #[test]
+fn a_vlan_interface_of_the_kernel_is_used_whatever_its_name() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    if lab.run(&["ip", "link", "add", "link", "u0", "name", "things", "up", "type", "vlan", "id", "42"]).code
+        != 0
+    {
+        return eprintln!("skipped: this kernel has no VLAN interfaces; `make test-kernels` runs this test");
+    }
+    lab.sh("ip address add 10.42.0.2/24 dev things");
+    lan.router().sh(
+        "ip link add link bridge0 name things up type vlan id 42; ip address add 10.42.0.1/24 dev things",
+    );
+    create(lab, &["--subnet=10.42.0.0/24", "--ip-range=10.42.0.16/28", "-o", "parent=u0.42", "iot"]);
+    refuses(lab, "network create -d macvlan -o parent=things second", "network iot already uses");
+    let a = Endpoint::run(lab, "a", "iot");
+    for other in [netns(lab), netns(lan.router())] {
+        exchange(&other, &a.netns(), a.ip(false));
+    }
+}
+
+#[test]
+fn the_settings_of_other_programs_on_the_parent_are_kept() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    // The flag and the filter belong to another program.
+    lab.sh("ip link set u0 promisc on; tc qdisc replace dev u0 clsact
+         tc filter add dev u0 ingress pref 65535 u32 match u32 0 0");
+    let state = || interfaces(lab, "u0") + &lab.sh("tc filter show dev u0 ingress | grep -c u32");
+    let before = state();
+    create(lab, &[RANGE[0], RANGE[1], "-o", "parent=u0", "lan"]);
+    lab.run_idle("a", &["--net=lan"]);
+    lab.assert_reaches("a", &ROUTER.to_string());
+    lab.ok(&["rm", "-f", "a"]);
+    lab.ok(&["network", "rm", "lan"]);
+    assert_eq!(state(), before);
+}
+
+#[test]
 fn a_parent_is_followed_by_its_name() {
     let mut lan = Lan::new();
     lan.add_host(&[]);
@@ -328,6 +256,9 @@ fn mistakes_are_refused_by_name() {
     let lab = lan.host(0);
     lab.sh("ip link add old type veth peer name other; tc qdisc add dev old ingress");
     lab.sh("ip link add link other name stacked type macvlan");
+    // The kernel identifies a Wi-Fi interface by this directory.
+    lab.sh("ip link add wlan0 type veth peer name air; mount -t tmpfs none /sys/class/net/wlan0/");
+    lab.sh("mkdir /sys/class/net/wlan0/phy80211");
     lab.ok(&["network", "create", "blue"]);
     lab.ok(&["network", "connect", "blue", "host"]);
     for (arguments, text) in [
@@ -336,6 +267,8 @@ fn mistakes_are_refused_by_name() {
         ("-d macvlan -o parent=u0.4095", "no interface u0.4095"),
         ("-d macvlan -o parent=lo", "not an Ethernet interface"),
         ("-d macvlan -o parent=vsw-blue", "would create a loop"),
+        ("-d macvlan -o parent=wlan0", "access points drop"),
+        ("-d macvlan -o parent=u0 -o vswitch.parent.node=other", "only an overlay network"),
         ("-d macvlan -o parent=old", "ingress qdisc"),
         ("-d macvlan -o parent=u0.7", "give --subnet"),
         ("-d macvlan -o parent=u0 -o macvlan_mode=vepa", "bridge"),

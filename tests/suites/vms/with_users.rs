@@ -15,7 +15,7 @@ use vswitch_tests::{Host, Lab};
 
 use super::{socket, words};
 
-/// Returns the command that configures an interface by DHCP, and prints the host name with the domain.
+/// Returns the command that configures an interface by DHCP, and prints the host name, the domain and whether it got a router.
 fn dhcp(interface: &str) -> String {
     format!("udhcpc -nq -O mtu -s /dhcp -i {interface} 2>/dev/null")
 }
@@ -49,7 +49,7 @@ fn a_guest_reaches_containers_other_hosts_and_the_outside() {
     let mut guest = Guest::boot(lab, &as_user, &options);
 
     let names = ["eth0", "eth1", "eth2"].map(|interface| guest.eventually(&dhcp(interface)));
-    assert_eq!(names, ["fast.web", "fast.secret", "plain.slow"]);
+    assert_eq!(names, ["fast.web has a router", "fast.secret", "plain.slow has a router"]);
     guest.eventually("udhcpc6 -nq -s /dhcp -i eth0");
     let fast = lab.endpoint("fast", "web");
     assert_says(&guest.sh("ip address show eth0"), &[&fast.ip_address, &fast.global_ipv6_address]);
@@ -111,7 +111,7 @@ fn a_guest_of_an_ordinary_user_needs_no_root() {
     let mut guest = Guest::boot(&host, user.prefix(), &user.ok(&words("vm options plain fast -m 192m")));
     assert_eq!(
         ["eth0", "eth1"].map(|interface| guest.eventually(&dhcp(interface))),
-        ["plain.two", "fast.one"]
+        ["plain.two has a router", "fast.one has a router"]
     );
     guest.sh("echo guest >/tmp/index.html; httpd -h /tmp");
     let check = |guest: &mut Guest| {

@@ -11,7 +11,7 @@ use vswitch_tests::podman::Podman;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
-use super::{RANGE, create, interfaces};
+use super::{RANGE, create, interfaces, wait_for_doctor};
 use crate::docker::with_docker::options::{compose, composes};
 use crate::pages::root;
 
@@ -72,6 +72,13 @@ fn a_pod_gets_a_dhcp_address_through_cni() {
     pod.run(lab, &format!("busybox ping -c 1 -W 60 {ROUTER}"));
     pod.does(lab, "DEL");
     lan.wait_for_lease(&[address], false);
+
+    // The pod's runtime would not learn of a new address.
+    pod.does(lab, "ADD");
+    lan.cluster.labs[0].kill9();
+    lan.serve("10.8.0.160,10.8.0.160");
+    lan.cluster.labs[0].start();
+    wait_for_doctor(lan.host(0), &["now assigns 10.8.0.160", "connect it again"], true);
 }
 
 #[test]

@@ -5,9 +5,9 @@ use vswitch_tests::cluster::address;
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::lan::{Lan, ROUTER, assert_multicast_arrives_once, exchange, netns};
 use vswitch_tests::packet::{Packet, holds};
-use vswitch_tests::wait::eventually;
+use vswitch_tests::wait::{eventually, wait_until};
 
-use super::{RANGE, create, packet, refuses};
+use super::{RANGE, create, interfaces, packet, refuses, wait_for_doctor};
 
 /// Starts a container on each of the two nodes, and checks that they reach each other, both hosts and the router.
 fn connect(lan: &Lan) -> [Endpoint<'_>; 2] {
@@ -36,6 +36,8 @@ fn a_macvlan_network_has_one_address_space_in_the_cluster() {
     (0..2).for_each(|_| lan.add_host(&[]));
     lan.cluster.join_all();
     lan.router().sh("ip address add 10.8.0.192/24 dev bridge0");
+    let state = || [0, 1].map(|index| interfaces(lan.host(index), "u0"));
+    let before = state();
     for addresses in [&RANGE[..], &[]] {
         let cable = Packet::open(&netns(lan.router()), "port0");
         create(lan.host(0), &[addresses, &["--scope=swarm", "-o", "parent=u0", "lan"]].concat());
@@ -58,7 +60,29 @@ fn a_macvlan_network_has_one_address_space_in_the_cluster() {
         }
         [a, b].iter().for_each(|end| drop(end.lab.ok(&["rm", "-f", end.container])));
         lan.host(0).ok_again(&["network", "rm", "lan"]);
+        wait_until("both parents are restored", state, |now| *now == before);
     }
+}
+
+#[test]
+fn no_lan_is_connected_twice() {
+    let mut lan = Lan::new();
+    (0..2).for_each(|_| lan.add_host(&[]));
+    lan.cluster.join_all();
+    let other = lan.cluster.status(0).leader_name.unwrap();
+    let bridged = format!("-d overlay {} -o parent=u0 -o vswitch.parent.node={other} lan", RANGE.join(" "));
+    refuses(lan.host(1 - lan.cluster.leader(0)), &format!("network create {bridged}"), "vswitch.parent.node");
+
+    // The node that creates the second network does not know the first.
+    create(lan.host(1), &[RANGE[0], RANGE[1], "-o", "parent=u0", "local"]);
+    create(lan.host(0), &[RANGE[0], "--ip-range=10.8.0.208/28", "--scope=swarm", "-o", "parent=u0", "lan"]);
+    lan.cluster.wait_until_equal();
+    let b = Endpoint::run(lan.host(1), "b", "local");
+    lan.host(1).run_idle("cut-off", &["--net=lan"]);
+    wait_for_doctor(lan.host(1), &["network lan is not connected", "network local already uses u0"], true);
+    let a = Endpoint::run(lan.host(0), "a", "lan");
+    let members = [a, b].map(|end| (end.netns(), end.ip(false)));
+    assert_multicast_arrives_once(&[&members[..], &[(netns(lan.router()), ROUTER.into())]].concat());
 }
 
 #[test]

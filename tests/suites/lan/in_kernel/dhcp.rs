@@ -1,0 +1,102 @@
+//! Addresses from the LAN's DHCP server.
+
+use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::guest::{self, Guest};
+use vswitch_tests::lan::{Lan, ROUTER, exchange, mac_of, netns};
+use vswitch_tests::wait::wait_until;
+
+use super::{RANGE, create, interfaces, refuses, wait_for_doctor};
+
+#[test]
+fn leases_outlast_the_daemon_and_follow_the_server() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let before = interfaces(lan.host(0), "u0");
+    create(lan.host(0), &["-o", "parent=u0", "lan"]);
+    let ip = Endpoint::run(lan.host(0), "a", "lan").ip(false);
+    let (mac, container) = (lan.host(0).mac("a", "lan"), lan.host(0).netns("a"));
+    lan.host(0).run_idle("fixed", &["--net=lan", "--ip=10.8.0.53"]);
+    exchange(&netns(lan.router()), &container, ip);
+
+    // The server loses its leases while no daemon runs. It then ignores requests to confirm an address.
+    lan.cluster.labs[0].kill9();
+    exchange(&netns(lan.router()), &container, ip);
+    lan.serve("10.8.0.100,10.8.0.149");
+    lan.cluster.labs[0].start();
+    lan.wait_for_lease(&["a", &ip.to_string()], true);
+    lan.wait_for_lease(&["fixed"], false);
+    lan.host(0).ok(&["rm", "-f", "a"]);
+    lan.wait_for_lease(&["a"], false);
+    assert_eq!(Endpoint::run(lan.host(0), "a", "lan").ip(false), ip);
+    assert_eq!(lan.host(0).mac("a", "lan"), mac);
+
+    lan.cluster.labs[0].kill9();
+    lan.serve("10.8.0.160,10.8.0.160");
+    lan.cluster.labs[0].start();
+    let lab = lan.host(0);
+    let look = || lab.exec("a", &["ip", "-4", "address"]).stdout;
+    wait_until("the container has its new address", look, |shown| shown.contains("10.8.0.160/24"));
+    lab.wait_until_reaches("a", &ROUTER.to_string());
+
+    // A daemon other than the one that set the promiscuous flag clears it.
+    lab.ok(&["rm", "-f", "a", "fixed"]);
+    lab.ok(&["network", "rm", "lan"]);
+    assert_eq!(interfaces(lab, "u0"), before);
+}
+
+#[test]
+fn a_silent_dhcp_server_is_reported() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    create(lab, &["-o", "parent=u0", "lan"]);
+    // The LAN's switch delivers unicast frames to one MAC address only.
+    let own = mac_of(lab, "u0");
+    lan.router().sh(&format!(
+        "bridge link set dev port0 learning off flood off; bridge fdb replace {own} dev port0 master static"
+    ));
+    refuses(lab, "run -d --name a --net lan sleep 1000", "no DHCP server answered");
+    assert_eq!(lab.names(), [""; 0]);
+    wait_for_doctor(lab, &["network lan: no DHCP server answered", "several MAC addresses"], true);
+    lan.router().sh("bridge link set dev port0 learning on flood on");
+    lab.run_idle("a", &["--net=lan"]);
+    wait_for_doctor(lab, &["DHCP"], false);
+}
+
+#[test]
+fn a_lease_is_renewed_and_its_address_is_kept_while_the_server_is_down() {
+    // This is the shortest lease time that dnsmasq allows.
+    const SHORT_LEASES: &str = "10.8.0.100,10.8.0.149,2m";
+    let mut lan = Lan::new();
+    lan.serve(SHORT_LEASES);
+    lan.add_host(&[]);
+    create(lan.host(0), &[RANGE[0], "--ipam-driver=dhcp", "-o", "parent=u0", "lan"]);
+    let ip = Endpoint::run(lan.host(0), "a", "lan").ip(false);
+    lan.wait_for_lease(&["a", &ip.to_string()], true);
+
+    lan.stop_server();
+    let lab = lan.host(0);
+    lab.ok(&["restart", "-t", "0", "a"]);
+    wait_for_doctor(lab, &["network lan: no DHCP server answered"], true);
+    exchange(&netns(lan.router()), &lab.netns("a"), ip);
+    lan.serve(SHORT_LEASES);
+    lan.wait_for_lease(&["a", &ip.to_string()], true);
+    wait_for_doctor(lan.host(0), &["DHCP"], false);
+}
+
+#[test]
+fn a_guest_asks_the_dhcp_server_itself() {
+    if !guest::is_available() {
+        return;
+    }
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    create(lab, &["-o", "parent=u0", "lan"]);
+    lab.ok(&["vm", "add", "--name=vm", "--net=lan", "--stream"]);
+    let mut guest =
+        Guest::boot(lab, &[], &lab.ok(&["vm", "options", "vm", "--memory=192m", "--model=vmxnet3"]));
+    guest.eventually("udhcpc -nq -s /dhcp -i eth0");
+    guest.eventually(&format!("ping -c 1 -W 1 {ROUTER}"));
+    lab.sh(&format!("busybox ping -c 1 -W 60 {}", lab.address("vm", "lan")));
+}
