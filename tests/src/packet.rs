@@ -6,9 +6,8 @@ use std::path::Path;
 
 use anyhow::ensure;
 use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, bind, send, setsockopt, socket, sockopt,
-};
+use nix::net::if_::if_nametoindex;
+use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, send, setsockopt, socket, sockopt};
 use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::vnet_hdr::{F_NEEDS_CSUM, GSO_TCPV4, GSO_TCPV6, GSO_UDP_L4};
@@ -88,14 +87,10 @@ pub(crate) fn set_receive_buffer(socket: &OwnedFd, bytes: usize) -> nix::Result<
 }
 
 fn open(interface: &str) -> nix::Result<Packet> {
-    let fd = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::EthAll)?;
+    // With protocol 0, the socket receives nothing until it is bound. Otherwise it would receive from every interface.
+    let fd = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)?;
     set_receive_buffer(&fd, RECEIVE_BUFFER_BYTES)?;
-    let address = nix::ifaddrs::getifaddrs()?
-        .filter(|a| a.interface_name == interface)
-        .find_map(|a| a.address.and_then(|a| a.as_link_addr().copied()))
-        .ok_or(Errno::ENODEV)?;
-    // The address has protocol 0, so the socket keeps the protocol that it was created with (packet(7)).
-    bind(fd.as_raw_fd(), &address)?;
+    options::bind_for_all_protocols(&fd, if_nametoindex(interface)?)?;
     Ok(Packet(fd))
 }
 
@@ -176,6 +171,21 @@ impl Uncut<'_> {
 #[expect(unsafe_code, reason = "no crate has these socket options")]
 mod options {
     use super::{AsRawFd, Errno, OwnedFd, io};
+
+    pub(super) fn bind_for_all_protocols(fd: &OwnedFd, interface: u32) -> Result<(), Errno> {
+        let address = libc::sockaddr_ll {
+            sll_family: libc::AF_PACKET as u16,
+            sll_protocol: (libc::ETH_P_ALL as u16).to_be(),
+            sll_ifindex: interface as i32,
+            sll_hatype: 0,
+            sll_pkttype: 0,
+            sll_halen: 0,
+            sll_addr: [0; 8],
+        };
+        let length = size_of_val(&address) as libc::socklen_t;
+        // SAFETY: the pointer refers to a `sockaddr_ll` of this length, which outlives the call.
+        Errno::result(unsafe { libc::bind(fd.as_raw_fd(), (&raw const address).cast(), length) }).map(drop)
+    }
 
     pub(super) fn enable(fd: &OwnedFd, option: libc::c_int) -> io::Result<()> {
         let on: libc::c_int = 1;
