@@ -15,7 +15,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, N
 use super::ledger::{Grant, Ledger, Member, Search};
 use super::rejected::Holder;
 use super::shared::Service;
-use super::{Container, ENDPOINTS_MAX, Rejected, State};
+use super::{Container, ENDPOINTS_MAX, Network, Rejected, State};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
@@ -189,18 +189,33 @@ impl State {
             return Ok(None);
         }
         let ledger = self.ledgers.get(&id).expect("every local network has a ledger");
-        let pools: Vec<_> = network.pools.iter().filter_map(|p| self.address_pool(&p.subnet)).collect();
-        let is_reserved = |ip: IpAddr| pools.iter().any(|pool| pool.addresses.contains_key(&ip));
+        let (downwards, is_reserved) = self.avoid_docker(network);
         let kept = self.retained_in(&id);
-        let is_kept = |ip: IpAddr| kept.has(ip);
-        let search = if self.belongs_to_docker(&id) {
-            // Docker's built-in IPAM driver allocates upward without informing vswitch, so search downward to avoid it.
-            Search { downwards: pools.is_empty(), is_reserved: &is_reserved, is_kept: &is_kept }
-        } else {
-            Search { is_kept: &is_kept, ..Search::ALONE }
-        };
+        let search = Search { downwards, is_reserved: &is_reserved, is_kept: &|ip| kept.has(ip) };
         let again = self.with_previous_addresses(&container.id, attachment);
         ledger.grant(network, &container.id, &again, search, &who).map(Some)
+    }
+
+    /// Returns how to avoid the addresses that Docker assigns in a network: whether to search downward, and which addresses to skip.
+    fn avoid_docker(&self, network: &Network) -> (bool, impl Fn(IpAddr) -> bool) {
+        let is_dockers = self.belongs_to_docker(&network.id);
+        let subnets = network.pools.iter().filter(|_| is_dockers).map(|pool| &pool.subnet);
+        let pools: Vec<_> = subnets.filter_map(|subnet| self.address_pool(subnet)).collect();
+        // Docker's built-in IPAM driver allocates upward without informing vswitch.
+        (is_dockers && pools.is_empty(), move |ip| pools.iter().any(|pool| pool.addresses.contains_key(&ip)))
+    }
+
+    /// Returns the first free IPv4 or IPv6 address of a local network, skipping those for which `is_taken` returns true.
+    pub fn first_free(
+        &self,
+        network: &Network,
+        is_ipv6: bool,
+        is_taken: impl Fn(IpAddr) -> bool,
+    ) -> Option<IpAddr> {
+        let (pool, used) = (network.pool(is_ipv6)?, self.addresses_in(&network.id));
+        let (downwards, is_reserved) = self.avoid_docker(network);
+        let is_taken = |ip| used.contains(&ip) || is_reserved(ip) || is_taken(ip);
+        if downwards { pool.previous_free(None, is_taken) } else { pool.next_free(None, is_taken) }
     }
 
     pub(super) fn insert(&mut self, allocation: Allocation) {
@@ -241,7 +256,7 @@ impl State {
     }
 
     /// Returns the addresses that the endpoints of a network have, and the fixed addresses that stopped containers will need.
-    pub fn addresses_in(&self, network: &NetworkId) -> BTreeSet<IpAddr> {
+    fn addresses_in(&self, network: &NetworkId) -> BTreeSet<IpAddr> {
         let attachments = self.containers().filter_map(|container| container.attachment(network));
         let fixed = attachments.flat_map(|fixed| [fixed.ipv4.map(IpAddr::V4), fixed.ipv6.map(IpAddr::V6)]);
         let interfaces = self.endpoints_in(network).filter_map(|endpoint| endpoint.interface.as_ref());

@@ -238,11 +238,6 @@ impl Pool {
         self.first_free((start..=last).chain(first..start), is_taken)
     }
 
-    /// Returns the lowest address that may be allocated and for which `is_taken` is false.
-    pub fn lowest_free(&self, is_taken: impl Fn(IpAddr) -> bool) -> Option<IpAddr> {
-        self.next_free(None, is_taken)
-    }
-
     /// Returns the next free address in descending order. The search starts at `cursor`, or at the end of the range.
     pub(super) fn previous_free(
         &self,

@@ -161,7 +161,7 @@ impl Lans {
         blocking(check).await
     }
 
-    /// Chooses the lowest free IPv4 or IPv6 address of a network's range, skipping those for which `is_taken` returns true.
+    /// Chooses a free IPv4 or IPv6 address of a network's range, skipping those for which `is_taken` returns true.
     pub fn choose(
         self: &Arc<Self>,
         network: &Network,
@@ -170,9 +170,8 @@ impl Lans {
     ) -> Option<ChosenAddress> {
         let mut chosen = lock(&self.chosen);
         // Read the state under the lock. An address leaves `chosen` only after it has entered the state.
-        let used = self.daemon.state().addresses_in(&network.id);
-        let is_taken = |ip| chosen.contains(&(network.vni, ip)) || used.contains(&ip) || is_taken(ip);
-        let address = network.pool(is_ipv6)?.lowest_free(is_taken)?;
+        let is_taken = |ip| chosen.contains(&(network.vni, ip)) || is_taken(ip);
+        let address = self.daemon.state().first_free(network, is_ipv6, is_taken)?;
         chosen.insert((network.vni, address));
         Some(ChosenAddress { lans: Arc::clone(self), network: network.vni, address })
     }

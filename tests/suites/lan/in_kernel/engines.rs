@@ -34,6 +34,13 @@ fn containers_get_addresses_on_the_lan_with_docker() {
             create(&docker, &["--scope=swarm", "-o", "parent=u0", "shared"]);
         }
         docker.does(&[&["network", "create", "-d", "vswitch"], arguments, &["lan"]].concat());
+        if arguments == range {
+            // Docker does not learn this container's address, so it comes from the end of the subnet.
+            let id = docker.does(&["network", "inspect", "-f", "{{.Id}}", "lan"]);
+            docker.run_idle("own", &["--net", &id[..12]]);
+            assert_says(&docker.exec_ok("own", &["ip", "address"]), &["10.8.0.253/24"]);
+            docker.ok(&["rm", "-f", "own"]);
+        }
         docker.starts("web", &["--net=lan"]);
         let address = docker.says("{{.NetworkSettings.Networks.lan.IPAddress}}", "web");
         assert!(address.starts_with(prefix), "{address}");
