@@ -198,7 +198,8 @@ drop_reasons! {
     /// In a network with a parent interface, a frame had a VLAN tag or an unregistered MAC address, or a container used the IP
     /// address of the router, the host or a tunnel endpoint.
     GuardLan = "guard_lan":
-        "Use only the container's own addresses. For nested MAC addresses, create the network with `-o vswitch.port-security=off`.",
+        "Use only the container's own addresses. Create the network with `-o vswitch.port-security=off` for nested MAC addresses, \
+         or with `-o vswitch.servers=router` for an IPv6 router.",
     /// A machine on the LAN claims the IP address of a container.
     AddressConflict = "address_conflict":
         "Give the machine or the container another address, and keep the network's `--ip-range` outside the DHCP server's range.",

@@ -9,15 +9,15 @@ use netlink_packet_route::address::{
     AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage, AddressScope,
 };
 use netlink_packet_route::link::{LinkAttribute, LinkInfo, LinkLayerType, LinkMessage};
-use netlink_packet_route::route::{RouteMessage, RouteType};
+use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
 use tokio_stream::{Stream, StreamExt};
 
 use super::{
-    Link, NetlinkError, RT_TABLE_LOCAL, address_of, destination_of, get_links, interface_of, link_of, links,
-    list, list_routes, metric_of, visit,
+    Link, NetlinkError, RT_TABLE_LOCAL, address_of, destination_of, gateway_of, get_links, interface_of,
+    ip_in, link_of, links, list, list_routes, metric_of, visit,
 };
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
@@ -35,6 +35,8 @@ pub struct Addresses {
     /// if possible.
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
+    /// Next hops of the IPv6 default routes, in ascending order.
+    pub ipv6_routers: Vec<IpAddr>,
 }
 
 /// Reads the addresses of a namespace.
@@ -52,6 +54,8 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
                     _ => {}
                 }
             }
+            let defaults = routes.iter().filter(|route| route.header.destination_prefix_length == 0);
+            found.ipv6_routers.extend(defaults.flat_map(next_hops).filter(IpAddr::is_ipv6));
             let way_out = default_interface(&routes);
             let of_family = assigned.iter().filter(|address| address.header.family == family);
             let best = of_family.filter_map(|address| rank(address, way_out)).min();
@@ -72,8 +76,16 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
         found.local.sort_unstable();
         found.broadcast.sort_unstable();
         found.on_ports.sort_unstable();
+        found.ipv6_routers.sort_unstable();
         Ok(found)
     })
+}
+
+/// Returns the next hops of a route. A multipath route has several.
+fn next_hops(route: &RouteMessage) -> impl Iterator<Item = IpAddr> {
+    let paths = attribute!(route, RouteAttribute::MultiPath).into_iter().flatten();
+    let gateways = paths.filter_map(|path| attribute!(path, RouteAttribute::Gateway).and_then(ip_in));
+    gateway_of(route).into_iter().chain(gateways)
 }
 
 /// An interface that a namespace could use to reach other hosts.

@@ -93,6 +93,7 @@ fn host_addresses(found: Addresses, daemon: &Daemon) -> Surroundings {
         on_ports: found.on_ports,
         ipv4: found.ipv4,
         ipv6: found.ipv6,
+        ipv6_routers: found.ipv6_routers,
         deny: found.broadcast.into_iter().chain(config.egress_deny.iter().copied()).collect(),
         own_ports: cluster.chain([config.vxlan_port]).chain(metrics).collect(),
         vxlan_port: config.vxlan_port,

@@ -148,7 +148,7 @@ pub async fn reserve(control: &Control, request: Reserve) -> Result<Addresses, E
         let ipv4 = addresses.ipv4.filter(|_| request.attachment.ipv4.is_none());
         let ipv6 = addresses.ipv6.filter(|_| request.attachment.ipv6.is_none());
         let mut chosen = ipv4.map(IpAddr::V4).into_iter().chain(ipv6.map(IpAddr::V6));
-        let mut is_taken = chosen.any(|ip| control.daemon.dataplane.tables().outside.is_node(ip));
+        let mut is_taken = chosen.any(|ip| control.daemon.dataplane.tables().outside.is_node_or_router(ip));
         if !is_taken && let Some(ip) = ipv4 {
             is_taken = control.host.lans.probe(network.vni, addresses.mac, ip).await.is_some();
         }

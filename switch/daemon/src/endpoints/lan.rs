@@ -121,7 +121,7 @@ async fn check_mac(control: &Control, network: &Network, mac: MacAddr) -> Result
     owner.map_or(Ok(()), |ip| Err(error(ErrorKind::Conflict, message(ip))))
 }
 
-/// Chooses the lowest IPv4 address in a local network's range that no machine on the LAN has.
+/// Chooses an IPv4 address in a local network's range that no machine on the LAN has.
 async fn choose_ipv4(change: &mut Change<'_>, network: &Network, mac: MacAddr) -> Result<Ipv4Addr, Error> {
     let lans = &change.control.host.lans;
     let tables = change.control.daemon.dataplane.tables();
@@ -142,10 +142,10 @@ async fn choose_ipv4(change: &mut Change<'_>, network: &Network, mac: MacAddr) -
     Err(no_free_address())
 }
 
-/// Chooses the lowest IPv6 address in a local network's range that no node has.
+/// Chooses an IPv6 address in a local network's range that no node or router has.
 fn choose_ipv6(change: &mut Change<'_>, network: &Network) -> Result<Ipv6Addr, Error> {
     let tables = change.control.daemon.dataplane.tables();
-    let chosen = change.control.host.lans.choose(network, true, |ip| tables.outside.is_node(ip));
+    let chosen = change.control.host.lans.choose(network, true, |ip| tables.outside.is_node_or_router(ip));
     let Some(IpAddr::V6(ip)) = chosen.as_ref().map(|chosen| chosen.address) else {
         return Err(no_free_address());
     };

@@ -36,7 +36,8 @@
 //! # LANs
 //! Machines behind a parent interface may use any unregistered address, act as servers, and route packets from any source. They
 //! may not use a container's MAC address or claim its IP address, and their probes reach the container itself. Containers in such
-//! a network may never use a [reserved address](crate::tables::Lan::reserves).
+//! a network may never use a [reserved address](crate::tables::Lan::reserves). They may use the address of one of the host's IPv6
+//! routers only if they are allowed to be routers, because that address might then be their own.
 //!
 //! # Tunnels
 //! Frames from other hosts pass the same checks. `Strict` applies only to local ports, because each cluster node checks its own
@@ -271,6 +272,7 @@ impl Sender<'_> {
             Some(owner) if owner == self.mac || self.is_here(owner) => Ok(()),
             Some(_) if self.is_lan => Err(DropReason::AddressConflict),
             Some(_) => Err(reason),
+            None if self.impersonates_router(ip) => Err(DropReason::GuardLan),
             None if self.network.kind.has_addresses() && self.is_confined() && !ip.is_unspecified() => {
                 // A router may forward packets from addresses behind it, but may not claim them in ARP or neighbor discovery.
                 let is_forwarded = reason == DropReason::GuardIp && self.network.is_router_for(self.mac, ip);
@@ -278,6 +280,11 @@ impl Sender<'_> {
             }
             None => Ok(()),
         }
+    }
+
+    fn impersonates_router(&self, ip: IpAddr) -> bool {
+        let may_route = self.network.servers.router || self.may_serve();
+        !may_route && self.outside.is_some_and(|outside| outside.ipv6_routers.contains(&ip))
     }
 
     fn may_have_mac(&self, mac: MacAddr, reason: DropReason) -> Result<(), DropReason> {

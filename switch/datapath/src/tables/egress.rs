@@ -71,6 +71,8 @@ pub struct Outside {
     pub ipv4: Option<Ipv4Addr>,
     /// The host's IPv6 address that receives connections to a gateway's address. It is never the loopback address.
     pub ipv6: Option<Ipv6Addr>,
+    /// The next hops of the host's IPv6 default routes. They are usually link-local addresses.
+    pub ipv6_routers: Vec<IpAddr>,
 }
 
 impl Outside {
@@ -83,6 +85,11 @@ impl Outside {
     /// packet after NAT.
     pub fn is_node(&self, address: IpAddr) -> bool {
         self.is_host(address) || self.peers.contains(address)
+    }
+
+    /// Returns whether an address belongs to a node or to one of the host's IPv6 routers.
+    pub fn is_node_or_router(&self, address: IpAddr) -> bool {
+        self.is_node(address) || self.ipv6_routers.contains(&address)
     }
 
     /// Returns whether vswitchd listens on this port, on this host or on another node.

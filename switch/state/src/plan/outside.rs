@@ -1,6 +1,6 @@
 //! Builds the table of host and cluster addresses that the gateway uses to check outbound traffic.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -20,6 +20,8 @@ pub struct Surroundings {
     /// equivalent.
     pub ipv4: Option<Ipv4Addr>,
     pub ipv6: Option<Ipv6Addr>,
+    /// Next hops of the IPv6 default routes.
+    pub ipv6_routers: Vec<IpAddr>,
     pub deny: Vec<IpNet>,
     /// TCP and UDP ports that vswitchd itself uses on this host.
     pub own_ports: Vec<u16>,
@@ -65,6 +67,7 @@ pub fn outside(
         vxlan_port: here.vxlan_port,
         ipv4: here.ipv4,
         ipv6: here.ipv6,
+        ipv6_routers: here.ipv6_routers.clone(),
     };
     match known.filter(|known| ***known == outside) {
         Some(known) => Arc::clone(known),
@@ -74,8 +77,6 @@ pub fn outside(
 
 #[cfg(test)]
 mod tests {
-    use std::net::IpAddr;
-
     use vswitch_proto::id::NodeId;
 
     use super::*;

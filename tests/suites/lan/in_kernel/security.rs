@@ -1,6 +1,6 @@
 //! Port security on a LAN: what containers may send, and which addresses they get.
 
-use std::net::Ipv4Addr;
+use std::net::{Ipv4Addr, Ipv6Addr};
 
 use vswitch_proto::id::MacAddr;
 use vswitch_tests::cluster::{address, address_v6};
@@ -88,6 +88,38 @@ fn containers_never_take_the_addresses_of_other_machines() {
 }
 
 #[test]
+fn a_container_cannot_claim_the_link_local_address_of_the_router() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    let next_hop = || lab.sh("ip -6 route show default").split(' ').nth(2)?.parse::<Ipv6Addr>().ok();
+    let router = wait_until("the router has advertised itself", next_hop, Option::is_some).unwrap();
+    assert!(router.is_unicast_link_local(), "{router}");
+    for (servers, is_allowed) in [("dhcp", false), ("router", true)] {
+        let option = format!("vswitch.servers={servers}");
+        create(lab, &[RANGE[0], RANGE[1], "-o", "parent=u0", "-o", &option, "lan"]);
+        let a = Endpoint::run(lab, "a", "lan");
+        let (cable, socket) = (Packet::open(&netns(lan.router()), "port0"), Packet::open(&a.netns(), "eth0"));
+        let advertise = |ip: Ipv6Addr| {
+            let header = [&[0x60, 0, 0, 0, 0, 24, 58, 255][..], &ip.octets(), &[0xff, 2], &[0; 13], &[1]];
+            let packet = [&header.concat()[..], &[136, 0, 0, 0, 0x20, 0, 0, 0], &ip.octets()].concat();
+            let frame = frame(MacAddr([0x33, 0x33, 0, 0, 0, 1]), lab.mac("a", "lan"), 0x86dd, &packet);
+            socket.send(&frame).unwrap();
+            frame
+        };
+        let is_forwarded = || {
+            let (claim, last) = (advertise(router), advertise("fe80::77".parse().unwrap()));
+            cable.drain_until(&last).contains(&claim)
+        };
+        // The daemon reads the host's routes periodically.
+        wait_until(&option, is_forwarded, |found| *found == is_allowed);
+        exchange(&a.netns(), &netns(lan.router()), "fd08::fe".parse().unwrap());
+        lab.ok(&["rm", "-f", "a"]);
+        lab.ok(&["network", "rm", "lan"]);
+    }
+}
+
+#[test]
 fn a_container_defends_its_address_and_conflicts_are_reported() {
     let mut lan = Lan::new();
     lan.add_host(&[]);
@@ -136,18 +168,24 @@ fn an_offloaded_checksum_cannot_overwrite_checked_headers() {
 }
 
 #[test]
-fn containers_never_get_the_ipv6_address_of_their_host() {
+fn containers_never_get_the_ipv6_address_of_their_host_or_its_routers() {
     let mut lan = Lan::new();
     lan.add_host(&[]);
     lan.cluster.join_all();
     let lab = lan.host(0);
     lab.sh(&format!("ip address replace {}/64 dev u0 nodad", address_v6(0)));
+    // The first free addresses belong to routers, although neither is the network's gateway.
+    lab.sh("ip -6 route add default metric 5000 nexthop via fd08::2 nexthop via fd08::3");
+    lan.cluster.labs[0].kill9();
+    lan.cluster.labs[0].start();
+    lan.cluster.wait_until_settled();
+    let lab = lan.host(0);
     for scope in ["--scope=local", "--scope=swarm"] {
         let ipv6 = ["--ipv6", "--subnet=fd08::/64", "--gateway=fd08::fe"];
         create(lab, &[&RANGE[..], &ipv6, &[scope, "-o", "parent=u0", "lan"]].concat());
         refuses(lab, &format!("run -d --net lan --ip6 {} sleep 1000", address_v6(0)), "this host");
         let a = Endpoint::run(lab, "a", "lan");
-        assert_ne!(a.ip(true), address_v6(0));
+        assert_eq!(a.ip(true).to_string(), "fd08::4");
         for other in [netns(lan.router()), netns(lab)] {
             exchange(&other, &a.netns(), a.ip(true));
         }
