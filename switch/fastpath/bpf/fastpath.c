@@ -113,6 +113,9 @@ static __always_inline int forward_in_wire(struct __sk_buff *skb, const struct p
 		return SLOW_PATH;
 
 	receiver = local_endpoint(&key);
+	if (receiver && !likely(receiver->lan != LAN_PORT))
+		/* A checksum could overwrite the VLAN tag that the parent interface inserts. */
+		return may_overwrite_headers(skb, eth) ? SLOW_PATH : forward_locally(skb, sender, receiver, true);
 	if (receiver)
 		return forward_locally(skb, sender, receiver, same_mac(eth->destination, receiver->mac));
 	remote = bpf_map_lookup_elem(&remote_endpoints, &key);

@@ -171,7 +171,7 @@ static __always_inline int translate_outbound(struct __sk_buff *skb, struct ethe
 
 	/* Track first, so that a worker sees a connection close even while its packets take the slow path. */
 	track(skb, &nat->sent, ip, is_ipv6, is_udp);
-	if (!READ_ONCE(sender->network) || (nat->flags & NOT_OFFLOADED) || may_overwrite_headers(skb, eth))
+	if (!READ_ONCE(sender->network) || (nat->flags & NOT_OFFLOADED) || (!is_udp && may_overwrite_headers(skb, eth)))
 		return SLOW_PATH;
 	count_sent(skb, sender->slot, 1);
 	if (is_udp && is_ipv6) {
@@ -190,8 +190,13 @@ static __always_inline int nat_outbound_ip(struct __sk_buff *skb, struct etherne
 
 	if (!read_frame(skb, transport_at(is_ipv6) + sizeof(struct udphdr)) || is_ipv4_fragment(ip, is_ipv6))
 		return SLOW_PATH;
-	if (ip_protocol(ip, is_ipv6) == IPPROTO_UDP)
-		return READ_ONCE(sender->network) ? translate_outbound(skb, eth, sender, is_ipv6, UDP) : SLOW_PATH;
+	if (ip_protocol(ip, is_ipv6) == IPPROTO_UDP) {
+		/* A worker counts the datagrams that it gets, so they must not reach track(). */
+		if (!READ_ONCE(sender->network) || may_overwrite_headers(skb, eth))
+			return SLOW_PATH;
+		eth = read_frame(skb, transport_at(is_ipv6) + sizeof(struct udphdr));
+		return eth ? translate_outbound(skb, eth, sender, is_ipv6, UDP) : SLOW_PATH;
+	}
 	if (ip_protocol(ip, is_ipv6) != IPPROTO_TCP || !read_frame(skb, transport_at(is_ipv6) + sizeof(struct tcphdr)))
 		return SLOW_PATH;
 	if (opens_connection(tcp_flags(ip + ip_header_bytes(is_ipv6))))

@@ -68,6 +68,12 @@ pub fn decide<'t>(
     }
     if entry.network.kind == NetworkKind::Wire {
         let verdict = match wire::other_end(tables, &entry) {
+            // The checksum could overwrite the VLAN tag that the parent interface inserts.
+            Verdict::Port(to)
+                if guard::checksum::starts_in_header(frame) && entry.network.lan_port() == Some(to) =>
+            {
+                Verdict::Drop(DropReason::BadVnetHdr)
+            }
             Verdict::Port(to) => give(tables, entry.network, frame, to),
             other => other,
         };

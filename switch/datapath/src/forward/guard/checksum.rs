@@ -3,7 +3,7 @@
 //! The sender of such a frame chooses where the switch or the receiver later writes the checksum, and can choose its value by
 //! adding padding. It could thereby change an address or a port number after port security has accepted it.
 
-use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6};
+use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, HEADER_BYTES};
 
 use super::ICMPV6;
 use super::layers::{self, Ipv6, Upper};
@@ -17,6 +17,12 @@ const ICMP: u8 = 1;
 pub(in crate::forward) fn is_harmless(frame: &Frame<'_>) -> bool {
     // `Frame::parse` has verified the position of the checksum in a GSO frame.
     !frame.vnet().needs_csum() || frame.vnet().is_gso() || follows_checked_fields(frame)
+}
+
+/// Returns whether a frame has a partial checksum that starts in the Ethernet header.
+#[inline]
+pub(in crate::forward) fn starts_in_header(frame: &Frame<'_>) -> bool {
+    frame.vnet().needs_csum() && usize::from(frame.vnet().csum_start) < HEADER_BYTES
 }
 
 fn follows_checked_fields(frame: &Frame<'_>) -> bool {

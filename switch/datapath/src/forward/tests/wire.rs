@@ -3,8 +3,9 @@
 use super::overlay::NODE;
 use super::*;
 use crate::forward::wire_verdict;
-use crate::tables::{Outside, Overlay};
+use crate::tables::{Lan, Location, Outside, Overlay};
 use vswitch_proto::command::NetworkKind;
+use vswitch_proto::wire::vnet_hdr::F_NEEDS_CSUM;
 
 /// Creates a [`Bench`] whose network 2, with ports 4 and 5, has the given kind.
 fn bench(kind: NetworkKind) -> Bench {
@@ -43,6 +44,22 @@ fn any_frame_that_enters_one_end_of_a_wire_leaves_the_other() {
     assert_eq!(both, [5, 4].map(|port| Some(Verdict::Port(PortId(port)))));
     bench.tables.ports.remove(&PortId(5));
     assert_eq!(bench.unicast(4, mac(4), mac(5)), Verdict::Drop(DropReason::NoReceiver));
+}
+
+#[test]
+fn a_checksum_cannot_overwrite_the_vlan_tag_of_a_parent_interface() {
+    let mut bench = bench(NetworkKind::Wire);
+    let lan = Lan { location: Some(Location::Port(PortId(5))), routers: Vec::new(), is_learning: false };
+    change(&mut bench, |network| network.lan = Some(lan));
+    let with_checksum = |start: u8, offset: u8| {
+        let mut frame = ipv4(mac(5), mac(4), 46);
+        (frame[0], frame[6], frame[8]) = (F_NEEDS_CSUM, start, offset);
+        frame
+    };
+    for (start, offset) in [(0, 10), (10, 0)] {
+        assert_eq!(bench.send(4, &with_checksum(start, offset)), Verdict::Drop(DropReason::BadVnetHdr));
+    }
+    assert_eq!(bench.send(4, &with_checksum(14, 0)), Verdict::Port(PortId(5)));
 }
 
 #[test]
