@@ -326,7 +326,9 @@ pub enum Rejected {
     )]
     NodeOfOtherLevel { name: Name, version: String, level: u8 },
 
-    #[error("port {port} is published by container {holder}: choose another port, or stop that container")]
+    #[error(
+        "port {port} is published by container {holder}: choose another port, or stop or remove that container"
+    )]
     PortPublished { port: u16, holder: Holder },
     #[error("container {0} would have more than {PUBLISHED_MAX} published ports: publish fewer")]
     TooManyPorts(Name),

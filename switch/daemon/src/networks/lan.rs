@@ -148,7 +148,8 @@ fn complete_pools(request: &mut NetworkCreate, parent: &Parent, is_bridged: bool
         let subnet = router.and_then(leads_there).ok_or_else(|| {
             invalid(
                 "the host has no IPv4 default route through the parent interface, so the LAN's subnet is unknown: give --subnet \
-                 and --gateway, and --ipam-driver dhcp if the LAN has a DHCP server",
+                 and --gateway, and --ipam-driver dhcp if the LAN has a DHCP server (with Docker, give --ip-range \
+                 instead of an IPAM driver)",
             )
         })?;
         request.pools.push(Pool {
