@@ -14,7 +14,7 @@ use crate::wait::eventually;
 use crate::{Host, Lab};
 
 /// Port of the cluster protocol.
-const PORT: u16 = 7946;
+pub const PORT: u16 = 7946;
 
 /// The machines and the bridge between them. A machine's index determines its address.
 pub struct Cluster {

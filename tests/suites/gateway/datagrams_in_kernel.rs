@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use nix::sys::socket::{setsockopt, sockopt};
+use vswitch_proto::api::Flow;
 use vswitch_tests::outside::{OTHER_SERVER, SERVER, address};
 use vswitch_tests::packet::{Packet, holds, with_partial_checksum};
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
@@ -57,10 +58,13 @@ impl SocketPair<'_> {
     }
 
     fn present_path(&self) -> String {
-        let own = self.near.local_addr().unwrap().port();
-        let found = flows(self.site);
-        let found = found.iter().find(|flow| flow.protocol == "udp" && flow.address.port() == own);
-        found.expect("there is a flow").path.clone()
+        self.flow().path
+    }
+
+    fn flow(&self) -> Flow {
+        let own = self.near.local_addr().unwrap();
+        let found = flows(self.site).into_iter().find(|flow| flow.protocol == "udp" && flow.address == own);
+        found.expect("there is a flow")
     }
 
     fn wait_for(&self, path: &str) {
@@ -120,6 +124,18 @@ fn an_offloaded_checksum_cannot_change_the_destination_of_a_flow() {
             socket.send(&with_partial_checksum(udp_at, offset, &sample)).unwrap();
         }
         wait_until("both packets are dropped", || site.dropped("bad_vnet_hdr"), |count| *count == before + 2);
+
+        // A valid checksum passes, and only the two samples are counted in addition to the datagrams of 100 bytes.
+        socket.send(&with_partial_checksum(udp_at, 6, &sample)).unwrap();
+        (0..2).for_each(|_| assert_eq!(pair.far.recv(&mut [0; 100]).unwrap(), 8));
+        let before = pair.flow().sent_bytes;
+        let sent = || {
+            pair.path();
+            pair.flow().sent_bytes
+        };
+        let sent = wait_until("the kernel's counters are read", sent, |bytes| *bytes > before + 1000);
+        // The sum may be lower, because the counters can lose an update while the offload is renewed.
+        assert!(sent % 100 <= 16, "{sent}");
     }
 }
 
@@ -211,9 +227,11 @@ fn datagrams_that_are_sent_at_once_arrive_with_complete_checksums() {
 fn datagrams_arrive_by_an_interface_that_sums_packets() {
     let site = site();
     let (near, far) = (address(0)[0], SERVER[0]);
+    // The qdisc is added in advance, because the kernel may drop a datagram while the daemon adds it.
     for (host, own, other, last) in [(&*site.lab, near, far, 1), (site.outside.distant(), far, near, 2)] {
         host.sh(&format!(
             "ip link add sums0 type vxlan id 7 local {own} remote {other} dstport 4790 dev w0 udpcsum
+             tc qdisc add dev sums0 clsact
              ip link set sums0 up
              ip address add 192.0.2.{last}/26 dev sums0
              ip address add 2001:db8:7::{last}/64 dev sums0 nodad"

@@ -7,7 +7,7 @@ use vswitch_tests::cluster::{self, address};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::lan::{Lan, ROUTER, assert_multicast_arrives_once, exchange, mac_of, netns};
-use vswitch_tests::packet::{ETHERTYPE, Packet, frame, holds};
+use vswitch_tests::packet::{ETHERTYPE, Packet, frame, holds, with_partial_checksum};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
@@ -47,10 +47,14 @@ fn addresses(host: &Host) -> String {
 
 /// Returns everything about a machine's interfaces that a network must restore.
 fn interfaces(host: &Host, parent: &str) -> String {
-    host.sh(&format!(
+    let shown = host.sh(&format!(
         "ip -brief link | grep -v '^vswitch[0-9]'; ip -4 -brief address; ip -4 route
          for hook in ingress egress; do tc filter show dev {parent} $hook | grep 'vswitch_\\(lan\\|host\\)' || true; done"
-    ))
+    ));
+    // Omit the operational state, which the kernel updates up to a second after the carrier. The flags UP and LOWER_UP remain.
+    let shown = shown.replace("NO-CARRIER,", "");
+    let is_lasting = |word: &&str| !["UP", "DOWN", "LOWERLAYERDOWN", "UNKNOWN", "linkdown"].contains(word);
+    shown.split_whitespace().filter(is_lasting).collect::<Vec<_>>().join(" ")
 }
 
 /// Builds a UDP packet over IPv4 for the router. Its checksums are not valid, which port security does not check.
@@ -209,14 +213,17 @@ fn the_settings_of_other_programs_on_the_parent_are_kept() {
     let mut lan = Lan::new();
     lan.add_host(&[]);
     let lab = lan.host(0);
-    // The flag and the filter belong to another program.
+    // The flag, the filter and the macvlan interface belong to other programs.
     lab.sh("ip link set u0 promisc on; tc qdisc replace dev u0 clsact
          tc filter add dev u0 ingress pref 65535 u32 match u32 0 0");
+    lab.sh("ip netns add other; ip link add link u0 name eth0 netns other type macvlan mode bridge
+         ip -n other address add 10.8.0.50/24 dev eth0; ip -n other link set eth0 up");
     let state = || interfaces(lab, "u0") + &lab.sh("tc filter show dev u0 ingress | grep -c u32");
     let before = state();
     create(lab, &[RANGE[0], RANGE[1], "-o", "parent=u0", "lan"]);
     lab.run_idle("a", &["--net=lan"]);
     lab.assert_reaches("a", &ROUTER.to_string());
+    exchange(&netns(lan.router()), &lab.path("/run/netns/other"), [10, 8, 0, 50].into());
     lab.ok(&["rm", "-f", "a"]);
     lab.ok(&["network", "rm", "lan"]);
     assert_eq!(state(), before);
@@ -321,6 +328,14 @@ fn an_interface_is_one_end_of_a_wire() {
         arrived.retain(|frame| holds(frame, b"<wire>"));
         assert_eq!(arrived, sent);
     }
+    // A frame with a partial checksum waits for a worker, which checks the checksum's position.
+    lab.pause();
+    near.expect_vnet_headers();
+    near.send(&with_partial_checksum(34, 6, &packet(source, ROUTER, 9, b"<partial>"))).unwrap();
+    near.send(&[&[0; 10][..], &packet(source, ROUTER, 9, b"<complete>")].concat()).unwrap();
+    assert!(!far.drain_until(b"<complete>").iter().any(|frame| holds(frame, b"<partial>")));
+    lab.resume();
+    far.drain_until(b"<partial>");
     lab.sh("ip -n dut address add 10.1.0.1/24 dev far");
     lab.exec_ok("a", &["ip", "address", "add", "10.1.0.2/24", "dev", "eth0"]);
     for (state, carrier) in [("down", "0\n"), ("up", "1\n")] {

@@ -1,7 +1,8 @@
 //! Networks with a parent interface that span the nodes of a cluster.
 
 use anyhow::ensure;
-use vswitch_tests::cluster::address;
+use vswitch_tests::Lab;
+use vswitch_tests::cluster::{PORT, address};
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::lan::{Lan, ROUTER, assert_multicast_arrives_once, exchange, netns};
 use vswitch_tests::packet::{Packet, holds};
@@ -111,4 +112,32 @@ fn an_overlay_network_is_bridged_at_one_node() {
     socket.send(&packet(mac, address(0), 4789, b"<forbidden>")).unwrap();
     socket.send(&packet(mac, [10, 8, 0, 77].into(), 9, b"<last>")).unwrap();
     assert!(!router.drain_until(b"<last>").iter().any(|frame| holds(frame, b"<forbidden>")));
+}
+
+#[test]
+fn a_node_with_the_same_name_replaces_the_bridging_node() {
+    let mut lan = Lan::new();
+    (0..2).for_each(|_| lan.add_host(&[]));
+    lan.cluster.join_all();
+    let before = interfaces(lan.host(1), "u0");
+    lan.host(1).ok(&["network", "create", "-d", "overlay", RANGE[0], RANGE[1], "-o", "parent=u0", "lan"]);
+    lan.cluster.wait_until_equal();
+    let a = Endpoint::run(lan.host(0), "a", "lan");
+    exchange(&netns(lan.router()), &a.netns(), a.ip(false));
+
+    lan.host(1).ok_again(&["cluster", "leave"]);
+    wait_for_doctor(lan.host(0), &["node host1 has left the cluster"], true);
+    wait_until("the parent is restored", || interfaces(lan.host(1), "u0"), |now| *now == before);
+
+    let listen = format!("--listen={}:{PORT}", address(2));
+    let replacement = Lab::with(lan.plug(2), &[&listen, "--node-name=host1"]);
+    replacement.ok_again(&[
+        "cluster",
+        "join",
+        "--token",
+        &lan.cluster.token(),
+        &format!("{}:{PORT}", address(0)),
+    ]);
+    exchange(&netns(lan.router()), &a.netns(), a.ip(false));
+    wait_for_doctor(lan.host(0), &["not connected to its LAN"], false);
 }
