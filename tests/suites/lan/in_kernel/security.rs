@@ -113,6 +113,9 @@ fn a_container_cannot_claim_the_link_local_address_of_the_router() {
         };
         // The daemon reads the host's routes periodically.
         wait_until(&option, is_forwarded, |found| *found == is_allowed);
+        // While all of its addresses are tentative, the container would connect from ::1.
+        let usable = || lab.exec_ok("a", &["ip", "-6", "address", "show", "-tentative"]);
+        wait_until("the container has an address from SLAAC", usable, |shown| shown.contains("inet6 fd08:"));
         exchange(&a.netns(), &netns(lan.router()), "fd08::fe".parse().unwrap());
         lab.ok(&["rm", "-f", "a"]);
         lab.ok(&["network", "rm", "lan"]);
