@@ -19,6 +19,9 @@ const DESCRIPTORS: u32 = 256;
 const CONNECTIONS_OF_CLIENT: usize = 32;
 const STREAMS_OF_CLIENT: usize = 8;
 
+/// Number of changes that one client may have in progress.
+const CHANGES_OF_CLIENT: usize = 16;
+
 /// Path of the plugin's socket on the machine.
 const PLUGIN: &str = "/run/docker/plugins/vswitch.sock";
 
@@ -166,17 +169,16 @@ fn large_requests_have_places_of_their_own() {
 /// One client starts more containers than its limit of concurrent changes allows, and each start hangs.
 #[test]
 fn changes_of_one_client_do_not_hold_up_those_of_another() {
-    const UNDER_WAY: usize = 16;
     let lab = Lab::new();
     let server = hung::mount(&lab);
     let count = || lab.ok(&["ps", "-aq"]).lines().count();
     let body =
         format!(r#"{{"command": ["true"], "networks": [{{"network": "none"}}], "rootfs": "{}"}}"#, hung::AT);
     thread::scope(|scope| {
-        for _ in 0..UNDER_WAY + 8 {
+        for _ in 0..CHANGES_OF_CLIENT + 8 {
             scope.spawn(|| assert_ne!(lab.http("POST", "/v1/containers", &body).status, 201));
         }
-        wait_until("some are under way", count, |count| *count == UNDER_WAY);
+        wait_until("some are under way", count, |count| *count == CHANGES_OF_CLIENT);
         let own = Process::spawn(&lab, &["vswitchctl", "network", "create", "own"]);
         other(&lab, "network create other");
         let networks = lab.ok(&["network", "ls", "--format={{.Name}}"]);
@@ -188,6 +190,31 @@ fn changes_of_one_client_do_not_hold_up_those_of_another() {
         drop(own);
     });
     assert_eq!(count(), 0);
+}
+
+#[test]
+fn hung_restarts_of_one_client_do_not_hold_up_another() {
+    let lab = Lab::new();
+    lab.sh(&format!("mkdir -p {}", hung::AT));
+    let names: Vec<String> = (0..CHANGES_OF_CLIENT).map(|number| format!("c{number}")).collect();
+    for name in &names {
+        // The root directory is empty, so the container exits at once.
+        lab.ok(&["create", "--network=none", "--rootfs", hung::AT, "--name", name, "--", "true"]);
+        lab.ctl(&["start", name]);
+        lab.wait_until_exited(name);
+    }
+    lab.run_idle("idle", &[]);
+    let server = hung::mount(&lab);
+    let running = || lab.ok(&["ps", "-q"]).lines().count();
+    thread::scope(|scope| {
+        for name in &names {
+            scope.spawn(|| lab.http("POST", &format!("/v1/containers/{}/restart", *name), ""));
+        }
+        wait_until("all restarts hang", running, |count| *count == CHANGES_OF_CLIENT + 1);
+        other(&lab, "rename idle renamed");
+        assert_eq!(running(), CHANGES_OF_CLIENT + 1, "the other client waited until a restart timed out");
+        drop(server);
+    });
 }
 
 #[test]

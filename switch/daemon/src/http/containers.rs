@@ -220,7 +220,11 @@ pub async fn wait(At(control, reference): At) -> JsonResult<Exit> {
     Ok(Answer(containers::wait(&control, &reference).await?))
 }
 
-pub async fn restart(At(control, reference): At, uri: Uri) -> Result<Response, Failure> {
+pub async fn restart(
+    Caller(control): Caller,
+    Path(reference): Path<String>,
+    uri: Uri,
+) -> Result<Response, Failure> {
     let timeout = query::<Stop>(&uri)?.timeout();
     Ok(warned(containers::restart(&control, &reference, timeout).await?))
 }
@@ -230,19 +234,30 @@ struct NewName {
     name: Name,
 }
 
-pub async fn rename(At(control, reference): At, uri: Uri, headers: HeaderMap) -> Done {
+pub async fn rename(
+    Caller(control): Caller,
+    Path(reference): Path<String>,
+    uri: Uri,
+    headers: HeaderMap,
+) -> Done {
     let NewName { name } = query(&uri)?;
     control.once(request_id(&headers)?, |change| containers::rename(change, &reference, name)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
-pub async fn update(At(control, reference): At, headers: HeaderMap, Json(request): Json<Update>) -> Done {
+pub async fn update(
+    Caller(control): Caller,
+    Path(reference): Path<String>,
+    headers: HeaderMap,
+    Json(request): Json<Update>,
+) -> Done {
     control.once(request_id(&headers)?, |change| containers::update(change, &reference, request)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub async fn publish(
-    At(control, reference): At,
+    Caller(control): Caller,
+    Path(reference): Path<String>,
     headers: HeaderMap,
     Json(PortChange { ports }): Json<PortChange>,
 ) -> Result<Response, Failure> {
@@ -251,7 +266,8 @@ pub async fn publish(
 }
 
 pub async fn unpublish(
-    At(control, reference): At,
+    Caller(control): Caller,
+    Path(reference): Path<String>,
     headers: HeaderMap,
     Json(PortChange { ports }): Json<PortChange>,
 ) -> Done {
