@@ -8,6 +8,8 @@ use vswitch_tests::docker::Docker;
 use vswitch_tests::impairment::assert_impairs;
 use vswitch_tests::wait::{eventually, wait_until};
 
+#[path = "exited.rs"]
+mod exited;
 #[path = "protocol.rs"]
 mod protocol;
 

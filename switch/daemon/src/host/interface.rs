@@ -46,8 +46,8 @@ pub enum InterfaceError {
     #[error("the interface {0} is in use by another process")]
     InUse(String),
     #[error(
-        "{0} is not visible as a network namespace, probably because Docker Engine has its own mount namespace; vswitchd \
-         can find the namespace only while Docker responds: check Docker and --docker-host"
+        "{0} is not visible as a network namespace, because the container has exited or Docker Engine has its own mount \
+         namespace; vswitchd can find out only while Docker responds: check Docker and --docker-host"
     )]
     NoSandbox(String),
 }

@@ -91,27 +91,24 @@ pub fn create_for_engine(
     if let Some(sandbox) = sandbox
         && !is_outside()?
     {
-        match &sandbox.open() {
-            Some(namespace) => {
-                let links = netlink::links(namespace)?;
-                let is_it = |link: &&Link| link.is_port() && link.mac == Some(attach.mac);
-                if let Some(Link { name, .. }) = links.iter().find(is_it) {
-                    let config = TapConfig { must_be_new: false, ..config };
-                    // The engine has already configured the interface.
-                    return create(daemon, &NewInterface { namespace, name, config, ..new }, || Ok(()));
-                }
-                // Check again, since the engine may have moved the interface back in the meantime.
-                if !is_outside()? {
-                    let inside = as_in_container(daemon.snapshot().view(), endpoint, owner, attach, &links);
-                    let (name, config) = (&inside.interface, TapConfig { must_be_new: true, ..config });
-                    let again = NewInterface { namespace, name, config, ..new };
-                    let tap = create(daemon, &again, || set_up(daemon, namespace, name, &inside))?;
-                    tracing::info!(interface = name, mac = %attach.mac, "recreated an interface that was missing from its container");
-                    return Ok(tap);
-                }
-            }
-            None if config.must_be_new => {}
-            None => return Err(InterfaceError::NoSandbox(sandbox.path)),
+        // Do not fall back to the engine's namespace. Nothing would move the interface from there, and an exited container's
+        // endpoint would seem to be in use.
+        let namespace = &sandbox.open().ok_or(InterfaceError::NoSandbox(sandbox.path))?;
+        let links = netlink::links(namespace)?;
+        let is_it = |link: &&Link| link.is_port() && link.mac == Some(attach.mac);
+        if let Some(Link { name, .. }) = links.iter().find(is_it) {
+            let config = TapConfig { must_be_new: false, ..config };
+            // The engine has already configured the interface.
+            return create(daemon, &NewInterface { namespace, name, config, ..new }, || Ok(()));
+        }
+        // Check again, since the engine may have moved the interface back in the meantime.
+        if !is_outside()? {
+            let inside = as_in_container(daemon.snapshot().view(), endpoint, owner, attach, &links);
+            let (name, config) = (&inside.interface, TapConfig { must_be_new: true, ..config });
+            let again = NewInterface { namespace, name, config, ..new };
+            let tap = create(daemon, &again, || set_up(daemon, namespace, name, &inside))?;
+            tracing::info!(interface = name, mac = %attach.mac, "recreated an interface that was missing from its container");
+            return Ok(tap);
         }
     }
     create(daemon, &new, || {

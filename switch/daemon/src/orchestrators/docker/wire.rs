@@ -45,7 +45,8 @@ async fn take_forgotten(docker: &Docker, ends: &[&Container]) {
         true => Vec::new(),
         false => ask_engine(docker, ends.iter().map(|end| end.id).collect()).await,
     };
-    for end in ends {
+    let take_if_forgotten = async |end: Option<&&Container>| {
+        let Some(end) = end else { return };
         let is_forgotten = match lists.listed_endpoint(&end.id, Instant::now()) {
             Listed::Yes => false,
             Listed::No if !is_away => !starting.contains(&end.id),
@@ -54,7 +55,9 @@ async fn take_forgotten(docker: &Docker, ends: &[&Container]) {
         if is_forgotten {
             take_away(docker, Orphan::Endpoint(end.id)).await;
         }
-    }
+    };
+    // Check the ends concurrently, because the check of a starting container may last until the timeout.
+    tokio::join!(take_if_forgotten(ends.first()), take_if_forgotten(ends.get(1)));
 }
 
 /// Returns whether an endpoint's interface was destroyed with its container's network namespace. The kernel removes it with a
