@@ -9,6 +9,7 @@
 
 use std::time::{Duration, Instant};
 
+use tokio::task::JoinSet;
 use tokio::time::{sleep, timeout};
 use vswitch_proto::id::NetworkId;
 
@@ -45,19 +46,24 @@ async fn take_forgotten(docker: &Docker, ends: &[&Container]) {
         true => Vec::new(),
         false => ask_engine(docker, ends.iter().map(|end| end.id).collect()).await,
     };
-    let take_if_forgotten = async |end: Option<&&Container>| {
-        let Some(end) = end else { return };
-        let is_forgotten = match lists.listed_endpoint(&end.id, Instant::now()) {
-            Listed::Yes => false,
-            Listed::No if !is_away => !starting.contains(&end.id),
-            Listed::No | Listed::NotKnown => has_ended(&docker.control, end).await,
-        };
-        if is_forgotten {
-            take_away(docker, Orphan::Endpoint(end.id)).await;
-        }
-    };
-    // Check the ends concurrently, because the check of a starting container may last until the timeout.
-    tokio::join!(take_if_forgotten(ends.first()), take_if_forgotten(ends.get(1)));
+    // Check the ends concurrently. If a container is still starting, `has_ended` may wait until the timeout.
+    let mut checks = JoinSet::new();
+    for &end in ends {
+        let listed = lists.listed_endpoint(&end.id, Instant::now());
+        let is_starting = starting.contains(&end.id);
+        let (docker, end) = (docker.clone(), end.clone());
+        checks.spawn(async move {
+            let is_forgotten = match listed {
+                Listed::Yes => false,
+                Listed::No if !is_away => !is_starting,
+                Listed::No | Listed::NotKnown => has_ended(&docker.control, &end).await,
+            };
+            if is_forgotten {
+                take_away(&docker, Orphan::Endpoint(end.id)).await;
+            }
+        });
+    }
+    checks.join_all().await;
 }
 
 /// Returns whether an endpoint's interface was destroyed with its container's network namespace. The kernel removes it with a
