@@ -2,7 +2,6 @@
 //! healthy cluster.
 
 use std::net::{IpAddr, Ipv4Addr, UdpSocket};
-use std::time::Instant;
 
 use anyhow::ensure;
 use vswitch_datapath::frame::probe::Probe;
@@ -408,30 +407,24 @@ fn nodes_that_do_not_answer_hide_no_others() {
 }
 
 #[test]
-#[ignore = "a measurement: --ignored --nocapture"]
-fn times_until_nodes_that_do_not_answer_are_named() {
-    let cluster = twelve_nodes();
+fn unresponsive_nodes_are_reported_without_a_quorum() {
+    let cluster = Cluster::joined(3);
     let here = &cluster.labs[0];
     here.ok(&["network", "create", "-d", "overlay", "net"]);
     cluster.wait_until_equal();
     here.run_idle("near", &["--net=net"]);
-    cluster.labs[11].run_idle("far", &["--net=net"]);
-    here.wait_until_reaches("near", &cluster.labs[11].address("far", "net"));
-    // With the second set of nodes paused, there is no quorum.
-    for silent in [&cluster.labs[10..], &cluster.labs[1..]] {
-        silent.iter().for_each(Lab::pause);
-        for command in [&["doctor"][..], &["verify"], &["graph"], &["trace", "near", "far"]] {
-            let begin = Instant::now();
-            let shown = here.ctl(command);
-            println!(
-                "{} beside {} silent nodes: {:.1} s",
-                command[0],
-                silent.len(),
-                begin.elapsed().as_secs_f64()
-            );
-            assert!([shown.stdout.as_str(), &shown.stderr].concat().contains("host11"), "{shown:?}");
-        }
+    cluster.labs[2].run_idle("far", &["--net=net"]);
+    here.wait_until_reaches("near", &cluster.labs[2].address("far", "net"));
+    cluster.labs[1..].iter().for_each(Lab::pause);
+    for (command, expected) in [
+        (&["doctor"][..], "node host2 was not checked"),
+        (&["verify"], "node host2 was not checked"),
+        (&["graph"], "incomplete: "),
+        (&["trace", "near", "far"], "unknown: "),
+    ] {
+        assert_says(&here.ctl(command).stdout, &[expected]);
     }
+    cluster.labs[1..].iter().for_each(Lab::resume);
 }
 
 #[test]
