@@ -1,12 +1,12 @@
-//! Endpoints whose container exited without the plugin being told, as happens when Docker Engine is killed. The tests make the
-//! engine's calls themselves, because a real engine produces these orders of events only rarely.
+//! Endpoints whose container exited without the plugin being told, as happens when Docker Engine is killed. The tests call the
+//! plugin directly, because a real engine rarely produces these sequences of events.
 
 use serde_json::{Value, json};
 use vswitch_tests::docker::call_plugin;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
-/// Calls the plugin, which must succeed, for the network and for the endpoint whose ID consists of `digit`.
+/// Sends a request to the plugin and asserts that it succeeds. The endpoint ID is `digit` repeated 64 times.
 fn call(lab: &Lab, name: &str, digit: &str, mut request: Value) {
     request["NetworkID"] = "f".repeat(64).into();
     request["EndpointID"] = digit.repeat(64).into();

@@ -47,7 +47,7 @@ pub enum InterfaceError {
     InUse(String),
     #[error(
         "{0} is not visible as a network namespace, because the container has exited or Docker Engine has its own mount \
-         namespace; vswitchd can find out only while Docker responds: check Docker and --docker-host"
+         namespace; in the second case, vswitchd needs Docker's API to find it: check Docker and --docker-host"
     )]
     NoSandbox(String),
 }

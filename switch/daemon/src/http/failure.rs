@@ -87,8 +87,8 @@ pub type CreatedResult<T> = Result<(StatusCode, axum::Json<T>), Failure>;
 
 /// Extracts the control handle and the container, network or node name in the request path.
 ///
-/// A request that changes a container or network uses [`Caller`] instead. `stop` and `kill` are exceptions: they must work even
-/// if the client has reached its limit, because they end its hung starts.
+/// A request that changes a container or network uses [`Caller`] instead. `stop` and `kill` are exceptions: a client that has
+/// reached its limit of concurrent changes needs them to cancel container starts that hang.
 pub struct At(pub Control, pub String);
 
 impl FromRequestParts<Control> for At {

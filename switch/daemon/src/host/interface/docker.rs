@@ -91,8 +91,8 @@ pub fn create_for_engine(
     if let Some(sandbox) = sandbox
         && !is_outside()?
     {
-        // Do not fall back to the engine's namespace. Nothing would move the interface from there, and an exited container's
-        // endpoint would seem to be in use.
+        // Do not create the interface in the engine's namespace instead. The engine would never move it into the container, and
+        // the endpoint of an exited container would appear to be in use.
         let namespace = &sandbox.open().ok_or(InterfaceError::NoSandbox(sandbox.path))?;
         let links = netlink::links(namespace)?;
         let is_it = |link: &&Link| link.is_port() && link.mac == Some(attach.mac);
