@@ -113,7 +113,15 @@ async fn only_voters_get_keys_and_tokens() {
     eventually("the learner", async || hosts[1].state().nodes().count() == 4).await;
     let ask = async |host: &Host, request: Request| {
         let members = (learner.member().unwrap(), host.member().unwrap().node);
-        members.0.call(members.1, request, LONG).await.unwrap()
+        let deadline = Instant::now() + LONG;
+        // A call fails if the node does not know the learner yet, or if it is replacing its connections.
+        loop {
+            match members.0.call(members.1, request.clone(), LONG).await {
+                Ok(response) => break response,
+                Err(error) => assert!(Instant::now() < deadline, "{error}"),
+            }
+            sleep(Duration::from_millis(20)).await;
+        }
     };
     // A node may be without a leader for a moment.
     let told = async |at: Option<usize>, request: Request, expected: Response| {
