@@ -12,6 +12,8 @@ use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::{eventually, wait_until};
 
+mod interfaces;
+
 /// Output of `inspect` for all networks and containers.
 fn everything(lab: &Lab) -> Vec<String> {
     let mut shown = vec![lab.ok(&["network", "inspect", "bridge", "net", "host", "none"])];

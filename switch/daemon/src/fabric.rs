@@ -320,8 +320,12 @@ impl Fabric {
     /// Reuses the container's existing interface if its veth peer is in the fast path namespace, and returns whether it did. An
     /// interface that was orphaned by a crash and cannot be reused is deleted.
     fn take_over(&self, new: &NewInterface<'_>) -> Result<bool, FabricError> {
-        let Some(link) = netlink::link(new.namespace, new.name)? else { return Ok(false) };
         let must_be_new = new.config.must_be_new;
+        // The port's own pair is kept even if the user moved the interface to another namespace.
+        if !must_be_new && !self.has(new.port) && self.pair(new.port).is_some() {
+            return Ok(true);
+        }
+        let Some(link) = netlink::link(new.namespace, new.name)? else { return Ok(false) };
         match self.far_end(new.namespace, &link)? {
             Some(end) if !must_be_new && !self.is_open(&end) => {
                 let name = host_end_name(new.port);
@@ -353,9 +357,14 @@ impl Fabric {
         Ok(end.filter(|end| end.peer == Some(link.index) && port_of(&end.name).is_some()))
     }
 
-    /// Returns whether an interface in `namespace` is orphaned: connected to the fabric, but not used by any open port.
-    pub fn is_left(&self, namespace: &NetNs, link: &Link) -> bool {
-        self.far_end(namespace, link).is_ok_and(|end| end.is_some_and(|end| !self.is_open(&end)))
+    /// Returns the port that an interface in `namespace` leads to, if its veth peer is in the fabric.
+    pub fn port_behind(&self, namespace: &NetNs, link: &Link) -> Option<PortId> {
+        port_of(&self.far_end(namespace, link).ok()??.name)
+    }
+
+    /// Returns the fabric's end of a port's veth pair, which a previous daemon may have created.
+    pub fn pair(&self, port: PortId) -> Option<Link> {
+        netlink::link(&self.namespace, &host_end_name(port)).ok()?
     }
 
     fn is_open(&self, host_end: &Link) -> bool {

@@ -135,7 +135,8 @@ pub struct Link {
     /// ID (nsid) of the namespace that contains the veth peer, as seen from this namespace. `None` if the peer is in this
     /// namespace.
     pub peer_namespace: Option<i32>,
-    /// Whether vswitch created the interface.
+    pub has_alias: bool,
+    /// Whether the alias says that vswitch created the interface.
     pub is_ours: bool,
     /// Owner name that [`sign`] stored in the interface's alias. May be empty.
     pub owner: String,
@@ -196,8 +197,7 @@ pub fn prepare(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netlin
     })
 }
 
-/// Stores `owner`, which identifies a daemon, in an interface's alias. This distinguishes the interfaces of several daemons in
-/// one namespace.
+/// Stores `owner` in an interface's alias, so that a later daemon can tell what the interface belongs to.
 pub fn sign(ns: &NetNs, name: &str, owner: &str) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let alias = LinkAttribute::IfAlias(format!("{ALIAS} {owner}"));
@@ -258,15 +258,24 @@ pub fn delete_link(ns: &NetNs, name: &str) -> Result<bool, NetlinkError> {
     })
 }
 
+/// Sets vswitch's default route of one IP version, replacing any such route through another interface.
+pub fn set_default_route(ns: &NetNs, link: &Link, gateway: IpAddr) -> Result<(), NetlinkError> {
+    visit(ns, async |handle| route_by_default(&handle, link, gateway).await)
+}
+
+async fn route_by_default(handle: &Handle, link: &Link, gateway: IpAddr) -> Result<(), NetlinkError> {
+    let replaced = unless_ipv6_off(gateway, replace_default_route(handle, link, gateway, ROUTE_METRIC).await);
+    replaced
+        .map(drop)
+        .map_err(request(|| format!("setting the default route via {gateway} on {}", link.name)))
+}
+
 /// Replaces vswitch's default routes in a namespace. `routes` holds pairs of interface name and next hop, at most one per address
 /// family. Routes added by other programs are kept.
 pub fn set_default_routes(ns: &NetNs, routes: &[(String, IpAddr)]) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         for (name, gateway) in routes {
-            let link = existing(&handle, name).await?;
-            let replaced = replace_default_route(&handle, &link, *gateway, ROUTE_METRIC).await;
-            unless_ipv6_off(*gateway, replaced)
-                .map_err(request(|| format!("setting the default route via {gateway} on {name}")))?;
+            route_by_default(&handle, &existing(&handle, name).await?, *gateway).await?;
         }
         let is_wanted =
             |route: &RouteMessage| routes.iter().any(|(_, wanted)| gateway_of(route) == Some(*wanted));
@@ -494,6 +503,7 @@ fn link_of(message: LinkMessage) -> Link {
             LinkAttribute::IfName(name) => link.name = name,
             LinkAttribute::Address(bytes) if ethernet => link.mac = bytes.try_into().ok().map(MacAddr),
             LinkAttribute::IfAlias(alias) => {
+                link.has_alias = !alias.is_empty();
                 let (mark, owner) = alias.split_once(' ').unwrap_or((alias.as_str(), ""));
                 if mark == ALIAS {
                     link.is_ours = true;

@@ -6,17 +6,19 @@ use std::time::Duration;
 
 use crate::fabric::{Fabric, FabricError, NewInterface};
 use crate::shared::Daemon;
+use identity::{Applied, Mark, Use, Wanted};
 use vswitch_datapath::forward::gso;
 use vswitch_datapath::link::LinkSettings;
 use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, DetachError, SetLinkError};
 use vswitch_netlink::{self as netlink, Link, LinkConfig, NetlinkError};
-use vswitch_proto::id::{MacAddr, PortId};
+use vswitch_proto::id::{EndpointId, PortId};
 use vswitch_state::plan::{Attach, Backend};
 use vswitch_sys::netns::{NetNs, NetNsError};
 
 pub mod docker;
 pub mod host_endpoint;
+pub mod identity;
 pub mod inspect;
 pub mod orphans;
 pub mod routes;
@@ -56,10 +58,16 @@ pub enum InterfaceError {
 /// removed.
 pub fn create(
     daemon: &Daemon,
+    endpoint: EndpointId,
     new: &NewInterface<'_>,
     set_up: impl FnOnce() -> Result<(), NetlinkError>,
 ) -> Result<Tap, InterfaceError> {
     let mut present = netlink::link(new.namespace, new.name)?;
+    // The user may have given this name to the interface of another endpoint.
+    let used = present.as_ref().map(|link| identity::use_of(daemon, new.namespace, link));
+    if matches!(used, Some(Use::Endpoint(other)) if other != endpoint) && !has_pair(daemon, new) {
+        return Err(TapError::Taken(new.name.into()).into());
+    }
     if new.config.must_be_new
         && let Some(left) = present.take()
         && left.is_tap
@@ -68,7 +76,7 @@ pub fn create(
         // If a process is still attached to the old TAP, its name stays in use.
         remove_tap(new.namespace, new.name, Duration::ZERO);
     }
-    let fabric = fabric_for(daemon, present.as_ref());
+    let fabric = fabric_for(daemon, new, present.as_ref());
     let tap = match fabric {
         Some(fabric) => fabric.attach(new, &daemon.dataplane)?,
         None => {
@@ -92,33 +100,71 @@ pub fn create_in_container(
     attach: &Attach,
     config: TapConfig,
 ) -> Result<Tap, InterfaceError> {
-    let name = if config.must_be_new {
-        attach.interface.clone()
-    } else {
-        let links = netlink::links(namespace)?;
-        let name = present_name(&links, &attach.interface, attach.mac);
-        if links.iter().any(|link| link.name == name && is_foreign(daemon, attach, link)) {
-            return Err(TapError::Taken(name).into());
-        }
-        name
-    };
+    let links = if config.must_be_new { Vec::new() } else { netlink::links(namespace)? };
+    let found = if config.must_be_new { None } else { identity::find(daemon, &links, &Wanted::of(attach)) };
+    let name = found.map_or(&attach.interface, |link| &link.name);
+    if found.is_some_and(|link| is_foreign(daemon, attach, link)) {
+        return Err(TapError::Taken(name.clone()).into());
+    }
     let link = link_config(daemon, attach);
-    let port = attach.port;
-    let settings = attach.link;
-    let new = NewInterface { port, namespace, name: &name, link: &link, settings, config };
-    create(daemon, &new, || match netlink::link(namespace, &name)? {
-        Some(present) if has_own_settings(attach, &present) => {
-            let mac = present.mac.unwrap_or(attach.mac);
-            let kept = LinkConfig { mac, mtu: present.mtu, ..link.clone() };
-            netlink::prepare(namespace, &name, &kept)
+    let new = NewInterface { port: attach.port, namespace, name, link: &link, settings: attach.link, config };
+    let was_moved = found.is_none() && has_pair(daemon, &new);
+    create(daemon, attach.endpoint, &new, || {
+        if was_moved {
+            return Ok(());
         }
-        _ => set_up(daemon, namespace, &name, attach),
+        // An interface that cannot be taken over is replaced, so read it again.
+        let present = if found.is_some() { netlink::link(namespace, name)? } else { None };
+        match present.filter(|present| identity::is_configured(present, attach.port)) {
+            Some(present) => update(daemon, namespace, &present, attach),
+            None => set_up(daemon, namespace, name, attach)?,
+        }
+        Ok(())
     })
+}
+
+/// Returns whether a port is about to take over a veth pair that a previous daemon left.
+fn has_pair(daemon: &Daemon, new: &NewInterface<'_>) -> bool {
+    !new.config.must_be_new && daemon.fabric.as_ref().is_ok_and(|fabric| fabric.pair(new.port).is_some())
+}
+
+/// Updates an interface that is already configured. Only the settings that vswitchd itself has changed since then are applied,
+/// so the user's changes stay. A failure is logged, because the interface still works.
+pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
+    let (earlier, mark) = (Mark::of(link), Mark::new(daemon, attach));
+    // Do not overwrite an alias that the user has set.
+    if !link.is_ours || earlier.as_ref() == Some(&mark) {
+        return;
+    }
+    // Without a record, assume that the MTU is the user's choice unless it is too large.
+    let assumed = || Applied { mtu: link.mtu.max(attach.mtu), gateways: attach.gateways.clone() };
+    let applied = earlier.and_then(|earlier| earlier.applied).unwrap_or_else(assumed);
+    let apply = || {
+        // In a network without IP addresses, the MTU is the container's choice, which bonding requires.
+        if applied.mtu != attach.mtu && !attach.addresses.is_empty() {
+            let (mac, tx_queue_frames) = (link.mac.unwrap_or(attach.mac), link.tx_queue_frames);
+            netlink::prepare(
+                ns,
+                &link.name,
+                &LinkConfig { mac, tx_queue_frames, ..link_config(daemon, attach) },
+            )?;
+        }
+        // A crash may have kept a default route from moving to this interface. A container engine moves it by itself.
+        let gateways = attach.gateways.iter().filter(|_| attach.backend != Backend::Engine);
+        for gateway in gateways.filter(|gateway| !applied.gateways.contains(gateway)) {
+            netlink::set_default_route(ns, link, *gateway)?;
+        }
+        mark.write(ns, &link.name)
+    };
+    if let Err(error) = apply() {
+        tracing::warn!(interface = link.name, %error, "cannot update the MTU or the default route of an interface");
+    }
 }
 
 /// Returns whether this vswitchd created an interface, as opposed to another vswitchd on the same host.
 fn is_from_here(daemon: &Daemon, link: &Link) -> bool {
-    link.is_ours && (link.owner.is_empty() || link.owner == host_endpoint::signature(&daemon.config))
+    let creator = identity::creator(link);
+    link.is_ours && (creator.is_empty() || creator == host_endpoint::signature(&daemon.config))
 }
 
 /// Returns whether an existing TAP on the host belongs to another program, although it has the name that vswitchd needs. A TAP
@@ -126,14 +172,6 @@ fn is_from_here(daemon: &Daemon, link: &Link) -> bool {
 fn is_foreign(daemon: &Daemon, attach: &Attach, link: &Link) -> bool {
     let is_like_ours = is_from_here(daemon, link) || link.mac == Some(attach.mac) || !link.up;
     link.is_tap && !is_like_ours && attach.backend == Backend::Host
-}
-
-/// Returns whether vswitchd leaves an interface's MAC address, MTU and up/down state to the container, which bonding requires.
-/// This is the case in a network without IP addresses, once the interface has been configured for the first time.
-fn has_own_settings(attach: &Attach, present: &Link) -> bool {
-    // `is_ours` normally means that the interface has been configured. The host's own interfaces get that mark earlier, so they
-    // must also be up.
-    attach.addresses.is_empty() && present.is_ours && (present.up || attach.backend != Backend::Host)
 }
 
 /// Applies new link settings, such as an impairment, to an attached switch port. The interface's carrier is turned on or off
@@ -152,8 +190,9 @@ pub fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -> Resul
 
 /// Decides whether a container's interface is a veth pair or a TAP. Returns the fabric, which manages the fast path's veth pairs,
 /// or `None` for a TAP. An existing interface (`present`) keeps its type. A new interface is a TAP if the fabric is full.
-fn fabric_for<'a>(daemon: &'a Daemon, present: Option<&Link>) -> Option<&'a Fabric> {
+fn fabric_for<'a>(daemon: &'a Daemon, new: &NewInterface<'_>, present: Option<&Link>) -> Option<&'a Fabric> {
     daemon.fabric.as_ref().ok().filter(|fabric| match present {
+        _ if has_pair(daemon, new) => true,
         Some(link) => !link.is_tap,
         None => daemon.makes_veth() && !fabric.is_full(),
     })
@@ -161,8 +200,8 @@ fn fabric_for<'a>(daemon: &'a Daemon, present: Option<&Link>) -> Option<&'a Fabr
 
 /// Configures an interface, including its network's routes and the routes that a container runtime requested.
 pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Result<(), NetlinkError> {
+    Mark::unfinished(daemon, attach).write(ns, name)?;
     if attach.backend == Backend::Host {
-        netlink::sign(ns, name, &host_endpoint::signature(&daemon.config))?;
         netlink::ignore_routers(ns, name)?;
     }
     // Workers fill in the checksums of the frames that they forward. On the fast path, the sender must do so.
@@ -179,7 +218,8 @@ pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Resul
         netlink::accept_routers(ns, name)?;
     }
     let kept = routes::kept(&daemon.container_dir(&attach.container), &attach.interface);
-    netlink::add_routes(ns, name, &[routes::of_network(attach), kept].concat())
+    netlink::add_routes(ns, name, &[routes::of_network(attach), kept].concat())?;
+    Mark::new(daemon, attach).write(ns, name)
 }
 
 pub fn link_config(daemon: &Daemon, attach: &Attach) -> LinkConfig {
@@ -208,21 +248,15 @@ fn gso_bytes(daemon: &Daemon, attach: &Attach) -> u32 {
     }
 }
 
-/// Returns the current name of an interface, which may have been renamed inside its namespace.
-pub fn present_name(links: &[Link], name: &str, mac: MacAddr) -> String {
-    let is_there = links.iter().any(|link| link.name == name);
-    let renamed = links.iter().find(|link| link.is_port() && link.mac == Some(mac) && !is_there);
-    renamed.map_or(name, |link| &link.name).to_owned()
-}
-
-/// Removes an interface if a crash has orphaned it. Returns `false` if the interface is not orphaned, or if a process is still
-/// attached to it.
+/// Removes an interface that the caller takes for orphaned. Returns `false` if an endpoint uses the interface, if it is another
+/// program's veth interface, or if a process is still attached to it.
 pub fn remove_left(daemon: &Daemon, ns: &NetNs, link: &Link) -> bool {
-    if link.is_tap {
-        return remove_tap(ns, &link.name, TapConfig::TIMEOUT);
+    match identity::use_of(daemon, ns, link) {
+        Use::Endpoint(_) => false,
+        _ if link.is_tap => remove_tap(ns, &link.name, TapConfig::TIMEOUT),
+        Use::Orphaned => netlink::delete_link(ns, &link.name).unwrap_or(false),
+        Use::Unknown => false,
     }
-    let is_left = daemon.fabric.as_ref().is_ok_and(|fabric| fabric.is_left(ns, link));
-    is_left && netlink::delete_link(ns, &link.name).unwrap_or(false)
 }
 
 /// Removes a TAP, unless a process stays attached to it for longer than `timeout`.

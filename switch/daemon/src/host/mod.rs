@@ -1,20 +1,21 @@
 //! Manages the interfaces, routes and hosts files of the containers on this host by executing the actions of a
 //! [plan](vswitch_state::plan). Every action is idempotent.
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashSet;
 use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, PortId};
+use vswitch_proto::id::{ContainerId, EndpointId, PortId};
 
 use crate::config::Config;
 use crate::shared::{Daemon, blocking};
 use drivers::ipam::Allocator;
 use error::HostError;
 use interface::docker::create_for_engine;
+use interface::identity::{self, Wanted};
 use interface::wire_ends::WireEnds;
-use interface::{InterfaceError, create_in_container, present_name, set_up};
+use interface::{InterfaceError, create_in_container, set_up};
 use namespaces::{NamespaceSource, Namespaces};
 use underlay_probe::ProbeRuns;
 use vswitch_dataplane::tap::{Offloads, TapConfig};
@@ -196,21 +197,14 @@ impl Host {
         let source = self.namespaces.of(container);
         let name = container.name.to_string();
         let seen = self.daemon.snapshot();
-        let macs: HashMap<String, MacAddr> = seen
-            .view()
-            .interfaces_of(&container.id)
-            .map(|(_, interface)| (interface.name(), interface.mac))
-            .collect();
-        let set = source.with(move |ns| {
-            let links = if routes.is_empty() { Vec::new() } else { netlink::links(ns)? };
-            let present = |name: String| match macs.get(&name) {
-                Some(mac) => present_name(&links, &name, *mac),
-                None => name,
-            };
-            let routes: Vec<_> =
-                routes.into_iter().map(|route| (present(route.interface), route.gateway)).collect();
-            netlink::set_default_routes(ns, &routes)
+        let interfaces = seen.view().interfaces_of(&container.id).map(|(endpoint, interface)| Wanted {
+            endpoint: endpoint.id,
+            port: interface.port,
+            name: Some(interface.name()),
+            mac: interface.mac,
         });
+        let (daemon, interfaces) = (Arc::clone(&self.daemon), interfaces.collect::<Vec<_>>());
+        let set = source.with(move |ns| interface::routes::set_defaults(&daemon, ns, &interfaces, routes));
         set.await?.map_err(|error| HostError::Routes { name, reason: error.to_string() })
     }
 
@@ -260,8 +254,9 @@ impl Host {
         let daemon = Arc::clone(&self.daemon);
         let name = container.name.to_string();
         let done = source.with(move |ns| {
-            let name = present_name(&netlink::links(ns)?, &attach.interface, attach.mac);
-            set_up(&daemon, ns, &name, &attach)
+            let links = netlink::links(ns)?;
+            let found = identity::find(&daemon, &links, &Wanted::of(&attach));
+            set_up(&daemon, ns, found.map_or(&attach.interface, |link| &link.name), &attach)
         });
         done.await?.map_err(|error| HostError::Attach { name, interface, error: error.into() })
     }

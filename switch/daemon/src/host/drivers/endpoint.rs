@@ -110,12 +110,20 @@ pub async fn leave(
     }
 }
 
-/// Returns whether a third-party driver's interface is already in the container, under any name, and has its IPv4 address. IPv6
-/// is not checked, since the container may have it disabled.
+/// Returns the text that is stored in the alias of a third-party driver's interface once it is completely configured.
+fn mark(wanted: &External) -> String {
+    format!("for endpoint {}", wanted.endpoint.short())
+}
+
+/// Returns whether a third-party driver's interface is already in the container and configured. An interface without a [`mark`]
+/// must have its MAC address and its IPv4 address. IPv6 is not checked, since the container may have it disabled.
 ///
 /// If a crash left the interface without its address, this function deletes the interface or moves it back to the host.
 fn is_complete(namespace: &NetNs, wanted: &External, passthrough: &Passthrough) -> bool {
     let present = netlink::present(namespace).unwrap_or_default();
+    if present.iter().any(|found| found.link.owner == mark(wanted)) {
+        return true;
+    }
     let Some(found) = present.iter().find(|found| found.link.mac == Some(wanted.mac)) else { return false };
     let mut ipv4 = wanted.addresses.iter().filter(|address| address.addr().is_ipv4());
     let is_complete = ipv4.all(|address| found.addresses.contains(address));
@@ -211,7 +219,8 @@ fn move_in(
     };
     let routes = joined.static_routes.iter().flatten().map(route).collect::<Result<Vec<_>, _>>()?;
     let configured = netlink::configure(namespace, &wanted.interface, &config)
-        .and_then(|()| netlink::add_routes(namespace, &wanted.interface, &routes));
+        .and_then(|()| netlink::add_routes(namespace, &wanted.interface, &routes))
+        .and_then(|()| netlink::sign(namespace, &wanted.interface, &mark(wanted)));
     configured.map_err(|error| {
         // Report the original error, not a cleanup failure.
         take_out();

@@ -1,9 +1,9 @@
 //! Creates the interfaces of endpoints that a container engine (Docker) owns. They are created in the engine's network namespace,
 //! usually the host's, and the engine moves them into containers and back.
 //!
-//! An interface remains the same device with the same file descriptor throughout. Inside a container it may have any name, so it
-//! is found by its MAC address. If it disappears from a container, vswitchd recreates and configures it there, because the engine
-//! configures an interface only once.
+//! An interface remains the same device with the same file descriptor throughout. Inside a container it may have any name; see
+//! [`identity`]. If it disappears from a container, vswitchd recreates and configures it there, because the engine configures an
+//! interface only once.
 
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -11,7 +11,8 @@ use std::time::{Duration, Instant};
 use vswitch_proto::command::Owner;
 use vswitch_proto::id::{ContainerId, MacAddr, PortId};
 
-use super::{InterfaceError, create, host_endpoint, link_config, remove_left, set_up};
+use super::identity::{self, Mark, Wanted};
+use super::{InterfaceError, create, has_pair, host_endpoint, link_config, remove_left, set_up, update};
 use crate::config::Config;
 use crate::fabric::NewInterface;
 use crate::host::namespaces::sandbox::Sandbox;
@@ -95,29 +96,30 @@ pub fn create_for_engine(
         // the endpoint of an exited container would appear to be in use.
         let namespace = &sandbox.open().ok_or(InterfaceError::NoSandbox(sandbox.path))?;
         let links = netlink::links(namespace)?;
-        let is_it = |link: &&Link| link.is_port() && link.mac == Some(attach.mac);
-        if let Some(Link { name, .. }) = links.iter().find(is_it) {
-            let config = TapConfig { must_be_new: false, ..config };
+        let found = identity::find(daemon, &links, &Wanted::of(attach));
+        let name = found.map_or(name, |link| &link.name);
+        let kept =
+            NewInterface { namespace, name, config: TapConfig { must_be_new: false, ..config }, ..new };
+        if found.is_some() || has_pair(daemon, &kept) {
             // The engine has already configured the interface.
-            return create(daemon, &NewInterface { namespace, name, config, ..new }, || Ok(()));
+            return create(daemon, attach.endpoint, &kept, || {
+                found.into_iter().for_each(|link| update(daemon, namespace, link, attach));
+                Ok(())
+            });
         }
         // Check again, since the engine may have moved the interface back in the meantime.
         if !is_outside()? {
             let inside = as_in_container(daemon.snapshot().view(), endpoint, owner, attach, &links);
             let (name, config) = (&inside.interface, TapConfig { must_be_new: true, ..config });
             let again = NewInterface { namespace, name, config, ..new };
-            let tap = create(daemon, &again, || set_up(daemon, namespace, name, &inside))?;
+            let tap = create(daemon, attach.endpoint, &again, || set_up(daemon, namespace, name, &inside))?;
             tracing::info!(interface = name, mac = %attach.mac, "recreated an interface that was missing from its container");
             return Ok(tap);
         }
     }
-    create(daemon, &new, || {
+    create(daemon, attach.endpoint, &new, || {
         netlink::prepare(&host, name, link)?;
-        match daemon.fabric_of(port) {
-            // A veth interface does not need this daemon's signature, since its peer in the fabric shows which daemon created it.
-            Some(_) => Ok(()),
-            None => netlink::sign(&host, name, &host_endpoint::signature(&daemon.config)),
-        }
+        Mark::new(daemon, attach).write(&host, name)
     })
 }
 
@@ -213,7 +215,7 @@ pub fn remove_unknown(daemon: &Daemon, is_known: impl Fn(&Link) -> bool) {
 fn may_be_left(link: &Link, signature: &str) -> bool {
     // The daemon may have crashed before it marked the interface with its signature.
     let is_unsigned = link.owner.is_empty() && is_ours(&link.name);
-    is_unsigned || if link.is_tap { link.owner == signature } else { link.is_ours }
+    is_unsigned || if link.is_tap { identity::creator(link) == signature } else { link.is_ours }
 }
 
 #[cfg(test)]

@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr};
 
+use super::identity::{self, Use};
 use super::{docker, remove_left};
 use crate::host::drivers::passthrough::Passthrough;
 use crate::host::namespaces::Namespaces;
@@ -18,29 +19,20 @@ pub async fn remove_kept(daemon: &Arc<Daemon>, interface: String) {
     }
 }
 
-/// Removes a container's orphaned interfaces, which remain after a crash or when an address lease ended while no daemon was
-/// running. An interface is orphaned if vswitchd appears to have created it, no endpoint of the container uses it, and no
-/// process is attached to it.
+/// Removes the orphaned interfaces in a container's network namespace, which remain after a crash or when an address lease ended
+/// while no daemon was running.
 pub async fn remove_from_container(daemon: &Arc<Daemon>, namespaces: &Namespaces, container: &ContainerId) {
-    let seen = daemon.snapshot();
+    let state = daemon.state();
     // The host's own interfaces are handled in `remove_from_host`.
-    let is_container = |c: &&Container| c.owner().is_none() && !c.kind.is_host();
-    let Some(container) = seen.local.container(container).filter(is_container) else { return };
-    let interfaces = seen.local.endpoints_of(&container.id).filter_map(|e| seen.view().member(e));
-    let known: Vec<(String, MacAddr)> =
-        interfaces.map(|interface| (interface.name(), interface.mac)).collect();
+    let is_container =
+        |c: &&Container| c.owner().is_none() && !c.kind.is_host() && !state.is_on_host_network(c);
+    let Some(container) = state.container(container).filter(is_container) else { return };
     let name = container.name.clone();
     let daemon = Arc::clone(daemon);
     // A container without a namespace has no interfaces to remove.
     let _ = namespaces.of(container).with(move |ns| {
         for link in netlink::links(ns).unwrap_or_default() {
-            let is_ours = link.is_ours || is_ours(&link.name);
-            // The container may have renamed it.
-            let is_known = known.iter().any(|(name, mac)| *name == link.name || Some(*mac) == link.mac);
-            if !is_ours || is_known {
-                continue;
-            }
-            if remove_left(&daemon, ns, &link) {
+            if identity::use_of(&daemon, ns, &link) == Use::Orphaned && remove_left(&daemon, ns, &link) {
                 tracing::info!(container = %name, interface = link.name, "removed an interface orphaned by a crash");
             }
         }
@@ -55,7 +47,7 @@ pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
     let of_host = of_host.filter_map(|endpoint| endpoint.interface.as_ref());
     let of_host: Vec<(String, MacAddr)> =
         of_host.map(|interface| (interface.name(), interface.mac)).collect();
-    // The user may have renamed one of the host's interfaces.
+    // An interface that version 0.2.0 created can be recognized only by its name or its MAC address.
     let is_of_host =
         move |link: &Link| of_host.iter().any(|(name, mac)| *name == link.name || Some(*mac) == link.mac);
     let ports = state.endpoints().filter_map(|endpoint| Some(endpoint.interface.as_ref()?.port)).collect();
@@ -72,8 +64,4 @@ pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
             }
         })
         .await;
-}
-
-fn is_ours(interface: &str) -> bool {
-    interface.strip_prefix("eth").is_some_and(|number| number.parse::<u8>().is_ok())
 }

@@ -1,5 +1,5 @@
-//! Manages a container's routes other than the default route: the network's static routes, and the routes that a container
-//! runtime requests.
+//! Manages a container's routes: its default routes, the network's static routes, and the routes that a container runtime
+//! requests.
 //!
 //! The requested routes are saved in the container's directory, in one file per interface, so that they are restored when an
 //! interface is recreated.
@@ -9,10 +9,40 @@ use std::io::{ErrorKind, Result};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use vswitch_netlink as netlink;
+use vswitch_netlink::{self as netlink, NetlinkError};
 use vswitch_proto::api::Route;
-use vswitch_state::plan::Attach;
+use vswitch_state::plan::{Attach, DefaultRoute};
+use vswitch_sys::netns::NetNs;
 use vswitch_sys::replace;
+
+use super::identity::{self, Mark, Wanted};
+use crate::shared::Daemon;
+
+/// Replaces the default routes of a container with these `interfaces`, and records the routes in the interfaces' marks.
+pub fn set_defaults(
+    daemon: &Daemon,
+    ns: &NetNs,
+    interfaces: &[Wanted],
+    mut routes: Vec<DefaultRoute>,
+) -> std::result::Result<(), NetlinkError> {
+    let links = netlink::links(ns)?;
+    let (mut by_present_name, mut marks) = (Vec::new(), Vec::new());
+    for wanted in interfaces {
+        let Some(link) = identity::find(daemon, &links, wanted) else { continue };
+        let own = routes.extract_if(.., |route| wanted.name.as_ref() == Some(&route.interface));
+        let gateways: Vec<_> = own.map(|route| route.gateway).collect();
+        by_present_name.extend(gateways.iter().map(|gateway| (link.name.clone(), *gateway)));
+        if let Some(mut mark) = Mark::of(link)
+            && let Some(applied) = mark.applied.as_mut().filter(|applied| applied.gateways != gateways)
+        {
+            applied.gateways = gateways;
+            marks.push((mark, &link.name));
+        }
+    }
+    by_present_name.extend(routes.into_iter().map(|route| (route.interface, route.gateway)));
+    netlink::set_default_routes(ns, &by_present_name)?;
+    marks.into_iter().try_for_each(|(mark, name)| mark.write(ns, name))
+}
 
 fn file(container_dir: &Path, interface: &str) -> PathBuf {
     container_dir.join("routes").join(interface)

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use vswitch_proto::command::{ContainerKind, NetworkKind};
 use vswitch_proto::id::{EndpointId, PortId};
 
-use super::present_name;
+use super::identity::{self, Wanted};
 use crate::host::namespaces::Namespaces;
 use crate::shared::{Daemon, blocking};
 use vswitch_netlink::{self as netlink, Link, LinkWatch};
@@ -129,20 +129,13 @@ impl WireEnds {
         let interface = endpoint.interface.as_ref()?;
         let container = state.container(&endpoint.container)?;
         let source = self.namespaces.of(container);
-        let mac = interface.mac;
         // A container engine chooses the interface name itself.
         let name = container.owner().is_none().then(|| interface.name());
-        let host_end = self.daemon.fabric.as_ref().ok().and_then(|fabric| fabric.host_end(interface.port));
+        let wanted = Wanted { endpoint: id, port: interface.port, name, mac: interface.mac };
+        let daemon = Arc::clone(&self.daemon);
         visit_in_turn(move || {
             let ns = source.open().ok()?;
-            let links = netlink::links(&ns).ok()?;
-            let name = name.map(|name| present_name(&links, &name, mac));
-            let is_it = |link: &&Link| match (host_end, &name) {
-                (Some(_), _) => link.peer == host_end,
-                (None, Some(name)) => link.is_port() && link.name == *name,
-                (None, None) => link.is_port() && link.mac == Some(mac),
-            };
-            visit(&ns, links.iter().find(is_it)?)
+            visit(&ns, identity::find(&daemon, &netlink::links(&ns).ok()?, &wanted)?)
         })
         .await
     }
