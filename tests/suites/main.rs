@@ -83,6 +83,7 @@ mod rootless;
 mod routers;
 mod routes;
 mod run_flags;
+mod several_addresses;
 mod simulator;
 mod soak;
 mod stopped;

@@ -143,7 +143,7 @@ struct Raw {
     /// Open no VXLAN port, and refuse to connect containers to overlay networks that are not encrypted
     #[arg(long, env = "VSWITCH_REQUIRE_ENCRYPTION", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     require_encryption: Option<bool>,
-    /// MTU of the network between the hosts, in bytes [default: the MTU of the interface with the VXLAN address]
+    /// MTU of the network between the hosts, in bytes [default: the smallest MTU of the routes to the other nodes]
     #[arg(long, value_name = "BYTES", env = "VSWITCH_UNDERLAY_MTU")]
     underlay_mtu: Option<u32>,
     /// Nodes of a cluster to join at startup, unless this node is already in a cluster
@@ -305,7 +305,7 @@ pub struct Config {
     pub vxlan_port: u16,
     /// Whether this node takes part only in those overlay networks that are encrypted.
     pub requires_encryption: bool,
-    /// MTU of the network between hosts, in bytes. If `None`, the MTU of the interface with the VXLAN address is used.
+    /// MTU of the network between hosts, in bytes. If `None`, the smallest MTU of the routes to the other nodes is used.
     pub underlay_mtu: Option<u32>,
     pub cluster_store: Option<ClusterStore>,
     pub workers: u32,

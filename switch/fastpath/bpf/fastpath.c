@@ -49,10 +49,21 @@ static __always_inline int forward_locally(struct __sk_buff *skb, const struct p
 	return deliver(skb, receiver, is_to_own_mac);
 }
 
-/* The VXLAN device adds the outer headers, with the VNI and the VTEP address from the tunnel key. */
+/* Sets the VNI and the addresses of the outer headers, which the VXLAN device adds. */
+static __always_inline long set_outer_headers(struct __sk_buff *skb, const struct tunnel_key *tunnel, __u64 flags)
+{
+	struct vtep *local = lookup_index(&source_vtep, 0);
+	struct outer_headers outer;
+
+	if (!likely(local))
+		return -1;
+	outer = (struct outer_headers){ *tunnel, *local };
+	return bpf_skb_set_tunnel_key(skb, (void *)&outer, sizeof(outer), flags);
+}
+
 static __always_inline int forward_to_host(struct __sk_buff *skb, const struct port *sender, struct remote_endpoint *receiver)
 {
-	if (bpf_skb_set_tunnel_key(skb, (void *)&receiver->tunnel, sizeof(receiver->tunnel), receiver->flags))
+	if (set_outer_headers(skb, &receiver->tunnel, receiver->flags))
 		return SLOW_PATH;
 	count_sent(skb, sender->slot, 1);
 	count_sent(skb, TUNNEL_SLOT, skb->gso_segs ?: 1);
@@ -244,7 +255,7 @@ static __always_inline int pass_to_worker(struct __sk_buff *skb, const struct tu
 SEC("classifier")
 int from_tunnel(struct __sk_buff *skb)
 {
-	struct { struct tunnel_key origin; __u32 sent_to[4]; } outer;
+	struct outer_headers outer;
 	int action;
 
 	/* The helper fails if the packet used the other IP version. */
@@ -252,10 +263,10 @@ int from_tunnel(struct __sk_buff *skb)
 		return TC_ACT_SHOT;
 	/* The device accepts packets to any address of this host, but the cluster blocks only the VTEP address for containers. A
 	 * packet to another address might be forged, so clear its source, which makes a worker drop and count it. */
-	if (!likely(same_vtep(settings.local_vtep, outer.sent_to)))
-		__builtin_memset(outer.origin.vtep, 0, sizeof(outer.origin.vtep));
-	action = receive(skb, &outer.origin);
-	return action == SLOW_PATH ? pass_to_worker(skb, &outer.origin) : action;
+	if (!likely(same_vtep(settings.local_vtep, outer.local.words)))
+		__builtin_memset(outer.tunnel.vtep, 0, sizeof(outer.tunnel.vtep));
+	action = receive(skb, &outer.tunnel);
+	return action == SLOW_PATH ? pass_to_worker(skb, &outer.tunnel) : action;
 }
 
 struct probe_route {
@@ -273,7 +284,7 @@ int send_probe(struct __sk_buff *skb)
 	if (bpf_skb_load_bytes(skb, PROBE_ROUTE_AT, &route, sizeof(route)))
 		return TC_ACT_SHOT;
 	bpf_set_hash(skb, route.flow_hash);
-	if (bpf_skb_set_tunnel_key(skb, (void *)&route.tunnel, sizeof(route.tunnel), flags))
+	if (set_outer_headers(skb, &route.tunnel, flags))
 		return TC_ACT_SHOT;
 	return bpf_redirect(settings.vxlan_device, 0);
 }

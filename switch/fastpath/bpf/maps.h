@@ -71,6 +71,17 @@ struct tunnel_key {
 	__u32 label;
 };
 
+/* An address of a VXLAN tunnel endpoint (VTEP), encoded like tunnel_key.vtep. */
+struct vtep {
+	__u32 words[4];
+};
+
+/* The whole of `struct bpf_tunnel_key`, which Linux 6.0 and later support. */
+struct outer_headers {
+	struct tunnel_key tunnel;
+	struct vtep local;	/* this host's address */
+};
+
 /* An endpoint on another host. */
 struct remote_endpoint {
 	struct tunnel_key tunnel;
@@ -168,6 +179,8 @@ MAP(interfaces, HASH, __u32, __u32, 2 * PORTS_MAX, 0);
 /* Endpoint on this host -> slot of its port. Ports on the slow path are not listed. */
 MAP(local_endpoints, HASH, struct endpoint_key, __u32, PORTS_MAX, 0);
 MAP(remote_endpoints, HASH, struct endpoint_key, struct remote_endpoint, REMOTE_ENDPOINTS_MAX, 0);
+/* The source address of VXLAN packets. Without it, the kernel would choose any address of this host. */
+MAP(source_vtep, ARRAY, __u32, struct vtep, 1, 0);
 /* The set of all endpoints in networks with a LAN port, including those on the slow path and those behind tunnels. */
 MAP(lan_members, HASH, struct endpoint_key, __u32, LAN_MEMBERS_MAX, BPF_F_NO_PREALLOC);
 MAP(ports, ARRAY, __u32, struct port, PORTS_MAX, 0);

@@ -581,9 +581,10 @@ impl FastPath {
 
     /// Attaches the receive program to the VXLAN device with the index `device`. Idempotent.
     ///
-    /// The program accepts only packets sent to `local`, the address of this host's tunnel endpoint. Frames that need the slow
-    /// path are spread over `taps` by flow hash, in the format that [`vswitch_datapath::frame::tunneled`] parses. Frames written
-    /// to the first TAP are sent through the VXLAN device (see [`direct`]).
+    /// `local` is the address of this host's tunnel endpoint. All packets are sent from it, and only packets sent to it are
+    /// accepted. Frames that need the slow path are spread over `taps` by flow hash, in the format that
+    /// [`vswitch_datapath::frame::tunneled`] parses. Frames written to the first TAP are sent through the VXLAN device (see
+    /// [`direct`]).
     pub fn attach_tunnel(
         &mut self,
         device: u32,
@@ -594,6 +595,7 @@ impl FastPath {
             return Err(AttachTunnelError::Kernel);
         }
         let settings = Settings::of_tunnel(device, local, taps);
+        self.maps.set_source(&settings.local_vtep)?;
         let program = self.maps.load("from_tunnel", "vswitch_tunnel", &settings)?;
         let probes = self.maps.load("send_probe", "vswitch_probe", &settings)?;
         let postponed = &mut self.postponed;

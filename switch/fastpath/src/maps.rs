@@ -30,6 +30,8 @@ pub(crate) const PORT_MAPS: [Names; 7] = [
 pub(crate) const NAT_MAPS: [Names; 2] = [("nat_flows", "vswitch_flows"), ("nat_entries", "vswitch_nat")];
 /// The map of the endpoints in networks with a LAN port. It survives a restart.
 pub(crate) const LAN_MAPS: [Names; 1] = [("lan_members", "vswitch_lan")];
+/// The map with the source address of VXLAN packets. It survives a restart.
+pub(crate) const TUNNEL_MAPS: [Names; 1] = [("source_vtep", "vswitch_source")];
 /// The maps that control delivery to containers. They are recreated on every restart.
 const DELIVERY_MAPS: [Names; 2] =
     [("delivery_flags", "vswitch_flags"), ("direct_delivery", "vswitch_direct")];
@@ -46,6 +48,7 @@ pub(crate) struct Maps {
     flows: Map,
     nat: Map,
     lan: Map,
+    source: Map,
     flags: Map,
     direct: Map,
     /// A map of maps that no program uses. Updating it blocks until all running programs have finished (an RCU grace period).
@@ -92,8 +95,8 @@ fn entries<K: FromBytes, V: FromBytes, C: FromIterator<(K, V)>>(map: &Map) -> io
 }
 
 impl Maps {
-    /// Reuses the maps left by the previous daemon, given their IDs. The maps of ports, of NAT and of LANs form one
-    /// group each. If any map of a group is missing or has a different layout, the whole group is recreated.
+    /// Reuses the maps left by the previous daemon, given their IDs. The maps of ports, of NAT, of LANs and of tunnels form
+    /// one group each. If any map of a group is missing or has a different layout, the whole group is recreated.
     pub(crate) fn take_over(ids: &[u32]) -> io::Result<(Maps, TakenOver)> {
         let (left_of_ports, left_of_connections) = (open(ids, PORT_MAPS)?, open(ids, NAT_MAPS)?);
         let taken_over =
@@ -102,6 +105,7 @@ impl Maps {
             left_of_ports.map_or_else(|| create(PORT_MAPS), Ok)?;
         let [flows, nat] = left_of_connections.map_or_else(|| create(NAT_MAPS), Ok)?;
         let [lan] = open(ids, LAN_MAPS)?.map_or_else(|| create(LAN_MAPS), Ok)?;
+        let [source] = open(ids, TUNNEL_MAPS)?.map_or_else(|| create(TUNNEL_MAPS), Ok)?;
         let grace = Map::create("vswitch_grace", program::object()?.shape("grace_period")?, Some(&links))?;
         let [flags, direct] = create(DELIVERY_MAPS)?;
         let maps = Maps {
@@ -115,6 +119,7 @@ impl Maps {
             flows,
             nat,
             lan,
+            source,
             flags,
             direct,
             grace,
@@ -126,11 +131,19 @@ impl Maps {
     pub(crate) fn by_name(&self) -> Vec<(&'static str, &Map)> {
         let of_ports =
             [&self.links, &self.macs, &self.ports, &self.counts, &self.remote, &self.replies, &self.diverted];
-        let maps = of_ports.into_iter().chain([&self.flows, &self.nat, &self.lan, &self.flags, &self.direct]);
+        let maps = of_ports.into_iter().chain([
+            &self.flows,
+            &self.nat,
+            &self.lan,
+            &self.source,
+            &self.flags,
+            &self.direct,
+        ]);
         PORT_MAPS
             .iter()
             .chain(&NAT_MAPS)
             .chain(&LAN_MAPS)
+            .chain(&TUNNEL_MAPS)
             .chain(&DELIVERY_MAPS)
             .map(|(name, _)| *name)
             .zip(maps)
@@ -193,6 +206,11 @@ impl Maps {
 
     pub(crate) fn add_remote(&self, key: &EndpointKey, value: &RemoteValue) -> io::Result<()> {
         self.remote.update(key.as_bytes(), value.as_bytes())
+    }
+
+    /// Sets the source address of VXLAN packets, which is encoded like [`Settings::local_vtep`].
+    pub(crate) fn set_source(&self, vtep: &[u8; 16]) -> io::Result<()> {
+        self.source.update(&[0; 4], vtep)
     }
 
     pub(crate) fn remove_remote(&self, key: &EndpointKey) -> io::Result<()> {

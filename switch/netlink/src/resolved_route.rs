@@ -2,10 +2,11 @@
 
 use std::net::IpAddr;
 
+use ipnet::IpNet;
 use netlink_packet_route::neighbour::{
     NeighbourAddress, NeighbourAttribute, NeighbourMessage, NeighbourState,
 };
-use netlink_packet_route::route::RouteAttribute;
+use netlink_packet_route::route::{RouteAttribute, RouteMetric, RouteType};
 use vswitch_proto::id::MacAddr;
 
 use super::{
@@ -42,6 +43,36 @@ pub fn resolve_route(ns: &NetNs, to: IpAddr) -> Result<Option<ResolvedRoute>, Ne
         let neighbor = neighbors.iter().filter(|known| known.header.ifindex == index);
         let neighbor = neighbor.filter_map(known).find(|(ip, _)| *ip == next_hop).map(|(_, mac)| mac);
         Ok(Some(ResolvedRoute { link, next_hop, source, neighbor }))
+    })
+}
+
+/// Returns the smallest MTU of the routes from a local address to other hosts, or `None` if none of them has a route. An MTU that
+/// the kernel has learned from an ICMP error is ignored, because it is temporary and easily forged.
+pub fn route_mtu(ns: &NetNs, from: IpAddr, to: &[IpAddr]) -> Result<Option<u32>, NetlinkError> {
+    visit(ns, async |handle| {
+        let mut mtus = Vec::new();
+        for &to in to {
+            let Ok(query) = route_to(to.into()).source_prefix(from, IpNet::from(from).prefix_len()) else {
+                continue;
+            };
+            let routes = match collect(handle.route().get(query.build()).execute()).await {
+                Err(e) if is_unreachable(errno(&e)) => continue,
+                found => found.map_err(request(|| format!("looking up the route to {to}")))?,
+            };
+            let Some(route) = routes.iter().find(|route| route.header.kind == RouteType::Unicast) else {
+                continue;
+            };
+            let Some(index) = interface_of(route) else { continue };
+            mtus.extend(find_at(&handle, index).await?.map(|link| link.mtu));
+            let is_learned =
+                attribute!(route, RouteAttribute::CacheInfo).is_some_and(|info| info.expires != 0);
+            let metrics = attribute!(route, RouteAttribute::Metrics).filter(|_| !is_learned);
+            mtus.extend(metrics.into_iter().flatten().filter_map(|metric| match metric {
+                RouteMetric::Mtu(mtu) => Some(*mtu),
+                _ => None,
+            }));
+        }
+        Ok(mtus.into_iter().min())
     })
 }
 

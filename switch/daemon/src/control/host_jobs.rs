@@ -47,6 +47,8 @@ pub enum HostJob {
     FindNamespace,
     /// Checks whether the container's interfaces are in the right namespace. This is much more expensive than `FindNamespace`.
     FindInterfaces,
+    /// Gives the container's interfaces the MTU that they should have now.
+    UpdateMtu,
     Renew {
         attach: Attach,
         waiter: Option<Waiter>,
@@ -216,6 +218,7 @@ impl HostWorker {
             HostJob::Clean => {
                 orphans::remove_from_container(&self.daemon, &self.host.namespaces, &container).await;
             }
+            HostJob::UpdateMtu => self.host.update_interfaces(&container).await,
             HostJob::FindNamespace => self.find_namespace(&container).await,
             HostJob::FindInterfaces => self.find_interfaces(&container).await,
             HostJob::Renew { attach, waiter } => self.renew(jobs, attach, waiter).await,

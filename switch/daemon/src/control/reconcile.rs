@@ -7,7 +7,7 @@ use std::sync::Arc;
 use vswitch_proto::id::ContainerId;
 
 use super::Control;
-use super::host_jobs::{Begun, container_of, wanted};
+use super::host_jobs::{Begun, HostJob, container_of, wanted};
 use crate::fabric::Fabric;
 use crate::host::health::HostHealth;
 use crate::host::tunnels::Tunnels;
@@ -105,6 +105,9 @@ pub(super) async fn bring_host(
     if settings != daemon.settings() {
         daemon.set_settings(settings);
         known = &nothing;
+        for container in followed.snapshot.local.containers().filter(|container| container.is_live()) {
+            HostJob::UpdateMtu.push_check(&control.jobs, container.id);
+        }
     }
     let old = std::mem::replace(&mut followed.snapshot, new.clone());
     let mut plan = plan::diff(old.view(), new.view(), known, &settings);

@@ -23,9 +23,10 @@ use vswitch_dataplane::worker::{DetachError, Device, PortConfig};
 use vswitch_netlink as netlink;
 use vswitch_runtime::files::{self, Written};
 use vswitch_state::names;
-use vswitch_state::plan::{Action, Attach, Backend, DefaultRoute};
-use vswitch_state::{Container, State};
+use vswitch_state::plan::{self, Action, Attach, Backend, DefaultRoute};
+use vswitch_state::{Container, Endpoint, Interface, State};
 use vswitch_sys::lock;
+use vswitch_sys::netns::NetNs;
 
 pub mod drivers;
 pub mod encryption;
@@ -259,6 +260,27 @@ impl Host {
             set_up(&daemon, ns, found.map_or(&attach.interface, |link| &link.name), &attach)
         });
         done.await?.map_err(|error| HostError::Attach { name, interface, error: error.into() })
+    }
+
+    /// Applies the daemon's current settings to the interfaces of a running container; see [`interface::update`].
+    pub async fn update_interfaces(&self, id: &ContainerId) {
+        let (seen, settings) = (self.daemon.snapshot(), self.daemon.settings());
+        let Some(container) = seen.local.container(id) else { return };
+        let attach = |(endpoint, interface): (&Endpoint, &Interface)| {
+            plan::attach_again(seen.view(), &endpoint.id, interface.port, &settings)
+        };
+        let attaches: Vec<Attach> = seen.view().interfaces_of(id).filter_map(attach).collect();
+        let daemon = Arc::clone(&self.daemon);
+        let update = move |ns: &NetNs| {
+            let links = netlink::links(ns).unwrap_or_default();
+            for attach in attaches {
+                if let Some(link) = identity::find(&daemon, &links, &Wanted::of(&attach)) {
+                    interface::update(&daemon, ns, link, &attach);
+                }
+            }
+        };
+        // A container without a namespace has no interfaces to update.
+        let _ = self.namespaces.of(container).with(update).await;
     }
 
     /// Closes the cached namespace of an adopted container, and removes the container from `held_open`.

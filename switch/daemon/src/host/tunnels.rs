@@ -16,12 +16,15 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 use super::encryption;
 use crate::config::Config;
 use crate::shared::{Daemon, UNDERLAY_MTU, blocking, interface_settings};
+use mtu::UnderlayMtu;
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
 use vswitch_netlink as netlink;
 use vswitch_state::Snapshot;
 use vswitch_state::plan::Settings;
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
+
+mod mtu;
 
 /// Minimum underlay MTU that leaves containers the 1280 bytes that IPv6 needs.
 const UNDERLAY_MTU_MIN: u32 = 1350;
@@ -42,15 +45,14 @@ pub struct Tunnels {
     /// The VXLAN address that this node announces to the cluster, if one of the host's interfaces has ever had it. If such an
     /// address disappears, the daemon assumes that the interface went down, not that the host is behind a NAT.
     seen_locally: Option<IpAddr>,
-    /// The local address of the tunnels, and the MTU of the interface that has it.
-    measured: Option<(IpAddr, u32)>,
+    mtu: UnderlayMtu,
     failure: Option<String>,
     ticks: u32,
 }
 
 impl Tunnels {
     pub fn is_pending(&self) -> bool {
-        self.is_vxlan_pending() || self.has_encryption_failed
+        self.is_vxlan_pending() || self.has_encryption_failed || self.mtu.is_pending()
     }
 
     fn is_vxlan_pending(&self) -> bool {
@@ -59,7 +61,7 @@ impl Tunnels {
 
     /// Returns the MTU settings for interfaces, using the measured underlay MTU.
     pub fn settings(&self, config: &Config) -> Settings {
-        interface_settings(config, self.measured.map(|(_, mtu)| mtu))
+        interface_settings(config, self.mtu.get())
     }
 
     /// Returns the local address that receives packets sent to `announced`, which is this node's VXLAN address in the cluster.
@@ -85,10 +87,8 @@ impl Tunnels {
         let has_peers = now.shared.nodes().nth(1).is_some();
         let has_remotes = || now.shared.networks().any(|network| !network.options.static_vteps.is_empty());
         self.wanted = me.filter(|_| has_peers || has_remotes());
-        if let Some(vtep) = me.filter(|vtep| self.measured.is_none_or(|(measured, _)| measured != *vtep)) {
-            // A loopback address cannot reach other hosts, so the interface that the tunnels will use is not known yet.
-            let mtu = if vtep.is_loopback() { None } else { mtu_at(vtep).await };
-            self.measured = mtu.map(|mtu| (vtep, mtu));
+        if let Some(vtep) = me {
+            self.mtu.follow(vtep, now).await;
         }
         let own = daemon.cluster.own_address().filter(|_| now.shared.has_encrypted_network());
         let encrypted = self.wanted.zip(own).map(|(ip, own)| SocketAddr::new(ip, own.listen.port()));
@@ -132,6 +132,7 @@ impl Tunnels {
             return;
         };
         self.ticks = 0;
+        self.mtu.retry();
         let is_broken = |daemon: &Daemon| {
             daemon.fabric.as_ref().is_ok_and(|fabric| fabric.is_tunnel_broken(&daemon.dataplane))
         };
@@ -151,7 +152,7 @@ impl Tunnels {
     /// Reports a problem if the tunnel address or MTU keeps packets from reaching `other`, a node on another host.
     fn report_underlay(&self, other: Option<IpAddr>, daemon: &Daemon) {
         let configured = daemon.config.underlay_mtu;
-        let measured = self.measured.map(|(_, mtu)| mtu);
+        let measured = self.mtu.get();
         let mtu = configured.or(measured).unwrap_or(UNDERLAY_MTU);
         let added_bytes = self.encrypted.map_or(0, |_| Encapsulation::Encrypted.added_bytes());
         let mtu_min = UNDERLAY_MTU_MIN + added_bytes;
@@ -259,11 +260,4 @@ async fn interface_mtu(vtep: IpAddr) -> Result<Option<u32>, String> {
         netlink::mtu_at(&here, vtep).map_err(|error| error.to_string())
     })
     .await
-}
-
-async fn mtu_at(vtep: IpAddr) -> Option<u32> {
-    interface_mtu(vtep).await.unwrap_or_else(|error| {
-        tracing::warn!(%vtep, "cannot determine the MTU of the network between hosts: {error}");
-        None
-    })
 }

@@ -1,0 +1,74 @@
+//! Determines the MTU of the network between the hosts (the underlay).
+//!
+//! It is the smallest MTU of the routes to the other tunnel endpoints. The interface that has this node's address need not carry
+//! the traffic: routed networks put the address on `lo`. That interface's MTU is only a guess until there is a route to a peer.
+//! After that, the MTU stays fixed until the daemon restarts, because virtual machines cannot follow a change.
+
+use std::net::IpAddr;
+
+use vswitch_netlink::{self as netlink, NetlinkError};
+use vswitch_state::Snapshot;
+use vswitch_sys::netns::NetNs;
+
+use crate::shared::blocking;
+
+/// Largest size of an IP packet. Only the loopback interface has a larger MTU.
+const PACKET_BYTES_MAX: u32 = 65_535;
+
+#[derive(Debug, Default)]
+pub(super) struct UnderlayMtu {
+    /// This node's address and those of its peers, as of the last lookup.
+    ends: Option<(IpAddr, Vec<IpAddr>)>,
+    of_routes: Option<u32>,
+    of_interface: Option<u32>,
+    is_pending: bool,
+}
+
+impl UnderlayMtu {
+    pub(super) fn get(&self) -> Option<u32> {
+        self.of_routes.or(self.of_interface)
+    }
+
+    /// Requests another lookup if no peer had a route so far. A routing daemon may add the routes long after the host has booted.
+    pub(super) fn retry(&mut self) {
+        self.is_pending = self.of_routes.is_none();
+    }
+
+    pub(super) fn is_pending(&self) -> bool {
+        self.is_pending
+    }
+
+    /// Looks up the MTU for the local address `vtep`, unless it is already known.
+    pub(super) async fn follow(&mut self, vtep: IpAddr, now: &Snapshot) {
+        let is_retry = std::mem::take(&mut self.is_pending);
+        if self.ends.as_ref().is_some_and(|(known, _)| *known != vtep) {
+            *self = UnderlayMtu::default();
+        }
+        // A loopback address cannot reach other hosts, so the interface that the tunnels will use is not known yet.
+        if self.of_routes.is_some() || vtep.is_loopback() {
+            return;
+        }
+        let nodes = now.shared.nodes().filter(|node| Some(node.id) != now.node).map(|node| node.info.vtep);
+        let others = now.shared.networks().flat_map(|network| network.options.static_vteps.iter().copied());
+        let peers: Vec<IpAddr> = nodes.chain(others).collect();
+        let before = self.ends.replace((vtep, peers.clone()));
+        if before == self.ends && self.get().is_some() && !is_retry {
+            return;
+        }
+        match blocking(move || look_up(vtep, &peers)).await {
+            Ok([of_routes, of_interface]) => {
+                (self.of_routes, self.of_interface) = (of_routes, of_interface.or(self.of_interface));
+            }
+            Err(error) => {
+                tracing::warn!(%vtep, "cannot determine the MTU of the network between hosts: {error}")
+            }
+        }
+    }
+}
+
+/// Returns the smallest MTU of the routes to `peers`, and the MTU of the interface that has the address `vtep`.
+fn look_up(vtep: IpAddr, peers: &[IpAddr]) -> Result<[Option<u32>; 2], NetlinkError> {
+    let here = NetNs::current().map_err(|error| NetlinkError::Namespace(std::io::Error::other(error)))?;
+    let mtus = [netlink::route_mtu(&here, vtep, peers)?, netlink::mtu_at(&here, vtep)?];
+    Ok(mtus.map(|mtu| mtu.filter(|mtu| *mtu <= PACKET_BYTES_MAX)))
+}
