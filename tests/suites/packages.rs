@@ -25,10 +25,11 @@ fn clear(host: &Host) {
     host.sh(&format!("{FIND} | xargs -r rm -rf; ! getent group vswitch || groupdel vswitch"));
 }
 
-/// Gives the machine an external interface and a default route for the containers' outbound traffic.
+/// Gives the machine an external interface and a default route for the containers' outbound traffic, and a spare interface.
 fn connect(host: &Host) {
     host.sh("ip link add up0 type veth peer name far0; ip link set up0 up; ip link set far0 up
-             ip address add 192.0.2.2/24 dev up0; ip route add default via 192.0.2.1");
+             ip address add 192.0.2.2/24 dev up0; ip route add default via 192.0.2.1
+             ip link add up1 type veth peer name far1; ip link set up1 up promisc on; ip link set far1 up");
 }
 
 /// Script that prints the `clsact` qdiscs that hold eBPF programs, and vswitch's interfaces.
@@ -82,6 +83,8 @@ fn end(mut daemon: Process) {
 fn follow(host: &Host) {
     clear(host);
     connect(host);
+    let interfaces = || host.sh("ip -o link | cut -d ' ' -f 2,3 | sed 's/,LOWER_UP//; s/NO-CARRIER,//'");
+    let before = interfaces();
     dpkg(host, "--install /tmp/packages/old.deb");
     host.sh("test -h /etc/systemd/system/multi-user.target.wants/vswitchd.service");
     host.sh("CNI_COMMAND=VERSION /opt/cni/bin/vswitch </dev/null; test -x /usr/libexec/netavark/vswitch");
@@ -93,14 +96,18 @@ fn follow(host: &Host) {
     host.sh(ping);
     let process = "vswitchctl inspect --format '{{.State.Pid}}' web";
     let first = host.sh(process);
+    host.sh("vswitchctl network create -d macvlan -o parent=up0 --subnet 192.0.2.0/24 lan
+             vswitchctl network create --wire -o parent=up1 wire; vswitchctl network connect wire web");
 
     host.sh("sed -i 's/^#node-name = .*/node-name = \"changed\"/' /etc/vswitch/vswitchd.toml");
+    host.sh("echo 'ports = \"tap\"' >>/etc/vswitch/vswitchd.toml");
     dpkg(host, "--install /tmp/packages/new.deb");
     end(daemon);
     let daemon = start(host, UNITS);
     assert_eq!(host.sh(process), first, "the container has run on");
     assert_eq!(host.sh("vswitchctl info --format '{{.Name}}'"), "changed\n");
     host.sh(ping);
+    host.sh("vswitchctl network connect bridge host; ip -d link show vsw-bridge | grep -q 'tun type tap'");
     end(daemon);
     host.sh("echo 'mtu = \"big\"' >>/etc/vswitch/vswitchd.toml");
     let refused = host.run(&["/usr/bin/vswitchd"]);
@@ -110,11 +117,13 @@ fn follow(host: &Host) {
     assert_says(&dpkg(host, "--remove vswitch"), &["kept in /var/lib/vswitch; containers still running: 1;"]);
     host.sh(&format!("kill -0 {first}"));
     // The containers' connections keep working until the package is purged.
-    assert_says(&host.sh(IN_KERNEL), &["clsact", "vswitch0@"]);
+    assert_says(&host.sh(IN_KERNEL), &["clsact", "dev up0", "dev up1", "vswitch0@"]);
+    assert_says(&host.sh("ip link show up0"), &["PROMISC"]);
     dpkg(host, "--purge vswitch");
     // The kernel removes interfaces a moment after their namespace.
     wait_until("nothing runs on", || running(host), String::is_empty);
     wait_until("nothing is left", || left(host), String::is_empty);
+    wait_until("the interfaces are as they were", interfaces, |now| *now == before);
 }
 
 #[test]
