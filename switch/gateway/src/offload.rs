@@ -319,7 +319,7 @@ impl KernelNat {
             // With a host socket, the host's NAT resolves the conflict itself.
             return Err(SocketReason::HostNat);
         }
-        let translation = self.add(tuple, addresses, [host, remote], false, now)?;
+        let translation = self.add(tuple, addresses, &reservation, [host, remote], false, now)?;
         Ok((reservation, translation))
     }
 
@@ -331,11 +331,14 @@ impl KernelNat {
         &mut self,
         tuple: &FlowTuple,
         addresses: &TcpAddresses,
+        reservation: &Reservation,
         [host, remote]: [SocketAddr; 2],
         is_published: bool,
         now: Instant,
     ) -> Result<Translation, SocketReason> {
         let UplinkRoute { uplink, mtu, .. } = self.route(PROTOCOL_TCP, [host, remote], now)?;
+        // The route may come from the cache, but the MSS is agreed only once and must not be too large.
+        let mtu = reservation.path_mtu().map_or(mtu, |current| current.min(mtu));
         // Without the `first_packets` queue, the worker cannot receive the packets that must go through the firewall.
         if self.first_packets.is_none() {
             return Err(SocketReason::Unavailable);

@@ -4,10 +4,12 @@ use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;
 use std::thread;
+use std::time::Duration;
 
 use anyhow::ensure;
 use nix::sys::socket::{
-    AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, setsockopt, socket, sockopt,
+    AddressFamily, SockFlag, SockType, SockaddrStorage, bind, connect, getsockopt, setsockopt, socket,
+    sockopt,
 };
 use nix::sys::time::TimeVal;
 use vswitch_tests::netns::inside;
@@ -533,5 +535,28 @@ fn packets_to_clients_are_as_long_as_the_path_allows() {
         assert_eq!(path, "kernel");
         exchange(&client, &server, 4 << 20);
         site.lab.sh("ip link set w0 mtu 1500");
+    }
+}
+
+/// The MSS is agreed only once, and a client does not learn that the host's interface drops its large packets.
+#[test]
+fn a_client_that_connects_just_after_the_mtu_shrank_gets_the_new_mss() {
+    let served = Served::new();
+    let site = &served.site;
+    for host in address(0).into_iter().cycle().take(6) {
+        site.lab.sh("ip link set w0 mtu 1500");
+        // The daemon caches the route for this connection. It then sees the change and the next SYN at the same moment.
+        let _earlier = served.visit(host);
+        site.lab.pause();
+        site.lab.sh("ip link set w0 mtu 1290");
+        let client = thread::scope(|scope| {
+            let client = scope.spawn(|| site.outside.dial((host, 8080).into()).expect("it listens"));
+            thread::sleep(Duration::from_millis(5));
+            site.lab.resume();
+            client.join().unwrap()
+        });
+        served.accept(host);
+        let mss = getsockopt(&client, sockopt::TcpMaxSeg).unwrap();
+        assert!(mss <= 1250, "{host}: {mss}");
     }
 }

@@ -14,6 +14,8 @@ use std::time::{Duration, Instant};
 use std::{io, thread};
 
 use nix::sched::{sched_getaffinity, sched_setaffinity};
+use nix::sys::socket::getsockopt;
+use nix::sys::socket::sockopt::IpMtu;
 use nix::unistd::Pid;
 use vswitch_datapath::gateway::tcp::segment::Seq;
 use vswitch_fastpath::nat::{Connection, Disabled};
@@ -97,6 +99,11 @@ pub(crate) struct Reservations {
 }
 
 impl Reservation {
+    /// Returns the MTU of the route that the socket found when it made the reservation. This works for both IP versions.
+    pub(crate) fn path_mtu(&self) -> Option<u32> {
+        getsockopt(self.socket.stream(), IpMtu).ok()?.try_into().ok()
+    }
+
     /// Releases the reserved addresses. Returns the reservation if its socket can be reused.
     fn release(self) -> Option<Reservation> {
         let Reservation { socket, kind, .. } = &self;

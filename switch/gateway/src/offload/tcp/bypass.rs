@@ -170,7 +170,7 @@ impl OffloadedConnection {
 
     /// Looks up the connection's route, and records whether the eBPF programs can use it.
     fn follow_route(&mut self, kernel: &mut KernelNat, cx: &Context<'_>) -> After {
-        let Connection { host, remote, uplink, .. } = *self.translation.connection();
+        let Connection { host, remote, uplink, mtu, .. } = *self.translation.connection();
         if !cx.tables.outside.is_host(host.ip()) {
             self.bypass.obstacle = Some(SocketReason::Route);
             let since = *self.bypass.address_missing_since.get_or_insert(cx.now);
@@ -193,8 +193,10 @@ impl OffloadedConnection {
             if self.bypass.obstacle.is_some() {
                 self.apply_bypass();
             }
+            // A cached route must not raise the MTU before the MSS has been clamped to it.
+            let mtu = if self.is_opening { route.mtu.min(mtu) } else { route.mtu };
             // After an error, the next check tries again.
-            let _ = self.translation.set_route(route.uplink, route.mtu);
+            let _ = self.translation.set_route(route.uplink, mtu);
         }
         After::Keep
     }

@@ -361,7 +361,7 @@ fn translate(
     kernel.check(cx, tuple.port, syn.client)?;
     let reserved = kernel.reservations.reserve_for_client(syn.host, syn.client);
     let reservation = reserved.map_err(not_ready)?;
-    let translation = kernel.add(&tuple, &addresses, [syn.host, syn.client], true, cx.now)?;
+    let translation = kernel.add(&tuple, &addresses, &reservation, [syn.host, syn.client], true, cx.now)?;
     if translation.connection().uplink != interface {
         // The route to the client uses a different interface than the SYN arrived on. Do not offload, because routing rules (on
         // connection marks, for example) may send replies through the arrival interface.
