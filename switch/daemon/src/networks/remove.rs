@@ -91,7 +91,11 @@ async fn remove_there(network: &Network, force: bool) -> Result<(), Error> {
             let message = format!("{failure}; or use -f to remove the network from vswitch only");
             Err(error(ErrorKind::Failed, message))
         }
-        _ => Ok(()),
+        Err(failure) => {
+            tracing::warn!(network = %network.name, "the network is removed, but its driver may still have it: {failure}");
+            Ok(())
+        }
+        Ok(()) => Ok(()),
     }
 }
 
