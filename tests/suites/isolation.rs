@@ -5,6 +5,7 @@ use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_QINQ, ETHERTYPE_VLAN};
 use vswitch_tests::Lab;
 use vswitch_tests::packet::{self, ETHERTYPE, Packet, holds};
+use vswitch_tests::wait::wait_until;
 
 /// Containers a1, a2 and a3 in one network, b1 and b2 in another, and `both` in both.
 struct Networks {
@@ -217,7 +218,8 @@ fn runts_giants_and_odd_offload_headers_are_dropped_and_counted() {
     for (name, seen) in &seen {
         assert!(*name == "a1" || !seen.iter().any(|frame| holds(frame, b"giant")), "{name}");
     }
-    assert_eq!(stats().drops["oversized"], before.drops["oversized"] + u64::from(is_tap));
+    let oversized = || stats().drops["oversized"];
+    wait_until("the giant is counted", oversized, |count| *count == before.drops["oversized"] + 1);
     // The switch survives every offload header that the kernel accepts.
     let sender = Packet::open(&lab.netns("a1"), "eth0");
     sender.expect_vnet_headers();

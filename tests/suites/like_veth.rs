@@ -5,6 +5,8 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
 
 use vswitch_sys::netns::NetNs;
+use vswitch_tests::ctl::assert_says;
+use vswitch_tests::packet::{ETHERTYPE, frame};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Host, Lab};
 
@@ -17,6 +19,7 @@ with_each_interface!(
     a_wire_behaves_like_a_veth_pair,
     the_carrier_follows_the_other_end_between_hosts,
     an_end_that_is_down_stays_down_when_the_daemon_restarts,
+    a_raised_mtu_works_on_wires_and_is_reported_in_networks,
 );
 
 /// An experiment on a fresh pair of interfaces, with its name. It returns what it has observed.
@@ -70,12 +73,6 @@ const DIFFERENCES: &[Difference] = &[
         ports: &["tap"],
         outcome: "arrives arrives arrives arrives; 4 in all",
         documented: "still receives frames that exceed it",
-    },
-    Difference {
-        probe: "larger MTU at both ends",
-        ports: &["veth"],
-        outcome: "arrives lost; 1 in all",
-        documented: "Frames that exceed the MTU of the network are dropped",
     },
     Difference {
         probe: "native XDP_TX",
@@ -188,6 +185,12 @@ fn the_carrier_follows_the_other_end_between_hosts(ports: &str) {
     }
     pair.add_addresses();
     cluster.labs[0].wait_until_reaches("r0", &pair.b.address.to_string());
+
+    // A raised MTU does not make the tunnel any wider.
+    pair.sh("ip link set $IF mtu 9000");
+    let large = [frame(pair.b.mac(), pair.a.mac(), ETHERTYPE, &[7; 9000])];
+    let send = || (pair.fates(&large), cluster.labs[0].dropped("tunnel_too_big"));
+    wait_until("the drop is counted", send, |(fates, dropped)| fates.starts_with("lost") && *dropped > 0);
 }
 
 fn an_end_that_is_down_stays_down_when_the_daemon_restarts(ports: &str) {
@@ -214,4 +217,43 @@ fn an_end_that_is_down_stays_down_when_the_daemon_restarts(ports: &str) {
     lab.ok(&["link", "up", "b:link0"]);
     wait_until("the link is down", || lab.port("b").link_down, |is_down| *is_down);
     b.wait_for_carrier(false);
+}
+
+fn a_raised_mtu_works_on_wires_and_is_reported_in_networks(ports: &str) {
+    let mut lab = Lab::with(Host::new(), &["--ports", ports]);
+    let wire = &wires(&lab, 1)[0];
+    wire.wait_until_up();
+    wire.sh("ip link set $IF mtu 4000");
+    wire.wait_until_carries(4000);
+    // The slow path carries large frames too.
+    lab.ok(&["impair", "set", "a:link0", "--delay=1ms"]);
+    wire.wait_until_carries(4000);
+    lab.ok(&["impair", "rm", "a:link0"]);
+    lab.kill9();
+    lab.start();
+    assert_eq!(wire.fates(&[frame(wire.b.mac(), wire.a.mac(), ETHERTYPE, &[7; 4000])]), "arrives; 1 in all");
+    wait_until("nothing differs", || lab.ctl(&["verify"]), |verified| verified.code == 0);
+
+    for name in ["a", "b"] {
+        lab.ok(&["network", "connect", "--interface=link1", "bridge", name]);
+    }
+    let bridge = Pair::new(&["a", "b"].map(|name| lab.netns(name)), 1);
+    let ping = |bytes: &str| {
+        lab.exec("a", &["busybox", "ping", "-c1", "-W1", "-s", bytes, &lab.address("b", "bridge")]).code
+    };
+    let before = lab.dropped("oversized");
+    bridge.sh("ip link set $IF mtu 9000");
+    assert_eq!(ping("8000"), 1);
+    wait_until("the drop is counted", || lab.dropped("oversized"), |dropped| *dropped == before + 1);
+    assert_says(&lab.ctl(&["doctor"]).stdout, &["oversized"]);
+    bridge.sh("ip link set $IF mtu 1500");
+
+    // Both a wire's ends and a network can get a larger MTU while no daemon runs.
+    lab.kill9();
+    wire.sh("ip link set $IF mtu 9000");
+    lab.start_with(&["--ports", ports, "--mtu=3000"]);
+    wire.wait_until_carries(9000);
+    assert_eq!(bridge.a.show(&["mtu"]), "mtu 3000");
+    lab.exec_ok("a", &["busybox", "ping", "-c1", "-s2900", &lab.address("b", "bridge")]);
+    assert!(!lab.ctl(&["doctor"]).stdout.contains("oversized"));
 }

@@ -333,6 +333,11 @@ impl Fabric {
                     netlink::delete_link(&self.namespace, &name)?;
                     netlink::rename_link(&self.namespace, &end.name, &name)?;
                 }
+                // The network's MTU may have changed, and the end of a wire may have been raised above it.
+                let mtu = new.link.mtu.max(end.mtu.min(link.mtu));
+                if mtu != end.mtu {
+                    self.set_mtu(new.port, mtu);
+                }
                 Ok(true)
             }
             // Deleting the host end also deletes the container's end.
@@ -390,6 +395,15 @@ impl Fabric {
     /// Sets whether the interface of a port has a carrier.
     pub fn set_carrier(&self, port: PortId, has_carrier: bool) -> Result<(), NetlinkError> {
         netlink::set_up(&self.namespace, &host_end_name(port), has_carrier)
+    }
+
+    /// Sets the size of the largest packet that a port's container can send. The kernel may refuse it if the container has a
+    /// native XDP program. Larger packets are [counted](PortReading::oversized_frames).
+    pub fn set_mtu(&self, port: PortId, mtu: u32) {
+        if let Err(error) = netlink::set_mtu(&self.namespace, &host_end_name(port), mtu) {
+            // A container can cause this at any rate. `doctor` reports the frames that are lost.
+            tracing::debug!(%port, %error, "cannot change the MTU of a port");
+        }
     }
 
     /// Returns whether the fabric has reached its maximum number of ports.

@@ -58,7 +58,7 @@ pub use host::{
     stable_addresses, way_changes,
 };
 pub use ipv6::{accept_routers, ignore_routers};
-pub use link_watch::LinkWatch;
+pub use link_watch::{LinkState, LinkWatch};
 pub use moved::{Route, add_routes, move_link, return_link};
 pub use parent::{Parent, parent, set_promiscuous, vlan_name};
 pub use present::{Present, present};
@@ -66,7 +66,7 @@ pub use readings::{LinkReading, link_readings};
 pub use resolved_route::{ResolvedRoute, resolve_route, route_mtu};
 pub use veth::{
     HostEnd, add_nat_link, add_veth, delete_links, disable_checksum_offload, disable_ipv6, is_joined,
-    is_marked, leads_to, mark, rename_link, set_up,
+    is_marked, leads_to, mark, rename_link, set_mtu, set_up,
 };
 pub use vxlan::add_vxlan;
 

@@ -1,4 +1,4 @@
-//! Notifications about the administrative state of one interface.
+//! Notifications about the administrative state and the MTU of one interface.
 
 use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -11,20 +11,29 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use vswitch_sys::netns::NetNs;
 
-/// Length of `struct nlmsghdr` and `struct ifinfomsg`. The attributes after them are not read.
-const MESSAGE_BYTES: usize = 32;
+/// Length of `struct nlmsghdr` and `struct ifinfomsg`.
+const HEADER_BYTES: usize = 32;
+/// Number of bytes that are read of each message. The MTU is among the first few attributes.
+const MESSAGE_BYTES: usize = 256;
 
 /// Maximum number of netlink messages read in one batch.
 const MESSAGES_MAX: usize = 1024;
 /// Time to wait before reading again when more than `MESSAGES_MAX` messages were queued.
 const FLOOD_PAUSE: std::time::Duration = std::time::Duration::from_millis(50);
 
-/// Reports when an interface is brought up or down. The watch keeps the interface's network namespace alive.
+/// The settings of an interface that a [`LinkWatch`] reports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct LinkState {
+    pub is_up: bool,
+    pub mtu: u32,
+}
+
+/// Reports when an interface is brought up or down, or gets another MTU. The watch keeps the interface's network namespace alive.
 #[derive(Debug)]
 pub struct LinkWatch {
     socket: AsyncFd<OwnedFd>,
     index: u32,
-    reported: Option<bool>,
+    reported: Option<LinkState>,
 }
 
 impl LinkWatch {
@@ -41,11 +50,11 @@ impl LinkWatch {
         Ok(watch)
     }
 
-    /// Returns whether the interface is up. The first call returns immediately, and later calls wait for a change.
+    /// Returns the state of the interface. The first call returns immediately, and later calls wait for a change.
     ///
     /// # Errors
     /// ENODEV when the interface has been deleted or moved to another namespace.
-    pub async fn next(&mut self) -> io::Result<bool> {
+    pub async fn next(&mut self) -> io::Result<LinkState> {
         loop {
             let mut guard = self.socket.readable().await?;
             let (newest, has_lost_messages) = self.drain()?;
@@ -55,16 +64,16 @@ impl LinkWatch {
                 // thread.
                 tokio::time::sleep(FLOOD_PAUSE).await;
                 self.request_state()?;
-            } else if let Some(is_up) = newest.filter(|_| newest != self.reported) {
+            } else if let Some(state) = newest.filter(|_| newest != self.reported) {
                 self.reported = newest;
-                return Ok(is_up);
+                return Ok(state);
             }
         }
     }
 
     /// Reads the queued messages. Returns the latest interface state that they report, and whether any messages were lost or left
     /// unread.
-    fn drain(&self) -> io::Result<(Option<bool>, bool)> {
+    fn drain(&self) -> io::Result<(Option<LinkState>, bool)> {
         let (mut newest, mut has_lost_messages) = (None, false);
         for _ in 0..MESSAGES_MAX {
             let mut message = [0; MESSAGE_BYTES];
@@ -81,8 +90,8 @@ impl LinkWatch {
 
     /// Requests the interface's current state from the kernel. The reply has the same format as a notification.
     fn request_state(&self) -> io::Result<()> {
-        let mut request = [0; MESSAGE_BYTES];
-        request[..4].copy_from_slice(&(MESSAGE_BYTES as u32).to_ne_bytes());
+        let mut request = [0; HEADER_BYTES];
+        request[..4].copy_from_slice(&(HEADER_BYTES as u32).to_ne_bytes());
         request[4..6].copy_from_slice(&libc::RTM_GETLINK.to_ne_bytes());
         request[6..8].copy_from_slice(&(libc::NLM_F_REQUEST as u16).to_ne_bytes());
         request[20..24].copy_from_slice(&self.index.to_ne_bytes());
@@ -91,8 +100,8 @@ impl LinkWatch {
     }
 }
 
-/// Returns whether a message reports the interface with this index as up, or `None` if the message is about something else.
-fn state_in(message: &[u8; MESSAGE_BYTES], index: u32) -> io::Result<Option<bool>> {
+/// Returns the state that a message reports for the interface with this index, or `None` if the message is about something else.
+fn state_in(message: &[u8; MESSAGE_BYTES], index: u32) -> io::Result<Option<LinkState>> {
     let words = message.as_chunks::<4>().0;
     let kind = u16::from_ne_bytes([message[4], message[5]]);
     if i32::from(kind) == libc::NLMSG_ERROR {
@@ -103,8 +112,22 @@ fn state_in(message: &[u8; MESSAGE_BYTES], index: u32) -> io::Result<Option<bool
         return Ok(None);
     }
     match kind {
-        libc::RTM_NEWLINK => Ok(Some(i32::from_ne_bytes(words[6]) & libc::IFF_UP != 0)),
+        libc::RTM_NEWLINK => {
+            let is_up = i32::from_ne_bytes(words[6]) & libc::IFF_UP != 0;
+            Ok(Some(LinkState { is_up, mtu: mtu_in(&words[HEADER_BYTES / 4..]).unwrap_or(0) }))
+        }
         libc::RTM_DELLINK => Err(Errno::ENODEV.into()),
         _ => Ok(None),
+    }
+}
+
+/// Finds the MTU among the attributes of a message, which may be truncated.
+fn mtu_in(mut attributes: &[[u8; 4]]) -> Option<u32> {
+    loop {
+        let [length @ .., kind_0, kind_1] = *attributes.first()?;
+        if u16::from_ne_bytes([kind_0, kind_1]) == libc::IFLA_MTU {
+            return attributes.get(1).copied().map(u32::from_ne_bytes);
+        }
+        attributes = attributes.get(usize::from(u16::from_ne_bytes(length)).div_ceil(4).max(1)..)?;
     }
 }

@@ -11,6 +11,8 @@ pub struct LinkReading {
     pub link: Link,
     /// Number of frames dropped because the transmit queue was full, since the interface was created.
     pub lost_frames: u64,
+    /// Number of incoming frames that the interface dropped since it was created.
+    pub refused_frames: u64,
     /// Whether the interface has a carrier. A veth has no carrier while its peer is down.
     pub has_carrier: bool,
 }
@@ -24,8 +26,9 @@ pub fn link_readings(ns: &NetNs) -> Result<Vec<LinkReading>, NetlinkError> {
 }
 
 fn reading(message: LinkMessage) -> Option<LinkReading> {
-    let lost_frames = attribute!(message, LinkAttribute::Stats64)?.tx_dropped;
+    let counters = attribute!(message, LinkAttribute::Stats64)?;
+    let (lost_frames, refused_frames) = (counters.tx_dropped, counters.rx_dropped);
     let has_carrier = message.header.flags.contains(LinkFlags::LowerUp);
     let link = link_of(message);
-    link.is_port().then_some(LinkReading { link, lost_frames, has_carrier })
+    link.is_port().then_some(LinkReading { link, lost_frames, refused_frames, has_carrier })
 }

@@ -144,6 +144,18 @@ pub fn set_up(ns: &NetNs, name: &str, is_up: bool) -> Result<(), NetlinkError> {
     })
 }
 
+/// Sets the MTU of an interface. A veth drops the frames from its peer that exceed it. A missing interface is not an error.
+///
+/// # Errors
+/// EINVAL if the peer has a native XDP program that cannot handle frames of this size.
+pub fn set_mtu(ns: &NetNs, name: &str, mtu: u32) -> Result<(), NetlinkError> {
+    visit(ns, async |handle| {
+        let link = LinkUnspec::new_with_name(name).mtu(mtu).build();
+        let set = unless_gone(handle.link().set(link).execute().await);
+        set.map(drop).map_err(request(|| format!("setting the MTU of {name} to {mtu}")))
+    })
+}
+
 /// Disables transmit checksum offload, so that the interface sends only fully checksummed frames that fit its MTU.
 pub fn disable_checksum_offload(ns: &NetNs, name: &str) -> Result<(), NetlinkError> {
     let disabled = ns.run(|| ethtool::disable_tx_checksum_offload(name)).map_err(NetlinkError::Namespace)?;

@@ -134,6 +134,12 @@ impl Pair {
         format!("{}; {} in all", fates.join(" "), arrived.len())
     }
 
+    /// Waits until a frame with a payload of this size passes from `a` to `b`.
+    pub fn wait_until_carries(&self, bytes: usize) {
+        let large = [frame(self.b.mac(), self.a.mac(), ETHERTYPE, &vec![7; bytes])];
+        wait_until("a large frame arrives", || self.fates(&large), |fates| fates.starts_with("arrives"));
+    }
+
     /// Sends a datagram to each of these ports of `b`, and returns the ports at which one arrives.
     pub fn open_ports(&self, ports: &[u16]) -> Vec<u16> {
         let sender = self.a.udp_socket(0);

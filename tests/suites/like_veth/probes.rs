@@ -62,6 +62,7 @@ pub const XDP: &[Probe] = &[
     ("generic XDP_DROP", |pair| xdp_filter(pair, Mode::Generic, Action::Drop)),
     ("native XDP_PASS", |pair| xdp_filter(pair, Mode::Native, Action::Pass)),
     ("generic XDP_PASS", |pair| xdp_filter(pair, Mode::Generic, Action::Pass)),
+    ("native XDP after a larger MTU", xdp_after_larger_mtu),
     ("native XDP_TX", |pair| xdp_transmit(pair, Mode::Native)),
     ("generic XDP_TX", |pair| xdp_transmit(pair, Mode::Generic)),
 ];
@@ -142,7 +143,17 @@ fn smaller_mtu(pair: &Pair) -> String {
 
 fn larger_mtu(pair: &Pair) -> String {
     pair.sh("ip link set $IF mtu 9000");
-    pair.fates(&sized(pair, &[1500, 9000]))
+    pair.wait_until_carries(9000);
+    pair.fates(&sized(pair, &[1500, 9000, 9005]))
+}
+
+/// A veth accepts a native XDP program only while the MTU of its peer is small.
+fn xdp_after_larger_mtu(pair: &Pair) -> String {
+    larger_mtu(pair);
+    pair.sh("ip link set $IF mtu 1500");
+    // The changes of an end are relayed in order, so the carrier shows that the MTU has been relayed too.
+    carrier(pair);
+    xdp_filter(pair, Mode::Native, Action::Drop)
 }
 
 fn vlan_tags(pair: &Pair) -> String {

@@ -29,6 +29,7 @@ use vswitch_dataplane::drop_samples::{DropPlace, DropSample};
 use vswitch_sys::process;
 
 mod findings;
+mod mtu;
 mod name_servers;
 pub mod nat;
 
@@ -53,7 +54,8 @@ const BUSY: &str = "too many diagnostic checks are running: try again in a few s
 const RECENT: Duration = Duration::from_secs(60);
 
 /// Drop reasons that `doctor` reports, because healthy containers and hosts never cause them.
-const REPORTED: [DropReason; 16] = [
+const REPORTED: [DropReason; 17] = [
+    DropReason::Oversized,
     DropReason::StormControl,
     DropReason::BadSource,
     DropReason::BadVxlan,
@@ -187,6 +189,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
             faults
         })
         .await;
+    faults.extend(mtu::too_large(daemon, host).await.into_iter().map(|line| (Severity::Warning, line)));
     let lost = encryption::check_result(daemon).await.map(|line| (Severity::Error, line));
     faults.extend(lost.filter(|lost| !faults.contains(lost)));
     faults.extend(has_hidden_containers.then(|| (Severity::Warning, PRIVATE_MOUNTS.into())));

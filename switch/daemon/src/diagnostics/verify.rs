@@ -19,7 +19,7 @@ use super::report::{FINDINGS_MAX, add_answer, add_known, explains, finish, of_cl
 use crate::containers::shims;
 use crate::control::Control;
 use crate::host::Host;
-use crate::host::interface::inspect::{Difference, adapted, differences, is_plain, is_word};
+use crate::host::interface::inspect::{Difference, adapted, differences, is_plain, is_word, with_mtu_limit};
 use crate::read::interfaces::interfaces;
 use crate::read::locations::Locations;
 use crate::read::vm::missing_sockets;
@@ -298,7 +298,7 @@ fn expected_containers(daemon: &Daemon, seen: &Snapshot, tables: &Tables) -> Vec
         let with_network = |wanted: Interface| {
             let network = view.network(&wanted.network_id);
             let table = network.and_then(|network| tables.networks.get(&network.vni)).cloned();
-            (wanted, table)
+            (with_mtu_limit(view, wanted), table)
         };
         let wanted: Vec<_> =
             described.interfaces.into_iter().filter(is_in_effect).map(with_network).collect();

@@ -1,6 +1,6 @@
 //! Reads the state and counters of the interfaces in the fabric.
 
-use std::collections::BTreeSet;
+use std::collections::BTreeMap;
 
 use vswitch_netlink::{self as netlink, LinkReading};
 use vswitch_proto::id::PortId;
@@ -12,6 +12,10 @@ use super::{Fabric, port_of};
 pub struct PortReading {
     /// Number of frames that overflowed the queue to the worker since the interface was created.
     pub lost_frames: u64,
+    /// Number of frames that the host end of the veth pair dropped since it was created, because they exceeded its MTU.
+    pub oversized_frames: u64,
+    /// MTU of the host end of the veth pair, or 0 for a TAP.
+    pub mtu: u32,
     /// Whether the interface is down inside the container, in which case it receives no frames.
     pub is_down: bool,
 }
@@ -23,14 +27,23 @@ impl Fabric {
             .unwrap_or_default()
             .into_iter()
             .partition(|reading| reading.link.is_tap);
-        // Ignore a pair whose end in the fast path namespace is down. vswitchd set that end down itself, for example for
-        // `vswitchctl link down`.
-        let without_peer = ends.iter().filter(|end| end.link.up && !end.has_carrier);
-        let down: BTreeSet<PortId> = without_peer.filter_map(|end| port_of(&end.link.name)).collect();
+        let ends: BTreeMap<PortId, &LinkReading> =
+            ends.iter().filter_map(|end| Some((port_of(&end.link.name)?, end))).collect();
         let reading = |tap: &LinkReading| {
             let port = port_of(&tap.link.name)?;
-            let is_down = down.contains(&port);
-            Some((port, PortReading { lost_frames: tap.lost_frames, is_down }))
+            let end = ends.get(&port)?;
+            // Ignore a pair whose end in the fast path namespace is down. vswitchd set that end down itself, for example for
+            // `vswitchctl link down`.
+            let is_down = end.link.up && !end.has_carrier;
+            Some((
+                port,
+                PortReading {
+                    lost_frames: tap.lost_frames,
+                    oversized_frames: end.refused_frames,
+                    mtu: end.link.mtu,
+                    is_down,
+                },
+            ))
         };
         taps.iter().filter_map(reading).collect()
     }

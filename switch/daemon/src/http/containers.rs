@@ -95,7 +95,8 @@ pub async fn interfaces(At(control, reference): At, uri: Uri) -> JsonResult<Inte
     if !check || container.kind.sockets().is_some() {
         return Ok(Answer(found));
     }
-    let interfaces = inspect::check(&control.host.namespaces, container, found.interfaces).await;
+    let interfaces =
+        inspect::check(&control.host.namespaces, snapshot.view(), container, found.interfaces).await;
     Ok(Answer(Interfaces { interfaces, ..found }))
 }
 

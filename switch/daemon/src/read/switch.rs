@@ -83,7 +83,9 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
         up: problem.is_none(),
         link_down: link_settings(view, network, &container.id).is_down || is_unplugged,
         problem: problem.or_else(unpublished),
-        counters: counters.map(|counters| with_losses(counters, reading.lost_frames)).unwrap_or_default(),
+        counters: counters
+            .map(|counters| with_losses(counters, reading.lost_frames + reading.oversized_frames))
+            .unwrap_or_default(),
     })
 }
 
@@ -295,8 +297,10 @@ fn resident_kib() -> u64 {
 pub fn drop_totals(daemon: &Daemon) -> impl Iterator<Item = (DropReason, u64)> + use<> {
     let totals = daemon.dataplane.totals();
     let lost = daemon.port_readings.lost_frames();
+    let oversized = daemon.port_readings.oversized_frames();
     DropReason::ALL.iter().map(move |&reason| match reason {
         DropReason::QueueFull => (reason, lost),
+        DropReason::Oversized => (reason, totals.dropped(reason) + oversized),
         _ => (reason, totals.dropped(reason)),
     })
 }

@@ -1,5 +1,5 @@
-//! Caches port information that only the kernel has: how many frames from a container overflowed the queue to its worker, and
-//! whether the container has set the interface down.
+//! Caches port information that only the kernel has: how many frames from a container overflowed the queue to its worker or
+//! exceeded the port's MTU, and whether the container has set the interface down.
 
 use std::collections::BTreeMap;
 use std::sync::Mutex;
@@ -25,6 +25,8 @@ struct LastReadings {
     ports: BTreeMap<PortId, PortReading>,
     /// Number of frames lost on ports that have since been removed.
     lost_earlier: u64,
+    /// Number of oversized frames on ports that have since been removed, or whose interfaces have been replaced.
+    oversized_earlier: u64,
     /// The first port of the next batch of interfaces to read.
     next: PortId,
     read_at: Option<Instant>,
@@ -32,7 +34,13 @@ struct LastReadings {
 
 impl Default for LastReadings {
     fn default() -> LastReadings {
-        LastReadings { ports: BTreeMap::new(), lost_earlier: 0, next: PortId(0), read_at: None }
+        LastReadings {
+            ports: BTreeMap::new(),
+            lost_earlier: 0,
+            oversized_earlier: 0,
+            next: PortId(0),
+            read_at: None,
+        }
     }
 }
 
@@ -50,7 +58,14 @@ impl PortReadings {
             found.extend(taps.into_iter().filter_map(|(port, mac)| {
                 let readings = netlink::link_readings(&daemon.dataplane.locate(port)?).ok()?;
                 let tap = readings.iter().find(|tap| tap.link.is_tap && tap.link.mac == Some(mac))?;
-                Some((port, PortReading { lost_frames: tap.lost_frames, is_down: !tap.link.up }))
+                Some((
+                    port,
+                    PortReading {
+                        lost_frames: tap.lost_frames,
+                        is_down: !tap.link.up,
+                        ..PortReading::default()
+                    },
+                ))
             }));
             (found, next)
         });
@@ -73,11 +88,18 @@ impl PortReadings {
         let (found, next) = read_batch(known.next);
         known.read_at = Some(now);
         known.next = next;
-        known.ports.extend(found);
+        for (port, reading) in found {
+            let before = known.ports.insert(port, reading).unwrap_or_default().oversized_frames;
+            if reading.oversized_frames < before {
+                known.oversized_earlier += before;
+            }
+        }
         let gone: Vec<PortId> =
             known.ports.keys().filter(|port| !ports.contains_key(port)).copied().collect();
         for port in gone {
-            known.lost_earlier += known.ports.remove(&port).unwrap_or_default().lost_frames;
+            let last = known.ports.remove(&port).unwrap_or_default();
+            known.lost_earlier += last.lost_frames;
+            known.oversized_earlier += last.oversized_frames;
         }
     }
 
@@ -90,6 +112,12 @@ impl PortReadings {
         let known = lock(&self.0);
         known.lost_earlier + known.ports.values().map(|reading| reading.lost_frames).sum::<u64>()
     }
+
+    /// Returns the number of oversized frames that the kernel dropped on all ports, including removed ones.
+    pub fn oversized_frames(&self) -> u64 {
+        let known = lock(&self.0);
+        known.oversized_earlier + known.ports.values().map(|reading| reading.oversized_frames).sum::<u64>()
+    }
 }
 
 #[cfg(test)]
@@ -99,7 +127,7 @@ mod tests {
     #[test]
     fn a_reader_soon_after_another_shares_the_reading() {
         let (readings, begun) = (PortReadings::default(), Instant::now());
-        let lost = |lost_frames| PortReading { lost_frames, is_down: false };
+        let lost = |lost_frames| PortReading { lost_frames, ..PortReading::default() };
         let both = [PortId(1), PortId(2)].map(|port| (port, MacAddr::BROADCAST)).into();
         readings.read_by(begun, &both, |first| {
             assert_eq!(first, PortId(0));

@@ -10,7 +10,7 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::fabric::{Fabric, PortPath, SlowReason};
 use crate::host::Host;
-use crate::host::interface::inspect::{Difference, adapted, differences};
+use crate::host::interface::inspect::{Difference, adapted, differences, with_mtu_limit};
 use crate::read::interfaces::interfaces;
 use crate::read::locations::Locations;
 use crate::read::vm;
@@ -205,7 +205,8 @@ impl<'a> Steps<'a> {
                 return true;
             }
         };
-        let found = differences(&adapted(container, wanted, &present), &present);
+        let wanted = with_mtu_limit(self.view, wanted.clone());
+        let found = differences(&adapted(container, &wanted, &present), &present);
         if !found.is_empty() {
             let told: Vec<String> = found.iter().map(Difference::to_string).collect();
             self.note("receiver", format!("{}: {}", container.name, told.join("; ")));

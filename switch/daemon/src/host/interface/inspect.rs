@@ -7,9 +7,10 @@ use ipnet::IpNet;
 use vswitch_proto::api::{Interface, Route};
 use vswitch_proto::id::MacAddr;
 
+use super::wire_ends::may_raise_mtu;
 use crate::host::namespaces::Namespaces;
 use vswitch_netlink::Present;
-use vswitch_state::Container;
+use vswitch_state::{Container, View};
 
 /// A setting of a container's interface that differs from the expected configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -119,6 +120,7 @@ impl fmt::Display for Difference {
 /// another program configures, are skipped.
 pub async fn check(
     namespaces: &Namespaces,
+    view: View<'_>,
     container: &Container,
     mut interfaces: Vec<Interface>,
 ) -> Vec<Interface> {
@@ -126,15 +128,24 @@ pub async fn check(
     for interface in interfaces.iter_mut().filter(|interface| !interface.is_bare) {
         interface.problems = match &present {
             Ok(present) => {
+                let wanted = with_mtu_limit(view, interface.clone());
                 // Only a container engine chooses its own interface names and routes.
-                let adapted = container.owner().map(|_| adapted(container, interface, present));
-                let differences = differences(adapted.as_ref().unwrap_or(interface), present);
+                let adapted = container.owner().map(|_| adapted(container, &wanted, present));
+                let differences = differences(adapted.as_ref().unwrap_or(&wanted), present);
                 differences.iter().map(Difference::to_string).collect()
             }
             Err(reason) => vec![reason.clone()],
         };
     }
     interfaces
+}
+
+/// Clears the expected MTU of an interface if its network carries packets of any size, as a wire within one host does.
+pub fn with_mtu_limit(view: View<'_>, wanted: Interface) -> Interface {
+    let network = view.network(&wanted.network_id);
+    let is_unlimited =
+        network.is_some_and(|network| may_raise_mtu(network) && network.encapsulation().is_none());
+    Interface { mtu: if is_unlimited { 0 } else { wanted.mtu }, ..wanted }
 }
 
 /// Returns the expected settings that an interface lacks. Extra addresses and routes are allowed, since the container may add its
@@ -152,7 +163,7 @@ pub fn differences(wanted: &Interface, present: &[Present]) -> Vec<Difference> {
     if !found.link.up {
         differences.push(Difference::Down { name: name.clone() });
     }
-    // The expected MTU is 0 if the network is unknown. A smaller MTU than expected is harmless.
+    // The expected MTU is 0 if the network is unknown or has no limit. A smaller MTU than expected is harmless.
     if wanted.mtu > 0 && found.link.mtu > wanted.mtu {
         differences.push(Difference::Mtu { name: name.clone(), found: found.link.mtu, wanted: wanted.mtu });
     }

@@ -1,4 +1,6 @@
 //! Detects when a container sets its end of a wire down, so that the other end loses its carrier, as with a veth pair.
+//! Also detects when a container raises the MTU of its end, because the host end of a veth port must then accept larger frames.
+//! Host ends cannot simply have the largest MTU, which would keep containers from attaching native XDP programs.
 //!
 //! Each end has a task with a netlink socket in its container's namespace. The result is part of every
 //! [snapshot](vswitch_state::Snapshot::down_inside) but is not persisted: the next daemon reads it from the interfaces again.
@@ -15,12 +17,12 @@ use vswitch_proto::id::{EndpointId, PortId};
 use super::identity::{self, Wanted};
 use crate::host::namespaces::Namespaces;
 use crate::shared::{Daemon, blocking};
-use vswitch_netlink::{self as netlink, Link, LinkWatch};
-use vswitch_state::{Endpoint, View};
+use vswitch_netlink::{self as netlink, Link, LinkState, LinkWatch};
+use vswitch_state::{Endpoint, Network, View};
 use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsId};
 
-/// Minimum time between two up/down changes of a wire end, which limits the work that a flapping interface causes.
+/// Minimum time between two changes of a wire end, which limits the work that a flapping interface causes.
 const PAUSE: Duration = Duration::from_millis(20);
 
 /// Interval between searches for an interface that is not in its container yet. Docker moves an interface there after it is
@@ -48,7 +50,7 @@ impl WireEnds {
         if !seen.local.endpoint(&id).is_some_and(|endpoint| is_wire_end(seen.view(), endpoint)) {
             return;
         }
-        let task = tokio::spawn(Arc::clone(self).follow(id));
+        let task = tokio::spawn(Arc::clone(self).follow(id, port));
         if let Some((_, earlier)) = lock(&self.tasks).insert(port, (id, task)) {
             earlier.abort();
         }
@@ -73,12 +75,14 @@ impl WireEnds {
         }
     }
 
-    async fn follow(self: Arc<Self>, id: EndpointId) {
+    async fn follow(self: Arc<Self>, id: EndpointId, port: PortId) {
         loop {
             let open = |ns: &NetNs, link: &Link| Some((LinkWatch::open(ns, link.index).ok()?, ns.id()));
             if let Some((mut watch, namespace)) = self.with_interface(id, open).await {
                 let report = async {
-                    while let Ok(is_up) = watch.next().await {
+                    let mut port_mtu = None;
+                    while let Ok(LinkState { is_up, mtu }) = watch.next().await {
+                        self.follow_mtu(id, port, mtu, &mut port_mtu).await;
                         self.daemon.set_down_inside(id, !is_up);
                         tokio::time::sleep(PAUSE).await;
                     }
@@ -91,6 +95,27 @@ impl WireEnds {
             // Do not treat a missing interface as down: it may have been moved to another namespace and be in use there.
             self.daemon.set_down_inside(id, false);
             tokio::time::sleep(SEARCH_PAUSE).await;
+        }
+    }
+
+    /// Lets a veth port accept packets of `mtu` bytes, or of the network's MTU if that is larger. `port_mtu` is the result of the
+    /// previous call.
+    async fn follow_mtu(&self, id: EndpointId, port: PortId, mtu: u32, port_mtu: &mut Option<u32>) {
+        let network_mtu = {
+            let seen = self.daemon.snapshot();
+            let network = seen.local.endpoint(&id).and_then(|end| seen.view().network(&end.network));
+            let Some(network) = network.filter(|network| may_raise_mtu(network)) else { return };
+            self.daemon.settings().mtu_of(seen.view(), network)
+        };
+        let mtu = mtu.max(network_mtu);
+        if port_mtu.replace(mtu).unwrap_or(network_mtu) != mtu {
+            let daemon = Arc::clone(&self.daemon);
+            visit_in_turn(move || {
+                if let Some(fabric) = daemon.fabric_of(port) {
+                    fabric.set_mtu(port, mtu);
+                }
+            })
+            .await;
         }
     }
 
@@ -149,6 +174,11 @@ async fn visit_in_turn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'sta
         work()
     })
     .await
+}
+
+/// Returns whether the interfaces in a network may send packets that exceed its MTU. A parent interface must not be given any.
+pub fn may_raise_mtu(network: &Network) -> bool {
+    network.kind == NetworkKind::Wire && network.options.parent.is_none()
 }
 
 fn is_wire_end(view: View<'_>, endpoint: &Endpoint) -> bool {
