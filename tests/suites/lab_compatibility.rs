@@ -211,6 +211,50 @@ fn nodes_wait_for_each_other_and_have_their_names_and_variables() {
     lab.assert_reaches("clab-x-app", "store.example");
 }
 
+/// Each template would need gigabytes, or many times the size of its last string. The process has room for neither.
+#[test]
+fn templates_are_refused_before_they_allocate_large_values() {
+    const LIMITED: &str = "ulimit -d 150000; exec /mnt/vswitchctl \"$@\"";
+    let lab = Lab::with_idle(&["a", "b"]);
+    let assert_refused = |args: &[&str], template: &str| {
+        let output = lab.run(&[&["sh", "-c", LIMITED, "sh"], args].concat());
+        assert!(matches!(output.code, 1 | 2), "{template}: {}: {}", output.code, output.stderr);
+        assert_says(&output.stderr, &["the template needs more than", "67108864 bytes"]);
+    };
+    // `$s` has 7 MB.
+    let start = r#"{{$s := printf "%1000000s" ""}}{{$s = print $s $s $s $s $s $s $s}}"#;
+    let many = "$s ".repeat(30);
+    let mut both = ["print", "println", "html", "js", "urlquery", "printf \"\""]
+        .map(|call| format!("{call} {many}"))
+        .to_vec();
+    both.push(format!("printf \"{}\" $s", "%[1]9s".repeat(30)));
+    let for_labs = [
+        r#"printf "%999999d" (seq 9999)"#,
+        r#"printf "%.999999d" (slice (slice (seq 60) (seq 60)) (seq 999))"#,
+        r#"conv.Join (seq 99) $s"#,
+        r#"strings.ReplaceAll "1" $s (seq 999)"#,
+        r#"strings.Split "" $s"#,
+        r#"ToJSONPretty (seq 99) $s """#,
+        r#"ToJSONPretty (seq 99) "" $s"#,
+    ];
+    for call in both.iter().map(String::as_str).chain(for_labs) {
+        fs::write(lab.path(FILE), format!("{start}{{{{$s = {call}}}}}")).unwrap();
+        assert_refused(&["lab", "check", FILE], call);
+    }
+    let for_format =
+        ["{{pad $s 99999999999 0}}", r#"{{join (split .ID "") $s}}"#, "{{range 5}}{{$s}}{{end}}"];
+    for action in for_format {
+        assert_refused(&["inspect", "-f", &format!("{start}{action}"), "a", "b"], action);
+    }
+    // Tables pad every row to the widest cell, and need memory for each cell.
+    for row in [
+        r#"{{if eq .Names "a"}}{{range 4}}{{$s}}{{end}}{{end}}\t."#,
+        r#"{{$s = "\t"}}{{range 23}}{{$s = print $s $s}}{{end}}{{$s}}"#,
+    ] {
+        assert_refused(&["ps", "--format", &format!("table {start}{row}")], row);
+    }
+}
+
 mod in_kernel {
     use super::*;
 

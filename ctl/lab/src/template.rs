@@ -1,8 +1,10 @@
 //! Renders a topology file that is a Go template. As in containerlab, the template's data comes from files of variables.
 
-use serde_json::Value as Json;
+use std::collections::BTreeMap;
+
 use vswitch_template::{Problem as Cause, TemplateError, Value, render_topology};
 
+use crate::limits::FILE_BYTES_MAX;
 use crate::{Environment, Lab, Place, Problem, yaml};
 
 /// The text that Go prints for a variable that does not exist.
@@ -14,7 +16,7 @@ pub fn is_template(text: &str) -> bool {
 
 /// The data of a template.
 #[derive(Debug, Default)]
-pub struct Variables(serde_json::Map<String, Json>);
+pub struct Variables(Vec<(Value, Value)>);
 
 impl Variables {
     /// Adds the variables of a YAML or JSON file. Maps are merged by key, and any other value replaces the earlier one.
@@ -22,9 +24,9 @@ impl Variables {
     /// # Errors
     /// When the text is not a YAML map.
     pub fn add(&mut self, text: &str) -> Result<(), Problem> {
-        match yaml::deserialize(text)? {
-            Json::Object(entries) => merge(&mut self.0, entries),
-            Json::Null => {}
+        match yaml::parse_typed(text)? {
+            Value::Map(entries) => self.0 = merged(&self.0, &entries),
+            Value::Null => {}
             _ => return Err(Problem::of_file("the variables of a template must be a map")),
         }
         Ok(())
@@ -50,9 +52,13 @@ impl Variables {
             };
             Problem::at(place, format!("Go template: {problem}{advice}"))
         };
-        let data =
-            if self.is_empty() { Value::Null } else { Value::of(&self.0).map_err(Problem::of_file)? };
+        let data = if self.is_empty() { Value::Null } else { Value::map(self.0.clone()) };
         let rendered = render_topology(text, &data).map_err(locate)?;
+        if rendered.len() > FILE_BYTES_MAX {
+            return Err(Problem::of_file(format!(
+                "the Go template produces more than {FILE_BYTES_MAX} bytes"
+            )));
+        }
         let lacks_value = |line: &&str| line.contains(NO_VALUE) && !line.starts_with('#');
         if let Some(line) = rendered.lines().map(str::trim).find(lacks_value) {
             return Err(Problem::of_file(format!(
@@ -85,13 +91,22 @@ pub fn read(
     Ok((lab, warnings))
 }
 
-fn merge(known: &mut serde_json::Map<String, Json>, entries: serde_json::Map<String, Json>) {
-    for (key, value) in entries {
-        match (known.get_mut(&key), value) {
-            (Some(Json::Object(inner)), Json::Object(entries)) => merge(inner, entries),
-            (_, value) => drop(known.insert(key, value)),
-        }
+/// Merges the entries of two maps. Keys match if they print the same, because JSON has `"10"` where YAML has `10`.
+fn merged(earlier: &[(Value, Value)], later: &[(Value, Value)]) -> Vec<(Value, Value)> {
+    let positions: BTreeMap<String, usize> =
+        earlier.iter().map(|(key, _)| key.to_string()).zip(0..).collect();
+    let mut all = earlier.to_vec();
+    for (key, value) in later {
+        let Some(&position) = positions.get(&key.to_string()) else {
+            all.push((key.clone(), value.clone()));
+            continue;
+        };
+        all[position].1 = match (&all[position].1, value) {
+            (Value::Map(known), Value::Map(entries)) => Value::map(merged(known, entries)),
+            _ => value.clone(),
+        };
     }
+    all
 }
 
 #[cfg(test)]
@@ -139,6 +154,70 @@ mod tests {
         }
     }
 
+    const TYPED: &str = "{v: 7, 10: top, on: top, vlans: {100: c, 9: a, 0x0a: b}, names: {'10': x, '9': z}, \
+        flags: {yes: 1, n: 2}, mixed: {b: 1, 10: 2, 1.5: 3, true: 4, ~: 5, -3: 6}, half: 2.0, \
+        scalars: [010, 0o17, 08, 1_000, 1_0.5, +5, 0b11, 0X1f, 1.10, 1e3, .5, y, Off, yEs, tRUE, ~, '010', !!str 5, 1:30, \
+        2001-12-14, .inf, _1, 18446744073709551615, 99999999999999999999999]}";
+
+    fn render_typed(text: &str) -> String {
+        let mut variables = Variables::default();
+        variables.add(TYPED).unwrap();
+        variables.render(text).unwrap_or_else(|problem| panic!("{text}: {problem}"))
+    }
+
+    /// The expected results come from Go's text/template, with yaml.v2 and containerlab's functions.
+    #[test]
+    fn keys_and_values_have_the_types_of_yaml() {
+        for (text, expected) in [
+            (r#"{{range $k, $v := .vlans}}{{printf "%02d" $k}}{{$v}} {{end}}"#, "09a 10b 100c "),
+            (
+                "{{range $k, $v := .vlans}}{{if gt $k 9}}{{add $k 1}}{{index $.vlans $k}}{{end}}{{end}}",
+                "11b101c",
+            ),
+            ("{{index .vlans 10}} {{if index .vlans 11}}x{{end}}{{.vlans}}", "b map[9:a 10:b 100:c]"),
+            (r#"{{range $k, $v := .names}}{{$k}} {{end}}{{index . "10"}} {{.on}}"#, "10 9 top top"),
+            (
+                "{{range $k, $v := .flags}}{{$k}} {{if $k}}{{$v}} {{end}}{{end}}{{index .flags false}}",
+                "false true 1 2",
+            ),
+            ("{{.mixed}}", "map[<nil>:5 b:1 -3:6 10:2 1.5:3 true:4]"),
+            (
+                "{{.scalars}}",
+                "[8 15 8 1000 10.5 5 3 31 1.1 1000 0.5 true false yEs tRUE <nil> 010 5 1:30 2001-12-14 +Inf _1 18446744073709551615 1e+23]",
+            ),
+            (r#"{{seq (div .v 2)}} {{seq "0x2" 3.9}} {{seq true}} {{ToJSON .half}}"#, "[1 2 3] [2 3] [1] 2"),
+            (
+                r#"{{printf "%d %d %T %05.1f" (idiv 7.9 .half) (rem (div .v 1) 4) (mul .half 1) .half}}"#,
+                "3 3 float64 002.0",
+            ),
+            (
+                r#"{{add "010" "1,000"}} {{add true "0b11"}} {{conv.ToInt "-0x10"}} {{add "08" 1}}"#,
+                "1008 4 -16 9",
+            ),
+        ] {
+            assert_eq!(render_typed(text), expected, "{text}");
+        }
+    }
+
+    #[test]
+    fn typed_keys_also_work_as_strings() {
+        for (text, expected) in [
+            (r#"{{index .vlans "9"}} {{.flags.n}} {{ToJSON .flags}}"#, r#"a 2 {"n":2,"yes":1}"#),
+            (
+                r#"{{range $k, $v := .vlans}}{{if eq $k "9"}}{{printf "v%s" $k}} {{len $k}} {{index $.names $k}}{{end}}{{end}}"#,
+                "v9 1 z",
+            ),
+        ] {
+            assert_eq!(render_typed(text), expected, "{text}");
+        }
+        let mut variables = Variables::default();
+        variables.add("m: {10: a, 9: b}").unwrap();
+        variables.add(r#"{"m": {"10": "c"}}"#).unwrap();
+        variables.add("m: {1: d}\ntext: >-\n  010\n").unwrap();
+        assert_eq!(variables.render("{{.m}} {{.text}}").unwrap(), "map[1:d 9:b 10:c] 010");
+        assert!(variables.add("m: {[1]: a}").unwrap_err().message.contains("a key must not be a list"));
+    }
+
     #[test]
     fn mistakes_in_templates_are_refused_by_name() {
         for (text, expected) in [
@@ -155,6 +234,7 @@ mod tests {
                 r#"{{$s := printf "%2000s" ""}}{{len (strings.Split "" (strings.ReplaceAll " " $s $s))}}"#,
                 "the template needs more than",
             ),
+            (r#"{{range 2}}{{printf "%999999s" "{}"}}{{end}}"#, "produces more than 1048576 bytes"),
             ("{{idiv 1 0}}", "'idiv' overflows or divides by zero"),
             ("{{seq 99999999999}}", "the template needs more than"),
             ("{{add .nothing 1}}", "'add' cannot be applied to <no value>"),

@@ -1,14 +1,17 @@
 //! Parses YAML into a tree of strings, lists and maps, each with its position in the file.
 //!
 //! Scalars are kept exactly as written instead of being converted to YAML's types. For example, `1.10` is not a number and `no`
-//! is not a boolean.
+//! is not a boolean. The exception is the data of a template (`parse_typed`).
 
 use std::fmt;
+use std::marker::PhantomData;
+use std::sync::Arc;
 
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::budget::BudgetBreach;
-use serde_saphyr::options::DuplicateKeyPolicy;
+use serde_saphyr::options::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
 use serde_saphyr::{Location, Spanned};
+use vswitch_template::{Key, Value as Data};
 
 use crate::limits::{ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, REPEATED_MAX, TEXT_BYTES_MAX, VALUES_MAX};
 use crate::{Place, Problem};
@@ -44,8 +47,16 @@ pub fn parse(text: &str) -> Result<Yaml, Problem> {
     Ok(located(deserialize(text)?, text))
 }
 
+/// Parses a file into the data of a template. Values and the keys of nested maps have the types that Go's yaml.v2 gives them.
+///
+/// # Errors
+/// As [`parse`], or when a key is a list or a map.
+pub(crate) fn parse_typed(text: &str) -> Result<Data, Problem> {
+    typed(deserialize::<Spanned<Tree<Tree<String>>>>(text)?, text, true)
+}
+
 /// Parses a YAML document into any type, within the same limits as [`parse`].
-pub(crate) fn deserialize<T: for<'de> Deserialize<'de>>(text: &str) -> Result<T, Problem> {
+fn deserialize<T: for<'de> Deserialize<'de>>(text: &str) -> Result<T, Problem> {
     if text.len() > FILE_BYTES_MAX {
         return Err(Problem::of_file(format!("the file has more than {FILE_BYTES_MAX} bytes")));
     }
@@ -63,6 +74,7 @@ pub(crate) fn deserialize<T: for<'de> Deserialize<'de>>(text: &str) -> Result<T,
         },
         alias_limits: serde_saphyr::alias_limits! { max_total_replayed_events: REPEATED_MAX },
         duplicate_keys: DuplicateKeyPolicy::Error,
+        non_finite_float_policy: NonFiniteFloatPolicy::PassThrough,
         with_snippet: false,
     };
     serde_saphyr::from_str_with_options(text, options).map_err(|error| problem(&error))
@@ -102,76 +114,76 @@ fn place(location: Location) -> Place {
     Place { line: location.line(), column: location.column() }
 }
 
-/// A value as returned by the YAML parser.
-enum Tree {
+/// A value as returned by the YAML parser. `K` is the type of the keys in maps.
+enum Tree<K = String> {
     Null,
     /// A scalar that YAML treats as a number or a boolean. Its original text must be taken from the file.
     Plain,
     Text(String),
-    List(Vec<Spanned<Tree>>),
-    Map(Vec<(Spanned<String>, Spanned<Tree>)>),
+    List(Vec<Spanned<Tree<K>>>),
+    Map(Vec<(Spanned<K>, Spanned<Tree<K>>)>),
 }
 
-impl<'de> Deserialize<'de> for Tree {
-    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Tree, D::Error> {
-        deserializer.deserialize_any(TreeVisitor)
+impl<'de, K: Deserialize<'de>> Deserialize<'de> for Tree<K> {
+    fn deserialize<D: Deserializer<'de>>(deserializer: D) -> Result<Tree<K>, D::Error> {
+        deserializer.deserialize_any(TreeVisitor(PhantomData))
     }
 }
 
-struct TreeVisitor;
+struct TreeVisitor<K>(PhantomData<K>);
 
-impl<'de> Visitor<'de> for TreeVisitor {
-    type Value = Tree;
+impl<'de, K: Deserialize<'de>> Visitor<'de> for TreeVisitor<K> {
+    type Value = Tree<K>;
 
     fn expecting(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         f.write_str("a string, a list or a map")
     }
 
-    fn visit_unit<E>(self) -> Result<Tree, E> {
+    fn visit_unit<E>(self) -> Result<Tree<K>, E> {
         Ok(Tree::Null)
     }
 
-    fn visit_none<E>(self) -> Result<Tree, E> {
+    fn visit_none<E>(self) -> Result<Tree<K>, E> {
         Ok(Tree::Null)
     }
 
-    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Tree, D::Error> {
+    fn visit_some<D: Deserializer<'de>>(self, deserializer: D) -> Result<Tree<K>, D::Error> {
         Tree::deserialize(deserializer)
     }
 
-    fn visit_bool<E>(self, _: bool) -> Result<Tree, E> {
+    fn visit_bool<E>(self, _: bool) -> Result<Tree<K>, E> {
         Ok(Tree::Plain)
     }
 
-    fn visit_i64<E>(self, _: i64) -> Result<Tree, E> {
+    fn visit_i64<E>(self, _: i64) -> Result<Tree<K>, E> {
         Ok(Tree::Plain)
     }
 
-    fn visit_u64<E>(self, _: u64) -> Result<Tree, E> {
+    fn visit_u64<E>(self, _: u64) -> Result<Tree<K>, E> {
         Ok(Tree::Plain)
     }
 
-    fn visit_i128<E>(self, _: i128) -> Result<Tree, E> {
+    fn visit_i128<E>(self, _: i128) -> Result<Tree<K>, E> {
         Ok(Tree::Plain)
     }
 
-    fn visit_u128<E>(self, _: u128) -> Result<Tree, E> {
+    fn visit_u128<E>(self, _: u128) -> Result<Tree<K>, E> {
         Ok(Tree::Plain)
     }
 
-    fn visit_f64<E>(self, _: f64) -> Result<Tree, E> {
+    fn visit_f64<E>(self, _: f64) -> Result<Tree<K>, E> {
         Ok(Tree::Plain)
     }
 
-    fn visit_str<E>(self, text: &str) -> Result<Tree, E> {
+    fn visit_str<E>(self, text: &str) -> Result<Tree<K>, E> {
         Ok(Tree::Text(text.into()))
     }
 
-    fn visit_string<E>(self, text: String) -> Result<Tree, E> {
+    fn visit_string<E>(self, text: String) -> Result<Tree<K>, E> {
         Ok(Tree::Text(text))
     }
 
-    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Tree, A::Error> {
+    fn visit_seq<A: SeqAccess<'de>>(self, mut list: A) -> Result<Tree<K>, A::Error> {
         let mut values = Vec::new();
         while let Some(value) = list.next_element()? {
             values.push(value);
@@ -179,7 +191,7 @@ impl<'de> Visitor<'de> for TreeVisitor {
         Ok(Tree::List(values))
     }
 
-    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Tree, A::Error> {
+    fn visit_map<A: MapAccess<'de>>(self, mut map: A) -> Result<Tree<K>, A::Error> {
         let mut entries = Vec::new();
         while let Some(entry) = map.next_entry()? {
             entries.push(entry);
@@ -205,6 +217,64 @@ fn located(tree: Spanned<Tree>, text: &str) -> Yaml {
         }
     };
     Yaml { place: place(referenced), value }
+}
+
+fn typed(tree: Spanned<Tree<Tree>>, text: &str, is_root: bool) -> Result<Data, Problem> {
+    match tree.value {
+        Tree::List(values) => values.into_iter().map(|value| typed(value, text, false)).collect(),
+        Tree::Map(entries) => {
+            let entry = |(key, value): (Spanned<Tree>, _)| {
+                let (typed_key, spelling) = scalar(&key, text)?;
+                let key = match typed_key {
+                    Data::String(_) => typed_key,
+                    _ if is_root => Data::from(spelling),
+                    value => Data::Key(Arc::new(Key { value, text: spelling.into() })),
+                };
+                Ok((key, typed(value, text, false)?))
+            };
+            entries.into_iter().map(entry).collect::<Result<_, _>>().map(Data::map)
+        }
+        _ => Ok(scalar(&tree, text)?.0),
+    }
+}
+
+/// Returns the value of a scalar, and the scalar's text.
+fn scalar<'a, K>(tree: &'a Spanned<Tree<K>>, text: &'a str) -> Result<(Data, &'a str), Problem> {
+    let source = written(tree.defined, text);
+    // The parser follows YAML 1.2, in which some of the numbers and booleans of YAML 1.1 are strings.
+    let is_marked_as_text = || {
+        let start = tree.defined.span().byte_offset().and_then(|offset| usize::try_from(offset).ok());
+        let before = text.get(..start.unwrap_or(0)).unwrap_or_default().trim_end();
+        ["!!str", "|-", ">-"].iter().any(|mark| before.ends_with(mark))
+    };
+    match &tree.value {
+        Tree::Null => Ok((Data::Null, source)),
+        Tree::Text(value) if value != source || is_marked_as_text() => {
+            Ok((Data::from(value.as_str()), value))
+        }
+        Tree::Text(_) => Ok((resolve(source), source)),
+        // A scalar with a tag such as `!!int` may have quotes.
+        Tree::Plain => Ok((resolve(source.trim_matches(['"', '\''])), source)),
+        Tree::List(_) | Tree::Map(_) => {
+            Err(Problem::at(place(tree.referenced), "a key must not be a list or a map"))
+        }
+    }
+}
+
+/// Returns the value that yaml.v2 gives to a scalar without quotes.
+fn resolve(scalar: &str) -> Data {
+    match scalar {
+        "y" | "Y" | "yes" | "Yes" | "YES" | "true" | "True" | "TRUE" | "on" | "On" | "ON" => Data::Bool(true),
+        "n" | "N" | "no" | "No" | "NO" | "false" | "False" | "FALSE" | "off" | "Off" | "OFF" => {
+            Data::Bool(false)
+        }
+        // Templates have only finite numbers, so these are the strings that Go prints.
+        ".inf" | ".Inf" | ".INF" | "+.inf" | "+.Inf" | "+.INF" => Data::from("+Inf"),
+        "-.inf" | "-.Inf" | "-.INF" => Data::from("-Inf"),
+        ".nan" | ".NaN" | ".NAN" => Data::from("NaN"),
+        _ if scalar.starts_with('_') => Data::from(scalar),
+        _ => Data::parse_number(scalar).unwrap_or_else(|| Data::from(scalar)),
+    }
 }
 
 /// Returns a scalar exactly as it is written in the file.

@@ -114,7 +114,10 @@ impl Serializer for Builder {
         value: &T,
     ) -> Result<Value, Error> {
         match value.serialize(self)? {
-            Value::Map(entries) if name == LOOKUP => Ok(Value::Lookup(entries)),
+            Value::Map(entries) if name == LOOKUP => {
+                let named = entries.iter().map(|(key, value)| (key.to_string().into(), value.clone()));
+                Ok(Value::Lookup(named.collect()))
+            }
             value => Ok(value),
         }
     }
@@ -203,9 +206,7 @@ impl SerializeMap for MapBuilder {
     }
 
     fn end(self) -> Result<Value, Error> {
-        let mut entries = self.done;
-        entries.sort_by(|a, b| a.0.cmp(&b.0));
-        Ok(Value::Map(entries.into()))
+        Ok(Value::map(self.done.into_iter().map(|(key, value)| (Value::String(key), value)).collect()))
     }
 }
 

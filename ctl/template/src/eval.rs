@@ -1,12 +1,14 @@
 //! Evaluation of a template for a value.
 
-use std::mem::{replace, size_of_val, take};
+use std::fmt::{Display, Write};
+use std::mem::{replace, take};
 use std::sync::Arc;
 
+use crate::budget::{Budget, measure};
 use crate::functions::{Function, call};
-use crate::problem::{CALLS_MAX, Located, OUTPUT_BYTES_MAX, Problem, STEPS_MAX, WORK_BYTES_MAX, fail};
+use crate::problem::{CALLS_MAX, Located, Problem, STEPS_MAX, fail};
 use crate::tree::{Base, Expr, Kind, Loop, Node, Pipeline, Tree};
-use crate::value::Value;
+use crate::value::{Value, find};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Mode {
@@ -18,7 +20,8 @@ pub(crate) enum Mode {
     Topology,
 }
 
-pub(crate) fn render(tree: &Tree, root: &Value, mode: Mode) -> Result<String, Located> {
+/// Renders a template whose output may have up to `room` bytes.
+pub(crate) fn render(tree: &Tree, root: &Value, mode: Mode, room: usize) -> Result<String, Located> {
     let mut eval = Eval {
         tree,
         mode,
@@ -26,7 +29,8 @@ pub(crate) fn render(tree: &Tree, root: &Value, mode: Mode) -> Result<String, Lo
         variables: Vec::new(),
         out: String::new(),
         steps: 0,
-        work_bytes: 0,
+        room,
+        budget: Budget::new(),
         calls: 0,
     };
     eval.nodes(&tree.main, root)?;
@@ -48,8 +52,9 @@ struct Eval<'a> {
     variables: Vec<(&'a str, Value)>,
     out: String,
     steps: usize,
-    /// Total number of bytes that functions have read and produced.
-    work_bytes: usize,
+    /// Maximum length of `out`.
+    room: usize,
+    budget: Budget,
     /// Current nesting depth of calls to named templates.
     calls: usize,
 }
@@ -79,7 +84,7 @@ impl<'a> Eval<'a> {
             Node::Print(pipeline) => {
                 let value = self.pipeline(pipeline, dot)?;
                 if pipeline.variable.is_none() {
-                    self.print(&value.to_string(), pipeline.expr.at)?;
+                    self.print(&value, pipeline.expr.at)?;
                 }
             }
             Node::If { condition, then, otherwise } => {
@@ -96,7 +101,7 @@ impl<'a> Eval<'a> {
             Node::Range { variables, over, body, otherwise } => {
                 let value = self.expr(over, dot)?;
                 if self.mode == Mode::Headings {
-                    self.print(&value.to_string(), over.at)?;
+                    self.print(&value, over.at)?;
                     return Ok(Flow::Next);
                 }
                 if self.mode == Mode::Topology
@@ -218,11 +223,7 @@ impl<'a> Eval<'a> {
                 if self.mode == Mode::Headings && function.keeps_headings() {
                     return Ok(values.into_iter().next().unwrap_or(Value::Unset));
                 }
-                let made = call(*function, &values).map_err(|problem| Located { at: expr.at, problem })?;
-                for value in values.iter().chain([&made]) {
-                    self.charge(value, expr.at)?;
-                }
-                Ok(made)
+                call(*function, &values, &mut self.budget).map_err(|problem| Located { at: expr.at, problem })
             }
         }
     }
@@ -248,30 +249,24 @@ impl<'a> Eval<'a> {
             return fail(at, Problem::MethodArguments(name()));
         };
         if self.mode == Mode::Headings {
+            self.budget.spend(key.len()).map_err(|problem| Located { at, problem })?;
             return Ok(Value::from(label_heading(key)));
         }
-        Ok(Value::Map(entries).entry(key).cloned().unwrap_or(Value::Unset))
+        Ok(find(&entries, key).cloned().unwrap_or(Value::Unset))
     }
 
-    fn print(&mut self, text: &str, at: usize) -> Result<(), Located> {
+    fn print(&mut self, text: &impl Display, at: usize) -> Result<(), Located> {
         self.step(at)?;
-        self.out.push_str(text);
-        if self.out.len() > OUTPUT_BYTES_MAX { fail(at, Problem::TooExpensive) } else { Ok(()) }
+        let source = |out: &mut dyn Write| write!(out, "{text}");
+        match measure(&source, str::len, self.room - self.out.len()).map(|_| source(&mut self.out)) {
+            Some(Ok(())) => Ok(()),
+            _ => fail(at, Problem::TooExpensive),
+        }
     }
 
     fn step(&mut self, at: usize) -> Result<(), Located> {
         self.steps += 1;
         if self.steps > STEPS_MAX { fail(at, Problem::TooExpensive) } else { Ok(()) }
-    }
-
-    /// Counts a value that a function has read or produced against the work limit.
-    fn charge(&mut self, value: &Value, at: usize) -> Result<(), Located> {
-        self.work_bytes += match value {
-            Value::String(text) => text.len(),
-            Value::List(items) => size_of_val(&**items),
-            _ => 0,
-        };
-        if self.work_bytes > WORK_BYTES_MAX { fail(at, Problem::TooExpensive) } else { Ok(()) }
     }
 }
 
@@ -307,7 +302,7 @@ fn label_heading(name: &str) -> String {
 /// The elements that a `range` action iterates over.
 enum Items {
     List(Arc<[Value]>),
-    Map(Arc<[(Arc<str>, Value)]>),
+    Map(Arc<[(Value, Value)]>),
     /// The numbers from 0 up to, but not including, this value.
     Numbers(usize),
 }
@@ -336,7 +331,7 @@ impl Items {
         let number = Value::from(i64::try_from(position).unwrap_or(i64::MAX));
         match self {
             Items::List(items) => (number, items[position].clone()),
-            Items::Map(entries) => (Value::String(entries[position].0.clone()), entries[position].1.clone()),
+            Items::Map(entries) => entries[position].clone(),
             Items::Numbers(_) => (number.clone(), number),
         }
     }

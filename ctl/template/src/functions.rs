@@ -2,8 +2,11 @@
 
 use std::cmp::Ordering;
 
-use crate::containerlab::{arithmetic, host_address, indented_json, list, replace_all, sequence, to_integer};
-use crate::problem::{OUTPUT_BYTES_MAX, Problem, STEPS_MAX};
+use crate::budget::Budget;
+use crate::containerlab::{
+    arithmetic, for_json, host_address, indented_json, list, replace_all, sequence, to_integer,
+};
+use crate::problem::{Problem, STEPS_MAX};
 use crate::value::Value;
 use crate::{printf, text};
 
@@ -110,22 +113,37 @@ impl Function {
 }
 
 /// Calls a template function. `and` and `or` short-circuit, so the evaluator handles them itself.
-pub(crate) fn call(function: Function, arguments: &[Value]) -> Result<Value, Problem> {
+pub(crate) fn call(function: Function, arguments: &[Value], budget: &mut Budget) -> Result<Value, Problem> {
+    for argument in arguments {
+        budget.spend(match argument {
+            Value::String(text) => text.len(),
+            Value::List(items) => size_of_val(&**items),
+            _ => 0,
+        })?;
+    }
+    let has_key = arguments.iter().any(|argument| matches!(argument, Value::Key(_)));
+    if !has_key || matches!(function, Function::Printf | Function::Index) {
+        return apply(function, arguments, budget);
+    }
+    let typed: Vec<Value> = arguments.iter().map(Value::typed).cloned().collect();
+    let written = |argument: &Value| match argument {
+        Value::Key(key) => Value::String(key.text.clone()),
+        other => other.clone(),
+    };
+    match apply(function, &typed, budget) {
+        Err(Problem::WrongKind { .. }) => {
+            apply(function, &arguments.iter().map(written).collect::<Vec<_>>(), budget)
+        }
+        result => result,
+    }
+}
+
+fn apply(function: Function, arguments: &[Value], budget: &mut Budget) -> Result<Value, Problem> {
     let wrong = |value: &Value| Problem::WrongKind { function: function.name(), of: value.kind() };
     match (function, arguments) {
-        (Function::Json | Function::ToJson, [value]) => {
-            serde_json::to_string(value).map(Value::from).map_err(|_| wrong(value))
-        }
         (Function::Len, [value]) => value.len().map(|n| Value::from(to_i64(n))).ok_or_else(|| wrong(value)),
-        (Function::Join | Function::JoinList, [list, separator]) => join(list, separator),
-        (Function::Print, values) => Ok(Value::from(printf::print(values))),
-        (Function::Println, values) => Ok(Value::from(printf::println(values))),
-        (Function::Printf, [format, values @ ..]) => {
-            let format = format.text().ok_or_else(|| wrong(format))?;
-            printf::printf(format, values).map(Value::from).ok_or(Problem::TooExpensive)
-        }
         (Function::Index, [value, keys @ ..]) => index(value, keys),
-        (Function::Slice, [value, bounds @ ..]) => slice(value, bounds),
+        (Function::Slice, [value, bounds @ ..]) => slice(value, bounds, budget),
         (Function::Eq, [first, others @ ..]) => {
             let equal =
                 others.iter().map(|other| equal(function, first, other)).collect::<Result<Vec<bool>, _>>()?;
@@ -141,9 +159,6 @@ pub(crate) fn call(function: Function, arguments: &[Value]) -> Result<Value, Pro
             Ok(Value::Bool(matches!(order(function, a, b)?, Some(Ordering::Less | Ordering::Equal))))
         }
         (Function::Not, [value]) => Ok(Value::Bool(!value.is_truthy())),
-        (Function::Html, values) => Ok(Value::from(text::html(&printf::print(values)))),
-        (Function::Js, values) => Ok(Value::from(text::js(&printf::print(values)))),
-        (Function::Urlquery, values) => Ok(Value::from(text::urlquery(&printf::print(values)))),
         (
             Function::Add
             | Function::Subtract
@@ -153,93 +168,133 @@ pub(crate) fn call(function: Function, arguments: &[Value]) -> Result<Value, Pro
             | Function::Rem,
             [a, b],
         ) => arithmetic(function.name(), a, b),
-        (Function::Seq, bounds) => sequence(bounds),
-        (Function::List, values) => list(values),
+        (Function::Seq, bounds) => sequence(bounds, budget),
+        (Function::List, values) => list(values, budget),
         (Function::ToInt, [value]) => to_integer(value).map(Value::from).ok_or_else(|| wrong(value)),
         (Function::CidrHost, [number, prefix]) => {
-            host_address(to_integer(number).ok_or_else(|| wrong(number))?, &prefix.to_string())
+            host_address(to_integer(number).ok_or_else(|| wrong(number))?, &budget.text_of(prefix)?)
         }
-        (Function::ToJsonPretty, [value, prefix, indent]) => {
-            indented_json(value, &prefix.to_string(), &indent.to_string())
-        }
-        (_, [value, rest @ ..]) => {
-            let of = value.text().ok_or_else(|| wrong(value))?;
-            of_text(function, of, rest)
-        }
-        (_, []) => Err(Problem::Arguments(function.name())),
+        _ => format(function, arguments, budget),
     }
 }
 
+/// Calls a function that formats values of any type as text. Passes all other functions to [`of_text`].
+fn format(function: Function, arguments: &[Value], budget: &mut Budget) -> Result<Value, Problem> {
+    let wrong = |value: &Value| Problem::WrongKind { function: function.name(), of: value.kind() };
+    let text = match (function, arguments) {
+        (Function::Json, [value]) => budget.build(|out| text::json(out, value, false)),
+        (Function::ToJson, [value]) => {
+            let value = for_json(value);
+            budget.build(|out| text::json(out, &value, false))
+        }
+        (Function::ToJsonPretty, [value, prefix, indent]) => {
+            indented_json(value, &budget.text_of(prefix)?, &budget.text_of(indent)?, budget)
+        }
+        (Function::Join | Function::JoinList, [list, separator]) => join(list, separator, budget),
+        (Function::Print, values) => budget.build(|out| printf::print(out, values)),
+        (Function::Println, values) => budget.build(|out| printf::println(out, values)),
+        (Function::Printf, [format, values @ ..]) => {
+            let format = format.text().ok_or_else(|| wrong(format))?;
+            budget.build(|out| printf::printf(out, format, values))
+        }
+        (Function::Html | Function::Js | Function::Urlquery, values) => {
+            let plain = budget.build(|out| printf::print(out, values))?;
+            budget.build(|out| match function {
+                Function::Html => text::html(out, &plain),
+                Function::Js => text::js(out, &plain),
+                _ => text::urlquery(out, &plain),
+            })
+        }
+        (_, [value, rest @ ..]) => {
+            return of_text(function, value.text().ok_or_else(|| wrong(value))?, rest, budget);
+        }
+        (_, []) => Err(Problem::Arguments(function.name())),
+    };
+    text.map(Value::from)
+}
+
 /// Calls a function whose first argument is a string.
-fn of_text(function: Function, of: &str, rest: &[Value]) -> Result<Value, Problem> {
+fn of_text(function: Function, of: &str, rest: &[Value], budget: &mut Budget) -> Result<Value, Problem> {
     let wrong = |value: &Value| Problem::WrongKind { function: function.name(), of: value.kind() };
     let count = |value: &Value| match value.integer() {
         Some(number) => usize::try_from(number).map_err(|_| Problem::NoElement(number.to_string())),
         None => Err(wrong(value)),
     };
     match (function, rest) {
-        (Function::Lower, []) => Ok(Value::from(of.to_lowercase())),
-        (Function::Upper, []) => Ok(Value::from(of.to_uppercase())),
-        (Function::Title, []) => Ok(Value::from(text::title(of))),
-        (Function::Truncate, [length]) => Ok(Value::from(text::truncate(of, count(length)?))),
+        (Function::Lower | Function::Upper | Function::Title, []) => {
+            // In the other case, a character outside ASCII can be up to three times as long.
+            budget.spend_on_text(if of.is_ascii() { of.len() } else { 3 * of.len() })?;
+            Ok(Value::from(match function {
+                Function::Lower => of.to_lowercase(),
+                Function::Upper => of.to_uppercase(),
+                _ => text::title(of),
+            }))
+        }
+        (Function::Truncate, [length]) => {
+            let kept = text::truncate(of, count(length)?);
+            budget.spend(kept.len()).map(|()| Value::from(kept))
+        }
         (Function::Pad, [prefix, suffix]) => {
-            let prefix = count(prefix)?;
-            let suffix = count(suffix)?;
-            if prefix.saturating_add(suffix) > OUTPUT_BYTES_MAX {
-                return Err(Problem::TooExpensive);
-            }
-            Ok(Value::from(text::pad(of, prefix, suffix)))
+            let (prefix, suffix) = (count(prefix)?, count(suffix)?);
+            budget.build(|out| text::pad(out, of, prefix, suffix)).map(Value::from)
         }
         (Function::Split, [separator]) => {
-            let separator = separator.text().ok_or_else(|| wrong(separator))?;
-            split(of, separator)
+            split(of, separator.text().ok_or_else(|| wrong(separator))?, budget)
         }
-        (Function::SplitString, [value]) => split(&value.to_string(), of),
+        (Function::SplitString, [value]) => split(&budget.text_of(value)?, of, budget),
         (Function::ReplaceAll, [replacement, value]) => {
             let replacement = replacement.text().ok_or_else(|| wrong(replacement))?;
-            replace_all(&value.to_string(), of, replacement)
+            replace_all(&budget.text_of(value)?, of, replacement, budget)
         }
         _ => Err(Problem::Arguments(function.name())),
     }
 }
 
-fn split(text: &str, separator: &str) -> Result<Value, Problem> {
-    // Each piece takes far more memory than its text.
-    if text.matches(separator).nth(STEPS_MAX).is_some() {
-        return Err(Problem::TooExpensive);
-    }
-    Ok(text::split(text, separator).into_iter().map(Value::from).collect())
+/// Splits a string at each separator. An empty separator splits it into characters.
+fn split(text: &str, separator: &str, budget: &mut Budget) -> Result<Value, Problem> {
+    /// Memory that the allocation of a string takes in addition to its text.
+    const OVERHEAD_BYTES: usize = 32;
+    let pieces = || text.split(separator).filter(|piece| !(separator.is_empty() && piece.is_empty()));
+    let count = pieces().take(STEPS_MAX + 1).count();
+    budget.spend_on_list(count)?;
+    budget.spend(text.len() + count * OVERHEAD_BYTES)?;
+    Ok(pieces().map(Value::from).collect())
 }
 
 fn to_i64(number: usize) -> i64 {
     i64::try_from(number).unwrap_or(i64::MAX)
 }
 
-fn join(list: &Value, separator: &Value) -> Result<Value, Problem> {
+fn join(list: &Value, separator: &Value, budget: &mut Budget) -> Result<String, Problem> {
     let wrong = |value: &Value| Problem::WrongKind { function: "join", of: value.kind() };
     let separator = separator.text().ok_or_else(|| wrong(separator))?;
     match list {
         Value::List(items) => {
-            let texts: Vec<String> = items.iter().map(Value::to_string).collect();
-            let length = texts.iter().map(|text| text.len() + separator.len()).sum::<usize>();
-            if length > OUTPUT_BYTES_MAX {
-                return Err(Problem::TooExpensive);
-            }
-            Ok(Value::from(texts.join(separator)))
+            budget.build(|out| printf::joined(out, items, separator, |out, item| write!(out, "{item}")))
         }
-        Value::Unset => Ok(Value::from("")),
+        Value::Unset => Ok(String::new()),
         other => Err(wrong(other)),
     }
 }
 
-/// Implements the `index` function, which looks up each key in turn. A missing map key gives an empty value, as in a Go map of
-/// strings.
+/// Implements the `index` function, which looks up each key in turn. A missing string key gives an empty value, as in a Go map of
+/// strings, and a missing key of another type gives `<no value>`.
 fn index(value: &Value, keys: &[Value]) -> Result<Value, Problem> {
     let mut value = value.clone();
     for key in keys {
-        value = match (&value, key) {
+        value = match (&value, key.typed()) {
             (Value::Map(_), Value::String(name)) => value.entry(name).cloned().unwrap_or(Value::Unset),
-            (Value::Unset | Value::UnsetMap, Value::String(_)) => Value::Unset,
+            (Value::Map(entries), typed @ (Value::Null | Value::Bool(_) | Value::Number(_))) => {
+                let found = entries
+                    .iter()
+                    .rfind(|(other, _)| equal(Function::Index, other.typed(), typed) == Ok(true));
+                match (found, key.text()) {
+                    (Some((_, found)), _) => found.clone(),
+                    (None, Some(name)) => value.entry(name).cloned().unwrap_or(Value::Unset),
+                    (None, None) => Value::Null,
+                }
+            }
+            (Value::Unset | Value::UnsetMap, _) if key.text().is_some() => Value::Unset,
             (Value::List(items), Value::Number(number)) => element(items, number)?.clone(),
             (Value::String(text), Value::Number(number)) => {
                 Value::from(i64::from(*element(text.as_bytes(), number)?))
@@ -256,7 +311,7 @@ fn element<'a, T>(items: &'a [T], number: &serde_json::Number) -> Result<&'a T, 
 }
 
 /// Evaluates `slice X`, `slice X 1`, `slice X 1 2`, and for lists `slice X 1 2 3`.
-fn slice(value: &Value, bounds: &[Value]) -> Result<Value, Problem> {
+fn slice(value: &Value, bounds: &[Value], budget: &mut Budget) -> Result<Value, Problem> {
     let length = match value {
         Value::String(text) if bounds.len() < 3 => text.len(),
         Value::List(items) => items.len(),
@@ -273,8 +328,12 @@ fn slice(value: &Value, bounds: &[Value]) -> Result<Value, Problem> {
         return Err(Problem::NoElement(start.max(end).to_string()));
     }
     match value {
-        Value::List(items) => Ok(items[start..end].iter().cloned().collect()),
-        Value::String(text) => Ok(Value::from(&*String::from_utf8_lossy(&text.as_bytes()[start..end]))),
+        Value::List(items) => {
+            budget.spend_on_list(end - start).map(|()| items[start..end].iter().cloned().collect())
+        }
+        Value::String(text) => budget
+            .spend(end - start)
+            .map(|()| Value::from(&*String::from_utf8_lossy(&text.as_bytes()[start..end]))),
         other => Err(Problem::WrongKind { function: "slice", of: other.kind() }),
     }
 }

@@ -20,13 +20,15 @@
 //!
 //! Templates come from users, so they are limited: [`BYTES_MAX`] of source, [`DEPTH_MAX`] nested blocks or parentheses,
 //! [`CALLS_MAX`] nested calls of named templates, [`STEPS_MAX`] evaluation steps, [`WORK_BYTES_MAX`] processed by
-//! functions, [`OUTPUT_BYTES_MAX`] of output. Parsing and evaluation never panic.
+//! functions, [`OUTPUT_BYTES_MAX`] of output and in any one string. A result that would exceed a limit is refused
+//! before it is allocated. Parsing and evaluation never panic.
 //!
-//! Modules, each of which imports only those before it: `value`, `problem`, `text`, `printf`, `containerlab`, `functions`,
-//! `tree`, `lex`, `expression`, `parse`, `eval`.
+//! Modules, each of which imports only those before it: `value`, `problem`, `budget`, `text`, `printf`, `containerlab`,
+//! `functions`, `tree`, `lex`, `expression`, `parse`, `eval`.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
+mod budget;
 mod build;
 mod containerlab;
 mod eval;
@@ -47,7 +49,7 @@ use functions::Dialect;
 pub use problem::{
     BYTES_MAX, CALLS_MAX, DEPTH_MAX, OUTPUT_BYTES_MAX, Problem, STEPS_MAX, TemplateError, WORK_BYTES_MAX,
 };
-pub use value::{Lookup, Value};
+pub use value::{Key, Lookup, Value};
 
 /// A parsed template.
 #[derive(Debug, Clone, PartialEq)]
@@ -84,7 +86,21 @@ impl Template {
     /// # Errors
     /// When the value lacks a field, a function does not accept its arguments, or a bound is exceeded.
     pub fn render(&self, value: &Value) -> Result<String, TemplateError> {
-        eval::render(&self.tree, value, eval::Mode::Values).map_err(|e| e.in_source(&self.source))
+        eval::render(&self.tree, value, eval::Mode::Values, OUTPUT_BYTES_MAX)
+            .map_err(|e| e.in_source(&self.source))
+    }
+
+    /// Renders the template for each of several values. The limit on the output applies to all of them together.
+    ///
+    /// # Errors
+    /// As [`Template::render`].
+    pub fn render_each(&self, values: &[Value]) -> Result<Vec<String>, TemplateError> {
+        let mut room = OUTPUT_BYTES_MAX;
+        let render = |value| {
+            let text = eval::render(&self.tree, value, eval::Mode::Values, room);
+            text.inspect(|text| room -= text.len()).map_err(|e| e.in_source(&self.source))
+        };
+        values.iter().map(render).collect()
     }
 
     /// Renders the row of column headings for this template. `headings` maps each field to its heading; functions that
@@ -93,7 +109,8 @@ impl Template {
     /// # Errors
     /// When a field has no heading, or as [`Template::render`].
     pub fn render_headings(&self, headings: &Value) -> Result<String, TemplateError> {
-        eval::render(&self.tree, headings, eval::Mode::Headings).map_err(|e| e.in_source(&self.source))
+        eval::render(&self.tree, headings, eval::Mode::Headings, OUTPUT_BYTES_MAX)
+            .map_err(|e| e.in_source(&self.source))
     }
 }
 
@@ -103,7 +120,7 @@ impl Template {
 /// When the template is invalid, loops over a variable that does not exist, or fails as [`Template::render`] does.
 pub fn render_topology(source: &str, variables: &Value) -> Result<String, TemplateError> {
     let tree = parse::parse(source, Dialect::Containerlab, false);
-    let text = tree.and_then(|tree| eval::render(&tree, variables, eval::Mode::Topology));
+    let text = tree.and_then(|tree| eval::render(&tree, variables, eval::Mode::Topology, OUTPUT_BYTES_MAX));
     text.map_err(|located| located.in_source(source))
 }
 

@@ -1,8 +1,10 @@
 //! `print`, `println` and `printf` of Go's `fmt`.
 
-use crate::problem::OUTPUT_BYTES_MAX;
+use std::fmt::{self, Write};
+
+use crate::budget::{Source, measure};
 use crate::text;
-use crate::value::{Value, decimal_text};
+use crate::value::{Plain, Value, decimal_text};
 
 /// Maximum width and precision, as in Go.
 const WIDTH_MAX: i64 = 1_000_000;
@@ -10,48 +12,49 @@ const WIDTH_MAX: i64 = 1_000_000;
 /// Maximum number of decimal places. No `f64` has more.
 const DIGITS_MAX: usize = 1100;
 
+/// Maximum distance from the bracket that opens an argument index to the one that closes it, in bytes.
+const INDEX_BYTES_MAX: usize = 32;
+
 /// Concatenates values like Go's `Sprint`, which adds a space between two values only if neither is a string.
-pub(crate) fn print(values: &[Value]) -> String {
-    let mut out = String::new();
+pub(crate) fn print(out: &mut dyn Write, values: &[Value]) -> fmt::Result {
     let mut after_string = true;
     for value in values {
         let is_string = value.text().is_some();
-        if !is_string && !after_string {
-            out.push(' ');
-        }
-        out.push_str(&plain(value));
+        write!(out, "{}{}", if is_string || after_string { "" } else { " " }, Plain(value))?;
         after_string = is_string;
     }
-    out
+    Ok(())
 }
 
 /// Joins all values with spaces, and ends the line.
-pub(crate) fn println(values: &[Value]) -> String {
-    values.iter().map(plain).collect::<Vec<String>>().join(" ") + "\n"
+pub(crate) fn println(out: &mut dyn Write, values: &[Value]) -> fmt::Result {
+    joined(out, values, " ", |out, value| write!(out, "{}", Plain(value)))?;
+    out.write_char('\n')
 }
 
-/// Formats a value as `%v`.
-fn plain(value: &Value) -> String {
-    match value {
-        Value::Null => "<nil>".into(),
-        other => other.to_string(),
-    }
+/// Writes each value with `write`, and `separator` between them.
+pub(crate) fn joined(
+    out: &mut dyn Write,
+    values: &[Value],
+    separator: &str,
+    write: impl Fn(&mut dyn Write, &Value) -> fmt::Result,
+) -> fmt::Result {
+    values.iter().enumerate().try_for_each(|(position, value)| {
+        out.write_str(if position == 0 { "" } else { separator })?;
+        write(out, value)
+    })
 }
 
-/// Formats values like Go's `Sprintf`. Returns `None` if the result exceeds [`OUTPUT_BYTES_MAX`].
-pub(crate) fn printf(format: &str, values: &[Value]) -> Option<String> {
-    let mut printer = Printer { rest: format, values, next: 0, reordered: false, out: String::new() };
+/// Formats values like Go's `Sprintf`.
+pub(crate) fn printf(out: &mut dyn Write, format: &str, values: &[Value]) -> fmt::Result {
+    let mut printer = Printer { rest: format, values, next: 0, reordered: false, out };
     while let Some((text, after)) = printer.rest.split_once('%') {
-        printer.out.push_str(text);
+        printer.out.write_str(text)?;
         printer.rest = after;
-        printer.directive();
-        if printer.out.len() > OUTPUT_BYTES_MAX {
-            return None;
-        }
+        printer.directive()?;
     }
-    printer.out.push_str(printer.rest);
-    printer.extra();
-    Some(printer.out).filter(|out| out.len() <= OUTPUT_BYTES_MAX)
+    printer.out.write_str(printer.rest)?;
+    printer.extra()
 }
 
 #[derive(Default)]
@@ -70,12 +73,12 @@ struct Printer<'a> {
     values: &'a [Value],
     next: usize,
     reordered: bool,
-    out: String,
+    out: &'a mut dyn Write,
 }
 
-impl<'a> Printer<'a> {
+impl Printer<'_> {
     /// Handles the text after a percent sign.
-    fn directive(&mut self) {
+    fn directive(&mut self) -> fmt::Result {
         let mut spec = Spec::default();
         loop {
             match self.rest.chars().next() {
@@ -95,32 +98,31 @@ impl<'a> Printer<'a> {
                 spec.width = usize::try_from(-width).ok();
             }
             Ok(width) => spec.width = width.and_then(|w| usize::try_from(w).ok()),
-            Err(()) => self.out.push_str("%!(BADWIDTH)"),
+            Err(()) => self.out.write_str("%!(BADWIDTH)")?,
         }
         if let Some(after) = self.rest.strip_prefix('.') {
             self.rest = after;
             good &= self.argument_index();
             match self.number() {
-                Ok(Some(precision)) if precision < 0 => self.out.push_str("%!(BADPREC)"),
+                Ok(Some(precision)) if precision < 0 => self.out.write_str("%!(BADPREC)")?,
                 Ok(precision) => spec.precision = usize::try_from(precision.unwrap_or(0)).ok(),
-                Err(()) => self.out.push_str("%!(BADPREC)"),
+                Err(()) => self.out.write_str("%!(BADPREC)")?,
             }
         }
         good &= self.argument_index();
         let Some(verb) = self.rest.chars().next() else {
-            return self.out.push_str("%!(NOVERB)");
+            return self.out.write_str("%!(NOVERB)");
         };
         self.rest = &self.rest[verb.len_utf8()..];
         if verb == '%' {
-            return self.out.push('%');
+            return self.out.write_char('%');
         }
         match self.values.get(self.next) {
-            _ if !good => self.out.push_str(&format!("%!{verb}(BADINDEX)")),
-            None => self.out.push_str(&format!("%!{verb}(MISSING)")),
+            _ if !good => write!(self.out, "%!{verb}(BADINDEX)"),
+            None => write!(self.out, "%!{verb}(MISSING)"),
             Some(value) => {
                 self.next += 1;
-                let text = formatted(value, verb, &spec);
-                self.out.push_str(&text);
+                formatted(self.out, value, verb, &spec)
             }
         }
     }
@@ -129,9 +131,11 @@ impl<'a> Printer<'a> {
     fn argument_index(&mut self) -> bool {
         let Some(after) = self.rest.strip_prefix('[') else { return true };
         self.reordered = true;
-        let Some((number, rest)) = after.split_once(']') else { return false };
-        self.rest = rest;
-        match number.parse::<usize>() {
+        let Some(end) = after.bytes().take(INDEX_BYTES_MAX).position(|byte| byte == b']') else {
+            return false;
+        };
+        self.rest = &after[end + 1..];
+        match after[..end].parse::<usize>() {
             Ok(number) if (1..=self.values.len()).contains(&number) => {
                 self.next = number - 1;
                 true
@@ -146,7 +150,8 @@ impl<'a> Printer<'a> {
             self.rest = after;
             let number = self.values.get(self.next).and_then(Value::integer);
             self.next += 1;
-            let number = number.and_then(|n| i64::try_from(n).ok()).filter(|n| n.abs() <= WIDTH_MAX);
+            let number =
+                number.and_then(|n| i64::try_from(n).ok()).filter(|n| (-WIDTH_MAX..=WIDTH_MAX).contains(n));
             return number.map(Some).ok_or(());
         }
         let end = self.rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(self.rest.len());
@@ -160,27 +165,30 @@ impl<'a> Printer<'a> {
     }
 
     /// Appends Go's `%!(EXTRA ...)` marker for values that no verb consumed.
-    fn extra(&mut self) {
+    fn extra(&mut self) -> fmt::Result {
         let left = self.values.get(self.next..).unwrap_or_default();
         if self.reordered || left.is_empty() {
-            return;
+            return Ok(());
         }
-        let left: Vec<String> = left.iter().map(named).collect();
-        self.out.push_str(&format!("%!(EXTRA {})", left.join(", ")));
+        self.out.write_str("%!(EXTRA ")?;
+        joined(self.out, left, ", ", named)?;
+        self.out.write_char(')')
     }
 }
 
 /// Formats a value with its type: `string=abc`.
-fn named(value: &Value) -> String {
-    match value {
-        Value::Null => "<nil>".into(),
-        value => format!("{}={value}", go_type(value)),
+fn named(out: &mut dyn Write, value: &Value) -> fmt::Result {
+    match value.typed() {
+        Value::Null => out.write_str("<nil>"),
+        value => write!(out, "{}={value}", go_type(value)),
     }
 }
 
-/// Returns Go's error marker for a verb that does not match the type of its value.
-fn bad(value: &Value, verb: char, spec: &Spec) -> String {
-    format!("%!{verb}({}={})", go_type(value), padded(value.to_string(), spec, ' '))
+/// Writes Go's error marker for a verb that does not match the type of its value.
+fn bad(out: &mut dyn Write, value: &Value, verb: char, spec: &Spec) -> fmt::Result {
+    write!(out, "%!{verb}({}=", go_type(value))?;
+    padded(out, spec, b' ', |out| write!(out, "{value}"))?;
+    out.write_char(')')
 }
 
 fn go_type(value: &Value) -> &'static str {
@@ -190,73 +198,68 @@ fn go_type(value: &Value) -> &'static str {
         Value::Number(_) if value.integer().is_some() => "int",
         Value::Number(_) => "float64",
         Value::String(_) | Value::Unset => "string",
+        Value::Key(key) => go_type(&key.value),
         Value::List(_) => "[]interface {}",
         Value::Struct(_) | Value::Map(_) | Value::UnsetMap | Value::Lookup(_) => "map[string]interface {}",
     }
 }
 
-fn formatted(value: &Value, verb: char, spec: &Spec) -> String {
+fn formatted(out: &mut dyn Write, value: &Value, verb: char, spec: &Spec) -> fmt::Result {
     match (value, verb) {
-        (_, 'T') => padded(go_type(value).into(), spec, ' '),
-        (Value::Null, 'v') => padded("<nil>".into(), spec, ' '),
-        (Value::Null, _) => format!("%!{verb}(<nil>)"),
-        (Value::Bool(b), 't' | 'v') => padded(b.to_string(), spec, ' '),
-        (Value::Number(_), _) => number(value, verb, spec),
-        (Value::List(items), _) => {
-            let mut out = String::from("[");
-            for (position, item) in items.iter().enumerate() {
-                out.push_str(if position == 0 { "" } else { " " });
-                out.push_str(&formatted(item, verb, spec));
-                // The caller rejects longer results.
-                if out.len() > OUTPUT_BYTES_MAX {
-                    break;
-                }
-            }
-            out + "]"
+        (Value::Key(key), 's') => string(out, &key.text, verb, spec),
+        (Value::Key(key), _) => formatted(out, &key.value, verb, spec),
+        (_, 'T') => padded(out, spec, b' ', |out| out.write_str(go_type(value))),
+        (Value::Null, 'v')
+        | (Value::Bool(_), 't' | 'v')
+        | (Value::Struct(_) | Value::Map(_) | Value::UnsetMap | Value::Lookup(_), 'v' | 's') => {
+            padded(out, spec, b' ', |out| write!(out, "{}", Plain(value)))
         }
-        (Value::Struct(_) | Value::Map(_) | Value::UnsetMap | Value::Lookup(_), 'v' | 's') => {
-            padded(value.to_string(), spec, ' ')
+        (Value::Null, _) => write!(out, "%!{verb}(<nil>)"),
+        (Value::Number(_), _) => number(out, value, verb, spec),
+        (Value::List(items), _) => {
+            out.write_char('[')?;
+            joined(out, items, " ", |out, item| formatted(out, item, verb, spec))?;
+            out.write_char(']')
         }
         _ => match value.text() {
-            Some(text) => string(text, verb, spec).unwrap_or_else(|| bad(value, verb, spec)),
-            None => bad(value, verb, spec),
+            Some(text) if matches!(verb, 'v' | 's' | 'q' | 'x' | 'X') => string(out, text, verb, spec),
+            _ => bad(out, value, verb, spec),
         },
     }
 }
 
-fn string(text: &str, verb: char, spec: &Spec) -> Option<String> {
-    let text: String = match spec.precision {
-        Some(characters) if verb != 'T' => text.chars().take(characters).collect(),
-        _ => text.into(),
-    };
-    let fill = if spec.zero && !spec.minus { '0' } else { ' ' };
-    match verb {
-        'v' if spec.sharp => Some(padded(text::quote(&text), spec, fill)),
-        'v' | 's' => Some(padded(text, spec, fill)),
+fn string(out: &mut dyn Write, text: &str, verb: char, spec: &Spec) -> fmt::Result {
+    let end = spec.precision.and_then(|characters| text.char_indices().nth(characters));
+    let text = end.map_or(text, |(end, _)| &text[..end]);
+    let fill = if spec.zero && !spec.minus { b'0' } else { b' ' };
+    padded(out, spec, fill, |out| match verb {
         'q' if spec.sharp && !text.contains('`') && !text.contains(char::is_control) => {
-            Some(padded(format!("`{text}`"), spec, fill))
+            write!(out, "`{text}`")
         }
-        'q' => Some(padded(text::quote(&text), spec, fill)),
-        'x' => Some(padded(text.bytes().map(|b| format!("{b:02x}")).collect(), spec, fill)),
-        'X' => Some(padded(text.bytes().map(|b| format!("{b:02X}")).collect(), spec, fill)),
-        _ => None,
-    }
+        'q' => text::quote(out, text, '"'),
+        'v' if spec.sharp => text::quote(out, text, '"'),
+        'x' => text.bytes().try_for_each(|byte| write!(out, "{byte:02x}")),
+        'X' => text.bytes().try_for_each(|byte| write!(out, "{byte:02X}")),
+        _ => out.write_str(text),
+    })
 }
 
-fn number(value: &Value, verb: char, spec: &Spec) -> String {
+fn number(out: &mut dyn Write, value: &Value, verb: char, spec: &Spec) -> fmt::Result {
     let text = match (value.integer(), value.decimal_value()) {
         (Some(number), _) => integer(number, verb, spec),
         (None, Some(number)) => decimal(number, verb, spec),
         (None, None) => None,
     };
-    let Some(text) = text else { return bad(value, verb, spec) };
-    if spec.zero && !spec.minus && spec.precision.is_none() && verb != 'c' && verb != 'q' {
+    let Some(text) = text else { return bad(out, value, verb, spec) };
+    // The precision of an integer is its number of digits, and replaces the padding with zeros.
+    let has_digit_count = spec.precision.is_some() && value.integer().is_some();
+    if spec.zero && !spec.minus && !has_digit_count && verb != 'c' && verb != 'q' {
         let (sign, digits) = text.split_at(usize::from(text.starts_with(['-', '+', ' '])));
-        let width = spec.width.unwrap_or(0).saturating_sub(sign.len());
-        let zeros = width.saturating_sub(digits.chars().count());
-        return format!("{sign}{}{digits}", "0".repeat(zeros));
+        out.write_str(sign)?;
+        text::repeat(out, b'0', spec.width.unwrap_or(0).saturating_sub(text.len()))?;
+        return out.write_str(digits);
     }
-    padded(text, spec, ' ')
+    padded(out, spec, b' ', |out| out.write_str(&text))
 }
 
 fn integer(number: i128, verb: char, spec: &Spec) -> Option<String> {
@@ -270,7 +273,10 @@ fn integer(number: i128, verb: char, spec: &Spec) -> Option<String> {
         'x' => (if spec.sharp { "0x" } else { "" }, format!("{size:x}")),
         'X' => (if spec.sharp { "0X" } else { "" }, format!("{size:X}")),
         'c' => return Some(character().into()),
-        'q' => return Some(format!("'{}'", text::quote(&character().to_string()).trim_matches('"'))),
+        'q' => {
+            let mut quoted = String::new();
+            return text::quote(&mut quoted, &character().to_string(), '\'').ok().map(|()| quoted);
+        }
         'U' => return Some(format!("U+{size:04X}")),
         _ => return None,
     };
@@ -309,8 +315,11 @@ fn sign(negative: bool, spec: &Spec) -> &'static str {
     }
 }
 
-fn padded(text: String, spec: &Spec, fill: char) -> String {
-    let missing = spec.width.unwrap_or(0).saturating_sub(text.chars().count());
-    let padding: String = std::iter::repeat_n(fill, missing).collect();
-    if spec.minus { text + &padding } else { padding + &text }
+fn padded(out: &mut dyn Write, spec: &Spec, fill: u8, source: impl Source) -> fmt::Result {
+    let Some(width) = spec.width else { return source(out) };
+    let missing =
+        measure(&source, |text| text.chars().count(), width).map_or(0, |characters| width - characters);
+    text::repeat(out, fill, if spec.minus { 0 } else { missing })?;
+    source(out)?;
+    text::repeat(out, fill, if spec.minus { missing } else { 0 })
 }

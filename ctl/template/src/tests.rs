@@ -533,3 +533,37 @@ fn headings_follow_the_template() {
     }
     assert!(heading("{{.Nope}}").is_err());
 }
+
+/// With little left of the budget, each function is refused, although its arguments alone would fit.
+#[test]
+fn functions_pay_for_their_results() {
+    let text = |piece: &str, count| Value::from(piece.repeat(count));
+    let (large, nested) = (text("\u{1}<", 300), Value::from_iter([text("x", 2000)]));
+    for (dialect, name, arguments) in [
+        (Dialect::Docker, "json", vec![large.clone()]),
+        (Dialect::Docker, "json", vec![nested.clone()]),
+        (Dialect::Docker, "upper", vec![text("ΐ", 200)]),
+        (Dialect::Docker, "lower", vec![large.clone()]),
+        (Dialect::Docker, "title", vec![large.clone()]),
+        (Dialect::Docker, "truncate", vec![large.clone(), 600.into()]),
+        (Dialect::Docker, "slice", vec![large.clone()]),
+        (Dialect::Docker, "split", vec![text("x", 50), "".into()]),
+        (Dialect::Docker, "join", vec![nested.clone(), "".into()]),
+        (Dialect::Docker, "html", vec![text("<", 200)]),
+        (Dialect::Docker, "js", vec![text("<", 200)]),
+        (Dialect::Docker, "urlquery", vec![text("<", 250)]),
+        (Dialect::Docker, "printf", vec!["%q".into(), text("\u{1}", 250)]),
+        (Dialect::Docker, "printf", vec!["%x".into(), text("x", 400)]),
+        (Dialect::Docker, "printf", vec!["%0*d".into(), 2000.into(), 1.into()]),
+        (Dialect::Containerlab, "ToJSON", vec![nested.clone()]),
+        (Dialect::Containerlab, "seq", vec![50.into()]),
+        (Dialect::Containerlab, "slice", vec![nested.clone()]),
+        (Dialect::Containerlab, "net.CIDRHost", vec![1.into(), nested.clone()]),
+        (Dialect::Containerlab, "strings.ReplaceAll", vec!["x".into(), "".into(), nested]),
+    ] {
+        let function = dialect.functions().find(|function| function.name() == name).unwrap();
+        let mut budget = budget::Budget::new();
+        budget.spend(WORK_BYTES_MAX - 1000).unwrap();
+        assert_eq!(functions::call(function, &arguments, &mut budget), Err(Problem::TooExpensive), "{name}");
+    }
+}

@@ -25,9 +25,19 @@ pub enum Value {
     /// A struct's fields, in declaration order.
     Struct(Entries),
     /// A map's entries, sorted by key.
-    Map(Entries),
+    Map(Arc<[(Value, Value)]>),
+    /// A map key that is not a string. All other keys are [`Value::String`].
+    Key(Arc<Key>),
     /// The entries of a [`Lookup`], which templates call as a method, as in `.Label "key"`. JSON output omits it.
     Lookup(Entries),
+}
+
+/// A number, boolean or null that is a key in a YAML map. It also works as a string wherever its own type would be an error.
+#[derive(Debug, Clone, PartialEq)]
+pub struct Key {
+    pub value: Value,
+    /// The key as it is written in the file.
+    pub text: Arc<str>,
 }
 
 /// A method with one argument, such as Docker's `.Label "key"`. Templates see it as a field; JSON output omits it.
@@ -74,9 +84,50 @@ impl Value {
         Number::from_f64(number).map(Value::Number)
     }
 
+    /// Parses a number as Go does: `-12`, `0x1f`, `0o17`, `017`, `0b11`, `1_000`, `1.5` or `1e3`.
+    pub fn parse_number(text: &str) -> Option<Value> {
+        let text = text.replace('_', "").to_ascii_lowercase();
+        let unsigned = text.strip_prefix(['-', '+']).unwrap_or(&text);
+        let prefixed = |(prefix, radix)| Some((unsigned.strip_prefix(prefix)?, radix));
+        let prefixes = [("0x", 16), ("0o", 8), ("0b", 2), ("0", 8), ("", 10)];
+        let integer = prefixes.into_iter().filter_map(prefixed).find(|(digits, _)| !digits.is_empty());
+        let integer =
+            integer.filter(|(digits, _)| !digits.starts_with(['-', '+'])).and_then(|(digits, radix)| {
+                let size = i128::from_str_radix(digits, radix).ok()?;
+                Number::from_i128(if text.starts_with('-') { -size } else { size })
+            });
+        integer.map(Value::Number).or_else(|| Value::decimal(text.parse().ok()?))
+    }
+
+    /// Builds a map in the order in which Go visits it. Keys of the same type are sorted by their values.
+    pub fn map(mut entries: Vec<(Value, Value)>) -> Value {
+        let rank = |key: &Value| match key {
+            Value::Null => 0,
+            Value::String(_) => 1,
+            Value::Number(number) if !number.is_f64() => 2,
+            Value::Number(_) => 3,
+            _ => 4,
+        };
+        entries.sort_by(|(a, _), (b, _)| {
+            let (a, b) = (a.typed(), b.typed());
+            let decimal = |key: &Value| key.decimal_value().unwrap_or(f64::from(key.is_truthy()));
+            let order = (rank(a), a.text(), a.integer()).cmp(&(rank(b), b.text(), b.integer()));
+            order.then(decimal(a).total_cmp(&decimal(b)))
+        });
+        Value::Map(entries.into())
+    }
+
+    /// Returns the number, boolean or null that a [`Key`] stands for, and any other value as it is.
+    pub(crate) fn typed(&self) -> &Value {
+        match self {
+            Value::Key(key) => &key.value,
+            other => other,
+        }
+    }
+
     /// Whether Go treats this value as true. Zero, nil and empty values are false.
     pub fn is_truthy(&self) -> bool {
-        match self {
+        match self.typed() {
             Value::Null | Value::Unset | Value::UnsetMap => false,
             Value::Bool(b) => *b,
             Value::Number(n) => n.as_f64() != Some(0.0),
@@ -90,9 +141,10 @@ impl Value {
         match self {
             Value::String(text) => Some(text.len()),
             Value::List(items) => Some(items.len()),
-            Value::Map(entries) | Value::Lookup(entries) => Some(entries.len()),
+            Value::Map(entries) => Some(entries.len()),
+            Value::Lookup(entries) => Some(entries.len()),
             Value::Unset | Value::UnsetMap => Some(0),
-            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Struct(_) => None,
+            Value::Null | Value::Bool(_) | Value::Number(_) | Value::Struct(_) | Value::Key(_) => None,
         }
     }
 
@@ -108,6 +160,7 @@ impl Value {
             Value::Struct(_) => "an object",
             Value::Map(_) | Value::UnsetMap => "a map",
             Value::Lookup(_) => "a method",
+            Value::Key(key) => key.value.kind(),
         }
     }
 
@@ -121,7 +174,10 @@ impl Value {
                 let spelled = || fields.iter().find(|(name, _)| letters(name).eq(letters(key)));
                 named.or_else(|| spelled().map(|(_, value)| value))
             }
-            Value::Map(entries) => find(entries, key),
+            Value::Map(entries) => {
+                let named = entries.iter().filter(|(name, _)| name.text() == Some(key));
+                named.min_by_key(|(name, _)| matches!(name, Value::Key(_))).map(|(_, value)| value)
+            }
             _ => None,
         }
     }
@@ -129,13 +185,14 @@ impl Value {
     pub(crate) fn text(&self) -> Option<&str> {
         match self {
             Value::String(text) => Some(text),
+            Value::Key(key) => Some(&key.text),
             Value::Unset => Some(""),
             _ => None,
         }
     }
 
     pub(crate) fn integer(&self) -> Option<i128> {
-        match self {
+        match self.typed() {
             Value::Number(number) => {
                 number.as_i64().map(i128::from).or_else(|| number.as_u64().map(i128::from))
             }
@@ -144,7 +201,7 @@ impl Value {
     }
 
     pub(crate) fn decimal_value(&self) -> Option<f64> {
-        match self {
+        match self.typed() {
             Value::Number(number) => number.as_f64(),
             _ => None,
         }
@@ -156,7 +213,7 @@ fn letters(name: &str) -> impl Iterator<Item = u8> {
     name.bytes().filter(|byte| *byte != b'_').map(|byte| byte.to_ascii_lowercase())
 }
 
-fn find<'a>(entries: &'a [(Arc<str>, Value)], key: &str) -> Option<&'a Value> {
+pub(crate) fn find<'a>(entries: &'a [(Arc<str>, Value)], key: &str) -> Option<&'a Value> {
     entries.iter().find(|(name, _)| **name == *key).map(|(_, value)| value)
 }
 
@@ -198,7 +255,8 @@ impl Display for Value {
                 _ => n.fmt(f),
             },
             Value::String(s) => f.write_str(s),
-            Value::List(items) => row(f, "[", items.iter(), "]"),
+            Value::Key(key) => key.value.fmt(f),
+            Value::List(items) => row(f, "[", items.iter().map(Plain), "]"),
             Value::Struct(fields) => row(f, "{", fields.iter().map(|(_, value)| value), "}"),
             Value::Map(entries) if entries.iter().any(|(_, value)| matches!(value, Value::Struct(_))) => {
                 row(f, "[", entries.iter().map(|(key, _)| key), "]")
@@ -211,11 +269,23 @@ impl Display for Value {
     }
 }
 
-struct Entry<'a>(&'a str, &'a Value);
+/// Formats a value as `%v` does, which differs from `{{.}}` only for null.
+pub(crate) struct Plain<'a>(pub &'a Value);
+
+impl Display for Plain<'_> {
+    fn fmt(&self, f: &mut Formatter<'_>) -> Formatted {
+        match self.0.typed() {
+            Value::Null => f.write_str("<nil>"),
+            other => other.fmt(f),
+        }
+    }
+}
+
+struct Entry<'a>(&'a Value, &'a Value);
 
 impl Display for Entry<'_> {
     fn fmt(&self, f: &mut Formatter<'_>) -> Formatted {
-        write!(f, "{}:{}", self.0, self.1)
+        write!(f, "{}:{}", Plain(self.0), Plain(self.1))
     }
 }
 
@@ -249,6 +319,8 @@ pub(crate) fn decimal_text(number: f64) -> String {
 
 impl Serialize for Value {
     fn serialize<S: Serializer>(&self, s: S) -> Result<S::Ok, S::Error> {
+        let is_shown =
+            |(_, value): &(&str, &Value)| !matches!(value, Value::Unset | Value::UnsetMap | Value::Lookup(_));
         match self {
             Value::Null | Value::UnsetMap | Value::Lookup(_) => s.serialize_unit(),
             Value::Unset => s.serialize_str(""),
@@ -256,12 +328,13 @@ impl Serialize for Value {
             Value::Number(n) => n.serialize(s),
             Value::String(text) => s.serialize_str(text),
             Value::List(items) => s.collect_seq(items.iter()),
-            Value::Struct(entries) | Value::Map(entries) => {
-                let shown = entries
-                    .iter()
-                    .filter(|(_, value)| !matches!(value, Value::Unset | Value::UnsetMap | Value::Lookup(_)));
-                s.collect_map(shown.map(|(key, value)| (&**key, value)))
+            Value::Key(key) => key.value.serialize(s),
+            Value::Struct(fields) => {
+                s.collect_map(fields.iter().map(|(name, value)| (&**name, value)).filter(is_shown))
             }
+            Value::Map(entries) => s.collect_map(
+                entries.iter().map(|(key, value)| (key.text().unwrap_or_default(), value)).filter(is_shown),
+            ),
         }
     }
 }

@@ -5,7 +5,7 @@ use std::str::FromStr;
 use std::sync::Arc;
 
 use serde::Serialize;
-use vswitch_template::{Problem, Template, TemplateError, Value};
+use vswitch_template::{OUTPUT_BYTES_MAX, Problem, STEPS_MAX, Template, TemplateError, Value};
 
 use crate::table;
 
@@ -116,11 +116,9 @@ impl Listing {
                 Ok(table::layout(&cells))
             }
             ListFormat::TableOf(template) => {
-                let mut cells = vec![split(&template.render_headings(&self.heading_values())?)];
-                for value in &values {
-                    cells.push(split(&template.render(&escaped(value))?));
-                }
-                Ok(table::layout_verbatim(&cells))
+                let mut rows = vec![template.render_headings(&self.heading_values())?];
+                rows.extend(template.render_each(&values.iter().map(escaped).collect::<Vec<_>>())?);
+                table_of(&rows).ok_or(TemplateError { character: 1, problem: Problem::TooExpensive })
             }
             ListFormat::Raw => {
                 lines(&builtin(&self.raw(quiet)), &values.iter().map(escaped).collect::<Vec<_>>())
@@ -178,23 +176,29 @@ fn escaped(value: &Value) -> Value {
         Value::String(text) => table::escaped(text).into(),
         Value::List(items) => Value::List(items.iter().map(escaped).collect()),
         Value::Struct(fields) => Value::Struct(entries(fields)),
-        Value::Map(map) => Value::Map(entries(map)),
+        Value::Map(map) => {
+            Value::Map(map.iter().map(|(key, value)| (escaped(key), escaped(value))).collect())
+        }
         Value::Lookup(map) => Value::Lookup(entries(map)),
-        Value::Null | Value::Unset | Value::UnsetMap | Value::Bool(_) | Value::Number(_) => value.clone(),
+        Value::Null | Value::Unset | Value::UnsetMap | Value::Bool(_) | Value::Number(_) | Value::Key(_) => {
+            value.clone()
+        }
     }
 }
 
-fn split(row: &str) -> Vec<String> {
-    row.split('\t').map(String::from).collect()
+/// Lays out rows whose cells are separated by tabs. Returns `None` if the table would exceed the limits for templates.
+fn table_of(rows: &[String]) -> Option<String> {
+    if rows.iter().flat_map(|row| row.matches('\t')).nth(STEPS_MAX).is_some() {
+        return None;
+    }
+    let cells: Vec<Vec<String>> =
+        rows.iter().map(|row| row.split('\t').map(String::from).collect()).collect();
+    table::layout_verbatim(&cells, OUTPUT_BYTES_MAX)
 }
 
-fn lines(template: &Template, values: &[Value]) -> Result<String, TemplateError> {
-    let mut out = String::new();
-    for value in values {
-        out.push_str(&template.render(value)?);
-        out.push('\n');
-    }
-    Ok(out)
+/// Renders one line for each value.
+pub fn lines(template: &Template, values: &[Value]) -> Result<String, TemplateError> {
+    Ok(template.render_each(values)?.iter().flat_map(|line| [line.as_str(), "\n"]).collect())
 }
 
 fn json_line(value: &Value) -> String {

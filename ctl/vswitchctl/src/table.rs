@@ -16,12 +16,16 @@ pub fn layout(rows: &[Vec<String>]) -> String {
 /// Lays out rows like [`layout`], but with a different minimum column width.
 pub fn aligned(rows: &[Vec<String>], width_min: usize) -> String {
     let rows = rows.iter().map(|row| row.iter().map(|cell| escaped(cell)).collect());
-    pad(&rows.collect::<Vec<_>>(), width_min)
+    let rows: Vec<Vec<String>> = rows.collect();
+    pad(&rows, &widths(&rows, width_min))
 }
 
 /// Lays out rows like [`layout`], but keeps control characters. Used for cells that the user's own template produced.
-pub fn layout_verbatim(rows: &[Vec<String>]) -> String {
-    pad(rows, WIDTH_MIN)
+/// Returns `None` if the padded cells would have more than `characters_max` characters.
+pub fn layout_verbatim(rows: &[Vec<String>], characters_max: usize) -> Option<String> {
+    let widths = widths(rows, WIDTH_MIN);
+    let padded = rows.iter().flat_map(|row| &widths[..row.len().saturating_sub(1)]);
+    (padded.sum::<usize>() <= characters_max).then(|| pad(rows, &widths))
 }
 
 /// Replaces control characters by escapes such as `\n` and `\u{1b}`, so that a value cannot control the terminal or forge a line.
@@ -37,16 +41,19 @@ pub fn escaped(text: &str) -> String {
     out
 }
 
-fn pad(rows: &[Vec<String>], width_min: usize) -> String {
+fn widths(rows: &[Vec<String>], width_min: usize) -> Vec<usize> {
     let columns = rows.iter().map(Vec::len).max().unwrap_or(0);
-    let widths: Vec<usize> = (0..columns)
+    (0..columns)
         .map(|column| {
             // The last cell of a row does not widen its column.
             let padded = rows.iter().filter(|row| column + 1 < row.len());
             let widest = padded.map(|row| row[column].chars().count()).max().unwrap_or(0);
             (widest + PADDING).max(width_min)
         })
-        .collect();
+        .collect()
+}
+
+fn pad(rows: &[Vec<String>], widths: &[usize]) -> String {
     let mut out = String::new();
     for row in rows {
         for (column, cell) in row.iter().enumerate() {

@@ -68,14 +68,7 @@ fn show(format: &ItemFormat, results: Vec<Result<Value, Failure>>) -> Result<u8,
     }
     print(match format {
         ItemFormat::Json => pretty(&found.into_iter().collect()),
-        ItemFormat::Template(template) => {
-            let mut out = String::new();
-            for item in &found {
-                out.push_str(&template.render(item)?);
-                out.push('\n');
-            }
-            out
-        }
+        ItemFormat::Template(template) => crate::listing::lines(template, &found)?,
     })?;
     let mut outcomes = Outcomes::default();
     failures.into_iter().try_for_each(|failure| outcomes.note(Err(failure)))?;
