@@ -196,7 +196,9 @@ topology:
 fn nodes_wait_for_each_other_and_have_their_names_and_variables() {
     let lab = Lab::new();
     fs::write(lab.path(FILE), ORDERED).unwrap();
-    fs::write(lab.path("/tmp/vars.env"), "# comment\nexport ONE='a # b' # comment\nTWO=file\n").unwrap();
+    let variables =
+        "\u{feff}# comment\r\nexport ONE='a # b' # comment\rTWO: file\t# comment\nKEY=\"c\r\nd\\n$TWO\"\n";
+    fs::write(lab.path("/tmp/vars.env"), variables).unwrap();
     lab.sh("mkdir /tmp/shared");
     let start = Instant::now();
     for _ in 0..2 {
@@ -209,6 +211,7 @@ fn nodes_wait_for_each_other_and_have_their_names_and_variables() {
     }
     assert_says(&lab.exec_ok("clab-x-app", &["cat", "/etc/resolv.conf"]), &["search lab.example", "ndots:2"]);
     lab.assert_reaches("clab-x-app", "store.example");
+    assert_eq!(lab.exec_ok("clab-x-app", &["printenv", "KEY"]), "c\nd\nfile\n");
 }
 
 /// Each template would need gigabytes, or many times the size of its last string. The process has room for neither.

@@ -1,14 +1,14 @@
 //! Finds and reads the topology file.
 
+use std::collections::BTreeSet;
 use std::fs::{self, File};
 use std::io::{ErrorKind, Read};
 use std::path::{Path, PathBuf};
 
 use vswitch_cli::failure::{FAILED, Failure, NOT_FOUND, warn};
-use vswitch_lab::extras::variables_of;
 use vswitch_lab::limits::{FILE_BYTES_MAX, SETTINGS_BYTES_MAX};
 use vswitch_lab::template::{self, Variables, is_template};
-use vswitch_lab::{Environment, Kind, Lab, Node, Problem, labels, read};
+use vswitch_lab::{Environment, Kind, Lab, Node, Problem, env_file, labels, read};
 use vswitch_proto::text::{decode, nearest};
 
 use crate::artifacts::is_generated;
@@ -105,6 +105,9 @@ fn read_text(path: &Path) -> Result<String, Failure> {
     let mut bytes = Vec::new();
     let read = File::open(path).and_then(|file| file.take(FILE_BYTES_MAX as u64 + 1).read_to_end(&mut bytes));
     read.map_err(|error| unreadable(path, &error))?;
+    if bytes.len() > FILE_BYTES_MAX {
+        return Err(invalid(path, format_args!("the file has more than {FILE_BYTES_MAX} bytes")));
+    }
     decode(&bytes).map_err(|error| invalid(path, error))
 }
 
@@ -146,18 +149,22 @@ fn only_one_in(directory: &Path) -> Result<PathBuf, Failure> {
 
 /// Reads the variables in the nodes' `env-files`. A later file overrides an earlier one.
 pub fn read_env_files(lab: &mut Lab) -> Result<(), Failure> {
-    let mut bytes = 0;
+    let (mut bytes, mut reported) = (0, BTreeSet::new());
     for Node { name, extras, .. } in lab.nodes.values_mut() {
         for path in &extras.env_paths {
             check_path(name, path)?;
             let text = read_text(path.as_ref())?;
-            bytes += text.len();
+            let file = env_file::parse(&text).map_err(|problem| invalid(path.as_ref(), problem))?;
+            if reported.insert(path.clone()) {
+                file.warnings.iter().for_each(|warning| warn(format_args!("{path}: {warning}")));
+            }
+            bytes += text.len().max(file.value_bytes);
             if bytes > SETTINGS_BYTES_MAX {
                 return Err(Failure::usage(format_args!(
                     "the env-files of all nodes have more than {SETTINGS_BYTES_MAX} bytes"
                 )));
             }
-            extras.env_files.extend(variables_of(&text).map_err(|problem| invalid(path.as_ref(), problem))?);
+            extras.env_files.extend(file.variables);
         }
     }
     Ok(())

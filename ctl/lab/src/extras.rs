@@ -7,11 +7,11 @@ use std::net::IpAddr;
 use serde::{Deserialize, Serialize};
 use vswitch_proto::id::Name;
 
+use crate::Problem;
 use crate::levels::{Level, Text};
 use crate::node::address;
 use crate::startup::StageCommand;
 use crate::vm::Vm;
-use crate::{Place, Problem};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 pub struct Extras {
@@ -23,7 +23,7 @@ pub struct Extras {
     /// Absolute paths of the node's `env-files`.
     #[serde(skip)]
     pub env_paths: Vec<String>,
-    /// The variables from those files. This crate reads no files, so the caller adds them with [`variables_of`].
+    /// The variables from those files. This crate reads no files, so the caller adds them with [`crate::env_file::parse`].
     pub env_files: BTreeMap<String, String>,
     #[serde(default)]
     pub stages: Vec<StageCommand>,
@@ -120,28 +120,4 @@ impl Healthcheck {
             flags,
         }))
     }
-}
-
-/// Parses a file of environment variables. Each line is `NAME=VALUE`, optionally with `export`, quotes and a comment.
-///
-/// # Errors
-/// When a line has another form.
-pub fn variables_of(text: &str) -> Result<BTreeMap<String, String>, Problem> {
-    let variable = |line: &str| {
-        let (name, value) = line.strip_prefix("export ").unwrap_or(line).split_once('=')?;
-        let (name, value) = (name.trim(), value.trim());
-        let value = if value.starts_with(['"', '\'']) {
-            shlex::split(value)?.join(" ")
-        } else {
-            value.split(" #").next()?.trim_end().into()
-        };
-        (!name.is_empty() && !name.contains(char::is_whitespace)).then(|| (name.to_owned(), value))
-    };
-    let lines =
-        (1..).zip(text.lines().map(str::trim)).filter(|(_, line)| !line.is_empty() && !line.starts_with('#'));
-    lines
-        .map(|(line, text)| {
-            variable(text).ok_or_else(|| Problem::at(Place { line, column: 1 }, "expected NAME=VALUE"))
-        })
-        .collect()
 }

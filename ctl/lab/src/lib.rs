@@ -15,6 +15,7 @@
 
 pub mod bridges;
 pub mod change;
+pub mod env_file;
 pub mod export;
 pub mod extras;
 pub mod hosts;

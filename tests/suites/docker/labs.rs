@@ -57,7 +57,7 @@ topology:
 pub(super) fn a_lab_with_images(docker: &Docker) {
     docker.sh("mkdir -p /tmp/data/r1; echo bound >/tmp/data/r1/file");
     fs::write(docker.path(FILE), IMAGES).expect("the engine has the directory");
-    fs::write(docker.path(FILE).with_file_name("vars.env"), "WORD=overridden\nSECRET='a b'\n")
+    fs::write(docker.path(FILE).with_file_name("vars.env"), "WORD=overridden\nSECRET='a b'\nKEY=\"c\nd\"\n")
         .expect("it is beside the file");
     for outside in ["far", "outside"] {
         docker.starts(outside, &["--net=none", "--cap-add=NET_ADMIN"]);
@@ -89,9 +89,9 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
             "clab-images-r1",
             "sh",
             "-c",
-            "cat /data/file; echo $WORD $CLAB_INTFS $SECRET; hostname"
+            "cat /data/file; echo $WORD $CLAB_INTFS $SECRET \"$KEY\"; hostname"
         ]),
-        "bound\ntwo words 2 a b\nr1"
+        "bound\ntwo words 2 a b c\nd\nr1"
     );
     assert_eq!(docker.ok(&["lab", "exec", "-t", FILE, "r2", "cat", "/sys/class/net/eth1/mtu"]), "9500\n");
     a_node_has_its_healthcheck_and_dns_settings(docker);
