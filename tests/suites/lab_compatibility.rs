@@ -258,6 +258,36 @@ fn templates_are_refused_before_they_allocate_large_values() {
     }
 }
 
+#[test]
+fn lab_inspect_points_to_the_log_of_a_watcher_that_failed() {
+    let lab = Lab::new();
+    lab.sh("mkdir /tmp/shared");
+    // The command of `a` fails when it runs again.
+    let nodes = "a: {binds: ['shared:/run/shared'], exec: [mkdir /run/shared/a]}, \
+                 b: {}, c: {}, d: {network-mode: 'container:b'}";
+    write(&lab, nodes, "");
+    lab.ok(&["lab", "up", FILE]);
+    let inspect = || lab.ctl(&["lab", "inspect", FILE]).stderr;
+    assert_eq!(inspect(), "");
+    // This takes the name that `c` needs while it is being restored.
+    lab.run_idle("clab-x-c.new", &[]);
+    for (node, reason) in [
+        ("a", "node a: mkdir /run/shared/a: exit code 1"),
+        ("b", "cannot restore node b, because"),
+        ("c", "cannot restore node c: "),
+    ] {
+        lab.ok(&["restart", "-t0", &format!("clab-x-{node}")]);
+        let warning = wait_until(reason, inspect, |warning| warning.contains(reason));
+        let (_, path) = warning.trim().rsplit_once("; see ").unwrap();
+        assert_says(&lab.sh(&format!("cat {path}")), &["restoring node a", reason]);
+    }
+    lab.ok(&["rm", "-f", "clab-x-c.new"]);
+    lab.ok(&["lab", "up", FILE]);
+    assert_eq!(inspect(), "");
+    lab.ok(&["lab", "down", FILE]);
+    assert_eq!(lab.sh(&format!("ls -A {}-labs", lab.ok(&["info", "--format={{.data_dir}}"]).trim())), "");
+}
+
 mod in_kernel {
     use super::*;
 

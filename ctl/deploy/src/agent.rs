@@ -14,7 +14,7 @@ use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufR
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use vswitch_cli::client::{Call, Client};
-use vswitch_cli::failure::{FAILED, Failure, print};
+use vswitch_cli::failure::{FAILED, Failure, print, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::limits::COPIED_BYTES_MAX;
 use vswitch_lab::plan::{Found, Step};
@@ -25,7 +25,7 @@ use vswitch_proto::wire::vxlan::overhead_bytes;
 
 use crate::RunParser;
 use crate::create::Creator;
-use crate::directory::Directory;
+use crate::directory::{Directory, labs, watcher_problem};
 use crate::discovery::{Discovery, NodeStatus};
 use crate::engine::{Runtime, default_runtime, installed};
 use crate::file::check;
@@ -143,6 +143,9 @@ pub struct HostState {
     #[serde(rename = "members")]
     pub statuses: Vec<NodeStatus>,
     pub found: Found,
+    /// The last problem that the lab's watcher on this host has logged. Only commands that change nothing ask for it.
+    #[serde(default)]
+    pub watcher_problem: Option<String>,
 }
 
 /// The part of a lab on this host.
@@ -273,7 +276,15 @@ impl Agent {
         if let Some(directory) = &self.directory {
             directory.records.update(&discovery.statuses)?;
         }
-        let state = HostState { found: discovery.found(), statuses: discovery.statuses.clone() };
+        let watcher_problem = match lab.filter(|_| !self.is_quick && self.directory.is_none()) {
+            Some(lab) => {
+                let labs = labs(&self.client.fetch(Call::get(&["info"])).await?);
+                labs.ok().and_then(|labs| watcher_problem(&labs, lab))
+            }
+            None => None,
+        };
+        let state =
+            HostState { found: discovery.found(), statuses: discovery.statuses.clone(), watcher_problem };
         self.remover = Some(Arc::new(Remover::of(self.client.clone(), discovery)));
         Ok(state)
     }
@@ -304,8 +315,9 @@ impl Agent {
         }
         let engines = if directory.files().exists() { installed() } else { Vec::new() };
         if Discovery::of(&self.client, Some(lab), "", engines).await?.statuses.is_empty() {
-            // There is no such file if the lab never came up.
+            // There are no such files if the lab never came up.
             let _ = std::fs::remove_file(directory.watcher());
+            let _ = std::fs::remove_file(directory.watcher_log());
             directory.records.update(&[])?;
             directory.remove_files()?;
         }
@@ -370,7 +382,8 @@ pub async fn serve(client: Client, parse_run: RunParser) -> Result<u8, Failure> 
     let (sender, mut requests) = mpsc::channel(1);
     tokio::spawn(async move {
         let mut input = BufReader::new(listen(input, SILENCE_MAX));
-        while let Ok(Some(request)) = receive::<Request>(&mut input).await {
+        let unknown = |start: &String| warn(format_args!("cannot read the request '{start}'"));
+        while let Ok(Some(request)) = receive::<Request>(&mut input).await.inspect_err(unknown) {
             let size = if let Request::Copy(entries) = &request { transfer::size(entries) } else { 0 };
             let mut bytes = vec![0; size.min(COPIED_BYTES_MAX)];
             if input.read_exact(&mut bytes).await.is_err() {

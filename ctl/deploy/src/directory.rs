@@ -2,7 +2,8 @@
 //!
 //! The lock is shared by all users of one `vswitchd`. The directory belongs to one user and is next to the daemon's data
 //! directory. It lists the other hosts on which the lab has nodes, and holds the files copied from another host, the
-//! [records](Records) of the nodes and the ID of the [watcher](crate::watch). It is removed when it is empty and not in use.
+//! [records](Records) of the nodes and the ID and log of the [watcher](crate::watch). It is removed when it is empty and not in
+//! use.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File, Permissions};
@@ -27,6 +28,9 @@ use crate::records::Records;
 
 /// Name of the file that holds the process ID of the lab's watcher.
 pub const WATCHER: &str = "watcher";
+
+/// Name of the file that receives the standard error of the lab's watcher.
+pub const WATCHER_LOG: &str = "watcher.log";
 
 /// Name of the file that lists the lab's other hosts, one per line.
 const HOSTS: &str = "hosts";
@@ -72,6 +76,14 @@ pub fn hosts_of_all(labs: &Path) -> Vec<(Name, BTreeSet<HostName>)> {
 pub fn hosts_of(labs: &Path, lab: &Name) -> BTreeSet<HostName> {
     let text = fs::read_to_string(labs.join(lab.as_str()).join(HOSTS)).unwrap_or_default();
     text.lines().filter_map(|line| line.parse().ok()).collect()
+}
+
+/// Describes the last problem in the log of a lab's watcher, and says where the log is.
+pub fn watcher_problem(labs: &Path, lab: &Name) -> Option<String> {
+    let path = labs.join(lab.as_str()).join(WATCHER_LOG);
+    let log = fs::read_to_string(&path).ok()?;
+    let problem = log.lines().rev().find_map(|line| line.strip_prefix("vswitchctl: warning: "))?;
+    Some(format!("the lab's watcher reported a problem: {problem}; see {}", path.display()))
 }
 
 /// Stores the other hosts on which a lab has nodes. The caller must hold the lab's lock.
@@ -123,6 +135,10 @@ impl Directory {
 
     pub fn watcher(&self) -> PathBuf {
         self.path.join(WATCHER)
+    }
+
+    pub fn watcher_log(&self) -> PathBuf {
+        self.path.join(WATCHER_LOG)
     }
 
     /// Removes the files copied from another host.

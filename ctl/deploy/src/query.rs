@@ -67,6 +67,10 @@ impl SelectedLab {
         if let Some(file) = &self.file {
             check(&state, &self.name, here, file)?;
         }
+        for (host, state) in state.iter().filter(|_| !is_quick) {
+            let place = host.as_ref().map(|host| format!("host {host}: ")).unwrap_or_default();
+            state.watcher_problem.iter().for_each(|problem| warn(format_args!("{place}{problem}")));
+        }
         let mut statuses: Vec<NodeStatus> = state.into_values().flat_map(|state| state.statuses).collect();
         statuses.sort_by_cached_key(|status| (!status.is_own, natural_key(&status.node)));
         match coordinator.unreachable.into_values().next() {
