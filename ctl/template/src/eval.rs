@@ -5,7 +5,7 @@ use std::mem::{replace, take};
 use std::sync::Arc;
 
 use crate::budget::{Budget, measure};
-use crate::functions::{Function, call};
+use crate::functions::{Dialect, Function, call};
 use crate::problem::{CALLS_MAX, Located, Problem, STEPS_MAX, fail};
 use crate::tree::{Base, Expr, Kind, Loop, Node, Pipeline, Tree};
 use crate::value::{Value, find};
@@ -223,7 +223,10 @@ impl<'a> Eval<'a> {
                 if self.mode == Mode::Headings && function.keeps_headings() {
                     return Ok(values.into_iter().next().unwrap_or(Value::Unset));
                 }
-                call(*function, &values, &mut self.budget).map_err(|problem| Located { at: expr.at, problem })
+                let dialect =
+                    if self.mode == Mode::Topology { Dialect::Containerlab } else { Dialect::Docker };
+                call(dialect, *function, &values, &mut self.budget)
+                    .map_err(|problem| Located { at: expr.at, problem })
             }
         }
     }

@@ -113,7 +113,12 @@ impl Function {
 }
 
 /// Calls a template function. `and` and `or` short-circuit, so the evaluator handles them itself.
-pub(crate) fn call(function: Function, arguments: &[Value], budget: &mut Budget) -> Result<Value, Problem> {
+pub(crate) fn call(
+    dialect: Dialect,
+    function: Function,
+    arguments: &[Value],
+    budget: &mut Budget,
+) -> Result<Value, Problem> {
     for argument in arguments {
         budget.spend(match argument {
             Value::String(text) => text.len(),
@@ -121,8 +126,11 @@ pub(crate) fn call(function: Function, arguments: &[Value], budget: &mut Budget)
             _ => 0,
         })?;
     }
+    if let (Function::Index, [value, keys @ ..]) = (function, arguments) {
+        return index(dialect, value, keys);
+    }
     let has_key = arguments.iter().any(|argument| matches!(argument, Value::Key(_)));
-    if !has_key || matches!(function, Function::Printf | Function::Index) {
+    if !has_key || function == Function::Printf {
         return apply(function, arguments, budget);
     }
     let typed: Vec<Value> = arguments.iter().map(Value::typed).cloned().collect();
@@ -142,7 +150,6 @@ fn apply(function: Function, arguments: &[Value], budget: &mut Budget) -> Result
     let wrong = |value: &Value| Problem::WrongKind { function: function.name(), of: value.kind() };
     match (function, arguments) {
         (Function::Len, [value]) => value.len().map(|n| Value::from(to_i64(n))).ok_or_else(|| wrong(value)),
-        (Function::Index, [value, keys @ ..]) => index(value, keys),
         (Function::Slice, [value, bounds @ ..]) => slice(value, bounds, budget),
         (Function::Eq, [first, others @ ..]) => {
             let equal =
@@ -278,13 +285,15 @@ fn join(list: &Value, separator: &Value, budget: &mut Budget) -> Result<String, 
 }
 
 /// Implements the `index` function, which looks up each key in turn. A missing string key gives an empty value, as in a Go map of
-/// strings, and a missing key of another type gives `<no value>`.
-fn index(value: &Value, keys: &[Value]) -> Result<Value, Problem> {
+/// strings. containerlab's maps also have keys of other types, and a missing one gives `<no value>`.
+fn index(dialect: Dialect, value: &Value, keys: &[Value]) -> Result<Value, Problem> {
     let mut value = value.clone();
     for key in keys {
         value = match (&value, key.typed()) {
             (Value::Map(_), Value::String(name)) => value.entry(name).cloned().unwrap_or(Value::Unset),
-            (Value::Map(entries), typed @ (Value::Null | Value::Bool(_) | Value::Number(_))) => {
+            (Value::Map(entries), typed @ (Value::Null | Value::Bool(_) | Value::Number(_)))
+                if dialect == Dialect::Containerlab =>
+            {
                 let found = entries
                     .iter()
                     .rfind(|(other, _)| equal(Function::Index, other.typed(), typed) == Ok(true));

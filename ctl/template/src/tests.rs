@@ -564,6 +564,10 @@ fn functions_pay_for_their_results() {
         let function = dialect.functions().find(|function| function.name() == name).unwrap();
         let mut budget = budget::Budget::new();
         budget.spend(WORK_BYTES_MAX - 1000).unwrap();
-        assert_eq!(functions::call(function, &arguments, &mut budget), Err(Problem::TooExpensive), "{name}");
+        assert_eq!(
+            functions::call(dialect, function, &arguments, &mut budget),
+            Err(Problem::TooExpensive),
+            "{name}"
+        );
     }
 }
