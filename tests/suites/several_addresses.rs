@@ -19,6 +19,7 @@ fn check(ports: &str, script: &str, address: &str, mtu: u32) {
     let listen = |own: &str| SocketAddr::new(address.replace('N', own).parse::<IpAddr>().unwrap(), PORT);
     for (index, [own, other]) in [["1", "2"], ["2", "1"]].into_iter().enumerate() {
         let host = cluster.plug(index);
+        cluster.fabric().sh(&format!("ip link set port{index} mtu 9000"));
         host.sh(&script.replace('N', own).replace('M', other));
         let flags = [format!("--listen={}", listen(own)), format!("--node-name=host{index}")];
         cluster.labs.push(Lab::with(host, &[&flags[0], &flags[1], "--ports", ports]));
@@ -40,7 +41,9 @@ fn check(ports: &str, script: &str, address: &str, mtu: u32) {
             let found = || lab.exec_ok(name, &["cat", "/sys/class/net/eth0/mtu"]);
             wait_until("the container has the MTU of the path", found, |found| *found == format!("{mtu}\n"));
         }
-        one.wait_until_reaches("a", "b");
+        let size = (mtu - 28).to_string();
+        let ping = || one.exec("a", &["busybox", "ping", "-c", "1", "-W", "1", "-s", &size, "b"]);
+        wait_until("full-size packets pass", ping, |ping| ping.code == 0);
         let (a, b) = (Endpoint::new(one, "a", "net"), Endpoint::new(two, "b", "net"));
         a.transfer(b, false, 1 << 20);
         b.transfer(a, false, 1 << 20);
@@ -56,6 +59,9 @@ fn overlays_use_a_second_address(ports: &str) {
 fn overlays_use_an_address_on_lo(ports: &str) {
     let script = "ip address add 10.9.0.N/32 dev lo; ip route add 10.9.0.M via 10.8.0.M mtu 1400";
     check(ports, script, "10.9.0.N", 1350);
+    let script =
+        "ip address add 10.9.0.N/32 dev lo; ip link set u0 mtu 9000; ip route add 10.9.0.M via 10.8.0.M";
+    check(ports, script, "10.9.0.N", 8950);
 }
 
 fn overlays_ignore_ipv6_privacy_addresses(ports: &str) {

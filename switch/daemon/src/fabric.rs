@@ -322,7 +322,13 @@ impl Fabric {
     fn take_over(&self, new: &NewInterface<'_>) -> Result<bool, FabricError> {
         let must_be_new = new.config.must_be_new;
         // The port's own pair is kept even if the user moved the interface to another namespace.
-        if !must_be_new && !self.has(new.port) && self.pair(new.port).is_some() {
+        if !must_be_new
+            && !self.has(new.port)
+            && let Some(end) = self.pair(new.port)
+        {
+            if end.mtu < new.link.mtu {
+                self.set_mtu(new.port, new.link.mtu);
+            }
             return Ok(true);
         }
         let Some(link) = netlink::link(new.namespace, new.name)? else { return Ok(false) };
@@ -332,11 +338,6 @@ impl Fabric {
                 if end.name != name {
                     netlink::delete_link(&self.namespace, &name)?;
                     netlink::rename_link(&self.namespace, &end.name, &name)?;
-                }
-                // The network's MTU may have changed, and the end of a wire may have been raised above it.
-                let mtu = new.link.mtu.max(end.mtu.min(link.mtu));
-                if mtu != end.mtu {
-                    self.set_mtu(new.port, mtu);
                 }
                 Ok(true)
             }

@@ -117,11 +117,15 @@ fn changes_by_the_user_are_kept(ports: &str) {
 fn a_new_mtu_of_the_daemon_is_applied(ports: &str) {
     let Some(mut lab) = start(ports) else { return };
     lab.run_idle("a", &[]);
+    lab.run_idle("b", &[]);
     for mtu in [1400, 9000] {
         lab.term();
         lab.start_with(&["--ports", ports, &format!("--mtu={mtu}")]);
         let link = || inside(&lab, "a", "ip link show eth0");
         wait_until("the MTU has changed", link, |link| link.contains(&format!("> mtu {mtu} ")));
+        let size = (mtu - 28).to_string();
+        let ping = || lab.exec("a", &["busybox", "ping", "-c", "1", "-W", "1", "-s", &size, "b"]);
+        wait_until("full-size packets pass", ping, |ping| ping.code == 0);
     }
 }
 

@@ -141,6 +141,10 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
     let applied = earlier.and_then(|earlier| earlier.applied).unwrap_or_else(assumed);
     let apply = || {
         // In a network without IP addresses, the MTU is the container's choice, which bonding requires.
+        let mtu = if attach.addresses.is_empty() { link.mtu } else { attach.mtu };
+        if let Some(fabric) = daemon.fabric_of(attach.port).filter(|_| applied.mtu != attach.mtu) {
+            fabric.set_mtu(attach.port, mtu.max(attach.mtu));
+        }
         if applied.mtu != attach.mtu && !attach.addresses.is_empty() {
             let (mac, tx_queue_frames) = (link.mac.unwrap_or(attach.mac), link.tx_queue_frames);
             netlink::prepare(
@@ -149,7 +153,7 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
                 &LinkConfig { mac, tx_queue_frames, ..link_config(daemon, attach) },
             )?;
         }
-        // A crash may have kept a default route from moving to this interface. A container engine moves it by itself.
+        // The daemon may have crashed before it moved a default route here. A container engine moves routes by itself.
         let gateways = attach.gateways.iter().filter(|_| attach.backend != Backend::Engine);
         for gateway in gateways.filter(|gateway| !applied.gateways.contains(gateway)) {
             netlink::set_default_route(ns, link, *gateway)?;
@@ -248,7 +252,7 @@ fn gso_bytes(daemon: &Daemon, attach: &Attach) -> u32 {
     }
 }
 
-/// Removes an interface that the caller takes for orphaned. Returns `false` if an endpoint uses the interface, if it is another
+/// Removes an interface that the caller considers orphaned. Returns `false` if an endpoint uses the interface, if it is another
 /// program's veth interface, or if a process is still attached to it.
 pub fn remove_left(daemon: &Daemon, ns: &NetNs, link: &Link) -> bool {
     match identity::use_of(daemon, ns, link) {
