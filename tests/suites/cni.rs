@@ -270,6 +270,31 @@ fn a_runtime_chooses_addresses_names_and_ports() {
 }
 
 #[test]
+fn keys_match_in_any_letter_case() {
+    let lab = Lab::new();
+    let port = json!({ "HostPort": 8080, "ContainerPort": 80, "Protocol": "udp", "HostIP": "127.0.0.1" });
+    let config = json!({
+        "CNIVersion": "1.1.0", "Name": "pods", "Type": "vswitch", "Subnet": "10.5.0.0/24",
+        "RuntimeConfig": { "PortMappings": [port] },
+    });
+    let pod = Pod { config, ..Pod::new(&lab, "pod") };
+    let added = pod.with("PrevResult", json!({ "Interfaces": [{ "Name": "first0" }] })).does(&lab, "ADD");
+    assert_eq!(
+        (&added["interfaces"][0]["name"], &added["ips"][0]["interface"]),
+        (&json!("first0"), &json!(1))
+    );
+    assert_eq!(lab.ok(&["port", "pod"]), "80/udp -> 127.0.0.1:8080\n");
+    let interface = json!({ "Name": "eth0", "Mac": added["interfaces"][1]["mac"] });
+    let result = json!({ "Interfaces": [interface], "IPs": [{ "Address": "10.5.0.2/24" }] });
+    pod.with("PrevResult", result).does(&lab, "CHECK");
+    pod.with("cni.dev/valid-attachments", json!([{ "ContainerID": "pod", "IfName": "eth0" }]))
+        .does(&lab, "GC");
+    assert_eq!(lab.names(), ["pod"]);
+    pod.does(&lab, "DEL");
+    assert_eq!(lab.ok(&["ps", "-aq"]), "");
+}
+
+#[test]
 fn traffic_above_the_bandwidth_is_dropped() {
     let lab = Lab::new();
     // 8 kbit/s allows one of these pings per second, so all of them would take 50 seconds.

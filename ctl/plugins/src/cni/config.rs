@@ -17,6 +17,7 @@ use vswitch_proto::command::{PortRange, PortRequest, Protocol, Rate};
 use vswitch_proto::id::{MacAddr, Name};
 
 use super::failure::Failure;
+use super::spelling::{self, ATTACHMENT_LISTS};
 use super::version::{Step, Version};
 use crate::switch::value;
 
@@ -100,6 +101,7 @@ struct Keys {
 
 impl Keys {
     fn take<T: DeserializeOwned>(&mut self, key: &str) -> Result<Option<T>, Failure> {
+        debug_assert_eq!(spelling::conventional(key), Some(key), "the key is missing from spelling::KEYS");
         match self.left.remove(key) {
             None | Some(Value::Null) => Ok(None),
             Some(found) => value(&format!("{}{key}", self.place), found).map(Some).map_err(Failure::config),
@@ -156,8 +158,7 @@ impl Config {
         }
         let previous = keys.take("prevResult")?;
         // Some runtimes write an empty list as null.
-        let lists = ["cni.dev/valid-attachments", "cni.dev/attachments"];
-        let is_null = lists.iter().any(|key| keys.left.get(*key).is_some_and(Value::is_null));
+        let is_null = ATTACHMENT_LISTS.iter().any(|key| keys.left.get(*key).is_some_and(Value::is_null));
         let valid = keys.take("cni.dev/valid-attachments")?.or(is_null.then(Vec::new));
         let valid = valid.or(keys.take("cni.dev/attachments")?);
         let dns = keys.take("dns")?;
@@ -386,7 +387,7 @@ mod tests {
     use super::*;
 
     fn parse(config: Value) -> Result<Config, Failure> {
-        let Value::Object(object) = config else { panic!("a configuration is an object") };
+        let object = spelling::parse(config.to_string().as_bytes()).unwrap();
         Config::parse(Version::V1_1, Step::Add, object)
     }
 
@@ -416,6 +417,33 @@ mod tests {
         assert_eq!((runtime.ipv4, runtime.ipv6), ("10.5.0.7".parse().ok(), "fd05::7".parse().ok()));
         assert_eq!(runtime.aliases, ["front".parse().unwrap()]);
         assert_eq!((runtime.ingress.unwrap().burst_bits, runtime.egress), (10, None));
+    }
+
+    #[test]
+    fn keys_match_in_any_letter_case_but_names_do_not() {
+        let config = parse(json!({
+            "CNIVersion": "1.1.0", "Name": "overridden", "name": "Name", "TYPE": "vswitch", "MTU": 1300, "IPAM": null,
+            "Options": { "Gateway": "x" }, "Args": { "CNI": { "IPs": ["10.5.0.7"] } },
+            "CNI.dev/Valid-Attachments": [{ "ContainerId": "c", "IfName": "eth0" }],
+            "RuntimeConfig": {
+                "PortMappings": [{ "HostPort": 8080, "ContainerPort": 80, "Protocol": "udp", "HostIP": "127.0.0.1" },
+                    { "HOSTPORT": 8081, "containerport": 81, "Protocol": null, "hostIp": null }],
+                "Aliases": { "Name": ["front"], "name": ["back"] },
+                "Bandwidth": { "IngressRate": 1000, "IngressBurst": 10, "EgressRate": 2000, "EgressBurst": 20 }
+            }
+        }))
+        .ok()
+        .unwrap();
+        let Config { network, runtime, .. } = &config;
+        assert_eq!((network.name.as_str(), network.options[MTU_OPTION].as_str()), ("Name", "1300"));
+        assert_eq!(network.options["Gateway"], "x");
+        assert_eq!(config.valid.as_ref().unwrap()[0].container, "c");
+        let ports = runtime.publish.iter().map(|port| format!("{:?} {}", port.host_ip, port.container()));
+        assert_eq!(ports.collect::<Vec<_>>(), ["Some(127.0.0.1) 80/udp", "None 81/tcp"]);
+        assert_eq!(runtime.ipv4, "10.5.0.7".parse().ok());
+        assert_eq!(runtime.aliases, ["front".parse().unwrap()]);
+        assert_eq!(runtime.ingress, Some(Rate { bits_per_s: 1000, burst_bits: 10 }));
+        assert_eq!(runtime.egress, Some(Rate { bits_per_s: 2000, burst_bits: 20 }));
     }
 
     #[test]

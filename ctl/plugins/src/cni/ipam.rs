@@ -9,10 +9,12 @@ use std::process::{Command, Stdio};
 
 use ipnet::IpNet;
 use serde::Deserialize;
+use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
 
 use super::call::Call;
 use super::failure::Failure;
+use super::spelling;
 use crate::input;
 
 /// The result returned by an IPAM plugin.
@@ -67,7 +69,7 @@ pub(super) fn delegate(plugin: &str, call: &Call, command: &str) -> Result<Vec<u
     if status.success() {
         return Ok(answer);
     }
-    match serde_json::from_slice::<Refusal>(&answer) {
+    match decode::<Refusal>(&answer) {
         Ok(Refusal { code, msg, details }) => {
             let details = if details.is_empty() { details } else { format!("; {details}") };
             Err(Failure::new(code, format!("ipam.type {plugin}: {msg}{details}")))
@@ -79,7 +81,7 @@ pub(super) fn delegate(plugin: &str, call: &Call, command: &str) -> Result<Vec<u
 /// Requests addresses from an IPAM plugin.
 pub(super) fn allocate(plugin: &str, call: &Call) -> Result<Allocated, Failure> {
     let output = delegate(plugin, call, "ADD")?;
-    let decoded = serde_json::from_slice::<Allocated>(&output);
+    let decoded = decode::<Allocated>(&output);
     let allocated = decoded
         .map_err(|e| Failure::new(Failure::DECODING, format!("cannot parse the result of {plugin}: {e}")));
     let checked =
@@ -97,6 +99,11 @@ pub(super) fn allocate(plugin: &str, call: &Call) -> Result<Allocated, Failure> 
         let _ = delegate(plugin, call, "DEL");
     }
     checked
+}
+
+/// Parses the output of another plugin.
+fn decode<T: DeserializeOwned>(output: &[u8]) -> serde_json::Result<T> {
+    serde_json::from_value(spelling::parse(output)?.into())
 }
 
 /// Finds a plugin in the directories of `CNI_PATH`.
@@ -124,6 +131,15 @@ pub(super) fn has_interface(result: &Map<String, Value>, name: &str, mac: &str) 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_output_of_another_plugin_may_have_any_letter_case() {
+        let result = br#"{ "IPs": [{ "Address": "10.7.0.2/24", "Gateway": "10.7.0.1" }], "Routes": null }"#;
+        let ip = AllocatedIp { address: "10.7.0.2/24".parse().unwrap(), gateway: "10.7.0.1".parse().ok() };
+        assert_eq!(decode::<Allocated>(result).unwrap(), Allocated { ips: vec![ip], routes: Vec::new() });
+        let refusal: Refusal = decode(br#"{ "Code": 11, "Msg": "full", "Details": "a" }"#).unwrap();
+        assert_eq!((refusal.code, refusal.msg.as_str(), refusal.details.as_str()), (11, "full", "a"));
+    }
 
     #[test]
     fn a_result_names_its_interfaces() {

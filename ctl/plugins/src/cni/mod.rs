@@ -32,6 +32,7 @@ mod config;
 mod failure;
 mod ipam;
 mod reply;
+mod spelling;
 mod steps;
 mod version;
 

@@ -5,6 +5,7 @@ use std::sync::LazyLock;
 use serde_json::{Map, Value, json};
 
 use super::failure::Failure;
+use super::spelling;
 
 /// Reply to `VERSION`.
 pub(super) static VERSIONS: LazyLock<Value> = LazyLock::new(
@@ -64,8 +65,7 @@ impl Step {
 
 /// Parses a configuration as JSON, and checks that its `cniVersion` supports the command.
 pub(super) fn of(config: &[u8], step: Step) -> Result<(Version, Map<String, Value>), Failure> {
-    let decoded = serde_json::from_slice::<Map<String, Value>>(config);
-    let object = decoded.map_err(|e| {
+    let object = spelling::parse(config).map_err(|e| {
         Failure::new(Failure::DECODING, format!("the configuration is not a JSON object: {e}"))
     })?;
     let version = object.get("cniVersion").and_then(Value::as_str).unwrap_or_default();
