@@ -122,7 +122,8 @@ fn every_step_says_what_is_wrong() {
     pod.with("prevResult", json!({ "cniVersion": "1.1.0" })).fails(&lab, "CHECK", 3);
     // None of these calls left anything behind.
     assert_eq!(lab.ok(&["ps", "-aq"]), "");
-    assert_eq!(pod.does(&lab, "VERSION")["supportedVersions"], json!(["0.4.0", "1.0.0", "1.1.0"]));
+    let versions = json!(["0.3.0", "0.3.1", "0.4.0", "1.0.0", "1.1.0"]);
+    assert_eq!(pod.does(&lab, "VERSION")["supportedVersions"], versions);
 }
 
 #[test]
@@ -218,6 +219,38 @@ fn results_have_the_form_of_the_version_and_follow_those_of_others() {
     let dns = json!({ "nameservers": ["192.0.2.1"], "search": ["a.example"] });
     let configured = Pod::new(&lab, "configured").with("dns", dns.clone());
     assert_eq!(configured.does(&lab, "ADD")["dns"], dns);
+}
+
+#[test]
+fn versions_0_3_have_their_format_and_lack_the_later_commands() {
+    let lab = Lab::new();
+    let pod = Pod::new(&lab, "pod").with("subnet6", json!("fd05::/64"));
+    let previous = json!({ "interfaces": [{ "name": "first0" }], "ips": [{ "address": "192.0.2.9/24", "interface": 0 }] });
+    for version in ["0.3.0", "0.3.1"] {
+        let pod = pod.with("cniVersion", json!(version));
+        let chosen = json!({ "ips": ["10.5.0.7", "fd05::7"], "mac": "02:00:00:00:00:07" });
+        assert_eq!(
+            pod.with("runtimeConfig", chosen).with("prevResult", previous.clone()).does(&lab, "ADD"),
+            json!({
+                "cniVersion": version,
+                "interfaces": [{ "name": "first0" }, { "name": "eth0", "mac": "02:00:00:00:00:07", "sandbox": pod.netns }],
+                "ips": [
+                    { "version": "4", "address": "192.0.2.9/24", "interface": 0 },
+                    { "version": "4", "address": "10.5.0.7/24", "gateway": "10.5.0.1", "interface": 1 },
+                    { "version": "6", "address": "fd05::7/64", "gateway": "fd05::1", "interface": 1 },
+                ],
+                "routes": [{ "dst": "0.0.0.0/0", "gw": "10.5.0.1" }, { "dst": "::/0", "gw": "fd05::1" }],
+                "dns": { "nameservers": ["10.5.0.1"] },
+            })
+        );
+        for (step, since) in [("CHECK", "one of 0.4.0,"), ("GC", "one of 1.1.0"), ("STATUS", "one of 1.1.0")]
+        {
+            assert_says(&pod.fails(&lab, step, 1), &[version, since]);
+        }
+        // Before 0.4.0, DEL has no prevResult.
+        pod.does(&lab, "DEL");
+        assert_eq!(lab.ok(&["ps", "-aq"]), "");
+    }
 }
 
 #[test]
@@ -509,6 +542,7 @@ mod with_reference_plugins {
             config: config.clone(),
             ..Pod::new(&lab, id)
         });
+        let pods = [pods[0].clone(), pods[1].with("cniVersion", json!("0.3.1"))];
         let addresses = pods.each_ref().map(|pod| pod.does(&lab, "ADD")["ips"][0]["address"].clone());
         assert_eq!(addresses, ["10.8.0.2/24", "10.8.0.3/24"]);
         lab.sh("iptables -P FORWARD ACCEPT 2>/dev/null || true");

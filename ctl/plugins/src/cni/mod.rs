@@ -1,5 +1,5 @@
-//! The Container Network Interface (CNI) plugin, for containerd, CRI-O, nerdctl and Podman 4. It supports versions 0.4.0, 1.0.0
-//! and 1.1.0 of the specification.
+//! The Container Network Interface (CNI) plugin, for containerd, CRI-O, nerdctl and Podman 4. It supports versions 0.3.0 to
+//! 1.1.0 of the specification.
 //!
 //! The runtime passes the command (called a step in this code) in `CNI_COMMAND`, the container in other variables, and the
 //! configuration on standard input. The plugin writes the result, or an error with its code, to standard output.

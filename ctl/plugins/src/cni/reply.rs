@@ -18,10 +18,11 @@ pub(super) fn added(config: &Config, netns: &str, given: &Given) -> Value {
     }
     let place = append(&mut result, "interfaces", interface);
     for address in addresses {
-        let mut ip = ip(config.version, address);
+        let mut ip = ip(address);
         ip["interface"] = place.into();
         append(&mut result, "ips", ip);
     }
+    label_families(config.version, &mut result);
     for gateway in gateways {
         let everything = if gateway.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
         append(&mut result, "routes", json!({ "dst": everything, "gw": gateway }));
@@ -38,17 +39,19 @@ pub(super) fn added(config: &Config, netns: &str, given: &Given) -> Value {
 /// Builds the result of `ADD` when this plugin only does IPAM.
 pub(super) fn allocated(config: &Config, given: &Given) -> Value {
     let addresses = &given.interface.addresses;
-    let ips: Vec<Value> = addresses.iter().map(|address| ip(config.version, address)).collect();
+    let ips: Vec<Value> = addresses.iter().map(ip).collect();
     let with_gateway = addresses.iter().filter(|address| address.gateway.is_some());
     let routes = with_gateway
         .map(|address| json!({ "dst": if address.address.addr().is_ipv4() { "0.0.0.0/0" } else { "::/0" } }));
-    json!({
+    let mut result = json!({
         "cniVersion": config.version.text(),
         "ips": ips,
         "routes": routes.collect::<Vec<_>>(),
         // Do not offer the gateway as the DNS server, because only containers attached to the switch can reach it.
         "dns": config.dns.clone().unwrap_or_else(|| json!({})),
-    })
+    });
+    label_families(config.version, &mut result);
+    result
 }
 
 /// Appends a value to a list in the result, and returns its index.
@@ -61,15 +64,26 @@ fn append(result: &mut Value, key: &str, value: Value) -> usize {
     list.len() - 1
 }
 
-fn ip(version: Version, InterfaceAddress { address, gateway }: &InterfaceAddress) -> Value {
+fn ip(InterfaceAddress { address, gateway }: &InterfaceAddress) -> Value {
     let mut ip = json!({ "address": address });
     if let Some(gateway) = gateway {
         ip["gateway"] = json!(gateway);
     }
-    if version < Version::V1_0 {
-        ip["version"] = if address.addr().is_ipv4() { "4" } else { "6" }.into();
-    }
     ip
+}
+
+/// Gives each address in a result the key `version` if the specification's version requires it, and removes that key otherwise.
+/// This includes addresses from `prevResult`, which may have another version's format.
+fn label_families(version: Version, result: &mut Value) {
+    let ips = result.get_mut("ips").and_then(Value::as_array_mut);
+    for ip in ips.into_iter().flatten().filter_map(Value::as_object_mut) {
+        if version < Version::V1_0 {
+            let is_ipv6 = ip.get("address").and_then(Value::as_str).is_some_and(|text| text.contains(':'));
+            ip.insert("version".into(), if is_ipv6 { "6" } else { "4" }.into());
+        } else {
+            ip.remove("version");
+        }
+    }
 }
 
 /// Returns the configured DNS settings. The default is the gateway, which resolves container names.

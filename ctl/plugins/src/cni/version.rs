@@ -15,17 +15,22 @@ pub(super) static VERSIONS: LazyLock<Value> = LazyLock::new(
 /// Version of the specification.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Version {
+    V0_3_0,
+    V0_3_1,
     V0_4,
     V1_0,
     V1_1,
 }
 
 impl Version {
-    pub(super) const ALL: [Version; 3] = [Version::V0_4, Version::V1_0, Version::V1_1];
+    pub(super) const ALL: [Version; 5] =
+        [Version::V0_3_0, Version::V0_3_1, Version::V0_4, Version::V1_0, Version::V1_1];
     pub(super) const NEWEST: Version = Version::V1_1;
 
     pub(super) const fn text(self) -> &'static str {
         match self {
+            Version::V0_3_0 => "0.3.0",
+            Version::V0_3_1 => "0.3.1",
             Version::V0_4 => "0.4.0",
             Version::V1_0 => "1.0.0",
             Version::V1_1 => "1.1.0",
@@ -57,7 +62,8 @@ impl Step {
     /// Returns the oldest supported version that has this command.
     const fn since(self) -> Version {
         match self {
-            Step::Add | Step::Del | Step::Check | Step::Version => Version::V0_4,
+            Step::Add | Step::Del | Step::Version => Version::V0_3_0,
+            Step::Check => Version::V0_4,
             Step::Gc | Step::Status => Version::V1_1,
         }
     }
