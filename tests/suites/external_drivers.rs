@@ -24,6 +24,8 @@ const SOCKET: &str = "/run/docker/plugins/kernel.sock";
 #[derive(Debug, Clone, Copy, PartialEq)]
 enum Mood {
     Works,
+    /// The driver works, but writes its keys in lowercase and sends null for what it lacks, which Docker accepts.
+    Lowercase,
     /// The driver never responds.
     Hangs,
     /// The driver lends the existing interface `lent0` instead of creating one.
@@ -132,7 +134,7 @@ impl Kernel<'_> {
         self.calls.lock().unwrap().push(call.clone());
         let is_interface = ["NetworkDriver.CreateEndpoint", "NetworkDriver.Join"].contains(&call.as_str());
         let mood = *self.mood.lock().unwrap();
-        let answer = match mood {
+        let mut answer = match mood {
             Mood::Hangs if is_interface => {
                 // Block until the client gives up.
                 let _ = reader.read(&mut [0]);
@@ -147,7 +149,17 @@ impl Kernel<'_> {
             }
             _ => self.answer(&call, &serde_json::from_slice(&body)?),
         };
-        let answer = answer.to_string();
+        let answer = match mood {
+            Mood::Lowercase => {
+                answer["GatewayIPv6"] = Value::Null;
+                answer
+                    .to_string()
+                    .to_lowercase()
+                    .replace("networkdriver", "NetworkDriver")
+                    .replace("ipamdriver", "IpamDriver")
+            }
+            _ => answer.to_string(),
+        };
         write!(
             &stream,
             "HTTP/1.1 200 OK\r\nContent-Length: {}\r\nConnection: close\r\n\r\n{answer}",
@@ -296,6 +308,23 @@ fn addresses_are_assigned_by_another_driver() {
             lab.ok(&["network", "rm", "net"]);
         }
         assert_eq!(assigned(), "");
+    });
+}
+
+#[test]
+fn responses_of_a_driver_may_have_any_letter_case() {
+    let lab = Lab::new();
+    with_driver(&lab, |driver| {
+        *driver.mood.lock().unwrap() = Mood::Lowercase;
+        lab.ok(&["network", "create", "-d", "kernel", "--subnet=10.5.0.0/24", "ext"]);
+        lab.ok(&["network", "create", "--internal", "--ipam-driver=kernel", "--ipam-opt=rack=7", "net"]);
+        lab.run_idle("a", &["--net=ext", "--net=net"]);
+        assert_eq!(lab.address("a", "net"), "10.7.0.20");
+        let routes = lab.exec_ok("a", &["ip", "route"]);
+        assert!(
+            routes.contains("default via 10.5.0.1") && routes.contains("192.0.2.0/24 via 10.5.0.1"),
+            "{routes}"
+        );
     });
 }
 

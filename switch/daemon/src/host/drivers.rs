@@ -35,6 +35,11 @@ const SOCKETS: &str = "/run/docker/plugins";
 /// that URL.
 const SPECIFICATIONS: [&str; 2] = ["/etc/docker/plugins", "/usr/lib/docker/plugins"];
 
+/// Every key that vswitchd reads from a driver's response or specification file, separated by whitespace.
+const KEYS: &str = "
+    Addr Implements Err Error InterfaceName SrcName Gateway GatewayIPv6 StaticRoutes Destination NextHop
+    LocalDefaultAddressSpace RequiresMACAddress PoolID Pool Data Address";
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Driver {
     name: String,
@@ -181,7 +186,21 @@ impl Driver {
         let is_done = response.status().is_success();
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();
-        Ok((is_done, serde_json::from_slice(&body).unwrap_or_default()))
+        Ok((is_done, normalized(serde_json::from_slice(&body).unwrap_or_default())))
+    }
+}
+
+/// Gives the keys in a driver's JSON their documented spelling, and removes nulls. Drivers are written for Docker, whose Go
+/// decoder matches keys in any letter case and treats null as absent.
+fn normalized(value: Value) -> Value {
+    let entry = |(key, value): (String, Value)| {
+        let known = KEYS.split_ascii_whitespace().find(|known| known.eq_ignore_ascii_case(&key));
+        (!value.is_null()).then(|| (known.map_or(key, String::from), normalized(value)))
+    };
+    match value {
+        Value::Object(object) => Value::Object(object.into_iter().filter_map(entry).collect()),
+        Value::Array(list) => list.into_iter().map(normalized).collect(),
+        other => other,
     }
 }
 
@@ -198,7 +217,7 @@ fn ipam_data(pool: &Pool) -> Value {
 }
 
 fn named_socket(text: &str) -> Option<PathBuf> {
-    let object = serde_json::from_str::<Value>(text).ok();
+    let object = serde_json::from_str(text).ok().map(normalized);
     let url = object.as_ref().and_then(|object| object["Addr"].as_str()).unwrap_or(text);
     url.trim().strip_prefix("unix://").filter(|path| path.starts_with('/')).map(PathBuf::from)
 }
@@ -211,6 +230,7 @@ mod tests {
     fn sockets_are_named_by_files() {
         assert_eq!(named_socket("unix:///run/a.sock\n"), Some("/run/a.sock".into()));
         assert_eq!(named_socket(r#"{"Name":"a","Addr":"unix:///b"}"#), Some("/b".into()));
+        assert_eq!(named_socket(r#"{"name":"a","addr":"unix:///b"}"#), Some("/b".into()));
         for other in ["tcp://127.0.0.1:9", r#"{"Addr":"https://a"}"#, "", "unix://a"] {
             assert_eq!(named_socket(other), None, "{other}");
         }
