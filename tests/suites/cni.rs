@@ -532,6 +532,72 @@ mod with_reference_plugins {
         assert!(missing.contains("nobody") && missing.contains("CNI_PATH"), "{missing}");
     }
 
+    /// Returns the interfaces through which a pod reaches external IPv4 and IPv6 addresses.
+    fn outgoing_interfaces(lab: &Lab, pod: &Pod) -> [String; 2] {
+        ["192.0.2.1", "2001:db8::1"].map(|address| {
+            let route = pod.run(lab, &format!("ip route get {address}"));
+            route.split(' ').skip_while(|word| *word != "dev").nth(1).unwrap().to_owned()
+        })
+    }
+
+    #[test]
+    fn the_first_network_keeps_the_default_routes() {
+        let mut lab = Lab::new();
+        let ipam = json!({
+            "type": "host-local", "dataDir": "/tmp/leases", "routes": [{ "dst": "0.0.0.0/0" }, { "dst": "::/0" }],
+            "ranges": [[{ "subnet": "10.7.0.0/24" }], [{ "subnet": "fd07::/64" }]],
+        });
+        let config = json!({ "cniVersion": "0.3.1", "name": "kernel", "type": "bridge", "ipam": ipam });
+        let pod = Pod::new(&lab, "pod");
+        Pod { plugin: "bridge".into(), config, ..pod.clone() }.does(&lab, "ADD");
+        let [second, third] = [5, 6].map(|n| {
+            let pod = Pod { interface: format!("net{n}"), ..pod.with("name", json!(format!("pods{n}"))) };
+            pod.with("subnet", json!(format!("10.{n}.0.0/24"))).with("subnet6", json!(format!("fd0{n}::/64")))
+        });
+        second.does(&lab, "ADD");
+        let third = third.with("prevResult", third.does(&lab, "ADD"));
+        assert_eq!(outgoing_interfaces(&lab, &pod), ["eth0", "eth0"]);
+        // The fallback routes move to the third network, and neither that nor a restart changes the order.
+        second.does(&lab, "DEL");
+        lab.kill9();
+        lab.start();
+        pod.run(&lab, "busybox ping -c 1 -W 30 10.6.0.1");
+        assert_eq!(outgoing_interfaces(&lab, &pod), ["eth0", "eth0"]);
+        // Multus deletes the other default routes if a network has its annotation `default-route`.
+        pod.run(&lab, "ip -4 route del default dev net6");
+        third.does(&lab, "CHECK");
+        third.does(&lab, "DEL");
+
+        // The first network's IPv4 route may have any metric, and its IPv6 route may arrive later.
+        pod.run(&lab, "ip -6 route del default");
+        for metric in [512, 1024, 20100] {
+            pod.run(
+                &lab,
+                &format!("sh -ec 'ip route del default; ip route add default via 10.7.0.1 metric {metric}'"),
+            );
+            second.does(&lab, "ADD");
+            assert_eq!(outgoing_interfaces(&lab, &pod), ["eth0", "net5"], "with the metric {metric}");
+            pod.run(&lab, "ip -6 route add default via fd07::1");
+            assert_eq!(outgoing_interfaces(&lab, &pod), ["eth0", "eth0"]);
+            pod.run(&lab, "ip -6 route del default via fd07::1");
+            second.does(&lab, "DEL");
+        }
+
+        // If vswitch is first, it keeps its routes too.
+        pod.run(&lab, "ip route del default");
+        second.does(&lab, "ADD");
+        pod.run(
+            &lab,
+            "sh -ec 'ip route add default via 10.7.0.1 metric 1024; ip -6 route add default via fd07::1'",
+        );
+        let before = pod.run(&lab, "sh -ec 'ip route show default; ip -6 route show default'");
+        lab.kill9();
+        lab.start();
+        pod.run(&lab, "busybox ping -c 1 -W 30 10.5.0.1");
+        assert_eq!(outgoing_interfaces(&lab, &pod), ["net5", "net5"]);
+        assert_eq!(pod.run(&lab, "sh -ec 'ip route show default; ip -6 route show default'"), before);
+    }
+
     #[test]
     fn the_kernels_bridge_gets_addresses_from_here() {
         let lab = Lab::new();

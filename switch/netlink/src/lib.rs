@@ -19,7 +19,9 @@ use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressHeade
 use netlink_packet_route::link::{
     InfoKind, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
-use netlink_packet_route::route::{RouteAddress, RouteAttribute, RouteMessage, RouteProtocol, RouteType};
+use netlink_packet_route::route::{
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
+};
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 use rtnetlink::packet_core::{
     DefaultNla, NLM_F_ACK, NLM_F_CREATE, NLM_F_REPLACE, NLM_F_REQUEST, NetlinkMessage, NetlinkPayload, Nla,
@@ -84,8 +86,13 @@ pub const BIG_GSO_BYTES: u32 = 196_608;
 /// Number of the routing table for the host's own addresses (include/uapi/linux/rtnetlink.h).
 const RT_TABLE_LOCAL: u8 = 255;
 
-/// Metric of vswitch's default routes. It is higher than usual, so that a route from another program takes precedence.
+/// Metric of vswitch's default routes in a namespace that had none. An IPv4 route that the container adds later has the metric 0,
+/// so it takes precedence.
 pub const ROUTE_METRIC: u32 = 512;
+
+/// Added to the metric of a default route if another program's default route was there first. It is far above the metrics that
+/// the kernel (1024 for IPv6), container runtimes and DHCP clients use, so the other route keeps precedence.
+const FALLBACK_METRIC_OFFSET: u32 = 1_000_000;
 
 /// Routing protocol number that marks vswitch's routes (`rtm_protocol`). It is unassigned in include/uapi/linux/rtnetlink.h.
 const ROUTE_ORIGIN: RouteProtocol = RouteProtocol::Other(86);
@@ -111,7 +118,8 @@ pub struct LinkConfig {
     pub addresses: Vec<IpNet>,
     /// Next hops of default routes, at most one for each address family.
     pub gateways: Vec<IpAddr>,
-    /// Metric of the default routes. The route with the lowest metric in a namespace wins.
+    /// Metric of the default routes. The route with the lowest metric in a namespace wins. The metric is raised if another
+    /// program's default route is there already.
     pub route_metric: u32,
 }
 
@@ -176,8 +184,9 @@ pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netl
             let added = unless_ipv6_off(address.addr(), add_address(&handle, &link, address).await);
             ipv6 &= added.map_err(request(|| format!("adding {address} to {name}")))?;
         }
+        let found = if config.gateways.is_empty() { Vec::new() } else { list_all_routes(&handle).await? };
         for &gateway in config.gateways.iter().filter(|gateway| gateway.is_ipv4() || ipv6) {
-            let replaced = replace_default_route(&handle, &link, gateway, config.route_metric).await;
+            let replaced = replace_default_route(&handle, &found, &link, gateway, config.route_metric).await;
             replaced.map_err(request(|| format!("setting the default route via {gateway} on {name}")))?;
         }
         if !ipv6 {
@@ -260,11 +269,17 @@ pub fn delete_link(ns: &NetNs, name: &str) -> Result<bool, NetlinkError> {
 
 /// Sets vswitch's default route of one IP version, replacing any such route through another interface.
 pub fn set_default_route(ns: &NetNs, link: &Link, gateway: IpAddr) -> Result<(), NetlinkError> {
-    visit(ns, async |handle| route_by_default(&handle, link, gateway).await)
+    visit(ns, async |handle| route_by_default(&handle, &list_all_routes(&handle).await?, link, gateway).await)
 }
 
-async fn route_by_default(handle: &Handle, link: &Link, gateway: IpAddr) -> Result<(), NetlinkError> {
-    let replaced = unless_ipv6_off(gateway, replace_default_route(handle, link, gateway, ROUTE_METRIC).await);
+async fn route_by_default(
+    handle: &Handle,
+    found: &[RouteMessage],
+    link: &Link,
+    gateway: IpAddr,
+) -> Result<(), NetlinkError> {
+    let replaced =
+        unless_ipv6_off(gateway, replace_default_route(handle, found, link, gateway, ROUTE_METRIC).await);
     replaced
         .map(drop)
         .map_err(request(|| format!("setting the default route via {gateway} on {}", link.name)))
@@ -274,13 +289,16 @@ async fn route_by_default(handle: &Handle, link: &Link, gateway: IpAddr) -> Resu
 /// family. Routes added by other programs are kept.
 pub fn set_default_routes(ns: &NetNs, routes: &[(String, IpAddr)]) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
+        let found = list_all_routes(&handle).await?;
         for (name, gateway) in routes {
-            route_by_default(&handle, &existing(&handle, name).await?, *gateway).await?;
+            route_by_default(&handle, &found, &existing(&handle, name).await?, *gateway).await?;
         }
         let is_wanted =
             |route: &RouteMessage| routes.iter().any(|(_, wanted)| gateway_of(route) == Some(*wanted));
         let found = list_all_routes(&handle).await?;
-        for route in found.into_iter().filter(|route| is_our_default(route) && !is_wanted(route)) {
+        for route in
+            found.into_iter().filter(|route| is_our_default(route, ROUTE_METRIC) && !is_wanted(route))
+        {
             match handle.route().del(route).execute().await {
                 // The route was already removed along with its interface.
                 Err(e) if errno(&e) == Some(libc::ESRCH) => {}
@@ -460,14 +478,28 @@ async fn add_address(handle: &Handle, link: &Link, address: IpNet) -> Result<(),
     add.execute().await
 }
 
+/// Adds or replaces one of vswitch's default routes. `found` lists the namespace's routes.
 async fn replace_default_route(
     handle: &Handle,
+    found: &[RouteMessage],
     link: &Link,
     gateway: IpAddr,
     metric: u32,
 ) -> Result<(), rtnetlink::Error> {
     let destination = IpNet::new_assert(gateway, 0).trunc();
+    let metric = default_metric(found, gateway.is_ipv6(), metric);
     replace_route(handle, link, &Route { destination, next_hop: Some(gateway), metric: Some(metric) }).await
+}
+
+/// Chooses between the metric `usual` and its fallback for a default route. A route that vswitch added earlier keeps its metric,
+/// so that a restart changes nothing. A new route gets the fallback if another program has a default route of either IP version,
+/// because that network's IPv6 route may still arrive in a router advertisement.
+fn default_metric(found: &[RouteMessage], is_ipv6: bool, usual: u32) -> u32 {
+    let same_family =
+        found.iter().filter(|route| (route.header.address_family == AddressFamily::Inet6) == is_ipv6);
+    let earlier = same_family.filter(|route| is_our_default(route, usual)).find_map(metric_of);
+    let is_second = found.iter().any(|route| is_default(route) && route.header.protocol != ROUTE_ORIGIN);
+    earlier.unwrap_or(if is_second { usual + FALLBACK_METRIC_OFFSET } else { usual })
 }
 
 /// Adds or replaces a route through an interface. A next hop of another IP version than the destination is ignored.
@@ -548,11 +580,17 @@ async fn list_all_routes(handle: &Handle) -> Result<Vec<RouteMessage>, NetlinkEr
     Ok(routes)
 }
 
-/// Whether this is a default route that vswitch added for one of its gateways.
-fn is_our_default(route: &RouteMessage) -> bool {
-    route.header.destination_prefix_length == 0
+/// Whether this is a default route in the main table that forwards packets.
+fn is_default(route: &RouteMessage) -> bool {
+    let RouteHeader { destination_prefix_length, table, kind, .. } = route.header;
+    destination_prefix_length == 0 && table == RouteHeader::RT_TABLE_MAIN && kind == RouteType::Unicast
+}
+
+/// Whether this is a default route that vswitch added, with the metric `usual` or its fallback.
+fn is_our_default(route: &RouteMessage, usual: u32) -> bool {
+    is_default(route)
         && route.header.protocol == ROUTE_ORIGIN
-        && metric_of(route) == Some(ROUTE_METRIC)
+        && metric_of(route).is_some_and(|metric| [usual, usual + FALLBACK_METRIC_OFFSET].contains(&metric))
 }
 
 fn gateway_of(route: &RouteMessage) -> Option<IpAddr> {

@@ -368,7 +368,23 @@ fn interfaces_that_are_gone_from_containers_are_made_again(docker: &mut Docker) 
     docker.does(&["network", "disconnect", "other", "c1"]);
     docker.does(&["restart", "-t0", "c1"]);
     docker.assert_pings("c2", "c1");
+    a_recreated_interface_leaves_the_default_route_to_dockers_bridge(docker);
     docker.does(&["rm", "-f", "c1", "c2"]);
-    docker.does(&["network", "rm", "net", "other"]);
+    docker.does(&["network", "rm", "net", "other", "a-bridge", "six"]);
     docker.wait_until_nothing_is_left();
+}
+
+fn a_recreated_interface_leaves_the_default_route_to_dockers_bridge(docker: &Docker) {
+    docker.does(&["network", "create", "--ipv6", "--subnet=fd07::/64", "a-bridge"]);
+    docker.does(&["network", "create", "-d", "vswitch", "--ipv6", "--subnet=fd09::/64", "six"]);
+    for network in ["a-bridge", "six"] {
+        docker.does(&["network", "connect", network, "c2"]);
+    }
+    let pid = docker.pid("c2");
+    let ip = |arguments: &str| docker.sh(&format!("nsenter --net=/proc/{pid}/ns/net ip {arguments}"));
+    let before = ip("route get 2001:db8::1");
+    assert!(before.contains("via fd07::1 dev eth1"), "{before}");
+    ip("link del eth2");
+    wait_until("the interface is back", || ip("-6 route show default"), |routes| routes.contains("fd09::1"));
+    assert_eq!(ip("route get 2001:db8::1"), before);
 }

@@ -116,6 +116,17 @@ fn networks_come_and_go_while_a_container_runs() {
     // The network belongs to the daemon and may have other users, so it must also be removed with vswitchctl.
     podman.does(&["network", "rm", "blue"]);
     podman.ok(&["network", "rm", "blue"]);
+    podmans_own_network_keeps_the_default_route(&podman);
+}
+
+fn podmans_own_network_keeps_the_default_route(podman: &Podman) {
+    podman.does(&["network", "create", "--disable-dns", "--subnet=10.7.0.0/24", "-o", "metric=600", "first"]);
+    podman.serves("web", &["--network=first"]);
+    podman.does(&["network", "connect", "green", "web"]);
+    assert_says(&podman.within("web", &["ip", "route", "get", "192.0.2.1"]), &["via 10.7.0.1 dev eth0"]);
+    podman.does(&["network", "disconnect", "first", "web"]);
+    assert_says(&podman.within("web", &["ip", "route", "get", "192.0.2.1"]), &["via 10.6.0.1 dev eth1"]);
+    podman.does(&["rm", "-f", "-t", "0", "web"]);
 }
 
 #[test]

@@ -128,11 +128,12 @@ pub async fn check(
     for interface in interfaces.iter_mut().filter(|interface| !interface.is_bare) {
         interface.problems = match &present {
             Ok(present) => {
-                let wanted = with_mtu_limit(view, interface.clone());
-                // Only a container engine chooses its own interface names and routes.
-                let adapted = container.owner().map(|_| adapted(container, &wanted, present));
-                let differences = differences(adapted.as_ref().unwrap_or(&wanted), present);
-                differences.iter().map(Difference::to_string).collect()
+                let mut wanted = with_mtu_limit(view, adapted(container, interface, present));
+                // Only a container engine chooses its own interface names.
+                if container.owner().is_none() {
+                    wanted.name.clone_from(&interface.name);
+                }
+                differences(&wanted, present).iter().map(Difference::to_string).collect()
             }
             Err(reason) => vec![reason.clone()],
         };
