@@ -277,6 +277,10 @@ struct Bandwidth {
     egress_burst: u64,
 }
 
+/// Burst sizes, in bits, that runtimes send because Kubernetes has no annotation for the burst: those of dockershim, containerd
+/// and two versions of CRI-O. They would let 256 MiB to 4 GiB pass without any limit, so the default burst replaces them.
+const PLACEHOLDER_BURSTS: [u64; 4] = [0x7fff_ffff, 0xffff_ffff, 8 * 0xffff_ffff - 1, 8 * 0xffff_ffff];
+
 /// DNS aliases: either a plain list, as in the CNI conventions, or one list per network, as Podman passes them.
 #[derive(Deserialize)]
 #[serde(untagged)]
@@ -304,7 +308,10 @@ impl RuntimeConfig {
             config.aliases.push(alias.parse().map_err(invalid)?);
         }
         let limits = keys.take::<Bandwidth>("bandwidth")?.unwrap_or_default();
-        let rate = |bits_per_s, burst_bits| (bits_per_s > 0).then_some(Rate { bits_per_s, burst_bits });
+        let rate = |bits_per_s, burst_bits| {
+            let burst_bits = if PLACEHOLDER_BURSTS.contains(&burst_bits) { 0 } else { burst_bits };
+            (bits_per_s > 0).then_some(Rate { bits_per_s, burst_bits })
+        };
         config.ingress = rate(limits.ingress_rate, limits.ingress_burst);
         config.egress = rate(limits.egress_rate, limits.egress_burst);
         Ok(config)
