@@ -20,7 +20,7 @@ MUSL := $(shell uname -m)-unknown-linux-musl
 # As root, the test suites create their own namespaces. Other users run them inside a user namespace, through packaging/lab.
 LAB := $(if $(filter 0,$(shell id -u)),,packaging/lab)
 # Tests that need real root, because they use container engines, other users, system files, eBPF programs or large socket buffers.
-SKIP_ROOT_ONLY := $(addprefix --skip ,pages::as_root with_docker with_podman with_reference with_users \
+SKIP_ROOT_ONLY := $(addprefix --skip ,pages::as_root with_containerd with_docker with_podman with_reference with_users \
   without_rights_one_line users_and_groups_are_those_of_the_root nothing_of_a_container_with_settings_is_left packages:: systemd:: \
   ports_with_much_to_send a_thousand_queries_at_once in_kernel)
 # Suites that also pass with a rootless daemon, run by a user that the tests create. `make test-rootless` runs all of them. `make

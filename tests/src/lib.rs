@@ -13,6 +13,7 @@
 //! | [`systemd`] | a Debian 13 machine whose real systemd is process 1 |
 //! | [`docker`] | a machine with a Docker engine as well |
 //! | [`podman`] | a machine with Podman as well |
+//! | [`containerd`] | a machine with containerd as well, which starts pods for a kubelet |
 //! | [`frr`] | FRR routers, run directly or from an image |
 //! | [`rootless`] | an unprivileged user on a machine, who runs rootless daemons |
 //! | [`cni`] | a simulated container that is connected through the `vswitch-cni` plugin |
@@ -59,6 +60,7 @@ pub mod capture;
 pub mod client_attack;
 pub mod cluster;
 pub mod cni;
+pub mod containerd;
 mod control_group;
 pub mod ctl;
 pub mod docker;

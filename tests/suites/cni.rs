@@ -334,15 +334,20 @@ fn traffic_above_the_bandwidth_is_dropped() {
     let limit = json!({ "bandwidth": { "egressRate": 8000, "egressBurst": 16000 } });
     let slow = Pod::new(&lab, "slow").with("runtimeConfig", limit);
     slow.does(&lab, "ADD");
-    let flood =
-        format!("nsenter --net={} busybox ping -c 50 -i 0.02 -s 1000 -W 1 10.5.0.1 || true", slow.netns);
+    assert_is_limited(&lab, &slow.netns);
+}
+
+/// Checks that a rate limit of 8 kbit/s drops most of 50 pings from a network namespace to its gateway.
+fn assert_is_limited(lab: &Lab, netns: &str) {
+    let dropped = lab.dropped("rate_limit");
+    let flood = format!("nsenter --net={netns} busybox ping -c 50 -i 0.02 -s 1000 -W 1 10.5.0.1 || true");
     let summary = lab.sh(&flood);
     let received = summary.lines().find(|line| line.contains("packets transmitted")).expect("a summary");
     let received: u32 =
         received.split(", ").nth(1).and_then(|part| part.split(' ').next()?.parse().ok()).unwrap();
     assert!((1..25).contains(&received), "{summary}");
     let stats: Value = serde_json::from_str(&lab.ok(&["stats", "--format=json"])).unwrap();
-    assert!(stats["drops"]["rate_limit"].as_u64().is_some_and(|drops| drops >= 25), "{stats}");
+    assert!(stats["drops"]["rate_limit"].as_u64().is_some_and(|drops| drops >= dropped + 25), "{stats}");
 }
 
 #[test]
@@ -504,6 +509,35 @@ fn pods_on_three_hosts_at_once_get_an_address_each() {
         || cluster.labs[0].inspect_network("pods").containers,
         std::collections::BTreeMap::is_empty,
     );
+}
+
+/// Tests in which containerd calls the plugin. containerd needs root.
+mod with_containerd {
+    use vswitch_tests::containerd::Containerd;
+
+    use super::*;
+
+    #[test]
+    fn pods_have_their_host_ports_and_bandwidth_limits() {
+        let capabilities = json!({ "portMappings": true, "bandwidth": true });
+        let plugin = json!({ "type": "vswitch", "subnet": "10.5.0.0/24", "capabilities": capabilities });
+        let node = Containerd::new(&json!({ "cniVersion": "0.3.1", "name": "pods", "plugins": [plugin] }));
+        let mut pods = Vec::new();
+        for (name, host_port) in [("ingress", 8080), ("egress", 8081)] {
+            let annotation = format!("kubernetes.io/{name}-bandwidth");
+            pods.push(node.run_pod(name, host_port, &[(&annotation, "8k")]).unwrap());
+            assert_eq!(node.ok(&["port", name, "80"]), format!("0.0.0.0:{host_port}\n[::]:{host_port}\n"));
+            let url = format!("http://127.0.0.1:{host_port}/");
+            let fetch = || node.run(&["timeout", "10", "busybox", "wget", "-qO-", &url]);
+            wait_until("the host port answers", fetch, |page| page.stdout == "hello\n");
+            assert_is_limited(&node, &node.netns_of(&pods[pods.len() - 1]));
+        }
+        // containerd reports a refusal, and cleans up after it.
+        assert_says(&node.run_pod("third", 8080, &[]).unwrap_err().to_string(), &["8080"]);
+        pods.iter().for_each(|pod| node.remove_pod(pod));
+        assert_eq!(node.ok(&["ps", "-aq"]), "");
+        node.sh("! busybox wget -qO- http://127.0.0.1:8080/ 2>/dev/null");
+    }
 }
 
 /// Tests that use the CNI reference plugins, which may not be available without root.
