@@ -351,6 +351,30 @@ fn assert_is_limited(lab: &Lab, netns: &str) {
 }
 
 #[test]
+fn the_manuals_networks_for_multus_connect_pods() {
+    let lab = Lab::new();
+    lab.ok(&["network", "create", "-d", "overlay", "--subnet=10.20.0.0/24", "storage"]);
+    lab.ok(&["network", "create", "-d", "overlay", "--wire", "r1-r2"]);
+    let lines = include_str!("../../docs/cni.md").lines();
+    let configs: Vec<Value> = lines
+        .filter_map(|line| line.strip_prefix("  config: "))
+        .map(|config| serde_json::from_str(config.trim_matches('\'')).unwrap())
+        .collect();
+    let [r1, r2] = ["r1", "r2"].map(|id| {
+        let pod = Pod::new(&lab, id);
+        [0, 1].map(|n| Pod { interface: format!("net{}", n + 1), config: configs[n].clone(), ..pod.clone() })
+    });
+    r1.iter().chain(&r2).for_each(|pod| drop(pod.does(&lab, "ADD")));
+    r1[0].run(&lab, &format!("busybox ping -c 1 -W 30 {}", lab.address("r2", "storage")));
+    let link = || r1[1].run(&lab, "ip -o link show net2");
+    wait_until("the wire has a carrier", link, |link| link.contains("LOWER_UP"));
+    r2[1].run(&lab, "ip link set net2 down");
+    wait_until("the wire has no carrier", link, |link| link.contains("NO-CARRIER"));
+    r1.iter().chain(&r2).for_each(|pod| drop(pod.does(&lab, "DEL")));
+    assert_eq!(lab.ok(&["ps", "-aq"]), "");
+}
+
+#[test]
 fn gc_removes_what_the_runtime_has_forgotten() {
     let lab = Lab::new();
     let pods = ["kept", "lost", "gone"].map(|id| Pod::new(&lab, id));
