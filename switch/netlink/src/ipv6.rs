@@ -70,6 +70,11 @@ pub fn accept_routers(ns: &NetNs, interface: &str) -> Result<(), NetlinkError> {
         .map_err(NetlinkError::Namespace)
 }
 
+/// Enables IPv6 on an interface, even if the namespace disables it for new interfaces.
+pub fn enable_ipv6(ns: &NetNs, interface: &str) -> Result<(), NetlinkError> {
+    ns.run(|| set(interface, "disable_ipv6", "0")).map_err(NetlinkError::Namespace)
+}
+
 fn set(interface: &str, key: &str, value: &str) {
     let path = Path::new("/proc/sys/net/ipv6/conf").join(interface).join(key);
     match write(&path, value) {

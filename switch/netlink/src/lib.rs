@@ -59,7 +59,7 @@ pub use host::{
     Addresses, Interface, StableAddress, address_changes, addresses, interfaces, path_changes,
     stable_addresses, way_changes,
 };
-pub use ipv6::{accept_routers, ignore_routers};
+pub use ipv6::{accept_routers, enable_ipv6, ignore_routers};
 pub use link_watch::{LinkState, LinkWatch};
 pub use moved::{Route, add_routes, move_link, return_link};
 pub use parent::{Parent, parent, set_promiscuous, vlan_name};

@@ -112,7 +112,13 @@ pub fn create_for_engine(
             let inside = as_in_container(daemon.snapshot().view(), endpoint, owner, attach, &links);
             let (name, config) = (&inside.interface, TapConfig { must_be_new: true, ..config });
             let again = NewInterface { namespace, name, config, ..new };
-            let tap = create(daemon, attach.endpoint, &again, || set_up(daemon, namespace, name, &inside))?;
+            let tap = create(daemon, attach.endpoint, &again, || {
+                // Docker disables IPv6 in a container that starts without it, and enables it on each interface that needs it.
+                if inside.addresses.iter().any(|address| address.addr().is_ipv6()) {
+                    netlink::enable_ipv6(namespace, name)?;
+                }
+                set_up(daemon, namespace, name, &inside)
+            })?;
             tracing::info!(interface = name, mac = %attach.mac, "recreated an interface that was missing from its container");
             return Ok(tap);
         }
