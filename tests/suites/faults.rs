@@ -9,7 +9,7 @@ use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::pinging::Pinging;
 use vswitch_tests::wait::{eventually, wait_until};
-use vswitch_tests::{Cluster, Lab};
+use vswitch_tests::{Cluster, Host, Lab};
 
 /// Starts a container on each host, `c0` on the first and so on, all in the network `net`. Returns their
 /// addresses.
@@ -167,6 +167,7 @@ fn a_full_disk_stops_writes_and_nothing_else() {
     cluster.join_all();
     let addresses = with_containers(&cluster);
     let pinging = Pinging::start(&cluster.labs[2], "c2", &addresses[0]);
+    cluster.labs[2].run_idle("spare", &["--net=net"]);
     let fill = format!("dd if=/dev/zero of={DATA_DIR}/filler bs=64k 2>/dev/null || true");
     cluster.labs[2].sh(&fill);
     // The other nodes are a majority.
@@ -180,6 +181,14 @@ fn a_full_disk_stops_writes_and_nothing_else() {
     }
     pinging.wait_for_more(10);
     assert_eq!(pinging.losses(), 0);
+    // The node starts on a full disk, stays a member, and can remove containers.
+    cluster.labs[2].kill9();
+    cluster.labs[2]
+        .sh(&format!(": >{DATA_DIR}/lock; dd if=/dev/zero of={DATA_DIR}/rest bs=1k 2>/dev/null || true"));
+    cluster.labs[2].start();
+    cluster.wait_until_settled();
+    cluster.labs[2].wait_until_reaches("c2", &addresses[1]);
+    cluster.labs[2].ok(&["rm", "-f", "spare"]);
     cluster.labs[2].sh(&format!("rm {DATA_DIR}/filler"));
     cluster.labs[2].kill9();
     cluster.labs[2].start();
@@ -187,6 +196,66 @@ fn a_full_disk_stops_writes_and_nothing_else() {
     cluster.wait_until_equal();
     cluster.labs[2].ok(&["network", "create", "another"]);
     cluster.labs[2].wait_until_reaches("c2", &addresses[1]);
+}
+
+#[test]
+fn a_node_starts_on_a_read_only_disk_and_rejoins_when_it_is_writable() {
+    let mut cluster = Cluster::with(2, &["--ports=tap"]);
+    cluster.join_all();
+    let addresses = with_containers(&cluster);
+    cluster.wait_until_equal();
+    let lab = &mut cluster.labs[1];
+    lab.run_idle("exits", &[]);
+    let pid = lab.inspect("exits").state.pid;
+    // The last change is acknowledged, but the log does not yet record it as committed.
+    lab.ok(&["network", "create", "last"]);
+    assert_eq!(lab.term(), 0);
+    lab.sh(&format!("kill -9 {pid}; mount --bind -o ro {DATA_DIR} {DATA_DIR}"));
+    // The second start would be rejected as a copy if the first had announced a start count that it could not store.
+    lab.start();
+    lab.kill9();
+    lab.start();
+    lab.ok(&["network", "inspect", "last"]);
+    lab.wait_until_reaches("c1", &addresses[0]);
+    assert_says(&lab.fails(&["network", "create", "more"], 1), &["Read-only file system", "check the disk"]);
+    let health = lab.ctl(&["cluster", "health"]).stdout;
+    assert!(health.contains("until its disk is writable") && !health.contains("recover"), "{health}");
+
+    lab.sh(&format!("mount -o remount,bind,rw {DATA_DIR}"));
+    lab.ok(&["network", "create", "more"]);
+    lab.wait_until_exited("exits");
+    cluster.wait_until_settled();
+    cluster.labs[1].ok(&["network", "create", "-d", "overlay", "shared"]);
+}
+
+#[test]
+fn a_host_starts_when_its_journal_cannot_grow() {
+    let host = Host::new();
+    host.sh(&format!("mkdir -p {DATA_DIR} && mount -t tmpfs -o size=4m tmpfs {DATA_DIR}"));
+    let mut lab = Lab::with(host, &[]);
+    lab.sh(&format!("dd if=/dev/zero of={DATA_DIR}/filler bs=4k 2>/dev/null || true"));
+    // Ever smaller changes use up the journal's preallocated space, until not even the record of a start fits.
+    let mut created = Vec::new();
+    for bytes in [30_000, 4000, 500, 0] {
+        let label = format!("--label=note={}", "x".repeat(bytes));
+        loop {
+            let name = format!("n{}", created.len());
+            let subnet = format!("--subnet=10.77.{}.0/24", created.len());
+            let output = lab.ctl(&["network", "create", &label, &subnet, &name]);
+            if output.code != 0 {
+                assert_says(&output.stderr, &["free some space"]);
+                break;
+            }
+            created.push(name);
+        }
+    }
+    let fails = || lab.ctl(&["network", "create", "more"]).stderr;
+    wait_until("the journal is full", fails, |error| error.contains("the store is unavailable"));
+    lab.kill9();
+    lab.start();
+    lab.ok(&["network", "inspect", created.last().unwrap()]);
+    lab.sh(&format!("rm {DATA_DIR}/filler"));
+    lab.ok(&["network", "create", "more"]);
 }
 
 #[test]

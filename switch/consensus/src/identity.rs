@@ -26,7 +26,7 @@
 use std::fmt;
 use std::fs::{DirBuilder, File};
 use std::io::ErrorKind;
-use std::os::unix::fs::DirBuilderExt as _;
+use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
 
 use rcgen::{
@@ -42,6 +42,7 @@ use time::{OffsetDateTime, PrimitiveDateTime};
 use vswitch_proto::id::{ClusterId, NodeId};
 use vswitch_sys::replace;
 
+use super::log::is_unwritable;
 use super::token::hex;
 use super::voter_proof::statement;
 
@@ -62,7 +63,10 @@ pub type PublicKey = [u8; 32];
 
 #[derive(Debug, thiserror::Error)]
 pub enum IdentityError {
-    #[error("cannot use {}: {source}: check the path and its permissions", path.display())]
+    #[error(
+        "cannot use {}: {source}: {}", path.display(),
+        if is_unwritable(source) { "free some space or check the disk" } else { "check the path and its permissions" }
+    )]
     Io { path: PathBuf, source: std::io::Error },
     #[error(
         "{} is damaged: restore it from a backup, or move the directory aside and join the cluster again",
@@ -322,11 +326,21 @@ pub(super) fn make_private_dir(dir: &Path) -> Result<(), IdentityError> {
 /// Atomically replaces a file. The change is durable when this function returns.
 pub(super) fn save(dir: &Path, name: &str, value: &impl Serialize) -> Result<(), IdentityError> {
     make_private_dir(dir)?;
-    let bytes =
-        postcard::to_extend(value, vec![VERSION]).expect("plain data into memory can always be encoded");
-    let written = replace::by_rename(&dir.join(name), &bytes, 0o600);
+    let written = replace::by_rename(&dir.join(name), &encode(value), 0o600);
     let durable = written.and_then(|()| File::open(dir)?.sync_all());
     durable.map_err(|source| IdentityError::Io { path: dir.join(name), source })
+}
+
+/// Overwrites an existing file in place, which needs no free space on most file systems. The new content must fit into one sector
+/// and must not be shorter than the old content.
+pub(super) fn overwrite(path: &Path, value: &impl Serialize) -> std::io::Result<()> {
+    let file = File::options().write(true).open(path)?;
+    file.write_all_at(&encode(value), 0)?;
+    file.sync_all()
+}
+
+fn encode(value: &impl Serialize) -> Vec<u8> {
+    postcard::to_extend(value, vec![VERSION]).expect("plain data into memory can always be encoded")
 }
 
 pub(super) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, IdentityError> {

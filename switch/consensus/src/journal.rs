@@ -63,6 +63,32 @@ impl Storage for File {
     }
 }
 
+/// Storage that reads a file and discards all writes.
+#[derive(Debug)]
+pub(super) struct DiscardWrites(pub(super) File);
+
+impl Storage for DiscardWrites {
+    fn length(&self) -> Result<u64> {
+        self.0.length()
+    }
+
+    fn read(&self, offset: u64, out: &mut [u8]) -> Result<()> {
+        self.0.read_exact_at(out, offset)
+    }
+
+    fn write(&self, _: u64, _: &[u8]) -> Result<()> {
+        Ok(())
+    }
+
+    fn resize(&self, _: u64) -> Result<()> {
+        Ok(())
+    }
+
+    fn sync(&self) -> Result<()> {
+        Ok(())
+    }
+}
+
 const MAGIC: &[u8; 8] = b"vswitch\n";
 /// Offsets of the two copies of the header.
 const HEADERS: [u64; 2] = [0, 4096];

@@ -21,7 +21,7 @@ use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Entry, Members, Payload, Snapshot};
 use vswitch_proto::stored::{Levels, OLDEST};
 
-use super::journal::{Journal, ReadError, Storage};
+use super::journal::{DiscardWrites, Journal, ReadError, Storage};
 use super::state_machine::StateMachine;
 use super::version;
 
@@ -72,6 +72,11 @@ pub struct Store {
 impl Store {
     pub fn at(path: &Path) -> Store {
         Store { path: path.into(), open: Box::new(Log::open) }
+    }
+
+    /// Returns a store that reads the log at `path` and discards all writes. Nothing that is written to it may be acknowledged.
+    pub(super) fn read_only(path: &Path) -> Store {
+        Store { path: path.into(), open: Box::new(Log::open_read_only) }
     }
 
     /// Returns a store that keeps the log in a custom `Storage` instead of a file. The storage must have been prepared with
@@ -172,12 +177,23 @@ fn encode(value: &impl Serialize) -> Vec<u8> {
 impl Log {
     pub(super) fn open(path: &Path) -> Result<(Log, Recovered), OpenError> {
         let io = |source| OpenError::Io { path: path.into(), source };
-        let file = OpenOptions::new().read(true).write(true).open(path).map_err(io)?;
+        let file = OpenOptions::new().read(true).write(true).open(path);
+        let file = file.map_err(|source| write_error(source, path))?;
         match file.try_lock() {
             Ok(()) => Log::open_in(file, path),
             Err(TryLockError::WouldBlock) => Err(OpenError::Locked(path.into())),
             Err(TryLockError::Error(source)) => Err(io(source)),
         }
+    }
+
+    fn open_read_only(path: &Path) -> Result<(Log, Recovered), OpenError> {
+        let file = File::open(path).map_err(|source| OpenError::Io { path: path.into(), source })?;
+        let (log, mut recovered) = Log::open_in(DiscardWrites(file), path)?;
+        // The stored commit index lags behind. A sole voter would normally catch up by electing itself, which needs a write.
+        if recovered.is_sole_voter() {
+            recovered.hard.commit = recovered.base.0 + recovered.entries.len() as u64;
+        }
+        Ok((log, recovered))
     }
 
     /// Opens the log in `storage`. `path` is used only in error messages.
@@ -205,10 +221,7 @@ impl Log {
         if !recovered.is_consistent() {
             return Err(corrupt());
         }
-        journal.settle(last).map_err(|source| match source.kind() {
-            ErrorKind::StorageFull => OpenError::Unwritable { path: path.into(), source },
-            _ => OpenError::Io { path: path.into(), source },
-        })?;
+        journal.settle(last).map_err(|source| write_error(source, path))?;
         Ok((Log { journal }, recovered))
     }
 
@@ -239,6 +252,12 @@ impl Recovered {
             0 => Some(self.base.1),
             nth => self.entries.get(nth as usize - 1).map(|entry| entry.term),
         }
+    }
+
+    fn is_sole_voter(&self) -> bool {
+        let is_change = |entry: &Entry| matches!(entry.payload, Payload::Membership(_));
+        self.snapshot.as_ref().is_some_and(|snapshot| snapshot.members.all_voters().eq([self.node]))
+            && !self.entries.iter().any(is_change)
     }
 
     fn is_consistent(&self) -> bool {
@@ -273,6 +292,18 @@ fn decode<T: DeserializeOwned>(bytes: &[u8], path: &Path) -> Result<T, OpenError
     }
 }
 
+/// Returns whether an error means that the disk is full or read-only.
+pub(super) fn is_unwritable(error: &std::io::Error) -> bool {
+    matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::ReadOnlyFilesystem)
+}
+
+fn write_error(source: std::io::Error, path: &Path) -> OpenError {
+    match is_unwritable(&source) {
+        true => OpenError::Unwritable { path: path.into(), source },
+        false => OpenError::Io { path: path.into(), source },
+    }
+}
+
 fn unreadable(error: ReadError, path: &Path) -> OpenError {
     let path = path.to_owned();
     match error {
@@ -298,8 +329,8 @@ pub fn create(path: &Path, node: NodeId, initial: InitialLog) -> Result<(), Open
     let unfinished = PathBuf::from(unfinished);
     let mut options = OpenOptions::new();
     options.read(true).write(true).create(true).truncate(true).mode(0o600);
-    let file = options.open(&unfinished).map_err(io)?;
-    initialise(file, node, initial).map_err(io)?;
+    let file = options.open(&unfinished).map_err(|source| write_error(source, path))?;
+    initialise(file, node, initial).map_err(|source| write_error(source, path))?;
     std::fs::rename(&unfinished, path).map_err(io)?;
     let parent = path.parent().filter(|p| !p.as_os_str().is_empty()).unwrap_or(Path::new("."));
     File::open(parent).and_then(|parent| parent.sync_all()).map_err(io)

@@ -9,6 +9,7 @@
 //! recovered entry is durable even though its sync failed, because opening the store rewrites the last record.
 //!
 //! While the store cannot be opened, the state remains readable and proposals fail. Each new proposal tries to reopen the store.
+//! The same applies if the disk is already full or read-only at startup.
 
 use std::path::Path;
 use std::sync::Arc;
@@ -74,7 +75,17 @@ impl Replica {
             Ok(()) | Err(OpenError::Exists(_)) => {}
             Err(error) => return Err(error),
         }
-        Replica::with(Store::at(path), LIMITS)
+        match Replica::with(Store::at(path), LIMITS) {
+            Err(cause @ OpenError::Unwritable { .. }) => {
+                let settings = Settings { snapshot_policy: LIMITS, ..Settings::new(1) };
+                let (group, _) = Group::open_unwritable(path, settings, cause)?;
+                let mut replica = Replica { group, level: stored::newest() };
+                // Discard the group's report of this failure, so that it is not attributed to the next proposal.
+                replica.run();
+                Ok(replica)
+            }
+            opened => opened,
+        }
     }
 
     pub(super) fn with(store: Store, snapshot_policy: SnapshotPolicy) -> Result<Replica, OpenError> {

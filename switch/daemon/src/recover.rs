@@ -195,7 +195,13 @@ async fn find_shim(control: &Control, id: ContainerId) -> Result<(), String> {
             ));
         }
     };
+    let before = control.state();
     record_exit(control, &id, exit).await;
+    if control.is_active(&id) && Arc::ptr_eq(&before, &control.state()) {
+        return Err(
+            "the container has exited, but this cannot be recorded: free some space or check the disk".into(),
+        );
+    }
     if vswitch_runtime::ran_before_boot(&dir) {
         restart_after_boot(control, &id);
     }
@@ -217,7 +223,10 @@ async fn record_start(control: &Control, id: ContainerId) {
 /// Kills and removes containers that are not in the state, in the background.
 fn remove_unknown(control: &Control) -> anyhow::Result<()> {
     let dir = control.daemon.config.data_dir.join("containers");
-    std::fs::create_dir_all(&dir)?;
+    if let Err(error) = std::fs::create_dir_all(&dir) {
+        tracing::warn!(%error, "cannot create {}", dir.display());
+        return Ok(());
+    }
     for entry in std::fs::read_dir(&dir)? {
         let entry = entry?;
         let id = entry.file_name().to_str().and_then(|name| name.parse::<ContainerId>().ok());

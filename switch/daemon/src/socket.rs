@@ -1,8 +1,8 @@
 //! Locks the data directory and creates Unix sockets, ensuring that only one daemon uses each.
 
 use std::fs::{File, OpenOptions, Permissions};
-use std::io::{Read, Write};
-use std::os::unix::fs::{DirBuilderExt, PermissionsExt, chown};
+use std::io::{ErrorKind, Read};
+use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt, chown};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -36,12 +36,20 @@ pub fn lock_data_dir(dir: &Path) -> anyhow::Result<Flock<File>> {
         .write(true)
         .truncate(false)
         .open(&path)
+        .or_else(|error| match error.kind() {
+            ErrorKind::ReadOnlyFilesystem => File::open(&path).map_err(|_| error),
+            _ => Err(error),
+        })
         .with_context(|| format!("cannot open {}", path.display()))?;
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
-        Ok(mut lock) => {
-            lock.set_len(0)
-                .and_then(|()| writeln!(lock, "{}", std::process::id()))
-                .context("cannot write the pid to the lock file")?;
+        Ok(lock) => {
+            // Overwrite before truncating, so that the file keeps its block on a full disk.
+            let pid = format!("{}\n", std::process::id());
+            if let Err(error) =
+                lock.write_all_at(pid.as_bytes(), 0).and_then(|()| lock.set_len(pid.len() as u64))
+            {
+                tracing::warn!(%error, "cannot write the pid to {}; the disk may be full or read-only", path.display());
+            }
             Ok(lock)
         }
         Err((mut file, nix::errno::Errno::EWOULDBLOCK)) => {

@@ -34,6 +34,7 @@
 //! and `message_check` the validation of messages.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
+use std::path::Path;
 use std::sync::Arc;
 
 use vswitch_proto::id::NodeId;
@@ -167,6 +168,20 @@ impl<M: StateMachine> Group<M> {
             }
         }
         Ok(group)
+    }
+
+    /// Reads the state from the log at `path`, which cannot be written because of `cause`. The group is down until its store can
+    /// be reopened, as after a failed write. Also returns the position of the log.
+    pub(crate) fn open_unwritable(
+        path: &Path,
+        settings: Settings,
+        cause: OpenError,
+    ) -> Result<(Group<M>, LogPosition), OpenError> {
+        let mut group = Group::open(Store::read_only(path), settings)?;
+        let position = group.log_position();
+        group.store = Store::at(path);
+        group.fail(cause.into());
+        Ok((group, position))
     }
 
     pub(crate) fn open_error(&self, failure: Failure) -> OpenError {

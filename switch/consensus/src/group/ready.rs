@@ -24,6 +24,7 @@ use super::applied_state::AppliedState;
 use super::convert::{change_of, from_raft, snapshot_from_raft};
 use super::raft_node::RaftNode;
 use super::{Failure, Group, Output};
+use crate::log::is_unwritable;
 use crate::state_machine::StateMachine;
 
 impl<M: StateMachine> Group<M> {
@@ -177,8 +178,12 @@ impl<M: StateMachine> Group<M> {
         let policy = &self.settings.snapshot_policy;
         let Some(raft) = self.raft.as_mut() else { return Ok(()) };
         let snapshot = self.state.snapshot();
-        raft.compact(&snapshot, policy.trailing, self.state.level())?;
-        self.state.note_snapshot(&snapshot);
-        Ok(())
+        let compacted = raft.compact(&snapshot, policy.trailing, self.state.level());
+        // A snapshot needs new space, whereas entries usually fit into preallocated space. On a full disk, skip this snapshot, or
+        // it would fail every later change too, including those that free space.
+        if compacted.as_ref().err().is_none_or(is_unwritable) {
+            self.state.note_snapshot(&snapshot);
+        }
+        Ok(compacted?)
     }
 }

@@ -13,8 +13,7 @@ use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use vswitch_proto::id::NodeId;
 
-use super::error::ClusterError;
-use crate::identity::{load, save};
+use crate::identity::{IdentityError, load, overwrite, save};
 use crate::lock;
 use crate::transport::wire::Refusal;
 
@@ -26,11 +25,16 @@ const SHOWN: Duration = Duration::from_secs(30);
 #[derive(Serialize, Deserialize)]
 struct StartCount(u64);
 
-/// Increments the number of times that this node has started, and persists the number before any other node can see it.
-pub(super) fn next_start(dir: &Path) -> Result<u64, ClusterError> {
-    let before = load::<StartCount>(&dir.join(STARTS))?.map_or(0, |StartCount(before)| before);
-    save(dir, STARTS, &StartCount(before + 1))?;
-    Ok(before + 1)
+/// Returns the number of times that this node has started, including this start.
+pub(super) fn next_start(dir: &Path) -> Result<u64, IdentityError> {
+    Ok(load::<StartCount>(&dir.join(STARTS))?.map_or(1, |StartCount(before)| before + 1))
+}
+
+/// Persists the start count. No other node may see the count before this has succeeded. Otherwise the next start would repeat the
+/// count, and would be rejected as a start from an old copy.
+pub(super) fn record_start(dir: &Path, count: u64) -> Result<(), IdentityError> {
+    let count = StartCount(count);
+    save(dir, STARTS, &count).or_else(|error| overwrite(&dir.join(STARTS), &count).map_err(|_| error))
 }
 
 /// Peers that this node rejected as duplicates or outdated copies. Each entry holds the peer's address, the reason and the time

@@ -19,7 +19,7 @@ use vswitch_proto::stored::newest;
 
 use super::address::{self, ADDRESS, OwnAddress};
 use super::cluster_thread::{GroupHandle, Thread};
-use super::duplicate_nodes::{STARTS, next_start};
+use super::duplicate_nodes::{STARTS, next_start, record_start};
 use super::error::{ClusterError, Effect};
 use super::member::{Member, TransportSlot};
 use super::snapshot::{self, SnapshotFileError};
@@ -29,9 +29,9 @@ use crate::identity::{
     AUTHORITY, Authority, Identity, IdentityError, NEXT_AUTHORITY, PublicKey, Secret, digest, load,
     make_private_dir, new_key, node_of, remove, save,
 };
-use crate::incarnations::Incarnation;
+use crate::incarnations::{Incarnation, LogPosition};
 use crate::lock;
-use crate::log::{InitialLog, Store, create};
+use crate::log::{InitialLog, OpenError, Store, create};
 use crate::state_machine::{StateMachine, decode};
 use crate::token::Token;
 use crate::transport::tls::Credentials;
@@ -43,6 +43,8 @@ const LOG: &str = "log.journal";
 const JOINING: &str = "joining";
 /// Maximum time that a joining node waits for the cluster to have a leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
+/// Interval between attempts to persist the start count on a disk that is full or read-only.
+const RECORD_RETRY: Duration = Duration::from_secs(1);
 const JOIN_RETRY: Duration = Duration::from_millis(200);
 /// Maximum time to wait for the cluster state after joining.
 const STATE_TIMEOUT: Duration = Duration::from_secs(15);
@@ -98,12 +100,9 @@ impl RunningMember {
         let config = Arc::new(Config { listen: Some(bound), ..Config::clone(config) });
         let credentials = Credentials::new(Arc::new(identity.clone()), &config.clock)?;
         let authority = Authority::load(&config.dir)?;
-        let group = open_group(&config, &identity).await?;
-        let incarnation = Incarnation {
-            starts: next_start(&config.dir)?,
-            nonce: rand::random(),
-            log_at_start: group.log_position(),
-        };
+        let (group, log_at_start) = open_group(&config, &identity).await?;
+        let incarnation =
+            Incarnation { starts: next_start(&config.dir)?, nonce: rand::random(), log_at_start };
 
         let slot = TransportSlot::default();
         let outgoing = slot.clone();
@@ -118,11 +117,19 @@ impl RunningMember {
             .map_err(ClusterError::Thread)?;
         let start = NodeStart { count: incarnation.starts, nonce: incarnation.nonce };
         let member = Arc::new(Member::new(config.clone(), identity, authority, start, group, slot.clone()));
-        let (transport, going) =
-            Transport::start(listener, config.address(), credentials, incarnation, member.clone());
-        *lock(&slot) = Some(transport);
-        member.show_voter_proof();
+        let (transport, going) = Transport::new(config.address(), credentials, incarnation, member.clone());
+        let connecting = member.clone();
+        let connect = move || {
+            transport.accept(listener, connecting.config.address());
+            *lock(&slot) = Some(transport);
+            connecting.show_voter_proof();
+            reconcile_members::note_nodes(&connecting, &connecting.state());
+        };
         let mut tasks = JoinSet::new();
+        match record_start(&config.dir, start.count) {
+            Ok(()) => connect(),
+            Err(error) => _ = tasks.spawn(connect_when_recorded(member.clone(), error, connect)),
+        }
         let vitals = || config.vitals.clone();
         tasks.spawn(
             vitals().watch("a cluster task", reconcile_members::publish_changes(member.clone(), revision)),
@@ -150,7 +157,29 @@ impl RunningMember {
     }
 }
 
-async fn open_group(config: &Config, identity: &Identity) -> Result<Group<Shared>, ClusterError> {
+/// Retries to persist the start count, and then calls `connect`. Until then, this node does not communicate with other nodes, and
+/// forwards traffic according to its stored state.
+async fn connect_when_recorded(member: Arc<Member>, error: IdentityError, connect: impl FnOnce()) {
+    let problem = format!("this node cannot connect to other nodes until its disk is writable: {error}");
+    tracing::error!("{problem}");
+    *lock(&member.start_problem) = Some(problem);
+    let record = || {
+        let (dir, count) = (member.config.dir.clone(), member.start.count);
+        spawn_blocking(move || record_start(&dir, count))
+    };
+    while !matches!(record().await, Ok(Ok(()))) {
+        sleep(RECORD_RETRY).await;
+    }
+    tracing::info!("the disk is writable again; connecting to the other nodes");
+    *lock(&member.start_problem) = None;
+    connect();
+}
+
+/// Opens the Raft group, and returns it with the position of its log.
+async fn open_group(
+    config: &Config,
+    identity: &Identity,
+) -> Result<(Group<Shared>, LogPosition), ClusterError> {
     let path = config.dir.join(LOG);
     if !path.try_exists().map_err(|source| IdentityError::Io { path: path.clone(), source })? {
         return Err(ClusterError::LogMissing(config.dir.clone()));
@@ -161,15 +190,24 @@ async fn open_group(config: &Config, identity: &Identity) -> Result<Group<Shared
         ..Settings::new(rand::random())
     };
     let opening = path.clone();
-    let group = spawn_blocking(move || Group::open(Store::at(&opening), settings)).await;
-    let mut group = group.map_err(|error| ClusterError::Thread(std::io::Error::other(error)))??;
+    let open = move || match Group::open(Store::at(&opening), settings) {
+        Ok(group) => {
+            let position = group.log_position();
+            Ok((group, position))
+        }
+        Err(cause @ OpenError::Unwritable { .. }) => Group::open_unwritable(&opening, settings, cause),
+        Err(error) => Err(error),
+    };
+    let opened = spawn_blocking(open).await;
+    let (mut group, position) =
+        opened.map_err(|error| ClusterError::Thread(std::io::Error::other(error)))??;
     if group.node() != identity.node {
         return Err(IdentityError::Damaged(path).into());
     }
     if group.members().voters == [identity.node] {
         group.campaign();
     }
-    Ok(group)
+    Ok((group, position))
 }
 
 impl ClusterHandle {
@@ -178,7 +216,9 @@ impl ClusterHandle {
         let config = &self.0.config;
         match Identity::load(&config.dir)? {
             Some(identity) => {
-                address::follow_configuration(config, identity.cluster)?;
+                if let Err(error) = address::follow_configuration(config, identity.cluster) {
+                    tracing::warn!("cannot store this node's address, so keep using --listen: {error}");
+                }
                 if config.listen.is_none() {
                     let stored = address::read(&config.dir, identity.cluster)?;
                     *lock(&config.host_info.address) =
@@ -188,7 +228,10 @@ impl ClusterHandle {
                 self.catch_up().await
             }
             // Files may be left over from a failed attempt to create or join a cluster.
-            None => remove_files(&config.dir, false),
+            None => remove_files(&config.dir, false).or_else(|error| {
+                tracing::warn!("cannot remove the files of a former cluster membership: {error}");
+                Ok(())
+            }),
         }
     }
 
@@ -561,7 +604,7 @@ pub fn recover(config: &Config) -> Result<NodeId, ClusterError> {
     let dir = &config.dir;
     let mut identity = Identity::load(dir)?.ok_or(ClusterError::NotInACluster)?;
     let path = dir.join(LOG);
-    let mut state = replay_log(&path)?;
+    let mut state = replay_log(&Store::at(&path))?;
     let known = state.node(identity.node).map(|node| node.info.clone());
     let info = match (config.listen, known) {
         (Some(_), _) => config.info(),
@@ -610,13 +653,12 @@ fn own_authority(dir: &Path, state: &Shared) -> Result<Authority, ClusterError> 
 fn known_to_peers(config: &Config, node: NodeId) -> Option<OwnAddress> {
     // Errors are reported when the member opens the log.
     let log = config.dir.join(LOG);
-    let state = log.exists().then(|| replay_log(&log).ok())??;
+    let state = log.exists().then(|| replay_log(&Store::read_only(&log)).ok())??;
     let listen = state.node(node).filter(|_| state.nodes().nth(1).is_some())?.info.address;
     Some(OwnAddress { listen, advertise: None })
 }
 
-fn replay_log(path: &Path) -> Result<Shared, ClusterError> {
-    let store = Store::at(path);
+fn replay_log(store: &Store) -> Result<Shared, ClusterError> {
     let (_log, recovered) = store.open()?;
     let (mut state, applied) = match &recovered.snapshot {
         Some(snapshot) => {

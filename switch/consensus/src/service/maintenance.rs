@@ -193,7 +193,8 @@ impl Member {
             info.name.clone_from(&known.info.name);
         }
         let has_leader = view.status.leader.is_some() && view.status.role != RaftRole::Down;
-        if known.info != info && has_leader {
+        // Without a transport, this node's start count is not on disk, so it must not enter the cluster state.
+        if known.info != info && has_leader && self.transport().is_some() {
             self.propose_if_possible(SharedChange::UpdateNode { node: self.node, info }).await?;
         }
         Ok(())

@@ -42,6 +42,8 @@ pub(super) struct Member {
     pub(super) config: Arc<Config>,
     pub(super) node: NodeId,
     pub(super) start: NodeStart,
+    /// Reason why `start` is not on disk yet. The member has no transport until it is.
+    pub(super) start_problem: Mutex<Option<String>>,
     pub(super) group: GroupHandle,
     /// Lock that is held during multi-step membership changes.
     pub(super) management_lock: tokio::sync::Mutex<()>,
@@ -102,6 +104,7 @@ impl Member {
             config,
             node: identity.node,
             start,
+            start_problem: Mutex::default(),
             group,
             management_lock: tokio::sync::Mutex::default(),
             refusals: Refusals::default(),

@@ -43,7 +43,7 @@ pub(super) async fn publish_changes(member: Arc<Member>, revision: watch::Sender
     }
 }
 
-fn note_nodes(member: &Member, state: &Shared) {
+pub(super) fn note_nodes(member: &Member, state: &Shared) {
     let Some(transport) = member.transport() else { return };
     // After a join, keep the addresses from the join response until the cluster state arrives.
     if state.nodes().next().is_none() {

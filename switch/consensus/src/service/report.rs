@@ -370,7 +370,6 @@ fn problems(member: &Member, view: &View, health: &ClusterHealth) -> Vec<String>
             names.join(", ")
         ));
     }
-    problems.extend(view.failure.as_deref().map(String::from));
     let now_ms = (member.config.clock)();
     let expires = member.identity().issued.expires_at_ms;
     if (now_ms..now_ms + EXPIRY_WARNING_MS).contains(&expires) {
@@ -427,6 +426,8 @@ impl Member {
             view.state.node(node).map_or(node.0.to_string(), |node| node.info.name.to_string())
         };
         let mut messages = self.duplicates.problems(name);
+        messages.extend(lock(&self.start_problem).clone());
+        messages.extend(view.failure.as_deref().map(String::from));
         for (node, violation) in view.violations.iter() {
             if violation.last.elapsed() < VIOLATION_SHOWN && view.state.node(*node).is_some() {
                 messages.push(format!(

@@ -207,8 +207,21 @@ impl TransportGuard {
 
 impl<S: Handler> Transport<S> {
     /// Starts accepting connections on `listener`, which other nodes reach at `advertised`.
+    #[cfg(test)]
     pub fn start(
         listener: TcpListener,
+        advertised: SocketAddr,
+        credentials: Credentials,
+        incarnation: Incarnation,
+        handler: Arc<S>,
+    ) -> (Arc<Transport<S>>, TransportGuard) {
+        let (transport, guard) = Transport::new(advertised, credentials, incarnation, handler);
+        transport.accept(listener, advertised);
+        (transport, guard)
+    }
+
+    /// Creates a transport that accepts no connections until [`Transport::accept`] is called.
+    pub fn new(
         advertised: SocketAddr,
         credentials: Credentials,
         incarnation: Incarnation,
@@ -232,7 +245,6 @@ impl<S: Handler> Transport<S> {
             stop,
             alive: alive.downgrade(),
         });
-        transport.accept(listener, advertised);
         (transport, TransportGuard { stop: sender, alive, ended })
     }
 
