@@ -9,6 +9,7 @@ use anyhow::ensure;
 use vswitch_proto::api::{ClusterHealth, ClusterStatus, Error, Membership, Node, NodeState, SnapshotSummary};
 use vswitch_proto::command::Role;
 use vswitch_tests::cluster::{address, daemon};
+use vswitch_tests::cni::Pod;
 use vswitch_tests::ctl::{assert_says, only_line};
 use vswitch_tests::http::Request;
 use vswitch_tests::lab::DATA_DIR;
@@ -233,6 +234,8 @@ fn a_host_joins_at_its_start() {
     let mut cluster = Cluster::unjoined(2);
     cluster.labs[0].ok(&["cluster", "init"]);
     cluster.labs[1].ok(&["cluster", "init"]);
+    let pod = |host: &Host, name| Pod::new(host, name).with("driver", "overlay".into());
+    let first = pod(&cluster.labs[0], "first").does(&cluster.labs[0], "ADD");
     let host = cluster.plug(2);
     let store = ["--cluster-store=raft://10.8.0.1:7946,10.8.0.99", "--join-token-file=/tmp/token"];
     carry_token(&cluster.labs[0], &host, "voter");
@@ -242,8 +245,18 @@ fn a_host_joins_at_its_start() {
     wait_until("the daemon tries to join", log, |log| log.contains("cannot join the cluster yet: "));
     // The cluster has no leader yet, but the host can already run containers.
     late.run_idle("a", &[]);
+    // A request for an overlay network must not create a second cluster.
+    let second = pod(&late, "second");
+    let not_yet = ["has not joined the cluster of --cluster-store yet", "try again later"];
+    assert_says(&second.fails(&late, "ADD", 11), &not_yet);
+    assert_says(&second.with("create", false.into()).fails(&late, "ADD", 11), &not_yet);
+    assert_says(&second.fails(&late, "STATUS", 50), &not_yet);
+    assert_says(&late.fails(&["network", "create", "-d", "overlay", "early"], 5), &not_yet);
     cluster.labs[0].start();
     wait_for_node(&cluster.labs[0], "host2", |node| node.role == Role::Voter);
+    wait_until("the pod is added", || second.call(&late, "ADD"), |added| added.code == 0);
+    let endpoints = late.inspect_network("pods").containers;
+    assert_eq!(endpoints.len(), 2, "{first} {endpoints:?}");
     late.wait_for_log("the join token file is readable by other users");
 
     // A node that is already a member does not join again and does not need the token.
@@ -270,6 +283,8 @@ fn a_host_joins_at_its_start() {
     let log = || stranger.log();
     wait_until("the refusal", log, |log| log.contains("ERROR this node cannot join the cluster: "));
     stranger.run_idle("a", &[]);
+    let refused = stranger.fails(&["network", "create", "-d", "overlay", "own"], 5);
+    assert_says(&refused, &["could not join the cluster of --cluster-store", "join token"]);
     assert_eq!(stranger.ok(&["cluster", "status"]), "State:    in no cluster\n");
 }
 

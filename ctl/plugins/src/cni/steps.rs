@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use serde_json::Value;
-use vswitch_proto::api::{EndpointConfig, Interface, NetworkCreate, Pool};
+use vswitch_proto::api::{EndpointConfig, Info, Interface, NetworkCreate, Pool};
 use vswitch_proto::command::Runtime;
 
 use super::call::Call;
@@ -78,7 +78,12 @@ fn take_over(config: &mut Config, allocated: &Allocated) -> Result<(), Failure> 
 
 /// Finds or creates the network, checks that it has the requested settings, and connects the container to it.
 fn attach(switch: &Switch, call: &Call, config: &Config, asked: &NetworkCreate) -> Result<Given, Failure> {
-    let made = switch.network(&config.network, config.may_create)?;
+    let made = switch.network(&config.network, config.may_create).map_err(|error| {
+        // The network may exist in a cluster that this node has yet to join.
+        let info = error.is_not_found().then(|| switch.info().ok()).flatten();
+        let reason = info.as_ref().and_then(pending_join);
+        reason.map_or_else(|| error.into(), |reason| Failure::new(Failure::TRY_AGAIN, reason))
+    })?;
     switch.compare(asked)?;
     for (key, is_set) in [("internal", made.internal), ("ipv6", made.enable_ipv6)] {
         if is_set && config.absent.contains(&key) {
@@ -216,6 +221,12 @@ fn collect_invalid(switch: &Switch, config: &Config, valid: &[ValidAttachment]) 
     outcome
 }
 
+/// Returns the daemon's explanation if it is configured to join a cluster, but is not a member.
+fn pending_join(info: &Info) -> Option<&str> {
+    let cluster = &info.cluster;
+    (cluster.state == "alone" && !cluster.reason.is_empty()).then_some(cluster.reason.as_str())
+}
+
 fn status(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
     let info = switch.info().map_err(|error| {
         let message = format!("{error}; containers have no connectivity until you start vswitchd");
@@ -225,6 +236,9 @@ fn status(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> 
         Ok(network) => network.scope == "global",
         Err(_) => config.network.driver.as_deref() == Some("overlay"),
     };
+    if let Some(reason) = pending_join(&info).filter(|_| is_shared()) {
+        return Err(Failure::new(Failure::NOT_AVAILABLE, reason));
+    }
     let cluster = &info.cluster;
     if cluster.state != "alone" && !cluster.has_quorum && is_shared() {
         let message = format!(

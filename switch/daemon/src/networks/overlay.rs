@@ -22,13 +22,19 @@ use vswitch_proto::key_exchange;
 use vswitch_state::Rejected;
 use vswitch_state::shared::{Shared, SharedApplied};
 
-/// Creates an overlay network. A node that is not in a cluster first creates a single-node cluster.
+/// Creates an overlay network. A node that is not in a cluster first creates a single-node cluster, unless it is configured to
+/// join a cluster. That cluster may already use the network's name and addresses.
 pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) -> Result<Created, Error> {
     let cluster = &control.daemon.cluster;
     if control.state().networks().any(|network| network.name == request.name) {
         return Err(rejected(&Rejected::NetworkNameTaken(request.name)));
     }
-    cluster.ensure_cluster().await.map_err(cluster_failed)?;
+    if let Some(reason) = control.daemon.pending_join() {
+        return Err(error(ErrorKind::NoQuorum, reason));
+    }
+    if control.daemon.config.cluster_store.is_none() {
+        cluster.ensure_cluster().await.map_err(cluster_failed)?;
+    }
     check_can_encrypt(&cluster.state(), &request)?;
     let unanswered = &control.daemon.unanswered;
     let (asked, mut warnings) = match unanswered.take(&request, &cluster.state()) {

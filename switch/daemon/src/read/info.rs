@@ -45,7 +45,7 @@ pub async fn info(control: &Control) -> Info {
         ports: ports.len() as u32,
         ports_down: ports.iter().filter(|port| !port.up).count() as u32,
         data_plane: data_plane_info(daemon, &seen, &stats, routes),
-        cluster: cluster_info(daemon.cluster.status(true).await),
+        cluster: cluster_info(daemon.cluster.status(true).await, daemon.pending_join()),
         docker: docker_info(daemon, &seen),
         limits: limits_info(control),
         kernel_features: kernel_features(daemon),
@@ -230,7 +230,7 @@ fn offloads(config: &Config) -> Vec<String> {
     all.into_iter().filter(|(_, is_on)| *is_on).map(|(name, _)| name.into()).collect()
 }
 
-fn cluster_info(status: ClusterStatus) -> ClusterInfo {
+fn cluster_info(status: ClusterStatus, pending_join: Option<String>) -> ClusterInfo {
     let state = match status.membership {
         Membership::Alone => "alone",
         Membership::Member => "member",
@@ -249,6 +249,6 @@ fn cluster_info(status: ClusterStatus) -> ClusterInfo {
         has_quorum: status.leader.is_some(),
         voters: status.voters.len() as u32,
         learners: status.learners.len() as u32,
-        reason: status.reason.unwrap_or_default(),
+        reason: status.reason.or(pending_join).unwrap_or_default(),
     }
 }

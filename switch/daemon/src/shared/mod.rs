@@ -67,6 +67,8 @@ pub struct Daemon {
     /// The reason why this node's tunnels carry no traffic, if the node is behind a NAT and its probes fail. See
     /// [`nat`](crate::diagnostics::doctor::nat).
     pub nat_problem: Mutex<Option<String>>,
+    /// The reason why the cluster of `--cluster-store` has refused this node, if it has.
+    pub join_refusal: Mutex<Option<String>>,
     pub keys: Keys,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
@@ -107,6 +109,7 @@ impl Daemon {
             cluster,
             started_at: Instant::now(),
             nat_problem: Mutex::default(),
+            join_refusal: Mutex::default(),
             keys: Keys::default(),
             port_problems: PortProblems::default(),
             published: Arc::default(),
@@ -158,6 +161,20 @@ impl Daemon {
              created with -o encrypted"
         );
         Err(error(ErrorKind::Conflict, message))
+    }
+
+    /// Returns an explanation if this node should join the cluster of `--cluster-store`, but is not a member.
+    pub fn pending_join(&self) -> Option<String> {
+        self.config.cluster_store.as_ref().filter(|_| self.cluster.node().is_none())?;
+        Some(match &*lock(&self.join_refusal) {
+            Some(refusal) => format!(
+                "this node could not join the cluster of --cluster-store: {refusal}; then run `vswitchctl cluster join`, or \
+                 restart vswitchd"
+            ),
+            None => "this node has not joined the cluster of --cluster-store yet: try again later, and see `vswitchctl info`; \
+                     on the first node, run `vswitchctl cluster init`"
+                .into(),
+        })
     }
 
     pub fn state(&self) -> Arc<State> {
