@@ -318,7 +318,16 @@ fn a_removed_node_that_returns_is_fenced() {
 
     let leave = cluster.labs[2].ctl(&["cluster", "leave", "--force"]);
     assert_eq!(leave.code, 0, "{leave:?}");
+    let wait_for_doctor = |index: usize, reason: &str| {
+        let is_reported = |line: &str| line.contains("node host2: container c2: ") && line.contains(reason);
+        let doctor = || cluster.labs[index].ctl(&["doctor"]);
+        wait_until("doctor reports c2", doctor, |shown| {
+            shown.code == 1 && shown.stdout.lines().any(is_reported)
+        });
+    };
+    wait_for_doctor(2, "this node is not a cluster member");
     cluster.join(2);
+    wait_for_doctor(0, &addresses[2]);
     // The address belongs to another container now. Once that container is removed, the original one can have it again.
     cluster.labs[0].ok(&["rm", "-f", "successor"]);
     cluster.labs[2].ok(&["network", "disconnect", "net", "c2"]);

@@ -20,7 +20,7 @@ use crate::control::Control;
 use crate::host::underlay_probe::Underlay;
 use crate::host::{Host, encryption};
 use crate::read::locations::Locations;
-use crate::read::{info, switch, vm};
+use crate::read::{info, switch, vm, waits};
 use crate::shared::{Daemon, error, random_bytes};
 use findings::{NodeProbes, from_probes};
 use vswitch_datapath::forward::DropReason;
@@ -186,6 +186,9 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
             let mistakes = vm::mistakes(daemon, daemon.snapshot().view());
             faults.extend(mistakes.into_iter().map(|line| (Severity::Warning, line)));
             faults.extend(recent_drops(daemon));
+            let mut blocked = waits::faults(daemon);
+            blocked.retain(|(_, line)| !faults.iter().any(|(_, known)| known == line));
+            faults.extend(blocked);
             faults
         })
         .await;

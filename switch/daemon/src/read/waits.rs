@@ -1,13 +1,13 @@
-//! Shows [pending actions](crate::shared::waits) in `ps`, `inspect` and `info`.
+//! Shows [pending actions](crate::shared::waits) in `ps`, `inspect`, `info` and `doctor`.
 
 use std::collections::BTreeMap;
 
-use vswitch_proto::api::{Container, ContainerSummary, Waiting};
+use vswitch_proto::api::{Container, ContainerSummary, Severity, Waiting};
 use vswitch_proto::id::ContainerId;
 
 use crate::shared::Daemon;
-use crate::shared::waits::{Shown, Waits};
-use vswitch_state::State;
+use crate::shared::waits::{Shown, Waits, Wanted};
+use vswitch_state::{Phase, State};
 
 /// Maximum number of pending actions listed in `info`. The rest are only counted.
 const LISTED_MAX: usize = 100;
@@ -69,6 +69,44 @@ pub fn listed(daemon: &Daemon, state: &State) -> (u32, Vec<Waiting>) {
         }
     });
     (count, listed.collect())
+}
+
+/// Returns a line for each running container that lacks an overlay interface, for a missing cluster membership, and for each other
+/// blocked action.
+pub fn faults(daemon: &Daemon) -> Vec<(Severity, String)> {
+    let seen = daemon.snapshot();
+    let blocked: Vec<Shown> = with_reason(&daemon.waits).collect();
+    let mut faults: Vec<_> =
+        daemon.pending_join().map(|reason| (Severity::Error, reason)).into_iter().collect();
+    for endpoint in seen.view().unleased_endpoints() {
+        let running = seen.local.container(&endpoint.container).filter(|found| found.phase == Phase::Running);
+        let Some(container) = running else { continue };
+        let refused = blocked.iter().find(|shown| shown.wanted == Wanted::Lease(container.id, endpoint.id));
+        let reason = match (refused, seen.node) {
+            (Some(refused), _) => refused.reason.as_str(),
+            (None, Some(_)) => {
+                "the container has no interface in its overlay network until the cluster grants its address"
+            }
+            (None, None) => {
+                "the container has no interface in its overlay network, because this node is not a cluster member"
+            }
+        };
+        let remedy = "if this persists, disconnect the container from that network, and connect it again for a new address";
+        faults.push((Severity::Error, format!("container {}: {reason}; {remedy}", container.name)));
+    }
+    for Shown { wanted, reason, .. } in blocked {
+        let container = wanted.container().and_then(|id| seen.local.container(&id));
+        match (wanted, container) {
+            // These are reported above, or as ports that are down.
+            (Wanted::Lease(..) | Wanted::Interface(..), _) => {}
+            (_, Some(container)) => faults.push((
+                Severity::Warning,
+                format!("container {} is waiting for its {wanted}: {reason}", container.name),
+            )),
+            (_, None) => faults.push((Severity::Warning, reason)),
+        }
+    }
+    faults
 }
 
 /// Lists the actions that are blocked, omitting those that are merely scheduled for later.
