@@ -2,8 +2,8 @@
 //! network, by `node ls` and by `cluster health`.
 
 use anyhow::ensure;
-use vswitch_proto::api::{ClusterHealth, Problem, ProblemArea};
-use vswitch_tests::cluster::daemon;
+use vswitch_proto::api::{ClusterHealth, Node, NodeState, Problem, ProblemArea};
+use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Lab};
 
@@ -120,4 +120,42 @@ fn a_host_without_the_device_for_interfaces_is_told() {
     wait_for_problem(one, &["node host1: cannot create container interfaces", "/dev/net/tun"]);
     two.sh("umount /dev/net");
     wait_for_no_problem(one);
+}
+
+/// Replaces the firewall rules for packets that arrive at a host.
+fn filter_input(lab: &Lab, rules: &str) {
+    let table = format!("table inet wall {{ chain in {{ type filter hook input priority 0; {rules} }}; }}");
+    lab.sh(&format!("nft 'add table inet wall; delete table inet wall; {table}'"));
+}
+
+/// Waits until `cluster health` on a node that is cut off reports `text`, and checks that it does not suggest a recovery.
+fn wait_for_cause(lab: &Lab, text: &str) {
+    let shown = wait_until(text, || lab.ctl(&["cluster", "health"]), |shown| shown.stdout.contains(text));
+    assert!(shown.code == 5 && !shown.stdout.contains("recover"), "{shown:?}");
+}
+
+#[test]
+fn a_follower_that_can_only_send_is_down_and_the_cause_is_named() {
+    let mut cluster = Cluster::joined(3);
+    let index = (cluster.leader(0) + 1) % 3;
+    let (follower, other) = (&cluster.labs[index], &cluster.labs[(index + 1) % 3]);
+    let (name, old) = (format!("host{index}"), address(index));
+    let silent =
+        format!("node {name} does not answer at {old}:7946, although it is running and connects from ");
+
+    filter_input(follower, "tcp dport 7946 drop;");
+    wait_for_problem(other, &[&silent, "open TCP port 7946"]);
+    wait_for_cause(follower, &format!("the leader gets no answer from this node at {old}:7946"));
+    // The follower has requested votes and reads all along, which must not count as answers.
+    let nodes: Vec<Node> = other.http("GET", "/v1/nodes", "").parsed();
+    assert_ne!(nodes.iter().find(|node| node.name.as_str() == name).unwrap().state, NodeState::Ready);
+    filter_input(follower, "");
+    wait_for_no_problem(other);
+
+    follower.sh(&format!("ip address del {old}/24 dev u0; ip address add 10.8.0.33/24 dev u0"));
+    wait_for_cause(follower, &format!("this host does not have its cluster address {old}"));
+    wait_for_problem(other, &[&silent, "restart its vswitchd with `--listen 10.8.0.33`"]);
+    cluster.labs[index].term();
+    cluster.labs[index].start_with(&["--listen=10.8.0.33", &format!("--node-name={name}")]);
+    wait_for_no_problem(&cluster.labs[index]);
 }

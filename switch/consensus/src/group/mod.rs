@@ -305,7 +305,8 @@ impl<M: StateMachine> Group<M> {
             }
             _ => {}
         }
-        if is_member {
+        // A node sends these requests even if it receives nothing, so they do not show that it can be reached.
+        if is_member && !matches!(message.body, Body::Vote { .. } | Body::ReadIndex { .. }) {
             self.peers.note_heard(sender.node, now);
         }
         if !self.refuses_vote(&message) {

@@ -70,8 +70,10 @@ impl Member {
 
     fn misses_nodes(&self) -> bool {
         let status = self.view().status;
-        let is_lacking = || status.peers.iter().any(|peer| !peer.is_reachable);
-        status.is_muted || status.leader.is_none() || (self.is_leader() && is_lacking())
+        // A learner holds no elections, so it keeps a silent leader.
+        let is_needed = |node| self.is_leader() || status.leader == Some(node);
+        let is_lacking = status.peers.iter().any(|peer| !peer.is_reachable && is_needed(peer.node));
+        status.is_muted || status.leader.is_none() || is_lacking
     }
 
     async fn ask_for_addresses(self: &Arc<Member>) {

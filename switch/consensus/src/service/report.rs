@@ -5,6 +5,7 @@
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
@@ -15,6 +16,7 @@ use vswitch_proto::api::{
     ClusterHash, ClusterHealth, ClusterLevels, ClusterStatus, Membership, Node, NodeHash, NodeLevels,
     NodeState, Problem, ProblemArea, Severity, SnapshotSummary,
 };
+use vswitch_proto::command::Role;
 use vswitch_proto::id::{Name, NodeId};
 use vswitch_proto::stored::Leveled as _;
 use vswitch_state::shared::Shared;
@@ -179,14 +181,81 @@ fn alone() -> ClusterStatus {
 
 impl Member {
     /// Queries the leader for the replication progress of all nodes. Returns `None` if no leader is reachable.
-    async fn ask_progress(&self) -> Option<Progress> {
+    async fn ask_progress(self: &Arc<Member>) -> Option<Progress> {
         if let Some(progress) = self.progress() {
             return Some(progress);
         }
-        let Response::Progress(progress) = self.ask_leader(Request::Progress, CALL_TIMEOUT).await? else {
-            return None;
-        };
-        Some(progress)
+        let begin = Instant::now();
+        if let Some(Response::Progress(progress)) = self.ask_leader(Request::Progress, CALL_TIMEOUT).await {
+            return Some(progress);
+        }
+        // There may be a leader that this node does not know, because the leader cannot reach this node.
+        let timeout = REPORT_TIMEOUT.min(CALL_TIMEOUT.saturating_sub(begin.elapsed()));
+        let mut asked = JoinSet::new();
+        for voter in self.state().voters().map(|node| node.id).filter(|id| *id != self.node) {
+            let member = self.clone();
+            asked.spawn(async move { member.call(voter, Request::Progress, timeout).await });
+        }
+        while let Some(answer) = asked.join_next().await {
+            if let Ok(Ok(Response::Progress(progress))) = answer {
+                return Some(progress);
+            }
+        }
+        None
+    }
+
+    fn connects_from(&self, node: NodeId) -> Option<IpAddr> {
+        self.transport()?.connects_from(node)
+    }
+
+    /// Returns the advice for a missing quorum. A recovery discards the other nodes, so it is suggested only if no other cause is
+    /// known.
+    fn quorum_advice(
+        &self,
+        nodes: &[Node],
+        reports: &BTreeMap<NodeId, NodeReport>,
+        is_clock: bool,
+    ) -> &'static str {
+        let is_running =
+            |node: &&Node| reports.contains_key(&node.id) || self.connects_from(node.id).is_some();
+        let voters = || nodes.iter().filter(|node| node.role == Role::Voter);
+        let lacks_address =
+            self.config.problems.list().iter().any(|problem| problem.area == ProblemArea::Cluster);
+        if lacks_address || self.transport().is_none() {
+            "this node cannot take part: fix its problems, which are described below"
+        } else if is_clock {
+            "nodes reject each other's certificates: correct the clocks as described below"
+        } else if voters().filter(is_running).count() > voters().count() / 2 {
+            "no leader reaches this node, although enough voters are running: check the nodes' addresses, and that their TCP \
+             port is open"
+        } else {
+            "too few respond: check this host's network connection, and bring the missing nodes back online; only if they \
+             are permanently lost, run `vswitchctl cluster recover --force-new-cluster`"
+        }
+    }
+
+    /// Returns a message if the leader, or this node in its absence, cannot reach `node`. `has_report` is whether `node` has just
+    /// answered this node.
+    fn unreachable(&self, node: &Node, has_report: bool) -> Option<String> {
+        let Node { name, address, .. } = node;
+        let port = address.port();
+        match (node.state, self.connects_from(node.id).filter(|_| !has_report)) {
+            (NodeState::Ready, _) | (NodeState::Unknown, None) => None,
+            (_, Some(source)) => {
+                let moved = (source != address.ip())
+                    .then(|| format!("if its address has changed, restart its vswitchd with `--listen {source}`; otherwise "));
+                Some(format!(
+                    "node {name}{IS_SILENT} at {address}, although it is running and connects from {source}: {}open TCP port \
+                     {port} in the firewalls on and in front of that host",
+                    moved.unwrap_or_default()
+                ))
+            }
+            (NodeState::Down, None) if node.is_self => Some(format!(
+                "the leader gets no answer from this node at {address}: open TCP port {port} in the firewalls on and in front of \
+                 this host or, if its address has changed, restart vswitchd with `--listen`"
+            )),
+            (NodeState::Down, None) => Some(silent(name)),
+        }
     }
 
     fn list(&self, progress: Option<&Progress>) -> Vec<Node> {
@@ -269,8 +338,9 @@ impl ClusterHandle {
     pub async fn health(&self) -> Result<ClusterHealth, ClusterError> {
         let member = self.member()?;
         let (read, mut progress) = tokio::join!(member.read_within(READ_TIMEOUT), member.ask_progress());
-        if read.is_ok() && progress.is_none() {
-            // Query again: there was no leader at first, but one may have been elected during the linearizable read.
+        let mut known = progress.iter().flat_map(|progress| &progress.nodes);
+        if read.is_ok() && !known.any(|known| known.node == member.node && known.is_reachable) {
+            // Query again: no leader reached this node at first, but one has done so during the linearizable read.
             progress = member.ask_progress().await;
         }
         let view = member.view();
@@ -298,11 +368,15 @@ impl ClusterHandle {
             warnings: Vec::new(),
         };
         let clocks = member.clock_problems(&reports);
-        if let Err(error) = read {
-            health.problems.push(with_remedy(&error, !clocks.is_empty()));
-        }
+        health.problems.extend(read.err().map(|error| match error {
+            ClusterError::NoQuorum { voters, needed, .. } => {
+                let advice = member.quorum_advice(&health.nodes, &reports, !clocks.is_empty());
+                format!("no quorum: {needed} of {voters} voters must agree, but {advice}")
+            }
+            other => other.to_string(),
+        }));
         health.problems.extend(clocks);
-        health.problems.extend(problems(&member, &view, &health));
+        health.problems.extend(problems(&member, &view, &health, &reports));
         health.warnings.extend(other_versions(&member.config.version, &health.nodes));
         health.warnings.extend(upgrade_left(&view.state));
         report_nodes(&mut health);
@@ -338,28 +412,17 @@ fn micros(duration: Duration) -> u64 {
     duration.as_micros() as u64
 }
 
-/// Formats an error as a problem message with a remedy. If a wrong clock is the cause, the message does not suggest a recovery:
-/// recovery discards the other nodes, whereas correcting the clocks brings them back.
-fn with_remedy(error: &ClusterError, is_clock: bool) -> String {
-    match error {
-        ClusterError::NoQuorum { voters, needed, .. } if is_clock => format!(
-            "no quorum: {needed} of {voters} voters must agree, but nodes reject each other's certificates: correct the \
-             clocks as described below"
-        ),
-        ClusterError::NoQuorum { voters, needed, .. } => format!(
-            "no quorum: {needed} of {voters} voters must agree: bring the missing nodes back online or, if they are \
-             permanently lost, run `vswitchctl cluster recover --force-new-cluster`"
-        ),
-        other => other.to_string(),
-    }
-}
-
-fn problems(member: &Member, view: &View, health: &ClusterHealth) -> Vec<String> {
+fn problems(
+    member: &Member,
+    view: &View,
+    health: &ClusterHealth,
+    reports: &BTreeMap<NodeId, NodeReport>,
+) -> Vec<String> {
     // A node that is down because of a wrong clock is reported separately.
     let clocks = member.clocks.recent();
-    let down =
-        health.nodes.iter().filter(|node| node.state == NodeState::Down && !clocks.contains_key(&node.id));
-    let mut problems: Vec<String> = down.map(|node| silent(&node.name)).collect();
+    let nodes = health.nodes.iter().filter(|node| !clocks.contains_key(&node.id));
+    let unreachable = |node: &Node| member.unreachable(node, reports.contains_key(&node.id));
+    let mut problems: Vec<String> = nodes.filter_map(unreachable).collect();
     let is_rotating = view.state.authorities().is_some_and(|authorities| !authorities.former.is_empty());
     if is_rotating {
         let behind = view.state.behind_authority().filter_map(|id| view.state.node(id));
@@ -464,7 +527,12 @@ impl Member {
         let mut nodes = self.list(progress.as_ref());
         let mut reports = BTreeMap::from([(self.node, self.report())]);
         let mut asked = JoinSet::new();
-        for node in nodes.iter().filter(|node| !node.is_self && node.state == NodeState::Ready) {
+        let may_answer = |node: &Node| {
+            node.state == NodeState::Ready
+                || (node.state == NodeState::Unknown && node.role == Role::Voter)
+                || self.connects_from(node.id).is_some()
+        };
+        for node in nodes.iter().filter(|node| !node.is_self && may_answer(node)) {
             let member = self.clone();
             let id = node.id;
             asked.spawn(async move { (id, member.call(id, Request::NodeReport, REPORT_TIMEOUT).await) });

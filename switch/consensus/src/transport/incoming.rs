@@ -11,7 +11,7 @@ use std::time::Duration;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
-use tokio::time::{MissedTickBehavior, interval, sleep, timeout};
+use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
 use tokio_rustls::TlsAcceptor;
 use tokio_rustls::server::TlsStream;
 use vswitch_proto::id::NodeId;
@@ -119,7 +119,8 @@ async fn connection<S: Handler>(
                 let open = introduced
                     .incarnation
                     .map(|incarnation| OpenConnection::new(&transport, node, &incarnation));
-                node_connection(&transport, stream, ConnectedNode { sender, open, version }, renewals).await
+                let peer = ConnectedNode { sender, source: from.ip().to_canonical(), open, version };
+                node_connection(&transport, stream, peer, renewals).await
             }
             Caller::Joiner(channel) => {
                 let outcome = joiner_connection(&transport, stream, from, channel).await;
@@ -276,6 +277,7 @@ async fn joiner_connection<S: Handler>(
 
 struct ConnectedNode<S: Handler> {
     sender: Sender,
+    source: IpAddr,
     open: Option<OpenConnection<S>>,
     /// Version and supported protocol levels of the peer.
     version: Hello,
@@ -338,6 +340,7 @@ async fn read<S: Handler>(
             return std::future::pending().await;
         }
         transport.counters.received.fetch_add(1, Ordering::Relaxed);
+        lock(&transport.last_frames).insert(node, (peer.source, Instant::now()));
         match decode(&bytes).ok_or(ConnectionFailure::Malformed)? {
             ClientFrame::Alive => {}
             ClientFrame::Group(bytes) => {

@@ -24,13 +24,14 @@
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::net::TcpListener;
 use tokio::sync::{mpsc, oneshot, watch};
+use tokio::time::Instant;
 use vswitch_proto::command::NodeStart;
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Body, Message};
@@ -164,6 +165,8 @@ pub struct Transport<S> {
     renewals: watch::Sender<()>,
     book: Mutex<AddressBook>,
     peers: Mutex<HashMap<NodeId, PeerQueues>>,
+    /// Source address and time of the last frame on an incoming connection from each node.
+    last_frames: Mutex<HashMap<NodeId, (IpAddr, Instant)>>,
     counters: Counters,
     log_throttle: LogThrottle,
     /// Channel that is closed when all tasks must stop.
@@ -240,6 +243,7 @@ impl<S: Handler> Transport<S> {
             renewals: watch::Sender::new(()),
             book: Mutex::default(),
             peers: Mutex::default(),
+            last_frames: Mutex::default(),
             counters: Counters::default(),
             log_throttle: LogThrottle::default(),
             stop,
@@ -315,6 +319,7 @@ impl<S: Handler> Transport<S> {
     /// Closes the connections to removed nodes.
     pub fn forget(&self, is_gone: impl Fn(NodeId) -> bool) {
         lock(&self.peers).retain(|node, _| !is_gone(*node));
+        lock(&self.last_frames).retain(|node, _| !is_gone(*node));
         self.book().forget(&is_gone);
         lock(&self.incarnations).forget(is_gone);
     }
@@ -341,6 +346,12 @@ impl<S: Handler> Transport<S> {
 
     pub fn address(&self, node: NodeId) -> Option<SocketAddr> {
         self.addresses(node).first().copied()
+    }
+
+    /// Returns the source address of a live incoming connection from `node`, if there is one.
+    pub fn connects_from(&self, node: NodeId) -> Option<IpAddr> {
+        let (source, at) = *lock(&self.last_frames).get(&node)?;
+        (at.elapsed() < ALIVE_INTERVAL + ALIVE_INTERVAL / 4).then_some(source)
     }
 
     pub fn counters(&self) -> &Counters {

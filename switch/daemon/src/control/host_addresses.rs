@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use tokio_stream::StreamExt;
-use vswitch_proto::api::{Error, ErrorKind};
+use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
 
 use super::Control;
 use super::reconcile::follow_cluster;
@@ -77,10 +77,15 @@ pub fn await_address(daemon: &Arc<Daemon>) {
     daemon.wait_for(Wanted::Address, &reason, Pauses::USUAL, Arc::clone(daemon), again);
 }
 
+/// Returns a message if the host lacks this node's cluster address, and reports it as a problem if other nodes need the address.
 fn without_address(daemon: &Daemon) -> Option<String> {
-    missing_address(daemon).map(|address| {
+    let message = missing_address(daemon).map(|address| {
         format!("this host does not have its cluster address {address} yet; if the address has changed, start vswitchd with --listen")
-    })
+    });
+    let has_peers = daemon.cluster.state().nodes().nth(1).is_some();
+    let problem = message.clone().filter(|_| has_peers).map(|message| (Severity::Error, message));
+    daemon.problems.set(ProblemArea::Cluster, problem);
+    message
 }
 
 fn host_addresses(found: Addresses, daemon: &Daemon) -> Surroundings {
