@@ -12,6 +12,7 @@ use vswitch_proto::peer::Message;
 
 use super::cluster_thread::{Input, Proposed};
 use super::member::Member;
+use super::{CLOCK_IS_WRONG, IS_SILENT};
 use crate::group::{NotProposed, RaftRole, Sender};
 use crate::identity::PublicKey;
 use crate::incarnations::LogPosition;
@@ -21,7 +22,7 @@ use crate::token::TokenSecret;
 use crate::transport::wire::{
     Applicant, Denied, Join, Joined, NodeProgress, Progress, Refusal, Request, RequestStamp, Response,
 };
-use crate::transport::{Caller, Handler, LinkError};
+use crate::transport::{Caller, Handler, LinkError, OutOfTime};
 use vswitch_state::shared::{Membership, SharedApplied};
 
 /// Maximum time that a request for a digest of the cluster state waits for this node to apply the required log entries.
@@ -76,7 +77,12 @@ impl Handler for Member {
                     Err(refused) => refused,
                 }
             }
-            (Caller::Joiner(_), _) | (Caller::Prober, _) => Response::Denied(Denied::NoCertificate),
+            (Caller::Renewer { node, certificate }, Request::Renew { public_key }) => {
+                self.renew_expired(node, certificate, &public_key).await
+            }
+            (Caller::Joiner(_) | Caller::Prober | Caller::Renewer { .. }, _) => {
+                Response::Denied(Denied::NoCertificate)
+            }
             (Caller::Node(node), request) => self.answer_node(node, request).await,
         }
     }
@@ -97,8 +103,21 @@ impl Handler for Member {
     fn not_connected(&self, node: NodeId, error: &LinkError) {
         // Record only certificate validity errors. Any other error leaves a recorded clock problem in place, because the
         // connection can break before the TLS alert arrives.
-        if matches!(error, LinkError::OutOfTime { .. } | LinkError::FoundOutOfTime(_)) {
-            self.clocks.note(node, error.to_string().into());
+        match error {
+            // Both clocks agree that this node's certificate has expired.
+            LinkError::FoundOutOfTime(_) if self.has_expired() => {}
+            LinkError::OutOfTime { when: when @ OutOfTime::Expired(_), .. } if !self.is_voter(node) => {
+                let reason = format!(
+                    "{IS_SILENT}, because its certificate is {when}: if this host's clock is right, the node renews the \
+                     certificate through a voter; if this persists, upgrade its vswitchd, and run `vswitchctl cluster health` \
+                     on it"
+                );
+                self.clocks.note(node, reason.into());
+            }
+            LinkError::OutOfTime { .. } | LinkError::FoundOutOfTime(_) => {
+                self.clocks.note(node, format!("{CLOCK_IS_WRONG}: {error}").into());
+            }
+            _ => {}
         }
     }
 }

@@ -140,8 +140,10 @@ impl Member {
         } else {
             self.ask_leader(Request::Renew { public_key }, CALL_TIMEOUT).await
         };
-        // Any other response is a temporary failure. At least a week remains for retries.
-        let Some(Response::Renewed { issued, authority }) = response else { return Ok(()) };
+        // Any other response is a temporary failure. Unless the certificate has expired, at least a week remains for retries.
+        let Some(Response::Renewed { issued, authority }) = response else {
+            return if self.has_expired() { self.replace_expired(key, public_key).await } else { Ok(()) };
+        };
         let Some(authorities) = state.authorities().filter(|authorities| authorities.current == authority)
         else {
             return Ok(());
@@ -172,7 +174,7 @@ impl Member {
         transport.set_proof(proof.unwrap_or_default());
     }
 
-    fn adopt_identity(&self, identity: Identity) -> Result<(), ClusterError> {
+    pub(super) fn adopt_identity(&self, identity: Identity) -> Result<(), ClusterError> {
         let identity = Arc::new(identity);
         let credentials = Credentials::new(identity.clone(), &self.config.clock)?;
         identity.save(&self.config.dir)?;

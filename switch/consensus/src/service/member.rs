@@ -50,6 +50,8 @@ pub(super) struct Member {
     pub(super) refusals: Refusals,
     pub(super) duplicates: DuplicateNodes,
     pub(super) clocks: ClockProblems,
+    /// Reason why the last attempt to renew this node's expired certificate failed.
+    pub(super) renewal_problem: Mutex<Option<String>>,
     /// Whether this node has learned that it was removed from the cluster. Its copy of the cluster state may never show the
     /// removal, because the leader stops replicating to a removed node.
     pub(super) is_removed: AtomicBool,
@@ -110,6 +112,7 @@ impl Member {
             refusals: Refusals::default(),
             duplicates: DuplicateNodes::default(),
             clocks: ClockProblems::default(),
+            renewal_problem: Mutex::default(),
             is_removed: AtomicBool::new(false),
             transport,
             identity: Mutex::new(Arc::new(identity)),

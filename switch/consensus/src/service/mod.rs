@@ -17,7 +17,7 @@
 //! files are left over from a failed attempt.
 //!
 //! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
-//! `authority`, `refusals`, `duplicate_nodes`, `discovery`, `address`, `lifecycle`, `report`, `snapshot`.
+//! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `address`, `lifecycle`, `report`, `snapshot`.
 #![forbid(unsafe_code)]
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -55,6 +55,7 @@ mod commit_times;
 mod discovery;
 mod duplicate_nodes;
 mod error;
+mod expired;
 mod lifecycle;
 mod maintenance;
 mod manage;

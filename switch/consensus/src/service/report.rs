@@ -221,7 +221,7 @@ impl Member {
         let voters = || nodes.iter().filter(|node| node.role == Role::Voter);
         let lacks_address =
             self.config.problems.list().iter().any(|problem| problem.area == ProblemArea::Cluster);
-        if lacks_address || self.transport().is_none() {
+        if lacks_address || self.transport().is_none() || self.has_expired() {
             "this node cannot take part: fix its problems, which are described below"
         } else if is_clock {
             "nodes reject each other's certificates: correct the clocks as described below"
@@ -312,14 +312,14 @@ impl Member {
 }
 
 /// Nodes that are unreachable because a certificate appears expired or not yet valid according to their clock or this node's
-/// clock. Each entry holds the reason and the time of the last connection attempt.
+/// clock. Each entry holds the text that follows the node's name in the message, and the time of the last connection attempt.
 #[derive(Default)]
 pub(super) struct ClockProblems(Mutex<BTreeMap<NodeId, (Arc<str>, Instant)>>);
 
 impl ClockProblems {
     pub(super) fn note(&self, node: NodeId, reason: Arc<str>) {
         if lock(&self.0).insert(node, (reason.clone(), Instant::now())).is_none() {
-            tracing::error!(node = node.0, "{reason}");
+            tracing::error!("node {}{reason}", node.0);
         }
     }
 
@@ -560,10 +560,19 @@ impl Member {
         let mut problems = Vec::new();
         let from = issued.issued_at_ms.saturating_sub(SLACK_MS);
         let until = issued.expires_at_ms;
-        if !(from..until).contains(&now_ms) {
+        if let Some(reason) = lock(&self.renewal_problem).as_ref().filter(|_| now_ms >= until) {
+            problems.push(format!(
+                "this node's certificate expired at {} and cannot be renewed: {reason}; this host's clock shows {}; if that is \
+                 right and the problem persists, run `vswitchctl node rm --force {}` on a voter and `vswitchctl cluster leave \
+                 --force` on this node, then join it again",
+                utc(until / 1000),
+                utc(now_ms / 1000),
+                name(&self.node)
+            ));
+        } else if !(from..until).contains(&now_ms) {
             problems.push(format!(
                 "this host's clock shows {}, but this node's certificate is valid from {} until {}: correct the clock; if \
-                 the clock is right, the certificate is renewed automatically (a learner must reach the leader first)",
+                 the clock is right, the certificate is renewed automatically",
                 utc(now_ms / 1000),
                 utc(from / 1000),
                 utc(until / 1000)
@@ -571,7 +580,7 @@ impl Member {
         }
         for (node, reason) in self.clocks.recent() {
             problems.push(format!(
-                "node {}{CLOCK_IS_WRONG}: {reason}; this host's clock shows {}",
+                "node {}{reason}; this host's clock shows {}",
                 name(&node),
                 utc(now_ms / 1000)
             ));

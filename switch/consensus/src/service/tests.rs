@@ -15,6 +15,7 @@ use crate::transport::wire::{Denied, Refusal, Request};
 mod clocks;
 mod duplicate_nodes;
 mod eavesdropper;
+mod expired;
 mod learner;
 mod moves;
 mod rotation;

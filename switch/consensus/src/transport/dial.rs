@@ -18,7 +18,7 @@ use vswitch_proto::id::NodeId;
 use vswitch_proto::stored::Levels;
 
 use super::frame::{self, FrameError};
-use super::tls::{Clock, Credentials, CredentialsError, channel, joiner};
+use super::tls::{Clock, Credentials, CredentialsError, RENEWAL, channel, joiner};
 use super::wire::{
     Applicant, ClientFrame, FRAME_BYTES_MAX, HELLO_BYTES_MAX, Hello, Introduction, JOIN_BYTES_MAX,
     PROVED_JOINS, Refusal, Request, Response, ServerFrame, Verdict, decode, encode,
@@ -134,11 +134,47 @@ pub(super) async fn connect_to_node(
     credentials: &Credentials,
     introduction: Introduction,
 ) -> Result<Link, LinkError> {
-    let name = ServerName::try_from(dns_name(credentials.identity.cluster, node));
-    let name = name.expect("made of letters, digits and dots");
+    let name = server_name(credentials, node);
     let (stream, peer) = connect(address, name, credentials.client.clone(), &introduction).await?;
     let incarnation = peer.incarnation.ok_or(LinkError::Malformed(address))?;
     Ok(Link { stream, levels: peer.levels, incarnation, address })
+}
+
+fn server_name(credentials: &Credentials, node: NodeId) -> ServerName<'static> {
+    ServerName::try_from(dns_name(credentials.identity.cluster, node))
+        .expect("made of letters, digits and dots")
+}
+
+/// Sends one request to the node at `address` on a renewal connection; see [`tls`](super::tls).
+pub(super) async fn call_for_renewal(
+    address: SocketAddr,
+    node: NodeId,
+    credentials: &Credentials,
+    introduction: &Introduction,
+    request: Request,
+) -> Result<Response, LinkError> {
+    let mut config = ClientConfig::clone(&credentials.client);
+    config.alpn_protocols = vec![RENEWAL.to_vec()];
+    let (mut stream, _) =
+        connect(address, server_name(credentials, node), Arc::new(config), introduction).await?;
+    call_once(&mut stream, address, request).await
+}
+
+/// Sends the only request of a connection, and returns the response.
+async fn call_once(
+    stream: &mut TlsStream<TcpStream>,
+    address: SocketAddr,
+    request: Request,
+) -> Result<Response, LinkError> {
+    let broken = |source| LinkError::Broken { address, source };
+    frame::write(stream, &encode(&ClientFrame::Call { id: 0, request })).await.map_err(broken)?;
+    frame::flush(stream).await.map_err(broken)?;
+    let answer = frame::read(stream, FRAME_BYTES_MAX, JOIN_TIMEOUT).await.map_err(broken)?;
+    match decode(&answer) {
+        Some(ServerFrame::Answer { id: 0, response }) => Ok(response),
+        Some(ServerFrame::Refused(refusal)) => Err(LinkError::Refused { address, refusal }),
+        _ => Err(LinkError::Malformed(address)),
+    }
 }
 
 struct PeerInfo {
@@ -165,22 +201,14 @@ pub async fn join(
         .map_err(|error| LinkError::Tls { address, source: std::io::Error::other(error) })?;
     let proof = token.secret.prove(Side::Joiner, &channel, &applicant);
     let request = Request::ProveJoin { applicant: Box::new(applicant), proof };
-    let broken = |source| LinkError::Broken { address, source };
-    frame::write(&mut stream, &encode(&ClientFrame::Call { id: 0, request })).await.map_err(broken)?;
-    frame::flush(&mut stream).await.map_err(broken)?;
-    let answer = frame::read(&mut stream, FRAME_BYTES_MAX, JOIN_TIMEOUT).await.map_err(broken)?;
-    match decode(&answer) {
-        Some(ServerFrame::Answer { id: 0, response: Response::Admitted { joined, proof } })
+    match call_once(&mut stream, address, request).await? {
+        Response::Admitted { joined, proof }
             if token.secret.is_proved(Side::Cluster, &proof, &channel, &*joined) =>
         {
             Ok(Response::Joined(joined))
         }
-        Some(ServerFrame::Answer { id: 0, response: Response::Admitted { .. } | Response::Joined(_) }) => {
-            Err(LinkError::Unproved(address))
-        }
-        Some(ServerFrame::Answer { id: 0, response }) => Ok(response),
-        Some(ServerFrame::Refused(refusal)) => Err(LinkError::Refused { address, refusal }),
-        _ => Err(LinkError::Malformed(address)),
+        Response::Admitted { .. } | Response::Joined(_) => Err(LinkError::Unproved(address)),
+        response => Ok(response),
     }
 }
 

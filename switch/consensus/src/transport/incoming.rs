@@ -8,11 +8,12 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::{Semaphore, mpsc, watch};
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep, timeout};
-use tokio_rustls::TlsAcceptor;
+use tokio_rustls::LazyConfigAcceptor;
 use tokio_rustls::server::TlsStream;
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::Message;
@@ -30,7 +31,7 @@ use super::{
     QUEUE_MAX, SILENCE_TIMEOUT, Transport,
 };
 use crate::group::Sender;
-use crate::identity::{Identity, node_of};
+use crate::identity::{Identity, digest, node_of};
 use crate::incarnations::Incarnation;
 use crate::join_proof::Channel;
 use crate::lock;
@@ -122,8 +123,8 @@ async fn connection<S: Handler>(
                 let peer = ConnectedNode { sender, source: from.ip().to_canonical(), open, version };
                 node_connection(&transport, stream, peer, renewals).await
             }
-            Caller::Joiner(channel) => {
-                let outcome = joiner_connection(&transport, stream, from, channel).await;
+            caller @ (Caller::Joiner(_) | Caller::Renewer { .. }) => {
+                let outcome = single_call(&transport, stream, from, caller).await;
                 drop(slot);
                 outcome
             }
@@ -164,8 +165,12 @@ async fn introduce<S: Handler>(
 ) -> Result<(TlsStream<TcpStream>, Identified, Hello), ConnectionFailure> {
     tcp.set_nodelay(true).map_err(FrameError::from)?;
     let credentials = transport.credentials();
-    let accepted = TlsAcceptor::from(credentials.server).accept(tcp).await;
-    let mut stream = accepted.map_err(|error| ConnectionFailure::Refused(error.to_string()))?;
+    let refused = |error: std::io::Error| ConnectionFailure::Refused(error.to_string());
+    let handshake = LazyConfigAcceptor::new(Acceptor::default(), tcp).await.map_err(refused)?;
+    let is_renewal =
+        handshake.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == tls::RENEWAL));
+    let config = if is_renewal { credentials.renewal_server } else { credentials.server };
+    let mut stream = handshake.into_stream(config).await.map_err(refused)?;
     let theirs = frame::read(&mut stream, HELLO_BYTES_MAX, HANDSHAKE_TIMEOUT).await?;
     let theirs = Hello::decode(&theirs).ok_or(ConnectionFailure::Malformed)?;
     let ours = Hello::own();
@@ -184,10 +189,13 @@ async fn introduce<S: Handler>(
     let channel =
         tls::channel(stream.get_ref().1).map_err(|error| ConnectionFailure::Refused(error.to_string()))?;
     let level = transport.handler.level();
-    let judged = if theirs.levels.include(level) {
-        judge(transport, &credentials.identity, node, channel, introduction).await
-    } else {
+    let judged = if !theirs.levels.include(level) {
         Err(below_level(&theirs, level))
+    } else if is_renewal {
+        let peer = node.zip(certificate.map(|der| digest(der)));
+        judge_renewer(transport, &credentials.identity, peer, &introduction)
+    } else {
+        judge(transport, &credentials.identity, node, channel, introduction).await
     };
     let verdict = match &judged {
         Ok(Identified { incarnation: Some(_), .. }) => Verdict::WelcomeBy(transport.incarnation),
@@ -244,29 +252,51 @@ async fn judge<S: Handler>(
     Ok(Identified { caller: Caller::Node(node), incarnation: Some(incarnation), has_key })
 }
 
+/// Decides whether to accept a renewal connection. `peer` is the node in the client's certificate, and the certificate's digest.
+/// The certificate may have expired, so nothing that the peer says about itself is recorded.
+fn judge_renewer<S: Handler>(
+    transport: &Transport<S>,
+    identity: &Identity,
+    peer: Option<(NodeId, [u8; 32])>,
+    introduction: &Introduction,
+) -> Result<Identified, Refusal> {
+    let (Some((node, certificate)), Introduction::Node(card)) = (peer, introduction) else {
+        return Err(Refusal::NoCertificate);
+    };
+    if card.recoveries != identity.recoveries {
+        return Err(Refusal::Superseded);
+    }
+    transport.handler.check_node(node)?;
+    Ok(Identified { caller: Caller::Renewer { node, certificate }, incarnation: None, has_key: false })
+}
+
 /// Closes a connection gracefully, so that all written data is delivered.
 async fn close(mut stream: TlsStream<TcpStream>) {
     _ = timeout(SILENCE_TIMEOUT, stream.shutdown()).await;
 }
 
-async fn joiner_connection<S: Handler>(
+/// Answers the one request that a peer without a valid certificate may send.
+async fn single_call<S: Handler>(
     transport: &Transport<S>,
     mut stream: TlsStream<TcpStream>,
     from: SocketAddr,
-    channel: Channel,
+    caller: Caller,
 ) -> Result<(), ConnectionFailure> {
     let bytes = frame::read(&mut stream, JOIN_BYTES_MAX, HANDSHAKE_TIMEOUT).await?;
     let Some(ClientFrame::Call { id, request }) = decode(&bytes) else {
         return Err(ConnectionFailure::Malformed);
     };
-    let response = match request {
-        Request::Join(_) | Request::ProveJoin { .. } => {
-            transport.handler.answer(Caller::Joiner(channel), request).await
-        }
+    let response = match (caller, &request) {
+        (Caller::Joiner(_), Request::Join(_) | Request::ProveJoin { .. })
+        | (Caller::Renewer { .. }, Request::Renew { .. }) => transport.handler.answer(caller, request).await,
         _ => Response::Denied(Denied::NoCertificate),
     };
     if let Response::Denied(denied) = &response {
-        tracing::warn!(%from, "rejected a join request: {denied}");
+        match caller {
+            // A rejected node repeats its request for as long as it runs.
+            Caller::Renewer { .. } => tracing::debug!(%from, "rejected a certificate renewal: {denied}"),
+            _ => tracing::warn!(%from, "rejected a join request: {denied}"),
+        }
         sleep(JOIN_DELAY).await;
     }
     frame::write(&mut stream, &encode(&ServerFrame::Answer { id, response })).await?;

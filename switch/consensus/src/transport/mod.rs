@@ -10,7 +10,8 @@
 //!
 //! # Authentication
 //! TLS verifies the peer's node ID and cluster. A removed node is rejected, with the reason, both when it connects and on every
-//! later frame. A host without a certificate may send only a join request, in a single frame of limited size. A peer must
+//! later frame. A host without a certificate may send only a join request, in a single frame of limited size. A node with an
+//! expired certificate may likewise send only a request for a new one. A peer must
 //! authenticate within [`HANDSHAKE_TIMEOUT`]. Until then, its connection counts against [`HANDSHAKES_MAX`] and against
 //! [`HANDSHAKES_PER_HOST_MAX`] for its IP address.
 //!
@@ -55,12 +56,12 @@ use super::join_proof::Channel;
 use crate::lock;
 use address_book::AddressBook;
 pub(super) use dial::utc;
-pub use dial::{LinkError, join};
+pub use dial::{LinkError, OutOfTime, join};
 use log_throttle::LogThrottle;
 use outgoing::OutgoingItem;
 pub use socket::listen;
 use tls::Credentials;
-use wire::{NodeIntroduction, Refusal, Request, Response};
+use wire::{Introduction, NodeIntroduction, Refusal, Request, Response};
 
 /// Time without any data after which a connection is considered dead.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
@@ -116,6 +117,11 @@ pub enum Caller {
     Joiner(Channel),
     /// A node that connected only to find out which instance (incarnation) of this node is running.
     Prober,
+    /// A node on a renewal connection, whose certificate may have expired. `certificate` is the digest of that certificate.
+    Renewer {
+        node: NodeId,
+        certificate: [u8; 32],
+    },
 }
 
 /// Counters of transport events since startup.
@@ -303,6 +309,27 @@ impl<S: Handler> Transport<S> {
             Ok(Err(_)) => Err(CallError::Stopped),
             Err(_) => Err(CallError::TimedOut(node)),
         }
+    }
+
+    /// Sends one request to `node` on a renewal connection, which works even if this node's certificate has expired. Returns the
+    /// first response or rejection, or else the last error. Returns `None` if the node has no known address.
+    pub async fn call_for_renewal(
+        &self,
+        node: NodeId,
+        request: Request,
+    ) -> Option<Result<Response, LinkError>> {
+        let (credentials, introduction) =
+            (self.credentials(), Introduction::Node(Box::new(self.introduction())));
+        let mut last = None;
+        for address in self.addresses(node).into_iter().chain(self.guesses(node)) {
+            last = Some(
+                dial::call_for_renewal(address, node, &credentials, &introduction, request.clone()).await,
+            );
+            if matches!(last, Some(Ok(_) | Err(LinkError::Refused { .. } | LinkError::Distrusted(_)))) {
+                break;
+            }
+        }
+        last
     }
 
     pub fn set_addresses(&self, addresses: HashMap<NodeId, SocketAddr>) {

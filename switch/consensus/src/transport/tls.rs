@@ -2,6 +2,9 @@
 //!
 //! A joining host has no certificate yet and may send only a join request. Its token contains the digest of the CA certificate,
 //! and it accepts only a server certificate that this CA has signed.
+//!
+//! A node whose certificate has expired can ask for a new one on a *renewal connection*, which it requests with the ALPN name
+//! [`RENEWAL`]. Only on such a connection does the server accept an expired certificate.
 #![forbid(unsafe_code)]
 
 use std::fmt;
@@ -12,17 +15,21 @@ use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, Server
 use rustls::client::{Resumption, verify_server_cert_signed_by_trust_anchor};
 use rustls::crypto::{CryptoProvider, verify_tls12_signature, verify_tls13_signature};
 use rustls::pki_types::{CertificateDer, PrivateKeyDer, PrivatePkcs8KeyDer, ServerName, UnixTime};
+use rustls::server::danger::{ClientCertVerified, ClientCertVerifier};
 use rustls::server::{NoServerSessionStorage, ParsedCertificate, WebPkiClientVerifier};
 use rustls::time_provider::TimeProvider;
 use rustls::version::TLS13;
 use rustls::{
-    CertificateError, ClientConfig, ConnectionCommon, DigitallySignedStruct, Error, RootCertStore,
-    ServerConfig, SignatureScheme,
+    CertificateError, ClientConfig, ConnectionCommon, DigitallySignedStruct, DistinguishedName, Error,
+    RootCertStore, ServerConfig, SignatureScheme,
 };
 use sha2::{Digest as _, Sha256};
 
 use crate::identity::Identity;
 use crate::join_proof::Channel;
+
+/// ALPN protocol name of a connection that may only renew the client's certificate.
+pub const RENEWAL: &[u8] = b"vswitch-renewal";
 
 /// Wall clock in milliseconds since the Unix epoch.
 pub type Clock = Arc<dyn Fn() -> u64 + Send + Sync>;
@@ -37,16 +44,17 @@ pub struct Credentials {
     pub identity: Arc<Identity>,
     pub server: Arc<ServerConfig>,
     pub client: Arc<ClientConfig>,
+    /// Server configuration for renewal connections.
+    pub renewal_server: Arc<ServerConfig>,
 }
 
 impl Credentials {
     pub fn new(identity: Arc<Identity>, clock: &Clock) -> Result<Credentials, CredentialsError> {
-        let (server, client) = configs(&identity, clock).map_err(Box::new)?;
-        Ok(Credentials { identity, server: Arc::new(server), client: Arc::new(client) })
+        Ok(credentials(identity, clock).map_err(Box::new)?)
     }
 }
 
-fn configs(identity: &Identity, clock: &Clock) -> Result<(ServerConfig, ClientConfig), Error> {
+fn credentials(identity: Arc<Identity>, clock: &Clock) -> Result<Credentials, Error> {
     let mut roots = RootCertStore::empty();
     for trusted in &identity.trusted {
         roots.add(CertificateDer::from(trusted.clone()))?;
@@ -62,20 +70,25 @@ fn configs(identity: &Identity, clock: &Clock) -> Result<(ServerConfig, ClientCo
     let clients = WebPkiClientVerifier::builder_with_provider(roots.clone(), provider());
     let clients = clients.allow_unauthenticated().build();
     let clients = clients.map_err(|error| Error::General(error.to_string()))?;
-    let mut server = ServerConfig::builder_with_details(provider(), WallClock::of(clock))
-        .with_protocol_versions(&[&TLS13])?
-        .with_client_cert_verifier(clients)
-        .with_single_cert(chain.clone(), key())?;
-    // Disable session resumption, because a resumed session would keep using an old certificate.
-    server.session_storage = Arc::new(NoServerSessionStorage {});
-    server.send_tls13_tickets = 0;
+    let server_with = |clients: Arc<dyn ClientCertVerifier>| {
+        let mut server = ServerConfig::builder_with_details(provider(), WallClock::of(clock))
+            .with_protocol_versions(&[&TLS13])?
+            .with_client_cert_verifier(clients)
+            .with_single_cert(chain.clone(), key())?;
+        // Disable session resumption, because a resumed session would keep using an old certificate.
+        server.session_storage = Arc::new(NoServerSessionStorage {});
+        server.send_tls13_tickets = 0;
+        Ok::<_, Error>(Arc::new(server))
+    };
+    let server = server_with(clients.clone())?;
+    let renewal_server = server_with(Arc::new(AllowExpired(clients)))?;
 
     let mut client = ClientConfig::builder_with_details(provider(), WallClock::of(clock))
         .with_protocol_versions(&[&TLS13])?
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key())?;
     client.resumption = Resumption::disabled();
-    Ok((server, client))
+    Ok(Credentials { identity, server, client: Arc::new(client), renewal_server })
 }
 
 /// Returns the TLS configuration for a joining host, which knows only the digest of the CA certificate.
@@ -169,5 +182,52 @@ impl ServerCertVerifier for PinnedAuthority {
 
     fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
         self.provider.signature_verification_algorithms.supported_schemes()
+    }
+}
+
+/// Client certificate verifier that checks an expired certificate as of the last moment at which it was valid. The issuer and the
+/// client's possession of the key are checked as usual.
+#[derive(Debug)]
+struct AllowExpired(Arc<dyn ClientCertVerifier>);
+
+impl ClientCertVerifier for AllowExpired {
+    fn root_hint_subjects(&self) -> &[DistinguishedName] {
+        self.0.root_hint_subjects()
+    }
+
+    fn verify_client_cert(
+        &self,
+        end_entity: &CertificateDer<'_>,
+        intermediates: &[CertificateDer<'_>],
+        now: UnixTime,
+    ) -> Result<ClientCertVerified, Error> {
+        match self.0.verify_client_cert(end_entity, intermediates, now) {
+            Err(Error::InvalidCertificate(CertificateError::ExpiredContext { not_after, .. })) => {
+                self.0.verify_client_cert(end_entity, intermediates, not_after)
+            }
+            verdict => verdict,
+        }
+    }
+
+    fn verify_tls12_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls12_signature(message, certificate, signed)
+    }
+
+    fn verify_tls13_signature(
+        &self,
+        message: &[u8],
+        certificate: &CertificateDer<'_>,
+        signed: &DigitallySignedStruct,
+    ) -> Result<HandshakeSignatureValid, Error> {
+        self.0.verify_tls13_signature(message, certificate, signed)
+    }
+
+    fn supported_verify_schemes(&self) -> Vec<SignatureScheme> {
+        self.0.supported_verify_schemes()
     }
 }
