@@ -4,6 +4,7 @@
 use anyhow::ensure;
 use vswitch_proto::api::{ClusterHealth, Node, NodeState, Problem, ProblemArea};
 use vswitch_tests::cluster::{address, daemon};
+use vswitch_tests::process::Output;
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Lab};
 
@@ -90,6 +91,9 @@ fn a_tunnel_address_that_is_not_the_hosts_is_told() {
     assert!(ran.code == 0 && ran.stderr.contains("10.8.77.1 is not an address"), "{ran:?}");
     // The address appears late, as with a slow interface, and is then removed again.
     two.sh("ip address add 10.8.77.1/32 dev u0");
+    wait_for_problem(two, &["node host0: cannot send to 10.8.77.1"]);
+    one.sh("ip route add 10.8.77.1 dev u0");
+    two.sh("ip route add 10.8.0.1 dev u0 src 10.8.77.1");
     wait_for_no_problem(one);
     two.sh("ip address del 10.8.77.1/32 dev u0");
     wait_for_problem(one, &["node host1: no tunnels", "no longer assigned to this host"]);
@@ -158,4 +162,39 @@ fn a_follower_that_can_only_send_is_down_and_the_cause_is_named() {
     cluster.labs[index].term();
     cluster.labs[index].start_with(&["--listen=10.8.0.33", &format!("--node-name={name}")]);
     wait_for_no_problem(&cluster.labs[index]);
+}
+
+/// Checks that the first `cluster health` with a quorum fails, and waits until it reports all of `texts`.
+fn assert_unhealthy(lab: &Lab, texts: &[&str]) {
+    let shown = lab.ctl_with_quorum(&["cluster", "health"]);
+    assert_eq!(shown.code, 1, "{shown:?}");
+    wait_for_problem(lab, texts);
+}
+
+#[test]
+fn health_fails_while_overlay_traffic_cannot_pass() {
+    let cluster = Cluster::joined(3);
+    let leader = cluster.leader(0);
+    let [first, second] = [1, 2].map(|offset| (leader + offset) % 3);
+    let [leader, one, two] = [leader, first, second].map(|index| &cluster.labs[index]);
+    // Without unencrypted networks, the VXLAN port may be closed.
+    one.ok(&["network", "create", "-d", "overlay", "-o", "encrypted", "secret"]);
+    filter_input(two, "udp dport 4789 drop;");
+    let is_warning = |shown: &Output| shown.code == 0 && shown.stdout.contains("UDP port 4789");
+    wait_until("it is only a warning", || one.ctl(&["cluster", "health"]), is_warning);
+    one.ok(&["network", "create", "-d", "overlay", "net"]);
+    assert_unhealthy(one, &["UDP port 4789", &format!("host{second}"), "open the port"]);
+
+    filter_input(two, "udp dport 4789 ip length > 1400 drop;");
+    assert_unhealthy(one, &["packets of 1500 bytes are lost", "`--underlay-mtu 1400`"]);
+    filter_input(two, "udp dport 7946 drop;");
+    assert_unhealthy(leader, &["encrypted packets", &format!("to host{second}"), "get no answer"]);
+    filter_input(two, "");
+
+    // Both followers still reach the leader.
+    cluster.set_one_way_cut(first, second, true);
+    assert_unhealthy(leader, &[&format!("node host{first}: cannot send to {}", address(second))]);
+    assert_unhealthy(one, &[&format!("node host{second} answers the leader, but not this node")]);
+    cluster.set_one_way_cut(first, second, false);
+    wait_for_no_problem(one);
 }

@@ -11,13 +11,13 @@ use std::time::{Duration, SystemTime};
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
 use vswitch_proto::api::{Diagnosis, Error, ErrorKind, Finding, Severity};
-use vswitch_proto::id::NodeId;
+use vswitch_proto::id::{Name, NodeId};
 
 use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, add_answer, add_known, finish, of_cluster};
 use crate::config::Ports;
 use crate::control::Control;
-use crate::host::underlay_probe::Underlay;
+use crate::host::underlay_probe::{Scope, Underlay};
 use crate::host::{Host, encryption};
 use crate::read::locations::Locations;
 use crate::read::{info, switch, vm, waits};
@@ -29,6 +29,7 @@ use vswitch_dataplane::drop_samples::{DropPlace, DropSample};
 use vswitch_sys::process;
 
 mod findings;
+pub mod health;
 mod mtu;
 mod name_servers;
 pub mod nat;
@@ -93,10 +94,11 @@ pub struct Facts {
 pub async fn doctor(control: &Control) -> Result<Diagnosis, Error> {
     let daemon = &control.daemon;
     let run_id = u64::from_be_bytes(random_bytes());
-    if !begin(daemon, &control.host, run_id).await {
+    if !begin(daemon, &control.host, run_id, Scope::All).await {
         return Err(error(ErrorKind::Conflict, BUSY));
     }
-    let (health, (mut all, results)) = tokio::join!(of_cluster(daemon), probe_cluster(control, run_id));
+    let probed = probe_cluster(control, run_id, Scope::All, query::others(daemon));
+    let (health, (mut all, results)) = tokio::join!(of_cluster(daemon), probed);
     all.findings.extend(from_probes(&results));
     let is_reported = |message: &String| {
         all.findings.iter().any(|finding| match &finding.node {
@@ -111,8 +113,10 @@ pub async fn doctor(control: &Control) -> Result<Diagnosis, Error> {
 }
 
 /// Starts an underlay probe on this node. Returns `false` if too many probes are already running.
-pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> bool {
-    encryption::start_check(daemon);
+pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64, scope: Scope) -> bool {
+    if !scope.is_all() {
+        return host.probes.start(daemon, run_id, scope, Vec::new(), Vec::new());
+    }
     let namespaces = Arc::clone(&host.namespaces);
     let read = daemon.blocking(move |daemon| {
         let servers = name_servers::to_be_asked(daemon, &namespaces, &daemon.snapshot());
@@ -120,16 +124,21 @@ pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> bool 
     });
     let (ports, servers) = read.await;
     let down = ports.iter().filter(|port| !port.up).map(|port| port.id).collect();
-    host.probes.start(daemon, run_id, down, servers)
+    host.probes.start(daemon, run_id, scope, down, servers)
 }
 
-/// Starts the probe on all other nodes, and collects the results once it has finished everywhere.
-async fn probe_cluster(control: &Control, run_id: u64) -> (Diagnosis, Vec<NodeProbes>) {
+/// Starts the probe on the given other nodes, and collects the results once it has finished everywhere.
+async fn probe_cluster(
+    control: &Control,
+    run_id: u64,
+    scope: Scope,
+    nodes: Vec<(NodeId, Name)>,
+) -> (Diagnosis, Vec<NodeProbes>) {
     let daemon = &control.daemon;
     let own = (control.daemon.cluster.node(), control.daemon.cluster.name());
     let deadline = Instant::now() + RESULTS_TIMEOUT;
-    let begin = Query::StartProbe { run_id };
-    let begun = query::ask_all::<bool>(daemon, query::others(daemon), &begin, BEGIN_TIMEOUT).await;
+    let begin = Query::StartProbe { run_id, scope };
+    let begun = query::ask_all::<bool>(daemon, nodes, &begin, BEGIN_TIMEOUT).await;
     let mut all = Diagnosis::default();
     let mut results = Vec::new();
     let mut others = Vec::new();
@@ -170,7 +179,7 @@ async fn probe_cluster(control: &Control, run_id: u64) -> (Diagnosis, Vec<NodePr
 /// this node does not know that probe.
 pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Option<Facts> {
     let underlay = host.probes.result(daemon, run_id)?;
-    if !underlay.is_over {
+    if !underlay.is_over || !underlay.scope.is_all() {
         return Some(Facts { underlay, ..Facts::default() });
     }
     let has_hidden_containers = !host.namespaces.init_processes.is_empty();

@@ -8,6 +8,7 @@ use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use vswitch_proto::id::{Name, NodeId, Vni};
 
+use crate::host::underlay_probe::Scope;
 use crate::shared::Daemon;
 use vswitch_consensus::observer::Unobserved;
 
@@ -26,6 +27,8 @@ pub enum Query {
     StartProbe {
         #[serde(rename = "trial")]
         run_id: u64,
+        #[serde(default, skip_serializing_if = "Scope::is_all")]
+        scope: Scope,
     },
     /// Requests the node's results of an underlay probe, and its own faults.
     Facts {
@@ -100,7 +103,10 @@ mod tests {
     #[test]
     fn probe_queries_keep_the_format_that_older_nodes_read() {
         let json = |query| serde_json::to_string(&query).unwrap();
-        assert_eq!(json(Query::StartProbe { run_id: 7 }), r#"{"begin_trial":{"trial":7}}"#);
+        assert_eq!(
+            json(Query::StartProbe { run_id: 7, scope: Scope::All }),
+            r#"{"begin_trial":{"trial":7}}"#
+        );
         assert_eq!(json(Query::Facts { run_id: 7 }), r#"{"facts":{"trial":7}}"#);
     }
 

@@ -41,7 +41,7 @@ pub fn add_answer(all: &mut Diagnosis, name: &Name, answer: Result<Diagnosis, Un
 
 /// Suffix of the message about a node that did not reply. The message does not say that the node is down, since other nodes may
 /// still reach it.
-const NO_ANSWER: &str = " was not checked: it is busy or unreachable; try again in a few seconds";
+pub const NO_ANSWER: &str = " was not checked: it is busy or unreachable; try again in a few seconds";
 
 /// Returns whether the cluster health finding `known` explains `line`, a message that a node did not reply. It does if it says
 /// that the same node is unresponsive or has a wrong clock.

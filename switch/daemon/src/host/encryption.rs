@@ -203,6 +203,12 @@ pub fn start_check(daemon: &Arc<Daemon>) {
     change(daemon, Keyring::check_paths);
 }
 
+/// Returns the peers that have not answered an encrypted packet since `begun`, including those without keys.
+pub fn silent_since(daemon: &Daemon, begun: Instant) -> Vec<NodeId> {
+    let silent = status(daemon).into_iter().filter(|peer| peer.answered_at.is_none_or(|at| at < begun));
+    silent.map(|peer| peer.node).collect()
+}
+
 /// Returns a message that names the peers that have not answered the check that [`start_check`] began.
 pub async fn check_result(daemon: &Daemon) -> Option<String> {
     let deadline = Instant::now() + REPLY_TIMEOUT;

@@ -10,7 +10,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use serde::{Deserialize, Serialize};
 use tokio::time::sleep;
@@ -18,6 +18,7 @@ use vswitch_proto::id::{MacAddr, NodeId, PortId};
 use vswitch_proto::wire::ethernet;
 use vswitch_proto::wire::vxlan::overhead_bytes;
 
+use super::encryption;
 use super::name_servers::{self, ContainerServer, ContainerServers, Fault};
 use crate::fabric::Fabric;
 use crate::shared::{Daemon, blocking};
@@ -50,6 +51,28 @@ const PACKET_BYTES: [u32; 16] =
 
 const ETHERNET_BYTES: u32 = ethernet::HEADER_BYTES as u32;
 
+/// Time for which a run with [`Scope::OneRound`] waits for its probes to arrive.
+const ARRIVAL_TIME: Duration = Duration::from_millis(100);
+
+/// The checks of a probe run. Older versions always run all checks.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+pub enum Scope {
+    /// One round of the smallest and the largest probes, which is enough to show that a path works.
+    OneRound,
+    /// All rounds, with a packet capture that shows where probes are lost.
+    Tunnels,
+    /// The tunnels, the DNS servers and the node's other faults.
+    #[default]
+    All,
+}
+
+impl Scope {
+    pub fn is_all(&self) -> bool {
+        *self == Scope::All
+    }
+}
+
 /// The result of a probe run on one node. Default values are not serialized, to keep the result within the reply size limit even
 /// in the largest cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -71,6 +94,10 @@ pub struct Underlay {
     /// MAC address of another machine that also uses the tunnel endpoint's IP address.
     pub rival: Option<MacAddr>,
     pub silent_name_servers: Vec<SocketAddr>,
+    /// Nodes that did not answer an encrypted packet during the run. Empty if the cluster has no encrypted network.
+    pub silent_encrypted: Vec<NodeId>,
+    #[serde(skip)]
+    pub scope: Scope,
     /// This node's switch ports that were down when the probe run started.
     #[serde(skip)]
     pub down: Vec<PortId>,
@@ -121,6 +148,7 @@ impl ProbeRuns {
         self: &Arc<Self>,
         daemon: &Arc<Daemon>,
         run_id: u64,
+        scope: Scope,
         down: Vec<PortId>,
         name_servers: ContainerServers,
     ) -> bool {
@@ -130,24 +158,29 @@ impl ProbeRuns {
             if runs.contains_key(&run_id) {
                 return true;
             }
-            let running = runs.values().filter(|result| !result.is_over).count();
-            if running >= RUNS_MAX || runs.len() >= RESULTS_MAX {
+            // Single rounds are cheap, and a monitoring system may request one from every node at the same time.
+            let running =
+                runs.values().filter(|result| !result.is_over && result.scope != Scope::OneRound).count();
+            if (running >= RUNS_MAX && scope != Scope::OneRound) || runs.len() >= RESULTS_MAX {
                 return false;
             }
-            runs.insert(run_id, Underlay::default());
+            runs.insert(run_id, Underlay { scope, ..Underlay::default() });
         }
         let (runs, daemon) = (Arc::clone(self), Arc::clone(daemon));
+        let begun = Instant::now();
+        encryption::start_check(&daemon);
         tokio::spawn(async move {
             let (mut found, faulty, faulty_for_containers) = tokio::join!(
-                run(&daemon, run_id),
-                name_servers::faulty(&daemon),
+                run(&daemon, run_id, scope),
+                async { if scope.is_all() { name_servers::faulty(&daemon).await } else { Vec::new() } },
                 name_servers::faulty_for_containers(name_servers)
             );
             let (silent, useless): (Vec<_>, Vec<_>) =
                 faulty.into_iter().partition(|(_, fault)| *fault == Fault::Silent);
             found.silent_name_servers = silent.into_iter().map(|(server, _)| server).collect();
             (found.useless_name_servers, found.faulty_for_containers) = (useless, faulty_for_containers);
-            (found.is_over, found.down) = (true, down);
+            found.silent_encrypted = encryption::silent_since(&daemon, begun);
+            (found.is_over, found.scope, found.down) = (true, scope, down);
             lock(&runs.0).insert(run_id, found);
             sleep(KEPT).await;
             lock(&runs.0).remove(&run_id);
@@ -162,7 +195,7 @@ impl ProbeRuns {
     }
 }
 
-async fn run(daemon: &Arc<Daemon>, run_id: u64) -> Underlay {
+async fn run(daemon: &Arc<Daemon>, run_id: u64, scope: Scope) -> Underlay {
     let seen = daemon.snapshot();
     let me = seen.node.and_then(|node| seen.shared.node(node));
     // Behind a NAT, the local address differs from the address that the other nodes know.
@@ -173,9 +206,16 @@ async fn run(daemon: &Arc<Daemon>, run_id: u64) -> Underlay {
     let mtu = daemon.settings().underlay_mtu;
     let asking = async {
         let IpAddr::V4(local) = local else { return None };
-        if local.is_loopback() { None } else { try_capture(move || capture::rival(local, PAUSE * 4)).await }
+        if local.is_loopback() || !scope.is_all() {
+            None
+        } else {
+            try_capture(move || capture::rival(local, PAUSE * 4)).await
+        }
     };
     let watching = async {
+        if scope == Scope::OneRound {
+            return None;
+        }
         sleep(PAUSE * 2).await;
         let is_lacking =
             arrived(daemon, run_id).iter().filter(|arrived| !arrived.is_by_device).count() < count;
@@ -183,7 +223,8 @@ async fn run(daemon: &Arc<Daemon>, run_id: u64) -> Underlay {
         if is_lacking { try_capture(watch).await } else { None }
     };
     let probe = Probe { run_id, sender: me.id, is_by_device: false };
-    let (sent, rival, seen) = tokio::join!(send_all(daemon, probe, local, mtu, others), asking, watching);
+    let (sent, rival, seen) =
+        tokio::join!(send_all(daemon, probe, scope, local, mtu, others), asking, watching);
     Underlay {
         vtep: Some((me.info.vtep, daemon.config.vxlan_port).into()),
         mtu,
@@ -208,6 +249,7 @@ async fn try_capture<T: Send + 'static>(check: impl FnOnce() -> io::Result<T> + 
 async fn send_all(
     daemon: &Arc<Daemon>,
     probe: Probe,
+    scope: Scope,
     local: IpAddr,
     mtu: u32,
     others: Vec<(NodeId, IpAddr)>,
@@ -216,7 +258,9 @@ async fn send_all(
     let ends = [PACKET_BYTES[0], mtu];
     let unsent = |(to, vtep)| Sent { to, vtep, error: Some(0), other_source: None, is_by_device: false };
     let mut all: Vec<Sent> = others.into_iter().map(unsent).collect();
-    for round in 0..ROUNDS {
+    let (rounds, pause) =
+        if scope == Scope::OneRound { (ROUNDS - 1..ROUNDS, ARRIVAL_TIME) } else { (0..ROUNDS, PAUSE) };
+    for round in rounds {
         let lengths = if round < WHOLE_ROUNDS { &lengths[..] } else { &ends[..] };
         for sent in &mut all {
             let error = send(daemon, probe, sent.vtep, lengths, round);
@@ -227,7 +271,7 @@ async fn send_all(
                 sent.vtep.is_ipv6() == local.is_ipv6() && send_by_device(daemon, probe, sent.vtep, round);
             sent.is_by_device |= is_sent;
         }
-        sleep(PAUSE).await;
+        sleep(pause).await;
     }
     if !daemon.fabric.as_ref().is_ok_and(Fabric::has_tunnel) {
         return all;

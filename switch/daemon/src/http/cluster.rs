@@ -15,6 +15,7 @@ use vswitch_proto::command::Role;
 use super::failure::{CreatedResult, Done, Failure, Forced, Json, JsonResult, Snapshot, query};
 use crate::cluster;
 use crate::control::Control;
+use crate::diagnostics::doctor::health::check_tunnels;
 use crate::host::encryption;
 use crate::networks::overlaps;
 use crate::shared::cluster_failed;
@@ -137,7 +138,8 @@ pub async fn raise_level(State(control): State<Control>) -> JsonResult<ClusterLe
 }
 
 pub async fn health(State(control): State<Control>) -> JsonResult<ClusterHealth> {
-    let health = control.daemon.cluster.health().await?;
+    let mut health = control.daemon.cluster.health().await?;
+    check_tunnels(&control, &mut health).await;
     Ok(Answer(ClusterHealth { encryption: encryption::peers(&control.daemon), ..health }))
 }
 

@@ -181,9 +181,28 @@ fn cut(paths: &[Path<'_>]) -> Option<String> {
     ))
 }
 
+/// Reports the paths between the given nodes on which encrypted packets got no answer.
+pub fn lost_encrypted(nodes: &[NodeProbes]) -> Option<String> {
+    let mut lost = Vec::new();
+    for from in nodes {
+        let silent = nodes.iter().filter(|to| from.underlay.silent_encrypted.contains(&to.node));
+        lost.extend(silent.map(|to| (&from.name, &to.name)));
+    }
+    (!lost.is_empty()).then(|| {
+        format!(
+            "encrypted packets {} get no answer: open the cluster port (7946 by default) between the hosts, for UDP, which \
+             carries the packets, and for TCP, which exchanges the keys",
+            list(&lost)
+        )
+    })
+}
+
 fn named(paths: &[&Path<'_>]) -> String {
-    let named =
-        paths.iter().take(NAMED_MAX).map(|path| format!("from {} to {}", path.from.name, path.to.name));
+    list(&paths.iter().map(|path| (&path.from.name, &path.to.name)).collect::<Vec<_>>())
+}
+
+fn list(paths: &[(&Name, &Name)]) -> String {
+    let named = paths.iter().take(NAMED_MAX).map(|(from, to)| format!("from {from} to {to}"));
     let named = named.collect::<Vec<String>>().join(", ");
     match paths.len().saturating_sub(NAMED_MAX) {
         0 => named,
