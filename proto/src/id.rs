@@ -153,9 +153,25 @@ impl fmt::Display for Vni {
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct PortId(pub u32);
 
+/// The IDs are divided into four ranges:
+///
+/// | First ID | Ports |
+/// | --- | --- |
+/// | 0 | Interfaces of local containers, in the order of their creation |
+/// | `FIRST_LAN` | [Parent interfaces](PortId::of_lan), by the VNI of their network |
+/// | [`FIRST_REMOTE`](PortId::FIRST_REMOTE) | [Containers on other nodes](PortId::of_remote) that have cluster-wide published ports |
+/// | [`FIRST_TUNNEL`](PortId::FIRST_TUNNEL) | TAPs that pass frames from the kernel's VXLAN device to the workers, and [`FAR_END`](PortId::FAR_END) |
 impl PortId {
-    /// Start of the numbers of LAN ports. The ports of containers are numbered upward from 1.
     const FIRST_LAN: u32 = (1 << 30) - (1 << 24);
+    pub const FIRST_REMOTE: u32 = 1 << 31;
+    pub const FIRST_TUNNEL: u32 = u32::MAX - 1023;
+    /// Placeholder for the end of a wire that is on another host. No real port has this ID.
+    pub const FAR_END: PortId = PortId(u32::MAX - 1);
+
+    /// Returns the port that represents a container on another node, given the cluster-wide number of its published ports.
+    pub const fn of_remote(number: u32) -> PortId {
+        PortId(PortId::FIRST_REMOTE + number)
+    }
 
     /// Returns the port that connects a network to the LAN of its parent interface.
     pub const fn of_lan(network: Vni) -> PortId {

@@ -116,7 +116,7 @@ pub struct PortEntry {
 }
 
 /// Placeholder switch port ID for the end of a wire that is on another host. No real port has this ID.
-pub const FAR_END: PortId = PortId(u32::MAX - 1);
+pub const FAR_END: PortId = PortId::FAR_END;
 
 /// Value of `host_guard` for a port that uses the slow path but keeps its kernel NAT connections. Replies from external hosts are
 /// still offloaded, but frames from other containers take the slow path.

@@ -14,7 +14,6 @@ use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, N
 
 use super::ledger::{Grant, Ledger, Member, Search};
 use super::rejected::Holder;
-use super::shared::Service;
 use super::{Container, ENDPOINTS_MAX, Network, Rejected, State};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -156,7 +155,7 @@ impl State {
                 };
                 interfaces.add(&interface);
                 endpoint.interface = Some(interface);
-                let next = port.checked_add(1).filter(|next| *next <= Service::FIRST_PORT);
+                let next = port.checked_add(1).filter(|next| *next <= PortId::FIRST_REMOTE);
                 port = next.ok_or(Rejected::PortsExhausted)?;
             }
             allocated.push((endpoint, grant));

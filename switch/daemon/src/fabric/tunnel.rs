@@ -26,9 +26,6 @@ const DEVICE: &str = "vxlan";
 /// MTU of the tunnel TAPs, which only receive packets.
 const MTU: u32 = 65_521;
 
-/// ID of the first TAP that passes frames from the kernel's VXLAN device to a worker. No switch port has such a high ID.
-const FIRST_TUNNEL_TAP: u32 = u32::MAX - 1023;
-
 impl Fabric {
     /// Creates the VXLAN device, so that the kernel receives frames from other hosts at `local`, the tunnel endpoint's address
     /// and UDP port. A device left by a previous daemon is reused.
@@ -77,7 +74,7 @@ impl Fabric {
             netlink::configure(&self.namespace, &name, &link)?;
             taps.push(self.index_of(&name)?);
             let config = PortConfig { is_tunnel: true, ..PortConfig::default() };
-            dataplane.attach_with(PortId(FIRST_TUNNEL_TAP + worker), tap, config)?;
+            dataplane.attach_with(PortId(PortId::FIRST_TUNNEL + worker), tap, config)?;
         }
         let device = self.index_of(device)?;
         self.fast().attach_tunnel(device, local, &taps)?;
@@ -96,7 +93,7 @@ impl Fabric {
 
     /// Removes the TAPs through which workers receive frames from other hosts. Idempotent.
     pub fn close_taps(&self, dataplane: &Dataplane) -> Result<(), FabricError> {
-        let mut taps = FIRST_TUNNEL_TAP..;
+        let mut taps = PortId::FIRST_TUNNEL..;
         while let Some(tap) = dataplane.detach(PortId(taps.next().unwrap_or(u32::MAX)))? {
             tap.delete()?;
         }
@@ -112,7 +109,7 @@ impl Fabric {
     /// Returns whether another program has removed the VXLAN device, its eBPF program or one of the tunnel TAPs.
     pub fn is_tunnel_broken(&self, dataplane: &Dataplane) -> bool {
         let Some(device) = *lock(&self.device) else { return false };
-        let is_dead = |port: PortId| port.0 >= FIRST_TUNNEL_TAP;
+        let is_dead = |port: PortId| port.0 >= PortId::FIRST_TUNNEL;
         !self.fast().has_tunnel(device) || dataplane.find_dead().into_iter().any(is_dead)
     }
 
@@ -132,7 +129,7 @@ impl Fabric {
     ) -> Option<std::io::Result<()>> {
         (*lock(&self.device))?;
         vswitch_fastpath::direct(&mut frame, to, flow_hash);
-        dataplane.write_uncounted(PortId(FIRST_TUNNEL_TAP), &frame)
+        dataplane.write_uncounted(PortId(PortId::FIRST_TUNNEL), &frame)
     }
 
     /// Returns the VXLAN device's fast path counters since this process started.

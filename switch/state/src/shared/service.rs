@@ -23,12 +23,9 @@ pub struct Service {
 vswitch_proto::record!(unleveled Service { number, ports });
 
 impl Service {
-    /// Lowest switch port ID that represents a container on another node. Ports of local containers have lower IDs.
-    pub const FIRST_PORT: u32 = 1 << 31;
-
     /// Returns the switch port that represents the container on all other nodes.
     pub fn port(&self) -> PortId {
-        PortId(Service::FIRST_PORT + self.number)
+        PortId::of_remote(self.number)
     }
 }
 
@@ -63,7 +60,7 @@ impl Shared {
         }
         let number = match &lease.service {
             Some(service) => service.number,
-            None if self.next_service >= Service::FIRST_PORT => return Err(Rejected::PortsExhausted),
+            None if self.next_service >= PortId::FIRST_REMOTE => return Err(Rejected::PortsExhausted),
             None => self.next_service,
         };
         let service = (!ports.is_empty()).then(|| Service { number, ports: ports.to_vec() });
