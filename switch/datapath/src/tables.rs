@@ -52,6 +52,9 @@ pub struct Tables {
     pub resolvers: Map<PortId, Arc<Resolver>>,
     /// The ports of virtual machines, which get their addresses from the gateway's DHCP server.
     pub guests: Map<PortId, Arc<Guest>>,
+    /// For each port, the addresses outside its subnets that its container routes through another interface or another router
+    /// than the port's gateway. Ports without such addresses have no entry.
+    pub detours: Map<PortId, Arc<Prefixes>>,
     /// Tunnel endpoints of the cluster's other nodes.
     pub vteps: Set<IpAddr>,
     /// The tunnel endpoints in `vteps` that handle ECN marks in the outer header (RFC 6040). Older versions of vswitchd ignore

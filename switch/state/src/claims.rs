@@ -8,12 +8,14 @@
 
 use std::collections::HashSet;
 
-use vswitch_proto::command::{Attachment, DockerNetwork, NetworkKind, Reserve, Scope, SharedChange};
+use vswitch_proto::command::{
+    Attachment, DockerNetwork, NetworkKind, PublishMode, Reserve, Scope, SharedChange,
+};
 use vswitch_proto::id::{EndpointId, NetworkId};
 
 use super::ports::of_cluster;
 use super::shared::{Binding, Lease};
-use super::{Endpoint, View};
+use super::{Container, Endpoint, Rejected, View};
 
 /// Maximum number of leases or bindings that one change releases.
 const RELEASED_MAX: usize = 1024;
@@ -35,7 +37,10 @@ pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
     let unbindings = gone.chunks(RELEASED_MAX);
     claims.extend(unbindings.map(|docker| SharedChange::Unbind { docker: docker.to_vec() }));
     claims.extend(view.unleased_endpoints().filter_map(|endpoint| reservation(view, endpoint)));
-    for lease in view.shared.leases_of(view.me).filter(is_free) {
+    // Leases that have ports come first, so that a port which moves to another network is withdrawn before it is published there.
+    let (serving, others): (Vec<&Lease>, Vec<&Lease>) =
+        view.shared.leases_of(view.me).filter(is_free).partition(|lease| lease.service.is_some());
+    for lease in serving.into_iter().chain(others) {
         claims.extend(description(view, lease));
         claims.extend(publication(view, lease));
         claims.extend(link(view, lease));
@@ -96,10 +101,27 @@ fn description(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
 fn publication(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     let endpoint = view.local.endpoint(&lease.endpoint)?;
     let container = view.local.container(&endpoint.container)?;
-    let leads_here = view.way_in(&container.attachments) == Some(lease.network);
-    let ports = if leads_here { of_cluster(&container.ports) } else { Vec::new() };
+    let mut ports = of_cluster(&container.ports);
+    let is_target = || {
+        view.port_target(container, PublishMode::Cluster).is_some_and(|(target, _)| target.id == endpoint.id)
+    };
+    if !ports.is_empty() && !is_target() {
+        ports.clear();
+    }
     let known = lease.service.as_ref().map_or(&[][..], |service| &service.ports);
     (ports != known).then_some(SharedChange::Publish { endpoint: lease.endpoint, ports })
+}
+
+/// Returns the reason why the cluster refuses a container's cluster-wide published ports, if it does.
+pub fn refused_publication(view: View<'_>, container: &Container) -> Option<Rejected> {
+    let (target, _) = view.port_target(container, PublishMode::Cluster)?;
+    let claim = publication(view, view.shared.lease(&target.id)?)?;
+    // The container's previous lease conflicts only until the ports have moved.
+    let is_moving = view
+        .shared
+        .services()
+        .any(|(lease, _)| lease.container == container.id && lease.endpoint != target.id);
+    view.shared.foresee(view.me, &claim).err().filter(|_| !is_moving)
 }
 
 /// Returns a change that tells the cluster whether this node's end of a wire is up or down. Returns `None` if the lease already

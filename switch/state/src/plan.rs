@@ -17,8 +17,8 @@
 //! contains the complete new set.
 //!
 //! # Published ports
-//! A container's published ports forward to the interface that has its default route. They are closed before and opened after all
-//! other actions, so a port never forwards to an interface that does not exist.
+//! A container's published ports forward to the interface that [`View::port_target`] chooses. They are closed before and opened
+//! after all other actions, so a port never forwards to an interface that does not exist.
 //!
 //! # Hosts files
 //! Only lab containers have a hosts file. It is written when the container starts, and when its contents or the container's DNS

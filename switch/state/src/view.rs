@@ -8,12 +8,12 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use vswitch_datapath::tables::Location;
-use vswitch_proto::command::{Attachment, NetworkKind, Scope};
+use vswitch_proto::command::{Attachment, NetworkKind, PublishMode, Scope};
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId, PortId};
 use vswitch_proto::stored;
 
 use super::shared::Lease;
-use super::{Endpoint, Interface, Network, Shared, State};
+use super::{Container, Endpoint, Interface, Network, Shared, State};
 
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
@@ -73,12 +73,30 @@ impl<'a> View<'a> {
         self.local.network(id).or_else(|| self.shared.network(id))
     }
 
-    /// Returns the network through which other nodes reach a container with these attachments: its first non-internal overlay
-    /// network.
-    pub fn way_in(&self, attachments: &[Attachment]) -> Option<NetworkId> {
-        let overlays = attachments.iter().filter(|a| a.scope == Scope::Cluster && !a.is_bare);
-        let mut networks = overlays.filter_map(|attachment| self.shared.network(&attachment.network));
-        networks.find(|network| !network.internal && !network.has_parent()).map(|network| network.id)
+    /// Whether a container's published ports can forward to it through this attachment. Other nodes
+    /// ([`PublishMode::Cluster`]) can use only overlay networks.
+    pub fn carries_ports(self, attachment: &Attachment, mode: PublishMode) -> bool {
+        let is_reached = mode == PublishMode::Host || attachment.scope == Scope::Cluster;
+        let leads_out =
+            |network: &Network| network.has_own_interfaces() && !network.has_parent() && !network.internal;
+        is_reached && !attachment.is_bare && self.network(&attachment.network).is_some_and(leads_out)
+    }
+
+    /// Returns the interface that a container's published ports forward to: on its own node for [`PublishMode::Host`], and from
+    /// other nodes for [`PublishMode::Cluster`]. This is the first interface that can carry them, which has the default route if
+    /// any of them has.
+    pub fn port_target(
+        self,
+        container: &Container,
+        mode: PublishMode,
+    ) -> Option<(&'a Endpoint, &'a Interface)> {
+        self.interfaces_of(&container.id).find(|(endpoint, _)| match container.owner() {
+            // A container engine has chosen this endpoint itself, even if its network is internal.
+            Some(_) if mode == PublishMode::Host => {
+                self.network(&endpoint.network).is_some_and(|n| !n.has_parent())
+            }
+            _ => container.attachment(&endpoint.network).is_some_and(|a| self.carries_ports(a, mode)),
+        })
     }
 
     /// Returns where this node sends a network's frames for the LAN. Returns `None` if the network has no parent interface, or

@@ -1,17 +1,20 @@
 //! Single-stack hosts, hosts whose configuration changes under traffic, and clusters of several hosts.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, TcpListener, UdpSocket};
+use std::net::{IpAddr, TcpListener, TcpStream, UdpSocket};
 use std::time::Duration;
 
-use anyhow::ensure;
-use vswitch_tests::Lab;
+use anyhow::{Context, ensure};
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
+use vswitch_tests::ctl::assert_says;
+use vswitch_tests::lan::netns;
 use vswitch_tests::netns::inside;
 use vswitch_tests::outside::{PAGE, ROUTER, SERVER, address};
 use vswitch_tests::wait::{eventually, wait_until};
+use vswitch_tests::{Lab, Outside};
 
 use super::requests::{urls, wait_for_client};
-use super::site::{Site, cluster, exchange, patient, wait_for_addresses};
+use super::site::{GATEWAY, Site, cluster, exchange, patient, wait_for_addresses};
 
 #[test]
 fn a_host_with_one_ip_version_answers_at_once_for_the_other() {
@@ -158,4 +161,92 @@ fn datagrams_of_any_length_pass_a_port_of_the_cluster() {
             }
         }
     }
+}
+
+/// Checks that TCP and UDP port 8080 of both hosts reach a container's sockets, over IPv4 and IPv6. `seen` has the
+/// addresses that the container must see instead of the client's for connections through the second host.
+fn assert_answers_everywhere(
+    outside: &Outside,
+    listener: &TcpListener,
+    server: &UdpSocket,
+    seen: [Option<&str>; 2],
+) {
+    let mut buffer = [0; 8000];
+    for host in 0..2 {
+        for ((to, from), seen) in address(host).into_iter().zip(SERVER).zip(seen) {
+            // The first connections may still reach the port's previous network.
+            let (client, accepted) = eventually(&format!("{to} relays connections from {seen:?}"), || {
+                let dial = || TcpStream::connect_timeout(&(to, 8080).into(), Duration::from_secs(2));
+                let client = inside(&netns(outside.distant()), dial)?;
+                let own = client.local_addr()?;
+                // The container sees the client's own port, which tells this connection from earlier attempts.
+                let mut waiting = std::iter::from_fn(|| listener.accept().ok());
+                let (accepted, peer) =
+                    waiting.find(|(_, peer)| peer.port() == own.port()).context("no client")?;
+                let expected = seen.map_or(Ok(own.ip()), str::parse)?;
+                ensure!(host == 0 || peer.ip().to_canonical() == expected, "{peer}");
+                Ok((client, accepted))
+            });
+            exchange(&patient(client), &patient(accepted), 300_000);
+            let client = outside.bind((from, 0));
+            for socket in [server, &client] {
+                socket.set_read_timeout(Some(Duration::from_secs(1))).expect("it is not zero");
+            }
+            eventually(&format!("{to} relays a fragmented datagram and its answer"), || {
+                client.send_to(&[7; 8000], (to, 8080))?;
+                let (bytes, peer) = server.recv_from(&mut buffer)?;
+                server.send_to(&buffer[..bytes], peer)?;
+                ensure!(client.recv_from(&mut buffer)? == (8000, (to, 8080).into()) && buffer == [7; 8000]);
+                Ok(())
+            });
+        }
+    }
+}
+
+#[test]
+fn a_port_of_the_cluster_answers_whatever_networks_its_container_has() {
+    let (outside, cluster) = cluster(2);
+    let lab = &cluster.labs[0];
+    let command = |text: &str| lab.ok_again(&text.split(' ').collect::<Vec<_>>());
+    command("network create --ipv6 --subnet=10.4.0.0/24 --subnet=fd04::/64 local");
+    command("network create -d overlay --internal closed");
+    command("network create --wire cable");
+    command("network create -d overlay -o encrypted --subnet=10.5.0.0/24 secret");
+    let udp = format!("{CLUSTER_PORT},protocol=udp");
+    lab.run_idle(
+        "c",
+        &["--net=cable", "--net=closed", "--net=local", "--net=net", "-p", CLUSTER_PORT, "-p", &udp],
+    );
+    let listener = inside(&lab.netns("c"), || TcpListener::bind("[::]:80")).unwrap();
+    set_socket_timeout(&listener, Timeout::Recv, Some(Duration::from_secs(2))).unwrap();
+    let server = inside(&lab.netns("c"), || UdpSocket::bind("[::]:80")).unwrap();
+    let real = [None; 2];
+    for (changes, seen) in [
+        (&[][..], GATEWAY.map(Some)),
+        (&["disconnect local"], real),
+        // The new network takes the place of the bridge network, and has no IPv6.
+        (&["connect secret"], [None, Some("10.5.0.1")]),
+        (&["disconnect secret", "connect local", "disconnect net", "connect secret"], [Some("10.5.0.1"); 2]),
+        (&["disconnect local", "connect net"], real),
+    ] {
+        changes.iter().for_each(|change| drop(command(&format!("network {change} c"))));
+        assert_answers_everywhere(&outside, &listener, &server, seen);
+    }
+    lab.ok(&["verify"]);
+
+    let words = |command: &str| lab.ctl(&[command]).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+    lab.exec_ok("c", &["ip", "route", "add", "default", "dev", "eth0"]);
+    wait_until(
+        "doctor reports the route",
+        || words("doctor"),
+        |shown| shown.contains("default route does not use eth2"),
+    );
+    ["disconnect net", "disconnect secret", "connect local"]
+        .iter()
+        .for_each(|change| drop(command(&format!("network {change} c"))));
+    assert_says(
+        &words("verify"),
+        &["c: its cluster-wide port 8080/tcp is not published", "no overlay network"],
+    );
+    command("port add c 8081:81");
 }

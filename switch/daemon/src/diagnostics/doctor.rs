@@ -13,6 +13,7 @@ use tokio::time::{Instant, sleep};
 use vswitch_proto::api::{Diagnosis, Error, ErrorKind, Finding, Severity};
 use vswitch_proto::id::{Name, NodeId};
 
+use super::cluster_ports;
 use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, add_answer, add_known, finish, of_cluster};
 use crate::config::Ports;
@@ -204,6 +205,10 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     faults.extend(mtu::too_large(daemon, host).await.into_iter().map(|line| (Severity::Warning, line)));
     let lost = encryption::check_result(daemon).await.map(|line| (Severity::Error, line));
     faults.extend(lost.filter(|lost| !faults.contains(lost)));
+    let seen = daemon.snapshot();
+    let misrouted = cluster_ports::misrouted(seen.view(), &host.namespaces).await;
+    let unreachable = cluster_ports::unpublished(seen.view()).into_iter().chain(misrouted);
+    faults.extend(unreachable.map(|line| (Severity::Warning, line)));
     faults.extend(has_hidden_containers.then(|| (Severity::Warning, PRIVATE_MOUNTS.into())));
     faults.extend(
         [slow_path(daemon), few_descriptors()].into_iter().flatten().map(|line| (Severity::Warning, line)),

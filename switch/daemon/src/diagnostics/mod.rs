@@ -1,6 +1,7 @@
 //! Diagnostic commands. Unlike the queries in [`read`](crate::read), they send probes, enter containers and ask other nodes.
 
 pub mod capture;
+mod cluster_ports;
 pub mod doctor;
 mod query;
 mod report;

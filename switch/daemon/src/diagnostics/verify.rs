@@ -14,6 +14,7 @@ use tokio::time::{Instant, sleep, timeout_at};
 use vswitch_proto::api::{ClusterHash, Diagnosis, Finding, Interface, NodeHash, Severity};
 use vswitch_proto::id::{MacAddr, PortId};
 
+use super::cluster_ports;
 use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, add_answer, add_known, explains, finish, of_cluster};
 use crate::containers::shims;
@@ -160,6 +161,7 @@ async fn check_node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> 
             let mut messages = outdated_tables(seen_by_tables.view(), &found, &tables);
             messages.extend(outdated_programs(daemon, &seen_by_tables, &tables));
             messages.extend(missing_sockets(daemon, seen_by_tables.view()));
+            messages.extend(cluster_ports::unpublished(seen_by_tables.view()));
             (messages, tables)
         })
         .await;
@@ -203,6 +205,7 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
     parts.sort();
     for (name, differs) in [
         ("ports", found.ports != wanted.ports),
+        ("the containers' routes", found.detours != wanted.detours),
         ("DNS servers", found.resolvers != wanted.resolvers),
         ("tunnel endpoints", (&found.vteps, &found.marked_vteps) != (&wanted.vteps, &wanted.marked_vteps)),
         ("the MTU between hosts", found.tunnel_mtu != wanted.tunnel_mtu),

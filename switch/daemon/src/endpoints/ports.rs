@@ -9,7 +9,8 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use vswitch_proto::api::{Error, ErrorKind, Warned};
 use vswitch_proto::command::{
-    Attachment, Command, ContainerKind, Driver, PortRequest, PublishedPort, Runtime, SharedChange,
+    Attachment, Command, ContainerKind, Driver, PortRequest, PublishMode, PublishedPort, Runtime,
+    SharedChange,
 };
 use vswitch_proto::id::ContainerId;
 
@@ -56,7 +57,9 @@ pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortReques
         let publisher = Publisher { container, name: found.name.clone(), runtime: None };
         let reserved = reserve_for(control, publisher, new, &found.attachments).await?;
         let ports = [found.ports.clone(), reserved.ports()].concat();
-        publish_in_cluster(&turn, &container, &found.attachments, &ports).await?;
+        if of_cluster(&ports) != of_cluster(&found.ports) {
+            publish_in_cluster(&turn, &container, &found.attachments, &ports).await?;
+        }
         let change = Command::ChangePorts { container, requests, ports };
         commit(control, turn.id, change, None).await.map(|_| Warned { warnings })
     })
@@ -253,7 +256,13 @@ pub async fn publish_in_cluster(
         return Ok(());
     }
     let seen = control.snapshot();
-    let Some(network) = seen.view().way_in(attachments) else {
+    let view = seen.view();
+    let target =
+        seen.local.container(container).and_then(|found| view.port_target(found, PublishMode::Cluster));
+    // A container that is about to start has no interfaces yet. It gets them in the order of its attachments.
+    let first =
+        || attachments.iter().find(|a| view.carries_ports(a, PublishMode::Cluster)).map(|a| a.network);
+    let Some(network) = target.map(|(endpoint, _)| endpoint.network).or_else(first) else {
         let message = "a cluster-wide port requires an overlay network that is not internal: add one with --network, or omit \
             mode=cluster";
         return Err(error(ErrorKind::Invalid, message));
@@ -326,10 +335,5 @@ pub fn discarded(control: &Control, wanted: &[PortRequest], attachments: &[Attac
 
 /// Returns whether a container with these attachments is reachable from outside its networks.
 pub fn has_external_network(view: View<'_>, attachments: &[Attachment]) -> bool {
-    attachments
-        .iter()
-        .filter(|attachment| !attachment.is_bare)
-        .filter_map(|attachment| view.network(&attachment.network))
-        .filter(|network| network.external_driver().is_none() && !network.has_parent())
-        .any(|network| matches!(network.driver, Driver::Bridge | Driver::Overlay) && !network.internal)
+    attachments.iter().any(|attachment| view.carries_ports(attachment, PublishMode::Host))
 }

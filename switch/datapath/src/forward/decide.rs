@@ -29,8 +29,8 @@ pub struct Decision<'t> {
     /// Whether the frame belongs to a flow between a local container and a client that connected to a published port on another
     /// node.
     pub is_carried: bool,
-    /// How to rewrite the client's TCP or UDP port in the frame, if `is_carried` is true. `Forwarder::record` sets this field.
-    pub rewrite: Option<flow::PortRewrite>,
+    /// How to rewrite the client's address and port in the frame, if `is_carried` is true. `Forwarder::record` sets this field.
+    pub rewrite: Option<flow::ClientRewrite>,
 }
 
 /// Selects one of the rate limits that apply per port or tunnel endpoint.

@@ -6,8 +6,12 @@
 //! # Clients with the same address and port
 //! A client, such as a load balancer, can use the same source port for connections to several nodes. The container could not
 //! distinguish these connections. The first flow therefore keeps its port, and this node assigns a different port to later flows
-//! and rewrites it in both directions ([`PortRewrite`]). The node that accepted the client is not involved. Clients of this
+//! and rewrites it in both directions ([`ClientRewrite`]). The node that accepted the client is not involved. Clients of this
 //! node's own published ports compete for the same ports (see [`Fdb::claim_tcp_client`] and [`Fdb::place_udp_client`]).
+//!
+//! # Clients that the container routes elsewhere
+//! A container with several networks may route the client's address through another interface, so its replies would be lost. Only
+//! this node knows the container's networks. It replaces such a client's address with the gateway's, in both directions.
 //!
 //! # Limits
 //! A TCP connection is tracked until it closes or reaches the gateway's idle timeout. At most [`OPEN_PER_NODE_MAX`] connections
@@ -19,19 +23,21 @@ use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use vswitch_proto::id::Vni;
-use vswitch_proto::wire::checksum::Sum;
-use vswitch_proto::wire::ethernet;
 
 use super::fdb::Fdb;
 use crate::drops::DropReason;
+use crate::frame::Frame;
 use crate::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use crate::frame::packet::{Fragment, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet};
-use crate::frame::{Frame, TCP_CHECKSUM_AT, UDP_CHECKSUM_AT};
 use crate::gateway::icmp::Quote;
 use crate::gateway::tcp::IDLE_MAX;
 use crate::gateway::tcp::segment::{FIN, RST, SYN};
 use crate::recent::Recent;
 use crate::tables::{EntryPoint, Map, Side, Tables};
+pub use rewrite::ClientRewrite;
+use rewrite::Layout;
+
+mod rewrite;
 
 /// Maximum number of open TCP connections that are tracked per remote node. Further connections go into the cache of recent
 /// flows.
@@ -56,8 +62,8 @@ const LINGER: Duration = Duration::from_secs(2);
 /// counts as one attempt.
 const PORTS_TRIED: u32 = 8;
 
-/// Offset of the checksum in an ICMP message.
-const ICMP_CHECKSUM_AT: u16 = 2;
+/// Lowest port that is substituted for a client's port. Servers may trust lower ports, and the gateway itself serves some of them.
+const UNPRIVILEGED: u16 = 1024;
 
 /// The flow table for all networks. Workers hold its lock only for a few lookups.
 #[derive(Debug, Default)]
@@ -87,13 +93,13 @@ struct FlowEntry {
     is_reset: bool,
 }
 
-/// Identifies where a flow comes from: the node that accepted the client, and the client's original source port.
+/// Identifies where a flow comes from: the node that accepted the client, and the client's original address and port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct Origin {
     /// Tunnel endpoint of the node that accepted the client, or `None` for this node.
     vtep: Option<IpAddr>,
-    /// The client's port as seen by the node that accepted it.
-    port: u16,
+    /// The client's address and port as seen by the node that accepted it.
+    client: SocketAddr,
 }
 
 /// Key of a flow or of a fragmented packet.
@@ -114,37 +120,6 @@ enum FlowKeyPart {
     },
     /// The IP ID of a fragmented packet, used to match later fragments, which contain no ports.
     Packet(u32),
-}
-
-/// Describes how to rewrite the client's port in a frame.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct PortRewrite {
-    port: u16,
-    /// Offsets of the port and of the checksum in the frame.
-    port_at: u16,
-    checksum_at: u16,
-    is_udp: bool,
-}
-
-impl PortRewrite {
-    /// Applies the rewrite to the frame that it was created for. If `has_partial_checksum` is true, the checksum does not cover
-    /// the port yet and is left unchanged.
-    pub fn apply(self, frame: &mut [u8], has_partial_checksum: bool) {
-        let Some(port) = field(frame, self.port_at) else { return };
-        let old_port = u16::from_be_bytes(std::mem::replace(port, self.port.to_be_bytes()));
-        let Some(checksum) = field(frame, self.checksum_at) else { return };
-        let old = u16::from_be_bytes(*checksum);
-        if has_partial_checksum || self.is_udp && old == 0 {
-            return;
-        }
-        // RFC 1624 equation 3.
-        let sum = Sum::default().number(!old).number(!old_port).number(self.port);
-        *checksum = if self.is_udp { sum.checksum_not_zero() } else { sum.checksum() }.to_be_bytes();
-    }
-}
-
-fn field(frame: &mut [u8], at: u16) -> Option<&mut [u8; 2]> {
-    frame.get_mut(usize::from(at)..)?.first_chunk_mut()
 }
 
 /// A reservation of the IP addresses and ports of a TCP connection that this node has accepted for a local container. While it
@@ -196,7 +171,7 @@ impl Fdb {
     ) -> Option<u16> {
         let key = FlowKey::between(vni, PROTOCOL_UDP, container, client);
         let mut table = self.flows().lock();
-        let (port, flow) = table.place(key, Origin { vtep: None, port: client.port() }, false, now)?;
+        let (port, flow) = table.place(key, Origin { vtep: None, client }, false, now)?;
         table.note(key.with_client_port(port), flow, 0, false, now);
         Some(port)
     }
@@ -229,8 +204,9 @@ struct FlowPacket {
     key: FlowKey,
     /// The TCP flags, or 0 for other protocols.
     flags: u8,
-    /// The client's port and its offset in the frame. `None` for fragments after the first.
-    client_port: Option<PortRewrite>,
+    /// The client's port, or `None` for fragments after the first.
+    client_port: Option<u16>,
+    layout: Layout,
     fragment: Option<Fragment>,
     is_error: bool,
 }
@@ -247,39 +223,32 @@ impl FlowPacket {
             }
             None => (packet.protocol, [packet.source, packet.destination], packet.transport, !is_answer),
         };
-        let checksum_offset = match protocol {
-            _ if quote.is_some() => ICMP_CHECKSUM_AT,
-            PROTOCOL_TCP => TCP_CHECKSUM_AT,
-            PROTOCOL_UDP => UDP_CHECKSUM_AT,
-            _ => return None,
-        };
+        if !matches!(protocol, PROTOCOL_TCP | PROTOCOL_UDP) {
+            return None;
+        }
+        let layout = Layout::of(&packet, quote.as_ref(), is_answer)?;
         let (client, container) =
             if client_is_source { (source, destination) } else { (destination, source) };
         let key = |part| FlowKey { vni, protocol, container, client, part };
         let (fragment, is_error) = (packet.fragment, quote.is_some());
         if let Some(Fragment { id, offset: 1.., .. }) = fragment {
             let key = key(FlowKeyPart::Packet(id));
-            return Some(FlowPacket { key, flags: 0, client_port: None, fragment, is_error });
+            return Some(FlowPacket { key, flags: 0, client_port: None, layout, fragment, is_error });
         }
         let ports = transport.first_chunk::<4>()?;
         let port_at = |at: usize| u16::from_be_bytes([ports[at], ports[at + 1]]);
         let client_at = if client_is_source { 0 } else { 2 };
-        // `transport` extends to the end of the packet, even if it is quoted in an ICMP error, so its length gives its offset.
-        let end = ethernet::HEADER_BYTES + packet.bytes.len();
-        let client_port = PortRewrite {
-            port: port_at(client_at),
-            port_at: u16::try_from(end - transport.len() + client_at).ok()?,
-            checksum_at: u16::try_from(end - packet.transport.len() + usize::from(checksum_offset)).ok()?,
-            is_udp: packet.protocol == PROTOCOL_UDP,
-        };
-        let key = key(FlowKeyPart::Ports { container: port_at(2 - client_at), client: client_port.port });
+        let client_port = port_at(client_at);
+        let key = key(FlowKeyPart::Ports { container: port_at(2 - client_at), client: client_port });
         let flags = transport.get(13).copied().filter(|_| packet.protocol == PROTOCOL_TCP).unwrap_or(0);
-        Some(FlowPacket { key, flags, client_port: Some(client_port), fragment, is_error })
+        Some(FlowPacket { key, flags, client_port: Some(client_port), layout, fragment, is_error })
     }
 
-    /// Returns the rewrite that changes the client's TCP or UDP port in this packet to `port`, or `None` if no change is needed.
-    fn rewrite_to(&self, port: u16) -> Option<PortRewrite> {
-        self.client_port.filter(|present| present.port != port).map(|present| PortRewrite { port, ..present })
+    /// Returns the rewrite that gives the client this address and port in the packet, or `None` if no change is needed.
+    fn rewrite_to(&self, address: IpAddr, port: Option<u16>) -> Option<ClientRewrite> {
+        let address = Some(address).filter(|address| *address != self.key.client);
+        let port = port.filter(|port| self.client_port.is_some_and(|present| present != *port));
+        (address.is_some() || port.is_some()).then_some(ClientRewrite { address, port, layout: self.layout })
     }
 }
 
@@ -296,7 +265,8 @@ impl Flows {
     }
 
     /// Tracks a packet between a local container and a client that connected to a published port on another node, in either
-    /// direction. Returns how to rewrite the client's TCP or UDP port in the packet, if that is needed.
+    /// direction. Returns how to rewrite the client's address and port in the packet, if that is needed. `visible_as` returns the
+    /// address under which the container must see a client.
     ///
     /// # Errors
     /// Fails if no source port is free for a new flow.
@@ -304,14 +274,18 @@ impl Flows {
         &self,
         entry: &EntryPoint<'_>,
         frame: &Frame<'_>,
+        visible_as: impl FnOnce(IpAddr) -> IpAddr,
         now: Instant,
-    ) -> Result<Option<PortRewrite>, DropReason> {
+    ) -> Result<Option<ClientRewrite>, DropReason> {
         let packet = FlowPacket::parse(entry.vni, frame, entry.port().is_some());
         // Replies to a container in the same network bypass the gateway, so they need no tracking.
         let packet = packet.filter(|packet| !entry.network.neighbors.contains_key(&packet.key.client));
         match (packet, entry.side) {
             (None, _) => Ok(None),
-            (Some(packet), Side::Tunnel(vtep)) => self.lock().follow_client(&packet, vtep, now),
+            (Some(packet), Side::Tunnel(vtep)) => {
+                let address = visible_as(packet.key.client);
+                self.lock().follow_client(&packet, vtep, address, now)
+            }
             (Some(packet), Side::Port(..)) => Ok(self.lock().follow_answer(&packet, now)),
         }
     }
@@ -349,21 +323,23 @@ impl FlowEntry {
 }
 
 impl Origin {
-    /// Returns the TCP or UDP source ports that a flow may use toward the container, in order of preference. The client's
-    /// original source port comes first. The alternatives are in the dynamic range (RFC 6335), and depend on the node that
-    /// accepted the client.
-    fn ports(self) -> impl Iterator<Item = u16> + Clone {
+    /// Returns the TCP or UDP source ports that a flow may use toward the container, in order of preference. `address` is the
+    /// client's address as the container sees it. The client's original port comes first, unless it is a privileged port and the
+    /// address is replaced. The alternatives depend on the client and on the node that accepted it.
+    fn ports(self, address: IpAddr) -> impl Iterator<Item = u16> + Clone {
         /// Multiplier for Fibonacci hashing.
         const FACTOR: u32 = 0x9e37_79b9;
-        const DYNAMIC_PORTS: u16 = 0xc000;
-        let node = match self.vtep {
-            Some(IpAddr::V4(ip)) => ip.to_bits(),
-            Some(IpAddr::V6(ip)) => ip.to_bits() as u32,
-            None => 0,
+        let low_bits = |ip| match ip {
+            IpAddr::V4(ip) => ip.to_bits(),
+            IpAddr::V6(ip) => ip.to_bits() as u32,
         };
-        let seed = (node.wrapping_mul(FACTOR) ^ u32::from(self.port)).wrapping_mul(PORTS_TRIED);
-        let other = move |index| DYNAMIC_PORTS | (seed.wrapping_add(index).wrapping_mul(FACTOR) >> 18) as u16;
-        std::iter::once(self.port).chain((1..PORTS_TRIED).map(other))
+        let (ip, port) = (self.client.ip(), self.client.port());
+        let hosts = (self.vtep.map_or(0, low_bits).wrapping_mul(FACTOR) ^ low_bits(ip)).wrapping_mul(FACTOR);
+        let seed = (hosts ^ u32::from(port)).wrapping_mul(PORTS_TRIED);
+        let hash = move |index| (seed.wrapping_add(index).wrapping_mul(FACTOR) >> 16) as u16;
+        let others =
+            (1..PORTS_TRIED).map(move |index| UNPRIVILEGED + hash(index) % (u16::MAX - UNPRIVILEGED));
+        (address == ip || port >= UNPRIVILEGED).then_some(port).into_iter().chain(others)
     }
 }
 
@@ -379,7 +355,8 @@ impl FlowTable {
     /// Finds or creates the flow for a packet from a client of a published port. Returns the TCP or UDP source port that the
     /// container sees, and the flow. Returns `None` if no source port is free.
     fn place(&self, key: FlowKey, origin: Origin, is_syn: bool, now: Instant) -> Option<(u16, FlowEntry)> {
-        let mut places = origin.ports().map(|port| (port, self.get(&key.with_client_port(port), now)));
+        let mut places =
+            origin.ports(key.client).map(|port| (port, self.get(&key.with_client_port(port), now)));
         let known =
             places.clone().find_map(|(port, flow)| Some((port, flow.filter(|flow| flow.origin == origin)?)));
         if let Some((port, flow)) = known
@@ -394,24 +371,31 @@ impl FlowTable {
         Some((port, FlowEntry::new(origin, now)))
     }
 
+    /// Tracks a packet from a client that the container sees under `address`.
     fn follow_client(
         &mut self,
         packet: &FlowPacket,
         vtep: IpAddr,
+        address: IpAddr,
         now: Instant,
-    ) -> Result<Option<PortRewrite>, DropReason> {
-        let Some(PortRewrite { port, .. }) = packet.client_port else { return Ok(None) };
-        let origin = Origin { vtep: Some(vtep), port };
-        let placed = self.place(packet.key, origin, packet.flags & SYN != 0, now);
+    ) -> Result<Option<ClientRewrite>, DropReason> {
+        let Some(port) = packet.client_port else { return Ok(packet.rewrite_to(address, None)) };
+        let origin = Origin { vtep: Some(vtep), client: SocketAddr::new(packet.key.client, port) };
+        let key = FlowKey { client: address, ..packet.key };
+        let placed = self.place(key, origin, packet.flags & SYN != 0, now);
         let (seen, flow) = placed.ok_or(DropReason::EgressFlows)?;
         if !packet.is_error {
-            self.note(packet.key.with_client_port(seen), flow, packet.flags, false, now);
+            self.note(key.with_client_port(seen), flow, packet.flags, false, now);
         }
-        Ok(packet.rewrite_to(seen))
+        Ok(packet.rewrite_to(address, Some(seen)))
     }
 
-    fn follow_answer(&mut self, packet: &FlowPacket, now: Instant) -> Option<PortRewrite> {
-        let flow = self.get(&packet.key, now).filter(|_| packet.client_port.is_some())?;
+    fn follow_answer(&mut self, packet: &FlowPacket, now: Instant) -> Option<ClientRewrite> {
+        let flow = self.get(&packet.key, now)?;
+        let rewrite = packet.rewrite_to(flow.origin.client.ip(), Some(flow.origin.client.port()));
+        if packet.client_port.is_none() {
+            return rewrite;
+        }
         if !packet.is_error {
             self.note(packet.key, flow, packet.flags, true, now);
         }
@@ -419,7 +403,7 @@ impl FlowTable {
             let key = FlowKey { part: FlowKeyPart::Packet(id), ..packet.key };
             self.others.insert(key, FlowEntry::new(flow.origin, now));
         }
-        packet.rewrite_to(flow.origin.port)
+        rewrite
     }
 
     /// Updates a flow's state for one packet, and stores the flow in the table. `flags` holds the packet's TCP flags.

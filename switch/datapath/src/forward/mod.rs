@@ -59,6 +59,7 @@ use std::time::Instant;
 use vswitch_proto::id::PortId;
 
 use crate::frame::{self, Frame};
+use crate::gateway::clients::visible_address;
 use crate::tables::Tables;
 use storm::StormControl;
 
@@ -87,7 +88,7 @@ pub use crate::frame::tunneled::Tunnel;
 pub use crate::tables::{EntryPoint, Ingress, Side};
 pub use decide::{Budget, Decision, decide};
 pub use fdb::{Fdb, FdbConfig, FdbStats};
-pub use flow::{ClientClaim, PortRewrite};
+pub use flow::{ClientClaim, ClientRewrite};
 pub use run::Run;
 pub use storm::{ForwardConfig, StormLimit};
 pub use verdict::Verdict;
@@ -127,7 +128,12 @@ impl Forwarder {
             self.fdb.learn(entry.vni, mac, entry.location(), now);
         }
         if let (true, Some(entry)) = (decision.is_carried, &decision.entry) {
-            match self.fdb.flows().follow(entry, frame, now) {
+            let verdict = decision.verdict;
+            let visible_as = |client| match verdict {
+                Verdict::Port(to) => visible_address(client, to, tables).unwrap_or(client),
+                _ => client,
+            };
+            match self.fdb.flows().follow(entry, frame, visible_as, now) {
                 Ok(rewrite) => decision.rewrite = rewrite,
                 Err(reason) => decision.verdict = Verdict::Drop(reason),
             }

@@ -24,14 +24,28 @@ impl ClientAddresses {
         let ipv4 = port.ipv4.map(IpAddr::V4);
         let ipv6 = port.ipv6.map(IpAddr::V6);
         let container = if client.is_ipv4() { ipv4.or(ipv6) } else { ipv6.or(ipv4) }?;
-        if is_remote(client) && client.is_ipv4() == container.is_ipv4() && is_routed(client, to, tables) {
-            return Some(ClientAddresses { client, container });
-        }
-        let gateway = network.gateway?;
-        let ipv4 = gateway.ipv4.map(IpAddr::V4);
-        let ipv6 = gateway.ipv6.map(IpAddr::V6);
-        Some(ClientAddresses { client: if container.is_ipv4() { ipv4 } else { ipv6 }?, container })
+        let client = if client.is_ipv4() == container.is_ipv4() {
+            visible_address(client, to, tables)
+        } else {
+            gateway_address(network, container)
+        };
+        Some(ClientAddresses { client: client?, container })
     }
+}
+
+/// Returns the address under which the container on the switch port `to` sees a client: the client's own address if replies reach
+/// it, and otherwise the gateway's address of the same IP version.
+pub(crate) fn visible_address(client: IpAddr, to: PortId, tables: &Tables) -> Option<IpAddr> {
+    if is_remote(client) && is_routed(client, to, tables) {
+        return Some(client);
+    }
+    gateway_address(tables.port(to)?.1, client)
+}
+
+/// Returns the address of a network's gateway that has the same IP version as `like`.
+fn gateway_address(network: &Network, like: IpAddr) -> Option<IpAddr> {
+    let gateway = network.gateway?;
+    if like.is_ipv4() { gateway.ipv4.map(IpAddr::V4) } else { gateway.ipv6.map(IpAddr::V6) }
 }
 
 /// A container on this host that connects to a published port.
@@ -71,17 +85,16 @@ impl LocalClient {
     }
 }
 
-/// Returns whether the container on the switch port `to` routes packets for the address `client` through the gateway. It does so
-/// unless that address is in the subnet of one of the container's networks.
+/// Returns whether the container on the switch port `to` routes packets for the address `client` through that port's gateway.
 fn is_routed(client: IpAddr, to: PortId, tables: &Tables) -> bool {
     if tables.role(to) == Some(Role::Remote) {
-        // The container is on another host and its networks are unknown, so check the subnets of all networks.
+        // The container is on another host and its networks are unknown, so check the subnets of all networks. That host
+        // replaces the remaining addresses that the container routes elsewhere.
         return !tables.outside.subnets.contains(client);
     }
     let has = |network: &Network| network.names.subnets.iter().any(|subnet| subnet.contains(&client));
-    let others = tables.resolvers.get(&to).into_iter().flat_map(|resolver| &resolver.others);
-    let mut others = others.filter_map(|vni| tables.networks.get(vni));
-    !others.any(|network| has(network)) && !tables.port(to).is_some_and(|(_, network)| has(network))
+    !tables.detours.get(&to).is_some_and(|detours| detours.contains(client))
+        && !tables.port(to).is_some_and(|(_, network)| has(network))
 }
 
 fn is_remote(client: IpAddr) -> bool {
@@ -93,10 +106,16 @@ fn is_remote(client: IpAddr) -> bool {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
+
     use vswitch_proto::id::{MacAddr, Vni};
 
     use super::*;
-    use crate::tables::{Gateway, Outside, Port, Resolver};
+    use crate::tables::{Gateway, Outside, Port, Prefixes};
+
+    fn prefixes(texts: &[&str]) -> Arc<Prefixes> {
+        Arc::new(texts.iter().map(|text| text.parse().unwrap()).collect())
+    }
 
     /// Builds a dual-stack network with a gateway.
     fn network(subnets: [&str; 2], ipv4: &str, ipv6: &str) -> Network {
@@ -127,7 +146,7 @@ mod tests {
         for (id, port) in [(1, both), (4, only_v4), (6, only_v6), (7, nowhere), (2, both), (REMOTE, remote)] {
             tables.ports.insert(PortId(id), port);
         }
-        tables.resolvers.insert(PortId(2), Resolver { others: vec![second], ..Resolver::default() }.into());
+        tables.detours.insert(PortId(2), prefixes(&["10.2.0.0/24", "fd02::/64"]));
         for (client, port, expected, why) in [
             ("192.0.2.1", 1, "192.0.2.1", "a remote host"),
             ("2001:db8::1", 1, "2001:db8::1", "a remote host"),
@@ -177,8 +196,7 @@ mod tests {
             let port_of = Port { role, vni, mac: MacAddr([4; 6]), mtu: 1500, ipv4, ipv6: None };
             tables.ports.insert(PortId(port), port_of);
         }
-        let others = vec![Vni::new(3).unwrap()];
-        tables.resolvers.insert(PortId(10), Resolver { others, ..Resolver::default() }.into());
+        tables.detours.insert(PortId(10), prefixes(&["10.3.0.0/24"]));
         for (port, address, to, expected, why) in [
             (20, "10.2.0.2", 10, Some(ReplyPath::Routed), "another network"),
             (30, "10.3.0.2", 10, None, "the server has an interface there"),

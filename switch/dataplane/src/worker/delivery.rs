@@ -5,7 +5,7 @@ use std::net::IpAddr;
 
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::{
-    Decision, DropReason, EntryPoint, Forwarder, Ingress, PortRewrite, Run, Verdict, flood, neighbor,
+    ClientRewrite, Decision, DropReason, EntryPoint, Forwarder, Ingress, Run, Verdict, flood, neighbor,
 };
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
@@ -155,14 +155,13 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// Forwards a copy of the frame with a TCP or UDP port number changed as `rewrite` specifies. The port number belongs to a
-    /// client of a published port.
+    /// Forwards a copy of the frame in which the address or port of a published port's client is changed as `rewrite` specifies.
     #[cold]
     fn execute_rewritten(
         &mut self,
         decision: &Decision<'_>,
         inbound: &Inbound<'_>,
-        rewrite: PortRewrite,
+        rewrite: ClientRewrite,
     ) -> Cost {
         let vnet = match (inbound.form, decision.verdict) {
             (Form::Bare(vnet), Verdict::Port(to)) => vnet(self.mtu_of(to)),

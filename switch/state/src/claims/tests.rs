@@ -1,7 +1,7 @@
 //! Tests claims against a naive model of what the cluster should store about a node.
 
 use proptest::prelude::*;
-use vswitch_proto::command::{Command, DockerChange, Protocol, PublishMode, PublishedPort};
+use vswitch_proto::command::{Command, DockerChange, Protocol, PublishedPort};
 use vswitch_proto::id::NodeId;
 
 use super::*;
@@ -85,7 +85,8 @@ fn check(node: &ClusterNode) {
         assert!(!is_taken && (lease.node, lease.addresses) == (ME, addresses));
         let container = local.container(&endpoint.container).unwrap();
         assert_eq!((lease.container, &lease.container_name), (container.id, &container.name));
-        let overlays = container.attachments.iter().filter_map(|a| shared.network(&a.network));
+        let leased = local.endpoints_of(&container.id).filter(|e| shared.lease(&e.id).is_some());
+        let overlays = leased.filter_map(|e| shared.network(&e.network));
         let first = overlays.into_iter().find(|network| !network.internal).map(|network| network.id);
         let wanted = if first == Some(endpoint.network) { &container.ports[..] } else { &[] };
         let known = lease.service.as_ref().map_or(&[][..], |service| &service.ports);
@@ -129,6 +130,30 @@ fn a_refused_reservation_is_repeated_while_the_endpoint_needs_it() {
     node.fleet.release(NodeId(1), other).unwrap();
     assert!(node.reconcile());
     assert_eq!(again(node.view(), refused), None);
+}
+
+#[test]
+fn a_cluster_wide_port_moves_to_the_first_overlay_interface_in_one_round() {
+    let mut node = ClusterNode::new();
+    let [blue, red] = ["blue", "red"].map(|name| node.fleet.create(name, |_| ()).unwrap());
+    let container = node.run("c1", vec![into(blue), into(red)]);
+    node.lab.apply(Command::Publish { container, ports: vec![port(80)] }).unwrap();
+    let served_in = |node: &mut ClusterNode| {
+        assert_eq!(refused_publication(node.view(), node.lab.state.container(&container).unwrap()), None);
+        node.reconcile();
+        node.fleet.shared.services().map(|(lease, _)| lease.network).collect::<Vec<_>>()
+    };
+    assert_eq!(served_in(&mut node), [blue]);
+    node.lab.disconnect(container, blue).unwrap();
+    assert_eq!(served_in(&mut node), [red]);
+    // The network is now the container's last attachment, but has eth0 again.
+    take(&mut node, &[into(blue)], &NodeStep::Connect(1, 0));
+    assert_eq!(served_in(&mut node), [blue]);
+
+    let rival = node.run("c2", vec![into(red)]);
+    node.lab.apply(Command::Publish { container: rival, ports: vec![port(80)] }).unwrap();
+    let refusal = refused_publication(node.view(), node.lab.state.container(&rival).unwrap());
+    assert!(matches!(refusal, Some(Rejected::PortPublished { port: 80, .. })), "{refusal:?}");
 }
 
 proptest! {

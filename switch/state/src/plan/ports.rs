@@ -2,6 +2,7 @@
 
 use std::collections::BTreeSet;
 
+use vswitch_proto::command::PublishMode;
 use vswitch_proto::id::ContainerId;
 
 use super::Action;
@@ -53,18 +54,14 @@ pub(super) fn publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
         return far_publication(view, id);
     }
     let container = view.local.container(id).filter(|container| !container.ports.is_empty())?;
-    let is_owned = container.owner().is_some();
-    let leads_out = |network| {
-        view.network(network).is_some_and(|network| !network.has_parent() && (is_owned || !network.internal))
-    };
-    let (endpoint, interface) = view.interfaces_of(id).find(|(endpoint, _)| leads_out(&endpoint.network))?;
+    let (endpoint, interface) = view.port_target(container, PublishMode::Host)?;
     let ports = container.ports.clone();
     Some(Action::Publish { container: *id, endpoint: endpoint.id, port: interface.port, ports })
 }
 
 #[cfg(test)]
 mod tests {
-    use vswitch_proto::command::{Command, Protocol, PublishMode, PublishedPort};
+    use vswitch_proto::command::{Command, Protocol, PublishedPort};
 
     use super::super::{Settings, actions};
     use super::*;

@@ -16,6 +16,7 @@ use crate::{Interface, Network, gateway_mac};
 use vswitch_datapath::gateway::dns::HOST_NAMES;
 use vswitch_datapath::tables::{self, Lan, Location, Map, Names, Overlay, Role, Set};
 
+mod detours;
 mod guests;
 mod resolvers;
 
@@ -37,6 +38,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         ports: known.ports.clone(),
         resolvers: known.resolvers.clone(),
         guests: known.guests.clone(),
+        detours: known.detours.clone(),
         vteps: peers().map(|node| node.info.vtep).collect(),
         marked_vteps: peers().filter(takes_marks).map(|node| node.info.vtep).collect(),
         tunnel_mtu: settings.tunnel_mtu(new, Encapsulation::Vxlan),

@@ -1,12 +1,17 @@
 //! Networks with a parent interface that span the nodes of a cluster.
 
+use std::io::{Read, Write};
+use std::net::{SocketAddr, TcpListener, TcpStream};
+
 use anyhow::ensure;
+use rustix::net::sockopt::{Timeout, set_socket_timeout};
 use vswitch_tests::Lab;
 use vswitch_tests::cluster::{PORT, address};
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::lan::{Lan, ROUTER, assert_multicast_arrives_once, exchange, netns};
+use vswitch_tests::netns::inside;
 use vswitch_tests::packet::{Packet, holds};
-use vswitch_tests::wait::{eventually, wait_until};
+use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 
 use super::{RANGE, create, interfaces, packet, refuses, wait_for_doctor};
 
@@ -97,6 +102,11 @@ fn an_overlay_network_is_bridged_at_one_node() {
     let [a, b] = connect(&lan);
     assert!(!lan.host(1).sh("ip link").contains("PROMISC"));
 
+    // Replies to a client on the LAN would leave through the container's own interface there, whichever network comes first.
+    lan.host(0).ok_again(&["network", "create", "-d", "overlay", "blue"]);
+    assert_published_everywhere(&lan, ["--net=lan", "--net=blue"]);
+    assert_published_everywhere(&lan, ["--net=blue", "--net=lan"]);
+
     // The node with the parent forwards frames even if it has no container, and checks those of other nodes.
     a.lab.ok(&["rm", "-f", "a"]);
     exchange(&netns(lan.router()), &b.netns(), b.ip(false));
@@ -140,4 +150,21 @@ fn a_node_with_the_same_name_replaces_the_bridging_node() {
     ]);
     exchange(&netns(lan.router()), &a.netns(), a.ip(false));
     wait_for_doctor(lan.host(0), &["not connected to its LAN"], false);
+}
+
+/// Checks that a port that both nodes publish for a container on the first node answers the router, which is on the LAN.
+fn assert_published_everywhere(lan: &Lan, networks: [&str; 2]) {
+    let lab = lan.host(0);
+    lab.run_idle("web", &[networks[0], networks[1], "-p", "published=8080,target=80,mode=cluster"]);
+    let listener = inside(&lab.netns("web"), || TcpListener::bind("0.0.0.0:80")).expect("the port is free");
+    for to in [0, 1].map(|index| SocketAddr::from((address(index), 8080))) {
+        let dial = || TcpStream::connect_timeout(&to, DEADLINE);
+        let mut client = eventually(&format!("{to} listens"), || Ok(inside(&netns(lan.router()), dial)?));
+        client.set_read_timeout(Some(DEADLINE)).expect("it is not zero");
+        set_socket_timeout(&listener, Timeout::Recv, Some(DEADLINE)).expect("it is a socket");
+        let (mut server, _) = listener.accept().unwrap_or_else(|error| panic!("{networks:?}, {to}: {error}"));
+        server.write_all(b"!").expect("it is connected");
+        client.read_exact(&mut [0]).expect("the answer arrives");
+    }
+    lab.ok(&["rm", "-f", "web"]);
 }

@@ -16,6 +16,8 @@ struct World {
     network: Network,
     port: Port,
     now: Instant,
+    /// The address that replaces those of all clients.
+    gateway: Option<IpAddr>,
 }
 
 /// Builds a frame without a virtio-net header.
@@ -69,6 +71,7 @@ impl World {
             network: Network::default(),
             port,
             now: instant(),
+            gateway: None,
         }
     }
 
@@ -87,7 +90,9 @@ impl World {
     }
 
     fn pass(&self, entry: &EntryPoint<'_>, mut bytes: Vec<u8>) -> Vec<u8> {
-        let rewrite = self.flows().follow(entry, &Frame::complete(&bytes).unwrap(), self.now).unwrap();
+        let visible_as = |client| self.gateway.unwrap_or(client);
+        let rewrite =
+            self.flows().follow(entry, &Frame::complete(&bytes).unwrap(), visible_as, self.now).unwrap();
         rewrite.inspect(|rewrite| rewrite.apply(&mut bytes, false));
         bytes
     }
@@ -298,5 +303,66 @@ fn an_icmp_error_follows_the_flow_that_it_quotes() {
     };
     for (node, port) in ports.into_iter().enumerate() {
         assert_eq!(world.forward(&error(port)), Some((node, error(1000))));
+    }
+}
+
+/// Returns a container, its gateway and two clients, for each IP version.
+fn parties() -> [[IpAddr; 4]; 2] {
+    [
+        ["10.0.0.2", "10.0.0.1", "192.0.2.7", "198.51.100.9"],
+        ["fd00::2", "fd00::1", "2001:db8::7", "2001:db8:9::7"],
+    ]
+    .map(|addresses| addresses.map(|address| address.parse().unwrap()))
+}
+
+fn between(source: IpAddr, destination: IpAddr) -> etherparse::PacketBuilderStep<IpHeaders> {
+    match (source, destination) {
+        (IpAddr::V4(source), IpAddr::V4(destination)) => ip(source.octets(), destination.octets()),
+        (IpAddr::V6(source), IpAddr::V6(destination)) => {
+            PacketBuilder::ethernet2([2; 6], [4; 6]).ipv6(source.octets(), destination.octets(), 64)
+        }
+        _ => panic!("{source} and {destination} have different IP versions"),
+    }
+}
+
+/// Builds a "port unreachable" error about a UDP packet. The quoted UDP checksum is zero, because nothing reads it.
+fn unreachable(source: IpAddr, destination: IpAddr, about: &[u8]) -> Vec<u8> {
+    let (mut quoted, mut bytes) = (about[14..].to_vec(), Vec::new());
+    let checksum_at = quoted.len() - b"data".len() - 2;
+    quoted[checksum_at..][..2].fill(0);
+    let builder = between(source, destination);
+    match source {
+        IpAddr::V4(_) => builder.icmpv4_raw(3, 3, [0; 4]).write(&mut bytes, &quoted).unwrap(),
+        IpAddr::V6(_) => builder.icmpv6_raw(1, 4, [0; 4]).write(&mut bytes, &quoted).unwrap(),
+    }
+    bytes
+}
+
+#[test]
+fn clients_behind_the_gateway_address_stay_apart() {
+    for [container, gateway, one, other] in parties() {
+        let world = World { gateway: Some(gateway), ..World::new() };
+        for flags in [Some(SYN), None] {
+            let request = |from, port| packet(between(from, container), flags, port, false);
+            let answer = |to, port| packet(between(container, to), flags, port, true);
+            let clients = [(one, 40_000), (other, 40_000), (one, 53)];
+            let ports = clients.map(|(client, port)| {
+                let seen = world.receive(1, request(client, port));
+                let port_at = if client.is_ipv4() { 34 } else { 54 };
+                let seen_port = u16::from_be_bytes([seen[port_at], seen[port_at + 1]]);
+                assert_eq!(seen, request(gateway, seen_port));
+                seen_port
+            });
+            assert!(ports[0] == 40_000 && ports[1] != 40_000 && ports[2] >= 1024, "{ports:?}");
+            for ((client, port), seen) in clients.into_iter().zip(ports) {
+                assert_eq!(world.forward(&answer(gateway, seen)), Some((1, answer(client, port))));
+                if flags.is_none() {
+                    let refusal = |to, port| unreachable(container, to, &request(to, port));
+                    assert_eq!(world.forward(&refusal(gateway, seen)), Some((1, refusal(client, port))));
+                    let refusal = |from, port| unreachable(from, container, &answer(from, port));
+                    assert_eq!(world.receive(1, refusal(client, port)), refusal(gateway, seen));
+                }
+            }
+        }
     }
 }

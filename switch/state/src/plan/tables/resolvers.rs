@@ -7,19 +7,20 @@ use std::sync::Arc;
 use vswitch_proto::id::{ContainerId, PortId};
 
 use super::super::changed_interfaces;
-use super::{Tables, View, guests};
+use super::{Tables, View, detours, guests};
 use crate::{Container, Network};
 use vswitch_datapath::tables::{Map, Resolver};
 
 /// Updates the resolver settings of the containers that changed, or of all containers if there are no tables yet. The DHCP
-/// settings of virtual machines depend on the same changes, so they are updated here too.
+/// settings of virtual machines and the ports' detours depend on the same changes, so they are updated here too.
 pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut Tables) {
-    let Tables { resolvers, guests, .. } = tables;
+    let Tables { resolvers, guests, detours, .. } = tables;
     let mut touched: BTreeSet<ContainerId> = BTreeSet::new();
     for (before, after) in changed_interfaces(old, new) {
         if let Some((_, interface)) = before {
             resolvers.remove(&interface.port);
             guests.remove(&interface.port);
+            detours.remove(&interface.port);
         }
         touched.extend(before.or(after).map(|(endpoint, _)| endpoint.container));
     }
@@ -34,6 +35,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
     for container in alone {
         set(new, &[container], resolvers);
         guests::set(new, container, guests);
+        detours::set(new, &[container], detours);
     }
     // A Docker container is stored as one entry per network, so group the entries by network namespace.
     let mut groups: BTreeMap<&str, Vec<&Container>> = BTreeMap::new();
@@ -43,7 +45,10 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
             groups.entry(sandbox).or_default().push(container);
         }
     }
-    groups.values().for_each(|group| set(new, group, resolvers));
+    for group in groups.values() {
+        set(new, group, resolvers);
+        detours::set(new, group, detours);
+    }
 }
 
 /// Returns the path of the network namespace into which a container runtime has moved the endpoint.
