@@ -85,7 +85,7 @@ pub use endpoint::{Endpoint, Interface};
 pub use ipam::{Pool, default_gateway};
 pub use lookup::{LookupError, Object};
 pub use mismatch::{Difference, Mismatch};
-pub use network::{Network, gateway_mac};
+pub use network::{Network, Uplink, gateway_mac};
 pub use options::Options;
 pub use ports::{NotUnpublished, Unpublished, of_cluster};
 pub use rejected::{Holder, NotAHost, Rejected};

@@ -17,7 +17,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use vswitch_proto::command::Addresses;
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
-use super::{Container, Network, Phase, View};
+use super::{Container, Network, Phase, Uplink, View};
 
 const LOCALHOST: &str = "\
 127.0.0.1\tlocalhost
@@ -38,9 +38,7 @@ pub const LISTED_MAX: usize = 100;
 
 /// Whether a network is too large to be listed in hosts files, and has a gateway that resolves its names instead.
 pub(crate) fn is_unlisted(view: View<'_>, id: &NetworkId) -> bool {
-    let has_resolver =
-        |network: &Network| network.external_driver().is_none() && name_server_of(network).is_some();
-    view.network(id).is_some_and(has_resolver)
+    view.network(id).and_then(name_server_of).is_some()
         && (view.local.endpoints_in(id).nth(LISTED_MAX).is_some()
             || view.shared.leases_in(id).nth(LISTED_MAX).is_some())
 }
@@ -117,19 +115,24 @@ pub fn after_host_file(host: &str, own: &str, container: &Container) -> String {
 pub fn name_server(view: View<'_>, container: &ContainerId) -> Option<IpAddr> {
     let networks =
         || view.interfaces_of(container).filter_map(|(endpoint, _)| view.network(&endpoint.network));
-    networks().filter(|network| !network.internal).chain(networks()).find_map(name_server_of)
+    networks()
+        .filter(|network| network.uplink() == Uplink::Gateway)
+        .chain(networks())
+        .find_map(name_server_of)
 }
 
 /// Returns the gateway address that containers in a network can use as their DNS server.
 pub fn name_server_of(network: &Network) -> Option<IpAddr> {
-    network.pools.first().map(|pool| pool.gateway).filter(|_| !network.has_parent())
+    match network.uplink() {
+        Uplink::Gateway | Uplink::None => network.pools.first().map(|pool| pool.gateway),
+        Uplink::Lan | Uplink::Driver => None,
+    }
 }
 
 /// Whether all of a container's networks use third-party drivers or are LANs, so that it cannot reach a vswitch gateway.
 pub fn is_elsewhere(view: View<'_>, container: &Container) -> bool {
-    let is_external = |id| {
-        view.network(id).is_some_and(|network| network.external_driver().is_some() || network.has_parent())
-    };
+    let is_external =
+        |id| view.network(id).is_some_and(|network| matches!(network.uplink(), Uplink::Lan | Uplink::Driver));
     let mut networks = container.attachments.iter().map(|attachment| &attachment.network).peekable();
     networks.peek().is_some() && networks.all(is_external)
 }

@@ -37,6 +37,20 @@ pub struct Network {
 
 vswitch_proto::record!(unleveled Network { id, name, driver, vni, pools, internal, ipv6, options, labels, builtin, created_at_ms } 11 { kind });
 
+/// How a network's containers reach external hosts. It is derived from the network's settings and is not stored.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Uplink {
+    /// Through vswitch's NAT gateway, which also forwards published ports.
+    Gateway,
+    /// Through a parent interface. The gateway address, if the network has one, belongs to the LAN's router.
+    Lan,
+    /// Through the interfaces of a third-party driver, whose traffic vswitch does not see.
+    Driver,
+    /// vswitch connects the network to nothing: it is internal, has no addresses, or is the `none` or `host` network. An internal
+    /// network still has a gateway address that answers DNS queries.
+    None,
+}
+
 impl Network {
     pub(super) fn new(request: &CreateNetwork, vni: Vni, pools: Vec<Pool>, created_at_ms: u64) -> Network {
         Network {
@@ -87,7 +101,18 @@ impl Network {
             || self.is_learning_lan()
     }
 
-    /// Whether the network has a parent interface, which connects it to a LAN. Such a network has no gateway of its own.
+    /// Returns how the network's containers reach external hosts.
+    pub fn uplink(&self) -> Uplink {
+        match self.driver {
+            _ if self.external_driver().is_some() => Uplink::Driver,
+            _ if self.has_parent() => Uplink::Lan,
+            Driver::Bridge | Driver::Overlay if !self.internal => Uplink::Gateway,
+            Driver::Bridge | Driver::Overlay | Driver::None | Driver::Host => Uplink::None,
+        }
+    }
+
+    /// Whether the network has a parent interface. This is for code that manages the interface or its LAN; to decide about routes,
+    /// DNS or published ports, match on [`uplink`](Network::uplink).
     pub fn has_parent(&self) -> bool {
         self.options.parent.is_some()
     }
@@ -142,8 +167,12 @@ impl Network {
 
     /// Whether external connections may be offloaded to the kernel. `None` means that the daemon's default applies.
     pub fn is_translated(&self) -> Option<bool> {
-        // Kernel NAT would have to segment BIG TCP frames, and a LAN needs no NAT.
-        if self.options.big_tcp || self.has_parent() { Some(false) } else { self.options.gateway_offload }
+        match self.uplink() {
+            Uplink::Lan => Some(false),
+            // Kernel NAT would have to segment BIG TCP frames.
+            _ if self.options.big_tcp => Some(false),
+            Uplink::Gateway | Uplink::Driver | Uplink::None => self.options.gateway_offload,
+        }
     }
 
     /// Returns the static routes that the network's containers get in addition to the default route.
@@ -213,10 +242,13 @@ impl Network {
 
 /// Returns the MAC address of the network's gateway, or `None` if the switch has no gateway in the network.
 pub fn gateway_mac(network: &Network) -> Option<MacAddr> {
-    if network.has_parent() {
-        return None;
+    match network.uplink() {
+        Uplink::Lan => None,
+        Uplink::Gateway | Uplink::Driver | Uplink::None => network
+            .ipv4_gateway()
+            .map(MacAddr::from_ipv4)
+            .or_else(|| network.ipv6_gateway().map(MacAddr::from_ipv6)),
     }
-    network.ipv4_gateway().map(MacAddr::from_ipv4).or_else(|| network.ipv6_gateway().map(MacAddr::from_ipv6))
 }
 
 /// Maximum number of containers that an error message lists by name. The rest are only counted.

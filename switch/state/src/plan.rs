@@ -41,7 +41,7 @@ use vswitch_proto::command::{ContainerKind, PublishedPort, Sockets};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 
 use crate::names::{self, HostsFiles, name_server};
-use crate::{Container, Endpoint, Interface, Network, View};
+use crate::{Container, Endpoint, Interface, Network, Uplink, View};
 use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::Tables;
 use vswitch_proto::command::options::MTU_MIN;
@@ -381,7 +381,12 @@ pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
     let mut ipv4 = None;
     let mut ipv6 = None;
     for (endpoint, interface) in view.interfaces_of(container) {
-        let Some(network) = view.network(&endpoint.network).filter(|n| !n.internal) else { continue };
+        let Some(network) = view.network(&endpoint.network) else { continue };
+        match network.uplink() {
+            Uplink::Gateway | Uplink::Lan => {}
+            // A third-party driver names its gateway when the container joins.
+            Uplink::Driver | Uplink::None => continue,
+        }
         let via = |gateway| DefaultRoute { interface: interface.name(), gateway };
         ipv4 = ipv4.or_else(|| network.ipv4_gateway().map(|ip| via(ip.into())));
         ipv6 = ipv6.or_else(|| network.ipv6_gateway().map(|ip| via(ip.into())));

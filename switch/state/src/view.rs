@@ -13,7 +13,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId, PortId};
 use vswitch_proto::stored;
 
 use super::shared::Lease;
-use super::{Container, Endpoint, Interface, Network, Shared, State};
+use super::{Container, Endpoint, Interface, Network, Shared, State, Uplink};
 
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
@@ -77,9 +77,10 @@ impl<'a> View<'a> {
     /// ([`PublishMode::Cluster`]) can use only overlay networks.
     pub fn carries_ports(self, attachment: &Attachment, mode: PublishMode) -> bool {
         let is_reached = mode == PublishMode::Host || attachment.scope == Scope::Cluster;
-        let leads_out =
-            |network: &Network| network.has_own_interfaces() && !network.has_parent() && !network.internal;
-        is_reached && !attachment.is_bare && self.network(&attachment.network).is_some_and(leads_out)
+        match self.network(&attachment.network).map(Network::uplink) {
+            Some(Uplink::Gateway) => is_reached && !attachment.is_bare,
+            Some(Uplink::Lan | Uplink::Driver | Uplink::None) | None => false,
+        }
     }
 
     /// Returns the interface that a container's published ports forward to: on its own node for [`PublishMode::Host`], and from
@@ -93,7 +94,7 @@ impl<'a> View<'a> {
         self.interfaces_of(&container.id).find(|(endpoint, _)| match container.owner() {
             // A container engine has chosen this endpoint itself, even if its network is internal.
             Some(_) if mode == PublishMode::Host => {
-                self.network(&endpoint.network).is_some_and(|n| !n.has_parent())
+                self.network(&endpoint.network).is_some_and(|n| n.uplink() != Uplink::Lan)
             }
             _ => container.attachment(&endpoint.network).is_some_and(|a| self.carries_ports(a, mode)),
         })
@@ -126,7 +127,7 @@ impl<'a> View<'a> {
     /// Returns the endpoint's interface if vswitch itself creates it. Returns `None` if the endpoint is in a cluster network and
     /// lacks its address lease.
     pub fn interface(&self, endpoint: &'a Endpoint) -> Option<&'a Interface> {
-        let is_external = || self.network(&endpoint.network).is_some_and(|n| n.external_driver().is_some());
+        let is_external = || self.network(&endpoint.network).is_some_and(|n| n.uplink() == Uplink::Driver);
         self.member(endpoint).filter(|_| !is_external())
     }
 

@@ -14,7 +14,7 @@ use crate::endpoints::connect::{attach, attachments};
 use crate::host::interface::host_endpoint::choose_name;
 use crate::networks::overlaps;
 use crate::shared::{error, find_network};
-use vswitch_state::{Network, State};
+use vswitch_state::{Network, State, Uplink};
 
 pub async fn connect_host(
     mut change: Change<'_>,
@@ -106,12 +106,12 @@ fn free_name(state: &State, node: &Name) -> Name {
 /// Fails for `none`, `host` and the networks of third-party drivers.
 fn check_kind(network: &Network) -> Result<(), Error> {
     let name = &network.name;
-    let reason = match network.driver {
-        _ if network.external_driver().is_some() => "its third-party driver connects only containers",
-        _ if network.has_parent() => "its parent interface already connects it to a host's LAN",
-        Driver::None => "it provides no connectivity",
-        Driver::Host => "it is the host's own network",
-        Driver::Bridge | Driver::Overlay => return Ok(()),
+    let reason = match (network.uplink(), network.driver) {
+        (Uplink::Driver, _) => "its third-party driver connects only containers",
+        (Uplink::Lan, _) => "its parent interface already connects it to a host's LAN",
+        (Uplink::None, Driver::None) => "it provides no connectivity",
+        (Uplink::None, Driver::Host) => "it is the host's own network",
+        (Uplink::Gateway | Uplink::None, _) => return Ok(()),
     };
     let message =
         format!("the host cannot be connected to network {name}: {reason}; see vswitchctl network ls");

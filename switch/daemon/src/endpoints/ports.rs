@@ -24,7 +24,7 @@ use crate::host::ports::{Publisher, reserve};
 use crate::shared::published::Reserved;
 use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{cluster_failed, error, find_container, random_request_id};
-use vswitch_state::{Container, NotUnpublished, Phase, Unpublished, View, of_cluster};
+use vswitch_state::{Container, NotUnpublished, Phase, Unpublished, Uplink, View, of_cluster};
 use vswitch_sys::liveness::ProcessHandle;
 
 /// Publishes additional ports for a container, even while it is running.
@@ -304,7 +304,7 @@ pub fn check_not_on_lan(
     attachments: &[Attachment],
 ) -> Result<(), Error> {
     let mut networks = attachments.iter().filter_map(|attachment| view.network(&attachment.network));
-    let lan = networks.find(|network| network.has_parent() && network.kind.has_addresses());
+    let lan = networks.find(|network| network.uplink() == Uplink::Lan && network.kind.has_addresses());
     let Some(lan) = lan.filter(|_| !wanted.is_empty() && !has_external_network(view, attachments)) else {
         return Ok(());
     };

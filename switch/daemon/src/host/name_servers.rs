@@ -22,7 +22,7 @@ use crate::config::Config;
 use crate::shared::{Daemon, blocking, random_bytes};
 use vswitch_datapath::gateway::dns::{self, Servers};
 use vswitch_netlink as netlink;
-use vswitch_state::{Container, Network};
+use vswitch_state::{Container, Network, Uplink};
 
 const FILE: &str = "/etc/resolv.conf";
 /// Files in which local stub resolvers (systemd-resolved, NetworkManager and dnsmasq) list their upstream servers.
@@ -267,7 +267,7 @@ pub fn read_resolv_conf_for_namespace(daemon: &Daemon, container: &Container) ->
     let seen = daemon.snapshot();
     let networks =
         container.attachments.iter().filter_map(|attachment| seen.view().network(&attachment.network));
-    let router = networks.filter(|network| network.has_parent()).find_map(Network::ipv4_gateway);
+    let router = networks.filter(|network| network.uplink() == Uplink::Lan).find_map(Network::ipv4_gateway);
     let text = usable.or(router.map(|router| format!("nameserver {router}\n{own}"))).unwrap_or_else(|| {
         format!("# The host has no DNS server that this container can reach. Set one with --dns.\n{own}")
     });

@@ -17,7 +17,7 @@ use vswitch_proto::id::Name;
 use super::subnets;
 use crate::control::Control;
 use crate::shared::{Daemon, error};
-use vswitch_state::{Network, Snapshot, default_pools};
+use vswitch_state::{Network, Snapshot, Uplink, default_pools};
 
 /// Interval between checks of the host's routes.
 const POLL_INTERVAL: Duration = Duration::from_secs(5);
@@ -105,7 +105,8 @@ fn overlaps<'a>(
         let is_lan = own.iter().any(|address| subnet.contains(address));
         Some(Overlap { network: network.name.clone(), subnet, route, is_lan, is_builtin: network.builtin })
     };
-    let mut found: Vec<Overlap> = networks.filter(|network| !network.has_parent()).filter_map(of).collect();
+    let mut found: Vec<Overlap> =
+        networks.filter(|network| network.uplink() != Uplink::Lan).filter_map(of).collect();
     found.sort_by_key(|overlap| !overlap.is_lan);
     found
 }

@@ -8,6 +8,7 @@ use vswitch_datapath::tables::Outside;
 use vswitch_proto::id::MacAddr;
 
 use super::View;
+use crate::Uplink;
 
 /// Information about this host that is not part of the state.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -54,7 +55,7 @@ pub fn outside(
     // Containers in other networks reach a LAN as they would without a network on it.
     let subnets = new
         .networks()
-        .filter(|network| !network.has_parent())
+        .filter(|network| network.uplink() != Uplink::Lan)
         .flat_map(|network| network.pools.iter().map(|pool| pool.subnet));
     let given = here.on_ports.iter().map(|(_, address)| *address);
     let outside = Outside {

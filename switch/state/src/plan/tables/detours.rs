@@ -9,7 +9,7 @@ use vswitch_proto::id::PortId;
 
 use super::super::{routes, static_routes};
 use super::View;
-use crate::{Container, Interface, Network};
+use crate::{Container, Interface, Network, Uplink};
 use vswitch_datapath::tables::{Map, Prefixes};
 
 /// Sets the entries of all ports in one network namespace.
@@ -46,7 +46,7 @@ fn reached(interface: &Interface, network: &Network, is_own: bool) -> Vec<IpNet>
         prefixes.extend(network.pools.iter().map(|pool| pool.subnet));
         // The LAN's router may advertise any IPv6 prefix.
         let is_advertised =
-            network.has_parent() && network.kind.has_addresses() && network.pool(true).is_none();
+            network.uplink() == Uplink::Lan && network.kind.has_addresses() && network.pool(true).is_none();
         prefixes.extend(is_advertised.then(|| everything(true)));
     }
     prefixes
