@@ -221,6 +221,8 @@ fn containers_get_name_servers_that_they_can_reach() {
         assert_eq!(servers("--net=ext", "::1 192.0.2.2", "192.0.2.1"), "192.0.2.2");
         assert_eq!(servers("--net=ext", "127.0.0.1", ""), "");
         assert_eq!(servers("--net=host", "127.0.0.53", "192.0.2.1"), "127.0.0.53");
+        let published = lab.ctl(&["run", "--rm", "--net=ext", "-p", "8080:80", "--", "true"]);
+        assert!(published.stderr.contains("network ext has no vswitch gateway"), "{published:?}");
         lab.run_idle("moved", &[]);
         lab.ok(&["network", "connect", "ext", "moved"]);
         lab.ok(&["network", "disconnect", "bridge", "moved"]);

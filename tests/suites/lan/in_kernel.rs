@@ -292,6 +292,12 @@ fn mistakes_are_refused_by_name() {
     create(lab, &[RANGE[0], RANGE[1], "-o", "parent=u0", "lan"]);
     refuses(lab, "network create -d macvlan -o parent=u0 second", "network lan already uses u0");
     refuses(lab, "run -d --net lan -p 8080:80 sleep 1000", "its own address on the LAN");
+    lab.run_idle("a", &["--net=lan"]);
+    refuses(lab, "port add a 8080:80", "its own address on the LAN");
+    lab.ok(&["stop", "-t0", "a"]);
+    refuses(lab, "port add a 8080:80", "its own address on the LAN");
+    lab.ok(&["network", "connect", "bridge", "a"]);
+    lab.ok(&["port", "add", "a", "8080:80"]);
     refuses(lab, "network connect lan host", "parent interface");
 }
 

@@ -49,11 +49,12 @@ pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortReques
             }
         }
         requests.extend(new.iter().cloned());
+        check_not_on_lan(control.snapshot().view(), &new, &found.attachments)?;
+        let warnings = discarded(control, &new, &found.attachments);
         if found.phase != Phase::Running {
             let change = Command::ChangePorts { container, requests, ports: Vec::new() };
-            return commit(control, turn.id, change, None).await.map(|_| Warned::default());
+            return commit(control, turn.id, change, None).await.map(|_| Warned { warnings });
         }
-        let warnings = discarded(control, &new, &found.attachments);
         let publisher = Publisher { container, name: found.name.clone(), runtime: None };
         let reserved = reserve_for(control, publisher, new, &found.attachments).await?;
         let ports = [found.ports.clone(), reserved.ports()].concat();
@@ -323,14 +324,21 @@ pub fn discarded(control: &Control, wanted: &[PortRequest], attachments: &[Attac
     if wanted.is_empty() || has_external_network(seen.view(), attachments) {
         return Vec::new();
     }
-    let is_host =
-        |a: &Attachment| seen.local.network(&a.network).is_some_and(|network| network.driver == Driver::Host);
-    let reason = if attachments.iter().any(is_host) {
-        "Published ports are discarded when using host network mode"
-    } else {
-        "Published ports are not reachable: none of the container's networks has external connectivity"
-    };
-    vec![reason.into()]
+    let mut networks = attachments.iter().filter_map(|attachment| seen.view().network(&attachment.network));
+    let reason = networks.find_map(|network| match network.uplink() {
+        Uplink::Lan | Uplink::Driver => Some(format!(
+            "Published ports are not reachable: network {} has no vswitch gateway to forward them; also connect the container to a \
+             bridge network",
+            network.name
+        )),
+        Uplink::None if network.driver == Driver::Host => {
+            Some("Published ports are discarded when using host network mode".into())
+        }
+        Uplink::Gateway | Uplink::None => None,
+    });
+    let closed =
+        "Published ports are not reachable: none of the container's networks has external connectivity";
+    vec![reason.unwrap_or_else(|| closed.into())]
 }
 
 /// Returns whether a container with these attachments is reachable from outside its networks.
