@@ -187,7 +187,8 @@ pub struct Port {
     #[serde(default)]
     pub path: String,
     /// Path of new TCP connections to and from external hosts, including connections to published ports: `kernel` (offloaded
-    /// where possible) or `socket` (proxied through host sockets).
+    /// where possible) or `socket` (proxied through host sockets). It is `none` if no gateway connects the port to external
+    /// hosts, as in an internal network, a wire or a LAN network.
     #[serde(default)]
     pub gateway: String,
     /// Reason why none of the port's connections can be offloaded to the kernel. Empty if they can be offloaded, or if the port

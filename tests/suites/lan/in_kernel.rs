@@ -92,6 +92,12 @@ fn the_host_its_containers_and_the_lan_reach_each_other() {
     assert_eq!((network.driver.as_str(), network.ipam.driver.as_str()), ("macvlan", "dhcp"));
     assert_says(&lab.exec_ok("a", &["cat", "/etc/resolv.conf"]), &["nameserver 10.8.0.254"]);
     lab.assert_reaches("a", "b");
+    lab.ok(&["network", "create", "--internal", "closed"]);
+    lab.ok(&["network", "create", "--wire", "cable"]);
+    lab.run_idle("d", &["--net=closed", "--net=cable"]);
+    let gateways = lab.ok(&["port", "ls", "--format", "{{.network}} {{.gateway}} <{{.gateway_reason}}>"]);
+    assert_says(&gateways, &["lan none <>", "closed none <>", "cable none <>"]);
+    assert!(!gateways.contains("bridge none"), "{gateways}");
 
     let (router, own) = (netns(lan.router()), netns(lab));
     for offloads in ["on", "off"] {
@@ -130,7 +136,7 @@ fn the_host_its_containers_and_the_lan_reach_each_other() {
     lab.assert_cannot_reach("a", &address(0).to_string());
     lab.sh("nft delete table ip test");
 
-    lab.ok(&["rm", "-f", "a", "b", "c"]);
+    lab.ok(&["rm", "-f", "a", "b", "c", "d"]);
     lab.ok(&["network", "rm", "lan"]);
     lan.wait_for_lease(&["a"], false);
     lab.sh("for name in u0 br0; do ethtool -K $name tx on; done >/dev/null");

@@ -42,7 +42,7 @@ pub enum PortCommand {
         visible_alias = "list",
         after_help = "PATH shows whether the port's frames take the kernel fast path. GATEWAY is 'kernel' if the port's \
 outbound connections are offloaded to the kernel. It is 'socket', followed by the reason, if vswitchd proxies them through host \
-sockets.\n\n\
+sockets, and '-' if no gateway connects the port to external hosts.\n\n\
 Templates can use the keys of --format json, either as printed or in Docker's spelling, such as {{.ID}} {{.NetworkID}} \
 {{.MacAddress}} {{.counters.rx_frames}}. The rx counters count frames from the container, and the tx counters count frames to it."
     )]

@@ -9,7 +9,7 @@ use crate::config::Gateway;
 use crate::fabric::PortPath;
 use crate::shared::Daemon;
 use vswitch_datapath::tables::Role;
-use vswitch_state::Network;
+use vswitch_state::{Network, Uplink};
 
 /// Returns the NAT mechanism for TCP over IPv4 (`kernel` or `sockets`), and a description of everything on this host that
 /// restricts offloading. `routes` lists the routes and routing rules to include in that description.
@@ -33,16 +33,22 @@ pub fn of_host(policy: &HostPolicy, routes: Vec<String>) -> (&'static str, Strin
     }
 }
 
+/// Returns whether a gateway connects a switch port to external hosts.
+pub fn uses_gateway(daemon: &Daemon, port: PortId, network: &Network) -> bool {
+    match network.uplink() {
+        Uplink::Gateway => daemon.dataplane.tables().role(port) != Some(Role::Host),
+        Uplink::Lan | Uplink::Driver | Uplink::None => false,
+    }
+}
+
 /// Returns the reason why all new outbound connections from a switch port are proxied through host sockets. Returns `None` if
 /// some may be offloaded to the kernel, or if the port cannot have outbound connections.
 pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<SocketReason> {
     let tables = daemon.dataplane.tables();
-    match tables.role(port) {
-        Some(Role::Remote) => return Some(SocketReason::OtherNode),
-        Some(Role::Host | Role::Lan) => return None,
-        Some(Role::Endpoint) | None => {}
+    if tables.role(port) == Some(Role::Remote) {
+        return Some(SocketReason::OtherNode);
     }
-    if !network.kind.has_addresses() {
+    if !uses_gateway(daemon, port, network) {
         return None;
     }
     let Some(fabric) = daemon.fabric_of(port) else {

@@ -51,7 +51,11 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
         });
     let path =
         daemon.fabric_of(interface.port).and_then(|f| f.path(interface.port, &daemon.dataplane.tables()));
-    let is_translated = daemon.fabric_of(interface.port).is_some_and(|f| f.has_translated(interface.port));
+    let gateway = match daemon.fabric_of(interface.port) {
+        _ if !socket_reasons::uses_gateway(daemon, interface.port, network) => "none",
+        Some(fabric) if fabric.has_translated(interface.port) => "kernel",
+        _ => "socket",
+    };
     let reading = daemon.port_readings.of(interface.port);
     let problem = match (daemon.port_problems.text(interface.port), counters) {
         (Some(problem), _) => Some(problem.to_owned()),
@@ -77,7 +81,7 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
         ipv6: interface.ipv6,
         mtu: daemon.settings().mtu_of(view, network),
         path: path.map_or_else(|| device.to_owned(), |path| path.to_string()),
-        gateway: if is_translated { "kernel" } else { "socket" }.into(),
+        gateway: gateway.into(),
         gateway_reason: socket_reason.map(|reason| reason.to_string()).unwrap_or_default(),
         rate: rates(network, container.attachment(&network.id)).to_string(),
         up: problem.is_none(),
