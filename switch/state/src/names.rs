@@ -17,6 +17,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use vswitch_proto::command::Addresses;
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
+use super::plan::Surroundings;
 use super::{Container, Network, Phase, Uplink, View};
 
 const LOCALHOST: &str = "\
@@ -71,12 +72,8 @@ impl<'a> HostsFiles<'a> {
         let mut text = own_lines(self.view, container);
         text.push_str(LOCALHOST);
         for extra in container.lab().map_or(&[][..], |spec| &spec.settings.extra_hosts) {
-            // An entry without an address refers to the host. It is skipped if the container has no network that reaches the
-            // host.
-            let loopback =
-                self.view.local.is_on_host_network(container).then_some(Ipv4Addr::LOCALHOST.into());
-            let Some(address) = extra.address.or(loopback).or_else(|| name_server(self.view, &container.id))
-            else {
+            // An entry without an address refers to the host. If that needs the host's own address, `with_host_address` adds it.
+            let Some(address) = extra.address.or_else(|| host_through_gateway(self.view, container)) else {
                 continue;
             };
             writeln!(text, "{address}\t{}", extra.name).expect("a String takes what it is given");
@@ -96,6 +93,75 @@ impl<'a> HostsFiles<'a> {
             Cow::Owned(network_lines(self.view, network, Some(viewer), None))
         }
     }
+}
+
+/// Returns the address of `host-gateway` as far as the state determines it. Returns `None` if the container has no gateway, or
+/// reaches the host only [directly](direct_networks).
+fn host_through_gateway(view: View<'_>, container: &Container) -> Option<IpAddr> {
+    if view.local.is_on_host_network(container) {
+        return Some(Ipv4Addr::LOCALHOST.into());
+    }
+    name_server(view, &container.id).filter(|_| direct_networks(view, container).is_empty())
+}
+
+/// Returns the LANs and third-party networks through which a container reaches external hosts. The result is empty if a vswitch
+/// gateway connects the container to them.
+pub fn direct_networks<'a>(view: View<'a>, container: &Container) -> Vec<&'a Network> {
+    let mut direct = Vec::new();
+    for network in networks_of(view, container) {
+        match network.uplink() {
+            Uplink::Gateway => return Vec::new(),
+            Uplink::Lan | Uplink::Driver if !network.internal => direct.push(network),
+            Uplink::Lan | Uplink::Driver | Uplink::None => {}
+        }
+    }
+    direct
+}
+
+/// Returns the networks in which a container has an interface, including those of third-party drivers.
+fn networks_of<'a>(view: View<'a>, container: &Container) -> impl Iterator<Item = &'a Network> + use<'a> {
+    let members =
+        view.local.endpoints_of(&container.id).filter(move |endpoint| view.member(endpoint).is_some());
+    members.filter_map(move |endpoint| view.network(&endpoint.network))
+}
+
+/// Returns the host's address for a container that reaches it [directly](direct_networks). This is its address in the subnet of
+/// such a network, or else its main address, which the network's router may lead to.
+fn direct_host_address(view: View<'_>, container: &Container, here: &Surroundings) -> Option<IpAddr> {
+    let networks = direct_networks(view, container);
+    let main = here.ipv4.map(IpAddr::V4).filter(|ip| !ip.is_loopback() && !networks.is_empty());
+    let own = || main.into_iter().chain(here.host.iter().map(ipnet::IpNet::addr));
+    let mut pools = networks.iter().flat_map(|network| &network.pools);
+    pools.find_map(|pool| own().find(|ip| pool.subnet.contains(ip))).or(main)
+}
+
+/// Returns the names that a container was given for the host with `--add-host NAME:host-gateway`.
+fn names_of_host(container: &Container) -> impl Iterator<Item = &str> {
+    let extra_hosts = container.lab().map_or(&[][..], |spec| &spec.settings.extra_hosts);
+    extra_hosts.iter().filter(|extra| extra.address.is_none()).map(|extra| extra.name.as_str())
+}
+
+/// Adds the `host-gateway` entries to `file`, the hosts file of a container that reaches the host without a gateway.
+pub fn with_host_address(view: View<'_>, container: &Container, file: &str, here: &Surroundings) -> String {
+    let mut lines = LOCALHOST.to_owned();
+    if let Some(address) = direct_host_address(view, container, here) {
+        names_of_host(container).for_each(|name| push_line(&mut lines, address, name));
+    }
+    file.replacen(LOCALHOST, &lines, 1)
+}
+
+/// Returns a name that a container was given for the host, if none of its networks leads to the host.
+pub fn unreachable_host_name<'c>(
+    view: View<'_>,
+    container: &'c Container,
+    here: &Surroundings,
+) -> Option<&'c str> {
+    let is_reached = || {
+        view.local.is_on_host_network(container)
+            || networks_of(view, container).any(|network| network.uplink() == Uplink::Gateway)
+            || direct_host_address(view, container, here).is_some()
+    };
+    names_of_host(container).next().filter(|_| !is_reached())
 }
 
 /// Returns the hosts file for a container in the `host` network. As in Docker, the result starts with `host`, the contents of the

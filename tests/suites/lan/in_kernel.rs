@@ -98,6 +98,17 @@ fn the_host_its_containers_and_the_lan_reach_each_other() {
     let gateways = lab.ok(&["port", "ls", "--format", "{{.network}} {{.gateway}} <{{.gateway_reason}}>"]);
     assert_says(&gateways, &["lan none <>", "closed none <>", "cable none <>"]);
     assert!(!gateways.contains("bridge none"), "{gateways}");
+    let file = |networks: [&str; 2], flag: &str, path: &str| {
+        lab.ctl(&["run", "--rm", networks[0], networks[1], flag, "--", "cat", path])
+    };
+    let add_host = "--add-host=x:host-gateway";
+    for other in ["--net=closed", "--net=cable"] {
+        let hosts = file([other, "--net=lan"], add_host, "/etc/hosts");
+        let entries: Vec<&str> = hosts.stdout.lines().filter(|line| line.ends_with("\tx")).collect();
+        assert_eq!((entries, hosts.stderr.as_str()), (vec![format!("{}\tx", address(0)).as_str()], ""));
+    }
+    let unreachable = file(["--net=closed", "--net=cable"], add_host, "/etc/hosts");
+    assert_says(&unreachable.stderr, &["x:host-gateway does not work"]);
 
     let (router, own) = (netns(lan.router()), netns(lab));
     for offloads in ["on", "off"] {

@@ -67,6 +67,7 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
         share_network(control, &mut launch, &owner)?;
     }
     let hosts = hosts_file(seen.view(), id);
+    let hosts = names::with_host_address(seen.view(), container, &hosts, &control.daemon.host_addresses());
     let way = if launch.host_network || names::is_elsewhere(seen.view(), container) {
         ResolverWay::Host
     } else if names::asks_directly(seen.view(), container) {

@@ -21,6 +21,7 @@ use crate::endpoints::ports::{check_not_on_lan, discarded, publish_in_cluster, r
 use crate::host::ports::Publisher;
 use crate::shared::launches::Launching;
 use crate::shared::{error, find_container, random_bytes, random_request_id};
+use vswitch_state::names::unreachable_host_name;
 
 /// Maximum number of attempts to find an unused random name.
 const NAME_ATTEMPTS: usize = 16;
@@ -77,6 +78,16 @@ pub async fn run(
     in_turn(change, subject, move |turn| async move { create(&turn, new).await }).await
 }
 
+/// Returns a warning if a container has a name for the host, but no network that leads to the host.
+fn unreachable_host(control: &Control, container: &ContainerId) -> Option<String> {
+    let seen = control.snapshot();
+    let container = seen.local.container(container)?;
+    let name = unreachable_host_name(seen.view(), container, &control.daemon.host_addresses())?;
+    Some(format!(
+        "--add-host {name}:host-gateway does not work yet, because none of the container's networks reaches the host"
+    ))
+}
+
 /// Creates a container with its namespaces and interfaces. If that fails, the container is removed again.
 async fn create(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     let control = &turn.control;
@@ -104,6 +115,7 @@ async fn create(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
         discard(control, &container).await;
         return Err(failure);
     }
+    warnings.extend(unreachable_host(control, &container));
     if let (Some((rows, columns)), Some(shim)) = (size, control.daemon.shim(&container)) {
         // Ignore a failed resize, since clients set the terminal size again.
         let _ = shim.resize(rows, columns).await;

@@ -221,7 +221,9 @@ impl Host {
         let held_open = || lock(&self.held_open);
         let timeout = if held_open().contains(id) { Duration::ZERO } else { files::HOSTS_TIMEOUT };
         let is_on_host = state.is_on_host_network(container);
-        let is_elsewhere = names::is_elsewhere(self.daemon.snapshot().view(), container);
+        let seen = self.daemon.snapshot();
+        let is_elsewhere = names::is_elsewhere(seen.view(), container);
+        let hosts = names::with_host_address(seen.view(), container, &hosts, &self.daemon.host_addresses());
         let special = (is_on_host || is_elsewhere).then(|| (Arc::clone(&self.daemon), container.clone()));
         let write = move || {
             let (hosts, name_server) = match special {
