@@ -195,12 +195,17 @@ pub fn name_server_of(network: &Network) -> Option<IpAddr> {
     }
 }
 
-/// Whether all of a container's networks use third-party drivers or are LANs, so that it cannot reach a vswitch gateway.
+/// Whether an address belongs to the switch's gateway in a network, as opposed to a LAN's router or a third-party driver's.
+pub(crate) fn is_own_gateway(network: &Network, address: IpAddr) -> bool {
+    name_server_of(network).is_some() && network.pools.iter().any(|pool| pool.gateway == address)
+}
+
+/// Whether a container is on a LAN or in a third-party network, and has no gateway that could be its DNS server.
 pub fn is_elsewhere(view: View<'_>, container: &Container) -> bool {
-    let is_external =
-        |id| view.network(id).is_some_and(|network| matches!(network.uplink(), Uplink::Lan | Uplink::Driver));
-    let mut networks = container.attachments.iter().map(|attachment| &attachment.network).peekable();
-    networks.peek().is_some() && networks.all(is_external)
+    let mut networks = container.attachments.iter().map(|attachment| view.network(&attachment.network));
+    let is_external = |network: &Network| matches!(network.uplink(), Uplink::Lan | Uplink::Driver);
+    networks.clone().flatten().any(is_external)
+        && networks.all(|network| network.is_some_and(|n| name_server_of(n).is_none()))
 }
 
 /// Whether a container queries its configured DNS servers directly instead of through the gateway. As in Docker, this applies to
@@ -213,11 +218,9 @@ pub fn asks_directly(view: View<'_>, container: &Container) -> bool {
     }
     let is_default = |id| view.network(id).is_some_and(|network| network.builtin);
     let is_inside = |server: &IpAddr| {
-        let mut pools = view
-            .interfaces_of(&container.id)
-            .filter_map(|(e, _)| view.network(&e.network))
-            .flat_map(|n| &n.pools);
-        pools.any(|pool| pool.subnet.contains(server) && pool.gateway != *server)
+        networks_of(view, container).any(|network| {
+            network.pools.iter().any(|pool| pool.subnet.contains(server)) && !is_own_gateway(network, *server)
+        })
     };
     let is_elsewhere = container.attachments.iter().all(|attachment| is_default(&attachment.network));
     is_elsewhere || servers.iter().any(is_inside)

@@ -109,6 +109,10 @@ fn the_host_its_containers_and_the_lan_reach_each_other() {
     }
     let unreachable = file(["--net=closed", "--net=cable"], add_host, "/etc/hosts");
     assert_says(&unreachable.stderr, &["x:host-gateway does not work"]);
+    // A wire has no DNS server, and the router is not a gateway of vswitch.
+    for (other, flag) in [("--net=cable", add_host), ("--net=closed", "--dns=10.8.0.254")] {
+        assert_says(&file([other, "--net=lan"], flag, "/etc/resolv.conf").stdout, &["nameserver 10.8.0.254"]);
+    }
 
     let (router, own) = (netns(lan.router()), netns(lab));
     for offloads in ["on", "off"] {
@@ -258,8 +262,9 @@ fn a_parent_is_followed_by_its_name() {
     lab.sh("ip link delete u0");
     wait_for_doctor(lab, &["this host has no interface u0"], true);
     assert_says(&lab.ctl(&["info"]).stderr, &["no interface u0"]);
-    lab.run_idle("b", &["--net=lan"]);
+    lab.run_idle("b", &["--net=lan", "--dns=10.8.0.53"]);
     lab.assert_reaches("b", "a");
+    wait_for_doctor(lab, &["DNS server 10.8.0.53, used by b, does not answer"], true);
 
     lan.cluster.connect(0, lab);
     exchange(&netns(lan.router()), &a.netns(), a.ip(false));

@@ -14,7 +14,7 @@ use vswitch_datapath::forward::{EntryPoint, Ingress};
 use vswitch_datapath::gateway::dns;
 use vswitch_proto::id::Name;
 use vswitch_runtime::files;
-use vswitch_state::names::name_server;
+use vswitch_state::names::{direct_networks, name_server};
 use vswitch_state::{Container, Phase, Snapshot, View};
 
 /// Maximum number of servers in `resolv.conf` that a resolver uses (`MAXNS` in resolv.conf(5)).
@@ -30,22 +30,33 @@ struct Servers {
 }
 
 impl Servers {
-    /// Returns the DNS servers that a container uses, if its gateway provides DNS. A container that shares another container's
+    /// Returns the DNS servers that a container uses, if it has a gateway or another way to reach them. A container that shares another container's
     /// network namespace is skipped, because both have the same `resolv.conf`.
     fn of(daemon: &Daemon, view: View<'_>, container: &Container) -> Option<Servers> {
         container.lab().filter(|lab| lab.network_of.is_none() && lab.sockets.is_none())?;
-        let gateway = name_server(view, &container.id)?;
+        let gateway = name_server(view, &container.id);
+        if gateway.is_none() && direct_networks(view, container).is_empty() {
+            return None;
+        }
         let file = files::read_resolv_conf(&daemon.container_dir(&container.id)).ok()?;
         let asked_by_gateway = || asked_by_gateway(daemon, view, container).unwrap_or_default();
         Some(Servers::in_file(&String::from_utf8_lossy(&file), gateway, asked_by_gateway))
     }
 
-    fn in_file(text: &str, gateway: IpAddr, asked_by_gateway: impl FnOnce() -> Vec<IpAddr>) -> Servers {
+    fn in_file(
+        text: &str,
+        gateway: Option<IpAddr>,
+        asked_by_gateway: impl FnOnce() -> Vec<IpAddr>,
+    ) -> Servers {
         let found: Vec<IpAddr> = listed(text).iter().take(ASKED_MAX).map(SocketAddr::ip).collect();
-        let by_gateway = if found.contains(&gateway) { asked_by_gateway() } else { Vec::new() };
+        let by_gateway = if gateway.is_some_and(|gateway| found.contains(&gateway)) {
+            asked_by_gateway()
+        } else {
+            Vec::new()
+        };
         // Servers that run inside the container are not tested.
         let is_beyond =
-            |server: &IpAddr| *server != gateway && !server.is_loopback() && !is_link_local(server);
+            |server: &IpAddr| Some(*server) != gateway && !server.is_loopback() && !is_link_local(server);
         Servers { by_itself: found.into_iter().filter(is_beyond).collect(), by_gateway }
     }
 }
@@ -124,7 +135,7 @@ mod tests {
     fn servers_are_asked_from_where_the_container_has_them_asked() {
         let ip = |text: &str| text.parse::<IpAddr>().unwrap();
         let asked = |text: &str| {
-            let servers = Servers::in_file(text, ip("10.0.0.1"), || vec![ip("192.0.2.1")]);
+            let servers = Servers::in_file(text, Some(ip("10.0.0.1")), || vec![ip("192.0.2.1")]);
             (servers.by_itself, servers.by_gateway)
         };
         assert_eq!(asked("nameserver 10.0.0.1\n"), (vec![], vec![ip("192.0.2.1")]));

@@ -8,6 +8,7 @@ use vswitch_proto::id::{ContainerId, PortId};
 
 use super::super::changed_interfaces;
 use super::{Tables, View, detours, guests};
+use crate::names::is_own_gateway;
 use crate::{Container, Network};
 use vswitch_datapath::tables::{Map, Resolver};
 
@@ -66,10 +67,9 @@ fn set(view: View<'_>, group: &[&Container], resolvers: &mut Map<PortId, Arc<Res
     // Docker containers query Docker's embedded DNS server, which relays to the gateway.
     let is_relayed = group.iter().any(|container| container.owner().is_some());
     // Exclude the gateway's own addresses, so that it never forwards queries to itself.
-    let pools = || interfaces.iter().flat_map(|(_, network)| &network.pools);
+    let is_gateway = |server| interfaces.iter().any(|(_, network)| is_own_gateway(network, server));
     let servers = dns.map_or(&[][..], |dns| &dns.servers).iter().copied();
-    let servers: Vec<IpAddr> =
-        servers.filter(|server| !pools().any(|pool| pool.gateway == *server)).collect();
+    let servers: Vec<IpAddr> = servers.filter(|server| !is_gateway(*server)).collect();
     for (port, network) in &interfaces {
         let others =
             interfaces.iter().map(|(_, other)| other.vni).filter(|vni| *vni != network.vni).collect();
