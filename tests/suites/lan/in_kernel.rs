@@ -320,6 +320,9 @@ fn mistakes_are_refused_by_name() {
     refuses(lab, "port add a 8080:80", "its own address on the LAN");
     lab.ok(&["network", "connect", "bridge", "a"]);
     lab.ok(&["port", "add", "a", "8080:80"]);
+    lab.ok(&["vm", "add", "--net=lan", "--name=guest", "--stream"]);
+    let trace = lab.ctl(&["trace", "guest", &ROUTER.to_string()]).stdout;
+    assert!(trace.contains("no guest is connected") && !trace.contains("no_neighbor"), "{trace}");
     refuses(lab, "network connect lan host", "parent interface");
 }
 

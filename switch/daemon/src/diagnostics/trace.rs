@@ -285,7 +285,9 @@ async fn send_from_vm(
     };
     let hop = if next_hop == to { String::new() } else { format!(", next hop {next_hop}") };
     steps.note("route", format!("{to} through {}{hop}, if the guest uses DHCP", interface.name));
-    let Some(receiver) = steps.neighbor(port, next_hop) else {
+    // On a LAN, the guest first broadcasts a request for the next hop's MAC address.
+    let asked = steps.has_unknown_addresses(port).then_some(MacAddr::BROADCAST);
+    let Some(receiver) = steps.neighbor(port, next_hop).or(asked) else {
         steps.note("neighbour", format!("no endpoint in the network has address {next_hop}"));
         return Ok(Some(no_neighbor(next_hop)));
     };
