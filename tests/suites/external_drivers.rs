@@ -207,7 +207,20 @@ fn containers_get_name_servers_that_they_can_reach() {
     vswitch_tests::outside::own_configuration(&lab);
     lab.sh("mkdir -p /run/systemd/resolve");
     with_driver(&lab, |_| {
-        lab.ok(&["network", "create", "-d", "kernel", "--subnet=10.5.0.0/24", "ext"]);
+        let created = lab.ctl(&[
+            "network",
+            "create",
+            "-d",
+            "kernel",
+            "--subnet=10.5.0.0/24",
+            "-o",
+            "vswitch.egress=off",
+            "ext",
+        ]);
+        assert!(
+            created.code == 0 && created.stderr.contains("does not apply the option vswitch.egress"),
+            "{created:?}"
+        );
         let servers = |flag: &str, own: &str, upstream: &str| {
             let lines = |servers: &str| {
                 servers.split_whitespace().map(|ip| format!("nameserver {ip}\n")).collect::<String>()

@@ -14,7 +14,7 @@ use crate::host::drivers;
 use crate::host::drivers::ipam::Allocator;
 use crate::shared::{error, random_bytes, random_request_id, rejected};
 use vswitch_proto::command::options::{
-    CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION, LAN_OPTION,
+    CONFIG_ONLY_OPTION, EXTERNAL_DRIVER_OPTION, EXTERNAL_IPAM_OPTION, LAN_OPTION, NetworkOption,
 };
 use vswitch_state::egress::{check_prefix_options, normalize_options};
 use vswitch_state::{Rejected, default_pools};
@@ -138,12 +138,13 @@ async fn create_local(
     let mut id = turn.id;
     for _ in 0..CHOICES {
         command.pools.clone_from(&asked);
-        let warnings = match driver {
+        let mut warnings = match driver {
             Driver::Bridge if kind.has_addresses() && !command.options.contains_key(LAN_OPTION) => {
                 subnets::complete(&mut command, &control.snapshot(), &control.daemon.config).await?
             }
             _ => Vec::new(),
         };
+        warnings.extend(ignored_option(&command));
         let undo = Command::RemoveNetwork { network: command.id };
         let made = commit(control, id, Command::CreateNetwork(command.clone()), Some(undo)).await;
         // Docker may have created a network on the chosen subnet in the meantime. If so, choose again.
@@ -159,6 +160,17 @@ async fn create_local(
     Err(error(
         ErrorKind::Conflict,
         "every automatically chosen subnet was taken by another network in the meantime: specify one with --subnet",
+    ))
+}
+
+/// Returns a warning if a network of a third-party driver has one of vswitch's own options, such as an egress rule.
+fn ignored_option(command: &CreateNetwork) -> Option<String> {
+    let driver = command.options.get(EXTERNAL_DRIVER_OPTION)?;
+    let mut own =
+        NetworkOption::listed().map(|option| option.name).filter(|name| name.starts_with("vswitch."));
+    let option = own.find(|name| command.options.contains_key(*name))?;
+    Some(format!(
+        "vswitch does not apply the option {option}, because the driver {driver} carries this network's traffic"
     ))
 }
 
