@@ -151,14 +151,27 @@ fn network_options_are_those_of_the_code() {
         let drivers = match option.only {
             Some(Driver::Bridge) => "bridge",
             Some(_) => "overlay",
+            None if option.with_parent == WithParent::Never => "bridge, overlay",
             None => "all",
+        };
+        let with_parent = match option.with_parent {
+            WithParent::Either => "allowed",
+            WithParent::Never => "refused",
+            WithParent::Only => "required",
         };
         let kinds = [(NetworkKind::Unaddressed, "no addresses"), (NetworkKind::Wire, "wire")];
         let kinds = kinds.iter().filter(|(kind, _)| option.also_in.contains(kind)).map(|(_, name)| *name);
         let kinds = kinds.collect::<Vec<_>>().join(", ");
-        [format!("`{}`", option.name), values.join(", "), text(option.help), drivers.into(), kinds]
+        [
+            format!("`{}`", option.name),
+            values.join(", "),
+            text(option.help),
+            drivers.into(),
+            with_parent.into(),
+            kinds,
+        ]
     };
-    let head = ["Option", "Values or example", "Description", "Drivers", "Also valid with"];
+    let head = ["Option", "Values or example", "Description", "Drivers", "`parent`", "Also valid with"];
     check("options.md", &[("options", table(head, NetworkOption::listed().map(row)))]);
 }
 

@@ -69,6 +69,31 @@ fn tagged(mut frame: Vec<u8>, vlan: u8) -> Vec<u8> {
     frame
 }
 
+/// Checks `port ls`, `host-gateway` and the DNS servers for the network `lan`, an internal network and a wire.
+fn assert_no_gateway_is_assumed(lab: &Lab) {
+    lab.ok(&["network", "create", "--internal", "closed"]);
+    lab.ok(&["network", "create", "--wire", "cable"]);
+    lab.run_idle("d", &["--net=closed", "--net=cable"]);
+    let gateways = lab.ok(&["port", "ls", "--format", "{{.network}} {{.gateway}} <{{.gateway_reason}}>"]);
+    assert_says(&gateways, &["lan none <>", "closed none <>", "cable none <>"]);
+    assert!(!gateways.contains("bridge none"), "{gateways}");
+    let file = |networks: [&str; 2], flag: &str, path: &str| {
+        lab.ctl(&["run", "--rm", networks[0], networks[1], flag, "--", "cat", path])
+    };
+    let add_host = "--add-host=x:host-gateway";
+    for other in ["--net=closed", "--net=cable"] {
+        let hosts = file([other, "--net=lan"], add_host, "/etc/hosts");
+        let entries: Vec<&str> = hosts.stdout.lines().filter(|line| line.ends_with("\tx")).collect();
+        assert_eq!((entries, hosts.stderr.as_str()), (vec![format!("{}\tx", address(0)).as_str()], ""));
+    }
+    let unreachable = file(["--net=closed", "--net=cable"], add_host, "/etc/hosts");
+    assert_says(&unreachable.stderr, &["x:host-gateway does not work"]);
+    // A wire has no DNS server, and the router is not a gateway of vswitch.
+    for (other, flag) in [("--net=cable", add_host), ("--net=closed", "--dns=10.8.0.254")] {
+        assert_says(&file([other, "--net=lan"], flag, "/etc/resolv.conf").stdout, &["nameserver 10.8.0.254"]);
+    }
+}
+
 #[test]
 fn the_host_its_containers_and_the_lan_reach_each_other() {
     // The parent is a bridge, because a veth delivers all frames even without promiscuous mode.
@@ -92,27 +117,7 @@ fn the_host_its_containers_and_the_lan_reach_each_other() {
     assert_eq!((network.driver.as_str(), network.ipam.driver.as_str()), ("macvlan", "dhcp"));
     assert_says(&lab.exec_ok("a", &["cat", "/etc/resolv.conf"]), &["nameserver 10.8.0.254"]);
     lab.assert_reaches("a", "b");
-    lab.ok(&["network", "create", "--internal", "closed"]);
-    lab.ok(&["network", "create", "--wire", "cable"]);
-    lab.run_idle("d", &["--net=closed", "--net=cable"]);
-    let gateways = lab.ok(&["port", "ls", "--format", "{{.network}} {{.gateway}} <{{.gateway_reason}}>"]);
-    assert_says(&gateways, &["lan none <>", "closed none <>", "cable none <>"]);
-    assert!(!gateways.contains("bridge none"), "{gateways}");
-    let file = |networks: [&str; 2], flag: &str, path: &str| {
-        lab.ctl(&["run", "--rm", networks[0], networks[1], flag, "--", "cat", path])
-    };
-    let add_host = "--add-host=x:host-gateway";
-    for other in ["--net=closed", "--net=cable"] {
-        let hosts = file([other, "--net=lan"], add_host, "/etc/hosts");
-        let entries: Vec<&str> = hosts.stdout.lines().filter(|line| line.ends_with("\tx")).collect();
-        assert_eq!((entries, hosts.stderr.as_str()), (vec![format!("{}\tx", address(0)).as_str()], ""));
-    }
-    let unreachable = file(["--net=closed", "--net=cable"], add_host, "/etc/hosts");
-    assert_says(&unreachable.stderr, &["x:host-gateway does not work"]);
-    // A wire has no DNS server, and the router is not a gateway of vswitch.
-    for (other, flag) in [("--net=cable", add_host), ("--net=closed", "--dns=10.8.0.254")] {
-        assert_says(&file([other, "--net=lan"], flag, "/etc/resolv.conf").stdout, &["nameserver 10.8.0.254"]);
-    }
+    assert_no_gateway_is_assumed(lab);
 
     let (router, own) = (netns(lan.router()), netns(lab));
     for offloads in ["on", "off"] {
@@ -278,6 +283,25 @@ fn a_parent_is_followed_by_its_name() {
     wait_for_doctor(lab, &["network lan"], false);
 }
 
+/// Checks that a macvlan network takes exactly the options that the manual lists for all drivers.
+fn assert_takes_the_documented_options(lab: &Lab) {
+    let create = "network create -d macvlan --subnet=10.1.0.0/24 -o parent=u0";
+    let lines = include_str!("../../../docs/options.md").lines();
+    let mut accepted = Vec::new();
+    for cells in lines.map(|line| line.split(" | ").collect::<Vec<_>>()) {
+        let &[name, values, _, drivers, _, _] = cells.as_slice() else { continue };
+        let (Some(name), Some(value)) = (name.split('`').nth(1), values.split('`').nth(1)) else { continue };
+        match drivers {
+            _ if name == "parent" => {}
+            "all" => accepted.push(format!("-o {name}={value}")),
+            _ => refuses(lab, &format!("{create} -o {name}={value} lan"), name),
+        }
+    }
+    assert!(accepted.len() > 5, "{accepted:?}");
+    lab.ok(&format!("{create} {} lan", accepted.join(" ")).split(' ').collect::<Vec<_>>());
+    lab.ok(&["network", "rm", "lan"]);
+}
+
 #[test]
 fn mistakes_are_refused_by_name() {
     let mut lan = Lan::new();
@@ -311,6 +335,7 @@ fn mistakes_are_refused_by_name() {
     ] {
         refuses(lab, &format!("network create {arguments} lan"), text);
     }
+    assert_takes_the_documented_options(lab);
     create(lab, &[RANGE[0], RANGE[1], "-o", "parent=u0", "lan"]);
     refuses(lab, "network create -d macvlan -o parent=u0 second", "network lan already uses u0");
     refuses(lab, "run -d --net lan -p 8080:80 sleep 1000", "its own address on the LAN");
