@@ -24,6 +24,7 @@ mod captures;
 mod cluster_address;
 mod cluster_commands;
 mod cni;
+mod combination;
 mod commands;
 mod completion;
 mod containers;

@@ -1,0 +1,116 @@
+//! The combination test: three real daemons get random commands over all features, mixed with faults.
+//!
+//! A seed determines the hosts and a script of several rounds. Each round has commands, a fault with more commands during it, and
+//! then the healing. After the healing, the system must agree with a simple model. The last round removes everything.
+//!
+//! | module | content |
+//! | --- | --- |
+//! | [`hosts`] | the variants of hosts, and how to set them up |
+//! | [`model`] | the networks and containers that must exist, and who must reach whom |
+//! | [`commands`] | each command's preconditions, its effect on the model, and its command line |
+//! | [`faults`] | signals and partitions |
+//! | [`script`] | the generator, which turns a seed into steps without looking at the system |
+//! | [`coverage`] | the features that a script uses |
+//! | [`world`] | the real machines, on which the steps run |
+//! | [`guest`] | the network card of a guest on a stream socket |
+//! | [`probes`] | servers and clients in the containers' namespaces |
+//! | [`checks`] | the comparison of the world with the model |
+//!
+//! To add a feature, record it in the model, add a [`commands::Command`], give it a weight in [`script`], and check its promises
+//! in [`checks`]. The compiler lists the other places. `docs/testing.md` explains how to replay a seed.
+
+use std::collections::BTreeSet;
+use std::env;
+use std::time::{Duration, Instant};
+
+use script::Script;
+use world::World;
+
+mod checks;
+mod commands;
+mod coverage;
+mod faults;
+mod guest;
+mod hosts;
+mod model;
+mod probes;
+mod script;
+mod world;
+
+/// Seed that `make test` runs.
+const FIXED_SEED: u64 = 1373;
+
+/// Environment variable that replaces the fixed seed, or sets the first seed of the soak test.
+const SEED_VARIABLE: &str = "COMBINATION_SEED";
+
+fn number_from(variable: &str) -> Option<u64> {
+    env::var(variable)
+        .ok()
+        .map(|value| value.parse().unwrap_or_else(|_| panic!("{variable} is not a number")))
+}
+
+/// The steps that have begun. They are printed again if the test fails.
+struct Transcript {
+    seed: u64,
+    lines: Vec<String>,
+}
+
+impl Transcript {
+    fn add(&mut self, line: String) {
+        println!("{line}");
+        self.lines.push(line);
+    }
+}
+
+impl Drop for Transcript {
+    fn drop(&mut self) {
+        if std::thread::panicking() {
+            let Transcript { seed, lines } = self;
+            eprintln!("--- the last of these steps failed\n{}", lines.join("\n"));
+            eprintln!(
+                "--- to replay: {SEED_VARIABLE}={seed} cargo test --workspace --test suites combination::all"
+            );
+        }
+    }
+}
+
+fn run(seed: u64) {
+    let script = Script::generate(seed, hosts::is_real_root());
+    // The transcript is dropped last, so that it is printed after the daemons' logs.
+    let mut transcript = Transcript { seed, lines: Vec::new() };
+    transcript.add(format!("seed {seed}\n{}", script.hosts));
+    let mut world = World::start(script.hosts);
+    let start = Instant::now();
+    for step in &script.steps {
+        transcript.add(format!("{:6.1} s  {}", start.elapsed().as_secs_f32(), step.describe(&world.model)));
+        world.perform(step);
+    }
+    transcript.add("check that nothing is left".into());
+    checks::nothing_is_left(&world);
+}
+
+#[test]
+fn all_features_work_together() {
+    run(number_from(SEED_VARIABLE).unwrap_or(FIXED_SEED));
+}
+
+/// A change to the generator changes what the fixed seed does, so this test suggests a new seed if necessary.
+#[test]
+fn the_fixed_seed_uses_every_feature() {
+    let features = |seed| coverage::features(&Script::generate(seed, true));
+    let all: BTreeSet<String> = (0..20).flat_map(features).collect();
+    let missing = |seed| all.difference(&features(seed)).cloned().collect::<Vec<_>>();
+    if !missing(FIXED_SEED).is_empty() {
+        let better: Vec<u64> = (0..20_000).filter(|seed| missing(*seed).is_empty()).take(5).collect();
+        panic!("seed {FIXED_SEED} lacks {:?}; set FIXED_SEED to one of {better:?}", missing(FIXED_SEED));
+    }
+}
+
+/// Runs consecutive seeds for `SOAK_SECONDS`, starting with a random one.
+#[test]
+#[ignore = "minutes: make soak"]
+fn soak_new_seeds() {
+    let first = number_from(SEED_VARIABLE).unwrap_or_else(|| rand::random::<u32>().into());
+    let (start, duration) = (Instant::now(), Duration::from_secs(number_from("SOAK_SECONDS").unwrap_or(600)));
+    (first..).take_while(|_| start.elapsed() < duration).for_each(run);
+}

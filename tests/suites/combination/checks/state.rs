@@ -1,0 +1,111 @@
+//! Checks that the daemons report exactly the changes that they have acknowledged.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::fmt::Debug;
+
+use anyhow::ensure;
+use vswitch_proto::api::{self, ClusterHash, ContainerSummary, Impaired, Membership, Node, NodeState};
+
+use crate::combination::hosts::{HOSTS, HostId};
+use crate::combination::model::{Container, ContainerKind, Impairment};
+use crate::combination::world::World;
+
+fn compare<T: PartialEq + Debug>(host: HostId, found: T, expected: T) -> anyhow::Result<()> {
+    ensure!(found == expected, "host{host} reports\n{found:?}\ninstead of\n{expected:?}");
+    Ok(())
+}
+
+/// Checks that the right hosts are nodes, that all of them are voters and ready, and that they have the same state.
+pub fn membership(world: &World) -> anyhow::Result<()> {
+    let members = &world.model.members;
+    for host in HOSTS {
+        compare(
+            host,
+            world.lan.cluster.status(host).membership == Membership::Member,
+            members.contains(&host),
+        )?;
+    }
+    for host in members {
+        let nodes: Vec<Node> = world.get(*host, "nodes")?;
+        ensure!(
+            nodes.iter().all(|node| node.state == NodeState::Ready && node.role == node.wanted),
+            "{nodes:?}"
+        );
+        let names: BTreeSet<String> = nodes.iter().map(|node| node.name.to_string()).collect();
+        compare(*host, names, members.iter().map(|member| format!("host{member}")).collect())?;
+    }
+    let hash: ClusterHash = world.get(*members.first().unwrap(), "cluster/hash")?;
+    ensure!(hash.is_equal, "{hash:?}");
+    Ok(())
+}
+
+/// Checks each host's networks, and the names of their running containers.
+pub fn networks(world: &World) -> anyhow::Result<()> {
+    let model = &world.model;
+    for host in HOSTS {
+        let mut found = BTreeMap::new();
+        for network in world.get::<Vec<api::Network>>(host, "networks")? {
+            let mut names: Vec<String> =
+                network.containers.into_values().map(|container| container.name).collect();
+            names.sort();
+            found.insert(network.name, names);
+        }
+        found.retain(|name, _| name != "host" && name != "none");
+        let mut expected = BTreeMap::new();
+        for (id, network) in model.networks.iter().filter(|(_, network)| model.is_visible(network, host)) {
+            let mut names: Vec<String> =
+                model.endpoints_in(*id).map(|endpoint| endpoint.container.name.clone()).collect();
+            names.sort();
+            expected.insert(network.name.clone(), names);
+        }
+        compare(host, found, expected)?;
+    }
+    Ok(())
+}
+
+/// Checks each host's containers: their names, whether they run, and their networks.
+pub fn containers(world: &World) -> anyhow::Result<()> {
+    for host in HOSTS {
+        let listed: Vec<ContainerSummary> = world.get(host, "containers?all=true")?;
+        let found = listed.into_iter().map(|container| {
+            let networks: BTreeSet<String> =
+                container.networks.into_iter().filter(|name| name != "host").collect();
+            (container.names, (container.state == "running", networks))
+        });
+        // The host is listed while it is connected to a network.
+        let is_listed = |container: &&Container| {
+            container.host == host && (container.kind != ContainerKind::Host || !container.links.is_empty())
+        };
+        let expected = world.model.containers.values().filter(is_listed).map(|container| {
+            let networks = world.model.networks_of(container).map(|network| network.name.clone()).collect();
+            (container.name.clone(), (container.run.is_some(), networks))
+        });
+        compare(host, found.collect::<BTreeMap<_, _>>(), expected.collect())?;
+    }
+    Ok(())
+}
+
+/// Checks each host's list of links that are impaired or down.
+pub fn impairments(world: &World) -> anyhow::Result<()> {
+    for host in HOSTS {
+        let mut found = BTreeMap::new();
+        for link in world.get::<Vec<Impaired>>(host, "impairments")? {
+            let impairment = match (link.impairment.delay_us, link.impairment.loss_ppm) {
+                (0, 0) => None,
+                (_, 0) => Some(Impairment::Delay),
+                _ => Some(Impairment::TotalLoss),
+            };
+            found.insert(format!("{}:{}", link.container, link.network), (!link.up, impairment));
+        }
+        let mut expected = BTreeMap::new();
+        for container in world.model.containers.values().filter(|container| container.host == host) {
+            for link in container.links.iter().filter(|link| link.is_down || link.impairment.is_some()) {
+                let network = &world.model.networks[&link.network].name;
+                expected
+                    .insert(format!("{}:{network}", container.reference()), (link.is_down, link.impairment));
+            }
+        }
+        compare(host, found, expected)?;
+    }
+    Ok(())
+}
