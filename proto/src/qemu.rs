@@ -3,12 +3,16 @@
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
+use core::fmt;
 
 use crate::command::SocketProtocol;
 use crate::id::MacAddr;
 
 /// The only device model that works with vhost-user.
 pub const VIRTIO: &str = "virtio-net-pci";
+
+/// The MTU that a guest assumes unless its card or a DHCP server gives it another one.
+pub const DEFAULT_MTU: u32 = 1500;
 
 /// Directory at which a container that runs a virtual machine sees its sockets.
 pub const SOCKETS_IN_CONTAINER: &str = "/run/vswitch-vm";
@@ -56,6 +60,55 @@ pub struct Nic<'a> {
     pub is_server: bool,
     pub mac: MacAddr,
     pub model: &'a str,
+    /// MTU of the device's network in bytes.
+    pub mtu: u32,
+    /// Whether the device's network is a wire, which also carries frames that exceed its MTU.
+    pub is_wire: bool,
+}
+
+/// The value of a device property. libvirt needs its type.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Value {
+    Unsigned(u32),
+}
+
+impl fmt::Display for Value {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            Value::Unsigned(number) => number.fmt(f),
+        }
+    }
+}
+
+impl Nic<'_> {
+    pub fn is_virtio(&self) -> bool {
+        self.model.starts_with("virtio-net")
+    }
+
+    /// Returns the device properties for which libvirt has no usable element. Only virtio devices have them.
+    pub fn properties(&self, must_avoid_msix: bool) -> Vec<(&'static str, Value)> {
+        if !self.is_virtio() {
+            return Vec::new();
+        }
+        // This is also the largest MTU that a guest can set, so it is omitted where it would only rule out jumbo frames.
+        let needs_mtu = !self.is_wire || self.mtu != DEFAULT_MTU;
+        let mut all = Vec::from_iter(needs_mtu.then_some(("host_mtu", Value::Unsigned(self.mtu))));
+        if self.protocol == SocketProtocol::VhostUser {
+            all.extend(must_avoid_msix.then_some(("vectors", Value::Unsigned(0))));
+        }
+        all
+    }
+
+    /// Returns a warning if the guest cannot learn from this card that its network has a small MTU.
+    pub fn mtu_warning(&self, interface: &str) -> Option<String> {
+        let Nic { model, mtu, .. } = self;
+        (!self.is_virtio() && *mtu < DEFAULT_MTU).then(|| {
+            format!(
+                "the MTU of {interface} is {mtu}, but {model} cards cannot pass an MTU to the guest: set it in the guest, or \
+                 larger packets may be lost"
+            )
+        })
+    }
 }
 
 impl Qemu {
@@ -76,7 +129,9 @@ impl Qemu {
         // QEMU reads two commas in a value as one literal comma.
         let path = nic.socket.replace(',', ",,");
         let reconnect = if self.version >= (9, 2) { ",reconnect-ms=100" } else { ",reconnect=1" };
-        let device = format!("{model},netdev={id},mac={mac}");
+        let mut device = format!("{model},netdev={id},mac={mac}");
+        let properties = nic.properties(self.must_avoid_msix());
+        device.extend(properties.iter().map(|(name, value)| format!(",{name}={value}")));
         if nic.protocol == SocketProtocol::Stream {
             let server = if nic.is_server { "on" } else { "off" };
             let reconnect = if !nic.is_server && self.reconnects_streams() { reconnect } else { "" };
@@ -84,14 +139,13 @@ impl Qemu {
             return vec!["-netdev".into(), netdev, "-device".into(), device];
         }
         let role = if nic.is_server { ",server=on,wait=off" } else { reconnect };
-        let vectors = if self.must_avoid_msix() { ",vectors=0" } else { "" };
         vec![
             "-chardev".into(),
             format!("socket,id={id}-socket,path={path}{role}"),
             "-netdev".into(),
             format!("vhost-user,id={id},chardev={id}-socket"),
             "-device".into(),
-            format!("{device},rx_queue_size=1024{vectors}"),
+            format!("{device},rx_queue_size=1024"),
         ]
     }
 }
@@ -105,7 +159,11 @@ mod tests {
         let options = |text, protocol, is_server| {
             let qemu = Qemu { version: parse_version(text).unwrap(), has_kvm: false };
             let mac = MacAddr([2, 0, 0, 0, 0, 1]);
-            qemu.nic(0, &Nic { socket: "/a,b", protocol, is_server, mac, model: VIRTIO }).join(" ")
+            qemu.nic(
+                0,
+                &Nic { socket: "/a,b", protocol, is_server, mac, model: VIRTIO, mtu: 1450, is_wire: true },
+            )
+            .join(" ")
         };
         let old = "QEMU emulator version 7.2.22 (Debian 1:7.2+dfsg-7)";
         for (version, protocol, is_server, wanted, has_vectors) in [
@@ -118,6 +176,7 @@ mod tests {
         ] {
             let found = options(version, protocol, is_server);
             assert!(found.contains(wanted) && found.contains("vectors=0") == has_vectors, "{found}");
+            assert!(found.contains(",host_mtu=1450"), "{found}");
         }
         assert_eq!(parse_version("version 9"), None);
     }

@@ -3,15 +3,16 @@
 use std::fs;
 
 use vswitch_proto::api::SocketStatus;
-use vswitch_tests::Lab;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::guest;
+use vswitch_tests::ssh::Ssh;
 use vswitch_tests::terminal::{DETACH_KEYS, Terminal};
 use vswitch_tests::wait::wait_until;
+use vswitch_tests::{Cluster, Lab};
 
 const FILE: &str = "/tmp/x.clab.yml";
 
-/// `linux` boots the test kernel, and `sector` boots from the disk that both share.
+/// `linux` and `far` boot the test kernel on different hosts, and `sector` boots from the disk that all of them share.
 const TOPOLOGY: &str = r#"
 name: x
 topology:
@@ -19,10 +20,12 @@ topology:
     vm: {disk: disk.raw}
   nodes:
     linux: {kind: vm, memory: 192MB, binds: ['initrd:/tmp/initrd'], cmd: "BOOT"}
+    far: {kind: vm, host: host1, memory: 192MB, network-mode: none, binds: ['initrd:/tmp/initrd'], cmd: "BOOT"}
     sector: {kind: vm, memory: 16MB, nic: e1000, network-mode: none, cmd: -accel tcg}
     peer: {exec: [ip addr add 192.0.2.2/24 dev eth1]}
   links:
     - endpoints: ['linux:eth2', 'peer:eth1']
+    - endpoints: ['linux:eth3', 'far:eth0']
     - endpoints: ['sector:eth0', 'peer:eth2']
 "#;
 
@@ -35,31 +38,61 @@ fn disk() -> Vec<u8> {
     disk
 }
 
+/// Waits until a node has booted Linux, and attaches to its console.
+fn open_console(lab: &Lab, container: &str) -> Terminal {
+    wait_until("Linux boots", || lab.ok(&["logs", container]), |log| log.contains("exit code 0"));
+    let console = Terminal::spawn(lab, &["vswitchctl", "attach", container]);
+    wait_until("the console is attached", || console.is_cooked(), |is_cooked| !is_cooked);
+    console
+}
+
+/// Checks that the guests on both hosts have the MTU of their link, and that TCP and fragmented packets pass between them.
+fn check_link_between_hosts(near: &mut Terminal, other_host: &Lab) {
+    let mut far = open_console(other_host, "clab-x-far");
+    for (console, interface, host) in [(&mut far, "eth0", 2), (&mut *near, "eth3", 1)] {
+        console.type_keys(&format!(
+            "ip address add 198.51.100.{host}/24 dev {interface}; seq 30000 >/tmp/large; httpd -h /tmp; \
+             ip link show {interface}\n"
+        ));
+        console.wait_for("mtu 1442");
+    }
+    for (console, other) in [(&mut far, "198.51.100.1"), (near, "198.51.100.2")] {
+        console.type_keys(&format!(
+            "until ping -c 1 -W 1 -s 3000 {other}; do :; done; wget -qO- http://{other}/large | cmp - /tmp/large; \
+             echo downloaded\n"
+        ));
+        console.wait_for("downloaded");
+    }
+}
+
 #[test]
 fn guests_boot_and_have_their_console_address_and_links() {
     if !guest::is_available() {
         return;
     }
-    let lab = Lab::new();
-    fs::write(lab.path(FILE), TOPOLOGY.replace("BOOT", &guest::boot_options(&lab))).unwrap();
-    assert_says(&lab.fails(&["lab", "up", FILE], 2), &["node linux needs /tmp/disk.raw"]);
+    let cluster = Cluster::joined(2);
+    let (ssh, lab, other_host) = (Ssh::new(&cluster), &cluster.labs[0], &cluster.labs[1]);
+    fs::write(lab.path(FILE), TOPOLOGY.replace("BOOT", &guest::boot_options(lab))).unwrap();
+    fs::write(other_host.path("/tmp/disk.raw"), disk()).unwrap();
+    let refused = ssh.ctl(&["lab", "up", FILE]);
+    assert_eq!(refused.code, 2, "{refused:?}");
+    assert_says(&refused.stderr, &["node linux needs /tmp/disk.raw"]);
     fs::write(lab.path("/tmp/disk.raw"), disk()).unwrap();
-    let up = || lab.ok(&["lab", "up", "--strict", FILE, "--format={{.node}} {{.kind}} {{.container_id}}"]);
+    let up = || ssh.ok(&["lab", "up", "--strict", FILE, "--format={{.node}} {{.kind}} {{.container_id}}"]);
     let nodes = up();
     assert_says(&nodes, &["linux vm ", "sector vm "]);
     wait_until("the disk boots", || lab.ok(&["logs", "clab-x-sector"]), |log| log.contains("#@"));
     let status = || lab.endpoint("clab-x-sector", "x-peer.eth2").socket.map(|socket| socket.status);
     wait_until("the stream is connected", status, |status| *status == Some(SocketStatus::Running));
 
-    wait_until("Linux boots", || lab.ok(&["logs", "clab-x-linux"]), |log| log.contains("exit code 0"));
-    let mut console = Terminal::spawn(&lab, &["vswitchctl", "attach", "clab-x-linux"]);
-    wait_until("the console is attached", || console.is_cooked(), |is_cooked| !is_cooked);
+    let mut console = open_console(lab, "clab-x-linux");
     console.type_keys(
         "ip address add 192.0.2.1/24 dev eth2; udhcpc -nq -O mtu -s /dhcp -i eth0; echo configured\n",
     );
     console.wait_for("configured");
     lab.wait_until_reaches("clab-x-peer", "192.0.2.1");
     lab.wait_until_reaches("clab-x-peer", "clab-x-linux");
+    check_link_between_hosts(&mut console, other_host);
     console.type_keys(DETACH_KEYS);
     assert_eq!(console.wait(), 0);
 
@@ -68,6 +101,6 @@ fn guests_boot_and_have_their_console_address_and_links() {
         &["vswitchctl attach clab-x-linux"],
     );
     assert_eq!(up(), nodes);
-    lab.ok(&["lab", "down", FILE]);
+    ssh.ok(&["lab", "down", FILE]);
     assert_eq!(lab.names(), Vec::<String>::new());
 }

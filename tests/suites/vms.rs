@@ -1,4 +1,4 @@
-//! Virtual machines as ports. Here, the tests themselves use the stream sockets; those in `with_users` boot real guests.
+//! Virtual machines as ports. Here, the tests themselves use the stream sockets; those in the submodules boot real guests.
 
 use std::io::{Read, Write};
 use std::os::fd::AsFd;
@@ -12,6 +12,7 @@ use vswitch_tests::packet::{Packet, frame, holds};
 use vswitch_tests::wait::{DEADLINE, wait_until};
 use vswitch_tests::{Host, Lab};
 
+mod across_hosts;
 mod with_users;
 
 fn words(line: &str) -> Vec<&str> {
@@ -173,7 +174,11 @@ fn options_are_printed_and_mistakes_are_explained() {
     for (flags, avoids_msix) in [("7.2", true), ("7.2 --kvm", false), ("10", false)] {
         let xml = lab.ok(&words(&format!("vm options a --format libvirt --qemu-version {flags}")));
         assert_eq!(xml.contains("name='vectors'"), avoids_msix, "{xml}");
+        assert_says(&xml, &["<qemu:property name='host_mtu' type='unsigned' value='1500'/>"]);
     }
+    lab.ok(&words("network create --wire cable"));
+    lab.ok(&words("network connect cable a"));
+    assert_eq!(lab.ok(&words("vm options a --qemu-version 10")).matches("host_mtu").count(), 1);
     assert_says(&lab.ctl(&words("vm options a --qemu-version 6.2")).stderr, &["7.2 or later"]);
     let old = lab.ctl(&words("vm options s --qemu-version 7.2 --model e1000 --kvm"));
     assert_says(&(old.stdout + &old.stderr), &["-accel kvm", "-device e1000,", "does not reconnect"]);

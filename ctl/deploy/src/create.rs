@@ -14,7 +14,7 @@ use vswitch_lab::change::commands_for;
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
 use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
 use vswitch_lab::startup::{Moment, StageCommand, Startup};
-use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels, vm};
+use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels};
 use vswitch_proto::api::{
     self, Adopt, Connect, ContainerSummary, Created, Disconnect, EndpointConfig, Impaired, Network,
     NetworkCreate, Pool, Run, RunNetwork,
@@ -22,7 +22,6 @@ use vswitch_proto::api::{
 use vswitch_proto::command::options::{ENCRYPTED_OPTION, MTU_OPTION};
 use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE, Impairment};
 use vswitch_proto::id::Name;
-use vswitch_proto::qemu::{self, Qemu};
 
 use crate::RunParser;
 use crate::about;
@@ -284,9 +283,7 @@ impl Creator {
             words.insert(1, format!("--label={}={}", labels::RUNTIMES, self.names_of_runtimes()));
             let mut request = Run { start: true, ..(self.parse_run)(words)? };
             if let Some(vm) = &node.extras.vm {
-                let qemu = installed_qemu().await?;
-                (request.command, request.sockets) =
-                    (vm.command(&self.lab, node, qemu), Some(vm.sockets(qemu)));
+                crate::vm::add_qemu(&self.client, &self.lab, node, vm, &mut request).await?;
             }
             let created: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
             created.warnings.iter().for_each(warn);
@@ -633,18 +630,6 @@ impl Creator {
             finished => finished,
         }
     }
-}
-
-/// Finds out the version of this host's QEMU.
-async fn installed_qemu() -> Result<Qemu, Failure> {
-    let output = tokio::process::Command::new(vm::PROGRAM).arg("--version").output().await;
-    let version =
-        output.ok().and_then(|output| qemu::parse_version(&String::from_utf8_lossy(&output.stdout)));
-    let missing = || {
-        Failure::new(FAILED, format_args!("cannot run {}; install QEMU for nodes of kind vm", vm::PROGRAM))
-    };
-    // Only QEMU itself finds out whether its container may use KVM.
-    Ok(Qemu { version: version.ok_or_else(missing)?, has_kvm: false })
 }
 
 /// Where an external container runs.

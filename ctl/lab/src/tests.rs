@@ -243,7 +243,11 @@ topology:
 ");
     let (node, qemu) = (&lab.nodes["a"], vswitch_proto::qemu::Qemu { version: (7, 2), has_kvm: false });
     assert_eq!((&node.image, node.exec.len(), node.cmd.len()), (&None, 0, 0));
-    let command = node.extras.vm.as_ref().unwrap().command(&lab, node, qemu).join(" ");
+    let mtus = vm::networks(&lab, node).into_values().map(|(name, _)| name).zip([1500, 1442]).collect();
+    let (command, warnings) = node.extras.vm.as_ref().unwrap().command(&lab, node, qemu, &mtus);
+    let command = command.join(" ");
+    assert!(warnings.len() == 1 && warnings[0].starts_with("the MTU of a:eth2 is 1442"), "{warnings:?}");
+    assert!(!command.contains("host_mtu"), "{command}");
     let management =
         format!("mac={} -device e1000 -netdev stream,id=vswitch2,server=on", vm::management_mac(&lab, node));
     for part in ["-smp 2 -drive file=/srv/labs/a,,b.qcow2,if=ide,snapshot=on -m 1536M", &management] {

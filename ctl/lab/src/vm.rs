@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use serde::{Deserialize, Serialize};
 use vswitch_proto::api::SocketConfig;
 use vswitch_proto::command::SocketProtocol;
-use vswitch_proto::id::MacAddr;
+use vswitch_proto::id::{MacAddr, Name};
 use vswitch_proto::qemu::{self, Nic, Qemu, VIRTIO};
 
 use crate::hosts::normalize;
@@ -97,8 +97,15 @@ impl Vm {
         ]
     }
 
-    /// Returns QEMU's command line for `node`, whose `cmd` holds additional options.
-    pub fn command(&self, lab: &Lab, node: &Node, qemu: Qemu) -> Vec<String> {
+    /// Returns QEMU's command line for `node`, whose `cmd` holds additional options, and warnings about its network devices. `mtus`
+    /// must hold the MTU of each of the node's [`networks`].
+    pub fn command(
+        &self,
+        lab: &Lab,
+        node: &Node,
+        qemu: Qemu,
+        mtus: &BTreeMap<&Name, u32>,
+    ) -> (Vec<String>, Vec<String>) {
         // A guest that has a driver for virtio network devices also has one for virtio disks.
         let bus = if self.nic == VIRTIO { "virtio" } else { "ide" };
         let drive = format!("file={},if={bus},snapshot=on", normalize(&self.disk).replace(',', ",,"));
@@ -107,24 +114,35 @@ impl Vm {
             [PROGRAM].into_iter().chain(fixed.split(' ')).map(String::from).collect();
         words.extend(["-smp".into(), self.cpus.to_string(), "-drive".into(), drive]);
         words.extend(qemu::shared_memory(self.memory_bytes));
-        let links = lab.links_of(&node.name).into_values();
-        let mut macs: BTreeMap<usize, MacAddr> =
-            links.filter_map(|end| Some((device_number(end.interface.as_str())?, end.mac))).collect();
-        macs.extend((node.network_mode == NetworkMode::Management).then(|| (0, management_mac(lab, node))));
+        let (networks, mut warnings) = (networks(lab, node), Vec::new());
         let SocketConfig { protocol, connect: is_server, .. } = self.sockets(qemu);
-        for number in 0..macs.last_key_value().map_or(0, |(last, _)| last + 1) {
-            let socket = &qemu::socket_in_container(&format!("eth{number}"));
-            words.extend(match macs.get(&number) {
-                Some(&mac) => qemu.nic(number, &Nic { socket, protocol, is_server, mac, model: &self.nic }),
+        for number in 0..networks.last_key_value().map_or(0, |(last, _)| last + 1) {
+            let Some(&(network, mac)) = networks.get(&number) else {
                 // A device without a link keeps the guest's numbering the same as the file's.
-                None => vec!["-device".into(), self.nic.clone()],
-            });
+                words.extend(["-device".into(), self.nic.clone()]);
+                continue;
+            };
+            let interface = format!("eth{number}");
+            let socket = &qemu::socket_in_container(&interface);
+            let is_wire = lab.networks.get(network).is_some_and(|network| network.is_wire);
+            let nic = Nic { socket, protocol, is_server, mac, model: &self.nic, mtu: mtus[network], is_wire };
+            words.extend(qemu.nic(number, &nic));
+            warnings.extend(nic.mtu_warning(&format!("{}:{interface}", node.name)));
         }
         words.extend(node.cmd.iter().cloned());
         // QEMU uses the first accelerator that works, so one in `cmd` takes precedence.
         words.extend(["-accel", "kvm", "-accel", "tcg"].map(String::from));
-        words
+        (words, warnings)
     }
+}
+
+/// Returns the network and the MAC address of each connected network device of a guest, by the device's position.
+pub fn networks<'a>(lab: &'a Lab, node: &Node) -> BTreeMap<usize, (&'a Name, MacAddr)> {
+    let links = lab.links_of(&node.name).into_iter();
+    let links =
+        links.filter_map(|(name, end)| Some((device_number(end.interface.as_str())?, (name, end.mac))));
+    let is_managed = node.network_mode == NetworkMode::Management;
+    links.chain(is_managed.then(|| (0, (&lab.management.network, management_mac(lab, node))))).collect()
 }
 
 /// Returns the position of the guest's network device for an interface, which must be named `ethN`.

@@ -145,7 +145,9 @@ drop_reasons! {
     /// A frame to be sent over VXLAN contains an IP packet that is shorter than its header specifies.
     TunnelTruncated = "tunnel_truncated": "Check the container for a program that sends malformed raw frames.",
     /// A VXLAN packet exceeds the path MTU between the hosts (EMSGSIZE). Tunnel endpoints do not fragment packets.
-    TunnelTooBig = "tunnel_too_big": "Set `--underlay-mtu` to the smallest MTU between the hosts.",
+    TunnelTooBig = "tunnel_too_big":
+        "If the sending container or guest has a larger MTU than `vswitchctl port ls` shows, lower it. Otherwise, set \
+         `--underlay-mtu` to the smallest MTU between the hosts.",
     /// The frame must be sent over VXLAN, but this host has no tunnel endpoint address.
     UnderlayAbsent = "underlay_absent":
         "Set this node's address with `vswitchctl cluster init` or `--vtep`. `vswitchctl info` shows what is missing.",

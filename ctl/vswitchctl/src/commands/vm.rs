@@ -3,10 +3,11 @@
 use std::env::consts::ARCH;
 use std::process::Command;
 
-use vswitch_proto::api::{AddVm, Container, Created, EndpointSocket, Interfaces, SocketConfig};
+use vswitch_proto::api::{
+    AddVm, Container, Created, EndpointSocket, Interface, Interfaces, Network, SocketConfig,
+};
 use vswitch_proto::command::SocketProtocol;
-use vswitch_proto::id::MacAddr;
-use vswitch_proto::qemu::{self, Nic, Qemu};
+use vswitch_proto::qemu::{self, Nic, Qemu, Value};
 
 use super::outcome::print_created;
 use super::run::resolve_default;
@@ -14,8 +15,27 @@ use crate::args::{VmAddArgs, VmCommand, VmFormat, VmOptionsArgs};
 use crate::client::{Call, Client};
 use crate::failure::{CONFLICT, Failure, print, warn};
 
-/// The socket and the MAC address of a network device.
-type Device = (EndpointSocket, MacAddr);
+/// A network device of a virtual machine.
+struct Device {
+    socket: EndpointSocket,
+    interface: Interface,
+    is_wire: bool,
+}
+
+impl Device {
+    fn nic<'a>(&'a self, args: &'a VmOptionsArgs) -> Nic<'a> {
+        let Device { socket, interface, is_wire } = self;
+        Nic {
+            socket: &socket.path,
+            protocol: socket.protocol,
+            is_server: socket.connect,
+            mac: interface.mac,
+            model: if args.format == VmFormat::Qemu { &args.model } else { qemu::VIRTIO },
+            mtu: interface.mtu,
+            is_wire: *is_wire,
+        }
+    }
+}
 
 pub async fn execute(client: &Client, command: VmCommand) -> Result<u8, Failure> {
     match command {
@@ -46,12 +66,12 @@ async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
     let mut devices = Vec::new();
     for vm in &args.vms {
         let own = devices_of(client, vm).await?;
-        if devices.iter().any(|(socket, _): &Device| socket.path == own[0].0.path) {
+        if devices.iter().any(|device: &Device| device.socket.path == own[0].socket.path) {
             return Err(Failure::usage(format_args!("{vm} is given twice: name each virtual machine once")));
         }
         devices.extend(own);
     }
-    let has_stream = devices.iter().any(|(socket, _)| socket.protocol == SocketProtocol::Stream);
+    let has_stream = devices.iter().any(|device| device.socket.protocol == SocketProtocol::Stream);
     print(match args.format {
         VmFormat::Qemu => line(&for_qemu(&devices, &args)?)?,
         _ if has_stream => {
@@ -60,7 +80,7 @@ async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
             ));
         }
         VmFormat::Dpdk => line(&for_dpdk(&devices)?)?,
-        VmFormat::Libvirt => for_libvirt(&devices, find_qemu(&args).is_some_and(Qemu::must_avoid_msix)),
+        VmFormat::Libvirt => for_libvirt(&devices, &args),
     })?;
     Ok(0)
 }
@@ -69,11 +89,15 @@ async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
 async fn devices_of(client: &Client, vm: &str) -> Result<Vec<Device>, Failure> {
     let found: Container = client.fetch(Call::get(&["containers", vm])).await?;
     let listed: Interfaces = client.fetch(Call::get(&["containers", &found.id, "interfaces"])).await?;
-    let devices = listed.interfaces.iter().filter_map(|interface| {
-        let settings = found.network_settings.networks.get(interface.network.as_ref()?.as_str())?;
-        Some((settings.socket.clone()?, interface.mac))
-    });
-    let devices: Vec<Device> = devices.collect();
+    let mut devices = Vec::new();
+    for interface in listed.interfaces {
+        let settings =
+            interface.network.as_ref().and_then(|name| found.network_settings.networks.get(name.as_str()));
+        let Some(socket) = settings.and_then(|settings| settings.socket.clone()) else { continue };
+        let network: Network =
+            client.fetch(Call::get(&["networks", &interface.network_id.to_string()])).await?;
+        devices.push(Device { socket, interface, is_wire: network.wire });
+    }
     if devices.is_empty() {
         let remedy = match found.kind.as_str() {
             "vm" => "connect it with 'vswitchctl network connect'",
@@ -107,20 +131,19 @@ fn for_qemu(devices: &[Device], args: &VmOptionsArgs) -> Result<Vec<String>, Fai
     if args.kvm {
         words.extend(["-accel".into(), "kvm".into()]);
     }
-    for (index, (socket, mac)) in devices.iter().enumerate() {
-        let EndpointSocket { path, protocol, connect, .. } = socket;
-        let model = args.model.as_str();
-        if *protocol == SocketProtocol::VhostUser && !model.starts_with("virtio-net") {
+    for (index, device) in devices.iter().enumerate() {
+        let nic @ Nic { model, .. } = device.nic(args);
+        if nic.protocol == SocketProtocol::VhostUser && !nic.is_virtio() {
             let message = format!(
                 "{model} does not work with vhost-user: omit --model to use virtio, or add the virtual machine with --stream"
             );
             return Err(Failure::usage(message));
         }
-        let nic = Nic { socket: path, protocol: *protocol, is_server: *connect, mac: *mac, model };
+        nic.mtu_warning(&device.interface.name).iter().for_each(warn);
         words.extend(qemu.nic(index, &nic));
     }
     let is_stream_client =
-        |(socket, _): &Device| socket.protocol == SocketProtocol::Stream && !socket.connect;
+        |Device { socket, .. }: &Device| socket.protocol == SocketProtocol::Stream && !socket.connect;
     if !qemu.reconnects_streams() && devices.iter().any(is_stream_client) {
         warn("this QEMU does not reconnect when vswitchd restarts: add the virtual machine with --connect");
     }
@@ -140,17 +163,16 @@ fn installed_qemu() -> Option<(u32, u32)> {
 }
 
 fn for_dpdk(devices: &[Device]) -> Result<Vec<String>, Failure> {
-    if let Some((EndpointSocket { path, .. }, _)) =
-        devices.iter().find(|(socket, _)| socket.path.contains(','))
-    {
+    if let Some(path) = devices.iter().map(|device| &device.socket.path).find(|path| path.contains(',')) {
         return Err(Failure::usage(format_args!(
             "DPDK cannot use the socket {path}: avoid commas in interface names and in vswitchd's --socket"
         )));
     }
-    if devices.iter().any(|(socket, _)| !socket.connect) {
+    if devices.iter().any(|device| !device.socket.connect) {
         warn("DPDK does not reconnect when vswitchd restarts: add the virtual machine with --connect");
     }
-    let vdevs = devices.iter().enumerate().flat_map(|(index, (socket, mac))| {
+    let vdevs = devices.iter().enumerate().flat_map(|(index, Device { socket, interface, .. })| {
+        let mac = interface.mac;
         let server = if socket.connect { ",server=1" } else { "" };
         [
             "--vdev".into(),
@@ -160,8 +182,9 @@ fn for_dpdk(devices: &[Device]) -> Result<Vec<String>, Failure> {
     Ok(["--no-pci".into(), "--no-huge".into()].into_iter().chain(vdevs).collect())
 }
 
-fn for_libvirt(devices: &[Device], must_avoid_msix: bool) -> String {
-    let interfaces = devices.iter().enumerate().map(|(index, (socket, mac))| {
+fn for_libvirt(devices: &[Device], args: &VmOptionsArgs) -> String {
+    let interfaces = devices.iter().enumerate().map(|(index, Device { socket, interface, .. })| {
+        let mac = interface.mac;
         let path = socket.path.replace('&', "&amp;").replace('<', "&lt;").replace('\'', "&apos;");
         let source = match socket.connect {
             true => "mode='server'/>",
@@ -172,19 +195,26 @@ fn for_libvirt(devices: &[Device], must_avoid_msix: bool) -> String {
              <model type='virtio'/>\n    <driver rx_queue_size='1024'/>\n    <alias name='ua-vswitch{index}'/>\n  </interface>\n"
         )
     });
-    let mut xml = format!(
-        "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n<devices>\n{}</devices>\n",
-        interfaces.collect::<String>()
-    );
-    if must_avoid_msix {
-        xml += "<qemu:override xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>\n";
-        xml.extend((0..devices.len()).map(|index| {
-            format!(
-                "  <qemu:device alias='ua-vswitch{index}'>\n    <qemu:frontend>\n      \
-                 <qemu:property name='vectors' type='unsigned' value='0'/>\n    </qemu:frontend>\n  </qemu:device>\n"
-            )
-        }));
-        xml += "</qemu:override>\n";
-    }
-    xml
+    // The MTU is an override too, because a domain does not start if a vhost-user interface has an <mtu> element.
+    let must_avoid_msix = find_qemu(args).is_some_and(Qemu::must_avoid_msix);
+    let overrides = devices.iter().enumerate().map(|(index, device)| {
+        let properties = device.nic(args).properties(must_avoid_msix).into_iter().map(libvirt_property);
+        format!(
+            "  <qemu:device alias='ua-vswitch{index}'>\n    <qemu:frontend>\n{}    </qemu:frontend>\n  </qemu:device>\n",
+            properties.collect::<String>()
+        )
+    });
+    format!(
+        "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n<devices>\n{}</devices>\n\
+         <qemu:override xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>\n{}</qemu:override>\n",
+        interfaces.collect::<String>(),
+        overrides.collect::<String>()
+    )
+}
+
+fn libvirt_property((name, value): (&str, Value)) -> String {
+    let kind = match value {
+        Value::Unsigned(_) => "unsigned",
+    };
+    format!("      <qemu:property name='{name}' type='{kind}' value='{value}'/>\n")
 }

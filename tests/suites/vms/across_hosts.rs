@@ -1,0 +1,64 @@
+//! Two real guests on different hosts, which run with nothing but the options that `vm options` prints.
+
+use vswitch_tests::guest::{self, Guest};
+use vswitch_tests::{Cluster, Lab};
+
+use super::words;
+
+/// The networks of the cards `eth0`, `eth1` and `eth2`. The last card has a stream socket.
+const NETWORKS: [&str; 3] = ["cable", "secret", "plain"];
+
+/// Returns the address of the guest on host `side` in one of its networks.
+fn address(labs: &[Lab], side: usize, network: &str) -> String {
+    match network {
+        "cable" => format!("192.0.2.{}", side + 1),
+        "secret" => labs[side].address(&format!("fast{side}"), network),
+        _ => labs[side].address(&format!("slow{side}"), network),
+    }
+}
+
+/// Boots the guest on host `side`, gives it static addresses, and lets it serve a large file.
+fn boot(labs: &[Lab], side: usize) -> Guest {
+    let lab = &labs[side];
+    lab.ok(&words(&format!("vm add --name fast{side} --net cable --net secret")));
+    lab.ok(&words(&format!("vm add --name slow{side} --net plain --stream --connect")));
+    let options = lab.ok(&words(&format!("vm options fast{side} slow{side} --memory 192m")));
+    let mut guest = Guest::boot(lab, &[], &options);
+    for (number, network) in NETWORKS.into_iter().enumerate() {
+        let mtu = lab.inspect_network(network).mtu.unwrap();
+        assert!(mtu < 1500);
+        assert_eq!(guest.sh(&format!("cat /sys/class/net/eth{number}/mtu")), mtu.to_string());
+        guest.sh(&format!("ip address add {}/24 dev eth{number}", address(labs, side, network)));
+    }
+    guest.sh("seq 30000 >/tmp/large; httpd -h /tmp");
+    guest
+}
+
+/// Checks that each guest can download the other's file through a network.
+fn exchange_tcp(labs: &[Lab], guests: &mut [Guest; 2], network: &str) {
+    for (side, guest) in guests.iter_mut().enumerate() {
+        let other = address(labs, 1 - side, network);
+        guest.eventually(&format!("ping -c 1 -W 1 {other}"));
+        guest.sh(&format!("wget -qO- http://{other}/large | cmp - /tmp/large"));
+    }
+}
+
+#[test]
+fn guests_with_static_addresses_exchange_full_size_packets() {
+    if !guest::is_available() {
+        return;
+    }
+    let cluster = Cluster::joined(2);
+    let labs = &cluster.labs[..];
+    labs[0].ok(&words("network create -d overlay --wire cable"));
+    labs[0].ok(&words("network create -d overlay -o encrypted secret"));
+    labs[0].ok(&words("network create -d overlay plain"));
+    let mut guests = [0, 1].map(|side| boot(labs, side));
+    for network in NETWORKS {
+        exchange_tcp(labs, &mut guests, network);
+        guests[0].eventually(&format!("ping -c 1 -W 1 -s 3000 {}", address(labs, 1, network)));
+    }
+    for lab in labs {
+        assert_eq!((lab.dropped("oversized"), lab.dropped("tunnel_too_big")), (0, 0));
+    }
+}
