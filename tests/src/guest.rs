@@ -2,9 +2,9 @@
 //!
 //! QEMU emulates the processor, so the tests need no KVM. Booting takes several seconds of CPU time.
 
-use std::io::{BufRead, BufReader, Write};
+use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 
 use anyhow::Context;
 
@@ -67,19 +67,21 @@ pub fn boot_options(host: &Host) -> String {
 pub struct Guest {
     qemu: Process,
     console: BufReader<UnixStream>,
+    monitor: PathBuf,
 }
 
 impl Guest {
     /// Boots a guest and waits for its shell. `prefix` is a command that runs QEMU, for example as another user.
     pub fn boot(host: &Host, prefix: &[String], options: &str) -> Guest {
         let boot = boot_options(host);
-        let script = format!("exec qemu-system-x86_64 {boot} -serial unix:/tmp/console,server=on {options}");
+        let sockets = "-monitor unix:/tmp/monitor,server=on,wait=off -serial unix:/tmp/console,server=on";
+        let script = format!("exec qemu-system-x86_64 {boot} {sockets} {options}");
         let words: Vec<&str> = prefix.iter().map(String::as_str).chain(["sh", "-c", &script]).collect();
         let qemu = Process::spawn(host, &words);
         let connect = || UnixStream::connect(host.path("/tmp/console")).with_context(|| qemu.output());
         let console = eventually("QEMU has a console", connect);
         console.set_read_timeout(Some(DEADLINE)).expect("the timeout is not zero");
-        let mut guest = Guest { qemu, console: BufReader::new(console) };
+        let mut guest = Guest { qemu, console: BufReader::new(console), monitor: host.path("/tmp/monitor") };
         guest.read_result();
         guest
     }
@@ -103,6 +105,34 @@ impl Guest {
             (0, output) => Ok(output),
             (_, output) => anyhow::bail!("{output}\nQEMU: {}", self.qemu.output()),
         })
+    }
+
+    /// Runs a command in QEMU's monitor, and returns its output.
+    pub fn monitor(&self, command: &str) -> String {
+        let mut socket = UnixStream::connect(&self.monitor).expect("QEMU has a monitor");
+        socket.set_read_timeout(Some(DEADLINE)).expect("the timeout is not zero");
+        writeln!(socket, "{command}").expect("the monitor accepts input");
+        let mut text = String::new();
+        for byte in BufReader::new(socket).bytes() {
+            text.push(byte.expect("the monitor answers").into());
+            // The first line is a greeting, and the second one echoes the command.
+            if let Some(answer) = text.strip_suffix("(qemu) ").and_then(|text| text.splitn(3, '\n').nth(2)) {
+                return answer.trim().into();
+            }
+        }
+        panic!("QEMU has exited: {}", self.qemu.output());
+    }
+
+    /// Adds a card to the running guest, with the options that `vm options` has printed for it.
+    pub fn plug(&self, options: &[&str]) {
+        for option in options.chunks(2) {
+            let command = match option[0] {
+                "-chardev" => "chardev-add",
+                "-netdev" => "netdev_add",
+                _ => "device_add",
+            };
+            assert_eq!(self.monitor(&format!("{command} {}", option[1])), "");
+        }
     }
 
     fn read_result(&mut self) -> (i32, String) {

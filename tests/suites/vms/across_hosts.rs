@@ -1,5 +1,6 @@
 //! Two real guests on different hosts, which run with nothing but the options that `vm options` prints.
 
+use vswitch_tests::ctl::assert_says;
 use vswitch_tests::guest::{self, Guest};
 use vswitch_tests::{Cluster, Lab};
 
@@ -12,9 +13,20 @@ const NETWORKS: [&str; 3] = ["cable", "secret", "plain"];
 fn address(labs: &[Lab], side: usize, network: &str) -> String {
     match network {
         "cable" => format!("192.0.2.{}", side + 1),
+        "small" => format!("198.51.100.{}", side + 1),
         "secret" => labs[side].address(&format!("fast{side}"), network),
         _ => labs[side].address(&format!("slow{side}"), network),
     }
+}
+
+/// Returns the options for the card `eth3`, which does not pass its MTU to the guest. On the first host it has segmentation offload.
+/// On the second, it sends single packets through a stream socket, as an e1000 card does.
+fn card_without_mtu(lab: &Lab, side: usize) -> String {
+    let flags = ["", " --stream --connect"][side];
+    lab.ok(&words(&format!("vm add --name old{side} --net small{flags}")));
+    let options = lab.ok(&words(&format!("vm options old{side}")));
+    let (_, card) = options.split_once("memory-backend=vswitch-memory").unwrap();
+    card.replace("vswitch0", "old").replace(",host_mtu=1442", "")
 }
 
 /// Boots the guest on host `side`, gives it static addresses, and lets it serve a large file.
@@ -23,7 +35,7 @@ fn boot(labs: &[Lab], side: usize) -> Guest {
     lab.ok(&words(&format!("vm add --name fast{side} --net cable --net secret")));
     lab.ok(&words(&format!("vm add --name slow{side} --net plain --stream --connect")));
     let options = lab.ok(&words(&format!("vm options fast{side} slow{side} --memory 192m")));
-    let mut guest = Guest::boot(lab, &[], &options);
+    let mut guest = Guest::boot(lab, &[], &format!("{} {}", options.trim(), card_without_mtu(lab, side)));
     for (number, network) in NETWORKS.into_iter().enumerate() {
         let mtu = lab.inspect_network(network).mtu.unwrap();
         assert!(mtu < 1500);
@@ -43,6 +55,17 @@ fn exchange_tcp(labs: &[Lab], guests: &mut [Guest; 2], network: &str) {
     }
 }
 
+/// Checks that the switch splits the TCP segments of guests that keep an MTU of 1500.
+fn use_cards_without_mtu(labs: &[Lab], guests: &mut [Guest; 2]) {
+    let warning = labs[1].ctl(&words("vm options old1 --model e1000")).stderr;
+    assert_says(&warning, &["the MTU of eth0 is 1442, but e1000 cards cannot"]);
+    for (side, guest) in guests.iter_mut().enumerate() {
+        assert_eq!(guest.sh("cat /sys/class/net/eth3/mtu"), "1500");
+        guest.sh(&format!("ip address add {}/24 dev eth3", address(labs, side, "small")));
+    }
+    exchange_tcp(labs, guests, "small");
+}
+
 #[test]
 fn guests_with_static_addresses_exchange_full_size_packets() {
     if !guest::is_available() {
@@ -53,11 +76,13 @@ fn guests_with_static_addresses_exchange_full_size_packets() {
     labs[0].ok(&words("network create -d overlay --wire cable"));
     labs[0].ok(&words("network create -d overlay -o encrypted secret"));
     labs[0].ok(&words("network create -d overlay plain"));
+    labs[0].ok(&words("network create -d overlay --wire small"));
     let mut guests = [0, 1].map(|side| boot(labs, side));
     for network in NETWORKS {
         exchange_tcp(labs, &mut guests, network);
         guests[0].eventually(&format!("ping -c 1 -W 1 -s 3000 {}", address(labs, 1, network)));
     }
+    use_cards_without_mtu(labs, &mut guests);
     for lab in labs {
         assert_eq!((lab.dropped("oversized"), lab.dropped("tunnel_too_big")), (0, 0));
     }

@@ -59,7 +59,7 @@ impl TxContext<'_> {
 }
 
 /// Like [`Frame::fit_into`], but never splits a signed TCP segment, because the receiver would reject every piece.
-fn fit_into<'a>(frame: &Frame<'a>, mtu: u32) -> Option<Frame<'a>> {
+pub(super) fn fit_into<'a>(frame: &Frame<'a>, mtu: u32) -> Option<Frame<'a>> {
     let is_split = |fitted: &Frame<'_>| fitted.vnet().is_gso() && !frame.vnet().is_gso();
     frame.fit_into(mtu as usize).filter(|fitted| !(is_split(fitted) && is_signed(frame)))
 }

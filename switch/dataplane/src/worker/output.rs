@@ -296,7 +296,7 @@ impl Output {
             segments += 1;
             self.count_written(to, link, link.device.send(pieces), whole);
         };
-        if self.complete(buffer, write).is_err() {
+        if !Frame::parse(buffer).is_ok_and(|frame| self.complete(&frame, write).is_ok()) {
             // The frame is malformed, so the kernel could not complete it either. Write it unchanged.
             self.count_written(to, link, link.device.send(&[IoSlice::new(buffer)]), whole);
         }
@@ -307,11 +307,11 @@ impl Output {
     /// virtio-net header.
     pub(super) fn complete(
         &self,
-        raw: &[u8],
+        frame: &Frame<'_>,
         mut each: impl FnMut(&[IoSlice<'_>]),
     ) -> Result<(), DropReason> {
         // Reuse the VXLAN segmenter, since tunnels also need segmented frames with complete checksums.
-        self.segmenter.borrow_mut().encapsulate(ANY_NETWORK, &Frame::parse(raw)?, |datagrams| {
+        self.segmenter.borrow_mut().encapsulate(ANY_NETWORK, frame, |datagrams| {
             for datagram in datagrams.each() {
                 let mut pieces = [IoSlice::new(&[0; vnet_hdr::HEADER_BYTES]); PIECES_MAX];
                 let count = datagram.len().min(PIECES_MAX - 1);

@@ -8,13 +8,15 @@ use vswitch_datapath::frame::tunneled;
 use vswitch_proto::api::{PortCounter, TunnelCounter};
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::PortId;
+use vswitch_proto::qemu::DEFAULT_MTU;
 use vswitch_proto::wire::vnet_hdr::F_NEEDS_CSUM;
 use vswitch_proto::wire::vxlan::HEADER_BYTES;
 
 use super::delivery::{Delivery, Form, Inbound};
 use super::device::RawFrame;
+use super::encrypted::fit_into;
 use super::impairments::Impairments;
-use super::output::{PortLink, frame_bytes, gather};
+use super::output::{PortLink, frame_bytes};
 use crate::counters::PortCell;
 use crate::vm::Burst;
 
@@ -25,7 +27,7 @@ pub(super) struct PortInput<'a> {
     pub(super) cell: &'a PortCell,
     pub(super) delivery: Delivery<'a>,
     pub(super) impairments: &'a mut Impairments,
-    /// Buffer for restoring a frame that came from another host, or for one segment of a frame.
+    /// Buffer for restoring a frame that came from another host, or for the segments of a frame.
     pub(super) restored: &'a mut Vec<u8>,
 }
 
@@ -42,16 +44,26 @@ impl PortInput<'_> {
     pub(super) fn forward_burst(&mut self, burst: &Burst) -> Cost {
         self.delivery.forwarder.prefetch(self.delivery.tx.tables, burst.frames().map(|raw| (self.port, raw)));
         let impairment = self.impairments.of(self.port);
-        if impairment.is_none() && self.link.accepts_all() {
+        let network = self.delivery.tx.tables.port(self.port);
+        let small_mtu = network.and_then(|(port, network)| {
+            (network.overlay.is_some() && port.mtu < DEFAULT_MTU).then_some(port.mtu)
+        });
+        let all_fit =
+            || small_mtu.is_none_or(|mtu| burst.frames().all(|raw| split_to_fit(raw, mtu).is_none()));
+        if impairment.is_none() && self.link.accepts_all() && all_fit() {
             return self.forward_unrestricted(burst);
         }
         let needs_packets = impairment.is_some_and(Impairment::needs_packets);
         let mut cost = Cost::default();
         for raw in burst.frames() {
             let has_offloads = raw.first().is_some_and(|flags| flags & F_NEEDS_CSUM != 0);
+            let fitted = small_mtu.and_then(|mtu| split_to_fit(raw, mtu));
             let raw = RawFrame::Scratch(raw);
-            cost +=
-                if needs_packets && has_offloads { self.forward_segments(raw) } else { self.forward(raw) };
+            cost += if fitted.is_some() || needs_packets && has_offloads {
+                self.forward_segments(raw, fitted)
+            } else {
+                self.forward(raw)
+            };
         }
         cost
     }
@@ -74,20 +86,27 @@ impl PortInput<'_> {
         cost
     }
 
-    /// Segments a frame and completes its checksums, so that the port's impairment acts on each packet separately.
-    fn forward_segments(&mut self, raw: RawFrame<'_>) -> Cost {
+    /// Segments a frame and completes its checksums, so that the port's impairment acts on each packet separately, or so that the
+    /// packets fit the MTU. `fitted` is the result of [`split_to_fit`].
+    fn forward_segments(&mut self, raw: RawFrame<'_>, fitted: Option<Frame<'_>>) -> Cost {
         let mut cost = Cost::READ;
         if !self.admit(raw) {
             return cost;
         }
-        let mut segment = std::mem::take(self.restored);
-        let output = self.delivery.tx.output;
-        // The impairment holds or drops every segment, so none of them needs the segmenter while it is in use here.
-        let completed = output.complete(raw.bytes(), |pieces| {
-            gather(pieces, &mut segment);
-            cost += self.impair_or_deliver(RawFrame::Scratch(&segment));
+        let (mut segments, mut segment_bytes) = (std::mem::take(self.restored), None);
+        segments.clear();
+        // Delivery needs the segmenter too, so the segments are collected first. All but the last have the same length.
+        let frame = fitted.map_or_else(|| Frame::parse(raw.bytes()), Ok);
+        let completed = frame.map_err(DropReason::from).and_then(|frame| {
+            self.delivery.tx.output.complete(&frame, |pieces| {
+                pieces.iter().for_each(|piece| segments.extend_from_slice(piece));
+                segment_bytes.get_or_insert(segments.len());
+            })
         });
-        *self.restored = segment;
+        for segment in segments.chunks(segment_bytes.unwrap_or(1)) {
+            cost += self.impair_or_deliver(RawFrame::Scratch(segment));
+        }
+        *self.restored = segments;
         if let Err(reason) = completed {
             self.delivery.refuse(self.port, self.cell, reason, raw);
         }
@@ -151,4 +170,15 @@ impl PortInput<'_> {
     pub(super) fn defer(&self) {
         self.cell.add(PortCounter::RxDeferred, 1);
     }
+}
+
+/// Returns a guest's TCP frame, marked for segmentation, if its packets exceed `mtu` but not Ethernet's default MTU. Most emulated
+/// cards cannot tell their guest about the smaller MTU of an overlay network.
+#[inline]
+fn split_to_fit(raw: &[u8], mtu: u32) -> Option<Frame<'_>> {
+    let too_long = mtu as usize + 1..=DEFAULT_MTU as usize;
+    if raw.len() < *too_long.start() {
+        return None;
+    }
+    fit_into(&Frame::parse(raw).ok().filter(|frame| too_long.contains(&frame.packet_bytes()))?, mtu)
 }
