@@ -14,6 +14,9 @@ pub const VIRTIO: &str = "virtio-net-pci";
 /// The MTU that a guest assumes unless its card or a DHCP server gives it another one.
 pub const DEFAULT_MTU: u32 = 1500;
 
+/// The link speed that a virtio card reports, in Mbit/s. It limits nothing, but LACP ignores a link without a speed.
+pub const SPEED_MBIT: i32 = 10_000;
+
 /// Directory at which a container that runs a virtual machine sees its sockets.
 pub const SOCKETS_IN_CONTAINER: &str = "/run/vswitch-vm";
 
@@ -64,18 +67,26 @@ pub struct Nic<'a> {
     pub mtu: u32,
     /// Whether the device's network is a wire, which also carries frames that exceed its MTU.
     pub is_wire: bool,
+    /// Whether the guest may be given frames with partial checksums or several TCP segments.
+    pub has_rx_offload: bool,
 }
 
 /// The value of a device property. libvirt needs its type.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Value {
     Unsigned(u32),
+    Signed(i32),
+    Text(&'static str),
+    Off,
 }
 
 impl fmt::Display for Value {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Value::Unsigned(number) => number.fmt(f),
+            Value::Signed(number) => number.fmt(f),
+            Value::Text(text) => text.fmt(f),
+            Value::Off => f.write_str("off"),
         }
     }
 }
@@ -93,7 +104,13 @@ impl Nic<'_> {
         // This is also the largest MTU that a guest can set, so it is omitted where it would only rule out jumbo frames.
         let needs_mtu = !self.is_wire || self.mtu != DEFAULT_MTU;
         let mut all = Vec::from_iter(needs_mtu.then_some(("host_mtu", Value::Unsigned(self.mtu))));
+        all.extend([("speed", Value::Signed(SPEED_MBIT)), ("duplex", Value::Text("full"))]);
         if self.protocol == SocketProtocol::VhostUser {
+            // QEMU would confirm a guest's request to turn offloads off, but vhost-user cannot pass the request to the switch.
+            all.push(("ctrl_guest_offloads", Value::Off));
+            if !self.has_rx_offload {
+                all.extend(["guest_csum", "guest_tso4", "guest_tso6"].map(|name| (name, Value::Off)));
+            }
             all.extend(must_avoid_msix.then_some(("vectors", Value::Unsigned(0))));
         }
         all
@@ -161,7 +178,16 @@ mod tests {
             let mac = MacAddr([2, 0, 0, 0, 0, 1]);
             qemu.nic(
                 0,
-                &Nic { socket: "/a,b", protocol, is_server, mac, model: VIRTIO, mtu: 1450, is_wire: true },
+                &Nic {
+                    socket: "/a,b",
+                    protocol,
+                    is_server,
+                    mac,
+                    model: VIRTIO,
+                    mtu: 1450,
+                    is_wire: true,
+                    has_rx_offload: true,
+                },
             )
             .join(" ")
         };
@@ -176,7 +202,7 @@ mod tests {
         ] {
             let found = options(version, protocol, is_server);
             assert!(found.contains(wanted) && found.contains("vectors=0") == has_vectors, "{found}");
-            assert!(found.contains(",host_mtu=1450"), "{found}");
+            assert!(found.contains(",host_mtu=1450,speed=10000,duplex=full"), "{found}");
         }
         assert_eq!(parse_version("version 9"), None);
     }

@@ -48,11 +48,21 @@ find . | bin/busybox cpio -o -H newc >/tmp/initrd
 
 /// Returns whether the guest's files exist. If they do not, prints that the test is skipped.
 pub fn is_available() -> bool {
-    let exists = Path::new(FILES).exists();
+    let exists = Path::new(FILES).join("bonding").exists();
     if !exists {
-        eprintln!("skipped: {FILES} is missing; packaging/setup test downloads it");
+        eprintln!("skipped: {FILES} is missing or outdated; packaging/setup test downloads it");
     }
     exists
+}
+
+/// Source of a program that attaches an XDP program to an interface.
+const XDP_SOURCE: &str = include_str!("guest_xdp.c");
+
+/// Adds the command `xdp INTERFACE` and the modules `/bonding/tls.ko` and `/bonding/bonding.ko` to a machine's next guests.
+pub fn add_xdp_and_bonding(host: &Host) {
+    host.sh(&format!("mkdir -p /tmp/guest/bin; cp -r {FILES}/bonding /tmp/guest"));
+    let command = ["cc", "-static", "-x", "c", "-o", "/tmp/guest/bin/xdp", "-"];
+    host.run_with_input(&command, XDP_SOURCE.as_bytes()).succeeded(command);
 }
 
 /// Builds the guest's initramfs on a machine, and returns the QEMU options that boot it.

@@ -20,7 +20,14 @@ topology:
     vm: {disk: disk.raw}
   nodes:
     linux: {kind: vm, memory: 192MB, binds: ['initrd:/tmp/initrd'], cmd: "BOOT"}
-    far: {kind: vm, host: host1, memory: 192MB, network-mode: none, binds: ['initrd:/tmp/initrd'], cmd: "BOOT"}
+    far:
+      kind: vm
+      host: host1
+      memory: 192MB
+      nic: virtio-no-rx-offload
+      network-mode: none
+      binds: ['initrd:/tmp/initrd']
+      cmd: "BOOT"
     sector: {kind: vm, memory: 16MB, nic: e1000, network-mode: none, cmd: -accel tcg}
     peer: {exec: [ip addr add 192.0.2.2/24 dev eth1]}
   links:
@@ -49,6 +56,11 @@ fn open_console(lab: &Lab, container: &str) -> Terminal {
 /// Checks that the guests on both hosts have the MTU of their link, and that TCP and fragmented packets pass between them.
 fn check_link_between_hosts(near: &mut Terminal, other_host: &Lab) {
     let mut far = open_console(other_host, "clab-x-far");
+    // The first bits are VIRTIO_NET_F_CSUM, GUEST_CSUM and CTRL_GUEST_OFFLOADS.
+    for (console, features) in [(&mut far, "features 100"), (&mut *near, "features 110")] {
+        console.type_keys("echo features $(cat /sys/class/net/eth0/device/features)\n");
+        console.wait_for(features);
+    }
     for (console, interface, host) in [(&mut far, "eth0", 2), (&mut *near, "eth3", 1)] {
         console.type_keys(&format!(
             "ip address add 198.51.100.{host}/24 dev {interface}; seq 30000 >/tmp/large; httpd -h /tmp; \

@@ -20,6 +20,9 @@ use crate::{Place, Problem};
 
 pub const PROGRAM: &str = "qemu-system-x86_64";
 
+/// The value of `nic` for virtio devices without receive offloads.
+const VIRTIO_NO_RX_OFFLOAD: &str = "virtio-no-rx-offload";
+
 /// Maximum number of network devices. They share the 32 slots of a PCI bus with the guest's other devices.
 pub const DEVICES_MAX: usize = 24;
 
@@ -33,7 +36,7 @@ pub struct Vm {
     pub disk: String,
     pub memory_bytes: u64,
     pub cpus: u16,
-    /// QEMU's name for the model of the network devices.
+    /// QEMU's name for the model of the network devices, or `virtio-no-rx-offload`.
     pub nic: String,
 }
 
@@ -77,9 +80,15 @@ impl Vm {
         })
     }
 
+    /// Returns QEMU's name for the model of the network devices.
+    fn model(&self) -> &str {
+        if self.nic == VIRTIO_NO_RX_OFFLOAD { VIRTIO } else { &self.nic }
+    }
+
     /// Returns the kind of socket that the guest's device model needs with this version of QEMU.
     pub fn sockets(&self, qemu: Qemu) -> SocketConfig {
-        let protocol = if self.nic == VIRTIO { SocketProtocol::VhostUser } else { SocketProtocol::Stream };
+        let protocol =
+            if self.model() == VIRTIO { SocketProtocol::VhostUser } else { SocketProtocol::Stream };
         SocketConfig {
             protocol,
             connect: protocol == SocketProtocol::Stream && !qemu.reconnects_streams(),
@@ -106,8 +115,9 @@ impl Vm {
         qemu: Qemu,
         mtus: &BTreeMap<&Name, u32>,
     ) -> (Vec<String>, Vec<String>) {
+        let (model, has_rx_offload) = (self.model(), self.nic != VIRTIO_NO_RX_OFFLOAD);
         // A guest that has a driver for virtio network devices also has one for virtio disks.
-        let bus = if self.nic == VIRTIO { "virtio" } else { "ide" };
+        let bus = if model == VIRTIO { "virtio" } else { "ide" };
         let drive = format!("file={},if={bus},snapshot=on", normalize(&self.disk).replace(',', ",,"));
         let fixed = "-cpu max -display none -monitor none -nic none -chardev stdio,id=console,signal=off -serial chardev:console";
         let mut words: Vec<String> =
@@ -119,13 +129,14 @@ impl Vm {
         for number in 0..networks.last_key_value().map_or(0, |(last, _)| last + 1) {
             let Some(&(network, mac)) = networks.get(&number) else {
                 // A device without a link keeps the guest's numbering the same as the file's.
-                words.extend(["-device".into(), self.nic.clone()]);
+                words.extend(["-device".into(), model.into()]);
                 continue;
             };
             let interface = format!("eth{number}");
             let socket = &qemu::socket_in_container(&interface);
             let is_wire = lab.networks.get(network).is_some_and(|network| network.is_wire);
-            let nic = Nic { socket, protocol, is_server, mac, model: &self.nic, mtu: mtus[network], is_wire };
+            let nic =
+                Nic { socket, protocol, is_server, mac, model, mtu: mtus[network], is_wire, has_rx_offload };
             words.extend(qemu.nic(number, &nic));
             warnings.extend(nic.mtu_warning(&format!("{}:{interface}", node.name)));
         }

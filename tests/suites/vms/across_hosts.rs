@@ -29,12 +29,15 @@ fn card_without_mtu(lab: &Lab, side: usize) -> String {
     card.replace("vswitch0", "old").replace(",host_mtu=1442", "")
 }
 
-/// Boots the guest on host `side`, gives it static addresses, and lets it serve a large file.
+/// Boots the guest on host `side`, gives it static addresses, and lets it serve a large file. The second guest has no receive
+/// offloads.
 fn boot(labs: &[Lab], side: usize) -> Guest {
     let lab = &labs[side];
     lab.ok(&words(&format!("vm add --name fast{side} --net cable --net secret")));
     lab.ok(&words(&format!("vm add --name slow{side} --net plain --stream --connect")));
-    let options = lab.ok(&words(&format!("vm options fast{side} slow{side} --memory 192m")));
+    let flags = ["", " --no-rx-offload"][side];
+    let options = lab.ok(&words(&format!("vm options fast{side} slow{side} --memory 192m{flags}")));
+    guest::add_xdp_and_bonding(lab);
     let mut guest = Guest::boot(lab, &[], &format!("{} {}", options.trim(), card_without_mtu(lab, side)));
     for (number, network) in NETWORKS.into_iter().enumerate() {
         let mtu = lab.inspect_network(network).mtu.unwrap();
@@ -66,6 +69,30 @@ fn use_cards_without_mtu(labs: &[Lab], guests: &mut [Guest; 2]) {
     exchange_tcp(labs, guests, "small");
 }
 
+/// Checks that a card with receive offloads refuses an XDP program, and that TCP works with one on the other cards.
+fn attach_xdp(labs: &[Lab], guests: &mut [Guest; 2]) {
+    assert_says(&guests[0].run("xdp eth1").1, &["Operation not supported"]);
+    guests[1].sh("xdp eth1; xdp eth2");
+    exchange_tcp(labs, guests, "secret");
+    exchange_tcp(labs, guests, "plain");
+}
+
+/// Puts both ends of the wire into an 802.3ad bond, and waits until each bond collects and distributes frames.
+fn bond_wire(labs: &[Lab], guests: &mut [Guest; 2]) {
+    for (side, guest) in guests.iter_mut().enumerate() {
+        guest.sh("insmod /bonding/tls.ko; insmod /bonding/bonding.ko mode=802.3ad lacp_rate=fast miimon=100");
+        guest.sh("ip address flush eth0; ip link set eth0 down; ip link set bond0 mtu 1442 up");
+        guest.sh("echo +eth0 >/sys/class/net/bond0/bonding/slaves");
+        guest.sh(&format!("ip address add {}/24 dev bond0", address(labs, side, "cable")));
+    }
+    for guest in guests.iter_mut() {
+        guest.eventually(
+            "usleep 200000; grep -x 63 /sys/class/net/eth0/bonding_slave/ad_partner_oper_port_state",
+        );
+    }
+    exchange_tcp(labs, guests, "cable");
+}
+
 #[test]
 fn guests_with_static_addresses_exchange_full_size_packets() {
     if !guest::is_available() {
@@ -82,7 +109,9 @@ fn guests_with_static_addresses_exchange_full_size_packets() {
         exchange_tcp(labs, &mut guests, network);
         guests[0].eventually(&format!("ping -c 1 -W 1 -s 3000 {}", address(labs, 1, network)));
     }
+    attach_xdp(labs, &mut guests);
     use_cards_without_mtu(labs, &mut guests);
+    bond_wire(labs, &mut guests);
     for lab in labs {
         assert_eq!((lab.dropped("oversized"), lab.dropped("tunnel_too_big")), (0, 0));
     }

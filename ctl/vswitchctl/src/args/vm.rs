@@ -61,6 +61,9 @@ pub struct VmOptionsArgs {
     /// QEMU's model of the network cards, such as e1000. Other models than the default need stream sockets
     #[arg(long, value_name = "MODEL", default_value = qemu::VIRTIO, value_parser = NonEmptyStringValueParser::new())]
     pub model: String,
+    /// Turn off the receive offloads of virtio cards, as XDP programs and BSD firewalls in the guest require
+    #[arg(long)]
+    pub no_rx_offload: bool,
     /// Let QEMU use KVM
     #[arg(long)]
     pub kvm: bool,

@@ -33,6 +33,7 @@ impl Device {
             model: if args.format == VmFormat::Qemu { &args.model } else { qemu::VIRTIO },
             mtu: interface.mtu,
             is_wire: *is_wire,
+            has_rx_offload: !args.no_rx_offload,
         }
     }
 }
@@ -213,8 +214,11 @@ fn for_libvirt(devices: &[Device], args: &VmOptionsArgs) -> String {
 }
 
 fn libvirt_property((name, value): (&str, Value)) -> String {
-    let kind = match value {
-        Value::Unsigned(_) => "unsigned",
+    let (kind, value) = match value {
+        Value::Unsigned(_) => ("unsigned", value),
+        Value::Signed(_) => ("signed", value),
+        Value::Text(_) => ("string", value),
+        Value::Off => ("bool", Value::Text("false")),
     };
     format!("      <qemu:property name='{name}' type='{kind}' value='{value}'/>\n")
 }
