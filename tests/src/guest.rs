@@ -117,6 +117,11 @@ impl Guest {
         })
     }
 
+    /// Returns the messages that QEMU itself has printed.
+    pub fn messages(&self) -> String {
+        self.qemu.output()
+    }
+
     /// Runs a command in QEMU's monitor, and returns its output.
     pub fn monitor(&self, command: &str) -> String {
         let mut socket = UnixStream::connect(&self.monitor).expect("QEMU has a monitor");

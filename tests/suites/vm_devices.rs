@@ -2,7 +2,7 @@
 
 use std::fs::{self, File};
 use std::io::{Read, Write};
-use std::os::fd::AsFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::thread;
@@ -11,6 +11,7 @@ use std::time::Duration;
 use etherparse::PacketBuilder;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
 use nix::sys::eventfd::EventFd;
+use nix::sys::socket::{AddressFamily, SockFlag, SockType, UnixAddr, connect, socket};
 use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
@@ -263,8 +264,9 @@ fn links_can_be_impaired_and_taken_down_and_guests_come_back() {
     switch.closed_because(2, "link");
     a.send(PLAIN, &segment(1, 2, 0, 10));
     switch.wait_for_drops(DropReason::VmDisconnected, 1);
-    b.socket = switch.connect(2);
-    assert!(!b.start(), "the same process is refused while it has no carrier");
+    let client = socket(AddressFamily::Unix, SockType::Stream, SockFlag::SOCK_NONBLOCK, None).unwrap();
+    let connected = connect(client.as_raw_fd(), &UnixAddr::new(&switch.path(2)).unwrap());
+    assert_eq!(connected, Err(nix::Error::EAGAIN), "a client must wait while it has no carrier");
     switch.dataplane.set_carrier(PortId(2), true).unwrap();
     b.socket = switch.connect(2);
     assert!(b.start());

@@ -51,6 +51,9 @@ mod ring;
 mod stream;
 mod vhost_user;
 
+/// Length of the queue of a listening socket.
+pub const BACKLOG: i32 = 8;
+
 /// Maximum time for which dropping a device waits for its control thread.
 const STOP_TIMEOUT: Duration = Duration::from_secs(1);
 

@@ -1,10 +1,13 @@
 //! Two real guests on different hosts, which run with nothing but the options that `vm options` prints.
 
+use std::os::unix::net::UnixStream;
+
+use vswitch_proto::api::SocketStatus;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::guest::{self, Guest};
 use vswitch_tests::{Cluster, Lab};
 
-use super::words;
+use super::{socket, wait_for_status, words};
 
 /// The networks of the cards `eth0`, `eth1` and `eth2`. The last card has a stream socket.
 const NETWORKS: [&str; 3] = ["cable", "secret", "plain"];
@@ -93,6 +96,19 @@ fn bond_wire(labs: &[Lab], guests: &mut [Guest; 2]) {
     exchange_tcp(labs, guests, "cable");
 }
 
+/// Checks that QEMU stays quiet while a link is down, and that the next QEMU is served although the link is still down.
+fn take_link_down(lab: &Lab, mut guest: Guest) {
+    lab.ok(&words("link down fast0:eth1"));
+    guest.eventually("grep 0 /sys/class/net/eth1/carrier");
+    let before = guest.messages();
+    // QEMU tries to reconnect at least once a second.
+    guest.sh("sleep 2; grep 0 /sys/class/net/eth1/carrier");
+    assert_eq!(guest.messages(), before);
+    drop(guest);
+    let _next = UnixStream::connect(lab.path(socket(lab, "fast0", "secret").path)).unwrap();
+    wait_for_status(lab, "fast0", "secret", SocketStatus::Connected);
+}
+
 #[test]
 fn guests_with_static_addresses_exchange_full_size_packets() {
     if !guest::is_available() {
@@ -115,4 +131,6 @@ fn guests_with_static_addresses_exchange_full_size_packets() {
     for lab in labs {
         assert_eq!((lab.dropped("oversized"), lab.dropped("tunnel_too_big")), (0, 0));
     }
+    let [first, _] = guests;
+    take_link_down(&labs[0], first);
 }

@@ -28,7 +28,7 @@ use vswitch_proto::id::ContainerId;
 use vswitch_proto::qemu::socket_name;
 
 use crate::config::Config;
-use vswitch_dataplane::vm::{Protocol, Socket, VmDevice};
+use vswitch_dataplane::vm::{BACKLOG, Protocol, Socket, VmDevice};
 use vswitch_state::State;
 use vswitch_state::plan::Attach;
 use vswitch_sys::replace::ignore_absent;
@@ -94,7 +94,7 @@ pub fn open(config: &Config, attach: &Attach, sockets: Sockets) -> io::Result<Vm
         fchmod(&listener, Mode::S_IRUSR | Mode::S_IWUSR)?;
         socket::bind(listener.as_raw_fd(), &address)?;
         lchown(&path, Some(sockets.owner), None)?;
-        socket::listen(&listener, Backlog::new(8)?)?;
+        socket::listen(&listener, Backlog::new(BACKLOG)?)?;
         Socket::Listen(UnixListener::from(listener))
     };
     let protocol = match sockets.protocol {

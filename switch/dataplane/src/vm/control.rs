@@ -5,7 +5,7 @@ use std::fs::OpenOptions;
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
 use std::os::unix::fs::{FileTypeExt, MetadataExt, OpenOptionsExt};
-use std::os::unix::net::UnixStream;
+use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::Path;
 use std::sync::Arc;
 use std::sync::atomic::Ordering::Relaxed;
@@ -14,14 +14,16 @@ use std::time::{Duration, Instant};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
-    AddressFamily, SockFlag, SockType, UnixAddr, connect, getsockopt, setsockopt, socket, sockopt,
+    AddressFamily, Backlog, SockFlag, SockType, UnixAddr, connect, getsockopt, listen, setsockopt, socket,
+    sockopt,
 };
+use vswitch_sys::liveness::ProcessHandle;
 use vswitch_sys::lock;
 
 use super::close_reason::CloseReason;
 use super::stream::{StreamReader, StreamWriter};
 use super::vhost_user::Connection;
-use super::{Channel, Protocol, Shared, Socket, State, Status, readable, wake};
+use super::{BACKLOG, Channel, Protocol, Shared, Socket, State, Status, readable, wake};
 
 /// Pause before dialing again, and after a violation.
 const RETRY_PAUSE: Duration = Duration::from_millis(250);
@@ -32,24 +34,30 @@ const BLOCKED_PAUSE: Duration = Duration::from_secs(2);
 struct Control {
     shared: Arc<Shared>,
     socket: Socket,
-    /// The process that was disconnected to take its carrier away. It is not served until the carrier returns. A new process is
-    /// served until its rings run, because QEMU does not start a guest before it has a connection.
-    disconnected_pid: Option<i32>,
 }
 
 /// Serves connections until the device is dropped.
 pub(super) fn run(shared: Arc<Shared>, protocol: Protocol, socket: Socket) {
-    let mut control = Control { shared, socket, disconnected_pid: None };
+    let control = Control { shared, socket };
     while !control.shared.is_removed.load(Relaxed) {
         let reason = match control.connect() {
-            Ok(Some(stream)) => control.serve(protocol, stream),
+            Ok(Some(stream)) => {
+                let stream = Arc::new(stream);
+                match control.serve(protocol, &stream) {
+                    CloseReason::LinkDown => {
+                        control.wait_for_carrier(stream);
+                        continue;
+                    }
+                    reason => reason,
+                }
+            }
             Ok(None) => continue,
             Err(reason) => reason,
         };
         control.record(&reason);
         match reason {
             CloseReason::Blocked => control.pause(BLOCKED_PAUSE),
-            CloseReason::HungUp | CloseReason::LinkDown if matches!(control.socket, Socket::Listen(_)) => {}
+            CloseReason::HungUp if matches!(control.socket, Socket::Listen(_)) => {}
             _ => control.pause(RETRY_PAUSE),
         }
     }
@@ -58,20 +66,15 @@ pub(super) fn run(shared: Arc<Shared>, protocol: Protocol, socket: Socket) {
 impl Control {
     /// Waits for a connection. Returns `None` if the attempt must be repeated.
     fn connect(&self) -> Result<Option<UnixStream>, CloseReason> {
-        let refused_pid = || self.disconnected_pid.filter(|_| !self.shared.has_carrier.load(Relaxed));
         match &self.socket {
             Socket::Listen(listener) => match listener.accept() {
-                Ok((stream, _)) => Ok(Some(stream).filter(|stream| Some(pid_of(stream)) != refused_pid())),
+                Ok((stream, _)) => Ok(Some(stream)),
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
                     self.wait(Some(listener.as_fd()), None);
                     Ok(None)
                 }
                 Err(error) => Err(CloseReason::Connect(error)),
             },
-            Socket::Dial { .. } if refused_pid().is_some() => {
-                self.wait(None, None);
-                Ok(None)
-            }
             Socket::Dial { path, owner } => {
                 let stream = dial(path, *owner)?;
                 if stream.is_none() {
@@ -83,7 +86,7 @@ impl Control {
     }
 
     /// Serves a connection until it must be closed.
-    fn serve(&mut self, protocol: Protocol, stream: UnixStream) -> CloseReason {
+    fn serve(&self, protocol: Protocol, stream: &Arc<UnixStream>) -> CloseReason {
         self.shared.has_seen_mac.store(false, Relaxed);
         {
             let mut status = lock(&self.shared.status);
@@ -93,18 +96,43 @@ impl Control {
             *status =
                 Status { state, connections, violations, last_violation, last_close, ..Status::default() };
         }
-        let stream = Arc::new(stream);
         let Err(reason) = match protocol {
-            Protocol::VhostUser => self.serve_vhost_user(&stream),
-            Protocol::Stream => self.serve_stream(&stream),
+            Protocol::VhostUser => self.serve_vhost_user(stream),
+            Protocol::Stream => self.serve_stream(stream),
         };
-        self.disconnected_pid = matches!(reason, CloseReason::LinkDown).then(|| pid_of(&stream));
         // The channels are freed after their locks are released.
         let _from_guest = std::mem::take(&mut *lock(&self.shared.from_guest));
         let _to_guest = std::mem::take(&mut *lock(&self.shared.to_guest));
         // A forked child may briefly hold the socket open, which would keep it in the set. A vhost-user socket is not a member.
-        let _ = self.shared.epoll.delete(&*stream);
+        let _ = self.shared.epoll.delete(&**stream);
         reason
+    }
+
+    /// Closes a connection to take the guest's carrier away, and makes no other until the carrier returns or the guest's process
+    /// exits. The next process is served until its rings run, because QEMU does not start a guest before it has a connection.
+    ///
+    /// QEMU prints errors for each connection that is closed, and freezes the guest while a connection is open but not served. A
+    /// listening socket's queue is therefore kept full, so that QEMU's next attempt waits in `connect`, in a background thread.
+    fn wait_for_carrier(&self, stream: Arc<UnixStream>) {
+        let listener = match &self.socket {
+            Socket::Listen(listener) => Some(listener),
+            Socket::Dial { .. } => None,
+        };
+        let placeholder = listener.and_then(fill_queue);
+        let process = ProcessHandle::open_any(pid_of(&stream)).map(|found| found.map(ProcessHandle::into_fd));
+        drop(stream);
+        self.record(&CloseReason::LinkDown);
+        let mut has_exited = matches!(process, Ok(None));
+        // A process in another PID namespace cannot be watched.
+        let process = process.ok().flatten();
+        while !has_exited && !self.shared.has_carrier.load(Relaxed) && !self.shared.is_removed.load(Relaxed) {
+            has_exited = self.wait(process.as_ref().map(AsFd::as_fd), None);
+        }
+        if let Some(listener) = listener {
+            drop(placeholder.map(|_| listener.accept()));
+            // This cannot fail for a socket that already listens.
+            let _ = Backlog::new(BACKLOG).and_then(|backlog| listen(listener, backlog));
+        }
     }
 
     fn serve_vhost_user(&self, stream: &UnixStream) -> Result<Infallible, CloseReason> {
@@ -188,6 +216,12 @@ impl Control {
         }
         polled.get(1).and_then(PollFd::any) == Some(true)
     }
+}
+
+/// Shortens a socket's queue to one connection, and fills it. Returns `None` if another client is already waiting there.
+fn fill_queue(listener: &UnixListener) -> Option<UnixStream> {
+    listen(listener, Backlog::new(0).ok()?).ok()?;
+    dial(listener.local_addr().ok()?.as_pathname()?, None).ok()?
 }
 
 /// Returns the peer's process ID, or 0 if it is unknown.
