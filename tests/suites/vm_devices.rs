@@ -1,7 +1,7 @@
 //! The data plane's devices for virtual machines, driven by a simulated guest that can also break every rule.
 
 use std::fs::{self, File};
-use std::io::{Read, Write};
+use std::io::{ErrorKind, Read, Write};
 use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
@@ -418,9 +418,11 @@ fn a_bad_guest_harms_only_itself() {
 fn an_interrupt_that_blocks_only_briefly_is_noticed() {
     let event = EventFd::new().unwrap();
     let notifier = Notifier::new(event.as_fd().try_clone_to_owned().unwrap()).unwrap();
-    assert!(!notifier.notify().unwrap());
+    notifier.notify().unwrap();
     fcntl(&event, FcntlArg::F_SETFL(OFlag::empty())).unwrap();
     let block_briefly = || {
+        // The timer stops meanwhile, so a first signal at a fixed time would always come too late.
+        thread::sleep(Duration::from_millis(25));
         event.write(1).unwrap();
         event.read().unwrap();
         event.write(u64::MAX - 1).unwrap();
@@ -429,11 +431,10 @@ fn an_interrupt_that_blocks_only_briefly_is_noticed() {
                 thread::sleep(Duration::from_millis(2));
                 event.read().unwrap();
             });
-            notifier.notify().ok()
+            notifier.notify().err().map(|error| error.kind())
         })
     };
-    // An attempt may also be ended by the timer, or start too late to block.
-    wait_until("the write has slept", block_briefly, |has_slept| *has_slept == Some(true));
+    wait_until("a write is interrupted", block_briefly, |error| *error == Some(ErrorKind::Interrupted));
 }
 
 /// Fills both rings with descriptors that are often valid, and may point into the rings themselves.

@@ -37,7 +37,7 @@ use vswitch_sys::ring::SharedFd;
 
 use capture::Captures;
 use close_reason::CloseReason;
-use ring::{Ring, Stalls};
+use ring::Ring;
 use stream::{StreamReader, StreamWriter};
 
 pub(crate) use burst::Burst;
@@ -157,7 +157,6 @@ struct Shared {
     is_removed: AtomicBool,
     /// Whether a frame with the guest's own source address has arrived on this connection.
     has_seen_mac: AtomicBool,
-    stalls: Stalls,
     status: Mutex<Status>,
 }
 
@@ -215,7 +214,6 @@ impl VmDevice {
             has_carrier: true.into(),
             is_removed: false.into(),
             has_seen_mac: false.into(),
-            stalls: Stalls::default(),
             status: Mutex::default(),
         });
         shared.epoll.add(&shared.wake_worker, readable())?;

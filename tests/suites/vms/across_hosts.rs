@@ -5,6 +5,7 @@ use std::os::unix::net::UnixStream;
 use vswitch_proto::api::SocketStatus;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::guest::{self, Guest};
+use vswitch_tests::process::Process;
 use vswitch_tests::{Cluster, Lab};
 
 use super::{socket, wait_for_status, words};
@@ -96,6 +97,17 @@ fn bond_wire(labs: &[Lab], guests: &mut [Guest; 2]) {
     exchange_tcp(labs, guests, "cable");
 }
 
+/// Checks that guests stay connected while a tracer stops the daemon at every system call.
+fn trace_daemon(labs: &[Lab], guests: &mut [Guest; 2]) {
+    let mut strace =
+        Process::spawn(&labs[0], &["sh", "-c", "exec strace -f -o /dev/null -p $(pidof vswitchd)"]);
+    strace.wait_for("attached");
+    exchange_tcp(labs, guests, "secret");
+    strace.signal("TERM");
+    strace.wait();
+    assert_eq!(socket(&labs[0], "fast0", "secret").violations, 0);
+}
+
 /// Checks that QEMU stays quiet while a link is down, and that the next QEMU is served although the link is still down.
 fn take_link_down(lab: &Lab, mut guest: Guest) {
     lab.ok(&words("link down fast0:eth1"));
@@ -125,6 +137,7 @@ fn guests_with_static_addresses_exchange_full_size_packets() {
         exchange_tcp(labs, &mut guests, network);
         guests[0].eventually(&format!("ping -c 1 -W 1 -s 3000 {}", address(labs, 1, network)));
     }
+    trace_daemon(labs, &mut guests);
     attach_xdp(labs, &mut guests);
     use_cards_without_mtu(labs, &mut guests);
     bond_wire(labs, &mut guests);

@@ -1,13 +1,11 @@
 //! One direction of a vhost-user connection: a virtqueue, its interrupt, and the virtio-net headers of its frames.
 
 use std::io::{self, IoSlice};
-use std::sync::{Arc, Mutex};
-use std::time::{Duration, Instant};
+use std::sync::Arc;
 
 use vswitch_datapath::budget::{Cost, Readiness};
 use vswitch_datapath::vhost_user::Features;
 use vswitch_proto::wire::vnet_hdr::{F_NEEDS_CSUM, HEADER_BYTES};
-use vswitch_sys::lock;
 use vswitch_sys::vhost::{Notifier, RingError, Virtqueue};
 
 use super::close_reason::CloseReason;
@@ -19,19 +17,11 @@ const OFFLOAD_BYTES: usize = 10;
 /// A burst ends once its frames have had this many descriptors. Each of them can cause a page fault.
 const BURST_DESCRIPTORS_MAX: usize = 256;
 
-/// A guest is disconnected if three of its interrupts block within this time, however briefly. A single one is no proof, because
-/// the daemon may have been suspended.
-const STALL_WINDOW: Duration = Duration::from_secs(1);
-
-/// The times of the last two interrupts of a device that made a thread sleep, oldest first. They outlast a connection.
-pub(super) type Stalls = Arc<Mutex<[Option<Instant>; 2]>>;
-
 #[derive(Debug)]
 pub(super) struct Ring {
     queue: Virtqueue,
     /// The eventfd that interrupts the guest, or `None` if the guest only polls.
     call: Option<Arc<Notifier>>,
-    stalls: Stalls,
     features: Features,
     wants_kicks: bool,
 }
@@ -42,11 +32,10 @@ impl Ring {
     pub(super) fn start(
         mut queue: Virtqueue,
         call: Option<Arc<Notifier>>,
-        stalls: Stalls,
         features: Features,
     ) -> Result<Ring, CloseReason> {
         queue.set_kicks(false);
-        let ring = Ring { queue, call, stalls, features, wants_kicks: false };
+        let ring = Ring { queue, call, features, wants_kicks: false };
         ring.interrupt()?;
         Ok(ring)
     }
@@ -139,17 +128,7 @@ impl Ring {
 
     fn interrupt(&self) -> Result<(), CloseReason> {
         match self.call.as_ref().map(|call| call.notify()) {
-            None | Some(Ok(false)) => Ok(()),
-            Some(Ok(true)) => {
-                let mut stalls = lock(&self.stalls);
-                let [oldest, latest] = *stalls;
-                *stalls = [latest, Some(Instant::now())];
-                if oldest.is_some_and(|at| at.elapsed() < STALL_WINDOW) {
-                    Err(CloseReason::Blocked)
-                } else {
-                    Ok(())
-                }
-            }
+            None | Some(Ok(())) => Ok(()),
             Some(Err(error)) if error.kind() == io::ErrorKind::Interrupted => Err(CloseReason::Blocked),
             Some(Err(error)) => Err(error.into()),
         }

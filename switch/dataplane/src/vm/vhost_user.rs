@@ -167,7 +167,7 @@ impl<'a> Connection<'a> {
         let layout =
             Layout { size, descriptors, available, used, has_event_index: features.has_event_index() };
         let queue = Virtqueue::new(self.memory.clone().ok_or(RingError::Layout)?, layout)?;
-        Ring::start(queue, self.calls[index].clone(), Arc::clone(&self.shared.stalls), features).map(Some)
+        Ring::start(queue, self.calls[index].clone(), features).map(Some)
     }
 }
 

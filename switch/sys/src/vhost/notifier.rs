@@ -2,10 +2,14 @@
 //!
 //! The other process can clear O_NONBLOCK and fill the counter, after which a write blocks until a signal arrives. Each thread
 //! that writes therefore has a periodic timer that sends it a signal. A write starts the timer, and the first signal that arrives
-//! outside a write stops it. An idle thread thus gets no signals, and a busy thread sets its timer only once per period.
+//! outside a write stops it. An idle thread thus gets no signals, and a busy thread sets its timer about twice per period.
+//!
+//! The first signal comes after a random part of the period. The other process therefore cannot block a write again and again,
+//! and release it just before each signal: on average, it is caught before it has cost the thread one period.
 #![expect(unsafe_code, reason = "a signal handler, and a timer that signals one thread")]
 
 use std::cell::{Cell, OnceCell};
+use std::hash::{BuildHasher, RandomState};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd, OwnedFd};
 use std::ptr::null_mut;
@@ -13,7 +17,6 @@ use std::sync::atomic::{Ordering, compiler_fence};
 
 use nix::errno::Errno;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
-use nix::sys::resource::{UsageWho, getrusage};
 
 /// Maximum time for which a write can block, in nanoseconds.
 const PERIOD_NS: libc::c_long = 10_000_000;
@@ -37,27 +40,25 @@ impl Notifier {
         (is_eventfd && fcntl(&fd, FcntlArg::F_SETFL(OFlag::O_NONBLOCK)).is_ok()).then_some(Notifier(fd))
     }
 
-    /// Increments the counter, and returns whether the thread slept meanwhile. That happens if the write blocked briefly, or if this
-    /// process was suspended. Within the next 10 ms, a blocking system call of this thread may fail with EINTR.
+    /// Increments the counter. Within the next 10 ms, a blocking system call of this thread may fail with EINTR.
     ///
     /// # Errors
     /// Returns EINTR if the timer ended a blocked write, and another error if the thread's timer cannot be created.
-    pub fn notify(&self) -> io::Result<bool> {
+    pub fn notify(&self) -> io::Result<()> {
         let timer =
             TIMER.with(|timer| timer.get_or_init(Timer::new).as_ref().map(|t| t.0).map_err(|e| *e))?;
-        let sleeps = || getrusage(UsageWho::RUSAGE_THREAD).map(|usage| usage.voluntary_context_switches());
-        let sleeps_before = sleeps()?;
         IS_WRITING.set(true);
         compiler_fence(Ordering::SeqCst);
         if RUNNING.replace(Some(timer)).is_none() {
-            set_period(timer, PERIOD_NS);
+            let random = RandomState::new().hash_one(()) % PERIOD_NS as u64;
+            set_timer(timer, 1 + random as libc::c_long);
         }
         let written = nix::unistd::write(&self.0, &1u64.to_ne_bytes());
         compiler_fence(Ordering::SeqCst);
         IS_WRITING.set(false);
         match written {
             // If the counter is full, a notification is already pending.
-            Ok(_) | Err(Errno::EAGAIN) => Ok(sleeps()? != sleeps_before),
+            Ok(_) | Err(Errno::EAGAIN) => Ok(()),
             Err(errno) => Err(errno.into()),
         }
     }
@@ -102,19 +103,17 @@ impl Drop for Timer {
     }
 }
 
-/// Starts a timer, or stops it if the period is 0.
-fn set_period(timer: libc::timer_t, period_ns: libc::c_long) {
-    let period = libc::timespec { tv_sec: 0, tv_nsec: period_ns };
-    // SAFETY: the timer belongs to this thread and exists. With a valid period, the call cannot fail.
-    unsafe {
-        libc::timer_settime(timer, 0, &libc::itimerspec { it_interval: period, it_value: period }, null_mut())
-    };
+/// Starts a timer whose first signal comes after `first_ns` nanoseconds, or stops it if that is 0.
+fn set_timer(timer: libc::timer_t, first_ns: libc::c_long) {
+    let [it_value, it_interval] = [first_ns, PERIOD_NS].map(|tv_nsec| libc::timespec { tv_sec: 0, tv_nsec });
+    // SAFETY: the timer belongs to this thread and exists. With valid times, the call cannot fail.
+    unsafe { libc::timer_settime(timer, 0, &libc::itimerspec { it_interval, it_value }, null_mut()) };
 }
 
 extern "C" fn stop_unless_writing(_: i32) {
     if !IS_WRITING.get()
         && let Some(timer) = RUNNING.take()
     {
-        set_period(timer, 0);
+        set_timer(timer, 0);
     }
 }
