@@ -17,7 +17,7 @@ const TOPOLOGY: &str = r#"
 name: x
 topology:
   kinds:
-    vm: {disk: disk.raw}
+    vm: {disk: disk.qcow2}
   nodes:
     linux: {kind: vm, memory: 192MB, binds: ['initrd:/tmp/initrd'], cmd: "BOOT"}
     far:
@@ -43,6 +43,52 @@ fn disk() -> Vec<u8> {
     disk.resize(1 << 20, 0);
     disk[510..512].copy_from_slice(&[0x55, 0xaa]);
     disk
+}
+
+/// Returns an empty qcow2 image of 1 MiB that has a backing file.
+fn overlay(backing: &str) -> Vec<u8> {
+    // The magic number, version 2, the place of the backing file's name, clusters of 64 KiB, the size, no encryption, an L1 table in
+    // the second cluster, a refcount table in the third, and no snapshots.
+    let header: [u32; 18] = [
+        0x5146_49fb,
+        2,
+        0,
+        512,
+        backing.len() as u32,
+        16,
+        0,
+        1 << 20,
+        0,
+        1,
+        0,
+        1 << 16,
+        0,
+        2 << 16,
+        1,
+        0,
+        0,
+        0,
+    ];
+    let mut image = header.map(u32::to_be_bytes).concat();
+    image.resize(512, 0);
+    image.extend(backing.bytes());
+    image.resize(3 << 16, 0);
+    image
+}
+
+/// Writes a disk that consists of four files in directories that containers do not see. One path is a symbolic link.
+fn write_disk(lab: &Lab) {
+    let descriptor =
+        "version=1\nCID=1\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\nRW 2048 FLAT \"data,1\" 0\n";
+    lab.sh("mkdir /run/images; ln -s /run/images/data /run/images/data,1");
+    for (path, content) in [
+        ("/tmp/disk.qcow2", overlay("beside.qcow2")),
+        ("/tmp/beside.qcow2", overlay("/run/images/base.vmdk")),
+        ("/run/images/base.vmdk", descriptor.into()),
+        ("/run/images/data", disk()),
+    ] {
+        fs::write(lab.path(path), content).unwrap();
+    }
 }
 
 /// Waits until a node has booted Linux, and attaches to its console.
@@ -85,11 +131,11 @@ fn guests_boot_and_have_their_console_address_and_links() {
     let cluster = Cluster::joined(2);
     let (ssh, lab, other_host) = (Ssh::new(&cluster), &cluster.labs[0], &cluster.labs[1]);
     fs::write(lab.path(FILE), TOPOLOGY.replace("BOOT", &guest::boot_options(lab))).unwrap();
-    fs::write(other_host.path("/tmp/disk.raw"), disk()).unwrap();
+    write_disk(other_host);
     let refused = ssh.ctl(&["lab", "up", FILE]);
     assert_eq!(refused.code, 2, "{refused:?}");
-    assert_says(&refused.stderr, &["node linux needs /tmp/disk.raw"]);
-    fs::write(lab.path("/tmp/disk.raw"), disk()).unwrap();
+    assert_says(&refused.stderr, &["node linux needs /tmp/disk.qcow2"]);
+    write_disk(lab);
     let up = || ssh.ok(&["lab", "up", "--strict", FILE, "--format={{.node}} {{.kind}} {{.container_id}}"]);
     let nodes = up();
     assert_says(&nodes, &["linux vm ", "sector vm "]);

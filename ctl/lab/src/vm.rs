@@ -98,7 +98,7 @@ impl Vm {
 
     /// Returns the flags of `vswitchctl run` that QEMU's container needs.
     pub fn run_flags(&self) -> [String; 3] {
-        // The disk keeps its path, so that QEMU finds its backing files. QEMU puts the snapshot into TMPDIR.
+        // The disk keeps its path, because the paths of its backing files may be relative to it. QEMU puts the snapshot into TMPDIR.
         [
             format!("--volume={}:{}:ro", self.disk, normalize(&self.disk)),
             "--env=TMPDIR=/run".into(),
