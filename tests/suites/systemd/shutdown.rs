@@ -36,6 +36,22 @@ fn start_daemon_of_user(machine: &Systemd) {
     machine.sh(&as_user("systemctl --user enable --now vswitchd"));
 }
 
+const LIBVIRT_UNITS: &str = "libvirtd virtqemud libvirt-guests";
+
+/// Enables units with the names of libvirt's. At boot, each creates a file in /srv if the directory for a domain's socket exists.
+fn add_libvirt_units(machine: &Systemd) {
+    let id = machine.sh("vswitchctl vm add --name domain --connect");
+    let directory = format!("/run/vswitch/vswitchd.vm/{}", &id[..12]);
+    for unit in LIBVIRT_UNITS.split(' ') {
+        let text = format!(
+            "[Service]\nType=oneshot\nExecStart=test -d {directory}\nExecStart=touch /srv/{unit}\n\
+             [Install]\nWantedBy=multi-user.target\n"
+        );
+        machine.write(&format!("/etc/systemd/system/{unit}.service"), &text);
+    }
+    machine.sh(&format!("systemctl enable {LIBVIRT_UNITS}"));
+}
+
 #[test]
 fn containers_stop_cleanly_at_poweroff_and_return_after_the_boot() {
     let mut machine = Systemd::boot_new();
@@ -65,8 +81,11 @@ fn containers_stop_cleanly_at_poweroff_and_return_after_the_boot() {
     machine.sh("docker network create -d vswitch blue
                 docker run -d --name web --net blue --restart always --stop-timeout 5 busybox sleep 100000");
 
+    add_libvirt_units(&machine);
+
     machine.power_off();
     machine.boot();
+    machine.wait_for(&format!("for unit in {LIBVIRT_UNITS}; do test -e /srv/$unit; done"));
 
     let notes = |name: &str, lines: usize| {
         machine.wait_for(&format!("[ $(wc -l </srv/{name}/notes) -ge {lines} ]; cat /srv/{name}/notes"))
