@@ -159,5 +159,19 @@ fn an_installation_by_make() {
     host.sh("vswitchctl run --rm -- busybox true");
     end(daemon);
     host.sh("/tmp/packaging/uninstall; rm -r /var/lib/vswitch /run/vswitch");
+
+    // A prefix stays one word in the generated files, or is refused before anything is installed.
+    let refused = host.run(&["/tmp/packaging/install", "/mnt", "/tmp/staged", "/a\nb"]);
+    assert!(
+        refused.stderr.contains("choose another prefix") && !host.path("/tmp/staged").exists(),
+        "{refused:?}"
+    );
+    let lines = host.sh("/tmp/packaging/install /mnt /tmp/staged '/R&D |5%*' /units
+                         grep -h '^ExecStart\\|^profile' /tmp/staged/units/vswitchd.service /tmp/staged/etc/apparmor.d/*
+                         rm -r /tmp/staged");
+    assert_eq!(
+        lines,
+        "ExecStart=\"/R&D |5%%*/bin/vswitchd\"\nprofile vswitchd \"/R&D |5%\\*/bin/vswitchd\" flags=(unconfined) {\n"
+    );
     assert_eq!(left(&host), "");
 }

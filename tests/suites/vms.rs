@@ -6,9 +6,10 @@ use std::os::unix::net::UnixStream;
 
 use vswitch_proto::api::{Created, EndpointSocket, SocketStatus};
 use vswitch_proto::id::MacAddr;
-use vswitch_tests::ctl::assert_says;
+use vswitch_tests::ctl::{assert_says, only_line};
 use vswitch_tests::front_end::{FrontEnd, VERSION_1};
 use vswitch_tests::packet::{Packet, frame, holds};
+use vswitch_tests::process::Process;
 use vswitch_tests::wait::{DEADLINE, wait_until};
 use vswitch_tests::{Host, Lab};
 
@@ -163,6 +164,7 @@ fn options_are_printed_and_mistakes_are_explained() {
     lab.ok(&words("vm add --name a --connect"));
     lab.ok(&words("vm add --name s --stream"));
     lab.ok(&words("vm add --name comma --interface a,b"));
+    lab.ok(&words("vm add --name equal --interface a=b"));
     let (path, mac) = (socket(&lab, "a", "bridge").path, lab.mac("a", "bridge"));
     assert_eq!(
         lab.ok(&words("vm options a --format dpdk")),
@@ -187,6 +189,7 @@ fn options_are_printed_and_mistakes_are_explained() {
         ("vm options a --memory 512", 2, "add a unit"),
         ("vm options s --format dpdk", 2, "needs vhost-user"),
         ("vm options comma --format dpdk", 2, "avoid commas"),
+        ("vm options equal --format dpdk", 2, "equal signs"),
         ("vm options a a", 2, "given twice"),
         ("vm options c", 4, "has no sockets"),
         ("vm add --name a", 4, "already in use"),
@@ -200,7 +203,41 @@ fn options_are_printed_and_mistakes_are_explained() {
     }
     lab.sh("chmod 0777 /run/vswitch/vswitchd.vm");
     assert_says(&lab.fails(&words("vm add --name b"), 1), &["only vswitchd can write to"]);
-    assert_eq!(lab.names(), ["comma", "s", "a", "c"]);
+    assert_eq!(lab.names(), ["equal", "comma", "s", "a", "c"]);
+}
+
+#[test]
+fn a_socket_path_is_escaped_or_refused() {
+    let host = Host::new();
+    for (index, (name, refusal)) in [
+        (r"a\tb", Some("control characters")),
+        (r"a\nb", Some("control characters")),
+        (r"a\033b", Some("control characters")),
+        (r"a\357\277\277b", Some("control characters")),
+        (r"a\377b", Some("not UTF-8")),
+        (r"<a\047 &b", None),
+    ]
+    .into_iter()
+    .enumerate()
+    {
+        let start = format!(
+            "path=$(printf '/tmp/{name}.sock'); ln -sf \"$path\" /tmp/api
+             exec /mnt/vswitchd --data-dir /tmp/data{index} --socket \"$path\""
+        );
+        let mut daemon = Process::spawn(&host, &["sh", "-c", &start]);
+        daemon.wait_for("ready");
+        host.ok(&words("-H unix:///tmp/api vm add --name vm"));
+        let printed = host.ctl(&words("-H unix:///tmp/api vm options vm --format libvirt"));
+        match refusal {
+            Some(reason) => {
+                assert_eq!((printed.code, printed.stdout.as_str()), (2, ""), "{printed:?}");
+                assert_says(only_line(&printed.stderr).unwrap(), &[reason, "--socket"]);
+            }
+            None => assert_says(&printed.stdout, &["path='/tmp/&lt;a&apos; &amp;b.vm/"]),
+        }
+        daemon.signal("TERM");
+        daemon.wait();
+    }
 }
 
 #[test]

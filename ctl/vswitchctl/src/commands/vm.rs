@@ -72,6 +72,7 @@ async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
         }
         devices.extend(own);
     }
+    devices.iter().try_for_each(|device| check_path(&device.socket.path, args.format))?;
     let has_stream = devices.iter().any(|device| device.socket.protocol == SocketProtocol::Stream);
     print(match args.format {
         VmFormat::Qemu => line(&for_qemu(&devices, &args)?)?,
@@ -80,7 +81,7 @@ async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
                 "this format needs vhost-user: add the virtual machine without --stream",
             ));
         }
-        VmFormat::Dpdk => line(&for_dpdk(&devices)?)?,
+        VmFormat::Dpdk => line(&for_dpdk(&devices))?,
         VmFormat::Libvirt => for_libvirt(&devices, &args),
     })?;
     Ok(0)
@@ -107,6 +108,24 @@ async fn devices_of(client: &Client, vm: &str) -> Result<Vec<Device>, Failure> {
         return Err(Failure::new(CONFLICT, format_args!("{vm} has no sockets: {remedy}")));
     }
     Ok(devices)
+}
+
+/// Refuses a socket path that cannot be written in a format. See [`line()`] for the characters that a shell would change.
+fn check_path(path: &str, format: VmFormat) -> Result<(), Failure> {
+    // XML has no way to write most control characters, and libvirt turns the others into spaces when it saves a domain.
+    let is_not_xml = |c| matches!(c, '\0'..='\x1f' | '\u{fffe}' | '\u{ffff}');
+    let (program, what) = match format {
+        // The API has replaced the bytes that are not UTF-8.
+        _ if path.contains(char::REPLACEMENT_CHARACTER) => ("vm options", "bytes that are not UTF-8"),
+        VmFormat::Dpdk if path.contains([',', '=']) => {
+            ("DPDK", "commas and equal signs in interface names and")
+        }
+        VmFormat::Libvirt if path.contains(is_not_xml) => ("libvirt", "control characters"),
+        _ => return Ok(()),
+    };
+    Err(Failure::usage(format_args!(
+        "{program} cannot use the socket {path:?}: avoid {what} in vswitchd's --socket"
+    )))
 }
 
 /// Joins words for an unquoted command substitution, which a shell splits at whitespace and expands as file name patterns.
@@ -163,12 +182,7 @@ fn installed_qemu() -> Option<(u32, u32)> {
     })
 }
 
-fn for_dpdk(devices: &[Device]) -> Result<Vec<String>, Failure> {
-    if let Some(path) = devices.iter().map(|device| &device.socket.path).find(|path| path.contains(',')) {
-        return Err(Failure::usage(format_args!(
-            "DPDK cannot use the socket {path}: avoid commas in interface names and in vswitchd's --socket"
-        )));
-    }
+fn for_dpdk(devices: &[Device]) -> Vec<String> {
     if devices.iter().any(|device| !device.socket.connect) {
         warn("DPDK does not reconnect when vswitchd restarts: add the virtual machine with --connect");
     }
@@ -180,7 +194,7 @@ fn for_dpdk(devices: &[Device]) -> Result<Vec<String>, Failure> {
             format!("net_virtio_user{index},path={},mac={mac},queue_size=1024{server}", socket.path),
         ]
     });
-    Ok(["--no-pci".into(), "--no-huge".into()].into_iter().chain(vdevs).collect())
+    ["--no-pci".into(), "--no-huge".into()].into_iter().chain(vdevs).collect()
 }
 
 fn for_libvirt(devices: &[Device], args: &VmOptionsArgs) -> String {
