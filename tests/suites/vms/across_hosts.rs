@@ -73,6 +73,15 @@ fn use_cards_without_mtu(labs: &[Lab], guests: &mut [Guest; 2]) {
     exchange_tcp(labs, guests, "small");
 }
 
+/// Adds a vhost-user card to a running guest, and checks that QEMU refuses to save a guest with such cards.
+fn plug_virtio_card(lab: &Lab, guest: &mut Guest) {
+    lab.ok(&words("network connect bridge fast0"));
+    let options = lab.ok(&words("vm options fast0")).trim().replace("vswitch2", "third");
+    guest.plug(words(&options).last_chunk::<6>().unwrap());
+    guest.eventually("ip link set eth4 up; udhcpc -nq -O mtu -s /dhcp -i eth4");
+    assert_says(&guest.monitor("migrate exec:true"), &["vhost-user"]);
+}
+
 /// Checks that a card with receive offloads refuses an XDP program, and that TCP works with one on the other cards.
 fn attach_xdp(labs: &[Lab], guests: &mut [Guest; 2]) {
     assert_says(&guests[0].run("xdp eth1").1, &["Operation not supported"]);
@@ -141,6 +150,7 @@ fn guests_with_static_addresses_exchange_full_size_packets() {
     attach_xdp(labs, &mut guests);
     use_cards_without_mtu(labs, &mut guests);
     bond_wire(labs, &mut guests);
+    plug_virtio_card(&labs[0], &mut guests[0]);
     for lab in labs {
         assert_eq!((lab.dropped("oversized"), lab.dropped("tunnel_too_big")), (0, 0));
     }
