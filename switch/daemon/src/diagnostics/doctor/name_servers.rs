@@ -30,8 +30,8 @@ struct Servers {
 }
 
 impl Servers {
-    /// Returns the DNS servers that a container uses, if it has a gateway or another way to reach them. A container that shares another container's
-    /// network namespace is skipped, because both have the same `resolv.conf`.
+    /// Returns the DNS servers that a container uses, if it has a gateway or another way to reach them. A container that
+    /// shares another container's network namespace is skipped, because both have the same `resolv.conf`.
     fn of(daemon: &Daemon, view: View<'_>, container: &Container) -> Option<Servers> {
         container.lab().filter(|lab| lab.network_of.is_none() && lab.sockets.is_none())?;
         let gateway = name_server(view, &container.id);
