@@ -295,16 +295,16 @@ impl Creator {
         let joined = joined.map(|other| of_lab(other).unwrap_or(other));
         let mut words = run_image(&self.lab, node, &self.file, joined);
         let env_file = self.records.env_file(&node.container);
-        // An engine's file cannot hold a line break, but a name without a value is looked up in the engine's own environment.
+        // An engine's file cannot hold a line break. Do not use the command's environment instead: a name could be `PATH`.
+        let variables = node.extras.env_files.iter().map(|(name, value)| format!("{name}={value}"));
         let (multi_line, plain): (Vec<_>, Vec<_>) =
-            node.extras.env_files.clone().into_iter().partition(|(_, value)| value.contains(['\n', '\r']));
-        if !node.extras.env_files.is_empty() {
-            let lines = plain.iter().map(|(name, value)| format!("{name}={value}\n"));
-            let text: String = lines.chain(multi_line.iter().map(|(name, _)| format!("{name}\n"))).collect();
-            vswitch_cli::private_file::write(&env_file, text.as_bytes())?;
+            variables.partition(|variable| variable.contains(['\n', '\r']));
+        words.splice(1..1, multi_line.iter().map(|variable| format!("--env={variable}")));
+        if !plain.is_empty() {
+            vswitch_cli::private_file::write(&env_file, (plain.join("\n") + "\n").as_bytes())?;
             words.insert(1, format!("--env-file={}", env_file.display()));
         }
-        let id = self.call(&engine.clone().with_variables(multi_line), &words).await;
+        let id = self.call(&engine, &words).await;
         // Most nodes have no such file.
         let _ = std::fs::remove_file(env_file);
         let id = id?;

@@ -41,8 +41,6 @@ pub struct Engine {
     pub runtime: Runtime,
     /// Interrupt flag. When it becomes true, any running `docker` or `podman` command is aborted.
     stop: Option<Stop>,
-    /// Additional environment variables for its commands.
-    variables: Vec<(String, String)>,
 }
 
 /// A container as reported by the engine's `inspect` command.
@@ -163,17 +161,12 @@ pub fn runtimes(lab: &Lab, default_runtime: Runtime) -> BTreeSet<Runtime> {
 
 impl Engine {
     pub fn new(runtime: Runtime) -> Engine {
-        Engine { runtime, stop: None, variables: Vec::new() }
+        Engine { runtime, stop: None }
     }
 
     /// Returns this engine, configured to abort its commands when `stop` becomes true.
     pub fn until(self, stop: Stop) -> Engine {
         Engine { stop: Some(stop), ..self }
-    }
-
-    /// Returns this engine, configured to run its commands with additional environment variables.
-    pub fn with_variables(self, variables: Vec<(String, String)>) -> Engine {
-        Engine { variables, ..self }
     }
 
     /// Runs an engine command and returns its standard output.
@@ -186,7 +179,6 @@ impl Engine {
         // because it may start a long-running process that would never release the lock.
         let stdin = stdin.filter(|_| self.runtime == Runtime::Docker).and_then(|file| file.try_clone().ok());
         let mut command = Command::new(program);
-        command.envs(self.variables.iter().cloned());
         // Use a separate process group, so that ctrl-c reaches only this process, which then kills the command.
         command.args(words).stdin(stdin.map_or_else(Stdio::null, Stdio::from)).process_group(0);
         let output = tokio::process::Command::from(command).kill_on_drop(true).output();

@@ -57,8 +57,11 @@ topology:
 pub(super) fn a_lab_with_images(docker: &Docker) {
     docker.sh("mkdir -p /tmp/data/r1; echo bound >/tmp/data/r1/file");
     fs::write(docker.path(FILE), IMAGES).expect("the engine has the directory");
-    fs::write(docker.path(FILE).with_file_name("vars.env"), "WORD=overridden\nSECRET='a b'\nKEY=\"c\nd\"\n")
-        .expect("it is beside the file");
+    fs::write(
+        docker.path(FILE).with_file_name("vars.env"),
+        "WORD=overridden\nSECRET='a b'\nKEY=\"c\nd\"\nDOCKER_HOST='e\nf'\n",
+    )
+    .expect("it is beside the file");
     for outside in ["far", "outside"] {
         docker.starts(outside, &["--net=none", "--cap-add=NET_ADMIN"]);
     }
