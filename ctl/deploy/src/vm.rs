@@ -94,9 +94,13 @@ async fn files_of_disk(disk: &str) -> Option<Vec<String>> {
     Some(nodes.iter().filter_map(|node| node["file"].as_str()).map(String::from).collect())
 }
 
-/// Adds read-only volumes for a file if a container would not see it, or the target of its symbolic link.
+/// Adds read-only volumes for a regular file if a container would not see it, or the target of its symbolic link.
 fn expose(file: &str, binds: &mut Vec<Bind>) {
     let Some(resolved) = std::fs::canonicalize(file).ok().filter(|_| file.starts_with('/')) else { return };
+    // An image can name any path, so do not hand a guest the host's devices or sockets.
+    if !resolved.is_file() {
+        return;
+    }
     for target in [normalize(file), resolved.display().to_string()] {
         let is_in = |directory: &str| Path::new(&target).starts_with(directory);
         if PRIVATE_DIRECTORIES.into_iter().any(is_in) && !binds.iter().any(|bind| is_in(&bind.target)) {
