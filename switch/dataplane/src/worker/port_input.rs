@@ -7,9 +7,11 @@ use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::tunneled;
 use vswitch_proto::api::{PortCounter, TunnelCounter};
 use vswitch_proto::command::Impairment;
+use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::PortId;
 use vswitch_proto::qemu::DEFAULT_MTU;
-use vswitch_proto::wire::vnet_hdr::F_NEEDS_CSUM;
+use vswitch_proto::wire::ethernet;
+use vswitch_proto::wire::vnet_hdr::{self, F_NEEDS_CSUM};
 use vswitch_proto::wire::vxlan::HEADER_BYTES;
 
 use super::delivery::{Delivery, Form, Inbound};
@@ -46,7 +48,9 @@ impl PortInput<'_> {
         let impairment = self.impairments.of(self.port);
         let network = self.delivery.tx.tables.port(self.port);
         let small_mtu = network.and_then(|(port, network)| {
-            (network.overlay.is_some() && port.mtu < DEFAULT_MTU).then_some(port.mtu)
+            // A wire within this host carries frames of any size.
+            let is_local_wire = network.kind == NetworkKind::Wire && network.ports.len() == 2;
+            (network.overlay.is_some() && port.mtu < DEFAULT_MTU && !is_local_wire).then_some(port.mtu)
         });
         let all_fit =
             || small_mtu.is_none_or(|mtu| burst.frames().all(|raw| split_to_fit(raw, mtu).is_none()));
@@ -177,7 +181,7 @@ impl PortInput<'_> {
 #[inline]
 fn split_to_fit(raw: &[u8], mtu: u32) -> Option<Frame<'_>> {
     let too_long = mtu as usize + 1..=DEFAULT_MTU as usize;
-    if raw.len() < *too_long.start() {
+    if raw.len() <= vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES + mtu as usize {
         return None;
     }
     fit_into(&Frame::parse(raw).ok().filter(|frame| too_long.contains(&frame.packet_bytes()))?, mtu)
