@@ -72,7 +72,7 @@ impl<'a> HostsFiles<'a> {
         let mut text = own_lines(self.view, container);
         text.push_str(LOCALHOST);
         for extra in container.lab().map_or(&[][..], |spec| &spec.settings.extra_hosts) {
-            // An entry without an address refers to the host. If that needs the host's own address, `with_host_address` adds it.
+            // An entry without an address refers to the host. Without a gateway, `with_host_address` adds the entry.
             let Some(address) = extra.address.or_else(|| host_through_gateway(self.view, container)) else {
                 continue;
             };

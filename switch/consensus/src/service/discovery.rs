@@ -70,7 +70,7 @@ impl Member {
 
     fn misses_nodes(&self) -> bool {
         let status = self.view().status;
-        // A learner holds no elections, so it keeps a silent leader.
+        // A learner holds no elections, so it still names a leader that has stopped responding.
         let is_needed = |node| self.is_leader() || status.leader == Some(node);
         let is_lacking = status.peers.iter().any(|peer| !peer.is_reachable && is_needed(peer.node));
         status.is_muted || status.leader.is_none() || is_lacking

@@ -168,7 +168,7 @@ impl Daemon {
         self.config.cluster_store.as_ref().filter(|_| self.cluster.node().is_none())?;
         Some(match &*lock(&self.join_refusal) {
             Some(refusal) => format!(
-                "this node could not join the cluster of --cluster-store: {refusal}; then run `vswitchctl cluster join`, or \
+                "this node could not join the cluster of --cluster-store: {refusal}; fix this, then run `vswitchctl cluster join`, or \
                  restart vswitchd"
             ),
             None => "this node has not joined the cluster of --cluster-store yet: try again later, and see `vswitchctl info`; \

@@ -108,8 +108,9 @@ impl Control {
         reason
     }
 
-    /// Closes a connection to take the guest's carrier away, and makes no other until the carrier returns or the guest's process
-    /// exits. The next process is served until its rings run, because QEMU does not start a guest before it has a connection.
+    /// Closes a connection to take the guest's carrier away, and opens no new one until the carrier returns or the guest's
+    /// process exits. The next process is served until its rings run, because QEMU does not start a guest before it has a
+    /// connection.
     ///
     /// QEMU prints errors for each connection that is closed, and freezes the guest while a connection is open but not served. A
     /// listening socket's queue is therefore kept full, so that QEMU's next attempt waits in `connect`, in a background thread.

@@ -176,7 +176,8 @@ async fn visit_in_turn<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'sta
     .await
 }
 
-/// Returns whether the interfaces in a network may send packets that exceed its MTU. A parent interface must not be given any.
+/// Returns whether the interfaces in a network may send packets that exceed its MTU. A parent interface must not
+/// receive such packets.
 pub fn may_raise_mtu(network: &Network) -> bool {
     network.kind == NetworkKind::Wire && network.options.parent.is_none()
 }

@@ -60,7 +60,7 @@ impl UnderlayMtu {
                 (self.of_routes, self.of_interface) = (of_routes, of_interface.or(self.of_interface));
             }
             Err(error) => {
-                tracing::warn!(%vtep, "cannot determine the MTU of the network between hosts: {error}")
+                tracing::warn!(%vtep, "cannot determine the MTU of the network between hosts: {error}");
             }
         }
     }

@@ -37,7 +37,7 @@ pub(super) fn set(view: View<'_>, group: &[&Container], detours: &mut Map<PortId
 }
 
 /// Returns the prefixes that a container reaches through one of its interfaces, apart from the default route. For the port's own
-/// interface (`is_own`), these are only the static routes that lead to another router than the gateway.
+/// interface (`is_own`), these are only the static routes that lead to a router other than the gateway.
 fn reached(interface: &Interface, network: &Network, is_own: bool) -> Vec<IpNet> {
     let mut routes = static_routes(network, interface);
     routes.retain(|route| !is_own || network.pools.iter().all(|pool| pool.gateway != route.gateway));
