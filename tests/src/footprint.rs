@@ -2,11 +2,12 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 
 use anyhow::ensure;
 
-use crate::lab::{DATA_DIR, Lab};
+use crate::lab::{DATA_DIR, FABRIC, Lab};
 use crate::wait::eventually;
 
 /// All resources that containers use on a machine.
@@ -56,6 +57,14 @@ impl Footprint {
         let descriptors = children(&lab.path(format!("/proc/{daemon}/fd")));
         let links = descriptors.iter().filter_map(|fd| fs::read_link(fd).ok());
         footprint.descriptors = links.filter(|to| is_container_resource(to)).collect();
+        // A daemon that stops without containers removes its fabric, and the next daemon creates another.
+        let fabric =
+            fs::metadata(lab.path(FABRIC)).map(|file| PathBuf::from(format!("net:[{}]", file.ino()))).ok();
+        footprint
+            .descriptors
+            .iter_mut()
+            .filter(|to| Some(&**to) == fabric.as_ref())
+            .for_each(|to| *to = FABRIC.into());
         footprint.descriptors.sort();
         for directory in [PathBuf::from("/run"), Path::new(DATA_DIR).join("containers")] {
             add_files(&lab.path(directory), &mut footprint.files);

@@ -101,8 +101,12 @@ fn the_fixed_seed_uses_every_feature() {
     let all: BTreeSet<String> = (0..20).flat_map(features).collect();
     let missing = |seed| all.difference(&features(seed)).cloned().collect::<Vec<_>>();
     if !missing(FIXED_SEED).is_empty() {
-        let better: Vec<u64> = (0..20_000).filter(|seed| missing(*seed).is_empty()).take(5).collect();
-        panic!("seed {FIXED_SEED} lacks {:?}; set FIXED_SEED to one of {better:?}", missing(FIXED_SEED));
+        let best = (0..2000).min_by_key(|seed| missing(*seed).len()).unwrap();
+        panic!(
+            "seed {FIXED_SEED} lacks {:?}; try seed {best}, which lacks {:?}",
+            missing(FIXED_SEED),
+            missing(best)
+        );
     }
 }
 

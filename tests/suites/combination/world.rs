@@ -321,14 +321,14 @@ impl World {
 /// Returns the exit code with which a command fails if it has already taken effect.
 fn exit_code_if_done(command: &Command) -> Option<i32> {
     match command {
-        Command::CreateNetwork(_) | Command::Connect(..) | Command::Publish(..) | Command::Join(_) => {
-            Some(CONFLICT)
-        }
-        Command::RemoveNetwork(..)
-        | Command::Remove(_)
-        | Command::Rename(..)
+        Command::CreateNetwork(_)
+        | Command::Connect(..)
         | Command::Disconnect(..)
-        | Command::Unpublish(..) => Some(NOT_FOUND),
+        | Command::Publish(..)
+        | Command::Join(_) => Some(CONFLICT),
+        Command::RemoveNetwork(..) | Command::Remove(_) | Command::Rename(..) | Command::Unpublish(..) => {
+            Some(NOT_FOUND)
+        }
         _ => None,
     }
 }

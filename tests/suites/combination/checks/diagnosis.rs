@@ -39,6 +39,7 @@ fn run(world: &World, command: &str, host: HostId, checked: &[HostId]) {
         let Diagnosis { nodes, mut findings, unseen } = serde_json::from_str(&output.stdout)?;
         // A node that leaves may still have packets on their way. This finding is only a warning.
         findings.retain(|finding| !finding.message.starts_with(DropReason::UnknownVtep.name()));
+        findings.retain(|finding| !is_about_blocked_dns(world, finding));
         // Waiting would hide reports of dropped frames, because they expire after a minute.
         assert!(!findings.iter().any(is_about_drops), "`{command}` on host{host}: {findings:?}");
         ensure!(nodes.len() == checked.len() && unseen.is_empty(), "it checked {nodes:?}: {unseen:?}");
@@ -51,4 +52,13 @@ fn run(world: &World, command: &str, host: HostId, checked: &[HostId]) {
 
 fn is_about_drops(finding: &Finding) -> bool {
     DropReason::ALL.iter().any(|reason| finding.message.split(' ').next() == Some(reason.name()))
+}
+
+/// Whether a finding says that a container cannot reach the DNS server on the LAN, while its link to the LAN is down or lossy.
+fn is_about_blocked_dns(world: &World, finding: &Finding) -> bool {
+    let mut blocked =
+        world.model.endpoints().filter(|endpoint| endpoint.network.is_lan() && !endpoint.link.can_send());
+    blocked.any(|endpoint| {
+        finding.message.contains(&format!("resolv.conf of {} does not answer", endpoint.container.name))
+    })
 }

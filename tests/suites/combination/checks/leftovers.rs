@@ -18,6 +18,9 @@ pub struct Baseline {
 
 impl Baseline {
     pub fn of(lab: &Lab) -> Baseline {
+        // The first guest creates the directory for sockets, which stays.
+        lab.ok(&["vm", "add", "--stream", "--name=first"]);
+        lab.ok(&["rm", "first"]);
         Baseline { footprint: Footprint::of(lab), settings: settings(lab) }
     }
 }
