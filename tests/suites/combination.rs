@@ -38,7 +38,7 @@ mod script;
 mod world;
 
 /// Seed that `make test` runs.
-const FIXED_SEED: u64 = 1373;
+const FIXED_SEED: u64 = 37_888;
 
 /// Environment variable that replaces the fixed seed, or sets the first seed of the soak test.
 const SEED_VARIABLE: &str = "COMBINATION_SEED";
@@ -94,14 +94,15 @@ fn all_features_work_together() {
     run(number_from(SEED_VARIABLE).unwrap_or(FIXED_SEED));
 }
 
-/// A change to the generator changes what the fixed seed does, so this test suggests a new seed if necessary.
+/// A change to the generator changes what the fixed seed does, so this test searches for a new seed if necessary. The search takes a
+/// few minutes.
 #[test]
 fn the_fixed_seed_uses_every_feature() {
     let features = |seed| coverage::features(&Script::generate(seed, true));
     let all: BTreeSet<String> = (0..20).flat_map(features).collect();
     let missing = |seed| all.difference(&features(seed)).cloned().collect::<Vec<_>>();
     if !missing(FIXED_SEED).is_empty() {
-        let best = (0..2000).min_by_key(|seed| missing(*seed).len()).unwrap();
+        let best = (0..50_000).min_by_key(|seed| missing(*seed).len()).unwrap();
         panic!(
             "seed {FIXED_SEED} lacks {:?}; try seed {best}, which lacks {:?}",
             missing(FIXED_SEED),

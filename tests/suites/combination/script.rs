@@ -1,7 +1,7 @@
 //! Generates the steps of a run. They depend only on the seed, and never on what the real system does.
 
 use rand::rngs::StdRng;
-use rand::seq::{IndexedRandom, IteratorRandom};
+use rand::seq::{IndexedRandom, IteratorRandom, SliceRandom};
 use rand::{Rng, SeedableRng};
 
 use super::commands::Command;
@@ -11,10 +11,20 @@ use super::model::{
     ContainerId, ContainerKind, Impairment, Link, Model, Network, NetworkId, NetworkKind, Port,
 };
 
-const ROUNDS: usize = 8;
+/// The faults of the rounds. The seed chooses their order and their hosts.
+const FAULTS: [fn(HostId) -> Fault; 8] = [
+    Fault::Terminate,
+    Fault::Terminate,
+    Fault::Kill,
+    Fault::Kill,
+    Fault::Pause,
+    Fault::Unplug,
+    Fault::Isolate,
+    |host| Fault::Split(host, (host + 1) % HOSTS.len()),
+];
 
 /// Numbers of random commands in a round.
-const COMMANDS_BEFORE_FAULT: usize = 14;
+const COMMANDS_BEFORE_FAULT: usize = 13;
 const COMMANDS_DURING_FAULT: usize = 4;
 
 /// Number of times that the generator draws new operands for a kind of command, until the command is allowed.
@@ -30,7 +40,7 @@ const PROPOSALS: &[(u32, Proposal)] = &[
     (10, |g| Some(g.create(ContainerKind::Plain))),
     (3, |g| Some(g.create(ContainerKind::Adopted))),
     (3, |g| Some(g.create(ContainerKind::Guest))),
-    (1, |g| Some(g.create(ContainerKind::HostNetwork))),
+    (2, |g| Some(g.create(ContainerKind::HostNetwork))),
     (3, |g| {
         let main = g.container();
         Some(g.create(ContainerKind::Sharing(main)))
@@ -40,7 +50,9 @@ const PROPOSALS: &[(u32, Proposal)] = &[
     (4, |g| Some(Command::Start(g.container()))),
     (4, |g| Some(Command::Restart(g.container()))),
     (4, |g| Some(Command::Rename(g.container(), format!("name{}", g.random.random_range(0..5))))),
-    (18, |g| Some(Command::Connect(g.container(), g.network()))),
+    (13, |g| Some(Command::Connect(g.container(), g.network()))),
+    (4, |g| Some(Command::Connect(g.container(), g.wire()?))),
+    (2, |g| Some(Command::Connect(g.host(), g.network()))),
     (7, |g| g.link().map(|(container, link)| Command::Disconnect(container, link.network))),
     (7, |g| Some(Command::Publish(g.container(), g.new_port()))),
     (2, |g| Some(Command::Unpublish(g.container(), *g.model.used_ports.choose(&mut g.random)?))),
@@ -101,7 +113,9 @@ impl Script {
         let hosts = Hosts::choose(&mut random, can_use_veth);
         let mut generator = Generator { random, model: Model::new(hosts), steps: Vec::new() };
         generator.populate();
-        (0..ROUNDS).for_each(|_| generator.round());
+        let mut faults = FAULTS.map(|fault| fault(generator.host()));
+        faults.shuffle(&mut generator.random);
+        faults.into_iter().for_each(|fault| generator.round(fault));
         generator.remove_everything();
         Script { hosts, steps: generator.steps }
     }
@@ -138,7 +152,7 @@ impl Generator {
         }
     }
 
-    fn round(&mut self) {
+    fn round(&mut self, fault: Fault) {
         for _ in 0..COMMANDS_BEFORE_FAULT {
             let command = self.command();
             let is_membership = matches!(command, Command::Leave(_) | Command::Join(_));
@@ -149,7 +163,6 @@ impl Generator {
                 self.push(Step::Run(command));
             }
         }
-        let fault = self.fault();
         self.push(Step::Inject(fault));
         for _ in 0..COMMANDS_DURING_FAULT {
             let command = self.command();
@@ -194,25 +207,17 @@ impl Generator {
         }
     }
 
-    fn fault(&mut self) -> Fault {
-        let host = self.host();
-        let faults = [
-            (2, Fault::Terminate(host)),
-            (2, Fault::Kill(host)),
-            (1, Fault::Pause(host)),
-            (1, Fault::Unplug(host)),
-            (1, Fault::Isolate(host)),
-            (1, Fault::Split(host, (host + 1) % HOSTS.len())),
-        ];
-        faults.choose_weighted(&mut self.random, |(weight, _)| *weight).unwrap().1
-    }
-
     fn host(&mut self) -> HostId {
         *HOSTS.choose(&mut self.random).unwrap()
     }
 
     fn network(&mut self) -> NetworkId {
         *self.model.networks.keys().choose(&mut self.random).unwrap()
+    }
+
+    fn wire(&mut self) -> Option<NetworkId> {
+        let wires = self.model.networks.iter().filter(|(_, network)| network.is_wire());
+        wires.map(|(id, _)| *id).choose(&mut self.random)
     }
 
     /// Chooses a container, and less often a host itself.
