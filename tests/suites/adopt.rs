@@ -3,11 +3,12 @@
 use std::fs;
 
 use anyhow::ensure;
-use vswitch_tests::Lab;
 use vswitch_tests::ctl::assert_says;
+use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::netns::{PATIENT_NEIGHBOR_S, set_neighbor_patience};
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::{eventually, wait_until};
+use vswitch_tests::{Host, Lab};
 
 /// Starts a shell script with its own network namespace.
 fn process_in_a_namespace(lab: &Lab, script: &str) -> Process {
@@ -102,6 +103,37 @@ fn adopted_namespaces_survive_a_restart_of_the_daemon() {
     wait_until("the loss of the namespace is noticed", || lab.inspect("gone").state, |state| !state.running);
     lab.ok(&["rm", "-f", "process", "path", "gone"]);
     assert!(!in_netns(&lab, "ip -o link").contains("eth0"));
+}
+
+/// Erases the journal's records after the first one that contains `text`, as if the daemon had crashed there.
+fn cut_journal_after(lab: &Lab, text: &str) {
+    let path = lab.path(DATA_DIR).join("state.journal");
+    let mut journal = fs::read(&path).unwrap();
+    let found = journal.windows(text.len()).position(|bytes| bytes == text.as_bytes()).unwrap();
+    // A record ends with its length and the complement of its length.
+    let is_end = |bytes: &[u8]| (0..4).all(|index| bytes[index] == !bytes[index + 4]);
+    let end = found + journal[found..].windows(8).position(is_end).unwrap() + 8;
+    journal[end..].fill(0);
+    fs::write(path, journal).unwrap();
+}
+
+#[test]
+fn an_adoption_that_a_crash_interrupted_is_finished() {
+    let mut lab = Lab::with(Host::new(), &["--node-name=this-host"]);
+    lab.sh("ip netns add outside");
+    for (name, command) in [
+        ("namespace", "adopt --netns=/run/netns/outside --name=namespace -p 8080:80"),
+        ("machine", "vm add --stream --name=machine"),
+        ("this-host", "network connect bridge host"),
+    ] {
+        lab.ok(&command.split(' ').collect::<Vec<_>>());
+        lab.kill9();
+        cut_journal_after(&lab, name);
+        lab.start();
+        assert_eq!(lab.inspect(name).state.status, "running", "{name}");
+    }
+    assert_says(&lab.ok(&["port", "namespace"]), &["8080"]);
+    lab.ok(&["verify"]);
 }
 
 #[test]

@@ -65,6 +65,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     }
     let before = control.snapshot();
     find_shims(control).await;
+    finish_adoptions(control).await;
     remove_unknown(control)?;
     vm::remove_orphans(&control.daemon.config, &control.state());
     orphans::remove_from_host(&control.daemon, &control.state()).await;
@@ -206,6 +207,17 @@ async fn find_shim(control: &Control, id: ContainerId) -> Result<(), String> {
         restart_after_boot(control, &id);
     }
     Ok(())
+}
+
+/// Marks adopted containers and virtual machines as running if a crash came between their creation and their start. They have no
+/// process, so nothing else would start them.
+async fn finish_adoptions(control: &Control) {
+    let state = control.state();
+    for container in state.containers().filter(|container| container.phase == Phase::Created) {
+        if matches!(container.kind, ContainerKind::Adopted(_) | ContainerKind::Vm(_)) {
+            record_start(control, container.id).await;
+        }
+    }
 }
 
 async fn record_start(control: &Control, id: ContainerId) {
