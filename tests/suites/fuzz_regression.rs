@@ -106,6 +106,7 @@ targets!(
     api_decoding,
     stream_decoding,
     docker_calls,
+    dhcp,
     dns,
     gso,
     tcp_flow,

@@ -12,6 +12,7 @@ use vswitch_proto::wire::vnet_hdr::{self, VnetError, VnetHdr};
 use headers::{Headers, PROTOCOL_TCP, PROTOCOL_UDP, UDP_HEADER_BYTES, VLAN_TAG_BYTES, is_vlan};
 
 mod datagrams;
+pub(crate) mod dhcp;
 pub mod ecn;
 pub mod headers;
 pub mod packet;

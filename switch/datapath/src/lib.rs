@@ -11,11 +11,13 @@
 //! 7. [`forward`]: port security, MAC learning and forwarding decisions, plus segmentation, coalescing and VXLAN.
 //! 8. [`encryption`]: key exchange, encryption and replay protection for tunnels between nodes.
 //! 9. [`vhost_user`]: the state of a connection to a virtual machine.
+//! 10. [`dhcp_client`]: the client that obtains the addresses of containers on a LAN.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
 pub mod budget;
 pub mod cells;
+pub mod dhcp_client;
 pub mod drops;
 pub mod encryption;
 pub mod forward;

@@ -220,7 +220,7 @@ impl Network {
     }
 
     #[inline]
-    pub(crate) fn location(&self, mac: MacAddr) -> Option<Location> {
+    pub fn location(&self, mac: MacAddr) -> Option<Location> {
         let here = self.endpoints.get(&mac).map(|&port| Location::Port(port));
         let there = || self.overlay.as_ref()?.remotes.get(&mac).map(|&vtep| Location::Vtep(vtep));
         here.or_else(there)

@@ -2,6 +2,7 @@
 //! and the `fuzz_regression` suite runs them on the committed corpus and on a limited number of mutations.
 
 mod decoding;
+mod dhcp;
 mod docker;
 mod encryption;
 mod forward_path;
@@ -11,6 +12,7 @@ mod tunnel;
 mod vhost_user;
 
 pub use decoding::{api_decoding, stream_decoding};
+pub use dhcp::dhcp;
 pub use docker::{dns, docker_calls};
 pub use encryption::encrypted;
 pub use forward_path::forward_path;

@@ -8,46 +8,15 @@ use std::net::{IpAddr, Ipv4Addr};
 use ipnet::{IpNet, Ipv4Net};
 
 use super::{Client, LEASE_S, MESSAGE_BYTES_MAX, Message};
+use crate::frame::dhcp::*;
 use crate::frame::headers::{IPV4_HEADER_BYTES_MIN, UDP_HEADER_BYTES};
 use crate::gateway::udp::Ports;
 
 /// The UDP ports of a reply.
-pub(super) const PORTS: Ports = Ports { source: 67, destination: 68 };
+pub(super) const PORTS: Ports = Ports { source: SERVER_PORT, destination: CLIENT_PORT };
 
-/// Length of the fixed fields and the magic cookie, which precede the options.
-const HEADER_BYTES: usize = 240;
-const MAGIC_COOKIE: [u8; 4] = [99, 130, 83, 99];
-/// The `op`, `htype` and `hlen` fields of a request on Ethernet.
-const BOOT_REQUEST: [u8; 3] = [1, 1, 6];
-const BOOT_REPLY: [u8; 3] = [2, 1, 6];
-const FLAG_BROADCAST: u8 = 0x80;
-/// Minimum length of a message (RFC 1542 section 2.1).
-const MESSAGE_BYTES_MIN: usize = 300;
 /// Length of the largest IP packet that every client accepts (RFC 2131 section 2).
 const PACKET_BYTES_DEFAULT: usize = 576;
-
-const DISCOVER: u8 = 1;
-const OFFER: u8 = 2;
-const REQUEST: u8 = 3;
-const ACK: u8 = 5;
-const NAK: u8 = 6;
-const INFORM: u8 = 8;
-
-const PAD: u8 = 0;
-const SUBNET_MASK: u8 = 1;
-const ROUTER: u8 = 3;
-const DNS_SERVER: u8 = 6;
-const HOST_NAME: u8 = 12;
-const DOMAIN_NAME: u8 = 15;
-const INTERFACE_MTU: u8 = 26;
-const REQUESTED_ADDRESS: u8 = 50;
-const LEASE_TIME: u8 = 51;
-const MESSAGE_TYPE: u8 = 53;
-const SERVER_ID: u8 = 54;
-const MAXIMUM_SIZE: u8 = 57;
-const CLIENT_ID: u8 = 61;
-const CLASSLESS_ROUTES: u8 = 121;
-const END: u8 = 255;
 
 /// Writes the reply to a DHCP message, and returns its length. Returns `None` if there is no reply.
 pub(super) fn answer(client: &Client<'_>, request: &[u8], reply: &mut [u8]) -> Option<usize> {
@@ -95,23 +64,6 @@ pub(super) fn answer(client: &Client<'_>, request: &[u8], reply: &mut [u8]) -> O
         (true, false) => leased,
     };
     client.send(server.into(), to.into(), PORTS, &message, reply)
-}
-
-/// Returns the value of the first option with this code. The search ends at a truncated option.
-fn find(mut options: &[u8], wanted: u8) -> Option<&[u8]> {
-    loop {
-        options = match *options {
-            [PAD, ref rest @ ..] => rest,
-            [code, length, ref rest @ ..] if code != END => {
-                let (value, rest) = rest.split_at_checked(length.into())?;
-                if code == wanted {
-                    return Some(value);
-                }
-                rest
-            }
-            _ => return None,
-        };
-    }
 }
 
 /// Returns the maximum length of a reply that the client accepts.
