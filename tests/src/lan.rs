@@ -72,13 +72,19 @@ impl Lan {
 
     /// Restarts the DHCP server without its leases. `range` has the first and last addresses, and optionally the lease time.
     pub fn serve(&mut self, range: &str) {
+        self.serve_with(range, &[]);
+    }
+
+    /// Restarts the DHCP server like [`Lan::serve`], with more options for dnsmasq.
+    pub fn serve_with(&mut self, range: &str, options: &[&str]) {
         self.stop_server();
         self.router().sh(&format!("rm -f {LEASES}"));
         let (range, leases) = (format!("--dhcp-range={range}"), format!("--dhcp-leasefile={LEASES}"));
         let common =
             ["dnsmasq", "--no-daemon", "--conf-file=/dev/null", "--no-resolv", "--no-hosts", "--no-ping"];
         let ipv6 = ["--enable-ra", "--dhcp-range=fd08::,ra-only", "--ra-param=bridge0,4"];
-        let server = Process::spawn(self.router(), &[&common[..], &ipv6, &[&range, &leases]].concat());
+        let server =
+            Process::spawn(self.router(), &[&common[..], &ipv6, &[&range, &leases], options].concat());
         server.wait_for("DHCP, IP range");
         self.server = Some(server);
     }

@@ -63,6 +63,7 @@ pub mod cni;
 pub mod containerd;
 mod control_group;
 pub mod ctl;
+pub mod dhcp;
 pub mod docker;
 pub mod dpdk;
 pub mod endpoint;

@@ -1,6 +1,7 @@
 //! Calls of Docker's `NetworkDriver` interface.
 
-use alloc::collections::BTreeMap;
+use alloc::collections::{BTreeMap, BTreeSet};
+use alloc::format;
 use alloc::string::String;
 use core::net::IpAddr;
 
@@ -69,24 +70,40 @@ pub struct CreateEndpoint {
     pub endpoint: EndpointId,
     #[serde(rename = "Interface", default, deserialize_with = "null")]
     pub interface: Interface,
-    /// Endpoint options, set by the user (`--driver-opt`) or by Docker Engine. Only options with string values are kept.
+    /// Endpoint options, set by the user (`--driver-opt`) or by Docker Engine. Only options with string values are kept, and
+    /// [`EXPOSED_PORTS_OPTION`].
     #[serde(rename = "Options", default, deserialize_with = "texts", skip_serializing)]
     pub options: BTreeMap<String, String>,
 }
 
-/// Deserializes a JSON object, keeping only the entries with string values.
+/// Endpoint option with the container's exposed ports. It is converted to a sorted list of `PROTOCOL/PORT` words.
+pub const EXPOSED_PORTS_OPTION: &str = "com.docker.network.endpoint.exposedports";
+
+/// Deserializes a JSON object, keeping only the entries with string values and the exposed ports.
 fn texts<'de, D: Deserializer<'de>>(deserializer: D) -> Result<BTreeMap<String, String>, D::Error> {
+    #[derive(Deserialize, PartialEq, Eq, PartialOrd, Ord)]
+    #[serde(rename_all = "PascalCase")]
+    struct ExposedPort {
+        proto: u8,
+        port: u16,
+    }
+
     #[derive(Deserialize)]
     #[serde(untagged)]
     enum Value {
         Text(String),
+        Ports(BTreeSet<ExposedPort>),
         Other(IgnoredAny),
     }
 
     let all = Option::<BTreeMap<String, Value>>::deserialize(deserializer)?.unwrap_or_default();
+    let word = |ExposedPort { proto, port }| format!("{proto}/{port} ");
     let text = |(key, value)| match value {
         Value::Text(text) => Some((key, text)),
-        Value::Other(IgnoredAny) => None,
+        Value::Ports(ports) if key == EXPOSED_PORTS_OPTION && !ports.is_empty() => {
+            Some((key, ports.into_iter().map(word).collect()))
+        }
+        Value::Ports(_) | Value::Other(IgnoredAny) => None,
     };
     Ok(all.into_iter().filter_map(text).collect())
 }

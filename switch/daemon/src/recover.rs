@@ -29,6 +29,7 @@ use crate::control::commit::propose;
 use crate::control::host_jobs::{Begun, HostJob, STUCK};
 use crate::control::jobs::Part;
 use crate::control::reconcile::follow_from_nothing;
+use crate::endpoints::lan;
 use crate::endpoints::ports::{leave_to_podman, publish_soon, publish_while_run, reserve_again};
 use crate::fabric::Fabric;
 use crate::host::interface::orphans;
@@ -100,6 +101,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     let daemon = Arc::clone(&control.daemon);
     blocking(move || daemon.fabric.iter().for_each(|fabric| fabric.finish_take_over(&daemon.dataplane)))
         .await;
+    lan::reclaim_after_reboot(control).await;
     publish_missing(control);
     Ok(())
 }

@@ -75,11 +75,46 @@ impl PacketSocket {
             setsockopt(&fd, sockopt::RcvBufForce, &buffer_bytes)
                 .or_else(|_| setsockopt(&fd, sockopt::RcvBuf, &buffer_bytes))?;
             setsockopt(&fd, sockopt::ReceiveTimestampns, &true)?;
-            set(&fd, VNET_HEADER, 1)?;
-            set(&fd, AUXILIARY_DATA, 1)?;
+            set(&fd, libc::SOL_PACKET, VNET_HEADER, &1)?;
+            set(&fd, libc::SOL_PACKET, AUXILIARY_DATA, &1)?;
             bind(&fd, interface, ethertype)?;
             Ok(PacketSocket(fd))
         })?
+    }
+
+    /// Limits the socket to ARP packets, and to IPv4 datagrams for one UDP port.
+    ///
+    /// # Errors
+    /// Returns the errors of setsockopt(2).
+    pub fn keep_arp_and_udp(&self, port: u16) -> io::Result<()> {
+        use libc::{BPF_ABS, BPF_B, BPF_H, BPF_IND, BPF_JEQ, BPF_JMP, BPF_LD, BPF_LDX, BPF_MSH, BPF_RET};
+        // The two offsets of a comparison are the numbers of instructions to skip if it is true or false.
+        let mut filter = [
+            (BPF_LD | BPF_H | BPF_ABS, 12, 0, 0), // the EtherType
+            (BPF_JMP | BPF_JEQ, libc::ETH_P_ARP as u32, 6, 0),
+            (BPF_JMP | BPF_JEQ, libc::ETH_P_IP as u32, 0, 6),
+            (BPF_LD | BPF_B | BPF_ABS, 23, 0, 0), // the IP protocol
+            (BPF_JMP | BPF_JEQ, libc::IPPROTO_UDP as u32, 0, 4),
+            (BPF_LDX | BPF_B | BPF_MSH, 14, 0, 0), // the length of the IP header
+            (BPF_LD | BPF_H | BPF_IND, 16, 0, 0),  // the destination port
+            (BPF_JMP | BPF_JEQ, port.into(), 0, 1),
+            (BPF_RET, u32::MAX, 0, 0),
+            (BPF_RET, 0, 0, 0),
+        ]
+        .map(|(code, k, jt, jf)| libc::sock_filter { code: code as u16, jt, jf, k });
+        let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
+        set(&self.0, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
+    }
+
+    /// Keeps an interface in promiscuous mode while the socket is open. This also disables the card's VLAN filter.
+    ///
+    /// # Errors
+    /// Returns ENODEV if the interface does not exist.
+    pub fn set_promiscuous(&self, interface: u32) -> io::Result<()> {
+        let mr_type = libc::PACKET_MR_PROMISC as u16;
+        let request =
+            libc::packet_mreq { mr_ifindex: interface as i32, mr_type, mr_alen: 0, mr_address: [0; 8] };
+        set(&self.0, libc::SOL_PACKET, libc::PACKET_ADD_MEMBERSHIP, &request)
     }
 
     /// Receives the next frame into `buffer`, preceded by its virtio-net header.
@@ -156,12 +191,11 @@ fn vlan_tag_of(data: &[u8]) -> Option<[u8; 4]> {
     (u32::from_ne_bytes(*status) & HAS_VLAN_TAG != 0).then_some([a, b, c, d])
 }
 
-fn set(fd: &OwnedFd, option: libc::c_int, value: libc::c_int) -> io::Result<()> {
-    let length = size_of_val(&value) as libc::socklen_t;
-    // SAFETY: the kernel reads `length` bytes from `value`, which is a C int that outlives the call.
-    let result = unsafe {
-        libc::setsockopt(fd.as_raw_fd(), libc::SOL_PACKET, option, (&raw const value).cast(), length)
-    };
+fn set<T>(fd: &OwnedFd, level: libc::c_int, option: libc::c_int, value: &T) -> io::Result<()> {
+    let length = size_of::<T>() as libc::socklen_t;
+    // SAFETY: the kernel reads `length` bytes from `value`, which has that size and outlives the call.
+    let result =
+        unsafe { libc::setsockopt(fd.as_raw_fd(), level, option, (&raw const *value).cast(), length) };
     if result == 0 { Ok(()) } else { Err(io::Error::last_os_error()) }
 }
 

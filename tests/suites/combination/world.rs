@@ -59,10 +59,17 @@ pub struct World {
     pub lan: Lan,
 }
 
+/// Starts the LAN's DHCP server without any leases. Containers renew their leases every few seconds, and must keep their addresses.
+fn restart_dhcp_server(lan: &mut Lan) {
+    let name_server = format!("--dhcp-option=option:dns-server,{}", address(OUTSIDER));
+    lan.serve_with("10.8.0.100,10.8.0.149", &[&name_server, "--dhcp-option=option:T1,5"]);
+}
+
 impl World {
     /// Starts the hosts, and joins them in a cluster.
     pub fn start(hosts: Hosts) -> World {
         let mut lan = Lan::new();
+        restart_dhcp_server(&mut lan);
         let outsider = hosts::plug(&lan, OUTSIDER);
         let name_server = NameServer::start_within(&netns(&outsider), address(OUTSIDER).into());
         hosts.start(&mut lan);
@@ -137,7 +144,10 @@ impl World {
                 self.prepare(command);
                 self.crash(command, self.command_time * *percent / 100);
             }
-            Step::Inject(fault) => fault.inject(&mut self.lan.cluster),
+            Step::Inject(fault) => {
+                restart_dhcp_server(&mut self.lan);
+                fault.inject(&mut self.lan.cluster);
+            }
             Step::AwaitDetection => self.wait_for_detection(),
             Step::Heal => {
                 checks::send_secrets(self);

@@ -14,7 +14,9 @@ use vswitch_tests::{Host, Lab};
 mod dhcp;
 mod engines;
 mod hosts;
+mod power_cut;
 mod security;
+mod servers;
 
 const RANGE: [&str; 2] = ["--subnet=10.8.0.0/24", "--ip-range=10.8.0.192/28"];
 

@@ -47,7 +47,7 @@ pub async fn adopt(mut change: Change<'_>, request: api::Adopt) -> Result<Create
     let container = container.unwrap_or_else(|| ContainerId(random_bytes()));
     let routes = networks.iter_mut().map(|network| take_routes(&mut network.endpoint));
     let routes = routes.collect::<Result<Vec<_>, _>>()?;
-    let attachments = attachments(&mut change, container, &name, networks).await?;
+    let attachments = attachments(&mut change, container, &name, None, networks).await?;
     let kind = ContainerKind::Adopted(AdoptSpec {
         source,
         namespace: identity,

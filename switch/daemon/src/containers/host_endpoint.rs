@@ -54,7 +54,7 @@ pub async fn connect_host(
     };
     let endpoint = EndpointConfig { interface: Some(interface), ..endpoint };
     let wanted = RunNetwork { network: network.to_string(), endpoint };
-    let mut attachments = attachments(&mut change, container, &name, vec![wanted]).await?;
+    let mut attachments = attachments(&mut change, container, &name, None, vec![wanted]).await?;
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let mut warnings = if turn.control.state().container(&container).is_some() {
             attach(&turn, container, attachments.remove(0)).await?.warnings

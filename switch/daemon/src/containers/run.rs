@@ -67,7 +67,8 @@ pub async fn run(
     let is_random = request.name.is_none();
     let name = request.name.clone().unwrap_or_else(|| free_name(control));
     let container = ContainerId(random_bytes());
-    let attachments = attachments(&mut change, container, &name, networks).await?;
+    let attachments =
+        attachments(&mut change, container, &name, request.hostname.as_deref(), networks).await?;
     if check_host_network(control, &attachments, &request)? && request.hostname.is_none() {
         request.hostname = hostname_of_the_host();
     }

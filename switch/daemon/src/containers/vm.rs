@@ -29,7 +29,7 @@ pub async fn add_vm(mut change: Change<'_>, request: AddVm, client: u32) -> Resu
         networks.push(RunNetwork { network: "bridge".into(), ..RunNetwork::default() });
     }
     let id = ContainerId(random_bytes());
-    let attachments = attachments(&mut change, id, &name, networks).await?;
+    let attachments = attachments(&mut change, id, &name, None, networks).await?;
     let publish = ports.port_requests();
     let kind = ContainerKind::Vm(VmSpec { sockets, labels, publish: publish.clone() });
     let adoption = Adoption { id, name, kind, namespace: None, attachments, routes: Vec::new(), publish };

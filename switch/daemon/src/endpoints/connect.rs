@@ -23,7 +23,6 @@ use crate::control::order::Subject;
 use crate::host::drivers::DriverError;
 use crate::host::drivers::ipam::Allocator;
 use crate::host::interface::routes;
-use crate::host::lan::dhcp;
 use crate::shared::{
     blocking, error, find_container, lookup_failed, random_bytes, random_request_id, rejected,
 };
@@ -53,7 +52,8 @@ pub async fn connect(
     let found = find_container(seen.view(), &reference)?;
     // A second connection to the same network is rejected below.
     if found.attachment(&attachment.network).is_none() {
-        lan::assign(&mut change, &found.name, &mut attachment, dhcp::TIMEOUT).await?;
+        let host_name = found.given_hostname().unwrap_or(found.name.as_str());
+        lan::assign(&mut change, &found.name, host_name, &mut attachment).await?;
     }
     if attachment.scope == Scope::Cluster {
         seen.shared.check_wanted(&attachment).map_err(|e| rejected(&e))?;
@@ -260,13 +260,14 @@ pub async fn attachments(
     change: &mut Change<'_>,
     container: ContainerId,
     name: &Name,
+    host_name: Option<&str>,
     networks: Vec<RunNetwork>,
 ) -> Result<Vec<Attachment>, Error> {
     let mut attachments = Vec::with_capacity(networks.len());
     for RunNetwork { network, endpoint } in networks {
         let mut attachment = attachment(change, &network, endpoint).await?;
         check_subnets(change.control.snapshot().view(), name, &attachments, &attachment)?;
-        lan::assign(change, name, &mut attachment, dhcp::TIMEOUT).await?;
+        lan::assign(change, name, host_name.unwrap_or(name.as_str()), &mut attachment).await?;
         if attachment.scope == Scope::Cluster {
             change.lease(container, name, &attachment, None).await?;
         }

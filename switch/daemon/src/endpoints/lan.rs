@@ -6,23 +6,23 @@ use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::time::Duration;
 
-use sha2::{Digest, Sha256};
 use tokio::time::sleep;
 use tokio_stream::StreamExt;
 use vswitch_netlink as netlink;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Attachment, Command, Scope};
 use vswitch_proto::id::{MacAddr, Name};
-use vswitch_state::{Container, Network, State};
+use vswitch_state::{Container, Network};
 
 use super::connect::attach;
+use super::owned::reclaim;
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::order::Subject;
 use crate::fabric::Fabric;
-use crate::host::lan::dhcp::Client;
-use crate::host::lan::{PROBED_MAX, no_free_address};
+use crate::host::lan::dhcp::Moved;
+use crate::host::lan::{PROBED_MAX, mac, no_free_address};
 use crate::shared::{blocking, cluster_failed, error};
 
 /// Interval between checks of the parent interfaces and the leases, if nothing changes.
@@ -30,16 +30,16 @@ const POLL_INTERVAL: Duration = Duration::from_secs(1);
 /// Delay after a change, since more changes usually follow.
 const PAUSE: Duration = Duration::from_millis(20);
 
-/// Completes the MAC and IP addresses of a new attachment of the container `name`, if the network is on a LAN. `limit` is the time
-/// that a DHCP server may take.
+/// Completes the MAC and IP addresses of a new attachment of the container `name`, if the network is on a LAN. `host_name` is sent
+/// to the DHCP server unless it is empty.
 ///
 /// # Errors
 /// Fails if no address is available, or if a requested address belongs to another machine.
 pub async fn assign(
     change: &mut Change<'_>,
     name: &Name,
+    host_name: &str,
     attachment: &mut Attachment,
-    limit: Duration,
 ) -> Result<(), Error> {
     let control = change.control;
     let seen = control.snapshot();
@@ -48,13 +48,11 @@ pub async fn assign(
         return Ok(());
     };
     let lans = &control.host.lans;
-    let connected = lans.check(network.vni).await;
+    lans.update().await;
     if let Some(mac) = attachment.mac {
         check_mac(control, network, mac).await?;
     }
-    let mac = *attachment
-        .mac
-        .get_or_insert_with(|| stable_mac(&seen.local, &control.daemon.cluster.name(), network, name));
+    let mac = *attachment.mac.get_or_insert_with(|| mac::from_name(&control.daemon, network, name));
     match attachment.ipv6 {
         Some(ip) => check_not_node(control, ip.into())?,
         None if attachment.scope == Scope::Local && network.pool(true).is_some() => {
@@ -64,22 +62,15 @@ pub async fn assign(
     }
     match attachment.ipv4 {
         _ if !network.kind.has_addresses() => {}
-        Some(ip) if lans.dhcp.holds((network.vni, mac), ip) => attachment.uses_dhcp = true,
+        Some(ip) if is_leased(control, network, mac, ip) => attachment.uses_dhcp = true,
         Some(ip) => check_free(control, network, mac, ip).await?,
         None if network.options.dhcp => {
-            let failed = |reason| {
+            let ip = lans.lease(network, mac, host_name).await.map_err(|reason| {
                 error(
                     ErrorKind::Failed,
                     format!("{name} gets no address in network {}: {reason}", network.name),
                 )
-            };
-            connected.map_err(failed)?;
-            let ip = lans
-                .dhcp
-                .acquire((network.vni, mac), name, limit)
-                .await
-                .map_err(|fault| failed(fault.to_string()))?;
-            check_granted(control, network, ip)?;
+            })?;
             (attachment.ipv4, attachment.uses_dhcp) = (Some(ip), true);
         }
         None if attachment.scope == Scope::Local => {
@@ -91,16 +82,13 @@ pub async fn assign(
     Ok(())
 }
 
-/// Derives a locally administered MAC address from three names, so that a recreated container keeps its DHCP lease.
-fn stable_mac(state: &State, node: &Name, network: &Network, container: &Name) -> MacAddr {
-    // A renamed container keeps the address of its former name.
-    let taken: Vec<MacAddr> =
-        state.containers().filter_map(|other| other.attachment(&network.id)?.mac).collect();
-    let derive = |attempt: u32| {
-        let digest = Sha256::digest(format!("{node}/{}/{container}/{attempt}", network.name));
-        MacAddr([digest[0] & 0xfc | 0x02, digest[1], digest[2], digest[3], digest[4], digest[5]])
-    };
-    (0..).map(derive).find(|mac| !taken.contains(mac)).expect("there are fewer containers than attempts")
+/// Returns whether a requested address is a DHCP lease. In a cluster, Docker reserves the address before it creates the endpoint,
+/// and a reservation may outlast the daemon.
+fn is_leased(control: &Control, network: &Network, mac: MacAddr, ip: Ipv4Addr) -> bool {
+    let is_reserved =
+        control.state().reservations().any(|held| held.network == network.id && held.addresses.mac == mac);
+    control.host.lans.dhcp.holds(network.vni, mac, ip)
+        || is_reserved && network.options.dhcp && control.daemon.dhcp_leases.address(network, mac) == Some(ip)
 }
 
 /// Checks that a requested MAC address is not that of the router or of a node, as far as the host's ARP cache knows them.
@@ -171,19 +159,25 @@ async fn check_free(control: &Control, network: &Network, mac: MacAddr, ip: Ipv4
     Err(error(ErrorKind::Conflict, message))
 }
 
-/// Checks that a container can use an address from the DHCP server.
-fn check_granted(control: &Control, network: &Network, ip: Ipv4Addr) -> Result<(), Error> {
-    if let Some(pool) = network.pool(false).filter(|pool| !pool.subnet.contains(&IpAddr::V4(ip))) {
-        let message = format!(
-            "the DHCP server assigned {ip}, which is outside the subnet {} of network {}: recreate the network with the LAN's subnet",
-            pool.subnet, network.name
-        );
-        return Err(error(ErrorKind::Conflict, message));
+/// Removes the Docker endpoints in networks that use DHCP if the host has rebooted. After a power cut, Docker does not remove them, but
+/// creates new ones with the same MAC addresses.
+pub async fn reclaim_after_reboot(control: &Control) {
+    let leases = &control.daemon.dhcp_leases;
+    if !leases.has_rebooted() {
+        return;
     }
-    check_not_node(control, ip.into())
+    let seen = control.snapshot();
+    let uses_dhcp =
+        |network| seen.view().docker_network(network).is_some_and(|(_, network)| network.options.dhcp);
+    let stale = seen.local.docker_endpoints().filter(|(_, network)| uses_dhcp(network));
+    if let Err(error) = reclaim(control, stale.map(|(endpoint, _)| endpoint.id).collect()).await {
+        tracing::warn!("cannot remove a Docker endpoint from before the reboot: {}", error.message);
+    }
+    leases.record_boot();
+    control.host.lans.update().await;
 }
 
-/// Follows the parent interfaces and renews the DHCP leases, for as long as the daemon runs.
+/// Follows the parent interfaces and the DHCP leases, for as long as the daemon runs.
 pub async fn keep(control: Control) {
     let mut local = control.daemon.revisions();
     let mut cluster = control.daemon.cluster.watch();
@@ -195,8 +189,8 @@ pub async fn keep(control: Control) {
         let has_lans = control.snapshot().view().networks().any(Network::has_parent);
         if has_lans || had_lans {
             control.host.lans.update().await;
-            for client in control.host.lans.dhcp.take_due(control.snapshot().view()) {
-                tokio::spawn(renew(control.clone(), client));
+            for moved in control.host.lans.dhcp.take_moved(control.snapshot().view()) {
+                tokio::spawn(follow_lease(control.clone(), moved));
             }
         }
         had_lans = has_lans || control.daemon.fabric.as_ref().is_ok_and(Fabric::has_lans);
@@ -213,43 +207,24 @@ pub async fn keep(control: Control) {
     }
 }
 
-async fn renew(control: Control, client: Client) {
-    let Client { name, address, .. } = &client;
-    match control.host.lans.dhcp.renew(&client).await {
-        Ok(granted) if granted == *address => {}
-        Ok(granted) => match change_address(&control, &client, granted).await {
-            Ok(()) => {
-                tracing::info!(container = %name, "the DHCP server changed the address from {address} to {granted}");
-            }
-            Err(error) => {
-                tracing::warn!(container = %name, "cannot change the address to {granted}: {}", error.message);
-            }
-        },
-        Err(error) => {
-            tracing::warn!(container = %name, "cannot renew the lease of {address}, which stays in use: {error}");
-        }
+async fn follow_lease(control: Control, moved: Moved) {
+    let (container, from, to) = (moved.container.short(), moved.from, moved.to);
+    match change_address(&control, moved).await {
+        Ok(()) => tracing::info!(container, "the DHCP server changed the address from {from} to {to}"),
+        Err(error) => tracing::warn!(container, "cannot change the address to {to}: {}", error.message),
     }
 }
 
 /// Disconnects a container and connects it again with the new address from the DHCP server.
-async fn change_address(control: &Control, client: &Client, address: Ipv4Addr) -> Result<(), Error> {
-    let &Client { container, network, .. } = client;
-    let seen = control.snapshot();
-    let (Some(found), Some(lan)) = (seen.local.container(&container), seen.view().network(&network)) else {
-        return Ok(());
-    };
-    let Some(old) = found.attachment(&network).filter(|old| old.ipv4 == Some(client.address)) else {
-        return Ok(());
-    };
-    if found.owner().is_some() || found.kind.runtime().is_some() {
-        return Err(error(ErrorKind::Conflict, "its container engine does not expect the address to change"));
-    }
-    check_granted(control, lan, address)?;
+async fn change_address(control: &Control, moved: Moved) -> Result<(), Error> {
+    let Moved { container, network, from, to: address } = moved;
+    let state = control.state();
+    let Some(found) = state.container(&container) else { return Ok(()) };
+    let Some(old) = found.attachment(&network).filter(|old| old.ipv4 == Some(from)) else { return Ok(()) };
     if old.scope == Scope::Cluster {
         // Without a quorum, the container could not be connected again.
         control.daemon.cluster.linearizable_read().await.map_err(cluster_failed)?;
     }
-    control.host.lans.dhcp.keep(client.id);
     let disconnect = Command::Disconnect { container, network };
     let subject = Some(Subject::Container(container));
     in_turn(Change::new(control), subject, move |turn| async move {

@@ -16,12 +16,14 @@ use vswitch_sys::lock;
 
 use crate::fabric::WantedLan;
 use crate::shared::{Daemon, blocking, error};
-use dhcp::Dhcp;
+use dhcp::{Dhcp, DhcpError};
 use parent::{Parent, ParentError};
+use socket::LanSocket;
 
 pub mod dhcp;
+pub mod mac;
 pub mod parent;
-mod probe;
+pub mod socket;
 
 /// Maximum number of faults that the node's problem describes. The rest are only counted.
 const NAMED_MAX: usize = 3;
@@ -44,6 +46,7 @@ pub struct Lans {
     known: Mutex<Known>,
     /// Addresses that were chosen for changes in progress.
     chosen: Mutex<BTreeSet<(Vni, IpAddr)>>,
+    chosen_macs: Mutex<BTreeSet<MacAddr>>,
 }
 
 #[derive(Default)]
@@ -67,6 +70,18 @@ impl Drop for ChosenAddress {
     }
 }
 
+/// Guard that does for a MAC address what [`ChosenAddress`] does for an IP address.
+pub struct ChosenMac {
+    lans: Arc<Lans>,
+    pub mac: MacAddr,
+}
+
+impl Drop for ChosenMac {
+    fn drop(&mut self) {
+        lock(&self.lans.chosen_macs).remove(&self.mac);
+    }
+}
+
 impl Lans {
     pub fn new(daemon: Arc<Daemon>) -> Lans {
         Lans {
@@ -74,6 +89,7 @@ impl Lans {
             daemon,
             known: Mutex::default(),
             chosen: Mutex::default(),
+            chosen_macs: Mutex::default(),
         }
     }
 
@@ -88,8 +104,7 @@ impl Lans {
         let mut known = lock(&self.known);
         let seen = daemon.snapshot();
         let view = seen.view();
-        // Release leases first, because that needs the port of a network that may be about to go.
-        self.dhcp.release_unused(view);
+        self.dhcp.remove_networks(view);
         let mut now = Known::default();
         let mut wanted = Vec::new();
         for (network, parent) in parents(view) {
@@ -118,11 +133,35 @@ impl Lans {
         for end in known.down_ends.symmetric_difference(&now.down_ends) {
             daemon.set_down_inside(*end, now.down_ends.contains(end));
         }
-        self.report(&seen, &now.faults);
+        for network in view.networks().filter(|network| network.has_parent()) {
+            if network.options.dhcp && view.lan_port(network).is_some() {
+                daemon.dhcp_leases.create();
+                self.dhcp.follow(view, network);
+            }
+            if known.faults.contains_key(&network.vni) && !now.faults.contains_key(&network.vni) {
+                self.announce(network.vni);
+                self.dhcp.confirm(network.vni);
+            }
+        }
+        self.report(&seen, &now.faults, daemon.dhcp_leases.save().err());
         *known = now;
     }
 
-    fn report(&self, seen: &Snapshot, faults: &BTreeMap<Vni, String>) {
+    /// Announces the addresses of the containers behind a LAN port, because the parent may now be connected to another switch.
+    fn announce(&self, vni: Vni) {
+        let tables = self.daemon.dataplane.tables();
+        let Some(network) = tables.networks.get(&vni) else { return };
+        let (Some(lan), Some(port)) = (&network.lan, network.lan_port()) else { return };
+        let is_behind_port =
+            |mac: &MacAddr| network.location(*mac).is_some_and(|at| Some(at) != lan.location);
+        for (ip, mac) in &network.neighbors {
+            if is_behind_port(mac) && !lan.reserves(&tables.outside, *ip) {
+                self.daemon.dataplane.announce(port, *ip, *mac);
+            }
+        }
+    }
+
+    fn report(&self, seen: &Snapshot, faults: &BTreeMap<Vni, String>, unsaved: Option<std::io::Error>) {
         let view = seen.view();
         // A network of the cluster needs no parent interface on a node that does not use it.
         let matters = |network: &&Network| {
@@ -138,14 +177,20 @@ impl Lans {
             let fault = faults.get(&network.vni).cloned().or(lost_node)?;
             Some(format!("network {} is not connected to its LAN: {fault}", network.name))
         };
-        let mut all: Vec<String> = view.networks().filter(matters).filter_map(describe).collect();
-        all.extend(self.dhcp.faults(view));
+        let disconnected = view.networks().filter(matters).filter_map(describe);
+        let mut all: Vec<_> = disconnected.map(|message| (Severity::Error, message)).collect();
+        let connected = view.networks().filter(|network| !faults.contains_key(&network.vni));
+        all.extend(connected.flat_map(|network| self.dhcp.faults(view, network)));
+        all.extend(unsaved.map(|error| (Severity::Warning, format!("cannot save the DHCP leases: {error}"))));
+        all.sort_by_key(|(severity, _)| *severity != Severity::Error);
+        let severity = all.first().map_or(Severity::Error, |(severity, _)| *severity);
+        let mut all: Vec<String> = all.into_iter().map(|(_, message)| message).collect();
         if all.len() > NAMED_MAX {
             let more = all.drain(NAMED_MAX..).count();
             all.push(format!("and {more} more"));
         }
         let message = (!all.is_empty()).then(|| all.join("; "));
-        let problem = message.clone().map(|message| (Severity::Error, message));
+        let problem = message.clone().map(|message| (severity, message));
         if self.daemon.problems.set(ProblemArea::Lan, problem) {
             message.inspect(|message| tracing::warn!("{message}"));
         }
@@ -176,12 +221,47 @@ impl Lans {
         Some(ChosenAddress { lans: Arc::clone(self), network: network.vni, address })
     }
 
+    /// Chooses the MAC address of a Docker container that has none.
+    pub fn choose_mac(self: &Arc<Self>, network: &Network, exposed_ports: &str) -> ChosenMac {
+        let mut chosen = lock(&self.chosen_macs);
+        let mac = mac::from_ports(&self.daemon, network, exposed_ports, |mac| chosen.contains(&mac));
+        chosen.insert(mac);
+        ChosenMac { lans: Arc::clone(self), mac }
+    }
+
+    /// Obtains an address from the DHCP server. If there is no usable reply, the interface gets its previous address, unless another
+    /// machine has taken it. The lease is then confirmed as soon as the server is back.
+    pub async fn lease(
+        self: &Arc<Self>,
+        network: &Network,
+        mac: MacAddr,
+        host_name: &str,
+    ) -> Result<Ipv4Addr, DhcpError> {
+        let previous = self.daemon.dhcp_leases.address(network, mac);
+        let previous = previous.filter(|address| !self.dhcp.is_taken(network.vni, mac, *address));
+        if let Err(fault) = self.check(network.vni).await {
+            previous.inspect(|_| self.dhcp.keep(network, mac, host_name));
+            return previous.ok_or(DhcpError::NotConnected(fault));
+        }
+        let leased = self.dhcp.acquire(network, mac, host_name, previous.is_some()).await;
+        match (leased, previous) {
+            (Err(DhcpError::Silent | DhcpError::OtherSubnet(_)), Some(address)) => {
+                match self.probe(network.vni, mac, address).await {
+                    None => Ok(address),
+                    Some(_) => self.dhcp.acquire(network, mac, host_name, false).await,
+                }
+            }
+            (leased, _) => leased,
+        }
+    }
+
     /// Sends ARP probes for an address on behalf of the interface `mac`. Returns the MAC address of the machine that has the
     /// address. Returns `None` if no machine answers, or if the LAN port is on another node.
     pub async fn probe(&self, network: Vni, mac: MacAddr, address: Ipv4Addr) -> Option<MacAddr> {
         let probe = move |daemon: &Daemon| {
             let (namespace, interface) = daemon.fabric.as_ref().ok()?.lan_interface(network)?;
-            let found = probe::find_owner(namespace, interface, mac, address);
+            let found =
+                LanSocket::open(namespace, interface).and_then(|socket| socket.find_owner(mac, address));
             found.inspect_err(|error| tracing::warn!(%error, %address, "cannot send an ARP probe")).ok()?
         };
         self.daemon.blocking(probe).await

@@ -251,8 +251,8 @@ fn read_host_file(config: &Config, path: &str) -> String {
     String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()
 }
 
-/// Adapts the host's `resolv.conf` for a container that has its own network namespace but no gateway for DNS. Loopback and
-/// link-local servers are removed, since the container cannot reach them. If no server remains, the upstream servers of a local
+/// Adapts the host's `resolv.conf` for a container that has its own network namespace but no gateway for DNS. The servers in a DHCP
+/// lease replace those of the host. Loopback and link-local servers are removed, since the container cannot reach them. If no server remains, the upstream servers of a local
 /// stub resolver are used, or else the router of the container's LAN.
 pub fn read_resolv_conf_for_namespace(daemon: &Daemon, container: &Container) -> String {
     let config = &daemon.config;
@@ -261,10 +261,18 @@ pub fn read_resolv_conf_for_namespace(daemon: &Daemon, container: &Container) ->
         SocketAddr::V6(server) => !server.ip().to_canonical().is_loopback() && server.scope_id() == 0,
     };
     let own = read_resolv_conf(config);
+    let seen = daemon.snapshot();
+    let leased = container.attachments.iter().find_map(|attachment| {
+        let network = seen.view().network(&attachment.network).filter(|network| network.options.dhcp)?;
+        Some(daemon.dhcp_leases.dns_servers(network, attachment.mac?)).filter(|servers| !servers.is_empty())
+    });
+    if let Some(servers) = leased {
+        let settings = own.lines().filter(|line| listed(line).is_empty()).map(|line| format!("{line}\n"));
+        return servers.iter().map(|server| format!("nameserver {server}\n")).chain(settings).collect();
+    }
     let upstream = UPSTREAM_FILES.iter().map(|path| read_host_file(config, path));
     let usable =
         std::iter::once(own.clone()).chain(upstream).find(|text| listed(text).iter().any(is_reachable));
-    let seen = daemon.snapshot();
     let networks =
         container.attachments.iter().filter_map(|attachment| seen.view().network(&attachment.network));
     let router = networks.filter(|network| network.uplink() == Uplink::Lan).find_map(Network::ipv4_gateway);

@@ -7,7 +7,10 @@
 //! | `-d overlay` | an overlay network with `parent` and `vswitch.parent.node`. Only that node has a LAN port, so there is no loop. |
 
 use std::net::IpAddr;
+use std::time::Duration;
 
+use ipnet::IpNet;
+use vswitch_datapath::dhcp_client::Lease;
 use vswitch_proto::api::{Error, ErrorKind, NetworkCreate, Pool};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::command::options::{
@@ -22,11 +25,14 @@ use crate::control::Control;
 use crate::host::drivers::Driver;
 use crate::host::lan::parent::{Parent, ParentError};
 use crate::host::lan::parents;
-use crate::shared::{Daemon, error, rejected};
+use crate::host::lan::socket::ask_for_offer;
+use crate::shared::{Daemon, blocking, error, rejected};
 
 const MACVLAN: &str = "macvlan";
 /// Name of the IPAM driver that stands for the LAN's DHCP server.
 const DHCP: &str = "dhcp";
+/// Time to wait for the DHCP server's settings. dnsmasq takes three seconds. The wait is twice as long if there is no other source.
+const OFFER_TIMEOUT: Duration = Duration::from_secs(4);
 
 fn invalid(message: impl Into<String>) -> Error {
     error(ErrorKind::Invalid, message)
@@ -70,18 +76,17 @@ pub async fn complete(control: &Control, request: &mut NetworkCreate) -> Result<
     }
     let parent = control.daemon.blocking(move |daemon| find_parent(daemon, &name, kind)).await;
     let parent = parent.map_err(|reason| error(ErrorKind::Conflict, reason.to_string()))?;
-    if kind.has_addresses() {
-        complete_pools(request, &parent, is_bridged)?;
-    }
+    let offer = if kind.has_addresses() { complete_pools(request, &parent, is_bridged).await? } else { None };
     let parent_mtu = parent.interface.link.mtu;
+    let lan_mtu = offer.and_then(|offer| offer.mtu).map_or(parent_mtu, |mtu| parent_mtu.min(mtu.into()));
     match OptionValues::parse(&request.options).mtu {
         Some(mtu) if mtu > parent_mtu => {
             return Err(invalid(format!(
                 "the MTU {mtu} is larger than that of the parent interface: use at most {parent_mtu}"
             )));
         }
-        None if !is_bridged && (request.global || parent_mtu != control.daemon.config.mtu) => {
-            request.options.entry(MTU_OPTION.into()).or_insert(parent_mtu.to_string());
+        None if !is_bridged && (request.global || lan_mtu != control.daemon.config.mtu) => {
+            request.options.entry(MTU_OPTION.into()).or_insert(lan_mtu.to_string());
         }
         _ => {}
     }
@@ -127,29 +132,41 @@ fn find_parent(daemon: &Daemon, name: &InterfaceName, kind: NetworkKind) -> Resu
     parent.check_free(&parents(daemon.snapshot().view())).map(|()| parent)
 }
 
-/// Takes the IPv4 subnet and the router from the parent interface, unless the request has them.
-fn complete_pools(request: &mut NetworkCreate, parent: &Parent, is_bridged: bool) -> Result<(), Error> {
-    // The host's addresses and routes are not those of a VLAN for which it has no interface.
-    let router = parent.interface.router.filter(|_| parent.link.vlan.is_none());
+/// Takes the IPv4 subnet and the router from the LAN's DHCP server, or else from the parent interface, unless the request has them.
+/// Returns the server's offer.
+async fn complete_pools(
+    request: &mut NetworkCreate,
+    parent: &Parent,
+    is_bridged: bool,
+) -> Result<Option<Lease>, Error> {
     let is_ipv4 = |pool: &Pool| pool.subnet.addr().is_ipv4();
     let has_subnet = request.pools.iter().any(is_ipv4);
     if !has_subnet {
         request.options.entry(DHCP_OPTION.into()).or_insert_with(|| "on".into());
     }
-    if is_bridged && OptionValues::parse(&request.options).dhcp {
+    let uses_dhcp = OptionValues::parse(&request.options).dhcp;
+    if is_bridged && uses_dhcp {
         return Err(invalid(
             "the other nodes of an overlay network cannot ask the LAN's DHCP server: give --subnet and an --ip-range outside the \
              server's range, or use -d macvlan --scope swarm",
         ));
     }
+    // The host's addresses and routes are not those of a VLAN for which it has no interface.
+    let host_router = parent.interface.router.filter(|_| parent.link.vlan.is_none());
+    let limit = if has_subnet || host_router.is_some() { OFFER_TIMEOUT } else { 2 * OFFER_TIMEOUT };
+    let offer = if uses_dhcp && parent.fault().is_none() { find_offer(parent, limit).await } else { None };
+    let is_requested =
+        |offer: &Lease| request.pools.iter().any(|pool| pool.subnet.contains(&IpAddr::V4(offer.address)));
+    let offer = offer.filter(|offer| !has_subnet || is_requested(offer));
+    let routers = [offer.as_ref().and_then(|offer| offer.router).map(IpAddr::V4), host_router];
     if !has_subnet {
         let leads_there =
-            |router: IpAddr| parent.interface.addresses.iter().find(|own| own.contains(&router));
-        let subnet = router.and_then(leads_there).ok_or_else(|| {
+            |router: IpAddr| parent.interface.addresses.iter().find(|own| own.contains(&router)).copied();
+        let offered = offer.as_ref().and_then(|offer| offer.subnet).map(IpNet::V4);
+        let subnet = offered.or(host_router.and_then(leads_there)).ok_or_else(|| {
             invalid(
-                "the host has no IPv4 default route through the parent interface, so the LAN's subnet is unknown: give --subnet \
-                 and --gateway, and --ipam-driver dhcp if the LAN has a DHCP server (with Docker, give --ip-range \
-                 instead of an IPAM driver)",
+                "the LAN's subnet is unknown, because no DHCP server answered and the host has no IPv4 default route through the \
+                 parent interface: check the server, or give --subnet, --gateway and --ip-range",
             )
         })?;
         request.pools.push(Pool {
@@ -160,9 +177,18 @@ fn complete_pools(request: &mut NetworkCreate, parent: &Parent, is_bridged: bool
         });
     }
     for pool in &mut request.pools {
-        pool.gateway = pool.gateway.or(router.filter(|router| pool.subnet.contains(router)));
+        pool.gateway =
+            pool.gateway.or(routers.into_iter().flatten().find(|router| pool.subnet.contains(router)));
     }
     // Without an IPv6 subnet, containers configure their IPv6 addresses from the router's advertisements.
     request.ipv6 &= !request.pools.iter().all(is_ipv4);
-    Ok(())
+    Ok(offer)
+}
+
+async fn find_offer(parent: &Parent, limit: Duration) -> Option<Lease> {
+    let link = parent.link;
+    let offer = blocking(move || ask_for_offer(link, limit)).await;
+    offer
+        .inspect_err(|error| tracing::warn!(%error, "cannot ask the LAN's DHCP server for its settings"))
+        .ok()?
 }

@@ -15,6 +15,7 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::config::Config;
 use crate::fabric::Fabric;
+use dhcp_leases::DhcpLeases;
 use engine_lists::EngineLists;
 use feed::Feed;
 use keys::Keys;
@@ -36,6 +37,7 @@ use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 use waits::Waits;
 
+pub mod dhcp_leases;
 pub mod engine_lists;
 mod failure;
 pub mod feed;
@@ -70,6 +72,7 @@ pub struct Daemon {
     /// The reason why the cluster of `--cluster-store` has refused this node, if it has.
     pub join_refusal: Mutex<Option<String>>,
     pub keys: Keys,
+    pub dhcp_leases: DhcpLeases,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
     pub port_readings: PortReadings,
@@ -100,6 +103,7 @@ impl Daemon {
     ) -> Daemon {
         let settings = ArcSwap::from_pointee(interface_settings(&config, None));
         Daemon {
+            dhcp_leases: DhcpLeases::load(&config.data_dir),
             config,
             dataplane,
             fdb,

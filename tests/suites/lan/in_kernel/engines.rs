@@ -15,6 +15,12 @@ use super::{RANGE, create, interfaces, wait_for_doctor};
 use crate::docker::with_docker::options::{compose, composes};
 use crate::pages::root;
 
+/// Returns the Compose file from the manual.
+pub fn compose_file() -> String {
+    let page = fs::read_to_string(root().join("docs/lan.md")).unwrap();
+    page.split("```").nth(1).unwrap().trim_start_matches("yaml").replace("eth0", "u0")
+}
+
 #[test]
 fn containers_get_addresses_on_the_lan_with_docker() {
     let lan = Lan::new();
@@ -52,14 +58,11 @@ fn containers_get_addresses_on_the_lan_with_docker() {
             &["own address on the LAN"],
         );
         docker.does(&["rm", "-f", "web"]);
-        lan.wait_for_lease(&["web"], false);
         docker.does(&["network", "rm", "lan"]);
     }
     docker.ok_again(&["network", "rm", "shared"]);
 
-    let page = fs::read_to_string(root().join("docs/lan.md")).unwrap();
-    let file = page.split("```").nth(1).unwrap().trim_start_matches("yaml").replace("eth0", "u0");
-    composes(&docker, &file);
+    composes(&docker, &compose_file());
     lan.wait_for_lease(&["02:00:00:00:08:01"], true);
     compose(&docker, "down -t 0");
     wait_until("the parent is restored", || interfaces(&docker, "u0"), |now| *now == before);
@@ -78,6 +81,19 @@ fn a_pod_gets_a_dhcp_address_through_cni() {
     lan.wait_for_lease(&[address], true);
     pod.run(lab, &format!("busybox ping -c 1 -W 60 {ROUTER}"));
     pod.does(lab, "DEL");
+    assert_eq!(pod.does(lab, "ADD")["ips"], result["ips"]);
+
+    // Only the latest 16 leases of removed pods are left to expire.
+    pod.does(lab, "DEL");
+    for n in 0..16 {
+        lan.wait_for_lease(&[address], true);
+        let other =
+            Pod::new(lab, &format!("pod{n}")).with("subnet", Value::Null).with("driver", json!("macvlan"));
+        let other = other.with("options", json!({ "parent": "u0" }));
+        other.does(lab, "ADD");
+        lan.wait_for_lease(&[&lab.names().concat()], true);
+        other.does(lab, "DEL");
+    }
     lan.wait_for_lease(&[address], false);
 
     // The pod's runtime would not learn of a new address.
@@ -85,13 +101,13 @@ fn a_pod_gets_a_dhcp_address_through_cni() {
     lan.cluster.labs[0].kill9();
     lan.serve("10.8.0.160,10.8.0.160");
     lan.cluster.labs[0].start();
-    wait_for_doctor(lan.host(0), &["now assigns 10.8.0.160", "connect it again"], true);
+    wait_for_doctor(lan.host(0), &["now assigns 10.8.0.160", "restart it"], true);
 }
 
 #[test]
 fn a_container_gets_a_dhcp_address_with_podman() {
     let Some(host) = Host::with_debian13() else { return };
-    let lan = Lan::new();
+    let mut lan = Lan::new();
     lan.cluster.connect(0, &host);
     host.sh(&format!("ip route add default via {ROUTER}"));
     let podman = Podman::beside(Lab::with(host, &[]), true);
@@ -99,6 +115,9 @@ fn a_container_gets_a_dhcp_address_with_podman() {
     podman.serves("web", &["--network=lan"]);
     lan.wait_for_lease(&["web"], true);
     podman.within("web", &["ping", "-c", "1", "-W", "60", &ROUTER.to_string()]);
-    podman.does(&["rm", "-f", "-t", "0", "web"]);
-    lan.wait_for_lease(&["web"], false);
+    let address = || podman.does(&["inspect", "-f", "{{.NetworkSettings.Networks.lan.IPAddress}}", "web"]);
+    let before = address();
+    lan.stop_server();
+    podman.does(&["restart", "-t", "0", "web"]);
+    assert_eq!(address(), before);
 }

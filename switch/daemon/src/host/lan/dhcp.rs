@@ -1,49 +1,37 @@
-//! Obtains, renews and releases the containers' addresses at the DHCP server of a LAN, using the `mozim` client.
+//! Keeps a [DHCP client](vswitch_datapath::dhcp_client) for each attachment whose address is leased from the server of a LAN.
 //!
-//! An address belongs to the container's attachment, which is part of the state. A container therefore starts without the server,
-//! and keeps its address while it is stopped. The leases themselves are only in memory. A new daemon requests each address again
-//! (INIT-REBOOT, RFC 2131 section 3.2), and renewals do the same, because they are sent from outside the container.
+//! The address is part of the attachment, so a container starts without the server and keeps its address while it is stopped. A
+//! container engine removes the attachment whenever its container stops. Such a lease is not released, and the address is
+//! [remembered](crate::shared::dhcp_leases) for the next start.
 
-use std::collections::HashMap;
-use std::net::Ipv4Addr;
+use std::collections::{BTreeMap, HashMap};
+use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
-use mozim::{DhcpV4Client, DhcpV4Config, DhcpV4Lease, DhcpV4State};
-use tokio::time::timeout;
-use vswitch_proto::id::{ContainerId, MacAddr, Name, NetworkId, Vni};
-use vswitch_state::View;
+use tokio::time::{sleep, timeout};
+use vswitch_datapath::dhcp_client::{Client, Interface, Lease};
+use vswitch_proto::command::Attachment;
+use vswitch_proto::id::{ContainerId, MacAddr, NetworkId, Vni};
+use vswitch_state::{Container, Network, View};
 use vswitch_sys::lock;
 
 use crate::shared::Daemon;
+use port::{Holder, Port};
 
-/// Time after which an exchange with the server is given up.
-pub const TIMEOUT: Duration = Duration::from_secs(20);
-/// Time to wait for the server to confirm an address, before asking for any address. A server that has lost its leases is silent.
-const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Pause before a renewal is tried again. It is also the minimum time between renewals.
-const RETRY: Duration = Duration::from_secs(10);
-/// Time for which a new lease is kept although no container has its address yet.
+mod faults;
+mod port;
+
+/// Time after which a request for an address is given up. dnsmasq needs 18 seconds if many clients ask at once.
+pub const TIMEOUT: Duration = Duration::from_secs(30);
+/// Time that a container with a previous address waits for a server to respond.
+const PREVIOUS_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time for which a new lease is kept although no attachment has its address yet. It is also the pause between two attempts to
+/// change a container's address.
 const GRACE: Duration = Duration::from_secs(60);
-/// Time for which a silent server is reported after the last attempt.
-const REPORTED: Duration = Duration::from_secs(600);
-/// Maximum number of concurrent renewals. Each occupies a thread.
-const RENEWALS_MAX: usize = 8;
-/// Maximum length of a host name, in bytes (RFC 1035 section 2.3.4).
-const LABEL_BYTES_MAX: usize = 63;
-
-/// Identifies a DHCP client: an interface in a network.
-pub type ClientId = (Vni, MacAddr);
-
-/// An attachment whose address is leased from a DHCP server.
-#[derive(Debug, Clone)]
-pub struct Client {
-    pub id: ClientId,
-    pub container: ContainerId,
-    pub name: Name,
-    pub network: NetworkId,
-    pub address: Ipv4Addr,
-}
+/// Maximum number of leases in a network that are left to containers that an engine has stopped, or perhaps removed. Older ones are
+/// released, so that short-lived containers do not exhaust the server's range.
+const STOPPED_MAX: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DhcpError {
@@ -51,211 +39,275 @@ pub enum DhcpError {
         "no DHCP server answered; check the server, and that the LAN's switch accepts several MAC addresses on the host's port"
     )]
     Silent,
-    #[error("the network has no connection to its LAN; see vswitchctl doctor")]
-    NoPort,
-    #[error("the DHCP client failed: {0}")]
-    Client(#[from] mozim::DhcpError),
-    #[error("cannot start the DHCP client: {0}")]
-    Io(#[from] std::io::Error),
+    #[error(
+        "the DHCP server granted no usable address; check that its range has free addresses that no other machine uses"
+    )]
+    Refused,
+    #[error("{0}")]
+    NotConnected(String),
+    #[error("{0}")]
+    OtherSubnet(String),
 }
 
-/// The DHCP leases of this host's containers.
+/// A container whose lease has another address than its attachment.
+pub struct Moved {
+    pub container: ContainerId,
+    pub network: NetworkId,
+    pub from: Ipv4Addr,
+    pub to: Ipv4Addr,
+}
+
+/// An attachment whose address is leased.
+struct User<'a> {
+    container: &'a Container,
+    attachment: &'a Attachment,
+    address: Ipv4Addr,
+}
+
+/// The DHCP clients of this host's containers.
 pub struct Dhcp {
     daemon: Arc<Daemon>,
-    leases: Mutex<HashMap<ClientId, Lease>>,
-    /// Time of the last exchange that failed, for each network whose server has not answered since.
-    silent: Mutex<HashMap<Vni, Instant>>,
+    ports: Mutex<HashMap<Vni, Arc<Port>>>,
 }
 
-#[derive(Default)]
-struct Lease {
-    /// The server's last acknowledgment, and the host name that was sent with the request.
-    granted: Option<(DhcpV4Lease, Name)>,
-    /// Time of the next renewal, or `None` if it is due.
-    renew_at: Option<Instant>,
-    /// Time until which the lease is kept without an attachment. `None` once an attachment has had it.
-    kept_until: Option<Instant>,
-    is_renewing: bool,
+/// Returns the leased attachments in a network, including those of stopped containers.
+fn users<'a>(view: View<'a>, network: &Network) -> BTreeMap<MacAddr, User<'a>> {
+    let user = |container: &'a Container| {
+        let attachment = container.attachment(&network.id).filter(|attachment| attachment.uses_dhcp)?;
+        Some((attachment.mac?, User { container, attachment, address: attachment.ipv4? }))
+    };
+    view.local.containers().filter_map(user).collect()
 }
 
-/// Returns all attachments on this node whose addresses are leased, including those of stopped containers.
-fn clients(view: View<'_>) -> impl Iterator<Item = Client> {
-    view.local.containers().flat_map(move |container| {
-        container.attachments.iter().filter(|attachment| attachment.uses_dhcp).filter_map(move |attachment| {
-            Some(Client {
-                id: (view.network(&attachment.network)?.vni, attachment.mac?),
-                container: container.id,
-                name: container.name.clone(),
-                network: attachment.network,
-                address: attachment.ipv4?,
-            })
-        })
-    })
+fn is_of_engine(container: &Container) -> bool {
+    container.owner().is_some() || container.kind.runtime().is_some()
+}
+
+fn is_in_subnet(network: &Network, lease: &Lease) -> bool {
+    network.pool(false).is_none_or(|pool| pool.subnet.contains(&IpAddr::V4(lease.address)))
+}
+
+impl User<'_> {
+    fn interface(&self, needs_broadcast: bool) -> Interface {
+        let container = self.container;
+        // A Docker endpoint has a placeholder name until Docker lists its container.
+        let is_named = container.owner().is_none_or(|owner| owner.workload.is_some());
+        let host_name =
+            container.given_hostname().unwrap_or(if is_named { container.name.as_str() } else { "" });
+        let address = Some(self.address).filter(|_| container.is_live() && !self.attachment.is_down);
+        Interface { host_name: host_name.into(), address, needs_broadcast }
+    }
 }
 
 impl Dhcp {
     pub(super) fn new(daemon: Arc<Daemon>) -> Dhcp {
-        Dhcp { daemon, leases: Mutex::default(), silent: Mutex::default() }
+        Dhcp { daemon, ports: Mutex::default() }
     }
 
-    /// Obtains an address for a new attachment. It is released again if no attachment takes it.
-    pub async fn acquire(&self, id: ClientId, name: &Name, limit: Duration) -> Result<Ipv4Addr, DhcpError> {
-        self.keep(id);
-        self.exchange(id, name, None, limit).await
+    fn port(&self, vni: Vni) -> Arc<Port> {
+        Arc::clone(lock(&self.ports).entry(vni).or_insert_with(|| Port::start(&self.daemon, vni)))
     }
 
-    /// Keeps a client's lease for a short time, or until an attachment has its address.
-    pub fn keep(&self, id: ClientId) {
-        lock(&self.leases).entry(id).or_default().kept_until = Some(Instant::now() + GRACE);
+    /// Returns whether replies must be broadcasts. A unicast from a server on this host goes straight to the container.
+    fn needs_broadcast(&self, vni: Vni) -> bool {
+        self.daemon
+            .dataplane
+            .tables()
+            .networks
+            .get(&vni)
+            .is_some_and(|network| port::may_have_local_server(network))
     }
 
-    /// Returns whether this address is leased to the client.
-    pub fn holds(&self, id: ClientId, address: Ipv4Addr) -> bool {
-        self.address_of(id) == Some(address)
-    }
-
-    fn address_of(&self, id: ClientId) -> Option<Ipv4Addr> {
-        Some(lock(&self.leases).get(&id)?.granted.as_ref()?.0.yiaddr)
-    }
-
-    /// Returns the clients whose leases must be renewed now, or whose names the server does not know yet. The caller must
-    /// [renew](Dhcp::renew) each of them.
-    pub fn take_due(&self, view: View<'_>) -> Vec<Client> {
-        let mut leases = lock(&self.leases);
-        let room = RENEWALS_MAX.saturating_sub(leases.values().filter(|lease| lease.is_renewing).count());
-        let now = Instant::now();
-        let take = |client: &Client| {
-            let lease = leases.entry(client.id).or_default();
-            if let Some((_, name)) = lease.granted.as_mut().filter(|(_, name)| *name != client.name) {
-                (*name, lease.renew_at) = (client.name.clone(), None);
-            }
-            let is_due = !lease.is_renewing && lease.renew_at.is_none_or(|at| at <= now);
-            lease.is_renewing |= is_due;
-            is_due
-        };
-        clients(view).filter(take).take(room).collect()
-    }
-
-    /// Asks the server for a client's address again. Returns the address that the server granted, which may be another one.
-    pub async fn renew(&self, client: &Client) -> Result<Ipv4Addr, DhcpError> {
-        let renewed = self.exchange(client.id, &client.name, Some(client.address), TIMEOUT).await;
-        if let Some(lease) = lock(&self.leases).get_mut(&client.id) {
-            lease.is_renewing = false;
-            if renewed.is_err() {
-                lease.renew_at = Some(Instant::now() + RETRY);
-            }
-        }
-        renewed
-    }
-
-    async fn exchange(
+    /// Obtains a lease for a new attachment. It is released again if no attachment takes it. If `is_impatient` is set, this fails
+    /// early unless a server responds, and the client keeps trying.
+    pub async fn acquire(
         &self,
-        id: ClientId,
-        name: &Name,
-        held: Option<Ipv4Addr>,
-        limit: Duration,
+        network: &Network,
+        mac: MacAddr,
+        host_name: &str,
+        is_impatient: bool,
     ) -> Result<Ipv4Addr, DhcpError> {
-        let host_name = name.as_str().split('.').next().unwrap_or_default();
-        let host_name: String = host_name.chars().take(LABEL_BYTES_MAX).collect();
-        let ask = move |daemon: &Daemon| {
-            on_lan(daemon, id, async |mut config| {
-                config.set_host_name(&host_name);
-                timeout(limit, request(config, held)).await.map_err(|_| DhcpError::Silent)?
-            })
+        let port = self.port(network.vni);
+        let mut progress = port.progress.subscribe();
+        self.keep(network, mac, host_name);
+        let look = |test: fn(&Client) -> bool| {
+            lock(&port.clients).active.get(&mac).is_some_and(|held| test(&held.client))
         };
-        let granted = self.daemon.blocking(ask).await;
-        match &granted {
-            Err(DhcpError::Silent) => lock(&self.silent).insert(id.0, Instant::now()),
-            _ => lock(&self.silent).remove(&id.0),
+        let leased = async {
+            loop {
+                if let Some(lease) = lock(&port.clients).active.get(&mac).and_then(|held| held.client.lease())
+                {
+                    return lease.clone();
+                }
+                _ = progress.changed().await;
+            }
         };
-        let granted = granted?;
-        let address = granted.yiaddr;
-        let mut leases = lock(&self.leases);
-        let lease = leases.entry(id).or_default();
-        lease.renew_at =
-            Some(Instant::now() + RETRY.max(Duration::from_secs((granted.lease_time_sec / 2).into())));
-        lease.granted = Some((granted, name.clone()));
-        Ok(address)
+        let unanswered = async {
+            sleep(PREVIOUS_TIMEOUT).await;
+            is_impatient && look(Client::is_unanswered)
+        };
+        let lease = tokio::select! {
+            lease = timeout(TIMEOUT, leased) => lease,
+            true = unanswered => return Err(DhcpError::Silent),
+        };
+        let Ok(lease) = lease else {
+            let is_silent = look(|client| client.is_unanswered() || client.is_server_silent(Instant::now()));
+            self.give_up(&port, mac, is_silent).await;
+            return Err(if is_silent { DhcpError::Silent } else { DhcpError::Refused });
+        };
+        if !is_in_subnet(network, &lease) {
+            return Err(DhcpError::OtherSubnet(faults::other_subnet(network, &lease)));
+        }
+        self.daemon.dhcp_leases.remember(network, mac, lease.address, Some(&lease.dns_servers));
+        Ok(lease.address)
     }
 
-    /// Releases the leases of attachments that no longer exist. This blocks briefly.
-    pub(super) fn release_unused(&self, view: View<'_>) {
-        let mut leases = lock(&self.leases);
-        if leases.is_empty() {
-            return;
+    /// Runs a client for a short time, or until an attachment has its address.
+    pub fn keep(&self, network: &Network, mac: MacAddr, host_name: &str) {
+        let (port, now) = (self.port(network.vni), Instant::now());
+        let new = || {
+            let mut client =
+                Client::new(mac, self.daemon.dhcp_leases.address(network, mac), rand::random(), now);
+            let needs_broadcast = self.needs_broadcast(network.vni);
+            client.set_interface(
+                Interface { host_name: host_name.into(), address: None, needs_broadcast },
+                now,
+            );
+            Holder { client, kept_until: None, is_of_engine: false }
+        };
+        let mut clients = lock(&port.clients);
+        clients.stopped.retain(|(stopped, _)| *stopped != mac);
+        clients.active.entry(mac).or_insert_with(new).kept_until = Some(now + GRACE);
+        port.wake.notify_one();
+    }
+
+    /// Stops a client that got no lease. The server's range may be exhausted, so the oldest lease of a stopped container is released.
+    async fn give_up(&self, port: &Arc<Port>, mac: MacAddr, is_silent: bool) {
+        let port = Arc::clone(port);
+        let give_up = move |daemon: &Daemon| {
+            let mut clients = lock(&port.clients);
+            clients.active.remove(&mac);
+            clients.failed_at = is_silent.then(Instant::now);
+            let oldest = clients.stopped.pop_front();
+            drop(clients);
+            release(daemon, port.vni, oldest.map(|(_, client)| client));
+        };
+        self.daemon.blocking(give_up).await;
+    }
+
+    /// Returns whether a client has this address, or had it last.
+    pub fn holds(&self, vni: Vni, mac: MacAddr, address: Ipv4Addr) -> bool {
+        let holds = |port: &Arc<Port>| {
+            lock(&port.clients).active.get(&mac).is_some_and(|held| held.client.address() == Some(address))
+        };
+        lock(&self.ports).get(&vni).is_some_and(holds)
+    }
+
+    /// Returns whether an address belongs to the router, a node or another container.
+    pub fn is_taken(&self, vni: Vni, mac: MacAddr, address: Ipv4Addr) -> bool {
+        port::is_taken(&self.daemon, vni, mac, address)
+    }
+
+    /// Asks the server to confirm all leases of a network.
+    pub(super) fn confirm(&self, vni: Vni) {
+        if let Some(port) = lock(&self.ports).get(&vni) {
+            lock(&port.clients).active.values_mut().for_each(|held| held.client.confirm(Instant::now()));
+            port.wake.notify_one();
         }
-        let used: HashMap<ClientId, Ipv4Addr> =
-            clients(view).map(|client| (client.id, client.address)).collect();
-        let now = Instant::now();
-        let unused = leases.extract_if(|id, lease| {
-            let has_network = view.networks().any(|network| network.vni == id.0);
-            let is_taken =
-                lease.granted.as_ref().is_some_and(|(granted, _)| used.get(id) == Some(&granted.yiaddr));
-            lease.kept_until.take_if(|until| is_taken || *until <= now || !has_network);
-            !used.contains_key(id) && lease.kept_until.is_none()
-        });
-        let unused: Vec<_> = unused.filter_map(|(id, lease)| Some((id, lease.granted?.0))).collect();
-        drop(leases);
-        for (id, mut granted) in unused {
-            // The client sends the release to `siaddr`, which is really the address of a boot server and may be zero.
-            granted.siaddr = granted.srv_id;
-            let release =
-                async |config| Ok(DhcpV4Client::init(config, None).await?.release(&granted).await?);
-            if let Err(error) = on_lan(&self.daemon, id, release) {
-                tracing::warn!(%error, address = %granted.yiaddr, "cannot release a DHCP lease; it will expire");
+    }
+
+    /// Releases the leases of removed networks. This blocks briefly, and must happen before their LAN ports are removed.
+    pub(super) fn remove_networks(&self, view: View<'_>) {
+        let is_gone = |vni: &Vni, _: &mut _| {
+            !view.networks().any(|network| network.vni == *vni && network.options.dhcp)
+        };
+        let gone: Vec<_> = lock(&self.ports).extract_if(is_gone).collect();
+        for (vni, port) in gone {
+            let mut clients = lock(&port.clients);
+            clients.is_removed = true;
+            // Compose removes the network of a project that it stops, so the leases of an engine's containers are left alone.
+            let own = std::mem::take(&mut clients.active).into_values().filter(|held| !held.is_of_engine);
+            drop(clients);
+            port.wake.notify_one();
+            release(&self.daemon, vni, own.map(|held| held.client));
+        }
+    }
+
+    /// Starts, updates and stops the clients of a network, so that they match its attachments. This blocks briefly.
+    pub(super) fn follow(&self, view: View<'_>, network: &Network) {
+        let (port, users, now) = (self.port(network.vni), users(view, network), Instant::now());
+        let needs_broadcast = self.needs_broadcast(network.vni);
+        let mut clients = lock(&port.clients);
+        for (mac, user) in &users {
+            clients.stopped.retain(|(stopped, _)| stopped != mac);
+            let held = clients.active.entry(*mac).or_insert_with(|| {
+                let client = Client::new(*mac, Some(user.address), rand::random(), now);
+                Holder { client, kept_until: None, is_of_engine: false }
+            });
+            held.is_of_engine = is_of_engine(user.container);
+            held.kept_until.take_if(|_| held.client.address() == Some(user.address));
+            held.client.set_interface(user.interface(needs_broadcast), now);
+            let lease = held.client.lease().filter(|lease| lease.address == user.address);
+            self.daemon.dhcp_leases.remember(
+                network,
+                *mac,
+                user.address,
+                lease.map(|lease| &lease.dns_servers[..]),
+            );
+        }
+        let is_unused = |mac: &MacAddr, held: &mut Holder| {
+            !users.contains_key(mac) && held.kept_until.is_none_or(|until| until <= now)
+        };
+        let mut released = Vec::new();
+        for (mac, held) in clients.active.extract_if(is_unused).collect::<Vec<_>>() {
+            if held.is_of_engine {
+                clients.stopped.push_back((mac, held.client))
+            } else {
+                released.push(held.client)
             }
         }
-    }
-
-    /// Describes the servers that do not answer, and the containers that do not have the address of their lease.
-    pub(super) fn faults(&self, view: View<'_>) -> Vec<String> {
-        let mut silent = lock(&self.silent);
-        silent
-            .retain(|vni, at| at.elapsed() < REPORTED && view.networks().any(|network| network.vni == *vni));
-        let networks = view.networks().filter(|network| silent.contains_key(&network.vni));
-        let mut faults: Vec<String> =
-            networks.map(|network| format!("network {}: {}", network.name, DhcpError::Silent)).collect();
-        drop(silent);
-        faults.extend(clients(view).filter_map(|Client { id, name, address, .. }| {
-            let granted = self.address_of(id).filter(|granted| *granted != address)?;
-            Some(format!("the DHCP server now assigns {granted} to {name} instead of {address}: disconnect it and connect it again"))
-        }));
-        faults
-    }
-}
-
-/// Requests the address `held`, or any address if the server does not confirm that one.
-async fn request(config: DhcpV4Config, held: Option<Ipv4Addr>) -> Result<DhcpV4Lease, DhcpError> {
-    if let Some(address) = held {
-        let mut lease = DhcpV4Lease::default();
-        lease.yiaddr = address;
-        if let Ok(confirmed) = timeout(CONFIRM_TIMEOUT, run(config.clone(), Some(lease))).await {
-            return confirmed;
+        let surplus = clients.stopped.len().saturating_sub(STOPPED_MAX);
+        released.extend(clients.stopped.drain(..surplus).map(|(_, client)| client));
+        if clients.active.values().any(|held| held.client.deadline() <= now) {
+            port.wake.notify_one();
         }
+        drop(clients);
+        release(&self.daemon, network.vni, released);
     }
-    run(config, None).await
-}
 
-async fn run(config: DhcpV4Config, lease: Option<DhcpV4Lease>) -> Result<DhcpV4Lease, DhcpError> {
-    let mut client = DhcpV4Client::init(config, lease).await?;
-    loop {
-        if let DhcpV4State::Done(lease) = client.run().await? {
-            return Ok(*lease);
+    /// Returns the containers that the caller must reconnect with a new address. An engine's containers cannot be reconnected.
+    pub fn take_moved(&self, view: View<'_>) -> Vec<Moved> {
+        let (mut moved, now) = (Vec::new(), Instant::now());
+        for network in view.networks() {
+            let Some(port) = lock(&self.ports).get(&network.vni).cloned() else { continue };
+            let mut clients = lock(&port.clients);
+            for (mac, User { container, address: from, .. }) in users(view, network) {
+                let Some(held) = clients.active.get_mut(&mac).filter(|_| !is_of_engine(container)) else {
+                    continue;
+                };
+                let lease =
+                    held.client.lease().filter(|lease| lease.address != from && is_in_subnet(network, lease));
+                if let Some(lease) = lease.filter(|_| held.kept_until.is_none_or(|until| until <= now)) {
+                    moved.push(Moved {
+                        container: container.id,
+                        network: network.id,
+                        from,
+                        to: lease.address,
+                    });
+                    held.kept_until = Some(now + GRACE);
+                }
+            }
         }
+        moved
     }
 }
 
-/// Runs a DHCP client for `id` at the network's LAN port, on a thread in the fabric's namespace.
-fn on_lan<T: Send>(
-    daemon: &Daemon,
-    (network, mac): ClientId,
-    client: impl AsyncFnOnce(DhcpV4Config) -> Result<T, DhcpError> + Send,
-) -> Result<T, DhcpError> {
-    let port = daemon.fabric.as_ref().ok().and_then(|fabric| fabric.lan_interface(network));
-    let (namespace, interface) = port.ok_or(DhcpError::NoPort)?;
-    let mut config = DhcpV4Config::new_proxy("the LAN port", &mac.to_string())?;
-    config.set_iface_index(interface).use_mac_as_client_id();
-    namespace.run(|| {
-        tokio::runtime::Builder::new_current_thread().enable_all().build()?.block_on(client(config))
-    })?
+/// Gives the leases of these clients back. A lease whose release is lost expires. This blocks briefly.
+fn release(daemon: &Daemon, vni: Vni, clients: impl IntoIterator<Item = Client>) {
+    let frames: Vec<Vec<u8>> = clients.into_iter().filter_map(Client::release).collect();
+    if !frames.is_empty()
+        && let Some(socket) = port::open(daemon, vni)
+    {
+        port::send(daemon, vni, &socket, &frames);
+    }
 }

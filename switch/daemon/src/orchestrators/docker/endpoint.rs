@@ -20,7 +20,7 @@ use vswitch_proto::docker::{
 };
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
 
-use super::lan::DHCP_TIMEOUT;
+use super::lan::{IP_OPTION, prepare_attachment};
 use super::leased::{in_time, is_leased};
 use super::wire::free_wire_end;
 use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_network};
@@ -32,6 +32,7 @@ use crate::control::reconcile::is_attached;
 use crate::endpoints::lan;
 use crate::endpoints::owned::{self, reclaim};
 use crate::host::interface::docker::{interface_name, remove_qdisc_when_moved};
+use crate::host::lan::ChosenMac;
 use crate::shared::error;
 use vswitch_state::{Container, Network, Snapshot, plan};
 
@@ -47,17 +48,17 @@ pub async fn create(
     let control = &docker.control;
     let endpoint = container_of(&request.endpoint);
     let mut change = Change::new(control);
-    let mut wanted = None;
+    let (mut wanted, mut chosen_mac) = (None, None);
     // Docker may repeat the call, so the endpoint may already exist.
     if endpoint_in(control, &request.network, &request.endpoint)?.is_none() {
         // `free_wire_end` has its own timeout, so extend the deadline by the time that it takes.
         let begun = Instant::now();
         free_wire_end(docker, &request.network).await;
         lease_without_addresses(&mut change, &request, until + begun.elapsed()).await?;
-        wanted = Some(new_attachment(&mut change, &request).await?);
+        wanted = Some(new_attachment(&mut change, &request, &mut chosen_mac).await?);
     }
     in_turn(change, Some(Subject::Container(endpoint)), move |turn| async move {
-        let control = &turn.control;
+        let (control, _chosen_mac) = (&turn.control, chosen_mac);
         let is_new = endpoint_in(control, &request.network, &request.endpoint)?.is_none();
         if is_new {
             let new =
@@ -130,9 +131,13 @@ fn attachment(network: &DockerNetwork, request: &docker::CreateEndpoint) -> Resu
 }
 
 fn rate(options: &BTreeMap<String, String>) -> Result<Option<Rate>, Error> {
-    let is_unknown = |option: &&String| option.starts_with("vswitch.") && *option != RATE_OPTION;
+    let is_unknown = |option: &&String| {
+        option.starts_with("vswitch.") && ![RATE_OPTION, IP_OPTION].contains(&option.as_str())
+    };
     if let Some(option) = options.keys().find(is_unknown) {
-        return Err(invalid(format!("unknown endpoint option {option}: the only option is {RATE_OPTION}")));
+        return Err(invalid(format!(
+            "unknown endpoint option {option}: the options are {RATE_OPTION} and {IP_OPTION}"
+        )));
     }
     let Some(value) = options.get(RATE_OPTION) else { return Ok(None) };
     value.parse().map(Some).map_err(|error| invalid(format!("invalid {RATE_OPTION} {value:?}: {error}")))
@@ -156,11 +161,13 @@ fn v6(ip: IpAddr) -> Result<std::net::Ipv6Addr, Error> {
 async fn new_attachment(
     change: &mut Change<'_>,
     request: &docker::CreateEndpoint,
+    chosen_mac: &mut Option<ChosenMac>,
 ) -> Result<Attachment, Error> {
     let state = change.control.state();
     let network = state.docker_network(&request.network).ok_or_else(|| unknown_network(&request.network))?;
     let mut attachment = attachment(network, request)?;
-    lan::assign(change, &provisional_name(&request.endpoint.short()), &mut attachment, DHCP_TIMEOUT).await?;
+    *chosen_mac = prepare_attachment(change.control, request, &mut attachment)?;
+    lan::assign(change, &provisional_name(&request.endpoint.short()), "", &mut attachment).await?;
     Ok(attachment)
 }
 

@@ -7,16 +7,58 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use vswitch_proto::api::{Error, NetworkCreate, Pool};
-use vswitch_proto::command::NetworkKind;
 use vswitch_proto::command::options::{DHCP_OPTION, PARENT_OPTION};
-use vswitch_proto::docker::{self, IpamData};
+use vswitch_proto::command::{Attachment, NetworkKind};
+use vswitch_proto::docker::{self, Call, EXPOSED_PORTS_OPTION, IpamData};
 
 use super::invalid;
 use crate::control::Control;
+use crate::host::lan::{ChosenMac, dhcp};
 use crate::networks::lan::complete;
 
-/// Time that the LAN's DHCP server may take. It leaves enough of the call's deadline to create the interface.
-pub(super) const DHCP_TIMEOUT: Duration = Duration::from_secs(8);
+/// Endpoint option for a fixed address in a network that uses DHCP. Docker's `null` IPAM driver refuses `--ip`.
+pub(super) const IP_OPTION: &str = "vswitch.ip";
+
+/// Returns the additional time that a call needs if it may wait for a DHCP server.
+pub(super) fn dhcp_time(control: &Control, call: &Call) -> Duration {
+    let seen = control.snapshot();
+    let may_wait = match call {
+        Call::CreateNetwork(request) => request.options.generic.contains_key(DHCP_OPTION),
+        Call::CreateEndpoint(request) => {
+            seen.view().docker_network(&request.network).is_some_and(|(_, network)| network.options.dhcp)
+        }
+        Call::RequestAddress(_) => seen.shared.networks().any(|network| network.options.dhcp),
+        _ => false,
+    };
+    if may_wait { dhcp::TIMEOUT } else { Duration::ZERO }
+}
+
+/// Applies [`IP_OPTION`], and gives the endpoint a stable MAC address if it needs one for DHCP. The caller must hold the result until
+/// the endpoint is committed.
+pub(super) fn prepare_attachment(
+    control: &Control,
+    request: &docker::CreateEndpoint,
+    attachment: &mut Attachment,
+) -> Result<Option<ChosenMac>, Error> {
+    let state = control.state();
+    let network = state.network(&attachment.network).filter(|network| network.options.dhcp);
+    let fixed = request.options.get(IP_OPTION);
+    if let Some(text) = fixed {
+        network.ok_or_else(|| {
+            invalid(format!("{IP_OPTION} is only for networks with --ipam-driver null and DHCP: use --ip"))
+        })?;
+        let address = text
+            .parse()
+            .map_err(|_| invalid(format!("invalid {IP_OPTION} {text:?}: give an IPv4 address")))?;
+        attachment.ipv4 = Some(address);
+    }
+    let identity = fixed.or(request.options.get(EXPOSED_PORTS_OPTION)).map_or("", String::as_str);
+    let chosen = network
+        .filter(|_| attachment.mac.is_none())
+        .map(|network| control.host.lans.choose_mac(network, identity));
+    attachment.mac = attachment.mac.or(chosen.as_ref().map(|chosen| chosen.mac));
+    Ok(chosen)
+}
 
 /// Validates and completes a request for a local network with a parent interface. Returns the kind of the network, which has
 /// addresses if it uses DHCP. Other requests are left unchanged.

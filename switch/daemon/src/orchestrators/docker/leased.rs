@@ -21,7 +21,6 @@ use vswitch_proto::docker::{self, Answer, Pool};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
 use super::address::{PoolId, given};
-use super::lan::DHCP_TIMEOUT;
 use super::planned::Planned;
 use super::{Docker, conflict, invalid, provisional_name};
 use crate::control::change::Change;
@@ -315,9 +314,9 @@ async fn reserve(
     let container_name = provisional_name(&endpoint.short());
     if docker.control.snapshot().shared.network(&network).is_some_and(Network::has_parent) {
         // The LAN's DHCP server and ARP probes take longer than the cluster.
-        until += DHCP_TIMEOUT;
-        lan::assign(&mut Change::new(&docker.control), &container_name, &mut attachment, DHCP_TIMEOUT)
-            .await?;
+        let begun = Instant::now();
+        lan::assign(&mut Change::new(&docker.control), &container_name, "", &mut attachment).await?;
+        until += begun.elapsed();
     }
     let _held = docker.control.leases.hold(endpoint);
     let request = Reserve {

@@ -164,7 +164,8 @@ async fn answer(docker: &Docker, request: Request<Incoming>) -> Response<Full<By
         Ok(Ok(Dispatch::Fixed(body))) => Ok(body),
         Ok(Ok(Dispatch::Call(call))) => {
             wait_for_leader(docker, &call).await;
-            in_time(&path, |until| carry_out(docker, call, until)).await
+            let deadline = DEADLINE + super::lan::dhcp_time(&docker.control, &call);
+            in_time(&path, deadline, |until| carry_out(docker, call, until)).await
         }
         Ok(Err(message)) => Err(message),
         Err(_) => Err(late(&path, RECEIVE_TIMEOUT)),
@@ -183,13 +184,17 @@ fn late(path: &str, timeout: Duration) -> String {
     format!("vswitchd did not complete {path} within {} s; try again", timeout.as_secs())
 }
 
-/// Runs a call with the `DEADLINE` timeout. `carry_out` receives the time at which requests to the cluster must give up.
-async fn in_time<F>(path: &str, carry_out: impl FnOnce(Instant) -> F) -> Result<Vec<u8>, String>
+/// Runs a call with a timeout. `carry_out` receives the time at which requests to the cluster must give up.
+async fn in_time<F>(
+    path: &str,
+    deadline: Duration,
+    carry_out: impl FnOnce(Instant) -> F,
+) -> Result<Vec<u8>, String>
 where
     F: Future<Output = Result<Vec<u8>, String>>,
 {
-    let done = timeout(DEADLINE, carry_out(Instant::now() + CLUSTER_TIMEOUT)).await;
-    done.unwrap_or_else(|_| Err(late(path, DEADLINE)))
+    let done = timeout(deadline, carry_out(Instant::now() + CLUSTER_TIMEOUT)).await;
+    done.unwrap_or_else(|_| Err(late(path, deadline)))
 }
 
 async fn receive(request: Request<Incoming>, path: &str) -> Result<Dispatch, String> {
@@ -332,12 +337,12 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn a_call_is_answered_in_time_whatever_it_waits_for() {
         let start = Instant::now();
-        let late = in_time("/NetworkDriver.Join", |_| std::future::pending()).await;
+        let late = in_time("/NetworkDriver.Join", DEADLINE, |_| std::future::pending()).await;
         assert_eq!(start.elapsed().as_secs(), DEADLINE.as_secs());
         assert!(late.unwrap_err().contains("/NetworkDriver.Join within 10 s"));
         // A cluster request times out earlier, with its own error message.
         let start = Instant::now();
-        let refused = in_time("/IpamDriver.RequestAddress", |until| async move {
+        let refused = in_time("/IpamDriver.RequestAddress", DEADLINE, |until| async move {
             tokio::time::sleep_until(until).await;
             Err::<Vec<u8>, String>("no quorum".into())
         });

@@ -1,0 +1,111 @@
+//! A packet socket for ARP and DHCP on a LAN, and the two questions that are asked through it without a lease.
+
+use std::io;
+use std::net::Ipv4Addr;
+use std::os::fd::{AsFd, AsRawFd, RawFd};
+use std::time::{Duration, Instant};
+
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
+use vswitch_datapath::dhcp_client::{self, Client, Lease, PROBE_TIMEOUT, PROBES, Received};
+use vswitch_datapath::frame::Frame;
+use vswitch_fastpath::lan::ParentLink;
+use vswitch_proto::id::MacAddr;
+use vswitch_proto::wire::vnet_hdr;
+use vswitch_sys::netns::NetNs;
+use vswitch_sys::packet::{PacketSocket, VNET_BYTES};
+
+const DHCP_CLIENT_PORT: u16 = 68;
+const BUFFER_BYTES: usize = 1 << 20;
+/// Maximum length of a frame that is read. Replies are much shorter.
+const FRAME_BYTES_MAX: usize = 2048;
+
+pub struct LanSocket {
+    socket: PacketSocket,
+    /// The VLAN whose tags the socket adds and expects.
+    vlan: Option<u16>,
+}
+
+impl LanSocket {
+    /// Opens a socket on an interface. This blocks briefly, and so does closing it.
+    pub fn open(namespace: &NetNs, interface: u32) -> io::Result<LanSocket> {
+        let socket = PacketSocket::open(namespace, interface, BUFFER_BYTES)?;
+        socket.keep_arp_and_udp(DHCP_CLIENT_PORT)?;
+        Ok(LanSocket { socket, vlan: None })
+    }
+
+    pub fn send(&self, frame: &[u8]) -> io::Result<()> {
+        let tag = self.vlan.map(|vlan| [[0x81, 0], vlan.to_be_bytes()].concat()).unwrap_or_default();
+        let (addresses, rest) = frame.split_at(12);
+        self.socket.send(&[&[0; VNET_BYTES], addresses, &tag, rest].concat())
+    }
+
+    /// Reads one frame without blocking. Returns `None` if it means nothing to a DHCP client.
+    pub fn receive(&self) -> io::Result<Option<Received>> {
+        // The socket's virtio-net header lacks the last field of the header that `Frame` expects.
+        const MISSING: usize = vnet_hdr::HEADER_BYTES - VNET_BYTES;
+        let mut raw = [0; FRAME_BYTES_MAX];
+        let received = self.socket.receive(&mut raw[MISSING..])?;
+        raw.copy_within(MISSING..vnet_hdr::HEADER_BYTES, 0);
+        let vlan = received.vlan_tag.map_or(0, |[.., high, low]| u16::from_be_bytes([high, low]) & 0xfff);
+        let raw = raw.get(..MISSING + received.bytes).filter(|_| vlan == self.vlan.unwrap_or(0));
+        Ok(raw.and_then(|raw| Received::parse(&Frame::parse(raw).ok()?)))
+    }
+
+    /// Reads frames until `select` accepts one, or until the deadline.
+    fn wait_for<T>(&self, deadline: Instant, select: impl Fn(&Received) -> Option<T>) -> Option<T> {
+        while let Some(left) = deadline.checked_duration_since(Instant::now()) {
+            let timeout = PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::ZERO);
+            // An interruption only shortens this wait.
+            _ = poll(&mut [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)], timeout);
+            // Frames that the kernel cannot describe, such as some GSO frames, cause errors, and are not replies.
+            if let Some(found) = self.receive().ok().flatten().as_ref().and_then(&select) {
+                return Some(found);
+            }
+        }
+        None
+    }
+
+    /// Probes for `address` from the MAC address `mac`. Returns the MAC address of the machine that claims the address, if any.
+    pub fn find_owner(&self, mac: MacAddr, address: Ipv4Addr) -> io::Result<Option<MacAddr>> {
+        let claimant = |received: &Received| match *received {
+            Received::Claim { address: claimed, owner } if claimed == address && owner != mac => Some(owner),
+            _ => None,
+        };
+        for _ in 0..PROBES {
+            self.send(&dhcp_client::probe(mac, address))?;
+            if let Some(owner) = self.wait_for(Instant::now() + PROBE_TIMEOUT, claimant) {
+                return Ok(Some(owner));
+            }
+        }
+        Ok(None)
+    }
+}
+
+impl AsRawFd for LanSocket {
+    fn as_raw_fd(&self) -> RawFd {
+        self.socket.as_raw_fd()
+    }
+}
+
+/// Asks the DHCP servers behind an interface of the host for an offer, which describes the LAN. The offer is not accepted.
+pub fn ask_for_offer(parent: ParentLink, limit: Duration) -> io::Result<Option<Lease>> {
+    let socket = LanSocket {
+        vlan: parent.vlan,
+        ..LanSocket::open(&NetNs::current().map_err(io::Error::other)?, parent.index)?
+    };
+    socket.socket.set_promiscuous(parent.index)?;
+    // The host's own MAC address would disturb the host's lease. A fixed substitute makes the server reserve only one address.
+    let mut mac = parent.mac;
+    mac.0[0] = (mac.0[0] ^ 0x40) | 0x02;
+    let start = Instant::now();
+    let mut client = Client::new(mac, None, rand::random(), start);
+    while start.elapsed() < limit {
+        client.poll(Instant::now()).iter().try_for_each(|frame| socket.send(frame))?;
+        let offer = socket
+            .wait_for(client.deadline().min(start + limit), |received| client.offer_in(received).cloned());
+        if offer.is_some() {
+            return Ok(offer);
+        }
+    }
+    Ok(None)
+}

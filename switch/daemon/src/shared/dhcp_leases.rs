@@ -1,0 +1,186 @@
+//! Remembers the last DHCP lease of each MAC address on each LAN, in the file `dhcp-leases.json`.
+//!
+//! Container engines create a new endpoint at each start, so the state alone cannot give a container its previous address. A LAN is
+//! identified by its parent interface, because Compose recreates networks. The file has no expiry times: a host without a
+//! real-time clock could not trust them after a power cut, and they would cause a write at each renewal.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, Ipv4Addr};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
+use std::{fs, io};
+
+use serde::{Deserialize, Serialize};
+use vswitch_proto::id::MacAddr;
+use vswitch_state::Network;
+use vswitch_sys::{lock, netns, replace};
+
+/// Maximum number of leases. Beyond it, the one that has been unchanged for the longest time is forgotten.
+const LEASES_MAX: usize = 4096;
+
+pub struct DhcpLeases {
+    path: PathBuf,
+    stored: Mutex<Stored>,
+}
+
+#[derive(Default, Serialize, Deserialize)]
+struct Stored {
+    /// Random value that makes the MAC addresses that this host chooses differ from those of other hosts.
+    seed: u32,
+    /// The boot in which the Docker endpoints in the state were created.
+    boot_id: String,
+    /// The leases by `PARENT/MAC`.
+    leases: BTreeMap<String, Entry>,
+    #[serde(skip)]
+    is_changed: bool,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+struct Entry {
+    address: Ipv4Addr,
+    dns_servers: Vec<Ipv4Addr>,
+    /// Orders the entries by their last change.
+    serial: u64,
+}
+
+fn prefix(network: &Network) -> String {
+    format!("{}/", network.options.parent.as_ref().map_or("", |parent| parent.as_str()))
+}
+
+fn key(network: &Network, mac: MacAddr) -> String {
+    format!("{}{mac}", prefix(network))
+}
+
+fn boot_id() -> String {
+    format!("{:032x}", netns::boot_id().unwrap_or_default())
+}
+
+impl DhcpLeases {
+    /// Reads the file in a data directory. A damaged file counts as empty.
+    pub fn load(data_dir: &Path) -> DhcpLeases {
+        let path = data_dir.join("dhcp-leases.json");
+        let stored = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
+        let stored = stored.unwrap_or_else(|error: io::Error| {
+            if error.kind() != io::ErrorKind::NotFound {
+                tracing::warn!(%error, "cannot read {}; stopped containers on a LAN may get new addresses", path.display());
+            }
+            Stored { seed: rand::random(), boot_id: boot_id(), ..Stored::default() }
+        });
+        DhcpLeases { path, stored: Mutex::new(stored) }
+    }
+
+    /// Writes the file if it has changed. Calls must not overlap.
+    pub fn save(&self) -> io::Result<()> {
+        let mut stored = lock(&self.stored);
+        if !std::mem::take(&mut stored.is_changed) {
+            return Ok(());
+        }
+        let bytes = serde_json::to_vec(&*stored)?;
+        drop(stored);
+        replace::by_rename(&self.path, &bytes, 0o600).inspect_err(|_| lock(&self.stored).is_changed = true)
+    }
+
+    pub fn seed(&self) -> u32 {
+        lock(&self.stored).seed
+    }
+
+    /// Makes sure that the file exists after the next [`DhcpLeases::save`], even without any lease.
+    pub fn create(&self) {
+        lock(&self.stored).is_changed |= !self.path.exists();
+    }
+
+    /// Returns whether the host has rebooted since [`DhcpLeases::record_boot`] was last called.
+    pub fn has_rebooted(&self) -> bool {
+        lock(&self.stored).boot_id != boot_id()
+    }
+
+    pub fn record_boot(&self) {
+        let mut stored = lock(&self.stored);
+        (stored.boot_id, stored.is_changed) = (boot_id(), true);
+    }
+
+    /// Returns the last address of an interface, if it is in the network's subnet.
+    pub fn address(&self, network: &Network, mac: MacAddr) -> Option<Ipv4Addr> {
+        let address = lock(&self.stored).leases.get(&key(network, mac))?.address;
+        network.pool(false)?.subnet.contains(&IpAddr::V4(address)).then_some(address)
+    }
+
+    /// Returns the DNS servers in an interface's lease, or else in the newest lease on its LAN.
+    pub fn dns_servers(&self, network: &Network, mac: MacAddr) -> Vec<Ipv4Addr> {
+        let (stored, prefix, own) = (lock(&self.stored), prefix(network), key(network, mac));
+        let is_current =
+            |ip: Ipv4Addr| network.pools.iter().any(|pool| pool.subnet.contains(&IpAddr::V4(ip)));
+        let on_lan =
+            stored.leases.iter().filter(|(key, entry)| key.starts_with(&prefix) && is_current(entry.address));
+        let best = on_lan.max_by_key(|(key, entry)| (**key == own, entry.serial));
+        best.map(|(_, entry)| entry.dns_servers.clone()).unwrap_or_default()
+    }
+
+    /// Records the address of an interface. Without `dns_servers`, the recorded servers are kept.
+    pub fn remember(
+        &self,
+        network: &Network,
+        mac: MacAddr,
+        address: Ipv4Addr,
+        dns_servers: Option<&[Ipv4Addr]>,
+    ) {
+        lock(&self.stored).insert(&prefix(network), key(network, mac), address, dns_servers);
+    }
+}
+
+impl Stored {
+    fn insert(&mut self, prefix: &str, key: String, address: Ipv4Addr, dns_servers: Option<&[Ipv4Addr]>) {
+        let old = self.leases.get(&key);
+        let dns_servers = dns_servers.or(old.map(|old| &old.dns_servers[..])).unwrap_or_default().to_vec();
+        if old.is_some_and(|old| old.address == address && old.dns_servers == dns_servers) {
+            return;
+        }
+        let serial = self.leases.values().map(|entry| entry.serial.saturating_add(1)).max().unwrap_or(0);
+        self.leases.retain(|other, entry| entry.address != address || !other.starts_with(prefix));
+        self.leases.insert(key, Entry { address, dns_servers, serial });
+        if self.leases.len() > LEASES_MAX {
+            let oldest = self.leases.values().map(|entry| entry.serial).min();
+            self.leases.retain(|_, entry| Some(entry.serial) != oldest);
+        }
+        self.is_changed = true;
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    /// Every later version must read this file.
+    const GOLDEN: &str = r#"{"seed":7,"boot_id":"0a","leases":{"eth0/02:00:00:00:00:01":{"address":"10.8.0.100","dns_servers":["10.8.0.53"],"serial":3}}}"#;
+
+    #[test]
+    fn the_stored_format_is_read_and_written() {
+        let dir = tempfile::tempdir().unwrap();
+        let path = dir.path().join("dhcp-leases.json");
+        fs::write(&path, GOLDEN).unwrap();
+        let leases = DhcpLeases::load(dir.path());
+        assert!(leases.has_rebooted());
+        leases.record_boot();
+        leases.save().unwrap();
+        assert_eq!(fs::read_to_string(&path).unwrap(), GOLDEN.replace("\"0a\"", &format!("{:?}", boot_id())));
+
+        fs::write(&path, &GOLDEN[..40]).unwrap();
+        let damaged = DhcpLeases::load(dir.path());
+        assert!(!damaged.has_rebooted() && lock(&damaged.stored).leases.is_empty());
+    }
+
+    #[test]
+    fn an_address_has_one_owner_and_the_oldest_lease_is_forgotten() {
+        let mut stored = Stored::default();
+        let mut insert = |prefix: &str, name: u32, address: u32| {
+            stored.insert(prefix, format!("{prefix}{name}"), address.into(), None);
+            stored.leases.keys().take(3).cloned().collect::<Vec<_>>()
+        };
+        insert("a/", 1, 1);
+        insert("b/", 1, 1);
+        assert_eq!(insert("a/", 2, 1), ["a/2", "b/1"]);
+        (1..LEASES_MAX as u32).for_each(|n| drop(insert("c/", n, n)));
+        assert_eq!(insert("a/", 2, 1), ["a/2", "c/1", "c/10"]);
+        assert_eq!(stored.leases.len(), LEASES_MAX);
+    }
+}

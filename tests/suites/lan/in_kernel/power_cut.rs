@@ -1,0 +1,93 @@
+//! Docker containers through a power cut, after which the router starts more slowly than the host.
+
+use std::fs::File;
+use std::os::fd::AsRawFd;
+use std::thread::sleep;
+use std::time::{Duration, Instant};
+
+use vswitch_tests::dhcp::{self, Program, Server};
+use vswitch_tests::docker::Docker;
+use vswitch_tests::lan::{Lan, ROUTER, exchange, netns};
+use vswitch_tests::{Host, Lab};
+
+use super::engines::compose_file;
+use super::wait_for_doctor;
+use crate::docker::with_docker::options::{compose, composes};
+
+const ROUTER_BOOT_TIME: Duration = Duration::from_secs(60);
+
+/// Starts vswitchd and Docker on a machine with a new boot ID.
+fn boot(lan: &Lan, index: usize, host: Host, has_carrier: bool) -> Docker {
+    lan.cluster.connect(index, &host);
+    host.sh(&format!(
+        "ip route add default via {ROUTER}
+         cat /proc/sys/kernel/random/uuid >/run/boot_id; mount --bind /run/boot_id /proc/sys/kernel/random/boot_id"
+    ));
+    lan.cluster.set_cable(index, has_carrier);
+    Docker::beside(Lab::with(host, &["--docker-plugin", "--node-name=home"]))
+}
+
+fn addresses(docker: &Docker, containers: &[&str]) -> Vec<String> {
+    let address = |container: &&str| {
+        docker.wait_for_restart(container, "");
+        docker.says("{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}", container)
+    };
+    containers.iter().map(address).collect()
+}
+
+fn containers_return_before_the_router(new_host: fn() -> Option<Host>, has_carrier: bool) {
+    let Some(host) = new_host().filter(|_| dhcp::is_available()) else { return };
+    let mut lan = Lan::new();
+    lan.stop_server();
+    let _keeps_bridge_up = lan.plug(5);
+    let mut docker = boot(&lan, 0, host, true);
+    let server = Server::start(lan.router(), Program::Kea, 100);
+    composes(&docker, &compose_file());
+    compose(&docker, "down -t 0");
+    compose(&docker, "up -d");
+    let web = docker.does(&["ps", "-q"]);
+    let mac = docker.says("{{range .NetworkSettings.Networks}}{{.MacAddress}}{{end}}", &web);
+    assert_eq!(mac, "02:00:00:00:08:01");
+    docker.starts("dns", &["--restart=always", "--net=home", "--expose=53/udp"]);
+    docker.starts("plain", &["--restart=always", "--net=home"]);
+    docker.starts("fixed", &["--restart=always", "--net=name=home,driver-opt=vswitch.ip=10.8.0.53"]);
+    let containers = [&web, "dns", "plain", "fixed"];
+    let before = addresses(&docker, &containers);
+    assert_eq!(before, ["10.8.0.101", "10.8.0.102", "10.8.0.103", "10.8.0.53"]);
+    docker.does(&[&["restart", "-t", "0"], &containers[..]].concat());
+    assert_eq!(addresses(&docker, &containers), before, "after docker restart");
+
+    // The open directory keeps the machine's /tmp, which holds the data of both daemons.
+    let disk = File::open(docker.path("/tmp")).unwrap();
+    docker.cut_power();
+    let cut_at = Instant::now();
+    drop((docker, server));
+    let host = new_host().unwrap();
+    let files = format!("/proc/{}/fd/{}", std::process::id(), disk.as_raw_fd());
+    Host::real().sh(&format!("cp -a {files}/docker {files}/vswitch {}", host.path("/tmp").display()));
+    let docker = boot(&lan, 1, host, has_carrier);
+    assert_eq!(addresses(&docker, &containers), before, "before the router is back");
+    wait_for_doctor(&docker, &[if has_carrier { "no DHCP server answered" } else { "no carrier" }], true);
+
+    sleep(ROUTER_BOOT_TIME.saturating_sub(cut_at.elapsed()));
+    let server = Server::start(lan.router(), Program::Kea, 100);
+    lan.cluster.set_cable(1, true);
+    before[..3].iter().for_each(|address| drop(server.wait_for_lease(|| address.clone())));
+    wait_for_doctor(&docker, &["DHCP"], false);
+    let container = docker.path(format!("/proc/{}/ns/net", docker.pid(&web)));
+    exchange(&netns(lan.router()), &container, before[0].parse().unwrap());
+    assert_eq!(addresses(&docker, &containers), before);
+
+    docker.starts("twin", &["--net=home"]);
+    wait_for_doctor(&docker, &["plain and twin may swap their addresses", "mac_address"], true);
+}
+
+#[test]
+fn containers_return_to_their_addresses_before_the_router_with_docker() {
+    containers_return_before_the_router(|| Some(Host::new()), false);
+}
+
+#[test]
+fn containers_return_to_their_addresses_before_the_router_with_docker_26() {
+    containers_return_before_the_router(Host::with_debian13, true);
+}
