@@ -11,6 +11,7 @@ use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::Tables;
 use vswitch_dataplane::tap::TapConfig;
 use vswitch_dataplane::worker::Dataplane;
+use vswitch_fastpath::PortInterfaces;
 use vswitch_fastpath::lan::{LanLink, LanMode, LanPrograms, ParentLink, leave_parent};
 use vswitch_netlink::{self as netlink, Link, LinkConfig, NetlinkError};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
@@ -97,10 +98,10 @@ impl Fabric {
         !self.lans.try_lock().is_ok_and(|lans| lans.is_empty())
     }
 
-    /// Returns the namespace and index of an interface that sends frames to a network's LAN, and sees all frames that the switch
-    /// takes from it.
-    pub fn lan_interface(&self, network: Vni) -> Option<(&NetNs, u32)> {
-        Some((&self.namespace, self.host_end(PortId::of_lan(network))?))
+    /// Returns the namespace and the interfaces of a network's LAN port. Frames that are sent on its host end go to the LAN. Its TAP
+    /// sees the ARP and DHCP packets in both directions.
+    pub fn lan_interfaces(&self, network: Vni) -> Option<(&NetNs, PortInterfaces)> {
+        Some((&self.namespace, lock(&self.ports).get(&PortId::of_lan(network))?.interfaces))
     }
 
     fn keep_lan(

@@ -259,9 +259,7 @@ impl Lans {
     /// address. Returns `None` if no machine answers, or if the LAN port is on another node.
     pub async fn probe(&self, network: Vni, mac: MacAddr, address: Ipv4Addr) -> Option<MacAddr> {
         let probe = move |daemon: &Daemon| {
-            let (namespace, interface) = daemon.fabric.as_ref().ok()?.lan_interface(network)?;
-            let found =
-                LanSocket::open(namespace, interface).and_then(|socket| socket.find_owner(mac, address));
+            let found = LanSocket::at_port(daemon, network)?.find_owner(mac, address);
             found.inspect_err(|error| tracing::warn!(%error, %address, "cannot send an ARP probe")).ok()?
         };
         self.daemon.blocking(probe).await

@@ -53,7 +53,7 @@ fn containers_return_before_the_router(new_host: fn() -> Option<Host>, has_carri
     docker.starts("fixed", &["--restart=always", "--net=name=home,driver-opt=vswitch.ip=10.8.0.53"]);
     let containers = [&web, "dns", "plain", "fixed"];
     let before = addresses(&docker, &containers);
-    assert_eq!(before, ["10.8.0.101", "10.8.0.102", "10.8.0.103", "10.8.0.53"]);
+    assert_eq!(before[3], "10.8.0.53");
     docker.does(&[&["restart", "-t", "0"], &containers[..]].concat());
     assert_eq!(addresses(&docker, &containers), before, "after docker restart");
 

@@ -16,6 +16,7 @@ use vswitch_proto::id::{ContainerId, MacAddr, NetworkId, Vni};
 use vswitch_state::{Container, Network, View};
 use vswitch_sys::lock;
 
+use super::socket::LanSocket;
 use crate::shared::Daemon;
 use port::{Holder, Port};
 
@@ -306,7 +307,7 @@ impl Dhcp {
 fn release(daemon: &Daemon, vni: Vni, clients: impl IntoIterator<Item = Client>) {
     let frames: Vec<Vec<u8>> = clients.into_iter().filter_map(Client::release).collect();
     if !frames.is_empty()
-        && let Some(socket) = port::open(daemon, vni)
+        && let Some(socket) = LanSocket::at_port(daemon, vni)
     {
         port::send(daemon, vni, &socket, &frames);
     }

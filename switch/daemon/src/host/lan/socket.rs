@@ -9,10 +9,12 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use vswitch_datapath::dhcp_client::{self, Client, Lease, PROBE_TIMEOUT, PROBES, Received};
 use vswitch_datapath::frame::Frame;
 use vswitch_fastpath::lan::ParentLink;
-use vswitch_proto::id::MacAddr;
+use vswitch_proto::id::{MacAddr, Vni};
 use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::packet::{PacketSocket, VNET_BYTES};
+
+use crate::shared::Daemon;
 
 const DHCP_CLIENT_PORT: u16 = 68;
 const BUFFER_BYTES: usize = 1 << 20;
@@ -21,22 +23,30 @@ const FRAME_BYTES_MAX: usize = 2048;
 
 pub struct LanSocket {
     socket: PacketSocket,
+    /// A socket that only sends.
+    sender: PacketSocket,
     /// The VLAN whose tags the socket adds and expects.
     vlan: Option<u16>,
 }
 
 impl LanSocket {
-    /// Opens a socket on an interface. This blocks briefly, and so does closing it.
-    pub fn open(namespace: &NetNs, interface: u32) -> io::Result<LanSocket> {
-        let socket = PacketSocket::open(namespace, interface, BUFFER_BYTES)?;
+    /// Opens a socket at a network's LAN port, if this host has that port. This blocks briefly, and so does closing it.
+    pub fn at_port(daemon: &Daemon, network: Vni) -> Option<LanSocket> {
+        let (namespace, interfaces) = daemon.fabric.as_ref().ok()?.lan_interfaces(network)?;
+        let socket = LanSocket::open(namespace, interfaces.tap, interfaces.host_end);
+        socket.inspect_err(|error| tracing::warn!(%error, "cannot open a socket for ARP and DHCP")).ok()
+    }
+
+    fn open(namespace: &NetNs, receives_on: u32, sends_on: u32) -> io::Result<LanSocket> {
+        let socket = PacketSocket::open(namespace, receives_on, BUFFER_BYTES)?;
         socket.keep_arp_and_udp(DHCP_CLIENT_PORT)?;
-        Ok(LanSocket { socket, vlan: None })
+        Ok(LanSocket { socket, sender: PacketSocket::open_for(namespace, sends_on, 0, 0)?, vlan: None })
     }
 
     pub fn send(&self, frame: &[u8]) -> io::Result<()> {
         let tag = self.vlan.map(|vlan| [[0x81, 0], vlan.to_be_bytes()].concat()).unwrap_or_default();
         let (addresses, rest) = frame.split_at(12);
-        self.socket.send(&[&[0; VNET_BYTES], addresses, &tag, rest].concat())
+        self.sender.send(&[&[0; VNET_BYTES], addresses, &tag, rest].concat())
     }
 
     /// Reads one frame without blocking. Returns `None` if it means nothing to a DHCP client.
@@ -91,7 +101,7 @@ impl AsRawFd for LanSocket {
 pub fn ask_for_offer(parent: ParentLink, limit: Duration) -> io::Result<Option<Lease>> {
     let socket = LanSocket {
         vlan: parent.vlan,
-        ..LanSocket::open(&NetNs::current().map_err(io::Error::other)?, parent.index)?
+        ..LanSocket::open(&NetNs::current().map_err(io::Error::other)?, parent.index, parent.index)?
     };
     socket.socket.set_promiscuous(parent.index)?;
     // The host's own MAC address would disturb the host's lease. A fixed substitute makes the server reserve only one address.

@@ -73,7 +73,10 @@ impl Port {
             self.progress.send_replace(());
             if socket.is_none() && !frames.is_empty() {
                 let vni = self.vni;
-                socket = daemon.blocking(move |daemon| open(daemon, vni)).await.and_then(watch_socket);
+                socket = daemon
+                    .blocking(move |daemon| LanSocket::at_port(daemon, vni))
+                    .await
+                    .and_then(watch_socket);
             }
             // A frame that cannot be sent counts as lost. The port may have been recreated, so the socket is opened again.
             let is_working =
@@ -154,12 +157,6 @@ pub(super) fn is_taken(daemon: &Daemon, vni: Vni, mac: MacAddr, address: Ipv4Add
 #[expect(deprecated, reason = "the replacement is unsafe, and `LanSocket` owns its descriptor")]
 fn watch_socket(socket: LanSocket) -> Option<AsyncFd<LanSocket>> {
     AsyncFd::with_interest(socket, Interest::READABLE).ok()
-}
-
-pub(super) fn open(daemon: &Daemon, vni: Vni) -> Option<LanSocket> {
-    let (namespace, interface) = daemon.fabric.as_ref().ok()?.lan_interface(vni)?;
-    let socket = LanSocket::open(namespace, interface);
-    socket.inspect_err(|error| tracing::warn!(%error, "cannot open a socket for DHCP")).ok()
 }
 
 /// Sends frames to the LAN, and to the containers on this host that may be DHCP servers. Returns `false` if the socket fails.
