@@ -158,7 +158,8 @@ async fn complete_pools(
     let is_requested =
         |offer: &Lease| request.pools.iter().any(|pool| pool.subnet.contains(&IpAddr::V4(offer.address)));
     let offer = offer.filter(|offer| !has_subnet || is_requested(offer));
-    let routers = [offer.as_ref().and_then(|offer| offer.router).map(IpAddr::V4), host_router];
+    // The host's router comes first, because port security protects only the network's gateway from being impersonated.
+    let routers = [host_router, offer.as_ref().and_then(|offer| offer.router).map(IpAddr::V4)];
     if !has_subnet {
         let leads_there =
             |router: IpAddr| parent.interface.addresses.iter().find(|own| own.contains(&router)).copied();
@@ -166,7 +167,7 @@ async fn complete_pools(
         let subnet = offered.or(host_router.and_then(leads_there)).ok_or_else(|| {
             invalid(
                 "the LAN's subnet is unknown, because no DHCP server answered and the host has no IPv4 default route through the \
-                 parent interface: check the server, or give --subnet, --gateway and --ip-range",
+                 parent interface: check the server, or give --subnet and --gateway with --ipam-driver dhcp or --ip-range",
             )
         })?;
         request.pools.push(Pool {

@@ -54,6 +54,14 @@ fn containers_return_before_the_router(new_host: fn() -> Option<Host>, has_carri
     let containers = [&web, "dns", "plain", "fixed"];
     let before = addresses(&docker, &containers);
     assert_eq!(before[3], "10.8.0.53");
+    let taken = docker.refuses(&[
+        "run",
+        "--rm",
+        "--net=name=home,driver-opt=vswitch.ip=10.8.0.53",
+        "busybox",
+        "true",
+    ]);
+    assert!(taken.contains("already has the address 10.8.0.53"), "{taken}");
     docker.does(&[&["restart", "-t", "0"], &containers[..]].concat());
     assert_eq!(addresses(&docker, &containers), before, "after docker restart");
 

@@ -30,8 +30,8 @@ const PREVIOUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which a new lease is kept although no attachment has its address yet. It is also the pause between two attempts to
 /// change a container's address.
 const GRACE: Duration = Duration::from_secs(60);
-/// Maximum number of leases in a network that are left to containers that an engine has stopped, or perhaps removed. Older ones are
-/// released, so that short-lived containers do not exhaust the server's range.
+/// Maximum number of unreleased leases of an engine's stopped or removed containers, per network. Older leases are released, so
+/// that short-lived containers do not exhaust the server's range.
 const STOPPED_MAX: usize = 16;
 
 #[derive(Debug, thiserror::Error)]
@@ -80,7 +80,7 @@ fn users<'a>(view: View<'a>, network: &Network) -> BTreeMap<MacAddr, User<'a>> {
     view.local.containers().filter_map(user).collect()
 }
 
-fn is_of_engine(container: &Container) -> bool {
+fn belongs_to_engine(container: &Container) -> bool {
     container.owner().is_some() || container.kind.runtime().is_some()
 }
 
@@ -119,21 +119,20 @@ impl Dhcp {
             .is_some_and(|network| port::may_have_local_server(network))
     }
 
-    /// Obtains a lease for a new attachment. It is released again if no attachment takes it. If `is_impatient` is set, this fails
+    /// Obtains a lease for a new attachment. It is released again if no attachment takes it. If `has_fallback` is set, this fails
     /// early unless a server responds, and the client keeps trying.
     pub async fn acquire(
         &self,
         network: &Network,
         mac: MacAddr,
         host_name: &str,
-        is_impatient: bool,
+        has_fallback: bool,
     ) -> Result<Ipv4Addr, DhcpError> {
         let port = self.port(network.vni);
         let mut progress = port.progress.subscribe();
         self.keep(network, mac, host_name);
-        let look = |test: fn(&Client) -> bool| {
-            lock(&port.clients).active.get(&mac).is_some_and(|held| test(&held.client))
-        };
+        let is_unanswered =
+            || lock(&port.clients).active.get(&mac).is_some_and(|held| held.client.is_unanswered());
         let leased = async {
             loop {
                 if let Some(lease) = lock(&port.clients).active.get(&mac).and_then(|held| held.client.lease())
@@ -145,25 +144,27 @@ impl Dhcp {
         };
         let unanswered = async {
             sleep(PREVIOUS_TIMEOUT).await;
-            is_impatient && look(Client::is_unanswered)
+            has_fallback && is_unanswered()
         };
         let lease = tokio::select! {
             lease = timeout(TIMEOUT, leased) => lease,
             true = unanswered => return Err(DhcpError::Silent),
         };
         let Ok(lease) = lease else {
-            let is_silent = look(|client| client.is_unanswered() || client.is_server_silent(Instant::now()));
+            let is_silent = is_unanswered();
             self.give_up(&port, mac, is_silent).await;
             return Err(if is_silent { DhcpError::Silent } else { DhcpError::Refused });
         };
         if !is_in_subnet(network, &lease) {
+            // The next attempt must ask again, because the reply may have come from a second server.
+            lock(&port.clients).active.remove(&mac);
             return Err(DhcpError::OtherSubnet(faults::other_subnet(network, &lease)));
         }
         self.daemon.dhcp_leases.remember(network, mac, lease.address, Some(&lease.dns_servers));
         Ok(lease.address)
     }
 
-    /// Runs a client for a short time, or until an attachment has its address.
+    /// Starts a client, and keeps it for `GRACE` even without an attachment.
     pub fn keep(&self, network: &Network, mac: MacAddr, host_name: &str) {
         let (port, now) = (self.port(network.vni), Instant::now());
         let new = || {
@@ -174,7 +175,7 @@ impl Dhcp {
                 Interface { host_name: host_name.into(), address: None, needs_broadcast },
                 now,
             );
-            Holder { client, kept_until: None, is_of_engine: false }
+            Holder { client, kept_until: None, belongs_to_engine: false }
         };
         let mut clients = lock(&port.clients);
         clients.stopped.retain(|(stopped, _)| *stopped != mac);
@@ -227,7 +228,8 @@ impl Dhcp {
             let mut clients = lock(&port.clients);
             clients.is_removed = true;
             // Compose removes the network of a project that it stops, so the leases of an engine's containers are left alone.
-            let own = std::mem::take(&mut clients.active).into_values().filter(|held| !held.is_of_engine);
+            let own =
+                std::mem::take(&mut clients.active).into_values().filter(|held| !held.belongs_to_engine);
             drop(clients);
             port.wake.notify_one();
             release(&self.daemon, vni, own.map(|held| held.client));
@@ -243,25 +245,31 @@ impl Dhcp {
             clients.stopped.retain(|(stopped, _)| stopped != mac);
             let held = clients.active.entry(*mac).or_insert_with(|| {
                 let client = Client::new(*mac, Some(user.address), rand::random(), now);
-                Holder { client, kept_until: None, is_of_engine: false }
+                Holder { client, kept_until: None, belongs_to_engine: false }
             });
-            held.is_of_engine = is_of_engine(user.container);
+            held.belongs_to_engine = belongs_to_engine(user.container);
             held.kept_until.take_if(|_| held.client.address() == Some(user.address));
             held.client.set_interface(user.interface(needs_broadcast), now);
-            let lease = held.client.lease().filter(|lease| lease.address == user.address);
-            self.daemon.dhcp_leases.remember(
-                network,
-                *mac,
-                user.address,
-                lease.map(|lease| &lease.dns_servers[..]),
-            );
+            // An engine's container takes a changed address at its next start.
+            let is_next = |lease: &&Lease| {
+                lease.address == user.address || held.belongs_to_engine && is_in_subnet(network, lease)
+            };
+            match held.client.lease().filter(is_next) {
+                Some(lease) => {
+                    self.daemon.dhcp_leases.remember(network, *mac, lease.address, Some(&lease.dns_servers))
+                }
+                None if self.daemon.dhcp_leases.address(network, *mac).is_none() => {
+                    self.daemon.dhcp_leases.remember(network, *mac, user.address, None);
+                }
+                None => {}
+            }
         }
         let is_unused = |mac: &MacAddr, held: &mut Holder| {
             !users.contains_key(mac) && held.kept_until.is_none_or(|until| until <= now)
         };
         let mut released = Vec::new();
         for (mac, held) in clients.active.extract_if(is_unused).collect::<Vec<_>>() {
-            if held.is_of_engine {
+            if held.belongs_to_engine {
                 clients.stopped.push_back((mac, held.client))
             } else {
                 released.push(held.client)
@@ -283,7 +291,8 @@ impl Dhcp {
             let Some(port) = lock(&self.ports).get(&network.vni).cloned() else { continue };
             let mut clients = lock(&port.clients);
             for (mac, User { container, address: from, .. }) in users(view, network) {
-                let Some(held) = clients.active.get_mut(&mac).filter(|_| !is_of_engine(container)) else {
+                let Some(held) = clients.active.get_mut(&mac).filter(|_| !belongs_to_engine(container))
+                else {
                     continue;
                 };
                 let lease =

@@ -49,7 +49,7 @@ pub fn from_ports(
     first_unused(daemon, network, (0..).map(derive).filter(|mac| !is_starting(*mac)))
 }
 
-/// Returns whether [`from_ports`] may assign each of these addresses to the other one's container.
+/// Returns whether two containers may swap these addresses, because [`from_ports`] derived both from the same ports.
 pub fn is_interchangeable(one: MacAddr, other: MacAddr) -> bool {
     one.0[0] == UNNAMED && one.0[..5] == other.0[..5]
 }

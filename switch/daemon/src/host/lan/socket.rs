@@ -1,4 +1,4 @@
-//! A packet socket for ARP and DHCP on a LAN, and the two questions that are asked through it without a lease.
+//! A packet socket for ARP and DHCP on a LAN, with ARP probes and a query for the LAN's settings.
 
 use std::io;
 use std::net::Ipv4Addr;

@@ -10,8 +10,9 @@ use vswitch_proto::api::{Error, NetworkCreate, Pool};
 use vswitch_proto::command::options::{DHCP_OPTION, PARENT_OPTION};
 use vswitch_proto::command::{Attachment, NetworkKind};
 use vswitch_proto::docker::{self, Call, EXPOSED_PORTS_OPTION, IpamData};
+use vswitch_state::Container;
 
-use super::invalid;
+use super::{conflict, invalid};
 use crate::control::Control;
 use crate::host::lan::{ChosenMac, dhcp};
 use crate::networks::lan::complete;
@@ -50,6 +51,16 @@ pub(super) fn prepare_attachment(
         let address = text
             .parse()
             .map_err(|_| invalid(format!("invalid {IP_OPTION} {text:?}: give an IPv4 address")))?;
+        // Docker's IPAM driver does not know this address, so an endpoint that has it is not an orphan.
+        let has_address = |other: &&Container| {
+            other.attachment(&attachment.network).is_some_and(|other| other.ipv4 == Some(address))
+        };
+        if let Some(other) = state.containers().find(has_address) {
+            return Err(conflict(format!(
+                "{} already has the address {address}: choose another {IP_OPTION}",
+                other.name
+            )));
+        }
         attachment.ipv4 = Some(address);
     }
     let identity = fixed.or(request.options.get(EXPOSED_PORTS_OPTION)).map_or("", String::as_str);

@@ -8,7 +8,7 @@ use vswitch_proto::id::MacAddr;
 use vswitch_state::{Network, View};
 use vswitch_sys::lock;
 
-use super::{Dhcp, DhcpError, User, is_in_subnet, is_of_engine, users};
+use super::{Dhcp, DhcpError, User, belongs_to_engine, is_in_subnet, users};
 use crate::host::lan::mac::is_interchangeable;
 
 /// Time for which a failed request or a declined address is reported.
@@ -42,8 +42,11 @@ impl Dhcp {
         for (User { container, address, .. }, lease) in
             inside.iter().filter(|(user, lease)| user.address != lease.address)
         {
-            let remedy =
-                if is_of_engine(container) { "restart it" } else { "disconnect it and connect it again" };
+            let remedy = if belongs_to_engine(container) {
+                "restart it"
+            } else {
+                "disconnect it and connect it again"
+            };
             errors.push(format!(
                 "the DHCP server now assigns {} to {} instead of {address}: {remedy}",
                 lease.address, container.name

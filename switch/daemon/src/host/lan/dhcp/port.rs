@@ -20,7 +20,7 @@ use vswitch_sys::lock;
 use crate::host::lan::socket::LanSocket;
 use crate::shared::{Daemon, blocking};
 
-/// Maximum time between two looks at the clients.
+/// Maximum interval between polls of the clients.
 const IDLE: Duration = Duration::from_secs(3600);
 
 pub(super) struct Port {
@@ -49,7 +49,7 @@ pub(super) struct Holder {
     /// Time until which the client is kept without an attachment that has its address.
     pub kept_until: Option<Instant>,
     /// Whether the attachment belongs to a container engine, which removes it whenever the container stops.
-    pub is_of_engine: bool,
+    pub belongs_to_engine: bool,
 }
 
 /// Returns whether a container in the network may be the DHCP server of its neighbors.
