@@ -193,7 +193,7 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
-bench-full: ## run every benchmark in docs/performance.md (about 30 minutes; some need root)
+bench-full: ## run all benchmarks except vhost, encryption, lan and fairness (about 30 minutes; some need root)
 	@packaging/setup test bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(LAB) $(RELEASE)/vswitch-perf run --suite full --out bench-out $(BENCH_ARGS)
