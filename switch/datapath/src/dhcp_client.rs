@@ -154,7 +154,7 @@ impl Client {
         match &self.state {
             State::Bound(lease) if is_renamed => self.begin(State::Renewing(lease.clone()), now),
             State::Requesting { .. } | State::Rebooting(_) | State::Probing(_) if is_renamed => {
-                self.confirm(now)
+                self.confirm(now);
             }
             _ => {}
         }
@@ -217,7 +217,7 @@ impl Client {
                 );
             }
             (State::Requesting { server, .. }, Reply::Ack(lease)) if *server == lease.server => {
-                self.accept(lease, now)
+                self.accept(lease, now);
             }
             (State::Requesting { server, .. }, Reply::Nak { server: from })
                 if from.is_none_or(|from| from == *server) =>
@@ -225,14 +225,14 @@ impl Client {
                 self.fail(now);
             }
             (State::Rebooting(address), Reply::Ack(lease)) if *address == lease.address => {
-                self.accept(lease, now)
+                self.accept(lease, now);
             }
             // A busy server may confirm the address after the client has begun to look for offers.
             (State::Selecting, Reply::Ack(lease)) if self.wanted() == Some(lease.address) => {
                 self.accept(lease, now);
             }
             (State::Renewing(old), Reply::Ack(lease)) if old.address == lease.address => {
-                self.bind(lease.clone(), now)
+                self.bind(lease.clone(), now);
             }
             (State::Rebooting(_) | State::Renewing(_), Reply::Nak { .. }) => self.fail(now),
             _ => {}
@@ -256,7 +256,7 @@ impl Client {
             }
             State::Rebooting(_) => self.enter(State::Selecting, now),
             State::Selecting => {
-                self.send(Request { kind: DISCOVER, requested: self.wanted(), ..request }, pause, now)
+                self.send(Request { kind: DISCOVER, requested: self.wanted(), ..request }, pause, now);
             }
             State::Requesting { server, address } if self.sent < REQUESTS => {
                 self.send(Request { requested: Some(address), server: Some(server), ..request }, pause, now);

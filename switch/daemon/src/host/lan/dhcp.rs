@@ -256,7 +256,7 @@ impl Dhcp {
             };
             match held.client.lease().filter(is_next) {
                 Some(lease) => {
-                    self.daemon.dhcp_leases.remember(network, *mac, lease.address, Some(&lease.dns_servers))
+                    self.daemon.dhcp_leases.remember(network, *mac, lease.address, Some(&lease.dns_servers));
                 }
                 None if self.daemon.dhcp_leases.address(network, *mac).is_none() => {
                     self.daemon.dhcp_leases.remember(network, *mac, user.address, None);
@@ -270,9 +270,9 @@ impl Dhcp {
         let mut released = Vec::new();
         for (mac, held) in clients.active.extract_if(is_unused).collect::<Vec<_>>() {
             if held.belongs_to_engine {
-                clients.stopped.push_back((mac, held.client))
+                clients.stopped.push_back((mac, held.client));
             } else {
-                released.push(held.client)
+                released.push(held.client);
             }
         }
         let surplus = clients.stopped.len().saturating_sub(STOPPED_MAX);
