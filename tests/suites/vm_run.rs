@@ -196,7 +196,7 @@ fn virtual_machines_are_listed_and_removed() {
 fn commands_for_another_host_delete_no_disks() {
     let Some(lab) = lab_with_image() else { return };
     lab.ok(&["vm", "run", "--no-kvm", "-m16m", IMAGE, "--", "-S"]);
-    let (before, other) = (files(&lab), Lab::with_idle(&["far"]));
+    let (before, other) = (files(&lab), Lab::with_idle(&["far", "farther"]));
     // The other host has the same data directory. Its socket is forwarded, as with `ssh -L`.
     let (listener, socket) = (UnixListener::bind(lab.path("/tmp/forwarded")).unwrap(), other.socket());
     thread::spawn(move || {
@@ -209,6 +209,12 @@ fn commands_for_another_host_delete_no_disks() {
     });
     assert_eq!(lab.ok(&["-H", "/tmp/forwarded", "rm", "-f", "far"]), "far\n");
     assert_eq!(files(&lab), before);
+    // The forwarded socket takes the place of the local one. Unlike the hosts of a test, real hosts have different boot IDs.
+    lab.sh(r#"cat /proc/sys/kernel/random/uuid >/tmp/boot_id && unshare -m sh -ec '
+        mount --bind /tmp/boot_id /proc/sys/kernel/random/boot_id
+        mount --bind /tmp/forwarded "$(vswitchctl info -f {{.Socket}})"
+        vswitchctl rm -f farther'"#);
+    assert_eq!((files(&lab), other.names().len()), (before, 0));
 }
 
 #[test]

@@ -103,15 +103,21 @@ pub fn set_hosts(labs: &Path, lab: &Name, hosts: &BTreeSet<HostName>) -> Result<
 
 /// Returns the name of a directory for the virtual machines of one vswitchd. A home directory may serve several daemons and hosts.
 pub fn vms_name(client: &Client, info: &Info) -> String {
-    let file_id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     // A forwarded socket may lead to another host with the same data directory. Its containers say nothing about this host's disks.
-    let is_forwarded = file_id(client.socket()) != file_id(info.socket.as_ref());
-    let machine = if is_forwarded {
+    let machine = if is_forwarded(client, info) {
         info.name.clone()
     } else {
         fs::read_to_string("/etc/machine-id").unwrap_or_default()
     };
     format!("vms-{}", digest(format!("{} {}", machine.trim(), info.data_dir).as_bytes()))
+}
+
+/// Returns whether the client's socket only forwards to the daemon's socket. On two hosts, both sockets can have the same path.
+fn is_forwarded(client: &Client, info: &Info) -> bool {
+    let file_id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
+    let is_remote = fs::read_to_string("/proc/sys/kernel/random/boot_id")
+        .is_ok_and(|own| !info.boot_id.is_empty() && own.trim().replace('-', "") != info.boot_id);
+    is_remote || file_id(client.socket()) != file_id(info.socket.as_ref())
 }
 
 /// The locked state directory of a lab. Other commands wait until this value is dropped and any child processes that inherited

@@ -17,6 +17,9 @@ pub struct Info {
     #[serde(rename = "APIVersion")]
     pub api_version: String,
     pub kernel_version: String,
+    /// Boot ID of the daemon's host as 32 hexadecimal digits, or empty if it is unknown.
+    #[serde(default, rename = "BootID")]
+    pub boot_id: String,
     /// Number of CPUs that the daemon may use.
     #[serde(rename = "NCPU")]
     pub ncpu: u32,

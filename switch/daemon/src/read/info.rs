@@ -18,7 +18,7 @@ use crate::shared::{Daemon, blocking};
 use vswitch_dataplane::worker::EngineKind;
 use vswitch_gateway::host_policy::describe_routes;
 use vswitch_state::{ENDPOINTS_MAX, NETWORKS_MAX, Phase, Snapshot, View};
-use vswitch_sys::{features, process};
+use vswitch_sys::{features, netns, process};
 
 /// Returns a summary of the daemon and its host. The caller fills in the number of API connections.
 pub async fn info(control: &Control) -> Info {
@@ -34,6 +34,7 @@ pub async fn info(control: &Control) -> Info {
         server_version: version.version,
         api_version: version.api,
         kernel_version: version.kernel,
+        boot_id: netns::boot_id().map(|id| format!("{id:032x}")).unwrap_or_default(),
         ncpu: std::thread::available_parallelism().map_or(1, |n| n.get() as u32),
         uptime_s: daemon.started_at.elapsed().as_secs(),
         containers: count(|_| true),
