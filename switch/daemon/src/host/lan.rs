@@ -124,7 +124,7 @@ impl Lans {
                 is_promiscuous: parent.as_ref().is_ok_and(|parent| parent.interface.is_promiscuous),
                 parent: parent.as_ref().ok().map(|parent| parent.link),
                 uses_xdp: network.options.af_xdp,
-                xdp: parent.ok().and_then(|parent| parent.xdp),
+                xdp: parent.ok().and_then(|parent| parent.xdp.ok()?),
             });
         }
         for (network, error) in

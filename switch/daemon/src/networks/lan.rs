@@ -91,7 +91,7 @@ pub async fn complete(control: &Control, request: &mut NetworkCreate) -> Result<
         }
         _ => {}
     }
-    if let Some(link) = parent.xdp {
+    if let Some(link) = parent.xdp.map_err(|reason| error(ErrorKind::Conflict, reason.to_string()))? {
         blocking(move || link.probe())
             .await
             .map_err(|reason| error(ErrorKind::Conflict, reason.to_string()))?;

@@ -84,6 +84,10 @@ fn the_wire_survives_restarts_and_changes_of_its_parent() {
         || lab.ctl(&["doctor"]).stdout,
         |found| found.contains("at most 3818"),
     );
+    // The wire is out of order, but the device still cannot reach the host, and no other network can take the interface.
+    lab.sh("ip address add 10.1.0.9/32 dev lo; ip route add 10.1.0.1 dev eth1");
+    assert_says(&lab.sh("ip netns exec far busybox ping -c 1 -W 1 10.1.0.9 || true"), &["100% packet loss"]);
+    refuses(&lab, "network create --wire -o parent=eth1 other", "network dut already uses eth1");
     lab.sh("ip link delete eth1; ip netns delete far");
     plug_device(&lab, "eth1", DEVICE);
     lab.exec_ok("a", &["ip", "neighbor", "flush", "all"]);

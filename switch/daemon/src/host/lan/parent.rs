@@ -22,8 +22,9 @@ pub struct Parent {
     pub link: ParentLink,
     /// Whether the network takes all frames of the interface, in every VLAN.
     is_exclusive: bool,
-    /// The interface's properties for AF_XDP, if the network uses it.
-    pub xdp: Option<XdpLink>,
+    /// The interface's properties for AF_XDP, if the network uses it. An interface that has become unsuitable for AF_XDP remains
+    /// the parent, so that its programs still keep the host off the wire.
+    pub xdp: Result<Option<XdpLink>, XdpError>,
 }
 
 /// The reason why an interface does not connect a network to a LAN.
@@ -131,7 +132,7 @@ impl Parent {
         if let Some(vlan) = vlan.filter(|_| uses_xdp) {
             return Err(ParentError::XdpOnVlan(format!("{name}.{vlan}")));
         }
-        let xdp = uses_xdp.then(|| XdpLink::new(&name, index, interface.link.mtu)).transpose()?;
+        let xdp = uses_xdp.then(|| XdpLink::new(&name, index, interface.link.mtu)).transpose();
         Ok(Parent { interface, link: ParentLink { index, mac, vlan }, is_exclusive, xdp })
     }
 
@@ -156,7 +157,7 @@ impl Parent {
         match (self.interface.link.up, self.interface.has_carrier) {
             (false, _) => Some(ParentError::Down(name)),
             (true, false) => Some(ParentError::NoCarrier(name)),
-            (true, true) => None,
+            (true, true) => self.xdp.clone().err().map(ParentError::Xdp),
         }
     }
 }
