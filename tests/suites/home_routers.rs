@@ -249,6 +249,21 @@ fn a_node_follows_its_address_unless_the_user_chose_it() {
 }
 
 #[test]
+fn a_node_that_restored_a_snapshot_follows_its_address() {
+    let cluster = hosts(3);
+    let (one, two) = (&cluster.labs[0], &cluster.labs[1]);
+    one.ok(&["cluster", "init", "--advertise-addr=10.8.0.1"]);
+    one.ok(&["cluster", "snapshot", "save", "/tmp/snapshot"]);
+    one.ok(&["cluster", "leave"]);
+    one.ok(&["cluster", "snapshot", "restore", "/tmp/snapshot"]);
+    (1..3).for_each(|index| join(&cluster, index, &["10.8.0.1"]));
+    cluster.wait_until_settled();
+    one.sh("ip -4 address flush dev u0; ip address add 10.8.0.50/24 dev u0");
+    let addresses = || two.ctl(&["node", "ls", "--format={{.Address}}"]).stdout;
+    wait_until("the node moves", addresses, |shown| shown.contains("10.8.0.50:7946"));
+}
+
+#[test]
 fn a_node_keeps_its_address_while_its_vpn_is_down() {
     let cluster = servers(2);
     cluster.wait_until_settled();

@@ -70,6 +70,9 @@ pub(crate) async fn restore(
         chosen => (chosen?, None),
     };
     let founded = daemon.cluster.restore(snapshot, chosen).await.map_err(cluster_failed)?;
+    if chosen.is_some() {
+        address::record_choice(daemon, advertise_addr.is_none());
+    }
     Ok(ClusterFounded {
         warnings: unreachable.or(address::nat_warning(daemon)).into_iter().collect(),
         ..founded
