@@ -140,6 +140,7 @@ test-nextest:
 	@cat $(PASSES)/others.log
 	@$(PASS)
 
+test-cargo: export RUST_TEST_THREADS = $(JOBS)
 test-cargo:
 	@rm -rf $(PASSES)
 	@$(OWN_DAEMONS)
@@ -149,7 +150,7 @@ test-cargo:
 	done
 	@[ -n "$(LAB)" ] || VSWITCH_GATEWAY=sockets $(PASS) "the gateway with sockets" \
 	  $(CARGO_TEST) --test suites gateway:: -- $(addprefix --skip gateway::,$(EITHER_WAY))
-	@$(PASS) fairness $(LAB) $(CARGO_TEST) --test suites fairness::
+	@$(PASS) fairness $(LAB) $(CARGO_TEST) --test suites fairness:: -- --test-threads 1
 	@$(PASS) "all tests" $(LAB) $(CARGO_TEST) -- --skip fairness:: $(SKIP)
 	@$(PASS)
 
