@@ -225,7 +225,7 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
-bench-full: ## run all benchmarks of docs/performance.md (about 50 minutes; most need root)
+bench-full: ## run all benchmarks of docs/performance.md (35 minutes plus the build; most need root)
 	@packaging/setup test bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(LAB) $(RELEASE)/vswitch-perf run --suite full --out bench-out $(BENCH_ARGS)
