@@ -117,7 +117,7 @@ NEXTEST = $(CARGO) nextest run --locked --offline --workspace $(if $(CI),--profi
 CARGO_TEST = $(CARGO) test --locked --offline --workspace --no-fail-fast
 # The non-default I/O engines that this machine supports. If detection fails, the engine `unknown` makes its pass fail.
 ENGINES = $$($(DEBUG)/engines || echo unknown)
-OWN_DAEMONS = $(if $(LAB),$(PASS) "this user's own daemons" $(CARGO_TEST) --test suites rootless:: -- --ignored)
+OWN_DAEMONS = $(if $(LAB),$(PASS) "this user's own daemons" $(CARGO_TEST) --tests rootless:: -- --ignored)
 
 # The passes that run alongside the main pass, a few tests at a time, on the CPU time that it leaves while its tests wait.
 NEXTEST_ALONGSIDE = $(NEXTEST) -j $$((($(JOBS) + 3) / 4))
@@ -140,17 +140,18 @@ test-nextest:
 	@cat $(PASSES)/others.log
 	@$(PASS)
 
+# The passes select all test programs. With only `--test suites`, Cargo would compile Raft and the daemon a second time.
 test-cargo: export RUST_TEST_THREADS = $(JOBS)
 test-cargo:
 	@rm -rf $(PASSES)
 	@$(OWN_DAEMONS)
 	@for engine in $(ENGINES); do \
 	  VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(PASS) "traffic with $$engine" \
-	    $(LAB) $(CARGO_TEST) --test suites -- $(addsuffix ::,$(TRAFFIC)); \
+	    $(LAB) $(CARGO_TEST) --tests -- $(addsuffix ::,$(TRAFFIC)); \
 	done
 	@[ -n "$(LAB)" ] || VSWITCH_GATEWAY=sockets $(PASS) "the gateway with sockets" \
-	  $(CARGO_TEST) --test suites gateway:: -- $(addprefix --skip gateway::,$(EITHER_WAY))
-	@$(PASS) fairness $(LAB) $(CARGO_TEST) --test suites fairness:: -- --test-threads 1
+	  $(CARGO_TEST) --tests gateway:: -- $(addprefix --skip gateway::,$(EITHER_WAY))
+	@$(PASS) fairness $(LAB) $(CARGO_TEST) --tests fairness:: -- --test-threads 1
 	@$(PASS) "all tests" $(LAB) $(CARGO_TEST) -- --skip fairness:: $(SKIP)
 	@$(PASS)
 
