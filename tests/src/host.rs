@@ -244,13 +244,13 @@ pub(crate) fn resolve(program: &str) -> String {
     }
 }
 
-/// Path of a binary from the same build as the test executable: `target/debug/NAME` for
-/// `target/debug/deps/guide-0123`.
+/// Path of a binary from the same build as the test executable, such as `target/debug/NAME`. The test executable is below
+/// that directory, at a depth that depends on Cargo's version.
 pub fn binary(name: &str) -> PathBuf {
     let test = std::env::current_exe().expect("the test executable has a path");
     // Benchmarks are in the same directory as the binaries.
-    let mut directories = test.ancestors().skip(1).take(2).map(|directory| directory.join(name));
-    let path = directories.find(|path| path.exists()).unwrap_or_else(|| name.into());
+    let mut directories = test.ancestors().skip(1).map(|directory| directory.join(name));
+    let path = directories.find(|path| path.is_file()).unwrap_or_else(|| name.into());
     assert!(
         path.exists(),
         "{} is missing: run `cargo build --workspace --all-targets` first",

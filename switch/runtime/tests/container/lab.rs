@@ -27,12 +27,11 @@ pub(crate) struct Lab {
     pub(crate) temp: tempfile::TempDir,
 }
 
-/// Returns the path of this build's shim, which is in the parent directory of the test executable.
+/// Returns the path of this build's shim, which is above the test executable. How far above depends on Cargo's version.
 pub(crate) fn shim_path() -> String {
     let test = std::env::current_exe().unwrap();
-    let path = test.ancestors().nth(2).unwrap().join("vswitch-shim");
-    assert!(path.exists(), "{} is missing: run `cargo build --workspace --bins` first", path.display());
-    path.display().to_string()
+    let path = test.ancestors().map(|directory| directory.join("vswitch-shim")).find(|path| path.is_file());
+    path.expect("vswitch-shim is missing: run `cargo build --workspace --bins` first").display().to_string()
 }
 
 pub(crate) fn executable() -> ShimExecutable {
