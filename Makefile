@@ -89,23 +89,22 @@ demo: ## run a demo with containers, networks and pings (1 minute, plus 3 for th
 
 # The tests of the consensus service mostly wait for elections, so they are left to `make test`.
 check: ## run the unit tests and the source checks, without root or container engines
-	@packaging/setup lint demo
+	@packaging/setup lint demo nextest
 	$(CARGO) fmt --all --check
 	$(CARGO) test --locked --workspace --lib --test source_checks --no-run
-	$(LAB) $(CARGO_TEST) --lib --test source_checks --quiet -- $(SKIP_ROOT_ONLY) --skip service::tests
+	$(LAB) $(NEXTEST) -j $(JOBS) --lib --test source_checks -- $(SKIP_ROOT_ONLY) --skip service::tests
 
 # The tests are built outside packaging/lab, which has no network access, and run inside it. Binaries and tests are built in one
 # command, because separate builds would enable different dependency features and compile those dependencies twice. Container
 # engines need root. The tests of the current user's rootless daemons run outside packaging/lab, with three daemons acting as
 # three hosts.
 test: ## run all tests
-	@packaging/setup test $(if $(LAB),,docker newer)
+	@packaging/setup test nextest $(if $(LAB),,docker newer)
 	@$(if $(LAB),$(LAB) true)
 	@$(MAKE) --no-print-directory test-programs
-	@if $(CARGO) nextest --version >/dev/null 2>&1; then $(MAKE) --no-print-directory test-nextest; \
-	else $(MAKE) --no-print-directory test-cargo; fi
+	@$(MAKE) --no-print-directory test-nextest
 
-.PHONY: test-programs test-nextest test-cargo
+.PHONY: test-programs test-nextest
 test-programs:
 	$(CARGO) build --locked --workspace --bins --tests
 
@@ -138,21 +137,6 @@ test-nextest:
 	@{ $(OTHER_PASSES); } >$(PASSES)/others.log 2>&1 </dev/null | \
 	  $(PASS) "all tests" $(LAB) $(NEXTEST) -j $(JOBS) -E '!test(/^fairness::/)' -- $(SKIP)
 	@cat $(PASSES)/others.log
-	@$(PASS)
-
-# The passes select all test programs. With only `--test suites`, Cargo would compile Raft and the daemon a second time.
-test-cargo: export RUST_TEST_THREADS = $(JOBS)
-test-cargo:
-	@rm -rf $(PASSES)
-	@$(OWN_DAEMONS)
-	@for engine in $(ENGINES); do \
-	  VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(PASS) "traffic with $$engine" \
-	    $(LAB) $(CARGO_TEST) --tests -- $(addsuffix ::,$(TRAFFIC)); \
-	done
-	@[ -n "$(LAB)" ] || VSWITCH_GATEWAY=sockets $(PASS) "the gateway with sockets" \
-	  $(CARGO_TEST) --tests gateway:: -- $(addprefix --skip gateway::,$(EITHER_WAY))
-	@$(PASS) fairness $(LAB) $(CARGO_TEST) --tests fairness:: -- --test-threads 1
-	@$(PASS) "all tests" $(LAB) $(CARGO_TEST) -- --skip fairness:: $(SKIP)
 	@$(PASS)
 
 test-rootless: ## run the network tests with rootless daemons, as a user that the tests create (needs root)

@@ -31,11 +31,6 @@ jobs:
       - name: Install Rust
         run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal --component clippy --component rustfmt
 
-      # Without nextest, `make test` skips the pass with rootless daemons and has no timeout for each test. The runner's stable
-      # toolchain builds it, because nextest may need a newer Rust than the pinned one.
-      - name: Install cargo-nextest
-        run: cargo +stable install --locked cargo-nextest
-
       # Ubuntu's AppArmor policy restricts unprivileged user namespaces, which the rootless tests need.
       - name: Allow unprivileged user namespaces
         run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
