@@ -7,10 +7,19 @@ use std::path::Path;
 use crate::Host;
 use crate::docker::IMAGE_FILES;
 
+/// Script that applies the addresses and the forwarding setting of `/tmp/frr.conf`. The zebra of FRR 10 ignores that file.
+const ADDRESSES: &str = r#"
+[ ! -e /usr/lib/frr/mgmtd ] || awk '
+    /^interface / { name = $2 }
+    /^ ip address / { print "ip address add", $3, "dev", name }
+    /^ip forwarding/ { print "echo 1 >/proc/sys/net/ipv4/ip_forward" }' /tmp/frr.conf | sh
+"#;
+
 /// Builds a script that starts zebra and then executes the given FRR daemon. Both read their configuration from `/tmp/frr.conf`.
 pub fn script(daemon: &str) -> String {
     format!(
-        "mkdir /run/frr; chown frr:frr /run/frr
+        "{ADDRESSES}
+         mkdir /run/frr; chown frr:frr /run/frr
          /usr/lib/frr/zebra -f /tmp/frr.conf -P 0 &
          until [ -e /run/frr/zserv.api ]; do sleep 0.1; done
          exec /usr/lib/frr/{daemon} -f /tmp/frr.conf -P 0\n"
@@ -22,7 +31,7 @@ pub const START: &str = "/usr/lib/frr/docker-start";
 
 /// Script that adds FRR, its libraries and its users to the busybox image. It also adds bash, which FRR's scripts need.
 const FILES: &str = r#"
-programs="/bin/bash /usr/bin/vtysh $(printf '/usr/lib/frr/%s ' zebra bgpd ospfd staticd watchfrr)"
+programs="/bin/bash /usr/bin/vtysh $(printf '/usr/lib/frr/%s ' zebra bgpd ospfd staticd watchfrr) $(find /usr/lib/frr -name mgmtd)"
 {
     printf '%s\n' $programs
     ldd $programs | grep -o '/[^ ]*\.so[^ ]*'
@@ -30,8 +39,8 @@ programs="/bin/bash /usr/bin/vtysh $(printf '/usr/lib/frr/%s ' zebra bgpd ospfd 
     dpkg -L frr | grep -E '^/etc/(frr/daemons$|pam.d/.)|^/usr/lib/frr/.*sh$|^/usr/share/yang/.'
 } | sort -u | tar -chPT - | tar -xC /tmp/image
 cd /tmp/image
-mkdir -p etc/frr var/log/frr var/run/frr var/tmp
-chown frr:frr var/log/frr var/run/frr
+mkdir -p etc/frr run/frr var/lib/frr var/log/frr var/run/frr var/tmp
+chown frr:frr run/frr var/lib/frr var/log/frr var/run/frr
 touch etc/frr/vtysh.conf
 for list in passwd group; do grep -E '^(root|frr|frrvty):' "/etc/$list" >"etc/$list"; done
 printf '#!/bin/bash\n. /usr/lib/frr/frrcommon.sh\nexec /usr/lib/frr/watchfrr $(daemon_list)\n' >usr/lib/frr/docker-start

@@ -52,9 +52,15 @@ pub struct Podman {
 }
 
 impl Podman {
-    /// Creates a machine with this distribution's Podman, which uses CNI.
-    pub fn with_cni() -> Podman {
-        Podman::beside(Lab::new(), false)
+    /// Creates a machine with this distribution's Podman, which uses CNI. Returns `None` if that Podman is too new for CNI.
+    pub fn with_cni() -> Option<Podman> {
+        Podman::supports_cni().then(|| Podman::beside(Lab::new(), false))
+    }
+
+    /// Returns whether this distribution's Podman can use CNI. Version 5 and later are built without it.
+    pub fn supports_cni() -> bool {
+        let version = Host::new().sh("podman --version");
+        ["version 3.", "version 4."].iter().any(|old| version.contains(old))
     }
 
     /// Creates a machine with Debian 13's Podman, which uses netavark. Returns `None` if Debian 13 is not available.

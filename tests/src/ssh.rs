@@ -101,7 +101,8 @@ const SERVER: &str = "/var/cache/vswitch/openssh";
 /// Script that sets up the ssh server on its machine. Its arguments are a key and an address.
 const MAKE_SERVER: &str = "
 cp /tmp/openssh/usr/sbin/sshd /usr/sbin
-find /tmp/openssh -name 'libwrap.so*' -exec cp -a {} /usr/lib ';'
+cp -r /tmp/openssh/usr/lib/openssh /usr/lib
+find /tmp/openssh -name 'lib*.so.*' -exec cp -a {} /usr/lib ';'
 ldconfig
 grep -q ^sshd: /etc/passwd || echo sshd:x:990:65534::/run/sshd:/usr/sbin/nologin >>/etc/passwd
 sed -i 's/^root:[^:]*/root:*/' /etc/shadow

@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use vswitch_tests::Host;
 use vswitch_tests::pages::machine::{Machines, Reader};
 use vswitch_tests::pages::{Page, Step, root};
+use vswitch_tests::podman::Podman;
 
 /// Prefixes of commands that the test machines cannot run, each with the reason or with the test that covers the command.
 const ELSEWHERE: [(&str, &str); 7] = [
@@ -92,7 +93,9 @@ fn read(path: &str) -> Page {
 
 /// Runs the steps of a page from top to bottom, and checks their output.
 fn follow(path: &str, reader: Reader) {
-    if reader == Reader::NewerPodman && Host::with_debian13().is_none() {
+    if reader == Reader::NewerPodman && Host::with_debian13().is_none()
+        || reader == Reader::Podman && !Podman::supports_cni()
+    {
         return;
     }
     let page = read(path);

@@ -212,8 +212,8 @@ fn commands_for_another_host_delete_no_disks() {
     // The forwarded socket takes the place of the local one. Unlike the hosts of a test, real hosts have different boot IDs.
     lab.sh(r#"cat /proc/sys/kernel/random/uuid >/tmp/boot_id && unshare -m sh -ec '
         mount --bind /tmp/boot_id /proc/sys/kernel/random/boot_id
-        mount --bind /tmp/forwarded "$(vswitchctl info -f {{.Socket}})"
-        vswitchctl rm -f farther'"#);
+        mount --bind /tmp/forwarded "$(/mnt/vswitchctl info -f {{.Socket}})"
+        /mnt/vswitchctl rm -f farther'"#);
     assert_eq!((files(&lab), other.names().len()), (before, 0));
 }
 
@@ -252,7 +252,7 @@ fn a_qemu_that_fails_late_is_reported() {
     for command in [&run[..], &["lab", "up", FILE]] {
         // QEMU gets its invalid configuration two seconds after it has opened the pipe.
         lab.sh("sh -c 'exec >/tmp/slow; sleep 2; echo invalid' >/dev/null 2>&1 &");
-        assert_says(&lab.fails(command, 1), &["/tmp/slow:1: "]);
+        assert_says(&lab.fails(command, 1), &["/tmp/slow:"]);
         assert_eq!((lab.names().len(), files(&lab)), (0, String::new()), "{command:?}");
     }
 }

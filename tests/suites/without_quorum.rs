@@ -135,9 +135,15 @@ mod with_podman {
     fn podman_starts_and_restarts_containers() {
         let mut cluster = Cluster::joined(2);
         cluster.labs[0].ok(&CREATE);
-        let podman = Podman::beside(cluster.labs.remove(0), false);
+        let has_netavark = !Podman::supports_cni();
+        let podman = Podman::beside(cluster.labs.remove(0), has_netavark);
         let config = r#"{ "cniVersion": "1.0.0", "name": "net", "plugins": [{ "type": "vswitch", "driver": "overlay" }] }"#;
-        podman.sh(&format!("echo '{config}' >/tmp/networks/10-net.conflist"));
+        if has_netavark {
+            let subnet = podman.ok(&["network", "inspect", "-f", "{{(index .IPAM.Config 0).Subnet}}", "net"]);
+            podman.creates_network("net", subnet.trim());
+        } else {
+            podman.sh(&format!("echo '{config}' >/tmp/networks/10-net.conflist"));
+        }
         podman.serves("web", &["--network=net"]);
         podman.wait_for_spares(1);
         let before = podman.address("web", "net");

@@ -76,7 +76,7 @@ const VOLUMES: &str = "Named volumes are not supported";
 const FILES: &str = r#"
 mkdir -p /tmp/in/a,b && cd /tmp/in
 printf '\357\273\277B1=bom\r\nB2=crlf \r\n\r\n# no\r\n  B3=indented\r\nB4' >bom
-printf 'U1=16\r\nU2=\303\274\r\n' | iconv -t UTF-16 >utf16
+printf 'U1=16\r\nU2=\303\274\r\n' | iconv -f UTF-8 -t UTF-16 >utf16
 printf 'Q1="quoted" # kept\nexport=1\nQ2=$HOME\nQ3=a=b\nQ3=last\nQ4=\n' >plain
 printf 'L1=caf\351\n' >latin
 printf 'export X=1\n' >export

@@ -82,7 +82,8 @@ fn containers_are_connected(mut podman: Podman) {
 
 #[test]
 fn podman_4_connects_containers_by_cni() {
-    containers_are_connected(Podman::with_cni());
+    let Some(podman) = Podman::with_cni() else { return };
+    containers_are_connected(podman);
 }
 
 #[test]
@@ -212,7 +213,7 @@ fn containers_of_all_kinds_and_hosts_reach_each_other_by_name() {
     for lab in [&second, &third] {
         wait_until("the network is known", || lab.ctl(&["network", "inspect", "blue"]).code, |now| *now == 0);
     }
-    let podman = Podman::beside(first, false);
+    let podman = Podman::beside(first, !Podman::supports_cni());
     podman.creates_network("blue", "10.5.0.0/24");
     podman.serves("podman", &["--network=blue"]);
     let docker = Docker::beside(second);

@@ -105,6 +105,9 @@ int shadow_subid_list_owner_ranges(const char *owner, int kind, struct range **r
     memcpy(*ranges, RANGES, sizeof RANGES);
     return 0;
 }
+void shadow_subid_free(void *memory) {
+    free(memory);
+}
 int shadow_subid_find_subid_owners(unsigned long id, int kind, uid_t **owners, int *count) {
     return 3;
 }

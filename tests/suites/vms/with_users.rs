@@ -64,9 +64,13 @@ fn a_guest_reaches_containers_other_hosts_and_the_outside() {
     // The gateway's TCP recovers from frames that do not fit into the guest's ring.
     let sum = outside.distant().sh("head -c 4M /dev/urandom | tee /tmp/www/large | md5sum");
     guest.sh("echo 4096 4000000 4000000 >/proc/sys/net/ipv4/tcp_rmem");
+    let mut files = vec!["/tmp/large".to_owned()];
     eventually("a download overflows the ring", || {
-        let download = format!("wget -qO /tmp/large http://{}/large; md5sum </tmp/large", SERVER[0]);
-        assert_eq!(guest.sh(&download), sum.trim());
+        let each = format!("for file in {}; do", files.join(" "));
+        guest.sh(&format!("{each} wget -qO $file http://{}/large & done; wait", SERVER[0]));
+        assert_eq!(guest.sh(&format!("{each} md5sum <$file; done")), sum.repeat(files.len()).trim());
+        // A fast guest keeps up with a single connection.
+        files.extend((files.len()..6).map(|number| format!("/tmp/large{number}")));
         ensure!(lab.dropped("vm_full") > 0);
         Ok(())
     });

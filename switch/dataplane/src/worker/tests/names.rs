@@ -164,6 +164,8 @@ pub(super) fn queries_over_tcp(engine: EngineKind) {
 
 pub(super) fn a_thousand_queries_at_once(engine: EngineKind) {
     const COUNT: u16 = 1000;
+    // Each query needs a socket. vswitchd raises the usual limit of 1,024 in the same way.
+    vswitch_sys::limits::raise_descriptors(None);
     let server = server();
     // Make the buffers in both directions large enough for all messages.
     setsockopt(&server, RcvBufForce, &(4 << 20)).unwrap();
