@@ -35,13 +35,14 @@ programs="/bin/bash /usr/bin/vtysh $(printf '/usr/lib/frr/%s ' zebra bgpd ospfd 
 {
     printf '%s\n' $programs
     ldd $programs | grep -o '/[^ ]*\.so[^ ]*'
-    find -L /lib/*/security -name pam_permit.so -o -name pam_rootok.so
+    find -L /lib/*/security /usr/lib/*/security -name pam_permit.so -o -name pam_rootok.so
     dpkg -L frr | grep -E '^/etc/(frr/daemons$|pam.d/.)|^/usr/lib/frr/.*sh$|^/usr/share/yang/.'
 } | sort -u | tar -chPT - | tar -xC /tmp/image
 cd /tmp/image
 mkdir -p etc/frr run/frr var/lib/frr var/log/frr var/run/frr var/tmp
 chown frr:frr run/frr var/lib/frr var/log/frr var/run/frr
 touch etc/frr/vtysh.conf
+echo 'account sufficient pam_permit.so' >>etc/pam.d/frr
 for list in passwd group; do grep -E '^(root|frr|frrvty):' "/etc/$list" >"etc/$list"; done
 printf '#!/bin/bash\n. /usr/lib/frr/frrcommon.sh\nexec /usr/lib/frr/watchfrr $(daemon_list)\n' >usr/lib/frr/docker-start
 chmod 0755 usr/lib/frr/docker-start
