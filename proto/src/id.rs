@@ -279,16 +279,36 @@ macro_rules! hex_id {
     };
 }
 
-hex_id!(/// Random ID of a network, written as 64 hexadecimal digits.
-    NetworkId, 32, ParseIdError::Id);
-hex_id!(/// ID of a container or an adopted namespace.
-    ContainerId, 32, ParseIdError::Id);
-hex_id!(/// ID of an endpoint, which connects one container to one network.
-    EndpointId, 32, ParseIdError::Id);
-hex_id!(/// ID of a request, which ensures that a retried command is applied only once.
-    RequestId, 16, ParseIdError::Request);
-hex_id!(/// Random ID of a cluster, generated when the cluster is created.
-    ClusterId, 16, ParseIdError::Cluster);
+hex_id!(
+    /// Random ID of a network, written as 64 hexadecimal digits.
+    NetworkId,
+    32,
+    ParseIdError::Id
+);
+hex_id!(
+    /// ID of a container or an adopted namespace.
+    ContainerId,
+    32,
+    ParseIdError::Id
+);
+hex_id!(
+    /// ID of an endpoint, which connects one container to one network.
+    EndpointId,
+    32,
+    ParseIdError::Id
+);
+hex_id!(
+    /// ID of a request, which ensures that a retried command is applied only once.
+    RequestId,
+    16,
+    ParseIdError::Request
+);
+hex_id!(
+    /// Random ID of a cluster, generated when the cluster is created.
+    ClusterId,
+    16,
+    ParseIdError::Cluster
+);
 
 serde_as_text!(MacAddr, [u8; 6]);
 
