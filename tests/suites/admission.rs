@@ -113,7 +113,8 @@ fn a_thousand_event_streams_end_no_container() {
 
 #[test]
 fn a_small_lab_needs_few_descriptors() {
-    let lab = Lab::with_descriptors(64, &[]);
+    // Each worker has its own descriptors, and the default number of workers depends on the machine.
+    let lab = Lab::with_descriptors(64, &["--workers", "1"]);
     lab.run_idle("a", &[]);
     lab.run_idle("b", &[]);
     lab.assert_reaches("a", "b");

@@ -29,8 +29,9 @@ use rtnetlink::packet_core::{
 use rtnetlink::{Handle, LinkGetRequest, LinkMessageBuilder, LinkUnspec, RouteMessageBuilder};
 use tokio_stream::{Stream, StreamExt};
 use vswitch_proto::id::MacAddr;
-
 use vswitch_sys::netns::NetNs;
+
+use request_socket::RequestSocket;
 
 /// Returns a reference to the value of a netlink message's first attribute of the given variant.
 macro_rules! attribute {
@@ -50,6 +51,7 @@ mod moved;
 mod parent;
 mod present;
 mod readings;
+mod request_socket;
 mod resolved_route;
 mod veth;
 mod vxlan;
@@ -349,12 +351,10 @@ fn visit<T: Send>(
     conversation: impl AsyncFnOnce(Handle) -> Result<T, NetlinkError> + Send,
 ) -> Result<T, NetlinkError> {
     let inside = || {
-        let runtime = tokio::runtime::Builder::new_current_thread()
-            .enable_io()
-            .build()
-            .map_err(NetlinkError::Socket)?;
+        let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(NetlinkError::Socket)?;
         runtime.block_on(async {
-            let (connection, handle, _) = rtnetlink::new_connection().map_err(NetlinkError::Socket)?;
+            let (connection, handle, _) =
+                rtnetlink::new_connection_with_socket::<RequestSocket>().map_err(NetlinkError::Socket)?;
             tokio::spawn(connection);
             conversation(handle).await
         })
