@@ -150,6 +150,8 @@ pub enum FabricError {
     Tap(#[from] TapError),
     #[error(transparent)]
     Xdp(#[from] XdpError),
+    #[error("cannot check whether the parent interface can be shared with another network; try again later")]
+    ParentUnreadable,
     #[error(transparent)]
     FastPath(#[from] FastPathError),
     #[error(transparent)]

@@ -42,6 +42,8 @@ pub struct WantedLan {
     pub mtu: u32,
     /// The parent interface, or `None` while it is missing or unsuitable.
     pub parent: Option<ParentLink>,
+    /// Whether looking up the parent failed, for example for lack of file descriptors.
+    pub is_unreadable: bool,
     /// Whether the parent's promiscuous flag is set already.
     pub is_promiscuous: bool,
     pub uses_xdp: bool,
@@ -124,9 +126,16 @@ impl Fabric {
                 }
             }
         }
+        // A network keeps a parent that could not be read. Without its programs, the host would be exposed to a wire's device.
+        let unreadable: Vec<u32> = wanted
+            .iter()
+            .filter(|lan| lan.is_unreadable)
+            .filter_map(|lan| lans.get(&PortId::of_lan(lan.vni))?.parent)
+            .collect();
         wanted
             .iter()
-            .filter_map(|lan| Some((lan.vni, self.keep_lan(lan, &mut lans, dataplane).err()?)))
+            .filter(|lan| !lan.is_unreadable)
+            .filter_map(|lan| Some((lan.vni, self.keep_lan(lan, &unreadable, &mut lans, dataplane).err()?)))
             .collect()
     }
 
@@ -145,6 +154,7 @@ impl Fabric {
     fn keep_lan(
         &self,
         wanted: &WantedLan,
+        unreadable: &[u32],
         lans: &mut LanPorts,
         dataplane: &Dataplane,
     ) -> Result<(), FabricError> {
@@ -153,6 +163,9 @@ impl Fabric {
         let (port, index) = (PortId::of_lan(vni), parent.map(|parent| parent.index));
         if lans.entry(port).or_default().parent != index {
             self.leave_parent(port, lans)?;
+            if index.is_some_and(|index| unreadable.contains(&index)) {
+                return Err(FabricError::ParentUnreadable);
+            }
         }
         let pair = self.require_lan_pair(port, &here, dataplane)?;
         let link = LanLink { vni, mode, pair, parent, handle: self.handle(port) };

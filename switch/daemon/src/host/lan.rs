@@ -14,7 +14,7 @@ use vswitch_proto::id::{EndpointId, MacAddr, Vni};
 use vswitch_state::{Network, Snapshot, View};
 use vswitch_sys::lock;
 
-use crate::fabric::WantedLan;
+use crate::fabric::{FabricError, WantedLan};
 use crate::shared::{Daemon, blocking, error};
 use dhcp::{Dhcp, DhcpError};
 use parent::{Parent, ParentError};
@@ -113,9 +113,6 @@ impl Lans {
                 (_, Ok(parent)) => parent.fault(),
                 (_, Err(error)) => Some(error.clone()),
             };
-            now.down_ends.extend(
-                fault.as_ref().filter(|_| network.kind == NetworkKind::Wire).map(|_| network.parent_end()),
-            );
             now.faults.extend(fault.map(|fault| (network.vni, fault.to_string())));
             wanted.push(WantedLan {
                 vni: network.vni,
@@ -123,15 +120,23 @@ impl Lans {
                 mtu: daemon.settings().mtu_of(view, network),
                 is_promiscuous: parent.as_ref().is_ok_and(|parent| parent.interface.is_promiscuous),
                 parent: parent.as_ref().ok().map(|parent| parent.link),
+                is_unreadable: matches!(parent, Err(ParentError::Unreadable { .. })),
                 uses_xdp: network.options.af_xdp,
                 xdp: parent.ok().and_then(|parent| parent.xdp.ok()?),
             });
         }
+        let mut down: BTreeSet<Vni> = now.faults.keys().copied().collect();
         for (network, error) in
             daemon.fabric.iter().flat_map(|fabric| fabric.set_lans(&wanted, &daemon.dataplane))
         {
+            // After other errors, a wire that was connected still carries frames.
+            if matches!(error, FabricError::Xdp(_) | FabricError::ParentUnreadable) {
+                down.insert(network);
+            }
             now.faults.entry(network).or_insert_with(|| error.to_string());
         }
+        let wires = view.networks().filter(|network| network.kind == NetworkKind::Wire);
+        now.down_ends = wires.filter(|wire| down.contains(&wire.vni)).map(Network::parent_end).collect();
         for end in known.down_ends.symmetric_difference(&now.down_ends) {
             daemon.set_down_inside(*end, now.down_ends.contains(end));
         }

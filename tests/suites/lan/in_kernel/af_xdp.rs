@@ -2,12 +2,13 @@
 
 use std::net::IpAddr;
 
+use vswitch_fastpath::xdp::Redirect;
 use vswitch_proto::id::MacAddr;
 use vswitch_tests::Lab;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lan::{exchange, mac_of, netns, plug_device};
 use vswitch_tests::packet::{ETHERTYPE, Packet, frame, holds};
-use vswitch_tests::wait::wait_until;
+use vswitch_tests::wait::{eventually, wait_until};
 
 use super::{interfaces, refuses, tagged};
 
@@ -23,6 +24,16 @@ fn connect(lab: &Lab) {
 
 fn has_program(lab: &Lab) -> bool {
     lab.sh("ip -details link show eth1").contains("prog/xdp")
+}
+
+fn attach_other_program(lab: &Lab) -> std::io::Result<Redirect> {
+    let index = lab.sh("cat /sys/class/net/eth1/ifindex").trim().parse().unwrap();
+    vswitch_tests::netns::inside(&netns(lab), || Redirect::attach(index))
+}
+
+fn wait_for_carrier(lab: &Lab, expected: bool) {
+    let has_carrier = || lab.exec_ok("a", &["cat", "/sys/class/net/eth0/carrier"]) == "1\n";
+    wait_until("the carrier changes", has_carrier, |found| *found == expected);
 }
 
 #[test]
@@ -95,6 +106,38 @@ fn the_wire_survives_restarts_and_changes_of_its_parent() {
 }
 
 #[test]
+fn the_wire_has_no_carrier_while_another_program_holds_its_parent() {
+    let mut lab = Lab::new();
+    plug_device(&lab, "eth1", DEVICE);
+    connect(&lab);
+    lab.kill9();
+    let _other = eventually("the interface is free", || Ok(attach_other_program(&lab)?));
+    lab.start();
+    wait_for_carrier(&lab, false);
+    assert_says(&lab.ctl(&["doctor"]).stdout, &["eth1 already has an XDP program"]);
+}
+
+#[test]
+fn the_host_stays_off_the_wire_while_the_daemon_lacks_descriptors() {
+    let lab = Lab::new();
+    let device = plug_device(&lab, "eth1", DEVICE);
+    connect(&lab);
+    let filters = || lab.sh("tc filter show dev eth1 ingress");
+    let before = filters();
+    assert_says(&before, &["bpf"]);
+    // At some of these limits, the daemon could still remove its programs, but cannot look up the interface.
+    lab.sh("daemon=$(pidof vswitchd); open=$(ls /proc/$daemon/fd | wc -l)
+            for limit in $(seq $((open + 6)) -1 $((open - 6))) 3; do
+                prlimit --pid $daemon --nofile=$limit:; ip link set eth1 alias $limit; sleep 0.2
+            done");
+    lab.wait_for_log("cannot read the interface eth1");
+    assert_eq!(filters(), before);
+    lab.sh("prlimit --pid $(pidof vswitchd) --nofile=1024:");
+    wait_for_carrier(&lab, true);
+    exchange(&lab.netns("a"), &device, DEVICE);
+}
+
+#[test]
 fn sending_resumes_after_the_parent_was_down_with_full_buffers() {
     let lab = Lab::new();
     let device = plug_device(&lab, "eth1", DEVICE);
@@ -107,8 +150,7 @@ fn sending_resumes_after_the_parent_was_down_with_full_buffers() {
     (0..2000).for_each(|_| near.send(&frame(source, source, ETHERTYPE, b"<early>")).unwrap());
     lab.sh("ip link set eth1 down");
     lab.resume();
-    let carrier = || lab.exec_ok("a", &["cat", "/sys/class/net/eth0/carrier"]);
-    wait_until("the carrier is lost", carrier, |shown| shown == "0\n");
+    wait_for_carrier(&lab, false);
     lab.sh("ip link set eth1 up");
     let arrives = || {
         _ = near.send(&frame(source, source, ETHERTYPE, b"<late>"));
@@ -134,8 +176,7 @@ fn unsuitable_interfaces_are_refused_by_name() {
     ] {
         refuses(&lab, &format!("network create -o vswitch.af-xdp=on {arguments} dut"), text);
     }
-    let index = lab.sh("cat /sys/class/net/eth1/ifindex").trim().parse().unwrap();
-    let other = vswitch_tests::netns::inside(&netns(&lab), || vswitch_fastpath::xdp::Redirect::attach(index));
+    let other = attach_other_program(&lab);
     refuses(&lab, CREATE, "eth1 already has an XDP program");
     drop(other.unwrap());
     refuses(&lab, &CREATE.replace("--wire", "--wire -o misspelled=on"), "misspelled");

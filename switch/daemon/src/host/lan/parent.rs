@@ -1,5 +1,6 @@
 //! Finds the interface that a network's `parent` option names, and checks that it can carry the network.
 
+use std::io::ErrorKind;
 use std::path::Path;
 
 use ipnet::IpNet;
@@ -112,7 +113,8 @@ impl Parent {
         {
             return Err(ParentError::Wireless(name));
         }
-        if let Some(master) = interface.master.and_then(|master| netlink::link_at(&here, master).ok()?) {
+        let master = interface.master.map_or(Ok(None), |master| netlink::link_at(&here, master));
+        if let Some(master) = master.map_err(|error| unreadable(error.to_string()))? {
             return Err(ParentError::Member { name, master: master.name });
         }
         if has_ingress_qdisc(index).map_err(|error| unreadable(error.to_string()))? {
@@ -122,8 +124,12 @@ impl Parent {
         if let Some(&address) = interface.addresses.first().filter(|_| is_exclusive) {
             return Err(ParentError::HasAddress { name, address });
         }
-        let files =
-            std::fs::read_dir(Path::new("/sys/class/net").join(&name)).into_iter().flatten().flatten();
+        let files = match std::fs::read_dir(Path::new("/sys/class/net").join(&name)) {
+            Err(error) if is_exclusive && error.kind() != ErrorKind::NotFound => {
+                return Err(unreadable(error.to_string()));
+            }
+            files => files.into_iter().flatten().flatten(),
+        };
         let mut uppers =
             files.filter_map(|file| Some(file.file_name().to_str()?.strip_prefix("upper_")?.to_owned()));
         if let Some(upper) = uppers.next().filter(|_| is_exclusive) {
