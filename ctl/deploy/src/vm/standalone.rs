@@ -39,7 +39,8 @@ pub async fn run(
         wanted.endpoint.interface = format!("eth{number}").parse().ok();
         wanted.endpoint.mac.get_or_insert_with(|| default_mac(&format!("{unique} {number}")));
     }
-    let (parent, keys, stop) = (parent_directory(client).await?, user_keys().await, catch_signals()?);
+    let info: Info = client.fetch(Call::get(&["info"])).await?;
+    let (parent, keys, stop) = (parent_directory(client, &info)?, user_keys().await, catch_signals()?);
     let guest = Guest { vm, options, directory: parent.join(unique), keys: &keys };
     let created = async {
         let _lock = lock(&parent).await?;
@@ -100,10 +101,9 @@ pub async fn remove(client: &Client, name: &str, force: bool) -> Result<(), Fail
 }
 
 /// Returns the directory that holds this user's directories for the virtual machines of one vswitchd.
-async fn parent_directory(client: &Client) -> Result<PathBuf, Failure> {
-    let info: Info = client.fetch(Call::get(&["info"])).await?;
+fn parent_directory(client: &Client, info: &Info) -> Result<PathBuf, Failure> {
     // No lab has a name that starts with a dot.
-    Ok(labs(&info)?.join(format!(".{}", vms_name(client, &info))))
+    Ok(labs(info)?.join(format!(".{}", vms_name(client, info))))
 }
 
 /// Keeps other commands from deleting a directory whose container does not exist yet.
@@ -114,7 +114,10 @@ async fn lock(parent: &std::path::Path) -> Result<File, Failure> {
 
 /// Deletes this user's disks and keys of virtual machines that no longer exist. Failures are only warnings.
 pub async fn remove_unused_directories(client: &Client) {
-    let Some(parent) = parent_directory(client).await.ok().filter(|parent| parent.exists()) else { return };
+    let info: Option<Info> = client.fetch(Call::get(&["info"])).await.ok();
+    // An older daemon does not report its boot ID, so it may be on another host.
+    let Some(info) = info.filter(|info| !info.boot_id.is_empty()) else { return };
+    let Some(parent) = parent_directory(client, &info).ok().filter(|parent| parent.exists()) else { return };
     let removed = async {
         let _lock = lock(&parent).await?;
         let all: Vec<ContainerSummary> =
