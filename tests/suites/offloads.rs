@@ -282,7 +282,8 @@ fn send_unfinished(pair: &Pair, v6: bool) -> [Vec<Vec<u8>>; 2] {
         sender.send(&unfinished(v6))?;
         let (start, mut frames) = (Instant::now(), [Vec::new(), Vec::new()]);
         loop {
-            for (seen, capture) in frames.iter_mut().zip(&captures) {
+            // Read the cable last, so that its capture has every frame that has reached the container.
+            for (seen, capture) in frames.iter_mut().zip(&captures).rev() {
                 seen.extend(capture.drain().into_iter().filter(|frame| is_ours(&frame)));
             }
             let headers = 14 + if v6 { 40 } else { 20 } + 20;

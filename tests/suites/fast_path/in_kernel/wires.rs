@@ -50,13 +50,17 @@ fn told(words: &str) -> Vec<u8> {
     frame(MacAddr::BROADCAST, MacAddr([2, 0, 0, 0, 0, 7]), ETHERTYPE, words.as_bytes())
 }
 
-/// Resends a frame until it arrives, because an interface may need a moment after its carrier returns.
-fn wait_until_passes(out: &Packet, into: &Packet, words: &str) {
+/// Resends a frame until it arrives, because an interface may need a moment after its carrier returns. Returns all frames that
+/// have arrived.
+fn wait_until_passes(out: &Packet, into: &Packet, words: &str) -> Vec<Vec<u8>> {
+    let mut arrived = Vec::new();
     eventually(words, || {
         out.send(&told(words))?;
-        ensure!(into.drain().iter().any(|frame| holds(frame, words.as_bytes())));
+        arrived.extend(into.drain());
+        ensure!(arrived.iter().any(|frame| holds(frame, words.as_bytes())));
         Ok(())
     });
+    arrived
 }
 
 #[test]
@@ -152,15 +156,15 @@ fn an_impairment_or_a_failed_link_takes_effect_in_a_wire_under_traffic() {
     wait_until("all are lost", lost, |lost| *lost >= LOST);
     lab.ok(&["impair", "rm", "r1:eth1"]);
     assert_eq!(paths(&lab), ["fast", "fast"]);
-    wait_until_passes(&out, &into, "<whole again>");
+    let mut arrived = wait_until_passes(&out, &into, "<whole again>");
 
     lab.ok(&["link", "down", "r2:eth1"]);
     assert_eq!(paths(&lab), ["slow: the link is down"; 2]);
     // Without a carrier, the kernel may refuse to send the frame.
     (0..LOST).for_each(|_| drop(out.send(&told("<cut>"))));
-    let mut arrived = into.drain();
+    arrived.extend(into.drain());
     lab.ok(&["link", "up", "r2:eth1"]);
-    wait_until_passes(&out, &into, "<up again>");
+    arrived.extend(wait_until_passes(&out, &into, "<up again>"));
     arrived.extend(into.drain());
     let astray = |frame: &Vec<u8>| holds(frame, b"<lost>") || holds(frame, b"<cut>");
     assert!(!arrived.iter().any(astray));
