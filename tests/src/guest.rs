@@ -102,14 +102,14 @@ impl Guest {
         let console = eventually("QEMU has a console", connect);
         console.set_read_timeout(Some(DEADLINE)).expect("the timeout is not zero");
         let mut guest = Guest { qemu, console: BufReader::new(console), monitor: host.path("/tmp/monitor") };
-        guest.read_result();
+        guest.read_result("booting");
         guest
     }
 
     /// Runs one line of shell commands in the guest, and returns the exit code and the trimmed output.
     pub fn run(&mut self, line: &str) -> (i32, String) {
         writeln!(self.console.get_mut(), "{line}").unwrap_or_else(|e| panic!("{e}: {}", self.qemu.output()));
-        self.read_result()
+        self.read_result(line)
     }
 
     /// Runs commands that must succeed, and returns their output.
@@ -160,12 +160,16 @@ impl Guest {
         }
     }
 
-    fn read_result(&mut self) -> (i32, String) {
+    fn read_result(&mut self, task: &str) -> (i32, String) {
         let mut output = String::new();
         loop {
             let mut line = String::new();
             let read = self.console.read_line(&mut line);
-            assert!(matches!(read, Ok(1..)), "{read:?} after {output}\nQEMU: {}", self.qemu.output());
+            if !matches!(read, Ok(1..)) {
+                // Print this first, because QEMU may not answer either.
+                eprintln!("{task}: {read:?} after {output}{line}\nQEMU: {}", self.qemu.output());
+                panic!("the guest does not answer: {}", self.monitor("info registers"));
+            }
             if let Some(code) = line.trim_end().strip_prefix("exit code ") {
                 return (code.parse().expect("an exit code is a number"), output.trim().into());
             }
