@@ -81,7 +81,7 @@ build: ## build release binaries of vswitchd, vswitch-shim, vswitchctl and the p
 	@packaging/build $(CARGO) build --locked --release -p vswitch $(if $(CROSS),--target $(CROSS)-unknown-linux-gnu)
 
 # The demo profile favors a short build time over run-time speed, because the demo measures nothing.
-demo: ## run a demo with containers, networks and pings (1 minute, plus 3 for the first build)
+demo: ## run a demo with containers, networks and pings (about 5 minutes with the first build)
 	@packaging/setup demo
 	@echo "building vswitchd and vswitchctl: the first build takes about three minutes on two CPUs, and later builds take seconds"
 	@began=$$(date +%s) && $(CARGO) build --locked --profile demo -p vswitch && \
@@ -140,15 +140,14 @@ test-nextest:
 	@$(PASS)
 
 test-rootless: ## run the network tests with rootless daemons, as a user that the tests create (needs root)
-	@packaging/setup test docker
+	@packaging/setup test nextest docker
 	$(CARGO) build --locked --workspace --bins --tests
-	VSWITCH_TEST_ROOTLESS=yes $(CARGO) test --locked --offline --workspace --test suites \
-	  -- $(addsuffix ::,$(ROOTLESS)) $(OTHERS_NAMESPACES)
+	VSWITCH_TEST_ROOTLESS=yes $(NEXTEST) -j $(JOBS) -E 'binary(suites)' -- $(addsuffix ::,$(ROOTLESS)) $(OTHERS_NAMESPACES)
 
 docker-test: ## run only the tests that use Docker Engine: this distribution's version and Docker 26 (needs root)
-	@packaging/setup test docker newer
+	@packaging/setup test nextest docker newer
 	$(CARGO) build --locked --workspace --bins --tests
-	$(CARGO) test --locked --workspace --test suites --test docker_newer with_docker -- $(SKIP)
+	$(NEXTEST) -j $(JOBS) with_docker -- $(SKIP)
 
 # Each test binary runs in its own virtual machine. Without KVM, a single test takes minutes.
 test-kernels: ## run the eBPF tests on the Debian 12 and 13 kernels (needs root and KVM; downloads 180 MB)
@@ -156,7 +155,7 @@ test-kernels: ## run the eBPF tests on the Debian 12 and 13 kernels (needs root 
 	$(CARGO) build --locked --workspace --bins --tests
 	@for release in bookworm trixie; do \
 	  CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="$(CURDIR)/tests/kernels/run $$release" \
-	    $(CARGO) test --locked --offline --workspace --lib --test suites -- in_kernel --test-threads 4 || exit 1; \
+	    $(CARGO) test --locked --offline --workspace --tests -- in_kernel --test-threads 4 || exit 1; \
 	done
 
 test-arm64: ## install the arm64 package in an emulated Debian, and test it with an x86-64 peer (needs root; 40 minutes)
@@ -168,7 +167,7 @@ test-arm64: ## install the arm64 package in an emulated Debian, and test it with
 test-cloud: ## boot Debian with cloud-init and log in with SSH (needs root; 7 minutes, plus 2 to build the image)
 	@packaging/setup test docker cloud
 	$(CARGO) build --locked --workspace --bins --tests
-	$(CARGO) test --locked --offline --workspace --test suites vm_run:: -- --ignored
+	$(CARGO) test --locked --offline --workspace --tests vm_run:: -- --ignored
 
 book: ## build the manual as a website in target/book
 	@packaging/setup book
@@ -210,7 +209,7 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
-bench-full: ## run all benchmarks of docs/performance.md (35 minutes plus the build; most need root)
+bench-full: ## measure all tables of docs/performance.md (35 minutes plus the build; most need root)
 	@packaging/setup test bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(LAB) $(RELEASE)/vswitch-perf run --suite full --out bench-out $(BENCH_ARGS)
