@@ -71,7 +71,7 @@ pub fn run(args: &Captures) -> anyhow::Result<()> {
             }
         }
     }
-    let mut table = Table::new(["Switch", "Throughput with a capture, to throughput without"]);
+    let mut table = Table::new(["Switch", "Relative throughput during a capture"]);
     let mut missed = MissedGoals::default();
     for ((name, _), samples) in KINDS.iter().zip(&samples) {
         let ratios: Vec<f64> =

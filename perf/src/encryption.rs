@@ -45,9 +45,9 @@ pub const TUNNELS: Comparison = Comparison {
         (Nebula, "Nebula"),
     ],
     ratios: &[
-        ("Encrypted to wireguard-go", VswitchEncrypted, WireguardGo, [2.0, 1.7, 1.5]),
-        ("Encrypted to Nebula", VswitchEncrypted, Nebula, [0.0; 3]),
-        ("Encrypted to unencrypted", VswitchEncrypted, VswitchVxlan, [0.6, 0.55, 0.0]),
+        ("Encrypted vs. wireguard-go", VswitchEncrypted, WireguardGo, [2.0, 1.7, 1.5]),
+        ("Encrypted vs. Nebula", VswitchEncrypted, Nebula, [0.0; 3]),
+        ("Encrypted vs. unencrypted", VswitchEncrypted, VswitchVxlan, [0.6, 0.55, 0.0]),
     ],
 };
 
@@ -60,8 +60,8 @@ pub const NAT: Comparison = Comparison {
         (VswitchRelayed, "Through a relay"),
     ],
     ratios: &[
-        ("Behind NAT to port forwarding", VswitchNat, VswitchForwarded, [0.85; 3]),
-        ("Through a relay to behind NAT", VswitchRelayed, VswitchNat, [0.5; 3]),
+        ("Behind NAT vs. port forwarding", VswitchNat, VswitchForwarded, [0.85; 3]),
+        ("Relayed vs. direct", VswitchRelayed, VswitchNat, [0.5; 3]),
     ],
 };
 
@@ -183,13 +183,13 @@ mod tests {
         let (slow, fast, incomplete) = (link(&[2.0, 1.0, 4.0]), link(&[4.0, 2.0, 4.0]), link(&[1.0, 1.0]));
         let (table, missed) = ratios(&TUNNELS, &[slow.clone(), incomplete, fast.clone()]);
         let text = table.to_markdown();
-        assert!(text.contains("to wireguard-go | 3.00 (1.00-3.00) | - | 1.50 (1.00-1.50) |\n"), "{text}");
-        assert!(text.contains("to Nebula | - | - | - |\n") && missed.0.is_empty(), "{text}");
+        assert!(text.contains("vs. wireguard-go | 3.00 (1.00-3.00) | - | 1.50 (1.00-1.50) |\n"), "{text}");
+        assert!(text.contains("vs. Nebula | - | - | - |\n") && missed.0.is_empty(), "{text}");
         let (table, missed) = ratios(&TUNNELS, &[slow.clone(), fast, slow]);
         assert!(table.to_markdown().contains("| 1.50 (1.00-1.50) |"));
         assert_eq!(
             missed.0,
-            ["Encrypted to wireguard-go (Segmented): the ratio is 1.50, but the goal is at least 1.7"]
+            ["Encrypted vs. wireguard-go (Segmented): the ratio is 1.50, but the goal is at least 1.7"]
         );
     }
 }

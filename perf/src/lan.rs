@@ -19,12 +19,12 @@ const PEERS: [PeerKind; 5] = [MacvlanLan, VswitchLan, VswitchLanSlow, LanHost, V
 
 /// The ratios to report: title, metric, peer, baseline and goal.
 const RATIOS: [(&str, Metric, PeerKind, PeerKind, f64); 5] = [
-    ("TCP throughput, to macvlan", Metric::TcpOne, VswitchLan, MacvlanLan, 0.9),
-    ("64-byte frames per second, to macvlan", Metric::Rate64, VswitchLan, MacvlanLan, 0.8),
-    ("Round-trip time, to macvlan", Metric::RttP50, VswitchLan, MacvlanLan, 1.3),
-    ("TCP throughput on the slow path, to macvlan", Metric::TcpOne, VswitchLanSlow, MacvlanLan, 0.4),
+    ("TCP throughput vs. macvlan", Metric::TcpOne, VswitchLan, MacvlanLan, 0.9),
+    ("64-byte frames per second vs. macvlan", Metric::Rate64, VswitchLan, MacvlanLan, 0.8),
+    ("Round-trip time vs. macvlan", Metric::RttP50, VswitchLan, MacvlanLan, 1.3),
+    ("TCP throughput on the slow path vs. macvlan", Metric::TcpOne, VswitchLanSlow, MacvlanLan, 0.4),
     (
-        "The host's own TCP throughput, to a host without vswitch",
+        "The host's own TCP throughput vs. a host without vswitch",
         Metric::TcpOne,
         VswitchLanHost,
         LanHost,

@@ -252,7 +252,7 @@ fn ratios(comparison: &Comparison, rates: &Rates) -> (Table, MissedGoals) {
     let mut table = Table::new(["Frame rate ratio"].into_iter().chain(cases().map(Case::title)));
     let mut missed = MissedGoals::default();
     for &(ours, baseline, goals) in comparison.ratios {
-        let title = format!("{} to {}", ours.title(), baseline.title());
+        let title = format!("{} vs. {}", ours.title(), baseline.title());
         let cell = |case: Case| {
             let pairs = rates.get(&(case, ours))?.iter().zip(rates.get(&(case, baseline))?);
             let ratio = Summary::of(&pairs.map(|(ours, theirs)| ours / theirs).collect::<Vec<_>>())?;
