@@ -36,10 +36,11 @@ fn a_stream_in_fragments_arrives() {
 /// versions.
 #[test]
 fn segments_that_others_keep_for_the_host_arrive() {
-    let site = site();
-    // Disable checksum offload, because there is no real NIC to complete the checksums.
-    site.outside.distant().sh("ethtool -K w0 tx off >/dev/null");
     for server in SERVER {
+        // Use a new host each time. A daemon that has seen the filter proxies new connections until its next check.
+        let site = site();
+        // Disable checksum offload, because there is no real NIC to complete the checksums.
+        site.outside.distant().sh("ethtool -K w0 tx off >/dev/null");
         let (path, inner, outer) = pair(&site, server);
         assert_eq!(path, "kernel");
         site.lab.sh("tc filter add dev w0 ingress prio 1 bpf da bytecode '1,6 0 0 0'");
