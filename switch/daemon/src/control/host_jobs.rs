@@ -24,8 +24,14 @@ const OWN_TIMEOUT: Duration = Duration::from_secs(30);
 /// response is sent. Each file needs a disk write. The change skips a container whose current write has already taken this long.
 const OTHERS_TIMEOUT: Duration = Duration::from_secs(10);
 
-/// Maximum number of concurrent jobs. Jobs that have run longer than [`SLOW`] do not count.
-const AT_ONCE: usize = 32;
+/// Maximum number of concurrent jobs that work on interfaces.
+const INTERFACE_JOBS_MAX: usize = 32;
+
+/// Maximum number of hosts files that are written concurrently. One change can rewrite a hundred of them. Such a burst of short jobs
+/// starts several threads per permit, because Tokio adds a thread whenever the previous one has not become idle yet.
+const HOSTS_FILE_JOBS_MAX: usize = 8;
+
+/// Time after which a job no longer counts toward these limits, so that hung jobs cannot block the others.
 const SLOW: Duration = Duration::from_millis(500);
 
 /// Maximum time that daemon startup waits for one running job. This is enough to create an interface on a busy machine.
@@ -168,7 +174,8 @@ pub struct HostWorker {
     daemon: Arc<Daemon>,
     core: Arc<tokio::sync::Mutex<Core>>,
     events: mpsc::Sender<ControlEvent>,
-    permits: Arc<Semaphore>,
+    interface_permits: Arc<Semaphore>,
+    hosts_file_permits: Arc<Semaphore>,
 }
 
 impl HostWorker {
@@ -178,7 +185,9 @@ impl HostWorker {
         core: Arc<tokio::sync::Mutex<Core>>,
         events: mpsc::Sender<ControlEvent>,
     ) -> HostWorker {
-        HostWorker { host, daemon, core, events, permits: Arc::new(Semaphore::new(AT_ONCE)) }
+        let interface_permits = Arc::new(Semaphore::new(INTERFACE_JOBS_MAX));
+        let hosts_file_permits = Arc::new(Semaphore::new(HOSTS_FILE_JOBS_MAX));
+        HostWorker { host, daemon, core, events, interface_permits, hosts_file_permits }
     }
 
     pub fn jobs(self) -> Jobs<HostJob> {
@@ -190,8 +199,12 @@ impl HostWorker {
     }
 
     async fn perform(&self, jobs: &Jobs<HostJob>, container: ContainerId, job: HostJob) {
+        let permits = match job.part() {
+            Part::Interfaces => &self.interface_permits,
+            Part::Names => &self.hosts_file_permits,
+        };
         // The semaphore is never closed.
-        let permit = self.permits.acquire().await.ok();
+        let permit = permits.acquire().await.ok();
         let mut acting = std::pin::pin!(self.act(jobs, container, job));
         if tokio::time::timeout(SLOW, &mut acting).await.is_err() {
             drop(permit);
