@@ -107,11 +107,13 @@ pub fn netns(host: &Host) -> PathBuf {
 /// Gives a machine an interface that leads to a device with this address, and returns the device's network namespace. The namespace and
 /// its interface are named `far`. Like a physical device, it sends complete frames.
 pub fn plug_device(host: &Host, interface: &str, address: IpAddr) -> PathBuf {
+    // The interface gets its name last. A daemon that waits for it binds all of its queues, which then cannot be removed.
     host.sh(&format!(
         "ip netns add far
-         ip link add {interface} up numrxqueues 4 type veth peer name far numtxqueues 4 netns far
+         ip link add unnamed numrxqueues 4 type veth peer name far numtxqueues 4 netns far
          ip netns exec far ethtool -L far tx 1; ip netns exec far ethtool -K far tx off txvlan off
-         ethtool -L {interface} rx 1; ip -n far address add {address}/24 dev far; ip -n far link set far up"
+         ethtool -L unnamed rx 1; ip link set unnamed name {interface} up
+         ip -n far address add {address}/24 dev far; ip -n far link set far up"
     ));
     host.path("/run/netns/far")
 }
