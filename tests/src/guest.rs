@@ -1,19 +1,27 @@
 //! A Linux guest in QEMU, which a test controls through its serial console.
 //!
-//! QEMU emulates the processor, so the tests need no KVM. Booting takes several seconds of CPU time.
+//! QEMU emulates the processor, so the tests need no KVM.
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
-use crate::Host;
 use crate::process::Process;
-use crate::wait::{DEADLINE, eventually};
+use crate::wait::{DEADLINE, eventually, eventually_within};
+use crate::{Host, Lab};
 
 /// Directory with the guest's kernel, drivers and busybox, which `packaging/setup` downloads.
 const FILES: &str = "/var/cache/vswitch/guest";
+
+/// Timeout after which a boot counts as hung. Booting takes up to 15 seconds of CPU time, and the other tests may leave QEMU only a
+/// tenth of a CPU, so [`DEADLINE`] is too short.
+const BOOT_DEADLINE: Duration = Duration::from_secs(480);
+
+/// Longest pause between two reads of a booting guest's log. Each read runs vswitchctl, which takes CPU time from QEMU.
+const BOOT_PAUSE_MAX: Duration = Duration::from_secs(2);
 
 /// Script that builds `/tmp/initrd` from the files in the current directory. The guest runs each line that it reads from its
 /// console, and then prints the exit code. `/dhcp` is the event script for busybox's DHCP clients.
@@ -84,6 +92,15 @@ pub fn boot_options(host: &Host) -> String {
     )
 }
 
+/// Waits until the log of a booting guest's container has one of `texts`, and returns the log.
+pub fn wait_for_boot(lab: &Lab, container: &str, texts: &[&str]) -> String {
+    eventually_within(BOOT_DEADLINE, BOOT_PAUSE_MAX, &format!("{container} prints one of {texts:?}"), || {
+        let log = lab.ok(&["logs", container]);
+        ensure!(texts.iter().any(|text| log.contains(text)), "{log:?}");
+        Ok(log)
+    })
+}
+
 pub struct Guest {
     qemu: Process,
     console: BufReader<UnixStream>,
@@ -100,9 +117,10 @@ impl Guest {
         let qemu = Process::spawn(host, &words);
         let connect = || UnixStream::connect(host.path("/tmp/console")).with_context(|| qemu.output());
         let console = eventually("QEMU has a console", connect);
-        console.set_read_timeout(Some(DEADLINE)).expect("the timeout is not zero");
+        console.set_read_timeout(Some(BOOT_DEADLINE)).expect("the timeout is not zero");
         let mut guest = Guest { qemu, console: BufReader::new(console), monitor: host.path("/tmp/monitor") };
         guest.read_result("booting");
+        guest.console.get_ref().set_read_timeout(Some(DEADLINE)).expect("the timeout is not zero");
         guest
     }
 

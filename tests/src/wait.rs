@@ -16,13 +16,23 @@ const PAUSE_MAX: Duration = Duration::from_millis(300);
 ///
 /// # Panics
 /// After [`DEADLINE`], with the last error.
-pub fn eventually<T>(what: &str, mut probe: impl FnMut() -> anyhow::Result<T>) -> T {
+pub fn eventually<T>(what: &str, probe: impl FnMut() -> anyhow::Result<T>) -> T {
+    eventually_within(DEADLINE, PAUSE_MAX, what, probe)
+}
+
+/// Calls `probe` as [`eventually`] does, but with its own deadline and longest pause.
+pub(crate) fn eventually_within<T>(
+    deadline: Duration,
+    pause_max: Duration,
+    what: &str,
+    mut probe: impl FnMut() -> anyhow::Result<T>,
+) -> T {
     let start = Instant::now();
     loop {
         match probe() {
             Ok(found) => return found,
-            Err(error) if start.elapsed() > DEADLINE => panic!("{what}: still not so: {error:#}"),
-            Err(_) => std::thread::sleep((start.elapsed() / 10).clamp(PAUSE_MIN, PAUSE_MAX)),
+            Err(error) if start.elapsed() > deadline => panic!("{what}: still not so: {error:#}"),
+            Err(_) => std::thread::sleep((start.elapsed() / 10).clamp(PAUSE_MIN, pause_max)),
         }
     }
 }

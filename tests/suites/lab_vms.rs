@@ -93,7 +93,7 @@ fn write_disk(lab: &Lab) {
 
 /// Waits until a node has booted Linux, and attaches to its console.
 fn open_console(lab: &Lab, container: &str) -> Terminal {
-    wait_until("Linux boots", || lab.ok(&["logs", container]), |log| log.contains("exit code 0"));
+    guest::wait_for_boot(lab, container, &["exit code 0"]);
     let console = Terminal::spawn(lab, &["vswitchctl", "attach", container]);
     wait_until("the console is attached", || console.is_cooked(), |is_cooked| !is_cooked);
     console

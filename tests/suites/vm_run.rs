@@ -54,8 +54,7 @@ fn run_guest(lab: &Lab, flags: &str) -> Output {
 }
 
 fn wait_for_disk(lab: &Lab, vm: &str, text: &str) -> String {
-    let line = format!("the disk has <{text}>");
-    wait_until(&line, || lab.ok(&["logs", vm]), |log| log.contains(&line))
+    guest::wait_for_boot(lab, vm, &[&format!("the disk has <{text}>")])
 }
 
 /// Lists the files and directories of all labs and virtual machines.
@@ -132,8 +131,7 @@ fn a_guest_boots_or_reports_that_kvm_has_failed() {
         assert_eq!((lab.names().len(), files(&lab)), (0, String::new()));
         return;
     }
-    let has_ended = |log: &String| log.contains("the disk has") || log.contains("--no-kvm");
-    if wait_until("the boot ends", || lab.ok(&["logs", "r1"]), has_ended).contains("--no-kvm") {
+    if guest::wait_for_boot(&lab, "r1", &["the disk has", "--no-kvm"]).contains("--no-kvm") {
         assert_eq!(lab.wait_until_exited("r1"), 70);
         assert_says(&lab.fails(&["vm", "ssh", "r1"], 1), &["KVM does not work", "--no-kvm"]);
         let listed = lab.ctl(&["vm", "ls"]);

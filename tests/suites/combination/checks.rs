@@ -47,7 +47,7 @@ pub fn everything(world: &World) {
     traffic::broadcasts_arrive(world, &servers);
     traffic::outsider_is_reached(world);
     world.rig.iter().for_each(|(host, rig)| rig.check(world.lab(*host)));
-    world.vm.iter().for_each(|vm| vm.check(&world.outsider));
+    world.vm.iter().for_each(|vm| vm.check(world.lab(vm.host), &world.outsider));
     names::resolve(world);
     ports::answer(world);
     diagnosis::is_clean(world);

@@ -18,6 +18,7 @@ const PORT: u16 = 7080;
 
 const ON_BOOT: &str = r#"
 mount -t vfat -o ro "$(findfs LABEL=CIDATA)" /tmp
+echo booted
 udhcpc -q -T 1 -A 1 -s /dhcp
 httpd -h /tmp
 "#;
@@ -44,7 +45,8 @@ impl Vm {
         Some(Vm { host, user_data })
     }
 
-    pub fn check(&self, client: &Host) {
+    pub fn check(&self, lab: &Lab, client: &Host) {
+        guest::wait_for_boot(lab, NAME, &["booted"]);
         let url = format!("http://{}:{PORT}/user-data", address(self.host));
         eventually("the guest serves its user data", || {
             let output = client.run(&["curl", "-fsS", "--noproxy", "*", "--max-time", "20", &url]);
