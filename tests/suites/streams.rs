@@ -288,12 +288,13 @@ fn the_container_of_a_foreground_client_that_is_killed_goes_on() {
 fn a_long_log_is_there_whole_and_a_longer_one_says_what_is_missing() {
     let lab = Lab::new();
     lab.ok(&["run", "-d", "--name=c", "--", "seq", "1", "1000000"]);
-    lab.wait_until_exited("c");
+    // On a busy machine, logging this much can outlast the deadline of `wait_until_exited`.
+    assert_eq!(lab.ok(&["wait", "c"]), "0\n");
     assert_eq!(pipeline(&lab, "vswitchctl logs c | wc -c"), "6888896 code 0");
     assert_eq!(lab.ok(&["logs", "-n", "2", "c"]), "999999\n1000000\n");
     let bounds = ["--log-opt", "max-size=100k", "--log-opt=max-file=2"];
     lab.ok(&[&["run", "-d", "--name=short"], &bounds[..], &["--", "seq", "1", "1000000"]].concat());
-    lab.wait_until_exited("short");
+    assert_eq!(lab.ok(&["wait", "short"]), "0\n");
     let kept = lab.ctl(&["logs", "short"]);
     let text = format!("{}{}", kept.stderr, kept.stdout);
     let (first, rest) = text.split_once('\n').expect("there are lines");
