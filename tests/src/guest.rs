@@ -92,7 +92,7 @@ pub fn boot_options(host: &Host) -> String {
     )
 }
 
-/// Waits until the log of a booting guest's container has one of `texts`, and returns the log.
+/// Waits until the log of a booting guest's container contains one of `texts`, and returns the log.
 pub fn wait_for_boot(lab: &Lab, container: &str, texts: &[&str]) -> String {
     eventually_within(BOOT_DEADLINE, BOOT_PAUSE_MAX, &format!("{container} prints one of {texts:?}"), || {
         let log = lab.ok(&["logs", container]);

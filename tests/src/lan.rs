@@ -107,7 +107,7 @@ pub fn netns(host: &Host) -> PathBuf {
 /// Gives a machine an interface that leads to a device with this address, and returns the device's network namespace. The namespace and
 /// its interface are named `far`. Like a physical device, it sends complete frames.
 pub fn plug_device(host: &Host, interface: &str, address: IpAddr) -> PathBuf {
-    // The interface gets its name last. A daemon that waits for it binds all of its queues, which then cannot be removed.
+    // Rename the interface last. vswitchd binds all queues as soon as the name appears, and the kernel cannot remove bound queues.
     host.sh(&format!(
         "ip netns add far
          ip link add unnamed numrxqueues 4 type veth peer name far numtxqueues 4 netns far

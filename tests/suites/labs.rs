@@ -320,7 +320,7 @@ fn fifty_nodes_leave_no_trace_although_their_start_and_the_daemon_were_killed() 
 fn a_large_ring_needs_a_bounded_number_of_threads_and_writes() {
     // Use more nodes than the limit up to which containers are listed in each other's hosts files.
     const NODES: usize = 110;
-    // Allow two threads for each of the 32 concurrent jobs, 8 updates of hosts files and 16 periodic checks, plus the daemon's own threads.
+    // Allow two threads for each of the 32 interface jobs, 8 hosts file jobs and 16 periodic checks, plus the daemon's own threads.
     const THREADS_MAX: usize = 128;
     let lab = Lab::new();
     let nodes: String = (0..NODES).map(|n| format!("n{n}: {{}}, ")).collect();
