@@ -28,11 +28,11 @@ fn containers_restart_and_new_ones_start() {
     lab.sh(&format!("kill -9 {pid}"));
     wait_until("the container is restarted", || lab.inspect("web").state.pid, |now| ![0, pid].contains(now));
     assert_eq!(lab.address("web", "net"), "10.5.0.4");
-    assert_eq!(lab.ctl(&["restart", "-t0", "web"]).code, 0);
-    assert_eq!(lab.ctl(&["stop", "-t0", "web"]).code, 0);
+    lab.ctl(&["restart", "-t0", "web"]).succeeded("restart");
+    lab.ctl(&["stop", "-t0", "web"]).succeeded("stop");
     assert_eq!(lab.term(), 0);
     lab.start();
-    assert_eq!(lab.ctl(&["start", "web"]).code, 0);
+    lab.ctl(&["start", "web"]).succeeded("start");
     assert_eq!(lab.address("web", "net"), "10.5.0.4");
 
     let run = |lab: &Lab, name: &str| lab.ctl(&["run", "-d", "--name", name, "--net=net", "sleep", "100000"]);
@@ -71,6 +71,29 @@ fn containers_restart_and_new_ones_start() {
     let addresses: BTreeSet<&String> = containers.values().map(|container| &container.ipv4_address).collect();
     assert_eq!((containers.len(), addresses.len()), (11, 11));
     assert_says(&one.ok(&["cluster", "health"]), &["if either voter fails, containers still start"]);
+}
+
+#[test]
+fn concurrent_starts_of_a_container_succeed_and_keep_its_address() {
+    let mut cluster = Cluster::joined(2);
+    let [lab, other] = &mut cluster.labs[..] else { panic!("there are two") };
+    lab.ok(&CREATE);
+    lab.run_idle("web", &["--net=net", "-p", "published=8080,target=80,mode=cluster"]);
+    lab.wait_for_spares(1);
+    let before = lab.address("web", "net");
+    let stop_and_start = |when: &str| {
+        lab.ctl(&["stop", "-t0", "web"]).succeeded(when);
+        std::thread::scope(|scope| {
+            // There are more requests than spare addresses.
+            for _ in 0..12 {
+                scope.spawn(|| lab.ctl(&["start", "web"]).succeeded(when));
+            }
+        });
+        assert_eq!(lab.address("web", "net"), before, "{when}");
+    };
+    stop_and_start("with a quorum");
+    assert_eq!(other.term(), 0);
+    stop_and_start("without a quorum");
 }
 
 #[test]

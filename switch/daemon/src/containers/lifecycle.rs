@@ -124,6 +124,13 @@ pub async fn start(mut change: Change<'_>, reference: &str, reason: Reason) -> R
     let control = change.control;
     let seen = control.snapshot();
     let found = find_container(seen.view(), reference)?;
+    let container = found.id;
+    if found.attachments.iter().any(|a| a.scope == Scope::Cluster) {
+        // Concurrent starts, such as a manual and an automatic one, would otherwise compete for the container's addresses.
+        change.lock(Subject::Start(container)).await;
+    }
+    let seen = control.snapshot();
+    let found = find_container(seen.view(), &container.to_string())?;
     let needed = found
         .attachments
         .iter()
@@ -135,7 +142,6 @@ pub async fn start(mut change: Change<'_>, reference: &str, reason: Reason) -> R
         let before = seen.local.remembered_addresses(&found.id, &wanted.network);
         change.lease(found.id, &found.name, wanted, before).await?;
     }
-    let container = found.id;
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         handle(&turn.control, container, Event::Start(&turn, reason)).await?;
         Ok(Warned { warnings: turn.warnings() })

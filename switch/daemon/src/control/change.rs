@@ -5,7 +5,7 @@
 //! 1. It receives a [`Change`]. A request that the client may retry gets one from [`Control::once`], which replays the original
 //!    response to a retry before any name is looked up.
 //! 2. It resolves names to IDs and [leases](Change::lease) addresses in overlay networks. This may wait for the cluster, but
-//!    blocks no other change.
+//!    blocks no other change, except another start of the same container.
 //! 3. It passes the remaining work to [`in_turn`]. That waits until the client is below its limit of concurrent changes, and
 //!    until earlier changes with the same [`Subject`] have finished. The change continues if the client disconnects. If it fails,
 //!    its leases are released.
@@ -36,8 +36,6 @@ pub struct Change<'a> {
     pub control: &'a Control,
     /// Request ID for the change's main command. Any additional commands get random IDs.
     pub id: RequestId,
-    /// Guard that blocks a retry of the same request until this change has finished. `None` if the request cannot be retried.
-    once: Option<Ordered>,
     /// Endpoints that this change will create in overlay networks, with the addresses already leased from the cluster.
     endpoints: BTreeMap<NetworkId, NewEndpoint>,
     /// Guards that keep the change's address leases from being released before their endpoints exist.
@@ -46,6 +44,9 @@ pub struct Change<'a> {
     assigned: Vec<Assigned>,
     /// Addresses on a LAN that were chosen for the change.
     pub chosen: Vec<ChosenAddress>,
+    /// Locks that were taken before the change's turn, such as the one that blocks a retry of the same request. They must be
+    /// dropped last, so that the next change finds the addresses free.
+    locks: Vec<Ordered>,
 }
 
 /// A change that is running exclusively: no other change with the same subject is in progress.
@@ -115,7 +116,7 @@ impl Control {
             error(ErrorKind::Conflict, message)
         };
         match state.outcome(&id) {
-            None => make(Change { id, once: Some(once), ..change }).await,
+            None => make(Change { id, locks: vec![once], ..change }).await,
             Some(Ok(applied)) => T::again(applied).ok_or_else(other),
             Some(Err(reason)) => Err(rejected(reason)),
         }
@@ -171,7 +172,7 @@ where
     T: Send + 'static,
     F: Future<Output = Result<T, Error>> + Send + 'static,
 {
-    let Change { control, id, once, endpoints, held, assigned, chosen } = change;
+    let Change { control, id, endpoints, held, assigned, chosen, locks } = change;
     let waiting = control.order.wait();
     let mut in_progress = Vec::new();
     for permits in &control.permits {
@@ -181,7 +182,7 @@ where
     let turn = Turn { control: control.clone(), id, endpoints };
     let task = tokio::spawn(async move {
         // These guards are held until the change has finished, and are then dropped in reverse order.
-        let _in_progress = (once, in_progress);
+        let _in_progress = (locks, in_progress);
         let _ordered = match subject {
             Some(subject) => Some(turn.control.order.turn(subject).await),
             None => None,
@@ -209,12 +210,17 @@ impl<'a> Change<'a> {
         Change {
             control,
             id: random_request_id(),
-            once: None,
             endpoints: BTreeMap::new(),
             held: Vec::new(),
             assigned: Vec::new(),
             chosen: Vec::new(),
+            locks: Vec::new(),
         }
+    }
+
+    /// Waits for earlier changes with this subject, and blocks later ones until this change has finished.
+    pub async fn lock(&mut self, subject: Subject) {
+        self.locks.push(self.control.order.turn(subject).await);
     }
 
     /// Requests the address `wanted`, or any free address, from a third-party IPAM driver. `mac` is for drivers that require it.
