@@ -59,7 +59,9 @@ fn wait_for_disk(lab: &Lab, vm: &str, text: &str) -> String {
 
 /// Lists the files and directories of all labs and virtual machines.
 fn files(lab: &Lab) -> String {
-    lab.sh("mkdir -p /tmp/vswitch-labs; find /tmp/vswitch-labs -mindepth 1")
+    // `find` fails if a directory is deleted while it runs.
+    let find = || lab.run(&["sh", "-c", "mkdir -p /tmp/vswitch-labs; find /tmp/vswitch-labs -mindepth 1"]);
+    wait_until("the files can be listed", find, |output| output.code == 0).stdout
 }
 
 #[test]
