@@ -81,14 +81,19 @@ fn concurrent_starts_of_a_container_succeed_and_keep_its_address() {
     lab.run_idle("web", &["--net=net", "-p", "published=8080,target=80,mode=cluster"]);
     lab.wait_for_spares(1);
     let before = lab.address("web", "net");
-    let stop_and_start = |when: &str| {
-        lab.ctl(&["stop", "-t0", "web"]).succeeded(when);
+    let start = |name: &str, when: &str| {
         std::thread::scope(|scope| {
             // There are more requests than spare addresses.
             for _ in 0..12 {
-                scope.spawn(|| lab.ctl(&["start", "web"]).succeeded(when));
+                scope.spawn(|| lab.ctl(&["start", name]).succeeded(when));
             }
         });
+    };
+    lab.ok(&["run", "--name=brief", "--net=net", "true"]);
+    start("brief", "if the container exits at once");
+    let stop_and_start = |when: &str| {
+        lab.ctl(&["stop", "-t0", "web"]).succeeded(when);
+        start("web", when);
         assert_eq!(lab.address("web", "net"), before, "{when}");
     };
     stop_and_start("with a quorum");

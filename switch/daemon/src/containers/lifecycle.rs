@@ -128,6 +128,12 @@ pub async fn start(mut change: Change<'_>, reference: &str, reason: Reason) -> R
     if found.attachments.iter().any(|a| a.scope == Scope::Cluster) {
         // Concurrent starts, such as a manual and an automatic one, would otherwise compete for the container's addresses.
         change.lock(Subject::Start(container)).await;
+        // Handle a running container now. If it exited before this change's turn, it would have no leases to start with.
+        let _ordered = control.order.turn(Subject::Container(container)).await;
+        if control.state().container(&container).is_some_and(|now| now.phase == Phase::Running) {
+            cancel_restart(control, &container);
+            return Ok(Warned::default());
+        }
     }
     let seen = control.snapshot();
     let found = find_container(seen.view(), &container.to_string())?;

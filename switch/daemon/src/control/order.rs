@@ -14,7 +14,7 @@ use vswitch_sys::lock;
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub enum Subject {
     Request(RequestId),
-    /// Serializes the starts of a container, including the time in which they lease its addresses.
+    /// Serializes attempts to start a container, including address leasing.
     Start(ContainerId),
     /// Serializes the choice of subnets for this node's networks.
     Subnets,
