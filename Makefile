@@ -38,11 +38,14 @@ SKIP_ROOT_ONLY := $(addprefix --skip ,pages::as_root with_containerd with_docker
 # Suites that also pass with a rootless daemon, run by a user that the tests create. `make test-rootless` runs all of them. `make
 # test` runs only ROOTLESS_SOME, the tests in which privileges make a difference.
 ROOTLESS := traffic overlay isolation faults restart gateway impairments wires trace captures drops metrics graph diagnosis insight
+ROOTLESS_ALL := binary(suites) & ($(patsubst %,test(/^%::/) |,$(ROOTLESS)) none())
 ROOTLESS_SOME := binary(suites) & \
   test(/^(restart::|isolation::|overlay::|impairments::|wires::|traffic::tcp_|trace::the_way_within|drops::a_dropped|captures::a_capture_ends_with|diagnosis::(routes_of|name_servers_that)|faults::the_death_of_the_leader|gateway::.*(publishe[ds]|pings_leave|names_come))/)
-# Tests to skip in rootless mode, where the daemon cannot enter other users' namespaces or load eBPF programs.
+# Tests to skip in rootless mode, where the daemon cannot enter other users' namespaces or load eBPF programs. It also has
+# its own mount namespace, so it does not see the host make a bind mount writable.
 OTHERS_NAMESPACES := $(addprefix --skip ,in_kernel after_everything_is_removed_nothing_is_left \
-  sixty_adopted_namespaces_on_one_network an_adopted_namespace_gets_a_named_interface_beside_its_own)
+  sixty_adopted_namespaces_on_one_network an_adopted_namespace_gets_a_named_interface_beside_its_own \
+  load::closed a_node_starts_on_a_read_only_disk)
 # Tests with newer container engines run only if packaging/setup could download those engines.
 DEBIAN13 := /var/cache/vswitch/debian13
 SKIP = $(if $(LAB),$(SKIP_ROOT_ONLY)) $$([ -e $(DEBIAN13) ] || echo --skip with_docker_26) \
@@ -142,7 +145,7 @@ test-nextest:
 test-rootless: ## run the network tests with rootless daemons, as a user that the tests create (needs root)
 	@packaging/setup test nextest docker
 	$(CARGO) build --locked --workspace --bins --tests
-	VSWITCH_TEST_ROOTLESS=yes $(NEXTEST) -j $(JOBS) -E 'binary(suites)' -- $(addsuffix ::,$(ROOTLESS)) $(OTHERS_NAMESPACES)
+	VSWITCH_TEST_ROOTLESS=yes $(NEXTEST) -j $(JOBS) -E '$(ROOTLESS_ALL)' -- $(OTHERS_NAMESPACES)
 
 docker-test: ## run only the tests that use Docker Engine: this distribution's version and Docker 26 (needs root)
 	@packaging/setup test nextest docker newer
