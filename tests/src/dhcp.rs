@@ -84,7 +84,7 @@ impl Server {
     pub fn acknowledgments(&self, address: &str) -> usize {
         let is_acknowledgment = |line: &&str| {
             ["DHCPACK", "DHCP4_LEASE_ALLOC", "sending ACK"].iter().any(|word| line.contains(word))
-                && line.split(' ').any(|word| word == address)
+                && line.split_whitespace().any(|word| word == address)
         };
         self.0.output().lines().filter(is_acknowledgment).count()
     }
