@@ -206,7 +206,6 @@ impl Pair {
                 remotes: (!is_static).then(|| (mac(other), self.cable.vtep(other))).into_iter().collect(),
                 flood_vteps: vec![self.cable.vtep(other)],
                 static_vteps: is_static.then(|| self.cable.vtep(other)).into_iter().collect(),
-                guests: Default::default(),
                 inner_vlan: false,
             }),
             ..Network::default()

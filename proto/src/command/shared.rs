@@ -126,7 +126,7 @@ pub enum SharedChange {
     /// Records that the requesting node has assigned one of its spare addresses or leases to a container. Of the attachment, only
     /// the network, the MAC address and the aliases are used.
     Occupy(Reserve),
-    /// Records that a lease of the requesting node belongs to a virtual machine.
+    /// Records that a lease of the requesting node belongs to a virtual machine. Only version 0.3.0 proposes this.
     MarkGuest {
         endpoint: EndpointId,
     },

@@ -15,10 +15,8 @@ pub const HEADER_BYTES: usize = 8;
 /// Destination port assigned by IANA.
 pub const PORT: u16 = 4789;
 
-/// UDP source ports of the packets for virtual machines, which a receiver may steer past its kernel's VXLAN device. Nodes know each
-/// other's virtual machines from protocol level [`GUESTS_LEVEL`] on.
-pub const GUEST_PORTS: core::ops::Range<u16> = 65_024..65_535;
-pub const GUESTS_LEVEL: u8 = 14;
+/// Exclusive upper bound of the UDP source ports. A node with version 0.3.0 may misread packets from higher ports (ADR 49).
+pub const SOURCE_PORTS_END: u16 = 65_024;
 
 /// Returns the number of bytes that a tunnel to `vtep` adds to an inner IP packet: the outer IP and UDP headers, the VXLAN header
 /// and the inner Ethernet header. A container's MTU is the underlay MTU minus this overhead.

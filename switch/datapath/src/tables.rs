@@ -195,13 +195,6 @@ impl Lan {
 }
 
 impl Network {
-    /// Whether a frame that leaves this host for `mac` ends at a virtual machine. On a wire, all frames go to the other end.
-    #[inline]
-    pub fn leads_to_remote_guest(&self, mac: MacAddr) -> bool {
-        let guests = self.overlay.as_ref().map(|overlay| &overlay.guests).filter(|guests| !guests.is_empty());
-        guests.is_some_and(|guests| self.kind == NetworkKind::Wire || guests.contains(&mac))
-    }
-
     /// Returns the network's port with the role [`Role::Lan`], if that port is on this host.
     #[inline]
     pub fn lan_port(&self) -> Option<PortId> {
@@ -283,8 +276,6 @@ pub struct Overlay {
     pub vtep: IpAddr,
     /// The tunnel endpoint of each MAC address that is registered on another host. These entries never expire or move.
     pub remotes: Map<MacAddr, IpAddr>,
-    /// Those of the `remotes` that are virtual machines.
-    pub guests: Set<MacAddr>,
     /// Proxy ports for remote endpoints whose published ports this host serves.
     pub remote_ports: Map<MacAddr, PortId>,
     /// The tunnel endpoints that receive flooded frames: other hosts with endpoints in the network, and static remotes. The list

@@ -114,7 +114,6 @@ fn tunnels_cost_no_allocation() {
         remotes: [(MacAddr([2; 6]), vtep())].into_iter().collect(),
         flood_vteps: vec![vtep()],
         static_vteps: vec![vtep()],
-        guests: Default::default(),
         inner_vlan: false,
     };
     let own = MacAddr([2, 0, 0, 0, 0, 1]);

@@ -3,12 +3,9 @@
 //! # Theory of operation
 //! [`Receiver`] sockets share the VXLAN port (SO_REUSEPORT, socket(7)). The kernel assigns each flow to one receiver, and each
 //! receiver is read by one worker, so a flow stays in order. Packets are sent from separate sockets, each bound to its own source
-//! port between 64512 and 65535. Each worker has [`LANES`] of these sockets, and the flow hash selects one. This lets routers and
+//! port between 64512 and 65023. Each worker has [`LANES`] of these sockets, and the flow hash selects one. This lets routers and
 //! receiving hosts spread flows across links and queues (RFC 7348 section 5) while keeping each flow in order. Any thread may send.
 //! Only packets that cross a NAT are sent from the receivers, because the router has a mapping only for their port.
-//!
-//! VXLAN packets for a virtual machine leave from the [upper half](GUEST_PORTS) of these ports. If the kernel's VXLAN device owns the
-//! receiver's port, an eBPF program there steers them to the receivers, which read them much faster than a TAP.
 //!
 //! If the kernel supports it, several datagrams of equal length are sent in one call (UDP_SEGMENT) and received in one call
 //! (UDP_GRO). If a send fails because the device cannot segment (EIO, EINVAL), the datagrams are resent with one sendmmsg(2)
@@ -39,13 +36,13 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockType, SockaddrStorage, bind,
 use vswitch_datapath::encryption::{Plaintext, Target};
 use vswitch_datapath::frame::Datagrams;
 use vswitch_datapath::frame::ecn::Ecn;
-use vswitch_proto::wire::vxlan::GUEST_PORTS;
+use vswitch_proto::wire::vxlan::SOURCE_PORTS_END;
 use vswitch_sys::ring::SharedFd;
 use vswitch_sys::udp::{self, Received};
 
-/// Range of UDP source ports. It is at the top of the dynamic range (RFC 6335 section 6), where conflicts with published ports
+/// Range of UDP source ports. It is near the top of the dynamic range (RFC 6335 section 6), where conflicts with published ports
 /// are least likely.
-pub const SOURCE_PORTS: Range<u16> = 64_512..65_535;
+pub const SOURCE_PORTS: Range<u16> = 64_512..SOURCE_PORTS_END;
 
 /// Number of source ports that each worker uses. More ports spread flows better, but make the batches smaller.
 pub const LANES: usize = 8;
@@ -105,8 +102,6 @@ impl UnderlayConfig {
 pub struct Underlay {
     config: UnderlayConfig,
     senders: Box<[OwnedFd]>,
-    /// The senders with [`GUEST_PORTS`], if there are any.
-    to_guests: Box<[OwnedFd]>,
     receivers: Box<[Receiver]>,
     has_gso: bool,
     has_gro: bool,
@@ -129,7 +124,7 @@ pub enum UnderlayError {
          or use `--advertise` behind a NAT"
     )]
     NotOurs(IpAddr),
-    #[error("no free UDP source port on {0} between 64512 and 65535; stop the programs that use these ports")]
+    #[error("no free UDP source port on {0} between 64512 and 65023; stop the programs that use these ports")]
     NoSourcePort(IpAddr),
     #[error("cannot set up a UDP socket on {vtep}: {source}")]
     Socket { vtep: IpAddr, source: io::Error },
@@ -158,29 +153,14 @@ pub enum How {
 impl Underlay {
     /// Opens the sockets in the network namespace of the calling thread.
     pub fn open(config: UnderlayConfig) -> Result<Underlay, UnderlayError> {
-        Underlay::open_with(config, 0, false)
-    }
-
-    /// Like [`Underlay::open`], with additional sockets for packets to virtual machines. With `is_steered`, the kernel's VXLAN device
-    /// owns the port, and the receivers get only the packets that an eBPF program steers to them.
-    pub fn open_vxlan(config: UnderlayConfig, is_steered: bool) -> Result<Underlay, UnderlayError> {
-        Underlay::open_with(config, config.sockets.get(), is_steered)
-    }
-
-    fn open_with(
-        config: UnderlayConfig,
-        to_guests: usize,
-        is_steered: bool,
-    ) -> Result<Underlay, UnderlayError> {
         if config.sockets.get() > UnderlayConfig::SOCKETS_MAX {
             return Err(UnderlayError::TooMany);
         }
-        if config.receivers > 0 && !is_steered {
+        if config.receivers > 0 {
             refuse_shared_port(&config)?;
         }
-        let (mut ports, mut guest_ports) = (SOURCE_PORTS.start..GUEST_PORTS.start, GUEST_PORTS);
-        let receivers =
-            (0..config.receivers).map(|_| open_receiver(&config, is_steered.then_some(&mut guest_ports)));
+        let mut ports = SOURCE_PORTS;
+        let receivers = (0..config.receivers).map(|_| open_receiver(&config));
         let (receivers, coalescing): (Vec<Receiver>, Vec<bool>) =
             receivers.collect::<Result<Vec<_>, _>>()?.into_iter().unzip();
         let senders: Box<[OwnedFd]> =
@@ -190,9 +170,6 @@ impl Underlay {
             has_gro: coalescing.iter().all(|&coalesces| coalesces),
             config,
             senders,
-            to_guests: (0..to_guests)
-                .map(|_| open_sender(&config, &mut guest_ports))
-                .collect::<Result<_, _>>()?,
             receivers: receivers.into(),
             pauses: [const { AtomicU32::new(0) }; PAUSES],
         })
@@ -235,27 +212,13 @@ impl Underlay {
         self.send_to(Target { address, crosses_nat: false, relayed_to: None }, flow, ecn, datagrams)
     }
 
-    /// Like [`Underlay::send`], for datagrams to a virtual machine.
-    pub fn send_to_guest(&self, to: IpAddr, flow: u32, ecn: Ecn, datagrams: &Datagrams<'_>) -> Sent {
-        let senders = if self.to_guests.is_empty() { &self.senders } else { &self.to_guests };
-        self.send_from(
-            senders[flow as usize % senders.len()].as_fd(),
-            (to, self.config.port).into(),
-            ecn,
-            datagrams,
-        )
-    }
-
     /// Like [`Underlay::send`], for a destination that may use a different port than this host.
     pub fn send_to(&self, target: Target, flow: u32, ecn: Ecn, datagrams: &Datagrams<'_>) -> Sent {
         let socket = match self.receivers.len() {
             count if target.crosses_nat && count > 0 => self.receivers[flow as usize % count].0.as_fd(),
             _ => self.senders[flow as usize % self.senders.len()].as_fd(),
         };
-        self.send_from(socket, target.address, ecn, datagrams)
-    }
-
-    fn send_from(&self, socket: BorrowedFd<'_>, to: SocketAddr, ecn: Ecn, datagrams: &Datagrams<'_>) -> Sent {
+        let to = target.address;
         let pause = &self.pauses[pause_of(to.ip())];
         let count = datagrams.count();
         let all_or_none = |result: io::Result<()>, how| {
@@ -483,12 +446,8 @@ fn refuse_shared_port(config: &UnderlayConfig) -> Result<(), UnderlayError> {
     bind_to(&probe, config.vtep, config.port).map_err(|errno| bind_error(config, errno))
 }
 
-/// Opens a receiving socket. Also returns whether UDP GRO is enabled on it. A socket to which packets are steered is bound to one of
-/// `other_ports`.
-fn open_receiver(
-    config: &UnderlayConfig,
-    other_ports: Option<&mut Range<u16>>,
-) -> Result<(Receiver, bool), UnderlayError> {
+/// Opens a receiving socket. Also returns whether UDP GRO is enabled on it.
+fn open_receiver(config: &UnderlayConfig) -> Result<(Receiver, bool), UnderlayError> {
     let failed = |errno: Errno| socket_error(config, errno.into());
     let fd = new_socket(config)?;
     prepare_sending(config, &fd)?;
@@ -500,14 +459,8 @@ fn open_receiver(
     }
     udp::report_traffic_classes(&fd, config.vtep.is_ipv6()).map_err(|source| socket_error(config, source))?;
     let coalesces = config.gro && udp::coalesce_received(&fd).is_ok();
-    if let Some(ports) = other_ports {
-        // Packets to the socket's own port would evade a firewall that guards the VXLAN port.
-        udp::accept_only_port(&fd, config.port).map_err(|source| socket_error(config, source))?;
-        bind_to_next(&fd, config, ports)?;
-    } else {
-        setsockopt(&fd, ReusePort, &true).map_err(failed)?;
-        bind_to(&fd, config.vtep, config.port).map_err(|errno| bind_error(config, errno))?;
-    }
+    setsockopt(&fd, ReusePort, &true).map_err(failed)?;
+    bind_to(&fd, config.vtep, config.port).map_err(|errno| bind_error(config, errno))?;
     Ok((Receiver(Arc::new(fd)), coalesces))
 }
 
@@ -525,14 +478,9 @@ fn open_sender(config: &UnderlayConfig, ports: &mut Range<u16>) -> Result<OwnedF
     prepare_sending(config, &fd)?;
     // These sockets only send and are never read, so give them the smallest possible receive buffer.
     setsockopt(&fd, RcvBuf, &0).map_err(failed)?;
-    bind_to_next(&fd, config, ports).map(|()| fd)
-}
-
-/// Binds a socket to the next free one of `ports`.
-fn bind_to_next(fd: &OwnedFd, config: &UnderlayConfig, ports: &mut Range<u16>) -> Result<(), UnderlayError> {
     for port in ports {
-        match bind_to(fd, config.vtep, port) {
-            Ok(()) => return Ok(()),
+        match bind_to(&fd, config.vtep, port) {
+            Ok(()) => return Ok(fd),
             Err(Errno::EADDRINUSE) => {}
             Err(errno) => return Err(bind_error(config, errno)),
         }

@@ -83,7 +83,6 @@ use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::netns::NetNs;
-use vswitch_sys::ring::SharedFd;
 use vswitch_sys::vitals::Vitals;
 
 use crate::counters::{Counters, Totals};
@@ -566,14 +565,6 @@ impl Dataplane {
     /// Returns the local address that the VXLAN sockets are bound to, or `None` if there is no underlay.
     pub fn underlay_address(&self) -> Option<IpAddr> {
         self.with_underlay(Encapsulation::Vxlan, |underlay| underlay.config().vtep)
-    }
-
-    /// Returns the sockets that receive VXLAN packets.
-    pub fn receivers(&self) -> Vec<SharedFd> {
-        let all = |underlay: &Underlay| {
-            underlay.receivers().iter().map(|each| Arc::clone(each.descriptor())).collect()
-        };
-        self.with_underlay(Encapsulation::Vxlan, all).unwrap_or_default()
     }
 
     /// Sends a UDP datagram to another host's VXLAN endpoint, through the same sockets as the workers. Returns `None` if there

@@ -120,7 +120,6 @@ fn tables(ports: &[u32], remote: Option<u32>, addresses: Addresses) -> Tables {
         remotes: is_registered.then(|| (mac(remote), vtep(remote))).into_iter().collect(),
         flood_vteps: vec![vtep(remote)],
         static_vteps: if is_registered { vec![] } else { vec![vtep(remote)] },
-        guests: Default::default(),
         inner_vlan: false,
     });
     network.neighbors =

@@ -34,7 +34,6 @@
 
 #include "checks.h"
 #include "delivery.h"
-#include "guests.h"
 #include "lan.h"
 #include "nat.h"
 #include "sockets.h"

@@ -163,7 +163,6 @@ const volatile struct settings {
 	__u32 tap_count;
 	__u32 taps[TUNNEL_TAPS_MAX];	/* the TAPs on which workers receive frames from tunnels */
 	struct lan_settings lan;
-	__u32 vxlan_port;
 } settings = {};
 
 #define MAP(name, map_type, key_type, value_type, entries, flags)	\

@@ -52,7 +52,6 @@ pub(crate) struct Settings {
     pub tap_count: u32,
     pub taps: [u32; TUNNEL_TAPS_MAX],
     pub lan: LanSettings,
-    pub vxlan_port: u32,
 }
 
 /// Parameters of the programs that connect one network to its parent interface (`struct lan_settings`).

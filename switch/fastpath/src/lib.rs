@@ -72,7 +72,6 @@ use nat::{Nat, Uplink};
 mod delivery;
 mod filter;
 pub mod first_packets;
-pub mod guests;
 pub mod lan;
 mod layout;
 mod maps;

@@ -9,7 +9,7 @@ use super::{NetlinkError, request, visit};
 use vswitch_sys::netns::NetNs;
 
 /// Range of UDP source ports for outgoing packets. It includes the range that the workers use.
-const SOURCE_PORTS: (u16, u16) = (49_152, vswitch_proto::wire::vxlan::GUEST_PORTS.start);
+const SOURCE_PORTS: (u16, u16) = (49_152, vswitch_proto::wire::vxlan::SOURCE_PORTS_END);
 
 /// Creates a VXLAN device in `ns` and brings it up. The device runs in external (collect metadata) mode: eBPF programs set the
 /// VNI and tunnel endpoint of each sent frame, and read them from each received frame. Encapsulated packets are sent and received

@@ -12,7 +12,6 @@ use vswitch_proto::command::{
     Addresses, Attachment, DockerNetwork, NetworkKind, PublishMode, Reservation, Reserve, Scope, SharedChange,
 };
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
-use vswitch_proto::wire::vxlan::GUESTS_LEVEL;
 
 use super::ports::of_cluster;
 use super::shared::{Binding, Lease};
@@ -45,7 +44,6 @@ pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
         claims.extend(description(view, lease));
         claims.extend(publication(view, lease));
         claims.extend(link(view, lease));
-        claims.extend(guest(view, lease));
     }
     claims.extend(view.local.docker_networks().filter_map(|docker| binding(view, docker)));
     claims
@@ -185,14 +183,6 @@ fn link(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
     let attachment = view.local.container(&endpoint.container)?.attachment(&lease.network)?;
     let is_down = attachment.is_down || view.down_inside.contains(&endpoint.id);
     (is_down != lease.is_down).then_some(SharedChange::SetLink { endpoint: lease.endpoint, is_down })
-}
-
-/// Returns a change that tells the other nodes that a lease belongs to a virtual machine, unless they know.
-fn guest(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
-    let container = view.local.container(&view.local.endpoint(&lease.endpoint)?.container)?;
-    let is_news =
-        container.kind.sockets().is_some() && !lease.is_guest && view.shared.level() >= GUESTS_LEVEL;
-    is_news.then_some(SharedChange::MarkGuest { endpoint: lease.endpoint })
 }
 
 /// Returns a change that records in the cluster state that a Docker network uses an overlay network. Returns `None` if that is

@@ -32,15 +32,11 @@ pub enum ProgramKind {
     Classifier = 3,
     /// XDP program, which processes received frames before the network stack does.
     Xdp = 6,
-    /// Program that chooses the socket for a received packet.
-    SocketLookup = 30,
 }
 
 /// Length of the part of `bpf_attr` that this module uses. The kernel requires all bytes that it does not know to be zero, which
 /// Rust does not guarantee for the padding at the end of a structure.
 const ATTRIBUTE_BYTES: usize = 72;
-/// `BPF_SK_LOOKUP` in `enum bpf_attach_type`.
-const AT_SOCKET_LOOKUP: u32 = 36;
 /// `BPF_XDP` in `enum bpf_attach_type`.
 const AT_XDP: u32 = 37;
 /// `XDP_FLAGS_DRV_MODE`, with which the kernel does not fall back to generic XDP.
@@ -330,9 +326,6 @@ impl Program {
             attributes.__bindgen_anon_3.insn_cnt = instructions.len() as u32;
             attributes.__bindgen_anon_3.insns = instructions.as_ptr() as u64;
             attributes.__bindgen_anon_3.license = license.as_ptr() as u64;
-            if kind == ProgramKind::SocketLookup {
-                attributes.__bindgen_anon_3.expected_attach_type = AT_SOCKET_LOOKUP;
-            }
             if !log.is_empty() {
                 attributes.__bindgen_anon_3.log_level = 1;
                 attributes.__bindgen_anon_3.log_size = log.len() as u32;
@@ -354,22 +347,13 @@ impl Program {
         open_id(BPF_PROG_GET_FD_BY_ID, id).map(|fd| Program { fd })
     }
 
-    /// Attaches a [socket lookup](ProgramKind::SocketLookup) program to a network namespace, until the result is closed.
-    pub fn attach_lookup(&self, netns: BorrowedFd<'_>) -> io::Result<OwnedFd> {
-        self.link(number(netns), AT_SOCKET_LOOKUP, 0)
-    }
-
     /// Attaches an [XDP](ProgramKind::Xdp) program to the driver of an interface, until the result is closed.
     pub fn attach_xdp(&self, interface: u32) -> io::Result<OwnedFd> {
-        self.link(interface, AT_XDP, IN_DRIVER)
-    }
-
-    fn link(&self, target: u32, attach_type: u32, flags: u32) -> io::Result<OwnedFd> {
         let mut attributes = no_attributes();
         attributes.link_create.__bindgen_anon_1.prog_fd = number(self);
-        attributes.link_create.__bindgen_anon_2.target_fd = target;
-        attributes.link_create.attach_type = attach_type;
-        attributes.link_create.flags = flags;
+        attributes.link_create.__bindgen_anon_2.target_fd = interface;
+        attributes.link_create.attach_type = AT_XDP;
+        attributes.link_create.flags = IN_DRIVER;
         // SAFETY: the command takes no pointers, and returns a new descriptor.
         unsafe { bpf_open(bpf_cmd::BPF_LINK_CREATE, &mut attributes) }
     }

@@ -13,7 +13,6 @@ use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
 pub use ports::LocalPorts;
-pub(crate) use reserve::set_option;
 pub use reserve::{ReservingSocket, cookie, drop_all_packets, dropped_packets, path_mtu, set_filter};
 
 mod ports;

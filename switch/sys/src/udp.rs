@@ -136,21 +136,6 @@ pub fn coalesce_received(socket: impl AsFd) -> io::Result<()> {
     set_option(socket, libc::SOL_UDP, libc::UDP_GRO, 1)
 }
 
-/// Makes a socket drop the datagrams that are not addressed to `port`, which an eBPF program can steer to it from another port.
-pub fn accept_only_port(socket: impl AsFd, port: u16) -> io::Result<()> {
-    /// Offset of the destination port. A UDP socket's filter sees a packet from its UDP header onward.
-    const PORT_AT: u32 = 2;
-    let instruction = |code: u32, jf, k| libc::sock_filter { code: code as u16, jt: 0, jf, k };
-    let mut code = [
-        instruction(libc::BPF_LD | libc::BPF_H | libc::BPF_ABS, 0, PORT_AT),
-        instruction(libc::BPF_JMP | libc::BPF_JEQ | libc::BPF_K, 1, port.into()),
-        instruction(libc::BPF_RET | libc::BPF_K, 0, u32::MAX),
-        instruction(libc::BPF_RET | libc::BPF_K, 0, 0),
-    ];
-    let program = libc::sock_fprog { len: code.len() as u16, filter: code.as_mut_ptr() };
-    crate::tcp::set_option(socket, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
-}
-
 /// Returns whether [`send`] can segment a message into several datagrams (UDP_SEGMENT, udp(7)). This requires Linux 4.18.
 pub fn can_segment(socket: impl AsFd) -> bool {
     // A segment size of 0 is the default, so this probe does not change the socket.

@@ -8,9 +8,9 @@ use std::time::Duration;
 
 use anyhow::ensure;
 use etherparse::PacketBuilder;
+use vswitch_dataplane::underlay::SOURCE_PORTS;
 use vswitch_proto::api::SocketStatus;
 use vswitch_proto::id::MacAddr;
-use vswitch_proto::wire::vxlan::GUEST_PORTS;
 use vswitch_tests::cluster::address;
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::lab::FABRIC;
@@ -102,15 +102,6 @@ fn received_by_device(lab: &Lab) -> u64 {
     lab.sh(&script).trim().parse().unwrap()
 }
 
-/// Waits until frames for a guest on `lab` bypass its VXLAN device. Frames may be reordered when steering starts.
-fn wait_for_steering(lab: &Lab, from: &Guest, to: &Guest) {
-    eventually("the packets are steered", || {
-        let before = received_by_device(lab);
-        ensure!(from.reaches(to, "steered") && received_by_device(lab) == before);
-        Ok(())
-    });
-}
-
 fn batches_arrive_whole_and_in_order(ports: &str) {
     let mut cluster = Cluster::with(2, &["--ports", ports]);
     cluster.join_all();
@@ -129,46 +120,33 @@ fn batches_arrive_whole_and_in_order(ports: &str) {
     assert!(tunnel().tx_datagrams < 800, "small encrypted frames share datagrams: {:?}", tunnel());
 
     let ([a, b], before) = (guests(&cluster, "clear"), tunnel().segmented_sends);
-    if ports == "veth" {
-        wait_for_steering(&cluster.labs[1], &a, &b);
-    }
     let cable = Packet::open(&netns(cluster.fabric()), "port1");
-    eventually("flows spread over the source ports for guests", || {
+    eventually("flows spread over the source ports", || {
         cable.drain();
         a.flood(&b);
         let frames = cable.drain().into_iter().filter(|frame| holds(frame, b"<flood>"));
         let sources: BTreeSet<u16> = frames.map(|frame| u16::from_be_bytes([frame[34], frame[35]])).collect();
-        ensure!(sources.len() >= 6 && sources.iter().all(|port| GUEST_PORTS.contains(port)), "{sources:?}");
+        ensure!(sources.len() >= 6 && sources.iter().all(|port| SOURCE_PORTS.contains(port)), "{sources:?}");
         Ok(())
     });
     assert!(tunnel().segmented_sends > before);
     if ports == "veth" {
-        only_frames_for_guests_bypass_the_device(&cluster, &a, &b);
+        only_the_tunnel_port_and_address_receive(&cluster, &a, &b);
     }
     cluster.labs[1].kill9();
     cluster.labs[1].start();
     let b = Guest::connect(&cluster.labs[1], "g1", "clear");
     b.flood(&a);
-    if ports == "veth" {
-        wait_for_steering(&cluster.labs[1], &a, &b);
-    }
     a.flood(&b);
 }
 
-fn only_frames_for_guests_bypass_the_device(cluster: &Cluster, a: &Guest, b: &Guest) {
+fn only_the_tunnel_port_and_address_receive(cluster: &Cluster, a: &Guest, b: &Guest) {
     let [one, two] = &cluster.labs[..] else { panic!("there are two") };
-    let device_packets = || {
-        let before = received_by_device(two);
-        a.flood(b);
-        received_by_device(two) - before
-    };
-    wait_until("the packets are steered", device_packets, |count| *count == 0);
-
-    // The firewall still guards the VXLAN port, and the sockets accept nothing on their own ports.
+    // The firewall guards the VXLAN port, and the sending sockets deliver nothing.
     two.sh("nft 'table inet wall { chain in { type filter hook input priority 0; udp dport 4789 drop; }; }'");
     let packet = [&[8, 0, 0, 0, 0, 0x13, 0x88, 0], &a.frame(b, 0, b"blocked")[..]].concat();
     let sender = inside(&netns(one), || UdpSocket::bind("0.0.0.0:0")).unwrap();
-    GUEST_PORTS.take(64).for_each(|port| _ = sender.send_to(&packet, (address(1), port)));
+    SOURCE_PORTS.take(64).for_each(|port| _ = sender.send_to(&packet, (address(1), port)));
     assert!(!a.reaches(b, "blocked"));
     two.sh("nft delete table inet wall; ip address add 10.8.0.22/24 dev u0");
     // Only the tunnel's own address is closed to containers, so a packet to another address might be forged.

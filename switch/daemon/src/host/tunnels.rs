@@ -7,7 +7,6 @@
 //! A failure is retried every second, and is reported in [`Problems`](vswitch_consensus::problems::Problems) until it is
 //! resolved.
 
-use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
@@ -19,7 +18,6 @@ use crate::config::Config;
 use crate::shared::{Daemon, UNDERLAY_MTU, blocking, interface_settings};
 use mtu::UnderlayMtu;
 use vswitch_dataplane::underlay::{Underlay, UnderlayConfig};
-use vswitch_fastpath::guests::Steering;
 use vswitch_netlink as netlink;
 use vswitch_state::Snapshot;
 use vswitch_state::plan::Settings;
@@ -47,10 +45,6 @@ pub struct Tunnels {
     /// The VXLAN address that this node announces to the cluster, if one of the host's interfaces has ever had it. If such an
     /// address disappears, the daemon assumes that the interface went down, not that the host is behind a NAT.
     seen_locally: Option<IpAddr>,
-    /// Whether the kernel's VXLAN device owns the port.
-    has_device: bool,
-    /// The result of steering the packets for this host's virtual machines past that device, while there are any.
-    steering: Option<io::Result<Steering>>,
     mtu: UnderlayMtu,
     failure: Option<String>,
     ticks: u32,
@@ -111,34 +105,12 @@ impl Tunnels {
         if self.is_vxlan_pending() {
             self.reopen(daemon).await;
         }
-        self.steer(now, daemon).await;
-    }
-
-    /// Steers the packets for virtual machines to the workers' sockets, but only while that can help. Other senders may use the
-    /// same source ports, and their packets then miss the fast path.
-    async fn steer(&mut self, now: &Snapshot, daemon: &Arc<Daemon>) {
-        let has_guests = || now.node.is_some_and(|me| now.shared.leases_of(me).any(|lease| lease.is_guest));
-        let Some(vtep) = self.open.filter(|_| self.has_device && has_guests()) else {
-            self.steering = None;
-            return;
-        };
-        if self.steering.is_none() {
-            let local = SocketAddr::new(vtep, daemon.config.vxlan_port);
-            let start = move |daemon: &Daemon| Steering::start(local, &daemon.dataplane.receivers());
-            if let Err(error) = self.steering.insert(daemon.blocking(start).await) {
-                tracing::warn!(
-                    "frames from other hosts reach virtual machines more slowly than they could: {error}"
-                );
-            }
-        }
     }
 
     async fn reopen(&mut self, daemon: &Arc<Daemon>) {
-        (self.has_device, self.steering) = (false, None);
         let wanted = self.wanted.filter(|_| !daemon.requires_encryption());
         match daemon.blocking(move |daemon| open(wanted, daemon)).await {
-            Ok(has_device) => {
-                self.has_device = has_device;
+            Ok(()) => {
                 if let Some(vtep) = wanted {
                     tracing::info!(%vtep, port = daemon.config.vxlan_port, "opened the VXLAN tunnel endpoint");
                 }
@@ -229,25 +201,24 @@ pub fn nat_address(daemon: &Daemon) -> Option<IpAddr> {
     is_foreign.then_some(advertised)
 }
 
-/// Opens the tunnel sockets. The old sockets are closed first, since they may use the same port. Returns whether the kernel's
-/// VXLAN device owns the port.
-fn open(vtep: Option<IpAddr>, daemon: &Daemon) -> Result<bool, String> {
+/// Opens the tunnel sockets. The old sockets are closed first, since they may use the same port.
+fn open(vtep: Option<IpAddr>, daemon: &Daemon) -> Result<(), String> {
     let dataplane = &daemon.dataplane;
     dataplane.set_underlay(None).map_err(|error| error.to_string())?;
     daemon.problems.set(ProblemArea::Offloads, None);
     let kernel_receives = follow_in_kernel(vtep, daemon);
-    let Some(vtep) = vtep else { return Ok(false) };
+    let Some(vtep) = vtep else { return Ok(()) };
     let config = UnderlayConfig {
         vtep,
         port: daemon.config.vxlan_port,
         sockets: UnderlayConfig::sockets_for(daemon.config.workers as usize),
-        receivers: daemon.config.workers.max(1) as usize,
+        receivers: if kernel_receives { 0 } else { daemon.config.workers.max(1) as usize },
         gso: daemon.config.udp_gso,
         gro: daemon.config.udp_gro,
     };
-    let underlay = Underlay::open_vxlan(config, kernel_receives).map_err(|error| error.to_string())?;
+    let underlay = Underlay::open(config).map_err(|error| error.to_string())?;
     report_offloads(&config, &underlay, daemon);
-    dataplane.set_underlay(Some(underlay)).map(|()| kernel_receives).map_err(|error| error.to_string())
+    dataplane.set_underlay(Some(underlay)).map_err(|error| error.to_string())
 }
 
 /// Creates or removes the kernel's VXLAN device. Returns `true` if that device receives the frames from other hosts, and `false`

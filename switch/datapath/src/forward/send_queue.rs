@@ -28,8 +28,6 @@ pub struct Way {
     /// Number that selects the UDP source port and, with encryption, the lane.
     pub lane: u32,
     pub ecn: Ecn,
-    /// Whether the packet is for a virtual machine, which the source port tells the receiver.
-    pub is_for_guest: bool,
 }
 
 /// The result of adding a packet.
@@ -162,7 +160,7 @@ mod tests {
         };
         for (number, &(host, flow, bytes)) in (0_u32..).zip(packets) {
             let (vtep, encapsulation) = (IpAddr::from([10, 0, 0, host]), Encapsulation::Vxlan);
-            let way = Way { vtep, encapsulation, lane: flow % 4, ecn: Ecn::NotEct, is_for_guest: false };
+            let way = Way { vtep, encapsulation, lane: flow % 4, ecn: Ecn::NotEct };
             let mut packet = [flow.to_be_bytes(), number.to_be_bytes()].concat();
             packet.resize(bytes, number as u8);
             if queue.is_full(bytes) {

@@ -269,7 +269,6 @@ fn tables(rules: Rules) -> Tables {
             remotes: (PORTS..ENDPOINTS).filter(known).map(|n| (mac(n), NODE)).collect(),
             flood_vteps: vec![NODE, STATIC],
             static_vteps: vec![STATIC],
-            guests: Default::default(),
             inner_vlan: true,
         }),
         ..Network::default()

@@ -226,8 +226,7 @@ impl<'a> Delivery<'a> {
     ) -> Cost {
         entry.map_or_else(Cost::default, |entry| {
             let (vni, encapsulation, sender) = (entry.vni, entry.network.encapsulation, entry.port());
-            let is_for_guest = entry.network.leads_to_remote_guest(frame.ethernet().destination());
-            self.tx.encapsulate(Outbound { vni, encapsulation, frame, sender, is_for_guest }, to)
+            self.tx.encapsulate(Outbound { vni, encapsulation, frame, sender }, to)
         })
     }
 

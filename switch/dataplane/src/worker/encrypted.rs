@@ -36,7 +36,7 @@ impl TxContext<'_> {
             output.not_tunneled(vtep, DropReason::TunnelTooBig, frame);
             return sender.and_then(|port| report_too_big(output, port, frame, mtu)).unwrap_or_default();
         };
-        self.send_fitting(Outbound { frame: &fitted, is_for_guest: false, ..outbound }, std::iter::once(vtep))
+        self.send_fitting(Outbound { frame: &fitted, ..outbound }, std::iter::once(vtep))
     }
 }
 

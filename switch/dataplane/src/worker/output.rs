@@ -406,7 +406,7 @@ impl Switch for Output {
         let buffer = &mut *self.buffer.borrow_mut();
         gather(pieces, buffer);
         let Ok(frame) = Frame::parse(buffer) else { return Cost::default() };
-        let outbound = Outbound { vni, encapsulation, frame: &frame, sender: None, is_for_guest: false };
+        let outbound = Outbound { vni, encapsulation, frame: &frame, sender: None };
         TxContext { tables: cx.tables, output: self, now: cx.now }
             .encapsulate(outbound, std::iter::once(vtep))
     }

@@ -32,7 +32,6 @@ pub(super) struct Outbound<'a> {
     pub(super) frame: &'a Frame<'a>,
     /// The port that the frame came from, if any.
     pub(super) sender: Option<PortId>,
-    pub(super) is_for_guest: bool,
 }
 
 impl TxContext<'_> {
@@ -63,7 +62,7 @@ impl TxContext<'_> {
         outbound: Outbound<'_>,
         to: impl Iterator<Item = IpAddr> + Clone,
     ) -> Cost {
-        let (Outbound { vni, encapsulation, frame, is_for_guest, .. }, output) = (outbound, self.output);
+        let (Outbound { vni, encapsulation, frame, .. }, output) = (outbound, self.output);
         let (flow, inner) = (flow_hash(frame.bytes()), Ecn::inside(frame.bytes()));
         // Each worker has its own lanes, and so its own sockets. Encryption has enough lanes for four workers.
         let lane = (output.thread * LANES + flow as usize % LANES) as u32;
@@ -72,8 +71,7 @@ impl TxContext<'_> {
         let mut cost = Cost::default();
         let sent = output.segmenter.borrow_mut().encapsulate(vni, frame, |datagrams| {
             for vtep in to.clone() {
-                let way =
-                    Way { vtep, encapsulation, lane, ecn: self.tables.outer_ecn(vtep, inner), is_for_guest };
+                let way = Way { vtep, encapsulation, lane, ecn: self.tables.outer_ecn(vtep, inner) };
                 cost += output.send_or_queue(self.now, way, flow, datagrams);
             }
         });
@@ -117,7 +115,6 @@ impl Output {
         };
         let sent = match way.encapsulation {
             Encapsulation::Encrypted => return self.encrypt(now, underlay, way, datagrams),
-            Encapsulation::Vxlan if way.is_for_guest => underlay.send_to_guest(vtep, lane, ecn, datagrams),
             Encapsulation::Vxlan => underlay.send(vtep, lane, ecn, datagrams),
         };
         let lost = datagrams.count() - sent.datagrams;

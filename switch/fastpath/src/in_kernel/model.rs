@@ -141,7 +141,6 @@ impl Dice {
                 remote_ports: Default::default(),
                 flood_vteps: vec![vtep(1).into()],
                 static_vteps: Vec::new(),
-                guests: Default::default(),
                 inner_vlan: self.one_in(2),
             };
             for n in REMOTE {

@@ -365,13 +365,12 @@ fn gateways(network: &Network) -> Vec<IpAddr> {
 fn overlay(view: View<'_>, network: &Network, mine: IpAddr) -> Overlay {
     let vteps: Map<NodeId, IpAddr> = view.shared.nodes().map(|n| (n.id, n.info.vtep)).collect();
     let mut remotes = Map::default();
-    let (mut nodes, mut guests) = (Set::default(), Set::default());
+    let mut nodes = Set::default();
     let mut flood_vteps = BTreeSet::new();
     for lease in view.shared.leases_in(&network.id) {
         if lease.node != view.me {
             let vtep = *vteps.get(&lease.node).expect("a lease is a member's");
             remotes.insert(lease.addresses.mac, vtep);
-            guests.extend(lease.is_guest.then_some(lease.addresses.mac));
             if nodes.insert(lease.node) {
                 flood_vteps.insert(vtep);
             }
@@ -386,7 +385,6 @@ fn overlay(view: View<'_>, network: &Network, mine: IpAddr) -> Overlay {
     Overlay {
         vtep: mine,
         remotes,
-        guests,
         remote_ports: Map::default(),
         flood_vteps: flood_vteps.into_iter().collect(),
         static_vteps,

@@ -24,7 +24,7 @@ pub struct Lease {
     pub service: Option<Service>,
     /// Whether the container's link is down. This is only set in a wire, which is a point-to-point network.
     pub is_down: bool,
-    /// Whether the container is a virtual machine, whose frames always pass through a worker.
+    /// Whether version 0.3.0 has marked the container as a virtual machine. It is part of the stored format, but has no effect.
     pub is_guest: bool,
 }
 

@@ -67,7 +67,6 @@ impl Object {
         });
         let kind = match program.section {
             ProgramSection::SocketFilter => ProgramKind::SocketFilter,
-            ProgramSection::SkLookup => ProgramKind::SocketLookup,
             ProgramSection::Xdp { .. } => ProgramKind::Xdp,
             _ => ProgramKind::Classifier,
         };

@@ -192,7 +192,7 @@ pub fn path_mtu(own: IpAddr, to: SocketAddr) -> io::Result<u32> {
     Ok(mtu[0])
 }
 
-pub(crate) fn set_option<T>(socket: impl AsFd, level: i32, name: i32, value: &T) -> io::Result<()> {
+fn set_option<T>(socket: impl AsFd, level: i32, name: i32, value: &T) -> io::Result<()> {
     let fd = socket.as_fd().as_raw_fd();
     let bytes = size_of::<T>() as libc::socklen_t;
     // SAFETY: the kernel reads `bytes` bytes from `value`, which has that size and outlives the call.

@@ -23,7 +23,6 @@ pub(super) fn bench(storm: Option<StormLimit>) -> Bench {
         remotes: (1..3).map(|n| (remote(n), ip(NODE))).collect(),
         flood_vteps: vec![ip(NODE), ip(STATIC)],
         static_vteps: vec![ip(STATIC)],
-        guests: Default::default(),
         inner_vlan: false,
     });
     let neighbors =

@@ -73,7 +73,6 @@ fn a_wire_between_hosts_passes_everything_too() {
         remote_ports: Default::default(),
         flood_vteps: vec![ip(NODE)],
         static_vteps: Vec::new(),
-        guests: Default::default(),
         inner_vlan: false,
     };
     change(&mut bench, |network| network.overlay = Some(overlay));

@@ -72,7 +72,6 @@ fn random_tables(random: &mut StdRng) -> Tables {
             remote_ports: Default::default(),
             flood_vteps: vec![vtep],
             static_vteps: Vec::new(),
-            guests: Default::default(),
             inner_vlan: false,
         });
     }

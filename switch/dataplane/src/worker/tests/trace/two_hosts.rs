@@ -64,7 +64,6 @@ fn tables_of(random: &mut StdRng, host: usize) -> Tables {
         remote_ports: Default::default(),
         flood_vteps: vec![VTEPS[1 - host]],
         static_vteps: Vec::new(),
-        guests: Default::default(),
         inner_vlan: random.random_bool(0.5),
     });
     if random.random_bool(0.1) {
