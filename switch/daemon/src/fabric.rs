@@ -152,6 +152,8 @@ pub enum FabricError {
     Xdp(#[from] XdpError),
     #[error("cannot check whether the parent interface can be shared with another network; try again later")]
     ParentUnreadable,
+    #[error("cannot turn off UDP segmentation offload on the VXLAN device: {0}")]
+    UdpSegmentation(std::io::Error),
     #[error(transparent)]
     FastPath(#[from] FastPathError),
     #[error(transparent)]

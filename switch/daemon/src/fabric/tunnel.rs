@@ -15,8 +15,8 @@ use vswitch_fastpath::{Counts, RemoteEndpoint, RemoteName};
 use vswitch_netlink::{self as netlink, GSO_BYTES, LinkConfig, NetlinkError, TX_QUEUE_FRAMES};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
-use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
+use vswitch_sys::{ethtool, lock};
 
 use super::{Fabric, FabricError, since};
 
@@ -57,6 +57,10 @@ impl Fabric {
         dataplane: &Dataplane,
         workers: u32,
     ) -> Result<(), FabricError> {
+        // A virtual link carries a UDP GSO frame whole, and a socket at its other end reports the frame as a batch of datagrams. A
+        // container's payload could then pass for VXLAN packets of another network, so segment such frames before encapsulation.
+        let disabled = self.namespace.run(|| ethtool::disable_feature(device, "tx-udp-segmentation"))?;
+        disabled.map_err(FabricError::UdpSegmentation)?;
         let mut taps = Vec::new();
         for worker in 0..workers {
             let name = format!("worker{worker}");

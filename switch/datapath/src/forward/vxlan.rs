@@ -80,7 +80,8 @@ pub(super) fn uncut_tcp(vnet: VnetHdr, headers: &[u8], payload_bytes: usize, mtu
 /// A false IP length must not cause later datagrams to be treated as payload. Cluster nodes never send a false length
 /// ([`super::gso`] drops such packets). A static remote might, but it puts a VXLAN header in front of each datagram. A message is
 /// therefore treated as several datagrams if a VXLAN header appears where the second datagram would start. If a USO frame's
-/// payload matches those 40 header bits by chance, the frame is lost.
+/// payload matches those 40 header bits by chance, the frame is lost. The two cases cannot be told apart if a container crafts its
+/// payload, so the VXLAN device of a cluster node segments USO frames before it encapsulates them.
 pub fn uncut(message: &[u8], segment_bytes: usize) -> Option<(Vni, Frame<'_>, VnetHdr)> {
     let gso_size = u16::try_from(segment_bytes).ok()?;
     if message.get(segment_bytes..).is_some_and(begins_with_header) {
