@@ -25,6 +25,7 @@ const IMPURE: &[&str] = &["std::env", "std::fs", "std::process", "std::thread"];
 /// The daemon's modules, lowest layer first. Each may only import the modules before it.
 const ROOMS: &[&str] = &[
     "rootless",
+    "apparmor",
     "config",
     "socket",
     "fabric",

@@ -16,12 +16,13 @@
 //! | `host` | namespaces, interfaces, published ports, third-party drivers and tunnels on this host |
 //! | `shared` | the daemon's shared in-memory data |
 //! | `fabric` | the fast path's network namespace: veth pairs, the VXLAN device and kernel NAT |
-//! | [`config`], `socket`, [`rootless`] | settings, Unix sockets, and startup as an unprivileged user |
+//! | [`config`], `socket`, [`rootless`], `apparmor` | settings, Unix sockets, and startup as an unprivileged user |
 //!
 //! `docs/architecture.md` describes where each feature is implemented.
 #![forbid(unsafe_code)]
 
 mod admission;
+mod apparmor;
 pub mod cluster;
 pub mod config;
 mod containers;

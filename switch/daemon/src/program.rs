@@ -10,7 +10,7 @@ use vswitch_proto::stored::Levels;
 
 use crate::config::{self, Arguments, Config, RecoverArguments};
 use crate::orchestrators::docker;
-use crate::{cluster, rootless, serve};
+use crate::{apparmor, cluster, rootless, serve};
 
 /// Environment variable that makes a debug build act as the next version, for upgrade tests.
 #[cfg(debug_assertions)]
@@ -106,6 +106,7 @@ fn load(arguments: Arguments) -> anyhow::Result<Config> {
     let config = config?;
     // Namespaces must be entered before any thread is started.
     let docker_of_user = rootless.enter(&config.data_dir)?.map(Arc::new);
+    apparmor::leave_profile();
     Ok(Config { docker_of_user, ..config })
 }
 

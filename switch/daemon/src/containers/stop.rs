@@ -21,7 +21,7 @@ use crate::endpoints::claims::check_removal;
 use crate::host::systemd;
 use crate::shared::restarts::Kept;
 use crate::shared::{error, find_container};
-use vswitch_runtime::{Found, Shim, files, reconnect, stop_settings};
+use vswitch_runtime::{Found, Shim, ShimError, files, reconnect, stop_settings};
 use vswitch_state::{Container, Phase, View};
 
 /// Records a manual stop, so that the restart policy does not restart the container. Depending on the policy, this also holds
@@ -80,17 +80,32 @@ pub async fn stop(control: &Control, reference: &str, timeout: Option<Duration>)
     }
     let timeout = timeout.saturating_sub(began.elapsed());
     let Some(shim) = control.daemon.shim(&id) else { return Ok(()) };
-    stop_process(&shim, signal, timeout).await;
+    stop_process(&shim, signal, timeout).await?;
     wait_for_exit(control, &id, &shim).await;
     settle_soon(control).await;
     Ok(())
 }
 
-async fn stop_process(shim: &Shim, signal: i32, timeout: Duration) {
-    // This fails if the process has already exited.
+async fn stop_process(shim: &Shim, signal: i32, timeout: Duration) -> Result<(), Error> {
+    // If this fails, the process has already exited or is killed below.
     let _ = shim.signal(signal).await;
     if tokio::time::timeout(timeout, shim.wait()).await.is_err() {
-        let _ = shim.signal(nix::libc::SIGKILL).await;
+        kill_process(shim).await?;
+    }
+    Ok(())
+}
+
+/// Sends `SIGKILL`, and fails if the kernel refuses that, because waiting for the exit would then never end.
+async fn kill_process(shim: &Shim) -> Result<(), Error> {
+    match shim.signal(nix::libc::SIGKILL).await {
+        Err(ShimError::Refused { line }) => Err(error(
+            ErrorKind::Failed,
+            format!(
+                "{line}; check the host's AppArmor or SELinux policy, or kill process {} yourself",
+                shim.init_pid()
+            ),
+        )),
+        _ => Ok(()),
     }
 }
 
@@ -121,7 +136,7 @@ async fn kill_and_wait(control: &Control, id: &ContainerId) -> Result<(), Error>
     stop_by_hand(control, id).await?;
     control.daemon.launches.end(id);
     if let Some(shim) = control.daemon.shim(id) {
-        let _ = shim.signal(nix::libc::SIGKILL).await;
+        kill_process(&shim).await?;
         wait_for_exit(control, id, &shim).await;
     }
     Ok(())

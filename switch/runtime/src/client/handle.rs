@@ -17,6 +17,7 @@ use crate::files;
 use crate::launch::NetworkOwner;
 use crate::protocol::{Answer, KILLED, Request, SIZES, Status};
 use vswitch_sys::liveness::{Liveness, ProcessHandle, liveness};
+use vswitch_sys::process::send_signal;
 
 /// Initial delay before retrying a failed `wait` request to a live shim. The delay doubles up to [`RETRY_MAX`].
 const RETRY_FIRST: Duration = Duration::from_millis(5);
@@ -107,6 +108,12 @@ impl Shim {
                 // Killing the shim kills init and thus the container. `wait` detects the exit.
                 kill(Pid::from_raw(pid), Signal::SIGKILL)
                     .map_err(|errno| ShimError::Unreachable(errno.into()))
+            }
+            // A shim of version 0.3.0 or earlier may have an AppArmor label from which its container accepts no signals.
+            Err(refused @ ShimError::Refused { .. })
+                if signal > 0 && self.0.status.init_liveness(&self.0.dir) == Liveness::Alive =>
+            {
+                send_signal(Pid::from_raw(self.0.status.init_pid), signal).map_err(|_| refused)
             }
             answered => answered,
         }

@@ -196,8 +196,9 @@ impl EventLoop {
         self.shim.write_status();
     }
 
-    fn signal_init(&self, signal: i32) {
-        // This fails only if init has already exited.
-        let _ = process::send_signal(Pid::from_raw(self.shim.status.init_pid), signal);
+    fn signal_init(&mut self, signal: i32) {
+        if let Err(error) = process::send_signal(Pid::from_raw(self.shim.status.init_pid), signal) {
+            self.shim.log_line(&format!("cannot stop the container with signal {signal}: {error}"));
+        }
     }
 }
