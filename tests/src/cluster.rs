@@ -116,6 +116,16 @@ impl Cluster {
         assert_eq!(done.code, 0, "{done:?}");
     }
 
+    /// Makes a machine's link behave like a network card: it carries only packets of wire size, and the machine merges them with GRO.
+    pub fn imitate_network_card(&self, index: usize, host: &Host) {
+        const WIRE_SIZE: &str = "tso off gso off tx-udp-segmentation off tx-udp_tnl-segmentation off tx-udp_tnl-csum-segmentation off";
+        self.fabric.sh(&format!("ethtool -K port{index} {WIRE_SIZE}"));
+        // Like a card's interrupt coalescing, the timeout of 50 µs gives GRO several packets at once.
+        host.sh(&format!(
+            "ethtool -K u0 {WIRE_SIZE} gro on; echo 50000 >/sys/class/net/u0/gro_flush_timeout"
+        ));
+    }
+
     pub fn token(&self) -> String {
         eventually("there is a token", || {
             let answer = self.labs[0].http("GET", "/v1/cluster/token?role=voter", "");

@@ -34,7 +34,7 @@ mod checks;
 mod commands;
 mod coverage;
 mod faults;
-mod guest;
+pub mod guest;
 mod hosts;
 mod model;
 mod probes;

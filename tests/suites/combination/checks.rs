@@ -14,7 +14,7 @@ use super::probes::Server;
 use super::world::World;
 
 pub use leftovers::{Baseline, nothing_is_left};
-pub use state::{membership, networks};
+pub use state::{commands_run, membership, networks};
 pub use wiretap::{Wiretap, send_secrets};
 
 mod diagnosis;
@@ -34,6 +34,7 @@ pub fn everything(world: &World) {
     eventually("the cluster settles", || membership(world));
     eventually("acknowledged networks and endpoints are present", || networks(world));
     eventually("acknowledged containers are present", || state::containers(world));
+    eventually("containers run their commands", || world.lan.cluster.labs.iter().try_for_each(commands_run));
     eventually("acknowledged impairments are present", || state::impairments(world));
     eventually("interfaces are unchanged", || interfaces::are_unchanged(world));
     interfaces::addresses_are_unique(world);

@@ -19,6 +19,9 @@ pub const HOSTS: [HostId; 3] = [0, 1, 2];
 /// Index of a machine on the LAN that has no daemon. It is the hosts' DNS server and the client of published ports.
 pub const OUTSIDER: usize = 8;
 
+/// The hosts whose links behave like network cards. The other host's link carries GSO frames whole, as between virtual machines.
+const WITH_NETWORK_CARD: [HostId; 2] = [0, 1];
+
 /// How a host holds the address of its node. Except with `Single`, the kernel prefers another source address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Addressing {
@@ -105,6 +108,9 @@ impl Hosts {
     pub fn start(&self, lan: &mut Lan) {
         for host in HOSTS {
             let machine = plug(lan, host);
+            if WITH_NETWORK_CARD.contains(&host) {
+                lan.cluster.imitate_network_card(host, &machine);
+            }
             machine.sh(&self.setup_script(host));
             // The first `ip netns add` mounts /run/netns, which must not count as a leak.
             machine.sh("ip netns add first; ip netns delete first");

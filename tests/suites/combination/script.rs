@@ -179,6 +179,9 @@ impl Generator {
         let create =
             |host| Command::Create { host, kind: ContainerKind::Plain, networks: vec![id], port: None };
         HOSTS.into_iter().for_each(|host| self.push(Step::Run(create(host))));
+        for (host, percent) in HOSTS.into_iter().zip([50, 75, 100]) {
+            self.push(Step::Crash(Command::Restart(first + host), percent));
+        }
         let faults = [Fault::Terminate, Fault::Kill, Fault::Pause, Fault::Unplug, Fault::Isolate];
         let fault = faults.choose(&mut self.random).unwrap()((home + 1) % HOSTS.len());
         self.push(Step::AwaitSpares);

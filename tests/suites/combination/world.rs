@@ -245,6 +245,8 @@ impl World {
         lab.start();
         let is_acknowledged = client.wait() == 0;
         eventually("the cluster settles", || checks::membership(self));
+        // Check before the command is repeated, which could hide a start that was left unfinished.
+        eventually("containers run their commands", || checks::commands_run(self.lab(host)));
         if !is_acknowledged {
             self.run(command, true);
         }

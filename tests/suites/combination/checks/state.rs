@@ -5,6 +5,7 @@ use std::fmt::Debug;
 
 use anyhow::ensure;
 use vswitch_proto::api::{self, ClusterHash, ContainerSummary, Impaired, Membership, Node, NodeState};
+use vswitch_tests::Lab;
 
 use crate::combination::hosts::{HOSTS, HostId};
 use crate::combination::model::{Container, ContainerKind, Impairment};
@@ -85,6 +86,21 @@ pub fn containers(world: &World) -> anyhow::Result<()> {
             (container.name.clone(), (container.run.is_some(), networks))
         });
         compare(host, found.collect::<BTreeMap<_, _>>(), expected.collect())?;
+    }
+    Ok(())
+}
+
+/// Checks that every container that a host lists as running has started its command.
+pub fn commands_run(lab: &Lab) -> anyhow::Result<()> {
+    let running: Vec<ContainerSummary> = lab.http("GET", "/v1/containers", "").decoded()?;
+    for name in running
+        .iter()
+        .filter(|container| container.command.contains("sleep"))
+        .map(|container| &container.names)
+    {
+        let pid = lab.inspect(name).state.pid;
+        let command = std::fs::read_to_string(lab.path(format!("/proc/{pid}/cmdline")))?;
+        ensure!(command.starts_with("sleep\0"), "{name} is up, but its process is {command:?}");
     }
     Ok(())
 }
