@@ -63,12 +63,16 @@ pub fn is_mode() -> bool {
 /// Sets up the machine to run all daemons as an unprivileged user, if this test run is rootless.
 pub(crate) fn apply_mode(host: &Host) {
     if is_mode() {
-        let user = User::new(host);
-        let script =
-            ["sh", "-ec", RUN_AS_USER, "sh"].into_iter().chain(user.prefix.iter().map(String::as_str));
-        let output = host.run(&script.collect::<Vec<_>>());
-        assert_eq!(output.code, 0, "{output:?}");
+        run_daemons_as_user(host);
     }
+}
+
+/// Sets up the machine to run all daemons as an unprivileged user.
+pub fn run_daemons_as_user(host: &Host) {
+    let user = User::new(host);
+    let script = ["sh", "-ec", RUN_AS_USER, "sh"].into_iter().chain(user.prefix.iter().map(String::as_str));
+    let output = host.run(&script.collect::<Vec<_>>());
+    assert_eq!(output.code, 0, "{output:?}");
 }
 
 /// A user of a machine.

@@ -92,7 +92,7 @@ fn read(path: &str) -> Page {
 }
 
 /// Runs the steps of a page from top to bottom, and checks their output.
-fn follow(path: &str, reader: Reader) {
+pub fn follow(path: &str, reader: Reader) {
     if reader == Reader::NewerPodman && Host::with_debian13().is_none()
         || reader == Reader::Podman && !Podman::supports_cni()
     {

@@ -14,7 +14,7 @@ use vswitch_tests::wait::{DEADLINE, wait_until};
 use vswitch_tests::{Host, Lab};
 
 mod across_hosts;
-mod batches;
+pub mod batches;
 mod with_users;
 
 fn words(line: &str) -> Vec<&str> {

@@ -96,7 +96,7 @@ impl Guest {
 }
 
 /// Returns the number of packets that the host's VXLAN device has received.
-fn received_by_device(lab: &Lab) -> u64 {
+pub fn received_by_device(lab: &Lab) -> u64 {
     let script =
         format!("nsenter --net={FABRIC} cat /proc/net/dev | awk '$1 == \"vxlan4789:\" {{ print $3 }}'");
     lab.sh(&script).trim().parse().unwrap()

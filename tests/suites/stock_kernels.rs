@@ -1,0 +1,56 @@
+//! The main features on the kernels that distributions ship. Each test boots its kernel in QEMU, and runs itself again in the guest.
+
+use std::path::Path;
+use std::process::Command;
+use std::{env, thread};
+
+use vswitch_tests::binary;
+use vswitch_tests::pages::machine::Reader;
+use vswitch_tests::pages::root;
+
+mod apparmor;
+mod transfers;
+
+/// Directory of the kernels that `packaging/setup` downloads.
+const KERNELS: &str = "/var/cache/vswitch/kernels";
+
+/// Runs the steps on the kernel of a Debian suite. A boot is expensive, so all steps run even if one fails.
+fn run_on(suite: &str, steps: &[(&str, fn())]) {
+    if env::var_os("ON_STOCK_KERNEL").is_some() {
+        let failed = steps.iter().filter(|(name, step)| {
+            println!("--- {name}");
+            std::panic::catch_unwind(step).is_err()
+        });
+        let failed: Vec<&str> = failed.map(|(name, _)| *name).collect();
+        assert!(failed.is_empty(), "these steps failed: {failed:?}");
+        return;
+    }
+    let mut boot = Command::new(root().join("tests/kernels/boot"));
+    boot.arg(Path::new(KERNELS).join(suite)).arg(binary("vswitchd").parent().unwrap());
+    boot.arg(env::current_exe().unwrap()).arg(thread::current().name().unwrap());
+    assert!(boot.status().unwrap().success(), "the test failed in the guest, whose console is shown above");
+}
+
+fn follow_readme() {
+    crate::pages::follow("README.md", Reader::Root);
+}
+
+#[test]
+fn debian_12() {
+    run_on("bookworm", &[("README", follow_readme), ("transfers", transfers::are_lossless)]);
+}
+
+#[test]
+fn debian_13_backports_with_apparmor() {
+    run_on(
+        "trixie-backports",
+        &[
+            ("AppArmor policy", apparmor::load_policy),
+            ("README", follow_readme),
+            ("transfers", transfers::are_lossless),
+            ("confined programs as root", apparmor::confined_programs_stop_as_root),
+            ("confined programs without root", apparmor::confined_programs_stop_without_root),
+            ("forbidden signals", apparmor::forbidden_signals_are_reported),
+        ],
+    );
+}
