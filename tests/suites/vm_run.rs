@@ -6,6 +6,7 @@ use std::{fs, thread};
 
 use serde_json::{Value, json};
 use vswitch_tests::ctl::assert_says;
+use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::process::Output;
 use vswitch_tests::rootless::User;
 use vswitch_tests::wait::wait_until;
@@ -165,8 +166,7 @@ fn the_seed_has_the_name_the_domain_and_only_public_keys() {
 #[test]
 fn virtual_machines_are_listed_and_removed() {
     let Some(lab) = lab_with_image() else { return };
-    let run = |name: &str| lab.ok(&["vm", "run", "--no-kvm", "-m16m", "--name", name, IMAGE, "--", "-S"]);
-    ["r1", "r2", "r3"].into_iter().for_each(|name| _ = run(name));
+    ["r1", "r2", "r3"].into_iter().for_each(|name| _ = run_paused(&lab, name, &[]));
     lab.ok(&["vm", "add", "--name", "added"]);
     lab.run_idle("idle", &[]);
     assert_eq!(lab.ok(&["vm", "ls", "-q"]), "added\nr1\nr2\nr3\n");
@@ -187,10 +187,56 @@ fn virtual_machines_are_listed_and_removed() {
     let disks = || files(&lab).matches(".qcow2").count();
     assert_eq!(lab.ok(&["vm", "rm", "r1", "added"]), "r1\nadded\n");
     assert_eq!(disks(), 2);
-    lab.ok(&["container", "prune", "-f"]);
+    lab.ok(&["rm", "r3"]);
     assert_eq!(disks(), 1);
     lab.ok(&["rm", "-f", "r2"]);
     assert_eq!(files(&lab), "");
+}
+
+/// Runs a virtual machine whose guest never boots, and returns its directory.
+fn run_paused(lab: &Lab, name: &str, flags: &[&str]) -> String {
+    lab.ok(&[&["vm", "run", "--no-kvm", "-m16m", "--name", name], flags, &[IMAGE, "--", "-S"]].concat());
+    lab.inspect(name).config.labels["vm.directory"].clone()
+}
+
+#[test]
+fn disks_outlast_a_lost_store() {
+    let Some(mut lab) = lab_with_image() else { return };
+    let directory = run_paused(&lab, "r1", &[]);
+    lab.ok(&["stop", "-t0", "r1"]);
+    let checksums = format!("find {directory} -type f | sort | xargs cksum");
+    let before = lab.sh(&checksums);
+    lab.run_idle("copy", &["--label", &format!("vm.directory={directory}")]);
+    assert_says(&lab.ctl(&["rm", "-f", "copy"]).stderr, &[&directory, "was kept"]);
+    lab.term();
+    lab.sh(&format!("mv {DATA_DIR}/state.journal /tmp"));
+    lab.start();
+    lab.fails(&["rm", "no-such-name"], 3);
+    lab.fails(&["vm", "rm", "r1"], 3);
+    lab.ok(&["system", "prune", "-f"]);
+    let new = run_paused(&lab, "r1", &[]);
+    let disk = lab.sh(&format!("ls {directory}/*.qcow2"));
+    lab.ok(&["vm", "run", "--no-kvm", "-m16m", "--name=rescued", disk.trim(), "--", "-S"]);
+    lab.ok(&["rm", "-f", "r1", "rescued"]);
+    assert!(!lab.path(new).exists());
+    assert_eq!(lab.sh(&checksums), before);
+}
+
+#[test]
+fn a_temporary_disk_is_deleted_only_after_qemu_has_exited() {
+    let Some(mut lab) = lab_with_image() else { return };
+    let directory = run_paused(&lab, "r1", &["--rm"]);
+    let vm = lab.inspect("r1");
+    lab.term();
+    lab.sh(&format!("mv {DATA_DIR} /tmp/aside"));
+    lab.start();
+    let cleanup = || lab.run(&["pgrep", "-f", &format!("[v]m cleanup {}", vm.id)]).stdout;
+    wait_until("the cleanup process exits", cleanup, String::is_empty);
+    assert!(lab.path(&directory).exists());
+    lab.sh(&format!("kill -KILL {}", vm.state.pid));
+    wait_until("QEMU exits", || lab.path(format!("/proc/{}", vm.state.pid)).exists(), |exists| !exists);
+    run_paused(&lab, "r2", &[]);
+    assert!(!lab.path(&directory).exists());
 }
 
 /// Forwards a socket of `lab` to the daemon of `other`, as `ssh -L` does. Renaming the key `BootID` imitates version 0.2.0.

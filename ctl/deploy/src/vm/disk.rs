@@ -5,6 +5,8 @@ use std::os::unix::fs::MetadataExt;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nix::fcntl::{FcntlArg, fcntl};
+use nix::libc;
 use serde_json::json;
 use tokio::time::{sleep, timeout};
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure};
@@ -52,6 +54,17 @@ impl Disk {
         let overlay = overlay_of(image, directory);
         if overlay.exists() { recorded_version(image, &overlay).map(drop) } else { Ok(()) }
     }
+}
+
+/// Returns whether it is certain that no QEMU uses a disk in a virtual machine's directory. QEMU locks the files that it has open.
+pub fn is_unlocked(directory: &Path) -> bool {
+    let has_no_lock = |file: File| {
+        let mut lock =
+            libc::flock { l_type: libc::F_WRLCK as _, l_whence: 0, l_start: 0, l_len: 0, l_pid: 0 };
+        fcntl(file, FcntlArg::F_OFD_GETLK(&mut lock)).is_ok() && i32::from(lock.l_type) == libc::F_UNLCK
+    };
+    let Ok(mut entries) = fs::read_dir(directory) else { return false };
+    entries.all(|entry| entry.and_then(|entry| File::open(entry.path())).is_ok_and(has_no_lock))
 }
 
 /// A node whose `disk` key changes gets a new overlay, and finds its old one if the key changes back.

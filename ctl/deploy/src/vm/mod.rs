@@ -38,7 +38,7 @@ pub(crate) use keys::user_keys;
 pub(crate) use relay::remove_all as remove_relays;
 pub use relay::{proxy, relay};
 pub use ssh::{Login, TIMEOUT_S, ssh};
-pub use standalone::{cleanup, remove, remove_unused_directories, run};
+pub use standalone::{cleanup, remove, remove_with_disk, run};
 pub(crate) use supervisor::await_qemu;
 pub use supervisor::{KVM_FAILED, kvm_failure, supervise};
 

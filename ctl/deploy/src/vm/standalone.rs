@@ -1,10 +1,10 @@
 //! Creates and removes the virtual machines of `vswitchctl vm run`, which belong to no lab.
 //!
-//! vswitchd does not know their directories. A directory is in use while a container's label names it, and the commands that remove
-//! containers delete the others.
+//! vswitchd does not know their directories, so the command that removes a virtual machine deletes its directory. A directory that
+//! no container names may belong to a lost store, and stays unless its virtual machine was run with `--rm`.
 
 use std::fs::{self, File};
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
@@ -17,13 +17,16 @@ use vswitch_lab::vm::Vm;
 use vswitch_lab::{digest, labels};
 use vswitch_proto::api::{self, ContainerSummary, Created, Info, Network, Run};
 
-use super::{Guest, add_qemu, await_qemu, find, own_program, relay, user_keys};
+use super::{Guest, add_qemu, await_qemu, disk, find, own_program, relay, user_keys};
 use crate::container::Container;
-use crate::directory::{LOCK_WAIT, labs, remove_tree, vms_name, wait_for};
+use crate::directory::{LOCK_WAIT, failed, labs, remove_tree, vms_name, wait_for};
 use crate::watch::{UNREACHABLE_MAX, detach};
 
 /// Interval between checks whether a virtual machine that has exited was removed.
 const POLL: Duration = Duration::from_millis(200);
+
+/// The file that marks the directory of a virtual machine that was run with `--rm`.
+const AUTO_REMOVE: &str = "auto-remove";
 
 /// Creates and starts a virtual machine. `request` has the settings of its container. `unique` is a random text.
 pub async fn run(
@@ -48,13 +51,17 @@ pub async fn run(
             added = add_qemu(client, &guest, &mut request) => added?,
             () = stopped(stop.clone()) => return Err(interrupted()),
         }
+        if request.auto_remove {
+            File::create(guest.directory.join(AUTO_REMOVE))
+                .map_err(|error| failed(&guest.directory, &error))?;
+        }
         client.fetch::<Created>(Call::post(&["containers"]).body(&request)).await
     };
     let started = match created.await {
         Ok(created) => check_started(client, created, request.auto_remove, stop).await,
         failed => failed,
     };
-    remove_unused_directories(client).await;
+    remove_directories(client, started.is_err().then_some(&guest.directory)).await.unwrap_or_else(warn);
     started
 }
 
@@ -86,7 +93,7 @@ async fn check_started(
     }
 }
 
-/// Removes a virtual machine of `vm run` or `vm add`. The caller must then call [`remove_unused_directories`].
+/// Removes a virtual machine of `vm run` or `vm add`.
 pub async fn remove(client: &Client, name: &str, force: bool) -> Result<(), Failure> {
     let vm = find(client, name).await?;
     if let Some(lab) =
@@ -96,8 +103,30 @@ pub async fn remove(client: &Client, name: &str, force: bool) -> Result<(), Fail
             "{name} is a node of a lab; remove the lab with: vswitchctl lab down --name {lab}"
         )));
     }
-    client.perform_warned(Call::delete(&["containers", &vm.id]).query("force", &force.to_string())).await?;
+    remove_with_disk(client, &vm, force).await?;
     relay::remove_all(client, &vm.id).await
+}
+
+/// Removes a container, and its disk if it is a virtual machine of `vm run`.
+pub async fn remove_with_disk(
+    client: &Client,
+    container: &api::Container,
+    force: bool,
+) -> Result<(), Failure> {
+    let call = Call::delete(&["containers", &container.id]).query("force", &force.to_string());
+    client.perform_warned(call.query("unclaimed", "true")).await?;
+    let own = &container.config.labels;
+    let is_node = own.contains_key(labels::LAB) && own.contains_key(labels::NODE);
+    if let Some(directory) = own.get(labels::VM_DIRECTORY).filter(|_| !is_node).map(Path::new) {
+        remove_directories(client, Some(directory)).await.unwrap_or_else(warn);
+        if directory.try_exists().unwrap_or(true) {
+            warn(format_args!(
+                "the disk in {} was kept; its owner can delete that directory if no virtual machine needs it",
+                directory.display()
+            ));
+        }
+    }
+    Ok(())
 }
 
 /// Returns the directory that holds this user's directories for the virtual machines of one vswitchd.
@@ -107,33 +136,30 @@ fn parent_directory(client: &Client, info: &Info) -> Result<PathBuf, Failure> {
 }
 
 /// Keeps other commands from deleting a directory whose container does not exist yet.
-async fn lock(parent: &std::path::Path) -> Result<File, Failure> {
+async fn lock(parent: &Path) -> Result<File, Failure> {
     let name = format!("vswitch-vms-{}", digest(parent.as_os_str().as_encoded_bytes()));
     wait_for(&name, "your virtual machines", LOCK_WAIT).await
 }
 
-/// Deletes this user's disks and keys of virtual machines that no longer exist. Failures are only warnings.
-pub async fn remove_unused_directories(client: &Client) {
-    let info: Option<Info> = client.fetch(Call::get(&["info"])).await.ok();
-    // An older daemon does not report its boot ID, so it may be on another host.
-    let Some(info) = info.filter(|info| !info.boot_id.is_empty()) else { return };
-    let Some(parent) = parent_directory(client, &info).ok().filter(|parent| parent.exists()) else { return };
-    let removed = async {
-        let _lock = lock(&parent).await?;
-        let all: Vec<ContainerSummary> =
-            client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
-        let used = || all.iter().filter_map(|container| container.labels.get(labels::VM_DIRECTORY));
-        for entry in fs::read_dir(&parent).into_iter().flatten().flatten() {
-            // Only the last component is compared, because several paths can lead to the user's home.
-            if !used().any(|path| PathBuf::from(path).ends_with(entry.file_name())) {
-                remove_tree(&entry.path())?;
-            }
+/// Deletes this user's directory for the virtual machine that the caller has `removed`, and the directories of those that were run
+/// with `--rm` and have exited. A reboot leaves the latter behind.
+async fn remove_directories(client: &Client, removed: Option<&Path>) -> Result<(), Failure> {
+    let parent = parent_directory(client, &client.fetch(Call::get(&["info"])).await?)?;
+    let _lock = lock(&parent).await?;
+    let all: Vec<ContainerSummary> = client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
+    let used = || all.iter().filter_map(|container| container.labels.get(labels::VM_DIRECTORY));
+    for entry in fs::read_dir(&parent).into_iter().flatten().flatten() {
+        let directory = entry.path();
+        // Only the last component is compared, because several paths can lead to the user's home.
+        let is_entry = |path: &Path| path.ends_with(entry.file_name());
+        let has_expired = || directory.join(AUTO_REMOVE).exists() && disk::is_unlocked(&directory);
+        if !used().map(Path::new).any(is_entry) && (removed.is_some_and(is_entry) || has_expired()) {
+            remove_tree(&directory)?;
         }
-        // This fails, as intended, if the directory is not empty.
-        let _ = fs::remove_dir(&parent);
-        Ok::<(), Failure>(())
-    };
-    removed.await.unwrap_or_else(warn);
+    }
+    // This fails, as intended, if the directory is not empty.
+    let _ = fs::remove_dir(&parent);
+    Ok(())
 }
 
 fn spawn_cleanup(client: &Client, id: &str) -> Result<(), Failure> {
@@ -165,6 +191,5 @@ pub async fn cleanup(client: &Client, id: &str) -> Result<u8, Failure> {
         }
         sleep(POLL).await;
     }
-    remove_unused_directories(client).await;
-    Ok(0)
+    remove_directories(client, None).await.map(|()| 0)
 }

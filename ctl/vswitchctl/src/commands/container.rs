@@ -67,6 +67,19 @@ struct ContainerRow {
     waits_for: String,
 }
 
+pub async fn remove(client: &Client, names: Vec<String>, force: bool) -> Result<u8, Failure> {
+    let mut outcomes = Outcomes::default();
+    for name in names {
+        let removed = async {
+            let found = client.fetch(Call::get(&["containers", &name])).await?;
+            vswitch_deploy::vm::remove_with_disk(client, &found, force).await?;
+            print(format!("{name}\n"))
+        };
+        outcomes.note(removed.await)?;
+    }
+    Ok(outcomes.code())
+}
+
 pub async fn ps(client: &Client, args: PsArgs) -> Result<u8, Failure> {
     LISTING.check(&args.format, &ContainerRow::default())?;
     let named = named(client, &args.filters).await?;

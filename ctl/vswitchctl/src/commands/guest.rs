@@ -156,7 +156,6 @@ pub async fn remove(client: &Client, names: Vec<String>, force: bool) -> Result<
     let mut outcomes = Outcomes::default();
     for name in names {
         let removed = vm::remove(client, &name, force).await;
-        vm::remove_unused_directories(client).await;
         outcomes.note(removed.and_then(|()| print(format!("{name}\n"))))?;
     }
     Ok(outcomes.code())

@@ -109,14 +109,7 @@ async fn verb_of_container(client: &Client, verb: Verb) -> Result<u8, Failure> {
             })
             .await
         }
-        Verb::Rm(args) => {
-            let force = args.force.to_string();
-            let call =
-                |c: &str| Call::delete(&["containers", c]).query("force", &force).query("unclaimed", "true");
-            let code = each(client, args.references.containers, call).await?;
-            vswitch_deploy::vm::remove_unused_directories(client).await;
-            Ok(code)
-        }
+        Verb::Rm(args) => container::remove(client, args.references.containers, args.force).await,
         Verb::Wait(references) => container::wait(client, references).await,
         Verb::Adopt(args) => container::adopt(client, args).await,
     }

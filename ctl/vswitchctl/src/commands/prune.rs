@@ -55,7 +55,6 @@ async fn remove_containers(client: &Client, wanted: &NetworkPrune) -> Result<u8,
             }
         }
     }
-    vswitch_deploy::vm::remove_unused_directories(client).await;
     print_removed("Containers", removed.iter().map(String::as_str))
 }
 
