@@ -239,6 +239,34 @@ fn a_temporary_disk_is_deleted_only_after_qemu_has_exited() {
     assert!(!lab.path(&directory).exists());
 }
 
+#[test]
+fn prune_keeps_stopped_virtual_machines_and_their_networks() {
+    let Some(lab) = lab_with_image() else { return };
+    lab.sh("ip link add u0 up type veth peer u1; ip link set u1 up; ip address add 10.8.0.1/24 dev u0");
+    lab.ok(&["cluster", "init", "--advertise-addr=10.8.0.1"]);
+    for (name, driver) in [("near", "bridge"), ("wide", "overlay"), ("unused", "bridge")] {
+        lab.ok_again(&["network", "create", "--label=a", "-d", driver, name]);
+    }
+    run_paused(&lab, "r1", &["--label=a", "--network=near", "--network=wide"]);
+    let r1 =
+        json!({"kind": "vm", "disk": IMAGE.replace('$', "$$"), "memory": "16MB", "kvm": false, "cmd": "-S"});
+    let topology =
+        json!({"nodes": {"r1": r1, "peer": {}}, "links": [{"endpoints": ["r1:eth1", "peer:eth1"]}]});
+    fs::write(lab.path(FILE), json!({"name": "x", "topology": topology}).to_string()).unwrap();
+    lab.ok(&["lab", "up", FILE]);
+    lab.ok(&["stop", "-t0", "r1", "clab-x-r1", "clab-x-peer"]);
+
+    assert_eq!(lab.ok(&["system", "prune", "-f", "--filter=label=a"]), "Deleted Networks:\nunused\n\n");
+    assert_says(&lab.ctl_with_input(&["container", "prune"], b"y\n").stderr, &["except virtual machines"]);
+    assert_eq!(lab.ok(&["system", "prune", "-af", "--volumes"]), "");
+    assert_eq!(lab.http("POST", "/v1/networks/prune", "{}").status, 200);
+    assert_eq!((lab.names().len(), files(&lab).matches(".qcow2").count()), (2, 2));
+    for vm in ["r1", "clab-x-r1"] {
+        lab.ok_again(&["start", vm]);
+        wait_until("QEMU starts", || lab.file(vm, "/run/vswitch-guest/started").exists(), |exists| *exists);
+    }
+}
+
 /// Forwards a socket of `lab` to the daemon of `other`, as `ssh -L` does. Renaming the key `BootID` imitates version 0.2.0.
 fn forward(lab: &Lab, path: &str, other: &Lab, boot_id_key: &'static str) {
     let (listener, socket) = (UnixListener::bind(lab.path(path)).unwrap(), other.socket());

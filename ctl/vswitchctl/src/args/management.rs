@@ -78,7 +78,7 @@ pub enum ContainerCommand {
         #[arg(value_name = "PORT[/PROTOCOL]", value_parser = ports::container_port)]
         port: Option<ContainerPort>,
     },
-    /// Remove all stopped containers
+    /// Remove all stopped containers, except virtual machines
     Prune(PruneArgs),
     /// Display traffic and drop counters
     Stats(StatsArgs),
@@ -102,7 +102,7 @@ pub enum SystemCommand {
     Events(EventsArgs),
     /// Display system-wide information
     Info(InfoArgs),
-    /// Remove all stopped containers and all unused networks
+    /// Remove all stopped containers, except virtual machines, and all unused networks
     Prune {
         /// Accepted for compatibility with Docker and ignored; vswitch has no images
         #[arg(short, long)]

@@ -3,6 +3,7 @@
 use std::io::{self, BufRead, Read, Write};
 
 use jiff::Timestamp;
+use vswitch_deploy::vm::is_vm;
 use vswitch_proto::api::{ContainerSummary, NetworkPrune, Pruned};
 use vswitch_proto::id::Name;
 
@@ -25,12 +26,12 @@ pub async fn networks(client: &Client, args: PruneArgs) -> Result<u8, Failure> {
 }
 
 pub async fn containers(client: &Client, args: PruneArgs) -> Result<u8, Failure> {
-    let wanted = confirmed(args, "container prune", "all stopped containers.")?;
+    let wanted = confirmed(args, "container prune", "all stopped containers, except virtual machines.")?;
     remove_containers(client, &wanted).await
 }
 
 pub async fn all(client: &Client, args: PruneArgs) -> Result<u8, Failure> {
-    let both = ":\n  - all stopped containers\n  - all networks not used by at least one container\n";
+    let both = ":\n  - all stopped containers, except virtual machines\n  - all networks not used by at least one container or virtual machine\n";
     let wanted = confirmed(args, "system prune", both)?;
     remove_containers(client, &wanted).await?;
     remove_networks(client, &wanted).await
@@ -58,12 +59,13 @@ async fn remove_containers(client: &Client, wanted: &NetworkPrune) -> Result<u8,
     print_removed("Containers", removed.iter().map(String::as_str))
 }
 
-/// Whether a container is stopped and satisfies the filters.
+/// Whether a container is stopped and satisfies the filters. A virtual machine is never unused, because it has a disk.
 fn is_unused(container: &ContainerSummary, wanted: &NetworkPrune) -> bool {
     let created_ms = container.created_at.parse().map_or(0, Timestamp::as_millisecond);
     let is_old = wanted.until_ms.is_none_or(|until_ms| u64::try_from(created_ms).unwrap_or(0) < until_ms);
     let has = |label: &String| has_label(&container.labels, label);
     container.kind == OWN
+        && !is_vm(&container.kind, &container.labels)
         && matches!(container.state.as_str(), "created" | "exited")
         && is_old
         && wanted.labels.iter().all(has)

@@ -111,6 +111,13 @@ pub async fn prune(change: Change<'_>, filter: NetworkPrune) -> Result<Pruned, E
     .await
 }
 
+/// Returns whether a virtual machine is connected to a network. A stopped one has no endpoint there, but needs the network to start.
+fn has_vm(state: &State, network: &NetworkId) -> bool {
+    state
+        .containers()
+        .any(|container| container.kind.sockets().is_some() && container.attachment(network).is_some())
+}
+
 /// Removes unused overlay networks. A network that this node's Docker Engine uses is kept, even if it has no containers.
 async fn prune_overlays(control: &Control, filter: &NetworkPrune) -> Result<Vec<Name>, Error> {
     let seen = control.snapshot();
@@ -118,6 +125,7 @@ async fn prune_overlays(control: &Control, filter: &NetworkPrune) -> Result<Vec<
     let own = seen.local.host_port().map(|host| (host.id, seen.node));
     let is_unused = |network: &&Network| {
         may_prune(network, filter)
+            && !has_vm(&seen.local, &network.id)
             && seen
                 .shared
                 .leases_in(&network.id)
@@ -147,6 +155,7 @@ async fn prune_local(control: &Control, filter: &NetworkPrune) -> Result<Vec<Nam
         !network.builtin
             && may_prune(network, filter)
             && !state.belongs_to_docker(&network.id)
+            && !has_vm(&state, &network.id)
             && state.endpoints_in(&network.id).all(|endpoint| is_of_host(&state, endpoint))
     };
     let mut names = Vec::new();
