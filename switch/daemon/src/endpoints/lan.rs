@@ -50,6 +50,7 @@ pub async fn assign(
     let lans = &control.host.lans;
     lans.update().await;
     if let Some(mac) = attachment.mac {
+        check_mac_unused(control, network, mac, name)?;
         check_mac(control, network, mac).await?;
     }
     let mac = *attachment.mac.get_or_insert_with(|| mac::from_name(&control.daemon, network, name));
@@ -89,6 +90,22 @@ fn is_leased(control: &Control, network: &Network, mac: MacAddr, ip: Ipv4Addr) -
         control.state().reservations().any(|held| held.network == network.id && held.addresses.mac == mac);
     control.host.lans.dhcp.holds(network.vni, mac, ip)
         || is_reserved && network.options.dhcp && control.daemon.dhcp_leases.address(network, mac) == Some(ip)
+}
+
+/// Checks that no other container on this host uses a MAC address. A DHCP request with that address would change its lease.
+fn check_mac_unused(control: &Control, network: &Network, mac: MacAddr, name: &Name) -> Result<(), Error> {
+    let state = control.state();
+    let used = state
+        .endpoints_in(&network.id)
+        .find(|other| other.interface.as_ref().is_some_and(|held| held.mac == mac));
+    let holder = used.and_then(|endpoint| state.container(&endpoint.container));
+    let Some(holder) = holder.filter(|holder| holder.name != *name) else { return Ok(()) };
+    let holder = format!("container {}", holder.name);
+    Err(crate::shared::rejected(&vswitch_state::Rejected::MacInUse {
+        mac,
+        network: network.name.clone(),
+        holder,
+    }))
 }
 
 /// Checks that a requested MAC address is not that of the router or of a node, as far as the host's ARP cache knows them.

@@ -69,6 +69,41 @@ fn containers_get_addresses_on_the_lan_with_docker() {
 }
 
 #[test]
+fn only_an_exited_container_loses_its_addresses_with_docker() {
+    let lan = Lan::new();
+    let mut docker = Docker::beside(Lab::with(lan.plug(0), &["--docker-plugin", "--docker-grace-s=600"]));
+    // After it was killed, Docker 20.10 restarts only containers with the policy `always`.
+    composes(&docker, &compose_file().replace("unless-stopped", "always\n    stop_signal: SIGKILL"));
+    let web = docker.does(&["ps", "--format={{.Names}}"]);
+    let fixed = "--net=name=home,driver-opt=vswitch.ip=10.8.0.53";
+    docker.starts("fixed", &[fixed, "--restart=always"]);
+    let interface = || docker.within(&web, &["ip", "-4", "-o", "address", "show", "eth0"]);
+    let before = interface();
+
+    let run =
+        "cd /tmp/project; if docker compose version; then docker compose $0; else docker-compose $0; fi";
+    let refused = docker.run(&["sh", "-c", run, "run -T web true"]);
+    assert_ne!(refused.code, 0, "{refused:?}");
+    assert_says(&refused.stderr, &["MAC address 02:00:00:00:08:01 is already in use"]);
+    let leased =
+        fixed.replace("10.8.0.53", &docker.says("{{.NetworkSettings.Networks.home.IPAddress}}", &web));
+    for flags in [&["--net=home", "--mac-address=02:00:00:00:08:01"][..], &[fixed], &[&leased]] {
+        assert_says(&docker.refuses(&[&["run", "--rm"], flags, &["busybox", "true"]].concat()), &["already"]);
+    }
+    assert_eq!(interface(), before);
+    docker.assert_pings(&web, "10.8.0.53");
+
+    // An engine that was killed creates new endpoints without deleting the old ones.
+    let started = [web.as_str(), "fixed"].map(|name| (name, docker.started(name)));
+    docker.kill9_engine();
+    docker.start_engine();
+    for (name, before) in started {
+        docker.wait_for_restart(name, &before);
+        docker.assert_pings(name, &ROUTER.to_string());
+    }
+}
+
+#[test]
 fn a_pod_gets_a_dhcp_address_through_cni() {
     let mut lan = Lan::new();
     lan.add_host(&[]);
@@ -79,6 +114,14 @@ fn a_pod_gets_a_dhcp_address_through_cni() {
     let address = result["ips"][0]["address"].as_str().unwrap().trim_end_matches("/24");
     assert_eq!(result["ips"][0]["gateway"], json!(ROUTER));
     lan.wait_for_lease(&[address], true);
+    let twin = Pod { config: pod.config.clone(), ..Pod::new(lab, "twin") };
+    for same in
+        [json!({"mac": result["interfaces"][0]["mac"]}), json!({"ips": [result["ips"][0]["address"]]})]
+    {
+        let twin = twin.with("runtimeConfig", same);
+        assert_says(&twin.call(lab, "ADD").stdout, &["already"]);
+        twin.does(lab, "DEL");
+    }
     pod.run(lab, &format!("busybox ping -c 1 -W 60 {ROUTER}"));
     pod.does(lab, "DEL");
     assert_eq!(pod.does(lab, "ADD")["ips"], result["ips"]);
@@ -114,6 +157,14 @@ fn a_container_gets_a_dhcp_address_with_podman() {
     podman.does(&["network", "create", "-d", "vswitch", "-o", "parent=u0", "lan"]);
     podman.serves("web", &["--network=lan"]);
     lan.wait_for_lease(&["web"], true);
+    for (flag, field) in [("--mac-address", "MacAddress"), ("--ip", "IPAddress")] {
+        let same =
+            podman.does(&["inspect", "-f", &format!("{{{{.NetworkSettings.Networks.lan.{field}}}}}"), "web"]);
+        assert_says(
+            &podman.run_container(&["--network=lan", flag, same.trim()], "true").stderr,
+            &["already"],
+        );
+    }
     podman.within("web", &["ping", "-c", "1", "-W", "60", &ROUTER.to_string()]);
     let address = || podman.does(&["inspect", "-f", "{{.NetworkSettings.Networks.lan.IPAddress}}", "web"]);
     let before = address();

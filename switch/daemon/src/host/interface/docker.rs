@@ -26,7 +26,7 @@ use vswitch_sys::netns::{NetNs, NetNsError};
 const PREFIX: &str = "vs";
 
 /// Maximum time to wait for a container engine to move an interface into its container.
-const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
+pub const MOVE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Minimum interval between checks of whether a container engine has moved an interface into its container.
 const MOVE_POLL: Duration = Duration::from_millis(1);

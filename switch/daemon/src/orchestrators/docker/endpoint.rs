@@ -20,9 +20,9 @@ use vswitch_proto::docker::{
 };
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
 
+use super::conflicts::remove_orphaned;
 use super::lan::{IP_OPTION, prepare_attachment};
 use super::leased::{in_time, is_leased};
-use super::wire::free_wire_end;
 use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_network};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
@@ -30,7 +30,7 @@ use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::control::reconcile::is_attached;
 use crate::endpoints::lan;
-use crate::endpoints::owned::{self, reclaim};
+use crate::endpoints::owned;
 use crate::host::interface::docker::{interface_name, remove_qdisc_when_moved};
 use crate::host::lan::ChosenMac;
 use crate::shared::error;
@@ -51,9 +51,9 @@ pub async fn create(
     let (mut wanted, mut chosen_mac) = (None, None);
     // Docker may repeat the call, so the endpoint may already exist.
     if endpoint_in(control, &request.network, &request.endpoint)?.is_none() {
-        // `free_wire_end` has its own timeout, so extend the deadline by the time that it takes.
+        // `remove_orphaned` has its own timeout, so extend the deadline by the time that it takes.
         let begun = Instant::now();
-        free_wire_end(docker, &request.network).await;
+        remove_orphaned(docker, &request).await;
         lease_without_addresses(&mut change, &request, until + begun.elapsed()).await?;
         wanted = Some(new_attachment(&mut change, &request, &mut chosen_mac).await?);
     }
@@ -63,7 +63,6 @@ pub async fn create(
         if is_new {
             let new =
                 new_endpoint(&turn, &request, wanted.ok_or_else(|| unknown_endpoint(&request.endpoint))?)?;
-            take_from_forgotten(control, &new).await?;
             let undo = OwnedChange::Remove { endpoint };
             commit(control, turn.id, OwnedChange::Add(new), Some(undo.into())).await?;
         }
@@ -209,33 +208,6 @@ fn reserved_endpoint(control: &Control, wanted: &Attachment) -> Result<NewEndpoi
     let message = "the container's address is not reserved in the cluster; start the container again";
     let found = found.ok_or_else(|| conflict(message))?;
     Ok(NewEndpoint { id: found.endpoint, lease: Some(found.addresses) })
-}
-
-/// Removes orphaned endpoints that have the same addresses as a new endpoint. After a crash, Docker may never report an
-/// endpoint's removal, and its own IPAM driver reassigns the address. The vswitch IPAM driver never assigns an address that is in
-/// use.
-async fn take_from_forgotten(control: &Control, create: &CreateContainer) -> Result<(), Error> {
-    let state = control.state();
-    let is_ours = |wanted: &Attachment| {
-        let network = state.network(&wanted.network);
-        network.is_some_and(|n| n.pools.iter().any(|pool| state.address_pool(&pool.subnet).is_some()))
-    };
-    let asked = create.attachments.iter().map(|(attachment, _)| attachment);
-    let asked = asked.filter(|&wanted| wanted.scope == Scope::Local && !is_ours(wanted));
-    let forgotten: Vec<ContainerId> = asked
-        .flat_map(|wanted| state.endpoints_in(&wanted.network).map(move |endpoint| (endpoint, wanted)))
-        .filter(|(endpoint, wanted)| {
-            let interface = endpoint.interface.as_ref();
-            let same = |w: &vswitch_state::Interface| {
-                w.ipv4.is_some_and(|ip| wanted.ipv4 == Some(ip))
-                    || w.ipv6.is_some_and(|ip| wanted.ipv6 == Some(ip))
-            };
-            interface.is_some_and(same)
-                && state.container(&endpoint.container).is_some_and(|c| c.docker_network().is_some())
-        })
-        .map(|(endpoint, _)| endpoint.container)
-        .collect();
-    reclaim(control, forgotten).await
 }
 
 /// Checks that an endpoint has an interface.

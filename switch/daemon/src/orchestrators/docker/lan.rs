@@ -51,7 +51,6 @@ pub(super) fn prepare_attachment(
         let address = text
             .parse()
             .map_err(|_| invalid(format!("invalid {IP_OPTION} {text:?}: give an IPv4 address")))?;
-        // Docker's IPAM driver does not know this address, so an endpoint that has it is not an orphan.
         let has_address = |other: &&Container| {
             other.attachment(&attachment.network).is_some_and(|other| other.ipv4 == Some(address))
         };
