@@ -13,6 +13,7 @@ use vswitch_tests::process::Process;
 use vswitch_tests::wait::{eventually, wait_until};
 
 mod interfaces;
+mod starts;
 
 /// Output of `inspect` for all networks and containers.
 fn everything(lab: &Lab) -> Vec<String> {

@@ -5,6 +5,7 @@
 //!    its container becomes `exited`. If a shim started its process just before a crash, the container becomes `running`.
 //! 3. Directories and shims of containers that are not in the state are removed.
 //! 4. Interfaces are reopened or created. Interfaces with vswitch's names that are not in the state are deleted.
+//! 5. A container that was recorded as running just before a crash, and still waits to run its command, is started.
 //!
 //! A hung container does not block recovery. An unresponsive shim, or an interface that another process holds, is
 //! [retried](crate::shared::waits) while the daemon serves all other containers.
@@ -28,7 +29,8 @@ use crate::control::Control;
 use crate::control::commit::propose;
 use crate::control::host_jobs::{Begun, HostJob, STUCK};
 use crate::control::jobs::Part;
-use crate::control::reconcile::follow_from_nothing;
+use crate::control::order::Subject;
+use crate::control::reconcile::{follow_from_nothing, is_following};
 use crate::endpoints::lan;
 use crate::endpoints::ports::{leave_to_podman, publish_soon, publish_while_run, reserve_again};
 use crate::fabric::Fabric;
@@ -39,7 +41,7 @@ use crate::networks::subnets;
 use crate::shared::published::Reserved;
 use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{blocking, random_request_id};
-use vswitch_runtime::Found;
+use vswitch_runtime::{Found, Shim};
 use vswitch_state::plan::ends;
 use vswitch_state::{Phase, State};
 use vswitch_sys::netns::NetNs;
@@ -103,6 +105,8 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
         .await;
     lan::reclaim_after_reboot(control).await;
     publish_missing(control);
+    let starts = control.state().containers().map(|c| finish_start(control.clone(), c.id)).collect();
+    join_or_detach(starts).await;
     Ok(())
 }
 
@@ -164,6 +168,11 @@ async fn find_shims(control: &Control) {
             control.daemon.wait_for(wanted, &reason, Pauses::USUAL, control.clone(), again);
         });
     }
+    join_or_detach(asked).await;
+}
+
+/// Waits for requests to shims, until none has finished for `QUIET`. The remaining requests continue in the background.
+async fn join_or_detach(mut asked: JoinSet<()>) {
     while let Ok(Some(_)) = tokio::time::timeout(QUIET, asked.join_next()).await {}
     if !asked.is_empty() {
         tracing::warn!(
@@ -172,6 +181,26 @@ async fn find_shims(control: &Control) {
         );
     }
     asked.detach_all();
+}
+
+/// Starts the command of a container that is recorded as running, if the previous daemon did not get that far.
+async fn finish_start(control: Control, id: ContainerId) {
+    let is_running = control.state().container(&id).is_some_and(|c| c.phase == Phase::Running);
+    let Some(shim) = control.daemon.shim(&id).filter(|shim| is_running && !shim.started()) else { return };
+    // The command expects its interfaces, but must not wait forever for one that hangs.
+    _ = tokio::time::timeout(TAKE_OVER, control.jobs.settle(TAKE_OVER)).await;
+    let start = move |(control, shim): (Control, Arc<Shim>)| async move {
+        let _ordered = control.order.turn(Subject::Container(id)).await;
+        if !control.daemon.shim(&id).is_some_and(|current| Arc::ptr_eq(&current, &shim)) {
+            return Ok(());
+        }
+        // The previous daemon's request may have arrived after all. The shim runs the command only once.
+        shim.start().await.map_err(|error| format!("cannot start the container's command: {error}"))
+    };
+    let context = (control.clone(), shim);
+    if let Err(reason) = start(context.clone()).await {
+        control.daemon.wait_for(Wanted::Process(id), &reason, Pauses::USUAL, context, start);
+    }
 }
 
 /// Reconnects to a container's shim and records the container's status. Returns an error, with the reason, if the status cannot
@@ -185,6 +214,9 @@ async fn find_shim(control: &Control, id: ContainerId) -> Result<(), String> {
             let phase = control.state().container(&id).map(|c| c.phase.clone());
             if begun && phase == Some(Phase::Created) {
                 record_start(control, id).await;
+            } else if is_following(control).await {
+                // Startup has continued without this shim.
+                tokio::spawn(finish_start(control.clone(), id));
             }
             return Ok(());
         }

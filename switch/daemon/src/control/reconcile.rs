@@ -57,6 +57,11 @@ pub async fn follow_from_nothing(control: &Control) {
     drop(begun);
 }
 
+/// Returns whether [`follow_from_nothing`] has been called.
+pub async fn is_following(control: &Control) -> bool {
+    control.core.lock().await.is_following
+}
+
 /// Applies a change in the cluster state, or in this node's membership, to the host.
 pub async fn follow_cluster(control: &Control) {
     let mut core = control.core.lock().await;
