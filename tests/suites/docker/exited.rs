@@ -28,11 +28,15 @@ fn lab_with_network(options: &Value, subnet: &Value) -> Lab {
     lab
 }
 
+fn lab_with_subnet() -> Lab {
+    let subnet = json!({"AddressSpace": "LocalDefault", "Pool": "10.7.0.0/24", "Gateway": "10.7.0.1/24"});
+    lab_with_network(&json!({}), &subnet)
+}
+
 /// When Docker Engine cleans up after a crash, an empty namespace briefly exists at the path of each exited container.
 #[test]
 fn an_interface_is_not_recreated_on_the_host_if_its_namespace_disappears() {
-    let subnet = json!({"AddressSpace": "LocalDefault", "Pool": "10.7.0.0/24", "Gateway": "10.7.0.1/24"});
-    let lab = lab_with_network(&json!({}), &subnet);
+    let lab = lab_with_subnet();
     // The rule makes the interface's setup fail, so the daemon is still trying when the namespace is deleted.
     lab.sh("ip netns add 1; ip -n 1 rule add to 10.7.0.1 prohibit");
     let interface = join(&lab, "1", "10.7.0.9/24");
@@ -57,5 +61,20 @@ fn an_exited_end_of_a_wire_is_freed_while_the_other_end_is_starting() {
     lab.sh(&format!("ip link set {exited} netns 2; ip netns delete 2"));
     lab.wait_for_log("the interface disappeared from the container");
     join(&lab, "3", "");
+    lab.sh(&format!("ip link show {starting}"));
+}
+
+#[test]
+fn a_starting_container_keeps_its_endpoint_when_another_requests_its_port() {
+    let lab = lab_with_subnet();
+    let starting = join(&lab, "1", "10.7.0.8/24");
+    join(&lab, "2", "10.7.0.9/24");
+    let binding =
+        json!({"Proto": 6, "Port": 80, "HostIP": "127.0.0.1", "HostPort": 8080, "HostPortEnd": 8080});
+    let options = json!({"com.docker.network.portmap": [binding]});
+    let request = json!({"NetworkID": "f".repeat(64), "EndpointID": "2".repeat(64), "Options": options});
+    call(&lab, "ProgramExternalConnectivity", "1", request.clone());
+    let answer = call_plugin(&lab, "/NetworkDriver.ProgramExternalConnectivity", &request.to_string());
+    assert!(answer["Err"].as_str().is_some_and(|error| error.contains("8080")), "{answer}");
     lab.sh(&format!("ip link show {starting}"));
 }

@@ -4,9 +4,8 @@
 //! its choice changes, it revokes the ports from the old endpoint before it assigns them to the new one. Since Docker 28, a
 //! container may use one endpoint for IPv4 and another for IPv6; see [`families`](super::families).
 
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
-use tokio::time::Instant;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{OwnedChange, PortRange, PortRequest, Protocol, PublishMode, PublishedPort};
 use vswitch_proto::docker::{self, Answer, Connectivity, OperInfo, PortBinding};
@@ -14,6 +13,7 @@ use vswitch_proto::id::{ContainerId, RequestId};
 
 use super::endpoint::{endpoint_in, unknown_endpoint};
 use super::families::{Families, is_answered, missing_family, siblings, with_numbers};
+use super::liveness::has_exited;
 use super::{Docker, container_of, invalid};
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
@@ -21,20 +21,14 @@ use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::endpoints::owned::reclaim;
 use crate::endpoints::ports::check_not_on_lan;
-use crate::host::interface::docker::engine_namespace;
 use crate::host::ports::{Publisher, has_ipv6, reserve};
-use crate::shared::port_problems::Problem;
 use crate::shared::published::Reserved;
-use crate::shared::{Daemon, blocking, random_request_id};
+use crate::shared::{blocking, random_request_id};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_state::Container;
 
-/// Timeout for finding a container's network namespace, after which the container is considered to have exited. The wait matters
-/// just after daemon startup: a namespace that only Docker can see is not found until Docker's containers have been listed.
-const SEARCH_TIMEOUT: Duration = Duration::from_secs(2);
-
-/// Interval between attempts to find a namespace.
-const POLL_INTERVAL: Duration = Duration::from_millis(20);
+/// Maximum time to wait for the kernel to destroy the interface of an exited container.
+const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
 pub async fn publish(control: &Control, request: docker::ProgramConnectivity) -> Result<Answer, Error> {
     let endpoint = container_of(&request.endpoint);
@@ -217,10 +211,10 @@ async fn exited_publishers(
     let state = control.state();
     let conflicts = |port: &PublishedPort| requests.iter().any(|request| overlap(request, port));
     let publishers = state.owned_endpoints().filter(|(other, _)| other.id != *endpoint);
-    let until = Instant::now() + SEARCH_TIMEOUT;
+    let until = Instant::now() + EXIT_TIMEOUT;
     let mut ended = Vec::new();
-    for (publisher, _) in publishers.filter(|(publisher, _)| publisher.ports.iter().any(conflicts)) {
-        if has_ended(control, publisher, until).await {
+    for (publisher, owner) in publishers.filter(|(publisher, _)| publisher.ports.iter().any(conflicts)) {
+        if owner.sandbox.is_none() || has_exited(control, publisher, until).await {
             ended.push(publisher.id);
         }
     }
@@ -234,35 +228,6 @@ fn overlap(request: &PortRequest, port: &PublishedPort) -> bool {
         .is_none_or(|ip| ip == port.host_ip || ip.is_unspecified() || port.host_ip.is_unspecified());
     let is_in = |range: PortRange| (range.first..=range.last).contains(&port.host_port);
     request.protocol == port.protocol && is_same_address && request.host_ports.is_some_and(is_in)
-}
-
-/// Returns whether the Docker container that an endpoint belongs to has exited, judging by whether the container's network
-/// namespace still exists.
-async fn has_ended(control: &Control, publisher: &Container, until: Instant) -> bool {
-    let Some(path) = publisher.owner().and_then(|owner| owner.sandbox.clone()) else { return true };
-    let port = control
-        .state()
-        .endpoints_of(&publisher.id)
-        .find_map(|endpoint| Some(endpoint.interface.as_ref()?.port));
-    loop {
-        let sandbox = control.host.namespaces.init_processes.sandbox(&publisher.id, path.clone());
-        if blocking(move || sandbox.open().is_some()).await {
-            return false;
-        }
-        let Some(port) = port else { return true };
-        if control.daemon.port_problems.all().contains(&(port, Problem::Lost)) {
-            return true;
-        }
-        if Instant::now() >= until {
-            // If the interface was recreated in Docker's own namespace and never moved from there, its container has exited.
-            let is_waiting = move |daemon: &Daemon| {
-                let outside = engine_namespace(&daemon.config);
-                outside.is_ok_and(|outside| daemon.is_in(port, &[&outside]).unwrap_or(true))
-            };
-            return control.daemon.blocking(is_waiting).await;
-        }
-        tokio::time::sleep(POLL_INTERVAL).await;
-    }
 }
 
 #[cfg(test)]
