@@ -137,6 +137,39 @@ fn endpoints_that_an_engine_has_forgotten_are_removed() {
 }
 
 #[test]
+fn running_containers_of_a_second_engine_keep_their_networks() {
+    let mut docker = Docker::new();
+    for (name, subnet) in [("net", "--subnet=10.7.0.0/24"), ("empty", "--subnet=10.8.0.0/24")] {
+        docker.does(&["network", "create", "-d", "vswitch", "--ipam-driver=vswitch", subnet, name]);
+    }
+    docker.starts("c1", &["--net=net"]);
+    docker.starts("c2", &["--net=net"]);
+    // Its own network namespace keeps the second engine from removing the first engine's bridge.
+    let second = "unshare --net dockerd --data-root=/tmp/second --exec-root=/run/second --pidfile=/run/second.pid \
+                  --host=unix:///run/second.sock --storage-driver=vfs --iptables=false --bridge=none";
+    let second =
+        vswitch_tests::process::Process::spawn(&docker, &second.split_whitespace().collect::<Vec<_>>());
+    second.wait_for("API listen on");
+    docker.term();
+    docker.start_with(&["--docker-plugin", "--docker-host=unix:///run/second.sock", "--docker-grace-s=2"]);
+    // The pool of the empty network is the last object that is removed.
+    let is_removal = |line: &str| line.contains("removed an orphaned") && line.contains("10.8.0.0/24");
+    wait_until("the grace period ends", || docker.log(), |log| log.lines().any(is_removal));
+    let same = [
+        "--host=unix:///run/second.sock",
+        "network",
+        "create",
+        "-d",
+        "vswitch",
+        "--subnet=10.7.0.0/24",
+        "same",
+    ];
+    assert_says(&docker.refuses(&same), &["overlaps"]);
+    assert_eq!(docker.log().matches("removed an orphaned").count(), 2, "only the empty network and its pool");
+    docker.wait_for_ping("c2", "c1");
+}
+
+#[test]
 fn an_engine_that_has_lost_all_gets_its_subnets_again() {
     let mut docker = Docker::with(&["--docker-grace-s=600"]);
     pair(&docker);

@@ -11,6 +11,8 @@ use vswitch_proto::docker::{self, ADDRESS_SPACE, Address, Answer, NETWORK_OPTION
 use vswitch_proto::id::{Name, NetworkId};
 
 use super::invalid;
+use super::liveness::is_in_use;
+use super::orphans::Orphan;
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::{commit, propose};
@@ -154,6 +156,11 @@ pub async fn take_subnets_from_forgotten(
     let is_forgotten = |network| control.daemon.engine_lists.is_forgotten(network, now);
     if conflicting.is_empty() || !conflicting.iter().all(is_forgotten) {
         return Ok(());
+    }
+    for network in &conflicting {
+        if is_in_use(control, Orphan::Network(*network)).await {
+            return Ok(());
+        }
     }
     // Applying the change to an empty state reveals errors in the change itself.
     let dry_run = Envelope { request_id: random_request_id(), at_ms: 0, command: change.clone().into() };

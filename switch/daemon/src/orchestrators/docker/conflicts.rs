@@ -12,7 +12,7 @@ use vswitch_proto::docker::CreateEndpoint;
 use super::Docker;
 use super::inventory::{ask_engine, take_away};
 use super::lan::IP_OPTION;
-use super::liveness::{Liveness, has_exited};
+use super::liveness::{Liveness, has_exited, is_in_use};
 use super::orphans::Orphan;
 use crate::shared::engine_lists::Listed;
 use vswitch_state::{Container, Interface};
@@ -71,7 +71,7 @@ async fn take_forgotten(docker: &Docker, ends: &[&Container]) {
         checks.spawn(async move {
             let control = &docker.control;
             let is_unlisted = listed == Listed::No && !is_away && !is_starting;
-            if is_unlisted && !Liveness::of(control, &end).await.is_in_use()
+            if is_unlisted && !is_in_use(control, Orphan::Endpoint(end.id)).await
                 || has_exited(control, &end, Instant::now() + TIMEOUT).await
             {
                 take_away(&docker, Orphan::Endpoint(end.id)).await;

@@ -11,6 +11,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 use super::Docker;
 use super::aliases::AliasRetries;
 use super::engine::{EngineClient, EngineEndpoint, EngineError, EngineInventory, Signal};
+use super::liveness::is_in_use;
 use super::orphans::{self, Missing, Orphan};
 use crate::endpoints::owned::report_reclaimed;
 use crate::host::namespaces::sandbox::Sandbox;
@@ -149,10 +150,10 @@ async fn follow(
     }
     let starting = listed_by_networks(engine, &state, &due).await?;
     for orphan in due {
-        if matches!(orphan, Orphan::Endpoint(id) if starting.contains(&EndpointId(id.0))) {
-            continue;
+        let is_starting = matches!(orphan, Orphan::Endpoint(id) if starting.contains(&EndpointId(id.0)));
+        if !is_starting && !is_in_use(&docker.control, orphan).await {
+            take_away(docker, orphan).await;
         }
-        take_away(docker, orphan).await;
     }
     find_processes(docker, engine, &inventory).await;
     // Record the names last, since these calls may block. `name_bindings` waits for the cluster.

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use vswitch_state::Container;
 
+use super::orphans::Orphan;
 use crate::control::Control;
 use crate::host::interface::docker::{MOVE_TIMEOUT, engine_namespace};
 use crate::shared::port_problems::Problem;
@@ -58,10 +59,19 @@ impl Liveness {
             (Err(_), _) => Liveness::Hidden,
         }
     }
+}
 
-    pub fn is_in_use(self) -> bool {
-        matches!(self, Liveness::Running | Liveness::Hidden)
+/// Returns whether a container may still be using an object that Docker Engine does not list.
+pub async fn is_in_use(control: &Control, orphan: Orphan) -> bool {
+    let state = control.state();
+    for (endpoint, _) in state.docker_endpoints() {
+        if orphan.is_needed_by(&state, endpoint)
+            && matches!(Liveness::of(control, endpoint).await, Liveness::Running | Liveness::Hidden)
+        {
+            return true;
+        }
     }
+    false
 }
 
 /// Returns whether an endpoint's container has exited. The kernel destroys a namespace with a delay, so this waits up to `until`.

@@ -3,6 +3,7 @@
 //! Docker's lists and its plugin calls are not synchronized: an object is listed only after it is created, and may disappear from
 //! the list before it is removed. An object is therefore removed only after it has been missing from every [`EngineInventory`]
 //! for a grace period. A failed inventory restarts that period. A container's address is removed after its endpoint.
+//! An endpoint that is [in use](super::liveness) stays in any case, with its network and its address pool.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -15,7 +16,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
 
 use super::engine::EngineInventory;
 use crate::shared::engine_lists::Unlisted;
-use vswitch_state::{Interface, State};
+use vswitch_state::{Container, Interface, State};
 
 /// An orphaned object that Docker Engine no longer lists. The variants are in removal order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -35,6 +36,21 @@ impl Orphan {
             Orphan::Address(subnet, address) => DockerChange::ReleaseAddress { subnet, address }.into(),
             Orphan::Network(network) => DockerChange::RemoveNetwork { network }.into(),
             Orphan::Pool(subnet) => DockerChange::ReclaimPool { subnet }.into(),
+        }
+    }
+
+    /// Returns whether this object is the Docker endpoint `user`, or something that this endpoint needs.
+    pub fn is_needed_by(self, state: &State, user: &Container) -> bool {
+        match self {
+            Orphan::Endpoint(id) => id == user.id,
+            Orphan::Network(id) => user.docker_network() == Some(&id),
+            Orphan::Pool(subnet) => {
+                let interfaces =
+                    state.endpoints_of(&user.id).filter_map(|endpoint| endpoint.interface.as_ref());
+                interfaces.flat_map(Interface::addresses).any(|ip| subnet.contains(&ip))
+            }
+            // These are orphans only if no endpoint has them.
+            Orphan::Reservation(_) | Orphan::Address(..) => false,
         }
     }
 
