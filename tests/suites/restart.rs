@@ -269,6 +269,14 @@ fn a_second_daemon_on_the_same_data_is_refused() {
     assert_eq!(lab.ok(&["inspect", "a"]), before);
 }
 
+#[test]
+fn a_file_at_the_path_of_the_socket_is_not_replaced() {
+    let lab = Lab::without_daemon(vswitch_tests::Host::new(), &["--socket=/tmp/notes"]);
+    lab.sh("echo text >/tmp/notes");
+    assert_says(&lab.start_refused(), &["/tmp/notes exists"]);
+    assert_eq!(lab.sh("cat /tmp/notes"), "text\n");
+}
+
 /// Checks that the daemon rejects the current store with a one-line error, and does not modify it.
 fn assert_store_refused(lab: &Lab, what: &str) -> String {
     let store = lab.path(format!("{DATA_DIR}/state.journal"));

@@ -2,7 +2,8 @@
 
 use std::fs::{File, OpenOptions, Permissions};
 use std::io::{ErrorKind, Read};
-use std::os::unix::fs::{DirBuilderExt, FileExt, PermissionsExt, chown};
+use std::os::unix::fs::{DirBuilderExt, FileExt, FileTypeExt, PermissionsExt, chown};
+use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context, bail};
@@ -87,6 +88,9 @@ pub async fn listen(path: &Path, group: Option<&str>) -> anyhow::Result<UnixList
     }
     refuse_served(path).await?;
     if path.exists() {
+        if !is_stale(path) {
+            bail!("{} exists and is not an unused socket; remove it, or choose another path", path.display());
+        }
         std::fs::remove_file(path)
             .with_context(|| format!("cannot replace the stale socket {}", path.display()))?;
     }
@@ -101,6 +105,14 @@ pub async fn listen(path: &Path, group: Option<&str>) -> anyhow::Result<UnixList
     std::fs::set_permissions(path, Permissions::from_mode(mode))
         .with_context(|| format!("cannot set the mode of {}", path.display()))?;
     Ok(listener)
+}
+
+/// Returns whether a file is a socket that no process has bound.
+pub fn is_stale(path: &Path) -> bool {
+    // A datagram socket does not disturb a listener, and does not depend on room in its backlog.
+    let connected = UnixDatagram::unbound().and_then(|probe| probe.connect(path));
+    connected.is_err_and(|error| error.kind() == ErrorKind::ConnectionRefused)
+        && path.metadata().is_ok_and(|found| found.file_type().is_socket())
 }
 
 pub fn remove_socket(path: &Path) {
