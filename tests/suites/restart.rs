@@ -277,6 +277,32 @@ fn a_file_at_the_path_of_the_socket_is_not_replaced() {
     assert_eq!(lab.sh("cat /tmp/notes"), "text\n");
 }
 
+#[test]
+fn containers_and_their_files_outlast_a_store_that_is_moved_aside() {
+    let mut lab = Lab::with_idle(&["a", "b"]);
+    for name in ["exited", "removed"] {
+        lab.ok(&["run", "--name", name, "--", "echo", "text"]);
+    }
+    let vm = lab.ok(&["vm", "add", "--connect", "--name=vm"]);
+    let socket = lab.path(format!("/run/vswitch/vswitchd.vm/{}/eth0.sock", &vm[..12]));
+    let pid = lab.inspect("a").state.pid;
+    let removed = lab.path(format!("{DATA_DIR}/containers/{}", lab.inspect("removed").id));
+    lab.term();
+    let _hypervisor = std::os::unix::net::UnixListener::bind(&socket).unwrap();
+    // This is what a crash during a removal leaves.
+    std::fs::remove_file(removed.join("config.json")).unwrap();
+    lab.sh(&format!("mv {DATA_DIR}/state.journal /tmp"));
+    lab.start();
+    wait_until("all are reported", || lab.log(), |log| log.matches("is missing from the store").count() == 3);
+    wait_until("the removal is finished", || removed.exists(), |exists| !exists);
+    assert!(socket.exists());
+    lab.term();
+    lab.sh(&format!("mv /tmp/state.journal {DATA_DIR}"));
+    lab.start();
+    assert_eq!((lab.inspect("a").state.pid, lab.ok(&["logs", "exited"])), (pid, "text\n".into()));
+    lab.wait_until_reaches("a", "b");
+}
+
 /// Checks that the daemon rejects the current store with a one-line error, and does not modify it.
 fn assert_store_refused(lab: &Lab, what: &str) -> String {
     let store = lab.path(format!("{DATA_DIR}/state.journal"));

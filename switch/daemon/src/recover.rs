@@ -3,7 +3,7 @@
 //! 1. Missing default networks are created.
 //! 2. The daemon reconnects to the shims of all containers concurrently. A running shim is watched again. If a shim has exited,
 //!    its container becomes `exited`. If a shim started its process just before a crash, the container becomes `running`.
-//! 3. Directories and shims of containers that are not in the state are removed.
+//! 3. Interrupted removals of containers are finished. Other containers that are not in the state keep their processes and files.
 //! 4. Interfaces are reopened or created. Interfaces with vswitch's names that are not in the state are deleted.
 //! 5. A container that was recorded as running just before a crash, and still waits to run its command, is started.
 //!
@@ -41,7 +41,7 @@ use crate::networks::subnets;
 use crate::shared::published::Reserved;
 use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{blocking, random_request_id};
-use vswitch_runtime::{Found, Shim};
+use vswitch_runtime::{Found, Shim, files};
 use vswitch_state::plan::ends;
 use vswitch_state::{Phase, State};
 use vswitch_sys::netns::NetNs;
@@ -266,7 +266,7 @@ async fn record_start(control: &Control, id: ContainerId) {
     }
 }
 
-/// Kills and removes containers that are not in the state, in the background.
+/// Finishes interrupted removals in the background, and reports the other containers that are not in the state.
 fn remove_unknown(control: &Control) -> anyhow::Result<()> {
     let dir = control.daemon.config.data_dir.join("containers");
     if let Err(error) = std::fs::create_dir_all(&dir) {
@@ -280,13 +280,24 @@ fn remove_unknown(control: &Control) -> anyhow::Result<()> {
         if control.state().container(&id).is_none() {
             let control = control.clone();
             tokio::spawn(async move {
-                if end_unknown(&entry.path()).await {
+                if !files::is_marked_for_removal(&entry.path()) {
+                    report_unknown(&entry.path()).await;
+                } else if end_unknown(&entry.path()).await {
                     clean_up(&control, &id);
                 }
             });
         }
     }
     Ok(())
+}
+
+/// Warns of a container that belongs to another store, such as one that was moved aside or replaced with a backup.
+async fn report_unknown(dir: &Path) {
+    let stop = match vswitch_runtime::reconnect(dir).await {
+        Found::Running(shim) => format!("stop the container with 'kill {}' and ", shim.pid()),
+        _ => String::new(),
+    };
+    tracing::warn!(dir = %dir.display(), "a container is missing from the store: restore the store, or {stop}delete its directory");
 }
 
 /// Kills a container whose creation or removal was interrupted by a crash. Returns `false` if it may still be running.

@@ -145,6 +145,17 @@ pub fn write_hosts(dir: &Path, content: &str, time_limit: Duration) -> io::Resul
     replace::in_place(&dir.join("hosts"), content.as_bytes(), time_limit)
 }
 
+/// Marks the directory of a container that is about to be removed, by deleting the configuration that each start writes. Unlike
+/// creating a file, this works on a full disk.
+pub fn mark_for_removal(dir: &Path) -> io::Result<()> {
+    ignore_absent(fs::remove_file(dir.join("config.json")))
+}
+
+/// Returns whether [`mark_for_removal`] was called since the container's last start.
+pub fn is_marked_for_removal(dir: &Path) -> bool {
+    matches!(dir.join("config.json").try_exists(), Ok(false))
+}
+
 /// Removes the directory of a container that is not running. A missing directory is not an error.
 pub fn remove(dir: &Path) -> io::Result<()> {
     ignore_absent(fs::remove_dir_all(dir))

@@ -356,6 +356,9 @@ async fn delete(control: &Control, found: &Container, request: RequestId) -> Res
         }
         _ => {}
     }
+    if found.phase != Phase::Running {
+        mark_for_removal(control, &container);
+    }
     commit(control, request, Command::RemoveContainer { container }, None).await?;
     clean_up(control, &container);
     Ok(())
@@ -372,8 +375,15 @@ async fn reclaim(control: &Control, container: &Container, id: RequestId) -> Res
 
 /// Removes a container without a client's request, after its exit or a failed creation. A failure is only logged.
 pub async fn purge(control: &Control, id: &ContainerId) {
+    mark_for_removal(control, id);
     record(control, Command::RemoveContainer { container: *id }).await;
     clean_up(control, id);
+}
+
+/// Allows the next daemon to delete a container's files if a crash interrupts its removal.
+fn mark_for_removal(control: &Control, id: &ContainerId) {
+    // If the directory cannot be changed, `clean_up` reports it.
+    let _ = files::mark_for_removal(&control.daemon.container_dir(id));
 }
 
 /// Removes exited Podman and CNI containers from the state. Such records remain only if the daemon crashed between a container's

@@ -121,9 +121,16 @@ pub fn remove_directory(config: &Config, id: &ContainerId) {
 /// Removes the directories of virtual machines whose removal was interrupted by a crash.
 pub fn remove_orphans(config: &Config, state: &State) {
     let Ok(entries) = trusted_top_directory(config).and_then(fs::read_dir) else { return };
-    let known: HashSet<String> = state.containers().map(|container| container.id.short()).collect();
+    // A container that is missing from the store may still have its directory mounted, and a hypervisor may still listen there.
+    let on_disk = fs::read_dir(config.data_dir.join("containers")).into_iter().flatten().flatten();
+    let on_disk = on_disk.filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    let known: HashSet<String> =
+        state.containers().map(|container| container.id).chain(on_disk).map(|id| id.short()).collect();
+    let is_unused = |files: fs::ReadDir| files.flatten().all(|file| crate::socket::is_stale(&file.path()));
     for entry in entries.flatten() {
-        if entry.file_name().to_str().is_some_and(|name| !known.contains(name)) {
+        if entry.file_name().to_str().is_some_and(|name| !known.contains(name))
+            && fs::read_dir(entry.path()).is_ok_and(is_unused)
+        {
             remove_with_files(&entry.path());
         }
     }
