@@ -192,9 +192,11 @@ impl NamespaceSource {
             }
             NamespacePath::Process(pid, started) => NetNs::of_pid(*pid).and_then(|ns| {
                 // Check the start time after opening, which proves that the namespace belongs to the right process.
-                let is_it =
-                    started.is_none_or(|started| StartTime::of(*pid).is_ok_and(|found| found == started));
-                if is_it { Ok(ns) } else { Err(NetNsError::NoProcess(*pid)) }
+                match started.map(|started| StartTime::of(*pid).map(|found| found == started)) {
+                    None | Some(Ok(true)) => Ok(ns),
+                    Some(Ok(false)) => Err(NetNsError::NoProcess(*pid)),
+                    Some(Err(source)) => Err(NetNsError::Open { path: format!("/proc/{pid}/stat"), source }),
+                }
             }),
         };
         let opened = opened.map_err(|error| HostError::Namespace { name: self.name.clone(), error })?;
