@@ -399,6 +399,24 @@ fn gc_removes_what_the_runtime_has_forgotten() {
 }
 
 #[test]
+fn a_running_pod_keeps_its_interface_until_del() {
+    let lab = Lab::new();
+    let pod = Pod::new(&lab, "pod");
+    pod.does(&lab, "ADD");
+    let process = Process::spawn(
+        &lab,
+        &["nsenter", "--net=/run/netns/pod", "sh", "-c", "echo ready; exec sleep 100000"],
+    );
+    process.wait_for("ready");
+    pod.with("cni.dev/valid-attachments", json!([])).does(&lab, "GC");
+    let same_id = Pod { id: pod.id.clone(), ..Pod::new(&lab, "other") };
+    assert_says(&same_id.call(&lab, "ADD").stdout, &["is run by cni"]);
+    pod.run(&lab, "busybox ping -c 1 -W 60 10.5.0.1");
+    pod.does(&lab, "DEL");
+    assert!(lab.names().is_empty());
+}
+
+#[test]
 fn check_finds_what_was_changed() {
     let lab = Lab::new();
     let pod = Pod::new(&lab, "pod");

@@ -208,7 +208,7 @@ impl Switch {
             match (optional(self.interfaces(&wanted.container, false))?, refused.take()) {
                 // The daemon has not noticed yet that the container's previous namespace was removed.
                 (Some(found), _) if !is_same(&found.sandbox, &wanted.netns) => {
-                    self.remove(&wanted.container)?;
+                    self.remove_unused(&wanted.container)?;
                 }
                 (Some(found), _) if found.running => return self.connect(wanted),
                 // A concurrent call is adopting the container.
@@ -266,24 +266,46 @@ impl Switch {
         match ending {
             None if !found.interfaces.is_empty() => Ok(()),
             Some(ending) if found.interfaces.len() > 1 => {
-                let network = ending.network_id.to_string();
-                let request = Disconnect { container: container.to_string(), force: false };
-                let call = Call::post(&["networks", &network, "disconnect"]).body(&request);
-                optional(self.client.perform(call))?;
+                optional(self.client.perform(disconnection(container, ending)))?;
                 // Concurrent calls may have removed the other interfaces in the meantime.
-                match self.interfaces(container, false) {
-                    Ok(left) if left.interfaces.is_empty() => self.remove(container),
-                    left => optional(left).map(drop),
-                }
+                self.remove_if_disconnected(container)
             }
             _ => self.remove(container),
         }
     }
 
     fn remove(&self, container: &ContainerId) -> Result<(), Error> {
-        let call = Call::delete(&["containers", &container.to_string()]).query("force", "true");
-        optional(self.client.perform(call)).map(drop)
+        optional(self.client.perform(removal(container))).map(drop)
     }
+
+    /// Removes a container. Fails with a conflict if a process still runs in its network namespace.
+    fn remove_unused(&self, container: &ContainerId) -> Result<(), Error> {
+        optional(self.client.perform(removal(container).query("unclaimed", "true"))).map(drop)
+    }
+
+    /// Disconnects an interface as [`Switch::detach`] does, unless a process still runs in the container's network namespace.
+    pub fn detach_unused(&self, container: &ContainerId, interface: &Interface) -> Result<(), Error> {
+        match self.client.perform(disconnection(container, interface).query("unclaimed", "true")) {
+            Err(error) if has_kind(&error, ErrorKind::Conflict) => Ok(()),
+            disconnected => disconnected.and_then(|_| self.remove_if_disconnected(container)),
+        }
+    }
+
+    fn remove_if_disconnected(&self, container: &ContainerId) -> Result<(), Error> {
+        match self.interfaces(container, false) {
+            Ok(left) if left.interfaces.is_empty() => self.remove(container),
+            left => optional(left).map(drop),
+        }
+    }
+}
+
+fn removal(container: &ContainerId) -> Call {
+    Call::delete(&["containers", &container.to_string()]).query("force", "true")
+}
+
+fn disconnection(container: &ContainerId, interface: &Interface) -> Call {
+    let request = Disconnect { container: container.to_string(), force: false };
+    Call::post(&["networks", &interface.network_id.to_string(), "disconnect"]).body(&request)
 }
 
 /// Turns the error "not found" into `None`.

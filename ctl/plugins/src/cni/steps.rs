@@ -211,9 +211,8 @@ fn collect_invalid(switch: &Switch, config: &Config, valid: &[ValidAttachment]) 
             |interface: &Interface| interface.origin == config.name && !is_valid(&container.id, interface);
         let removed = switch.interfaces(&id, false).and_then(|found| {
             let mut left = found.interfaces.iter().filter(|interface| is_left(interface));
-            left.try_for_each(|left| {
-                switch.detach(&id, |interface| interface.endpoint_id == left.endpoint_id)
-            })
+            // A running container may belong to another runtime, or may have started after the runtime made its list.
+            left.try_for_each(|left| switch.detach_unused(&id, left))
         });
         // The container may have been removed in the meantime.
         outcome = outcome.and(optional(removed).map(drop).map_err(Failure::from));
