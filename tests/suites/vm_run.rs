@@ -10,7 +10,7 @@ use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::process::Output;
 use vswitch_tests::rootless::User;
 use vswitch_tests::wait::wait_until;
-use vswitch_tests::{Host, Lab, guest};
+use vswitch_tests::{Cluster, Host, Lab, guest};
 
 const FILE: &str = "/tmp/x.clab.yml";
 
@@ -241,13 +241,13 @@ fn a_temporary_disk_is_deleted_only_after_qemu_has_exited() {
 
 #[test]
 fn prune_keeps_stopped_virtual_machines_and_their_networks() {
-    let Some(lab) = lab_with_image() else { return };
-    lab.sh("ip link add u0 up type veth peer u1; ip link set u1 up; ip address add 10.8.0.1/24 dev u0");
-    lab.ok(&["cluster", "init", "--advertise-addr=10.8.0.1"]);
+    let Some(cluster) = guest::is_available().then(|| Cluster::joined(2)) else { return };
+    let (lab, other) = (&cluster.labs[0], &cluster.labs[1]);
+    fs::write(lab.path(IMAGE), vec![0; 1 << 20]).unwrap();
     for (name, driver) in [("near", "bridge"), ("wide", "overlay"), ("unused", "bridge")] {
         lab.ok_again(&["network", "create", "--label=a", "-d", driver, name]);
     }
-    run_paused(&lab, "r1", &["--label=a", "--network=near", "--network=wide"]);
+    run_paused(lab, "r1", &["--label=a", "--network=near", "--network=wide"]);
     let r1 =
         json!({"kind": "vm", "disk": IMAGE.replace('$', "$$"), "memory": "16MB", "kvm": false, "cmd": "-S"});
     let topology =
@@ -259,8 +259,9 @@ fn prune_keeps_stopped_virtual_machines_and_their_networks() {
     assert_eq!(lab.ok(&["system", "prune", "-f", "--filter=label=a"]), "Deleted Networks:\nunused\n\n");
     assert_says(&lab.ctl_with_input(&["container", "prune"], b"y\n").stderr, &["except virtual machines"]);
     assert_eq!(lab.ok(&["system", "prune", "-af", "--volumes"]), "");
-    assert_eq!(lab.http("POST", "/v1/networks/prune", "{}").status, 200);
-    assert_eq!((lab.names().len(), files(&lab).matches(".qcow2").count()), (2, 2));
+    cluster.wait_until_equal();
+    assert_eq!(other.http("POST", "/v1/networks/prune", "{}").status, 200);
+    assert_eq!((lab.names().len(), files(lab).matches(".qcow2").count()), (2, 2));
     for vm in ["r1", "clab-x-r1"] {
         lab.ok_again(&["start", vm]);
         wait_until("QEMU starts", || lab.file(vm, "/run/vswitch-guest/started").exists(), |exists| *exists);

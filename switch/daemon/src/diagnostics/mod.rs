@@ -3,7 +3,7 @@
 pub mod capture;
 mod cluster_ports;
 pub mod doctor;
-mod query;
+pub mod query;
 mod report;
 pub mod responder;
 pub mod topology;

@@ -1,16 +1,18 @@
 //! Sends diagnostic queries to other cluster nodes. The [`responder`](super::responder) answers them there.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Duration;
 
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
-use vswitch_proto::id::{Name, NodeId, Vni};
+use vswitch_proto::id::{Name, NetworkId, NodeId, Vni};
 
 use crate::host::underlay_probe::Scope;
 use crate::shared::Daemon;
 use vswitch_consensus::observer::Unobserved;
+use vswitch_consensus::service::OBSERVE_TIMEOUT;
 
 /// A diagnostic query to another node's daemon. Later versions may add variants.
 #[derive(Debug, Clone, Serialize, Deserialize)]
@@ -22,6 +24,8 @@ pub enum Query {
     Topology,
     /// Requests the differences between the node's actual configuration and the recorded state.
     Verify,
+    /// Requests the IDs of the networks that the node's virtual machines are connected to.
+    VmNetworks,
     /// Starts an underlay probe with this random ID. The reply says whether the node takes part.
     #[serde(rename = "begin_trial")]
     StartProbe {
@@ -93,10 +97,17 @@ pub fn others(daemon: &Daemon) -> Vec<(NodeId, Name)> {
     others.map(|node| (node.id, node.info.name.clone())).collect()
 }
 
+/// Returns the networks that the virtual machines of other nodes need, as far as those nodes reply. The cluster's state has only
+/// the running ones.
+pub async fn vm_networks_of_others(daemon: &Arc<Daemon>) -> BTreeSet<NetworkId> {
+    let answers =
+        ask_all::<Vec<NetworkId>>(daemon, others(daemon), &Query::VmNetworks, OBSERVE_TIMEOUT).await;
+    answers.into_iter().flat_map(|(.., networks)| networks.unwrap_or_default()).collect()
+}
+
 #[cfg(test)]
 mod tests {
     use tokio::time::Instant;
-    use vswitch_consensus::service::OBSERVE_TIMEOUT;
 
     use super::*;
 

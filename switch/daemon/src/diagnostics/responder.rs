@@ -10,6 +10,7 @@ use super::query::Query;
 use super::{doctor, topology, trace, verify};
 use crate::control::Control;
 use crate::host::Host;
+use crate::networks::vm_networks;
 use crate::shared::Daemon;
 
 /// Registers the handler for queries from other nodes.
@@ -30,6 +31,7 @@ async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: 
         Query::Trace { vni, frame } => to_vec(&trace::from_node(daemon, host, from, vni, &frame).await?),
         Query::Topology => return topology::for_node(daemon),
         Query::Verify => to_vec(&verify::node(daemon, host, verify::CHECK_TIMEOUT).await),
+        Query::VmNetworks => to_vec(&vm_networks(&daemon.state())),
         Query::StartProbe { run_id, scope } => to_vec(&doctor::begin(daemon, host, run_id, scope).await),
         Query::Facts { run_id } => to_vec(&doctor::facts(daemon, host, run_id).await.unwrap_or_default()),
     };

@@ -13,6 +13,7 @@ use super::failure::{
 };
 use crate::containers;
 use crate::control::Control;
+use crate::diagnostics::query::vm_networks_of_others;
 use crate::endpoints;
 use crate::networks;
 use crate::read::view;
@@ -65,7 +66,8 @@ pub async fn prune(
     headers: HeaderMap,
     Json(filter): Json<NetworkPrune>,
 ) -> JsonResult<Pruned> {
-    Ok(Answer(control.once(request_id(&headers)?, |change| networks::prune(change, filter)).await?))
+    let kept = vm_networks_of_others(&control.daemon).await;
+    Ok(Answer(control.once(request_id(&headers)?, |change| networks::prune(change, filter, kept)).await?))
 }
 
 pub fn warned(answer: Warned) -> Response {

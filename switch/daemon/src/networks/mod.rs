@@ -14,7 +14,7 @@ use vswitch_proto::api::{self, Error, ErrorKind, NetworkCreate};
 use vswitch_proto::command::{NetworkKind, PoolRequest};
 
 pub use create::create;
-pub use remove::{prune, remove};
+pub use remove::{prune, remove, vm_networks};
 
 use crate::shared::error;
 

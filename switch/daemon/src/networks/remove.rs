@@ -1,5 +1,6 @@
 //! Removes a network, or prunes all unused networks.
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -99,33 +100,41 @@ async fn remove_there(network: &Network, force: bool) -> Result<(), Error> {
     }
 }
 
-/// Removes every network that no container uses and that the filter matches, except for the default ones.
-pub async fn prune(change: Change<'_>, filter: NetworkPrune) -> Result<Pruned, Error> {
+/// Removes every network that no container uses and that the filter matches, except for the default ones and those in `kept`.
+pub async fn prune(
+    change: Change<'_>,
+    filter: NetworkPrune,
+    mut kept: BTreeSet<NetworkId>,
+) -> Result<Pruned, Error> {
     let control = change.control;
+    kept.extend(vm_networks(&control.state()));
     // Prune the overlay networks first, so that nothing is removed if the cluster does not respond.
-    let mut networks = prune_overlays(control, &filter).await?;
+    let mut networks = prune_overlays(control, &filter, &kept).await?;
     in_turn(change, Some(Subject::Subnets), move |turn| async move {
-        networks.extend(prune_local(&turn.control, &filter).await?);
+        networks.extend(prune_local(&turn.control, &filter, &kept).await?);
         Ok(Pruned { networks })
     })
     .await
 }
 
-/// Returns whether a virtual machine is connected to a network. A stopped one has no endpoint there, but needs the network to start.
-fn has_vm(state: &State, network: &NetworkId) -> bool {
-    state
-        .containers()
-        .any(|container| container.kind.sockets().is_some() && container.attachment(network).is_some())
+/// Returns the networks of this host's virtual machines. A stopped one has no endpoints, but needs its networks to start.
+pub fn vm_networks(state: &State) -> BTreeSet<NetworkId> {
+    let vms = state.containers().filter(|container| container.kind.sockets().is_some());
+    vms.flat_map(|vm| &vm.attachments).map(|attachment| attachment.network).collect()
 }
 
 /// Removes unused overlay networks. A network that this node's Docker Engine uses is kept, even if it has no containers.
-async fn prune_overlays(control: &Control, filter: &NetworkPrune) -> Result<Vec<Name>, Error> {
+async fn prune_overlays(
+    control: &Control,
+    filter: &NetworkPrune,
+    kept: &BTreeSet<NetworkId>,
+) -> Result<Vec<Name>, Error> {
     let seen = control.snapshot();
     // The host's own connection does not count as a use of the network.
     let own = seen.local.host_port().map(|host| (host.id, seen.node));
     let is_unused = |network: &&Network| {
         may_prune(network, filter)
-            && !has_vm(&seen.local, &network.id)
+            && !kept.contains(&network.id)
             && seen
                 .shared
                 .leases_in(&network.id)
@@ -149,13 +158,17 @@ async fn prune_overlays(control: &Control, filter: &NetworkPrune) -> Result<Vec<
     Ok(names)
 }
 
-async fn prune_local(control: &Control, filter: &NetworkPrune) -> Result<Vec<Name>, Error> {
+async fn prune_local(
+    control: &Control,
+    filter: &NetworkPrune,
+    kept: &BTreeSet<NetworkId>,
+) -> Result<Vec<Name>, Error> {
     let state = control.state();
     let is_unused = |network: &&Network| {
         !network.builtin
             && may_prune(network, filter)
             && !state.belongs_to_docker(&network.id)
-            && !has_vm(&state, &network.id)
+            && !kept.contains(&network.id)
             && state.endpoints_in(&network.id).all(|endpoint| is_of_host(&state, endpoint))
     };
     let mut names = Vec::new();
