@@ -30,7 +30,7 @@ pub struct Peer {
     pub netns: PathBuf,
     pub ip: Ipv4Addr,
     mac: MacAddr,
-    _guest: Option<(Card, Host)>,
+    guest: Option<(Card, Host)>,
 }
 
 /// Adds a peer to a host, given its name and its network.
@@ -42,7 +42,7 @@ impl Peer {
     fn container(lab: &Lab, name: &str, network: &str) -> Peer {
         lab.run_idle(name, &["--net", network]);
         let port = lab.port(name);
-        Peer { netns: lab.netns(name), ip: port.ipv4.unwrap(), mac: port.mac, _guest: None }
+        Peer { netns: lab.netns(name), ip: port.ipv4.unwrap(), mac: port.mac, guest: None }
     }
 
     fn guest(lab: &Lab, name: &str, network: &str) -> Peer {
@@ -55,7 +55,7 @@ impl Peer {
             "echo 1 >/proc/sys/net/ipv6/conf/eth0/disable_ipv6
              ip link set eth0 address {mac} mtu {mtu} up; ip address add {ip}/16 dev eth0"
         ));
-        Peer { netns: netns(&guest), ip, mac, _guest: Some((card, guest)) }
+        Peer { netns: netns(&guest), ip, mac, guest: Some((card, guest)) }
     }
 
     fn udp(&self, port: u16) -> UdpSocket {
@@ -111,6 +111,10 @@ pub fn assert_payloads_stay_in_their_network(cluster: &Cluster) {
         let [from, to] = [0, 1].map(|n| add(&labs[n], &format!("{kind}{n}"), "forgers"));
         send_by_tcp(&from, &to, &forged.repeat(15_000));
         assert_nothing_crossed(format!("a {kind}'s TCP payload"));
+        // A guest's card has no offloads.
+        if from.guest.is_some() {
+            continue;
+        }
 
         // If this GSO frame is split after encapsulation, each piece but the first starts with a forged packet.
         let payload = &forged.repeat(100)[HEADER_BYTES..];
