@@ -296,6 +296,8 @@ fn containers_and_their_files_outlast_a_store_that_is_moved_aside() {
     wait_until("all are reported", || lab.log(), |log| log.matches("is missing from the store").count() == 3);
     wait_until("the removal is finished", || removed.exists(), |exists| !exists);
     assert!(socket.exists());
+    // The empty store gives this container the port number that `a` has in the other store.
+    lab.run_idle("newcomer", &[]);
     lab.term();
     lab.sh(&format!("mv /tmp/state.journal {DATA_DIR}"));
     lab.start();

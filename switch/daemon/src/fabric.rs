@@ -33,7 +33,7 @@ use vswitch_gateway::Divert;
 use vswitch_gateway::host_policy::Inspector;
 use vswitch_netlink::{self as netlink, GSO_BYTES, HostEnd, Link, LinkConfig, NetlinkError};
 use vswitch_proto::command::NetworkKind;
-use vswitch_proto::id::PortId;
+use vswitch_proto::id::{EndpointId, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsError};
@@ -468,13 +468,28 @@ impl Fabric {
         netlink::delete_links(&self.namespace, &names.each_ref().map(String::as_str), port.0 + 1)
     }
 
+    /// Records a port's endpoint in the alias of the fabric's end, which a container cannot change.
+    pub fn sign(&self, port: PortId, endpoint: EndpointId) -> Result<(), NetlinkError> {
+        netlink::sign(&self.namespace, &host_end_name(port), &endpoint.short())
+    }
+
     /// Removes the interfaces and map entries that a previous daemon left for ports that are not in `known`. LAN ports are
     /// left to [`Fabric::set_lans`].
-    pub fn remove_unknown(&self, known: &BTreeSet<PortId>) -> Result<(), FabricError> {
+    pub fn remove_unknown(&self, mut known: BTreeMap<PortId, EndpointId>) -> Result<(), FabricError> {
         let links = netlink::links(&self.namespace)?;
+        // A daemon with another store may have used the same port number. Taking its interface over would put that interface's
+        // container into the wrong network.
+        for link in links.iter().filter(|link| !link.owner.is_empty()) {
+            if let Some(port) = port_of(&link.name)
+                && known.get(&port).is_some_and(|endpoint| endpoint.short() != link.owner)
+            {
+                known.remove(&port);
+            }
+        }
         let mut left: BTreeSet<PortId> = links.iter().filter_map(|link| port_of(&link.name)).collect();
         left.extend(self.fast().ports().map(|(port, ..)| port));
-        let left: Vec<PortId> = left.difference(known).copied().filter(|port| port.lan().is_none()).collect();
+        let left: Vec<PortId> =
+            left.into_iter().filter(|port| !known.contains_key(port) && port.lan().is_none()).collect();
         self.fast().remove_ports(&left)?;
         for port in left {
             tracing::info!(%port, "removing an interface orphaned by a crash");

@@ -84,7 +84,8 @@ pub fn create(
             Tap::open(new.namespace, new.name, config)?
         }
     };
-    let Err(error) = set_up() else { return Ok(tap) };
+    let signed = fabric.map_or(Ok(()), |fabric| fabric.sign(new.port, endpoint));
+    let Err(error) = signed.and_then(|()| set_up()) else { return Ok(tap) };
     // Report the original error, not a cleanup failure.
     match fabric {
         Some(fabric) => drop(fabric.detach(new.port)),

@@ -50,7 +50,10 @@ pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
     // An interface that version 0.2.0 created can be recognized only by its name or its MAC address.
     let is_of_host =
         move |link: &Link| of_host.iter().any(|(name, mac)| *name == link.name || Some(*mac) == link.mac);
-    let ports = state.endpoints().filter_map(|endpoint| Some(endpoint.interface.as_ref()?.port)).collect();
+    let ports = state
+        .endpoints()
+        .filter_map(|endpoint| Some((endpoint.interface.as_ref()?.port, endpoint.id)))
+        .collect();
     let in_use = state.endpoints().filter(|endpoint| endpoint.interface.is_some());
     let in_use: BTreeSet<EndpointId> = in_use.map(|endpoint| endpoint.id).collect();
     daemon
@@ -58,7 +61,7 @@ pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
             Passthrough::of(&daemon.config).return_unused(|endpoint| in_use.contains(endpoint));
             let is_known = |link: &Link| owned.contains(&link.name) || is_of_host(link);
             docker::remove_unknown(daemon, is_known);
-            let removed = daemon.fabric.as_ref().map(|fabric| fabric.remove_unknown(&ports));
+            let removed = daemon.fabric.as_ref().map(|fabric| fabric.remove_unknown(ports));
             if let Ok(Err(error)) = removed {
                 tracing::warn!(%error, "cannot remove interfaces orphaned by a crash");
             }
