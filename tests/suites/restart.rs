@@ -270,11 +270,13 @@ fn a_second_daemon_on_the_same_data_is_refused() {
 }
 
 #[test]
-fn a_file_at_the_path_of_the_socket_is_not_replaced() {
-    let lab = Lab::without_daemon(vswitch_tests::Host::new(), &["--socket=/tmp/notes"]);
+fn a_file_at_the_path_of_the_socket_is_replaced_only_if_it_is_empty() {
+    let mut lab = Lab::without_daemon(vswitch_tests::Host::new(), &["--socket=/tmp/notes"]);
     lab.sh("echo text >/tmp/notes");
     assert_says(&lab.start_refused(), &["/tmp/notes exists"]);
     assert_eq!(lab.sh("cat /tmp/notes"), "text\n");
+    lab.sh("mkdir -p /run/vswitch; : >/run/vswitch/vswitchd.sock");
+    lab.start_with(&[]);
 }
 
 #[test]

@@ -88,7 +88,8 @@ pub async fn listen(path: &Path, group: Option<&str>) -> anyhow::Result<UnixList
     }
     refuse_served(path).await?;
     if path.exists() {
-        if !is_stale(path) {
+        // An empty file, such as one from mktemp(1), holds nothing that could be lost.
+        if !is_stale(path) && !path.metadata().is_ok_and(|found| found.is_file() && found.len() == 0) {
             bail!("{} exists and is not an unused socket; remove it, or choose another path", path.display());
         }
         std::fs::remove_file(path)

@@ -95,6 +95,10 @@ fn is_leased(control: &Control, network: &Network, mac: MacAddr, ip: Ipv4Addr) -
 /// Checks that no other container on this host uses a MAC address. A DHCP request with that address would change its lease.
 fn check_mac_unused(control: &Control, network: &Network, mac: MacAddr, name: &Name) -> Result<(), Error> {
     let state = control.state();
+    // A stopped standby may have the address, and is checked when it starts.
+    if state.containers().any(|own| own.name == *name && !own.is_live()) {
+        return Ok(());
+    }
     let used = state
         .endpoints_in(&network.id)
         .find(|other| other.interface.as_ref().is_some_and(|held| held.mac == mac));
