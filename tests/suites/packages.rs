@@ -119,7 +119,12 @@ fn follow(host: &Host) {
     // The containers' connections keep working until the package is purged.
     assert_says(&host.sh(IN_KERNEL), &["clsact", "dev up0", "dev up1", "vswitch0@"]);
     assert_says(&host.sh("ip link show up0"), &["PROMISC"]);
-    dpkg(host, "--purge vswitch");
+    let disk = "/var/lib/vswitch-labs/.vms-1/a/1.qcow2";
+    host.sh(&format!(
+        "install -D /dev/null {disk}; install -D /dev/null /var/lib/vswitch-labs/ring/files/key"
+    ));
+    assert_says(&dpkg(host, "--purge vswitch"), &["virtual machines are kept in /var/lib/vswitch-labs"]);
+    assert_eq!(host.sh("find /var/lib/vswitch-labs -type f; rm -r /var/lib/vswitch-labs").trim(), disk);
     // The kernel removes interfaces a moment after their namespace.
     wait_until("nothing runs on", || running(host), String::is_empty);
     wait_until("nothing is left", || left(host), String::is_empty);
