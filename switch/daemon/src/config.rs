@@ -429,8 +429,10 @@ impl Config {
         let mut config =
             Config { is_of_user: user_paths.is_some(), ..Config::check(raw, host_name, processors)? };
         // Paths must be absolute: container processes have another working directory, and their mounts are compared with these
-        // paths.
-        for path in [&mut config.data_dir, &mut config.socket].into_iter().chain(&mut config.docker_plugin) {
+        // paths. Entering Docker's mount namespace also changes the daemon's own working directory.
+        let token_file = config.cluster_store.as_mut().and_then(|store| store.token_file.as_mut());
+        let optional = config.docker_plugin.iter_mut().chain(token_file);
+        for path in [&mut config.data_dir, &mut config.socket].into_iter().chain(optional) {
             *path = std::path::absolute(&*path)
                 .map_err(|error| ConfigError::Read { path: path.clone(), error })?;
         }
@@ -614,6 +616,11 @@ pub(super) mod tests {
         let here = std::env::current_dir().unwrap();
         assert_eq!((config.data_dir, config.socket), (here.join("data"), "/run/s".into()));
         assert_eq!(config.docker_plugin, Some(here.join("p/vswitch.sock")));
+        let joining = load(
+            &["--listen=10.0.0.2:7946", "--cluster-store=raft://10.0.0.1:7946", "--join-token-file=token"],
+            None,
+        );
+        assert_eq!(joining.unwrap().cluster_store.unwrap().token_file, Some(here.join("token")));
     }
 
     #[test]

@@ -7,6 +7,7 @@ use std::sync::Arc;
 
 use clap::CommandFactory;
 use vswitch_proto::stored::Levels;
+use vswitch_runtime::ShimExecutable;
 
 use crate::config::{self, Arguments, Config, RecoverArguments};
 use crate::orchestrators::docker;
@@ -47,9 +48,12 @@ fn run(commit: &'static str) -> ExitCode {
         }
         Err(help) => help.exit(),
     };
-    let Err(error) = load(arguments).and_then(|config| serve::run(Config { commit, ..config })) else {
-        return ExitCode::SUCCESS;
-    };
+    let shim = ShimExecutable::locate();
+    let served = load(arguments).and_then(|config| {
+        shim?.select();
+        serve::run(Config { commit, ..config })
+    });
+    let Err(error) = served else { return ExitCode::SUCCESS };
     let reason = format!("{error:#}");
     let code = fail(&reason);
     docker::refuse_waiting_calls(&reason);

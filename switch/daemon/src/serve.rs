@@ -54,7 +54,6 @@ const BLOCKING_THREADS_MAX: usize = 1024;
 pub fn run(config: Config) -> anyhow::Result<()> {
     start_log(&config);
     limits::raise_descriptors(None);
-    vswitch_runtime::find_shim()?;
     let lock = socket::lock_data_dir(&config.data_dir)?;
     let replica = Replica::open(&config.data_dir.join("state.journal"))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()

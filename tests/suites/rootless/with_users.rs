@@ -182,3 +182,15 @@ fn a_missing_right_is_named_with_its_remedy() {
     assert_eq!((refused.code, refused.stderr.lines().count()), (2, 1), "{refused:?}");
     assert_says(&refused.stderr, &["podman unshare vswitchd", "vswitchd --rootless=docker"]);
 }
+
+/// `ip netns exec` creates a mount namespace, which ends when the daemon leaves it. `/mnt` is a mount point.
+#[test]
+fn a_daemon_under_ip_netns_exec_finds_its_shim() {
+    let host = Host::new();
+    let user = User::new(&host);
+    host.sh("ip netns add other; ip -n other link set lo up");
+    let command = format!("exec ip netns exec other {} /mnt/vswitchd", user.prefix().join(" "));
+    let daemon = Process::spawn(&host, &["sh", "-c", &command]);
+    user.waits_for_daemon("", &daemon);
+    assert_eq!(user.ok(&["run", "--rm", "echo", "hello"]), "hello\n");
+}

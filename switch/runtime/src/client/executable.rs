@@ -11,7 +11,7 @@ use std::sync::OnceLock;
 
 const NAME: &str = "vswitch-shim";
 
-/// Cached result of the first successful [`find_shim`] call.
+/// The executable that was [selected](ShimExecutable::select) first.
 static FOUND: OnceLock<ShimExecutable> = OnceLock::new();
 
 #[derive(Debug)]
@@ -24,6 +24,18 @@ pub struct ShimExecutable {
 impl ShimExecutable {
     pub fn open(path: &Path) -> io::Result<ShimExecutable> {
         Ok(ShimExecutable { path: path.into(), file: File::open(path)? })
+    }
+
+    /// Opens the shim next to the running executable or in `../libexec/vswitch`. Call this before changing the mount namespace. The
+    /// kernel reports a wrong path for the running executable once the namespace in which it was started is gone.
+    pub fn locate() -> Result<ShimExecutable, ShimMissing> {
+        open_first(places(&std::env::current_exe().map_err(ShimMissing::OwnPath)?))
+    }
+
+    /// Makes this the shim of all containers that the process creates. The file is reopened if the current mount namespace has it,
+    /// so that the shims' executable has a valid path.
+    pub fn select(self) -> &'static ShimExecutable {
+        FOUND.get_or_init(|| ShimExecutable::open(&self.path).unwrap_or(self))
     }
 
     pub(super) fn path(&self) -> &Path {
@@ -49,14 +61,9 @@ pub enum ShimMissing {
     Open { path: PathBuf, source: io::Error },
 }
 
-/// Finds the shim executable next to the running executable or in `../libexec/vswitch`, and keeps it open for the lifetime of the
-/// process. Later calls return the same file.
+/// Returns the selected shim executable, and locates one if there is none yet.
 pub fn find_shim() -> Result<&'static ShimExecutable, ShimMissing> {
-    if let Some(found) = FOUND.get() {
-        return Ok(found);
-    }
-    let found = open_first(places(&std::env::current_exe().map_err(ShimMissing::OwnPath)?))?;
-    Ok(FOUND.get_or_init(|| found))
+    FOUND.get().map_or_else(|| ShimExecutable::locate().map(ShimExecutable::select), Ok)
 }
 
 /// Returns the candidate paths of the shim. Only the directory of `own` is used, because the kernel appends " (deleted)" to the
