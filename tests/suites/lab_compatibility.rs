@@ -311,3 +311,33 @@ mod in_kernel {
         assert!(!lab.ok(&["network", "ls"]).contains("macvlan"));
     }
 }
+
+/// Ansible reads YAML 1.1 with PyYAML.
+#[test]
+fn names_stay_strings_in_the_ansible_inventory() {
+    let nodes = [
+        ("no", "on"),
+        ("null", "~"),
+        ("True", "OFF"),
+        ("y", "1:30"),
+        ("010", "2001-12-14"),
+        ("0x1f", "<<"),
+        ("1.5", "a: \"b\\\u{7f}\u{85}\u{2028} #"),
+    ];
+    let node = |(name, group): (&str, &str)| {
+        let group: String = group.chars().map(|c| format!("\\u{:04x}", u32::from(c))).collect();
+        format!("'{name}': {{network-mode: none, labels: {{ansible-group: \"{group}\"}}}}")
+    };
+    let lab = Lab::new();
+    write(&lab, &nodes.map(node).join(", "), "");
+    lab.sh(&format!("echo 'prefix: \"\"' >>{FILE}"));
+    lab.ok(&["lab", "up", FILE]);
+    let script = "import json, yaml
+groups = yaml.safe_load(open('/tmp/clab-x/ansible-inventory.yml'))['all']['children']
+print(json.dumps([[host, group] for group in groups for host in groups[group]['hosts']]))";
+    let parsed = lab.run(&["/usr/bin/python3", "-c", script]).succeeded("PyYAML");
+    let parsed: Vec<(String, String)> = serde_json::from_str(&parsed).expect(&parsed);
+    assert!(nodes.iter().all(|&(name, group)| parsed.contains(&(name.into(), group.into()))), "{parsed:?}");
+    // Unlike PyYAML, other parsers take `y` for a boolean.
+    assert_says(&lab.sh("cat /tmp/clab-x/ansible-inventory.yml"), &["\"y\":"]);
+}

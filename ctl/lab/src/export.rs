@@ -20,20 +20,30 @@ fn container_name(node: &Node) -> &str {
     if node.kind.is_own() { node.container.as_str() } else { &node.name }
 }
 
+/// Writes a text so that YAML 1.1 and 1.2 read it as a string. All other types begin with a digit or a symbol, or are keywords.
+fn yaml_string(text: &str) -> String {
+    const KEYWORDS: [&str; 9] = ["y", "n", "yes", "no", "on", "off", "true", "false", "null"];
+    let is_plain = text.starts_with(char::is_alphabetic)
+        && text.chars().all(|c| c.is_alphanumeric() || "_.-".contains(c))
+        && !KEYWORDS.iter().any(|keyword| text.eq_ignore_ascii_case(keyword));
+    // JSON's escapes are not enough, because YAML forbids or folds some characters outside ASCII.
+    let escape = |c: char| match c {
+        '"' | '\\' => format!("\\{c}"),
+        ' '..='~' => c.into(),
+        _ => format!("\\U{:08x}", u32::from(c)),
+    };
+    if is_plain { text.into() } else { format!("\"{}\"", text.chars().map(escape).collect::<String>()) }
+}
+
 /// Returns an Ansible inventory with one group for each kind of container, and one for each value of the label `ansible-group`.
 pub fn ansible_inventory(lab: &Lab, addresses: &BTreeMap<String, Addresses>) -> String {
-    let key = |name: &str| {
-        let is_plain = name.starts_with(char::is_alphabetic)
-            && name.chars().all(|c| c.is_alphanumeric() || "_.-".contains(c));
-        if is_plain { name.to_owned() } else { json!(name).to_string() }
-    };
     let mut groups: BTreeMap<&str, String> = BTreeMap::new();
     for node in lab.nodes.values().filter(|node| node.kind.is_own() || node.kind == Kind::ExtContainer) {
         let label = |key: &str| node.labels.get(key).map(String::as_str).filter(|value| !value.is_empty());
         let address = addresses.get(&node.name).map(|found| &found.ipv4);
         let address =
             address.filter(|address| !address.is_empty() && label("ansible-no-host-var") != Some("true"));
-        let mut host = format!("        {}:\n", key(container_name(node)));
+        let mut host = format!("        {}:\n", yaml_string(container_name(node)));
         host.extend(address.map(|address| format!("          ansible_host: {address}\n")));
         for group in label("ansible-group")
             .filter(|group| *group != node.kind.as_str())
@@ -43,8 +53,10 @@ pub fn ansible_inventory(lab: &Lab, addresses: &BTreeMap<String, Addresses>) -> 
             groups.entry(group).or_default().push_str(&host);
         }
     }
-    let groups: String =
-        groups.iter().map(|(name, hosts)| format!("    {}:\n      hosts:\n{hosts}", key(name))).collect();
+    let groups: String = groups
+        .iter()
+        .map(|(name, hosts)| format!("    {}:\n      hosts:\n{hosts}", yaml_string(name)))
+        .collect();
     format!("all:\n  vars:\n    ansible_httpapi_use_proxy: false\n  children:\n{groups}")
 }
 
