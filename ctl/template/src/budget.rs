@@ -1,4 +1,4 @@
-//! Limits the memory and time that functions use. A result is measured and paid for before it is allocated.
+//! Limits the memory and time that a template uses. A result is measured and paid for before it is allocated.
 
 use std::borrow::Cow;
 use std::fmt::{self, Write};
@@ -11,7 +11,13 @@ pub(crate) trait Source: Fn(&mut dyn Write) -> fmt::Result {}
 
 impl<F: Fn(&mut dyn Write) -> fmt::Result> Source for F {}
 
-/// The number of bytes that functions may still read and produce.
+/// Cost of formatting one piece of a text, such as a number or an escape, in addition to its length.
+pub(crate) const PIECE_BYTES: usize = 32;
+
+/// Cost of comparing two names, in addition to their length.
+const COMPARISON_BYTES: usize = 8;
+
+/// The number of bytes that functions, lookups and printing may still read and produce.
 pub(crate) struct Budget {
     bytes_left: usize,
 }
@@ -36,12 +42,25 @@ impl Budget {
         if length > STEPS_MAX { Err(Problem::TooExpensive) } else { self.spend(length * size_of::<Value>()) }
     }
 
+    /// Pays for comparing a name with `count` others.
+    pub(crate) fn spend_on_search(&mut self, name: &str, count: usize) -> Result<(), Problem> {
+        self.spend(count.saturating_mul(COMPARISON_BYTES + name.len()))
+    }
+
+    /// Pays for [`Value::entry`], and returns its result.
+    pub(crate) fn entry<'a>(&mut self, value: &'a Value, key: &str) -> Result<Option<&'a Value>, Problem> {
+        self.spend_on_search(key, 1 + value.unsorted_len()).map(|()| value.entry(key))
+    }
+
+    /// Pays for the text that `source` writes, which may have up to `limit` bytes. Returns its length.
+    pub(crate) fn spend_on_source(&mut self, source: &impl Source, limit: usize) -> Result<usize, Problem> {
+        let size = |piece: &str| self.spend(PIECE_BYTES + piece.len()).map_or(usize::MAX, |()| piece.len());
+        measure(source, size, limit).ok_or(Problem::TooExpensive)
+    }
+
     /// Pays for the text that `source` writes, and then builds it.
     pub(crate) fn build(&mut self, source: impl Source) -> Result<String, Problem> {
-        let limit = self.bytes_left.min(OUTPUT_BYTES_MAX);
-        let bytes = measure(&source, str::len, limit).ok_or(Problem::TooExpensive)?;
-        self.spend(bytes)?;
-        let mut text = String::with_capacity(bytes);
+        let mut text = String::with_capacity(self.spend_on_source(&source, OUTPUT_BYTES_MAX)?);
         source(&mut text).map_err(|_| Problem::TooExpensive)?;
         Ok(text)
     }
@@ -56,12 +75,12 @@ impl Budget {
 }
 
 /// Adds up the `size` of the pieces that `source` writes. Returns `None` as soon as the sum exceeds `limit`.
-pub(crate) fn measure(source: &impl Source, size: fn(&str) -> usize, limit: usize) -> Option<usize> {
-    struct Meter {
-        size: fn(&str) -> usize,
+pub(crate) fn measure(source: &impl Source, size: impl FnMut(&str) -> usize, limit: usize) -> Option<usize> {
+    struct Meter<F> {
+        size: F,
         left: usize,
     }
-    impl Write for Meter {
+    impl<F: FnMut(&str) -> usize> Write for Meter<F> {
         fn write_str(&mut self, text: &str) -> fmt::Result {
             self.left = self.left.checked_sub((self.size)(text)).ok_or(fmt::Error)?;
             Ok(())

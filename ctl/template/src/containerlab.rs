@@ -2,7 +2,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use crate::budget::Budget;
+use crate::budget::{Budget, PIECE_BYTES};
 use crate::problem::{BYTES_MAX, DEPTH_MAX, Problem};
 use crate::text;
 use crate::value::Value;
@@ -94,6 +94,7 @@ pub(crate) fn host_address(number: i64, prefix: &str) -> Result<Value, Problem> 
 /// Replaces each occurrence of `old` in `text`. An empty `old` occurs nowhere.
 pub(crate) fn replace_all(text: &str, old: &str, new: &str, budget: &mut Budget) -> Result<Value, Problem> {
     let count = if old.is_empty() { 0 } else { text.matches(old).count() };
+    budget.spend(count.saturating_mul(PIECE_BYTES))?;
     budget.spend_on_text(count.saturating_mul(new.len()).saturating_add(text.len() - count * old.len()))?;
     Ok(Value::from(text.replacen(old, new, count)))
 }

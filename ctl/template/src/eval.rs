@@ -4,7 +4,7 @@ use std::fmt::{Display, Write};
 use std::mem::{replace, take};
 use std::sync::Arc;
 
-use crate::budget::{Budget, measure};
+use crate::budget::Budget;
 use crate::functions::{Dialect, Function, call};
 use crate::problem::{CALLS_MAX, Located, Problem, STEPS_MAX, fail};
 use crate::tree::{Base, Expr, Kind, Loop, Node, Pipeline, Tree};
@@ -144,7 +144,7 @@ impl<'a> Eval<'a> {
             if let Some(Loop { key: key_name, value, assigns }) = variables {
                 let key = key_name.as_deref().map(|name| (name, key));
                 for (name, content) in key.into_iter().chain([(value.as_str(), item.clone())]) {
-                    self.set(name, content, *assigns);
+                    self.set(name, content, *assigns, at)?;
                 }
             }
             if self.scope(body, &item, outer)? == Flow::Break {
@@ -156,6 +156,7 @@ impl<'a> Eval<'a> {
 
     /// Renders a named template. Inside that template, both `.` and `$` start out as `value`.
     fn template(&mut self, at: usize, name: &str, value: Value) -> Result<(), Located> {
+        self.spend_on_search(name, 1, at)?;
         let Some(nodes) = self.tree.named.get(name) else {
             return fail(at, Problem::NoTemplate(name.into()));
         };
@@ -176,17 +177,29 @@ impl<'a> Eval<'a> {
     fn pipeline(&mut self, pipeline: &'a Pipeline, dot: &Value) -> Result<Value, Located> {
         let value = self.expr(&pipeline.expr, dot)?;
         if let Some(target) = &pipeline.variable {
-            self.set(&target.name, value.clone(), target.assigns);
+            self.set(&target.name, value.clone(), target.assigns, pipeline.expr.at)?;
         }
         Ok(value)
     }
 
-    fn set(&mut self, name: &'a str, value: Value, assigns: bool) {
-        let found = self.variables.iter_mut().rev().find(|(known, _)| assigns && *known == name);
-        match found {
-            Some((_, content)) => *content = value,
-            None => self.variables.push((name, value)),
+    fn set(&mut self, name: &'a str, value: Value, assigns: bool, at: usize) -> Result<(), Located> {
+        if assigns && let Some(content) = self.variable(name, at)? {
+            *content = value;
+        } else {
+            self.variables.push((name, value));
         }
+        Ok(())
+    }
+
+    /// Finds the innermost variable with this name.
+    fn variable(&mut self, name: &str, at: usize) -> Result<Option<&mut Value>, Located> {
+        let position = self.variables.iter().rposition(|(known, _)| *known == name);
+        self.spend_on_search(name, self.variables.len() - position.unwrap_or(0), at)?;
+        Ok(position.map(|position| &mut self.variables[position].1))
+    }
+
+    fn spend_on_search(&mut self, name: &str, count: usize, at: usize) -> Result<(), Located> {
+        self.budget.spend_on_search(name, count).map_err(|problem| Located { at, problem })
     }
 
     fn expr(&mut self, expr: &'a Expr, dot: &Value) -> Result<Value, Located> {
@@ -198,13 +211,11 @@ impl<'a> Eval<'a> {
                     Base::Dot => dot.clone(),
                     Base::Root => self.root.clone(),
                     // The parser has checked that the variable is in scope.
-                    Base::Variable(name) => {
-                        let found = self.variables.iter().rev().find(|(known, _)| known == name);
-                        found.map_or(Value::Null, |(_, value)| value.clone())
-                    }
+                    Base::Variable(name) => self.variable(name, expr.at)?.cloned().unwrap_or(Value::Null),
                     Base::Value(expr) => self.expr(expr, dot)?,
                 };
-                let value = follow(start, fields, self.mode, expr.at)?;
+                let value = follow(start, fields, self.mode, &mut self.budget)
+                    .map_err(|problem| Located { at: expr.at, problem })?;
                 self.method(fields.last(), value, arguments, dot, expr.at)
             }
             Kind::Call { function: function @ (Function::And | Function::Or), arguments } => {
@@ -251,8 +262,8 @@ impl<'a> Eval<'a> {
         let Some(key) = key.text() else {
             return fail(at, Problem::MethodArguments(name()));
         };
+        self.spend_on_search(key, 1 + entries.len(), at)?;
         if self.mode == Mode::Headings {
-            self.budget.spend(key.len()).map_err(|problem| Located { at, problem })?;
             return Ok(Value::from(label_heading(key)));
         }
         Ok(find(&entries, key).cloned().unwrap_or(Value::Unset))
@@ -261,8 +272,9 @@ impl<'a> Eval<'a> {
     fn print(&mut self, text: &impl Display, at: usize) -> Result<(), Located> {
         self.step(at)?;
         let source = |out: &mut dyn Write| write!(out, "{text}");
-        match measure(&source, str::len, self.room - self.out.len()).map(|_| source(&mut self.out)) {
-            Some(Ok(())) => Ok(()),
+        match self.budget.spend_on_source(&source, self.room - self.out.len()).map(|_| source(&mut self.out))
+        {
+            Ok(Ok(())) => Ok(()),
             _ => fail(at, Problem::TooExpensive),
         }
     }
@@ -273,16 +285,16 @@ impl<'a> Eval<'a> {
     }
 }
 
-fn follow(start: Value, fields: &[String], mode: Mode, at: usize) -> Result<Value, Located> {
+fn follow(start: Value, fields: &[String], mode: Mode, budget: &mut Budget) -> Result<Value, Problem> {
     let mut value = start;
     for field in fields {
-        value = match (value.entry(field), &value) {
+        value = match (budget.entry(&value, field)?, &value) {
             (Some(inner), _) => inner.clone(),
             (None, Value::Map(_) | Value::UnsetMap) => Value::Null,
             (None, Value::Null) if mode == Mode::Topology => Value::Null,
             // In the header row, a nested field such as `.A.B` uses the heading of `.A`.
             (None, Value::String(_)) if mode == Mode::Headings => value,
-            (None, _) => return fail(at, Problem::NoField { field: field.clone(), of: value.kind() }),
+            (None, _) => return Err(Problem::NoField { field: field.clone(), of: value.kind() }),
         };
     }
     Ok(value)

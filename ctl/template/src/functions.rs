@@ -7,7 +7,7 @@ use crate::containerlab::{
     arithmetic, for_json, host_address, indented_json, list, replace_all, sequence, to_integer,
 };
 use crate::problem::{Problem, STEPS_MAX};
-use crate::value::Value;
+use crate::value::{Value, find_typed};
 use crate::{printf, text};
 
 /// Maximum number of arguments in a function call.
@@ -122,12 +122,13 @@ pub(crate) fn call(
     for argument in arguments {
         budget.spend(match argument {
             Value::String(text) => text.len(),
+            Value::Key(key) => key.text.len(),
             Value::List(items) => size_of_val(&**items),
             _ => 0,
         })?;
     }
     if let (Function::Index, [value, keys @ ..]) = (function, arguments) {
-        return index(dialect, value, keys);
+        return index(dialect, value, keys, budget);
     }
     let has_key = arguments.iter().any(|argument| matches!(argument, Value::Key(_)));
     if !has_key || function == Function::Printf {
@@ -286,20 +287,19 @@ fn join(list: &Value, separator: &Value, budget: &mut Budget) -> Result<String, 
 
 /// Implements the `index` function, which looks up each key in turn. A missing string key gives an empty value, as in a Go map of
 /// strings. containerlab's maps also have keys of other types, and a missing one gives `<no value>`.
-fn index(dialect: Dialect, value: &Value, keys: &[Value]) -> Result<Value, Problem> {
+fn index(dialect: Dialect, value: &Value, keys: &[Value], budget: &mut Budget) -> Result<Value, Problem> {
     let mut value = value.clone();
     for key in keys {
         value = match (&value, key.typed()) {
-            (Value::Map(_), Value::String(name)) => value.entry(name).cloned().unwrap_or(Value::Unset),
+            (Value::Map(_), Value::String(name)) => {
+                budget.entry(&value, name)?.cloned().unwrap_or(Value::Unset)
+            }
             (Value::Map(entries), typed @ (Value::Null | Value::Bool(_) | Value::Number(_)))
                 if dialect == Dialect::Containerlab =>
             {
-                let found = entries
-                    .iter()
-                    .rfind(|(other, _)| equal(Function::Index, other.typed(), typed) == Ok(true));
-                match (found, key.text()) {
-                    (Some((_, found)), _) => found.clone(),
-                    (None, Some(name)) => value.entry(name).cloned().unwrap_or(Value::Unset),
+                match (find_typed(entries, typed), key.text()) {
+                    (Some(found), _) => found.clone(),
+                    (None, Some(name)) => budget.entry(&value, name)?.cloned().unwrap_or(Value::Unset),
                     (None, None) => Value::Null,
                 }
             }

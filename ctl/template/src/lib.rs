@@ -20,7 +20,7 @@
 //!
 //! Templates come from users, so they are limited: [`BYTES_MAX`] of source, [`DEPTH_MAX`] nested blocks or parentheses,
 //! [`CALLS_MAX`] nested calls of named templates, [`STEPS_MAX`] evaluation steps, [`WORK_BYTES_MAX`] processed by
-//! functions, [`OUTPUT_BYTES_MAX`] of output and in any one string. A result that would exceed a limit is refused
+//! functions and lookups, [`OUTPUT_BYTES_MAX`] of output and in any one string. A result that would exceed a limit is refused
 //! before it is allocated. Parsing and evaluation never panic.
 //!
 //! Modules, each of which imports only those before it: `value`, `problem`, `budget`, `text`, `printf`, `containerlab`,

@@ -4,7 +4,7 @@ use std::fmt::{self, Write};
 
 use crate::budget::{Source, measure};
 use crate::text;
-use crate::value::{Plain, Value, decimal_text};
+use crate::value::{Plain, Value, decimal_text, write_digits};
 
 /// Maximum width and precision, as in Go.
 const WIDTH_MAX: i64 = 1_000_000;
@@ -251,15 +251,18 @@ fn number(out: &mut dyn Write, value: &Value, verb: char, spec: &Spec) -> fmt::R
         (None, None) => None,
     };
     let Some(text) = text else { return bad(out, value, verb, spec) };
+    let write = |out: &mut dyn Write, text: &str| {
+        if value.integer().is_some() { out.write_str(text) } else { write_digits(out, text) }
+    };
     // The precision of an integer is its number of digits, and replaces the padding with zeros.
     let has_digit_count = spec.precision.is_some() && value.integer().is_some();
     if spec.zero && !spec.minus && !has_digit_count && verb != 'c' && verb != 'q' {
         let (sign, digits) = text.split_at(usize::from(text.starts_with(['-', '+', ' '])));
         out.write_str(sign)?;
         text::repeat(out, b'0', spec.width.unwrap_or(0).saturating_sub(text.len()))?;
-        return out.write_str(digits);
+        return write(out, digits);
     }
-    padded(out, spec, b' ', |out| out.write_str(&text))
+    padded(out, spec, b' ', |out| write(out, &text))
 }
 
 fn integer(number: i128, verb: char, spec: &Spec) -> Option<String> {

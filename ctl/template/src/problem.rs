@@ -8,7 +8,7 @@ pub const DEPTH_MAX: usize = 32;
 pub const CALLS_MAX: usize = 32;
 /// Maximum number of evaluation steps for rendering one value.
 pub const STEPS_MAX: usize = 1_000_000;
-/// Maximum number of bytes that functions may read and produce while rendering one value.
+/// Maximum number of bytes that functions, lookups and printing may read and produce while rendering one value.
 pub const WORK_BYTES_MAX: usize = 256 << 20;
 /// Maximum size of the output, and of a string that a function returns, in bytes.
 pub const OUTPUT_BYTES_MAX: usize = 64 << 20;

@@ -571,3 +571,43 @@ fn functions_pay_for_their_results() {
         );
     }
 }
+
+fn large_maps() -> Value {
+    let number = |n: i64| Value::Key(Key { value: n.into(), text: n.to_string().into() }.into());
+    let names = Value::map((0..60_000).map(|n| (format!("k{n}").into(), n.into())).collect());
+    let numbers = Value::map((0..60_000).map(|n| (number(n), n.into())).collect());
+    Value::map(vec![("names".into(), names), ("numbers".into(), numbers)])
+}
+
+#[test]
+fn many_lookups_in_a_large_map_fit_the_budget() {
+    let template = "{{range 300000}}{{if $.names.missing}}x{{end}}{{end}}{{range 20000}}{{if index $.numbers -1}}x{{end}}{{end}}\
+        {{.names.k0}} {{.names.k9999}} {{index .numbers 59999}} {{index .numbers 7.0}} {{index .numbers `8`}}";
+    assert_eq!(render_topology(template, &large_maps()).as_deref(), Ok("0 9999 59999 7 8"));
+}
+
+/// Each action is within the limit on steps, and is repeated until it has used up the last megabyte of the budget.
+#[test]
+fn lookups_and_formatting_are_charged() {
+    let (data, long) = (large_maps(), "a".repeat(2000));
+    let spend = "{{$s := printf `%524288d` 1}}{{range 509}}{{if len $s}}{{end}}{{end}}{{$v := 1}}";
+    let repeat = |before: &str, action: &str| {
+        let template = [spend, before, "{{range 1000}}{{", action, "}}{{end}}"].concat();
+        render_topology(&template, &data).map(drop).map_err(|error| error.problem)
+    };
+    assert_eq!(repeat("", "print $v $.names.missing"), Ok(()));
+    for (before, action) in [
+        ("", "$.numbers.missing"),
+        ("", "index $.numbers `missing`"),
+        ("", &format!("${}", ".a".repeat(200))),
+        (&"{{$w := 1}}".repeat(200), "$v"),
+        (&"{{$w := 1}}".repeat(200), "$v = 2"),
+        (&format!("{{{{define `{long}`}}}}{{{{end}}}}"), &format!("template `{long}`")),
+        ("{{$v = seq 50}}", "$v"),
+        ("{{$v = slice (seq 50)}}", "ToJSON $v"),
+        ("", "printf `%.100f` 0.1"),
+        ("", &format!("strings.ReplaceAll `a` `` `{}`", &long[..100])),
+    ] {
+        assert_eq!(repeat(before, action), Err(Problem::TooExpensive), "{action}");
+    }
+}

@@ -1,8 +1,9 @@
 //! The data that templates are evaluated on: JSON in which structs and maps remain distinct. An unknown field of a
 //! struct is an error; a missing key of a map is `<no value>`, as in Go.
 
+use std::cmp::Ordering;
 use std::collections::BTreeMap;
-use std::fmt::{Display, Formatter, Result as Formatted};
+use std::fmt::{Display, Formatter, Result as Formatted, Write};
 use std::sync::Arc;
 
 use serde::{Serialize, Serializer};
@@ -24,7 +25,7 @@ pub enum Value {
     List(Arc<[Value]>),
     /// A struct's fields, in declaration order.
     Struct(Entries),
-    /// A map's entries, sorted by key.
+    /// A map's entries. Lookups rely on the order in which [`Value::map`] sorts them.
     Map(Arc<[(Value, Value)]>),
     /// A map key that is not a string. All other keys are [`Value::String`].
     Key(Arc<Key>),
@@ -101,19 +102,7 @@ impl Value {
 
     /// Builds a map in the order in which Go visits it. Keys of the same type are sorted by their values.
     pub fn map(mut entries: Vec<(Value, Value)>) -> Value {
-        let rank = |key: &Value| match key {
-            Value::Null => 0,
-            Value::String(_) => 1,
-            Value::Number(number) if !number.is_f64() => 2,
-            Value::Number(_) => 3,
-            _ => 4,
-        };
-        entries.sort_by(|(a, _), (b, _)| {
-            let (a, b) = (a.typed(), b.typed());
-            let decimal = |key: &Value| key.decimal_value().unwrap_or(f64::from(key.is_truthy()));
-            let order = (rank(a), a.text(), a.integer()).cmp(&(rank(b), b.text(), b.integer()));
-            order.then(decimal(a).total_cmp(&decimal(b)))
-        });
+        entries.sort_by(|(a, _), (b, _)| key_order(a, b));
         Value::Map(entries.into())
     }
 
@@ -175,10 +164,21 @@ impl Value {
                 named.or_else(|| spelled().map(|(_, value)| value))
             }
             Value::Map(entries) => {
-                let named = entries.iter().filter(|(name, _)| name.text() == Some(key));
-                named.min_by_key(|(name, _)| matches!(name, Value::Key(_))).map(|(_, value)| value)
+                let [before, strings, after] = split_at_strings(entries);
+                let candidate = strings.get(strings.partition_point(|(name, _)| name.text() < Some(key)));
+                let mut candidates = candidate.into_iter().chain(before).chain(after);
+                candidates.find(|(name, _)| name.text() == Some(key)).map(|(_, value)| value)
             }
             _ => None,
+        }
+    }
+
+    /// Returns the number of entries that [`Value::entry`] may have to compare one by one.
+    pub(crate) fn unsorted_len(&self) -> usize {
+        match self {
+            Value::Struct(fields) => fields.len(),
+            Value::Map(entries) => entries.len() - split_at_strings(entries)[1].len(),
+            _ => 0,
         }
     }
 
@@ -206,6 +206,39 @@ impl Value {
             _ => None,
         }
     }
+}
+
+fn key_order(a: &Value, b: &Value) -> Ordering {
+    let rank = |key: &Value| match key {
+        Value::Null => 0,
+        Value::String(_) => 1,
+        Value::Number(number) if !number.is_f64() => 2,
+        Value::Number(_) => 3,
+        _ => 4,
+    };
+    let (a, b) = (a.typed(), b.typed());
+    let decimal = |key: &Value| key.decimal_value().unwrap_or(f64::from(key.is_truthy()));
+    let order = (rank(a), a.text(), a.integer()).cmp(&(rank(b), b.text(), b.integer()));
+    order.then_with(|| decimal(a).partial_cmp(&decimal(b)).unwrap_or(Ordering::Equal))
+}
+
+/// Splits a map's entries into those before the string keys, those with string keys, and the rest.
+fn split_at_strings(entries: &[(Value, Value)]) -> [&[(Value, Value)]; 3] {
+    let (before, rest) =
+        entries.split_at(entries.partition_point(|(key, _)| matches!(key.typed(), Value::Null)));
+    let (strings, after) = rest.split_at(rest.partition_point(|(key, _)| matches!(key, Value::String(_))));
+    [before, strings, after]
+}
+
+/// Looks up a number, a boolean or null in a map. The keys `1` and `1.0` match each other.
+pub(crate) fn find_typed<'a>(entries: &'a [(Value, Value)], key: &Value) -> Option<&'a Value> {
+    let decimal = key.decimal_value();
+    let whole = decimal.filter(|number| key.integer().is_none() && number.fract() == 0.0);
+    let whole = whole.and_then(|number| Number::from_i128(number as i128)).map(Value::Number);
+    decimal.and_then(Value::decimal).iter().chain([whole.as_ref().unwrap_or(key)]).find_map(|key| {
+        let end = entries.partition_point(|(other, _)| key_order(other, key).is_le());
+        entries[..end].last().filter(|(other, _)| key_order(other, key).is_eq()).map(|(_, value)| value)
+    })
 }
 
 /// Normalizes a field name for comparison, so that its Go and JSON spellings are equal.
@@ -251,7 +284,7 @@ impl Display for Value {
             Value::UnsetMap => f.write_str("map[]"),
             Value::Bool(b) => b.fmt(f),
             Value::Number(n) => match (self.integer(), n.as_f64()) {
-                (None, Some(decimal)) => f.write_str(&decimal_text(decimal)),
+                (None, Some(decimal)) => write_digits(f, &decimal_text(decimal)),
                 _ => n.fmt(f),
             },
             Value::String(s) => f.write_str(s),
@@ -301,6 +334,11 @@ fn row<T: Display>(
         write!(f, "{space}{item}")?;
     }
     f.write_str(close)
+}
+
+/// Writes a floating-point number's text one character at a time. Its digits are slow to compute, and the budget counts the pieces.
+pub(crate) fn write_digits(out: &mut dyn Write, text: &str) -> Formatted {
+    text.chars().try_for_each(|digit| out.write_char(digit))
 }
 
 /// Formats a floating-point number as Go does: `1.5`, `1`, `1e+21`.

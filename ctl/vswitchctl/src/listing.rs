@@ -177,7 +177,7 @@ fn escaped(value: &Value) -> Value {
         Value::List(items) => Value::List(items.iter().map(escaped).collect()),
         Value::Struct(fields) => Value::Struct(entries(fields)),
         Value::Map(map) => {
-            Value::Map(map.iter().map(|(key, value)| (escaped(key), escaped(value))).collect())
+            Value::map(map.iter().map(|(key, value)| (escaped(key), escaped(value))).collect())
         }
         Value::Lookup(map) => Value::Lookup(entries(map)),
         Value::Null | Value::Unset | Value::UnsetMap | Value::Bool(_) | Value::Number(_) | Value::Key(_) => {
