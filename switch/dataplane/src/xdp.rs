@@ -28,7 +28,10 @@ const OVERHEAD_BYTES: usize = ethernet::HEADER_BYTES + 8;
 
 const MTU_MAX: usize = FRAME_BYTES_MAX - OVERHEAD_BYTES;
 
-/// How often, and at what interval, a queue is tried while the kernel is still releasing its previous socket.
+/// Locked memory for each receive queue, and once more for sending, in MiB.
+const QUEUE_MEBIBYTES: u32 = 4;
+
+/// How often, and at what interval, a queue is tried while the kernel is still releasing a previous socket and its memory.
 const BIND_ATTEMPTS: usize = 100;
 const BIND_INTERVAL: Duration = Duration::from_millis(20);
 
@@ -62,6 +65,11 @@ pub enum XdpError {
     InUse(String),
     #[error("{0} always removes VLAN tags, which AF_XDP would lose; omit vswitch.af-xdp")]
     StripsTags(String),
+    #[error(
+        "AF_XDP needs {mebibytes} MiB of locked memory on {name}, which exceeds vswitchd's memlock limit; raise the limit, give \
+         vswitchd CAP_IPC_LOCK, or omit vswitch.af-xdp"
+    )]
+    LockedMemory { name: String, mebibytes: u32 },
     #[error("cannot use AF_XDP on {name}: {reason}; omit vswitch.af-xdp")]
     Failed { name: String, reason: String },
 }
@@ -80,10 +88,11 @@ impl XdpLink {
         Ok(XdpLink { name, index, mtu, queues })
     }
 
-    /// Tries whether the driver allows AF_XDP, because drivers do not announce all of their limits. This may reset the link, but leaves
+    /// Tries to open all sockets, because neither drivers nor the kernel announce all limits. This may reset the link, but leaves
     /// the interface's settings as they were.
     pub fn probe(&self) -> Result<(), XdpError> {
-        self.attach()?;
+        let _redirect = self.attach()?;
+        self.bind_all()?;
         let was_on = self.keep_tags()?;
         ethtool::set_vlan_stripping(&self.name, was_on).map(drop).map_err(|error| failed(&self.name, error))
     }
@@ -101,14 +110,30 @@ impl XdpLink {
         })
     }
 
+    fn bind_all(&self) -> Result<Vec<XdpSocket>, XdpError> {
+        (0..self.queues).map(|queue| self.bind(queue)).collect()
+    }
+
     fn bind(&self, queue: u32) -> Result<XdpSocket, XdpError> {
-        for _ in 0..BIND_ATTEMPTS {
-            match XdpSocket::bind(self.index, queue, queue == 0) {
-                Err(error) if error.raw_os_error() == Some(libc::EBUSY) => thread::sleep(BIND_INTERVAL),
-                bound => return bound.map_err(|error| failed(&self.name, error)),
+        let bind = || {
+            XdpSocket::bind(self.index, queue, queue == 0).map_err(|error| {
+                let name = self.name.clone();
+                match error.raw_os_error() {
+                    Some(libc::EBUSY) => XdpError::InUse(name),
+                    Some(libc::ENOBUFS) => {
+                        XdpError::LockedMemory { name, mebibytes: (self.queues + 1) * QUEUE_MEBIBYTES }
+                    }
+                    _ => failed(&name, error),
+                }
+            })
+        };
+        for _ in 1..BIND_ATTEMPTS {
+            match bind() {
+                Err(XdpError::InUse(_) | XdpError::LockedMemory { .. }) => thread::sleep(BIND_INTERVAL),
+                bound => return bound,
             }
         }
-        Err(XdpError::InUse(self.name.clone()))
+        bind()
     }
 }
 
@@ -136,7 +161,7 @@ impl XdpDevice {
     pub fn open(link: &XdpLink) -> Result<XdpDevice, XdpError> {
         link.keep_tags()?;
         let redirect = link.attach()?;
-        let sockets = (0..link.queues).map(|queue| link.bind(queue)).collect::<Result<Vec<_>, _>>()?;
+        let sockets = link.bind_all()?;
         let finish = || -> io::Result<XdpDevice> {
             let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
             let wake_worker = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;

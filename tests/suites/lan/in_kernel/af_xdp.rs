@@ -4,11 +4,12 @@ use std::net::IpAddr;
 
 use vswitch_fastpath::xdp::Redirect;
 use vswitch_proto::id::MacAddr;
-use vswitch_tests::Lab;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lan::{exchange, mac_of, netns, plug_device};
 use vswitch_tests::packet::{ETHERTYPE, Packet, frame, holds};
+use vswitch_tests::process::Process;
 use vswitch_tests::wait::{eventually, wait_until};
+use vswitch_tests::{Host, Lab};
 
 use super::{interfaces, refuses, tagged};
 
@@ -182,4 +183,20 @@ fn unsuitable_interfaces_are_refused_by_name() {
     refuses(&lab, &CREATE.replace("--wire", "--wire -o misspelled=on"), "misspelled");
     assert_says(&lab.sh("ethtool -k eth1"), &["rx-vlan-offload: on"]);
     assert!(!lab.ok(&["network", "ls"]).contains("dut") && !has_program(&lab));
+}
+
+#[test]
+fn a_wire_is_refused_if_its_buffers_exceed_the_memlock_limit() {
+    let mut lab = Lab::without_daemon(Host::new(), &[]);
+    let limited = "exec prlimit --memlock=8388608 setpriv --bounding-set=-ipc_lock /mnt/vswitchd --data-dir /tmp/limited --no-uring";
+    let mut daemon = Process::spawn(&lab, &["sh", "-c", limited]);
+    wait_until("the daemon answers", || lab.ctl(&["info"]), |info| info.code == 0);
+    lab.sh("ip link add eth1 numrxqueues 4 type veth peer name far; ethtool -L eth1 rx 4");
+    refuses(&lab, CREATE, "needs 20 MiB of locked memory on eth1");
+    assert!(!lab.ok(&["network", "ls"]).contains("dut") && !has_program(&lab));
+    daemon.signal("TERM");
+    daemon.wait();
+    lab.start();
+    connect(&lab);
+    assert!(has_program(&lab));
 }
