@@ -133,3 +133,13 @@ impl Dhclient {
         wait_until("dhclient has an address", look, |address| address.parse::<Ipv4Addr>().is_ok())
     }
 }
+
+/// Configures a machine's interface `u0` and its `resolv.conf` once, with dhclient and the distribution's own settings and scripts.
+pub fn configure_with_dhclient(host: &Host) {
+    host.sh(&format!(
+        "ip -4 address flush dev u0; mkdir /tmp/etc; cp -a /etc/alternatives {UNPACKED}/etc/dhcp /tmp/etc; touch /tmp/etc/fstab
+         mount --bind /tmp/etc /etc"
+    ));
+    spawn_unpacked(host, "dhclient -d --no-pid -sf $(command -v dhclient-script) -lf /tmp/leases u0")
+        .wait_for("bound to");
+}

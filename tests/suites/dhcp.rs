@@ -13,7 +13,11 @@ use vswitch_datapath::tables::{Gateway, Guest, Network, Port, Role, Tables};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_proto::security::PortSecurity;
 use vswitch_proto::wire::vnet_hdr::{self, F_NEEDS_CSUM, VnetHdr};
+use vswitch_tests::Host;
 use vswitch_tests::capture::dissect;
+use vswitch_tests::lan::netns;
+use vswitch_tests::packet::Packet;
+use vswitch_tests::wait::wait_until;
 
 /// The last byte of each member's addresses. For the ports, it is also the port's ID.
 const GATEWAY: u8 = 1;
@@ -229,11 +233,8 @@ fn dhcp_routes_include_the_default_route_and_fit_the_client() {
     let many = tables(|network, _| {
         (0..64).for_each(|n| route(&format!("10.9.0.{n}/32"), ipv4(CONTAINER).into())(network));
     });
-    let first_routes = |count| {
-        let routes: String = (0..count).map(|n| format!(",200a0900{n:02x}0a010003")).collect();
-        format!("dhcp.option.classless_static_route=000a010001{routes}")
-    };
-    let (some, all) = (first_routes(28) + " ip.len=576", first_routes(64));
+    let routes: String = (0..64).map(|n| format!(",200a0900{n:02x}0a010003")).collect();
+    let all = format!("dhcp.option.classless_static_route=000a010001{routes}");
     let discover = dhcp(VM, NONE, &[DISCOVER]);
     let cases = [
         (
@@ -244,10 +245,43 @@ fn dhcp_routes_include_the_default_route_and_fit_the_client() {
             reply(&routed(false), &discover),
             "dhcp.option.router= dhcp.option.classless_static_route=11c0a8800a010003",
         ),
-        (reply(&many, &discover), some.as_str()),
-        (reply(&many, &dhcp(VM, NONE, &[DISCOVER, &[57, 2, 5, 0xdc]])), all.as_str()),
+        (reply(&many, &dhcp(VM, NONE, &[DISCOVER, &[57, 2, 4, 0x4c]])), all.as_str()),
     ];
     assert_fields("dhcp.option.dhcp=2", &cases);
+}
+
+#[test]
+fn dhclient_gets_40_routes_in_576_bytes() {
+    if !vswitch_tests::dhcp::is_available() {
+        return;
+    }
+    for (count, expected) in [(40, 40), (64, 43)] {
+        let tables = tables(|network, guest| {
+            guest.host_name = "a".repeat(37).into();
+            (0..count).for_each(|n| route(&format!("10.9.0.{n}/32"), ipv4(CONTAINER).into())(network));
+        });
+        let host = Host::new();
+        host.sh(
+            "ip link add u0 address 02:00:00:00:00:02 up type veth peer name gateway; ip link set gateway up",
+        );
+        let socket = Packet::open(&netns(&host), "gateway");
+        std::thread::scope(|scope| {
+            let client = scope.spawn(|| vswitch_tests::dhcp::configure_with_dhclient(&host));
+            let serve = || {
+                for reply in socket.drain().iter().filter_map(|frame| send(&tables, VM, frame).1) {
+                    assert!(reply.len() <= 14 + 576);
+                    socket.send(&reply).unwrap();
+                }
+                client.is_finished()
+            };
+            wait_until("dhclient is done", serve, |is_done| *is_done);
+        });
+        let routes: String = (0..expected).map(|n| format!("10.9.0.{n} via 10.1.0.3\n")).collect();
+        assert_eq!(
+            host.sh("ip route | grep via | cut -d ' ' -f 1-3"),
+            format!("default via 10.1.0.1\n{routes}")
+        );
+    }
 }
 
 #[test]

@@ -88,8 +88,9 @@ impl Received {
         }
         // Options may continue in the fields `file` and `sname`, and their values may be split (RFC 3396).
         let overload = find(rest, OVERLOAD).and_then(<[u8]>::first).copied().unwrap_or(0);
-        let field = |bit: u8, range| if overload & bit == 0 { &[][..] } else { &header[range] };
-        let areas = [rest, field(1, 108..236), field(2, 44..108)];
+        let [file, sname] =
+            OVERLOAD_FIELDS.map(|(bit, field)| if overload & bit == 0 { &[][..] } else { &header[field] });
+        let areas = [rest, file, sname];
         let option = |wanted: u8| -> Vec<u8> {
             let parts = areas.into_iter().flat_map(options).filter(|(code, _)| *code == wanted);
             parts.flat_map(|(_, value)| value).copied().collect()

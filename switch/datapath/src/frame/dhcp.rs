@@ -1,12 +1,15 @@
 //! The format of DHCP messages (RFC 2131, with the options of RFC 2132), shared by the gateway's server and the LAN client.
 
 use std::iter;
+use std::ops::Range;
 
 pub const SERVER_PORT: u16 = 67;
 pub const CLIENT_PORT: u16 = 68;
 
 /// Length of the fixed fields and the magic cookie, which precede the options.
 pub const HEADER_BYTES: usize = 240;
+/// The fields `file` and `sname`, in which options may continue, each with its bit in the option [`OVERLOAD`].
+pub const OVERLOAD_FIELDS: [(u8, Range<usize>); 2] = [(1, 108..236), (2, 44..108)];
 pub const MAGIC_COOKIE: [u8; 4] = [99, 130, 83, 99];
 /// The `op`, `htype` and `hlen` fields of a request on Ethernet.
 pub const BOOT_REQUEST: [u8; 3] = [1, 1, 6];

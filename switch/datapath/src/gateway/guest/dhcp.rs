@@ -3,6 +3,7 @@
 //! DHCPDISCOVER gets an offer of the port's address. DHCPREQUEST is acknowledged for that address and refused for any other.
 //! DHCPINFORM gets the settings without a lease. DHCPRELEASE and DHCPDECLINE are ignored, because the address stays with the port.
 
+use std::iter::Peekable;
 use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::{IpNet, Ipv4Net};
@@ -113,19 +114,58 @@ impl Writer {
         Some(())
     }
 
-    /// Appends as many classless static routes (RFC 3442) as fit. A long list takes several options (RFC 3396). Each option holds
-    /// only whole routes, for clients that parse the options separately.
-    fn routes(&mut self, routes: impl Iterator<Item = (Ipv4Net, Ipv4Addr)>) {
-        let mut value = Message::new();
-        for (prefix, router) in routes {
-            let destination = &prefix.network().octets()[..prefix.prefix_len().div_ceil(8).into()];
-            let route: [&[u8]; 3] = [&[prefix.prefix_len()], destination, &router.octets()];
-            if value.length + route.iter().map(|part| part.len()).sum::<usize>() > self.room() {
-                self.option(CLASSLESS_ROUTES, &value.bytes[..value.length]);
-                value = Message::new();
+    /// Appends as many classless static routes (RFC 3442) as fit. A long list takes several options (RFC 3396), and continues in
+    /// the unused fields of the header.
+    fn routes(&mut self, routes: impl Iterator<Item = Route> + Clone) {
+        const OVERLOAD_BYTES: usize = 3;
+        let start = self.message.length;
+        let area = &mut self.message.bytes[start..self.bytes_max - 1];
+        let mut left = routes.clone().peekable();
+        self.message.length += write_routes(area, &mut left);
+        let Some(room) = area.len().checked_sub(OVERLOAD_BYTES).filter(|_| left.peek().is_some()) else {
+            return;
+        };
+
+        // Start over, to leave room for the option that announces the fields.
+        let (mut left, mut overload) = (routes.peekable(), 0);
+        self.message.length = start + write_routes(&mut area[..room], &mut left);
+        for (bit, field) in OVERLOAD_FIELDS {
+            let length = write_routes(&mut self.message.bytes[field.start..field.end - 1], &mut left);
+            if length > 0 {
+                self.message.bytes[field.start + length] = END;
+                overload |= bit;
             }
-            value.put(&route);
         }
-        self.option(CLASSLESS_ROUTES, &value.bytes[..value.length]);
+        self.option(OVERLOAD, &[overload]);
     }
+}
+
+/// A destination and its next hop.
+type Route = (Ipv4Net, Ipv4Addr);
+
+/// Overwrites `area` with options for the routes that fit, and returns their length. Each option holds only whole routes, for
+/// clients that parse the options separately.
+fn write_routes(area: &mut [u8], routes: &mut Peekable<impl Iterator<Item = Route>>) -> usize {
+    let significant = |prefix: &Ipv4Net| usize::from(prefix.prefix_len().div_ceil(8));
+    area.fill(0);
+    let mut length = 0;
+    while let [code, size, rest @ ..] = &mut area[length..] {
+        let (mut value, room) = (Message::new(), rest.len().min(u8::MAX.into()));
+        while let Some((prefix, router)) =
+            routes.next_if(|(prefix, _)| value.length + 5 + significant(prefix) <= room)
+        {
+            value.put(&[
+                &[prefix.prefix_len()],
+                &prefix.network().octets()[..significant(&prefix)],
+                &router.octets(),
+            ]);
+        }
+        if value.length == 0 {
+            break;
+        }
+        (*code, *size) = (CLASSLESS_ROUTES, value.length as u8);
+        rest[..value.length].copy_from_slice(&value.bytes[..value.length]);
+        length += 2 + value.length;
+    }
+    length
 }
