@@ -11,11 +11,13 @@
 //!   leases pings an address before offering it, and takes the container's own reply for a conflict.
 //! - A server answers a renewal at the leased address, which needs a container that answers ARP requests. Without one, the client
 //!   extends its lease from the INIT-REBOOT state.
+//! - A network cannot change its subnet, so the client ignores the servers of other subnets.
 //! - Retransmissions and ARP probes are faster.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use vswitch_proto::id::MacAddr;
 
 use crate::frame::dhcp::{DECLINE, DISCOVER, RELEASE, REQUEST};
@@ -41,6 +43,8 @@ const SILENCE: Duration = Duration::from_secs(10);
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Interface {
     pub host_name: String,
+    /// The subnet in which the interface needs an address, or `None` if any will do.
+    pub subnet: Option<IpNet>,
     /// The address of the interface, if it is up.
     pub address: Option<Ipv4Addr>,
     /// Whether the client would miss unicast replies.
@@ -197,6 +201,22 @@ impl Client {
         (*client == self.mac && *transaction == self.transaction).then_some(reply)
     }
 
+    /// Returns whether a reply comes from a server of another subnet.
+    pub fn is_foreign(&self, reply: &Reply) -> bool {
+        let is_outside = |ip: IpAddr| self.interface.subnet.is_some_and(|subnet| !subnet.contains(&ip));
+        let asked = match self.state {
+            State::Requesting { server, .. } | State::Renewing(Lease { server, .. }) => Some(server),
+            _ => None,
+        };
+        match reply {
+            Reply::Offer(lease) | Reply::Ack(lease) => is_outside(lease.address.into()),
+            Reply::Nak { server, source } => {
+                is_outside(*source)
+                    && server.is_none_or(|server| Some(server) != asked && is_outside(server.into()))
+            }
+        }
+    }
+
     pub fn receive(&mut self, received: &Received, now: Instant) {
         if let Received::Claim { address, owner } = *received
             && self.probed_address() == Some(address)
@@ -204,7 +224,7 @@ impl Client {
         {
             self.decline(now);
         }
-        let Some(reply) = self.reply_in(received) else { return };
+        let Some(reply) = self.reply_in(received).filter(|reply| !self.is_foreign(reply)) else { return };
         self.unanswered_since = None;
         match (&self.state, reply) {
             (State::Selecting, Reply::Offer(offer)) => {
@@ -219,7 +239,7 @@ impl Client {
             (State::Requesting { server, .. }, Reply::Ack(lease)) if *server == lease.server => {
                 self.accept(lease, now);
             }
-            (State::Requesting { server, .. }, Reply::Nak { server: from })
+            (State::Requesting { server, .. }, Reply::Nak { server: from, .. })
                 if from.is_none_or(|from| from == *server) =>
             {
                 self.fail(now);

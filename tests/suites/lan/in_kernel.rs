@@ -2,8 +2,10 @@
 
 use std::net::{IpAddr, Ipv4Addr};
 
+use serde_json::{Value, json};
 use vswitch_proto::id::MacAddr;
 use vswitch_tests::cluster::{self, address};
+use vswitch_tests::cni::Pod;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::lan::{Lan, ROUTER, assert_multicast_arrives_once, exchange, mac_of, netns};
@@ -23,6 +25,12 @@ const RANGE: [&str; 2] = ["--subnet=10.8.0.0/24", "--ip-range=10.8.0.192/28"];
 
 fn create(lab: &Lab, arguments: &[&str]) {
     lab.ok(&[&["network", "create", "-d", "macvlan"], arguments].concat());
+}
+
+/// Creates a pod whose CNI configuration describes the network `lan`, with DHCP on `u0`.
+fn pod(host: &Host, id: &str) -> Pod {
+    let pod = Pod::new(host, id).with("subnet", Value::Null).with("driver", json!("macvlan"));
+    pod.with("name", json!("lan")).with("options", json!({ "parent": "u0" }))
 }
 
 /// Runs a command that must fail with one line that contains `text`.

@@ -252,12 +252,10 @@ impl Lans {
         }
         let leased = self.dhcp.acquire(network, mac, host_name, previous.is_some()).await;
         match (leased, previous) {
-            (Err(DhcpError::Silent | DhcpError::OtherSubnet(_)), Some(address)) => {
-                match self.probe(network.vni, mac, address).await {
-                    None => Ok(address),
-                    Some(_) => self.dhcp.acquire(network, mac, host_name, false).await,
-                }
-            }
+            (Err(DhcpError::Silent), Some(address)) => match self.probe(network.vni, mac, address).await {
+                None => Ok(address),
+                Some(_) => self.dhcp.acquire(network, mac, host_name, false).await,
+            },
             (leased, _) => leased,
         }
     }

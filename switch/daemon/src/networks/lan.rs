@@ -169,7 +169,11 @@ async fn complete_pools(
     // The host's addresses and routes are not those of a VLAN for which it has no interface.
     let host_router = parent.interface.router.filter(|_| parent.link.vlan.is_none());
     let limit = if has_subnet || host_router.is_some() { OFFER_TIMEOUT } else { 2 * OFFER_TIMEOUT };
-    let offer = if uses_dhcp && parent.fault().is_none() { find_offer(parent, limit).await } else { None };
+    let offer = if uses_dhcp && parent.fault().is_none() {
+        find_offer(parent, &request.pools, limit).await
+    } else {
+        None
+    };
     let is_requested =
         |offer: &Lease| request.pools.iter().any(|pool| pool.subnet.contains(&IpAddr::V4(offer.address)));
     let offer = offer.filter(|offer| !has_subnet || is_requested(offer));
@@ -201,9 +205,15 @@ async fn complete_pools(
     Ok(offer)
 }
 
-async fn find_offer(parent: &Parent, limit: Duration) -> Option<Lease> {
+/// Asks for an offer. Among several servers, it prefers that of the requested subnet, or else of the host's own subnet.
+async fn find_offer(parent: &Parent, pools: &[Pool], limit: Duration) -> Option<Lease> {
     let link = parent.link;
-    let offer = blocking(move || ask_for_offer(link, limit)).await;
+    let is_ipv4 = |subnet: &IpNet| subnet.addr().is_ipv4();
+    let mut expected: Vec<IpNet> = pools.iter().map(|pool| pool.subnet).filter(is_ipv4).collect();
+    if expected.is_empty() && link.vlan.is_none() {
+        expected.extend(parent.interface.addresses.iter().copied().filter(is_ipv4));
+    }
+    let offer = blocking(move || ask_for_offer(link, &expected, limit)).await;
     offer
         .inspect_err(|error| tracing::warn!(%error, "cannot ask the LAN's DHCP server for its settings"))
         .ok()?

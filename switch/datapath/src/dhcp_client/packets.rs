@@ -1,6 +1,6 @@
 //! Builds the frames that the DHCP client sends, and parses the frames that it receives. No text from a server is kept.
 
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
 
 use ipnet::Ipv4Net;
@@ -68,7 +68,11 @@ pub enum Received {
 pub enum Reply {
     Offer(Lease),
     Ack(Lease),
-    Nak { server: Option<Ipv4Addr> },
+    /// A refusal. `source` is the address of the server, or of the relay agent that leads to it.
+    Nak {
+        server: Option<Ipv4Addr>,
+        source: IpAddr,
+    },
 }
 
 impl Received {
@@ -99,7 +103,7 @@ impl Received {
         let reply = match *option(MESSAGE_TYPE).first()? {
             OFFER => Reply::Offer(lease()?),
             ACK => Reply::Ack(lease()?),
-            NAK => Reply::Nak { server: ipv4(&option(SERVER_ID)) },
+            NAK => Reply::Nak { server: ipv4(&option(SERVER_ID)), source: packet.source },
             _ => return None,
         };
         let client = MacAddr(*header[28..].first_chunk()?);

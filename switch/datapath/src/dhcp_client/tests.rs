@@ -147,6 +147,25 @@ fn a_server_that_always_refuses_is_asked_less_and_less_often() {
 }
 
 #[test]
+fn a_server_of_another_subnet_neither_grants_nor_refuses() {
+    let mut exchange = Exchange::bound();
+    exchange.client.interface.subnet = "10.0.0.0/24".parse().ok();
+    exchange.wait(75.0);
+    let other = Ipv4Addr::new(10, 9, 0, 1);
+    let mut refuse = |source: Ipv4Addr| {
+        let reply = Reply::Nak { server: Some(other), source: source.into() };
+        let transaction = exchange.client.transaction;
+        exchange.client.receive(&Received::Reply { client: MAC, transaction, reply }, exchange.now);
+        exchange.wait(0.0)
+    };
+    assert_eq!(refuse(other), "");
+    assert_eq!(refuse(ip(1)), "discover 7", "through the subnet's relay agent");
+    exchange.client.interface.subnet = "10.0.0.0/25".parse().ok();
+    assert_eq!(exchange.reply(OFFER, 200), "");
+    assert_eq!(exchange.reply(OFFER, 7), "request 7 server");
+}
+
+#[test]
 fn replies_to_other_requests_are_ignored() {
     let mut exchange = Exchange::new(None, None);
     exchange.wait(0.0);

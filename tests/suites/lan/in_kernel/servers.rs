@@ -2,7 +2,6 @@
 
 use std::thread;
 
-use serde_json::{Value, json};
 use vswitch_tests::Lab;
 use vswitch_tests::cni::Pod;
 use vswitch_tests::ctl::assert_says;
@@ -41,8 +40,7 @@ fn containers_keep_their_addresses_like_dhclient(program: Program) {
     let server = Server::start(lan.router(), program, 100);
     let mut dhclient = Dhclient::start(lan.plug(5));
     let reference = dhclient.address();
-    let pod = Pod::new(lan.host(0), "pod").with("subnet", Value::Null).with("driver", json!("macvlan"));
-    let pod = pod.with("name", json!("lan")).with("options", json!({ "parent": "u0" }));
+    let pod = super::pod(lan.host(0), "pod");
     let of_pod = restart(lan.host(0), &pod);
     lan.host(0).run_idle("a", &["--net=lan"]);
     let before = [reference, address_of(lan.host(0), "a"), of_pod.clone()];
@@ -274,4 +272,25 @@ fn the_return_of_the_carrier_announces_addresses_and_confirms_leases() {
     lab.ok(&["network", "connect", "lan", "a"]);
     lab.wait_until_reaches("a", "10.9.0.254");
     wait_for_doctor(lab, &["DHCP"], false);
+}
+
+#[test]
+fn a_quicker_server_of_another_subnet_is_ignored() {
+    let mut lan = without_server();
+    lan.serve_with("10.8.0.100,10.8.0.149", &["--dhcp-reply-delay=1"]);
+    let other = lan.plug(5);
+    other.sh("ip -4 address flush dev u0; ip address add 10.9.0.1/24 dev u0");
+    let command = "dnsmasq --no-daemon --conf-file=/dev/null --port=0 --leasefile-ro --no-ping --dhcp-authoritative \
+                   --dhcp-range=10.9.0.100,10.9.0.149";
+    let foreign = Process::spawn(&other, &command.split(' ').collect::<Vec<_>>());
+    foreign.wait_for("DHCP, IP range");
+    let pod = super::pod(lan.host(0), "pod");
+    let address = restart(lan.host(0), &pod);
+    lan.wait_for_lease(&[&address], true);
+    foreign.wait_for("DHCPOFFER");
+
+    lan.stop_server();
+    assert_eq!(restart(lan.host(0), &pod), address);
+    foreign.wait_for("wrong network");
+    assert!(!foreign.output().contains("DHCPACK"), "{}", foreign.output());
 }

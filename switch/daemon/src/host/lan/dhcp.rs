@@ -5,7 +5,7 @@
 //! [remembered](crate::shared::dhcp_leases) for the next start.
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::Ipv4Addr;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
@@ -84,19 +84,15 @@ fn belongs_to_engine(container: &Container) -> bool {
     container.owner().is_some() || container.kind.runtime().is_some()
 }
 
-fn is_in_subnet(network: &Network, lease: &Lease) -> bool {
-    network.pool(false).is_none_or(|pool| pool.subnet.contains(&IpAddr::V4(lease.address)))
-}
-
 impl User<'_> {
-    fn interface(&self, needs_broadcast: bool) -> Interface {
+    fn interface(&self, unnamed: &Interface) -> Interface {
         let container = self.container;
         // A Docker endpoint has a placeholder name until Docker lists its container.
         let is_named = container.owner().is_none_or(|owner| owner.workload.is_some());
         let host_name =
             container.given_hostname().unwrap_or(if is_named { container.name.as_str() } else { "" });
         let address = Some(self.address).filter(|_| container.is_live() && !self.attachment.is_down);
-        Interface { host_name: host_name.into(), address, needs_broadcast }
+        Interface { host_name: host_name.into(), address, ..*unnamed }
     }
 }
 
@@ -109,14 +105,18 @@ impl Dhcp {
         Arc::clone(lock(&self.ports).entry(vni).or_insert_with(|| Port::start(&self.daemon, vni)))
     }
 
-    /// Returns whether replies must be broadcasts. A unicast from a server on this host goes straight to the container.
-    fn needs_broadcast(&self, vni: Vni) -> bool {
-        self.daemon
-            .dataplane
-            .tables()
-            .networks
-            .get(&vni)
-            .is_some_and(|network| port::may_have_local_server(network))
+    /// Describes an interface in a network, without a host name or an address.
+    fn interface(&self, network: &Network) -> Interface {
+        let tables = self.daemon.dataplane.tables();
+        Interface {
+            subnet: network.pool(false).map(|pool| pool.subnet),
+            // A unicast from a server on this host goes straight to the container.
+            needs_broadcast: tables
+                .networks
+                .get(&network.vni)
+                .is_some_and(|table| port::may_have_local_server(table)),
+            ..Interface::default()
+        }
     }
 
     /// Obtains a lease for a new attachment. It is released again if no attachment takes it. If `has_fallback` is set, this fails
@@ -153,13 +153,12 @@ impl Dhcp {
         let Ok(lease) = lease else {
             let is_silent = is_unanswered();
             self.give_up(&port, mac, is_silent).await;
-            return Err(if is_silent { DhcpError::Silent } else { DhcpError::Refused });
+            return Err(if is_silent {
+                faults::unanswered(network, &lock(&port.clients))
+            } else {
+                DhcpError::Refused
+            });
         };
-        if !is_in_subnet(network, &lease) {
-            // The next attempt must ask again, because the reply may have come from a second server.
-            lock(&port.clients).active.remove(&mac);
-            return Err(DhcpError::OtherSubnet(faults::other_subnet(network, &lease)));
-        }
         self.daemon.dhcp_leases.remember(network, mac, lease.address, Some(&lease.dns_servers));
         Ok(lease.address)
     }
@@ -170,11 +169,7 @@ impl Dhcp {
         let new = || {
             let mut client =
                 Client::new(mac, self.daemon.dhcp_leases.address(network, mac), rand::random(), now);
-            let needs_broadcast = self.needs_broadcast(network.vni);
-            client.set_interface(
-                Interface { host_name: host_name.into(), address: None, needs_broadcast },
-                now,
-            );
+            client.set_interface(Interface { host_name: host_name.into(), ..self.interface(network) }, now);
             Holder { client, kept_until: None, belongs_to_engine: false }
         };
         let mut clients = lock(&port.clients);
@@ -239,7 +234,7 @@ impl Dhcp {
     /// Starts, updates and stops the clients of a network, so that they match its attachments. This blocks briefly.
     pub(super) fn follow(&self, view: View<'_>, network: &Network) {
         let (port, users, now) = (self.port(network.vni), users(view, network), Instant::now());
-        let needs_broadcast = self.needs_broadcast(network.vni);
+        let unnamed = self.interface(network);
         let mut clients = lock(&port.clients);
         for (mac, user) in &users {
             clients.stopped.retain(|(stopped, _)| stopped != mac);
@@ -249,11 +244,9 @@ impl Dhcp {
             });
             held.belongs_to_engine = belongs_to_engine(user.container);
             held.kept_until.take_if(|_| held.client.address() == Some(user.address));
-            held.client.set_interface(user.interface(needs_broadcast), now);
+            held.client.set_interface(user.interface(&unnamed), now);
             // An engine's container takes a changed address at its next start.
-            let is_next = |lease: &&Lease| {
-                lease.address == user.address || held.belongs_to_engine && is_in_subnet(network, lease)
-            };
+            let is_next = |lease: &&Lease| lease.address == user.address || held.belongs_to_engine;
             match held.client.lease().filter(is_next) {
                 Some(lease) => {
                     self.daemon.dhcp_leases.remember(network, *mac, lease.address, Some(&lease.dns_servers));
@@ -295,8 +288,7 @@ impl Dhcp {
                 else {
                     continue;
                 };
-                let lease =
-                    held.client.lease().filter(|lease| lease.address != from && is_in_subnet(network, lease));
+                let lease = held.client.lease().filter(|lease| lease.address != from);
                 if let Some(lease) = lease.filter(|_| held.kept_until.is_none_or(|until| until <= now)) {
                     moved.push(Moved {
                         container: container.id,

@@ -1,10 +1,11 @@
 //! A packet socket for ARP and DHCP on a LAN, with ARP probes and a query for the LAN's settings.
 
 use std::io;
-use std::net::Ipv4Addr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::os::fd::{AsFd, AsRawFd, RawFd};
 use std::time::{Duration, Instant};
 
+use ipnet::IpNet;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use vswitch_datapath::dhcp_client::{self, Client, Lease, PROBE_TIMEOUT, PROBES, Received};
 use vswitch_datapath::frame::Frame;
@@ -98,7 +99,8 @@ impl AsRawFd for LanSocket {
 }
 
 /// Asks the DHCP servers behind an interface of the host for an offer, which describes the LAN. The offer is not accepted.
-pub fn ask_for_offer(parent: ParentLink, limit: Duration) -> io::Result<Option<Lease>> {
+/// If there are `expected` subnets, an offer outside of them is returned only if no other arrives in time.
+pub fn ask_for_offer(parent: ParentLink, expected: &[IpNet], limit: Duration) -> io::Result<Option<Lease>> {
     let socket = LanSocket {
         vlan: parent.vlan,
         ..LanSocket::open(&NetNs::current().map_err(io::Error::other)?, parent.index, parent.index)?
@@ -109,13 +111,18 @@ pub fn ask_for_offer(parent: ParentLink, limit: Duration) -> io::Result<Option<L
     mac.0[0] = (mac.0[0] ^ 0x40) | 0x02;
     let start = Instant::now();
     let mut client = Client::new(mac, None, rand::random(), start);
+    let is_expected = |offer: &Lease| {
+        expected.is_empty() || expected.iter().any(|subnet| subnet.contains(&IpAddr::V4(offer.address)))
+    };
+    let mut first = None;
     while start.elapsed() < limit {
         client.poll(Instant::now()).iter().try_for_each(|frame| socket.send(frame))?;
         let offer = socket
             .wait_for(client.deadline().min(start + limit), |received| client.offer_in(received).cloned());
-        if offer.is_some() {
+        if offer.as_ref().is_some_and(is_expected) {
             return Ok(offer);
         }
+        first = first.or(offer);
     }
-    Ok(None)
+    Ok(first)
 }

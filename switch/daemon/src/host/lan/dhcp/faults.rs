@@ -2,28 +2,29 @@
 
 use std::time::{Duration, Instant};
 
-use vswitch_datapath::dhcp_client::Lease;
 use vswitch_proto::api::Severity;
 use vswitch_proto::id::MacAddr;
 use vswitch_state::{Network, View};
 use vswitch_sys::lock;
 
-use super::{Dhcp, DhcpError, User, belongs_to_engine, is_in_subnet, users};
+use super::port::Clients;
+use super::{Dhcp, DhcpError, User, belongs_to_engine, users};
 use crate::host::lan::mac::is_interchangeable;
 
 /// Time for which a failed request or a declined address is reported.
 const REPORTED: Duration = Duration::from_secs(600);
 
-/// Describes a lease that is outside the network's subnet.
-pub(super) fn other_subnet(network: &Network, lease: &Lease) -> String {
+/// Returns the error for a network whose own server does not answer.
+pub(super) fn unanswered(network: &Network, clients: &Clients) -> DhcpError {
+    let Some(offer) = &clients.foreign_offer else { return DhcpError::Silent };
     let (subnet, name) =
         (network.pool(false).map(|pool| pool.subnet.to_string()).unwrap_or_default(), &network.name);
-    format!(
-        "the DHCP server {} assigned {}, which is outside the subnet {subnet} of network {name}; if the LAN has moved to another \
-         subnet, disconnect the containers, remove the network, create it again without --subnet and connect them (with Compose, \
-         run `down` and `up`)",
-        lease.server, lease.address
-    )
+    DhcpError::OtherSubnet(format!(
+        "only the DHCP server {} answered, and its offer {} is outside the subnet {subnet} of network {name}; check the LAN's own \
+         server, or if the LAN has moved to another subnet, disconnect the containers, remove the network, create it again without \
+         --subnet and connect them (with Compose, run `down` and `up`)",
+        offer.server, offer.address
+    ))
 }
 
 impl Dhcp {
@@ -33,14 +34,12 @@ impl Dhcp {
         let mut errors = Vec::new();
         let is_silent = clients.active.values().any(|held| held.client.is_server_silent(Instant::now()));
         if is_silent || clients.failed_at.is_some_and(|at| at.elapsed() < REPORTED) {
-            errors.push(format!("network {name}: {}", DhcpError::Silent));
+            errors.push(format!("network {name}: {}", unanswered(network, &clients)));
         }
         let leases =
             users.iter().filter_map(|(mac, user)| Some((user, clients.active.get(mac)?.client.lease()?)));
-        let (inside, outside): (Vec<_>, Vec<_>) = leases.partition(|(_, lease)| is_in_subnet(network, lease));
-        errors.extend(outside.first().map(|(_, lease)| other_subnet(network, lease)));
         for (User { container, address, .. }, lease) in
-            inside.iter().filter(|(user, lease)| user.address != lease.address)
+            leases.filter(|(user, lease)| user.address != lease.address)
         {
             let remedy = if belongs_to_engine(container) {
                 "restart it"

@@ -11,7 +11,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep_until;
-use vswitch_datapath::dhcp_client::{Client, Received};
+use vswitch_datapath::dhcp_client::{Client, Lease, Received, Reply};
 use vswitch_datapath::tables::Network;
 use vswitch_proto::id::{MacAddr, Vni};
 use vswitch_proto::security::PortSecurity;
@@ -39,6 +39,8 @@ pub(super) struct Clients {
     pub stopped: VecDeque<(MacAddr, Client)>,
     /// Time of the last request for an address that failed, unless a server has replied since.
     pub failed_at: Option<Instant>,
+    /// The last offer for another subnet, unless the network's own server has replied since.
+    pub foreign_offer: Option<Lease>,
     /// The last address that was declined, and when.
     pub declined: Option<(Ipv4Addr, Instant)>,
     pub is_removed: bool,
@@ -126,6 +128,14 @@ impl Port {
             }
         };
         let Some((mac, Holder { client, .. })) = found else { return false };
+        if let Received::Reply { reply, .. } = received
+            && client.is_foreign(reply)
+        {
+            if let Reply::Offer(offer) = reply {
+                clients.foreign_offer = Some(offer.clone());
+            }
+            return false;
+        }
         let declined = if let Received::Claim { address, .. } = *received { Some(address) } else { None };
         client.receive(received, now);
         let taken = client.probed_address().filter(|address| is_taken(daemon, self.vni, mac, *address));
@@ -133,7 +143,7 @@ impl Port {
             client.decline(now);
             clients.declined = Some((address, now));
         }
-        clients.failed_at = None;
+        (clients.failed_at, clients.foreign_offer) = (None, None);
         true
     }
 }
