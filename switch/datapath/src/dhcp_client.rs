@@ -115,6 +115,10 @@ impl Client {
         }
     }
 
+    pub fn mac(&self) -> MacAddr {
+        self.mac
+    }
+
     /// Returns the lease, unless the client is asking for a new one or for a confirmation.
     pub fn lease(&self) -> Option<&Lease> {
         match &self.state {

@@ -5,7 +5,7 @@ use vswitch_tests::guest::{self, Guest};
 use vswitch_tests::lan::{Lan, ROUTER, exchange, mac_of, netns};
 use vswitch_tests::wait::wait_until;
 
-use super::{RANGE, create, interfaces, refuses, wait_for_doctor};
+use super::{RANGE, create, interfaces, pod, refuses, wait_for_doctor};
 
 #[test]
 fn leases_outlast_the_daemon_and_follow_the_server() {
@@ -99,4 +99,33 @@ fn a_guest_asks_the_dhcp_server_itself() {
     guest.eventually("udhcpc -nq -s /dhcp -i eth0");
     guest.eventually(&format!("ping -c 1 -W 1 {ROUTER}"));
     lab.sh(&format!("busybox ping -c 1 -W 60 {}", lab.address("vm", "lan")));
+}
+
+#[test]
+fn the_lease_of_a_container_that_has_moved_is_not_released() {
+    const MACS: [&str; 2] = ["02:00:00:00:08:01", "02:00:00:00:08:02"];
+    let mut lan = Lan::new();
+    (0..2).for_each(|_| lan.add_host(&[]));
+    let (old, new) = (lan.host(0), lan.host(1));
+    // On the new host, the pod is stopped, and the container runs.
+    for lab in [old, new] {
+        let mut moved = pod(lab, "moved");
+        moved.arguments += &format!(";MAC={}", MACS[0]);
+        moved.does(lab, "ADD");
+        lab.ok(&["create", "--name=a", "--net=lan", "--mac-address", MACS[1], "sleep", "1000"]);
+        moved.does(lab, "DEL");
+    }
+    new.ok(&["start", "a"]);
+    new.wait_until_reaches("a", &ROUTER.to_string());
+    old.ok(&["rm", "a"]);
+
+    let others: Vec<_> = (0..17).map(|n| pod(old, &format!("pod{n}"))).collect();
+    let added: Vec<_> = others.iter().map(|other| other.does(old, "ADD")).collect();
+    let oldest = added[0]["ips"][0]["address"].as_str().unwrap().trim_end_matches("/24");
+    others[0].does(old, "DEL");
+    // This waits until the daemon has seen the first pod go.
+    old.ok(&["create", "--net=lan", "true"]);
+    others[1..].iter().for_each(|other| drop(other.does(old, "DEL")));
+    lan.wait_for_lease(&[oldest], false);
+    MACS.iter().for_each(|mac| lan.wait_for_lease(&[mac], true));
 }

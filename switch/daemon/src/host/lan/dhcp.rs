@@ -11,14 +11,15 @@ use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
 use vswitch_datapath::dhcp_client::{Client, Interface, Lease};
-use vswitch_proto::command::Attachment;
+use vswitch_proto::command::{Attachment, Scope};
 use vswitch_proto::id::{ContainerId, MacAddr, NetworkId, Vni};
 use vswitch_state::{Container, Network, View};
 use vswitch_sys::lock;
 
+use super::mac::{for_probes, is_derived};
 use super::socket::LanSocket;
 use crate::shared::Daemon;
-use port::{Holder, Port};
+use port::{Holder, Port, Release};
 
 mod faults;
 mod port;
@@ -30,7 +31,7 @@ const PREVIOUS_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time for which a new lease is kept although no attachment has its address yet. It is also the pause between two attempts to
 /// change a container's address.
 const GRACE: Duration = Duration::from_secs(60);
-/// Maximum number of unreleased leases of an engine's stopped or removed containers, per network. Older leases are released, so
+/// Maximum number of leases that wait for [`Release::Later`], per network. Older leases are released, so
 /// that short-lived containers do not exhaust the server's range.
 const STOPPED_MAX: usize = 16;
 
@@ -85,6 +86,19 @@ fn belongs_to_engine(container: &Container) -> bool {
 }
 
 impl User<'_> {
+    fn release(&self, daemon: &Daemon, network: &Network, mac: MacAddr) -> Release {
+        if !belongs_to_engine(self.container) {
+            return Release::AtOnce;
+        }
+        // In a cluster's network, Docker chooses a new MAC address at each start, and the cluster knows which ones are in use.
+        let is_tracked = self.container.owner().is_some() && self.attachment.scope == Scope::Cluster;
+        if is_tracked || is_derived(daemon, network, self.container, mac) {
+            Release::Later
+        } else {
+            Release::Never
+        }
+    }
+
     fn interface(&self, unnamed: &Interface) -> Interface {
         let container = self.container;
         // A Docker endpoint has a placeholder name until Docker lists its container.
@@ -119,7 +133,7 @@ impl Dhcp {
         }
     }
 
-    /// Obtains a lease for a new attachment. It is released again if no attachment takes it. If `has_fallback` is set, this fails
+    /// Obtains a lease for a new attachment. A new lease is released again if no attachment takes it. If `has_fallback` is set, this fails
     /// early unless a server responds, and the client keeps trying.
     pub async fn acquire(
         &self,
@@ -170,10 +184,11 @@ impl Dhcp {
             let mut client =
                 Client::new(mac, self.daemon.dhcp_leases.address(network, mac), rand::random(), now);
             client.set_interface(Interface { host_name: host_name.into(), ..self.interface(network) }, now);
-            Holder { client, kept_until: None, belongs_to_engine: false }
+            let release = if client.address().is_some() { Release::Never } else { Release::AtOnce };
+            Holder { client, kept_until: None, release }
         };
         let mut clients = lock(&port.clients);
-        clients.stopped.retain(|(stopped, _)| *stopped != mac);
+        clients.stopped.retain(|stopped| stopped.mac() != mac);
         clients.active.entry(mac).or_insert_with(new).kept_until = Some(now + GRACE);
         port.wake.notify_one();
     }
@@ -187,7 +202,7 @@ impl Dhcp {
             clients.failed_at = is_silent.then(Instant::now);
             let oldest = clients.stopped.pop_front();
             drop(clients);
-            release(daemon, port.vni, oldest.map(|(_, client)| client));
+            release(daemon, &port, oldest);
         };
         self.daemon.blocking(give_up).await;
     }
@@ -219,15 +234,16 @@ impl Dhcp {
             !view.networks().any(|network| network.vni == *vni && network.options.dhcp)
         };
         let gone: Vec<_> = lock(&self.ports).extract_if(is_gone).collect();
-        for (vni, port) in gone {
+        for (_, port) in gone {
             let mut clients = lock(&port.clients);
             clients.is_removed = true;
             // Compose removes the network of a project that it stops, so the leases of an engine's containers are left alone.
-            let own =
-                std::mem::take(&mut clients.active).into_values().filter(|held| !held.belongs_to_engine);
+            let own = std::mem::take(&mut clients.active)
+                .into_values()
+                .filter(|held| held.release == Release::AtOnce);
             drop(clients);
             port.wake.notify_one();
-            release(&self.daemon, vni, own.map(|held| held.client));
+            release(&self.daemon, &port, own.map(|held| held.client));
         }
     }
 
@@ -237,16 +253,16 @@ impl Dhcp {
         let unnamed = self.interface(network);
         let mut clients = lock(&port.clients);
         for (mac, user) in &users {
-            clients.stopped.retain(|(stopped, _)| stopped != mac);
+            clients.stopped.retain(|stopped| stopped.mac() != *mac);
             let held = clients.active.entry(*mac).or_insert_with(|| {
                 let client = Client::new(*mac, Some(user.address), rand::random(), now);
-                Holder { client, kept_until: None, belongs_to_engine: false }
+                Holder { client, kept_until: None, release: Release::Never }
             });
-            held.belongs_to_engine = belongs_to_engine(user.container);
+            held.release = user.release(&self.daemon, network, *mac);
             held.kept_until.take_if(|_| held.client.address() == Some(user.address));
             held.client.set_interface(user.interface(&unnamed), now);
             // An engine's container takes a changed address at its next start.
-            let is_next = |lease: &&Lease| lease.address == user.address || held.belongs_to_engine;
+            let is_next = |lease: &&Lease| lease.address == user.address || belongs_to_engine(user.container);
             match held.client.lease().filter(is_next) {
                 Some(lease) => {
                     self.daemon.dhcp_leases.remember(network, *mac, lease.address, Some(&lease.dns_servers));
@@ -261,20 +277,20 @@ impl Dhcp {
             !users.contains_key(mac) && held.kept_until.is_none_or(|until| until <= now)
         };
         let mut released = Vec::new();
-        for (mac, held) in clients.active.extract_if(is_unused).collect::<Vec<_>>() {
-            if held.belongs_to_engine {
-                clients.stopped.push_back((mac, held.client));
-            } else {
-                released.push(held.client);
+        for (_, held) in clients.active.extract_if(is_unused).collect::<Vec<_>>() {
+            match held.release {
+                Release::AtOnce => released.push(held.client),
+                Release::Later => clients.stopped.push_back(held.client),
+                Release::Never => {}
             }
         }
         let surplus = clients.stopped.len().saturating_sub(STOPPED_MAX);
-        released.extend(clients.stopped.drain(..surplus).map(|(_, client)| client));
+        released.extend(clients.stopped.drain(..surplus));
         if clients.active.values().any(|held| held.client.deadline() <= now) {
             port.wake.notify_one();
         }
         drop(clients);
-        release(&self.daemon, network.vni, released);
+        release(&self.daemon, &port, released);
     }
 
     /// Returns the containers that the caller must reconnect with a new address. An engine's containers cannot be reconnected.
@@ -304,12 +320,23 @@ impl Dhcp {
     }
 }
 
-/// Gives the leases of these clients back. A lease whose release is lost expires. This blocks briefly.
-fn release(daemon: &Daemon, vni: Vni, clients: impl IntoIterator<Item = Client>) {
-    let frames: Vec<Vec<u8>> = clients.into_iter().filter_map(Client::release).collect();
-    if !frames.is_empty()
-        && let Some(socket) = LanSocket::at_port(daemon, vni)
-    {
-        port::send(daemon, vni, &socket, &frames);
+/// Gives the leases of these clients back, except those that are still in use in the cluster or on the LAN. A lease whose release is
+/// lost expires. This blocks while the addresses are probed.
+fn release(daemon: &Daemon, port: &Port, clients: impl IntoIterator<Item = Client>) {
+    let clients: Vec<Client> = clients.into_iter().filter(|client| client.lease().is_some()).collect();
+    if clients.is_empty() {
+        return;
     }
+    let Some(socket) = LanSocket::at_port(daemon, port.vni) else { return };
+    // A probe from the client's own MAC address would make the LAN's switch divert the traffic of a container that has moved.
+    let clients = socket.unclaimed(for_probes(daemon), clients).unwrap_or_default();
+    let seen = daemon.snapshot();
+    let is_unused = |client: &Client| {
+        let networks = seen.shared.networks().filter(|network| network.vni == port.vni);
+        let mut leases = networks.flat_map(|network| seen.shared.leases_in(&network.id));
+        !leases.any(|lease| lease.addresses.mac == client.mac() && Some(lease.node) != seen.node)
+            && !lock(&port.clients).active.contains_key(&client.mac())
+    };
+    let frames: Vec<Vec<u8>> = clients.into_iter().filter(is_unused).filter_map(Client::release).collect();
+    port::send(daemon, port.vni, &socket, &frames);
 }

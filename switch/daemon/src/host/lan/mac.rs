@@ -2,7 +2,7 @@
 
 use sha2::{Digest, Sha256};
 use vswitch_proto::id::{MacAddr, Name};
-use vswitch_state::Network;
+use vswitch_state::{Container, Network};
 
 use crate::shared::Daemon;
 
@@ -24,12 +24,23 @@ fn first_unused(
 /// Derives a locally administered address from the names of the node, the network and the container.
 pub fn from_name(daemon: &Daemon, network: &Network, container: &Name) -> MacAddr {
     // A renamed container keeps the address of its former name, so the first attempt may be taken.
-    let derive = |attempt: u32| {
-        let digest =
-            Sha256::digest(format!("{}/{}/{container}/{attempt}", daemon.cluster.name(), network.name));
-        MacAddr([digest[0] & 0xfc | 0x02, digest[1], digest[2], digest[3], digest[4], digest[5]])
-    };
-    first_unused(daemon, network, (0..).map(derive))
+    first_unused(daemon, network, (0..).map(|attempt| of_name(daemon, network, container, attempt)))
+}
+
+fn of_name(daemon: &Daemon, network: &Network, container: &Name, attempt: u32) -> MacAddr {
+    let digest = Sha256::digest(format!("{}/{}/{container}/{attempt}", daemon.cluster.name(), network.name));
+    MacAddr([digest[0] & 0xfc | 0x02, digest[1], digest[2], digest[3], digest[4], digest[5]])
+}
+
+/// Returns whether vswitchd derived a container's address, so that the container would get another one on another host.
+pub fn is_derived(daemon: &Daemon, network: &Network, container: &Container, mac: MacAddr) -> bool {
+    container.owner().is_some() && mac.0[0] == UNNAMED || mac == of_name(daemon, network, &container.name, 0)
+}
+
+/// Returns the source address of ARP probes that are not sent on behalf of a container.
+pub fn for_probes(daemon: &Daemon) -> MacAddr {
+    let [a, b, c, d] = daemon.dhcp_leases.seed().to_be_bytes();
+    MacAddr([0x7a, 0, a, b, c, d])
 }
 
 /// Derives the address of a Docker container from its exposed ports, which are all that Docker reveals about it before it starts.

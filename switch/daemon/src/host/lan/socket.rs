@@ -63,13 +63,13 @@ impl LanSocket {
     }
 
     /// Reads frames until `select` accepts one, or until the deadline.
-    fn wait_for<T>(&self, deadline: Instant, select: impl Fn(&Received) -> Option<T>) -> Option<T> {
+    fn wait_for<T>(&self, deadline: Instant, mut select: impl FnMut(&Received) -> Option<T>) -> Option<T> {
         while let Some(left) = deadline.checked_duration_since(Instant::now()) {
             let timeout = PollTimeout::try_from(left + Duration::from_millis(1)).unwrap_or(PollTimeout::ZERO);
             // An interruption only shortens this wait.
             _ = poll(&mut [PollFd::new(self.socket.as_fd(), PollFlags::POLLIN)], timeout);
             // Frames that the kernel cannot describe, such as some GSO frames, cause errors, and are not replies.
-            if let Some(found) = self.receive().ok().flatten().as_ref().and_then(&select) {
+            if let Some(found) = self.receive().ok().flatten().as_ref().and_then(&mut select) {
                 return Some(found);
             }
         }
@@ -89,6 +89,21 @@ impl LanSocket {
             }
         }
         Ok(None)
+    }
+
+    /// Probes for the addresses of `clients` from the MAC address `mac`. Returns the clients whose addresses nobody claims.
+    pub fn unclaimed(&self, mac: MacAddr, mut clients: Vec<Client>) -> io::Result<Vec<Client>> {
+        for _ in 0..PROBES {
+            for address in clients.iter().filter_map(Client::address) {
+                self.send(&dhcp_client::probe(mac, address))?;
+            }
+            self.wait_for(Instant::now() + PROBE_TIMEOUT, |received| {
+                let Received::Claim { address, .. } = received else { return None };
+                clients.retain(|client| client.address() != Some(*address));
+                clients.is_empty().then_some(())
+            });
+        }
+        Ok(clients)
     }
 }
 

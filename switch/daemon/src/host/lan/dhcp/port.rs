@@ -35,8 +35,8 @@ pub(super) struct Port {
 #[derive(Default)]
 pub(super) struct Clients {
     pub active: HashMap<MacAddr, Holder>,
-    /// The clients of endpoints that a container engine has removed, oldest first. Their leases are neither renewed nor released.
-    pub stopped: VecDeque<(MacAddr, Client)>,
+    /// The clients that wait for [`Release::Later`], oldest first. Their leases are not renewed.
+    pub stopped: VecDeque<Client>,
     /// Time of the last request for an address that failed, unless a server has replied since.
     pub failed_at: Option<Instant>,
     /// The last offer for another subnet, unless the network's own server has replied since.
@@ -50,8 +50,18 @@ pub(super) struct Holder {
     pub client: Client,
     /// Time until which the client is kept without an attachment that has its address.
     pub kept_until: Option<Instant>,
-    /// Whether the attachment belongs to a container engine, which removes it whenever the container stops.
-    pub belongs_to_engine: bool,
+    pub release: Release,
+}
+
+/// When a lease is released after its attachment is gone.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Release {
+    /// The user has removed or disconnected the container, or no container ever had the lease.
+    AtOnce,
+    /// A container engine has removed the endpoint, and may create it again. The lease is kept until there are too many like it.
+    Later,
+    /// The container may have moved to another host with its MAC address, so the lease is left to expire.
+    Never,
 }
 
 /// Returns whether a container in the network may be the DHCP server of its neighbors.
