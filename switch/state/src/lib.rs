@@ -55,6 +55,7 @@ pub mod docker;
 pub mod egress;
 mod endpoint;
 mod ipam;
+pub mod lan;
 pub mod lease_book;
 mod ledger;
 mod lookup;

@@ -44,7 +44,7 @@ use crate::names::{self, HostsFiles, name_server};
 use crate::{Container, Endpoint, Interface, Network, Uplink, View};
 use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::Tables;
-use vswitch_proto::command::options::MTU_MIN;
+use vswitch_proto::command::options::{IPV6_MTU_MIN, MTU_MIN};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 mod announcements;
@@ -71,6 +71,15 @@ pub struct Settings {
 impl Settings {
     /// Returns the MTU in bytes of a network's interfaces on this node.
     pub fn mtu_of(&self, view: View<'_>, network: &Network) -> u32 {
+        let mtu = self.configured_mtu(view, network);
+        // All nodes of an overlay need the same MTU, and the kernel removes the IPv6 addresses of an interface with too small a one.
+        let parent = view.lans.parent_mtus.get(&network.vni).filter(|_| network.encapsulation().is_none());
+        let least = if network.ipv6 { IPV6_MTU_MIN } else { MTU_MIN };
+        parent.map_or(mtu, |parent| mtu.min(least.max(*parent)))
+    }
+
+    /// Returns the MTU in bytes that a network has unless its parent interface has a smaller one.
+    pub fn configured_mtu(&self, view: View<'_>, network: &Network) -> u32 {
         let tunnel_mtu = || network.encapsulation().map(|encapsulation| self.tunnel_mtu(view, encapsulation));
         network.options.mtu.or_else(tunnel_mtu).unwrap_or(self.mtu)
     }

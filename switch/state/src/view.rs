@@ -4,7 +4,7 @@
 //! missing if the node was removed or the lease was released manually. The endpoint then has no interface, so it cannot use an
 //! address that may have been reallocated.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use vswitch_datapath::tables::Location;
@@ -12,6 +12,7 @@ use vswitch_proto::command::{Attachment, NetworkKind, PublishMode, Scope};
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId, PortId};
 use vswitch_proto::stored;
 
+use super::lan::LanFacts;
 use super::shared::Lease;
 use super::{Container, Endpoint, Interface, Network, Shared, State, Uplink};
 
@@ -22,6 +23,7 @@ pub struct View<'a> {
     pub me: NodeId,
     /// Wire endpoints whose containers have set the interface down; see [`Snapshot::down_inside`].
     pub down_inside: &'a BTreeSet<EndpointId>,
+    pub lans: &'a LanFacts,
 }
 
 /// The local and shared states at one point in time.
@@ -34,6 +36,7 @@ pub struct Snapshot {
     /// Wire endpoints on this node whose interfaces were set down from inside their containers, and
     /// [parent interfaces](Network::parent_end) without a carrier. This is observed at run time and not stored.
     pub down_inside: Arc<BTreeSet<EndpointId>>,
+    pub lans: Arc<LanFacts>,
 }
 
 impl Snapshot {
@@ -43,6 +46,7 @@ impl Snapshot {
             shared: &self.shared,
             me: self.node.unwrap_or(ALONE),
             down_inside: &self.down_inside,
+            lans: &self.lans,
         }
     }
 
@@ -64,11 +68,12 @@ impl State {
 const ALONE: NodeId = NodeId(1);
 
 static EMPTY: Shared = Shared::new();
+static NO_LANS: LanFacts = LanFacts { parent_mtus: BTreeMap::new() };
 static NO_ENDPOINTS: BTreeSet<EndpointId> = BTreeSet::new();
 
 impl<'a> View<'a> {
     pub fn alone(local: &'a State) -> View<'a> {
-        View { local, shared: &EMPTY, me: ALONE, down_inside: &NO_ENDPOINTS }
+        View { local, shared: &EMPTY, me: ALONE, down_inside: &NO_ENDPOINTS, lans: &NO_LANS }
     }
 
     /// Returns the local networks, followed by the cluster's networks.

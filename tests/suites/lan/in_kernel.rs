@@ -418,3 +418,26 @@ fn an_interface_is_one_end_of_a_wire() {
     lab.ok(&["network", "rm", "dut"]);
     assert_eq!(interfaces(&lab, "eth1"), before);
 }
+
+#[test]
+fn containers_follow_the_mtu_of_the_parent() {
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    create(lan.host(0), &[RANGE[0], RANGE[1], "-o", "parent=u0", "lan"]);
+    lan.host(0).run_idle("running", &["--net=lan"]);
+    lan.host(0).run_idle("restarted", &["--net=lan"]);
+    for (parent, expected) in [(1400, "1400\n"), (9000, "1500\n")] {
+        let lab = lan.host(0);
+        lab.sh(&format!("ip link set u0 mtu {parent}"));
+        wait_for_doctor(lab, &["u0 has only 1400"], parent == 1400);
+        lab.ok(&["restart", "-t", "0", "restarted"]);
+        let mtu = |container| lab.exec_ok(container, &["cat", "/sys/class/net/eth0/mtu"]);
+        assert_eq!(mtu("restarted"), expected);
+        wait_until("the running container follows", || mtu("running"), |mtu| *mtu == expected);
+        exchange(&lab.netns("running"), &netns(lan.router()), ROUTER.into());
+        lan.cluster.labs[0].kill9();
+        lan.cluster.labs[0].start();
+        exchange(&lan.host(0).netns("restarted"), &netns(lan.router()), ROUTER.into());
+    }
+    lan.host(0).ok(&["verify"]);
+}

@@ -10,6 +10,7 @@ use super::Control;
 use super::host_jobs::{Begun, HostJob, container_of, wanted};
 use crate::fabric::Fabric;
 use crate::host::health::HostHealth;
+use crate::host::lan;
 use crate::host::tunnels::Tunnels;
 use crate::shared::{feed, now_ms};
 use vswitch_datapath::forward::stale::Stale;
@@ -48,6 +49,7 @@ impl Followed {
 /// Starts applying the entire current state to the host, without assuming that a previous daemon applied any of it. From this
 /// call on, every change is applied to the host too.
 pub async fn follow_from_nothing(control: &Control) {
+    control.daemon.blocking(|daemon| _ = lan::read_parents(daemon, daemon.snapshot().view())).await;
     let mut core = control.core.lock().await;
     core.followed.snapshot = Snapshot::default();
     core.followed.tables = Arc::default();
@@ -107,7 +109,7 @@ pub(super) async fn bring_host(
     let before = std::mem::take(&mut followed.tables);
     let nothing = Tables::default();
     let mut known = &*before;
-    if settings != daemon.settings() {
+    if settings != daemon.settings() || new.lans.parent_mtus != followed.snapshot.lans.parent_mtus {
         daemon.set_settings(settings);
         known = &nothing;
         for container in followed.snapshot.local.containers().filter(|container| container.is_live()) {

@@ -10,6 +10,7 @@ use std::sync::{Arc, Mutex};
 use vswitch_fastpath::lan::LanMode;
 use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
 use vswitch_proto::command::NetworkKind;
+use vswitch_proto::command::options::MTU_OPTION;
 use vswitch_proto::id::{EndpointId, MacAddr, Vni};
 use vswitch_state::{Network, Snapshot, View};
 use vswitch_sys::lock;
@@ -107,7 +108,7 @@ impl Lans {
         self.dhcp.remove_networks(view);
         let mut now = Known::default();
         let mut wanted = Vec::new();
-        for (network, parent) in parents(view) {
+        for (network, parent) in read_parents(daemon, view) {
             let fault = match (&daemon.fabric, &parent) {
                 (Err(reason), _) => Some(ParentError::NoFastPath(reason.clone())),
                 (_, Ok(parent)) => parent.fault(),
@@ -117,7 +118,7 @@ impl Lans {
             wanted.push(WantedLan {
                 vni: network.vni,
                 mode: mode(network),
-                mtu: daemon.settings().mtu_of(view, network),
+                mtu: daemon.settings().configured_mtu(view, network),
                 is_promiscuous: parent.as_ref().is_ok_and(|parent| parent.interface.is_promiscuous),
                 parent: parent.as_ref().ok().map(|parent| parent.link),
                 is_unreadable: matches!(parent, Err(ParentError::Unreadable { .. })),
@@ -150,7 +151,7 @@ impl Lans {
                 self.dhcp.confirm(network.vni);
             }
         }
-        self.report(&seen, &now.faults, daemon.dhcp_leases.save().err());
+        self.report(&daemon.snapshot(), &now.faults, daemon.dhcp_leases.save().err());
         *known = now;
     }
 
@@ -188,6 +189,15 @@ impl Lans {
         let mut all: Vec<_> = disconnected.map(|message| (Severity::Error, message)).collect();
         let connected = view.networks().filter(|network| !faults.contains_key(&network.vni));
         all.extend(connected.flat_map(|network| self.dhcp.faults(view, network)));
+        all.extend(view.networks().filter(matters).filter_map(|network| {
+            let (lowered, parent) = (view.lans.parent_mtus.get(&network.vni)?, network.options.parent.as_ref()?);
+            let (name, mtu) = (&network.name, self.daemon.settings().configured_mtu(view, network));
+            let message = format!(
+                "network {name} has an MTU of {mtu}, but {parent} has only {lowered}, so larger packets are dropped: raise the MTU \
+                 of {parent}, or recreate the network with -o {MTU_OPTION}={lowered}"
+            );
+            Some((Severity::Warning, message))
+        }));
         all.extend(unsaved.map(|error| (Severity::Warning, format!("cannot save the DHCP leases: {error}"))));
         all.sort_by_key(|(severity, _)| *severity != Severity::Error);
         let severity = all.first().map_or(Severity::Error, |(severity, _)| *severity);
@@ -284,6 +294,18 @@ pub fn parents(view: View<'_>) -> Vec<(&Network, Result<Parent, ParentError>)> {
             .and_then(|parent| parent.check_free(&found).map(|()| parent));
         found.push((network, parent));
     }
+    found
+}
+
+/// Returns the [`parents`], and records their MTUs. A parent that is unusable keeps its last MTU.
+pub fn read_parents<'a>(daemon: &Daemon, view: View<'a>) -> Vec<(&'a Network, Result<Parent, ParentError>)> {
+    let found = parents(view);
+    let lowered = found.iter().filter_map(|(network, parent)| {
+        let last = view.lans.parent_mtus.get(&network.vni).copied();
+        let mtu = parent.as_ref().ok().map(|parent| parent.interface.link.mtu).or(last)?;
+        (mtu < daemon.settings().configured_mtu(view, network)).then_some((network.vni, mtu))
+    });
+    daemon.set_parent_mtus(lowered.collect());
     found
 }
 

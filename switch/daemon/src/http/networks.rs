@@ -36,7 +36,7 @@ pub async fn inspect(At(control, reference): At) -> JsonResult<Network> {
 pub async fn compare(At(control, reference): At, Json(request): Json<NetworkCreate>) -> Done {
     let snapshot = control.snapshot();
     let network = snapshot.view().find_network_here_first(&reference).map_err(lookup_failed)?;
-    let mtu = control.daemon.settings().mtu_of(snapshot.view(), network);
+    let mtu = control.daemon.settings().configured_mtu(snapshot.view(), network);
     network.check_matches(&request, mtu).map_err(|mismatch| invalid(mismatch.to_string()))?;
     Ok(StatusCode::NO_CONTENT)
 }

@@ -2,7 +2,7 @@
 //!
 //! The layers above all read this module, and it imports none of them. Only [`control`](crate::control) changes the state.
 
-use std::collections::{BTreeSet, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -10,7 +10,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, PortId, RequestId};
+use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, PortId, RequestId, Vni};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::config::Config;
@@ -32,6 +32,7 @@ use vswitch_datapath::forward::Fdb;
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_netlink as netlink;
 use vswitch_runtime::Shim;
+use vswitch_state::lan::LanFacts;
 use vswitch_state::plan::{Settings, Surroundings};
 use vswitch_state::{Network, Snapshot, State};
 use vswitch_sys::lock;
@@ -84,9 +85,10 @@ pub struct Daemon {
     pub launches: Launches,
     pub engine_lists: EngineLists,
     pub unanswered: Unanswered,
-    /// Notified when [`Snapshot::down_inside`] changes.
-    pub down_inside_changed: Notify,
+    /// Notified when [`Snapshot::down_inside`] or [`Snapshot::lans`] changes.
+    pub observed_change: Notify,
     down_inside: Mutex<Arc<BTreeSet<EndpointId>>>,
+    lans: Mutex<Arc<LanFacts>>,
     state: ArcSwap<State>,
     /// Counter that is incremented on every change, to wake tasks that wait for one.
     revision: watch::Sender<u64>,
@@ -127,8 +129,9 @@ impl Daemon {
             launches: Launches::default(),
             engine_lists: EngineLists::default(),
             unanswered: Unanswered::default(),
-            down_inside_changed: Notify::new(),
+            observed_change: Notify::new(),
             down_inside: Mutex::default(),
+            lans: Mutex::default(),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),
             shims: Mutex::default(),
@@ -209,7 +212,14 @@ impl Daemon {
         let cluster = self.cluster.in_effect();
         let node = cluster.as_ref().map(|(_, node)| *node);
         let down_inside = Arc::clone(&lock(&self.down_inside));
-        Snapshot { local, shared: cluster.map_or_else(Arc::default, |(shared, _)| shared), node, down_inside }
+        let lans = Arc::clone(&lock(&self.lans));
+        Snapshot {
+            local,
+            shared: cluster.map_or_else(Arc::default, |(shared, _)| shared),
+            node,
+            down_inside,
+            lans,
+        }
     }
 
     /// Records whether a container has set its wire interface down.
@@ -225,8 +235,17 @@ impl Daemon {
             changed.remove(&endpoint);
         }
         drop(ends);
-        self.down_inside_changed.notify_one();
+        self.observed_change.notify_one();
         self.wake();
+    }
+
+    /// Records [`LanFacts::parent_mtus`].
+    pub fn set_parent_mtus(&self, mtus: BTreeMap<Vni, u32>) {
+        let mut lans = lock(&self.lans);
+        if lans.parent_mtus != mtus {
+            Arc::make_mut(&mut lans).parent_mtus = mtus;
+            self.observed_change.notify_one();
+        }
     }
 
     pub fn settings(&self) -> Settings {
