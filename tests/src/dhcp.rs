@@ -44,11 +44,16 @@ pub struct Server(Process);
 impl Server {
     /// Starts a server for the twenty addresses from 10.8.0.`first`.
     pub fn start(router: &Host, program: Program, first: u8) -> Server {
+        Server::with_options(router, program, first, "")
+    }
+
+    /// Starts a server with more lines of dnsmasq's configuration, or more elements of Kea's `option-data`, each after a comma.
+    pub fn with_options(router: &Host, program: Program, first: u8, options: &str) -> Server {
         let (first, last) = (format!("10.8.0.{first}"), format!("10.8.0.{}", first + 19));
         let (configuration, command, greeting) = match program {
             Program::Dnsmasq => (
                 format!(
-                    "port=0\nleasefile-ro\ndhcp-range={first},{last}\ndhcp-option=option:T1,{RENEWAL_S}\n"
+                    "port=0\nleasefile-ro\ndhcp-range={first},{last}\ndhcp-option=option:T1,{RENEWAL_S}\n{options}\n"
                 ),
                 "dnsmasq --no-daemon --conf-file=/tmp/server.conf",
                 "DHCP, IP range",
@@ -57,7 +62,7 @@ impl Server {
                 format!(
                     r#"{{"Dhcp4": {{"interfaces-config": {{"interfaces": ["bridge0"]}}, "renew-timer": {RENEWAL_S},
                     "lease-database": {{"type": "memfile", "persist": false}}, "subnet4": [{{"id": 1, "subnet": "10.8.0.0/24",
-                    "pools": [{{"pool": "{first} - {last}"}}], "option-data": [{{"name": "routers", "data": "{ROUTER}"}}]}}],
+                    "pools": [{{"pool": "{first} - {last}"}}], "option-data": [{{"name": "routers", "data": "{ROUTER}"}}{options}]}}],
                     "loggers": [{{"name": "kea-dhcp4", "severity": "INFO", "output_options": [{{"output": "stderr"}}]}}]}}}}"#
                 ),
                 "kea-dhcp4 -c /tmp/server.conf",

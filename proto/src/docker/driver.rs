@@ -227,13 +227,15 @@ pub struct Joined {
 #[serde(rename_all = "PascalCase")]
 pub struct StaticRoute {
     pub destination: IpNet,
-    /// Route type, always [`NEXT_HOP`].
+    /// Route type, [`NEXT_HOP`] or [`CONNECTED`].
     pub route_type: u8,
     pub next_hop: IpAddr,
 }
 
 /// Route type of a [`StaticRoute`] that has a next hop (`NEXTHOP` in libnetwork).
 pub const NEXT_HOP: u8 = 0;
+/// Route type of a [`StaticRoute`] whose destination is on the link. Its next hop is ignored.
+pub const CONNECTED: u8 = 1;
 
 /// Host interface that Docker Engine moves into the container. There it is renamed to `dst_prefix` followed by a number.
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]

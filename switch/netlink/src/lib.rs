@@ -20,7 +20,7 @@ use netlink_packet_route::link::{
     InfoKind, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
 use netlink_packet_route::route::{
-    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteType,
+    RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
 use netlink_packet_route::tc::{TcAttribute, TcHandle, TcMessage};
 use rtnetlink::packet_core::{
@@ -506,6 +506,9 @@ fn default_metric(found: &[RouteMessage], is_ipv6: bool, usual: u32) -> u32 {
 async fn replace_route(handle: &Handle, link: &Link, route: &Route) -> Result<(), rtnetlink::Error> {
     let mut message = route_to(route.destination).output_interface(link.index).protocol(ROUTE_ORIGIN).build();
     let next_hop = route.next_hop.filter(|hop| hop.is_ipv6() == route.destination.addr().is_ipv6());
+    if next_hop.is_none() {
+        message.header.scope = RouteScope::Link;
+    }
     message.attributes.extend(next_hop.map(|hop| RouteAttribute::Gateway(hop.into())));
     message.attributes.extend(route.metric.map(RouteAttribute::Priority));
     handle.route().add(message).replace().execute().await

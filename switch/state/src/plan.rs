@@ -40,6 +40,7 @@ use vswitch_proto::api::Route;
 use vswitch_proto::command::{ContainerKind, PublishedPort, Sockets};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 
+use crate::lan::is_default_gateway;
 use crate::names::{self, HostsFiles, name_server};
 use crate::{Container, Endpoint, Interface, Network, Uplink, View};
 use vswitch_datapath::link::LinkSettings;
@@ -195,7 +196,7 @@ pub struct Attach {
     /// Default gateways reached through this interface. Empty if the network is internal, if another interface has the default
     /// route, or if a later [`Action::SetRoutes`] sets the routes.
     pub gateways: Vec<IpAddr>,
-    /// Static routes, excluding default routes.
+    /// Static routes, excluding default gateways. The gateway of an on-link route is 0.0.0.0.
     pub routes: Vec<Route>,
     pub link: LinkSettings,
 }
@@ -357,7 +358,7 @@ fn attach(
         addresses: interface.addresses().map(|address| with_prefix(network, address)).collect(),
         interface: name,
         gateways,
-        routes: static_routes(network, interface),
+        routes: static_routes(new, network, interface),
         link: link_settings(new, network, &endpoint.container),
     }
 }
@@ -366,14 +367,19 @@ fn attach(
 /// interface number to it, so the first interface's routes take precedence.
 const ROUTE_METRIC: u32 = 512;
 
-/// Returns the network's static routes to install on a container's interface. A route is omitted if its next hop is the
+/// Returns the static routes of the network and of the DHCP lease for an interface. A route is omitted if its next hop is the
 /// interface's own address, or if the interface has no address of that IP version.
-pub fn static_routes(network: &Network, interface: &Interface) -> Vec<Route> {
+pub fn static_routes(view: View<'_>, network: &Network, interface: &Interface) -> Vec<Route> {
     let metric = Some(ROUTE_METRIC + u32::from(interface.number));
     let has = |ipv6: bool| interface.addresses().any(|own| own.is_ipv6() == ipv6);
     let is_for_it =
         |route: &Route| has(route.gateway.is_ipv6()) && interface.addresses().all(|own| own != route.gateway);
-    let routes = network.routes().into_iter().filter(is_for_it);
+    let leased = view
+        .leased_routes(network, interface)
+        .into_iter()
+        .flatten()
+        .filter(|route| !is_default_gateway(route));
+    let routes = network.routes().into_iter().filter(is_for_it).chain(leased);
     routes.map(|route| Route { metric, ..route }).collect()
 }
 
@@ -397,7 +403,7 @@ pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
             Uplink::Driver | Uplink::None => continue,
         }
         let via = |gateway| DefaultRoute { interface: interface.name(), gateway };
-        ipv4 = ipv4.or_else(|| network.ipv4_gateway().map(|ip| via(ip.into())));
+        ipv4 = ipv4.or_else(|| view.ipv4_router(network, interface).map(via));
         ipv6 = ipv6.or_else(|| network.ipv6_gateway().map(|ip| via(ip.into())));
     }
     ipv4.into_iter().chain(ipv6).collect()

@@ -68,7 +68,7 @@ impl State {
 const ALONE: NodeId = NodeId(1);
 
 static EMPTY: Shared = Shared::new();
-static NO_LANS: LanFacts = LanFacts { parent_mtus: BTreeMap::new() };
+static NO_LANS: LanFacts = LanFacts { parent_mtus: BTreeMap::new(), leases: BTreeMap::new() };
 static NO_ENDPOINTS: BTreeSet<EndpointId> = BTreeSet::new();
 
 impl<'a> View<'a> {

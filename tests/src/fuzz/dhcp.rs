@@ -51,6 +51,7 @@ pub fn dhcp(mut data: &[u8]) {
                 addresses.all(|ip| !ip.is_unspecified() && !ip.is_loopback() && ip.octets()[0] < 224),
                 "{lease:?}"
             );
+            assert!(lease.domains.concat().chars().all(|c| c.is_ascii_graphic()), "{lease:?}");
             let times = [Duration::from_secs(2), lease.renew_after, lease.rebind_after, lease.expires_after];
             assert!(times.is_sorted(), "{lease:?}");
         }

@@ -17,6 +17,7 @@ mod af_xdp;
 mod dhcp;
 mod engines;
 mod hosts;
+mod lease_settings;
 mod power_cut;
 mod security;
 mod servers;

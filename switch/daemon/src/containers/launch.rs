@@ -17,7 +17,9 @@ use vswitch_proto::text::from_bytes;
 use super::prerequisites::network_owner;
 use crate::config::Config;
 use crate::control::Control;
-use crate::host::name_servers::{read_hosts, read_resolv_conf, read_resolv_conf_for_namespace};
+use crate::host::name_servers::{
+    read_hosts, read_resolv_conf, read_resolv_conf_for_namespace, with_leased_domains,
+};
 use crate::host::systemd::{self, Scope};
 use crate::host::vm;
 use crate::shared::error;
@@ -84,6 +86,11 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
             (hosts, read_resolv_conf_for_namespace(daemon, &copy))
         } else {
             (hosts, read_resolv_conf(config))
+        };
+        let resolv_conf = if way == ResolverWay::Host {
+            with_leased_domains(daemon, &copy, resolv_conf)
+        } else {
+            resolv_conf
         };
         add_socket_volume(config, &mut launch)?;
         prepare(launch, &hosts, &resolv_conf, way)

@@ -213,7 +213,13 @@ pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Resul
     if !attach.has_checksum_offload && daemon.fabric_of(attach.port).is_some() {
         netlink::disable_checksum_offload(ns, name)?;
     }
-    netlink::configure(ns, name, &link_config(daemon, attach))?;
+    let link = link_config(daemon, attach);
+    // The gateway may be reachable only through an on-link route.
+    if attach.routes.iter().any(|route| route.gateway.is_unspecified()) {
+        netlink::configure(ns, name, &LinkConfig { gateways: Vec::new(), ..link.clone() })?;
+        netlink::add_routes(ns, name, &routes::of_network(attach))?;
+    }
+    netlink::configure(ns, name, &link)?;
     let is_on_lan =
         daemon.dataplane.tables().port(attach.port).is_some_and(|(_, network)| network.lan.is_some());
     if is_on_lan

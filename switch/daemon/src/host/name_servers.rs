@@ -22,7 +22,8 @@ use crate::config::Config;
 use crate::shared::{Daemon, blocking, random_bytes};
 use vswitch_datapath::gateway::dns::{self, Servers};
 use vswitch_netlink as netlink;
-use vswitch_state::{Container, Network, Uplink};
+use vswitch_state::lan::LeaseSettings;
+use vswitch_state::{Container, Uplink};
 
 const FILE: &str = "/etc/resolv.conf";
 /// Files in which local stub resolvers (systemd-resolved, NetworkManager and dnsmasq) list their upstream servers.
@@ -262,10 +263,7 @@ pub fn read_resolv_conf_for_namespace(daemon: &Daemon, container: &Container) ->
     };
     let own = read_resolv_conf(config);
     let seen = daemon.snapshot();
-    let leased = container.attachments.iter().find_map(|attachment| {
-        let network = seen.view().network(&attachment.network).filter(|network| network.options.dhcp)?;
-        Some(daemon.dhcp_leases.dns_servers(network, attachment.mac?)).filter(|servers| !servers.is_empty())
-    });
+    let leased = leases(daemon, container).map(|lease| lease.dns_servers).find(|servers| !servers.is_empty());
     if let Some(servers) = leased {
         let settings = own.lines().filter(|line| listed(line).is_empty()).map(|line| format!("{line}\n"));
         return servers.iter().map(|server| format!("nameserver {server}\n")).chain(settings).collect();
@@ -273,14 +271,40 @@ pub fn read_resolv_conf_for_namespace(daemon: &Daemon, container: &Container) ->
     let upstream = UPSTREAM_FILES.iter().map(|path| read_host_file(config, path));
     let usable =
         std::iter::once(own.clone()).chain(upstream).find(|text| listed(text).iter().any(is_reachable));
-    let networks =
-        container.attachments.iter().filter_map(|attachment| seen.view().network(&attachment.network));
-    let router = networks.filter(|network| network.uplink() == Uplink::Lan).find_map(Network::ipv4_gateway);
+    let router = container.attachments.iter().find_map(|attachment| {
+        let network =
+            seen.view().network(&attachment.network).filter(|network| network.uplink() == Uplink::Lan)?;
+        let routes = attachment.mac.and_then(|mac| daemon.dhcp_leases.settings(network, mac).routes);
+        let Some(routes) = routes.filter(|_| network.has_leased_router()) else {
+            return network.ipv4_gateway();
+        };
+        routes.into_iter().find_map(|(destination, router)| (destination.prefix_len() == 0).then_some(router))
+    });
     let text = usable.or(router.map(|router| format!("nameserver {router}\n{own}"))).unwrap_or_else(|| {
         format!("# The host has no DNS server that this container can reach. Set one with --dns.\n{own}")
     });
     let lines = text.lines().filter(|line| listed(line).iter().all(is_reachable));
     lines.flat_map(|line| [line, "\n"]).collect()
+}
+
+/// Returns the settings from the DHCP servers of a container's LANs.
+fn leases(daemon: &Daemon, container: &Container) -> impl Iterator<Item = LeaseSettings> {
+    let seen = daemon.snapshot();
+    container.attachments.iter().filter_map(move |attachment| {
+        let network = seen.view().network(&attachment.network).filter(|network| network.options.dhcp)?;
+        Some(daemon.dhcp_leases.settings(network, attachment.mac?))
+    })
+}
+
+/// Replaces the search list in a `resolv.conf` with the domains in a container's DHCP leases, if there are any.
+pub fn with_leased_domains(daemon: &Daemon, container: &Container, text: String) -> String {
+    let domains: Vec<String> = leases(daemon, container).flat_map(|lease| lease.domains).collect();
+    if domains.is_empty() {
+        return text;
+    }
+    let others =
+        text.lines().filter(|line| !matches!(line.split_whitespace().next(), Some("search" | "domain")));
+    format!("search {}\n{}", domains.join(" "), others.flat_map(|line| [line, "\n"]).collect::<String>())
 }
 
 /// Returns the first DNS server for a container without a gateway: the first `--dns` server, or else one of the host's.

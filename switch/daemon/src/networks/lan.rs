@@ -19,6 +19,7 @@ use vswitch_proto::command::options::{
 };
 use vswitch_proto::id::InterfaceName;
 use vswitch_state::Rejected;
+use vswitch_state::lan::{LEASED_ROUTER, OFFER_MAC};
 
 use super::kind;
 use crate::control::Control;
@@ -75,9 +76,15 @@ pub async fn complete(control: &Control, request: &mut NetworkCreate) -> Result<
         return Err(rejected(&Rejected::NetworkNameTaken(request.name.clone())));
     }
     let uses_xdp = OptionValues::parse(&request.options).af_xdp;
-    let parent = control.daemon.blocking(move |daemon| find_parent(daemon, &name, kind, uses_xdp)).await;
+    let wanted = name.clone();
+    let parent = control.daemon.blocking(move |daemon| find_parent(daemon, &wanted, kind, uses_xdp)).await;
     let parent = parent.map_err(|reason| error(ErrorKind::Conflict, reason.to_string()))?;
     let offer = if kind.has_addresses() { complete_pools(request, &parent, is_bridged).await? } else { None };
+    for pool in request.pools.iter().filter(|_| offer.is_some()) {
+        if let IpAddr::V4(subnet) = pool.subnet.network() {
+            control.daemon.remember_lease(&name, OFFER_MAC, subnet, offer.as_ref());
+        }
+    }
     let parent_mtu = parent.interface.link.mtu;
     let lan_mtu = offer.and_then(|offer| offer.mtu).map_or(parent_mtu, |mtu| parent_mtu.min(mtu.into()));
     match OptionValues::parse(&request.options).mtu {
@@ -178,7 +185,16 @@ async fn complete_pools(
         |offer: &Lease| request.pools.iter().any(|pool| pool.subnet.contains(&IpAddr::V4(offer.address)));
     let offer = offer.filter(|offer| !has_subnet || is_requested(offer));
     // The host's router comes first, because port security protects only the network's gateway from being impersonated.
-    let routers = [host_router, offer.as_ref().and_then(|offer| offer.router).map(IpAddr::V4)];
+    let default_route =
+        offer.iter().flat_map(Lease::routes).find(|(destination, _)| destination.prefix_len() == 0);
+    let offered_router = offer.as_ref().and_then(|offer| offer.router).map(IpAddr::V4);
+    let routers = [host_router, default_route.map(|(_, router)| router.into()), offered_router];
+    // The host's router also overrides a plain router option, and stands in for that of a silent server.
+    let overrides = |router: &IpAddr| {
+        offer.as_ref().is_none_or(|offer| {
+            offer.classless_routes.is_empty() && offered_router.is_some_and(|offered| offered != *router)
+        })
+    };
     if !has_subnet {
         let leads_there =
             |router: IpAddr| parent.interface.addresses.iter().find(|own| own.contains(&router)).copied();
@@ -197,6 +213,11 @@ async fn complete_pools(
         });
     }
     for pool in &mut request.pools {
+        let fixed =
+            pool.gateway.or(host_router.filter(|router| pool.subnet.contains(router) && overrides(router)));
+        if uses_dhcp && is_ipv4(pool) && fixed.is_none() {
+            request.options.insert(LAN_OPTION.into(), LEASED_ROUTER.into());
+        }
         pool.gateway =
             pool.gateway.or(routers.into_iter().flatten().find(|router| pool.subnet.contains(router)));
     }

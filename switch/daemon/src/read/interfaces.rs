@@ -27,15 +27,17 @@ pub fn interfaces(view: View<'_>, container: &Container, pid: u32, settings: &Se
         let name = interface.name();
         let leads = |route: &&plan::DefaultRoute| !interface.is_bare && route.interface == name;
         let attachment = container.attachment(&endpoint.network);
+        let static_routes = network.iter().flat_map(|network| plan::static_routes(view, network, interface));
         Interface {
             network: network.map(|network| network.name.clone()),
             network_id: endpoint.network,
             endpoint_id: endpoint.id,
             mac: interface.mac,
             mtu: network.map_or(0, |network| settings.mtu_of(view, network)),
-            addresses: network.map(|network| addresses(network, interface)).unwrap_or_default(),
+            addresses: network.map(|network| addresses(view, network, interface)).unwrap_or_default(),
             gateways: routes.iter().filter(leads).map(|route| route.gateway).collect(),
-            routes: network.map(|network| plan::static_routes(network, interface)).unwrap_or_default(),
+            // A route in the API needs a next hop.
+            routes: static_routes.filter(|route| !route.gateway.is_unspecified()).collect(),
             name_server: view.interface(endpoint).and(network).and_then(name_server_of),
             problems: Vec::new(),
             is_bare: interface.is_bare,
@@ -54,11 +56,16 @@ pub fn interfaces(view: View<'_>, container: &Container, pid: u32, settings: &Se
     }
 }
 
-fn addresses(network: &Network, interface: &vswitch_state::Interface) -> Vec<InterfaceAddress> {
+fn addresses(
+    view: View<'_>,
+    network: &Network,
+    interface: &vswitch_state::Interface,
+) -> Vec<InterfaceAddress> {
     let describe = |ip: IpAddr| {
         let pool = network.pool(ip.is_ipv6())?;
         let address = IpNet::new(ip, pool.subnet.prefix_len()).ok()?;
-        Some(InterfaceAddress { address, gateway: Some(pool.gateway).filter(|_| !network.internal) })
+        let gateway = if ip.is_ipv4() { view.ipv4_router(network, interface) } else { Some(pool.gateway) };
+        Some(InterfaceAddress { address, gateway: gateway.filter(|_| !network.internal) })
     };
     interface.addresses().filter_map(describe).collect()
 }

@@ -4,6 +4,7 @@
 #![deny(clippy::disallowed_methods)]
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 use std::path::Path;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -368,7 +369,7 @@ fn network_settings(view: View<'_>, container: &Container, pid: u32) -> api::Net
             let network = view.network(&attachment.network)?;
             let endpoint = view.local.endpoint_at(&record.id, &network.id);
             let interface = endpoint.and_then(|endpoint| view.granted(endpoint));
-            let settings = endpoint_settings(network, endpoint, interface);
+            let settings = endpoint_settings(view, network, endpoint, interface);
             let rate = rates(network, Some(attachment)).to_string();
             let options =
                 Some(rate).filter(|rate| !rate.is_empty()).map(|rate| (RATE_OPTION.to_owned(), rate));
@@ -430,14 +431,12 @@ fn asked(
 }
 
 fn endpoint_settings(
+    view: View<'_>,
     network: &Network,
     endpoint: Option<&Endpoint>,
     interface: Option<&Interface>,
 ) -> api::EndpointSettings {
-    let gateway = |v6: bool| {
-        let pool = network.pools.iter().find(|pool| pool.gateway.is_ipv6() == v6);
-        interface.and(pool).map(|pool| pool.gateway.to_string()).unwrap_or_default()
-    };
+    let text = |gateway: Option<IpAddr>| gateway.map(|gateway| gateway.to_string()).unwrap_or_default();
     let ipv4 = interface.and_then(|w| w.ipv4);
     let ipv6 = interface.and_then(|w| w.ipv6);
     api::EndpointSettings {
@@ -447,10 +446,10 @@ fn endpoint_settings(
         mac_address: interface.map(|w| w.mac.to_string()).unwrap_or_default(),
         ip_address: ipv4.map(|ip| ip.to_string()).unwrap_or_default(),
         ip_prefix_len: ipv4.and(prefix_len(network, false)).unwrap_or(0),
-        gateway: gateway(false),
+        gateway: text(interface.and_then(|interface| view.ipv4_router(network, interface))),
         global_ipv6_address: ipv6.map(|ip| ip.to_string()).unwrap_or_default(),
         global_ipv6_prefix_len: ipv6.and(prefix_len(network, true)).unwrap_or(0),
-        ipv6_gateway: gateway(true),
+        ipv6_gateway: text(interface.and(network.ipv6_gateway()).map(IpAddr::V6)),
         ..api::EndpointSettings::default()
     }
 }

@@ -11,8 +11,10 @@ use std::sync::Mutex;
 use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
-use vswitch_proto::id::MacAddr;
+use vswitch_datapath::dhcp_client::Lease;
+use vswitch_proto::id::{InterfaceName, MacAddr};
 use vswitch_state::Network;
+use vswitch_state::lan::{DhcpLease, LeaseSettings, lease_key, lease_prefix};
 use vswitch_sys::{lock, netns, replace};
 
 /// Maximum number of leases. Beyond it, the one that has been unchanged for the longest time is forgotten.
@@ -30,25 +32,17 @@ struct Stored {
     /// The boot in which the Docker endpoints in the state were created.
     boot_id: String,
     /// The leases by `PARENT/MAC`.
-    leases: BTreeMap<String, Entry>,
+    leases: BTreeMap<String, DhcpLease>,
     #[serde(skip)]
     is_changed: bool,
 }
 
-#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
-struct Entry {
-    address: Ipv4Addr,
-    dns_servers: Vec<Ipv4Addr>,
-    /// Orders the entries by their last change.
-    serial: u64,
-}
-
-fn prefix(network: &Network) -> String {
-    format!("{}/", network.options.parent.as_ref().map_or("", |parent| parent.as_str()))
-}
-
-fn key(network: &Network, mac: MacAddr) -> String {
-    format!("{}{mac}", prefix(network))
+fn settings(lease: &Lease) -> LeaseSettings {
+    LeaseSettings {
+        dns_servers: lease.dns_servers.clone(),
+        domains: lease.domains.clone(),
+        routes: Some(lease.routes()),
+    }
 }
 
 fn boot_id() -> String {
@@ -101,48 +95,64 @@ impl DhcpLeases {
 
     /// Returns the last address of an interface, if it is in the network's subnet.
     pub fn address(&self, network: &Network, mac: MacAddr) -> Option<Ipv4Addr> {
-        let address = lock(&self.stored).leases.get(&key(network, mac))?.address;
+        let address = lock(&self.stored).leases.get(&lease_key(network, mac))?.address;
         network.pool(false)?.subnet.contains(&IpAddr::V4(address)).then_some(address)
     }
 
-    /// Returns the DNS servers in an interface's lease, or else in the newest lease on its LAN.
-    pub fn dns_servers(&self, network: &Network, mac: MacAddr) -> Vec<Ipv4Addr> {
-        let (stored, prefix, own) = (lock(&self.stored), prefix(network), key(network, mac));
+    /// Returns the settings in an interface's lease, or else in the newest lease on its LAN.
+    pub fn settings(&self, network: &Network, mac: MacAddr) -> LeaseSettings {
+        let (stored, prefix, own) = (lock(&self.stored), lease_prefix(network), lease_key(network, mac));
         let is_current =
             |ip: Ipv4Addr| network.pools.iter().any(|pool| pool.subnet.contains(&IpAddr::V4(ip)));
         let on_lan =
             stored.leases.iter().filter(|(key, entry)| key.starts_with(&prefix) && is_current(entry.address));
         let best = on_lan.max_by_key(|(key, entry)| (**key == own, entry.serial));
-        best.map(|(_, entry)| entry.dns_servers.clone()).unwrap_or_default()
+        best.map(|(_, entry)| entry.settings.clone()).unwrap_or_default()
     }
 
-    /// Records the address of an interface. Without `dns_servers`, the recorded servers are kept.
-    pub fn remember(
+    pub(super) fn all(&self) -> BTreeMap<String, DhcpLease> {
+        lock(&self.stored).leases.clone()
+    }
+
+    /// Records the address of an interface, and returns whether anything has changed. Without a `lease`, the settings are kept.
+    pub(super) fn remember(
         &self,
-        network: &Network,
+        parent: &InterfaceName,
         mac: MacAddr,
         address: Ipv4Addr,
-        dns_servers: Option<&[Ipv4Addr]>,
-    ) {
-        lock(&self.stored).insert(&prefix(network), key(network, mac), address, dns_servers);
+        lease: Option<&Lease>,
+    ) -> bool {
+        lock(&self.stored).insert(
+            &format!("{parent}/"),
+            format!("{parent}/{mac}"),
+            address,
+            lease.map(settings),
+        )
     }
 }
 
 impl Stored {
-    fn insert(&mut self, prefix: &str, key: String, address: Ipv4Addr, dns_servers: Option<&[Ipv4Addr]>) {
+    fn insert(
+        &mut self,
+        prefix: &str,
+        key: String,
+        address: Ipv4Addr,
+        settings: Option<LeaseSettings>,
+    ) -> bool {
         let old = self.leases.get(&key);
-        let dns_servers = dns_servers.or(old.map(|old| &old.dns_servers[..])).unwrap_or_default().to_vec();
-        if old.is_some_and(|old| old.address == address && old.dns_servers == dns_servers) {
-            return;
+        let settings = settings.or_else(|| Some(old?.settings.clone())).unwrap_or_default();
+        if old.is_some_and(|old| old.address == address && old.settings == settings) {
+            return false;
         }
         let serial = self.leases.values().map(|entry| entry.serial.saturating_add(1)).max().unwrap_or(0);
         self.leases.retain(|other, entry| entry.address != address || !other.starts_with(prefix));
-        self.leases.insert(key, Entry { address, dns_servers, serial });
+        self.leases.insert(key, DhcpLease { address, settings, serial });
         if self.leases.len() > LEASES_MAX {
             let oldest = self.leases.values().map(|entry| entry.serial).min();
             self.leases.retain(|_, entry| Some(entry.serial) != oldest);
         }
         self.is_changed = true;
+        true
     }
 }
 

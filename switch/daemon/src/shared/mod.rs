@@ -3,6 +3,7 @@
 //! The layers above all read this module, and it imports none of them. Only [`control`](crate::control) changes the state.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
+use std::net::Ipv4Addr;
 use std::path::PathBuf;
 use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::{Instant, SystemTime, UNIX_EPOCH};
@@ -10,7 +11,7 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, PortId, RequestId, Vni};
+use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, NetworkId, PortId, RequestId, Vni};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::config::Config;
@@ -28,6 +29,7 @@ use restarts::Restarts;
 use unanswered::Unanswered;
 use vswitch_consensus::problems::Problems;
 use vswitch_consensus::service::ClusterHandle;
+use vswitch_datapath::dhcp_client::Lease;
 use vswitch_datapath::forward::Fdb;
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_netlink as netlink;
@@ -107,8 +109,10 @@ impl Daemon {
         cluster: ClusterHandle,
     ) -> Daemon {
         let settings = ArcSwap::from_pointee(interface_settings(&config, None));
+        let dhcp_leases = DhcpLeases::load(&config.data_dir);
+        let lans = LanFacts { leases: dhcp_leases.all(), ..LanFacts::default() };
         Daemon {
-            dhcp_leases: DhcpLeases::load(&config.data_dir),
+            dhcp_leases,
             config,
             dataplane,
             fdb,
@@ -131,7 +135,7 @@ impl Daemon {
             unanswered: Unanswered::default(),
             observed_change: Notify::new(),
             down_inside: Mutex::default(),
-            lans: Mutex::default(),
+            lans: Mutex::new(Arc::new(lans)),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),
             shims: Mutex::default(),
@@ -244,6 +248,22 @@ impl Daemon {
         let mut lans = lock(&self.lans);
         if lans.parent_mtus != mtus {
             Arc::make_mut(&mut lans).parent_mtus = mtus;
+            self.observed_change.notify_one();
+        }
+    }
+
+    /// Records the address of an interface on the LAN of `parent`, with the settings of its lease if it has one.
+    pub fn remember_lease(
+        &self,
+        parent: &InterfaceName,
+        mac: MacAddr,
+        address: Ipv4Addr,
+        lease: Option<&Lease>,
+    ) {
+        if self.dhcp_leases.remember(parent, mac, address, lease) {
+            let mut lans = lock(&self.lans);
+            *lans =
+                Arc::new(LanFacts { parent_mtus: lans.parent_mtus.clone(), leases: self.dhcp_leases.all() });
             self.observed_change.notify_one();
         }
     }

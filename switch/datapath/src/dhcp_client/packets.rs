@@ -1,4 +1,5 @@
-//! Builds the frames that the DHCP client sends, and parses the frames that it receives. No text from a server is kept.
+//! Builds the frames that the DHCP client sends, and parses the frames that it receives. The only text that is kept
+//! from a server is valid domain names.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::Duration;
@@ -29,8 +30,22 @@ const LEASE_DEFAULT_S: u32 = 3600;
 /// Minimum time between renewals, in seconds, so that a server cannot keep the client busy.
 const RENEWAL_MIN_S: u32 = 2;
 
-const PARAMETERS: [u8; 7] =
-    [SUBNET_MASK, ROUTER, DNS_SERVER, INTERFACE_MTU, LEASE_TIME, RENEWAL_TIME, REBINDING_TIME];
+/// Maximum length of a domain name, in bytes.
+const NAME_BYTES_MAX: usize = 253;
+
+/// The requested options. The classless routes must precede the router (RFC 3442).
+const PARAMETERS: [u8; 10] = [
+    SUBNET_MASK,
+    CLASSLESS_ROUTES,
+    ROUTER,
+    DNS_SERVER,
+    DOMAIN_NAME,
+    DOMAIN_SEARCH,
+    INTERFACE_MTU,
+    LEASE_TIME,
+    RENEWAL_TIME,
+    REBINDING_TIME,
+];
 
 /// An address with its settings, as a server has offered or granted it.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -38,7 +53,11 @@ pub struct Lease {
     pub address: Ipv4Addr,
     pub subnet: Option<Ipv4Net>,
     pub router: Option<Ipv4Addr>,
+    /// Destinations with their next hops. The next hop of an on-link route is 0.0.0.0.
+    pub classless_routes: Vec<(Ipv4Net, Ipv4Addr)>,
     pub dns_servers: Vec<Ipv4Addr>,
+    /// The DNS search list.
+    pub domains: Vec<String>,
     pub mtu: Option<u16>,
     pub server: Ipv4Addr,
     /// MAC address of the server, or of the relay agent that leads to it.
@@ -47,6 +66,14 @@ pub struct Lease {
     pub renew_after: Duration,
     pub rebind_after: Duration,
     pub expires_after: Duration,
+}
+
+impl Lease {
+    /// Returns all routes, including the default route. Classless routes replace the router option (RFC 3442).
+    pub fn routes(&self) -> Vec<(Ipv4Net, Ipv4Addr)> {
+        let router = self.router.filter(|_| self.classless_routes.is_empty());
+        router.map_or_else(|| self.classless_routes.clone(), |router| vec![(Ipv4Net::default(), router)])
+    }
 }
 
 /// A frame that may concern a DHCP client.
@@ -135,6 +162,8 @@ fn parse_lease(address: Ipv4Addr, server_mac: MacAddr, option: impl Fn(u8) -> Ve
         subnet,
         router: list(ROUTER).into_iter().find(|router| is_host(router) && *router != address),
         dns_servers: list(DNS_SERVER).into_iter().take(DNS_SERVERS_MAX).collect(),
+        classless_routes: parse_routes(&option(CLASSLESS_ROUTES)).unwrap_or_default(),
+        domains: parse_domains(&option(DOMAIN_NAME), &option(DOMAIN_SEARCH)),
         mtu: mtu.filter(|mtu| *mtu >= MTU_MIN),
         server: ipv4(&option(SERVER_ID))?,
         server_mac,
@@ -142,6 +171,58 @@ fn parse_lease(address: Ipv4Addr, server_mac: MacAddr, option: impl Fn(u8) -> Ve
         rebind_after: Duration::from_secs(rebind.into()),
         expires_after: Duration::from_secs(expiry.into()),
     })
+}
+
+/// Parses classless static routes (RFC 3442). Returns `None` if the option is malformed.
+fn parse_routes(mut bytes: &[u8]) -> Option<Vec<(Ipv4Net, Ipv4Addr)>> {
+    let mut routes = Vec::new();
+    while let Some((&length, rest)) = bytes.split_first() {
+        let next_hop = rest.get(length.div_ceil(8).into()..)?;
+        // Truncation discards the bytes of the next hop that follow a short destination.
+        routes.push((Ipv4Net::new(ipv4(rest)?, length).ok()?.trunc(), ipv4(next_hop)?));
+        bytes = &next_hop[4..];
+    }
+    routes.retain(|(_, next_hop)| next_hop.is_unspecified() || is_unicast(next_hop));
+    Some(routes)
+}
+
+/// Returns the search list (RFC 3397), preceded by the domain name unless that is in the list. Invalid names are dropped.
+fn parse_domains(name: &[u8], search: &[u8]) -> Vec<String> {
+    let (mut domains, mut at) = (Vec::new(), 0);
+    while let Some((domain, end)) = read_name(search, at) {
+        domains.push(domain);
+        at = end;
+    }
+    // Some servers put several names into the option, or end it with a null byte.
+    let names = String::from_utf8_lossy(name);
+    let names = names.trim_end_matches('\0').split(' ').map(|name| name.trim_end_matches('.').to_owned());
+    let is_label = |label: &str| {
+        (1..=LABEL_BYTES_MAX).contains(&label.len())
+            && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
+    };
+    let all = names.filter(|name| !domains.contains(name)).chain(domains.iter().cloned());
+    all.filter(|name| name.len() <= NAME_BYTES_MAX && name.split('.').all(is_label)).collect()
+}
+
+/// Reads the compressed name at an offset (RFC 1035 section 4.1.4). Returns it with the offset of the next name.
+fn read_name(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
+    let (mut labels, mut end) = (Vec::new(), None);
+    // Pointers may form a loop.
+    for _ in 0..NAME_BYTES_MAX {
+        match *bytes.get(at..)? {
+            [0, ..] => return Some((labels.join("."), end.unwrap_or(at + 1))),
+            [high @ 0xc0..=0xff, low, ..] => {
+                end.get_or_insert(at + 2);
+                at = u16::from_be_bytes([high & 0x3f, low]).into();
+            }
+            [length @ 1..0x40, ref rest @ ..] => {
+                labels.push(String::from_utf8_lossy(rest.get(..length.into())?));
+                at += 1 + usize::from(length);
+            }
+            _ => return None,
+        }
+    }
+    None
 }
 
 /// A message to a server. RFC 2131 table 5 says which fields each kind of message has.
@@ -182,6 +263,7 @@ impl Request<'_> {
             let label = self.host_name.bytes().take_while(|byte| *byte != b'.').take(LABEL_BYTES_MAX);
             option(HOST_NAME, &label.collect::<Vec<u8>>());
             option(PARAMETER_LIST, &PARAMETERS);
+            option(MAXIMUM_SIZE, &MTU_MIN.to_be_bytes());
         }
         message.push(END);
         message.resize(message.len().max(MESSAGE_BYTES_MIN), 0);

@@ -225,3 +225,36 @@ fn options_may_be_split_and_unusable_values_are_dropped() {
         assert_eq!(offer(address, &[], &[]), None, "{address}");
     }
 }
+
+#[test]
+fn malformed_routes_and_domains_are_dropped() {
+    let offer = |code: u8, value: &[u8]| {
+        let (first, second) = value.split_at(2);
+        let options = [
+            &[MESSAGE_TYPE, 1, OFFER, ROUTER, 4, 10, 0, 0, 1][..],
+            &SETTINGS,
+            &[code, 2],
+            first,
+            &[code, second.len() as u8],
+            second,
+        ];
+        let received = parse(0, ip(7), &[], &options.concat()).unwrap();
+        Exchange::new(None, None).client.offer_in(&received).unwrap().clone()
+    };
+    for (value, expected) in [
+        (&[9, 10, 255, 10, 0, 0, 2, 8, 11, 127, 0, 0, 1][..], "[(10.128.0.0/9, 10.0.0.2)]"),
+        (&[8, 11, 10, 0, 0], "[(0.0.0.0/0, 10.0.0.1)]"),
+        (&[33, 1, 2, 3, 4, 5, 10, 0, 0, 2], "[(0.0.0.0/0, 10.0.0.1)]"),
+    ] {
+        assert_eq!(format!("{:?}", offer(CLASSLESS_ROUTES, value).routes()), expected);
+    }
+    for (code, value, expected) in [
+        (DOMAIN_NAME, &b"a.test. b\0"[..], "a.test,b"),
+        (DOMAIN_NAME, b"a\nnameserver\t10.0.0.9 #b c;d \xff ..", ""),
+        (DOMAIN_SEARCH, b"\x01a\x04test\0\x03b\nc\0\x03d e\0\0\x01f\xc0\x02", "a.test,f.test"),
+        (DOMAIN_SEARCH, b"\x01a\0\x01b\xc0\x03", "a"),
+        (DOMAIN_SEARCH, b"\x01a\0\x09b", "a"),
+    ] {
+        assert_eq!(offer(code, value).domains.join(","), expected);
+    }
+}

@@ -44,6 +44,7 @@ pub const MAXIMUM_SIZE: u8 = 57;
 pub const RENEWAL_TIME: u8 = 58;
 pub const REBINDING_TIME: u8 = 59;
 pub const CLIENT_ID: u8 = 61;
+pub const DOMAIN_SEARCH: u8 = 119;
 pub const CLASSLESS_ROUTES: u8 = 121;
 pub const END: u8 = 255;
 

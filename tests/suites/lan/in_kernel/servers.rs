@@ -13,7 +13,7 @@ use vswitch_tests::wait::wait_until;
 use super::{create, refuses, wait_for_doctor};
 
 /// Returns a LAN with one host, whose DHCP server is stopped.
-fn without_server() -> Lan {
+pub fn without_server() -> Lan {
     let mut lan = Lan::new();
     lan.stop_server();
     lan.add_host(&[]);

@@ -63,7 +63,7 @@ pub fn of_network(attach: &Attach) -> Vec<netlink::Route> {
 }
 
 fn through_interface(&Route { destination, gateway, metric }: &Route) -> netlink::Route {
-    netlink::Route { destination, next_hop: Some(gateway), metric }
+    netlink::Route { destination, next_hop: Some(gateway).filter(|hop| !hop.is_unspecified()), metric }
 }
 
 pub fn kept(container_dir: &Path, interface: &str) -> Vec<netlink::Route> {

@@ -12,7 +12,7 @@ use std::time::{Duration, Instant};
 use tokio::time::{sleep, timeout};
 use vswitch_datapath::dhcp_client::{Client, Interface, Lease};
 use vswitch_proto::command::{Attachment, Scope};
-use vswitch_proto::id::{ContainerId, MacAddr, NetworkId, Vni};
+use vswitch_proto::id::{ContainerId, InterfaceName, MacAddr, NetworkId, Vni};
 use vswitch_state::{Container, Network, View};
 use vswitch_sys::lock;
 
@@ -79,6 +79,10 @@ fn users<'a>(view: View<'a>, network: &Network) -> BTreeMap<MacAddr, User<'a>> {
         Some((attachment.mac?, User { container, attachment, address: attachment.ipv4? }))
     };
     view.local.containers().filter_map(user).collect()
+}
+
+fn parent(network: &Network) -> &InterfaceName {
+    network.options.parent.as_ref().expect("a network that uses DHCP has a parent")
 }
 
 fn belongs_to_engine(container: &Container) -> bool {
@@ -173,7 +177,7 @@ impl Dhcp {
                 DhcpError::Refused
             });
         };
-        self.daemon.dhcp_leases.remember(network, mac, lease.address, Some(&lease.dns_servers));
+        self.daemon.remember_lease(parent(network), mac, lease.address, Some(&lease));
         Ok(lease.address)
     }
 
@@ -265,10 +269,10 @@ impl Dhcp {
             let is_next = |lease: &&Lease| lease.address == user.address || belongs_to_engine(user.container);
             match held.client.lease().filter(is_next) {
                 Some(lease) => {
-                    self.daemon.dhcp_leases.remember(network, *mac, lease.address, Some(&lease.dns_servers));
+                    self.daemon.remember_lease(parent(network), *mac, lease.address, Some(lease));
                 }
                 None if self.daemon.dhcp_leases.address(network, *mac).is_none() => {
-                    self.daemon.dhcp_leases.remember(network, *mac, user.address, None);
+                    self.daemon.remember_lease(parent(network), *mac, user.address, None);
                 }
                 None => {}
             }

@@ -16,7 +16,7 @@ use vswitch_proto::command::{
     OwnedChange, Owner, RATE_OPTION, Rate, Scope,
 };
 use vswitch_proto::docker::{
-    self, Answer, EndpointCreated, Interface, InterfaceName, Joined, NEXT_HOP, StaticRoute,
+    self, Answer, CONNECTED, EndpointCreated, Interface, InterfaceName, Joined, NEXT_HOP, StaticRoute,
 };
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
 
@@ -277,8 +277,9 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
         let (docker, network) =
             seen.view().docker_network(&network).ok_or_else(|| unknown_network(&network))?;
         let interface = seen.view().interfaces_of(&container).next().map(|(_, interface)| interface);
-        let static_routes =
+        let mut static_routes =
             interface.map(|interface| static_routes(&seen, network, interface, &sandbox)).unwrap_or_default();
+        static_routes.retain(|route| !super::lan::blocks_other_network(control, network, route));
         if !joined {
             let join = OwnedChange::Join { endpoint: container, sandbox };
             commit(control, turn.id, join, None).await?;
@@ -289,18 +290,19 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
         let internal = docker.internal || network.internal;
         let attachment = seen.local.container(&container).and_then(|c| c.attachment(&network.id));
         let has_ipv6 = docker.scope == Scope::Local || attachment.is_some_and(|a| a.ipv6.is_some());
+        let router = interface.and_then(|interface| seen.view().ipv4_router(network, interface));
         Ok(Answer::Joined(Joined {
             interface_name: InterfaceName { src_name: interface_name(&container), dst_prefix: "eth" },
-            gateway: network.ipv4_gateway().filter(|_| !internal).map(IpAddr::V4),
+            gateway: router.filter(|_| !internal),
             static_routes,
             gateway_ipv6: network.ipv6_gateway().filter(|_| !internal && has_ipv6).map(IpAddr::V6),
-            disable_gateway_service: internal,
+            disable_gateway_service: internal || network.has_leased_router(),
         }))
     })
     .await
 }
 
-/// Returns the static routes for a container. Routes to subnets that the container is already attached to are omitted, since
+/// Returns the static routes for a container. Routes to subnets that the container already reaches are omitted, since
 /// Docker cannot add them.
 fn static_routes(
     seen: &Snapshot,
@@ -312,11 +314,19 @@ fn static_routes(
     let beside = seen.local.owned_endpoints().filter(|(_, owner)| is_there(owner));
     let networks = beside.flat_map(|(container, _)| &container.attachments).map(|a| a.network);
     let pools = networks.filter_map(|id| seen.view().network(&id)).flat_map(|network| &network.pools);
-    let subnets: Vec<IpNet> = pools.map(|pool| pool.subnet).collect();
-    let routes = plan::static_routes(network, interface).into_iter();
+    let mut subnets: Vec<IpNet> = pools.map(|pool| pool.subnet).collect();
+    let beside = seen.local.owned_endpoints().filter(|(_, owner)| is_there(owner));
+    for (endpoint, other) in beside.flat_map(|(container, _)| seen.view().interfaces_of(&container.id)) {
+        if let Some(network) = seen.view().network(&endpoint.network).filter(|_| other != interface) {
+            subnets.extend(
+                plan::static_routes(seen.view(), network, other).iter().map(|route| route.destination),
+            );
+        }
+    }
+    let routes = plan::static_routes(seen.view(), network, interface).into_iter();
     let route = |Route { destination, gateway, .. }| StaticRoute {
         destination,
-        route_type: NEXT_HOP,
+        route_type: if gateway.is_unspecified() { CONNECTED } else { NEXT_HOP },
         next_hop: gateway,
     };
     routes.filter(|route| !subnets.contains(&route.destination)).map(route).collect()

@@ -6,11 +6,12 @@
 use std::time::Duration;
 
 use ipnet::IpNet;
+use vswitch_proto::address::overlap;
 use vswitch_proto::api::{Error, NetworkCreate, Pool};
 use vswitch_proto::command::options::{DHCP_OPTION, PARENT_OPTION};
 use vswitch_proto::command::{Attachment, NetworkKind};
-use vswitch_proto::docker::{self, Call, EXPOSED_PORTS_OPTION, IpamData};
-use vswitch_state::Container;
+use vswitch_proto::docker::{self, Call, EXPOSED_PORTS_OPTION, IpamData, NEXT_HOP, StaticRoute};
+use vswitch_state::{Container, Network};
 
 use super::{conflict, invalid};
 use crate::control::Control;
@@ -68,6 +69,17 @@ pub(super) fn prepare_attachment(
         .map(|network| control.host.lans.choose_mac(network, identity));
     attachment.mac = attachment.mac.or(chosen.as_ref().map(|chosen| chosen.mac));
     Ok(chosen)
+}
+
+/// Returns whether a route from a DHCP lease overlaps another network on this host. Docker refuses to connect a container to a
+/// network that one of the container's routes overlaps. On-link routes do not count, because other routes may depend on them.
+pub(super) fn blocks_other_network(control: &Control, network: &Network, route: &StaticRoute) -> bool {
+    let is_leased = network.routes().iter().all(|given| given.destination != route.destination);
+    let (seen, here) = (control.snapshot(), control.daemon.host_addresses());
+    let subnets = seen.view().networks().flat_map(|other| &other.pools).map(|pool| pool.subnet);
+    let is_other = |prefix: &IpNet| network.pools.iter().all(|pool| !pool.subnet.contains(prefix));
+    let mut others = subnets.chain(here.host.iter().copied()).filter(is_other);
+    is_leased && route.route_type == NEXT_HOP && others.any(|other| overlap(other, route.destination))
 }
 
 /// Validates and completes a request for a local network with a parent interface. Returns the kind of the network, which has

@@ -25,7 +25,7 @@ pub(super) fn set(view: View<'_>, group: &[&Container], detours: &mut Map<PortId
             let elsewhere = elsewhere.map(|route| everything(route.gateway.is_ipv6()));
             let of_networks = members
                 .iter()
-                .flat_map(|(member, network)| reached(member, network, member.port == interface.port));
+                .flat_map(|(member, network)| reached(view, member, network, member.port == interface.port));
             let prefixes: Prefixes = elsewhere.chain(of_networks).collect();
             if prefixes.is_empty() {
                 detours.remove(&interface.port);
@@ -38,8 +38,8 @@ pub(super) fn set(view: View<'_>, group: &[&Container], detours: &mut Map<PortId
 
 /// Returns the prefixes that a container reaches through one of its interfaces, apart from the default route. For the port's own
 /// interface (`is_own`), these are only the static routes that lead to a router other than the gateway.
-fn reached(interface: &Interface, network: &Network, is_own: bool) -> Vec<IpNet> {
-    let mut routes = static_routes(network, interface);
+fn reached(view: View<'_>, interface: &Interface, network: &Network, is_own: bool) -> Vec<IpNet> {
+    let mut routes = static_routes(view, network, interface);
     routes.retain(|route| !is_own || network.pools.iter().all(|pool| pool.gateway != route.gateway));
     let mut prefixes: Vec<IpNet> = routes.iter().map(|route| route.destination).collect();
     if !is_own {

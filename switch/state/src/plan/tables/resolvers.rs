@@ -27,7 +27,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
     }
     let changed = new.local.changed_containers(old.local);
     touched.extend(changed.iter().flat_map(|c| [c.before, c.after]).flatten().map(|c| c.id));
-    if is_first {
+    if is_first || !std::ptr::eq(old.lans, new.lans) {
         touched.extend(new.local.containers().map(|container| container.id));
     }
     let either = touched.iter().flat_map(|id| [old, new].map(|view| view.local.container(id)));
