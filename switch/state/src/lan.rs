@@ -73,6 +73,10 @@ impl View<'_> {
         };
         let lease = find(interface.mac, own).or_else(|| find(OFFER_MAC, pool.subnet.network()))?;
         let mut leased = lease.settings.routes.clone()?;
+        // A route into another network's subnet would divert its traffic to the LAN, even if that network is encrypted.
+        let private = || self.networks().filter(|other| !other.has_parent()).flat_map(|other| &other.pools);
+        leased
+            .retain(|(destination, _)| !private().any(|pool| pool.subnet.contains(&IpNet::V4(*destination))));
         leased.sort_by_key(|(_, next_hop)| !next_hop.is_unspecified());
 
         let mut taken: Vec<IpNet> =

@@ -104,6 +104,20 @@ fn the_settings_of_the_user_and_the_router_of_the_host_override_the_lease() {
 }
 
 #[test]
+fn a_leased_route_cannot_divert_the_traffic_of_another_network() {
+    let mut lan = without_server();
+    let routes = "--dhcp-option=121,10.30.0.0/25,10.8.0.7,10.30.0.128/25,0.0.0.0,10.30.0.0/16,10.8.0.7";
+    lan.serve_with(RANGE_OF_SERVER, &[routes]);
+    let lab = lan.host(0);
+    lab.ok(&["network", "create", "--internal", "--subnet=10.30.0.0/24", "private"]);
+    create(lab, &["-o", "parent=u0", "lan"]);
+    lab.run_idle("a", &["--net=lan"]);
+    lab.ok(&["network", "connect", "private", "a"]);
+    let routes = normalized(&lab.exec_ok("a", &["ip", "-4", "route", "show", "root", "10.30.0.0/16"]));
+    assert_eq!(routes, normalized("10.30.0.0/24\n10.30.0.0/16 via 10.8.0.7"));
+}
+
+#[test]
 fn containers_get_the_leased_routes_and_the_mtu_of_the_parent_with_docker() {
     let mut lan = Lan::new();
     let docker = Docker::beside(Lab::with(lan.plug(0), &["--docker-plugin"]));
