@@ -278,3 +278,12 @@ fn restore_recovery_and_joining_at_startup_need_no_address() {
     cluster.wait_until_settled();
     assert_eq!(listeners(&cluster.labs[1]), ["10.8.0.2:7946"]);
 }
+
+#[test]
+fn host_joins_through_a_default_route_with_congctl() {
+    let cluster = hosts(2);
+    cluster.labs[0].ok(&["cluster", "init"]);
+    cluster.labs[1].sh("ip route del 10.8.0.0/24; ip route add default dev u0 congctl cubic");
+    join(&cluster, 1, &["10.8.0.1"]);
+    cluster.start_pair().1.wait_until_reaches("b", "a");
+}

@@ -13,11 +13,12 @@ use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteType};
 use netlink_packet_route::{AddressFamily, RouteNetlinkMessage};
 use rtnetlink::MulticastGroup;
 use rtnetlink::packet_core::NetlinkPayload;
+use rtnetlink::sys::TokioSocket;
 use tokio_stream::{Stream, StreamExt};
 
 use super::{
-    Link, NetlinkError, RT_TABLE_LOCAL, address_of, destination_of, gateway_of, get_links, interface_of,
-    ip_in, link_of, links, list, list_routes, metric_of, visit,
+    Lenient, Link, NetlinkError, RT_TABLE_LOCAL, address_of, destination_of, gateway_of, get_links,
+    interface_of, ip_in, link_of, links, list, list_routes, metric_of, visit,
 };
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
@@ -168,11 +169,7 @@ fn is_physical(link: &LinkMessage) -> bool {
 
 /// Returns a stream that yields whenever an address of the current namespace changes. Must be called inside a tokio runtime.
 pub fn address_changes() -> Result<impl Stream<Item = ()> + Send + Unpin, NetlinkError> {
-    let groups = [MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr];
-    let (connection, _, messages) =
-        rtnetlink::new_multicast_connection(&groups).map_err(NetlinkError::Socket)?;
-    tokio::spawn(connection);
-    Ok(messages.map(drop))
+    changes(&[MulticastGroup::Ipv4Ifaddr, MulticastGroup::Ipv6Ifaddr], |_| true)
 }
 
 /// Returns a stream that yields whenever an address or route is added or removed in the current namespace, which may change what
@@ -209,14 +206,15 @@ fn changes<F: Fn(&RouteNetlinkMessage) -> bool + Send + Unpin + 'static>(
     matters: F,
 ) -> Result<impl Stream<Item = ()> + Send + Unpin + use<F>, NetlinkError> {
     let (connection, _, messages) =
-        rtnetlink::new_multicast_connection(groups).map_err(NetlinkError::Socket)?;
+        rtnetlink::new_multicast_connection_with_socket::<Lenient<TokioSocket>>(groups)
+            .map_err(NetlinkError::Socket)?;
     tokio::spawn(connection);
     let mut known = HashSet::new();
     Ok(messages.filter_map(move |(message, _)| {
         let is_change = match message.payload {
             NetlinkPayload::InnerMessage(message) => changes_way(&message, &mut known) || matters(&message),
-            // Messages were lost.
-            NetlinkPayload::Overrun(_) => true,
+            // Messages were lost, or could not be decoded.
+            NetlinkPayload::Overrun(_) | NetlinkPayload::Error(_) => true,
             _ => false,
         };
         is_change.then_some(())

@@ -31,6 +31,7 @@ use tokio_stream::{Stream, StreamExt};
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
 
+use lenient::Lenient;
 use request_socket::RequestSocket;
 
 /// Returns a reference to the value of a netlink message's first attribute of the given variant.
@@ -46,6 +47,7 @@ macro_rules! attribute {
 mod firewall;
 mod host;
 mod ipv6;
+mod lenient;
 mod link_watch;
 mod moved;
 mod parent;
@@ -353,8 +355,8 @@ fn visit<T: Send>(
     let inside = || {
         let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(NetlinkError::Socket)?;
         runtime.block_on(async {
-            let (connection, handle, _) =
-                rtnetlink::new_connection_with_socket::<RequestSocket>().map_err(NetlinkError::Socket)?;
+            let (connection, handle, _) = rtnetlink::new_connection_with_socket::<Lenient<RequestSocket>>()
+                .map_err(NetlinkError::Socket)?;
             tokio::spawn(connection);
             conversation(handle).await
         })

@@ -287,3 +287,77 @@ fn changed_rules_of_the_firewall_are_reported() {
     });
     reported.unwrap();
 }
+
+/// Runs a script in a namespace, and returns whether it succeeded.
+fn sh(ns: &NetNs, script: &str) -> bool {
+    ns.run(|| std::process::Command::new("sh").args(["-ec", script]).status().unwrap().success()).unwrap()
+}
+
+fn namespace_with_uplink() -> NetNs {
+    let ns = NetNs::create().expect("needs root");
+    assert!(sh(
+        &ns,
+        "ip link add u0 up type veth peer name u1; ip link set u1 up; ip address add 10.8.0.1/24 dev u0"
+    ));
+    ns
+}
+
+#[test]
+fn routes_with_unusual_attributes_are_resolved_and_listed() {
+    let ns = namespace_with_uplink();
+    assert!(sh(&ns, "ip link set lo up; ip nexthop add id 1 via 10.8.0.2 dev u0"));
+    let (from, to) = ("10.8.0.1".parse().unwrap(), "10.9.0.1".parse().unwrap());
+    for options in [
+        "via 10.8.0.2 congctl reno",
+        "via 10.8.0.2 congctl lock reno rtt 5ms features ecn quickack 1 initcwnd 9 fastopen_no_cookie 1",
+        "congctl reno nexthop via 10.8.0.2 nexthop via 10.8.0.3",
+        "congctl reno nhid 1",
+        "via inet6 fe80::1 dev u0",
+        "encap ip id 1 dst 10.8.0.9 dev u0",
+        "encap ip6 id 1 dst fd08::9 dev u0",
+        "encap seg6 mode encap.red segs fd08::9 dev u0",
+        "encap mpls 100 via 10.8.0.2",
+        "nexthop encap ip6 id 1 dst fd08::9 via 10.8.0.2 nexthop via 10.8.0.3",
+    ] {
+        if !sh(&ns, &format!("ip route add 10.9.0.0/16 mtu 1300 {options}")) {
+            assert!(
+                options.contains("encap"),
+                "only lightweight tunnels are optional in a kernel: {options}"
+            );
+            continue;
+        }
+        assert_eq!(routes(&ns).unwrap(), prefixes(&["10.8.0.0/24", "10.9.0.0/16"]), "{options}");
+        assert_eq!(resolve_route(&ns, to).unwrap().unwrap().link.name, "u0", "{options}");
+        assert_eq!(route_mtu(&ns, from, &[to]).unwrap(), Some(1300), "{options}");
+        assert!(sh(&ns, "ip route del 10.9.0.0/16"));
+    }
+}
+
+#[test]
+fn interfaces_and_addresses_with_latin1_text_are_listed() {
+    let ns = namespace_with_uplink();
+    let script = r"e=$(printf '\351'); ip link set u0 alias caf$e; ip link property add dev u0 altname alt$e
+        ip address add 10.7.0.1/24 dev u0 label u0:$e; ip link add br$e type bridge";
+    assert!(sh(&ns, script));
+    assert!(links(&ns).unwrap().iter().any(|link| link.name == "br?" && link.is_bridge));
+    let found = parent(&ns, "u0").unwrap().unwrap();
+    assert!(found.link.has_alias && found.link.peer.is_some());
+    assert_eq!(found.addresses, prefixes(&["10.8.0.1/24", "10.7.0.1/24"]));
+}
+
+#[tokio::test]
+async fn changes_with_undecodable_attributes_are_reported() {
+    let (ns, runtime) = (namespace_with_uplink(), tokio::runtime::Handle::current());
+    for change in
+        ["ip route add default via 10.8.0.2 congctl reno", r"ip rule add iif $(printf '\351') table 9"]
+    {
+        let subscribe = || {
+            let _context = runtime.enter();
+            path_changes(|_| false).unwrap()
+        };
+        let mut changes = ns.run(subscribe).unwrap();
+        assert!(sh(&ns, change));
+        let reported = tokio::time::timeout(std::time::Duration::from_secs(60), changes.next()).await;
+        assert_eq!(reported, Ok(Some(())), "{change}");
+    }
+}
