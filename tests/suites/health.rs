@@ -198,3 +198,21 @@ fn health_fails_while_overlay_traffic_cannot_pass() {
     cluster.set_one_way_cut(first, second, false);
     wait_for_no_problem(one);
 }
+
+#[test]
+fn outage_and_recovery_are_logged_once_each() {
+    let mut cluster = Cluster::joined(2);
+    cluster.labs[0].ok_again(&["cluster", "transfer-leader", "host1"]);
+    cluster.labs[0].wait_for_log("node host1 is the cluster's leader");
+    let start = cluster.labs[0].log().len();
+    let wait_for_one = |lab: &Lab, texts: [&str; 2]| {
+        let counts = || texts.map(|text| lab.log()[start..].matches(text).count());
+        wait_until("each event is logged once", counts, |counts| *counts == [1, 1]);
+    };
+    let outage = ["node host1 is unreachable", "this node has no quorum"];
+    cluster.labs[1].kill9();
+    wait_for_one(&cluster.labs[0], outage);
+    cluster.labs[1].start();
+    wait_for_one(&cluster.labs[0], ["node host1 is reachable again", "this node has a quorum again"]);
+    wait_for_one(&cluster.labs[0], outage);
+}

@@ -23,7 +23,7 @@ use super::duplicate_nodes::{STARTS, next_start, record_start};
 use super::error::{ClusterError, Effect};
 use super::member::{Member, TransportSlot};
 use super::snapshot::{self, SnapshotFileError};
-use super::{ClusterHandle, Config, ELECTION_TICKS, discovery, maintenance, reconcile_members};
+use super::{ClusterHandle, Config, ELECTION_TICKS, discovery, maintenance, outages, reconcile_members};
 use crate::group::{Group, Settings};
 use crate::identity::{
     AUTHORITY, Authority, Identity, IdentityError, NEXT_AUTHORITY, PublicKey, Secret, digest, load,
@@ -141,6 +141,7 @@ impl RunningMember {
         tasks.spawn(vitals().watch("a cluster task", reconcile_members::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", maintenance::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", discovery::run(member.clone())));
+        tasks.spawn(vitals().watch("a cluster task", outages::run(member.clone())));
         Ok(RunningMember { member, thread: Some(thread), transport: Some(going), tasks })
     }
 

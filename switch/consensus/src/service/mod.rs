@@ -17,7 +17,8 @@
 //! files are left over from a failed attempt.
 //!
 //! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
-//! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `address`, `lifecycle`, `report`, `snapshot`.
+//! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `address`, `lifecycle`, `outages`, `report`,
+//! `snapshot`.
 #![forbid(unsafe_code)]
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -60,6 +61,7 @@ mod lifecycle;
 mod maintenance;
 mod manage;
 mod member;
+mod outages;
 mod reconcile_members;
 mod refusals;
 mod report;
