@@ -287,3 +287,29 @@ fn host_joins_through_a_default_route_with_congctl() {
     join(&cluster, 1, &["10.8.0.1"]);
     cluster.start_pair().1.wait_until_reaches("b", "a");
 }
+
+#[test]
+fn nodes_swap_and_rotate_their_addresses() {
+    let mut cluster = Cluster::joined(3);
+    cluster.labs[0].ok_again(&["network", "create", "-d", "overlay", "net"]);
+    cluster.wait_until_equal();
+    for (lab, name) in cluster.labs.iter().zip(["a", "b", "c"]) {
+        lab.run_idle(name, &["--net=net"]);
+    }
+    for (first_moved, octets) in [(1, [1, 3, 2]), (0, [3, 2, 1])] {
+        let ips = octets.map(|octet| format!("10.8.0.{octet}"));
+        for (lab, ip) in cluster.labs.iter_mut().zip(&ips).skip(first_moved) {
+            assert_eq!(lab.term(), 0);
+            lab.sh(&format!("ip -4 address flush dev u0; ip address add {ip}/24 dev u0"));
+        }
+        cluster.labs[0].sh("ip neighbor flush dev u0");
+        for (index, lab) in cluster.labs.iter_mut().enumerate().skip(first_moved) {
+            lab.start_with(&[&format!("--node-name=host{index}"), "--listen", &ips[index]]);
+        }
+        let expected = ips.map(|ip| format!("{ip}:7946 {ip}\n")).concat();
+        for (lab, (from, to)) in cluster.labs.iter().zip([("a", "b"), ("b", "c"), ("c", "a")]) {
+            wait_until("the new addresses are recorded", || addresses(lab), |shown| *shown == expected);
+            lab.wait_until_reaches(from, to);
+        }
+    }
+}

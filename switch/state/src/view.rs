@@ -118,7 +118,7 @@ impl<'a> View<'a> {
         let here = network.has_parent().then_some(Location::Port(PortId::of_lan(network.vni)))?;
         let Some(name) = &network.options.parent_node else { return Some(here) };
         let node = self.shared.nodes().find(|node| node.info.name == *name)?;
-        Some(if node.id == self.me { here } else { Location::Vtep(node.info.vtep) })
+        Some(if node.id == self.me { here } else { Location::Vtep(node.known_vtep()?) })
     }
 
     /// Returns the port that connects a network to a LAN, if that port is on this node.

@@ -160,6 +160,9 @@ impl Member {
         if let Err(denied) = self.may_propose(node, &change) {
             return Response::Denied(denied);
         }
+        if let SharedChange::UpdateNode { node, info } = &change {
+            self.free_address(*node, info).await;
+        }
         match self.group.propose(self.envelope(node, stamp, change)).await {
             Proposed::Applied(outcome) => Response::Proposed(outcome),
             other => self.not_proposed(other),

@@ -16,7 +16,9 @@ use std::time::Duration;
 
 use tokio::task::JoinSet;
 use tokio::time::{MissedTickBehavior, interval, timeout};
+use vswitch_proto::command::{NodeInfo, SharedChange};
 use vswitch_proto::id::NodeId;
+use vswitch_state::shared::Node;
 
 use super::member::Member;
 use crate::identity::{load, save};
@@ -55,6 +57,35 @@ pub(super) async fn run(member: Arc<Member>) {
 }
 
 impl Member {
+    /// Prepares for node `id` to move to the address in `info`, if the cluster state lists that address for another node. The leader
+    /// checks which of the two answers there, and gives the other node a placeholder until that node reports its new address.
+    pub(super) async fn free_address(&self, id: NodeId, info: &NodeInfo) {
+        let Some(transport) = self.transport().filter(|_| self.is_leader() && !info.is_behind_nat) else {
+            return;
+        };
+        let is_at = async |node, address| match node == self.node {
+            true => self.config.address() == address,
+            false => transport.probe(node, address).await,
+        };
+        let state = self.state();
+        let holder = state.nodes().filter(|node| node.id != id && !node.info.is_behind_nat).find(|node| {
+            let NodeInfo { address, vtep, .. } = node.info;
+            address == info.address || (address.ip() == info.address.ip() && vtep == info.vtep)
+        });
+        let Some(holder) = holder else { return };
+        if !is_at(id, info.address).await || is_at(holder.id, holder.info.address).await {
+            return;
+        }
+        let vtep = holder.placeholder();
+        let unknown =
+            NodeInfo { address: (vtep, holder.info.address.port()).into(), vtep, ..holder.info.clone() };
+        if self.state().node(holder.id) == Some(holder)
+            && self.commit_change(SharedChange::UpdateNode { node: holder.id, info: unknown }).await.is_ok()
+        {
+            tracing::info!(address = %info.address, "node {} has taken the address of node {}", info.name, holder.info.name);
+        }
+    }
+
     /// Saves the addresses of the other nodes to disk, if they changed and the cluster has a leader.
     fn save_addresses(&self, kept: &mut NodeAddresses) {
         let mut found = self.node_addresses();
@@ -78,11 +109,15 @@ impl Member {
 
     async fn ask_for_addresses(self: &Arc<Member>) {
         let Some(transport) = self.transport() else { return };
-        if self.view().status.leader.is_none() && !self.config.hints.is_empty() {
-            let hints = self.resolve_hints().await;
+        let view = self.view();
+        if view.status.leader.is_none() {
+            let mut hints = self.resolve_hints().await;
+            // If this node has moved, the voters may have exchanged addresses too.
+            if view.state.node(self.node).is_some_and(|node| node.info.address != self.config.address()) {
+                hints.extend(view.state.voters().filter_map(Node::known_address));
+            }
             transport.book().set_hints(hints);
         }
-        let view = self.view();
         let by_state = view.state.voters().map(|node| node.id);
         let voters: BTreeSet<NodeId> = view.status.members.all_voters().chain(by_state).collect();
         let mut asked = JoinSet::new();
@@ -114,7 +149,7 @@ impl Member {
     /// Returns the addresses that this node knows for other nodes.
     pub(super) fn node_addresses(&self) -> NodeAddresses {
         let state = self.state();
-        let by_state = state.voters().map(|node| (node.id, node.info.address));
+        let by_state = state.voters().filter_map(|node| Some((node.id, node.known_address()?)));
         // Announced addresses come last, so they take precedence.
         by_state
             .chain(self.transport().map(|transport| transport.book().announced()).unwrap_or_default())

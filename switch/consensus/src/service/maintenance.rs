@@ -5,8 +5,9 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::{Instant, MissedTickBehavior, interval};
-use vswitch_proto::command::{Role, SharedChange};
+use vswitch_proto::command::{NodeInfo, Role, SharedChange};
 use vswitch_proto::id::RequestId;
+use vswitch_state::Rejected;
 use vswitch_state::shared::{Node, Shared};
 
 use super::cluster_thread::View;
@@ -196,10 +197,18 @@ impl Member {
         }
         let has_leader = view.status.leader.is_some() && view.status.role != RaftRole::Down;
         // Without a transport, this node's start count is not on disk, so it must not enter the cluster state.
-        if known.info != info && has_leader && self.transport().is_some() {
-            self.propose_if_possible(SharedChange::UpdateNode { node: self.node, info }).await?;
+        if known.info == info || !has_leader || self.transport().is_none() {
+            return Ok(());
         }
-        Ok(())
+        self.free_address(self.node, &info).await;
+        let update = |info| self.propose_if_possible(SharedChange::UpdateNode { node: self.node, info });
+        match update(info.clone()).await {
+            // Give up the former tunnel endpoint, because the other node may be waiting for it.
+            Err(ClusterError::Rejected(Rejected::VtepTaken { .. })) if known.known_vtep().is_some() => {
+                update(NodeInfo { vtep: known.placeholder(), ..info }).await
+            }
+            updated => updated,
+        }
     }
 
     pub(super) fn namesake<'a>(&self, state: &'a Shared) -> Option<&'a Node> {

@@ -16,6 +16,7 @@ use vswitch_proto::peer::{MemberChange, VOTERS_MAX};
 use super::cluster_thread::View;
 use super::manage::has_caught_up;
 use super::member::Member;
+use crate::transport::address_book::AddressBook;
 use vswitch_state::shared::{Membership, Shared};
 
 /// Number of ticks between periodic membership checks.
@@ -55,7 +56,9 @@ pub(super) fn note_nodes(member: &Member, state: &Shared) {
     let others = state.nodes().filter(|node| node.id != member.node);
     let (hidden, reachable): (Vec<_>, Vec<_>) = others.clone().partition(|node| node.info.is_behind_nat);
     transport.book().set_behind_nat(hidden.iter().map(|node| node.id).collect());
-    transport.set_addresses(reachable.iter().map(|node| (node.id, node.info.address)).collect());
+    let addresses =
+        reachable.iter().map(|node| (node.id, node.known_address().unwrap_or(AddressBook::UNKNOWN)));
+    transport.set_addresses(addresses.collect());
     if member.config.mobility().is_behind_nat {
         transport.stand_by();
     }

@@ -16,9 +16,10 @@ use vswitch_proto::api::{
     ClusterHash, ClusterHealth, ClusterLevels, ClusterStatus, Membership, Node, NodeHash, NodeLevels,
     NodeState, Problem, ProblemArea, Severity, SnapshotSummary,
 };
-use vswitch_proto::command::Role;
+use vswitch_proto::command::{Role, SharedChange};
 use vswitch_proto::id::{Name, NodeId};
 use vswitch_proto::stored::Leveled as _;
+use vswitch_state::Rejected;
 use vswitch_state::shared::Shared;
 
 use super::cluster_thread::View;
@@ -512,6 +513,12 @@ impl Member {
         let problem = |severity, message| Problem { area: ProblemArea::Cluster, severity, message };
         let mut problems: Vec<Problem> =
             messages.into_iter().map(|message| problem(Severity::Error, message)).collect();
+        let update = SharedChange::UpdateNode { node: self.node, info: self.info() };
+        if let Err(taken @ (Rejected::NodeAddressTaken { .. } | Rejected::VtepTaken { .. })) =
+            view.state.foresee(self.node, &update)
+        {
+            problems.push(problem(Severity::Error, taken.to_string()));
+        }
         if let Some(other) = self.namesake(&view.state) {
             let message = format!(
                 "this node keeps the name {} in the cluster, because node {} is already named {}: change the --node-name or \

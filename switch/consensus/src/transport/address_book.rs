@@ -2,7 +2,7 @@
 #![forbid(unsafe_code)]
 
 use std::collections::{HashMap, HashSet};
-use std::net::SocketAddr;
+use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use vswitch_proto::id::NodeId;
 
@@ -21,10 +21,16 @@ pub(crate) struct AddressBook {
 }
 
 impl AddressBook {
+    /// Stands for the address of a member that has none in the cluster state.
+    pub(crate) const UNKNOWN: SocketAddr = SocketAddr::new(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0);
+
     /// Replaces the node addresses that come from the cluster state. If the cluster state has a new address for a node, any
     /// address that the node announced earlier is discarded.
     pub(crate) fn set_replicated(&mut self, replicated: HashMap<NodeId, SocketAddr>) {
-        self.announced.retain(|node, _| replicated.get(node) == self.replicated.get(node));
+        self.announced.retain(|node, _| {
+            let address = replicated.get(node);
+            address == self.replicated.get(node) || address == Some(&AddressBook::UNKNOWN)
+        });
         self.replicated = replicated;
     }
 
@@ -73,6 +79,7 @@ impl AddressBook {
     pub(crate) fn addresses(&self, node: NodeId) -> Vec<SocketAddr> {
         let known = [self.announced.get(&node), self.replicated.get(&node)];
         let mut addresses: Vec<SocketAddr> = known.into_iter().flatten().copied().collect();
+        addresses.retain(|address| *address != AddressBook::UNKNOWN);
         addresses.dedup();
         addresses
     }

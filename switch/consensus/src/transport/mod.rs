@@ -37,7 +37,7 @@ use vswitch_proto::command::NodeStart;
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Body, Message};
 
-mod address_book;
+pub(crate) mod address_book;
 mod dial;
 mod duplicate_check;
 pub mod frame;

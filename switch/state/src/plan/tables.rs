@@ -363,13 +363,14 @@ fn gateways(network: &Network) -> Vec<IpAddr> {
 }
 
 fn overlay(view: View<'_>, network: &Network, mine: IpAddr) -> Overlay {
-    let vteps: Map<NodeId, IpAddr> = view.shared.nodes().map(|n| (n.id, n.info.vtep)).collect();
+    let vteps: Map<NodeId, IpAddr> =
+        view.shared.nodes().filter_map(|n| Some((n.id, n.known_vtep()?))).collect();
     let mut remotes = Map::default();
     let mut nodes = Set::default();
     let mut flood_vteps = BTreeSet::new();
     for lease in view.shared.leases_in(&network.id) {
         if lease.node != view.me {
-            let vtep = *vteps.get(&lease.node).expect("a lease is a member's");
+            let Some(&vtep) = vteps.get(&lease.node) else { continue };
             remotes.insert(lease.addresses.mac, vtep);
             if nodes.insert(lease.node) {
                 flood_vteps.insert(vtep);

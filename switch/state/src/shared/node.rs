@@ -1,6 +1,6 @@
 //! Cluster nodes and their roles (voter or learner).
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use vswitch_proto::address::is_vtep;
@@ -23,6 +23,24 @@ pub struct Node {
 }
 
 vswitch_proto::record!(unleveled Node { id, info, role, wanted, joined_at_ms, authority });
+
+impl Node {
+    /// Returns the unroutable IP address that the node has in the cluster state while its real address is unknown, because
+    /// another node has taken it.
+    pub fn placeholder(&self) -> IpAddr {
+        self.info.clone().behind_nat(self.id).vtep
+    }
+
+    /// Returns the node's tunnel endpoint, unless it is unknown.
+    pub fn known_vtep(&self) -> Option<IpAddr> {
+        Some(self.info.vtep).filter(|vtep| self.info.is_behind_nat || *vtep != self.placeholder())
+    }
+
+    /// Returns the node's cluster address, unless it is unknown.
+    pub fn known_address(&self) -> Option<SocketAddr> {
+        Some(self.info.address).filter(|address| address.ip() != self.placeholder())
+    }
+}
 
 fn bounded(info: &NodeInfo) -> NodeInfo {
     let mut info = info.clone();

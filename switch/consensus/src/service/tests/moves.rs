@@ -87,3 +87,33 @@ async fn renamed_node_frees_its_former_name() {
     let expected = "this node keeps the name desk in the cluster, because node 3 is already named host2";
     assert!(told.iter().any(|problem| problem.message.contains(expected)), "{told:?}");
 }
+
+#[tokio::test(flavor = "multi_thread")]
+async fn node_takes_the_address_of_a_stopped_node() {
+    let mut hosts = cluster(3).await;
+    let taken = hosts[2].address();
+    move_away(&mut hosts[2]).await;
+    hosts[1].stop().await;
+    hosts[1].config.listen = Some(taken);
+    hosts[1].start().await;
+    eventually("the move", async || hosts[0].state().node(NodeId(2)).unwrap().info.address == taken).await;
+    assert_eq!(hosts[0].state().node(NodeId(3)).unwrap().known_vtep(), None);
+    hosts[2].start().await;
+    wait_until_found(&hosts, 0).await;
+
+    // A node that still answers keeps its address.
+    let refused = hosts[2].update_address("host3", taken).await.unwrap_err();
+    assert!(refused.to_string().contains("already used by node host2"), "{refused}");
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_swap_only_their_tunnel_endpoints() {
+    let mut hosts = cluster(2).await;
+    let swapped = [hosts[1].address().ip(), hosts[0].address().ip()];
+    for (host, vtep) in hosts.iter_mut().zip(swapped) {
+        host.stop().await;
+        host.config.vtep = Some(vtep);
+        host.start().await;
+    }
+    eventually("the swap", async || hosts[0].state().nodes().map(|node| node.info.vtep).eq(swapped)).await;
+}
