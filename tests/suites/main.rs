@@ -30,6 +30,7 @@ mod completion;
 mod containers;
 mod copied_nodes;
 mod daemon;
+mod damaged_cluster;
 mod demo;
 mod dhcp;
 mod diagnosis;

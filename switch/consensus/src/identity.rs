@@ -28,13 +28,14 @@ use std::fs::{DirBuilder, File};
 use std::io::ErrorKind;
 use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
 use std::path::{Path, PathBuf};
+use std::time::Duration;
 
 use rcgen::{
     BasicConstraints, CertificateParams, DistinguishedName, DnType, ExtendedKeyUsagePurpose, IsCa, Issuer,
     KeyPair, KeyUsagePurpose, PKCS_ED25519, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm,
     SigningKey as _,
 };
-use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer};
+use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
@@ -44,7 +45,7 @@ use vswitch_sys::replace;
 
 use super::log::is_unwritable;
 use super::token::hex;
-use super::voter_proof::statement;
+use super::voter_proof::{is_voter, statement};
 
 pub const NODE_DAYS: u64 = 90;
 const AUTHORITY_DAYS: u64 = 20 * 365;
@@ -53,7 +54,7 @@ const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 pub(super) const SLACK_MS: u64 = DAY_MS;
 const FILE_BYTES_MAX: u64 = 64 << 10;
 const VERSION: u8 = 1;
-const IDENTITY: &str = "identity";
+pub(super) const IDENTITY: &str = "identity";
 pub(super) const AUTHORITY: &str = "authority";
 pub(super) const NEXT_AUTHORITY: &str = "authority.next";
 const DOMAIN: &str = "vswitch.internal";
@@ -69,7 +70,7 @@ pub enum IdentityError {
     )]
     Io { path: PathBuf, source: std::io::Error },
     #[error(
-        "{} is damaged: restore it from a backup, or move the directory aside and join the cluster again",
+        "{} is damaged: start vswitchd, and see `vswitchctl cluster status` for the remedy",
         .0.display()
     )]
     Damaged(PathBuf),
@@ -134,6 +135,20 @@ pub struct Identity {
 }
 
 impl Identity {
+    /// Returns whether the certificate names this node, and was signed by `authority` at the recorded time.
+    pub fn is_signed(&self) -> bool {
+        let [own, authority] =
+            [&self.issued.certificate, &self.authority].map(|der| CertificateDer::from(&der[..]));
+        let time = UnixTime::since_unix_epoch(Duration::from_millis(self.issued.issued_at_ms));
+        let verify = || {
+            let (roots, usage) =
+                ([webpki::anchor_from_trusted_cert(&authority)?], webpki::KeyUsage::client_auth());
+            let own = webpki::EndEntityCert::try_from(&own)?;
+            own.verify_for_usage(&[webpki::ring::ED25519], &roots, &[], time, usage, None, None).map(drop)
+        };
+        verify().is_ok() && node_of(&own, self.cluster) == Some(self.node)
+    }
+
     pub fn load(dir: &Path) -> Result<Option<Identity>, IdentityError> {
         load(&dir.join(IDENTITY))
     }
@@ -232,6 +247,12 @@ impl Authority {
     /// Signs a statement that `node` is a voter; see `voter_proof`.
     pub fn prove_voter(&self, node: NodeId) -> Result<Vec<u8>, IdentityError> {
         Ok(self.key.sign(&statement(self.cluster, node))?)
+    }
+
+    /// Returns whether this CA belongs to `cluster`, and its key matches its certificate.
+    pub fn is_of(&self, cluster: ClusterId) -> bool {
+        let (trusted, node) = (std::slice::from_ref(&self.certificate), NodeId(1));
+        self.prove_voter(node).is_ok_and(|proof| is_voter(trusted, cluster, node, &proof))
     }
 
     pub fn sign(&self, node: NodeId, key: &PublicKey, now_ms: u64) -> Result<Issued, IdentityError> {

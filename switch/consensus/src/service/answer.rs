@@ -205,8 +205,9 @@ impl Member {
         if !has_token(&secret, &applicant) {
             return Err(Response::Denied(Denied::Token));
         }
+        let role = self.remove_former_node(&applicant).await?;
         let stamp = self.new_stamp(applicant.proposal());
-        let Applicant { role, public_key, info, .. } = applicant;
+        let Applicant { public_key, info, .. } = applicant;
         let change = SharedChange::AddNode { info, role };
         let node = match self.group.propose(self.envelope(self.node, stamp, change)).await {
             Proposed::Applied(Ok(SharedApplied::NodeAdded { node })) => node,

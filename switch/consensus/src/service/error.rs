@@ -55,7 +55,9 @@ pub enum ClusterError {
     NoAddress,
     #[error(transparent)]
     Link(#[from] LinkError),
-    #[error("{address} responded, but the cluster currently has no leader: try again in a moment")]
+    #[error(
+        "{address} responded, but the cluster currently has no leader: try again in a moment, or see `vswitchctl cluster health` there"
+    )]
     NobodyLeads { address: SocketAddr },
     #[error(
         "the cluster accepted this node but cannot reach it at {0}: check the firewall and the address (--advertise-addr, or \
@@ -68,11 +70,8 @@ pub enum ClusterError {
     Credentials(#[from] CredentialsError),
     #[error(transparent)]
     Open(#[from] OpenError),
-    #[error(
-        "{} contains a node identity but no Raft log: restore the log, or move the directory aside and join again",
-        .0.display()
-    )]
-    LogMissing(std::path::PathBuf),
+    #[error("{0}")]
+    Damaged(String),
     #[error(
         "this node does not have the cluster's CA key because it was not a voter: run the recovery on a former voter, or \
          create a new cluster from a snapshot"
@@ -155,7 +154,7 @@ impl ClusterError {
             | Identity(_)
             | Credentials(_)
             | Open(_)
-            | LogMissing(_)
+            | Damaged(_)
             | NoAuthority
             | Listen { .. }
             | Thread(_)

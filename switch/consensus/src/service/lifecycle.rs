@@ -23,10 +23,12 @@ use super::duplicate_nodes::{STARTS, next_start, record_start};
 use super::error::{ClusterError, Effect};
 use super::member::{Member, TransportSlot};
 use super::snapshot::{self, SnapshotFileError};
-use super::{ClusterHandle, Config, ELECTION_TICKS, discovery, maintenance, outages, reconcile_members};
+use super::{
+    ClusterHandle, Config, ELECTION_TICKS, damage, discovery, maintenance, outages, reconcile_members,
+};
 use crate::group::{Group, Settings};
 use crate::identity::{
-    AUTHORITY, Authority, Identity, IdentityError, NEXT_AUTHORITY, PublicKey, Secret, digest, load,
+    AUTHORITY, Authority, IDENTITY, Identity, IdentityError, NEXT_AUTHORITY, PublicKey, Secret, digest, load,
     make_private_dir, new_key, node_of, remove, save,
 };
 use crate::incarnations::{Incarnation, LogPosition};
@@ -41,7 +43,9 @@ use crate::transport::wire::{
 use crate::transport::{self, LinkError, Transport};
 use vswitch_state::shared::Shared;
 
-const LOG: &str = "log.journal";
+pub(super) const LOG: &str = "log.journal";
+/// Name of the identity file while the files of a former member are being removed.
+pub(super) const LEFT: &str = "identity.left";
 const JOINING: &str = "joining";
 /// Maximum time that a joining node waits for the cluster to have a leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
@@ -186,9 +190,6 @@ async fn open_group(
     identity: &Identity,
 ) -> Result<(Group<Shared>, LogPosition), ClusterError> {
     let path = config.dir.join(LOG);
-    if !path.try_exists().map_err(|source| IdentityError::Io { path: path.clone(), source })? {
-        return Err(ClusterError::LogMissing(config.dir.clone()));
-    }
     let settings = Settings {
         election_ticks: ELECTION_TICKS,
         snapshot_policy: config.snapshot_policy,
@@ -219,17 +220,11 @@ impl ClusterHandle {
     pub(super) async fn resume(&self) -> Result<(), ClusterError> {
         let _membership_lock = self.0.membership_lock.lock().await;
         let config = &self.0.config;
-        match Identity::load(&config.dir)? {
+        match damage::load_checked(config)? {
             Some(identity) => {
                 if let Err(error) = address::follow_configuration(config, identity.cluster) {
                     tracing::warn!("cannot store this node's address, so keep using --listen: {error}");
                 }
-                if config.listen.is_none() {
-                    let stored = address::read(&config.dir, identity.cluster)?;
-                    *lock(&config.host_info.address) =
-                        stored.or_else(|| known_to_peers(config, identity.node));
-                }
-                *lock(&config.host_info.mobility) = address::read_mobility(&config.dir, identity.cluster)?;
                 self.run(identity).await?;
                 self.catch_up().await
             }
@@ -296,7 +291,13 @@ impl ClusterHandle {
         }
         let Ok(member) = self.member() else {
             drop(membership_lock);
-            return self.create_cluster(Shared::new(), newest(), chosen).await;
+            let state = match self.damage() {
+                Some(message) => {
+                    damage::state_of_sole_node(&self.0.config).ok_or(ClusterError::Damaged(message))?
+                }
+                None => Shared::new(),
+            };
+            return self.create_cluster(state, newest(), chosen).await;
         };
         let identity = member.identity();
         if member.state().nodes().any(|node| node.id != member.node) {
@@ -319,8 +320,9 @@ impl ClusterHandle {
     /// Creates a single-node cluster if this node is not in a cluster, because overlay networks need one. The creation completes
     /// even if the caller is canceled, because partial files would block the next attempt.
     pub async fn ensure_cluster(&self) -> Result<(), ClusterError> {
-        if self.member().is_ok() {
-            return Ok(());
+        match self.member() {
+            Err(ClusterError::NotInACluster) => {}
+            found => return found.map(drop),
         }
         let founder = self.clone();
         match tokio::spawn(async move { founder.create_for_network().await }).await {
@@ -370,6 +372,8 @@ impl ClusterHandle {
         if let Ok(member) = self.member() {
             return Err(ClusterError::InACluster(member.identity().cluster));
         }
+        // A node with damaged files may still know its address.
+        let chosen = chosen.or(*lock(&config.host_info.address));
         let now_ms = (config.clock)();
         let cluster = ClusterId(rand::random());
         let authority = Authority::create(cluster, now_ms)?;
@@ -387,6 +391,7 @@ impl ClusterHandle {
             Identity { cluster, recoveries: 0, node, issued, key, authority: certificate, cross, trusted };
         let token = authority.token(Role::Voter, state.token_epoch(Role::Voter)).reveal();
 
+        self.remove_member().await?;
         make_private_dir(&config.dir)?;
         create(&config.dir.join(LOG), node, InitialLog::founder(&state))?;
         authority.save(&config.dir)?;
@@ -419,6 +424,7 @@ impl ClusterHandle {
     /// Stops this node's cluster member if it is running, and deletes the member's files and stored address.
     async fn remove_member(&self) -> Result<(), ClusterError> {
         self.stop().await;
+        self.set_damaged_files_aside()?;
         *lock(&self.0.config.host_info.address) = None;
         *lock(&self.0.config.host_info.mobility) = Mobility::default();
         remove_files(&self.0.config.dir, true)
@@ -455,7 +461,8 @@ impl ClusterHandle {
         self.enter(identity, config.listen.is_none().then_some(own)).await?;
         self.wait_for_state(&nodes).await?;
         if !self.is_behind_nat() {
-            return Ok(ClusterJoined { cluster, node, role: token.role, warnings: Vec::new() });
+            let role = self.state().node(node).map_or(token.role, |own| own.wanted);
+            return Ok(ClusterJoined { cluster, node, role, warnings: Vec::new() });
         }
         let warning = format!(
             "the other nodes cannot connect to {}, so this node has joined as a node behind NAT, which uses only encrypted networks; \
@@ -504,13 +511,17 @@ impl ClusterHandle {
 
     fn join_attempt(&self, authority: [u8; 32]) -> Result<JoinAttempt, ClusterError> {
         let dir = &self.0.config.dir;
-        if let Some(join_attempt) = load::<JoinAttempt>(&dir.join(JOINING))?
+        if let Ok(Some(join_attempt)) = load::<JoinAttempt>(&dir.join(JOINING))
             && join_attempt.authority == authority
         {
             return Ok(join_attempt);
         }
         let (key, public_key) = new_key()?;
-        let join_attempt = JoinAttempt { authority, request: RequestId(rand::random()), key, public_key };
+        let request = match self.damage() {
+            Some(_) => Applicant::rejoin_request(&public_key),
+            None => RequestId(rand::random()),
+        };
+        let join_attempt = JoinAttempt { authority, request, key, public_key };
         save(dir, JOINING, &join_attempt)?;
         Ok(join_attempt)
     }
@@ -563,7 +574,10 @@ impl ClusterHandle {
     /// contacted.
     pub async fn leave(&self, force: bool) -> Result<(), ClusterError> {
         let _membership_lock = self.0.membership_lock.lock().await;
-        let member = self.member()?;
+        let member = match self.member() {
+            Err(ClusterError::Damaged(_)) if force => return self.remove_member().await,
+            member => member?,
+        };
         let is_last = member.state().nodes().all(|node| node.id == member.node);
         if !force && !is_last && member.fenced().is_none() {
             let leave = ManagementRequest::Remove { node: member.node, force: true };
@@ -710,27 +724,14 @@ fn own_authority(dir: &Path, state: &Shared) -> Result<Authority, ClusterError> 
     let signs = |authority: &Authority| {
         state.authorities().is_some_and(|authorities| authorities.current == authority.certificate())
     };
-    match (Authority::load(dir)?, Authority::load_next(dir)?.filter(signs)) {
+    match (Authority::load(dir)?, Authority::load_next(dir).ok().flatten().filter(signs)) {
         (_, Some(next)) => Ok(next),
         (Some(authority), None) => Ok(authority),
         (None, None) => Err(ClusterError::NoAuthority),
     }
 }
 
-/// Returns the address at which the other nodes expect `node`, according to the cluster state on disk. Returns `None` if the
-/// cluster has no other nodes.
-///
-/// A node that joined with `--listen` has not stored its address in a separate file. If that option is later removed, the node
-/// stays reachable by using the returned address.
-fn known_to_peers(config: &Config, node: NodeId) -> Option<OwnAddress> {
-    // Errors are reported when the member opens the log.
-    let log = config.dir.join(LOG);
-    let state = log.exists().then(|| replay_log(&Store::read_only(&log)).ok())??;
-    let listen = state.node(node).filter(|_| state.nodes().nth(1).is_some())?.info.address;
-    Some(OwnAddress { listen, advertise: None })
-}
-
-fn replay_log(store: &Store) -> Result<Shared, ClusterError> {
+pub(super) fn replay_log(store: &Store) -> Result<Shared, ClusterError> {
     let (_log, recovered) = store.open()?;
     let (mut state, applied) = match &recovered.snapshot {
         Some(snapshot) => {
@@ -748,10 +749,12 @@ fn replay_log(store: &Store) -> Result<Shared, ClusterError> {
     Ok(state)
 }
 
-/// Removes a member's files. The identity is removed first, so that any files left after a crash are treated as orphaned.
+/// Removes a member's files. The identity is renamed first, so that any files left after a crash are treated as orphaned.
 fn remove_files(dir: &Path, also_joining: bool) -> Result<(), ClusterError> {
+    // On a full disk, renaming may fail.
+    _ = std::fs::rename(dir.join(IDENTITY), dir.join(LEFT));
     for name in [
-        "identity",
+        IDENTITY,
         ADDRESS,
         MOBILITY,
         STARTS,
@@ -762,6 +765,7 @@ fn remove_files(dir: &Path, also_joining: bool) -> Result<(), ClusterError> {
         "log.journal.new",
         "log.recovered",
         "log.recovered.new",
+        LEFT,
     ] {
         remove(&dir.join(name))?;
     }

@@ -64,7 +64,8 @@ impl Member {
                 self.set_authority(None);
             }
             (Role::Voter, None) => {
-                let aside = Authority::load_next(&self.config.dir)?;
+                // If the file is damaged, another voter has the key.
+                let aside = Authority::load_next(&self.config.dir).ok().flatten();
                 let aside = aside.filter(|next| next.certificate() == authorities.current);
                 let found = match aside {
                     Some(next) => Some(next),

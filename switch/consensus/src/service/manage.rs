@@ -97,7 +97,7 @@ impl Member {
         self.change_until(MemberChange::Demote(node), |voters, _| !voters.contains(&node)).await
     }
 
-    async fn remove(&self, node: NodeId, force: bool) -> Result<Response, Response> {
+    pub(super) async fn remove(&self, node: NodeId, force: bool) -> Result<Response, Response> {
         let view = self.view();
         let member = view.state.node(node).ok_or(Response::Denied(Denied::NotAMember(node)))?;
         if !force && (node == self.node || self.becomes_true(|view| is_reachable(view, node)).await) {
@@ -239,7 +239,7 @@ impl Member {
 
     /// Waits briefly for `is_met` to become true, and returns whether it did. Reachability checks need this wait, because a new
     /// leader has not yet heard from every node.
-    async fn becomes_true(&self, is_met: impl FnMut(&View) -> bool) -> bool {
+    pub(super) async fn becomes_true(&self, is_met: impl FnMut(&View) -> bool) -> bool {
         let deadline = Instant::now() + self.config.tick * HEARING_TICKS;
         self.wait_for(deadline, is_met).await.is_some()
     }

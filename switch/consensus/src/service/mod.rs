@@ -13,12 +13,12 @@
 //! # On disk
 //! The cluster directory contains `identity` and `authority` (see `identity.rs`), `log.journal`, `address` and `mobility` (see
 //! `address.rs`), and, while a join is in progress, `joining`.
-//! The identity is written last and removed first. If it is missing, the node is not a member, and any other
-//! files are left over from a failed attempt.
+//! The identity is written last and removed first. Without it, the other files are left over from a failed attempt, unless they
+//! show that it was lost; see `damage.rs`.
 //!
 //! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
 //! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `address`, `lifecycle`, `outages`, `report`,
-//! `snapshot`.
+//! `damage`, `snapshot`.
 #![forbid(unsafe_code)]
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -30,7 +30,7 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use vswitch_proto::address::HostPort;
-use vswitch_proto::api::{AuthorityRotation, ClusterToken, JoinToken, Problem};
+use vswitch_proto::api::{AuthorityRotation, ClusterToken, JoinToken, Problem, ProblemArea, Severity};
 use vswitch_proto::command::{NodeInfo, Role, SharedChange};
 use vswitch_proto::id::{ClusterId, Name, NodeId, RequestId};
 use vswitch_proto::key_exchange::KeyOffer;
@@ -53,6 +53,7 @@ mod answer;
 mod authority;
 mod cluster_thread;
 mod commit_times;
+mod damage;
 mod discovery;
 mod duplicate_nodes;
 mod error;
@@ -204,6 +205,8 @@ pub struct ClusterHandle(Arc<Inner>);
 struct Inner {
     config: Arc<Config>,
     running: Mutex<Option<RunningMember>>,
+    /// See [`ClusterHandle::damage`].
+    damage: Mutex<Option<String>>,
     /// Lock that is held while this node joins or leaves a cluster.
     membership_lock: tokio::sync::Mutex<()>,
     revision: watch::Sender<u64>,
@@ -216,11 +219,12 @@ impl ClusterHandle {
         let handle = ClusterHandle(Arc::new(Inner {
             config: Arc::new(config),
             running: Mutex::default(),
+            damage: Mutex::default(),
             membership_lock: tokio::sync::Mutex::default(),
             revision: watch::Sender::new(0),
             nothing: Arc::new(Shared::new()),
         }));
-        handle.resume().await?;
+        handle.resume().await.or_else(|error| handle.note_damage(error))?;
         Ok(handle)
     }
 
@@ -327,7 +331,11 @@ impl ClusterHandle {
 
     /// Returns all problems known to this node, including cluster problems.
     pub fn faults(&self) -> Vec<Problem> {
-        self.member().map_or_else(|_| self.problems().list(), |member| member.report().problems)
+        let mut problems =
+            self.member().map_or_else(|_| self.problems().list(), |member| member.report().problems);
+        let (area, severity) = (ProblemArea::Cluster, Severity::Error);
+        problems.extend(self.damage().map(|message| Problem { area, severity, message }));
+        problems
     }
 
     /// Returns the ID of the cluster, or `None` if this node is not in one.
@@ -457,6 +465,7 @@ impl ClusterHandle {
 
     fn member(&self) -> Result<Arc<Member>, ClusterError> {
         let running = lock(&self.0.running);
-        running.as_ref().map(|running| running.member.clone()).ok_or(ClusterError::NotInACluster)
+        let member = running.as_ref().map(|running| running.member.clone());
+        member.ok_or_else(|| self.damage().map_or(ClusterError::NotInACluster, ClusterError::Damaged))
     }
 }

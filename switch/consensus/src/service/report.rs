@@ -55,7 +55,7 @@ pub fn inspect(bytes: &[u8]) -> Result<SnapshotSummary, ClusterError> {
 impl ClusterHandle {
     /// Returns this node's cluster status. If `stale` is true, the status is not confirmed with a quorum.
     pub async fn status(&self, stale: bool) -> ClusterStatus {
-        let Ok(member) = self.member() else { return alone() };
+        let Ok(member) = self.member() else { return without_member(self.damage()) };
         let confirmed = if stale { None } else { Some(member.read().await.is_ok()) };
         let View { state, status, failure, .. } = member.view();
         let identity = member.identity();
@@ -161,10 +161,10 @@ impl ClusterHandle {
     }
 }
 
-fn alone() -> ClusterStatus {
+fn without_member(damage: Option<String>) -> ClusterStatus {
     ClusterStatus {
-        membership: Membership::Alone,
-        reason: None,
+        membership: if damage.is_some() { Membership::Fenced } else { Membership::Alone },
+        reason: damage,
         cluster: None,
         node: None,
         role: None,

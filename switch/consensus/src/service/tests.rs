@@ -13,6 +13,7 @@ use crate::token::Token;
 use crate::transport::wire::{Denied, Refusal, Request};
 
 mod clocks;
+mod damage;
 mod duplicate_nodes;
 mod eavesdropper;
 mod expired;
@@ -426,10 +427,12 @@ async fn files_of_a_failed_attempt_are_removed_and_a_lost_log_is_reported() {
     let dir = hosts[0].config.dir.clone();
     hosts[0].stop().await;
     std::fs::rename(dir.join("log.journal"), dir.join("elsewhere")).unwrap();
-    let error = ClusterHandle::start(hosts[0].config.clone()).await.err().unwrap();
-    assert!(matches!(error, ClusterError::LogMissing(_)), "{error}");
+    hosts[0].start().await;
+    let error = hosts[0].init(None).await.unwrap_err();
+    assert!(error.to_string().contains("log.journal cannot be read"), "{error}");
     std::fs::rename(dir.join("elsewhere"), dir.join("log.journal")).unwrap();
-    // The identity is written last. Without it, the other files are left over from a failed attempt.
+    // These two files are written last. Without them, the others are left over from a failed attempt.
+    std::fs::remove_file(dir.join("starts")).unwrap();
     std::fs::remove_file(dir.join("identity")).unwrap();
     hosts[0].start().await;
     assert_eq!(hosts[0].status(true).await.membership, Membership::Alone);

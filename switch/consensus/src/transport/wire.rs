@@ -280,6 +280,13 @@ pub struct Applicant {
 vswitch_proto::record!(unleveled Applicant { request, role, public_key, info });
 
 impl Applicant {
+    /// Returns the request ID with which a host asks to replace the node of the same name. An older leader takes it for a random
+    /// ID, and answers that the name is in use.
+    pub fn rejoin_request(key: &PublicKey) -> RequestId {
+        let digest = identity::digest(&encode(&("vswitch rejoin", key)));
+        RequestId(std::array::from_fn(|nth| digest[nth]))
+    }
+
     /// Returns the request ID for the Raft proposal that adds this host as a node. It is a hash of the host's request ID, public
     /// key and role. If the host's request ID were used directly, another host could replay it and obtain a certificate for this
     /// host's node.

@@ -57,8 +57,8 @@ pub fn join_when_possible(daemon: &Arc<Daemon>, store: ClusterStore) {
 /// Attempts to join the cluster once. Returns an error, with the reason, if the attempt should be retried.
 async fn join(daemon: &Arc<Daemon>, store: &ClusterStore) -> Result<(), String> {
     // The user may have joined this node to a cluster manually. A single-node cluster does not count, because joining either
-    // replaces it or reports a conflict.
-    if daemon.cluster.state().nodes().count() >= 2 {
+    // replaces it or reports a conflict. Only the user may replace a damaged membership.
+    if daemon.cluster.state().nodes().count() >= 2 || daemon.cluster.damage().is_some() {
         return Ok(());
     }
     if let Some(address) = daemon.config.listen.and_then(|_| missing_address(daemon)) {

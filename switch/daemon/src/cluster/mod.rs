@@ -25,13 +25,14 @@ const HOST_NAME_POLL: Duration = Duration::from_secs(5);
 /// Starts the cluster service, and resumes this node's membership if it is in a cluster.
 ///
 /// # Errors
-/// Fails if the membership cannot be resumed, or if the node has to join `--cluster-store` but has no join token.
+/// Fails if the membership cannot be resumed for another reason than a damaged file, or if the node has to join `--cluster-store`
+/// but has no join token.
 pub async fn start(config: &Config, vitals: Vitals) -> anyhow::Result<ClusterHandle> {
     let cluster = ClusterHandle::start(service::Config { vitals, ..settings(config) })
         .await
         .context("cannot resume this node's cluster membership")?;
     let lacks_token = config.cluster_store.as_ref().is_some_and(|store| store.token_file.is_none());
-    if lacks_token && cluster.node().is_none() {
+    if lacks_token && cluster.node().is_none() && cluster.damage().is_none() {
         bail!(
             "cluster-store needs a join token; specify --join-token-file (see `vswitchctl cluster token show`)"
         );
@@ -85,7 +86,11 @@ pub(crate) async fn join(
     daemon: &Arc<Daemon>,
     request: &ClusterJoin,
 ) -> Result<Result<ClusterJoined, ClusterError>, Error> {
-    if request.advertise_addr.is_some() || daemon.config.listen.is_some() {
+    // A node that joins again because of damaged files keeps an address that the user chose.
+    let cluster = &daemon.cluster;
+    let keeps_address =
+        cluster.damage().and(cluster.own_address()).is_some() && !cluster.mobility().is_automatic;
+    if request.advertise_addr.is_some() || daemon.config.listen.is_some() || keeps_address {
         let chosen = address::specified(daemon, request.advertise_addr.as_deref()).await?;
         return Ok(daemon.cluster.join(request, chosen).await);
     }

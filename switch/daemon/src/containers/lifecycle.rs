@@ -143,6 +143,7 @@ pub async fn start(mut change: Change<'_>, reference: &str, reason: Reason) -> R
         .filter(|a| a.scope == Scope::Cluster && seen.local.endpoint_at(&found.id, &a.network).is_none());
     for wanted in needed {
         if seen.shared.network(&wanted.network).is_none() {
+            control.daemon.check_cluster_files()?;
             return Err(rejected(&seen.local.network_gone(&found.name, &wanted.network)));
         }
         let before = seen.local.remembered_addresses(&found.id, &wanted.network);

@@ -132,7 +132,11 @@ impl Control {
             // If the cluster does not reply, the lookup below fails.
             _ = tokio::time::timeout(CATCH_UP_TIMEOUT, cluster.linearizable_read()).await;
         }
-        find_network(self.snapshot().view(), reference).map(|network| network.id)
+        let found = find_network(self.snapshot().view(), reference).map(|network| network.id);
+        found.map_err(|failure| match cluster.damage().filter(|_| !is_known) {
+            Some(damage) => Error { message: format!("{}; {damage}", failure.message), ..failure },
+            None => failure,
+        })
     }
 }
 

@@ -228,6 +228,8 @@ impl HostWorker {
                     let _ = waiter.reply.send(reason.filter(|_| waiter.is_own));
                 }
             }
+            // Without the cluster state, every overlay interface looks orphaned.
+            HostJob::Clean if self.daemon.cluster.damage().is_some() => {}
             HostJob::Clean => {
                 orphans::remove_from_container(&self.daemon, &self.host.namespaces, &container).await;
             }

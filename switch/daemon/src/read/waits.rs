@@ -78,7 +78,8 @@ pub fn faults(daemon: &Daemon) -> Vec<(Severity, String)> {
     let blocked: Vec<Shown> = with_reason(&daemon.waits).collect();
     let mut faults: Vec<_> =
         daemon.pending_join().map(|reason| (Severity::Error, reason)).into_iter().collect();
-    for endpoint in seen.view().unleased_endpoints() {
+    // Damaged cluster files have their own message and remedy.
+    for endpoint in seen.view().unleased_endpoints().filter(|_| daemon.cluster.damage().is_none()) {
         let running = seen.local.container(&endpoint.container).filter(|found| found.phase == Phase::Running);
         let Some(container) = running else { continue };
         let refused = blocked.iter().find(|shown| shown.wanted == Wanted::Lease(container.id, endpoint.id));

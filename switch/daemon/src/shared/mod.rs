@@ -189,7 +189,10 @@ impl Daemon {
 
     /// Returns an explanation if this node should join the cluster of `--cluster-store`, but is not a member.
     pub fn pending_join(&self) -> Option<String> {
-        self.config.cluster_store.as_ref().filter(|_| self.cluster.node().is_none())?;
+        self.config
+            .cluster_store
+            .as_ref()
+            .filter(|_| self.cluster.node().is_none() && self.cluster.damage().is_none())?;
         Some(match &*lock(&self.join_refusal) {
             Some(refusal) => format!(
                 "this node could not join the cluster of --cluster-store: {refusal}; fix this, then run `vswitchctl cluster join`, or \
@@ -199,6 +202,11 @@ impl Daemon {
                      on the first node, run `vswitchctl cluster init`"
                 .into(),
         })
+    }
+
+    /// Fails if a damaged file hides the cluster state, in which case a missing overlay network may still exist.
+    pub fn check_cluster_files(&self) -> Result<(), Error> {
+        self.cluster.damage().map_or(Ok(()), |message| Err(error(ErrorKind::Failed, message)))
     }
 
     pub fn state(&self) -> Arc<State> {

@@ -81,7 +81,8 @@ pub async fn status(client: &Client, stale: bool, format: Option<&ItemFormat>) -
         }
         (Membership::Fenced, _) if !stale => {
             let reason = status.reason.unwrap_or_default();
-            Err(Failure::new(FAILED, format_args!("the cluster refuses this node: {reason}")))
+            let prefix = if status.node.is_some() { "the cluster refuses this node: " } else { "" };
+            Err(Failure::new(FAILED, format_args!("{prefix}{reason}")))
         }
         _ => Ok(0),
     }

@@ -168,6 +168,7 @@ async fn arrives(docker: &Docker, name: &Name, until: Instant) -> bool {
 }
 
 fn find_pool(docker: &Docker, pool: PoolId) -> Result<(Name, IpNet), Error> {
+    docker.control.daemon.check_cluster_files()?;
     let (id, ipv6) = match pool {
         PoolId::Local(subnet) => {
             return Err(invalid(format!("{subnet} is not an address pool of an overlay network")));

@@ -1,0 +1,156 @@
+//! Detection of damaged cluster files, and the way back into the cluster.
+//!
+//! A node with a damaged or missing file starts no member, so it cannot vote, and its cluster requests fail with
+//! [`ClusterError::Damaged`]. It may have lost votes and acknowledged entries, so it must never use its node ID again. Instead, it
+//! joins as a new node, and the leader removes the former one. The damaged directory is then renamed, never deleted.
+//!
+//! Only the log has checksums. The other files are checked against their signatures and against the log.
+#![forbid(unsafe_code)]
+
+use std::sync::Arc;
+
+use tokio::time::Instant;
+use vswitch_proto::command::Role;
+use vswitch_state::shared::Shared;
+
+use super::address::{self, OwnAddress};
+use super::duplicate_nodes::{STARTS, next_start};
+use super::error::ClusterError;
+use super::lifecycle::{LEFT, LOG, replay_log};
+use super::manage::is_reachable;
+use super::member::Member;
+use super::{ClusterHandle, Config, STEP_TIMEOUT};
+use crate::identity::{AUTHORITY, Authority, IDENTITY, Identity, IdentityError};
+use crate::lock;
+use crate::log::{OpenError, Store};
+use crate::transport::tls::Credentials;
+use crate::transport::wire::{Applicant, Response};
+
+/// Reads and checks a member's files, and stores its address in `config`. Returns `None` if this node is not in a cluster.
+pub(super) fn load_checked(config: &Config) -> Result<Option<Identity>, ClusterError> {
+    let dir = &config.dir;
+    let exists = |name| dir.join(name).exists();
+    let damaged = |name| ClusterError::from(IdentityError::Damaged(dir.join(name)));
+    let Some(identity) = Identity::load(dir)? else {
+        // The start count is written after the identity.
+        return if exists(STARTS) && !exists(LEFT) { Err(damaged(IDENTITY)) } else { Ok(None) };
+    };
+    if !identity.is_signed() || Credentials::new(Arc::new(identity.clone()), &config.clock).is_err() {
+        return Err(damaged(IDENTITY));
+    }
+    let host = &config.host_info;
+    if config.listen.is_none() {
+        *lock(&host.address) = address::read(dir, identity.cluster)?;
+    }
+    *lock(&host.mobility) = address::read_mobility(dir, identity.cluster)?;
+    match Authority::load(dir) {
+        Err(IdentityError::Certificate(_)) => return Err(damaged(AUTHORITY)),
+        Ok(Some(authority)) if !authority.is_of(identity.cluster) => return Err(damaged(AUTHORITY)),
+        loaded => drop(loaded?),
+    }
+    let (start, state) = (next_start(dir)?, logged_state(config)?);
+    let Some(node) = state.node(identity.node).filter(|_| state.nodes().nth(1).is_some()) else {
+        return Ok(Some(identity));
+    };
+    if start <= node.info.start.count {
+        return Err(damaged(STARTS));
+    }
+    // A node that joined with `--listen` has no address file. It stays reachable if that option is removed.
+    if config.own_address().is_none() {
+        *lock(&host.address) = node.known_address().map(|listen| OwnAddress { listen, advertise: None });
+    }
+    // Only the log of a new learner can be unaware that the node is behind NAT.
+    if node.info.is_behind_nat || node.role == Role::Voter {
+        lock(&host.mobility).is_behind_nat = node.info.is_behind_nat;
+    }
+    Ok(Some(identity))
+}
+
+fn logged_state(config: &Config) -> Result<Shared, ClusterError> {
+    replay_log(&Store::read_only(&config.dir.join(LOG)))
+}
+
+/// Returns the cluster state if the log is intact and lists no other node.
+pub(super) fn state_of_sole_node(config: &Config) -> Option<Shared> {
+    logged_state(config).ok().filter(|state| state.nodes().count() == 1)
+}
+
+impl ClusterHandle {
+    /// Returns the problem and its remedy if a damaged file keeps this node out of its cluster. The cluster state is then unknown,
+    /// although it looks empty.
+    pub fn damage(&self) -> Option<String> {
+        lock(&self.0.damage).clone()
+    }
+
+    /// Records and logs a startup error that an unusable file has caused. Returns any other error.
+    pub(super) fn note_damage(&self, error: ClusterError) -> Result<(), ClusterError> {
+        use ClusterError::{Identity, Open, Snapshot};
+        let config = &self.0.config;
+        let cause = match error {
+            Identity(IdentityError::Io { path, source }) | Open(OpenError::Io { path, source }) => {
+                format!("{} cannot be read ({source})", path.display())
+            }
+            Identity(IdentityError::Newer { path, .. }) => {
+                format!("{} is damaged or was written by a newer vswitchd", path.display())
+            }
+            Identity(IdentityError::Damaged(path))
+            | Open(OpenError::Foreign(path) | OpenError::Truncated(path) | OpenError::Corrupt(path)) => {
+                format!("{} is {}", path.display(), if path.exists() { "damaged" } else { "missing" })
+            }
+            Snapshot(_) => format!("{} is damaged", config.dir.join(LOG).display()),
+            other => return Err(other),
+        };
+        let rejoin = "run `vswitchctl cluster join --token TOKEN ADDRESS` with a voter token and another node's address";
+        let remedy = match logged_state(config).map(|state| state.nodes().count()) {
+            Ok(1) => "run `vswitchctl cluster init`, which keeps the networks".into(),
+            Ok(_) => rejoin.into(),
+            Err(_) => format!(
+                "{rejoin}; if there is no other node, restore a snapshot or leave the cluster with --force"
+            ),
+        };
+        let message =
+            format!("{cause}, so this node does not vote and its overlay networks are down: {remedy}");
+        tracing::error!("{message}");
+        *lock(&self.0.damage) = Some(message);
+        Ok(())
+    }
+
+    /// Renames the cluster directory if it is damaged. This node is then in no cluster.
+    pub(super) fn set_damaged_files_aside(&self) -> Result<(), ClusterError> {
+        if self.damage().is_none() {
+            return Ok(());
+        }
+        let Config { dir, clock, .. } = &*self.0.config;
+        let kept = dir.with_extension(format!("damaged-{}", clock()));
+        vswitch_sys::replace::ignore_absent(std::fs::rename(dir, &kept))
+            .map_err(|source| IdentityError::Io { path: dir.clone(), source })?;
+        tracing::info!("the damaged cluster files are kept in {}", kept.display());
+        *lock(&self.0.damage) = None;
+        Ok(())
+    }
+}
+
+impl Member {
+    /// Removes the node that a host was before its files were damaged, and returns the role that the host should get. That node
+    /// must be unreachable and have the host's name. Only voters may remove nodes, so this needs the voter token.
+    pub(super) async fn remove_former_node(&self, applicant: &Applicant) -> Result<Role, Response> {
+        if applicant.role != Role::Voter
+            || applicant.request != Applicant::rejoin_request(&applicant.public_key)
+        {
+            return Ok(applicant.role);
+        }
+        let _management_lock = self.management_lock.lock().await;
+        let state = self.state();
+        let former = state.nodes().find(|node| node.info.name == applicant.info.name && node.id != self.node);
+        // A repeated request finds the node that the first attempt has added.
+        let Some(former) = former.filter(|_| !state.is_settled(&applicant.proposal())) else {
+            return Ok(applicant.role);
+        };
+        // The daemon may have restarted a moment ago. The second check gives a new leader time to hear from the node.
+        self.wait_for(Instant::now() + STEP_TIMEOUT, |view| !is_reachable(view, former.id)).await;
+        if !self.becomes_true(|view| is_reachable(view, former.id)).await {
+            self.remove(former.id, true).await?;
+        }
+        Ok(former.wanted)
+    }
+}
