@@ -34,6 +34,7 @@ mod damaged_cluster;
 mod demo;
 mod dhcp;
 mod diagnosis;
+mod disk_writes;
 mod docker;
 mod docker_flags;
 mod drops;

@@ -1,24 +1,38 @@
 //! Files in a container's directory.
+//!
+//! A container that keeps crashing must not wear out an SD card. An automatic restart therefore creates and syncs no files
+//! ([`prepare_restart`]), and hosts files, which change whenever a neighbor starts or stops, are kept in memory ([`link_hosts`]).
 
 use std::borrow::Cow;
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Read};
 use std::net::IpAddr;
-use std::os::unix::fs::{DirBuilderExt, OpenOptionsExt};
-use std::path::Path;
+use std::os::unix::fs::{DirBuilderExt, FileExt, MetadataExt, OpenOptionsExt, symlink};
+use std::path::{Path, PathBuf};
+use std::sync::Mutex;
 use std::time::Duration;
 
+use nix::sys::statfs::{TMPFS_MAGIC, statfs};
+use nix::unistd::geteuid;
 use serde::de::DeserializeOwned;
 use vswitch_proto::api::Exit;
 use vswitch_proto::command::Dns;
 
 use crate::launch::Launch;
 use crate::protocol::Status;
+use vswitch_sys::lock;
+use vswitch_sys::netns::boot_id;
 use vswitch_sys::replace::{self, ignore_absent};
 pub use vswitch_sys::replace::{LEASE_WAIT_MAX as HOSTS_TIMEOUT, Written};
 
 const PUBLIC: u32 = 0o644;
 const PRIVATE: u32 = 0o600;
+
+/// Size of a JSON file that is overwritten in place. A disk writes one sector atomically.
+const SECTOR: usize = 512;
+
+/// Keeps the directory of the hosts files from being removed while a file is added to it.
+static HOSTS_DIRECTORY: Mutex<()> = Mutex::new(());
 
 /// Size limit for updating a container's `resolv.conf`, in bytes. A larger file is left unchanged.
 const RESOLV_CONF_BYTES_MAX: u64 = 64 << 10;
@@ -91,10 +105,14 @@ pub fn write_name_server(dir: &Path, server: Option<IpAddr>, time_limit: Duratio
 
 /// Reads a container's `resolv.conf`. A very large file is truncated.
 pub fn read_resolv_conf(dir: &Path) -> io::Result<Vec<u8>> {
+    read_up_to(&dir.join("resolv.conf"), RESOLV_CONF_BYTES_MAX)
+}
+
+fn read_up_to(path: &Path, bytes_max: u64) -> io::Result<Vec<u8>> {
     // The container may have written arbitrary data to the file, and may hold a file lease that would block `open`.
-    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(dir.join("resolv.conf"))?;
+    let file = File::options().read(true).custom_flags(libc::O_NONBLOCK).open(path)?;
     let mut bytes = Vec::new();
-    file.take(RESOLV_CONF_BYTES_MAX).read_to_end(&mut bytes)?;
+    file.take(bytes_max).read_to_end(&mut bytes)?;
     Ok(bytes)
 }
 
@@ -131,12 +149,101 @@ pub fn prepare(launch: &Launch, hosts: &str, resolv_conf: &str) -> io::Result<()
     for name in ["exit.json", "shim.json", "shim.sock"] {
         ignore_absent(fs::remove_file(launch.dir.join(name)))?;
     }
-    let hostname = format!("{}\n", launch.hostname);
-    for (name, content) in [("hosts", hosts), ("hostname", &hostname), ("resolv.conf", resolv_conf)] {
-        replace::by_rename(&launch.dir.join(name), content.as_bytes(), PUBLIC)?;
+    write_launch(launch, hosts, resolv_conf)
+}
+
+/// Like [`prepare`], but for an automatic restart. The status files are blanked, so that the shim can reuse them. After a power
+/// failure they may describe an earlier run of the same boot, whose exit has also led to a restart.
+pub fn prepare_restart(launch: &Launch, hosts: &str, resolv_conf: &str) -> io::Result<()> {
+    let is_reusable = |status: Status| !status.stopped_by_host && status.boot_id == boot_id().ok();
+    let blank = |name| overwrite(&launch.dir.join(name), b"");
+    if read_status(&launch.dir)?.is_some_and(is_reusable) && blank("exit.json") && blank("shim.json") {
+        write_launch(launch, hosts, resolv_conf)?;
+        // A socket file cannot be reused, so the shim creates it on the tmpfs.
+        let socket = linked_hosts(&launch.dir).map(|hosts| hosts.with_extension("sock"));
+        socket.iter().try_for_each(|stale| ignore_absent(fs::remove_file(stale)))?;
+        set_link(&launch.dir.join("shim.sock"), socket)
+    } else {
+        prepare(launch, hosts, resolv_conf)
     }
-    let config = serde_json::to_vec(launch)?;
-    replace::by_rename(&launch.dir.join("config.json"), &config, PRIVATE)
+}
+
+fn write_launch(launch: &Launch, hosts: &str, resolv_conf: &str) -> io::Result<()> {
+    let dir = &launch.dir;
+    let linked = linked_hosts(dir).map(|path| update(&path, hosts.as_bytes(), PUBLIC));
+    // If the tmpfs is full, a regular file replaces the link.
+    if !matches!(linked, Some(Ok(()))) {
+        remove_linked_hosts(dir)?;
+        update(&dir.join("hosts"), hosts.as_bytes(), PUBLIC)?;
+    }
+    update(&dir.join("hostname"), format!("{}\n", launch.hostname).as_bytes(), PUBLIC)?;
+    update(&dir.join("resolv.conf"), resolv_conf.as_bytes(), PUBLIC)?;
+    update(&dir.join("config.json"), &serde_json::to_vec(launch)?, PRIVATE)
+}
+
+/// Replaces a file, unless it already has this content and mode.
+fn update(path: &Path, content: &[u8], mode: u32) -> io::Result<()> {
+    let is_ours = |found: fs::Metadata| found.mode() & 0o7777 == mode && found.uid() == geteuid().as_raw();
+    let is_current = fs::metadata(path).is_ok_and(is_ours)
+        && read_up_to(path, content.len() as u64 + 1).is_ok_and(|found| found == content);
+    if is_current { Ok(()) } else { replace::by_rename(path, content, mode) }
+}
+
+/// Overwrites a small existing file without syncing it, and pads it with spaces. Returns whether that was possible.
+fn overwrite(path: &Path, json: &[u8]) -> bool {
+    let Ok(file) = File::options().write(true).open(path) else { return false };
+    json.len() <= SECTOR
+        && file.metadata().is_ok_and(|found| found.len() <= SECTOR as u64)
+        && file.write_all_at(&[json, &[b' '; SECTOR][json.len()..]].concat(), 0).is_ok()
+}
+
+/// Makes the hosts file of the container in `dir` a symbolic link into the directory `shared`, which is created if necessary.
+/// Unless that directory is private and on a tmpfs, the container gets a regular file. Call this before [`prepare`].
+pub fn link_hosts(dir: &Path, shared: &Path) -> io::Result<()> {
+    DirBuilder::new().mode(0o700).recursive(true).create(dir)?;
+    let (link, target) =
+        (dir.join("hosts"), std::path::absolute(shared)?.join(dir.file_name().unwrap_or_default()));
+    let is_in_memory = |path| statfs(path).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
+    let _adding = lock(&HOSTS_DIRECTORY);
+    let is_usable = shared.parent().is_some_and(is_in_memory)
+        && DirBuilder::new().mode(0o700).recursive(true).create(shared).is_ok()
+        && is_private(shared)
+        && (target.exists() || File::create(&target).is_ok());
+    set_link(&link, is_usable.then_some(target))
+}
+
+/// Makes `link` a symbolic link to `target`, or removes it if there is no target.
+fn set_link(link: &Path, target: Option<PathBuf>) -> io::Result<()> {
+    if target.is_some() && fs::read_link(link).ok() == target {
+        return Ok(());
+    }
+    ignore_absent(fs::remove_file(link))?;
+    target.map_or(Ok(()), |target| symlink(target, link))
+}
+
+/// Returns the path of the shim's socket. The working directory must be the container's directory.
+pub(super) fn socket_path() -> PathBuf {
+    fs::read_link("shim.sock").unwrap_or_else(|_| "./shim.sock".into())
+}
+
+fn is_private(dir: &Path) -> bool {
+    fs::symlink_metadata(dir)
+        .is_ok_and(|found| found.uid() == geteuid().as_raw() && found.mode() & 0o077 == 0)
+}
+
+/// Returns the file that [`link_hosts`] created. After a reboot, another user may have created its directory.
+fn linked_hosts(dir: &Path) -> Option<PathBuf> {
+    fs::read_link(dir.join("hosts")).ok().filter(|target| target.parent().is_some_and(is_private))
+}
+
+fn remove_linked_hosts(dir: &Path) -> io::Result<()> {
+    let Some(target) = linked_hosts(dir) else { return Ok(()) };
+    let _removing = lock(&HOSTS_DIRECTORY);
+    ignore_absent(fs::remove_file(target.with_extension("sock")))?;
+    ignore_absent(fs::remove_file(&target))?;
+    // This succeeds only for the last container.
+    _ = target.parent().map(fs::remove_dir);
+    Ok(())
 }
 
 /// Replaces the content of a container's hosts file; see [`replace`]. A running container sees the change immediately. Waits up
@@ -158,6 +265,7 @@ pub fn is_marked_for_removal(dir: &Path) -> bool {
 
 /// Removes the directory of a container that is not running. A missing directory is not an error.
 pub fn remove(dir: &Path) -> io::Result<()> {
+    remove_linked_hosts(dir)?;
     ignore_absent(fs::remove_dir_all(dir))
 }
 
@@ -167,7 +275,8 @@ pub fn read_config(dir: &Path) -> io::Result<Launch> {
 }
 
 pub(super) fn write_exit(dir: &Path, exit: &Exit) -> io::Result<()> {
-    replace::by_rename(&dir.join("exit.json"), &serde_json::to_vec(exit)?, PRIVATE)
+    let (path, json) = (dir.join("exit.json"), serde_json::to_vec(exit)?);
+    if overwrite(&path, &json) { Ok(()) } else { replace::by_rename(&path, &json, PRIVATE) }
 }
 
 /// Reads `exit.json`. Returns `None` if the container has not exited.
@@ -179,7 +288,10 @@ pub(super) fn read_exit(dir: &Path) -> io::Result<Option<Exit>> {
 }
 
 pub(super) fn write_status(dir: &Path, status: &Status) -> io::Result<()> {
-    replace::by_rename(&dir.join("shim.json"), &serde_json::to_vec(status)?, PRIVATE)
+    let (path, json) = (dir.join("shim.json"), serde_json::to_vec(status)?);
+    // While a shim runs, `exit.json` exists only after `prepare_restart`. A host shutdown must be recorded durably.
+    let may_reuse = dir.join("exit.json").exists() && !status.stopped_by_host;
+    if may_reuse && overwrite(&path, &json) { Ok(()) } else { replace::by_rename(&path, &json, PRIVATE) }
 }
 
 /// Reads `shim.json`. Returns `None` if no shim has written it.
@@ -187,8 +299,7 @@ pub(super) fn read_status(dir: &Path) -> io::Result<Option<Status>> {
     read_json(&dir.join("shim.json"))
 }
 
-/// Parses a JSON file. Returns `None` if the file is missing or has an unexpected format. Files are replaced atomically, so they
-/// are never partially written.
+/// Parses a JSON file. Returns `None` if the file is missing, is blank or has an unexpected format.
 fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
     match fs::read(path) {
         Ok(json) => Ok(serde_json::from_slice(&json).ok()),
@@ -199,7 +310,10 @@ fn read_json<T: DeserializeOwned>(path: &Path) -> io::Result<Option<T>> {
 
 /// Creates `shim.err`, which receives the shim's standard error.
 pub(super) fn error_file(dir: &Path) -> io::Result<File> {
-    File::options().create(true).write(true).truncate(true).mode(PRIVATE).open(dir.join("shim.err"))
+    let path = dir.join("shim.err");
+    // Truncating an empty file would still write its inode.
+    let has_content = fs::metadata(&path).is_ok_and(|found| found.len() > 0);
+    File::options().create(true).write(true).truncate(has_content).mode(PRIVATE).open(path)
 }
 
 #[cfg(test)]

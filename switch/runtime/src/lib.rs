@@ -39,7 +39,7 @@
 //! | File | Content | Mode |
 //! | --- | --- | --- |
 //! | `config.json` | the [`Launch`] configuration | 0600 |
-//! | `hosts`, `hostname`, `resolv.conf` | bind-mounted into the container's /etc | 0644 |
+//! | `hosts`, `hostname`, `resolv.conf` | bind-mounted into the container's /etc; `hosts` is usually a link to a tmpfs | 0644 |
 //! | `log`, `log.1`, ... | the container's output; see `log` | 0600 |
 //! | `shim.sock` | the shim's socket; see `protocol` | protected by the directory |
 //! | `shim.json` | PIDs and start times of the shim and init | 0600 |

@@ -93,7 +93,7 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
             resolv_conf
         };
         add_socket_volume(config, &mut launch)?;
-        prepare(launch, &hosts, &resolv_conf, way)
+        prepare(config, launch, &hosts, &resolv_conf, way, copy.restarts > 0)
     });
     let launch = prepared.await.map_err(|reason| error(ErrorKind::Failed, reason))?;
     let permit = timeout(CREATION_WAIT, CREATIONS.acquire()).await;
@@ -156,17 +156,23 @@ pub async fn forget_shim(control: &Control, id: &ContainerId) {
 
 /// Writes the container's files, and creates its cgroup if it has resource limits.
 fn prepare(
+    config: &Config,
     mut launch: Launch,
     hosts: &str,
     host_resolv_conf: &str,
     way: ResolverWay,
+    is_restart: bool,
 ) -> Result<Launch, String> {
     let limits = launch.spec.settings.limits;
     if !limits.is_empty() {
         launch.cgroup = Some(cgroup::create(&launch.id, &limits).map_err(|e| e.to_string())?);
     }
     let resolv_conf = files::resolv_conf(host_resolv_conf, way, &launch.spec.settings.dns);
-    let written = files::prepare(&launch, hosts, &resolv_conf);
+    let write = if is_restart { files::prepare_restart } else { files::prepare };
+    let mut hosts_files = config.socket.clone();
+    hosts_files.as_mut_os_string().push(".hosts");
+    let written =
+        files::link_hosts(&launch.dir, &hosts_files).and_then(|()| write(&launch, hosts, &resolv_conf));
     written.map_err(|e| format!("cannot write {}: {e}", launch.dir.display())).map(|()| launch)
 }
 

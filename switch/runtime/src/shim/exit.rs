@@ -71,7 +71,7 @@ pub(super) fn conclude(shim: &mut Supervisor, exit: &Exit) {
     if let Err(error) = files::write_exit(&shim.launch.dir, exit) {
         eprintln!("cannot write exit.json: {error}");
     }
-    if let Err(error) = fs::remove_file("shim.sock") {
+    if let Err(error) = fs::remove_file(files::socket_path()) {
         eprintln!("cannot remove shim.sock: {error}");
     }
     let now = Instant::now();

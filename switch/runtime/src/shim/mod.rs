@@ -175,7 +175,7 @@ fn set_up(dir: &Path, report: &File) -> Result<EventLoop, SetupError> {
     let mut log = log::Writer::open(dir, launch.spec.settings.log).step("open the log")?;
     let signals = watch_signals().step("watch for signals")?;
     unshare(CloneFlags::CLONE_NEWPID).step("create a PID namespace")?;
-    let listener = UnixListener::bind("shim.sock").step("listen on shim.sock")?;
+    let listener = listen(dir).step("listen on shim.sock")?;
     listener.set_nonblocking(true).step("listen on shim.sock")?;
     match fork_init(&launch, &mut log, report) {
         Ok((init, status)) => {
@@ -183,10 +183,19 @@ fn set_up(dir: &Path, report: &File) -> Result<EventLoop, SetupError> {
         }
         Err(error) => {
             // If this fails, the file is removed later with the container's directory.
-            let _ = fs::remove_file("shim.sock");
+            let _ = fs::remove_file(files::socket_path());
             Err(error)
         }
     }
+}
+
+/// Binds the shim's socket from within the socket's directory, because the full path may be too long for a socket address.
+fn listen(dir: &Path) -> io::Result<UnixListener> {
+    let path = files::socket_path();
+    chdir(path.parent().unwrap_or(dir))?;
+    let listener = UnixListener::bind(path.file_name().unwrap_or_default());
+    chdir(dir)?;
+    listener
 }
 
 fn watch_signals() -> io::Result<SignalFd> {

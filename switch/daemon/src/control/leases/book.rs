@@ -158,9 +158,12 @@ impl Leases {
         let store = move || {
             let mut stored = lock(&leases.stored);
             let idle = |book: &mut LeaseBook, holdings: Holdings<'_>| {
-                Some(book.idle(holdings)).filter(|_| holdings.shared.level() >= SPARES_LEVEL)
+                let idle = book.idle(holdings);
+                // A held lease is about to be used, so it is not worth a write.
+                let is_missing = idle.difference(&stored).any(|id| !book.held().contains(id));
+                Some(idle).filter(|_| is_missing && holdings.shared.level() >= SPARES_LEVEL)
             };
-            let Some(idle) = leases.with_book(idle).flatten().filter(|idle| !idle.is_subset(&stored)) else {
+            let Some(idle) = leases.with_book(idle).flatten() else {
                 return;
             };
             match write(&leases.path, &idle) {
