@@ -31,41 +31,12 @@ SETUP_CROSS := $(addprefix cross-,$(CROSS))
 
 # As root, the test suites create their own namespaces. Other users run them inside a user namespace, through packaging/lab.
 LAB := $(if $(filter 0,$(shell id -u)),,packaging/lab)
-# Tests that need real root, because they use container engines, other users, system files, eBPF programs or large socket buffers.
-SKIP_ROOT_ONLY := $(addprefix --skip ,pages::as_root with_containerd with_docker with_podman with_reference with_users \
-  without_rights_one_line users_and_groups_are_those_of_the_root nothing_of_a_container_with_settings_is_left packages:: systemd:: \
-  ports_with_much_to_send a_thousand_queries_at_once in_kernel)
-# Suites that also pass with a rootless daemon, run by a user that the tests create. `make test-rootless` runs all of them. `make
-# test` runs only ROOTLESS_SOME, the tests in which privileges make a difference.
-ROOTLESS := traffic overlay isolation faults restart gateway impairments wires trace captures drops metrics graph diagnosis insight
-ROOTLESS_ALL := binary(suites) & ($(patsubst %,test(/^%::/) |,$(ROOTLESS)) none())
-ROOTLESS_SOME := binary(suites) & \
-  test(/^(restart::|isolation::|overlay::|impairments::|wires::|traffic::tcp_|trace::the_way_within|drops::a_dropped|captures::a_capture_ends_with|diagnosis::(routes_of|name_servers_that)|faults::the_death_of_the_leader|gateway::.*(publishe[ds]|pings_leave|names_come))/)
-# Tests to skip in rootless mode, where the daemon cannot enter other users' namespaces or load eBPF programs. It also has
-# its own mount namespace, so it does not see the host make a bind mount writable.
-OTHERS_NAMESPACES := $(addprefix --skip ,in_kernel after_everything_is_removed_nothing_is_left \
-  sixty_adopted_namespaces_on_one_network an_adopted_namespace_gets_a_named_interface_beside_its_own \
-  load::closed a_node_starts_on_a_read_only_disk)
-# Tests with newer container engines run only if packaging/setup could download those engines.
-DEBIAN13 := /var/cache/vswitch/debian13
-SKIP = $(if $(LAB),$(SKIP_ROOT_ONLY)) $$([ -e $(DEBIAN13) ] || echo --skip with_docker_26) \
-  $$(command -v dpkg-deb >/dev/null || echo --skip packages::) \
-  $$(command -v dpkg-deb >/dev/null && [ -e $(DEBIAN13)-systemd ] || echo --skip systemd::)
-# Gateway tests that do not depend on whether flows are proxied or offloaded, or that select the mode themselves. All other
-# gateway tests run twice: offloaded (the default for root) and proxied through sockets.
-EITHER_WAY := in_kernel clients_in_kernel names resolution datagrams checksums crowds load::many load::closed
-BY_SOCKETS := binary(suites) & test(/^gateway::/) $(foreach tests,$(EITHER_WAY),& !test(/^gateway::$(tests)/))
 WITH_TUNNELS := PATH="/var/cache/vswitch/tunnels/usr/bin:$$PATH"
 FUZZ_SECONDS ?= 60
 SECONDS ?= 600
 
-# Number of concurrent tests. It exceeds the number of CPUs, because many tests mostly wait for other programs.
+# Number of concurrent light tests in `make test-all`. It exceeds the number of CPUs, because many tests mostly wait for other programs.
 JOBS ?= $(shell echo $$(($$(nproc) * 4)))
-
-# The traffic suites run with the default interface type and I/O engine, and again with TAPs for each other supported I/O engine.
-# The extra passes skip tests that depend only on frame length, or that try each I/O engine themselves.
-TRAFFIC := traffic kill_switches vxlan_interop offloads impairments
-ALL_TRAFFIC := binary(suites) & ($(patsubst %,test(/^%::/) |,$(TRAFFIC)) none()) & !test(/::(datagrams_of_many_sizes|long_transfers|datagrams_in_steps|each_flow_stays)/)
 
 # In CI, property tests use a fixed seed, so that a change does not fail because of an unrelated random case. Other runs use a new
 # seed each time.
@@ -73,7 +44,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo check test test-rootless test-kernels test-arm64 test-cloud docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
@@ -90,67 +61,58 @@ demo: ## run a demo with containers, networks and pings (about 5 minutes with th
 	@began=$$(date +%s) && $(CARGO) build --locked --profile demo -p vswitch && \
 	echo "built in $$(($$(date +%s) - began)) s; starting the demo" && tests/demo/run $(CARGO_TARGET_DIR)/demo
 
-# The tests of the consensus service mostly wait for elections, so they are left to `make test`.
-check: ## run the unit tests and the source checks, without root or container engines
-	@packaging/setup lint demo nextest
-	$(CARGO) fmt --all --check
-	$(CARGO) test --locked --workspace --lib --test source_checks --no-run
-	$(LAB) $(NEXTEST) -j $(JOBS) --lib --test source_checks -- $(SKIP_ROOT_ONLY) --skip service::tests
-
-# The tests are built outside packaging/lab, which has no network access, and run inside it. Binaries and tests are built in one
-# command, because separate builds would enable different dependency features and compile those dependencies twice. Container
-# engines need root. The tests of the current user's rootless daemons run outside packaging/lab, with three daemons acting as
-# three hosts.
-test: ## run all tests
-	@packaging/setup test nextest $(if $(LAB),,docker newer)
-	@$(if $(LAB),$(LAB) true)
-	@$(MAKE) --no-print-directory test-programs
-	@$(MAKE) --no-print-directory test-nextest
-
-.PHONY: test-programs test-nextest
-test-programs:
-	$(CARGO) build --locked --workspace --bins --tests
-
-# Every test pass runs, even if an earlier pass failed. `$(PASS) NAME COMMAND...` runs one pass, and `$(PASS)` without arguments
-# prints the summary.
-PASSES := $(CARGO_TARGET_DIR)/passes
-PASS := tests/pass $(PASSES)
-NEXTEST = $(CARGO) nextest run --locked --offline --workspace $(if $(CI),--profile ci)
+# `$(PASS) NAME COMMAND...` runs one pass of tests, even if an earlier pass failed. `$(PASS)` alone prints the summary.
+PASSES = $(CARGO_TARGET_DIR)/passes/$@
+PASS = tests/pass $(PASSES)
 CARGO_TEST = $(CARGO) test --locked --offline --workspace --no-fail-fast
-# The non-default I/O engines that this machine supports. If detection fails, the engine `unknown` makes its pass fail.
-ENGINES = $$($(DEBUG)/engines || echo unknown)
-OWN_DAEMONS = $(if $(LAB),$(PASS) "this user's own daemons" $(CARGO_TEST) --tests rootless:: -- --ignored)
+# The profiles in .config/nextest.toml select the tests of each pass. FILTER narrows them down to names that contain it.
+NEXTEST = env TEST_ALL=yes $(LAB) $(CARGO) nextest run --locked --offline --workspace $(if $(FILTER),--no-tests=pass $(FILTER))
+ALONGSIDE = $(NEXTEST) -j $$((($(JOBS) + 3) / 4))
+# Separate builds of programs and tests would enable different features of the dependencies, and compile them twice.
+BUILD_TESTS = $(CARGO) build --locked --workspace --bins --tests && rm -rf $(PASSES) && mkdir -p $(PASSES)
 
-# The passes that run alongside the main pass, a few tests at a time, on the CPU time that it leaves while its tests wait.
-NEXTEST_ALONGSIDE = $(NEXTEST) -j $$((($(JOBS) + 3) / 4))
+check: test
+test: ## run the quick tests, which need only Rust and a C compiler
+	@packaging/setup quick
+	@$(BUILD_TESTS)
+	@$(PASS) "quick tests" $(CARGO_TEST) --tests
+	@$(PASS)
+
+test-programs:
+	@$(BUILD_TESTS)
+
+# These passes run alongside the main pass, on the CPU time that it leaves while its tests wait. `engines` prints the other I/O
+# engines that work here. If it fails, the engine `unknown` makes its pass fail.
 OTHER_PASSES = \
-  for engine in $(ENGINES); do \
-    VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(PASS) "traffic with $$engine" $(LAB) $(NEXTEST_ALONGSIDE) -E '$(ALL_TRAFFIC)'; \
+  for engine in $$($(DEBUG)/engines || echo unknown); do \
+    $(PASS) "traffic with $$engine" env VSWITCH_PORTS=tap VSWITCH_ENGINE=$$engine $(ALONGSIDE) -P traffic; \
   done; \
-  [ -n "$(LAB)" ] || VSWITCH_TEST_ROOTLESS=yes $(PASS) "rootless daemons" \
-    $(NEXTEST_ALONGSIDE) -E '$(ROOTLESS_SOME)' -- $(OTHERS_NAMESPACES); \
-  [ -n "$(LAB)" ] || VSWITCH_GATEWAY=sockets $(PASS) "the gateway with sockets" $(NEXTEST_ALONGSIDE) -E '$(BY_SOCKETS)'; \
-  $(PASS) documentation $(CARGO_TEST) --doc
+  $(PASS) "rootless daemons" env VSWITCH_TEST_ROOTLESS=yes $(ALONGSIDE) -P rootless; \
+  [ -n "$(LAB)" ] || $(PASS) "the gateway with sockets" env VSWITCH_GATEWAY=sockets $(ALONGSIDE) -P sockets; \
+  [ -n "$(FILTER)" ] || $(PASS) documentation $(CARGO_TEST) --doc
 
 # The fairness tests need the machine to themselves. The pipe carries nothing: unlike `&`, it lets Ctrl-C reach both sides.
-test-nextest:
-	@rm -rf $(PASSES) && mkdir -p $(PASSES)
-	@$(OWN_DAEMONS)
-	@$(PASS) fairness $(LAB) $(NEXTEST) -E 'test(/^fairness::/)'
-	@{ $(OTHER_PASSES); } >$(PASSES)/others.log 2>&1 </dev/null | \
-	  $(PASS) "all tests" $(LAB) $(NEXTEST) -j $(JOBS) -E '!test(/^fairness::/)' -- $(SKIP)
+test-nextest: test-all
+test-all: ## run all tests; as root, this installs Docker, Podman, QEMU and more (30 to 55 minutes)
+	@packaging/setup test nextest $(if $(LAB),,docker newer)
+	@packaging/lab true
+	@$(BUILD_TESTS)
+	@$(if $(LAB),$(PASS) "this user's own daemons" $(CARGO_TEST) --tests rootless:: -- --ignored)
+	@$(PASS) fairness $(NEXTEST) -P fairness
+	@{ $(OTHER_PASSES); } >$(PASSES)/others.log 2>&1 </dev/null | $(PASS) "all tests" $(NEXTEST) -j $(JOBS) -P main
 	@cat $(PASSES)/others.log
+	@$(PASS) --retry
 	@$(PASS)
 
 test-rootless: ## run the network tests with rootless daemons, as a user that the tests create (needs root)
 	@packaging/setup test nextest docker
-	$(CARGO) build --locked --workspace --bins --tests
-	VSWITCH_TEST_ROOTLESS=yes $(NEXTEST) -j $(JOBS) -E '$(ROOTLESS_ALL)' -- $(OTHERS_NAMESPACES)
+	@$(BUILD_TESTS)
+	@$(PASS) "rootless daemons" env VSWITCH_TEST_ROOTLESS=yes $(NEXTEST) -j $(JOBS) -P rootless-all && $(PASS)
 
 docker-test: ## run only the tests that use Docker Engine: this distribution's version and Docker 26 (needs root)
 	@packaging/setup test nextest docker newer
-	$(CARGO) build --locked --workspace --bins --tests
-	$(NEXTEST) -j $(JOBS) with_docker -- $(SKIP)
+	@$(BUILD_TESTS)
+	@$(PASS) Docker $(NEXTEST) -j $(JOBS) -E 'test(with_docker)' && $(PASS)
 
 # Each test binary runs in its own virtual machine. Without KVM, a single test takes minutes.
 test-kernels: ## run the eBPF tests on the Debian 12 and 13 kernels (needs root and KVM; downloads 180 MB)

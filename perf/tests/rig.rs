@@ -1,6 +1,8 @@
 //! Tests of the `vswitch-perf` command, run as a user runs it.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+vswitch_needs::needs!(FullRun, Namespaces);
+
 use std::collections::HashSet;
 use std::fs;
 use std::io::{BufRead, BufReader};

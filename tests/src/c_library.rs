@@ -2,6 +2,8 @@
 
 use std::collections::BTreeMap;
 
+use vswitch_needs::Need;
+
 use crate::process::Output;
 use crate::{Host, Lab};
 
@@ -42,6 +44,7 @@ pub const VOLUME: &str = "--volume=/tmp/c-libraries:/tmp/c-libraries:ro";
 
 /// Compiles the programs on a machine.
 pub fn install(host: &Host) {
+    Need::Installed("musl-gcc").require();
     host.sh(&format!("mkdir -p {PROGRAMS}"));
     // Containers use the host's glibc, so only the musl program is linked statically.
     for (library, compiler) in [(CLibrary::Glibc, &["cc"][..]), (CLibrary::Musl, &["musl-gcc", "-static"])] {

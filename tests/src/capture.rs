@@ -5,6 +5,7 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::ensure;
+use vswitch_needs::Need;
 
 use crate::Lab;
 use crate::process::Process;
@@ -66,6 +67,7 @@ pub fn dissect(frames: &[Vec<u8>], fields: &[&str]) -> Vec<Row> {
 
 /// Like [`dissect`], but for the frames in a capture file that match a display filter.
 pub fn dissect_file(file: &Path, filter: &str, fields: &[&str]) -> Vec<Row> {
+    Need::Installed("tshark").require();
     let mut command = Command::new("tshark");
     command.args(["-n", "-T", "fields", "-E", "occurrence=a", "-r"]).arg(file);
     if !filter.is_empty() {

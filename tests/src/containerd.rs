@@ -8,6 +8,7 @@ use std::ops::Deref;
 
 use anyhow::{Context, ensure};
 use serde_json::Value;
+use vswitch_needs::Need;
 
 use crate::control_group::ControlGroup;
 use crate::docker::IMAGE_FILES;
@@ -59,6 +60,8 @@ pub struct Containerd {
 impl Containerd {
     /// Starts a daemon and containerd, whose pods join the network with this CNI configuration list.
     pub fn new(network: &Value) -> Containerd {
+        Need::Root.require();
+        Need::Installed("containerd").require();
         // containerd writes to /opt and /var/lib/cni, whatever its settings.
         let lab = Lab::with(Host::with_own_files(), &[]);
         lab.sh(&[PLUGINS, IMAGE_FILES].concat());

@@ -1,7 +1,8 @@
 //! Three DHCP servers for a [`Lan`](crate::lan::Lan), and dhclient as the reference client.
 
 use std::net::Ipv4Addr;
-use std::path::Path;
+
+use vswitch_needs::Need;
 
 use crate::Host;
 use crate::lan::ROUTER;
@@ -14,13 +15,9 @@ const UNPACKED: &str = "/var/cache/vswitch/dhcp";
 /// Seconds after which clients renew their leases.
 const RENEWAL_S: u32 = 4;
 
-/// Returns whether Kea and dhclient are available. Prints a notice if they are not.
+/// Returns whether Kea and dhclient are available. If they are not, the test counts as skipped.
 pub fn is_available() -> bool {
-    let is_there = Path::new(UNPACKED).exists();
-    if !is_there {
-        eprintln!("skipped: {UNPACKED} is missing; packaging/setup test makes it");
-    }
-    is_there
+    Need::Installed(UNPACKED).check()
 }
 
 fn spawn_unpacked(host: &Host, command: &str) -> Process {

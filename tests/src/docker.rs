@@ -8,6 +8,7 @@ use std::ops::{Deref, DerefMut};
 
 use anyhow::{Context, bail, ensure};
 use serde_json::Value;
+use vswitch_needs::Need;
 
 use crate::control_group::ControlGroup;
 use crate::ctl::Ping;
@@ -112,6 +113,8 @@ impl Docker {
     }
 
     fn apart(lab: Lab, has_own_mounts: bool) -> Docker {
+        Need::Root.require();
+        Need::Installed("dockerd").require();
         let (engine, past, group) = (None, String::new(), ControlGroup::new());
         let mut docker = Docker { engine, past, lab, group, has_own_mounts };
         docker.sh(OWN_CLIENT);

@@ -4,6 +4,7 @@ use std::num::NonZeroUsize;
 use std::sync::Arc;
 
 use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineError, EngineKind};
+use vswitch_needs::Need;
 
 /// Configures a data plane with two workers and all offloads. `None` selects the default engine.
 pub fn config(engine: Option<EngineKind>) -> DataplaneConfig {
@@ -27,8 +28,8 @@ fn works(engine: EngineKind) -> bool {
     match Dataplane::start(config(Some(engine))) {
         Ok(_) => true,
         Err(EngineError::Unavailable(why)) => {
-            eprintln!("skipped: {engine}: {why}");
-            false
+            eprintln!("{engine}: {why}");
+            Need::Missing("io_uring").check()
         }
         Err(why) => panic!("{engine}: {why}"),
     }

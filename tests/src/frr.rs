@@ -4,6 +4,8 @@
 use std::fs;
 use std::path::Path;
 
+use vswitch_needs::Need;
+
 use crate::Host;
 use crate::docker::IMAGE_FILES;
 
@@ -17,6 +19,7 @@ const ADDRESSES: &str = r#"
 
 /// Builds a script that starts zebra and then executes the given FRR daemon. Both read their configuration from `/tmp/frr.conf`.
 pub fn script(daemon: &str) -> String {
+    Need::Installed("/usr/lib/frr/ospfd").require();
     format!(
         "{ADDRESSES}
          mkdir /run/frr; chown frr:frr /run/frr
@@ -51,6 +54,7 @@ tar -cf /tmp/image.tar .
 
 /// Writes the image as a tar archive that container engines can import.
 pub fn write_image(to: &Path) {
+    Need::Installed("/usr/lib/frr/ospfd").require();
     let host = Host::new();
     host.sh(&[IMAGE_FILES, FILES].concat());
     fs::copy(host.path("/tmp/image.tar"), to).expect("the machine has written it");

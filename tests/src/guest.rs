@@ -4,10 +4,11 @@
 
 use std::io::{BufRead, BufReader, Read, Write};
 use std::os::unix::net::UnixStream;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
+use vswitch_needs::Need;
 
 use crate::process::Process;
 use crate::wait::{DEADLINE, eventually, eventually_within};
@@ -55,13 +56,9 @@ chmod 0755 init dhcp
 find . | bin/busybox cpio -o -H newc >/tmp/initrd
 "#;
 
-/// Returns whether the guest's files exist. If they do not, prints that the test is skipped.
+/// Returns whether QEMU and the guest's files exist. If they do not, the test counts as skipped.
 pub fn is_available() -> bool {
-    let exists = Path::new(FILES).join("disks").exists();
-    if !exists {
-        eprintln!("skipped: {FILES} is missing or outdated; packaging/setup test downloads it");
-    }
-    exists
+    Need::Installed("qemu-system-x86_64").check() && Need::Installed(FILES).check()
 }
 
 /// Source of a program that attaches an XDP program to an interface.

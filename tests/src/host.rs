@@ -7,6 +7,7 @@ use std::process::{Child, ChildStdin, Command, Stdio};
 use std::thread;
 
 use nix::sched::{CloneFlags, setns, unshare};
+use vswitch_needs::Need;
 
 use crate::process::{Output, Process};
 use crate::wait::wait_until;
@@ -57,6 +58,7 @@ impl Host {
         let is_newer =
             program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(NEWER.as_bytes()));
         Host::start(is_newer.then(|| {
+            Need::Installed(DEBIAN13).require();
             let root = PathBuf::from(DEBIAN13);
             assert!(root.exists(), "{DEBIAN13} is missing; `packaging/setup newer` makes it");
             root
@@ -79,17 +81,12 @@ impl Host {
         Host::with_root(Path::new("/"))
     }
 
-    /// Creates a Debian 13 machine. If `packaging/setup` could not download Debian 13, prints a notice and returns `None`.
+    /// Creates a Debian 13 machine. If `packaging/setup` could not download Debian 13, counts the test as skipped and returns `None`.
     ///
     /// # Panics
     /// If the machine cannot be created.
     pub fn with_debian13() -> Option<Host> {
-        let root = Path::new(DEBIAN13);
-        if root.exists() {
-            return Some(Host::with_root(root));
-        }
-        eprintln!("skipped: {DEBIAN13} is missing; packaging/setup newer makes it");
-        None
+        Need::Installed(DEBIAN13).check().then(|| Host::with_root(Path::new(DEBIAN13)))
     }
 
     /// Returns the real machine that the tests run on. It is meant for rootless tests, whose daemons are isolated anyway.
@@ -98,7 +95,12 @@ impl Host {
     }
 
     fn start(root: Option<PathBuf>) -> Host {
-        assert!(nix::unistd::geteuid().is_root(), "these tests need root; run them as root (sudo make test)");
+        let need = if root.is_some() { Need::Root } else { Need::Namespaces };
+        need.require();
+        assert!(
+            nix::unistd::geteuid().is_root(),
+            "these tests need root; run them as root (sudo make test-all)"
+        );
         let root = root.map(|root| ("HOST_ROOT", root));
         let mut init = Command::new(binary("host-init"))
             .envs(root)

@@ -159,6 +159,7 @@ impl Pair {
     }
 
     pub fn with_engine(cable: Cable, kinds: [Kind; 2], engine: Option<EngineKind>) -> Pair {
+        vswitch_needs::Need::Namespaces.require();
         let create = || NetNs::create().unwrap_or_else(|e| panic!("{e}"));
         let hosts = [create(), create()];
         let containers = [create(), create()];

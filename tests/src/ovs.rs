@@ -6,6 +6,7 @@ use std::process::{Child, Command, Stdio};
 
 use anyhow::{Context, ensure};
 use tempfile::TempDir;
+use vswitch_needs::Need;
 use vswitch_sys::netns::NetNs;
 
 use crate::wait::eventually;
@@ -24,6 +25,7 @@ impl Ovs {
     /// # Panics
     /// If Open vSwitch is not installed: `packaging/setup test` installs it.
     pub fn start(ns: &NetNs) -> Ovs {
+        Need::Installed("ovs-vswitchd").require();
         let dir = tempfile::Builder::new().prefix("vswitch-ovs").tempdir().expect("there is room in /tmp");
         let mut ovs = Ovs { processes: vec![], dir };
         let file = ovs.dir.path().join("conf.db");

@@ -5,6 +5,8 @@
 
 use std::ops::{Deref, DerefMut};
 
+use vswitch_needs::Need;
+
 use crate::control_group::ControlGroup;
 use crate::docker::IMAGE_FILES;
 use crate::process::Output;
@@ -54,11 +56,18 @@ pub struct Podman {
 impl Podman {
     /// Creates a machine with this distribution's Podman, which uses CNI. Returns `None` if that Podman is too new for CNI.
     pub fn with_cni() -> Option<Podman> {
-        Podman::supports_cni().then(|| Podman::beside(Lab::new(), false))
+        Podman::check_cni().then(|| Podman::beside(Lab::new(), false))
+    }
+
+    /// Returns whether this distribution's Podman supports CNI. If it does not, the test counts as skipped.
+    pub fn check_cni() -> bool {
+        Podman::supports_cni() || Need::Missing("Podman with CNI").check()
     }
 
     /// Returns whether this distribution's Podman can use CNI. Version 5 and later are built without it.
     pub fn supports_cni() -> bool {
+        Need::Root.require();
+        Need::Installed("podman").require();
         let version = Host::new().sh("podman --version");
         ["version 3.", "version 4."].iter().any(|old| version.contains(old))
     }
@@ -70,6 +79,8 @@ impl Podman {
 
     /// Adds Podman to the machine of this daemon.
     pub fn beside(lab: Lab, has_netavark: bool) -> Podman {
+        Need::Root.require();
+        Need::Installed("podman").require();
         Podman::prepares(&lab, has_netavark);
         Podman { lab, group: ControlGroup::new(), has_netavark }
     }

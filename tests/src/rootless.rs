@@ -4,6 +4,7 @@ use std::path::PathBuf;
 
 use anyhow::ensure;
 use tempfile::TempDir;
+use vswitch_needs::Need;
 
 use crate::process::{Output, Process};
 use crate::wait::{eventually, wait_until};
@@ -99,6 +100,7 @@ impl<'a> User<'a> {
     }
 
     fn with_id(host: &'a Host, id: u32, home: &str) -> User<'a> {
+        Need::Root.require();
         host.sh(MAKE_USERS);
         let mut prefix: Vec<String> =
             ["setpriv", "--clear-groups", "--inh-caps=-all"].map(String::from).into();

@@ -3,11 +3,11 @@
 use std::fs::{self, File};
 use std::os::fd::AsRawFd;
 use std::os::unix::fs::PermissionsExt;
-use std::path::Path;
 use std::path::PathBuf;
 use std::process::Command;
 
 use nix::fcntl::{FcntlArg, FdFlag, fcntl};
+use vswitch_needs::Need;
 
 use crate::cluster::{address, daemon};
 use crate::lab::DATA_DIR;
@@ -130,10 +130,9 @@ impl RealSsh {
     /// Environment setting with the ssh command that reaches the second machine.
     pub const COMMAND: &'static str = "VSWITCH_SSH=ssh -F /tmp/ssh_config";
 
-    /// Starts the machines. If `packaging/setup` could not download the ssh server, prints a notice and returns `None`.
+    /// Starts the machines. If `packaging/setup` could not download the ssh server, counts the test as skipped and returns `None`.
     pub fn new() -> Option<RealSsh> {
-        if !Path::new(SERVER).exists() {
-            eprintln!("skipped: {SERVER} is missing; packaging/setup test makes it");
+        if !Need::Installed(SERVER).check() {
             return None;
         }
         let mut cluster = Cluster::with(1, &[]);

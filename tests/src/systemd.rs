@@ -7,6 +7,8 @@ use std::fs;
 use std::path::Path;
 use std::process::Command;
 
+use vswitch_needs::Need;
+
 use crate::control_group::ControlGroup;
 use crate::process::{Output, Process};
 use crate::wait::{eventually, wait_until};
@@ -43,6 +45,9 @@ impl Systemd {
     /// # Panics
     /// If the machine does not boot.
     pub fn boot_new() -> Systemd {
+        Need::Root.require();
+        Need::Installed("dpkg-deb").require();
+        Need::Installed(ROOT).require();
         assert!(Path::new(ROOT).exists(), "{ROOT} is missing; `packaging/setup newer` makes it");
         let outer = Host::new();
         fs::write(outer.path("/tmp/boot"), BOOT_SCRIPT).expect("the host has a /tmp");

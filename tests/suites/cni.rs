@@ -584,6 +584,8 @@ mod with_containerd {
 
 /// Tests that use the CNI reference plugins, which may not be available without root.
 mod with_reference_plugins {
+    vswitch_needs::needs!(FullRun, Root, Installed("/usr/lib/cni/bridge"));
+
     use super::*;
 
     #[test]

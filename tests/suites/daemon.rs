@@ -128,6 +128,7 @@ fn logs_are_written_as_json() {
 
 #[test]
 fn without_rights_one_line_says_what_is_missing() {
+    vswitch_needs::Need::Root.require();
     let host = Host::new();
     host.sh("chmod 1777 /tmp /run");
     let nobody = ["setpriv", "--reuid=65534", "--regid=65534", "--clear-groups"];

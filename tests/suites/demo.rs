@@ -1,5 +1,7 @@
 //! Tests the check with which `make demo` verifies that it left nothing behind.
 
+vswitch_needs::needs!(Namespaces);
+
 use std::path::Path;
 use std::process::Command;
 

@@ -528,6 +528,8 @@ fn packets_of_the_full_mtu_pass_between_ipv6_hosts() {
 }
 
 mod with_users {
+    vswitch_needs::needs!(Root);
+
     use vswitch_tests::rootless::User;
 
     use super::*;

@@ -15,6 +15,7 @@ use vswitch_tests::fuzz;
 
 const SEED: u64 = 0x7673_7769_7463_6800;
 const MUTATIONS: usize = 20_000;
+const QUICK_MUTATIONS: usize = 1000;
 /// Maximum length of a mutated input. Inputs from the corpus are not truncated.
 const INPUT_BYTES_MAX: usize = 4096;
 
@@ -76,7 +77,8 @@ fn run(target: &str, check: fn(&[u8])) {
         let _shown = Shown(SEED, name, input);
         check(input);
     }
-    (0..MUTATIONS).zip(mutations(SEED, &files)).for_each(|(number, input)| {
+    let count = if vswitch_needs::Need::FullRun.is_met() { MUTATIONS } else { QUICK_MUTATIONS };
+    (0..count).zip(mutations(SEED, &files)).for_each(|(number, input)| {
         let label = format!("mutation {number}");
         let _shown = Shown(SEED, &label, &input);
         check(&input);

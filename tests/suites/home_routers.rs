@@ -294,6 +294,8 @@ fn a_node_behind_nat_finds_a_server_that_has_moved() {
 }
 
 mod with_users {
+    vswitch_needs::needs!(Root);
+
     use vswitch_tests::rootless::User;
 
     use super::*;

@@ -271,6 +271,8 @@ fn forwarded_ports_reach_services_of_a_container_only() {
 }
 
 mod with_users {
+    vswitch_needs::needs!(Root);
+
     use super::*;
 
     #[test]

@@ -289,6 +289,8 @@ fn lab_inspect_points_to_the_log_of_a_watcher_that_failed() {
 }
 
 mod in_kernel {
+    vswitch_needs::needs!(Root);
+
     use super::*;
 
     #[test]

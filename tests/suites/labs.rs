@@ -606,6 +606,8 @@ fn the_management_network_is_as_the_file_says() {
 }
 
 mod with_users {
+    vswitch_needs::needs!(Root);
+
     use super::*;
 
     #[test]

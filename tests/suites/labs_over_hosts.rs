@@ -354,6 +354,8 @@ topology:
 }
 
 mod with_users {
+    vswitch_needs::needs!(Root);
+
     use super::*;
 
     #[test]

@@ -149,11 +149,13 @@ fn a_wire_behaves_like_a_veth_pair(ports: &str) {
 
 #[test]
 fn xdp_in_kernel_behaves_as_on_a_veth_pair_with_tap_ports() {
+    vswitch_needs::Need::Root.require();
     compare("tap", probes::XDP);
 }
 
 #[test]
 fn xdp_in_kernel_behaves_as_on_a_veth_pair_with_veth_ports() {
+    vswitch_needs::Need::Root.require();
     compare("veth", probes::XDP);
 }
 

@@ -1,6 +1,28 @@
 //! All test suites in one binary, because each additional binary takes as long to link as this one. Two are separate:
-//! `docker_newer`, whose name selects the container engine versions, and `source_checks`, which `make check` runs.
+//! `docker_newer`, whose name selects the container engine versions, and `source_checks`, which is quick to build.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+vswitch_needs::needs!(FullRun; except QUICK);
+
+/// Prefixes of the tests that `make test` runs.
+const QUICK: &[&str] = &[
+    "fuzz_regression::",
+    "guide::",
+    "isolation::",
+    "overlay::containers_on_three_hosts",
+    "restart::killed_or_terminated",
+    "simulator::a_seed_is_replayed",
+    "simulator::one_seed",
+];
+
+#[test]
+fn each_quick_prefix_matches_a_test() {
+    let list = std::process::Command::new(std::env::current_exe().unwrap()).arg("--list").output().unwrap();
+    let list = String::from_utf8(list.stdout).unwrap();
+    for prefix in QUICK {
+        assert!(list.lines().any(|test| test.starts_with(prefix)), "no test starts with {prefix}");
+    }
+}
 
 /// Runs each test twice: with TAP interfaces, and with veth interfaces, for which the kernel can forward.
 macro_rules! with_each_interface {
@@ -9,6 +31,7 @@ macro_rules! with_each_interface {
             $(#[test] fn $name() { super::$name("tap"); })*
         }
         mod in_kernel {
+            vswitch_needs::needs!(Root);
             $(#[test] fn $name() { super::$name("veth"); })*
         }
     };

@@ -1,5 +1,7 @@
 //! `GET /metrics`, read by a real Prometheus, and the rules and dashboard that are shipped for it.
 
+vswitch_needs::needs!(FullRun, Installed("promtool"));
+
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::PathBuf;

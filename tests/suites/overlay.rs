@@ -332,6 +332,7 @@ fn tagged_frames_pass_between_our_hosts() {
 
 #[test]
 fn tagged_frames_pass_tunnels_in_kernel() {
+    vswitch_needs::Need::Root.require();
     // On this path, Linux 6.1 merges tagged segments but Linux 6.18 does not.
     tagged_frames_pass("veth", false);
 }

@@ -1,6 +1,8 @@
 //! Installs and removes this build on machines with their own root file system, using both the Debian package and the scripts
 //! behind `make install`.
 
+vswitch_needs::needs!(Root, Installed("dpkg-deb"));
+
 use std::fs;
 use std::path::Path;
 use std::process::Command;

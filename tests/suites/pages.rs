@@ -30,6 +30,8 @@ macro_rules! pages {
 
         /// Tests that modify system files. Each runs on its own test machines.
         mod as_root {
+            vswitch_needs::needs!(Root);
+
             use super::{Reader, follow};
 
             $(#[test]
@@ -94,7 +96,7 @@ fn read(path: &str) -> Page {
 /// Runs the steps of a page from top to bottom, and checks their output.
 pub fn follow(path: &str, reader: Reader) {
     if reader == Reader::NewerPodman && Host::with_debian13().is_none()
-        || reader == Reader::Podman && !Podman::supports_cni()
+        || reader == Reader::Podman && !Podman::check_cni()
     {
         return;
     }

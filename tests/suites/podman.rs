@@ -1,5 +1,5 @@
 //! Containers run by a real Podman.
-//!
-//! All tests are in one module, so that they can be excluded by name when Podman cannot run for lack of root.
+
+vswitch_needs::needs!(Root);
 
 mod with_podman;

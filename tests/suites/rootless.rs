@@ -1,6 +1,4 @@
 //! Rootless daemons.
-//!
-//! Tests that switch to other users need root. They are in the module `with_users`, so that they can be excluded by name.
 
 use vswitch_tests::Host;
 use vswitch_tests::rootless::User;
@@ -28,7 +26,7 @@ fn three_daemons_are_three_hosts(user: &User<'_>) {
 
 /// Runs directly on the real machine, outside any test namespace.
 #[test]
-#[ignore = "an ordinary user runs it, with make test"]
+#[ignore = "an ordinary user runs it, with make test-all"]
 fn daemons_of_this_user_are_three_hosts() {
     let host = Host::real();
     three_daemons_are_three_hosts(&User::of_tests(&host));

@@ -109,6 +109,7 @@ fn environment_labels_and_entrypoint_are_those_of_the_flags() {
 
 #[test]
 fn users_and_groups_are_those_of_the_root() {
+    vswitch_needs::Need::Root.require();
     let lab = Lab::new();
     make_rootfs(&lab);
     let root = "--rootfs=/tmp/root";

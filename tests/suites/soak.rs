@@ -1,7 +1,7 @@
 //! Mixed traffic on two joined hosts while containers come and go: nothing leaks, no port is lost, no flow is
 //! reordered, and every lost datagram is counted by the switch or the kernel.
 //!
-//! `make soak SECONDS=n` sets the duration; in `make test` it is short.
+//! `make soak SECONDS=n` sets the duration; in `make test-all` it is short.
 
 use std::collections::BTreeMap;
 use std::env;

@@ -1,4 +1,4 @@
-//! The checks of the source code. They are a binary of their own, so that `make check` does not have to build the other suites.
+//! The checks of the source code. They are a binary of their own, so that they can run without building the other suites.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 mod tidy;

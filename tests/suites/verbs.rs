@@ -260,6 +260,7 @@ fn top_shows_the_processes_of_the_container() {
 
 #[test]
 fn nothing_of_a_container_with_settings_is_left() {
+    vswitch_needs::Need::Root.require();
     let lab = Lab::new();
     lab.sh("mkdir -p /tmp/data");
     lab.ok(&["run", "--rm", "--init", "-v", "/tmp/data:/srv", "--tmpfs=/run", "--user=1:1", "--", "true"]);

@@ -4,6 +4,8 @@
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 #![expect(unsafe_code, reason = "an allocator can only be counted by being one")]
 
+vswitch_needs::needs!(Namespaces);
+
 use std::alloc::{GlobalAlloc, Layout, System};
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
@@ -207,7 +209,8 @@ fn dataplane(engine: EngineKind, workers: usize) -> Option<Dataplane> {
     });
     match dataplane {
         Err(EngineError::Unavailable(why)) => {
-            println!("skipped: {why}");
+            println!("{why}");
+            vswitch_needs::Need::Missing("io_uring").check();
             None
         }
         dataplane => Some(dataplane.unwrap()),

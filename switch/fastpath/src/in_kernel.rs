@@ -1,4 +1,6 @@
-//! Tests that load the eBPF programs into the kernel. They require root on the machine, and `make test` skips them otherwise.
+//! Tests that load the eBPF programs into the kernel.
+
+vswitch_needs::needs!(FullRun, Root);
 
 mod checks;
 mod fabric;

@@ -1,3 +1,5 @@
+vswitch_needs::needs!(Namespaces);
+
 use std::collections::BTreeSet;
 
 use nix::ifaddrs::getifaddrs;
@@ -272,6 +274,7 @@ fn the_end_of_an_interface_is_reported_as_another_path() {
 
 #[test]
 fn changed_rules_of_the_firewall_are_reported() {
+    vswitch_needs::Need::Installed("nft").require();
     let ns = NetNs::create().expect("needs root");
     let reported = ns.run(|| {
         let runtime = tokio::runtime::Builder::new_current_thread().enable_all().build().unwrap();

@@ -427,6 +427,8 @@ fn reason(log: &[u8]) -> String {
 
 #[cfg(test)]
 mod tests {
+    vswitch_needs::needs!(FullRun, Root);
+
     use super::*;
 
     /// This test needs root privileges on the host.

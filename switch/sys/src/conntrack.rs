@@ -190,6 +190,8 @@ mod tests {
 
     #[test]
     fn the_ends_of_a_translated_connection_are_for_no_other_one() {
+        vswitch_needs::Need::FullRun.require();
+        vswitch_needs::Need::Namespaces.require();
         const TIME: Duration = Duration::from_secs(60);
         let look = |[behind, host, remote]: [SocketAddr; 3]| {
             let mut tracking = Tracking::open();

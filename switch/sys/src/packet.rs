@@ -224,6 +224,7 @@ mod tests {
 
     #[test]
     fn frames_of_the_loopback_interface_are_seen_both_ways() {
+        vswitch_needs::Need::Namespaces.require();
         let ns = NetNs::create().expect("needs root");
         ns.run(crate::process::loopback_up).unwrap().unwrap();
         let sniffer = PacketSocket::open(&ns, 1, 1 << 20).unwrap();
@@ -260,6 +261,7 @@ mod tests {
 
     #[test]
     fn frames_of_one_type_are_received_only() {
+        vswitch_needs::Need::Namespaces.require();
         const EXPERIMENT: u16 = 0x88b5;
         let ns = NetNs::create().expect("needs root");
         ns.run(crate::process::loopback_up).unwrap().unwrap();

@@ -167,6 +167,7 @@ mod tests {
 
     #[test]
     fn capabilities_that_the_kernel_does_not_know_are_not_dropped() {
+        vswitch_needs::Need::Namespaces.require();
         assert!(!drop_from_bounding_set(63).unwrap());
         assert!(!drop_from_bounding_set(64).unwrap());
         assert!(clock_ticks_per_s() >= 1);

@@ -218,6 +218,7 @@ mod tests {
 
     #[test]
     fn data_is_read_at_any_position_and_removed_later() {
+        vswitch_needs::Need::Ipv6.require();
         for (client, mut server) in [pair(Ipv4Addr::LOCALHOST), pair(Ipv6Addr::LOCALHOST)] {
             server.write_all(b"0123456789").unwrap();
             client.set_nonblocking(false).unwrap();
@@ -229,8 +230,8 @@ mod tests {
             assert_eq!(peek_behind(&client, 8, &mut buffer, &mut scratch).unwrap(), 2);
             let nothing = peek_behind(&client, 10, &mut buffer, &mut scratch).unwrap_err();
             assert_eq!(nothing.kind(), io::ErrorKind::WouldBlock);
-            if let Err(e) = peek_from(&client, 2) {
-                println!("skipped: {e}");
+            if peek_from(&client, 2).is_err() {
+                vswitch_needs::Need::Missing("SO_PEEK_OFF for TCP").check();
                 continue;
             }
             for expected in [b"2345", b"6789"] {

@@ -2,6 +2,9 @@
 //! the libtest harness.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+// `fork` calls unshare(2), which containers forbid.
+vswitch_needs::needs!(Namespaces);
+
 use std::fs::File;
 use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd};
@@ -33,14 +36,14 @@ const TESTS: [(&str, fn()); 6] = [
 fn main() {
     let arguments: Vec<String> = std::env::args().skip(1).collect();
     let has = |flag: &str| arguments.iter().any(|argument| argument == flag);
-    if has("--list") {
-        let listed = if has("--ignored") { &[][..] } else { &TESTS[..] };
-        listed.iter().for_each(|(name, _)| println!("{name}: test"));
-        return;
-    }
-    let filter = arguments.iter().find(|argument| !argument.starts_with('-'));
+    let filter = arguments.iter().find(|argument| !argument.starts_with('-') && *argument != "terse");
     for (name, test) in TESTS {
-        if filter.is_none_or(|filter| name.contains(filter.as_str())) {
+        if has("--ignored") || filter.is_some_and(|filter| !name.contains(filter.as_str())) {
+            continue;
+        }
+        if has("--list") {
+            println!("{name}: test");
+        } else {
             test();
             println!("test {name} ... ok");
         }

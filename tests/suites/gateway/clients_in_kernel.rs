@@ -1,5 +1,7 @@
 //! Connections to published ports, both those offloaded to the kernel and those proxied through host sockets.
 
+vswitch_needs::needs!(Root);
+
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::os::fd::AsRawFd;

@@ -1,5 +1,7 @@
 //! UDP flows that are offloaded to the kernel and bypass their host socket, and how the host and its firewall still affect them.
 
+vswitch_needs::needs!(Root);
+
 use std::io::{self, ErrorKind};
 use std::net::{IpAddr, SocketAddr, UdpSocket};
 use std::thread;

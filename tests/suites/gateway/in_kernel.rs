@@ -1,5 +1,7 @@
 //! Outbound TCP connections that are offloaded to the kernel, and connections that cannot be offloaded.
 
+vswitch_needs::needs!(Root);
+
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream};
 use std::path::Path;
@@ -709,7 +711,7 @@ fn a_machine_behind_the_host_keeps_its_connections() {
 fn a_bridge_with_the_hosts_rules_is_left_to_sockets() {
     // Loading the module here would send the traffic of this machine's own bridges through its firewall.
     if !Path::new("/proc/sys/net/bridge").exists() {
-        eprintln!("skipped: this kernel's bridges do not call the firewall; modprobe br_netfilter adds that");
+        vswitch_needs::Need::Missing("br_netfilter").check();
         return;
     }
     let site = site();

@@ -2,6 +2,8 @@
 //!
 //! This needs raw sockets and an eBPF filter, so it applies when the daemon runs as root, in either gateway mode.
 
+vswitch_needs::needs!(Root);
+
 use std::fs;
 use std::io::{ErrorKind, Read};
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};

@@ -1,5 +1,7 @@
 //! The LAN of one host: reachability, VLANs, wires and faults of the parent.
 
+vswitch_needs::needs!(Root);
+
 use std::net::{IpAddr, Ipv4Addr};
 
 use serde_json::{Value, json};
@@ -232,7 +234,8 @@ fn a_vlan_interface_of_the_kernel_is_used_whatever_its_name() {
     if lab.run(&["ip", "link", "add", "link", "u0", "name", "things", "up", "type", "vlan", "id", "42"]).code
         != 0
     {
-        return eprintln!("skipped: this kernel has no VLAN interfaces; `make test-kernels` runs this test");
+        vswitch_needs::Need::Missing("VLAN interfaces").check();
+        return;
     }
     lab.sh("ip address add 10.42.0.2/24 dev things");
     lan.router().sh(

@@ -1,5 +1,7 @@
 //! Rootless daemons: containers, ports, DNS names and clusters without root.
 
+vswitch_needs::needs!(Root);
+
 use anyhow::ensure;
 use vswitch_tests::Host;
 use vswitch_tests::ctl::assert_says;

@@ -1,5 +1,7 @@
 //! Virtual machines that ordinary users run. These tests need root to create the users.
 
+vswitch_needs::needs!(Root);
+
 use std::os::unix::net::UnixListener;
 
 use anyhow::ensure;

@@ -1,5 +1,7 @@
 //! Tests of real clusters, with TLS over loopback and logs on disk.
 
+vswitch_needs::needs!(FullRun);
+
 use std::sync::atomic::{AtomicU8, AtomicU64, Ordering};
 
 use tempfile::TempDir;

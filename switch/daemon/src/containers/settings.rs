@@ -267,6 +267,7 @@ mod tests {
 
     #[test]
     fn possible_settings_are_accepted() {
+        vswitch_needs::Need::Namespaces.require();
         let settings = Settings {
             binds: vec![bind("/srv", "/data"), bind("/srv", "/data/x")],
             tmpfs: vec![TmpfsMount { target: "/run".into(), options: "size=64k".into() }],

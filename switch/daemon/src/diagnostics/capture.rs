@@ -574,6 +574,7 @@ mod tests {
 
     #[tokio::test]
     async fn frames_that_wait_at_the_end_are_recorded() {
+        vswitch_needs::Need::Namespaces.require();
         let ns = NetNs::create().expect("needs root");
         ns.run(loopback_up).unwrap().unwrap();
         let socket = PacketSocket::open(&ns, 1, 1 << 20).unwrap();

@@ -1,3 +1,5 @@
+vswitch_needs::needs!(Namespaces);
+
 use std::os::fd::AsRawFd;
 use std::time::Duration;
 

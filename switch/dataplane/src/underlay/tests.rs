@@ -1,5 +1,7 @@
 //! Tests with real sockets on two hosts that are connected by a veth pair.
 
+vswitch_needs::needs!(Namespaces);
+
 use std::io::IoSlice;
 use std::net::UdpSocket;
 use std::process::Command;

@@ -1,5 +1,7 @@
 //! Tests with real TAP devices and the kernel's network stack at both ends.
 
+vswitch_needs::needs!(Namespaces);
+
 use std::io::{Read, Write};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
@@ -41,7 +43,7 @@ macro_rules! with_each_engine {
             $(#[test] fn $name() {
                 match super::Engine::new(super::EngineKind::Uring, 1, super::engine::new_wake().unwrap()) {
                     Ok(_) => super::$name(super::EngineKind::Uring),
-                    Err(why) => println!("skipped: {why}"),
+                    Err(_) => _ = vswitch_needs::Need::Missing("io_uring").check(),
                 }
             })*
         }
@@ -428,6 +430,7 @@ fn hold_when_a_port_dies(config: &mut DataplaneConfig) -> (Receiver<()>, SyncSen
 
 /// Two senders fill their TAP queues while the worker is blocked. Afterward, the worker must alternate between them.
 fn ports_with_much_to_send_take_turns(engine: EngineKind) {
+    vswitch_needs::Need::Root.require();
     // Small enough for a TAP's queue, and for the frames of both senders to fit in the receiver's buffer.
     const EACH: usize = 3000;
     let mut hold = None;

@@ -1,5 +1,7 @@
 //! Tests with real rules, which `nft`, `iptables` and `ip` load into a network namespace.
 
+vswitch_needs::needs!(FullRun, Root);
+
 use std::process::Command;
 
 use vswitch_sys::netns::NetNs;

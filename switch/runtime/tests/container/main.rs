@@ -3,6 +3,8 @@
 //! These tests need root privileges, and busybox for the root file system.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+vswitch_needs::needs!(FullRun, Namespaces);
+
 mod bounds;
 mod files;
 mod lab;

@@ -20,6 +20,7 @@ fn other_file_is_refused_as_a_namespace() {
 
 #[test]
 fn run_leaves_no_thread_behind_in_the_namespace() {
+    vswitch_needs::Need::Namespaces.require();
     let here = NetNs::current().unwrap();
     assert_eq!(here, NetNs::of_pid(std::process::id()).unwrap());
     let other = NetNs::create().expect("needs root");
@@ -30,6 +31,7 @@ fn run_leaves_no_thread_behind_in_the_namespace() {
 
 #[test]
 fn a_panic_inside_reaches_the_caller() {
+    vswitch_needs::Need::Namespaces.require();
     let ns = NetNs::create().expect("needs root");
     let caught = std::panic::catch_unwind(|| ns.run(|| panic!("inside")));
     assert_eq!(caught.unwrap_err().downcast_ref::<&str>(), Some(&"inside"));
@@ -37,6 +39,7 @@ fn a_panic_inside_reaches_the_caller() {
 
 #[test]
 fn a_namespace_that_gets_the_numbers_of_one_that_is_gone_is_another_one() {
+    vswitch_needs::Need::Namespaces.require();
     let identity = |ns: &NetNs| ns.identity().unwrap();
     let (one, other) = (NetNs::create().expect("needs root"), NetNs::create().expect("needs root"));
     assert_eq!(identity(&one), identity(&one));

@@ -23,7 +23,8 @@ fn ring_of(buffers: u16, buffer_bytes: u32) -> Option<Ring> {
             Some(ring)
         }
         Err(why) => {
-            println!("skipped: {why}");
+            println!("{why}");
+            vswitch_needs::Need::Missing("io_uring").check();
             None
         }
     }

@@ -162,6 +162,7 @@ mod tests {
 
     #[test]
     fn ports_serve_again_at_once() {
+        vswitch_needs::Need::Ipv6.require();
         for ip in [IpAddr::from(Ipv4Addr::LOCALHOST), Ipv6Addr::LOCALHOST.into()] {
             let listener = TcpListener::bind((ip, 0)).unwrap();
             // Use ports below the range that other tests use.

@@ -210,6 +210,8 @@ fn get_option(socket: impl AsFd, level: i32, name: i32, numbers: &mut [u32]) -> 
 
 #[cfg(test)]
 mod tests {
+    vswitch_needs::needs!(FullRun, Root);
+
     use std::io::ErrorKind;
     use std::net::TcpListener;
     use std::process::Command;

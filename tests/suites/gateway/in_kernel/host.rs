@@ -38,7 +38,7 @@ fn an_upload_obeys_the_shaping_of_the_hosts_interface() {
     const SHORTEST: Duration = Duration::from_millis(800);
     let site = site();
     if !SHAPERS.iter().any(|shaper| site.lab.run(&["sh", "-ec", shaper]).code == 0) {
-        eprintln!("skipped: this kernel has no discipline that limits a rate");
+        vswitch_needs::Need::Missing("a qdisc that limits the rate").check();
         return;
     }
     for server in SERVER {

@@ -11,10 +11,8 @@ use vswitch_tests::wait::eventually;
 
 #[test]
 fn testpmd_answers_pings_after_a_restart_of_either_side() {
-    let dpdk = match Dpdk::find(Path::new(dpdk::ROOT)) {
-        Ok(dpdk) => dpdk,
-        Err(error) => return eprintln!("skipped: {error}"),
-    };
+    vswitch_needs::Need::Installed(dpdk::ROOT).require();
+    let dpdk = Dpdk::find(Path::new(dpdk::ROOT)).unwrap();
     let host = Host::new();
     let user = User::new(&host);
     let mut daemon = user.starts_daemon("", &[]);

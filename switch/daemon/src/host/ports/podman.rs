@@ -204,6 +204,9 @@ fn listener(socket: OwnedFd) -> Option<Listener> {
 
 #[cfg(test)]
 mod tests {
+    // Unprivileged containers forbid pidfd_getfd(2).
+    vswitch_needs::needs!(Namespaces);
+
     use std::io::Read;
     use std::net::{IpAddr, TcpStream};
 
@@ -234,6 +237,7 @@ mod tests {
 
     #[test]
     fn a_reserved_port_serves_both_versions_of_ip() {
+        vswitch_needs::Need::Ipv6.require();
         let [(_tcp, tcp_port), (_udp, udp_port)] = [SockType::Stream, SockType::Datagram].map(reserve);
         let me = Process::read(format!("/proc/{}", std::process::id()).into()).unwrap();
         let kept = PodmanSockets { process: None, sockets: sockets_of(&me).unwrap() };

@@ -74,6 +74,7 @@ mod tests {
 
     #[test]
     fn the_holder_of_a_port_is_found_by_its_address() {
+        vswitch_needs::Need::Ipv6.require();
         for ip in ["127.0.0.1", "::1", "0.0.0.0", "::"] {
             let ip: IpAddr = ip.parse().unwrap();
             let listener = TcpListener::bind((ip, 0)).unwrap();

@@ -11,7 +11,7 @@ fn failed_ring_is_replaced_by_epoll() {
     let config = config(EngineKind::Uring, 1);
     let engine = match Engine::new(EngineKind::Uring, config.burst_frames.get(), Arc::clone(&wake)) {
         Ok(engine) => engine,
-        Err(why) => return println!("skipped: {why}"),
+        Err(_) => return vswitch_needs::Need::Missing("io_uring").require(),
     };
     let Engine::Uring(uring) = &engine else { panic!("it is what was asked for") };
     let break_ring = uring.breaker();
@@ -67,7 +67,7 @@ fn a_worker_that_panics_is_reported_with_epoll() {
 fn a_worker_that_panics_is_reported_with_io_uring() {
     match Engine::new(EngineKind::Uring, 1, engine::new_wake().unwrap()) {
         Ok(_) => a_worker_that_panics_is_reported(EngineKind::Uring),
-        Err(why) => println!("skipped: {why}"),
+        Err(_) => _ = vswitch_needs::Need::Missing("io_uring").check(),
     }
 }
 

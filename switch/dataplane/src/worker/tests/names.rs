@@ -163,6 +163,7 @@ pub(super) fn queries_over_tcp(engine: EngineKind) {
 }
 
 pub(super) fn a_thousand_queries_at_once(engine: EngineKind) {
+    vswitch_needs::Need::Root.require();
     const COUNT: u16 = 1000;
     // Each query needs a socket. vswitchd raises the usual limit of 1,024 in the same way.
     vswitch_sys::limits::raise_descriptors(None);

@@ -19,8 +19,7 @@ use crate::gateway::site::Site;
 const ROOT: &str = "/var/cache/vswitch/debian13-firewalls";
 
 fn comparison() -> Option<Comparison> {
-    if !Path::new(ROOT).exists() {
-        eprintln!("skipped: {ROOT} is missing; packaging/setup newer makes it");
+    if !vswitch_needs::Need::Installed(ROOT).check() {
         return None;
     }
     let (outside, host) = (Outside::new(), Host::with_root(Path::new(ROOT)));
