@@ -54,12 +54,11 @@ build: ## build release binaries of vswitchd, vswitch-shim, vswitchctl and the p
 	@packaging/setup build $(SETUP_CROSS)
 	@packaging/build $(CARGO) build --locked --release -p vswitch $(if $(CROSS),--target $(CROSS)-unknown-linux-gnu)
 
-# The demo profile favors a short build time over run-time speed, because the demo measures nothing.
+# The demo profile favors a short build time over run-time speed, because the demo measures nothing. DEMO_PROGRAMS names
+# a directory with programs that are already built.
 demo: ## run a demo with containers, networks and pings (about 5 minutes with the first build)
-	@packaging/setup demo
-	@echo "building vswitchd and vswitchctl: the first build takes about three minutes on two CPUs, and later builds take seconds"
-	@began=$$(date +%s) && $(CARGO) build --locked --profile demo -p vswitch && \
-	echo "built in $$(($$(date +%s) - began)) s; starting the demo" && tests/demo/run $(CARGO_TARGET_DIR)/demo
+	@packaging/setup quick
+	@tests/demo/run $(or $(DEMO_PROGRAMS),$(CARGO_TARGET_DIR)/demo $(CARGO) build --locked --profile demo -p vswitch -p vswitch-demo)
 
 # `$(PASS) NAME COMMAND...` runs one pass of tests, even if an earlier pass failed. `$(PASS)` alone prints the summary.
 PASSES = $(CARGO_TARGET_DIR)/passes/$@
