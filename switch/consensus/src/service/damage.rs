@@ -59,7 +59,7 @@ pub(super) fn load_checked(config: &Config) -> Result<Option<Identity>, ClusterE
     if config.own_address().is_none() {
         *lock(&host.address) = node.known_address().map(|listen| OwnAddress { listen, advertise: None });
     }
-    // Only the log of a new learner can be unaware that the node is behind NAT.
+    // Trust the log's NAT flag, except on a learner, whose log may not record it yet.
     if node.info.is_behind_nat || node.role == Role::Voter {
         lock(&host.mobility).is_behind_nat = node.info.is_behind_nat;
     }
@@ -86,6 +86,16 @@ impl ClusterHandle {
     pub(super) fn note_damage(&self, error: ClusterError) -> Result<(), ClusterError> {
         use ClusterError::{Identity, Open, Snapshot};
         let config = &self.0.config;
+        // An unreadable or newer file may be intact.
+        let first_step = match &error {
+            Identity(IdentityError::Io { source, .. }) | Open(OpenError::Io { source, .. })
+                if source.kind() != std::io::ErrorKind::NotFound =>
+            {
+                "make it readable and restart vswitchd, or else "
+            }
+            Identity(IdentityError::Newer { .. }) => "upgrade vswitchd, or else ",
+            _ => "",
+        };
         let cause = match error {
             Identity(IdentityError::Io { path, source }) | Open(OpenError::Io { path, source }) => {
                 format!("{} cannot be read ({source})", path.display())
@@ -100,7 +110,12 @@ impl ClusterHandle {
             Snapshot(_) => format!("{} is damaged", config.dir.join(LOG).display()),
             other => return Err(other),
         };
-        let rejoin = "run `vswitchctl cluster join --token TOKEN ADDRESS` with a voter token and another node's address";
+        // Only voters have the CA key. A learner's host must not be given the voter token.
+        let rejoin = if config.dir.join(AUTHORITY).exists() {
+            "run `vswitchctl cluster join --token TOKEN ADDRESS` with a voter token and another node's address"
+        } else {
+            "remove this node with `vswitchctl node rm --force` on a voter, and run `vswitchctl cluster join --token TOKEN ADDRESS` here"
+        };
         let remedy = match logged_state(config).map(|state| state.nodes().count()) {
             Ok(1) => "run `vswitchctl cluster init`, which keeps the networks".into(),
             Ok(_) => rejoin.into(),
@@ -108,8 +123,9 @@ impl ClusterHandle {
                 "{rejoin}; if there is no other node, restore a snapshot or leave the cluster with --force"
             ),
         };
-        let message =
-            format!("{cause}, so this node does not vote and its overlay networks are down: {remedy}");
+        let message = format!(
+            "{cause}, so this node does not vote and its overlay networks are down: {first_step}{remedy}"
+        );
         tracing::error!("{message}");
         *lock(&self.0.damage) = Some(message);
         Ok(())
@@ -131,8 +147,8 @@ impl ClusterHandle {
 }
 
 impl Member {
-    /// Removes the node that a host was before its files were damaged, and returns the role that the host should get. That node
-    /// must be unreachable and have the host's name. Only voters may remove nodes, so this needs the voter token.
+    /// Removes the old node entry of an applicant whose files were damaged, and returns that entry's role. The old node must be
+    /// unreachable, and have the applicant's name and IP address. Only voters may remove nodes, so this needs the voter token.
     pub(super) async fn remove_former_node(&self, applicant: &Applicant) -> Result<Role, Response> {
         if applicant.role != Role::Voter
             || applicant.request != Applicant::rejoin_request(&applicant.public_key)
@@ -142,6 +158,7 @@ impl Member {
         let _management_lock = self.management_lock.lock().await;
         let state = self.state();
         let former = state.nodes().find(|node| node.info.name == applicant.info.name && node.id != self.node);
+        let former = former.filter(|node| node.info.address.ip() == applicant.info.address.ip());
         // A repeated request finds the node that the first attempt has added.
         let Some(former) = former.filter(|_| !state.is_settled(&applicant.proposal())) else {
             return Ok(applicant.role);

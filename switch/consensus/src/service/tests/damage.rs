@@ -106,6 +106,8 @@ async fn only_a_damaged_host_with_the_voter_token_replaces_an_unreachable_node()
 
     restart_with_empty(&mut learner, "log.journal").await;
     refused(&Host::new("host2").await, &as_voter, "already in use").await;
+    refused(&namesake, &as_voter, "already in use").await;
+    assert!(learner.damage().unwrap().contains("node rm --force"));
     refused(&learner, &as_learner, "already in use").await;
     fs::write(learner.config.dir.join("joining"), "").unwrap();
     let joined = learner.join(&as_voter, None).await.unwrap();
