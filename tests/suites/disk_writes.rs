@@ -8,6 +8,27 @@ use vswitch_tests::{Host, Lab};
 const CRASHES: u64 = 3;
 
 #[test]
+fn restarted_container_stops_after_its_runtime_files_are_deleted() {
+    let lab = Lab::with_idle(&["neighbor"]);
+    lab.ok(&[
+        "run",
+        "-d",
+        "--name=crash",
+        "--restart=always",
+        "--",
+        "sh",
+        "-c",
+        "echo up; exec sleep 100000",
+    ]);
+    wait_until("it runs", || lab.ok(&["logs", "crash"]), |log| log == "up\n");
+    lab.sh(&format!("kill -KILL {}", lab.inspect("crash").state.pid));
+    wait_until("it restarts", || lab.ok(&["logs", "crash"]), |log| log == "up\nup\n");
+    lab.sh("ls /run/vswitch/vswitchd.sock.hosts/*.sock; rm -r /run/vswitch/vswitchd.sock.hosts");
+    lab.ok(&["restart", "-t0", "crash"]);
+    lab.wait_until_reaches("crash", "neighbor");
+}
+
+#[test]
 fn crashing_container_writes_little_to_the_disk() {
     let host = Host::new();
     // Without a journal, the amount does not depend on how often its commit timer fires.

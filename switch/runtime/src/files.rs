@@ -152,8 +152,8 @@ pub fn prepare(launch: &Launch, hosts: &str, resolv_conf: &str) -> io::Result<()
     write_launch(launch, hosts, resolv_conf)
 }
 
-/// Like [`prepare`], but for an automatic restart. The status files are blanked, so that the shim can reuse them. After a power
-/// failure they may describe an earlier run of the same boot, whose exit has also led to a restart.
+/// Like [`prepare`], but for an automatic restart. The status files are blanked, so that the shim can reuse them. They are not
+/// synced, so a power failure may leave an earlier run's status. That run also ended in a restart, so the result is the same.
 pub fn prepare_restart(launch: &Launch, hosts: &str, resolv_conf: &str) -> io::Result<()> {
     let is_reusable = |status: Status| !status.stopped_by_host && status.boot_id == boot_id().ok();
     let blank = |name| overwrite(&launch.dir.join(name), b"");
@@ -199,8 +199,9 @@ fn overwrite(path: &Path, json: &[u8]) -> bool {
 
 /// Makes the hosts file of the container in `dir` a symbolic link into the directory `shared`, which is created if necessary.
 /// Unless that directory is private and on a tmpfs, the container gets a regular file. Call this before [`prepare`].
-pub fn link_hosts(dir: &Path, shared: &Path) -> io::Result<()> {
+pub fn link_hosts(dir: &Path, shared: Option<&Path>) -> io::Result<()> {
     DirBuilder::new().mode(0o700).recursive(true).create(dir)?;
+    let Some(shared) = shared else { return set_link(&dir.join("hosts"), None) };
     let (link, target) =
         (dir.join("hosts"), std::path::absolute(shared)?.join(dir.file_name().unwrap_or_default()));
     let is_in_memory = |path| statfs(path).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
@@ -249,6 +250,12 @@ fn remove_linked_hosts(dir: &Path) -> io::Result<()> {
 /// Replaces the content of a container's hosts file; see [`replace`]. A running container sees the change immediately. Waits up
 /// to `time_limit` for processes that have the file open.
 pub fn write_hosts(dir: &Path, content: &str, time_limit: Duration) -> io::Result<Written> {
+    if dir.join("hosts").is_symlink() && linked_hosts(dir).is_none() {
+        return Err(io::Error::new(
+            io::ErrorKind::NotFound,
+            "its directory was removed; restart the container",
+        ));
+    }
     replace::in_place(&dir.join("hosts"), content.as_bytes(), time_limit)
 }
 

@@ -2,6 +2,7 @@
 //!
 //! Each step has a timeout, because a container's root file system may be unresponsive.
 
+use std::path::{Path, PathBuf};
 use std::sync::LazyLock;
 use std::thread::available_parallelism;
 use std::time::Duration;
@@ -154,6 +155,18 @@ pub async fn forget_shim(control: &Control, id: &ContainerId) {
     }
 }
 
+/// Returns the directory beside the API socket that holds the containers' hosts files, unless it could disappear while they run.
+/// Old files in /tmp are deleted periodically, and a user's runtime directory is removed at logout unless the user lingers.
+fn hosts_directory(socket: &Path) -> Option<PathBuf> {
+    let lingers = || {
+        std::env::var_os("USER").is_some_and(|user| Path::new("/var/lib/systemd/linger").join(user).is_file())
+    };
+    let lasts = socket.starts_with("/run") && (!socket.starts_with("/run/user") || lingers());
+    let mut directory = socket.as_os_str().to_owned();
+    directory.push(".hosts");
+    lasts.then(|| directory.into())
+}
+
 /// Writes the container's files, and creates its cgroup if it has resource limits.
 fn prepare(
     config: &Config,
@@ -169,10 +182,8 @@ fn prepare(
     }
     let resolv_conf = files::resolv_conf(host_resolv_conf, way, &launch.spec.settings.dns);
     let write = if is_restart { files::prepare_restart } else { files::prepare };
-    let mut hosts_files = config.socket.clone();
-    hosts_files.as_mut_os_string().push(".hosts");
-    let written =
-        files::link_hosts(&launch.dir, &hosts_files).and_then(|()| write(&launch, hosts, &resolv_conf));
+    let linked = files::link_hosts(&launch.dir, hosts_directory(&config.socket).as_deref());
+    let written = linked.and_then(|()| write(&launch, hosts, &resolv_conf));
     written.map_err(|e| format!("cannot write {}: {e}", launch.dir.display())).map(|()| launch)
 }
 

@@ -110,7 +110,8 @@ impl Shim {
                     .map_err(|errno| ShimError::Unreachable(errno.into()))
             }
             // A shim of version 0.3.0 or earlier may have an AppArmor label from which its container accepts no signals.
-            Err(refused @ ShimError::Refused { .. })
+            // The socket of any shim may have been deleted.
+            Err(refused @ (ShimError::Refused { .. } | ShimError::NotRunning))
                 if signal > 0 && self.0.status.init_liveness(&self.0.dir) == Liveness::Alive =>
             {
                 send_signal(Pid::from_raw(self.0.status.init_pid), signal).map_err(|_| refused)
