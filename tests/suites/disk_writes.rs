@@ -1,5 +1,7 @@
 //! The amount of data that reaches the block device under the data directory.
 
+vswitch_needs::needs!(Root);
+
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};

@@ -317,6 +317,7 @@ mod in_kernel {
 /// Ansible reads YAML 1.1 with PyYAML.
 #[test]
 fn names_stay_strings_in_the_ansible_inventory() {
+    vswitch_needs::Need::Installed("/usr/lib/python3/dist-packages/yaml").require();
     let nodes = [
         ("no", "on"),
         ("null", "~"),

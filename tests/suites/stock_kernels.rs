@@ -1,9 +1,11 @@
 //! The main features on the kernels that distributions ship. Each test boots its kernel in QEMU, and runs itself again in the guest.
 
-use std::path::Path;
+vswitch_needs::needs!(Root, Installed("qemu-system-x86_64"));
+
 use std::process::Command;
 use std::{env, thread};
 
+use vswitch_needs::Need;
 use vswitch_tests::binary;
 use vswitch_tests::pages::machine::Reader;
 use vswitch_tests::pages::root;
@@ -11,11 +13,8 @@ use vswitch_tests::pages::root;
 mod apparmor;
 mod transfers;
 
-/// Directory of the kernels that `packaging/setup` downloads.
-const KERNELS: &str = "/var/cache/vswitch/kernels";
-
-/// Runs the steps on the kernel of a Debian suite. A boot is expensive, so all steps run even if one fails.
-fn run_on(suite: &str, steps: &[(&str, fn())]) {
+/// Runs the steps on a kernel that `packaging/setup` has downloaded. A boot is expensive, so all steps run even if one fails.
+fn run_on(kernel: &'static str, steps: &[(&str, fn())]) {
     if env::var_os("ON_STOCK_KERNEL").is_some() {
         let failed = steps.iter().filter(|(name, step)| {
             println!("--- {name}");
@@ -25,8 +24,9 @@ fn run_on(suite: &str, steps: &[(&str, fn())]) {
         assert!(failed.is_empty(), "these steps failed: {failed:?}");
         return;
     }
+    Need::Installed(kernel).require();
     let mut boot = Command::new(root().join("tests/kernels/boot"));
-    boot.arg(Path::new(KERNELS).join(suite)).arg(binary("vswitchd").parent().unwrap());
+    boot.arg(kernel).arg(binary("vswitchd").parent().unwrap());
     boot.arg(env::current_exe().unwrap()).arg(thread::current().name().unwrap());
     assert!(boot.status().unwrap().success(), "the test failed in the guest, whose console is shown above");
 }
@@ -37,13 +37,16 @@ fn follow_readme() {
 
 #[test]
 fn debian_12() {
-    run_on("bookworm", &[("README", follow_readme), ("transfers", transfers::are_lossless)]);
+    run_on(
+        "/var/cache/vswitch/kernels/bookworm",
+        &[("README", follow_readme), ("transfers", transfers::are_lossless)],
+    );
 }
 
 #[test]
 fn debian_13_backports_with_apparmor() {
     run_on(
-        "trixie-backports",
+        "/var/cache/vswitch/kernels/trixie-backports",
         &[
             ("AppArmor policy", apparmor::load_policy),
             ("README", follow_readme),
