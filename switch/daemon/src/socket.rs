@@ -154,7 +154,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let path = dir.path().join("run/api.sock");
         drop(listen(&path, None).await.unwrap());
-        let live = listen(&path, Some("0")).await.unwrap();
+        let live = listen(&path, Some(&nix::unistd::getegid().to_string())).await.unwrap();
         assert_eq!(std::fs::metadata(&path).unwrap().permissions().mode() & 0o777, 0o660);
         assert!(
             listen(&path, None).await.unwrap_err().to_string().contains("another process is listening on")
