@@ -43,7 +43,7 @@ mod script;
 mod vm;
 mod world;
 
-/// Seed that `make test` runs.
+/// Seed that `make test-all` runs.
 const FIXED_SEED: u64 = 37_888;
 
 /// Environment variable that replaces the fixed seed, or sets the first seed of the soak test.
