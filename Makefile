@@ -139,6 +139,7 @@ book: ## build the manual as a website in target/book
 
 reference: ## regenerate the manual's reference pages from the code
 	@packaging/setup test
+	@packaging/lab true
 	$(CARGO) build --locked --workspace --bins --tests
 	VSWITCH_WRITE_TABLES=yes $(LAB) $(CARGO) test --locked --offline --workspace --bins --tests reference::
 
