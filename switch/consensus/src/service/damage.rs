@@ -112,7 +112,8 @@ impl ClusterHandle {
         };
         // Only voters have the CA key. A learner's host must not be given the voter token.
         let rejoin = if config.dir.join(AUTHORITY).exists() {
-            "run `vswitchctl cluster join --token TOKEN ADDRESS` with a voter token and another node's address"
+            "run `vswitchctl cluster join --token TOKEN ADDRESS` with a voter token and another node's address (after \
+             `vswitchctl node rm --force` on a voter, if this node's address has changed)"
         } else {
             "remove this node with `vswitchctl node rm --force` on a voter, and run `vswitchctl cluster join --token TOKEN ADDRESS` here"
         };

@@ -91,7 +91,7 @@ impl LanSocket {
         Ok(None)
     }
 
-    /// Probes for the addresses of `clients` from the MAC address `mac`. Returns the clients whose addresses nobody claims.
+    /// Probes for the addresses of `clients` from the MAC address `mac`. Returns the clients whose addresses are not in use.
     pub fn unclaimed(&self, mac: MacAddr, mut clients: Vec<Client>) -> io::Result<Vec<Client>> {
         for _ in 0..PROBES {
             for address in clients.iter().filter_map(Client::address) {
