@@ -40,6 +40,17 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
         let (cpu, listen) = (format!("--pin-cpus={}", setup.cpus[1]), format!("--listen={}", address(n)));
         ends[n].ip(&[format!("address add {}/24 dev u{n}", address(n))])?;
         let daemon = hosts::start(ends[n], n, dir, &setting, &["--workers=1", &cpu, &listen])?;
+        // Unlike a card, a veth receives on its sender's CPU. A heartbeat from another CPU would move the receive processing there,
+        // where it competes with the generator, and the link would drop or reorder frames.
+        let mut pin = ends[n].command("taskset");
+        pin.args([
+            "--all-tasks",
+            "--cpu-list",
+            "--pid",
+            &setup.cpus[1].to_string(),
+            &daemon.process.pid().to_string(),
+        ]);
+        process::run(pin, SHORT)?;
         // Real hosts would not preempt each other for each frame.
         let mut batch = ends[n].command("chrt");
         batch.args(["--batch", "--all-tasks", "--pid", "0", &daemon.process.pid().to_string()]);
