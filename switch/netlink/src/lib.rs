@@ -53,6 +53,7 @@ mod moved;
 mod parent;
 mod present;
 mod readings;
+mod redirect;
 mod request_socket;
 mod resolved_route;
 mod veth;
@@ -69,6 +70,7 @@ pub use moved::{Route, add_routes, move_link, return_link};
 pub use parent::{Parent, parent, set_promiscuous, vlan_name};
 pub use present::{Present, present};
 pub use readings::{LinkReading, link_readings};
+pub use redirect::Redirect;
 pub use resolved_route::{ResolvedRoute, resolve_route, route_mtu};
 pub use veth::{
     HostEnd, add_nat_link, add_veth, delete_links, disable_checksum_offload, disable_ipv6, is_joined,

@@ -10,14 +10,13 @@ const HEADER_BYTES: usize = 16;
 const ERROR: u16 = 2;
 pub const REQUEST: u16 = 1;
 
-fn send_request(socket: &OwnedFd, [kind, flags]: [u16; 2], request: &[u8]) -> io::Result<()> {
+fn message([kind, flags]: [u16; 2], request: &[u8]) -> Vec<u8> {
     let length = (HEADER_BYTES + request.len()) as u32;
     let mut message = length.to_ne_bytes().to_vec();
     message.extend([kind, flags].map(u16::to_ne_bytes).concat());
     message.extend([0; 8]);
     message.extend(request);
-    send(socket, &message, SendFlags::empty())?;
-    Ok(())
+    message
 }
 
 /// Sends a dump request, and returns each response message without its netlink header.
@@ -27,7 +26,7 @@ fn send_request(socket: &OwnedFd, [kind, flags]: [u16; 2], request: &[u8]) -> io
 pub fn dump(socket: &OwnedFd, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     const DONE: u16 = 3;
     const DUMP: u16 = 0x300;
-    send_request(socket, [kind, REQUEST | DUMP], request)?;
+    send(socket, &message([kind, REQUEST | DUMP], request), SendFlags::empty())?;
     let mut messages = Vec::new();
     // The kernel sends at most 32 KiB at a time.
     let mut buffer = vec![0; 1 << 16];
@@ -52,7 +51,32 @@ pub fn dump(socket: &OwnedFd, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u
 /// # Errors
 /// Returns the error that the kernel reports.
 pub fn ask(socket: &OwnedFd, kind: [u16; 2], question: &[u8]) -> io::Result<Vec<u8>> {
-    send_request(socket, kind, question)?;
+    exchange(socket, &message(kind, question))
+}
+
+/// Creates IPv4 nftables objects, either all or none. Each is given by its message type and attributes.
+///
+/// # Errors
+/// Returns the first error that the kernel reports, which is also the case if an object exists.
+pub fn nftables_transaction(socket: &OwnedFd, objects: &[(u8, Vec<u8>)]) -> io::Result<()> {
+    const SUBSYSTEM: u8 = libc::NFNL_SUBSYS_NFTABLES as u8;
+    const FLAGS: u16 = REQUEST | (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
+    let boundary = |kind: i32| message([kind as u16, REQUEST], &[0, 0, 0, SUBSYSTEM]);
+    let mut batch = boundary(libc::NFNL_MSG_BATCH_BEGIN);
+    for (kind, attributes) in objects {
+        let body = [&[libc::NFPROTO_IPV4 as u8, 0, 0, 0], &attributes[..]].concat();
+        batch.extend(message([u16::from_be_bytes([SUBSYSTEM, *kind]), FLAGS], &body));
+    }
+    batch.extend(boundary(libc::NFNL_MSG_BATCH_END));
+    match exchange(socket, &batch) {
+        // The kernel runs the batch during `send`, and responds only with errors.
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
+        response => response.map(drop),
+    }
+}
+
+fn exchange(socket: &OwnedFd, request: &[u8]) -> io::Result<Vec<u8>> {
+    send(socket, request, SendFlags::empty())?;
     let mut answer = vec![0; 4096];
     let (length, _) = recv(socket, &mut answer[..], RecvFlags::DONTWAIT)?;
     answer.truncate(length);

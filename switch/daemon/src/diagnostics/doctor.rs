@@ -203,6 +203,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
         })
         .await;
     faults.extend(mtu::too_large(daemon, host).await.into_iter().map(|line| (Severity::Warning, line)));
+    faults.extend(host.docker_dns.warning().await.map(|line| (Severity::Warning, line)));
     let lost = encryption::check_result(daemon).await.map(|line| (Severity::Error, line));
     faults.extend(lost.filter(|lost| !faults.contains(lost)));
     let seen = daemon.snapshot();

@@ -10,6 +10,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, PortId};
 
 use crate::config::Config;
 use crate::shared::{Daemon, blocking};
+use docker_dns::DockerDns;
 use drivers::ipam::Allocator;
 use error::HostError;
 use interface::docker::create_for_engine;
@@ -28,6 +29,7 @@ use vswitch_state::{Container, Endpoint, Interface, State};
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
+pub mod docker_dns;
 pub mod drivers;
 pub mod encryption;
 mod error;
@@ -54,6 +56,7 @@ pub struct Host {
     pub probes: Arc<ProbeRuns>,
     pub wire_ends: Arc<WireEnds>,
     pub lans: Arc<lan::Lans>,
+    pub docker_dns: Arc<DockerDns>,
 }
 
 impl Host {
@@ -61,7 +64,16 @@ impl Host {
         let namespaces = Arc::new(Namespaces::new(Arc::clone(&daemon)));
         let wire_ends = Arc::new(WireEnds::new(Arc::clone(&daemon), Arc::clone(&namespaces)));
         let lans = Arc::new(lan::Lans::new(Arc::clone(&daemon)));
-        Host { daemon, namespaces, wire_ends, lans, probes: Arc::default(), held_open: Mutex::default() }
+        let docker_dns = Arc::new(DockerDns::new(Arc::clone(&daemon), Arc::clone(&namespaces)));
+        Host {
+            daemon,
+            namespaces,
+            wire_ends,
+            lans,
+            docker_dns,
+            probes: Arc::default(),
+            held_open: Mutex::default(),
+        }
     }
 
     /// Executes one action of a plan, such as creating an interface. If `recovering` is set, an existing interface is taken over

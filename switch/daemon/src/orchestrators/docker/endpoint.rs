@@ -284,6 +284,7 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
             let join = OwnedChange::Join { endpoint: container, sandbox };
             commit(control, turn.id, join, None).await?;
         }
+        control.host.docker_dns.update().await;
         if let Some(interface) = interface {
             tokio::spawn(remove_qdisc_when_moved(Arc::clone(&control.daemon), interface.port, interface.mac));
         }

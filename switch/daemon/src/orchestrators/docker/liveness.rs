@@ -56,7 +56,11 @@ impl Liveness {
                 let is_lost = daemon.port_problems.all().contains(&(port, Problem::Lost));
                 if is_lost || daemon.makes_veth() { Liveness::Exited } else { Liveness::NotFound }
             }
-            (Err(_), _) => Liveness::Hidden,
+            (Err(_), _) => {
+                // A DNS proxy may be all that keeps the namespace alive.
+                control.host.docker_dns.release_exited().await;
+                Liveness::Hidden
+            }
         }
     }
 }

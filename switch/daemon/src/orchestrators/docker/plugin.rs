@@ -6,6 +6,7 @@
 //! a leader wait for one.
 
 use std::path::PathBuf;
+use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
@@ -15,6 +16,7 @@ use tokio::task::{JoinHandle, JoinSet};
 use tokio::time::timeout;
 
 use super::{Docker, inventory, server};
+use crate::host::docker_dns::DockerDns;
 use crate::socket::{self, remove_socket};
 use vswitch_sys::listeners;
 use vswitch_sys::vitals::Vitals;
@@ -32,12 +34,14 @@ pub struct Plugin {
     tasks: Vec<JoinHandle<()>>,
     /// Path of the socket, if this daemon created it.
     made: Option<PathBuf>,
+    dns: Option<Arc<DockerDns>>,
 }
 
 impl Plugin {
     /// Stops the plugin's tasks. Unanswered calls are left for the next daemon.
     pub fn stop(self) {
         self.tasks.iter().for_each(JoinHandle::abort);
+        self.dns.inspect(|dns| dns.stop());
         if let Some(path) = self.made {
             remove_socket(&path);
         }
@@ -69,6 +73,8 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     let inventory =
         vitals.clone().watch("the task that watches Docker Engine", inventory::keep(docker.clone()));
     plugin.tasks.push(tokio::spawn(inventory));
+    let dns = Arc::clone(plugin.dns.insert(Arc::clone(&docker.control.host.docker_dns)));
+    plugin.tasks.push(tokio::spawn(vitals.clone().watch("the task that starts DNS proxies", dns.run())));
     let server = vitals.clone().watch("the Docker plugin server", server::serve(listener, docker));
     plugin.tasks.push(tokio::spawn(server));
     Ok(plugin)

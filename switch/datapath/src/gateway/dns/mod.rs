@@ -227,6 +227,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
     let mut response =
         MessageBuilder::from_target(buffer).ok()?.start_answer(&message, Rcode::NOERROR).ok()?;
     response.set_push_limit(bytes_max - opt_bytes);
+    response.header_mut().set_ra(scope.has_way_out);
     let is_other_version = edns.as_ref().is_some_and(|edns| edns.version() != 0);
     if !is_other_version {
         response.header_mut().set_aa(found != Err(Missing::Foreign));
@@ -255,6 +256,11 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
         push.ok()?;
     }
     Some(Answer::Response(response.finish().into_target()))
+}
+
+/// Returns the address whose name a query asks for, if it is a reverse lookup.
+pub fn reverse_address(query: &[u8]) -> Option<IpAddr> {
+    reverse::address(&text(Message::from_octets(query).ok()?.sole_question().ok()?.qname())?)
 }
 
 impl Scope<'_> {
