@@ -60,3 +60,67 @@ fn docker_and_vswitch_choose_different_subnets() {
     let different: std::collections::BTreeSet<&str> = subnets.iter().map(|subnet| subnet.trim()).collect();
     assert!(different.len() == 8 && different.iter().all(|subnet| subnet.ends_with("/16")), "{subnets:?}");
 }
+
+#[test]
+fn a_shared_network_needs_no_ipam_option() {
+    let (mut hosts, _cluster) = hosts::engines(&[], 2);
+    let [one, two] = &mut hosts[..] else { panic!("there are two") };
+    let command = |flags: &'static str| -> Vec<&str> {
+        ["network", "create", "-d", "vswitch", "--ipam-driver=vswitch"]
+            .into_iter()
+            .chain(flags.split(' '))
+            .collect()
+    };
+    assert_says(
+        &one.refuses(&command("-o encrypted n")),
+        &["add --ipam-driver vswitch -o vswitch.network=NAME"],
+    );
+    assert_says(
+        &one.refuses(&command("-o vswitch.network=blue -o colour=red --subnet=10.5.0.0/16 n")),
+        &["colour"],
+    );
+    assert_ne!(one.ctl(&["network", "inspect", "blue"]).code, 0);
+    one.does(&command(
+        "-o vswitch.network=blue --subnet=10.5.0.0/24 --gateway=10.5.0.254 --ip-range=10.5.0.128/28 \
+         --aux-address=a=10.5.0.129 --ipv6 --subnet=fd05::/64 first",
+    ));
+    for (flags, advice) in [
+        ("-o vswitch.network=blue n", "use --subnet 10.5.0.0/24"),
+        ("-o vswitch.network=blue --subnet=10.6.0.0/24 n", "`vswitchctl network rm blue`"),
+        ("-o vswitch.network=blue --subnet=10.5.0.0/24 --gateway=10.5.0.1 n", "use --gateway 10.5.0.254"),
+        (
+            "-o vswitch.network=blue --subnet=10.5.0.0/24 --ip-range=10.5.0.0/28 n",
+            "use --ip-range 10.5.0.128/28",
+        ),
+        (
+            "-o vswitch.network=blue --subnet=10.5.0.0/24 --aux-address=b=10.5.0.7 n",
+            "auxiliary address 10.5.0.7",
+        ),
+        ("-o vswitch.network=blue --subnet=10.5.0.0/24 n", "add --ipv6 --subnet fd05::/64"),
+        ("-o vswitch.network=red --subnet=10.5.0.0/24 n", "overlaps"),
+    ] {
+        assert_says(&two.refuses(&command(flags)), &[advice]);
+    }
+    // Two Compose projects on one host may use the network, but a local network cannot have its subnet.
+    two.does(&command("-o vswitch.network=blue --subnet=10.5.0.0/24 --ipv6 --subnet=fd05::/64 second"));
+    two.does(&command("-o vswitch.network=blue --subnet=10.5.0.0/24 --ipv6 --subnet=fd05::/64 third"));
+    assert_says(&two.refuses(&command("--subnet=10.5.0.0/24 n")), &["add -o vswitch.network=blue"]);
+    two.does(&["network", "rm", "second"]);
+    two.kill9();
+    two.start();
+    one.starts("c1", &["--net=first"]);
+    two.starts("c2", &["--net=third"]);
+    assert_says(
+        &[one.members("first"), two.members("third")].concat().join(" "),
+        &["c1 10.5.0.128/24", "c2 10.5.0.130/24"],
+    );
+    two.wait_for_ping("c2", "10.5.0.128");
+    two.assert_pings("c2", "fd05::2");
+
+    // The address can move to the other host, and the advice for a new subnet works.
+    two.removes_all("third");
+    one.starts_when_free("moved", &["--net=first", "--ip=10.5.0.130"]);
+    one.removes_all("first");
+    one.ok_again(&["network", "rm", "blue"]);
+    one.does(&command("-o vswitch.network=blue --subnet=10.5.0.0/16 n"));
+}

@@ -37,5 +37,7 @@ pub mod options;
 mod pools;
 #[path = "ports.rs"]
 mod ports;
+#[path = "resolver.rs"]
+mod resolver;
 #[path = "run_flags.rs"]
 mod run_flags;

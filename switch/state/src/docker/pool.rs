@@ -211,7 +211,8 @@ impl State {
         Ok(())
     }
 
-    fn network_of_pool(&self, subnet: &IpNet) -> Option<&Network> {
+    /// Returns the local Docker network that has this subnet.
+    pub fn network_of_pool(&self, subnet: &IpNet) -> Option<&Network> {
         self.networks().find(|network| {
             self.belongs_to_docker(&network.id) && network.pools.iter().any(|pool| pool.subnet == *subnet)
         })

@@ -92,6 +92,8 @@ fn containers_of_a_users_docker_are_in_networks_of_the_cluster() {
     other.ok_at(&second, &["run", "-d", "--name=far", "--net=shared", "sleep", "100000"]);
     let fetched = ["exec", "far", "busybox", "wget", "-T", "5", "-qO-", "http://web/"];
     assert_eq!(other.ok_at(&second, &fetched), "web\n");
+    assert!(docker(&["exec", "web", "nslookup", "-type=a", "far"]).contains("10.5.0."));
+    assert!(!user.run(&["/mnt/vswitchctl", "doctor"]).stdout.contains("may not resolve"));
     docker(&["rm", "-f", "web"]);
 
     // Docker's own resolv.conf names a DNS server that only Docker can reach.

@@ -194,7 +194,16 @@ pub async fn request_address(
             Some(mac) => AddressHolder::Interface(mac),
             None => AddressHolder::Nobody,
         };
-        let ask = DockerChange::RequestAddress { subnet, address: request.address, holder };
+        // A new pool may be meant for the overlay network with this subnet, so it gets the same gateway.
+        let seen = turn.control.snapshot();
+        let is_new_gateway =
+            holder == AddressHolder::Gateway && seen.local.network_of_pool(&subnet).is_none();
+        let gateway = seen
+            .shared
+            .networks()
+            .flat_map(|network| &network.pools)
+            .find_map(|pool| (is_new_gateway && pool.subnet == subnet).then_some(pool.gateway));
+        let ask = DockerChange::RequestAddress { subnet, address: request.address.or(gateway), holder };
         match propose(&turn.control, turn.id, ask).await?.0 {
             Applied::AddressGiven { address } => Ok(given(address, subnet)),
             other => Err(unexpected(&other)),

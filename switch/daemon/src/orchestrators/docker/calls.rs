@@ -4,13 +4,14 @@
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+use ipnet::IpNet;
 use tokio::time::Instant;
 use vswitch_proto::api::Error;
 use vswitch_proto::docker::{Answer, Call, NETWORK_OPTION};
 use vswitch_proto::id::Name;
 
 use super::address::{self, PoolId, asked_network, check_request};
-use super::{Docker, connectivity, endpoint, leased, network};
+use super::{Docker, connectivity, endpoint, leased, network, shared_pools};
 
 /// Period after daemon startup during which calls that need a cluster leader wait for one.
 const LEADER_TIMEOUT: Duration = Duration::from_secs(10);
@@ -44,14 +45,35 @@ pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer,
             }
             PoolId::Former { .. } => Ok(Answer::NOTHING),
         },
-        Call::RequestAddress(request) => match request.pool.parse()? {
-            PoolId::Local(subnet) => address::request_address(control, subnet, request).await,
-            pool => leased::request_address(docker, pool, &request, until).await,
-        },
-        Call::ReleaseAddress(request) => match request.pool.parse()? {
-            PoolId::Local(subnet) => address::release_address(control, subnet, request.address).await,
-            pool => leased::release_address(docker, pool, request.address, until).await,
-        },
+        Call::RequestAddress(request) => {
+            let pool = match request.pool.parse()? {
+                PoolId::Local(subnet) if request.options.mac.is_some() => {
+                    shared_pools::source(&control.snapshot(), subnet)
+                }
+                pool => pool,
+            };
+            match pool {
+                PoolId::Local(subnet) => address::request_address(control, subnet, request).await,
+                pool => leased::request_address(docker, pool, &request, until).await,
+            }
+        }
+        Call::ReleaseAddress(request) => {
+            let seen = control.snapshot();
+            let is_local = |subnet| {
+                let pool = seen.local.address_pool(&subnet).zip(request.address);
+                pool.is_some_and(|(pool, address)| pool.addresses.contains_key(&address))
+            };
+            let pool = match request.pool.parse()? {
+                PoolId::Local(subnet) if !is_local(subnet) => shared_pools::source(&seen, subnet),
+                pool => pool,
+            };
+            match pool {
+                PoolId::Local(subnet) if is_local(subnet) || !shared_pools::may_be_shared(&seen, subnet) => {
+                    address::release_address(control, subnet, request.address).await
+                }
+                pool => leased::release_address(docker, pool, request.address, until).await,
+            }
+        }
     }
 }
 
@@ -61,13 +83,18 @@ pub async fn wait_for_leader(docker: &Docker, call: &Call) {
     let daemon = &docker.control.daemon;
     let left = LEADER_TIMEOUT.saturating_sub(daemon.started_at.elapsed());
     let is_known = |name: &Name| leased::shared_network(&daemon.snapshot(), name).is_some();
-    if !left.is_zero() && needs_leader(call, is_known) {
+    let may_be_shared = |subnet| shared_pools::may_be_shared(&daemon.snapshot(), subnet);
+    if !left.is_zero() && needs_leader(call, is_known, may_be_shared) {
         daemon.cluster.wait_for_leader(left).await;
     }
 }
 
 /// Returns whether a call requires the cluster to create a network or a lease.
-fn needs_leader(call: &Call, is_known: impl Fn(&Name) -> bool) -> bool {
+fn needs_leader(
+    call: &Call,
+    is_known: impl Fn(&Name) -> bool,
+    may_be_shared: impl Fn(IpNet) -> bool,
+) -> bool {
     let is_unknown = |options: &BTreeMap<String, String>| {
         let name = options.get(NETWORK_OPTION).and_then(|name| name.parse::<Name>().ok());
         name.is_some_and(|name| !is_known(&name))
@@ -75,10 +102,10 @@ fn needs_leader(call: &Call, is_known: impl Fn(&Name) -> bool) -> bool {
     match call {
         Call::RequestPool(request) => is_unknown(&request.options),
         Call::CreateNetwork(request) => is_unknown(&request.options.generic),
-        Call::RequestAddress(request) => {
-            !request.options.is_gateway()
-                && request.pool.parse::<PoolId>().is_ok_and(|pool| !matches!(pool, PoolId::Local(_)))
-        }
+        Call::RequestAddress(request) if !request.options.is_gateway() => match request.pool.parse() {
+            Ok(PoolId::Local(subnet)) => may_be_shared(subnet),
+            pool => pool.is_ok(),
+        },
         _ => false,
     }
 }
@@ -90,7 +117,9 @@ mod tests {
     #[test]
     fn only_what_the_cluster_makes_needs_its_leader() {
         let network = "7".repeat(64);
-        let needs = |call: Call| needs_leader(&call, |name| name.as_str() == "known");
+        let needs = |call: Call| {
+            needs_leader(&call, |name| name.as_str() == "known", |subnet| subnet.to_string() == "10.5.0.0/24")
+        };
         let pool = |options: &str| {
             let json = format!(r#"{{"AddressSpace":"vswitch","Options":{options}}}"#);
             needs(Call::RequestPool(serde_json::from_str(&json).unwrap()))
@@ -112,6 +141,7 @@ mod tests {
         assert!(address(&cluster, interface.0, interface.1));
         assert!(address(&format!("cluster/{network}/4"), interface.0, interface.1));
         assert!(!address(&cluster, "RequestAddressType", "com.docker.network.gateway"));
+        assert!(address("local/10.5.0.0/24", interface.0, interface.1));
         assert!(!address("local/10.8.0.0/24", interface.0, interface.1));
         let leave = format!(r#"{{"NetworkID":"{network}","EndpointID":"{network}"}}"#);
         assert!(!needs(Call::Leave(serde_json::from_str(&leave).unwrap())));

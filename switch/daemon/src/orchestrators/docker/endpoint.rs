@@ -22,7 +22,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
 
 use super::conflicts::remove_orphaned;
 use super::lan::{IP_OPTION, prepare_attachment};
-use super::leased::{in_time, is_leased};
+use super::leased::{gone, in_time, is_leased};
 use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_network};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
@@ -203,6 +203,8 @@ fn reserved_endpoint(control: &Control, wanted: &Attachment) -> Result<NewEndpoi
             && wanted.mac.is_none_or(|mac| addresses.mac == mac)
     };
     let seen = control.snapshot();
+    control.daemon.check_cluster_files()?;
+    seen.shared.network(&wanted.network).ok_or_else(gone)?;
     let mut reserved = seen.local.reservations().filter(|r| r.network == wanted.network);
     let found = reserved.find(|reservation| fits(&reservation.addresses) && is_leased(&seen, reservation));
     let message = "the container's address is not reserved in the cluster; start the container again";

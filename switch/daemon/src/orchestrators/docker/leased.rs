@@ -96,15 +96,10 @@ fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]
     };
     let subnet = pool.subnet;
     if request.pool.is_some_and(|asked| asked != subnet) {
-        return Err(conflict(format!(
-            "network {name} has the subnet {subnet}; omit --subnet, or specify that subnet"
-        )));
+        return Err(differs(name, "subnet", subnet));
     }
     if request.sub_pool.is_some() && request.sub_pool != pool.ip_range {
-        let range = pool.ip_range.unwrap_or(subnet);
-        return Err(conflict(format!(
-            "network {name} assigns addresses from {range}; omit --ip-range, or specify that range"
-        )));
+        return Err(differs(name, "ip-range", pool.ip_range.unwrap_or(subnet)));
     }
     match routes.iter().find(|route| overlap(**route, subnet)) {
         Some(route) if request.pool.is_none() => Err(conflict(format!(
@@ -113,6 +108,14 @@ fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]
         ))),
         _ => Ok(subnet),
     }
+}
+
+/// Returns the error for a Docker network that differs from its overlay network, which has `value` for the flag `setting`.
+pub(super) fn differs(name: &Name, setting: &str, value: impl std::fmt::Display) -> Error {
+    conflict(format!(
+        "network {name} has the {setting} {value}: use --{setting} {value}; to change it, remove the Docker network on every \
+         host, and run `vswitchctl network rm {name}`"
+    ))
 }
 
 async fn plan_shared_pool(
@@ -398,7 +401,7 @@ fn late() -> Error {
     error(ErrorKind::NoQuorum, "the cluster did not respond in time: see vswitchctl cluster health")
 }
 
-fn gone() -> Error {
+pub(super) fn gone() -> Error {
     error(
         ErrorKind::NotFound,
         "the overlay network no longer exists; remove the Docker network and create it again",

@@ -35,6 +35,7 @@ mod orphans;
 mod planned;
 mod plugin;
 pub mod server;
+mod shared_pools;
 
 pub use inventory::ask_engine;
 pub use plugin::{Plugin, refuse_waiting_calls, start};

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use tokio::time::Instant;
 use vswitch_proto::api::Error;
-use vswitch_proto::command::options::is_reserved;
+use vswitch_proto::command::options::{NetworkOption, is_reserved};
 use vswitch_proto::command::{
     CreateNetwork, DockerChange, DockerNetwork, Driver, NetworkKind, PoolRequest, Scope, SharedChange,
 };
@@ -15,8 +15,9 @@ use vswitch_proto::docker::{
 use vswitch_proto::id::{Name, NetworkId};
 
 use super::address::{parse_name, take_subnets_from_forgotten};
-use super::leased::{ask, make_network, search_shared, settle_by, shared_network};
+use super::leased::{ask, differs, search_shared, settle_by, shared_network};
 use super::planned::Planned;
+use super::shared_pools::{bound_network, create_overlay};
 use super::{Docker, invalid, lan, provisional_name};
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
@@ -24,7 +25,7 @@ use crate::control::order::Subject;
 use crate::networks::reclaim::remove_with_endpoints;
 use vswitch_state::egress::{check_prefix_options, normalize_options};
 use vswitch_state::plan::Settings;
-use vswitch_state::{Network, Pool, Snapshot};
+use vswitch_state::{Network, Snapshot};
 
 /// Creates a Docker network, either as a local network or as a binding to an overlay network, which is created first if
 /// necessary. If the cluster responds, all nodes know about the binding when this returns.
@@ -41,7 +42,7 @@ pub async fn create(
     let mut kind = take_kind(&mut request)?;
     let bound = request.options.generic.get(NETWORK_OPTION).map(|name| parse_name(name)).transpose()?;
     let made = match &bound {
-        Some(name) if kind.has_addresses() => make_network(docker, name, &request, until).await?,
+        Some(name) if kind.has_addresses() => create_overlay(docker, name, &request, until).await?,
         Some(name) => {
             search_shared(docker, name, until).await?;
             None
@@ -148,6 +149,15 @@ fn local(
     mut request: docker::CreateNetwork,
     kind: NetworkKind,
 ) -> Result<CreateNetwork, Error> {
+    let needs_overlay = |name: &&String| {
+        NetworkOption::named(name).is_some_and(|option| option.only == Some(Driver::Overlay))
+    };
+    if let Some(option) = request.options.generic.keys().find(needs_overlay) {
+        let ipam = if kind.has_addresses() { " --ipam-driver vswitch" } else { "" };
+        return Err(invalid(format!(
+            "the option {option} needs a network that hosts share: add{ipam} -o {NETWORK_OPTION}=NAME"
+        )));
+    }
     if !kind.has_addresses() {
         // The `null` IPAM driver returns a pool that covers all addresses.
         request.ipv4.clear();
@@ -179,11 +189,13 @@ fn local(
 
 /// Returns the name of the overlay network whose address pool the request uses, if any.
 fn of_cluster(seen: &Snapshot, planned: &Planned, request: &docker::CreateNetwork) -> Option<Name> {
-    let ours = request.ipv4.iter().filter(|data| data.address_space == ADDRESS_SPACE);
-    let mut subnets =
-        ours.filter_map(|data| data.pool).filter(|pool| seen.local.address_pool(pool).is_none());
+    let ours = request.ipv4.iter().chain(&request.ipv6).filter(|data| data.address_space == ADDRESS_SPACE);
     let is = |network: &&Network, subnet| network.pools.iter().any(|pool| pool.subnet == subnet);
-    subnets.find_map(|subnet| {
+    ours.filter_map(|data| data.pool).find_map(|subnet| {
+        if let Some(pool) = seen.local.address_pool(&subnet) {
+            // The pool's other user is a Docker network for which it stands for the overlay network.
+            return bound_network(seen, subnet).filter(|_| pool.uses > 1).map(|network| network.name.clone());
+        }
         let network = seen.shared.networks().find(|network| is(network, subnet));
         network.map(|network| network.name.clone()).or_else(|| planned.name_of(&subnet))
     })
@@ -226,10 +238,9 @@ fn check_kind<'a>(
         )));
     };
     match (network.kind, kind) {
-        (NetworkKind::Addressed, _) => {
-            let how = with_addresses(name);
-            Err(invalid(format!("network {name} has addresses: add {how} instead of --ipam-driver null")))
-        }
+        (NetworkKind::Addressed, _) => Err(invalid(format!(
+            "network {name} has addresses: add --ipam-driver vswitch instead of --ipam-driver null"
+        ))),
         (_, NetworkKind::Addressed) => {
             Err(invalid(format!("network {name} has no addresses: add --ipam-driver null")))
         }
@@ -240,11 +251,6 @@ fn check_kind<'a>(
     }
 }
 
-/// Returns the `docker network create` flags that select an overlay network's addresses.
-fn with_addresses(name: &Name) -> String {
-    format!("--ipam-driver vswitch --ipam-opt {NETWORK_OPTION}={name}")
-}
-
 /// Checks that a request uses the address pools of the overlay network.
 fn check_pools<'a>(
     seen: &Snapshot,
@@ -252,27 +258,17 @@ fn check_pools<'a>(
     network: Option<&'a Network>,
     request: &docker::CreateNetwork,
 ) -> Result<&'a Network, Error> {
-    let how = with_addresses(name);
     let mut data = request.ipv4.iter().chain(&request.ipv6);
     if data.any(|data| data.address_space != ADDRESS_SPACE) {
         return Err(invalid(format!(
-            "network {name} is shared by all hosts, so vswitch must assign its addresses: add {how}"
+            "network {name} is shared by all hosts, so vswitch must assign its addresses: add --ipam-driver vswitch"
         )));
     }
     let network = network.ok_or_else(|| {
-        invalid(format!("there is no network {name} in the cluster: add {how} and try again"))
+        invalid(format!("there is no network {name} in the cluster: omit any --ipam-opt, give at most one IPv4 and one IPv6 subnet, and try again"))
     })?;
     for data in request.ipv4.iter().chain(&request.ipv6) {
-        let fits = |pool: &&Pool| {
-            Some(pool.subnet) == data.pool && data.gateway.is_none_or(|g| g.addr() == pool.gateway)
-        };
-        // Reject a matching subnet if it comes from a local pool, whose addresses this node assigns on its own.
-        let is_local = data.pool.is_some_and(|pool| seen.local.address_pool(&pool).is_some());
-        if is_local || !network.pools.iter().any(|pool| fits(&pool)) {
-            return Err(invalid(format!(
-                "the requested addresses do not come from the overlay network {name}: add {how}"
-            )));
-        }
+        check_pool(seen, network, data)?;
     }
     // Containers in a dual-stack overlay network lease both IPv4 and IPv6 addresses, and all hosts respond for both.
     if let Some(pool) = network.pool(true).filter(|_| request.ipv6.is_empty()) {
@@ -282,6 +278,37 @@ fn check_pools<'a>(
         )));
     }
     Ok(network)
+}
+
+/// Checks that one of a request's address pools has the settings of the overlay network.
+fn check_pool(seen: &Snapshot, network: &Network, data: &IpamData) -> Result<(), Error> {
+    let name = &network.name;
+    let pool = network.pool(data.pool.is_some_and(|subnet| subnet.addr().is_ipv6()));
+    let pool = pool.ok_or_else(|| invalid(format!("network {name} has no IPv6 subnet: omit --ipv6")))?;
+    if data.pool != Some(pool.subnet) {
+        return Err(differs(name, "subnet", pool.subnet));
+    }
+    if data.gateway.is_some_and(|gateway| gateway.addr() != pool.gateway) {
+        return Err(differs(name, "gateway", pool.gateway));
+    }
+    // If the IPAM driver was told the network, it has checked the rest.
+    let Some(local) = seen.local.address_pool(&pool.subnet) else { return Ok(()) };
+    if local.ip_range.is_some() && local.ip_range != pool.ip_range {
+        return Err(differs(name, "ip-range", pool.ip_range.unwrap_or(pool.subnet)));
+    }
+    let mut auxiliary = data.aux_addresses.values().map(IpNet::addr);
+    if let Some(address) = auxiliary.find(|ip| pool.aux_addresses.values().all(|known| known != ip)) {
+        return Err(invalid(format!(
+            "network {name} was created without the auxiliary address {address}: omit it"
+        )));
+    }
+    match seen.local.network_of_pool(&pool.subnet) {
+        Some(other) => Err(invalid(format!(
+            "the local network {} has the same subnet as {name}: remove it first",
+            other.name
+        ))),
+        None => Ok(()),
+    }
 }
 
 /// Builds the address pool of a new network. Docker does not pass on `--ip-range`, so the range is known only for vswitch's own

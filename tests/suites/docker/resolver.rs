@@ -1,0 +1,138 @@
+//! Names across hosts through Docker's resolver address, without `--dns`.
+
+use std::net::{IpAddr, UdpSocket};
+use std::time::Duration;
+
+use vswitch_tests::name_server::NameServer;
+use vswitch_tests::netns::inside;
+use vswitch_tests::outside::{own_configuration, set_name_servers};
+
+use super::*;
+
+/// Runs a script with the host's programs in a container's network namespace, with Docker's resolver as the DNS server.
+fn in_network_of(docker: &Docker, container: &str, script: &str) -> String {
+    docker.sh(&format!(
+        "echo nameserver 127.0.0.11 >/tmp/resolv.conf
+         nsenter -t {} -n unshare -m sh -ec 'mount --bind /tmp/resolv.conf /etc/resolv.conf; {script}'",
+        docker.pid(container)
+    ))
+}
+
+/// Returns the sorted addresses that glibc finds for a name, first over UDP and then over TCP.
+fn addresses(docker: &Docker, container: &str, name: &str) -> [String; 2] {
+    ["", "use-vc"].map(|option| {
+        let script = format!(
+            "RES_OPTIONS={option} getent -s dns ahostsv4 {name} | cut -d \" \" -f 1 | sort -u | xargs"
+        );
+        in_network_of(docker, container, &script).trim().into()
+    })
+}
+
+/// Returns whether a single-label name has an address.
+fn resolves(socket: &UdpSocket, name: &str) -> bool {
+    let header = [7, 7, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0, name.len() as u8];
+    socket.send(&[&header, name.as_bytes(), &[0, 0, 1, 0, 1]].concat()).expect("the query is sent");
+    let mut response = [0; 512];
+    socket.recv(&mut response).expect("a response arrives");
+    assert_eq!(response[..2], header[..2]);
+    response[7] > 0
+}
+
+#[test]
+fn names_resolve_across_hosts_without_a_dns_flag() {
+    let (mut hosts, _cluster) = hosts::engines(&[], 2);
+    let [one, two] = &mut hosts[..] else { panic!("there are two") };
+    vswitch_needs::Need::Installed("nft").require();
+    // Every version of Docker queries a loopback server from the host, where no gateway sees the query.
+    let loopback = IpAddr::from([127, 0, 0, 53]);
+    own_configuration(one);
+    set_name_servers(one, &[loopback]);
+    let server = NameServer::start_within(&one.path("/proc/1/ns/net"), loopback);
+    server.add("www.example.com", &[IpAddr::from([192, 0, 2, 80])]);
+    for host in [&*one, &*two] {
+        for (name, subnet, internal) in [("blue", "10.5.0.0/24", false), ("red", "10.6.0.0/24", true)] {
+            let flags = format!(
+                "--ipam-driver vswitch -o vswitch.network={name} --subnet {subnet} --internal={internal}"
+            );
+            host.does(&format!("network create -d vswitch {flags} {name}").split(' ').collect::<Vec<_>>());
+        }
+    }
+    one.does(&["network", "create", "--subnet=10.7.0.0/24", "plain"]);
+    one.starts("bridged", &["--net=plain", "--ip=10.7.0.9"]);
+    two.starts("hidden", &["--net=red", "--ip=10.6.0.9"]);
+    two.starts("far", &["--net=blue", "--ip=10.5.0.9", "--network-alias=web"]);
+    one.starts("near", &["--net=blue", "--ip=10.5.0.8", "--network-alias=web"]);
+    one.does(&["network", "connect", "plain", "near"]);
+    wait_until(
+        "an alias has the addresses of both hosts",
+        || addresses(one, "near", "web"),
+        |found| *found == ["10.5.0.8 10.5.0.9"; 2],
+    );
+    let known_to_docker = [("near", "10.5.0.8"), ("bridged", "10.7.0.9"), ("www.example.com", "192.0.2.80")];
+    for (name, address) in [("far", "10.5.0.9"), ("far.blue", "10.5.0.9"), ("hidden", ""), ("hidden.red", "")]
+        .iter()
+        .chain(&known_to_docker)
+    {
+        assert_eq!(addresses(one, "near", name), [*address; 2], "{name}");
+    }
+    assert_says(
+        &in_network_of(one, "near", "getent -s dns hosts 10.5.0.9 10.5.0.8"),
+        &["far.blue", "near.blue"],
+    );
+    assert!(server.asked("far").is_empty());
+    assert!(!one.sh("nft list tables").contains("vswitch"));
+
+    for (network, name, address) in [("--net=blue", "far", "10.5.0.9"), ("--net=red", "hidden", "10.6.0.9")] {
+        let first_query = one.does(&["run", "--rm", network, "busybox", "nslookup", "-type=a", name]);
+        assert_says(&first_query, &[address]);
+    }
+    docker_answers_while_the_daemon_is_down(one, &known_to_docker[1..]);
+}
+
+fn docker_answers_while_the_daemon_is_down(one: &mut Docker, known_to_docker: &[(&str, &str)]) {
+    // Like nginx, this client keeps its socket. Port 53 is free for a server in the container.
+    let namespace = one.path(format!("/proc/{}/ns/net", one.pid("near")));
+    let [client, _server] = inside(&namespace, || {
+        ["0.0.0.0:0", "0.0.0.0:53"].map(|at| UdpSocket::bind(at).expect("the port is free"))
+    });
+    client.connect("127.0.0.11:53").expect("loopback is up");
+    client.set_read_timeout(Some(Duration::from_secs(60))).expect("the timeout is valid");
+    assert!(resolves(&client, "far"));
+    one.kill9();
+    wait_until(
+        "the table is gone",
+        || in_network_of(one, "near", "nft list tables"),
+        |tables| !tables.contains("vswitch"),
+    );
+    assert!(resolves(&client, "bridged") && !resolves(&client, "far"));
+    for (name, address) in known_to_docker {
+        assert_eq!(addresses(one, "near", name), [*address; 2], "{name}");
+    }
+
+    in_network_of(one, "near", "nft add table ip vswitch");
+    one.start();
+    let doctor = || one.ctl(&["doctor"]).stdout;
+    wait_until("doctor reports the container", doctor, |report| {
+        report.contains("near may not resolve names")
+    });
+    in_network_of(one, "near", "nft delete table ip vswitch");
+    wait_until("the name resolves again", || resolves(&client, "far"), |found| *found);
+
+    // A container may replace its firewall, with either backend. This also removes the rules of Docker's resolver.
+    in_network_of(
+        one,
+        "near",
+        "nft flush ruleset; iptables-legacy -t nat -F
+         for chain in INPUT OUTPUT; do
+             iptables-legacy -A $chain -m conntrack --ctstate ESTABLISHED -j ACCEPT
+             iptables-legacy -A $chain ! -d 127.0.0.11 -j DROP
+         done",
+    );
+    assert_eq!(addresses(one, "near", "far"), ["10.5.0.9"; 2]);
+    one.does(&["network", "disconnect", "blue", "near"]);
+    wait_until(
+        "the table is gone",
+        || in_network_of(one, "near", "nft list tables"),
+        |tables| !tables.contains("vswitch"),
+    );
+}
