@@ -44,7 +44,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
@@ -108,10 +108,15 @@ test-rootless: ## run the network tests with rootless daemons, as a user that th
 	@$(BUILD_TESTS)
 	@$(PASS) "rootless daemons" env VSWITCH_TEST_ROOTLESS=yes $(NEXTEST) -j $(JOBS) -P rootless-all && $(PASS)
 
-docker-test: ## run only the tests that use Docker Engine: this distribution's version and Docker 26 (needs root)
+docker-test: ## run only the tests that use Docker Engine: this distribution's version and that of Debian testing (needs root)
 	@packaging/setup test nextest docker newer
 	@$(BUILD_TESTS)
 	@$(PASS) Docker $(NEXTEST) -j $(JOBS) -E 'test(with_docker)' && $(PASS)
+
+test-engines: ## run the Docker tests with Docker 26, and the Podman tests with Podman 6 (needs root)
+	@packaging/setup test nextest docker podman6
+	@$(BUILD_TESTS)
+	@$(PASS) "Docker 26 and Podman 6" env TEST_OTHER_ENGINES=yes $(NEXTEST) -j $(JOBS) -E 'binary(docker_newer) | test(with_podman)' && $(PASS)
 
 # Each test binary runs in its own virtual machine. Without KVM, a single test takes minutes.
 test-kernels: ## run the eBPF tests on the Debian 12 and 13 kernels (needs root and KVM; downloads 180 MB)

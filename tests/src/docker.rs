@@ -119,8 +119,20 @@ impl Docker {
         let mut docker = Docker { engine, past, lab, group, has_own_mounts };
         docker.sh(OWN_CLIENT);
         docker.start_engine();
+        let version = docker.version();
+        assert!(
+            Some(version) >= docker.docker_version_min,
+            "Docker {version} is older than this test expects"
+        );
         docker.imports_image();
         docker
+    }
+
+    /// Returns the engine's major version.
+    pub fn version(&self) -> u32 {
+        let answer = self.asks("/version").unwrap_or_else(|error| panic!("{error:#}"));
+        let major = answer["Version"].as_str().and_then(|version| version.split('.').next()?.parse().ok());
+        major.unwrap_or_else(|| panic!("no version in {answer}"))
     }
 
     /// Imports the busybox image. Call it again after the engine has lost its data.
@@ -145,13 +157,13 @@ impl Docker {
             "--pidfile=/run/docker.pid",
             "--host=unix:///run/docker.sock",
             "--storage-driver=vfs",
-            "--iptables=false",
-            "--ip-forward=false",
-            "--userland-proxy=false",
             &group,
         ];
+        // Newer engines run with Docker's default firewall rules, and the oldest engine covers hosts without them.
+        let no_firewall = ["--iptables=false", "--ip-forward=false", "--userland-proxy=false"];
+        let firewall = if self.docker_version_min.is_some() { &[] } else { &no_firewall[..] };
         let apart = if self.has_own_mounts { &apart[..] } else { &[] };
-        self.engine = Some(Process::spawn(&self.lab, &[apart, &command].concat()));
+        self.engine = Some(Process::spawn(&self.lab, &[apart, &command, firewall].concat()));
     }
 
     pub fn wait_for_engine(&mut self) {

@@ -29,7 +29,13 @@ const GATEWAY: &str = "VSWITCH_GATEWAY";
 /// Root directory of Debian 13.
 const DEBIAN13: &str = "/var/cache/vswitch/debian13";
 
-/// Name of the test binary whose machines run Debian 13.
+/// Root directory of Debian testing, which has the current Docker and Compose.
+const TESTING: &str = "/var/cache/vswitch/testing";
+
+/// Root directory of Debian testing with Podman 6.
+const PODMAN6: &str = "/var/cache/vswitch/testing-podman";
+
+/// Name of the test binary whose machines all come from [`Host::with_newer_docker`].
 const NEWER: &str = "docker_newer";
 
 /// Namespaces of a machine, by their names in `/proc`.
@@ -45,6 +51,8 @@ pub struct Host {
     lifeline: Option<ChildStdin>,
     /// Content of `/proc/1/mountinfo` when the machine started.
     pub(crate) first_mounts: String,
+    /// Lowest major version that the machine's Docker must have, or `None` if any version will do.
+    pub(crate) docker_version_min: Option<u32>,
 }
 
 impl Host {
@@ -57,12 +65,37 @@ impl Host {
         let program = std::env::current_exe().expect("a test binary has a path");
         let is_newer =
             program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(NEWER.as_bytes()));
-        Host::start(is_newer.then(|| {
-            Need::Installed(DEBIAN13).require();
-            let root = PathBuf::from(DEBIAN13);
-            assert!(root.exists(), "{DEBIAN13} is missing; `packaging/setup newer` makes it");
-            root
-        }))
+        if is_newer { Host::with_newer_docker() } else { Host::start(None) }
+    }
+
+    /// Creates a machine with Docker 28 or later, or with Docker 26 in `make test-engines`.
+    ///
+    /// # Panics
+    /// If the machine cannot be created.
+    pub fn with_newer_docker() -> Host {
+        let (root, version) = if tests_other_engines() { (DEBIAN13, 26) } else { (TESTING, 28) };
+        Need::Installed(root).require();
+        assert!(Path::new(root).exists(), "{root} is missing; `packaging/setup newer` makes it");
+        let mut host = Host::with_root(Path::new(root));
+        host.docker_version_min = Some(version);
+        host
+    }
+
+    /// Creates a machine with Podman 5, or with Podman 6 in `make test-engines`. If Podman 5 is missing, counts the test as skipped
+    /// and returns `None`.
+    ///
+    /// # Panics
+    /// If the machine cannot be created.
+    pub fn with_newer_podman() -> Option<Host> {
+        if !tests_other_engines() {
+            return Host::with_debian13();
+        }
+        let host = Host::with_root(Path::new(PODMAN6));
+        // Podman 6 does not support cgroup v1.
+        let version =
+            host.sh("umount -l /sys/fs/cgroup; mount -t cgroup2 none /sys/fs/cgroup; podman --version");
+        assert!(version.contains("version 6."), "{version}");
+        Some(host)
     }
 
     /// Creates a machine that uses the root file system of another distribution.
@@ -91,7 +124,13 @@ impl Host {
 
     /// Returns the real machine that the tests run on. It is meant for rootless tests, whose daemons are isolated anyway.
     pub fn real() -> Host {
-        Host { init: None, pid: std::process::id(), lifeline: None, first_mounts: String::new() }
+        Host {
+            init: None,
+            pid: std::process::id(),
+            lifeline: None,
+            first_mounts: String::new(),
+            docker_version_min: None,
+        }
     }
 
     fn start(root: Option<PathBuf>) -> Host {
@@ -115,7 +154,7 @@ impl Host {
         let pid = line.trim().parse().expect("a machine needs root, and a kernel with namespaces");
         let first_mounts =
             std::fs::read_to_string(format!("/proc/{pid}/mountinfo")).expect("pid 1 is running");
-        Host { init: Some(init), pid, lifeline, first_mounts }
+        Host { init: Some(init), pid, lifeline, first_mounts, docker_version_min: None }
     }
 
     /// Pid of the machine's pid 1, as seen from outside.
@@ -215,6 +254,11 @@ impl Drop for Host {
             let _ = init.wait();
         }
     }
+}
+
+/// Returns whether this is a run of `make test-engines`, which tests the engine versions that CI omits.
+fn tests_other_engines() -> bool {
+    std::env::var_os("TEST_OTHER_ENGINES").is_some()
 }
 
 /// Starts a command in the namespaces of the process whose `/proc` directory is `process`. It avoids nsenter(1), because a test

@@ -74,7 +74,7 @@ impl Podman {
 
     /// Creates a machine with Debian 13's Podman, which uses netavark. Returns `None` if Debian 13 is not available.
     pub fn with_netavark() -> Option<Podman> {
-        Some(Podman::beside(Lab::with(Host::with_debian13()?, &[]), true))
+        Some(Podman::beside(Lab::with(Host::with_newer_podman()?, &[]), true))
     }
 
     /// Adds Podman to the machine of this daemon.

@@ -1,6 +1,6 @@
-//! Runs the `docker` suite with Docker 26, on Debian 13 machines.
+//! Runs the `docker` suite with Docker 28 or later, on Debian testing machines. `make test-engines` uses Docker 26 instead.
 
 vswitch_needs::needs!(FullRun, Root);
 
 #[path = "docker/with_docker.rs"]
-mod with_docker_26;
+mod with_docker_newer;

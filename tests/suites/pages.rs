@@ -95,7 +95,7 @@ fn read(path: &str) -> Page {
 
 /// Runs the steps of a page from top to bottom, and checks their output.
 pub fn follow(path: &str, reader: Reader) {
-    if reader == Reader::NewerPodman && Host::with_debian13().is_none()
+    if reader == Reader::NewerPodman && Host::with_newer_podman().is_none()
         || reader == Reader::Podman && !Podman::check_cni()
     {
         return;

@@ -105,7 +105,7 @@ pub enum Reader {
     Root,
     /// An unprivileged user.
     User,
-    /// Root with this distribution's Docker.
+    /// Root with the current Docker.
     Docker,
     /// Like `Docker`, on machines whose interface `eth0` is on a LAN with a DHCP server.
     DockerOnLan,
@@ -186,7 +186,8 @@ struct PageMachine {
 impl PageMachine {
     fn new(wire: &Cluster, name: &str, reader: Reader) -> PageMachine {
         let host = match reader {
-            Reader::NewerPodman => Host::with_debian13().expect("the caller has looked for it"),
+            Reader::NewerPodman => Host::with_newer_podman().expect("the caller has looked for it"),
+            Reader::Docker | Reader::DockerOnLan => Host::with_newer_docker(),
             _ => Host::with_own_files(),
         };
         let number = name.strip_prefix("host").and_then(|number| number.parse().ok());

@@ -487,7 +487,7 @@ fn podman<'a>(args: &[&'a str]) -> Vec<&'a str> {
 
 #[test]
 fn an_ordinary_users_podman_has_a_daemon_of_that_user() {
-    let Some(host) = Host::with_debian13() else { return };
+    let Some(host) = Host::with_newer_podman() else { return };
     Podman::prepares(&host, true);
     let user = User::new(&host);
     host.sh(ROOTLESS);

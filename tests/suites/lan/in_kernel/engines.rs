@@ -149,7 +149,7 @@ fn a_pod_gets_a_dhcp_address_through_cni() {
 
 #[test]
 fn a_container_gets_a_dhcp_address_with_podman() {
-    let Some(host) = Host::with_debian13() else { return };
+    let Some(host) = Host::with_newer_podman() else { return };
     let mut lan = Lan::new();
     lan.cluster.connect(0, &host);
     host.sh(&format!("ip route add default via {ROUTER}"));

@@ -96,6 +96,6 @@ fn containers_return_to_their_addresses_before_the_router_with_docker() {
 }
 
 #[test]
-fn containers_return_to_their_addresses_before_the_router_with_docker_26() {
-    containers_return_before_the_router(Host::with_debian13, true);
+fn containers_return_to_their_addresses_before_the_router_with_docker_newer() {
+    containers_return_before_the_router(|| Some(Host::with_newer_docker()), true);
 }
