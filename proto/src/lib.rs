@@ -17,6 +17,7 @@
 //! 10. [`api`]: requests and responses of the daemon's HTTP API, and the framing of attached streams.
 //! 11. [`key_exchange`]: the messages with which two nodes agree on keys for encrypted networks.
 //! 12. [`qemu`]: the command-line options that connect QEMU to the switch.
+//! 13. [`port_syntax`]: parsing of the published and exposed ports that users enter.
 #![no_std]
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
@@ -30,6 +31,7 @@ pub mod docker;
 pub mod id;
 pub mod key_exchange;
 pub mod peer;
+pub mod port_syntax;
 pub mod qemu;
 pub mod security;
 pub mod stored;

@@ -16,7 +16,6 @@ mod management;
 mod network;
 mod parse;
 mod pflag;
-mod ports;
 mod refused;
 mod settings;
 mod switch;
@@ -47,6 +46,7 @@ use std::ffi::OsString;
 use std::path::PathBuf;
 
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
+use vswitch_proto::port_syntax as ports;
 
 /// Manage vswitch containers and networks. Commands and flags follow Docker's where Docker has an equivalent.
 #[derive(Debug, Parser)]

@@ -1,11 +1,13 @@
 //! Parsers for `--publish` and `--expose`, with Docker's syntax and error messages.
-#![deny(clippy::disallowed_methods)]
 
-use std::net::{IpAddr, SocketAddr};
-use std::str::FromStr;
+use alloc::string::String;
+use alloc::vec::Vec;
+use alloc::{format, vec};
+use core::net::{IpAddr, SocketAddr};
+use core::str::FromStr;
 
-use vswitch_proto::address;
-use vswitch_proto::command::{ContainerPort, PortRange, PortRequest, Protocol, PublishMode};
+use crate::address;
+use crate::command::{ContainerPort, PortRange, PortRequest, Protocol, PublishMode};
 
 /// One `--publish` value, expanded to one request per container port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -158,6 +160,8 @@ pub fn named_ports(text: &str) -> Result<Published, String> {
 
 #[cfg(test)]
 mod tests {
+    use alloc::string::ToString;
+
     use super::*;
 
     /// Shows requests as `IP:HOST->PORT/PROTOCOL`.
