@@ -7,7 +7,14 @@ use core::net::{IpAddr, SocketAddr};
 use core::str::FromStr;
 
 use crate::address;
+use crate::api::RUN_PORTS_MAX;
 use crate::command::{ContainerPort, PortRange, PortRequest, Protocol, PublishMode};
+
+/// Endpoint option with the cluster-wide ports of a Docker or Podman container.
+pub const PUBLISH_OPTION: &str = "vswitch.publish";
+
+/// Error message for a host port that is both in [`PUBLISH_OPTION`] and among the ports that the engine publishes.
+pub const PUBLISHED_TWICE: &str = "a host port is in both vswitch.publish and --publish (ports in Compose): keep it only in vswitch.publish";
 
 /// One `--publish` value, expanded to one request per container port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -22,16 +29,48 @@ impl FromStr for Published {
 
     /// Parses `[[IP:][HOSTPORT]:]PORT[/PROTOCOL]`, with ranges, or the long form with `target=PORT`.
     fn from_str(text: &str) -> Result<Published, String> {
-        if text.contains('=') { long_form(text) } else { short_form(text, PublishMode::Host) }
+        any_form(text, PublishMode::Host)
     }
 }
 
-fn long_form(text: &str) -> Result<Published, String> {
+/// Parses the value of [`PUBLISH_OPTION`]: `--publish` values that are separated by spaces, and that imply `mode=cluster`. A semicolon
+/// can replace each comma, because the engines split their `--network` flag at commas.
+pub fn cluster_ports(text: &str) -> Result<Vec<PortRequest>, String> {
+    let mut requests = Vec::new();
+    for value in text.split_whitespace() {
+        let invalid = |reason: &str| format!("invalid {PUBLISH_OPTION} {value:?}: {reason}");
+        let parsed = any_form(&value.replace(';', ","), PublishMode::Cluster);
+        let parsed =
+            parsed.map_err(|reason| invalid(&format!("{reason}; write it like \"8080:80 53:53/udp\"")))?;
+        check_port_count(requests.len() + parsed.0.len(), RUN_PORTS_MAX)
+            .map_err(|reason| invalid(&reason))?;
+        for request in parsed.0 {
+            if request.mode != PublishMode::Cluster || request.host_ip.is_some() {
+                return Err(invalid("it publishes on all nodes; for one host or address, use --publish"));
+            }
+            let is_fixed =
+                request.host_ports.is_some_and(|range| range.first == range.last && range.first != 0);
+            if !is_fixed || request.container_port == 0 {
+                return Err(invalid("give one host port for each container port, such as 8080:80"));
+            }
+            if requests.iter().any(|other| request.has_host_ports_of(other)) {
+                return Err(invalid("the host port is given twice; choose another one"));
+            }
+            requests.push(request);
+        }
+    }
+    Ok(requests)
+}
+
+fn any_form(text: &str, mode: PublishMode) -> Result<Published, String> {
+    if text.contains('=') { long_form(text, mode) } else { short_form(text, mode) }
+}
+
+fn long_form(text: &str, mut mode: PublishMode) -> Result<Published, String> {
     let mut ip = "";
     let mut published = "";
     let mut target = "";
     let mut protocol = "tcp";
-    let mut mode = PublishMode::Host;
     for field in text.split(',') {
         let (key, value) = field
             .split_once('=')
@@ -199,6 +238,29 @@ mod tests {
             ("published=8080,target=80,host_ip=::1", "::1:8080->80/tcp"),
         ] {
             assert_eq!(parsed(text).as_deref(), Ok(expected), "{text}");
+        }
+    }
+
+    #[test]
+    fn the_endpoint_option_accepts_only_cluster_wide_ports() {
+        let expected: Published = "published=8080-8081,target=80-81,mode=cluster".parse().unwrap();
+        for text in
+            ["8080-8081:80-81", " 8080:80\n8081:81/tcp ", "published=8080;target=80 target=81,published=8081"]
+        {
+            assert_eq!(cluster_ports(text).as_ref(), Ok(&expected.0), "{text}");
+        }
+        for (text, advice) in [
+            ("80", "one host port"),
+            ("80:80 80:81", "twice"),
+            ("80:0", "one host port"),
+            ("0-1:80-81", "one host port"),
+            ("80-90:80", "one host port"),
+            ("127.0.0.1:80:80", "use --publish"),
+            ("published=80,target=80,mode=host", "use --publish"),
+            ("80:80,81:81", "write it like"),
+            ("1-1000:1-1000 1-1000:1-1000/udp", "at most 1024"),
+        ] {
+            assert!(cluster_ports(text).unwrap_err().contains(advice), "{text}");
         }
     }
 

@@ -18,11 +18,13 @@ use std::process::ExitCode;
 use ipnet::IpNet;
 use serde::Deserialize;
 use serde_json::{Value, json};
+use vswitch_client::Call;
 use vswitch_proto::address;
 use vswitch_proto::api::{EndpointConfig, Interface, IpamConfig, NetworkCreate, Pool, Route};
 use vswitch_proto::command::options::{ENCRYPTED_OPTION, MTU_OPTION};
 use vswitch_proto::command::{PortRange, PortRequest, Protocol, RATE_OPTION, Rate, Runtime};
 use vswitch_proto::id::{InterfaceName, Name};
+use vswitch_proto::port_syntax::{self, PUBLISH_OPTION, PUBLISHED_TWICE};
 
 use crate::input;
 use crate::switch::{Given, Switch, Wanted, container_id, container_name, finish, told, value};
@@ -302,7 +304,17 @@ fn set_up(input: &[u8], netns: &str) -> Result<Value, String> {
         },
         publish: ports(request.port_mappings.as_deref().unwrap_or_default())?,
     };
-    let Given { interface, name_server } = attach(wanted, request.network)?;
+    let cluster_ports = cluster_ports(&request.network_options)?;
+    if cluster_ports.iter().any(|port| wanted.publish.iter().any(|other| port.has_host_ports_of(other))) {
+        return Err(PUBLISHED_TWICE.into());
+    }
+    let switch = Switch::at(None).map_err(told)?;
+    let Given { interface, name_server } = attach(&switch, wanted, request.network)?;
+    if let Err(refusal) = switch.change_ports(Call::post, &container, cluster_ports) {
+        // Ignore cleanup errors, so that the original failure is reported.
+        let _ = switch.detach(&container, |other| other.name == interface.name);
+        return Err(told(refusal));
+    }
     let Interface { name, mac, addresses, .. } = interface;
     let subnets: Vec<Value> =
         addresses.iter().map(|a| json!({ "ipnet": a.address, "gateway": a.gateway })).collect();
@@ -316,8 +328,7 @@ fn set_up(input: &[u8], netns: &str) -> Result<Value, String> {
 }
 
 /// Connects a container to a network. If the vswitch network was removed, for example by a prune, it is recreated.
-fn attach(wanted: Wanted, network: PodmanNetwork) -> Result<Given, String> {
-    let switch = Switch::at(None).map_err(told)?;
+fn attach(switch: &Switch, wanted: Wanted, network: PodmanNetwork) -> Result<Given, String> {
     let name = wanted.network.clone();
     let encrypted = network.options.iter().flatten().filter(|(option, _)| *option == ENCRYPTED_OPTION);
     let options = encrypted.map(|(option, value)| (option.clone(), value.clone())).collect();
@@ -348,12 +359,18 @@ fn interface(options: &Options) -> Result<InterfaceName, String> {
     name.parse().map_err(|error| format!("{name}: {error}"))
 }
 
+fn cluster_ports(options: &Options) -> Result<Vec<PortRequest>, String> {
+    let text = options.options.as_ref().and_then(|options| options.get(PUBLISH_OPTION));
+    port_syntax::cluster_ports(text.map_or("", String::as_str))
+}
+
 fn settings(options: &Options) -> Result<EndpointConfig, String> {
     let mut config = EndpointConfig::default();
-    for (option, value) in options.options.iter().flatten() {
+    for (option, value) in options.options.iter().flatten().filter(|(option, _)| *option != PUBLISH_OPTION) {
         if option != RATE_OPTION {
             return Err(format!(
-                "vswitch does not support the per-container network option {option}; remove it"
+                "vswitch does not support the per-container network option {option}; remove it, or put a semicolon before it if it is \
+                 part of {PUBLISH_OPTION}"
             ));
         }
         let rate = value.parse::<Rate>().map_err(|error| format!("invalid {option} {value:?}: {error}"))?;
@@ -413,7 +430,14 @@ fn tear_down(input: &[u8]) -> Result<(), String> {
     let request: Attachment = decode(input)?;
     let name = &request.network_options.interface_name;
     let switch = Switch::at(None).map_err(told)?;
-    match switch.detach(&container_id(&request.container_id), |interface| interface.name == *name) {
+    let container = container_id(&request.container_id);
+    // The container may stay in other networks. Ignore errors, because the ports are missing after a failed setup.
+    let _ = switch.change_ports(
+        Call::delete,
+        &container,
+        cluster_ports(&request.network_options).unwrap_or_default(),
+    );
+    match switch.detach(&container, |interface| interface.name == *name) {
         // An unreachable daemon is not an error. When it restarts, it removes containers whose network namespace no longer
         // exists.
         Err(error) if error.is_unreachable() => {

@@ -17,7 +17,7 @@ use sha2::{Digest, Sha256};
 use vswitch_client::{Call, Error, blocking};
 use vswitch_proto::api::{
     self, Adopt, Connect, Container, ContainerSummary, Created, Disconnect, EndpointConfig, ErrorKind, Info,
-    Interface, Interfaces, Network, NetworkCreate, RunNetwork,
+    Interface, Interfaces, Network, NetworkCreate, PortChange, RunNetwork,
 };
 use vswitch_proto::command::{HOST_NAMESPACE, PortRequest, Runtime};
 use vswitch_proto::id::{ContainerId, InterfaceName, Name};
@@ -256,6 +256,21 @@ impl Switch {
         let request = Connect { container, endpoint: wanted.endpoint() };
         let call = Call::post(&["networks", wanted.network.as_str(), "connect"]).body(&request);
         self.client.perform(call).map(drop)
+    }
+
+    /// Adds (`Call::post`) or removes (`Call::delete`) cluster-wide ports of a container.
+    pub fn change_ports(
+        &self,
+        method: fn(&[&str]) -> Call,
+        container: &ContainerId,
+        ports: Vec<PortRequest>,
+    ) -> Result<(), Error> {
+        if ports.is_empty() {
+            return Ok(());
+        }
+        self.client
+            .perform(method(&["containers", &container.to_string(), "ports"]).body(&PortChange { ports }))
+            .map(drop)
     }
 
     /// Disconnects the interface that matches `is_it`. Removing the last interface also removes the container. It is not an error

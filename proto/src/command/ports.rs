@@ -82,6 +82,11 @@ pub struct PortRequest {
 }
 
 impl PortRequest {
+    /// Whether both requests ask for the same host ports and protocol.
+    pub fn has_host_ports_of(&self, other: &PortRequest) -> bool {
+        (self.protocol, self.host_ports) == (other.protocol, other.host_ports)
+    }
+
     /// Returns the container port and protocol.
     pub const fn container(&self) -> ContainerPort {
         ContainerPort { port: self.container_port, protocol: self.protocol }

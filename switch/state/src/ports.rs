@@ -51,6 +51,15 @@ fn request_of(port: &PublishedPort, requests: &[PortRequest]) -> Option<usize> {
 }
 
 impl Container {
+    /// Whether all clients of the published ports appear under the gateway's address. An engine may put the default route on another
+    /// driver's network, where replies would get lost. Only ports that the engine itself publishes here indicate that it has not.
+    pub fn hides_clients(&self) -> bool {
+        let has_engine = self.owner().is_some() || self.kind.runtime().is_some();
+        has_engine
+            && !self.ports.is_empty()
+            && self.ports.iter().all(|port| port.mode == PublishMode::Cluster)
+    }
+
     /// Returns the container's port requests and published ports, without the ports in `named`. If an entry of `named` has only
     /// one port number, that number is compared with the container ports first, and then with the host ports. Container port 0
     /// matches any container port.

@@ -46,7 +46,7 @@ fn tell_hosts(hosts: &mut [Docker], story: impl FnOnce(&mut [Docker])) {
 }
 
 /// The command that creates the shared network on each host.
-const CREATE: [&str; 9] = [
+pub const CREATE: [&str; 9] = [
     "network",
     "create",
     "-d",

@@ -17,6 +17,8 @@ fn tell_engine(docker: &Docker, story: impl FnOnce(&Docker)) {
     docker.clears();
 }
 
+#[path = "cluster_ports.rs"]
+mod cluster_ports;
 #[path = "command_line.rs"]
 mod command_line;
 #[path = "faults.rs"]

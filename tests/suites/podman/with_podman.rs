@@ -14,7 +14,7 @@ use vswitch_tests::podman::Podman;
 use vswitch_tests::process::Output;
 use vswitch_tests::rootless::User;
 use vswitch_tests::wait::{eventually, wait_until};
-use vswitch_tests::{Cluster, Host};
+use vswitch_tests::{Cluster, Host, cluster};
 
 /// Fetches a web server's page, and retries until the server responds.
 fn fetch(host: &Host, command: &[&str], url: &str) -> String {
@@ -233,6 +233,39 @@ fn containers_of_all_kinds_and_hosts_reach_each_other_by_name() {
     for name in ["podman", "pod", "lab"] {
         docker.wait_for_ping("docker", name);
     }
+}
+
+#[test]
+fn a_network_option_publishes_ports_on_all_nodes() {
+    let Some(host) = Host::with_newer_podman() else { return };
+    let mut cluster = Cluster::unjoined(1);
+    cluster.connect(1, &host);
+    cluster.labs.push(cluster::daemon(host, 1, &[]));
+    cluster.join_all();
+    let podman = Podman::beside(cluster.labs.remove(1), true);
+    let (other, url) = (&cluster.labs[0], "http://10.8.0.1:8080/");
+    podman.does(&["network", "create", "-d", "vswitch", "-o", "vswitch.network=blue", "blue"]);
+    podman.creates_network("a", "10.6.0.0/24");
+    podman.does(&["network", "create", "--disable-dns", "-o", "metric=1", "theirs"]);
+    let published = "--network=blue:vswitch.publish=8080:80 53:53/udp";
+    podman.serves("web", &["--network=a", published, "-p", "9090:80"]);
+    assert_eq!(fetch(other, &[], url), "web");
+    podman.does(&["restart", "-t", "0", "web"]);
+    assert_eq!([url, "http://10.8.0.2:9090/"].map(|url| fetch(other, &[], url)), ["web", "web"]);
+    for (flags, reason) in [
+        (&[published][..], "is published by container web"),
+        (&["--network=a:vswitch.publish=8081:80"], "needs an overlay network"),
+        (&["--network=blue:vswitch.publish=published=8081,target=80"], "semicolon"),
+        (&["--network=blue:vswitch.publish=8081:80", "-p", "8081:80"], "keep it only in vswitch.publish"),
+    ] {
+        assert_says(&podman.run_container(flags, "true").stderr, &[reason]);
+        assert_eq!(podman.names(), ["web"]);
+    }
+    podman.does(&["network", "disconnect", "blue", "web"]);
+    podman.serves("next", &["--network=theirs", published]);
+    assert_eq!([url, "http://10.8.0.2:9090/"].map(|url| fetch(other, &[], url)), ["next", "web"]);
+    podman.does(&["rm", "-f", "-t", "0", "web", "next"]);
+    wait_until("the port is closed", || other.sh("ss -Hltn sport 8080"), String::is_empty);
 }
 
 /// Two pods, of which one has a web server.

@@ -19,6 +19,10 @@ const ROUTES_TIMEOUT: Duration = Duration::from_millis(300);
 fn publishers(view: View<'_>) -> impl Iterator<Item = (&Container, String)> {
     let running = view.local.containers().filter(|container| container.phase == Phase::Running);
     running.filter_map(|container| {
+        if container.owner().is_some() {
+            let port = container.ports.iter().find(|port| port.mode == PublishMode::Cluster)?;
+            return Some((container, format!("{}/{}", port.host_port, port.protocol)));
+        }
         let requests = container.port_requests();
         let request = requests.iter().find(|request| request.mode == PublishMode::Cluster)?;
         let port = request.host_ports.unwrap_or(PortRange::one(request.container_port));
@@ -52,7 +56,8 @@ pub fn unpublished(view: View<'_>) -> Vec<String> {
 /// overlay network.
 pub async fn misrouted(view: View<'_>, namespaces: &Namespaces) -> Vec<String> {
     let deadline = Instant::now() + ROUTES_TIMEOUT;
-    let with_namespace = publishers(view).filter(|(container, _)| container.kind.sockets().is_none());
+    let with_namespace = publishers(view)
+        .filter(|(container, _)| container.kind.sockets().is_none() && !container.hides_clients());
     let with_namespace: Vec<_> = with_namespace.collect();
     let mut lines = Vec::new();
     for (container, port) in with_namespace {

@@ -1,6 +1,7 @@
 //! Endpoints, which connect containers to networks, and their interfaces.
 
 pub mod claims;
+pub mod cluster_ports;
 pub mod connect;
 pub mod lan;
 pub mod link;

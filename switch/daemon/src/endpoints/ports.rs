@@ -35,7 +35,7 @@ pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortReques
         let control = &turn.control;
         let state = control.state();
         let found = find_container(View::alone(&state), &container.to_string())?;
-        check_publisher(found)?;
+        check_publisher(found, &wanted)?;
         let mut requests = found.port_requests();
         let mut new: Vec<PortRequest> = Vec::with_capacity(wanted.len());
         for request in wanted {
@@ -55,14 +55,22 @@ pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortReques
             let change = Command::ChangePorts { container, requests, ports: Vec::new() };
             return commit(control, turn.id, change, None).await.map(|_| Warned { warnings });
         }
-        let publisher = Publisher { container, name: found.name.clone(), runtime: None };
+        let runtime = found.kind.runtime();
+        if runtime.is_some() {
+            super::cluster_ports::check(control.snapshot().view(), &found.attachments, true, &new)?;
+        }
+        let publisher = Publisher { container, name: found.name.clone(), runtime };
         let reserved = reserve_for(control, publisher, new, &found.attachments).await?;
         let ports = [found.ports.clone(), reserved.ports()].concat();
         if of_cluster(&ports) != of_cluster(&found.ports) {
             publish_in_cluster(&turn, &container, &found.attachments, &ports).await?;
         }
         let change = Command::ChangePorts { container, requests, ports };
-        commit(control, turn.id, change, None).await.map(|_| Warned { warnings })
+        commit(control, turn.id, change, None).await?;
+        if runtime.is_some() && found.port_requests().is_empty() {
+            publish_while_run(control, container);
+        }
+        Ok(Warned { warnings })
     })
     .await
 }
@@ -74,7 +82,7 @@ pub async fn unpublish(change: Change<'_>, reference: &str, named: Vec<PortReque
     let closed = in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let state = turn.control.state();
         let found = find_container(View::alone(&state), &container.to_string())?;
-        check_publisher(found)?;
+        check_publisher(found, &named)?;
         let left = found.without_ports(&named).map_err(|refused| {
             let is_unknown = matches!(refused, NotUnpublished::NotPublished { .. });
             let kind = if is_unknown { ErrorKind::NotFound } else { ErrorKind::Invalid };
@@ -93,7 +101,7 @@ pub async fn unpublish(change: Change<'_>, reference: &str, named: Vec<PortReque
 ///
 /// # Errors
 /// Fails if another program publishes its ports, or if it shares another container's network.
-fn check_publisher(container: &Container) -> Result<(), Error> {
+fn check_publisher(container: &Container, ports: &[PortRequest]) -> Result<(), Error> {
     let name = &container.name;
     let message = match &container.kind {
         ContainerKind::Lab(spec) if spec.network_of.is_some() => {
@@ -107,6 +115,10 @@ fn check_publisher(container: &Container) -> Result<(), Error> {
         ),
         ContainerKind::Adopted(spec) => match spec.runtime {
             None => return Ok(()),
+            // Podman does not know about cluster-wide ports, so the plugin adds and removes them.
+            Some(Runtime::Podman) if ports.iter().all(|port| port.mode == PublishMode::Cluster) => {
+                return Ok(());
+            }
             Some(Runtime::Podman) => format!(
                 "container {name} belongs to Podman, which publishes ports only when it creates a container: \
                  podman run --publish"

@@ -48,6 +48,8 @@ pub enum Wanted {
     Link(ContainerId, PortId),
     Names(ContainerId),
     Published(ContainerId),
+    /// Publishing the cluster-wide ports of a Docker endpoint.
+    ClusterPorts(ContainerId),
     /// Obtaining an endpoint's addresses in an overlay network.
     Lease(ContainerId, EndpointId),
     /// Recording in the cluster that this node's Docker Engine uses an overlay network.
@@ -66,6 +68,7 @@ impl Wanted {
             Wanted::Start(id) | Wanted::Process(id) | Wanted::Routes(id) | Wanted::Names(id) => Some(*id),
             Wanted::Published(id) | Wanted::Interface(id, _) | Wanted::External(id, _) => Some(*id),
             Wanted::Addresses(id, _) | Wanted::Lease(id, _) | Wanted::Link(id, _) => Some(*id),
+            Wanted::ClusterPorts(id) => Some(*id),
             Wanted::Binding(_) | Wanted::Address | Wanted::Metrics | Wanted::Membership => None,
         }
     }
@@ -82,6 +85,7 @@ impl fmt::Display for Wanted {
             Wanted::Link(..) => "link",
             Wanted::Names(_) => "names",
             Wanted::Published(_) => "published ports",
+            Wanted::ClusterPorts(_) => "cluster-wide ports",
             Wanted::Lease(..) => "addresses",
             Wanted::Binding(_) => "Docker network",
             Wanted::Address => "address of this node",

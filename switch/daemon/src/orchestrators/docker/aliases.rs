@@ -56,6 +56,7 @@ mod tests {
             name: None,
             aliases: None,
             addresses: Vec::new(),
+            cluster_ports: Vec::new(),
         };
         EngineInventory {
             endpoints: [ONE, TWO].map(|id| (id, endpoint.clone())).into(),

@@ -25,7 +25,7 @@ use crate::host::ports::{Publisher, has_ipv6, reserve};
 use crate::shared::published::Reserved;
 use crate::shared::{blocking, random_request_id};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
-use vswitch_state::Container;
+use vswitch_state::{Container, of_cluster};
 
 /// Maximum time to wait for the kernel to destroy the interface of an exited container.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -78,13 +78,13 @@ async fn replace_ports(
     let state = control.state();
     let Some(held) = state.container(&endpoint) else { return Ok(()) };
     let siblings: Vec<&Container> = siblings(&state, held).collect();
-    let elsewhere: Vec<PublishedPort> = siblings.iter().flat_map(|sibling| sibling.ports.clone()).collect();
+    let elsewhere: Vec<PublishedPort> = siblings.iter().flat_map(|sibling| host_ports(sibling)).collect();
     let families = Families::of(options, &elsewhere);
     let requests = options.ports.iter().map(request).collect::<Result<Vec<_>, _>>()?;
     let requests: Vec<_> = requests.into_iter().filter_map(|request| families.limit(request)).collect();
     check_not_on_lan(control.snapshot().view(), &requests, &held.attachments)?;
     let has_ipv6 = blocking(has_ipv6).await;
-    if is_answered(&requests, &held.ports, has_ipv6) {
+    if is_answered(&requests, &host_ports(held), has_ipv6) {
         return Ok(());
     }
     release(control, endpoint).await?;
@@ -97,11 +97,14 @@ async fn replace_ports(
         commit(control, random_request_id(), OwnedChange::Publish { endpoint: *sibling, ports }, None)
             .await?;
     }
-    let before = [elsewhere, held.ports.clone()].concat();
+    let before = [elsewhere, host_ports(held)].concat();
     let done = match reserve_for(control, held, &requests, &before).await {
         Ok(reserved) => {
-            let undo = OwnedChange::Publish { endpoint, ports: Vec::new() };
-            let publish = OwnedChange::Publish { endpoint, ports: reserved.ports() };
+            let undo = OwnedChange::Publish { endpoint, ports: of_cluster(&held.ports) };
+            let publish = OwnedChange::Publish {
+                endpoint,
+                ports: [of_cluster(&held.ports), reserved.ports()].concat(),
+            };
             commit(control, id, publish, Some(undo.into())).await.map(|_| ())
         }
         Err(refusal) => Err(refusal),
@@ -114,13 +117,19 @@ async fn replace_ports(
     done
 }
 
-/// Releases all published ports of an endpoint. Call this before binding new ports, since the same port may be requested again
+/// Returns the ports that Docker has asked an endpoint to publish. Docker's calls leave the cluster-wide ports unchanged.
+fn host_ports(endpoint: &Container) -> Vec<PublishedPort> {
+    endpoint.ports.iter().filter(|port| port.mode == PublishMode::Host).copied().collect()
+}
+
+/// Releases the [`host_ports`] of an endpoint. Call this before binding new ports, since the same port may be requested again
 /// and only one socket can bind it.
 async fn release(control: &Control, endpoint: ContainerId) -> Result<(), Error> {
-    if control.state().container(&endpoint).is_none_or(|held| held.ports.is_empty()) {
+    let state = control.state();
+    let Some(held) = state.container(&endpoint).filter(|held| !host_ports(held).is_empty()) else {
         return Ok(());
-    }
-    let release = OwnedChange::Publish { endpoint, ports: Vec::new() };
+    };
+    let release = OwnedChange::Publish { endpoint, ports: of_cluster(&held.ports) };
     commit(control, random_request_id(), release, None).await.map(|_| ())
 }
 
@@ -203,7 +212,7 @@ fn binding(port: &PublishedPort) -> PortBinding {
 
 /// Returns the endpoints of exited containers that still occupy any of the requested ports. Such endpoints remain if the exit was
 /// never reported, because Docker Engine crashed or this daemon was down.
-async fn exited_publishers(
+pub(super) async fn exited_publishers(
     control: &Control,
     endpoint: &ContainerId,
     requests: &[PortRequest],

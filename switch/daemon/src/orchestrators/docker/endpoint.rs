@@ -19,6 +19,7 @@ use vswitch_proto::docker::{
     self, Answer, CONNECTED, EndpointCreated, Interface, InterfaceName, Joined, NEXT_HOP, StaticRoute,
 };
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
+use vswitch_proto::port_syntax::PUBLISH_OPTION;
 
 use super::conflicts::remove_orphaned;
 use super::lan::{IP_OPTION, prepare_attachment};
@@ -131,11 +132,11 @@ fn attachment(network: &DockerNetwork, request: &docker::CreateEndpoint) -> Resu
 
 fn rate(options: &BTreeMap<String, String>) -> Result<Option<Rate>, Error> {
     let is_unknown = |option: &&String| {
-        option.starts_with("vswitch.") && ![RATE_OPTION, IP_OPTION].contains(&option.as_str())
+        option.starts_with("vswitch.") && ![RATE_OPTION, IP_OPTION, PUBLISH_OPTION].contains(&option.as_str())
     };
     if let Some(option) = options.keys().find(is_unknown) {
         return Err(invalid(format!(
-            "unknown endpoint option {option}: the options are {RATE_OPTION} and {IP_OPTION}"
+            "unknown endpoint option {option}: the options are {RATE_OPTION}, {IP_OPTION} and {PUBLISH_OPTION}"
         )));
     }
     let Some(value) = options.get(RATE_OPTION) else { return Ok(None) };
@@ -165,6 +166,7 @@ async fn new_attachment(
     let state = change.control.state();
     let network = state.docker_network(&request.network).ok_or_else(|| unknown_network(&request.network))?;
     let mut attachment = attachment(network, request)?;
+    super::cluster_ports::check(change.control, request, &attachment).await?;
     *chosen_mac = prepare_attachment(change.control, request, &mut attachment)?;
     lan::assign(change, &provisional_name(&request.endpoint.short()), "", &mut attachment).await?;
     Ok(attachment)

@@ -31,7 +31,9 @@ use serde::de::DeserializeOwned;
 use tokio::net::UnixStream;
 use tokio::sync::{Notify, watch};
 use tokio::time::timeout;
+use vswitch_proto::command::PortRequest;
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
+use vswitch_proto::port_syntax::{self, PUBLISH_OPTION};
 
 use crate::host::namespaces::sandbox::InitProcess;
 use vswitch_sys::lock;
@@ -79,6 +81,8 @@ pub struct EngineEndpoint {
     /// The endpoint's aliases, or `None` if they were not requested.
     pub aliases: Option<Vec<Name>>,
     pub addresses: Vec<IpAddr>,
+    /// The cluster-wide ports that the endpoint requests. Docker reports them only together with the aliases.
+    pub cluster_ports: Vec<PortRequest>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -415,6 +419,8 @@ struct Attached {
     ipv4: String,
     #[serde(rename = "GlobalIPv6Address", default)]
     ipv6: String,
+    #[serde(rename = "DriverOpts", default)]
+    options: Option<HashMap<String, String>>,
 }
 
 impl Settings {
@@ -431,7 +437,13 @@ impl Settings {
             let addresses = [&attached.ipv4, &attached.ipv6].into_iter().filter_map(|ip| ip.parse().ok());
             let addresses = addresses.collect();
             let endpoint = attached.endpoint.parse().ok()?;
-            Some((endpoint, EngineEndpoint { container, name: name.clone(), aliases, addresses }))
+            let option = attached.options.unwrap_or_default().remove(PUBLISH_OPTION).unwrap_or_default();
+            // An endpoint with an invalid option was refused, unless it belongs to another driver.
+            let cluster_ports = port_syntax::cluster_ports(&option).unwrap_or_default();
+            Some((
+                endpoint,
+                EngineEndpoint { container, name: name.clone(), aliases, addresses, cluster_ports },
+            ))
         });
         endpoints.collect()
     }

@@ -14,7 +14,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
-use vswitch_proto::command::{PortRange, PortRequest, PublishedPort};
+use vswitch_proto::command::{PortRange, PortRequest, PublishMode, PublishedPort};
 use vswitch_proto::docker::Connectivity;
 use vswitch_proto::id::ContainerId;
 use vswitch_state::{Container, State};
@@ -78,7 +78,7 @@ impl Families {
     /// Returns the `siblings` that must give up published ports when a new endpoint takes over these address families. Siblings
     /// are the other endpoints of the same container.
     pub fn taken_from(self, siblings: &[&Container]) -> Vec<Taken> {
-        let is_left = |port: &&PublishedPort| !self.has(&port.host_ip);
+        let is_left = |port: &&PublishedPort| port.mode == PublishMode::Cluster || !self.has(&port.host_ip);
         let taken = |sibling: &&Container| {
             let left: Vec<PublishedPort> = sibling.ports.iter().filter(is_left).copied().collect();
             (left.len() < sibling.ports.len()).then(|| (sibling.id, sibling.ports.clone(), left))
@@ -143,7 +143,7 @@ pub(super) mod tests {
     use std::slice::from_ref;
 
     use super::*;
-    use vswitch_proto::command::{Protocol, PublishMode};
+    use vswitch_proto::command::Protocol;
 
     pub fn port(host_ip: &str, host_port: u16, container_port: u16) -> PublishedPort {
         PublishedPort {

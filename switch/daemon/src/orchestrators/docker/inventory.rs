@@ -33,6 +33,8 @@ const VISITED_AT_ONCE: usize = 64;
 struct Known {
     missing: Missing,
     unanswered: AliasRetries,
+    /// Whether a listing was completed. The first one inspects all containers, because some may still wait for cluster-wide ports.
+    has_listed: bool,
 }
 
 /// Keeps the state in sync with Docker Engine for as long as the daemon runs.
@@ -137,7 +139,9 @@ async fn follow(
     let nameless = |endpoint: &EndpointId| {
         let found = docker.control.state();
         let container = found.container(&super::container_of(endpoint));
-        let is_new = container.and_then(Container::owner).is_some_and(|owner| owner.workload.is_none());
+        let is_new = container
+            .and_then(Container::owner)
+            .is_some_and(|owner| owner.workload.is_none() || !known.has_listed);
         is_new || known.unanswered.is_due(endpoint)
     };
     // Read the state first, so that a network created in the meantime is not considered missing.
@@ -158,6 +162,17 @@ async fn follow(
     find_processes(docker, engine, &inventory).await;
     // Record the names last, since these calls may block. `name_bindings` waits for the cluster.
     name(docker, &inventory).await;
+    for (id, endpoint) in
+        inventory.endpoints.iter().filter(|(_, endpoint)| !endpoint.cluster_ports.is_empty())
+    {
+        super::cluster_ports::publish(
+            &docker.control,
+            super::container_of(id),
+            endpoint.cluster_ports.clone(),
+        )
+        .await;
+    }
+    known.has_listed = true;
     name_bindings(docker, &inventory).await;
     Ok(())
 }
@@ -312,6 +327,7 @@ mod tests {
             name: "web".parse().ok(),
             aliases: Some(aliases.clone()),
             addresses: Vec::new(),
+            cluster_ports: Vec::new(),
         };
         let change = description(&lab.state, &endpoint, &listed).unwrap();
         let OwnedChange::Describe { aliases: described, .. } = &change else { panic!("{change:?}") };

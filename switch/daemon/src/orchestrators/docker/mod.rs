@@ -21,6 +21,7 @@ use crate::shared::error;
 mod address;
 mod aliases;
 mod calls;
+mod cluster_ports;
 mod conflicts;
 mod connectivity;
 mod endpoint;

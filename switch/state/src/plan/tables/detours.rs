@@ -26,7 +26,9 @@ pub(super) fn set(view: View<'_>, group: &[&Container], detours: &mut Map<PortId
             let of_networks = members
                 .iter()
                 .flat_map(|(member, network)| reached(view, member, network, member.port == interface.port));
-            let prefixes: Prefixes = elsewhere.chain(of_networks).collect();
+            let hidden = container.hides_clients().then(|| [false, true].map(everything));
+            let prefixes: Prefixes =
+                elsewhere.chain(hidden.into_iter().flatten()).chain(of_networks).collect();
             if prefixes.is_empty() {
                 detours.remove(&interface.port);
             } else {

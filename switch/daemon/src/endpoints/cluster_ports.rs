@@ -1,0 +1,59 @@
+//! Checks the cluster-wide ports of Docker and Podman containers. They are bound only after the container has started, so a refusal by
+//! the cluster would come too late to fail the engine's command.
+
+use vswitch_proto::api::{Error, ErrorKind};
+use vswitch_proto::command::{Attachment, PortRange, PortRequest, PublishMode, PublishedPort};
+use vswitch_proto::id::{Name, NetworkId};
+use vswitch_proto::port_syntax::PUBLISH_OPTION;
+use vswitch_state::{Holder, Rejected, View};
+
+use crate::shared::error;
+
+/// Checks that a container with these attachments can publish `wanted` on all nodes. While its aliases are unknown, it is assumed to
+/// have one in common with every other container.
+pub fn check(
+    view: View<'_>,
+    attachments: &[Attachment],
+    knows_aliases: bool,
+    wanted: &[PortRequest],
+) -> Result<(), Error> {
+    let own = attachments.iter().find(|a| view.carries_ports(a, PublishMode::Cluster)).ok_or_else(|| {
+        let message = format!(
+            "{PUBLISH_OPTION} needs an overlay network that is neither internal nor on a LAN: create one with -o \
+             vswitch.network=NAME, or use --publish"
+        );
+        error(ErrorKind::Invalid, message)
+    })?;
+    let check_other = |holder: Holder, network: NetworkId, aliases: &[Name], ports: &[PublishedPort]| {
+        let is_replica = network == own.network
+            && (!knows_aliases || aliases.iter().any(|alias| own.aliases.contains(alias)));
+        let is_taken = |port: &&PublishedPort| {
+            let mut same = wanted.iter().filter(|request| needs(request, port));
+            port.mode == PublishMode::Cluster
+                && same.any(|request| !is_replica || request.container_port != port.container_port)
+        };
+        let Some(port) = ports.iter().find(is_taken).map(|port| port.host_port) else { return Ok(()) };
+        Err(error(ErrorKind::Conflict, Rejected::PortPublished { port, holder }.to_string()))
+    };
+    for (lease, service) in view.shared.services().filter(|(lease, _)| lease.node != view.me) {
+        let node = view.shared.node(lease.node).map(|node| node.info.name.clone());
+        check_other(
+            Holder { container: lease.container_name.clone(), node },
+            lease.network,
+            &lease.aliases,
+            &service.ports,
+        )?;
+    }
+    // For this node, the cluster's state may still list containers that have stopped.
+    for other in view.local.containers().filter(|other| !other.ports.is_empty()) {
+        let Some((target, _)) = view.port_target(other, PublishMode::Cluster) else { continue };
+        let holder = Holder { container: other.name.clone(), node: None };
+        check_other(holder, target.network, &other.shared_aliases(&target.network), &other.ports)?;
+    }
+    Ok(())
+}
+
+/// Returns whether a cluster-wide request needs the host port of a published port.
+pub fn needs(request: &PortRequest, port: &PublishedPort) -> bool {
+    request.protocol == port.protocol && request.host_ports == Some(PortRange::one(port.host_port))
+}
