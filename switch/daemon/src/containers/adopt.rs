@@ -70,7 +70,10 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
         return Err(rejected(&Rejected::IdTaken(container.to_string())));
     }
     note_networks(control, &attachments).await?;
-    check_not_on_lan(control.snapshot().view(), &publish, &attachments)?;
+    // Podman passes the ports to each of the container's networks, so another network may still publish them.
+    if runtime != Some(Runtime::Podman) {
+        check_not_on_lan(control.snapshot().view(), &publish, &attachments)?;
+    }
     let mut warnings = discarded(control, &publish, &attachments);
     let publisher = Publisher { container, name: name.clone(), runtime };
     let reserved = reserve_for(control, publisher, publish.clone(), &attachments).await?;

@@ -47,16 +47,13 @@ fn containers_get_addresses_on_the_lan_with_docker() {
             assert_says(&docker.exec_ok("own", &["ip", "address"]), &["10.8.0.253/24"]);
             docker.ok(&["rm", "-f", "own"]);
         }
-        docker.starts("web", &["--net=lan"]);
+        docker.starts("web", &["--net=lan", "-p", "8080:80"]);
         let address = docker.says("{{.NetworkSettings.Networks.lan.IPAddress}}", "web");
         assert!(address.starts_with(prefix), "{address}");
         docker.assert_pings("web", &ROUTER.to_string());
         docker.sh(&format!("busybox ping -c 1 -W 60 {address}"));
         lan.wait_for_lease(&["web", &address], arguments != range);
-        assert_says(
-            &docker.refuses(&["run", "--rm", "--net=lan", "-p", "8080:80", "busybox", "true"]),
-            &["own address on the LAN"],
-        );
+        assert_eq!(docker.sh("ss -Hltn sport 8080"), "", "as with macvlan, -p has no effect");
         docker.does(&["rm", "-f", "web"]);
         docker.does(&["network", "rm", "lan"]);
     }
@@ -66,6 +63,36 @@ fn containers_get_addresses_on_the_lan_with_docker() {
     lan.wait_for_lease(&["02:00:00:00:08:01"], true);
     compose(&docker, "down -t 0");
     wait_until("the parent is restored", || interfaces(&docker, "u0"), |now| *now == before);
+}
+
+/// Starts the current Docker on the LAN, with the network `home` from the manual.
+fn newer_docker(lan: &Lan) -> Docker {
+    let host = Host::with_newer_docker();
+    lan.cluster.connect(0, &host);
+    host.sh(&format!("ip route add default via {ROUTER}"));
+    let docker = Docker::beside(Lab::with(host, &["--docker-plugin"]));
+    composes(&docker, &compose_file());
+    docker
+}
+
+fn wait_for_published_port(host: &Host) {
+    let fetch = || host.run(&["curl", "-m", "5", "http://127.0.0.1:8080/"]);
+    wait_until("the published port answers", fetch, |page| page.code == 0);
+}
+
+#[test]
+fn a_container_on_the_lan_publishes_ports_on_a_bridge_with_docker() {
+    let lan = Lan::new();
+    let docker = newer_docker(&lan);
+    // The first name in alphabetical order gets the default route.
+    docker.sh("docker network create back; docker network create proxy
+               docker run -d --name web --net home --net back -p 8080:80 busybox httpd -f");
+    wait_for_published_port(&docker);
+    docker.sh("docker network connect proxy web; docker network disconnect home web; docker network disconnect back web
+               docker network connect home web");
+    assert_says(&docker.within("web", &["ip", "route"]), &[&format!("default via {ROUTER}")]);
+    docker.sh("docker network connect back web; docker restart -t 0 web");
+    wait_for_published_port(&docker);
 }
 
 #[test]
@@ -155,7 +182,7 @@ fn a_container_gets_a_dhcp_address_with_podman() {
     host.sh(&format!("ip route add default via {ROUTER}"));
     let podman = Podman::beside(Lab::with(host, &[]), true);
     podman.does(&["network", "create", "-d", "vswitch", "-o", "parent=u0", "lan"]);
-    podman.serves("web", &["--network=lan"]);
+    podman.serves("web", &["--network=lan", "-p", "8080:80"]);
     lan.wait_for_lease(&["web"], true);
     for (flag, field) in [("--mac-address", "MacAddress"), ("--ip", "IPAddress")] {
         let same =
@@ -171,4 +198,7 @@ fn a_container_gets_a_dhcp_address_with_podman() {
     lan.stop_server();
     podman.does(&["restart", "-t", "0", "web"]);
     assert_eq!(address(), before);
+    podman.creates_network("back", "10.6.0.0/24");
+    podman.does(&["network", "connect", "back", "web"]);
+    wait_for_published_port(&podman);
 }

@@ -20,12 +20,11 @@ use crate::control::change::{Change, in_turn};
 use crate::control::commit::{commit, record};
 use crate::control::order::Subject;
 use crate::endpoints::owned::reclaim;
-use crate::endpoints::ports::check_not_on_lan;
 use crate::host::ports::{Publisher, has_ipv6, reserve};
 use crate::shared::published::Reserved;
 use crate::shared::{blocking, random_request_id};
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
-use vswitch_state::{Container, of_cluster};
+use vswitch_state::{Container, Uplink, of_cluster};
 
 /// Maximum time to wait for the kernel to destroy the interface of an exited container.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
@@ -77,12 +76,19 @@ async fn replace_ports(
 ) -> Result<(), Error> {
     let state = control.state();
     let Some(held) = state.container(&endpoint) else { return Ok(()) };
+    let seen = control.snapshot();
+    let network = held.attachments.first().and_then(|attachment| seen.view().network(&attachment.network));
+    // Do not refuse the ports: Docker joins networks in random order, and may be about to move them to another network.
+    if let Some(lan) = network.filter(|network| network.uplink() == Uplink::Lan && !options.ports.is_empty())
+    {
+        tracing::info!(network = %lan.name, "ports are not published while a container's default route uses the LAN");
+        return Ok(());
+    }
     let siblings: Vec<&Container> = siblings(&state, held).collect();
     let elsewhere: Vec<PublishedPort> = siblings.iter().flat_map(|sibling| host_ports(sibling)).collect();
     let families = Families::of(options, &elsewhere);
     let requests = options.ports.iter().map(request).collect::<Result<Vec<_>, _>>()?;
     let requests: Vec<_> = requests.into_iter().filter_map(|request| families.limit(request)).collect();
-    check_not_on_lan(control.snapshot().view(), &requests, &held.attachments)?;
     let has_ipv6 = blocking(has_ipv6).await;
     if is_answered(&requests, &host_ports(held), has_ipv6) {
         return Ok(());
