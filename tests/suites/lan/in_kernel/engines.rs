@@ -7,7 +7,7 @@ use vswitch_tests::cni::Pod;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::docker::Docker;
 use vswitch_tests::lan::{Lan, ROUTER};
-use vswitch_tests::pages::root;
+use vswitch_tests::pages::{Page, root};
 use vswitch_tests::podman::Podman;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
@@ -93,6 +93,27 @@ fn a_container_on_the_lan_publishes_ports_on_a_bridge_with_docker() {
     assert_says(&docker.within("web", &["ip", "route"]), &[&format!("default via {ROUTER}")]);
     docker.sh("docker network connect back web; docker restart -t 0 web");
     wait_for_published_port(&docker);
+}
+
+#[test]
+fn the_manuals_settings_enable_slaac_with_docker() {
+    let lan = Lan::new();
+    let docker = newer_docker(&lan);
+    let page = Page::read(&fs::read_to_string(root().join("docs/lan.md")).unwrap());
+    let code = |part: &str| &page.code.iter().find(|code| code.text.contains(part)).unwrap().text;
+    let settings = code("disable_ipv6");
+    let flags = match docker.version() {
+        ..27 => {
+            format!("--net home --sysctl {}", settings.replace(',', " --sysctl ").replace("IFNAME", "eth0"))
+        }
+        _ => code("OPTION=VALUE").replace("OPTION", code("endpoint.sysctls")).replace("VALUE", settings),
+    };
+    docker.sh(&format!("docker run -itd --name matter {flags} busybox"));
+    docker.wait_for_ping("matter", "fd08::fe");
+    assert_eq!(
+        docker.within("matter", &["sysctl", "-n", "net.ipv6.conf.eth0.accept_ra_rt_info_max_plen"]),
+        "64"
+    );
 }
 
 #[test]
