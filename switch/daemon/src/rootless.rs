@@ -18,6 +18,7 @@ use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
+use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use clap::ValueEnum;
@@ -43,6 +44,11 @@ const TUN: &str = "/dev/net/tun";
 
 /// Environment variable that rootless Podman sets for its own processes, including `podman unshare`.
 const PODMAN_USER: &str = "_CONTAINERS_ROOTLESS_UID";
+
+/// Maximum time to wait for rootless Docker to start.
+const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
+/// Interval between checks of whether rootless Docker has started.
+const ENGINE_POLL_INTERVAL: Duration = Duration::from_millis(100);
 
 /// Whether the daemon creates a user namespace.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, ValueEnum)]
@@ -146,7 +152,7 @@ impl Rootless {
             bail!("cannot create interfaces because {TUN} cannot be opened (as root, run {remedy}): {error}");
         }
         if self == Rootless::Docker {
-            return join_engine().map(Some);
+            return wait_for_engine().map(Some);
         }
         match vswitch_runtime::find_running(&data_dir.join("containers")) {
             Some(shim) => join(shim).context("cannot enter the user namespace of the running containers")?,
@@ -159,6 +165,21 @@ impl Rootless {
         slave.map_err(|error| anyhow::anyhow!("{}", why_not(error)))?;
         Ok(None)
     }
+}
+
+/// Enters Docker's namespaces as soon as they exist. The daemon cannot start after Docker instead, because Docker needs the plugin to
+/// restart its containers, and reports readiness only after that.
+fn wait_for_engine() -> anyhow::Result<UserEngine> {
+    let deadline = Instant::now() + ENGINE_TIMEOUT;
+    let mut joined = join_engine();
+    if joined.is_err() {
+        eprintln!("vswitchd: waiting for rootless Docker to start");
+    }
+    while joined.is_err() && Instant::now() < deadline {
+        std::thread::sleep(ENGINE_POLL_INTERVAL);
+        joined = join_engine();
+    }
+    joined
 }
 
 /// Enters the user and mount namespaces of the user's Docker Engine.

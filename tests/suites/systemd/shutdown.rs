@@ -1,6 +1,7 @@
 //! Containers across a poweroff and the next boot.
 
-use vswitch_tests::systemd::Systemd;
+use vswitch_tests::pages::{Page, Step};
+use vswitch_tests::systemd::{IMAGE_ROOT, Systemd};
 
 /// A server that needs two seconds and a working network to stop cleanly. It records in /mnt what happens to it and to its
 /// worker, which must not be signaled by anyone else. Its first argument is the name of its stop signal.
@@ -110,4 +111,42 @@ fn containers_stop_cleanly_at_poweroff_and_return_after_the_boot() {
     for complaint in ["Unable to connect to plugin", "Force shutdown", "timed out", "remains running"] {
         assert!(!journal.contains(complaint), "`{complaint}` in {journal}");
     }
+}
+
+#[test]
+fn containers_of_rootless_docker_return_after_the_boot() {
+    let mut machine = Systemd::boot_new();
+    machine.install_package();
+    machine.import_image();
+    // A user namespace can mount proc only if some mount shows all of it, and the machine's /proc is partly covered.
+    machine.sh("systemctl disable docker docker.socket containerd; ln -s /usr/share/docker.io/contrib/dockerd-rootless* /usr/bin
+                mkdir /root/proc; echo proc /root/proc proc defaults >>/etc/fstab; mount /root/proc");
+    start_daemon_of_user(&machine);
+    machine.sh(&as_user(
+        r#"mkdir -p ~/.config/vswitch ~/.config/docker ~/.config/systemd/user/vswitchd.service.d
+           echo VSWITCH_ROOTLESS=docker >~/.config/vswitch/environment
+           echo {\"storage-driver\": \"vfs\"} >~/.config/docker/daemon.json
+           dockerd-rootless-setuptool.sh install --skip-iptables"#,
+    ));
+    for step in Page::read(include_str!("../../../docs/rootless.md")).steps {
+        if let Step::Write { path, content, .. } = step
+            && path.contains("systemd")
+        {
+            machine.write(&path.replace('~', machine.sh("echo ~lab").trim()), &content);
+        }
+    }
+    machine.sh(&as_user(&format!(
+        "systemctl --user daemon-reload; systemctl --user reenable vswitchd; systemctl --user restart vswitchd
+         export DOCKER_HOST=unix://$XDG_RUNTIME_DIR/docker.sock
+         tar -C {IMAGE_ROOT} -c . | docker import - busybox
+         docker network create -d vswitch blue
+         docker run -d --restart always --stop-signal KILL --net blue -p 8080:80 busybox httpd -f -h /etc"
+    )));
+    let fetch = "curl -f -m 5 http://127.0.0.1:8080/hostname";
+    machine.wait_for(fetch);
+    machine.power_off();
+    machine.boot();
+    machine.wait_for(fetch);
+    machine.sh(&as_user("systemctl --user restart docker"));
+    machine.wait_for(fetch);
 }
