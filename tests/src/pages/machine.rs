@@ -91,6 +91,14 @@ tar -C /tmp/image -c . | podman import --change 'CMD ["sh"]' - busybox:latest
 rm -rf /tmp/image
 "#;
 
+/// Script that imports an image with Debian's nginx and curl.
+const NGINX_IMAGE: &str = r#"
+programs="/usr/sbin/nginx /usr/bin/curl"
+libraries=$(ldd $programs | grep -o '/[^ ]*\.so[^ ]*' | sort -u)
+tar -ch $programs $libraries /etc/nginx /etc/passwd /etc/group /var/lib/nginx /var/log/nginx /var/www --no-recursion /run |
+    docker import --change 'CMD ["nginx", "-g", "daemon off;"]' - nginx:latest
+"#;
+
 /// Words at the start of a command that mark it as read-only. Such commands are retried until their output matches the page,
 /// because a human reader types slowly enough for servers to start and changes to propagate.
 const LOOKING: [&str; 25] = [
@@ -215,6 +223,9 @@ impl PageMachine {
         };
         if matches!(reader, Reader::Podman | Reader::NewerPodman) {
             place.sh(&[PODMAN, IMAGE_FILES, PODMAN_IMAGE].concat());
+        }
+        if reader == Reader::Docker && number.is_some() {
+            place.sh(NGINX_IMAGE);
         }
         if reader == Reader::User {
             prefix = User::new(&place).prefix().into();

@@ -44,6 +44,11 @@ fn an_endpoint_option_publishes_ports_on_all_nodes() {
     serve(one, "web", &[&replica, "-p", "9090:80", "--restart=always"]);
     wait_for_servers(&cluster, 8080, &["web"]);
     assert_eq!(one.sh("curl -s http://10.8.0.1:9090/hostname"), "web\n");
+    assert_eq!(
+        one.says("{{len .NetworkSettings.Ports}}", "web"),
+        "0",
+        "the manual says that Traefik finds no ports"
+    );
     invalid_and_taken_ports_are_refused(two);
 
     // The default route and port 9090 move to Docker's bridge.

@@ -403,18 +403,6 @@ fn a_compose_file_names_the_driver(docker: &Docker) {
     docker.wait_until_nothing_is_left();
 }
 
-/// Arguments that create the network of [`SHARED_COMPOSE`] manually.
-const SHARED_NETWORK: [&str; 8] = [
-    "network",
-    "create",
-    "--driver=vswitch",
-    "--opt=vswitch.network=blue",
-    "--ipam-driver=vswitch",
-    "--ipam-opt=vswitch.network=blue",
-    "--subnet=10.5.0.0/24",
-    "blue",
-];
-
 /// Compose file for one of two hosts. NAME is its only service.
 const SHARED_COMPOSE: &str = r#"
 version: "3.5"
@@ -439,14 +427,7 @@ networks:
 pub fn compose_files_of_two_hosts_have_one_network(hosts: &mut [Docker]) {
     let [one, two] = &*hosts else { panic!("there are two") };
     for (docker, name) in [(one, "web"), (two, "db")] {
-        let mut file = SHARED_COMPOSE.replace("NAME", name);
-        // Compose 2 drops the IPAM options (docker/compose#9330), so create the network beforehand.
-        if docker.docker(&["compose", "version"]).code == 0 {
-            docker.does(&SHARED_NETWORK);
-            let (services, _) = file.split_once("    driver:").expect("the network has a driver");
-            file = format!("{services}    external: true\n");
-        }
-        composes(docker, &file);
+        composes(docker, &SHARED_COMPOSE.replace("NAME", name));
     }
     let (web, db) = (service(one, "web"), service(two, "db"));
     // The service name and the short ID can both be resolved.
@@ -456,7 +437,6 @@ pub fn compose_files_of_two_hosts_have_one_network(hosts: &mut [Docker]) {
     assert_eq!(one.inspect_network("blue").containers.len(), 2);
     for docker in [one, two] {
         compose(docker, "down -t 0");
-        docker.docker(&["network", "rm", "blue"]);
         docker.wait_until_nothing_is_left();
     }
 }
