@@ -1,6 +1,7 @@
 //! Containers run by a real Podman: version 4 through CNI, and version 5 through netavark.
 
 use std::fs;
+use std::net::TcpStream;
 
 use anyhow::ensure;
 use vswitch_tests::cni::Pod;
@@ -8,6 +9,8 @@ use vswitch_tests::ctl::assert_says;
 use vswitch_tests::docker::Docker;
 use vswitch_tests::frr;
 use vswitch_tests::impairment::assert_impairs;
+use vswitch_tests::lan::netns;
+use vswitch_tests::netns::inside;
 use vswitch_tests::node_settings;
 use vswitch_tests::pages::{Page, Step};
 use vswitch_tests::podman::Podman;
@@ -266,6 +269,27 @@ fn a_network_option_publishes_ports_on_all_nodes() {
     assert_eq!([url, "http://10.8.0.2:9090/"].map(|url| fetch(other, &[], url)), ["next", "web"]);
     podman.does(&["rm", "-f", "-t", "0", "web", "next"]);
     wait_until("the port is closed", || other.sh("ss -Hltn sport 8080"), String::is_empty);
+}
+
+/// Podman 6 cannot bind a port that has any socket, even in TIME-WAIT.
+#[test]
+fn a_stopped_container_leaves_no_sockets_on_its_ports() {
+    let Some(podman) = Podman::with_netavark() else { return };
+    let cluster = Cluster::without_daemons();
+    cluster.connect(0, &podman);
+    let client = cluster.plug(1);
+    podman.creates_network("blue", "10.5.0.0/24");
+    podman.serves("web", &["--network=blue", "-p", "8080:80", "-p", "127.0.0.1:8081:80"]);
+    for command in ["restart", "stop"] {
+        let clients: [(&Host, _); 3] =
+            [(&podman, "127.0.0.1:8080"), (&podman, "127.0.0.1:8081"), (&client, "10.8.0.1:8080")];
+        let _open = clients.map(|(host, address)| {
+            assert_eq!(fetch(host, &[], &format!("http://{address}/")), "web");
+            inside(&netns(host), || TcpStream::connect(address)).unwrap()
+        });
+        podman.does(&[command, "-t", "0", "web"]);
+    }
+    assert_eq!(podman.sh("ss -Htan sport 8080 or sport 8081"), "");
 }
 
 /// Two pods, of which one has a web server.

@@ -233,5 +233,7 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed:
     })
     .await;
     settle_soon(control).await;
-    removed
+    removed?;
+    crate::host::ports::time_wait::free_ports(found).await;
+    Ok(())
 }

@@ -30,6 +30,7 @@ use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State};
 
 pub mod podman;
 mod process;
+pub mod time_wait;
 
 /// Maximum number of attempts to find a port that is free for both IPv4 and IPv6.
 const ATTEMPTS: usize = 64;
