@@ -23,6 +23,7 @@ cgroup_manager = "cgroupfs"
 events_logger = "none"
 [containers]
 log_driver = "k8s-file"
+pids_limit = 0
 [network]
 network_config_dir = "/tmp/networks"
 END
