@@ -122,9 +122,27 @@ impl Switch {
         self.client.fetch(call.query("check", if check { "true" } else { "false" }))
     }
 
+    /// Fetches a network by name or ID. Unlike the daemon, it does not take a name such as `db` for the start of another network's ID.
+    fn find_network(&self, name: &Name) -> Result<Network, Error> {
+        const SHORT_ID_DIGITS: usize = 12;
+        let name = name.as_str();
+        if name.len() < SHORT_ID_DIGITS && name.bytes().all(|byte| byte.is_ascii_hexdigit()) {
+            let networks: Vec<Network> = self.client.fetch(Call::get(&["networks"]))?;
+            if networks.iter().all(|network| network.name != name) {
+                let message = format!("network {name} not found");
+                return Err(Error::Refused(api::Error {
+                    kind: ErrorKind::NotFound,
+                    message,
+                    exit_code: None,
+                }));
+            }
+        }
+        self.client.fetch(Call::get(&["networks", name]))
+    }
+
     /// Fetches a network by name. If it does not exist and `may_create` is set, creates it first.
     pub fn network(&self, wanted: &NetworkCreate, may_create: bool) -> Result<Network, Error> {
-        let find = || self.client.fetch::<Network>(Call::get(&["networks", wanted.name.as_str()]));
+        let find = || self.find_network(&wanted.name);
         match find() {
             Err(error) if error.is_not_found() && may_create => {}
             found => return found,
@@ -174,7 +192,7 @@ impl Switch {
 
     /// Whether a network with this name exists.
     pub fn has_network(&self, name: &Name) -> Result<bool, Error> {
-        Ok(optional(self.client.fetch::<Network>(Call::get(&["networks", name.as_str()])))?.is_some())
+        Ok(optional(self.find_network(name))?.is_some())
     }
 
     /// Connects a container to a network. On failure, the container is left disconnected from that network.
