@@ -24,7 +24,8 @@ pub enum Query {
     Topology,
     /// Requests the differences between the node's actual configuration and the recorded state.
     Verify,
-    /// Requests the IDs of the networks that the node's virtual machines are connected to.
+    /// Requests the IDs of the networks that the node's virtual machines are connected to, and of the overlay networks in which it
+    /// has endpoints.
     VmNetworks,
     /// Starts an underlay probe with this random ID. The reply says whether the node takes part.
     #[serde(rename = "begin_trial")]
@@ -97,12 +98,17 @@ pub fn others(daemon: &Daemon) -> Vec<(NodeId, Name)> {
     others.map(|node| (node.id, node.info.name.clone())).collect()
 }
 
-/// Returns the networks that the virtual machines of other nodes need, as far as those nodes reply. The cluster's state has only
-/// the running ones.
-pub async fn vm_networks_of_others(daemon: &Arc<Daemon>) -> BTreeSet<NetworkId> {
+/// Returns the networks that other nodes may need although the cluster's state shows no lease: for stopped virtual machines, or for
+/// containers that started without a quorum. A node that does not reply may be using any of its spare addresses.
+pub async fn networks_needed_by_others(daemon: &Arc<Daemon>) -> BTreeSet<NetworkId> {
     let answers =
         ask_all::<Vec<NetworkId>>(daemon, others(daemon), &Query::VmNetworks, OBSERVE_TIMEOUT).await;
-    answers.into_iter().flat_map(|(.., networks)| networks.unwrap_or_default()).collect()
+    let shared = daemon.cluster.state();
+    let with_spares = |node| shared.spares_of(node).map(|(network, _)| network).collect();
+    answers
+        .into_iter()
+        .flat_map(|(node, _, networks)| networks.unwrap_or_else(|_| with_spares(node)))
+        .collect()
 }
 
 #[cfg(test)]

@@ -31,7 +31,10 @@ async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: 
         Query::Trace { vni, frame } => to_vec(&trace::from_node(daemon, host, from, vni, &frame).await?),
         Query::Topology => return topology::for_node(daemon),
         Query::Verify => to_vec(&verify::node(daemon, host, verify::CHECK_TIMEOUT).await),
-        Query::VmNetworks => to_vec(&vm_networks(&daemon.state())),
+        Query::VmNetworks => {
+            let state = daemon.state();
+            to_vec(&vm_networks(&state).iter().chain(state.overlays()).collect::<Vec<_>>())
+        }
         Query::StartProbe { run_id, scope } => to_vec(&doctor::begin(daemon, host, run_id, scope).await),
         Query::Facts { run_id } => to_vec(&doctor::facts(daemon, host, run_id).await.unwrap_or_default()),
     };

@@ -13,7 +13,7 @@ use super::failure::{
 };
 use crate::containers;
 use crate::control::Control;
-use crate::diagnostics::query::vm_networks_of_others;
+use crate::diagnostics::query::networks_needed_by_others;
 use crate::endpoints;
 use crate::networks;
 use crate::read::view;
@@ -66,7 +66,7 @@ pub async fn prune(
     headers: HeaderMap,
     Json(filter): Json<NetworkPrune>,
 ) -> JsonResult<Pruned> {
-    let kept = vm_networks_of_others(&control.daemon).await;
+    let kept = networks_needed_by_others(&control.daemon).await;
     Ok(Answer(control.once(request_id(&headers)?, |change| networks::prune(change, filter, kept)).await?))
 }
 
