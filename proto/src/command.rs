@@ -147,6 +147,11 @@ pub enum Command {
         network: NetworkId,
         is_down: bool,
     },
+    /// Replaces the addresses of an endpoint in an overlay network, after the cluster has given them to another container.
+    Renumber {
+        endpoint: EndpointId,
+        addresses: Addresses,
+    },
 }
 
 impl From<OwnedChange> for Command {
@@ -392,6 +397,17 @@ pub struct Attachment {
 }
 
 impl Attachment {
+    /// Whether the attachment asks for a particular IP address.
+    pub fn names_address(&self) -> bool {
+        self.ipv4.is_some() || self.ipv6.is_some()
+    }
+
+    /// Returns a copy that asks for exactly these addresses.
+    #[must_use]
+    pub fn with_addresses(&self, Addresses { mac, ipv4, ipv6 }: Addresses) -> Attachment {
+        Attachment { ipv4, ipv6, mac: Some(mac), ..self.clone() }
+    }
+
     /// Creates an attachment to `network` with default settings.
     pub const fn to(network: NetworkId, scope: Scope) -> Attachment {
         Attachment {
@@ -456,6 +472,12 @@ pub struct Addresses {
 }
 
 impl Addresses {
+    /// Whether these include every IP address that an attachment asks for.
+    pub fn satisfies(&self, wanted: &Attachment) -> bool {
+        wanted.ipv4.is_none_or(|ip| self.ipv4 == Some(ip))
+            && wanted.ipv6.is_none_or(|ip| self.ipv6 == Some(ip))
+    }
+
     /// Returns the IP addresses, IPv4 first.
     pub fn ips(&self) -> impl Iterator<Item = IpAddr> + use<> {
         self.ipv4.map(IpAddr::V4).into_iter().chain(self.ipv6.map(IpAddr::V6))

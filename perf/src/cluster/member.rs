@@ -267,6 +267,7 @@ fn change(network: NetworkId, container: ContainerId) -> Reserve {
         container,
         container_name: name.parse().expect("letters, digits and a dash are a name"),
         attachment: Attachment::to(network, Scope::Cluster),
+        is_fixed: false,
     }
 }
 

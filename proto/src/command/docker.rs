@@ -57,6 +57,13 @@ pub enum DockerChange {
     ReclaimPool {
         subnet: IpNet,
     },
+    /// Records whether the latest container with this address asked for it with `--ip` or `--ip6`.
+    SetFixed {
+        /// The vswitch network.
+        network: NetworkId,
+        address: IpAddr,
+        is_fixed: bool,
+    },
 }
 
 /// Docker network that is backed by a vswitch network.

@@ -123,12 +123,17 @@ pub enum SharedChange {
         network: NetworkId,
         endpoint: EndpointId,
     },
-    /// Records that the requesting node has assigned one of its spare addresses or leases to a container. Of the attachment, only
-    /// the network, the MAC address and the aliases are used.
+    /// Records that the requesting node has assigned one of its spare addresses or leases to a container. The IP addresses
+    /// stay the same, except that a fixed IPv6 address may come from another spare of the node.
     Occupy(Reserve),
     /// Records that a lease of the requesting node belongs to a virtual machine. Only version 0.3.0 proposes this.
     MarkGuest {
         endpoint: EndpointId,
+    },
+    /// Turns leases of the requesting node into idle addresses, which stay with the node. Each lease is given with its generation,
+    /// and is skipped if it has been occupied again since.
+    Vacate {
+        leases: Vec<(EndpointId, u64)>,
     },
 }
 
@@ -200,4 +205,6 @@ pub struct Reserve {
     pub container: ContainerId,
     pub container_name: Name,
     pub attachment: Attachment,
+    /// Whether the user chose an address, as with `--ip`. Otherwise, addresses in `attachment` are those that the container had.
+    pub is_fixed: bool,
 }

@@ -26,7 +26,7 @@ record!(NodeInfo { name, address, vtep, version, certificate, levels, start } 8 
 record!(unleveled CreateNetwork { id, name, driver, pools, internal, ipv6, options, labels, occupied, builtin } 11 { kind });
 record!(PoolRequest { subnet, gateway, ip_range, aux_addresses });
 record!(Attachment { network, scope, ipv4, ipv6, mac, aliases } 7 { interface, ingress, egress, is_bare, origin } 10 { impairment, is_down } 13 { uses_dhcp });
-record!(Reserve { endpoint, container, container_name, attachment });
+record!(Reserve { endpoint, container, container_name, attachment } 15 { is_fixed });
 record!(SharedCommand { from, asked_at, change });
 record!(unleveled NewEndpoint { id, lease });
 
@@ -101,6 +101,7 @@ impl Leveled for Command {
             Command::ChangePorts { requests, ports, .. } => requests.level().max(ports.level()).max(9),
             Command::LimitTraffic { .. } => 9,
             Command::Impair { .. } | Command::SetLink { .. } => 10,
+            Command::Renumber { .. } => 15,
             Command::RemoveNetwork { .. }
             | Command::ContainerExited { .. }
             | Command::RemoveContainer { .. }
@@ -130,6 +131,7 @@ impl Leveled for DockerChange {
         match self {
             DockerChange::AddNetwork { network, local } => network.level().max(local.level()),
             DockerChange::Reserve(reservation) => reservation.level(),
+            DockerChange::SetFixed { .. } => 15,
             DockerChange::RemoveNetwork { .. }
             | DockerChange::NameNetwork { .. }
             | DockerChange::RequestPool { .. }
@@ -165,6 +167,7 @@ impl Leveled for SharedChange {
             | SharedChange::RecallSpare { .. }
             | SharedChange::MarkGuest { .. } => 14,
             SharedChange::Occupy(request) => request.level().max(14),
+            SharedChange::Vacate { .. } => 15,
             SharedChange::SetRole { .. }
             | SharedChange::RemoveNode { .. }
             | SharedChange::RemoveNetwork { .. }

@@ -183,6 +183,16 @@ fn later_local_commands(level: u8) -> Vec<Command> {
         commands.extend(commands_of_13());
         commands.extend(lan_commands());
     }
+    if level >= 15 {
+        let (network, address) = (NetworkId([12; 32]), [10, 12, 4, 12].into());
+        let addresses = Addresses {
+            mac: "02:00:00:00:00:15".parse().unwrap(),
+            ipv4: Some([10, 41, 0, 15].into()),
+            ipv6: None,
+        };
+        commands.push(DockerChange::SetFixed { network, address, is_fixed: true }.into());
+        commands.push(Command::Renumber { endpoint: EndpointId([40; 32]), addresses });
+    }
     commands
 }
 
@@ -440,7 +450,13 @@ fn shared_changes() -> Vec<SharedChange> {
     let (blue, endpoint, docker) = (NetworkId([10; 32]), EndpointId([1; 32]), NetworkId([50; 32]));
     let reserve = |n: u8, attachment| {
         let (endpoint, container) = (EndpointId([n; 32]), ContainerId([n + 100; 32]));
-        SharedChange::Reserve(Reserve { endpoint, container, container_name: name("c"), attachment })
+        SharedChange::Reserve(Reserve {
+            endpoint,
+            container,
+            container_name: name("c"),
+            attachment,
+            is_fixed: false,
+        })
     };
     let plain = Attachment { ipv4: None, mac: None, ..attachment(10, Scope::Cluster) };
     vec![
@@ -493,6 +509,7 @@ fn later_shared_changes(level: u8) -> Vec<SharedChange> {
                 container: ContainerId([103; 32]),
                 container_name: name("r1"),
                 attachment: Attachment::to(NetworkId([12; 32]), Scope::Cluster),
+                is_fixed: false,
             }),
             SharedChange::SetLink { endpoint, is_down: true },
         ]);
@@ -517,26 +534,58 @@ fn later_shared_changes(level: u8) -> Vec<SharedChange> {
         changes.push(SharedChange::CreateNetwork(on_lan(15, Driver::Overlay)));
     }
     if level >= 14 {
-        let (id, [first, second, third]) = (NetworkId([16; 32]), [4, 5, 6].map(|n| EndpointId([n; 32])));
-        let (container, attachment) = (ContainerId([104; 32]), Attachment::to(id, Scope::Cluster));
-        let hidden = NodeInfo { levels: Levels::new(OLDEST, 14), ..info(5) };
         changes.extend(raise_to(14));
-        changes.extend([
-            SharedChange::CreateNetwork(network(16, Driver::Overlay)),
-            SharedChange::AddSpares { network: id, endpoints: vec![first, second, third] },
-            SharedChange::RecallSpare { network: id, endpoint: second },
-            SharedChange::Occupy(Reserve {
-                endpoint: first,
-                container,
-                container_name: name("d"),
-                attachment,
-            }),
-            SharedChange::MarkGuest { endpoint: first },
-            SharedChange::AddNode { info: hidden.clone(), role: Role::Voter },
-            SharedChange::UpdateNode { node: NodeId(4), info: hidden.behind_nat(NodeId(4)) },
-        ]);
+        changes.extend(shared_changes_of_14());
+    }
+    if level >= 15 {
+        let hidden = NodeInfo { levels: Levels::new(OLDEST, 15), ..info(5) }.behind_nat(NodeId(4));
+        changes.push(SharedChange::UpdateNode { node: NodeId(4), info: hidden });
+        changes.extend(raise_to(15));
+        changes.extend(idle_changes(shared_changes().len() + changes.len()));
     }
     changes
+}
+
+fn shared_changes_of_14() -> Vec<SharedChange> {
+    let (id, [first, second, third]) = (NetworkId([16; 32]), [4, 5, 6].map(|n| EndpointId([n; 32])));
+    let (container, attachment) = (ContainerId([104; 32]), Attachment::to(id, Scope::Cluster));
+    let hidden = NodeInfo { levels: Levels::new(OLDEST, 14), ..info(5) };
+    vec![
+        SharedChange::CreateNetwork(network(16, Driver::Overlay)),
+        SharedChange::AddSpares { network: id, endpoints: vec![first, second, third] },
+        SharedChange::RecallSpare { network: id, endpoint: second },
+        SharedChange::Occupy(Reserve {
+            endpoint: first,
+            container,
+            container_name: name("d"),
+            attachment,
+            is_fixed: false,
+        }),
+        SharedChange::MarkGuest { endpoint: first },
+        SharedChange::AddNode { info: hidden.clone(), role: Role::Voter },
+        SharedChange::UpdateNode { node: NodeId(4), info: hidden.behind_nat(NodeId(4)) },
+    ]
+}
+
+/// Returns changes that leave an idle address and a fixed lease, if they follow `earlier` other changes.
+fn idle_changes(earlier: usize) -> Vec<SharedChange> {
+    let fixed = |n, attachment| Reserve {
+        endpoint: EndpointId([n; 32]),
+        container: ContainerId([100 + n; 32]),
+        container_name: name("fixed"),
+        attachment,
+        is_fixed: true,
+    };
+    let generation = earlier as u64 + 1;
+    vec![
+        SharedChange::CreateNetwork(network(17, Driver::Overlay)),
+        SharedChange::Reserve(fixed(7, attachment(17, Scope::Cluster))),
+        SharedChange::Reserve(fixed(8, attachment(16, Scope::Cluster))),
+        SharedChange::Vacate {
+            leases: vec![(EndpointId([7; 32]), generation), (EndpointId([8; 32]), generation + 1)],
+        },
+        SharedChange::Occupy(fixed(8, attachment(16, Scope::Cluster))),
+    ]
 }
 
 fn enveloped<C>(commands: Vec<C>) -> Vec<Envelope<C>> {
@@ -596,6 +645,7 @@ fn golden_bytes_of_all_levels_are_read() {
         if level >= 13 {
             check_state_of_13(&state);
         }
+        assert_eq!(state.is_fixed(&NetworkId([12; 32]), [10, 12, 4, 12].into()), level >= 15);
         let state = Shared::from_bytes(&shared).unwrap();
         assert_eq!(state.to_bytes(), shared, "an earlier build reads it again");
         check_shared(&state);
@@ -606,6 +656,16 @@ fn golden_bytes_of_all_levels_are_read() {
         assert_eq!(state.network(&NetworkId([15; 32])).is_some_and(Network::has_parent), level >= 13);
         if level >= 14 {
             check_shared_of_14(&state);
+        }
+        if level >= 15 {
+            let idle = &state.spares_in(&NetworkId([17; 32]))[0];
+            assert_eq!(
+                (&idle.last_user, idle.is_fixed, idle.is_recalled),
+                (&Some(name("fixed")), true, false)
+            );
+            assert!(
+                state.lease(&EndpointId([8; 32])).is_some_and(|lease| lease.is_fixed && lease.generation > 0)
+            );
         }
         let end = state.lease(&EndpointId([3; 32]));
         assert_eq!(

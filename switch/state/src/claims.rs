@@ -15,7 +15,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
 
 use super::ports::of_cluster;
 use super::shared::{Binding, Lease};
-use super::{Container, Endpoint, Rejected, View};
+use super::{Container, Endpoint, Interface, Rejected, View};
 
 /// Maximum number of leases or bindings that one change releases.
 const RELEASED_MAX: usize = 1024;
@@ -24,10 +24,16 @@ const RELEASED_MAX: usize = 1024;
 /// Leases in `held` are left unchanged, because their endpoints are still being created.
 pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
     let is_free = |lease: &&Lease| !held.contains(&lease.endpoint);
-    let stale: Vec<EndpointId> = view.stale_leases().filter(is_free).map(|lease| lease.endpoint).collect();
-    let releases = stale.chunks(RELEASED_MAX);
+    let (kept, released): (Vec<&Lease>, Vec<&Lease>) =
+        view.stale_leases().filter(is_free).partition(|lease| view.shared.keeps_addresses(&lease.network));
+    let vacate = |leases: &[&Lease]| SharedChange::Vacate {
+        leases: leases.iter().map(|lease| (lease.endpoint, lease.generation)).collect(),
+    };
+    let release = |leases: &[&Lease]| SharedChange::Release {
+        endpoints: leases.iter().map(|lease| lease.endpoint).collect(),
+    };
     let mut claims: Vec<SharedChange> =
-        releases.map(|endpoints| SharedChange::Release { endpoints: endpoints.to_vec() }).collect();
+        kept.chunks(RELEASED_MAX).map(vacate).chain(released.chunks(RELEASED_MAX).map(release)).collect();
     let is_gone = |binding: &&Binding| {
         let docker = view.local.docker_network(&binding.docker);
         docker.is_none_or(|docker| docker.network != binding.network)
@@ -41,6 +47,7 @@ pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
     let (serving, others): (Vec<&Lease>, Vec<&Lease>) =
         view.shared.leases_of(view.me).filter(is_free).partition(|lease| lease.service.is_some());
     for lease in serving.into_iter().chain(others) {
+        claims.extend(fixed_mark(view, lease));
         claims.extend(description(view, lease));
         claims.extend(publication(view, lease));
         claims.extend(link(view, lease));
@@ -73,7 +80,52 @@ fn request(view: View<'_>, endpoint: &Endpoint) -> Option<Reserve> {
         ..Attachment::to(endpoint.network, Scope::Cluster)
     };
     let container_name = container.name.clone();
-    Some(Reserve { endpoint: endpoint.id, container: container.id, container_name, attachment })
+    let is_fixed = view.shared.keeps_addresses(&endpoint.network) && is_fixed(view, container, endpoint);
+    Some(Reserve { endpoint: endpoint.id, container: container.id, container_name, attachment, is_fixed })
+}
+
+/// Whether the user or a DHCP server chose one of an endpoint's addresses.
+fn is_fixed(view: View<'_>, container: &Container, endpoint: &Endpoint) -> bool {
+    if container.owner().is_none() {
+        return container.attachment(&endpoint.network).is_some_and(Attachment::names_address);
+    }
+    // Docker names the addresses of every endpoint.
+    endpoint
+        .interface
+        .iter()
+        .flat_map(Interface::addresses)
+        .any(|ip| view.local.is_fixed(&endpoint.network, ip))
+        || view.network(&endpoint.network).is_some_and(|network| network.options.dhcp)
+}
+
+/// Whether the lease or spare with an endpoint's ID has other addresses, because a [`replacement`] did not reach the endpoint.
+pub fn has_wrong_lease(view: View<'_>, id: &EndpointId) -> bool {
+    view.local.endpoint(id).and_then(|endpoint| request(view, endpoint)).is_some_and(|request| {
+        view.shared.addresses_of(view.me, &request.attachment.network, id).is_some()
+            && !is_borrowed(view, &request)
+    })
+}
+
+/// Returns a request for new addresses, if an endpoint has lost its own to another container and did not ask for them.
+pub fn replacement(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
+    let endpoint = view.unleased_endpoints().find(|endpoint| endpoint.id == *id)?;
+    let wanted = view.local.container(&endpoint.container)?.attachment(&endpoint.network)?;
+    let old = request(view, endpoint)?;
+    let is_lost = matches!(
+        view.shared.foresee(view.me, &reservation(view, endpoint)?),
+        Err(Rejected::AddressInUse { .. } | Rejected::SpareAddress { .. })
+    );
+    let may_change = view.shared.keeps_addresses(&endpoint.network) && !old.is_fixed && !wanted.is_bare;
+    let attachment = Attachment { ipv4: None, ipv6: None, mac: wanted.mac, ..old.attachment };
+    (is_lost && may_change).then_some(Reserve { attachment, ..old })
+}
+
+/// Returns a change that corrects whether a lease is fixed. The lease may have changed hands without a quorum, or may date from a
+/// protocol level that did not record this.
+fn fixed_mark(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
+    let endpoint = view.local.endpoint(&lease.endpoint).filter(|e| view.granted(e).is_some())?;
+    let request = request(view, endpoint).filter(|request| request.is_fixed != lease.is_fixed)?;
+    Some(SharedChange::Occupy(Reserve { container: lease.container, ..request }))
 }
 
 /// Returns the change that gives an endpoint its lease. An endpoint that was created without a quorum already has its addresses.
@@ -89,7 +141,8 @@ fn reservation(view: View<'_>, endpoint: &Endpoint) -> Option<SharedChange> {
 fn is_borrowed(view: View<'_>, request: &Reserve) -> bool {
     let wanted = &request.attachment;
     let own = view.shared.addresses_of(view.me, &wanted.network, &request.endpoint);
-    own.is_some_and(|own| (own.ipv4, own.ipv6) == (wanted.ipv4, wanted.ipv6))
+    own.map(|own| view.shared.combine(view.me, own, request))
+        .is_some_and(|own| (own.ipv4, own.ipv6) == (wanted.ipv4, wanted.ipv6))
 }
 
 /// Describes the use of a lease or spare by a local endpoint or Docker reservation, if the cluster has not recorded it yet.
@@ -111,17 +164,19 @@ pub fn unrecorded(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
                 container: ContainerId(id.0),
                 container_name: id.short().parse().ok()?,
                 attachment,
+                is_fixed: ipv6.is_some_and(|ip| view.local.is_fixed(&network, ip.into())),
             }
         }
     };
     let is_recorded = view.shared.lease(id).is_some_and(|lease| {
-        (lease.container, &lease.container_name, &lease.aliases, Some(lease.addresses.mac))
-            == (
-                request.container,
-                &request.container_name,
-                &request.attachment.aliases,
-                request.attachment.mac,
-            )
+        lease.addresses.satisfies(&request.attachment)
+            && (lease.container, &lease.container_name, &lease.aliases, Some(lease.addresses.mac))
+                == (
+                    request.container,
+                    &request.container_name,
+                    &request.attachment.aliases,
+                    request.attachment.mac,
+                )
     });
     Some(request).filter(|request| !is_recorded && is_borrowed(view, request))
 }

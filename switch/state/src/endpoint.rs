@@ -14,7 +14,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, N
 
 use super::ledger::{Grant, Ledger, Member, Search};
 use super::rejected::Holder;
-use super::{Container, ENDPOINTS_MAX, Network, Rejected, State};
+use super::{Applied, Container, ENDPOINTS_MAX, Network, Rejected, State};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Endpoint {
@@ -190,7 +190,11 @@ impl State {
         let ledger = self.ledgers.get(&id).expect("every local network has a ledger");
         let (downwards, is_reserved) = self.avoid_docker(network);
         let kept = self.retained_in(&id);
-        let search = Search { downwards, is_reserved: &is_reserved, is_kept: &|ip| kept.has(ip) };
+        let search = Search {
+            downwards,
+            is_reserved: &is_reserved,
+            is_kept: &|ip| kept.has(ip) || self.is_fixed(&id, ip),
+        };
         let again = self.with_previous_addresses(&container.id, attachment);
         ledger.grant(network, &container.id, &again, search, &who).map(Some)
     }
@@ -247,6 +251,22 @@ impl State {
         if ledger.is_empty() && !self.networks.contains_key(&endpoint.network) {
             self.ledgers.remove(&endpoint.network);
         }
+    }
+
+    pub(super) fn renumber(&mut self, id: &EndpointId, addresses: Addresses) -> Result<Applied, Rejected> {
+        let old = self.endpoint(id).filter(|endpoint| self.network(&endpoint.network).is_none());
+        let old = old.ok_or(Rejected::UnknownLease(*id))?;
+        let Addresses { mac, ipv4, ipv6 } = addresses;
+        let interface = old.interface.clone().map(|interface| Interface { mac, ipv4, ipv6, ..interface });
+        let (network, container) = (old.network, old.container);
+        let new = Arc::new(Endpoint { id: *id, network, container, interface });
+        let mut ledger = Ledger::clone(self.ledgers.get(&network).expect("an endpoint is in a ledger"));
+        ledger.remove(old);
+        ledger.check_free(&short_name(&network), &addresses, &|endpoint| self.holder(endpoint))?;
+        ledger.insert(&new);
+        self.ledgers.insert(network, Arc::new(ledger));
+        self.endpoints.insert(*id, new);
+        Ok(Applied::ContainerChanged { container })
     }
 
     pub(super) fn release_all(&mut self, container: &ContainerId) {

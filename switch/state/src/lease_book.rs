@@ -1,6 +1,13 @@
 //! A node's own knowledge of its leases and spare addresses, which decides whether it may assign one without a quorum.
 //!
-//! # Why no address is held twice
+//! # Why containers that reach each other never share an address
+//! From [`IDLE_LEVEL`] on, the cluster may take a spare from a node that is cut off and has assigned it.
+//! 1. The cluster gives each address to at most one lease or spare, and never takes a lease from a member.
+//! 2. With a quorum, a node assigns an address only after the cluster has granted the lease.
+//! 3. A node that knows a lease accepts its addresses only from the lease's node (port security).
+//! 4. A node that learns of the loss [detaches](crate::View::granted) its endpoint in the same step.
+//!
+//! Below that level, and in networks without IP addresses, no address is ever held twice:
 //! 1. The cluster gives an address of a member to another node only after that member has proposed its release.
 //! 2. A node's copy of the cluster state may lack such a release, and may even go back in time after a crash. The node therefore
 //!    borrows only IDs that are in its book.
@@ -16,10 +23,13 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use vswitch_proto::command::{Addresses, Reserve, SharedChange};
-use vswitch_proto::id::{EndpointId, NetworkId, NodeId};
+use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, NodeId};
 
-use crate::shared::Shared;
+use crate::State;
+use crate::shared::{IDLE_LEVEL, Shared, Spare};
 
+#[cfg(test)]
+mod idle_tests;
 #[cfg(test)]
 mod tests;
 
@@ -32,6 +42,27 @@ pub struct Holdings<'a> {
     pub is_used: &'a dyn Fn(&EndpointId) -> bool,
 }
 
+/// The circumstances of a request for an address.
+#[derive(Clone, Copy)]
+pub struct Borrower<'a> {
+    pub local: &'a State,
+    /// Whether the request does not identify its container, as with Docker.
+    pub is_unnamed: bool,
+    /// Whether the cluster can grant a new address instead.
+    pub has_quorum: bool,
+}
+
+/// Suitability of an address for a container, best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// The container asks for it, or probably had it before.
+    Own,
+    Idle,
+    Unused,
+    /// A stopped container expects to get it back.
+    OfAnother,
+}
+
 #[derive(Debug, Default)]
 pub struct LeaseBook {
     /// The IDs whose release was never proposed.
@@ -40,6 +71,8 @@ pub struct LeaseBook {
     held: HashSet<EndpointId>,
     /// For each ID that an unnamed container has left, a number that grows with time.
     vacated: BTreeMap<EndpointId, u64>,
+    /// The container that last borrowed each ID. The cluster may not know it.
+    users: BTreeMap<EndpointId, Name>,
 }
 
 impl Holdings<'_> {
@@ -88,9 +121,13 @@ impl LeaseBook {
 
     /// Returns the IDs that the caller must store, so that the next daemon may borrow them. Forgets IDs that nothing refers to.
     pub fn idle(&mut self, holdings: Holdings<'_>) -> BTreeSet<EndpointId> {
-        let own: HashSet<EndpointId> = holdings.ids().collect();
+        let mut own: HashSet<EndpointId> = holdings.ids().collect();
         self.known.retain(|id| own.contains(id) || self.held.contains(id) || (holdings.is_used)(id));
         self.vacated.retain(|id, _| self.known.contains(id));
+        self.users.retain(|id, _| self.known.contains(id));
+        // A node does not release its idle addresses, so they are safe without being stored.
+        let idle = holdings.shared.spares_of(holdings.me).filter(|(_, spare)| spare.is_idle());
+        idle.for_each(|(_, spare)| _ = own.remove(&spare.endpoint));
         self.known.iter().filter(|id| own.contains(id) && !(holdings.is_used)(id)).copied().collect()
     }
 
@@ -100,42 +137,70 @@ impl LeaseBook {
             let is_wanted = self.known.contains(&spare.endpoint)
                 && !spare.is_recalled
                 && !holdings.shared.is_crowded(network);
-            !is_wanted && !self.held.contains(&spare.endpoint) && !(holdings.is_used)(&spare.endpoint)
+            !is_wanted
+                && !spare.is_idle()
+                && !self.held.contains(&spare.endpoint)
+                && !(holdings.is_used)(&spare.endpoint)
         });
         spares.map(|(_, spare)| spare.endpoint).collect()
     }
 
-    /// Chooses one of this node's idle leases or spares for a request, and holds it. It prefers the lease that the same container had
-    /// before, then a spare, and then the lease of another container. With `is_unnamed`, the request does not identify its container.
+    /// Chooses one of this node's unused leases or spares for a request, and holds it.
     pub fn borrow(
         &mut self,
         holdings: Holdings<'_>,
         request: &Reserve,
-        is_unnamed: bool,
+        Borrower { local, is_unnamed, has_quorum }: Borrower<'_>,
     ) -> Option<(EndpointId, Addresses)> {
         let (Holdings { shared, me, is_used }, wanted) = (holdings, &request.attachment);
         let network = shared.check_wanted(wanted).ok()?;
+        let (keeps_addresses, retained) =
+            (shared.keeps_addresses(&network.id), local.retained_in(&network.id));
         let leases = shared.leases_in(&network.id).filter(|lease| lease.node == me).map(|lease| {
-            let vacated = self.vacated.get(&lease.endpoint).filter(|_| is_unnamed);
-            let is_same =
-                lease.container == request.container || lease.container_name == request.container_name;
-            let rank = if is_same || vacated.is_some() { 0 } else { 2 };
-            ((rank, Reverse(vacated)), lease.endpoint, lease.addresses)
+            let user = if lease.container == request.container {
+                &request.container_name
+            } else {
+                &lease.container_name
+            };
+            (lease.endpoint, lease.addresses, Some(user), lease.is_fixed)
         });
         let spares = shared.spares_in(&network.id).iter().filter(|spare| spare.node == me);
-        let spares = spares.map(|spare| ((1, Reverse(None)), spare.endpoint, spare.addresses));
-        let is_mac_free = wanted.mac.is_none_or(|mac| shared.check_mac_free(network, mac).is_ok());
-        let candidates = leases.chain(spares).filter(|(_, id, addresses)| {
-            let is_idle = self.known.contains(id) && !self.held.contains(id) && !is_used(id);
-            let fits = wanted.ipv4.is_none_or(|ip| addresses.ipv4 == Some(ip))
-                && wanted.ipv6.is_none_or(|ip| addresses.ipv6 == Some(ip))
-                && (is_mac_free || wanted.mac == Some(addresses.mac));
-            is_idle && fits
+        let (idle, unused): (Vec<&Spare>, Vec<&Spare>) = spares.partition(|spare| spare.is_idle());
+        // Among equals, the first wins: the address that became idle last.
+        let spares = idle.into_iter().rev().chain(unused);
+        let spares =
+            spares.map(|spare| (spare.endpoint, spare.addresses, spare.last_user.as_ref(), spare.is_fixed));
+        let candidates = leases.chain(spares).filter_map(|(id, addresses, user, is_fixed)| {
+            let addresses = shared.combine(me, addresses, request);
+            let is_safe = self.known.contains(&id) || keeps_addresses && user.is_some();
+            if !is_safe || self.held.contains(&id) || is_used(&id) || !addresses.satisfies(wanted) {
+                return None;
+            }
+            let (user, vacated) =
+                (self.users.get(&id).or(user), self.vacated.get(&id).filter(|_| is_unnamed));
+            let rank = match user {
+                _ if wanted.names_address() || vacated.is_some() => Rank::Own,
+                Some(user) if *user == request.container_name => Rank::Own,
+                _ if addresses.ips().any(|ip| retained.has(ip)) => Rank::OfAnother,
+                Some(_) if keeps_addresses => Rank::Idle,
+                Some(_) => Rank::OfAnother,
+                None => Rank::Unused,
+            };
+            let is_fixed = is_fixed || addresses.ips().any(|ip| local.is_fixed(&network.id, ip));
+            // The previous container may have chosen the MAC address.
+            let derived = addresses.ipv4.map(MacAddr::from_ipv4).filter(|_| keeps_addresses);
+            let mac = wanted.mac.or(derived).unwrap_or(addresses.mac);
+            let has_mac = mac == addresses.mac && (!keeps_addresses || shared.lease(&id).is_some());
+            let fits = (request.is_fixed || !is_fixed)
+                && (!has_quorum || keeps_addresses && rank <= Rank::Idle)
+                && (has_mac || shared.check_mac_free(network, mac).is_ok());
+            fits.then_some(((rank, Reverse(vacated)), id, Addresses { mac, ..addresses }))
         });
         let (_, endpoint, addresses) = candidates.min_by_key(|(rank, ..)| *rank)?;
-        self.held.insert(endpoint);
+        self.hold(endpoint);
         self.vacated.remove(&endpoint);
-        Some((endpoint, Addresses { mac: wanted.mac.unwrap_or(addresses.mac), ..addresses }))
+        self.users.insert(endpoint, request.container_name.clone());
+        Some((endpoint, addresses))
     }
 }
 
@@ -153,6 +218,7 @@ pub fn missing_spares(shared: &Shared, me: NodeId) -> Vec<(NetworkId, usize)> {
 pub fn recall(shared: &Shared, request: &Reserve) -> Option<SharedChange> {
     let wanted = &request.attachment;
     let ips: Vec<_> = wanted.ipv4.map(Into::into).into_iter().chain(wanted.ipv6.map(Into::into)).collect();
-    let spare = shared.spare_with(&wanted.network, &ips, wanted.mac)?;
+    let spare =
+        shared.spare_with(&wanted.network, &ips, wanted.mac).filter(|_| shared.level() < IDLE_LEVEL)?;
     Some(SharedChange::RecallSpare { network: wanted.network, endpoint: spare.endpoint })
 }

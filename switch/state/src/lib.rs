@@ -251,6 +251,7 @@ impl State {
             Command::UpdateContainer { container, restart, limits } => {
                 self.update_container(container, *restart, *limits)
             }
+            Command::Renumber { endpoint, addresses } => self.renumber(endpoint, *addresses),
             Command::NoteNetwork { network, name } => self.note_network(network, name),
             Command::NoteNamespace { container, namespace } => self.note_namespace(container, namespace),
             Command::Publish { container, ports } => self.publish(container, ports),

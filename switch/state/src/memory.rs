@@ -101,9 +101,7 @@ impl State {
     pub(super) fn with_previous_addresses(&self, container: &ContainerId, wanted: &Attachment) -> Attachment {
         let mut again = wanted.clone();
         let Some(had) = self.remembered_addresses(container, &wanted.network) else { return again };
-        let fits = wanted.ipv4.is_none_or(|ip| had.ipv4 == Some(ip))
-            && wanted.ipv6.is_none_or(|ip| had.ipv6 == Some(ip))
-            && wanted.mac.is_none_or(|mac| had.mac == mac);
+        let fits = had.satisfies(wanted) && wanted.mac.is_none_or(|mac| had.mac == mac);
         let ledger = self.ledgers.get(&wanted.network);
         if fits && ledger.is_none_or(|ledger| ledger.is_free(&had)) {
             (again.ipv4, again.ipv6, again.mac) = (had.ipv4, had.ipv6, Some(had.mac));

@@ -151,6 +151,7 @@ fn reserve(network: NetworkId, number: u32) -> SharedChange {
         container: ContainerId(id32(number)),
         container_name: format!("container{number}").parse().expect("a name"),
         attachment: Attachment::to(network, Scope::Cluster),
+        is_fixed: false,
     })
 }
 

@@ -187,6 +187,7 @@ impl ClientRequest {
                         ipv4: wanted,
                         ..Attachment::to(NetworkId(id32(network)), Scope::Cluster)
                     },
+                    is_fixed: false,
                 })
             }
             ClientRequest::Release { endpoint } => {

@@ -391,6 +391,7 @@ impl Member {
             | SharedChange::RecallSpare { .. }
             | SharedChange::Occupy(_)
             | SharedChange::MarkGuest { .. }
+            | SharedChange::Vacate { .. }
             | SharedChange::SetLink { .. } => Ok(()),
         }
     }

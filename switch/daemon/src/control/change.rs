@@ -252,17 +252,15 @@ impl<'a> Change<'a> {
         before: Option<Addresses>,
     ) -> Result<(), Error> {
         self.control.daemon.check_encryption(&wanted.network)?;
-        let fits = |before: &Addresses| {
-            wanted.ipv4.is_none_or(|ip| before.ipv4 == Some(ip))
-                && wanted.ipv6.is_none_or(|ip| before.ipv6 == Some(ip))
-                && wanted.mac.is_none_or(|mac| before.mac == mac)
-        };
+        let fits =
+            |before: &Addresses| before.satisfies(wanted) && wanted.mac.is_none_or(|mac| before.mac == mac);
         let endpoint = EndpointId(random_bytes());
         let request = Reserve {
             endpoint,
             container,
             container_name: name.clone(),
             attachment: wanted.clone().shared(),
+            is_fixed: wanted.names_address(),
         };
         let (held, addresses) = leases::obtain(self.control, request, before.filter(fits), false).await?;
         self.endpoints.insert(wanted.network, NewEndpoint { id: held.endpoint, lease: Some(addresses) });

@@ -6,10 +6,10 @@
 //! between: a command is rejected, the daemon is killed, or the quorum is lost. For that reason, no code path releases a lease
 //! directly. It only [holds](Leases::hold) the lease while it creates the endpoint.
 //!
-//! [`settle`] then reconciles the cluster state with what the node [claims](vswitch_state::claims). It releases leases that have
-//! no endpoint and are not held. For endpoints without a lease (after this node was removed and rejoined), it reserves their
-//! current addresses. If another endpoint has taken those addresses, the endpoint [waits](crate::shared::waits) without an
-//! interface.
+//! [`settle`] then reconciles the cluster state with what the node [claims](vswitch_state::claims). It vacates leases that have
+//! no endpoint and are not held. For endpoints without a lease (after this node was cut off, or removed and rejoined), it reserves
+//! their current addresses. If another endpoint has taken those addresses, the endpoint [gets new ones](renumber). If it asked for
+//! them, it [waits](crate::shared::waits) without an interface.
 //!
 //! [`keep`] runs this reconciliation after every change, and retries it after a failure.
 //!
@@ -17,6 +17,7 @@
 //! [lease book](vswitch_state::lease_book) says which ones are safe, so every release must go through [`release`].
 
 use std::net::IpAddr;
+use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use tokio::time::{sleep, timeout};
@@ -37,6 +38,7 @@ use vswitch_state::shared::SharedApplied;
 use vswitch_sys::lock;
 
 mod book;
+mod renumber;
 
 /// Minimum interval between reconciliations of this node's address leases. Each reconciliation scans all leases, and other nodes
 /// may cause thousands of changes.
@@ -166,32 +168,42 @@ pub async fn release(
     Ok(())
 }
 
-/// Obtains the addresses for a request: from the cluster or, without a quorum, from this node's idle leases and spare addresses. The
-/// lease may therefore have another ID than the request. `before` holds the container's previous addresses, which are preferred.
+/// Obtains the addresses for a request: this node's idle ones, or else new ones from the cluster or, without a quorum, spare ones.
+/// The lease may therefore have another ID than the request. `before` holds the container's previous addresses, which are preferred.
 /// `is_unnamed` says that the request does not identify its container. If the cluster grants a lease after the caller has given up,
 /// the next reconciliation releases it.
 pub async fn obtain(
     control: &Control,
-    request: Reserve,
+    mut request: Reserve,
     before: Option<Addresses>,
     is_unnamed: bool,
 ) -> Result<(Held, Addresses), Error> {
     let leases = &control.leases;
-    let again = before.map(|Addresses { mac, ipv4, ipv6 }| Reserve {
+    request.is_fixed &= control.daemon.cluster.state().keeps_addresses(&request.attachment.network);
+    let again = before.map(|before| Reserve {
         endpoint: EndpointId(random_bytes()),
-        attachment: Attachment { ipv4, ipv6, mac: Some(mac), ..request.attachment.clone() },
+        attachment: request.attachment.with_addresses(before),
         ..request.clone()
     });
+    // The idle address whose use is being proposed. The container gets it even if the cluster does not respond.
+    let proposed = Mutex::new(None);
     let from_cluster = async {
         if let Some(again) = again.clone() {
-            match reserve(control, again).await {
+            match reuse_or_reserve(control, again, is_unnamed, &proposed).await {
                 Err(taken) if taken.kind == ErrorKind::Conflict => {}
                 leased => return leased,
             }
         }
-        reserve(control, request.clone()).await
+        reuse_or_reserve(control, request.clone(), is_unnamed, &proposed).await
     };
-    let borrow = || again.iter().chain([&request]).find_map(|request| leases.borrow(request, is_unnamed));
+    let borrow = || {
+        let any =
+            || again.iter().chain([&request]).find_map(|request| leases.borrow(request, is_unnamed, false));
+        lock(&proposed)
+            .take()
+            .or_else(any)
+            .inspect(|(held, _)| control.daemon.borrowed.add_new(held.endpoint))
+    };
     let borrowed = async {
         while leases.leaderless_for().is_none_or(|time| time < LEADERLESS_TIMEOUT) {
             sleep(PAUSE).await;
@@ -215,29 +227,69 @@ pub async fn obtain(
     })
 }
 
+/// Occupies one of this node's idle addresses, or else reserves a new lease. If the cluster does not respond, the idle address is
+/// left in `proposed`.
+async fn reuse_or_reserve(
+    control: &Control,
+    request: Reserve,
+    is_unnamed: bool,
+    proposed: &Mutex<Option<(Held, Addresses)>>,
+) -> Result<(Held, Addresses), Error> {
+    if let Some((held, addresses)) = control.leases.borrow(&request, is_unnamed, true) {
+        let (endpoint, attachment) = (held.endpoint, request.attachment.with_addresses(addresses));
+        *lock(proposed) = Some((held, addresses));
+        let occupy = SharedChange::Occupy(Reserve { endpoint, attachment, ..request.clone() });
+        let is_granted = match control.daemon.cluster.propose(occupy, random_request_id()).await {
+            Ok(_) => true,
+            Err(ClusterError::Rejected(_)) => false,
+            Err(error) => return Err(cluster_failed(error.without_effect())),
+        };
+        let reused = lock(proposed).take().filter(|_| is_granted);
+        if let Some(reused) = reused
+            && keep_if_free(control, &request.attachment, endpoint, addresses).await?
+        {
+            return Ok(reused);
+        }
+    }
+    reserve(control, request).await
+}
+
 /// Reserves an address lease. On a LAN, the cluster may choose an address that another machine has. That lease is exchanged for the
 /// next one.
 async fn reserve(control: &Control, request: Reserve) -> Result<(Held, Addresses), Error> {
     let held = control.leases.hold(request.endpoint);
-    let seen = control.snapshot();
-    let network = seen.shared.network(&request.attachment.network).filter(|network| network.has_parent());
     for _ in 0..lan::PROBED_MAX {
         let addresses = reserve_once(control, request.clone()).await.map_err(cluster_failed)?;
-        let Some(network) = network else { return Ok((held, addresses)) };
-        // Addresses that the request names have been checked already.
-        let ipv4 = addresses.ipv4.filter(|_| request.attachment.ipv4.is_none());
-        let ipv6 = addresses.ipv6.filter(|_| request.attachment.ipv6.is_none());
-        let mut chosen = ipv4.map(IpAddr::V4).into_iter().chain(ipv6.map(IpAddr::V6));
-        let mut is_taken = chosen.any(|ip| control.daemon.dataplane.tables().outside.is_node_or_router(ip));
-        if !is_taken && let Some(ip) = ipv4 {
-            is_taken = control.host.lans.probe(network.vni, addresses.mac, ip).await.is_some();
-        }
-        if !is_taken {
+        if keep_if_free(control, &request.attachment, request.endpoint, addresses).await? {
             return Ok((held, addresses));
         }
-        release(control, vec![request.endpoint], true).await.map_err(cluster_failed)?;
     }
     Err(lan::no_free_address())
+}
+
+/// Releases a new lease and returns `false` if a machine on the network's LAN has one of its addresses.
+async fn keep_if_free(
+    control: &Control,
+    wanted: &Attachment,
+    endpoint: EndpointId,
+    addresses: Addresses,
+) -> Result<bool, Error> {
+    let seen = control.snapshot();
+    let Some(network) = seen.shared.network(&wanted.network).filter(|network| network.has_parent()) else {
+        return Ok(true);
+    };
+    // Addresses that the request names have been checked already.
+    let ipv4 = addresses.ipv4.filter(|_| wanted.ipv4.is_none());
+    let ipv6 = addresses.ipv6.filter(|_| wanted.ipv6.is_none());
+    let mut chosen = ipv4.map(IpAddr::V4).into_iter().chain(ipv6.map(IpAddr::V6));
+    let mut is_taken = chosen.any(|ip| control.daemon.dataplane.tables().outside.is_node_or_router(ip));
+    if !is_taken && let Some(ip) = ipv4 {
+        is_taken = control.host.lans.probe(network.vni, addresses.mac, ip).await.is_some();
+    }
+    if is_taken {
+        release(control, vec![endpoint], true).await.map_err(cluster_failed)?;
+    }
+    Ok(!is_taken)
 }
 
 /// Proposes one address lease.
@@ -255,8 +307,10 @@ async fn reserve_once(control: &Control, request: Reserve) -> Result<Addresses, 
             answer => return answer,
         }
         for claim in find_claims(control) {
-            if let SharedChange::Release { endpoints } = claim {
-                release(control, endpoints, false).await?;
+            match claim {
+                SharedChange::Release { endpoints } => release(control, endpoints, false).await?,
+                SharedChange::Vacate { .. } => _ = propose(claim).await?,
+                _ => {}
             }
         }
         propose(request).await
@@ -293,7 +347,9 @@ fn find_claims(control: &Control) -> Vec<SharedChange> {
         return Vec::new();
     }
     let changed = seen.shared.changed_leases(&before);
-    let newer = changed.iter().filter(|change| change.before.is_none());
+    let newer = changed
+        .iter()
+        .filter(|change| change.before.map(|l| l.generation) != change.after.map(|l| l.generation));
     held.extend(newer.filter_map(|change| change.after).map(|lease| lease.endpoint));
     claims(seen.view(), &held)
 }
@@ -311,7 +367,15 @@ async fn propose(control: &Control, claim: &SharedChange) -> Result<Option<Strin
         SharedChange::Release { endpoints } => {
             return release(control, endpoints.clone(), false).await.map(|()| None);
         }
-        SharedChange::Reserve(request) => recall_spare(control, request).await?,
+        SharedChange::Reserve(request) => match renumber::if_lost(control, &request.endpoint).await {
+            Ok(true) => return Ok(None),
+            Ok(false) => recall_spare(control, request).await?,
+            Err(error) => {
+                return Ok(Some(format!("cannot replace the container's lost address: {}", error.message)));
+            }
+        },
+        // Without a quorum, the proposal would take effect much later, when a container may have borrowed the lease.
+        SharedChange::Vacate { .. } => _ = control.daemon.cluster.linearizable_read().await?,
         _ => {}
     }
     let Snapshot { shared, node, .. } = control.daemon.recorded_snapshot();

@@ -225,7 +225,7 @@ pub fn events(command: &Command, old: View<'_>, new: View<'_>) -> Vec<NewEvent> 
         }
         Command::Owned(change) => owned(change, old, new),
         Command::Docker(change) => docker(change, old, new),
-        Command::StopByHand { .. } => Vec::new(),
+        Command::StopByHand { .. } | Command::Renumber { .. } => Vec::new(),
         Command::RenameContainer { container: id, .. } => {
             let before = old.local.container(id).map(|container| container.name.to_string());
             let attributes = BTreeMap::from([("oldName".to_owned(), before.unwrap_or_default())]);

@@ -18,7 +18,8 @@
 //!    neither do pools.
 //! 2. A pool holds each address at most once, holds no address outside its subnet, and gives each interface only one address.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use ipnet::IpNet;
@@ -42,9 +43,11 @@ pub(super) struct Docker {
     networks: BTreeMap<NetworkId, DockerNetwork>,
     pools: BTreeMap<IpNet, Arc<AddressPool>>,
     reservations: BTreeMap<EndpointId, Reservation>,
+    /// Addresses that containers asked for, each with its vswitch network. Other containers avoid them.
+    fixed: BTreeSet<(NetworkId, IpAddr)>,
 }
 
-vswitch_proto::record!(unleveled Docker { networks, pools, reservations });
+vswitch_proto::record!(unleveled Docker { networks, pools, reservations } 15 { fixed });
 
 impl State {
     pub fn docker_network(&self, id: &NetworkId) -> Option<&DockerNetwork> {
@@ -82,6 +85,11 @@ impl State {
         self.docker.reservations.get(endpoint)
     }
 
+    /// Whether the latest Docker container with this address on this node asked for it.
+    pub fn is_fixed(&self, network: &NetworkId, address: IpAddr) -> bool {
+        self.docker.fixed.contains(&(*network, address))
+    }
+
     pub(super) fn apply_docker(&mut self, change: &DockerChange, at_ms: u64) -> Result<Applied, Rejected> {
         match change {
             DockerChange::AddNetwork { network, local } => self.add_network(network, local.as_ref(), at_ms),
@@ -98,6 +106,15 @@ impl State {
             DockerChange::Reserve(reservation) => self.keep(reservation),
             DockerChange::Unreserve { endpoint } => {
                 self.docker_mut().reservations.remove(endpoint);
+                Ok(Applied::DockerChanged)
+            }
+            &DockerChange::SetFixed { network, address, is_fixed } => {
+                let fixed = &mut self.docker_mut().fixed;
+                if !is_fixed {
+                    fixed.remove(&(network, address));
+                } else if fixed.len() < ENDPOINTS_MAX {
+                    fixed.insert((network, address));
+                }
                 Ok(Applied::DockerChanged)
             }
             DockerChange::ReclaimPool { subnet } => {
@@ -143,6 +160,9 @@ impl State {
             self.delete_network(id)?;
         }
         self.docker_mut().networks.remove(id);
+        if self.docker_networks().all(|other| other.network != network.network) {
+            self.docker_mut().fixed.retain(|(of, _)| *of != network.network);
+        }
         self.drop_released_pools(&subnets);
         Ok(Applied::NetworkRemoved { network: network.network })
     }

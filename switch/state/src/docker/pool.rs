@@ -218,6 +218,19 @@ impl State {
         })
     }
 
+    /// Returns the address for a new interface that asks for none: the one that was released last, or else the lowest free one.
+    /// Returns `None` if the interface already has an address, or only [fixed](State::is_fixed) addresses are left.
+    pub fn preferred_address(&self, subnet: &IpNet, holder: AddressHolder) -> Option<IpAddr> {
+        let pool = self.address_pool(subnet).filter(|pool| pool.held_by(holder).is_none())?;
+        let network = &self.network_of_pool(subnet)?.id;
+        let (ledger, kept) = (self.ledgers.get(network)?, self.retained_in(network));
+        let is_taken = |ip| {
+            pool.addresses.contains_key(&ip) || ledger.has(&ip) || self.is_fixed(network, ip) || kept.has(ip)
+        };
+        let released = pool.rules().next_free(pool.cursor, is_taken).filter(|ip| pool.cursor == Some(*ip));
+        released.or_else(|| pool.rules().next_free(None, is_taken))
+    }
+
     pub(super) fn request_address(
         &mut self,
         subnet: &IpNet,

@@ -1,4 +1,4 @@
-//! A seeded simulation of nodes that start and stop containers through partitions, crashes and removals.
+//! A seeded simulation of nodes that start and stop containers through partitions, crashes and removals, at protocol level 14.
 //!
 //! A proposal may be committed at any later time, or never. A node's copy of the state lags behind, and goes back in a crash.
 
@@ -42,14 +42,24 @@ fn cluster(subnet: &str) -> (Fleet, NetworkId) {
 
 fn request(network: NetworkId, endpoint: EndpointId, container: u8) -> Reserve {
     let container_name = format!("c{container}").parse().unwrap();
-    Reserve { endpoint, container: ContainerId([container; 32]), container_name, attachment: into(network) }
+    Reserve {
+        endpoint,
+        container: ContainerId([container; 32]),
+        container_name,
+        attachment: into(network),
+        is_fixed: false,
+    }
+}
+
+/// Advances a random number generator, and returns a number below `bound`.
+pub(super) fn below(random: &mut u64, bound: usize) -> usize {
+    *random = random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
+    (*random >> 33) as usize % bound
 }
 
 impl Simulation {
     fn below(&mut self, bound: usize) -> usize {
-        self.random =
-            self.random.wrapping_mul(6_364_136_223_846_793_005).wrapping_add(1_442_695_040_888_963_407);
-        (self.random >> 33) as usize % bound
+        below(&mut self.random, bound)
     }
 
     fn commit(&mut self, node: NodeId, change: SharedChange) {
@@ -85,9 +95,11 @@ impl Simulation {
             0..30 if node.containers.remove(&container).is_some() => {}
             0..15 => self.start_with_quorum(me, container),
             15..30 => {
-                if let Some((id, addresses)) =
-                    node.book.borrow(holdings, &request(self.network, fresh[0], container), false)
-                {
+                if let Some((id, addresses)) = node.book.borrow(
+                    holdings,
+                    &request(self.network, fresh[0], container),
+                    Borrower { local: &State::new(), is_unnamed: false, has_quorum: false },
+                ) {
                     node.containers.insert(container, (id, addresses));
                     node.book.let_go(&id);
                     self.proposals.push((me, SharedChange::Occupy(request(self.network, id, container))));

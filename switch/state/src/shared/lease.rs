@@ -6,7 +6,7 @@ use vswitch_proto::command::{Addresses, Attachment, Reserve};
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId, NodeId};
 
 use super::super::ALIASES_MAX;
-use super::super::ledger::{Ledger, Member, Search};
+use super::super::ledger::{Ledger, Member};
 use super::super::rejected::Holder;
 use super::{COPIED_HOSTS, LEASES_MAX, Network, Rejected, Service, Shared, SharedApplied};
 
@@ -26,9 +26,13 @@ pub struct Lease {
     pub is_down: bool,
     /// Whether version 0.3.0 has marked the container as a virtual machine. It is part of the stored format, but has no effect.
     pub is_guest: bool,
+    /// Whether the user chose one of the addresses.
+    pub is_fixed: bool,
+    /// Number that changes whenever the lease is reserved or occupied, so that a delayed `Vacate` cannot end a later use.
+    pub generation: u64,
 }
 
-vswitch_proto::record!(unleveled Lease { endpoint, network, node, container, container_name, aliases, addresses, service } 11 { is_down } 14 { is_guest });
+vswitch_proto::record!(unleveled Lease { endpoint, network, node, container, container_name, aliases, addresses, service } 11 { is_down } 14 { is_guest } 15 { is_fixed, generation });
 
 impl Member for Lease {
     type Key = (ContainerId, NodeId);
@@ -52,7 +56,7 @@ impl Shared {
     }
 
     pub(super) fn reserve(&mut self, from: NodeId, request: &Reserve) -> Result<SharedApplied, Rejected> {
-        let Reserve { endpoint, container, container_name, attachment } = request;
+        let Reserve { endpoint, container, container_name, attachment, is_fixed } = request;
         if self.leases.contains_key(endpoint)
             || self.spares_in(&attachment.network).iter().any(|spare| spare.endpoint == *endpoint)
         {
@@ -66,11 +70,7 @@ impl Shared {
             return Err(Rejected::TooManyAliases(container_name.clone()));
         }
         self.check_unleased(network, (*container, from), None)?;
-        let ledger = self.ledgers.get(&network.id).expect("every network has a ledger");
-        let is_spare = |ip| self.spare_with(&network.id, &[ip], None).is_some();
-        let search = Search { is_reserved: &is_spare, ..Search::ALONE };
-        let grant = ledger.grant(network, container, attachment, search, &|lease| self.holder(lease))?;
-        self.check_not_spare(network, &grant.addresses)?;
+        let grant = self.grant(from, network, request)?;
         let lease = Arc::new(Lease {
             endpoint: *endpoint,
             network: network.id,
@@ -82,7 +82,10 @@ impl Shared {
             service: None,
             is_down: false,
             is_guest: false,
+            is_fixed: *is_fixed,
+            generation: self.next_generation(&network.id),
         });
+        self.take_spares(&lease);
         self.ledger_mut(&lease.network).insert_granted(&lease, &grant);
         self.leases.insert(*endpoint, lease);
         Ok(SharedApplied::Reserved { endpoint: *endpoint, addresses: grant.addresses })

@@ -5,8 +5,8 @@
 //! request history, and allocates node IDs, VNIs, IP addresses and MAC addresses itself.
 //!
 //! A **lease** allocates addresses in an overlay network to a container on one node. The node reserves the lease before it
-//! creates the endpoint in its local state, and releases the lease after it removes the endpoint. Released addresses are free
-//! immediately, so a container that moves to another node can keep its addresses.
+//! creates the endpoint in its local state, and vacates the lease after it removes the endpoint. The addresses then stay with the
+//! node as an idle [`Spare`], but a container that moves to another node can take them along.
 //!
 //! Every command names the requesting node, and only members' commands are accepted. A removed node is always informed that it is
 //! fenced. This needs no extra state: node IDs increase and are never reused, so an allocated ID that no member has belongs to a
@@ -19,7 +19,8 @@
 //! 2. Network names and VNIs are unique, and subnets do not overlap. No VNI is below
 //!    [`Vni::FIRST_OVERLAY`](vswitch_proto::id::Vni::FIRST_OVERLAY).
 //! 3. Within a network, no two leases share an IP address, a MAC address, or both node and container. No lease has the gateway's
-//!    address or an auxiliary address. Every lease belongs to a member. The same holds among leases and [spares](Spare).
+//!    address or an auxiliary address. Every lease belongs to a member. IP addresses are also unique among leases and
+//!    [spares](Spare).
 //! 4. Every [`Binding`] belongs to a member and refers to an existing network.
 //! 5. Containers that publish the same cluster-wide port share its connections; see [`Service`].
 //! 6. Every node supports the state's [protocol level](Shared::level).
@@ -45,6 +46,7 @@ use super::{Change, Network, Rejected};
 
 mod authority;
 mod binding;
+mod idle;
 mod lease;
 mod level;
 #[cfg(test)]
@@ -62,6 +64,7 @@ mod tests;
 
 pub use authority::{Authorities, CERTIFICATE_BYTES_MAX};
 pub use binding::Binding;
+pub use idle::IDLE_LEVEL;
 pub use lease::Lease;
 pub use node::{Membership, Node};
 pub use service::Service;
@@ -228,6 +231,7 @@ impl Shared {
             SharedChange::RecallSpare { network, endpoint } => Ok(self.recall_spare(network, endpoint)),
             SharedChange::Occupy(request) => self.occupy(from, request),
             SharedChange::MarkGuest { endpoint } => self.amend(from, endpoint, |lease| lease.is_guest = true),
+            SharedChange::Vacate { leases } => Ok(self.vacate(from, leases)),
         }
     }
 

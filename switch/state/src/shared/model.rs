@@ -185,6 +185,7 @@ impl ClusterModel {
                     container: container(n),
                     container_name,
                     attachment,
+                    is_fixed: false,
                 })
             }
             ClusterStep::Release(ref which) => {
@@ -298,6 +299,7 @@ impl ClusterModel {
             | SharedChange::RecallSpare { .. }
             | SharedChange::Occupy(_)
             | SharedChange::MarkGuest { .. }
+            | SharedChange::Vacate { .. }
             | SharedChange::SetLink { .. } => {
                 unreachable!("the model makes none")
             }

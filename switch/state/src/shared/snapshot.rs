@@ -116,7 +116,10 @@ fn add_spares(shared: &mut Shared, all: Vec<(NetworkId, Vec<Spare>)>) -> Result<
         let is_valid = |spare: &Spare| {
             shared.network(&id).is_some_and(|network| network.fits(spare.addresses.ips()))
                 && shared.node(spare.node).is_some()
-                && shared.ledgers.get(&id).is_some_and(|ledger| ledger.is_free(&spare.addresses))
+                && shared
+                    .ledgers
+                    .get(&id)
+                    .is_some_and(|ledger| spare.addresses.ips().all(|ip| !ledger.has(&ip)))
                 && spare.addresses.ips().all(|ip| ips.insert(ip))
         };
         if spares.is_empty()

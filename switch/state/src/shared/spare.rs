@@ -1,28 +1,29 @@
 //! Spare addresses, which a node may assign to containers while it cannot reach a quorum.
 //!
-//! A spare is not a lease: it has no name, is in no forwarding table, and does not keep its network from being removed. Only its own
-//! node can release it, because the node may already be using it.
+//! A spare is not a lease: it has no name, is in no forwarding table, and does not keep its network from being removed. Below
+//! [`IDLE_LEVEL`], only its own node can release it. From that level on, a request [may take it](super::idle), and a spare does not
+//! reserve its MAC address.
 
 use std::net::IpAddr;
 use std::sync::Arc;
 
 use vswitch_proto::command::{Addresses, NetworkKind, Reserve};
-use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, NodeId};
+use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId, NodeId};
 
 use super::super::ALIASES_MAX;
 use super::super::ipam::Pool;
-use super::{LEASES_MAX, Lease, Network, Rejected, Shared, SharedApplied};
+use super::{IDLE_LEVEL, LEASES_MAX, Lease, Network, Rejected, Shared, SharedApplied};
 
 /// Lowest protocol level with spare addresses.
 pub const SPARES_LEVEL: u8 = 14;
-/// Number of spares that a node may have in one network.
+/// Number of unused spares that a node may have in one network.
 pub const SPARES_PER_NODE: usize = 8;
-/// Maximum number of spares in one network.
+/// Maximum number of unused spares in one network.
 const SPARES_MAX: usize = 1024;
 /// Minimum number of addresses in a network that has spares. A smaller network needs all of its addresses.
 const CAPACITY_MIN: usize = 100;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Spare {
     /// ID of the lease that the spare becomes when it is occupied.
     pub endpoint: EndpointId,
@@ -30,9 +31,19 @@ pub struct Spare {
     pub addresses: Addresses,
     /// Whether a node has asked for the address.
     pub is_recalled: bool,
+    /// Name of the container that last had the addresses, if any.
+    pub last_user: Option<Name>,
+    /// Whether that container asked for one of the addresses.
+    pub is_fixed: bool,
 }
 
-vswitch_proto::record!(unleveled Spare { endpoint, node, addresses, is_recalled });
+vswitch_proto::record!(unleveled Spare { endpoint, node, addresses, is_recalled } 15 { last_user, is_fixed });
+
+impl Spare {
+    pub(super) fn new(endpoint: EndpointId, node: NodeId, addresses: Addresses) -> Spare {
+        Spare { endpoint, node, addresses, is_recalled: false, last_user: None, is_fixed: false }
+    }
+}
 
 fn capacity(network: &Network) -> usize {
     let smallest = network.pools.iter().map(Pool::capacity).min().unwrap_or(0);
@@ -40,6 +51,7 @@ fn capacity(network: &Network) -> usize {
 }
 
 impl Shared {
+    /// Returns a network's spares, oldest first.
     pub fn spares_in(&self, network: &NetworkId) -> &[Spare] {
         self.spares.get(network).map_or(&[], |spares| spares)
     }
@@ -69,9 +81,10 @@ impl Shared {
         // On a LAN, an address must be checked against other machines when it is assigned.
         let is_suitable =
             network.kind == NetworkKind::Addressed && !network.has_parent() && capacity >= CAPACITY_MIN;
-        let own = spares.iter().filter(|spare| spare.node == node).count();
+        let unused = spares.iter().filter(|spare| !spare.is_idle());
+        let own = unused.clone().filter(|spare| spare.node == node).count();
         let room =
-            [(SPARES_PER_NODE, own), (SPARES_MAX, spares.len()), (capacity / 2, self.used_in(network))];
+            [(SPARES_PER_NODE, own), (SPARES_MAX, unused.count()), (capacity / 2, self.used_in(network))];
         let room = room.map(|(limit, used)| limit.saturating_sub(used)).into_iter().min();
         room.filter(|_| is_suitable && self.level >= SPARES_LEVEL).unwrap_or(0)
     }
@@ -113,30 +126,41 @@ impl Shared {
             let mac = ipv4.map(MacAddr::from_ipv4).or(ipv6.map(MacAddr::from_ipv6));
             let addresses =
                 mac.map(|mac| Addresses { mac, ipv4, ipv6 }).filter(|addresses| ledger.is_free(addresses));
-            spares.extend(addresses.map(|addresses| Spare { endpoint, node, addresses, is_recalled: false }));
+            spares.extend(addresses.map(|addresses| Spare::new(endpoint, node, addresses)));
         }
         self.set_spares(id, spares);
         Ok(SharedApplied::SparesChanged)
     }
 
     pub(super) fn recall_spare(&mut self, network: &NetworkId, endpoint: &EndpointId) -> SharedApplied {
-        let recall =
-            |spare: &Spare| Spare { is_recalled: spare.is_recalled || spare.endpoint == *endpoint, ..*spare };
+        let recall = |spare: &Spare| Spare {
+            is_recalled: spare.is_recalled || spare.endpoint == *endpoint,
+            ..spare.clone()
+        };
         self.set_spares(network, self.spares_in(network).iter().map(recall).collect());
         SharedApplied::SparesChanged
     }
 
     pub(super) fn remove_spares(&mut self, is_removed: impl Fn(&Spare) -> bool) {
-        let affected = self.spares.iter().filter(|(_, spares)| spares.iter().any(&is_removed));
-        for network in affected.map(|(network, _)| *network).collect::<Vec<_>>() {
-            self.set_spares(
-                &network,
-                self.spares_in(&network).iter().filter(|spare| !is_removed(spare)).copied().collect(),
-            );
+        for network in self.spares.iter().map(|(network, _)| *network).collect::<Vec<_>>() {
+            self.remove_spares_in(&network, &is_removed);
         }
     }
 
-    fn set_spares(&mut self, network: &NetworkId, spares: Vec<Spare>) {
+    /// Removes the spares that have one of a new lease's IP addresses.
+    pub(super) fn take_spares(&mut self, lease: &Lease) {
+        let is_leased = |ip| lease.addresses.ips().any(|own| own == ip);
+        self.remove_spares_in(&lease.network, |spare| spare.addresses.ips().any(is_leased));
+    }
+
+    fn remove_spares_in(&mut self, network: &NetworkId, is_removed: impl Fn(&Spare) -> bool) {
+        let spares = self.spares_in(network);
+        if spares.iter().any(&is_removed) {
+            self.set_spares(network, spares.iter().filter(|spare| !is_removed(spare)).cloned().collect());
+        }
+    }
+
+    pub(super) fn set_spares(&mut self, network: &NetworkId, spares: Vec<Spare>) {
         _ = if spares.is_empty() {
             self.spares.remove(network)
         } else {
@@ -158,11 +182,26 @@ impl Shared {
     }
 
     pub(super) fn occupy(&mut self, node: NodeId, request: &Reserve) -> Result<SharedApplied, Rejected> {
-        let &Reserve { endpoint, container, ref container_name, ref attachment } = request;
+        let &Reserve { endpoint, container, ref container_name, ref attachment, is_fixed } = request;
         let network = self.check_wanted(attachment)?;
         let before =
             self.addresses_of(node, &network.id, &endpoint).ok_or(Rejected::UnknownLease(endpoint))?;
-        let addresses = Addresses { mac: attachment.mac.unwrap_or(before.mac), ..before };
+        let addresses =
+            Addresses { mac: attachment.mac.unwrap_or(before.mac), ..self.combine(node, before, request) };
+        let keeps_addresses = self.keeps_addresses(&network.id);
+        // The lease may have been lost, and reserved again with other addresses.
+        if keeps_addresses && !addresses.satisfies(attachment) {
+            return Err(Rejected::UnknownLease(endpoint));
+        }
+        if let Some(ip) = addresses.ipv6.filter(|_| addresses.ipv6 != before.ipv6)
+            && let Some(other) = self.leases_in(&network.id).find(|lease| lease.addresses.ipv6 == Some(ip))
+        {
+            return Err(Rejected::AddressInUse {
+                address: ip.into(),
+                network: network.name.clone(),
+                holder: self.holder(other),
+            });
+        }
         let old = self.lease(&endpoint);
         if attachment.aliases.len() > ALIASES_MAX {
             return Err(Rejected::TooManyAliases(container_name.clone()));
@@ -171,7 +210,7 @@ impl Shared {
             return Err(Rejected::TooManyLeases);
         }
         self.check_unleased(network, (container, node), Some(&endpoint))?;
-        if addresses.mac != before.mac {
+        if addresses.mac != before.mac || keeps_addresses && old.is_none() {
             self.check_mac_free(network, addresses.mac)?;
         }
         let lease = Lease {
@@ -185,14 +224,16 @@ impl Shared {
             service: old.filter(|old| old.container == container).and_then(|old| old.service.clone()),
             is_down: old.is_some_and(|old| old.is_down),
             is_guest: false,
+            is_fixed,
+            generation: self.next_generation(&network.id),
         };
         self.take_back(&endpoint);
-        self.remove_spares(|spare| spare.endpoint == endpoint);
+        self.take_spares(&lease);
         self.put_back(Arc::new(lease));
         Ok(SharedApplied::Reserved { endpoint, addresses })
     }
 
-    /// Checks that neither the gateway, a lease nor a spare has a MAC address.
+    /// Checks that neither the gateway, a lease nor a spare reserves a MAC address.
     pub(crate) fn check_mac_free(&self, network: &Network, mac: MacAddr) -> Result<(), Rejected> {
         if crate::gateway_mac(network) == Some(mac) {
             return Err(Rejected::MacInUse {
@@ -204,7 +245,7 @@ impl Shared {
         let addresses = Addresses { mac, ipv4: None, ipv6: None };
         let ledger = self.ledgers.get(&network.id).expect("every network has a ledger");
         ledger.check_free(&network.name, &addresses, &|lease| self.holder(lease))?;
-        self.check_not_spare(network, &addresses)
+        if self.level < IDLE_LEVEL { self.check_not_spare(network, &addresses) } else { Ok(()) }
     }
 
     pub(super) fn check_not_spare(&self, network: &Network, addresses: &Addresses) -> Result<(), Rejected> {
@@ -234,12 +275,13 @@ impl Shared {
             let is_replaced = |lease: &&Lease| {
                 let is_same = lease.container == request.container
                     || lease.container_name == request.container_name
-                    || Some(lease.addresses.mac) == request.attachment.mac;
+                    || Some(lease.addresses.mac) == request.attachment.mac
+                    || lease.addresses.ipv6.is_some_and(|ip| request.attachment.ipv6 == Some(ip));
                 is_same && lease.node == node && !is_used(&lease.endpoint)
             };
-            self.leases_in(&request.attachment.network)
-                .filter(is_replaced)
-                .for_each(|lease| shared.take_back(&lease.endpoint));
+            let replaced = self.leases_in(&request.attachment.network).filter(is_replaced);
+            shared
+                .vacate(node, &replaced.map(|lease| (lease.endpoint, lease.generation)).collect::<Vec<_>>());
             // After a failure, the endpoint has no lease and therefore no interface.
             _ = shared.occupy(node, request);
         }

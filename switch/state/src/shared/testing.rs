@@ -118,7 +118,7 @@ impl Fleet {
     ) -> Result<(EndpointId, Addresses), Rejected> {
         let endpoint = self.endpoint_id();
         let container_name = container_name.parse().unwrap();
-        let request = Reserve { endpoint, container, container_name, attachment };
+        let request = Reserve { endpoint, container, container_name, attachment, is_fixed: false };
         match self.apply(from, SharedChange::Reserve(request))? {
             SharedApplied::Reserved { endpoint, addresses } => Ok((endpoint, addresses)),
             other => panic!("{other:?}"),

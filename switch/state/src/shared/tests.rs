@@ -349,6 +349,7 @@ fn refused_leases_name_their_reason() {
             container: vswitch_proto::id::ContainerId([7; 32]),
             container_name: "x".parse().unwrap(),
             attachment,
+            is_fixed: false,
         })
     };
     assert_eq!(fleet.apply(ONE, request(into(blue))), Err(Rejected::IdTaken(lease.to_string())));

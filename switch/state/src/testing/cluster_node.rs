@@ -41,7 +41,8 @@ impl ClusterNode {
         }
         let container_name = name.clone();
         let attachment = attachment.clone();
-        let request = Reserve { endpoint: new.id, container: id, container_name, attachment };
+        let request =
+            Reserve { endpoint: new.id, container: id, container_name, attachment, is_fixed: false };
         self.fleet.apply(ME, SharedChange::Reserve(request)).ok()?;
         let lease = self.fleet.shared.lease(&new.id).map(|lease| lease.addresses);
         Some(NewEndpoint { lease, ..new })

@@ -9,7 +9,7 @@ use std::{fs, io};
 use tokio::sync::Notify;
 use vswitch_proto::command::{Addresses, Reserve, Scope};
 use vswitch_proto::id::EndpointId;
-use vswitch_state::lease_book::{Holdings, LeaseBook};
+use vswitch_state::lease_book::{Borrower, Holdings, LeaseBook};
 use vswitch_state::shared::SPARES_LEVEL;
 use vswitch_sys::{lock, replace};
 
@@ -94,17 +94,17 @@ impl Leases {
         lock(&self.book).vacate(endpoint);
     }
 
-    /// Chooses addresses that this node may assign without a quorum; see [`LeaseBook::borrow`].
+    /// Chooses addresses that this node already has; see [`LeaseBook::borrow`].
     pub(super) fn borrow(
         self: &Arc<Leases>,
         request: &Reserve,
         is_unnamed: bool,
+        has_quorum: bool,
     ) -> Option<(Held, Addresses)> {
         let (endpoint, addresses) = self.with_book(|book, holdings| {
+            let borrower = Borrower { local: &self.daemon.state(), is_unnamed, has_quorum };
             // An older version releases leases without updating the file, so this needs a level that rules out a downgrade.
-            let borrowed = (holdings.shared.level() >= SPARES_LEVEL)
-                .then(|| book.borrow(holdings, request, is_unnamed))?;
-            borrowed.inspect(|(endpoint, _)| self.daemon.borrowed.add_new(*endpoint))
+            (holdings.shared.level() >= SPARES_LEVEL).then(|| book.borrow(holdings, request, borrower))?
         })??;
         Some((Held { leases: Arc::clone(self), endpoint }, addresses))
     }

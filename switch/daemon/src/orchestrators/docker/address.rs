@@ -21,6 +21,7 @@ use crate::endpoints::owned::report_reclaimed;
 use crate::networks::reclaim::remove_with_endpoints;
 use crate::networks::subnets;
 use crate::shared::{error, random_bytes, random_request_id, rejected};
+use vswitch_state::shared::IDLE_LEVEL;
 use vswitch_state::{Applied, State};
 
 const OPTIONS: &str = "vswitch.";
@@ -188,7 +189,7 @@ pub async fn request_address(
     subnet: IpNet,
     request: docker::RequestAddress,
 ) -> Result<Answer, Error> {
-    in_turn(Change::new(control), None, move |turn| async move {
+    in_turn(Change::new(control), Some(Subject::Subnets), move |turn| async move {
         let holder = match request.options.mac {
             _ if request.options.is_gateway() => AddressHolder::Gateway,
             Some(mac) => AddressHolder::Interface(mac),
@@ -203,13 +204,38 @@ pub async fn request_address(
             .networks()
             .flat_map(|network| &network.pools)
             .find_map(|pool| (is_new_gateway && pool.subnet == subnet).then_some(pool.gateway));
-        let ask = DockerChange::RequestAddress { subnet, address: request.address.or(gateway), holder };
+        let network =
+            seen.local.network_of_pool(&subnet).filter(|_| matches!(holder, AddressHolder::Interface(_)));
+        let address = request
+            .address
+            .or(gateway)
+            .or_else(|| network.and(seen.local.preferred_address(&subnet, holder)));
+        let ask = DockerChange::RequestAddress { subnet, address, holder };
         match propose(&turn.control, turn.id, ask).await?.0 {
-            Applied::AddressGiven { address } => Ok(given(address, subnet)),
+            Applied::AddressGiven { address } => {
+                if let Some(network) = network {
+                    note_fixed(&turn.control, network.id, address, request.address.is_some()).await?;
+                }
+                Ok(given(address, subnet))
+            }
             other => Err(unexpected(&other)),
         }
     })
     .await
+}
+
+/// Records whether a container asked for its address, if the protocol level allows it.
+pub async fn note_fixed(
+    control: &Control,
+    network: NetworkId,
+    address: IpAddr,
+    is_fixed: bool,
+) -> Result<(), Error> {
+    let seen = control.snapshot();
+    if seen.level() >= IDLE_LEVEL && seen.local.is_fixed(&network, address) != is_fixed {
+        propose(control, random_request_id(), DockerChange::SetFixed { network, address, is_fixed }).await?;
+    }
+    Ok(())
 }
 
 /// Releases an address. Does nothing if `address` is `None` or the pool does not exist.

@@ -52,6 +52,7 @@ mod tests {
     /// Returns an inventory with both test endpoints, in which the alias requests for `unanswered` failed.
     fn inventory(unanswered: &[EndpointId]) -> EngineInventory {
         let endpoint = EngineEndpoint {
+            fixed: Vec::new(),
             container: ContainerId([7; 32]),
             name: None,
             aliases: None,

@@ -83,6 +83,8 @@ pub struct EngineEndpoint {
     pub addresses: Vec<IpAddr>,
     /// The cluster-wide ports that the endpoint requests. Docker reports them only together with the aliases.
     pub cluster_ports: Vec<PortRequest>,
+    /// The addresses that the user chose.
+    pub fixed: Vec<IpAddr>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -421,6 +423,8 @@ struct Attached {
     ipv6: String,
     #[serde(rename = "DriverOpts", default)]
     options: Option<HashMap<String, String>>,
+    #[serde(rename = "IPAMConfig", default)]
+    requested: serde_json::Value,
 }
 
 impl Settings {
@@ -436,13 +440,15 @@ impl Settings {
                 names.map(|names| names.iter().filter_map(|n| n.parse().ok()).filter(is_alias).collect());
             let addresses = [&attached.ipv4, &attached.ipv6].into_iter().filter_map(|ip| ip.parse().ok());
             let addresses = addresses.collect();
+            let requested = |key| attached.requested[key].as_str()?.parse().ok();
+            let fixed = ["IPv4Address", "IPv6Address"].into_iter().filter_map(requested).collect();
             let endpoint = attached.endpoint.parse().ok()?;
             let option = attached.options.unwrap_or_default().remove(PUBLISH_OPTION).unwrap_or_default();
             // An endpoint with an invalid option was refused, unless it belongs to another driver.
             let cluster_ports = port_syntax::cluster_ports(&option).unwrap_or_default();
             Some((
                 endpoint,
-                EngineEndpoint { container, name: name.clone(), aliases, addresses, cluster_ports },
+                EngineEndpoint { container, name: name.clone(), aliases, addresses, cluster_ports, fixed },
             ))
         });
         endpoints.collect()

@@ -2,6 +2,7 @@
 //! no longer lists.
 
 use std::collections::BTreeSet;
+use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
@@ -9,6 +10,7 @@ use vswitch_proto::command::{Command, DockerChange, OwnedChange, SharedChange};
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 
 use super::Docker;
+use super::address::note_fixed;
 use super::aliases::AliasRetries;
 use super::engine::{EngineClient, EngineEndpoint, EngineError, EngineInventory, Signal};
 use super::liveness::is_in_use;
@@ -243,6 +245,15 @@ async fn name(docker: &Docker, inventory: &EngineInventory) {
         }
     }
     for (id, endpoint) in &inventory.endpoints {
+        // An address may have been requested at a protocol level that did not record this.
+        for own in state.endpoints_of(&super::container_of(id)) {
+            let is_overlay = cluster.network(&own.network).is_some();
+            let is_ours =
+                |ip: &&IpAddr| is_overlay || state.pools().any(|pool| pool.addresses.contains_key(ip));
+            for address in endpoint.fixed.iter().filter(is_ours) {
+                _ = note_fixed(&docker.control, own.network, *address, true).await;
+            }
+        }
         let Some(change) = description(&state, id, endpoint) else { continue };
         let told = endpoint.aliases.as_ref().map_or(0, Vec::len);
         // This is logged only once, since the next inventory finds nothing to change.
@@ -328,6 +339,7 @@ mod tests {
             aliases: Some(aliases.clone()),
             addresses: Vec::new(),
             cluster_ports: Vec::new(),
+            fixed: Vec::new(),
         };
         let change = description(&lab.state, &endpoint, &listed).unwrap();
         let OwnedChange::Describe { aliases: described, .. } = &change else { panic!("{change:?}") };

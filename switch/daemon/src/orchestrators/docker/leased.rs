@@ -20,7 +20,7 @@ use vswitch_proto::command::{Attachment, DockerChange, Reservation, Reserve, Sco
 use vswitch_proto::docker::{self, Answer, Pool};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
-use super::address::{PoolId, given};
+use super::address::{PoolId, given, note_fixed};
 use super::planned::Planned;
 use super::{Docker, conflict, invalid, provisional_name};
 use crate::control::change::Change;
@@ -221,7 +221,11 @@ pub async fn request_address(
         Some(_) if !seen.local.docker_networks().any(|docker| docker.network == network.id) => {
             return Err(gone());
         }
-        Some(mac) => lease_address(docker, network, mac, pool.is_ipv6(), request.address, until).await?,
+        Some(mac) => {
+            let leased = lease_address(docker, network, mac, pool.is_ipv6(), request.address, until).await?;
+            note_fixed(&docker.control, network.id, leased, request.address.is_some()).await?;
+            leased
+        }
         None => {
             let aux = request.address.filter(|ip| pool.aux_addresses.values().any(|aux| aux == ip));
             let how = "omit --aux-address, or recreate the network";
@@ -296,17 +300,24 @@ async fn lease_address(
             _ => {}
         }
         adjust(&docker.control, DockerChange::Unreserve { endpoint: before.endpoint }).await?;
-        let released = leases::release(&docker.control, vec![before.endpoint], false);
-        // Without a quorum, the new request borrows the same lease.
-        _ = timeout_at(until, released).await;
+        if !seen.shared.keeps_addresses(&network.id) {
+            let released = leases::release(&docker.control, vec![before.endpoint], false);
+            // Without a quorum, the new request borrows the same lease.
+            _ = timeout_at(until, released).await;
+        }
     }
     match wanted {
         Some(IpAddr::V4(ip)) => attachment.ipv4 = Some(ip),
         Some(IpAddr::V6(ip)) => attachment.ipv6 = Some(ip),
         None => {}
     }
-    let reservation = reserve(docker, attachment, until).await?;
-    family(&reservation).ok_or_else(gone)
+    let (reserved, daemon) = (reserve(docker, attachment, until).await, &docker.control.daemon);
+    match &reserved {
+        Ok(_) if daemon.cluster.has_leader() => daemon.borrowed.forget_refusal(network.id, wanted),
+        Err(error) if error.kind == ErrorKind::NoQuorum => daemon.borrowed.report_refusal(network, wanted),
+        _ => {}
+    }
+    family(&reserved?).ok_or_else(gone)
 }
 
 async fn reserve(
@@ -326,12 +337,14 @@ async fn reserve(
     }
     // The quorum may just have been lost, and it takes this long to be sure.
     until += leases::LEADERLESS_TIMEOUT;
+    let is_fixed = attachment.names_address();
     let request = Reserve {
         endpoint,
         // The container is not known yet.
         container: ContainerId(endpoint.0),
         container_name,
         attachment: attachment.shared(),
+        is_fixed,
     };
     let (held, addresses) = in_time(until, leases::obtain(&docker.control, request, None, true)).await?;
     let reservation = Reservation { endpoint: held.endpoint, network, addresses };
@@ -364,7 +377,9 @@ pub async fn release_address(
         network.map_or_else(|| seen.shared.network(&other).is_none(), |network| network == other)
             && reservation.addresses.ips().any(|ip| Some(ip) == address)
     };
-    if let Some(endpoint) = seen.local.reservations().find(is_it).map(|found| found.endpoint) {
+    // A renumbered endpoint keeps its reservation, so two may have the address. Docker deletes an endpoint before this call.
+    let found = seen.local.reservations().filter(is_it).map(|found| found.endpoint);
+    if let Some(endpoint) = found.min_by_key(|id| seen.local.endpoint(id).is_some()) {
         docker.control.leases.vacate(endpoint);
         adjust(&docker.control, DockerChange::Unreserve { endpoint }).await?;
         settle_by(docker, until).await;

@@ -1,0 +1,125 @@
+//! Idle addresses: the [spares](Spare) that stopped containers leave to their node, and the rules by which requests take spares.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+
+use vswitch_proto::command::{Addresses, NetworkKind, Reserve};
+use vswitch_proto::id::{EndpointId, NetworkId, NodeId};
+
+use super::super::ledger::{Grant, Search};
+use super::{LEASES_MAX, Network, Rejected, Shared, SharedApplied, Spare};
+
+/// Lowest protocol level at which addresses stay with their node, and requests take spares without asking their node.
+pub const IDLE_LEVEL: u8 = 15;
+/// Maximum number of idle addresses of one node in one network. The oldest are released first.
+const IDLE_PER_NODE: usize = 1024;
+
+/// The kinds of spares, in the order in which a full network gives them up.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Priority {
+    Unused,
+    Idle,
+    Fixed,
+}
+
+impl Spare {
+    /// Whether a container has used the addresses.
+    pub fn is_idle(&self) -> bool {
+        self.last_user.is_some()
+    }
+
+    fn priority(&self) -> Priority {
+        match (self.is_fixed, self.is_idle()) {
+            (true, _) => Priority::Fixed,
+            (false, true) => Priority::Idle,
+            (false, false) => Priority::Unused,
+        }
+    }
+}
+
+impl Shared {
+    /// Whether the addresses of a network's stopped containers stay with their nodes.
+    pub fn keeps_addresses(&self, network: &NetworkId) -> bool {
+        self.level >= IDLE_LEVEL && self.network(network).is_some_and(|n| n.kind == NetworkKind::Addressed)
+    }
+
+    /// Returns the addresses that a node's lease or spare has once a request occupies it. Docker asks for a fixed IPv6 address only
+    /// after it has received an IPv4 address, so the IPv6 address may come from another lease or spare of the node.
+    pub(crate) fn combine(&self, node: NodeId, own: Addresses, request: &Reserve) -> Addresses {
+        let (wanted, network) = (&request.attachment, &request.attachment.network);
+        let leases = self.leases_in(network).map(|lease| (lease.node, lease.addresses.ipv6));
+        let mut all =
+            leases.chain(self.spares_in(network).iter().map(|spare| (spare.node, spare.addresses.ipv6)));
+        let is_mixed =
+            request.is_fixed && wanted.ipv4 == own.ipv4 && wanted.ipv6.is_some() && wanted.ipv6 != own.ipv6;
+        if is_mixed && all.any(|other| other == (node, wanted.ipv6)) {
+            Addresses { ipv6: wanted.ipv6, ..own }
+        } else {
+            own
+        }
+    }
+
+    pub(super) fn next_generation(&self, network: &NetworkId) -> u64 {
+        if self.keeps_addresses(network) { self.requests() } else { 0 }
+    }
+
+    pub(super) fn vacate(&mut self, node: NodeId, leases: &[(EndpointId, u64)]) -> SharedApplied {
+        let before = self.leases.len();
+        let room = LEASES_MAX.saturating_sub(self.spares.values().map(|spares| spares.len()).sum());
+        let mut added = BTreeMap::<NetworkId, Vec<Spare>>::new();
+        for &(endpoint, generation) in leases {
+            let own = self.leases.get(&endpoint).filter(|l| (l.node, l.generation) == (node, generation));
+            let Some(lease) = own.map(Arc::clone) else { continue };
+            self.take_back(&endpoint);
+            if self.keeps_addresses(&lease.network) && before - self.leases.len() <= room {
+                added.entry(lease.network).or_default().push(Spare {
+                    last_user: Some(lease.container_name.clone()),
+                    is_fixed: lease.is_fixed,
+                    ..Spare::new(endpoint, node, lease.addresses)
+                });
+            }
+        }
+        for (network, added) in added {
+            let mut spares = [self.spares_in(&network), &added].concat();
+            let own = spares.iter().rev().filter(|spare| spare.node == node && spare.is_idle());
+            let oldest: BTreeSet<EndpointId> = own.skip(IDLE_PER_NODE).map(|spare| spare.endpoint).collect();
+            spares.retain(|spare| !oldest.contains(&spare.endpoint));
+            self.set_spares(&network, spares);
+        }
+        SharedApplied::Released { released: before - self.leases.len() }
+    }
+
+    /// Chooses the addresses of a new lease. They are those of a spare only if the request names them, or nothing else is free.
+    pub(super) fn grant(
+        &self,
+        node: NodeId,
+        network: &Network,
+        request: &Reserve,
+    ) -> Result<Grant, Rejected> {
+        let (wanted, spares) = (&request.attachment, self.spares_in(&network.id).iter());
+        let spares: BTreeMap<IpAddr, &Spare> =
+            spares.flat_map(|spare| spare.addresses.ips().map(move |ip| (ip, spare))).collect();
+        let ledger = self.ledgers.get(&network.id).expect("every network has a ledger");
+        let taking_up_to = |limit: Option<Priority>| {
+            let is_reserved = |ip| spares.get(&ip).map(|spare| spare.priority()) > limit;
+            let is_kept = |ip| spares.contains_key(&ip);
+            let search = Search { is_reserved: &is_reserved, is_kept: &is_kept, ..Search::ALONE };
+            ledger.grant(network, &request.container, wanted, search, &|lease| self.holder(lease))
+        };
+        if self.level < IDLE_LEVEL {
+            let grant = taking_up_to(None)?;
+            return self.check_not_spare(network, &grant.addresses).map(|()| grant);
+        }
+        // A container that merely had an address before has less right to it than the container that had it last.
+        let named = [wanted.ipv4.map(IpAddr::V4), wanted.ipv6.map(IpAddr::V6)];
+        for spare in named.iter().flatten().filter_map(|ip| spares.get(ip)) {
+            if !request.is_fixed && (spare.is_fixed || spare.is_idle() && spare.node != node) {
+                self.check_not_spare(network, &spare.addresses)?;
+            }
+        }
+        taking_up_to(Some(Priority::Unused))
+            .or_else(|_| taking_up_to(Some(Priority::Idle)))
+            .or_else(|_| taking_up_to(Some(Priority::Fixed)))
+    }
+}
