@@ -37,6 +37,7 @@ macro_rules! with_each_interface {
     };
 }
 
+mod addresses;
 mod admission;
 mod adopt;
 mod api;

@@ -175,6 +175,9 @@ mod with_podman {
         podman.serves("web", &["--network=net"]);
         podman.wait_for_spares(1);
         let before = podman.address("web", "net");
+        podman.does(&["stop", "-t0", "web"]);
+        podman.does(&["start", "web"]);
+        assert_eq!(podman.address("web", "net"), before, "with a quorum");
         cluster.labs[0].kill9();
         podman.does(&["stop", "-t0", "web"]);
         podman.does(&["start", "web"]);
