@@ -1,7 +1,7 @@
 //! Redirects a port of a loopback address to other ports, with an nftables table that lives only as long as its owner.
 //!
-//! The rules rewrite each packet instead of using NAT. Conntrack would keep sending an active flow to our port after the table is
-//! gone. Constants are from include/uapi/linux/netfilter/nf_tables.h.
+//! The rules rewrite each packet, because NAT would keep sending an active flow to our port after the table is gone. Recent kernels
+//! forbid that in a user namespace, where NAT is used instead. Constants are from include/uapi/linux/netfilter/nf_tables.h.
 
 use std::io;
 use std::net::SocketAddrV4;
@@ -21,9 +21,11 @@ const NEW_RULE: u8 = 6;
 const TABLE_OWNER: u32 = 2;
 
 /// The output hook, before conntrack and NAT.
-const REQUESTS: Chain = Chain { name: "requests", hook: 3, priority: -300 };
+const REQUESTS: Chain = Chain { name: "requests", kind: "filter", hook: 3, priority: -300 };
 /// The postrouting hook, after NAT.
-const REPLIES: Chain = Chain { name: "replies", hook: 4, priority: 300 };
+const REPLIES: Chain = Chain { name: "replies", kind: "filter", hook: 4, priority: 300 };
+/// The output hook, just before the usual NAT rules.
+const NAT: Chain = Chain { name: "requests", kind: "nat", hook: 3, priority: -101 };
 
 const IP_HEADER: u32 = 1;
 const TRANSPORT_HEADER: u32 = 2;
@@ -40,6 +42,7 @@ const REGISTER: u32 = 1;
 const EQUAL: u32 = 0;
 const NOT_EQUAL: u32 = 1;
 const INTERNET_CHECKSUM: u32 = 1;
+const DESTINATION_NAT: u32 = 1;
 
 /// A redirection, which ends when this value is dropped or the process exits. Dropping it blocks for some milliseconds.
 #[derive(Debug)]
@@ -51,33 +54,48 @@ impl Redirect {
     /// Redirects UDP and TCP for `server` to other ports of the same address, in the calling thread's network namespace. A client
     /// that is bound to that address is exempt, and still reaches the original server.
     pub fn new(server: SocketAddrV4, udp_port: u16, tcp_port: u16) -> io::Result<Redirect> {
-        let table = [text(1, TABLE), number(2, TABLE_OWNER)].concat();
-        let mut messages = vec![(NEW_TABLE, table), REQUESTS.create(), REPLIES.create()];
+        let table = (NEW_TABLE, [text(1, TABLE), number(2, TABLE_OWNER)].concat());
+        let mut stateless = vec![table.clone(), REQUESTS.create(), REPLIES.create()];
+        let mut with_nat = vec![table, NAT.create()];
         let address = server.ip().octets();
         for (protocol, port) in [(UDP, udp_port), (TCP, tcp_port)] {
-            messages.push(REQUESTS.rule(&[
+            let request = [
                 DESTINATION.compare(EQUAL, &address),
                 SOURCE.compare(NOT_EQUAL, &address),
-                DESTINATION_PORT.replace_port(protocol, server.port(), port),
-            ]));
-            messages.push(REPLIES.rule(&[
+                DESTINATION_PORT.map_port(protocol, server.port(), port),
+            ]
+            .concat();
+            stateless.push(REQUESTS.rule(&[request.clone(), DESTINATION_PORT.store_port(protocol)]));
+            stateless.push(REPLIES.rule(&[
                 SOURCE.compare(EQUAL, &address),
-                SOURCE_PORT.replace_port(protocol, port, server.port()),
+                SOURCE_PORT.map_port(protocol, port, server.port()),
+                SOURCE_PORT.store_port(protocol),
             ]));
+            let nat =
+                [number(1, DESTINATION_NAT), number(2, AddressFamily::Inet as u32), number(5, REGISTER)];
+            with_nat.push(NAT.rule(&[request, expression("nat", &nat)]));
         }
+        match Redirect::create(&stateless) {
+            Err(error) if error.kind() == io::ErrorKind::PermissionDenied => Redirect::create(&with_nat),
+            created => created,
+        }
+    }
+
+    fn create(objects: &[(u8, Vec<u8>)]) -> io::Result<Redirect> {
         let owner = socket(
             AddressFamily::Netlink,
             SockType::Raw,
             SockFlag::SOCK_CLOEXEC,
             SockProtocol::NetlinkNetFilter,
         )?;
-        nftables_transaction(&owner, &messages)?;
+        nftables_transaction(&owner, objects)?;
         Ok(Redirect { _owner: owner })
     }
 }
 
 struct Chain {
     name: &'static str,
+    kind: &'static str,
     hook: u32,
     priority: i32,
 }
@@ -85,7 +103,7 @@ struct Chain {
 impl Chain {
     fn create(&self) -> (u8, Vec<u8>) {
         let hook = nested(4, &[number(1, self.hook), encode(2, &self.priority.to_be_bytes())]);
-        (NEW_CHAIN, [text(1, TABLE), text(3, self.name), hook, text(7, "filter")].concat())
+        (NEW_CHAIN, [text(1, TABLE), text(3, self.name), hook, text(7, self.kind)].concat())
     }
 
     fn rule(&self, expressions: &[Vec<u8>]) -> (u8, Vec<u8>) {
@@ -114,15 +132,15 @@ impl Field {
         [load, expression("cmp", &[number(1, REGISTER), number(2, operator), data(3, value)])].concat()
     }
 
-    fn replace_port(&self, protocol: Protocol, old: u16, new: u16) -> Vec<u8> {
+    /// Matches the port `old`, and loads `new` into the register.
+    fn map_port(&self, protocol: Protocol, old: u16, new: u16) -> Vec<u8> {
+        let load = expression("immediate", &[number(1, REGISTER), data(2, &new.to_be_bytes())]);
+        [PROTOCOL.compare(EQUAL, &[protocol.number]), self.compare(EQUAL, &old.to_be_bytes()), load].concat()
+    }
+
+    fn store_port(&self, protocol: Protocol) -> Vec<u8> {
         let checksum = [number(6, INTERNET_CHECKSUM), number(7, protocol.checksum_offset)].concat();
-        [
-            PROTOCOL.compare(EQUAL, &[protocol.number]),
-            self.compare(EQUAL, &old.to_be_bytes()),
-            expression("immediate", &[number(1, REGISTER), data(2, &new.to_be_bytes())]),
-            expression("payload", &[number(5, REGISTER), self.location(2), checksum]),
-        ]
-        .concat()
+        expression("payload", &[number(5, REGISTER), self.location(2), checksum])
     }
 }
 

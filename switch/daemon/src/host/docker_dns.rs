@@ -149,7 +149,8 @@ impl DockerDns {
             |namespace: &_| engine_namespace(&self.daemon.config).is_ok_and(|host| *host != *namespace);
         let Some(namespace) = sandbox.open().filter(is_container) else { return Status::NoNamespace };
         let (daemon, endpoint) = (Arc::clone(&self.daemon), Arc::clone(endpoint));
-        let proxy = Proxy::start(namespace, Arc::new(move |query| resolve(&daemon, &lock(&endpoint), query)));
+        let proxy =
+            Proxy::start(&namespace, Arc::new(move |query| resolve(&daemon, &lock(&endpoint), query)));
         proxy.map_or_else(Status::Failed, Status::Running)
     }
 }

@@ -41,13 +41,14 @@ pub struct Proxy {
 
 impl Proxy {
     /// Starts a proxy. Blocks briefly, and must be called inside the Tokio runtime.
-    pub fn start(namespace: NetNs, resolve: Resolve) -> io::Result<Proxy> {
-        let (redirect, udp, tcp) = namespace.run(|| {
+    pub fn start(namespace: &NetNs, resolve: Resolve) -> io::Result<Proxy> {
+        let (redirect, udp, tcp, namespace) = namespace.run(|| {
             let (udp, tcp) = (bind_udp()?, std::net::TcpListener::bind(LOCAL)?);
             tcp.set_nonblocking(true)?;
             let redirect =
                 Redirect::new(DOCKER_RESOLVER, udp.local_addr()?.port(), tcp.local_addr()?.port())?;
-            io::Result::Ok((redirect, udp, tcp))
+            // The caller's handle would keep Docker's mount of the namespace busy.
+            io::Result::Ok((redirect, udp, tcp, NetNs::current().map_err(io::Error::other)?))
         })??;
         let server = Server { namespace: Arc::new(namespace), resolve };
         let mut tasks = JoinSet::new();
