@@ -142,9 +142,12 @@ impl Switch {
 
     /// Fetches a network by name. If it does not exist and `may_create` is set, creates it first.
     pub fn network(&self, wanted: &NetworkCreate, may_create: bool) -> Result<Network, Error> {
+        if !may_create {
+            return self.client.fetch(Call::get(&["networks", wanted.name.as_str()]));
+        }
         let find = || self.find_network(&wanted.name);
         match find() {
-            Err(error) if error.is_not_found() && may_create => {}
+            Err(error) if error.is_not_found() => {}
             found => return found,
         }
         let refused = match self.client.fetch::<Created>(Call::post(&["networks"]).body(wanted)) {
