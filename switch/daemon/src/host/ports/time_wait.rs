@@ -52,7 +52,7 @@ fn is_in_use(address: &SocketAddr) -> bool {
         == Err(Errno::EADDRINUSE)
 }
 
-/// Destroys the connections at these local addresses that no process has open. Returns the addresses that must be checked again.
+/// Destroys the closed connections at these local addresses that have sent all their data. Returns the addresses that must be checked again.
 fn destroy_closed(mut addresses: Vec<SocketAddr>) -> io::Result<Vec<SocketAddr>> {
     addresses.retain(is_in_use);
     let diag =
@@ -69,7 +69,7 @@ fn destroy_closed(mut addresses: Vec<SocketAddr>) -> io::Result<Vec<SocketAddr>>
         .retain(|address| !sockets.iter().any(|found| found.state == TCP_LISTEN && found.is_at(address)));
     for closed in sockets
         .iter()
-        .filter(|found| found.inode == 0 && addresses.iter().any(|address| found.is_at(address)))
+        .filter(|found| found.is_finished() && addresses.iter().any(|address| found.is_at(address)))
     {
         match netlink::ask(
             &diag,
@@ -89,6 +89,8 @@ struct TcpSocket {
     state: u8,
     id: [u8; 48],
     local: SocketAddr,
+    /// Bytes that the peer has not acknowledged. A FIN counts as one.
+    queued_bytes: u32,
     inode: u32,
 }
 
@@ -106,13 +108,20 @@ impl TcpSocket {
             state,
             id,
             local,
+            queued_bytes: u32::from_ne_bytes(*rest.get(8..)?.first_chunk()?),
             inode: u32::from_ne_bytes(*rest.get(16..)?.first_chunk()?),
         })
+    }
+
+    fn is_finished(&self) -> bool {
+        self.inode == 0 && self.queued_bytes <= 1
     }
 
     fn is_at(&self, address: &SocketAddr) -> bool {
         let (own, other) = (self.local.ip(), address.ip());
         self.local.port() == address.port()
-            && (own == other || own.is_unspecified() || other.is_unspecified())
+            && (own == other
+                || own.is_unspecified()
+                || other.is_unspecified() && (other.is_ipv6() || own.is_ipv4()))
     }
 }
