@@ -61,16 +61,14 @@ fn docker_and_vswitch_choose_different_subnets() {
     assert!(different.len() == 8 && different.iter().all(|subnet| subnet.ends_with("/16")), "{subnets:?}");
 }
 
+fn command(flags: &str) -> Vec<&str> {
+    "network create -d vswitch --ipam-driver=vswitch".split(' ').chain(flags.split(' ')).collect()
+}
+
 #[test]
 fn a_shared_network_needs_no_ipam_option() {
     let (mut hosts, _cluster) = hosts::engines(&[], 2);
     let [one, two] = &mut hosts[..] else { panic!("there are two") };
-    let command = |flags: &'static str| -> Vec<&str> {
-        ["network", "create", "-d", "vswitch", "--ipam-driver=vswitch"]
-            .into_iter()
-            .chain(flags.split(' '))
-            .collect()
-    };
     assert_says(
         &one.refuses(&command("-o encrypted n")),
         &["add --ipam-driver vswitch -o vswitch.network=NAME"],
@@ -105,6 +103,10 @@ fn a_shared_network_needs_no_ipam_option() {
     two.does(&command("-o vswitch.network=blue --subnet=10.5.0.0/24 --ipv6 --subnet=fd05::/64 second"));
     two.does(&command("-o vswitch.network=blue --subnet=10.5.0.0/24 --ipv6 --subnet=fd05::/64 third"));
     assert_says(&two.refuses(&command("--subnet=10.5.0.0/24 n")), &["add -o vswitch.network=blue"]);
+    assert_says(
+        &two.refuses(&["network", "create", "-d", "vswitch", "--subnet=10.5.0.0/24", "n"]),
+        &["another --subnet"],
+    );
     two.does(&["network", "rm", "second"]);
     two.kill9();
     two.start();
@@ -123,4 +125,7 @@ fn a_shared_network_needs_no_ipam_option() {
     one.removes_all("first");
     one.ok_again(&["network", "rm", "blue"]);
     one.does(&command("-o vswitch.network=blue --subnet=10.5.0.0/16 n"));
+    two.does(&command("-o vswitch.network=blue --subnet=10.5.0.0/16 --internal n"));
+    let published = ["run", "--net=name=n,driver-opt=vswitch.publish=8080:80", "busybox", "true"];
+    assert_says(&two.refuses(&published), &["not internal"]);
 }

@@ -85,7 +85,13 @@ impl DockerDns {
                 *lock(&client.endpoint) = endpoint;
                 if !matches!(client.status, Status::Running(_)) && client.next_attempt <= now {
                     client.status = dns.start(path, &client.endpoint);
-                    let pause = (now - client.since) / RETRY_DIVISOR;
+                    let pause = match &client.status {
+                        // The address is missing only until loopback is up.
+                        Status::Failed(error) if error.kind() != io::ErrorKind::AddrNotAvailable => {
+                            now - client.since
+                        }
+                        _ => (now - client.since) / RETRY_DIVISOR,
+                    };
                     client.next_attempt = now + pause.clamp(Duration::from_millis(1), CHECK_INTERVAL);
                 }
                 (!matches!(client.status, Status::Running(_))).then_some(client.next_attempt)

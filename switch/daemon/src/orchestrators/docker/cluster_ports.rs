@@ -33,6 +33,9 @@ pub async fn check(
     if wanted.is_empty() {
         return Ok(());
     }
+    if control.state().docker_network(&request.network).is_some_and(|network| network.internal) {
+        return Err(invalid(format!("{PUBLISH_OPTION} needs a network that is not internal")));
+    }
     let container = container_of(&request.endpoint);
     reclaim(control, exited_publishers(control, &container, &wanted).await).await?;
     cluster_ports::check(control.snapshot().view(), std::slice::from_ref(attachment), false, &wanted)?;

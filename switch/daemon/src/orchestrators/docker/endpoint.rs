@@ -23,7 +23,7 @@ use vswitch_proto::port_syntax::PUBLISH_OPTION;
 
 use super::conflicts::remove_orphaned;
 use super::lan::{IP_OPTION, prepare_attachment};
-use super::leased::{gone, in_time, is_leased};
+use super::leased::{gone, in_time, is_leased, late};
 use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_network};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
@@ -206,7 +206,8 @@ fn reserved_endpoint(control: &Control, wanted: &Attachment) -> Result<NewEndpoi
     };
     let seen = control.snapshot();
     control.daemon.check_cluster_files()?;
-    seen.shared.network(&wanted.network).ok_or_else(gone)?;
+    let is_loading = seen.node.is_none() && control.daemon.cluster.node().is_some();
+    seen.shared.network(&wanted.network).ok_or_else(if is_loading { late } else { gone })?;
     let mut reserved = seen.local.reservations().filter(|r| r.network == wanted.network);
     let found = reserved.find(|reservation| fits(&reservation.addresses) && is_leased(&seen, reservation));
     let message = "the container's address is not reserved in the cluster; start the container again";

@@ -412,7 +412,7 @@ pub(super) async fn in_time<T>(
     timeout_at(until, asked).await.unwrap_or_else(|_| Err(late()))
 }
 
-fn late() -> Error {
+pub(super) fn late() -> Error {
     error(ErrorKind::NoQuorum, "the cluster did not respond in time: see vswitchctl cluster health")
 }
 

@@ -166,7 +166,7 @@ fn local(
     }
     if let Some(name) = of_cluster(seen, planned, &request) {
         return Err(invalid(format!(
-            "the requested addresses belong to the overlay network {name}; add -o {NETWORK_OPTION}={name}"
+            "the requested addresses belong to the overlay network {name}; add -o {NETWORK_OPTION}={name}, or choose another --subnet"
         )));
     }
     let ipv6 = !request.ipv6.is_empty();
@@ -189,15 +189,17 @@ fn local(
 
 /// Returns the name of the overlay network whose address pool the request uses, if any.
 fn of_cluster(seen: &Snapshot, planned: &Planned, request: &docker::CreateNetwork) -> Option<Name> {
-    let ours = request.ipv4.iter().chain(&request.ipv6).filter(|data| data.address_space == ADDRESS_SPACE);
     let is = |network: &&Network, subnet| network.pools.iter().any(|pool| pool.subnet == subnet);
-    ours.filter_map(|data| data.pool).find_map(|subnet| {
+    request.ipv4.iter().chain(&request.ipv6).find_map(|data| {
+        let (subnet, is_ours) = (data.pool?, data.address_space == ADDRESS_SPACE);
         if let Some(pool) = seen.local.address_pool(&subnet) {
             // The pool's other user is a Docker network for which it stands for the overlay network.
-            return bound_network(seen, subnet).filter(|_| pool.uses > 1).map(|network| network.name.clone());
+            return bound_network(seen, subnet)
+                .filter(|_| pool.uses > u32::from(is_ours))
+                .map(|network| network.name.clone());
         }
         let network = seen.shared.networks().find(|network| is(network, subnet));
-        network.map(|network| network.name.clone()).or_else(|| planned.name_of(&subnet))
+        network.map(|network| network.name.clone()).or_else(|| planned.name_of(&subnet)).filter(|_| is_ours)
     })
 }
 
