@@ -210,21 +210,29 @@ pub async fn obtain(
         }
         borrow()
     };
-    let leased = tokio::select! {
+    let mut candidate = tokio::select! {
         biased;
-        Some(borrowed) = borrowed => return Ok(borrowed),
-        leased = from_cluster => leased,
+        Some(borrowed) = borrowed => borrowed,
+        leased = from_cluster => match leased {
+            Err(failure) if failure.kind == ErrorKind::NoQuorum => borrow().ok_or_else(|| no_spare(&failure))?,
+            leased => return leased,
+        },
     };
-    leased.or_else(|failure| match failure.kind {
-        ErrorKind::NoQuorum => borrow().ok_or(Error {
-            message: format!(
-                "this host has no suitable spare address for the container, and there is {}",
-                failure.message
-            ),
-            ..failure
-        }),
-        _ => Err(failure),
-    })
+    // Another host may have taken the address, and port security does not cover a LAN. Such addresses stay held, to skip them.
+    let mut taken = Vec::new();
+    while is_taken_on_lan(control, &request.attachment, candidate.1).await {
+        taken.push(candidate);
+        candidate = borrow().filter(|_| taken.len() < lan::PROBED_MAX).ok_or_else(lan::no_free_address)?;
+    }
+    Ok(candidate)
+}
+
+fn no_spare(failure: &Error) -> Error {
+    let message = format!(
+        "this host has no suitable spare address for the container, and there is {}",
+        failure.message
+    );
+    Error { message, ..*failure }
 }
 
 /// Occupies one of this node's idle addresses, or else reserves a new lease. If the cluster does not respond, the idle address is
@@ -274,9 +282,17 @@ async fn keep_if_free(
     endpoint: EndpointId,
     addresses: Addresses,
 ) -> Result<bool, Error> {
+    let is_taken = is_taken_on_lan(control, wanted, addresses).await;
+    if is_taken {
+        release(control, vec![endpoint], true).await.map_err(cluster_failed)?;
+    }
+    Ok(!is_taken)
+}
+
+async fn is_taken_on_lan(control: &Control, wanted: &Attachment, addresses: Addresses) -> bool {
     let seen = control.snapshot();
     let Some(network) = seen.shared.network(&wanted.network).filter(|network| network.has_parent()) else {
-        return Ok(true);
+        return false;
     };
     // Addresses that the request names have been checked already.
     let ipv4 = addresses.ipv4.filter(|_| wanted.ipv4.is_none());
@@ -286,10 +302,7 @@ async fn keep_if_free(
     if !is_taken && let Some(ip) = ipv4 {
         is_taken = control.host.lans.probe(network.vni, addresses.mac, ip).await.is_some();
     }
-    if is_taken {
-        release(control, vec![endpoint], true).await.map_err(cluster_failed)?;
-    }
-    Ok(!is_taken)
+    is_taken
 }
 
 /// Proposes one address lease.
