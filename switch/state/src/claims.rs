@@ -134,7 +134,10 @@ fn reservation(view: View<'_>, endpoint: &Endpoint) -> Option<SharedChange> {
     Some(if is_borrowed(view, &request) {
         SharedChange::Occupy(request)
     } else {
-        SharedChange::Reserve(request)
+        // A bare endpoint cannot get another address, so it may take its own back once that is idle.
+        let is_bare = view.local.container(&endpoint.container)?.attachment(&endpoint.network)?.is_bare;
+        let is_fixed = request.is_fixed || is_bare && view.shared.keeps_addresses(&endpoint.network);
+        SharedChange::Reserve(Reserve { is_fixed, ..request })
     })
 }
 

@@ -170,6 +170,14 @@ impl LeaseBook {
         let spares = idle.into_iter().rev().chain(unused);
         let spares =
             spares.map(|spare| (spare.endpoint, spare.addresses, spare.last_user.as_ref(), spare.is_fixed));
+        // The cluster may still record the wanted MAC address for a lease that another Docker container has borrowed since.
+        let is_mac_released = !has_quorum
+            && shared.leases_in(&network.id).any(|lease| {
+                Some(lease.addresses.mac) == wanted.mac
+                    && local
+                        .reservation(&lease.endpoint)
+                        .is_some_and(|now| now.addresses.mac != lease.addresses.mac)
+            });
         let candidates = leases.chain(spares).filter_map(|(id, addresses, user, is_fixed)| {
             let addresses = shared.combine(me, addresses, request);
             let is_safe = self.known.contains(&id) || keeps_addresses && user.is_some();
@@ -193,7 +201,7 @@ impl LeaseBook {
             let has_mac = mac == addresses.mac && (!keeps_addresses || shared.lease(&id).is_some());
             let fits = (request.is_fixed || !is_fixed)
                 && (!has_quorum || keeps_addresses && rank <= Rank::Idle)
-                && (has_mac || shared.check_mac_free(network, mac).is_ok());
+                && (has_mac || is_mac_released || shared.check_mac_free(network, mac).is_ok());
             fits.then_some(((rank, Reverse(vacated)), id, Addresses { mac, ..addresses }))
         });
         let (_, endpoint, addresses) = candidates.min_by_key(|(rank, ..)| *rank)?;

@@ -108,8 +108,13 @@ fn a_shared_network_needs_no_ipam_option() {
         &["another --subnet"],
     );
     two.does(&["network", "rm", "second"]);
+    // A power cut interrupts a start after Docker has requested the container's fixed address.
+    let options = json!({"com.docker.network.endpoint.macaddress": "02:00:00:00:00:77"});
+    let request = json!({"PoolID": "local/10.5.0.0/24", "Address": "10.5.0.77", "Options": options});
+    assert_eq!(two.call("/IpamDriver.RequestAddress", &request.to_string())["Address"], "10.5.0.77/24");
     two.kill9();
     two.start();
+    two.starts("fixed", &["--net=third", "--ip=10.5.0.77"]);
     one.starts("c1", &["--net=first"]);
     two.starts("c2", &["--net=third"]);
     assert_says(
@@ -117,9 +122,11 @@ fn a_shared_network_needs_no_ipam_option() {
         &["c1 10.5.0.128/24", "c2 10.5.0.130/24"],
     );
     two.wait_for_ping("c2", "10.5.0.128");
-    two.assert_pings("c2", "fd05::2");
+    two.assert_pings("c2", &one.says("{{.NetworkSettings.Networks.first.GlobalIPv6Address}}", "c1"));
+    an_address_moves_and_the_subnet_changes(one, two);
+}
 
-    // The address can move to the other host, and the advice for a new subnet works.
+fn an_address_moves_and_the_subnet_changes(one: &Docker, two: &Docker) {
     two.removes_all("third");
     one.starts_when_free("moved", &["--net=first", "--ip=10.5.0.130"]);
     one.removes_all("first");

@@ -21,6 +21,7 @@ use vswitch_proto::docker::{self, Answer, Pool};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
 use super::address::{PoolId, given, note_fixed};
+use super::conflicts::remove_interrupted;
 use super::planned::Planned;
 use super::{Docker, conflict, invalid, provisional_name};
 use crate::control::change::Change;
@@ -278,6 +279,7 @@ async fn lease_address(
     let mut attachment = Attachment { mac: Some(mac), ..Attachment::to(network.id, Scope::Cluster) };
     let is_it = |reserved: &&Reservation| reserved.network == network.id && reserved.addresses.mac == mac;
     let before = docker.control.state().reservations().find(is_it).copied();
+    let mut protected = None;
     if let Some(before) = before {
         // If an endpoint already uses the reservation, this request is for a different endpoint with the same MAC address.
         if docker.control.state().endpoint(&before.endpoint).is_some() {
@@ -299,6 +301,12 @@ async fn lease_address(
             // The lease was lost, so another endpoint may have the address by now.
             _ => {}
         }
+        // The IPv4 address counts as fixed while it has no reservation, so that no other container reuses it.
+        protected =
+            attachment.ipv4.map(IpAddr::V4).filter(|ip| ipv6 && !seen.local.is_fixed(&network.id, *ip));
+        if let Some(ip) = protected {
+            note_fixed(&docker.control, network.id, ip, true).await?;
+        }
         adjust(&docker.control, DockerChange::Unreserve { endpoint: before.endpoint }).await?;
         if !seen.shared.keeps_addresses(&network.id) {
             let released = leases::release(&docker.control, vec![before.endpoint], false);
@@ -311,7 +319,11 @@ async fn lease_address(
         Some(IpAddr::V6(ip)) => attachment.ipv6 = Some(ip),
         None => {}
     }
+    remove_interrupted(docker, network.id, wanted).await;
     let (reserved, daemon) = (reserve(docker, attachment, until).await, &docker.control.daemon);
+    if let Some(ip) = protected {
+        note_fixed(&docker.control, network.id, ip, false).await?;
+    }
     match &reserved {
         Ok(_) if daemon.cluster.has_leader() => daemon.borrowed.forget_refusal(network.id, wanted),
         Err(error) if error.kind == ErrorKind::NoQuorum => daemon.borrowed.report_refusal(network, wanted),
