@@ -290,3 +290,27 @@ fn impairments_are_listed_in_every_format() {
         Ok(())
     });
 }
+
+#[test]
+fn a_limit_drops_the_excess_and_zeros_remove_the_impairment() {
+    let mut lab = Lab::new();
+    let link = "{endpoints: ['a:eth1', 'b:eth1'], netem: [{delay: 60s, limit: 9}]}";
+    let nodes = "{a: {exec: [ip address add 192.0.2.1/24 dev eth1]}, b: {}}";
+    std::fs::write(
+        lab.path("/tmp/x.clab.yml"),
+        format!("{{name: x, topology: {{nodes: {nodes}, links: [{link}]}}}}"),
+    )
+    .unwrap();
+    lab.ok(&["lab", "up", "--strict", "/tmp"]);
+    assert_says(&lab.ok(&["impair", "ls"]), &["delay 60s, limit 9"]);
+    lab.ok(&["impair", "set", "a:eth1", "--delay=60s", "--limit=3"]);
+    lab.kill9();
+    lab.start();
+    lab.exec("a", &["busybox", "ping", "-c10", "-i0.01", "-W1", "192.0.2.255"]);
+    let overflowed = || lab.ok(&["impair", "ls", "--format={{.overflowed}}"]).trim().parse::<u32>().unwrap();
+    wait_until("the queue overflows", overflowed, |frames| *frames >= 7);
+    for _ in 0..2 {
+        lab.ok(&["impair", "set", "a:eth1", "--delay=0ms", "--loss=0%", "--limit=3", "--seed=1"]);
+        assert_eq!(lab.ok(&["impair", "ls", "-q"]), "");
+    }
+}

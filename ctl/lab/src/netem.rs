@@ -1,13 +1,13 @@
 //! The `netem` key of a link or of one of its endpoints.
 
-use vswitch_proto::command::{Impairment, Rate, share_ppm, time_us};
+use vswitch_proto::command::{Impairment, ImpairmentError, Rate, share_ppm, time_us};
 use vswitch_proto::id::MacAddr;
 
 use crate::Problem;
 use crate::levels::unknown;
 use crate::yaml::{Entry, Value, Yaml};
 
-const KEYS: [&str; 5] = ["delay", "jitter", "loss", "corruption", "rate"];
+const KEYS: [&str; 6] = ["delay", "jitter", "loss", "corruption", "rate", "limit"];
 
 /// Returns the random seed for the impairment of the interface with this address. It makes losses repeatable, and distinguishes
 /// an impairment that the topology file has set from one that the user has set.
@@ -55,10 +55,13 @@ pub fn read(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Option<Impairment
                 netem.bits_per_s =
                     rate.ok_or_else(|| bad("give a number in kbit/s, or a rate such as 10mbit"))?;
             }
+            "limit" => {
+                netem.limit_frames = text.parse().map_err(|_| bad("give a number of frames, such as 100"))?
+            }
             _ => warnings.push(unknown(place, &key, "netem", KEYS.into_iter())),
         }
     }
-    if netem == Impairment::default() {
+    if netem.check() == Err(ImpairmentError::Nothing) {
         return Ok(None);
     }
     netem.check().map_err(|mistake| Problem::at(start, format!("netem: {mistake}")))?;

@@ -30,6 +30,14 @@ pub struct Impairment {
     /// Time at which the impairment was set, in milliseconds since the Unix epoch. Setting an impairment resets the random number
     /// generator and the counters.
     pub set_at_ms: u64,
+    /// Maximum number of frames that wait for the rate limit or the delay. It replaces the default queue of the rate limit.
+    #[serde(skip_serializing_if = "is_zero")]
+    pub limit_frames: u32,
+}
+
+/// Keeps an unused field out of JSON, because older versions refuse unknown fields.
+fn is_zero(number: &u32) -> bool {
+    *number == 0
 }
 
 /// Maximum value of [`Impairment::delay_us`].
@@ -85,7 +93,7 @@ impl Impairment {
 
     /// Whether GSO frames must be split into single packets first. Otherwise, all packets in a frame would be lost together.
     pub const fn needs_packets(&self) -> bool {
-        self.loss_ppm > 0 || self.corruption_ppm > 0 || self.bits_per_s > 0
+        self.loss_ppm > 0 || self.corruption_ppm > 0 || self.bits_per_s > 0 || self.limit_frames > 0
     }
 }
 
@@ -100,6 +108,7 @@ impl fmt::Display for Impairment {
             (loss_ppm > 0).then(|| format!("loss {}", Percent(loss_ppm))),
             (corruption_ppm > 0).then(|| format!("corruption {}", Percent(corruption_ppm))),
             (bits_per_s > 0).then(|| format!("rate {rate}")),
+            (self.limit_frames > 0).then(|| format!("limit {}", self.limit_frames)),
             (jitter_us > 0 || loss_ppm > 0 || corruption_ppm > 0).then(|| format!("seed {seed}")),
         ];
         f.write_str(&parts.into_iter().flatten().collect::<Vec<String>>().join(", "))
@@ -194,6 +203,7 @@ mod tests {
             bits_per_s: 10_000_000,
             seed: 42,
             set_at_ms: 1,
+            limit_frames: 0,
         };
         assert_eq!(all.to_string(), "delay 50ms ±5ms, loss 0.5%, corruption 0.001%, rate 10mbit, seed 42");
         assert_eq!(all.check(), Ok(()));

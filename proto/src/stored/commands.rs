@@ -63,7 +63,7 @@ record!(json ExtraHost { name, address });
 record!(json Dns { servers, search, options });
 record!(json Limits { memory_bytes, nano_cpus, pids });
 record!(json LogLimits { max_bytes, max_files });
-record!(json Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, seed, set_at_ms });
+record!(json Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, seed, set_at_ms } 15 { limit_frames });
 record!(json ContainerPort { port, protocol });
 record!(json PortRequest { container_port, protocol, host_ip, host_ports, mode });
 record!(json PortRange { first, last });
@@ -100,8 +100,9 @@ impl Leveled for Command {
             Command::Publish { ports, .. } => ports.level(),
             Command::ChangePorts { requests, ports, .. } => requests.level().max(ports.level()).max(9),
             Command::LimitTraffic { .. } => 9,
-            Command::Impair { .. } | Command::SetLink { .. } => 10,
             Command::Renumber { .. } => 15,
+            Command::Impair { impairment, .. } => impairment.level().max(10),
+            Command::SetLink { .. } => 10,
             Command::RemoveNetwork { .. }
             | Command::ContainerExited { .. }
             | Command::RemoveContainer { .. }

@@ -174,7 +174,7 @@ fn later_local_commands(level: u8) -> Vec<Command> {
         commands.extend(commands_of_9());
     }
     if level >= 10 {
-        commands.extend(commands_of_10());
+        commands.extend(commands_of_10(level));
     }
     if level >= 11 {
         commands.extend(commands_of_11());
@@ -269,7 +269,7 @@ fn commands_of_11() -> Vec<Command> {
 }
 
 /// Returns commands that change a link.
-fn commands_of_10() -> Vec<Command> {
+fn commands_of_10(level: u8) -> Vec<Command> {
     let (container, network) = (ContainerId([4; 32]), NetworkId([13; 32]));
     let impairment = Impairment {
         delay_us: 50_000,
@@ -279,6 +279,7 @@ fn commands_of_10() -> Vec<Command> {
         bits_per_s: 10_000_000,
         seed: 42,
         set_at_ms: 1_700_000_000_000,
+        limit_frames: if level >= 15 { 77 } else { 0 },
     };
     vec![
         Command::Impair { container, network, impairment: Some(impairment) },

@@ -11,7 +11,7 @@ pub enum ImpairCommand {
     /// Add delay, loss, corruption or a rate limit to the traffic that interfaces send
     #[command(
         after_help = "The new settings replace any previous impairment of the interface. They persist across restarts until you \
-run 'vswitchctl impair rm'. Only outgoing traffic is impaired. To impair both directions, also name the interface at the other \
+run 'vswitchctl impair rm' or set them all to zero. Only outgoing traffic is impaired. To impair both directions, also name the interface at the other \
 end.\n\n\
 Examples:\n  \
 vswitchctl impair set r1:eth0 --delay 50ms --jitter 5ms\n  \
@@ -64,36 +64,44 @@ pub struct ImpairArgs {
     #[command(flatten)]
     pub links: Links,
     /// Delay added to each frame, such as 50ms; at most 60s
-    #[arg(long, value_name = "TIME", value_parser = time_us, default_value = "0", hide_default_value = true)]
-    pub delay: u64,
+    #[arg(long, value_name = "TIME", value_parser = time_us)]
+    pub delay: Option<u64>,
     /// Maximum random variation above and below the delay; must not exceed --delay
-    #[arg(long, value_name = "TIME", value_parser = time_us, default_value = "0", hide_default_value = true)]
-    pub jitter: u64,
+    #[arg(long, value_name = "TIME", value_parser = time_us)]
+    pub jitter: Option<u64>,
     /// Percentage of frames to drop, such as 0.5%
-    #[arg(long, value_name = "PERCENT", value_parser = share_ppm, default_value = "0", hide_default_value = true)]
-    pub loss: u32,
+    #[arg(long, value_name = "PERCENT", value_parser = share_ppm)]
+    pub loss: Option<u32>,
     /// Percentage of frames in which one bit is flipped, such as 0.1%
-    #[arg(long, value_name = "PERCENT", value_parser = share_ppm, default_value = "0", hide_default_value = true)]
-    pub corruption: u32,
+    #[arg(long, value_name = "PERCENT", value_parser = share_ppm)]
+    pub corruption: Option<u32>,
     /// Bandwidth limit, from 1kbit to 1tbit
-    #[arg(long, value_name = "RATE", default_value = "0", hide_default_value = true)]
-    pub rate: Rate,
+    #[arg(long, value_name = "RATE")]
+    pub rate: Option<Rate>,
+    /// Queue length: the maximum number of frames that wait for the rate limit or the delay, as in netem
+    #[arg(long, value_name = "FRAMES")]
+    pub limit: Option<u32>,
     /// Random seed, 1 or greater; the same seed drops and corrupts the same frames [default: random]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     pub seed: Option<u64>,
 }
 
 impl ImpairArgs {
-    pub fn impairment(&self) -> Impairment {
-        Impairment {
-            delay_us: self.delay,
-            jitter_us: self.jitter,
-            loss_ppm: self.loss,
-            corruption_ppm: self.corruption,
-            bits_per_s: self.rate.bits_per_s,
+    /// Returns `None` if no flag names an impairment.
+    pub fn impairment(&self) -> Option<Impairment> {
+        let is_given = self.delay.or(self.jitter).is_some()
+            || self.loss.or(self.corruption).is_some()
+            || self.rate.is_some();
+        is_given.then(|| Impairment {
+            delay_us: self.delay.unwrap_or_default(),
+            jitter_us: self.jitter.unwrap_or_default(),
+            loss_ppm: self.loss.unwrap_or_default(),
+            corruption_ppm: self.corruption.unwrap_or_default(),
+            bits_per_s: self.rate.map_or(0, |rate| rate.bits_per_s),
             seed: self.seed.unwrap_or_default(),
             set_at_ms: 0,
-        }
+            limit_frames: self.limit.unwrap_or_default(),
+        })
     }
 }
 

@@ -2,6 +2,7 @@
 
 use vswitch_deploy::resolve_links;
 use vswitch_proto::api::Impaired;
+use vswitch_proto::command::ImpairmentError;
 
 use super::each;
 use crate::args::{ImpairCommand, LinkCommand, link_parts};
@@ -30,7 +31,7 @@ const IMPAIRMENTS: Listing = Listing {
 pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Failure> {
     match command {
         ImpairCommand::Set(args) => {
-            let impairment = args.impairment();
+            let impairment = args.impairment().ok_or_else(|| Failure::usage(ImpairmentError::Nothing))?;
             each(client, resolve_links(client, args.links.links).await?, |link| {
                 Call::put(&path(link, "impairment")).body(&impairment)
             })

@@ -1,7 +1,7 @@
 //! Impairs the links between containers and networks, and takes them down or up.
 
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::command::{Attachment, Command, Impairment};
+use vswitch_proto::command::{Attachment, Command, Impairment, ImpairmentError};
 use vswitch_proto::id::{ContainerId, NetworkId};
 
 use crate::control::change::{Change, in_turn};
@@ -10,17 +10,20 @@ use crate::control::order::Subject;
 use crate::shared::{error, find_container, now_ms, random_bytes};
 use vswitch_state::{Container, Snapshot, State};
 
-/// Impairs the traffic that a container sends through one of its interfaces.
+/// Impairs the traffic that a container sends through one of its interfaces. Settings that impair nothing remove the impairment.
 pub async fn impair(
     change: Change<'_>,
     container: &str,
     link_name: &str,
     asked: Impairment,
 ) -> Result<(), Error> {
-    asked.check().map_err(|mistake| error(ErrorKind::Invalid, mistake.to_string()))?;
     let drawn = || u64::from(u32::from_ne_bytes(random_bytes())).max(1);
     let seed = if asked.seed == 0 { drawn() } else { asked.seed };
-    let impairment = Some(Impairment { seed, set_at_ms: now_ms(), ..asked });
+    let impairment = match asked.check() {
+        Ok(()) => Some(Impairment { seed, set_at_ms: now_ms(), ..asked }),
+        Err(ImpairmentError::Nothing) => None,
+        Err(mistake) => return Err(error(ErrorKind::Invalid, mistake.to_string())),
+    };
     change_link(change, container, link_name, move |container, network, before| {
         let impair = |impairment| Command::Impair { container, network, impairment };
         Ok((impair(impairment), impair(before.impairment)))
@@ -79,7 +82,11 @@ async fn change_link(
 }
 
 /// Finds a container's link by interface name or network name.
-fn find_link(seen: &Snapshot, reference: &str, link_name: &str) -> Result<(ContainerId, NetworkId), Error> {
+pub fn find_link(
+    seen: &Snapshot,
+    reference: &str,
+    link_name: &str,
+) -> Result<(ContainerId, NetworkId), Error> {
     let state = &seen.local;
     let found = find_container(seen.view(), reference)?;
     // Each endpoint of a Docker container has its own container record in the state.

@@ -12,7 +12,7 @@
 //! # Limits
 //! The backlog for the rate limit holds at most [`LINE_WAIT_MAX`] worth of frames or 64 KiB, whichever is larger. One queue uses
 //! at most [`PIECES_MAX`] memory chunks, and all queues share the budget of a [`FrameMemory`]. Frames beyond these limits are
-//! dropped.
+//! dropped. A configured limit replaces the first of them and, as in netem, also counts the frames that wait for the delay.
 
 use std::collections::VecDeque;
 use std::time::{Duration, Instant};
@@ -104,6 +104,8 @@ pub struct ImpairmentQueue {
     /// Release time of the newest frame. Later frames are never released before it.
     last_release: Instant,
     pieces: VecDeque<Piece>,
+    /// Number of frames that have not been released yet.
+    held: u32,
 }
 
 impl FrameMemory {
@@ -135,7 +137,7 @@ impl FrameMemory {
 impl ImpairmentQueue {
     pub fn new(impairment: Impairment, now: Instant) -> ImpairmentQueue {
         let pieces = VecDeque::new();
-        ImpairmentQueue { impairment, frames: 0, free_at: now, rest: 0, last_release: now, pieces }
+        ImpairmentQueue { impairment, frames: 0, free_at: now, rest: 0, last_release: now, pieces, held: 0 }
     }
 
     pub fn impairment(&self) -> &Impairment {
@@ -160,7 +162,12 @@ impl ImpairmentQueue {
             return Err(DropReason::ImpairLoss);
         }
         let is_queued = self.free_at > now;
-        if is_queued && self.free_at - now > self.wait_max() {
+        let is_full = match self.impairment {
+            Impairment { limit_frames: 0, .. } => is_queued && self.free_at - now > self.wait_max(),
+            Impairment { delay_us: 0, bits_per_s: 0, .. } => false,
+            Impairment { limit_frames, .. } => self.held >= limit_frames,
+        };
+        if is_full {
             return Err(DropReason::ImpairQueue);
         }
         let mut piece = match self.pieces.pop_back() {
@@ -181,6 +188,7 @@ impl ImpairmentQueue {
         let is_changed =
             happens(corruption, self.impairment.corruption_ppm) && corrupt(&mut piece.bytes[begin..], bit);
         self.pieces.push_back(piece);
+        self.held += 1;
         Ok(is_changed)
     }
 
@@ -224,6 +232,7 @@ impl ImpairmentQueue {
     pub fn remove_first(&mut self, memory: &mut FrameMemory) {
         let Some(piece) = self.pieces.front_mut() else { return };
         piece.released += 1;
+        self.held -= 1;
         if piece.released >= piece.frames.len() {
             self.pieces.pop_front().into_iter().for_each(|piece| memory.give_back(piece));
         }
@@ -231,6 +240,7 @@ impl ImpairmentQueue {
 
     /// Removes all frames.
     pub fn clear(&mut self, memory: &mut FrameMemory) {
+        self.held = 0;
         self.pieces.drain(..).for_each(|piece| memory.give_back(piece));
     }
 }

@@ -57,7 +57,7 @@ prop_compose! {
         seed: u64,
     ) -> Impairment {
         let jitter_us = delay_us * jitter / 100;
-        Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, seed, set_at_ms: 0 }
+        Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, seed, ..Impairment::default() }
     }
 }
 
@@ -173,4 +173,22 @@ fn frames_without_a_checksum_of_their_own_are_not_changed() {
     assert!(!corrupt(&mut raw, u64::MAX) && !corrupt(&mut [0; vnet_hdr::HEADER_BYTES + 14], 0));
     raw[0] = vnet_hdr::F_DATA_VALID;
     assert!(corrupt(&mut raw, u64::MAX) && raw[0] == 0);
+}
+
+#[test]
+fn a_limit_replaces_the_default_queue() {
+    for (delay_us, bits_per_s, limit_frames, expected) in
+        [(0, 1_000_000, 5, 5), (0, 1_000_000, 900, 900), (1_000, 0, 7, 7), (0, 0, 7, 1_000)]
+    {
+        let (now, mut memory) = (Instant::now(), FrameMemory::new(1 << 30));
+        let impairment = Impairment { delay_us, bits_per_s, limit_frames, ..Impairment::default() };
+        let mut queue = ImpairmentQueue::new(impairment, now);
+        for _ in 0..2 {
+            let taken = (0..1_000).filter(|n| queue.take(&frame(*n, 1_500), now, &mut memory).is_ok());
+            assert_eq!(taken.count(), expected, "{impairment}");
+            queue.remove_first(&mut memory);
+            assert_eq!(queue.take(&frame(0, 100), now, &mut memory), Ok(false));
+            queue.clear(&mut memory);
+        }
+    }
 }
