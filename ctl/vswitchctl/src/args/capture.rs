@@ -9,16 +9,16 @@ use clap::builder::NonEmptyStringValueParser;
 #[derive(Debug, Args)]
 #[command(
     after_help = "The output is a pcapng file with one capture interface per container interface. When you capture a network, a \
-frame between two of its containers appears twice: once as sent and once as received. Only containers on this host are \
+frame between two of its containers appears twice: once as sent and once as received. A wire is captured at one end. Only containers on this host are \
 captured. Use mergecap to combine captures from several hosts.\n\n\
 Examples:\n  \
 vswitchctl capture web | wireshark -k -i -\n  \
-vswitchctl capture web | tcpdump -r - port 80\n  \
+vswitchctl capture r1:eth2 | tcpdump -r - port 80\n  \
 vswitchctl capture bridge --duration 10 -w bridge.pcapng\n  \
 vswitchctl capture --drops -w drops.pcapng"
 )]
 pub struct CaptureArgs {
-    /// Name or ID of a container, or of a network to capture all of its containers
+    /// Name or ID of a container, CONTAINER:INTERFACE for one interface, or a network to capture all of its containers
     #[arg(value_name = "CONTAINER|NETWORK", required_unless_present = "drops", value_parser = NonEmptyStringValueParser::new())]
     pub of: Option<String>,
     /// Capture the first bytes of frames that the switch drops, with the drop reason as a packet comment

@@ -25,19 +25,21 @@ use tokio::runtime::{Builder, Handle, Runtime};
 use tokio::sync::{Notify, Semaphore, SemaphorePermit, mpsc, oneshot};
 use tokio::task::JoinSet;
 use vswitch_proto::api::{Error, ErrorKind};
+use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{ContainerId, NetworkId, PortId};
 use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::pcapng::{self, Captured, Direction};
 use vswitch_sys::lock;
 
 use crate::control::Control;
+use crate::endpoints::link::find_link;
 use crate::host::sockets::open_packet_socket;
 use crate::read::locations::Locations;
 use crate::shared::{error, find_container, find_network, lookup_failed, random_bytes};
 use vswitch_datapath::frame::UDP_CHECKSUM_AT;
 use vswitch_dataplane::drop_samples::{DropPlace, DropSample};
 use vswitch_dataplane::vm;
-use vswitch_state::{Container, Interface, LookupError, Object, View};
+use vswitch_state::{Container, Interface, LookupError, Object, Snapshot, View};
 use vswitch_sys::packet::{PacketSocket, ReceivedFrame, VNET_BYTES};
 use vswitch_sys::process;
 
@@ -90,6 +92,7 @@ pub struct Limits {
 enum Scope {
     Container(ContainerId),
     Network(NetworkId),
+    Link(ContainerId, NetworkId),
 }
 
 /// State shared by all tasks of a capture.
@@ -129,7 +132,7 @@ pub async fn begin(
         tokio::spawn(record_drops(control, recorder, limits.duration));
         return Ok((number, blocks));
     };
-    let scope = find(control.snapshot().view(), reference)?;
+    let scope = find(&control.snapshot(), reference)?;
     let mut interfaces = Interfaces::new(control.clone(), scope, recorder.clone());
     if let Err(refused) = interfaces.follow().await {
         // Dropping the channel's receiver makes the reader tasks exit at once, which frees their permits for the next capture.
@@ -194,11 +197,15 @@ async fn until_end(recorder: &Recorder, duration: Option<Duration>, work: impl F
     }
 }
 
-/// Looks up `reference` as a container first, and then as a network.
-fn find(view: View<'_>, reference: &str) -> Result<Scope, Error> {
+/// Looks up `reference` as `CONTAINER:INTERFACE`, as a container, and then as a network.
+fn find(seen: &Snapshot, reference: &str) -> Result<Scope, Error> {
+    let view = seen.view();
     // The network `host` has no interfaces.
     if view.local.means_host(reference) {
         return find_container(view, reference).map(|host| Scope::Container(*host.shown_id()));
+    }
+    if let Some((container, link)) = reference.rsplit_once(':') {
+        return find_link(seen, container, link).map(|(container, network)| Scope::Link(container, network));
     }
     match view.find_object(reference) {
         Ok(Object::Container(container)) => Ok(Scope::Container(*container.shown_id())),
@@ -286,7 +293,7 @@ impl Interfaces {
 /// Returns the interfaces of live containers that are within `scope`.
 fn present(view: View<'_>, scope: Scope) -> Vec<(&Container, &Interface)> {
     let networks = view.networks().filter(|network| match scope {
-        Scope::Network(id) => network.id == id,
+        Scope::Network(id) | Scope::Link(_, id) => network.id == id,
         Scope::Container(_) => true,
     });
     let interfaces = networks.flat_map(|network| view.interfaces_in(&network.id));
@@ -294,11 +301,14 @@ fn present(view: View<'_>, scope: Scope) -> Vec<(&Container, &Interface)> {
         let container = view.local.container(&endpoint.container)?;
         let is_wanted = match scope {
             Scope::Network(_) => true,
+            Scope::Link(id, _) => container.id == id,
             Scope::Container(id) => *container.shown_id() == id,
         };
         (is_wanted && container.is_live()).then_some((container, interface))
     });
-    of.collect()
+    // One end of a wire sees both directions, in order.
+    let is_wire = |id| view.network(id).is_some_and(|network| network.kind == NetworkKind::Wire);
+    of.take(if matches!(&scope, Scope::Network(id) if is_wire(id)) { 1 } else { usize::MAX }).collect()
 }
 
 /// The socket or queue from which the frames of one interface are read.
