@@ -5,6 +5,8 @@ use alloc::vec::Vec;
 use alloc::{format, vec};
 use core::fmt;
 
+use serde::{Deserialize, Serialize};
+
 use crate::command::SocketProtocol;
 use crate::id::MacAddr;
 
@@ -19,6 +21,40 @@ pub const SPEED_MBIT: i32 = 10_000;
 
 /// Directory at which a container that runs a virtual machine sees its sockets.
 pub const SOCKETS_IN_CONTAINER: &str = "/run/vswitch-vm";
+
+/// Label that holds the directory with the disk and the SSH keys of a virtual machine that vswitch runs.
+pub const DIRECTORY_LABEL: &str = "vm.directory";
+
+/// Name of the disk's own directory in that directory, and its path in QEMU's container.
+pub const DISK: &str = "disk";
+pub const DISK_IN_CONTAINER: &str = "/run/vswitch-guest/disk";
+
+/// Path of the seed for cloud-init in QEMU's container.
+pub const SEED_IN_CONTAINER: &str = "/run/vswitch-guest/seed";
+
+/// Environment variable of QEMU's container that holds its current [`Device`]s as a JSON list.
+pub const DEVICES_VARIABLE: &str = "VSWITCH_DEVICES";
+
+/// A network device of a guest that is connected to a network.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+pub struct Device {
+    pub interface: String,
+    pub network: String,
+    pub mac: MacAddr,
+    pub mtu: u32,
+    pub is_wire: bool,
+    /// Whether QEMU creates the socket and listens on it.
+    pub is_server: bool,
+    /// Whether the network gives the guest an IPv4 address.
+    pub has_dhcp4: bool,
+    /// Whether the network gives the guest an IPv6 address.
+    pub has_dhcp6: bool,
+}
+
+/// Returns whether a container's command is `vswitchctl vm supervise`, which runs QEMU.
+pub fn is_supervisor(command: &[String]) -> bool {
+    command.get(1..3).is_some_and(|words| words == ["vm", "supervise"])
+}
 
 /// Returns the file name of an interface's socket.
 pub fn socket_name(interface: &str) -> String {

@@ -271,3 +271,38 @@ fn a_capture_ends_at_its_limits_and_invalid_ones_are_refused() {
     assert_eq!(lab.ctl(&["capture"]).code, 2);
     assert!(lab.fails(&["capture", "a", "-w", "/nowhere/file"], 1).contains("cannot write /nowhere/file"));
 }
+
+#[test]
+fn a_link_of_a_lab_is_captured_once() {
+    let lab = Lab::new();
+    let node = |host| format!("{{exec: [ip address add 192.0.2.{host}/24 dev eth2]}}");
+    let file = format!(
+        "{{name: x, topology: {{nodes: {{r1: {}, c2: {}}}, links: [{{endpoints: ['r1:eth2', 'c2:eth2']}}]}}}}",
+        node(1),
+        node(2)
+    );
+    fs::write(lab.path("/tmp/x.clab.yml"), file).unwrap();
+    lab.ok(&["lab", "up", "/tmp"]);
+    for link in ["r1:eth2", "x-c2.eth2"] {
+        let running = capture(&lab, &[link]);
+        for target in ["clab-x-c2", "192.0.2.2"] {
+            lab.exec_ok("r1", &["busybox", "ping", "-c1", target]);
+        }
+        end(running);
+        assert_eq!(dissect_file(&lab.path(FILE), "icmp", &["icmp.type"]).len(), 2, "{link}");
+    }
+    assert!(lab.fails(&["capture", "r1:eth9"], 3).contains("it has eth0, eth2"));
+    for command in [
+        "trace r1 c2",
+        "logs c2",
+        "top r1",
+        "inspect c2",
+        "port r1",
+        "flow ls --container r1",
+        "stop -t0 r1",
+        "start r1",
+    ] {
+        lab.ok(&Vec::from_iter(command.split(' ')));
+    }
+    lab.fails(&["rm", "r1"], 3);
+}

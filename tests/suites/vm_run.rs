@@ -12,6 +12,10 @@ use vswitch_tests::rootless::User;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Host, Lab, guest};
 
+mod disks;
+mod first_steps;
+mod random;
+
 const FILE: &str = "/tmp/x.clab.yml";
 
 /// An image whose path would add settings or commands wherever it was not kept as text.
@@ -181,8 +185,7 @@ fn virtual_machines_are_listed_and_removed() {
     assert_says(&lab.fails(&["vm", "ssh", "r1"], 4), &["vswitchctl start r1"]);
     fs::write(lab.path(IMAGE), vec![0; 2 << 20]).unwrap();
     lab.ok(&["start", "r1"]);
-    assert_eq!(lab.wait_until_exited("r1"), 4);
-    assert_says(&lab.ok(&["logs", "r1"]), &["has changed since the guest's disk was created"]);
+    lab.ok(&["stop", "-t0", "r1"]);
 
     let disks = || files(&lab).matches(".qcow2").count();
     assert_eq!(lab.ok(&["vm", "rm", "r1", "added"]), "r1\nadded\n");
@@ -215,7 +218,7 @@ fn disks_outlast_a_lost_store() {
     lab.fails(&["vm", "rm", "r1"], 3);
     lab.ok(&["system", "prune", "-f"]);
     let new = run_paused(&lab, "r1", &[]);
-    let disk = lab.sh(&format!("ls {directory}/*.qcow2"));
+    let disk = lab.sh(&format!("ls {directory}/disk/*.qcow2"));
     lab.ok(&["vm", "run", "--no-kvm", "-m16m", "--name=rescued", disk.trim(), "--", "-S"]);
     lab.ok(&["rm", "-f", "r1", "rescued"]);
     assert!(!lab.path(new).exists());
@@ -322,6 +325,8 @@ fn a_refused_vm_run_leaves_nothing_behind() {
         (&["--network=host", IMAGE], 2, "cannot share a network namespace"),
         (&["--name=taken", IMAGE], 4, "taken"),
         (&["--memory=512", IMAGE], 2, "add a unit"),
+        (&["--disk-size=20", IMAGE], 2, "such as 40g"),
+        (&["/dev/null"], 2, "special file"),
         (&["--cpus=1.5", IMAGE], 2, "a whole number of CPUs"),
         (&["--nic=e1000,romfile=/etc/passwd", IMAGE], 2, "a device model"),
         (&["--user-data=/tmp/missing", IMAGE], 3, "/tmp/missing"),

@@ -26,7 +26,7 @@ pub fn write_public(path: &Path, bytes: &[u8]) -> Result<(), Failure> {
 }
 
 /// Writes a temporary file and renames it to `path`. The file gets the permissions in `kept` if given, and `mode` otherwise.
-fn put(path: &Path, bytes: &[u8], mode: u32, kept: Option<Permissions>) -> io::Result<()> {
+pub fn put(path: &Path, bytes: &[u8], mode: u32, kept: Option<Permissions>) -> io::Result<()> {
     if path.symlink_metadata().is_ok_and(|there| !there.is_file()) {
         return Err(io::Error::other("it exists and is not a regular file"));
     }

@@ -28,7 +28,7 @@ use crate::create::Creator;
 use crate::directory::{Directory, labs, remove_tree, watcher_problem};
 use crate::discovery::{Discovery, NodeStatus};
 use crate::engine::{Runtime, default_runtime, installed};
-use crate::file::check;
+use crate::file::{check, check_path};
 use crate::remove::Remover;
 use crate::stages::run_steps;
 use crate::transfer::{self, Archive, Entry};
@@ -39,11 +39,13 @@ pub const VERSION: u32 = 1;
 
 /// Revision of the protocol, which counts the additions to [`VERSION`]. It lets labs keep working while their hosts are being
 /// upgraded.
-pub const REVISION: u32 = SEEDS_REVISION;
+pub const REVISION: u32 = SIZES_REVISION;
 /// A host with an earlier revision than this is sent only the requests and steps of revision 0.
 pub const WATCHERS_REVISION: u32 = 2;
 /// First revision in which virtual machines have a cloud-init seed, a lasting disk and a choice of KVM.
 pub const SEEDS_REVISION: u32 = 3;
+/// First revision with the size of a disk and the limit of an impairment.
+pub const SIZES_REVISION: u32 = 4;
 
 /// Maximum size of a request or response, in bytes. Even the largest lab needs only a fraction of this.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -224,7 +226,13 @@ impl Agent {
                     crate::watch::spawn(&self.client, self.locked()?, definition)?;
                 }
             }
-            Request::RemoveDisks => remove_tree(&self.locked()?.vms())?,
+            Request::RemoveDisks => {
+                // A lab that is about to be created again needs its images.
+                for node in self.creator.iter().flat_map(|creator| creator.lab.nodes.values()) {
+                    node.extras.vm.iter().try_for_each(|vm| check_path(&node.name, &vm.disk))?;
+                }
+                remove_tree(&self.locked()?.vms())?;
+            }
             Request::Run(_) | Request::Stop => {}
         }
         Ok(Response::Done)
@@ -244,8 +252,8 @@ impl Agent {
         if is_elsewhere && own.files().exists() {
             lab.copies = Some(Copies { from: directory, to: own.files().display().to_string() });
         }
-        check(&lab)?;
         let (records, vms) = (own.records.clone(), Vms::new(own.vms(), ssh_keys));
+        check(&lab, |node| vms.has_disk(node))?;
         let lock = own.lock.try_clone();
         let lock = lock.map_err(|error| {
             Failure::new(

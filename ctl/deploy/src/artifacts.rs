@@ -1,11 +1,13 @@
 //! The directory `clab-LAB` beside the topology file, where scripts written for containerlab expect to find the lab's inventory.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
-use vswitch_cli::failure::{FAILED, Failure};
+use vswitch_cli::client::Client;
+use vswitch_cli::failure::{FAILED, Failure, warn};
 use vswitch_cli::private_file;
 use vswitch_lab::export::{self, Addresses};
 use vswitch_lab::{Lab, Node};
@@ -60,15 +62,38 @@ pub fn create_bound_directories(lab: &Lab, directory: &str) -> Result<(), Failur
     Ok(())
 }
 
-/// Writes the Ansible inventory and `topology-data.json`. `directory` contains the topology file.
-pub fn write(lab: &Lab, directory: &str, statuses: &[NodeStatus]) -> Result<(), Failure> {
+/// Writes the Ansible inventory, its `ssh-config` and `topology-data.json`. `directory` contains the topology file.
+pub async fn write(
+    client: &Client,
+    lab: &Lab,
+    directory: &str,
+    statuses: &[NodeStatus],
+) -> Result<(), Failure> {
     let of_node = |status: &NodeStatus| {
         let [ipv4, ipv6] = [&status.ipv4_address, &status.ipv6_address].map(String::clone);
-        (status.node.clone(), Addresses { ipv4, ipv6, prefix_lengths: status.prefix_lengths })
+        (
+            status.node.clone(),
+            Addresses { ipv4, ipv6, prefix_lengths: status.prefix_lengths, ssh_arguments: None },
+        )
     };
-    let addresses = statuses.iter().map(of_node).collect();
+    let mut addresses: BTreeMap<_, _> = statuses.iter().map(of_node).collect();
     let directory = path(&lab.name, directory);
     create(&directory).map_err(|error| failed("create", &directory, &error))?;
+    let (config, mut entries) = (directory.join("ssh-config"), String::new());
+    for node in lab.nodes.values().filter(|node| node.extras.vm.is_some() && node.host.is_none()) {
+        let Some(found) = addresses.get_mut(&node.name).filter(|found| !found.ipv4.is_empty()) else {
+            continue;
+        };
+        // Ansible connects to the address.
+        match crate::vm::ssh_config(client, node.container.as_str(), Some(&found.ipv4)).await {
+            Ok(entry) => entries += &entry,
+            Err(failure) => warn(failure),
+        }
+        found.ssh_arguments = shlex::try_join(["-F", &config.to_string_lossy()]).ok();
+    }
+    if !entries.is_empty() {
+        private_file::write_public(&config, entries.as_bytes())?;
+    }
     for (name, text) in [
         ("ansible-inventory.yml", export::ansible_inventory(lab, &addresses)),
         ("topology-data.json", export::topology_data(lab, &addresses, &directory.display().to_string())),

@@ -108,7 +108,7 @@ impl Creator {
             Step::RemoveNode(name) => {
                 if let Some(status) = remover.status(name) {
                     if let Some(vm) = self.lab.nodes.get(name).and_then(|node| node.extras.vm.as_ref()) {
-                        self.vms.check_disk(&self.client, status, vm).await?;
+                        self.vms.check_disk(&self.client, status, vm, &self.lab.nodes[name].cmd).await?;
                     }
                     self.vms.shut_down(&self.client, status).await?;
                 }
@@ -297,7 +297,7 @@ impl Creator {
             words.insert(1, format!("--label={}={}", labels::RUNTIMES, self.names_of_runtimes()));
             let mut request = Run { start: true, ..(self.parse_run)(words)? };
             if let Some(vm) = &node.extras.vm {
-                crate::vm::add_qemu(&self.client, &self.vms.guest(node, vm), &mut request).await?;
+                self.interruptible(self.vms.prepare(&self.client, node, vm, &mut request)).await??;
             }
             let created: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
             created.warnings.iter().for_each(warn);

@@ -113,7 +113,7 @@ pub fn vms_name(client: &Client, info: &Info) -> String {
 }
 
 /// Returns whether the client's socket only forwards to the daemon's socket. On two hosts, both sockets can have the same path.
-fn is_forwarded(client: &Client, info: &Info) -> bool {
+pub fn is_forwarded(client: &Client, info: &Info) -> bool {
     let file_id = |path: &Path| fs::metadata(path).ok().map(|file| (file.dev(), file.ino()));
     let is_remote = fs::read_to_string("/proc/sys/kernel/random/boot_id")
         .is_ok_and(|own| !info.boot_id.is_empty() && own.trim().replace('-', "") != info.boot_id);

@@ -88,7 +88,7 @@ impl LabFile {
         self.report(&warnings, strict)?;
         read_env_files(&mut lab)
             .and_then(|()| read_startup_configs(&mut lab))
-            .and_then(|()| check(&lab.part(None)))
+            .and_then(|()| check(&lab.part(None), |_| false))
             .map_err(|failure| crate::about(&self.shown(), &failure))?;
         Ok(lab)
     }
@@ -189,7 +189,7 @@ pub fn read_startup_configs(lab: &mut Lab) -> Result<(), Failure> {
 }
 
 /// Checks that all host paths that the nodes refer to exist. This runs before anything is changed.
-pub fn check(lab: &Lab) -> Result<(), Failure> {
+pub fn check(lab: &Lab, has_disk: impl Fn(&str) -> bool) -> Result<(), Failure> {
     for node in lab.nodes.values() {
         // Warn, because containerlab would connect the nodes to the host's existing bridge.
         let is_bridge = node.kind == Kind::Bridge || node.labels.contains_key(labels::BRIDGE);
@@ -204,7 +204,7 @@ pub fn check(lab: &Lab) -> Result<(), Failure> {
             .iter()
             .filter(|bind| !is_generated(lab, node, &bind.source))
             .map(|bind| lab.source(&bind.source));
-        let disk = node.extras.vm.as_ref().map(|vm| vm.disk.clone());
+        let disk = node.extras.vm.as_ref().filter(|_| !has_disk(&node.name)).map(|vm| vm.disk.clone());
         binds.chain(node.rootfs.clone()).chain(disk).try_for_each(|path| check_path(&node.name, &path))?;
     }
     Ok(())

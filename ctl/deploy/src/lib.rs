@@ -5,7 +5,7 @@
 //! `artifacts` writes the files that other tools read.
 //!
 //! Each host of a lab runs an `agent`. On that host, `discovery` finds what already exists, `create` and `remove` run the steps
-//! of each stage, `container` runs commands in nodes, and `engine` calls `docker` and `podman`. `vm` runs QEMU.
+//! of each stage, `container` runs commands in nodes, and `engine` calls `docker` and `podman`. `vm` runs QEMU on a `disk`.
 //! The `coordinator` sends requests to all agents. It reaches other hosts over ssh through `remote`, and `transfer` copies files to
 //! them.
 #![forbid(unsafe_code)]
@@ -17,6 +17,7 @@ mod coordinator;
 mod create;
 mod directory;
 mod discovery;
+mod disk;
 mod down;
 mod engine;
 mod file;
@@ -35,7 +36,7 @@ pub use discovery::NodeStatus;
 pub use down::down;
 pub use engine::{Engine, Runtime};
 pub use file::LabFile;
-pub use query::{LabRow, Selector, inspect, list, locate, resolve_links, restart_problems};
+pub use query::{LabRow, Selector, inspect, list, locate, resolve_links, resolve_node, restart_problems};
 pub use remote::{decode, exec as exec_over_ssh};
 pub use up::{UpOptions, up};
 pub use watch::watch;

@@ -4,8 +4,8 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
 
 use serde::Serialize;
-use vswitch_cli::client::{Call, Client};
-use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, warn};
+use vswitch_cli::client::{ANSWER_TIMEOUT, Call, Client};
+use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, USAGE, warn};
 use vswitch_cli::interrupt::never;
 use vswitch_lab::{HostName, labels};
 use vswitch_proto::api::ContainerSummary;
@@ -157,7 +157,7 @@ pub async fn resolve_links(client: &Client, links: Vec<String>) -> Result<Vec<St
     let all: Vec<ContainerSummary> = client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
     let directory = std::env::current_dir().unwrap_or_default();
     let resolve = |link: String| {
-        let (name, interface) = link.rsplit_once(':').unwrap_or_default();
+        let (name, interface) = link.split_at(link.rfind(':').unwrap_or(link.len()));
         let is_node = |container: &&ContainerSummary| {
             container.labels.get(labels::NODE).is_some_and(|node| node == name)
         };
@@ -173,7 +173,7 @@ pub async fn resolve_links(client: &Client, links: Vec<String>) -> Result<Vec<St
         }
         match nodes[..] {
             _ if nodes.is_empty() || all.iter().any(|container| container.names == name) => Ok(link),
-            [node] => Ok(format!("{}:{interface}", node.names)),
+            [node] => Ok(format!("{}{interface}", node.names)),
             _ => {
                 let names: Vec<&str> = nodes.iter().map(|node| node.names.as_str()).collect();
                 let message =
@@ -183,6 +183,21 @@ pub async fn resolve_links(client: &Client, links: Vec<String>) -> Result<Vec<St
         }
     };
     links.into_iter().map(resolve).collect()
+}
+
+/// Replaces the name of a lab node as [`resolve_links`] does, unless one of the API's `objects` has this name.
+pub async fn resolve_node(client: &Client, objects: &str, name: &mut String) -> Result<(), Failure> {
+    let start = std::time::Instant::now();
+    match client.fetch_bytes(Call::get(&[objects, name])).await {
+        // The name of a node, such as c1, takes precedence over an ID that starts with it.
+        Ok(_) if name.len() >= 12 || !name.chars().all(|c| c.is_ascii_hexdigit()) => return Ok(()),
+        Err(failure) if start.elapsed() >= ANSWER_TIMEOUT => return Err(failure),
+        // The command reports this, after any mistake in its arguments.
+        Err(failure) if !matches!(failure.code(), NOT_FOUND | USAGE) => return Ok(()),
+        _ => {}
+    }
+    *name = resolve_links(client, vec![name.clone()]).await?.remove(0);
+    Ok(())
 }
 
 pub fn no_lab(name: &Name) -> Failure {

@@ -9,7 +9,9 @@ use vswitch_lab::plan::{self, Hosts, Plan};
 use vswitch_lab::{HostName, Kind, Lab, NetworkMode, Node, Problem};
 
 use crate::RunParser;
-use crate::agent::{Agent, Definition, HostState, Request, SEEDS_REVISION, WATCHERS_REVISION};
+use crate::agent::{
+    Agent, Definition, HostState, Request, SEEDS_REVISION, SIZES_REVISION, WATCHERS_REVISION,
+};
 use crate::artifacts;
 use crate::coordinator::{Coordinator, LocalHost, check, found};
 use crate::directory::{Directory, hosts_of, set_hosts};
@@ -52,7 +54,7 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     artifacts::create_bound_directories(&lab, &file.directory())?;
     let stop = catch_signals()?;
     let known = hosts_of(&here.labs, &lab.name);
-    let agent = Agent::new(client, Some(directory), Some(args.parse_run));
+    let agent = Agent::new(client.clone(), Some(directory), Some(args.parse_run));
     let mut coordinator = Coordinator::connect(agent, &here.hello, lab.hosts(), known, &stop).await;
     if coordinator.requires_encryption(&here.hello) {
         lab.encrypt();
@@ -73,7 +75,7 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
         return Err(no_lab(&up.lab.name));
     }
     statuses.sort_by_cached_key(|status| (!status.is_own, vswitch_proto::text::natural_key(&status.node)));
-    artifacts::write(&up.lab, &up.file.directory(), &statuses).unwrap_or_else(warn);
+    artifacts::write(&client, &up.lab, &up.file.directory(), &statuses).await.unwrap_or_else(warn);
     login_hint(&up.lab).iter().for_each(complain);
     Ok(statuses)
 }
@@ -119,6 +121,10 @@ impl Up {
             .older(&self.here.hello, SEEDS_REVISION)
             .iter()
             .try_for_each(|host| self.check_vms(host))?;
+        coordinator
+            .older(&self.here.hello, SIZES_REVISION)
+            .iter()
+            .try_for_each(|host| self.check_sizes(host))?;
         let hosts: BTreeSet<HostName> =
             coordinator.others().chain(coordinator.unreachable.keys()).cloned().collect();
         set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
@@ -167,6 +173,23 @@ impl Up {
              remove that setting"
         );
         Err(Failure::new(CONFLICT, message))
+    }
+
+    fn check_sizes(&self, host: &HostName) -> Result<(), Failure> {
+        let part = self.lab.part(Some(host));
+        let mut ends = part.networks.values().flat_map(|network| network.ends.values());
+        if ends.any(|end| end.netem.is_some_and(|netem| netem.limit_frames > 0))
+            || part
+                .nodes
+                .values()
+                .any(|node| node.extras.vm.as_ref().is_some_and(|vm| vm.disk_bytes.is_some()))
+        {
+            let message = format!(
+                "host {host} has an older vswitchctl, which does not support disk-size or netem's limit; upgrade it"
+            );
+            return Err(Failure::new(CONFLICT, message));
+        }
+        Ok(())
     }
 
     /// Checks that all hosts in the topology file are reachable. A host that was removed from the file may be unreachable; a
@@ -234,7 +257,17 @@ impl Up {
     /// Creates the missing parts of the lab. On failure, removes what it created.
     async fn apply(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
         let state = self.discover(coordinator).await?;
-        let found = found(&state);
+        let mut found = found(&state);
+        // If the topology file has moved, the nodes are recreated with its new path.
+        for (host, there) in &mut found {
+            let file = self.here.label(host.as_ref(), &self.file.shown());
+            for status in state[host].statuses.iter().filter(|status| status.is_own && status.file != file) {
+                there
+                    .nodes
+                    .entry(status.node.clone())
+                    .and_modify(|node| node.settings += ",the path of the file:");
+            }
+        }
         plan::explain(&self.lab, &found).iter().for_each(complain);
         let plans = plan::up(&self.lab, &found);
         let mut started = Hosts::new();

@@ -14,6 +14,8 @@ pub struct Addresses {
     pub ipv6: String,
     /// Prefix lengths of the IPv4 and the IPv6 address, or 0 where they are unknown.
     pub prefix_lengths: [u8; 2],
+    /// The arguments with which `ssh` reaches a virtual machine.
+    pub ssh_arguments: Option<String>,
 }
 
 fn container_name(node: &Node) -> &str {
@@ -45,6 +47,8 @@ pub fn ansible_inventory(lab: &Lab, addresses: &BTreeMap<String, Addresses>) -> 
             address.filter(|address| !address.is_empty() && label("ansible-no-host-var") != Some("true"));
         let mut host = format!("        {}:\n", yaml_string(container_name(node)));
         host.extend(address.map(|address| format!("          ansible_host: {address}\n")));
+        let ssh = addresses.get(&node.name).and_then(|found| found.ssh_arguments.as_deref());
+        host.extend(ssh.map(|text| format!("          ansible_ssh_common_args: {}\n", yaml_string(text))));
         for group in label("ansible-group")
             .filter(|group| *group != node.kind.as_str())
             .into_iter()
@@ -63,7 +67,8 @@ pub fn ansible_inventory(lab: &Lab, addresses: &BTreeMap<String, Addresses>) -> 
 /// Returns the contents of `topology-data.json`. `directory` is the directory of that file.
 pub fn topology_data(lab: &Lab, addresses: &BTreeMap<String, Addresses>, directory: &str) -> String {
     let node = |(index, node): (usize, &Node)| {
-        let Addresses { ipv4, ipv6, prefix_lengths } = addresses.get(&node.name).cloned().unwrap_or_default();
+        let Addresses { ipv4, ipv6, prefix_lengths, .. } =
+            addresses.get(&node.name).cloned().unwrap_or_default();
         let data = json!({
             "index": index.to_string(),
             "shortname": node.name,

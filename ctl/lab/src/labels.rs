@@ -35,7 +35,7 @@ pub const RUNTIMES: &str = "lab.runtimes";
 pub const BRIDGE: &str = "lab.bridge";
 
 /// Label that holds the directory with the disk and the SSH keys of a [virtual machine](crate::vm).
-pub const VM_DIRECTORY: &str = "vm.directory";
+pub const VM_DIRECTORY: &str = vswitch_proto::qemu::DIRECTORY_LABEL;
 
 /// Label that holds the path of a virtual machine's disk image.
 pub const VM_IMAGE: &str = "vm.image";

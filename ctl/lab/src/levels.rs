@@ -41,6 +41,7 @@ const KEYS: &[(&str, Shape)] = &[
     ("disk", Shape::Text),
     ("nic", Shape::Text),
     ("kvm", Shape::Text),
+    ("disk-size", Shape::Text),
     ("cmd", Shape::Text),
     ("entrypoint", Shape::Text),
     ("user", Shape::Text),

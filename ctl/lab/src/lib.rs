@@ -19,6 +19,7 @@ pub mod env_file;
 pub mod export;
 pub mod extras;
 pub mod hosts;
+pub mod image;
 pub mod labels;
 pub mod levels;
 pub mod limits;

@@ -244,9 +244,17 @@ topology:
     let (node, qemu) = (&lab.nodes["a"], vswitch_proto::qemu::Qemu { version: (7, 2), has_kvm: false });
     assert_eq!((&node.image, node.exec.len(), node.cmd.len()), (&None, 0, 0));
     let mac = vm::management_mac(&lab, node);
-    let device =
-        |mtu| vm::Device { network: "n".into(), mac, mtu, is_wire: false, has_dhcp4: true, has_dhcp6: false };
-    let devices = [(0, device(1500)), (2, device(1442))].into();
+    let device = |interface: &str, mtu| vm::Device {
+        interface: interface.into(),
+        is_server: true,
+        network: "n".into(),
+        mac,
+        mtu,
+        is_wire: false,
+        has_dhcp4: true,
+        has_dhcp6: false,
+    };
+    let devices = vm::by_position(vec![device("eth2", 1442), device("eth0", 1500)]);
     let (command, warnings) = node.extras.vm.as_ref().unwrap().options("a", qemu, &devices, &[]);
     let command = command.join(" ");
     assert!(warnings.len() == 1 && warnings[0].starts_with("the MTU of a:eth2 is 1442"), "{warnings:?}");
@@ -377,6 +385,7 @@ fn impossible_settings_are_refused_by_name() {
         (with("a: {disk: a.qcow2}", ""), "node a is of kind linux, which has no key 'disk'"),
         (with("a: {kind: vm, disk: d, exec: [ls]}", ""), "node a is of kind vm, which has no key 'exec'"),
         (with("a: {kind: vm, disk: d, memory: 512}", ""), "'512' is not a memory size"),
+        (with("a: {kind: vm, disk: d, disk-size: 65TB}", ""), "'65TB' is not a disk size"),
         (with("a: {kind: vm, disk: d, cpu: 1.5}", ""), "'1.5' is not a whole number of CPUs"),
         (with("a: {kind: vm, disk: d, nic: 'e1000,romfile=x'}", ""), "is not a device model"),
         (with("a: {kind: vm, disk: d, network-mode: host}", ""), "cannot share a network"),

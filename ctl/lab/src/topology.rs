@@ -331,7 +331,8 @@ impl Topology {
             let mut defaults = self.defaults.clone();
             let mut specific = of_kind.clone().under(of_group).under(own);
             let is_vm = kind.eq_ignore_ascii_case(Kind::Vm.as_str());
-            let foreign: &[&str] = if is_vm { &vm::CONTAINER_KEYS } else { &["disk", "nic", "kvm"] };
+            let foreign: &[&str] =
+                if is_vm { &vm::CONTAINER_KEYS } else { &["disk", "disk-size", "nic", "kvm"] };
             if let Some(key) = foreign.iter().find(|key| specific.remove(key)) {
                 return Err(Problem::at(
                     *place,

@@ -9,7 +9,8 @@ use serde::{Deserialize, Serialize};
 use vswitch_proto::api::SocketConfig;
 use vswitch_proto::command::SocketProtocol;
 use vswitch_proto::id::MacAddr;
-use vswitch_proto::qemu::{self, Nic, Qemu, VIRTIO};
+pub use vswitch_proto::qemu::Device;
+use vswitch_proto::qemu::{self, DISK_IN_CONTAINER, Nic, Qemu, SEED_IN_CONTAINER, VIRTIO};
 
 use crate::levels::{Level, Text};
 use crate::links::default_mac;
@@ -19,13 +20,20 @@ use crate::{Place, Problem};
 
 pub const PROGRAM: &str = "qemu-system-x86_64";
 
-/// Paths in QEMU's container: the guest's disk, the directory of its [seed](crate::seed), and the socket to which QEMU's monitor connects.
-pub const OVERLAY: &str = "/run/vswitch-guest/disk.qcow2";
-pub const SEED: &str = "/run/vswitch-guest/seed";
+/// Name of the file in a disk's directory that holds the guest's changes to its image.
+pub const OVERLAY: &str = "overlay.qcow2";
+
+/// Path in QEMU's container of the socket to which QEMU's monitor connects.
 pub const MONITOR: &str = "/run/vswitch-guest/monitor.sock";
 
 /// The value of `nic` for virtio devices without receive offloads.
-const VIRTIO_NO_RX_OFFLOAD: &str = "virtio-no-rx-offload";
+pub const VIRTIO_NO_RX_OFFLOAD: &str = "virtio-no-rx-offload";
+
+/// Valid sizes of a disk, in bytes.
+pub const DISK_BYTES: std::ops::RangeInclusive<u64> = 1 << 20..=64 << 40;
+
+/// QEMU's options that add a drive.
+const DRIVES: [&str; 8] = ["cdrom", "drive", "blockdev", "hdb", "hdc", "hdd", "fda", "fdb"];
 
 /// Maximum number of network devices. They share the 32 slots of a PCI bus with the guest's other devices.
 pub const DEVICES_MAX: usize = 24;
@@ -38,6 +46,9 @@ pub const CONTAINER_KEYS: [&str; 9] =
 pub struct Vm {
     /// Absolute path of the disk image on the node's host.
     pub disk: String,
+    /// Size to which the disk grows if it is smaller.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub disk_bytes: Option<u64>,
     pub memory_bytes: u64,
     pub cpus: u16,
     /// QEMU's name for the model of the network devices, or `virtio-no-rx-offload`.
@@ -53,17 +64,19 @@ pub struct Vm {
     pub user_data: Option<String>,
 }
 
-/// A network device of a guest that is connected to a network.
-#[derive(Debug, Clone)]
-pub struct Device {
-    pub network: String,
-    pub mac: MacAddr,
-    pub mtu: u32,
-    pub is_wire: bool,
-    /// Whether the network gives the guest an IPv4 address.
-    pub has_dhcp4: bool,
-    /// Whether the network gives the guest an IPv6 address.
-    pub has_dhcp6: bool,
+impl Default for Vm {
+    fn default() -> Vm {
+        Vm {
+            disk: String::new(),
+            disk_bytes: None,
+            memory_bytes: 1 << 30,
+            cpus: 1,
+            nic: VIRTIO.into(),
+            is_emulated: false,
+            startup_config: None,
+            user_data: None,
+        }
+    }
 }
 
 impl Vm {
@@ -94,6 +107,12 @@ impl Vm {
         let cpus = |text: &str| text.parse().ok().filter(|count| *count > 0);
         Ok(Vm {
             disk,
+            disk_bytes: read(
+                settings.text("disk-size"),
+                None,
+                "a disk size up to 64TB, such as 20GB",
+                |text| memory_bytes(text).filter(|bytes| DISK_BYTES.contains(bytes)).map(Some),
+            )?,
             memory_bytes: read(
                 settings.text("memory"),
                 1 << 30,
@@ -133,10 +152,9 @@ impl Vm {
     /// Whether the guest gets a seed. Without user data, it gets none if QEMU's additional `options` may provide one: on another
     /// drive, or with cloud-init's `ds=` setting.
     pub fn needs_seed(&self, options: &[String]) -> bool {
-        let drives = ["cdrom", "drive", "blockdev", "hdb", "hdc", "hdd", "fda", "fdb"];
         let may_be_seed = |pair: &[String]| {
             let (option, value) = (&pair[0], &pair[1]);
-            let is_drive = option.starts_with('-') && drives.contains(&option.trim_start_matches('-'));
+            let is_drive = option.starts_with('-') && DRIVES.contains(&option.trim_start_matches('-'));
             is_drive && !value.contains("if=pflash") || value.split([' ', ',', '=']).any(|word| word == "ds")
         };
         self.user_data.is_some() || !options.windows(2).any(may_be_seed)
@@ -155,22 +173,23 @@ impl Vm {
         // A guest that has a driver for virtio network devices also has one for virtio disks.
         let bus = if model == VIRTIO { "virtio" } else { "ide" };
         // By default, QEMU would pause the guest when the host's disk is full.
-        let drive = format!("file={OVERLAY},format=qcow2,if={bus},discard=unmap,werror=report");
+        let drive =
+            format!("file={DISK_IN_CONTAINER}/{OVERLAY},format=qcow2,if={bus},discard=unmap,werror=report");
         let fixed = "-cpu max -display none -monitor none -nic none -chardev stdio,id=console,signal=off -serial chardev:console";
         let mut words: Vec<String> = fixed.split(' ').map(String::from).collect();
         words.extend(["-qmp".into(), format!("unix:{MONITOR}")]);
         words.extend(["-smp".into(), self.cpus.to_string(), "-drive".into(), drive]);
         words.extend(qemu::shared_memory(self.memory_bytes));
         let mut warnings = Vec::new();
-        let SocketConfig { protocol, connect: is_server, .. } = self.sockets(qemu);
+        let protocol = self.sockets(qemu).protocol;
         for number in 0..devices.last_key_value().map_or(0, |(last, _)| last + 1) {
-            let Some(&Device { mac, mtu, is_wire, .. }) = devices.get(&number) else {
+            let Some(&Device { ref interface, mac, mtu, is_wire, is_server, .. }) = devices.get(&number)
+            else {
                 // A device without a link keeps the guest's numbering the same as the file's.
                 words.extend(["-device".into(), model.into()]);
                 continue;
             };
-            let interface = format!("eth{number}");
-            let socket = &qemu::socket_in_container(&interface);
+            let socket = &qemu::socket_in_container(interface);
             let nic = Nic { socket, protocol, is_server, mac, model, mtu, is_wire, has_rx_offload };
             words.extend(qemu.nic(number, &nic));
             warnings.extend(nic.mtu_warning(&format!("{name}:{interface}")));
@@ -180,7 +199,7 @@ impl Vm {
             // The seed comes last, so that the other devices have the same PCI addresses with and without it.
             words.extend([
                 "-drive".into(),
-                format!("driver=vvfat,dir={SEED},label=CIDATA,if=virtio,read-only=on"),
+                format!("driver=vvfat,dir={SEED_IN_CONTAINER},label=CIDATA,if=virtio,read-only=on"),
             ]);
         }
         // QEMU uses the first accelerator that works, so one in `options` takes precedence.
@@ -188,6 +207,33 @@ impl Vm {
         words.extend(accelerators.iter().flat_map(|name| ["-accel", name]).map(String::from));
         (words, warnings)
     }
+}
+
+fn has_option(options: &[String], names: &[&str]) -> bool {
+    options.iter().any(|word| word.starts_with('-') && names.contains(&word.trim_start_matches('-')))
+}
+
+/// Returns whether QEMU's additional options choose the firmware, or boot a kernel directly.
+pub fn has_own_firmware(options: &[String]) -> bool {
+    has_option(options, &["bios", "kernel"]) || options.iter().any(|word| word.contains("pflash"))
+}
+
+/// Returns whether QEMU's additional options may boot something other than the disk.
+pub fn may_boot_elsewhere(options: &[String]) -> bool {
+    has_option(options, &DRIVES)
+        || has_option(options, &["bios", "kernel", "boot", "readconfig"])
+        || options.iter().any(|word| word.contains("bootindex"))
+}
+
+/// Assigns each device its position in the guest. Interfaces that are not named `ethN` come last.
+pub fn by_position(mut devices: Vec<Device>) -> BTreeMap<usize, Device> {
+    devices.sort_by_key(|device| device_number(&device.interface).is_none());
+    let mut positions = BTreeMap::new();
+    for device in devices {
+        let next = positions.last_key_value().map_or(0, |(last, _)| last + 1);
+        positions.insert(device_number(&device.interface).unwrap_or(next), device);
+    }
+    positions
 }
 
 /// Parses the model of a guest's network devices.
@@ -206,12 +252,13 @@ pub fn management_mac(lab: &Lab, node: &Node) -> MacAddr {
     default_mac(&format!("{} {} eth0", lab.name, node.name))
 }
 
-/// Parses a size in mebibytes or gibibytes, such as `512m`, `512MB` or `1.5GiB`.
+/// Parses a size with a binary unit, such as `512m`, `512MB` or `1.5GiB`.
 fn memory_bytes(text: &str) -> Option<u64> {
     let (number, unit) = text.split_at(text.find(char::is_alphabetic)?);
     let mebibytes = match unit.to_ascii_lowercase().as_str() {
         "m" | "mb" | "mib" => 1.0,
         "g" | "gb" | "gib" => 1024.0,
+        "t" | "tb" | "tib" => 1024.0 * 1024.0,
         _ => return None,
     } * number.trim().parse::<f64>().ok()?;
     (1.0..=f64::from(u32::MAX)).contains(&mebibytes).then_some((mebibytes as u64) << 20)

@@ -14,9 +14,6 @@ use vswitch_lab::seed::public_keys;
 /// Name of the private key in a virtual machine's directory. It lets users log in who have no key of their own on the guest's host.
 pub const OWN_KEY: &str = "key";
 
-/// Name of the file in a virtual machine's directory that holds the guest's host keys.
-pub const KNOWN_HOSTS: &str = "known_hosts";
-
 /// Maximum size of a file with public keys.
 const FILE_BYTES_MAX: usize = 1 << 16;
 
@@ -56,10 +53,4 @@ pub async fn own_key(directory: &Path) -> Vec<String> {
 fn read(path: &Path) -> Vec<String> {
     let bytes = private_file::read(path, FILE_BYTES_MAX).unwrap_or_default();
     public_keys(&String::from_utf8_lossy(&bytes)).collect()
-}
-
-/// Deletes the stored host key of a guest that is about to generate a new one.
-pub fn forget_host_key(directory: &Path) {
-    // The file exists only after a login.
-    let _ = fs::remove_file(directory.join(KNOWN_HOSTS));
 }

@@ -3,17 +3,19 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::path::{Path, PathBuf};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 
 use vswitch_cli::client::{Call, Client};
-use vswitch_cli::failure::{Failure, complain};
+use vswitch_cli::failure::{Failure, complain, warn};
 use vswitch_lab::plan::STARTING_SUFFIX;
 use vswitch_lab::vm::Vm;
 use vswitch_lab::{Kind, Node, labels};
+use vswitch_proto::api::Run;
 
-use super::{Disk, Guest, find};
+use super::{add_qemu, find, find_qemu};
 use crate::directory::remove_tree;
 use crate::discovery::NodeStatus;
+use crate::disk::{self, Disk, Image, Settings, Store, legacy};
 
 #[derive(Debug)]
 pub struct Vms {
@@ -35,18 +37,105 @@ impl Vms {
         self.parent.join(format!("node-{node}"))
     }
 
-    /// Describes the guest of a node that is about to start.
-    pub(crate) fn guest<'a>(&'a self, node: &'a Node, vm: &'a Vm) -> Guest<'a> {
-        let directory = self.directory(&node.name);
-        if !directory.exists() {
-            self.created.lock().unwrap_or_else(PoisonError::into_inner).insert(node.name.clone());
+    /// Returns whether a node can start without its image.
+    pub fn has_disk(&self, node: &str) -> bool {
+        Disk(self.directory(node)).exists()
+    }
+
+    /// Prepares the disk of a node that is about to start, and completes the request for its container.
+    pub async fn prepare(
+        &self,
+        client: &Client,
+        node: &Node,
+        vm: &Vm,
+        request: &mut Run,
+    ) -> Result<(), Failure> {
+        let disk = Disk(self.directory(&node.name));
+        if !disk.0.try_exists().unwrap_or(true) {
+            self.created().insert(node.name.clone());
         }
-        Guest { vm, options: &node.cmd, directory, keys: &self.keys }
+        let mut settings = Settings {
+            name: node.container.to_string(),
+            vm: vm.clone(),
+            options: node.cmd.clone(),
+            keys: self.keys.clone(),
+            qemu: find_qemu()?,
+            ..Settings::default()
+        };
+        legacy::unlink(&disk)?;
+        if let Some(image) = open_image(&disk, vm, &node.cmd).await? {
+            self.choose_disk(&node.name, &disk, image, &settings).await?;
+        } else {
+            // If the file appears later, it counts as another image and not as a change in place.
+            settings.vm.disk = disk.read()?.settings.vm.disk;
+            warn(format_args!(
+                "node {} keeps its disk, but its image {} is missing or unusable",
+                node.name, vm.disk
+            ));
+        }
+        disk.check_size(vm.disk_bytes)
+            .unwrap_or_else(|error| warn(format_args!("node {}: {error}", node.name)));
+        add_qemu(client, &disk, settings, request).await
+    }
+
+    /// Gives a node the disk that belongs to its image. Its disk for another image is set aside until the file names that image again.
+    async fn choose_disk(
+        &self,
+        node: &str,
+        disk: &Disk,
+        mut image: Image,
+        settings: &Settings,
+    ) -> Result<(), Failure> {
+        let store =
+            Store::for_image(self.parent.ancestors().nth(2).unwrap_or(&self.parent), &mut image).await?;
+        let (path, current) = (&settings.vm.disk, disk.exists().then(|| disk.read()).transpose()?);
+        let aside = |digest: &str| Disk(self.parent.join(format!("old-{node}-{digest:.16}")));
+        match &current {
+            Some(current) if current.image.digest == image.origin.digest => return Ok(()),
+            Some(current) if is_same_place(&current.settings.vm.disk, path) => {
+                warn(format_args!(
+                    "{path} has changed, but node {node} keeps its disk; 'lab up --reconfigure' deletes all disks of the lab"
+                ));
+                return Ok(());
+            }
+            _ => {}
+        }
+        let earlier = aside(&image.origin.digest);
+        let mut kept = None;
+        let draft = if earlier.exists() {
+            None
+        } else {
+            let old = legacy::overlay_for(disk, path)?;
+            kept = legacy::overlays(disk).next().filter(|_| old.is_none());
+            Some(store.draft(disk, image, settings.clone(), old.as_deref()).await?)
+        };
+        if let Some(current) = current {
+            let target = aside(&current.image.digest);
+            disk.move_to(&target)?;
+            kept = Some(target.0);
+        }
+        if let Some(kept) = kept {
+            warn(format_args!(
+                "node {node} gets another disk, because {path} is another image; its old disk stays in {}",
+                kept.display()
+            ));
+        }
+        if draft.is_none() {
+            // This disk is not new, so a rollback must not delete it.
+            self.created().remove(node);
+        }
+        Ok(draft
+            .map_or_else(|| earlier.move_to(disk), disk::Draft::commit)
+            .and_then(|()| legacy::unlink(disk))?)
+    }
+
+    fn created(&self) -> MutexGuard<'_, BTreeSet<String>> {
+        self.created.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Deletes a removed node's directory if this command has created it, so that a failed `lab up` leaves no new disk behind.
     pub fn roll_back(&self, node: &str) -> Result<(), Failure> {
-        if self.created.lock().unwrap_or_else(PoisonError::into_inner).remove(node) {
+        if self.created().remove(node) {
             remove_tree(&self.directory(node))?;
             // This fails, as intended, if other nodes have directories.
             let _ = fs::remove_dir(&self.parent);
@@ -55,7 +144,13 @@ impl Vms {
     }
 
     /// Checks that a node that is about to be replaced will find its disk again.
-    pub async fn check_disk(&self, client: &Client, status: &NodeStatus, vm: &Vm) -> Result<(), Failure> {
+    pub async fn check_disk(
+        &self,
+        client: &Client,
+        status: &NodeStatus,
+        vm: &Vm,
+        options: &[String],
+    ) -> Result<(), Failure> {
         if status.kind != Kind::Vm.as_str() || status.name.ends_with(STARTING_SUFFIX) {
             return Ok(());
         }
@@ -66,12 +161,16 @@ impl Vms {
         };
         if let Some(path) = old.config.labels.get(labels::VM_DIRECTORY).filter(|path| !is_own(path)) {
             let message = format!(
-                "node {} would lose its disk in {path}; run the command as the user who started the lab, or run 'lab down' first",
+                "node {} would lose its disk in {path}; run the command as the user who started the lab",
                 status.node
             );
             return Err(Failure::usage(message));
         }
-        Disk::check(&vm.disk, &own)
+        let disk = Disk(own);
+        if !disk.exists() {
+            legacy::overlay_for(&disk, &vm.disk)?;
+        }
+        open_image(&disk, vm, options).await.map(drop)
     }
 
     /// Shuts down the guest of a node that is about to be removed, so that its disk has everything that it has written.
@@ -90,4 +189,19 @@ impl Vms {
             stopped => stopped,
         }
     }
+}
+
+/// Opens a node's image. Returns `None` if the image is missing or was damaged, but the node has a disk.
+async fn open_image(disk: &Disk, vm: &Vm, options: &[String]) -> Result<Option<Image>, Failure> {
+    let is_optional = |before: &str| is_same_place(before, &vm.disk) || !Path::new(&vm.disk).exists();
+    match Image::open(&find_qemu()?, &vm.disk, options).await {
+        Err(_) if disk.read().is_ok_and(|found| is_optional(&found.settings.vm.disk)) => Ok(None),
+        opened => Ok(Some(opened?)),
+    }
+}
+
+/// Returns whether an image has the path that it had `before`, except that its folder may have been renamed.
+fn is_same_place(before: &str, now: &str) -> bool {
+    let (before, now) = (Path::new(before), Path::new(now));
+    before == now || before.file_name() == now.file_name() && !before.parent().is_some_and(Path::exists)
 }

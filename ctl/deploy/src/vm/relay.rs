@@ -96,14 +96,14 @@ async fn connect(address: IpAddr) -> TcpStream {
     }
 }
 
-/// Runs as the `ProxyCommand` of `ssh`, and connects its pipes to a relay.
+/// Connects the pipes of a `ProxyCommand` to a relay.
 pub async fn proxy(client: &Client, relay: &str) -> Result<u8, Failure> {
     let pipes = || -> io::Result<_> {
         let input = pipe::Receiver::from_owned_fd(io::stdin().as_fd().try_clone_to_owned()?)?;
         Ok((input, pipe::Sender::from_owned_fd(io::stdout().as_fd().try_clone_to_owned()?)?))
     };
     let (mut input, mut output) =
-        pipes().map_err(|_| Failure::usage("vm proxy is only for internal use by vm ssh"))?;
+        pipes().map_err(|_| Failure::usage("vm proxy is only for use as the ProxyCommand of ssh"))?;
     let (mut from_guest, mut to_guest) = split(client.forward(relay, PORT).await?);
     // `ssh` reports a connection that ends too early.
     tokio::select! {

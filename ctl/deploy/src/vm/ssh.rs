@@ -17,9 +17,10 @@ use vswitch_lab::labels;
 use vswitch_proto::api::{Container, Network};
 use vswitch_proto::text::{natural_key, to_bytes};
 
-use super::keys::{KNOWN_HOSTS, OWN_KEY, ssh_directory};
+use super::keys::{OWN_KEY, ssh_directory};
 use super::supervisor::{KVM_FAILED, kvm_failure};
-use super::{find, own_program, relay};
+use super::{find, in_path, is_vm, own_program, relay};
+use crate::disk::{Disk, KNOWN_HOSTS};
 
 /// Default number of seconds to wait for a guest. Booting can take minutes in software emulation.
 pub const TIMEOUT_S: u32 = 600;
@@ -33,6 +34,22 @@ const NOTICE: Duration = Duration::from_secs(3);
 /// Interval between attempts to connect to a relay that is starting, and the maximum number of attempts.
 const RELAY_PAUSE: Duration = Duration::from_millis(20);
 const RELAY_ATTEMPTS_MAX: u32 = 1500;
+
+/// Options for every guest. Most of them override what the user may have configured for all hosts.
+const OPTIONS: [&str; 12] = [
+    "CanonicalizeHostname no",
+    "CheckHostIP no",
+    "ControlPath none",
+    "HostKeyAlias guest",
+    "LogLevel ERROR",
+    "PreferredAuthentications publickey,keyboard-interactive,password",
+    "ProxyUseFdpass no",
+    "PubkeyAuthentication yes",
+    "RemoteCommand none",
+    "RequestTTY auto",
+    "ServerAliveInterval 30",
+    "StrictHostKeyChecking accept-new",
+];
 
 pub struct Login {
     /// Name or ID of the virtual machine.
@@ -48,11 +65,41 @@ pub struct Login {
 /// Logs in to a guest, and returns the exit code of `ssh`.
 pub async fn ssh(client: &Client, login: Login) -> Result<u8, Failure> {
     let vm = find(client, &login.vm).await?;
-    check_running(&vm)?;
-    let (network, address) = address_of(client, &vm).await?;
     let no_ssh =
         |error| Failure::new(FAILED, format_args!("cannot run ssh: {error}; install the OpenSSH client"));
     Command::new("ssh").arg("-V").output().await.map_err(no_ssh)?;
+    let timeout_s = login.timeout_s;
+    with_relay(client, &vm, timeout_s, async |relay| {
+        let status = command(client, &vm, relay, login)?.status().await.map_err(no_ssh)?;
+        if status.code() == Some(u8::MAX.into()) {
+            // At its log level, `ssh` is silent about a guest that has stopped responding.
+            let message =
+                format!("the SSH session with {} failed, or its command exited with code 255", name_of(&vm));
+            return Err(Failure::new(u8::MAX, message));
+        }
+        Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(FAILED))
+    })
+    .await
+}
+
+/// Runs as the `ProxyCommand` of `ssh`. `target` is a virtual machine, or a relay that has already reached one.
+pub async fn proxy(client: &Client, target: &str) -> Result<u8, Failure> {
+    let found: Container = client.fetch(Call::get(&["containers", target])).await?;
+    if !is_vm(&found.kind, &found.config.labels) {
+        return relay::proxy(client, target).await;
+    }
+    with_relay(client, &found, TIMEOUT_S, async |relay| relay::proxy(client, relay).await).await
+}
+
+/// Waits for a guest's SSH server, and calls `connect` with the ID of a relay to it.
+async fn with_relay(
+    client: &Client,
+    vm: &Container,
+    timeout_s: u32,
+    connect: impl AsyncFnOnce(&str) -> Result<u8, Failure>,
+) -> Result<u8, Failure> {
+    check_running(vm)?;
+    let (network, address) = address_of(client, vm).await?;
     let relay = relay::start(client, &vm.id, &network, address).await?;
     let session = async {
         let mut control = client.forward(&relay, relay::PORT).await;
@@ -68,16 +115,9 @@ pub async fn ssh(client: &Client, login: Login) -> Result<u8, Failure> {
             ready = control.read_u8() => ready.map_err(|_| {
                 Failure::new(FAILED, "the connection ended because vswitchd stopped or the virtual machine was removed")
             })?,
-            failure = watch(client, &vm.id, login.timeout_s) => return failure,
+            failure = watch(client, &vm.id, timeout_s) => return failure,
         };
-        let status = command(client, &vm, &relay, login)?.status().await.map_err(no_ssh)?;
-        if status.code() == Some(u8::MAX.into()) {
-            // At its log level, `ssh` is silent about a guest that has stopped responding.
-            let message =
-                format!("the SSH session with {} failed, or its command exited with code 255", name_of(&vm));
-            return Err(Failure::new(u8::MAX, message));
-        }
-        Ok(status.code().and_then(|code| u8::try_from(code).ok()).unwrap_or(FAILED))
+        connect(&relay).await
     };
     let result = session.await;
     relay::remove(client, &relay).await;
@@ -144,26 +184,59 @@ async fn watch(client: &Client, id: &str, timeout_s: u32) -> Result<u8, Failure>
     }
 }
 
+/// Returns the lines of an SSH configuration for a guest. `directory` is the guest's directory, escaped for `ssh`.
+fn options(vm: &Container, directory: &str) -> Vec<String> {
+    let mut options = Vec::from(OPTIONS.map(String::from));
+    let is_own = |path: &&Path| path.metadata().is_ok_and(|found| found.uid() == geteuid().as_raw());
+    let Some(path) = vm.config.labels.get(labels::VM_DIRECTORY).map(Path::new).filter(is_own) else {
+        options.push("UserKnownHostsFile /dev/null".into());
+        return options;
+    };
+    let stored = Disk(path.into()).read().map(|found| found.settings);
+    let disk = if stored.is_ok() { vswitch_proto::qemu::DISK } else { "." };
+    options.push(format!("UserKnownHostsFile \"{directory}/{disk}/{KNOWN_HOSTS}\""));
+    options.push(format!("IdentityFile \"{directory}/{OWN_KEY}\""));
+    // Naming one key turns off the default keys.
+    let exists = |name: &&str| ssh_directory().is_some_and(|directory| directory.join(name).exists());
+    let defaults = ["id_ed25519", "id_ecdsa", "id_rsa"].into_iter().filter(exists);
+    options.extend(defaults.map(|name| format!("IdentityFile ~/.ssh/{name}")));
+    // An agent's keys would be tried first, and a server allows only six attempts. A guest without a seed may need them.
+    if stored.map_or(path.join("seed").exists(), |stored| stored.vm.needs_seed(&stored.options)) {
+        options.push("IdentitiesOnly yes".into());
+    }
+    options
+}
+
+/// Returns an entry for `ssh_config` that matches a guest's name and `alias`.
+pub async fn ssh_config(client: &Client, name: &str, alias: Option<&str>) -> Result<String, Failure> {
+    let (vm, own) = (find(client, name).await?, own_program()?);
+    let name = name_of(&vm);
+    // The bare name keeps working when vswitchctl moves.
+    let is_in_path = in_path("vswitchctl")
+        .is_some_and(|path| Path::new(&path).canonicalize().is_ok_and(|path| path == Path::new(&own)));
+    let socket = std::path::absolute(client.socket()).unwrap_or_default().display().to_string();
+    let proxy =
+        shlex::try_join([if is_in_path { "vswitchctl" } else { &own }, "-H", &socket, "vm", "proxy", name]);
+    let proxy = proxy.map_err(Failure::usage)?.replace('%', "%%");
+    let directory = vm.config.labels.get(labels::VM_DIRECTORY).cloned().unwrap_or_default();
+    if directory.contains("${") || directory.contains(char::is_control) || proxy.contains(char::is_control) {
+        return Err(Failure::usage(format_args!(
+            "an SSH configuration cannot express the paths of {name}; use 'vswitchctl vm ssh'"
+        )));
+    }
+    let options =
+        options(&vm, &directory.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%")).join("\n  ");
+    let alias = alias.map(|alias| format!(" {alias}")).unwrap_or_default();
+    Ok(format!("Host {name} {name}.vswitch{alias}\n  User root\n  ProxyCommand {proxy}\n  {options}\n"))
+}
+
 /// Builds the `ssh` command. Paths are passed in environment variables, because `ssh` and its shell interpret the text of options.
 fn command(client: &Client, vm: &Container, relay: &str, login: Login) -> Result<Command, Failure> {
     let mut command = Command::new("ssh");
     command.env("VSWITCH_PROGRAM", own_program()?).env("VSWITCH_HOST", client.socket());
     command.args(login.options).arg(format!("-oProxyCommand=\"$VSWITCH_PROGRAM\" vm proxy {relay}"));
-    command.args(["-oControlPath=none", "-oStrictHostKeyChecking=accept-new", "-oCheckHostIP=no"]);
-    command.args(["-oHostKeyAlias=guest", "-oLogLevel=ERROR", "-oServerAliveInterval=30"]);
-    let is_own = |path: &&Path| path.metadata().is_ok_and(|found| found.uid() == geteuid().as_raw());
-    if let Some(directory) = vm.config.labels.get(labels::VM_DIRECTORY).map(Path::new).filter(is_own) {
-        command
-            .env("VSWITCH_VM", directory)
-            .arg(format!("-oUserKnownHostsFile=${{VSWITCH_VM}}/{KNOWN_HOSTS}"));
-        command.arg(format!("-oIdentityFile=${{VSWITCH_VM}}/{OWN_KEY}"));
-        // Naming one key turns off the default keys.
-        let exists = |name: &&str| ssh_directory().is_some_and(|directory| directory.join(name).exists());
-        let defaults = ["id_ed25519", "id_ecdsa", "id_rsa"].into_iter().filter(exists);
-        command.args(defaults.map(|name| format!("-oIdentityFile=~/.ssh/{name}")));
-    } else {
-        command.arg("-oUserKnownHostsFile=/dev/null");
-    }
+    command.envs(vm.config.labels.get(labels::VM_DIRECTORY).map(|directory| ("VSWITCH_VM", directory)));
+    command.args(options(vm, "${VSWITCH_VM}").iter().map(|option| format!("-o{option}")));
     // The suffix keeps the user's settings for a real host of the same name from applying.
     command.args(["-l", &login.user, "--", &format!("{}.vswitch", name_of(vm))]);
     command.args(login.command.iter().map(|word| OsString::from_vec(to_bytes(word))));

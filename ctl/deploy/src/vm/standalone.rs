@@ -3,23 +3,23 @@
 //! vswitchd does not know their directories, so the command that removes a virtual machine deletes its directory. A directory that
 //! no container names may belong to a lost store, and stays unless its virtual machine was run with `--rm`.
 
-use std::fs::{self, File};
+use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::{Command, Stdio};
 use std::time::Duration;
 
 use tokio::time::{Instant, sleep};
 use vswitch_cli::client::{Call, Client};
-use vswitch_cli::failure::{FAILED, Failure, warn};
+use vswitch_cli::failure::{CONFLICT, FAILED, Failure, warn};
 use vswitch_cli::interrupt::{Stop, catch_signals, interrupted, stopped};
+use vswitch_lab::labels;
 use vswitch_lab::links::default_mac;
-use vswitch_lab::vm::Vm;
-use vswitch_lab::{digest, labels};
 use vswitch_proto::api::{self, ContainerSummary, Created, Info, Network, Run};
 
-use super::{Guest, add_qemu, await_qemu, disk, find, own_program, relay, user_keys};
+use super::{Changes, add_qemu, await_qemu, find, find_qemu, own_program, relay, user_keys};
 use crate::container::Container;
-use crate::directory::{LOCK_WAIT, failed, labs, remove_tree, vms_name, wait_for};
+use crate::directory::{failed, labs, vms_name};
+use crate::disk::{self, Disk, DiskError, Header, Image, Settings, Store, legacy};
 use crate::watch::{UNREACHABLE_MAX, detach};
 
 /// Interval between checks whether a virtual machine that has exited was removed.
@@ -28,11 +28,15 @@ const POLL: Duration = Duration::from_millis(200);
 /// The file that marks the directory of a virtual machine that was run with `--rm`.
 const AUTO_REMOVE: &str = "auto-remove";
 
-/// Creates and starts a virtual machine. `request` has the settings of its container. `unique` is a random text.
+/// Default size of a disk. It takes up space only as the guest writes.
+const DISK_BYTES: u64 = 20 << 30;
+
+/// Creates and starts a virtual machine. `source` is the canonical path of an image or of a disk's directory. `request` has the
+/// settings of the container. `unique` is a random text.
 pub async fn run(
     client: &Client,
-    vm: &Vm,
-    options: &[String],
+    source: &str,
+    changes: &Changes,
     mut request: Run,
     unique: &str,
 ) -> Result<Created, Failure> {
@@ -43,38 +47,119 @@ pub async fn run(
         wanted.endpoint.mac.get_or_insert_with(|| default_mac(&format!("{unique} {number}")));
     }
     let info: Info = client.fetch(Call::get(&["info"])).await?;
-    let (parent, keys, stop) = (parent_directory(client, &info)?, user_keys().await, catch_signals()?);
-    let guest = Guest { vm, options, directory: parent.join(unique), keys: &keys };
-    let created = async {
-        let _lock = lock(&parent).await?;
+    let (parent, stop, given) = (parent_directory(client, &info)?, catch_signals()?, Disk(source.into()));
+    let stored =
+        (given.0.is_dir() && given.exists()).then(|| given.read()).transpose()?.map(|found| found.settings);
+    let mut settings =
+        Settings { keys: user_keys().await, qemu: find_qemu()?, ..stored.clone().unwrap_or_default() };
+    changes.apply(&mut settings);
+    let random = || format!("vm-{unique:.6}").parse().expect("it is a name");
+    settings.name =
+        request.name.get_or_insert_with(|| settings.name.parse().unwrap_or_else(|_| random())).to_string();
+    // Host names cannot contain underscores (RFC 1123 section 2.1).
+    request.hostname = Some(settings.name.replace('_', "-"));
+    // Any other disk is copied, because it may belong to a lab, another daemon or a backup.
+    let reused = stored.filter(|_| parent.canonicalize().ok().as_deref() == given.0.parent());
+    let disk = if reused.is_some() { given } else { Disk(parent.join(unique)) };
+    let (lock, marker) = (disk::lock(&disk.0).await?, disk.0.join(AUTO_REMOVE));
+    if reused.is_some() {
+        check_unused(client, &disk).await?;
+        disk.check_size(changes.disk_bytes)?;
+        if marker.exists() {
+            fs::remove_file(&marker).map_err(|error| failed(&marker, &error))?;
+        }
+    }
+    let started = async {
+        let prepared = async {
+            if reused.is_none() {
+                // This frees the space of a copy that was killed.
+                remove_directories(client, None).await.unwrap_or_else(warn);
+                create_disk(&labs(&info)?, &disk, source, &mut settings).await?;
+            }
+            add_qemu(client, &disk, settings, &mut request).await
+        };
         tokio::select! {
-            added = add_qemu(client, &guest, &mut request) => added?,
+            biased;
             () = stopped(stop.clone()) => return Err(interrupted()),
+            prepared = prepared => prepared?,
         }
-        if request.auto_remove {
-            File::create(guest.directory.join(AUTO_REMOVE))
-                .map_err(|error| failed(&guest.directory, &error))?;
-        }
-        client.fetch::<Created>(Call::post(&["containers"]).body(&request)).await
-    };
-    let started = match created.await {
-        Ok(created) => check_started(client, created, request.auto_remove, stop).await,
-        failed => failed,
-    };
-    remove_directories(client, started.is_err().then_some(&guest.directory)).await.unwrap_or_else(warn);
+        let created = client.fetch(Call::post(&["containers"]).body(&request)).await?;
+        check_started(client, created, stop).await
+    }
+    .await;
+    if started.is_ok() && request.auto_remove {
+        fs::write(&marker, "").unwrap_or_else(|error| warn(failed(&marker, &error)));
+    }
+    let is_unwanted = started.is_err() && reused.is_none();
+    reused.filter(|_| started.is_err()).map_or(Ok(()), |before| disk.configure(before)).unwrap_or_else(warn);
+    drop(lock);
+    match &started {
+        Ok(created) if request.auto_remove => spawn_cleanup(client, &created.id).unwrap_or_else(warn),
+        _ if is_unwanted => remove_directories(client, Some(&disk.0)).await.unwrap_or_else(warn),
+        _ => {}
+    }
     started
 }
 
-/// Removes a new virtual machine if QEMU refuses to start or the user interrupts the wait.
-async fn check_started(
-    client: &Client,
-    created: Created,
-    auto_remove: bool,
-    stop: Stop,
-) -> Result<Created, Failure> {
-    if auto_remove {
-        spawn_cleanup(client, &created.id).unwrap_or_else(warn);
+async fn create_disk(root: &Path, disk: &Disk, source: &str, settings: &mut Settings) -> Result<(), Failure> {
+    let other = Disk(source.into());
+    settings.vm.disk = match &other.overlays()[..] {
+        _ if !other.0.is_dir() => source.into(),
+        [overlay, ..] if other.exists() => {
+            other.update_overlay(&settings.qemu).await?;
+            overlay.display().to_string()
+        }
+        [overlay] if overlay.with_extension("version").exists() => {
+            legacy::overlay_for(&other, &Header::read(overlay)?.backing)?;
+            overlay.display().to_string()
+        }
+        _ => {
+            return Err(Failure::usage(format_args!(
+                "{source}: it is a directory; specify the file of a disk image"
+            )));
+        }
+    };
+    let mut image = Image::open(&settings.qemu, &settings.vm.disk, &settings.options).await?;
+    disk::check_size(settings.vm.disk_bytes, image.bytes)?;
+    settings.vm.disk_bytes.get_or_insert(DISK_BYTES.max(image.bytes));
+    let store = Store::for_image(root, &mut image).await?;
+    Ok(store.draft(disk, image, settings.clone(), None).await?.commit()?)
+}
+
+/// Returns the container that has a disk.
+pub(super) fn user_of<'a>(all: &'a [ContainerSummary], disk: &Disk) -> Option<&'a ContainerSummary> {
+    all.iter()
+        .find(|one| one.labels.get(labels::VM_DIRECTORY).is_some_and(|path| is_path_of(path.as_ref(), disk)))
+}
+
+/// Compares only the ends of the paths, because several paths can lead to the user's home.
+fn is_path_of(path: &Path, disk: &Disk) -> bool {
+    let is_node = disk.0.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(b"node-"));
+    let parts = if is_node { 3 } else { 1 };
+    path.iter().rev().take(parts).eq(disk.0.iter().rev().take(parts))
+}
+
+pub(super) async fn containers(client: &Client) -> Result<Vec<ContainerSummary>, Failure> {
+    client.fetch(Call::get(&["containers"]).query("all", "true")).await
+}
+
+/// Checks that no virtual machine has a disk, which the caller must have locked.
+pub(super) async fn check_unused(client: &Client, disk: &Disk) -> Result<(), Failure> {
+    match user_of(&containers(client).await?, disk) {
+        Some(ContainerSummary { names, .. }) => Err(Failure::new(
+            CONFLICT,
+            format_args!(
+                "the disk in {} belongs to {names}; start or remove that virtual machine",
+                disk.0.display()
+            ),
+        )),
+        None if disk.is_in_use() => Err(DiskError::InUse(disk.0.clone()).into()),
+        None => Ok(()),
     }
+}
+
+/// Removes a new virtual machine if QEMU refuses to start or the user interrupts the wait.
+async fn check_started(client: &Client, created: Created, stop: Stop) -> Result<Created, Failure> {
     let container = Container::Builtin(client.clone(), created.id.clone());
     let started = tokio::select! {
         started = await_qemu(&container, &created.id) => started,
@@ -87,7 +172,8 @@ async fn check_started(
         }
         Err(failure) => {
             let call = Call::delete(&["containers", &created.id]).query("force", "true");
-            client.perform(call).await.unwrap_or_else(warn);
+            // With `--rm`, vswitchd may have removed it already.
+            client.perform(call).await.err().filter(|failure| !failure.is_not_found()).iter().for_each(warn);
             Err(crate::about("QEMU did not start", &failure))
         }
     }
@@ -100,7 +186,7 @@ pub async fn remove(client: &Client, name: &str, force: bool) -> Result<(), Fail
         vm.config.labels.get(labels::LAB).filter(|_| vm.config.labels.contains_key(labels::NODE))
     {
         return Err(Failure::usage(format_args!(
-            "{name} is a node of a lab; remove the lab with: vswitchctl lab down --name {lab}"
+            "{name} is a node of a lab; remove the lab and its disks with: vswitchctl lab down --name {lab}"
         )));
     }
     remove_with_disk(client, &vm, force).await?;
@@ -121,7 +207,7 @@ pub async fn remove_with_disk(
         remove_directories(client, Some(directory)).await.unwrap_or_else(warn);
         if directory.try_exists().unwrap_or(true) {
             warn(format_args!(
-                "the disk in {} was kept; its owner can delete that directory if no virtual machine needs it",
+                "the disk in {} was kept; its owner can delete it with 'vswitchctl vm disk rm'",
                 directory.display()
             ));
         }
@@ -130,35 +216,28 @@ pub async fn remove_with_disk(
 }
 
 /// Returns the directory that holds this user's directories for the virtual machines of one vswitchd.
-fn parent_directory(client: &Client, info: &Info) -> Result<PathBuf, Failure> {
+pub(super) fn parent_directory(client: &Client, info: &Info) -> Result<PathBuf, Failure> {
     // No lab has a name that starts with a dot.
     Ok(labs(info)?.join(format!(".{}", vms_name(client, info))))
 }
 
-/// Keeps other commands from deleting a directory whose container does not exist yet.
-async fn lock(parent: &Path) -> Result<File, Failure> {
-    let name = format!("vswitch-vms-{}", digest(parent.as_os_str().as_encoded_bytes()));
-    wait_for(&name, "your virtual machines", LOCK_WAIT).await
-}
-
 /// Deletes this user's directory for the virtual machine that the caller has `removed`, and the directories of those that were run
-/// with `--rm` and have exited. A reboot leaves the latter behind.
+/// with `--rm` and have exited or whose creation was killed. A reboot leaves those behind.
 async fn remove_directories(client: &Client, removed: Option<&Path>) -> Result<(), Failure> {
     let parent = parent_directory(client, &client.fetch(Call::get(&["info"])).await?)?;
-    let _lock = lock(&parent).await?;
-    let all: Vec<ContainerSummary> = client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
-    let used = || all.iter().filter_map(|container| container.labels.get(labels::VM_DIRECTORY));
-    for entry in fs::read_dir(&parent).into_iter().flatten().flatten() {
-        let directory = entry.path();
-        // Only the last component is compared, because several paths can lead to the user's home.
-        let is_entry = |path: &Path| path.ends_with(entry.file_name());
-        let has_expired = || directory.join(AUTO_REMOVE).exists() && disk::is_unlocked(&directory);
-        if !used().map(Path::new).any(is_entry) && (removed.is_some_and(is_entry) || has_expired()) {
-            remove_tree(&directory)?;
+    for disk in disk::children(&parent).map(Disk) {
+        let is_removed = removed.is_some_and(|path| is_path_of(path, &disk));
+        let is_unwanted =
+            || is_removed || disk.is_empty() || disk.0.join(AUTO_REMOVE).exists() && !disk.is_in_use();
+        if !is_unwanted() {
+            continue;
+        }
+        // `run` holds the lock until the container exists.
+        let lock = if is_removed { Some(disk::lock(&disk.0).await?) } else { disk::try_lock(&disk.0)? };
+        if lock.is_some() && is_unwanted() && user_of(&containers(client).await?, &disk).is_none() {
+            disk.remove()?;
         }
     }
-    // This fails, as intended, if the directory is not empty.
-    let _ = fs::remove_dir(&parent);
     Ok(())
 }
 

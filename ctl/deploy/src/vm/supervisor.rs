@@ -1,4 +1,4 @@
-//! The first process of a virtual machine's container, which runs QEMU.
+//! The first process of a virtual machine's container, which builds QEMU's command line and runs it.
 //!
 //! On its own, QEMU cuts the guest's power when it receives SIGTERM, and keeps running with a paused guest when KVM fails. The
 //! supervisor presses the guest's power button instead, and exits with an explanation when KVM fails. It also reports when QEMU has
@@ -7,6 +7,7 @@
 use std::fs::{self, File};
 use std::io;
 use std::os::unix::process::ExitStatusExt;
+use std::path::Path;
 use std::process::ExitStatus;
 use std::time::Duration;
 
@@ -18,11 +19,17 @@ use tokio::process::Command;
 use tokio::signal::unix::{self, SignalKind};
 use tokio::time::{sleep, timeout};
 use vswitch_cli::failure::{FAILED, Failure, warn};
-use vswitch_lab::vm::{MONITOR, PROGRAM};
+use vswitch_cli::private_file;
+use vswitch_lab::image::Firmware;
+use vswitch_lab::seed::{META_DATA, Seed};
+use vswitch_lab::vm::{MONITOR, Vm, by_position};
+use vswitch_proto::qemu::{DEVICES_VARIABLE, DISK_IN_CONTAINER, SEED_IN_CONTAINER};
 
-use super::disk::check_image;
+use super::{find_qemu, probe_qemu};
 use crate::agent::line;
 use crate::container::Container;
+use crate::directory::failed;
+use crate::disk::{Disk, KNOWN_HOSTS, Settings, UEFI_CODE, UEFI_VARIABLES, legacy};
 
 /// Exit code of a container whose guest has died under KVM.
 pub const KVM_FAILED: u8 = 70;
@@ -63,15 +70,64 @@ pub fn kvm_failure() -> Failure {
     Failure::new(KVM_FAILED, message)
 }
 
-/// Runs QEMU with `options` until it exits, and returns its exit code.
-pub async fn supervise(image: &str, image_version: &str, options: &[String]) -> Result<u8, Failure> {
-    check_image(image, image_version, "with 'vm rm' or 'lab up --reconfigure'")?;
-    let failed = |error| Failure::new(FAILED, format_args!("cannot run {PROGRAM}: {error}"));
+/// Prepares the disk and the seed, and returns QEMU's path and options.
+async fn prepare(disk: &Disk) -> Result<(String, Vec<String>), Failure> {
+    let description = disk.read()?;
+    let Settings { hostname, vm, options, keys, qemu, .. } = &description.settings;
+    let program = if Path::new(qemu).exists() { qemu.clone() } else { find_qemu()? };
+    let devices = serde_json::from_str(&std::env::var(DEVICES_VARIABLE).unwrap_or_default());
+    let devices =
+        by_position(devices.map_err(|error| Failure::usage(format_args!("{DEVICES_VARIABLE}: {error}")))?);
+    let (mut words, _) = vm.options(hostname, probe_qemu(&program).await?, &devices, options);
+    disk.update_overlay(&program).await?;
+    if vm.needs_seed(options) {
+        // The guest's identity depends on the first path of its image, and must survive a rename.
+        let vm = Vm { disk: description.image.path.clone(), ..vm.clone() };
+        write_seed(&Seed::new(&vm, hostname, &devices, keys), disk)?;
+    }
+    let flash = format!("-drive if=pflash,format=raw,file={DISK_IN_CONTAINER}");
+    let firmware = match description.firmware() {
+        Firmware::Bios => String::new(),
+        Firmware::Uefi => format!("{flash}/{UEFI_CODE},readonly=on {flash}/{UEFI_VARIABLES}"),
+        Firmware::Unknown => "-machine graphics=off".into(),
+    };
+    words.splice(..0, firmware.split_whitespace().map(String::from));
+    Ok((program, words))
+}
+
+fn write_seed(seed: &Seed, disk: &Disk) -> Result<(), Failure> {
+    if !fs::read_to_string(disk.file(META_DATA)).is_ok_and(|old| old.contains(&seed.instance_id)) {
+        // cloud-init is about to generate new host keys. The file exists only after a login.
+        let _ = fs::remove_file(disk.file(KNOWN_HOSTS));
+        private_file::write_public(&disk.file(META_DATA), seed.instance_id.as_bytes())?;
+    }
+    let path = Path::new(SEED_IN_CONTAINER);
+    fs::create_dir_all(path).map_err(|error| failed(path, &error))?;
+    seed.files.iter().try_for_each(|(name, text)| private_file::write(&path.join(name), text.as_bytes()))
+}
+
+/// Runs QEMU until it exits, and returns its exit code. The arguments apply only to a [`legacy`] disk that no command has taken over
+/// yet: the path and version of its image, and its stored options.
+pub async fn supervise(image: Option<(String, String)>, mut stored: Vec<String>) -> Result<u8, Failure> {
+    let failed = |error| Failure::new(FAILED, format_args!("cannot run QEMU: {error}"));
     let stop = unix::signal(SignalKind::terminate()).map_err(failed)?;
+    let disk = Disk(Path::new(DISK_IN_CONTAINER).with_file_name(""));
+    let (program, options) = &match image.filter(|_| !disk.exists()) {
+        Some((image, version)) => {
+            legacy::check_image(&image, &version)?;
+            let program = find_qemu()?;
+            if probe_qemu(&program).await?.version >= (9, 2) {
+                let sockets = stored.iter_mut().filter(|word| word.contains(",id=vswitch"));
+                sockets.for_each(|word| *word = word.replace(",reconnect=1", ",reconnect-ms=100"));
+            }
+            (program, stored)
+        }
+        None => prepare(&disk).await?,
+    };
     // These files exist only if /run is a volume.
     let _ = [MONITOR, STARTED].map(fs::remove_file);
     let listener = UnixListener::bind(MONITOR).map_err(failed)?;
-    let mut qemu = Command::new(PROGRAM).args(options).spawn().map_err(failed)?;
+    let mut qemu = Command::new(program).args(options).spawn().map_err(failed)?;
     let status = tokio::select! {
         status = qemu.wait() => status.map_err(failed)?,
         Ok(()) = monitor_until_kvm_fails(listener, stop) => {

@@ -370,7 +370,13 @@ pub struct StopArgs {
 #[command(after_help = "Examples:\n  \
 vswitchctl update --restart unless-stopped web\n  \
 vswitchctl update --rate 10mbit web")]
+#[command(
+    after_help = "For a virtual machine, --memory, --disk-size and a whole number of --cpus change the guest at its next start."
+)]
 pub struct UpdateArgs {
+    /// New size of a virtual machine's disk, such as 40g. A disk cannot shrink
+    #[arg(long, value_name = "SIZE", value_parser = super::disk_size)]
+    pub disk_size: Option<u64>,
     /// Number of CPUs, such as 1.5; 0 for unlimited
     #[arg(long, value_name = "NUMBER", value_parser = amounts::nano_cpus)]
     pub cpus: Option<u64>,

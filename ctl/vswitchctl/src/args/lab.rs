@@ -35,7 +35,7 @@ about each file and the paths in it, and lists the files that are accepted.\n\n\
 Example: vswitchctl lab check --strict */*.clab.yml"
     )]
     Check(LabCheckArgs),
-    /// Remove a lab
+    /// Remove a lab, and delete the disks of its virtual machines
     #[command(visible_alias = "destroy")]
     Down {
         #[command(flatten)]
@@ -113,7 +113,7 @@ pub struct LabUpArgs {
     /// Reject a topology file that has unknown or ignored keys
     #[arg(long)]
     pub strict: bool,
-    /// Remove the lab first if it exists, so that every node is recreated
+    /// Remove the lab first if it exists, so that every node is recreated. This deletes the disks of its virtual machines
     #[arg(short = 'c', long)]
     pub reconfigure: bool,
     /// Container engine for nodes with an image [default: Docker if it is installed, otherwise Podman]

@@ -46,7 +46,7 @@ Example: vswitchctl create --name web --restart always -- busybox httpd -f"
     Top(TopArgs),
     /// Kill one or more running containers, or send them another signal
     Kill(KillArgs),
-    /// Remove one or more containers
+    /// Remove one or more containers. For a virtual machine of vm run, this deletes its disk
     #[command(visible_alias = "remove")]
     Rm(RmArgs),
     /// Block until one or more containers stop, then print their exit codes

@@ -10,7 +10,7 @@ use vswitch_proto::command::{Bind, RestartPolicy};
 use vswitch_proto::id::Name;
 use vswitch_proto::qemu;
 
-use super::{NetworkArgs, Published, amounts, parse, volumes};
+use super::{AttachArgs, NetworkArgs, Published, References, StopArgs, amounts, parse, volumes};
 use crate::listing::ListFormat;
 
 #[derive(Debug, Subcommand)]
@@ -19,6 +19,18 @@ pub enum VmCommand {
     Run(VmRunArgs),
     /// Log in to a virtual machine, or run a command in it, as soon as it accepts SSH connections
     Ssh(VmSshArgs),
+    /// Print an OpenSSH configuration with which scp, rsync, editors and Ansible reach virtual machines
+    #[command(after_help = "Example: vswitchctl vm ssh-config r1 >r1.conf && scp -F r1.conf file r1:")]
+    SshConfig(References),
+    /// Boot stopped virtual machines from their disks
+    Start(References),
+    /// Shut down virtual machines. Their disks are kept
+    Stop(StopArgs),
+    /// Open the serial console of a virtual machine. Leave it with ctrl-p ctrl-q
+    Console(AttachArgs),
+    /// Manage disks, including those that have no virtual machine
+    #[command(subcommand)]
+    Disk(DiskCommand),
     /// List virtual machines, including stopped ones
     #[command(
         visible_alias = "list",
@@ -50,11 +62,11 @@ pub enum VmCommand {
     // Containers store this command line, so later versions must accept it.
     #[command(hide = true)]
     Supervise {
-        /// Path of the disk image
-        image: String,
+        /// Path of the image, for a disk in the old format
+        image: Option<String>,
         /// Size and modification time that the image must have
         #[arg(id = "image_version")]
-        version: String,
+        version: Option<String>,
         /// Options for QEMU
         #[arg(last = true)]
         options: Vec<String>,
@@ -65,10 +77,10 @@ pub enum VmCommand {
         /// Address of the guest
         address: IpAddr,
     },
-    /// Connect ssh to a relay (used by vm ssh)
+    /// Connect ssh to a guest (used by vm ssh and vm ssh-config)
     #[command(hide = true)]
     Proxy {
-        /// ID of the relay's container
+        /// Name or ID of a virtual machine, or of a relay to one
         relay: String,
     },
     /// Delete the disk of a virtual machine once it has been removed (used by vm run --rm)
@@ -79,6 +91,27 @@ pub enum VmCommand {
     },
 }
 
+#[derive(Debug, Subcommand)]
+pub enum DiskCommand {
+    /// List your disks. To boot an unused disk, give its directory to vm run
+    #[command(visible_alias = "list", after_help = "Template fields: .Name .Status .Size .Used .Directory")]
+    Ls {
+        /// Only display directories
+        #[arg(short, long)]
+        quiet: bool,
+        /// Output format: table, 'table TEMPLATE', json or a Go template
+        #[arg(long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
+        format: ListFormat,
+    },
+    /// Delete unused disks with all their data
+    #[command(visible_alias = "remove")]
+    Rm {
+        /// Directories of disks, as vm disk ls shows them
+        #[arg(required = true, value_name = "DIRECTORY", value_parser = parse::path())]
+        directories: Vec<PathBuf>,
+    },
+}
+
 #[derive(Debug, Args)]
 #[command(
     mut_arg("interface", |arg| arg.hide(true)),
@@ -86,7 +119,7 @@ pub enum VmCommand {
         "Connect the virtual machine to a network [default: bridge]. Repeat the flag for more networks. The long form is \
          name=NETWORK,ip=IP,ip6=IP,mac-address=MAC,alias=NAME,rate=RATE"
     )),
-    after_help = "The guest writes to its own disk, so the image is never modified. If the image has cloud-init, the guest gets its \
+    after_help = "The guest gets its own disk, so you can move or delete the image afterward. If the image has cloud-init, the guest gets its \
 name and your public SSH keys. The virtual machine is listed as a container: stop, start, restart and logs work as usual, and attach \
 opens its serial console.\n\n\
 Examples:\n  \
@@ -105,15 +138,18 @@ pub struct VmRunArgs {
     /// Set a label on the virtual machine
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
     pub labels: Vec<(String, String)>,
-    /// Memory of the guest
-    #[arg(short, long, value_name = "SIZE", value_parser = amounts::bytes, default_value = "1g")]
-    pub memory: u64,
-    /// Number of virtual CPUs
-    #[arg(long, value_name = "NUMBER", value_parser = cpus, default_value = "1")]
-    pub cpus: u16,
-    /// Model of the network cards: virtio, virtio-no-rx-offload, or another of QEMU's models, such as e1000
-    #[arg(long, value_name = "MODEL", value_parser = nic, default_value = "virtio")]
-    pub nic: String,
+    /// Memory of the guest [default: 1g]
+    #[arg(short, long, value_name = "SIZE", value_parser = amounts::bytes)]
+    pub memory: Option<u64>,
+    /// Number of virtual CPUs [default: 1]
+    #[arg(long, value_name = "NUMBER", value_parser = cpus)]
+    pub cpus: Option<u16>,
+    /// Size of the disk, which takes up space only as the guest writes [default: 20g, or the image's size if that is larger]
+    #[arg(long, value_name = "SIZE", value_parser = disk_size)]
+    pub disk_size: Option<u64>,
+    /// Model of the network cards: virtio, virtio-no-rx-offload, or another of QEMU's models, such as e1000 [default: virtio]
+    #[arg(long, value_name = "MODEL", value_parser = nic)]
+    pub nic: Option<String>,
     /// Emulate the processor in software, even if KVM is available
     #[arg(long)]
     pub no_kvm: bool,
@@ -135,7 +171,7 @@ pub struct VmRunArgs {
     /// Accepted as in run; a virtual machine always runs in the background
     #[arg(short, long)]
     detach: bool,
-    /// Disk image of an x86-64 guest, in any format that QEMU reads
+    /// Disk image of an x86-64 guest, in any format that QEMU reads; or the directory of a disk, whose settings become the defaults
     #[arg(value_name = "FILE", value_parser = parse::path())]
     pub image: PathBuf,
     /// Additional options for QEMU
@@ -240,6 +276,13 @@ pub enum VmFormat {
 
 fn qemu_version(text: &str) -> Result<(u32, u32), &'static str> {
     qemu::parse_version(&format!("{text}.0")).ok_or("expected a version, such as 9.2")
+}
+
+pub fn disk_size(text: &str) -> Result<u64, &'static str> {
+    amounts::bytes(text)
+        .ok()
+        .filter(|bytes| vswitch_lab::vm::DISK_BYTES.contains(bytes))
+        .ok_or("expected a size from 1m to 64t, such as 40g")
 }
 
 fn cpus(text: &str) -> Result<u16, &'static str> {

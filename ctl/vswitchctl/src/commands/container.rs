@@ -8,7 +8,7 @@ use vswitch_proto::api::{Adopt, Container, ContainerSummary, Created, Exit, Netw
 use vswitch_proto::text::shown;
 use vswitch_template::Lookup;
 
-use super::outcome::{Outcomes, each, print_created};
+use super::outcome::{Outcomes, each, for_each, print_created};
 use super::run::resolve_default;
 use crate::age::{ago, as_docker, now};
 use crate::args::{AdoptArgs, PsArgs, References, StopArgs};
@@ -68,16 +68,18 @@ struct ContainerRow {
 }
 
 pub async fn remove(client: &Client, names: Vec<String>, force: bool) -> Result<u8, Failure> {
-    let mut outcomes = Outcomes::default();
-    for name in names {
-        let removed = async {
-            let found = client.fetch(Call::get(&["containers", &name])).await?;
-            vswitch_deploy::vm::remove_with_disk(client, &found, force).await?;
-            print(format!("{name}\n"))
-        };
-        outcomes.note(removed.await)?;
-    }
-    Ok(outcomes.code())
+    for_each(names, async |name| {
+        let found = client.fetch(Call::get(&["containers", name])).await?;
+        vswitch_deploy::vm::remove_with_disk(client, &found, force).await
+    })
+    .await
+}
+
+pub async fn start(client: &Client, references: References) -> Result<u8, Failure> {
+    for_each(references.containers, async |name| {
+        vswitch_deploy::vm::start(client, name, Call::post(&["containers", name, "start"])).await
+    })
+    .await
 }
 
 pub async fn ps(client: &Client, args: PsArgs) -> Result<u8, Failure> {

@@ -1,19 +1,19 @@
-//! Commands for the guests of virtual machines: vm run, ssh, ls, rm.
+//! Commands for the guests of virtual machines: vm run, ssh, ssh-config, ls, rm, disk.
 
 use std::ffi::OsString;
 use std::path::Path;
 
 use serde::Serialize;
-use vswitch_deploy::vm::{self, KVM_FAILED, Login};
+use vswitch_deploy::vm::{self, Changes, DiskRow, KVM_FAILED, Login};
 use vswitch_lab::labels;
-use vswitch_lab::vm::{DEVICES_MAX, Vm};
+use vswitch_lab::vm::DEVICES_MAX;
 use vswitch_proto::api::{Container, ContainerSummary, Run, RunNetwork};
 use vswitch_proto::command::Settings;
 use vswitch_proto::text::{natural_key, shown};
 
-use super::outcome::{Outcomes, print_created};
+use super::outcome::{for_each, print_created};
 use super::run::resolve_default;
-use crate::args::{VmRunArgs, VmSshArgs};
+use crate::args::{DiskCommand, VmRunArgs, VmSshArgs};
 use crate::client::{Call, Client};
 use crate::failure::{Failure, print, warn};
 use crate::listing::{ListFormat, Listing};
@@ -33,6 +33,19 @@ const LISTING: Listing = Listing {
     quiet: "{{.Name}}",
 };
 
+const DISKS: Listing = Listing {
+    columns: &[
+        ("NAME", "{{.Name}}"),
+        ("STATUS", "{{.Status}}"),
+        ("SIZE", "{{.Size}}"),
+        ("USED", "{{.Used}}"),
+        ("DIRECTORY", "{{.Directory}}"),
+    ],
+    fields: "Name Status Size Used Directory",
+    headings: &[],
+    quiet: "{{.Directory}}",
+};
+
 /// A row of `vm ls`.
 #[derive(Default, Serialize)]
 #[serde(rename_all = "PascalCase")]
@@ -46,17 +59,22 @@ struct VmRow {
     ports: String,
 }
 
-pub async fn run(client: &Client, args: VmRunArgs) -> Result<u8, Failure> {
-    if args.memory < 1 << 20 {
+pub fn check_memory(bytes: Option<u64>) -> Result<Option<u64>, Failure> {
+    if bytes.is_some_and(|bytes| bytes < 1 << 20) {
         return Err(Failure::usage("--memory is less than one megabyte: add a unit, as in 512m"));
     }
-    let guest = Vm {
-        disk: image_path(&args.image)?,
-        memory_bytes: args.memory,
+    Ok(bytes)
+}
+
+pub async fn run(client: &Client, args: VmRunArgs) -> Result<u8, Failure> {
+    let source = image_path(&args.image)?;
+    let changes = Changes {
+        memory_bytes: check_memory(args.memory)?,
+        disk_bytes: args.disk_size,
         cpus: args.cpus,
         nic: args.nic,
         is_emulated: args.no_kvm,
-        startup_config: None,
+        options: args.options,
         user_data: args.user_data.as_deref().map(vm::read_user_data).transpose()?,
     };
     let mut networks = args.network.attachments().map_err(Failure::usage)?;
@@ -75,11 +93,8 @@ pub async fn run(client: &Client, args: VmRunArgs) -> Result<u8, Failure> {
         networks.push(RunNetwork { network: "bridge".into(), ..RunNetwork::default() });
     }
     let unique = format!("{:016x}", rand::random::<u64>());
-    let name = args.name.unwrap_or_else(|| format!("vm-{unique:.6}").parse().expect("it is a name"));
     let request = Run {
-        // Host names cannot contain underscores (RFC 1123 section 2.1).
-        hostname: Some(name.as_str().replace('_', "-")),
-        name: Some(name),
+        name: args.name,
         networks: resolve_default(client, networks).await?,
         labels: args.labels.into_iter().collect(),
         auto_remove: args.rm,
@@ -93,17 +108,15 @@ pub async fn run(client: &Client, args: VmRunArgs) -> Result<u8, Failure> {
         start: true,
         ..Run::default()
     };
-    print_created(&vm::run(client, &guest, &args.options, request, &unique).await?)
+    print_created(&vm::run(client, &source, &changes, request, &unique).await?)
 }
 
 fn image_path(image: &Path) -> Result<String, Failure> {
     let bad = |reason: &dyn std::fmt::Display| {
         Failure::usage(format_args!("{}: {reason}; specify the file of a disk image", image.display()))
     };
-    match image.canonicalize().map_err(|error| bad(&error))? {
-        path if path.is_dir() => Err(bad(&"it is a directory")),
-        path => path.into_os_string().into_string().map_err(|_| bad(&"its path is not UTF-8")),
-    }
+    let path = image.canonicalize().map_err(|error| bad(&error))?;
+    path.into_os_string().into_string().map_err(|_| bad(&"its path is not UTF-8"))
 }
 
 pub async fn ssh(client: &Client, args: VmSshArgs) -> Result<u8, Failure> {
@@ -114,8 +127,10 @@ pub async fn ssh(client: &Client, args: VmSshArgs) -> Result<u8, Failure> {
     let mut options = Vec::from_iter(args.tty.then(|| OsString::from("-t")));
     options.extend(args.identity.into_iter().flat_map(|path| ["-i".into(), path.into_os_string()]));
     options.extend(args.options.into_iter().flat_map(|option| ["-o".into(), option.into()]));
+    let mut name = name.to_owned();
+    vswitch_deploy::resolve_node(client, "containers", &mut name).await?;
     let login =
-        Login { vm: name.into(), user: user.into(), options, command: args.command, timeout_s: args.timeout };
+        Login { vm: name, user: user.into(), options, command: args.command, timeout_s: args.timeout };
     vm::ssh(client, login).await
 }
 
@@ -149,14 +164,33 @@ pub async fn list(client: &Client, quiet: bool, format: &ListFormat) -> Result<u
             status: listed.status,
         });
     }
+    if !quiet && vm::disks(client).await.is_ok_and(|disks| disks.iter().any(|disk| disk.status != "attached"))
+    {
+        warn("some disks have no virtual machine; see vswitchctl vm disk ls");
+    }
     print(LISTING.print(format, quiet, &rows)?).map(|()| 0)
 }
 
 pub async fn remove(client: &Client, names: Vec<String>, force: bool) -> Result<u8, Failure> {
-    let mut outcomes = Outcomes::default();
+    for_each(names, async |name| vm::remove(client, name, force).await).await
+}
+
+pub async fn ssh_config(client: &Client, names: Vec<String>) -> Result<u8, Failure> {
     for name in names {
-        let removed = vm::remove(client, &name, force).await;
-        outcomes.note(removed.and_then(|()| print(format!("{name}\n"))))?;
+        print(vm::ssh_config(client, &name, None).await?)?;
     }
-    Ok(outcomes.code())
+    Ok(0)
+}
+
+pub async fn disk(client: &Client, command: DiskCommand) -> Result<u8, Failure> {
+    match command {
+        DiskCommand::Ls { quiet, format } => {
+            DISKS.check(&format, &DiskRow::default())?;
+            print(DISKS.print(&format, quiet, &vm::disks(client).await?)?).map(|()| 0)
+        }
+        DiskCommand::Rm { directories } => {
+            let names = directories.iter().map(|path| path.display().to_string()).collect();
+            for_each(names, async |path| vm::remove_disk(client, path.as_ref()).await).await
+        }
+    }
 }

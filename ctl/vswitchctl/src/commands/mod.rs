@@ -15,6 +15,7 @@ mod impair;
 mod info;
 mod inspect;
 mod lab;
+mod lab_names;
 mod local;
 mod network;
 mod node;
@@ -37,8 +38,9 @@ use crate::failure::Failure;
 ///
 /// # Errors
 /// When the command failed as a whole.
-pub async fn execute(cli: Cli, commit: &str) -> Result<u8, Failure> {
+pub async fn execute(mut cli: Cli, commit: &str) -> Result<u8, Failure> {
     let client = Client::new(cli.host.0);
+    lab_names::resolve(&client, &mut cli.command).await?;
     match cli.command {
         Command::Network(command) => network::execute(&client, command).await,
         Command::Container(command) => management(&client, command).await,
@@ -91,9 +93,7 @@ async fn verb_of_container(client: &Client, verb: Verb) -> Result<u8, Failure> {
     match verb {
         Verb::Run(args) => run::run(client, args).await,
         Verb::Create(args) => run::create(client, args).await,
-        Verb::Start(references) => {
-            each(client, references.containers, |c| Call::post(&["containers", c, "start"])).await
-        }
+        Verb::Start(references) => container::start(client, references).await,
         Verb::Attach(args) => run::attach(client, args).await,
         Verb::Exec(args) => run::exec(client, args).await,
         Verb::Logs(args) => stream::logs(client, args).await,

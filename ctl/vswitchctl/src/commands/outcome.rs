@@ -38,9 +38,17 @@ impl Outcomes {
 
 /// Sends a request for each name, and prints the names for which it succeeded.
 pub async fn each(client: &Client, names: Vec<String>, call: impl Fn(&str) -> Call) -> Result<u8, Failure> {
+    for_each(names, async |name| client.perform_warned(call(name)).await).await
+}
+
+/// Runs an operation for each name, and prints the names for which it succeeded.
+pub async fn for_each(
+    names: Vec<String>,
+    operation: impl AsyncFn(&str) -> Result<(), Failure>,
+) -> Result<u8, Failure> {
     let mut outcomes = Outcomes::default();
     for name in names {
-        match client.perform_warned(call(&name)).await {
+        match operation(&name).await {
             Ok(()) => print(format!("{name}\n"))?,
             failed => outcomes.note(failed)?,
         }

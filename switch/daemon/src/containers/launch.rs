@@ -16,6 +16,7 @@ use vswitch_proto::qemu::SOCKETS_IN_CONTAINER;
 use vswitch_proto::text::from_bytes;
 
 use super::prerequisites::network_owner;
+use super::supervisor::{devices_variable, with_current_paths};
 use crate::config::Config;
 use crate::control::Control;
 use crate::host::name_servers::{
@@ -66,6 +67,7 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
         network_of: None,
         cgroup: None,
     };
+    launch.spec.env.extend(devices_variable(&control.daemon, seen.view(), container));
     if let Some(owner) = spec.network_of {
         share_network(control, &mut launch, &owner)?;
     }
@@ -93,6 +95,7 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
         } else {
             resolv_conf
         };
+        launch.spec = with_current_paths(launch.spec);
         add_socket_volume(config, &mut launch)?;
         prepare(config, launch, &hosts, &resolv_conf, way, copy.restarts > 0)
     });

@@ -13,6 +13,7 @@ mod run;
 mod settings;
 pub mod shims;
 mod stop;
+mod supervisor;
 mod update;
 mod vm;
 

@@ -13,6 +13,7 @@ use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{ContainerKind, LabSpec};
 use vswitch_proto::id::ContainerId;
 
+use super::supervisor::with_current_paths;
 use crate::control::Control;
 use crate::shared::{blocking, error};
 use vswitch_runtime::{Shim, path_in};
@@ -31,7 +32,8 @@ pub async fn check(control: &Control, container: &Container, is_automatic: bool)
         return Ok(());
     }
     let spec = spec.clone();
-    let checking = tokio::time::timeout(CHECK_TIMEOUT, blocking(move || missing_directory(&spec)));
+    let checking =
+        tokio::time::timeout(CHECK_TIMEOUT, blocking(move || missing_directory(&with_current_paths(spec))));
     match checking.await {
         Ok(None) => Ok(()),
         Ok(Some(missing)) => Err(error(ErrorKind::Failed, missing)),

@@ -38,7 +38,7 @@ impl ShimExecutable {
         FOUND.get_or_init(|| ShimExecutable::open(&self.path).unwrap_or(self))
     }
 
-    pub(super) fn path(&self) -> &Path {
+    pub fn path(&self) -> &Path {
         &self.path
     }
 

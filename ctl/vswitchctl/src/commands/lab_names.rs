@@ -1,0 +1,60 @@
+//! Lets commands take the short name of a lab node in place of the name of its container.
+
+use std::slice::from_mut;
+
+use crate::args::{
+    Command, ContainerCommand, FlowCommand, NetworkCommand, ObjectType, PortCommand, Verb, VmCommand,
+};
+use crate::client::Client;
+use crate::failure::Failure;
+
+pub async fn resolve(client: &Client, command: &mut Command) -> Result<(), Failure> {
+    let takes_networks = matches!(command, Command::Capture(_) | Command::Inspect(_));
+    let names: Vec<&mut String> = match command {
+        Command::Trace(args) => args.to.iter_mut().chain([&mut args.from]).collect(),
+        other => names(other).iter_mut().collect(),
+    };
+    for name in names {
+        vswitch_deploy::resolve_node(client, if takes_networks { "objects" } else { "containers" }, name)
+            .await?;
+    }
+    Ok(())
+}
+
+/// Returns the arguments that name containers. `rm` is left out, because scripts run it to make sure that a name is free.
+fn names(command: &mut Command) -> &mut [String] {
+    match command {
+        Command::Verb(verb) | Command::Container(ContainerCommand::Verb(verb)) => match verb {
+            Verb::Start(references) | Verb::Wait(references) => &mut references.containers,
+            Verb::Stop(args) | Verb::Restart(args) => &mut args.references.containers,
+            Verb::Kill(args) => &mut args.references.containers,
+            Verb::Update(args) => &mut args.references.containers,
+            Verb::Attach(args) => from_mut(&mut args.container),
+            Verb::Exec(args) => from_mut(&mut args.container),
+            Verb::Logs(args) => from_mut(&mut args.container),
+            Verb::Rename(args) => from_mut(&mut args.container),
+            Verb::Top(args) => from_mut(&mut args.container),
+            Verb::Run(_) | Verb::Create(_) | Verb::Adopt(_) | Verb::Rm(_) => &mut [],
+        },
+        Command::Container(ContainerCommand::Inspect { references, .. })
+        | Command::Vm(VmCommand::Start(references) | VmCommand::SshConfig(references)) => {
+            &mut references.containers
+        }
+        Command::Vm(VmCommand::Stop(args)) => &mut args.references.containers,
+        Command::Vm(VmCommand::Console(args)) => from_mut(&mut args.container),
+        Command::Container(ContainerCommand::Port { container, .. })
+        | Command::Network(NetworkCommand::Disconnect { container, .. }) => from_mut(container),
+        Command::Network(NetworkCommand::Connect(args)) => from_mut(&mut args.container),
+        Command::Port(args) => match &mut args.command {
+            Some(PortCommand::Add { container, .. } | PortCommand::Rm { container, .. }) => {
+                from_mut(container)
+            }
+            _ => args.container.as_mut_slice(),
+        },
+        Command::Forward(args) => from_mut(&mut args.container),
+        Command::Flow(FlowCommand::Ls { container, .. }) => container.as_mut_slice(),
+        Command::Capture(args) => args.of.as_mut_slice(),
+        Command::Inspect(args) if !matches!(args.object_type.0, Some(ObjectType::Network)) => &mut args.names,
+        _ => &mut [],
+    }
+}

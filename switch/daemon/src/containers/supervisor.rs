@@ -1,0 +1,74 @@
+//! Updates the container of a virtual machine at each start. Its first process, `vswitchctl vm supervise`, builds QEMU's command
+//! line but has no access to the API.
+
+use std::path::{Path, PathBuf};
+
+use vswitch_proto::command::{Bind, LabSpec, NetworkKind};
+use vswitch_proto::qemu::{self, DISK_IN_CONTAINER, Device, SEED_IN_CONTAINER};
+use vswitch_proto::text::from_bytes;
+
+use crate::shared::Daemon;
+use vswitch_runtime::{find_shim, path_in};
+use vswitch_state::{Container, View};
+
+/// Path of vswitchctl in the container.
+const PROGRAM: &str = "/run/vswitch-supervisor/vswitchctl";
+
+/// Returns the environment variable that describes the current endpoints of a virtual machine.
+pub fn devices_variable(daemon: &Daemon, view: View<'_>, container: &Container) -> Option<String> {
+    let sockets = container.lab().filter(|spec| qemu::is_supervisor(&spec.command))?.sockets?;
+    let devices = view.interfaces_of(&container.id).filter_map(|(endpoint, interface)| {
+        let network = view.network(&endpoint.network)?;
+        Some(Device {
+            interface: interface.name(),
+            network: network.name.to_string(),
+            mac: interface.mac,
+            mtu: daemon.settings().mtu_of(view, network),
+            is_wire: network.kind == NetworkKind::Wire,
+            is_server: sockets.connect,
+            has_dhcp4: network.pools.iter().any(|pool| pool.gateway.is_ipv4()),
+            has_dhcp6: network.pools.iter().any(|pool| pool.gateway.is_ipv6()),
+        })
+    });
+    let json = serde_json::to_string(&Vec::from_iter(devices)).expect("devices are plain data");
+    Some(format!("{}={json}", qemu::DEVICES_VARIABLE))
+}
+
+/// Replaces the paths that may have changed since a virtual machine was created. Other containers are left alone. May block.
+pub fn with_current_paths(mut spec: LabSpec) -> LabSpec {
+    if spec.sockets.is_none() || !qemu::is_supervisor(&spec.command) {
+        return spec;
+    }
+    let binds = &mut spec.settings.binds;
+    let bind = |source: &Path, target: &str, read_only| Bind {
+        source: from_bytes(source.as_os_str().as_encoded_bytes()),
+        target: target.into(),
+        read_only,
+        create_source: false,
+    };
+    if let Some(program) = find_vswitchctl(&spec.command[0]) {
+        binds.retain(|bind| bind.source != spec.command[0]);
+        binds.push(bind(&program, PROGRAM, true));
+        spec.command[0] = PROGRAM.into();
+    }
+    let disk = spec.labels.get(qemu::DIRECTORY_LABEL).map(|directory| path_in(directory).join(qemu::DISK));
+    if let Some(disk) = disk.filter(|disk| disk.exists()) {
+        // The container may still have volumes for an earlier QEMU, or for the image and the seed of a disk in the old format.
+        let is_gone = |bind: &Bind| bind.read_only && !bind.create_source && !path_in(&bind.source).exists();
+        binds.retain(|bind| {
+            ![DISK_IN_CONTAINER, SEED_IN_CONTAINER].contains(&&*bind.target) && !is_gone(bind)
+        });
+        binds.push(bind(&disk, DISK_IN_CONTAINER, false));
+    }
+    spec
+}
+
+/// Finds the vswitchctl that was installed with this daemon, or else the one that `created` the container, or else one in the PATH.
+fn find_vswitchctl(created: &str) -> Option<PathBuf> {
+    let shim = find_shim().ok()?.path().parent()?;
+    let installed =
+        shim.join(if shim.ends_with("libexec/vswitch") { "../../bin/vswitchctl" } else { "vswitchctl" });
+    let search = std::env::var_os("PATH").unwrap_or_default();
+    let others = std::env::split_paths(&search).map(|directory| directory.join("vswitchctl"));
+    [installed, path_in(created)].into_iter().chain(others).find_map(|path| path.canonicalize().ok())
+}
