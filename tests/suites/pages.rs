@@ -52,6 +52,7 @@ pages! {
     quick_start: "docs/quick-start.md", Root;
     api: "docs/api.md", Root;
     backup: "docs/backup.md", Root;
+    experiment: "docs/experiment.md", User;
     host: "docs/host.md", Root;
     impair: "docs/impair.md", Root;
     lan_with_docker: "docs/lan.md", DockerOnLan;
@@ -97,6 +98,7 @@ fn read(path: &str) -> Page {
 pub fn follow(path: &str, reader: Reader) {
     if reader == Reader::NewerPodman && Host::with_newer_podman().is_none()
         || reader == Reader::Podman && !Podman::check_cni()
+        || path == "docs/experiment.md" && !vswitch_needs::Need::Installed("/usr/lib/frr/ospfd").check()
     {
         return;
     }
