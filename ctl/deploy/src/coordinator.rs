@@ -353,19 +353,29 @@ fn occupied(state: &Hosts<HostState>) -> BTreeSet<HostName> {
 }
 
 /// Checks that the existing lab was created from this topology file, which may have moved. Applying a different file would remove its nodes.
-pub fn check(state: &Hosts<HostState>, lab: &Name, here: &LocalHost, file: &str) -> Result<(), Failure> {
+/// If the command `deletes_disks`, a missing file is not proof enough that it has moved here.
+pub fn check(
+    state: &Hosts<HostState>,
+    lab: &Name,
+    here: &LocalHost,
+    file: &str,
+    deletes_disks: bool,
+) -> Result<(), Failure> {
     for (host, HostState { statuses, .. }) in state {
         let own = here.label(host.as_ref(), file);
         let prefix = here.label(host.as_ref(), "");
         let is_gone = |path: &str| path.starts_with('/') && matches!(std::fs::exists(path), Ok(false));
         let is_other = |status: &&NodeStatus| {
-            status.is_own && status.file != own && !status.file.strip_prefix(&prefix).is_some_and(is_gone)
+            let loses_disk = deletes_disks && status.kind == vswitch_lab::Kind::Vm.as_str();
+            status.is_own
+                && status.file != own
+                && (loses_disk || !status.file.strip_prefix(&prefix).is_some_and(is_gone))
         };
         let Some(NodeStatus { file: other, .. }) = statuses.iter().find(is_other) else { continue };
         let place = host.as_ref().map(|host| format!("host {host}: ")).unwrap_or_default();
         let message = format!(
-            "{place}a lab named {lab} already exists, created from {other}; rename your lab, or move that file away to take \
-             the lab over, or delete the lab and its disks with vswitchctl lab down --name {lab}"
+            "{place}a lab named {lab} already exists, created from {other}; rename your lab, or take that one over with \
+             a plain 'lab up' once its file is gone, or delete the lab and its disks with vswitchctl lab down --name {lab}"
         );
         return Err(Failure::new(CONFLICT, message));
     }

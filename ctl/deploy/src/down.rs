@@ -32,7 +32,7 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     coordinator.ask(locks, &never()).await?;
     let state = coordinator.discover(Some(&lab), &here.hello, &never()).await?;
     if let Some(file) = &file {
-        check(&state, &lab, &here, file)?;
+        check(&state, &lab, &here, file, true)?;
     }
     // The nodes of a lab that was started from this host have the absolute path of its file.
     let mut files = state.get(&None).into_iter().flat_map(|state| &state.statuses).map(|status| &status.file);

@@ -65,7 +65,7 @@ impl SelectedLab {
         let mut coordinator = Coordinator::for_queries(client, &here.hello, hosts, is_quick).await;
         let state = coordinator.discover(Some(&self.name), &here.hello, &never()).await?;
         if let Some(file) = &self.file {
-            check(&state, &self.name, here, file)?;
+            check(&state, &self.name, here, file, false)?;
         }
         for (host, state) in state.iter().filter(|_| !is_quick) {
             let place = host.as_ref().map(|host| format!("host {host}: ")).unwrap_or_default();

@@ -250,7 +250,7 @@ impl Up {
     async fn discover(&self, coordinator: &mut Coordinator) -> Result<Hosts<HostState>, Failure> {
         let state = coordinator.discover(Some(&self.lab.name), &self.here.hello, &self.stop).await?;
         self.check_reachable(coordinator)?;
-        check(&state, &self.lab.name, &self.here, &self.file.shown())?;
+        check(&state, &self.lab.name, &self.here, &self.file.shown(), self.reconfigure)?;
         Ok(state)
     }
 

@@ -106,7 +106,12 @@ impl World {
             (Step::Boot | Step::Rename | Step::Grow, Some(name)) => self.boot(&name),
             (Step::Run | Step::Boot | Step::Remove | Step::Rename | Step::Grow, _) => self.boot(&new),
             (Step::LabDown, _) if self.guests.remove(NODE).is_some() => {
-                lab.ok(&["lab", "down", &self.folder]);
+                // After a move, the folder might hold another lab with the same name.
+                let down = lab.ctl(&["lab", "down", &self.folder]);
+                if down.code != 0 {
+                    assert!(down.stderr.contains("lab down --name x"), "{down:?}");
+                    lab.ok(&["lab", "down", "--name", "x"]);
+                }
             }
             (Step::LabUp | Step::LabDown, _) => self.boot(NODE),
             (Step::Prune, _) => _ = lab.ok(&["system", "prune", "-af", "--volumes"]),

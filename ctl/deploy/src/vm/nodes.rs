@@ -90,7 +90,8 @@ impl Vms {
             Store::for_image(self.parent.ancestors().nth(2).unwrap_or(&self.parent), &mut image).await?;
         let (path, current) = (&settings.vm.disk, disk.exists().then(|| disk.read()).transpose()?);
         let aside = |digest: &str| Disk(self.parent.join(format!("old-{node}-{digest:.16}")));
-        match &current {
+        let has_old_format = matches!(legacy::overlay_for(disk, path), Ok(Some(_)));
+        match current.as_ref().filter(|_| !has_old_format) {
             Some(current) if current.image.digest == image.origin.digest => return Ok(()),
             Some(current) if is_same_place(&current.settings.vm.disk, path) => {
                 warn(format_args!(
@@ -100,9 +101,18 @@ impl Vms {
             }
             _ => {}
         }
-        let earlier = aside(&image.origin.digest);
+        // The image may have been updated in place since the disk was created.
+        let had_path = |old: &Disk| {
+            old.read()
+                .is_ok_and(|found| *old == aside(&found.image.digest) && found.settings.vm.disk == *path)
+        };
+        let same_content = aside(&image.origin.digest);
+        let earlier = disk::children(&self.parent)
+            .map(Disk)
+            .find(|old| !same_content.exists() && had_path(old))
+            .unwrap_or(same_content);
         let mut kept = None;
-        let draft = if earlier.exists() {
+        let draft = if earlier.exists() && !has_old_format {
             None
         } else {
             let old = legacy::overlay_for(disk, path)?;
@@ -110,7 +120,10 @@ impl Vms {
             Some(store.draft(disk, image, settings.clone(), old.as_deref()).await?)
         };
         if let Some(current) = current {
-            let target = aside(&current.image.digest);
+            let mut target = aside(&current.image.digest);
+            while target.exists() {
+                target.0.as_mut_os_string().push("+");
+            }
             disk.move_to(&target)?;
             kept = Some(target.0);
         }

@@ -40,12 +40,6 @@ pub async fn run(
     mut request: Run,
     unique: &str,
 ) -> Result<Created, Failure> {
-    for (number, wanted) in request.networks.iter_mut().enumerate().filter(|(_, one)| one.network != "none") {
-        client.fetch::<Network>(Call::get(&["networks", &wanted.network])).await?;
-        // QEMU needs these before the endpoint exists.
-        wanted.endpoint.interface = format!("eth{number}").parse().ok();
-        wanted.endpoint.mac.get_or_insert_with(|| default_mac(&format!("{unique} {number}")));
-    }
     let info: Info = client.fetch(Call::get(&["info"])).await?;
     let (parent, stop, given) = (parent_directory(client, &info)?, catch_signals()?, Disk(source.into()));
     let stored =
@@ -61,6 +55,7 @@ pub async fn run(
     // Any other disk is copied, because it may belong to a lab, another daemon or a backup.
     let reused = stored.filter(|_| parent.canonicalize().ok().as_deref() == given.0.parent());
     let disk = if reused.is_some() { given } else { Disk(parent.join(unique)) };
+    name_interfaces(client, &mut request, &disk).await?;
     let (lock, marker) = (disk::lock(&disk.0).await?, disk.0.join(AUTO_REMOVE));
     if reused.is_some() {
         check_unused(client, &disk).await?;
@@ -99,6 +94,18 @@ pub async fn run(
         _ => {}
     }
     started
+}
+
+/// Derives the MAC addresses from the disk's name. cloud-init would treat a reused disk with other addresses as a new guest.
+async fn name_interfaces(client: &Client, request: &mut Run, disk: &Disk) -> Result<(), Failure> {
+    let unique = disk.0.file_name().unwrap_or_default().to_string_lossy();
+    for (number, wanted) in request.networks.iter_mut().enumerate().filter(|(_, one)| one.network != "none") {
+        client.fetch::<Network>(Call::get(&["networks", &wanted.network])).await?;
+        // QEMU needs these before the endpoint exists.
+        wanted.endpoint.interface = format!("eth{number}").parse().ok();
+        wanted.endpoint.mac.get_or_insert_with(|| default_mac(&format!("{unique} {number}")));
+    }
+    Ok(())
 }
 
 async fn create_disk(root: &Path, disk: &Disk, source: &str, settings: &mut Settings) -> Result<(), Failure> {
