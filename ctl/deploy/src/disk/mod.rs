@@ -7,6 +7,7 @@
 //! | `disk/image` | A copy of the image. Disks share it through hard links, so it is freed with the last of them. |
 //! | `disk/uefi-*.fd` | The firmware and its variables, if the guest boots with UEFI |
 //! | `disk/meta-data`, `disk/known_hosts` | The identity that cloud-init last gave the guest, and the host keys that belong to it |
+//! | `origin.json` | The [`Origin`] of the copy, where QEMU cannot change it. Without this file, the copy is not shared. |
 //! | `key`, `key.pub` | The SSH key. It is outside `disk`, which QEMU's container mounts. |
 //!
 //! # Invariants
@@ -45,6 +46,7 @@ use qmp::Qmp;
 const FORMAT: u64 = 1;
 
 const DESCRIPTION: &str = "vm.json";
+const ORIGIN: &str = "origin.json";
 const DRAFT: &str = "draft";
 pub const KNOWN_HOSTS: &str = "known_hosts";
 pub const UEFI_CODE: &str = "uefi-code.fd";
@@ -120,8 +122,9 @@ impl Disk {
 
     /// Returns whether it is certain that the directory has only the remains of an interrupted creation or removal.
     pub fn is_empty(&self) -> bool {
-        let is_remnant =
-            |entry: fs::DirEntry| [DRAFT, "key", "key.pub"].iter().any(|name| entry.file_name() == *name);
+        let is_remnant = |entry: fs::DirEntry| {
+            [DRAFT, ORIGIN, "key", "key.pub"].iter().any(|name| entry.file_name() == *name)
+        };
         fs::read_dir(&self.0).is_ok_and(|mut entries| entries.all(|entry| entry.is_ok_and(is_remnant)))
     }
 
@@ -132,6 +135,10 @@ impl Disk {
             Some(format) if format != FORMAT => Err(DiskError::Format(self.0.clone(), format)),
             _ => serde_json::from_value(json).map_err(at(path)),
         }
+    }
+
+    fn origin(&self) -> Option<Origin> {
+        serde_json::from_slice(&fs::read(self.0.join(ORIGIN)).ok()?).ok()
     }
 
     pub fn configure(&self, settings: Settings) -> Result<(), DiskError> {
@@ -187,7 +194,9 @@ impl Disk {
     /// Moves the disk, without the SSH key, to a directory that has none.
     pub fn move_to(&self, other: &Disk) -> Result<(), DiskError> {
         create_directory(&other.0)?;
+        let _ = fs::remove_file(other.0.join(ORIGIN));
         fs::rename(self.0.join(DISK), other.0.join(DISK)).map_err(at(&other.0))?;
+        let _ = fs::rename(self.0.join(ORIGIN), other.0.join(ORIGIN));
         // This fails, as intended, if the directory is not empty.
         let _ = fs::remove_dir(&self.0);
         Ok(())
@@ -224,7 +233,7 @@ impl Store {
             disk.0.iter().nth_back(1).is_some_and(|name| name.to_string_lossy().contains("vms-"))
         };
         let (disks, origins): (Vec<_>, Vec<_>) =
-            all.filter(is_own).filter_map(|disk| Some((disk.clone(), disk.read().ok()?.image))).unzip();
+            all.filter(is_own).filter_map(|disk| Some((disk.clone(), disk.origin()?))).unzip();
         image.identify(&origins).await?;
         Ok(Store { _lock, disks, origins })
     }
@@ -265,7 +274,10 @@ impl Store {
             let bytes = settings.vm.disk_bytes.unwrap_or_default().max(image.bytes);
             image.create_overlay(path, bytes).await.map_err(failed)?;
         }
-        Description { format: FORMAT, image: image.close().await?, settings }.write(path)?;
+        File::options().append(true).create(true).open(path.join(KNOWN_HOSTS)).map_err(failed)?;
+        let image = image.close().await?;
+        write(&path.join(ORIGIN), json!(image).to_string().as_bytes())?;
+        Description { format: FORMAT, image, settings }.write(path)?;
         for file in [copy, path.join(OVERLAY), path.clone()] {
             tokio::fs::File::open(file).await.map_err(failed)?.sync_all().await.map_err(failed)?;
         }
@@ -281,6 +293,7 @@ pub struct Draft {
 
 impl Draft {
     pub fn commit(self) -> Result<(), DiskError> {
+        fs::rename(self.path.join(ORIGIN), self.path.with_file_name(ORIGIN)).map_err(at(&self.path))?;
         fs::rename(&self.path, self.path.with_file_name(DISK)).map_err(at(&self.path))?;
         let mut parents = self.path.ancestors().skip(1).take(3);
         parents.try_for_each(|path| File::open(path).and_then(|file| file.sync_all()).map_err(at(path)))

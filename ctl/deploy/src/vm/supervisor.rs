@@ -97,8 +97,8 @@ async fn prepare(disk: &Disk) -> Result<(String, Vec<String>), Failure> {
 
 fn write_seed(seed: &Seed, disk: &Disk) -> Result<(), Failure> {
     if !fs::read_to_string(disk.file(META_DATA)).is_ok_and(|old| old.contains(&seed.instance_id)) {
-        // cloud-init is about to generate new host keys. The file exists only after a login.
-        let _ = fs::remove_file(disk.file(KNOWN_HOSTS));
+        // cloud-init is about to generate new host keys.
+        let _ = fs::write(disk.file(KNOWN_HOSTS), "");
         private_file::write_public(&disk.file(META_DATA), seed.instance_id.as_bytes())?;
     }
     let path = Path::new(SEED_IN_CONTAINER);

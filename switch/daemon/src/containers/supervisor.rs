@@ -59,6 +59,14 @@ pub fn with_current_paths(mut spec: LabSpec) -> LabSpec {
             ![DISK_IN_CONTAINER, SEED_IN_CONTAINER].contains(&&*bind.target) && !is_gone(bind)
         });
         binds.push(bind(&disk, DISK_IN_CONTAINER, false));
+        // QEMU must neither change the image, which other disks share, nor put a link in place of the file that `ssh` writes.
+        for (name, read_only) in [("image", true), ("known_hosts", false)] {
+            let (source, target) = (disk.join(name), format!("{DISK_IN_CONTAINER}/{name}"));
+            binds.retain(|bind| bind.target != target);
+            if source.symlink_metadata().is_ok_and(|found| found.is_file()) {
+                binds.push(bind(&source, &target, read_only));
+            }
+        }
     }
     spec
 }
