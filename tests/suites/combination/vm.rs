@@ -42,6 +42,7 @@ impl Vm {
             "/mnt/vswitchctl vm run --name {NAME} --network {NAME} -p {PORT}:80 --restart always --cpus 1 -m 192m --no-kvm \
              --user-data /tmp/user-data -v /tmp/initrd:/tmp/initrd /tmp/image -- {options}"
         ));
+        fs::remove_file(lab.path("/tmp/image")).unwrap();
         Some(Vm { host, user_data })
     }
 

@@ -144,14 +144,21 @@ fn a_node_keeps_its_disk_when_its_folder_or_image_is_renamed() {
     };
     write_counter(&lab, "/tmp/b.img", 'B');
     up("mkdir one; mv ?.img one", "/tmp/one", "a.img", "A1");
-    up("mv one two; mv two/a.img two/c.img", "/tmp/two", "c.img", "A2");
+    lab.sh("mv /tmp/one /tmp/two");
+    for command in [&["lab", "down", "/tmp/two"][..], &["lab", "up", "--reconfigure", "/tmp/two"]] {
+        assert_says(&lab.fails(command, 4), &["a plain 'lab up'"]);
+    }
+    up("mv two/a.img two/c.img", "/tmp/two", "c.img", "A2");
     assert_says(&up("", "/tmp/two", "b.img", "B1"), &["another image", "old disk stays in"]);
     assert_eq!(disks(&lab), "clab-x-n attached 2.0GiB\nclab-x-n unused 2.0GiB\n");
     up("", "/tmp/two", "c.img", "A3");
     assert_says(&up("cp two/b.img two/c.img", "/tmp/two", "c.img", "A4"), &["has changed", "keeps its disk"]);
+    write_counter(&lab, "/tmp/two/c.img", 'C');
+    up("", "/tmp/two", "b.img", "B2");
+    up("", "/tmp/two", "c.img", "A5");
     lab.sh("rm /tmp/two/c.img");
     assert_says(&lab.fails(&["lab", "up", "--reconfigure", "/tmp/two"], 2), &["needs /tmp/two/c.img"]);
-    assert_says(&up("", "/tmp/two", "c.img", "A5"), &["is missing"]);
+    assert_says(&up("", "/tmp/two", "c.img", "A6"), &["is missing"]);
     lab.ok(&["lab", "down", "/tmp/two"]);
     assert_eq!(files(&lab), "");
 }
@@ -209,6 +216,7 @@ fn disks_in_the_old_format_are_taken_over() {
     lab.sh("touch -d @$(cut -d- -f2 /tmp/vswitch-labs/.vms-*/*/*.version | head -1) /tmp/a.img");
     lab.ok(&["start", "r1"]);
     wait_for_count(&lab, "r1", "A2");
+    lab.exec_ok("r1", &["sh", "-c", "cd /run/vswitch-guest/disk && ! touch image && ! rm known_hosts"]);
     let directory = &lab.inspect("r1").config.labels["vm.directory"];
     for name in ["meta-data", "user-data", "network-config"] {
         let seed = lab.exec_ok("r1", &["cat", &format!("/run/vswitch-guest/seed/{name}")]);
