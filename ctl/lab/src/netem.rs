@@ -56,7 +56,7 @@ pub fn read(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Option<Impairment
                     rate.ok_or_else(|| bad("give a number in kbit/s, or a rate such as 10mbit"))?;
             }
             "limit" => {
-                netem.limit_frames = text.parse().map_err(|_| bad("give a number of frames, such as 100"))?
+                netem.limit_frames = text.parse().map_err(|_| bad("give a number of frames, such as 100"))?;
             }
             _ => warnings.push(unknown(place, &key, "netem", KEYS.into_iter())),
         }
