@@ -215,7 +215,7 @@ impl Command {
             }
             Command::Impair(id, network, impairment) => {
                 let verb = match impairment {
-                    Some(Impairment::Delay) => "set --delay=2ms",
+                    Some(Impairment::Delay) => "set --delay=2ms --limit=10000",
                     Some(Impairment::TotalLoss) => "set --loss=100%",
                     None => "rm",
                 };
