@@ -102,7 +102,7 @@ fn is_fixed(view: View<'_>, container: &Container, endpoint: &Endpoint) -> bool 
 pub fn has_wrong_lease(view: View<'_>, id: &EndpointId) -> bool {
     view.local.endpoint(id).and_then(|endpoint| request(view, endpoint)).is_some_and(|request| {
         view.shared.addresses_of(view.me, &request.attachment.network, id).is_some()
-            && !is_borrowed(view, &request)
+            && !can_occupy(view, &request)
     })
 }
 
@@ -131,7 +131,7 @@ fn fixed_mark(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
 /// Returns the change that gives an endpoint its lease. An endpoint that was created without a quorum already has its addresses.
 fn reservation(view: View<'_>, endpoint: &Endpoint) -> Option<SharedChange> {
     let request = request(view, endpoint)?;
-    Some(if is_borrowed(view, &request) {
+    Some(if can_occupy(view, &request) {
         SharedChange::Occupy(request)
     } else {
         // A bare endpoint cannot get another address, so it may take its own back once that is idle.
@@ -139,6 +139,18 @@ fn reservation(view: View<'_>, endpoint: &Endpoint) -> Option<SharedChange> {
         let is_fixed = request.is_fixed || is_bare && view.shared.keeps_addresses(&endpoint.network);
         SharedChange::Reserve(Reserve { is_fixed, ..request })
     })
+}
+
+/// Whether an endpoint gets its lease by occupying it. Two that have swapped their fixed IPv6 addresses would wait for each other.
+fn can_occupy(view: View<'_>, own: &Reserve) -> bool {
+    let is_swapped = |other: &Endpoint| {
+        let holds_address = view
+            .shared
+            .lease(&other.id)
+            .is_some_and(|lease| lease.addresses.ipv6.is_some_and(|ip| own.attachment.ipv6 == Some(ip)));
+        other.id != own.endpoint && holds_address && request(view, other).is_some_and(|other| other.is_fixed)
+    };
+    is_borrowed(view, own) && !(own.is_fixed && view.unleased_endpoints().any(is_swapped))
 }
 
 fn is_borrowed(view: View<'_>, request: &Reserve) -> bool {
@@ -181,7 +193,8 @@ pub fn unrecorded(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
                     request.attachment.mac,
                 )
     });
-    Some(request).filter(|request| !is_recorded && is_borrowed(view, request))
+    let is_usable = is_borrowed(view, &request) || view.shared.needs_no_spares(&request.attachment.network);
+    (!is_recorded && is_usable).then_some(request)
 }
 
 /// Returns a change that updates the names in a lease, if they are out of date. This happens when a container is renamed, has a

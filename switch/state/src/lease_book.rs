@@ -7,7 +7,7 @@
 //! 3. A node that knows a lease accepts its addresses only from the lease's node (port security).
 //! 4. A node that learns of the loss [detaches](crate::View::granted) its endpoint in the same step.
 //!
-//! Below that level, and in networks without IP addresses, no address is ever held twice:
+//! Below that level, no address is ever held twice:
 //! 1. The cluster gives an address of a member to another node only after that member has proposed its release.
 //! 2. A node's copy of the cluster state may lack such a release, and may even go back in time after a crash. The node therefore
 //!    borrows only IDs that are in its book.
@@ -21,7 +21,9 @@
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
+use std::net::Ipv6Addr;
 
+use ipnet::IpNet;
 use vswitch_proto::command::{Addresses, Reserve, SharedChange};
 use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, NodeId};
 
@@ -145,6 +147,38 @@ impl LeaseBook {
         spares.map(|(_, spare)| spare.endpoint).collect()
     }
 
+    /// Chooses the IPv4 address of a Docker container that has `--ip6` but no `--ip`, and holds it. Docker's first request does not
+    /// say whether it is for that container, so the address comes with a random IPv6 address. This is a last resort without a quorum.
+    pub fn borrow_ipv4(
+        &mut self,
+        holdings: Holdings<'_>,
+        request: &Reserve,
+        local: &State,
+    ) -> Option<(EndpointId, Addresses)> {
+        let (Holdings { shared, me, is_used }, wanted) = (holdings, &request.attachment);
+        let network = shared
+            .network(&wanted.network)
+            .filter(|n| shared.keeps_addresses(&n.id) && !wanted.names_address())?;
+        // The range must be so large that no other node chooses the same address.
+        let range = match network.pool(true)?.range() {
+            IpNet::V6(range) if range.prefix_len() <= 96 => range,
+            _ => return None,
+        };
+        let ipv6 = Some(
+            range.network() | range.hostmask() & Ipv6Addr::from(*request.endpoint.0.first_chunk::<16>()?),
+        );
+        let mac = wanted.mac?;
+        let (endpoint, ipv4) =
+            holdings.ids().filter(|id| !self.held.contains(id) && !is_used(id)).find_map(|id| {
+                let own = shared.addresses_of(me, &network.id, &id)?;
+                let fits = local.is_fixed(&network.id, own.ipv6?.into())
+                    && !local.is_fixed(&network.id, own.ipv4?.into());
+                fits.then_some((id, own.ipv4))
+            })?;
+        self.hold(endpoint);
+        Some((endpoint, Addresses { mac, ipv4, ipv6 }))
+    }
+
     /// Chooses one of this node's unused leases or spares for a request, and holds it.
     pub fn borrow(
         &mut self,
@@ -154,6 +188,9 @@ impl LeaseBook {
     ) -> Option<(EndpointId, Addresses)> {
         let (Holdings { shared, me, is_used }, wanted) = (holdings, &request.attachment);
         let network = shared.check_wanted(wanted).ok()?;
+        if wanted.ipv6.is_some_and(|ip| shared.node_with(&network.id, ip) != Some(me)) {
+            return None;
+        }
         let (keeps_addresses, retained) =
             (shared.keeps_addresses(&network.id), local.retained_in(&network.id));
         let leases = shared.leases_in(&network.id).filter(|lease| lease.node == me).map(|lease| {
@@ -180,7 +217,7 @@ impl LeaseBook {
             });
         let candidates = leases.chain(spares).filter_map(|(id, addresses, user, is_fixed)| {
             let addresses = shared.combine(me, addresses, request);
-            let is_safe = self.known.contains(&id) || keeps_addresses && user.is_some();
+            let is_safe = self.known.contains(&id) || shared.level() >= IDLE_LEVEL && user.is_some();
             if !is_safe || self.held.contains(&id) || is_used(&id) || !addresses.satisfies(wanted) {
                 return None;
             }

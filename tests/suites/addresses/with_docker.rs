@@ -21,8 +21,7 @@ vswitch_needs::needs!(Root);
 const CREATE: [&str; 4] = ["network", "create", "--driver=vswitch", "--ipam-driver=vswitch"];
 
 fn create_shared(docker: &Docker, name: &str, options: &[&str]) {
-    let [option, ipam] = ["opt", "ipam-opt"].map(|flag| format!("--{flag}=vswitch.network={name}"));
-    docker.does(&[&CREATE, options, &[&option, &ipam, name]].concat());
+    docker.does(&[&CREATE, options, &[&format!("--opt=vswitch.network={name}"), name]].concat());
 }
 
 /// Returns the IPv4 address of each running container in a network.
@@ -50,7 +49,7 @@ fn boot(cluster: &Cluster, index: usize, host: Host, disk: Option<File>, has_lin
     cluster.fabric().sh(&format!("ip link delete port{index} 2>/dev/null || true"));
     cluster.connect(index, &host);
     cluster.set_cable(index, has_line);
-    Docker::beside(daemon(host, index, &["--docker-plugin"]))
+    Docker::beside(daemon(host, index, &["--docker-plugin", "--log-level=debug"]))
 }
 
 /// Turns a machine off, and returns its `/tmp`, which holds the data of both daemons.
@@ -95,6 +94,46 @@ fn all_containers_return_when_a_host_boots_before_its_line() {
     cluster.labs[0].run_idle("far", &["--net=net", "--net=small", "--net=dual"]);
     for target in ["c9", "fixed", "plain", "six", "fd07::66", "fd06::9"] {
         cluster.labs[0].wait_until_reaches("far", target);
+    }
+}
+
+#[test]
+fn containers_return_to_networks_without_spare_addresses() {
+    let mut cluster = voter_and_learner(&["--docker-plugin"]);
+    let mut docker = Docker::beside(cluster.labs.remove(1));
+    create_shared(&docker, "small", &["--subnet=10.6.0.0/26", "--ipv6", "--subnet=fd06::/64"]);
+    docker.ok(&["network", "create", "-d", "overlay", "--wire", "wire"]);
+    docker.does(&[
+        "network",
+        "create",
+        "-d=vswitch",
+        "--ipam-driver=null",
+        "-o=vswitch.network=wire",
+        "wire",
+    ]);
+    cluster.labs[0].run_idle("far", &["--net=wire", "--net=small"]);
+    docker.starts("router", &["--restart=always", "--net=wire"]);
+    docker.starts("six", &["--restart=always", "--net=small", "--ip6=fd06::66"]);
+    docker.starts("seven", &["--restart=always", "--net=small", "--ip6=fd06::77"]);
+    docker.starts("plain", &["--restart=always", "--net=small"]);
+    for is_clean in [true, false] {
+        if !is_clean {
+            // The power cut interrupts a start, which has taken the only idle address.
+            docker.does(&["stop", "-t0", "plain"]);
+            let request = r#"{"PoolID": "local/10.6.0.0/26",
+                              "Options": {"com.docker.network.endpoint.macaddress": "02:00:00:00:00:77"}}"#;
+            assert!(docker.call("/IpamDriver.RequestAddress", request)["Address"].is_string());
+        }
+        docker = boot(&cluster, 1, Host::new(), Some(turn_off(docker, is_clean)), false);
+        assert_eq!((used(&docker, "small").len(), docker.members("wire").len()), (3, 1));
+        docker.assert_pings("plain", "fd06::77");
+        docker.assert_pings("plain", "fd06::66");
+        cluster.set_cable(1, true);
+        for target in used(&docker, "small").iter().map(String::as_str).chain(["fd06::66", "fd06::77"]) {
+            cluster.labs[0].wait_until_reaches("far", target);
+        }
+        let carrier = || cluster.labs[0].exec_ok("far", &["cat", "/sys/class/net/eth0/carrier"]);
+        vswitch_tests::wait::wait_until("the wire has both ends", carrier, |carrier| carrier == "1\n");
     }
 }
 

@@ -202,6 +202,7 @@ pub async fn obtain(
         lock(&proposed)
             .take()
             .or_else(any)
+            .or_else(|| without_addresses(control, again.as_ref().unwrap_or(&request)))
             .inspect(|(held, _)| control.daemon.borrowed.add_new(held.endpoint))
     };
     let borrowed = async {
@@ -225,6 +226,17 @@ pub async fn obtain(
         candidate = borrow().filter(|_| taken.len() < lan::PROBED_MAX).ok_or_else(lan::no_free_address)?;
     }
     Ok(candidate)
+}
+
+/// Returns the lease that the cluster will probably grant, if the network has no IP addresses.
+fn without_addresses(control: &Control, request: &Reserve) -> Option<(Held, Addresses)> {
+    let seen = control.snapshot();
+    let node = seen.node.filter(|_| seen.shared.needs_no_spares(&request.attachment.network))?;
+    let change = SharedChange::Reserve(Reserve { endpoint: EndpointId(random_bytes()), ..request.clone() });
+    let SharedApplied::Reserved { endpoint, addresses } = seen.shared.foresee(node, &change).ok()? else {
+        return None;
+    };
+    Some((control.leases.hold(endpoint), addresses))
 }
 
 fn no_spare(failure: &Error) -> Error {

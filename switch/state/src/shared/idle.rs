@@ -1,7 +1,7 @@
 //! Idle addresses: the [spares](Spare) that stopped containers leave to their node, and the rules by which requests take spares.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv6Addr};
 use std::sync::Arc;
 
 use vswitch_proto::command::{Addresses, NetworkKind, Reserve};
@@ -44,20 +44,29 @@ impl Shared {
         self.level >= IDLE_LEVEL && self.network(network).is_some_and(|n| n.kind == NetworkKind::Addressed)
     }
 
+    /// Whether a node may connect new containers to a network without a quorum, because they need no IP address. The other end of a
+    /// wire ignores such a container until the cluster has granted its lease.
+    pub fn needs_no_spares(&self, network: &NetworkId) -> bool {
+        self.level >= IDLE_LEVEL && self.network(network).is_some_and(|n| !n.kind.has_addresses())
+    }
+
     /// Returns the addresses that a node's lease or spare has once a request occupies it. Docker asks for a fixed IPv6 address only
-    /// after it has received an IPv4 address, so the IPv6 address may come from another lease or spare of the node.
+    /// after it has received an IPv4 address, so the request may bring any IPv6 address that no other node has.
     pub(crate) fn combine(&self, node: NodeId, own: Addresses, request: &Reserve) -> Addresses {
-        let (wanted, network) = (&request.attachment, &request.attachment.network);
-        let leases = self.leases_in(network).map(|lease| (lease.node, lease.addresses.ipv6));
-        let mut all =
-            leases.chain(self.spares_in(network).iter().map(|spare| (spare.node, spare.addresses.ipv6)));
+        let wanted = &request.attachment;
         let is_mixed =
-            request.is_fixed && wanted.ipv4 == own.ipv4 && wanted.ipv6.is_some() && wanted.ipv6 != own.ipv6;
-        if is_mixed && all.any(|other| other == (node, wanted.ipv6)) {
-            Addresses { ipv6: wanted.ipv6, ..own }
-        } else {
-            own
-        }
+            wanted.ipv4 == own.ipv4 && wanted.ipv6 != own.ipv6 && self.keeps_addresses(&wanted.network);
+        let is_available = |ip: &Ipv6Addr| {
+            self.node_with(&wanted.network, *ip).is_none_or(|other| other == node && request.is_fixed)
+        };
+        Addresses { ipv6: wanted.ipv6.filter(|ip| is_mixed && is_available(ip)).or(own.ipv6), ..own }
+    }
+
+    /// Returns the node that has an IPv6 address in one of its leases or spares.
+    pub(crate) fn node_with(&self, network: &NetworkId, ip: Ipv6Addr) -> Option<NodeId> {
+        let leases = self.leases_in(network).map(|lease| (lease.node, lease.addresses));
+        let spares = self.spares_in(network).iter().map(|spare| (spare.node, spare.addresses));
+        leases.chain(spares).find_map(|(node, addresses)| (addresses.ipv6 == Some(ip)).then_some(node))
     }
 
     pub(super) fn next_generation(&self, network: &NetworkId) -> u64 {

@@ -271,6 +271,15 @@ impl Shared {
                     .occupy(node, &Reserve { container: ContainerId(request.endpoint.0), ..request.clone() });
             }
         }
+        // Containers may have swapped their IPv6 addresses, so such leases are released and reserved again.
+        let is_mixed = |Reserve { endpoint, attachment, .. }: &&Reserve| {
+            self.keeps_addresses(&attachment.network)
+                && self
+                    .addresses_of(node, &attachment.network, endpoint)
+                    .is_some_and(|own| own.ipv6 != attachment.ipv6)
+        };
+        let mixed: Vec<_> = occupied.iter().filter(is_mixed).map(|request| request.endpoint).collect();
+        _ = shared.release(node, &mixed);
         for request in occupied {
             let is_replaced = |lease: &&Lease| {
                 let is_same = lease.container == request.container
@@ -283,7 +292,11 @@ impl Shared {
             shared
                 .vacate(node, &replaced.map(|lease| (lease.endpoint, lease.generation)).collect::<Vec<_>>());
             // After a failure, the endpoint has no lease and therefore no interface.
-            _ = shared.occupy(node, request);
+            let may_reserve =
+                mixed.contains(&request.endpoint) || shared.needs_no_spares(&request.attachment.network);
+            if shared.occupy(node, request).is_err() && may_reserve {
+                _ = shared.reserve(node, request);
+            }
         }
         shared
     }

@@ -104,7 +104,11 @@ impl Leases {
         let (endpoint, addresses) = self.with_book(|book, holdings| {
             let borrower = Borrower { local: &self.daemon.state(), is_unnamed, has_quorum };
             // An older version releases leases without updating the file, so this needs a level that rules out a downgrade.
-            (holdings.shared.level() >= SPARES_LEVEL).then(|| book.borrow(holdings, request, borrower))?
+            let borrowed = (holdings.shared.level() >= SPARES_LEVEL)
+                .then(|| book.borrow(holdings, request, borrower))?;
+            borrowed.or_else(|| {
+                (is_unnamed && !has_quorum).then(|| book.borrow_ipv4(holdings, request, borrower.local))?
+            })
         })??;
         Some((Held { leases: Arc::clone(self), endpoint }, addresses))
     }

@@ -57,12 +57,13 @@ pub async fn remove_orphaned(docker: &Docker, request: &CreateEndpoint) {
     }
 }
 
-/// Frees a fixed address that Docker requests again, if a power cut interrupted its previous start. Docker has no record of that
-/// start, so it never releases the address.
-pub async fn remove_interrupted(docker: &Docker, network: NetworkId, wanted: Option<IpAddr>) {
-    let state = docker.control.state();
+/// Frees the addresses of starts that a power cut has interrupted: the `wanted` one, or else all. Docker has no record of those starts,
+/// so it never releases them. Returns whether there were any.
+pub async fn remove_interrupted(docker: &Docker, network: NetworkId, wanted: Option<IpAddr>) -> bool {
+    let (state, mut has_removed) = (docker.control.state(), false);
     for old in docker.reservations_at_startup.iter() {
-        let is_wanted = old.network == network && old.addresses.ips().any(|ip| Some(ip) == wanted);
+        let is_wanted =
+            old.network == network && wanted.is_none_or(|ip| old.addresses.ips().any(|own| own == ip));
         let holder = state.endpoint(&old.endpoint).and_then(|endpoint| state.container(&endpoint.container));
         let has_joined = holder.and_then(Container::owner).is_some_and(|owner| owner.sandbox.is_some());
         if is_wanted && !has_joined && state.reservation(&old.endpoint) == Some(old) {
@@ -70,8 +71,10 @@ pub async fn remove_interrupted(docker: &Docker, network: NetworkId, wanted: Opt
                 take_away(docker, Orphan::Endpoint(holder.id)).await;
             }
             take_away(docker, Orphan::Reservation(old.endpoint)).await;
+            has_removed = true;
         }
     }
+    has_removed
 }
 
 async fn take_forgotten(docker: &Docker, ends: &[&Container]) {

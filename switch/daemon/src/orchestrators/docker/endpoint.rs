@@ -28,6 +28,7 @@ use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_n
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, record};
+use crate::control::leases::LEADERLESS_TIMEOUT;
 use crate::control::order::Subject;
 use crate::control::reconcile::is_attached;
 use crate::endpoints::lan;
@@ -114,7 +115,8 @@ async fn lease_without_addresses(
     }
     let id = container_of(&request.endpoint);
     let name = provisional_name(&request.endpoint.short());
-    in_time(until, change.lease(id, &name, &attachment(bound, request)?, None)).await
+    // Without a quorum, it takes this long to be sure that there is no leader.
+    in_time(until + LEADERLESS_TIMEOUT, change.lease(id, &name, &attachment(bound, request)?, None)).await
 }
 
 fn attachment(network: &DockerNetwork, request: &docker::CreateEndpoint) -> Result<Attachment, Error> {

@@ -278,7 +278,11 @@ async fn lease_address(
     };
     let mut attachment = Attachment { mac: Some(mac), ..Attachment::to(network.id, Scope::Cluster) };
     let is_it = |reserved: &&Reservation| reserved.network == network.id && reserved.addresses.mac == mac;
-    let before = docker.control.state().reservations().find(is_it).copied();
+    let find = || docker.control.state().reservations().find(is_it).copied();
+    if let Some(used) = find().filter(|found| docker.control.state().endpoint(&found.endpoint).is_some()) {
+        remove_interrupted(docker, network.id, used.addresses.ips().next()).await;
+    }
+    let before = find();
     let mut protected = None;
     if let Some(before) = before {
         // If an endpoint already uses the reservation, this request is for a different endpoint with the same MAC address.
@@ -319,17 +323,32 @@ async fn lease_address(
         Some(IpAddr::V6(ip)) => attachment.ipv6 = Some(ip),
         None => {}
     }
-    remove_interrupted(docker, network.id, wanted).await;
-    let (reserved, daemon) = (reserve(docker, attachment, until).await, &docker.control.daemon);
+    let reserved = reserve_or_report(docker, network, attachment, wanted, until).await;
     if let Some(ip) = protected {
         note_fixed(&docker.control, network.id, ip, false).await?;
+    }
+    family(&reserved?).ok_or_else(gone)
+}
+
+/// Reserves addresses, if necessary those of an interrupted start. A failure for lack of a quorum becomes a finding of `doctor`.
+async fn reserve_or_report(
+    docker: &Docker,
+    network: &Network,
+    attachment: Attachment,
+    wanted: Option<IpAddr>,
+    until: Instant,
+) -> Result<Reservation, Error> {
+    let daemon = &docker.control.daemon;
+    let mut reserved = reserve(docker, attachment.clone(), until).await;
+    if reserved.is_err() && remove_interrupted(docker, network.id, wanted).await {
+        reserved = reserve(docker, attachment, until).await;
     }
     match &reserved {
         Ok(_) if daemon.cluster.has_leader() => daemon.borrowed.forget_refusal(network.id, wanted),
         Err(error) if error.kind == ErrorKind::NoQuorum => daemon.borrowed.report_refusal(network, wanted),
         _ => {}
     }
-    family(&reserved?).ok_or_else(gone)
+    reserved
 }
 
 async fn reserve(
