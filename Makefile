@@ -68,7 +68,8 @@ CARGO_TEST = $(CARGO) test --locked --offline --workspace --no-fail-fast
 NEXTEST = env TEST_ALL=yes $(LAB) $(CARGO) nextest run --locked --offline --workspace $(if $(FILTER),--no-tests=pass $(FILTER))
 ALONGSIDE = $(NEXTEST) -j $$((($(JOBS) + 3) / 4))
 # Separate builds of programs and tests would enable different features of the dependencies, and compile them twice.
-BUILD_TESTS = $(CARGO) build --locked --workspace --bins --tests && rm -rf $(PASSES) && mkdir -p $(PASSES)
+# Huge pages in rustc's allocator speed up the compilation of large crates.
+BUILD_TESTS = MALLOC_CONF=thp:always,metadata_thp:always $(CARGO) build --locked --workspace --bins --tests && rm -rf $(PASSES) && mkdir -p $(PASSES)
 
 check: test
 test: ## run the quick tests, which need only Rust and a C compiler
