@@ -13,7 +13,7 @@
 
 use std::env;
 use std::fs;
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, IsTerminal, Read, Write};
 use std::os::fd::OwnedFd;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
@@ -172,7 +172,7 @@ impl Rootless {
 fn wait_for_engine() -> anyhow::Result<UserEngine> {
     let deadline = Instant::now() + ENGINE_TIMEOUT;
     let mut joined = join_engine();
-    if joined.is_err() {
+    if joined.is_err() && std::io::stderr().is_terminal() {
         eprintln!("vswitchd: waiting for rootless Docker to start");
     }
     while joined.is_err() && Instant::now() < deadline {
