@@ -1,6 +1,6 @@
 //! Runs QEMU in a container, for nodes of kind `vm` and for `vswitchctl vm run`.
 //!
-//! Each virtual machine has a directory that belongs to the user who created it. It holds the [disk](crate::disk) and the SSH
+//! Each virtual machine has a directory that belongs to the user who created it. It holds the disk and the SSH
 //! `keys`. The `supervisor` runs QEMU in the container, and the guest gets only the disk and the seed for cloud-init. `ssh` logs in
 //! through a `relay`. `nodes` creates the virtual machines of a lab, and `standalone` the others. `manage` changes existing ones.
 

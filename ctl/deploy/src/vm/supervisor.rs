@@ -106,7 +106,7 @@ fn write_seed(seed: &Seed, disk: &Disk) -> Result<(), Failure> {
     seed.files.iter().try_for_each(|(name, text)| private_file::write(&path.join(name), text.as_bytes()))
 }
 
-/// Runs QEMU until it exits, and returns its exit code. The arguments apply only to a [`legacy`] disk that no command has taken over
+/// Runs QEMU until it exits, and returns its exit code. The arguments apply only to a `legacy` disk that no command has taken over
 /// yet: the path and version of its image, and its stored options.
 pub async fn supervise(image: Option<(String, String)>, mut stored: Vec<String>) -> Result<u8, Failure> {
     let failed = |error| Failure::new(FAILED, format_args!("cannot run QEMU: {error}"));
