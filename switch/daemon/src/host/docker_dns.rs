@@ -115,7 +115,7 @@ impl DockerDns {
         .await;
     }
 
-    /// Stops all proxies at once. The exit of the process would remove their tables one by one, while nobody answers.
+    /// Stops all proxies at once. The exit of the process would remove their tables one by one, leaving queries unanswered.
     pub fn stop(&self) {
         lock(&self.clients).clear();
     }
