@@ -9,7 +9,9 @@ use anyhow::ensure;
 use vswitch_proto::api::{
     ClusterFounded, ClusterHash, ClusterJoined, ClusterStatus, ClusterToken, Membership, Node, NodeState,
 };
+use vswitch_sys::netns::NetNs;
 
+use crate::internet::{Conditions, InternetLink};
 use crate::lab::DATA_DIR;
 use crate::process::Output;
 use crate::wait::{eventually, wait_until};
@@ -114,6 +116,20 @@ impl Cluster {
         );
         let done = Output::of(shell(&script), b"");
         assert_eq!(done.code, 0, "{done:?}");
+    }
+
+    /// Puts an internet link between a machine and the bridge. Upstream is the direction from the machine.
+    pub fn add_internet_link(&self, index: usize, conditions: Conditions) -> InternetLink {
+        let ns = NetNs::of_pid(self.fabric.pid()).expect("the bridge's machine runs");
+        let (near, far) = (format!("near{index}"), format!("far{index}"));
+        let link = InternetLink::new(&ns, &near, &far, conditions).expect("TAPs can be created");
+        self.fabric.sh(&format!(
+            "ip link add line{index} up type bridge forward_delay 0
+             ip link set port{index} master line{index}
+             ip link set {near} master line{index} txqueuelen 10000 up
+             ip link set {far} master bridge0 txqueuelen 10000 up"
+        ));
+        link
     }
 
     /// Makes a machine's link behave like a network card: it carries only packets of wire size, and the machine merges them with GRO.

@@ -21,6 +21,7 @@
 //! | [`ctl`] | `vswitchctl` on a machine, and its output |
 //! | [`pinging`] | a continuous ping that counts losses |
 //! | [`impairment`] | impaired links, and the frames that they lose |
+//! | [`internet`] | an internet link with delay, a rate, a queue, loss and an MTU |
 //! | [`ssh`] | shells on the other machines of a cluster |
 //! | [`node_settings`] | checks of lab node settings, for Docker and Podman |
 //! | [`terminal`] | a process behind a pseudo-terminal |
@@ -79,6 +80,7 @@ pub mod host;
 pub mod http;
 pub mod hung;
 pub mod impairment;
+pub mod internet;
 pub mod lab;
 pub mod lan;
 pub mod name_server;
