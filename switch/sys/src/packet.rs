@@ -106,6 +106,14 @@ impl PacketSocket {
         set(&self.0, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
     }
 
+    /// Stops queuing new frames. The frames that are already queued can still be received.
+    ///
+    /// # Errors
+    /// Returns the errors of setsockopt(2).
+    pub fn stop(&self) -> io::Result<()> {
+        crate::tcp::drop_all_packets(self)
+    }
+
     /// Keeps an interface in promiscuous mode while the socket is open. This also disables the card's VLAN filter.
     ///
     /// # Errors

@@ -340,6 +340,15 @@ impl Source {
         }
     }
 
+    /// Stops queuing new frames, and returns whether that succeeded.
+    fn stop(&self) -> bool {
+        match self {
+            Source::Interface(socket) => return socket.stop().is_ok(),
+            Source::Vm(queue) => queue.stop(),
+        }
+        true
+    }
+
     fn take_losses(&self) -> u32 {
         match self {
             Source::Interface(socket) => socket.take_losses(),
@@ -401,17 +410,17 @@ async fn read(
             queue.send(chunk);
         }
     }
-    // Include the frames that were queued before the capture stopped. The socket buffer limits their number.
+    // Include the frames that were queued before the capture stopped. Their timestamps cannot identify them: the kernel enables
+    // timestamps only some time after the socket is opened, and stamps earlier frames when they are read.
+    is_open &= socket.get_ref().stop();
     let mut block = Vec::new();
-    let ended = nanoseconds(SystemTime::now());
     while is_open && let Some(received) = next_frame(socket.get_ref(), &mut buffer) {
-        is_open = received.at.as_nanos() as u64 <= ended
-            && recorder.record(interface, received, &mut buffer, &mut block);
+        is_open = recorder.record(interface, received, &mut buffer, &mut block);
     }
     lost += u64::from(socket.get_ref().take_losses());
     // Close the socket first: it keeps the container's namespace alive, and the client may be slow.
     drop((socket, permit));
-    pcapng::statistics(&mut block, interface, ended, lost);
+    pcapng::statistics(&mut block, interface, nanoseconds(SystemTime::now()), lost);
     // This fails only if the client has disconnected.
     let _ = recorder.chunks.send(block).await;
 }

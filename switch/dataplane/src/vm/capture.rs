@@ -115,11 +115,16 @@ impl Capture {
     pub fn take_losses(&self) -> u32 {
         self.queue.losses.swap(0, Relaxed)
     }
+
+    /// Stops queuing new frames. The frames that are already queued can still be received.
+    pub fn stop(&self) {
+        self.captures.change(|all| all.retain(|queue| !Arc::ptr_eq(queue, &self.queue)));
+    }
 }
 
 impl Drop for Capture {
     fn drop(&mut self) {
-        self.captures.change(|all| all.retain(|queue| !Arc::ptr_eq(queue, &self.queue)));
+        self.stop();
     }
 }
 
