@@ -37,6 +37,8 @@ pub struct Conditions {
     pub queue: Duration,
     /// Probability that a packet is lost.
     pub loss: f64,
+    /// Determines which packets are lost, counted from the time at which the conditions were set.
+    pub seed: u64,
     /// Larger IP packets vanish without an ICMP error.
     pub mtu: usize,
 }
@@ -46,7 +48,7 @@ impl Conditions {
     pub fn new(megabits_per_s: f64, round_trip_ms: u64) -> Conditions {
         let round_trip = Duration::from_millis(round_trip_ms);
         let bits_per_s = (megabits_per_s * 1e6) as u64;
-        Conditions { delay: round_trip / 2, bits_per_s, queue: round_trip, loss: 0.0, mtu: 1500 }
+        Conditions { delay: round_trip / 2, bits_per_s, queue: round_trip, loss: 0.0, seed: 0, mtu: 1500 }
     }
 }
 
@@ -90,8 +92,9 @@ impl InternetLink {
 
     /// Changes the conditions. Packets that are already on their way are not affected.
     pub fn set(&self, upstream: Conditions, downstream: Conditions) {
-        let [up, down] = &mut *lock(&self.shared.directions);
-        (up.conditions, down.conditions) = (upstream, downstream);
+        for (direction, conditions) in lock(&self.shared.directions).iter_mut().zip([upstream, downstream]) {
+            (direction.conditions, direction.random) = (conditions, StdRng::seed_from_u64(conditions.seed));
+        }
     }
 
     pub fn counters(&self) -> [Counters; 2] {
@@ -108,6 +111,7 @@ impl Drop for InternetLink {
 
 struct Direction {
     conditions: Conditions,
+    random: StdRng,
     counters: Counters,
     /// Time at which the queue will be empty.
     idle_at: Instant,
@@ -117,16 +121,16 @@ struct Direction {
 
 impl Direction {
     fn new(conditions: Conditions) -> Direction {
-        let idle_at = Instant::now();
-        Direction { conditions, counters: Counters::default(), idle_at, frames: VecDeque::new() }
+        let (random, idle_at) = (StdRng::seed_from_u64(conditions.seed), Instant::now());
+        Direction { conditions, random, counters: Counters::default(), idle_at, frames: VecDeque::new() }
     }
 
-    fn offer(&mut self, frame: &[u8], now: Instant, random: &mut StdRng) {
-        let Conditions { delay, bits_per_s, queue, loss, mtu } = self.conditions;
+    fn offer(&mut self, frame: &[u8], now: Instant) {
+        let Conditions { delay, bits_per_s, queue, loss, mtu, .. } = self.conditions;
         let bytes = frame.len().saturating_sub(ETHERNET_HEADER_BYTES);
         self.counters.packets += 1;
         self.counters.bytes += bytes as u64;
-        if bytes > mtu || random.random_bool(loss) {
+        if bytes > mtu || self.random.random_bool(loss) {
             self.counters.lost += 1;
         } else if self.idle_at > now + queue {
             self.counters.overflowed += 1;
@@ -149,14 +153,14 @@ fn open_tap(name: &str) -> io::Result<File> {
 }
 
 fn carry(taps: &[File; 2], shared: &Shared) {
-    let (mut buffer, mut random) = (vec![0; 1 << 16], StdRng::from_os_rng());
+    let mut buffer = vec![0; 1 << 16];
     while !shared.is_stopped.load(Ordering::Relaxed) {
         let mut sleep = IDLE_SLEEP;
         for (index, direction) in lock(&shared.directions).iter_mut().enumerate() {
             let (mut from, mut to, now) = (&taps[index], &taps[1 - index], Instant::now());
             for _ in 0..1024 {
                 match from.read(&mut buffer) {
-                    Ok(bytes) => direction.offer(&buffer[..bytes], now, &mut random),
+                    Ok(bytes) => direction.offer(&buffer[..bytes], now),
                     Err(error) if error.kind() == io::ErrorKind::WouldBlock => break,
                     // The TAP was deleted along with its namespace.
                     Err(_) => return,
@@ -189,9 +193,9 @@ mod tests {
     fn a_burst_fills_the_queue_and_leaves_at_the_rate() {
         // At 12 Mbit/s, a full packet takes 1 ms.
         let mut direction = Direction::new(Conditions::new(12.0, 20));
-        let (now, mut random) = (Instant::now(), StdRng::seed_from_u64(1));
-        (0..30).for_each(|_| direction.offer(&[0; 1514], now, &mut random));
-        direction.offer(&[0; 1515], now, &mut random);
+        let now = Instant::now();
+        (0..30).for_each(|_| direction.offer(&[0; 1514], now));
+        direction.offer(&[0; 1515], now);
         let arrivals: Vec<u128> = direction.frames.iter().map(|(at, _)| (*at - now).as_millis()).collect();
         assert_eq!(arrivals, Vec::from_iter(11..=31));
         assert_eq!(direction.counters, Counters { packets: 31, bytes: 46_501, overflowed: 9, lost: 1 });

@@ -22,6 +22,7 @@
 //! | [`pinging`] | a continuous ping that counts losses |
 //! | [`impairment`] | impaired links, and the frames that they lose |
 //! | [`internet`] | an internet link with delay, a rate, a queue, loss and an MTU |
+//! | [`home`] | a server, its client, and a home machine behind such a link |
 //! | [`ssh`] | shells on the other machines of a cluster |
 //! | [`node_settings`] | checks of lab node settings, for Docker and Podman |
 //! | [`terminal`] | a process behind a pseudo-terminal |
@@ -76,6 +77,7 @@ pub mod front_end;
 pub mod frr;
 pub mod fuzz;
 pub mod guest;
+pub mod home;
 pub mod host;
 pub mod http;
 pub mod hung;

@@ -92,6 +92,7 @@ mod labs_over_hosts;
 mod lan;
 mod leases;
 mod like_veth;
+mod long_paths;
 mod lost_interfaces;
 mod metrics;
 mod names;

@@ -3,12 +3,12 @@
 //!
 //! Toward the container, up to 64 KiB are moved with one socket read and one write of a GSO frame to the TAP. In the other
 //! direction, a frame's payload is written to the socket directly from the frame buffer. Data that the socket cannot accept yet
-//! is buffered here, up to one window per flow and [`HELD_BYTES_MAX`] per container.
+//! is buffered here, up to one window per flow and [`HELD_BYTES_MAX`] per container. On a long path, data that is in flight
+//! to the container counts against the same limit.
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, IoSlice, Write};
 use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream};
-use std::ops::Range;
 use std::time::Instant;
 
 use nix::sys::epoll::EpollFlags;
@@ -24,6 +24,7 @@ use vswitch_datapath::gateway::tcp::segment::{
     ACK, HEADERS_BYTES_MAX, RST, SYN, Segment, Seq, TcpAddresses, mss,
 };
 use vswitch_datapath::gateway::tcp::{Action, Drained, Machine, Taken};
+use vswitch_datapath::tables::Role;
 use vswitch_proto::api::{GatewayCounter, SocketReason};
 use vswitch_proto::id::PortId;
 use vswitch_sys::tcp;
@@ -37,9 +38,11 @@ use crate::{
     After, ContainerSide, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io, offload, resolver,
 };
 use published::probe;
+use receive_queue::ReceiveQueue;
 
 mod peer_liveness;
 pub(crate) mod published;
+mod receive_queue;
 
 /// Maximum number of data frames written to a container before other flows are served.
 const BURST: usize = 8;
@@ -50,13 +53,13 @@ const OPENING_MAX: usize = 1024;
 /// Maximum number of bytes buffered for all flows of a container, including out-of-order segments.
 const HELD_BYTES_MAX: usize = 32 << 20;
 
-/// Maximum number of unacknowledged bytes sent to a container, on kernels without a peek offset. Those kernels copy all
-/// unacknowledged data again on every read.
-const OUTSTANDING_MAX: u32 = 128 << 10;
+/// Number of buffered bytes of a container above which data in flight stays in the host sockets. This only slows flows down,
+/// whereas data from the container that exceeds [`HELD_BYTES_MAX`] must be retransmitted.
+const IN_FLIGHT_BYTES_MAX: usize = HELD_BYTES_MAX / 2;
 
 /// The state shared by all proxied TCP connections of a worker.
 pub(crate) struct TcpProxy {
-    /// Bytes buffered for each container because its host sockets could not accept them yet.
+    /// Bytes buffered for each container, in both directions.
     pub(crate) held: PortCounts,
     /// Whether IPv4 and IPv6 sockets support a peek offset. See [`tcp::can_peek_from`].
     can_peek_from: [bool; 2],
@@ -86,10 +89,7 @@ pub(crate) struct ProxiedConnection {
     /// Data from the container that the socket could not accept yet.
     held: Vec<u8>,
     reorder: ReorderQueue,
-    /// Whether the kernel supports peeking at an offset into the socket's receive queue.
-    can_peek_from: bool,
-    /// The socket's current peek offset. `None` if no offset has been set, in which case every peek starts at 0.
-    peeks_from: Option<u32>,
+    received: ReceiveQueue,
     opened_at: Instant,
     sent_bytes: u64,
     received_bytes: u64,
@@ -279,7 +279,10 @@ pub(crate) fn open_inbound(
         // Reset the connection, because a normal close would look to the client as if it had been served.
         let _ = tcp::reset_on_close(&socket);
     })?;
-    let machine = Machine::to_container(initial_seq(&tuple, cx.now), mss_of(&tuple, cx), cx.now);
+    let mut machine = Machine::to_container(initial_seq(&tuple, cx.now), mss_of(&tuple, cx), cx.now);
+    if cx.tables.role(tuple.port) == Some(Role::Remote) {
+        machine.enable_keepalive();
+    }
     let can_peek_from = gateway.proxy.can_peek_from == [true; 2];
     let mut flow =
         ProxiedConnection::new(tuple, ends.addresses, socket, can_peek_from, machine, reason, cx.now);
@@ -351,9 +354,8 @@ impl ProxiedConnection {
         reason: SocketReason,
         now: Instant,
     ) -> ProxiedConnection {
-        if !can_peek_from {
-            machine.limit(OUTSTANDING_MAX);
-        }
+        let received = ReceiveQueue::new(can_peek_from);
+        machine.limit(received.outstanding_max());
         ProxiedConnection {
             tuple,
             addresses,
@@ -362,8 +364,7 @@ impl ProxiedConnection {
             is_opening: false,
             held: Vec::new(),
             reorder: ReorderQueue::default(),
-            can_peek_from,
-            peeks_from: None,
+            received,
             opened_at: now,
             sent_bytes: 0,
             received_bytes: 0,
@@ -376,7 +377,9 @@ impl ProxiedConnection {
     /// Subtracts a removed connection from its container's handshake count and buffered bytes.
     pub fn unregister(&self, io: &mut Io, proxy: &mut TcpProxy) {
         io.handshakes.subtract(self.tuple.port, usize::from(self.is_opening));
-        proxy.held.subtract(self.tuple.port, self.held.len() + self.reorder.bytes());
+        proxy
+            .held
+            .subtract(self.tuple.port, self.held.len() + self.reorder.bytes() + self.received.memory_bytes());
     }
 
     /// Returns the listener that accepted this connection, if the container has not answered the SYN yet.
@@ -565,8 +568,11 @@ impl ProxiedConnection {
             }
             Err(_) => self.machine.note_readable(false, true),
         }
+        // Only the length counts against the limit, so the capacity must stay close to it.
+        if self.held.len() <= self.held.capacity() / 2 {
+            self.held.shrink_to_fit();
+        }
         if self.held.is_empty() {
-            self.held = Vec::new();
             self.machine.release(now);
         }
     }
@@ -604,7 +610,7 @@ impl ProxiedConnection {
                     self.copy(segment, offset, bytes as usize, io, proxy, cx);
                     copies += 1;
                 }
-                Action::Discard(bytes) => self.discard(bytes),
+                Action::Discard(bytes) => self.discard(bytes, proxy),
                 // Ignore errors here, because they also trigger a socket event.
                 Action::Shut => _ = self.socket.as_ref().map(|socket| socket.shutdown(Shutdown::Write)),
                 Action::CheckPeer(check) => {
@@ -620,8 +626,9 @@ impl ProxiedConnection {
                     self.socket = None;
                 }
                 Action::End { aborts } => {
-                    // To abort, keep the socket in the flow, because dropping a flow with an open socket sends a reset.
-                    self.socket = self.socket.take().filter(|_| aborts);
+                    // To abort, keep the socket in the flow, because dropping a flow with an open socket sends a reset. Undelivered
+                    // data in memory causes a reset too, as it would in the socket.
+                    self.socket = self.socket.take().filter(|_| aborts || self.received.memory_bytes() > 0);
                     return After::End;
                 }
             }
@@ -637,7 +644,7 @@ impl ProxiedConnection {
         }
     }
 
-    /// Sends part of the socket's receive queue to the container. The data stays queued until the container acknowledges it.
+    /// Sends part of the receive queue to the container. The data stays queued until the container acknowledges it.
     fn copy(
         &mut self,
         mut segment: Segment,
@@ -647,18 +654,26 @@ impl ProxiedConnection {
         proxy: &mut TcpProxy,
         cx: &Context<'_>,
     ) {
-        let at = self.addresses.payload_at(&segment);
-        match self.peek(offset, at..at + bytes, io, proxy) {
+        let Some(socket) = self.socket.as_ref() else { return self.machine.drain(Drained::End) };
+        let (at, offset) = (self.addresses.payload_at(&segment), offset as usize);
+        match self.received.peek(socket, offset, &mut io.buffer[at..at + bytes], &mut proxy.scratch) {
             Ok(0) => self.machine.drain(Drained::End),
             Ok(copied) => {
                 // A short read does not prove that the queue is drained, because reads also stop at urgent data (tcp(7)).
-                let is_all = copied < bytes && self.queued() <= offset as usize + copied;
+                let is_all = copied < bytes && self.received.len(socket) <= offset + copied;
                 self.machine.copied(&mut segment, copied, is_all, cx.now);
                 self.addresses.write(&segment, copied, self.machine.mss(), &mut io.buffer);
                 io.cost += Cost::written(copied);
                 io.cost += cx.write(self.tuple.port, &[IoSlice::new(&io.buffer[..at + copied])]);
                 self.received_bytes += copied as u64;
                 io.count(GatewayCounter::ReceivedBytes, copied as u64);
+                if self.machine.is_long_path() {
+                    let room = IN_FLIGHT_BYTES_MAX.saturating_sub(proxy.held.get(self.tuple.port));
+                    proxy
+                        .held
+                        .add(self.tuple.port, self.received.move_to_memory(socket, offset + copied, room));
+                    self.machine.limit(self.received.outstanding_max());
+                }
             }
             Err(e) => match e.kind() {
                 ErrorKind::WouldBlock => self.machine.drain(Drained::Empty),
@@ -669,44 +684,13 @@ impl ProxiedConnection {
         }
     }
 
-    /// Peeks at part of the socket's receive queue, and stores the data in the frame buffer.
-    fn peek(
-        &mut self,
-        offset: u32,
-        range: Range<usize>,
-        io: &mut Io,
-        proxy: &mut TcpProxy,
-    ) -> io::Result<usize> {
-        let Some(socket) = self.socket.as_ref() else { return Ok(0) };
-        let buffer = &mut io.buffer[range];
-        if offset > 0 && !self.can_peek_from {
-            return tcp::peek_behind(socket, offset as usize, buffer, &mut proxy.scratch);
-        }
-        if self.peeks_from.unwrap_or(0) != offset {
-            tcp::peek_from(socket, offset)?;
-            self.peeks_from = Some(offset);
-        }
-        let copied = socket.peek(buffer)?;
-        self.peeks_from = self.peeks_from.map(|at| at + copied as u32);
-        Ok(copied)
-    }
-
-    /// Returns the number of bytes in the socket's receive queue.
-    fn queued(&self) -> usize {
-        self.socket.as_ref().and_then(|socket| tcp::queued(socket).ok()).unwrap_or(0)
-    }
-
-    /// Discards data that the container has acknowledged from the front of the socket's receive queue.
-    fn discard(&mut self, bytes: u32) {
+    /// Discards data that the container has acknowledged.
+    fn discard(&mut self, bytes: u32, proxy: &mut TcpProxy) {
         let Some(socket) = self.socket.as_ref() else { return };
-        // These bytes were already peeked, so they are in the queue. Loop because each call stops at urgent data.
-        let mut left = bytes as usize;
-        while left > 0
-            && let Ok(removed @ 1..) = tcp::discard(socket, left)
-        {
-            left -= removed;
+        if let freed @ 1.. = self.received.discard(socket, bytes as usize) {
+            proxy.held.subtract(self.tuple.port, freed);
         }
-        self.peeks_from = self.peeks_from.map(|at| at.saturating_sub(bytes));
+        self.machine.limit(self.received.outstanding_max());
     }
 }
 

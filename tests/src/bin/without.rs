@@ -31,12 +31,9 @@ fn run() -> io::Result<Infallible> {
 }
 
 fn rule(name: &str) -> Option<Vec<libc::sock_filter>> {
-    let option = |name| {
+    let option = |level: libc::c_int, name: libc::c_int, errno| {
         let call = call(libc::SYS_setsockopt);
-        refuse(
-            &[call, argument(1, Equals, libc::SOL_UDP as u32), argument(2, Equals, name)],
-            libc::ENOPROTOOPT,
-        )
+        refuse(&[call, argument(1, Equals, level as u32), argument(2, Equals, name as u32)], errno)
     };
     match name {
         // Most containers forbid these system calls.
@@ -50,8 +47,10 @@ fn rule(name: &str) -> Option<Vec<libc::sock_filter>> {
             Some(refuse(&[&[call(libc::SYS_ioctl)], &asked[..]].concat(), libc::EINVAL))
         }
         // Missing before Linux 4.18 and 5.0, respectively.
-        "udp_segment" => Some(option(libc::UDP_SEGMENT as u32)),
-        "udp_gro" => Some(option(libc::UDP_GRO as u32)),
+        "udp_segment" => Some(option(libc::SOL_UDP, libc::UDP_SEGMENT, libc::ENOPROTOOPT)),
+        "udp_gro" => Some(option(libc::SOL_UDP, libc::UDP_GRO, libc::ENOPROTOOPT)),
+        // Missing for TCP before Linux 6.9, and for TCP over IPv6 before Linux 6.11.
+        "peek_offset" => Some(option(libc::SOL_SOCKET, libc::SO_PEEK_OFF, libc::EOPNOTSUPP)),
         _ => None,
     }
 }
@@ -108,7 +107,10 @@ const fn instruction(code: u32, k: u32, skip_if_not: u8) -> libc::sock_filter {
 fn install(filter: &mut [libc::sock_filter]) -> io::Result<()> {
     let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
     let none: libc::c_ulong = 0;
-    nix::sys::prctl::set_no_new_privs()?;
+    // Root does not need this flag, which would keep a rootless daemon from running newuidmap.
+    if !nix::unistd::geteuid().is_root() {
+        nix::sys::prctl::set_no_new_privs()?;
+    }
     // SAFETY: the program and its instructions outlive the call, which copies them.
     let result = unsafe {
         libc::prctl(libc::PR_SET_SECCOMP, libc::SECCOMP_MODE_FILTER, &raw const program, none, none)

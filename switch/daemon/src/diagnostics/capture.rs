@@ -371,7 +371,7 @@ fn watch(socket: Source) -> io::Result<AsyncFd<Source>> {
     AsyncFd::with_interest(socket, Interest::READABLE)
 }
 
-/// Captures the frames of one interface, holding its permit (`place`) until done.
+/// Captures the frames of one interface, holding its permit until done.
 async fn read(
     socket: Source,
     permit: SemaphorePermit<'static>,

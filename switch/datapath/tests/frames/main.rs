@@ -9,4 +9,5 @@ mod isolation;
 mod model;
 mod segments;
 mod tcp_flow;
+mod tcp_path;
 mod tcp_world;

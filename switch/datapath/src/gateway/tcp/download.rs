@@ -2,7 +2,9 @@
 
 use std::time::Instant;
 
+use super::congestion::Congestion;
 use super::retransmission::RetransmissionTimer;
+use super::scoreboard::Scoreboard;
 use super::segment::{SYN, Segment, Seq};
 
 /// Maximum payload of one frame: 65,535 bytes minus the IPv6 and TCP headers.
@@ -18,10 +20,7 @@ const MSS_DEFAULT: u16 = 536;
 /// batched, because each one also runs the peer's TCP code if the peer is on this host.
 const DISCARD_BYTES: u32 = 128 << 10;
 
-/// Maximum and initial congestion window. There is no real network between the switch and a local container, so only the
-/// container's receive window limits sending until a packet is lost.
-const CONGESTION_MAX: u32 = 1 << 24;
-
+/// Number of duplicate ACKs that indicate a loss, if the container sends no SACK blocks.
 const DUPLICATES: u8 = 3;
 
 /// The TCP sender toward the container. Data stays in the socket's receive queue until the container acknowledges it, so a
@@ -32,8 +31,6 @@ pub(super) struct Download {
     base: Seq,
     /// Sequence number of the first unacknowledged byte.
     pub(super) unacknowledged: Seq,
-    /// Sequence number of the next byte to send. It moves back after a loss.
-    pub(super) next: Seq,
     /// Sequence number that follows the highest byte ever sent.
     pub(super) sent: Seq,
     /// Right edge of the container's receive window.
@@ -52,12 +49,15 @@ pub(super) struct Download {
     /// Whether a zero window probe must be sent to the container.
     pub(super) owes_probe: bool,
     duplicates: u8,
-    congestion: u32,
-    congestion_max: u32,
-    threshold: u32,
-    /// Value of `sent` when the last loss was detected. No new loss recovery starts until the container has acknowledged this
-    /// sequence number (RFC 6582).
-    recovery: Seq,
+    /// Maximum number of unacknowledged bytes that the caller can keep.
+    pub(super) outstanding_max: u32,
+    scoreboard: Scoreboard,
+    congestion: Congestion,
+    /// Time at which the pacer releases the data that is waiting for it.
+    paced_until: Option<Instant>,
+    /// Value of `sent` at the last loss or timeout. Further losses do not reduce the congestion window until the container has
+    /// acknowledged this sequence number (RFC 6582).
+    recovery: Option<Seq>,
     pub(super) timer: RetransmissionTimer,
 }
 
@@ -67,7 +67,6 @@ impl Download {
         Download {
             base: syn + 1,
             unacknowledged: syn,
-            next: syn,
             sent: syn,
             edge: syn + 1,
             window_max: 0,
@@ -79,17 +78,13 @@ impl Download {
             is_readable: false,
             owes_probe: false,
             duplicates: 0,
-            congestion: CONGESTION_MAX,
-            congestion_max: CONGESTION_MAX,
-            threshold: CONGESTION_MAX,
-            recovery: syn,
+            outstanding_max: u32::MAX,
+            scoreboard: Scoreboard::default(),
+            congestion: Congestion::new(),
+            paced_until: None,
+            recovery: None,
             timer: RetransmissionTimer::default(),
         }
-    }
-
-    pub(super) fn limit(&mut self, outstanding_max: u32) {
-        self.congestion_max = outstanding_max;
-        self.congestion = self.congestion.min(outstanding_max);
     }
 
     /// Adopts the options and the window of the container's SYN.
@@ -111,7 +106,7 @@ impl Download {
     /// Processes the acknowledgment number and the window of an acceptable segment.
     pub(super) fn take(&mut self, segment: &Segment, units: u32, now: Instant) {
         let ack = segment.ack;
-        let edge_before = self.edge;
+        let (edge_before, was_outstanding) = (self.edge, self.is_outstanding());
         self.timer.packet_received();
         let (seq, acknowledged) = self.updated_by;
         if segment.seq.is_after(seq) || segment.seq == seq && !acknowledged.is_after(ack) {
@@ -121,81 +116,135 @@ impl Download {
             self.edge = ack + window;
             self.updated_by = (segment.seq, ack);
         }
-        let bytes = ack.since(self.unacknowledged);
-        if bytes > 0 {
-            self.unacknowledged = ack;
-            self.next = self.next.or_later(ack);
-            self.duplicates = 0;
-            let growth = if self.congestion < self.threshold {
-                bytes
-            } else {
-                (u64::from(bytes) * u64::from(self.mss) / u64::from(self.congestion)) as u32 + 1
-            };
-            self.congestion = (self.congestion + growth).min(self.congestion_max);
-            self.timer.acknowledged(ack, ack == self.sent, now);
+        if ack.is_after(self.unacknowledged) || !segment.sack.as_slice().is_empty() {
+            self.acknowledge(segment, now);
         } else if units == 0 && ack == self.unacknowledged && ack != self.sent && self.edge == edge_before {
             self.duplicates = self.duplicates.saturating_add(1);
-            if self.duplicates == DUPLICATES && !self.recovery.is_after(ack) {
-                self.lose();
-                self.congestion = self.threshold;
+            if self.duplicates == DUPLICATES && self.recovery.is_none() {
+                self.start_recovery();
+                self.repeat();
             }
         }
-        if self.unacknowledged == self.sent && self.edge.is_after(edge_before) {
+        if !was_outstanding && self.edge.is_after(edge_before) {
             // The window has opened, so stop any zero window probes.
-            self.timer.restart(true, now);
+            self.timer.reset();
         }
     }
 
-    /// Rewinds to the first unacknowledged byte, or to the SYN, for retransmission.
-    pub(super) fn repeat(&mut self) {
-        self.next = self.unacknowledged;
-        self.timer.repeat();
+    /// Processes a segment that acknowledges new data or has SACK blocks.
+    fn acknowledge(&mut self, segment: &Segment, now: Instant) {
+        let (ack, outstanding) = (segment.ack, self.segments(self.sent.since(self.unacknowledged)));
+        let delivery =
+            self.scoreboard.acknowledge(ack, segment.sack.as_slice(), self.timer.round_trip.min(), now);
+        if delivery.bytes > 0 {
+            self.timer.delivered(delivery.round_trip);
+        }
+        if self.recovery.is_none() || self.congestion.is_in_slow_start() {
+            self.congestion.grow(self.segments(delivery.bytes), outstanding, &self.timer.round_trip, now);
+        }
+        if ack.is_after(self.unacknowledged) {
+            (self.unacknowledged, self.duplicates) = (ack, 0);
+            self.recovery = self.recovery.filter(|recovery| recovery.is_after(ack));
+            self.timer.deadline = None;
+            if self.is_outstanding() {
+                self.timer.start(now);
+            }
+        }
+        self.detect_losses(now);
     }
 
-    fn lose(&mut self) {
-        let outstanding = self.sent.since(self.unacknowledged);
-        self.threshold = (outstanding / 2).max(2 * u32::from(self.mss));
-        self.recovery = self.sent;
-        self.repeat();
+    fn segments(&self, bytes: u32) -> f64 {
+        f64::from(bytes) / f64::from(self.mss)
+    }
+
+    /// Schedules all data in flight, or the SYN, for retransmission.
+    pub(super) fn repeat(&mut self) {
+        self.scoreboard.lose_all();
+    }
+
+    fn detect_losses(&mut self, now: Instant) {
+        if self.scoreboard.detect_losses(self.timer.round_trip.min(), now) {
+            self.start_recovery();
+        }
+    }
+
+    /// Reduces the congestion window, once for all losses in the same window of data.
+    fn start_recovery(&mut self) {
+        if self.recovery.is_none() {
+            self.recovery = Some(self.sent);
+            self.congestion
+                .reduce(self.segments(self.sent.since(self.unacknowledged)), &self.timer.round_trip);
+        }
+    }
+
+    pub(super) fn deadline(&self) -> Option<Instant> {
+        [self.timer.deadline, self.scoreboard.deadline, self.paced_until].into_iter().flatten().min()
     }
 
     pub(super) fn expire(&mut self, now: Instant) {
+        if self.scoreboard.deadline.is_some_and(|deadline| deadline <= now) {
+            self.detect_losses(now);
+        }
         if !self.timer.expire(now) {
             return;
         }
-        if self.edge.is_after(self.unacknowledged) && self.unacknowledged != self.sent {
-            self.lose();
-            self.congestion = self.mss.into();
-        } else {
+        if !self.is_outstanding() || !self.edge.is_after(self.unacknowledged) {
             self.owes_probe = true;
+            return;
         }
+        // A lost SYN says little about the path's capacity, so it does not reduce the congestion window.
+        if !self.base.is_after(self.unacknowledged) {
+            self.start_recovery();
+            self.recovery = Some(self.sent);
+            self.congestion.restart();
+        }
+        self.repeat();
+    }
+
+    /// Returns the sequence number of the next byte to send. Lost data goes first.
+    pub(super) fn next(&self) -> Seq {
+        self.scoreboard.first_lost.map_or(self.sent, |(start, _)| start)
     }
 
     fn room(&self) -> u32 {
-        let congested = self.unacknowledged + self.congestion;
-        self.edge.since(self.next).min(congested.since(self.next))
+        let next = self.next();
+        let window = self.congestion.window_bytes(self.mss, &self.timer.round_trip);
+        let mut room = window.saturating_sub(self.scoreboard.in_flight);
+        if next == self.unacknowledged {
+            // The first lost segment is retransmitted at once (RFC 6675 section 5).
+            room = room.max(self.mss.into());
+        }
+        if self.is_new() {
+            room = room.min(self.outstanding_max.saturating_sub(next.since(self.unacknowledged)));
+        }
+        room.min(self.edge.since(next))
     }
 
     /// Returns whether all data before the FIN has been sent.
     pub(super) fn is_at_end(&self) -> bool {
-        self.end.is_some_and(|end| !end.is_after(self.next))
+        self.end.is_some_and(|end| !end.is_after(self.next()))
     }
 
     /// Returns the next range to send from the socket's receive queue, as an offset and a maximum length.
-    pub(super) fn next_copy(&self) -> Option<(u32, u32)> {
-        let is_repeated = self.sent.is_after(self.next);
-        if self.is_at_end() || !(is_repeated || self.is_readable) {
+    pub(super) fn next_copy(&mut self, now: Instant) -> Option<(u32, u32)> {
+        self.paced_until = None;
+        if self.is_at_end() || self.is_new() && !self.is_readable {
             return None;
         }
+        let (next, mss) = (self.next(), u32::from(self.mss));
         let room = self.room().min(COPY_BYTES_MAX);
-        let mss = u32::from(self.mss);
         // While data is in flight, wait until the window fits a full segment (RFC 9293 section 3.8.6.2.1).
-        if room == 0 || room < mss && self.next != self.unacknowledged {
+        if room == 0 || room < mss && next != self.unacknowledged {
             return None;
         }
+        let paced =
+            self.congestion.pace(self.segments(self.scoreboard.in_flight), &self.timer.round_trip, now);
+        self.paced_until = paced.err();
+        let room = room.min(paced.ok()?.saturating_mul(mss));
         // Round down to full segments, so that only the last segment of the data is short.
         let bytes = if room > mss { room - room % mss } else { room };
-        Some((self.next.since(self.base), bytes))
+        let lost = self.scoreboard.first_lost.map_or(u32::MAX, |(_, end)| end.since(next));
+        Some((next.since(self.base), bytes.min(lost)))
     }
 
     pub(super) fn has_outstanding_data(&self) -> bool {
@@ -206,8 +255,8 @@ impl Download {
     pub(super) fn complete(&mut self) {
         if let Some(end) = self.end {
             self.unacknowledged = end + 1;
-            self.next = self.unacknowledged;
             self.sent = self.unacknowledged;
+            self.scoreboard = Scoreboard::default();
             self.timer.deadline = None;
         }
     }
@@ -218,27 +267,30 @@ impl Download {
 
     /// Returns whether the FIN can be sent now.
     pub(super) fn owes_fin(&self) -> bool {
-        self.end == Some(self.next) && self.room() > 0
+        self.end == Some(self.next()) && self.room() > 0
     }
 
     /// Starts the timer for zero window probes if sending is blocked only by the container's receive window.
     pub(super) fn wait(&mut self, now: Instant) {
-        let has_more = self.is_readable && !self.is_at_end() || self.end == Some(self.next);
+        let has_more = self.is_readable && !self.is_at_end() || self.end == Some(self.next());
         if has_more && self.room() == 0 && self.unacknowledged == self.sent {
             self.timer.start(now);
         }
     }
 
     pub(super) fn is_new(&self) -> bool {
-        self.next == self.sent
+        self.scoreboard.first_lost.is_none()
     }
 
     /// Records that a segment was sent. `units` is its length in sequence space, where SYN and FIN each count as one.
     pub(super) fn advance(&mut self, units: u32, now: Instant) {
-        let is_new = self.is_new();
-        self.next = self.next + units;
-        self.sent = self.sent.or_later(self.next);
-        self.timer.sent(self.next, is_new, now);
+        let (start, in_flight) = (self.next(), self.segments(self.scoreboard.in_flight));
+        self.congestion.sent(self.segments(units), in_flight, &self.timer.round_trip, now);
+        self.scoreboard.sent(start, start + units, now);
+        self.sent = self.sent.or_later(start + units);
+        if start == self.unacknowledged {
+            self.timer.restart(now);
+        }
     }
 
     /// Records that the socket has no more data beyond what was already sent.

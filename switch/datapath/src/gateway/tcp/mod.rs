@@ -1,13 +1,13 @@
 //! Userspace NAT for TCP: proxies a container's connection through a host socket.
 //!
 //! # Theory of operation
-//! This is not a full TCP stack, and it never buffers data. A [`Machine`] maps the sequence numbers of one connection onto the
+//! This is not a full TCP stack, and a [`Machine`] buffers no data. It maps the sequence numbers of one connection onto the
 //! host socket. The container's sequence numbers count the bytes that the socket has accepted. The sequence numbers sent to the
 //! container are positions in the socket's receive queue.
 //!
 //! Data from the container is acknowledged once the socket has accepted it, except that the last byte may wait for the remote
 //! peer's acknowledgment ([`peer_liveness`]). Data from the remote peer stays in the socket until the container acknowledges it,
-//! so a retransmission copies it from the socket again.
+//! so a retransmission copies it from the socket again. The caller may keep the front of the socket's queue in memory instead.
 //!
 //! The machine does no I/O. The caller passes segments to [`Machine::take`], and calls [`Machine::next`] for actions until it
 //! returns [`Action::Wait`]. The caller performs each action, and reports the result if the action requires it.
@@ -20,24 +20,31 @@
 //! A container's SYN is answered only after the host socket has connected, so a refused connection is also refused for the
 //! container. A half-close or a reset from either side is passed on to the other side.
 //!
+//! The container may be behind a slow or lossy link, so the sender recovers from losses with selective acknowledgments, and uses
+//! CUBIC and pacing. Out-of-order data from the container waits in a [`reorder`] queue.
+//!
 //! # Limitations
-//! Timestamps are not negotiated. The gateway sends selective acknowledgments (see [`reorder`]) but ignores those from the
-//! container. After a loss, it retransmits everything from the first unacknowledged byte. Urgent data is delivered inline.
+//! Timestamps and ECN are not negotiated. A loss at the end of the data is repaired only after the retransmission timeout. If
+//! the container sends no SACK blocks, all data in flight is retransmitted after a loss. Urgent data is delivered inline.
 
 use std::ops::Range;
 use std::time::{Duration, Instant};
 
 use download::Download;
+use keepalive::Keepalive;
 use nagle::NagleDetector;
 use peer_liveness::{PeerCheck, PeerLiveness};
 use segment::{ACK, FIN, PSH, RST, SYN, Segment, Seq};
 use upload::{SCALE, Upload};
 
+mod congestion;
 mod download;
+mod keepalive;
 mod nagle;
 pub mod peer_liveness;
 pub mod reorder;
 mod retransmission;
+mod scoreboard;
 pub mod segment;
 mod upload;
 
@@ -78,8 +85,10 @@ pub struct Machine {
     is_fin_acknowledged: bool,
     peer_liveness: PeerLiveness,
     nagle: NagleDetector,
+    /// Present if the container is on another node.
+    keepalive: Option<Keepalive>,
     challenged_at: Option<Instant>,
-    /// Time of the last packet in either direction.
+    /// Time of the last packet in either direction, apart from keepalive probes and their answers.
     active_at: Instant,
 }
 
@@ -171,6 +180,7 @@ impl Machine {
             is_fin_acknowledged: false,
             peer_liveness: PeerLiveness::default(),
             nagle: NagleDetector::new(now),
+            keepalive: None,
             challenged_at: None,
             active_at: now,
         }
@@ -178,7 +188,25 @@ impl Machine {
 
     /// Limits the number of unacknowledged bytes in flight to the container.
     pub fn limit(&mut self, outstanding_max: u32) {
-        self.download.limit(outstanding_max);
+        self.download.outstanding_max = outstanding_max;
+    }
+
+    /// Sends keepalive probes while the connection is idle. Call this if the container is on another node.
+    pub fn enable_keepalive(&mut self) {
+        self.keepalive = Some(Keepalive::default());
+    }
+
+    /// Returns the time of the next keepalive probe. There is none after the container's FIN, because a container that has closed
+    /// its socket would answer with a reset while the remote peer is still reading.
+    fn keepalive_at(&self) -> Option<Instant> {
+        let is_waiting =
+            self.state == TcpState::Established && !self.upload.has_ended && !self.download.is_outstanding();
+        self.keepalive.as_ref().filter(|_| is_waiting).map(|keepalive| keepalive.deadline(self.active_at))
+    }
+
+    /// Returns whether the round trip to the container takes milliseconds, so that much data can be in flight.
+    pub fn is_long_path(&self) -> bool {
+        self.download.timer.round_trip.long_path().is_some()
     }
 
     /// Lowers the MSS toward the container, and retransmits the segments that were too large (RFC 1191).
@@ -316,7 +344,11 @@ impl Machine {
             self.challenge(false, now);
             return NOTHING;
         }
-        self.active_at = now;
+        // The answer to a keepalive probe does not postpone the idle timeout.
+        if units > 0 || !self.keepalive.as_ref().is_some_and(|keepalive| keepalive.is_probing(self.active_at))
+        {
+            self.active_at = now;
+        }
         self.download.take(segment, units, now);
         let owed = self.upload.owes_ack;
         let new = self.upload.admit(segment, payload_bytes, parts);
@@ -342,6 +374,9 @@ impl Machine {
     /// the caller buffers some of these bytes until it calls [`Machine::release`].
     pub fn accept(&mut self, bytes: usize, is_held: bool) {
         self.upload.accept(bytes, is_held);
+        if let Some(round_trip) = self.download.timer.round_trip.long_path() {
+            self.upload.follow_path(bytes, round_trip, self.active_at);
+        }
         if bytes > 0 {
             let is_small = !bytes.is_multiple_of(self.download.mss.max(1).into());
             self.upload.is_unconfirmed = self.nagle.send(is_small, self.active_at);
@@ -418,7 +453,7 @@ impl Machine {
         match self.state {
             TcpState::Connecting => Action::Wait,
             TcpState::SynReceived | TcpState::SynSent
-                if self.download.next == self.download.unacknowledged =>
+                if self.download.next() == self.download.unacknowledged =>
             {
                 self.write_syn(now)
             }
@@ -435,7 +470,7 @@ impl Machine {
     }
 
     fn write_syn(&mut self, now: Instant) -> Action {
-        let mut syn = self.upload.acknowledge(self.download.next, SYN);
+        let mut syn = self.upload.acknowledge(self.download.next(), SYN);
         // The window of a SYN is never scaled.
         syn.window = u16::MAX;
         syn.mss = Some(self.download.mss);
@@ -469,8 +504,8 @@ impl Machine {
             };
             return if self.is_fin_acknowledged { Action::End { aborts: false } } else { Action::Close };
         }
-        if let Some((offset, bytes)) = self.download.next_copy() {
-            let segment = self.upload.acknowledge(self.download.next, 0);
+        if let Some((offset, bytes)) = self.download.next_copy(now) {
+            let segment = self.upload.acknowledge(self.download.next(), 0);
             return Action::Copy { segment, offset, bytes };
         }
         if self.is_broken && !self.download.is_outstanding() {
@@ -479,7 +514,7 @@ impl Machine {
             return self.next(now);
         }
         if self.download.owes_fin() {
-            let fin = self.upload.acknowledge(self.download.next, FIN);
+            let fin = self.upload.acknowledge(self.download.next(), FIN);
             self.fin_sent(now);
             return Action::Write(fin);
         }
@@ -513,6 +548,8 @@ impl Machine {
                 let Segment { ack, window, .. } = self.upload.acknowledge(segment.seq, 0);
                 (segment.ack, segment.window) = (ack, window);
             }
+        } else {
+            segment.flags |= PSH;
         }
         self.upload.ack_sent();
         self.download.advance(bytes as u32, now);
@@ -533,6 +570,7 @@ impl Machine {
 
     /// Records that a FIN was sent to the container.
     fn fin_sent(&mut self, now: Instant) {
+        self.active_at = now;
         self.is_fin_acknowledged = self.upload.has_ended;
         self.upload.ack_sent();
         self.download.advance(1, now);
@@ -556,7 +594,11 @@ impl Machine {
             TcpState::TimeWait => return Some(self.active_at + TIME_WAIT),
             TcpState::SynReceived | TcpState::SynSent | TcpState::Established => self.idle_until(),
         };
-        idle.into_iter().chain(self.download.timer.deadline).chain(self.peer_liveness.deadline()).min()
+        idle.into_iter()
+            .chain(self.download.deadline())
+            .chain(self.keepalive_at())
+            .chain(self.peer_liveness.deadline())
+            .min()
     }
 
     /// Returns the time at which the idle timeout expires. Returns `None` while data is waiting for the socket, because the
@@ -577,6 +619,10 @@ impl Machine {
             TcpState::TimeWait => {}
             TcpState::SynReceived | TcpState::SynSent | TcpState::Established => {
                 self.download.expire(now);
+                if self.keepalive_at().is_some_and(|at| at <= now) {
+                    self.keepalive = Some(Keepalive { probed_at: Some(now) });
+                    self.download.owes_probe = true;
+                }
                 let timeouts_max =
                     if self.state == TcpState::Established { TIMEOUTS_MAX } else { SYN_TIMEOUTS_MAX };
                 if self.download.timer.timeouts > timeouts_max
@@ -636,7 +682,7 @@ impl Machine {
         }
     }
 
-    /// Time of the last packet in either direction.
+    /// Time of the last packet in either direction, apart from keepalive probes and their answers.
     pub fn active_at(&self) -> Instant {
         self.active_at
     }

@@ -2,19 +2,25 @@
 //!
 //! The missing segments may only be delayed, because a container's kernel can send one connection's packets from two CPUs, and a
 //! veth pair has a queue per CPU. Such segments arrive within microseconds, and reporting the gap would cause needless
-//! retransmissions. A gap is therefore reported only after a millisecond. By then the segments have been dropped, usually by a
-//! rate limit or an impairment. Selective acknowledgments let the container retransmit only those segments, without waiting for
+//! retransmissions. A gap is therefore reported only after a millisecond. By then the segments have been dropped, by a rate
+//! limit, an impairment or the network. Selective acknowledgments let the container retransmit only those segments, without waiting for
 //! its retransmission timeout.
 
+use std::cmp::Reverse;
+use std::collections::VecDeque;
 use std::time::{Duration, Instant};
 
-use super::segment::{RST, SYN, SackBlocks, Segment, Seq};
+use super::segment::{FIN, RST, SYN, SackBlocks, Segment, Seq};
+use super::upload::WINDOW_MAX;
 
-/// Maximum memory for the queued segments of one connection, in bytes. It equals the maximum receive window.
-const BYTES_MAX: usize = 1 << 20;
+/// Maximum memory for the queued segments of one connection, including their overhead. It equals the maximum receive window.
+const BYTES_MAX: usize = WINDOW_MAX as usize;
 
 /// Maximum number of queued segments per connection, because a container can send arbitrarily small segments.
-const SEGMENTS_MAX: usize = 256;
+const SEGMENTS_MAX: usize = 1024;
+
+/// Maximum payload up to which consecutive segments are merged.
+const MERGED_BYTES_MAX: usize = 1 << 16;
 
 /// Approximate memory overhead of a queued segment, in addition to its payload.
 const SEGMENT_BYTES: usize = 128;
@@ -25,8 +31,10 @@ const TIMEOUT: Duration = Duration::from_millis(1);
 /// The out-of-order segments of one connection, which wait for the gap before them to be filled.
 #[derive(Debug, Default)]
 pub struct ReorderQueue {
-    /// The queued segments, in order of arrival.
-    segments: Vec<QueuedSegment>,
+    /// The queued segments, in order of their sequence numbers.
+    segments: VecDeque<QueuedSegment>,
+    /// Number of segments that were queued so far.
+    arrivals: u64,
     bytes: usize,
     /// Arrival time of the first segment after the gap.
     since: Option<Instant>,
@@ -38,8 +46,16 @@ pub struct ReorderQueue {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct QueuedSegment {
     pub segment: Segment,
-    pub payload: Box<[u8]>,
+    pub payload: Vec<u8>,
     pub parts: usize,
+    /// Value of the queue's arrival counter when the segment last grew.
+    arrival: u64,
+}
+
+impl QueuedSegment {
+    fn end(&self) -> Seq {
+        self.segment.seq + self.segment.units(self.payload.len())
+    }
 }
 
 impl ReorderQueue {
@@ -54,14 +70,36 @@ impl ReorderQueue {
         now: Instant,
     ) -> bool {
         let has_content = segment.units(payload.len()) > 0 && segment.flags & (SYN | RST) == 0;
-        let bytes = payload.len() + SEGMENT_BYTES;
-        let is_full = self.segments.len() == SEGMENTS_MAX || self.bytes + bytes > BYTES_MAX;
-        if !has_content || !segment.seq.is_after(expected) || is_full {
+        let offset = segment.seq.since(expected);
+        let is_in_window = (1..=WINDOW_MAX).contains(&offset);
+        if !has_content || !is_in_window || self.bytes + payload.len() + SEGMENT_BYTES > BYTES_MAX {
             return false;
         }
-        if !self.segments.iter().any(|other| other.segment.seq == segment.seq) {
-            self.segments.push(QueuedSegment { segment: *segment, payload: payload.into(), parts });
-            self.bytes += bytes;
+        self.arrivals += 1;
+        let (arrival, is_full) = (self.arrivals, self.segments.len() == SEGMENTS_MAX);
+        let end = segment.seq + segment.units(payload.len());
+        let index = self.segments.partition_point(|queued| queued.segment.seq.since(expected) <= offset);
+        match index.checked_sub(1).map(|index| &mut self.segments[index]) {
+            Some(previous) if !end.is_after(previous.end()) => previous.arrival = arrival,
+            Some(previous)
+                if previous.end() == segment.seq
+                    && !previous.segment.has(FIN)
+                    && previous.payload.len() + payload.len() <= MERGED_BYTES_MAX =>
+            {
+                previous.segment = Segment { seq: previous.segment.seq, ..*segment };
+                previous.payload.reserve_exact(payload.len());
+                previous.payload.extend_from_slice(payload);
+                (previous.parts, previous.arrival) = (previous.parts + parts, arrival);
+                self.bytes += payload.len();
+            }
+            _ if is_full => return false,
+            _ => {
+                self.segments.insert(
+                    index,
+                    QueuedSegment { segment: *segment, payload: payload.into(), parts, arrival },
+                );
+                self.bytes += payload.len() + SEGMENT_BYTES;
+            }
         }
         let since = *self.since.get_or_insert(now);
         self.is_reported |= now.saturating_duration_since(since) >= TIMEOUT;
@@ -87,29 +125,28 @@ impl ReorderQueue {
         if !self.is_reported {
             return blocks;
         }
-        let range = |queued: &QueuedSegment| {
-            let start = queued.segment.seq.since(expected);
-            (start, start + queued.segment.units(queued.payload.len()))
-        };
-        let mut ranges: Vec<(u32, u32)> = self.segments.iter().map(range).collect();
-        ranges.sort_unstable();
-        ranges.dedup_by(|next, merged| {
-            let touches = next.0 <= merged.1;
+        let range = |queued: &QueuedSegment| (queued.segment.seq, queued.end(), queued.arrival);
+        let mut ranges: Vec<(Seq, Seq, u64)> = self.segments.iter().map(range).collect();
+        ranges.dedup_by(|(start, end, arrival), merged| {
+            let touches = !start.is_after(merged.1);
             if touches {
-                merged.1 = merged.1.max(next.1);
+                (merged.1, merged.2) = (merged.1.or_later(*end), merged.2.max(*arrival));
             }
             touches
         });
-        for (start, _) in self.segments.iter().rev().map(range) {
-            let (first, end) = ranges[ranges.partition_point(|(first, _)| *first <= start) - 1];
-            blocks.add((expected + first, expected + end));
-        }
+        // A range whose gap has just been filled is about to be acknowledged in full.
+        ranges.retain(|(start, ..)| start.is_after(expected));
+        ranges.sort_unstable_by_key(|(.., arrival)| Reverse(*arrival));
+        ranges.into_iter().for_each(|(start, end, _)| blocks.add((start, end)));
         blocks
     }
 
     pub fn next(&mut self, expected: Seq) -> Option<QueuedSegment> {
-        let at = self.segments.iter().position(|queued| !queued.segment.seq.is_after(expected))?;
-        let queued = self.segments.remove(at);
+        self.segments.front().filter(|queued| !queued.segment.seq.is_after(expected))?;
+        let queued = self.segments.pop_front()?;
+        if self.segments.len() < self.segments.capacity() / 4 {
+            self.segments.shrink_to_fit();
+        }
         self.bytes -= queued.payload.len() + SEGMENT_BYTES;
         self.since = self.since.filter(|_| !self.segments.is_empty());
         self.is_reported &= !self.segments.is_empty();
@@ -152,7 +189,7 @@ mod tests {
         let now = Instant::now();
         assert!(queue.keep(&segment(20, 0), &[0; 10], 1, Seq(10), now));
         assert!(!queue.keep(&segment(30, 0), &[0; 10], 1, Seq(10), now + TIMEOUT));
-        assert_eq!(queue.segments.len(), 2);
+        assert_eq!(queue.next(Seq(20)).unwrap().payload.len(), 20, "consecutive segments are merged");
     }
 
     #[test]
@@ -190,10 +227,20 @@ mod tests {
     }
 
     #[test]
+    fn a_whole_window_fits_behind_a_gap() {
+        let mut queue = ReorderQueue::default();
+        let now = Instant::now();
+        assert!((1..6000).all(|index| queue.keep(&segment(index * 1378, 0), &[0; 1378], 1, Seq(0), now)));
+    }
+
+    #[test]
     fn number_of_kept_segments_is_bounded() {
         let mut queue = ReorderQueue::default();
         let now = Instant::now();
-        let kept = (20..10_000).filter(|seq| queue.keep(&segment(*seq, 0), &[0], 1, Seq(10), now)).count();
+        let kept = (20..10_000)
+            .step_by(2)
+            .filter(|seq| queue.keep(&segment(*seq, 0), &[0], 1, Seq(10), now))
+            .count();
         assert_eq!(kept, SEGMENTS_MAX);
     }
 }

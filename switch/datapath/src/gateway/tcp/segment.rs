@@ -105,7 +105,6 @@ pub struct Segment {
     pub scale: Option<u8>,
     /// Whether the sender of a SYN accepts selective acknowledgments.
     pub permits_sack: bool,
-    /// The SACK blocks to send. SACK blocks from a container are not parsed.
     pub sack: SackBlocks,
 }
 
@@ -122,10 +121,17 @@ impl Segment {
             window: u16::from_be_bytes([header[14], header[15]]),
             ..Segment::default()
         };
-        while let (true, Ok((rest, option))) = (segment.has(SYN), TcpOption::parse(options)) {
+        while let Ok((rest, option)) = TcpOption::parse(options) {
             options = rest;
             match option {
                 TcpOption::EndOfList => break,
+                TcpOption::SackRange(blocks) => {
+                    blocks
+                        .into_iter()
+                        .flatten()
+                        .for_each(|(start, end)| segment.sack.add((Seq(start), Seq(end))));
+                }
+                _ if !segment.has(SYN) => {}
                 TcpOption::MaxSegmentSize(bytes) => segment.mss = Some(bytes),
                 TcpOption::WindowScale(scale) => segment.scale = Some(scale.min(SCALE_MAX)),
                 TcpOption::SackPermitted => segment.permits_sack = true,

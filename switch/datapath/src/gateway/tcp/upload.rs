@@ -1,16 +1,20 @@
 //! The upload direction of a proxied TCP connection, from the container to the host socket.
 
 use std::ops::Range;
+use std::time::{Duration, Instant};
 
 use super::segment::{ACK, FIN, Segment, Seq};
 
 /// Initial and minimum receive window. It fits in the unscaled window field of a SYN.
 const WINDOW_MIN: u32 = 0xffff;
 
-/// Maximum receive window. A larger window does not increase the throughput within one host.
-const WINDOW_MAX: u32 = 1 << 20;
+/// Maximum receive window on a short path. A larger window does not increase the throughput within one host.
+const SHORT_PATH_WINDOW_MAX: u32 = 1 << 20;
 
-/// Window scale advertised to containers, which is large enough for [`WINDOW_MAX`].
+/// Maximum receive window on a long path, which is almost 8 MiB.
+pub(super) const WINDOW_MAX: u32 = 0xffff << SCALE;
+
+/// Window scale advertised to containers.
 pub(super) const SCALE: u8 = 7;
 
 /// Number of duplicate ACKs that trigger a fast retransmit (RFC 5681 section 3.2).
@@ -35,6 +39,8 @@ pub(super) struct Upload {
     window: u32,
     /// Number of bytes accepted since the window was last resized.
     taken: u32,
+    /// Start of the current measurement of a long path's throughput, and the number of bytes accepted since.
+    measured: Option<(Instant, u64)>,
     scale: u8,
     /// Sequence number of the container's FIN, known once all data before it has arrived.
     fin: Option<Seq>,
@@ -58,6 +64,7 @@ impl Upload {
             is_peer_silent: false,
             window: WINDOW_MIN,
             taken: 0,
+            measured: None,
             scale: if scales { SCALE } else { 0 },
             fin: None,
             has_ended: false,
@@ -110,11 +117,23 @@ impl Upload {
             self.window = (self.window / 2).max(WINDOW_MIN);
             self.taken = 0;
         } else if self.taken >= self.window {
-            self.window = (self.window * 2).min(WINDOW_MAX);
+            self.window = (self.window * 2).min(SHORT_PATH_WINDOW_MAX).max(self.window);
             self.taken = 0;
         }
         self.is_held |= is_held;
         self.end_if_complete();
+    }
+
+    /// Grows the window to four times the data that arrives per round trip. A container in slow start needs that much by the time
+    /// it sees the window, and so does a container that repairs a loss behind a full queue.
+    pub(super) fn follow_path(&mut self, bytes: usize, round_trip: Duration, now: Instant) {
+        let (since, accepted) = self.measured.get_or_insert((now, 0));
+        *accepted += bytes as u64;
+        let round_trips = now.saturating_duration_since(*since).div_duration_f64(round_trip);
+        if round_trips >= 1.0 {
+            self.window = self.window.max((4.0 * *accepted as f64 / round_trips) as u32).min(WINDOW_MAX);
+            self.measured = Some((now, 0));
+        }
     }
 
     /// Records that the remote peer has acknowledged data or is at least alive. Returns whether an ACK was being withheld from

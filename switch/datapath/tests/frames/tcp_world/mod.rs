@@ -57,7 +57,7 @@ pub fn pattern(seed: u64, position: usize) -> u8 {
 }
 
 /// Random numbers that depend on the seed only (splitmix64).
-pub struct Dice(u64);
+pub struct Dice(pub u64);
 
 impl Dice {
     pub fn below(&mut self, end: u32) -> u32 {
