@@ -44,7 +44,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
@@ -180,12 +180,12 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
-bench-full: ## measure all tables of docs/performance.md (35 minutes plus the build; most need root)
+bench-full: ## measure all tables of docs/performance.md (50 minutes plus the build; most need root)
 	@packaging/setup test bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(LAB) $(RELEASE)/vswitch-perf run --suite full --out bench-out $(BENCH_ARGS)
 	$(if $(LAB),,$(RELEASE)/vswitch-perf impairments --rounds 2)
-	$(if $(LAB),,$(foreach name,vhost uplink encryption nat lan captures,$(WITH_TUNNELS) $(RELEASE)/vswitch-perf $(name) &&) true)
+	$(if $(LAB),,$(foreach name,vhost uplink encryption nat internet lan captures,$(WITH_TUNNELS) $(RELEASE)/vswitch-perf $(name) &&) true)
 
 bench-publish: ## update docs/performance.md with the results of the last bench-full
 	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md
@@ -215,6 +215,11 @@ bench-nat: ## compare nodes behind NAT and relays with port forwarding (needs ro
 	@packaging/setup bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf nat $(BENCH_ARGS)
+
+bench-internet: ## compare a cluster-wide port with wireguard-go over emulated internet links (needs root; 14 minutes)
+	@packaging/setup test bench tunnels
+	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
+	$(WITH_TUNNELS) $(RELEASE)/vswitch-perf internet $(BENCH_ARGS)
 
 bench-lan: ## compare a network on the LAN with the kernel's macvlan driver (needs root; 2 minutes)
 	@packaging/setup bench

@@ -9,6 +9,7 @@
 //! | [`cluster`] | Benchmarks of the replicated control plane |
 //! | [`captures`] | The effect of a packet capture on throughput |
 //! | [`encryption`] | An encrypted overlay network compared with other tunnels |
+//! | [`internet`] | A cluster-wide port over internet links, compared with wireguard-go |
 //! | [`vhost`] | vhost-user ports compared with Open vSwitch and DPDK |
 //! | [`lan`] | A network with a parent interface compared with macvlan |
 //! | [`fairness`] | The effect of a container at full load on others |
@@ -39,6 +40,7 @@ mod encryption;
 mod fairness;
 mod goals;
 mod impairments;
+mod internet;
 mod lab;
 mod lan;
 mod machine;
@@ -105,6 +107,9 @@ enum Command {
     /// Compare nodes behind NAT, with and without a relay, with port forwarding (needs root)
     #[command(after_help = "Example: vswitch-perf nat --rounds 3")]
     Nat(encryption::Encryption),
+    /// Compare a cluster-wide port with wireguard-go and DNAT, over emulated internet links (needs root)
+    #[command(after_help = "Example: vswitch-perf internet --rounds 3")]
+    Internet(internet::InternetArgs),
     /// Compare vhost-user ports with Open vSwitch with DPDK, and with DPDK's vhost driver (needs root)
     #[command(after_help = "Example: vswitch-perf vhost --peers vswitch,ovs --only 64,1500 --rounds 3")]
     Vhost(vhost::Vhost),
@@ -160,6 +165,7 @@ fn act(command: Command) -> anyhow::Result<bool> {
         Command::Fairness(args) => return fairness::run(&args),
         Command::Captures(args) => captures::run(&args),
         Command::Impairments(args) => impairments::run(&args),
+        Command::Internet(args) => internet::run(&args),
         Command::Lan(args) => {
             stop::watch()?;
             return lan::run(&args);

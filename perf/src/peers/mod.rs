@@ -29,7 +29,7 @@ mod user;
 pub mod vswitch;
 mod vxlan;
 pub mod wire;
-mod wireguard;
+pub mod wireguard;
 
 pub use wire::Wire;
 
@@ -232,7 +232,7 @@ impl fmt::Display for Unavailable {
 impl std::error::Error for Unavailable {}
 
 /// Finds a program, or returns an error that names the package to install.
-fn need_program(name: &str, package: &str) -> anyhow::Result<PathBuf> {
+pub fn need_program(name: &str, package: &str) -> anyhow::Result<PathBuf> {
     find_program(name)
         .ok_or_else(|| anyhow!(Unavailable(format!("{name} is not installed (apt install {package})"))))
 }

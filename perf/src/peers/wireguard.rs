@@ -11,7 +11,7 @@ use super::{INTERFACE, Parts, TIMEOUT, Unavailable, configure, host, need_progra
 use crate::lab::Lab;
 use crate::lab::process::{self, Process};
 
-const PORT: u16 = 51820;
+pub const PORT: u16 = 51820;
 /// WireGuard's default MTU.
 const MTU: usize = 1420;
 
@@ -54,20 +54,20 @@ fn start(lab: &Lab, index: usize, program: &Path, dir: &Path) -> anyhow::Result<
         let program = program.display();
         bail!(Unavailable(format!("{program} does not use TUN offloads: install 0.0.20231211 or later")));
     }
-    set_keys(socket, index)?;
+    set_keys(socket, index, &format!("endpoint={}:{PORT}\n", wire::address(1 - index)))?;
     host.ip(&[format!("link set dev {name} name {INTERFACE}")])?;
     configure(lab, index, MTU)?;
     Ok(process)
 }
 
-/// Configures a host's key and its peer through the control socket (<https://www.wireguard.com/xplatform/>).
-fn set_keys(mut socket: UnixStream, index: usize) -> anyhow::Result<()> {
+/// Configures a host's key and its peer through the control socket (<https://www.wireguard.com/xplatform/>). `peer` has
+/// further lines for the peer.
+pub fn set_keys(mut socket: UnixStream, index: usize, peer: &str) -> anyhow::Result<()> {
     let (private, _) = KEYS[index];
     let (_, public) = KEYS[1 - index];
-    let other = wire::address(1 - index);
     let request = format!(
         "set=1\nprivate_key={private}\nlisten_port={PORT}\n\
-         public_key={public}\nendpoint={other}:{PORT}\nallowed_ip=0.0.0.0/0\n\n"
+         public_key={public}\n{peer}allowed_ip=0.0.0.0/0\n\n"
     );
     socket.set_read_timeout(Some(TIMEOUT))?;
     socket.write_all(request.as_bytes())?;

@@ -117,8 +117,8 @@ const SUMMARY: [Comparison; 10] = [
 ];
 
 /// Names of the tables that other benchmarks store in the run's directory with [`save`].
-const SAVED: [&str; 8] =
-    ["captures", "encryption", "impairments", "impaired-links", "lan", "nat", "uplink", "vhost"];
+const SAVED: [&str; 9] =
+    ["captures", "encryption", "impairments", "impaired-links", "internet", "lan", "nat", "uplink", "vhost"];
 
 /// Prints a finished table and stores it in the directory of a run, where [`publish`] finds it.
 pub fn save(table: &Table, run: &Path, name: &str) -> anyhow::Result<()> {
