@@ -173,6 +173,11 @@ impl PortId {
         PortId(PortId::FIRST_REMOTE + number)
     }
 
+    /// Whether this port represents a container on another node.
+    pub const fn is_remote(self) -> bool {
+        PortId::FIRST_REMOTE <= self.0 && self.0 < PortId::FIRST_TUNNEL
+    }
+
     /// Returns the port that connects a network to the LAN of its parent interface.
     pub const fn of_lan(network: Vni) -> PortId {
         PortId(PortId::FIRST_LAN + network.get())

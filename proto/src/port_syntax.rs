@@ -1,5 +1,6 @@
 //! Parsers for `--publish` and `--expose`, with Docker's syntax and error messages.
 
+use alloc::collections::BTreeSet;
 use alloc::string::String;
 use alloc::vec::Vec;
 use alloc::{format, vec};
@@ -9,6 +10,7 @@ use core::str::FromStr;
 use crate::address;
 use crate::api::RUN_PORTS_MAX;
 use crate::command::{ContainerPort, PortRange, PortRequest, Protocol, PublishMode};
+use crate::id::Name;
 
 /// Endpoint option with the cluster-wide ports of a Docker or Podman container.
 pub const PUBLISH_OPTION: &str = "vswitch.publish";
@@ -66,7 +68,9 @@ fn any_form(text: &str, mode: PublishMode) -> Result<Published, String> {
     if text.contains('=') { long_form(text, mode) } else { short_form(text, mode) }
 }
 
-fn long_form(text: &str, mut mode: PublishMode) -> Result<Published, String> {
+fn long_form(text: &str, default_mode: PublishMode) -> Result<Published, String> {
+    let mut mode = None;
+    let mut nodes = BTreeSet::new();
     let mut ip = "";
     let mut published = "";
     let mut target = "";
@@ -80,22 +84,50 @@ fn long_form(text: &str, mut mode: PublishMode) -> Result<Published, String> {
             "published" => published = value,
             "target" => target = value,
             "protocol" => protocol = value,
+            "node" => {
+                nodes.insert(
+                    value.parse::<Name>().map_err(|error| format!("invalid node '{value}': {error}"))?,
+                );
+            }
             "mode" => {
                 mode = match value {
-                    "host" => PublishMode::Host,
-                    "cluster" => PublishMode::Cluster,
+                    "host" => Some(PublishMode::Host),
+                    "cluster" => Some(PublishMode::Cluster),
                     _ => return Err(format!("invalid mode '{value}'; expected 'host' or 'cluster'")),
                 }
             }
             _ => {
                 return Err(format!(
-                    "unknown key '{key}'; valid keys: published, target, protocol, mode, host_ip"
+                    "unknown key '{key}'; valid keys: published, target, protocol, mode, node, host_ip"
                 ));
             }
         }
     }
     let ip = if ip.is_empty() { String::new() } else { format!("{ip}:") };
-    short_form(&format!("{ip}{published}:{target}/{protocol}"), mode)
+    let mode = mode.unwrap_or(if nodes.is_empty() { default_mode } else { PublishMode::Cluster });
+    let mut published = short_form(&format!("{ip}{published}:{target}/{protocol}"), mode)?;
+    for request in &mut published.0 {
+        request.nodes = nodes.iter().cloned().collect();
+        check_nodes(request)?;
+    }
+    Ok(published)
+}
+
+/// Checks a request that is limited to some nodes.
+pub fn check_nodes(request: &PortRequest) -> Result<(), String> {
+    let is_fixed = request.host_ports.is_some_and(|range| range.first == range.last && range.first != 0);
+    if request.nodes.is_empty() {
+        Ok(())
+    } else if request.mode != PublishMode::Cluster || request.host_ip.is_some() || !is_fixed {
+        Err("node= needs a single host port, and neither mode=host nor host_ip: use published=PORT,target=PORT,node=NAME".into())
+    } else if request.nodes.len() > PortRequest::NODES_MAX {
+        Err(format!(
+            "a port can name at most {} nodes: omit node= to publish it on all nodes",
+            PortRequest::NODES_MAX
+        ))
+    } else {
+        Ok(())
+    }
 }
 
 fn short_form(text: &str, mode: PublishMode) -> Result<Published, String> {
@@ -127,7 +159,7 @@ fn short_form(text: &str, mode: PublishMode) -> Result<Published, String> {
             true => host,
             false => PortRange::one(host.first + (container_port - targets.first)),
         });
-        PortRequest { container_port, protocol, host_ip, host_ports, mode }
+        PortRequest { container_port, protocol, host_ip, host_ports, mode, nodes: Vec::new() }
     };
     Ok(Published((targets.first..=targets.last).map(request).collect()))
 }
@@ -265,6 +297,27 @@ mod tests {
     }
 
     #[test]
+    fn named_nodes_make_a_port_cluster_wide() {
+        let Published(requests) = "published=80-81,target=80-81,node=b,node=a,node=b".parse().unwrap();
+        for request in &requests {
+            let nodes: Vec<&str> = request.nodes.iter().map(Name::as_str).collect();
+            assert_eq!((request.mode, nodes), (PublishMode::Cluster, vec!["a", "b"]));
+        }
+        assert_eq!(cluster_ports("published=80-81;target=80-81;node=a;node=b"), Ok(requests));
+        let many: String = (0..9).map(|number| format!(",node=n{number}")).collect();
+        for (rest, advice) in [
+            (",published=80,node=", "invalid node ''"),
+            (",node=a", "a single host port"),
+            (",published=80-90,node=a", "a single host port"),
+            (",published=80,node=a,mode=host", "neither mode=host"),
+            (",published=80,node=a,host_ip=::1", "nor host_ip"),
+            (format!(",published=80{many}").as_str(), "at most 8 nodes"),
+        ] {
+            assert!(parsed(&format!("target=80{rest}")).unwrap_err().contains(advice), "{rest}");
+        }
+    }
+
+    #[test]
     fn errors_are_dockers() {
         for (text, message) in [
             ("", "no port specified: <empty>"),
@@ -284,7 +337,10 @@ mod tests {
             ("target=80,published", "invalid publish opts format (should be name=value but got 'published')"),
             ("80/sctp", "sctp is not supported; use tcp or udp"),
             ("target=80,mode=x", "invalid mode 'x'; expected 'host' or 'cluster'"),
-            ("target=80,x=y", "unknown key 'x'; valid keys: published, target, protocol, mode, host_ip"),
+            (
+                "target=80,x=y",
+                "unknown key 'x'; valid keys: published, target, protocol, mode, node, host_ip",
+            ),
         ] {
             assert_eq!(parsed(text), Err(message.into()), "{text}");
         }

@@ -47,6 +47,7 @@ mod boot;
 mod captures;
 mod cluster_address;
 mod cluster_commands;
+mod cluster_ports;
 mod cni;
 mod combination;
 mod commands;

@@ -6,6 +6,8 @@ use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
+use crate::id::Name;
+
 /// Map from container ports, such as `80/tcp`, to their bindings on the host. The value is null for a port that is exposed but
 /// not published.
 pub type PortMap = BTreeMap<String, Option<Vec<PortBinding>>>;
@@ -19,6 +21,9 @@ pub struct PortBinding {
     pub host_ip: String,
     /// Port or port range on the host. In a requested binding, an empty string means any free port.
     pub host_port: String,
+    /// Names of the nodes that listen on the port, if it is limited to some nodes of the cluster.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<Name>,
 }
 
 /// Empty object. Docker encodes a set as a JSON object whose values are empty objects.

@@ -3,10 +3,13 @@
 //! A [`PortRequest`] is what the user requested, and is stored with the container. A [`PublishedPort`] exists only while the
 //! container runs. It is one host address and port on which a socket listens.
 
+use alloc::vec::Vec;
 use core::fmt;
 use core::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
+
+use crate::id::Name;
 
 /// Transport protocol of a published port.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
@@ -42,7 +45,7 @@ pub enum PublishMode {
     /// Only the container's host listens on the port.
     #[default]
     Host,
-    /// All nodes of the cluster listen on the port.
+    /// All nodes of the cluster listen on the port, or those that the port names.
     Cluster,
 }
 
@@ -79,9 +82,21 @@ pub struct PortRequest {
     pub host_ports: Option<PortRange>,
     #[serde(default)]
     pub mode: PublishMode,
+    /// Names of the nodes that listen on a cluster-wide port. If empty, all nodes do.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub nodes: Vec<Name>,
 }
 
 impl PortRequest {
+    /// Maximum number of nodes that a port can name.
+    pub const NODES_MAX: usize = 8;
+
+    /// Returns the published port that fulfills this request on one host address.
+    pub fn published_at(&self, host_ip: IpAddr, host_port: u16) -> PublishedPort {
+        let PortRequest { protocol, container_port, mode, .. } = *self;
+        PublishedPort { protocol, host_ip, host_port, container_port, mode, nodes: self.nodes.clone() }
+    }
+
     /// Whether both requests ask for the same host ports and protocol.
     pub fn has_host_ports_of(&self, other: &PortRequest) -> bool {
         (self.protocol, self.host_ports) == (other.protocol, other.host_ports)
@@ -120,7 +135,7 @@ impl fmt::Display for PortRange {
 }
 
 /// Published port of a running container. Each published port has one listening socket.
-#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, PartialOrd, Ord)]
 pub struct PublishedPort {
     pub protocol: Protocol,
     /// Address that the socket is bound to. Publishing on all addresses creates two sockets: one on `0.0.0.0` and, if the host
@@ -129,9 +144,19 @@ pub struct PublishedPort {
     pub host_port: u16,
     pub container_port: u16,
     pub mode: PublishMode,
+    /// Names of the nodes that listen on a cluster-wide port. If empty, all nodes do.
+    pub nodes: Vec<Name>,
 }
 
 impl PublishedPort {
+    /// Protocol level that introduced [`PublishedPort::nodes`].
+    pub const NODES_LEVEL: u8 = 15;
+
+    /// Whether the port is meant for the node with this name.
+    pub fn is_for(&self, node: &Name) -> bool {
+        self.nodes.is_empty() || self.nodes.contains(node)
+    }
+
     /// Returns the container port and protocol.
     pub const fn container(&self) -> ContainerPort {
         ContainerPort { port: self.container_port, protocol: self.protocol }
@@ -165,10 +190,11 @@ mod tests {
             host_port,
             container_port: 80,
             mode: PublishMode::Host,
+            nodes: Vec::new(),
         };
         let any = port("0.0.0.0", 80, Protocol::Tcp);
         for (other, overlaps) in [
-            (any, true),
+            (any.clone(), true),
             (port("192.0.2.1", 80, Protocol::Tcp), true),
             (port("192.0.2.1", 81, Protocol::Tcp), false),
             (port("192.0.2.1", 80, Protocol::Udp), false),

@@ -65,9 +65,9 @@ record!(json Limits { memory_bytes, nano_cpus, pids });
 record!(json LogLimits { max_bytes, max_files });
 record!(json Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, seed, set_at_ms } 15 { limit_frames });
 record!(json ContainerPort { port, protocol });
-record!(json PortRequest { container_port, protocol, host_ip, host_ports, mode });
+record!(json PortRequest { container_port, protocol, host_ip, host_ports, mode } 15 { nodes });
 record!(json PortRange { first, last });
-record!(PublishedPort { protocol, host_ip, host_port, container_port, mode });
+record!(PublishedPort { protocol, host_ip, host_port, container_port, mode } 15 { nodes });
 
 impl Leveled for CreateNetwork {
     /// Returns the protocol level that this command needs. Network options count too, because older versions reject unknown

@@ -145,6 +145,7 @@ fn lab() -> LabSpec {
                 host_ip: Some([192, 0, 2, 1].into()),
                 host_ports: Some(PortRange { first: 8000, last: 8010 }),
                 mode: PublishMode::Cluster,
+                nodes: Vec::new(),
             }],
             expose: vec![ContainerPort { port: 443, protocol: Protocol::Tcp }],
             publish_all: true,
@@ -161,7 +162,12 @@ fn published(host_port: u16) -> PublishedPort {
         host_port,
         container_port: 80,
         mode: PublishMode::Host,
+        nodes: Vec::new(),
     }
+}
+
+fn on_server(host_port: u16) -> PublishedPort {
+    PublishedPort { mode: PublishMode::Cluster, nodes: vec![name("server")], ..published(host_port) }
 }
 
 /// Returns the local commands that use fields added after the oldest protocol level.
@@ -192,6 +198,12 @@ fn later_local_commands(level: u8) -> Vec<Command> {
         };
         commands.push(DockerChange::SetFixed { network, address, is_fixed: true }.into());
         commands.push(Command::Renumber { endpoint: EndpointId([40; 32]), addresses });
+        let request = PortRequest { nodes: vec![name("server")], ..lab().settings.publish.remove(0) };
+        commands.push(Command::ChangePorts {
+            container: ContainerId([4; 32]),
+            requests: vec![request],
+            ports: vec![on_server(8005), published(8006)],
+        });
     }
     commands
 }
@@ -543,6 +555,7 @@ fn later_shared_changes(level: u8) -> Vec<SharedChange> {
         changes.push(SharedChange::UpdateNode { node: NodeId(4), info: hidden });
         changes.extend(raise_to(15));
         changes.extend(idle_changes(shared_changes().len() + changes.len()));
+        changes.push(SharedChange::Publish { endpoint: EndpointId([8; 32]), ports: vec![on_server(8007)] });
     }
     changes
 }
@@ -647,6 +660,11 @@ fn golden_bytes_of_all_levels_are_read() {
             check_state_of_13(&state);
         }
         assert_eq!(state.is_fixed(&NetworkId([12; 32]), [10, 12, 4, 12].into()), level >= 15);
+        if level >= 15 {
+            let pod = state.container(&ContainerId([4; 32])).unwrap();
+            assert_eq!(pod.ports[0], on_server(8005));
+            assert_eq!(pod.port_requests()[0].nodes, [name("server")]);
+        }
         let state = Shared::from_bytes(&shared).unwrap();
         assert_eq!(state.to_bytes(), shared, "an earlier build reads it again");
         check_shared(&state);
@@ -659,6 +677,7 @@ fn golden_bytes_of_all_levels_are_read() {
             check_shared_of_14(&state);
         }
         if level >= 15 {
+            assert!(state.services().any(|(_, service)| service.ports == [on_server(8007)]));
             let idle = &state.spares_in(&NetworkId([17; 32]))[0];
             assert_eq!(
                 (&idle.last_user, idle.is_fixed, idle.is_recalled),

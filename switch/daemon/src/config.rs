@@ -143,6 +143,9 @@ struct Raw {
     /// Open no VXLAN port, and refuse to connect containers to overlay networks that are not encrypted
     #[arg(long, env = "VSWITCH_REQUIRE_ENCRYPTION", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     require_encryption: Option<bool>,
+    /// Do not listen on the cluster-wide ports of containers on other nodes
+    #[arg(long, env = "VSWITCH_NO_CLUSTER_PORTS", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    no_cluster_ports: Option<bool>,
     /// MTU of the network between the hosts, in bytes [default: the smallest MTU of the routes to the other nodes]
     #[arg(long, value_name = "BYTES", env = "VSWITCH_UNDERLAY_MTU")]
     underlay_mtu: Option<u32>,
@@ -305,6 +308,8 @@ pub struct Config {
     pub vxlan_port: u16,
     /// Whether this node takes part only in those overlay networks that are encrypted.
     pub requires_encryption: bool,
+    /// Whether this node listens on the cluster-wide ports of containers on other nodes.
+    pub opens_remote_ports: bool,
     /// MTU of the network between hosts, in bytes. If `None`, the smallest MTU of the routes to the other nodes is used.
     pub underlay_mtu: Option<u32>,
     pub cluster_store: Option<ClusterStore>,
@@ -456,6 +461,7 @@ impl Config {
             vtep: raw.vtep.map(|vtep| vtep.to_canonical()),
             vxlan_port: raw.vxlan_port.unwrap_or(4789),
             requires_encryption: raw.require_encryption == Some(true),
+            opens_remote_ports: raw.no_cluster_ports != Some(true),
             underlay_mtu: raw.underlay_mtu,
             cluster_store,
             workers: raw.workers.unwrap_or_else(|| (processors / 2).clamp(1, 4) as u32),
@@ -536,7 +542,7 @@ impl Raw {
             underlay_mtu, cluster_store, join_token_file, workers, engine, no_uring, ports, gateway,
             pin_cpus, poll_us, mtu, default_address_pool, bip, egress_deny, fdb_ageing_s,
             fdb_capacity, storm_limit, no_tso, no_uso, docker_plugin, docker_host, docker_grace_s,
-            no_udp_gso, no_udp_gro, no_coalesce, metrics_listen, log_format, log_level
+            no_udp_gso, no_udp_gro, no_coalesce, metrics_listen, log_format, log_level, no_cluster_ports
         }
     }
 }

@@ -4,16 +4,17 @@
 //! that another container has published. That container's socket may be temporarily missing, because another program took the
 //! port while the daemon was down.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 
 use vswitch_proto::command::{ContainerKind, PortRange, PortRequest, PublishMode, PublishedPort};
-use vswitch_proto::id::{ContainerId, Name};
+use vswitch_proto::id::{ContainerId, Name, NodeId};
 
 use super::endpoint::Allocation;
-use super::{Applied, Container, Holder, PUBLISHED_MAX, Phase, Rejected, State};
+use super::{Applied, Container, Holder, PUBLISHED_MAX, Phase, Rejected, State, View};
 
 pub fn of_cluster(ports: &[PublishedPort]) -> Vec<PublishedPort> {
-    ports.iter().filter(|port| port.mode == PublishMode::Cluster).copied().collect()
+    ports.iter().filter(|port| port.mode == PublishMode::Cluster).cloned().collect()
 }
 
 /// Port requests and published ports that remain after some ports are unpublished.
@@ -42,7 +43,7 @@ fn one_address(request: &PortRequest) -> Option<IpAddr> {
 fn request_of(port: &PublishedPort, requests: &[PortRequest]) -> Option<usize> {
     let width = |request: &PortRequest| request.host_ports.map_or(u16::MAX, |range| range.last - range.first);
     let fits = |request: &PortRequest| {
-        (request.container(), request.mode) == (port.container(), port.mode)
+        (request.container(), request.mode, &request.nodes) == (port.container(), port.mode, &port.nodes)
             && request.host_ip.is_none_or(|ip| ip == port.host_ip)
             && request.host_ports.is_none_or(|range| (range.first..=range.last).contains(&port.host_port))
     };
@@ -70,7 +71,7 @@ impl Container {
             self.find_named(named, &requests)?.into_iter().for_each(|at| gone[at] = true);
         }
         let is_left = |port: &&PublishedPort| request_of(port, &requests).is_some_and(|at| !gone[at]);
-        let ports = self.ports.iter().filter(is_left).copied().collect();
+        let ports = self.ports.iter().filter(is_left).cloned().collect();
         let left = requests.iter().zip(&gone).filter(|(_, is_gone)| !**is_gone);
         Ok(Unpublished { requests: left.map(|(request, _)| request.clone()).collect(), ports })
     }
@@ -125,6 +126,41 @@ impl Container {
             return Err(NotUnpublished::NotPublished { port, container: self.name.clone() });
         }
         Ok(found)
+    }
+}
+
+impl<'a> View<'a> {
+    /// Returns this node's name in the cluster.
+    pub fn node_name(self) -> Option<&'a Name> {
+        self.shared.node(self.me).map(|node| &node.info.name)
+    }
+
+    /// Whether a port that is limited to `nodes` is meant for this node. An empty list stands for all nodes.
+    pub fn is_among(self, nodes: &[Name]) -> bool {
+        nodes.is_empty() || self.node_name().is_some_and(|name| nodes.contains(name))
+    }
+
+    /// Returns the cluster-wide ports that are meant for this node, each with the node of its container.
+    pub fn served_ports(self) -> impl Iterator<Item = (NodeId, &'a PublishedPort)> {
+        let all = self
+            .shared
+            .services()
+            .flat_map(|(lease, service)| service.ports.iter().map(|port| (lease.node, port)));
+        all.filter(move |(_, port)| self.is_among(&port.nodes))
+    }
+
+    /// Returns the other nodes to which this node sends clients that a container on a different node could serve too.
+    pub fn replica_nodes(self) -> BTreeSet<NodeId> {
+        let mut by_port: BTreeMap<_, BTreeSet<NodeId>> = BTreeMap::new();
+        for (node, port) in self.served_ports() {
+            by_port.entry((port.protocol, port.host())).or_default().insert(node);
+        }
+        by_port
+            .into_values()
+            .filter(|nodes| nodes.len() > 1)
+            .flatten()
+            .filter(|node| *node != self.me)
+            .collect()
     }
 }
 
@@ -200,7 +236,14 @@ mod tests {
 
     fn port(host_port: u16, mode: PublishMode) -> PublishedPort {
         let host_ip = [0, 0, 0, 0].into();
-        PublishedPort { protocol: Protocol::Tcp, host_ip, host_port, container_port: 80, mode }
+        PublishedPort {
+            protocol: Protocol::Tcp,
+            host_ip,
+            host_port,
+            container_port: 80,
+            mode,
+            nodes: Vec::new(),
+        }
     }
 
     #[test]

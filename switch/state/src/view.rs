@@ -24,6 +24,8 @@ pub struct View<'a> {
     /// Wire endpoints whose containers have set the interface down; see [`Snapshot::down_inside`].
     pub down_inside: &'a BTreeSet<EndpointId>,
     pub lans: &'a LanFacts,
+    /// See [`Snapshot::silent_nodes`].
+    pub silent_nodes: &'a BTreeSet<NodeId>,
 }
 
 /// The local and shared states at one point in time.
@@ -37,6 +39,9 @@ pub struct Snapshot {
     /// [parent interfaces](Network::parent_end) without a carrier. This is observed at run time and not stored.
     pub down_inside: Arc<BTreeSet<EndpointId>>,
     pub lans: Arc<LanFacts>,
+    /// Nodes whose containers share a cluster-wide port with others, and which do not answer this node. This is observed at run
+    /// time and not stored.
+    pub silent_nodes: Arc<BTreeSet<NodeId>>,
 }
 
 impl Snapshot {
@@ -47,6 +52,7 @@ impl Snapshot {
             me: self.node.unwrap_or(ALONE),
             down_inside: &self.down_inside,
             lans: &self.lans,
+            silent_nodes: &self.silent_nodes,
         }
     }
 
@@ -69,11 +75,19 @@ const ALONE: NodeId = NodeId(1);
 
 static EMPTY: Shared = Shared::new();
 static NO_LANS: LanFacts = LanFacts { parent_mtus: BTreeMap::new(), leases: BTreeMap::new() };
+static NO_NODES: BTreeSet<NodeId> = BTreeSet::new();
 static NO_ENDPOINTS: BTreeSet<EndpointId> = BTreeSet::new();
 
 impl<'a> View<'a> {
     pub fn alone(local: &'a State) -> View<'a> {
-        View { local, shared: &EMPTY, me: ALONE, down_inside: &NO_ENDPOINTS, lans: &NO_LANS }
+        View {
+            local,
+            shared: &EMPTY,
+            me: ALONE,
+            down_inside: &NO_ENDPOINTS,
+            lans: &NO_LANS,
+            silent_nodes: &NO_NODES,
+        }
     }
 
     /// Returns the local networks, followed by the cluster's networks.

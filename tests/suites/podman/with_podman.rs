@@ -271,7 +271,10 @@ fn a_network_option_publishes_ports_on_all_nodes() {
     podman.does(&["network", "disconnect", "blue", "web"]);
     podman.serves("next", &["--network=theirs", published]);
     assert_eq!([url, "http://10.8.0.2:9090/"].map(|url| fetch(other, &[], url)), ["next", "web"]);
-    podman.does(&["rm", "-f", "-t", "0", "web", "next"]);
+    podman.serves("far", &["--network=blue:vswitch.publish=published=8082;target=80;node=host0"]);
+    assert_eq!(fetch(other, &[], "http://10.8.0.1:8082/"), "far");
+    assert_eq!(podman.sh("ss -Hltn sport 8082"), "");
+    podman.does(&["rm", "-f", "-t", "0", "web", "next", "far"]);
     wait_until("the port is closed", || other.sh("ss -Hltn sport 8080"), String::is_empty);
 }
 

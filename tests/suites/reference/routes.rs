@@ -86,6 +86,8 @@ pub const GROUPS: &[(&str, &[Route])] = &[
         ("POST /v1/containers/{container}/interfaces/{place}/link?up=boolean!", Empty, Empty, "Take a link up or down."),
         ("GET /v1/impairments", Empty, json::<Vec<Impaired>>(), "List impaired interfaces."),
         ("GET /v1/ports", Empty, json::<Vec<Port>>(), "List the switch's ports."),
+        ("POST /v1/ports/retry?port=integer!&protocol=string", Empty, Empty,
+            "Unblock a cluster-wide port that another program was using on this node."),
         ("POST /v1/ports/migrate?container=string", Empty, json::<Migrated>(),
             "Replace existing interfaces with the type (veth or TAP) that the daemon is configured to create."),
         ("GET /v1/fdb?network=string", Empty, json::<Vec<FdbEntry>>(), "List the entries of the forwarding table."),

@@ -81,6 +81,16 @@ vswitchctl port rm web 8080"
         #[arg(required = true, value_name = "PORT[/PROTOCOL]", value_parser = ports::named_ports)]
         ports: Vec<Published>,
     },
+    /// Unblock a cluster-wide port that another program was using on this node
+    #[command(
+        after_help = "A node does not open such a port for containers on other nodes, even after the program has stopped.\n\n\
+Example: vswitchctl port retry 443"
+    )]
+    Retry {
+        /// Host port to unblock
+        #[arg(value_name = "PORT[/PROTOCOL]", value_parser = ports::container_port)]
+        port: ContainerPort,
+    },
     /// Replace the interfaces of running containers with the type selected by vswitchd --ports
     #[command(
         after_help = "Connections within a network stay open. Connections through the gateway are closed."

@@ -2,6 +2,7 @@
 
 use vswitch_proto::api::{Container, PortBinding};
 use vswitch_proto::command::ContainerPort;
+use vswitch_proto::id::Name;
 
 use super::switch::ports;
 use crate::args::PortArgs;
@@ -32,12 +33,14 @@ pub async fn published(client: &Client, reference: &str, port: Option<ContainerP
         let message = format_args!("no public port '{port}' published for {reference}");
         return Err(Failure::new(NOT_FOUND, message));
     }
-    places.sort_by_key(|(from, PortBinding { host_ip, host_port })| {
+    places.sort_by_key(|(from, PortBinding { host_ip, host_port, .. })| {
         (*from, host_ip.clone(), host_port.parse::<u16>().ok())
     });
     let line = |(from, binding): &(ContainerPort, &PortBinding)| {
         let place = join(&binding.host_ip, &binding.host_port);
-        if port.is_some() { format!("{place}\n") } else { format!("{from} -> {place}\n") }
+        let nodes: Vec<&str> = binding.nodes.iter().map(Name::as_str).collect();
+        let nodes = if nodes.is_empty() { String::new() } else { format!(" on {}", nodes.join(", ")) };
+        if port.is_some() { format!("{place}\n") } else { format!("{from} -> {place}{nodes}\n") }
     };
     print(places.iter().map(line).collect::<String>())?;
     Ok(0)

@@ -72,6 +72,10 @@ pub async fn ports(client: &Client, command: PortCommand) -> Result<u8, Failure>
             let call = Call::delete(&["containers", &container, "ports"]);
             client.perform(call.body(&change(ports)?)).await?;
         }
+        PortCommand::Retry { port } => {
+            let call = Call::post(&["ports", "retry"]).query("port", &port.port.to_string());
+            client.perform(call.query("protocol", port.protocol.name())).await?;
+        }
         PortCommand::Migrate { container } => {
             let mut call = Call::post(&["ports", "migrate"]);
             if let Some(container) = container {

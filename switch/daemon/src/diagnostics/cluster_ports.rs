@@ -1,13 +1,18 @@
 //! Finds the cluster-wide published ports of this node's containers that cannot answer on every node.
 
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
+use tokio::task::JoinSet;
 use tokio::time::{Instant, timeout_at};
 use vswitch_proto::command::{PortRange, PublishMode};
 
+use super::query::{self, Query};
 use crate::host::namespaces::Namespaces;
-use vswitch_state::{Container, Phase, View, claims, plan};
+use crate::shared::{Daemon, find_container};
+use vswitch_state::{Container, Phase, View, claims, of_cluster, plan};
 
 /// Address that stands for any external client in a route lookup (RFC 5737). Nothing is sent to it.
 const CLIENT: IpAddr = IpAddr::V4(Ipv4Addr::new(192, 0, 2, 1));
@@ -49,7 +54,54 @@ pub fn unpublished(view: View<'_>) -> Vec<String> {
             "{name}: its cluster-wide port {port} is not published on the other nodes, because {reason}"
         ))
     };
-    publishers(view).filter_map(describe).collect()
+    let missing = view.local.containers().filter_map(|container| missing_node(view, container));
+    publishers(view).filter_map(describe).chain(missing).collect()
+}
+
+/// Describes a container's port that names a node which is not in the cluster.
+fn missing_node(view: View<'_>, container: &Container) -> Option<String> {
+    view.node_name()?;
+    container.ports.iter().find_map(|port| {
+        let node = port.nodes.iter().find(|name| view.shared.nodes().all(|node| node.info.name != **name))?;
+        Some(format!(
+            "{}: its port {}/{} names node {node}, which is not in the cluster: publish the port again, with a name from `vswitchctl \
+             node ls`",
+            container.name, port.host_port, port.protocol
+        ))
+    })
+}
+
+/// Asks the other nodes whether they can open a container's cluster-wide ports, and returns a warning for each node that cannot. A
+/// node that does not answer reports its problem later, in `cluster health`.
+pub async fn warnings(daemon: &Arc<Daemon>, reference: &str) -> Vec<String> {
+    let seen = daemon.snapshot();
+    let Ok(container) = find_container(seen.view(), reference) else { return Vec::new() };
+    let ports = of_cluster(&container.ports);
+    let mut asked = JoinSet::new();
+    for (node, name) in query::others(daemon) {
+        let is_named = ports.iter().any(|port| port.nodes.contains(&name));
+        let ports: BTreeSet<_> = ports
+            .iter()
+            .filter(|port| port.is_for(&name))
+            .map(|port| (port.protocol, port.host_port))
+            .collect();
+        if ports.is_empty() || !daemon.cluster.has_leader() {
+            continue;
+        }
+        let (daemon, container) = (Arc::clone(daemon), container.name.clone());
+        asked.spawn(async move {
+            let question = Query::ClusterPorts { ports: ports.into_iter().collect(), is_named };
+            let reason = query::ask::<Option<String>>(&daemon, node, &question).await.ok()??;
+            Some(format!(
+                "{container} is not reachable through node {name}: {}",
+                reason.replace(char::is_control, " ")
+            ))
+        });
+    }
+    let mut warnings: Vec<String> = asked.join_all().await.into_iter().flatten().collect();
+    warnings.sort();
+    warnings.extend(missing_node(seen.view(), container));
+    warnings
 }
 
 /// Describes the ports whose replies are lost, because a route that vswitch did not add overrides the default route through the

@@ -1,9 +1,10 @@
 //! Diagnostic commands. Unlike the queries in [`read`](crate::read), they send probes, enter containers and ask other nodes.
 
 pub mod capture;
-mod cluster_ports;
+pub mod cluster_ports;
 pub mod doctor;
 pub mod query;
+pub mod replicas;
 mod report;
 pub mod responder;
 pub mod topology;

@@ -7,6 +7,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
+use vswitch_proto::command::Protocol;
 use vswitch_proto::id::{Name, NetworkId, NodeId, Vni};
 
 use crate::host::underlay_probe::Scope;
@@ -27,6 +28,11 @@ pub enum Query {
     /// Requests the IDs of the networks that the node's virtual machines are connected to, and of the overlay networks in which it
     /// has endpoints.
     VmNetworks,
+    /// Requests the reason why the node does not open one of these cluster-wide ports of a container on the querying node.
+    /// `is_named` says whether one of the ports names the node.
+    ClusterPorts { ports: Vec<(Protocol, u16)>, is_named: bool },
+    /// Checks that the node is running and reachable.
+    Ping,
     /// Starts an underlay probe with this random ID. The reply says whether the node takes part.
     #[serde(rename = "begin_trial")]
     StartProbe {

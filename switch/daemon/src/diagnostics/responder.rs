@@ -10,6 +10,7 @@ use super::query::Query;
 use super::{doctor, topology, trace, verify};
 use crate::control::Control;
 use crate::host::Host;
+use crate::host::ports::remote;
 use crate::networks::vm_networks;
 use crate::shared::Daemon;
 
@@ -35,6 +36,10 @@ async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: 
             let state = daemon.state();
             to_vec(&vm_networks(&state).iter().chain(state.overlays()).collect::<Vec<_>>())
         }
+        Query::ClusterPorts { ports, is_named } => {
+            to_vec(&daemon.blocking(move |daemon| remote::refusal(daemon, &ports, is_named)).await)
+        }
+        Query::Ping => to_vec(&()),
         Query::StartProbe { run_id, scope } => to_vec(&doctor::begin(daemon, host, run_id, scope).await),
         Query::Facts { run_id } => to_vec(&doctor::facts(daemon, host, run_id).await.unwrap_or_default()),
     };

@@ -3,7 +3,8 @@
 //! A port is bound before the change that publishes it is committed ([`reserve`]), so it cannot be given to two containers, or to
 //! a container and another program. The job that applies the change ([`publish`]) hands the sockets to the data plane, and
 //! binds them again after the daemon restarts. If another program has taken a port in the meantime, the container keeps running
-//! without it, the problem is reported, and the job is retried until the port is free.
+//! without it, the problem is reported, and the job is retried until the port is free. For containers on other nodes, such a
+//! port is [blocked](remote) instead.
 //!
 //! For Podman containers, Podman binds the ports and the daemon [takes them over](podman).
 
@@ -20,20 +21,24 @@ use vswitch_gateway::{Listener, Publication};
 use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
 use vswitch_proto::command::{PortRange, PortRequest, Protocol, PublishMode, PublishedPort, Runtime};
 use vswitch_proto::id::{ContainerId, Name, PortId};
+use vswitch_proto::port_syntax;
 
 use super::error::HostError;
 use crate::shared::published::{BoundPort, Open, Reserved, duplicate};
 use crate::shared::{Daemon, error};
 use podman::PodmanSockets;
 use process::port_user;
-use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State};
+use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State, View};
 
 pub mod podman;
 mod process;
+pub mod remote;
 pub mod time_wait;
 
 /// Maximum number of attempts to find a port that is free for both IPv4 and IPv6.
 const ATTEMPTS: usize = 64;
+
+const WILDCARDS: [IpAddr; 2] = [IpAddr::V4(Ipv4Addr::UNSPECIFIED), IpAddr::V6(Ipv6Addr::UNSPECIFIED)];
 
 /// Lowest port that unprivileged programs may bind, by the kernel's default.
 const UNPRIVILEGED: u16 = 1024;
@@ -116,16 +121,19 @@ impl Claim<'_> {
         container.is_some_and(|container| container.ports.iter().any(|port| port.overlaps(wanted)))
     }
 
-    /// Returns the name of another container that has published or reserved a conflicting port.
-    fn publisher(&self, wanted: &PublishedPort) -> Option<Name> {
+    /// Checks that no other container has published or reserved a conflicting port.
+    fn check_others(&self, wanted: &PublishedPort) -> Result<(), BindError> {
         let holder = self.state.port_holder(&self.container, wanted).map(|holder| holder.name.clone());
-        holder.or_else(|| self.daemon.published.reserved_for(&self.container, wanted))
+        let holder = holder.or_else(|| self.daemon.published.reserved_for(&self.container, wanted));
+        let Some(container) = holder else { return Ok(()) };
+        let holder = Holder { container, node: None };
+        Err(BindError::Published(Rejected::PortPublished { port: wanted.host_port, holder }))
     }
 }
 
 /// Reserves host ports for a container by binding sockets to them. The sockets are used once the change that publishes the ports
 /// is applied. For a Podman container that has not started yet, the ports are only checked and then released, so that Podman can
-/// bind them.
+/// bind them. A port that is meant only for other nodes gets no socket.
 ///
 /// # Errors
 /// Fails if a port is in use or not permitted. In that case no port stays bound.
@@ -140,7 +148,22 @@ pub async fn reserve(
             let kept = kept(&container, runtime).filter(|_| !requests.is_empty());
             let claim = Claim { daemon, state: &state, container, kept: kept.as_ref() };
             let mut sockets: Vec<BoundPort> = Vec::new();
+            let mut elsewhere: Vec<PublishedPort> = Vec::new();
+            let seen = daemon.snapshot();
             for request in &requests {
+                check_nodes(seen.view(), request)?;
+                if let Some(range) = request.host_ports.filter(|_| !seen.view().is_among(&request.nodes)) {
+                    for port in WILDCARDS.map(|ip| request.published_at(ip, range.first)) {
+                        let is_free = if claim.has(&port) {
+                            Err(BindError::Twice(range.first))
+                        } else {
+                            claim.check_others(&port)
+                        };
+                        is_free.map_err(|e| error(e.kind(), e.to_string()))?;
+                        elsewhere.push(port);
+                    }
+                    continue;
+                }
                 let is_own = |port: u16| {
                     let known = state.container(&container).map_or(&[][..], |container| &container.ports);
                     let mut own = sockets.iter().map(|bound| &bound.port).chain(known);
@@ -158,10 +181,32 @@ pub async fn reserve(
             }
             if kept.is_some_and(|kept| kept.process.is_none()) {
                 sockets.clear();
+                elsewhere.clear();
             }
-            Ok(daemon.published.reserve(container, name, sockets))
+            Ok(daemon.published.reserve(container, name, sockets, elsewhere))
         })
         .await
+}
+
+/// Checks that the cluster can limit a port to the nodes that a request names. One existing node is enough, so that a container can
+/// still start after another one has left the cluster.
+fn check_nodes(view: View<'_>, request: &PortRequest) -> Result<(), Error> {
+    port_syntax::check_nodes(request).map_err(|message| error(ErrorKind::Invalid, message))?;
+    let Some(first) = request.nodes.first() else { return Ok(()) };
+    if !view.shared.nodes().any(|node| request.nodes.contains(&node.info.name)) {
+        let message = format!(
+            "cannot publish a port on node {first}, which is not in the cluster: see `vswitchctl node ls`"
+        );
+        return Err(error(ErrorKind::NotFound, message));
+    }
+    let (needed, level) = (PublishedPort::NODES_LEVEL, view.shared.level());
+    if level < needed {
+        let message = format!(
+            "node= needs protocol level {needed}, but the cluster is at level {level}: see `vswitchctl cluster upgrade`"
+        );
+        return Err(error(ErrorKind::Conflict, message));
+    }
+    Ok(())
 }
 
 fn kept(container: &ContainerId, runtime: Option<Runtime>) -> Option<PodmanSockets> {
@@ -192,20 +237,12 @@ fn find(request: &PortRequest, claim: &Claim<'_>) -> Result<Vec<BoundPort>, Bind
 /// Binds `host_port` on the requested host address, or on the IPv4 and IPv6 wildcard addresses if the request has none. Port 0
 /// selects any free port.
 fn bind(request: &PortRequest, mut host_port: u16, claim: &Claim<'_>) -> Result<Vec<BoundPort>, BindError> {
-    let all = [Ipv4Addr::UNSPECIFIED.into(), Ipv6Addr::UNSPECIFIED.into()];
-    let addresses = request.host_ip.as_ref().map_or(&all[..], std::slice::from_ref);
+    let addresses = request.host_ip.as_ref().map_or(&WILDCARDS[..], std::slice::from_ref);
     let mut sockets = Vec::new();
     for &host_ip in addresses {
-        let PortRequest { protocol, container_port, mode, .. } = *request;
-        let mut port = PublishedPort { protocol, host_ip, host_port, container_port, mode };
-        let refusal = |wanted: &PublishedPort| {
-            let port = wanted.host_port;
-            let container = claim.publisher(wanted)?;
-            let holder = Holder { container, node: None };
-            Some(BindError::Published(Rejected::PortPublished { port, holder }))
-        };
-        if let Some(refusal) = refusal(&port).filter(|_| host_port != 0) {
-            return Err(refusal);
+        let mut port = request.published_at(host_ip, host_port);
+        if host_port != 0 {
+            claim.check_others(&port)?;
         }
         // The container already has this port, and opening it again would close its connections.
         if claim.has(&port) {
@@ -217,9 +254,7 @@ fn bind(request: &PortRequest, mut host_port: u16, claim: &Claim<'_>) -> Result<
         };
         let bound = address_of(&socket).map_err(|e| BindError::new(port.host(), e))?;
         (host_port, port.host_port) = (bound.port(), bound.port());
-        if let Some(refusal) = refusal(&port) {
-            return Err(refusal);
-        }
+        claim.check_others(&port)?;
         sockets.push(BoundPort { port, socket: Arc::new(socket) });
     }
     Ok(sockets)
@@ -315,6 +350,9 @@ pub async fn publish(
     to: PortId,
     ports: Vec<PublishedPort>,
 ) -> Result<(), HostError> {
+    if to.is_remote() && !daemon.config.opens_remote_ports {
+        return Ok(());
+    }
     let problem = daemon.blocking(move |daemon| {
         let open = open_all(daemon, container, to, &ports);
         let problem = open.problem.clone();
@@ -350,18 +388,26 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
     let kept = kept(&container, found.and_then(|container| container.kind.runtime()));
     let mut known = daemon.published.take_reserved(&container);
     known.extend(before.iter().flat_map(|open| open.sockets.iter().cloned()));
+    let is_remote = to.is_remote();
+    if is_remote {
+        remote::block_used(daemon, ports);
+    }
     let mut problem = None;
     let mut sockets = Vec::with_capacity(ports.len());
     for port in ports {
+        if is_remote && let Some(reason) = remote::blocked_reason(daemon, port) {
+            problem.get_or_insert_with(|| format!("{name} is not reachable at {}: {reason}", port.host()));
+            continue;
+        }
         let bound = match known.iter().find(|bound| bound.port == *port) {
             Some(bound) => Ok(bound.clone()),
             None => open(daemon, port, kept.as_ref())
-                .map(|socket| BoundPort { port: *port, socket: Arc::new(socket) }),
+                .map(|socket| BoundPort { port: port.clone(), socket: Arc::new(socket) }),
         };
         match bound {
             Ok(bound) => sockets.push(bound),
             // The container's node supports IPv6, but this node does not.
-            Err(e) if found.is_none() && port.host_ip.is_ipv6() && is_no_ipv6(&e) => {}
+            Err(e) if is_remote && port.host_ip.is_ipv6() && is_no_ipv6(&e) => {}
             Err(error) => {
                 let known = before.as_ref().and_then(|open| open.problem.as_deref());
                 problem.get_or_insert_with(|| describe(&name, port, error, known));
@@ -370,7 +416,8 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
     }
     let mut is_given = false;
     if let Some(before) = before {
-        let ports = |sockets: &[BoundPort]| sockets.iter().map(|bound| bound.port).collect::<Vec<_>>();
+        let ports =
+            |sockets: &[BoundPort]| sockets.iter().map(|bound| bound.port.clone()).collect::<Vec<_>>();
         is_given = before.is_given && before.to == to && ports(&before.sockets) == ports(&sockets);
         if before.to != to {
             // The previous switch port may already have been removed.

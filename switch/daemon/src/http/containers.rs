@@ -10,6 +10,7 @@ use axum::response::Response;
 use serde::Deserialize;
 use vswitch_proto::api::{
     self, AddVm, Adopt, Container, ContainerSummary, Created, Exit, Interfaces, PortChange, Run, Top, Update,
+    Warned,
 };
 use vswitch_proto::id::Name;
 
@@ -21,6 +22,7 @@ use crate::admission::Connection;
 use crate::containers::lifecycle::is_restarting;
 use crate::containers::{self, Reason, shims};
 use crate::control::Control;
+use crate::diagnostics::cluster_ports;
 use crate::endpoints;
 use crate::host::interface::inspect;
 use crate::read::waits::Reasons;
@@ -121,8 +123,9 @@ pub async fn run(
     Json(request): Json<Run>,
 ) -> CreatedResult<Created> {
     let size = query::<TerminalSize>(&uri)?.get();
-    let created =
+    let mut created =
         control.once(request_id(&headers)?, |change| containers::run(change, request, size)).await?;
+    created.warnings.extend(cluster_ports::warnings(&control.daemon, &created.id).await);
     Ok((StatusCode::CREATED, Answer(created)))
 }
 
@@ -131,7 +134,9 @@ pub async fn adopt(
     headers: HeaderMap,
     Json(request): Json<Adopt>,
 ) -> CreatedResult<Created> {
-    let created = control.once(request_id(&headers)?, |change| containers::adopt(change, request)).await?;
+    let mut created =
+        control.once(request_id(&headers)?, |change| containers::adopt(change, request)).await?;
+    created.warnings.extend(cluster_ports::warnings(&control.daemon, &created.id).await);
     Ok((StatusCode::CREATED, Answer(created)))
 }
 
@@ -142,7 +147,15 @@ pub async fn add_vm(
     Json(request): Json<AddVm>,
 ) -> CreatedResult<Created> {
     let add = |change| containers::add_vm(change, request, connection.user);
-    Ok((StatusCode::CREATED, Answer(control.once(request_id(&headers)?, add).await?)))
+    let mut created = control.once(request_id(&headers)?, add).await?;
+    created.warnings.extend(cluster_ports::warnings(&control.daemon, &created.id).await);
+    Ok((StatusCode::CREATED, Answer(created)))
+}
+
+/// Responds to a request that has started a container or published its ports.
+async fn with_port_warnings(control: &Control, reference: &str, mut answer: Warned) -> Response {
+    answer.warnings.extend(cluster_ports::warnings(&control.daemon, reference).await);
+    warned(answer)
 }
 
 pub async fn start(
@@ -151,7 +164,8 @@ pub async fn start(
     headers: HeaderMap,
 ) -> Result<Response, Failure> {
     let start = |change| containers::start(change, &reference, Reason::ByHand);
-    Ok(warned(control.once(request_id(&headers)?, start).await?))
+    let answer = control.once(request_id(&headers)?, start).await?;
+    Ok(with_port_warnings(&control, &reference, answer).await)
 }
 
 pub async fn remove(
@@ -227,7 +241,8 @@ pub async fn restart(
     uri: Uri,
 ) -> Result<Response, Failure> {
     let timeout = query::<Stop>(&uri)?.timeout();
-    Ok(warned(containers::restart(&control, &reference, timeout).await?))
+    let answer = containers::restart(&control, &reference, timeout).await?;
+    Ok(with_port_warnings(&control, &reference, answer).await)
 }
 
 #[derive(Deserialize)]
@@ -263,7 +278,8 @@ pub async fn publish(
     Json(PortChange { ports }): Json<PortChange>,
 ) -> Result<Response, Failure> {
     let publish = |change| endpoints::publish(change, &reference, ports);
-    Ok(warned(control.once(request_id(&headers)?, publish).await?))
+    let answer = control.once(request_id(&headers)?, publish).await?;
+    Ok(with_port_warnings(&control, &reference, answer).await)
 }
 
 pub async fn unpublish(

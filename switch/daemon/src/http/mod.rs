@@ -192,6 +192,7 @@ fn router(control: Control) -> Router {
         .route("/vms", post(containers::add_vm))
         .route("/objects/{object}", get(containers::inspect_object))
         .route("/ports", get(observe::ports))
+        .route("/ports/retry", post(observe::retry_port))
         .route("/ports/migrate", post(observe::migrate))
         .route("/fdb", get(observe::fdb).post(observe::fdb_add).delete(observe::fdb_remove))
         .route("/fdb/flush", post(observe::fdb_flush))

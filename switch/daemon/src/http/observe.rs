@@ -17,6 +17,7 @@ use vswitch_proto::api::{
     CAPTURE_HEADER, Diagnosis, DropList, FdbChange, FdbEntry, FdbFlush, FlowList, Flushed, Info, Migrated,
     Port, Problem, Stats, Topology, Trace, Version,
 };
+use vswitch_proto::command::Protocol;
 
 use super::failure::{Done, Failure, Json, JsonResult, invalid, query};
 use crate::admission::Connection;
@@ -24,6 +25,7 @@ use crate::control::Control;
 use crate::diagnostics::trace::{self, Question};
 use crate::diagnostics::{capture, doctor, topology, verify};
 use crate::endpoints::migrate;
+use crate::host::ports::remote;
 use crate::read;
 use crate::read::{drops, flows, info, switch};
 use vswitch_datapath::gateway::egress::Service;
@@ -128,6 +130,19 @@ pub async fn capture(State(control): State<Control>, uri: Uri) -> Result<Respons
 
 pub async fn end_capture(Path(number): Path<u64>) -> Done {
     capture::end(number)?;
+    Ok(StatusCode::NO_CONTENT)
+}
+
+#[derive(Deserialize)]
+struct BlockedPort {
+    port: u16,
+    #[serde(default)]
+    protocol: Protocol,
+}
+
+pub async fn retry_port(State(control): State<Control>, uri: Uri) -> Done {
+    let BlockedPort { port, protocol } = query(&uri)?;
+    control.daemon.blocking(move |daemon| remote::retry(daemon, protocol, port)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

@@ -16,6 +16,7 @@ pub fn requested(publish: &[PortRequest]) -> BTreeMap<String, Vec<PortBinding>> 
         let binding = PortBinding {
             host_ip: request.host_ip.map(|ip| ip.to_string()).unwrap_or_default(),
             host_port: request.host_ports.map(|range| range.to_string()).unwrap_or_default(),
+            nodes: request.nodes.clone(),
         };
         bindings.entry(request.container().to_string()).or_default().push(binding);
     }
@@ -47,7 +48,7 @@ fn present(view: View<'_>, container: &Container) -> BTreeMap<ContainerPort, Vec
     }
     let others = view.local.endpoints_of_workload(container).filter(|other| other.id != container.id);
     for port in std::iter::once(container).chain(others).flat_map(|record| &record.ports) {
-        ports.entry(port.container()).or_default().push(*port);
+        ports.entry(port.container()).or_default().push(port.clone());
     }
     ports.values_mut().for_each(|published| published.sort_unstable());
     ports
@@ -58,6 +59,7 @@ pub fn map(view: View<'_>, container: &Container) -> PortMap {
     let binding = |port: &PublishedPort| PortBinding {
         host_ip: port.host_ip.to_string(),
         host_port: port.host_port.to_string(),
+        nodes: port.nodes.clone(),
     };
     let bindings = |published: Vec<PublishedPort>| {
         Some(published.iter().map(binding).collect::<Vec<_>>()).filter(|bindings| !bindings.is_empty())
@@ -133,6 +135,7 @@ mod tests {
             host_port: 8001,
             container_port: 80,
             mode: PublishMode::Host,
+            nodes: Vec::new(),
         };
         lab.apply(Command::Publish { container: web, ports: vec![port("::"), port("0.0.0.0")] }).unwrap();
         let (map, listed) = json(&lab);

@@ -11,11 +11,14 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 use arc_swap::ArcSwap;
 use tokio::sync::{Notify, watch};
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::id::{ContainerId, EndpointId, InterfaceName, MacAddr, NetworkId, PortId, RequestId, Vni};
+use vswitch_proto::id::{
+    ContainerId, EndpointId, InterfaceName, MacAddr, NetworkId, NodeId, PortId, RequestId, Vni,
+};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::config::Config;
 use crate::fabric::Fabric;
+use blocked_ports::BlockedPorts;
 use borrowed::Borrowed;
 use dhcp_leases::DhcpLeases;
 use engine_lists::EngineLists;
@@ -41,6 +44,7 @@ use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 use waits::Waits;
 
+pub mod blocked_ports;
 pub mod borrowed;
 pub mod dhcp_leases;
 pub mod engine_lists;
@@ -81,16 +85,18 @@ pub struct Daemon {
     pub dhcp_leases: DhcpLeases,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
+    pub blocked_ports: BlockedPorts,
     pub port_readings: PortReadings,
     pub restarts: Restarts,
     pub waits: Waits,
     pub launches: Launches,
     pub engine_lists: EngineLists,
     pub unanswered: Unanswered,
-    /// Notified when [`Snapshot::down_inside`] or [`Snapshot::lans`] changes.
+    /// Notified when [`Snapshot::down_inside`], [`Snapshot::lans`] or [`Snapshot::silent_nodes`] changes.
     pub observed_change: Notify,
     down_inside: Mutex<Arc<BTreeSet<EndpointId>>>,
     lans: Mutex<Arc<LanFacts>>,
+    silent_nodes: ArcSwap<BTreeSet<NodeId>>,
     state: ArcSwap<State>,
     /// Counter that is incremented on every change, to wake tasks that wait for one.
     revision: watch::Sender<u64>,
@@ -113,6 +119,7 @@ impl Daemon {
         let lans = LanFacts { leases: dhcp_leases.all(), ..LanFacts::default() };
         Daemon {
             dhcp_leases,
+            blocked_ports: BlockedPorts::load(&config.data_dir),
             config,
             dataplane,
             fdb,
@@ -136,6 +143,7 @@ impl Daemon {
             observed_change: Notify::new(),
             down_inside: Mutex::default(),
             lans: Mutex::new(Arc::new(lans)),
+            silent_nodes: ArcSwap::default(),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),
             shims: Mutex::default(),
@@ -231,6 +239,15 @@ impl Daemon {
             node,
             down_inside,
             lans,
+            silent_nodes: self.silent_nodes.load_full(),
+        }
+    }
+
+    /// Records [`Snapshot::silent_nodes`].
+    pub fn set_silent_nodes(&self, nodes: BTreeSet<NodeId>) {
+        let nodes = Arc::new(nodes);
+        if self.silent_nodes.swap(Arc::clone(&nodes)) != nodes {
+            self.observed_change.notify_one();
         }
     }
 

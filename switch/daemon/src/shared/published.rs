@@ -3,11 +3,11 @@
 //! The sockets stay open here for as long as the container publishes the ports. The data plane accepts connections on duplicates
 //! of them. A port therefore stays bound while it moves to another interface of its container.
 
-use std::collections::HashMap;
+use std::collections::{BTreeSet, HashMap};
 use std::sync::{Arc, Mutex};
 
 use vswitch_gateway::Listener;
-use vswitch_proto::command::{PublishMode, PublishedPort};
+use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
 use vswitch_proto::id::{ContainerId, Name, PortId};
 use vswitch_sys::lock;
 
@@ -59,14 +59,16 @@ impl Drop for Reserved {
 }
 
 impl Published {
-    /// Reserves sockets for a container until they are [taken](Published::take_reserved).
+    /// Reserves sockets for a container until they are [taken](Published::take_reserved). The ports in `elsewhere` are meant only for
+    /// other nodes.
     pub fn reserve(
         self: &Arc<Published>,
         container: ContainerId,
         name: Name,
         sockets: Vec<BoundPort>,
+        elsewhere: Vec<PublishedPort>,
     ) -> Reserved {
-        let ports = sockets.iter().map(|bound| bound.port).collect();
+        let ports = sockets.iter().map(|bound| bound.port.clone()).chain(elsewhere).collect();
         lock(&self.0).reserved.insert(container, (name, sockets));
         Reserved { published: Arc::clone(self), container, ports }
     }
@@ -98,6 +100,16 @@ impl Published {
             Some(open) => drop(sockets.open.insert(container, open)),
             None => drop(sockets.open.remove(&container)),
         }
+    }
+
+    /// Returns the protocol and number of each cluster-wide port that has a socket.
+    pub fn cluster_ports(&self) -> BTreeSet<(Protocol, u16)> {
+        let sockets = lock(&self.0);
+        let ports = sockets.open.values().flat_map(|open| &open.sockets).map(|bound| &bound.port);
+        ports
+            .filter(|port| port.mode == PublishMode::Cluster)
+            .map(|port| (port.protocol, port.host_port))
+            .collect()
     }
 
     pub fn leading_to(&self, port: PortId) -> Option<Open> {

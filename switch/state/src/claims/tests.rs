@@ -38,6 +38,7 @@ fn port(host_port: u16) -> PublishedPort {
         host_port,
         container_port: 8080,
         mode: PublishMode::Cluster,
+        nodes: Vec::new(),
     }
 }
 

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeSet;
 
-use vswitch_proto::command::PublishMode;
+use vswitch_proto::command::{PublishMode, PublishedPort};
 use vswitch_proto::id::ContainerId;
 
 use super::Action;
@@ -22,7 +22,17 @@ pub(super) fn changes(
     let leases = new.shared.changed_leases(old.shared);
     let either = leases.iter().flat_map(|change| [change.before, change.after]).flatten();
     let served = either.filter(|lease| lease.service.is_some()).map(|lease| lease.container);
-    let containers: BTreeSet<ContainerId> = containers.into_iter().chain(served).collect();
+    let mut containers: BTreeSet<ContainerId> = containers.into_iter().chain(served).collect();
+    let is_renamed = old.node_name() != new.node_name();
+    if is_renamed {
+        containers.extend(new.local.containers().filter(|c| !c.ports.is_empty()).map(|c| c.id));
+    }
+    // The ports of a container on a silent node depend on which other containers serve them.
+    if is_renamed || !old.silent_nodes.is_empty() || !new.silent_nodes.is_empty() {
+        let is_silent = |node| old.silent_nodes.contains(node) || new.silent_nodes.contains(node);
+        let affected = far_services(new).filter(|(lease, _)| is_renamed || is_silent(&lease.node));
+        containers.extend(affected.map(|(lease, _)| lease.container));
+    }
     let mut releases = Vec::new();
     let mut publications = Vec::new();
     for container in containers {
@@ -39,13 +49,28 @@ pub(super) fn far_services(view: View<'_>) -> impl Iterator<Item = (&Lease, &Ser
     view.shared.services().filter(move |(lease, _)| lease.node != view.me)
 }
 
-/// Returns the action that makes this node listen on the cluster-wide published ports of a container on another node.
+/// Returns the action that makes this node listen on the cluster-wide published ports of a container on another node. If that
+/// node is silent, the ports that a container elsewhere can serve are left out.
 fn far_publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
     // A node that is not a member has no tunnels.
     view.shared.node(view.me)?;
     let (lease, service) = far_services(view).find(|(lease, _)| lease.container == *id)?;
-    let ports = service.ports.clone();
-    Some(Action::Publish { container: *id, endpoint: lease.endpoint, port: service.port(), ports })
+    let mut ports = meant_for_me(view, &service.ports);
+    if view.silent_nodes.contains(&lease.node) {
+        let others = view.served_ports().filter(|(node, _)| !view.silent_nodes.contains(node));
+        let replaced: BTreeSet<_> = others.map(|(_, port)| (port.protocol, port.host())).collect();
+        ports.retain(|port| !replaced.contains(&(port.protocol, port.host())));
+    }
+    (!ports.is_empty()).then(|| Action::Publish {
+        container: *id,
+        endpoint: lease.endpoint,
+        port: service.port(),
+        ports,
+    })
+}
+
+fn meant_for_me(view: View<'_>, ports: &[PublishedPort]) -> Vec<PublishedPort> {
+    ports.iter().filter(|port| view.is_among(&port.nodes)).cloned().collect()
 }
 
 /// Returns the action that opens a container's published ports, if it has such ports and a suitable interface.
@@ -55,13 +80,18 @@ pub(super) fn publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
     }
     let container = view.local.container(id).filter(|container| !container.ports.is_empty())?;
     let (endpoint, interface) = view.port_target(container, PublishMode::Host)?;
-    let ports = container.ports.clone();
-    Some(Action::Publish { container: *id, endpoint: endpoint.id, port: interface.port, ports })
+    let ports = meant_for_me(view, &container.ports);
+    (!ports.is_empty()).then_some(Action::Publish {
+        container: *id,
+        endpoint: endpoint.id,
+        port: interface.port,
+        ports,
+    })
 }
 
 #[cfg(test)]
 mod tests {
-    use vswitch_proto::command::{Command, Protocol, PublishedPort};
+    use vswitch_proto::command::{Command, Protocol};
 
     use super::super::{Settings, actions};
     use super::*;
@@ -76,6 +106,7 @@ mod tests {
             host_port,
             container_port: 80,
             mode: PublishMode::Host,
+            nodes: Vec::new(),
         }
     }
 

@@ -357,6 +357,7 @@ fn take(lab: &mut Lab, networks: &[NetworkId], step: &HostStep) {
                 host_port: 8000 + u16::from(*name),
                 container_port: 80,
                 mode: PublishMode::Host,
+                nodes: Vec::new(),
             };
             let ports = if *any { vec![port] } else { vec![] };
             lab.apply(Command::Publish { container, ports }).map(|_| ())

@@ -96,6 +96,7 @@ mod tests {
             host_port,
             container_port,
             mode: PublishMode::Cluster,
+            nodes: Vec::new(),
         }
     }
 

@@ -390,8 +390,12 @@ impl<'a> Steps<'a> {
             host_port: port,
             container_port: 0,
             mode: PublishMode::Host,
+            nodes: Vec::new(),
         };
-        match self.published().find(|(_, published)| published.overlaps(&wanted)) {
+        match self
+            .published()
+            .find(|(_, published)| published.overlaps(&wanted) && self.view.is_among(&published.nodes))
+        {
             Some((name, published)) => {
                 format!(
                     "port {port} of this host is forwarded to port {} of {name}",
@@ -403,12 +407,12 @@ impl<'a> Steps<'a> {
     }
 
     /// Returns this host's published ports, each with the name of its container.
-    fn published(&self) -> impl Iterator<Item = (&'a Name, PublishedPort)> + use<'a> {
-        let here = self.view.local.containers().flat_map(|c| c.ports.iter().map(|port| (&c.name, *port)));
+    fn published(&self) -> impl Iterator<Item = (&'a Name, &'a PublishedPort)> + use<'a> {
+        let here = self.view.local.containers().flat_map(|c| c.ports.iter().map(|port| (&c.name, port)));
         let services = self.view.shared.services();
         here.chain(
             services
-                .flat_map(|(lease, service)| service.ports.iter().map(|port| (&lease.container_name, *port))),
+                .flat_map(|(lease, service)| service.ports.iter().map(|port| (&lease.container_name, port))),
         )
     }
 
@@ -428,7 +432,7 @@ impl<'a> Steps<'a> {
         let mut interfaces = self.view.networks().flat_map(|network| self.view.interfaces_in(&network.id));
         let (endpoint, _) = interfaces.find(|(_, interface)| interface.addresses().any(|ip| ip == to))?;
         let container = self.view.local.container(&endpoint.container)?;
-        let port = container.ports.first()?;
+        let port = container.ports.iter().find(|port| self.view.is_among(&port.nodes))?;
         Some(format!(
             "Use the published port {}:{} to reach port {}, or connect both containers to the same network.",
             HOST_NAMES[0], port.host_port, port.container_port

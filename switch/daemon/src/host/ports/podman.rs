@@ -222,6 +222,7 @@ mod tests {
             host_port: address.port(),
             container_port: 80,
             mode: PublishMode::Host,
+            nodes: Vec::new(),
         }
     }
 

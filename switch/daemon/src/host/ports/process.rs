@@ -1,4 +1,4 @@
-//! Finds the program that is using a port on this host, for error messages.
+//! Finds the program that is using a port on this host.
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr};
@@ -8,17 +8,44 @@ use vswitch_proto::command::Protocol;
 
 /// State code of a listening TCP socket (`TCP_LISTEN` in include/net/tcp_states.h).
 const LISTENS: &str = "0A";
+/// State code of a UDP socket without a peer (`TCP_CLOSE`).
+const UNCONNECTED: &str = "07";
 
 /// Describes the process whose socket conflicts with the address `at`. Returns `None` if the process cannot be identified, for
 /// example because it belongs to another user and vswitchd is not root. This scans all processes, so use it only on error paths.
 pub fn port_user(protocol: Protocol, at: SocketAddr) -> Option<String> {
-    let table = match protocol {
-        Protocol::Tcp => "tcp",
-        Protocol::Udp => "udp",
-    };
-    let sockets = ["", "6"].map(|version| fs::read_to_string(format!("/proc/net/{table}{version}")));
-    let lines = sockets.iter().flatten().flat_map(|table| table.lines().skip(1));
-    let inode = lines.filter_map(|line| inode_of(line, protocol, at)).next()?;
+    let table = socket_table(protocol);
+    let inode = table.lines().find_map(|line| inode_of(line, protocol, at))?;
+    Some(match socket_owner(inode)? {
+        Owner::Daemon => "vswitchd itself".into(),
+        Owner::Other(process) => process,
+    })
+}
+
+/// The process that has a socket open.
+pub enum Owner {
+    Daemon,
+    /// Another process, described by its ID and name.
+    Other(String),
+}
+
+/// Returns the lines that `/proc/net` has for the IPv4 and IPv6 sockets of a protocol.
+fn socket_table(protocol: Protocol) -> String {
+    ["", "6"]
+        .map(|version| fs::read_to_string(format!("/proc/net/{protocol}{version}")).unwrap_or_default())
+        .concat()
+}
+
+/// Returns the port and inode of each socket that waits for clients, on any address.
+pub fn listeners(protocol: Protocol) -> Vec<(u16, String)> {
+    let waiting = if protocol == Protocol::Tcp { LISTENS } else { UNCONNECTED };
+    let table = socket_table(protocol);
+    let sockets = table.lines().filter_map(parse_line).filter(|(_, state, _)| *state == waiting);
+    sockets.map(|(local, _, inode)| (local.port(), inode.to_owned())).collect()
+}
+
+/// Finds a socket's process by scanning all processes that vswitchd may inspect.
+pub fn socket_owner(inode: &str) -> Option<Owner> {
     let link = format!("socket:[{inode}]");
     let processes = fs::read_dir("/proc").ok()?.flatten();
     let mut processes = processes.filter_map(|entry| {
@@ -27,24 +54,26 @@ pub fn port_user(protocol: Protocol, at: SocketAddr) -> Option<String> {
     });
     let (pid, directory) = processes.find(|(_, directory)| has_open(directory, &link))?;
     if pid == std::process::id() {
-        return Some("vswitchd itself".into());
+        return Some(Owner::Daemon);
     }
     let name = fs::read(directory.join("comm")).unwrap_or_default();
-    Some(format!("process {pid} ({})", String::from_utf8_lossy(name.trim_ascii_end())))
+    Some(Owner::Other(format!("process {pid} ({})", String::from_utf8_lossy(name.trim_ascii_end()))))
 }
 
-/// Returns the socket inode from a line of `/proc/net/tcp` or `/proc/net/udp` (proc_pid_net(5)), if that socket conflicts with
-/// `at`.
-fn inode_of(line: &str, protocol: Protocol, at: SocketAddr) -> Option<&str> {
+/// Returns the local address, state and inode from a line of `/proc/net/tcp` or `/proc/net/udp` (proc_pid_net(5)).
+fn parse_line(line: &str) -> Option<(SocketAddr, &str, &str)> {
     let words: Vec<&str> = line.split_whitespace().collect();
-    let local = words.get(1)?;
-    let state = words.get(3)?;
-    let inode = words.get(9)?;
-    let (ip, port) = local.split_once(':')?;
-    let ip = parse_ip(ip)?.to_canonical();
-    let is_included = ip.is_unspecified() || at.ip().is_unspecified() || ip == at.ip();
-    let is_it = u16::from_str_radix(port, 16) == Ok(at.port()) && is_included;
-    (is_it && (protocol == Protocol::Udp || *state == LISTENS)).then_some(inode)
+    let (ip, port) = words.get(1)?.split_once(':')?;
+    let local = SocketAddr::new(parse_ip(ip)?.to_canonical(), u16::from_str_radix(port, 16).ok()?);
+    Some((local, *words.get(3)?, *words.get(9)?))
+}
+
+/// Returns the inode of the socket that a line describes, if that socket conflicts with `at`.
+fn inode_of(line: &str, protocol: Protocol, at: SocketAddr) -> Option<&str> {
+    let (local, state, inode) = parse_line(line)?;
+    let is_included = local.ip().is_unspecified() || at.ip().is_unspecified() || local.ip() == at.ip();
+    (local.port() == at.port() && is_included && (protocol == Protocol::Udp || state == LISTENS))
+        .then_some(inode)
 }
 
 /// Parses an IP address written as hexadecimal 32-bit words in native byte order.

@@ -125,7 +125,7 @@ async fn replace_ports(
 
 /// Returns the ports that Docker has asked an endpoint to publish. Docker's calls leave the cluster-wide ports unchanged.
 fn host_ports(endpoint: &Container) -> Vec<PublishedPort> {
-    endpoint.ports.iter().filter(|port| port.mode == PublishMode::Host).copied().collect()
+    endpoint.ports.iter().filter(|port| port.mode == PublishMode::Host).cloned().collect()
 }
 
 /// Releases the [`host_ports`] of an endpoint. Call this before binding new ports, since the same port may be requested again
@@ -200,6 +200,7 @@ fn request(binding: &PortBinding) -> Result<PortRequest, Error> {
         host_ip,
         host_ports: (host_port != 0).then_some(PortRange { first: host_port, last }),
         mode: PublishMode::Host,
+        nodes: Vec::new(),
     })
 }
 

@@ -80,7 +80,7 @@ impl Families {
     pub fn taken_from(self, siblings: &[&Container]) -> Vec<Taken> {
         let is_left = |port: &&PublishedPort| port.mode == PublishMode::Cluster || !self.has(&port.host_ip);
         let taken = |sibling: &&Container| {
-            let left: Vec<PublishedPort> = sibling.ports.iter().filter(is_left).copied().collect();
+            let left: Vec<PublishedPort> = sibling.ports.iter().filter(is_left).cloned().collect();
             (left.len() < sibling.ports.len()).then(|| (sibling.id, sibling.ports.clone(), left))
         };
         siblings.iter().filter_map(taken).collect()
@@ -129,13 +129,14 @@ pub fn with_numbers(requests: &[PortRequest], before: &[PublishedPort]) -> Vec<P
 /// Returns the published ports in `released` that `ports` has only for the other address family. For example, the result includes
 /// `[::]:80` if `ports` has the same mapping only on `0.0.0.0:80`.
 pub fn missing_family(ports: &[PublishedPort], released: &[PublishedPort]) -> Vec<PublishedPort> {
-    let has = |ip: IpAddr, port: &PublishedPort| ports.contains(&PublishedPort { host_ip: ip, ..*port });
+    let has =
+        |ip: IpAddr, port: &PublishedPort| ports.contains(&PublishedPort { host_ip: ip, ..port.clone() });
     let is_missing = |port: &&PublishedPort| match port.host_ip {
         IpAddr::V4(Ipv4Addr::UNSPECIFIED) => has(Ipv6Addr::UNSPECIFIED.into(), port),
         IpAddr::V6(Ipv6Addr::UNSPECIFIED) => has(Ipv4Addr::UNSPECIFIED.into(), port),
         _ => false,
     };
-    released.iter().filter(is_missing).filter(|port| !ports.contains(port)).copied().collect()
+    released.iter().filter(is_missing).filter(|port| !ports.contains(port)).cloned().collect()
 }
 
 #[cfg(test)]
@@ -152,6 +153,7 @@ pub(super) mod tests {
             host_port,
             container_port,
             mode: PublishMode::Host,
+            nodes: Vec::new(),
         }
     }
 
@@ -169,9 +171,9 @@ pub(super) mod tests {
         let (ipv4, ipv6) = (port("0.0.0.0", 8080, 80), port("::", 8080, 80));
         for (elsewhere, plain, labelled) in [
             (&[][..], Families::Both, Families::Ipv4),
-            (&[ipv4], Families::Ipv6, Families::Ipv6),
-            (&[ipv6], Families::Ipv4, Families::Ipv4),
-            (&[ipv4, ipv6], Families::Ipv6, Families::Ipv4),
+            (from_ref(&ipv4), Families::Ipv6, Families::Ipv6),
+            (from_ref(&ipv6), Families::Ipv4, Families::Ipv4),
+            (&[ipv4.clone(), ipv6.clone()], Families::Ipv6, Families::Ipv4),
         ] {
             let of =
                 |is_ipv4_only| Families::of(&Connectivity { ports: Vec::new(), is_ipv4_only }, elsewhere);
@@ -223,7 +225,7 @@ pub(super) mod tests {
     fn the_remaining_gateway_gets_the_ports_of_the_other_family() {
         let released = [port("::", 8080, 80), port("::", 8081, 81), port("2001:db8::1", 8082, 82)];
         let left = [port("0.0.0.0", 8080, 80), port("0.0.0.0", 9999, 81)];
-        assert_eq!(missing_family(&left, &released), [released[0]]);
+        assert_eq!(missing_family(&left, &released), released[..1]);
         assert_eq!(missing_family(&[], &released), []);
     }
 }

@@ -1,0 +1,114 @@
+//! Keeps containers on other nodes from taking the ports of this host's own programs, by [blocking](crate::shared::blocked_ports)
+//! those ports.
+
+use std::collections::BTreeMap;
+use std::io;
+use std::net::Ipv4Addr;
+
+use vswitch_proto::api::{Error, ErrorKind, PUBLISHED_MAX};
+use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
+
+use super::process::{Owner, listeners, socket_owner};
+use super::{UNKNOWN, open};
+use crate::shared::waits::Wanted;
+use crate::shared::{Daemon, error};
+
+/// Blocks each of a remote container's ports that another program is listening on. A failure to bind would not reveal every such
+/// program, because one that sets `SO_REUSEPORT` would share its clients with the container.
+pub fn block_used(daemon: &Daemon, ports: &[PublishedPort]) {
+    let already_open = daemon.published.cluster_ports();
+    let mut sockets = BTreeMap::new();
+    for port in ports {
+        let (protocol, number) = (port.protocol, port.host_port);
+        if already_open.contains(&(protocol, number))
+            || daemon.blocked_ports.holder(protocol, number).is_some()
+        {
+            continue;
+        }
+        if let Some(holder) =
+            find_holder(daemon, port, sockets.entry(protocol).or_insert_with(|| listeners(protocol)))
+        {
+            daemon.blocked_ports.block(protocol, number, holder);
+        }
+    }
+    if let Err(error) = daemon.blocked_ports.save() {
+        tracing::warn!(%error, "cannot store the list of blocked ports; will retry");
+    }
+}
+
+/// Describes the program or local container that has a port, given the [`listeners`] of its protocol.
+fn find_holder(daemon: &Daemon, port: &PublishedPort, listeners: &[(u16, String)]) -> Option<String> {
+    let state = daemon.state();
+    let needs = |own: &PublishedPort| own.mode == PublishMode::Host && own.overlaps(port);
+    if let Some(container) = state.containers().find(|container| container.ports.iter().any(needs)) {
+        return Some(format!("container {}", container.name));
+    }
+    let is_in_use = || open(daemon, port, None).is_err_and(|error| error.kind() == io::ErrorKind::AddrInUse);
+    listeners.iter().filter(|(number, _)| *number == port.host_port).find_map(
+        |(_, inode)| match socket_owner(inode) {
+            Some(Owner::Other(process)) => Some(process),
+            Some(Owner::Daemon) => None,
+            // The socket may be one of the previous daemon, which the kernel has not closed yet. Such a socket can be shared.
+            None => is_in_use().then(|| UNKNOWN.to_owned()),
+        },
+    )
+}
+
+/// Returns the reason why this node does not open a port, if the port is blocked.
+pub fn blocked_reason(daemon: &Daemon, port: &PublishedPort) -> Option<String> {
+    let holder = daemon.blocked_ports.holder(port.protocol, port.host_port)?;
+    let port = format!("{}/{}", port.host_port, port.protocol);
+    Some(format!(
+        "port {port} is blocked, because {holder} was using it: publish another port, or free this one and run `vswitchctl port \
+         retry {port}` on node {}",
+        daemon.cluster.name()
+    ))
+}
+
+/// Returns the reason why this node does not open one of these ports for a remote container. The node may not have learned of the
+/// container yet. A node that declines all such ports says so only if it `is_named` by one of them.
+pub fn refusal(daemon: &Daemon, ports: &[(Protocol, u16)], is_named: bool) -> Option<String> {
+    if !daemon.config.opens_remote_ports {
+        return is_named.then(|| "its vswitchd runs with --no-cluster-ports".into());
+    }
+    let ports = ports.iter().take(PUBLISHED_MAX).map(|(protocol, number)| cluster_port(*protocol, *number));
+    let ports: Vec<PublishedPort> = ports.collect();
+    block_used(daemon, &ports);
+    ports.iter().find_map(|port| blocked_reason(daemon, port))
+}
+
+fn cluster_port(protocol: Protocol, host_port: u16) -> PublishedPort {
+    let host_ip = Ipv4Addr::UNSPECIFIED.into();
+    PublishedPort {
+        protocol,
+        host_ip,
+        host_port,
+        container_port: 0,
+        mode: PublishMode::Cluster,
+        nodes: Vec::new(),
+    }
+}
+
+/// Unblocks a port, and starts to open it for the containers that publish it.
+///
+/// # Errors
+/// Fails if the port is not blocked, or is still in use.
+pub fn retry(daemon: &Daemon, protocol: Protocol, number: u16) -> Result<(), Error> {
+    let Some(before) = daemon.blocked_ports.holder(protocol, number) else {
+        let message = format!(
+            "port {number}/{protocol} is not blocked on this node: `vswitchctl cluster health` names the node"
+        );
+        return Err(error(ErrorKind::NotFound, message));
+    };
+    if let Some(holder) = find_holder(daemon, &cluster_port(protocol, number), &listeners(protocol)) {
+        let message = format!("port {number}/{protocol} is still in use by {holder}: stop it first");
+        return Err(error(ErrorKind::Conflict, message));
+    }
+    daemon.blocked_ports.unblock(protocol, number);
+    if let Err(failure) = daemon.blocked_ports.save() {
+        daemon.blocked_ports.block(protocol, number, before);
+        return Err(error(ErrorKind::Failed, format!("cannot store the list of blocked ports: {failure}")));
+    }
+    daemon.waits.retry_now(|wanted| matches!(wanted, Wanted::Published(_)));
+    Ok(())
+}

@@ -1,0 +1,228 @@
+//! Cluster-wide ports: which nodes listen on them, and which containers get their clients.
+
+use std::collections::BTreeSet;
+use std::net::{SocketAddr, UdpSocket};
+use std::os::fd::{AsRawFd, OwnedFd};
+
+use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, sockopt};
+use vswitch_proto::api::{Problem, ProblemArea};
+use vswitch_sys::netns::NetNs;
+use vswitch_tests::cluster::{PORT, address, join_request};
+use vswitch_tests::ctl::assert_says;
+use vswitch_tests::wait::wait_until;
+use vswitch_tests::{Cluster, Lab};
+
+/// Creates a cluster of one voter and some learners, with the overlay network `net`. Clients run on the bridge's machine.
+fn cluster(count: usize) -> Cluster {
+    let cluster = Cluster::unjoined(count);
+    cluster.fabric().sh("ip address add 10.8.0.254/24 dev bridge0");
+    cluster.labs[0].ok(&["cluster", "init"]);
+    let token = cluster.labs[0].ok_again(&["cluster", "token", "show", "-q", "--role=learner"]);
+    (1..count).for_each(|index| cluster.join_by(index, &join_request(token.trim())));
+    cluster.wait_until_settled();
+    cluster.labs[0].ok_again(&["network", "create", "-d", "overlay", "net"]);
+    cluster
+}
+
+/// Starts a web server that responds with its name, and returns the command's warnings.
+fn serve(lab: &Lab, name: &str, port: &str) -> String {
+    let run =
+        ["run", "-d", "--net=net", "--network-alias=site", "--name", name, "--hostname", name, "-p", port];
+    let run = lab
+        .ctl_with_quorum(&[&run[..], &["--", "busybox", "httpd", "-f", "-p", "80", "-h", "/etc"]].concat());
+    assert_eq!(run.code, 0, "{run:?}");
+    run.stderr
+}
+
+/// Returns the servers that answer 40 connections to a node. An empty name stands for a failure.
+fn servers(cluster: &Cluster, node: usize, port: u16) -> BTreeSet<String> {
+    let url = format!("http://{}:{port}/hostname?[1-40]", address(node));
+    let answers = cluster.fabric().run(&["curl", "-s", "--fail-early", "-m", "5", "-w", ",", &url]).stdout;
+    answers.split_terminator(',').map(|name| name.trim().to_owned()).collect()
+}
+
+fn wait_for_servers(cluster: &Cluster, node: usize, port: u16, names: &[&str]) {
+    let what = format!("{names:?} answer at port {port} of host{node}");
+    wait_until(&what, || servers(cluster, node, port), |found| found.iter().eq(names));
+}
+
+/// Returns the number of sockets that listen on a port, over TCP and UDP.
+fn sockets(lab: &Lab, port: u16) -> usize {
+    lab.sh(&format!("ss -Hltun sport {port}")).lines().count()
+}
+
+fn wait_for_sockets(lab: &Lab, port: u16, count: usize) {
+    wait_until(
+        &format!("{count} sockets listen on port {port}"),
+        || sockets(lab, port),
+        |found| *found == count,
+    );
+}
+
+fn port_problem(lab: &Lab) -> Option<String> {
+    let problems: Vec<Problem> = lab.http("GET", "/v1/problems", "").parsed();
+    problems.into_iter().find(|problem| problem.area == ProblemArea::Ports).map(|problem| problem.message)
+}
+
+fn restart_with(cluster: &mut Cluster, index: usize, flags: &[&str]) {
+    let listen = format!("--listen={}:{PORT}", address(index));
+    assert_eq!(cluster.labs[index].term(), 0);
+    cluster.labs[index].start_with(&[&[listen.as_str()], flags].concat());
+}
+
+#[test]
+fn a_port_of_another_program_is_opened_only_on_request() {
+    let mut cluster = cluster(2);
+    let sshd = cluster.labs[0].occupy("22");
+    let warning = serve(&cluster.labs[1], "git", "published=22,target=80,mode=cluster");
+    assert_says(
+        &warning,
+        &["not reachable through node host0", "(busybox)", "`vswitchctl port retry 22/tcp`"],
+    );
+    assert_says(&cluster.labs[0].fails(&["port", "retry", "22"], 4), &["still in use by process"]);
+    assert_says(&cluster.labs[0].fails(&["port", "retry", "22/udp"], 3), &["is not blocked"]);
+    drop(sshd);
+    wait_for_sockets(&cluster.labs[0], 22, 0);
+
+    // The node opens a container's ports together, so it has considered port 22 by the time that port 8080 answers.
+    let assert_is_blocked = |cluster: &Cluster, name: &str| {
+        wait_for_servers(cluster, 0, 8080, &[name]);
+        assert_eq!(sockets(&cluster.labs[0], 22), 0);
+        let is_reported = |problem: &Option<String>| {
+            problem.as_ref().is_some_and(|text| text.contains("22/tcp is blocked"))
+        };
+        wait_until("the port is reported", || port_problem(&cluster.labs[0]), is_reported);
+    };
+    let free = "published=8080,target=80,mode=cluster";
+    cluster.labs[1].ok_again(&["port", "add", "git", free]);
+    assert_is_blocked(&cluster, "git");
+    cluster.labs[0].kill9();
+    cluster.labs[0].start();
+    assert_is_blocked(&cluster, "git");
+
+    // Compose replaces a container whenever its settings change.
+    cluster.wait_until_settled();
+    cluster.labs[1].ok_again(&["rm", "-f", "git"]);
+    wait_for_sockets(&cluster.labs[0], 8080, 0);
+    assert_eq!(serve(&cluster.labs[1], "next", free), "");
+    let added =
+        cluster.labs[1].ctl_with_quorum(&["port", "add", "next", "published=22,target=80,mode=cluster"]);
+    assert_says(&added.stderr, &["22/tcp is blocked"]);
+    assert_is_blocked(&cluster, "next");
+
+    cluster.labs[0].ok(&["port", "retry", "22"]);
+    wait_for_servers(&cluster, 0, 22, &["next"]);
+    cluster.labs[0].kill9();
+    cluster.labs[0].start();
+    wait_for_servers(&cluster, 0, 22, &["next"]);
+    wait_until("no problem is left", || port_problem(&cluster.labs[0]), Option::is_none);
+}
+
+fn listen_with_reuseport(port: u16) -> OwnedFd {
+    let listener =
+        socket::socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None).unwrap();
+    socket::setsockopt(&listener, sockopt::ReusePort, &true).unwrap();
+    socket::bind(listener.as_raw_fd(), &SockaddrIn::new(0, 0, 0, 0, port)).unwrap();
+    socket::listen(&listener, Backlog::MAXALLOWABLE).unwrap();
+    listener
+}
+
+#[test]
+fn every_kind_of_listener_blocks_its_port() {
+    let cluster = cluster(2);
+    let [server, home] = &cluster.labs[..] else { panic!("there are two") };
+    let namespace = NetNs::of_pid(server.pid()).unwrap();
+    let _resolver =
+        namespace.run(|| UdpSocket::bind(SocketAddr::from(([127, 0, 0, 53], 53))).unwrap()).unwrap();
+    server.run_idle("proxy", &["-p=443:443"]);
+    assert_says(
+        &serve(home, "dns", "published=53,target=80,protocol=udp,mode=cluster"),
+        &["53/udp is blocked"],
+    );
+    assert_says(
+        &serve(home, "web", "published=443,target=80,mode=cluster"),
+        &["container proxy was using it"],
+    );
+    // The kernel would let vswitchd bind this port too, and give it half of the clients.
+    let listener = namespace.run(|| listen_with_reuseport(80)).unwrap();
+    let mut program = server.spawn(server.command("sleep").arg("1000").stdin(listener)).unwrap();
+    wait_until("the program runs", || server.sh("ss -Hltnp sport 80"), |line| line.contains("sleep"));
+    assert_says(&serve(home, "blog", "published=80,target=80,mode=cluster"), &["80/tcp is blocked"]);
+    assert_eq!([53, 80].map(|port| sockets(server, port)), [1, 1]);
+    program.kill().unwrap();
+    program.wait().unwrap();
+}
+
+#[test]
+fn a_port_is_limited_to_the_nodes_that_it_names() {
+    let mut cluster = cluster(3);
+    let _sshd = cluster.labs[1].occupy("22");
+    assert_eq!(serve(&cluster.labs[1], "web", "published=22,target=80,node=host0"), "");
+    assert_eq!(
+        cluster.labs[1].ok(&["port", "web"]),
+        "80/tcp -> 0.0.0.0:22 on host0\n80/tcp -> [::]:22 on host0\n"
+    );
+    cluster.labs[1].ok_again(&["port", "add", "web", "published=8080,target=80,mode=cluster"]);
+    wait_for_servers(&cluster, 0, 22, &["web"]);
+    wait_for_servers(&cluster, 2, 8080, &["web"]);
+    assert_eq!([1, 2].map(|index| sockets(&cluster.labs[index], 22)), [1, 0]);
+
+    let add = |cluster: &Cluster, port: &str| cluster.labs[1].ctl_with_quorum(&["port", "add", "web", port]);
+    let refused = add(&cluster, "published=81,target=80,node=typo");
+    assert!(
+        refused.code == 3 && refused.stderr.contains("node typo, which is not in the cluster"),
+        "{refused:?}"
+    );
+    assert_says(
+        &add(&cluster, "published=81,target=80,node=host1,node=laptop").stderr,
+        &["names node laptop"],
+    );
+    wait_for_servers(&cluster, 1, 81, &["web"]);
+    restart_with(&mut cluster, 2, &["--node-name=laptop"]);
+    wait_for_servers(&cluster, 2, 81, &["web"]);
+
+    // A node that declines the ports of other nodes still opens those of its own containers.
+    restart_with(&mut cluster, 2, &["--node-name=laptop", "--no-cluster-ports"]);
+    cluster.wait_until_settled();
+    serve(&cluster.labs[2], "own", "published=9090,target=80,mode=cluster");
+    wait_for_servers(&cluster, 2, 9090, &["own"]);
+    assert_says(
+        &add(&cluster, "published=82,target=80,node=laptop").stderr,
+        &["runs with --no-cluster-ports"],
+    );
+    assert_eq!([81, 82, 8080].map(|port| sockets(&cluster.labs[2], port)), [0; 3]);
+
+    cluster.labs[1].kill9();
+    cluster.labs[1].start();
+    wait_for_servers(&cluster, 1, 81, &["web"]);
+    wait_for_servers(&cluster, 0, 22, &["web"]);
+    assert_eq!(port_problem(&cluster.labs[1]), None);
+    cluster.labs[1].ok(&["port", "rm", "web", "22"]);
+    wait_for_sockets(&cluster.labs[0], 22, 0);
+    wait_for_servers(&cluster, 0, 8080, &["web"]);
+}
+
+#[test]
+fn each_node_sends_new_clients_only_to_the_nodes_that_answer_it() {
+    let cluster = cluster(4);
+    let shared = "published=8080,target=80,mode=cluster";
+    serve(&cluster.labs[1], "one", shared);
+    serve(&cluster.labs[2], "two", shared);
+    cluster.labs[2].ok_again(&["port", "add", "two", "published=9090,target=80,mode=cluster"]);
+    wait_for_servers(&cluster, 0, 8080, &["one", "two"]);
+    wait_for_servers(&cluster, 3, 8080, &["one", "two"]);
+
+    // A node that only the leader cannot reach still serves the clients of other nodes.
+    cluster.set_one_way_cut(2, 0, true);
+    wait_for_servers(&cluster, 0, 8080, &["one"]);
+    wait_for_servers(&cluster, 3, 8080, &["one", "two"]);
+    assert_eq!(sockets(&cluster.labs[0], 9090), 2, "a port without another server stays open");
+    cluster.set_one_way_cut(2, 0, false);
+    wait_for_servers(&cluster, 0, 8080, &["one", "two"]);
+
+    // A failover needs no quorum, and the other server may be a local one.
+    cluster.set_cable(0, false);
+    cluster.set_cable(1, false);
+    wait_for_servers(&cluster, 3, 8080, &["two"]);
+    wait_for_servers(&cluster, 2, 8080, &["two"]);
+}
