@@ -64,7 +64,7 @@ pages! {
     vswitchd: "docs/vswitchd.md", Root;
     cluster: "docs/cluster.md", Root;
     encryption: "docs/encryption.md", Root;
-    home: "docs/home.md", Root;
+    home_with_docker: "docs/home.md", Docker;
     cni_with_podman: "docs/cni.md", Podman;
     containers: "docs/containers.md", Root;
     fast_path: "docs/fast-path.md", Root;

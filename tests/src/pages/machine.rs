@@ -19,6 +19,7 @@ use super::printed::Values;
 use super::{Step, Typed};
 use crate::ctl::NO_QUORUM;
 use crate::docker::{Docker, IMAGE_FILES, is_late};
+use crate::internet::{Conditions, InternetLink};
 use crate::lan::{Lan, ROUTER};
 use crate::nat::Router;
 use crate::rootless::User;
@@ -91,13 +92,27 @@ tar -C /tmp/image -c . | podman import --change 'CMD ["sh"]' - busybox:latest
 rm -rf /tmp/image
 "#;
 
-/// Script that imports an image with Debian's nginx and curl.
+/// Script that imports an image with Debian's nginx and curl. Its start page takes many full-size packets.
 const NGINX_IMAGE: &str = r#"
 programs="/usr/sbin/nginx /usr/bin/curl"
 libraries=$(ldd $programs | grep -o '/[^ ]*\.so[^ ]*' | sort -u)
-tar -ch $programs $libraries /etc/nginx /etc/passwd /etc/group /var/lib/nginx /var/log/nginx /var/www --no-recursion /run |
+mkdir -p /tmp/site/var/www/html
+seq 50000 >/tmp/site/var/www/html/index.html
+tar -ch $programs $libraries /etc/nginx /etc/passwd /etc/group /var/lib/nginx /var/log/nginx -C /tmp/site var --no-recursion /run |
     docker import --change 'CMD ["nginx", "-g", "daemon off;"]' - nginx:latest
 "#;
+
+/// Script that gives a router the MTU of PPPoE. Like real routers, it lowers the segment size of TCP connections to match.
+const PPPOE: &str = "
+ip link set u0 mtu 1492
+nft insert rule ip home through tcp flags syn tcp option maxseg size set 1452
+";
+
+/// Script that makes a router forward every port of its public address to the machine behind it.
+const ONE_TO_ONE_NAT: &str = "
+nft flush chain ip home through
+nft 'add chain ip home in { type nat hook prerouting priority -100; iifname u0 dnat to 192.168.2.10; }'
+";
 
 /// Words at the start of a command that mark it as read-only. Such commands are retried until their output matches the page,
 /// because a human reader types slowly enough for servers to start and changes to propagate.
@@ -188,21 +203,35 @@ struct PageMachine {
     /// Path of the daemon's log.
     log: String,
     commands: usize,
-    _router: Option<Router>,
+    _line: Option<(Router, InternetLink)>,
+}
+
+/// Connects the machines `home` and `server` to the bridge, as they would be connected to the internet. The home has a PPPoE line,
+/// and the server is behind one-to-one NAT.
+fn connect_to_internet(wire: &Cluster, name: &str, host: &Host) -> Option<(Router, InternetLink)> {
+    let (index, subnet, conditions) = match name {
+        "home" => (50, 1, Conditions { mtu: 1492, ..Conditions::new(20.0, 60) }),
+        "server" => (0, 2, Conditions::new(100.0, 20)),
+        _ => return None,
+    };
+    let router = Router::new(wire, index, subnet, "");
+    router.connect(host, 10);
+    router.host.sh(if name == "home" { PPPOE } else { ONE_TO_ONE_NAT });
+    Some((router, wire.add_internet_link(index, conditions)))
 }
 
 impl PageMachine {
     fn new(wire: &Cluster, name: &str, reader: Reader) -> PageMachine {
+        let reader = if ["client", "server"].contains(&name) { Reader::Root } else { reader };
         let host = match reader {
             Reader::NewerPodman => Host::with_newer_podman().expect("the caller has looked for it"),
             Reader::Docker | Reader::DockerOnLan => Host::with_newer_docker(),
             _ => Host::with_own_files(),
         };
         let number = name.strip_prefix("host").and_then(|number| number.parse().ok());
-        let router = (name == "home").then(|| Router::new(wire, 50, 1, ""));
-        match &router {
-            Some(router) => router.connect(&host, 10),
-            None => wire.connect(number.or((name == "server").then_some(1)).unwrap_or(100) - 1, &host),
+        let line = connect_to_internet(wire, name, &host);
+        if line.is_none() {
+            wire.connect(number.unwrap_or(100) - 1, &host);
         }
         if reader == Reader::DockerOnLan {
             host.sh(&format!(
@@ -224,7 +253,7 @@ impl PageMachine {
         if matches!(reader, Reader::Podman | Reader::NewerPodman) {
             place.sh(&[PODMAN, IMAGE_FILES, PODMAN_IMAGE].concat());
         }
-        if reader == Reader::Docker && number.is_some() {
+        if reader == Reader::Docker && !name.is_empty() {
             place.sh(NGINX_IMAGE);
         }
         if reader == Reader::User {
@@ -238,7 +267,7 @@ impl PageMachine {
             has_daemon: false,
             log: "/run/vswitchd.log".into(),
             commands: 0,
-            _router: router,
+            _line: line,
         }
     }
 
@@ -282,7 +311,8 @@ impl PageMachine {
     }
 }
 
-/// The machines of a page, joined by a bridge. A machine named `home` is behind a router, and `server` has the first address.
+/// The machines of a page, joined by a bridge. The machine `server` has the first address as its public one. It has no
+/// container engine, and neither has `client`.
 pub struct Machines {
     all: BTreeMap<String, PageMachine>,
     values: Values,
