@@ -34,6 +34,8 @@ LAB := $(if $(filter 0,$(shell id -u)),,packaging/lab)
 WITH_TUNNELS := PATH="/var/cache/vswitch/tunnels/usr/bin:$$PATH"
 FUZZ_SECONDS ?= 60
 SECONDS ?= 600
+# Tag or commit from which `make test-upgrade` upgrades. FROM_PROGRAMS names a directory with its programs, if they are already built.
+FROM ?= d801b1a3
 
 # Number of concurrent light tests in `make test-all`. It exceeds the number of CPUs, because many tests mostly wait for other programs.
 JOBS ?= $(shell echo $$(($$(nproc) * 4)))
@@ -44,7 +46,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
@@ -93,7 +95,7 @@ OTHER_PASSES = \
 
 # The fairness tests need the machine to themselves. The pipe carries nothing: unlike `&`, it lets Ctrl-C reach both sides.
 test-nextest: test-all
-test-all: ## run all tests; as root, this installs Docker, Podman, QEMU and more (30 to 55 minutes)
+test-all: ## run all tests; as root, this installs Docker, Podman, QEMU and more (20 to 40 minutes once built)
 	@packaging/setup test nextest $(if $(LAB),,docker newer)
 	@packaging/lab true
 	@$(BUILD_TESTS)
@@ -138,6 +140,12 @@ test-cloud: ## boot Debian with cloud-init and log in with SSH (needs root; 7 mi
 	@packaging/setup test docker cloud
 	$(CARGO) build --locked --workspace --bins --tests
 	$(CARGO) test --locked --offline --workspace --tests vm_run:: -- --ignored
+
+test-upgrade: ## upgrade a cluster under traffic from the programs of the commit FROM (needs root; 5 minutes, plus both builds)
+	@packaging/setup test
+	$(CARGO) build --locked --workspace --bins --test suites
+	@programs=$(or $(abspath $(FROM_PROGRAMS)),$$(CARGO="$(CARGO)" tests/previous "$(FROM)")) && TEST_PREVIOUS_PROGRAMS=$$programs \
+	  $(CARGO) test --locked --offline --workspace --test suites previous_version:: -- --ignored --nocapture
 
 book: ## build the manual as a website in target/book
 	@packaging/setup book

@@ -105,6 +105,7 @@ mod pages;
 mod past;
 mod podman;
 mod port_security;
+mod previous_version;
 mod published_ports;
 mod rates;
 mod reference;

@@ -1,0 +1,312 @@
+//! Upgrades a cluster from the real programs of an earlier commit, which `make test-upgrade` builds.
+//!
+//! Three voters and a node behind NAT run containers, a virtual machine and a cluster-wide port. The same TCP connections and pings
+//! stay open from before the first node is upgraded until the protocol level has been raised.
+
+use std::net::{IpAddr, TcpListener, TcpStream};
+use std::path::{Path, PathBuf};
+use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
+use std::thread::{self, JoinHandle};
+use std::time::Duration;
+use std::{env, fs};
+
+use anyhow::ensure;
+use vswitch_proto::api::ClusterLevels;
+use vswitch_proto::stored::NEWEST;
+use vswitch_tests::cluster::address;
+use vswitch_tests::lan::netns;
+use vswitch_tests::nat::Router;
+use vswitch_tests::netns::inside;
+use vswitch_tests::pattern::{self, BLOCK, Pattern};
+use vswitch_tests::pinging::Pinging;
+use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
+use vswitch_tests::{Cluster, Endpoint, Host, Lab, guest};
+
+/// Environment variable that names the directory of the earlier programs.
+const PROGRAMS: &str = "TEST_PREVIOUS_PROGRAMS";
+
+/// The container of each node.
+const CONTAINERS: [&str; 4] = ["c0", "c1", "c2", "c3"];
+
+/// Number of voters, which are the first nodes.
+const VOTERS: usize = 3;
+
+/// Index of the node behind NAT.
+const HOME: usize = 3;
+
+/// Index of the node that runs the virtual machine.
+const VM_HOST: usize = 1;
+
+/// Machine index that determines the address of the external client.
+const CLIENT: usize = 20;
+
+/// Gets an address, prints the text at the start of the disk, and writes a new text there. The power button shuts the guest down.
+const ON_BOOT: &str = r#"
+button=$(grep -l 'Power Button' /sys/class/input/event*/device/name | cut -d / -f 5)
+exec 3</dev/input/$button
+udhcpc -q -O mtu -s /dhcp
+text=$(head -c 16 /dev/vda | tr -d '\0')
+printf "${text}x" | dd of=/dev/vda conv=fsync
+echo "the disk has <$text>"
+head -c 24 <&3 >/dev/null
+poweroff -f
+"#;
+
+#[derive(Debug, Clone, Copy)]
+enum Version {
+    Previous,
+    Current,
+}
+
+/// A TCP connection that carries a block of pseudorandom data ten times a second.
+struct Stream {
+    name: String,
+    blocks_received: Arc<AtomicUsize>,
+    is_over: Arc<AtomicBool>,
+    sender: JoinHandle<usize>,
+}
+
+impl Stream {
+    fn start(from: Endpoint<'_>, to: Endpoint<'_>) -> Stream {
+        let ip = to.ip(false);
+        from.lab.wait_until_reaches(from.container, &ip.to_string());
+        let (mut near, mut far) = from.connect(to, ip);
+        let (blocks_received, is_over) = (Arc::<AtomicUsize>::default(), Arc::<AtomicBool>::default());
+        let (count, until) = (blocks_received.clone(), is_over.clone());
+        thread::spawn(move || {
+            let mut pattern = Pattern(1);
+            while pattern.receive(&mut far, BLOCK).is_ok() {
+                count.fetch_add(1, Ordering::Relaxed);
+            }
+        });
+        let sender = thread::spawn(move || {
+            let is_running = || {
+                thread::sleep(Duration::from_millis(100));
+                !until.load(Ordering::Relaxed)
+            };
+            Pattern(1).send_while(&mut near, is_running).expect("the connection stays open") / BLOCK
+        });
+        let name = format!("TCP from {} to {} in {}", from.container, to.container, from.network);
+        Stream { name, blocks_received, is_over, sender }
+    }
+
+    fn wait_for_progress(&self) {
+        let count = || self.blocks_received.load(Ordering::Relaxed);
+        let before = count();
+        wait_until(&format!("{} continues", self.name), count, |now| *now > before + 1);
+    }
+
+    /// Stops sending, and waits until all data has arrived intact.
+    fn finish(self) {
+        self.is_over.store(true, Ordering::Relaxed);
+        let sent = self.sender.join().unwrap();
+        let count = || self.blocks_received.load(Ordering::Relaxed);
+        wait_until(&format!("{} is complete", self.name), count, |received| *received == sent);
+    }
+}
+
+struct Site {
+    cluster: Cluster,
+    client: Host,
+    _router: Router,
+}
+
+impl Site {
+    /// Creates the cluster with the earlier programs.
+    fn new(programs: &Path) -> Site {
+        let mut cluster = Cluster::without_daemons();
+        let (router, client) = (Router::new(&cluster, 10, 1, "fully-random"), cluster.plug(CLIENT));
+        for index in 0..CONTAINERS.len() {
+            let host = if index == HOME { router.add_host(10) } else { cluster.plug(index) };
+            // The directory may be below /tmp, where the machine cannot see it.
+            fs::create_dir(host.path("/tmp/previous")).unwrap();
+            for file in fs::read_dir(programs).unwrap().map(Result::unwrap) {
+                fs::copy(file.path(), host.path("/tmp/previous").join(file.file_name())).unwrap();
+            }
+            replace_programs(&host, Version::Previous);
+            cluster.labs.push(Lab::with(host, &[&format!("--node-name=host{index}")]));
+        }
+        cluster.labs[0].ok(&["cluster", "init"]);
+        let token = cluster.token();
+        for lab in &cluster.labs[1..] {
+            lab.ok(&["cluster", "join", "--token", &token, &address(0).to_string()]);
+        }
+        cluster.wait_until_settled();
+        let nodes = cluster.labs[0].ok(&["node", "ls"]);
+        assert_eq!(nodes.matches("behind NAT").count(), 1, "{nodes}");
+        Site { cluster, client, _router: router }
+    }
+
+    fn start_workloads(&self) {
+        let labs = &self.cluster.labs;
+        labs[0].ok(&["network", "create", "-d", "overlay", "plain"]);
+        labs[0].ok(&["network", "create", "-d", "overlay", "-o", "encrypted", "secret"]);
+        self.cluster.wait_until_equal();
+        for (lab, name) in labs.iter().zip(CONTAINERS).take(VOTERS) {
+            lab.run_idle(name, &["--net=secret", "--net=plain"]);
+        }
+        labs[HOME]
+            .run_idle(CONTAINERS[HOME], &["--net=secret", "-p", "published=8080,target=80,mode=cluster"]);
+
+        let lab = &labs[VM_HOST];
+        fs::write(lab.path("/tmp/disk.img"), vec![0; 1 << 20]).unwrap();
+        guest::add_disk_drivers(lab, ON_BOOT);
+        let options = guest::boot_options(lab).replace("-accel tcg ", "");
+        lab.sh(&format!(
+            "/mnt/vswitchctl vm run --name vm --no-kvm --network plain -m 192m -v /tmp/initrd:/tmp/initrd /tmp/disk.img -- {options}"
+        ));
+        guest::wait_for_boot(lab, "vm", &["the disk has <>"]);
+    }
+
+    fn endpoint(&self, index: usize, network: &'static str) -> Endpoint<'_> {
+        Endpoint::new(&self.cluster.labs[index], CONTAINERS[index], network)
+    }
+
+    /// Opens connections in a ring through the containers of each network.
+    fn start_streams(&self) -> Vec<Stream> {
+        let ring = |network, count| {
+            (0..count).map(move |index| {
+                Stream::start(self.endpoint(index, network), self.endpoint((index + 1) % count, network))
+            })
+        };
+        ring("plain", VOTERS).chain(ring("secret", CONTAINERS.len())).collect()
+    }
+
+    /// Starts pings in a ring through the containers of the unencrypted network, which take the fast path.
+    fn start_pings(&self) -> Vec<Pinging> {
+        let start = |index: usize| {
+            let to = self.endpoint((index + 1) % VOTERS, "plain").ip(false);
+            Pinging::start(&self.cluster.labs[index], CONTAINERS[index], &to.to_string())
+        };
+        (0..VOTERS).map(start).collect()
+    }
+
+    /// Returns the pids of the containers and of the virtual machine.
+    fn pids(&self) -> Vec<u32> {
+        let labs = &self.cluster.labs;
+        let all = labs.iter().zip(CONTAINERS).chain([(&labs[VM_HOST], "vm")]);
+        all.map(|(lab, name)| lab.inspect(name).state.pid).collect()
+    }
+
+    /// Replaces a node's programs while its daemon runs, and then restarts the daemon, as a package does.
+    fn install(&mut self, index: usize, version: Version) {
+        let lab = &mut self.cluster.labs[index];
+        let before = lab.http("GET", "/v1/version", "").body;
+        replace_programs(lab, version);
+        assert_eq!(lab.term(), 0);
+        lab.start();
+        let after = lab.http("GET", "/v1/version", "").body;
+        assert_ne!(before, after, "FROM must name another commit than the one that is being tested");
+        println!("host{index} runs {}", after.trim_end());
+    }
+
+    /// Checks that the cluster is healthy, carries all kinds of traffic, and accepts changes on every node.
+    fn check(&self, streams: &[Stream]) {
+        let labs = &self.cluster.labs;
+        self.cluster.wait_until_settled();
+        streams.iter().for_each(Stream::wait_for_progress);
+        // These two voters are the first and the last to be upgraded, so both versions lead the mixed cluster.
+        for leader in [0, 2] {
+            eventually(&format!("host{leader} leads"), || {
+                let moved = labs[0].ctl(&["cluster", "transfer-leader", &format!("host{leader}")]);
+                ensure!(self.cluster.leader(HOME) == leader, "{moved:?}");
+                Ok(())
+            });
+            for (index, lab) in labs.iter().enumerate() {
+                lab.run_idle("new", &["--net=secret"]);
+                lab.wait_until_reaches("new", CONTAINERS[(index + 1) % labs.len()]);
+                lab.ok(&["rm", "-f", "new"]);
+            }
+        }
+        for index in 0..VOTERS {
+            labs[index].wait_until_reaches(CONTAINERS[index], "vm");
+        }
+        self.check_published_port();
+        self.cluster.wait_until_equal();
+        for lab in labs {
+            wait_until("the cluster is healthy", || lab.ctl(&["cluster", "health"]), |shown| shown.code == 0);
+        }
+    }
+
+    /// Checks that an external client reaches the container behind NAT through every voter, in both directions.
+    fn check_published_port(&self) {
+        let listener = self.endpoint(HOME, "secret").socket(|| TcpListener::bind("0.0.0.0:80"));
+        listener.set_nonblocking(true).unwrap();
+        for index in 0..VOTERS {
+            let connect = || TcpStream::connect((address(index), 8080));
+            let mut client =
+                eventually("the port is published", || Ok(inside(&netns(&self.client), connect)?));
+            let (mut server, source) = eventually("the client arrives", || Ok(listener.accept()?));
+            assert_eq!(source.ip(), IpAddr::V4(address(CLIENT)));
+            for end in [&client, &server] {
+                end.set_read_timeout(Some(DEADLINE)).unwrap();
+            }
+            Pattern(2).send(&mut client, 10_000).unwrap();
+            Pattern(2).receive(&mut server, 10_000).unwrap();
+            pattern::transfer(server, client, 1 << 20);
+        }
+    }
+
+    fn level(&self) -> u8 {
+        self.cluster.labs[0].http("GET", "/v1/cluster/upgrade", "").parsed::<ClusterLevels>().level
+    }
+}
+
+/// Switches a machine to the other version. The earlier programs are mounted over those of this build, so that the paths stay the same.
+fn replace_programs(host: &Host, version: Version) {
+    host.sh(match version {
+        Version::Previous => "mount --bind /tmp/previous /mnt",
+        Version::Current => "umount --lazy /mnt",
+    });
+}
+
+#[test]
+#[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+fn a_cluster_is_upgraded_node_by_node_under_traffic() {
+    let programs = PathBuf::from(env::var_os(PROGRAMS).expect("`make test-upgrade` names the programs"));
+    assert!(guest::is_available(), "`packaging/setup test` installs QEMU and the guest");
+    let mut site = Site::new(&programs);
+    site.start_workloads();
+    let (streams, pings) = (site.start_streams(), site.start_pings());
+    let (pids, level) = (site.pids(), site.level());
+    site.check(&streams);
+
+    // Until the level is raised, a node can also go back, which the node behind NAT and a voter do.
+    let steps = [
+        (0, Version::Current),
+        (HOME, Version::Current),
+        (VM_HOST, Version::Current),
+        (2, Version::Current),
+        (HOME, Version::Previous),
+        (0, Version::Previous),
+        (HOME, Version::Current),
+        (0, Version::Current),
+    ];
+    for (index, version) in steps {
+        site.install(index, version);
+        site.check(&streams);
+        assert_eq!(site.level(), level);
+    }
+
+    site.cluster.labs[0].ok(&["cluster", "upgrade", "--commit"]);
+    wait_until("the level is raised", || site.level(), |level| *level == NEWEST);
+    println!("the level was raised from {level} to {NEWEST}");
+    site.check(&streams);
+    streams.into_iter().for_each(Stream::finish);
+    let losses: Vec<usize> = pings.into_iter().map(Pinging::losses).collect();
+    assert_eq!(losses, [0; VOTERS], "pings on the fast path were lost");
+    assert_eq!(site.pids(), pids, "a container or the virtual machine was restarted");
+
+    // Every node reads its data at the new level, and the new programs start what the earlier ones created.
+    for (lab, name) in site.cluster.labs.iter_mut().zip(CONTAINERS) {
+        assert_eq!(lab.term(), 0);
+        lab.start();
+        lab.ok(&["restart", "-t", "0", name]);
+    }
+    let lab = &site.cluster.labs[VM_HOST];
+    lab.ok(&["restart", "vm"]);
+    guest::wait_for_boot(lab, "vm", &["the disk has <x>"]);
+    site.check(&[]);
+    wait_until("verify finds nothing", || lab.ctl(&["verify"]), |shown| shown.code == 0);
+}
