@@ -57,9 +57,10 @@ Templates use the keys of --format json."
     /// Remove nodes from the cluster
     #[command(visible_alias = "rm", after_help = REMOVAL)]
     Remove(RemoveArgs),
-    /// Set the new address of a node that moved while the cluster had no quorum
+    /// Set the address at which the other nodes reach a node
     #[command(
-        after_help = "While there is a quorum, this is not needed: a node reports its new address to the leader.\n\n\
+        after_help = "A node normally reports its new address itself. Use this command if the node cannot find the other nodes, \
+because their addresses have changed too. It needs a quorum.\n\n\
 Example: vswitchctl cluster update-addr host3 10.8.0.33:7946"
     )]
     UpdateAddr {
@@ -76,7 +77,7 @@ Example: vswitchctl cluster update-addr host3 10.8.0.33:7946"
         #[arg(value_parser = NonEmptyStringValueParser::new())]
         node: Option<String>,
     },
-    /// Check quorum, nodes, disk and certificates
+    /// Check quorum, nodes, tunnels, disk and certificates
     #[command(after_help = "Exit codes: 0 healthy, 5 no quorum, 1 other problems.\n\n\
 Templates use the keys of --format json.")]
     Health {
