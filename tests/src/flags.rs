@@ -28,16 +28,20 @@ pub fn documented(page: &str) -> BTreeMap<String, BTreeMap<String, FlagRow>> {
         };
         let cells: Vec<&str> = cells.split(" | ").collect();
         let [flags, here, text] = cells[..] else { panic!("{line:?} has not three cells") };
-        let flags = format!("-{}", flags.replace('`', ""));
-        let (short, long) = match flags.split_once(", ") {
-            Some((short, long)) => (Some(short.into()), long.to_owned()),
-            None => (None, flags),
-        };
         assert!(matches!(here, "same" | "different" | "refused"), "{line:?}");
         assert!(here == "same" || !text.trim().is_empty(), "{line:?} does not say how, or why not");
-        let row = FlagRow { short, here: here.into(), text: text.trim().into() };
-        let twice = commands.entry(command.clone()).or_default().insert(long.clone(), row);
-        assert!(twice.is_none(), "{command} {long} has two rows");
+        // A row may list several flags. A short flag comes before its long form.
+        let mut short = None;
+        for flag in format!("-{}", flags.replace('`', "")).split(", ") {
+            if !flag.starts_with("--") {
+                short = Some(flag.to_owned());
+                continue;
+            }
+            let row = FlagRow { short: short.take(), here: here.into(), text: text.trim().into() };
+            let twice = commands.entry(command.clone()).or_default().insert(flag.into(), row);
+            assert!(twice.is_none(), "{command} {flag} has two rows");
+        }
+        assert!(short.is_none(), "{line:?} ends with a short flag");
     }
     commands
 }
@@ -69,12 +73,13 @@ mod tests {
         let filter = ("--filter".to_owned(), Some("-f".to_owned()));
         assert_eq!(helped(help), [filter, ("--no-trunc".to_owned(), None)]);
         let page = "## docker network ls\n\n| flag | here | how |\n| --- | --- | --- |\n| `-f`, `--filter` | same |  |\n\
-                    | `--size` | refused | there is none |\n";
+                    | `-a`, `--all`, `--size` | refused | there is none |\n";
         let rows = &documented(page)["network ls"];
         assert_eq!(
             rows["--filter"],
             FlagRow { short: Some("-f".into()), here: "same".into(), text: String::new() }
         );
         assert_eq!(rows["--size"].text, "there is none");
+        assert_eq!((rows["--all"].short.as_deref(), rows["--size"].short.as_deref()), (Some("-a"), None));
     }
 }

@@ -58,9 +58,10 @@ pages! {
     lan_with_docker: "docs/lan.md", DockerOnLan;
     outbound: "docs/outbound.md", Root;
     vms: "docs/vms.md", Root;
+    qemu: "docs/qemu.md", Root;
     wires: "docs/wires.md", Root;
     troubleshooting: "docs/troubleshooting.md", Root;
-    monitoring: "docs/monitoring.md", Root;
+    metrics: "docs/metrics.md", Root;
     vswitchd: "docs/vswitchd.md", Root;
     cluster: "docs/cluster.md", Root;
     encryption: "docs/encryption.md", Root;

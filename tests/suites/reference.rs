@@ -8,7 +8,7 @@ use std::{env, fs};
 
 use vswitch_datapath::forward::DropReason;
 use vswitch_proto::api::{Counter, GatewayStats, ImpairmentStats, PortCounters, TrafficStats, TunnelStats};
-use vswitch_proto::command::options::{NetworkOption, WithParent};
+use vswitch_proto::command::options::{DHCP_OPTION, NetworkOption, WithParent};
 use vswitch_proto::command::{Driver, NetworkKind};
 use vswitch_tests::pages::root;
 use vswitch_tests::wait::wait_until;
@@ -75,26 +75,34 @@ fn lab_with_cluster() -> Lab {
     lab
 }
 
-fn counters(all: &[Counter]) -> String {
-    let row = |counter: &Counter| [counter.label.into(), format!("`{}`", counter.name), text(counter.help)];
-    table(["Label", "JSON key", "Description"], all.iter().map(row))
+#[test]
+fn drop_reasons_are_those_of_the_code() {
+    let row =
+        |reason: &DropReason| [format!("`{}`", reason.name()), text(reason.cause()), text(reason.remedy())];
+    check("drops.md", &[("reasons", table(["Reason", "Cause", "Remedy"], DropReason::ALL.iter().map(row)))]);
 }
 
 #[test]
-fn drop_reasons_and_counters_are_those_of_the_code() {
-    let row =
-        |reason: &DropReason| [format!("`{}`", reason.name()), text(reason.cause()), text(reason.remedy())];
-    check(
-        "drops.md",
-        &[
-            ("reasons", table(["Reason", "Cause", "Remedy"], DropReason::ALL.iter().map(row))),
-            ("traffic", counters(TrafficStats::COUNTERS)),
-            ("tunnels", counters(TunnelStats::COUNTERS)),
-            ("gateways", counters(GatewayStats::COUNTERS)),
-            ("ports", counters(PortCounters::COUNTERS)),
-            ("impairments", counters(ImpairmentStats::COUNTERS)),
-        ],
-    );
+fn impairment_counters_are_those_of_the_code() {
+    let row = |counter: &Counter| [format!("`{}`", counter.name), text(counter.help)];
+    let rows = ImpairmentStats::COUNTERS.iter().map(row);
+    check("impair.md", &[("counters", table(["JSON key", "Description"], rows))]);
+}
+
+/// Returns the label and the JSON key under which vswitchctl shows the counter behind a metric.
+fn counter_names(metric: &str) -> Option<String> {
+    let groups = [
+        ("traffic", TrafficStats::COUNTERS),
+        ("tunnel", TunnelStats::COUNTERS),
+        ("gateway", GatewayStats::COUNTERS),
+        ("port", PortCounters::COUNTERS),
+    ];
+    groups.into_iter().find_map(|(group, counters)| {
+        let name = metric.strip_prefix(&format!("vswitch_{group}_"))?;
+        let key = name.strip_suffix("_total").map_or_else(|| format!("present_{name}"), String::from);
+        let counter = counters.iter().find(|counter| counter.name == key)?;
+        Some(format!("{}, `{key}`", counter.label))
+    })
 }
 
 #[test]
@@ -115,10 +123,24 @@ fn metrics_are_those_of_a_running_daemon() {
         let kind = lines.next().and_then(|line| line.rsplit(' ').next()).expect("a family has a type");
         let labels = lines.next().and_then(|line| line.split_once('{')).map_or("", |(_, labels)| labels);
         let labels = labels.split(',').filter_map(|label| Some(format!("`{}`", label.split_once('=')?.0)));
-        [format!("`{name}`"), kind.into(), labels.collect::<Vec<_>>().join(", "), text(help)]
+        let labels = labels.collect::<Vec<_>>().join(", ");
+        [format!("`{name}`"), kind.into(), labels, text(help)]
     };
-    let rows = exposition.split("# HELP ").skip(1).map(row);
-    check("metrics.md", &[("metrics", table(["Metric", "Type", "Labels", "Description"], rows))]);
+    // The counters that vswitchctl also shows have a table of their own.
+    let (mut counters, mut others) = (Vec::new(), Vec::new());
+    for [name, kind, labels, help] in exposition.split("# HELP ").skip(1).map(row) {
+        match counter_names(name.trim_matches('`')) {
+            Some(names) => counters.push([name, names, help]),
+            None => others.push([name, kind, labels, help]),
+        }
+    }
+    check(
+        "metrics.md",
+        &[
+            ("counters", table(["Metric", "Name in vswitchctl, JSON key", "Description"], counters)),
+            ("metrics", table(["Metric", "Type", "Labels", "Description"], others)),
+        ],
+    );
 }
 
 /// Flags with their values and explanations, from the help of a command.
@@ -150,6 +172,7 @@ fn network_options_are_those_of_the_code() {
         let drivers = match option.only {
             Some(Driver::Bridge) => "bridge",
             Some(_) => "overlay",
+            None if option.name == DHCP_OPTION => "all but overlay",
             None if option.with_parent == WithParent::Never => "bridge, overlay",
             None => "all",
         };

@@ -308,7 +308,7 @@ fn assert_takes_the_documented_options(lab: &Lab) {
         let (Some(name), Some(value)) = (name.split('`').nth(1), values.split('`').nth(1)) else { continue };
         match drivers {
             _ if name == "parent" => {}
-            "all" => accepted.push(format!("-o {name}={value}")),
+            "all" | "all but overlay" => accepted.push(format!("-o {name}={value}")),
             _ => refuses(lab, &format!("{create} -o {name}={value} lan"), name),
         }
     }
