@@ -6,7 +6,7 @@ use core::net::{AddrParseError, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use core::str::FromStr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
-use serde::{Deserialize, Deserializer, Serialize};
+use serde::{Deserialize, Deserializer, Serialize, Serializer};
 
 /// Default port for connections between nodes.
 pub const NODE_PORT: u16 = 7946;
@@ -211,6 +211,12 @@ impl TryFrom<String> for HostPort {
 
     fn try_from(text: String) -> Result<HostPort, ParseHostPortError> {
         text.parse()
+    }
+}
+
+impl Serialize for HostPort {
+    fn serialize<S: Serializer>(&self, serializer: S) -> Result<S::Ok, S::Error> {
+        serializer.collect_str(self)
     }
 }
 

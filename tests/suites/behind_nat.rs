@@ -22,7 +22,7 @@ pub fn add_behind_nat(cluster: &mut Cluster, arguments: &[&str]) -> Host {
 }
 
 /// Adds a machine like [`add_behind_nat`], whose daemon is not given the public address.
-fn add_without_address(cluster: &mut Cluster, arguments: &[&str]) -> Host {
+pub fn add_without_address(cluster: &mut Cluster, arguments: &[&str]) -> Host {
     let index = cluster.labs.len();
     let (nat, machine, public) = (cluster.plug(index), Host::new(), address(index));
     let cable = format!("link add inside netns {} type veth peer name u0 netns {}", nat.pid(), machine.pid());
@@ -34,7 +34,7 @@ fn add_without_address(cluster: &mut Cluster, arguments: &[&str]) -> Host {
          nft 'add chain ip cloud in {{ type nat hook prerouting priority -100; }}'
          nft 'add chain ip cloud out {{ type nat hook postrouting priority 100; }}'
          nft add rule ip cloud in ip daddr {public} dnat to {PRIVATE}
-         nft add rule ip cloud out ip saddr {PRIVATE} snat to {public}"
+         nft add rule ip cloud out ip saddr {PRIVATE} masquerade"
     ));
     // A non-default MTU proves that the daemon reads the MTU from this interface.
     machine.sh(&format!(

@@ -106,6 +106,7 @@ mod past;
 mod podman;
 mod port_security;
 mod previous_version;
+mod public_addresses;
 mod published_ports;
 mod rates;
 mod reference;

@@ -93,6 +93,7 @@ impl Worker {
             Order::Join { at, token } => {
                 let join = ClusterJoin {
                     addresses: vec![at],
+                    names: Vec::new(),
                     token: JoinToken(token),
                     discard: false,
                     advertise_addr: None,

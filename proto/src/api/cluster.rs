@@ -8,6 +8,7 @@ use core::net::{IpAddr, SocketAddr};
 use serde::{Deserialize, Serialize};
 
 use super::Problem;
+use crate::address::HostPort;
 use crate::command::Role;
 use crate::id::{ClusterId, Name, NodeId};
 
@@ -55,6 +56,10 @@ impl fmt::Debug for JoinToken {
 pub struct ClusterJoin {
     /// Addresses of existing cluster nodes, tried in this order.
     pub addresses: Vec<SocketAddr>,
+    /// The `HOST[:PORT]` names that `addresses` came from. The node resolves them again whenever another node does not answer.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+    pub names: Vec<HostPort>,
     pub token: JoinToken,
     /// Confirms that this node's overlay networks may be discarded. Required if this node is the only member of another cluster
     /// and has overlay networks.

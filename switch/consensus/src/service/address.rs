@@ -51,12 +51,21 @@ impl ClusterHandle {
         self.member()?.set_mobility(Mobility { is_automatic, has_moved: false, ..self.mobility() })
     }
 
+    /// Returns the addresses at which this node dials the other nodes.
+    pub fn peer_addresses(&self) -> Vec<SocketAddr> {
+        let Some(transport) = self.member().ok().and_then(|member| member.transport()) else {
+            return Vec::new();
+        };
+        self.state().nodes().filter_map(|node| transport.address(node.id)).collect()
+    }
+
     /// Returns whether one of the nodes with these addresses accepts a new connection.
     pub async fn can_reach_any(&self, addresses: &[SocketAddr]) -> bool {
         let Ok(member) = self.member() else { return false };
         let (Some(transport), state) = (member.transport(), member.state()) else { return false };
         for &address in addresses {
-            let node = state.nodes().find(|node| node.info.address == address).map(|node| node.id);
+            let node =
+                state.nodes().map(|node| node.id).find(|node| transport.address(*node) == Some(address));
             if let Some(node) = node
                 && transport.probe(node, address).await
             {

@@ -205,6 +205,7 @@ impl Member {
         if !has_token(&secret, &applicant) {
             return Err(Response::Denied(Denied::Token));
         }
+        self.remove_unfinished_join(&applicant).await;
         let role = self.remove_former_node(&applicant).await?;
         let stamp = self.new_stamp(applicant.proposal());
         let Applicant { public_key, info, .. } = applicant;

@@ -15,7 +15,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval, timeout};
+use tokio::time::{MissedTickBehavior, interval};
 use vswitch_proto::command::{NodeInfo, SharedChange};
 use vswitch_proto::id::NodeId;
 use vswitch_state::shared::Node;
@@ -30,8 +30,6 @@ pub(super) const ADDRESSES_FILE: &str = "whereabouts";
 const KEPT_MAX: usize = 1024;
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
-const DNS_TIMEOUT: Duration = Duration::from_secs(2);
-const HINTS_MAX: usize = 16;
 
 type NodeAddresses = Vec<(NodeId, SocketAddr)>;
 
@@ -111,7 +109,9 @@ impl Member {
         let Some(transport) = self.transport() else { return };
         let view = self.view();
         if view.status.leader.is_none() {
-            let mut hints = self.resolve_hints().await;
+            // An address from `--cluster-store` may now belong to another node than the cluster state says.
+            let mut hints =
+                if self.config.hints.is_empty() { Vec::new() } else { transport.book().seeds().to_vec() };
             // If this node has moved, the voters may have exchanged addresses too.
             if view.state.node(self.node).is_some_and(|node| node.info.address != self.config.address()) {
                 hints.extend(view.state.voters().filter_map(Node::known_address));
@@ -133,26 +133,13 @@ impl Member {
         }
     }
 
-    async fn resolve_hints(&self) -> Vec<SocketAddr> {
-        let mut found = Vec::new();
-        for hint in &self.config.hints {
-            let lookup = tokio::net::lookup_host((hint.host.as_str(), hint.port));
-            // Ignore lookup failures. The next discovery round retries.
-            if let Ok(Ok(addresses)) = timeout(DNS_TIMEOUT, lookup).await {
-                found.extend(addresses);
-            }
-        }
-        found.truncate(HINTS_MAX);
-        found
-    }
-
     /// Returns the addresses that this node knows for other nodes.
     pub(super) fn node_addresses(&self) -> NodeAddresses {
         let state = self.state();
         let by_state = state.voters().filter_map(|node| Some((node.id, node.known_address()?)));
-        // Announced addresses come last, so they take precedence.
-        by_state
-            .chain(self.transport().map(|transport| transport.book().announced()).unwrap_or_default())
-            .collect()
+        let Some(transport) = self.transport() else { return by_state.collect() };
+        let book = transport.book();
+        // Later addresses take precedence.
+        by_state.chain(book.announced()).chain(book.alternates().clone()).collect()
     }
 }

@@ -64,6 +64,20 @@ pub enum ClusterError {
          --listen of vswitchd), then join again"
     )]
     NotReached(SocketAddr),
+    #[error(
+        "the cluster accepted this node, but the connection then failed or was too slow: check the network, then join again"
+    )]
+    JoinInterrupted,
+    #[error(
+        "{asked} is not the leader, and the leader does not answer at {leader}: check the firewall, or join at the leader's \
+         public address"
+    )]
+    LeaderNotReached { asked: SocketAddr, leader: SocketAddr },
+    #[error(
+        "{0} does not answer: check the address and the firewall; from outside that private network, join at the node's public \
+         address"
+    )]
+    PrivateAddress(SocketAddr),
     #[error(transparent)]
     Identity(#[from] IdentityError),
     #[error(transparent)]
@@ -136,6 +150,17 @@ impl ClusterError {
         matches!(self, NoQuorum { effect: Effect::Open, .. } | Fenced(_) | StoreFailed(_))
     }
 
+    /// Returns whether a join failed because no connection to the leader could be opened.
+    pub fn is_unanswered(&self) -> bool {
+        use ClusterError::*;
+        matches!(
+            self,
+            Link(LinkError::Connect { .. } | LinkError::Silent(_))
+                | LeaderNotReached { .. }
+                | PrivateAddress(_)
+        )
+    }
+
     pub fn kind(&self) -> ErrorKind {
         use ClusterError::*;
         match self {
@@ -151,6 +176,9 @@ impl ClusterError {
             | StoreFailed(_)
             | Link(_)
             | NotReached(_)
+            | JoinInterrupted
+            | LeaderNotReached { .. }
+            | PrivateAddress(_)
             | Identity(_)
             | Credentials(_)
             | Open(_)

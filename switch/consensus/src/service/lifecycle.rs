@@ -19,6 +19,7 @@ use vswitch_proto::stored::newest;
 
 use super::address::{self, ADDRESS, MOBILITY, Mobility, OwnAddress};
 use super::cluster_thread::{GroupHandle, Thread};
+use super::contacts::{self, CONTACTS, Contacts};
 use super::duplicate_nodes::{STARTS, next_start, record_start};
 use super::error::{ClusterError, Effect};
 use super::member::{Member, TransportSlot};
@@ -54,6 +55,8 @@ const RECORD_RETRY: Duration = Duration::from_secs(1);
 const JOIN_RETRY: Duration = Duration::from_millis(200);
 /// Maximum time to wait for the cluster state after joining.
 const STATE_TIMEOUT: Duration = Duration::from_secs(15);
+/// Additional time for the cluster state to cross a slow link, once the leader has connected.
+const TRANSFER_TIMEOUT: Duration = Duration::from_secs(60);
 /// Time within which a working leader connects to a new node that it can reach. A joining node waits this long twice.
 const CALLBACK_TIMEOUT: Duration = Duration::from_secs(4);
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
@@ -126,6 +129,9 @@ impl RunningMember {
         let start = NodeStart { count: incarnation.starts, nonce: incarnation.nonce };
         let member = Arc::new(Member::new(config.clone(), identity, authority, start, group, slot.clone()));
         let (transport, going) = Transport::new(config.address(), credentials, incarnation, member.clone());
+        let contacts = Contacts::read(&config.dir, member.identity().cluster);
+        contacts.alternates.iter().for_each(|(node, address)| transport.confirm(*node, *address));
+        let keep_contacts = contacts::run(member.clone(), transport.clone(), contacts, revision.clone());
         let connecting = member.clone();
         let connect = move || {
             transport.accept(listener, connecting.config.address());
@@ -145,6 +151,7 @@ impl RunningMember {
         tasks.spawn(vitals().watch("a cluster task", reconcile_members::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", maintenance::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", discovery::run(member.clone())));
+        tasks.spawn(vitals().watch("a cluster task", keep_contacts));
         tasks.spawn(vitals().watch("a cluster task", outages::run(member.clone())));
         Ok(RunningMember { member, thread: Some(thread), transport: Some(going), tasks })
     }
@@ -449,20 +456,24 @@ impl ClusterHandle {
             drop(address::listen(own.listen)?);
         }
         let info = config.info_at(own.advertised());
-        let (joined, join_attempt) = self.request_admission(request, &token, &info).await?;
+        let (joined, reached_at, join_attempt) = self.request_admission(request, &token, &info).await?;
         check_joined(&joined, &token)?;
         self.remove_member().await?;
 
+        let contacts = Contacts::after_join(request, &joined, reached_at);
         let Joined { cluster, recoveries, node, issued, authority, cross, trusted, nodes } = joined;
         let key = join_attempt.key;
         let identity = Identity { cluster, recoveries, node, issued, key, authority, cross, trusted };
         make_private_dir(&config.dir)?;
         create(&config.dir.join(LOG), node, InitialLog::Joiner)?;
+        contacts.write(&config.dir)?;
         self.enter(identity, config.listen.is_none().then_some(own)).await?;
-        self.wait_for_state(&nodes).await?;
+        if let Err(error) = self.wait_for_state(&nodes).await {
+            return Err(self.withdraw(&nodes, error).await?);
+        }
         if !self.is_behind_nat() {
             let role = self.state().node(node).map_or(token.role, |own| own.wanted);
-            return Ok(ClusterJoined { cluster, node, role, warnings: Vec::new() });
+            return Ok(ClusterJoined { cluster, node, role, warnings: self.warn_of_alternates().await });
         }
         let warning = format!(
             "the other nodes cannot connect to {}, so this node has joined as a node behind NAT, which uses only encrypted networks; \
@@ -473,12 +484,31 @@ impl ClusterHandle {
         Ok(ClusterJoined { cluster, node, role: Role::Learner, warnings: vec![warning] })
     }
 
+    /// Returns a warning for each node that VXLAN cannot reach, because it answers only at an address that it does not advertise.
+    async fn warn_of_alternates(&self) -> Vec<String> {
+        if let Some(transport) = self.member().ok().and_then(|member| member.transport()) {
+            for node in self.alternate_addresses().into_keys() {
+                transport.try_advertised(node).await;
+            }
+        }
+        let state = self.state();
+        let warning = |(node, alternate)| {
+            let NodeInfo { name, address, vtep, .. } = &state.node(node)?.info;
+            (*vtep == address.ip()).then(|| format!(
+                "node {name} answers at {alternate} but not at its own address {address}, so only encrypted networks reach it; for \
+                 other overlay networks, restart its vswitchd with `--listen {address} --advertise {alternate}`"
+            ))
+        };
+        self.alternate_addresses().into_iter().filter_map(warning).collect()
+    }
+
+    /// Returns the leader's response, the address at which the leader answered, and the request.
     async fn request_admission(
         &self,
         request: &ClusterJoin,
         token: &Token,
         info: &NodeInfo,
-    ) -> Result<(Joined, JoinAttempt), ClusterError> {
+    ) -> Result<(Joined, SocketAddr, JoinAttempt), ClusterError> {
         let config = &self.0.config;
         let mut is_first = true;
         loop {
@@ -493,7 +523,7 @@ impl ClusterHandle {
                     continue;
                 }
             }
-            return Ok((outcome?, join_attempt));
+            return outcome.map(|(joined, address)| (joined, address, join_attempt));
         }
     }
 
@@ -527,7 +557,7 @@ impl ClusterHandle {
     }
 
     /// Waits for the leader to send the cluster state after this node has joined. If the leader cannot connect, this node
-    /// continues as a node behind NAT. On timeout, undoes the join by removing this node from the cluster.
+    /// continues as a node behind NAT.
     async fn wait_for_state(&self, nodes: &[(NodeId, SocketAddr)]) -> Result<(), ClusterError> {
         let member = self.member()?;
         if let Some(transport) = member.transport() {
@@ -559,15 +589,38 @@ impl ClusterHandle {
         if member.wait_for(deadline, here).await.is_some() {
             return Ok(());
         }
+        if member.view().status.leader.is_none() && !self.is_behind_nat() {
+            return Err(ClusterError::NotReached(self.0.config.address()));
+        }
+        let arrived = member
+            .wait_for(deadline + TRANSFER_TIMEOUT, |view| here(view) || view.status.leader.is_none())
+            .await;
+        arrived.filter(here).map(drop).ok_or(ClusterError::JoinInterrupted)
+    }
+
+    /// Undoes a join that failed with `error`, and returns the error to report. If the request does not reach the leader, the next
+    /// join under the same name replaces this node's entry.
+    async fn withdraw(
+        &self,
+        nodes: &[(NodeId, SocketAddr)],
+        error: ClusterError,
+    ) -> Result<ClusterError, ClusterError> {
+        let member = self.member()?;
+        let mut has_answered = false;
         for (node, _) in nodes {
             let request = Request::Manage(ManagementRequest::Remove { node: member.node, force: true });
-            if let Ok(Response::Done) = member.call(*node, request, CALL_TIMEOUT).await {
+            let response = member.call(*node, request, CALL_TIMEOUT).await;
+            has_answered |= response.is_ok();
+            if matches!(response, Ok(Response::Done)) {
                 break;
             }
         }
-        let address = self.0.config.address();
         self.remove_member().await?;
-        Err(ClusterError::NotReached(address))
+        Ok(match error {
+            // The connection fails in both directions, so this node's firewall is not the cause.
+            ClusterError::NotReached(_) if !has_answered => ClusterError::JoinInterrupted,
+            error => error,
+        })
     }
 
     /// Leaves the cluster permanently, which releases this node's address allocations. With `force`, the other nodes are not
@@ -588,6 +641,27 @@ impl ClusterHandle {
             }
         }
         self.remove_member().await
+    }
+}
+
+impl Member {
+    /// Removes an entry with the applicant's name that an earlier join has left behind, because it failed and could not tell the
+    /// leader. Such a node has never recorded a start, holds no addresses and is unreachable.
+    pub(super) async fn remove_unfinished_join(&self, applicant: &Applicant) {
+        let (state, now_ms) = (self.state(), (self.config.clock)());
+        let unfinished = state.nodes().find(|node| {
+            let is_overdue = Duration::from_millis(now_ms.saturating_sub(node.joined_at_ms)) >= STATE_TIMEOUT;
+            node.info.name == applicant.info.name
+                && node.role == Role::Learner
+                && node.info.start.count == 0
+                && is_overdue
+        });
+        // A repeated request finds the node that the first attempt has added.
+        if let Some(node) = unfinished.filter(|_| !state.is_settled(&applicant.proposal())) {
+            let _management_lock = self.management_lock.lock().await;
+            // If the node stays, the applicant is told that the name is taken.
+            _ = self.remove(node.id, false).await;
+        }
     }
 }
 
@@ -613,6 +687,8 @@ async fn propose_info(
     nodes: &[(NodeId, SocketAddr)],
     info: NodeInfo,
 ) -> Option<(NodeId, SocketAddr)> {
+    // Until this node has the cluster state, its entry has no start, which marks the join as unfinished.
+    let info = NodeInfo { start: NodeStart::default(), ..info };
     let change = Box::new(SharedChange::UpdateNode { node: member.node, info });
     // This node does not know how many requests the cluster has processed. Applying this one twice would be harmless.
     let stamp = RequestStamp { request: RequestId(rand::random()), at: u64::MAX };
@@ -626,22 +702,24 @@ async fn propose_info(
     None
 }
 
-/// Sends the join request to each address in turn, following redirects to the leader.
+/// Sends the join request to each address in turn, following redirects to the leader. Returns the response and the address
+/// that it came from.
 async fn ask_to_join(
     config: &Config,
     addresses: &[SocketAddr],
     token: &Token,
     join_attempt: &JoinAttempt,
     info: &NodeInfo,
-) -> Result<Joined, ClusterError> {
+) -> Result<(Joined, SocketAddr), ClusterError> {
     let deadline = Instant::now() + JOIN_TIMEOUT;
     let mut queue: VecDeque<SocketAddr> = addresses.iter().copied().collect();
     let mut failed = 0;
     let mut last = None;
+    let mut redirected_by = None;
     loop {
         let Some(address) = queue.pop_front() else {
             if failed >= addresses.len() {
-                return Err(last.map_or(ClusterError::NoAddress, ClusterError::Link));
+                return Err(last.unwrap_or(ClusterError::NoAddress));
             }
             (failed, queue) = (0, addresses.iter().copied().collect());
             continue;
@@ -652,18 +730,20 @@ async fn ask_to_join(
             public_key: join_attempt.public_key,
             info: info.clone(),
         };
+        let asked = redirected_by.take();
         match transport::join(address, token, applicant, &config.clock).await {
-            Ok(Response::Joined(joined)) => return Ok(*joined),
+            Ok(Response::Joined(joined)) => return Ok((*joined, address)),
             Ok(Response::Denied(denied)) => return Err(denied.into()),
             Ok(Response::NotLeader { leader: Some((_, leader)) }) if Instant::now() < deadline => {
                 queue.push_front(leader);
+                redirected_by = Some(address);
             }
             Ok(Response::NotLeader { .. } | Response::Busy | Response::Unsettled) => {}
             Ok(_) => return Err(ClusterError::Unexpected),
             Err(error @ (LinkError::Version { .. } | LinkError::Foreign(_))) => return Err(error.into()),
             Err(error) => {
                 failed += 1;
-                last = Some(error);
+                last = Some(explain(error, asked));
                 continue;
             }
         }
@@ -671,6 +751,19 @@ async fn ask_to_join(
             return Err(ClusterError::NobodyLeads { address });
         }
         sleep(JOIN_RETRY).await;
+    }
+}
+
+/// Adds advice to the error of a join request. `asked` is the node that redirected the request, if any.
+fn explain(error: LinkError, asked: Option<SocketAddr>) -> ClusterError {
+    match (error, asked) {
+        (LinkError::Silent(leader) | LinkError::Connect { address: leader, .. }, Some(asked)) => {
+            ClusterError::LeaderNotReached { asked, leader }
+        }
+        (LinkError::Silent(address @ SocketAddr::V4(v4)), None) if v4.ip().is_private() => {
+            ClusterError::PrivateAddress(address)
+        }
+        (error, _) => error.into(),
     }
 }
 
@@ -757,6 +850,7 @@ fn remove_files(dir: &Path, also_joining: bool) -> Result<(), ClusterError> {
         IDENTITY,
         ADDRESS,
         MOBILITY,
+        CONTACTS,
         STARTS,
         discovery::ADDRESSES_FILE,
         AUTHORITY,

@@ -160,7 +160,13 @@ async fn question_is_asked_again_after_its_connection_has_ended() {
 }
 
 fn join(at: &Host, token: &JoinToken) -> ClusterJoin {
-    ClusterJoin { addresses: vec![at.address()], token: token.clone(), discard: false, advertise_addr: None }
+    ClusterJoin {
+        addresses: vec![at.address()],
+        names: Vec::new(),
+        token: token.clone(),
+        discard: false,
+        advertise_addr: None,
+    }
 }
 
 async fn cluster(count: usize) -> Vec<Host> {

@@ -1,7 +1,7 @@
 //! Known and candidate addresses of other nodes.
 #![forbid(unsafe_code)]
 
-use std::collections::{HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap, HashSet};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use vswitch_proto::id::NodeId;
@@ -16,6 +16,11 @@ pub(crate) struct AddressBook {
     reported: HashMap<NodeId, SocketAddr>,
     /// Fallback addresses at which any node of the cluster might be listening.
     hints: Vec<SocketAddr>,
+    /// Addresses at which nodes have authenticated while their own addresses did not answer, such as the public address of a node
+    /// behind a one-to-one NAT.
+    alternates: BTreeMap<NodeId, SocketAddr>,
+    /// Current addresses of the names and addresses with which this node joined, and of those in `--cluster-store`.
+    seeds: Vec<SocketAddr>,
     /// The nodes that cannot be dialed. They have no addresses.
     behind_nat: HashSet<NodeId>,
 }
@@ -31,11 +36,13 @@ impl AddressBook {
             let address = replicated.get(node);
             address == self.replicated.get(node) || address == Some(&AddressBook::UNKNOWN)
         });
+        self.alternates.retain(|node, address| replicated.get(node) != Some(address));
         self.replicated = replicated;
     }
 
     pub(crate) fn set_behind_nat(&mut self, nodes: HashSet<NodeId>) {
         self.announced.retain(|node, _| !nodes.contains(node));
+        self.alternates.retain(|node, _| !nodes.contains(node));
         self.behind_nat = nodes;
     }
 
@@ -75,8 +82,35 @@ impl AddressBook {
         self.hints = hints;
     }
 
+    pub(crate) fn set_seeds(&mut self, seeds: Vec<SocketAddr>) {
+        self.seeds = seeds;
+    }
+
+    pub(crate) fn seeds(&self) -> &[SocketAddr] {
+        &self.seeds
+    }
+
+    pub(crate) fn alternates(&self) -> &BTreeMap<NodeId, SocketAddr> {
+        &self.alternates
+    }
+
+    /// Records that `node` has authenticated at `address`. Returns whether that changes the node's alternate address.
+    pub(crate) fn confirm(&mut self, node: NodeId, address: SocketAddr) -> bool {
+        match self.advertised(node).contains(&address) {
+            true => self.alternates.remove(&node).is_some(),
+            false => self.alternates.insert(node, address) != Some(address),
+        }
+    }
+
     /// Returns the known addresses of a node, in order of preference.
     pub(crate) fn addresses(&self, node: NodeId) -> Vec<SocketAddr> {
+        let advertised = self.advertised(node);
+        let alternate = self.alternates.get(&node).filter(|address| !advertised.contains(address));
+        alternate.copied().into_iter().chain(advertised).collect()
+    }
+
+    /// Returns the addresses that a node has given as its own.
+    pub(crate) fn advertised(&self, node: NodeId) -> Vec<SocketAddr> {
         let known = [self.announced.get(&node), self.replicated.get(&node)];
         let mut addresses: Vec<SocketAddr> = known.into_iter().flatten().copied().collect();
         addresses.retain(|address| *address != AddressBook::UNKNOWN);
@@ -87,13 +121,21 @@ impl AddressBook {
     /// Returns fallback addresses to try if a node does not respond at its known addresses.
     pub(crate) fn guesses(&self, node: NodeId) -> Vec<SocketAddr> {
         let addresses = self.addresses(node);
-        let guesses = self.reported.get(&node).into_iter().chain(&self.hints).copied();
-        guesses.filter(|guess| !addresses.contains(guess)).collect()
+        let is_taken =
+            |seed| self.replicated.values().chain(self.alternates.values()).any(|known| known == seed);
+        let seeds = self.seeds.iter().filter(|seed| !is_taken(*seed));
+        let mut guesses: Vec<_> =
+            self.reported.get(&node).into_iter().chain(&self.hints).chain(seeds).copied().collect();
+        guesses.retain(|guess| !addresses.contains(guess));
+        guesses.sort_unstable();
+        guesses.dedup();
+        guesses
     }
 
     pub(crate) fn forget(&mut self, is_gone: impl Fn(NodeId) -> bool) {
         self.announced.retain(|node, _| !is_gone(*node));
         self.reported.retain(|node, _| !is_gone(*node));
+        self.alternates.retain(|node, _| !is_gone(*node));
     }
 }
 

@@ -24,7 +24,7 @@ use super::wire::{
     PROVED_JOINS, Refusal, Request, Response, ServerFrame, Verdict, decode, encode,
 };
 use super::{HANDSHAKE_TIMEOUT, SILENCE_TIMEOUT, socket};
-use crate::identity::dns_name;
+use crate::identity::{dns_name, node_of};
 use crate::incarnations::Incarnation;
 use crate::join_proof::Side;
 use crate::token::Token;
@@ -199,7 +199,7 @@ struct PeerInfo {
 }
 
 /// Sends a join request to the node at `address`, after verifying that the node belongs to the token's cluster. The node does not
-/// learn the token's secret. A [`Response::Joined`] result is verified to come from a voter.
+/// learn the token's secret. A [`Response::Joined`] result is verified to come from a voter, which is first in its list of nodes.
 pub async fn join(
     address: SocketAddr,
     token: &Token,
@@ -217,9 +217,12 @@ pub async fn join(
     let proof = token.secret.prove(Side::Joiner, &channel, &applicant);
     let request = Request::ProveJoin { applicant: Box::new(applicant), proof };
     match call_once(&mut stream, address, request).await? {
-        Response::Admitted { joined, proof }
+        Response::Admitted { mut joined, proof }
             if token.secret.is_proved(Side::Cluster, &proof, &channel, &*joined) =>
         {
+            let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+            let leader = certificate.and_then(|der| node_of(der, joined.cluster));
+            joined.nodes.sort_by_key(|(node, _)| Some(*node) != leader);
             Ok(Response::Joined(joined))
         }
         Response::Admitted { .. } | Response::Joined(_) => Err(LinkError::Unproved(address)),

@@ -21,7 +21,7 @@
 //! announced addresses on request, so two nodes whose addresses both changed can find each other through a third node.
 //!
 //! Modules in reading order: `frame`, `wire`, `tls`, `dial` (establishing a connection), `outgoing`, `incoming`,
-//! `duplicate_check`, `address_book`, `nat`.
+//! `duplicate_check`, `address_book`, `locate`, `nat`.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -31,7 +31,7 @@ use std::sync::{Arc, Mutex, MutexGuard};
 use std::time::Duration;
 
 use tokio::net::TcpListener;
-use tokio::sync::{mpsc, oneshot, watch};
+use tokio::sync::{Notify, mpsc, oneshot, watch};
 use tokio::time::Instant;
 use vswitch_proto::command::NodeStart;
 use vswitch_proto::id::NodeId;
@@ -42,6 +42,7 @@ mod dial;
 mod duplicate_check;
 pub mod frame;
 mod incoming;
+mod locate;
 mod log_throttle;
 mod nat;
 mod outgoing;
@@ -171,6 +172,9 @@ pub struct Transport<S> {
     /// Channel that signals when all connections must be reestablished, for example because a CA is no longer trusted.
     renewals: watch::Sender<()>,
     book: Mutex<AddressBook>,
+    /// Notified when a node does not answer at any of its known addresses.
+    pub(crate) dial_failed: Notify,
+    pub(crate) alternates_changed: Notify,
     handshakes: Arc<Mutex<incoming::Handshakes>>,
     is_behind_nat: AtomicBool,
     standby: nat::Standby,
@@ -252,6 +256,8 @@ impl<S: Handler> Transport<S> {
             credentials: Mutex::new(credentials),
             renewals: watch::Sender::new(()),
             book: Mutex::default(),
+            dial_failed: Notify::new(),
+            alternates_changed: Notify::new(),
             handshakes: Arc::default(),
             is_behind_nat: AtomicBool::new(false),
             standby: nat::Standby::default(),
@@ -346,6 +352,7 @@ impl<S: Handler> Transport<S> {
 
     pub fn set_addresses(&self, addresses: HashMap<NodeId, SocketAddr>) {
         self.book().set_replicated(addresses);
+        self.alternates_changed.notify_one();
     }
 
     /// Makes this node, which is behind NAT, available to all nodes that have an address. Call it again when these nodes change.

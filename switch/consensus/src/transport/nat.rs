@@ -21,7 +21,7 @@ use super::dial::{self, LinkError};
 use super::frame::{self, FrameError};
 use super::socket::Socket;
 use super::wire::Introduction;
-use super::{ALIVE_INTERVAL, BACKOFF_MAX, Handler, SILENCE_TIMEOUT, Transport, incoming};
+use super::{ALIVE_INTERVAL, BACKOFF_MAX, Handler, SILENCE_TIMEOUT, Transport, incoming, locate};
 use crate::lock;
 
 /// Frame that a reachable node sends every second, and that the other node returns.
@@ -61,20 +61,14 @@ pub(super) fn dial_reachable<S: Handler>(transport: &Arc<Transport<S>>) {
 
 async fn keep<S: Handler>(transport: Arc<Transport<S>>, node: NodeId) {
     loop {
-        let addresses = {
+        {
             let mut dialed = lock(&transport.standby.dialed);
-            let addresses = transport.addresses(node);
-            if addresses.is_empty() {
+            if transport.addresses(node).is_empty() {
                 dialed.remove(&node);
                 return;
             }
-            addresses
-        };
-        let mut is_used = false;
-        for address in addresses.into_iter().chain(transport.guesses(node)) {
-            is_used = is_used || stand_by(&transport, node, address).await.is_some();
         }
-        if !is_used {
+        if stand_by(&transport, node).await.is_none() {
             lock(&transport.standby.dialed).insert(node, None);
             sleep(BACKOFF_MAX / 2).await;
         }
@@ -82,14 +76,9 @@ async fn keep<S: Handler>(transport: Arc<Transport<S>>, node: NodeId) {
 }
 
 /// Opens a standby connection, and returns once the other node has taken it. Returns `None` if the connection fails.
-async fn stand_by<S: Handler>(
-    transport: &Arc<Transport<S>>,
-    node: NodeId,
-    address: SocketAddr,
-) -> Option<()> {
-    let introduction = Introduction::Standby(Box::new(transport.introduction()));
-    let link = dial::connect_to_node(address, node, &transport.credentials(), introduction).await.ok()?;
-    let mut stream: Socket = Box::new(link.stream);
+async fn stand_by<S: Handler>(transport: &Arc<Transport<S>>, node: NodeId) -> Option<()> {
+    let link = locate::connect(transport, node, Introduction::Standby).await.ok()?;
+    let (mut stream, address): (Socket, _) = (Box::new(link.stream), link.address);
     lock(&transport.standby.dialed).insert(node, Some(address));
     while frame::read(&mut stream, 1, SILENCE_TIMEOUT).await.ok()? == PING {
         transport.handler.check_node(node).ok()?;

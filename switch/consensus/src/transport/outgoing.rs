@@ -9,7 +9,6 @@ use std::time::Duration;
 use rand::Rng as _;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::task::JoinSet;
 use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use vswitch_proto::id::NodeId;
 use vswitch_proto::stored::{Leveled as _, Levels};
@@ -22,7 +21,7 @@ use super::wire::{
 };
 use super::{
     ALIVE_INTERVAL, BACKOFF_MAX, BACKOFF_MIN, CallError, Handler, IDLE_TIMEOUT, SILENCE_TIMEOUT, Transport,
-    nat,
+    locate, nat,
 };
 use crate::lock;
 
@@ -129,28 +128,7 @@ async fn connect<S: Handler>(transport: &Arc<Transport<S>>, node: NodeId) -> Res
             .await?;
         return take(transport, node, link);
     }
-    let mut last = None;
-    // Try all known addresses in parallel, then the fallback addresses.
-    for addresses in [transport.addresses(node), transport.guesses(node)] {
-        let mut dialled = JoinSet::new();
-        for address in addresses {
-            let credentials = transport.credentials();
-            let introduction = Introduction::Node(Box::new(transport.introduction()));
-            dialled
-                .spawn(async move { dial::connect_to_node(address, node, &credentials, introduction).await });
-        }
-        while let Some(outcome) = dialled.join_next().await {
-            match outcome {
-                Ok(Ok(link)) => return take(transport, node, link),
-                // Prefer to report a rejection, which is more informative than a timeout.
-                Ok(Err(error)) if !matches!(last, Some(LinkError::Refused { .. })) => last = Some(error),
-                Ok(Err(_)) | Err(_) => {}
-            }
-        }
-    }
-    let nowhere =
-        std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, "the node's address is not known yet");
-    Err(last.unwrap_or_else(|| LinkError::Connect { address: transport.advertised(), source: nowhere }))
+    take(transport, node, locate::connect(transport, node, Introduction::Node).await?)
 }
 
 /// Checks that a newly opened connection reached the real `node`, and not a duplicate or an instance that was restored from a

@@ -127,10 +127,8 @@ pub async fn follow(control: Control) {
         let own =
             daemon.cluster.own_address().filter(|_| mobility.is_automatic && daemon.config.listen.is_none());
         let Some(own) = own.filter(|_| may_move && checked.as_ref() != Some(&here)) else { continue };
-        let state = daemon.cluster.state();
-        let others =
-            state.nodes().filter(|node| Some(node.id) != daemon.cluster.node() && !node.info.is_behind_nat);
-        let others: Vec<SocketAddr> = others.map(|node| node.info.address).take(LISTED_MAX).collect();
+        let mut others = daemon.cluster.peer_addresses();
+        others.truncate(LISTED_MAX);
         let routes = by_route(&others).await.unwrap_or_default();
         if routes.iter().any(|(source, _)| source.listen.ip() == own.listen.ip()) {
             checked = Some(here);

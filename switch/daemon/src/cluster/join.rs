@@ -80,7 +80,7 @@ async fn attempt(daemon: &Arc<Daemon>, store: &ClusterStore) -> Result<(), Setba
     let Some(token_file) = &store.token_file else { return Ok(()) };
     let token = read_token(token_file)?;
     let addresses = look_up(&store.nodes).await?;
-    let request = ClusterJoin { addresses, token, discard: false, advertise_addr: None };
+    let request = ClusterJoin { addresses, names: Vec::new(), token, discard: false, advertise_addr: None };
     let joined = super::join(daemon, &request).await.map_err(|error| Setback::NoRoute(error.message))??;
     tracing::info!(cluster = %joined.cluster, node = joined.node.0, "this node has joined the cluster");
     Ok(())
@@ -120,7 +120,10 @@ impl Setback {
         match error {
             ClusterError::NoQuorum { .. } | ClusterError::NobodyLeads { .. } => false,
             // The network to the other nodes may not be up yet.
-            ClusterError::NotReached(_) | ClusterError::Listen { .. } => false,
+            ClusterError::NotReached(_) | ClusterError::JoinInterrupted | ClusterError::Listen { .. } => {
+                false
+            }
+            error if error.is_unanswered() => false,
             ClusterError::Link(link) => matches!(
                 link,
                 LinkError::Foreign(_)

@@ -12,7 +12,6 @@ use vswitch_proto::id::Name;
 use crate::config::Config;
 use crate::shared::{Daemon, cluster_failed, error};
 use crate::socket;
-use vswitch_consensus::LinkError;
 use vswitch_consensus::service::{self, ClusterError, ClusterHandle};
 use vswitch_sys::vitals::Vitals;
 
@@ -98,7 +97,7 @@ pub(crate) async fn join(
     let mut outcome = Err(ClusterError::NoAddress);
     for (chosen, addresses) in address::by_route(&request.addresses).await? {
         outcome = daemon.cluster.join(&ClusterJoin { addresses, ..request.clone() }, Some(chosen)).await;
-        if !matches!(outcome, Err(ClusterError::Link(LinkError::Connect { .. } | LinkError::Silent(_)))) {
+        if !outcome.as_ref().is_err_and(ClusterError::is_unanswered) {
             break;
         }
     }

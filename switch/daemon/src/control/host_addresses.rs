@@ -1,7 +1,7 @@
 //! Keeps the data plane informed of this host's addresses. Containers can reach the host's services at these addresses, but never
 //! vswitchd's own ports.
 
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -99,6 +99,7 @@ fn host_addresses(found: Addresses, daemon: &Daemon) -> Surroundings {
         ipv4: found.ipv4,
         ipv6: found.ipv6,
         ipv6_routers: found.ipv6_routers,
+        peers: daemon.cluster.alternate_addresses().values().map(SocketAddr::ip).collect(),
         deny: found.broadcast.into_iter().chain(config.egress_deny.iter().copied()).collect(),
         own_ports: cluster.chain([config.vxlan_port]).chain(metrics).collect(),
         vxlan_port: config.vxlan_port,

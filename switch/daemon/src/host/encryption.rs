@@ -142,6 +142,14 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
         is_behind_nat: node.info.is_behind_nat,
     });
     state.keyring.configure(now, local, members);
+    let alternates = daemon.cluster.alternate_addresses();
+    for node in seen.shared.nodes() {
+        // A node with a `--vtep` of its own receives its tunnels elsewhere than its TCP connections.
+        let applies = |at: &SocketAddr| {
+            node.info.vtep == node.info.address.ip() && at.is_ipv6() == node.info.vtep.is_ipv6()
+        };
+        state.keyring.redirect(now, node.id, alternates.get(&node.id).copied().filter(applies));
+    }
     state.keyring.allow_packing(seen.shared.level() >= PACKING_LEVEL);
     let dropped = daemon.cluster.key_exchange().dropped_authorities();
     let suspended = time_suspended();

@@ -90,7 +90,7 @@ impl Tunnels {
         let has_remotes = || now.shared.networks().any(|network| !network.options.static_vteps.is_empty());
         self.wanted = me.filter(|_| has_peers || has_remotes());
         if let Some(vtep) = me {
-            self.mtu.follow(vtep, now).await;
+            self.mtu.follow(vtep, now, &daemon.cluster.alternate_addresses()).await;
         }
         let own = daemon.cluster.own_address().filter(|_| now.shared.has_encrypted_network());
         let encrypted = self.wanted.zip(own).map(|(ip, own)| SocketAddr::new(ip, own.listen.port()));

@@ -2,7 +2,7 @@
 
 use std::collections::BTreeMap;
 use std::fmt;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
 use ring::rand::SecureRandom;
@@ -97,6 +97,18 @@ impl Keyring {
             self.peers.insert(node, peer);
         }
         self.has_changed |= !old.is_empty();
+    }
+
+    /// Sets the address that replaces the one in the key offers of `node`, which may not know its public address. If packets must
+    /// go elsewhere than before, the associations with the node end, and it is called again.
+    pub fn redirect(&mut self, now: Instant, node: NodeId, address: Option<SocketAddr>) {
+        let Some(peer) = self.peers.get_mut(&node) else { return };
+        let before = std::mem::replace(&mut peer.redirect, address);
+        let is_adopted = address.is_none() && before.is_some_and(|before| before.ip() == peer.vtep);
+        if before != address && !is_adopted {
+            peer.clear(now);
+            self.has_changed = true;
+        }
     }
 
     /// Ends all associations and abandons all calls, for example because a former certificate authority is dropped. The wanted

@@ -83,6 +83,8 @@ pub(super) struct Peer {
     pub(super) vtep: IpAddr,
     pub(super) is_wanted: bool,
     pub(super) is_behind_nat: bool,
+    /// The address that replaces the one in the peer's key offers.
+    pub(super) redirect: Option<SocketAddr>,
     pub(super) path: Path,
     pub(super) reach: Reach,
     /// The unanswered call to the peer, and the time at which it is given up.
@@ -107,6 +109,7 @@ impl Peer {
             vtep,
             is_wanted: false,
             is_behind_nat: false,
+            redirect: None,
             reach: Reach::default(),
             path: Path::new(now, interface_mtu),
             call: None,
@@ -132,7 +135,8 @@ impl Peer {
     }
 
     /// Adds an association. If there are too many, removes the one that the peer is least likely to send with.
-    pub(super) fn install(&mut self, now: Instant, association: Association) {
+    pub(super) fn install(&mut self, now: Instant, mut association: Association) {
+        association.address = self.redirect.unwrap_or(association.address);
         self.observe(now);
         if self.entries.len() == ASSOCIATIONS_MAX {
             let unconfirmed = self.associations().filter(|association| !association.is_confirmed()).count();

@@ -23,6 +23,8 @@ pub struct Surroundings {
     pub ipv6: Option<Ipv6Addr>,
     /// Next hops of the IPv6 default routes.
     pub ipv6_routers: Vec<IpAddr>,
+    /// Addresses of other nodes that the cluster state does not list, such as their public addresses.
+    pub peers: Vec<IpAddr>,
     pub deny: Vec<IpNet>,
     /// TCP and UDP ports that vswitchd itself uses on this host.
     pub own_ports: Vec<u16>,
@@ -64,7 +66,7 @@ pub fn outside(
         deny: here.deny.iter().copied().collect(),
         host: here.host.iter().copied().collect(),
         on_ports: here.on_ports.clone(),
-        peers: nodes.chain(static_vteps).map(IpNet::from).collect(),
+        peers: nodes.chain(static_vteps).chain(here.peers.iter().copied()).map(IpNet::from).collect(),
         own_ports,
         vxlan_port: here.vxlan_port,
         ipv4: here.ipv4,

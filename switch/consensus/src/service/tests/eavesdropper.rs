@@ -107,6 +107,7 @@ async fn learner_that_answers_a_joining_voter_does_not_become_one() {
     let fresh = Host::new("fresh").await;
     let request = ClusterJoin {
         addresses: vec![trap.address],
+        names: Vec::new(),
         token: voters.token.clone(),
         discard: false,
         advertise_addr: None,
@@ -172,6 +173,7 @@ async fn joiner_reveals_no_token_and_trusts_only_voters() {
     let fresh = Host::new("fresh").await;
     let request = ClusterJoin {
         addresses: vec![trap.address],
+        names: Vec::new(),
         token: voters.token,
         discard: false,
         advertise_addr: None,

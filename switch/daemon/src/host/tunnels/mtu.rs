@@ -4,9 +4,11 @@
 //! the traffic: routed networks put the address on `lo`. That interface's MTU is only a guess until there is a route to a peer.
 //! After that, the MTU stays fixed until the daemon restarts, because virtual machines cannot follow a change.
 
-use std::net::IpAddr;
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
 
 use vswitch_netlink::{self as netlink, NetlinkError};
+use vswitch_proto::id::NodeId;
 use vswitch_state::Snapshot;
 use vswitch_sys::netns::NetNs;
 
@@ -38,8 +40,14 @@ impl UnderlayMtu {
         self.is_pending
     }
 
-    /// Looks up the MTU for the local address `vtep`, unless it is already known.
-    pub(super) async fn follow(&mut self, vtep: IpAddr, now: &Snapshot) {
+    /// Looks up the MTU for the local address `vtep`, unless it is already known. `alternates` are the addresses at which nodes
+    /// answer instead of their own.
+    pub(super) async fn follow(
+        &mut self,
+        vtep: IpAddr,
+        now: &Snapshot,
+        alternates: &BTreeMap<NodeId, SocketAddr>,
+    ) {
         let is_retry = std::mem::take(&mut self.is_pending);
         if self.ends.as_ref().is_some_and(|(known, _)| *known != vtep) {
             *self = UnderlayMtu::default();
@@ -52,7 +60,7 @@ impl UnderlayMtu {
             .shared
             .nodes()
             .filter(|node| Some(node.id) != now.node && !node.info.is_behind_nat)
-            .map(|node| node.info.vtep);
+            .map(|node| alternates.get(&node.id).map_or(node.info.vtep, SocketAddr::ip));
         let others = now.shared.networks().flat_map(|network| network.options.static_vteps.iter().copied());
         let peers: Vec<IpAddr> = nodes.chain(others).collect();
         let before = self.ends.replace((vtep, peers.clone()));
