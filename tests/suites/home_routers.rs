@@ -226,6 +226,24 @@ fn traffic_returns_after_routers_relays_and_nodes_change() {
 }
 
 #[test]
+fn neighbors_reach_each_other_after_a_restart_without_the_internet() {
+    let mut cluster = servers(1);
+    let router = Router::new(&cluster, 10, 1, "");
+    join_from_home(&mut cluster, [router.add_host(10), router.add_host(11)]);
+    let sockets: Vec<UdpSocket> = containers(&cluster).iter().map(|end| end.udp(false)).collect();
+    wait_for_traffic(&sockets, "the start");
+    cluster.set_cable(10, false);
+    for index in [1, 2] {
+        cluster.labs[index].kill9();
+        cluster.labs[index].start();
+        wait_for_traffic(&sockets[1..], "a restart");
+    }
+    cluster.set_cable(10, true);
+    wait_for_traffic(&sockets, "the return of the internet");
+    cluster.wait_until_settled();
+}
+
+#[test]
 fn a_node_follows_its_address_unless_the_user_chose_it() {
     let cluster = hosts(3);
     cluster.labs[0].ok(&["cluster", "init"]);

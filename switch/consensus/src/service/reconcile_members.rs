@@ -55,7 +55,7 @@ pub(super) fn note_nodes(member: &Member, state: &Shared) {
     }
     let others = state.nodes().filter(|node| node.id != member.node);
     let (hidden, reachable): (Vec<_>, Vec<_>) = others.clone().partition(|node| node.info.is_behind_nat);
-    transport.book().set_behind_nat(hidden.iter().map(|node| node.id).collect());
+    transport.book().set_behind_nat(hidden.iter().map(|node| (node.id, node.info.address)).collect());
     let addresses =
         reachable.iter().map(|node| (node.id, node.known_address().unwrap_or(AddressBook::UNKNOWN)));
     transport.set_addresses(addresses.collect());

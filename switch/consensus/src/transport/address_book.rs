@@ -1,7 +1,7 @@
 //! Known and candidate addresses of other nodes.
 #![forbid(unsafe_code)]
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashMap};
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 
 use vswitch_proto::id::NodeId;
@@ -21,8 +21,8 @@ pub(crate) struct AddressBook {
     alternates: BTreeMap<NodeId, SocketAddr>,
     /// Current addresses of the names and addresses with which this node joined, and of those in `--cluster-store`.
     seeds: Vec<SocketAddr>,
-    /// The nodes that cannot be dialed. They have no addresses.
-    behind_nat: HashSet<NodeId>,
+    /// The nodes behind NAT, with their private addresses, at which only their neighbors can dial them.
+    behind_nat: HashMap<NodeId, SocketAddr>,
 }
 
 impl AddressBook {
@@ -40,14 +40,18 @@ impl AddressBook {
         self.replicated = replicated;
     }
 
-    pub(crate) fn set_behind_nat(&mut self, nodes: HashSet<NodeId>) {
-        self.announced.retain(|node, _| !nodes.contains(node));
-        self.alternates.retain(|node, _| !nodes.contains(node));
+    pub(crate) fn set_behind_nat(&mut self, nodes: HashMap<NodeId, SocketAddr>) {
+        self.announced.retain(|node, _| !nodes.contains_key(node));
+        self.alternates.retain(|node, _| !nodes.contains_key(node));
         self.behind_nat = nodes;
     }
 
     pub(crate) fn is_behind_nat(&self, node: NodeId) -> bool {
-        self.behind_nat.contains(&node)
+        self.behind_nat.contains_key(&node)
+    }
+
+    pub(crate) fn private_address(&self, node: NodeId) -> Option<SocketAddr> {
+        self.behind_nat.get(&node).copied()
     }
 
     /// Returns the members that have an address.

@@ -3,7 +3,8 @@
 //! Such a node keeps a *standby connection* open to each reachable node. To call it, a reachable node turns that connection into a
 //! plain byte stream, and the node opens the next one. Two nodes behind NAT ask a reachable node to join a connection from the caller
 //! with the standby connection of the other. In both cases, the two ends then run the usual TLS handshake inside the stream, so
-//! authentication is unchanged and a relay can neither read nor alter the connection.
+//! authentication is unchanged and a relay can neither read nor alter the connection. Without a relay, the caller tries the
+//! other node's private address.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, HashMap};
@@ -17,9 +18,9 @@ use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use vswitch_proto::id::NodeId;
 
-use super::dial::{self, LinkError};
+use super::dial::{self, Link, LinkError};
 use super::frame::{self, FrameError};
-use super::socket::Socket;
+use super::socket::{self, Socket};
 use super::wire::Introduction;
 use super::{ALIVE_INTERVAL, BACKOFF_MAX, Handler, SILENCE_TIMEOUT, Transport, incoming, locate};
 use crate::lock;
@@ -30,6 +31,8 @@ const PING: &[u8] = &[0];
 const OPEN: &[u8] = &[1];
 /// Time to wait for a node's next standby connection.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
+/// Time within which a node in the same private network accepts a TCP connection.
+const NEIGHBOR_TIMEOUT: Duration = Duration::from_secs(1);
 
 type Taker = oneshot::Sender<(Socket, SocketAddr)>;
 
@@ -133,14 +136,38 @@ async fn take<S: Handler>(transport: &Transport<S>, node: NodeId) -> Option<(Soc
     timeout(STANDBY_TIMEOUT, take).await.ok()
 }
 
-/// Opens a byte stream to a node behind NAT. The address is that of the node's router, or of the relay.
-pub(super) async fn open<S: Handler>(
+/// Connects to a node behind NAT.
+pub(super) async fn connect<S: Handler>(transport: &Transport<S>, node: NodeId) -> Result<Link, LinkError> {
+    let handshake = async |(socket, address)| {
+        let introduction = Introduction::Node(Box::new(transport.introduction()));
+        dial::connect_through(Some(socket), address, node, &transport.credentials(), introduction).await
+    };
+    if !transport.is_behind_nat() {
+        return handshake(take(transport, node).await.ok_or(LinkError::BehindNat)?).await;
+    }
+    match open_relayed(transport, node).await {
+        Ok(stream) => handshake(stream).await,
+        // The private address probably belongs to another machine, so a failure there is not worth reporting.
+        Err(error) => match open_private(transport, node).await {
+            Some(stream) => handshake(stream).await.map_err(|_| error),
+            None => Err(error),
+        },
+    }
+}
+
+/// Opens a TCP connection to the private address of a node, which works if both nodes are behind the same router.
+async fn open_private<S: Handler>(transport: &Transport<S>, node: NodeId) -> Option<(Socket, SocketAddr)> {
+    let address =
+        transport.book().private_address(node).filter(|address| *address != transport.advertised())?;
+    let stream = timeout(NEIGHBOR_TIMEOUT, socket::connect(address)).await.ok()?.ok()?;
+    Some((Box::new(stream), address))
+}
+
+/// Opens a byte stream to a node through a relay, and returns it with the relay's address.
+async fn open_relayed<S: Handler>(
     transport: &Transport<S>,
     node: NodeId,
 ) -> Result<(Socket, SocketAddr), LinkError> {
-    if !transport.is_behind_nat() {
-        return take(transport, node).await.ok_or(LinkError::BehindNat);
-    }
     let dialed = lock(&transport.standby.dialed).clone();
     let relay =
         dialed.into_iter().filter_map(|(relay, address)| Some((relay, address?))).choose(&mut rand::rng());

@@ -13,7 +13,7 @@ use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
 use vswitch_proto::id::NodeId;
 use vswitch_proto::stored::{Leveled as _, Levels};
 
-use super::dial::{self, Link, LinkError};
+use super::dial::{Link, LinkError};
 use super::duplicate_check::{OpenConnection, check_answering};
 use super::frame::{self, FrameError};
 use super::wire::{
@@ -122,11 +122,7 @@ fn drop_item<S: Handler>(transport: &Transport<S>, node: NodeId, item: OutgoingI
 
 async fn connect<S: Handler>(transport: &Arc<Transport<S>>, node: NodeId) -> Result<Link, LinkError> {
     if transport.book().is_behind_nat(node) {
-        let (socket, address) = nat::open(transport, node).await?;
-        let introduction = Introduction::Node(Box::new(transport.introduction()));
-        let link = dial::connect_through(Some(socket), address, node, &transport.credentials(), introduction)
-            .await?;
-        return take(transport, node, link);
+        return take(transport, node, nat::connect(transport, node).await?);
     }
     take(transport, node, locate::connect(transport, node, Introduction::Node).await?)
 }
