@@ -118,6 +118,7 @@ mod routes;
 mod run_flags;
 mod several_addresses;
 mod simulator;
+mod slow_links;
 mod soak;
 mod stock_kernels;
 mod stopped;

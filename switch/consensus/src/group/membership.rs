@@ -26,9 +26,6 @@ use super::Group;
 use super::raft_node::RaftNode;
 use crate::state_machine::StateMachine;
 
-/// Number of election timeouts without a message after which a member is considered unreachable.
-const SILENT_TIMEOUTS: u64 = 2;
-
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum NotChanged {
     #[error("this node is not the leader: send the request to the leader")]
@@ -79,11 +76,6 @@ impl<M: StateMachine> Group<M> {
         } else {
             Err(NotChanged::InProgress)
         }
-    }
-
-    pub(super) fn is_reachable(&self, id: NodeId) -> bool {
-        let silent = self.peers.silent_ticks(id, self.timers.now());
-        id == self.node || silent.is_some_and(|ticks| ticks <= self.timers.timeouts(SILENT_TIMEOUTS))
     }
 
     /// Returns whether this node may propose a membership change. It must be the leader, no other change may be pending, and a

@@ -12,6 +12,11 @@
 //! - Check-quorum: a leader steps down if it does not hear from a quorum.
 //! - ReadIndex reads: a quorum confirms each read, so reads do not depend on clocks.
 //!
+//! # Idle learners and slow links
+//! From protocol level 15, a learner that has the whole log gets a heartbeat only every 25 election timeouts. It holds no
+//! elections, so nothing depends on more. Silence between it and the leader is therefore normal, and each considers the other
+//! unreachable only once a message has gone unanswered. Timeouts grow with the [round trips](Group::set_round_trip) to the members.
+//!
 //! # Guarantees
 //! 1. Each result in [`Output::applied`] belongs to a command that is durable on a quorum and applied on this node.
 //! 2. A request in [`Output::lost`] may or may not be applied. Retry it on the current leader with the same request ID. The state
@@ -31,7 +36,7 @@
 //! # Submodules
 //! A [`Group`] consists of the Raft node and its log (`raft_node`), the state machine and the membership (`applied_state`),
 //! `proposals`, `reads`, `peers` and `timers`. `ready` implements the ready cycle, `membership` the rules for membership changes,
-//! and `message_check` the validation of messages.
+//! `liveness` the detection of unreachable members, and `message_check` the validation of messages.
 
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
@@ -47,6 +52,7 @@ use crate::state_machine::{StateMachine, Unreadable, encode};
 
 mod applied_state;
 mod convert;
+mod liveness;
 mod log_cache;
 mod membership;
 mod message_check;
@@ -62,6 +68,7 @@ mod tests;
 mod timers;
 
 use applied_state::AppliedState;
+pub(crate) use liveness::QUIET_LEVEL;
 pub use membership::NotChanged;
 pub use message_check::{InvalidMessage, Sender, SenderRole};
 pub use outcome::{Dropped, Failure, NotProposed, Output, RaftRole, ReadLost};
@@ -256,13 +263,18 @@ impl<M: StateMachine> Group<M> {
             return;
         }
         self.catch_panic(|group| {
+            group.probe_leader();
+            let stretch = group.election_stretch();
             let Group { raft: Some(raft), timers, .. } = group else { return };
             if raft.is_leader() || (timers.may_stand() && !group.is_muted) {
-                raft.tick(timers);
+                raft.tick(timers, stretch);
             }
             raft.tick_commit();
             raft.retry_snapshots(timers.now(), timers.timeouts(SNAPSHOT_TIMEOUTS));
-            group.output.reads.extend(group.reads.take_overdue(timers.now(), timers.timeouts(READ_TIMEOUTS)));
+            group
+                .output
+                .reads
+                .extend(group.reads.take_overdue(timers.now(), timers.timeouts(READ_TIMEOUTS * stretch)));
             for context in group.reads.repeat(timers.now(), 2 * group.settings.heartbeat_ticks as u64) {
                 raft.read_index(context);
             }
@@ -398,6 +410,7 @@ impl<M: StateMachine> Group<M> {
 
     /// Reports that the transport could not deliver a message to `node`.
     pub fn report_unreachable(&mut self, node: NodeId) {
+        self.peers.note_undelivered(node, self.timers.now());
         self.with_raft(|raft| raft.report_unreachable(node));
     }
 

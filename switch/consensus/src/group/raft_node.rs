@@ -145,8 +145,8 @@ impl RaftNode {
         self.raw.raft.prs().get(node.0).filter(|_| self.is_leader())
     }
 
-    /// Advances the election and heartbeat timers by one tick.
-    pub(super) fn tick(&mut self, timers: &mut Timers) {
+    /// Advances the election and heartbeat timers by one tick. The election timer runs `stretch` times slower.
+    pub(super) fn tick(&mut self, timers: &mut Timers, stretch: u64) {
         let raft = &mut self.raw.raft;
         // The `raft` crate would use the thread-local RNG, but simulator runs must be reproducible.
         let timeout = timers.election_timeout((raft.term, raft.state, raft.leader_id));
@@ -154,6 +154,9 @@ impl RaftNode {
         self.raw.tick();
         if !self.is_leader() && self.raw.raft.election_elapsed == 0 {
             timers.redraw_election_timeout();
+        }
+        if !timers.now().is_multiple_of(stretch) {
+            self.raw.raft.election_elapsed = self.raw.raft.election_elapsed.saturating_sub(1);
         }
     }
 
@@ -230,6 +233,10 @@ impl RaftNode {
     /// Returns whether a ready cycle is needed, either for the protocol or to persist the commit index.
     pub(super) fn has_work(&self) -> bool {
         self.has_ready() || self.commit_is_due
+    }
+
+    pub(super) fn is_persisted(&self) -> bool {
+        self.current == self.persisted
     }
 
     pub(super) fn has_ready(&self) -> bool {

@@ -66,7 +66,7 @@ impl Reads {
 
     /// Returns the sequence number of the next ReadIndex request and its context, a byte string that identifies the request
     /// across all nodes.
-    fn question(&mut self) -> (u64, Vec<u8>) {
+    pub(super) fn question(&mut self) -> (u64, Vec<u8>) {
         let number = self.next;
         self.next += 1;
         let parts = [self.node.0, self.seed, number];

@@ -102,9 +102,12 @@ impl<M: StateMachine> Group<M> {
 
     /// Sends the messages that originate from this node, and drops all others. The `raft` crate on a follower forwards another
     /// node's ReadIndex request under that node's ID. When such a request is dropped, the original sender retries.
-    fn dispatch(&self, messages: Vec<RaftMessage>, send: &mut impl FnMut(Message)) {
-        let own = messages.into_iter().filter_map(from_raft).filter(|message| message.from == self.node);
-        own.for_each(send);
+    fn dispatch(&mut self, messages: Vec<RaftMessage>, send: &mut impl FnMut(Message)) {
+        for message in messages.into_iter().filter_map(from_raft) {
+            if message.from == self.node && self.admit(&message) {
+                send(message);
+            }
+        }
     }
 
     fn restore(&mut self, snapshot: &Snapshot) -> Result<(), Failure> {

@@ -33,6 +33,14 @@ impl Handler for Member {
         self.state().level()
     }
 
+    fn is_learner(&self) -> bool {
+        self.view().status.members.learners.contains(&self.node)
+    }
+
+    fn measured(&self, node: NodeId, round_trip: Duration) {
+        _ = self.group.offer(Input::RoundTrip(node, round_trip.div_duration_f64(self.config.tick) as u64));
+    }
+
     /// Rejects a peer that was removed from the cluster. A peer that this node's cluster state does not list yet is accepted: the
     /// CA signs certificates only for cluster members, so the peer must have joined recently.
     fn check_node(&self, node: NodeId) -> Result<(), Refusal> {
@@ -48,7 +56,9 @@ impl Handler for Member {
     }
 
     fn refused_duplicate(&self, node: NodeId, at: SocketAddr, refusal: &Refusal) {
-        self.duplicates.note(node, at, refusal);
+        if *refusal != Refusal::Busy {
+            self.duplicates.note(node, at, refusal);
+        }
     }
 
     fn receive(&self, from: Sender, message: Message) {
@@ -270,6 +280,8 @@ impl Member {
         if status.role != RaftRole::Leader {
             return None;
         }
+        // An idle learner that has vanished is shown as down the next time.
+        _ = self.group.offer(Input::Probe);
         let tick_ms = self.config.tick.as_millis() as u64;
         let own = NodeProgress {
             node: self.node,

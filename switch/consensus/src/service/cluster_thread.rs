@@ -27,6 +27,8 @@ use vswitch_sys::vitals::Vitals;
 const INPUTS_MAX: usize = 8192;
 /// Maximum number of inputs to process between two ready cycles.
 const BATCH_MAX: usize = 1024;
+/// Number of ticks for which the thread of an idle learner sleeps.
+const RESTING_TICKS: u32 = 10;
 /// Number of recent ready cycles whose durations are kept.
 const SYNCS_MAX: usize = 256;
 
@@ -45,6 +47,10 @@ pub(super) enum Input {
     Change(Vec<MemberChange>, oneshot::Sender<Result<(), NotChanged>>),
     Transfer(NodeId),
     Unreachable(NodeId),
+    /// The estimated round trip to a node, in ticks.
+    RoundTrip(NodeId, u64),
+    /// See [`Group::probe`].
+    Probe,
     /// Mutes or unmutes this node. A muted node does not participate in Raft.
     Mute(bool),
     Stop,
@@ -219,7 +225,16 @@ impl ClusterThread {
         let mut next_tick = Instant::now() + tick;
         loop {
             let mut stop = false;
-            match inputs.recv_timeout(next_tick.saturating_duration_since(Instant::now())) {
+            let late_ticks = if self.group.is_resting() { RESTING_TICKS - 1 } else { 0 };
+            let wake_at = next_tick + tick * late_ticks;
+            let received = inputs.recv_timeout(wake_at.saturating_duration_since(Instant::now()));
+            for _ in 0..late_ticks {
+                if Instant::now() >= next_tick + tick {
+                    self.group.tick();
+                    next_tick += tick;
+                }
+            }
+            match received {
                 Ok(input) => {
                     stop |= !self.take(input);
                     for input in inputs.try_iter().take(BATCH_MAX) {
@@ -280,6 +295,8 @@ impl ClusterThread {
             Input::Change(changes, answer) => _ = answer.send(self.group.change_members(&changes)),
             Input::Transfer(to) => self.group.transfer_leader(to),
             Input::Unreachable(node) => self.group.report_unreachable(node),
+            Input::RoundTrip(node, ticks) => self.group.set_round_trip(node, ticks),
+            Input::Probe => self.group.probe(),
             Input::Mute(is_muted) => {
                 self.group.set_muted(is_muted);
                 self.is_published = false;

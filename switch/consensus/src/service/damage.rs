@@ -17,7 +17,7 @@ use super::address::{self, OwnAddress};
 use super::duplicate_nodes::{STARTS, next_start};
 use super::error::ClusterError;
 use super::lifecycle::{LEFT, LOG, replay_log};
-use super::manage::is_reachable;
+use super::manage::is_heard;
 use super::member::Member;
 use super::{ClusterHandle, Config, STEP_TIMEOUT};
 use crate::identity::{AUTHORITY, Authority, IDENTITY, Identity, IdentityError};
@@ -165,8 +165,8 @@ impl Member {
             return Ok(applicant.role);
         };
         // The daemon may have restarted a moment ago. The second check gives a new leader time to hear from the node.
-        self.wait_for(Instant::now() + STEP_TIMEOUT, |view| !is_reachable(view, former.id)).await;
-        if !self.becomes_true(|view| is_reachable(view, former.id)).await {
+        self.wait_for(Instant::now() + STEP_TIMEOUT, |view| !is_heard(view, former.id)).await;
+        if !self.answers(former.id).await {
             self.remove(former.id, true).await?;
         }
         Ok(former.wanted)

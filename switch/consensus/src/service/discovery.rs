@@ -15,13 +15,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{MissedTickBehavior, interval};
+use tokio::time::{Instant, MissedTickBehavior, interval};
 use vswitch_proto::command::{NodeInfo, SharedChange};
 use vswitch_proto::id::NodeId;
 use vswitch_state::shared::Node;
 
 use super::member::Member;
 use crate::identity::{load, save};
+use crate::transport::Handler as _;
 use crate::transport::wire::{Request, Response};
 
 /// Name of the file that stores the last known node addresses.
@@ -29,6 +30,8 @@ pub(super) const ADDRESSES_FILE: &str = "whereabouts";
 /// Maximum number of saved addresses. The saved addresses belong to voters and to nodes whose address changed.
 const KEPT_MAX: usize = 1024;
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
+/// Longest pause between a learner's queries during an outage. It keeps the connections open, which is cheaper than reopening them.
+const LEARNER_PAUSE_MAX: Duration = Duration::from_secs(20);
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
 type NodeAddresses = Vec<(NodeId, SocketAddr)>;
@@ -41,11 +44,15 @@ pub(super) async fn run(member: Arc<Member>) {
         load(&member.config.dir.join(ADDRESSES_FILE)).ok().flatten().unwrap_or_default();
     // Skip the first tick: the other nodes will contact a newly started node shortly.
     looks.tick().await;
+    let (mut complete_at, mut not_before) = (Instant::now(), Instant::now());
     loop {
         looks.tick().await;
         member.save_addresses(&mut kept);
         member.expire_refusals();
-        if member.misses_nodes() {
+        if !member.misses_nodes() {
+            (complete_at, not_before) = (Instant::now(), Instant::now());
+        } else if Instant::now() >= not_before || !member.is_learner() || member.view().status.is_muted {
+            not_before = Instant::now() + (complete_at.elapsed() / 2).min(LEARNER_PAUSE_MAX);
             if let Some(transport) = member.transport() {
                 transport.book().report(kept.clone());
             }

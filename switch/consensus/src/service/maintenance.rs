@@ -139,8 +139,10 @@ impl Member {
         let has_leader = self.view().status.leader.is_some();
         let response = if self.is_leader() || (is_out_of_time && !has_leader) {
             Some(self.renew(self.node, &public_key))
-        } else {
+        } else if self.has_leader() {
             self.ask_leader(Request::Renew { public_key }, CALL_TIMEOUT).await
+        } else {
+            None
         };
         // Any other response is a temporary failure. Unless the certificate has expired, at least a week remains for retries.
         let Some(Response::Renewed { issued, authority }) = response else {
@@ -163,7 +165,7 @@ impl Member {
         let Some(authorities) = view.state.authorities() else { return Ok(()) };
         let generation = authorities.generation;
         let is_behind = view.state.node(self.node).is_some_and(|node| node.authority < generation);
-        if is_behind && self.identity().authority == authorities.current && view.status.leader.is_some() {
+        if is_behind && self.identity().authority == authorities.current && self.has_leader() {
             self.propose_if_possible(SharedChange::TakeAuthority { generation }).await?;
         }
         Ok(())
@@ -196,7 +198,7 @@ impl Member {
             // Another node has the new name. Keep the old name and update the other fields.
             info.name.clone_from(&known.info.name);
         }
-        let has_leader = view.status.leader.is_some() && view.status.role != RaftRole::Down;
+        let has_leader = self.has_leader() && view.status.role != RaftRole::Down;
         // Without a transport, this node's start count is not on disk, so it must not enter the cluster state.
         if known.info == info || !has_leader || self.transport().is_none() {
             return Ok(());

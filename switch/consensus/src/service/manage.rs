@@ -18,7 +18,7 @@ use crate::group::{NotChanged, PeerStatus, Status};
 use crate::transport::wire::{Denied, ManagementRequest, RequestStamp, Response};
 
 /// Maximum number of log entries by which a node may lag behind the leader and still count as caught up.
-const LAG_MAX: u64 = 128;
+pub(super) const LAG_MAX: u64 = 128;
 /// Number of ticks to wait before concluding that a node is unreachable. A new leader needs up to this long to receive a message
 /// from every node.
 const HEARING_TICKS: u32 = 16;
@@ -100,7 +100,7 @@ impl Member {
     pub(super) async fn remove(&self, node: NodeId, force: bool) -> Result<Response, Response> {
         let view = self.view();
         let member = view.state.node(node).ok_or(Response::Denied(Denied::NotAMember(node)))?;
-        if !force && (node == self.node || self.becomes_true(|view| is_reachable(view, node)).await) {
+        if !force && (node == self.node || self.answers(node).await) {
             return Err(Response::Denied(Denied::Reachable(node)));
         }
         let leases = view.state.leases_of(node).count() as u64;
@@ -237,6 +237,14 @@ impl Member {
         }
     }
 
+    /// Returns whether `node` is running now. An idle learner counts as reachable for a while after it has vanished.
+    pub(super) async fn answers(&self, node: NodeId) -> bool {
+        _ = self.group.offer(Input::Probe);
+        let patience = self.transport().map(|transport| transport.patience(node)).unwrap_or_default();
+        let deadline = Instant::now() + self.config.tick * HEARING_TICKS + patience;
+        self.wait_for(deadline, |view| is_heard(view, node)).await.is_some()
+    }
+
     /// Waits briefly for `is_met` to become true, and returns whether it did. Reachability checks need this wait, because a new
     /// leader has not yet heard from every node.
     pub(super) async fn becomes_true(&self, is_met: impl FnMut(&View) -> bool) -> bool {
@@ -251,6 +259,13 @@ pub(super) fn breaks_quorum(reachable: usize, voters: usize) -> Response {
 
 pub(super) fn is_reachable(view: &View, node: NodeId) -> bool {
     view.status.peers.iter().any(|peer| peer.node == node && peer.is_reachable)
+}
+
+/// Returns whether `node` has sent a message a moment ago.
+pub(super) fn is_heard(view: &View, node: NodeId) -> bool {
+    let silent_ticks =
+        view.status.peers.iter().find(|peer| peer.node == node).and_then(|peer| peer.silent_ticks);
+    silent_ticks.is_some_and(|ticks| ticks <= HEARING_TICKS.into())
 }
 
 pub(super) fn has_caught_up(peer: &PeerStatus, last: u64) -> bool {

@@ -1,7 +1,7 @@
 //! This node as a cluster member: its proposals, its reads and its requests to the leader.
 //!
 //! Requests go to the current leader, which may be this node, and are retried until they get a response or time out. Retries are
-//! safe, because the cluster state remembers request IDs.
+//! safe, because the cluster state remembers request IDs. Deadlines are chosen for a LAN, and extended by a few round trips.
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -10,12 +10,12 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::watch;
-use tokio::time::{Instant, sleep, timeout_at};
+use tokio::time::{Instant, sleep};
 use vswitch_proto::command::{NodeInfo, NodeStart, Role, SharedChange, SharedCommand, SharedEnvelope};
 use vswitch_proto::id::{NodeId, RequestId};
 use vswitch_proto::stored::{Leveled as _, Levels};
 
-use super::cluster_thread::{GroupHandle, Proposed, View};
+use super::cluster_thread::{GroupHandle, Input, Proposed, View};
 use super::duplicate_nodes::DuplicateNodes;
 use super::error::{ClusterError, Effect};
 use super::refusals::Refusals;
@@ -25,7 +25,7 @@ use crate::group::{NotProposed, RaftRole};
 use crate::identity::{Authority, Identity};
 use crate::lock;
 use crate::transport::wire::{Denied, ManagementRequest, Refusal, Request, RequestStamp, Response};
-use crate::transport::{CallError, Transport};
+use crate::transport::{CallError, Transport, timeout_at_moving};
 use vswitch_state::Rejected;
 use vswitch_state::shared::{Membership, Shared, SharedApplied};
 
@@ -218,10 +218,10 @@ impl Member {
     ) -> Result<Result<SharedApplied, Rejected>, ClusterError> {
         let mut effect = Effect::NotDone;
         loop {
-            match timeout_at(deadline, self.try_propose(change, stamp)).await {
-                Ok(Attempt::Settled(outcome)) => return outcome,
-                Ok(Attempt::NotDone) => {}
-                Ok(Attempt::Open) | Err(_) => effect = Effect::Open,
+            match self.until(deadline, self.try_propose(change, stamp)).await {
+                Some(Attempt::Settled(outcome)) => return outcome,
+                Some(Attempt::NotDone) => {}
+                Some(Attempt::Open) | None => effect = Effect::Open,
             }
             self.pause(deadline, effect).await?;
         }
@@ -259,7 +259,10 @@ impl Member {
     /// Performs a linearizable read like [`Member::read`], but waits up to `timeout` for a quorum.
     pub(super) async fn read_within(&self, timeout: Duration) -> Result<Arc<Shared>, ClusterError> {
         let deadline = Instant::now() + timeout;
-        while !matches!(timeout_at(deadline, self.group.read()).await, Ok(Ok(()))) {
+        if !self.has_leader() {
+            self.look_for_leader();
+        }
+        while !matches!(self.until(deadline, self.group.read()).await, Some(Ok(()))) {
             self.pause(deadline, Effect::None).await?;
         }
         Ok(self.state())
@@ -273,13 +276,13 @@ impl Member {
         let mut was_led = false;
         loop {
             let is_led = self.view().status.leader.is_some();
-            match timeout_at(deadline, self.try_manage(&manage)).await {
+            match self.until(deadline, self.try_manage(&manage)).await.flatten() {
                 // An earlier attempt succeeded, but the leader changed before it could respond.
-                Ok(Some(Response::Denied(denied))) if is_repeated && was_due && is_done(&manage, &denied) => {
+                Some(Response::Denied(denied)) if is_repeated && was_due && is_done(&manage, &denied) => {
                     return Ok(Response::Done);
                 }
-                Ok(Some(Response::Denied(denied))) => return Err(denied.into()),
-                Ok(Some(response @ (Response::Done | Response::Token(_) | Response::Rotated(_)))) => {
+                Some(Response::Denied(denied)) => return Err(denied.into()),
+                Some(response @ (Response::Done | Response::Token(_) | Response::Rotated(_))) => {
                     return Ok(response);
                 }
                 _ => {
@@ -312,11 +315,41 @@ impl Member {
         if let Some(refusal) = self.fenced() {
             return Err(ClusterError::Fenced(refusal));
         }
-        if Instant::now() + RETRY_INTERVAL >= deadline {
+        if Instant::now() + RETRY_INTERVAL >= deadline + self.patience() {
             return Err(self.no_quorum(effect));
         }
+        self.look_for_leader();
         sleep(RETRY_INTERVAL).await;
         Ok(())
+    }
+
+    /// Makes a learner check its leader and dial the voters now, which it otherwise does rarely.
+    fn look_for_leader(&self) {
+        let status = self.view().status;
+        if let Some(transport) = self.transport().filter(|_| status.members.learners.contains(&self.node)) {
+            transport.hurry(|node| status.members.voters.contains(&node));
+            _ = self.group.offer(Input::Probe);
+        }
+    }
+
+    /// Returns whether this node is the leader or can reach it.
+    pub(super) fn has_leader(&self) -> bool {
+        let view = self.view();
+        // A learner holds no elections, so it still names a leader that has stopped responding.
+        let is_lost = |leader| view.status.peers.iter().any(|peer| peer.node == leader && !peer.is_reachable);
+        view.status.leader.is_some_and(|leader| !is_lost(leader))
+    }
+
+    /// Returns the time by which the slowest link to a voter extends deadlines.
+    fn patience(&self) -> Duration {
+        let (transport, status) = (self.transport(), self.view().status);
+        let of_voter = |voter| Some(transport.as_ref()?.patience(voter));
+        status.members.all_voters().filter_map(of_voter).max().unwrap_or_default()
+    }
+
+    /// Runs `work` until the extended deadline. Returns `None` on timeout.
+    async fn until<T>(&self, deadline: Instant, work: impl Future<Output = T>) -> Option<T> {
+        timeout_at_moving(|| deadline + self.patience(), work).await
     }
 
     /// Sends a request to the leader. Returns `None` if there is no leader or the leader does not respond.
@@ -347,8 +380,8 @@ impl Member {
         mut is_met: impl FnMut(&View) -> bool,
     ) -> Option<View> {
         let mut views: watch::Receiver<View> = self.group.watch();
-        let met = timeout_at(deadline, views.wait_for(|view| is_met(view))).await;
-        met.ok()?.ok().map(|view| view.clone())
+        let met = async { views.wait_for(|view| is_met(view)).await.ok().map(|view| view.clone()) };
+        self.until(deadline, met).await?
     }
 
     /// Returns the error for a request that timed out.

@@ -245,12 +245,7 @@ impl ClusterHandle {
     /// Returns whether this node is the leader or has recently heard from it. A node outside a cluster needs none, so the result is
     /// `true` there.
     pub fn has_leader(&self) -> bool {
-        let Ok(member) = self.member() else { return true };
-        let status = member.view().status;
-        // A learner holds no elections, so it still names a leader that has stopped responding.
-        status
-            .leader
-            .is_some_and(|leader| status.peers.iter().all(|peer| peer.node != leader || peer.is_reachable))
+        self.member().ok().is_none_or(|member| member.has_leader())
     }
 
     /// Subscribes to changes of [`ClusterHandle::state`] and [`ClusterHandle::in_effect`].

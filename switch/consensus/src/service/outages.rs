@@ -4,7 +4,7 @@
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
-use tokio::time::sleep;
+use tokio::time::{MissedTickBehavior, interval};
 use vswitch_proto::id::NodeId;
 
 use super::cluster_thread::View;
@@ -31,8 +31,12 @@ impl Failures {
 
 pub(super) async fn run(member: Arc<Member>) {
     let (mut last_leader, mut quorum, mut peers) = (None, Failures::default(), BTreeMap::new());
+    // An interval stays in step with those of the other tasks, so that an idle daemon wakes up once for all of them.
+    let mut checks = interval(member.config.tick * CHECK_TICKS);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    checks.tick().await;
     loop {
-        sleep(member.config.tick * CHECK_TICKS).await;
+        checks.tick().await;
         let view = member.view();
         let leader = view.status.leader.filter(|id| *id == member.node || is_reachable(&view, *id));
         check_peers(&view, leader, &mut peers);

@@ -73,7 +73,7 @@ pub(super) async fn run(member: Arc<Member>) {
     let mut nodes: Option<Arc<Shared>> = None;
     loop {
         tokio::select! {
-            _ = looks.tick() => {}
+            _ = looks.tick(), if member.is_leader() => {}
             changed = views.changed() => {
                 let state = views.borrow_and_update().state.clone();
                 let same = nodes.as_ref().is_some_and(|last| last.shares_nodes(&state));

@@ -117,7 +117,8 @@ impl Member {
                     tracing::warn!(node = by.0, "a peer rejected this node: {refusal}");
                 }
             }
-            Refusal::OtherCluster { .. } | Refusal::NoCertificate | Refusal::Busy => {
+            Refusal::Busy => {}
+            Refusal::OtherCluster { .. } | Refusal::NoCertificate => {
                 tracing::warn!(node = by.0, "a peer rejected this node: {refusal}");
             }
         }

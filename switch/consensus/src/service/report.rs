@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::Instant;
+use tokio::time::{Instant, sleep};
 use vswitch_proto::api::{
     ClusterHash, ClusterHealth, ClusterLevels, ClusterStatus, Membership, Node, NodeHash, NodeLevels,
     NodeState, Problem, ProblemArea, Severity, SnapshotSummary,
@@ -24,6 +24,7 @@ use vswitch_state::shared::Shared;
 
 use super::cluster_thread::View;
 use super::error::{ClusterError, Effect};
+use super::manage::LAG_MAX;
 use super::member::Member;
 use super::{ClusterHandle, CommitTimes, snapshot};
 use crate::identity::SLACK_MS;
@@ -40,6 +41,8 @@ const READ_TIMEOUT: Duration = Duration::from_secs(3);
 const EXPIRY_WARNING_MS: u64 = 14 * 24 * 60 * 60 * 1000;
 const SLOW_SYNC: Duration = Duration::from_millis(100);
 const REPORT_TIMEOUT: Duration = Duration::from_secs(1);
+/// Time to wait for a frame on the idle connection of a node that the leader cannot reach.
+const FRAME_WAIT: Duration = Duration::from_millis(300);
 /// How long a clock problem is reported after it last occurred. Connections are retried every second.
 const CLOCK_SHOWN: Duration = Duration::from_secs(30);
 /// Clock skew between two nodes above which a problem is reported. Certificates tolerate a skew of one day.
@@ -384,6 +387,7 @@ impl ClusterHandle {
         }));
         health.problems.extend(clocks);
         health.problems.extend(problems(&member, &view, &health, &reports));
+        health.warnings.extend(health.nodes.iter().filter_map(catching_up));
         health.warnings.extend(other_versions(&member.config.version, &health.nodes));
         health.warnings.extend(upgrade_left(&view.state));
         report_nodes(&mut health);
@@ -451,6 +455,15 @@ fn problems(
         problems.push("this node's disk is slow, which delays changes to the cluster".into());
     }
     problems
+}
+
+/// Returns a warning if a node responds but is far behind the leader.
+fn catching_up(node: &Node) -> Option<String> {
+    let lag = node.lag.filter(|lag| node.state == NodeState::Ready && *lag > LAG_MAX)?;
+    Some(format!(
+        "node {} is catching up with {lag} changes: if this takes long, check its network connection and its disk",
+        node.name
+    ))
 }
 
 /// Returns a warning for each node that runs a different version. Mixed versions are not an error, because hosts are upgraded one
@@ -539,6 +552,11 @@ impl Member {
     ) -> (Vec<Node>, BTreeMap<NodeId, NodeReport>) {
         let mut nodes = self.list(progress.as_ref());
         let mut reports = BTreeMap::from([(self.node, self.report())]);
+        let is_asked =
+            |node: &&Node| self.transport().is_some_and(|transport| transport.ask_for_frame(node.id));
+        if nodes.iter().filter(|node| node.state == NodeState::Down).filter(is_asked).count() > 0 {
+            sleep(FRAME_WAIT).await;
+        }
         let mut asked = JoinSet::new();
         let may_answer = |node: &Node| {
             node.state == NodeState::Ready

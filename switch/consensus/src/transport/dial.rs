@@ -10,7 +10,7 @@ use rustls::Error::{AlertReceived, InvalidCertificate};
 use rustls::pki_types::ServerName;
 use rustls::{AlertDescription, CertificateError, ClientConfig};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tokio::time::timeout;
+use tokio::time::{Instant, timeout};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use vswitch_proto::id::NodeId;
@@ -237,18 +237,23 @@ async fn connect(
     config: Arc<ClientConfig>,
     introduction: &Introduction,
 ) -> Result<(TlsStream<Socket>, PeerInfo), LinkError> {
+    let begun = Instant::now();
+    let socket = match socket {
+        Some(socket) => socket,
+        None => match timeout(HANDSHAKE_TIMEOUT, socket::connect(address)).await {
+            Ok(connected) => Box::new(connected.map_err(|source| LinkError::Connect { address, source })?),
+            Err(_) => return Err(LinkError::Silent(address)),
+        },
+    };
+    // Connecting took one round trip, and the rest takes two.
+    let limit = HANDSHAKE_TIMEOUT + 2 * begun.elapsed();
     let connecting = async {
-        let failed = |source| LinkError::Connect { address, source };
-        let socket = match socket {
-            Some(socket) => socket,
-            None => Box::new(socket::connect(address).await.map_err(failed)?),
-        };
         let stream = TlsConnector::from(config).connect(name, socket).await;
         let mut stream = stream.map_err(|source| tls_failure(address, source))?;
         let peer = introduce(&mut stream, address, introduction).await?;
         Ok((stream, peer))
     };
-    timeout(HANDSHAKE_TIMEOUT, connecting).await.unwrap_or(Err(LinkError::Silent(address)))
+    timeout(limit, connecting).await.unwrap_or(Err(LinkError::Silent(address)))
 }
 
 async fn introduce<T: AsyncRead + AsyncWrite + Unpin>(

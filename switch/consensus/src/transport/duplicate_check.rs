@@ -85,7 +85,7 @@ pub(super) async fn check_connecting<S: Handler>(
     let mut incarnations = lock(&transport.incarnations);
     if !answers_itself && incarnations.has_other_connection(node, incarnation.nonce) {
         drop(incarnations);
-        return Err(Refusal::Duplicate { node, at: transport.address(node).unwrap_or(from) });
+        return Err(still_connected(transport, node, transport.address(node).unwrap_or(from)));
     }
     incarnations.accept(node, incarnation);
     Ok(())
@@ -100,11 +100,20 @@ pub(super) fn check_answering<S: Handler>(
     if judge(transport, node, &incarnation, at)? == Recognition::New {
         let mut incarnations = lock(&transport.incarnations);
         if incarnations.has_other_connection(node, incarnation.nonce) {
-            return Err(Refusal::Duplicate { node, at });
+            drop(incarnations);
+            return Err(still_connected(transport, node, at));
         }
         incarnations.accept(node, incarnation);
     }
     Ok(())
+}
+
+/// Returns the rejection for a new incarnation while another one has a connection. If that connection is idle, it may be left over
+/// from before a power failure. A check either closes it or confirms the duplicate before the next attempts.
+fn still_connected<S: Handler>(transport: &Transport<S>, node: NodeId, at: SocketAddr) -> Refusal {
+    let liveness = transport.liveness(node);
+    liveness.check();
+    if liveness.is_heard_recently() { Refusal::Duplicate { node, at } } else { Refusal::Busy }
 }
 
 fn judge<S: Handler>(

@@ -6,7 +6,7 @@
 //! ```
 //!
 //! The header is big-endian. A chunk holds at most [`CHUNK_BYTES_MAX`], so memory is allocated only as data arrives. The reader
-//! limits the total size of a message. Each chunk must arrive within [`STALL_TIMEOUT`] of its first byte.
+//! limits the total size of a message. A message may take any time, as long as it does not stall for [`STALL_TIMEOUT`].
 #![forbid(unsafe_code)]
 
 use std::time::Duration;
@@ -15,8 +15,10 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::time::timeout;
 
 pub const CHUNK_BYTES_MAX: usize = 1 << 20;
-/// Maximum time to transfer one chunk.
-pub const STALL_TIMEOUT: Duration = Duration::from_secs(10);
+/// Maximum time without any progress in the middle of a message.
+pub const STALL_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of bytes whose writing counts as progress. It is the size of a TLS record.
+const PIECE_BYTES: usize = 16 << 10;
 const MORE: u32 = 1 << 31;
 
 #[derive(Debug, thiserror::Error)]
@@ -41,6 +43,16 @@ pub async fn read<R: AsyncRead + Unpin>(
     bytes_max: usize,
     idle_timeout: Duration,
 ) -> Result<Vec<u8>, FrameError> {
+    read_with_progress(reader, bytes_max, idle_timeout, || {}).await
+}
+
+/// Reads one message, and calls `progress` each time that a part of it has arrived and more must follow.
+pub async fn read_with_progress<R: AsyncRead + Unpin>(
+    reader: &mut R,
+    bytes_max: usize,
+    idle_timeout: Duration,
+    mut progress: impl FnMut(),
+) -> Result<Vec<u8>, FrameError> {
     let mut message = Vec::new();
     loop {
         let mut header = [0; 4];
@@ -62,9 +74,17 @@ pub async fn read<R: AsyncRead + Unpin>(
         if more && length == 0 {
             return Err(FrameError::Empty);
         }
-        let start = message.len();
-        message.resize(start + length, 0);
-        within_stall(reader.read_exact(&mut message[start..])).await?;
+        let mut filled = message.len();
+        message.resize(filled + length, 0);
+        while filled < message.len() {
+            match within_stall(reader.read(&mut message[filled..])).await? {
+                0 => return Err(FrameError::Io(std::io::ErrorKind::UnexpectedEof.into())),
+                count => filled += count,
+            }
+            if more || filled < message.len() {
+                progress();
+            }
+        }
         if !more {
             return Ok(message);
         }
@@ -78,11 +98,10 @@ pub async fn write<W: AsyncWrite + Unpin>(writer: &mut W, message: &[u8]) -> Res
         let (chunk, after) = rest.split_at(rest.len().min(CHUNK_BYTES_MAX));
         let more = if after.is_empty() { 0 } else { MORE };
         let length = u32::try_from(chunk.len()).expect("a chunk has at most CHUNK_BYTES_MAX bytes");
-        within_stall(async {
-            writer.write_all(&(length | more).to_be_bytes()).await?;
-            writer.write_all(chunk).await
-        })
-        .await?;
+        within_stall(writer.write_all(&(length | more).to_be_bytes())).await?;
+        for piece in chunk.chunks(PIECE_BYTES) {
+            within_stall(writer.write_all(piece)).await?;
+        }
         if after.is_empty() {
             return Ok(());
         }
@@ -130,6 +149,22 @@ mod tests {
         assert!(matches!(read(&[0x7f, 0xff, 0xff, 0xff]).await, Err(FrameError::TooLarge(_))));
         assert!(matches!(read(&[0x80, 0, 0, 0]).await, Err(FrameError::Empty)));
         assert!(matches!(read(&[0x80, 0, 0, 1, 7]).await, Err(FrameError::Closed)));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn slow_message_does_not_time_out() {
+        let (mut near, mut entry) = tokio::io::duplex(4096);
+        let (mut exit, mut far) = tokio::io::duplex(4096);
+        tokio::spawn(async move {
+            let mut buffer = [0; 4096];
+            while let Ok(count @ 1..) = entry.read(&mut buffer).await {
+                tokio::time::sleep(Duration::from_secs(1)).await;
+                exit.write_all(&buffer[..count]).await.unwrap();
+            }
+        });
+        let message = vec![7; 2 * CHUNK_BYTES_MAX];
+        let (written, read) = tokio::join!(write(&mut near, &message), read(&mut far, message.len(), LONG));
+        assert!(written.is_ok() && read.unwrap() == message);
     }
 
     #[tokio::test(start_paused = true)]

@@ -8,6 +8,7 @@ use std::sync::atomic::Ordering;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
+use rustls::AlertDescription;
 use rustls::server::Acceptor;
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, BufWriter};
 use tokio::net::TcpListener;
@@ -21,6 +22,7 @@ use vswitch_proto::stored::Leveled as _;
 
 use super::duplicate_check::{OpenConnection, check_connecting};
 use super::frame::{self, FrameError};
+use super::liveness::{QUIET_TIMEOUT, is_quiet, watch_client};
 use super::socket::Socket;
 use super::wire::{
     ClientFrame, Denied, FRAME_BYTES_MAX, HELLO_BYTES_MAX, Hello, Introduction, JOIN_BYTES_MAX,
@@ -103,6 +105,20 @@ enum ConnectionFailure {
     Frame(FrameError),
     Malformed,
     Refused(String),
+    /// The TLS handshake failed, and nothing suggests that the peer is a node. Port scanners cause this all day.
+    Stray(std::io::Error),
+}
+
+impl ConnectionFailure {
+    fn of_handshake(error: std::io::Error) -> ConnectionFailure {
+        match error.get_ref().and_then(|inner| inner.downcast_ref()) {
+            Some(
+                rustls::Error::InvalidCertificate(_)
+                | rustls::Error::AlertReceived(AlertDescription::CertificateExpired),
+            ) => ConnectionFailure::Refused(error.to_string()),
+            _ => ConnectionFailure::Stray(error),
+        }
+    }
 }
 
 impl From<FrameError> for ConnectionFailure {
@@ -121,10 +137,12 @@ async fn connection<S: Handler>(
     let renewals = transport.renewals.subscribe();
     let introduced = timeout(HANDSHAKE_TIMEOUT, introduce(&transport, socket));
     let outcome = match introduced.await.unwrap_or(Err(ConnectionFailure::Frame(FrameError::Silent))) {
-        Ok((stream, Identified { caller: Caller::Node(node), service: Some(service), .. }, _)) => {
+        Ok((stream, Identified { caller: Caller::Node(node), service: Some(service), .. }, version)) => {
             drop(slot);
             let served = match service {
-                Service::Standby => nat::hold(&transport, node, (Box::new(stream), from), renewals).await,
+                Service::Standby => {
+                    nat::hold(&transport, node, (Box::new(stream), from), version.levels, renewals).await
+                }
                 Service::Relay(to) => nat::relay(&transport, Box::new(stream), to, renewals).await,
             };
             served.map_err(ConnectionFailure::Frame)
@@ -164,6 +182,13 @@ async fn connection<S: Handler>(
                 tracing::warn!(%from, "rejecting connections from a peer: {reason}");
             }
         }
+        Err(ConnectionFailure::Stray(error)) => {
+            transport.counters.refused.fetch_add(1, Ordering::Relaxed);
+            tracing::debug!(%from, "incoming connection closed: {error}");
+            if transport.log_throttle.is_due("stray") {
+                tracing::info!(%from, "rejected a connection that is not from a node (`vswitchctl cluster health` counts further ones): {error}");
+            }
+        }
     }
 }
 
@@ -188,7 +213,7 @@ async fn introduce<S: Handler>(
     socket: Socket,
 ) -> Result<(TlsStream<Socket>, Identified, Hello), ConnectionFailure> {
     let credentials = transport.credentials();
-    let refused = |error: std::io::Error| ConnectionFailure::Refused(error.to_string());
+    let refused = ConnectionFailure::of_handshake;
     let handshake = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(refused)?;
     let is_renewal =
         handshake.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == tls::RENEWAL));
@@ -231,7 +256,10 @@ async fn introduce<S: Handler>(
         Ok(introduced) => Ok((stream, introduced, theirs)),
         Err(refusal) => {
             close(stream).await;
-            Err(ConnectionFailure::Refused(refusal.to_string()))
+            Err(match refusal {
+                Refusal::Busy => FrameError::Closed.into(),
+                refusal => ConnectionFailure::Refused(refusal.to_string()),
+            })
         }
     }
 }
@@ -275,11 +303,15 @@ async fn judge<S: Handler>(
         return Err(Refusal::Superseded);
     }
     transport.handler.check_node(node)?;
+    // The node may have restarted or moved, so that its other connections are dead.
+    let liveness = transport.liveness(node);
+    liveness.check();
     if let Err(refusal) = check_connecting(transport, node, incarnation, address).await {
         transport.handler.refused_duplicate(node, address, &refusal);
         return Err(refusal);
     }
     transport.book().announce(node, address);
+    liveness.hurry();
     let has_key = voter_proof::is_voter(&identity.trusted, cluster, node, &proof);
     Ok(Identified { caller: Caller::Node(node), incarnation: Some(incarnation), has_key, service })
 }
@@ -319,7 +351,8 @@ async fn single_call<S: Handler>(
     from: SocketAddr,
     caller: Caller,
 ) -> Result<(), ConnectionFailure> {
-    let bytes = frame::read(&mut stream, JOIN_BYTES_MAX, HANDSHAKE_TIMEOUT).await?;
+    let request = frame::read(&mut stream, JOIN_BYTES_MAX, HANDSHAKE_TIMEOUT);
+    let bytes = timeout(2 * HANDSHAKE_TIMEOUT, request).await.map_err(|_| FrameError::Stalled)??;
     let Some(ClientFrame::Call { id, request }) = decode(&bytes) else {
         return Err(ConnectionFailure::Malformed);
     };
@@ -332,7 +365,10 @@ async fn single_call<S: Handler>(
         match caller {
             // A rejected node repeats its request for as long as it runs.
             Caller::Renewer { .. } => tracing::debug!(%from, "rejected a certificate renewal: {denied}"),
-            _ => tracing::warn!(%from, "rejected a join request: {denied}"),
+            _ if transport.log_throttle.is_due(&format!("{} {denied}", from.ip())) => {
+                tracing::warn!(%from, "rejected a join request: {denied}");
+            }
+            _ => {}
         }
         sleep(JOIN_DELAY).await;
     }
@@ -380,13 +416,17 @@ async fn node_connection<S: Handler>(
 ) -> Result<(), ConnectionFailure> {
     let (reader, writer) = tokio::io::split(stream);
     let (sender, answers) = mpsc::channel(QUEUE_MAX);
+    let (liveness, levels) = (transport.liveness(peer.sender.node), peer.version.levels);
+    let heard_at = Mutex::new(Instant::now());
+    let ask_for_ping = || _ = sender.try_send(ServerFrame::Alive);
     tokio::select! {
         biased;
         // Close the connection, so that the peer reconnects with its current certificate. This comes first, because the peer may
         // not be trusted anymore, and must then get no further answer, such as that of a key exchange.
         _ = renewals.changed() => Ok(()),
-        outcome = write(writer, answers) => outcome,
-        outcome = read(transport, reader, peer, sender) => outcome,
+        outcome = write(writer, answers, is_quiet(levels)) => outcome,
+        outcome = read(transport, reader, peer, &sender, &heard_at) => outcome,
+        () = watch_client(&liveness, levels, &heard_at, ask_for_ping) => Err(FrameError::Silent.into()),
     }
 }
 
@@ -394,13 +434,25 @@ async fn read<S: Handler>(
     transport: &Arc<Transport<S>>,
     mut reader: impl AsyncRead + Unpin,
     peer: ConnectedNode<S>,
-    answers: mpsc::Sender<ServerFrame>,
+    answers: &mpsc::Sender<ServerFrame>,
+    heard_at: &Mutex<Instant>,
 ) -> Result<(), ConnectionFailure> {
     let calls = Arc::new(Semaphore::new(CALLS_MAX));
     let node = peer.sender.node;
     let levels = peer.version.levels;
+    let liveness = transport.liveness(node);
+    let mut replied_at = Instant::now();
+    // A ping may be queued behind much data, so the data itself gets a keepalive every second.
+    let mut heard = |is_ping: bool| {
+        *lock(heard_at) = Instant::now();
+        if is_quiet(levels) && (is_ping || replied_at.elapsed() >= ALIVE_INTERVAL) {
+            _ = answers.try_send(if is_ping { ServerFrame::Pong } else { ServerFrame::Alive });
+            replied_at = Instant::now();
+        }
+    };
     loop {
-        let bytes = frame::read(&mut reader, FRAME_BYTES_MAX, SILENCE_TIMEOUT).await?;
+        let bytes =
+            frame::read_with_progress(&mut reader, FRAME_BYTES_MAX, QUIET_TIMEOUT, || heard(false)).await?;
         if let Some(refusal) = peer.refusal(transport) {
             _ = answers.send(ServerFrame::Refused(refusal)).await;
             // The writer closes the connection after sending the rejection.
@@ -408,7 +460,10 @@ async fn read<S: Handler>(
         }
         transport.counters.received.fetch_add(1, Ordering::Relaxed);
         lock(&transport.last_frames).insert(node, (peer.source, Instant::now()));
-        match decode(&bytes).ok_or(ConnectionFailure::Malformed)? {
+        liveness.note_heard();
+        let frame = decode(&bytes).ok_or(ConnectionFailure::Malformed)?;
+        heard(matches!(frame, ClientFrame::Alive));
+        match frame {
             ClientFrame::Alive => {}
             ClientFrame::Group(bytes) => {
                 let message = Message::decode(&bytes).map_err(|_| ConnectionFailure::Malformed)?;
@@ -440,6 +495,7 @@ async fn read<S: Handler>(
 async fn write(
     writer: impl AsyncWrite + Unpin,
     mut answers: mpsc::Receiver<ServerFrame>,
+    is_quiet: bool,
 ) -> Result<(), ConnectionFailure> {
     let mut writer = BufWriter::new(writer);
     let mut beats = interval(ALIVE_INTERVAL);
@@ -447,7 +503,7 @@ async fn write(
     loop {
         let mut next = tokio::select! {
             up = answers.recv() => up,
-            _ = beats.tick() => Some(ServerFrame::Alive),
+            _ = beats.tick(), if !is_quiet => Some(ServerFrame::Alive),
         };
         if next.is_none() {
             return Ok(());

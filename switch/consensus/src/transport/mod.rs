@@ -2,8 +2,8 @@
 //!
 //! # Theory of operation
 //! A node connects to a peer when it has something to send, and keeps the connection open while it is in use. A connection
-//! carries one-way Raft messages and *calls*, which are requests that get a response. Each side sends a keepalive every second. A
-//! connection that is silent for [`SILENCE_TIMEOUT`] is closed and reestablished, with an exponential backoff from 50 ms to 1 s.
+//! carries one-way Raft messages and *calls*, which are requests that get a response. A dead connection is closed (see `liveness`)
+//! and reestablished, with an exponential backoff from 50 ms to 1 s. Learners pause longer during a long outage (see `backoff`).
 //! Snapshots use a separate connection, so they do not delay heartbeats.
 //!
 //! When a queue is full, a Raft message is dropped and counted, because Raft retransmits. A call fails immediately instead.
@@ -20,8 +20,8 @@
 //! address is preferred, because the node's address may have changed while there was no quorum to update the state. Nodes share
 //! announced addresses on request, so two nodes whose addresses both changed can find each other through a third node.
 //!
-//! Modules in reading order: `frame`, `wire`, `tls`, `dial` (establishing a connection), `outgoing`, `incoming`,
-//! `duplicate_check`, `address_book`, `locate`, `nat`.
+//! Modules in reading order: `frame`, `wire`, `tls`, `dial` (establishing a connection), `liveness`, `backoff`, `outgoing`,
+//! `incoming`, `duplicate_check`, `address_book`, `locate`, `nat`.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -38,10 +38,12 @@ use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Body, Message};
 
 pub(crate) mod address_book;
+mod backoff;
 mod dial;
 mod duplicate_check;
 pub mod frame;
 mod incoming;
+mod liveness;
 mod locate;
 mod log_throttle;
 mod nat;
@@ -59,13 +61,15 @@ use crate::lock;
 use address_book::AddressBook;
 pub(super) use dial::utc;
 pub use dial::{LinkError, OutOfTime, join};
+use liveness::Liveness;
+pub(crate) use liveness::timeout_at_moving;
 use log_throttle::LogThrottle;
 use outgoing::OutgoingItem;
 pub use socket::listen;
 use tls::Credentials;
 use wire::{Introduction, NodeIntroduction, Refusal, Request, Response};
 
-/// Time without any data after which a connection is considered dead.
+/// Time for which a peer on a LAN may owe an answer before its connection is considered dead.
 pub const SILENCE_TIMEOUT: Duration = Duration::from_secs(4);
 /// Maximum time for both sides of a new connection to authenticate.
 pub const HANDSHAKE_TIMEOUT: Duration = Duration::from_secs(5);
@@ -86,6 +90,12 @@ const CALLS_MAX: usize = 1024;
 pub trait Handler: Send + Sync + 'static {
     /// Returns the cluster's protocol level, as known to this node. Peers that do not support this level are rejected.
     fn level(&self) -> u8;
+
+    /// Returns whether this node is a learner, whose connections the cluster's quorum does not need.
+    fn is_learner(&self) -> bool;
+
+    /// Called when the estimated round trip to `node` has changed noticeably.
+    fn measured(&self, node: NodeId, round_trip: Duration);
 
     /// Checks whether the peer `node` is allowed to communicate with this node. It is called when the peer connects and for each
     /// frame that the peer sends.
@@ -179,6 +189,7 @@ pub struct Transport<S> {
     is_behind_nat: AtomicBool,
     standby: nat::Standby,
     peers: Mutex<HashMap<NodeId, PeerQueues>>,
+    liveness: Mutex<HashMap<NodeId, Arc<Liveness>>>,
     /// Source address and time of the last frame on an incoming connection from each node.
     last_frames: Mutex<HashMap<NodeId, (IpAddr, Instant)>>,
     counters: Counters,
@@ -262,6 +273,7 @@ impl<S: Handler> Transport<S> {
             is_behind_nat: AtomicBool::new(false),
             standby: nat::Standby::default(),
             peers: Mutex::default(),
+            liveness: Mutex::default(),
             last_frames: Mutex::default(),
             counters: Counters::default(),
             log_throttle: LogThrottle::default(),
@@ -296,15 +308,31 @@ impl<S: Handler> Transport<S> {
 
     /// Queues a Raft message. Delivery is not guaranteed.
     pub fn send(self: &Arc<Self>, message: Message) {
-        let node = message.to;
-        let is_bulk = matches!(message.body, Body::Snapshot(_));
-        let peer = self.peer(node);
-        let queue = if is_bulk { peer.bulk } else { peer.stream };
-        if queue.try_send(OutgoingItem::Message(message.encode())).is_err() {
+        if matches!(message.body, Body::Snapshot(_)) {
+            self.send_snapshot(&message);
+        } else if self.peer(message.to).stream.try_send(OutgoingItem::Message(message.encode())).is_err() {
             self.counters.dropped.fetch_add(1, Ordering::Relaxed);
         }
     }
 
+    /// Queues a snapshot, unless one is still on its way. Raft repeats a snapshot every few seconds until it is acknowledged.
+    fn send_snapshot(self: &Arc<Self>, message: &Message) {
+        let (liveness, queue) = (self.liveness(message.to), self.peer(message.to).bulk);
+        if liveness.is_receiving_snapshot.swap(true, Ordering::Relaxed) {
+            return;
+        }
+        let snapshot = OutgoingItem::Message(message.encode());
+        self.spawn(async move {
+            // The response to any request shows that the frames before it have arrived.
+            let (answer, answered) = oneshot::channel();
+            _ = queue.send(snapshot).await;
+            _ = queue.send(OutgoingItem::Call { request: Request::Progress, answer }).await;
+            _ = answered.await;
+            liveness.is_receiving_snapshot.store(false, Ordering::Relaxed);
+        });
+    }
+
+    /// Sends a request and waits for the response. `timeout` is extended by a few round trips to the node.
     pub async fn call(
         self: &Arc<Self>,
         node: NodeId,
@@ -314,14 +342,39 @@ impl<S: Handler> Transport<S> {
         if self.addresses(node).is_empty() && !self.book().is_behind_nat(node) {
             return Err(CallError::Unknown(node));
         }
+        let (liveness, deadline) = (self.liveness(node), Instant::now() + timeout);
+        if !request.is_periodic() {
+            liveness.hurry();
+        }
         let (sender, answer) = oneshot::channel();
         let item = OutgoingItem::Call { request, answer: sender };
         self.peer(node).stream.try_send(item).map_err(|_| CallError::Full(node))?;
-        match tokio::time::timeout(timeout, answer).await {
-            Ok(Ok(outcome)) => outcome,
-            Ok(Err(_)) => Err(CallError::Stopped),
-            Err(_) => Err(CallError::TimedOut(node)),
+        match timeout_at_moving(|| deadline + liveness.patience(), answer).await {
+            Some(Ok(outcome)) => outcome,
+            Some(Err(_)) => Err(CallError::Stopped),
+            None => Err(CallError::TimedOut(node)),
         }
+    }
+
+    /// Returns the time to add to a timeout that was chosen for a LAN, when waiting for `node`.
+    pub fn patience(&self, node: NodeId) -> Duration {
+        lock(&self.liveness).get(&node).map_or(Duration::ZERO, |liveness| liveness.patience())
+    }
+
+    /// Ends the long pauses between attempts to dial the selected nodes.
+    pub fn hurry(&self, is_selected: impl Fn(NodeId) -> bool) {
+        let all = lock(&self.liveness);
+        all.iter().filter(|(node, _)| is_selected(**node)).for_each(|(_, liveness)| liveness.hurry());
+    }
+
+    /// Asks `node` for a frame, if it may have an idle incoming connection. Returns whether it has asked.
+    pub fn ask_for_frame(&self, node: NodeId) -> bool {
+        let last = lock(&self.last_frames).get(&node).map(|(_, at)| at.elapsed());
+        let is_idle = last.is_some_and(|age| (ALIVE_INTERVAL..liveness::IDLE_PING_INTERVAL).contains(&age));
+        if is_idle {
+            self.liveness(node).check();
+        }
+        is_idle
     }
 
     /// Sends one request to `node` on a renewal connection, which works even if this node's certificate has expired. Returns the
@@ -375,6 +428,8 @@ impl<S: Handler> Transport<S> {
     /// Closes the connections to removed nodes.
     pub fn forget(&self, is_gone: impl Fn(NodeId) -> bool) {
         lock(&self.peers).retain(|node, _| !is_gone(*node));
+        // A removed node learns of its removal from the answer to its next frame.
+        lock(&self.liveness).extract_if(|node, _| is_gone(*node)).for_each(|(_, liveness)| liveness.check());
         lock(&self.last_frames).retain(|node, _| !is_gone(*node));
         self.book().forget(&is_gone);
         lock(&self.incarnations).forget(is_gone);
@@ -398,6 +453,7 @@ impl<S: Handler> Transport<S> {
     /// longer trusted.
     pub fn reconnect(&self) {
         self.renewals.send_replace(());
+        self.hurry(|_| true);
     }
 
     pub fn address(&self, node: NodeId) -> Option<SocketAddr> {
@@ -444,11 +500,15 @@ impl<S: Handler> Transport<S> {
         }
     }
 
+    fn liveness(&self, node: NodeId) -> Arc<Liveness> {
+        lock(&self.liveness).entry(node).or_default().clone()
+    }
+
     fn peer(self: &Arc<Self>, node: NodeId) -> PeerQueues {
         let mut peers = lock(&self.peers);
         let peer = peers.entry(node).or_insert_with(|| {
             let (stream, stream_items) = mpsc::channel(QUEUE_MAX);
-            let (bulk, bulk_items) = mpsc::channel(1);
+            let (bulk, bulk_items) = mpsc::channel(2);
             self.spawn(outgoing::run(self.clone(), node, stream_items));
             self.spawn(outgoing::run(self.clone(), node, bulk_items));
             PeerQueues { stream, bulk }

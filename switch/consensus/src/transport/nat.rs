@@ -17,15 +17,18 @@ use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Notify, oneshot, watch};
 use tokio::time::{sleep, timeout};
 use vswitch_proto::id::NodeId;
+use vswitch_proto::stored::Levels;
 
+use super::backoff::Outage;
 use super::dial::{self, Link, LinkError};
 use super::frame::{self, FrameError};
+use super::liveness::{IDLE_PING_INTERVAL, QUIET_TIMEOUT, is_quiet};
 use super::socket::{self, Socket};
 use super::wire::Introduction;
 use super::{ALIVE_INTERVAL, BACKOFF_MAX, Handler, SILENCE_TIMEOUT, Transport, incoming, locate};
 use crate::lock;
 
-/// Frame that a reachable node sends every second, and that the other node returns.
+/// Frame that a reachable node sends periodically, and that the other node returns.
 const PING: &[u8] = &[0];
 /// Last frame of a standby connection. The byte stream follows it.
 const OPEN: &[u8] = &[1];
@@ -63,6 +66,7 @@ pub(super) fn dial_reachable<S: Handler>(transport: &Arc<Transport<S>>) {
 }
 
 async fn keep<S: Handler>(transport: Arc<Transport<S>>, node: NodeId) {
+    let mut outage = Outage::default();
     loop {
         {
             let mut dialed = lock(&transport.standby.dialed);
@@ -71,24 +75,46 @@ async fn keep<S: Handler>(transport: Arc<Transport<S>>, node: NodeId) {
                 return;
             }
         }
-        if stand_by(&transport, node).await.is_none() {
+        if stand_by(&transport, node, &mut outage).await.is_none() {
             lock(&transport.standby.dialed).insert(node, None);
             sleep(BACKOFF_MAX / 2).await;
+            outage.pause(&transport.liveness(node)).await;
         }
     }
 }
 
 /// Opens a standby connection, and returns once the other node has taken it. Returns `None` if the connection fails.
-async fn stand_by<S: Handler>(transport: &Arc<Transport<S>>, node: NodeId) -> Option<()> {
-    let link = locate::connect(transport, node, Introduction::Standby).await.ok()?;
+async fn stand_by<S: Handler>(
+    transport: &Arc<Transport<S>>,
+    node: NodeId,
+    outage: &mut Outage,
+) -> Option<()> {
+    let link = locate::connect(transport, node, Introduction::Standby).await;
+    let link = link.inspect_err(|error| outage.note_failure(transport, error, false)).ok()?;
+    outage.note_success(transport);
     let (mut stream, address): (Socket, _) = (Box::new(link.stream), link.address);
     lock(&transport.standby.dialed).insert(node, Some(address));
-    while frame::read(&mut stream, 1, SILENCE_TIMEOUT).await.ok()? == PING {
-        transport.handler.check_node(node).ok()?;
-        send(&mut stream, PING).await.ok()?;
+    let (liveness, interval) = (transport.liveness(node), ping_interval(link.levels));
+    let (mut breaks, mut renewals) = (liveness.breaks.subscribe(), transport.renewals.subscribe());
+    let answer_pings = async {
+        while frame::read(&mut stream, 1, interval + liveness.silence_timeout()).await.ok()? == PING {
+            transport.handler.check_node(node).ok()?;
+            send(&mut stream, PING).await.ok()?;
+        }
+        Some(())
+    };
+    // This side cannot test the connection, so it is replaced if this node has moved or its router may have restarted.
+    tokio::select! {
+        taken = answer_pings => taken?,
+        _ = breaks.changed() => return None,
+        _ = renewals.changed() => return None,
     }
     incoming::accept(transport, stream, address);
     Some(())
+}
+
+fn ping_interval(levels: Levels) -> Duration {
+    if is_quiet(levels) { IDLE_PING_INTERVAL } else { ALIVE_INTERVAL }
 }
 
 /// Keeps the standby connection of `node` until it is taken, is replaced or fails.
@@ -96,6 +122,7 @@ pub(super) async fn hold<S: Handler>(
     transport: &Transport<S>,
     node: NodeId,
     (mut stream, from): (Socket, SocketAddr),
+    levels: Levels,
     mut renewals: watch::Receiver<()>,
 ) -> Result<(), FrameError> {
     let (sender, mut taker) = oneshot::channel();
@@ -110,9 +137,11 @@ pub(super) async fn hold<S: Handler>(
                 _ = taker.send((stream, from));
                 break;
             }
-            () = sleep(ALIVE_INTERVAL) => {
+            // The node sends nothing unasked, so this is the end of the connection.
+            _ = stream.read_u8() => break,
+            () = sleep(ping_interval(levels)) => {
                 send(&mut stream, PING).await?;
-                frame::read(&mut stream, 1, SILENCE_TIMEOUT).await?;
+                frame::read(&mut stream, 1, transport.liveness(node).silence_timeout()).await?;
             }
         }
     }
@@ -208,7 +237,7 @@ async fn copy(
             writer.write_all(&buffer[..length]).await?;
             writer.flush().await.map(|()| length)
         };
-        if timeout(frame::STALL_TIMEOUT, step).await.map_err(|_| FrameError::Silent)?? == 0 {
+        if timeout(QUIET_TIMEOUT, step).await.map_err(|_| FrameError::Silent)?? == 0 {
             return Ok(());
         }
     }

@@ -9,21 +9,23 @@ use std::time::Duration;
 use rand::Rng as _;
 use tokio::io::{AsyncRead, AsyncWrite, BufWriter};
 use tokio::sync::{mpsc, oneshot, watch};
-use tokio::time::{Instant, MissedTickBehavior, interval, sleep};
+use tokio::time::{Instant, sleep, sleep_until};
 use vswitch_proto::id::NodeId;
 use vswitch_proto::stored::{Leveled as _, Levels};
 
+use super::backoff::Outage;
 use super::dial::{Link, LinkError};
 use super::duplicate_check::{OpenConnection, check_answering};
 use super::frame::{self, FrameError};
+use super::liveness::{Liveness, Pings, QUIET_TIMEOUT, watch_server};
 use super::wire::{
     ClientFrame, FRAME_BYTES_MAX, Introduction, Refusal, Request, Response, ServerFrame, decode, encode,
 };
-use super::{
-    ALIVE_INTERVAL, BACKOFF_MAX, BACKOFF_MIN, CallError, Handler, IDLE_TIMEOUT, SILENCE_TIMEOUT, Transport,
-    locate, nat,
-};
+use super::{BACKOFF_MAX, BACKOFF_MIN, CallError, Handler, IDLE_TIMEOUT, Transport, locate, nat};
 use crate::lock;
+
+/// Smallest change of the estimated round trip that is reported to the handler.
+const ROUND_TRIP_STEP_MS: u128 = 50;
 
 pub(super) enum OutgoingItem {
     Message(Vec<u8>),
@@ -49,12 +51,18 @@ pub(super) async fn run<S: Handler>(
     mut items: mpsc::Receiver<OutgoingItem>,
 ) {
     let mut backoff = BACKOFF_MIN;
+    let (liveness, mut outage, mut reason) = (transport.liveness(node), Outage::default(), String::new());
     while let Some(first) = items.recv().await {
+        if outage.is_pausing(&liveness) {
+            drop_item(&transport, node, first, &reason);
+            continue;
+        }
         // Subscribe before reading the credentials, so that no change is missed.
         let renewals = transport.renewals.subscribe();
         match connect(&transport, node).await {
             Ok(link) => {
                 transport.handler.connected(node);
+                outage.note_success(&transport);
                 let connected = Instant::now();
                 let end = serve_connection(&transport, node, link, first, renewals, &mut items).await;
                 if matches!(end, ConnectionEnd::Forgotten) {
@@ -64,13 +72,16 @@ pub(super) async fn run<S: Handler>(
                     backoff = BACKOFF_MIN;
                 }
                 if !matches!(end, ConnectionEnd::Idle | ConnectionEnd::Renewed) {
+                    liveness.check();
+                    liveness.breaks.send_replace(());
                     note_end(&transport, node, end);
                     pause(&mut backoff).await;
                 }
             }
             Err(error) => {
                 tracing::debug!(node = node.0, "cannot connect to a node: {error}");
-                let reason = error.to_string();
+                reason = error.to_string();
+                outage.note_failure(&transport, &error, transport.is_behind_nat());
                 transport.handler.not_connected(node, &error);
                 match error {
                     LinkError::Refused { refusal, .. } => transport.handler.refused(node, refusal),
@@ -152,11 +163,20 @@ async fn serve_connection<S: Handler>(
     let waiting = PendingCalls::default();
     let (reader, writer) = tokio::io::split(stream);
     let encoder = Encoder { node, levels, waiting: &waiting, next_call: 0 };
+    let (liveness, pings) =
+        (transport.liveness(node), watch::Sender::new(Pings::new(levels, Instant::now())));
+    let measure = |sample| {
+        let (before, after) = liveness.measure(sample);
+        if before.as_millis() / ROUND_TRIP_STEP_MS != after.as_millis() / ROUND_TRIP_STEP_MS {
+            transport.handler.measured(node, after);
+        }
+    };
     let end = tokio::select! {
-        end = read(reader, &waiting) => end,
+        end = read(reader, &waiting, (&liveness, &pings), measure) => end,
+        () = watch_server(&liveness, &pings) => ConnectionEnd::Broken(FrameError::Silent),
         // An error means that the transport was dropped, which also stops this task.
         _ = renewals.changed() => ConnectionEnd::Renewed,
-        end = write(writer, encoder, first, items) => end,
+        end = write(writer, encoder, (&liveness, &pings), first, items) => end,
     };
     let error = || match &end {
         ConnectionEnd::Refused(refusal) => CallError::Unreachable { node, reason: refusal.to_string() },
@@ -168,14 +188,26 @@ async fn serve_connection<S: Handler>(
     end
 }
 
-async fn read(mut reader: impl AsyncRead + Unpin, waiting: &PendingCalls) -> ConnectionEnd {
+async fn read(
+    mut reader: impl AsyncRead + Unpin,
+    waiting: &PendingCalls,
+    (liveness, pings): (&Liveness, &watch::Sender<Pings>),
+    measure: impl Fn(Duration),
+) -> ConnectionEnd {
+    let heard = || pings.send_modify(|pings| pings.heard_at = Instant::now());
     loop {
-        let bytes = match frame::read(&mut reader, FRAME_BYTES_MAX, SILENCE_TIMEOUT).await {
+        let bytes = match frame::read_with_progress(&mut reader, FRAME_BYTES_MAX, QUIET_TIMEOUT, heard).await
+        {
             Ok(bytes) => bytes,
             Err(error) => return ConnectionEnd::Broken(error),
         };
+        heard();
+        liveness.note_heard();
         match decode(&bytes) {
-            Some(ServerFrame::Alive) => {}
+            Some(ServerFrame::Alive) => pings.send_modify(|pings| pings.is_wanted = true),
+            Some(ServerFrame::Pong) => pings.send_modify(|pings| {
+                pings.note_answer(Instant::now()).into_iter().for_each(&measure);
+            }),
             Some(ServerFrame::Answer { id, response }) => {
                 if let Some(answer) = lock(waiting).remove(&id) {
                     _ = answer.send(Ok(response));
@@ -190,16 +222,27 @@ async fn read(mut reader: impl AsyncRead + Unpin, waiting: &PendingCalls) -> Con
 async fn write(
     writer: impl AsyncWrite + Unpin,
     mut encoder: Encoder<'_>,
+    (liveness, pings): (&Liveness, &watch::Sender<Pings>),
     first: OutgoingItem,
     items: &mut mpsc::Receiver<OutgoingItem>,
 ) -> ConnectionEnd {
     let mut writer = BufWriter::new(writer);
-    let mut beats = interval(ALIVE_INTERVAL);
-    beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+    let (mut checks, mut changes) = (liveness.checks.subscribe(), pings.subscribe());
+    let waiting = encoder.waiting;
+    let has_calls = || !lock(waiting).is_empty();
     let mut used = Instant::now();
     let mut next = Some(first);
     loop {
+        let is_busy = next.is_some() || has_calls();
+        let is_due = pings.borrow().next(is_busy) <= Instant::now();
         let written = async {
+            if is_due {
+                lock(waiting).retain(|_, answer| !answer.is_closed());
+                pings.send_modify(|pings| pings.note_sent(Instant::now()));
+                frame::write(&mut writer, &encode(&ClientFrame::Alive)).await?;
+            } else if next.is_some() {
+                pings.send_if_modified(|pings| !std::mem::replace(&mut pings.is_wanted, true));
+            }
             // All queued frames are flushed together.
             while let Some(item) = next.take().or_else(|| items.try_recv().ok()) {
                 let Some(bytes) = encoder.prepare(item) else { continue };
@@ -211,20 +254,18 @@ async fn write(
         if let Err(error) = written.await {
             return ConnectionEnd::Broken(error);
         }
+        let is_busy = has_calls();
+        let next_ping = changes.borrow_and_update().next(is_busy);
         tokio::select! {
             item = items.recv() => match item {
                 Some(item) => next = Some(item),
                 None => return ConnectionEnd::Forgotten,
             },
-            _ = beats.tick() => {
-                lock(encoder.waiting).retain(|_, answer| !answer.is_closed());
-                if used.elapsed() > IDLE_TIMEOUT && lock(encoder.waiting).is_empty() {
-                    return ConnectionEnd::Idle;
-                }
-                if let Err(error) = frame::write(&mut writer, &encode(&ClientFrame::Alive)).await {
-                    return ConnectionEnd::Broken(error);
-                }
-            }
+            () = sleep_until(next_ping) => if used.elapsed() > IDLE_TIMEOUT && !has_calls() {
+                return ConnectionEnd::Idle;
+            },
+            _ = changes.changed() => {}
+            _ = checks.changed() => pings.send_modify(|pings| pings.is_wanted = true),
         }
     }
 }

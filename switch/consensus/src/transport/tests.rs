@@ -59,6 +59,12 @@ impl Handler for Echo {
         OLDEST
     }
 
+    fn is_learner(&self) -> bool {
+        false
+    }
+
+    fn measured(&self, _: NodeId, _: Duration) {}
+
     fn check_node(&self, node: NodeId) -> Result<(), Refusal> {
         if self.removed.lock().unwrap().contains(&node) { Err(Refusal::Removed(node)) } else { Ok(()) }
     }
@@ -468,6 +474,46 @@ async fn undeliverable_message_is_dropped_and_counted() {
         a.transport.send(heartbeat(2));
     }
     assert!(a.transport.counters().dropped.load(Ordering::Relaxed) as usize >= QUEUE_MAX - 1);
+}
+
+/// Protocol levels of the last version that expects a keepalive every second.
+const BEFORE_PINGS: Levels = Levels::new(OLDEST, 14);
+
+#[tokio::test]
+async fn older_client_gets_keepalives_and_no_pongs() {
+    let authority = authority();
+    let a = host(identity(&authority, 1)).await;
+    let config = Credentials::new(Arc::new(identity(&authority, 2)), &clock()).unwrap().client;
+    let mut stream = tls(&a, config).await.unwrap();
+    introduce(&mut stream, BEFORE_PINGS, &introduction()).await.unwrap();
+    for _ in 0..6 {
+        frame::write(&mut stream, &encode(&ClientFrame::Alive)).await.unwrap();
+        frame::flush(&mut stream).await.unwrap();
+        assert_eq!(decode(&frame::read(&mut stream, 256, LONG).await.unwrap()), Some(ServerFrame::Alive));
+    }
+}
+
+#[tokio::test]
+async fn older_server_gets_keepalives() {
+    let authority = authority();
+    let a = host(identity(&authority, 1)).await;
+    let older = Credentials::new(Arc::new(identity(&authority, 2)), &clock()).unwrap();
+    let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, 0)).await.unwrap();
+    a.transport.set_addresses(HashMap::from([(NodeId(2), listener.local_addr().unwrap())]));
+    a.transport.send(heartbeat(2));
+    let (tcp, _) = listener.accept().await.unwrap();
+    let mut stream = tokio_rustls::TlsAcceptor::from(older.server).accept(tcp).await.unwrap();
+    let incarnation = Incarnation { starts: 1, nonce: [2; 16], log_at_start: LogPosition::default() };
+    let hello = Hello { levels: BEFORE_PINGS, version: "0.3.0".into() };
+    frame::write(&mut stream, &hello.encode()).await.unwrap();
+    frame::write(&mut stream, &encode(&Verdict::WelcomeBy(incarnation))).await.unwrap();
+    let mut keepalives = 0;
+    while keepalives < 7 {
+        frame::write(&mut stream, &encode(&ServerFrame::Alive)).await.unwrap();
+        frame::flush(&mut stream).await.unwrap();
+        let bytes = frame::read(&mut stream, 4096, liveness::IDLE_PING_INTERVAL / 2).await.unwrap();
+        keepalives += usize::from(decode(&bytes) == Some(ClientFrame::Alive));
+    }
 }
 
 #[tokio::test]

@@ -124,7 +124,7 @@ pub enum Refusal {
     OtherCluster { ours: ClusterId, theirs: ClusterId },
     #[error("the connecting node has no certificate from this cluster: join it to the cluster first")]
     NoCertificate,
-    #[error("too many connections: try again in a moment")]
+    #[error("an earlier run of the node may still be connected: try again in a moment")]
     Busy,
     #[error(
         "node {} is already running at {at} with the same data directory, so one of the two instances is a copy: stop the \
@@ -153,7 +153,7 @@ pub enum ClientFrame {
         id: u64,
         request: Request,
     },
-    /// Keepalive from the client.
+    /// Ping from the client. Before protocol level 15, it is a keepalive that gets no answer.
     Alive,
 }
 
@@ -164,10 +164,12 @@ pub enum ServerFrame {
         id: u64,
         response: Response,
     },
-    /// Keepalive from the server.
+    /// Keepalive from the server. From protocol level 15, it also asks for a ping.
     Alive,
     /// The server no longer accepts the client and closes the connection.
     Refused(Refusal),
+    /// Answer to a ping. It is sent only to clients that support protocol level 15.
+    Pong,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
@@ -212,6 +214,13 @@ pub const PROVED_JOINS: u8 = 8;
 
 /// First protocol level that supports diagnostic queries between nodes.
 pub const OBSERVATIONS: u8 = 10;
+
+impl Request {
+    /// Returns whether vswitchd repeats this request by itself for as long as it fails, while no user waits for it.
+    pub(super) fn is_periodic(&self) -> bool {
+        matches!(self, Request::NodeAddresses | Request::ExchangeKeys(_) | Request::Renew { .. })
+    }
+}
 
 impl Leveled for Request {
     fn level(&self) -> u8 {

@@ -80,6 +80,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
     let mut cluster = daemon.cluster.watch();
     let mut failing_since = BTreeMap::new();
     let mut ciphers = BTreeMap::new();
+    let mut logged = None;
     loop {
         cluster.mark_unchanged();
         drive(&daemon, |_, _| ());
@@ -100,7 +101,10 @@ pub async fn keep(daemon: Arc<Daemon>) {
                 Some((Severity::Error, format!("encrypted networks cannot reach other nodes: {reason}")))
             }
         };
-        if daemon.problems.set(ProblemArea::Encryption, problem.clone())
+        daemon.problems.set(ProblemArea::Encryption, problem.clone());
+        // The reason may differ with each attempt, so only a change of the text before it is logged.
+        let summary = problem.as_ref().and_then(|(_, message)| message.split(": ").next().map(String::from));
+        if std::mem::replace(&mut logged, summary) != logged
             && let Some((_, message)) = problem
         {
             tracing::warn!("{message}");

@@ -1,0 +1,192 @@
+//! Detection of dead connections, and measurement of the round trip to each node.
+//!
+//! The side that opened a connection sends *pings*, which the other side answers. It adds a ping to its traffic at most every
+//! [`PING_INTERVAL`], and otherwise sends one every [`IDLE_PING_INTERVAL`], which keeps the mappings of routers open. A connection
+//! is dead if nothing at all arrives while a ping is unanswered, so a slow transfer never times out.
+//!
+//! Versions before [`QUIET_LEVEL`] instead send a keepalive every second in both directions, and expect the same.
+#![forbid(unsafe_code)]
+
+use std::sync::Mutex;
+use std::sync::atomic::AtomicBool;
+use std::time::Duration;
+
+use tokio::sync::watch;
+use tokio::time::{Instant, sleep_until, timeout_at};
+use vswitch_proto::stored::Levels;
+
+use super::{ALIVE_INTERVAL, SILENCE_TIMEOUT};
+use crate::group::QUIET_LEVEL;
+use crate::lock;
+
+const PING_INTERVAL: Duration = Duration::from_millis(500);
+/// Some routers forget a mapping after 30 seconds. The heartbeats to an idle learner come a little more often and carry its pings.
+pub(super) const IDLE_PING_INTERVAL: Duration = Duration::from_secs(25);
+/// Upper limit of the round-trip estimate, and therefore of all timeouts.
+const ROUND_TRIP_MAX: Duration = Duration::from_secs(3);
+/// Number of round trips by which timeouts are extended. TCP needs about three to repair a loss.
+const PATIENCE_ROUND_TRIPS: u32 = 4;
+/// Upper limit of the time for which a working connection is silent.
+pub(super) const QUIET_TIMEOUT: Duration = Duration::from_secs(45);
+/// Time for which a node is dialed without long pauses after [`Liveness::hurry`].
+const HURRY: Duration = Duration::from_secs(5);
+
+/// Returns whether a peer that supports these levels uses pings, and tolerates silence between them.
+pub(super) fn is_quiet(levels: Levels) -> bool {
+    levels.newest >= QUIET_LEVEL
+}
+
+/// Runs `work` until a deadline, which may move while it runs. Returns `None` on timeout.
+pub(crate) async fn timeout_at_moving<T>(
+    deadline: impl Fn() -> Instant,
+    work: impl Future<Output = T>,
+) -> Option<T> {
+    let mut work = std::pin::pin!(work);
+    loop {
+        match timeout_at(deadline(), &mut work).await {
+            Ok(done) => return Some(done),
+            Err(_) if deadline() <= Instant::now() => return None,
+            Err(_) => {}
+        }
+    }
+}
+
+/// State that all connections with one node share.
+#[derive(Default)]
+pub(super) struct Liveness {
+    round_trip: Mutex<Duration>,
+    /// Time of the last frame from the node, on any connection that carries requests.
+    heard_at: Mutex<Option<Instant>>,
+    /// Signals that each connection must show now that it works.
+    pub(super) checks: watch::Sender<()>,
+    /// Signals that an outgoing connection has broken.
+    pub(super) breaks: watch::Sender<()>,
+    pub(super) hurried_until: watch::Sender<Option<Instant>>,
+    pub(super) is_receiving_snapshot: AtomicBool,
+}
+
+impl Liveness {
+    /// Records a measurement, and returns the estimates before and after it. The estimate rises at once and falls gradually.
+    pub(super) fn measure(&self, sample: Duration) -> (Duration, Duration) {
+        let mut estimate = lock(&self.round_trip);
+        let before = *estimate;
+        *estimate = sample.max(before / 2).min(ROUND_TRIP_MAX);
+        (before, *estimate)
+    }
+
+    /// Returns the time to add to a timeout that was chosen for a LAN.
+    pub(super) fn patience(&self) -> Duration {
+        *lock(&self.round_trip) * PATIENCE_ROUND_TRIPS
+    }
+
+    pub(super) fn silence_timeout(&self) -> Duration {
+        SILENCE_TIMEOUT + self.patience()
+    }
+
+    pub(super) fn note_heard(&self) {
+        *lock(&self.heard_at) = Some(Instant::now());
+    }
+
+    pub(super) fn is_heard_recently(&self) -> bool {
+        lock(&self.heard_at).is_some_and(|at| at.elapsed() < SILENCE_TIMEOUT)
+    }
+
+    pub(super) fn check(&self) {
+        self.checks.send_replace(());
+    }
+
+    /// Suspends the long pauses between attempts to dial the node, because it is probably back or a user is waiting.
+    pub(super) fn hurry(&self) {
+        self.hurried_until.send_replace(Some(Instant::now() + HURRY));
+    }
+}
+
+/// The pings of an outgoing connection.
+#[derive(Clone, Copy)]
+pub(super) struct Pings {
+    is_quiet: bool,
+    sent_at: Option<Instant>,
+    is_unanswered: bool,
+    /// Whether something was sent after the last ping, or a check was requested.
+    pub(super) is_wanted: bool,
+    pub(super) heard_at: Instant,
+}
+
+impl Pings {
+    pub(super) fn new(levels: Levels, now: Instant) -> Pings {
+        Pings {
+            is_quiet: is_quiet(levels),
+            sent_at: None,
+            is_unanswered: false,
+            is_wanted: false,
+            heard_at: now,
+        }
+    }
+
+    /// Returns the time of the next ping. `is_busy` is whether the connection has something to send or awaits a response.
+    pub(super) fn next(&self, is_busy: bool) -> Instant {
+        let interval = match (self.is_quiet, self.is_unanswered) {
+            (false, _) => ALIVE_INTERVAL,
+            (true, false) if is_busy || self.is_wanted => PING_INTERVAL,
+            (true, _) => IDLE_PING_INTERVAL,
+        };
+        self.sent_at.map_or(self.heard_at, |at| at + interval)
+    }
+
+    pub(super) fn note_sent(&mut self, now: Instant) {
+        (self.sent_at, self.is_unanswered, self.is_wanted) = (Some(now), true, false);
+    }
+
+    /// Records an answer, and returns the round trip.
+    pub(super) fn note_answer(&mut self, now: Instant) -> Option<Duration> {
+        self.sent_at.filter(|_| std::mem::take(&mut self.is_unanswered)).map(|at| now - at)
+    }
+
+    /// Returns the time since which the peer owes a sign of life.
+    fn expected_since(&self) -> Option<Instant> {
+        match self.is_quiet {
+            true => self.sent_at.filter(|_| self.is_unanswered).map(|at| at.max(self.heard_at)),
+            false => Some(self.heard_at),
+        }
+    }
+}
+
+/// Returns when an outgoing connection is dead.
+pub(super) async fn watch_server(liveness: &Liveness, pings: &watch::Sender<Pings>) {
+    let mut changes = pings.subscribe();
+    loop {
+        let deadline = changes.borrow_and_update().expected_since().map(|at| at + liveness.silence_timeout());
+        match deadline {
+            Some(deadline) if deadline <= Instant::now() => return,
+            Some(deadline) => _ = timeout_at(deadline, changes.changed()).await,
+            None => _ = changes.changed().await,
+        }
+    }
+}
+
+/// Returns when an incoming connection is dead. `ask_for_ping` is called for each [check](Liveness::check).
+pub(super) async fn watch_client(
+    liveness: &Liveness,
+    levels: Levels,
+    heard_at: &Mutex<Instant>,
+    ask_for_ping: impl Fn(),
+) {
+    let idle = if is_quiet(levels) { IDLE_PING_INTERVAL } else { Duration::ZERO };
+    let (mut checks, mut asked_at) = (liveness.checks.subscribe(), None);
+    loop {
+        let heard = *lock(heard_at);
+        asked_at = asked_at.filter(|at| *at > heard);
+        let deadline =
+            asked_at.map_or(heard + idle, |at| (heard + idle).min(at)) + liveness.silence_timeout();
+        if deadline <= Instant::now() {
+            return;
+        }
+        tokio::select! {
+            () = sleep_until(deadline) => {}
+            _ = checks.changed() => {
+                asked_at = asked_at.filter(|at| *at > *lock(heard_at)).or(Some(Instant::now()));
+                ask_for_ping();
+            }
+        }
+    }
+}
