@@ -100,6 +100,9 @@ impl World {
         self.admin.nodes.push(node.0);
         if !self.hosts.contains_key(&node) {
             self.build(node, InitialLog::Joiner)?;
+            if self.admin.nodes.len() >= self.admin.size && self.rng.random_bool(0.4) {
+                self.put_behind_router(node);
+            }
             self.change(vec![MemberChange::AddLearner(node)], None);
         }
         Ok(())
@@ -239,7 +242,7 @@ impl World {
             .peers
             .iter()
             .any(|peer| peer.node == learner && peer.is_reachable && peer.matched + 20 >= status.committed);
-        if has_caught_up && status.role == RaftRole::Leader {
+        if has_caught_up && status.role == RaftRole::Leader && !self.routers.contains_key(&learner) {
             self.change(changes, Some(ClientRequest::SetVoter { node: learner.0 }));
         }
     }

@@ -62,7 +62,7 @@ impl World {
 
     fn strike(&mut self, victim: NodeId) {
         let number = self.rng.random_range(0..40);
-        let roll = self.rng.random_range(0..25);
+        let roll = self.rng.random_range(0..27);
         self.trace(|| format!("chaos {roll} strikes {}", victim.0));
         match roll {
             0 => self.black_out(),
@@ -92,6 +92,7 @@ impl World {
             }
             17 | 18 => self.jump(victim, number),
             19 | 20 => self.weather = Weather::draw(&mut self.rng),
+            21 | 22 => self.readdress_router(),
             _ => self.cut(victim),
         }
     }

@@ -9,6 +9,7 @@
 //!   restart.
 //! - The network delays, loses, duplicates and reorders messages, and is partitioned, in one direction or in
 //!   both.
+//! - Some learners are behind routers that forget mappings and get new addresses (`routers`).
 //! - Clocks run at different speeds, jump, and stop for a while.
 //! - Nodes are added, promoted, demoted, replaced and removed; disks are lost permanently, and their hosts
 //!   return as new nodes.
@@ -22,6 +23,7 @@
 //! - A store can be opened after a crash. No valid message is rejected as malformed, and nothing panics.
 //! - After all faults are repaired, every request gets a response, and all members have the same state, which
 //!   includes all acknowledged writes.
+//! - Idle learners get few messages, yet learn a change at once, and are missed when they are cut off.
 //!
 //! Self-tests inject a [`Bug`] and check that it is detected.
 
@@ -35,6 +37,7 @@ mod growth;
 pub mod history;
 pub mod linear;
 mod promises;
+mod routers;
 mod subject;
 mod world;
 
@@ -92,7 +95,7 @@ pub struct Report {
 }
 
 /// Events that must occur within a small number of runs. If one does not, the runs do not test enough.
-pub const HAS_TO_HAPPEN: [&str; 22] = [
+pub const HAS_TO_HAPPEN: [&str; 26] = [
     "operations",
     "operations given up",
     "moves",
@@ -115,6 +118,10 @@ pub const HAS_TO_HAPPEN: [&str; 22] = [
     "jumps of a clock",
     "changes of the membership",
     "joint memberships",
+    "nodes behind NAT",
+    "expired mappings",
+    "new addresses",
+    "idle learners",
 ];
 
 impl Report {

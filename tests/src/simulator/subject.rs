@@ -32,6 +32,8 @@ fn is_left_out() -> bool {
 pub struct Subject {
     pub shared: Shared,
     pub chain: u64,
+    /// Protocol level that the group sees, if it is above that of `shared`.
+    pub level: u8,
 }
 
 /// FNV-1a hash.
@@ -62,15 +64,16 @@ impl StateMachine for Subject {
     }
 
     fn level(&self) -> u8 {
-        self.shared.level()
+        self.shared.level().max(self.level)
     }
 
     fn to_bytes(&self) -> Vec<u8> {
-        [&self.chain.to_be_bytes()[..], &self.shared.to_bytes()].concat()
+        [&self.chain.to_be_bytes()[..], &[self.level], &self.shared.to_bytes()].concat()
     }
 
     fn from_bytes(bytes: &[u8]) -> Result<Subject, Unreadable> {
         let (chain, shared) = bytes.split_first_chunk().ok_or(Unreadable::Damaged)?;
-        Ok(Subject { chain: u64::from_be_bytes(*chain), shared: StateMachine::from_bytes(shared)? })
+        let (&level, shared) = shared.split_first().ok_or(Unreadable::Damaged)?;
+        Ok(Subject { level, chain: u64::from_be_bytes(*chain), shared: StateMachine::from_bytes(shared)? })
     }
 }

@@ -11,12 +11,14 @@ use vswitch_consensus::{
 };
 use vswitch_proto::id::{NodeId, RequestId};
 use vswitch_proto::peer::{Body, Members, Message};
+use vswitch_proto::stored::{NEWEST, OLDEST};
 
 use super::admin::Admin;
 use super::chaos::Weather;
 use super::clients::Client;
 use super::history::{ClientAnswer, History};
 use super::promises::Promises;
+use super::routers::Router;
 use super::subject::{self, Subject, hash};
 use super::{Bug, MILLISECOND, Report, SECOND, Setup, Time};
 
@@ -37,6 +39,11 @@ pub enum Event {
         from: NodeId,
         to: NodeId,
         bytes: Vec<u8>,
+    },
+    /// The transport of `from` notices that a message to `to` was lost.
+    Undelivered {
+        from: NodeId,
+        to: NodeId,
     },
     Client(usize, u64),
     Admin,
@@ -75,6 +82,10 @@ pub struct World {
     planned: u64,
     pub hosts: BTreeMap<NodeId, SimulatedHost>,
     pub blocked: BTreeSet<(NodeId, NodeId)>,
+    /// Routers of the nodes behind NAT.
+    pub routers: BTreeMap<NodeId, Router>,
+    /// Number of messages that were sent to each node.
+    pub messages_to: BTreeMap<NodeId, u64>,
     /// Nodes that hold the key of the certificate authority.
     keys: BTreeSet<NodeId>,
     pub weather: Weather,
@@ -102,6 +113,8 @@ impl World {
             planned: 0,
             hosts: BTreeMap::new(),
             blocked: BTreeSet::new(),
+            routers: BTreeMap::new(),
+            messages_to: BTreeMap::new(),
             keys: BTreeSet::from([NodeId(1)]),
             weather: Weather::calm(),
             clients: (0..=CLIENTS).map(|_| Client::default()).collect(),
@@ -121,7 +134,8 @@ impl World {
 
     /// Bootstraps the cluster on host 1, lets the other hosts join, injects faults, and repairs them.
     pub fn run(&mut self) -> Result<Report, String> {
-        self.build(NodeId(1), InitialLog::founder(&Subject::default()))?;
+        let level = if self.rng.random_bool(0.75) { NEWEST } else { OLDEST };
+        self.build(NodeId(1), InitialLog::founder(&Subject { level, ..Subject::default() }))?;
         self.plan(0, Event::Admin);
         for client in 1..=CLIENTS {
             self.plan(2 * SECOND, Event::Client(client, 0));
@@ -142,6 +156,9 @@ impl World {
         self.history.check()?;
         self.count_many("operations", self.history.operations.len() as u64);
         self.count_many("refusals", self.history.refusals());
+        if level == NEWEST && self.setup.bug.is_none() {
+            self.check_idle_learners()?;
+        }
         Ok(self.report.clone())
     }
 
@@ -183,7 +200,7 @@ impl World {
         self.events.insert((self.now + after, self.planned), event);
     }
 
-    fn until(&mut self, end: Time) -> Result<(), String> {
+    pub fn until(&mut self, end: Time) -> Result<(), String> {
         while let Some(next) = self.events.first_entry().filter(|next| next.key().0 <= end) {
             let event;
             ((self.now, _), event) = next.remove_entry();
@@ -216,6 +233,12 @@ impl World {
             Event::Tick(node, life) => self.tick(node, life),
             Event::Turn(node, life) => return self.turn(node, life),
             Event::Deliver { from, to, bytes } => return self.deliver(from, to, bytes),
+            Event::Undelivered { from, to } => {
+                if let Some(group) = self.group(from) {
+                    group.report_unreachable(to);
+                    self.touch(from);
+                }
+            }
             Event::Client(client, attempt) => return self.client(client, attempt),
             Event::Admin => return self.admin(),
             Event::Chaos => self.chaos(),
@@ -414,7 +437,8 @@ impl World {
         }
         let bytes = message.encode();
         self.count("messages");
-        if self.rng.random_bool(self.weather.loss) {
+        *self.messages_to.entry(to).or_default() += 1;
+        if !self.passes_routers(from, to) || self.rng.random_bool(self.weather.loss) {
             return Ok(());
         }
         let copies = if self.rng.random_bool(self.weather.doubling) { 2 } else { 1 };
