@@ -364,19 +364,19 @@ impl Batch {
         self.messages.iter().cloned()
     }
 
-    /// Replaces each message with the plaintexts that `decrypt` leaves in it. `decrypt` is called with the source address, the data
-    /// that is still encrypted and the length of each coalesced datagram.
+    /// Replaces each message with the plaintexts that `decrypt` leaves in it. `decrypt` is called with the source address, the ECN
+    /// field, the data that is still encrypted and the length of each coalesced datagram.
     pub fn decrypt(
         &mut self,
-        mut decrypt: impl FnMut(SocketAddr, &mut [u8], Option<usize>) -> Option<Plaintext>,
+        mut decrypt: impl FnMut(SocketAddr, Ecn, &mut [u8], Option<usize>) -> Option<Plaintext>,
     ) {
         self.messages.clear();
         for (slot, message) in self.received[..self.count].iter().enumerate() {
             let (mut at, end) = (slot * SLOT_BYTES, slot * SLOT_BYTES + message.bytes);
+            let ecn = Ecn::of(message.traffic_class);
             while let Some(Plaintext { vtep, bytes, segment_bytes, rest }) =
-                decrypt(message.source, &mut self.buffer[self.start..][at..end], message.segment_bytes)
+                decrypt(message.source, ecn, &mut self.buffer[self.start..][at..end], message.segment_bytes)
             {
-                let ecn = Ecn::of(message.traffic_class);
                 self.messages.push(Message { source: vtep, range: at..at + bytes, segment_bytes, ecn });
                 at += rest;
                 if at == end {

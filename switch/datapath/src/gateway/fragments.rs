@@ -21,8 +21,10 @@ use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::{ethernet, vnet_hdr};
 
+use super::udp::{Datagram, Ports};
 use crate::drops::DropReason;
-use crate::frame::headers::{IPV4_HEADER_BYTES_MIN, IPV6_HEADER_BYTES};
+use crate::frame::Frame;
+use crate::frame::headers::{IPV4_HEADER_BYTES_MIN, IPV6_HEADER_BYTES, PROTOCOL_UDP};
 use crate::frame::packet::{Envelope, Fragment, HOPS, PROTOCOL_FRAGMENT, Packet};
 
 pub const PACKETS_PER_PORT_MAX: usize = 16;
@@ -227,6 +229,48 @@ pub fn parts(
         let end = message_bytes.min(offset + part_bytes);
         (Fragment { id, offset, more: end < message_bytes }, offset..end)
     })
+}
+
+/// Splits a frame with UDP into frames whose packets have at most `mtu` bytes, even if the sender forbids fragmentation. The frame may
+/// hold a datagram, a GSO batch or a fragment. Each whole datagram takes the next ID. Returns `None` if the frame is not valid UDP.
+pub fn split_udp(
+    frame: &Frame<'_>,
+    mtu: usize,
+    next_id: &mut u32,
+    mut emit: impl FnMut(&Frame<'_>),
+) -> Option<()> {
+    const FRAGMENT_BYTES_MAX: usize = 1500;
+    let packet = Packet::parse(frame).filter(|packet| packet.protocol == PROTOCOL_UDP)?;
+    let Packet { mac, source, destination, .. } = packet;
+    let ends = Envelope { gateway: mac, container: frame.ethernet().destination(), source, destination };
+    let mut raw = [0; HEADERS_MAX + FRAGMENT_BYTES_MAX];
+    let mut split = |whole: Fragment, header: &[u8], payload: &[u8]| {
+        for (part, range) in parts(&ends, header.len() + payload.len(), mtu.min(FRAGMENT_BYTES_MAX), whole.id)
+        {
+            let part = Fragment { offset: whole.offset + part.offset, more: whole.more || part.more, ..part };
+            let mut headers = [0; HEADERS_MAX];
+            let length = write_headers(&ends, PROTOCOL_UDP, part, range.len(), &mut headers);
+            let first = if range.start == 0 { header } else { &[] };
+            let rest = &payload[range.start.saturating_sub(header.len())..range.end - header.len()];
+            let mut end = 0;
+            for piece in [&headers[..length], first, rest] {
+                raw[end..end + piece.len()].copy_from_slice(piece);
+                end += piece.len();
+            }
+            Frame::parse(&raw[..end]).iter().for_each(&mut emit);
+        }
+    };
+    if let Some(fragment) = packet.fragment {
+        let is_valid = fragment.offset + packet.transport.len() <= usize::from(u16::MAX);
+        return is_valid.then(|| split(fragment, &[], packet.transport));
+    }
+    let datagram = Datagram::parse(&packet)?;
+    let ports = Ports { source: datagram.source, destination: datagram.destination };
+    for payload in datagram.payload.chunks(packet.segment_bytes.map_or(usize::MAX, usize::from).max(1)) {
+        *next_id = next_id.wrapping_add(1);
+        split(Fragment { id: *next_id, offset: 0, more: false }, &ports.header(&ends, payload), payload);
+    }
+    Some(())
 }
 
 /// Writes the headers of a fragment to a container, virtio-net header included, and returns their length.

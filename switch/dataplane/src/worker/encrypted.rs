@@ -8,9 +8,9 @@ use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::gso::is_signed;
 use vswitch_datapath::forward::send_queue::Way;
-use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_datapath::frame::packet::Packet;
 use vswitch_datapath::frame::{DATAGRAMS_MAX, Datagrams, Frame};
+use vswitch_datapath::gateway::fragments;
 use vswitch_datapath::gateway::icmp::{self, Problem};
 use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_proto::id::PortId;
@@ -32,11 +32,34 @@ impl TxContext<'_> {
                 return Cost::default();
             }
         };
-        let Some(fitted) = fit_into(frame, mtu).or_else(|| fit_into(frame, mtu_min(frame))) else {
+        let fitted = fit_into(frame, mtu);
+        if fitted.is_none()
+            && let Some(cost) = self.send_fragments(outbound, vtep, mtu)
+        {
+            return cost;
+        }
+        let Some(fitted) = fitted.or_else(|| fit_into(frame, mtu_min(frame))) else {
             output.not_tunneled(vtep, DropReason::TunnelTooBig, frame);
             return sender.and_then(|port| report_too_big(output, port, frame, mtu)).unwrap_or_default();
         };
         self.send_fitting(Outbound { frame: &fitted, ..outbound }, std::iter::once(vtep))
+    }
+
+    /// Sends UDP between a gateway and a container in fragments that fit the path. Returns `None` for all other frames.
+    ///
+    /// An ICMP error would not help here. The client of a published port never sees it, and QUIC cannot send smaller datagrams.
+    fn send_fragments(&self, outbound: Outbound<'_>, vtep: IpAddr, mtu: u32) -> Option<Cost> {
+        let gateway = self.tables.networks.get(&outbound.vni)?.gateway?;
+        let ethernet = outbound.frame.ethernet();
+        if ethernet.source() != gateway.mac && ethernet.destination() != gateway.mac {
+            return None;
+        }
+        let (mut id, mut cost) = (self.output.fragment_id.get(), Cost::default());
+        fragments::split_udp(outbound.frame, mtu as usize, &mut id, |frame| {
+            cost += self.send_fitting(Outbound { frame, ..outbound }, std::iter::once(vtep));
+        })?;
+        self.output.fragment_id.set(id);
+        Some(cost)
     }
 }
 
@@ -98,7 +121,7 @@ pub(super) fn decrypt(batch: &mut Batch, output: &Output, underlay: &Underlay) -
     let keys = output.keys.load();
     let now = Instant::now();
     let mut cost = Cost::default();
-    batch.decrypt(|source, message, segment_bytes| {
+    batch.decrypt(|source, ecn, message, segment_bytes| {
         cost += Cost::READ + Cost::cipher(message.len());
         let reject = |rejected| {
             let reason = DropReason::from(rejected);
@@ -114,7 +137,7 @@ pub(super) fn decrypt(batch: &mut Batch, output: &Output, underlay: &Underlay) -
                 .zip(packets.chunks(bytes_each))
                 .for_each(|(slice, packet)| *slice = IoSlice::new(packet));
             let packets = Datagrams::singles(&slices[..packets.len().div_ceil(bytes_each)]);
-            underlay.send_to(to, output.thread as u32, Ecn::NotEct, &packets);
+            underlay.send_to(to, output.thread as u32, ecn, &packets);
         };
         keys.decrypt(now, source, message, segment_bytes, reject, send)
     });

@@ -1,6 +1,6 @@
 //! The switch's egress stage. [`Output`] writes frames to ports and counts the results. `tunnel_output` sends frames to other hosts.
 
-use std::cell::RefCell;
+use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -131,6 +131,8 @@ pub(super) struct Output {
     pub(super) segmenter: RefCell<Segmenter>,
     /// The packets for other hosts that wait for the end of the round.
     pub(super) queue: RefCell<SendQueue>,
+    /// IP identification of the next datagram that is fragmented to fit a tunnel.
+    pub(super) fragment_id: Cell<u32>,
     /// Buffer for assembling a frame from several slices.
     buffer: RefCell<Vec<u8>>,
     /// The ports whose devices this thread has sent frames to and must flush.
@@ -148,6 +150,8 @@ impl Output {
             send_buffer: RefCell::default(),
             segmenter: RefCell::default(),
             queue: RefCell::default(),
+            // The gateway numbers its own fragments from zero.
+            fragment_id: Cell::new(1 << 15),
             buffer: RefCell::default(),
             unflushed: RefCell::default(),
         }

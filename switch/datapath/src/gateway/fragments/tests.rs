@@ -221,3 +221,36 @@ fn incomplete_packets_are_bounded() {
     reassembler.forget(PortId(99));
     assert!(reassembler.packets.iter().all(|packet| packet.key.is_none_or(|key| key.port != PortId(99))));
 }
+
+#[test]
+fn datagrams_batches_and_fragments_are_split_to_fit_a_path() {
+    let (ports, payload) = (Ports { source: 443, destination: 50_000 }, data(2700));
+    for ends in [false, true].map(ends) {
+        let message = |payload: &[u8]| [&ports.header(&ends, payload)[..], payload].concat();
+        let whole = |segment_bytes| {
+            let mut headers = [0; crate::gateway::udp::HEADERS_MAX];
+            let length = ports.write_headers(&ends, payload.len(), segment_bytes, &mut headers);
+            vec![[&headers[..length], &payload].concat()]
+        };
+        for (frames, expected) in [
+            (whole(None), vec![message(&payload)]),
+            (whole(Some(1300)), payload.chunks(1300).map(message).collect()),
+            (cut(&ends, &message(&payload), 1418, 7), vec![message(&payload)]),
+        ] {
+            let (mut reassembler, mut next_id, mut arrived) = (Reassembler::default(), 0, Vec::new());
+            for raw in frames {
+                let receive = |frame: &Frame<'_>| {
+                    assert!(frame.bytes().len() <= 14 + 1198);
+                    arrived.extend(
+                        reassembler
+                            .take(PortId(1), &Packet::parse(frame).unwrap(), start())
+                            .unwrap()
+                            .map(|whole| whole.transport.to_vec()),
+                    );
+                };
+                split_udp(&Frame::parse(&raw).unwrap(), 1198, &mut next_id, receive).unwrap();
+            }
+            assert_eq!(arrived, expected);
+        }
+    }
+}
