@@ -461,11 +461,12 @@ fn packets_are_fitted_to_a_path_with_a_smaller_mtu() {
         filter_input(lab, "meta l4proto udp ip length > 1400 drop;");
     }
     let (a, b) = (Endpoint::run(one, "a", "blue"), Endpoint::run(two, "b", "blue"));
+    // Large packets make the nodes measure the path again.
+    a.transfer(b, false, 4 << 20);
+    b.transfer(a, true, 4 << 20);
     for peer in ["host0", "host1"] {
         wait_for_health(one, &format!("only packets of up to 1400 bytes reach {peer}"));
     }
-    a.transfer(b, false, 4 << 20);
-    b.transfer(a, true, 4 << 20);
     assert_eq!((one.dropped("tunnel_too_big"), two.dropped("tunnel_too_big")), (0, 0));
 
     let eth0 = Packet::open(&a.netns(), "eth0");

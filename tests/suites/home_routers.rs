@@ -21,7 +21,7 @@ use crate::encryption::{MARKER, deliver, is_encrypted, stream};
 const NAMES: [&str; 5] = ["c0", "c1", "c2", "c3", "c4"];
 
 /// Creates a cluster of reachable nodes with the encrypted network `blue`.
-fn servers(count: usize) -> Cluster {
+pub fn servers(count: usize) -> Cluster {
     let cluster = hosts(count);
     cluster.labs[0].ok(&["cluster", "init"]);
     (1..count).for_each(|index| join(&cluster, index, &["10.8.0.1"]));
@@ -30,7 +30,7 @@ fn servers(count: usize) -> Cluster {
 }
 
 /// Starts a daemon on each machine, and joins them all with the command that `cluster init` prints.
-fn join_from_home(cluster: &mut Cluster, machines: impl IntoIterator<Item = Host>) {
+pub fn join_from_home(cluster: &mut Cluster, machines: impl IntoIterator<Item = Host>) {
     let (first, token) = (cluster.labs.len(), cluster.token());
     for machine in machines {
         let ports = if cluster.labs.len().is_multiple_of(2) { "--ports=tap" } else { "--ports=auto" };
@@ -49,7 +49,7 @@ fn join_from_home(cluster: &mut Cluster, machines: impl IntoIterator<Item = Host
     cluster.wait_until_settled();
 }
 
-fn containers(cluster: &Cluster) -> Vec<Endpoint<'_>> {
+pub fn containers(cluster: &Cluster) -> Vec<Endpoint<'_>> {
     cluster.labs.iter().zip(NAMES).map(|(lab, name)| Endpoint::run(lab, name, "blue")).collect()
 }
 
@@ -89,7 +89,7 @@ fn nodes_behind_all_kinds_of_routers_use_an_encrypted_network() {
     let random = Router::new(&cluster, 11, 1, "fully-random");
     let provider = Router::new(&cluster, 12, 0, "fully-random");
     let inner = provider.add_router(2);
-    [&keeping, &random, &provider, &inner].iter().for_each(|router| router.set_mapping_timeout(6));
+    [&keeping, &random, &provider, &inner].iter().for_each(|router| router.set_mapping_timeout(30));
     join_from_home(&mut cluster, [keeping.add_host(10)]);
     // The first node can call its new neighbor, which must still find out that it is behind NAT.
     join_from_home(&mut cluster, [keeping.add_host(11), random.add_host(10), inner.add_host(10)]);
@@ -126,7 +126,6 @@ fn nodes_behind_all_kinds_of_routers_use_an_encrypted_network() {
         &["behind NAT", "cannot be a voter"],
     );
     a_port_at_home_is_published_on_the_server(&cluster, ends[3]);
-    mappings_stay_open(&[&keeping, &random, &provider]);
 }
 
 fn the_relay_forwards_packets_unopened(cluster: &Cluster, from: &UdpSocket, to: &UdpSocket) {
@@ -151,25 +150,6 @@ fn a_port_at_home_is_published_on_the_server(cluster: &Cluster, end: Endpoint<'_
     let (accepted, source) = listener.accept().unwrap();
     assert_eq!(source.ip(), IpAddr::V4(address(20)));
     stream((accepted, connected));
-}
-
-/// Checks that the routers create no mappings towards the server during more than their timeout without traffic.
-fn mappings_stay_open(routers: &[&Router]) {
-    for router in routers {
-        router
-            .host
-            .sh("nft add rule ip home through ip daddr 10.8.0.1 meta l4proto udp ct state new counter");
-    }
-    wait_until(
-        "the mappings last",
-        || {
-            let counters = || routers.iter().map(|router| router.host.sh("nft list chain ip home through"));
-            let before: Vec<String> = counters().collect();
-            sleep(Duration::from_secs(7));
-            (before, counters().collect::<Vec<_>>())
-        },
-        |(before, after)| before == after,
-    );
 }
 
 #[test]

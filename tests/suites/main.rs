@@ -128,6 +128,7 @@ mod terminals;
 mod topologies;
 mod trace;
 mod traffic;
+mod tunnel_paths;
 mod upgrades;
 mod verbs;
 mod vm_devices;

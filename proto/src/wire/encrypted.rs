@@ -32,6 +32,8 @@ const COUNTER_BITS: u32 = 48;
 
 /// Lowest protocol level at which every node understands packed packets.
 pub const PACKING_LEVEL: u8 = 14;
+/// Lowest protocol level at which every node keeps the keys of a peer that is silent for two minutes.
+pub const IDLING_LEVEL: u8 = 15;
 
 /// Marks a packet as one that must be relayed to `receiver`.
 ///

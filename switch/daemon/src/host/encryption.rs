@@ -17,7 +17,7 @@ use vswitch_dataplane::underlay::{Underlay, UnderlayConfig, UnderlayError};
 use vswitch_proto::api::{EncryptedPeers, Node, ProblemArea, Severity};
 use vswitch_proto::id::{Name, NodeId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
-use vswitch_proto::wire::encrypted::PACKING_LEVEL;
+use vswitch_proto::wire::encrypted::{IDLING_LEVEL, PACKING_LEVEL};
 use vswitch_state::Snapshot;
 use vswitch_sys::lock;
 
@@ -155,6 +155,7 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
         state.keyring.redirect(now, node.id, alternates.get(&node.id).copied().filter(applies));
     }
     state.keyring.allow_packing(seen.shared.level() >= PACKING_LEVEL);
+    state.keyring.allow_idling(seen.shared.level() >= IDLING_LEVEL);
     let dropped = daemon.cluster.key_exchange().dropped_authorities();
     let suspended = time_suspended();
     if state.dropped_authorities != dropped || suspended > state.suspended + SUSPEND_MAX {

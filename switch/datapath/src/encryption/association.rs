@@ -5,7 +5,7 @@ use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::atomic::Ordering::Relaxed;
 use std::sync::atomic::{AtomicBool, AtomicU64};
-use std::sync::{Mutex, PoisonError};
+use std::sync::{Mutex, MutexGuard, PoisonError};
 use std::time::{Duration, Instant};
 
 use ring::aead::{AES_256_GCM, Aad, CHACHA20_POLY1305, LessSafeKey, Nonce};
@@ -16,7 +16,8 @@ use vswitch_proto::id::{ClusterId, NodeId};
 use vswitch_proto::key_exchange::KeyOffer;
 use vswitch_proto::wire::encrypted::{Echo, HEADER_BYTES, Header, KeyIndex, Lane, OVERHEAD_BYTES, TAG_BYTES};
 
-use super::reach::{SLOTS, slot_of};
+use super::activity::Flag;
+use super::reach::{CANDIDATE_FLAG, CANDIDATES_MAX};
 use super::window::ReplayWindow;
 
 /// Number of portions in which lanes take the bytes that a key may send before it is renewed.
@@ -174,10 +175,9 @@ impl Exchange {
             lanes: std::array::from_fn(|_| CacheLine::default()),
             windows: [const { CacheLine(Mutex::new(ReplayWindow::new())) }; Lane::COUNT],
             is_confirmed: AtomicBool::new(false),
-            has_received: AtomicBool::new(false),
+            has_received: Flag::default(),
             replies: Default::default(),
-            candidate_replies: Default::default(),
-            source: Mutex::default(),
+            echoes: Mutex::default(),
         })
     }
 }
@@ -216,13 +216,19 @@ pub(super) struct Association {
     windows: [CacheLine<Mutex<ReplayWindow>>; Lane::COUNT],
     is_confirmed: AtomicBool,
     /// Whether a packet has arrived since the last call of [`Association::take_has_received`].
-    has_received: AtomicBool,
+    has_received: Flag,
     /// The highest sequence numbers in echo replies: first for requests without padding, then for probes.
     replies: [AtomicU64; 2],
-    /// The highest sequence number in the replies of each [candidate](super::reach).
-    candidate_replies: [AtomicU64; SLOTS],
-    /// Source address of the latest echo request that was not relayed.
-    source: Mutex<Option<SocketAddr>>,
+    echoes: Mutex<Echoes>,
+}
+
+/// Information from the echo packets since the last poll about the [candidates](super::reach).
+#[derive(Debug, Default)]
+pub(super) struct Echoes {
+    /// The sequence numbers in the latest replies, with zeros in the unused places.
+    pub(super) replies: [u64; CANDIDATES_MAX],
+    /// Source address of the latest request that crossed a NAT and was not relayed.
+    pub(super) source: Option<SocketAddr>,
 }
 
 #[derive(Debug, Default)]
@@ -241,7 +247,7 @@ impl Association {
 
     /// Returns whether a packet has arrived since the last call.
     pub(super) fn take_has_received(&self) -> bool {
-        self.has_received.swap(false, Relaxed)
+        self.has_received.take()
     }
 
     pub(super) fn sent_bytes(&self) -> u64 {
@@ -254,19 +260,19 @@ impl Association {
     }
 
     pub(super) fn record_reply(&self, reply: Echo) {
-        let ordinary = &self.replies[usize::from(reply.is_probe)];
-        slot_of(reply.sequence)
-            .map_or(ordinary, |slot| &self.candidate_replies[slot])
-            .fetch_max(reply.sequence, Relaxed);
+        if reply.sequence & CANDIDATE_FLAG == 0 {
+            self.replies[usize::from(reply.is_probe)].fetch_max(reply.sequence, Relaxed);
+            return;
+        }
+        let replies = &mut self.echoes().replies;
+        if !replies.contains(&reply.sequence) {
+            replies.rotate_right(1);
+            replies[0] = reply.sequence;
+        }
     }
 
-    pub(super) fn last_candidate_reply(&self, slot: usize) -> u64 {
-        self.candidate_replies[slot].load(Relaxed)
-    }
-
-    /// Stores the source address of an echo request, and returns the one that was stored before.
-    pub(super) fn replace_source(&self, source: Option<SocketAddr>) -> Option<SocketAddr> {
-        std::mem::replace(&mut self.source.lock().unwrap_or_else(PoisonError::into_inner), source)
+    pub(super) fn echoes(&self) -> MutexGuard<'_, Echoes> {
+        self.echoes.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Encrypts consecutive packets in place. Each has `bytes_each` bytes, except that the last may be shorter, and consists of
@@ -332,10 +338,10 @@ impl Association {
             .enumerate()
             .fold(0, |new, (at, &counter)| new | u64::from(window.accept(counter)) << at);
         drop(window);
-        for flag in [&self.is_confirmed, &self.has_received] {
-            // Reading first keeps the cache line shared between workers.
-            if new != 0 && !flag.load(Relaxed) {
-                flag.store(true, Relaxed);
+        if new != 0 {
+            self.has_received.set();
+            if !self.is_confirmed() {
+                self.is_confirmed.store(true, Relaxed);
             }
         }
         new

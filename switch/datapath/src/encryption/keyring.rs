@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ring::rand::SecureRandom;
@@ -10,9 +11,11 @@ use vswitch_proto::id::NodeId;
 use vswitch_proto::key_exchange::KeyOffer;
 use vswitch_proto::wire::encrypted::KeyIndex;
 
+use super::activity::Pace;
 use super::association::{Exchange, ExchangeError, Limits, Local, Role};
 use super::peer::{Peer, PeerState, PeerStatus};
-use super::reach::{RELAYS_MAX, Ways};
+use super::reach::Ways;
+use super::relay::{RELAYS_MAX, Relay};
 use super::table::{KeyTable, Sender, Target};
 
 /// Timeout for an [`Action::Call`]. If the result is still missing a second later, the keyring gives the call up by itself.
@@ -55,6 +58,9 @@ pub struct Keyring {
     /// Whether the last published table is out of date.
     has_changed: bool,
     may_pack: bool,
+    may_idle: bool,
+    /// The relays that this node can use, if it is behind NAT.
+    relays: Vec<Relay>,
 }
 
 impl Keyring {
@@ -67,6 +73,8 @@ impl Keyring {
             peers: BTreeMap::new(),
             has_changed: false,
             may_pack: false,
+            may_idle: false,
+            relays: Vec::new(),
         }
     }
 
@@ -88,6 +96,7 @@ impl Keyring {
         for Member { node, vtep, is_wanted, is_behind_nat } in
             members.into_iter().filter(|member| member.node != local.node)
         {
+            self.has_changed |= !old.contains_key(&node);
             let mut peer = old.remove(&node).unwrap_or_else(|| Peer::new(now, vtep, local.underlay_mtu));
             if before != Some(local) {
                 peer.path.set_interface_mtu(now, local.underlay_mtu);
@@ -170,16 +179,24 @@ impl Keyring {
     pub fn poll(&mut self, now: Instant) -> Vec<Action> {
         let mut actions = Vec::new();
         let is_behind_nat = self.local.is_some_and(|local| local.is_behind_nat);
-        let reachable = self.peers.iter().filter(|(_, peer)| is_behind_nat && !peer.is_behind_nat);
-        let working = reachable
-            .map(|(node, peer)| peer.status(now, *node))
-            .filter(|peer| peer.state == PeerState::Established);
-        let relays: Vec<_> =
-            working.filter_map(|peer| Some((peer.node, peer.address?))).take(RELAYS_MAX).collect();
+        self.choose_relays(now, is_behind_nat);
+        // The fault may be on the way to the relays. For example, they must learn a new address before they forward anything.
+        let needs_relays =
+            is_behind_nat && self.peers.values().any(|peer| peer.is_behind_nat && peer.is_stalled());
         for (node, peer) in &mut self.peers {
-            let ways =
-                Ways { peer: *node, is_peer_behind_nat: peer.is_behind_nat, is_behind_nat, relays: &relays };
-            self.has_changed |= peer.poll(now, ways, |to, packet| actions.push(Action::Send { to, packet }));
+            let pace_min = match peer.is_behind_nat {
+                false if needs_relays => Pace::Unanswered,
+                _ if self.may_idle => Pace::Idle,
+                _ => Pace::Active,
+            };
+            let ways = Ways {
+                peer: *node,
+                is_peer_behind_nat: peer.is_behind_nat,
+                is_behind_nat,
+                relays: &self.relays,
+            };
+            self.has_changed |=
+                peer.poll(now, ways, pace_min, |to, packet| actions.push(Action::Send { to, packet }));
         }
         if std::mem::take(&mut self.has_changed) {
             // The table comes first, so that the workers can decrypt the replies to the packets.
@@ -219,10 +236,26 @@ impl Keyring {
         wanted.map(|(node, peer)| peer.status(now, *node)).collect()
     }
 
+    fn choose_relays(&mut self, now: Instant, is_behind_nat: bool) {
+        let reachable = self.peers.iter().filter(|(_, peer)| is_behind_nat && !peer.is_behind_nat);
+        let relays: Vec<Relay> = reachable
+            .map(|(node, peer)| peer.status(now, *node))
+            .filter(|peer| peer.state == PeerState::Established)
+            .filter_map(|peer| Some(Relay { node: peer.node, address: peer.address? }))
+            .take(RELAYS_MAX)
+            .collect();
+        if relays.iter().any(|relay| !self.relays.contains(relay)) {
+            // Calls to other nodes behind NAT need a reachable node too.
+            let failed = self.peers.values_mut().filter(|peer| peer.is_behind_nat && peer.failed_calls > 0);
+            failed.for_each(|peer| peer.allow_call(now));
+        }
+        self.relays = relays;
+    }
+
     fn calls_due(&self) -> impl Iterator<Item = (NodeId, Instant)> {
-        self.peers
-            .iter()
-            .filter_map(|(&node, peer)| Some((node, peer.call_due(&self.limits, self.local?.node < node)?)))
+        self.peers.iter().filter_map(|(&node, peer)| {
+            Some((node, peer.call_due(&self.limits, self.local.as_ref()?, node)?))
+        })
     }
 
     fn free_calls(&self) -> usize {
@@ -245,14 +278,21 @@ impl Keyring {
         self.has_changed |= std::mem::replace(&mut self.may_pack, may_pack) != may_pack;
     }
 
+    /// Sets whether idle peers may be probed rarely, which requires that every member keeps unused associations for long enough.
+    pub fn allow_idling(&mut self, may_idle: bool) {
+        self.may_idle = may_idle;
+    }
+
     fn table(&self) -> KeyTable {
         let mut table = KeyTable::new(self.local.map(|local| local.node), self.may_pack);
         let is_behind_nat = self.local.is_some_and(|local| local.is_behind_nat);
         for (&node, peer) in &self.peers {
             let sender = Sender { node, vtep: peer.vtep, crosses_nat: is_behind_nat || peer.is_behind_nat };
             let target = peer.reach.target().filter(|_| sender.crosses_nat);
-            table.insert(sender, peer.associations().cloned().collect(), peer.path.reduced_mtu(), target);
-            target.filter(|_| !is_behind_nat).inspect(|target| table.relay_for(node, *target));
+            let (associations, sent) =
+                (peer.associations().cloned().collect(), Arc::clone(&peer.activity.sent));
+            table.insert(sender, associations, peer.path.reduced_mtu(), target, sent);
+            target.filter(|_| !is_behind_nat).inspect(|target| table.relayed.insert(node, *target));
         }
         table
     }

@@ -16,11 +16,12 @@
 //! 2. The caller sends echo requests. The worker that receives one replies at once.
 //! 3. The first packet that a node receives *confirms* the association, because it proves that the peer has installed it. Workers
 //!    send frames with the newest confirmed association, so they switch to it immediately and no frame is lost.
-//! 4. Any other association is removed once it has been unused for 30 seconds. After simultaneous calls, the nodes may disagree
+//! 4. Any other association is removed once it has been unused for 150 seconds. After simultaneous calls, the nodes may disagree
 //!    about which association is the newest. Both associations then stay in use, one in each direction, until the next renewal.
 //!
-//! Every 10 seconds, echo requests check that the peer answers and that the path MTU still holds. After 25 seconds without a reply,
-//! the node calls the peer again. A node that restarts has no associations, and so calls its peers at once.
+//! Echo requests check that the peer answers and that the path MTU still holds. They are frequent only while frames go unanswered.
+//! After about 15 seconds of unanswered requests, the node calls the peer again. A node that restarts has no associations, and so
+//! calls its peers at once.
 //!
 //! # Invariants
 //! 1. No nonce is used twice with a key. Keys exist only inside their association, each exchange consumes its private key, and
@@ -32,15 +33,17 @@
 //!    A relay forwards packets between such peers without having their keys.
 //! 5. A peer has at most four associations, of about 22 KB each. Encryption and decryption allocate no memory.
 //!
-//! Modules in reading order: `association`, `window`, `table` (the workers' side), `backoff`, `path`, `reach`, `peer`, `keyring` (the
-//! control plane's side).
+//! Modules in reading order: `association`, `window`, `table`, `relay` (the workers' side), `backoff`, `activity`, `path`, `reach`,
+//! `peer`, `keyring` (the control plane's side).
 
+mod activity;
 mod association;
 mod backoff;
 mod keyring;
 mod path;
 mod peer;
 mod reach;
+mod relay;
 mod table;
 #[cfg(test)]
 mod tests;

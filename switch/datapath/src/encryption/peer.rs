@@ -7,32 +7,37 @@ use std::time::{Duration, Instant};
 use vswitch_proto::id::NodeId;
 use vswitch_proto::wire::encrypted::{Echo, KeyIndex};
 
-use super::association::{Association, Cipher, ECHO_PACKET_BYTES, Exchange, Limits, Role};
+use super::activity::{Activity, Pace};
+use super::association::{Association, Cipher, ECHO_PACKET_BYTES, Exchange, Limits, Local, Role};
 use super::backoff::Backoff;
 use super::path::{Attempt, ECHO_DELAY_MAX, Path};
-use super::reach::{Reach, Ways};
+use super::reach::{IDLE_INTERVAL, Reach, UNANSWERED_INTERVAL, Ways};
 use super::table::Target;
 
 /// Maximum number of associations with one peer.
 pub(super) const ASSOCIATIONS_MAX: usize = 4;
 /// Time for which the caller tries to confirm an association before it calls again.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time without an echo reply after which the peer is called again.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(25);
+/// Time without a working path after which the peer is reported and called again.
+const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without an echo reply after which the peer is called if the check was requested; see [`Peer::check_path`].
 const CHECK_TIMEOUT: Duration = Duration::from_millis(250);
-/// Time after which an association that neither node sends with is removed. It exceeds [`ANSWER_TIMEOUT`], so a peer that still
-/// sends with a removed association has already noticed that it needs a new one.
-const UNUSED_TIMEOUT: Duration = Duration::from_secs(30);
-/// Maximum delay before a failed call is repeated.
+/// Time after which an association that neither node sends with is removed. It exceeds [`IDLE_INTERVAL`] by more than it takes to
+/// notice silence, so a peer that still sends with a removed association has already noticed that it needs a new one.
+const UNUSED_TIMEOUT: Duration = Duration::from_secs(150);
+/// Maximum delay before a call is repeated while there are frames for the peer.
 const CALL_DELAY_MAX: Duration = Duration::from_secs(5);
+/// Maximum delay before a failed call to an idle peer is repeated.
+const IDLE_CALL_DELAY_MAX: Duration = Duration::from_secs(30);
+/// Maximum delay before a call between two idle nodes behind NAT is repeated. Each such call opens a connection through a relay.
+const RELAYED_CALL_DELAY_MAX: Duration = Duration::from_secs(600);
 
 /// Summary of whether encrypted frames can be exchanged with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PeerState {
     /// No key exchange has succeeded, or its keys have expired.
     NoKeys,
-    /// There are keys, but the peer has not answered by UDP in the last 25 seconds.
+    /// There are keys, but the peer does not answer by UDP.
     NoAnswer,
     /// Packets pass in both directions.
     Established,
@@ -87,6 +92,11 @@ pub(super) struct Peer {
     pub(super) redirect: Option<SocketAddr>,
     pub(super) path: Path,
     pub(super) reach: Reach,
+    pub(super) activity: Activity,
+    /// The pace of calls as of the last poll.
+    pace: Pace,
+    /// The pace of echo requests as of the last poll, which is at least that of calls.
+    echo_pace: Pace,
     /// The unanswered call to the peer, and the time at which it is given up.
     pub(super) call: Option<(Exchange, Instant)>,
     /// Number of calls that failed since the last successful exchange.
@@ -110,7 +120,10 @@ impl Peer {
             is_wanted: false,
             is_behind_nat: false,
             redirect: None,
-            reach: Reach::default(),
+            reach: Reach::new(now),
+            activity: Activity::default(),
+            pace: Pace::Idle,
+            echo_pace: Pace::Idle,
             path: Path::new(now, interface_mtu),
             call: None,
             failed_calls: 0,
@@ -156,7 +169,7 @@ impl Peer {
             self.entries.remove(lowest.expect("the range is not empty"));
         }
         if association.role == Role::Caller {
-            self.call_timer = Backoff::starting_at(now + CONFIRM_TIMEOUT);
+            self.call_timer.postpone_at_least(now, CONFIRM_TIMEOUT);
         }
         self.entries.push(Entry {
             association: Arc::new(association),
@@ -171,13 +184,25 @@ impl Peer {
     /// Starts a check of the path. If the peer does not reply promptly, it is called, which shows whether it is running at all.
     pub(super) fn check_path(&mut self, now: Instant) {
         self.path.check(now);
+        self.reach.check(now);
+        self.activity.sent.frames.set();
         self.checked_at = Some(now);
+    }
+
+    /// Ends the delay after failed calls.
+    pub(super) fn allow_call(&mut self, now: Instant) {
+        self.call_timer = Backoff::starting_at(now);
+    }
+
+    /// Whether there are frames for the peer, but no path to it.
+    pub(super) fn is_stalled(&self) -> bool {
+        self.pace == Pace::Unanswered && self.reach.silent_since.is_some()
     }
 
     pub(super) fn fail_call(&mut self, now: Instant, reason: String) {
         (self.call, self.call_error) = (None, Some(reason));
         self.failed_calls = self.failed_calls.saturating_add(1);
-        self.call_timer.postpone(now, CALL_DELAY_MAX);
+        self.call_timer.postpone(now);
     }
 
     fn is_current(&self, entry: &Entry) -> bool {
@@ -187,7 +212,11 @@ impl Peer {
     /// Reads what the workers have received, and notices if they have switched to another association.
     fn observe(&mut self, now: Instant) {
         for at in 0..self.entries.len() {
-            if self.entries[at].association.take_has_received() || self.is_current(&self.entries[at]) {
+            let has_received = self.entries[at].association.take_has_received();
+            if has_received {
+                self.activity.received_at = Some(now);
+            }
+            if has_received || self.is_current(&self.entries[at]) {
                 self.entries[at].used_at = now;
             }
         }
@@ -195,8 +224,9 @@ impl Peer {
             Some(newest) if self.is_current(newest) => {}
             Some(newest) => {
                 self.current = Some((Arc::clone(&newest.association), now));
-                self.call_timer = Backoff::starting_at(now);
-                self.path.check(now);
+                if self.reach.silent_since.is_none() {
+                    self.allow_call(now);
+                }
                 self.reach.check(now);
             }
             None => self.current = None,
@@ -208,6 +238,7 @@ impl Peer {
         &mut self,
         now: Instant,
         ways: Ways<'_>,
+        pace_min: Pace,
         mut send: impl FnMut(Target, Vec<u8>),
     ) -> bool {
         let before = (self.entries.len(), self.path.reduced_mtu(), self.reach.target());
@@ -227,101 +258,113 @@ impl Peer {
                 send(target, packet);
             }
         };
-        let crosses_nat = ways.is_behind_nat || ways.is_peer_behind_nat;
-        if crosses_nat {
-            self.find_way(now, ways, |association, target, sequence| {
-                request(association, target, false, sequence, ECHO_PACKET_BYTES);
-            });
+        self.pace = self.activity.poll(now).max(pace_min);
+        // A packet from a silent peer suggests that the path works again.
+        let is_back = self.reach.silent_since.is_some()
+            && self.activity.received_at.is_some_and(|at| now < at + UNANSWERED_INTERVAL);
+        self.echo_pace = if is_back { Pace::Unanswered } else { self.pace };
+        let requests = self.find_path(now, ways);
+        if let Some(current) = self.probed_association() {
+            for (target, sequence) in requests {
+                request(current, target, false, sequence, ECHO_PACKET_BYTES);
+            }
         }
-        for entry in
-            self.entries.iter_mut().filter(|entry| entry.awaits_confirmation(now) && now >= entry.timer.due)
-        {
+        let is_due =
+            |entry: &&mut Entry| entry.awaits_confirmation(now) && now >= entry.timer.due(ECHO_DELAY_MAX);
+        for entry in self.entries.iter_mut().filter(is_due) {
             // The responder sends nothing, since the caller may not have the keys yet. Its timer only schedules the next poll. Behind
             // NAT, it only waits a moment, because the caller may not know where to send.
             let Entry { association, timer, .. } = entry;
-            timer.postpone(now, ECHO_DELAY_MAX);
+            timer.postpone(now);
             if association.role == Role::Caller || ways.is_behind_nat && now > association.created_at {
-                let targets = self
-                    .reach
+                self.reach
                     .candidates()
-                    .chain((!crosses_nat).then_some(Target::plain(association.address)));
-                targets.for_each(|target| request(association, target, false, 0, ECHO_PACKET_BYTES));
+                    .for_each(|target| request(association, target, false, 0, ECHO_PACKET_BYTES));
             }
         }
         let last_reply =
             |is_probe| self.associations().map(|each| each.last_reply(is_probe)).max().unwrap_or(0);
         let (answered, answered_probe) = (last_reply(false), last_reply(true));
-        if let Some((current, _)) = self.current.as_ref().filter(|_| self.is_wanted)
-            && let Some(Attempt { sequence, probe_bytes }) = self.path.poll(now, answered, answered_probe)
+        self.path.is_in_use |= self.activity.sent.large_packets.take();
+        if let Some(target) = self.reach.working_target()
+            && let Some(current) = self.probed_association().cloned()
+            && let Some(Attempt { sequence, probe_bytes }) =
+                self.path.poll(now, self.pace, answered, answered_probe)
         {
-            let ip_and_udp_bytes = if current.address.is_ipv6() { 48 } else { 28 };
-            if let Some(target) =
-                if crosses_nat { self.reach.target() } else { Some(Target::plain(current.address)) }
-            {
-                request(current, target, true, sequence, probe_bytes as usize - ip_and_udp_bytes);
-                request(current, target, false, sequence, ECHO_PACKET_BYTES);
-            }
+            let ip_and_udp_bytes = if target.address.is_ipv6() { 48 } else { 28 };
+            request(&current, target, true, sequence, probe_bytes as usize - ip_and_udp_bytes);
+            // GRO on the way may merge the first small request with the probe, so that both are lost. A short packet ends a merge.
+            (0..2).for_each(|_| request(&current, target, false, sequence, ECHO_PACKET_BYTES));
         }
         before != (self.entries.len(), self.path.reduced_mtu(), self.reach.target())
     }
 
-    /// Tries the ways to a peer across NAT, and passes the echo requests that are due to `request`.
-    fn find_way(&mut self, now: Instant, ways: Ways<'_>, mut request: impl FnMut(&Association, Target, u64)) {
-        self.reach.expire(now);
-        let Some(newest) = self.entries.last() else { return };
-        let associations = || self.entries.iter().map(|entry| &entry.association);
-        let source =
-            associations().fold(None, |latest, association| association.replace_source(None).or(latest));
-        self.reach.update(now, ways, newest.association.address, source);
-        let Some((current, _)) = &self.current else { return };
-        let before = self.reach.target();
-        let answered = |slot| associations().map(|each| each.last_candidate_reply(slot)).max().unwrap_or(0);
-        self.reach
-            .poll(now, ways, answered)
-            .into_iter()
-            .for_each(|(target, sequence)| request(current, target, sequence));
-        if self.reach.target() != before {
-            self.path.check(now);
+    /// Returns the association with which the paths are probed.
+    fn probed_association(&self) -> Option<&Arc<Association>> {
+        self.current.as_ref().filter(|_| self.is_wanted).map(|(current, _)| current)
+    }
+
+    /// Passes the received echo packets to `reach`. Returns the requests that are due.
+    fn find_path(&mut self, now: Instant, ways: Ways<'_>) -> Vec<(Target, u64)> {
+        let (before, mut replies, mut source) = (self.reach.working_target(), Vec::new(), None);
+        for association in self.associations() {
+            let echoes = std::mem::take(&mut *association.echoes());
+            replies.extend(echoes.replies);
+            source = echoes.source.or(source);
         }
+        if let Some(newest) = self.entries.last() {
+            self.reach.update(now, ways, newest.association.address, source);
+        }
+        let requests = self.reach.poll(now, self.echo_pace, &replies);
+        if self.reach.working_target().is_some_and(|target| Some(target) != before) {
+            self.path.check(now);
+            self.allow_call(now);
+        }
+        requests
     }
 
     /// Returns the time from which the peer should be called, or `None` if it is not wanted or is being called.
-    pub(super) fn call_due(&self, limits: &Limits, renews_first: bool) -> Option<Instant> {
+    pub(super) fn call_due(&self, limits: &Limits, local: &Local, node: NodeId) -> Option<Instant> {
         if !self.is_wanted || self.call.is_some() {
             return None;
         }
+        let earliest = self.call_timer.due(match self.pace {
+            Pace::Idle if local.is_behind_nat && self.is_behind_nat => RELAYED_CALL_DELAY_MAX,
+            Pace::Idle if self.call_error.is_some() => IDLE_CALL_DELAY_MAX,
+            Pace::Idle => IDLE_INTERVAL,
+            Pace::Active | Pace::Unanswered => CALL_DELAY_MAX,
+        });
         let Some((current, since)) =
             self.current.as_ref().filter(|(current, _)| current.sent_bytes() < limits.renew_bytes)
         else {
-            return Some(self.call_timer.due);
+            return Some(earliest);
         };
         // One node waits slightly longer, so that a routine renewal takes one call instead of two.
-        let delay = if renews_first { Duration::ZERO } else { limits.renew_after / 64 };
+        let delay = if local.node < node { Duration::ZERO } else { limits.renew_after / 64 };
         let renewal = current.created_at + limits.renew_after + delay;
-        let heard_at = self.path.answered_at.map_or(*since, |answered_at| answered_at.max(*since));
-        let due = renewal.min(heard_at + ANSWER_TIMEOUT);
-        let unanswered_check = self.checked_at.filter(|checked_at| *checked_at > heard_at);
-        Some(unanswered_check.map_or(due, |at| due.min(at + CHECK_TIMEOUT)).max(self.call_timer.due))
+        let silence = self.reach.silent_since.map(|silent_since| silent_since.max(*since) + SILENCE_TIMEOUT);
+        let unanswered_check = self.checked_at.filter(|at| at > since && Some(*at) > self.reach.answered_at);
+        let reasons = silence.into_iter().chain(unanswered_check.map(|at| at + CHECK_TIMEOUT));
+        Some(reasons.fold(renewal, Instant::min).max(earliest))
     }
 
     /// Returns the time at which the next echo request is due or the next reply is expected.
     pub(super) fn echo_due(&self, now: Instant) -> Option<Instant> {
-        let confirmations =
-            self.entries.iter().filter(|entry| entry.awaits_confirmation(now)).map(|entry| entry.timer.due);
-        let candidates = self.reach.due().filter(|_| self.current.is_some());
-        confirmations
-            .chain((self.is_wanted && self.current.is_some()).then(|| self.path.due()))
-            .chain(candidates)
-            .min()
+        let unconfirmed = self.entries.iter().filter(|entry| entry.awaits_confirmation(now));
+        let probes =
+            [self.reach.due(self.echo_pace), self.reach.working_target().map(|_| self.path.due(self.pace))];
+        let probes = probes.into_iter().flatten().filter(|_| self.probed_association().is_some());
+        unconfirmed.map(|entry| entry.timer.due(ECHO_DELAY_MAX)).chain(probes).min()
     }
 
     pub(super) fn status(&self, now: Instant, node: NodeId) -> PeerStatus {
-        let answered_at = self.path.answered_at;
+        let answered_at = self.reach.answered_at;
+        let is_silent = self.reach.silent_since.is_some_and(|since| now >= since + SILENCE_TIMEOUT);
         let current = self.current.as_ref().map(|(current, _)| current);
         let shown = current.or(self.associations().next_back());
         let state = match (shown, current.and(answered_at)) {
             (None, _) => PeerState::NoKeys,
-            (_, Some(answered_at)) if now < answered_at + ANSWER_TIMEOUT => PeerState::Established,
+            (_, Some(_)) if !is_silent => PeerState::Established,
             _ => PeerState::NoAnswer,
         };
         PeerStatus {

@@ -1,44 +1,38 @@
-//! Finds the way to a peer if either node is behind NAT.
+//! Checks that a peer answers by UDP, and chooses the path to it.
 //!
-//! Each *candidate* gets an echo request every two seconds, which also keeps the routers' mappings open. Frames take the best
-//! candidate that has answered recently:
-//!
-//! - The address in the peer's key exchange. If both nodes are behind NAT, it answers only if they share a private network.
-//! - The source address of the peer's latest requests. Anyone can forge a source address, so it counts only once the peer has
-//!   answered a request that was sent there.
-//! - If both nodes are behind NAT and neither of these answers, a relay.
+//! Each *candidate* gets echo requests, at an interval that follows the peer's [`Pace`]. Frames take the best candidate that answers.
+//! Unless one of the nodes is behind NAT, the only candidate is the address in the peer's key exchange.
 
+use std::cmp::Reverse;
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};
 
 use vswitch_proto::id::NodeId;
 
+use super::activity::Pace;
 use super::backoff::Backoff;
+use super::path::{ECHO_DELAY_MAX, ROUTINE_ECHO_DELAY};
+use super::relay::{RELAYS_MAX, Relay};
 use super::table::Target;
 
-/// Maximum number of relays that are kept ready.
-pub(super) const RELAYS_MAX: usize = 3;
-/// Number of candidates: the offered address, two source addresses and the relays.
-pub(super) const SLOTS: usize = FIRST_RELAY + RELAYS_MAX;
-const OFFERED: usize = 0;
-const SOURCES: [usize; 2] = [1, 2];
-const FIRST_RELAY: usize = 3;
+/// Maximum number of candidates: the offered address, two source addresses and the relays.
+pub(super) const CANDIDATES_MAX: usize = 3 + RELAYS_MAX;
 
-const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(2);
-/// Interval between requests to a private address that does not answer, and that probably belongs to another machine.
-const PRIVATE_INTERVAL: Duration = Duration::from_secs(10);
-/// Time without a reply after which a candidate is not used.
-const ANSWER_TIMEOUT: Duration = Duration::from_secs(5);
-/// Time without a reply after which a source address is forgotten.
-const SOURCE_TIMEOUT: Duration = Duration::from_secs(60);
+/// Interval between requests while frames go unanswered.
+pub(super) const UNANSWERED_INTERVAL: Duration = Duration::from_secs(2);
+/// Interval between requests while frames are answered.
+const ACTIVE_INTERVAL: Duration = Duration::from_secs(10);
+/// Interval between the requests that keep a router's mapping open. Some routers forget a mapping after 30 seconds.
+const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
+/// Interval between the other requests to an idle peer.
+pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(120);
+/// Time for which a request may go unanswered before its candidate has failed.
+const ANSWER_TIMEOUT: Duration = Duration::from_secs(4);
+/// Time without a reply after which an address is forgotten, because it may belong to another machine by then.
+const FORGET_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Flag in the sequence numbers of these requests. Their lowest byte is the candidate's slot.
-const SEQUENCE_FLAG: u64 = 1 << 63;
-
-/// Returns the slot of the candidate that a reply belongs to, or `None` if it answers another kind of request.
-pub(super) fn slot_of(sequence: u64) -> Option<usize> {
-    (sequence & SEQUENCE_FLAG != 0).then_some(usize::from(sequence as u8) % SLOTS)
-}
+/// Flag in the sequence numbers of these requests, which distinguishes them from those of MTU discovery.
+pub(super) const CANDIDATE_FLAG: u64 = 1 << 63;
 
 /// The addresses that may lead to a peer.
 #[derive(Debug, Clone, Copy)]
@@ -46,60 +40,157 @@ pub(super) struct Ways<'a> {
     pub(super) peer: NodeId,
     pub(super) is_peer_behind_nat: bool,
     pub(super) is_behind_nat: bool,
-    /// The reachable nodes that answer, with their addresses.
-    pub(super) relays: &'a [(NodeId, SocketAddr)],
+    pub(super) relays: &'a [Relay],
+}
+
+/// How this node learned of a candidate.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum Origin {
+    /// The address in the key exchange of a reachable peer. It is used even if it does not answer.
+    Public,
+    /// The address in the key exchange of a peer behind NAT. It answers only if both nodes share a private network.
+    Private,
+    /// The source address of a request from the peer. Anyone can forge it, so it is used only after it has answered.
+    Source,
+    /// A relay between two nodes behind NAT. It is used only if no direct path answers.
+    Relay(NodeId),
+}
+
+/// The state of a candidate, with the time at which it began to wait for a reply or got one.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+enum PathState {
+    /// The candidate is new, and has not answered yet.
+    Unconfirmed { since: Instant },
+    /// The latest request was answered.
+    Working { answered_at: Instant },
+    /// The candidate was working, and a request awaits its reply.
+    Probing { since: Instant },
+    /// No request was answered within [`ANSWER_TIMEOUT`].
+    Failed { since: Instant },
 }
 
 #[derive(Debug, Clone, Copy)]
 struct Candidate {
+    /// Sequence number of all requests to this candidate. Newer candidates have higher numbers.
+    sequence: u64,
+    origin: Origin,
     target: Target,
-    relay: Option<NodeId>,
-    added_at: Instant,
-    /// Highest sequence number that was answered, or that was used before the candidate got its slot.
-    answered: u64,
-    answered_at: Option<Instant>,
+    state: PathState,
+    /// Timer for repeating an unanswered request.
     timer: Backoff,
 }
 
-#[derive(Debug, Default)]
+impl Candidate {
+    fn relay(&self) -> Option<NodeId> {
+        if let Origin::Relay(node) = self.origin { Some(node) } else { None }
+    }
+
+    fn is_usable(&self) -> bool {
+        matches!(self.state, PathState::Working { .. } | PathState::Probing { .. })
+    }
+
+    /// Returns the time of the next request.
+    fn due(&self, pace: Pace) -> Instant {
+        let interval = match (pace, self.origin, self.is_usable()) {
+            // A private address that does not answer probably belongs to another machine.
+            (Pace::Active, ..) | (Pace::Unanswered, Origin::Private, false) => ACTIVE_INTERVAL,
+            (Pace::Unanswered, ..) => UNANSWERED_INTERVAL,
+            // Only the node that opened a mapping refreshes it. Relayed packets use the mappings towards the relay.
+            (Pace::Idle, Origin::Public, _) | (Pace::Idle, Origin::Private, true) => KEEPALIVE_INTERVAL,
+            (Pace::Idle, ..) => IDLE_INTERVAL,
+        };
+        match self.state {
+            PathState::Working { answered_at } => answered_at + interval,
+            PathState::Unconfirmed { .. } | PathState::Probing { .. } => self.timer.due(ECHO_DELAY_MAX),
+            PathState::Failed { .. } => self.timer.due(interval),
+        }
+    }
+
+    /// Advances the state. Returns whether a request is due.
+    fn poll(&mut self, now: Instant, pace: Pace, has_answered: bool) -> bool {
+        self.state = match self.state {
+            _ if has_answered => PathState::Working { answered_at: now },
+            PathState::Unconfirmed { since } | PathState::Probing { since }
+                if now >= since + ANSWER_TIMEOUT =>
+            {
+                PathState::Failed { since }
+            }
+            unchanged => unchanged,
+        };
+        if now < self.due(pace) {
+            return false;
+        }
+        if matches!(self.state, PathState::Working { .. }) {
+            self.check(now);
+            self.timer.postpone_at_least(now, ROUTINE_ECHO_DELAY);
+        } else {
+            self.timer.postpone(now);
+        }
+        true
+    }
+
+    fn check(&mut self, now: Instant) {
+        self.timer = Backoff::starting_at(now);
+        if matches!(self.state, PathState::Working { .. }) {
+            self.state = PathState::Probing { since: now };
+        }
+    }
+}
+
+#[derive(Debug)]
 pub(super) struct Reach {
-    slots: [Option<Candidate>; SLOTS],
+    candidates: Vec<Candidate>,
+    /// The path for frames. It stays for a while after all candidates have failed.
     chosen: Option<Candidate>,
-    requests: u64,
+    last_sequence: u64,
+    /// Time at which the latest reply was noticed.
+    pub(super) answered_at: Option<Instant>,
+    /// Time since which no candidate is usable, or `None` if one is.
+    pub(super) silent_since: Option<Instant>,
 }
 
 impl Reach {
+    pub(super) fn new(now: Instant) -> Reach {
+        Reach {
+            candidates: Vec::new(),
+            chosen: None,
+            last_sequence: CANDIDATE_FLAG,
+            answered_at: None,
+            silent_since: Some(now),
+        }
+    }
+
     pub(super) fn target(&self) -> Option<Target> {
         self.chosen.map(|chosen| chosen.target)
     }
 
+    /// Returns the path for frames, if it answers.
+    pub(super) fn working_target(&self) -> Option<Target> {
+        self.target().filter(|_| self.silent_since.is_none())
+    }
+
     pub(super) fn relay(&self) -> Option<NodeId> {
-        self.chosen?.relay
+        self.chosen?.relay()
     }
 
     pub(super) fn candidates(&self) -> impl Iterator<Item = Target> {
-        self.slots.iter().flatten().map(|candidate| candidate.target)
+        self.candidates.iter().map(|candidate| candidate.target)
     }
 
-    pub(super) fn due(&self) -> Option<Instant> {
-        self.slots.iter().flatten().map(|candidate| candidate.timer.due).min()
+    pub(super) fn due(&self, pace: Pace) -> Option<Instant> {
+        self.candidates.iter().map(|candidate| candidate.due(pace)).min()
     }
 
     /// Makes a request to each candidate due at once.
     pub(super) fn check(&mut self, now: Instant) {
-        self.slots.iter_mut().flatten().for_each(|candidate| candidate.timer = Backoff::starting_at(now));
+        self.candidates.iter_mut().for_each(|candidate| candidate.check(now));
     }
 
-    /// Forgets a way that has not answered for a long time. Its address may belong to another machine by now.
-    pub(super) fn expire(&mut self, now: Instant) {
-        self.chosen.take_if(|chosen| chosen.answered_at.is_some_and(|at| now >= at + SOURCE_TIMEOUT));
-    }
-
-    fn place(&mut self, now: Instant, slot: usize, target: Target, relay: Option<NodeId>) {
+    fn add(&mut self, now: Instant, origin: Origin, target: Target) {
         if self.candidates().all(|known| known != target) {
-            let (answered, timer) = (SEQUENCE_FLAG | self.requests << 8 | 0xff, Backoff::starting_at(now));
-            self.slots[slot] =
-                Some(Candidate { target, relay, added_at: now, answered, answered_at: None, timer });
+            self.last_sequence += 1;
+            let (state, timer) = (PathState::Unconfirmed { since: now }, Backoff::starting_at(now));
+            self.candidates.push(Candidate { sequence: self.last_sequence, origin, target, state, timer });
         }
     }
 
@@ -111,63 +202,57 @@ impl Reach {
         offered: SocketAddr,
         source: Option<SocketAddr>,
     ) {
-        let direct = |address| Target { address, crosses_nat: true, relayed_to: None };
-        if ways.is_behind_nat || !ways.is_peer_behind_nat {
-            self.place(now, OFFERED, direct(offered), None);
+        let crosses_nat = ways.is_behind_nat || ways.is_peer_behind_nat;
+        let direct = |address| Target { address, crosses_nat, relayed_to: None };
+        let (origin, relays) = match (ways.is_behind_nat, ways.is_peer_behind_nat) {
+            (_, false) => (Some(Origin::Public), &[][..]),
+            (true, true) => (Some(Origin::Private), ways.relays),
+            (false, true) => (None, &[][..]),
+        };
+        let relayed = relays.iter().map(|relay| (Origin::Relay(relay.node), relay.target_for(ways.peer)));
+        let configured = origin.map(|origin| (origin, direct(offered))).into_iter().chain(relayed);
+        // A request from another address than the one in use may mean that the peer has returned to an earlier address.
+        if source.zip(self.working_target()).is_some_and(|(source, target)| source != target.address)
+            && self.answered_at.is_some_and(|at| now >= at + ACTIVE_INTERVAL)
+        {
+            self.check(now);
         }
-        for slot in SOURCES {
-            self.slots[slot]
-                .take_if(|known| now >= known.answered_at.unwrap_or(known.added_at) + SOURCE_TIMEOUT);
-        }
-        if let Some(source) = source {
-            let is_in_use = self.slots[SOURCES[0]].is_some_and(|known| Some(known.target) == self.target());
-            self.place(now, SOURCES[usize::from(is_in_use)], direct(source), None);
-        }
-        let relays = if ways.is_behind_nat && ways.is_peer_behind_nat { ways.relays } else { &[] };
-        for slot in &mut self.slots[FIRST_RELAY..] {
-            slot.take_if(|known| {
-                !relays
-                    .iter()
-                    .any(|(relay, address)| (Some(*relay), *address) == (known.relay, known.target.address))
-            });
-        }
-        for &(relay, address) in relays {
-            if let Some(slot) = (FIRST_RELAY..SLOTS).find(|slot| self.slots[*slot].is_none()) {
-                self.place(now, slot, Target { relayed_to: Some(ways.peer), ..direct(address) }, Some(relay));
+        let source = source.map(direct).filter(|source| self.candidates().all(|known| known != *source));
+        self.chosen.take_if(|chosen| chosen.target.crosses_nat != crosses_nat);
+        let in_use = self.target();
+        self.candidates.retain(|known| match (known.origin, known.state) {
+            (Origin::Source, PathState::Failed { since }) if now >= since + FORGET_TIMEOUT => false,
+            (Origin::Source, _) => {
+                let is_replaced = source.is_some() && Some(known.target) != in_use;
+                crosses_nat && !is_replaced && configured.clone().all(|(_, target)| target != known.target)
             }
+            _ => configured.clone().any(|each| each == (known.origin, known.target)),
+        });
+        for (origin, target) in configured.chain(source.map(|source| (Origin::Source, source))) {
+            self.add(now, origin, target);
         }
     }
 
-    /// Takes the highest answered sequence number of each slot, and chooses the way. Returns the requests to send.
-    pub(super) fn poll(
-        &mut self,
-        now: Instant,
-        ways: Ways<'_>,
-        answered: impl Fn(usize) -> u64,
-    ) -> Vec<(Target, u64)> {
+    /// Takes the sequence numbers of the new replies, and chooses the path. Returns the requests to send.
+    pub(super) fn poll(&mut self, now: Instant, pace: Pace, replies: &[u64]) -> Vec<(Target, u64)> {
         let mut requests = Vec::new();
-        for (slot, candidate) in self.slots.iter_mut().enumerate() {
-            let Some(candidate) = candidate else { continue };
-            if answered(slot) > candidate.answered {
-                (candidate.answered, candidate.answered_at) = (answered(slot), Some(now));
-                candidate.timer = Backoff::starting_at(now + KEEPALIVE_INTERVAL);
+        for candidate in &mut self.candidates {
+            let has_answered = replies.contains(&candidate.sequence);
+            if has_answered {
+                self.answered_at = Some(now);
             }
-            if now >= candidate.timer.due {
-                let is_private = slot == OFFERED && ways.is_peer_behind_nat;
-                candidate.timer.postpone(now, if is_private { PRIVATE_INTERVAL } else { KEEPALIVE_INTERVAL });
-                self.requests += 1;
-                requests.push((candidate.target, SEQUENCE_FLAG | self.requests << 8 | slot as u64));
+            if candidate.poll(now, pace, has_answered) {
+                requests.push((candidate.target, candidate.sequence));
             }
         }
-        let working = self
-            .slots
-            .iter()
-            .flatten()
-            .filter(|known| known.answered_at.is_some_and(|at| now < at + ANSWER_TIMEOUT));
-        // Of two direct ways, the newer one is more likely to last.
-        let best = working.min_by_key(|known| (known.relay, std::cmp::Reverse(known.added_at)));
-        let public = self.slots[OFFERED].filter(|_| !ways.is_peer_behind_nat);
-        self.chosen = best.copied().or(public).or(self.chosen);
+        // Of two direct paths, the newer one is more likely to last.
+        let usable = self.candidates.iter().filter(|known| known.is_usable());
+        let best = usable.min_by_key(|known| (known.relay(), Reverse(known.sequence)));
+        self.silent_since = best.is_none().then(|| self.silent_since.unwrap_or(now));
+        let public = self.candidates.iter().find(|known| known.origin == Origin::Public);
+        let last =
+            self.chosen.filter(|_| self.silent_since.is_some_and(|since| now < since + FORGET_TIMEOUT));
+        self.chosen = best.or(public).copied().or(last);
         requests
     }
 }

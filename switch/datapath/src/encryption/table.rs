@@ -13,7 +13,10 @@ use vswitch_proto::wire::encrypted::{
 };
 use vswitch_proto::wire::vxlan;
 
+use super::activity::Sent;
 use super::association::{Association, ECHO_PACKET_BYTES};
+use super::path::PAYLOAD_BYTES_MIN;
+use super::relay::{self, RelayTable};
 use crate::drops::DropReason;
 use crate::frame::{DATAGRAMS_MAX, Datagrams, SEND_BYTES_MAX};
 use crate::tables::Map;
@@ -93,9 +96,7 @@ pub struct KeyTable {
     may_pack: bool,
     sending: Map<IpAddr, PeerKeys>,
     receiving: Map<KeyIndex, (Arc<Association>, Sender)>,
-    /// The confirmed addresses of the members behind NAT between which this node relays, and the reverse mapping.
-    relay_targets: Map<NodeId, Target>,
-    relay_sources: Map<SocketAddr, NodeId>,
+    pub(super) relayed: RelayTable,
 }
 
 /// The peer that holds the other end of an association.
@@ -113,6 +114,7 @@ struct PeerKeys {
     path_mtu: Option<u32>,
     /// The way to a peer across NAT. Without it, packets go to the association's address.
     target: Option<Target>,
+    sent: Arc<Sent>,
 }
 
 /// The VXLAN packets that [`KeyTable::decrypt`] left at the start of a message.
@@ -136,30 +138,37 @@ impl KeyTable {
     pub(super) fn insert(
         &mut self,
         peer: Sender,
-        associations: Vec<Arc<Association>>,
+        mut associations: Vec<Arc<Association>>,
         path_mtu: Option<u32>,
         target: Option<Target>,
+        sent: Arc<Sent>,
     ) {
         self.receiving.extend(associations.iter().map(|each| (each.index, (Arc::clone(each), peer))));
-        if !associations.is_empty() && (target.is_some() || !peer.crosses_nat) {
-            self.sending.insert(peer.vtep, PeerKeys { associations, path_mtu, target });
+        if target.is_none() && peer.crosses_nat {
+            associations.clear();
         }
-    }
-
-    /// Relays packets from and to a member behind NAT.
-    pub(super) fn relay_for(&mut self, node: NodeId, target: Target) {
-        self.relay_targets.insert(node, target);
-        self.relay_sources.insert(target.address, node);
+        // A peer without a route is listed too, so that a frame for it speeds up the search for one.
+        if !associations.is_empty() || !self.sending.contains_key(&peer.vtep) {
+            self.sending.insert(peer.vtep, PeerKeys { associations, path_mtu, target, sent });
+        }
     }
 
     /// Returns the route to the node with this tunnel endpoint, which uses the newest confirmed association.
     #[inline]
     pub fn route(&self, now: Instant, vtep: IpAddr) -> Result<Route<'_>, SendError> {
         let peer = self.sending.get(&vtep).ok_or(SendError::NoKey)?;
+        peer.sent.frames.set();
         let newest = peer.associations.iter().rfind(|association| association.is_confirmed());
         let association = newest.filter(|newest| now < newest.expires_at).ok_or(SendError::NoKey)?;
         let target = peer.target.unwrap_or(Target::plain(association.address));
-        Ok(Route { association, target, may_pack: self.may_pack, path_mtu: peer.path_mtu, now })
+        Ok(Route {
+            association,
+            target,
+            may_pack: self.may_pack,
+            path_mtu: peer.path_mtu,
+            sent: &peer.sent,
+            now,
+        })
     }
 
     /// Decrypts a received message in place. The message is one packet, or several packets of `segment_bytes` each that the kernel
@@ -238,22 +247,16 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
         relayed_to(&self.message[self.read..])
     }
 
-    /// Passes on consecutive packets for another node, if both the sender and the receiver are members behind NAT.
+    /// Passes on the next packets, which are for another node.
     fn relay(&mut self, table: &KeyTable, receiver: NodeId) {
-        let start = self.read;
-        let target =
-            table.relay_targets.get(&receiver).filter(|_| table.relay_sources.contains_key(&self.source));
-        let at_once =
-            if target.is_some() { (SEND_BYTES_MAX / self.bytes_each).clamp(1, DATAGRAMS_MAX) } else { 1 };
-        for _ in 0..at_once {
-            match self.peek() {
-                (end, Some(_)) if self.receiver() == Some(receiver) => self.read = end,
-                _ => break,
-            }
-        }
-        match target {
-            Some(target) => (self.send)(*target, &self.message[start..self.read], self.bytes_each),
-            None => (self.reject)(Rejected::NoKey),
+        let rest = &self.message[self.read..];
+        if let Some(target) = table.relayed.target(self.source, receiver) {
+            let bytes = relay::batch_bytes(rest, self.bytes_each);
+            (self.send)(target, &rest[..bytes], self.bytes_each);
+            self.read += bytes;
+        } else {
+            (self.reject)(Rejected::NoKey);
+            self.read += rest.len().min(self.bytes_each);
         }
     }
 
@@ -360,7 +363,7 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
                 };
                 let target = if sender.crosses_nat { back } else { Target::plain(association.address) };
                 if sender.crosses_nat && !is_relayed {
-                    association.replace_source(Some(self.source));
+                    association.echoes().source = Some(self.source);
                 }
                 let mut packet = [0; ECHO_PACKET_BYTES];
                 if association
@@ -398,6 +401,7 @@ pub struct Route<'t> {
     target: Target,
     may_pack: bool,
     path_mtu: Option<u32>,
+    sent: &'t Sent,
     now: Instant,
 }
 
@@ -438,6 +442,9 @@ impl Route<'_> {
         let at_once = (SEND_BYTES_MAX / bytes_each).min(DATAGRAMS_MAX);
         if at_once == 0 {
             return Err(SendError::TooBig);
+        }
+        if bytes_each > PAYLOAD_BYTES_MIN {
+            self.sent.large_packets.set();
         }
         let mut remaining = datagrams.each();
         while remaining.len() > 0 {

@@ -49,12 +49,12 @@ fn nodes_agree_after_lost_repeated_and_simultaneous_calls_and_restarts() {
                 network.start(node);
             }
         }
-        network.run_ms(30_000);
+        network.run_ms(150_000);
         // The agreement must outlast the removal of unused associations.
         for _ in 0..40 {
             assert!(network.frames_pass());
             assert_eq!(network.states(), [Established; 6]);
-            network.run_ms(2000);
+            network.run_ms(5000);
         }
     }
 }
@@ -91,7 +91,7 @@ fn simultaneous_calls_keep_working_and_an_hourly_renewal_takes_one_call() {
         let associations = |network: &Network| network.nodes[&1].keyring.associations(NodeId(2));
         assert_eq!(network.calls, 3);
         assert!(associations(&network) > 1, "the previous association still receives");
-        network.run_ms(120_000);
+        network.run_ms(240_000);
         assert_eq!((network.calls, associations(&network)), (3, 1));
         assert!(network.frames_pass() && network.rejected.is_empty());
     }
@@ -114,13 +114,13 @@ fn a_silent_peer_is_reported_and_called_with_backoff() {
     let mut network = Network::new(2, Limits { age_max: Duration::from_secs(120), ..Limits::default() }, 0);
     network.run_ms(200);
     network.nodes.remove(&2);
-    network.run_ms(24_000);
+    network.run_ms(38_000);
     assert_eq!((network.states(), network.calls), (vec![Established], 2));
-    network.run_ms(2000);
-    assert_eq!((network.states(), network.calls), (vec![NoAnswer], 2 + 5));
+    network.run_ms(3000);
+    assert_eq!(network.states(), [NoAnswer]);
     assert_eq!(network.status(1)[0].call_error.as_deref(), Some("connection refused"));
     network.run_ms(60_000);
-    assert!((18..=22).contains(&network.calls), "{}", network.calls);
+    assert!((12..=14).contains(&network.calls), "{}", network.calls);
     network.run_ms(36_000);
     assert_eq!(network.states(), [NoKeys]);
 }
@@ -136,7 +136,8 @@ fn a_port_that_is_blocked_in_one_direction_is_reported_by_both_nodes() {
         }
         assert!(network.nodes[&blocked].table.route(network.now, vtep(3 - blocked)).is_err());
         network.blocked.clear();
-        network.run_ms(2000);
+        network.send_frames();
+        network.run_ms(6000);
         assert!(network.frames_pass());
         network.run_ms(1000);
         assert_eq!(network.states(), [Established; 2]);
@@ -157,7 +158,7 @@ fn removal_ends_the_associations_of_one_node_and_dropping_ends_all() {
     network.with(1, |keyring, now| keyring.configure(now, Some(local(1)), [member(2)]));
     assert_eq!([2, 3].map(|node| accepts(&network, packet_from(&network, node))), [true, false]);
     assert!(network.nodes[&1].table.route(network.now, vtep(3)).is_err());
-    network.run_ms(30_000);
+    network.run_ms(45_000);
     assert_eq!(network.status(3)[0].call_error, Some(ExchangeError::UnknownNode.to_string()));
 
     let old = packet_from(&network, 2);
@@ -207,16 +208,17 @@ fn the_path_mtu_is_found_lowered_and_raised() {
         |network: &Network| network.nodes[&1].table.route(network.now, vtep(2)).unwrap().inner_mtu();
     for delay_ms_max in [2, 300] {
         let mut network = Network::new(2, Limits::default(), 0);
-        (network.mtu, network.delay_ms_max) = (1420, delay_ms_max);
+        (network.mtu, network.delay_ms_max, network.frame_bytes) = (1420, delay_ms_max, 1000);
         // A search takes about a dozen steps and a long confirmation, and each probe about one round trip.
         let search_ms = 5000 + 90 * delay_ms_max;
         network.run_ms(search_ms);
         assert_eq!((network.status(1)[0].path_mtu, inner_mtu(&network)), (Some(1420), Some(1338)));
-        for (mtu, wait_ms) in [(1280, 10_000), (576, 10_000), (1499, 70_000), (1500, 70_000)] {
+        for (mtu, wait_ms) in [(1280, 12_000), (576, 12_000), (1499, 70_000), (1500, 70_000)] {
             let before = network.status(1)[0].path_mtu;
             let expected = (mtu < 1500).then_some(mtu);
             network.mtu = mtu as usize;
             for _ in 0..(wait_ms + search_ms) / 100 {
+                network.send_frames();
                 network.run_ms(100);
                 assert!(
                     [before, expected].contains(&network.status(1)[0].path_mtu),
@@ -231,9 +233,10 @@ fn the_path_mtu_is_found_lowered_and_raised() {
 #[test]
 fn loss_and_outages_do_not_lower_the_mtu() {
     let mut network = established(2, 0);
-    network.fault_percent = 5;
+    (network.fault_percent, network.frame_bytes) = (5, 1000);
     for second in 0..3000 {
         network.blocked = (second % 100 > 60).then_some(2).into_iter().collect();
+        network.send_frames();
         network.run_ms(1000);
         assert_eq!(network.status(1)[0].path_mtu, None);
     }

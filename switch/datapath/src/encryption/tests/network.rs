@@ -9,9 +9,11 @@ use std::time::{Duration, Instant};
 
 use vswitch_proto::id::{ClusterId, NodeId};
 use vswitch_proto::key_exchange::KeyOffer;
+use vswitch_proto::wire::encrypted::relayed_to;
 
 use super::super::peer::ASSOCIATIONS_MAX;
 use super::super::*;
+use super::router::Router;
 use crate::frame::Datagrams;
 
 /// Source address of the packets between nodes that are not behind NAT, which must not matter.
@@ -65,7 +67,7 @@ pub(super) struct Node {
 }
 
 enum Event {
-    Packet { to: u8, packet: Vec<u8> },
+    Packet { source: SocketAddr, to: u8, packet: Vec<u8> },
     Request { from: u8, to: u8, request: KeyOffer },
     Result { caller: u8, responder: u8, request: KeyOffer, result: Result<KeyOffer, String> },
 }
@@ -83,6 +85,13 @@ pub(super) struct Network {
     pub(super) blocked: BTreeSet<u8>,
     /// Frames that were sent, or could not be sent, and have not arrived.
     pub(super) missing: BTreeSet<u64>,
+    /// Length of the frames that are sent.
+    pub(super) frame_bytes: usize,
+    pub(super) routers: Vec<Router>,
+    /// The index of the router of each node that is behind NAT.
+    homes: BTreeMap<u8, usize>,
+    /// Total size of the IP packets that each node has sent and received.
+    pub(super) bytes: BTreeMap<u8, usize>,
     pub(super) calls: usize,
     pub(super) rejected: Vec<Rejected>,
     size: u8,
@@ -107,6 +116,13 @@ impl Drop for Network {
 impl Network {
     /// Starts the nodes from 1 to `size`.
     pub(super) fn new(size: u8, limits: Limits, seed: u64) -> Network {
+        Network::with_homes(size, &[], limits, seed)
+    }
+
+    /// Starts the reachable nodes from 1 to `servers`, and then one node behind each of the listed routers. The routers with odd
+    /// indexes choose random ports.
+    pub(super) fn with_homes(servers: u8, routers: &[usize], limits: Limits, seed: u64) -> Network {
+        let size = servers + routers.len() as u8;
         let mut network = Network {
             now: origin(),
             nodes: BTreeMap::new(),
@@ -115,6 +131,10 @@ impl Network {
             mtu: 1500,
             blocked: BTreeSet::new(),
             missing: BTreeSet::new(),
+            frame_bytes: 16,
+            routers: (0..4).map(|index| Router::new([203, 0, 113, index].into(), index % 2 == 1)).collect(),
+            homes: (servers + 1..).zip(routers.iter().copied()).collect(),
+            bytes: BTreeMap::new(),
             calls: 0,
             rejected: Vec::new(),
             size,
@@ -140,10 +160,15 @@ impl Network {
 
     /// Starts or restarts a node.
     pub(super) fn start(&mut self, node: u8) {
-        let keyring = Keyring::new(SystemRandom::new(), self.limits);
+        let mut keyring = Keyring::new(SystemRandom::new(), self.limits);
+        keyring.allow_idling(true);
         self.nodes.insert(node, Node { keyring, table: KeyTable::default(), poll_at: self.now });
-        let members = (1..=self.size).map(member);
-        self.with(node, |keyring, now| keyring.configure(now, Some(local(node)), members));
+        let is_behind_nat = |node| self.homes.contains_key(&node);
+        let members: Vec<Member> = (1..=self.size)
+            .map(|peer| Member { is_behind_nat: is_behind_nat(peer), ..member(peer) })
+            .collect();
+        let local = Local { is_behind_nat: is_behind_nat(node), ..local(node) };
+        self.with(node, |keyring, now| keyring.configure(now, Some(local), members));
     }
 
     /// Changes a node's keyring, polls it and executes its actions. Returns `None` if the node is not running.
@@ -159,7 +184,7 @@ impl Network {
         for action in actions {
             match action {
                 Action::Publish(table) => self.nodes.get_mut(&from)?.table = table,
-                Action::Send { to, packet } => self.send_packet(to.address, &packet),
+                Action::Send { to, packet } => self.send_packet(from, to, &packet),
                 Action::Call { node, request } => {
                     assert!(self.public_keys.insert(request.public_key));
                     self.calls += 1;
@@ -183,20 +208,46 @@ impl Network {
         }
     }
 
-    fn send_packet(&mut self, to: SocketAddr, packet: &[u8]) {
-        // Bytes 2 to 7 of every plaintext in the simulation are zero, so their ciphertext is the key stream.
-        assert!(self.key_streams.insert([&packet[..16], &packet[18..24]].concat()), "a key and nonce repeat");
-        let to = (1..=self.size).find(|&node| local(node).address == to).unwrap();
+    fn send_packet(&mut self, from: u8, target: Target, packet: &[u8]) {
+        // Bytes 3 to 7 of every plaintext in the simulation are zero, so their ciphertext is the key stream.
+        assert!(
+            self.key_streams.insert([&packet[4..16], &packet[19..24]].concat()),
+            "a key and nonce repeat"
+        );
+        self.carry(from, target, packet);
+    }
+
+    /// Passes a packet through the routers. Returns its source address on arrival and its receiver, unless it is dropped.
+    fn translate(&mut self, from: u8, target: Target) -> Option<(SocketAddr, u8)> {
+        let (home, to) = (self.homes.get(&from).copied(), target.address);
+        let mut source = if target.crosses_nat { local(from).address } else { ANYWHERE };
+        let owner = (1..=self.size).find(|&node| local(node).address == to);
+        if let Some(node) = owner.filter(|node| self.homes.contains_key(node)) {
+            return (home == Some(self.homes[&node])).then_some((source, node));
+        }
+        if let Some(router) = home {
+            assert!(target.crosses_nat, "a packet from behind NAT leaves from the wrong port");
+            source = self.routers[router].translate_outbound(self.now, from, to);
+        }
+        let behind_router =
+            || self.routers.iter().find_map(|router| router.translate_inbound(self.now, source, to));
+        Some((source, owner.or_else(behind_router)?))
+    }
+
+    fn carry(&mut self, from: u8, target: Target, packet: &[u8]) {
+        *self.bytes.entry(from).or_default() += packet.len() + 28;
+        let Some((source, to)) = self.translate(from, target) else { return };
         if packet.len() + 28 > self.mtu || self.blocked.contains(&to) {
             return;
         }
+        *self.bytes.entry(to).or_default() += packet.len() + 28;
         // A probe and the request after it share a socket, so they stay in order.
         if packet.len() > 100 && self.below(100) >= self.fault_percent {
             self.serial += 1;
             let arrival = self.now + Duration::from_micros(self.delay_ms_max * 500);
-            self.events.insert((arrival, self.serial), Event::Packet { to, packet: packet.to_vec() });
+            self.events.insert((arrival, self.serial), Event::Packet { source, to, packet: packet.to_vec() });
         } else if packet.len() <= 100 {
-            self.transmit(|| Event::Packet { to, packet: packet.to_vec() });
+            self.transmit(|| Event::Packet { source, to, packet: packet.to_vec() });
         }
     }
 
@@ -205,39 +256,58 @@ impl Network {
         let running: Vec<u8> = self.nodes.keys().copied().collect();
         for (from, to) in running.iter().flat_map(|&from| running.iter().map(move |&to| (from, to))) {
             if from != to {
-                self.serial += 1;
-                self.missing.insert(self.serial);
-                let text = [&[8, from, 0, 0, 0, 0, 0, 0], &self.serial.to_be_bytes()[..]].concat();
-                let flow = self.below(3) as u32;
-                if let Ok(packet) = encrypt(&self.nodes[&from].table, self.now, to, flow, &text) {
-                    self.send_packet(local(to).address, &packet);
-                }
+                self.send_frame(from, to);
             }
         }
     }
 
+    /// Sends a frame, and returns its number.
+    pub(super) fn send_frame(&mut self, from: u8, to: u8) -> u64 {
+        self.serial += 1;
+        let (frame, flow) = (self.serial, self.below(3) as u32);
+        self.missing.insert(frame);
+        let mut text = [&[8, from, to, 0, 0, 0, 0, 0], &frame.to_be_bytes()[..]].concat();
+        text.resize(self.frame_bytes, 0);
+        let table = &self.nodes[&from].table;
+        if let Ok(packet) = encrypt(table, self.now, to, flow, &text) {
+            self.send_packet(from, table.route(self.now, vtep(to)).unwrap().target(), &packet);
+        }
+        frame
+    }
+
+    /// Whether a call can be delivered. Between two nodes behind NAT, it needs a reachable node.
+    fn can_call(&self, from: u8, to: u8) -> bool {
+        [from, to].iter().chain(self.nodes.keys()).any(|node| !self.homes.contains_key(node))
+    }
+
     fn handle(&mut self, event: Event) {
         match event {
-            Event::Packet { to, mut packet } => {
+            Event::Packet { source, to, mut packet } => {
+                let is_forwarded = relayed_to(&packet).is_some_and(|receiver| receiver.0 != u64::from(to));
                 let Some(node) = self.nodes.get(&to) else { return };
                 let mut replies = Vec::new();
-                let reply = |to: Target, packet: &[u8], _| replies.push((to.address, packet.to_vec()));
+                let reply = |to: Target, packet: &[u8], _| replies.push((to, packet.to_vec()));
                 if let Some(plaintext) = node.table.decrypt(
                     self.now,
-                    ANYWHERE,
+                    source,
                     &mut packet,
                     None,
                     |why| self.rejected.push(why),
                     reply,
                 ) {
-                    assert_eq!((plaintext.vtep, plaintext.bytes), (vtep(packet[1]), 16));
+                    assert_eq!(
+                        (plaintext.vtep, to, plaintext.bytes),
+                        (vtep(packet[1]), packet[2], self.frame_bytes)
+                    );
                     let frame = u64::from_be_bytes(packet[8..16].try_into().unwrap());
                     assert!(self.missing.remove(&frame), "a frame arrives twice");
                 }
-                replies.iter().for_each(|(to, packet)| self.send_packet(*to, packet));
+                let send = if is_forwarded { Network::carry } else { Network::send_packet };
+                replies.iter().for_each(|(target, packet)| send(self, to, *target, packet));
             }
             Event::Request { from, to, request } => {
-                let answer = self.with(to, |keyring, now| keyring.answer(now, NodeId(from.into()), &request));
+                let answer = |keyring: &mut Keyring, now| keyring.answer(now, NodeId(from.into()), &request);
+                let answer = if self.can_call(from, to) { self.with(to, answer) } else { None };
                 let result = answer
                     .map_or(Err("connection refused".into()), |answer| answer.map_err(|e| e.to_string()));
                 assert!(result.iter().all(|answer| self.public_keys.insert(answer.public_key)));
@@ -278,7 +348,7 @@ impl Network {
     pub(super) fn frames_pass(&mut self) -> bool {
         let before = self.serial;
         self.send_frames();
-        self.run_ms(self.delay_ms_max);
+        self.run_ms(2 * self.delay_ms_max);
         self.missing.range(before + 1..).next().is_none()
     }
 
