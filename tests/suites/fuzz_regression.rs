@@ -78,6 +78,8 @@ fn run(target: &str, check: fn(&[u8])) {
         check(input);
     }
     let count = if vswitch_needs::Need::FullRun.is_met() { MUTATIONS } else { QUICK_MUTATIONS };
+    // Each input of this target simulates minutes of a cluster's life.
+    let count = if target == "encrypted_paths" { count / 200 } else { count };
     (0..count).zip(mutations(SEED, &files)).for_each(|(number, input)| {
         let label = format!("mutation {number}");
         let _shown = Shown(SEED, &label, &input);
@@ -115,6 +117,7 @@ targets!(
     template,
     vxlan,
     encrypted,
+    encrypted_paths,
     vhost_user,
     virtqueue
 );

@@ -4,6 +4,7 @@
 mod decoding;
 mod dhcp;
 mod docker;
+mod encrypted_paths;
 mod encryption;
 mod forward_path;
 mod tcp_flow;
@@ -14,6 +15,7 @@ mod vhost_user;
 pub use decoding::{api_decoding, stream_decoding};
 pub use dhcp::dhcp;
 pub use docker::{dns, docker_calls};
+pub use encrypted_paths::encrypted_paths;
 pub use encryption::encrypted;
 pub use forward_path::forward_path;
 pub use tcp_flow::tcp_flow;
