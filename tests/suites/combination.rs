@@ -1,8 +1,8 @@
 //! The combination test: three real daemons get random commands over all features, mixed with faults.
 //!
 //! A seed determines the hosts and a script of several rounds. Each round has commands, a fault with more commands during it, and
-//! then the healing. After the healing, the system must agree with a simple model. In the last round, one host is behind NAT
-//! and the cluster loses its quorum. Then everything is removed.
+//! then the healing. After the healing, the system must agree with a simple model. In the last but one round, one host is behind
+//! NAT and the cluster loses its quorum. In the last round, two hosts are behind NAT, and their relay fails. Then everything is removed.
 //!
 //! | module | content |
 //! | --- | --- |

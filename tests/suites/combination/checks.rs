@@ -44,6 +44,7 @@ pub fn everything(world: &World) {
     let servers: Servers = owners.map(|(id, _)| (id, Server::start(&world.netns(id), id))).collect();
     let outside = Server::start(&netns(&world.outsider), OUTSIDER);
     traffic::right_pairs_reach_each_other(world);
+    eventually("nodes behind NAT use the relay", || state::relays(world));
     traffic::send_forbidden_packets(world);
     traffic::broadcasts_arrive(world, &servers);
     traffic::outsider_is_reached(world);

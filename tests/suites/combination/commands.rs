@@ -115,10 +115,8 @@ impl Command {
                 of(container).link(*network).is_some_and(|link| link.is_down != *is_down)
             }
             Command::Leave(_) => {
-                let bridges =
-                    |network: &Network| network.kind == NetworkKind::BridgedLan && network.host == host;
-                let has_three_voters = model.members.len() == HOSTS.len() && model.behind_nat.is_none();
-                is_healthy && has_three_voters && !model.networks.values().any(bridges)
+                let has_three_voters = model.voters().count() == HOSTS.len();
+                is_healthy && has_three_voters && !model.bridges_lan(host)
             }
             Command::Join(_) | Command::JoinBehindNat(_) => is_healthy && !model.members.contains(&host),
         };
@@ -182,11 +180,11 @@ impl Command {
             }
             Command::Leave(host) => {
                 model.members.remove(host);
-                model.behind_nat = None;
+                model.behind_nat.remove(host);
             }
             Command::Join(host) | Command::JoinBehindNat(host) => {
                 model.members.insert(*host);
-                model.behind_nat = matches!(self, Command::JoinBehindNat(_)).then_some(*host);
+                model.behind_nat.extend(matches!(self, Command::JoinBehindNat(_)).then_some(*host));
             }
         }
     }
@@ -226,7 +224,7 @@ impl Command {
             }
             Command::Leave(_) => "cluster leave".into(),
             Command::Join(_) | Command::JoinBehindNat(_) => {
-                let member = model.hosts.node_address(*model.members.first().unwrap());
+                let member = model.hosts.node_address(*model.voters().next().unwrap());
                 format!("cluster join --token-file={TOKEN_FILE} {member}")
             }
         }

@@ -77,6 +77,11 @@ fn between(model: &Model, from: Endpoint<'_>, to: Endpoint<'_>) -> Vec<String> {
     let is_vxlan = network.kind == NetworkKind::Overlay && !network.is_encrypted;
     let conditions = [
         (network.is_encrypted, "encrypted"),
+        (
+            network.is_encrypted
+                && [from, to].iter().all(|end| model.behind_nat.contains(&end.container.host)),
+            "relayed",
+        ),
         (network.has_ipv6, "IPv6"),
         (is_vxlan && !variant.has_veth, "VXLAN from a TAP"),
         (is_vxlan && variant.has_veth && variant.addressing == Addressing::Loopback, "VXLAN from lo"),

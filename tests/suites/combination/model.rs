@@ -106,8 +106,8 @@ pub struct Model {
     pub hosts: Hosts,
     /// Hosts that are nodes of the cluster.
     pub members: BTreeSet<HostId>,
-    /// The member that is behind NAT. The other two are the voters then.
-    pub behind_nat: Option<HostId>,
+    /// The members that are behind NAT. The others are the voters.
+    pub behind_nat: BTreeSet<HostId>,
     /// The networks in which each host is known to have spare addresses.
     pub spares: BTreeSet<(HostId, NetworkId)>,
     pub networks: BTreeMap<NetworkId, Network>,
@@ -200,7 +200,7 @@ impl Model {
         Model {
             hosts,
             members: HOSTS.into(),
-            behind_nat: None,
+            behind_nat: BTreeSet::new(),
             spares: BTreeSet::new(),
             networks: HOSTS.map(default_network).into(),
             containers: HOSTS.map(itself).into(),
@@ -217,21 +217,29 @@ impl Model {
         !self.fault.is_some_and(|fault| fault.stops_daemon(host))
     }
 
+    pub fn voters(&self) -> impl Iterator<Item = &HostId> {
+        self.members.difference(&self.behind_nat)
+    }
+
     pub fn has_quorum(&self, host: HostId) -> bool {
         let is_connected = |host: &&HostId| !self.fault.is_some_and(|fault| fault.affects(**host));
-        let voters = || self.members.iter().filter(|member| Some(**member) != self.behind_nat);
         let is_majority = match self.fault {
             // The third node still reaches both others.
-            Some(Fault::Split(..)) if voters().count() == HOSTS.len() => true,
-            _ => voters().filter(is_connected).count() >= 2,
+            Some(Fault::Split(..)) if self.voters().count() == HOSTS.len() => true,
+            _ => 2 * self.voters().filter(is_connected).count() > self.voters().count(),
         };
         self.members.contains(&host) && is_connected(&&host) && is_majority
+    }
+
+    /// Whether a host bridges an overlay network to the LAN, and therefore cannot leave the cluster.
+    pub fn bridges_lan(&self, host: HostId) -> bool {
+        self.networks.values().any(|network| network.kind == NetworkKind::BridgedLan && network.host == host)
     }
 
     /// Whether a host is behind NAT, and therefore cannot send to the other hosts of a network.
     pub fn needs_encryption(&self, network: &Network, host: HostId) -> bool {
         let has_tunnels = network.is_cluster_wide() && network.kind != NetworkKind::ClusterLan;
-        self.behind_nat == Some(host) && has_tunnels && !network.is_encrypted
+        self.behind_nat.contains(&host) && has_tunnels && !network.is_encrypted
     }
 
     /// Returns the overlay networks in which each host has containers, and therefore gets spare addresses.

@@ -120,6 +120,7 @@ impl Script {
         faults.shuffle(&mut generator.random);
         faults.into_iter().for_each(|fault| generator.round(fault));
         generator.small_cluster();
+        generator.relayed_cluster();
         generator.remove_everything();
         Script { hosts, steps: generator.steps }
     }
@@ -167,9 +168,7 @@ impl Generator {
         HOSTS.into_iter().for_each(|host| self.run_if_allowed(Command::Join(host)));
         let can_leave = |host: &HostId| Command::Leave(*host).is_allowed(&self.model);
         let home = HOSTS.into_iter().filter(can_leave).choose(&mut self.random).unwrap();
-        let mut commands = Command::Leave(home).preparation(&self.model);
-        commands.extend([Command::Leave(home), Command::JoinBehindNat(home)]);
-        commands.into_iter().for_each(|command| self.push(Step::Run(command)));
+        self.move_behind_nat(home);
         self.run_commands();
 
         let (id, first) = (self.model.next_network, self.model.next_container);
@@ -193,6 +192,37 @@ impl Generator {
         self.outlast(fault);
     }
 
+    /// Adds a round in which a second host is behind NAT, so that the only voter is a relay. The relay fails.
+    fn relayed_cluster(&mut self) {
+        let home = *self.model.voters().find(|host| !self.model.bridges_lan(**host)).unwrap();
+        self.move_behind_nat(home);
+        let (id, relay) = (self.model.next_network, *self.model.voters().next().unwrap());
+        let network = Network::new(format!("n{id}"), NetworkKind::Overlay, home);
+        self.push(Step::Run(Command::CreateNetwork(Network { is_encrypted: true, ..network })));
+        for host in HOSTS {
+            let port = (host != relay).then(|| Port {
+                is_udp: host == home,
+                is_cluster_wide: true,
+                ..self.new_port()
+            });
+            self.push(Step::Run(Command::Create {
+                host,
+                kind: ContainerKind::Plain,
+                networks: vec![id],
+                port,
+            }));
+        }
+        let faults = [Fault::Terminate, Fault::Kill, Fault::Pause, Fault::Unplug, Fault::Isolate];
+        let fault = faults.choose(&mut self.random).unwrap()(relay);
+        [Step::Inject(fault), Step::Heal, Step::Check].into_iter().for_each(|step| self.push(step));
+    }
+
+    fn move_behind_nat(&mut self, host: HostId) {
+        let mut commands = Command::Leave(host).preparation(&self.model);
+        commands.extend([Command::Leave(host), Command::JoinBehindNat(host)]);
+        commands.into_iter().for_each(|command| self.push(Step::Run(command)));
+    }
+
     fn run_commands(&mut self) {
         for _ in 0..COMMANDS_BEFORE_FAULT {
             let command = self.command();
@@ -212,7 +242,7 @@ impl Generator {
             let command = self.command();
             self.push(Step::Run(command));
         }
-        let has_three_voters = self.model.members.len() == HOSTS.len() && self.model.behind_nat.is_none();
+        let has_three_voters = self.model.voters().count() == HOSTS.len();
         let is_detectable = has_three_voters && !matches!(fault, Fault::Split(..));
         if is_detectable && self.random.random_bool(0.3) {
             self.push(Step::AwaitDetection);

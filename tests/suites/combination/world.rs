@@ -199,7 +199,7 @@ impl World {
             }
             Command::Join(_) | Command::JoinBehindNat(_) => {
                 hosts::set_nat(lab, matches!(command, Command::JoinBehindNat(_)));
-                let member = *self.model.members.first().unwrap();
+                let member = *self.model.voters().next().unwrap();
                 let token: ClusterToken =
                     eventually("there is a token", || self.get(member, "cluster/token?role=voter"));
                 fs::write(lab.path(TOKEN_FILE), token.token.0).unwrap();

@@ -41,6 +41,21 @@ pub fn membership(world: &World) -> anyhow::Result<()> {
     Ok(())
 }
 
+/// Checks that two nodes behind NAT reach each other through the voter, if there is an encrypted network.
+pub fn relays(world: &World) -> anyhow::Result<()> {
+    let model = &world.model;
+    if model.behind_nat.len() < 2 || !model.networks.values().any(|network| network.is_encrypted) {
+        return Ok(());
+    }
+    for host in &model.behind_nat {
+        let nodes: Vec<Node> = world.get(*host, "nodes")?;
+        let relays: Vec<String> =
+            nodes.into_iter().filter_map(|node| Some(node.relay?.to_string())).collect();
+        compare(*host, relays, model.voters().map(|voter| format!("host{voter}")).collect())?;
+    }
+    Ok(())
+}
+
 /// Checks each host's networks, and the names of their running containers.
 pub fn networks(world: &World) -> anyhow::Result<()> {
     let model = &world.model;
