@@ -46,6 +46,14 @@ const INTERNAL: [&str; 2] = ["vswitchctl lab part", "vswitchctl lab watch"];
 /// Number of flags that a command must share with `run` for its section to refer to `run` instead of repeating them.
 const SHARED_FLAGS_MIN: usize = 5;
 
+/// Descriptions of positional arguments that say no more than the usage line and the page's introduction.
+const OBVIOUS: [&str; 4] = [
+    "Name or ID of the container",
+    "Names or IDs of containers",
+    "Name or ID of the network",
+    "Names or IDs of networks",
+];
+
 fn about(command: &Command) -> String {
     command.get_long_about().or(command.get_about()).map(ToString::to_string).unwrap_or_default()
 }
@@ -70,6 +78,7 @@ fn short_form<'a>(top: &'a Command, command: &Command) -> Option<&'a Command> {
 /// Appends a command's table of arguments. Flags that it shares with `run` are only named.
 fn write_arguments(top: &Command, command: &Command, name: &str, page: &mut String) {
     let mut rows = arguments(command, name == top.get_name());
+    rows.retain(|[flags, help]| flags.starts_with("`-") || !OBVIOUS.contains(&help.as_str()));
     let of_run = arguments(top.find_subcommand("run").expect("vswitchctl has `run`"), false);
     let is_shared = |row: &[String; 2]| row[0].starts_with("`-") && of_run.contains(row);
     let long_flag = |row: &[String; 2]| {
