@@ -4,12 +4,16 @@ use std::collections::BTreeSet;
 use std::net::{SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
 
+use etherparse::PacketBuilder;
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, sockopt};
 use vswitch_proto::api::{Problem, ProblemArea};
+use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
 use vswitch_tests::cluster::{PORT, address, join_request};
 use vswitch_tests::ctl::assert_says;
-use vswitch_tests::wait::wait_until;
+use vswitch_tests::lan::netns;
+use vswitch_tests::netns::inside;
+use vswitch_tests::wait::{DEADLINE, wait_until};
 use vswitch_tests::{Cluster, Lab};
 
 /// Creates a cluster of one voter and some learners, with the overlay network `net`. Clients run on the bridge's machine.
@@ -225,4 +229,56 @@ fn each_node_sends_new_clients_only_to_the_nodes_that_answer_it() {
     cluster.set_cable(1, false);
     wait_for_servers(&cluster, 3, 8080, &["two"]);
     wait_for_servers(&cluster, 2, 8080, &["two"]);
+}
+
+/// The container's node never tunnels such packets, so the test sends them in its place.
+#[test]
+fn another_node_can_only_answer_the_clients_of_its_port() {
+    let cluster = cluster(2);
+    let (server, home) = (&cluster.labs[0], &cluster.labs[1]);
+    home.ok_again(&[
+        "network",
+        "create",
+        "-d",
+        "overlay",
+        "--subnet=10.5.0.0/24",
+        "-o",
+        "vxlan.id=5000",
+        "blue",
+    ]);
+    home.run_idle("game", &["--net=blue", "-p", "published=9000,target=90,protocol=udp,mode=cluster"]);
+    wait_until("the server listens", || sockets(server, 9000), |count| *count > 0);
+    let container = home.port("game");
+    let tunnel = inside(&netns(home), || UdpSocket::bind((address(1), 0))).unwrap();
+    let packet = || {
+        let gateway = MacAddr::from_ipv4([10, 5, 0, 1].into());
+        PacketBuilder::ethernet2(container.mac.0, gateway.0).ipv4(
+            container.ipv4.unwrap().octets(),
+            [10, 8, 0, 254],
+            64,
+        )
+    };
+    let header = || [[8, 0, 0, 0], (5000u32 << 8).to_be_bytes()].concat();
+    let send_datagram = |payload: &[u8]| {
+        let mut datagram = header();
+        packet().udp(90, 7000).write(&mut datagram, payload).unwrap();
+        tunnel.send_to(&datagram, (address(0), 4789)).unwrap();
+    };
+    let neighbor = inside(&netns(cluster.fabric()), || UdpSocket::bind("10.8.0.254:7000")).unwrap();
+    neighbor.set_read_timeout(Some(DEADLINE)).unwrap();
+
+    send_datagram(b"unasked");
+    let mut ping = header();
+    packet().icmpv4_echo_request(1, 1).write(&mut ping, b"unasked").unwrap();
+    tunnel.send_to(&ping, (address(0), 4789)).unwrap();
+    wait_until("both are dropped", || server.dropped("egress_unknown"), |count| *count == 2);
+
+    let service = inside(&home.netns("game"), || UdpSocket::bind("0.0.0.0:90")).unwrap();
+    service.set_read_timeout(Some(DEADLINE)).unwrap();
+    neighbor.send_to(b"question", (address(0), 9000)).unwrap();
+    let mut buffer = [0; 20];
+    service.recv(&mut buffer).unwrap();
+    send_datagram(b"answer");
+    let length = neighbor.recv(&mut buffer).unwrap();
+    assert_eq!(&buffer[..length], b"answer");
 }

@@ -230,6 +230,7 @@ impl Gateway {
                 .unwrap_or_else(|| udp::handle_datagram(self, cx, entry, side, packet)),
             PROTOCOL_ICMP | PROTOCOL_ICMPV6 => match ContainerError::parse(packet) {
                 Some(error) => icmp_errors::handle_error(self, cx, entry, side.port, &error),
+                None if entry.port().is_none() => Err(DropReason::EgressUnknown),
                 None => echo::handle_request(self, cx, entry, side, packet),
             },
             _ => Err(DropReason::EgressInvalid),

@@ -114,6 +114,11 @@ pub(crate) fn handle_datagram(
         }
     };
     let Some(Flow::Udp(mapping)) = gateway.flows.get_mut(key) else { return Err(DropReason::EgressUnknown) };
+    // A container on another host may only answer clients. Its other datagrams belong to that host's gateway.
+    if entry.port().is_none() && mapping.published.as_mut().and_then(|clients| clients.find(remote)).is_none()
+    {
+        return Err(DropReason::EgressUnknown);
+    }
     let route = mapping.route(cx, entry.network, remote)?;
     mapping.register_use_of_host(&gateway.io.hairpins, cx, &route);
     let &Packet { hops, may_fragment, segment_bytes, .. } = packet;
