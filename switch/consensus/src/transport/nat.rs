@@ -3,8 +3,8 @@
 //! Such a node keeps a *standby connection* open to each reachable node. To call it, a reachable node turns that connection into a
 //! plain byte stream, and the node opens the next one. Two nodes behind NAT ask a reachable node to join a connection from the caller
 //! with the standby connection of the other. In both cases, the two ends then run the usual TLS handshake inside the stream, so
-//! authentication is unchanged and a relay can neither read nor alter the connection. Without a relay, the caller tries the
-//! other node's private address.
+//! authentication is unchanged, and only a relay that holds the CA key could read or alter the connection. Without a relay,
+//! the caller tries the other node's private address.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, HashMap};
