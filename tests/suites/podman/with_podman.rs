@@ -189,8 +189,8 @@ fn networks_of_podman_say_what_is_wrong() {
         podman.does(&["network", "create", "-d", "vswitch", "--ipam-driver", ipam, &format!("with-{ipam}")]);
     }
     assert_eq!(podman.inspect_network("with-host-local").ipam.config.len(), 1);
-    // A name may look like the start of another network's ID.
-    let prefix = &podman.inspect_network("blue").id[..2];
+    // A name may look like the start of another network's ID. A shorter one could also match an ID of Podman's, which it refuses.
+    let prefix = &podman.inspect_network("blue").id[..8];
     podman.creates_network(prefix, "10.77.0.0/24");
     assert_eq!(podman.inspect_network(prefix).name, prefix);
     // An existing vswitch network is used as it is.
