@@ -1,9 +1,11 @@
 //! Real traffic between containers: TCP and UDP, with and without offloads, while ports come and go.
 
+use std::net::UdpSocket;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
+use nix::sys::socket::{setsockopt, sockopt};
 use vswitch_tests::engines::engines;
 use vswitch_tests::netns::{PATIENT_NEIGHBOR_S, set_neighbor_patience};
 use vswitch_tests::pattern::{self, Pattern};
@@ -187,4 +189,39 @@ fn sixty_adopted_namespaces_on_one_network_reach_each_other() {
     wait_until("no port is left", || lab.stats().ports, |now| *now == 0);
     let links = lab.sh("for i in $(seq 60); do ip -n n$i -o link; done");
     assert!(!links.contains("eth0"), "{links}");
+}
+
+/// The daemon is paused while the frames are sent, so that they all wait in the TAP's queue.
+#[test]
+fn a_light_flow_overtakes_the_backlog_of_a_bulk_flow() {
+    const BULK: u32 = 5000;
+    const LIGHT: u32 = u32::MAX;
+    // Only root can give the receiver a buffer for all datagrams.
+    vswitch_needs::Need::Root.require();
+    let lab = two_containers(&["--ports=tap"]);
+    let (a, b) = (Endpoint::new(&lab, "a", "net"), Endpoint::new(&lab, "b", "net"));
+    let (bulk, receiver) = (a.udp(false), b.udp(false));
+    // Two flows share a hash bucket one time in 1,024, so use two light flows.
+    let light = [a.udp(false), a.udp(false)];
+    setsockopt(&receiver, sockopt::RcvBufForce, &(16 << 20)).unwrap();
+    let send = |socket: &UdpSocket, number: u32| {
+        socket.send_to(&number.to_be_bytes(), receiver.local_addr().unwrap()).unwrap()
+    };
+    let receive = || {
+        let mut number = [0; 4];
+        receiver.recv(&mut number).expect("no datagram is lost");
+        u32::from_be_bytes(number)
+    };
+    // Resolve the neighbor first.
+    send(&bulk, 0);
+    receive();
+    lab.pause();
+    (0..BULK).for_each(|number| _ = send(&bulk, number));
+    light.iter().for_each(|socket| _ = send(socket, LIGHT));
+    lab.resume();
+    let mut arrived: Vec<u32> = (0..BULK + 2).map(|_| receive()).collect();
+    let position = arrived.iter().position(|number| *number == LIGHT).unwrap();
+    assert!(position < BULK as usize / 2, "{position} datagrams arrived before the light flow");
+    arrived.retain(|number| *number != LIGHT);
+    assert!(arrived.into_iter().eq(0..BULK), "the bulk flow is reordered");
 }

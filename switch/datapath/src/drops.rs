@@ -213,7 +213,7 @@ drop_reasons! {
     ImpairQueue = "impair_queue": "Reduce the sending rate, or raise the link's rate: `vswitchctl impair set --rate`.",
     /// The link of the sending or receiving interface is down. Both ends of a wire are down if either end is down or missing.
     LinkDown = "link_down": "Bring the link back up: `vswitchctl link up`.",
-    /// The queue from the container to its worker was full. The kernel counts these drops from the time the interface was
+    /// The queue from the container to its worker was full. The kernel counts its own drops from the time the interface was
     /// created.
     QueueFull = "queue_full":
         "Limit the sender with `--rate`, or give vswitchd more workers or CPU time.",

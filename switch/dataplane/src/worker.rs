@@ -19,7 +19,8 @@
 //!
 //! Ports and underlay receivers share a worker's time according to the cost of their frames rather than the frame count
 //! ([`budget`](vswitch_datapath::budget)). If a port floods, or its frames are segmented into hundreds of datagrams, the worker
-//! defers that port, counts the deferral, and continues to serve the others.
+//! defers that port, counts the deferral, and continues to serve the others. Within a busy port, light flows overtake bulk flows
+//! ([`backlog`](vswitch_datapath::backlog)).
 //!
 //! With epoll, the worker reads a burst of at most [`DataplaneConfig::burst_frames`] frames from each ready port in turn, and
 //! collects new events between rounds. A port leaves the rotation when its device is empty, and its next frame triggers a new
@@ -101,6 +102,7 @@ pub use device::Device;
 pub use engine::{EngineError, EngineKind};
 pub use output::PortConfig;
 
+mod backlogs;
 mod delivery;
 mod device;
 mod encrypted;

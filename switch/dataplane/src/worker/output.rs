@@ -63,6 +63,8 @@ pub(super) struct PortLink {
     to_container: Meter,
     from_container: Meter,
     pub(super) is_tunnel: bool,
+    /// Whether the worker that reads the port holds frames of it in a backlog.
+    pub(super) has_backlog: AtomicBool,
     is_down: AtomicBool,
     complete_checksums: bool,
 }
@@ -77,6 +79,7 @@ impl PortLink {
             to_container: Meter::new(None),
             from_container: Meter::new(None),
             is_tunnel: config.is_tunnel,
+            has_backlog: AtomicBool::default(),
             is_down: AtomicBool::default(),
             complete_checksums: config.complete_checksums,
         };
@@ -425,7 +428,8 @@ impl Switch for Output {
     }
 
     fn has_unread_frames(&self, port: PortId) -> bool {
-        self.get(port).is_some_and(|link| link.device.has_unread_frames())
+        self.get(port)
+            .is_some_and(|link| link.has_backlog.load(Ordering::Relaxed) || link.device.has_unread_frames())
     }
 }
 

@@ -14,6 +14,7 @@ use vswitch_proto::api::TunnelCounter;
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
+use super::backlogs::{Backlogs, TapInput};
 use super::delivery::Delivery;
 use super::device::{Device, RawFrame};
 use super::encrypted;
@@ -48,6 +49,7 @@ pub(super) struct Pipeline {
     pub(super) gateway: Gateway,
     pub(super) impairments: Impairments,
     pub(super) vms: VmInputs,
+    pub(super) backlogs: Backlogs,
     round: u64,
     on_port_death: Arc<dyn Fn(PortId) + Send + Sync>,
 }
@@ -76,6 +78,7 @@ impl Pipeline {
             gateway,
             impairments,
             vms: VmInputs::default(),
+            backlogs: Backlogs::default(),
             round: 0,
             on_port_death,
         }
@@ -83,8 +86,18 @@ impl Pipeline {
 
     /// Prepares to forward one burst from a port. Returns `None` if the port has no device.
     pub(super) fn input(&mut self, port: PortId, now: Instant) -> Option<PortInput<'_>> {
+        self.input_and_backlogs(port, now).map(|(input, _)| input)
+    }
+
+    /// Like [`Pipeline::input`], for a TAP, whose frames may be held in a backlog.
+    pub(super) fn tap_input(&mut self, port: PortId, now: Instant) -> Option<TapInput<'_>> {
+        let round = self.round;
+        self.input_and_backlogs(port, now).map(|(input, backlogs)| backlogs.input(input, round))
+    }
+
+    fn input_and_backlogs(&mut self, port: PortId, now: Instant) -> Option<(PortInput<'_>, &mut Backlogs)> {
         let link = self.output.get(port)?;
-        Some(PortInput {
+        let input = PortInput {
             port,
             link,
             cell: self.output.cell_of(link),
@@ -96,7 +109,8 @@ impl Pipeline {
             },
             impairments: &mut self.impairments,
             restored: &mut self.restored,
-        })
+        };
+        Some((input, &mut self.backlogs))
     }
 
     /// Starts the next scheduling round, which replenishes the budget of every `Account`.
@@ -117,7 +131,7 @@ impl Pipeline {
     /// Gives an input that has signaled readiness its turn in this round.
     pub(super) fn serve(&mut self, input: Polled) -> Readiness {
         let round = self.round;
-        match input {
+        let readiness = match input {
             Polled::Receiver(encapsulation, index) => self.receive(encapsulation, index),
             Polled::Vm(port) => {
                 self.activate_vm(port);
@@ -127,7 +141,11 @@ impl Pipeline {
                 let (gateway, cx) = self.gateway(Instant::now());
                 gateway.serve(&cx, round)
             }
+        };
+        if readiness == Readiness::Ready {
+            self.backlogs.note_busy_input();
         }
+        readiness
     }
 
     /// Reads one batch of datagrams from a tunnel socket and forwards their frames. The batch size is chosen to use about one
@@ -199,13 +217,14 @@ impl Pipeline {
         self.output.flush(Device::flush);
     }
 
-    /// Finishes a round. Forwards the frames of virtual machines and the delayed frames of impaired links that are due, and runs the
-    /// NAT gateway's deferred work, such as sending one ACK for many segments. If work remains, returns an input that the engine must
-    /// treat as ready.
+    /// Finishes a round. Forwards the frames of virtual machines, some frames of each backlog and the delayed frames of impaired
+    /// links that are due. Then runs the NAT gateway's deferred work, such as sending one ACK for many segments. If work remains,
+    /// returns an input that the engine must treat as ready.
     pub(super) fn end_round(&mut self) -> Option<Polled> {
         if !self.vms.are_idle() {
             self.serve_vms();
         }
+        self.serve_backlogs();
         let mut has_more = !self.impairments.are_none() && self.release() == Readiness::Ready;
         if self.gateway.end_reading() {
             let round = self.round;

@@ -2,7 +2,8 @@
 //!
 //! A port becomes *active* when its device signals the worker. The worker then checks the port in every round, and does not
 //! sleep. A ring stays active for [`POLL_TIME`] after its last frame. During that time the guest sends no notifications, which
-//! would each cost it a system call or a VM exit. Inactive ports cost nothing.
+//! would each cost it a system call or a VM exit. After a round in which all rings were empty, the worker yields its CPU, because the
+//! guest may be waiting for it. Inactive ports cost nothing.
 
 use std::time::{Duration, Instant};
 
@@ -27,6 +28,8 @@ pub(super) struct VmInputs {
     burst: Option<Box<Burst>>,
     /// Whether the I/O engine had input in the previous round.
     pub(super) has_other_input: bool,
+    /// Whether any active port had frames in the last round that served them.
+    pub(super) had_frames: bool,
 }
 
 struct ActivePort {
@@ -72,10 +75,11 @@ impl Pipeline {
 
     /// Gives the active ports one burst each, in turn, until all of them are empty or have used up their budget for this round.
     pub(super) fn serve_vms(&mut self) {
-        let VmInputs { mut active, burst, has_other_input } = std::mem::take(&mut self.vms);
+        let VmInputs { mut active, burst, has_other_input, .. } = std::mem::take(&mut self.vms);
         let mut burst = burst.unwrap_or_default();
         let mut now = Instant::now();
         let spins_until = if has_other_input { now } else { now + SPIN_TIME };
+        let mut had_frames = false;
         loop {
             let mut greatest = Turn::Inactive;
             active.retain_mut(|port| {
@@ -83,6 +87,10 @@ impl Pipeline {
                 greatest = greatest.max(turn);
                 turn != Turn::Inactive
             });
+            had_frames |= greatest > Turn::Empty;
+            if greatest == Turn::OverBudget {
+                self.backlogs.note_busy_input();
+            }
             match greatest {
                 Turn::Forwarded => {}
                 Turn::Empty if now < spins_until => self.output.send_queued(),
@@ -90,7 +98,7 @@ impl Pipeline {
             }
             now = Instant::now();
         }
-        self.vms = VmInputs { active, burst: Some(burst), has_other_input };
+        self.vms = VmInputs { active, burst: Some(burst), has_other_input, had_frames };
     }
 
     fn serve_vm(&mut self, active: &mut ActivePort, burst: &mut Burst, now: Instant) -> Turn {

@@ -99,14 +99,16 @@ impl WorkerLoop {
         let mut sleeps_after = None;
         loop {
             let polls = sleeps_after.is_some_and(|then| Instant::now() < then);
-            let may_sleep =
-                !polls && !self.pipeline.gateway.has_delayed_acks() && self.pipeline.vms.are_idle();
+            let Pipeline { gateway, vms, backlogs, .. } = &self.pipeline;
+            let may_sleep = !polls && !gateway.has_delayed_acks() && vms.are_idle() && backlogs.are_empty();
             let round = self.engine.run_round(&mut self.pipeline, may_sleep)?;
             self.pipeline.vms.has_other_input = round.has_moved;
             if round.is_woken && self.follow_commands()?.is_break() {
                 return Ok(());
             }
-            if polls && !round.has_moved && self.pipeline.vms.are_idle() {
+            let Pipeline { vms, backlogs, .. } = &self.pipeline;
+            let was_empty_poll = if vms.are_idle() { polls } else { !vms.had_frames };
+            if was_empty_poll && !round.has_moved && backlogs.are_empty() {
                 // Yield, because the thread that sends the next frame may be waiting for this CPU.
                 thread::yield_now();
             }
@@ -169,6 +171,7 @@ impl WorkerLoop {
         }
         self.pipeline.gateway.remove_port(port);
         self.pipeline.impairments.remove(port);
+        self.pipeline.backlogs.remove(port);
         self.pipeline.output.detach(port);
         stopped
     }

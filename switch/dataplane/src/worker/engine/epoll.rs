@@ -184,7 +184,7 @@ impl EpollEngine {
             return Some(Readiness::Ready);
         }
         let now = Instant::now();
-        let mut input = pipeline.input(port, now)?;
+        let mut input = pipeline.tap_input(port, now)?;
         let mut burst = Some(Readiness::Ready);
         for _ in 0..self.burst_frames {
             match nix::unistd::read(&**fd, &mut self.buffer) {

@@ -1,0 +1,185 @@
+//! Passes the frames of busy TAPs through their [backlogs](vswitch_datapath::backlog), and forwards the held frames.
+
+use std::sync::atomic::Ordering;
+use std::time::Instant;
+
+use vswitch_datapath::backlog::{Backlog, Chunks, Decision};
+use vswitch_datapath::budget::{Cost, QUANTUM};
+use vswitch_datapath::forward::DropReason;
+use vswitch_datapath::tables::Map;
+use vswitch_proto::id::PortId;
+
+use super::device::RawFrame;
+use super::pipeline::Pipeline;
+use super::port_input::PortInput;
+
+/// Budget of a backlog per round, if the worker has little else to do. A light flow waits for at most this much work.
+const SLICE: u64 = QUANTUM / 8;
+
+/// Maximum number of consecutive rounds in which a backlog waits, so that the worker can catch up with reading the TAP.
+const WAITS_MAX: u8 = 3;
+
+/// The backlogs of the TAPs that a worker reads.
+#[derive(Default)]
+pub(super) struct Backlogs {
+    ports: Map<PortId, PortBacklog>,
+    shared: Shared,
+}
+
+#[derive(Default)]
+struct Shared {
+    chunks: Chunks,
+    /// The ports that have held frames.
+    holding: Vec<PortId>,
+    /// The budget that the other inputs' work in this round entitles each backlog to.
+    fair_budget: u64,
+}
+
+#[derive(Default)]
+struct PortBacklog {
+    backlog: Backlog,
+    /// Cost by which the backlog exceeded its budget in earlier rounds.
+    debt: u64,
+    waits: u8,
+    /// Cost of reading the frames that were held or dropped since the backlog's last turn.
+    read_cost: u64,
+    /// The last round in which frames were forwarded without being held, and their cost.
+    forwarded: (u64, u64),
+}
+
+/// The state for forwarding one burst of frames from a TAP.
+pub(super) struct TapInput<'a> {
+    input: PortInput<'a>,
+    port: &'a mut PortBacklog,
+    shared: &'a mut Shared,
+    round: u64,
+}
+
+impl Backlogs {
+    /// Whether no port has held frames, so that the worker may sleep.
+    pub(super) fn are_empty(&self) -> bool {
+        self.shared.holding.is_empty()
+    }
+
+    /// Records that an input other than a TAP used up its budget for this round.
+    pub(super) fn note_busy_input(&mut self) {
+        self.shared.fair_budget = QUANTUM;
+    }
+
+    /// Discards a port's held frames, as the kernel does with the queue of a closed TAP.
+    pub(super) fn remove(&mut self, port: PortId) {
+        if let Some(removed) = self.ports.remove(&port) {
+            removed.backlog.discard(&mut self.shared.chunks);
+            self.shared.chunks.trim();
+            self.shared.holding.retain(|other| *other != port);
+        }
+    }
+
+    pub(super) fn input<'a>(&'a mut self, input: PortInput<'a>, round: u64) -> TapInput<'a> {
+        TapInput { port: self.ports.entry(input.port).or_default(), input, shared: &mut self.shared, round }
+    }
+}
+
+impl TapInput<'_> {
+    /// Forwards, holds or drops one frame, and returns its processing cost.
+    #[inline]
+    pub(super) fn forward(&mut self, raw: RawFrame<'_>) -> Cost {
+        // The frames of the kernel's VXLAN device have a prefix that hides their flow.
+        if self.port.backlog.is_busy() && !self.input.link.is_tunnel {
+            self.forward_or_hold(raw)
+        } else {
+            self.forward_now(raw)
+        }
+    }
+
+    pub(super) fn defer(&self) {
+        self.input.defer();
+    }
+
+    #[inline]
+    fn forward_now(&mut self, raw: RawFrame<'_>) -> Cost {
+        let cost = self.input.forward(raw);
+        let earlier = if self.port.forwarded.0 == self.round { self.port.forwarded.1 } else { 0 };
+        self.port.forwarded = (self.round, earlier + cost.units);
+        // The frames may have come from a backlog, through a router. With their full cost, that backlog's budget would only grow.
+        self.shared.fair_budget = self.shared.fair_budget.max(self.port.forwarded.1 / 2);
+        self.port.backlog.charge(cost, || self.input.link.device.has_unread_frames());
+        cost
+    }
+
+    fn forward_or_hold(&mut self, raw: RawFrame<'_>) -> Cost {
+        let flow = self.port.backlog.measure(raw.bytes(), self.input.delivery.tx.now);
+        let (mut cost, read_cost) = (Cost::default(), Cost::backlogged(raw.bytes().len()));
+        match self.port.backlog.decide(flow, &self.shared.chunks) {
+            Decision::Forward => return self.forward_now(raw),
+            Decision::Hold => {}
+            Decision::Shrink => {
+                let forward = |held: &[u8]| cost += self.input.forward(RawFrame::Scratch(held));
+                self.port.backlog.shrink(raw.bytes().len(), self.round, &mut self.shared.chunks, forward);
+                if self.port.backlog.may_overtake(flow) {
+                    return cost + self.forward_now(raw);
+                }
+            }
+            Decision::Drop => {
+                self.input.delivery.refuse(self.input.port, self.input.cell, DropReason::QueueFull, raw);
+                self.port.read_cost += read_cost.units;
+                return read_cost;
+            }
+        }
+        self.port.backlog.hold(raw.bytes(), flow, self.round, &mut self.shared.chunks);
+        if !self.input.link.has_backlog.load(Ordering::Relaxed) {
+            self.input.link.has_backlog.store(true, Ordering::Relaxed);
+            self.shared.holding.push(self.input.port);
+        }
+        self.port.read_cost += read_cost.units;
+        cost + read_cost
+    }
+
+    /// Forwards the oldest held frame and returns its processing cost.
+    fn release(&mut self) -> Option<Cost> {
+        let forward = |raw: &[u8]| self.input.forward(RawFrame::Scratch(raw));
+        self.port.backlog.release(self.round, &mut self.shared.chunks, forward)
+    }
+
+    /// Forwards held frames until they have cost `budget`. Returns whether frames remain.
+    fn serve(&mut self, budget: u64) -> bool {
+        let link = self.input.link;
+        if budget == SLICE && self.port.waits < WAITS_MAX && link.device.has_unread_frames() {
+            self.port.waits += 1;
+            return true;
+        }
+        self.port.waits = 0;
+        // A flood that outruns the reads must not take all of the worker's time away from forwarding.
+        let budget = budget.max(std::mem::take(&mut self.port.read_cost) / 2).min(QUANTUM);
+        while self.port.debt < budget
+            && let Some(cost) = self.release()
+        {
+            self.port.debt += cost.units;
+        }
+        self.port.debt = self.port.debt.saturating_sub(budget);
+        if self.port.backlog.is_empty() {
+            self.port.backlog.check(|| link.device.has_unread_frames());
+        }
+        link.has_backlog.store(!self.port.backlog.is_empty(), Ordering::Relaxed);
+        !self.port.backlog.is_empty()
+    }
+}
+
+impl Pipeline {
+    /// Gives each backlog its turn in this round.
+    pub(super) fn serve_backlogs(&mut self) {
+        let shared = &mut self.backlogs.shared;
+        let budget = std::mem::take(&mut shared.fair_budget).max(SLICE);
+        if shared.holding.is_empty() {
+            return;
+        }
+        let now = Instant::now();
+        let mut holding = std::mem::take(&mut shared.holding);
+        holding.retain(|port| self.tap_input(*port, now).is_some_and(|mut input| input.serve(budget)));
+        if holding.is_empty() {
+            self.backlogs.shared.chunks.trim();
+        }
+        self.backlogs.shared.holding = holding;
+        self.end_burst(now);
+    }
+}
