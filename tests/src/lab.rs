@@ -70,6 +70,17 @@ impl Lab {
         Lab::on_kernel_without("", host, arguments)
     }
 
+    /// Starts a daemon with this value of `--ports` on a new machine. With "rootless", an unprivileged user runs the daemon, whose
+    /// wires then have veth ports.
+    pub fn with_ports(ports: &str) -> Lab {
+        let host = Host::new();
+        if ports != "rootless" {
+            return Lab::with(host, &["--ports", ports]);
+        }
+        rootless::run_daemons_as_user(&host);
+        Lab::with(host, &[])
+    }
+
     /// Starts a daemon as if the kernel lacked some features: names from `bin/without.rs`, separated by
     /// commas.
     pub fn on_kernel_without(missing: &str, host: Host, arguments: &[&str]) -> Lab {

@@ -8,7 +8,7 @@ use vswitch_sys::netns::NetNs;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::packet::{ETHERTYPE, frame};
 use vswitch_tests::wait::wait_until;
-use vswitch_tests::{Cluster, Host, Lab};
+use vswitch_tests::{Cluster, Lab};
 
 use pair::{End, Pair};
 
@@ -18,6 +18,12 @@ mod probes;
 with_each_interface!(
     a_wire_behaves_like_a_veth_pair,
     the_carrier_follows_the_other_end_between_hosts,
+    an_end_that_is_down_stays_down_when_the_daemon_restarts,
+    a_raised_mtu_works_on_wires_and_is_reported_in_networks,
+);
+
+with_rootless_wires!(
+    a_wire_behaves_like_a_veth_pair,
     an_end_that_is_down_stays_down_when_the_daemon_restarts,
     a_raised_mtu_works_on_wires_and_is_reported_in_networks,
 );
@@ -121,7 +127,7 @@ fn veth_pairs(namespaces: &[NetNs; 2], count: usize) -> Vec<Pair> {
 }
 
 fn compare(ports: &str, probes: &[Probe]) {
-    let lab = Lab::with(Host::new(), &["--ports", ports]);
+    let lab = Lab::with_ports(ports);
     let namespaces = [(); 2].map(|()| NetNs::create().unwrap());
     let pairs = veth_pairs(&namespaces, probes.len()).into_iter().zip(wires(&lab, probes.len()));
     let mut failures = Vec::new();
@@ -132,7 +138,8 @@ fn compare(ports: &str, probes: &[Probe]) {
             println!("{name}, on {kind}: {outcome}");
             outcome
         });
-        let known = DIFFERENCES.iter().find(|known| known.probe == *name && known.ports.contains(&ports));
+        let kind = if ports == "tap" { "tap" } else { "veth" };
+        let known = DIFFERENCES.iter().find(|known| known.probe == *name && known.ports.contains(&kind));
         let expected = known.map_or(on_veth.as_str(), |known| known.outcome);
         if on_wire != expected {
             failures.push(format!("{name}:\n  expected {expected}\n  observed {on_wire}"));
@@ -157,6 +164,12 @@ fn xdp_in_kernel_behaves_as_on_a_veth_pair_with_tap_ports() {
 fn xdp_in_kernel_behaves_as_on_a_veth_pair_with_veth_ports() {
     vswitch_needs::Need::Root.require();
     compare("veth", probes::XDP);
+}
+
+#[test]
+fn xdp_in_kernel_behaves_as_on_a_veth_pair_without_root() {
+    vswitch_needs::Need::Root.require();
+    compare("rootless", probes::XDP);
 }
 
 #[test]
@@ -196,7 +209,7 @@ fn the_carrier_follows_the_other_end_between_hosts(ports: &str) {
 }
 
 fn an_end_that_is_down_stays_down_when_the_daemon_restarts(ports: &str) {
-    let mut lab = Lab::with(Host::new(), &["--ports", ports]);
+    let mut lab = Lab::with_ports(ports);
     let Pair { a, b } = &wires(&lab, 1)[0];
     let carrier_changes = |end: &End| end.link()["stats64"]["tx"]["carrier_changes"].as_u64().unwrap();
     a.sh("ip link set $IF down");
@@ -222,7 +235,7 @@ fn an_end_that_is_down_stays_down_when_the_daemon_restarts(ports: &str) {
 }
 
 fn a_raised_mtu_works_on_wires_and_is_reported_in_networks(ports: &str) {
-    let mut lab = Lab::with(Host::new(), &["--ports", ports]);
+    let mut lab = Lab::with_ports(ports);
     let wire = &wires(&lab, 1)[0];
     wire.wait_until_up();
     wire.sh("ip link set $IF mtu 4000");
@@ -253,7 +266,7 @@ fn a_raised_mtu_works_on_wires_and_is_reported_in_networks(ports: &str) {
     // Both a wire's ends and a network can get a larger MTU while no daemon runs.
     lab.kill9();
     wire.sh("ip link set $IF mtu 9000");
-    lab.start_with(&["--ports", ports, "--mtu=3000"]);
+    lab.start_with(&["--ports", &ports.replace("rootless", "auto"), "--mtu=3000"]);
     wire.wait_until_carries(9000);
     assert_eq!(bridge.a.show(&["mtu"]), "mtu 3000");
     lab.exec_ok("a", &["busybox", "ping", "-c1", "-s2900", &lab.address("b", "bridge")]);

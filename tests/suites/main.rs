@@ -37,6 +37,16 @@ macro_rules! with_each_interface {
     };
 }
 
+/// Runs each test with a rootless daemon, whose wires within one host have veth interfaces. See `Lab::with_ports`.
+macro_rules! with_rootless_wires {
+    ($($name:ident,)*) => {
+        mod in_kernel_without_root {
+            vswitch_needs::needs!(Root);
+            $(#[test] fn $name() { super::$name("rootless"); })*
+        }
+    };
+}
+
 mod addresses;
 mod admission;
 mod adopt;

@@ -35,11 +35,19 @@ fn follow_readme() {
     crate::pages::follow("README.md", Reader::Root);
 }
 
+fn pass_frames_through_wires() {
+    ["veth", "rootless"].into_iter().for_each(crate::wires::every_frame_passes_a_wire);
+}
+
 #[test]
 fn debian_12() {
     run_on(
         "/var/cache/vswitch/kernels/bookworm",
-        &[("README", follow_readme), ("transfers", transfers::are_lossless)],
+        &[
+            ("README", follow_readme),
+            ("transfers", transfers::are_lossless),
+            ("wires", pass_frames_through_wires),
+        ],
     );
 }
 
@@ -51,6 +59,7 @@ fn debian_13_backports_with_apparmor() {
             ("AppArmor policy", apparmor::load_policy),
             ("README", follow_readme),
             ("transfers", transfers::are_lossless),
+            ("wires", pass_frames_through_wires),
             ("confined programs as root", apparmor::confined_programs_stop_as_root),
             ("confined programs without root", apparmor::confined_programs_stop_without_root),
             ("forbidden signals", apparmor::forbidden_signals_are_reported),

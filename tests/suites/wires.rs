@@ -11,7 +11,7 @@ use vswitch_tests::frr;
 use vswitch_tests::ovs::Ovs;
 use vswitch_tests::packet::{Packet, Uncut, frame, holds};
 use vswitch_tests::wait::{eventually, wait_until};
-use vswitch_tests::{Cluster, Host, Lab, rootless};
+use vswitch_tests::{Cluster, Lab, rootless};
 
 with_each_interface!(
     every_frame_passes_a_wire,
@@ -21,6 +21,8 @@ with_each_interface!(
     settings_that_a_container_has_made_outlast_the_daemon,
     a_ring_of_routers_goes_around_a_failed_link,
 );
+
+with_rootless_wires!(every_frame_passes_a_wire, both_ends_lose_their_carrier,);
 
 /// Marker that distinguishes test frames from the frames that the containers send on their own.
 const MARK: &[u8] = b"<a frame of the test>";
@@ -108,9 +110,9 @@ fn wait_for_wire((from, sender): (&Lab, &str), (to, receiver): (&Lab, &str)) {
     });
 }
 
-fn every_frame_passes_a_wire(ports: &str) {
+pub fn every_frame_passes_a_wire(ports: &str) {
     const MTU: usize = 9500;
-    let mut lab = Lab::with(Host::new(), &["--ports", ports]);
+    let mut lab = Lab::with_ports(ports);
     lab.ok(&["network", "create", "--wire", "-o", "com.docker.network.driver.mtu=9500", "r1-r2"]);
     lab.run_idle("r1", &["--net=name=r1-r2,interface=eth1"]);
     lab.run_idle("r2", &[]);
@@ -122,7 +124,7 @@ fn every_frame_passes_a_wire(ports: &str) {
         lab.kill9();
         lab.start();
     }
-    if ports == "veth" {
+    if ports != "tap" {
         assert_eq!(lab.port("r1").path, "fast");
         lab.ok(&["impair", "set", "r1:eth1", "--delay=1ms"]);
         compare((&lab, "r1"), (&lab, "r2"), MTU);
@@ -214,7 +216,7 @@ fn wait_for_carrier(lab: &Lab, container: &str, interface: &str, has_carrier: bo
 }
 
 fn both_ends_lose_their_carrier(ports: &str) {
-    let mut lab = Lab::with(Host::new(), &["--ports", ports]);
+    let mut lab = Lab::with_ports(ports);
     lab.ok(&["network", "create", "--wire", "r1-r2"]);
     for name in ["r1", "r2"] {
         lab.run_idle(name, &["--net=r1-r2"]);
@@ -241,7 +243,7 @@ fn both_ends_lose_their_carrier(ports: &str) {
 }
 
 fn settings_that_a_container_has_made_outlast_the_daemon(ports: &str) {
-    let mut lab = Lab::with(Host::new(), &["--ports", ports]);
+    let mut lab = Lab::with_ports(ports);
     lab.ok(&["network", "create", "--ipam-driver=null", "lan"]);
     for name in ["r1", "r2"] {
         lab.run_idle(name, &["--net=lan"]);
@@ -286,7 +288,7 @@ fn run_router(lab: &Lab, n: usize) {
 }
 
 fn a_ring_of_routers_goes_around_a_failed_link(ports: &str) {
-    let lab = Lab::with(Host::new(), &["--ports", ports]);
+    let lab = Lab::with_ports(ports);
     for wire in ["r1-r2", "r1-r3", "r2-r3"] {
         lab.ok(&["network", "create", "--wire", wire]);
     }

@@ -271,7 +271,7 @@ pub enum Engine {
 #[derive(Debug, Clone, Copy, PartialEq, Eq, clap::ValueEnum, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub enum Ports {
-    /// Uses `Veth` if the kernel supports it and the daemon has the privileges, otherwise `Tap`.
+    /// Uses `Veth` if the kernel supports it, otherwise `Tap`. A rootless daemon uses `Veth` only for wires.
     Auto,
     Tap,
     Veth,

@@ -8,17 +8,15 @@
 //!
 //! The fabric is bind-mounted on a file in /run, and its TAPs are persistent. It therefore keeps forwarding between registered
 //! endpoints while no daemon runs, and the next daemon with the same data directory takes it over.
+//!
+//! A rootless daemon has a fabric without eBPF programs, for wires only; see [`wires`].
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::ops::Bound;
-use std::os::unix::net::UnixDatagram;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
 
-use nix::errno::Errno;
-use nix::sys::socket::setsockopt;
-use nix::sys::socket::sockopt::BindToDevice;
 use vswitch_datapath::forward::{Verdict, wire_verdict};
 use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::{Network, Port, Role, Tables};
@@ -26,38 +24,36 @@ use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, Dataplane, DetachError};
 use vswitch_dataplane::xdp::XdpError;
 use vswitch_fastpath::{
-    AttachTunnelError, Counts, EnableNatError, FAR_END, FastPath, FastPathError, ONLY_ANSWERS, PORTS_MAX,
-    PortEntry, PortInterfaces, Unsupported, host_guard,
+    AttachTunnelError, Counts, EnableNatError, FAR_END, FastPath, FastPathError, ONLY_ANSWERS, PortEntry,
+    Unsupported, host_guard,
 };
 use vswitch_gateway::Divert;
 use vswitch_gateway::host_policy::Inspector;
-use vswitch_netlink::{self as netlink, GSO_BYTES, HostEnd, Link, LinkConfig, NetlinkError};
+use vswitch_netlink::{self as netlink, LinkConfig, NetlinkError};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{EndpointId, PortId};
-use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsError};
 
 mod lan;
 mod nat;
+mod pairs;
 mod path;
 mod pin;
 mod readings;
 mod tunnel;
+mod veth_ports;
+mod wires;
 
 pub use lan::WantedLan;
 use nat::SetupFailure;
+use pairs::OpenPort;
+pub use pairs::Pairs;
 pub use path::{PortPath, SlowReason};
 pub use pin::{Earlier, file_beside};
 pub use readings::PortReading;
-
-/// Base for the interface indexes of the ports' veth ends in the fast path namespace. Each index is this value plus the port
-/// number. The kernel numbers interfaces from 1 in each namespace.
-const FIRST_INDEX: u32 = 1 << 30;
-
-/// Length of the queue from a port to its worker, in frames. Each slot takes eight bytes. The queue is shorter than on other TAPs
-/// ([`netlink::TX_QUEUE_FRAMES`]), because most frames bypass it.
-const SLOW_QUEUE_FRAMES: u32 = 2048;
+pub use veth_ports::VethPorts;
+pub use wires::Wires;
 
 /// Number of seconds between checks of the eBPF programs inside the fabric, which other programs rarely touch.
 const MENDED_EVERY_S: u32 = 5;
@@ -68,12 +64,11 @@ const MENDED_AT_ONCE: usize = 64;
 /// The network namespace of the fast path, and the only writer of its eBPF maps.
 #[derive(Debug)]
 pub struct Fabric {
-    namespace: NetNs,
+    pub pairs: Pairs,
     pin: PathBuf,
     /// The eBPF programs and maps. The lock is held for several milliseconds while a change waits for running programs to finish.
-    /// Lock this before `ports`.
+    /// Lock this before the ports of `pairs`.
     fast: Mutex<FastPath>,
-    ports: Mutex<BTreeMap<PortId, OpenPort>>,
     /// The forwarding tables that were last written to the eBPF maps for all open ports. Lock this after `fast`.
     followed: Mutex<Arc<Tables>>,
     /// Whether a call to [`Fabric::follow`] is pending and has not read the forwarding tables yet.
@@ -109,18 +104,6 @@ enum Mended {
     Closed,
 }
 
-/// A switch port that this process has attached to the fast path.
-#[derive(Debug, Clone, Copy)]
-struct OpenPort {
-    interfaces: PortInterfaces,
-    /// The reason why the port's link settings require the slow path, or `None` if they allow the fast path.
-    slow_because: Option<SlowReason>,
-    /// Whether only the frames from the container need the slow path; see [`LinkSettings::is_slow_one_way`].
-    is_slow_one_way: bool,
-    /// The port's fast path counters at the time this process opened it.
-    before: Counts,
-}
-
 /// Describes the interface to create or take over for a port.
 #[derive(Debug, Clone, Copy)]
 pub struct NewInterface<'a> {
@@ -132,6 +115,8 @@ pub struct NewInterface<'a> {
     pub link: &'a LinkConfig,
     /// Settings of the link between the interface and the switch.
     pub settings: LinkSettings,
+    /// Whether the interface is one end of a wire that a rootless daemon can forward in the kernel.
+    pub is_local_wire: bool,
     /// Settings of the TAP. The TAP is either the interface itself or, for a veth pair, a separate device in the fabric.
     pub config: TapConfig,
 }
@@ -144,6 +129,10 @@ pub enum FabricError {
     Pin { path: PathBuf, error: std::io::Error },
     #[error(transparent)]
     Unsupported(#[from] Unsupported),
+    #[error(
+        "cannot create nftables rules: {0}; the kernel needs nftables with counters and the module nft_dup_netdev"
+    )]
+    NoRules(std::io::Error),
     #[error(transparent)]
     Netlink(#[from] NetlinkError),
     #[error(transparent)]
@@ -217,10 +206,9 @@ impl Fabric {
         Ok(Fabric {
             lans: Mutex::new(lan::find(&namespace)?),
             replaces_maps: !is_new && fast.ports().next().is_none(),
-            namespace,
+            pairs: Pairs::new(namespace),
             pin,
             fast: Mutex::new(fast),
-            ports: Mutex::default(),
             followed: Mutex::default(),
             is_follow_pending: AtomicBool::new(false),
             device: Mutex::default(),
@@ -247,17 +235,7 @@ impl Fabric {
     /// # Errors
     /// Returns [`TapError::Taken`] if the container has an unrelated interface with this name.
     pub fn attach(&self, new: &NewInterface<'_>, dataplane: &Dataplane) -> Result<Tap, FabricError> {
-        let is_kept = self.take_over(new)?;
-        if !is_kept {
-            self.remove_links(new.port)?;
-            let name = host_end_name(new.port);
-            let host_end = HostEnd { ns: &self.namespace, name: &name, index: FIRST_INDEX + new.port.0 };
-            let has_offloads = !new.config.offloads.no_tso;
-            netlink::add_veth(&host_end, new.namespace, new.name, new.link, has_offloads)?;
-        }
-        if is_kept || new.settings.is_down {
-            self.set_carrier(new.port, !new.settings.is_down)?;
-        }
+        let is_kept = self.pairs.create(new)?;
         let opened = self.open_tap(new, dataplane);
         if opened.is_err() && !is_kept {
             // Report the original error, not a cleanup failure.
@@ -267,34 +245,18 @@ impl Fabric {
     }
 
     fn open_tap(&self, new: &NewInterface<'_>, dataplane: &Dataplane) -> Result<Tap, FabricError> {
-        let name = tap_name(new.port);
-        let tap = Tap::open(&self.namespace, &name, TapConfig { must_be_new: false, ..new.config })?;
-        let link = LinkConfig {
-            addresses: Vec::new(),
-            gateways: Vec::new(),
-            tx_queue_frames: SLOW_QUEUE_FRAMES,
-            gso_bytes: new.link.gso_bytes.min(GSO_BYTES),
-            ..new.link.clone()
-        };
-        netlink::configure(&self.namespace, &name, &link)?;
-        let host_end = self.index_of(&host_end_name(new.port))?;
-        let interfaces = PortInterfaces { host_end, tap: self.index_of(&name)? };
+        let (tap, interfaces) = self.pairs.open_tap(new)?;
         let mut fast = self.fast();
         fast.attach_port(new.port, interfaces)?;
         let before = fast.counts(new.port).ok().flatten().unwrap_or_default();
-        let open = OpenPort {
-            interfaces,
-            slow_because: SlowReason::of_link(&new.settings),
-            is_slow_one_way: new.settings.is_slow_one_way(),
-            before,
-        };
+        let open = OpenPort::new(interfaces, &new.settings, before);
         fast.nat().set_kept(new.port, keeps_connections(&new.settings));
-        lock(&self.ports).insert(new.port, open);
+        lock(&self.pairs.ports).insert(new.port, open);
         // Read the forwarding tables only after inserting the port, so that no table update is missed.
         let tables = dataplane.tables();
         // Also update the other end of a wire, which was on the slow path while this end was missing.
         let changed = [Some(new.port), other_end(&tables, new.port)].into_iter().flatten();
-        let known = |port| Some((port, entry(&fast, port, *lock(&self.ports).get(&port)?, &tables)?));
+        let known = |port| Some((port, entry(&fast, port, *lock(&self.pairs.ports).get(&port)?, &tables)?));
         let entries: Vec<_> = changed.filter_map(known).collect();
         // `follow` reports a failure, which concerns only networks with a parent interface.
         _ = fast.set_lan_members(lan::members(&tables));
@@ -306,7 +268,7 @@ impl Fabric {
     /// Returns the index of the host's end of a veth pair whose other end has this name and index in the fabric, and brings it up.
     /// Returns `None` if the pair is missing or the host's end was moved to another namespace.
     fn host_peer(&self, name: &str, index: u32, here: &NetNs) -> Result<Option<u32>, NetlinkError> {
-        let Some(peer) = netlink::link(&self.namespace, name)?.and_then(|link| link.peer) else {
+        let Some(peer) = netlink::link(&self.pairs.namespace, name)?.and_then(|link| link.peer) else {
             return Ok(None);
         };
         let Some(host_end) = netlink::link_at(here, peer)?.filter(|link| link.peer == Some(index)) else {
@@ -322,178 +284,49 @@ impl Fabric {
         Ok(Some(host_end.index))
     }
 
-    /// Returns the index of the named interface in the fabric.
-    fn index_of(&self, name: &str) -> Result<u32, NetlinkError> {
-        let found = netlink::link(&self.namespace, name)?;
-        found.map(|link| link.index).ok_or_else(|| NetlinkError::NoLink(name.into()))
-    }
-
-    /// Reuses the container's existing interface if its veth peer is in the fast path namespace, and returns whether it did. An
-    /// interface that was orphaned by a crash and cannot be reused is deleted.
-    fn take_over(&self, new: &NewInterface<'_>) -> Result<bool, FabricError> {
-        let must_be_new = new.config.must_be_new;
-        // The port's own pair is kept even if the user moved the interface to another namespace.
-        if !must_be_new
-            && !self.has(new.port)
-            && let Some(end) = self.pair(new.port)
-        {
-            if end.mtu < new.link.mtu {
-                self.set_mtu(new.port, new.link.mtu);
-            }
-            return Ok(true);
-        }
-        let Some(link) = netlink::link(new.namespace, new.name)? else { return Ok(false) };
-        match self.far_end(new.namespace, &link)? {
-            Some(end) if !must_be_new && !self.is_open(&end) => {
-                let name = host_end_name(new.port);
-                if end.name != name {
-                    netlink::delete_link(&self.namespace, &name)?;
-                    netlink::rename_link(&self.namespace, &end.name, &name)?;
-                }
-                Ok(true)
-            }
-            // Deleting the host end also deletes the container's end.
-            Some(end) if !self.is_open(&end) => {
-                netlink::delete_link(&self.namespace, &end.name)?;
-                Ok(false)
-            }
-            // The interface's veth peer was in a fast path namespace that no longer exists.
-            None if !must_be_new && link.is_ours && !link.is_tap && link.mac == Some(new.link.mac) => {
-                netlink::delete_link(new.namespace, new.name)?;
-                Ok(false)
-            }
-            _ => Err(TapError::Taken(new.name.into()).into()),
-        }
-    }
-
-    /// Returns the veth peer of an interface in `namespace`, if that peer is in the fabric.
-    fn far_end(&self, namespace: &NetNs, link: &Link) -> Result<Option<Link>, NetlinkError> {
-        let leads_here = netlink::leads_to(namespace, link, &self.namespace)?;
-        let Some(index) = link.peer.filter(|_| leads_here) else { return Ok(None) };
-        let end = netlink::link_at(&self.namespace, index)?;
-        Ok(end.filter(|end| end.peer == Some(link.index) && port_of(&end.name).is_some()))
-    }
-
-    /// Returns the port that an interface in `namespace` leads to, if its veth peer is in the fabric.
-    pub fn port_behind(&self, namespace: &NetNs, link: &Link) -> Option<PortId> {
-        port_of(&self.far_end(namespace, link).ok()??.name)
-    }
-
-    /// Returns the fabric's end of a port's veth pair, which a previous daemon may have created.
-    pub fn pair(&self, port: PortId) -> Option<Link> {
-        netlink::link(&self.namespace, &host_end_name(port)).ok()?
-    }
-
-    fn is_open(&self, host_end: &Link) -> bool {
-        lock(&self.ports).values().any(|open| open.interfaces.host_end == host_end.index)
-    }
-
     /// Applies new link settings to a port, moving it to the slow path or back to the fast path as needed.
     pub fn set_link(&self, port: PortId, settings: &LinkSettings, dataplane: &Dataplane) {
         let is_slow = settings.is_slow();
         if is_slow {
             self.nat().set_kept(port, keeps_connections(settings));
         }
-        if let Some(open) = lock(&self.ports).get_mut(&port) {
-            open.slow_because = SlowReason::of_link(settings);
-            open.is_slow_one_way = settings.is_slow_one_way();
-        }
+        self.pairs.set_link(port, settings);
         self.follow_with(Some(port), dataplane);
         if !is_slow {
             self.nat().set_kept(port, false);
         }
     }
 
-    /// Sets whether the interface of a port has a carrier.
-    pub fn set_carrier(&self, port: PortId, has_carrier: bool) -> Result<(), NetlinkError> {
-        netlink::set_up(&self.namespace, &host_end_name(port), has_carrier)
-    }
-
-    /// Sets the size of the largest packet that a port's container can send. The kernel may refuse it if the container has a
-    /// native XDP program. Larger packets are [counted](PortReading::oversized_frames).
-    pub fn set_mtu(&self, port: PortId, mtu: u32) {
-        if let Err(error) = netlink::set_mtu(&self.namespace, &host_end_name(port), mtu) {
-            // A container can cause this at any rate. `doctor` reports the frames that are lost.
-            tracing::debug!(%port, %error, "cannot change the MTU of a port");
-        }
-    }
-
-    /// Returns whether the fabric has reached its maximum number of ports.
-    pub fn is_full(&self) -> bool {
-        lock(&self.ports).len() >= PORTS_MAX as usize
-    }
-
-    /// Returns whether a port has an interface in the fabric.
-    pub fn has(&self, port: PortId) -> bool {
-        lock(&self.ports).contains_key(&port)
-    }
-
-    /// Returns the interface index of a port's veth end in the fast path namespace, or `None` if the port has none.
-    pub fn host_end(&self, port: PortId) -> Option<u32> {
-        lock(&self.ports).get(&port).map(|open| open.interfaces.host_end)
-    }
-
-    /// Returns whether the container's end of a switch port's veth pair is among the interfaces in `links`. Returns `None` if the
-    /// veth pair does not exist.
-    pub fn is_among(&self, port: PortId, links: &[Link]) -> Option<bool> {
-        let host_end = self.host_end(port)?;
-        let end = netlink::link_at(&self.namespace, host_end).ok()??;
-        Some(links.iter().any(|link| link.peer == Some(host_end) && end.peer == Some(link.index)))
-    }
-
     /// Removes a port and its interfaces. Once this returns, no frame is in flight to the port. Idempotent.
     pub fn detach(&self, port: PortId) -> Result<(), FabricError> {
         let withdrawn = self.withdraw(port);
-        self.remove_links(port)?;
+        self.pairs.remove_links(port)?;
         withdrawn
     }
 
     /// Removes a port but leaves its interface in the container. The interface then neither sends nor receives frames.
     pub fn detach_kept(&self, port: PortId) -> Result<(), FabricError> {
         let withdrawn = self.withdraw(port);
-        netlink::delete_link(&self.namespace, &tap_name(port))?;
+        self.pairs.remove_tap(port)?;
         withdrawn
     }
 
     fn withdraw(&self, port: PortId) -> Result<(), FabricError> {
         let mut fast = self.fast();
-        lock(&self.ports).remove(&port);
+        lock(&self.pairs.ports).remove(&port);
         fast.nat().set_kept(port, false);
         Ok(fast.remove_ports(&[port])?)
     }
 
-    fn remove_links(&self, port: PortId) -> Result<(), NetlinkError> {
-        let names = [host_end_name(port), tap_name(port)];
-        // Add 1, because interface group 0 is the default group.
-        netlink::delete_links(&self.namespace, &names.each_ref().map(String::as_str), port.0 + 1)
-    }
-
-    /// Records a port's endpoint in the alias of the fabric's end, which a container cannot change.
-    pub fn sign(&self, port: PortId, endpoint: EndpointId) -> Result<(), NetlinkError> {
-        netlink::sign(&self.namespace, &host_end_name(port), &endpoint.short())
-    }
-
     /// Removes the interfaces and map entries that a previous daemon left for ports that are not in `known`. LAN ports are
     /// left to [`Fabric::set_lans`].
-    pub fn remove_unknown(&self, mut known: BTreeMap<PortId, EndpointId>) -> Result<(), FabricError> {
-        let links = netlink::links(&self.namespace)?;
-        // A daemon with another store may have used the same port number. Taking its interface over would put that interface's
-        // container into the wrong network.
-        for link in links.iter().filter(|link| !link.owner.is_empty()) {
-            if let Some(port) = port_of(&link.name)
-                && known.get(&port).is_some_and(|endpoint| endpoint.short() != link.owner)
-            {
-                known.remove(&port);
-            }
-        }
-        let mut left: BTreeSet<PortId> = links.iter().filter_map(|link| port_of(&link.name)).collect();
-        left.extend(self.fast().ports().map(|(port, ..)| port));
-        let left: Vec<PortId> =
-            left.into_iter().filter(|port| !known.contains_key(port) && port.lan().is_none()).collect();
+    pub fn remove_unknown(&self, known: BTreeMap<PortId, EndpointId>) -> Result<(), FabricError> {
+        let in_maps = self.fast().ports().map(|(port, ..)| port).collect();
+        let left = self.pairs.find_unknown(known, in_maps)?;
         self.fast().remove_ports(&left)?;
         for port in left {
             tracing::info!(%port, "removing an interface orphaned by a crash");
-            self.remove_links(port)?;
+            self.pairs.remove_links(port)?;
         }
         Ok(())
     }
@@ -521,10 +354,10 @@ impl Fabric {
         let changed = if is_same { Some(Vec::new()) } else { tables.changed_ports(&before) };
         let ports: BTreeMap<PortId, OpenPort> = match changed {
             Some(changed) => {
-                let open = lock(&self.ports);
+                let open = lock(&self.pairs.ports);
                 changed.into_iter().chain(also).filter_map(|port| Some((port, *open.get(&port)?))).collect()
             }
-            None => lock(&self.ports).clone(),
+            None => lock(&self.pairs.ports).clone(),
         };
         let entries =
             ports.into_iter().filter_map(|(port, open)| Some((port, entry(&fast, port, open, &tables)?)));
@@ -573,7 +406,7 @@ impl Fabric {
     /// Fails if the eBPF maps cannot be read.
     pub fn find_outdated(&self, tables: &Tables) -> std::io::Result<Vec<PortId>> {
         let fast = self.fast();
-        let ports = lock(&self.ports).clone();
+        let ports = lock(&self.pairs.ports).clone();
         let entries =
             ports.into_iter().filter_map(|(port, open)| Some((port, entry(&fast, port, open, tables)?)));
         fast.find_outdated(&entries.collect::<Vec<_>>())
@@ -589,67 +422,15 @@ impl Fabric {
         device.map_or(Ok(true), |device| fast.has_remote_endpoints(&tunnel::far_endpoints(tables), device))
     }
 
-    /// Returns the ports whose veth pair was deleted.
-    pub fn find_dead(&self) -> Vec<PortId> {
-        let ports: Vec<PortId> = lock(&self.ports).keys().copied().collect();
-        if ports.is_empty() {
-            return ports;
-        }
-        let dead = self.namespace.run(|| {
-            // Binding one socket to each name is several times cheaper than if_nametoindex(3), which opens a socket for each.
-            let Ok(socket) = UnixDatagram::unbound() else { return Vec::new() };
-            let bind = |port: PortId| setsockopt(&socket, BindToDevice, &host_end_name(port).into());
-            ports.into_iter().filter(|port| bind(*port) == Err(Errno::ENODEV)).collect()
-        });
-        let dead = dead.unwrap_or_default();
-        // Ignore ports that were detached in the meantime.
-        let ports = lock(&self.ports);
-        dead.into_iter().filter(|port| ports.contains_key(port)).collect()
-    }
-
     /// Returns the path (fast or slow) that a port's frames take to other registered endpoints. Returns `None` if the port has no
     /// interface in the fast path namespace.
     pub fn path(&self, port: PortId, tables: &Tables) -> Option<PortPath> {
-        let open = *lock(&self.ports).get(&port)?;
-        let network = tables.port(port).map(|(_, network)| network);
-        Some(match (open.slow_because, network) {
-            (Some(reason), _) => PortPath::Slow(reason),
-            (_, Some(network)) if network.kind == NetworkKind::Unaddressed => {
-                PortPath::Slow(SlowReason::Unaddressed)
-            }
-            (_, Some(network)) if network.is_isolated => PortPath::Slow(SlowReason::Isolated),
-            (_, Some(network)) if network.is_slow => PortPath::Slow(SlowReason::NetworkOption),
-            (_, Some(network)) if leads_to_host(network) => PortPath::Slow(SlowReason::WireToHost),
-            (_, Some(network)) if network.kind == NetworkKind::Wire => {
-                self.path_of_wire(port, network, tables)
-            }
-            _ => PortPath::Fast,
-        })
-    }
-
-    /// Returns whether frames from one end of a wire take the fast or the slow path, which depends on the other end. The caller
-    /// has already checked the link settings and network options of `port`.
-    fn path_of_wire(&self, port: PortId, network: &Network, tables: &Tables) -> PortPath {
-        match other_end(tables, port).map(|other| (other, lock(&self.ports).get(&other).copied())) {
-            None => PortPath::Slow(SlowReason::LinkDown),
-            Some((FAR_END, _)) if network.encapsulation == Encapsulation::Encrypted => {
-                PortPath::Slow(SlowReason::Encrypted)
-            }
-            Some((FAR_END, _)) if self.has_tunnel() => PortPath::Fast,
-            Some((FAR_END, _)) => PortPath::Slow(SlowReason::UserspaceTunnel),
-            Some((other, None)) if other.lan().is_some() => PortPath::Slow(SlowReason::OtherEndUsesXdp),
-            Some((_, None)) => PortPath::Slow(SlowReason::OtherEndIsTap),
-            Some((_, Some(other))) if other.slow_because.is_some() => {
-                PortPath::Slow(SlowReason::OtherEndIsSlow)
-            }
-            Some(_) => PortPath::Fast,
-        }
+        self.pairs.path(port, tables, self.has_tunnel())
     }
 
     /// Returns a port's fast path counters since this process opened the port.
     pub fn counts(&self, port: PortId) -> Counts {
-        let before = lock(&self.ports).get(&port).map(|open| open.before).unwrap_or_default();
-        since(before, self.fast().counts(port).ok().flatten().unwrap_or_default())
+        since(self.pairs.counts_before(port), self.fast().counts(port).ok().flatten().unwrap_or_default())
     }
 
     /// Returns the fast path counters of all ports since this process started.
@@ -666,14 +447,14 @@ impl Fabric {
         let Ok(mut mended) = self.mended.try_lock() else { return };
         let Mended::Until(last, age_s) = *mended else { return };
         let mut restored = Ok(());
-        if NetNs::open(&self.pin).ok().as_ref() != Some(&self.namespace) {
+        if NetNs::open(&self.pin).ok().as_ref() != Some(&self.pairs.namespace) {
             tracing::warn!(path = %self.pin.display(), "the fast path's network namespace was unmounted; mounting it again");
-            restored = pin::mount(&self.namespace, &self.pin);
+            restored = pin::mount(&self.pairs.namespace, &self.pin);
         }
         *mended = Mended::Until(last, age_s + 1);
         if age_s + 1 == MENDED_EVERY_S {
             let after = last.map_or(Bound::Unbounded, Bound::Excluded);
-            let next: Vec<PortId> = lock(&self.ports)
+            let next: Vec<PortId> = lock(&self.pairs.ports)
                 .range((after, Bound::Unbounded))
                 .take(MENDED_AT_ONCE)
                 .map(|(port, _)| *port)
@@ -690,14 +471,7 @@ impl Fabric {
     /// Removes the namespace if it has no ports, so that nothing is left on the host.
     pub fn close(&self) {
         *lock(&self.mended) = Mended::Closed;
-        let links = netlink::links(&self.namespace).unwrap_or_default();
-        if links.iter().any(|link| port_of(&link.name).is_some()) {
-            return;
-        }
-        self.close_nat();
-        if let Err(error) = NetNs::unpin(&self.pin) {
-            tracing::warn!(%error, path = %self.pin.display(), "cannot remove the fast path's unused network namespace");
-        }
+        self.pairs.unpin_if_unused(&self.pin, || self.close_nat());
     }
 
     fn fast(&self) -> MutexGuard<'_, FastPath> {
@@ -766,17 +540,4 @@ fn since(before: Counts, now: Counts) -> Counts {
         received_frames: now.received_frames.saturating_sub(before.received_frames),
         received_bytes: now.received_bytes.saturating_sub(before.received_bytes),
     }
-}
-
-fn host_end_name(port: PortId) -> String {
-    format!("v{}", port.0)
-}
-
-fn tap_name(port: PortId) -> String {
-    format!("t{}", port.0)
-}
-
-/// Returns the port that an interface in the fabric belongs to, based on its name.
-fn port_of(name: &str) -> Option<PortId> {
-    name.strip_prefix(['v', 't'])?.parse().ok().map(PortId)
 }

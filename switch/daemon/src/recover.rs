@@ -101,8 +101,10 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     let replaces_maps = control.daemon.fabric.as_ref().is_ok_and(Fabric::replaces_maps);
     control.jobs.settle(if replaces_maps { TAKE_OVER } else { STUCK }).await;
     let daemon = Arc::clone(&control.daemon);
-    blocking(move || daemon.fabric.iter().for_each(|fabric| fabric.finish_take_over(&daemon.dataplane)))
-        .await;
+    blocking(move || {
+        daemon.veth_ports().into_iter().for_each(|ports| ports.finish_take_over(&daemon.dataplane))
+    })
+    .await;
     lan::reclaim_after_reboot(control).await;
     publish_missing(control);
     let starts = control.state().containers().map(|c| finish_start(control.clone(), c.id)).collect();

@@ -154,7 +154,7 @@ impl Rootless {
         if self == Rootless::Docker {
             return wait_for_engine().map(Some);
         }
-        match vswitch_runtime::find_running(&data_dir.join("containers")) {
+        match vswitch_runtime::running_shims(&data_dir.join("containers")).next() {
             Some(shim) => join(shim).context("cannot enter the user namespace of the running containers")?,
             None => make()?,
         }

@@ -20,7 +20,7 @@ use crate::containers::lifecycle::restart_all;
 use crate::containers::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, host_addresses, leases};
 use crate::diagnostics::responder;
-use crate::fabric::{self, Fabric};
+use crate::fabric::{self, Fabric, VethPorts, Wires};
 use crate::host::{encryption, name_servers, nat_policy};
 use crate::networks::overlaps;
 use crate::orchestrators::docker::{self, Docker};
@@ -127,12 +127,13 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     }));
     take_over_fabric(&config, replica.state()).await;
     let fabric = open_fabric(&config)?;
+    let wires = open_wires(&config);
     let divert = fabric.as_ref().ok().map(Fabric::divert);
     let nat = fabric.as_ref().ok().map(Fabric::nat);
     let dataplane = start_dataplane(&config, Arc::clone(&fdb), divert, nat, events.clone(), vitals.clone())?;
     let cluster = cluster::start(&config, vitals.clone()).await?;
     let state = Arc::clone(replica.state());
-    let daemon = Arc::new(Daemon::new(config, dataplane, fdb, fabric, state, cluster.clone()));
+    let daemon = Arc::new(Daemon::new(config, dataplane, fdb, fabric, wires, state, cluster.clone()));
     let config = &daemon.config;
     let group = config.socket_group.as_deref().or_else(socket::usual_group);
     let listener = socket::listen(&config.socket, group).await?;
@@ -188,7 +189,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     if tokio::time::timeout(RETIREMENT, cluster.shut_down()).await.is_err() {
         tracing::warn!("timed out notifying the other nodes of the shutdown; they will detect it");
     }
-    daemon.fabric.iter().for_each(fabric::Fabric::close);
+    daemon.veth_ports().into_iter().for_each(VethPorts::close);
     remove_socket(&config.socket);
     outcome
 }
@@ -293,6 +294,19 @@ fn open_fabric(config: &Config) -> anyhow::Result<Result<Fabric, String>> {
         }
         Ok(fabric) => Ok(Ok(fabric)),
     }
+}
+
+/// Opens the fast path of a rootless daemon, or returns the reason why that failed. With `--ports tap`, it is opened only if
+/// existing containers may still use it.
+fn open_wires(config: &Config) -> Option<Result<Wires, String>> {
+    if !config.is_of_user || config.ports == Ports::Veth {
+        return None;
+    }
+    let opened = Wires::open(&config.data_dir, config.may_have_veth()).transpose()?;
+    Some(opened.map_err(|error| {
+        tracing::info!("the frames of wires are not forwarded in the kernel: {error}");
+        error.to_string()
+    }))
 }
 
 fn start_dataplane(

@@ -26,14 +26,13 @@ int deliver_directly(struct __sk_buff *skb)
 	return redirect_to_peer(skb);
 }
 
-static __always_inline int redirect_to_relay(struct __sk_buff *skb, const struct port *receiver)
+static __always_inline void mark_for_relay(struct __sk_buff *skb, const struct port *receiver)
 {
 	/* nftables restores the Ethernet header without adding it to a checksum that the NIC computed (CHECKSUM_COMPLETE), so the
 	 * receiver would log a hardware fault. Changing the frame's length discards that checksum. */
 	if (bpf_csum_update(skb, 0) != -ENOTSUPP && bpf_skb_change_tail(skb, skb->len + 1, 0) == 0)
 		bpf_skb_change_tail(skb, skb->len - 1, 0);
 	skb->mark = receiver->host_end;
-	return bpf_redirect(LOOPBACK, BPF_F_INGRESS);
 }
 
 static __always_inline bool is_flag_set(__u32 index)
@@ -65,9 +64,22 @@ static __always_inline int deliver(struct __sk_buff *skb, const struct port *rec
 	/* The tail call returns only if no daemon is running to keep the flags up to date. */
 	if (likely(may_skip_driver && !wire_needs_driver(skb, receiver)))
 		bpf_tail_call(skb, &direct_delivery, 0);
-	if (is_flag_set(RELAY_FLAG))
-		return redirect_to_relay(skb, receiver);
+	if (is_flag_set(RELAY_FLAG)) {
+		mark_for_relay(skb, receiver);
+		return bpf_redirect(LOOPBACK, BPF_F_INGRESS);
+	}
 	return may_skip_driver ? redirect_to_peer(skb) : bpf_redirect(receiver->host_end, 0);
+}
+
+/* Like deliver(), for a frame that has arrived on the host end of a wire's other end. That interface has its own relay rule, which
+ * runs after this program. */
+static __always_inline int deliver_in_wire(struct __sk_buff *skb, const struct port *receiver, bool is_to_own_mac)
+{
+	if (!is_flag_set(RELAY_FLAG))
+		return deliver(skb, receiver, is_to_own_mac);
+	skb->cb[0] = receiver->host_end;
+	mark_for_relay(skb, receiver);
+	return TC_ACT_OK;
 }
 
 /* Socket filter for rtnetlink messages in the fabric, which keeps each port's delivery flag up to date and discards the message.

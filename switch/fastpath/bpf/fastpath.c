@@ -24,8 +24,8 @@
  *    `remote_endpoint.tunnel`, which the daemon must set to the VNI in that entry's key.)
  * 4. NAT translates only connections that a worker has approved. An outbound flow key contains the number of the sending switch
  *    port, and an inbound packet goes only to the switch port named in its connection's entry.
- * 5. No frame from a container continues into the fabric's own network stack: each one is redirected or dropped. A frame that is
- *    redirected to `lo` is taken by the relay (delivery.h), which sends it to the receiver that has already been chosen.
+ * 5. No frame from a container continues into the fabric's own network stack: each one is redirected, dropped or taken by the
+ *    relay (delivery.h), which sends it to the receiver that has already been chosen.
  * 6. from_worker() checks nothing, so the worker must keep the networks apart for frames on the slow path.
  * 7. A LAN port belongs to one network like any other port. The daemon gives each VLAN of a parent interface to at most one
  *    network, and to_parent() drops a frame with a tag of its own.
@@ -128,8 +128,13 @@ static __always_inline int forward_in_wire(struct __sk_buff *skb, const struct p
 	if (receiver && !likely(receiver->lan != LAN_PORT))
 		/* A checksum could overwrite the VLAN tag that the parent interface inserts. */
 		return may_overwrite_headers(skb, eth) ? SLOW_PATH : forward_locally(skb, sender, receiver, true);
-	if (receiver)
+	if (receiver && !likely(sender->lan != LAN_PORT))
 		return forward_locally(skb, sender, receiver, same_mac(eth->destination, receiver->mac));
+	if (receiver) {
+		count_sent(skb, sender->slot, 1);
+		count_received(skb, receiver->slot, 1);
+		return deliver_in_wire(skb, receiver, same_mac(eth->destination, receiver->mac));
+	}
 	remote = bpf_map_lookup_elem(&remote_endpoints, &key);
 	return remote && fits_wire_tunnel(skb, sender) ? forward_to_host(skb, sender, remote) : SLOW_PATH;
 }

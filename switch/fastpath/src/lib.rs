@@ -76,8 +76,10 @@ pub mod lan;
 mod layout;
 mod maps;
 pub mod nat;
+mod nftables;
 mod program;
 mod replies;
+pub mod wire_rules;
 pub mod xdp;
 
 pub use filter::{has_foreign_filter, has_ingress_qdisc};
@@ -388,6 +390,8 @@ impl FastPath {
             self.ports.insert(id, port);
         }
         self.delivery.add_port(self.ports[&id].slot, interfaces.host_end)?;
+        // A previous daemon may have configured the port as the end of a wire.
+        self.add_relay(id, self.ports[&id].entry)?;
         let programs = [
             (interfaces.host_end, &self.from_container, Postponed::Container),
             (interfaces.tap, &self.from_worker, Postponed::Switch),
@@ -407,6 +411,15 @@ impl FastPath {
             self.remove_ports(&[id])?;
         }
         attached
+    }
+
+    /// Gives a port its own relay rule if `entry` makes it one end of a wire within this host.
+    fn add_relay(&mut self, id: PortId, entry: Option<PortEntry>) -> io::Result<()> {
+        if entry.and_then(|entry| entry.other_end).is_none_or(|other| other == FAR_END) || id.lan().is_some()
+        {
+            return Ok(());
+        }
+        self.delivery.add_wire_end(&self.fabric, id, self.ports[&id].interfaces.host_end)
     }
 
     /// Replaces the programs of a previous daemon whose maps could not be reused. Idempotent.
@@ -431,8 +444,11 @@ impl FastPath {
     }
 
     /// Reattaches any programs that are missing from the loopback interface or from the given ports, and restores the relay.
-    pub fn repair(&self, ids: &[PortId]) -> io::Result<()> {
+    pub fn repair(&mut self, ids: &[PortId]) -> io::Result<()> {
         self.delivery.restore_relay()?;
+        for (id, _, entry) in self.ports().collect::<Vec<_>>() {
+            self.add_relay(id, entry)?;
+        }
         let ports = ids.iter().filter_map(|id| self.ports.get(id)).map(|port| port.interfaces);
         let of_ports =
             ports.flat_map(|port| [(port.host_end, &self.from_container), (port.tap, &self.from_worker)]);
@@ -468,7 +484,9 @@ impl FastPath {
         }
         let changes = entries.iter().map(|(id, entry)| (*id, Some(*entry)));
         let changes = changes.filter(|(id, entry)| self.ports[id].entry != *entry).collect::<Vec<_>>();
-        Ok(self.change(&changes, false)?)
+        // Apply the changes even if a rule is missing, because they may revoke permissions. `repair` adds the rule later.
+        let relayed = changes.iter().try_for_each(|(id, entry)| self.add_relay(*id, *entry));
+        Ok(self.change(&changes, false).and(relayed)?)
     }
 
     /// Removes ports. After this returns, the programs forward nothing to these ports and drop any frames from their interfaces.
@@ -483,6 +501,7 @@ impl FastPath {
         }
         self.change(&changes, !changes.is_empty())?;
         for (id, _) in &changes {
+            self.delivery.remove_port(*id);
             if let Some(port) = self.ports.remove(id) {
                 self.removed.add(self.maps.counts(port.slot)?);
                 self.maps.clear_counts(port.slot)?;

@@ -91,7 +91,7 @@ pub use client::create::{LaunchError, create, create_with};
 pub use client::executable::{ShimExecutable, ShimMissing, find_shim};
 pub use client::handle::Shim;
 pub use client::log_stream::{LogOptions, logs};
-pub use client::reconnect::{Found, find_running, ran_before_boot, reconnect, was_stopped_at_shutdown};
+pub use client::reconnect::{Found, ran_before_boot, reconnect, running_shims, was_stopped_at_shutdown};
 pub use client::rpc::ShimError;
 pub use container::privileges::{can_grant, capability_name, is_resource};
 pub use container::sysctls::check as check_sysctl;

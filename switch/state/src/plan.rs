@@ -37,7 +37,7 @@ use std::net::{IpAddr, Ipv4Addr};
 
 use ipnet::IpNet;
 use vswitch_proto::api::Route;
-use vswitch_proto::command::{ContainerKind, PublishedPort, Sockets};
+use vswitch_proto::command::{ContainerKind, NetworkKind, PublishedPort, Sockets};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 
 use crate::lan::is_default_gateway;
@@ -190,6 +190,8 @@ pub struct Attach {
     pub encapsulation: Option<Encapsulation>,
     /// Whether the interface may send TCP frames larger than 64 KiB (BIG TCP).
     pub has_big_tcp: bool,
+    /// Whether the network is a wire within this host that may use the fast path.
+    pub is_local_wire: bool,
     pub has_checksums: bool,
     pub has_checksum_offload: bool,
     pub addresses: Vec<IpNet>,
@@ -353,6 +355,9 @@ fn attach(
         mtu: settings.mtu_of(new, network),
         encapsulation: network.encapsulation(),
         has_big_tcp: network.options.big_tcp,
+        is_local_wire: network.kind == NetworkKind::Wire
+            && network.encapsulation().is_none()
+            && !network.is_slow(),
         has_checksums: network.options.checksums || !network.has_checksum_offload(),
         has_checksum_offload: network.has_checksum_offload(),
         addresses: interface.addresses().map(|address| with_prefix(network, address)).collect(),

@@ -10,7 +10,8 @@ const HEADER_BYTES: usize = 16;
 const ERROR: u16 = 2;
 pub const REQUEST: u16 = 1;
 
-fn message([kind, flags]: [u16; 2], request: &[u8]) -> Vec<u8> {
+/// Builds a request with this type and these flags. Its sequence number is zero.
+pub fn message([kind, flags]: [u16; 2], request: &[u8]) -> Vec<u8> {
     let length = (HEADER_BYTES + request.len()) as u32;
     let mut message = length.to_ne_bytes().to_vec();
     message.extend([kind, flags].map(u16::to_ne_bytes).concat());

@@ -111,9 +111,23 @@ impl NetNs {
 
     /// Bind-mounts the namespace on a file, which is created if necessary. The mount keeps the namespace alive.
     pub fn pin(&self, path: &Path) -> io::Result<()> {
-        OpenOptions::new().write(true).create(true).truncate(false).open(path)?;
+        // An existing file may be on a read-only file system.
+        if !path.exists() {
+            File::create(path)?;
+        }
         let source = format!("/proc/self/fd/{}", self.file.as_raw_fd());
         Ok(mount(Some(source.as_str()), path, None::<&str>, MsFlags::MS_BIND, None::<&str>)?)
+    }
+
+    /// Like [`NetNs::pin`], but in the mount namespace of another process.
+    pub fn pin_for(&self, pid: i32, path: &Path) -> io::Result<()> {
+        let mounts = File::open(format!("/proc/{pid}/ns/mnt"))?;
+        on_thread(|| {
+            // A thread that shares its root directory with other threads cannot change its mount namespace.
+            unshare(CloneFlags::CLONE_FS)?;
+            setns(&mounts, CloneFlags::CLONE_NEWNS)?;
+            self.pin(path)
+        })?
     }
 
     /// Unmounts a pinned namespace and removes the file. A missing file is not an error.

@@ -39,6 +39,14 @@ fn rule(name: &str) -> Option<Vec<libc::sock_filter>> {
         // Most containers forbid these system calls.
         "io_uring" => Some(refuse(&[call(libc::SYS_io_uring_setup)], libc::EPERM)),
         "bpf" => Some(refuse(&[call(libc::SYS_bpf)], libc::EPERM)),
+        // A module that a kernel may lack.
+        "nftables" => {
+            let asked = [
+                argument(0, Equals, libc::AF_NETLINK as u32),
+                argument(2, Equals, libc::NETLINK_NETFILTER as u32),
+            ];
+            Some(refuse(&[&[call(libc::SYS_socket)], &asked[..]].concat(), libc::EPROTONOSUPPORT))
+        }
         // Missing before Linux 6.2.
         "uso" => {
             let set_offload = nix::request_code_write!(b'T', 208, size_of::<libc::c_uint>()) as u32;

@@ -27,7 +27,7 @@ mod xdp;
 const ALONE: usize = 100;
 
 fn lab(ports: &str) -> Lab {
-    Lab::with(Host::new(), &["--ports", ports])
+    Lab::with_ports(ports)
 }
 
 fn path(lab: &Lab, container: &str) -> String {

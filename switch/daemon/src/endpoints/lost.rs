@@ -21,7 +21,7 @@ use vswitch_proto::id::{ContainerId, PortId};
 use crate::control::Control;
 use crate::control::host_jobs::HostJob;
 use crate::control::jobs::Part;
-use crate::fabric::Fabric;
+use crate::fabric::Pairs;
 use crate::shared::port_problems::{self, Problem};
 use vswitch_state::plan;
 use vswitch_state::{Container, Phase};
@@ -51,14 +51,16 @@ pub fn port_died(control: &Control, port: PortId) {
 /// Recreates deleted interfaces, and searches for deleted and moved ones. Call this once a second, which also limits how often an
 /// interface is recreated if its container keeps deleting it.
 pub fn check(control: &Control, last: &mut LastChecked) {
-    let in_fabric = control.daemon.fabric.iter().flat_map(Fabric::find_dead);
+    let in_fabric = control.daemon.pairs().into_iter().flat_map(Pairs::find_dead);
     for port in control.daemon.dataplane.find_dead().into_iter().chain(in_fabric) {
         // A problem that is already known is not reported again.
         port_died(control, port);
     }
-    if control.daemon.fabric.is_ok() {
+    if control.daemon.veth_ports().is_some() {
         let daemon = Arc::clone(&control.daemon);
-        tokio::task::spawn_blocking(move || daemon.fabric.iter().for_each(Fabric::repair));
+        tokio::task::spawn_blocking(move || {
+            daemon.veth_ports().into_iter().for_each(|ports| ports.repair(&daemon.dataplane))
+        });
     }
     let seen = control.snapshot();
     let settings = control.daemon.settings();

@@ -29,14 +29,18 @@ pub async fn migrate(control: &Control, container: Option<&str>) -> Result<Migra
             continue;
         }
         let is_made = daemon.dataplane.port_counters(interface.port).is_some();
-        if !is_made || daemon.fabric_of(interface.port).is_some() == daemon.makes_veth() {
+        let Some(attach) = plan::attach_again(seen.view(), &endpoint.id, interface.port, &settings) else {
+            continue;
+        };
+        if !is_made
+            || daemon.veth_port(interface.port).is_some() == daemon.makes_veth_for(attach.is_local_wire)
+        {
             continue;
         }
         if container.owner().is_some() {
             // Skip Docker's containers, since Docker configures their interfaces.
             migrated.left.push(container.name.clone());
-        } else if let Some(attach) = plan::attach_again(seen.view(), &endpoint.id, interface.port, &settings)
-        {
+        } else {
             let (job, done) = HostJob::renew(attach);
             control.jobs.push((container.id, Part::Interfaces), job);
             replaced.push((container.name.clone(), done));

@@ -23,7 +23,8 @@ use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
-use super::{FIRST_INDEX, Fabric, FabricError, NewInterface, host_end_name, port_of};
+use super::pairs::{FIRST_INDEX, host_end_name, port_of};
+use super::{Fabric, FabricError, NewInterface};
 
 /// Name pattern of the veth pair's end on the host. The kernel replaces `%d` with the first free number.
 const HOST_END: &str = "vswitch-lan%d";
@@ -148,7 +149,7 @@ impl Fabric {
     /// Returns the namespace and the interfaces of a network's LAN port. Frames that are sent on its host end go to the LAN. Its TAP
     /// sees the ARP and DHCP packets in both directions.
     pub fn lan_interfaces(&self, network: Vni) -> Option<(&NetNs, PortInterfaces)> {
-        Some((&self.namespace, lock(&self.ports).get(&PortId::of_lan(network))?.interfaces))
+        Some((&self.pairs.namespace, lock(&self.pairs.ports).get(&PortId::of_lan(network))?.interfaces))
     }
 
     fn keep_lan(
@@ -175,9 +176,9 @@ impl Fabric {
         if lacks_flag || lan.programs.as_ref().is_none_or(|(loaded, _)| *loaded != link) {
             (lan.parent, lan.owns_promiscuous) = (index, is_owned || lacks_flag);
             let record = index.map(|index| format!("{index} {}", lan.owns_promiscuous)).unwrap_or_default();
-            netlink::sign(&self.namespace, &host_end_name(port), &record)?;
+            netlink::sign(&self.pairs.namespace, &host_end_name(port), &record)?;
             if wanted.uses_xdp {
-                netlink::set_up(&self.namespace, &host_end_name(port), false)?;
+                netlink::set_up(&self.pairs.namespace, &host_end_name(port), false)?;
             }
             lan.programs = Some((link, self.fast().load_lan(&link)?));
         }
@@ -188,7 +189,7 @@ impl Fabric {
         if wanted.uses_xdp {
             return lan.keep_xdp(port, wanted.xdp.as_ref(), dataplane);
         }
-        if self.has(port) { Ok(()) } else { self.open_lan(port, wanted.mtu, dataplane) }
+        if self.pairs.has(port) { Ok(()) } else { self.open_lan(port, wanted.mtu, dataplane) }
     }
 
     /// Returns the index of the host's end of a LAN port's veth pair, and brings that end up. Recreates a missing pair.
@@ -203,7 +204,7 @@ impl Fabric {
             return Ok(host_end);
         }
         self.remove_lan(port, dataplane)?;
-        Ok(netlink::add_nat_link(&self.namespace, &name, index, here, HOST_END)?)
+        Ok(netlink::add_nat_link(&self.pairs.namespace, &name, index, here, HOST_END)?)
     }
 
     /// Opens a LAN port's TAP and gives it to the workers.
@@ -218,11 +219,18 @@ impl Fabric {
             gateways: Vec::new(),
             route_metric: netlink::ROUTE_METRIC,
         };
-        netlink::prepare(&self.namespace, &name, &link)?;
+        netlink::prepare(&self.pairs.namespace, &name, &link)?;
         let config = TapConfig { persistent: true, ..TapConfig::default() };
         let settings = LinkSettings::default();
-        let new =
-            NewInterface { port, namespace: &self.namespace, name: &name, link: &link, settings, config };
+        let new = NewInterface {
+            port,
+            namespace: &self.pairs.namespace,
+            name: &name,
+            link: &link,
+            settings,
+            is_local_wire: false,
+            config,
+        };
         let opened = self.open_tap(&new, dataplane).and_then(|tap| Ok(dataplane.attach(port, tap)?));
         // Withdraw the port after a failure, so that the next call tries again.
         opened.inspect_err(|_| drop(self.withdraw(port)))

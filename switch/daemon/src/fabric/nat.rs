@@ -117,8 +117,8 @@ impl Fabric {
         if let Some(host_end) = self.host_peer(FABRIC_END, NAT_LINK, here)? {
             return Ok(host_end);
         }
-        netlink::delete_link(&self.namespace, FABRIC_END)?;
-        Ok(netlink::add_nat_link(&self.namespace, FABRIC_END, NAT_LINK, here, HOST_END)?)
+        netlink::delete_link(&self.pairs.namespace, FABRIC_END)?;
+        Ok(netlink::add_nat_link(&self.pairs.namespace, FABRIC_END, NAT_LINK, here, HOST_END)?)
     }
 
     /// Sets up or repairs kernel NAT. A failure is only logged once, since connections fall back to host sockets.
@@ -172,7 +172,7 @@ impl Fabric {
 
     /// Tears down kernel NAT; see [`remove`].
     pub(super) fn close_nat(&self) {
-        remove(&self.namespace, &mut self.fast());
+        remove(&self.pairs.namespace, &mut self.fast());
     }
 }
 

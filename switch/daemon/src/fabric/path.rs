@@ -3,11 +3,19 @@
 use std::fmt;
 
 use vswitch_datapath::link::LinkSettings;
+use vswitch_datapath::tables::{Network, Tables};
+use vswitch_fastpath::FAR_END;
+use vswitch_proto::command::NetworkKind;
+use vswitch_proto::id::PortId;
+use vswitch_proto::wire::encapsulation::Encapsulation;
+use vswitch_sys::lock;
+
+use super::{Pairs, leads_to_host, other_end};
 
 /// The path that a port's frames take to other registered endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum PortPath {
-    /// The eBPF programs forward the frames in the kernel.
+    /// The kernel forwards the frames.
     Fast,
     /// A worker forwards the frames in userspace.
     Slow(SlowReason),
@@ -73,5 +81,46 @@ impl fmt::Display for SlowReason {
             SlowReason::OtherEndUsesXdp => "the other end uses AF_XDP",
             SlowReason::OtherEndIsSlow => "the other end is impaired or rate-limited",
         })
+    }
+}
+
+impl Pairs {
+    /// Returns the path (fast or slow) that a port's frames take to other registered endpoints. Returns `None` if the port has no
+    /// interface in the fast path namespace. `has_tunnel` is whether the kernel's VXLAN device is in use.
+    pub(super) fn path(&self, port: PortId, tables: &Tables, has_tunnel: bool) -> Option<PortPath> {
+        let open = *lock(&self.ports).get(&port)?;
+        let network = tables.port(port).map(|(_, network)| network);
+        Some(match (open.slow_because, network) {
+            (Some(reason), _) => PortPath::Slow(reason),
+            (_, Some(network)) if network.kind == NetworkKind::Unaddressed => {
+                PortPath::Slow(SlowReason::Unaddressed)
+            }
+            (_, Some(network)) if network.is_isolated => PortPath::Slow(SlowReason::Isolated),
+            (_, Some(network)) if network.is_slow => PortPath::Slow(SlowReason::NetworkOption),
+            (_, Some(network)) if leads_to_host(network) => PortPath::Slow(SlowReason::WireToHost),
+            (_, Some(network)) if network.kind == NetworkKind::Wire => {
+                self.path_of_wire(port, network, tables, has_tunnel)
+            }
+            _ => PortPath::Fast,
+        })
+    }
+
+    /// Returns whether frames from one end of a wire take the fast or the slow path, which depends on the other end. The caller
+    /// has already checked the link settings and network options of `port`.
+    fn path_of_wire(&self, port: PortId, network: &Network, tables: &Tables, has_tunnel: bool) -> PortPath {
+        match other_end(tables, port).map(|other| (other, lock(&self.ports).get(&other).copied())) {
+            None => PortPath::Slow(SlowReason::LinkDown),
+            Some((FAR_END, _)) if network.encapsulation == Encapsulation::Encrypted => {
+                PortPath::Slow(SlowReason::Encrypted)
+            }
+            Some((FAR_END, _)) if has_tunnel => PortPath::Fast,
+            Some((FAR_END, _)) => PortPath::Slow(SlowReason::UserspaceTunnel),
+            Some((other, None)) if other.lan().is_some() => PortPath::Slow(SlowReason::OtherEndUsesXdp),
+            Some((_, None)) => PortPath::Slow(SlowReason::OtherEndIsTap),
+            Some((_, Some(other))) if other.slow_because.is_some() => {
+                PortPath::Slow(SlowReason::OtherEndIsSlow)
+            }
+            Some(_) => PortPath::Fast,
+        }
     }
 }

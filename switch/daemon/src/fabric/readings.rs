@@ -5,7 +5,7 @@ use std::collections::BTreeMap;
 use vswitch_netlink::{self as netlink, LinkReading};
 use vswitch_proto::id::PortId;
 
-use super::{Fabric, port_of};
+use super::pairs::{Pairs, port_of};
 
 /// The most recently read state of a port's interface.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -20,7 +20,7 @@ pub struct PortReading {
     pub is_down: bool,
 }
 
-impl Fabric {
+impl Pairs {
     /// Reads the state and counters of all ports' interfaces. Blocks briefly.
     pub fn read_ports(&self) -> Vec<(PortId, PortReading)> {
         let (taps, ends): (Vec<LinkReading>, Vec<LinkReading>) = netlink::link_readings(&self.namespace)

@@ -37,10 +37,10 @@ impl Fabric {
     ) -> Result<(), FabricError> {
         let port = local.port();
         let name = format!("{DEVICE}{port}");
-        let links = netlink::links(&self.namespace)?;
+        let links = netlink::links(&self.pairs.namespace)?;
         if !links.iter().any(|link| link.name == name) {
             self.remove_devices()?;
-            netlink::add_vxlan(&NetNs::current()?, &self.namespace, &name, port)?;
+            netlink::add_vxlan(&NetNs::current()?, &self.pairs.namespace, &name, port)?;
         }
         let opened = self.open_taps(&name, local.ip(), dataplane, workers);
         if opened.is_err() {
@@ -59,12 +59,13 @@ impl Fabric {
     ) -> Result<(), FabricError> {
         // A virtual link carries a UDP GSO frame whole, and a socket at its other end reports the frame as a batch of datagrams. A
         // container's payload could then pass for VXLAN packets of another network, so segment such frames before encapsulation.
-        let disabled = self.namespace.run(|| ethtool::disable_feature(device, "tx-udp-segmentation"))?;
+        let disabled =
+            self.pairs.namespace.run(|| ethtool::disable_feature(device, "tx-udp-segmentation"))?;
         disabled.map_err(FabricError::UdpSegmentation)?;
         let mut taps = Vec::new();
         for worker in 0..workers {
             let name = format!("worker{worker}");
-            let tap = Tap::open(&self.namespace, &name, TapConfig::default())?;
+            let tap = Tap::open(&self.pairs.namespace, &name, TapConfig::default())?;
             let [.., a, b] = worker.to_be_bytes();
             let link = LinkConfig {
                 mac: MacAddr([2, 0, 0, 0, a, b]),
@@ -75,12 +76,12 @@ impl Fabric {
                 gateways: Vec::new(),
                 route_metric: 0,
             };
-            netlink::configure(&self.namespace, &name, &link)?;
-            taps.push(self.index_of(&name)?);
+            netlink::configure(&self.pairs.namespace, &name, &link)?;
+            taps.push(self.pairs.index_of(&name)?);
             let config = PortConfig { is_tunnel: true, ..PortConfig::default() };
             dataplane.attach_with(PortId(PortId::FIRST_TUNNEL + worker), tap, config)?;
         }
-        let device = self.index_of(device)?;
+        let device = self.pairs.index_of(device)?;
         self.fast().attach_tunnel(device, local, &taps)?;
         *lock(&self.device) = Some(device);
         Ok(())
@@ -105,9 +106,9 @@ impl Fabric {
     }
 
     fn remove_devices(&self) -> Result<(), NetlinkError> {
-        let links = netlink::links(&self.namespace)?;
+        let links = netlink::links(&self.pairs.namespace)?;
         let mut devices = links.iter().filter(|link| link.name.starts_with(DEVICE));
-        devices.try_for_each(|device| netlink::delete_link(&self.namespace, &device.name).map(drop))
+        devices.try_for_each(|device| netlink::delete_link(&self.pairs.namespace, &device.name).map(drop))
     }
 
     /// Returns whether another program has removed the VXLAN device, its eBPF program or one of the tunnel TAPs.

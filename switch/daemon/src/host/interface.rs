@@ -4,7 +4,7 @@
 use std::io;
 use std::time::Duration;
 
-use crate::fabric::{Fabric, FabricError, NewInterface};
+use crate::fabric::{FabricError, NewInterface, VethPorts};
 use crate::shared::Daemon;
 use identity::{Applied, Mark, Use, Wanted};
 use vswitch_datapath::forward::gso;
@@ -76,19 +76,19 @@ pub fn create(
         // If a process is still attached to the old TAP, its name stays in use.
         remove_tap(new.namespace, new.name, Duration::ZERO);
     }
-    let fabric = fabric_for(daemon, new, present.as_ref());
-    let tap = match fabric {
-        Some(fabric) => fabric.attach(new, &daemon.dataplane)?,
+    let veth = veth_ports_for(daemon, new, present.as_ref());
+    let tap = match veth {
+        Some(ports) => ports.attach(new, &daemon.dataplane)?,
         None => {
             let config = TapConfig { is_down: new.settings.is_down, ..new.config };
             Tap::open(new.namespace, new.name, config)?
         }
     };
-    let signed = fabric.map_or(Ok(()), |fabric| fabric.sign(new.port, endpoint));
+    let signed = veth.map_or(Ok(()), |ports| ports.pairs().sign(new.port, endpoint));
     let Err(error) = signed.and_then(|()| set_up()) else { return Ok(tap) };
     // Report the original error, not a cleanup failure.
-    match fabric {
-        Some(fabric) => drop(fabric.detach(new.port)),
+    match veth {
+        Some(ports) => drop(ports.detach(new.port, false, &daemon.dataplane)),
         None => drop(tap.delete()),
     }
     Err(error.into())
@@ -108,7 +108,8 @@ pub fn create_in_container(
         return Err(TapError::Taken(name.clone()).into());
     }
     let link = link_config(daemon, attach);
-    let new = NewInterface { port: attach.port, namespace, name, link: &link, settings: attach.link, config };
+    let Attach { port, link: settings, is_local_wire, .. } = *attach;
+    let new = NewInterface { port, namespace, name, link: &link, settings, is_local_wire, config };
     let was_moved = found.is_none() && has_pair(daemon, &new);
     create(daemon, attach.endpoint, &new, || {
         if was_moved {
@@ -126,7 +127,7 @@ pub fn create_in_container(
 
 /// Returns whether a port is about to take over a veth pair that a previous daemon left.
 fn has_pair(daemon: &Daemon, new: &NewInterface<'_>) -> bool {
-    !new.config.must_be_new && daemon.fabric.as_ref().is_ok_and(|fabric| fabric.pair(new.port).is_some())
+    !new.config.must_be_new && daemon.pairs().is_some_and(|pairs| pairs.pair(new.port).is_some())
 }
 
 /// Updates an interface that is already configured. Only the settings that vswitchd itself has changed since then are applied,
@@ -143,8 +144,8 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
     let apply = || {
         // In a network without IP addresses, the MTU is the container's choice, which bonding requires.
         let mtu = if attach.addresses.is_empty() { link.mtu } else { attach.mtu };
-        if let Some(fabric) = daemon.fabric_of(attach.port).filter(|_| applied.mtu != attach.mtu) {
-            fabric.set_mtu(attach.port, mtu.max(attach.mtu));
+        if let Some(ports) = daemon.veth_port(attach.port).filter(|_| applied.mtu != attach.mtu) {
+            ports.pairs().set_mtu(attach.port, mtu.max(attach.mtu));
         }
         if applied.mtu != attach.mtu && !attach.addresses.is_empty() {
             let (mac, tx_queue_frames) = (link.mac.unwrap_or(attach.mac), link.tx_queue_frames);
@@ -183,23 +184,24 @@ fn is_foreign(daemon: &Daemon, attach: &Attach, link: &Link) -> bool {
 /// last, once the other settings are in effect.
 pub fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -> Result<(), InterfaceError> {
     daemon.dataplane.set_link(port, settings)?;
-    match daemon.fabric_of(port) {
-        Some(fabric) => {
-            fabric.set_link(port, settings, &daemon.dataplane);
-            fabric.set_carrier(port, !settings.is_down)?;
-        }
+    match daemon.veth_port(port) {
+        Some(ports) => ports.set_link(port, settings, &daemon.dataplane)?,
         None => daemon.dataplane.set_carrier(port, !settings.is_down)?,
     }
     Ok(())
 }
 
-/// Decides whether a container's interface is a veth pair or a TAP. Returns the fabric, which manages the fast path's veth pairs,
-/// or `None` for a TAP. An existing interface (`present`) keeps its type. A new interface is a TAP if the fabric is full.
-fn fabric_for<'a>(daemon: &'a Daemon, new: &NewInterface<'_>, present: Option<&Link>) -> Option<&'a Fabric> {
-    daemon.fabric.as_ref().ok().filter(|fabric| match present {
+/// Decides whether a container's interface is a veth pair or a TAP. Returns the manager of the veth ports, or `None` for a TAP. An
+/// existing interface (`present`) keeps its type. A new interface is a TAP if the fabric is full.
+fn veth_ports_for<'a>(
+    daemon: &'a Daemon,
+    new: &NewInterface<'_>,
+    present: Option<&Link>,
+) -> Option<VethPorts<'a>> {
+    daemon.veth_ports().filter(|ports| match present {
         _ if has_pair(daemon, new) => true,
         Some(link) => !link.is_tap,
-        None => daemon.makes_veth() && !fabric.is_full(),
+        None => daemon.makes_veth_for(new.is_local_wire) && !ports.pairs().is_full(),
     })
 }
 
@@ -210,7 +212,7 @@ pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Resul
         netlink::ignore_routers(ns, name)?;
     }
     // Workers fill in the checksums of the frames that they forward. On the fast path, the sender must do so.
-    if !attach.has_checksum_offload && daemon.fabric_of(attach.port).is_some() {
+    if !attach.has_checksum_offload && daemon.veth_port(attach.port).is_some() {
         netlink::disable_checksum_offload(ns, name)?;
     }
     let link = link_config(daemon, attach);

@@ -171,13 +171,13 @@ impl Host {
         self.wire_ends.forget(port).await;
         let daemon = Arc::clone(&self.daemon);
         let gone = blocking(move || -> Result<(), InterfaceError> {
-            let fabric = daemon.fabric_of(port);
+            let veth = daemon.veth_port(port);
             let detached = daemon.dataplane.detach(port);
             // Do this after detaching, or a worker could learn new entries from the port's frames.
             daemon.fdb.forget_port(port);
-            if let Some(fabric) = fabric {
+            if let Some(ports) = veth {
                 drop(detached);
-                return Ok(if is_kept { fabric.detach_kept(port) } else { fabric.detach(port) }?);
+                return Ok(ports.detach(port, is_kept, &daemon.dataplane)?);
             }
             let error = match detached {
                 Ok(Some(tap)) if !is_kept => return Ok(tap.delete()?),
@@ -311,9 +311,9 @@ fn give_to_workers(
 ) -> Result<(), InterfaceError> {
     let config = PortConfig { link: attach.link, complete_checksums: attach.has_checksums, is_tunnel: false };
     if let Err(error) = daemon.dataplane.attach_with(attach.port, device, config) {
-        if let Some(fabric) = daemon.fabric_of(attach.port) {
+        if let Some(ports) = daemon.veth_port(attach.port) {
             // Report the original error, not a cleanup failure.
-            let _ = fabric.detach(attach.port);
+            let _ = ports.detach(attach.port, false, &daemon.dataplane);
         }
         return Err(error.into());
     }

@@ -105,7 +105,11 @@ fn ports_reason(daemon: &Daemon) -> String {
     match (daemon.config.ports, &daemon.fabric) {
         (Ports::Auto, Ok(_)) if !daemon.makes_veth() => NO_OFFLOADS.into(),
         (Ports::Auto, Ok(_)) => "the kernel forwards frames between containers".into(),
-        (Ports::Auto, Err(reason)) => reason.clone(),
+        (Ports::Auto, Err(reason)) => match &daemon.wires {
+            _ if daemon.makes_veth_for(true) => format!("{reason}; only wires use veth"),
+            Some(Err(why)) => format!("{reason}; wires use TAP too: {why}"),
+            _ => reason.clone(),
+        },
         (Ports::Tap | Ports::Veth, _) => "set by --ports".into(),
     }
 }

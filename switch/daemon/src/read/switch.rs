@@ -8,7 +8,7 @@ use vswitch_proto::id::{Name, PortId, Vni};
 use vswitch_proto::text::natural_key;
 
 use super::{socket_reasons, vm};
-use crate::fabric::Fabric;
+use crate::fabric::Pairs;
 use crate::shared::port_problems::Problem;
 use crate::shared::{Daemon, error, find_container, find_network};
 use vswitch_datapath::forward::DropReason;
@@ -27,7 +27,7 @@ pub fn ports(daemon: &Daemon) -> Vec<Port> {
     let seen = daemon.snapshot();
     read_interfaces(daemon, seen.view());
     // Workers do not notice a deleted veth interface, and the next periodic check may be a second away.
-    let dead: Vec<PortId> = daemon.fabric.iter().flat_map(Fabric::find_dead).collect();
+    let dead: Vec<PortId> = daemon.pairs().into_iter().flat_map(Pairs::find_dead).collect();
     let port = |(endpoint, interface): (&Endpoint, &Interface)| {
         let mut port = port(daemon, seen.view(), endpoint, interface)?;
         let container = seen.local.container(&endpoint.container)?;
@@ -45,12 +45,11 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
     let network = view.network(&endpoint.network)?;
     let container = view.local.container(&endpoint.container)?;
     let counters =
-        daemon.dataplane.port_counters(interface.port).map(|slow| match daemon.fabric_of(interface.port) {
-            Some(fabric) => with_fast(slow, fabric.counts(interface.port)),
+        daemon.dataplane.port_counters(interface.port).map(|slow| match daemon.veth_port(interface.port) {
+            Some(ports) => with_fast(slow, ports.counts(interface.port)),
             None => slow,
         });
-    let path =
-        daemon.fabric_of(interface.port).and_then(|f| f.path(interface.port, &daemon.dataplane.tables()));
+    let path = daemon.veth_ports().and_then(|ports| ports.path(interface.port, &daemon.dataplane.tables()));
     let gateway = match daemon.fabric_of(interface.port) {
         _ if !socket_reasons::uses_gateway(daemon, interface.port, network) => "none",
         Some(fabric) if fabric.has_translated(interface.port) => "kernel",
@@ -191,12 +190,14 @@ pub fn stats(daemon: &Daemon) -> Stats {
     let learning = fdb.stats();
     let mut traffic = totals.traffic;
     let mut tunnel = totals.tunnel;
-    if let Ok(fabric) = &daemon.fabric {
-        let fast = fabric.totals();
+    if let Some(ports) = daemon.veth_ports() {
+        let fast = ports.totals();
         traffic.rx_frames += fast.sent_frames;
         traffic.rx_bytes += fast.sent_bytes;
         traffic.tx_frames += fast.received_frames;
         traffic.tx_bytes += fast.received_bytes;
+    }
+    if let Ok(fabric) = &daemon.fabric {
         let fast = fabric.tunnel_counts();
         tunnel.tx_datagrams += fast.sent_frames;
         tunnel.tx_bytes += fast.sent_bytes;
@@ -303,7 +304,7 @@ pub fn drop_totals(daemon: &Daemon) -> impl Iterator<Item = (DropReason, u64)> +
     let lost = daemon.port_readings.lost_frames();
     let oversized = daemon.port_readings.oversized_frames();
     DropReason::ALL.iter().map(move |&reason| match reason {
-        DropReason::QueueFull => (reason, lost),
+        DropReason::QueueFull => (reason, totals.dropped(reason) + lost),
         DropReason::Oversized => (reason, totals.dropped(reason) + oversized),
         _ => (reason, totals.dropped(reason)),
     })

@@ -17,7 +17,7 @@ use vswitch_proto::id::{
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::config::Config;
-use crate::fabric::Fabric;
+use crate::fabric::{Fabric, Pairs, VethPorts, Wires};
 use blocked_ports::BlockedPorts;
 use borrowed::Borrowed;
 use dhcp_leases::DhcpLeases;
@@ -71,6 +71,8 @@ pub struct Daemon {
     pub fdb: Arc<Fdb>,
     /// The fast path, or the reason why it is unavailable.
     pub fabric: Result<Fabric, String>,
+    /// The fast path of a rootless daemon, or the reason why it is unavailable. It is `None` if the daemon does not need one.
+    pub wires: Option<Result<Wires, String>>,
     pub feed: Feed,
     pub cluster: ClusterHandle,
     pub started_at: Instant,
@@ -111,6 +113,7 @@ impl Daemon {
         dataplane: Dataplane,
         fdb: Arc<Fdb>,
         fabric: Result<Fabric, String>,
+        wires: Option<Result<Wires, String>>,
         state: Arc<State>,
         cluster: ClusterHandle,
     ) -> Daemon {
@@ -124,6 +127,7 @@ impl Daemon {
             dataplane,
             fdb,
             fabric,
+            wires,
             feed: Feed::new(now_ms()),
             problems: Arc::clone(cluster.problems()),
             cluster,
@@ -152,24 +156,44 @@ impl Daemon {
         }
     }
 
-    /// Returns the fabric if the port's interface is connected to it.
+    /// Returns the fabric if it has eBPF programs and the port's interface is connected to it.
     pub fn fabric_of(&self, port: PortId) -> Option<&Fabric> {
-        self.fabric.as_ref().ok().filter(|fabric| fabric.has(port))
+        self.fabric.as_ref().ok().filter(|fabric| fabric.pairs.has(port))
+    }
+
+    /// Returns the manager of the veth ports, or `None` if all ports are TAPs or virtual machines.
+    pub fn veth_ports(&self) -> Option<VethPorts<'_>> {
+        let wires = || self.wires.as_ref()?.as_ref().ok().map(VethPorts::Rules);
+        self.fabric.as_ref().ok().map(VethPorts::Programs).or_else(wires)
+    }
+
+    /// Returns the manager of the veth ports if `port` is one of them.
+    pub fn veth_port(&self, port: PortId) -> Option<VethPorts<'_>> {
+        self.veth_ports().filter(|ports| ports.pairs().has(port))
+    }
+
+    pub fn pairs(&self) -> Option<&Pairs> {
+        self.veth_ports().map(VethPorts::pairs)
     }
 
     /// Returns whether a port's interface is in one of the given namespaces, or `None` if the interface does not exist. Blocks
     /// briefly.
     pub fn is_in(&self, port: PortId, namespaces: &[&NetNs]) -> Option<bool> {
-        let Some(fabric) = self.fabric_of(port) else {
+        let Some(ports) = self.veth_port(port) else {
             return self.dataplane.locate(port).map(|namespace| namespaces.contains(&&namespace));
         };
         let links = namespaces.iter().flat_map(|namespace| netlink::links(namespace).unwrap_or_default());
-        fabric.is_among(port, &links.collect::<Vec<_>>())
+        ports.pairs().is_among(port, &links.collect::<Vec<_>>())
     }
 
     /// Returns whether containers get veth interfaces instead of TAPs.
     pub fn makes_veth(&self) -> bool {
         self.config.may_have_veth() && self.fabric.is_ok()
+    }
+
+    /// Returns whether a new interface is a veth pair. A rootless daemon uses these only for the ends of wires within this host.
+    pub fn makes_veth_for(&self, is_local_wire: bool) -> bool {
+        self.makes_veth() || is_local_wire && self.config.may_have_veth() && matches!(self.wires, Some(Ok(_)))
     }
 
     /// Returns whether this node sends only encrypted packets, because of `--require-encryption` or because it is behind NAT.

@@ -6,7 +6,7 @@ use std::sync::Mutex;
 use std::time::{Duration, Instant};
 
 use super::Daemon;
-use crate::fabric::{Fabric, PortReading};
+use crate::fabric::{Pairs, PortReading};
 use vswitch_netlink as netlink;
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_sys::lock;
@@ -49,10 +49,10 @@ impl PortReadings {
     /// at most `READ_AT_ONCE` TAPs, and the next call continues with the rest. Blocks briefly.
     pub fn read(&self, daemon: &Daemon, ports: &BTreeMap<PortId, MacAddr>) {
         self.read_by(Instant::now(), ports, |first| {
-            let mut found = daemon.fabric.as_ref().map(Fabric::read_ports).unwrap_or_default();
+            let mut found = daemon.pairs().map(Pairs::read_ports).unwrap_or_default();
             found.retain(|(port, _)| ports.contains_key(port));
             let all = ports.range(first..).chain(ports.range(..first)).map(|(port, mac)| (*port, *mac));
-            let taps = all.filter(|(port, _)| daemon.fabric_of(*port).is_none());
+            let taps = all.filter(|(port, _)| daemon.veth_port(*port).is_none());
             let taps: Vec<(PortId, MacAddr)> = taps.take(READ_AT_ONCE).collect();
             let next = taps.last().map_or(PortId(0), |(port, _)| PortId(port.0 + 1));
             found.extend(taps.into_iter().filter_map(|(port, mac)| {

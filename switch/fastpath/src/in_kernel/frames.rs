@@ -58,7 +58,10 @@ impl FastPath {
         let port = &self.ports[&from];
         let input = TestInput { interface: port.interfaces.host_end, repeat: 1, ..TestInput::default() };
         let output = self.from_container.run(frame, input).unwrap();
-        assert_eq!(output.result, REDIRECTED, "the program drops nothing");
+        // A frame that continues goes to the relay rule of a wire's end.
+        let is_in_wire = port.entry.is_some_and(|entry| entry.other_end.is_some());
+        let is_relayed = is_in_wire && output.result == 0 && output.scratch[0] != 0;
+        assert!(output.result == REDIRECTED || is_relayed, "the program drops nothing: {}", output.result);
         if output.scratch[0] != DEVICE {
             return self.receiver(output.scratch[0]);
         }

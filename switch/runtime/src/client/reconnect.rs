@@ -94,13 +94,11 @@ pub fn was_stopped_at_shutdown(dir: &Path) -> bool {
     status.is_some_and(|status| status.stopped_by_host && status.is_of_earlier_boot())
 }
 
-/// Returns the PID of any running shim. `containers` is the parent of the container directories. All shims share one user
+/// Returns the PIDs of the running shims. `containers` is the parent of the container directories. All shims share one user
 /// namespace.
-pub fn find_running(containers: &Path) -> Option<i32> {
-    let directories = std::fs::read_dir(containers).ok()?.flatten();
-    let mut shims = directories.filter_map(|entry| {
+pub fn running_shims(containers: &Path) -> impl Iterator<Item = i32> + use<> {
+    std::fs::read_dir(containers).into_iter().flatten().flatten().filter_map(|entry| {
         let status = files::read_status(&entry.path()).ok()??;
         (status.shim_liveness(&entry.path()) == Liveness::Alive).then_some(status.shim_pid)
-    });
-    shims.next()
+    })
 }

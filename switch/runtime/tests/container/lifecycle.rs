@@ -9,7 +9,7 @@ use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use vswitch_proto::command::{LabSpec, Settings};
 use vswitch_runtime::shim::STOP_REQUEST;
-use vswitch_runtime::{Found, ShimError, find_running, reconnect};
+use vswitch_runtime::{Found, ShimError, reconnect, running_shims};
 use vswitch_sys::netns::start_time;
 
 use crate::lab::{
@@ -263,7 +263,7 @@ async fn a_process_with_the_pids_of_a_container_after_a_reboot_is_left_alone() {
     for boot_id in [7.into(), serde_json::Value::Null] {
         reuse_pids(&lab, bystander.id() as i32, boot_id);
         assert!(matches!(reconnect(lab.dir()).await, Found::Gone));
-        assert_eq!(find_running(lab.dir().parent().unwrap()), None);
+        assert_eq!(running_shims(lab.dir().parent().unwrap()).next(), None);
         assert!(bystander.try_wait().unwrap().is_none(), "it was ended");
     }
     bystander.kill().unwrap();
@@ -280,5 +280,5 @@ async fn a_container_of_an_older_shim_is_found_again() {
     assert!(
         matches!(reconnect(lab.dir()).await, Found::Running(again) if again.init_pid() == shim.init_pid())
     );
-    assert_eq!(find_running(lab.dir().parent().unwrap()), lab.shim_pid());
+    assert_eq!(running_shims(lab.dir().parent().unwrap()).next(), lab.shim_pid());
 }

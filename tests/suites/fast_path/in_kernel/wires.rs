@@ -1,4 +1,4 @@
-//! Wires between veth interfaces.
+//! Wires between veth interfaces, with and without root.
 
 use std::net::{TcpListener, TcpStream};
 use std::sync::Arc;
@@ -9,21 +9,42 @@ use std::time::{Duration, Instant};
 use anyhow::ensure;
 use vswitch_proto::api::{Impaired, Trace};
 use vswitch_proto::id::MacAddr;
+use vswitch_tests::ctl::assert_says;
+use vswitch_tests::lab::{DATA_DIR, FABRIC};
 use vswitch_tests::netns::inside;
 use vswitch_tests::packet::{ETHERTYPE, Packet, frame, holds};
 use vswitch_tests::pattern;
 use vswitch_tests::pinging::Pinging;
 use vswitch_tests::wait::{eventually, wait_until};
-use vswitch_tests::{Cluster, Lab};
+use vswitch_tests::{Cluster, Host, Lab, rootless};
 
 use super::{ALONE, Stream, lab, path};
+
+macro_rules! with_and_without_root {
+    ($($name:ident,)*) => {
+        mod as_root {
+            $(#[test] fn $name() { super::$name("veth"); })*
+        }
+        with_rootless_wires!($($name,)*);
+    };
+}
+
+with_and_without_root!(
+    the_kernel_passes_frames_on_and_counts_them,
+    each_frame_is_counted_once_on_either_path,
+    a_crash_loses_nothing_in_a_wire,
+    changing_the_path_loses_nothing,
+    removed_rules_are_restored,
+    an_impairment_or_a_failed_link_takes_effect_in_a_wire_under_traffic,
+    an_end_that_moves_to_another_wire_leaves_the_first_ones_frames_behind,
+);
 
 /// Address of the end that is connected second.
 const SECOND: &str = "192.0.2.2";
 
 /// Starts two containers that are connected by a wire on `eth1`.
-fn wired(options: &[&str]) -> Lab {
-    let lab = lab("veth");
+fn wired(ports: &str, options: &[&str]) -> Lab {
+    let lab = lab(ports);
     lab.ok(&[&["network", "create", "--wire"], options, &["r1-r2"]].concat());
     connect(&lab, "r1", 1);
     connect(&lab, "r2", 2);
@@ -63,9 +84,8 @@ fn wait_until_passes(out: &Packet, into: &Packet, words: &str) -> Vec<Vec<u8>> {
     arrived
 }
 
-#[test]
-fn the_kernel_passes_frames_on_and_counts_them() {
-    let lab = wired(&[]);
+fn the_kernel_passes_frames_on_and_counts_them(ports: &str) {
+    let lab = wired(ports, &[]);
     assert_eq!(paths(&lab), ["fast", "fast"]);
     for packet in [&["r1", SECOND][..], &["r1", "--frame=0180c200000e02000000000188cc0000"]] {
         let trace = lab.ok(&[&["trace", "--format=json"], packet].concat());
@@ -86,9 +106,119 @@ fn the_kernel_passes_frames_on_and_counts_them() {
     assert!(all.rx_frames > before.2.rx_frames + ALONE as u64, "{before:?} {all:?}");
 }
 
+fn each_frame_is_counted_once_on_either_path(ports: &str) {
+    const FRAMES: u64 = 10;
+    let lab = lab(ports);
+    lab.ok(&["network", "create", "--wire", "r1-r2"]);
+    for name in ["r1", "r2"] {
+        lab.run_idle(name, &["--net=name=r1-r2,interface=eth1", "--sysctl=net.ipv6.conf.all.disable_ipv6=1"]);
+    }
+    let (out, into, frame) = (end(&lab, "r1"), end(&lab, "r2"), told("<counted>"));
+    wait_until_passes(&out, &into, "<the first one>");
+    let counted = || {
+        let (r1, r2, all) = (lab.port("r1").counters, lab.port("r2").counters, lab.stats().traffic);
+        [(r1.rx_frames, r1.rx_bytes), (r2.tx_frames, r2.tx_bytes), (all.rx_frames, all.rx_bytes)]
+    };
+    for change in [&["set", "r1:eth1", "--delay=1ms"][..], &["rm", "r1:eth1"]] {
+        // Read the counters first, so that the test also notices if the change resets them.
+        let expected =
+            counted().map(|(frames, bytes)| (frames + FRAMES, bytes + FRAMES * frame.len() as u64));
+        lab.ok(&[&["impair"], change].concat());
+        (0..FRAMES).for_each(|_| out.send(&frame).expect("it is sent"));
+        wait_until(&format!("the counters are {expected:?}"), counted, |counted| *counted == expected);
+    }
+}
+
+fn changing_the_path_loses_nothing(ports: &str) {
+    let lab = wired(ports, &[]);
+    let (out, into) = (end(&lab, "r1"), end(&lab, "r2"));
+    wait_until_passes(&out, &into, "<the first one>");
+    let (mut sent, mut arrived) = (0, 0);
+    let mut count = || arrived += into.drain().iter().filter(|frame| holds(frame, b"<counted>")).count();
+    thread::scope(|scope| {
+        let changes = scope.spawn(|| {
+            for name in ["r1:eth1", "r2:eth1"].repeat(4) {
+                lab.ok(&["impair", "set", name, "--delay=1ms"]);
+                lab.ok(&["impair", "rm", name]);
+            }
+        });
+        while !changes.is_finished() {
+            (0..5).for_each(|_| out.send(&told("<counted>")).expect("it is sent"));
+            sent += 5;
+            count();
+            thread::sleep(Duration::from_millis(1));
+        }
+    });
+    eventually("all frames arrive", || {
+        arrived += into.drain().iter().filter(|frame| holds(frame, b"<counted>")).count();
+        ensure!(arrived == sent, "{arrived} of {sent} frames; drops: {:?}", lab.stats().drops);
+        Ok(())
+    });
+}
+
+fn removed_rules_are_restored(ports: &str) {
+    let lab = wired(ports, &[]);
+    let in_daemon = format!("/proc/{}/root{DATA_DIR}/wires.netns", lab.daemon_pid());
+    let fabric = if ports == "rootless" { in_daemon.into() } else { lab.path(FABRIC) };
+    let flush = || std::process::Command::new("/usr/sbin/nft").args(["flush", "ruleset"]).status();
+    assert!(inside(&fabric, flush).unwrap().success());
+    wait_until_passes(&end(&lab, "r1"), &end(&lab, "r2"), "<restored>");
+    wait_until_passes(&end(&lab, "r2"), &end(&lab, "r1"), "<in both directions>");
+}
+
+/// Only the shims keep a rootless daemon's veth pairs alive, including shims that were started before those pairs existed.
 #[test]
-fn a_crash_loses_nothing_in_a_wire() {
-    let mut lab = wired(&[]);
+fn rootless_wires_outlive_each_daemon_and_can_be_migrated() {
+    let host = Host::new();
+    rootless::run_daemons_as_user(&host);
+    let mut lab = Lab::with(host, &["--ports=tap"]);
+    lab.ok(&["network", "create", "--wire", "r1-r2"]);
+    connect(&lab, "r1", 1);
+    connect(&lab, "r2", 2);
+    lab.kill9();
+    lab.start_with(&[]);
+    assert_eq!(paths(&lab), ["tap", "tap"]);
+    lab.ok(&["port", "migrate"]);
+    lab.run_idle("switched", &[]);
+    assert_eq!(path(&lab, "switched"), "tap");
+    lab.ok(&["rm", "-f", "switched"]);
+    assert_says(&lab.ok(&["info"]), &["only wires use veth"]);
+    // Deleting the mount point removes the mount from all namespaces.
+    lab.sh(&format!("rm {DATA_DIR}/wires.netns"));
+    wait_until("the mount is restored", || lab.path(DATA_DIR).join("wires.netns").exists(), |exists| *exists);
+    let (out, into) = (end(&lab, "r1"), end(&lab, "r2"));
+    for arguments in [&[][..], &["--ports=tap"]] {
+        assert_eq!(lab.term(), 0);
+        wait_until_passes(&out, &into, &format!("<before a start with {arguments:?}>"));
+        lab.start_with(arguments);
+        assert_eq!(paths(&lab), ["fast", "fast"]);
+    }
+    lab.ok(&["port", "migrate"]);
+    assert_eq!(paths(&lab), ["tap", "tap"]);
+    wait_until_passes(&end(&lab, "r1"), &end(&lab, "r2"), "<on TAPs again>");
+    assert_eq!(lab.term(), 0);
+    assert!(!lab.path(DATA_DIR).join("wires.netns").exists());
+}
+
+#[test]
+fn wires_work_without_nftables() {
+    for is_rootless in [false, true] {
+        let host = Host::new();
+        if is_rootless {
+            rootless::run_daemons_as_user(&host);
+        }
+        let lab = Lab::on_kernel_without("nftables", host, &[]);
+        lab.ok(&["network", "create", "--wire", "r1-r2"]);
+        connect(&lab, "r1", 1);
+        connect(&lab, "r2", 2);
+        lab.wait_until_reaches("r1", SECOND);
+        assert_eq!(paths(&lab), [if is_rootless { "tap" } else { "fast" }; 2]);
+        assert_eq!(lab.ok(&["info"]).contains("nft_dup_netdev"), is_rootless);
+    }
+}
+
+fn a_crash_loses_nothing_in_a_wire(ports: &str) {
+    let mut lab = wired(ports, &[]);
     let is_over = AtomicBool::new(false);
     thread::scope(|scope| {
         let stream = Stream::start(scope, &lab, ("r1", "r2"), SECOND, &is_over);
@@ -134,10 +264,9 @@ fn hosts_exchange_a_wires_frames_without_their_daemons() {
     assert!(now.iter().zip(before).all(|(now, before)| *now > before + ALONE as u64), "{before:?} {now:?}");
 }
 
-#[test]
-fn an_impairment_or_a_failed_link_takes_effect_in_a_wire_under_traffic() {
+fn an_impairment_or_a_failed_link_takes_effect_in_a_wire_under_traffic(ports: &str) {
     const LOST: u64 = 20;
-    let lab = wired(&[]);
+    let lab = wired(ports, &[]);
     let pinging = Pinging::start(&lab, "r2", "192.0.2.1");
     let (out, into) = (end(&lab, "r1"), end(&lab, "r2"));
     lab.ok(&["impair", "set", "r1:eth1", "--delay=50ms"]);
@@ -179,16 +308,15 @@ fn workers_pass_a_wires_frames_where_they_are_asked_to() {
         ("vswitch.fastpath=off", "slow: a network option disables the fast path"),
         ("vswitch.checksums=on", "slow: a network option disables the fast path"),
     ] {
-        let lab = wired(&["-o", option]);
+        let lab = wired("veth", &["-o", option]);
         assert_eq!(paths(&lab), [expected; 2]);
         wait_until_passes(&end(&lab, "r1"), &end(&lab, "r2"), option);
     }
 }
 
-#[test]
-fn an_end_that_moves_to_another_wire_leaves_the_first_ones_frames_behind() {
+fn an_end_that_moves_to_another_wire_leaves_the_first_ones_frames_behind(ports: &str) {
     const OF_FIRST: &[u8] = b"<of the first wire>";
-    let lab = lab("veth");
+    let lab = lab(ports);
     for (wire, end) in [("first", "r1"), ("second", "r3")] {
         lab.ok(&["network", "create", "--wire", wire]);
         lab.run_idle(end, &[&format!("--net=name={wire},interface=eth1")]);

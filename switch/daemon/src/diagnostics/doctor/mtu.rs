@@ -20,7 +20,7 @@ pub async fn too_large(daemon: &Daemon, host: &Host) -> Vec<String> {
         let reading = daemon.port_readings.of(port);
         let container = seen.local.container(&endpoint.container).filter(|_| reading.oversized_frames > 0);
         let Some(container) = container else { continue };
-        let Some(host_end) = daemon.fabric_of(port).and_then(|fabric| fabric.host_end(port)) else {
+        let Some(host_end) = daemon.pairs().and_then(|pairs| pairs.host_end(port)) else {
             continue;
         };
         let Ok(Ok(present)) = timeout_at(deadline, host.namespaces.of(container).interfaces()).await else {

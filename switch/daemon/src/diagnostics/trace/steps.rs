@@ -264,7 +264,7 @@ impl<'a> Steps<'a> {
         frame: &Frame<'_>,
         way: &trace::Trace<'_>,
     ) -> String {
-        let own = |port| self.daemon.fabric_of(port).and_then(|fabric| fabric.path(port, self.tables));
+        let own = |port| self.daemon.veth_ports().and_then(|ports| ports.path(port, self.tables));
         let slow = |reason: &str| format!("slow (userspace): {reason}");
         let device = |port| {
             if self.tables.guests.contains_key(&port) {

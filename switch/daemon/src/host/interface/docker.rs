@@ -86,7 +86,8 @@ pub fn create_for_engine(
     let owner = endpoint.owner().expect("only endpoints with an owner have the engine as their backend");
     let host = engine_namespace(&daemon.config)?;
     let (port, name, link) = (attach.port, &owner.interface, &link_config(daemon, attach));
-    let new = NewInterface { port, namespace: &host, name, link, settings: attach.link, config };
+    let (settings, is_local_wire) = (attach.link, attach.is_local_wire);
+    let new = NewInterface { port, namespace: &host, name, link, settings, is_local_wire, config };
     let is_outside = || netlink::link(&host, name).map(|link| link.is_some_and(|link| link.is_port()));
     // After `Leave`, the engine moves the interface back out of the container, but may not have done so yet.
     if let Some(sandbox) = sandbox
@@ -158,7 +159,7 @@ fn as_in_container(
 /// happen before the container runs: the kernel drops outgoing frames while it replaces a qdisc, which could hit the first
 /// frames of a connection.
 pub async fn remove_qdisc_when_moved(daemon: Arc<Daemon>, port: PortId, mac: MacAddr) {
-    if daemon.fabric_of(port).is_some() {
+    if daemon.veth_port(port).is_some() {
         // A veth interface has no qdisc.
         return;
     }

@@ -99,7 +99,7 @@ pub fn is_configured(link: &Link, port: PortId) -> bool {
 
 /// Finds an endpoint's interface among the interfaces of a namespace, whatever the user has changed about it.
 pub fn find<'a>(daemon: &Daemon, links: &'a [Link], wanted: &Wanted) -> Option<&'a Link> {
-    match daemon.fabric.as_ref().ok().and_then(|fabric| fabric.pair(wanted.port)) {
+    match daemon.pairs().and_then(|pairs| pairs.pair(wanted.port)) {
         Some(end) => links.iter().find(|link| link.peer == Some(end.index) && end.peer == Some(link.index)),
         None => find_by_mark(links, wanted),
     }
@@ -154,7 +154,7 @@ pub enum Use {
 
 /// Determines who uses an interface, considering the endpoints of all containers.
 pub fn use_of(daemon: &Daemon, ns: &NetNs, link: &Link) -> Use {
-    let behind = daemon.fabric.as_ref().ok().and_then(|fabric| fabric.port_behind(ns, link));
+    let behind = daemon.pairs().and_then(|pairs| pairs.port_behind(ns, link));
     let mark = Mark::of(link).filter(|mark| link.is_tap && mark.signature == signature(&daemon.config));
     let is_it = |id: &EndpointId, interface: &Interface| match &mark {
         Some(mark) => mark.endpoint == id.short(),

@@ -61,8 +61,8 @@ pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
             Passthrough::of(&daemon.config).return_unused(|endpoint| in_use.contains(endpoint));
             let is_known = |link: &Link| owned.contains(&link.name) || is_of_host(link);
             docker::remove_unknown(daemon, is_known);
-            let removed = daemon.fabric.as_ref().map(|fabric| fabric.remove_unknown(ports));
-            if let Ok(Err(error)) = removed {
+            let removed = daemon.veth_ports().map(|veth| veth.remove_unknown(ports, &daemon.dataplane));
+            if let Some(Err(error)) = removed {
                 tracing::warn!(%error, "cannot remove interfaces orphaned by a crash");
             }
         })

@@ -111,8 +111,8 @@ impl WireEnds {
         if port_mtu.replace(mtu).unwrap_or(network_mtu) != mtu {
             let daemon = Arc::clone(&self.daemon);
             visit_in_turn(move || {
-                if let Some(fabric) = daemon.fabric_of(port) {
-                    fabric.set_mtu(port, mtu);
+                if let Some(ports) = daemon.veth_port(port) {
+                    ports.pairs().set_mtu(port, mtu);
                 }
             })
             .await;

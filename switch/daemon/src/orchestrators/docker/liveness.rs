@@ -44,7 +44,7 @@ impl Liveness {
         let is_with_engine = move |daemon: &Daemon| {
             let Ok(engine) = engine_namespace(&daemon.config) else { return Some(false) };
             // A port that is not attached to the switch may still have its veth pair.
-            daemon.is_in(port, &[&engine]).or_else(|| daemon.fabric.as_ref().ok()?.pair(port).map(|_| false))
+            daemon.is_in(port, &[&engine]).or_else(|| daemon.pairs()?.pair(port).map(|_| false))
         };
         let since_join = Duration::from_millis(now_ms().saturating_sub(endpoint.started_at_ms.unwrap_or(0)));
         match (namespaces.of(endpoint).with(|_| ()).await, daemon.blocking(is_with_engine).await) {
@@ -54,7 +54,8 @@ impl Liveness {
             (Ok(()), _) => Liveness::Idle,
             (Err(error), None) if error.is_absence() => {
                 let is_lost = daemon.port_problems.all().contains(&(port, Problem::Lost));
-                if is_lost || daemon.makes_veth() { Liveness::Exited } else { Liveness::NotFound }
+                let is_veth = daemon.makes_veth() || daemon.veth_port(port).is_some();
+                if is_lost || is_veth { Liveness::Exited } else { Liveness::NotFound }
             }
             (Err(_), _) => {
                 // A DNS proxy may be all that keeps the namespace alive.

@@ -1,0 +1,117 @@
+//! One interface to the veth ports of a daemon, whichever mechanism forwards their frames.
+
+use std::collections::BTreeMap;
+
+use vswitch_datapath::link::LinkSettings;
+use vswitch_datapath::tables::Tables;
+use vswitch_dataplane::tap::Tap;
+use vswitch_dataplane::worker::Dataplane;
+use vswitch_fastpath::Counts;
+use vswitch_proto::id::{EndpointId, PortId};
+
+use super::{Fabric, FabricError, NewInterface, Pairs, PortPath, Wires};
+
+/// The methods are documented at [`Fabric`].
+#[derive(Debug, Clone, Copy)]
+pub enum VethPorts<'a> {
+    /// eBPF programs forward the frames of all kinds of network.
+    Programs(&'a Fabric),
+    /// The daemon is rootless, and nftables rules forward the frames of wires.
+    Rules(&'a Wires),
+}
+
+impl<'a> VethPorts<'a> {
+    pub fn pairs(self) -> &'a Pairs {
+        match self {
+            VethPorts::Programs(fabric) => &fabric.pairs,
+            VethPorts::Rules(wires) => &wires.pairs,
+        }
+    }
+
+    pub fn attach(self, new: &NewInterface<'_>, dataplane: &Dataplane) -> Result<Tap, FabricError> {
+        match self {
+            VethPorts::Programs(fabric) => fabric.attach(new, dataplane),
+            VethPorts::Rules(wires) => wires.attach(new, dataplane),
+        }
+    }
+
+    /// Removes a port, and its veth pair unless `is_kept` is set.
+    pub fn detach(self, port: PortId, is_kept: bool, dataplane: &Dataplane) -> Result<(), FabricError> {
+        match self {
+            VethPorts::Programs(fabric) if is_kept => fabric.detach_kept(port),
+            VethPorts::Programs(fabric) => fabric.detach(port),
+            VethPorts::Rules(wires) => wires.detach(port, is_kept, dataplane),
+        }
+    }
+
+    /// Applies new link settings to a port, and then sets its carrier.
+    pub fn set_link(
+        self,
+        port: PortId,
+        settings: &LinkSettings,
+        dataplane: &Dataplane,
+    ) -> Result<(), FabricError> {
+        match self {
+            VethPorts::Programs(fabric) => fabric.set_link(port, settings, dataplane),
+            VethPorts::Rules(wires) => wires.set_link(port, settings, dataplane)?,
+        }
+        Ok(self.pairs().set_carrier(port, !settings.is_down)?)
+    }
+
+    pub fn path(self, port: PortId, tables: &Tables) -> Option<PortPath> {
+        match self {
+            VethPorts::Programs(fabric) => fabric.path(port, tables),
+            VethPorts::Rules(wires) => wires.path(port, tables),
+        }
+    }
+
+    pub fn counts(self, port: PortId) -> Counts {
+        match self {
+            VethPorts::Programs(fabric) => fabric.counts(port),
+            VethPorts::Rules(wires) => wires.counts(port),
+        }
+    }
+
+    pub fn totals(self) -> Counts {
+        match self {
+            VethPorts::Programs(fabric) => fabric.totals(),
+            VethPorts::Rules(wires) => wires.totals(),
+        }
+    }
+
+    pub fn remove_unknown(
+        self,
+        known: BTreeMap<PortId, EndpointId>,
+        dataplane: &Dataplane,
+    ) -> Result<(), FabricError> {
+        match self {
+            VethPorts::Programs(fabric) => fabric.remove_unknown(known),
+            VethPorts::Rules(wires) => wires.remove_unknown(known, dataplane),
+        }
+    }
+
+    pub fn finish_take_over(self, dataplane: &Dataplane) {
+        match self {
+            VethPorts::Programs(fabric) => fabric.finish_take_over(dataplane),
+            VethPorts::Rules(wires) => {
+                if let Err(error) = wires.finish_take_over(dataplane) {
+                    tracing::warn!(%error, "cannot take over the wires of the previous vswitchd");
+                }
+            }
+        }
+    }
+
+    pub fn repair(self, dataplane: &Dataplane) {
+        match self {
+            VethPorts::Programs(fabric) => fabric.repair(),
+            VethPorts::Rules(wires) => wires.repair(dataplane),
+        }
+    }
+
+    pub fn close(self) {
+        match self {
+            VethPorts::Programs(fabric) => fabric.close(),
+            VethPorts::Rules(wires) => wires.close(),
+        }
+    }
+}
