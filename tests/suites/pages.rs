@@ -114,6 +114,15 @@ pub fn follow(path: &str, reader: Reader) {
     assert!(wrong.is_empty(), "{path}:\n{}\n{}", wrong.join("\n"), machines.logs());
 }
 
+/// The machines that follow the README have no Docker, so its Compose file must be the one that docs/docker.md runs.
+#[test]
+fn the_readmes_compose_file_is_tested() {
+    let readme = include_str!("../../README.md");
+    let file = readme.split_once("```yaml\n").and_then(|(_, rest)| rest.split_once("```")).unwrap().0;
+    let is_it = |step: &Step| matches!(step, Step::Write { content, .. } if content == file);
+    assert!(read("docs/docker.md").steps.iter().any(is_it), "{file}");
+}
+
 #[test]
 fn every_command_is_run() {
     let mut wrong = Vec::new();
