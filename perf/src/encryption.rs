@@ -4,6 +4,7 @@
 //! rounds, as in [`crate::run`], and each ratio compares two samples of the same round.
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use crate::goals::MissedGoals;
 use crate::measure::tcp;
@@ -127,7 +128,7 @@ fn measure(
             stop::check()?;
             let taken = record.taking.take(|samples| {
                 peer.warm()?;
-                tcp::measure(peer, 1, args.seconds, samples)
+                tcp::measure(peer, 1, Duration::from_secs(args.seconds.into()), samples)
             });
             record.note(taken, &step)?;
         }

@@ -5,7 +5,7 @@
 use std::path::PathBuf;
 
 use crate::goals::MissedGoals;
-use crate::measure::{rate, rtt, tcp};
+use crate::measure::{SAMPLE, rate, rtt, tcp};
 use crate::metric::Metric;
 use crate::peers::Peer;
 use crate::peers::PeerKind::{self, LanHost, MacvlanLan, VswitchLan, VswitchLanHost, VswitchLanSlow};
@@ -67,7 +67,7 @@ pub fn run(args: &Lan) -> anyhow::Result<bool> {
 
 fn measure(peer: &mut Peer, samples: &mut Samples) -> anyhow::Result<()> {
     peer.warm()?;
-    tcp::measure(peer, 1, 1, samples)?;
+    tcp::measure(peer, 1, SAMPLE, samples)?;
     if matches!(peer.kind, MacvlanLan | VswitchLan) {
         rate::saturated(peer, samples)?;
         rtt::measure(peer, samples)?;

@@ -177,7 +177,7 @@ pub fn run_with_input(mut command: Command, input: &str, timeout: Duration) -> a
     let output = rewound(&mut stdout)?;
     if !status.success() {
         let said = rewound(&mut stderr)?;
-        // `iperf3 --json` writes its errors to stdout.
+        // Some programs write their errors to stdout.
         let said = if said.trim().is_empty() { &output } else { &said };
         bail!("`{name}` failed ({status}): {}", last_line(said));
     }

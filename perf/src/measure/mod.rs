@@ -8,10 +8,10 @@ use crate::peers::{Peer, PeerKind};
 use crate::results::Samples;
 
 pub mod alone;
-mod iperf;
 mod passage;
 pub mod rate;
 pub mod rtt;
+pub mod streams;
 pub mod tcp;
 
 pub use passage::Passage;
@@ -66,7 +66,7 @@ impl Measurement {
         peer.warm()?;
         match self {
             Measurement::RoundTrip => rtt::measure(peer, samples),
-            Measurement::Tcp { streams } => tcp::measure(peer, streams, tcp::SECONDS, samples),
+            Measurement::Tcp { streams } => tcp::measure(peer, streams, SAMPLE, samples),
             Measurement::Frames => rate::saturated(peer, samples),
             Measurement::Memory => memory(peer, samples),
             Measurement::Passage(passage) => passage.take(peer, samples),
@@ -104,6 +104,12 @@ impl CpuWatch {
         Ok(CpuUsed { everything_s, switch_s })
     }
 }
+
+/// Default duration of a sample. Many short samples are less affected by drift in the machine's speed than a few long ones.
+pub const SAMPLE: Duration = Duration::from_millis(500);
+
+/// Time for which bulk traffic runs before it is measured, so that TCP leaves slow start and the queues fill.
+const WARM_UP: Duration = Duration::from_millis(100);
 
 /// Delay after a generator stops, so that frames in transit can arrive.
 const DRAIN: Duration = Duration::from_millis(100);

@@ -7,8 +7,8 @@ use anyhow::Context;
 use nix::sys::resource::{Resource, getrlimit};
 use serde::de::DeserializeOwned;
 
-use super::iperf::{Iperf, Path};
-use super::{CpuWatch, DRAIN};
+use super::streams::Path;
+use super::{DRAIN, SAMPLE, tcp};
 use crate::lab::process::{self, Process, SHORT};
 use crate::metric::Metric;
 use crate::peers::{Peer, PeerKind, Station, outside};
@@ -16,13 +16,10 @@ use crate::probe::blast::Blasted;
 use crate::probe::visit::{PAYLOAD_BYTES, Visited};
 use crate::results::Samples;
 
-/// Duration of a TCP test. It is short because there are many tests.
-const STREAM_SECONDS: u32 = 1;
-
 /// Combined size of the Ethernet, IPv4 and UDP headers.
 const HEADER_BYTES: u64 = 14 + 20 + 8;
 
-const SECONDS: f64 = 1.0;
+const SECONDS: f64 = SAMPLE.as_secs_f64();
 
 /// Warm-up time that vswitch needs to offload a busy UDP flow to the kernel.
 const SETTLED_SECONDS: f64 = 4.0;
@@ -105,16 +102,14 @@ impl Passage {
         match self {
             Passage::Up { streams } | Passage::Down { streams } => {
                 let is_reversed = matches!(self, Passage::Down { .. });
-                let path = Path { client: &peer.a.netns, server: &peer.b.netns, to: peer.b.ip, is_reversed };
+                let path = Path { is_reversed, ..Path::of(peer) };
                 let (rate, cpu) = match (is_reversed, streams) {
                     (false, 1) => (Metric::UpOne, Some(Metric::UpOneCpu)),
                     (false, _) => (Metric::UpFour, None),
                     (true, 1) => (Metric::DownOne, Some(Metric::DownOneCpu)),
                     (true, _) => (Metric::DownFour, None),
                 };
-                let watch = CpuWatch::start(peer)?;
-                let transfer = Iperf::start_on(path, streams, STREAM_SECONDS)?.finish()?;
-                let used = watch.stop(peer)?;
+                let (transfer, used) = tcp::transfer(peer, path, streams, SAMPLE)?;
                 samples.add(peer.kind, rate, transfer.gbit_per_s);
                 if let Some(cpu) = cpu {
                     samples.add(peer.kind, cpu, used.everything_s / transfer.gbit);
@@ -123,15 +118,15 @@ impl Passage {
             Passage::Published { streams, is_reversed } => {
                 let client = &peer.b.netns;
                 let server = &peer.a.netns;
-                let path = Path { client, server, to: outside::host_address(), is_reversed };
-                let transfer = Iperf::start_on(path, streams, STREAM_SECONDS)?.finish()?;
+                let path =
+                    Path { client, server, to: outside::host_address(), is_reversed, congestion: None };
                 let metric = match (is_reversed, streams) {
                     (false, 1) => Metric::PublishedOne,
                     (false, _) => Metric::PublishedFour,
                     (true, 1) => Metric::PublishedBackOne,
                     (true, _) => Metric::PublishedBackFour,
                 };
-                samples.add(peer.kind, metric, transfer.gbit_per_s);
+                samples.add(peer.kind, metric, path.throughput(streams, SAMPLE)?);
             }
             Passage::Requests { clients, is_published } => requests(peer, clients, is_published, samples)?,
             Passage::Answers => {

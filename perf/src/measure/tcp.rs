@@ -1,18 +1,30 @@
 //! Measures TCP throughput and its CPU cost.
 
-use super::CpuWatch;
-use super::iperf::Iperf;
+use std::time::Duration;
+
+use super::streams::{Path, Transfer};
+use super::{CpuUsed, CpuWatch};
 use crate::metric::Metric;
 use crate::peers::Peer;
 use crate::results::Samples;
+use crate::stop;
 
-/// Duration of a sample in [`crate::run`].
-pub const SECONDS: u32 = 1;
+/// Runs TCP streams, and returns the data received and the CPU time used during `duration`.
+pub(super) fn transfer(
+    peer: &Peer,
+    path: Path<'_>,
+    streams: u32,
+    duration: Duration,
+) -> anyhow::Result<(Transfer, CpuUsed)> {
+    path.stream(streams, || {
+        let watch = CpuWatch::start(peer)?;
+        stop::sleep(duration)?;
+        watch.stop(peer)
+    })
+}
 
-pub fn measure(peer: &Peer, streams: u32, seconds: u32, samples: &mut Samples) -> anyhow::Result<()> {
-    let watch = CpuWatch::start(peer)?;
-    let transfer = Iperf::start(peer, streams, seconds)?.finish()?;
-    let used = watch.stop(peer)?;
+pub fn measure(peer: &Peer, streams: u32, duration: Duration, samples: &mut Samples) -> anyhow::Result<()> {
+    let (transfer, used) = transfer(peer, Path::of(peer), streams, duration)?;
     let (rate, cpu) = match streams {
         1 => (Metric::TcpOne, Metric::TcpOneCpu),
         _ => (Metric::TcpFour, Metric::TcpFourCpu),

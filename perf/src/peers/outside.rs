@@ -17,17 +17,16 @@ use super::{
 use crate::lab::process::{self, Process, SHORT};
 use crate::lab::{Lab, Netns, set_sysctl};
 use crate::machine;
+use crate::measure::streams;
 use crate::probe::serve;
 
 const MTU: usize = 1500;
 
-/// Port of the iperf3 server. Gateways that support published ports publish this port and [`serve::REQUESTS`].
-const IPERF: u16 = 5201;
-
 /// File with the host's DNS servers.
 const NAME_SERVERS: &str = "/etc/resolv.conf";
 
-const PUBLISHED: [u16; 2] = [IPERF, serve::REQUESTS];
+/// The ports that a gateway publishes, if it can.
+const PUBLISHED: [u16; 2] = [streams::PORT, serve::REQUESTS];
 
 /// Gateway address in the container's network, for the Linux bridge and pasta.
 const GATEWAY: &str = "10.99.0.254";
