@@ -46,7 +46,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-labs bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
@@ -203,6 +203,11 @@ bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and
 	@packaging/setup build
 	$(CARGO) build --locked --release -p vswitch-perf
 	$(RELEASE)/vswitch-perf cluster --suite quick --out bench-out $(BENCH_ARGS)
+
+bench-labs: ## measure a chain of routers, and pings beside bulk traffic (needs root; 3 minutes)
+	@packaging/setup bench
+	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
+	$(RELEASE)/vswitch-perf labs $(BENCH_ARGS)
 
 bench-fairness: ## measure how much a container at full load slows down others (needs root; 4 minutes)
 	@packaging/setup test

@@ -11,6 +11,7 @@
 //! | [`encryption`] | An encrypted overlay network compared with other tunnels |
 //! | [`internet`] | A cluster-wide port over internet links, compared with wireguard-go |
 //! | [`vhost`] | vhost-user ports compared with Open vSwitch and DPDK |
+//! | [`labs`] | A chain of routers, and pings beside bulk traffic |
 //! | [`lan`] | A network with a parent interface compared with macvlan |
 //! | [`fairness`] | The effect of a container at full load on others |
 //! | [`impairments`] | The accuracy of configured delay, rate and loss |
@@ -42,6 +43,7 @@ mod goals;
 mod impairments;
 mod internet;
 mod lab;
+mod labs;
 mod lan;
 mod machine;
 mod measure;
@@ -98,6 +100,9 @@ enum Command {
     /// Measure the accuracy of delay, rate and loss, compared with VDE's wirefilter (needs root)
     #[command(after_help = "Example: vswitch-perf impairments --rounds 3")]
     Impairments(impairments::Impairments),
+    /// Measure a chain of routers, and the latency of pings beside bulk traffic (needs root)
+    #[command(after_help = "Example: vswitch-perf labs --groups chain --daemons rootless --only tcp1,ping")]
+    Labs(labs::Labs),
     /// Compare a network that has a parent interface with the kernel's macvlan driver (needs root)
     #[command(after_help = "Example: vswitch-perf lan --rounds 3")]
     Lan(lan::Lan),
@@ -166,6 +171,10 @@ fn act(command: Command) -> anyhow::Result<bool> {
         Command::Captures(args) => captures::run(&args),
         Command::Impairments(args) => impairments::run(&args),
         Command::Internet(args) => internet::run(&args),
+        Command::Labs(args) => {
+            stop::watch()?;
+            return labs::run(&args);
+        }
         Command::Lan(args) => {
             stop::watch()?;
             return lan::run(&args);

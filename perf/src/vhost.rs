@@ -264,8 +264,7 @@ fn ratios(comparison: &Comparison, rates: &Rates) -> (Table, MissedGoals) {
             );
             Some(number::ratio(&ratio))
         };
-        let cells: Vec<_> = cases().map(cell).collect();
-        push_row(&mut table, title, &cells);
+        table.push_measured(title.clone(), cases().map(cell));
     }
     (table, missed)
 }
@@ -280,18 +279,9 @@ fn medians(comparison: &Comparison, rates: &Rates) -> Table {
                 rates.get(&(*case, switch))?.iter().map(|rate| case.result(*rate).0).collect();
             Some(number::with_spread(&Summary::of(&results)?))
         };
-        push_row(&mut table, switch.title().into(), &comparison.cases.iter().map(cell).collect::<Vec<_>>());
+        table.push_measured(switch.title().into(), comparison.cases.iter().map(cell));
     }
     table
-}
-
-/// Appends a row, unless none of its cells was measured.
-fn push_row(table: &mut Table, title: String, cells: &[Option<String>]) {
-    if cells.iter().any(Option::is_some) {
-        table.push(
-            [title.as_str()].into_iter().chain(cells.iter().map(|cell| cell.as_deref().unwrap_or("-"))),
-        );
-    }
 }
 
 #[cfg(test)]

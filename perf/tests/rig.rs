@@ -102,6 +102,23 @@ fn chosen_measurements_are_taken_and_compared() {
     assert!(judged.contains("vswitch") && judged.contains("0 better, 0 worse"), "{judged}");
 }
 
+#[test]
+fn a_chain_of_wires_is_compared_with_veth_pairs() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_vswitch-perf"));
+    command.args(
+        "labs --groups chain --daemons root --only ping,ping-flood --rounds 1 --milliseconds 50".split(' '),
+    );
+    let output = command.env("TMPDIR", dir.path()).stdin(Stdio::null()).output().unwrap();
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+    let table = String::from_utf8(output.stdout).unwrap();
+    for row in
+        ["| Five routers | veth pairs | Root |", "| Round trip vs. veth pairs | - | ", "| Pings lost beside"]
+    {
+        assert!(table.contains(row), "{row} is not in\n{table}");
+    }
+}
+
 /// Builds a command that measures the round-trip times of these peers. Results go to `dir`/out, and all other files to `dir`/tmp.
 fn round_trips(dir: &Path, peers: &str) -> Command {
     let temporary = dir.join("tmp");

@@ -8,12 +8,13 @@
 //! The kernel sends this signal when the *thread* that started the process exits, so processes must be started from the main
 //! thread only.
 
-use std::fs;
+use std::fs::{self, File};
 use std::path::{Path, PathBuf};
 use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
+use nix::fcntl::{Flock, FlockArg};
 use vswitch_sys::netns::NetNs;
 
 pub mod inside;
@@ -87,6 +88,7 @@ impl Netns {
 /// Network namespaces that are removed when this is dropped.
 #[derive(Debug)]
 pub struct Lab {
+    lock: (PathBuf, Flock<File>),
     // Never read. Dropping it stops the holder process, which removes the namespaces.
     _holder: Process,
     pub namespaces: Vec<Netns>,
@@ -106,7 +108,14 @@ impl Lab {
         }
         let path = |fd: &str| Netns(PathBuf::from(format!("/proc/{}/fd/{fd}", holder.pid())));
         let namespaces = fds.into_iter().map(path).collect();
-        Ok(Lab { _holder: holder, namespaces })
+        let path = dir.join(format!("lab-{}.lock", holder.pid()));
+        let lock = Flock::lock(File::create(&path)?, FlockArg::LockExclusive).map_err(|(_, error)| error)?;
+        Ok(Lab { lock: (path, lock), _holder: holder, namespaces })
+    }
+
+    /// Returns a file that is locked for as long as the lab exists, even if the benchmark is killed.
+    pub fn lock_file(&self) -> &Path {
+        &self.lock.0
     }
 }
 

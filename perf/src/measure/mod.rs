@@ -8,6 +8,7 @@ use crate::peers::{Peer, PeerKind};
 use crate::results::Samples;
 
 pub mod alone;
+pub mod loaded;
 mod passage;
 pub mod rate;
 pub mod rtt;

@@ -17,7 +17,7 @@ const PACED_COUNT: usize = 50;
 const PACE_MS: u32 = 10;
 
 pub fn measure(peer: &Peer, samples: &mut Samples) -> anyhow::Result<()> {
-    let pinged = ping(&peer.a, &peer.b, IDLE_SECONDS, &["--count", &COUNT.to_string()])?;
+    let pinged = back_to_back(peer)?;
     samples.add(peer.kind, Metric::RttMean, pinged.mean_us);
     samples.add(peer.kind, Metric::RttP50, pinged.p50_us);
     samples.add(peer.kind, Metric::RttP99, pinged.p99_us);
@@ -25,6 +25,11 @@ pub fn measure(peer: &Peer, samples: &mut Samples) -> anyhow::Result<()> {
     let pinged = ping(&peer.a, &peer.b, IDLE_SECONDS, &pace)?;
     samples.add(peer.kind, Metric::RttPacedMean, pinged.mean_us);
     Ok(())
+}
+
+/// Sends each ping as soon as the previous reply arrives.
+pub fn back_to_back(peer: &Peer) -> anyhow::Result<Pinged> {
+    ping(&peer.a, &peer.b, IDLE_SECONDS, &["--count", &COUNT.to_string()])
 }
 
 fn ping(from: &Station, to: &Station, seconds: f64, args: &[&str]) -> anyhow::Result<Pinged> {

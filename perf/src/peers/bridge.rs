@@ -1,7 +1,7 @@
 //! Sets up the kernel's bridge, with a veth pair for each container.
 
 use super::{INTERFACE, Parts, configure, container, host};
-use crate::lab::{Lab, Netns};
+use crate::lab::{Lab, Netns, set_sysctl};
 use crate::machine;
 
 const MTU: usize = 1500;
@@ -16,8 +16,12 @@ pub(super) fn set_up(lab: &Lab) -> anyhow::Result<Parts> {
     Ok(Parts { version: Some(machine::kernel_release()?), switch: Vec::new(), helpers: Vec::new() })
 }
 
-/// Creates a bridge `br0` without spanning tree and multicast snooping.
+/// Creates a bridge `br0` without spanning tree and multicast snooping. It also bypasses br_netfilter, which would slow it down on
+/// machines where that module happens to be loaded.
 pub(super) fn add_bridge(host: &Netns, mtu: usize) -> anyhow::Result<()> {
+    for tables in ["iptables", "ip6tables", "arptables"] {
+        host.enter(|| Ok(set_sysctl(&format!("net/bridge/bridge-nf-call-{tables}"), "0")?))?;
+    }
     host.ip(&[
         String::from("link add br0 type bridge stp_state 0 forward_delay 0 mcast_snooping 0"),
         format!("link set dev br0 mtu {mtu} up"),

@@ -7,7 +7,7 @@ use anyhow::ensure;
 
 use super::vswitch::{Daemon, NETWORK, version};
 use super::wire::{self, Wire};
-use super::{INTERFACE, Parts, Setting, TAP, TIMEOUT, container, host};
+use super::{INTERFACE, NEIGHBOR, Parts, Setting, Station, TAP, TIMEOUT, container, host};
 use crate::lab::{Lab, Netns, process};
 
 /// TCP port for cluster traffic.
@@ -38,6 +38,27 @@ pub(super) fn set_up(
     args: &[&str],
     options: &[&str],
 ) -> anyhow::Result<Parts> {
+    let daemons = start_cluster(lab, dir, setting, wire, args)?;
+    connect(lab, setting, daemons, options)
+}
+
+/// Sets up an encrypted network with the default interfaces, and with a second container on the first host.
+pub(super) fn set_up_with_neighbor(lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow::Result<Parts> {
+    let daemons = start_cluster(lab, dir, setting, setting.wire, &[])?;
+    let first = daemons[0].control().clone();
+    let parts = connect(lab, setting, daemons, &["-o", "encrypted"])?;
+    first.connect(lab, NEIGHBOR, "neighbor", setting, &[])?;
+    Station::of(container(lab, NEIGHBOR))?.reach(&Station::of(container(lab, 1))?, TIMEOUT)?;
+    Ok(parts)
+}
+
+fn start_cluster(
+    lab: &Lab,
+    dir: &Path,
+    setting: &Setting,
+    wire: Wire,
+    args: &[&str],
+) -> anyhow::Result<Vec<Daemon>> {
     wire::lay(lab, wire)?;
     let mut daemons = Vec::with_capacity(2);
     for index in 0..2 {
@@ -46,7 +67,7 @@ pub(super) fn set_up(
     }
     daemons[0].control().ctl(&["cluster", "init"])?;
     join(&daemons[1], &daemons[0], &wire::address(0), &[])?;
-    connect(lab, setting, daemons, options)
+    Ok(daemons)
 }
 
 /// Starts the daemon of the node `hostINDEX`.

@@ -18,6 +18,7 @@ use crate::machine::{self, Received};
 
 mod bare;
 mod bridge;
+mod chain;
 pub mod hosts;
 mod lan;
 mod macvlan;
@@ -40,6 +41,9 @@ pub const INTERFACE: &str = "eth0";
 pub const TAP: [&str; 2] = ["--ports", "tap"];
 /// The vswitchd flag that selects veth interfaces.
 pub const VETH: [&str; 2] = ["--ports", "veth"];
+
+/// Index of the namespace of [`Peer::neighbor`] in the lab.
+const NEIGHBOR: usize = 5;
 
 /// Time allowed for the containers of a newly started switch to reach each other.
 const TIMEOUT: Duration = Duration::from_secs(60);
@@ -93,6 +97,18 @@ pub enum PeerKind {
     WireguardGo,
     /// Nebula between two hosts, with AES-GCM
     Nebula,
+    /// Five routers in a chain of veth pairs
+    VethChain,
+    /// Five routers in a chain of vswitch wires
+    VswitchChain,
+    /// vswitch-chain in rootless mode
+    VswitchChainRootless,
+    /// vswitch-chain-rootless with `--ports tap`
+    VswitchChainTap,
+    /// vswitch-encrypted with the default interfaces, and with a second container on the first host
+    VswitchNeighbor,
+    /// vswitch-neighbor in rootless mode
+    VswitchNeighborRootless,
     /// A container in a vswitch network with a parent interface, and a machine on the LAN
     VswitchLan,
     /// vswitch-lan in a network with `-o vswitch.fastpath=off`
@@ -144,6 +160,8 @@ impl PeerKind {
                 | PeerKind::VswitchVxlanVeth
                 | PeerKind::VswitchVxlanVethSeg
                 | PeerKind::VswitchEncrypted
+                | PeerKind::VswitchChain
+                | PeerKind::VswitchNeighbor
                 | PeerKind::VswitchLan
                 | PeerKind::VswitchLanSlow
                 | PeerKind::VswitchLanHost
@@ -162,7 +180,12 @@ impl PeerKind {
     pub const fn is_rootless(self) -> bool {
         matches!(
             self,
-            PeerKind::VswitchRootless | PeerKind::VswitchVxlanRootless | PeerKind::VswitchGatewayRootless
+            PeerKind::VswitchRootless
+                | PeerKind::VswitchVxlanRootless
+                | PeerKind::VswitchChainRootless
+                | PeerKind::VswitchChainTap
+                | PeerKind::VswitchNeighborRootless
+                | PeerKind::VswitchGatewayRootless
         )
     }
 
@@ -186,7 +209,7 @@ impl PeerKind {
         self.is_gateway() && !matches!(self, PeerKind::Slirp)
     }
 
-    /// Whether `run` measures this peer for docs/performance.md. The [encrypted](crate::encryption) and the
+    /// Whether `run` measures this peer for docs/performance.md. The [encrypted](crate::encryption), [lab](crate::labs) and
     /// [LAN](crate::lan) peers have benchmarks of their own, and the others exist to compare versions and settings.
     pub const fn is_published(self) -> bool {
         let is_variant = matches!(
@@ -195,7 +218,8 @@ impl PeerKind {
         );
         let is_encrypted =
             matches!(self, PeerKind::VswitchEncrypted) || self.is_ip_tunnel() || self.has_router();
-        !is_variant && !is_encrypted && !self.is_lan() && !self.is_rootless()
+        let is_lab = matches!(self, PeerKind::VethChain | PeerKind::VswitchChain | PeerKind::VswitchNeighbor);
+        !is_variant && !is_lab && !is_encrypted && !self.is_lan() && !self.is_rootless()
     }
 
     /// Returns the vswitch variant to compare with this peer, or `None` for the default variant.
@@ -292,10 +316,10 @@ pub struct Peer {
     pub b: Station,
     /// Processes that forward frames. The list is empty if the kernel forwards them.
     switch: Vec<Process>,
-    // Fields are dropped in this order: helpers, namespaces, files.
+    // Fields are dropped in this order. Containers exit with the lab, and would write files while the directory is being removed.
     _helpers: Vec<Process>,
-    _lab: Lab,
     _dir: TempDir,
+    lab: Lab,
 }
 
 /// Version and processes of a newly started switch, before its containers' addresses are read.
@@ -319,8 +343,9 @@ pub struct Setting {
 impl Peer {
     pub fn set_up(kind: PeerKind, setting: &Setting) -> anyhow::Result<Peer> {
         let dir = tempfile::Builder::new().prefix("vswitch-perf-").tempdir()?;
-        // Two containers, up to two hosts for the switch, a bridge or router between the hosts, and a relay.
-        let mut lab = Lab::new(6, dir.path())?;
+        // Two containers, up to two hosts for the switch, a bridge or router between the hosts, and a relay or neighbor. A chain
+        // has two containers, a host and five routers.
+        let mut lab = Lab::new(8, dir.path())?;
         let setting = &Setting { is_rootless: kind.is_rootless(), ..setting.clone() };
         let parts = start(kind, &mut lab, dir.path(), setting)?;
         let a = Station::of(container(&lab, 0))?;
@@ -329,12 +354,17 @@ impl Peer {
         if kind.is_gateway() {
             helpers.extend([outside::serve(&a, dir.path())?, outside::serve(&b, dir.path())?]);
         }
-        let peer = Peer { kind, version, a, b, switch, _helpers: helpers, _lab: lab, _dir: dir };
+        let peer = Peer { kind, version, a, b, switch, _helpers: helpers, lab, _dir: dir };
         peer.connect(TIMEOUT).context("the containers cannot reach each other")?;
         if !kind.is_gateway() {
             peer.b.reach(&peer.a, TIMEOUT).context("the containers cannot reach each other")?;
         }
         Ok(peer)
+    }
+
+    /// Returns the namespace of the second container on the first host, for the peers that have one.
+    pub fn neighbor(&self) -> &Netns {
+        container(&self.lab, NEIGHBOR)
     }
 
     /// Waits until the stations reach each other in the directions that the peer allows.
@@ -394,7 +424,8 @@ impl Peer {
 fn start(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow::Result<Parts> {
     let wire = setting.wire;
     match kind {
-        PeerKind::Vswitch | PeerKind::VswitchRootless => vswitch::set_up(lab, dir, setting, &TAP, &[]),
+        PeerKind::Vswitch => vswitch::set_up(lab, dir, setting, &TAP, &[]),
+        PeerKind::VswitchRootless => vswitch::set_up(lab, dir, setting, &[], &[]),
         PeerKind::VswitchEpoll => {
             vswitch::set_up(lab, dir, setting, &[&TAP[..], &["--engine", "epoll"]].concat(), &[])
         }
@@ -418,6 +449,12 @@ fn start(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow
         PeerKind::VswitchEncrypted => hosts::set_up_encrypted(lab, dir, setting),
         PeerKind::WireguardGo => wireguard::set_up(lab, dir, wire),
         PeerKind::Nebula => nebula::set_up(lab, dir, wire),
+        PeerKind::VethChain => chain::set_up_veth(lab),
+        PeerKind::VswitchChain | PeerKind::VswitchChainRootless => chain::set_up(lab, dir, setting, &[]),
+        PeerKind::VswitchChainTap => chain::set_up(lab, dir, setting, &TAP),
+        PeerKind::VswitchNeighbor | PeerKind::VswitchNeighborRootless => {
+            hosts::set_up_with_neighbor(lab, dir, setting)
+        }
         _ if kind.has_router() => nat::set_up(kind, lab, dir, setting),
         _ if kind.is_lan() => lan::set_up(kind, lab, dir, setting),
         _ => outside::set_up(kind, lab, dir, setting),

@@ -12,7 +12,7 @@ const USER: u32 = 65_534;
 
 /// Script that makes /dev/net/tun accessible to all users, as most distributions do, and runs a program as `nobody`.
 const SCRIPT: &str = "mount --bind \"$0\" /dev/net/tun && \
-    exec setpriv --reuid=65534 --regid=65534 --clear-groups --inh-caps=-all \"$@\"";
+    exec setpriv --reuid=65534 --regid=65534 --clear-groups --inh-caps=-all --pdeathsig=keep \"$@\"";
 
 /// Makes `nobody` the owner of `dir`, and returns a command line that runs `program` as that user.
 pub(super) fn words(dir: &Path, program: &Path) -> anyhow::Result<Vec<OsString>> {

@@ -93,8 +93,7 @@ impl Control {
         Ok(stats.fdb_entries)
     }
 
-    /// Connects a benchmark container to [`NETWORK`]. A rootless daemon cannot adopt the existing namespace, so it runs a new
-    /// container instead.
+    /// Connects a benchmark container to [`NETWORK`].
     pub fn connect(
         &self,
         lab: &mut Lab,
@@ -103,11 +102,29 @@ impl Control {
         setting: &Setting,
         options: &[&str],
     ) -> anyhow::Result<()> {
+        self.add_container(lab, index, name, setting, &[&["--net", NETWORK], options].concat())
+    }
+
+    /// Turns a namespace of the lab into a container. A rootless daemon cannot adopt the existing namespace, so it runs a new
+    /// container instead.
+    pub fn add_container(
+        &self,
+        lab: &mut Lab,
+        index: usize,
+        name: &str,
+        setting: &Setting,
+        options: &[&str],
+    ) -> anyhow::Result<()> {
         if !setting.is_rootless {
-            return self.adopt(container(lab, index), name, options);
+            let path = container(lab, index).path().display().to_string();
+            return self.ctl(&[&["adopt", "--netns", &path, "--name", name], options].concat()).map(drop);
         }
-        let run = ["run", "-d", "--name", name, "--net", NETWORK];
-        self.ctl(&[&run[..], options, &["--", "sleep", "infinity"]].concat())?;
+        // A container outlives its daemon, so its command waits for the end of the lab.
+        let volume = format!("--volume={}:/tmp/lock:ro", lab.lock_file().display());
+        self.ctl(
+            &[&["run", "-d", "--name", name, &volume], options, &["--", "flock", "/tmp/lock", "true"]]
+                .concat(),
+        )?;
         let pid = self.ctl(&["inspect", "--format", "{{.State.Pid}}", name])?;
         lab.namespaces[index] = Netns::of_process(pid.trim().parse()?);
         Ok(())

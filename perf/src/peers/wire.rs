@@ -3,7 +3,7 @@
 use super::bridge::add_bridge;
 use super::{host, need_program};
 use crate::lab::process::{self, SHORT};
-use crate::lab::{Lab, Netns, set_sysctl};
+use crate::lab::{Lab, Netns};
 
 /// Name of the interface on both hosts.
 pub(super) const INTERFACE: &str = "wire";
@@ -73,7 +73,6 @@ pub(super) fn add_veth(netns: &Netns, name: &str, host: &Netns) -> anyhow::Resul
 fn add_lossy_bridge(lab: &Lab) -> anyhow::Result<()> {
     let nft = need_program("nft", "nftables")?;
     let middle = &lab.namespaces[4];
-    middle.enter(|| Ok(set_sysctl("net/bridge/bridge-nf-call-iptables", "0")?))?;
     add_bridge(middle, MTU)?;
     for index in 0..2 {
         let port = format!("port{index}");

@@ -1,18 +1,20 @@
-//! Measures round-trip times with sequential ICMP echo requests, to which the kernel replies in the other namespace.
+//! Measures round-trip times with ICMP echo requests, to which the kernel replies in the other namespace.
 
+use std::collections::HashMap;
+use std::io::IoSliceMut;
 use std::net::{Ipv4Addr, SocketAddrV4};
 use std::os::fd::{AsFd, AsRawFd, OwnedFd};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 
 use anyhow::{Context, bail};
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, recv, sendto, setsockopt, socket,
-    sockopt,
+    AddressFamily, ControlMessageOwned, MsgFlags, SockFlag, SockProtocol, SockType, SockaddrIn, recv,
+    recvmsg, sendto, setsockopt, socket, sockopt,
 };
-use nix::sys::time::{TimeVal, TimeValLike};
+use nix::sys::time::{TimeSpec, TimeVal, TimeValLike};
 use nix::time::{ClockId, clock_gettime};
 use serde::{Deserialize, Serialize};
 use vswitch_proto::wire::checksum::Sum;
@@ -33,6 +35,8 @@ const RETRY_MS: u8 = 1;
 /// Number of unmeasured pings at the start, which populate neighbor entries and warm up caches.
 const WARM_UP: u16 = 50;
 const WARM_UP_MAX: Duration = Duration::from_millis(300);
+/// Interval between the requests of [`paced`].
+const PACE: Duration = Duration::from_millis(1);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Ping {
@@ -120,6 +124,45 @@ fn measure(echo: &mut Echo, args: &Ping) -> anyhow::Result<Pinged> {
     Ok(Pinged { answered: trips_us.len(), lost, mean_us, p50_us, p99_us })
 }
 
+/// Result of [`paced`].
+#[derive(Debug, Clone, Copy, PartialEq)]
+pub struct Paced {
+    /// Median round-trip time, or NaN if no reply arrived.
+    pub p50_ms: f64,
+    pub lost_percent: f64,
+}
+
+/// Sends a request every millisecond without waiting for replies, so that a long queue delays pings instead of reducing their number.
+///
+/// As in ping(8), the time of a reply is the kernel's timestamp. It excludes the time that this thread waits for a busy CPU.
+pub fn paced(to: Ipv4Addr, duration: Duration) -> anyhow::Result<Paced> {
+    let mut echo = Echo::new(to)?;
+    setsockopt(&echo.socket, sockopt::ReceiveTimestampns, &true)?;
+    // Late replies to an earlier call must not count.
+    echo.identifier = rand::random();
+    let (mut pending, mut trips_ms) = (HashMap::new(), Vec::new());
+    let end = Instant::now() + duration;
+    loop {
+        let is_sending = Instant::now() < end;
+        if is_sending {
+            echo.sequence = echo.sequence.wrapping_add(1);
+            pending.insert(echo.sequence, SystemTime::now().duration_since(UNIX_EPOCH)?);
+            echo.send()?;
+        } else if pending.is_empty() || end.elapsed() > LOST_AFTER * 2 {
+            break;
+        }
+        thread::sleep(PACE);
+        while let Some((sequence, arrived)) = echo.receive_stamped()? {
+            trips_ms.extend(
+                pending.remove(&sequence).map(|sent| arrived.saturating_sub(sent).as_secs_f64() * 1e3),
+            );
+        }
+    }
+    trips_ms.sort_by(f64::total_cmp);
+    let lost_percent = 100.0 * pending.len() as f64 / (pending.len() + trips_ms.len()) as f64;
+    Ok(Paced { p50_ms: quantile(&trips_ms, 0.5).unwrap_or(f64::NAN), lost_percent })
+}
+
 struct Echo {
     socket: OwnedFd,
     to: Ipv4Addr,
@@ -172,6 +215,27 @@ impl Echo {
         }
     }
 
+    /// Returns the sequence number and the arrival time of the next reply that is waiting in the socket.
+    fn receive_stamped(&self) -> anyhow::Result<Option<(u16, Duration)>> {
+        let (mut packet, mut control) = ([0; 2048], nix::cmsg_space!(TimeSpec));
+        loop {
+            let mut buffers = [IoSliceMut::new(&mut packet)];
+            let flags = MsgFlags::MSG_DONTWAIT;
+            let message =
+                match recvmsg::<()>(self.socket.as_raw_fd(), &mut buffers, Some(&mut control), flags) {
+                    Err(Errno::EAGAIN) => return Ok(None),
+                    other => other.context("cannot receive ICMP")?,
+                };
+            let Some(ControlMessageOwned::ScmTimestampns(arrived)) = message.cmsgs()?.next() else {
+                bail!("a reply has no timestamp");
+            };
+            let length = message.bytes;
+            if let Some(sequence) = reply_sequence(&packet[..length], self.to, self.identifier) {
+                return Ok(Some((sequence, arrived.into())));
+            }
+        }
+    }
+
     fn receive(&self, flags: MsgFlags) -> anyhow::Result<Reply> {
         let mut packet = [0; 2048];
         match recv(self.socket.as_raw_fd(), &mut packet, flags) {
@@ -198,13 +262,19 @@ fn request(identifier: u16, sequence: u16) -> [u8; HEADER_BYTES + PAYLOAD_BYTES]
 
 /// Whether an IPv4 packet contains the reply to the given echo request.
 fn is_reply(packet: &[u8], from: Ipv4Addr, identifier: u16, sequence: u16) -> bool {
-    let Some(source) = packet.get(12..16) else { return false };
+    reply_sequence(packet, from, identifier) == Some(sequence)
+}
+
+/// Returns the sequence number if an IPv4 packet contains an echo reply with this source and identifier.
+fn reply_sequence(packet: &[u8], from: Ipv4Addr, identifier: u16) -> Option<u16> {
+    let source = packet.get(12..16)?;
     let header_bytes = usize::from(packet[0] & 0x0f) * 4;
     if header_bytes < IPV4_HEADER_BYTES_MIN || source != from.octets() {
-        return false;
+        return None;
     }
-    let Some(icmp) = packet.get(header_bytes..header_bytes + HEADER_BYTES) else { return false };
-    icmp[0] == ECHO_REPLY && icmp[4..6] == identifier.to_be_bytes() && icmp[6..8] == sequence.to_be_bytes()
+    let icmp = packet.get(header_bytes..header_bytes + HEADER_BYTES)?;
+    (icmp[0] == ECHO_REPLY && icmp[4..6] == identifier.to_be_bytes())
+        .then(|| u16::from_be_bytes([icmp[6], icmp[7]]))
 }
 
 #[cfg(test)]

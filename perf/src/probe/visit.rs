@@ -78,7 +78,7 @@ pub fn run(args: &Visit) -> anyhow::Result<()> {
         Kind::Answers => super::report(&answers(args)?),
         Kind::DatagramAnswers => super::report(&names(args, serve::ANSWERS, 1)?),
         Kind::Idle => idle(args),
-        Kind::Datagrams => super::report(&datagrams(args)?),
+        Kind::Datagrams => super::report(&datagrams(args.to, Duration::from_secs_f64(args.seconds))?),
         Kind::Names | Kind::NewNames => super::report(&names(args, serve::NAMES, WINDOW)?),
     }
 }
@@ -155,13 +155,13 @@ fn idle(args: &Visit) -> anyhow::Result<()> {
     Ok(())
 }
 
-fn datagrams(args: &Visit) -> anyhow::Result<Blasted> {
+/// Sends UDP packets in 64-byte frames as fast as possible.
+pub fn datagrams(to: Ipv4Addr, duration: Duration) -> anyhow::Result<Blasted> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
-    let to = SockaddrIn::from(SocketAddrV4::new(args.to, serve::SINK));
+    let to = SockaddrIn::from(SocketAddrV4::new(to, serve::SINK));
     let mut headers = MultiHeaders::preallocate(BATCH, None);
     let slices = [[IoSlice::new(&[0; PAYLOAD_BYTES])]; BATCH];
     let start = Instant::now();
-    let duration = Duration::from_secs_f64(args.seconds);
     let mut offered = 0;
     while start.elapsed() < duration {
         offered += match sendmmsg(

@@ -21,6 +21,14 @@ impl Table {
         self.rows.push(row);
     }
 
+    /// Appends a row with a dash for each missing cell, unless all cells are missing.
+    pub fn push_measured(&mut self, title: String, cells: impl IntoIterator<Item = Option<String>>) {
+        let cells = Vec::from_iter(cells);
+        if cells.iter().any(Option::is_some) {
+            self.push([title].into_iter().chain(cells.into_iter().map(|cell| cell.unwrap_or("-".into()))));
+        }
+    }
+
     pub fn is_empty(&self) -> bool {
         self.rows.is_empty()
     }
