@@ -31,7 +31,7 @@ SETUP_CROSS := $(addprefix cross-,$(CROSS))
 
 # As root, the test suites create their own namespaces. Other users run them inside a user namespace, through packaging/lab.
 LAB := $(if $(filter 0,$(shell id -u)),,packaging/lab)
-WITH_TUNNELS := PATH="/var/cache/vswitch/tunnels/usr/bin:$$PATH"
+WITH_PEERS := PATH="/var/cache/vswitch/tunnels/usr/bin:/var/cache/vswitch/gateways/bin:$$PATH"
 FUZZ_SECONDS ?= 60
 SECONDS ?= 600
 # Tag or commit from which `make test-upgrade` upgrades. FROM_PROGRAMS names a directory with its programs, if they are already built.
@@ -186,14 +186,14 @@ audit: ## check the dependencies' licenses, sources and known vulnerabilities (n
 bench: ## benchmark vswitch against the kernel and other switches and gateways (10 minutes)
 	@packaging/setup bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
-	$(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
+	$(WITH_PEERS) $(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
 bench-full: ## measure all tables of docs/performance.md (50 minutes plus the build; most need root)
 	@packaging/setup test bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
-	$(LAB) $(RELEASE)/vswitch-perf run --suite full --out bench-out $(BENCH_ARGS)
+	$(WITH_PEERS) $(LAB) $(RELEASE)/vswitch-perf run --suite full --out bench-out $(BENCH_ARGS)
 	$(if $(LAB),,$(RELEASE)/vswitch-perf impairments --rounds 2)
-	$(if $(LAB),,$(foreach name,vhost uplink encryption nat internet lan captures,$(WITH_TUNNELS) $(RELEASE)/vswitch-perf $(name) &&) true)
+	$(if $(LAB),,$(foreach name,vhost uplink encryption nat internet lan captures,$(WITH_PEERS) $(RELEASE)/vswitch-perf $(name) &&) true)
 
 bench-publish: ## update docs/performance.md with the results of the last bench-full
 	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md
@@ -222,7 +222,7 @@ bench-captures: ## measure how much a packet capture reduces throughput (needs r
 bench-encryption: ## compare encrypted networks with wireguard-go, Nebula and plain VXLAN (needs root; 4 minutes)
 	@packaging/setup bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
-	$(WITH_TUNNELS) $(RELEASE)/vswitch-perf encryption $(BENCH_ARGS)
+	$(WITH_PEERS) $(RELEASE)/vswitch-perf encryption $(BENCH_ARGS)
 
 bench-nat: ## compare nodes behind NAT and relays with port forwarding (needs root; 2 minutes)
 	@packaging/setup bench
@@ -232,7 +232,7 @@ bench-nat: ## compare nodes behind NAT and relays with port forwarding (needs ro
 bench-internet: ## compare a cluster-wide port with wireguard-go over emulated internet links (needs root; 14 minutes)
 	@packaging/setup test bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
-	$(WITH_TUNNELS) $(RELEASE)/vswitch-perf internet $(BENCH_ARGS)
+	$(WITH_PEERS) $(RELEASE)/vswitch-perf internet $(BENCH_ARGS)
 
 bench-lan: ## compare a network on the LAN with the kernel's macvlan driver (needs root; 2 minutes)
 	@packaging/setup bench

@@ -91,6 +91,7 @@ impl Passage {
 
     pub fn concerns(self, kind: PeerKind) -> bool {
         match self {
+            _ if kind == PeerKind::Aardvark => self == Passage::Names,
             Passage::Published { .. } | Passage::Requests { is_published: true, .. } => kind.leads_in(),
             // The other gateways have lower file descriptor limits, or run in the kernel.
             Passage::Flows => matches!(kind, PeerKind::VswitchGateway | PeerKind::VswitchGatewayKernel),

@@ -127,6 +127,8 @@ pub enum PeerKind {
     VswitchGatewayRootless,
     /// Linux bridge with nftables for masquerading and published ports
     KernelNat,
+    /// kernel-nat with aardvark-dns, the DNS server of Podman
+    Aardvark,
     /// pasta in the container's namespace, with an MTU of 1500
     Pasta,
     /// pasta with its default MTU of 65,520

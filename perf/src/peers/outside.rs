@@ -29,7 +29,7 @@ const NAME_SERVERS: &str = "/etc/resolv.conf";
 const PUBLISHED: [u16; 2] = [streams::PORT, serve::REQUESTS];
 
 /// Gateway address in the container's network, for the Linux bridge and pasta.
-const GATEWAY: &str = "10.99.0.254";
+const GATEWAY: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 254);
 
 /// Address at which pasta answers DNS queries.
 const PASTA_NAMES: Ipv4Addr = Ipv4Addr::new(10, 99, 0, 253);
@@ -56,6 +56,7 @@ pub fn resolver(kind: PeerKind) -> Ipv4Addr {
     match kind {
         _ if kind.is_ours() => Ipv4Addr::new(10, 99, 0, 1),
         PeerKind::Pasta | PeerKind::PastaLarge => PASTA_NAMES,
+        PeerKind::Aardvark => GATEWAY,
         PeerKind::Slirp => Ipv4Addr::new(10, 0, 2, 3),
         _ => server_address(),
     }
@@ -68,6 +69,7 @@ pub(super) fn set_up(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Settin
         _ if kind.is_ours() => Ok(gateway(lab, dir, setting, "sockets")?.0),
         PeerKind::Pasta => pasta(lab, dir, MTU),
         PeerKind::PastaLarge => pasta(lab, dir, 65_520),
+        PeerKind::Aardvark => aardvark(lab, dir),
         PeerKind::Slirp => slirp(lab, dir),
         _ => kernel(lab),
     }
@@ -215,8 +217,29 @@ fn kernel(lab: &Lab) -> anyhow::Result<Parts> {
     Ok(Parts { version: Some(machine::kernel_release()?), switch: Vec::new(), helpers: Vec::new() })
 }
 
+/// Script that runs aardvark-dns in a new PID namespace. The server forks into the background, so it would otherwise outlive the benchmark.
+const AARDVARK: &str =
+    r#"setpriv --pdeathsig=KILL sh -c '"$@" && echo ready && exec sleep infinity' sh "$@" & wait"#;
+
+fn aardvark(lab: &Lab, dir: &Path) -> anyhow::Result<Parts> {
+    let program = need_program("aardvark-dns", "aardvark-dns")?;
+    kernel(lab)?;
+    let networks = dir.join("networks");
+    fs::create_dir(&networks)?;
+    // The address to listen on, and then a container's ID, IPv4 address, IPv6 address and name.
+    fs::write(networks.join(NETWORK), format!("{GATEWAY}\n{:064} 10.99.0.1  a\n", 0))?;
+    let mut command = with_names(lab, dir, Path::new("unshare"))?;
+    command.args(["--pid", "sh", "-c", AARDVARK, "sh"]).arg(&program);
+    command.arg("--config").arg(networks).args(["--port", "53", "run"]);
+    let mut process = Process::start("aardvark-dns", command, dir)?;
+    process.wait_for_line("ready", SHORT)?;
+    Ok(Parts { version: host(lab, 0).version(&program)?, switch: Vec::new(), helpers: vec![process] })
+}
+
 fn pasta(lab: &Lab, dir: &Path, mtu: usize) -> anyhow::Result<Parts> {
     let program = need_program("pasta", "passt")?;
+    // With the default send buffers, pasta's uploads stall at a fraction of its speed.
+    host(lab, 0).enter(|| Ok(set_sysctl("net/ipv4/tcp_wmem", "4096 16777216 16777216")?))?;
     let mut command = with_names(lab, dir, &program)?;
     command.args(["--foreground", "--ipv4-only", "--config-net", "--no-netns-quit", "--runas", "0"]);
     command.args([
@@ -225,7 +248,7 @@ fn pasta(lab: &Lab, dir: &Path, mtu: usize) -> anyhow::Result<Parts> {
         "--netmask",
         "24",
         "--gateway",
-        GATEWAY,
+        &GATEWAY.to_string(),
         "--mtu",
         &mtu.to_string(),
     ]);

@@ -29,7 +29,7 @@ const SWITCH: &[Metric] = &[
     Metric::Rate64Cpu,
 ];
 
-const TABLES: [Contents; 4] = [
+const TABLES: [Contents; 5] = [
     (
         "one-host",
         &[
@@ -81,10 +81,20 @@ const TABLES: [Contents; 4] = [
             Metric::TripTcp,
             Metric::TripUdp,
             Metric::Datagrams,
-            Metric::Names,
-            Metric::NewNames,
             Metric::FlowMemory,
         ],
+    ),
+    (
+        "dns",
+        &[
+            (PeerKind::VswitchGatewayKernel, "vswitch, offloaded"),
+            (PeerKind::VswitchGateway, "vswitch, sockets"),
+            (PeerKind::Aardvark, "aardvark-dns"),
+            (PeerKind::KernelNat, "No resolver"),
+            (PeerKind::PastaLarge, "pasta"),
+            (PeerKind::Slirp, "slirp4netns"),
+        ],
+        &[Metric::Names, Metric::NewNames],
     ),
     (
         "containers",
