@@ -183,20 +183,25 @@ audit: ## check the dependencies' licenses, sources and known vulnerabilities (n
 	@packaging/setup audit
 	$(CARGO) deny --locked check
 
-bench: ## benchmark vswitch against the kernel and other switches and gateways (10 minutes)
+bench: ## benchmark vswitch against the kernel and other switches and gateways (7 minutes)
 	@packaging/setup bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(WITH_PEERS) $(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
-bench-full: ## measure all tables of docs/performance.md (50 minutes plus the build; most need root)
-	@packaging/setup test bench tunnels
+# A part that fails does not stop the others. PARTS repeats some parts, and keeps the results of the rest.
+ALL_PARTS := run $(if $(LAB),,labs encryption lan vhost uplink nat captures impairments internet)
+bench-full: ## measure all tables of docs/performance.md (30 minutes plus the build; most need root)
+	@packaging/setup test bench tunnels dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
-	$(WITH_PEERS) $(LAB) $(RELEASE)/vswitch-perf run --suite full --out bench-out $(BENCH_ARGS)
-	$(if $(LAB),,$(RELEASE)/vswitch-perf impairments --rounds 2)
-	$(if $(LAB),,$(foreach name,vhost uplink encryption nat internet lan captures,$(WITH_PEERS) $(RELEASE)/vswitch-perf $(name) &&) true)
+	$(if $(PARTS),,rm -f bench-out/*.json bench-out/*.md bench-out/*.versions)
+	@failed=; for part in $(or $(PARTS),$(ALL_PARTS)); do \
+	  echo "$$(date +%T) vswitch-perf $$part"; \
+	  if [ $$part = run ]; then set -- --suite full $(BENCH_ARGS); else set --; fi; \
+	  $(WITH_PEERS) $(LAB) $(RELEASE)/vswitch-perf $$part "$$@" || { [ $$? != 130 ] || exit 130; failed="$$failed $$part"; }; \
+	done; [ -z "$$failed" ] || { echo "these parts failed:$$failed" >&2; exit 1; }
 
-bench-publish: ## update docs/performance.md with the results of the last bench-full
-	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md
+bench-publish: ## update docs/performance.md and the README's table with the results of the last bench-full
+	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md --readme README.md
 
 # This runs without packaging/lab, because it needs only loopback and its Raft logs must be on the real disk.
 bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and 200 hosts (2 minutes)
@@ -219,7 +224,7 @@ bench-captures: ## measure how much a packet capture reduces throughput (needs r
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(RELEASE)/vswitch-perf captures $(BENCH_ARGS)
 
-bench-encryption: ## compare encrypted networks with wireguard-go, Nebula and plain VXLAN (needs root; 4 minutes)
+bench-encryption: ## compare encrypted networks with wireguard-go, Nebula and plain VXLAN (needs root; 2 minutes)
 	@packaging/setup bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(WITH_PEERS) $(RELEASE)/vswitch-perf encryption $(BENCH_ARGS)
@@ -229,27 +234,27 @@ bench-nat: ## compare nodes behind NAT and relays with port forwarding (needs ro
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf nat $(BENCH_ARGS)
 
-bench-internet: ## compare a cluster-wide port with wireguard-go over emulated internet links (needs root; 14 minutes)
+bench-internet: ## compare a cluster-wide port with wireguard-go over emulated internet links (needs root; 5 minutes)
 	@packaging/setup test bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(WITH_PEERS) $(RELEASE)/vswitch-perf internet $(BENCH_ARGS)
 
-bench-lan: ## compare a network on the LAN with the kernel's macvlan driver (needs root; 2 minutes)
+bench-lan: ## compare a network on the LAN with the kernel's macvlan driver (needs root; 1 minute)
 	@packaging/setup bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf lan $(BENCH_ARGS)
 
-bench-vhost: ## compare vhost-user ports with Open vSwitch and DPDK (needs root; 2 minutes)
+bench-vhost: ## compare vhost-user ports with Open vSwitch and DPDK (needs root; 1 minute)
 	@packaging/setup bench dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf vhost $(BENCH_ARGS)
 
-bench-uplink: ## compare the frame rate between guests on two hosts with Open vSwitch with AF_XDP (needs root; 5 minutes)
+bench-uplink: ## compare the frame rate between guests on two hosts with Open vSwitch with AF_XDP (needs root; 3 minutes)
 	@packaging/setup bench dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf uplink $(BENCH_ARGS)
 
-bench-impairments: ## measure the accuracy of delay, rate and loss, and 100 impaired links at once (needs root; 8 minutes)
+bench-impairments: ## measure the accuracy of delay, rate and loss, and 100 impaired links at once (needs root; 3 minutes)
 	@packaging/setup test bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(RELEASE)/vswitch-perf impairments $(BENCH_ARGS)

@@ -33,10 +33,10 @@ const GOAL: f64 = 0.5;
 #[derive(Debug, Clone, clap::Args)]
 pub struct Captures {
     /// Duration of each sample, in seconds
-    #[arg(long, value_name = "S", default_value_t = 2.0)]
+    #[arg(long, value_name = "S", default_value_t = 1.0)]
     seconds: f64,
     /// Number of samples per result
-    #[arg(long, default_value_t = 7, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     repeats: u32,
     /// Directory in which the results are stored for `publish`
     #[arg(long, default_value = "bench-out")]

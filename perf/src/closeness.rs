@@ -38,7 +38,7 @@ const RETAKES: usize = 2;
 /// Maximum time to wait before one sample for the CPUs to share a cache again.
 const WAIT_MAX: Duration = Duration::from_secs(10);
 /// Maximum total time per run to wait for the CPUs to share a cache again.
-const WAITS_MAX: Duration = Duration::from_secs(60);
+const WAITS_MAX: Duration = Duration::from_secs(20);
 const LOOK_AGAIN: Duration = Duration::from_millis(500);
 
 /// Function that measures the latency between CPUs in nanoseconds, or returns `None` if it cannot.
@@ -256,7 +256,7 @@ mod tests {
         assert_eq!((times, taking.apart().kept), (1, 0), "no lower latency was measured");
         taking.take(|_| Ok(())).unwrap();
         assert_eq!(taking.apart(), Apart { near_ns: 30.0, far_ns: 160.0, retaken: 0, kept: 1 });
-        // After 60 s of waiting in total, later samples do not wait.
+        // After `WAITS_MAX` of waiting in total, later samples do not wait.
         let (taking, times) = taken(&[30.0, 160.0, 160.0, 30.0]);
         assert_eq!((times, taking.apart().retaken, taking.apart().kept), (2, 1, 1));
     }

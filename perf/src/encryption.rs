@@ -72,7 +72,7 @@ pub struct Encryption {
     #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Duration of each sample, in seconds
-    #[arg(long, value_name = "S", default_value_t = 2, value_parser = clap::value_parser!(u32).range(1..=60))]
+    #[arg(long, value_name = "S", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=60))]
     seconds: u32,
     /// TCP congestion control algorithm for the containers, such as cubic or bbr [default: the host's]
     #[arg(long, value_name = "NAME")]
@@ -105,8 +105,9 @@ pub fn run(comparison: &Comparison, args: &Encryption) -> anyhow::Result<bool> {
         medians(comparison, &links, Metric::TcpOne, "Throughput, Gbit/s"),
         medians(comparison, &links, Metric::TcpOneCpu, "Total CPU time, s/Gbit"),
     ];
-    let text = tables.map(|table| table.to_markdown() + "\n").concat() + &publish::machine(&links[0]);
+    let text = tables.map(|table| table.to_markdown()).join("\n");
     print!("{text}");
+    publish::save_versions(links[0].versions(), &args.out, comparison.name)?;
     publish::save_markdown(&text, &args.out, comparison.name)?;
     Ok(is_complete)
 }

@@ -22,7 +22,7 @@ use crate::stats::{Summary, quantile};
 #[derive(Debug, Clone, clap::Args)]
 pub struct Impairments {
     /// Number of rounds; each round takes every measurement once
-    #[arg(long, value_name = "N", default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, value_name = "N", default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Number of links to impair at the same time
     #[arg(long, value_name = "N", default_value_t = 100, value_parser = clap::value_parser!(u32).range(2..=250))]
@@ -172,15 +172,15 @@ impl Link {
         match asked {
             Asked::DelayMs(_) => {
                 self.set(None)?;
-                let without = median(&self.round_trips_ms(100, "0.02")?)?;
+                let without = median(&self.round_trips_ms(50, "0.01")?)?;
                 self.set(Some(asked))?;
-                Ok(median(&self.round_trips_ms(100, "0.02")?)? - without)
+                Ok(median(&self.round_trips_ms(50, "0.01")?)? - without)
             }
             Asked::RateMbit(mbit) => {
                 self.set(Some(asked))?;
                 // Send at 1.5 times the rate limit.
                 let sent =
-                    Sending { bytes: 1400, per_s: f64::from(mbit) * 1.5e6 / (1442.0 * 8.0), seconds: 3.0 };
+                    Sending { bytes: 1400, per_s: f64::from(mbit) * 1.5e6 / (1442.0 * 8.0), seconds: 2.0 };
                 let arrived = self.send(sent)?;
                 let first = arrived.first().context("no packets arrived")?;
                 let last = arrived.last();
@@ -190,7 +190,7 @@ impl Link {
             }
             Asked::LossPercent(_) => {
                 self.set(Some(asked))?;
-                let sent = Sending { bytes: 100, per_s: 5000.0, seconds: 4.0 };
+                let sent = Sending { bytes: 100, per_s: 5000.0, seconds: 2.0 };
                 Ok(100.0 * (1.0 - self.send(sent)?.len() as f64 / sent.count() as f64))
             }
         }
@@ -204,7 +204,7 @@ impl Link {
         };
         let from = open(0)?;
         let to = open(1)?;
-        to.set_read_timeout(Some(Duration::from_secs(1)))?;
+        to.set_read_timeout(Some(Duration::from_millis(500)))?;
         thread::scope(|scope| {
             let receiver = scope.spawn(|| {
                 let mut arrived = Vec::new();

@@ -51,22 +51,22 @@ fn links() -> [Link; 3] {
     let slow = Conditions { queue: Duration::from_millis(100), ..Conditions::new(12.0, 200) };
     let fast = Conditions::new(100.0, 30);
     [
-        Link { title: "100 Mbit/s, 30 ms", conditions: fast, seconds: 6, is_concurrent: false, goal: 0.9 },
+        Link { title: "100 Mbit/s, 30 ms", conditions: fast, seconds: 4, is_concurrent: false, goal: 0.9 },
         Link {
             title: "50 Mbit/s, 80 ms, 0.1% loss",
             conditions: lossy,
-            seconds: 20,
+            seconds: 12,
             is_concurrent: true,
             goal: 0.85,
         },
-        Link { title: "12 Mbit/s, 200 ms", conditions: slow, seconds: 20, is_concurrent: true, goal: 0.85 },
+        Link { title: "12 Mbit/s, 200 ms", conditions: slow, seconds: 10, is_concurrent: true, goal: 0.85 },
     ]
 }
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct InternetArgs {
     /// Number of samples per result
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Directory in which the results are stored for `publish`
     #[arg(long, default_value = "bench-out")]

@@ -35,7 +35,7 @@ const RATIOS: [(&str, Metric, PeerKind, PeerKind, f64); 5] = [
 #[derive(Debug, Clone, clap::Args)]
 pub struct Lan {
     /// Number of samples per result
-    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Directory in which the results are stored for `publish` and `compare`
     #[arg(long, default_value = "bench-out")]
@@ -59,7 +59,7 @@ pub fn run(args: &Lan) -> anyhow::Result<bool> {
         }
         record.save()?;
     }
-    let text = ratios(&record.results).to_markdown() + "\n" + &publish::machine(&record.results);
+    let text = ratios(&record.results).to_markdown();
     print!("{text}");
     publish::save_markdown(&text, &args.out, "lan")?;
     Ok(record.is_complete())

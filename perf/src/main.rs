@@ -87,6 +87,9 @@ enum Command {
         /// Output directory of the run
         results: PathBuf,
         document: PathBuf,
+        /// Another document, which gets only the summary table
+        #[arg(long, value_name = "FILE")]
+        readme: Option<PathBuf>,
     },
     /// Measure the cluster's control plane, with three nodes on loopback and with simulated nodes
     #[command(after_help = "Example: vswitch-perf cluster --suite quick --only commit,failover")]
@@ -162,7 +165,9 @@ fn act(command: Command) -> anyhow::Result<bool> {
             return run::run(&args);
         }
         Command::Compare { before, after, strict } => return compare(&before, &after, strict),
-        Command::Publish { results, document } => report::publish::publish(&results, &document),
+        Command::Publish { results, document, readme } => {
+            report::publish::publish(&results, &document, readme.as_deref())
+        }
         Command::Cluster(args) => {
             stop::watch()?;
             return cluster::run(&args);

@@ -191,6 +191,12 @@ impl Results {
         Summary::of(&ratios).filter(|_| ours.len() == theirs.len())
     }
 
+    /// Returns the known versions of the measured programs, without that of the kernel.
+    pub fn versions(&self) -> impl Iterator<Item = String> {
+        let versions = self.peers.iter().filter_map(|info| info.version.clone());
+        versions.filter(|version| *version != self.machine.kernel && !version.contains("unknown"))
+    }
+
     /// Returns the peers that have at least one result, in run order.
     pub fn measured_peers(&self) -> Vec<PeerKind> {
         let mut peers: Vec<PeerKind> = self.series.iter().map(|series| series.key.peer).collect();

@@ -79,10 +79,10 @@ pub struct Vhost {
     #[arg(long, value_delimiter = ',')]
     only: Vec<Case>,
     /// Number of samples per result
-    #[arg(long, default_value_t = 9, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Duration of each sample, in milliseconds
-    #[arg(long, value_name = "MS", default_value_t = 300, value_parser = clap::value_parser!(u64).range(50..=60_000))]
+    #[arg(long, value_name = "MS", default_value_t = 200, value_parser = clap::value_parser!(u64).range(50..=60_000))]
     milliseconds: u64,
     /// Do not wait or repeat samples when the hypervisor moves the CPUs to cores that share no cache
     #[arg(long)]
@@ -204,11 +204,9 @@ pub fn run(comparison: &Comparison, args: &Vhost) -> anyhow::Result<()> {
     let (ratios, missed) = ratios(comparison, &rates);
     missed.warn();
     let tables = [ratios, medians(comparison, &rates)].into_iter().filter(|table| !table.is_empty());
-    let versions =
-        BTreeSet::from_iter(rigs.iter().filter_map(|rig| rig.version.clone())).into_iter().collect();
-    let text = tables.map(|table| table.to_markdown() + "\n").collect::<String>()
-        + &publish::machine_with(&record.results.machine, versions);
+    let text = Vec::from_iter(tables.map(|table| table.to_markdown())).join("\n");
     print!("{text}");
+    publish::save_versions(rigs.iter().filter_map(|rig| rig.version.clone()), &args.out, comparison.name)?;
     publish::save_markdown(&text, &args.out, comparison.name)
 }
 

@@ -26,7 +26,7 @@ const PORTS_STEP: usize = 100;
 const IDLE: Duration = Duration::from_secs(5);
 const PORT_SIZES: [usize; 4] = [2, 16, 128, 512];
 const MAC_SIZES: [u32; 4] = [1, 100, 10_000, 100_000];
-const RATE_SECONDS: f64 = 1.0;
+const RATE_SECONDS: f64 = super::SAMPLE.as_secs_f64();
 /// Number of samples at each size.
 const RATE_REPEATS: usize = 3;
 

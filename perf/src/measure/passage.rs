@@ -133,8 +133,8 @@ impl Passage {
             Passage::Answers => {
                 let visited: Visited = visit(&peer.a, "answers", peer.b.ip, 1)?;
                 samples.add(peer.kind, Metric::TripTcp, visited.p50_us);
-                let visited: Visited =
-                    visit_after(SETTLED_SECONDS, &peer.a, "datagram-answers", peer.b.ip, 1)?;
+                let warm_up = if peer.kind == PeerKind::VswitchGatewayKernel { SETTLED_SECONDS } else { 0.1 };
+                let visited: Visited = visit_after(warm_up, &peer.a, "datagram-answers", peer.b.ip, 1)?;
                 samples.add(peer.kind, Metric::TripUdp, visited.p50_us);
             }
             Passage::Datagrams => {

@@ -7,14 +7,12 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context;
 
-use super::{CpuWatch, DRAIN};
+use super::{CpuWatch, DRAIN, SAMPLE};
 use crate::lab::process::{self, SHORT};
 use crate::metric::Metric;
 use crate::peers::{Peer, Station};
 use crate::probe::blast::Blasted;
 use crate::results::Samples;
-
-const SATURATED_SECONDS: f64 = 1.0;
 
 /// Parameters of the packet generator.
 #[derive(Debug, Clone, Default)]
@@ -79,7 +77,7 @@ pub fn send_to_any(from: &Station, to: &[Station], load: &Load) -> anyhow::Resul
 
 pub fn saturated(peer: &Peer, samples: &mut Samples) -> anyhow::Result<()> {
     let watch = CpuWatch::start(peer)?;
-    let arrived = send(&peer.a, &peer.b, &Load { seconds: SATURATED_SECONDS, ..Load::default() })?;
+    let arrived = send(&peer.a, &peer.b, &Load { seconds: SAMPLE.as_secs_f64(), ..Load::default() })?;
     let used = watch.stop(peer)?;
     let millions = arrived.received as f64 / 1e6;
     samples.add(peer.kind, Metric::Rate64, arrived.frames_per_s() / 1e6);

@@ -216,7 +216,11 @@ impl PeerKind {
     pub const fn is_published(self) -> bool {
         let is_variant = matches!(
             self,
-            PeerKind::Bare | PeerKind::VswitchEpoll | PeerKind::VswitchVethSlow | PeerKind::VswitchBigTcp
+            PeerKind::Bare
+                | PeerKind::VswitchEpoll
+                | PeerKind::VswitchVethSlow
+                | PeerKind::VswitchBigTcp
+                | PeerKind::Pasta
         );
         let is_encrypted =
             matches!(self, PeerKind::VswitchEncrypted) || self.is_ip_tunnel() || self.has_router();

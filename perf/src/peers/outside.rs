@@ -258,7 +258,11 @@ fn pasta(lab: &Lab, dir: &Path, mtu: usize) -> anyhow::Result<Parts> {
     command.arg("--netns-only").arg("--netns").arg(netns(dir));
     let mut process = Process::start("pasta", command, dir)?;
     wait_for_interface(lab, &mut process)?;
-    Ok(Parts { version: host(lab, 0).version(&program)?, switch: vec![process], helpers: Vec::new() })
+    // pasta exits without flushing its output.
+    let mut command = host(lab, 0).command("stdbuf");
+    command.arg("--output=L").arg(&program).arg("--version");
+    let version = process::run(command, SHORT)?.lines().next().map(str::to_owned);
+    Ok(Parts { version, switch: vec![process], helpers: Vec::new() })
 }
 
 fn slirp(lab: &Lab, dir: &Path) -> anyhow::Result<Parts> {

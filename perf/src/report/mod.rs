@@ -16,6 +16,7 @@ mod chart;
 mod html;
 pub mod number;
 pub mod publish;
+mod summary;
 pub mod table;
 
 /// Chart of a metric.

@@ -3,13 +3,14 @@
 //! Each table goes between the lines `<!-- table: NAME -->` and `<!-- end -->`. The charts that the document references are
 //! written to the `charts` directory next to it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
 use anyhow::Context;
 
 use super::table::Table;
-use super::{charts, number};
+use super::{charts, number, summary};
 use crate::cluster::report as cluster;
 use crate::metric::Metric;
 use crate::peers::PeerKind;
@@ -59,7 +60,6 @@ const TABLES: [Contents; 5] = [
             (PeerKind::VswitchGatewayKernel, "vswitch, offloaded"),
             (PeerKind::VswitchGateway, "vswitch, sockets"),
             (PeerKind::KernelNat, "nftables"),
-            (PeerKind::Pasta, "pasta, MTU 1500"),
             (PeerKind::PastaLarge, "pasta"),
             (PeerKind::Slirp, "slirp4netns"),
         ],
@@ -103,32 +103,21 @@ const TABLES: [Contents; 5] = [
     ),
 ];
 
-/// A row of the summary: its title, the metric, vswitch in kernel and in userspace mode, and the kernel's own equivalent.
-type Comparison = (&'static str, Metric, [PeerKind; 3]);
-
-const ONE_HOST: [PeerKind; 3] = [PeerKind::VswitchVeth, PeerKind::Vswitch, PeerKind::Bridge];
-const TWO_HOSTS: [PeerKind; 3] = [PeerKind::VswitchVxlanVeth, PeerKind::VswitchVxlan, PeerKind::KernelVxlan];
-const SEGMENTED: [PeerKind; 3] =
-    [PeerKind::VswitchVxlanVethSeg, PeerKind::VswitchVxlanSeg, PeerKind::KernelVxlanSeg];
-const GATEWAY: [PeerKind; 3] =
-    [PeerKind::VswitchGatewayKernel, PeerKind::VswitchGateway, PeerKind::KernelNat];
-
-const SUMMARY: [Comparison; 10] = [
-    ("TCP on one host (Linux bridge)", Metric::TcpOne, ONE_HOST),
-    ("64-byte frames on one host (Linux bridge)", Metric::Rate64, ONE_HOST),
-    ("TCP between hosts (Linux VXLAN)", Metric::TcpOne, TWO_HOSTS),
-    ("TCP between hosts, segmented (Linux VXLAN)", Metric::TcpOne, SEGMENTED),
-    ("64-byte frames between hosts (Linux VXLAN)", Metric::Rate64, TWO_HOSTS),
-    ("TCP upload (nftables NAT)", Metric::UpOne, GATEWAY),
-    ("TCP download (nftables NAT)", Metric::DownOne, GATEWAY),
-    ("New connections per second, 8 clients (nftables NAT)", Metric::RequestsEight, GATEWAY),
-    ("DNS queries for cached names (nftables NAT)", Metric::Names, GATEWAY),
-    ("DNS queries for new names (nftables NAT)", Metric::NewNames, GATEWAY),
-];
-
 /// Names of the tables that other benchmarks store in the run's directory with [`save`].
-const SAVED: [&str; 9] =
-    ["captures", "encryption", "impairments", "impaired-links", "internet", "lan", "nat", "uplink", "vhost"];
+const SAVED: [&str; 12] = [
+    "captures",
+    "chain",
+    "encryption",
+    "impairments",
+    "impaired-links",
+    "internet",
+    "lan",
+    "loaded-bridge",
+    "loaded-encrypted",
+    "nat",
+    "uplink",
+    "vhost",
+];
 
 /// Prints a finished table and stores it in the directory of a run, where [`publish`] finds it.
 pub fn save(table: &Table, run: &Path, name: &str) -> anyhow::Result<()> {
@@ -138,49 +127,79 @@ pub fn save(table: &Table, run: &Path, name: &str) -> anyhow::Result<()> {
 
 /// Stores Markdown text in the directory of a run, where [`publish`] finds it.
 pub fn save_markdown(text: &str, run: &Path, name: &str) -> anyhow::Result<()> {
-    let file = run.join(format!("{name}.md"));
-    fs::create_dir_all(run)
-        .and_then(|()| fs::write(&file, text))
-        .with_context(|| format!("cannot write {}", file.display()))
+    write(&run.join(format!("{name}.md")), text)
 }
 
-/// Replaces a document's tables and charts with the results in the directory `run`. Tables for which the run has no results are
-/// left unchanged.
-pub fn publish(run: &Path, document: &Path) -> anyhow::Result<()> {
+/// Stores the versions of the programs that were measured for the table `name`.
+pub fn save_versions(versions: impl Iterator<Item = String>, run: &Path, name: &str) -> anyhow::Result<()> {
+    write(&run.join(format!("{name}.versions")), &Vec::from_iter(versions).join("\n"))
+}
+
+fn write(file: &Path, text: &str) -> anyhow::Result<()> {
+    let written = file.parent().map_or(Ok(()), fs::create_dir_all).and_then(|()| fs::write(file, text));
+    written.with_context(|| format!("cannot write {}", file.display()))
+}
+
+fn read(file: &Path) -> anyhow::Result<String> {
+    fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
+}
+
+/// Replaces a document's tables and charts, and the README's summary, with the results in the directory `run`. Tables for which the
+/// run has no results are left unchanged, with a warning.
+pub fn publish(run: &Path, document: &Path, readme: Option<&Path>) -> anyhow::Result<()> {
     let results = Results::read(&run.join("results.json"))?;
-    let cannot = |verb: &str, file: &Path| format!("cannot {verb} {}", file.display());
-    let mut text = fs::read_to_string(document).with_context(|| cannot("read", document))?;
-    let mut put = |name: &str, table: &str| {
-        text = replaced(&text, name, table)
-            .with_context(|| format!("{} has no marker `{}`", document.display(), mark(name)))?;
-        anyhow::Ok(())
-    };
-    put("machine", &machine(&results))?;
-    let tables = TABLES.map(|contents| (contents.0, table(&results, contents)));
-    for (name, table) in tables.into_iter().chain([("summary", summary(&results))]) {
-        if !table.is_empty() {
-            put(name, &table.to_markdown())?;
+    let tables = tables(run, &results)?;
+    let text = put(document, tables.iter())?;
+    for name in text.lines().filter_map(|line| line.strip_prefix("<!-- table: ")?.strip_suffix(" -->")) {
+        if !tables.contains_key(name) {
+            eprintln!("warning: the run has no results for the table {name}, which keeps its old figures");
         }
     }
+    let directory = document.with_file_name("charts");
+    for chart in charts(&results).iter().filter(|chart| text.contains(&format!("(charts/{})", chart.file))) {
+        write(&directory.join(&chart.file), &chart.svg)?;
+    }
+    readme.map_or(Ok(()), |readme| put(readme, tables.get_key_value("summary").into_iter()).map(drop))
+}
+
+/// Returns the Markdown of each table for which the run has results.
+fn tables(run: &Path, results: &Results) -> anyhow::Result<BTreeMap<&'static str, String>> {
+    let mut tables = BTreeMap::new();
+    let mut versions = BTreeSet::from_iter(results.versions());
     for name in SAVED {
-        let file = run.join(format!("{name}.md"));
-        if file.exists() {
-            put(name, &fs::read_to_string(&file).with_context(|| cannot("read", &file))?)?;
+        let [table, programs] = ["md", "versions"].map(|extension| run.join(name).with_extension(extension));
+        if table.exists() {
+            tables.insert(name, read(&table)?);
+        }
+        if programs.exists() {
+            versions.extend(read(&programs)?.lines().map(str::to_owned));
         }
     }
+    let mut built = Vec::from(TABLES.map(|contents| (contents.0, table(results, contents))));
+    built.push(("summary", summary::table(results, &tables)));
     let of_cluster = run.join("cluster.json");
     if of_cluster.exists() {
         let results = Results::read(&of_cluster)?;
-        put("cluster", &cluster::plain(&results).to_markdown())?;
-        put("cluster-sizes", &cluster::sizes(&results).to_markdown())?;
+        built.extend([("cluster", cluster::plain(&results)), ("cluster-sizes", cluster::sizes(&results))]);
     }
-    fs::write(document, &text).with_context(|| cannot("write", document))?;
-    let directory = document.with_file_name("charts");
-    for chart in charts(&results).iter().filter(|chart| text.contains(&format!("(charts/{})", chart.file))) {
-        let file = directory.join(&chart.file);
-        fs::write(&file, &chart.svg).with_context(|| cannot("write", &file))?;
+    built.retain(|(_, table)| !table.is_empty());
+    tables.extend(built.iter().map(|(name, table)| (*name, table.to_markdown())));
+    tables.insert("machine", machine(&results.machine, versions));
+    Ok(tables)
+}
+
+/// Replaces tables in a file, and returns its new text.
+fn put<'a>(
+    file: &Path,
+    tables: impl Iterator<Item = (&'a &'static str, &'a String)>,
+) -> anyhow::Result<String> {
+    let mut text = read(file)?;
+    for (name, table) in tables {
+        text = replaced(&text, name, table)
+            .with_context(|| format!("{} has no marker `{}`", file.display(), mark(name)))?;
     }
-    Ok(())
+    write(file, &text)?;
+    Ok(text)
 }
 
 fn mark(name: &str) -> String {
@@ -197,23 +216,12 @@ fn replaced(text: &str, name: &str, table: &str) -> Option<String> {
 }
 
 /// Formats a line that describes the machine and the software versions.
-pub fn machine(results: &Results) -> String {
-    let machine = &results.machine;
-    let versions = results.peers.iter().filter_map(|info| info.version.clone());
-    let known = versions.filter(|version| *version != machine.kernel && !version.contains("unknown"));
-    let mut versions: Vec<String> = known.collect();
-    versions.sort_unstable();
-    versions.dedup();
-    versions.insert(0, format!("TCP with {}", machine.congestion_control));
-    machine_with(machine, versions)
-}
-
-/// Formats a line that describes the machine, followed by `details`.
-pub fn machine_with(machine: &Machine, details: Vec<String>) -> String {
+fn machine(machine: &Machine, versions: BTreeSet<String>) -> String {
     // Drop the build suffix of the kernel version, such as -generic.
     let kernel = machine.kernel.split('-').next().unwrap_or_default().to_owned();
     let mut facts = vec![Machine { kernel, ..machine.clone() }.to_string()];
-    facts.extend(details);
+    facts.push(format!("TCP with {}", machine.congestion_control));
+    facts.extend(versions);
     if machine.stolen_percent >= 0.5 {
         facts.push(format!("{:.0}% of CPU time stolen by the hypervisor", machine.stolen_percent));
     }
@@ -246,19 +254,6 @@ fn table(results: &Results, (_, columns, metrics): Contents) -> Table {
     table
 }
 
-/// Builds the table of ratios to the kernel. Each ratio compares two samples of the same round.
-fn summary(results: &Results) -> Table {
-    let mut table = Table::new(["Measurement (baseline)", "Kernel fast path", "Userspace"]);
-    for (title, metric, [kernel, userspace, baseline]) in SUMMARY {
-        let ratio = |peer| results.ratio(metric, peer, baseline).map(|ratio| number::ratio(&ratio));
-        let cells = [ratio(kernel), ratio(userspace)];
-        if cells.iter().any(Option::is_some) {
-            table.push([title.to_owned()].into_iter().chain(cells.map(|cell| cell.unwrap_or("-".into()))));
-        }
-    }
-    table
-}
-
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -285,16 +280,22 @@ mod tests {
         ]);
         run.save(&at("run/results.json")).unwrap();
         save(&Table::new(["Ports", "Ratio"]), &at("run"), "captures").unwrap();
-        fs::create_dir(at("charts")).unwrap();
+        let chain = "| Five routers | Root | Rootless |\n| TCP, 1 stream vs. veth pairs | 0.90 | 0.80 |\n";
+        save_markdown(chain, &at("run"), "chain").unwrap();
+        save_versions(["Nebula 1.9".to_owned()].into_iter(), &at("run"), "encryption").unwrap();
         fs::write(at("page.md"), document()).unwrap();
-        publish(&at("run"), &at("page.md")).unwrap();
+        fs::write(at("README.md"), format!("{}\n{END}", mark("summary"))).unwrap();
+        publish(&at("run"), &at("page.md"), Some(&at("README.md"))).unwrap();
+        let readme = fs::read_to_string(at("README.md")).unwrap();
+        assert!(readme.contains("| TCP through five routers | veth pairs | 0.90 | 0.80 |\n"), "{readme}");
         let page = fs::read_to_string(at("page.md")).unwrap();
         for part in [
             "# machine\n\n<!-- table: machine -->\n\nSome <CPU>, 2 cores, ",
             "| Measurement | vswitch TAP | Linux bridge |\n",
             "| TCP, 1 stream, Gbit/s | 9.25 (9.00-9.50) | 11.0 (10.0-12.0) |\n",
             "mean, µs | - | 10.0 |\n\n<!-- end -->\n# two-hosts",
-            "| TCP on one host (Linux bridge) | - | 0.85 (0.79-0.90) |\n",
+            "; TCP with cubic; Nebula 1.9.\n",
+            "| TCP on one host, 1 stream | Linux bridge | - | 0.85 (0.79-0.90) |\n",
             "<!-- table: captures -->\n\n| Ports | Ratio |\n",
             "old impairments",
             "old two-hosts",
@@ -305,10 +306,10 @@ mod tests {
         }
         assert!(!page.contains("old one-host") && at("charts/tcp-one.svg").exists());
         assert!(!at("charts/ports-idle.svg").exists(), "the page does not show it");
-        publish(&at("run"), &at("page.md")).unwrap();
+        publish(&at("run"), &at("page.md"), None).unwrap();
         assert_eq!(fs::read_to_string(at("page.md")).unwrap(), page);
         fs::write(at("page.md"), "no place").unwrap();
-        let error = publish(&at("run"), &at("page.md")).unwrap_err().to_string();
-        assert!(error.contains("page.md has no marker `<!-- table: machine -->`"), "{error}");
+        let error = publish(&at("run"), &at("page.md"), None).unwrap_err().to_string();
+        assert!(error.contains("page.md has no marker `<!-- table: captures -->`"), "{error}");
     }
 }

@@ -3,16 +3,21 @@
 
 use super::html::escape;
 
-/// Table with a text column followed by numeric columns. Every row has as many cells as the header.
+/// Table with text columns followed by numeric columns. Every row has as many cells as the header.
 #[derive(Debug, Clone, PartialEq)]
 pub struct Table {
     head: Vec<String>,
     rows: Vec<Vec<String>>,
+    text_columns: usize,
 }
 
 impl Table {
     pub fn new<S: Into<String>>(head: impl IntoIterator<Item = S>) -> Table {
-        Table { head: head.into_iter().map(Into::into).collect(), rows: Vec::new() }
+        Table { head: head.into_iter().map(Into::into).collect(), rows: Vec::new(), text_columns: 1 }
+    }
+
+    pub fn with_text_columns(self, text_columns: usize) -> Table {
+        Table { text_columns, ..self }
     }
 
     pub fn push<S: Into<String>>(&mut self, row: impl IntoIterator<Item = S>) {
@@ -35,8 +40,9 @@ impl Table {
 
     pub fn to_markdown(&self) -> String {
         let mut text = markdown_row(&self.head);
-        let rule: Vec<String> =
-            (0..self.head.len()).map(|column| if column == 0 { "---" } else { "---:" }.to_owned()).collect();
+        let rule: Vec<String> = (0..self.head.len())
+            .map(|column| if column < self.text_columns { "---" } else { "---:" }.to_owned())
+            .collect();
         text += &markdown_row(&rule);
         for row in &self.rows {
             text += &markdown_row(row);
@@ -51,7 +57,7 @@ impl Table {
         let widths: Vec<usize> = (0..self.head.len()).map(width).collect();
         let line = |row: &Vec<String>| {
             let cells = row.iter().zip(&widths).enumerate().map(|(column, (cell, &width))| {
-                if column == 0 { format!("{cell:width$}") } else { format!("{cell:>width$}") }
+                if column < self.text_columns { format!("{cell:width$}") } else { format!("{cell:>width$}") }
             });
             cells.collect::<Vec<_>>().join("  ").trim_end().to_owned() + "\n"
         };
