@@ -102,7 +102,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     control.jobs.settle(if replaces_maps { TAKE_OVER } else { STUCK }).await;
     let daemon = Arc::clone(&control.daemon);
     blocking(move || {
-        daemon.veth_ports().into_iter().for_each(|ports| ports.finish_take_over(&daemon.dataplane))
+        daemon.veth_ports().into_iter().for_each(|ports| ports.finish_take_over(&daemon.dataplane));
     })
     .await;
     lan::reclaim_after_reboot(control).await;

@@ -142,7 +142,7 @@ pub(super) async fn bring_host(
         let daemon = Arc::clone(daemon);
         // The periodic repair retries and reports a failure.
         tokio::task::spawn_blocking(move || {
-            daemon.wires.iter().flatten().for_each(|wires| _ = wires.follow(&daemon.dataplane))
+            daemon.wires.iter().flatten().for_each(|wires| _ = wires.follow(&daemon.dataplane));
         });
     }
     if !Arc::ptr_eq(&old.shared, &new.shared) {

@@ -59,7 +59,7 @@ pub fn check(control: &Control, last: &mut LastChecked) {
     if control.daemon.veth_ports().is_some() {
         let daemon = Arc::clone(&control.daemon);
         tokio::task::spawn_blocking(move || {
-            daemon.veth_ports().into_iter().for_each(|ports| ports.repair(&daemon.dataplane))
+            daemon.veth_ports().into_iter().for_each(|ports| ports.repair(&daemon.dataplane));
         });
     }
     let seen = control.snapshot();
