@@ -9,7 +9,7 @@
 //! Holding is cheaper than forwarding, so the TAP's queue empties. The worker forwards the held frames in order, a few per round.
 //!
 //! Holding costs one more copy of the frame. TCP frames are large and do not overflow the TAP's queue, so they are held only while
-//! the port also has light flows.
+//! the port also has a light flow of small packets with data, such as a ping or a terminal session.
 //!
 //! # Invariants
 //! 1. No flow is reordered: a frame never overtakes a held frame with the same flow hash. IP fragments lack the ports that identify
@@ -24,7 +24,7 @@ use vswitch_proto::wire::vnet_hdr;
 
 use crate::budget::{Cost, QUANTUM};
 use crate::forward::vxlan::flow_hash;
-use crate::frame::headers::{Headers, PROTOCOL_TCP};
+use crate::frame::headers::{Headers, PROTOCOL_TCP, tcp_header_bytes};
 
 /// Maximum number of held frames per port. It equals the length of the longest TAP queue.
 pub const FRAMES_MAX: usize = 10_000;
@@ -46,6 +46,10 @@ const HALF_LIFE: u64 = 4 * QUANTUM;
 
 /// Time for which TCP frames are held after the last frame of a light flow. It covers a ping's default interval of one second.
 const LIGHT_FLOW_TIMEOUT: Duration = Duration::from_millis(2500);
+
+/// Size of the largest frame that makes its light flow worth the cost of holding TCP frames. A stream in slow start has little volume
+/// too, but its frames are larger.
+const INTERACTIVE_BYTES_MAX: usize = 1200;
 
 /// Size of the buffers in which held frames are stored back to back.
 const CHUNK_BYTES: usize = 512 << 10;
@@ -125,8 +129,9 @@ pub struct Backlog {
     /// Empty until the port is busy for the first time.
     buckets: Vec<Bucket>,
     cost_since_halving: u64,
-    /// The bucket of a flow that appeared to be light. Every flow starts that way, so it is checked again at the next halving.
-    maybe_light: Option<u16>,
+    /// The bucket of a flow that appeared to be light, and the time of its frame. Every flow starts that way, so it is checked again
+    /// at the next halving.
+    maybe_light: Option<(u16, Instant)>,
     light_flow_seen_at: Option<Instant>,
     frames: VecDeque<HeldFrame>,
     held_fragments: usize,
@@ -167,19 +172,19 @@ impl Backlog {
         self.buckets.resize(BUCKETS, Bucket::default());
         self.cost_since_halving += Cost::held(raw.len()).units;
         if self.cost_since_halving >= HALF_LIFE {
-            self.halve_volumes(now);
+            self.halve_volumes();
         }
         let frame = raw.get(vnet_hdr::HEADER_BYTES..).unwrap_or_default();
         let bucket = (flow_hash(frame) as usize % BUCKETS) as u16;
         let recent_bytes = &mut self.buckets[usize::from(bucket)].recent_bytes;
         *recent_bytes += FRAME_OVERHEAD_BYTES + frame.len() as u32;
         let is_bulk = *recent_bytes > BULK_BYTES;
-        if !is_bulk {
-            self.maybe_light.get_or_insert(bucket);
-        } else if self.maybe_light == Some(bucket) {
-            self.maybe_light = None;
-        }
         let headers = Headers::parse(frame);
+        if is_bulk {
+            self.maybe_light.take_if(|(light, _)| *light == bucket);
+        } else if headers.is_some_and(|headers| is_interactive(&headers, frame)) {
+            self.maybe_light.get_or_insert((bucket, now));
+        }
         let is_tcp = headers.is_some_and(|headers| headers.protocol == PROTOCOL_TCP);
         let has_light_flow = self.light_flow_seen_at.is_some_and(|then| now < then + LIGHT_FLOW_TIMEOUT);
         Flow {
@@ -190,11 +195,11 @@ impl Backlog {
         }
     }
 
-    fn halve_volumes(&mut self, now: Instant) {
+    fn halve_volumes(&mut self) {
         self.cost_since_halving = 0;
         self.buckets.iter_mut().for_each(|bucket| bucket.recent_bytes /= 2);
-        if self.maybe_light.take().is_some() {
-            self.light_flow_seen_at = Some(now);
+        if let Some((_, seen_at)) = self.maybe_light.take() {
+            self.light_flow_seen_at = Some(seen_at);
         }
     }
 
@@ -272,6 +277,13 @@ impl Backlog {
     pub fn discard(self, chunks: &mut Chunks) {
         self.chunks.into_iter().for_each(|chunk| chunks.put_back(chunk));
     }
+}
+
+/// Whether an IP packet is small and is not a TCP segment without data, which every stream sends when it opens and closes.
+fn is_interactive(headers: &Headers, frame: &[u8]) -> bool {
+    let transport = &frame[headers.transport_at..];
+    let has_data = || tcp_header_bytes(transport).is_some_and(|bytes| bytes < transport.len());
+    frame.len() <= INTERACTIVE_BYTES_MAX && (headers.protocol != PROTOCOL_TCP || has_data())
 }
 
 #[cfg(test)]

@@ -95,6 +95,12 @@ fn tcp_is_held_only_beside_a_light_flow() {
         Decision::Forward,
         "a flow is not light just because it is new"
     );
+    let mut syn = frame(PROTOCOL_TCP, 3, false, 54, 0);
+    syn[vnet_hdr::HEADER_BYTES + 46] = 0x50;
+    for starting in [syn, frame(PROTOCOL_TCP, 3, false, 1500, 0)] {
+        port.read(&starting);
+        assert_eq!(port.read_many(&stream, 2000), Decision::Forward, "another stream is only starting");
+    }
     port.read(&frame(PROTOCOL_UDP, 2, false, 64, 0));
     assert_eq!(port.read_many(&stream, 2000), Decision::Hold);
     port.now += LIGHT_FLOW_TIMEOUT;

@@ -150,7 +150,7 @@ impl TapInput<'_> {
         }
         self.port.waits = 0;
         // A flood that outruns the reads must not take all of the worker's time away from forwarding.
-        let budget = budget.max(std::mem::take(&mut self.port.read_cost) / 2).min(QUANTUM);
+        let budget = budget.max(std::mem::take(&mut self.port.read_cost) / 4).min(QUANTUM);
         while self.port.debt < budget
             && let Some(cost) = self.release()
         {
