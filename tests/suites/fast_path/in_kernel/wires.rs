@@ -159,9 +159,8 @@ fn changing_the_path_loses_nothing(ports: &str) {
 fn removed_rules_are_restored(ports: &str) {
     let lab = wired(ports, &[]);
     let in_daemon = format!("/proc/{}/root{DATA_DIR}/wires.netns", lab.daemon_pid());
-    let fabric = if ports == "rootless" { in_daemon.into() } else { lab.path(FABRIC) };
-    let flush = || std::process::Command::new("/usr/sbin/nft").args(["flush", "ruleset"]).status();
-    assert!(inside(&fabric, flush).unwrap().success());
+    let fabric = if ports == "rootless" { &in_daemon } else { FABRIC };
+    lab.sh(&format!("nsenter --net={fabric} nft flush ruleset"));
     wait_until_passes(&end(&lab, "r1"), &end(&lab, "r2"), "<restored>");
     wait_until_passes(&end(&lab, "r2"), &end(&lab, "r1"), "<in both directions>");
 }
