@@ -1,7 +1,7 @@
 //! Passes the frames of busy TAPs through their [backlogs](vswitch_datapath::backlog), and forwards the held frames.
 
 use std::sync::atomic::Ordering;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use vswitch_datapath::backlog::{Backlog, Chunks, Decision};
 use vswitch_datapath::budget::{Cost, QUANTUM};
@@ -19,6 +19,10 @@ const SLICE: u64 = QUANTUM / 8;
 /// Maximum number of consecutive rounds in which a backlog waits, so that the worker can catch up with reading the TAP.
 const WAITS_MAX: u8 = 3;
 
+/// Time after the last held frame from which a worker frees the buffers of its backlogs, in its next round. Until then, bursts reuse
+/// them without allocating.
+const SPARES_TIMEOUT: Duration = Duration::from_secs(60);
+
 /// The backlogs of the TAPs that a worker reads.
 #[derive(Default)]
 pub(super) struct Backlogs {
@@ -31,6 +35,8 @@ struct Shared {
     chunks: Chunks,
     /// The ports that have held frames.
     holding: Vec<PortId>,
+    /// The time at which the empty buffers are freed, if there are any to free.
+    trim_at: Option<Instant>,
     /// The budget that the other inputs' work in this round entitles each backlog to.
     fair_budget: u64,
 }
@@ -171,14 +177,15 @@ impl Pipeline {
         let shared = &mut self.backlogs.shared;
         let budget = std::mem::take(&mut shared.fair_budget).max(SLICE);
         if shared.holding.is_empty() {
+            if shared.trim_at.take_if(|then| *then < Instant::now()).is_some() {
+                shared.chunks.trim();
+            }
             return;
         }
         let now = Instant::now();
+        shared.trim_at = Some(now + SPARES_TIMEOUT);
         let mut holding = std::mem::take(&mut shared.holding);
         holding.retain(|port| self.tap_input(*port, now).is_some_and(|mut input| input.serve(budget)));
-        if holding.is_empty() {
-            self.backlogs.shared.chunks.trim();
-        }
         self.backlogs.shared.holding = holding;
         self.end_burst(now);
     }
