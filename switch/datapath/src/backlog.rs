@@ -57,9 +57,6 @@ const CHUNK_BYTES: usize = 512 << 10;
 /// Number of buffers in use (64 MiB) at which a worker stops its backlogs from growing.
 const CHUNKS_MAX: usize = 128;
 
-/// Number of empty buffers that an idle worker keeps.
-const SPARES_KEPT: usize = 8;
-
 /// The buffers for the backlogs of one worker.
 #[derive(Debug, Default)]
 pub struct Chunks {
@@ -69,9 +66,17 @@ pub struct Chunks {
 }
 
 impl Chunks {
-    /// Frees most of the empty buffers.
+    /// Allocates all buffers unless they exist, so that a growing backlog allocates nothing. Only the buffers that are written to
+    /// use memory.
+    pub fn reserve(&mut self) {
+        if self.used == 0 && self.spare.is_empty() {
+            self.spare = (0..CHUNKS_MAX).map(|_| Vec::with_capacity(CHUNK_BYTES)).collect();
+        }
+    }
+
+    /// Frees the empty buffers.
     pub fn trim(&mut self) {
-        self.spare.truncate(SPARES_KEPT);
+        self.spare.clear();
     }
 
     fn take(&mut self) -> Vec<u8> {
@@ -169,7 +174,11 @@ impl Backlog {
 
     /// Adds a frame, which starts with a virtio-net header, to the volume of its flow.
     pub fn measure(&mut self, raw: &[u8], now: Instant) -> Flow {
-        self.buckets.resize(BUCKETS, Bucket::default());
+        if self.buckets.is_empty() {
+            self.buckets = vec![Bucket::default(); BUCKETS];
+            self.frames.reserve(FRAMES_MAX);
+            self.chunks.reserve(CHUNKS_MAX);
+        }
         self.cost_since_halving += Cost::held(raw.len()).units;
         if self.cost_since_halving >= HALF_LIFE {
             self.halve_volumes();

@@ -76,7 +76,6 @@ impl Backlogs {
     pub(super) fn remove(&mut self, port: PortId) {
         if let Some(removed) = self.ports.remove(&port) {
             removed.backlog.discard(&mut self.shared.chunks);
-            self.shared.chunks.trim();
             self.shared.holding.retain(|other| *other != port);
         }
     }
@@ -114,6 +113,8 @@ impl TapInput<'_> {
     }
 
     fn forward_or_hold(&mut self, raw: RawFrame<'_>) -> Cost {
+        self.shared.chunks.reserve();
+        self.shared.holding.reserve(1);
         let flow = self.port.backlog.measure(raw.bytes(), self.input.delivery.tx.now);
         let (mut cost, read_cost) = (Cost::default(), Cost::backlogged(raw.bytes().len()));
         match self.port.backlog.decide(flow, &self.shared.chunks) {
