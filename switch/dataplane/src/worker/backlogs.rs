@@ -23,6 +23,9 @@ const WAITS_MAX: u8 = 3;
 /// them without allocating.
 const SPARES_TIMEOUT: Duration = Duration::from_secs(60);
 
+/// Pause in a busy port's frames after which the worker checks whether the port is still busy.
+const PAUSE: Duration = Duration::from_millis(2);
+
 /// The backlogs of the TAPs that a worker reads.
 #[derive(Default)]
 pub(super) struct Backlogs {
@@ -47,6 +50,8 @@ struct PortBacklog {
     /// Cost by which the backlog exceeded its budget in earlier rounds.
     debt: u64,
     waits: u8,
+    /// The time of the last frame that was read while the port was busy.
+    last_read_at: Option<Instant>,
     /// Cost of reading the frames that were held or dropped since the backlog's last turn.
     read_cost: u64,
     /// The last round in which frames were forwarded without being held, and their cost.
@@ -113,9 +118,17 @@ impl TapInput<'_> {
     }
 
     fn forward_or_hold(&mut self, raw: RawFrame<'_>) -> Cost {
+        // Otherwise a ping long after a burst would count as a light flow, and slow down the next burst.
+        let now = self.input.delivery.tx.now;
+        if self.port.last_read_at.replace(now).is_some_and(|then| now > then + PAUSE) {
+            self.port.backlog.check(|| self.input.link.device.has_unread_frames());
+            if !self.port.backlog.is_busy() {
+                return self.forward_now(raw);
+            }
+        }
         self.shared.chunks.reserve();
         self.shared.holding.reserve(1);
-        let flow = self.port.backlog.measure(raw.bytes(), self.input.delivery.tx.now);
+        let flow = self.port.backlog.measure(raw.bytes(), now);
         let (mut cost, read_cost) = (Cost::default(), Cost::backlogged(raw.bytes().len()));
         match self.port.backlog.decide(flow, &self.shared.chunks) {
             Decision::Forward => return self.forward_now(raw),
