@@ -99,6 +99,30 @@ fn compare_uncut((from, sender): (&Lab, &str), (to, receiver): (&Lab, &str), mtu
     }
 }
 
+/// In a switched network, the last frame would overtake the others, which wait in the TAP's queue while the daemon is paused.
+#[test]
+fn a_busy_wire_keeps_the_frames_of_all_flows_in_order() {
+    // Only root can give the receiver a buffer for all frames.
+    vswitch_needs::Need::Root.require();
+    let lab = Lab::with_ports("tap");
+    lab.ok(&["network", "create", "--wire", "r1-r2"]);
+    let [out, into] = ["r1", "r2"].map(|name| {
+        lab.run_idle(name, &["--net=r1-r2"]);
+        Packet::open(&lab.netns(name), "eth0")
+    });
+    let source = lab.mac("r1", "r1-r2");
+    let numbered = |number: u32| frame(source, source, 0x88b5, &[MARK, &number.to_be_bytes()].concat());
+    let sent: Vec<_> =
+        (0..2000).map(numbered).chain([frame(MacAddr::BROADCAST, source, 0x88cc, LAST)]).collect();
+    lab.pause();
+    sent.iter().for_each(|frame| out.send(frame).expect("it is sent"));
+    lab.resume();
+    let mut arrived = into.drain_until(LAST);
+    arrived.retain(|frame| holds(frame, MARK));
+    assert_eq!(arrived.iter().position(|frame| holds(frame, LAST)), Some(sent.len() - 1));
+    assert!(arrived == sent);
+}
+
 /// Waits until a wire between two hosts is known to both.
 fn wait_for_wire((from, sender): (&Lab, &str), (to, receiver): (&Lab, &str)) {
     let probe = frame(MacAddr::BROADCAST, from.mac(sender, "r1-r2"), 0x88b5, b"<is it there?>");

@@ -4,9 +4,10 @@
 //! A TAP has one FIFO queue and does not slow its sender down, so bulk flows fill that queue. A ping or a routing protocol's hello
 //! then waits behind them, or is dropped. To reach such a frame, the worker must first read all frames ahead of it.
 //!
-//! A port is *busy* once its TAP has had unread frames at [`BUSY_CHECKS`] consecutive checks. The worker then measures the recent
-//! volume of each flow. It forwards the frames of light flows at once, and *holds* those of bulk flows in the port's [`Backlog`].
-//! Holding is cheaper than forwarding, so the TAP's queue empties. The worker forwards the held frames in order, a few per round.
+//! A port is *busy* once its TAP has had unread frames at [`BUSY_CHECKS`] checks, and the worker has not caught up between them.
+//! The worker then measures the recent volume of each flow. It forwards the frames of light flows at once, and *holds* those of bulk
+//! flows in the port's [`Backlog`]. Holding is cheaper than forwarding, so the TAP's queue empties. The worker forwards the held
+//! frames in order, a few per round.
 //!
 //! Holding costs one more copy of the frame. TCP frames are large and do not overflow the TAP's queue, so they are held only while
 //! the port also has a light flow of small packets with data, such as a ping or a terminal session.
@@ -156,20 +157,28 @@ impl Backlog {
         self.busy_checks >= BUSY_CHECKS || !self.is_empty()
     }
 
+    /// Whether the worker is behind the port, so that it must call [`Backlog::end_round`].
+    #[inline]
+    pub fn is_behind(&self) -> bool {
+        self.busy_checks > 0 || !self.is_empty()
+    }
+
     /// Records the cost of a frame that was forwarded without being held, and checks the TAP's queue if that is due.
     #[inline]
     pub fn charge(&mut self, cost: Cost, has_unread_frames: impl FnOnce() -> bool) {
         self.cost_since_check += cost.units;
         if self.cost_since_check >= QUANTUM {
-            self.check(has_unread_frames);
+            self.cost_since_check = 0;
+            let is_behind = !self.is_empty() || has_unread_frames();
+            self.busy_checks = if is_behind { self.busy_checks.saturating_add(1) } else { 0 };
         }
     }
 
-    /// Checks whether the worker has caught up with the port.
-    pub fn check(&mut self, has_unread_frames: impl FnOnce() -> bool) {
-        self.cost_since_check = 0;
-        let is_behind = !self.is_empty() || has_unread_frames();
-        self.busy_checks = if is_behind { self.busy_checks.saturating_add(1) } else { 0 };
+    /// Checks whether the worker has caught up with the port. Otherwise, many short bursts would look like a standing queue.
+    pub fn end_round(&mut self, has_unread_frames: impl FnOnce() -> bool) {
+        if self.is_empty() && !has_unread_frames() {
+            self.busy_checks = 0;
+        }
     }
 
     /// Adds a frame, which starts with a virtio-net header, to the volume of its flow.

@@ -77,6 +77,17 @@ fn a_port_is_busy_while_its_queue_does_not_empty() {
 }
 
 #[test]
+fn short_bursts_do_not_make_a_port_busy() {
+    let mut backlog = Backlog::default();
+    for _ in 0..2 * BUSY_CHECKS {
+        backlog.charge(Cost { units: QUANTUM, outputs: 0 }, || true);
+        assert!(backlog.is_behind() && !backlog.is_busy());
+        backlog.end_round(|| false);
+        assert!(!backlog.is_behind());
+    }
+}
+
+#[test]
 fn a_flood_loses_only_its_own_frames() {
     let mut port = Port::new();
     let flood = frame(PROTOCOL_UDP, 1, false, 64, 0);

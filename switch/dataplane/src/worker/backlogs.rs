@@ -7,6 +7,7 @@ use vswitch_datapath::backlog::{Backlog, Chunks, Decision};
 use vswitch_datapath::budget::{Cost, QUANTUM};
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::tables::Map;
+use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::PortId;
 
 use super::device::RawFrame;
@@ -23,9 +24,6 @@ const WAITS_MAX: u8 = 3;
 /// them without allocating.
 const SPARES_TIMEOUT: Duration = Duration::from_secs(60);
 
-/// Pause in a busy port's frames after which the worker checks whether the port is still busy.
-const PAUSE: Duration = Duration::from_millis(2);
-
 /// The backlogs of the TAPs that a worker reads.
 #[derive(Default)]
 pub(super) struct Backlogs {
@@ -36,8 +34,8 @@ pub(super) struct Backlogs {
 #[derive(Default)]
 struct Shared {
     chunks: Chunks,
-    /// The ports that have held frames.
-    holding: Vec<PortId>,
+    /// The ports that the worker is behind.
+    behind: Vec<PortId>,
     /// The time at which the empty buffers are freed, if there are any to free.
     trim_at: Option<Instant>,
     /// The budget that the other inputs' work in this round entitles each backlog to.
@@ -50,8 +48,8 @@ struct PortBacklog {
     /// Cost by which the backlog exceeded its budget in earlier rounds.
     debt: u64,
     waits: u8,
-    /// The time of the last frame that was read while the port was busy.
-    last_read_at: Option<Instant>,
+    /// Whether the port is in [`Shared::behind`].
+    is_listed: bool,
     /// Cost of reading the frames that were held or dropped since the backlog's last turn.
     read_cost: u64,
     /// The last round in which frames were forwarded without being held, and their cost.
@@ -67,9 +65,9 @@ pub(super) struct TapInput<'a> {
 }
 
 impl Backlogs {
-    /// Whether no port has held frames, so that the worker may sleep.
+    /// Whether the worker has caught up with all ports, so that it may sleep.
     pub(super) fn are_empty(&self) -> bool {
-        self.shared.holding.is_empty()
+        self.shared.behind.is_empty()
     }
 
     /// Records that an input other than a TAP used up its budget for this round.
@@ -81,12 +79,17 @@ impl Backlogs {
     pub(super) fn remove(&mut self, port: PortId) {
         if let Some(removed) = self.ports.remove(&port) {
             removed.backlog.discard(&mut self.shared.chunks);
-            self.shared.holding.retain(|other| *other != port);
+            self.shared.behind.retain(|other| *other != port);
         }
     }
 
     pub(super) fn input<'a>(&'a mut self, input: PortInput<'a>, round: u64) -> TapInput<'a> {
-        TapInput { port: self.ports.entry(input.port).or_default(), input, shared: &mut self.shared, round }
+        let others = self.ports.len();
+        let port = self.ports.entry(input.port).or_insert_with(|| {
+            self.shared.behind.reserve(others + 1);
+            PortBacklog::default()
+        });
+        TapInput { port, input, shared: &mut self.shared, round }
     }
 }
 
@@ -94,12 +97,7 @@ impl TapInput<'_> {
     /// Forwards, holds or drops one frame, and returns its processing cost.
     #[inline]
     pub(super) fn forward(&mut self, raw: RawFrame<'_>) -> Cost {
-        // The frames of the kernel's VXLAN device have a prefix that hides their flow.
-        if self.port.backlog.is_busy() && !self.input.link.is_tunnel {
-            self.forward_or_hold(raw)
-        } else {
-            self.forward_now(raw)
-        }
+        if self.port.backlog.is_busy() { self.forward_or_hold(raw) } else { self.forward_now(raw) }
     }
 
     pub(super) fn defer(&self) {
@@ -113,21 +111,17 @@ impl TapInput<'_> {
         self.port.forwarded = (self.round, earlier + cost.units);
         // The frames may have come from a backlog, through a router. With their full cost, that backlog's budget would only grow.
         self.shared.fair_budget = self.shared.fair_budget.max(self.port.forwarded.1 / 2);
-        self.port.backlog.charge(cost, || self.input.link.device.has_unread_frames());
+        self.port.backlog.charge(cost, || needs_backlog(&self.input));
+        if self.port.backlog.is_behind() && !std::mem::replace(&mut self.port.is_listed, true) {
+            self.shared.behind.push(self.input.port);
+        }
         cost
     }
 
     fn forward_or_hold(&mut self, raw: RawFrame<'_>) -> Cost {
-        // Otherwise a ping long after a burst would count as a light flow, and slow down the next burst.
-        let now = self.input.delivery.tx.now;
-        if self.port.last_read_at.replace(now).is_some_and(|then| now > then + PAUSE) {
-            self.port.backlog.check(|| self.input.link.device.has_unread_frames());
-            if !self.port.backlog.is_busy() {
-                return self.forward_now(raw);
-            }
-        }
         self.shared.chunks.reserve();
-        self.shared.holding.reserve(1);
+        let now = self.input.delivery.tx.now;
+        self.shared.trim_at = Some(now + SPARES_TIMEOUT);
         let flow = self.port.backlog.measure(raw.bytes(), now);
         let (mut cost, read_cost) = (Cost::default(), Cost::backlogged(raw.bytes().len()));
         match self.port.backlog.decide(flow, &self.shared.chunks) {
@@ -147,10 +141,7 @@ impl TapInput<'_> {
             }
         }
         self.port.backlog.hold(raw.bytes(), flow, self.round, &mut self.shared.chunks);
-        if !self.input.link.has_backlog.load(Ordering::Relaxed) {
-            self.input.link.has_backlog.store(true, Ordering::Relaxed);
-            self.shared.holding.push(self.input.port);
-        }
+        self.input.link.has_backlog.store(true, Ordering::Relaxed);
         self.port.read_cost += read_cost.units;
         cost + read_cost
     }
@@ -161,12 +152,22 @@ impl TapInput<'_> {
         self.port.backlog.release(self.round, &mut self.shared.chunks, forward)
     }
 
-    /// Forwards held frames until they have cost `budget`. Returns whether frames remain.
-    fn serve(&mut self, budget: u64) -> bool {
+    /// Gives the port's backlog its turn. Returns whether the worker is still behind the port.
+    fn end_round(&mut self, budget: u64) -> bool {
+        if !self.port.backlog.is_empty() {
+            self.serve(budget);
+        }
+        self.port.backlog.end_round(|| needs_backlog(&self.input));
+        self.port.is_listed = self.port.backlog.is_behind();
+        self.port.is_listed
+    }
+
+    /// Forwards held frames until they have cost `budget`.
+    fn serve(&mut self, budget: u64) {
         let link = self.input.link;
         if budget == SLICE && self.port.waits < WAITS_MAX && link.device.has_unread_frames() {
             self.port.waits += 1;
-            return true;
+            return;
         }
         self.port.waits = 0;
         // A flood that outruns the reads must not take all of the worker's time away from forwarding.
@@ -177,12 +178,18 @@ impl TapInput<'_> {
             self.port.debt += cost.units;
         }
         self.port.debt = self.port.debt.saturating_sub(budget);
-        if self.port.backlog.is_empty() {
-            self.port.backlog.check(|| link.device.has_unread_frames());
-        }
         link.has_backlog.store(!self.port.backlog.is_empty(), Ordering::Relaxed);
-        !self.port.backlog.is_empty()
     }
+}
+
+/// Whether a port has unread frames that may overtake each other.
+fn needs_backlog(input: &PortInput<'_>) -> bool {
+    // Like a cable, a wire keeps all frames in order. An impaired one stands for a slow link, whose sender has a fair queue.
+    let network = input.delivery.tx.tables.port(input.port);
+    let is_cable = network.is_some_and(|(_, network)| network.kind == NetworkKind::Wire)
+        && input.impairments.of(input.port).is_none();
+    // The frames of the kernel's VXLAN device have a prefix that hides their flow.
+    !is_cable && !input.link.is_tunnel && input.link.device.has_unread_frames()
 }
 
 impl Pipeline {
@@ -190,17 +197,16 @@ impl Pipeline {
     pub(super) fn serve_backlogs(&mut self) {
         let shared = &mut self.backlogs.shared;
         let budget = std::mem::take(&mut shared.fair_budget).max(SLICE);
-        if shared.holding.is_empty() {
+        if shared.behind.is_empty() {
             if shared.trim_at.take_if(|then| *then < Instant::now()).is_some() {
                 shared.chunks.trim();
             }
             return;
         }
         let now = Instant::now();
-        shared.trim_at = Some(now + SPARES_TIMEOUT);
-        let mut holding = std::mem::take(&mut shared.holding);
-        holding.retain(|port| self.tap_input(*port, now).is_some_and(|mut input| input.serve(budget)));
-        self.backlogs.shared.holding = holding;
+        let mut behind = std::mem::take(&mut shared.behind);
+        behind.retain(|port| self.tap_input(*port, now).is_some_and(|mut input| input.end_round(budget)));
+        self.backlogs.shared.behind = behind;
         self.end_burst(now);
     }
 }

@@ -177,7 +177,7 @@ impl Device {
         match self {
             Device::Tap(tap) => {
                 let mut polled = [PollFd::new(tap.as_fd(), PollFlags::POLLIN)];
-                poll(&mut polled, PollTimeout::ZERO).is_ok_and(|ready| ready > 0)
+                poll(&mut polled, PollTimeout::ZERO).is_ok() && polled[0].all() == Some(true)
             }
             // The answer matters only for flows that are offloaded to the kernel, which a guest's flows never are.
             Device::Vm(_) | Device::Xdp(_) => false,
