@@ -50,6 +50,8 @@ struct PortBacklog {
     waits: u8,
     /// Whether the port is in [`Shared::behind`].
     is_listed: bool,
+    /// Whether the backlog must shrink, because it is left over from a wire's impairment.
+    is_draining: bool,
     /// Cost of reading the frames that were held or dropped since the backlog's last turn.
     read_cost: u64,
     /// The last round in which frames were forwarded without being held, and their cost.
@@ -124,7 +126,8 @@ impl TapInput<'_> {
         self.shared.trim_at = Some(now + SPARES_TIMEOUT);
         let flow = self.port.backlog.measure(raw.bytes(), now);
         let (mut cost, read_cost) = (Cost::default(), Cost::backlogged(raw.bytes().len()));
-        match self.port.backlog.decide(flow, &self.shared.chunks) {
+        let decision = self.port.backlog.decide(flow, &self.shared.chunks);
+        match if self.port.is_draining { Decision::Shrink } else { decision } {
             Decision::Forward => return self.forward_now(raw),
             Decision::Hold => {}
             Decision::Shrink => {
@@ -157,6 +160,8 @@ impl TapInput<'_> {
         if !self.port.backlog.is_empty() {
             self.serve(budget);
         }
+        self.input.link.has_backlog.store(!self.port.backlog.is_empty(), Ordering::Relaxed);
+        self.port.is_draining = !self.port.backlog.is_empty() && is_cable(&self.input);
         self.port.backlog.end_round(|| needs_backlog(&self.input));
         self.port.is_listed = self.port.backlog.is_behind();
         self.port.is_listed
@@ -164,8 +169,7 @@ impl TapInput<'_> {
 
     /// Forwards held frames until they have cost `budget`.
     fn serve(&mut self, budget: u64) {
-        let link = self.input.link;
-        if budget == SLICE && self.port.waits < WAITS_MAX && link.device.has_unread_frames() {
+        if budget == SLICE && self.port.waits < WAITS_MAX && self.input.link.device.has_unread_frames() {
             self.port.waits += 1;
             return;
         }
@@ -178,18 +182,20 @@ impl TapInput<'_> {
             self.port.debt += cost.units;
         }
         self.port.debt = self.port.debt.saturating_sub(budget);
-        link.has_backlog.store(!self.port.backlog.is_empty(), Ordering::Relaxed);
     }
 }
 
 /// Whether a port has unread frames that may overtake each other.
 fn needs_backlog(input: &PortInput<'_>) -> bool {
-    // Like a cable, a wire keeps all frames in order. An impaired one stands for a slow link, whose sender has a fair queue.
-    let network = input.delivery.tx.tables.port(input.port);
-    let is_cable = network.is_some_and(|(_, network)| network.kind == NetworkKind::Wire)
-        && input.impairments.of(input.port).is_none();
     // The frames of the kernel's VXLAN device have a prefix that hides their flow.
-    !is_cable && !input.link.is_tunnel && input.link.device.has_unread_frames()
+    !is_cable(input) && !input.link.is_tunnel && input.link.device.has_unread_frames()
+}
+
+/// Whether a port's frames must all stay in order. An impaired wire stands for a slow link, whose sender has a fair queue.
+fn is_cable(input: &PortInput<'_>) -> bool {
+    let network = input.delivery.tx.tables.port(input.port);
+    network.is_some_and(|(_, network)| network.kind == NetworkKind::Wire)
+        && input.impairments.of(input.port).is_none()
 }
 
 impl Pipeline {
