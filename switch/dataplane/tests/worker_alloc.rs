@@ -68,8 +68,9 @@ const LATE: Duration = Duration::from_secs(1);
 const DATAGRAMS: usize = 3000;
 /// Number of datagrams in flight. It is small enough to fit in a socket's receive buffer.
 const WINDOW: usize = 50;
-/// Number of rounds, at least one of which must be free of allocations.
-const ROUNDS: usize = 2;
+/// Maximum number of rounds until one must be free of allocations. Each port's backlog and each queue of the I/O engine allocates
+/// once, when the load first needs it.
+const ROUNDS: usize = 7;
 /// Bytes sent in each direction of a round. They fill each buffer of a ring several times, in frames of 64 KB.
 const TRANSFER_BYTES: usize = 32 << 20;
 /// The warm-up phase is `1 / WARM_UP` of a round. It lets the workers allocate their long-lived buffers.
@@ -306,7 +307,7 @@ fn allocations(scene: &Scene) -> u64 {
         traffic(DATAGRAMS, TRANSFER_BYTES);
         ALLOCATIONS.load(Ordering::Relaxed) - before
     };
-    // A one-time allocation may occur as late as the second round. A per-frame allocation would occur in every round.
+    // A one-time allocation may occur in any round. A per-frame allocation would occur in every round.
     (0..ROUNDS).map(|_| count()).find(|&count| count == 0).unwrap_or_else(&mut count)
 }
 
