@@ -70,7 +70,7 @@ fn containers_restart_and_new_ones_start() {
     );
     let addresses: BTreeSet<&String> = containers.values().map(|container| &container.ipv4_address).collect();
     assert_eq!((containers.len(), addresses.len()), (11, 11));
-    assert_says(&one.ok(&["cluster", "health"]), &["if either voter fails, containers still start"]);
+    assert_says(&one.ok_again(&["cluster", "health"]), &["if either voter fails, containers still start"]);
 }
 
 #[test]
