@@ -324,11 +324,12 @@ impl Fabric {
         let in_maps = self.fast().ports().map(|(port, ..)| port).collect();
         let left = self.pairs.find_unknown(known, in_maps)?;
         self.fast().remove_ports(&left)?;
+        let mut result = Ok(());
         for port in left {
             tracing::info!(%port, "removing an interface orphaned by a crash");
-            self.pairs.remove_links(port)?;
+            result = result.and(self.pairs.remove_links(port));
         }
-        Ok(())
+        Ok(result?)
     }
 
     /// Requests an update of the eBPF maps, and returns whether the caller must call [`Fabric::follow`]. Returns `false` if an

@@ -19,6 +19,7 @@ use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, add_answer, add_known, explains, finish, of_cluster};
 use crate::containers::shims;
 use crate::control::Control;
+use crate::fabric::VethPorts;
 use crate::host::Host;
 use crate::host::interface::inspect::{Difference, adapted, differences, is_plain, is_word, with_mtu_limit};
 use crate::read::interfaces::interfaces;
@@ -219,12 +220,14 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
 
 const RESTART: &str = "restart vswitchd (containers keep running), and report a bug if this happens again";
 
-/// Compares the eBPF maps of the fast path with the expected tables.
+/// Compares the fast path's eBPF maps, or its nftables rules without root, with the expected tables.
 fn outdated_programs(daemon: &Daemon, seen: &Snapshot, wanted: &Tables) -> Vec<String> {
-    let Ok(fabric) = &daemon.fabric else { return Vec::new() };
-    let compare = || {
-        let ports: Vec<PortId> = fabric.find_outdated(wanted)?;
-        Ok::<_, std::io::Error>((ports, fabric.knows_far_endpoints(wanted)?))
+    let compare = || match daemon.veth_ports() {
+        Some(VethPorts::Programs(fabric)) => {
+            Ok::<_, std::io::Error>((fabric.find_outdated(wanted)?, fabric.knows_far_endpoints(wanted)?))
+        }
+        Some(VethPorts::Rules(wires)) => Ok((wires.find_outdated(wanted), true)),
+        None => Ok((Vec::new(), true)),
     };
     let (ports, knows_far) = match compare() {
         Ok(compared) => compared,

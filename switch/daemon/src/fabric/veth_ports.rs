@@ -51,11 +51,13 @@ impl<'a> VethPorts<'a> {
         settings: &LinkSettings,
         dataplane: &Dataplane,
     ) -> Result<(), FabricError> {
+        let mut applied = Ok(());
         match self {
             VethPorts::Programs(fabric) => fabric.set_link(port, settings, dataplane),
-            VethPorts::Rules(wires) => wires.set_link(port, settings, dataplane)?,
+            VethPorts::Rules(wires) => applied = wires.set_link(port, settings, dataplane),
         }
-        Ok(self.pairs().set_carrier(port, !settings.is_down)?)
+        self.pairs().set_carrier(port, !settings.is_down)?;
+        Ok(applied?)
     }
 
     pub fn path(self, port: PortId, tables: &Tables) -> Option<PortPath> {

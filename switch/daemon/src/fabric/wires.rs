@@ -7,8 +7,8 @@
 //! them, so the fabric is mounted in each shim's mount namespace too, and the next daemon finds it there.
 //!
 //! # Separation of wires
-//! A rule names its receiver by interface index, which is reused together with the port number. No pair is therefore created while
-//! a rule may still name a port that is gone.
+//! A rule names its receiver by interface index, which returns when the port's pair is recreated or the store is replaced. No pair is
+//! therefore created while a rule may still name a port that is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -100,7 +100,7 @@ impl Wires {
             Ok(tap)
         };
         // Report the original error, not a cleanup failure.
-        open().inspect_err(|_| _ = (!is_kept).then(|| self.detach(new.port, false, dataplane)))
+        open().inspect_err(|_| _ = self.detach(new.port, is_kept, dataplane))
     }
 
     /// Removes a port. Its veth pair stays if `is_kept` is set, but carries no frames.
@@ -173,7 +173,10 @@ impl Wires {
                 Ok(()) => {}
                 // The container has exited or deleted its interface. The rule must still let go of its receiver.
                 Err(_) if self.pairs.pair(port).is_none() => _ = state.rules.block(port),
+                // The old rule might bypass an impairment.
                 Err(error) => {
+                    _ = state.rules.block(port);
+                    state.routes.remove(&port);
                     result = Err(error);
                     continue;
                 }
@@ -220,11 +223,24 @@ impl Wires {
         known: BTreeMap<PortId, EndpointId>,
         dataplane: &Dataplane,
     ) -> Result<(), FabricError> {
+        let mut result = Ok(());
         for port in self.pairs.find_unknown(known, BTreeSet::new())? {
             tracing::info!(%port, "removing an interface orphaned by a crash");
-            self.detach(port, false, dataplane)?;
+            result = result.and(self.detach(port, false, dataplane));
         }
-        Ok(())
+        result
+    }
+
+    /// Returns the ports whose rules are missing or were not written for these tables.
+    pub fn find_outdated(&self, tables: &Tables) -> Vec<PortId> {
+        let state = self.state();
+        let mut ports: Vec<PortId> = lock(&self.pairs.ports).keys().copied().collect();
+        ports.retain(|&port| {
+            let is_current =
+                state.routes.get(&port).copied() == self.route(port, tables) && state.rules.has(port);
+            !is_current && self.pairs.pair(port).is_some()
+        });
+        ports
     }
 
     /// Restores the mount and the rules if another program has removed them, and retries changes that failed.
@@ -237,7 +253,8 @@ impl Wires {
             tracing::debug!(%error, path = %self.pin.display(), "cannot mount the network namespace of the wires");
         }
         // Other programs remove whole tables, so one port stands for all.
-        if state.routes.keys().next().is_some_and(|port| !state.rules.has(*port)) {
+        let sample = state.routes.keys().find(|port| self.pairs.pair(**port).is_some());
+        if sample.is_some_and(|port| !state.rules.has(*port)) {
             state.routes.clear();
         }
         if let Err(error) = self.write_routes(&mut state, dataplane) {

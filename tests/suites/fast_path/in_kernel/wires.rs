@@ -165,6 +165,23 @@ fn removed_rules_are_restored(ports: &str) {
     wait_until_passes(&end(&lab, "r2"), &end(&lab, "r1"), "<in both directions>");
 }
 
+#[test]
+fn verify_finds_a_missing_rule_of_a_rootless_wire() {
+    let mut lab = wired("rootless", &[]);
+    lab.ok(&["verify"]);
+    lab.sh(&format!(
+        "fabric=/proc/{}/root{DATA_DIR}/wires.netns
+         last=$(nsenter --net=$fabric nft list chains | grep -o 'port[0-9]*' | sort -V | tail -n 1)
+         nsenter --net=$fabric nft flush chain netdev vswitch $last",
+        lab.daemon_pid()
+    ));
+    assert_says(&lab.ctl(&["verify"]).stdout, &["the fast path has outdated tables", "r2"]);
+    lab.kill9();
+    lab.start();
+    lab.wait_until_reaches("r1", SECOND);
+    lab.ok(&["verify"]);
+}
+
 /// Only the shims keep a rootless daemon's veth pairs alive, including shims that were started before those pairs existed.
 #[test]
 fn rootless_wires_outlive_each_daemon_and_can_be_migrated() {
@@ -197,6 +214,21 @@ fn rootless_wires_outlive_each_daemon_and_can_be_migrated() {
     wait_until_passes(&end(&lab, "r1"), &end(&lab, "r2"), "<on TAPs again>");
     assert_eq!(lab.term(), 0);
     assert!(!lab.path(DATA_DIR).join("wires.netns").exists());
+}
+
+/// As after a reboot, nothing keeps the fabric alive, but its mount point remains.
+#[test]
+fn rootless_wires_return_after_all_processes_have_died() {
+    let mut lab = wired("rootless", &[]);
+    lab.kill9();
+    lab.sh("kill -9 $(pidof vswitch-shim); while pidof vswitch-shim; do sleep 0.05; done");
+    lab.start();
+    for (name, n) in [("r1", 1), ("r2", 2)] {
+        lab.ok(&["restart", "-t0", name]);
+        lab.exec_ok(name, &["ip", "address", "add", &format!("192.0.2.{n}/24"), "dev", "eth1"]);
+    }
+    lab.wait_until_reaches("r1", SECOND);
+    assert_eq!(paths(&lab), ["fast", "fast"]);
 }
 
 #[test]
