@@ -167,6 +167,12 @@ impl<'a> User<'a> {
         wait_until(&format!("{socket}: {args:?}"), look, |output| output.code == 0).stdout
     }
 
+    /// Waits until the kernel forwards the frames of exactly `count` ports.
+    pub fn waits_for_fast_ports(&self, count: usize) {
+        let paths = || self.ok(&["port", "ls", "--format={{.path}}"]);
+        wait_until("the ports use the fast path", paths, |paths| paths.matches("fast").count() == count);
+    }
+
     /// Starts a command in the background.
     pub fn spawns(&self, args: &[&str]) -> Process {
         Process::spawn(self.host, &self.command(args))

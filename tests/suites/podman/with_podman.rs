@@ -15,6 +15,7 @@ use vswitch_tests::node_settings;
 use vswitch_tests::pages::{Page, Step};
 use vswitch_tests::podman::Podman;
 use vswitch_tests::process::Output;
+use vswitch_tests::process::Process;
 use vswitch_tests::rootless::User;
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Host, cluster};
@@ -557,8 +558,7 @@ fn an_ordinary_users_podman_has_a_daemon_of_that_user() {
     host.sh(ROOTLESS);
     user.does(&["cp", "-r", "/tmp/image", "/tmp/own/image"]);
     // Podman's namespaces can be entered from its user namespace.
-    let daemon = user.spawns(&podman(&["unshare", "/mnt/vswitchd"]));
-    daemon.wait_for("ready");
+    let daemon = start_in_podman(&user);
     user.does(&podman(&["network", "create", "-d", "vswitch", "blue"]));
     let server = "echo web >/tmp/index.html; exec httpd -f -p 80 -h /tmp";
     let run = [
@@ -589,7 +589,13 @@ fn an_ordinary_users_podman_has_a_daemon_of_that_user() {
     assert_eq!(user.ok(&["ps", "-a", "--format={{.Names}}"]), "lab\n");
     user.ok(&["rm", "-f", "lab"]);
     assert!(!daemon.output().contains("WARN"), "{}", daemon.output());
-    labs_have_the_users_images(&host, &user);
+    labs_have_the_users_images(&host, &user, daemon);
+}
+
+fn start_in_podman(user: &User<'_>) -> Process {
+    let daemon = user.spawns(&podman(&["unshare", "/mnt/vswitchd"]));
+    daemon.wait_for("ready");
+    daemon
 }
 
 /// A lab with images, and a node without one.
@@ -616,7 +622,7 @@ topology:
     - endpoints: ['b:eth2', 'c:eth1']
 ";
 
-fn labs_have_the_users_images(host: &Host, user: &User<'_>) {
+fn labs_have_the_users_images(host: &Host, user: &User<'_>, mut daemon: Process) {
     user.does(&["tar", "-C", "/tmp/image", "-cf", "/tmp/own/image.tar", "."]);
     user.does(&podman(&["import", "/tmp/own/image.tar", "busybox:latest"]));
     let file = user.home("own.clab.yml");
@@ -631,10 +637,18 @@ fn labs_have_the_users_images(host: &Host, user: &User<'_>) {
     let ctl = |args: &[&str]| user.run(&[&settings[..], args].concat());
     let up = ctl(&["lab", "up", "--runtime=podman", &file]);
     assert_eq!(up.code, 0, "{up:?}");
-    for (node, address) in [("a", "192.0.2.2"), ("b", "192.0.2.130")] {
-        let ping = ["lab", "exec", "--name=own", node, "ping", "-c", "1", "-W", "1", address];
-        wait_until(&format!("{node} reaches {address}"), || ctl(&ping), |ping| ping.code == 0);
-    }
+    let assert_works = || {
+        for (node, address) in [("a", "192.0.2.2"), ("b", "192.0.2.130")] {
+            let ping = ["lab", "exec", "--name=own", node, "ping", "-c", "1", "-W", "1", address];
+            wait_until(&format!("{node} reaches {address}"), || ctl(&ping), |ping| ping.code == 0);
+        }
+        user.waits_for_fast_ports(4);
+    };
+    assert_works();
+    host.sh("kill -9 $(pidof vswitchd)");
+    daemon.wait();
+    let _daemon = start_in_podman(user);
+    assert_works();
     let down = ctl(&["lab", "down", &file]);
     assert_eq!(down.code, 0, "{down:?}");
 

@@ -61,7 +61,9 @@ fn containers_of_a_users_docker_are_in_networks_of_the_cluster() {
     host.sh(&format!("rm -f /etc/resolv.conf; echo nameserver {NAMES} >/etc/resolv.conf"));
     let _engine = start_engine(&host, &user);
     let docker = |args: &[&str]| user.does(&[&["docker", "-H", SOCKET], args].concat());
-    let daemon = user.starts_daemon("", &["--rootless=docker", "--listen=127.0.0.1:7946", "--node-name=one"]);
+    let start =
+        || user.starts_daemon("", &["--rootless=docker", "--listen=127.0.0.1:7946", "--node-name=one"]);
+    let mut daemon = start();
     let (_second, second) = other.starts_node(2);
 
     // Test a local network with a published port.
@@ -113,7 +115,17 @@ fn containers_of_a_users_docker_are_in_networks_of_the_cluster() {
     let up = lab(&["up", "--runtime=docker", &file]);
     assert_eq!(up.code, 0, "{up:?}");
     let ping = ["exec", "--name=own", "a", "ping", "-c", "1", "-W", "1", "192.0.2.2"];
-    wait_until("one node reaches the other", || lab(&ping), |ping| ping.code == 0);
+    let assert_works = || {
+        wait_until("one node reaches the other", || lab(&ping), |ping| ping.code == 0);
+        user.waits_for_fast_ports(2);
+    };
+    assert_works();
+    // No shim keeps this wire alive, because both of its containers are Docker's.
+    user.ok(&["rm", "-f", "lab"]);
+    daemon.signal("KILL");
+    daemon.wait();
+    let _daemon = start();
+    assert_works();
     let down = lab(&["down", &file]);
     assert_eq!(down.code, 0, "{down:?}");
     assert_eq!(docker(&["ps", "-aq"]), "");
