@@ -12,7 +12,7 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep, timeout_at};
 use vswitch_proto::api::{ClusterHash, Diagnosis, Finding, Interface, NodeHash, Severity};
-use vswitch_proto::id::{MacAddr, PortId};
+use vswitch_proto::id::MacAddr;
 
 use super::cluster_ports;
 use super::query::{self, Query};
