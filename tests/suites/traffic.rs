@@ -194,7 +194,8 @@ fn sixty_adopted_namespaces_on_one_network_reach_each_other() {
 /// The daemon is paused while the frames are sent, so that they all wait in the TAP's queue.
 #[test]
 fn a_light_flow_overtakes_the_backlog_of_a_bulk_flow() {
-    const BULK: u32 = 5000;
+    const BULK: u32 = 9000;
+    const EARLIER: u32 = u32::MAX - 1;
     const LIGHT: u32 = u32::MAX;
     // Only root can give the receiver a buffer for all datagrams.
     vswitch_needs::Need::Root.require();
@@ -216,12 +217,15 @@ fn a_light_flow_overtakes_the_backlog_of_a_bulk_flow() {
     send(&bulk, 0);
     receive();
     lab.pause();
-    (0..BULK).for_each(|number| _ = send(&bulk, number));
-    light.iter().for_each(|socket| _ = send(socket, LIGHT));
+    // The worker starts to hold the bulk flow after it has seen a light one.
+    for (numbers, mark) in [(0..1000, EARLIER), (1000..BULK, LIGHT)] {
+        numbers.for_each(|number| _ = send(&bulk, number));
+        light.iter().for_each(|socket| _ = send(socket, mark));
+    }
     lab.resume();
-    let mut arrived: Vec<u32> = (0..BULK + 2).map(|_| receive()).collect();
+    let mut arrived: Vec<u32> = (0..BULK + 4).map(|_| receive()).collect();
     let position = arrived.iter().position(|number| *number == LIGHT).unwrap();
     assert!(position < BULK as usize / 2, "{position} datagrams arrived before the light flow");
-    arrived.retain(|number| *number != LIGHT);
+    arrived.retain(|number| *number < BULK);
     assert!(arrived.into_iter().eq(0..BULK), "the bulk flow is reordered");
 }

@@ -9,8 +9,8 @@
 //! flows in the port's [`Backlog`]. Holding is cheaper than forwarding, so the TAP's queue empties. The worker forwards the held
 //! frames in order, a few per round.
 //!
-//! Holding costs one more copy of the frame. TCP frames are large and do not overflow the TAP's queue, so they are held only while
-//! the port also has a light flow of small packets with data, such as a ping or a terminal session.
+//! Holding costs one more copy of the frame, and reading all of a flood leaves little time for forwarding it. Frames are therefore
+//! held only while the port also has a light flow of small packets with data, such as a ping or a terminal session.
 //!
 //! # Invariants
 //! 1. No flow is reordered: a frame never overtakes a held frame with the same flow hash. IP fragments lack the ports that identify
@@ -45,10 +45,10 @@ const FRAME_OVERHEAD_BYTES: u32 = 256;
 /// Cost of a port's frames after which the volumes of its flows are halved.
 const HALF_LIFE: u64 = 4 * QUANTUM;
 
-/// Time for which TCP frames are held after the last frame of a light flow. It covers a ping's default interval of one second.
+/// Time for which frames are held after the last frame of a light flow. It covers a ping's default interval of one second.
 const LIGHT_FLOW_TIMEOUT: Duration = Duration::from_millis(2500);
 
-/// Size of the largest frame that makes its light flow worth the cost of holding TCP frames. A stream in slow start has little volume
+/// Size of the largest frame that makes its light flow worth the cost of holding frames. A stream in slow start has little volume
 /// too, but its frames are larger.
 const INTERACTIVE_BYTES_MAX: usize = 1200;
 
@@ -209,7 +209,7 @@ impl Backlog {
             bucket,
             is_fragment: headers.is_some_and(|headers| headers.is_fragment(frame)),
             is_tcp,
-            should_yield: is_bulk && (has_light_flow || !is_tcp),
+            should_yield: is_bulk && has_light_flow,
         }
     }
 

@@ -29,6 +29,13 @@ impl Port {
         Port { backlog, chunks, now: Instant::now(), round: 0, forwarded: Vec::new() }
     }
 
+    /// Returns a port that holds the frames of bulk flows.
+    fn with_light_flow() -> Port {
+        let mut port = Port::new();
+        port.backlog.light_flow_seen_at = Some(port.now);
+        port
+    }
+
     /// Reads a frame, in a round of its own.
     fn read(&mut self, raw: &[u8]) -> Decision {
         self.round += 1;
@@ -88,9 +95,12 @@ fn short_bursts_do_not_make_a_port_busy() {
 }
 
 #[test]
-fn a_flood_loses_only_its_own_frames() {
+fn a_flood_is_held_only_beside_a_light_flow_and_loses_only_its_own_frames() {
     let mut port = Port::new();
     let flood = frame(PROTOCOL_UDP, 1, false, 64, 0);
+    assert_eq!(port.read_many(&flood, FRAMES_MAX), Decision::Forward);
+    assert!(port.backlog.is_empty());
+    port.read(&frame(PROTOCOL_UDP, 2, false, 64, 0));
     assert_eq!(port.read_many(&flood, FRAMES_MAX), Decision::Hold);
     assert_eq!(port.read_many(&flood, 1000), Decision::Drop);
     assert_eq!(port.backlog.frames.len(), FRAMES_MAX);
@@ -136,7 +146,7 @@ fn tcp_is_not_dropped_at_either_limit() {
 
 #[test]
 fn large_frames_behind_small_ones_stay_within_the_memory_limit() {
-    let mut port = Port::new();
+    let mut port = Port::with_light_flow();
     port.read_many(&frame(PROTOCOL_UDP, 1, false, 64, 0), FRAMES_MAX / 2);
     let large = frame(PROTOCOL_UDP, 1, false, 65_000, 0);
     for _ in 0..1500 {
@@ -147,7 +157,7 @@ fn large_frames_behind_small_ones_stay_within_the_memory_limit() {
 
 #[test]
 fn a_frame_is_not_released_in_the_round_that_read_it() {
-    let mut port = Port::new();
+    let mut port = Port::with_light_flow();
     assert_eq!(port.read(&frame(PROTOCOL_UDP, 1, false, 60_000, 0)), Decision::Hold);
     assert_eq!(port.backlog.release(port.round, &mut port.chunks, <[u8]>::len), None);
     assert_eq!(port.backlog.release(port.round + 1, &mut port.chunks, <[u8]>::len), Some(60_012));
@@ -163,7 +173,7 @@ proptest! {
             0..600,
         ),
     ) {
-        let (mut port, mut sent) = (Port::new(), Vec::new());
+        let (mut port, mut sent) = (Port::with_light_flow(), Vec::new());
         for (number, (flow, is_fragment, bytes, releases, pause_ms)) in (0..).zip(steps) {
             let protocol = if flow % 2 == 0 { PROTOCOL_TCP } else { PROTOCOL_UDP };
             sent.push(frame(protocol, flow, is_fragment, if flow < 2 { 64 } else { bytes }, number));
