@@ -281,7 +281,9 @@ impl Backlog {
     /// Releases at least two frames, and at least twice `bytes`, so that the backlog shrinks even if a frame of that size is added.
     pub fn shrink(&mut self, bytes: usize, round: u64, chunks: &mut Chunks, mut forward: impl FnMut(&[u8])) {
         let (mut frames, mut released) = (0, 0);
-        while (frames < 2 || released < 2 * bytes)
+        // Release the last round's frames all at once. Otherwise, this round's frames would be held behind them, and so on forever.
+        let releases_all = self.frames.front().is_some_and(|frame| frame.round + 1 == round);
+        while (releases_all || frames < 2 || released < 2 * bytes)
             && let Some(length) = self.release(round, chunks, |raw| {
                 forward(raw);
                 raw.len()

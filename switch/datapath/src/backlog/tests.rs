@@ -39,6 +39,10 @@ impl Port {
     /// Reads a frame, in a round of its own.
     fn read(&mut self, raw: &[u8]) -> Decision {
         self.round += 1;
+        self.read_in_same_round(raw)
+    }
+
+    fn read_in_same_round(&mut self, raw: &[u8]) -> Decision {
         let flow = self.backlog.measure(raw, self.now);
         let decision = self.backlog.decide(flow, &self.chunks);
         if decision == Decision::Shrink {
@@ -128,6 +132,19 @@ fn tcp_is_held_only_beside_a_light_flow() {
     assert_eq!(port.read(&stream), Decision::Shrink);
     assert_eq!(port.read_many(&stream, 2000), Decision::Forward);
     assert_eq!(port.chunks.used, 0);
+}
+
+#[test]
+fn a_backlog_empties_during_a_flood_after_the_light_flow_has_ended() {
+    let mut port = Port::with_light_flow();
+    let flood = frame(PROTOCOL_UDP, 1, false, 64, 0);
+    assert_eq!(port.read_many(&flood, 1000), Decision::Hold);
+    port.now += LIGHT_FLOW_TIMEOUT;
+    for _ in 0..30 {
+        port.round += 1;
+        (0..64).for_each(|_| _ = port.read_in_same_round(&flood));
+    }
+    assert!(port.backlog.is_empty());
 }
 
 #[test]
