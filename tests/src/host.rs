@@ -29,6 +29,9 @@ const GATEWAY: &str = "VSWITCH_GATEWAY";
 /// Root directory of Debian 13.
 const DEBIAN13: &str = "/var/cache/vswitch/debian13";
 
+/// Root directory of Debian 13 with the firewall packages, which include nft.
+pub const DEBIAN13_FIREWALLS: &str = "/var/cache/vswitch/debian13-firewalls";
+
 /// Root directory of Debian testing, which has the current Docker and Compose.
 const TESTING: &str = "/var/cache/vswitch/testing";
 
@@ -73,7 +76,7 @@ impl Host {
     /// # Panics
     /// If the machine cannot be created.
     pub fn with_newer_docker() -> Host {
-        let (root, version) = if tests_other_engines() { (DEBIAN13, 26) } else { (TESTING, 28) };
+        let (root, version) = if tests_other_engines() { (DEBIAN13_FIREWALLS, 26) } else { (TESTING, 28) };
         Need::Installed(root).require();
         assert!(Path::new(root).exists(), "{root} is missing; `packaging/setup newer` makes it");
         let mut host = Host::with_root(Path::new(root));

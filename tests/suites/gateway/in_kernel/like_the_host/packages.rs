@@ -4,6 +4,7 @@
 use std::path::Path;
 
 use anyhow::ensure;
+use vswitch_tests::host::DEBIAN13_FIREWALLS;
 use vswitch_tests::outside::SERVER;
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::{eventually, wait_until};
@@ -15,14 +16,11 @@ use super::Open::{Flows, OnlySends};
 use super::{Case, Comparison, Pair, gateway_info};
 use crate::gateway::site::Site;
 
-/// Root directory of Debian 13 with these packages.
-const ROOT: &str = "/var/cache/vswitch/debian13-firewalls";
-
 fn comparison() -> Option<Comparison> {
-    if !vswitch_needs::Need::Installed(ROOT).check() {
+    if !vswitch_needs::Need::Installed(DEBIAN13_FIREWALLS).check() {
         return None;
     }
-    let (outside, host) = (Outside::new(), Host::with_root(Path::new(ROOT)));
+    let (outside, host) = (Outside::new(), Host::with_root(Path::new(DEBIAN13_FIREWALLS)));
     outside.plug(&host, 0);
     let site = Site::at(outside, Lab::with(host, &["--gateway=auto"]));
     site.run("c", &["--net=net"]);
