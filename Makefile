@@ -143,9 +143,9 @@ test-cloud: ## boot Debian with cloud-init and log in with SSH (needs root; 7 mi
 
 test-upgrade: ## upgrade a cluster under traffic from the programs of the commit FROM (needs root; 5 minutes, plus both builds)
 	@packaging/setup test
-	$(CARGO) build --locked --workspace --bins --test suites
+	$(CARGO) build --locked --workspace --bins --tests
 	@programs=$(or $(abspath $(FROM_PROGRAMS)),$$(CARGO="$(CARGO)" tests/previous "$(FROM)")) && TEST_PREVIOUS_PROGRAMS=$$programs \
-	  $(CARGO) test --locked --offline --workspace --test suites previous_version:: -- --ignored --nocapture
+	  $(CARGO) test --locked --offline --workspace --tests previous_version:: -- --ignored --nocapture
 
 book: ## build the manual as a website in target/book
 	@packaging/setup book
