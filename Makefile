@@ -121,16 +121,16 @@ test-engines: ## run the Docker tests with Docker 26, and the Podman tests with 
 	@$(BUILD_TESTS)
 	@$(PASS) "Docker 26 and Podman 6" env TEST_OTHER_ENGINES=yes $(NEXTEST) -j $(JOBS) -E 'binary(docker_newer) | test(with_podman)' && $(PASS)
 
-# Each test binary runs in its own virtual machine. Without KVM, a single test takes minutes.
-test-kernels: ## run the eBPF tests on the Debian 12 and 13 kernels (needs root and KVM; downloads 180 MB)
-	@packaging/setup test kernels
+# Each test binary runs in its own virtual machine.
+test-kernels: ## run the eBPF tests on the Debian 12 and 13 kernels (needs root; downloads 180 MB; takes hours without KVM)
+	@packaging/setup test kernels docker newer
 	$(CARGO) build --locked --workspace --bins --tests
 	@for release in bookworm trixie; do \
 	  CARGO_TARGET_X86_64_UNKNOWN_LINUX_GNU_RUNNER="$(CURDIR)/tests/kernels/run $$release" \
-	    $(CARGO) test --locked --offline --workspace --tests -- in_kernel --test-threads 4 || exit 1; \
+	    $(CARGO) test --locked --offline --workspace --tests -- $(or $(FILTER),in_kernel) --test-threads 4 || exit 1; \
 	done
 
-test-arm64: ## install the arm64 package in an emulated Debian, and test it with an x86-64 peer (needs root; 40 minutes)
+test-arm64: ## install the arm64 package in an emulated Debian, and test it with an x86-64 peer (needs root; 45 to 90 minutes)
 	@packaging/setup build demo arm64 cross-aarch64
 	$(MAKE) --no-print-directory deb ARCH=arm64
 	$(CARGO) build --locked --profile demo -p vswitch
