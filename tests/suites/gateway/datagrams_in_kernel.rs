@@ -202,9 +202,7 @@ fn datagrams_that_are_sent_at_once_arrive_with_complete_checksums() {
         let pair = SocketPair::new(&site, "c", (server, 0));
         pair.wait_for("kernel");
         let host = pair.exchange(1).unwrap();
-        for socket in [&pair.near, &pair.far] {
-            setsockopt(socket, sockopt::UdpGsoSegment, &(EACH as i32)).unwrap();
-        }
+        setsockopt(&pair.near, sockopt::UdpGsoSegment, &(EACH as i32)).unwrap();
         let mut buffer = [0; 2 * EACH];
         for round in 0..ROUND as u8 {
             let data: Vec<u8> = (0..5 * EACH + 10).map(|at| (at / EACH) as u8 ^ round).collect();
@@ -213,7 +211,10 @@ fn datagrams_that_are_sent_at_once_arrive_with_complete_checksums() {
                 let bytes = pair.far.recv(&mut buffer).unwrap();
                 assert!(buffer[..bytes] == *part, "{server}: {bytes} bytes");
             }
-            pair.far.send_to(&data, host).unwrap();
+            // The server has no checksum offload, so Linux 6.1 would refuse a GSO packet, and newer kernels would segment it anyway.
+            for part in data.chunks(EACH) {
+                pair.far.send_to(part, host).unwrap();
+            }
             for part in data.chunks(EACH) {
                 let bytes = pair.near.recv(&mut buffer).unwrap();
                 assert!(buffer[..bytes] == *part, "{server}: {bytes} bytes on the way back");
