@@ -6,7 +6,6 @@ use std::net::{Ipv4Addr, UdpSocket};
 use std::os::unix::net::UnixStream;
 use std::time::Duration;
 
-use anyhow::ensure;
 use etherparse::PacketBuilder;
 use vswitch_dataplane::underlay::SOURCE_PORTS;
 use vswitch_proto::api::SocketStatus;
@@ -17,7 +16,7 @@ use vswitch_tests::lab::FABRIC;
 use vswitch_tests::lan::netns;
 use vswitch_tests::netns::inside;
 use vswitch_tests::packet::{Packet, holds};
-use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
+use vswitch_tests::wait::{DEADLINE, wait_until};
 use vswitch_tests::{Cluster, Lab};
 
 use super::{socket, wait_for_status, words};
@@ -90,7 +89,10 @@ impl Guest {
             self.send(&sent);
             let arrived =
                 sent.iter().map(|_| to.receive(DEADLINE, |frame| holds(frame, b"<flood>")).unwrap());
-            assert!(by_flow(arrived.collect()) == by_flow(sent), "burst {burst}");
+            let arrived = by_flow(arrived.collect());
+            for (flow, sent) in by_flow(sent) {
+                assert_eq!(arrived.get(&flow), Some(&sent), "burst {burst}");
+            }
         }
     }
 }
@@ -120,16 +122,9 @@ fn batches_arrive_whole_and_in_order(ports: &str) {
     assert!(tunnel().tx_datagrams < 800, "small encrypted frames share datagrams: {:?}", tunnel());
 
     let ([a, b], before) = (guests(&cluster, "clear"), tunnel().segmented_sends);
-    let cable = Packet::open(&netns(cluster.fabric()), "port1");
-    eventually("flows spread over the source ports", || {
-        cable.drain();
-        a.flood(&b);
-        let frames = cable.drain().into_iter().filter(|frame| holds(frame, b"<flood>"));
-        let sources: BTreeSet<u16> = frames.map(|frame| u16::from_be_bytes([frame[34], frame[35]])).collect();
-        ensure!(sources.len() >= 6 && sources.iter().all(|port| SOURCE_PORTS.contains(port)), "{sources:?}");
-        Ok(())
-    });
+    a.flood(&b);
     assert!(tunnel().segmented_sends > before);
+    flows_spread_over_source_ports(&cluster, &a, &b);
     if ports == "veth" {
         only_the_tunnel_port_and_address_receive(&cluster, &a, &b);
     }
@@ -138,6 +133,20 @@ fn batches_arrive_whole_and_in_order(ports: &str) {
     let b = Guest::connect(&cluster.labs[1], "g1", "clear");
     b.flood(&a);
     a.flood(&b);
+}
+
+/// The packet socket must be closed during a flood, because it can reorder a flow: it holds a clone of each packet, and the kernel's
+/// VXLAN device queues cloned packets separately from the segments of a batch (`gro_cells_receive`).
+fn flows_spread_over_source_ports(cluster: &Cluster, a: &Guest, b: &Guest) {
+    let cable = Packet::open(&netns(cluster.fabric()), "port1");
+    let sent: Vec<Vec<u8>> = (0..40).map(|flow| a.frame(b, flow, b"<spread>")).collect();
+    a.send(&sent);
+    for _ in &sent {
+        b.receive(DEADLINE, |frame| holds(frame, b"<spread>")).unwrap();
+    }
+    let frames = cable.drain().into_iter().filter(|frame| holds(frame, b"<spread>"));
+    let sources: BTreeSet<u16> = frames.map(|frame| u16::from_be_bytes([frame[34], frame[35]])).collect();
+    assert!(sources.len() >= 6 && sources.iter().all(|port| SOURCE_PORTS.contains(port)), "{sources:?}");
 }
 
 fn only_the_tunnel_port_and_address_receive(cluster: &Cluster, a: &Guest, b: &Guest) {
