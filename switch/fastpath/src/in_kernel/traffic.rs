@@ -186,6 +186,10 @@ pub(super) fn is_fast(fabric: &Fabric, vnet: [u8; 10], tag: &[u8], protocol: u8,
         run(&first.ns, &format!("ip link set {interface} master br0 up"));
     }
     run(&first.ns, "ip link set br0 up");
+    // The kernel can take a second to report a new carrier, and the bridge drops the port's frames until then.
+    eventually("both ports of the bridge forward", || {
+        run(&first.ns, "ip -details link show master br0").matches("state forwarding").count() == 2
+    });
     let packet = [&ipv4(first.ipv4(), second.ipv4(), protocol), payload].concat();
     let mut frame = ethernet(second.port.mac, first.port.mac, 0x0800, &packet);
     // The bridge drops packets with an invalid IP header.
