@@ -33,9 +33,9 @@ use vswitch_sys::netlink::{REQUEST, message};
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::tcp::set_filter;
 
+use crate::chains::{Table, Target, Transaction};
 use crate::layout::{RELAY_FLAG, Settings};
 use crate::maps::Maps;
-use crate::nftables::{Table, Target, Transaction};
 use crate::{LOOPBACK, Unsupported};
 
 /// Message types (include/uapi/linux/rtnetlink.h).

@@ -69,6 +69,7 @@ use layout::{
 use maps::Maps;
 use nat::{Nat, Uplink};
 
+mod chains;
 mod delivery;
 mod filter;
 pub mod first_packets;
@@ -76,7 +77,6 @@ pub mod lan;
 mod layout;
 mod maps;
 pub mod nat;
-mod nftables;
 mod program;
 mod replies;
 pub mod wire_rules;

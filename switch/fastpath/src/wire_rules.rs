@@ -11,7 +11,7 @@ use vswitch_proto::id::PortId;
 use vswitch_proto::wire::ethernet;
 use vswitch_sys::netns::NetNs;
 
-use crate::nftables::{Table, Target, Transaction};
+use crate::chains::{Table, Target, Transaction};
 use crate::{Counts, PortInterfaces};
 
 /// The nftables rules of a fabric that has no eBPF programs.

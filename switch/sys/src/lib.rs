@@ -9,6 +9,7 @@
 //! | [`ip`] | raw IP sockets and route lookups |
 //! | [`conntrack`] | the host's connection tracking table |
 //! | [`netlink`] | netlink requests and attributes |
+//! | [`nftables`] | chains, rules and counters of nftables |
 //! | [`tun`] | TAP devices |
 //! | [`vhost`] | the memory, rings and eventfds of a virtual machine |
 //! | [`packet`] | packet sockets |
@@ -50,6 +51,7 @@ pub mod liveness;
 pub mod mount;
 pub mod netlink;
 pub mod netns;
+pub mod nftables;
 pub mod packet;
 pub mod peer;
 pub mod process;

@@ -52,42 +52,21 @@ pub fn dump(socket: &OwnedFd, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u
 /// # Errors
 /// Returns the error that the kernel reports.
 pub fn ask(socket: &OwnedFd, kind: [u16; 2], question: &[u8]) -> io::Result<Vec<u8>> {
-    exchange(socket, &message(kind, question))
-}
-
-/// Creates IPv4 nftables objects, either all or none. Each is given by its message type and attributes.
-///
-/// # Errors
-/// Returns the first error that the kernel reports, which is also the case if an object exists.
-pub fn nftables_transaction(socket: &OwnedFd, objects: &[(u8, Vec<u8>)]) -> io::Result<()> {
-    const SUBSYSTEM: u8 = libc::NFNL_SUBSYS_NFTABLES as u8;
-    const FLAGS: u16 = REQUEST | (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16;
-    let boundary = |kind: i32| message([kind as u16, REQUEST], &[0, 0, 0, SUBSYSTEM]);
-    let mut batch = boundary(libc::NFNL_MSG_BATCH_BEGIN);
-    for (kind, attributes) in objects {
-        let body = [&[libc::NFPROTO_IPV4 as u8, 0, 0, 0], &attributes[..]].concat();
-        batch.extend(message([u16::from_be_bytes([SUBSYSTEM, *kind]), FLAGS], &body));
-    }
-    batch.extend(boundary(libc::NFNL_MSG_BATCH_END));
-    match exchange(socket, &batch) {
-        // The kernel runs the batch during `send`, and responds only with errors.
-        Err(error) if error.kind() == io::ErrorKind::WouldBlock => Ok(()),
-        response => response.map(drop),
-    }
-}
-
-fn exchange(socket: &OwnedFd, request: &[u8]) -> io::Result<Vec<u8>> {
-    send(socket, request, SendFlags::empty())?;
+    send(socket, &message(kind, question), SendFlags::empty())?;
     let mut answer = vec![0; 4096];
     let (length, _) = recv(socket, &mut answer[..], RecvFlags::DONTWAIT)?;
-    answer.truncate(length);
-    let rest = answer.split_off(HEADER_BYTES.min(length));
-    if answer.get(4..6) == Some(&ERROR.to_ne_bytes()) {
-        // An error code of 0 is an acknowledgment.
-        let code = rest.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
-        return if code == 0 { Ok(Vec::new()) } else { Err(io::Error::from_raw_os_error(-code)) };
+    payload(&answer[..length]).map(<[u8]>::to_vec)
+}
+
+/// Returns a response without its netlink header, or the error that it reports.
+pub(crate) fn payload(answer: &[u8]) -> io::Result<&[u8]> {
+    let rest = answer.get(HEADER_BYTES..).unwrap_or_default();
+    if answer.get(4..6) != Some(&ERROR.to_ne_bytes()) {
+        return Ok(rest);
     }
-    Ok(rest)
+    // An error code of 0 is an acknowledgment.
+    let code = rest.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
+    if code == 0 { Ok(&[]) } else { Err(io::Error::from_raw_os_error(-code)) }
 }
 
 /// Encodes a netlink attribute, including its trailing padding.

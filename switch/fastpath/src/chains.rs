@@ -1,0 +1,116 @@
+//! The nftables table in the fabric, whose chains transmit frames as if an ordinary network stack had sent them.
+//!
+//! Each chain takes all frames that arrive on one interface:
+//!
+//! ```text
+//! table netdev vswitch {
+//!     chain port7 { type filter hook ingress device "v7" priority 0; policy drop; dup to "v8" }
+//! }
+//! ```
+//!
+//! The rules use `dup`, because `fwd` and the redirects of tc mark the frame as redirected, and generic XDP skips such frames.
+
+use std::io;
+
+use vswitch_sys::netns::NetNs;
+use vswitch_sys::nftables::{self, Chain, Expression, Family, Hook, Policy, Socket};
+
+const TABLE: nftables::Table = nftables::Table { family: Family::Netdev, name: "vswitch" };
+
+/// The interface on which a chain transmits its frames.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Target {
+    /// The interface whose index is in the frame's mark.
+    Mark,
+    Index(u32),
+}
+
+/// A list of changes that take effect together, so that no frame sees only some of them.
+#[derive(Debug)]
+pub(crate) struct Transaction(nftables::Transaction);
+
+impl Default for Transaction {
+    fn default() -> Transaction {
+        Transaction(nftables::Transaction::new(TABLE))
+    }
+}
+
+impl Transaction {
+    /// Removes all chains and counters.
+    pub(crate) fn clear(&mut self) -> &mut Transaction {
+        self.0.delete_table();
+        self
+    }
+
+    /// Creates a chain on an interface unless it exists, and removes its rule. The chain then drops all frames.
+    pub(crate) fn chain(&mut self, name: &str, interface: &str) -> &mut Transaction {
+        let chain =
+            Chain { name, kind: "filter", hook: Hook::Ingress(interface), priority: 0, policy: Policy::Drop };
+        self.0.create_table().create_chain(chain);
+        self.flush(name)
+    }
+
+    /// Removes the rule of an existing chain.
+    pub(crate) fn flush(&mut self, chain: &str) -> &mut Transaction {
+        self.0.flush_chain(chain);
+        self
+    }
+
+    /// Adds the rule that counts each frame and transmits it. The counters are created unless they exist.
+    pub(crate) fn rule(&mut self, chain: &str, counters: &[String], target: Target) -> &mut Transaction {
+        let mut rule = Vec::new();
+        for name in counters {
+            self.0.create_counter(name);
+            rule.push(Expression::Count(name));
+        }
+        let index = match target {
+            Target::Mark => None,
+            Target::Index(index) => Some(index.to_ne_bytes()),
+        };
+        rule.push(index.as_ref().map_or(Expression::LoadMark, |index| Expression::Immediate(index)));
+        rule.push(Expression::Duplicate);
+        self.0.insert_rule(chain, &rule);
+        self
+    }
+}
+
+/// A connection to the table of one network namespace.
+#[derive(Debug)]
+pub(crate) struct Table(Socket);
+
+impl Table {
+    pub(crate) fn open(fabric: &NetNs) -> io::Result<Table> {
+        fabric.run(Socket::open)?.map(Table)
+    }
+
+    /// See [`Socket::commit`].
+    pub(crate) fn commit(&self, transaction: &Transaction) -> io::Result<()> {
+        self.0.commit(&transaction.0)
+    }
+
+    pub(crate) fn has_rule(&self, chain: &str) -> io::Result<bool> {
+        self.0.has_rule(TABLE, chain)
+    }
+
+    pub(crate) fn has_chain(&self, chain: &str) -> bool {
+        self.0.has_chain(TABLE, chain)
+    }
+
+    /// See [`Socket::read_counter`].
+    pub(crate) fn read_counter(&self, name: &str) -> Option<(u64, u64)> {
+        self.0.read_counter(TABLE, name)
+    }
+
+    /// Deletes those of the chains and counters that exist. Older kernels delete a chain together with its interface.
+    pub(crate) fn delete(&self, chains: &[String], counters: &[String]) -> io::Result<()> {
+        // Check first, because a transaction that fails waits for an RCU grace period.
+        let mut transaction = nftables::Transaction::new(TABLE);
+        for chain in chains.iter().filter(|chain| self.has_chain(chain)) {
+            transaction.delete_chain(chain);
+        }
+        for name in counters.iter().filter(|name| self.read_counter(name).is_some()) {
+            transaction.delete_counter(name);
+        }
+        self.0.commit(&transaction)
+    }
+}
