@@ -56,6 +56,17 @@ for program in vswitchd vswitchctl; do
 done
 "#;
 
+/// Command that tries to read and to change the network namespace at the other end of a container's veth interfaces.
+pub const PROBE_FABRIC: &[&str] = &["python3", "-c", include_str!("foreign_namespaces.py")];
+
+/// Output of [`PROBE_FABRIC`] if the kernel refuses both attempts.
+pub const REFUSED: &str = "read: EACCES, change: EPERM\n";
+
+/// Checks that a container has a veth interface, and that it has no power over the namespace at the other end.
+pub fn assert_fabric_is_refused(host: &Host, container: &str) {
+    assert_eq!(host.exec_ok(container, PROBE_FABRIC), REFUSED, "{container}");
+}
+
 /// Whether this test run uses rootless daemons.
 pub fn is_mode() -> bool {
     std::env::var_os(MODE).is_some_and(|value| !value.is_empty())

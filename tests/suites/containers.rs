@@ -238,12 +238,15 @@ fn a_container_cannot_command_its_daemon_by_whatever_path() {
         lab.exec(container, &[command, &client].concat())
     };
     let nested = ["unshare", "-pf", "--kill-child"];
-    for (command, socket) in [
-        (&[][..], "/opt/vswitch/vswitchd.sock"),
-        (&[], "/opt/links/hard"),
-        (&nested, "/opt/links/hard"),
-        (&["sh", "-c", "umount /run && exec \"$@\"", "sh"], "/run/vswitch/vswitchd.sock"),
-    ] {
+    let mut paths =
+        vec![(&[][..], "/opt/vswitch/vswitchd.sock"), (&[], "/opt/links/hard"), (&nested, "/opt/links/hard")];
+    // Only a container of the machine's root can undo its mounts.
+    if vswitch_needs::Need::Root.is_met() {
+        paths.push((&["sh", "-c", "umount /run && exec \"$@\"", "sh"], "/run/vswitch/vswitchd.sock"));
+    } else {
+        assert_ne!(lab.exec("box", &["umount", "/run"]).code, 0);
+    }
+    for (command, socket) in paths {
         let refused = ps("box", command, socket);
         let says =
             refused.stderr.contains("container box is not allowed to control the vswitchd that runs it");

@@ -4,7 +4,6 @@
 //! stay open from before the first node is upgraded until the protocol level has been raised.
 
 use std::net::{IpAddr, TcpListener, TcpStream};
-use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread::{self, JoinHandle};
@@ -21,7 +20,7 @@ use vswitch_tests::netns::inside;
 use vswitch_tests::pattern::{self, BLOCK, Pattern};
 use vswitch_tests::pinging::Pinging;
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
-use vswitch_tests::{Cluster, Endpoint, Host, Lab, guest};
+use vswitch_tests::{Cluster, Endpoint, Host, Lab, guest, rootless};
 
 /// Environment variable that names the directory of the earlier programs.
 const PROGRAMS: &str = "TEST_PREVIOUS_PROGRAMS";
@@ -114,16 +113,12 @@ struct Site {
 
 impl Site {
     /// Creates the cluster with the earlier programs.
-    fn new(programs: &Path) -> Site {
+    fn new() -> Site {
         let mut cluster = Cluster::without_daemons();
         let (router, client) = (Router::new(&cluster, 10, 1, "fully-random"), cluster.plug(CLIENT));
         for index in 0..CONTAINERS.len() {
             let host = if index == HOME { router.add_host(10) } else { cluster.plug(index) };
-            // The directory may be below /tmp, where the machine cannot see it.
-            fs::create_dir(host.path("/tmp/previous")).unwrap();
-            for file in fs::read_dir(programs).unwrap().map(Result::unwrap) {
-                fs::copy(file.path(), host.path("/tmp/previous").join(file.file_name())).unwrap();
-            }
+            copy_previous_programs(&host);
             replace_programs(&host, Version::Previous);
             cluster.labs.push(Lab::with(host, &[&format!("--node-name=host{index}")]));
         }
@@ -253,6 +248,15 @@ impl Site {
     }
 }
 
+/// Copies the earlier programs to a machine. Their directory may be below /tmp, where the machine cannot see it.
+fn copy_previous_programs(host: &Host) {
+    let programs = env::var_os(PROGRAMS).expect("`make test-upgrade` names the programs");
+    fs::create_dir(host.path("/tmp/previous")).unwrap();
+    for file in fs::read_dir(programs).unwrap().map(Result::unwrap) {
+        fs::copy(file.path(), host.path("/tmp/previous").join(file.file_name())).unwrap();
+    }
+}
+
 /// Switches a machine to the other version. The earlier programs are mounted over those of this build, so that the paths stay the same.
 fn replace_programs(host: &Host, version: Version) {
     host.sh(match version {
@@ -264,9 +268,8 @@ fn replace_programs(host: &Host, version: Version) {
 #[test]
 #[ignore = "make test-upgrade builds the earlier programs and runs this test"]
 fn a_cluster_is_upgraded_node_by_node_under_traffic() {
-    let programs = PathBuf::from(env::var_os(PROGRAMS).expect("`make test-upgrade` names the programs"));
     assert!(guest::is_available(), "`packaging/setup test` installs QEMU and the guest");
-    let mut site = Site::new(&programs);
+    let mut site = Site::new();
     site.start_workloads();
     let (streams, pings) = (site.start_streams(), site.start_pings());
     let (pids, level) = (site.pids(), site.level());
@@ -309,4 +312,35 @@ fn a_cluster_is_upgraded_node_by_node_under_traffic() {
     guest::wait_for_boot(lab, "vm", &["the disk has <x>"]);
     site.check(&[]);
     wait_until("verify finds nothing", || lab.ctl(&["verify"]), |shown| shown.code == 0);
+}
+
+#[test]
+#[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+fn rootless_containers_keep_running_and_are_isolated_once_they_restart() {
+    let host = Host::new();
+    copy_previous_programs(&host);
+    rootless::run_daemons_as_user(&host);
+    host.sh("mount --bind /tmp/previous /run/own/build");
+    let mut lab = Lab::with(host, &[]);
+    lab.ok(&["network", "create", "--wire", "wire"]);
+    let set_address =
+        |lab: &Lab, name, address| lab.exec_ok(name, &["ip", "address", "add", address, "dev", "eth0"]);
+    for (name, address) in [("a", "10.0.0.1/24"), ("b", "10.0.0.2/24")] {
+        lab.run_idle(name, &["--net=wire"]);
+        set_address(&lab, name, address);
+    }
+    let pids = |lab: &Lab| ["a", "b"].map(|name| lab.inspect(name).state.pid);
+    let before = pids(&lab);
+
+    lab.sh("umount --lazy /run/own/build");
+    assert_eq!(lab.term(), 0);
+    lab.start();
+    assert_eq!(pids(&lab), before);
+    lab.exec_ok("a", &["busybox", "ping", "-c", "1", "-W", "30", "10.0.0.2"]);
+    lab.ok(&["run", "--rm", "--net=container:a", "--", "ip", "address", "add", "10.0.0.3/24", "dev", "eth0"]);
+
+    lab.ok(&["restart", "-t", "0", "b"]);
+    set_address(&lab, "b", "10.0.0.2/24");
+    lab.assert_reaches("b", "10.0.0.3");
+    rootless::assert_fabric_is_refused(&lab, "b");
 }

@@ -22,7 +22,11 @@ with_each_interface!(
     a_ring_of_routers_goes_around_a_failed_link,
 );
 
-with_rootless_wires!(every_frame_passes_a_wire, both_ends_lose_their_carrier,);
+with_rootless_wires!(
+    every_frame_passes_a_wire,
+    both_ends_lose_their_carrier,
+    a_ring_of_routers_goes_around_a_failed_link,
+);
 
 /// Marker that distinguishes test frames from the frames that the containers send on their own.
 const MARK: &[u8] = b"<a frame of the test>";

@@ -50,12 +50,12 @@ pub struct NetworkOwner {
 }
 
 impl NetworkOwner {
-    /// Opens the process's network namespace.
+    /// Opens one of the process's namespaces, by its name in /proc/PID/ns.
     ///
     /// # Errors
     /// Fails if the process has exited or its PID was reused.
-    pub(crate) fn open(&self) -> io::Result<File> {
-        let namespace = File::open(format!("/proc/{}/ns/net", self.init_pid))?;
+    pub(crate) fn open(&self, kind: &str) -> io::Result<File> {
+        let namespace = File::open(format!("/proc/{}/ns/{kind}", self.init_pid))?;
         match process::start_ticks(self.init_pid) {
             Some(ticks) if ticks == self.init_start_ticks => Ok(namespace),
             _ => Err(io::Error::other(

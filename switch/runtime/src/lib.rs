@@ -26,6 +26,7 @@
 //! | Handling the exit of a container's process | `shim/exit.rs` |
 //! | Output delivery and backpressure | `shim/output.rs` |
 //! | Requests to a shim | `shim/requests.rs` |
+//! | Namespaces, and the user namespace of a rootless container | `container/namespaces.rs` |
 //! | Mounts and the view of the host's files | `container/mounts.rs` |
 //! | Users, capabilities and resource limits | `container/privileges.rs` |
 //!
@@ -66,8 +67,8 @@
 //! Every container has its own /proc, /sys, /dev, /etc/hosts, /etc/hostname and /etc/resolv.conf. If the kernel refuses to mount
 //! a new /proc or /sys, as it does in some nested containers, the container sees the daemon's instead.
 //!
-//! This isolation prevents experiments from damaging the host by accident. It is not a sandbox: without a user namespace, root in
-//! a container can undo it.
+//! This isolation prevents experiments from damaging the host by accident. It is not a sandbox: if the daemon runs as root,
+//! root in a container can undo it.
 //!
 //! # Running under systemd
 //!

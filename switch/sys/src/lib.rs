@@ -16,7 +16,7 @@
 //! | [`xdp`] | AF_XDP sockets |
 //! | [`ethtool`] | offloads and queues of interfaces |
 //! | [`netns`] | network namespace handles, and running code inside a namespace |
-//! | [`process`], [`mount`], [`pty`] | building blocks for containers |
+//! | [`process`], [`mount`], [`pty`], [`userns`] | building blocks for containers |
 //! | [`liveness`] | checking whether a process is alive |
 //! | [`limits`] | this process's file descriptor limit |
 //! | [`peer`] | identifying the peer of a Unix socket |
@@ -63,6 +63,7 @@ pub mod tcp;
 pub mod text;
 pub mod tun;
 pub mod udp;
+pub mod userns;
 pub mod vhost;
 pub mod vitals;
 pub mod xdp;

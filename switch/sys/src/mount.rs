@@ -13,6 +13,7 @@ use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
+use nix::sys::statvfs::statvfs;
 use nix::unistd::{chdir, pivot_root};
 use rustix::fs::CWD;
 use rustix::mount::{
@@ -103,7 +104,10 @@ pub fn make_read_only(point: &Path) -> io::Result<()> {
     let path = CString::new(point.as_os_str().as_bytes()).map_err(|_| io::ErrorKind::InvalidInput)?;
     match attributes::set_one_read_only(&path) {
         Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {
-            let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY;
+            // A locked mount must keep these flags, which have the same values in statvfs(3).
+            let kept = MsFlags::from_bits_truncate(statvfs(point)?.flags().bits())
+                & (MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC);
+            let flags = MsFlags::MS_BIND | MsFlags::MS_REMOUNT | MsFlags::MS_RDONLY | kept;
             Ok(mount(None::<&str>, point, None::<&str>, flags, None::<&str>)?)
         }
         other => other,

@@ -11,6 +11,7 @@ use vswitch_tests::wait::eventually;
 
 mod docker;
 mod dpdk;
+mod isolation;
 mod rights;
 mod several;
 

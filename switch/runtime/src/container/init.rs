@@ -1,50 +1,45 @@
-//! Setup that a forked process performs before `execve`. It applies to the container's init process and to exec processes.
+//! Setup that a forked process performs before `execve`. It applies to the container's init process and to exec
+//! processes. The mount builder of a rootless container starts in the same way, but executes nothing.
 //!
 //! Apart from its standard streams, the process has one file descriptor: the channel to the shim. It reports its progress with
 //! [`Note`]s, and a successful `execve` closes the channel. If the shim dies, the channel closes and the process exits.
 
-use std::ffi::OsStr;
-use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
-use std::path::Path;
 
-use nix::sched::{CloneFlags, setns, unshare};
+use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
 use nix::sys::stat::{Mode, umask};
-use nix::unistd::{sethostname, setsid};
+use nix::unistd::setsid;
 use vswitch_proto::api::Exit;
 
 use super::program::Program;
-use super::{mounts, sysctls};
+use super::{mounts, namespaces, sysctls};
 use crate::cgroup;
 use crate::launch::Launch;
 use crate::protocol::{NO_ROOT, NOT_EXECUTABLE, NOTE_BYTES_MAX, Note, START};
+use vswitch_sys::userns::UserNs;
 use vswitch_sys::{process, pty};
-
-/// Namespaces that an exec process joins with `setns`. The process is already forked into the container's PID namespace.
-const JOINED: [&str; 4] = ["net", "uts", "ipc", "mnt"];
 
 /// Maximum length of an error or warning, in characters.
 const LINE_CHARS_MAX: usize = 1000;
 
 /// Sets up the calling process as PID 1 of a container and executes its program. `stdio` are pipes or /dev/null, and are replaced
-/// if the container has a terminal.
-pub(crate) fn run_init(launch: &Launch, stdio: [OwnedFd; 3], channel: OwnedFd) -> ! {
+/// if the container has a terminal. If `has_builder` is set, the mounts come from [`run_mount_builder`].
+pub(crate) fn run_init(launch: &Launch, has_builder: bool, stdio: [OwnedFd; 3], channel: OwnedFd) -> ! {
     let program = Program::of_container(&launch.spec, &launch.hostname);
     run(stdio, channel, |channel| {
         if let Some(group) = &launch.cgroup {
             cgroup::enter(group).map_err(cannot("enter the cgroup"))?;
         }
-        // With the shim's umask, new mount points would be accessible only to root.
-        umask(Mode::from_bits_truncate(0o022));
-        make_namespaces(launch).map_err(cannot("create the namespaces"))?;
-        let mut warn = |line: String| report(channel, &Note::Warning(one_short_line(&line)), None);
-        mounts::build(launch, &mut warn).map_err(|error| Exit {
-            exit_code: if error.is_root() { NO_ROOT } else { NOT_EXECUTABLE },
-            error: error.to_string(),
-        })?;
+        namespaces::create(launch).map_err(cannot("create the namespaces"))?;
+        if has_builder {
+            report(channel, &Note::Ready, None);
+            enter_built_mounts(channel).map_err(cannot("enter the mount namespace"))?;
+        } else {
+            build_mounts(launch, None, channel)?;
+        }
         if !launch.host_network && launch.network_of.is_none() {
             sysctls::apply_defaults();
         }
@@ -53,6 +48,35 @@ pub(crate) fn run_init(launch: &Launch, stdio: [OwnedFd; 3], channel: OwnedFd) -
         sysctls::apply(&launch.spec.settings.sysctls).map_err(setup_failed)?;
         Err(become_program(program, terminal))
     })
+}
+
+/// Builds the mounts of the rootless container whose init process is `init_pid`, and then waits to be killed.
+pub(crate) fn run_mount_builder(launch: &Launch, init_pid: i32, stdio: [OwnedFd; 3], channel: OwnedFd) -> ! {
+    run(stdio, channel, |channel| {
+        let users =
+            namespaces::join_as_builder(init_pid).map_err(cannot("join the namespaces of the container"))?;
+        build_mounts(launch, Some(&users), channel)?;
+        report(channel, &Note::Ready, None);
+        wait_for_start(channel);
+        process::exit_now(NOT_EXECUTABLE)
+    })
+}
+
+fn build_mounts(launch: &Launch, users: Option<&UserNs>, channel: &OwnedFd) -> Result<(), Exit> {
+    // With the shim's umask, new mount points would be accessible only to root.
+    umask(Mode::from_bits_truncate(0o022));
+    let mut warn = |line: String| report(channel, &Note::Warning(one_short_line(&line)), None);
+    mounts::build(launch, users, &mut warn).map_err(|error| Exit {
+        exit_code: if error.is_root() { NO_ROOT } else { NOT_EXECUTABLE },
+        error: error.to_string(),
+    })
+}
+
+/// Enters the mount namespace that the shim sends, which also changes the working directory to its root.
+fn enter_built_mounts(channel: &OwnedFd) -> io::Result<()> {
+    let (_, mounts) = process::receive_message(channel, &mut [0])?;
+    setns(mounts.ok_or(io::ErrorKind::UnexpectedEof)?, CloneFlags::CLONE_NEWNS)?;
+    Ok(prctl::set_dumpable(true)?)
 }
 
 /// Joins the container whose init process is `init_pid` and executes `program`. `size` is the terminal size in rows and columns.
@@ -65,7 +89,7 @@ pub(crate) fn run_exec(
 ) -> ! {
     run(stdio, channel, |channel| {
         cgroup::enter_that_of(init_pid).map_err(cannot("enter the container's cgroup"))?;
-        join(init_pid).map_err(cannot("join the namespaces of the container"))?;
+        namespaces::join(init_pid).map_err(cannot("join the namespaces of the container"))?;
         let terminal = open_terminal(&program, size, channel)?;
         Err(become_program(program, terminal))
     })
@@ -84,33 +108,6 @@ fn run(
     let Err(Exit { exit_code, error }) = result;
     report(&channel, &Note::Failed(Exit { exit_code, error: one_short_line(&error) }), None);
     process::exit_now(exit_code)
-}
-
-fn make_namespaces(launch: &Launch) -> io::Result<()> {
-    let own = CloneFlags::CLONE_NEWNS | CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWIPC;
-    match &launch.network_of {
-        Some(owner) => {
-            setns(owner.open()?, CloneFlags::CLONE_NEWNET)?;
-            unshare(own)?;
-        }
-        None if launch.host_network => unshare(own)?,
-        None => {
-            unshare(own | CloneFlags::CLONE_NEWNET)?;
-            process::loopback_up()?;
-        }
-    }
-    if let Some(domain) = &launch.spec.settings.domainname {
-        process::set_domain_name(domain)?;
-    }
-    Ok(sethostname(OsStr::new(&launch.hostname))?)
-}
-
-fn join(init_pid: i32) -> io::Result<()> {
-    let directory = Path::new("/proc").join(init_pid.to_string()).join("ns");
-    // Open all namespace files first, because joining the mount namespace replaces /proc.
-    let namespaces =
-        JOINED.iter().map(|name| File::open(directory.join(name))).collect::<io::Result<Vec<_>>>()?;
-    namespaces.into_iter().try_for_each(|namespace| Ok(setns(namespace, CloneFlags::empty())?))
 }
 
 /// Opens a pseudoterminal in the container's /dev/pts and sends the master to the shim. `size` is in rows and columns.

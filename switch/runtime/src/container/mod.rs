@@ -4,6 +4,7 @@ mod accounts;
 pub(crate) mod init;
 mod mount_point;
 mod mounts;
+pub(crate) mod namespaces;
 pub(crate) mod privileges;
 pub(crate) mod program;
 mod reaper;

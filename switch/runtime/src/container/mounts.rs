@@ -1,9 +1,11 @@
 //! Setup of a container's mount namespace.
 //!
-//! This code runs in the init process, which is the only process in its new namespaces. It first clones all required host mounts
-//! as detached mounts ([`Sources`]). It then makes the root read-only or replaces it, and finally attaches the mounts. With this
-//! order, no step needs a file that an earlier step has hidden. The failure of a non-essential step is passed to `warn`. Any
-//! other failure is an error.
+//! This code runs in the init process, or in the [mount builder](super::namespaces) of a rootless container. It first clones all
+//! required host mounts as detached mounts ([`Sources`]). It then makes the root read-only or replaces it, and finally attaches the
+//! mounts. With this order, no step needs a file that an earlier step has hidden. The failure of a non-essential step is passed to
+//! `warn`. Any other failure is an error.
+//!
+//! A rootless container cannot undo the mounts that hide the host's files or make them read-only. It may change the later ones.
 
 use std::ffi::CStr;
 use std::fs::{self, Permissions};
@@ -12,12 +14,15 @@ use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, umount2};
+use nix::sched::{CloneFlags, unshare};
+use nix::unistd::chdir;
 
 use super::mount_point::make_file;
 use super::root_check;
 use super::volumes::{VolumeError, Volumes, path_in};
 use crate::launch::Launch;
 use vswitch_sys::mount::{self, Tree};
+use vswitch_sys::userns::UserNs;
 
 const DEVICES: [&str; 7] = ["null", "zero", "full", "random", "urandom", "tty", "net/tun"];
 const OWN_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
@@ -73,13 +78,32 @@ enum Fresh {
 }
 
 impl Fresh {
-    fn take(kind: &CStr, path: &Path, read_only: bool) -> Fresh {
-        Tree::new(kind, read_only).map_or_else(|error| Fresh::Daemons(error, Tree::of_all(path)), Fresh::Own)
+    /// The new instance is read-only if the kernel requires that, because the daemon's is.
+    fn take(kind: &CStr, path: &Path) -> Fresh {
+        let new = Tree::new(kind, false).or_else(|_| Tree::new(kind, true));
+        new.map_or_else(|error| Fresh::Daemons(error, Tree::of_all(path)), Fresh::Own)
+    }
+
+    /// Attaches the mount at `path`, and returns whether it is the container's own. `content` says what the mount shows.
+    fn attach(self, path: &str, content: &str, warn: &mut dyn FnMut(String)) -> io::Result<bool> {
+        match self {
+            Fresh::Own(tree) => tree.attach(Path::new(path)).map(|()| true),
+            Fresh::Daemons(error, tree) => {
+                warn(format!("{path} shows the daemon's {content}, not the container's: {error}"));
+                tree?.attach_read_only(Path::new(path)).map(|()| false)
+            }
+        }
     }
 }
 
-/// Sets up the container's mounts. The working directory must be the container's directory.
-pub(super) fn build(launch: &Launch, warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
+/// Creates the container's mount namespace. The working directory must be the container's directory, and becomes the root. If `users`
+/// is given, the process also enters that user namespace.
+pub(super) fn build(
+    launch: &Launch,
+    users: Option<&UserNs>,
+    warn: &mut dyn FnMut(String),
+) -> Result<(), MountError> {
+    unshare(CloneFlags::CLONE_NEWNS).step("create a mount namespace")?;
     mount::make_all_private().step("make the mounts private")?;
     let sources = take_sources(launch)?;
     let volumes = Volumes::take(&launch.spec.settings, &sources.hidden)?;
@@ -90,7 +114,22 @@ pub(super) fn build(launch: &Launch, warn: &mut dyn FnMut(String)) -> Result<(),
         }
         Some(root) => enter(&path_in(root), &sources.hidden)?,
     }
-    populate(sources, launch, warn)?;
+    // The container's directory is hidden now, but /proc/1/cwd would still lead there.
+    chdir("/").step("enter the root directory")?;
+    let has_own_proc = sources.proc.attach("/proc", "processes", warn).step("mount /proc")?;
+    sources.sys.attach("/sys", "network interfaces", warn).step("mount /sys")?;
+    mount::mount_new("tmpfs", Path::new("/dev"), MsFlags::MS_NOSUID, "mode=755,size=64k")
+        .step("mount /dev")?;
+    if let Some(users) = users {
+        users.enter().step("enter the user namespace")?;
+        unshare(CloneFlags::CLONE_NEWNS).step("lock the mounts")?;
+    }
+    if has_own_proc {
+        protect_proc(launch.host_network, warn);
+    }
+    mount::make_read_only(Path::new("/sys")).step("make /sys read-only")?;
+    populate_dev(sources.devices, launch, warn)?;
+    mount_own_files(sources.own_files, warn);
     volumes.attach()?;
     if launch.spec.settings.read_only {
         close_root(launch.spec.rootfs.is_some())?;
@@ -118,8 +157,8 @@ fn take_sources(launch: &Launch) -> Result<Sources, MountError> {
             .chain(launch.spec.sockets.map(|_| &"kvm"))
             .filter_map(|name| Some((*name, Tree::of(&Path::new("/dev").join(name)).ok()?)))
             .collect(),
-        proc: Fresh::take(c"proc", Path::new("/proc"), false),
-        sys: Fresh::take(c"sysfs", Path::new("/sys"), true),
+        proc: Fresh::take(c"proc", Path::new("/proc")),
+        sys: Fresh::take(c"sysfs", Path::new("/sys")),
         hidden: launch.hidden.iter().filter(|path| path.is_dir()).cloned().collect(),
     })
 }
@@ -185,36 +224,21 @@ fn cover_etc() -> io::Result<()> {
     covered
 }
 
-fn populate(sources: Sources, launch: &Launch, warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
-    mount_proc(sources.proc, launch.host_network, warn)?;
-    mount_sys(sources.sys, warn)?;
-    mount_dev(sources.devices, launch.spec.settings.shm_bytes, warn)?;
-    if launch.spec.tty {
-        // The container's terminal is the first pseudoterminal in its new /dev/pts.
-        symlink("pts/0", "/dev/console").step("create the symbolic links in /dev")?;
-    }
-    for (name, tree) in sources.own_files {
+fn mount_own_files(files: Vec<(&str, Tree)>, warn: &mut dyn FnMut(String)) {
+    for (name, tree) in files {
         let path = Path::new("/etc").join(name);
         if let Err(error) = make_file(&path).and_then(|()| tree.attach(&path)) {
             warn(format!("cannot mount the container's own {}: {error}", path.display()));
         }
     }
-    Ok(())
 }
 
-fn mount_proc(source: Fresh, host_network: bool, warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
-    let proc = Path::new("/proc");
-    match source {
-        Fresh::Own(tree) => tree.attach(proc).step("mount /proc")?,
-        Fresh::Daemons(error, tree) => {
-            warn(format!("/proc shows the daemon's processes, not the container's: {error}"));
-            return tree.and_then(|tree| tree.attach_read_only(proc)).step("mount /proc");
-        }
-    }
+/// Makes the entries of /proc that can modify the host read-only.
+fn protect_proc(host_network: bool, warn: &mut dyn FnMut(String)) {
     // Keep the sysctls of the container's own network namespace writable.
     let network = (!host_network).then(|| Tree::of(Path::new("/proc/sys/net")));
     for name in PROC_READ_ONLY {
-        let path = proc.join(name);
+        let path = Path::new("/proc").join(name);
         match Tree::of(&path).and_then(|tree| tree.attach_read_only(&path)) {
             Err(error) if error.kind() != io::ErrorKind::NotFound => {
                 warn(format!("{} stays writable: {error}", path.display()));
@@ -225,28 +249,14 @@ fn mount_proc(source: Fresh, host_network: bool, warn: &mut dyn FnMut(String)) -
     if let Some(Err(error)) = network.map(|tree| tree?.attach(Path::new("/proc/sys/net"))) {
         warn(format!("/proc/sys/net is read-only: {error}"));
     }
-    Ok(())
 }
 
-/// Mounts /sys. A new sysfs instance shows the interfaces of the container's network namespace.
-fn mount_sys(source: Fresh, warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
-    let sys = Path::new("/sys");
-    match source {
-        Fresh::Own(tree) => tree.attach(sys).step("mount /sys"),
-        Fresh::Daemons(error, tree) => {
-            warn(format!("/sys shows the daemon's network interfaces, not the container's: {error}"));
-            tree.and_then(|tree| tree.attach_read_only(sys)).step("mount /sys")
-        }
-    }
-}
-
-fn mount_dev(
+fn populate_dev(
     devices: Vec<(&str, Tree)>,
-    shm_bytes: Option<u64>,
+    launch: &Launch,
     warn: &mut dyn FnMut(String),
 ) -> Result<(), MountError> {
     let dev = Path::new("/dev");
-    mount::mount_new("tmpfs", dev, MsFlags::MS_NOSUID, "mode=755,size=64k").step("mount /dev")?;
     for directory in ["mqueue", "net", "pts", "shm"] {
         fs::create_dir(dev.join(directory)).step("create the directories in /dev")?;
     }
@@ -264,7 +274,7 @@ fn mount_dev(
         .or_else(|_| mount::mount_new("devpts", &pts, flags, options))
         .step("mount /dev/pts")?;
     let shm = dev.join("shm");
-    let size = shm_bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
+    let size = launch.spec.settings.shm_bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
     mount::mount_new("tmpfs", &shm, flags | MsFlags::MS_NODEV, &format!("mode=1777{size}"))
         .step("mount /dev/shm")?;
     // Ignore failure, because the kernel may not support POSIX message queues.
@@ -277,6 +287,10 @@ fn mount_dev(
         ("stderr", "/proc/self/fd/2"),
     ] {
         symlink(target, dev.join(link)).step("create the symbolic links in /dev")?;
+    }
+    if launch.spec.tty {
+        // The container's terminal is the first pseudoterminal in its new /dev/pts.
+        symlink("pts/0", "/dev/console").step("create the symbolic links in /dev")?;
     }
     Ok(())
 }

@@ -3,9 +3,8 @@
 //!
 //! # Rules
 //!
-//! 1. The shim is single-threaded, because it forks. A process whose children are in another PID namespace cannot create threads
-//!    anyway.
-//! 2. The shim blocks only in `poll`. The setup before the event loop and the cleanup after it take a bounded time.
+//! 1. The shim is single-threaded, because it forks.
+//! 2. The shim blocks only in `poll`. Forking, the setup before the event loop and the cleanup after it take a bounded time.
 //! 3. Output is written to the log first, and then sent to the attached clients, each of which has a bounded queue.
 //! 4. The *foreground client* (`run` without `-d`, or an interactive `attach`) and an exec's own client never lose output. While
 //!    their queue is full, the shim stops reading and the process blocks. They receive all output and the exit code even after
@@ -45,7 +44,6 @@ use std::time::SystemTime;
 
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
-use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
 use nix::sys::signal::{SigSet, Signal};
 use nix::sys::signalfd::{SfdFlags, SignalFd, siginfo};
@@ -53,7 +51,7 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{chdir, setsid};
 use vswitch_proto::api::Exit;
 
-use crate::container::init;
+use crate::container::{init, namespaces};
 use crate::files;
 use crate::launch::Launch;
 use crate::log::{self, Stream};
@@ -174,7 +172,6 @@ fn set_up(dir: &Path, report: &File) -> Result<EventLoop, SetupError> {
     let launch = files::read_config(dir).step("read config.json")?;
     let mut log = log::Writer::open(dir, launch.spec.settings.log).step("open the log")?;
     let signals = watch_signals().step("watch for signals")?;
-    unshare(CloneFlags::CLONE_NEWPID).step("create a PID namespace")?;
     let listener = listen(dir).step("listen on shim.sock")?;
     listener.set_nonblocking(true).step("listen on shim.sock")?;
     match fork_init(&launch, &mut log, report) {
@@ -211,13 +208,19 @@ fn watch_signals() -> io::Result<SignalFd> {
 }
 
 fn fork_init(launch: &Launch, log: &mut log::Writer, report: &File) -> Result<(Task, Status), SetupError> {
+    let users = namespaces::user_namespace(launch).step("set up the container's user namespace")?;
     let forked =
-        Task::fork(launch.spec.tty, launch.spec.open_stdin).step("fork the container's init process")?;
+        Task::fork(launch.spec.tty, launch.spec.open_stdin, || namespaces::fork_init(users.as_ref()))
+            .step("fork the container's init process")?;
     let mut task = match forked {
         Forked::Shim(task) => *task,
-        Forked::Child { stdio, channel } => init::run_init(launch, stdio, channel),
+        Forked::Child { stdio, channel } => init::run_init(launch, users.is_some(), stdio, channel),
     };
-    match wait_until_ready(&mut task, log, report).and_then(|()| status_of(&task, launch)) {
+    let mut ready = wait_until_ready(&mut task, log, report);
+    if users.is_some() {
+        ready = ready.and_then(|()| build_mounts(&mut task, launch, log, report));
+    }
+    match ready.and_then(|()| status_of(&task, launch)) {
         Ok(status) => Ok((task, status)),
         Err(error) => {
             task.kill();
@@ -226,7 +229,27 @@ fn fork_init(launch: &Launch, log: &mut log::Writer, report: &File) -> Result<(T
     }
 }
 
-/// Waits until init is ready. Init may hang while accessing its root file system, so the launcher can abort the wait by closing
+/// Runs the mount builder of a rootless container, and waits until init has entered its mount namespace.
+fn build_mounts(
+    init: &mut Task,
+    launch: &Launch,
+    log: &mut log::Writer,
+    report: &File,
+) -> Result<(), SetupError> {
+    let init_pid = init.pid.as_raw();
+    let mut builder =
+        match Task::fork(false, false, || namespaces::fork_exec(init_pid)).step("fork the mount builder")? {
+            Forked::Shim(task) => *task,
+            Forked::Child { stdio, channel } => init::run_mount_builder(launch, init_pid, stdio, channel),
+        };
+    let mounts = wait_until_ready(&mut builder, log, report)
+        .and_then(|()| namespaces::open(builder.pid.as_raw(), "mnt").step("open the mount namespace"));
+    builder.kill();
+    init.send_mounts(mounts?).step("send to the container's init process")?;
+    wait_until_ready(init, log, report)
+}
+
+/// Waits until a task is ready. It may hang while accessing its root file system, so the launcher can abort the wait by closing
 /// its end of `report`.
 fn wait_until_ready(task: &mut Task, log: &mut log::Writer, report: &File) -> Result<(), SetupError> {
     loop {

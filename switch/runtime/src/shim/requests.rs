@@ -6,8 +6,8 @@ use vswitch_proto::api::stream::Frame;
 use super::client::Role;
 use super::supervisor::{INIT, Supervisor};
 use super::task::{Forked, Task};
-use crate::container::init;
 use crate::container::program::Program;
+use crate::container::{init, namespaces};
 use crate::protocol::{Answer, Request};
 use vswitch_sys::process;
 
@@ -159,7 +159,7 @@ fn follow(shim: &mut Supervisor, id: u64) {
 fn exec(shim: &mut Supervisor, id: u64, request: &Exec, size: Option<(u16, u16)>) {
     let result = check_exec(shim).and_then(|()| {
         let program = Program::of_exec(request, &shim.launch.spec, &shim.launch.hostname);
-        match Task::fork(request.tty, request.stdin) {
+        match Task::fork(request.tty, request.stdin, || namespaces::fork_exec(shim.status.init_pid)) {
             Ok(Forked::Child { stdio, channel }) => {
                 init::run_exec(program, size, shim.status.init_pid, stdio, channel)
             }

@@ -73,8 +73,12 @@ pub(super) struct Task {
 }
 
 impl Task {
-    /// Forks a task. Returns in both the shim and the child.
-    pub(super) fn fork(tty: bool, stdin: bool) -> io::Result<Forked> {
+    /// Creates a task whose process comes from `fork`. Returns in both the shim and the child.
+    pub(super) fn fork(
+        tty: bool,
+        stdin: bool,
+        fork: impl FnOnce() -> io::Result<Option<Pid>>,
+    ) -> io::Result<Forked> {
         let (ours, theirs) =
             socketpair(AddressFamily::Unix, SockType::SeqPacket, None, SockFlag::SOCK_CLOEXEC)?;
         let null = || File::options().read(true).write(true).open("/dev/null").map(OwnedFd::from);
@@ -107,7 +111,7 @@ impl Task {
                 *output = Some(nonblocking(read)?);
             }
         }
-        match process::fork()? {
+        match fork()? {
             None => Ok(Forked::Child { stdio, channel: theirs }),
             Some(pid) => {
                 task.pid = pid;
@@ -176,6 +180,11 @@ impl Task {
 
     pub(super) fn runs(&self) -> bool {
         self.channel.is_none() && self.failure.is_none()
+    }
+
+    /// Passes a mount namespace to the init process of a rootless container.
+    pub(super) fn send_mounts(&self, mounts: File) -> io::Result<()> {
+        process::send_message(self.channel().ok_or(io::ErrorKind::BrokenPipe)?, &[0], Some(&mounts.into()))
     }
 
     /// Instructs init to execute its program. Repeated calls have no effect.

@@ -86,6 +86,15 @@ async fn containers_run_inside_a_user_namespace() {
     works_inside(&["--user", "--map-root-user", "--mount", "--pid", "--mount-proc"]).await;
 }
 
+/// LXC covers files in /proc in this way.
+#[tokio::test]
+async fn a_container_has_its_own_proc_although_the_daemon_has_covered_files() {
+    let lab = prepare(sh("echo 1 >/proc/sys/net/ipv4/ip_forward && cat /proc/1/comm; true"));
+    let unshare = ["--user", "--map-root-user", "--mount", "--pid", "--mount-proc"];
+    let (_outer, shim) = launch_after(&lab, &unshare, "mount --bind /dev/null /proc/uptime").await;
+    assert_eq!(finish(&shim).await, (0, "sh\n".into(), String::new()));
+}
+
 #[tokio::test]
 async fn containers_run_where_the_kernel_refuses_a_new_sysfs() {
     // The network namespace belongs to the outer user namespace.

@@ -35,7 +35,7 @@ pub(crate) fn parent(file: impl AsFd) -> io::Result<OwnedFd> {
 ///
 /// # Errors
 /// Returns EPERM if the owner is neither the caller's user namespace nor a descendant of it.
-pub(super) fn owner(file: impl AsFd) -> io::Result<OwnedFd> {
+pub(crate) fn owner(file: impl AsFd) -> io::Result<OwnedFd> {
     // SAFETY: NS_GET_USERNS takes no argument.
     let owner = unsafe { libc::ioctl(file.as_fd().as_raw_fd(), libc::NS_GET_USERNS) };
     if owner < 0 {

@@ -2,12 +2,15 @@
 #![expect(unsafe_code, reason = "fork, and descriptors by their number")]
 
 use std::fs;
-use std::io;
+use std::io::{self, Read, Write};
 use std::os::fd::{AsRawFd, OwnedFd, RawFd};
+use std::os::unix::net::UnixStream;
 
 use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sched::{CloneFlags, unshare};
+use nix::sys::prctl;
+use nix::sys::wait::waitpid;
 use nix::unistd::{ForkResult, Pid, dup2_stderr, dup2_stdin, dup2_stdout, pipe2};
 use rustix::io::{FdFlags, fcntl_setfd};
 
@@ -24,6 +27,36 @@ pub fn fork() -> io::Result<Option<Pid>> {
     match unsafe { nix::unistd::fork() }? {
         ForkResult::Parent { child } => Ok(Some(child)),
         ForkResult::Child => Ok(None),
+    }
+}
+
+/// Like [`fork`], but the child starts in the namespaces that `enter` selects, and the caller's namespaces do not change.
+///
+/// An intermediate process calls `enter`, forks the child and exits. The caller becomes a subreaper
+/// (`PR_SET_CHILD_SUBREAPER(2const)`), and so inherits the child. Only the error number of a failure of `enter` is returned.
+pub fn fork_after(enter: impl FnOnce() -> io::Result<()>) -> io::Result<Option<Pid>> {
+    prctl::set_child_subreaper(true)?;
+    let (mut ours, mut theirs) = UnixStream::pair()?;
+    let Some(intermediate) = fork()? else {
+        drop(ours);
+        let pid_or_errno = match enter().and_then(|()| fork()) {
+            // The child waits until it has its final parent, so that it can set a parent-death signal.
+            Ok(None) if theirs.read_exact(&mut [0]).is_ok() => return Ok(None),
+            Ok(None) => exit_now(1),
+            Ok(Some(child)) => child.as_raw(),
+            Err(error) => -error.raw_os_error().unwrap_or(libc::EINVAL),
+        };
+        exit_now(theirs.write_all(&pid_or_errno.to_ne_bytes()).is_err().into())
+    };
+    drop(theirs);
+    waitpid(intermediate, None)?;
+    // If the intermediate process was killed, no answer comes, although the child keeps the socket open.
+    ours.set_nonblocking(true)?;
+    let mut answer = [0; size_of::<i32>()];
+    ours.read_exact(&mut answer)?;
+    match i32::from_ne_bytes(answer) {
+        errno @ ..0 => Err(io::Error::from_raw_os_error(-errno)),
+        pid => ours.write_all(&[0]).map(|()| Some(Pid::from_raw(pid))),
     }
 }
 

@@ -1,0 +1,109 @@
+//! Creating and joining a container's namespaces.
+//!
+//! A rootless daemon's user namespace owns the fabric, and a veth interface exposes the ID of its peer's namespace. With
+//! capabilities in that user namespace, a container could change the other containers' ports. Each rootless container therefore
+//! has a nested user namespace with the same IDs, which owns only the container's own namespaces. Containers that share a network
+//! namespace share the user namespace too.
+//!
+//! Such a container could still undo mounts that were made in its user namespace. A short-lived *mount builder* therefore makes them
+//! in the daemon's user namespace, and then copies them to the container's. The kernel locks the mounts of such a copy, so that they
+//! cannot be unmounted or made writable (mount_namespaces(7)). The init process then enters the copy.
+//!
+//! The shim stays in the daemon's namespaces, where the next daemon finds them.
+
+use std::ffi::OsStr;
+use std::fs::File;
+use std::io;
+
+use nix::sched::{CloneFlags, setns, unshare};
+use nix::sys::prctl;
+use nix::unistd::{Pid, sethostname};
+
+use crate::launch::Launch;
+use vswitch_sys::features::is_in_user_namespace;
+use vswitch_sys::netns::NetNs;
+use vswitch_sys::process;
+use vswitch_sys::userns::UserNs;
+
+/// Returns the user namespace for a new container, or `None` if the container stays in the daemon's.
+pub(crate) fn user_namespace(launch: &Launch) -> io::Result<Option<UserNs>> {
+    if let Some(owner) = &launch.network_of {
+        return UserNs::owner_of(owner.open("pid")?);
+    }
+    // If the daemon controls its host's network, as root in LXC does, a container with `--network host` must control it too.
+    let controls_host = || launch.host_network && NetNs::current().is_ok_and(|host| host.is_in_reach());
+    if !is_in_user_namespace() || controls_host() {
+        return Ok(None);
+    }
+    UserNs::create().map(Some)
+}
+
+/// Forks the first process of a new PID namespace, which `users` owns. Returns `None` in the child.
+pub(crate) fn fork_init(users: Option<&UserNs>) -> io::Result<Option<Pid>> {
+    process::fork_after(|| {
+        if let Some(users) = users {
+            // Init sees the host's files until it has its mounts. Other containers in this user namespace must not use that.
+            prctl::set_dumpable(false)?;
+            users.enter()?;
+        }
+        Ok(unshare(CloneFlags::CLONE_NEWPID)?)
+    })
+}
+
+/// Moves the init process into the container's network, UTS and IPC namespaces.
+pub(super) fn create(launch: &Launch) -> io::Result<()> {
+    let own = CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWIPC;
+    match &launch.network_of {
+        Some(owner) => {
+            setns(owner.open("net")?, CloneFlags::CLONE_NEWNET)?;
+            unshare(own)?;
+        }
+        None if launch.host_network => unshare(own)?,
+        None => {
+            unshare(own | CloneFlags::CLONE_NEWNET)?;
+            process::loopback_up()?;
+        }
+    }
+    if let Some(domain) = &launch.spec.settings.domainname {
+        process::set_domain_name(domain)?;
+    }
+    Ok(sethostname(OsStr::new(&launch.hostname))?)
+}
+
+/// Forks a process in the PID and network namespaces of a container. Returns `None` in the child.
+///
+/// The child starts in the container's network namespace, because the container can read the child's /proc/PID/net at once.
+pub(crate) fn fork_exec(init_pid: i32) -> io::Result<Option<Pid>> {
+    let (pids, network) = (open(init_pid, "pid")?, NetNs::from_file(open(init_pid, "net")?)?);
+    // A rootless daemon may not enter the host's network namespace, even though it is already there.
+    let is_inside = NetNs::current().is_ok_and(|here| here == network);
+    process::fork_after(|| {
+        if !is_inside {
+            setns(&network, CloneFlags::CLONE_NEWNET)?;
+        }
+        Ok(setns(&pids, CloneFlags::CLONE_NEWPID)?)
+    })
+}
+
+/// Moves the mount builder, a child of [`fork_exec`], into the container's IPC namespace. Returns the container's user namespace.
+pub(super) fn join_as_builder(init_pid: i32) -> io::Result<UserNs> {
+    setns(open(init_pid, "ipc")?, CloneFlags::CLONE_NEWIPC)?;
+    open(init_pid, "pid").and_then(UserNs::owner_of)?.ok_or_else(|| io::ErrorKind::NotFound.into())
+}
+
+/// Moves the child of [`fork_exec`] into the container's remaining namespaces.
+pub(super) fn join(init_pid: i32) -> io::Result<()> {
+    // The init process can leave its user namespace, but not its PID namespace.
+    let users = UserNs::owner_of(open(init_pid, "pid")?)?;
+    // Open all namespace files first, because joining the mount namespace replaces /proc.
+    for namespace in ["uts", "ipc", "mnt"].map(|kind| open(init_pid, kind)) {
+        setns(namespace?, CloneFlags::empty())?;
+    }
+    // The user namespace comes last, because the container can then trace this process and use its root directory.
+    users.map_or(Ok(()), |users| users.enter())
+}
+
+/// Opens a namespace of a process, by its name in /proc/PID/ns.
+pub(crate) fn open(pid: i32, kind: &str) -> io::Result<File> {
+    File::open(format!("/proc/{pid}/ns/{kind}"))
+}
