@@ -22,6 +22,7 @@
 //! After each round, every acknowledged change must be present, no address may be held twice, and interfaces that no command touched
 //! must be unchanged. Exactly the right pairs must reach each other with packets of the full MTU, names and published ports must work,
 //! and nothing from an encrypted network may be visible between the hosts. `verify` and `doctor` must report nothing.
+//! A rootless container must have no power over the fabric.
 //!
 //! To add a feature, record it in the model, add a [`commands::Command`], give it a weight in [`script`], and check its promises
 //! in [`checks`]. The compiler lists the other places. `docs/testing.md` explains how to replay a seed.
@@ -47,10 +48,10 @@ mod script;
 mod vm;
 mod world;
 
-/// Seed that `make test-all` runs.
-const FIXED_SEED: u64 = 37_888;
+/// Seeds that `make test-all` runs. The second one has rootless daemons.
+const FIXED_SEEDS: [u64; 2] = [37_888, 67];
 
-/// Environment variable that replaces the fixed seed, or sets the first seed of the soak test.
+/// Environment variable that replaces the first fixed seed, or sets the first seed of the soak test.
 const SEED_VARIABLE: &str = "COMBINATION_SEED";
 
 fn number_from(variable: &str) -> Option<u64> {
@@ -112,23 +113,34 @@ fn run(seed: u64) {
 
 #[test]
 fn all_features_work_together() {
-    run(number_from(SEED_VARIABLE).unwrap_or(FIXED_SEED));
+    run(number_from(SEED_VARIABLE).unwrap_or(FIXED_SEEDS[0]));
 }
 
-/// A change to the generator changes what the fixed seed does, so this test searches for a new seed if necessary. The search takes a
+#[test]
+fn rootless_daemons_work_with_the_others() {
+    vswitch_needs::Need::Root.require();
+    run(FIXED_SEEDS[1]);
+}
+
+/// A change to the generator changes what the fixed seeds do, so this test searches for a new seed if necessary. The search takes a
 /// few minutes.
 #[test]
-fn the_fixed_seed_uses_every_feature() {
+fn the_fixed_seeds_use_every_feature() {
     let features = |seed| coverage::features(&Script::generate(seed, true));
-    let all: BTreeSet<String> = (0..20).flat_map(features).collect();
-    let missing = |seed| all.difference(&features(seed)).cloned().collect::<Vec<_>>();
-    if !missing(FIXED_SEED).is_empty() {
-        let best = (0..50_000).min_by_key(|seed| missing(*seed).len()).unwrap();
-        panic!(
-            "seed {FIXED_SEED} lacks {:?}; try seed {best}, which lacks {:?}",
-            missing(FIXED_SEED),
-            missing(best)
-        );
+    let (rootless, others): (BTreeSet<String>, _) =
+        (0..20).flat_map(features).partition(|feature| feature.starts_with("rootless"));
+    for (fixed, all) in FIXED_SEEDS.into_iter().zip([others, rootless]) {
+        let missing = |seed| all.difference(&features(seed)).cloned().collect::<Vec<_>>();
+        if !missing(fixed).is_empty() {
+            let seeds = (fixed % 2..100_000).step_by(2);
+            let complete = seeds.clone().find(|seed| missing(*seed).is_empty());
+            let best = complete.or_else(|| seeds.min_by_key(|seed| missing(*seed).len())).unwrap();
+            panic!(
+                "seed {fixed} lacks {:?}; try seed {best}, which lacks {:?}",
+                missing(fixed),
+                missing(best)
+            );
+        }
     }
 }
 

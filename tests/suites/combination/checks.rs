@@ -38,6 +38,7 @@ pub fn everything(world: &World) {
     eventually("acknowledged impairments are present", || state::impairments(world));
     eventually("interfaces are unchanged", || interfaces::are_unchanged(world));
     interfaces::addresses_are_unique(world);
+    interfaces::rootless_fabrics_are_refused(world);
 
     // A socket keeps its namespace alive, so the servers run only during the check.
     let owners = world.model.running().filter(|(_, container)| container.has_own_interfaces());

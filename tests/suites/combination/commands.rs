@@ -260,7 +260,9 @@ fn can_create(
         new.links.push(Link { network: *network, serial: 0, is_down: false, impairment: None });
     }
     new.ports.extend(port);
-    model.containers.len() < CONTAINERS_MAX && can_start(model, &new)
+    // The namespaces that the test creates belong to root.
+    let is_out_of_reach = kind == ContainerKind::Adopted && model.hosts.variants[host].is_rootless;
+    model.containers.len() < CONTAINERS_MAX && !is_out_of_reach && can_start(model, &new)
 }
 
 fn can_start(model: &Model, container: &Container) -> bool {
@@ -276,12 +278,13 @@ fn can_start(model: &Model, container: &Container) -> bool {
 
 fn can_connect(model: &Model, container: &Container, id: NetworkId) -> bool {
     let network = &model.networks[&id];
+    let is_rootless = model.hosts.variants[container.host].is_rootless;
     container.has_own_interfaces()
         && container.links.len() < LINKS_MAX
         && container.link(id).is_none()
         && is_usable(model, id, container)
         && !(network.is_wire() && model.attached(id).count() == 2)
-        && !(network.is_lan() && container.kind == ContainerKind::Host)
+        && !(container.kind == ContainerKind::Host && (network.is_lan() || is_rootless))
 }
 
 /// Whether a container can get an endpoint in a network.

@@ -7,7 +7,7 @@ use std::fmt::Debug;
 
 use super::faults::Fault;
 use super::hosts::Addressing;
-use super::model::{ContainerKind, Endpoint, Model, NetworkKind, Reach};
+use super::model::{Container, ContainerKind, Endpoint, Model, NetworkKind, Reach};
 use super::script::{Script, Step};
 
 pub fn features(script: &Script) -> BTreeSet<String> {
@@ -18,7 +18,7 @@ pub fn features(script: &Script) -> BTreeSet<String> {
         match step {
             Step::Run(command) => _ = features.insert(variant_name(command)),
             Step::Inject(fault) => features.extend(at_fault(&model, *fault)),
-            Step::Check => features.extend(traffic(&model).into_iter().chain(ports(&model))),
+            Step::Check => features.extend([traffic(&model), ports(&model), rootless(&model)].concat()),
             _ => {}
         }
         step.apply(&mut model);
@@ -43,6 +43,10 @@ fn at_fault(model: &Model, fault: Fault) -> Vec<String> {
             };
             if owner.is_some_and(|owner| owner.run.is_some() && !owner.links.is_empty()) {
                 features.push(format!("daemon restart with {}", variant_name(&container.kind)));
+            }
+            let has_wire = model.networks_of(container).any(|network| network.kind == NetworkKind::LocalWire);
+            if model.hosts.variants[host].is_rootless && has_wire {
+                features.push("rootless: daemon restart with a wire".into());
             }
         }
     }
@@ -110,4 +114,24 @@ fn ports(model: &Model) -> Vec<String> {
         }
     }
     features
+}
+
+/// Returns the features that the containers of rootless daemons use.
+fn rootless(model: &Model) -> Vec<String> {
+    let mut features = Vec::new();
+    let is_rootless = |container: &Container| model.hosts.variants[container.host].is_rootless;
+    for (_, container) in model.running().filter(|(_, container)| is_rootless(container)) {
+        features.push(variant_name(&container.kind));
+        let open =
+            container.ports.iter().filter(|port| model.answer(**port, container.host).0 == Reach::Always);
+        features.extend(open.map(|port| format!("port, cluster-wide {}", port.is_cluster_wide)));
+    }
+    for from in model.endpoints().filter(|from| is_rootless(from.container)) {
+        let mut peers = model.endpoints_in(from.link.network).filter(|to| to.id != from.id);
+        if !from.network.is_lan() && peers.any(|to| model.reach(from.id, to) == Reach::Always) {
+            features.push(variant_name(&from.network.kind));
+            features.extend(from.network.is_encrypted.then(|| "encrypted".into()));
+        }
+    }
+    features.iter().map(|feature| format!("rootless: {feature}")).collect()
 }

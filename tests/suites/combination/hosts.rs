@@ -1,4 +1,4 @@
-//! The three hosts, whose port type and addresses vary with the seed. They share one LAN, which has a router and a DHCP server.
+//! The three hosts, whose privileges, port type and addresses vary with the seed. They share one LAN, which has a router and a DHCP server.
 
 use std::fmt;
 use std::fs;
@@ -9,7 +9,7 @@ use rand::rngs::StdRng;
 use rand::seq::IndexedRandom;
 use vswitch_tests::cluster::{PORT, address, address_v6};
 use vswitch_tests::lan::{Lan, ROUTER};
-use vswitch_tests::{Host, Lab};
+use vswitch_tests::{Host, Lab, rootless};
 
 /// Index of a host.
 pub type HostId = usize;
@@ -36,8 +36,10 @@ pub enum Addressing {
 
 #[derive(Debug, Clone, Copy)]
 pub struct Variant {
-    /// Whether containers get veth interfaces instead of TAPs.
+    /// Whether containers get veth interfaces with eBPF programs instead of TAPs.
     pub has_veth: bool,
+    /// Whether an unprivileged user runs the daemon. Only the wires within such a host have veth interfaces.
+    pub is_rootless: bool,
     pub addressing: Addressing,
 }
 
@@ -59,13 +61,15 @@ pub fn lan_address(machine: usize, is_ipv6: bool) -> IpAddr {
 }
 
 impl Hosts {
-    pub fn choose(random: &mut StdRng, can_use_veth: bool) -> Hosts {
+    /// If `prefers_rootless` is set, the hosts without eBPF programs have rootless daemons.
+    pub fn choose(random: &mut StdRng, can_use_veth: bool, prefers_rootless: bool) -> Hosts {
         let is_ipv6 = random.random();
         let all = [Addressing::Single, Addressing::Second, Addressing::Loopback, Addressing::Temporary];
         let possible = if is_ipv6 { &all[..] } else { &all[..3] };
-        let variants = HOSTS.map(|_| Variant {
-            has_veth: random.random_bool(0.7) && can_use_veth,
-            addressing: *possible.choose(random).unwrap(),
+        let variants = HOSTS.map(|_| {
+            let has_veth = random.random_bool(0.7) && can_use_veth;
+            let is_rootless = prefers_rootless && !has_veth;
+            Variant { has_veth, is_rootless, addressing: *possible.choose(random).unwrap() }
         });
         Hosts { is_ipv6, variants }
     }
@@ -116,10 +120,18 @@ impl Hosts {
             machine.sh("ip netns add first; ip netns delete first");
             // The checks expect an ICMP error from every closed UDP port.
             machine.sh("echo 0 >/proc/sys/net/ipv4/icmp_ratemask");
+            let ports = match self.variants[host] {
+                Variant { is_rootless: true, .. } => {
+                    rootless::run_daemons_as_user(&machine);
+                    "auto"
+                }
+                Variant { has_veth: true, .. } => "veth",
+                _ => "tap",
+            };
             let arguments = [
                 format!("--listen={}", self.node_address(host)),
                 format!("--node-name=host{host}"),
-                format!("--ports={}", if self.variants[host].has_veth { "veth" } else { "tap" }),
+                format!("--ports={ports}"),
                 format!("--bip={}/24", super::model::ipv4(host, 1)),
             ];
             lan.cluster.labs.push(Lab::with(machine, &arguments.each_ref().map(String::as_str)));

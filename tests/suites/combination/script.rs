@@ -110,10 +110,11 @@ impl Step {
 }
 
 impl Script {
-    /// Generates the script of a seed. Without veth ports, the script has no networks on the LAN either.
-    pub fn generate(seed: u64, can_use_veth: bool) -> Script {
+    /// Generates the script of a seed. Only odd seeds have rootless daemons. Without real root, the test can create neither
+    /// users nor veth ports, and so the script has no networks on the LAN either.
+    pub fn generate(seed: u64, is_real_root: bool) -> Script {
         let mut random = StdRng::seed_from_u64(seed);
-        let hosts = Hosts::choose(&mut random, can_use_veth);
+        let hosts = Hosts::choose(&mut random, is_real_root, is_real_root && seed % 2 == 1);
         let mut generator = Generator { random, model: Model::new(hosts), steps: Vec::new() };
         generator.populate();
         let mut faults = FAULTS.map(|fault| fault(generator.host()));

@@ -5,8 +5,9 @@ use std::collections::BTreeMap;
 use anyhow::{Context, ensure};
 use vswitch_netlink::Present;
 use vswitch_sys::netns::NetNs;
+use vswitch_tests::rootless::assert_fabric_is_refused;
 
-use crate::combination::model::{ContainerId, ContainerKind, Endpoint, Model};
+use crate::combination::model::{ContainerId, ContainerKind, Endpoint, Model, NetworkKind};
 use crate::combination::world::World;
 
 /// Checks that every interface is the one that its command created, and that containers have no others.
@@ -69,6 +70,18 @@ pub fn addresses_are_unique(world: &World) {
         for address in interface.addresses.iter().map(ToString::to_string).chain([mac]) {
             let other = holders.insert(address.clone(), &endpoint.container.name);
             assert_eq!(other, None, "{} also has {address}", endpoint.container.name);
+        }
+    }
+}
+
+/// Checks that no rootless container with a veth interface has power over the namespace at its other end.
+pub fn rootless_fabrics_are_refused(world: &World) {
+    let model = &world.model;
+    for (id, container) in model.running().filter(|(_, container)| container.has_process()) {
+        let owner = &model.containers[&namespace_owner(model, id).unwrap_or(id)];
+        let has_veth = model.networks_of(owner).any(|network| network.kind == NetworkKind::LocalWire);
+        if model.hosts.variants[container.host].is_rootless && has_veth {
+            assert_fabric_is_refused(world.lab(container.host), &container.name);
         }
     }
 }
