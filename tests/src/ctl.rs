@@ -35,13 +35,9 @@ impl Host {
         self.run_with_input(&[&["vswitchctl"], args].concat(), input)
     }
 
-    /// Runs `vswitchctl`, which must succeed, and returns its output. On a busy machine, cluster nodes can stall for longer than
-    /// the command waits for a quorum. The command is then retried, as users are advised to do.
+    /// Runs `vswitchctl`, which must succeed at the first attempt, and returns its output.
     pub fn ok(&self, args: &[&str]) -> String {
         let output = self.ctl(args);
-        if output.code == NO_QUORUM {
-            return self.ok_again(args);
-        }
         assert_eq!(output.code, 0, "vswitchctl {args:?}: {output:?}");
         output.stdout
     }
@@ -61,7 +57,7 @@ impl Host {
         })
     }
 
-    /// Runs `vswitchctl`, and retries while it fails for lack of a quorum. See [`Host::ok`].
+    /// Runs `vswitchctl`, and retries while it fails for lack of a quorum.
     pub fn ctl_with_quorum(&self, args: &[&str]) -> Output {
         wait_until(&format!("vswitchctl {args:?}"), || self.ctl(args), |output| output.code != NO_QUORUM)
     }
@@ -69,7 +65,7 @@ impl Host {
     /// Runs `vswitchctl`, which must fail with this exit code and a one-line error message, which is
     /// returned.
     pub fn fails(&self, args: &[&str], code: i32) -> String {
-        let output = if code == NO_QUORUM { self.ctl(args) } else { self.ctl_with_quorum(args) };
+        let output = self.ctl(args);
         assert_eq!(output.code, code, "vswitchctl {args:?}: {output:?}");
         assert!(output.prints_nothing(), "vswitchctl {args:?}: {output:?}");
         only_line(&output.stderr)
