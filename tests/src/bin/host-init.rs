@@ -3,8 +3,8 @@
 //! Without arguments, this program creates the namespaces, runs itself again as pid 1 in them, and waits for that process. Once
 //! the machine is up, pid 1 prints its pid as seen from outside. It then reaps orphans until its standard input is closed.
 //!
-//! The test harness holds the other end of that pipe. However the test ends, the pipe is closed and pid 1 exits. The kernel then
-//! kills all processes on the machine and frees its namespaces.
+//! The test harness holds the other end of that pipe. However the test ends, the pipe is closed. Pid 1 then kills all processes
+//! on the machine and exits, and the kernel frees its namespaces.
 //!
 //! If the environment variable HOST_ROOT is set, the machine uses that directory as its root file system, without modifying it.
 
@@ -19,7 +19,7 @@ use anyhow::{Context, ensure};
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sched::{CloneFlags, unshare};
-use nix::sys::signal::{SigSet, Signal};
+use nix::sys::signal::{SigSet, Signal, kill};
 use nix::sys::signalfd::{SfdFlags, SignalFd};
 use nix::sys::wait::{WaitPidFlag, WaitStatus, waitpid};
 use nix::unistd::{Pid, pivot_root};
@@ -54,13 +54,18 @@ fn unshare_and_wait() -> anyhow::Result<()> {
 }
 
 fn init() -> anyhow::Result<()> {
+    ensure!(std::process::id() == 1, "the argument `init` is only for pid 1 of a new machine");
     // The old /proc still shows pids as seen from outside.
     let pid = fs::read_link("/proc/self")?;
     mounts().context("cannot mount")?;
     nix::unistd::sethostname("lab").context("cannot set the host name")?;
     loopback_up().context("lo does not come up")?;
     println!("{}", pid.display());
-    reap_until_stdin_ends()
+    reap_until_stdin_ends()?;
+    // The kernel would kill the remaining processes too, but their CPU time would not count toward the test's.
+    let _ = kill(Pid::from_raw(-1), Signal::SIGKILL);
+    while waitpid(None, None).is_ok() {}
+    Ok(())
 }
 
 const NONE: Option<&Path> = None;
