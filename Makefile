@@ -73,11 +73,13 @@ ALONGSIDE = $(NEXTEST) -j $$((($(JOBS) + 3) / 4))
 # Huge pages in rustc's allocator speed up the compilation of large crates.
 BUILD_TESTS = MALLOC_CONF=thp:always,metadata_thp:always $(CARGO) build --locked --workspace --bins --tests && rm -rf $(PASSES) && mkdir -p $(PASSES)
 
+# RETRY=yes runs failed tests once more, as `make test-all` always does.
 check: test
 test: ## run the quick tests, which need only Rust and a C compiler
 	@packaging/setup quick
 	@$(BUILD_TESTS)
 	@$(PASS) "quick tests" $(CARGO_TEST) --tests
+	@$(if $(RETRY),$(PASS) --retry)
 	@$(PASS)
 
 test-programs:

@@ -10,6 +10,14 @@ mod examples {
         assert!(std::env::var_os("RUNS_EXAMPLES").is_none());
     }
 
+    #[test]
+    #[ignore = "an example"]
+    fn flaky() {
+        if let Some(mark) = std::env::var_os("FAILS_UNLESS_EXISTS") {
+            assert!(std::fs::File::create_new(mark).is_err());
+        }
+    }
+
     mod needy {
         vswitch_needs::needs!(Missing("a unicorn"); except &["exempt"]);
 
@@ -39,7 +47,7 @@ fn run(filter: &str, may_lack: Option<&str>) -> (bool, String) {
 
 #[test]
 fn failed_test_fails_the_run() {
-    assert_eq!(run("examples::", None), (false, "1 passed, 1 failed, 1 skipped".into()));
+    assert_eq!(run("examples::", None), (false, "2 passed, 1 failed, 1 skipped".into()));
 }
 
 #[test]
@@ -48,4 +56,22 @@ fn unmet_need_fails_only_in_ci_and_only_if_it_is_not_listed() {
         assert_eq!(run("needy::", may_lack), (true, "1 passed, 0 failed, 1 skipped".into()));
     }
     assert_eq!(run("needy::", Some("a dragon")), (false, "1 passed, 1 failed, 0 skipped".into()));
+}
+
+#[test]
+fn a_retry_names_a_flaky_test_and_does_not_excuse_a_failing_one() {
+    let script = r#"
+        dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT
+        export RUNS_EXAMPLES=yes FAILS_UNLESS_EXISTS=$dir/mark
+        ../pass "$dir" examples ../runner "$0" --include-ignored "$1" >/dev/null; ../pass "$dir" --retry; ../pass "$dir""#;
+    for (filter, summary) in
+        [("examples::flaky", "1 passed, 0 failed"), ("examples::f", "1 passed, 1 failed")]
+    {
+        let mut command = Command::new("bash");
+        command.args(["-c", script]).arg(std::env::current_exe().unwrap()).arg(filter);
+        let output = command.env_remove("NEXTEST").env_remove("TEST_MAY_LACK").output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(text.contains("FLAKY   examples::flaky failed at first") && text.contains(summary), "{text}");
+        assert_eq!(output.status.success(), summary.ends_with("0 failed"), "{text}");
+    }
 }
