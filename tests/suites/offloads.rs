@@ -34,10 +34,10 @@ const CABLES: [Cable; 4] = [
 /// Sending container, and whether IPv6 is used.
 const WAYS: [(usize, bool); 4] = [(0, false), (0, true), (1, false), (1, true)];
 
-/// Tests every combination on the first host with its complement on the second, in both directions and IP
-/// versions.
+/// Tests every combination of offloads with its complement on the other host, in both directions and IP versions.
 fn matrix(engine: Option<EngineKind>, cable: Cable, bytes: usize) {
-    for own in Offloads::combinations() {
+    // The combinations without TSO are the complements of these.
+    for own in Offloads::combinations().filter(|own| own.tso) {
         let others = own.complement();
         let pair = Pair::with_engine(cable, [Kind::Ours(own), Kind::Ours(others)], engine);
         for (from, v6) in WAYS {
