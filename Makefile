@@ -93,6 +93,7 @@ OTHER_PASSES = \
   done; \
   $(PASS) "rootless daemons" env VSWITCH_TEST_ROOTLESS=yes $(ALONGSIDE) -P rootless; \
   [ -n "$(LAB)" ] || $(PASS) "the gateway with sockets" env VSWITCH_GATEWAY=sockets $(ALONGSIDE) -P sockets; \
+  [ -n "$(LAB)" ] || $(PASS) "the oldest Docker" env TEST_OLDEST_DOCKER=yes $(ALONGSIDE) -P oldest-docker; \
   [ -n "$(FILTER)" ] || $(PASS) documentation $(CARGO_TEST) --doc
 
 # The fairness tests need the machine to themselves. The pipe carries nothing: unlike `&`, it lets Ctrl-C reach both sides.
@@ -116,12 +117,13 @@ test-rootless: ## run the network tests with rootless daemons, as a user that th
 docker-test: ## run only the tests that use Docker Engine: this distribution's version and that of Debian testing (needs root)
 	@packaging/setup test nextest docker newer
 	@$(BUILD_TESTS)
-	@$(PASS) Docker $(NEXTEST) -j $(JOBS) -E 'test(with_docker)' && $(PASS)
+	@$(PASS) Docker $(NEXTEST) -j $(JOBS) -E 'test(with_docker)'
+	@$(PASS) "the oldest Docker" env TEST_OLDEST_DOCKER=yes $(NEXTEST) -j $(JOBS) -E 'test(/^docker::with_docker::/)' && $(PASS)
 
 test-engines: ## run the Docker tests with Docker 26, and the Podman tests with Podman 6 (needs root)
 	@packaging/setup test nextest docker podman6
 	@$(BUILD_TESTS)
-	@$(PASS) "Docker 26 and Podman 6" env TEST_OTHER_ENGINES=yes $(NEXTEST) -j $(JOBS) -E 'binary(docker_newer) | test(with_podman)' && $(PASS)
+	@$(PASS) "Docker 26 and Podman 6" env TEST_OTHER_ENGINES=yes $(NEXTEST) -j $(JOBS) -E 'test(/^docker::with_docker::/) | test(with_podman)' && $(PASS)
 
 # Each test binary runs in its own virtual machine.
 test-kernels: ## run the eBPF tests on the Debian 12 and 13 kernels (needs root; downloads 180 MB; takes hours without KVM)

@@ -38,8 +38,11 @@ const TESTING: &str = "/var/cache/vswitch/testing";
 /// Root directory of Debian testing with Podman 6.
 const PODMAN6: &str = "/var/cache/vswitch/testing-podman";
 
-/// Name of the test binary whose machines all come from [`Host::with_newer_docker`].
-const NEWER: &str = "docker_newer";
+/// Prefix of the tests whose machines all come from [`Host::with_newer_docker`], unless [`OLDEST_DOCKER`] is set.
+const DOCKER_SUITE: &str = "docker::with_docker::";
+
+/// Environment variable that runs the [`DOCKER_SUITE`] with this distribution's Docker.
+const OLDEST_DOCKER: &str = "TEST_OLDEST_DOCKER";
 
 /// Namespaces of a machine, by their names in `/proc`.
 const NAMESPACES: [&str; 5] = ["ipc", "uts", "net", "pid", "mnt"];
@@ -65,9 +68,9 @@ impl Host {
     /// If the machine cannot be created.
     #[expect(clippy::new_without_default, reason = "a machine is not a default value")]
     pub fn new() -> Host {
-        let program = std::env::current_exe().expect("a test binary has a path");
-        let is_newer =
-            program.file_name().is_some_and(|name| name.as_encoded_bytes().starts_with(NEWER.as_bytes()));
+        // Each test has its own process, whose arguments include the test's name.
+        let is_newer = std::env::args().any(|argument| argument.starts_with(DOCKER_SUITE))
+            && std::env::var_os(OLDEST_DOCKER).is_none();
         if is_newer { Host::with_newer_docker() } else { Host::start(None) }
     }
 

@@ -1,5 +1,5 @@
-//! All test suites in one binary, because each additional binary takes as long to link as this one. Two are separate:
-//! `docker_newer`, whose name selects the container engine versions, and `source_checks`, which is quick to build.
+//! All test suites in one binary, because each additional binary takes as long to link as this one. Only
+//! `source_checks` is separate, because it is quick to build.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
 vswitch_needs::needs!(FullRun; except QUICK);
