@@ -14,6 +14,7 @@ use vswitch_tests::{Cluster, Host, Lab, guest};
 
 mod disks;
 mod first_steps;
+mod ownership;
 mod random;
 
 const FILE: &str = "/tmp/x.clab.yml";

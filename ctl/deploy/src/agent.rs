@@ -25,14 +25,16 @@ use vswitch_proto::wire::vxlan::overhead_bytes;
 
 use crate::RunParser;
 use crate::create::Creator;
-use crate::directory::{Directory, labs, remove_tree, watcher_problem};
+use crate::directory::{Directory, labs, watcher_problem};
 use crate::discovery::{Discovery, NodeStatus};
 use crate::engine::{Runtime, default_runtime, installed};
 use crate::file::{check, check_path};
+use crate::ownership::{Claimant, DiskStatus, Owner};
 use crate::remove::Remover;
 use crate::stages::run_steps;
 use crate::transfer::{self, Archive, Entry};
-use crate::vm::nodes::Vms;
+use crate::vm::nodes::{self, Vms};
+use crate::vm::report_deletion;
 
 /// Version of the protocol between the hosts of a lab. Hosts with different versions refuse to work together.
 pub const VERSION: u32 = 1;
@@ -76,8 +78,12 @@ pub enum Request {
     Run(Vec<Step>),
     /// Start a [watcher](crate::watch) for the lab that was defined.
     Watch,
-    /// Delete the disks of the lab's virtual machines. Only a host that has reported disks is sent this request.
+    /// Delete the disks of the lab's virtual machines. This is used only if one of the two hosts is too old for `DeleteDisks`.
     RemoveDisks,
+    /// Delete the disks in these directories, which the host has reported.
+    DeleteDisks(Vec<String>),
+    /// Record the lab that was defined as the owner of the disks in these directories, which the host has reported.
+    RecordOwner(Vec<String>),
     /// Abort the current request.
     Stop,
 }
@@ -96,6 +102,15 @@ pub struct Definition {
     /// The public SSH keys of the user who runs the command, for virtual machines.
     #[serde(default)]
     pub ssh_keys: Vec<String>,
+    /// The [IDs](crate::ownership::file_ids) of the topology file.
+    #[serde(default)]
+    pub file_ids: Vec<String>,
+}
+
+impl Definition {
+    fn owner(&self) -> Owner {
+        Owner { file: self.file.clone(), ids: self.file_ids.clone() }
+    }
 }
 
 #[derive(Debug, Serialize, Deserialize)]
@@ -158,9 +173,18 @@ pub struct HostState {
     /// The last problem that the lab's watcher on this host has logged. Only commands that change nothing ask for it.
     #[serde(default)]
     pub watcher_problem: Option<String>,
-    /// Whether the host has disks of the lab's virtual machines, which can outlast their nodes. Only commands that lock the lab ask.
+    /// Whether the host has disks under the lab's name, which can outlast their nodes. Only commands that lock the lab ask.
     #[serde(default)]
     pub has_disks: bool,
+    /// The list of those disks. Version 0.4.0 and earlier do not send it.
+    #[serde(default)]
+    pub disks: Option<Vec<DiskStatus>>,
+}
+
+impl HostState {
+    pub fn disks(&self) -> impl Iterator<Item = &DiskStatus> {
+        self.disks.iter().flatten()
+    }
 }
 
 /// The part of a lab on this host.
@@ -226,16 +250,42 @@ impl Agent {
                     crate::watch::spawn(&self.client, self.locked()?, definition)?;
                 }
             }
-            Request::RemoveDisks => {
-                // A lab that is about to be created again needs its images.
-                for node in self.creator.iter().flat_map(|creator| creator.lab.nodes.values()) {
-                    node.extras.vm.iter().try_for_each(|vm| check_path(&node.name, &vm.disk))?;
+            Request::RemoveDisks => self.delete_disks(&self.own_disks()?)?,
+            Request::DeleteDisks(directories) => self.delete_disks(&directories)?,
+            Request::RecordOwner(directories) => {
+                if let Some(owner) = self.definition.as_ref().map(Definition::owner) {
+                    let disks = nodes::find_disks(&self.locked()?.vms(), &directories);
+                    disks.iter().try_for_each(|disk| owner.record(disk))?;
                 }
-                remove_tree(&self.locked()?.vms())?;
             }
             Request::Run(_) | Request::Stop => {}
         }
         Ok(Response::Done)
+    }
+
+    /// Returns the directories of the lab's own disks, for a first host that is too old to name them.
+    fn own_disks(&self) -> Result<Vec<String>, Failure> {
+        let statuses: Vec<_> = self.remover.iter().flat_map(|remover| remover.statuses()).cloned().collect();
+        let of_nodes = statuses.iter().find(|status| status.is_own).map(|status| &status.file);
+        let file = self.definition.as_ref().map(|definition| &definition.file).or(of_nodes);
+        let claimant = file.map(|file| Claimant::of_label(file)).unwrap_or_default();
+        let disks = Some(nodes::disks(&self.locked()?.vms()));
+        Ok(claimant.select(None, "", &HostState { statuses, disks, ..HostState::default() }))
+    }
+
+    fn delete_disks(&self, directories: &[String]) -> Result<(), Failure> {
+        // A lab that is about to be created again needs its images.
+        for node in self.creator.iter().flat_map(|creator| creator.lab.nodes.values()) {
+            node.extras.vm.iter().try_for_each(|vm| check_path(&node.name, &vm.disk))?;
+        }
+        for disk in nodes::find_disks(&self.locked()?.vms(), directories) {
+            let has_data = !disk.overlays().is_empty();
+            disk.force_remove()?;
+            if has_data {
+                report_deletion(&disk.0);
+            }
+        }
+        Ok(())
     }
 
     fn locked(&self) -> Result<&Directory, Failure> {
@@ -246,13 +296,14 @@ impl Agent {
 
     pub fn define(&mut self, definition: Definition, stop: &Stop) -> Result<(), Failure> {
         self.definition = Some(definition.clone());
-        let Definition { mut lab, file, shared_file, directory, runtime, ssh_keys } = definition;
+        let owner = definition.owner();
+        let Definition { mut lab, file, shared_file, directory, runtime, ssh_keys, .. } = definition;
         let own = self.locked()?;
         let is_elsewhere = !file.starts_with('/');
         if is_elsewhere && own.files().exists() {
             lab.copies = Some(Copies { from: directory, to: own.files().display().to_string() });
         }
-        let (records, vms) = (own.records.clone(), Vms::new(own.vms(), ssh_keys));
+        let (records, vms) = (own.records.clone(), Vms::new(own.vms(), owner, ssh_keys));
         check(&lab, |node| vms.has_disk(node))?;
         let lock = own.lock.try_clone();
         let lock = lock.map_err(|error| {
@@ -306,12 +357,13 @@ impl Agent {
             }
             None => None,
         };
-        let has_disks = self.directory.as_ref().is_some_and(|directory| directory.vms().exists());
+        let disks = self.directory.as_ref().map(|directory| nodes::disks(&directory.vms()));
         let state = HostState {
             found: discovery.found(),
             statuses: discovery.statuses.clone(),
             watcher_problem,
-            has_disks,
+            has_disks: disks.as_ref().is_some_and(|disks| !disks.is_empty()),
+            disks,
         };
         self.remover = Some(Arc::new(Remover::of(self.client.clone(), discovery)));
         Ok(state)

@@ -15,6 +15,8 @@ use vswitch_proto::id::Name;
 
 use crate::discovery::NodeStatus;
 
+const TOPOLOGY_DATA: &str = "topology-data.json";
+
 fn path(lab: &Name, directory: impl AsRef<Path>) -> PathBuf {
     directory.as_ref().join(format!("clab-{lab}"))
 }
@@ -96,11 +98,16 @@ pub async fn write(
     }
     for (name, text) in [
         ("ansible-inventory.yml", export::ansible_inventory(lab, &addresses)),
-        ("topology-data.json", export::topology_data(lab, &addresses, &directory.display().to_string())),
+        (TOPOLOGY_DATA, export::topology_data(lab, &addresses, &directory.display().to_string())),
     ] {
         private_file::write_public(&directory.join(name), text.as_bytes())?;
     }
     Ok(())
+}
+
+/// Returns whether a lab has been up from this `directory`, as far as its files show.
+pub fn exist(lab: &Name, directory: &Path) -> bool {
+    path(lab, directory).join(TOPOLOGY_DATA).exists()
 }
 
 /// Removes the directory of the lab whose topology file is `file`, with everything in it.

@@ -227,12 +227,6 @@ impl Coordinator {
         self.try_ask(requests, stop).await.into_values().try_for_each(|answer| answer.map(drop))
     }
 
-    /// Deletes the disks of the lab's virtual machines on the hosts that have any.
-    pub async fn remove_disks(&mut self, state: &Hosts<HostState>) -> Result<(), Failure> {
-        let hosts = state.iter().filter(|(_, state)| state.has_disks).map(|(host, _)| host.clone());
-        self.ask(hosts.map(|host| (host, (Request::RemoveDisks, Vec::new()))).collect(), &never()).await
-    }
-
     /// Queries the connected hosts for the existing nodes and networks of one lab, or of all labs. A remote host that fails is
     /// moved to `unreachable`.
     pub async fn discover(
@@ -269,7 +263,7 @@ impl Coordinator {
                 && lab.is_some()
                 && state.statuses.iter().any(is_foreign)
             {
-                (state.found, state.has_disks) = (Found::default(), false);
+                (state.found, state.has_disks, state.disks) = (Found::default(), false, None);
                 // If the topology file uses that host, keep the other lab's nodes in the result, so that the conflict error can
                 // name the other lab's topology file.
                 if !self.named.contains(host) {
@@ -364,7 +358,6 @@ pub fn check(
     for (host, HostState { statuses, .. }) in state {
         let own = here.label(host.as_ref(), file);
         let prefix = here.label(host.as_ref(), "");
-        let is_gone = |path: &str| path.starts_with('/') && matches!(std::fs::exists(path), Ok(false));
         let is_other = |status: &&NodeStatus| {
             let loses_disk = deletes_disks && status.kind == vswitch_lab::Kind::Vm.as_str();
             status.is_own
@@ -372,12 +365,22 @@ pub fn check(
                 && (loses_disk || !status.file.strip_prefix(&prefix).is_some_and(is_gone))
         };
         let Some(NodeStatus { file: other, .. }) = statuses.iter().find(is_other) else { continue };
-        let place = host.as_ref().map(|host| format!("host {host}: ")).unwrap_or_default();
+        let place = message_prefix(host.as_ref());
         let message = format!(
             "{place}a lab named {lab} already exists, created from {other}; rename your lab, or take that one over with \
-             a plain 'lab up' once its file is gone, or delete the lab and its disks with vswitchctl lab down --name {lab}"
+             a plain 'lab up' once its file is gone, or delete the lab and the disks that it owns with vswitchctl lab down --name {lab}"
         );
         return Err(Failure::new(CONFLICT, message));
     }
     Ok(())
+}
+
+/// Returns whether it is certain that a path on this host does not exist.
+pub fn is_gone(path: &str) -> bool {
+    path.starts_with('/') && matches!(std::fs::exists(path), Ok(false))
+}
+
+/// Returns the start of a message about a host, which is empty for the local host.
+pub fn message_prefix(host: Option<&HostName>) -> String {
+    host.map(|host| format!("host {host}: ")).unwrap_or_default()
 }

@@ -196,14 +196,6 @@ impl Directory {
     }
 }
 
-/// Removes a directory with its contents, if it exists.
-pub fn remove_tree(path: &Path) -> Result<(), Failure> {
-    match fs::remove_dir_all(path) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(path, &error)),
-        _ => Ok(()),
-    }
-}
-
 /// Recursively gives the owner full access to directories, so that their contents can be removed.
 fn make_writable(directory: &Path) -> io::Result<()> {
     fs::set_permissions(directory, Permissions::from_mode(0o700))?;
@@ -218,8 +210,8 @@ fn make_writable(directory: &Path) -> io::Result<()> {
 
 impl Drop for Directory {
     fn drop(&mut self) {
-        // This fails, as intended, if the directory is not empty.
-        let _ = fs::remove_dir(&self.path);
+        // This fails, as intended, for a directory that is not empty.
+        let _ = [&self.vms, &self.path].map(fs::remove_dir);
     }
 }
 

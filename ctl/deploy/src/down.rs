@@ -13,6 +13,7 @@ use crate::agent::{Agent, HostState, Request};
 use crate::artifacts;
 use crate::coordinator::{Coordinator, LocalHost, check};
 use crate::directory::{Directory, hosts_of, set_hosts};
+use crate::ownership::Claimant;
 use crate::query::{SelectedLab, Selector, no_lab};
 
 /// Removes a lab and returns its name. With `force`, unreachable hosts are skipped and no longer tracked. With `cleanup`, the
@@ -22,7 +23,7 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     let SelectedLab { name: lab, .. } = SelectedLab::of(&here, selector)?;
     let directory = Directory::lock(&client, &here.info, &lab).await?;
     // Read the lab again, because another command may have changed it while this one waited for the lock.
-    let SelectedLab { file, hosts, .. } = SelectedLab::of(&here, selector)?;
+    let SelectedLab { file, hosts, claimant, .. } = SelectedLab::of(&here, selector)?;
     let agent = Agent::new(client, Some(directory), None);
     let mut coordinator = Coordinator::connect(agent, &here.hello, BTreeSet::new(), hosts, &never()).await;
     let forgotten = if force { std::mem::take(&mut coordinator.unreachable) } else { BTreeMap::new() };
@@ -37,10 +38,9 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     // The nodes of a lab that was started from this host have the absolute path of its file.
     let mut files = state.get(&None).into_iter().flat_map(|state| &state.statuses).map(|status| &status.file);
     let file = file.or_else(|| files.find(|file| file.starts_with('/')).cloned());
-    let is_empty = |state: &HostState| {
-        state.found.nodes.is_empty() && state.found.networks.is_empty() && !state.has_disks
-    };
-    if state.values().all(is_empty) && coordinator.unreachable.is_empty() {
+    let deletions = claimant.unwrap_or_else(|| Claimant::of_name(&state, &here)).deletions(&state, &here);
+    let is_empty = |state: &HostState| state.found.nodes.is_empty() && state.found.networks.is_empty();
+    if state.values().all(is_empty) && deletions.is_empty() && coordinator.unreachable.is_empty() {
         set_hosts(&here.labs, &lab, &[].into())?;
         if forgotten.is_empty() && !cleanup {
             coordinator.close(&lab).await?;
@@ -54,7 +54,7 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     };
     let plans: Hosts<Plan> = state.iter().map(plan).collect();
     let removed = match coordinator.remove(&plans).await {
-        Ok(()) => coordinator.remove_disks(&state).await,
+        Ok(()) => coordinator.ask(deletions, &never()).await,
         failed => failed,
     };
     let mut left = coordinator.occupied(&state, hosts_of(&here.labs, &lab));

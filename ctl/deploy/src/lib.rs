@@ -2,7 +2,7 @@
 //!
 //! `up` and `down` implement the commands that make changes, and `query` those that do not. `file` finds the topology file, and
 //! `directory` locks the lab. `watch` is the background process that restores restarted nodes, which it detects with `records`.
-//! `artifacts` writes the files that other tools read.
+//! `artifacts` writes the files that other tools read. `ownership` decides which disks a lab may boot and delete.
 //!
 //! Each host of a lab runs an `agent`. On that host, `discovery` finds what already exists, `create` and `remove` run the steps
 //! of each stage, `container` runs commands in nodes, and `engine` calls `docker` and `podman`. `vm` runs QEMU on a `disk`.
@@ -21,6 +21,7 @@ mod disk;
 mod down;
 mod engine;
 mod file;
+mod ownership;
 mod query;
 mod records;
 mod remote;

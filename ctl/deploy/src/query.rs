@@ -12,10 +12,11 @@ use vswitch_proto::api::ContainerSummary;
 use vswitch_proto::id::Name;
 use vswitch_proto::text::natural_key;
 
-use crate::coordinator::{Coordinator, LocalHost, check};
+use crate::coordinator::{Coordinator, LocalHost, check, message_prefix};
 use crate::directory::{hosts_of, hosts_of_all};
 use crate::discovery::{Discovery, NodeStatus, RESTARTED};
 use crate::file::LabFile;
+use crate::ownership::Claimant;
 
 /// Selects a lab by its name, or else by its topology file. The default is the only topology file in the current directory.
 pub struct Selector {
@@ -41,17 +42,21 @@ pub struct SelectedLab {
     pub file: Option<String>,
     /// Other hosts on which the lab may have nodes.
     pub hosts: BTreeSet<HostName>,
+    /// `None` if the lab was selected by name.
+    pub claimant: Option<Claimant>,
 }
 
 impl SelectedLab {
     pub fn of(here: &LocalHost, Selector { name, file, vars }: &Selector) -> Result<SelectedLab, Failure> {
         if let Some(name) = name {
-            return Ok(SelectedLab { name: name.clone(), file: None, hosts: hosts_of(&here.labs, name) });
+            let hosts = hosts_of(&here.labs, name);
+            return Ok(SelectedLab { name: name.clone(), file: None, hosts, claimant: None });
         }
         let file = LabFile::find(file.as_ref(), vars)?;
         let (lab, _) = file.read(&here.hello.name)?;
         let hosts = hosts_of(&here.labs, &lab.name).into_iter().chain(lab.hosts()).collect();
-        Ok(SelectedLab { name: lab.name, file: Some(file.shown()), hosts })
+        let claimant = Some(Claimant::of_file(&file.shown(), &lab));
+        Ok(SelectedLab { name: lab.name, file: Some(file.shown()), hosts, claimant })
     }
 
     /// Returns the lab's nodes on this host and on `hosts`. Fails if there are none.
@@ -68,7 +73,7 @@ impl SelectedLab {
             check(&state, &self.name, here, file, false)?;
         }
         for (host, state) in state.iter().filter(|_| !is_quick) {
-            let place = host.as_ref().map(|host| format!("host {host}: ")).unwrap_or_default();
+            let place = message_prefix(host.as_ref());
             state.watcher_problem.iter().for_each(|problem| warn(format_args!("{place}{problem}")));
         }
         let mut statuses: Vec<NodeStatus> = state.into_values().flat_map(|state| state.statuses).collect();

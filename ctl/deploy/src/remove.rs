@@ -79,6 +79,10 @@ impl Remover {
         !self.statuses.is_empty()
     }
 
+    pub fn statuses(&self) -> impl Iterator<Item = &NodeStatus> {
+        self.statuses.values()
+    }
+
     /// Returns a node as it was discovered.
     pub fn status(&self, node: &str) -> Option<&NodeStatus> {
         self.statuses.get(node)

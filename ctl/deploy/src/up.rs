@@ -18,6 +18,7 @@ use crate::directory::{Directory, hosts_of, set_hosts};
 use crate::discovery::NodeStatus;
 use crate::engine::Runtime;
 use crate::file::{LabFile, check_path, read_env_files, read_startup_configs};
+use crate::ownership::{Claimant, file_ids};
 use crate::query::no_lab;
 use crate::transfer::{self, Archive};
 
@@ -26,6 +27,7 @@ struct Up {
     here: LocalHost,
     file: LabFile,
     lab: Lab,
+    claimant: Claimant,
     runtime: Option<Runtime>,
     reconfigure: bool,
     stop: Stop,
@@ -60,7 +62,8 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
         lab.encrypt();
     }
     lab.fit_mtus(&coordinator.tunnel_mtus(&here.hello)).iter().for_each(warn);
-    let up = Up { here, file, lab, runtime: args.runtime, reconfigure: args.reconfigure, stop };
+    let claimant = Claimant::of_file(&file.shown(), &lab);
+    let up = Up { here, file, lab, claimant, runtime: args.runtime, reconfigure: args.reconfigure, stop };
     let result = up.deploy(&mut coordinator).await;
     let state = coordinator.discover(Some(&up.lab.name), &up.here.hello, &never()).await;
     if let Ok(state) = &state {
@@ -133,8 +136,9 @@ impl Up {
             let state = self.discover(coordinator).await?;
             let plans =
                 state.iter().map(|(host, state)| (host.clone(), plan::down(&state.found, host.is_none())));
+            self.claimant.check(&self.lab, &state, &self.here, true)?;
             // A guest whose disk is gone does not have to shut down.
-            coordinator.remove_disks(&state).await?;
+            coordinator.ask(self.claimant.deletions(&state, &self.here), &never()).await?;
             coordinator.remove(&plans.collect()).await?;
         }
         let result = self.apply(coordinator).await;
@@ -227,6 +231,7 @@ impl Up {
                 directory: directory.clone(),
                 runtime: self.runtime,
                 ssh_keys: ssh_keys.clone(),
+                file_ids: file_ids(&self.file.shown()),
             };
             (host, (Request::Define(Box::new(definition)), Vec::new()))
         };
@@ -257,6 +262,8 @@ impl Up {
     /// Creates the missing parts of the lab. On failure, removes what it created.
     async fn apply(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
         let state = self.discover(coordinator).await?;
+        self.claimant.check(&self.lab, &state, &self.here, false)?;
+        coordinator.ask(self.claimant.updates(&state, &self.here), &self.stop).await?;
         let mut found = found(&state);
         // If the topology file has moved, the nodes are recreated with its new path.
         for (host, there) in &mut found {

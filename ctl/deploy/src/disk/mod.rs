@@ -8,6 +8,7 @@
 //! | `disk/uefi-*.fd` | The firmware and its variables, if the guest boots with UEFI |
 //! | `disk/meta-data`, `disk/known_hosts` | The identity that cloud-init last gave the guest, and the host keys that belong to it |
 //! | `origin.json` | The [`Origin`] of the copy, where QEMU cannot change it. Without this file, the copy is not shared. |
+//! | `owner.json` | The lab that the disk belongs to, if any. It moves with the disk. |
 //! | `key`, `key.pub` | The SSH key. It is outside `disk`, which QEMU's container mounts. |
 //!
 //! # Invariants
@@ -47,6 +48,7 @@ const FORMAT: u64 = 1;
 
 const DESCRIPTION: &str = "vm.json";
 const ORIGIN: &str = "origin.json";
+pub const OWNER: &str = "owner.json";
 const DRAFT: &str = "draft";
 pub const KNOWN_HOSTS: &str = "known_hosts";
 pub const UEFI_CODE: &str = "uefi-code.fd";
@@ -194,19 +196,24 @@ impl Disk {
     /// Moves the disk, without the SSH key, to a directory that has none.
     pub fn move_to(&self, other: &Disk) -> Result<(), DiskError> {
         create_directory(&other.0)?;
-        let _ = fs::remove_file(other.0.join(ORIGIN));
+        let _ = [ORIGIN, OWNER].map(|name| fs::remove_file(other.0.join(name)));
         fs::rename(self.0.join(DISK), other.0.join(DISK)).map_err(at(&other.0))?;
-        let _ = fs::rename(self.0.join(ORIGIN), other.0.join(ORIGIN));
+        let _ = [ORIGIN, OWNER].map(|name| fs::rename(self.0.join(name), other.0.join(name)));
         // This fails, as intended, if the directory is not empty.
         let _ = fs::remove_dir(&self.0);
         Ok(())
     }
 
-    /// Deletes the directory, and its parent if that becomes empty.
+    /// Deletes the directory unless the disk is in use.
     pub fn remove(&self) -> Result<(), DiskError> {
         if self.is_in_use() {
             return Err(DiskError::InUse(self.0.clone()));
         }
+        self.force_remove()
+    }
+
+    /// Deletes the directory, and its parent if that becomes empty.
+    pub fn force_remove(&self) -> Result<(), DiskError> {
         // A crash must not leave half a disk under its name. There may be no disk to rename.
         let _ = fs::rename(self.0.join(DISK), self.0.join(DRAFT));
         fs::remove_dir_all(&self.0).map_err(at(&self.0))?;

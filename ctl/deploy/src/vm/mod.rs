@@ -21,7 +21,7 @@ use nix::unistd::{AccessFlags, access};
 use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 use vswitch_cli::client::{Call, Client};
-use vswitch_cli::failure::{FAILED, Failure, warn};
+use vswitch_cli::failure::{FAILED, Failure, complain, warn};
 use vswitch_lab::hosts::normalize;
 use vswitch_lab::vm::{self, Device};
 use vswitch_lab::{Kind, labels};
@@ -85,6 +85,10 @@ async fn add_qemu(
     (request.tty, request.open_stdin, request.sockets) = (true, true, Some(vm.sockets(qemu)));
     request.settings.stop_timeout_s.get_or_insert(STOP_TIMEOUT_S);
     run_own_program(request, ["supervise".into()])
+}
+
+pub(crate) fn report_deletion(directory: &Path) {
+    complain(format_args!("deleted the disk in {}", directory.display()));
 }
 
 /// Whether a container is a virtual machine of `vm add`, of `vm run` or of a lab.

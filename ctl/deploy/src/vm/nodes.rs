@@ -13,14 +13,16 @@ use vswitch_lab::{Kind, Node, labels};
 use vswitch_proto::api::Run;
 
 use super::{add_qemu, find, find_qemu};
-use crate::directory::remove_tree;
 use crate::discovery::NodeStatus;
-use crate::disk::{self, Disk, Image, Settings, Store, legacy};
+use crate::disk::{self, Disk, Image, OWNER, Settings, Store, legacy};
+use crate::ownership::{DiskStatus, Owner};
 
 #[derive(Debug)]
 pub struct Vms {
     /// The directory that holds one directory for each node.
     parent: PathBuf,
+    /// The owner of new disks.
+    owner: Owner,
     /// The user's public SSH keys.
     keys: Vec<String>,
     /// The nodes whose directories this command has created.
@@ -28,8 +30,8 @@ pub struct Vms {
 }
 
 impl Vms {
-    pub fn new(parent: PathBuf, keys: Vec<String>) -> Vms {
-        Vms { parent, keys, created: Mutex::default() }
+    pub fn new(parent: PathBuf, owner: Owner, keys: Vec<String>) -> Vms {
+        Vms { parent, owner, keys, created: Mutex::default() }
     }
 
     /// The prefix keeps a node named `..` inside the parent directory.
@@ -54,6 +56,10 @@ impl Vms {
         if !disk.0.try_exists().unwrap_or(true) {
             self.created().insert(node.name.clone());
         }
+        if disk.overlays().is_empty() {
+            // An interrupted removal may have left the owner of an earlier disk.
+            let _ = fs::remove_file(disk.0.join(OWNER));
+        }
         let mut settings = Settings {
             name: node.container.to_string(),
             vm: vm.clone(),
@@ -72,6 +78,9 @@ impl Vms {
                 "node {} keeps its disk, but its image {} is missing or unusable",
                 node.name, vm.disk
             ));
+        }
+        if Owner::of(&disk).is_none() {
+            self.owner.record(&disk)?;
         }
         disk.check_size(vm.disk_bytes)
             .unwrap_or_else(|error| warn(format_args!("node {}: {error}", node.name)));
@@ -95,7 +104,7 @@ impl Vms {
             Some(current) if current.image.digest == image.origin.digest => return Ok(()),
             Some(current) if is_same_place(&current.settings.vm.disk, path) => {
                 warn(format_args!(
-                    "{path} has changed, but node {node} keeps its disk; 'lab up --reconfigure' deletes all disks of the lab"
+                    "{path} has changed, but node {node} keeps its disk; 'lab up --reconfigure' deletes all disks that the lab owns"
                 ));
                 return Ok(());
             }
@@ -148,10 +157,9 @@ impl Vms {
 
     /// Deletes a removed node's directory if this command has created it, so that a failed `lab up` leaves no new disk behind.
     pub fn roll_back(&self, node: &str) -> Result<(), Failure> {
-        if self.created().remove(node) {
-            remove_tree(&self.directory(node))?;
-            // This fails, as intended, if other nodes have directories.
-            let _ = fs::remove_dir(&self.parent);
+        let disk = Disk(self.directory(node));
+        if self.created().remove(node) && disk.0.exists() {
+            disk.force_remove()?;
         }
         Ok(())
     }
@@ -202,6 +210,22 @@ impl Vms {
             stopped => stopped,
         }
     }
+}
+
+/// Describes the disks in a lab's `parent` directory, including those that were set aside.
+pub fn disks(parent: &Path) -> Vec<DiskStatus> {
+    let status = |path: PathBuf| {
+        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
+        let of_aside = || Some(name.strip_prefix("old-")?.rsplit_once('-')?.0);
+        DiskStatus::of(&Disk(path), name.strip_prefix("node-").or_else(of_aside).unwrap_or_default())
+    };
+    BTreeSet::from_iter(disk::children(parent)).into_iter().map(status).collect()
+}
+
+/// Finds the disks with these `directories` in a lab's `parent` directory.
+pub fn find_disks(parent: &Path, directories: &[String]) -> Vec<Disk> {
+    let is_named = |path: &PathBuf| directories.contains(&path.display().to_string());
+    disk::children(parent).filter(is_named).map(Disk).collect()
 }
 
 /// Opens a node's image. Returns `None` if the image is missing or was damaged, but the node has a disk.

@@ -15,8 +15,9 @@ use vswitch_cli::interrupt::{Stop, catch_signals, interrupted, stopped};
 use vswitch_lab::labels;
 use vswitch_lab::links::default_mac;
 use vswitch_proto::api::{self, ContainerSummary, Created, Info, Network, Run};
+use vswitch_proto::qemu::is_supervisor;
 
-use super::{Changes, add_qemu, await_qemu, find, find_qemu, own_program, relay, user_keys};
+use super::{Changes, add_qemu, await_qemu, find, find_qemu, own_program, relay, report_deletion, user_keys};
 use crate::container::Container;
 use crate::directory::{failed, labs, vms_name};
 use crate::disk::{self, Disk, DiskError, Header, Image, Settings, Store, legacy};
@@ -211,12 +212,18 @@ pub async fn remove_with_disk(
     let own = &container.config.labels;
     let is_node = own.contains_key(labels::LAB) && own.contains_key(labels::NODE);
     if let Some(directory) = own.get(labels::VM_DIRECTORY).filter(|_| !is_node).map(Path::new) {
-        remove_directories(client, Some(directory)).await.unwrap_or_else(warn);
+        let existed = directory.exists();
+        // Any container can have the label.
+        if is_supervisor(&container.config.cmd) {
+            remove_directories(client, Some(directory)).await.unwrap_or_else(warn);
+        }
         if directory.try_exists().unwrap_or(true) {
             warn(format_args!(
                 "the disk in {} was kept; its owner can delete it with 'vswitchctl vm disk rm'",
                 directory.display()
             ));
+        } else if existed {
+            report_deletion(directory);
         }
     }
     Ok(())
@@ -242,7 +249,11 @@ async fn remove_directories(client: &Client, removed: Option<&Path>) -> Result<(
         // `run` holds the lock until the container exists.
         let lock = if is_removed { Some(disk::lock(&disk.0).await?) } else { disk::try_lock(&disk.0)? };
         if lock.is_some() && is_unwanted() && user_of(&containers(client).await?, &disk).is_none() {
+            let is_leftover = !is_removed && !disk.is_empty();
             disk.remove()?;
+            if is_leftover {
+                report_deletion(&disk.0);
+            }
         }
     }
     Ok(())
