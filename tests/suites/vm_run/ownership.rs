@@ -12,7 +12,7 @@ use super::files;
 
 const NODE: &str = "clab-x-n";
 
-fn write_nodes(host: &Host, folder: &str, nodes: Value) {
+pub fn write_nodes(host: &Host, folder: &str, nodes: Value) {
     fs::create_dir_all(host.path(folder)).unwrap();
     let file = json!({"name": "x", "topology": {"nodes": nodes}});
     fs::write(host.path(format!("{folder}/x.clab.yml")), file.to_string()).unwrap();

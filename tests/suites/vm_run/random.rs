@@ -4,11 +4,14 @@ use std::collections::BTreeMap;
 
 use rand::Rng;
 use rand::seq::{IteratorRandom, SliceRandom};
+use serde_json::json;
 use vswitch_tests::boot::Machine;
 use vswitch_tests::guest;
 use vswitch_tests::lab::DATA_DIR;
+use vswitch_tests::wait::wait_until;
 
 use super::disks::{RUN, wait_for_count, write_counter, write_topology};
+use super::ownership::write_nodes;
 
 const NODE: &str = "clab-x-n";
 
@@ -29,6 +32,9 @@ enum Step {
     MoveFolder,
     MoveImage,
     ChangeImage,
+    LoseNode,
+    /// Commands for a file in another folder that has the lab's name. The value is the node name of its virtual machine, if any.
+    Namesake(Option<&'static str>),
 }
 
 struct Guest {
@@ -75,6 +81,38 @@ impl World {
         if !stays {
             lab.ok(&["stop", "-t0", name]);
         }
+    }
+
+    /// Runs random commands for a namesake of the lab, and then removes the namesake.
+    fn run_namesake(&mut self, vm: Option<&str>, number: usize) {
+        let mut commands = [&["up"][..], &["up", "--reconfigure"], &["down"], &["down", "--cleanup"]];
+        commands.shuffle(&mut self.machine.random);
+        let (lab, folder) = (self.machine.lab(), format!("/tmp/user/namesake{number}"));
+        let node = json!({"kind": "vm", "disk": "other.img", "memory": "16MB", "kvm": false});
+        write_nodes(lab, &folder, vm.map_or(json!({"c": {}}), |name| json!({name: node})));
+        write_counter(lab, &format!("{folder}/other.img"), 'z');
+        // A namesake can take over a moved lab, and would wait for a guest that ignores its power button.
+        lab.ctl(&["stop", "-t0", NODE]);
+        for command in commands[..2].iter().chain([&&["down"][..]]) {
+            let output = lab.ctl(&[&["lab"], *command, &[&folder]].concat());
+            println!("  lab {command:?}: {output:?}");
+            assert!([0, 3, 4].contains(&output.code));
+            if let Some(vm) = vm.filter(|_| command[0] == "up" && output.code == 0) {
+                let name = format!("clab-x-{vm}");
+                wait_until("the guest boots", || lab.ok(&["logs", &name]), |log| log.contains("{z"));
+            }
+        }
+    }
+
+    /// Checks that every guest has its disk, and that the lab's name has no other disks.
+    fn check_disks(&mut self) {
+        let lab = self.machine.lab();
+        for (name, Guest { directory, .. }) in &self.guests {
+            assert!(lab.path(directory).join("disk").exists(), "the disk of {name} was deleted");
+        }
+        let listed = lab.ok(&["vm", "disk", "ls", "-q"]);
+        let of_lab = Vec::from_iter(listed.lines().filter(|directory| directory.contains("/x/")));
+        assert_eq!(of_lab, Vec::from_iter(self.guests.get(NODE).map(|guest| &guest.directory)));
     }
 
     fn step(&mut self, step: Step, number: usize) {
@@ -143,9 +181,8 @@ impl World {
                 self.tag = char::from(self.tag as u8 + 1);
                 write_counter(lab, &image, self.tag);
             }
-        }
-        if !self.guests.contains_key(NODE) {
-            write_topology(self.machine.lab(), &self.folder, &self.image);
+            (Step::LoseNode, _) => _ = lab.ctl(&["rm", "-f", NODE]),
+            (Step::Namesake(vm), _) => self.run_namesake(vm, number),
         }
     }
 }
@@ -164,11 +201,16 @@ fn data_stays_until_a_command_deletes_it() {
     world.start();
     world.machine.lab().sh("mkdir /tmp/user/lab");
     let commands = [Run, Boot, Boot, Remove, Rename, Grow, LabUp, LabUp, LabDown, Prune];
-    let faults = [Reboot, KillDaemon, KillCommand, LoseStore, MoveFolder, MoveImage, ChangeImage];
-    let mut steps = [&commands[..], &faults].concat().repeat(2);
+    let faults = [Reboot, KillDaemon, KillCommand, LoseStore, MoveFolder, MoveImage, ChangeImage, LoseNode];
+    let namesakes = [None, Some("n"), Some("m")].map(Namesake);
+    let mut steps = [&commands[..], &faults, &namesakes].concat().repeat(2);
     steps.shuffle(&mut world.machine.random);
     for (number, step) in [ChangeImage, Run, LabUp].into_iter().chain(steps).enumerate() {
         world.step(step, number);
+        world.check_disks();
+        if !world.guests.contains_key(NODE) {
+            write_topology(world.machine.lab(), &world.folder, &world.image);
+        }
     }
     for name in Vec::from_iter(world.guests.keys().cloned()) {
         world.boot(&name);
