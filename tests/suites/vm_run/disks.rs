@@ -232,3 +232,57 @@ fn disks_in_the_old_format_are_taken_over() {
     lab.ok(&["vm", "rm", "r1", "auto"]);
     assert_eq!(files(&lab), "");
 }
+
+#[test]
+fn the_holes_of_an_image_are_not_read() {
+    let Some(lab) = lab_with_counter() else { return };
+    lab.sh("cd /tmp; truncate -s 4G a.img; printf end | dd of=a.img bs=1 seek=3000000001 conv=notrunc");
+    // The counters of a shell include the children that it has waited for.
+    let read = lab.sh("/mnt/vswitchctl vm run --no-kvm -m16m --name=r1 /tmp/a.img >/dev/null; sed -n 's/rchar: //p' /proc/$$/io");
+    assert!(read.trim().parse::<u64>().unwrap() < 64 << 20, "{read}");
+    wait_for_count(&lab, "r1", "A1");
+    let copy = "/tmp/vswitch-labs/.vms-*/*/disk/image";
+    assert_eq!(
+        lab.sh(&format!("stat -c %s {copy}; tail -c +3000000002 {copy} | head -c 3")),
+        "4294967296\nend"
+    );
+
+    // Images are the same whether their zeros are holes or data, and differ if their data is in another place.
+    write_counter(&lab, "/tmp/b.img", 'B');
+    lab.sh("cd /tmp; cp --sparse=always b.img c.img; cp c.img d.img; cp c.img e.img
+        printf x | dd of=d.img bs=256K seek=1 conv=notrunc; printf x | dd of=e.img bs=256K seek=3 conv=notrunc");
+    ["b", "c", "d", "e"]
+        .into_iter()
+        .for_each(|name| _ = run(&lab, name, &[&format!("/tmp/{name}.img")], "B1"));
+    assert_eq!(lab.sh(&format!("stat -c %h {copy} | sort | xargs")), "1 1 1 2 2\n");
+}
+
+#[test]
+fn a_backing_chain_above_the_size_limit_is_refused() {
+    let Some(lab) = lab_with_counter() else { return };
+    let descriptor = "version=1\nCID=1\nparentCID=ffffffff\ncreateType=\"monolithicFlat\"\n";
+    let extents = format!("RW {} FLAT \"a.img\" 0\n", 1_u64 << 31).repeat(65);
+    fs::write(lab.path("/tmp/large.vmdk"), format!("{descriptor}{extents}")).unwrap();
+    write_topology(&lab, "/tmp", "large.vmdk");
+    for command in [&["vm", "run", "/tmp/large.vmdk"][..], &["lab", "up", "/tmp"]] {
+        assert_says(&lab.fails(command, 2), &["/tmp/large.vmdk", "limit of 64 TiB"]);
+        assert_eq!(files(&lab), "");
+    }
+}
+
+#[test]
+fn a_node_recognizes_its_image_by_a_digest_of_every_byte() {
+    let Some(lab) = lab_with_counter() else { return };
+    write_topology(&lab, "/tmp", "a.img");
+    boot(&lab, &["lab", "up", "/tmp"], "n", "A1");
+    // Version 0.4.0 stored this digest of the image and its size.
+    lab.sh(r#"cd /tmp; digest=$({ cat a.img; printf '\0\0\020\0\0\0\0\0'; } | sha256sum | cut -c -64)
+        sed -i "s/[0-9a-f]*-sparse/$digest/" vswitch-labs/x/*/*/origin.json vswitch-labs/x/*/*/disk/vm.json
+        mv a.img c.img"#);
+    write_counter(&lab, "/tmp/b.img", 'B');
+    for (image, count) in [("c.img", "A2"), ("b.img", "B1"), ("d.img", "A3")] {
+        lab.sh("cp /tmp/c.img /tmp/d.img");
+        write_topology(&lab, "/tmp", image);
+        boot(&lab, &["lab", "up", "/tmp"], "n", count);
+    }
+}

@@ -4,6 +4,7 @@ use std::io;
 use std::path::{Path, PathBuf};
 
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure, USAGE};
+use vswitch_lab::vm::DISK_BYTES;
 
 #[derive(Debug, thiserror::Error)]
 pub enum DiskError {
@@ -28,6 +29,11 @@ pub enum DiskError {
     InUse(PathBuf),
     #[error("a disk cannot shrink; specify a size of at least {} MiB", .0.div_ceil(1 << 20))]
     Shrink(u64),
+    #[error(
+        "the image {0} and its backing files form a disk above the limit of {limit} TiB; use a smaller image",
+        limit = DISK_BYTES.end() >> 40
+    )]
+    TooLarge(String),
     #[error("the image {0} needs UEFI firmware; install the package ovmf or edk2-ovmf")]
     NoFirmware(String),
 }
@@ -35,7 +41,7 @@ pub enum DiskError {
 impl From<DiskError> for Failure {
     fn from(error: DiskError) -> Failure {
         let code = match error {
-            DiskError::NotAnImage(..) | DiskError::Shrink(_) => USAGE,
+            DiskError::NotAnImage(..) | DiskError::Shrink(_) | DiskError::TooLarge(_) => USAGE,
             DiskError::Changed(..) | DiskError::InUse(_) => CONFLICT,
             _ => FAILED,
         };

@@ -6,12 +6,13 @@ use std::os::unix::fs::{FileExt, FileTypeExt, MetadataExt};
 use std::path::Path;
 use std::time::{Duration, Instant, SystemTime};
 
+use rustix::io::Errno;
 use serde::{Deserialize, Serialize};
 use serde_json::{Value, json};
 use sha2::{Digest, Sha256};
 use vswitch_cli::failure::complain;
 use vswitch_lab::image::{Firmware, HEAD_BYTES, mistaken_file};
-use vswitch_lab::vm::{OVERLAY, may_boot_elsewhere};
+use vswitch_lab::vm::{DISK_BYTES, OVERLAY, may_boot_elsewhere};
 
 use super::error::{DiskError, at};
 use super::qmp::Qmp;
@@ -19,8 +20,11 @@ use super::qmp::Qmp;
 /// Name of the copy of the image in a disk's directory.
 pub const COPY: &str = "image";
 
-/// Size of each read. A chunk of zeros becomes a hole in the copy.
+/// Size of each read. A chunk of zeros becomes a hole in the copy. Stored digests depend on this size.
 const CHUNK_BYTES: usize = 256 << 10;
+
+/// Suffix of a digest that leaves out the chunks of zeros. The digests of version 0.4.0 cover every byte, and have no suffix.
+const SPARSE: &str = "-sparse";
 
 /// Interval between progress messages.
 const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
@@ -29,7 +33,7 @@ const PROGRESS_INTERVAL: Duration = Duration::from_secs(3);
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 pub struct Origin {
     pub path: String,
-    /// SHA-256 digest of the image's files.
+    /// SHA-256 digest of the image's files, usually of the [`SPARSE`] kind.
     pub digest: String,
     /// Digest of the files' metadata. While it stays the same, they do not have to be read again.
     pub stamp: String,
@@ -82,6 +86,10 @@ impl Image {
             origin.digest = format!("{:x}", Sha256::digest(format!("{:?}", SystemTime::now())));
         }
         let bytes = top["image"]["virtual-size"].as_u64().unwrap_or_default();
+        // QEMU visits every cluster when it merges several files, even if they are empty.
+        if !is_single_file && bytes > *DISK_BYTES.end() {
+            return Err(DiskError::TooLarge(path.into()));
+        }
         Ok(Image { origin, bytes, files, is_single_file, qmp })
     }
 
@@ -96,14 +104,37 @@ impl Image {
             self.origin.digest.clone_from(&same.digest);
             return Ok(());
         }
+        self.origin.digest = self.digest(true).await?;
+        Ok(())
+    }
+
+    /// Switches to the other kind of digest if one of the `known` digests identifies the image in that way.
+    pub async fn match_digest(&mut self, known: &[String]) -> Result<(), DiskError> {
+        let is_sparse = self.origin.digest.ends_with(SPARSE);
+        if !known.contains(&self.origin.digest)
+            && known.iter().any(|other| other.ends_with(SPARSE) != is_sparse)
+        {
+            let other = self.digest(!is_sparse).await?;
+            if known.contains(&other) {
+                self.origin.digest = other;
+            }
+        }
+        Ok(())
+    }
+
+    async fn digest(&self, is_sparse: bool) -> Result<String, DiskError> {
         let mut digest = Sha256::new();
         for file in &self.files {
-            let add = |chunk: &[u8], _| io::Write::write_all(&mut digest, chunk);
-            let bytes = read_chunks("reading", file, add).await.map_err(at(file))?;
+            let add = |chunk: &[u8], offset: u64| {
+                if is_sparse {
+                    digest.update(offset.to_le_bytes());
+                }
+                io::Write::write_all(&mut digest, chunk)
+            };
+            let bytes = read_chunks("reading", file, is_sparse, add).await.map_err(at(file))?;
             digest.update(bytes.to_le_bytes());
         }
-        self.origin.digest = format!("{:x}", digest.finalize());
-        Ok(())
+        Ok(format!("{:x}{}", digest.finalize(), if is_sparse { SPARSE } else { "" }))
     }
 
     /// Copies the image to a single new file.
@@ -115,11 +146,9 @@ impl Image {
                 .await
                 .map_err(io::Error::other)?;
         } else if rustix::fs::ioctl_ficlone(&copy, File::open(path)?).is_err() {
-            let zeros = vec![0; CHUNK_BYTES];
-            let write = |chunk: &[u8], at| {
-                if zeros.starts_with(chunk) { Ok(()) } else { copy.write_all_at(chunk, at) }
-            };
-            copy.set_len(read_chunks("copying", path, write).await?)?;
+            copy.set_len(
+                read_chunks("copying", path, true, |chunk, at| copy.write_all_at(chunk, at)).await?,
+            )?;
         }
         Ok(())
     }
@@ -171,18 +200,31 @@ fn stamp(files: &[String]) -> Result<String, DiskError> {
 }
 
 /// Passes each chunk of a file with its offset to `consume`, and returns the file's size. The caller can cancel between chunks.
+/// With `skips_zeros`, chunks of zeros are left out, and holes are not even read.
 async fn read_chunks(
     verb: &str,
     path: &str,
+    skips_zeros: bool,
     mut consume: impl FnMut(&[u8], u64) -> io::Result<()>,
 ) -> io::Result<u64> {
     let (mut file, mut chunk, mut progress) = (File::open(path)?, vec![0; CHUNK_BYTES], progress(verb, path));
-    let total = file.seek(SeekFrom::End(0))?;
-    for offset in (0..total).step_by(CHUNK_BYTES) {
+    let (total, zeros, mut offset) = (file.seek(SeekFrom::End(0))?, vec![0; CHUNK_BYTES], 0);
+    while offset < total {
+        if skips_zeros {
+            match rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(offset)) {
+                Ok(data) if data < total => offset = offset.max(data - data % CHUNK_BYTES as u64),
+                Ok(_) | Err(Errno::NXIO) => break,
+                // A block device cannot report holes.
+                Err(_) => {}
+            }
+        }
         let chunk = &mut chunk[..(total - offset).min(CHUNK_BYTES as u64) as usize];
         file.read_exact_at(chunk, offset)?;
-        consume(chunk, offset)?;
+        if !skips_zeros || !zeros.starts_with(chunk) {
+            consume(chunk, offset)?;
+        }
         progress(offset, total);
+        offset += CHUNK_BYTES as u64;
         tokio::task::yield_now().await;
     }
     Ok(total)

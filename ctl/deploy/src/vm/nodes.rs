@@ -97,6 +97,10 @@ impl Vms {
     ) -> Result<(), Failure> {
         let store =
             Store::for_image(self.parent.ancestors().nth(2).unwrap_or(&self.parent), &mut image).await?;
+        let of_node = disk::children(&self.parent).map(Disk).filter(|other| node_of(other) == node);
+        let digests: Vec<String> =
+            of_node.filter_map(|other| Some(other.read().ok()?.image.digest)).collect();
+        image.match_digest(&digests).await?;
         let (path, current) = (&settings.vm.disk, disk.exists().then(|| disk.read()).transpose()?);
         let aside = |digest: &str| Disk(self.parent.join(format!("old-{node}-{digest:.16}")));
         let has_old_format = matches!(legacy::overlay_for(disk, path), Ok(Some(_)));
@@ -214,12 +218,15 @@ impl Vms {
 
 /// Describes the disks in a lab's `parent` directory, including those that were set aside.
 pub fn disks(parent: &Path) -> Vec<DiskStatus> {
-    let status = |path: PathBuf| {
-        let name = path.file_name().unwrap_or_default().to_string_lossy().into_owned();
-        let of_aside = || Some(name.strip_prefix("old-")?.rsplit_once('-')?.0);
-        DiskStatus::of(&Disk(path), name.strip_prefix("node-").or_else(of_aside).unwrap_or_default())
-    };
-    BTreeSet::from_iter(disk::children(parent)).into_iter().map(status).collect()
+    let disks = BTreeSet::from_iter(disk::children(parent)).into_iter().map(Disk);
+    disks.map(|disk| DiskStatus::of(&disk, node_of(&disk))).collect()
+}
+
+/// Returns the node that a disk's directory is named after.
+fn node_of(disk: &Disk) -> &str {
+    let name = disk.0.file_name().and_then(|name| name.to_str()).unwrap_or_default();
+    let of_aside = || Some(name.strip_prefix("old-")?.rsplit_once('-')?.0);
+    name.strip_prefix("node-").or_else(of_aside).unwrap_or_default()
 }
 
 /// Finds the disks with these `directories` in a lab's `parent` directory.
