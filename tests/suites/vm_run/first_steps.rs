@@ -83,6 +83,33 @@ fn an_image_with_only_an_efi_partition_boots_with_ovmf() {
     assert_says(&guest::wait_for_boot(&lab, "r1", &["#@", "PXE"]), &["#@"]);
 }
 
+#[test]
+fn the_backup_of_a_uefi_guest_keeps_its_variables() {
+    let Some(lab) = lab_with_counter().filter(|_| Need::Installed("/usr/share/OVMF").check()) else { return };
+    fs::write(lab.path("/tmp/a.img"), uefi_disk()).unwrap();
+    lab.ok(&["vm", "run", "--name=r1", "--no-kvm", "-m128m", "/tmp/a.img"]);
+    // By now, the firmware has stored its boot entries.
+    guest::wait_for_boot(&lab, "r1", &["#@", "PXE"]);
+    lab.ok(&["stop", "-t0", "r1"]);
+    lab.sh("cp -a /tmp/vswitch-labs/.vms-*/* /tmp/backup");
+    lab.ok(&["rm", "r1"]);
+    let checksums =
+        |directory: &str| lab.sh(&format!("cd {directory}/disk; cksum uefi-code.fd uefi-variables.fd"));
+    // The guest is paused, so that it cannot change its variables.
+    lab.ok(&["vm", "run", "--name=blank", "--no-kvm", "-m128m", "/tmp/a.img", "--", "-S"]);
+    lab.ok(&["vm", "run", "/tmp/backup", "--", "-S"]);
+    let [blank, restored] =
+        ["blank", "r1"].map(|vm| checksums(&lab.inspect(vm).config.labels["vm.directory"]));
+    assert_ne!(restored, blank);
+    assert_eq!(restored, checksums("/tmp/backup"));
+
+    lab.sh("mount -t tmpfs none /usr/share/OVMF");
+    lab.ok(&["vm", "run", "--name=r2", "/tmp/backup"]);
+    assert_says(&guest::wait_for_boot(&lab, "r2", &["#@", "PXE"]), &["#@"]);
+    lab.sh("ln -sf /tmp/a.img /tmp/backup/disk/uefi-variables.fd");
+    assert_says(&lab.fails(&["vm", "run", "--name=r3", "/tmp/backup"], 1), &["not a regular file"]);
+}
+
 const OPENSSH: &str = "/var/cache/vswitch/openssh";
 
 /// Adds the SSH server from the current directory to the guest's files.

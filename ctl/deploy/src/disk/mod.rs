@@ -147,6 +147,24 @@ impl Disk {
         Description { settings, ..self.read()? }.write(&self.0.join(DISK))
     }
 
+    /// Copies the UEFI variables to a directory, with the code whose layout they match. Returns `None` if the disk has none.
+    fn copy_firmware(&self, directory: &Path) -> Result<Option<Firmware>, DiskError> {
+        if !self.file(UEFI_VARIABLES).exists() {
+            return Ok(None);
+        }
+        for name in [UEFI_CODE, UEFI_VARIABLES] {
+            let source = &self.file(name);
+            // QEMU could have replaced it with a link to any file of the user.
+            if !source.symlink_metadata().map_err(at(source))?.is_file() {
+                return Err(at(source)(io::Error::other(
+                    "it is not a regular file; restore it from a backup",
+                )));
+            }
+            write(&directory.join(name), &fs::read(source).map_err(at(source))?)?;
+        }
+        Ok(Some(Firmware::Uefi))
+    }
+
     /// Checks that the disk is not larger than a size that the user has asked for.
     pub fn check_size(&self, wanted: Option<u64>) -> Result<(), DiskError> {
         check_size(wanted, Header::read(&self.file(OVERLAY))?.bytes)
@@ -245,13 +263,13 @@ impl Store {
         Ok(Store { _lock, disks, origins })
     }
 
-    /// Prepares a disk. It is blank unless it takes over an `old` overlay.
+    /// Prepares a disk.
     pub async fn draft(
         self,
         disk: &Disk,
         mut image: Image,
         settings: Settings,
-        old: Option<&Path>,
+        base: Base<'_>,
     ) -> Result<Draft, DiskError> {
         let draft = Draft { path: disk.0.join(DRAFT), store: self };
         let (path, copy) = (&draft.path, draft.path.join(COPY));
@@ -270,7 +288,7 @@ impl Store {
                 .and_then(|()| fs::set_permissions(&copy, Permissions::from_mode(0o400)))
                 .map_err(failed)?;
         }
-        if let Some(old) = old {
+        if let Base::Overlay(old) = base {
             // With a link, the guest can keep running.
             fs::hard_link(old, path.join(OVERLAY)).map_err(at(old))?;
             image.origin.path = Header::read(old)?.backing;
@@ -281,6 +299,9 @@ impl Store {
             let bytes = settings.vm.disk_bytes.unwrap_or_default().max(image.bytes);
             image.create_overlay(path, bytes).await.map_err(failed)?;
         }
+        if let Base::CopyOf(other) = base {
+            image.origin.firmware = other.copy_firmware(path)?.unwrap_or(image.origin.firmware);
+        }
         File::options().append(true).create(true).open(path.join(KNOWN_HOSTS)).map_err(failed)?;
         let image = image.close().await?;
         write(&path.join(ORIGIN), json!(image).to_string().as_bytes())?;
@@ -290,6 +311,16 @@ impl Store {
         }
         Ok(draft)
     }
+}
+
+/// The state that a new disk starts with, in addition to its image.
+#[derive(Clone, Copy)]
+pub enum Base<'a> {
+    Blank,
+    /// The disk takes over an overlay of the [`legacy`] format.
+    Overlay(&'a Path),
+    /// The image is the overlay of this disk, whose firmware is copied too.
+    CopyOf(&'a Disk),
 }
 
 /// A disk that is deleted unless it is committed.

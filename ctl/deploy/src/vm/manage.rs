@@ -17,7 +17,7 @@ use super::standalone::{check_unused, containers, parent_directory, user_of};
 use super::{await_qemu, find_qemu};
 use crate::container::Container;
 use crate::directory::{Directory, is_forwarded, labs, vms_name};
-use crate::disk::{self, Disk, Header, Image, Settings, Store, children, legacy};
+use crate::disk::{self, Base, Disk, Header, Image, Settings, Store, children, legacy};
 
 /// The settings that the user has given. The others keep their stored or default values.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -113,7 +113,7 @@ async fn take_over(client: &Client, vm: &api::Container, disk: &Disk) -> Result<
     let mut image = Image::open(&settings.qemu, &settings.vm.disk, &settings.options).await?;
     let overlay = legacy::overlay_for(disk, &settings.vm.disk)?.ok_or_else(missing)?;
     let store = Store::for_image(&labs(&client.fetch(Call::get(&["info"])).await?)?, &mut image).await?;
-    Ok(store.draft(disk, image, settings, Some(&overlay)).await?.commit()?)
+    Ok(store.draft(disk, image, settings, Base::Overlay(&overlay)).await?.commit()?)
 }
 
 /// Sends the `call` that starts or restarts a container. For a virtual machine, also waits until QEMU runs.

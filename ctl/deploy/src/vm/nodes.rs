@@ -14,7 +14,7 @@ use vswitch_proto::api::Run;
 
 use super::{add_qemu, find, find_qemu};
 use crate::discovery::NodeStatus;
-use crate::disk::{self, Disk, Image, OWNER, Settings, Store, legacy};
+use crate::disk::{self, Base, Disk, Image, OWNER, Settings, Store, legacy};
 use crate::ownership::{DiskStatus, Owner};
 
 #[derive(Debug)]
@@ -130,7 +130,11 @@ impl Vms {
         } else {
             let old = legacy::overlay_for(disk, path)?;
             kept = legacy::overlays(disk).next().filter(|_| old.is_none());
-            Some(store.draft(disk, image, settings.clone(), old.as_deref()).await?)
+            Some(
+                store
+                    .draft(disk, image, settings.clone(), old.as_deref().map_or(Base::Blank, Base::Overlay))
+                    .await?,
+            )
         };
         if let Some(current) = current {
             let mut target = aside(&current.image.digest);

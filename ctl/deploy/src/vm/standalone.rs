@@ -20,7 +20,7 @@ use vswitch_proto::qemu::is_supervisor;
 use super::{Changes, add_qemu, await_qemu, find, find_qemu, own_program, relay, report_deletion, user_keys};
 use crate::container::Container;
 use crate::directory::{failed, labs, vms_name};
-use crate::disk::{self, Disk, DiskError, Header, Image, Settings, Store, legacy};
+use crate::disk::{self, Base, Disk, DiskError, Header, Image, Settings, Store, legacy};
 use crate::watch::{UNREACHABLE_MAX, detach};
 
 /// Interval between checks whether a virtual machine that has exited was removed.
@@ -131,7 +131,8 @@ async fn create_disk(root: &Path, disk: &Disk, source: &str, settings: &mut Sett
     disk::check_size(settings.vm.disk_bytes, image.bytes)?;
     settings.vm.disk_bytes.get_or_insert(DISK_BYTES.max(image.bytes));
     let store = Store::for_image(root, &mut image).await?;
-    Ok(store.draft(disk, image, settings.clone(), None).await?.commit()?)
+    let base = if other.0.is_dir() { Base::CopyOf(&other) } else { Base::Blank };
+    Ok(store.draft(disk, image, settings.clone(), base).await?.commit()?)
 }
 
 /// Returns the container that has a disk.
