@@ -286,3 +286,22 @@ fn a_node_recognizes_its_image_by_a_digest_of_every_byte() {
         boot(&lab, &["lab", "up", "/tmp"], "n", count);
     }
 }
+
+#[test]
+fn qemu_ends_when_vm_run_is_killed_during_the_copy() {
+    let Some(lab) = lab_with_counter() else { return };
+    // This QEMU never gets the command that follows the copy, so the signal always finds it running.
+    lab.sh(r#"mkdir /tmp/bin; cd /tmp/bin
+        printf '#!/bin/bash\nexec %s "$@" < <(grep --line-buffered -v blockdev-create)' $(command -v qemu-system-x86_64) >qemu-system-x86_64
+        chmod +x *"#);
+    let mut copying = Process::spawn(
+        &lab,
+        &["env", "PATH=/tmp/bin:/mnt:/usr/bin:/bin", "vswitchctl", "vm", "run", "/tmp/a.img"],
+    );
+    wait_until("the copy begins", || files(&lab), |files| files.contains("draft/image"));
+    let qemu = || lab.run(&["pgrep", "-a", "qemu-system"]).stdout;
+    assert_says(&qemu(), &["/tmp/a.img"]);
+    copying.signal("KILL");
+    copying.wait();
+    wait_until("QEMU ends", qemu, String::is_empty);
+}

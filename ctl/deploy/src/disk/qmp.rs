@@ -19,9 +19,15 @@ const POLL: Duration = Duration::from_millis(10);
 /// Maximum number of bytes that are read from QEMU's error message.
 const MESSAGE_BYTES_MAX: u64 = 4096;
 
+/// Shell script that kills its process group once its standard input is closed.
+const WATCHDOG: &str = "read line; kill -s KILL 0";
+
 /// The errors of its methods are QEMU's messages.
 pub struct Qmp {
     qemu: Child,
+    /// Runs [`WATCHDOG`] in QEMU's process group, so that QEMU ends even if this process is killed. QEMU itself ignores the end of
+    /// its input.
+    watchdog: Child,
     input: ChildStdin,
     output: Lines<BufReader<ChildStdout>>,
 }
@@ -31,7 +37,12 @@ impl Qmp {
     pub async fn start(program: &str, file: &Path, options: &str) -> Result<Qmp, String> {
         let file = file.display().to_string().replace(',', ",,");
         let drive = format!("file={file},{options},node-name=disk,if=none");
+        let mut watchdog = Command::new("/bin/sh");
+        watchdog.args(["-c", WATCHDOG]).process_group(0);
+        watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
+        let watchdog = watchdog.spawn().map_err(|error| format!("cannot run /bin/sh: {error}"))?;
         let mut command = Command::new(program);
+        command.process_group(watchdog.id().expect("it has not been waited for").cast_signed());
         command.args([
             "-machine",
             "none",
@@ -47,7 +58,7 @@ impl Qmp {
         let mut qemu = command.spawn().map_err(|error| error.to_string())?;
         let input = qemu.stdin.take().expect("it was piped");
         let output = BufReader::new(qemu.stdout.take().expect("it was piped")).lines();
-        let mut qmp = Qmp { qemu, input, output };
+        let mut qmp = Qmp { qemu, watchdog, input, output };
         qmp.call("qmp_capabilities", json!({})).await?;
         Ok(qmp)
     }
@@ -118,5 +129,7 @@ impl Qmp {
         // QEMU may exit before it replies.
         let _ = self.call("quit", json!({})).await;
         let _ = self.qemu.wait().await;
+        // Waiting closes its standard input.
+        let _ = self.watchdog.wait().await;
     }
 }
