@@ -169,6 +169,37 @@ fn the_seed_has_the_name_the_domain_and_only_public_keys() {
 }
 
 #[test]
+fn key_files_from_windows_are_read_or_reported() {
+    let Some(lab) = lab_with_image() else { return };
+    lab.sh("mkdir -p /tmp/user/.ssh; cd /tmp/user/.ssh; ln -s missing link.pub; mkfifo pipe.pub");
+    let utf16 =
+        |text: &str, bytes: fn(u16) -> [u8; 2]| text.encode_utf16().flat_map(bytes).collect::<Vec<u8>>();
+    for (name, content) in [
+        ("bom.pub", "\u{feff}ssh-ed25519 A a\r\n\u{feff}ssh-ed25519 B\r\n".into()),
+        ("little.pub", utf16("\u{feff}ssh-ed25519 C José\r\n", u16::to_le_bytes)),
+        ("big.pub", utf16("\u{feff}ssh-ed25519 D\r\n", u16::to_be_bytes)),
+        ("ANSI.PUB", b"# mine\r\n\r\nssh-ed25519 E Jos\xe9".into()),
+        ("id-cert.pub", "ssh-ed25519-cert-v01@openssh.com F\n".into()),
+        ("unmarked.pub", utf16("ssh-ed25519 G\r\n", u16::to_le_bytes)),
+        ("putty.pub", "---- BEGIN SSH2 PUBLIC KEY ----\r\nH\r\n---- END SSH2 PUBLIC KEY ----\r\n".into()),
+        ("empty.pub", Vec::new()),
+        ("large.pub", vec![b'x'; 1 << 17]),
+    ] {
+        fs::write(lab.path(format!("/tmp/user/.ssh/{name}")), content).unwrap();
+    }
+    let run = ["env", "-u", "SSH_AUTH_SOCK", "HOME=/tmp/user", "/mnt/vswitchctl", "vm", "run", "--no-kvm"];
+    let output = lab.run(&[&run[..], &["--name=r1", "-m16m", IMAGE, "--", "-S"]].concat());
+    let skipped = ["link.pub", "pipe.pub", "unmarked.pub", "putty.pub", "empty.pub", "large.pub"];
+    assert_says(&output.stderr, &skipped);
+    assert_eq!((output.code, output.stderr.lines().count()), (0, skipped.len()), "{output:?}");
+    let meta = fs::read(lab.file("r1", "/run/vswitch-guest/seed/meta-data")).unwrap();
+    let meta: Value = serde_json::from_slice(&meta).unwrap();
+    // The first key is the one that was generated for the guest.
+    let keys = &meta["public-keys"].as_array().unwrap()[1..];
+    assert_eq!(keys, ["A", "B", "C", "D", "E"].map(|key| format!("ssh-ed25519 {key}")));
+}
+
+#[test]
 fn virtual_machines_are_listed_and_removed() {
     let Some(lab) = lab_with_image() else { return };
     ["r1", "r2", "r3"].into_iter().for_each(|name| _ = run_paused(&lab, name, &[]));

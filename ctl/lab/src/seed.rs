@@ -62,14 +62,12 @@ impl Seed {
     }
 }
 
-/// Returns the public SSH keys in a text, without their comments. Other lines, such as those of a private key, are ignored.
-pub fn public_keys(text: &str) -> impl Iterator<Item = String> {
-    text.lines().filter_map(|line| {
-        let mut words = line.split_ascii_whitespace();
-        let (kind, key) = (words.next()?, words.next()?);
-        let is_key = ["ssh-", "ecdsa-", "sk-"].iter().any(|prefix| kind.starts_with(prefix))
-            && !kind.contains("-cert-")
-            && kind.chars().chain(key.chars()).all(|c| c.is_ascii_graphic());
-        is_key.then(|| format!("{kind} {key}"))
-    })
+/// Returns the public SSH key on a line, without its comment. Returns `None` for any other line, such as one of a private key.
+pub fn public_key(line: &str) -> Option<String> {
+    let mut words = line.split_ascii_whitespace();
+    let (kind, key) = (words.next()?, words.next()?);
+    let is_key = ["ssh-", "ecdsa-", "sk-"].iter().any(|prefix| kind.starts_with(prefix))
+        && !kind.contains("-cert-")
+        && kind.chars().chain(key.chars()).all(|c| c.is_ascii_graphic());
+    is_key.then(|| format!("{kind} {key}"))
 }
