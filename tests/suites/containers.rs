@@ -2,11 +2,11 @@
 
 use std::fs;
 
-use vswitch_tests::Lab;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::docker::IMAGE_FILES;
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::wait_until;
+use vswitch_tests::{Host, Lab};
 
 #[test]
 fn exit_codes_reach_a_client_in_the_foreground() {
@@ -283,4 +283,28 @@ fn a_footprint_has_the_mounts_of_its_own_machine_only() {
         assert!(!Footprint::of(&lab).has_no_more_than(&before));
     };
     std::thread::spawn(on_outer_machine).join().unwrap();
+}
+
+#[test]
+fn host_files_that_were_saved_on_windows_are_read() {
+    let lab = Lab::with(Host::with_own_files(), &[]);
+    let encodings: [fn(&str) -> Vec<u8>; 2] =
+        [|text| text.into(), |text| text.encode_utf16().flat_map(u16::to_le_bytes).collect()];
+    for encode in encodings {
+        lab.sh("rm -f /etc/hosts /etc/resolv.conf; mkdir -p /etc/docker/plugins/folder.spec");
+        for (path, line) in [
+            ("/etc/hosts", "192.0.2.7 printer"),
+            ("/etc/resolv.conf", "nameserver 127.0.0.9"),
+            ("/etc/docker/plugins/mine.spec", "unix:///run/mine.sock"),
+        ] {
+            fs::write(lab.path(path), encode(&format!("\u{feff}{line}\r\n"))).unwrap();
+        }
+        let first_lines =
+            ["run", "--rm", "--network=host", "--", "head", "-qn1", "/etc/hosts", "/etc/resolv.conf"];
+        assert_eq!(lab.ok(&first_lines), "192.0.2.7 printer\nnameserver 127.0.0.9\n");
+        for (driver, message) in [("mine", "cannot be reached at /run/mine.sock"), ("folder", "cannot read")]
+        {
+            assert_says(&lab.ctl(&["network", "create", "-d", driver, "net"]).stderr, &[message]);
+        }
+    }
 }

@@ -4,6 +4,7 @@
 //! as a file that points to one. Each call is a `POST` request with a JSON body.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -19,7 +20,8 @@ use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
 use vswitch_state::{Network, Pool};
-use vswitch_sys::text;
+
+use super::text_file;
 
 pub mod endpoint;
 pub mod ipam;
@@ -54,6 +56,8 @@ pub enum DriverError {
     Unknown(String),
     #[error("{} does not specify a Unix socket, and vswitch supports only Unix sockets", .0.display())]
     NoSocket(PathBuf),
+    #[error("cannot read {}: {}; check its permissions", .0.display(), .1)]
+    Unreadable(PathBuf, io::Error),
     #[error("the driver {name} cannot be reached at {}: {reason}; start it", socket.display())]
     Unreachable { name: String, socket: PathBuf, reason: String },
     #[error("the driver {name} at {} did not answer {call} within {} s", socket.display(), TIMEOUT.as_secs())]
@@ -106,7 +110,11 @@ impl Driver {
         }
         for directory in SPECIFICATIONS.map(Path::new) {
             for file in ["spec", "json"].map(|kind| directory.join(format!("{name}.{kind}"))) {
-                let Ok(text) = text::read(&file) else { continue };
+                let text = match std::fs::read(&file) {
+                    Ok(bytes) => text_file::decode(&bytes),
+                    Err(error) if file.exists() => return Err(DriverError::Unreadable(file, error)),
+                    Err(_) => continue,
+                };
                 let socket = named_socket(&text).ok_or(DriverError::NoSocket(file))?;
                 return Ok(Driver { name: name.into(), socket });
             }

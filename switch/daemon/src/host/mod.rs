@@ -42,6 +42,7 @@ pub mod nat_policy;
 pub mod ports;
 pub mod sockets;
 pub mod systemd;
+mod text_file;
 pub mod tunnels;
 pub mod underlay_probe;
 pub mod vm;

@@ -18,6 +18,7 @@ use tokio_stream::StreamExt;
 use vswitch_proto::id::Name;
 
 use super::namespaces::NamespaceSource;
+use super::text_file;
 use crate::config::Config;
 use crate::shared::{Daemon, blocking, random_bytes};
 use vswitch_datapath::gateway::dns::{self, Servers};
@@ -233,8 +234,7 @@ async fn ask(socket: &UdpSocket, id: [u8; 2], is_recursive: bool, question: &[u8
     tokio::time::timeout(ANSWER_TIMEOUT, answered).await.ok()?
 }
 
-/// Reads the host's `resolv.conf(5)`. An unreadable file counts as empty. Invalid UTF-8 is replaced, since it can occur only in
-/// comments.
+/// Reads the host's `resolv.conf(5)`. An unreadable file counts as empty.
 pub fn read_resolv_conf(config: &Config) -> String {
     read_host_file(config, FILE)
 }
@@ -249,7 +249,7 @@ fn read_host_file(config: &Config, path: &str) -> String {
         Some(engine) => engine.read_host_file(path),
         None => std::fs::read(path),
     };
-    String::from_utf8_lossy(&read.unwrap_or_default()).into_owned()
+    text_file::decode(&read.unwrap_or_default())
 }
 
 /// Adapts the host's `resolv.conf` for a container that has its own network namespace but no gateway for DNS. The servers in a DHCP
