@@ -31,13 +31,13 @@ use crate::control::host_jobs::{Begun, HostJob, STUCK};
 use crate::control::jobs::Part;
 use crate::control::order::Subject;
 use crate::control::reconcile::{follow_from_nothing, is_following};
-use crate::endpoints::lan;
 use crate::endpoints::ports::{leave_to_podman, publish_soon, publish_while_run, reserve_again};
 use crate::fabric::Fabric;
 use crate::host::interface::orphans;
 use crate::host::vm;
 use crate::networks::create::{create_builtin, move_bridge};
 use crate::networks::subnets;
+use crate::orchestrators::docker;
 use crate::shared::published::Reserved;
 use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{blocking, random_request_id};
@@ -105,7 +105,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
         daemon.veth_ports().into_iter().for_each(|ports| ports.finish_take_over(&daemon.dataplane));
     })
     .await;
-    lan::reclaim_after_reboot(control).await;
+    docker::reclaim_after_reboot(control).await;
     publish_missing(control);
     let starts = control.state().containers().map(|c| finish_start(control.clone(), c.id)).collect();
     join_or_detach(starts).await;

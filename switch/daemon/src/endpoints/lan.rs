@@ -15,7 +15,6 @@ use vswitch_proto::id::{MacAddr, Name};
 use vswitch_state::{Container, Network};
 
 use super::connect::attach;
-use super::owned::reclaim;
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
@@ -178,24 +177,6 @@ async fn check_free(control: &Control, network: &Network, mac: MacAddr, ip: Ipv4
         network.name
     );
     Err(error(ErrorKind::Conflict, message))
-}
-
-/// Removes the Docker endpoints in networks that use DHCP if the host has rebooted. After a power cut, Docker does not remove them, but
-/// creates new ones with the same MAC addresses.
-pub async fn reclaim_after_reboot(control: &Control) {
-    let leases = &control.daemon.dhcp_leases;
-    if !leases.has_rebooted() {
-        return;
-    }
-    let seen = control.snapshot();
-    let uses_dhcp =
-        |network| seen.view().docker_network(network).is_some_and(|(_, network)| network.options.dhcp);
-    let stale = seen.local.docker_endpoints().filter(|(_, network)| uses_dhcp(network));
-    if let Err(error) = reclaim(control, stale.map(|(endpoint, _)| endpoint.id).collect()).await {
-        tracing::warn!("cannot remove a Docker endpoint from before the reboot: {}", error.message);
-    }
-    leases.record_boot();
-    control.host.lans.update().await;
 }
 
 /// Follows the parent interfaces and the DHCP leases, for as long as the daemon runs.

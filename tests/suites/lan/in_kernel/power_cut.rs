@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 
 use vswitch_tests::dhcp::{self, Program, Server};
 use vswitch_tests::docker::Docker;
+use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::lan::{Lan, ROUTER, exchange, netns};
 use vswitch_tests::{Host, Lab};
 
@@ -98,4 +99,35 @@ fn containers_return_to_their_addresses_before_the_router_with_docker() {
 #[test]
 fn containers_return_to_their_addresses_before_the_router_with_docker_newer() {
     containers_return_before_the_router(|| Some(Host::with_newer_docker()), true);
+}
+
+/// Restarts vswitchd beside a running container, with the boot ID of an earlier boot in its files, as after a restore from a backup.
+fn a_stale_boot_id_is_not_a_power_cut(lan: &Lan, mut docker: Docker) {
+    docker.sh("docker network create -d vswitch --ipam-driver null -o parent=u0 -o vswitch.dhcp=on home");
+    docker.starts("web", &["--net=home"]);
+    let interfaces = |docker: &Docker| docker.within("web", &["ip", "-4", "-o", "address"]);
+    let before = interfaces(&docker);
+    let address = docker.says("{{.NetworkSettings.Networks.home.IPAddress}}", "web");
+    assert_eq!(docker.term(), 0);
+    docker.sh(&format!(
+        r#"cd {DATA_DIR}; sed -i 's/"boot_id":"[0-9a-f]*"/"boot_id":"0a"/' dhcp-leases.json; grep '"0a"' dhcp-leases.json"#
+    ));
+    docker.start();
+    assert_eq!(interfaces(&docker), before);
+    let container = docker.path(format!("/proc/{}/ns/net", docker.pid("web")));
+    exchange(&netns(lan.router()), &container, address.parse().unwrap());
+}
+
+#[test]
+fn a_running_container_survives_a_stale_boot_id_with_docker() {
+    let lan = Lan::new();
+    a_stale_boot_id_is_not_a_power_cut(&lan, Docker::beside(Lab::with(lan.plug(0), &["--docker-plugin"])));
+}
+
+#[test]
+fn a_container_in_a_hidden_namespace_survives_a_stale_boot_id_with_docker() {
+    let lan = Lan::new();
+    let docker = Docker::with_own_mounts(&[]);
+    lan.cluster.connect(0, &docker);
+    a_stale_boot_id_is_not_a_power_cut(&lan, docker);
 }

@@ -13,13 +13,42 @@ use vswitch_proto::command::{Attachment, NetworkKind};
 use vswitch_proto::docker::{self, Call, EXPOSED_PORTS_OPTION, IpamData, NEXT_HOP, StaticRoute};
 use vswitch_state::{Container, Network};
 
+use super::liveness::Liveness;
 use super::{conflict, invalid};
 use crate::control::Control;
+use crate::endpoints::owned::reclaim;
 use crate::host::lan::{ChosenMac, dhcp};
 use crate::networks::lan::complete;
 
 /// Endpoint option for a fixed address in a network that uses DHCP. Docker's `null` IPAM driver refuses `--ip`.
 pub(super) const IP_OPTION: &str = "vswitch.ip";
+
+/// Removes the endpoints that a reboot has left in networks that use DHCP. After a power cut, Docker does not remove them, but creates
+/// new ones with the same MAC addresses.
+///
+/// A different boot ID does not prove that a container is gone, because the file with the ID may come from a backup.
+pub async fn reclaim_after_reboot(control: &Control) {
+    let leases = &control.daemon.dhcp_leases;
+    if !leases.has_rebooted() {
+        return;
+    }
+    let seen = control.snapshot();
+    let uses_dhcp =
+        |network| seen.view().docker_network(network).is_some_and(|(_, network)| network.options.dhcp);
+    let endpoints: Vec<_> = seen.local.docker_endpoints().filter(|(_, network)| uses_dhcp(network)).collect();
+    let mut stale = Vec::new();
+    for (endpoint, _) in endpoints {
+        let has_joined = endpoint.owner().is_some_and(|owner| owner.sandbox.is_some());
+        if !has_joined || Liveness::of(control, endpoint).await == Liveness::Exited {
+            stale.push(endpoint.id);
+        }
+    }
+    if let Err(error) = reclaim(control, stale).await {
+        tracing::warn!("cannot remove a Docker endpoint from before the reboot: {}", error.message);
+    }
+    leases.record_boot();
+    control.host.lans.update().await;
+}
 
 /// Returns the additional time that a call needs if it may wait for a DHCP server.
 pub(super) fn dhcp_time(control: &Control, call: &Call) -> Duration {

@@ -40,6 +40,7 @@ pub mod server;
 mod shared_pools;
 
 pub use inventory::ask_engine;
+pub use lan::reclaim_after_reboot;
 pub use plugin::{Plugin, refuse_waiting_calls, start};
 
 use planned::Planned;
