@@ -12,6 +12,7 @@ use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::{eventually, wait_until};
 
+mod in_kernel;
 mod interfaces;
 mod starts;
 

@@ -10,7 +10,8 @@ use rtnetlink::{Handle, LinkUnspec, LinkVeth};
 use tokio_stream::StreamExt;
 
 use super::{
-    ALIAS, Link, LinkConfig, NetlinkError, find, ipv6, link, link_at, links, request, unless_gone, visit,
+    ALIAS, Link, LinkConfig, NetlinkError, find, first_link, get_links, ipv6, link, link_at, links, request,
+    unless_gone, visit,
 };
 use vswitch_sys::ethtool;
 use vswitch_sys::netns::NetNs;
@@ -99,6 +100,16 @@ pub fn leads_to(ns: &NetNs, link: &Link, far: &NetNs) -> Result<bool, NetlinkErr
         (Some(_), None) => Ok(ns == far),
         (None, _) => Ok(false),
     }
+}
+
+/// Looks up the veth peer of an interface in `ns`, whichever other namespace it is in. Returns `None` if there is no such peer.
+pub fn peer_of(ns: &NetNs, link: &Link) -> Result<Option<Link>, NetlinkError> {
+    let Some((index, namespace)) = link.peer.zip(link.peer_namespace) else { return Ok(None) };
+    visit(ns, async |handle| {
+        let mut query = get_links(&handle).match_index(index);
+        query.message_mut().attributes.push(LinkAttribute::IfNetnsId(namespace));
+        first_link(query).await.map_err(request(|| format!("looking up the peer of {}", link.name)))
+    })
 }
 
 /// Whether any veth pair connects `ns` and `far`.

@@ -15,7 +15,7 @@ const SHOW: &str = r"ip -o link | sed 's/,LOWER_UP//; s/NO-CARRIER,//; s/ state 
     ip -o address show scope global; ip -4 route | sed 's/linkdown //'; ip -6 route show default | sed 's/linkdown //'";
 
 /// Runs a script in a container's network namespace.
-fn inside(lab: &Lab, container: &str, script: &str) -> String {
+pub fn inside(lab: &Lab, container: &str, script: &str) -> String {
     let namespace = format!("--net=/proc/{}/ns/net", lab.inspect(container).state.pid);
     let done = lab.run(&["nsenter", &namespace, "sh", "-ec", script]);
     assert_eq!(done.code, 0, "{done:?}");

@@ -101,6 +101,7 @@ pub fn create_in_container(
     attach: &Attach,
     config: TapConfig,
 ) -> Result<Tap, InterfaceError> {
+    remove_foreign_pair(daemon, attach, &[namespace])?;
     let links = if config.must_be_new { Vec::new() } else { netlink::links(namespace)? };
     let found = if config.must_be_new { None } else { identity::find(daemon, &links, &Wanted::of(attach)) };
     let name = found.map_or(&attach.interface, |link| &link.name);
@@ -123,6 +124,18 @@ pub fn create_in_container(
         }
         Ok(())
     })
+}
+
+/// Removes a port's veth pair if a daemon with another store left it in some other container. Taking it over would put that
+/// container into this port's network. `namespaces` lists where the port's own interface can be.
+fn remove_foreign_pair(daemon: &Daemon, attach: &Attach, namespaces: &[&NetNs]) -> Result<(), FabricError> {
+    let Some(ports) = daemon.veth_ports() else { return Ok(()) };
+    let port = attach.port;
+    if ports.pairs().is_foreign(port, attach.endpoint, namespaces)? {
+        tracing::warn!(%port, "removing an interface that has this port's number but is not in its container");
+        ports.detach(port, false, &daemon.dataplane)?;
+    }
+    Ok(())
 }
 
 /// Returns whether a port is about to take over a veth pair that a previous daemon left.

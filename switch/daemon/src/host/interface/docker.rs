@@ -12,7 +12,10 @@ use vswitch_proto::command::Owner;
 use vswitch_proto::id::{ContainerId, MacAddr, PortId};
 
 use super::identity::{self, Mark, Wanted};
-use super::{InterfaceError, create, has_pair, host_endpoint, link_config, remove_left, set_up, update};
+use super::{
+    InterfaceError, create, has_pair, host_endpoint, link_config, remove_foreign_pair, remove_left, set_up,
+    update,
+};
 use crate::config::Config;
 use crate::fabric::NewInterface;
 use crate::host::namespaces::sandbox::Sandbox;
@@ -88,6 +91,11 @@ pub fn create_for_engine(
     let (port, name, link) = (attach.port, &owner.interface, &link_config(daemon, attach));
     let (settings, is_local_wire) = (attach.link, attach.is_local_wire);
     let new = NewInterface { port, namespace: &host, name, link, settings, is_local_wire, config };
+    let inside = sandbox.as_ref().and_then(Sandbox::open);
+    // If the container's namespace cannot be opened yet, the pair may be in it.
+    if let Some(inside) = &inside {
+        remove_foreign_pair(daemon, attach, &[&host, inside])?;
+    }
     let is_outside = || netlink::link(&host, name).map(|link| link.is_some_and(|link| link.is_port()));
     // After `Leave`, the engine moves the interface back out of the container, but may not have done so yet.
     if let Some(sandbox) = sandbox
@@ -95,7 +103,7 @@ pub fn create_for_engine(
     {
         // Do not create the interface in the engine's namespace instead. The engine would never move it into the container, and
         // the endpoint of an exited container would appear to be in use.
-        let namespace = &sandbox.open().ok_or(InterfaceError::NoSandbox(sandbox.path))?;
+        let namespace = inside.as_ref().ok_or(InterfaceError::NoSandbox(sandbox.path))?;
         let links = netlink::links(namespace)?;
         let found = identity::find(daemon, &links, &Wanted::of(attach));
         let name = found.map_or(name, |link| &link.name);
@@ -124,6 +132,7 @@ pub fn create_for_engine(
             return Ok(tap);
         }
     }
+    remove_foreign_pair(daemon, attach, &[&host])?;
     create(daemon, attach.endpoint, &new, || {
         netlink::prepare(&host, name, link)?;
         Mark::new(daemon, attach).write(&host, name)
