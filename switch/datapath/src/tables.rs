@@ -242,8 +242,11 @@ pub struct Names {
     pub aliases: HashMap<Box<str>, Vec<IpAddr>>,
     /// The name for reverse lookups of each address, as `container.network` in its original case.
     pub containers: HashMap<IpAddr, Box<str>>,
-    /// The network's subnets. Reverse DNS lookups for addresses in them are never forwarded to upstream servers.
+    /// The network's subnets. Reverse DNS lookups for addresses in them are not forwarded to upstream servers, unless the network
+    /// `has_other_machines`.
     pub subnets: Vec<IpNet>,
+    /// Whether machines that vswitch does not know share the subnets, as on a LAN.
+    pub has_other_machines: bool,
 }
 
 /// The DNS settings of one container. They apply in addition to the DNS records of its network.

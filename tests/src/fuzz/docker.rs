@@ -44,6 +44,7 @@ pub fn dns(data: &[u8]) {
         aliases: [("shop.example".into(), vec![[10, 0, 0, 1].into()])].into(),
         containers: [([10, 0, 0, 1].into(), "web.net".into())].into(),
         subnets: "10.0.0.0/24".parse().into_iter().collect(),
+        has_other_machines: false,
     };
     let server = dns::Server::Gateway;
     let names = vec![&names];

@@ -12,7 +12,7 @@ use super::ports::far_services;
 use super::{Backend, Settings, Tables, View};
 use crate::names::{Resolvable, resolvable, resolvable_one};
 use crate::shared::Node;
-use crate::{Interface, Network, gateway_mac};
+use crate::{Interface, Network, Uplink, gateway_mac};
 use vswitch_datapath::gateway::dns::HOST_NAMES;
 use vswitch_datapath::tables::{self, Lan, Location, Map, Names, Overlay, Role, Set};
 
@@ -312,6 +312,7 @@ fn names(view: View<'_>, network: &Network, docker: &BTreeSet<(NetworkId, &Name)
     let docker = docker.iter().filter(|(bound, _)| *bound == network.id);
     names.docker = docker.map(|(_, name)| name.as_str().to_ascii_lowercase().into()).collect();
     names.subnets = network.pools.iter().map(|pool| pool.subnet).collect();
+    names.has_other_machines = has_other_router(network);
     for member in resolvable(view, &network.id) {
         add_names(&mut names, network, &member);
     }
@@ -351,8 +352,19 @@ fn remove_names(names: &mut Names, member: &Resolvable<'_>) {
     member.addresses.ips().for_each(|ip| _ = names.containers.remove(&ip));
 }
 
-/// Adds the DNS names that refer to the host, unless a container uses them as aliases.
+/// Returns whether a network's gateway address belongs to a router, such as that of a LAN, instead of vswitch.
+fn has_other_router(network: &Network) -> bool {
+    match network.uplink() {
+        Uplink::Lan | Uplink::Driver => true,
+        Uplink::Gateway | Uplink::None => false,
+    }
+}
+
+/// Adds the DNS names that refer to the host, unless a container uses them as aliases. Only vswitch's gateway stands for the host.
 fn add_host_names(names: &mut Names, network: &Network) {
+    if has_other_router(network) {
+        return;
+    }
     for host in HOST_NAMES {
         names.aliases.entry(host.into()).or_insert_with(|| gateways(network));
     }

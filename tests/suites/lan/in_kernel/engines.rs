@@ -65,6 +65,39 @@ fn containers_get_addresses_on_the_lan_with_docker() {
     wait_until("the parent is restored", || interfaces(&docker, "u0"), |now| *now == before);
 }
 
+#[test]
+fn the_lans_names_are_left_to_its_dns_server_with_docker() {
+    let mut lan = Lan::new();
+    lan.serve_with("10.8.0.100,10.8.0.149", &["--host-record=nas.home.arpa,10.8.0.7"]);
+    let docker = Docker::beside(Lab::with(lan.plug(0), &["--docker-plugin"]));
+    docker.sh("docker network create -d vswitch --ipam-driver null -o parent=u0 -o vswitch.dhcp=on home
+               docker network create -d vswitch --subnet 10.5.0.0/24 back");
+    let dns = format!("--dns={ROUTER}");
+    docker.starts("web", &["--net=home", &dns]);
+    let network = format!("--net={}", &docker.says("{{.Id}}", "home")[..12]);
+    docker.run_idle("own", &[&network, &dns]);
+    let own = docker.port("own").ipv4.unwrap().to_string();
+    let pid = docker.pid("web");
+    let look_up = |name: &str| docker.run_beside(pid, &["nslookup", name]).stdout;
+    wait_until("vswitchd answers for its container", || look_up("own"), |found| found.contains(&own));
+
+    assert_says(&look_up(&own), &["name = own."]);
+    assert_says(&look_up("10.8.0.7"), &["nas.home.arpa"]);
+    for name in ["host.docker.internal", "host.vswitch.internal"] {
+        let found = look_up(name);
+        assert!(!found.contains(&ROUTER.to_string()), "{found}");
+    }
+    docker.does(&["network", "connect", "back", "web"]);
+    assert_says(&look_up("host.docker.internal"), &["10.5.0.1"]);
+
+    // The gateway of another network answers in the same way.
+    docker.ok(&["network", "create", "--subnet=10.6.0.0/24", "front"]);
+    docker.ok(&["network", "connect", "front", "own"]);
+    let through_gateway = |name| docker.exec("own", &["busybox", "nslookup", name, "10.6.0.1"]).stdout;
+    assert_says(&through_gateway("10.8.0.7"), &["nas.home.arpa"]);
+    assert_says(&through_gateway("10.6.0.99"), &["NXDOMAIN"]);
+}
+
 /// Starts the current Docker on the LAN, with the network `home` from the manual.
 fn newer_docker(lan: &Lan) -> Docker {
     let host = Host::with_newer_docker();

@@ -208,7 +208,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
         Ok(Resolved::Alias(_)) => [Rtype::A, Rtype::AAAA, Rtype::ANY].contains(&question.qtype()),
         Ok(_) => true,
         // An unknown name under a network's domain is forwarded, because the network's name may also be a real top-level domain.
-        // Reverse lookups in the network's subnets are never forwarded.
+        // Reverse lookups in subnets that only vswitch uses are never forwarded.
         Err(Missing::Absent) => reverse::address(&name).is_some(),
         Err(Missing::Foreign) => false,
     };
@@ -331,7 +331,8 @@ fn look_up<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
     let absent_if = |is_ours: bool| Err(if is_ours { Missing::Absent } else { Missing::Foreign });
     if let Some(address) = reverse::address(name) {
         let container = networks.iter().find_map(|names| names.containers.get(&address));
-        let mut subnets = networks.iter().flat_map(|names| &names.subnets);
+        let mut subnets =
+            networks.iter().filter(|names| !names.has_other_machines).flat_map(|names| &names.subnets);
         return container.map_or_else(
             || absent_if(subnets.any(|subnet| subnet.contains(&address))),
             |container| Ok(Resolved::Container(container)),

@@ -24,6 +24,7 @@ fn names() -> Names {
         aliases: aliases.into(),
         containers,
         subnets: vec!["10.0.0.0/24".parse().unwrap(), "fd00::/64".parse().unwrap()],
+        has_other_machines: false,
     }
 }
 
@@ -137,6 +138,7 @@ fn red() -> Names {
         aliases: HashMap::new(),
         containers: [("10.0.1.3".parse().unwrap(), "mail.red".into())].into(),
         subnets: vec!["10.0.1.0/24".parse().unwrap()],
+        has_other_machines: false,
     }
 }
 
