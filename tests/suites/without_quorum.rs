@@ -102,6 +102,49 @@ fn concurrent_starts_of_a_container_succeed_and_keep_its_address() {
 }
 
 #[test]
+fn a_cluster_wide_port_that_cannot_be_checked_causes_a_warning() {
+    let cluster = Cluster::joined(3);
+    let (majority, alone) = (&cluster.labs[0], &cluster.labs[2]);
+    let publish = |lab: &Lab, name: &str, network: &str, port: u16| {
+        let port = format!("published={port},target=80,mode=cluster");
+        let run =
+            lab.ctl_with_quorum(&["run", "-d", "--name", name, network, "-p", &port, "sleep", "100000"]);
+        assert_eq!(run.code, 0, "{run:?}");
+        run.stderr
+    };
+    let warning_of = |command: &[&str]| {
+        let done = alone.ctl(command);
+        assert_eq!(done.code, 0, "{done:?}");
+        done.stderr
+    };
+    majority.ok_again(&CREATE);
+    assert_eq!(publish(alone, "early", "--net=net", 8081), "");
+    assert_eq!(publish(alone, "roaming", "--net=net", 8082), "");
+    alone.ok_again(&["network", "connect", "bridge", "roaming"]);
+    alone.ok_again(&["network", "disconnect", "net", "roaming"]);
+    alone.wait_for_spares(1);
+    cluster.set_cable(2, false);
+
+    assert_eq!(publish(majority, "first", "--net=net", 8080), "");
+    let unchecked = ["cannot check whether port 8080/tcp", "no quorum", "vswitchctl doctor"];
+    assert_says(&publish(alone, "second", "--net=net", 8080), &unchecked);
+    alone.wait_for_log(unchecked[0]);
+    assert_says(&warning_of(&["restart", "-t0", "second"]), &unchecked);
+    assert_says(
+        &warning_of(&["network", "connect", "net", "roaming"]),
+        &["cannot check whether port 8082/tcp"],
+    );
+    // The cluster has reserved this container's port.
+    assert_eq!(warning_of(&["restart", "-t0", "early"]), "");
+
+    cluster.set_cable(2, true);
+    let doctor = || alone.ctl(&["doctor"]).stdout.split_whitespace().collect::<Vec<_>>().join(" ");
+    wait_until("doctor reports the conflict", doctor, |report| {
+        report.contains("second: its cluster-wide port 8080/tcp is not published on the other nodes")
+    });
+}
+
+#[test]
 fn spare_addresses_cannot_be_observed() {
     let cluster = Cluster::joined(2);
     let [one, two] = &cluster.labs[..] else { panic!("there are two") };

@@ -11,6 +11,7 @@ use vswitch_proto::command::{PortRange, PublishMode};
 
 use super::query::{self, Query};
 use crate::host::namespaces::Namespaces;
+use crate::host::ports::unchecked_warning;
 use crate::shared::{Daemon, find_container};
 use vswitch_state::{Container, Phase, View, claims, of_cluster, plan};
 
@@ -72,7 +73,8 @@ fn missing_node(view: View<'_>, container: &Container) -> Option<String> {
 }
 
 /// Asks the other nodes whether they can open a container's cluster-wide ports, and returns a warning for each node that cannot. A
-/// node that does not answer reports its problem later, in `cluster health`.
+/// node that does not answer reports its problem later, in `cluster health`. Without a quorum, the warning says that the ports are
+/// unchecked.
 pub async fn warnings(daemon: &Arc<Daemon>, reference: &str) -> Vec<String> {
     let seen = daemon.snapshot();
     let Ok(container) = find_container(seen.view(), reference) else { return Vec::new() };
@@ -101,6 +103,7 @@ pub async fn warnings(daemon: &Arc<Daemon>, reference: &str) -> Vec<String> {
     let mut warnings: Vec<String> = asked.join_all().await.into_iter().flatten().collect();
     warnings.sort();
     warnings.extend(missing_node(seen.view(), container));
+    warnings.extend(unchecked_warning(daemon, &container.id));
     warnings
 }
 

@@ -23,6 +23,7 @@ use crate::control::order::Subject;
 use crate::host::drivers::DriverError;
 use crate::host::drivers::ipam::Allocator;
 use crate::host::interface::routes;
+use crate::host::ports::unchecked_warning;
 use crate::shared::{
     blocking, error, find_container, lookup_failed, random_bytes, random_request_id, rejected,
 };
@@ -235,6 +236,7 @@ pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment)
     if let Err(failure) = follow_networks(control, &container).await {
         warnings.push(format!("the ports of the container are not published: {}", failure.message));
     }
+    warnings.extend(unchecked_warning(&control.daemon, &container));
     Ok(Warned { warnings })
 }
 

@@ -110,6 +110,10 @@ impl Host {
                 self.write_names(&state, &container, content, name_server).await
             }
             Action::Publish { container, port, ports, .. } => {
+                // Container engines and restart policies have no response that could carry this warning.
+                if is_first && let Some(warning) = ports::unchecked_warning(&self.daemon, &container) {
+                    tracing::warn!("{warning}");
+                }
                 ports::publish(&self.daemon, container, port, ports).await
             }
             Action::Join(external) => {

@@ -28,7 +28,7 @@ use crate::shared::published::{BoundPort, Open, Reserved, duplicate};
 use crate::shared::{Daemon, error};
 use podman::PodmanSockets;
 use process::port_user;
-use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State, View};
+use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State, View, of_cluster};
 
 pub mod podman;
 mod process;
@@ -361,6 +361,25 @@ pub async fn publish(
         problem
     });
     problem.await.map_or(Ok(()), |reason| Err(HostError::Publish { reason }))
+}
+
+/// Returns a warning if a container has a cluster-wide port that the cluster could not reserve, for lack of a quorum.
+pub fn unchecked_warning(daemon: &Daemon, id: &ContainerId) -> Option<String> {
+    let (seen, recorded) = (daemon.snapshot(), daemon.recorded_snapshot());
+    let container = seen.local.container(id)?;
+    let (target, _) = seen.view().port_target(container, PublishMode::Cluster)?;
+    // A node that is cut off may borrow a lease before it notices that its leader is gone.
+    if daemon.cluster.has_leader() && !daemon.borrowed.has(&target.id) {
+        return None;
+    }
+    let reserved = recorded.shared.lease(&target.id).and_then(|lease| lease.service.as_ref());
+    let is_reserved = |port: &PublishedPort| reserved.is_some_and(|service| service.ports.contains(port));
+    let port = of_cluster(&container.ports).into_iter().find(|port| !is_reserved(port))?;
+    Some(format!(
+        "{}: cannot check whether port {}/{} is free on the other nodes, because there is no quorum: run `vswitchctl doctor` when \
+         the quorum has returned",
+        container.name, port.host_port, port.protocol
+    ))
 }
 
 pub async fn unpublish(daemon: &Arc<Daemon>, container: ContainerId) {
