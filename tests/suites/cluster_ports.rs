@@ -1,8 +1,9 @@
 //! Cluster-wide ports: which nodes listen on them, and which containers get their clients.
 
 use std::collections::BTreeSet;
-use std::net::{SocketAddr, UdpSocket};
+use std::net::{Ipv4Addr, SocketAddr, UdpSocket};
 use std::os::fd::{AsRawFd, OwnedFd};
+use std::time::Duration;
 
 use etherparse::PacketBuilder;
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, SockaddrIn, sockopt};
@@ -14,7 +15,7 @@ use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lan::netns;
 use vswitch_tests::netns::inside;
 use vswitch_tests::wait::{DEADLINE, wait_until};
-use vswitch_tests::{Cluster, Lab};
+use vswitch_tests::{Cluster, Host, Lab};
 
 /// Creates a cluster of one voter and some learners, with the overlay network `net`. Clients run on the bridge's machine.
 fn cluster(count: usize) -> Cluster {
@@ -281,4 +282,54 @@ fn another_node_can_only_answer_the_clients_of_its_port() {
     send_datagram(b"answer");
     let length = neighbor.recv(&mut buffer).unwrap();
     assert_eq!(&buffer[..length], b"answer");
+}
+
+/// Sends datagrams from a server until its client receives one.
+fn wait_until_received(server: &UdpSocket, seen: SocketAddr, client: &UdpSocket, payload: &[u8]) {
+    client.set_read_timeout(Some(Duration::from_millis(100))).unwrap();
+    let exchange = || {
+        server.send_to(payload, seen).unwrap();
+        let mut buffer = [0; 20];
+        client.recv(&mut buffer).map(|length| buffer[..length].to_vec()).ok()
+    };
+    wait_until(&format!("the client {seen} receives"), exchange, |got| got.as_deref() == Some(payload));
+}
+
+#[test]
+fn a_udp_client_keeps_receiving_after_its_node_restarts() {
+    let mut cluster = cluster(2);
+    let port = "published=9000,target=90,protocol=udp,mode=cluster";
+    let run = ["run", "-d", "--name=radio", "--net=net", "-p", port, "sleep", "100000"];
+    cluster.labs[1].ctl_with_quorum(&run).succeeded("run");
+    wait_until("the other node listens", || sockets(&cluster.labs[0], 9000), |count| *count == 2);
+    let server = inside(&cluster.labs[1].netns("radio"), || UdpSocket::bind("0.0.0.0:90")).unwrap();
+    server.set_read_timeout(Some(DEADLINE)).unwrap();
+    let subscribe = |host: &Host, node: Ipv4Addr| {
+        let client = inside(&netns(host), || UdpSocket::bind("0.0.0.0:0")).unwrap();
+        client.connect((node, 9000)).unwrap();
+        client.send(b"subscribe").unwrap();
+        (server.recv_from(&mut [0; 20]).unwrap().1, client)
+    };
+    // The container sees a client on a loopback address under the gateway's address.
+    let relayed = [subscribe(cluster.fabric(), address(0)), subscribe(&cluster.labs[0], Ipv4Addr::LOCALHOST)];
+    let local = [subscribe(&cluster.labs[1], Ipv4Addr::LOCALHOST)];
+
+    for (node, clients, payload) in [(0, &relayed[..], b"one"), (0, &relayed, b"two"), (1, &local, b"one")] {
+        assert_eq!(cluster.labs[node].term(), 0);
+        cluster.labs[node].start();
+        for (seen, client) in clients {
+            wait_until_received(&server, *seen, client, payload);
+        }
+    }
+
+    // After a crash, nothing proves that the client has asked, so it must ask again.
+    let (seen, client) = subscribe(cluster.fabric(), address(0));
+    cluster.labs[0].kill9();
+    cluster.labs[0].start();
+    wait_for_sockets(&cluster.labs[0], 9000, 2);
+    let dropped =
+        || server.send_to(b"unasked", seen).map(|_| cluster.labs[0].dropped("egress_unknown")).unwrap();
+    wait_until("the datagrams are dropped", dropped, |count| *count > 0);
+    client.send(b"subscribe").unwrap();
+    wait_until_received(&server, server.recv_from(&mut [0; 20]).unwrap().1, &client, b"asked");
 }

@@ -128,8 +128,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     take_over_fabric(&config, replica.state()).await;
     let fabric = open_fabric(&config)?;
     let wires = open_wires(&config);
-    let divert = fabric.as_ref().ok().map(Fabric::divert);
-    let nat = fabric.as_ref().ok().map(Fabric::nat);
+    let (divert, nat) = fabric.as_ref().ok().map(|fabric| (fabric.divert(), fabric.nat())).unzip();
     let dataplane = start_dataplane(&config, Arc::clone(&fdb), divert, nat, events.clone(), vitals.clone())?;
     let cluster = cluster::start(&config, vitals.clone()).await?;
     let state = Arc::clone(replica.state());
@@ -185,6 +184,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     looping.abort();
     keepers.abort_all();
     control.leases.store().await;
+    daemon.blocking(crate::host::ports::save_udp_clients).await;
     plugin.stop();
     if tokio::time::timeout(RETIREMENT, cluster.shut_down()).await.is_err() {
         tracing::warn!("timed out notifying the other nodes of the shutdown; they will detect it");

@@ -34,6 +34,12 @@ impl<K: Copy + Eq + Hash, V: Copy, const HALF_MAX: usize> Recent<K, V, HALF_MAX>
         self.young.get(key).or_else(|| self.old.get(key)).copied()
     }
 
+    /// Returns all entries, those of the old generation first.
+    pub(crate) fn entries(&self) -> impl Iterator<Item = (K, V)> {
+        let old = self.old.iter().filter(|(key, _)| !self.young.contains_key(*key));
+        old.chain(&self.young).map(|(key, value)| (*key, *value))
+    }
+
     pub(crate) fn remove(&mut self, key: &K) {
         self.young.remove(key);
         self.old.remove(key);

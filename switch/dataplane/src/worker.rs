@@ -77,7 +77,9 @@ use vswitch_datapath::gateway::guest;
 use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::Tables;
 use vswitch_fastpath::nat::Nat;
-use vswitch_gateway::{Context, Divert, FlowInfo, Gateway, GatewayConfig, NameServers, Publication};
+use vswitch_gateway::{
+    Context, Divert, FlowInfo, Gateway, GatewayConfig, NameServers, Publication, UdpClient,
+};
 use vswitch_proto::api::{ImpairmentStats, PortCounters};
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::{MacAddr, PortId};
@@ -504,6 +506,20 @@ impl Dataplane {
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         self.command(self.owner(&output, port), move |worker| worker.publish(port, publications))?
             .map_err(|source| PublishError::Poll { port, source })
+    }
+
+    /// Returns the clients of the published UDP ports of the container on the switch port `port`.
+    pub fn udp_clients(&self, port: PortId) -> Result<Vec<UdpClient>, WorkerError> {
+        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        self.command(self.owner(&output, port), move |worker| worker.pipeline.gateway.udp_clients(port))
+    }
+
+    /// Adds the [clients](Dataplane::udp_clients) that a previous daemon had. Publish the ports first.
+    pub fn restore_udp_clients(&self, port: PortId, clients: Vec<UdpClient>) -> Result<(), WorkerError> {
+        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        self.command(self.owner(&output, port), move |worker| {
+            worker.pipeline.gateway.restore_udp_clients(port, &clients);
+        })
     }
 
     /// Replaces the upstream DNS servers to which the gateway forwards queries.

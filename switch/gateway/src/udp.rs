@@ -42,6 +42,7 @@ mod offloaded;
 mod published;
 mod send_batch;
 
+pub use published::UdpClient;
 pub(crate) use published::publish;
 
 pub(crate) use offloaded::take_over;

@@ -25,6 +25,7 @@ use vswitch_proto::port_syntax;
 
 use super::error::HostError;
 use crate::shared::published::{BoundPort, Open, Reserved, duplicate};
+use crate::shared::udp_clients::{self, ContainerClients};
 use crate::shared::{Daemon, error};
 use podman::PodmanSockets;
 use process::port_user;
@@ -357,6 +358,10 @@ pub async fn publish(
         let open = open_all(daemon, container, to, &ports);
         let problem = open.problem.clone();
         daemon.published.set_open(container, Some(open));
+        if let Some(clients) = daemon.saved_udp_clients.take(container, to) {
+            // Ignore errors here: an unresponsive worker is reported on its next use.
+            let _ = daemon.dataplane.restore_udp_clients(to, clients);
+        }
         report(daemon);
         problem
     });
@@ -473,6 +478,16 @@ pub fn publish_again(daemon: &Daemon, to: PortId) {
     let Some(open) = daemon.published.leading_to(to) else { return };
     if let Err(error) = hand_over(&daemon.dataplane, to, &open.sockets) {
         tracing::warn!(error, port = %to, "cannot restore published ports; restart the container that publishes them");
+    }
+}
+
+/// Saves the clients of all published UDP ports for the next daemon. Call this at shutdown.
+pub fn save_udp_clients(daemon: &Daemon) {
+    let read = |(id, to)| Some(ContainerClients::new(id, to, daemon.dataplane.udp_clients(to).ok()?));
+    // Stop at an unresponsive worker, because each request would wait for its timeout.
+    let all = daemon.published.with_udp_ports().into_iter().map_while(read).collect();
+    if let Err(error) = udp_clients::save(&daemon.config.data_dir, all) {
+        tracing::warn!(%error, "cannot save the clients of published UDP ports; they may have to send again");
     }
 }
 

@@ -29,6 +29,7 @@ use port_problems::PortProblems;
 use port_readings::PortReadings;
 use published::Published;
 use restarts::Restarts;
+use udp_clients::SavedClients;
 use unanswered::Unanswered;
 use vswitch_consensus::problems::Problems;
 use vswitch_consensus::service::ClusterHandle;
@@ -56,6 +57,7 @@ pub mod port_problems;
 pub mod port_readings;
 pub mod published;
 pub mod restarts;
+pub mod udp_clients;
 pub mod unanswered;
 pub mod waits;
 
@@ -88,6 +90,7 @@ pub struct Daemon {
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
     pub blocked_ports: BlockedPorts,
+    pub saved_udp_clients: SavedClients,
     pub port_readings: PortReadings,
     pub restarts: Restarts,
     pub waits: Waits,
@@ -123,6 +126,7 @@ impl Daemon {
         Daemon {
             dhcp_leases,
             blocked_ports: BlockedPorts::load(&config.data_dir),
+            saved_udp_clients: SavedClients::load(&config.data_dir),
             config,
             dataplane,
             fdb,

@@ -112,6 +112,13 @@ impl Published {
             .collect()
     }
 
+    /// Returns the containers that have UDP sockets, each with the switch port that the sockets forward to.
+    pub fn with_udp_ports(&self) -> Vec<(ContainerId, PortId)> {
+        let sockets = lock(&self.0);
+        let has_udp = |open: &Open| open.sockets.iter().any(|bound| bound.port.protocol == Protocol::Udp);
+        sockets.open.iter().filter(|(_, open)| has_udp(open)).map(|(id, open)| (*id, open.to)).collect()
+    }
+
     pub fn leading_to(&self, port: PortId) -> Option<Open> {
         lock(&self.0).open.values().find(|open| open.to == port).cloned()
     }

@@ -193,6 +193,11 @@ impl Clients {
         self.clients.get(seen)
     }
 
+    /// Returns all clients, each with the source address that the container sees.
+    pub fn all(&self) -> impl Iterator<Item = (SocketAddr, Client)> {
+        self.clients.entries()
+    }
+
     /// Assigns a UDP source port to a client whose address is replaced by the gateway's address. The previously assigned port is
     /// preferred, followed by the client's original source port.
     fn port(&mut self, address: SocketAddr, gateway: IpAddr) -> u16 {

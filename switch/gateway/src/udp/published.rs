@@ -18,6 +18,55 @@ use crate::datagram_socket::DatagramSocket;
 use crate::remote_containers::shared_network;
 use crate::{Context, Flow, FlowKey, FlowTuple, Gateway};
 
+/// A client of a published UDP port, in a form that outlasts the port's sockets.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UdpClient {
+    pub container_port: u16,
+    /// The address that the host socket is bound to.
+    pub socket: SocketAddr,
+    /// The IP address of this host that the client sends to, if it is known.
+    pub local: Option<IpAddr>,
+    pub address: SocketAddr,
+    /// The client's address as the container sees it.
+    pub seen: SocketAddr,
+}
+
+impl Gateway {
+    /// Returns the clients of the published UDP ports of the container on `port`.
+    pub fn udp_clients(&self, port: PortId) -> Vec<UdpClient> {
+        let mut all = Vec::new();
+        for (_, flow) in self.flows.iter() {
+            let Flow::Udp(mapping) = flow else { continue };
+            let Some(clients) = mapping.published.as_ref().filter(|_| mapping.tuple.port == port) else {
+                continue;
+            };
+            let container_port = mapping.tuple.container.port();
+            let sockets: Vec<_> = mapping.sockets.iter().map(DatagramSocket::local_address).collect();
+            all.extend(clients.all().filter_map(|(seen, Client { address, local, socket })| {
+                Some(UdpClient { container_port, socket: sockets[socket]?, local, address, seen })
+            }));
+        }
+        all
+    }
+
+    /// Adds the [clients](Gateway::udp_clients) that a previous daemon had, except those of sockets that are no longer published.
+    pub fn restore_udp_clients(&mut self, port: PortId, saved: &[UdpClient]) {
+        for saved in saved.chunk_by(|one, other| one.container_port == other.container_port) {
+            let flow = self.flows.find(&tuple(port, saved[0].container_port));
+            let Some((_, Flow::Udp(mapping))) = flow else { continue };
+            let Some(clients) = &mut mapping.published else { continue };
+            let sockets: Vec<_> = mapping.sockets.iter().map(DatagramSocket::local_address).collect();
+            for &UdpClient { socket, local, address, seen, .. } in saved {
+                if let Some(socket) = sockets.iter().position(|bound| *bound == Some(socket))
+                    && clients.find(seen).is_none()
+                {
+                    clients.admit(Client { address, local, socket }, VisibleAs::Address(seen));
+                }
+            }
+        }
+    }
+}
+
 /// Registers the sender of a message as a client. `local` is set if the sender is a container on this host. Returns the
 /// client's address as the server container sees it, and the server container's IP address.
 pub(super) fn admit(
