@@ -185,9 +185,10 @@ impl Fabric {
         netlink::mark(&namespace)?;
         let mut fast = FastPath::load(&namespace)?;
         if let Some(error) = fast.relay_error() {
-            tracing::warn!(
-                "generic XDP programs in containers will miss broadcast and multicast frames, because nftables cannot duplicate \
-                 packets: {error}; load the module nft_dup_netdev and restart vswitchd, or use --ports tap"
+            // The kernel loads the module by itself if it has it. Some kernels, such as WSL2's, do not, and few users run XDP.
+            tracing::info!(
+                "generic XDP programs in containers will miss broadcast and multicast frames, because nft_dup_netdev is not \
+                 available in this kernel: {error}; if you run such programs, use --ports tap"
             );
         }
         if is_new {

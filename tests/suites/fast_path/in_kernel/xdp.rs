@@ -7,13 +7,14 @@ use std::path::Path;
 use anyhow::ensure;
 use vswitch_proto::api::FlowList;
 use vswitch_proto::id::MacAddr;
+use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lab::FABRIC;
 use vswitch_tests::netns::inside;
 use vswitch_tests::outside::SERVER;
 use vswitch_tests::packet::{ETHERTYPE, Packet, frame, holds};
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 use vswitch_tests::xdp::{self, Action, Mode};
-use vswitch_tests::{Cluster, Lab, Outside};
+use vswitch_tests::{Cluster, Host, Lab, Outside};
 
 use super::lab;
 
@@ -191,4 +192,14 @@ fn xdp_sees_frames_from_the_gateway() {
         Ok(ends)
     });
     assert_sees_all(&netns, lab.mac("c", "bridge"), || transfer(&mut outer, &mut inner));
+}
+
+#[test]
+fn a_kernel_without_the_relay_causes_no_warning_at_startup() {
+    let lab = Lab::on_kernel_without("nftables", Host::new(), &["--ports=veth"]);
+    lab.wait_for_log("ready");
+    let log = lab.log();
+    let line = log.lines().find(|line| line.contains("nft_dup_netdev")).expect("the limit is logged");
+    assert_says(line, &["INFO", "XDP", "--ports tap"]);
+    assert!(!line.contains("load"), "{line}");
 }
