@@ -111,6 +111,22 @@ fn init_does_not_guess_between_addresses() {
 }
 
 #[test]
+fn a_host_in_a_docker_swarm_is_told_to_choose_another_port() {
+    let cluster = hosts(2);
+    let lab = &cluster.labs[0];
+    // Like dockerd in a swarm, these programs listen on all addresses.
+    let _programs = [lab.occupy("7946"), lab.occupy("7000")];
+    let refused = lab.fails(&["cluster", "init"], 1);
+    assert_says(&refused, &["10.8.0.1:7946", "Docker Swarm", "`--advertise-addr ADDRESS:7947`"]);
+    let refused = lab.fails(&["cluster", "init", "--advertise-addr=10.8.0.1:7000"], 1);
+    assert!(refused.contains("free the port") && !refused.contains("Swarm"), "{refused}");
+
+    lab.ok(&["cluster", "init", "--advertise-addr", "10.8.0.1:7947"]);
+    join(&cluster, 1, &["10.8.0.1:7947"]);
+    cluster.wait_until_settled();
+}
+
+#[test]
 fn a_failed_join_leaves_no_port_and_no_address() {
     let mut cluster = hosts(2);
     cluster.labs[0].ok(&["cluster", "init"]);

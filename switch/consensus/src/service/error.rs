@@ -4,6 +4,7 @@
 use std::fmt;
 use std::net::SocketAddr;
 
+use vswitch_proto::address::NODE_PORT;
 use vswitch_proto::api::ErrorKind;
 use vswitch_proto::id::{ClusterId, Name, NodeId};
 
@@ -91,9 +92,7 @@ pub enum ClusterError {
          create a new cluster from a snapshot"
     )]
     NoAuthority,
-    #[error(
-        "cannot listen on {address}: {source}: free the port, or choose another address (--advertise-addr, or --listen of vswitchd)"
-    )]
+    #[error("cannot listen on {address}: {source}: {}", listen_advice(*address, source))]
     Listen { address: SocketAddr, source: std::io::Error },
     #[error("cannot start the cluster thread: {0}")]
     Thread(std::io::Error),
@@ -125,6 +124,15 @@ impl fmt::Display for Effect {
                 "; the change may still take effect when the quorum is restored; to find out, repeat the command at that time"
             }
         })
+    }
+}
+
+fn listen_advice(address: SocketAddr, error: &std::io::Error) -> &'static str {
+    if address.port() == NODE_PORT && error.kind() == std::io::ErrorKind::AddrInUse {
+        "Docker Swarm also uses this port; free it, or choose another port with `--advertise-addr ADDRESS:7947` (or with --listen \
+         of vswitchd)"
+    } else {
+        "free the port, or choose another address (--advertise-addr, or --listen of vswitchd)"
     }
 }
 
