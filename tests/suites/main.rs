@@ -122,6 +122,7 @@ mod rates;
 mod reference;
 mod resolver;
 mod restart;
+mod restored_voter;
 mod rootless;
 mod routers;
 mod routes;

@@ -131,7 +131,12 @@ impl Replica {
             Err(NotProposed::TooLarge(bytes)) => return Err(ProposeError::TooLarge(bytes)),
             Err(refused @ NotProposed::Level { .. }) => return Err(ProposeError::Level(refused)),
             // These errors cannot occur on a sole voter that is the leader and has no pending proposals.
-            Err(NotProposed::NotLeader { .. } | NotProposed::Busy | NotProposed::Down) => {
+            Err(
+                NotProposed::NotLeader { .. }
+                | NotProposed::Busy
+                | NotProposed::Down
+                | NotProposed::LostChanges,
+            ) => {
                 return Err(ProposeError::NotStored(Failure::Panicked));
             }
         }

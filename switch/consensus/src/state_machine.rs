@@ -2,7 +2,7 @@
 
 use serde::Serialize;
 use serde::de::DeserializeOwned;
-use vswitch_proto::command::{Envelope, SharedEnvelope};
+use vswitch_proto::command::{Envelope, SharedChange, SharedEnvelope};
 use vswitch_proto::id::RequestId;
 use vswitch_proto::stored::{self, Leveled, Levels};
 
@@ -32,6 +32,12 @@ pub trait StateMachine: Clone + Default {
     /// another command has raised the state's level.
     fn allowed_level(&self) -> u8 {
         self.level()
+    }
+
+    /// Returns whether a command assigns addresses or subnets. A leader that has lost committed entries refuses such commands,
+    /// because it does not know which addresses are in use.
+    fn assigns_addresses(_command: &Self::Command) -> bool {
+        false
     }
 
     /// Encodes the state canonically, so that equal states produce identical bytes.
@@ -82,6 +88,11 @@ pub(super) fn decode<C: DeserializeOwned>(bytes: &[u8]) -> Result<C, Unreadable>
     }
 }
 
+pub(super) fn assigns_addresses(change: &SharedChange) -> bool {
+    use SharedChange::{AddSpares, CreateNetwork, Occupy, Reserve};
+    matches!(change, Reserve(_) | Occupy(_) | AddSpares { .. } | CreateNetwork(_))
+}
+
 macro_rules! state_machine {
     ($machine:ident, $command:ty, $applied:ty $(, $more:item)?) => {
         impl StateMachine for $machine {
@@ -117,7 +128,14 @@ macro_rules! state_machine {
         }
     };
 }
-state_machine!(Shared, SharedEnvelope, SharedApplied);
+state_machine!(
+    Shared,
+    SharedEnvelope,
+    SharedApplied,
+    fn assigns_addresses(envelope: &SharedEnvelope) -> bool {
+        assigns_addresses(&envelope.command.change)
+    }
+);
 state_machine!(
     State,
     Envelope,

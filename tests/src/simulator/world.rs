@@ -423,6 +423,7 @@ impl World {
             Ok(()) | Err(Dropped::Down | Dropped::InvalidMessage(InvalidMessage::NotTheLeader)) => {}
             // The sender was removed, or an election attempt raised its term above the cluster's.
             Err(Dropped::NotAllowed { role: SenderRole::NonMember, .. } | Dropped::Ahead { .. }) => {}
+            Err(Dropped::FormerLeader) => {}
             Err(dropped) => return Err(format!("{} refuses what {} sent: {dropped}", to.0, from.0)),
         }
         self.touch(to);

@@ -36,8 +36,10 @@
 //! # Submodules
 //! A [`Group`] consists of the Raft node and its log (`raft_node`), the state machine and the membership (`applied_state`),
 //! `proposals`, `reads`, `peers` and `timers`. `ready` implements the ready cycle, `membership` the rules for membership changes,
-//! `liveness` the detection of unreachable members, and `message_check` the validation of messages.
+//! `liveness` the detection of unreachable members, `message_check` the validation of messages, and `lost_entries` the detection of
+//! a leader that was restored from a backup.
 
+use std::collections::BTreeSet;
 use std::panic::{AssertUnwindSafe, catch_unwind};
 use std::path::Path;
 use std::sync::Arc;
@@ -54,6 +56,7 @@ mod applied_state;
 mod convert;
 mod liveness;
 mod log_cache;
+mod lost_entries;
 mod membership;
 mod message_check;
 mod outcome;
@@ -140,10 +143,16 @@ pub struct Group<M: StateMachine> {
     timers: Timers,
     /// Log index and decoded state machine of a snapshot that was received from the leader.
     received: Option<(u64, M)>,
-    /// Vote rejections to send in the next ready cycle.
+    /// Rejections of candidates and leaders, to be sent in the next ready cycle.
     outbox: Vec<Message>,
     output: Output<M::Outcome>,
     is_muted: bool,
+    /// Nodes that have committed entries that this node has lost.
+    witnesses: BTreeSet<NodeId>,
+    /// Whether this node has committed entries that a leader has lost.
+    is_witness: bool,
+    /// Term of the last candidate whose vote request advanced the commit index. A pre-vote does so without raising this node's term.
+    commit_known_in_term: u64,
 }
 
 impl<M: StateMachine> Group<M> {
@@ -167,6 +176,9 @@ impl<M: StateMachine> Group<M> {
             outbox: Vec::new(),
             output: Output::default(),
             is_muted: false,
+            witnesses: BTreeSet::new(),
+            is_witness: false,
+            commit_known_in_term: 0,
         };
         // Apply committed entries first, in particular before this node can vote.
         while group.has_ready() {
@@ -266,7 +278,7 @@ impl<M: StateMachine> Group<M> {
             group.probe_leader();
             let stretch = group.election_stretch();
             let Group { raft: Some(raft), timers, .. } = group else { return };
-            if raft.is_leader() || (timers.may_stand() && !group.is_muted) {
+            if raft.is_leader() || (timers.may_stand() && !group.is_muted && !group.is_witness) {
                 raft.tick(timers, stretch);
             }
             raft.tick_commit();
@@ -290,6 +302,11 @@ impl<M: StateMachine> Group<M> {
             return Err(Dropped::Misdirected { to: message.to, here: self.node });
         }
         let Some(raft) = &self.raft else { return Err(Dropped::Down) };
+        let is_member = self.state.members().all().any(|id| id == sender.node);
+        if is_member && sender.node != self.node && lost_entries::is_from_witness(&message, raft) {
+            self.add_witness(sender.node);
+            return Err(Dropped::LostEntries);
+        }
         message_check::claims(&message, raft)?;
         if self.is_muted {
             return Err(Dropped::Muted);
@@ -305,7 +322,7 @@ impl<M: StateMachine> Group<M> {
         {
             return Err(Dropped::Ahead { node: sender.node, terms: ahead });
         }
-        let is_member = self.state.members().all().any(|id| id == sender.node);
+        self.check_leader(&message)?;
         // Record acknowledgments only from the current term. This node may have had a different role in another term.
         if is_member && message.term == term {
             self.peers.note_acknowledged(&message);
@@ -322,7 +339,14 @@ impl<M: StateMachine> Group<M> {
             self.peers.note_heard(sender.node, now);
         }
         if !self.refuses_vote(&message) {
+            let candidate_term = matches!(message.body, Body::Vote { .. }).then_some(message.term);
+            let committed = self.raft.as_ref().map(RaftNode::committed);
             self.with_raft(|raft| raft.step(message));
+            if let Some(term) = candidate_term
+                && self.raft.as_ref().map(RaftNode::committed) > committed
+            {
+                self.commit_known_in_term = term;
+            }
         }
         Ok(())
     }
@@ -343,6 +367,9 @@ impl<M: StateMachine> Group<M> {
         self.drop_stale_proposals();
         if self.proposals.contains(&request) {
             return Ok(());
+        }
+        if M::assigns_addresses(command) {
+            self.check_may_assign_addresses()?;
         }
         let needed = command.level();
         let allowed = self.state.machine().allowed_level();

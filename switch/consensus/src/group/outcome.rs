@@ -82,6 +82,11 @@ pub enum NotProposed {
          `vswitchctl cluster upgrade --commit`"
     )]
     Level { needed: u8, allowed: u8 },
+    #[error(
+        "the cluster assigns no addresses, because a voter's data directory was restored from a backup: see `vswitchctl cluster \
+         health`"
+    )]
+    LostChanges,
 }
 
 impl NotProposed {
@@ -89,7 +94,10 @@ impl NotProposed {
         match self {
             NotProposed::TooLarge(_) => ErrorKind::Invalid,
             NotProposed::Level { .. } => ErrorKind::Conflict,
-            NotProposed::NotLeader { .. } | NotProposed::Busy | NotProposed::Down => ErrorKind::Failed,
+            NotProposed::NotLeader { .. }
+            | NotProposed::Busy
+            | NotProposed::Down
+            | NotProposed::LostChanges => ErrorKind::Failed,
         }
     }
 }
@@ -116,6 +124,10 @@ pub enum Dropped {
     /// This node does not participate in Raft, because a voter has rejected it.
     #[error("this node is excluded from consensus until the other voters accept it again")]
     Muted,
+    #[error("the leader's log lacks committed entries")]
+    LostEntries,
+    #[error("the sender does not know that a later leader has replaced its entries")]
+    FormerLeader,
     #[error("invalid Raft message: {0}")]
     InvalidMessage(#[from] InvalidMessage),
     #[error("cannot decode the content of a Raft message: {0}")]

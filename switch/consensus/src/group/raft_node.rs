@@ -21,7 +21,7 @@ use raft::{
 };
 use slog::Logger;
 use vswitch_proto::id::NodeId;
-use vswitch_proto::peer::{Members, MembershipChange, Message, Snapshot};
+use vswitch_proto::peer::{Entry, Members, MembershipChange, Message, Snapshot};
 
 use super::convert::{
     change_to_raft, encode_change, entry_from_raft, entry_to_raft, members_from_raft, members_to_raft,
@@ -140,6 +140,19 @@ impl RaftNode {
         self.raw.store().term_at(index)
     }
 
+    /// Returns the term of the entry at `index`, unless the entry is missing or was compacted. The entry need not be on disk yet.
+    pub(super) fn known_term(&self, index: u64) -> Option<u64> {
+        self.raw.raft.raft_log.term(index).ok().filter(|term| *term != 0)
+    }
+
+    /// Returns the entry at `index`, if it is on disk and was not compacted.
+    pub(super) fn entry(&self, index: u64) -> Option<Entry> {
+        let cache = self.raw.store();
+        let is_stored =
+            (self.first_index()..=self.raw.raft.raft_log.persisted.min(cache.last())).contains(&index);
+        is_stored.then(|| cache.after(index - 1).next().map(entry_from_raft))?
+    }
+
     /// Returns the replication progress of another member. Only the leader tracks progress.
     pub(super) fn progress(&self, node: NodeId) -> Option<&Progress> {
         self.raw.raft.prs().get(node.0).filter(|_| self.is_leader())
@@ -177,6 +190,12 @@ impl RaftNode {
             raft.msgs.clear();
             raft.become_follower(raft.term, 0);
         }
+    }
+
+    /// Becomes a follower without a leader in `term`, which must not be below the current term.
+    pub(super) fn forget_leader(&mut self, term: u64) {
+        self.step_down();
+        self.raw.raft.become_follower(term, 0);
     }
 
     pub(super) fn transfer_leader(&mut self, to: NodeId) {

@@ -29,6 +29,18 @@ pub struct Status {
     /// Status of the other members. Only the leader knows their replication progress.
     pub peers: Vec<PeerStatus>,
     pub is_muted: bool,
+    /// Nodes that have committed entries that this node has lost.
+    pub witnesses: Vec<NodeId>,
+    /// Whether this node has committed entries that a leader has lost.
+    pub is_witness: bool,
+}
+
+impl Status {
+    /// Returns the group's voter, if there is exactly one.
+    pub fn only_voter(&self) -> Option<NodeId> {
+        let mut voters = self.members.all_voters();
+        voters.next().filter(|_| voters.next().is_none())
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -61,6 +73,8 @@ impl<M: StateMachine> Group<M> {
             proposals: self.proposals.count(),
             peers: members.all().filter(|id| *id != self.node).map(|id| self.peer(id)).collect(),
             is_muted: self.is_muted,
+            witnesses: self.witnesses.iter().copied().collect(),
+            is_witness: self.is_witness,
             members,
         }
     }

@@ -21,12 +21,19 @@ struct TestCluster {
     lab: Lab,
     /// Partitioned node, which neither sends nor receives messages.
     cut_off: Option<NodeId>,
+    /// Whether a disk was restored from a backup, so that nodes may drop messages.
+    is_restored: bool,
 }
 
 impl TestCluster {
     fn of_one() -> TestCluster {
-        let mut net =
-            TestCluster { groups: Vec::new(), disks: Vec::new(), lab: Lab::default(), cut_off: None };
+        let mut net = TestCluster {
+            groups: Vec::new(),
+            disks: Vec::new(),
+            lab: Lab::default(),
+            cut_off: None,
+            is_restored: false,
+        };
         net.start(1, InitialLog::founder(&State::new()));
         net.groups[0].campaign();
         net.settle();
@@ -52,6 +59,27 @@ impl TestCluster {
         self.groups.push(group);
     }
 
+    /// Creates a cluster in which node 1 is the only voter and node 2 is a learner.
+    fn with_learner() -> TestCluster {
+        let mut net = TestCluster::of_one();
+        net.start(2, InitialLog::Joiner);
+        net.change(&[MemberChange::AddLearner(NodeId(2))]).unwrap();
+        net
+    }
+
+    /// Restarts node 1, which starts an election.
+    fn restart_first(&mut self) {
+        let disk = self.disks[0].clone();
+        self.groups[0] = Group::open(Store::on(move || disk.clone()), Settings::new(1)).unwrap();
+        self.groups[0].campaign();
+    }
+
+    fn commit(&mut self, name: &str) {
+        let envelope = self.envelope(name);
+        self.groups[0].propose(&envelope).unwrap();
+        self.settle();
+    }
+
     /// Delivers messages until none are pending.
     fn settle(&mut self) -> Vec<Output<<State as StateMachine>::Outcome>> {
         let (mut outputs, mut messages) = (Vec::new(), VecDeque::new());
@@ -66,7 +94,7 @@ impl TestCluster {
             if ![message.from, message.to].iter().any(|id| Some(*id) == self.cut_off) {
                 let sender = self.sender(message.from);
                 let taken = self.groups[to].step(sender, message);
-                assert!(matches!(taken, Ok(()) | Err(Dropped::Down)), "{taken:?}");
+                assert!(matches!(taken, Ok(()) | Err(Dropped::Down)) || self.is_restored, "{taken:?}");
             }
         }
     }
@@ -218,6 +246,89 @@ fn leader_with_a_full_disk_steps_down() {
         net.groups[0].tick();
     }
     assert_eq!(net.groups[0].role(), RaftRole::Follower, "it comes back by itself");
+}
+
+#[test]
+fn restored_voter_is_detected_whether_its_log_is_shorter_or_longer() {
+    for (restarts, new_changes) in [(false, 0), (false, 3), (false, 9), (true, 3), (true, 9)] {
+        let mut net = TestCluster::with_learner();
+        let backup = net.disks[0].image();
+        if restarts {
+            // The restored voter will repeat this term.
+            net.restart_first();
+            net.settle();
+        }
+        (0..3).for_each(|n| net.commit(&format!("lost{n}")));
+        let state = Arc::clone(net.groups[1].machine());
+        net.disks[0].put_image(backup);
+        net.restart_first();
+        (net.is_restored, net.cut_off) = (true, Some(NodeId(2)));
+        net.settle();
+        (0..new_changes).for_each(|n| net.commit(&format!("new{n}")));
+        net.cut_off = None;
+        net.beat();
+
+        let (voter, learner) = (net.groups[0].status(), net.groups[1].status());
+        assert_eq!((voter.role, voter.witnesses), (RaftRole::Leader, ids(&[2])), "{restarts} {new_changes}");
+        assert_eq!((learner.is_witness, learner.leader), (true, None));
+        assert_eq!(*net.groups[1].machine(), state);
+    }
+}
+
+#[test]
+fn learner_that_claims_later_entries_does_not_stop_the_leader() {
+    let mut net = TestCluster::with_learner();
+    let term = net.groups[0].status().term;
+    let body = Body::AppendAnswer { index: 1000, commit: 1000, rejected: None };
+    let claim = |from| Message { from: NodeId(from), to: NodeId(1), term, body: body.clone() };
+    net.groups[0].step(NodeId(3), claim(3)).unwrap_err();
+    assert_eq!(net.groups[0].check_may_assign_addresses(), Ok(()), "node 3 is not a member");
+    assert_eq!(net.groups[0].step(NodeId(2), claim(2)), Err(Dropped::LostEntries));
+    assert_eq!(net.groups[0].check_may_assign_addresses(), Err(NotProposed::LostChanges));
+    net.cut_off = Some(NodeId(2));
+    net.change(&[MemberChange::Remove(NodeId(2))]).unwrap();
+    let status = net.groups[0].status();
+    assert_eq!((status.role, status.term, status.members.learners), (RaftRole::Leader, term, Vec::new()));
+}
+
+#[test]
+fn former_leader_is_not_taken_for_a_restored_one() {
+    let mut net = TestCluster::of_three();
+    let Status { term, last, .. } = net.groups[1].status();
+    let mut deliver = |from, term, body| {
+        let taken =
+            net.groups[1].step(NodeId(from), Message { from: NodeId(from), to: NodeId(2), term, body });
+        while net.groups[1].has_ready() {
+            net.groups[1].ready(|_| {});
+        }
+        (taken, net.groups[1].status())
+    };
+    let append = |entry_term, count| {
+        let entry = |nth| Entry { term: entry_term, index: last + nth, payload: Payload::Empty };
+        Body::Append { index: last, log_term: term, commit: last, entries: (1..=count).map(entry).collect() }
+    };
+    deliver(1, term, append(term, 2)).0.unwrap();
+    // Node 2 loses its leader, and learns from a pre-vote that the first entry was committed two terms later.
+    deliver(3, term + 1, Body::HeartbeatAnswer { commit: 0, context: Vec::new() }).0.unwrap();
+    let (index, commit) = (last + 1, last + 1);
+    let vote = Body::Vote { pre: true, index, log_term: term, commit, commit_term: term, transfer: false };
+    assert_eq!(deliver(1, term + 3, vote).1.committed, commit);
+    let (taken, status) = deliver(3, term + 1, append(term + 1, 1));
+    assert_eq!((taken, status.is_witness), (Err(Dropped::FormerLeader), false));
+}
+
+#[test]
+fn only_voter_waits_briefly_for_its_learner_after_a_start() {
+    for cut_off in [None, Some(NodeId(2))] {
+        let mut net = TestCluster::with_learner();
+        net.restart_first();
+        assert_eq!(net.groups[0].check_may_assign_addresses(), Err(NotProposed::Busy));
+        net.cut_off = cut_off;
+        net.settle();
+        assert_eq!(net.groups[0].check_may_assign_addresses().is_ok(), cut_off.is_none());
+        (0..10).for_each(|_| net.beat());
+        assert_eq!(net.groups[0].check_may_assign_addresses(), Ok(()));
+    }
 }
 
 /// Generates mostly realistic numbers, and some that are large enough to overflow.

@@ -42,12 +42,15 @@ impl Handler for Member {
     }
 
     /// Rejects a peer that was removed from the cluster. A peer that this node's cluster state does not list yet is accepted: the
-    /// CA signs certificates only for cluster members, so the peer must have joined recently.
+    /// CA signs certificates only for cluster members, so the peer must have joined recently, or after this node's backup.
     fn check_node(&self, node: NodeId) -> Result<(), Refusal> {
-        match self.state().membership(node) {
-            Membership::Removed => Err(Refusal::Removed(node)),
-            Membership::Member | Membership::Unknown => Ok(()),
+        let view = self.view();
+        match view.state.membership(node) {
+            Membership::Removed => return Err(Refusal::Removed(node)),
+            Membership::Unknown => self.note_unknown_node(&view, node),
+            Membership::Member => {}
         }
+        Ok(())
     }
 
     fn acknowledged(&self, node: NodeId) -> Option<LogPosition> {
@@ -184,6 +187,8 @@ impl Member {
             Proposed::Refused(NotProposed::NotLeader { .. }) => self.not_leader(),
             Proposed::Refused(NotProposed::TooLarge(_)) => Response::Denied(Denied::TooLarge),
             Proposed::Refused(NotProposed::Busy | NotProposed::Down) => Response::Busy,
+            // Older versions could not decode a new reason, and would use their spare addresses if they were told to retry.
+            Proposed::Refused(NotProposed::LostChanges) => Response::Denied(Denied::NotAllowed),
             Proposed::Refused(NotProposed::Level { needed, allowed }) => {
                 Response::Denied(Denied::Level { needed, allowed })
             }
@@ -214,6 +219,11 @@ impl Member {
         let secret = authority.token(applicant.role, self.state().token_epoch(applicant.role)).secret;
         if !has_token(&secret, &applicant) {
             return Err(Response::Denied(Denied::Token));
+        }
+        // The new node could get the ID of a node that joined after a restored backup, and would be mistaken for it.
+        let view = self.view();
+        if view.status.witnesses.iter().any(|node| view.state.membership(*node) == Membership::Unknown) {
+            return Err(self.not_proposed(Proposed::Refused(NotProposed::LostChanges)));
         }
         self.remove_unfinished_join(&applicant).await;
         let role = self.remove_former_node(&applicant).await?;

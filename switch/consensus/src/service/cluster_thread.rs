@@ -21,7 +21,7 @@ use crate::group::{
     Dropped, Group, NotChanged, NotProposed, Output, RaftRole, ReadLost, Sender, SenderRole, Status,
 };
 use vswitch_state::Rejected;
-use vswitch_state::shared::{Shared, SharedApplied};
+use vswitch_state::shared::{Membership, Shared, SharedApplied};
 use vswitch_sys::vitals::Vitals;
 
 const INPUTS_MAX: usize = 8192;
@@ -53,6 +53,10 @@ pub(super) enum Input {
     Probe,
     /// Mutes or unmutes this node. A muted node does not participate in Raft.
     Mute(bool),
+    /// See [`Group::add_witness`].
+    Witness(NodeId),
+    /// See [`Group::note_rejected_by_learner`].
+    RejectedByLearner(NodeId),
     Stop,
 }
 
@@ -301,6 +305,8 @@ impl ClusterThread {
                 self.group.set_muted(is_muted);
                 self.is_published = false;
             }
+            Input::Witness(node) => self.group.add_witness(node),
+            Input::RejectedByLearner(node) => self.group.note_rejected_by_learner(node),
             Input::Stop => return false,
         }
         true
@@ -363,6 +369,7 @@ impl ClusterThread {
 
     fn publish(&mut self) {
         self.view.state = self.group.machine().clone();
+        self.group.forget_witnesses(|node| self.view.state.membership(node) == Membership::Removed);
         self.view.status = Arc::new(self.group.status());
         let leader = self.view.status.leader;
         self.publish.send_replace(self.view.clone());

@@ -50,9 +50,23 @@ impl DuplicateNodes {
         }
     }
 
-    pub(super) fn problems(&self, name: impl Fn(NodeId) -> String) -> Vec<String> {
+    /// Returns whether `node` was recently rejected as an outdated copy.
+    pub(super) fn is_restored(&self, node: NodeId) -> bool {
         let refused = lock(&self.0);
-        let recent = refused.iter().filter(|(_, (_, _, last))| last.elapsed() <= SHOWN);
+        matches!(refused.get(&node), Some((_, Refusal::Restored(_), last)) if last.elapsed() <= SHOWN)
+    }
+
+    /// Returns a message for each recently rejected node. If `only_voter` was restored, it is left out, because it cannot be
+    /// removed and needs [another repair](super::lost_changes).
+    pub(super) fn problems(
+        &self,
+        only_voter: Option<NodeId>,
+        name: impl Fn(NodeId) -> String,
+    ) -> Vec<String> {
+        let omitted = only_voter.filter(|voter| self.is_restored(*voter));
+        let refused = lock(&self.0);
+        let recent =
+            refused.iter().filter(|(node, (_, _, last))| last.elapsed() <= SHOWN && Some(**node) != omitted);
         let message = |(node, (at, refusal, _)): (&NodeId, &(SocketAddr, Refusal, Instant))| match refusal {
             Refusal::Duplicate { at: other, .. } => format!(
                 "node {0} was started twice, from copies of one data directory: the instance at {at} is rejected because \

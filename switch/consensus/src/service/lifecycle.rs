@@ -22,6 +22,7 @@ use super::cluster_thread::{GroupHandle, Thread};
 use super::contacts::{self, CONTACTS, Contacts};
 use super::duplicate_nodes::{STARTS, next_start, record_start};
 use super::error::{ClusterError, Effect};
+use super::lost_changes::{self, WITNESSES};
 use super::member::{Member, TransportSlot};
 use super::snapshot::{self, SnapshotFileError};
 use super::{
@@ -153,6 +154,7 @@ impl RunningMember {
         tasks.spawn(vitals().watch("a cluster task", discovery::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", keep_contacts));
         tasks.spawn(vitals().watch("a cluster task", outages::run(member.clone())));
+        tasks.spawn(vitals().watch("a cluster task", lost_changes::run(member.clone())));
         Ok(RunningMember { member, thread: Some(thread), transport: Some(going), tasks })
     }
 
@@ -216,6 +218,9 @@ async fn open_group(
         opened.map_err(|error| ClusterError::Thread(std::io::Error::other(error)))??;
     if group.node() != identity.node {
         return Err(IdentityError::Damaged(path).into());
+    }
+    for witness in lost_changes::read_witnesses(&config.dir, identity.cluster) {
+        group.add_witness(witness);
     }
     if group.members().voters == [identity.node] {
         group.campaign();
@@ -733,6 +738,10 @@ async fn ask_to_join(
         let asked = redirected_by.take();
         match transport::join(address, token, applicant, &config.clock).await {
             Ok(Response::Joined(joined)) => return Ok((*joined, address)),
+            // A join is denied in this way for only one reason.
+            Ok(Response::Denied(Denied::NotAllowed)) => {
+                return Err(crate::group::NotProposed::LostChanges.into());
+            }
             Ok(Response::Denied(denied)) => return Err(denied.into()),
             Ok(Response::NotLeader { leader: Some((_, leader)) }) if Instant::now() < deadline => {
                 queue.push_front(leader);
@@ -808,6 +817,7 @@ pub fn recover(config: &Config) -> Result<NodeId, ClusterError> {
     remove(&kept)?;
     std::fs::hard_link(&path, &kept).map_err(io)?;
     std::fs::rename(&recovered, &path).map_err(io)?;
+    remove(&dir.join(WITNESSES))?;
     std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(io)?;
     Ok(identity.node)
 }
@@ -852,6 +862,7 @@ fn remove_files(dir: &Path, also_joining: bool) -> Result<(), ClusterError> {
         MOBILITY,
         CONTACTS,
         STARTS,
+        WITNESSES,
         discovery::ADDRESSES_FILE,
         AUTHORITY,
         NEXT_AUTHORITY,

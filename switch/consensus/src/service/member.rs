@@ -24,6 +24,7 @@ use super::{Config, MANAGE_TIMEOUT};
 use crate::group::{NotProposed, RaftRole};
 use crate::identity::{Authority, Identity};
 use crate::lock;
+use crate::state_machine::assigns_addresses;
 use crate::transport::wire::{Denied, ManagementRequest, Refusal, Request, RequestStamp, Response};
 use crate::transport::{CallError, Transport, timeout_at_moving};
 use vswitch_state::Rejected;
@@ -232,9 +233,9 @@ impl Member {
             let envelope = self.envelope(self.node, stamp, change.clone());
             return match self.group.propose(envelope).await {
                 Proposed::Applied(outcome) => Attempt::Settled(Ok(outcome)),
-                Proposed::Refused(error @ (NotProposed::TooLarge(_) | NotProposed::Level { .. })) => {
-                    Attempt::Settled(Err(error.into()))
-                }
+                Proposed::Refused(
+                    error @ (NotProposed::TooLarge(_) | NotProposed::Level { .. } | NotProposed::LostChanges),
+                ) => Attempt::Settled(Err(error.into())),
                 Proposed::Refused(_) => Attempt::NotDone,
                 Proposed::Lost => Attempt::Open,
             };
@@ -245,6 +246,10 @@ impl Member {
         let request = Request::Propose { stamp, change: Box::new(change.clone()) };
         match self.ask_leader(request, CALL_TIMEOUT).await {
             Some(Response::Proposed(outcome)) => Attempt::Settled(Ok(outcome)),
+            // Every node may propose such a change, so the leader has only one reason to deny it.
+            Some(Response::Denied(Denied::NotAllowed)) if assigns_addresses(change) => {
+                Attempt::Settled(Err(NotProposed::LostChanges.into()))
+            }
             Some(Response::Denied(denied)) => Attempt::Settled(Err(denied.into())),
             Some(Response::NotLeader { .. } | Response::Busy) => Attempt::NotDone,
             _ => Attempt::Open,

@@ -12,13 +12,13 @@
 //!
 //! # On disk
 //! The cluster directory contains `identity` and `authority` (see `identity.rs`), `log.journal`, `address` and `mobility` (see
-//! `address.rs`), `contacts`, and, while a join is in progress, `joining`.
+//! `address.rs`), `contacts`, `witnesses` (see `lost_changes.rs`), and, while a join is in progress, `joining`.
 //! The identity is written last and removed first. Without it, the other files are left over from a failed attempt, unless they
 //! show that it was lost; see `damage.rs`.
 //!
 //! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
 //! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `contacts`, `address`, `lifecycle`, `outages`,
-//! `report`, `damage`, `snapshot`.
+//! `lost_changes`, `report`, `damage`, `snapshot`.
 #![forbid(unsafe_code)]
 
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
@@ -60,6 +60,7 @@ mod duplicate_nodes;
 mod error;
 mod expired;
 mod lifecycle;
+mod lost_changes;
 mod maintenance;
 mod manage;
 mod member;

@@ -102,7 +102,8 @@ impl Member {
         }
         match refusal {
             // A learner must not be able to prevent this node from voting.
-            Refusal::Duplicate { .. } | Refusal::Restored(_) if !self.is_voter(by) => {}
+            Refusal::Duplicate { .. } if !self.is_voter(by) => {}
+            Refusal::Restored(_) if !self.is_voter(by) => _ = self.group.offer(Input::RejectedByLearner(by)),
             Refusal::Duplicate { .. } | Refusal::Restored(_) => {
                 if self.refusals.note_muting(by, refusal.clone(), applied) {
                     tracing::error!(

@@ -24,6 +24,7 @@ use vswitch_state::shared::Shared;
 
 use super::cluster_thread::View;
 use super::error::{ClusterError, Effect};
+use super::lost_changes::is_about_lost_changes;
 use super::manage::LAG_MAX;
 use super::member::Member;
 use super::{ClusterHandle, CommitTimes, snapshot};
@@ -60,11 +61,14 @@ impl ClusterHandle {
     pub async fn status(&self, stale: bool) -> ClusterStatus {
         let Ok(member) = self.member() else { return without_member(self.damage()) };
         let confirmed = if stale { None } else { Some(member.read().await.is_ok()) };
-        let View { state, status, failure, .. } = member.view();
+        let view = member.view();
+        let lost_changes = member.lost_changes(&view);
+        let View { state, status, failure, .. } = view;
         let identity = member.identity();
         let fenced = member.fenced();
         let reason = match (&fenced, failure, status.leader) {
             (Some(refusal), ..) => Some(refusal.to_string()),
+            _ if lost_changes.is_some() => lost_changes,
             (None, Some(failure), _) => Some(failure.to_string()),
             (None, None, None) => Some(member.no_quorum(Effect::None).to_string()),
             (None, None, Some(_)) => None,
@@ -153,10 +157,15 @@ impl ClusterHandle {
         Some(self.member().ok()?.view().commit_times)
     }
 
-    /// Returns a snapshot file of the cluster state that includes every change acknowledged before this call.
+    /// Returns a snapshot file of the cluster state that includes every change acknowledged before this call. If the
+    /// voters have lost changes, no quorum can confirm this node's state, which is then saved as it is.
     pub async fn save_snapshot(&self) -> Result<Vec<u8>, ClusterError> {
         let member = self.member()?;
-        member.read().await?;
+        if let Err(error) = member.read().await
+            && !member.has_cluster_lost_changes().await
+        {
+            return Err(error);
+        }
         let view = member.view();
         let cluster = member.identity().cluster;
         let now_ms = (member.config.clock)();
@@ -227,6 +236,8 @@ impl Member {
             self.config.problems.list().iter().any(|problem| problem.area == ProblemArea::Cluster);
         if lacks_address || self.transport().is_none() || self.has_expired() {
             "this node cannot take part: fix its problems, which are described below"
+        } else if reports.values().flat_map(|report| &report.problems).any(is_about_lost_changes) {
+            "a voter was restored from a backup: repair the cluster as described below"
         } else if is_clock {
             "nodes reject each other's certificates: correct the clocks as described below"
         } else if voters().filter(is_running).count() > voters().count() / 2 {
@@ -429,9 +440,14 @@ fn problems(
     health: &ClusterHealth,
     reports: &BTreeMap<NodeId, NodeReport>,
 ) -> Vec<String> {
-    // A node that is down because of a wrong clock is reported separately.
+    // A node that is down for a known reason is reported separately.
     let clocks = member.clocks.recent();
-    let nodes = health.nodes.iter().filter(|node| !clocks.contains_key(&node.id));
+    let is_explained = |node: &Node| {
+        clocks.contains_key(&node.id)
+            || view.status.witnesses.contains(&node.id)
+            || node.problems.iter().any(is_about_lost_changes)
+    };
+    let nodes = health.nodes.iter().filter(|node| !is_explained(node));
     let unreachable = |node: &Node| member.unreachable(node, reports.contains_key(&node.id));
     let mut problems: Vec<String> = nodes.filter_map(unreachable).collect();
     let is_rotating = view.state.authorities().is_some_and(|authorities| !authorities.former.is_empty());
@@ -508,7 +524,8 @@ impl Member {
         let name = |node: NodeId| {
             view.state.node(node).map_or(node.0.to_string(), |node| node.info.name.to_string())
         };
-        let mut messages = self.duplicates.problems(name);
+        let mut messages = self.duplicates.problems(view.status.only_voter(), name);
+        messages.extend(self.lost_changes(&view));
         messages.extend(lock(&self.start_problem).clone());
         messages.extend(view.failure.as_deref().map(String::from));
         for (node, violation) in view.violations.iter() {

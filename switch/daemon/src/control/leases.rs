@@ -178,6 +178,7 @@ pub async fn obtain(
     before: Option<Addresses>,
     is_unnamed: bool,
 ) -> Result<(Held, Addresses), Error> {
+    control.daemon.cluster.check_may_assign_addresses().map_err(cluster_failed)?;
     let leases = &control.leases;
     request.is_fixed &= control.daemon.cluster.state().keeps_addresses(&request.attachment.network);
     let again = before.map(|before| Reserve {
