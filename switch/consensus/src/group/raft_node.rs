@@ -258,6 +258,10 @@ impl RaftNode {
         self.current == self.persisted
     }
 
+    pub(super) fn is_term_persisted(&self) -> bool {
+        self.current.term == self.persisted.term
+    }
+
     pub(super) fn has_ready(&self) -> bool {
         self.raw.has_ready()
     }

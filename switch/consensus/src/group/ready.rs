@@ -2,7 +2,8 @@
 //!
 //! The contract of `raft::RawNode::ready` prescribes the order. The step numbers also appear in the code:
 //!
-//! 1. Send the messages that do not depend on this node's disk. Only the leader has such messages.
+//! 1. Send the messages that do not depend on this node's disk. Only the leader has such messages. The only voter
+//!    becomes the leader before its term is on disk, and could repeat that term after a crash, so its first messages wait for step 7.
 //! 2. Apply a received snapshot, which was decoded on arrival.
 //! 3. Record the responses to ReadIndex requests.
 //! 4. Apply committed entries, which are already on disk.
@@ -70,7 +71,9 @@ impl<M: StateMachine> Group<M> {
         let Some(raft) = self.raft.as_mut() else { return Ok(()) };
         let mut ready = raft.ready();
         // 1
-        self.dispatch(ready.take_messages(), send);
+        if raft.is_term_persisted() {
+            self.dispatch(ready.take_messages(), send);
+        }
         // 2
         let snapshot = (!ready.snapshot().is_empty()).then(|| snapshot_from_raft(ready.snapshot()));
         if let Some(snapshot) = &snapshot {
@@ -85,6 +88,7 @@ impl<M: StateMachine> Group<M> {
         // 5, 6
         self.persist(snapshot.as_ref(), ready.take_entries())?;
         // 7
+        self.dispatch(ready.take_messages(), send);
         self.dispatch(ready.take_persisted_messages(), send);
         // 8
         let Some(raft) = self.raft.as_mut() else { return Ok(()) };

@@ -331,6 +331,17 @@ fn only_voter_waits_briefly_for_its_learner_after_a_start() {
     }
 }
 
+#[test]
+fn only_voter_sends_nothing_in_a_term_that_is_not_on_disk() {
+    let mut net = TestCluster::with_learner();
+    let before = net.groups[1].log_position();
+    net.restart_first();
+    net.disks[0].fail(1);
+    net.commit("never-stored");
+    assert_eq!(net.groups[0].role(), RaftRole::Down);
+    assert_eq!(net.groups[1].log_position(), before);
+}
+
 /// Generates mostly realistic numbers, and some that are large enough to overflow.
 fn number() -> impl Strategy<Value = u64> {
     prop_oneof![8 => 0..15u64, 1 => (u64::MAX - 2)..=u64::MAX]
