@@ -1,12 +1,12 @@
 //! The cluster in the simulator: many seeds, and injected bugs that must be detected.
 //!
 //! `SIM_SEED=n cargo test -p vswitch-tests --test suites one_seed -- --nocapture` runs one seed and prints
-//! its events. `make soak` runs for `SECONDS`.
+//! its events. For a run with a restored node, the test is `restored_nodes`. `make soak` runs for `SECONDS`.
 
 use std::env;
 use std::time::{Duration, Instant};
 
-use vswitch_tests::simulator::{Bug, Report, SECOND, Setup, grow, run};
+use vswitch_tests::simulator::{Bug, Report, SECOND, Setup, grow, run, run_with_restore};
 
 /// Number of seeds per test.
 const SEEDS: u64 = 24;
@@ -43,6 +43,21 @@ fn further_seeds_keep_all_promises() {
 }
 
 #[test]
+fn restored_nodes_are_harmless_or_reported() {
+    let replayed = env::var("SIM_SEED").ok().map(|seed| seed.parse::<u64>().expect("a number"));
+    let mut all = Report::default();
+    for seed in replayed.map_or(1..=2 * SEEDS, |seed| seed..=seed) {
+        let report = run_with_restore(Setup { verbose: replayed.is_some(), ..Setup::new(seed) });
+        all.add(&report.unwrap_or_else(|violation| panic!("{violation}")));
+    }
+    println!("{all:?}");
+    let roles = ["restored learners", "restored voters", "restored only voters"];
+    for event in roles.into_iter().chain(["losses reported", "old copies rejected", "harmless restores"]) {
+        assert!(replayed.is_some() || all.counts.contains_key(event), "no {event}: {all:?}");
+    }
+}
+
+#[test]
 fn a_seed_is_replayed_exactly() {
     let setup = Setup { duration: 3 * SECOND, ..Setup::new(7) };
     let runs: Vec<Report> = (0..2).map(|_| run(setup).unwrap_or_else(|v| panic!("{v}"))).collect();
@@ -58,7 +73,11 @@ fn soak_simulator() {
     let number = |name| env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
     let first = number("SIM_SEED").unwrap_or(1_000_000);
     let (start, end) = (Instant::now(), number("SOAK_SECONDS").map(Duration::from_secs));
-    run_seeds((first..).take_while(|_| end.is_none_or(|end| start.elapsed() < end)));
+    let restore = |seed: &u64| {
+        run_with_restore(Setup::new(*seed))
+            .unwrap_or_else(|violation| panic!("with a restored node: {violation}"));
+    };
+    run_seeds((first..).take_while(|_| end.is_none_or(|end| start.elapsed() < end)).inspect(restore));
 }
 
 fn is_found(bug: Bug) {

@@ -1,5 +1,5 @@
 //! A simulated disk for the tests of the log and for the cluster simulator. On demand, it loses unsynced data, tears writes, fails,
-//! or is full.
+//! or is full. The simulator also uses the checks for copied data directories from here.
 
 use std::io::{Error, ErrorKind, Result};
 use std::ops::Range;
@@ -9,6 +9,7 @@ use rand::Rng as _;
 use rand::rngs::StdRng;
 
 use crate::Storage;
+pub use crate::incarnations::{Incarnation, Incarnations};
 
 #[derive(Debug, Default)]
 struct Content {

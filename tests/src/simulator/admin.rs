@@ -19,6 +19,8 @@ const TIMEOUT: u32 = 60;
 pub struct Admin {
     /// Initial number of hosts.
     pub size: usize,
+    /// Number of voters, if the membership must not change once all initial hosts have joined.
+    pub fixed_voters: Option<usize>,
     /// All nodes that were ever added. Removed ones are included, to test that their requests are refused.
     pub nodes: Vec<u64>,
     /// Networks known to clients.
@@ -100,7 +102,9 @@ impl World {
         self.admin.nodes.push(node.0);
         if !self.hosts.contains_key(&node) {
             self.build(node, InitialLog::Joiner)?;
-            if self.admin.nodes.len() >= self.admin.size && self.rng.random_bool(0.4) {
+            let may_stay_learner =
+                self.admin.fixed_voters.is_none_or(|voters| self.admin.nodes.len() > voters);
+            if self.admin.nodes.len() >= self.admin.size && may_stay_learner && self.rng.random_bool(0.4) {
                 self.put_behind_router(node);
             }
             self.change(vec![MemberChange::AddLearner(node)], None);
@@ -162,7 +166,7 @@ impl World {
         }
     }
 
-    fn leader_members(&self) -> Option<Members> {
+    pub fn leader_members(&self) -> Option<Members> {
         let leader = self.hosts.get(&self.leader()?)?.group.as_ref()?;
         Some(leader.members().clone())
     }
@@ -172,6 +176,10 @@ impl World {
         let Some(members) = self.leader_members().filter(|members| !members.is_joint()) else {
             return Ok(());
         };
+        if let Some(voters) = self.admin.fixed_voters {
+            self.grow_to(voters, &members);
+            return Ok(());
+        }
         if self.admin.nodes.is_empty() || self.admin.nodes.len() < self.admin.size {
             return self.grow(&members);
         }
@@ -225,6 +233,15 @@ impl World {
             None => self.add(),
         }
         Ok(())
+    }
+
+    /// Adds all initial hosts, and promotes the first ones until there are enough voters.
+    fn grow_to(&mut self, voters: usize, members: &Members) {
+        match members.learners.first().filter(|_| members.voters.len() < voters) {
+            Some(learner) => self.promote(vec![MemberChange::AddVoter(*learner)], *learner),
+            None if self.admin.nodes.len() < self.admin.size => self.add(),
+            None => {}
+        }
     }
 
     fn add(&mut self) {

@@ -60,6 +60,15 @@ impl World {
         self.plan(next, Event::Chaos);
     }
 
+    /// Cancels the faults that wait for further writes or messages.
+    pub fn cancel_pending_faults(&mut self) {
+        for host in self.hosts.values_mut() {
+            host.messages_left = None;
+            host.disk.freeze_in(u32::MAX);
+            host.disk.fail(0);
+        }
+    }
+
     fn strike(&mut self, victim: NodeId) {
         let number = self.rng.random_range(0..40);
         let roll = self.rng.random_range(0..27);

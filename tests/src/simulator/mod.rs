@@ -13,6 +13,7 @@
 //! - Clocks run at different speeds, jump, and stop for a while.
 //! - Nodes are added, promoted, demoted, replaced and removed; disks are lost permanently, and their hosts
 //!   return as new nodes.
+//! - In separate runs, the data directory of one node is restored from a backup (`restore`, which has its own checks).
 //!
 //! # Checks
 //! - Requests and responses are linearizable ([`linear`], [`history`]), even if some clients gave up.
@@ -23,6 +24,7 @@
 //! - A store can be opened after a crash. No valid message is rejected as malformed, and nothing panics.
 //! - After all faults are repaired, every request gets a response, and all members have the same state, which
 //!   includes all acknowledged writes.
+//! - No node reports lost changes unless a voter was restored.
 //! - Idle learners get few messages, yet learn a change at once, and are missed when they are cut off.
 //!
 //! Self-tests inject a [`Bug`] and check that it is detected.
@@ -37,6 +39,7 @@ mod growth;
 pub mod history;
 pub mod linear;
 mod promises;
+mod restore;
 mod routers;
 mod subject;
 mod world;
@@ -153,6 +156,12 @@ impl fmt::Display for Violation {
 }
 
 impl std::error::Error for Violation {}
+
+/// Executes one run in which a node's data directory is restored from a backup.
+pub fn run_with_restore(setup: Setup) -> Result<Report, Violation> {
+    let mut world = World::new(setup);
+    world.run_with_restore().map_err(|what| Violation { seed: setup.seed, at: world.now, what })
+}
 
 /// Executes one run.
 pub fn run(setup: Setup) -> Result<Report, Violation> {

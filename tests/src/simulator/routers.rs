@@ -63,12 +63,7 @@ impl World {
 
     /// Checks that idle learners get few messages, remain reachable, learn a change at once, and are missed when they vanish.
     pub fn check_idle_learners(&mut self) -> Result<(), String> {
-        // Cancel the faults that wait for further writes or messages.
-        for host in self.hosts.values_mut() {
-            host.messages_left = None;
-            host.disk.freeze_in(u32::MAX);
-            host.disk.fail(0);
-        }
+        self.cancel_pending_faults();
         // Connections are reestablished and unanswered messages repeated within this time.
         self.until(self.now + RECONNECT_MAX + IDLE_HEARTBEAT_MAX)?;
         let Some(leader) = self.leader() else { return Err("an idle cluster has no leader".into()) };
@@ -109,7 +104,7 @@ impl World {
         Ok(())
     }
 
-    fn running(&self, node: NodeId) -> Result<&Group<Subject>, String> {
+    pub fn running(&self, node: NodeId) -> Result<&Group<Subject>, String> {
         let group = self.hosts.get(&node).and_then(|host| host.group.as_ref());
         group.ok_or_else(|| format!("node {} is down", node.0))
     }

@@ -67,6 +67,10 @@ impl StateMachine for Subject {
         self.shared.level().max(self.level)
     }
 
+    fn assigns_addresses(envelope: &SharedEnvelope) -> bool {
+        Shared::assigns_addresses(envelope)
+    }
+
     fn to_bytes(&self) -> Vec<u8> {
         [&self.chain.to_be_bytes()[..], &[self.level], &self.shared.to_bytes()].concat()
     }

@@ -18,6 +18,7 @@ use super::chaos::Weather;
 use super::clients::Client;
 use super::history::{ClientAnswer, History};
 use super::promises::Promises;
+use super::restore::{DOUBLE_VOTES, Starts};
 use super::routers::Router;
 use super::subject::{self, Subject, hash};
 use super::{Bug, MILLISECOND, Report, SECOND, Setup, Time};
@@ -68,6 +69,7 @@ pub struct SimulatedHost {
     pub messages_left: Option<u32>,
     /// Disk content at the last crash, for the bug that restores it.
     image: Option<Vec<u8>>,
+    pub starts: Starts,
     inbox: VecDeque<(NodeId, Vec<u8>)>,
     turn_planned: bool,
     tick_planned: bool,
@@ -101,6 +103,8 @@ pub struct World {
     chains: BTreeMap<u64, u64>,
     promises: Promises,
     pub healing: bool,
+    /// The node whose data directory was restored from a backup. Raft's guarantees do not hold from then on.
+    pub restored: Option<NodeId>,
 }
 
 impl World {
@@ -126,20 +130,27 @@ impl World {
             chains: BTreeMap::new(),
             promises: Promises::default(),
             healing: false,
+            restored: None,
         };
         subject::plant(setup.bug == Some(Bug::SkipsAnEntry));
         world.admin.size = world.rng.random_range(3..=7);
         world
     }
 
-    /// Bootstraps the cluster on host 1, lets the other hosts join, injects faults, and repairs them.
-    pub fn run(&mut self) -> Result<Report, String> {
+    /// Bootstraps the cluster on host 1, starts the administrator and the clients, and returns the protocol level.
+    pub fn bootstrap(&mut self) -> Result<u8, String> {
         let level = if self.rng.random_bool(0.75) { NEWEST } else { OLDEST };
         self.build(NodeId(1), InitialLog::founder(&Subject { level, ..Subject::default() }))?;
         self.plan(0, Event::Admin);
         for client in 1..=CLIENTS {
             self.plan(2 * SECOND, Event::Client(client, 0));
         }
+        Ok(level)
+    }
+
+    /// Lets the hosts join, injects faults, and repairs them.
+    pub fn run(&mut self) -> Result<Report, String> {
+        let level = self.bootstrap()?;
         self.plan(3 * SECOND, Event::Chaos);
         self.until(3 * SECOND + self.setup.duration)?;
         self.heal()?;
@@ -276,6 +287,7 @@ impl World {
             gone: false,
             messages_left: None,
             image: None,
+            starts: Starts::default(),
             inbox: VecDeque::new(),
             turn_planned: false,
             tick_planned: false,
@@ -286,7 +298,7 @@ impl World {
         self.restart(node)
     }
 
-    fn restart(&mut self, node: NodeId) -> Result<(), String> {
+    pub fn restart(&mut self, node: NodeId) -> Result<(), String> {
         let seed = self.rng.random();
         let Some(host) = self.hosts.get_mut(&node) else { return Ok(()) };
         if host.group.is_some() || host.gone {
@@ -297,6 +309,7 @@ impl World {
         let was_faulty = disk.is_faulty();
         match Group::open(Store::on(move || disk.clone()), settings) {
             Ok(group) => {
+                host.starts.begin(host.life, &group);
                 host.group = Some(group);
                 (host.stopped, host.turn_planned, host.tick_planned) = (false, false, true);
                 let (life, tick) = (host.life, host.tick);
@@ -407,7 +420,7 @@ impl World {
     }
 
     fn deliver(&mut self, from: NodeId, to: NodeId, bytes: Vec<u8>) -> Result<(), String> {
-        if self.blocked.contains(&(from, to)) {
+        if self.blocked.contains(&(from, to)) || !self.connects(from, to)? {
             return Ok(());
         }
         let Some(host) = self.hosts.get_mut(&to) else { return Ok(()) };
@@ -424,6 +437,7 @@ impl World {
             // The sender was removed, or an election attempt raised its term above the cluster's.
             Err(Dropped::NotAllowed { role: SenderRole::NonMember, .. } | Dropped::Ahead { .. }) => {}
             Err(Dropped::FormerLeader) => {}
+            Err(_) if self.restored.is_some() => {}
             Err(dropped) => return Err(format!("{} refuses what {} sent: {dropped}", to.0, from.0)),
         }
         self.touch(to);
@@ -431,7 +445,9 @@ impl World {
     }
 
     fn send(&mut self, message: Message) -> Result<(), String> {
-        self.promises.note(&message)?;
+        if self.restored.is_none() {
+            self.promises.note(&message)?;
+        }
         let (from, to) = (message.from, message.to);
         if matches!(message.body, Body::Snapshot(_)) {
             self.count("snapshots sent");
@@ -513,7 +529,7 @@ impl World {
         Ok(())
     }
 
-    /// Checks the invariants that always hold.
+    /// Checks the invariants that hold unless a node was restored.
     fn check(&mut self, node: NodeId) -> Result<(), String> {
         let Some(group) = self.hosts.get(&node).and_then(|host| host.group.as_ref()) else { return Ok(()) };
         let (index, chain) = (group.applied(), group.machine().chain);
@@ -522,12 +538,14 @@ impl World {
             let elections = self.leaders.len();
             let leader = *self.leaders.entry(term).or_insert(node);
             self.count_many("elections", (self.leaders.len() - elections) as u64);
-            if leader != node {
+            if leader != node && self.restored.is_some() {
+                self.count(DOUBLE_VOTES);
+            } else if leader != node {
                 return Err(format!("nodes {} and {} both lead term {term}", leader.0, node.0));
             }
         }
         let first = *self.chains.entry(index).or_insert(chain);
-        if first != chain {
+        if first != chain && self.restored.is_none() {
             return Err(format!("node {} applied something else up to entry {index}", node.0));
         }
         Ok(())
@@ -537,7 +555,7 @@ impl World {
     fn check_promises(&self, node: NodeId) -> Result<(), String> {
         let Some(group) = self.hosts.get(&node).and_then(|host| host.group.as_ref()) else { return Ok(()) };
         let status = group.status();
-        self.promises.is_kept(node, status.term, status.last)
+        if self.restored.is_some() { Ok(()) } else { self.promises.is_kept(node, status.term, status.last) }
     }
 
     /// Returns the leader with the highest term. Other nodes may not have noticed yet that they lost leadership.
@@ -551,7 +569,7 @@ impl World {
         self.hosts.get_mut(&node).filter(|host| !host.stopped)?.group.as_mut()
     }
 
-    fn heal(&mut self) -> Result<(), String> {
+    pub fn heal(&mut self) -> Result<(), String> {
         self.trace(|| "everything is healed".into());
         self.healing = true;
         self.weather = Weather::calm();
@@ -578,7 +596,7 @@ impl World {
         is_level && !status.members.is_joint() && self.clients.iter().all(Client::is_idle)
     }
 
-    fn describe(&self) -> String {
+    pub fn describe(&self) -> String {
         let hosts = self.hosts.iter().map(|(node, host)| {
             let status = host.group.as_ref().map(|group| {
                 let s = group.status();
