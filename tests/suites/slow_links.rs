@@ -8,13 +8,14 @@ use std::time::{Duration, Instant};
 
 use nix::sys::socket::{setsockopt, sockopt};
 use vswitch_proto::api::ClusterHealth;
-use vswitch_tests::cluster::{PORT, address};
+use vswitch_tests::cluster::{PORT, address, daemon};
 use vswitch_tests::internet::{Conditions, InternetLink};
+use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::lan::netns;
 use vswitch_tests::nat::Router;
 use vswitch_tests::netns::inside;
 use vswitch_tests::wait::wait_until;
-use vswitch_tests::{Cluster, Lab};
+use vswitch_tests::{Cluster, Host, Lab};
 
 /// 0.3 GB a month, in both directions together.
 const IDLE_BYTES_PER_S_MAX: u64 = 115;
@@ -32,6 +33,10 @@ fn join_as_learner(cluster: &Cluster, lab: &Lab) {
 
 /// Creates voters, and a last node behind a router that forgets mappings after 30 seconds.
 fn servers_and_home(servers: usize) -> (Cluster, Router, InternetLink) {
+    servers_and_prepared_home(servers, |_| {})
+}
+
+fn servers_and_prepared_home(servers: usize, prepare: fn(&Host)) -> (Cluster, Router, InternetLink) {
     let mut cluster = Cluster::joined(servers);
     let router = Router::new(&cluster, 10, 1, "random");
     router.set_mapping_timeout(30);
@@ -39,7 +44,9 @@ fn servers_and_home(servers: usize) -> (Cluster, Router, InternetLink) {
         "cd /proc/sys/net/netfilter; echo 30 >nf_conntrack_tcp_timeout_established; echo 0 >nf_conntrack_tcp_loose",
     );
     let link = cluster.add_internet_link(10, line());
-    let home = Lab::with(router.add_host(10), &["--node-name=home"]);
+    let host = router.add_host(10);
+    prepare(&host);
+    let home = Lab::with(host, &["--node-name=home"]);
     join_as_learner(&cluster, &home);
     cluster.labs.push(home);
     cluster.wait_until_settled();
@@ -125,6 +132,77 @@ fn a_home_is_quiet_while_the_cluster_has_no_quorum() {
     cluster.labs[follower].start();
     cluster.labs[0].ok_again(&["network", "create", "-d", "overlay", "blue"]);
     wait_for_network(&cluster.labs[2], "blue");
+}
+
+fn mount_small_disk(host: &Host) {
+    host.sh(&format!("mkdir -p {DATA_DIR} && mount -t tmpfs -o size=8m tmpfs {DATA_DIR}"));
+}
+
+fn fill_disk(lab: &Lab) {
+    lab.sh(&format!("dd if=/dev/zero of={DATA_DIR}/filler bs=4k 2>/dev/null || true"));
+}
+
+/// Creates networks whose total size exceeds the journal's preallocated space. Returns whether all were created.
+fn create_large_networks(lab: &Lab, prefix: &str) -> bool {
+    let label = format!("--label=text={}", "x".repeat(50_000));
+    let create =
+        |number| lab.ctl(&["network", "create", "-d", "overlay", &label, &format!("{prefix}{number}")]);
+    (0..7).all(|number| create(number).code == 0)
+}
+
+fn assert_health_names_full_disk(lab: &Lab, node: &str) {
+    let problem = format!("node {node}: cannot write the Raft log: No space left on device");
+    let health = || lab.ctl(&["cluster", "health"]);
+    let health = wait_until("health names the disk", health, |health| health.stdout.contains(&problem));
+    assert!(health.code != 0 && !health.stdout.contains("TCP port"), "{health:?}");
+}
+
+#[test]
+fn a_home_with_a_full_disk_is_quiet_and_named() {
+    /// 0.5 GB a month.
+    const BYTES_PER_S_MAX: u64 = 190;
+    let (cluster, _router, link) = servers_and_prepared_home(1, mount_small_disk);
+    let (server, home) = (&cluster.labs[0], &cluster.labs[1]);
+    home.wait_for_log("the cluster has recorded this start");
+    let before = home.log().len();
+    fill_disk(home);
+    assert!(create_large_networks(server, "net"));
+    home.wait_for_log("No space left on device");
+    sleep(Duration::from_secs(15));
+    wait_until("the line is quiet", || bytes_per_s(&link, 20), |rate| *rate <= BYTES_PER_S_MAX);
+    let log = home.log();
+    assert_eq!(warnings(&log[before..]).len(), 1, "{log}");
+    for lab in [server, home] {
+        assert_health_names_full_disk(lab, "home");
+    }
+
+    home.sh(&format!("rm {DATA_DIR}/filler"));
+    cluster.wait_until_settled();
+    wait_for_network(home, "net6");
+    wait_until("the cluster is healthy", || server.ctl(&["cluster", "health"]), |health| health.code == 0);
+}
+
+#[test]
+fn the_only_voter_reports_its_full_disk_until_there_is_space() {
+    let mut cluster = Cluster::without_daemons();
+    let host = cluster.plug(0);
+    mount_small_disk(&host);
+    cluster.labs.push(daemon(host, 0, &[]));
+    cluster.join_all();
+    let server = &cluster.labs[0];
+    let before = server.log().len();
+    fill_disk(server);
+    assert!(!create_large_networks(server, "net"));
+    // The voter leads again, because small changes still fit.
+    server.ok_again(&["network", "create", "-d", "overlay", "small"]);
+    assert_health_names_full_disk(server, "host0");
+    assert!(!create_large_networks(server, "more"));
+    let log = server.log();
+    assert_eq!(warnings(&log[before..]).len(), 1, "{log}");
+
+    server.sh(&format!("rm {DATA_DIR}/filler"));
+    wait_until("the cluster is healthy", || server.ctl(&["cluster", "health"]), |health| health.code == 0);
+    assert!(create_large_networks(server, "last"));
 }
 
 #[test]

@@ -255,6 +255,16 @@ impl Journal {
     }
 }
 
+/// Returns whether a journal in `storage` could grow by a record of about this size. The content of the storage is unchanged.
+pub(super) fn has_room(storage: &impl Storage, record_bytes: usize) -> bool {
+    let Ok(length) = storage.length() else { return false };
+    // A margin keeps a node from resuming on a disk that is full again at once.
+    let written = storage.write(length, &vec![0; record_bytes + 2 * GROWTH as usize]);
+    // The file is unused beyond its former length, so a failed truncation only wastes space.
+    _ = storage.resize(length);
+    written.is_ok()
+}
+
 fn checksum(bytes: &[u8]) -> [u8; SUM_BYTES] {
     let digest = Sha256::digest(bytes);
     std::array::from_fn(|nth| digest[nth])

@@ -21,7 +21,7 @@ use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Entry, Members, Payload, Snapshot};
 use vswitch_proto::stored::{Levels, OLDEST};
 
-use super::journal::{DiscardWrites, Journal, ReadError, Storage};
+use super::journal::{DiscardWrites, Journal, ReadError, Storage, has_room};
 use super::state_machine::StateMachine;
 use super::version;
 
@@ -62,27 +62,42 @@ fn by(writer: Option<&str>) -> String {
 }
 
 type Opener = Box<dyn Fn(&Path) -> Result<(Log, Recovered), OpenError> + Send>;
+type RoomCheck = Box<dyn Fn(&Path, usize) -> bool + Send>;
 
 /// Location of a Raft member's write-ahead log. The log must first be created with `create`, and can then be opened repeatedly.
 pub struct Store {
     path: PathBuf,
     open: Opener,
+    has_room: RoomCheck,
 }
 
 impl Store {
     pub fn at(path: &Path) -> Store {
-        Store { path: path.into(), open: Box::new(Log::open) }
+        let has_room = |path: &Path, bytes| {
+            OpenOptions::new().write(true).open(path).is_ok_and(|file| has_room(&file, bytes))
+        };
+        Store { path: path.into(), open: Box::new(Log::open), has_room: Box::new(has_room) }
     }
 
     /// Returns a store that reads the log at `path` and discards all writes. Nothing that is written to it may be acknowledged.
     pub(super) fn read_only(path: &Path) -> Store {
-        Store { path: path.into(), open: Box::new(Log::open_read_only) }
+        Store { path: path.into(), open: Box::new(Log::open_read_only), has_room: Box::new(|_, _| false) }
     }
 
     /// Returns a store that keeps the log in a custom `Storage` instead of a file. The storage must have been prepared with
     /// [`initialise`]. `handle` is called to obtain the storage each time the store is opened.
-    pub fn on<S: Storage>(handle: impl Fn() -> S + Send + 'static) -> Store {
-        Store { path: "storage".into(), open: Box::new(move |path| Log::open_in(handle(), path)) }
+    pub fn on<S: Storage>(handle: impl Fn() -> S + Clone + Send + 'static) -> Store {
+        let other = handle.clone();
+        Store {
+            path: "storage".into(),
+            open: Box::new(move |path| Log::open_in(handle(), path)),
+            has_room: Box::new(move |_, bytes| has_room(&other(), bytes)),
+        }
+    }
+
+    /// Returns whether the disk has space for a record of about this size.
+    pub(super) fn has_room(&self, bytes: usize) -> bool {
+        (self.has_room)(&self.path, bytes)
     }
 
     pub(super) fn open(&self) -> Result<(Log, Recovered), OpenError> {

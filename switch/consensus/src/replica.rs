@@ -150,6 +150,7 @@ impl Replica {
     /// Compacts the log into a snapshot. A failure is logged, and the next proposal reopens the store.
     pub fn compact(&mut self) {
         self.group.compact_now();
+        self.run();
     }
 
     fn outcome(&self, envelope: &Envelope) -> Option<Result<Applied, Rejected>> {
@@ -187,6 +188,9 @@ impl Replica {
         while self.group.has_ready() {
             let output = self.group.ready(|_| {});
             failure = failure.or(output.failure);
+        }
+        if let Some(failure) = &failure {
+            tracing::warn!("the local store failed: {failure}");
         }
         failure
     }

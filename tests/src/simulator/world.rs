@@ -382,6 +382,10 @@ impl World {
             return;
         }
         group.tick();
+        // The host has failed while it looked for space on its disk.
+        if host.disk.is_frozen() && !group.has_ready() {
+            return self.crash(node);
+        }
         let next = host.tick * jitter / 100;
         self.plan(next, Event::Tick(node, life));
         self.touch(node);

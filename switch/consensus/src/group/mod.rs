@@ -24,7 +24,9 @@
 //! 3. After a read in [`Output::reads`] succeeds, [`Group::machine`] includes every change that any node acknowledged before
 //!    [`Group::read`] was called. A read that a new leader drops is retried until it times out.
 //! 4. No message acknowledges anything that is not on disk. When a write fails, the node stops sending and drops its pending
-//!    messages. After a delay, it reopens its store and resumes as a follower from the persisted state.
+//!    messages. After a delay, it reopens its store and resumes as a follower from the persisted state. If the disk is full, it
+//!    first waits for space, because the leader would otherwise send the same entries over and over. The only voter resumes anyway,
+//!    since smaller changes may still fit.
 //!
 //! # Pitfalls
 //! - A node that loses its data directory must rejoin with a new node ID. With the old ID, it could vote twice in a term or be
@@ -146,6 +148,8 @@ pub struct Group<M: StateMachine> {
     /// Rejections of candidates and leaders, to be sent in the next ready cycle.
     outbox: Vec<Message>,
     output: Output<M::Outcome>,
+    /// Size of a write that failed because the disk is full or read-only, until there is space for it.
+    missing_bytes: Option<usize>,
     is_muted: bool,
     /// Nodes that have committed entries that this node has lost.
     witnesses: BTreeSet<NodeId>,
@@ -175,6 +179,7 @@ impl<M: StateMachine> Group<M> {
             received: None,
             outbox: Vec::new(),
             output: Output::default(),
+            missing_bytes: None,
             is_muted: false,
             witnesses: BTreeSet::new(),
             is_witness: false,
@@ -266,12 +271,11 @@ impl<M: StateMachine> Group<M> {
     /// Advances the group's logical clock by one tick.
     pub fn tick(&mut self) {
         self.timers.advance();
-        if self.raft.is_none() {
-            if self.timers.may_reopen()
-                && let Err(error) = self.reopen()
-            {
-                self.fail(error.into());
-            }
+        let is_down = self.raft.is_none();
+        if self.timers.may_reopen() {
+            self.retry_disk();
+        }
+        if is_down {
             return;
         }
         self.catch_panic(|group| {
@@ -291,6 +295,24 @@ impl<M: StateMachine> Group<M> {
                 raft.read_index(context);
             }
         });
+    }
+
+    fn retry_disk(&mut self) {
+        self.missing_bytes.take_if(|bytes| self.store.has_room(*bytes));
+        if self.missing_bytes.is_some() {
+            self.timers.delay_reopening();
+        }
+        if self.raft.is_none()
+            && (self.missing_bytes.is_none() || self.is_only_voter())
+            && let Err(error) = self.reopen()
+        {
+            self.fail(error.into());
+        }
+    }
+
+    /// Returns whether the cause of the last [`Failure`] persists.
+    pub fn is_failing(&self) -> bool {
+        self.raft.is_none() || self.missing_bytes.is_some()
     }
 
     pub fn step(&mut self, sender: impl Into<Sender>, message: Message) -> Result<(), Dropped> {
@@ -465,9 +487,7 @@ impl<M: StateMachine> Group<M> {
     }
 
     fn fail(&mut self, failure: Failure) {
-        if self.raft.take().is_some() {
-            tracing::warn!("node {} stopped participating in its Raft group: {failure}", self.node.0);
-        }
+        self.raft = None;
         self.received = None;
         self.outbox.clear();
         self.output.lost.extend(self.proposals.give_up());

@@ -5,7 +5,7 @@ use vswitch_proto::id::{NodeId, RequestId};
 use vswitch_proto::peer::COMMAND_BYTES_MAX;
 
 use super::{InvalidMessage, SenderRole};
-use crate::log::OpenError;
+use crate::log::{OpenError, is_unwritable};
 use crate::state_machine::Unreadable;
 
 #[derive(Debug)]
@@ -61,6 +61,17 @@ pub enum Failure {
     Entry(Unreadable),
     #[error("internal error in the Raft protocol: this is a bug in vswitch, please report it")]
     Panicked,
+}
+
+impl Failure {
+    /// Returns whether the disk is full or read-only.
+    pub fn is_unwritable(&self) -> bool {
+        match self {
+            Failure::Write(error) => is_unwritable(error),
+            Failure::Open(error) => matches!(error, OpenError::Unwritable { .. }),
+            Failure::Entry(_) | Failure::Panicked => false,
+        }
+    }
 }
 
 /// Reason why [`Group::propose`](super::Group::propose) rejected a command. A rejected command has no effect.

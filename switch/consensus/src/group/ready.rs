@@ -146,8 +146,18 @@ impl<M: StateMachine> Group<M> {
 
     fn persist(&mut self, snapshot: Option<&Snapshot>, entries: Vec<RaftEntry>) -> Result<(), Failure> {
         let Some(raft) = self.raft.as_mut() else { return Ok(()) };
-        let written = raft.persist(snapshot, entries, self.state.level())?;
-        self.state.note_written(written);
+        let bytes = snapshot.map_or(0, |snapshot| snapshot.machine.len())
+            + entries.iter().map(|entry| entry.data.len()).sum::<usize>();
+        let written = raft.persist(snapshot, entries, self.state.level());
+        self.note_write(written, bytes)
+    }
+
+    /// Records the result of an attempt to write about `bytes` to the log.
+    fn note_write(&mut self, written: std::io::Result<u64>, bytes: usize) -> Result<(), Failure> {
+        if written.as_ref().is_err_and(is_unwritable) {
+            self.missing_bytes = Some(bytes);
+        }
+        self.state.note_written(written?);
         Ok(())
     }
 
@@ -160,9 +170,8 @@ impl<M: StateMachine> Group<M> {
 
     fn persist_commit(&mut self, now: bool) -> Result<(), Failure> {
         let Some(raft) = self.raft.as_mut() else { return Ok(()) };
-        let written = raft.persist_commit(now, self.state.level())?;
-        self.state.note_written(written);
-        Ok(())
+        let written = raft.persist_commit(now, self.state.level());
+        self.note_write(written, 0)
     }
 
     fn offer_snapshot(&mut self) {

@@ -10,7 +10,7 @@ use vswitch_proto::peer::{
 };
 
 use super::*;
-use crate::testing::Disk;
+use crate::testing::{Disk, Full};
 use crate::{InitialLog, initialise};
 use vswitch_state::State;
 use vswitch_state::testing::{Lab, bridge};
@@ -340,6 +340,26 @@ fn only_voter_sends_nothing_in_a_term_that_is_not_on_disk() {
     net.commit("never-stored");
     assert_eq!(net.groups[0].role(), RaftRole::Down);
     assert_eq!(net.groups[1].log_position(), before);
+}
+
+#[test]
+fn learner_with_a_full_disk_stays_down_until_there_is_space() {
+    let mut net = TestCluster::with_learner();
+    net.disks[1].fill(Full::ForAll);
+    net.commit("missed");
+    // The store could be reopened now, but the log cannot grow.
+    net.disks[1].fill(Full::ForGrowth);
+    let image = net.disks[1].image();
+    for _ in 0..100 {
+        net.groups[1].tick();
+        assert_eq!(net.groups[1].role(), RaftRole::Down);
+    }
+    assert!(net.disks[1].image() == image);
+    net.disks[1].fill(Full::No);
+    (0..10).for_each(|_| net.groups[1].tick());
+    (0..20).for_each(|_| net.beat());
+    assert!(!net.groups[1].is_failing());
+    assert_eq!(net.groups[1].machine(), net.groups[0].machine());
 }
 
 /// Generates mostly realistic numbers, and some that are large enough to overflow.

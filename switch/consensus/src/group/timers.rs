@@ -12,7 +12,7 @@ const COOL_DOWN_TIMEOUTS: u64 = 4;
 
 pub(super) struct Timers {
     now: u64,
-    /// Tick of the next attempt to reopen the store.
+    /// Tick of the next attempt to reopen the store, or to find space on a full disk.
     reopen_at: u64,
     no_election_before: u64,
     election_ticks: usize,
@@ -49,8 +49,12 @@ impl Timers {
 
     /// Starts the backoff after a failure. During the backoff, the node delays reopening its store and starting elections.
     pub(super) fn back_off(&mut self) {
-        self.reopen_at = self.now + self.timeouts(1);
+        self.delay_reopening();
         self.no_election_before = self.now + self.timeouts(COOL_DOWN_TIMEOUTS);
+    }
+
+    pub(super) fn delay_reopening(&mut self) {
+        self.reopen_at = self.now + self.timeouts(1);
     }
 
     pub(super) fn may_reopen(&self) -> bool {

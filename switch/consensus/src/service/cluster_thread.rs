@@ -17,9 +17,7 @@ use vswitch_proto::id::{NodeId, RequestId};
 use vswitch_proto::peer::{MemberChange, Message};
 
 use super::CommitTimes;
-use crate::group::{
-    Dropped, Group, NotChanged, NotProposed, Output, RaftRole, ReadLost, Sender, SenderRole, Status,
-};
+use crate::group::{Dropped, Group, NotChanged, NotProposed, Output, ReadLost, Sender, SenderRole, Status};
 use vswitch_state::Rejected;
 use vswitch_state::shared::{Membership, Shared, SharedApplied};
 use vswitch_sys::vitals::Vitals;
@@ -360,14 +358,20 @@ impl ClusterThread {
             }
         }
         if let Some(failure) = failure {
-            tracing::error!("cluster replication failed on this node: {failure}");
-            self.view.failure = Some(failure.to_string().into());
-        } else if self.group.role() != RaftRole::Down {
-            self.view.failure = None;
+            let text: Arc<str> = failure.to_string().into();
+            // A full disk fails in different ways as long as it is full.
+            if self.view.failure.as_ref().is_none_or(|before| *before != text && !failure.is_unwritable()) {
+                tracing::error!("cluster replication failed on this node: {failure}");
+            }
+            self.view.failure = Some(text);
+            self.is_published = false;
         }
     }
 
     fn publish(&mut self) {
+        if !self.group.is_failing() && self.view.failure.take().is_some() {
+            tracing::info!("cluster replication works again on this node");
+        }
         self.view.state = self.group.machine().clone();
         self.group.forget_witnesses(|node| self.view.state.membership(node) == Membership::Removed);
         self.view.status = Arc::new(self.group.status());

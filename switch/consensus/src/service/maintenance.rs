@@ -219,10 +219,13 @@ impl Member {
         state.nodes().find(|node| node.id != self.node && node.info.name == name)
     }
 
-    /// Proposes a change and ignores a missing quorum, because the next maintenance run retries.
+    /// Proposes a change and ignores a missing quorum or a failed disk, because the next maintenance run retries.
     async fn propose_if_possible(&self, change: SharedChange) -> Result<(), ClusterError> {
         match self.propose(change, RequestId(rand::random())).await {
-            Ok(_) | Err(ClusterError::NoQuorum { .. } | ClusterError::Fenced(_)) => Ok(()),
+            Ok(_)
+            | Err(ClusterError::NoQuorum { .. } | ClusterError::Fenced(_) | ClusterError::StoreFailed(_)) => {
+                Ok(())
+            }
             Err(error) => Err(error),
         }
     }

@@ -38,6 +38,10 @@ pub(super) async fn run(member: Arc<Member>) {
     loop {
         checks.tick().await;
         let view = member.view();
+        // The failure has been logged, and explains why this node has no quorum.
+        if view.failure.is_some() {
+            continue;
+        }
         let leader = view.status.leader.filter(|id| *id == member.node || is_reachable(&view, *id));
         check_peers(&view, leader, &mut peers);
         if let Some(node) = leader.filter(|_| leader != last_leader).and_then(|id| view.state.node(id)) {

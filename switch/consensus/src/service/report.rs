@@ -445,7 +445,7 @@ fn problems(
     let is_explained = |node: &Node| {
         clocks.contains_key(&node.id)
             || view.status.witnesses.contains(&node.id)
-            || node.problems.iter().any(is_about_lost_changes)
+            || node.problems.iter().any(|problem| is_about_lost_changes(problem) || is_about_the_log(problem))
     };
     let nodes = health.nodes.iter().filter(|node| !is_explained(node));
     let unreachable = |node: &Node| member.unreachable(node, reports.contains_key(&node.id));
@@ -471,6 +471,11 @@ fn problems(
         problems.push("this node's disk is slow, which delays changes to the cluster".into());
     }
     problems
+}
+
+/// Returns whether a node reports that it cannot use its Raft log, for example because its disk is full.
+fn is_about_the_log(problem: &Problem) -> bool {
+    problem.area == ProblemArea::Cluster && problem.message.contains("Raft log")
 }
 
 /// Returns a warning if a node responds but is far behind the leader.
