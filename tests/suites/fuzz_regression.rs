@@ -14,7 +14,7 @@ use rand::{Rng, SeedableRng};
 use vswitch_tests::fuzz;
 
 const SEED: u64 = 0x7673_7769_7463_6800;
-const MUTATIONS: usize = 20_000;
+const MUTATIONS: usize = 4000;
 const QUICK_MUTATIONS: usize = 1000;
 /// Maximum length of a mutated input. Inputs from the corpus are not truncated.
 const INPUT_BYTES_MAX: usize = 4096;

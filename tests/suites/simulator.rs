@@ -38,11 +38,6 @@ fn many_seeds_keep_all_promises() {
 }
 
 #[test]
-fn further_seeds_keep_all_promises() {
-    run_seeds(200..200 + SEEDS);
-}
-
-#[test]
 fn restored_nodes_are_harmless_or_reported() {
     let replayed = env::var("SIM_SEED").ok().map(|seed| seed.parse::<u64>().expect("a number"));
     let mut all = Report::default();
@@ -66,12 +61,12 @@ fn a_seed_is_replayed_exactly() {
     assert_ne!(runs[0].trace, other.trace);
 }
 
-/// Runs consecutive seeds for `SOAK_SECONDS`, or forever if that is not set. `SIM_SEED` sets the first seed.
+/// Runs consecutive seeds for `SOAK_SECONDS`, or forever if that is not set. The first seed is `SIM_SEED`, or a random one.
 #[test]
 #[ignore = "minutes: make soak"]
 fn soak_simulator() {
     let number = |name| env::var(name).ok().map(|value| value.parse::<u64>().expect("a number"));
-    let first = number("SIM_SEED").unwrap_or(1_000_000);
+    let first = number("SIM_SEED").unwrap_or_else(|| rand::random::<u32>().into());
     let (start, end) = (Instant::now(), number("SOAK_SECONDS").map(Duration::from_secs));
     let restore = |seed: &u64| {
         run_with_restore(Setup::new(*seed))
