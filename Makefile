@@ -268,7 +268,7 @@ soak: ## run the combination, traffic, power failure and cluster soak tests for 
 	@packaging/setup test
 	$(CARGO) build --locked --release --workspace --bins
 	SOAK_SECONDS=$(SECONDS) $(LAB) $(CARGO) test --locked --offline --release -p vswitch-tests \
-	  --test suites soak_ -- --ignored --nocapture --test-threads 1 --skip simulator::
+	  --test quick --test suites soak_ -- --ignored --nocapture --test-threads 1 --skip simulator::
 	SOAK_SECONDS=$(SECONDS) $(CARGO) test --locked --release -p vswitch-tests --test suites soak_simulator \
 	  -- --ignored --nocapture
 

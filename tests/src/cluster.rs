@@ -161,6 +161,14 @@ impl Cluster {
         self.labs[from].sh(&format!("ip route {verb} blackhole {}/32", address(to)));
     }
 
+    /// Waits until a container on a host can resolve a name.
+    pub fn wait_for_name(&self, host: usize, container: &str, name: &str) {
+        let hosts = || self.labs[host].exec_ok(container, &["cat", "/etc/hosts"]);
+        wait_until(&format!("{container} knows {name}"), hosts, |hosts| {
+            hosts.lines().any(|line| line.ends_with(&format!("\t{name}")))
+        });
+    }
+
     /// Waits until all nodes agree on the leader, every node responds, and all designated voters have been promoted.
     pub fn wait_until_settled(&self) {
         let count = self.labs.len();

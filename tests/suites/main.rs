@@ -1,28 +1,8 @@
-//! All test suites in one binary, because each additional binary takes as long to link as this one. Only
-//! `source_checks` is separate, because it is quick to build.
+//! The slow test suites, in one binary, because each additional binary takes as long to link as this one. The tests that `make test`
+//! runs are separate, so that it need not compile these: see `tests/quick` and `source_checks.rs`.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
-vswitch_needs::needs!(FullRun; except QUICK);
-
-/// Prefixes of the tests that `make test` runs.
-const QUICK: &[&str] = &[
-    "fuzz_regression::",
-    "guide::",
-    "isolation::",
-    "overlay::containers_on_three_hosts",
-    "restart::killed_or_terminated",
-    "simulator::a_seed_is_replayed",
-    "simulator::one_seed",
-];
-
-#[test]
-fn each_quick_prefix_matches_a_test() {
-    let list = std::process::Command::new(std::env::current_exe().unwrap()).arg("--list").output().unwrap();
-    let list = String::from_utf8(list.stdout).unwrap();
-    for prefix in QUICK {
-        assert!(list.lines().any(|test| test.starts_with(prefix)), "no test starts with {prefix}");
-    }
-}
+vswitch_needs::needs!(FullRun);
 
 /// Runs each test twice: with TAP interfaces, and with veth interfaces, for which the kernel can forward.
 macro_rules! with_each_interface {
@@ -81,10 +61,8 @@ mod fairness;
 mod fast_path;
 mod faults;
 mod forged_payloads;
-mod fuzz_regression;
 mod gateway;
 mod graph;
-mod guide;
 mod hangs;
 mod health;
 mod home_routers;
@@ -93,7 +71,6 @@ mod impairments;
 mod info;
 mod insight;
 mod isolated;
-mod isolation;
 mod kill_switches;
 mod lab_compatibility;
 mod lab_links;

@@ -17,52 +17,6 @@ use vswitch_tests::{Cluster, Host, Lab, netns};
 /// Port of VXLAN, as assigned by IANA.
 const VXLAN_PORT: u16 = 4789;
 
-/// Waits until a container can resolve a name.
-fn wait_for_name(cluster: &Cluster, host: usize, container: &str, name: &str) {
-    let hosts = || cluster.labs[host].exec_ok(container, &["cat", "/etc/hosts"]);
-    wait_until(&format!("{container} knows {name}"), hosts, |hosts| {
-        hosts.lines().any(|line| line.ends_with(&format!("\t{name}")))
-    });
-}
-
-#[test]
-fn containers_on_three_hosts_are_in_one_network() {
-    let cluster = Cluster::joined(3);
-    let [one, two, three] = &cluster.labs[..] else { panic!("there are three") };
-    let id = one.ok(&["network", "create", "-d", "overlay", "multi-host-network"]);
-    one.run_idle("c1", &["--net=multi-host-network"]);
-    two.run_idle("c2", &["--net=multi-host-network"]);
-    three.run_idle("c3", &["--net=multi-host-network"]);
-    for (host, container) in ["c1", "c2", "c3"].into_iter().enumerate() {
-        for name in ["c1", "c2", "c3", "c1.multi-host-network"] {
-            wait_for_name(&cluster, host, container, name);
-            cluster.labs[host].assert_reaches(container, name);
-        }
-    }
-    // Each host shows the same network, with the containers of all hosts.
-    for lab in &cluster.labs {
-        let network = lab.inspect_network("multi-host-network");
-        assert_eq!((network.id.as_str(), network.scope.as_str()), (id.trim_end(), "global"));
-        let mut rows: Vec<_> =
-            network.containers.values().map(|c| (c.name.as_str(), c.ipv4_address.as_str())).collect();
-        rows.sort_unstable();
-        assert_eq!(rows, [("c1", "10.0.0.2/24"), ("c2", "10.0.0.3/24"), ("c3", "10.0.0.4/24")]);
-        let table =
-            lab.ok(&["network", "ls", "--filter", "driver=overlay", "--format", "{{.Name}} {{.Scope}}"]);
-        assert_eq!(table, "multi-host-network global\n");
-    }
-    // The underlay has an MTU of 1500 bytes, of which the tunnel needs 50.
-    assert_eq!(one.exec_ok("c1", &["cat", "/sys/class/net/eth0/mtu"]), "1450\n");
-    // The locations of containers are configured, not learned.
-    let entries: Vec<FdbEntry> = one.http("GET", "/v1/fdb?network=multi-host-network", "").parsed();
-    let places: Vec<_> = entries.iter().map(|e| (e.kind, e.vtep.map(|v| v.to_string()))).collect();
-    let far = |index: usize| (FdbKind::Endpoint, Some(address(index).to_string()));
-    assert_eq!(places, [(FdbKind::Endpoint, None), far(1), far(2)]);
-    let error = two.fails(&["network", "rm", "multi-host-network"], 4);
-    assert!(error.contains("c1 on node host0") && error.contains("c3 on node host2"), "{error}");
-    cluster.wait_until_equal();
-}
-
 /// Group and port of multicast DNS (RFC 6762).
 const MULTICAST: (Ipv4Addr, u16) = (Ipv4Addr::new(224, 0, 0, 251), 5353);
 
@@ -100,7 +54,7 @@ fn a_container_that_moves_takes_its_address_along() {
     one.ok(&["network", "create", "-d", "overlay", "--subnet=10.9.0.0/24", "net"]);
     one.run_idle("watcher", &["--net=net"]);
     two.run_idle("service", &["--net=net", "--ip=10.9.0.77"]);
-    wait_for_name(&cluster, 0, "watcher", "service");
+    cluster.wait_for_name(0, "watcher", "service");
     one.assert_reaches("watcher", "service");
     for (from, to) in [(two, three), (three, two)] {
         from.ok(&["rm", "-f", "service"]);
@@ -157,7 +111,7 @@ fn containers_connect_and_disconnect_while_they_run() {
     one.run_idle("a", &[]);
     two.run_idle("b", &["--net=net"]);
     one.ok(&["network", "connect", "--ip=10.0.0.9", "--alias=db", "net", "a"]);
-    wait_for_name(&cluster, 1, "b", "db.net");
+    cluster.wait_for_name(1, "b", "db.net");
     two.assert_reaches("b", "db");
     one.ok(&["stop", "-t", "0", "a"]);
     let hosts = || two.exec_ok("b", &["cat", "/etc/hosts"]);
@@ -168,7 +122,7 @@ fn containers_connect_and_disconnect_while_they_run() {
     two.ok(&["rm", "-f", "c"]);
     // Other nodes learn of a container's removal a moment later.
     one.ok_again(&["start", "a"]);
-    wait_for_name(&cluster, 1, "b", "db");
+    cluster.wait_for_name(1, "b", "db");
     two.wait_until_reaches("b", "db");
     one.ok(&["network", "disconnect", "net", "a"]);
     two.ok(&["network", "disconnect", "net", "b"]);
@@ -205,7 +159,7 @@ fn a_host_alone_has_overlay_networks_too() {
 fn nothing_is_answered_on_the_vxlan_port_without_a_cluster() {
     let cluster = Cluster::joined(2);
     let (one, _) = cluster.start_pair();
-    wait_for_name(&cluster, 0, "a", "b");
+    cluster.wait_for_name(0, "a", "b");
     one.assert_reaches("a", "b");
     let stranger = cluster.plug(5);
     let before = one.dropped("unknown_vtep");
@@ -226,7 +180,7 @@ fn nothing_is_answered_on_the_vxlan_port_without_a_cluster() {
 fn a_datagram_to_another_address_of_a_node_is_not_taken_for_a_frame() {
     let cluster = Cluster::joined(2);
     let (one, two) = cluster.start_pair();
-    wait_for_name(&cluster, 0, "a", "b");
+    cluster.wait_for_name(0, "a", "b");
     let second = Ipv4Addr::new(10, 8, 0, 99);
     two.sh(&format!("ip address add {second}/24 dev u0"));
 
@@ -274,7 +228,7 @@ fn hosts_are_joined_over_ipv6() {
     two.ok(&["network", "create", "-d", "overlay", "--ipv6", "--subnet=fd09::/64", "net"]);
     one.run_idle("a", &["--net=net"]);
     two.run_idle("b", &["--net=net"]);
-    wait_for_name(&cluster, 0, "a", "b");
+    cluster.wait_for_name(0, "a", "b");
     cluster.labs[0].assert_reaches("a", "b");
     let inside = &cluster.labs[1].inspect("b").network_settings.networks["net"];
     assert_eq!(cluster.labs[0].ping6("a", &inside.global_ipv6_address).received, 1);
@@ -341,7 +295,7 @@ fn tagged_frames_pass(ports: &str, must_merge: bool) {
     let cluster = Cluster::with(2, &["--ports", ports]);
     cluster.join_all();
     let (one, two) = cluster.start_pair();
-    wait_for_name(&cluster, 0, "a", "b");
+    cluster.wait_for_name(0, "a", "b");
     one.assert_reaches("a", "b");
     let (a, b) = (one.mac("a", "net"), two.mac("b", "net"));
     let cable = Packet::open(&cluster.fabric().path("/proc/1/ns/net"), "port0");
@@ -440,7 +394,7 @@ fn many_containers_start_and_end_at_once_on_all_hosts() {
     });
     for host in 0..3 {
         for other in 0..3 {
-            wait_for_name(&cluster, host, &format!("c{host}-0"), &format!("c{other}-{}", EACH - 1));
+            cluster.wait_for_name(host, &format!("c{host}-0"), &format!("c{other}-{}", EACH - 1));
         }
     }
     cluster.labs[0].wait_until_reaches("c0-0", "c2-7");

@@ -1,7 +1,7 @@
 //! The cluster in the simulator: many seeds, and injected bugs that must be detected.
 //!
-//! `SIM_SEED=n cargo test -p vswitch-tests --test suites one_seed -- --nocapture` runs one seed and prints
-//! its events. For a run with a restored node, the test is `restored_nodes`. `make soak` runs for `SECONDS`.
+//! `SIM_SEED=n cargo test -p vswitch-tests --test quick one_seed -- --nocapture` runs one seed and prints
+//! its events. For a run with a restored node, use `--test suites restored_nodes`. `make soak` runs for `SECONDS`.
 
 use std::env;
 use std::time::{Duration, Instant};
@@ -24,15 +24,6 @@ fn run_seeds(seeds: impl Iterator<Item = u64>) {
 }
 
 #[test]
-fn one_seed() {
-    let Some(seed) = env::var("SIM_SEED").ok().map(|seed| seed.parse().expect("a number")) else {
-        return run_seeds(1..2);
-    };
-    let report = run(Setup { verbose: true, ..Setup::new(seed) });
-    println!("{:?}", report.unwrap_or_else(|violation| panic!("{violation}")));
-}
-
-#[test]
 fn many_seeds_keep_all_promises() {
     run_seeds(100..100 + SEEDS);
 }
@@ -50,15 +41,6 @@ fn restored_nodes_are_harmless_or_reported() {
     for event in roles.into_iter().chain(["losses reported", "old copies rejected", "harmless restores"]) {
         assert!(replayed.is_some() || all.counts.contains_key(event), "no {event}: {all:?}");
     }
-}
-
-#[test]
-fn a_seed_is_replayed_exactly() {
-    let setup = Setup { duration: 3 * SECOND, ..Setup::new(7) };
-    let runs: Vec<Report> = (0..2).map(|_| run(setup).unwrap_or_else(|v| panic!("{v}"))).collect();
-    assert_eq!(runs[0], runs[1]);
-    let other = run(Setup { duration: 3 * SECOND, ..Setup::new(8) }).unwrap_or_else(|v| panic!("{v}"));
-    assert_ne!(runs[0].trace, other.trace);
 }
 
 /// Runs consecutive seeds for `SOAK_SECONDS`, or forever if that is not set. The first seed is `SIM_SEED`, or a random one.

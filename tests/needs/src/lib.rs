@@ -89,27 +89,22 @@ fn test_name() -> Option<String> {
 }
 
 #[doc(hidden)]
-pub fn require_in_module(module_path: &str, needs: &[Need], exceptions: &[&str]) {
+pub fn require_in_module(module_path: &str, needs: &[Need]) {
     // Test names omit the crate.
     let prefix = module_path.split_once("::").map_or(String::new(), |(_, module)| format!("{module}::"));
-    let applies = |name: &str| !exceptions.iter().any(|exception| name.starts_with(exception));
-    if test_name().is_some_and(|name| name.strip_prefix(&prefix).is_some_and(applies)) {
+    if test_name().is_some_and(|name| name.starts_with(&prefix)) {
         needs.iter().for_each(|need| need.require());
     }
 }
 
-/// Declares the needs of all tests in this module and its submodules, such as `needs!(FullRun, Root);`. With
-/// `needs!(FullRun; except PREFIXES);`, tests are exempt if their path below the module starts with one of the prefixes.
+/// Declares the needs of all tests in this module and its submodules, such as `needs!(FullRun, Root);`.
 #[macro_export]
 macro_rules! needs {
     ($($need:expr),+) => {
-        $crate::needs!($($need),+; except &[]);
-    };
-    ($($need:expr),+; except $exceptions:expr) => {
         const _: () = {
             extern "C" fn require() {
                 use $crate::Need::*;
-                $crate::require_in_module(module_path!(), &[$($need),+], $exceptions);
+                $crate::require_in_module(module_path!(), &[$($need),+]);
             }
             // libtest has no setup hook, so the C library calls the function before `main`.
             #[used]

@@ -19,17 +19,13 @@ mod examples {
     }
 
     mod needy {
-        vswitch_needs::needs!(Missing("a unicorn"); except &["exempt"]);
+        vswitch_needs::needs!(Missing("a unicorn"));
 
         #[test]
         #[ignore = "an example"]
         fn inherits() {
             super::fails();
         }
-
-        #[test]
-        #[ignore = "an example"]
-        fn exempt() {}
     }
 }
 
@@ -47,15 +43,15 @@ fn run(filter: &str, may_lack: Option<&str>) -> (bool, String) {
 
 #[test]
 fn failed_test_fails_the_run() {
-    assert_eq!(run("examples::", None), (false, "2 passed, 1 failed, 1 skipped".into()));
+    assert_eq!(run("examples::", None), (false, "1 passed, 1 failed, 1 skipped".into()));
 }
 
 #[test]
 fn unmet_need_fails_only_in_ci_and_only_if_it_is_not_listed() {
     for may_lack in [None, Some("a unicorn")] {
-        assert_eq!(run("needy::", may_lack), (true, "1 passed, 0 failed, 1 skipped".into()));
+        assert_eq!(run("needy::", may_lack), (true, "0 passed, 0 failed, 1 skipped".into()));
     }
-    assert_eq!(run("needy::", Some("a dragon")), (false, "1 passed, 1 failed, 0 skipped".into()));
+    assert_eq!(run("needy::", Some("a dragon")), (false, "0 passed, 1 failed, 0 skipped".into()));
 }
 
 #[test]
