@@ -56,11 +56,17 @@ build: ## build release binaries of vswitchd, vswitch-shim, vswitchctl and the p
 	@packaging/setup build $(SETUP_CROSS)
 	@packaging/build $(CARGO) build --locked --release -p vswitch $(if $(CROSS),--target $(CROSS)-unknown-linux-gnu)
 
-# The demo profile favors a short build time over run-time speed, because the demo measures nothing. DEMO_PROGRAMS names
-# a directory with programs that are already built.
-demo: ## run a demo with containers, networks and pings (about 5 minutes with the first build)
+# `make demo` and `make test` share one build, whose profile favors a short build time. CI passes its own profile instead, and
+# in DEMO_PROGRAMS a directory with programs that are already built.
+QUICK_PROFILE ?= quick
+QUICK := $(CARGO_TARGET_DIR)/$(patsubst dev,debug,$(QUICK_PROFILE))
+# --examples builds nothing, but enables the features of the dependencies that the tests enable.
+BUILD_DEMO = $(CARGO) build --locked --profile $(QUICK_PROFILE) --workspace --examples \
+  $(addprefix --bin=,vswitchd vswitchctl vswitch-shim demo-guest)
+
+demo: ## run a demo with containers, networks and pings (5 to 10 minutes with the first build)
 	@packaging/setup quick
-	@tests/demo/run $(or $(DEMO_PROGRAMS),$(CARGO_TARGET_DIR)/demo $(CARGO) build --locked --profile demo -p vswitch -p vswitch-demo)
+	@tests/demo/run $(or $(DEMO_PROGRAMS),$(QUICK) $(HUGE_PAGES) $(BUILD_DEMO))
 
 # `$(PASS) NAME COMMAND...` runs one pass of tests, even if an earlier pass failed. `$(PASS)` alone prints the summary.
 PASSES = $(CARGO_TARGET_DIR)/passes/$@
@@ -69,16 +75,20 @@ CARGO_TEST = $(CARGO) test --locked --offline --workspace --no-fail-fast
 # The profiles in .config/nextest.toml select the tests of each pass. FILTER narrows them down to names that contain it.
 NEXTEST = env TEST_ALL=yes $(LAB) $(CARGO) nextest run --locked --offline --workspace $(if $(FILTER),--no-tests=pass $(FILTER))
 ALONGSIDE = $(NEXTEST) -j $$((($(JOBS) + 3) / 4))
-# Separate builds of programs and tests would enable different features of the dependencies, and compile them twice.
 # Huge pages in rustc's allocator speed up the compilation of large crates.
-BUILD_TESTS = MALLOC_CONF=thp:always,metadata_thp:always $(CARGO) build --locked --workspace --bins --tests && rm -rf $(PASSES) && mkdir -p $(PASSES)
+HUGE_PAGES = env MALLOC_CONF=thp:always,metadata_thp:always
+# Separate builds of programs and tests would enable different features of the dependencies, and compile them twice.
+BUILD_TESTS = $(HUGE_PAGES) $(CARGO) build --locked --workspace --bins --tests && rm -rf $(PASSES) && mkdir -p $(PASSES)
+# The unit tests, and the test programs that have quick tests.
+QUICK_TESTS = --profile $(QUICK_PROFILE) --lib \
+  $(addprefix --test=,counting forked forward_alloc frames loopback memory quick source_checks worker_alloc)
 
 # RETRY=yes runs failed tests once more, as `make test-all` always does.
 check: test
 test: ## run the quick tests, which need only Rust and a C compiler
 	@packaging/setup quick
-	@$(BUILD_TESTS)
-	@$(PASS) "quick tests" $(CARGO_TEST) --tests
+	@$(HUGE_PAGES) $(CARGO) test --locked --workspace --no-run $(QUICK_TESTS) && rm -rf $(PASSES)
+	@$(PASS) "quick tests" $(CARGO_TEST) $(QUICK_TESTS)
 	@$(if $(RETRY),$(PASS) --retry)
 	@$(PASS)
 
@@ -137,8 +147,8 @@ test-kernels: ## run the eBPF tests on the Debian 12 and 13 kernels (needs root;
 test-arm64: ## install the arm64 package in an emulated Debian, and test it with an x86-64 peer (needs root; 45 to 90 minutes)
 	@packaging/setup build demo arm64 cross-aarch64
 	$(MAKE) --no-print-directory deb ARCH=arm64
-	$(CARGO) build --locked --profile demo -p vswitch
-	tests/arm64/run $(PACKAGES)/arm64 $(CARGO_TARGET_DIR)/demo
+	$(BUILD_DEMO)
+	tests/arm64/run $(PACKAGES)/arm64 $(QUICK)
 
 test-cloud: ## boot Debian with cloud-init and log in with SSH (needs root; 7 minutes, plus 2 to build the image)
 	@packaging/setup test docker cloud
