@@ -64,7 +64,7 @@ QUICK := $(CARGO_TARGET_DIR)/$(patsubst dev,debug,$(QUICK_PROFILE))
 BUILD_DEMO = $(CARGO) build --locked --profile $(QUICK_PROFILE) --workspace --examples \
   $(addprefix --bin=,vswitchd vswitchctl vswitch-shim demo-guest)
 
-demo: ## run a demo with containers, networks and pings (5 to 10 minutes with the first build)
+demo: ## run a demo with containers, networks and pings (4 to 8 minutes with the first build)
 	@packaging/setup quick
 	@tests/demo/run $(or $(DEMO_PROGRAMS),$(QUICK) $(HUGE_PAGES) $(BUILD_DEMO))
 
