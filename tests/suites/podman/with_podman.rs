@@ -253,16 +253,16 @@ fn a_network_option_publishes_ports_on_all_nodes() {
     let podman = Podman::beside(cluster.labs.remove(1), true);
     let (other, url) = (&cluster.labs[0], "http://10.8.0.1:8080/");
     podman.does(&["network", "create", "-d", "vswitch", "-o", "vswitch.network=blue", "blue"]);
-    podman.creates_network("a", "10.6.0.0/24");
+    podman.creates_network("x", "10.6.0.0/24");
     podman.does(&["network", "create", "--disable-dns", "-o", "metric=1", "theirs"]);
     let published = "--network=blue:vswitch.publish=8080:80 53:53/udp";
-    podman.serves("web", &["--network=a", published, "-p", "9090:80"]);
+    podman.serves("web", &["--network=x", published, "-p", "9090:80"]);
     assert_eq!(fetch(other, &[], url), "web");
     podman.does(&["restart", "-t", "0", "web"]);
     assert_eq!([url, "http://10.8.0.2:9090/"].map(|url| fetch(other, &[], url)), ["web", "web"]);
     for (flags, reason) in [
         (&[published][..], "is published by container web"),
-        (&["--network=a:vswitch.publish=8081:80"], "needs an overlay network"),
+        (&["--network=x:vswitch.publish=8081:80"], "needs an overlay network"),
         (&["--network=blue:vswitch.publish=published=8081,target=80"], "semicolon"),
         (&["--network=blue:vswitch.publish=8081:80", "-p", "8081:80"], "keep it only in vswitch.publish"),
     ] {
