@@ -87,6 +87,12 @@ pub fn run_daemons_as_user(host: &Host) {
     assert_eq!(output.code, 0, "{output:?}");
 }
 
+/// Creates the users of a machine, without subordinate IDs.
+pub fn remove_subordinate_ids(host: &Host) {
+    User::new(host);
+    host.sh(": >/etc/subuid; : >/etc/subgid");
+}
+
 /// A user of a machine.
 pub struct User<'a> {
     host: &'a Host,

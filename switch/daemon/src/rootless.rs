@@ -224,7 +224,7 @@ fn make() -> anyhow::Result<()> {
         bail!("{}", why_not(error));
     }
     if let Err(reason) = mapped(mapper) {
-        eprintln!("vswitchd: programs in containers cannot switch users: {reason}");
+        eprintln!("vswitchd: user changes in containers are only pretended: {reason}");
         let mapped = map_one(uid, gid);
         mapped.map_err(|error| {
             anyhow::anyhow!("{}", why_not(Errno::from_raw(error.raw_os_error().unwrap_or(0))))

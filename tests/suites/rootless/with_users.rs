@@ -14,6 +14,7 @@ mod dpdk;
 mod isolation;
 mod rights;
 mod several;
+mod single_user;
 
 #[test]
 fn a_user_has_containers_with_names_and_ports() {
@@ -130,7 +131,7 @@ fn further_ids_come_from_a_directory_service() {
     let user = User::new(&host);
     host.sh(DIRECTORY_SERVICE);
     let daemon = user.starts_daemon("", &[]);
-    assert!(!daemon.output().contains("cannot switch users"), "{}", daemon.output());
+    assert!(!daemon.output().contains("only pretended"), "{}", daemon.output());
     assert!(user.ok(&["run", "--rm", "-u", "1234", "id", "-u"]).starts_with("1234"));
 }
 
@@ -153,7 +154,7 @@ fn a_missing_right_is_named_with_its_remedy() {
     let inside = ["unshare", "--user", "--map-root-user", "sh", "-ec", none];
     refused(&inside, "sysctl user.max_user_namespaces=");
 
-    // Without subordinate IDs, containers still work as long as they do not switch users.
+    // Without subordinate IDs, containers still work.
     host.sh(": >/etc/subuid; echo 1 0 >/proc/sys/net/ipv4/ping_group_range; mkdir -p /run/systemd/system");
     let mut daemon = user.starts_daemon("", &[]);
     assert!(daemon.output().contains("usermod --add-subuids"), "{}", daemon.output());

@@ -8,11 +8,11 @@ use vswitch_sys::icmp;
 
 /// Returns a warning for each privilege that the rootless daemon lacks, so that users learn of it before an operation fails.
 pub fn missing() -> Vec<String> {
-    let ids = fs::read_to_string("/proc/self/uid_map").unwrap_or_default();
     let checks = [
         (
-            ids.lines().count() < 2,
-            "programs in containers cannot switch users: to get subordinate IDs, see the first lines of the vswitchd log",
+            vswitch_runtime::has_single_user(),
+            "user changes in containers are only pretended, and their programs keep running as root: to get subordinate IDs, see \
+             the first lines of the vswitchd log",
         ),
         (
             icmp::open_echo(false).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied),

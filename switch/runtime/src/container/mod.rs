@@ -10,4 +10,5 @@ pub(crate) mod program;
 mod reaper;
 mod root_check;
 pub(crate) mod sysctls;
+pub(crate) mod user_changes;
 pub(crate) mod volumes;

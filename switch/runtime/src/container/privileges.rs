@@ -12,6 +12,7 @@ use nix::unistd::{Gid, Uid, fchown, setgroups, setresgid, setresuid};
 use vswitch_proto::command::{Settings, Ulimit};
 
 use super::accounts::{self, Account};
+use super::user_changes;
 use vswitch_sys::{process, text};
 
 const RESOURCES: [(&str, Resource); 15] = [
@@ -60,6 +61,8 @@ pub(super) struct Privileges {
     /// Bit mask of the capabilities to keep.
     capabilities: u64,
     no_new_privileges: bool,
+    /// Whether no other user than root exists. This is read early, because a container can cover its /proc.
+    has_single_user: bool,
 }
 
 impl Privileges {
@@ -70,6 +73,7 @@ impl Privileges {
             ulimits: settings.ulimits.clone(),
             capabilities: capabilities(&settings.cap_add, &settings.cap_drop),
             no_new_privileges: settings.no_new_privileges,
+            has_single_user: user_changes::has_single_user(),
         }
     }
 
@@ -94,6 +98,10 @@ impl Privileges {
         }
         if self.no_new_privileges {
             prctl::set_no_new_privs().map_err(|error| format!("cannot set no-new-privileges: {error}"))?;
+        }
+        // A container that was given a user relies on real user changes.
+        if self.has_single_user && self.user.is_none() {
+            user_changes::pretend();
         }
         Ok(account)
     }

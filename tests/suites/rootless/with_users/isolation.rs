@@ -44,8 +44,7 @@ fn a_container_cannot_read_or_change_the_fabric() {
 #[test]
 fn a_container_without_subordinate_ids_cannot_read_or_change_the_fabric() {
     let host = Host::new();
-    rootless::User::new(&host);
-    host.sh(": >/etc/subuid; : >/etc/subgid");
+    rootless::remove_subordinate_ids(&host);
     cannot_use_the_fabric(host);
 }
 
