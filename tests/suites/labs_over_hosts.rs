@@ -92,6 +92,8 @@ fn a_lab_over_three_hosts_lives_and_leaves_nothing() {
     let inside = |words: &[&str]| ssh.ctl(&[&["lab", "exec", "--name=far", "pc1"], words].concat());
     assert_eq!(inside(&["printf", "%s|", odd, "", "-n"]).stdout, format!("{odd}||-n|"));
     assert_eq!(inside(&["sh", "-c", "exit 7"]).code, 7);
+    assert_says(&ssh.ctl(&["lab", "run", "--name=far", "pc1", "true"]).stderr, &["run this on host1"]);
+    second.ok(&["lab", "run", "--name=far", "pc1", "test", "-e", "/sys/class/net/eth1"]);
 
     // Another `lab up` only copies the file that has changed.
     let before: Vec<String> = cluster.labs.iter().map(nodes).collect();

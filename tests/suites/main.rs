@@ -75,6 +75,7 @@ mod kill_switches;
 mod lab_compatibility;
 mod lab_links;
 mod lab_vms;
+mod lab_work;
 mod labs;
 mod labs_over_hosts;
 mod lan;

@@ -80,6 +80,11 @@ impl NodeStatus {
         self.state == "running"
     }
 
+    /// Returns the ID of the node's main process, if its network namespace is known.
+    pub fn pid(&self) -> Option<u32> {
+        self.namespace.strip_prefix("/proc/")?.strip_suffix("/ns/net")?.parse().ok()
+    }
+
     /// Returns the ID of the node's container in `vswitchd`, if it has one.
     pub fn id_in_daemon(&self) -> Option<&String> {
         if self.runtime.is_none() { Some(&self.container_id) } else { self.adopted.as_ref() }

@@ -29,6 +29,7 @@
 //! | Namespaces, and the user namespace of a rootless container | `container/namespaces.rs` |
 //! | Mounts and the view of the host's files | `container/mounts.rs` |
 //! | Users, capabilities and resource limits | `container/privileges.rs` |
+//! | Running a program of the host in a container's network, for `vswitchctl lab run` | `container/visit.rs` |
 //!
 //! `client` runs in the daemon, `shim` runs in the shim, and `container` runs in the processes that the shim forks. The only
 //! dependency among these modules is from `shim` to `container`.
@@ -97,5 +98,6 @@ pub use client::rpc::ShimError;
 pub use container::privileges::{can_grant, capability_name, is_resource};
 pub use container::sysctls::check as check_sysctl;
 pub use container::user_changes::has_single_user;
+pub use container::visit::visit_network;
 pub use container::volumes::{path_in, tmpfs_options};
 pub use launch::{Launch, NetworkOwner, stop_settings};

@@ -97,6 +97,7 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
         "bound\ntwo words 2 a b c\nd\nr1"
     );
     assert_eq!(docker.ok(&["lab", "exec", "-t", FILE, "r2", "cat", "/sys/class/net/eth1/mtu"]), "9500\n");
+    assert_says(&docker.ok(&["lab", "run", "-t", FILE, "r2", "ip", "address"]), &["192.0.2.2/24"]);
     a_node_has_its_healthcheck_and_dns_settings(docker);
     let ids = || docker.does(&["ps", "-q", "--no-trunc"]);
     let running = ids();

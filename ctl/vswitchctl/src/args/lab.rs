@@ -76,11 +76,24 @@ vswitchctl lab graph -o lab.svg\n  \
 vswitchctl lab graph --format mermaid frr01.clab.yml")]
     Graph(LabGraphArgs),
     /// Run a command in a lab node
-    #[command(after_help = "If you run this in a terminal, the command gets a pseudo-TTY.\n\n\
+    #[command(
+        after_help = "If you run this in a terminal, the command gets a pseudo-TTY. To use your own directory, \
+environment and display instead of the node's, see 'lab run'.\n\n\
 Examples:\n  \
 vswitchctl lab exec r1 vtysh\n  \
-vswitchctl lab exec --name frr01 r1 ip route")]
+vswitchctl lab exec --name frr01 r1 ip route"
+    )]
     Exec(LabExecArgs),
+    /// Run one of your own programs in the network of a lab node
+    #[command(
+        after_help = "The program keeps your working directory, environment, files, terminal and display, and has the node's \
+interfaces and routes. It receives signals and returns its exit status as if you had started it directly. The node must be on this \
+host. If vswitchd runs as root, so must this command.\n\n\
+Examples:\n  \
+vswitchctl lab run h1 ./server.py\n  \
+vswitchctl lab run r1 wireshark -k -i eth1"
+    )]
+    Run(NodeCommandArgs),
     /// Run this host's part of a multi-host lab (used internally by lab up)
     #[command(
         after_help = "You do not need to run this command yourself. 'lab up' runs it over ssh on each host that the topology \
@@ -184,15 +197,22 @@ pub struct LabGraphArgs {
 
 #[derive(Debug, Args)]
 pub struct LabExecArgs {
+    #[command(flatten)]
+    pub target: NodeCommandArgs,
+    /// Treat NODE and COMMAND as percent-encoded (used by lab exec to reach a node on another host)
+    #[arg(long, hide = true)]
+    pub encoded: bool,
+}
+
+/// A lab node, and a command for it.
+#[derive(Debug, Args)]
+pub struct NodeCommandArgs {
     /// Topology file, or the directory that contains it [default: the only *.clab.yml in the current directory]
     #[arg(short = 't', long = "topo", value_name = "FILE", value_parser = parse::path())]
     pub topology: Option<PathBuf>,
     /// Select the lab by name instead of by topology file
     #[arg(long, value_name = "LAB", conflicts_with = "topology")]
     pub name: Option<Name>,
-    /// Treat NODE and COMMAND as percent-encoded (used by lab exec to reach a node on another host)
-    #[arg(long, hide = true)]
-    pub encoded: bool,
     /// Name of the node in the topology file
     #[arg(id = "lab_node", value_name = "NODE")]
     pub node: String,

@@ -11,4 +11,5 @@ mod reaper;
 mod root_check;
 pub(crate) mod sysctls;
 pub(crate) mod user_changes;
+pub(crate) mod visit;
 pub(crate) mod volumes;

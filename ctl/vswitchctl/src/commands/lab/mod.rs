@@ -85,6 +85,10 @@ pub async fn execute(client: Client, command: LabCommand) -> Result<u8, Failure>
         }
         LabCommand::Graph(args) => graph::execute(args),
         LabCommand::Exec(args) => exec(&client, args).await,
+        LabCommand::Run(args) => {
+            let selector = Selector { file: args.topology, vars: Vec::new(), name: args.name };
+            vswitch_deploy::run(&client, &selector, &args.node, &args.command).await
+        }
         LabCommand::Watch { .. } => vswitch_deploy::watch(client, parse_run).await,
         LabCommand::Part { .. } => vswitch_deploy::serve(client, parse_run).await,
     }
@@ -123,8 +127,9 @@ fn parse_run(words: Vec<String>) -> Result<Run, Failure> {
     }
 }
 
-async fn exec(client: &Client, mut args: LabExecArgs) -> Result<u8, Failure> {
-    if args.encoded {
+async fn exec(client: &Client, args: LabExecArgs) -> Result<u8, Failure> {
+    let LabExecArgs { target: mut args, encoded } = args;
+    if encoded {
         let words = std::iter::once(&mut args.node).chain(&mut args.command);
         for word in words {
             *word = vswitch_deploy::decode(word).ok_or_else(|| {

@@ -1,0 +1,55 @@
+//! Moves a process of the host into a container's network, as `ip netns exec` does.
+//!
+//! The process stays in the host's PID namespace, so the container cannot see, signal or trace it. It also keeps the host name, by
+//! which X11 clients find their credentials.
+
+use std::io;
+use std::path::Path;
+
+use nix::errno::Errno;
+use nix::mount::{MsFlags, mount};
+use nix::sched::{CloneFlags, setns, unshare};
+use vswitch_sys::mount::Tree;
+use vswitch_sys::netns::NetNs;
+use vswitch_sys::userns::UserNs;
+
+use super::{namespaces, user_changes};
+
+const CGROUPS: &str = "/sys/fs/cgroup";
+
+/// Moves the calling process, which must have one thread, into the network namespace of the process `pid`. The caller keeps its
+/// files, except that /sys shows that network and `resolv_conf` replaces /etc/resolv.conf. Failures of those two go to `warn`.
+pub fn visit_network(pid: i32, resolv_conf: Option<&Path>, warn: fn(String)) -> io::Result<()> {
+    let network = NetNs::from_file(namespaces::open(pid, "net")?)?;
+    if NetNs::current().is_ok_and(|here| here == network) {
+        return Ok(());
+    }
+    // Enter the container's user namespace only if necessary. Root must stay outside, where the namespace's owner cannot trace it.
+    match setns(&network, CloneFlags::CLONE_NEWNET) {
+        Err(Errno::EPERM) => {
+            UserNs::owner_of(&network)?.ok_or(Errno::EPERM)?.enter()?;
+            setns(&network, CloneFlags::CLONE_NEWNET)?;
+        }
+        entered => entered?,
+    }
+    unshare(CloneFlags::CLONE_NEWNS)?;
+    // The host's new mounts still appear here, but the mounts below must not appear on the host.
+    mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
+    if let Err(error) = replace_sys() {
+        warn(format!("/sys shows the host's network interfaces: {error}"));
+    }
+    if let Some(Err(error)) = resolv_conf.map(|path| Tree::of(path)?.attach(Path::new("/etc/resolv.conf"))) {
+        warn(format!("/etc/resolv.conf names the host's DNS servers: {error}"));
+    }
+    if user_changes::has_single_user() {
+        user_changes::pretend();
+    }
+    Ok(())
+}
+
+/// Mounts the sysfs of the current network namespace, and keeps the cgroups visible.
+fn replace_sys() -> io::Result<()> {
+    let cgroups = Tree::of_all(Path::new(CGROUPS));
+    Tree::new(c"sysfs", false).or_else(|_| Tree::new(c"sysfs", true))?.attach(Path::new("/sys"))?;
+    cgroups.map_or(Ok(()), |cgroups| cgroups.attach(Path::new(CGROUPS)))
+}
