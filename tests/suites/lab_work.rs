@@ -135,3 +135,57 @@ fn a_user_without_subordinate_ids_runs_tcpdump_in_a_node() {
     // The program has no more power over other networks than the node has.
     assert_eq!(user.ok(&[&["lab", "run", "--name=x", "a"], PROBE_FABRIC].concat()), REFUSED);
 }
+
+/// Bind mounts whose mount points the host lacks: in the root, in /etc, behind a symbolic link, in a closed directory, and nested.
+const NEW_POINTS: &str = "'results:/shared', 'note:/etc/new.conf:ro', 'results:/var/lib/new/deep', 'note:/bin/new', \
+                          'note:/root/.new', 'note:/shared/inner', 'results:/var/run/new', 'results:/second'";
+
+/// Script that checks these mounts, and that the node otherwise has the same files as before.
+const USE_NEW_POINTS: &str = "
+cat /etc/new.conf /bin/new /root/.new /shared/inner
+echo result >/shared/file; cat /var/lib/new/deep/file /run/new/file /second/file
+for directory in / /etc /var/lib /var/lib/new /usr/bin /root; do if touch $directory/made 2>/dev/null; then exit 1; fi; done
+touch /tmp/made /run/made; test -L /bin; test -d /var/lib/dpkg; test ! -e /tmp/own
+grep -q localhost /etc/hosts; cat /etc/hostname; ls /sys/class/net
+";
+
+fn missing_mount_points_are_created(lab: &Lab) {
+    write(lab, &format!("a: {{binds: [{NEW_POINTS}]}}"), "");
+    lab.sh("cd /tmp/own; mkdir -m 777 results; echo note >note");
+    let listing = || lab.sh("ls -A / /etc /var/lib /usr/bin /root");
+    let before = listing();
+    lab.ok(&["lab", "check", FILE]);
+    lab.ok(&["lab", "up", FILE]);
+    let printed = lab.exec_ok("a", &["sh", "-ec", USE_NEW_POINTS]);
+    assert_eq!(printed, format!("{}{}a\neth0\nlo\n", "note\n".repeat(4), "result\n".repeat(3)));
+    assert_eq!(lab.sh("cat /tmp/own/results/file"), "result\n");
+    assert_eq!(listing(), before);
+}
+
+#[test]
+fn missing_mount_points_are_created_for_root() {
+    missing_mount_points_are_created(&Lab::new());
+}
+
+#[test]
+fn missing_mount_points_are_created_for_a_user() {
+    missing_mount_points_are_created(&Lab::with_ports("rootless"));
+}
+
+#[test]
+fn lab_check_refuses_impossible_mount_points() {
+    let host = Host::new();
+    host.sh("mkdir -p /tmp/own/results; touch /tmp/own/note");
+    for (binds, reason) in [
+        ("'results:/etc/passwd'", "/etc/passwd is not a directory"),
+        ("'note:/etc/passwd/note'", "/etc/passwd is not a directory"),
+        ("'note:/usr'", "/usr is a directory"),
+        ("'results:/sys/new'", "nothing can be created in /proc or /sys"),
+        ("'results:/shared:ro', 'note:/shared/note'", "is in a read-only bind mount"),
+    ] {
+        write(&host, &format!("a: {{binds: [{binds}]}}"), "");
+        assert_says(&host.fails(&["lab", "check", FILE], 2), &["node a cannot mount", reason]);
+        write(&host, &format!("a: {{image: alpine, binds: [{binds}]}}"), "");
+        host.ok(&["lab", "check", FILE]);
+    }
+}

@@ -160,13 +160,13 @@ fn volumes_file_systems_in_memory_and_a_read_only_root() {
     assert_eq!(lab.sh("cat /tmp/data/made; ls -d /tmp/new"), "made\n/tmp/new\n");
     let relative = lab.sh("cd /tmp; /mnt/vswitchctl run --rm --rootfs root -v ./data:/d:ro -- sh -c 'cat /d/file; >/d/x' 2>&1 || true");
     assert!(relative.starts_with("host\n") && relative.contains("Read-only file system"), "{relative}");
-    // Without its own root file system, a container can have mount points at existing directories and below
-    // /tmp.
+    // Without its own root file system, a container can have mount points anywhere but in /proc and /sys.
     assert_eq!(
         shows(&lab, &["-v", "/tmp/data:/srv", "-v", "/tmp/data:/tmp/x/y"], "cat /srv/file /tmp/x/y/file"),
         "host\nhost\n"
     );
-    refused(&lab, &["-v", "/tmp/data:/no/such/point"], "cannot create the mount point /no/such/point");
+    assert_eq!(shows(&lab, &["-v", "/tmp/data:/no/such/point"], "cat /no/such/point/file"), "host\n");
+    refused(&lab, &["-v", "/tmp/data:/proc/point"], "cannot create the mount point /proc/point");
     assert_eq!(lab.sh("ls -d /no 2>/dev/null || true"), "", "nothing is created on the host");
 
     let flags = [root, "--tmpfs", "/cache:size=64k,mode=1777", "--tmpfs=/plain", "--shm-size=1m"];

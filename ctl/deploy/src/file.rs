@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 
 use vswitch_cli::failure::{FAILED, Failure, NOT_FOUND, warn};
 use vswitch_lab::limits::{FILE_BYTES_MAX, SETTINGS_BYTES_MAX};
+use vswitch_lab::node::Bind;
 use vswitch_lab::template::{self, Variables, is_template};
 use vswitch_lab::{Environment, Kind, Lab, Node, Problem, env_file, labels, read};
 use vswitch_proto::text::{decode, nearest};
@@ -206,8 +207,47 @@ pub fn check(lab: &Lab, has_disk: impl Fn(&str) -> bool) -> Result<(), Failure> 
             .map(|bind| lab.source(&bind.source));
         let disk = node.extras.vm.as_ref().filter(|_| !has_disk(&node.name)).map(|vm| vm.disk.clone());
         binds.chain(node.rootfs.clone()).chain(disk).try_for_each(|path| check_path(&node.name, &path))?;
+        if node.kind.is_own() && node.image.is_none() && node.rootfs.is_none() {
+            node.binds.iter().try_for_each(|bind| check_mount_point(lab, node, bind))?;
+        }
     }
     Ok(())
+}
+
+/// Checks that a node that sees the host's files has the mount point of a bind mount, or that vswitchd can create it.
+fn check_mount_point(lab: &Lab, node: &Node, bind: &Bind) -> Result<(), Failure> {
+    let target = Path::new(&bind.target);
+    let is_outer = |outer: &&Bind| target != Path::new(&outer.target) && target.starts_with(&outer.target);
+    let outer = node.binds.iter().filter(is_outer).max_by_key(|outer| outer.target.len());
+    let path = outer.map_or_else(
+        || target.into(),
+        |outer| {
+            Path::new(&lab.source(&outer.source)).join(target.strip_prefix(&outer.target).unwrap_or(target))
+        },
+    );
+    let existing = path.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
+    let is_below = |top: &&str| target.starts_with(top) || existing.starts_with(top);
+    let is_in = |directories: &[&str]| outer.is_none() && directories.iter().any(is_below);
+    let is_missing = path.try_exists().is_ok_and(|exists| !exists);
+    let is_file = Path::new(&lab.source(&bind.source)).metadata().is_ok_and(|source| !source.is_dir());
+    let reason = if is_in(&["/tmp", "/run", "/dev"]) {
+        // The node has its own, writable version of these directories.
+        return Ok(());
+    } else if !(existing.is_dir() || is_file && path.exists()) {
+        format!("{} is not a directory", existing.display())
+    } else if is_file && path.is_dir() {
+        format!("{} is a directory", existing.display())
+    } else if is_missing && is_in(&["/proc", "/sys"]) {
+        "nothing can be created in /proc or /sys".into()
+    } else if is_missing && outer.is_some_and(|outer| outer.options.split(',').any(|option| option == "ro")) {
+        format!("{} does not exist, and is in a read-only bind mount", path.display())
+    } else {
+        return Ok(());
+    };
+    Err(Failure::usage(format_args!(
+        "node {} cannot mount {} at {}: {reason}; choose another path in the node",
+        node.name, bind.source, bind.target
+    )))
 }
 
 /// Checks that a path that a node refers to exists.

@@ -9,6 +9,7 @@ pub(crate) mod privileges;
 pub(crate) mod program;
 mod reaper;
 mod root_check;
+mod stand_in;
 pub(crate) mod sysctls;
 pub(crate) mod user_changes;
 pub(crate) mod visit;

@@ -5,7 +5,15 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
-pub(super) fn make_directory(path: &Path) -> io::Result<()> {
+pub(super) fn make_point(target: &Path, is_dir: bool) -> io::Result<()> {
+    if is_dir {
+        return make_directory(target);
+    }
+    make_directory(target.parent().unwrap_or(Path::new("/")))?;
+    make_file(target)
+}
+
+fn make_directory(path: &Path) -> io::Result<()> {
     if path.is_dir() { Ok(()) } else { fs::create_dir_all(path) }
 }
 

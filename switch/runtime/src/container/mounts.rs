@@ -111,6 +111,7 @@ pub(super) fn build(
         None => {
             mount::make_all_read_only().step("make the host's files read-only")?;
             hide(&sources.hidden, warn)?;
+            volumes.make_missing_points(warn)?.seal().step("make the new mount points read-only")?;
         }
         Some(root) => enter(&path_in(root), &sources.hidden)?,
     }

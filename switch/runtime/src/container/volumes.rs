@@ -10,8 +10,9 @@ use nix::mount::MsFlags;
 use vswitch_proto::command::{Bind, Settings, TmpfsMount};
 use vswitch_proto::text::to_bytes;
 
-use super::mount_point::{make_directory, make_file};
+use super::mount_point::make_point;
 use super::root_check;
+use super::stand_in::StandIns;
 use vswitch_sys::mount::{self, Tree};
 
 /// Mount options that map to mount flags. Each entry has the option name, the flag, and whether the option sets or clears it.
@@ -58,10 +59,7 @@ pub(super) enum VolumeError {
     Take { path: String, source: io::Error },
     #[error("the directory {0} cannot be a volume: it would expose vswitchd's data")]
     ShowsData(String),
-    #[error(
-        "cannot create the mount point {target}: {source}; without --rootfs, the path must exist on the host or be under \
-         /tmp or /run"
-    )]
+    #[error("cannot create the mount point {target}: {source}; choose another path in the container")]
     Point { target: String, source: io::Error },
     #[error("cannot mount {target}: {source}")]
     Mount { target: String, source: io::Error },
@@ -79,6 +77,10 @@ impl Pending {
             Pending::Bind { bind, .. } => &bind.target,
             Pending::Tmpfs(tmpfs) => &tmpfs.target,
         }
+    }
+
+    fn is_dir(&self) -> bool {
+        !matches!(self, Pending::Bind { is_dir: false, .. })
     }
 }
 
@@ -109,13 +111,25 @@ impl Volumes {
         Ok(Volumes(pending))
     }
 
+    /// Creates the mount points that the host's read-only files lack. Returns the stand-ins that hold them.
+    pub(super) fn make_missing_points(&self, warn: &mut dyn FnMut(String)) -> Result<StandIns, VolumeError> {
+        let mut stand_ins = StandIns::default();
+        for (index, volume) in self.0.iter().enumerate() {
+            let path = path_in(volume.target());
+            if !self.0[..index].iter().any(|outer| path.starts_with(path_in(outer.target()))) {
+                let made = stand_ins.make_point(&path, volume.is_dir(), warn);
+                made.map_err(|source| VolumeError::Point { target: volume.target().into(), source })?;
+            }
+        }
+        Ok(stand_ins)
+    }
+
     /// Mounts the volumes. The process must already have switched to the container's root.
     pub(super) fn attach(self) -> Result<(), VolumeError> {
         for volume in self.0 {
             let target = volume.target().to_owned();
             let path = &path_in(&target);
-            let is_dir = !matches!(volume, Pending::Bind { is_dir: false, .. });
-            make_point(path, is_dir)
+            make_point(path, volume.is_dir())
                 .map_err(|source| VolumeError::Point { target: target.clone(), source })?;
             let mounted = match volume {
                 Pending::Bind { bind, tree, .. } if bind.read_only => tree.attach_read_only(path),
@@ -135,14 +149,6 @@ pub fn path_in(text: &str) -> PathBuf {
 
 fn depth(target: &str) -> usize {
     Path::new(target).components().filter(|part| matches!(part, Component::Normal(_))).count()
-}
-
-fn make_point(target: &Path, is_dir: bool) -> io::Result<()> {
-    if is_dir {
-        return make_directory(target);
-    }
-    make_directory(target.parent().unwrap_or(Path::new("/")))?;
-    make_file(target)
 }
 
 fn mount_tmpfs(target: &Path, options: &str) -> io::Result<()> {

@@ -77,6 +77,8 @@ fn a_container_cannot_uncover_the_daemon_or_the_host() {
     let paths = ["/var/lib/vswitch/containers", "/run/user/1717/vswitch/vswitchd.sock", "/tmp/own"];
     let script = [&["sh", "-c", UNCOVER, "sh"][..], &paths].concat();
     assert_eq!(user.ok(&[&["run", "--rm", "--init", "--"][..], &script].concat()), "eth0\nlo\n");
+    let new_points = ["run", "--rm", "--tmpfs=/new", "--tmpfs=/var/lib/new", "--tmpfs=/var/new", "--"];
+    assert_eq!(user.ok(&[&new_points[..], &script].concat()), "eth0\nlo\n");
     user.ok(&["run", "-d", "--name=idle", "sleep", "100000"]);
     assert_eq!(user.ok(&[&["exec", "idle"][..], &script].concat()), "eth0\nlo\n");
     let sidecar = ["run", "--rm", "--net=container:idle", "--"];
