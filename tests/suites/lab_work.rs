@@ -4,6 +4,7 @@ vswitch_needs::needs!(Root);
 
 use std::fs;
 
+use vswitch_tests::capture;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::process::Process;
 use vswitch_tests::rootless::{PROBE_FABRIC, REFUSED, User, remove_subordinate_ids};
@@ -188,4 +189,68 @@ fn lab_check_refuses_impossible_mount_points() {
         write(&host, &format!("a: {{image: alpine, binds: [{binds}]}}"), "");
         host.ok(&["lab", "check", FILE]);
     }
+}
+
+/// Starts a lab in which `a` and `b` are on the bridge `s`. `netem` is the impairment of both ends of `a`'s link.
+fn bridged(lab: &Lab, netem: &str) {
+    let links = format!(
+        "{{endpoints: ['a:eth1', 's:p1'], netem: {netem}}}, {{endpoints: ['s:a-name-longer-than-15-bytes', 'b:eth1']}}"
+    );
+    write(lab, &format!("{PAIR}, s: {{kind: bridge}}"), &links);
+    lab.ok(&["lab", "up", FILE]);
+}
+
+fn bridge_ports_go_down_and_are_captured(lab: &Lab) {
+    for (port, node) in [("s:p1", "a"), ("s:a-name-longer-than-15-bytes", "b")] {
+        let carrier = || lab.exec_ok(node, &["cat", "/sys/class/net/eth1/carrier"]);
+        lab.ok(&["link", "down", port]);
+        assert_eq!(carrier(), "0\n", "{port}");
+        lab.ok(&["link", "up", port]);
+        lab.wait_until_reaches("clab-x-a", "192.0.2.2");
+    }
+    for (name, requests) in [("s:p1", 1), ("s", 2)] {
+        let capturing = capture::capture(lab, &[name]);
+        lab.assert_reaches("clab-x-a", "192.0.2.2");
+        capture::end(capturing);
+        let frames = lab.sh(&format!("tcpdump -nr - icmp <{}", capture::FILE));
+        assert_eq!(frames.matches("echo request").count(), requests, "{name}: {frames}");
+    }
+}
+
+#[test]
+fn commands_accept_the_ports_of_a_bridge() {
+    let lab = Lab::with_ports("rootless");
+    bridged(&lab, "{}");
+    bridge_ports_go_down_and_are_captured(&lab);
+    assert_says(&lab.fails(&["link", "down", "s:p9"], 3), &["s:p9 does not exist", "15-bytes, p1"]);
+    assert_says(&lab.fails(&["logs", "s"], 3), &["no such container"]);
+    for command in [&["impair", "set", "s:p1", "--loss=100%"][..], &["impair", "rm", "x-s:p1"]] {
+        assert_says(&lab.fails(command, 4), &["netem", "opposite direction at clab-x-a:eth1"]);
+    }
+    assert_eq!(lab.ok(&["impair", "ls", "-q"]), "");
+
+    // After the remedy, only the frames from the bridge to the node are lost.
+    bridged(&lab, "{delay: 1ms}");
+    bridge_ports_go_down_and_are_captured(&lab);
+    let port = "s:a-name-longer-than-15-bytes";
+    let received = |node| lab.exec_ok(node, &["cat", "/sys/class/net/eth1/statistics/rx_packets"]);
+    lab.ok(&["impair", "set", port, "--loss=100%"]);
+    let before = ["a", "b"].map(received);
+    lab.assert_cannot_reach("clab-x-b", "192.0.2.1");
+    assert!(received("a") != before[0] && received("b") == before[1]);
+    lab.ok(&["impair", "rm", port]);
+    lab.wait_until_reaches("clab-x-b", "192.0.2.1");
+}
+
+#[test]
+fn bridges_of_several_labs_are_told_apart() {
+    let lab = Lab::with_ports("rootless");
+    bridged(&lab, "{}");
+    lab.sh("mkdir -m 777 /tmp/y; sed 's/^name: x/name: y/' /tmp/own/x.clab.yml >/tmp/y/y.clab.yml");
+    lab.ok(&["lab", "up", "/tmp/y"]);
+    assert_says(&lab.fails(&["link", "down", "s:p1"], 4), &["specify one of: x-s, y-s"]);
+    assert_eq!(lab.ok(&["link", "down", "x-s:p1"]), "clab-x-a:eth1\n");
+    assert_eq!(lab.sh("cd /tmp/y; /mnt/vswitchctl link down s:p1"), "clab-y-a:eth1\n");
+    lab.sh("rm -r /tmp/y/clab-y");
+    assert_says(&lab.fails(&["link", "up", "y-s:p1"], 3), &["name the node's end"]);
 }

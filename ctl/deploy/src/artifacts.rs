@@ -6,6 +6,7 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, lchown};
 use std::path::{Path, PathBuf};
 
+use serde_json::Value;
 use vswitch_cli::client::Client;
 use vswitch_cli::failure::{FAILED, Failure, warn};
 use vswitch_cli::private_file;
@@ -108,6 +109,21 @@ pub async fn write(
 /// Returns whether a lab has been up from this `directory`, as far as its files show.
 pub fn exist(lab: &Name, directory: &Path) -> bool {
     path(lab, directory).join(TOPOLOGY_DATA).exists()
+}
+
+/// Reads from `topology-data.json` what each interface of a node is linked to, as a container and its interface. `file` is the
+/// topology file. Returns `None` if the data is not on this host.
+pub fn peers(lab: &str, file: &str, node: &str) -> Option<BTreeMap<String, (String, String)>> {
+    let directory = Path::new(file).parent().filter(|directory| directory.is_absolute())?;
+    let text = fs::read(path(&lab.parse().ok()?, directory).join(TOPOLOGY_DATA)).ok()?;
+    let data: Value = serde_json::from_slice(&text).ok()?;
+    let peer = |(own, other): (&Value, &Value)| {
+        let container = data["nodes"][other["node"].as_str()?]["longname"].as_str()?;
+        Some((own["interface"].as_str()?.into(), (container.into(), other["interface"].as_str()?.into())))
+    };
+    let links = data["links"].as_array()?.iter().map(|link| &link["endpoints"]);
+    let ends = links.flat_map(|ends| [(&ends["a"], &ends["z"]), (&ends["z"], &ends["a"])]);
+    Some(ends.filter(|(own, _)| own["node"] == node).filter_map(peer).collect())
 }
 
 /// Removes the directory of the lab whose topology file is `file`, with everything in it.

@@ -3,7 +3,7 @@
 //! `up` and `down` implement the commands that make changes, and `query` those that do not. `file` finds the topology file, and
 //! `directory` locks the lab. `watch` is the background process that restores restarted nodes, which it detects with `records`.
 //! `artifacts` writes the files that other tools read. `ownership` decides which disks a lab may boot and delete.
-//! `run` starts the user's own program in a node's network.
+//! `run` starts the user's own program in a node's network, and `names` lets other commands accept the names of nodes.
 //!
 //! Each host of a lab runs an `agent`. On that host, `discovery` finds what already exists, `create` and `remove` run the steps
 //! of each stage, `container` runs commands in nodes, and `engine` calls `docker` and `podman`. `vm` runs QEMU on a `disk`.
@@ -22,6 +22,7 @@ mod disk;
 mod down;
 mod engine;
 mod file;
+mod names;
 mod ownership;
 mod query;
 mod records;
@@ -39,7 +40,8 @@ pub use discovery::NodeStatus;
 pub use down::down;
 pub use engine::{Engine, Runtime};
 pub use file::LabFile;
-pub use query::{LabRow, Selector, inspect, list, locate, resolve_links, resolve_node, restart_problems};
+pub use names::{resolve_either_end, resolve_links, resolve_node};
+pub use query::{LabRow, Selector, inspect, list, locate, restart_problems};
 pub use remote::{decode, exec as exec_over_ssh};
 pub use run::run;
 pub use up::{UpOptions, up};

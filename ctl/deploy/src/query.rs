@@ -1,14 +1,13 @@
 //! Finds running labs and their nodes, without changing anything.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 
 use serde::Serialize;
-use vswitch_cli::client::{ANSWER_TIMEOUT, Call, Client};
-use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, USAGE, warn};
+use vswitch_cli::client::Client;
+use vswitch_cli::failure::{Failure, NOT_FOUND, warn};
 use vswitch_cli::interrupt::never;
-use vswitch_lab::{HostName, labels};
-use vswitch_proto::api::ContainerSummary;
+use vswitch_lab::HostName;
 use vswitch_proto::id::Name;
 use vswitch_proto::text::natural_key;
 
@@ -154,55 +153,6 @@ pub async fn restart_problems(client: &Client) -> Result<Vec<String>, Failure> {
         )
     };
     Ok(discovery.statuses.into_iter().filter(|status| status.state == RESTARTED).map(message).collect())
-}
-
-/// Replaces the names of lab nodes in `NODE:INTERFACE` with the names of their containers. A container that has the name itself
-/// takes precedence. If several labs have such a node, the lab whose topology file is in the current directory is chosen.
-pub async fn resolve_links(client: &Client, links: Vec<String>) -> Result<Vec<String>, Failure> {
-    let all: Vec<ContainerSummary> = client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
-    let directory = std::env::current_dir().unwrap_or_default();
-    let resolve = |link: String| {
-        let (name, interface) = link.split_at(link.rfind(':').unwrap_or(link.len()));
-        let is_node = |container: &&ContainerSummary| {
-            container.labels.get(labels::NODE).is_some_and(|node| node == name)
-        };
-        let is_here = |container: &&ContainerSummary| {
-            container
-                .labels
-                .get(labels::FILE)
-                .is_some_and(|file| Path::new(file).parent() == Some(&directory))
-        };
-        let mut nodes: Vec<&ContainerSummary> = all.iter().filter(is_node).collect();
-        if nodes.iter().any(is_here) {
-            nodes.retain(is_here);
-        }
-        match nodes[..] {
-            _ if nodes.is_empty() || all.iter().any(|container| container.names == name) => Ok(link),
-            [node] => Ok(format!("{}{interface}", node.names)),
-            _ => {
-                let names: Vec<&str> = nodes.iter().map(|node| node.names.as_str()).collect();
-                let message =
-                    format!("several labs have a node {name}; specify one of: {}", names.join(", "));
-                Err(Failure::new(CONFLICT, message))
-            }
-        }
-    };
-    links.into_iter().map(resolve).collect()
-}
-
-/// Replaces the name of a lab node as [`resolve_links`] does, unless one of the API's `objects` has this name.
-pub async fn resolve_node(client: &Client, objects: &str, name: &mut String) -> Result<(), Failure> {
-    let start = std::time::Instant::now();
-    match client.fetch_bytes(Call::get(&[objects, name])).await {
-        // The name of a node, such as c1, takes precedence over an ID that starts with it.
-        Ok(_) if name.len() >= 12 || !name.chars().all(|c| c.is_ascii_hexdigit()) => return Ok(()),
-        Err(failure) if start.elapsed() >= ANSWER_TIMEOUT => return Err(failure),
-        // The command reports this, after any mistake in its arguments.
-        Err(failure) if !matches!(failure.code(), NOT_FOUND | USAGE) => return Ok(()),
-        _ => {}
-    }
-    *name = resolve_links(client, vec![name.clone()]).await?.remove(0);
-    Ok(())
 }
 
 pub fn no_lab(name: &Name) -> Failure {

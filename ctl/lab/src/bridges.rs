@@ -44,13 +44,19 @@ pub fn replace(
     }
     for end in links.iter_mut().flat_map(|link| &mut link.ends) {
         let Some(node) = replaced.get_mut(&end.node) else { continue };
-        if end.interface.parse::<InterfaceName>().is_err() {
-            end.interface = format!("port-{:.10}", digest(end.interface.as_bytes()));
-        }
+        end.interface = interface_of(&end.interface);
         node.exec.push(ip_link(&["set", "dev", &end.interface, "master", DEVICE]));
     }
     nodes.extend(replaced);
     Ok(())
+}
+
+/// Returns the interface name that a port has in a Linux bridge.
+pub fn interface_of(port: &str) -> String {
+    match port.parse::<InterfaceName>() {
+        Ok(_) => port.into(),
+        Err(_) => format!("port-{:.10}", digest(port.as_bytes())),
+    }
 }
 
 /// Builds the node for a bridge, without its ports. It inherits no settings, because those are meant for other nodes.

@@ -1,6 +1,6 @@
 //! `vswitchctl impair` and `vswitchctl link`. The rows are API types, so templates use the API's field names.
 
-use vswitch_deploy::resolve_links;
+use vswitch_deploy::{resolve_either_end, resolve_links};
 use vswitch_proto::api::Impaired;
 use vswitch_proto::command::ImpairmentError;
 
@@ -56,7 +56,7 @@ pub async fn link(client: &Client, command: LinkCommand) -> Result<u8, Failure> 
         LinkCommand::Down(links) => (links, "false"),
         LinkCommand::Up(links) => (links, "true"),
     };
-    each(client, resolve_links(client, links.links).await?, |link| {
+    each(client, resolve_either_end(client, links.links).await?, |link| {
         Call::post(&path(link, "link")).query("up", up)
     })
     .await

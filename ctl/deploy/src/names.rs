@@ -1,0 +1,175 @@
+//! Translates the names in topology files to the names that `vswitchd` knows.
+//!
+//! A bridge that is a network has no interfaces, so `BRIDGE:PORT` leads to the interface at the other end of that link.
+
+use std::collections::BTreeMap;
+use std::path::Path;
+
+use vswitch_cli::client::{ANSWER_TIMEOUT, Call, Client};
+use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, USAGE, complain};
+use vswitch_lab::{HOST, bridges, labels};
+use vswitch_proto::api::{ContainerSummary, Port};
+
+use crate::artifacts;
+
+/// The meaning of `NODE` or `NODE:INTERFACE`.
+enum Resolved {
+    /// A container, its interface, the network of a bridge, or a name that no lab knows.
+    Name(String),
+    /// A port of a bridge that is a network. `peer` is the interface at the other end.
+    BridgePort { peer: String },
+}
+
+/// The reasons to prefer one meaning of a name to another, the strongest first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct Rank {
+    /// Whether a container has the name itself.
+    is_exact: bool,
+    /// Whether the lab's topology file is in the current directory.
+    is_here: bool,
+    /// Whether it is a container rather than a bridge.
+    is_container: bool,
+}
+
+/// Replaces the names of lab nodes in `NODE:INTERFACE` with the names of their containers, for an impairment.
+///
+/// # Errors
+/// For the port of a bridge that is a network, because `vswitchd` impairs only the frames that a container sends.
+pub async fn resolve_links(client: &Client, links: Vec<String>) -> Result<Vec<String>, Failure> {
+    let name = |(link, resolved)| match resolved {
+        Resolved::Name(name) => Ok(name),
+        Resolved::BridgePort { peer } => Err(Failure::new(
+            CONFLICT,
+            format_args!(
+                "{link} can be impaired only if its bridge runs as a Linux bridge: add netem: {{delay: 1ms}} to this link in the topology \
+                 file and run lab up, or impair the opposite direction at {peer}"
+            ),
+        )),
+    };
+    links.iter().zip(resolve_all(client, &links).await?).map(name).collect()
+}
+
+/// Like [`resolve_links`], for a change that affects both ends of a link. A bridge's port is replaced with the other end.
+pub async fn resolve_either_end(client: &Client, links: Vec<String>) -> Result<Vec<String>, Failure> {
+    let name = |(Resolved::Name(name) | Resolved::BridgePort { peer: name })| name;
+    Ok(resolve_all(client, &links).await?.into_iter().map(name).collect())
+}
+
+/// Replaces the name of a lab node, unless one of the API's `objects` has this name. A bridge is no match for `containers`.
+pub async fn resolve_node(client: &Client, objects: &str, name: &mut String) -> Result<(), Failure> {
+    let start = std::time::Instant::now();
+    match client.fetch_bytes(Call::get(&[objects, name])).await {
+        // The name of a node, such as c1, takes precedence over an ID that starts with it.
+        Ok(_) if name.len() >= 12 || !name.chars().all(|c| c.is_ascii_hexdigit()) => return Ok(()),
+        Err(failure) if start.elapsed() >= ANSWER_TIMEOUT => return Err(failure),
+        // The command reports this, after any mistake in its arguments.
+        Err(failure) if !matches!(failure.code(), NOT_FOUND | USAGE) => return Ok(()),
+        _ => {}
+    }
+    match resolve(client, &containers(client).await?, name, objects != "containers").await? {
+        Resolved::Name(found) => *name = found,
+        Resolved::BridgePort { peer } => {
+            complain(format_args!(
+                "using {peer}, the other end of {name}; its frames appear before any impairment"
+            ));
+            *name = peer;
+        }
+    }
+    Ok(())
+}
+
+async fn containers(client: &Client) -> Result<Vec<ContainerSummary>, Failure> {
+    client.fetch(Call::get(&["containers"]).query("all", "true")).await
+}
+
+async fn resolve_all(client: &Client, links: &[String]) -> Result<Vec<Resolved>, Failure> {
+    let (all, mut resolved) = (containers(client).await?, Vec::new());
+    for link in links {
+        resolved.push(resolve(client, &all, link, true).await?);
+    }
+    Ok(resolved)
+}
+
+/// Resolves one name to the candidate with the highest [`Rank`].
+async fn resolve(
+    client: &Client,
+    all: &[ContainerSummary],
+    link: &str,
+    with_bridges: bool,
+) -> Result<Resolved, Failure> {
+    let (name, interface) = link.rsplit_once(':').map_or((link, None), |(name, port)| (name, Some(port)));
+    let directory = std::env::current_dir().unwrap_or_default();
+    // The candidates by their full names, each with a container of its lab.
+    let mut found = BTreeMap::new();
+    for container in all {
+        let is_here = Path::new(label(container, labels::FILE)).parent() == Some(&directory);
+        let prefix = format!("{}-", label(container, labels::LAB));
+        let is_bridge = |network: &&String| {
+            network.strip_prefix(&prefix).is_some_and(|bridge| bridge == name || *network == name)
+        };
+        let rank = Rank { is_exact: container.names == name, is_here, is_container: true };
+        if rank.is_exact || container.labels.get(labels::NODE).is_some_and(|node| node == name) {
+            found.insert(&container.names, (rank, container));
+        }
+        for network in container.networks.iter().filter(|network| with_bridges && is_bridge(network)) {
+            found
+                .entry(network)
+                .or_insert((Rank { is_exact: false, is_here, is_container: false }, container));
+        }
+    }
+    let best = found.values().map(|(rank, _)| *rank).max();
+    found.retain(|_, (rank, _)| Some(*rank) == best);
+    if found.len() > 1 {
+        let names: Vec<&str> = found.keys().map(|name| name.as_str()).collect();
+        let message = format!("several labs have a node {name}; specify one of: {}", names.join(", "));
+        return Err(Failure::new(CONFLICT, message));
+    }
+    Ok(match (found.pop_first(), interface) {
+        (None, _) => Resolved::Name(link.into()),
+        (Some((full_name, _)), None) => Resolved::Name(full_name.clone()),
+        (Some((network, (rank, member))), Some(port)) if !rank.is_container => {
+            Resolved::BridgePort { peer: peer(all, member, network, port)? }
+        }
+        (Some((_, (_, node))), Some(port)) => Resolved::Name(interface_of(client, node, port).await?),
+    })
+}
+
+fn label<'a>(container: &'a ContainerSummary, key: &str) -> &'a str {
+    container.labels.get(key).map_or("", String::as_str)
+}
+
+/// Returns `CONTAINER:INTERFACE`. A Linux bridge has other names for the ports whose names are not valid in Linux.
+async fn interface_of(client: &Client, node: &ContainerSummary, port: &str) -> Result<String, Failure> {
+    let renamed = bridges::interface_of(port);
+    let is_it = |found: &Port| found.container.as_str() == node.names && found.interface == renamed;
+    let is_renamed = node.labels.contains_key(labels::BRIDGE)
+        && client.fetch::<Vec<Port>>(Call::get(&["ports"])).await?.iter().any(is_it);
+    Ok(format!("{}:{}", node.names, if is_renamed { &renamed } else { port }))
+}
+
+/// Returns the interface that is linked to a port of the bridge `network`. `member` is any node on that bridge.
+fn peer(
+    all: &[ContainerSummary],
+    member: &ContainerSummary,
+    network: &str,
+    port: &str,
+) -> Result<String, Failure> {
+    let (lab, file) = (label(member, labels::LAB), label(member, labels::FILE));
+    let bridge = &network[lab.len() + 1..];
+    let failed = |reason: String| Failure::new(NOT_FOUND, format_args!("{bridge}:{port} {reason}"));
+    let peers = artifacts::peers(lab, file, bridge).ok_or_else(|| {
+        failed(format!(
+            "is known only from clab-{lab} beside {file}; name the node's end of the link instead"
+        ))
+    })?;
+    let Some((container, interface)) = peers.get(port) else {
+        let ports: Vec<&str> = peers.keys().map(String::as_str).collect();
+        return Err(failed(format!("does not exist; the bridge has the ports {}", ports.join(", "))));
+    };
+    if container != HOST && !all.iter().any(|found| found.names == *container) {
+        return Err(failed(format!(
+            "leads to a node that is not on this host; use {container}:{interface} on its host"
+        )));
+    }
+    Ok(format!("{container}:{interface}"))
+}
