@@ -254,3 +254,17 @@ fn bridges_of_several_labs_are_told_apart() {
     lab.sh("rm -r /tmp/y/clab-y");
     assert_says(&lab.fails(&["link", "up", "y-s:p1"], 3), &["name the node's end"]);
 }
+
+#[test]
+fn a_detached_daemon_is_ready_or_has_reported_its_failure() {
+    let host = Host::new();
+    let user = User::new(&host);
+    let pid = user.does(&["sh", "-ec", "/mnt/vswitchd --detach 2>/tmp/own/log; /mnt/vswitchctl ps -q"]);
+    assert_eq!(host.sh(&format!("cat /proc/{}/comm", pid.trim())), "vswitchd\n");
+    let second = user.run(&["/mnt/vswitchd", "--detach", "--log-level=error"]);
+    assert_eq!(
+        (second.code, second.stdout.as_str(), second.stderr.lines().count()),
+        (1, "", 1),
+        "{second:?}"
+    );
+}

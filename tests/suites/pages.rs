@@ -52,7 +52,7 @@ pages! {
     quick_start: "docs/quick-start.md", Root;
     api: "docs/api.md", Root;
     backup: "docs/backup.md", Root;
-    experiment: "docs/experiment.md", User;
+    experiment: "docs/experiment.md", PastingUser;
     host: "docs/host.md", Root;
     impair: "docs/impair.md", Root;
     lan_with_docker: "docs/lan.md", DockerOnLan;

@@ -65,6 +65,9 @@ pub struct Arguments {
     )]
     #[arg(hide_possible_values = true)]
     pub rootless: Rootless,
+    /// Run in the background; print the process ID and return once the daemon is ready. The log still goes to standard error
+    #[arg(long)]
+    pub detach: bool,
     #[command(flatten)]
     raw: Raw,
 }
@@ -294,6 +297,8 @@ pub const NO_OFFLOADS: &str = "offloads are switched off (--no-tso, --no-uso)";
 pub struct Config {
     /// Git commit that this program was built from.
     pub commit: &'static str,
+    /// Whether a parent process waits to read the daemon's process ID from its standard output.
+    pub is_detached: bool,
     pub data_dir: PathBuf,
     pub socket: PathBuf,
     pub socket_group: Option<String>,
@@ -451,6 +456,7 @@ impl Config {
         let bip = pools::bip(&raw)?;
         let config = Config {
             commit: "unknown",
+            is_detached: false,
             data_dir: raw.data_dir.unwrap_or_else(|| "/var/lib/vswitch".into()),
             socket: raw.socket.unwrap_or_else(|| "/run/vswitch/vswitchd.sock".into()),
             socket_group: raw.socket_group,

@@ -1,11 +1,13 @@
 //! Entry point of `vswitchd`: parses the arguments into a [`Config`] and calls [`serve::run`].
 
 use std::ffi::OsString;
-use std::io::Write;
+use std::fs::File;
+use std::io::{self, BufRead, BufReader, Write};
 use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::CommandFactory;
+use nix::unistd::{dup2_stdin, dup2_stdout, setsid};
 use vswitch_proto::stored::Levels;
 use vswitch_runtime::ShimExecutable;
 
@@ -48,16 +50,41 @@ fn run(commit: &'static str) -> ExitCode {
         }
         Err(help) => help.exit(),
     };
+    let is_detached = arguments.detach;
+    if is_detached {
+        match detach() {
+            Ok(None) => {}
+            Ok(Some(code)) => return code,
+            Err(error) => return fail(&format!("cannot run in the background: {error}")),
+        }
+    }
     let shim = ShimExecutable::locate();
     let served = load(arguments).and_then(|config| {
         shim?.select();
-        serve::run(Config { commit, ..config })
+        serve::run(Config { commit, is_detached, ..config })
     });
     let Err(error) = served else { return ExitCode::SUCCESS };
     let reason = format!("{error:#}");
     let code = fail(&reason);
     docker::refuse_waiting_calls(&reason);
     code
+}
+
+/// Forks the daemon into its own session, and returns `None` there. The parent gets its exit code once the daemon is ready or has
+/// failed. The daemon reports its own errors.
+fn detach() -> io::Result<Option<ExitCode>> {
+    let (reader, writer) = io::pipe()?;
+    if vswitch_sys::process::fork()?.is_none() {
+        setsid()?;
+        dup2_stdin(File::open("/dev/null")?)?;
+        dup2_stdout(writer)?;
+        return Ok(None);
+    }
+    drop(writer);
+    let Some(pid) = BufReader::new(reader).lines().next() else { return Ok(Some(ExitCode::FAILURE)) };
+    // Standard output may already be closed.
+    let _ = writeln!(io::stdout(), "{}", pid?);
+    Ok(Some(ExitCode::SUCCESS))
 }
 
 /// Writes the user and group ID maps for the user namespace of another vswitchd process. That process reads this one's error

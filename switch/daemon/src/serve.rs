@@ -2,7 +2,7 @@
 //!
 //! SIGTERM and SIGINT stop the daemon at any time, even while it waits for something. Containers keep running.
 
-use std::io::IsTerminal;
+use std::io::{IsTerminal, Write};
 use std::num::{NonZeroU32, NonZeroUsize};
 use std::sync::Arc;
 use std::time::Duration;
@@ -68,6 +68,16 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     runtime.shutdown_timeout(Duration::from_secs(1));
     drop(lock);
     served
+}
+
+/// Tells the service manager, or the process that waits because of `--detach`, that the daemon is ready.
+fn announce_ready(config: &Config) {
+    // Without a service manager this has no effect.
+    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+    if config.is_detached {
+        // The waiting process may have been interrupted.
+        let _ = writeln!(std::io::stdout(), "{}", std::process::id());
+    }
 }
 
 fn start_log(config: &Config) {
@@ -164,8 +174,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
         data_dir = %config.data_dir.display(),
         "ready"
     );
-    // Without a service manager this has no effect.
-    let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
+    announce_ready(&control.daemon.config);
 
     start_keepers(&mut keepers, &control, &vitals);
     let looping = events::run(control.clone(), docker, queue);

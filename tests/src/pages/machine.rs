@@ -22,7 +22,7 @@ use crate::docker::{Docker, IMAGE_FILES, is_late};
 use crate::internet::{Conditions, InternetLink};
 use crate::lan::{Lan, ROUTER};
 use crate::nat::Router;
-use crate::rootless::User;
+use crate::rootless::{User, remove_subordinate_ids};
 use crate::wait::{DEADLINE, eventually};
 use crate::{Cluster, Host, Lab};
 
@@ -128,6 +128,8 @@ pub enum Reader {
     Root,
     /// An unprivileged user.
     User,
+    /// An unprivileged user without subordinate IDs, who pastes the page into a shell. Nothing is waited for or retried.
+    PastingUser,
     /// Root with the current Docker.
     Docker,
     /// Like `Docker`, on machines whose interface `eth0` is on a LAN with a DHCP server.
@@ -203,6 +205,8 @@ struct PageMachine {
     /// Path of the daemon's log.
     log: String,
     commands: usize,
+    /// Whether the reader waits for daemons to start and repeats commands, as a person who types them does.
+    is_patient: bool,
     _line: Option<(Router, InternetLink)>,
 }
 
@@ -256,7 +260,10 @@ impl PageMachine {
         if reader == Reader::Docker && !name.is_empty() {
             place.sh(NGINX_IMAGE);
         }
-        if reader == Reader::User {
+        if reader == Reader::PastingUser {
+            remove_subordinate_ids(&place);
+        }
+        if matches!(reader, Reader::User | Reader::PastingUser) {
             prefix = User::new(&place).prefix().into();
         }
         let mut shell = Shell::new(&place, &prefix);
@@ -267,6 +274,7 @@ impl PageMachine {
             has_daemon: false,
             log: "/run/vswitchd.log".into(),
             commands: 0,
+            is_patient: reader != Reader::PastingUser,
             _line: line,
         }
     }
@@ -288,7 +296,7 @@ impl PageMachine {
         let code = self.shell.run(command, &path);
         let file = self.place.path(&path);
         let output = || String::from_utf8_lossy(&fs::read(&file).unwrap_or_default()).into_owned();
-        let is_daemon = command.trim_end().ends_with('&') && command.contains("vswitchd");
+        let is_daemon = self.is_patient && command.trim_end().ends_with('&') && command.contains("vswitchd");
         if is_daemon
             && eventually("the daemon is ready or has ended", || {
                 let runs = self.shell.run("kill -0 $!", "/dev/null") == Some(0);
@@ -380,7 +388,8 @@ impl Machines {
             }
             // On a busy machine, cluster nodes can stall for longer than a command waits for them.
             let is_late = code == Some(NO_QUORUM) || is_late(&output);
-            if !(is_looking || is_late) || self.has_failed || code.is_none() || start.elapsed() > DEADLINE {
+            let is_retried = machine.is_patient && (is_looking || is_late);
+            if !is_retried || self.has_failed || code.is_none() || start.elapsed() > DEADLINE {
                 return Err(complaint(typed, &command, &output, code));
             }
             thread::sleep(Duration::from_millis(50));
