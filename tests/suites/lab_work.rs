@@ -8,6 +8,7 @@ use vswitch_tests::capture;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::process::Process;
 use vswitch_tests::rootless::{PROBE_FABRIC, REFUSED, User, remove_subordinate_ids};
+use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
 /// The topology file, in the home directory of the first user.
@@ -267,4 +268,37 @@ fn a_detached_daemon_is_ready_or_has_reported_its_failure() {
         (1, "", 1),
         "{second:?}"
     );
+}
+
+/// Script that leaves files that the node's user cannot delete, and a link to a directory that must stay.
+const WRITE_AS_DAEMON: &str = "
+mkdir /state/private /state/closed; touch /state/closed/file; chmod 0 /state/closed
+ln -s /tmp/parent/kept /state/link; chown 1234:1234 /state /state/private
+setpriv --reuid=1234 --regid=1234 --clear-groups sh -ec 'chmod 700 /state/private; touch /state/private/file'
+";
+
+fn cleanup_removes_the_files_of_other_users(host: &Host, user: &User<'_>) {
+    write(host, "a: {binds: ['__clabNodeDir__:/state']}", "");
+    user.does(&["sh", "-ec", "mkdir /tmp/own/kept; touch /tmp/own/kept/file"]);
+    user.ok(&["lab", "up", FILE]);
+    user.ok(&["exec", "a", "sh", "-ec", WRITE_AS_DAEMON]);
+    user.ok(&["lab", "down", FILE]);
+    host.sh("test -e /tmp/own/clab-x/a/private/file");
+    user.ok(&["lab", "down", "--cleanup", FILE]);
+    assert_eq!(host.sh("cd /tmp/own; ls . kept"), ".:\nkept\nx.clab.yml\n\nkept:\nfile\n");
+    wait_until("no container is left", || user.ok(&["ps", "-aq"]), String::is_empty);
+}
+
+#[test]
+fn cleanup_removes_the_files_of_subordinate_users() {
+    let host = Host::new();
+    let user = User::new(&host);
+    let _daemon = user.starts_daemon("", &[]);
+    cleanup_removes_the_files_of_other_users(&host, &user);
+}
+
+#[test]
+fn cleanup_removes_the_files_of_root_for_a_member_of_the_group() {
+    let lab = Lab::with(Host::new(), &["--socket-group=1717"]);
+    cleanup_removes_the_files_of_other_users(&lab, &User::new(&lab));
 }

@@ -428,6 +428,9 @@ exec env VSWITCH_HOST="unix://$socket" PATH=/mnt:/usr/sbin:/usr/bin:/sbin:/bin s
         user.ok_at(&sockets[1], &["rm", "-f", "clab-far-pc2"]);
         ok(&["lab", "up", FILE]);
         assert_reaches(&run, "pc1", "192.0.2.130");
+        // The copies are removed even if a node has written to them as another user.
+        let write = "mkdir /run/cfg/own; touch /run/cfg/own/file; chown -R 1234 /run/cfg/own";
+        ok(&["lab", "exec", "-t", FILE, "pc2", "sh", "-ec", write]);
         assert_eq!(ok(&["lab", "down", FILE]), "far\n");
         wait_until("nothing is left", left, |now| *now == before);
     }

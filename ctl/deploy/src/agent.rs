@@ -399,7 +399,7 @@ impl Agent {
             let _ = std::fs::remove_file(directory.watcher());
             let _ = std::fs::remove_file(directory.watcher_log());
             directory.records.update(&[])?;
-            directory.remove_files()?;
+            directory.remove_files(&self.client).await?;
         }
         Ok(())
     }

@@ -127,10 +127,6 @@ pub fn peers(lab: &str, file: &str, node: &str) -> Option<BTreeMap<String, (Stri
 }
 
 /// Removes the directory of the lab whose topology file is `file`, with everything in it.
-pub fn remove(lab: &Name, file: &str) -> Result<(), Failure> {
-    let directory = path(lab, Path::new(file).parent().unwrap_or(Path::new("/")));
-    match fs::remove_dir_all(&directory) {
-        Err(error) if error.kind() != ErrorKind::NotFound => Err(failed("remove", &directory, &error)),
-        _ => Ok(()),
-    }
+pub async fn remove(client: &Client, lab: &Name, file: &str) -> Result<(), Failure> {
+    crate::node_files::remove(client, &path(lab, Path::new(file).parent().unwrap_or(Path::new("/")))).await
 }

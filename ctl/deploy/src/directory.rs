@@ -6,11 +6,11 @@
 //! It is removed when it is empty and not in use.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File, Permissions};
+use std::fs::{self, File};
 use std::io::{self, ErrorKind};
 use std::os::fd::OwnedFd;
 use std::os::linux::net::SocketAddrExt;
-use std::os::unix::fs::{DirBuilderExt, MetadataExt, PermissionsExt};
+use std::os::unix::fs::{DirBuilderExt, MetadataExt};
 use std::os::unix::net::{SocketAddr, UnixListener, UnixStream};
 use std::path::{Path, PathBuf};
 use std::time::{Duration, Instant};
@@ -169,43 +169,12 @@ impl Directory {
     }
 
     /// Removes the files copied from another host.
-    pub fn remove_files(&self) -> Result<(), Failure> {
-        let files = self.files();
-        let removed = fs::remove_dir_all(&files).or_else(|error| {
-            if error.kind() != ErrorKind::PermissionDenied {
-                return Err(error);
-            }
-            make_writable(&files)?;
-            fs::remove_dir_all(&files)
-        });
-        match removed {
-            Err(error) if error.kind() == ErrorKind::PermissionDenied => {
-                let message = format!(
-                    "cannot remove {}: nodes created files in it that belong to another user; remove it as root",
-                    files.display()
-                );
-                Err(Failure::new(FAILED, message))
-            }
-            Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(&files, &error)),
-            _ => {
-                // The digests are useless without the files.
-                let _ = fs::remove_file(self.copied());
-                Ok(())
-            }
-        }
+    pub async fn remove_files(&self, client: &Client) -> Result<(), Failure> {
+        crate::node_files::remove(client, &self.files()).await?;
+        // The digests are useless without the files.
+        let _ = fs::remove_file(self.copied());
+        Ok(())
     }
-}
-
-/// Recursively gives the owner full access to directories, so that their contents can be removed.
-fn make_writable(directory: &Path) -> io::Result<()> {
-    fs::set_permissions(directory, Permissions::from_mode(0o700))?;
-    for entry in fs::read_dir(directory)? {
-        let entry = entry?;
-        if entry.file_type()?.is_dir() {
-            make_writable(&entry.path())?;
-        }
-    }
-    Ok(())
 }
 
 impl Drop for Directory {

@@ -24,7 +24,7 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     let directory = Directory::lock(&client, &here.info, &lab).await?;
     // Read the lab again, because another command may have changed it while this one waited for the lock.
     let SelectedLab { file, hosts, claimant, .. } = SelectedLab::of(&here, selector)?;
-    let agent = Agent::new(client, Some(directory), None);
+    let agent = Agent::new(client.clone(), Some(directory), None);
     let mut coordinator = Coordinator::connect(agent, &here.hello, BTreeSet::new(), hosts, &never()).await;
     let forgotten = if force { std::mem::take(&mut coordinator.unreachable) } else { BTreeMap::new() };
     forgotten.values().for_each(warn);
@@ -74,7 +74,7 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
         ));
     }
     if cleanup && let Some(file) = file {
-        artifacts::remove(&lab, &file)?;
+        artifacts::remove(&client, &lab, &file).await?;
     }
     Ok(lab)
 }

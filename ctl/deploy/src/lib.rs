@@ -23,6 +23,7 @@ mod down;
 mod engine;
 mod file;
 mod names;
+mod node_files;
 mod ownership;
 mod query;
 mod records;
