@@ -302,3 +302,49 @@ fn cleanup_removes_the_files_of_root_for_a_member_of_the_group() {
     let lab = Lab::with(Host::new(), &["--socket-group=1717"]);
     cleanup_removes_the_files_of_other_users(&lab, &User::new(&lab));
 }
+
+fn a_node_with_a_deleted_interface_is_repaired(ports: &str) {
+    let mut lab = Lab::with_ports(ports);
+    let up = |lab: &Lab| lab.ctl(&["lab", "up", FILE]).stderr;
+    let repair = |lab: &Lab| {
+        assert_eq!(up(lab), "vswitchctl: recreating node a: it lost the link on eth1\n");
+        lab.wait_until_reaches("clab-x-a", "192.0.2.2");
+        assert_eq!(up(lab), "");
+    };
+    write(&lab, PAIR, WIRE);
+    assert_eq!(up(&lab), "");
+    // `lab up` may run before or after vswitchd has recreated the interface.
+    lab.exec_ok("a", &["ip", "link", "delete", "eth1"]);
+    repair(&lab);
+    write(&lab, PAIR, &format!("{WIRE}, {{endpoints: ['a:eth2', 'b:eth2']}}"));
+    lab.ok(&["lab", "up", FILE]);
+    lab.exec_ok("a", &["ip", "link", "delete", "eth1"]);
+    wait_until("eth1 is back", || lab.exec("a", &["ip", "link", "show", "eth1"]), |shown| shown.code == 0);
+    lab.term();
+    lab.start();
+    repair(&lab);
+
+    // Nothing is lost if an interface is only down or renamed, or if vswitchd restarts.
+    lab.exec_ok(
+        "a",
+        &["sh", "-ec", "ip link set eth1 down; ip link set eth2 down; ip link set eth2 name wan"],
+    );
+    lab.term();
+    lab.start();
+    assert_eq!(up(&lab), "");
+}
+
+#[test]
+fn a_deleted_tap_interface_is_repaired() {
+    a_node_with_a_deleted_interface_is_repaired("tap");
+}
+
+#[test]
+fn a_deleted_veth_interface_is_repaired() {
+    a_node_with_a_deleted_interface_is_repaired("veth");
+}
+
+#[test]
+fn a_deleted_interface_is_repaired_for_a_user() {
+    a_node_with_a_deleted_interface_is_repaired("rootless");
+}

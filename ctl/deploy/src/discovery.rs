@@ -9,7 +9,7 @@ use vswitch_lab::plan::{Found, FoundNode, STARTING_SUFFIX};
 use vswitch_lab::{HOST, Kind, labels};
 use vswitch_proto::api::{Container, ContainerSummary, Impaired, Network, Port};
 use vswitch_proto::command::Impairment;
-use vswitch_proto::id::{InterfaceName, MacAddr, Name};
+use vswitch_proto::id::{EndpointId, InterfaceName, MacAddr, Name};
 
 use crate::directory::labs;
 use crate::engine::{Engine, Inspected, Runtime};
@@ -52,6 +52,12 @@ pub struct NodeStatus {
     /// MAC addresses of the interfaces, by the name of their network.
     #[serde(skip)]
     pub macs: BTreeMap<Name, MacAddr>,
+    /// Endpoints of the interfaces, by the name of their network.
+    #[serde(skip)]
+    pub endpoints: BTreeMap<Name, EndpointId>,
+    /// The networks whose interface was deleted in the node since it was configured.
+    #[serde(skip)]
+    pub lost_links: BTreeSet<Name>,
     /// Impairments of the interfaces, by the name of their network.
     #[serde(skip)]
     pub impairments: BTreeMap<Name, Impairment>,
@@ -222,6 +228,7 @@ impl Discovery {
                 links: status.links.clone(),
                 macs: status.macs.clone(),
                 impairments: status.impairments.clone(),
+                lost_links: status.lost_links.clone(),
             };
             (status.node.clone(), there)
         };
@@ -275,6 +282,8 @@ impl NodeStatus {
         let own = || ports.iter().copied();
         let link = |port: &Port| Some((port.network.clone(), port.interface.parse().ok()?));
         let is_link = |port: &&Port| networks.contains_key(&port.network);
+        let is_deleted =
+            |port: &&Port| port.problem.as_ref().is_some_and(|text| text.contains("will be recreated"));
         let address = |ip: Option<String>| ip.unwrap_or_default();
         let management = own().find(|port| !is_link(port));
         let is_adopted = container.kind == "adopted";
@@ -282,6 +291,8 @@ impl NodeStatus {
         NodeStatus {
             links: own().filter(is_link).filter_map(link).collect(),
             macs: own().map(|port| (port.network.clone(), port.mac)).collect(),
+            endpoints: own().map(|port| (port.network.clone(), port.endpoint_id)).collect(),
+            lost_links: own().filter(is_deleted).map(|port| port.network.clone()).collect(),
             ipv4_address: address(management.and_then(|port| Some(port.ipv4?.to_string()))),
             ipv6_address: address(management.and_then(|port| Some(port.ipv6?.to_string()))),
             adopted: is_adopted.then(|| container.id.clone()),
@@ -308,6 +319,8 @@ impl NodeStatus {
             state: if is_restarted { RESTARTED.into() } else { self.state },
             links: if is_same { known.links } else { BTreeMap::new() },
             macs: known.macs,
+            endpoints: known.endpoints,
+            lost_links: known.lost_links,
             adopted: known.adopted,
             ..self
         }

@@ -4,14 +4,19 @@
 //! its links when it restarts, so nothing else shows that the commands must run again. A node without a record counts as
 //! configured.
 //!
+//! One more file holds the interface index of each link. A link with another index was deleted and recreated by `vswitchd`, without
+//! the configuration from the `exec` commands.
+//!
 //! Each running node also gets a symbolic link to its network namespace in `/run/netns`, for `ip netns exec`. The records show
 //! which of the links there belong to the lab. Only root can write to that directory, so errors are ignored.
 
+use std::collections::BTreeMap;
 use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::{Path, PathBuf};
 
 use vswitch_cli::failure::{FAILED, Failure};
+use vswitch_cli::private_file;
 use vswitch_lab::Kind;
 use vswitch_lab::plan::STARTING_SUFFIX;
 use vswitch_proto::api::Container;
@@ -94,6 +99,35 @@ impl Records {
         Ok(())
     }
 
+    /// Records the interface indexes of new links, and adds the links whose index has changed to their nodes' `lost_links`. The
+    /// caller must hold the lab's lock.
+    pub fn find_lost_links(&self, statuses: &mut [NodeStatus]) -> Result<(), Failure> {
+        let path = self.directory.with_file_name("interfaces");
+        let old: BTreeMap<String, u32> =
+            serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
+        let mut new = BTreeMap::new();
+        for status in statuses.iter_mut().filter(|status| status.kind == Kind::Linux.as_str()) {
+            let indexes = status.pid().map(interface_indexes).unwrap_or_default();
+            for (network, interface) in &status.links {
+                let key = format!("{} {}", status.endpoints[network], status.run);
+                let now = indexes.get(interface.as_str());
+                let Some(first) = old.get(&key).or(now) else { continue };
+                // The node may have renamed the interface, and given its name to another one.
+                if now.is_some() && !indexes.values().any(|index| index == first) {
+                    status.lost_links.insert(network.clone());
+                }
+                new.insert(key, *first);
+            }
+        }
+        if new.is_empty() {
+            // Labs without links have no such file.
+            let _ = fs::remove_file(path);
+        } else if new != old {
+            private_file::write(&path, &serde_json::to_vec(&new).expect("it is plain data"))?;
+        }
+        Ok(())
+    }
+
     /// Removes the lab's links in `/run/netns` that `is_stale` selects by their name and target. A namespace that `ip netns add`
     /// created is not a symbolic link, so it is left alone.
     pub fn unlink(&self, is_stale: impl Fn(&str, &Path) -> bool) {
@@ -106,6 +140,18 @@ impl Records {
             }
         }
     }
+}
+
+/// Returns the indexes of a process's network interfaces, by name. The list of multicast addresses has every interface that is up,
+/// and any user may read it.
+fn interface_indexes(pid: u32) -> BTreeMap<String, u32> {
+    let entry = |line: &str| {
+        let mut fields = line.split_whitespace();
+        let index = fields.next()?.parse().ok()?;
+        Some((fields.next()?.to_owned(), index))
+    };
+    let list = fs::read(format!("/proc/{pid}/net/dev_mcast")).unwrap_or_default();
+    String::from_utf8_lossy(&list).lines().filter_map(entry).collect()
 }
 
 /// Returns the name that a node's container has once it is ready.

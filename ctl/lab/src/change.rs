@@ -74,6 +74,9 @@ impl Change {
         let (old, new) = link_changes(lab, node, there, found);
         // A link that disappeared although the file did not change may have been configured by a script that only a start runs.
         let lost = new.iter().find(|name| is_as_created && has_network(lab, found, name));
+        let lost = lost.or_else(|| {
+            there.lost_links.iter().find(|name| there.links.contains_key(*name) && !old.contains(name))
+        });
         let is_unlinked = there.is_restarted && node.image.is_some();
         Change::Create(if !there.is_running {
             "it is not running".into()
@@ -91,10 +94,10 @@ impl Change {
                 return Change::Restore;
             }
             "it restarted, and the lab's links changed".into()
-        } else if old.is_empty() && new.is_empty() {
-            return Change::Keep;
         } else if let Some(name) = lost {
             format!("it lost the link on {}", lab.networks[name].ends[&node.name].interface)
+        } else if old.is_empty() && new.is_empty() {
+            return Change::Keep;
         } else if there.settings.is_empty()
             || node.kind == Kind::Vm
             || matches!(node.network_mode, NetworkMode::Container(_))

@@ -7,7 +7,7 @@
 //! A multi-host lab has one plan per host, and all hosts finish a stage before any host starts the next. Only the first host,
 //! where the command runs, creates and removes the networks that span hosts.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use vswitch_proto::command::Impairment;
@@ -62,6 +62,9 @@ pub struct FoundNode {
     /// Impairments of the node's links, by network name.
     #[serde(default)]
     pub impairments: BTreeMap<Name, Impairment>,
+    /// The networks whose interface was deleted in the node. `vswitchd` recreates such an interface, but not its configuration.
+    #[serde(default)]
+    pub lost_links: BTreeSet<Name>,
 }
 
 /// One step of a plan. Nodes are identified by their name in the topology file.

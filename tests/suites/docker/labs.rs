@@ -99,15 +99,15 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     assert_eq!(docker.ok(&["lab", "exec", "-t", FILE, "r2", "cat", "/sys/class/net/eth1/mtu"]), "9500\n");
     assert_says(&docker.ok(&["lab", "run", "-t", FILE, "r2", "ip", "address"]), &["192.0.2.2/24"]);
     a_node_has_its_healthcheck_and_dns_settings(docker);
-    let ids = || docker.does(&["ps", "-q", "--no-trunc"]);
-    let running = ids();
+    let running = docker.does(&["ps", "-q", "--no-trunc"]);
     // A container whose image was committed from a node inherits the node's labels, but is not a node.
     docker.does(&["commit", "--pause=false", "clab-images-r1", "saved"]);
     docker.does(&["create", "--name=saved", "--net=none", "saved"]);
     assert_eq!(up(), first);
-    assert_eq!(ids(), running);
+    assert_eq!(docker.does(&["ps", "-q", "--no-trunc"]), running);
 
     links_change_and_return_in_place(docker);
+    a_deleted_interface_is_repaired(docker);
 
     docker.ok(&["lab", "down", FILE]);
     docker.does(&["rm", "saved"]);
@@ -118,8 +118,7 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     assert!(!docker.within("outside", &["ls", "/sys/class/net"]).contains("net0"));
 
     // If one node fails to start, the other nodes are rolled back.
-    fs::write(docker.path(FILE), IMAGES.replace("sleep 100000", "no-such-program"))
-        .expect("it can be written again");
+    fs::write(docker.path(FILE), IMAGES.replace("sleep 100000", "no-such-program")).unwrap();
     let refused = up();
     assert!(refused.code == 1 && refused.stderr.lines().count() == 1, "{refused:?}");
     assert_says(&refused.stderr, &["node r1: docker run: ", "no-such-program"]);
@@ -243,4 +242,10 @@ pub(super) fn a_lab_with_an_image_on_another_host(hosts: &mut [Docker]) {
         assert_eq!(host.ok(&["ps", "-aq"]), "");
         assert_eq!(host.sh(&format!("ls {DATA_DIR}-labs")), "");
     }
+}
+
+fn a_deleted_interface_is_repaired(docker: &Docker) {
+    docker.ok(&["lab", "exec", "-t", FILE, "r2", "ip", "link", "delete", "eth1"]);
+    assert_says(&docker.ctl(&["lab", "up", FILE]).stderr, &["recreating node r2: it lost the link on eth1"]);
+    docker.wait_for_ping("clab-images-r1", "192.0.2.2");
 }
