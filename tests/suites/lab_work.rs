@@ -166,7 +166,10 @@ fn missing_mount_points_are_created(lab: &Lab) {
 
 #[test]
 fn missing_mount_points_are_created_for_root() {
-    missing_mount_points_are_created(&Lab::new());
+    let lab = Lab::new();
+    missing_mount_points_are_created(&lab);
+    lab.ctl(&["run", "--rm", "-v", "/tmp/own/results:/proc/1/root/tmp/new", "true"]);
+    assert!(!lab.path("/tmp/new").exists(), "a link in /proc must not lead to the host");
 }
 
 #[test]

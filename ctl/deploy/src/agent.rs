@@ -349,7 +349,7 @@ impl Agent {
         }
         if let Some(directory) = &self.directory {
             directory.records.update(&discovery.statuses)?;
-            directory.records.find_lost_links(&mut discovery.statuses)?;
+            directory.records.find_lost_links(&mut discovery.statuses);
         }
         let watcher_problem = match lab.filter(|_| !self.is_quick && self.directory.is_none()) {
             Some(lab) => {
@@ -400,7 +400,7 @@ impl Agent {
             let _ = std::fs::remove_file(directory.watcher());
             let _ = std::fs::remove_file(directory.watcher_log());
             directory.records.update(&[])?;
-            directory.records.find_lost_links(&mut [])?;
+            directory.records.find_lost_links(&mut []);
             directory.remove_files(&self.client).await?;
         }
         Ok(())

@@ -166,7 +166,11 @@ fn peer(
         let ports: Vec<&str> = peers.keys().map(String::as_str).collect();
         return Err(failed(format!("does not exist; the bridge has the ports {}", ports.join(", "))));
     };
-    if container != HOST && !all.iter().any(|found| found.names == *container) {
+    // A node may be able to write the file, so it must not lead to a container outside the bridge.
+    let is_peer = |found: &ContainerSummary| {
+        found.names == *container && found.networks.iter().any(|name| name == network)
+    };
+    if container != HOST && !all.iter().any(is_peer) {
         return Err(failed(format!(
             "leads to a node that is not on this host; use {container}:{interface} on its host"
         )));

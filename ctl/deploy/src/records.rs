@@ -101,7 +101,7 @@ impl Records {
 
     /// Records the interface indexes of new links, and adds the links whose index has changed to their nodes' `lost_links`. The
     /// caller must hold the lab's lock.
-    pub fn find_lost_links(&self, statuses: &mut [NodeStatus]) -> Result<(), Failure> {
+    pub fn find_lost_links(&self, statuses: &mut [NodeStatus]) {
         let path = self.directory.with_file_name("interfaces");
         let old: BTreeMap<String, u32> =
             serde_json::from_slice(&fs::read(&path).unwrap_or_default()).unwrap_or_default();
@@ -123,9 +123,9 @@ impl Records {
             // Labs without links have no such file.
             let _ = fs::remove_file(path);
         } else if new != old {
-            private_file::write(&path, &serde_json::to_vec(&new).expect("it is plain data"))?;
+            // A full disk must not prevent `lab down`.
+            let _ = private_file::write(&path, &serde_json::to_vec(&new).expect("it is plain data"));
         }
-        Ok(())
     }
 
     /// Removes the lab's links in `/run/netns` that `is_stale` selects by their name and target. A namespace that `ip netns add`

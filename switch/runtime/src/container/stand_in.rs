@@ -36,7 +36,9 @@ impl StandIns {
         warn: &mut dyn FnMut(String),
     ) -> io::Result<()> {
         let existing = path.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
-        if REPLACED_LATER.iter().any(|directory| existing.starts_with(directory)) {
+        // Check every ancestor, because links in /proc lead to the host's writable mounts.
+        let mut ancestors = path.ancestors().filter_map(|path| path.canonicalize().ok());
+        if ancestors.any(|path| REPLACED_LATER.iter().any(|directory| path.starts_with(directory))) {
             return Ok(());
         }
         match make_point(path, is_dir) {

@@ -1,7 +1,7 @@
 //! Moves a process of the host into a container's network, as `ip netns exec` does.
 //!
-//! The process stays in the host's PID namespace, so the container cannot see, signal or trace it. It also keeps the host name, by
-//! which X11 clients find their credentials.
+//! The process stays in the host's PID namespace, so a container with its own /proc cannot see, signal or trace it. It also keeps
+//! the host name, by which X11 clients find their credentials.
 
 use std::io;
 use std::path::Path;
@@ -38,7 +38,9 @@ pub fn visit_network(pid: i32, resolv_conf: Option<&Path>, warn: fn(String)) -> 
     if let Err(error) = replace_sys() {
         warn(format!("/sys shows the host's network interfaces: {error}"));
     }
-    if let Some(Err(error)) = resolv_conf.map(|path| Tree::of(path)?.attach(Path::new("/etc/resolv.conf"))) {
+    if let Some(Err(error)) =
+        resolv_conf.map(|path| Tree::of(path)?.attach_read_only(Path::new("/etc/resolv.conf")))
+    {
         warn(format!("/etc/resolv.conf names the host's DNS servers: {error}"));
     }
     if user_changes::has_single_user() {
