@@ -2,7 +2,7 @@
 //! the inner header, which the receiver sees.
 
 use vswitch_proto::wire::checksum::Sum;
-use vswitch_proto::wire::ethernet::ETHERTYPE_IPV4;
+use vswitch_proto::wire::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6};
 
 use crate::frame::headers::network_header;
 
@@ -32,7 +32,7 @@ impl Ecn {
     /// Returns the ECN field of the IP packet in a frame.
     pub fn inside(frame: &[u8]) -> Ecn {
         let field = || {
-            let (ethertype, at) = network_header(frame)?;
+            let (ethertype, at) = ip_header(frame)?;
             let byte = *frame.get(at + 1)?;
             // The traffic class begins in the middle of IPv6's first byte.
             Some(Ecn::of(if ethertype == ETHERTYPE_IPV4 { byte } else { byte >> 4 }))
@@ -43,7 +43,7 @@ impl Ecn {
     /// Returns whether a packet that arrived with this outer ECN field must be dropped. That is the case if the outer header is
     /// marked CE and the inner packet does not support ECN.
     pub fn refuses(self, frame: &[u8]) -> bool {
-        self == Ecn::Ce && network_header(frame).is_some() && Ecn::inside(frame) == Ecn::NotEct
+        self == Ecn::Ce && ip_header(frame).is_some() && Ecn::inside(frame) == Ecn::NotEct
     }
 
     /// Merges this outer ECN field into the IP header of a decapsulated frame (RFC 6040 section 4.2).
@@ -52,7 +52,7 @@ impl Ecn {
             (_, Ecn::NotEct | Ecn::Ce) | (Ecn::NotEct | Ecn::Ect0, _) | (Ecn::Ect1, Ecn::Ect1) => return,
             (marked @ (Ecn::Ce | Ecn::Ect1), _) => marked as u8,
         };
-        let Some((ethertype, at)) = network_header(frame) else { return };
+        let Some((ethertype, at)) = ip_header(frame) else { return };
         if ethertype != ETHERTYPE_IPV4 {
             frame[at + 1] = frame[at + 1] & !0x30 | field << 4;
             return;
@@ -69,6 +69,17 @@ impl Ecn {
         let sum = Sum::default().number(!checksum).number(!before).number(word(frame, at));
         frame[checksum_at..checksum_at + 2].copy_from_slice(&sum.checksum().to_be_bytes());
     }
+}
+
+/// Marks the IP packet in a frame as having experienced congestion. Returns false if the packet does not support ECN.
+pub fn mark(frame: &mut [u8]) -> bool {
+    Ecn::Ce.leave_tunnel(frame);
+    Ecn::inside(frame) == Ecn::Ce
+}
+
+/// Returns the EtherType and the offset of the IP header, if the frame has one.
+fn ip_header(frame: &[u8]) -> Option<(u16, usize)> {
+    network_header(frame).filter(|(ethertype, _)| matches!(*ethertype, ETHERTYPE_IPV4 | ETHERTYPE_IPV6))
 }
 
 #[cfg(test)]
@@ -118,6 +129,8 @@ mod tests {
             &b"short"[..],
             &[0xff; 60],
             &[&[2; 12][..], &[8, 6], &[1; 28]].concat(),
+            // The bits of this MPLS label are where IPv6 has its ECN field.
+            &[&[2; 12][..], &[0x88, 0x47], &[0x20; 28]].concat(),
             &frame(false, Ecn::Ect0)[..24],
         ] {
             for outer in ALL {
