@@ -8,8 +8,11 @@ use std::time::Instant;
 
 use vswitch_tests::home::Internet;
 use vswitch_tests::internet::Conditions;
+use vswitch_tests::lan::netns;
+use vswitch_tests::netns::inside;
 use vswitch_tests::pattern::{Pattern, transfer};
 use vswitch_tests::wait::{DEADLINE, wait_until};
+use vswitch_tests::{Host, Lab};
 
 const UPSTREAM: usize = 0;
 const DOWNSTREAM: usize = 1;
@@ -107,4 +110,21 @@ fn slow_clients_use_a_limited_amount_of_memory() {
         idle_rounds
     };
     wait_until("all buffers are full", write_more, |rounds| *rounds >= 10);
+}
+
+#[test]
+fn an_open_connection_adapts_to_a_delay_that_exceeds_its_timeout() {
+    let lab = Lab::with(Host::new(), &["--ports=tap"]);
+    lab.run_idle("c", &["-p", "127.0.0.1:8080:80"]);
+    let listener = inside(&lab.netns("c"), || TcpListener::bind("0.0.0.0:80")).unwrap();
+    let mut client = inside(&netns(&lab), || TcpStream::connect("127.0.0.1:8080")).unwrap();
+    let mut container = listener.accept().unwrap().0;
+    client.write_all(b"?").unwrap();
+    container.read_exact(&mut [0]).unwrap();
+    lab.ok(&["impair", "set", "c:eth0", "--delay=300ms"]);
+    let before = lab.port("c").counters.tx_bytes;
+    transfer(client, container, 300_000);
+    // A sender that never measures the new round trip keeps timing out, and sends all data at least twice.
+    let sent = lab.port("c").counters.tx_bytes - before;
+    assert!(sent < 450_000, "{sent} bytes");
 }

@@ -26,6 +26,12 @@ struct Path {
     lost_per_mille: u32,
     /// Maximum additional delay of a packet, which reorders packets.
     jitter_ms: u32,
+    /// Additional delay of every 50th packet.
+    late_ms: u64,
+    /// Whether every 20th packet arrives twice.
+    duplicates: bool,
+    /// Round trip of the handshake, if the path has changed since then.
+    handshake: Option<Duration>,
 }
 
 #[derive(Debug, Default)]
@@ -45,6 +51,12 @@ struct Receiver {
 
 impl Receiver {
     fn receive(&mut self, mut start: u32, mut end: u32) -> Segment {
+        let mut sack = SackBlocks::default();
+        if start < end
+            && (end <= self.next || self.ranges.iter().any(|range| range.0 < start && end <= range.1))
+        {
+            sack.add((FIRST + start, FIRST + end));
+        }
         self.ranges.retain(|&(other_start, other_end)| {
             let touches = other_start <= end && start <= other_end;
             if touches {
@@ -57,7 +69,6 @@ impl Receiver {
         } else {
             self.ranges.insert(0, (start, end));
         }
-        let mut sack = SackBlocks::default();
         self.ranges.iter().take(3).for_each(|(start, end)| sack.add((FIRST + *start, FIRST + *end)));
         Segment {
             seq: Seq(1),
@@ -88,7 +99,7 @@ fn open(round_trip: Duration) -> (Machine, Instant) {
 /// Sends `total` bytes over a path.
 fn send(path: Path, total: u32, seed: u64) -> Report {
     let round_trip = Duration::from_millis(path.round_trip_ms);
-    let (mut machine, start) = open(round_trip);
+    let (mut machine, start) = open(path.handshake.unwrap_or(round_trip));
     let (mut receiver, mut report, mut dice) = (Receiver::default(), Report::default(), Dice(seed));
     // The ranges on their way, by the time at which their ACK returns.
     let mut in_flight: BTreeMap<(Instant, u32), (u32, u32)> = BTreeMap::new();
@@ -98,7 +109,9 @@ fn send(path: Path, total: u32, seed: u64) -> Report {
         let now = start + report.elapsed;
         while let Some(entry) = in_flight.first_entry().filter(|entry| entry.key().0 <= now) {
             let (first, end) = entry.remove();
-            machine.take(&receiver.receive(first, end), 0, 1, now);
+            for _ in 0..=u32::from(path.duplicates && (first / MSS).is_multiple_of(20)) {
+                machine.take(&receiver.receive(first, end), 0, 1, now);
+            }
         }
         if machine.deadline().is_some_and(|deadline| deadline <= now) {
             machine.expire(now);
@@ -130,7 +143,8 @@ fn send(path: Path, total: u32, seed: u64) -> Report {
                     continue;
                 }
                 idle_at = idle_at.max(now) + Duration::from_micros(8) * MSS / path.megabits_per_s;
-                let jitter = Duration::from_millis(dice.below(path.jitter_ms + 1).into());
+                let late_ms = if report.sent % 50 == 0 { path.late_ms } else { 0 };
+                let jitter = Duration::from_millis(u64::from(dice.below(path.jitter_ms + 1)) + late_ms);
                 in_flight.insert((idle_at + round_trip + jitter, report.sent), (at, end.min(at + MSS)));
             }
         }
@@ -157,10 +171,41 @@ fn the_sender_fills_a_path_and_repeats_only_what_was_lost() {
 
 #[test]
 fn random_losses_cost_no_more_than_with_reno() {
-    let path = Path { megabits_per_s: 50, round_trip_ms: 80, queue_ms: 80, lost_per_mille: 1, jitter_ms: 0 };
+    let path =
+        Path { megabits_per_s: 50, round_trip_ms: 80, queue_ms: 80, lost_per_mille: 1, ..Path::default() };
     let report = send(path, 200_000_000, 1);
     // Reno sends 1.22 / sqrt(loss) = 38.6 segments per round trip, which takes 301 seconds.
     assert!(report.elapsed < Duration::from_secs(301), "{report:?}");
+}
+
+#[test]
+fn late_packets_do_not_slow_the_sender() {
+    let path = Path { megabits_per_s: 100, round_trip_ms: 200, queue_ms: 200, ..Path::default() };
+    let punctual = send(path, 2_000_000, 1);
+    // The first is within the initial margin. For the others, the margin must grow and the reduction must be undone.
+    for (late_ms, needless_max, seconds_max) in [(40, 0, 2.2), (70, 3, 3.0), (130, 6, 3.6)] {
+        let report = send(Path { late_ms, ..path }, 2_000_000, 1);
+        assert!(report.sent <= punctual.sent + needless_max, "{late_ms}: {report:?} {punctual:?}");
+        assert!(report.elapsed.as_secs_f64() < seconds_max, "{late_ms}: {report:?} {punctual:?}");
+    }
+}
+
+#[test]
+fn duplicates_do_not_undo_the_reaction_to_losses() {
+    let path =
+        Path { megabits_per_s: 100, round_trip_ms: 50, queue_ms: 50, lost_per_mille: 10, ..Path::default() };
+    let [plain, doubled] = [false, true].map(|duplicates| send(Path { duplicates, ..path }, 10_000_000, 1));
+    assert!(doubled.elapsed > plain.elapsed * 3 / 4, "{doubled:?} {plain:?}");
+}
+
+#[test]
+fn the_sender_adapts_when_the_round_trip_outgrows_the_timeout() {
+    for round_trip_ms in [300, 900] {
+        let handshake = Some(Duration::from_micros(100));
+        let path = Path { megabits_per_s: 1000, round_trip_ms, queue_ms: 100, handshake, ..Path::default() };
+        let report = send(path, 3_000_000, 1);
+        assert!(report.elapsed < 20 * Duration::from_millis(round_trip_ms), "{report:?}");
+    }
 }
 
 #[test]
@@ -220,6 +265,6 @@ proptest! {
         (lost_per_mille, jitter_ms) in (0u32..100, 0u32..30),
         total in 1u32..500_000,
     ) {
-        send(Path { megabits_per_s, round_trip_ms, queue_ms, lost_per_mille, jitter_ms }, total, seed);
+        send(Path { megabits_per_s, round_trip_ms, queue_ms, lost_per_mille, jitter_ms, ..Path::default() }, total, seed);
     }
 }

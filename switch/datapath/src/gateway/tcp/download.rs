@@ -3,6 +3,7 @@
 use std::time::Instant;
 
 use super::congestion::Congestion;
+use super::duplicate_sack::DuplicateSacks;
 use super::retransmission::RetransmissionTimer;
 use super::scoreboard::Scoreboard;
 use super::segment::{SYN, Segment, Seq};
@@ -53,6 +54,7 @@ pub(super) struct Download {
     pub(super) outstanding_max: u32,
     scoreboard: Scoreboard,
     congestion: Congestion,
+    duplicate_sacks: DuplicateSacks,
     /// Time at which the pacer releases the data that is waiting for it.
     paced_until: Option<Instant>,
     /// Value of `sent` at the last loss or timeout. Further losses do not reduce the congestion window until the container has
@@ -81,6 +83,7 @@ impl Download {
             outstanding_max: u32::MAX,
             scoreboard: Scoreboard::default(),
             congestion: Congestion::new(),
+            duplicate_sacks: DuplicateSacks::default(),
             paced_until: None,
             recovery: None,
             timer: RetransmissionTimer::default(),
@@ -136,8 +139,11 @@ impl Download {
         let (ack, outstanding) = (segment.ack, self.segments(self.sent.since(self.unacknowledged)));
         let delivery =
             self.scoreboard.acknowledge(ack, segment.sack.as_slice(), self.timer.round_trip.min(), now);
-        if delivery.bytes > 0 {
-            self.timer.delivered(delivery.round_trip);
+        if let Some(round_trip) = delivery.round_trip {
+            self.timer.measure(round_trip);
+        }
+        if let Some(congestion) = self.duplicate_sacks.take(segment, self.sent) {
+            (self.congestion, self.recovery) = (congestion, None);
         }
         if self.recovery.is_none() || self.congestion.is_in_slow_start() {
             self.congestion.grow(self.segments(delivery.bytes), outstanding, &self.timer.round_trip, now);
@@ -163,7 +169,7 @@ impl Download {
     }
 
     fn detect_losses(&mut self, now: Instant) {
-        if self.scoreboard.detect_losses(self.timer.round_trip.min(), now) {
+        if self.scoreboard.detect_losses(self.duplicate_sacks.margin(&self.timer.round_trip), now) {
             self.start_recovery();
         }
     }
@@ -172,6 +178,7 @@ impl Download {
     fn start_recovery(&mut self) {
         if self.recovery.is_none() {
             self.recovery = Some(self.sent);
+            self.duplicate_sacks.start_recovery(&self.congestion, self.unacknowledged);
             self.congestion
                 .reduce(self.segments(self.sent.since(self.unacknowledged)), &self.timer.round_trip);
         }
@@ -286,6 +293,9 @@ impl Download {
     pub(super) fn advance(&mut self, units: u32, now: Instant) {
         let (start, in_flight) = (self.next(), self.segments(self.scoreboard.in_flight));
         self.congestion.sent(self.segments(units), in_flight, &self.timer.round_trip, now);
+        if !self.is_new() {
+            self.duplicate_sacks.retransmitted(start, units);
+        }
         self.scoreboard.sent(start, start + units, now);
         self.sent = self.sent.or_later(start + units);
         if start == self.unacknowledged {

@@ -39,6 +39,7 @@ use upload::{SCALE, Upload};
 
 mod congestion;
 mod download;
+mod duplicate_sack;
 mod keepalive;
 mod nagle;
 pub mod peer_liveness;

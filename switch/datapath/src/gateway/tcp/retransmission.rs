@@ -87,13 +87,11 @@ impl RetransmissionTimer {
         self.deadline = Some(now + self.timeout());
     }
 
-    /// Records that new data was delivered. Unless the path is short, the backoff stays until the round trip is measured again,
-    /// because the round trip may have outgrown the timeout (RFC 6298 section 5).
-    pub(super) fn delivered(&mut self, round_trip: Option<Duration>) {
-        round_trip.inspect(|round_trip| self.round_trip.measure(*round_trip));
-        if round_trip.is_some() || self.round_trip.is_short_path() {
-            self.doublings = 0;
-        }
+    /// Records a round trip. Only a measurement ends the backoff, because the round trip may have outgrown the timeout (RFC 6298
+    /// section 5).
+    pub(super) fn measure(&mut self, round_trip: Duration) {
+        self.round_trip.measure(round_trip);
+        self.doublings = 0;
     }
 
     /// Stops the timer and resets the backoff.

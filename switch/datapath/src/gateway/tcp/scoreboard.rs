@@ -10,9 +10,6 @@ use super::segment::Seq;
 /// Maximum time between consecutive transmissions that share a span. It limits the error of a round-trip measurement.
 const MERGE_TIME: Duration = Duration::from_micros(500);
 
-/// Minimum margin for reordering. A container's kernel can receive the packets of one connection on two CPUs.
-const REORDERING_MIN: Duration = Duration::from_millis(1);
-
 /// A connection may have this many spans, plus one per [`BYTES_PER_SPAN`] of unacknowledged data, up to [`SPANS_MAX`]. Beyond
 /// that, SACK blocks are ignored. From half that number on, all consecutive transmissions share a span.
 const SPANS_MIN: usize = 128;
@@ -141,12 +138,12 @@ impl Scoreboard {
         Delivery { round_trip: delivery.round_trip.filter(|_| !is_ambiguous), ..delivery }
     }
 
-    /// Marks overdue data as lost, and returns whether there was any.
-    pub(super) fn detect_losses(&mut self, round_trip_min: Duration, now: Instant) -> bool {
+    /// Marks data that is overdue by more than `margin` as lost, and returns whether there was any.
+    pub(super) fn detect_losses(&mut self, margin: Duration, now: Instant) -> bool {
         let mut has_lost = false;
         self.deadline = None;
         if let Some((last, round_trip)) = self.last_delivered {
-            let allowed = round_trip + (round_trip_min / 8).max(REORDERING_MIN);
+            let allowed = round_trip + margin;
             let is_missing =
                 |span: &&mut Span| span.status == Status::InFlight && span.was_sent_before(&last);
             for span in self.spans.iter_mut().filter(is_missing) {
@@ -234,9 +231,9 @@ mod tests {
         let (mut scoreboard, now) = sent(10_000);
         let delivery = scoreboard.acknowledge(at(1000), &[(at(2000), at(5000))], ROUND_TRIP, now);
         assert_eq!((delivery.bytes, delivery.round_trip), (4000, Some(ROUND_TRIP)));
-        assert!(!scoreboard.detect_losses(ROUND_TRIP, now), "the data may only be reordered");
+        assert!(!scoreboard.detect_losses(MARGIN, now), "the data may only be reordered");
         assert_eq!(scoreboard.deadline, Some(now + MARGIN));
-        assert!(scoreboard.detect_losses(ROUND_TRIP, now + MARGIN));
+        assert!(scoreboard.detect_losses(MARGIN, now + MARGIN));
         assert_eq!((scoreboard.first_lost, scoreboard.in_flight), (Some((at(1000), at(2000))), 5000));
     }
 
@@ -245,12 +242,12 @@ mod tests {
         let (mut scoreboard, now) = sent(3000);
         scoreboard.acknowledge(at(0), &[(at(1000), at(3000))], ROUND_TRIP, now);
         let now = now + MARGIN;
-        scoreboard.detect_losses(ROUND_TRIP, now);
+        scoreboard.detect_losses(MARGIN, now);
         scoreboard.sent(at(0), at(1000), now);
         scoreboard.sent(at(3000), at(4000), now);
-        assert!(!scoreboard.detect_losses(ROUND_TRIP, now + 2 * ROUND_TRIP), "no later data has arrived");
+        assert!(!scoreboard.detect_losses(MARGIN, now + 2 * ROUND_TRIP), "no later data has arrived");
         scoreboard.acknowledge(at(0), &[(at(1000), at(4000))], ROUND_TRIP, now + ROUND_TRIP);
-        assert!(scoreboard.detect_losses(ROUND_TRIP, now + ROUND_TRIP + MARGIN));
+        assert!(scoreboard.detect_losses(MARGIN, now + ROUND_TRIP + MARGIN));
         assert_eq!(scoreboard.first_lost, Some((at(0), at(1000))));
     }
 
