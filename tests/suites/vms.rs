@@ -15,6 +15,7 @@ use vswitch_tests::{Host, Lab};
 
 mod across_hosts;
 pub mod batches;
+mod reconnection;
 mod with_users;
 
 fn words(line: &str) -> Vec<&str> {

@@ -212,8 +212,20 @@ impl Session {
         }))
     }
 
+    /// Returns the features of the guest's driver.
+    ///
+    /// Before version 8, QEMU reports none if the driver accepted them while the socket was disconnected. That would mean a legacy
+    /// driver, but the used rings of such a driver start on a page. If they do not, the card can work only with a guess, which is
+    /// what Linux accepts, apart from the receive offloads that a user may have turned off.
     pub fn features(&self) -> Features {
-        self.features.unwrap_or_default()
+        let is_legacy =
+            || self.rings[..=FROM_GUEST].iter().all(|ring| ring.addresses.used.is_multiple_of(4096));
+        match self.features.unwrap_or_default() {
+            Features(0 | PROTOCOL_FEATURES) if !is_legacy() => {
+                Features(VERSION_1 | MRG_RXBUF | EVENT_IDX | CSUM)
+            }
+            features => features,
+        }
     }
 
     /// Whether the front end has begun to start the device, but has shared no memory. QEMU stops at that point if the guest's
