@@ -80,8 +80,12 @@ impl World {
             }
         }
         // The learner's own clock may be faster, so that it asks before the heartbeat is due.
-        if let Some(learner) = learners.iter().find(|node| self.messages_to.get(node) > Some(&4)) {
-            return Err(format!("the idle learner {} got {} messages", learner.0, self.messages_to[learner]));
+        // A removed voter that has missed its removal keeps asking for votes. Real nodes refuse its connections.
+        let members = self.running(leader)?.members();
+        for (learner, senders) in self.messages_to.iter().filter(|(to, _)| learners.contains(to)) {
+            if members.all().filter_map(|member| senders.get(&member)).sum::<u64>() > 4 {
+                return Err(format!("the idle learner {} got too many messages: {senders:?}", learner.0));
+            }
         }
         let before = self.running(leader)?.applied();
         self.ask(0, ClientRequest::RotateToken);

@@ -86,8 +86,8 @@ pub struct World {
     pub blocked: BTreeSet<(NodeId, NodeId)>,
     /// Routers of the nodes behind NAT.
     pub routers: BTreeMap<NodeId, Router>,
-    /// Number of messages that were sent to each node.
-    pub messages_to: BTreeMap<NodeId, u64>,
+    /// Number of messages that were sent to each node, by sender.
+    pub messages_to: BTreeMap<NodeId, BTreeMap<NodeId, u64>>,
     /// Nodes that hold the key of the certificate authority.
     keys: BTreeSet<NodeId>,
     pub weather: Weather,
@@ -458,7 +458,7 @@ impl World {
         }
         let bytes = message.encode();
         self.count("messages");
-        *self.messages_to.entry(to).or_default() += 1;
+        *self.messages_to.entry(to).or_default().entry(from).or_default() += 1;
         if !self.passes_routers(from, to) || self.rng.random_bool(self.weather.loss) {
             return Ok(());
         }
