@@ -15,6 +15,7 @@ use crate::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, NetworkId
 
 mod docker;
 mod impairment;
+mod impairment_files;
 mod log;
 pub mod options;
 mod owner;
@@ -25,7 +26,10 @@ mod shared;
 mod vm;
 
 pub use docker::{AddressHolder, DockerChange, DockerNetwork, Reservation};
-pub use impairment::{Impairment, ImpairmentError, Percent, Time, decimal, share_ppm, time_us};
+pub use impairment::{
+    Direction, Impairment, ImpairmentError, Percent, Time, decimal, milliframes, share_ppm, time_us,
+};
+pub use impairment_files::{FileError, IMPAIRMENT_FILE_BYTES_MAX, Schedule, Trace};
 pub use log::LogLimits;
 pub use options::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, ISOLATE_OPTION, RATE_OPTION, ROUTE_OPTION};
 pub use owner::{Orchestrator, OwnedChange, Owner, Runtime};
@@ -151,6 +155,12 @@ pub enum Command {
     Renumber {
         endpoint: EndpointId,
         addresses: Addresses,
+    },
+    /// Replaces the impairment of the traffic that a container receives from a network.
+    ImpairInbound {
+        container: ContainerId,
+        network: NetworkId,
+        impairment: Option<Impairment>,
     },
 }
 
@@ -390,6 +400,8 @@ pub struct Attachment {
     pub origin: String,
     /// Impairment of the traffic that the container sends into the network.
     pub impairment: Option<Impairment>,
+    /// Impairment of the traffic that the container receives from the network.
+    pub inbound_impairment: Option<Impairment>,
     /// Whether the link was taken down. The interface then has no carrier and passes no frames.
     pub is_down: bool,
     /// Whether `ipv4` is leased from a LAN's DHCP server, as opposed to being chosen by the user or by vswitch.
@@ -397,6 +409,13 @@ pub struct Attachment {
 }
 
 impl Attachment {
+    pub const fn impairment_of(&self, direction: Direction) -> Option<Impairment> {
+        match direction {
+            Direction::Outbound => self.impairment,
+            Direction::Inbound => self.inbound_impairment,
+        }
+    }
+
     /// Whether the attachment asks for a particular IP address.
     pub fn names_address(&self) -> bool {
         self.ipv4.is_some() || self.ipv6.is_some()
@@ -423,6 +442,7 @@ impl Attachment {
             is_bare: false,
             origin: String::new(),
             impairment: None,
+            inbound_impairment: None,
             is_down: false,
             uses_dhcp: false,
         }

@@ -291,6 +291,12 @@ hex_id!(
     ParseIdError::Id
 );
 hex_id!(
+    /// SHA-256 digest of a file, written as 64 hexadecimal digits.
+    FileDigest,
+    32,
+    ParseIdError::Id
+);
+hex_id!(
     /// ID of a container or an adopted namespace.
     ContainerId,
     32,

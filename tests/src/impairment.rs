@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 use std::time::Instant;
 
 use anyhow::ensure;
-use vswitch_datapath::link::{FrameMemory, ImpairmentQueue};
+use vswitch_datapath::link::{Emulation, FrameMemory, ImpairmentQueue};
 use vswitch_proto::api::Impaired;
 use vswitch_proto::command::Impairment;
 
@@ -15,7 +15,8 @@ use crate::wait::eventually;
 pub fn lost(seed: u64, frames: u32) -> BTreeSet<u32> {
     let now = Instant::now();
     let impairment = Impairment { loss_ppm: 200_000, seed, ..Impairment::default() };
-    let (mut queue, mut memory) = (ImpairmentQueue::new(impairment, now), FrameMemory::new(1 << 20));
+    let (mut queue, mut memory) =
+        (ImpairmentQueue::new(Emulation::constant(impairment, now), now), FrameMemory::new(1 << 20));
     (0..frames).filter(|_| queue.take(&[0; 60], now, &mut memory).is_err()).collect()
 }
 

@@ -17,6 +17,7 @@ with_each_interface!(
     a_seed_says_which_frames_are_lost,
     a_rate_is_that_of_a_line,
     changed_frames_are_noticed,
+    senders_share_an_inbound_impairment,
     a_link_fails_and_works_again,
     impairments_outlive_the_daemon_and_the_process,
 );
@@ -47,7 +48,7 @@ impl Pair {
 
     /// Returns the only impaired interface.
     fn impaired(&self) -> Impaired {
-        let mut all: Vec<Impaired> = self.lab.http("GET", "/v1/impairments", "").parsed();
+        let mut all: Vec<Impaired> = self.lab.http("GET", "/v1/impairments?inbound=true", "").parsed();
         assert_eq!(all.len(), 1, "{all:?}");
         all.remove(0)
     }
@@ -194,6 +195,40 @@ fn changed_frames_are_noticed(ports: &str) {
     let mut first = [0; 2000];
     let bytes = receiver.recv(&mut first).unwrap();
     assert_eq!(&first[..bytes], b"whole");
+}
+
+fn senders_share_an_inbound_impairment(ports: &str) {
+    let mut pair = Pair { lab: Lab::with(Host::new(), &["--ports", ports, "--workers=2"]) };
+    pair.lab.ok(&["network", "create", "net"]);
+    ["a", "b", "c"].iter().for_each(|name| _ = pair.lab.run_idle(name, &["--net=net"]));
+    pair.lab.ok(&["impair", "set", "a:eth0/in", "--rate=1mbit", "--delay=20ms"]);
+    pair.lab.kill9();
+    pair.lab.start();
+    // The two senders have different workers. Each frame takes 8 ms.
+    let senders = ["b", "c"].map(|from| pair.sockets(from, "a"));
+    let began = Instant::now();
+    senders.iter().for_each(|(sender, _, to)| send(sender, *to, 20, 958));
+    senders
+        .iter()
+        .for_each(|(_, receiver, _)| (0..20).for_each(|_| _ = receiver.recv(&mut [0; 1000]).unwrap()));
+    assert!(began.elapsed() >= Duration::from_millis(40 * 8 + 20));
+    let shown = pair.impaired();
+    assert_eq!(
+        pair.lab.http("GET", "/v1/impairments", "").parsed::<Vec<Impaired>>(),
+        [],
+        "for older clients"
+    );
+    assert!(shown.inbound && shown.stats.released >= 40, "{shown:?}");
+
+    pair.lab.ok(&["impair", "set", "a:net/in", "--loss=2%", "--corruption=1%", "--duplicate=1%"]);
+    pair.end("b").transfer(pair.end("a"), false, 1 << 20);
+    let stats = pair.impaired().stats;
+    assert!(stats.frames > 700 && stats.lost > 0, "each packet counts: {stats:?}");
+    pair.lab.ok(&["impair", "set", "a:eth0/in", "--loss=100%"]);
+    passage(&pair.sockets("a", "b"), 100);
+    assert_says(&pair.lab.fails(&["impair", "rm", "a:eth0"], 3), &["a:eth0 is not impaired"]);
+    pair.lab.ok(&["impair", "rm", "a:eth0/in"]);
+    passage(&senders[0], 100);
 }
 
 /// Waits until the carrier of a container's interface matches `has_carrier`.

@@ -228,14 +228,18 @@ fn commands_accept_the_ports_of_a_bridge() {
     bridge_ports_go_down_and_are_captured(&lab);
     assert_says(&lab.fails(&["link", "down", "s:p9"], 3), &["s:p9 does not exist", "15-bytes, p1"]);
     assert_says(&lab.fails(&["logs", "s"], 3), &["no such container"]);
-    for command in [&["impair", "set", "s:p1", "--loss=100%"][..], &["impair", "rm", "x-s:p1"]] {
-        assert_says(&lab.fails(command, 4), &["netem", "opposite direction at clab-x-a:eth1"]);
-    }
-    assert_eq!(lab.ok(&["impair", "ls", "-q"]), "");
+    only_frames_from_the_bridge_are_lost(&lab);
+    assert_eq!(lab.ok(&["impair", "set", "s:p1", "--delay=1ms"]), "clab-x-a:eth1/in\n");
+    lab.ok(&["lab", "up", FILE]);
+    assert_eq!(lab.ok(&["impair", "rm", lab.ok(&["impair", "ls", "-q"]).trim()]), "clab-x-a:eth1/in\n");
 
-    // After the remedy, only the frames from the bridge to the node are lost.
+    // With netem on its port, the bridge is a Linux bridge.
     bridged(&lab, "{delay: 1ms}");
     bridge_ports_go_down_and_are_captured(&lab);
+    only_frames_from_the_bridge_are_lost(&lab);
+}
+
+fn only_frames_from_the_bridge_are_lost(lab: &Lab) {
     let port = "s:a-name-longer-than-15-bytes";
     let received = |node| lab.exec_ok(node, &["cat", "/sys/class/net/eth1/statistics/rx_packets"]);
     lab.ok(&["impair", "set", port, "--loss=100%"]);

@@ -81,6 +81,7 @@ mod labs_over_hosts;
 mod lan;
 mod leases;
 mod like_veth;
+mod link_emulation;
 mod long_paths;
 mod lost_interfaces;
 mod metrics;

@@ -6,7 +6,7 @@ use std::os::fd::{AsFd, AsRawFd};
 use std::os::unix::net::{UnixListener, UnixStream};
 use std::path::PathBuf;
 use std::thread;
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use etherparse::PacketBuilder;
 use nix::fcntl::{FcntlArg, OFlag, fcntl};
@@ -17,10 +17,10 @@ use rand::seq::IndexedRandom;
 use rand::{Rng, SeedableRng};
 use tempfile::TempDir;
 use vswitch_datapath::forward::DropReason;
-use vswitch_datapath::link::LinkSettings;
+use vswitch_datapath::link::{Emulation, LinkSettings};
 use vswitch_datapath::tables::{Network, Port, Role, Tables};
 use vswitch_dataplane::vm::{Protocol, Socket, State, Status, VmDevice};
-use vswitch_dataplane::worker::{Dataplane, EngineKind};
+use vswitch_dataplane::worker::{Dataplane, EngineKind, PortImpairment};
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::vhost::Notifier;
@@ -255,8 +255,9 @@ fn a_slow_guest_loses_only_whole_frames_and_the_losses_are_counted() {
 fn links_can_be_impaired_and_taken_down_and_guests_come_back() {
     let switch = Switch::new(None);
     let (mut a, mut b) = (switch.guest(1, LINUX), switch.guest(2, LINUX));
-    let impairment = Some(Impairment { bits_per_s: 100_000_000, ..Impairment::default() });
-    switch.dataplane.set_link(PortId(1), &LinkSettings { impairment, ..LinkSettings::default() }).unwrap();
+    let rate = Impairment { bits_per_s: 100_000_000, ..Impairment::default() };
+    let impairment = PortImpairment { emulation: Emulation::constant(rate, Instant::now()), tap_drops: 0 };
+    switch.dataplane.set_link(PortId(1), &LinkSettings::default(), [Some(impairment), None]).unwrap();
     a.send(SEGMENTED, &segment(1, 2, 0, 4500));
     assert_segmented(1, 2, || b.receive().1);
 

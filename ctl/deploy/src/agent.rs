@@ -20,6 +20,7 @@ use vswitch_lab::limits::COPIED_BYTES_MAX;
 use vswitch_lab::plan::{Found, Step};
 use vswitch_lab::{Copies, Lab};
 use vswitch_proto::api::Info;
+use vswitch_proto::command::IMPAIRMENT_FILE_BYTES_MAX;
 use vswitch_proto::id::Name;
 use vswitch_proto::wire::vxlan::overhead_bytes;
 
@@ -41,13 +42,15 @@ pub const VERSION: u32 = 1;
 
 /// Revision of the protocol, which counts the additions to [`VERSION`]. It lets labs keep working while their hosts are being
 /// upgraded.
-pub const REVISION: u32 = SIZES_REVISION;
+pub const REVISION: u32 = EMULATION_REVISION;
 /// A host with an earlier revision than this is sent only the requests and steps of revision 0.
 pub const WATCHERS_REVISION: u32 = 2;
 /// First revision in which virtual machines have a cloud-init seed, a lasting disk and a choice of KVM.
 pub const SEEDS_REVISION: u32 = 3;
 /// First revision with the size of a disk and the limit of an impairment.
 pub const SIZES_REVISION: u32 = 4;
+/// First revision with the impairments of protocol level 16, and with [`Request::Upload`].
+pub const EMULATION_REVISION: u32 = 5;
 
 /// Maximum size of a request or response, in bytes. Even the largest lab needs only a fraction of this.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -67,6 +70,8 @@ pub enum Request {
     Lock(Name),
     /// Store files. Their contents follow the request.
     Copy(Vec<Entry>),
+    /// Give vswitchd a schedule or a trace of this size. Its contents follow the request.
+    Upload(usize),
     /// Set the lab definition from which later steps create nodes.
     #[serde(rename = "Make")]
     Define(Box<Definition>),
@@ -241,6 +246,7 @@ impl Agent {
                 let directory = self.locked()?;
                 transfer::write(&directory.files(), &directory.copied(), &Archive { entries, bytes })?;
             }
+            Request::Upload(_) => crate::upload_impairment_file(&self.client, bytes).await?,
             Request::Define(definition) => self.define(*definition, stop)?,
             Request::Discover { lab, first } => {
                 return self.discover(lab.as_ref(), &first).await.map(Response::State);
@@ -466,8 +472,12 @@ pub async fn serve(client: Client, parse_run: RunParser) -> Result<u8, Failure> 
         let mut input = BufReader::new(listen(input, SILENCE_MAX));
         let unknown = |start: &String| warn(format_args!("cannot read the request '{start}'"));
         while let Ok(Some(request)) = receive::<Request>(&mut input).await.inspect_err(unknown) {
-            let size = if let Request::Copy(entries) = &request { transfer::size(entries) } else { 0 };
-            let mut bytes = vec![0; size.min(COPIED_BYTES_MAX)];
+            let size = match &request {
+                Request::Copy(entries) => transfer::size(entries).min(COPIED_BYTES_MAX),
+                Request::Upload(size) => IMPAIRMENT_FILE_BYTES_MAX.min(*size),
+                _ => 0,
+            };
+            let mut bytes = vec![0; size];
             if input.read_exact(&mut bytes).await.is_err() {
                 break;
             }

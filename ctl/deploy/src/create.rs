@@ -20,7 +20,9 @@ use vswitch_proto::api::{
     NetworkCreate, Pool, Run, RunNetwork,
 };
 use vswitch_proto::command::options::{ENCRYPTED_OPTION, MTU_OPTION};
-use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE, Impairment};
+use vswitch_proto::command::{
+    CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, Direction, HOST_NAMESPACE, Impairment,
+};
 use vswitch_proto::id::Name;
 
 use crate::RunParser;
@@ -353,7 +355,8 @@ impl Creator {
             self.record_run(node, &status.container_id).await?;
             return self.run_stage(node, Moment::BeforeLinks).await;
         }
-        let mut impaired: Vec<Impaired> = self.client.fetch(Call::get(&["impairments"])).await?;
+        let mut impaired: Vec<Impaired> =
+            self.client.fetch(Call::get(&["impairments"]).query("inbound", "true")).await?;
         impaired.retain(|link| status.adopted == Some(link.container_id.to_string()));
         impaired.retain(|link| self.lab.links_of(&node.name).contains_key(&link.network));
         if let Some(id) = &status.adopted {
@@ -367,12 +370,13 @@ impl Creator {
         }
         self.run_stage(node, Moment::BeforeLinks).await?;
         self.adopt(node, &engine, pid, &status.container_id).await?;
-        for Impaired { network, up, impairment, .. } in impaired {
-            let path = |part| ["containers", &name, "interfaces", network.as_str(), part];
+        for Impaired { network, up, inbound, impairment, .. } in impaired {
+            let place = format!("{network}{}", if inbound { Direction::Inbound.suffix() } else { "" });
+            let path = |part| ["containers", &name, "interfaces", &place, part];
             if impairment != Impairment::default() {
                 self.client.perform(Call::put(&path("impairment")).body(&impairment)).await?;
             }
-            if !up {
+            if !up && !inbound {
                 self.client.perform(Call::post(&path("link")).query("up", "false")).await?;
             }
         }

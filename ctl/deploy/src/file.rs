@@ -89,6 +89,7 @@ impl LabFile {
         self.report(&warnings, strict)?;
         read_env_files(&mut lab)
             .and_then(|()| read_startup_configs(&mut lab))
+            .and_then(|()| crate::ImpairmentFiles::of_lab(&mut lab, &self.directory()).map(drop))
             .and_then(|()| check(&lab.part(None), |_| false))
             .map_err(|failure| crate::about(&self.shown(), &failure))?;
         Ok(lab)

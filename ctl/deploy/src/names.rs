@@ -9,6 +9,7 @@ use vswitch_cli::client::{ANSWER_TIMEOUT, Call, Client};
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, USAGE, complain};
 use vswitch_lab::{HOST, bridges, labels};
 use vswitch_proto::api::{ContainerSummary, Port};
+use vswitch_proto::command::Direction;
 
 use crate::artifacts;
 
@@ -31,22 +32,20 @@ struct Rank {
     is_container: bool,
 }
 
-/// Replaces the names of lab nodes in `NODE:INTERFACE` with the names of their containers, for an impairment.
-///
-/// # Errors
-/// For the port of a bridge that is a network, because `vswitchd` impairs only the frames that a container sends.
+/// Replaces the names of lab nodes in `NODE:INTERFACE` with the names of their containers, for an impairment. The frames that a
+/// bridge's port sends are those that the other end receives.
 pub async fn resolve_links(client: &Client, links: Vec<String>) -> Result<Vec<String>, Failure> {
-    let name = |(link, resolved)| match resolved {
-        Resolved::Name(name) => Ok(name),
-        Resolved::BridgePort { peer } => Err(Failure::new(
-            CONFLICT,
-            format_args!(
-                "{link} can be impaired only if its bridge runs as a Linux bridge: add netem: {{delay: 1ms}} to this link in the topology \
-                 file and run lab up, or impair the opposite direction at {peer}"
-            ),
-        )),
+    let (names, directions): (Vec<String>, Vec<Direction>) = links
+        .iter()
+        .map(|link| Direction::split(link))
+        .map(|(name, direction)| (name.into(), direction))
+        .unzip();
+    let name = |(resolved, direction): (Resolved, Direction)| match (resolved, direction) {
+        (Resolved::Name(name), _) => name + direction.suffix(),
+        (Resolved::BridgePort { peer }, Direction::Outbound) => peer + Direction::Inbound.suffix(),
+        (Resolved::BridgePort { peer }, Direction::Inbound) => peer,
     };
-    links.iter().zip(resolve_all(client, &links).await?).map(name).collect()
+    Ok(resolve_all(client, &names).await?.into_iter().zip(directions).map(name).collect())
 }
 
 /// Like [`resolve_links`], for a change that affects both ends of a link. A bridge's port is replaced with the other end.

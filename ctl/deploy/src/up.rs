@@ -7,10 +7,12 @@ use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, catch_signals, never};
 use vswitch_lab::plan::{self, Hosts, Plan};
 use vswitch_lab::{HostName, Kind, Lab, NetworkMode, Node, Problem};
+use vswitch_proto::command::Impairment;
+use vswitch_proto::stored::Leveled;
 
-use crate::RunParser;
 use crate::agent::{
-    Agent, Definition, HostState, Request, SEEDS_REVISION, SIZES_REVISION, WATCHERS_REVISION,
+    Agent, Definition, EMULATION_REVISION, HostState, Request, SEEDS_REVISION, SIZES_REVISION,
+    WATCHERS_REVISION,
 };
 use crate::artifacts;
 use crate::coordinator::{Coordinator, LocalHost, check, found};
@@ -21,12 +23,14 @@ use crate::file::{LabFile, check_path, read_env_files, read_startup_configs};
 use crate::ownership::{Claimant, file_ids};
 use crate::query::no_lab;
 use crate::transfer::{self, Archive};
+use crate::{ImpairmentFiles, RunParser};
 
 /// The state of one `lab up` command.
 struct Up {
     here: LocalHost,
     file: LabFile,
     lab: Lab,
+    impairment_files: ImpairmentFiles,
     claimant: Claimant,
     runtime: Option<Runtime>,
     reconfigure: bool,
@@ -53,6 +57,8 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     file.report(&warnings, args.strict)?;
     read_env_files(&mut lab)?;
     read_startup_configs(&mut lab)?;
+    let impairment_files = ImpairmentFiles::of_lab(&mut lab, &file.directory())?;
+    lab.draw_seeds(rand::random);
     artifacts::create_bound_directories(&lab, &file.directory())?;
     let stop = catch_signals()?;
     let known = hosts_of(&here.labs, &lab.name);
@@ -63,7 +69,16 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     }
     lab.fit_mtus(&coordinator.tunnel_mtus(&here.hello)).iter().for_each(warn);
     let claimant = Claimant::of_file(&file.shown(), &lab);
-    let up = Up { here, file, lab, claimant, runtime: args.runtime, reconfigure: args.reconfigure, stop };
+    let up = Up {
+        here,
+        file,
+        lab,
+        impairment_files,
+        claimant,
+        runtime: args.runtime,
+        reconfigure: args.reconfigure,
+        stop,
+    };
     let result = up.deploy(&mut coordinator).await;
     let state = coordinator.discover(Some(&up.lab.name), &up.here.hello, &never()).await;
     if let Ok(state) = &state {
@@ -128,10 +143,15 @@ impl Up {
             .older(&self.here.hello, SIZES_REVISION)
             .iter()
             .try_for_each(|host| self.check_sizes(host))?;
+        coordinator
+            .older(&self.here.hello, EMULATION_REVISION)
+            .iter()
+            .try_for_each(|host| self.check_impairments(host))?;
         let hosts: BTreeSet<HostName> =
             coordinator.others().chain(coordinator.unreachable.keys()).cloned().collect();
         set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
         self.prepare(coordinator).await?;
+        self.upload_impairment_files(coordinator).await?;
         if self.reconfigure {
             let state = self.discover(coordinator).await?;
             let plans =
@@ -181,8 +201,7 @@ impl Up {
 
     fn check_sizes(&self, host: &HostName) -> Result<(), Failure> {
         let part = self.lab.part(Some(host));
-        let mut ends = part.networks.values().flat_map(|network| network.ends.values());
-        if ends.any(|end| end.netem.is_some_and(|netem| netem.limit_frames > 0))
+        if self.impairments_on(Some(host)).any(|netem| netem.limit_frames > 0)
             || part
                 .nodes
                 .values()
@@ -192,6 +211,38 @@ impl Up {
                 "host {host} has an older vswitchctl, which does not support disk-size or netem's limit; upgrade it"
             );
             return Err(Failure::new(CONFLICT, message));
+        }
+        Ok(())
+    }
+
+    /// Checks that a host with an older vswitchctl supports the impairments of its nodes.
+    fn check_impairments(&self, host: &HostName) -> Result<(), Failure> {
+        let Some(netem) = self.impairments_on(Some(host)).find(|netem| netem.level() >= 16) else {
+            return Ok(());
+        };
+        let message = format!(
+            "host {host} has an older vswitchctl, which does not support this netem: {netem}; upgrade it"
+        );
+        Err(Failure::new(CONFLICT, message))
+    }
+
+    /// Returns the impairments of the interfaces on a host.
+    fn impairments_on(&self, host: Option<&HostName>) -> impl Iterator<Item = &Impairment> {
+        let ends = self.lab.networks.values().flat_map(|network| &network.ends);
+        let there = ends.filter(move |(node, _)| {
+            self.lab.nodes.get(*node).is_some_and(|node| node.host.as_ref() == host)
+        });
+        there.filter_map(|(_, end)| end.netem.as_ref())
+    }
+
+    /// Uploads each schedule and trace to the hosts that use it.
+    async fn upload_impairment_files(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
+        for (digest, bytes) in &self.impairment_files.contents {
+            let is_used = |netem: &Impairment| [netem.schedule, netem.trace].contains(&Some(*digest));
+            let hosts = self.lab.hosts().into_iter().map(Some).chain([None]);
+            let users = hosts.filter(|host| self.impairments_on(host.as_ref()).any(is_used));
+            let uploads = users.map(|host| (host, (Request::Upload(bytes.len()), bytes.clone())));
+            coordinator.ask(uploads.collect(), &self.stop).await?;
         }
         Ok(())
     }

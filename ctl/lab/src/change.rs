@@ -158,7 +158,7 @@ pub fn impairment_changes(lab: &Lab, node: &Node, found: &Found, change: &Change
         };
         let there =
             found.nodes.get(&node.name).filter(|_| !is_new).and_then(|there| there.impairments.get(*name));
-        end.netem.as_ref() != there.filter(|there| there.seed == netem::seed(end.mac))
+        !netem::is_current(end.netem.as_ref(), there)
     };
     lab.links_of(&node.name).into_iter().filter(differs).map(|(name, _)| name.clone()).collect()
 }

@@ -5,9 +5,10 @@ use std::fmt::{self, Display};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use vswitch_proto::id::Name;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
-use crate::links::MTU_MIN;
+use crate::links::{MTU_MIN, Network};
 use crate::node::Node;
 use crate::plan::Hosts;
 use crate::topology::{Lab, Management};
@@ -114,11 +115,23 @@ impl Lab {
         let nodes = self.nodes.iter().filter(|(_, node)| node.host.as_ref() == host);
         let networks =
             self.networks.iter().filter(|(_, network)| network.is_overlay || network.host.as_ref() == host);
+        let own = |(name, network): (&Name, &Network)| {
+            let mut network = network.clone();
+            // The host's version may not know the settings of another host's impairment.
+            let is_elsewhere =
+                |node: &String| self.nodes.get(node).is_some_and(|node| node.host.as_ref() != host);
+            network
+                .ends
+                .iter_mut()
+                .filter(|(node, _)| is_elsewhere(node))
+                .for_each(|(_, end)| end.netem = None);
+            (name.clone(), network)
+        };
         Lab {
             name: self.name.clone(),
             management: self.management.clone(),
             nodes: nodes.map(|(name, node)| (name.clone(), node.clone())).collect(),
-            networks: networks.map(|(name, network)| (name.clone(), network.clone())).collect(),
+            networks: networks.map(own).collect(),
             links: Vec::new(),
             copies: self.copies.clone(),
         }

@@ -12,7 +12,7 @@ use vswitch_proto::id::{InterfaceName, MacAddr, Name};
 use crate::hosts::HostName;
 use crate::levels::unknown;
 use crate::limits::NETWORKS_MAX;
-use crate::netem;
+use crate::netem::{self, Netem, NetemFiles};
 use crate::node::{HOST, Kind, NetworkMode, Node};
 use crate::yaml::{Entry, Value, Yaml};
 use crate::{Place, Problem, vm};
@@ -57,6 +57,9 @@ pub struct End {
     /// The impairment of the frames that the interface sends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub netem: Option<Impairment>,
+    /// Only the host that has read the topology file knows these paths.
+    #[serde(skip)]
+    pub netem_files: NetemFiles,
 }
 
 impl Network {
@@ -107,7 +110,7 @@ pub struct Endpoint {
     /// Name of the interface. It need not be valid for a bridge, which has no interfaces.
     pub interface: String,
     mac: Option<MacAddr>,
-    pub netem: Option<Impairment>,
+    pub netem: Option<Netem>,
 }
 
 impl Endpoint {
@@ -131,8 +134,12 @@ impl Endpoint {
             Problem::at(self.place, message)
         };
         let mac = self.mac(lab);
-        let netem = self.netem.map(|netem| Impairment { seed: netem::seed(mac), ..netem });
-        Ok((self.node.clone(), End { interface: self.interface.parse().map_err(bad)?, mac, netem }))
+        let netem = self.netem.as_ref().map(|netem| netem.impairment);
+        let netem_files = self.netem.clone().unwrap_or_default().files;
+        Ok((
+            self.node.clone(),
+            End { interface: self.interface.parse().map_err(bad)?, mac, netem, netem_files },
+        ))
     }
 }
 
@@ -359,7 +366,7 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
     }
     if let Some(yaml) = impairments {
         for (end, netem) in ends.iter_mut().zip(netem::of_link(yaml, count, warnings)?) {
-            end.netem = end.netem.or(netem);
+            end.netem = end.netem.take().or(netem);
         }
     }
     Ok(Link { place, mtu, ends })

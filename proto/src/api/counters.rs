@@ -170,7 +170,7 @@ counters! {
 counters! {
     /// Counters of an impaired interface since the impairment was set.
     ImpairmentStats, ImpairmentCounter {
-        /// Frames sent by the interface.
+        /// Frames offered to the link.
         Frames = frames: Frames "frames",
         /// Frames dropped to simulate packet loss.
         Lost = lost: Frames "lost",
@@ -186,6 +186,16 @@ counters! {
         QueuedBits = queued_bits: Bits "queued",
         /// Nanoseconds taken to transmit the frames that had to wait for the rate limit.
         QueuedNs = queued_ns: Nanoseconds "queued",
+        /// Copies of frames that were added to simulate duplication.
+        Duplicated = duplicated: Frames "duplicated",
+        /// Frames that CoDel dropped.
+        CodelDropped = codel_dropped: Frames "dropped by CoDel",
+        /// Frames that CoDel marked with ECN instead of dropping them.
+        CodelMarked = codel_marked: Frames "marked by CoDel",
+        /// Frames that were lost because vswitchd did not read them in time.
+        Missed = missed: Frames "missed",
+        /// Frames that vswitchd read or forwarded more than 2 ms too late.
+        Late = late: Frames "late",
     }
 }
 

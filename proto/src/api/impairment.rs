@@ -17,6 +17,9 @@ pub struct Impaired {
     pub container_id: ContainerId,
     /// Name of the interface inside the container. Empty while the interface does not exist.
     pub interface: String,
+    /// Whether the impairment acts on the frames that the interface receives. An interface can have a row for each direction.
+    #[serde(default)]
+    pub inbound: bool,
     pub network: Name,
     pub network_id: NetworkId,
     /// Whether the link is up.
@@ -25,6 +28,9 @@ pub struct Impaired {
     pub asked: String,
     /// Measured impairment, in the same format as `asked`.
     pub achieved: String,
+    /// The reason why the link does not behave as requested, for example because vswitchd could not keep up. Usually empty.
+    #[serde(default)]
+    pub warning: String,
     #[serde(flatten)]
     pub impairment: Impairment,
     #[serde(flatten)]

@@ -1,4 +1,4 @@
-//! Link impairment: simulated delay, jitter, loss, corruption and limited bandwidth.
+//! The settings of link impairment, which emulates a link with delay, loss or limited bandwidth.
 
 use alloc::format;
 use alloc::string::{String, ToString};
@@ -9,8 +9,36 @@ use serde::{Deserialize, Serialize};
 
 use super::Rate;
 use super::rate::scaled;
+use crate::id::FileDigest;
 
-/// Impairment of the frames that an interface sends. A value of 0 disables that kind of impairment.
+/// The frames of an interface that an impairment acts on.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum Direction {
+    /// The frames that the interface sends.
+    Outbound,
+    /// The frames that the switch sends to the interface.
+    Inbound,
+}
+
+impl Direction {
+    pub const ALL: [Direction; 2] = [Direction::Outbound, Direction::Inbound];
+
+    /// Returns what commands append to the name of an interface to select this direction, as in `eth0/in`.
+    pub const fn suffix(self) -> &'static str {
+        match self {
+            Direction::Outbound => "",
+            Direction::Inbound => "/in",
+        }
+    }
+
+    /// Splits the [suffix](Direction::suffix) from the name of an interface or network, which cannot contain a slash.
+    pub fn split(name: &str) -> (&str, Direction) {
+        name.strip_suffix(Direction::Inbound.suffix())
+            .map_or((name, Direction::Outbound), |name| (name, Direction::Inbound))
+    }
+}
+
+/// Impairment of one direction of an interface's traffic. A value of 0 disables that kind of impairment.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(remote = "Self", default, deny_unknown_fields)]
@@ -31,22 +59,56 @@ pub struct Impairment {
     /// generator and the counters.
     pub set_at_ms: u64,
     /// Maximum number of frames that wait for the rate limit or the delay. It replaces the default queue of the rate limit.
-    #[serde(skip_serializing_if = "is_zero")]
+    #[serde(skip_serializing_if = "is_unused")]
     pub limit_frames: u32,
+    /// Mean length of a burst of losses, in thousandths of a frame. With 0, losses are independent.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub loss_burst_milliframes: u32,
+    /// Fraction of frames to send twice, in parts per million.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub duplicate_ppm: u32,
+    /// Fraction of frames that skip the delay, in parts per million.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub reorder_ppm: u32,
+    /// Whether a frame with less jitter may overtake earlier frames.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub jitter_reorders: bool,
+    /// The target delay of CoDel, in microseconds. With 0, the queue is a drop-tail queue.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub codel_target_us: u64,
+    /// The interval of CoDel, in microseconds. Give it together with the target.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub codel_interval_us: u64,
+    /// An uploaded schedule, which changes the settings over time.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub schedule: Option<FileDigest>,
+    /// An uploaded Mahimahi trace, which takes the place of the rate.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub trace: Option<FileDigest>,
+    /// Whether the seed is from a topology file, so that `lab up` removes the impairment when the file no longer has it.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub has_topology_seed: bool,
 }
 
 /// Keeps an unused field out of JSON, because older versions refuse unknown fields.
-fn is_zero(number: &u32) -> bool {
-    *number == 0
+fn is_unused<T: Default + PartialEq>(field: &T) -> bool {
+    *field == T::default()
 }
 
 /// Maximum value of [`Impairment::delay_us`].
 const DELAY_US_MAX: u64 = 60_000_000;
 
 /// Valid range of [`Impairment::bits_per_s`]. At the lowest rate, a 1500-byte frame takes 12 seconds.
-const BITS_PER_S: core::ops::RangeInclusive<u64> = 1_000..=1_000_000_000_000;
+pub(super) const BITS_PER_S: core::ops::RangeInclusive<u64> = 1_000..=1_000_000_000_000;
 
 const MILLION: u32 = 1_000_000;
+
+/// Valid range of [`Impairment::loss_burst_milliframes`].
+const BURST_MILLIFRAMES: core::ops::RangeInclusive<u32> = 1_000..=1_000 * MILLION;
+
+/// The defaults of CoDel (RFC 8289 sections 4.2 and 4.3).
+const CODEL_TARGET_US: u64 = 5_000;
+const CODEL_INTERVAL_US: u64 = 100_000;
 
 /// Time units and their lengths in microseconds, largest first.
 const UNITS: [(&str, u64); 3] = [("s", 1_000_000), ("ms", 1_000), ("us", 1)];
@@ -64,52 +126,137 @@ pub enum ImpairmentError {
     Share { what: &'static str, ppm: u32 },
     #[error("invalid rate of {0} bit/s: it must be between 1kbit and 1tbit")]
     Rate(u64),
+    #[error("invalid loss burst: with a loss of {}, the mean burst is {} to 1000000 frames", Percent(*.loss_ppm), decimal(*.least, 1_000))]
+    Burst { loss_ppm: u32, least: u64 },
+    #[error("reordering needs a delay, because the reordered frames are those that skip it")]
+    ReorderWithoutDelay,
+    #[error("invalid CoDel settings: the target and the interval must both be between 1us and 60s")]
+    CodelTimes,
+    #[error("CoDel needs a bottleneck: give a rate or a trace")]
+    CodelWithoutRate,
+    #[error("a trace takes the place of the rate: give only one of them")]
+    TraceWithRate,
 }
 
 impl Impairment {
+    /// Names of the settings that [`Impairment::set`] accepts. A schedule can change these.
+    pub const KEYS: [&str; 9] =
+        ["delay", "jitter", "loss", "loss-burst", "corruption", "duplicate", "reorder", "rate", "limit"];
+
+    /// Changes the setting that has this name in flags, topology files and schedules.
+    ///
+    /// # Errors
+    /// Says what to give instead, if the value cannot be parsed or the name is not one of [`Impairment::KEYS`].
+    pub fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+        match key {
+            "delay" => self.delay_us = time_us(value)?,
+            "jitter" => self.jitter_us = time_us(value)?,
+            "loss" => self.loss_ppm = share_ppm(value)?,
+            "loss-burst" => self.loss_burst_milliframes = milliframes(value)?,
+            "corruption" => self.corruption_ppm = share_ppm(value)?,
+            "duplicate" => self.duplicate_ppm = share_ppm(value)?,
+            "reorder" => self.reorder_ppm = share_ppm(value)?,
+            "rate" => self.bits_per_s = value.parse::<Rate>().map_err(|error| error.to_string())?.bits_per_s,
+            "limit" => {
+                self.limit_frames = value.parse().map_err(|_| "give a number of frames, such as 100")?;
+            }
+            _ => return Err(format!("the settings are {}", Impairment::KEYS.join(", "))),
+        }
+        Ok(())
+    }
+
+    /// Selects CoDel, with its default for each time that is not given.
+    pub fn use_codel(&mut self, target_us: Option<u64>, interval_us: Option<u64>) {
+        self.codel_target_us = target_us.unwrap_or(CODEL_TARGET_US);
+        self.codel_interval_us = interval_us.unwrap_or(CODEL_INTERVAL_US);
+    }
+
     /// Validates the impairment.
     ///
     /// # Errors
     /// Fails if a value is out of range, or if nothing is impaired.
     pub fn check(&self) -> Result<(), ImpairmentError> {
-        let Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, .. } = *self;
+        let Impairment { delay_us, jitter_us, loss_ppm, bits_per_s, .. } = *self;
         if delay_us > DELAY_US_MAX {
             return Err(ImpairmentError::Delay(delay_us));
         }
         if jitter_us > delay_us {
             return Err(ImpairmentError::Jitter { jitter_us, delay_us });
         }
-        for (what, ppm) in [("loss", loss_ppm), ("corruption", corruption_ppm)] {
+        for (what, ppm) in self.shares() {
             if ppm > MILLION {
                 return Err(ImpairmentError::Share { what, ppm });
             }
         }
+        // Bursts are at least one frame apart, so short bursts cannot add up to a high loss.
+        let least = (u64::from(loss_ppm) * 1_000).div_ceil(u64::from(MILLION - loss_ppm).max(1));
+        let least = if loss_ppm == MILLION { 0 } else { least }.max(1_000);
+        let burst = self.loss_burst_milliframes;
+        if burst > 0 && (u64::from(burst) < least || !BURST_MILLIFRAMES.contains(&burst)) {
+            return Err(ImpairmentError::Burst { loss_ppm, least });
+        }
+        let codel = [self.codel_target_us, self.codel_interval_us];
+        if codel != [0, 0] && codel.iter().any(|time| !(1..=DELAY_US_MAX).contains(time)) {
+            return Err(ImpairmentError::CodelTimes);
+        }
+        let has_line = bits_per_s > 0 || self.trace.is_some();
         match bits_per_s {
-            0 if delay_us == 0 && loss_ppm == 0 && corruption_ppm == 0 => Err(ImpairmentError::Nothing),
             1.. if !BITS_PER_S.contains(&bits_per_s) => Err(ImpairmentError::Rate(bits_per_s)),
+            1.. if self.trace.is_some() => Err(ImpairmentError::TraceWithRate),
+            // The schedule may add what is missing.
+            _ if self.schedule.is_some() => Ok(()),
+            _ if self.reorder_ppm > 0 && delay_us == 0 => Err(ImpairmentError::ReorderWithoutDelay),
+            _ if !has_line && delay_us == 0 && !self.has_shares() => Err(ImpairmentError::Nothing),
+            _ if !has_line && codel != [0, 0] => Err(ImpairmentError::CodelWithoutRate),
             _ => Ok(()),
         }
     }
 
+    /// Returns the settings that apply to a fraction of the frames, with their names.
+    fn shares(&self) -> [(&'static str, u32); 4] {
+        [
+            ("loss", self.loss_ppm),
+            ("corruption", self.corruption_ppm),
+            ("duplicate", self.duplicate_ppm),
+            ("reorder", self.reorder_ppm),
+        ]
+    }
+
+    fn has_shares(&self) -> bool {
+        self.shares().iter().any(|(_, ppm)| *ppm > 0)
+    }
+
     /// Whether GSO frames must be split into single packets first. Otherwise, all packets in a frame would be lost together.
-    pub const fn needs_packets(&self) -> bool {
-        self.loss_ppm > 0 || self.corruption_ppm > 0 || self.bits_per_s > 0 || self.limit_frames > 0
+    pub fn needs_packets(&self) -> bool {
+        let has_file = self.schedule.or(self.trace).is_some();
+        self.has_shares() || self.bits_per_s > 0 || self.limit_frames > 0 || self.jitter_reorders || has_file
     }
 }
 
 impl fmt::Display for Impairment {
     /// Formats as `delay 50ms ±5ms, loss 0.5%, rate 10mbit, seed 42`.
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, seed, .. } = *self;
+        let Impairment { delay_us, jitter_us, bits_per_s, codel_target_us, seed, .. } = *self;
         let jitter = if jitter_us > 0 { format!(" ±{}", Time(jitter_us)) } else { String::new() };
         let rate = Rate { bits_per_s, burst_bits: 0 };
+        let burst = self.loss_burst_milliframes;
+        let [loss, corruption, duplicate, reorder] =
+            self.shares().map(|(what, ppm)| (ppm > 0).then(|| format!("{what} {}", Percent(ppm))));
         let parts = [
             (delay_us > 0).then(|| format!("delay {}{jitter}", Time(delay_us))),
-            (loss_ppm > 0).then(|| format!("loss {}", Percent(loss_ppm))),
-            (corruption_ppm > 0).then(|| format!("corruption {}", Percent(corruption_ppm))),
+            self.jitter_reorders.then(|| "jitter-reorders".into()),
+            loss,
+            (burst > 0).then(|| format!("loss-burst {}", decimal(burst.into(), 1_000))),
+            corruption,
+            duplicate,
+            reorder,
             (bits_per_s > 0).then(|| format!("rate {rate}")),
+            self.trace.map(|digest| format!("trace {}", digest.short())),
             (self.limit_frames > 0).then(|| format!("limit {}", self.limit_frames)),
-            (jitter_us > 0 || loss_ppm > 0 || corruption_ppm > 0).then(|| format!("seed {seed}")),
+            (codel_target_us > 0)
+                .then(|| format!("codel {}/{}", Time(codel_target_us), Time(self.codel_interval_us))),
+            self.schedule.map(|digest| format!("schedule {}", digest.short())),
+            (jitter_us > 0 || self.has_shares() || self.schedule.is_some()).then(|| format!("seed {seed}")),
         ];
         f.write_str(&parts.into_iter().flatten().collect::<Vec<String>>().join(", "))
     }
@@ -171,6 +318,16 @@ pub fn share_ppm(text: &str) -> Result<u32, &'static str> {
     ppm.ok_or("give a percentage from 0% to 100%, such as 0.5%")
 }
 
+/// Parses the mean length of a burst, such as `2.5`, into thousandths of a frame.
+///
+/// # Errors
+/// Fails if the text is not a number, or is out of range.
+pub fn milliframes(text: &str) -> Result<u32, &'static str> {
+    let burst = scaled(text, 1_000).and_then(|burst| u32::try_from(burst).ok());
+    let burst = burst.filter(|burst| *burst == 0 || BURST_MILLIFRAMES.contains(burst));
+    burst.ok_or("give a number of frames from 1 to 1000000, such as 2.5")
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
@@ -203,7 +360,7 @@ mod tests {
             bits_per_s: 10_000_000,
             seed: 42,
             set_at_ms: 1,
-            limit_frames: 0,
+            ..Impairment::default()
         };
         assert_eq!(all.to_string(), "delay 50ms ±5ms, loss 0.5%, corruption 0.001%, rate 10mbit, seed 42");
         assert_eq!(all.check(), Ok(()));
@@ -220,8 +377,43 @@ mod tests {
                 Impairment { bits_per_s: 9, ..all },
                 "invalid rate of 9 bit/s: it must be between 1kbit and 1tbit",
             ),
+            (
+                Impairment { loss_ppm: 800_000, loss_burst_milliframes: 3_000, ..all },
+                "invalid loss burst: with a loss of 80%, the mean burst is 4 to 1000000 frames",
+            ),
         ] {
             assert_eq!(wrong(impairment), message);
         }
+    }
+
+    #[test]
+    fn settings_that_would_have_no_effect_are_refused() {
+        let delay = Impairment { delay_us: 1, ..Impairment::default() };
+        let codel = Impairment { codel_target_us: 1, codel_interval_us: 1, ..delay };
+        let file = Some(FileDigest([0xab; 32]));
+        for (impairment, result) in [
+            (Impairment { reorder_ppm: 1, delay_us: 0, ..delay }, Err(ImpairmentError::ReorderWithoutDelay)),
+            (codel, Err(ImpairmentError::CodelWithoutRate)),
+            (Impairment { codel_interval_us: 0, ..codel }, Err(ImpairmentError::CodelTimes)),
+            (Impairment { trace: file, bits_per_s: 1_000, ..delay }, Err(ImpairmentError::TraceWithRate)),
+            (Impairment { trace: file, ..codel }, Ok(())),
+            (Impairment { schedule: file, ..codel }, Ok(())),
+            (Impairment { loss_ppm: MILLION, loss_burst_milliframes: 2_000, ..delay }, Ok(())),
+        ] {
+            assert_eq!(impairment.check(), result, "{impairment}");
+        }
+    }
+
+    #[test]
+    fn settings_are_shown_with_their_names() {
+        let mut all = Impairment::default();
+        let values = ["50ms", "5ms", "1%", "2.5", "2%", "3%", "4%", "10mbit", "100"];
+        Impairment::KEYS.iter().zip(values).for_each(|(key, value)| all.set(key, value).unwrap());
+        all.use_codel(None, Some(50_000));
+        assert_eq!(
+            all.to_string(),
+            "delay 50ms ±5ms, loss 1%, loss-burst 2.5, corruption 2%, duplicate 3%, reorder 4%, rate 10mbit, limit 100, \
+             codel 5ms/50ms, seed 0"
+        );
     }
 }

@@ -19,13 +19,15 @@ use crate::command::{
     PublishedPort, Rate, Reservation, Reserve, RestartPolicy, Role, Runtime, Scope, Settings, SharedChange,
     SharedCommand, SocketProtocol, Sockets, TmpfsMount, Ulimit, VmSpec,
 };
-use crate::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, NetworkId, NodeId, RequestId};
+use crate::id::{
+    ContainerId, EndpointId, FileDigest, InterfaceName, MacAddr, Name, NetworkId, NodeId, RequestId,
+};
 use crate::record;
 
 record!(NodeInfo { name, address, vtep, version, certificate, levels, start } 8 { prefixes } 14 { is_behind_nat });
 record!(unleveled CreateNetwork { id, name, driver, pools, internal, ipv6, options, labels, occupied, builtin } 11 { kind });
 record!(PoolRequest { subnet, gateway, ip_range, aux_addresses });
-record!(Attachment { network, scope, ipv4, ipv6, mac, aliases } 7 { interface, ingress, egress, is_bare, origin } 10 { impairment, is_down } 13 { uses_dhcp });
+record!(Attachment { network, scope, ipv4, ipv6, mac, aliases } 7 { interface, ingress, egress, is_bare, origin } 10 { impairment, is_down } 13 { uses_dhcp } 16 { inbound_impairment });
 record!(Reserve { endpoint, container, container_name, attachment } 15 { is_fixed });
 record!(SharedCommand { from, asked_at, change });
 record!(unleveled NewEndpoint { id, lease });
@@ -63,7 +65,10 @@ record!(json ExtraHost { name, address });
 record!(json Dns { servers, search, options });
 record!(json Limits { memory_bytes, nano_cpus, pids });
 record!(json LogLimits { max_bytes, max_files });
-record!(json Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, seed, set_at_ms } 15 { limit_frames });
+record!(json Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, seed, set_at_ms } 15 { limit_frames } 16 {
+    loss_burst_milliframes, duplicate_ppm, reorder_ppm, jitter_reorders, codel_target_us, codel_interval_us, schedule, trace,
+    has_topology_seed
+});
 record!(json ContainerPort { port, protocol });
 record!(json PortRequest { container_port, protocol, host_ip, host_ports, mode } 15 { nodes });
 record!(json PortRange { first, last });
@@ -101,6 +106,7 @@ impl Leveled for Command {
             Command::ChangePorts { requests, ports, .. } => requests.level().max(ports.level()).max(9),
             Command::LimitTraffic { .. } => 9,
             Command::Renumber { .. } => 15,
+            Command::ImpairInbound { .. } => 16,
             Command::Impair { impairment, .. } => impairment.level().max(10),
             Command::SetLink { .. } => 10,
             Command::RemoveNetwork { .. }
@@ -221,7 +227,7 @@ macro_rules! plain {
 plain!(
     bool, u8, u16, u32, u64, u128, i32, i64, String, IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, IpNet, [u8; 32]
 );
-plain!(ContainerId, EndpointId, InterfaceName, MacAddr, Name, NetworkId, NodeId, RequestId);
+plain!(ContainerId, EndpointId, FileDigest, InterfaceName, MacAddr, Name, NetworkId, NodeId, RequestId);
 plain!(
     AddressHolder,
     Addresses,

@@ -9,7 +9,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
 use vswitch_proto::command::*;
-use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId, NodeId, RequestId};
+use vswitch_proto::id::{ContainerId, EndpointId, FileDigest, Name, NetworkId, NodeId, RequestId};
 use vswitch_proto::stored::{Levels, NEWEST, OLDEST};
 use vswitch_state::shared::{self, Shared};
 use vswitch_state::{Network, Phase, State};
@@ -205,6 +205,15 @@ fn later_local_commands(level: u8) -> Vec<Command> {
             ports: vec![on_server(8005), published(8006)],
         });
     }
+    if level >= 16 {
+        let impairment =
+            Some(Impairment { delay_us: 16, seed: 61, has_topology_seed: true, ..Impairment::default() });
+        commands.push(Command::ImpairInbound {
+            container: ContainerId([4; 32]),
+            network: NetworkId([13; 32]),
+            impairment,
+        });
+    }
     commands
 }
 
@@ -292,11 +301,26 @@ fn commands_of_10(level: u8) -> Vec<Command> {
         seed: 42,
         set_at_ms: 1_700_000_000_000,
         limit_frames: if level >= 15 { 77 } else { 0 },
+        ..if level >= 16 { impairment_of_16() } else { Impairment::default() }
     };
     vec![
         Command::Impair { container, network, impairment: Some(impairment) },
         Command::SetLink { container, network, is_down: true },
     ]
+}
+
+fn impairment_of_16() -> Impairment {
+    Impairment {
+        loss_burst_milliframes: 2_500,
+        duplicate_ppm: 12,
+        reorder_ppm: 13,
+        jitter_reorders: true,
+        codel_target_us: 4_000,
+        codel_interval_us: 90_000,
+        schedule: Some(FileDigest([16; 32])),
+        trace: Some(FileDigest([17; 32])),
+        ..Impairment::default()
+    }
 }
 
 /// Returns commands that create a network with every option added in protocol level 9 and modify a running container.
@@ -651,7 +675,7 @@ fn golden_bytes_of_all_levels_are_read() {
             check_state_of_9(&state);
         }
         if level >= 10 {
-            check_state_of_10(&state);
+            check_state_of_10(&state, level);
         }
         if level >= 11 {
             check_state_of_11(&state);
@@ -737,12 +761,14 @@ fn check_state_of_9(state: &State) {
     assert_eq!(limits.collect::<Vec<_>>(), [(3_000_000, 40_000); 2]);
 }
 
-fn check_state_of_10(state: &State) {
+fn check_state_of_10(state: &State, level: u8) {
     let pod = state.container(&ContainerId([4; 32])).unwrap();
     let link = pod.attachment(&NetworkId([13; 32])).unwrap();
     let impairment = link.impairment.unwrap();
     assert_eq!((impairment.delay_us, impairment.jitter_us, impairment.seed), (50_000, 5_000, 42));
     assert_eq!((impairment.loss_ppm, impairment.corruption_ppm, link.is_down), (5_001, 11, true));
+    assert_eq!(impairment.trace, (level >= 16).then_some(FileDigest([17; 32])));
+    assert_eq!(link.inbound_impairment.map(|inbound| inbound.seed), (level >= 16).then_some(61));
 }
 
 fn check_state_of_11(state: &State) {

@@ -31,11 +31,6 @@ impl<K: Into<usize>, const N: usize> Cells<K, N> {
         self.add(counter, n.wrapping_neg());
     }
 
-    /// Resets all counters to zero. Only the owning worker may call this.
-    pub fn reset(&self) {
-        self.cells.iter().for_each(|cell| cell.store(0, Relaxed));
-    }
-
     pub fn values(&self) -> [u64; N] {
         Cells::sum(std::iter::once(self))
     }

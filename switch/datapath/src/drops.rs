@@ -209,7 +209,7 @@ drop_reasons! {
     RateLimit = "rate_limit": "Raise the limit: `vswitchctl update --rate`.",
     /// The frame was dropped to simulate packet loss on an impaired link.
     ImpairLoss = "impair_loss": "This is intended. `vswitchctl impair ls` shows the configured loss.",
-    /// The queue in which an impaired interface holds frames for its delay or rate limit is full.
+    /// The queue of an impaired interface was full, or CoDel dropped the frame to shorten it.
     ImpairQueue = "impair_queue": "Reduce the sending rate, or raise the link's rate: `vswitchctl impair set --rate`.",
     /// The link of the sending or receiving interface is down. Both ends of a wire are down if either end is down or missing.
     LinkDown = "link_down": "Bring the link back up: `vswitchctl link up`.",

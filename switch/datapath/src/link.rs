@@ -4,9 +4,14 @@ use std::fmt;
 
 use vswitch_proto::command::{Impairment, Rate};
 
+mod chance;
+mod codel;
+mod frame_store;
 mod impairment_queue;
+mod line;
 
-pub use impairment_queue::{FrameMemory, Held, ImpairmentQueue};
+pub use frame_store::FrameMemory;
+pub use impairment_queue::{Emulation, ImpairmentQueue};
 
 /// Rate limits of an interface, one per direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,19 +40,28 @@ pub struct LinkSettings {
     pub rates: Rates,
     /// Impairments applied to the frames that the container sends.
     pub impairment: Option<Impairment>,
+    /// Impairments applied to the frames that the container receives.
+    pub inbound_impairment: Option<Impairment>,
     /// Whether the link is down, so that no frames pass in either direction.
     pub is_down: bool,
 }
 
 impl LinkSettings {
+    pub fn is_impaired(&self) -> bool {
+        self.impairment.is_some() || self.inbound_impairment.is_some()
+    }
+
     /// Whether the link's frames must pass through a worker, because the link is down, impaired or rate-limited.
     pub fn is_slow(&self) -> bool {
-        self.is_down || self.impairment.is_some() || self.rates != Rates::default()
+        self.is_down || self.is_impaired() || self.rates != Rates::default()
     }
 
     /// Returns whether the container's outgoing frames must pass through a worker while its incoming frames need not. This is
-    /// false if the link is down or has a rate limit toward the container.
+    /// false if the link is down or has a rate limit or an impairment toward the container.
     pub fn is_slow_one_way(&self) -> bool {
-        self.is_slow() && !self.is_down && self.rates.to_container.is_none()
+        self.is_slow()
+            && !self.is_down
+            && self.rates.to_container.is_none()
+            && self.inbound_impairment.is_none()
     }
 }

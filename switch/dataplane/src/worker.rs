@@ -81,7 +81,7 @@ use vswitch_gateway::{
     Context, Divert, FlowInfo, Gateway, GatewayConfig, NameServers, Publication, UdpClient,
 };
 use vswitch_proto::api::{ImpairmentStats, PortCounters};
-use vswitch_proto::command::Impairment;
+use vswitch_proto::command::Direction;
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::vnet_hdr;
@@ -96,12 +96,14 @@ use crate::vm::{self, Capture, VmDevice};
 use crate::xdp::XdpLink;
 use engine::{Engine, Wake};
 use impairments::Impairments;
+use inbound_frames::Inbox;
 use output::{Output, PortLink};
 use pipeline::Pipeline;
 use worker_loop::{Command, WorkerLoop};
 
 pub use device::Device;
 pub use engine::{EngineError, EngineKind};
+pub use impairments::{PortImpairment, PortImpairments};
 pub use output::PortConfig;
 
 mod backlogs;
@@ -110,6 +112,7 @@ mod device;
 mod encrypted;
 mod engine;
 mod impairments;
+mod inbound_frames;
 mod meter;
 mod output;
 mod pipeline;
@@ -204,6 +207,7 @@ struct Worker {
     /// Command channel to the worker. Setting it to `None` closes the channel, which stops the worker.
     commands: Option<SyncSender<Command>>,
     wake: Wake,
+    inbound_frames: Arc<Inbox>,
     thread: Option<JoinHandle<()>>,
 }
 
@@ -340,7 +344,8 @@ impl Dataplane {
         let output = Output::new(index, Arc::clone(&self.counters), Arc::clone(&self.keys));
         let forwarder = Forwarder::new(Arc::clone(&config.fdb), config.forward);
         let on_port_death = Arc::clone(&config.on_port_death);
-        let impairments = Impairments::new(config.workers.get())?;
+        let inbound_frames = Arc::new(Inbox::new(Arc::clone(&wake)));
+        let impairments = Impairments::new(config.workers.get(), Arc::clone(&inbound_frames))?;
         gateway.add_timer(impairments.timer())?;
         let pipeline =
             Pipeline::new(output, gateway, impairments, tables, forwarder, config.coalesce, on_port_death);
@@ -366,7 +371,7 @@ impl Dataplane {
             None => spawn()?,
         };
         start.recv().unwrap_or_else(|_| Err(io::Error::other("a data plane worker has exited")))?;
-        Ok(Worker { commands: Some(commands), wake, thread: Some(thread) })
+        Ok(Worker { commands: Some(commands), wake, inbound_frames, thread: Some(thread) })
     }
 
     /// Returns the I/O engine in use. Reports epoll if any worker had to fall back to it.
@@ -408,18 +413,18 @@ impl Dataplane {
         if output.get(port).is_some() {
             return Err(AttachError::Attached(port));
         }
-        let impairment = config.link.impairment;
         let device = device.into();
         device
-            .set_offloads_for(impairment.as_ref())
+            .set_offloads_for(config.impairments[Direction::Outbound as usize].as_ref())
             .map_err(|source| AttachError::Offloads { port, source })?;
         let owner = if matches!(device, Device::Vm(_) | Device::Xdp(_)) {
             self.least_busy(&output)
         } else {
             self.owner(&output, port)
         };
-        let link = Arc::new(PortLink::new(device, self.counters.add_port(port), owner, config));
-        let attached = self.attach_to_workers(port, &link, impairment);
+        let inbox = Arc::clone(&self.workers[owner].inbound_frames);
+        let link = Arc::new(PortLink::new(device, self.counters.add_port(port), owner, inbox, &config));
+        let attached = self.attach_to_workers(port, &link, &config.impairments);
         if attached.is_ok() {
             output.attach(port, link);
         } else {
@@ -438,15 +443,15 @@ impl Dataplane {
         &self,
         port: PortId,
         link: &Arc<PortLink>,
-        impairment: Option<Impairment>,
+        impairments: &PortImpairments,
     ) -> Result<(), AttachError> {
         for index in self.owner_last(link.worker) {
             let (is_owner, is_default_owner) = (index == link.worker, index == self.default_owner(port));
-            let link = Arc::clone(link);
+            let (link, impairments) = (Arc::clone(link), impairments.clone());
             let attach = move |worker: &mut WorkerLoop| {
                 worker.pipeline.output.attach(port, link);
                 if is_owner {
-                    return worker.start_reading(port, impairment);
+                    return worker.start_reading(port, impairments);
                 }
                 // Close the listeners that this worker got while there was no device. The daemon passes them to the new owner.
                 if is_default_owner { worker.publish(port, Vec::new()) } else { Ok(()) }
@@ -474,14 +479,18 @@ impl Dataplane {
     }
 
     /// Replaces the rate limits, link state and impairment of a port. Does nothing if the port has no device.
-    pub fn set_link(&self, port: PortId, settings: &LinkSettings) -> Result<(), SetLinkError> {
+    pub fn set_link(
+        &self,
+        port: PortId,
+        settings: &LinkSettings,
+        impairments: PortImpairments,
+    ) -> Result<(), SetLinkError> {
         let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(link) = links.get(port) else { return Ok(()) };
         link.set(settings);
-        let impairment = settings.impairment;
-        unless_gone(link.device.set_offloads_for(impairment.as_ref()))
+        unless_gone(link.device.set_offloads_for(impairments[Direction::Outbound as usize].as_ref()))
             .map_err(|source| SetLinkError::Device { port, source })?;
-        Ok(self.command(link.worker, move |worker| worker.impair(port, impairment))?)
+        Ok(self.command(link.worker, move |worker| worker.impair(port, impairments))?)
     }
 
     /// Sets the carrier state of a port's device. Does nothing if the port has no device.
@@ -491,10 +500,23 @@ impl Dataplane {
         unless_gone(set).map_err(|source| SetLinkError::Device { port, source })
     }
 
-    /// Returns the impairment counters of a port, or `None` if the port has no device.
-    pub fn impairment_stats(&self, port: PortId) -> Option<ImpairmentStats> {
+    /// Returns the counters of an impaired port, given the number of frames that its TAP has dropped so far.
+    pub fn impairment_stats(
+        &self,
+        port: PortId,
+        direction: Direction,
+        tap_drops: u64,
+    ) -> Option<ImpairmentStats> {
         let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-        Some(links.get(port)?.impaired.values().into())
+        self.command(links.get(port)?.worker, move |worker| {
+            worker.pipeline.impairments.stats((port, direction), tap_drops)
+        })
+        .ok()?
+    }
+
+    /// See [`Device::tap_interface`].
+    pub fn tap_interface(&self, port: PortId) -> Option<(NetNs, String)> {
+        self.output.lock().unwrap_or_else(PoisonError::into_inner).get(port)?.device.tap_interface()
     }
 
     /// Replaces the published TCP and UDP ports of the container on the switch port `port`. Connections to the sockets in

@@ -69,12 +69,12 @@ pub use link_watch::{LinkState, LinkWatch};
 pub use moved::{Route, add_routes, move_link, return_link};
 pub use parent::{Parent, parent, set_promiscuous, vlan_name};
 pub use present::{Present, present};
-pub use readings::{LinkReading, link_readings};
+pub use readings::{LinkReading, link_readings, lost_frames};
 pub use redirect::Redirect;
 pub use resolved_route::{ResolvedRoute, resolve_route, route_mtu};
 pub use veth::{
     HostEnd, add_nat_link, add_veth, delete_links, disable_checksum_offload, disable_ipv6, is_joined,
-    is_marked, leads_to, mark, peer_of, rename_link, set_mtu, set_up,
+    is_marked, leads_to, mark, peer_of, rename_link, set_mtu, set_queue_length, set_up,
 };
 pub use vxlan::add_vxlan;
 

@@ -25,6 +25,17 @@ pub fn link_readings(ns: &NetNs) -> Result<Vec<LinkReading>, NetlinkError> {
     })
 }
 
+/// Returns the number of frames that an interface has dropped because its transmit queue was full.
+pub fn lost_frames(ns: &NetNs, name: &str) -> Result<u64, NetlinkError> {
+    visit(ns, async |handle| {
+        let links = list(handle.link().get().match_name(name.into()).execute(), "interfaces").await?;
+        Ok(links
+            .iter()
+            .find_map(|link| attribute!(link, LinkAttribute::Stats64))
+            .map_or(0, |all| all.tx_dropped))
+    })
+}
+
 fn reading(message: LinkMessage) -> Option<LinkReading> {
     let counters = attribute!(message, LinkAttribute::Stats64)?;
     let (lost_frames, refused_frames) = (counters.tx_dropped, counters.rx_dropped);

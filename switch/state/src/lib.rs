@@ -262,6 +262,9 @@ impl State {
             Command::Impair { container, network, impairment } => {
                 self.change_link(container, network, |link| link.impairment = *impairment)
             }
+            Command::ImpairInbound { container, network, impairment } => {
+                self.change_link(container, network, |link| link.inbound_impairment = *impairment)
+            }
             Command::SetLink { container, network, is_down } => {
                 self.change_link(container, network, |link| link.is_down = *is_down)
             }

@@ -31,6 +31,16 @@ pub fn set_iff(device: impl AsFd, name: &[u8; NAME_BYTES], flags: libc::c_int) -
     check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
 }
 
+/// Returns the current name of the device's interface (TUNGETIFF).
+pub fn name(device: impl AsFd) -> io::Result<String> {
+    let mut request =
+        libc::ifreq { ifr_name: [0; NAME_BYTES], ifr_ifru: libc::__c_anonymous_ifr_ifru { ifru_flags: 0 } };
+    // SAFETY: TUNGETIFF writes one `struct ifreq`, which outlives the call.
+    check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNGETIFF, &raw mut request) })?;
+    let name = request.ifr_name.map(|byte| byte.to_ne_bytes()[0]);
+    Ok(String::from_utf8_lossy(name.split(|byte| *byte == 0).next().unwrap_or_default()).into_owned())
+}
+
 /// Sets the checksum and segmentation offloads (`TUN_F_*`) that this process can handle (TUNSETOFFLOAD).
 ///
 /// # Errors

@@ -14,6 +14,11 @@ const CONTAINERS_MAX: usize = 15;
 const LINKS_MAX: usize = 3;
 const PORTS_MAX: usize = 2;
 
+/// An impairment that loses nothing, and the script that writes its files: a changing delay, and a trace of 1.2 Gbit/s.
+const DELAY: &str =
+    "set --delay=2ms --limit=10000 --codel-target=10s --schedule=/tmp/schedule --trace=/tmp/trace";
+pub const WRITE_IMPAIRMENT_FILES: &str = "printf '50ms delay 1ms jitter 1ms\\n100ms repeat\\n' >/tmp/schedule; seq 100 | sed 's/.*/1/' >/tmp/trace";
+
 /// File from which a host reads its join token.
 pub const TOKEN_FILE: &str = "/tmp/token";
 
@@ -213,7 +218,7 @@ impl Command {
             }
             Command::Impair(id, network, impairment) => {
                 let verb = match impairment {
-                    Some(Impairment::Delay) => "set --delay=2ms --limit=10000",
+                    Some(Impairment::Delay) => DELAY,
                     Some(Impairment::TotalLoss) => "set --loss=100%",
                     None => "rm",
                 };

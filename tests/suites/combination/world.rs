@@ -20,10 +20,10 @@ use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Host, Lab};
 
 use super::checks::{self, Baseline, Wiretap};
-use super::commands::{Command, TOKEN_FILE, first_name};
+use super::commands::{Command, TOKEN_FILE, WRITE_IMPAIRMENT_FILES, first_name};
 use super::guest::Card;
 use super::hosts::{self, HOSTS, HostId, Hosts, OUTSIDER};
-use super::model::{ContainerId, ContainerKind, Endpoint, Model, Serial, ipv4};
+use super::model::{ContainerId, ContainerKind, Endpoint, Impairment, Model, Serial, ipv4};
 use super::rig::Rig;
 use super::script::Step;
 use super::vm::Vm;
@@ -196,6 +196,16 @@ impl World {
         match command {
             Command::Create { kind: ContainerKind::Adopted | ContainerKind::Guest, .. } => {
                 lab.sh(&format!("ip netns add {}", first_name(self.model.next_container)));
+            }
+            // A delay applies to both directions, and the step's own command is for the outbound one.
+            Command::Impair(.., impairment) => {
+                lab.sh(WRITE_IMPAIRMENT_FILES);
+                let line = command.line(&self.model) + "/in";
+                let words: Vec<&str> = line.split(' ').collect();
+                match impairment {
+                    Some(Impairment::Delay) => _ = lab.ok(&words),
+                    _ => _ = lab.ctl(&["impair", "rm", words[words.len() - 1]]),
+                }
             }
             Command::Join(_) | Command::JoinBehindNat(_) => {
                 hosts::set_nat(lab, matches!(command, Command::JoinBehindNat(_)));

@@ -81,10 +81,11 @@ pub const GROUPS: &[(&str, &[Route])] = &[
     ]),
     ("Ports and links", &[
         ("GET /v1/containers/{container}/interfaces?check=boolean", Empty, json::<Interfaces>(), "List a container's interfaces."),
-        ("PUT /v1/containers/{container}/interfaces/{place}/impairment", json::<Impairment>(), Empty, "Impair an interface."),
+        ("PUT /v1/containers/{container}/interfaces/{place}/impairment", json::<Impairment>(), Empty, "Impair the frames that an interface sends, or with `%2Fin` after its name, those that it receives."),
         ("DELETE /v1/containers/{container}/interfaces/{place}/impairment", Empty, Empty, "Remove the impairment of an interface."),
         ("POST /v1/containers/{container}/interfaces/{place}/link?up=boolean!", Empty, Empty, "Take a link up or down."),
-        ("GET /v1/impairments", Empty, json::<Vec<Impaired>>(), "List impaired interfaces."),
+        ("GET /v1/impairments?inbound=boolean", Empty, json::<Vec<Impaired>>(), "List impaired interfaces, optionally with inbound impairments."),
+        ("PUT /v1/impairments/files/{digest}", BYTES, Empty, "Upload a schedule or a trace, named by its SHA-256 digest."),
         ("GET /v1/ports", Empty, json::<Vec<Port>>(), "List the switch's ports."),
         ("POST /v1/ports/retry?port=integer!&protocol=string", Empty, Empty,
             "Unblock a cluster-wide port that another program was using on this node."),

@@ -1,8 +1,10 @@
 //! Arguments of `vswitchctl impair` and `vswitchctl link`.
 #![allow(rustdoc::broken_intra_doc_links, reason = "brackets in help texts are not links")]
 
+use std::path::PathBuf;
+
 use clap::{Args, Subcommand};
-use vswitch_proto::command::{Impairment, Rate, share_ppm, time_us};
+use vswitch_proto::command::{Impairment, Rate, milliframes, share_ppm, time_us};
 
 use crate::listing::ListFormat;
 
@@ -12,18 +14,20 @@ pub enum ImpairCommand {
     #[command(
         after_help = "The new settings replace any previous impairment of the interface. They persist across restarts until you \
 run 'vswitchctl impair rm' or set them all to zero. Only outgoing traffic is impaired. To impair both directions, also name the interface at the other \
-end.\n\n\
+end, or append /in to the interface for its incoming traffic.\n\n\
 Examples:\n  \
 vswitchctl impair set r1:eth0 --delay 50ms --jitter 5ms\n  \
-vswitchctl impair set r1:eth0 r2:eth0 --loss 0.5% --rate 10mbit --seed 42"
+vswitchctl impair set r1:eth0 r2:eth0 --loss 0.5% --rate 10mbit --seed 42\n  \
+vswitchctl impair set r1:eth0 --trace lte.down --codel"
     )]
-    Set(ImpairArgs),
+    Set(Box<ImpairArgs>),
     /// List impaired interfaces with their configured and measured values
     #[command(
         visible_alias = "list",
-        after_help = "Template fields: {{.container}} {{.container_id}} {{.interface}} {{.network}} {{.network_id}} {{.up}} \
-{{.asked}} {{.achieved}} {{.delay_us}} {{.jitter_us}} {{.loss_ppm}} {{.corruption_ppm}} {{.bits_per_s}} {{.seed}} {{.set_at_ms}} \
-{{.frames}} {{.lost}} {{.corrupted}} {{.overflowed}} {{.released}} {{.delay_ns}} {{.queued_bits}} {{.queued_ns}}"
+        after_help = "Template fields: {{.container}} {{.container_id}} {{.interface}} {{.inbound}} {{.network}} {{.network_id}} {{.up}} \
+{{.asked}} {{.achieved}} {{.warning}} {{.delay_us}} {{.jitter_us}} {{.loss_ppm}} {{.corruption_ppm}} {{.bits_per_s}} {{.seed}} {{.set_at_ms}} \
+{{.frames}} {{.lost}} {{.corrupted}} {{.overflowed}} {{.released}} {{.delay_ns}} {{.queued_bits}} {{.queued_ns}} \
+{{.duplicated}} {{.codel_dropped}} {{.codel_marked}} {{.missed}} {{.late}}"
     )]
     Ls {
         /// Only display interface names
@@ -69,39 +73,75 @@ pub struct ImpairArgs {
     /// Maximum random variation above and below the delay; must not exceed --delay
     #[arg(long, value_name = "TIME", value_parser = time_us)]
     pub jitter: Option<u64>,
+    /// Let frames with less jitter overtake others, as in netem; keeping their order raises the mean delay
+    #[arg(long)]
+    pub jitter_reorders: bool,
     /// Percentage of frames to drop, such as 0.5%
     #[arg(long, value_name = "PERCENT", value_parser = share_ppm)]
     pub loss: Option<u32>,
+    /// Lose frames in bursts of this mean length (the Gilbert model)
+    #[arg(long, value_name = "FRAMES", value_parser = milliframes)]
+    pub loss_burst: Option<u32>,
     /// Percentage of frames in which one bit is flipped, such as 0.1%
     #[arg(long, value_name = "PERCENT", value_parser = share_ppm)]
     pub corruption: Option<u32>,
+    /// Percentage of frames to send twice
+    #[arg(long, value_name = "PERCENT", value_parser = share_ppm)]
+    pub duplicate: Option<u32>,
+    /// Percentage of frames that skip the delay, and so overtake others
+    #[arg(long, value_name = "PERCENT", value_parser = share_ppm)]
+    pub reorder: Option<u32>,
     /// Bandwidth limit, from 1kbit to 1tbit
     #[arg(long, value_name = "RATE")]
     pub rate: Option<Rate>,
+    /// Mahimahi trace file that says when packets may leave, instead of --rate
+    #[arg(long, value_name = "FILE")]
+    pub trace: Option<PathBuf>,
     /// Queue length: the maximum number of frames that wait for the rate limit or the delay, as in netem
     #[arg(long, value_name = "FRAMES")]
     pub limit: Option<u32>,
-    /// Random seed, 1 or greater; the same seed drops and corrupts the same frames [default: random]
+    /// Manage the queue with CoDel, which marks packets that support ECN and drops the others
+    #[arg(long)]
+    pub codel: bool,
+    /// Queuing delay that CoDel tolerates; implies --codel [default: 5ms]
+    #[arg(long, value_name = "TIME", value_parser = time_us)]
+    pub codel_target: Option<u64>,
+    /// Time after which CoDel reacts to a longer delay; implies --codel [default: 100ms]
+    #[arg(long, value_name = "TIME", value_parser = time_us)]
+    pub codel_interval: Option<u64>,
+    /// File that changes the settings over time, with lines such as '5s rate 1mbit'
+    #[arg(long, value_name = "FILE")]
+    pub schedule: Option<PathBuf>,
+    /// Random seed, 1 or greater; the same seed affects the same frames [default: random]
     #[arg(long, value_name = "NUMBER", value_parser = clap::value_parser!(u64).range(1..))]
     pub seed: Option<u64>,
 }
 
 impl ImpairArgs {
-    /// Returns `None` if no flag names an impairment.
+    /// Returns the settings without their files, or `None` if no flag names an impairment.
     pub fn impairment(&self) -> Option<Impairment> {
         let is_given = self.delay.or(self.jitter).is_some()
-            || self.loss.or(self.corruption).is_some()
-            || self.rate.is_some();
-        is_given.then(|| Impairment {
+            || self.loss.or(self.corruption).or(self.duplicate).or(self.reorder).is_some()
+            || self.rate.is_some()
+            || self.schedule.as_ref().or(self.trace.as_ref()).is_some();
+        let mut impairment = Impairment {
             delay_us: self.delay.unwrap_or_default(),
             jitter_us: self.jitter.unwrap_or_default(),
+            jitter_reorders: self.jitter_reorders,
             loss_ppm: self.loss.unwrap_or_default(),
+            loss_burst_milliframes: self.loss_burst.unwrap_or_default(),
             corruption_ppm: self.corruption.unwrap_or_default(),
+            duplicate_ppm: self.duplicate.unwrap_or_default(),
+            reorder_ppm: self.reorder.unwrap_or_default(),
             bits_per_s: self.rate.map_or(0, |rate| rate.bits_per_s),
             seed: self.seed.unwrap_or_default(),
-            set_at_ms: 0,
             limit_frames: self.limit.unwrap_or_default(),
-        })
+            ..Impairment::default()
+        };
+        if self.codel || self.codel_target.or(self.codel_interval).is_some() {
+            impairment.use_codel(self.codel_target, self.codel_interval);
+        }
+        is_given.then_some(impairment)
     }
 }
 

@@ -1,18 +1,20 @@
 //! `vswitchctl impair` and `vswitchctl link`. The rows are API types, so templates use the API's field names.
 
-use vswitch_deploy::{resolve_either_end, resolve_links};
+use vswitch_deploy::{ImpairmentFiles, resolve_either_end, resolve_links, upload_impairment_file};
 use vswitch_proto::api::Impaired;
-use vswitch_proto::command::ImpairmentError;
+use vswitch_proto::command::{Direction, ImpairmentError};
 
 use super::each;
 use crate::args::{ImpairCommand, LinkCommand, link_parts};
 use crate::client::{Call, Client};
-use crate::failure::{Failure, print};
+use crate::failure::{Failure, print, warn};
 use crate::listing::Listing;
+
+const NAME: &str = "{{.container}}:{{.interface}}{{if .inbound}}/in{{end}}";
 
 const IMPAIRMENTS: Listing = Listing {
     columns: &[
-        ("INTERFACE", "{{.container}}:{{.interface}}"),
+        ("INTERFACE", NAME),
         ("NETWORK", "{{.network}}"),
         ("ASKED", "{{.asked}}"),
         ("ACHIEVED", "{{if .achieved}}{{.achieved}}{{else}}-{{end}}"),
@@ -20,26 +22,39 @@ const IMPAIRMENTS: Listing = Listing {
         ("LOST", "{{.lost}}"),
         ("CORRUPTED", "{{.corrupted}}"),
         ("OVERFLOWED", "{{.overflowed}}"),
+        ("CODEL", "{{.codel_dropped}}"),
+        ("MISSED", "{{.missed}}"),
+        ("DUPLICATED", "{{.duplicated}}"),
     ],
-    fields: "container container_id interface network network_id up asked achieved delay_us jitter_us loss_ppm \
+    fields: "container container_id interface inbound network network_id up asked achieved warning delay_us jitter_us loss_ppm \
              corruption_ppm bits_per_s seed set_at_ms frames lost corrupted overflowed released delay_ns queued_bits \
-             queued_ns",
+             queued_ns duplicated codel_dropped codel_marked missed late",
     headings: &[],
-    quiet: "{{.container}}:{{.interface}}",
+    quiet: NAME,
 };
 
 pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Failure> {
     match command {
         ImpairCommand::Set(args) => {
-            let impairment = args.impairment().ok_or_else(|| Failure::usage(ImpairmentError::Nothing))?;
+            let mut impairment = args.impairment().ok_or_else(|| Failure::usage(ImpairmentError::Nothing))?;
+            let mut files = ImpairmentFiles::default();
+            files.add(&mut impairment, args.schedule, args.trace)?;
+            for bytes in files.contents.into_values() {
+                upload_impairment_file(client, bytes).await?;
+            }
             each(client, resolve_links(client, args.links.links).await?, |link| {
                 Call::put(&path(link, "impairment")).body(&impairment)
             })
             .await
         }
         ImpairCommand::Ls { quiet, format } => {
-            let rows: Vec<Impaired> = client.fetch(Call::get(&["impairments"])).await?;
+            let rows: Vec<Impaired> =
+                client.fetch(Call::get(&["impairments"]).query("inbound", "true")).await?;
             print(IMPAIRMENTS.print(&format, quiet, &rows)?)?;
+            for row in rows.iter().filter(|row| !quiet && !row.warning.is_empty()) {
+                let suffix = if row.inbound { Direction::Inbound.suffix() } else { "" };
+                warn(format_args!("{}:{}{suffix}: {}", row.container, row.interface, row.warning));
+            }
             Ok(0)
         }
         ImpairCommand::Rm(links) => {
@@ -82,11 +97,13 @@ mod tests {
             container: "r1".parse().unwrap(),
             container_id: ContainerId([2; 32]),
             interface: "eth1".into(),
+            inbound: false,
             network: "blue".parse().unwrap(),
             network_id: NetworkId([1; 32]),
             up: true,
             asked: "delay 50ms".into(),
             achieved: "delay 50.1ms".into(),
+            warning: String::new(),
             impairment: Impairment { delay_us: 50_000, seed: 7, ..Impairment::default() },
             stats: ImpairmentStats { frames: 10, ..ImpairmentStats::default() },
         };
@@ -94,8 +111,8 @@ mod tests {
         let print = |format: &str, quiet| IMPAIRMENTS.print(&format.parse().unwrap(), quiet, &rows).unwrap();
         assert_eq!(
             print("table", false),
-            "INTERFACE   NETWORK   ASKED        ACHIEVED       FRAMES    LOST      CORRUPTED   OVERFLOWED\n\
-             r1:eth1     blue      delay 50ms   delay 50.1ms   10        0         0           0\n"
+            "INTERFACE   NETWORK   ASKED        ACHIEVED       FRAMES    LOST      CORRUPTED   OVERFLOWED   CODEL     MISSED    DUPLICATED\n\
+             r1:eth1     blue      delay 50ms   delay 50.1ms   10        0         0           0            0         0         0\n"
         );
         assert_eq!(print("table", true), "r1:eth1\n");
         assert_eq!(print("{{.delay_us}} {{.seed}} {{.frames}}", false), "50000 7 10\n");

@@ -9,6 +9,7 @@ use nix::errno::Errno;
 use nix::sys::socket::setsockopt;
 use nix::sys::socket::sockopt::BindToDevice;
 use vswitch_datapath::link::LinkSettings;
+use vswitch_datapath::tables::Tables;
 use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
 use vswitch_fastpath::{Counts, PORTS_MAX, PortInterfaces};
 use vswitch_netlink::{self as netlink, GSO_BYTES, HostEnd, Link, LinkConfig, NetlinkError};
@@ -16,7 +17,7 @@ use vswitch_proto::id::{EndpointId, PortId};
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
-use super::{FabricError, NewInterface, SlowReason};
+use super::{FabricError, NewInterface, SlowReason, other_end};
 
 /// Base for the interface indexes of the ports' veth ends in the fast path namespace. Each index is this value plus the port
 /// number. The kernel numbers interfaces from 1 in each namespace.
@@ -94,6 +95,25 @@ impl Pairs {
     pub(super) fn set_link(&self, port: PortId, settings: &LinkSettings) {
         if let Some(open) = lock(&self.ports).get_mut(&port) {
             *open = OpenPort::new(open.interfaces, settings, open.before);
+        }
+    }
+
+    /// Gives an impaired port, and the other end of its wire, the queue of an ordinary TAP. All their frames pass through it,
+    /// including the burst of a whole TCP window.
+    pub(super) fn lengthen_queues(&self, port: PortId, tables: &Tables) {
+        let ends = [Some(port), other_end(tables, port)].into_iter().flatten();
+        let is_impaired = |end| {
+            lock(&self.ports).get(&end).is_some_and(|open| open.slow_because == Some(SlowReason::Impaired))
+        };
+        if !ends.clone().any(is_impaired) {
+            return;
+        }
+        for end in ends.filter(|end| self.has(*end)) {
+            if let Err(error) =
+                netlink::set_queue_length(&self.namespace, &tap_name(end), netlink::TX_QUEUE_FRAMES)
+            {
+                tracing::warn!(port = %end, %error, "an impaired link may lose bursts of frames");
+            }
         }
     }
 

@@ -57,7 +57,7 @@ impl SlowReason {
     pub(super) fn of_link(settings: &LinkSettings) -> Option<SlowReason> {
         if settings.is_down {
             Some(SlowReason::LinkDown)
-        } else if settings.impairment.is_some() {
+        } else if settings.is_impaired() {
             Some(SlowReason::Impaired)
         } else {
             settings.is_slow().then_some(SlowReason::RateLimited)

@@ -19,6 +19,7 @@ use vswitch_sys::netns::{NetNs, NetNsError};
 pub mod docker;
 pub mod host_endpoint;
 pub mod identity;
+pub mod impairment;
 pub mod inspect;
 pub mod orphans;
 pub mod routes;
@@ -196,7 +197,8 @@ fn is_foreign(daemon: &Daemon, attach: &Attach, link: &Link) -> bool {
 /// Applies new link settings, such as an impairment, to an attached switch port. The interface's carrier is turned on or off
 /// last, once the other settings are in effect.
 pub fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -> Result<(), InterfaceError> {
-    daemon.dataplane.set_link(port, settings)?;
+    let impairments = impairment::prepare(daemon, settings, || daemon.dataplane.tap_interface(port));
+    daemon.dataplane.set_link(port, settings, impairments)?;
     match daemon.veth_port(port) {
         Some(ports) => ports.set_link(port, settings, &daemon.dataplane)?,
         None => daemon.dataplane.set_carrier(port, !settings.is_down)?,

@@ -314,7 +314,14 @@ fn give_to_workers(
     attach: &Attach,
     device: impl Into<Device>,
 ) -> Result<(), InterfaceError> {
-    let config = PortConfig { link: attach.link, complete_checksums: attach.has_checksums, is_tunnel: false };
+    let device: Device = device.into();
+    let impairments = interface::impairment::prepare(daemon, &attach.link, || device.tap_interface());
+    let config = PortConfig {
+        link: attach.link,
+        impairments,
+        complete_checksums: attach.has_checksums,
+        is_tunnel: false,
+    };
     if let Err(error) = daemon.dataplane.attach_with(attach.port, device, config) {
         if let Some(ports) = daemon.veth_port(attach.port) {
             // Report the original error, not a cleanup failure.

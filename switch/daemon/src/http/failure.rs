@@ -135,7 +135,7 @@ impl<S: Sync> FromRequest<S> for Snapshot {
     }
 }
 
-async fn body(body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
+pub async fn body(body: Body, bytes_max: usize) -> Result<Bytes, Failure> {
     match timeout(BODY_TIMEOUT, to_bytes(body, bytes_max)).await {
         Ok(Ok(bytes)) => Ok(bytes),
         Ok(Err(_)) => Err(invalid(format!("request body is truncated or larger than {bytes_max} bytes"))),

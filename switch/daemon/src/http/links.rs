@@ -1,20 +1,47 @@
 //! Handlers for `/v1/impairments`, and for `impairment` and `link` under `/v1/containers/{ref}/interfaces/{place}/`.
 
 use axum::Json as Answer;
+use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use serde::Deserialize;
 use vswitch_proto::api::Impaired;
-use vswitch_proto::command::Impairment;
+use vswitch_proto::command::{IMPAIRMENT_FILE_BYTES_MAX, Impairment};
+use vswitch_proto::id::FileDigest;
 
-use super::failure::{Caller, Failure, Json, query, request_id};
+use super::failure::{Caller, Failure, Json, body, invalid, query, request_id};
 use crate::control::Control;
 use crate::endpoints::link;
 use crate::read::impairments::impairments;
 
-pub async fn list(State(control): State<Control>) -> Answer<Vec<Impaired>> {
+#[derive(Deserialize)]
+struct Listing {
+    /// Older clients would take an inbound impairment for an outbound one.
+    #[serde(default)]
+    inbound: bool,
+}
+
+pub async fn list(State(control): State<Control>, uri: Uri) -> Result<Answer<Vec<Impaired>>, Failure> {
+    let Listing { inbound } = query(&uri)?;
     // This may block while a port is being changed.
-    Answer(control.daemon.blocking(impairments).await)
+    let mut rows = control.daemon.blocking(impairments).await;
+    rows.retain(|row| inbound || !row.inbound);
+    Ok(Answer(rows))
+}
+
+pub async fn upload(
+    State(control): State<Control>,
+    Path(digest): Path<String>,
+    file: Body,
+) -> Result<StatusCode, Failure> {
+    let bytes = body(file, IMPAIRMENT_FILE_BYTES_MAX).await?;
+    let digest: FileDigest =
+        digest.parse().map_err(|_| invalid("a SHA-256 digest must be 64 hexadecimal digits"))?;
+    control
+        .daemon
+        .blocking(move |daemon| daemon.impairment_files.store(digest, &bytes, &daemon.snapshot().local))
+        .await?;
+    Ok(StatusCode::NO_CONTENT)
 }
 
 pub async fn impair(

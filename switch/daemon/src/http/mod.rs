@@ -198,6 +198,7 @@ fn router(control: Control) -> Router {
         .route("/fdb/flush", post(observe::fdb_flush))
         .route("/flows", get(observe::flows))
         .route("/impairments", get(links::list))
+        .route("/impairments/files/{digest}", put(links::upload))
         .route("/capture", get(observe::capture))
         .route("/capture/{number}", delete(observe::end_capture))
         .route("/drops", get(observe::drops))

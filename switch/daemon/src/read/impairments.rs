@@ -1,9 +1,10 @@
 //! Lists impaired interfaces, with the configured impairment and its measured effect.
 
 use vswitch_proto::api::{Impaired, ImpairmentStats};
-use vswitch_proto::command::{Attachment, Impairment, Percent, Time, decimal};
+use vswitch_proto::command::{Attachment, Direction, Impairment, Percent, Time, decimal};
 use vswitch_proto::text::natural_key;
 
+use crate::host::interface::impairment;
 use crate::shared::Daemon;
 use vswitch_state::{Container, Interface, Snapshot};
 
@@ -16,60 +17,86 @@ const UNITS: [(&str, u64); 3] = [("gbit", 1_000_000_000), ("mbit", 1_000_000), (
 /// Lists the interfaces that are impaired or whose link is down, sorted by container name.
 pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
     let seen = daemon.snapshot();
-    let links = seen.local.containers().flat_map(|container| {
-        let attachments = container.attachments.iter().map(move |attachment| (container, attachment));
-        attachments.filter(|(_, attachment)| attachment.is_down || attachment.impairment.is_some())
-    });
-    let mut impaired: Vec<Impaired> =
-        links.filter_map(|(container, attachment)| describe(daemon, &seen, container, attachment)).collect();
+    let mut impaired = Vec::new();
+    for container in seen.local.containers() {
+        for attachment in &container.attachments {
+            let directions = Direction::ALL.into_iter();
+            impaired.extend(
+                directions.filter_map(|direction| describe(daemon, &seen, container, attachment, direction)),
+            );
+        }
+    }
     impaired
         .sort_by_cached_key(|row| (natural_key(row.container.as_str()), natural_key(row.interface.as_str())));
     impaired
 }
 
+/// Returns `None` if this direction is not impaired. A link that is down is listed with its outbound direction.
 fn describe(
     daemon: &Daemon,
     seen: &Snapshot,
     container: &Container,
     attachment: &Attachment,
+    direction: Direction,
 ) -> Option<Impaired> {
+    let (impairment, inbound) = (attachment.impairment_of(direction), direction == Direction::Inbound);
+    if impairment.is_none() && (inbound || !attachment.is_down) {
+        return None;
+    }
     let network = attachment.network;
     let known = seen.view().network(&network).map(|network| &network.name);
     let name = known.or_else(|| seen.local.remembered_name(&network))?.clone();
     let endpoint = seen.local.endpoint_at(&container.id, &network);
     let interface = endpoint.and_then(|endpoint| endpoint.interface.as_ref());
-    let stats = interface.and_then(|interface| daemon.dataplane.impairment_stats(interface.port));
+    let stats =
+        impairment.and(interface).and_then(|interface| impairment::stats(daemon, interface.port, direction));
     let stats = stats.unwrap_or_default();
-    let impairment = attachment.impairment.unwrap_or_default();
+    let impairment = impairment.unwrap_or_default();
     let asked = [(attachment.is_down, "link down".to_owned()), (true, impairment.to_string())];
     let asked = asked.into_iter().filter(|(is_so, text)| *is_so && !text.is_empty()).map(|(_, text)| text);
     Some(Impaired {
         container: seen.local.name_in_commands(container),
         container_id: *container.shown_id(),
         interface: interface.map_or_else(|| name.to_string(), Interface::name),
+        inbound,
         network: name,
         network_id: network,
         up: !attachment.is_down,
         asked: asked.collect::<Vec<String>>().join(", "),
         achieved: achieved(&impairment, &stats),
+        warning: daemon.impairment_files.failure(&impairment).unwrap_or_else(|| overload(&stats)),
         impairment,
         stats,
     })
 }
 
+/// Returns a warning if vswitchd lost frames, or was late for more than 1% of them. Otherwise, returns an empty string.
+fn overload(&ImpairmentStats { missed, late, released, .. }: &ImpairmentStats) -> String {
+    if missed == 0 && late * 100 <= released {
+        return String::new();
+    }
+    format!(
+        "vswitchd could not keep up: it missed {missed} frames, and forwarded {late} of {released} late; send less traffic, or \
+         free a CPU"
+    )
+}
+
 /// Formats the measured effect of each configured impairment, such as `delay 50.1ms, loss 0.48%`.
 fn achieved(asked: &Impairment, stats: &ImpairmentStats) -> String {
-    let share = |frames: u64| {
-        let ppm = (frames * 1_000_000).checked_div(stats.frames)?;
-        Some(Percent((ppm / SHOWN_PPM * SHOWN_PPM) as u32))
+    let is_asked = |setting: u64| setting > 0 || asked.schedule.is_some();
+    let share = |name: &str, asked_ppm: u32, frames: u64| {
+        let ppm = (frames * 1_000_000).checked_div(stats.frames - stats.missed)?;
+        (asked_ppm > 0 || frames > 0)
+            .then(|| format!("{name} {}", Percent((ppm / SHOWN_PPM * SHOWN_PPM) as u32)))
     };
+    let has_line = is_asked(asked.bits_per_s) || asked.trace.is_some();
     let parts = [
-        stats.mean_delay_us().filter(|_| asked.delay_us > 0).map(|us| format!("delay {}", Time(us))),
-        share(stats.lost).filter(|_| asked.loss_ppm > 0).map(|lost| format!("loss {lost}")),
-        share(stats.corrupted)
-            .filter(|_| asked.corruption_ppm > 0)
-            .map(|corrupted| format!("corruption {corrupted}")),
-        stats.bits_per_s().filter(|_| asked.bits_per_s > 0).map(|bits| format!("rate {}", rate(bits))),
+        stats.mean_delay_us().filter(|_| is_asked(asked.delay_us)).map(|us| format!("delay {}", Time(us))),
+        share("loss", asked.loss_ppm, stats.lost),
+        share("corruption", asked.corruption_ppm, stats.corrupted),
+        share("duplicate", asked.duplicate_ppm, stats.duplicated),
+        stats.bits_per_s().filter(|_| has_line).map(|bits| format!("rate {}", rate(bits))),
+        share("marked", 0, stats.codel_marked),
     ];
     parts.into_iter().flatten().collect::<Vec<String>>().join(", ")
 }
@@ -105,7 +132,8 @@ mod tests {
             ..Impairment::default()
         };
         assert_eq!(achieved(&all, &stats), "delay 50.123ms, loss 0.46%, corruption 0.03%, rate 9.98mbit");
-        assert_eq!(achieved(&Impairment::default(), &stats), "");
+        let lossless = ImpairmentStats { lost: 0, corrupted: 0, ..stats };
+        assert_eq!(achieved(&Impairment::default(), &lossless), "");
         assert_eq!(achieved(&all, &ImpairmentStats::default()), "");
         assert_eq!([999, 1_500, 2_000_000_000].map(rate), ["0.99kbit", "1.5kbit", "2gbit"]);
     }

@@ -23,6 +23,7 @@ use borrowed::Borrowed;
 use dhcp_leases::DhcpLeases;
 use engine_lists::EngineLists;
 use feed::Feed;
+use impairment_files::ImpairmentFiles;
 use keys::Keys;
 use launches::Launches;
 use port_problems::PortProblems;
@@ -51,6 +52,7 @@ pub mod dhcp_leases;
 pub mod engine_lists;
 mod failure;
 pub mod feed;
+pub mod impairment_files;
 pub mod keys;
 pub mod launches;
 pub mod port_problems;
@@ -91,6 +93,7 @@ pub struct Daemon {
     pub published: Arc<Published>,
     pub blocked_ports: BlockedPorts,
     pub saved_udp_clients: SavedClients,
+    pub impairment_files: ImpairmentFiles,
     pub port_readings: PortReadings,
     pub restarts: Restarts,
     pub waits: Waits,
@@ -127,6 +130,7 @@ impl Daemon {
             dhcp_leases,
             blocked_ports: BlockedPorts::load(&config.data_dir),
             saved_udp_clients: SavedClients::load(&config.data_dir),
+            impairment_files: ImpairmentFiles::new(&config.data_dir),
             config,
             dataplane,
             fdb,

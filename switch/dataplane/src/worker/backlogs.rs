@@ -139,6 +139,7 @@ impl TapInput<'_> {
             }
             Decision::Drop => {
                 self.input.delivery.refuse(self.input.port, self.input.cell, DropReason::QueueFull, raw);
+                self.input.link.backlog_drops.fetch_add(1, Ordering::Relaxed);
                 self.port.read_cost += read_cost.units;
                 return read_cost;
             }

@@ -5,12 +5,13 @@ use std::os::fd::AsFd;
 
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use vswitch_datapath::budget::Readiness;
-use vswitch_proto::command::Impairment;
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::ring::{Filled, SharedFd};
+use vswitch_sys::tun;
 
+use super::impairments::PortImpairment;
 use super::source::{Polled, Source};
 use crate::tap::{Offloads, Tap};
 use crate::vm::{Burst, SendError, VmDevice};
@@ -198,9 +199,9 @@ impl Device {
     /// Disables the container's offloads that would defeat a link impairment, and enables the others. Segmentation offload is
     /// disabled if the impairment acts on individual packets. Checksum offload is disabled if it corrupts packets, so that the
     /// recipient detects the damage.
-    pub(super) fn set_offloads_for(&self, impairment: Option<&Impairment>) -> io::Result<()> {
-        let no_gso = impairment.is_some_and(Impairment::needs_packets);
-        let no_csum = impairment.is_some_and(|impairment| impairment.corruption_ppm > 0);
+    pub(super) fn set_offloads_for(&self, impairment: Option<&PortImpairment>) -> io::Result<()> {
+        let no_gso = impairment.is_some_and(|port| port.emulation.impairment.needs_packets());
+        let no_csum = impairment.is_some_and(|port| port.emulation.corrupts());
         match self {
             Device::Tap(tap) => tap.set_offloads(Offloads { no_csum, no_tso: no_gso, no_uso: no_gso }),
             // A guest's offloads cannot be changed, so the worker segments its frames instead.
@@ -214,6 +215,12 @@ impl Device {
             Device::Tap(tap) => tap.namespace().ok(),
             Device::Vm(_) | Device::Xdp(_) => None,
         }
+    }
+
+    /// Returns the namespace and the current name of the device's interface, if the device is a TAP.
+    pub fn tap_interface(&self) -> Option<(NetNs, String)> {
+        let Device::Tap(tap) = self else { return None };
+        Some((self.namespace()?, tun::name(tap).ok()?))
     }
 
     /// Closes the device and removes it, even if it is persistent. A device that was already removed is not an error.

@@ -4,12 +4,11 @@ use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
 use vswitch_datapath::budget::Cost;
-use vswitch_datapath::cells::Cells;
 use vswitch_datapath::encryption::{KeyTable, SendBuffer};
 use vswitch_datapath::forward::gso::Segmenter;
 use vswitch_datapath::forward::send_queue::SendQueue;
@@ -19,12 +18,14 @@ use vswitch_datapath::frame::probe::Probe;
 use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::{Map, Role, Tables};
 use vswitch_gateway::{Context, Switch};
-use vswitch_proto::api::{ImpairmentCounter, ImpairmentStats};
+use vswitch_proto::command::Direction;
 use vswitch_proto::id::{PortId, Vni};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::{vnet_hdr, vxlan};
 
 use super::device::{Device, RawFrame};
+use super::impairments::PortImpairments;
+use super::inbound_frames::Inbox;
 use super::meter::Meter;
 use super::tunnel_output::Outbound;
 use crate::counters::{Counters, PortCell, PortCells, WorkerCells};
@@ -40,9 +41,11 @@ const PIECES_MAX: usize = 8;
 const ANY_NETWORK: Vni = Vni::new(1).expect("1 is a VNI");
 
 /// Settings of a port.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default)]
 pub struct PortConfig {
     pub link: LinkSettings,
+    /// The link's impairments, with their files loaded.
+    pub impairments: PortImpairments,
     /// Whether all frames to the container have complete checksums, as on a physical link (the network option
     /// `vswitch.checksums=on`).
     pub complete_checksums: bool,
@@ -58,28 +61,40 @@ pub(super) struct PortLink {
     pub(super) cells: Arc<PortCells>,
     /// Index of the worker that reads the port.
     pub(super) worker: usize,
-    /// Impairment counters. Only the worker that reads the port updates them.
-    pub(super) impaired: Cells<ImpairmentCounter, { ImpairmentStats::COUNT }>,
     to_container: Meter,
     from_container: Meter,
     pub(super) is_tunnel: bool,
     /// Whether the worker that reads the port holds frames of it in a backlog.
     pub(super) has_backlog: AtomicBool,
+    pub(super) backlog_drops: AtomicU64,
+    /// Whether the port has an inbound impairment, so that the frames for it go to the inbox of its worker.
+    pub(super) uses_inbox: AtomicBool,
+    inbox: Arc<Inbox>,
+    inbox_drops: AtomicU64,
     is_down: AtomicBool,
     complete_checksums: bool,
 }
 
 impl PortLink {
-    pub(super) fn new(device: Device, cells: Arc<PortCells>, worker: usize, config: PortConfig) -> PortLink {
+    pub(super) fn new(
+        device: Device,
+        cells: Arc<PortCells>,
+        worker: usize,
+        inbox: Arc<Inbox>,
+        config: &PortConfig,
+    ) -> PortLink {
         let link = PortLink {
             device,
             cells,
             worker,
-            impaired: Cells::default(),
             to_container: Meter::new(None),
             from_container: Meter::new(None),
             is_tunnel: config.is_tunnel,
             has_backlog: AtomicBool::default(),
+            backlog_drops: AtomicU64::default(),
+            uses_inbox: AtomicBool::new(config.impairments[Direction::Inbound as usize].is_some()),
+            inbox,
+            inbox_drops: AtomicU64::default(),
             is_down: AtomicBool::default(),
             complete_checksums: config.complete_checksums,
         };
@@ -117,6 +132,20 @@ impl PortLink {
 
     pub(super) fn is_down(&self) -> bool {
         self.is_down.load(Ordering::Relaxed)
+    }
+
+    /// Returns the number of frames that were lost before they could reach an impairment, given those that the TAP has dropped.
+    pub(super) fn missed_frames(&self, direction: Direction, tap_drops: u64) -> u64 {
+        match direction {
+            Direction::Outbound => tap_drops + self.backlog_drops.load(Ordering::Relaxed),
+            Direction::Inbound => self.inbox_drops.load(Ordering::Relaxed),
+        }
+    }
+
+    /// Whether frames for the port must be single packets with complete checksums.
+    #[inline]
+    fn needs_packets(&self) -> bool {
+        self.complete_checksums || self.uses_inbox.load(Ordering::Relaxed)
     }
 }
 
@@ -207,7 +236,7 @@ impl Output {
         let bytes = pieces.iter().map(|piece| piece.len()).sum();
         let frame = FramePrefix { bytes: beginning(pieces), frame_bytes: frame_bytes(bytes) as usize };
         match self.admit(to, bytes, frame) {
-            Some(link) if link.complete_checksums => return self.write_completed(to, link, pieces, frame),
+            Some(link) if link.needs_packets() => return self.write_completed(to, link, pieces, frame),
             Some(link) => match link.device.send(pieces) {
                 Err(e) if needs_completion(&e) => return self.write_completed(to, link, pieces, frame),
                 result => self.count_written(to, link, result, frame),
@@ -224,7 +253,7 @@ impl Output {
         let frame = FramePrefix::from(raw.frame());
         let complete = |link| self.write_completed(to, link, &[IoSlice::new(raw.bytes())], frame);
         match self.admit(to, bytes, frame) {
-            Some(link) if link.complete_checksums => return complete(link),
+            Some(link) if link.needs_packets() => return complete(link),
             Some(link) => match link.device.send_raw(to, raw) {
                 Some(Err(e)) if needs_completion(&e) => return complete(link),
                 Some(result) => self.count_written(to, link, result, frame),
@@ -254,7 +283,7 @@ impl Output {
         if let Some(link) = self.links.get(&to)
             && let Device::Vm(vm) = &link.device
             && link.to_container.is_unlimited()
-            && !link.complete_checksums
+            && !link.needs_packets()
         {
             sent = vm.send_all(frames.clone());
             for raw_bytes in frames.take(sent).map(|pieces| pieces.iter().map(|piece| piece.len()).sum()) {
@@ -314,13 +343,37 @@ impl Output {
         let mut segments = 0;
         let write = |pieces: &[IoSlice<'_>]| {
             segments += 1;
-            self.count_written(to, link, link.device.send(pieces), whole);
+            self.write_packet(to, link, pieces, whole);
         };
         if !Frame::parse(buffer).is_ok_and(|frame| self.complete(&frame, write).is_ok()) {
             // The frame is malformed, so the kernel could not complete it either. Write it unchanged.
-            self.count_written(to, link, link.device.send(&[IoSlice::new(buffer)]), whole);
+            self.write_packet(to, link, &[IoSlice::new(buffer)], whole);
         }
         Cost::written(buffer.len()) + Cost::segmented(segments)
+    }
+
+    /// Writes a packet to a port, or passes it to the port's inbound impairment.
+    fn write_packet(&self, to: PortId, link: &PortLink, pieces: &[IoSlice<'_>], whole: FramePrefix<'_>) {
+        if !link.uses_inbox.load(Ordering::Relaxed) {
+            self.count_written(to, link, link.device.send(pieces), whole);
+        } else if !link.inbox.push(to, pieces) {
+            link.inbox_drops.fetch_add(1, Ordering::Relaxed);
+            self.not_sent(to, Some(link), DropReason::ImpairQueue, whole);
+        }
+    }
+
+    /// Writes a frame that has passed a port's inbound impairment, or counts it if the impairment has dropped it.
+    pub(super) fn emit_impaired(&self, to: PortId, raw: &[u8], outcome: Result<(), DropReason>) -> Cost {
+        let frame = FramePrefix::from(RawFrame::Scratch(raw).frame());
+        match (self.get(to), outcome) {
+            (Some(link), Ok(())) => {
+                self.count_written(to, link, link.device.send(&[IoSlice::new(raw)]), frame);
+            }
+            (link, _) => {
+                self.not_sent(to, link.map(Arc::as_ref), outcome.err().unwrap_or(DropReason::TapGone), frame);
+            }
+        }
+        Cost::written(raw.len())
     }
 
     /// Segments a frame and completes its checksums. Calls `each` with the pieces of every resulting frame, which start with an empty

@@ -11,6 +11,7 @@ use vswitch_datapath::frame;
 use vswitch_datapath::tables::Tables;
 use vswitch_gateway::{Context, Gateway};
 use vswitch_proto::api::TunnelCounter;
+use vswitch_proto::command::Direction;
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
@@ -238,6 +239,7 @@ impl Pipeline {
 
     /// Forwards the held frames of impaired ports that are due.
     fn release(&mut self) -> Readiness {
+        self.impairments.take_inbound(|port, raw, outcome| _ = self.output.emit_impaired(port, raw, outcome));
         let now = Instant::now();
         let mut delivery = Delivery {
             tx: TxContext { tables: self.tables.load(), output: &self.output, now },
@@ -245,11 +247,15 @@ impl Pipeline {
             reply: &mut self.reply,
             gateway: &mut self.gateway,
         };
-        let readiness = self.impairments.release(now, self.round, |port, link, raw| {
+        let readiness = self.impairments.release(now, self.round, |(port, direction), link, raw, outcome| {
+            let outcome = outcome.and(if link.is_down() { Err(DropReason::LinkDown) } else { Ok(()) });
+            if direction == Direction::Inbound {
+                return self.output.emit_impaired(port, raw, outcome);
+            }
             let cell = self.output.cell_of(link);
             let raw = RawFrame::Scratch(raw);
-            if link.is_down() {
-                delivery.refuse(port, cell, DropReason::LinkDown, raw);
+            if let Err(reason) = outcome {
+                delivery.refuse(port, cell, reason, raw);
                 return Cost::READ;
             }
             delivery.forward_raw(port, cell, raw)

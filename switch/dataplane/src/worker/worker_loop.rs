@@ -9,7 +9,7 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use vswitch_gateway::Publication;
-use vswitch_proto::command::Impairment;
+use vswitch_proto::command::Direction;
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_sys::vitals::Vitals;
@@ -17,6 +17,7 @@ use vswitch_sys::{features, schedule};
 
 use super::device::Device;
 use super::engine::{Engine, Wake};
+use super::impairments::PortImpairments;
 use super::pipeline::Pipeline;
 use super::source::{Polled, Source};
 use crate::underlay::Underlay;
@@ -99,8 +100,9 @@ impl WorkerLoop {
         let mut sleeps_after = None;
         loop {
             let polls = sleeps_after.is_some_and(|then| Instant::now() < then);
-            let Pipeline { gateway, vms, backlogs, .. } = &self.pipeline;
-            let may_sleep = !polls && !gateway.has_delayed_acks() && vms.are_idle() && backlogs.are_empty();
+            let Pipeline { gateway, vms, backlogs, impairments, .. } = &self.pipeline;
+            let is_idle = vms.are_idle() && backlogs.are_empty() && impairments.are_idle();
+            let may_sleep = !polls && !gateway.has_delayed_acks() && is_idle;
             let round = self.engine.run_round(&mut self.pipeline, may_sleep)?;
             self.pipeline.vms.has_other_input = round.has_moved;
             if round.is_woken && self.follow_commands()?.is_break() {
@@ -136,8 +138,8 @@ impl WorkerLoop {
     }
 
     /// Starts reading a port that is already attached to this worker's output.
-    pub(super) fn start_reading(&mut self, port: PortId, impairment: Option<Impairment>) -> io::Result<()> {
-        self.impair(port, impairment);
+    pub(super) fn start_reading(&mut self, port: PortId, impairments: PortImpairments) -> io::Result<()> {
+        self.impair(port, impairments);
         let (gateway, cx) = self.pipeline.gateway(Instant::now());
         gateway.take_over(&cx, port);
         let Some(link) = self.pipeline.output.get(port) else { return Ok(()) };
@@ -145,10 +147,12 @@ impl WorkerLoop {
         self.engine.start_reading(source, fd)
     }
 
-    /// Replaces the impairment of a port that this worker reads.
-    pub(super) fn impair(&mut self, port: PortId, impairment: Option<Impairment>) {
+    /// Replaces the impairments of a port that this worker reads.
+    pub(super) fn impair(&mut self, port: PortId, impairments: PortImpairments) {
         if let Some(link) = self.pipeline.output.get(port) {
-            self.pipeline.impairments.set(port, link, impairment);
+            for (direction, impairment) in Direction::ALL.into_iter().zip(impairments) {
+                self.pipeline.impairments.set((port, direction), link, impairment);
+            }
         }
     }
 
@@ -170,7 +174,7 @@ impl WorkerLoop {
             tracing::warn!(?port, "cannot release the device; it stays open until vswitchd exits: {e}");
         }
         self.pipeline.gateway.remove_port(port);
-        self.pipeline.impairments.remove(port);
+        Direction::ALL.into_iter().for_each(|direction| self.pipeline.impairments.remove((port, direction)));
         self.pipeline.backlogs.remove(port);
         self.pipeline.output.detach(port);
         stopped

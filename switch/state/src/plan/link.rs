@@ -24,6 +24,7 @@ pub fn link_settings(view: View<'_>, network: &Network, container: &ContainerId)
     LinkSettings {
         rates: rates(network, attachment),
         impairment: attachment.and_then(|attachment| attachment.impairment),
+        inbound_impairment: attachment.and_then(|attachment| attachment.inbound_impairment),
         is_down: attachment.is_some_and(|attachment| attachment.is_down)
             || network.kind == NetworkKind::Wire && is_cut(view, network, container),
     }

@@ -124,20 +124,26 @@ pub fn commands_run(lab: &Lab) -> anyhow::Result<()> {
 pub fn impairments(world: &World) -> anyhow::Result<()> {
     for host in HOSTS {
         let mut found = BTreeMap::new();
-        for link in world.get::<Vec<Impaired>>(host, "impairments")? {
+        for link in world.get::<Vec<Impaired>>(host, "impairments?inbound=true")? {
             let impairment = match (link.impairment.delay_us, link.impairment.loss_ppm) {
                 (0, 0) => None,
                 (_, 0) => Some(Impairment::Delay),
                 _ => Some(Impairment::TotalLoss),
             };
-            found.insert(format!("{}:{}", link.container, link.network), (!link.up, impairment));
+            found.insert(
+                (format!("{}:{}", link.container, link.network), link.inbound),
+                (!link.up, impairment),
+            );
         }
         let mut expected = BTreeMap::new();
         for container in world.model.containers.values().filter(|container| container.host == host) {
             for link in container.links.iter().filter(|link| link.is_down || link.impairment.is_some()) {
                 let network = &world.model.networks[&link.network].name;
-                expected
-                    .insert(format!("{}:{network}", container.reference()), (link.is_down, link.impairment));
+                let name = format!("{}:{network}", container.reference());
+                if link.impairment == Some(Impairment::Delay) {
+                    expected.insert((name.clone(), true), (link.is_down, link.impairment));
+                }
+                expected.insert((name, false), (link.is_down, link.impairment));
             }
         }
         compare(host, found, expected)?;

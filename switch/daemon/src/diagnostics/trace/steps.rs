@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use vswitch_proto::api::{Interface, Trace, TraceDrop, TraceStep};
-use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
+use vswitch_proto::command::{Impairment, Protocol, PublishMode, PublishedPort};
 use vswitch_proto::id::{MacAddr, Name, PortId, Vni};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
@@ -137,6 +137,11 @@ impl<'a> Steps<'a> {
             return Some(self.end_dropped(DropReason::LinkDown, frame));
         }
         if let Outcome::Delivered(to) = way.outcome
+            && let Some(impairment) = self.link(to).and_then(|link| link.inbound_impairment)
+        {
+            self.note_impairment("impaired toward the receiver", impairment);
+        }
+        if let Outcome::Delivered(to) = way.outcome
             && self.note_disconnected(to)
         {
             return Some(self.end_dropped(DropReason::VmDisconnected, frame));
@@ -176,15 +181,21 @@ impl<'a> Steps<'a> {
         if self.note_disconnected(port) {
             return Some(DropReason::VmDisconnected);
         }
-        let impairment = impairment?;
-        self.note("link", format!("impaired: {impairment}"));
-        if impairment.loss_ppm > 0 {
+        self.note_impairment("impaired", impairment?);
+        None
+    }
+
+    fn note_impairment(&mut self, label: &str, impairment: Impairment) {
+        self.note("link", format!("{label}: {impairment}"));
+        if impairment.loss_ppm > 0 || impairment.schedule.is_some() {
             self.may_drop.push(DropReason::ImpairLoss);
         }
-        if impairment.delay_us > 0 || impairment.bits_per_s > 0 {
+        if impairment.delay_us > 0
+            || impairment.bits_per_s > 0
+            || impairment.schedule.or(impairment.trace).is_some()
+        {
             self.may_drop.push(DropReason::ImpairQueue);
         }
-        None
     }
 
     /// Adds a step if the receiver's interface is misconfigured inside its container. Returns whether it can receive frames.

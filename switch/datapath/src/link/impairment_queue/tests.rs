@@ -1,194 +1,430 @@
 use proptest::prelude::*;
+use vswitch_proto::id::FileDigest;
+use vswitch_proto::wire::ethernet;
 
 use super::*;
+use model::Model;
 
-/// Builds a frame of the given length that contains `number`.
-fn frame(number: usize, bytes: usize) -> Vec<u8> {
-    let mut raw = vec![0; vnet_hdr::HEADER_BYTES + bytes.max(ethernet::HEADER_BYTES + 8)];
+mod model;
+
+const MS: Duration = Duration::from_millis(1);
+
+/// Builds an IPv6 frame of the given length, which ends with three copies of `number`.
+fn frame(number: usize, bytes: usize, supports_ecn: bool) -> Vec<u8> {
+    let mut raw = vec![0; vnet_hdr::HEADER_BYTES + bytes.max(ethernet::HEADER_BYTES + 40)];
+    raw[vnet_hdr::HEADER_BYTES + 12..][..4].copy_from_slice(&[0x86, 0xdd, 0x60, u8::from(supports_ecn) << 5]);
     let end = raw.len();
-    raw[end - 8..].copy_from_slice(&(number as u64).to_le_bytes());
+    raw[end - 12..].copy_from_slice(&(number as u32).to_le_bytes().repeat(3));
     raw
 }
 
-/// Sends `count` frames, one per millisecond, and returns the numbers of the lost frames.
-fn lost(impairment: Impairment, count: usize) -> Vec<usize> {
-    let (mut now, mut memory) = (Instant::now(), FrameMemory::new(1 << 30));
-    let mut queue = ImpairmentQueue::new(impairment, now);
-    let mut lost = Vec::new();
-    for number in 0..count {
-        now += Duration::from_millis(1);
-        if queue.take(&frame(number, 100), now, &mut memory) == Err(DropReason::ImpairLoss) {
-            lost.push(number);
-        }
-        queue.clear(&mut memory);
+/// Reads a frame's number, even if one bit is corrupt.
+fn number_of(raw: &[u8]) -> usize {
+    let [a, b, c] =
+        [12, 8, 4].map(|back| u32::from_le_bytes(raw[raw.len() - back..][..4].try_into().unwrap()));
+    (a & b | a & c | b & c) as usize
+}
+
+/// Builds an impairment from the words of a schedule's line.
+fn settings(words: &str) -> Impairment {
+    let mut impairment = Impairment { seed: 7, ..Impairment::default() };
+    let words: Vec<&str> = words.split_whitespace().collect();
+    words.chunks(2).for_each(|pair| impairment.set(pair[0], pair[1]).unwrap());
+    impairment
+}
+
+/// A queue with a caller that is always on time.
+struct Link {
+    queue: ImpairmentQueue,
+    memory: FrameMemory,
+    start: Instant,
+    now: Instant,
+    sent: usize,
+    /// The forwarded frames, each with its time since the start.
+    received: Vec<(Duration, Vec<u8>)>,
+}
+
+impl Link {
+    fn new(impairment: Impairment) -> Link {
+        let start = Instant::now();
+        let queue = ImpairmentQueue::new(Emulation::constant(impairment, start), start);
+        Link { queue, memory: FrameMemory::new(1 << 30), start, now: start, sent: 0, received: Vec::new() }
     }
-    lost
+
+    fn set(&mut self, impairment: Impairment) {
+        self.queue.set(Emulation::constant(impairment, self.now), self.now);
+    }
+
+    fn send(&mut self, count: usize, bytes: usize, gap: Duration) {
+        for _ in 0..count {
+            let _ = self.queue.take(&frame(self.sent, bytes, false), self.now, &mut self.memory);
+            self.sent += 1;
+            self.wait(gap);
+        }
+    }
+
+    fn wait(&mut self, time: Duration) {
+        let end = self.now + time;
+        while let Some(deadline) = self.queue.deadline().filter(|deadline| *deadline <= end) {
+            self.now = self.now.max(deadline);
+            let time = self.now - self.start;
+            self.queue.release(self.now, &mut self.memory, |raw, outcome| {
+                self.received.extend(outcome.map(|()| (time, raw.to_vec())));
+            });
+        }
+        self.now = end;
+    }
+
+    fn numbers(&self) -> Vec<usize> {
+        self.received.iter().map(|(_, raw)| number_of(raw)).collect()
+    }
 }
 
-/// An exact model of the simulated line. Times are in nanoseconds multiplied by the rate, which avoids rounding.
-struct Line {
-    bits_per_s: u128,
-    free_at: u128,
+#[derive(Debug, Clone)]
+enum Step {
+    Send {
+        count: usize,
+        bytes: usize,
+        supports_ecn: bool,
+        gap_us: u64,
+    },
+    /// Time passes, and the caller either serves each deadline or is late.
+    Wait {
+        us: u64,
+        is_on_time: bool,
+    },
+    Set(Box<Setting>),
 }
 
-impl Line {
-    /// Returns the time in nanoseconds at which a frame finishes sending, or `None` if the backlog is too long.
-    fn send(&mut self, bytes: usize, now_ns: u64) -> Option<u64> {
-        if self.bits_per_s == 0 {
-            return Some(now_ns);
+#[derive(Debug, Clone)]
+struct Setting {
+    impairment: Impairment,
+    /// Complete settings, each with its duration in milliseconds, and whether they repeat.
+    schedule: Option<(Vec<(u64, Impairment)>, bool)>,
+    trace_ms: Option<Vec<u64>>,
+    age_ms: u64,
+}
+
+impl Setting {
+    fn emulation(&self, now: Instant) -> Emulation {
+        let schedule = self.schedule.as_ref().map(|(steps, repeats)| {
+            let (mut text, mut ms) = (String::new(), 0);
+            for (duration_ms, step) in steps {
+                let percent = |ppm: u32| f64::from(ppm) / 1e4;
+                text += &format!(
+                    "{ms}ms delay {}us jitter {}us loss {} loss-burst {} corruption {} duplicate {} reorder {} rate {} limit {}\n",
+                    step.delay_us,
+                    step.jitter_us,
+                    percent(step.loss_ppm),
+                    step.loss_burst_milliframes / 1000,
+                    percent(step.corruption_ppm),
+                    percent(step.duplicate_ppm),
+                    percent(step.reorder_ppm),
+                    step.bits_per_s,
+                    step.limit_frames,
+                );
+                ms += duration_ms;
+            }
+            text += &if *repeats { format!("{ms}ms repeat") } else { String::new() };
+            let initial = Impairment { schedule: Some(FileDigest([0; 32])), ..self.impairment };
+            Arc::new(Schedule::parse(text.as_bytes(), &initial).unwrap())
+        });
+        let lines = |times: &Vec<u64>| times.iter().map(|ms| format!("{ms}\n")).collect::<String>();
+        let trace =
+            self.trace_ms.as_ref().map(|times| Arc::new(Trace::parse(lines(times).as_bytes()).unwrap()));
+        Emulation {
+            impairment: self.impairment,
+            schedule,
+            trace,
+            start: now - Duration::from_millis(self.age_ms),
         }
-        let now = u128::from(now_ns) * self.bits_per_s;
-        let wait_ns = (self.free_at / self.bits_per_s).saturating_sub(now_ns.into());
-        if wait_ns > 50_000_000 && wait_ns > 8 * 65_536 * 1_000_000_000 / self.bits_per_s {
-            return None;
-        }
-        self.free_at = self.free_at.max(now) + 8 * bytes as u128 * 1_000_000_000;
-        Some((self.free_at / self.bits_per_s) as u64)
     }
 }
 
 prop_compose! {
     fn impairments()(
-        delay_us in 0..100_000_u64,
-        jitter in 0..=100_u64,
-        loss_ppm in prop_oneof![Just(0), 0..=1_000_000_u32],
-        corruption_ppm in prop_oneof![Just(0), 0..=1_000_000_u32],
-        bits_per_s in prop_oneof![Just(0), 1_000..10_000_000_000_u64],
+        (delay_us, jitter_percent, jitter_reorders) in (prop_oneof![Just(0), 0..60_000_u64], prop_oneof![Just(0), 0..=100_u64], any::<bool>()),
+        percents in prop::array::uniform4(prop_oneof![3 => Just(0), 3 => 0..=50_u32, 1 => Just(100)]),
+        burst in prop_oneof![Just(0), 1..9_u32],
+        bits_per_s in prop_oneof![1 => Just(0), 4 => 100_000..20_000_000_u64, 1 => 1_000..1_000_000_000_000_u64],
+        limit_frames in prop_oneof![2 => Just(0), 1 => 1..60_u32],
+        codel in prop::option::of((100..6_000_u64, 1_000..30_000_u64)),
         seed: u64,
     ) -> Impairment {
-        let jitter_us = delay_us * jitter / 100;
-        Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, seed, ..Impairment::default() }
+        let [loss_ppm, corruption_ppm, duplicate_ppm, reorder_ppm] = percents.map(|percent| percent * 10_000);
+        let (codel_target_us, codel_interval_us) = codel.unwrap_or_default();
+        Impairment {
+            delay_us,
+            jitter_us: delay_us * jitter_percent / 100,
+            jitter_reorders,
+            loss_ppm,
+            loss_burst_milliframes: burst * 1000,
+            corruption_ppm,
+            duplicate_ppm,
+            reorder_ppm,
+            bits_per_s,
+            limit_frames,
+            codel_target_us,
+            codel_interval_us,
+            seed,
+            ..Impairment::default()
+        }
+    }
+}
+
+prop_compose! {
+    fn any_setting()(
+        mut impairment in impairments(),
+        mut schedule in prop::option::weighted(0.3, (prop::collection::vec((1..30_u64, impairments()), 1..4), any::<bool>())),
+        mut trace_ms in prop::option::weighted(0.25, prop::collection::vec(0..25_u64, 1..20)),
+        age_ms in 0..100_u64,
+    ) -> Setting {
+        if let Some(times) = &mut trace_ms {
+            times.push(1);
+            times.sort_unstable();
+            impairment.bits_per_s = 0;
+            schedule.iter_mut().flat_map(|(steps, _)| steps).for_each(|(_, step)| step.bits_per_s = 0);
+        }
+        Setting { impairment, schedule, trace_ms, age_ms }
+    }
+}
+
+fn steps() -> impl Strategy<Value = Step> {
+    let bytes = prop_oneof![Just(1514), 0..3_000_usize];
+    prop_oneof![
+        4 => (1..60_usize, bytes, any::<bool>(), prop_oneof![Just(0), 0..2_000_u64])
+            .prop_map(|(count, bytes, supports_ecn, gap_us)| Step::Send { count, bytes, supports_ecn, gap_us }),
+        3 => (0..80_000_u64, any::<bool>()).prop_map(|(us, is_on_time)| Step::Wait { us, is_on_time }),
+        1 => any_setting().prop_map(|setting| Step::Set(Box::new(setting))),
+    ]
+}
+
+/// Drives the queue and the model side by side.
+struct Comparison {
+    link: Link,
+    model: Model,
+    /// Number of frames that were sent or duplicated, minus those that were counted as dropped or were forwarded.
+    unaccounted: i64,
+}
+
+impl Comparison {
+    /// Takes all due frames from the queue. They must be those that have left the model, with the same contents.
+    fn release(&mut self, is_on_time: bool) {
+        let Link { queue, memory, now, .. } = &mut self.link;
+        let mut released = Vec::new();
+        while queue
+            .release(*now, memory, |raw, outcome| released.extend(outcome.map(|()| raw.to_vec())))
+            .is_some()
+        {}
+        self.model.run_until(*now);
+        let expected = std::mem::take(&mut self.model.delivered);
+        let numbers: Vec<usize> = released.iter().map(|raw| number_of(raw)).collect();
+        assert_eq!(numbers, expected.iter().map(|(_, raw)| number_of(raw)).collect::<Vec<_>>());
+        assert!(released.iter().eq(expected.iter().map(|(_, raw)| raw)), "the contents differ");
+        assert!(!is_on_time || expected.iter().all(|(at, _)| at == now), "a deadline was too late");
+        self.unaccounted -= released.len() as i64;
+    }
+
+    fn wait(&mut self, time: Duration, is_on_time: bool) {
+        let end = self.link.now + time;
+        while let Some(deadline) =
+            self.link.queue.deadline().filter(|deadline| is_on_time && *deadline <= end)
+        {
+            self.link.now = self.link.now.max(deadline);
+            self.release(true);
+        }
+        self.link.now = end;
+        self.release(is_on_time);
+    }
+
+    /// Ends a round of the experiment, and compares its counters.
+    fn count(&mut self) {
+        let counts = |stats: ImpairmentStats| {
+            [
+                stats.frames,
+                stats.duplicated,
+                stats.lost,
+                stats.overflowed,
+                stats.codel_dropped,
+                stats.codel_marked,
+                stats.corrupted,
+            ]
+        };
+        let found = counts(self.link.queue.stats());
+        assert_eq!(found, counts(self.model.stats));
+        self.unaccounted += (found[0] + found[1]) as i64 - (found[2] + found[3] + found[4]) as i64;
+    }
+
+    fn step(&mut self, step: Step) {
+        match step {
+            Step::Send { count, bytes, supports_ecn, gap_us } => {
+                for _ in 0..count {
+                    let Link { queue, memory, now, sent, .. } = &mut self.link;
+                    let raw = frame(*sent, bytes, supports_ecn);
+                    *sent += 1;
+                    assert_eq!(queue.take(&raw, *now, memory), self.model.take(&raw, *now));
+                    self.wait(Duration::from_micros(gap_us), true);
+                }
+            }
+            Step::Wait { us, is_on_time } => self.wait(Duration::from_micros(us), is_on_time),
+            Step::Set(setting) => {
+                self.count();
+                self.link.queue.set(setting.emulation(self.link.now), self.link.now);
+                self.model.set(*setting, self.link.now);
+                self.release(true);
+            }
+        }
     }
 }
 
 proptest! {
-    /// Each frame is either lost according to its number, dropped because the backlog is full, or released in order and on time
-    /// with at most one bit changed.
     #[test]
-    fn a_queue_does_what_its_parts_do(
-        impairment in impairments(),
-        frames in prop::collection::vec((0..20_000_000_u64, 0..3_000_usize), 1..200),
-    ) {
-        let begin = Instant::now();
-        let mut memory = FrameMemory::new(1 << 30);
-        let mut queue = ImpairmentQueue::new(impairment, begin);
-        let mut line = Line { bits_per_s: impairment.bits_per_s.into(), free_at: 0 };
-        let only_loss = Impairment { loss_ppm: impairment.loss_ppm, seed: impairment.seed, ..Impairment::default() };
-        let lost = lost(only_loss, frames.len());
-        let (mut now_ns, mut expected) = (0, Vec::new());
-        for (number, (gap_ns, bytes)) in frames.into_iter().enumerate() {
-            now_ns += gap_ns;
-            let raw = frame(number, bytes);
-            let taken = queue.take(&raw, begin + Duration::from_nanos(now_ns), &mut memory);
-            if lost.contains(&number) {
-                prop_assert_eq!(taken, Err(DropReason::ImpairLoss));
-                continue;
-            }
-            match line.send(raw.len() - vnet_hdr::HEADER_BYTES, now_ns) {
-                None => prop_assert_eq!(taken, Err(DropReason::ImpairQueue)),
-                Some(sent_ns) => expected.push((raw, taken.unwrap(), begin + Duration::from_nanos(sent_ns))),
-            }
+    fn every_frame_is_released_on_time_or_counted(first in any_setting(), steps in prop::collection::vec(steps(), 1..30)) {
+        let link = Link::new(Impairment::default());
+        let mut comparison = Comparison { model: Model::new(link.now), link, unaccounted: 0 };
+        let none = Setting { impairment: Impairment::default(), schedule: None, trace_ms: None, age_ms: 0 };
+        for step in [Step::Set(Box::new(first))].into_iter().chain(steps).chain([Step::Set(Box::new(none))]) {
+            comparison.step(step);
         }
-        let (delay, jitter) =
-            (Duration::from_micros(impairment.delay_us), Duration::from_micros(impairment.jitter_us));
-        let (mut last, mut latest) = (begin, begin);
-        for (raw, is_corrupt, sent_at) in expected {
-            let held = queue.first().unwrap();
-            let changed: u32 = held.raw.iter().zip(&raw).map(|(a, b)| (a ^ b).count_ones()).sum();
-            prop_assert_eq!((held.raw.len(), changed, held.sent_at), (raw.len(), is_corrupt.into(), sent_at));
-            prop_assert!(held.release_at >= last && held.release_at >= sent_at + delay - jitter);
-            latest = latest.max(sent_at + delay + jitter);
-            prop_assert!(held.release_at <= latest);
-            last = held.release_at;
-            queue.remove_first(&mut memory);
-        }
-        prop_assert_eq!(queue.first(), None);
-    }
-
-    /// The total memory of all queues is limited, and all of it can be reused.
-    #[test]
-    fn memory_is_bounded(frames in prop::collection::vec((0..3_usize, 0..65_000_usize), 1..300)) {
-        const PIECES: usize = 10;
-        let now = Instant::now();
-        let mut memory = FrameMemory::new(PIECES * PIECE_BYTES);
-        let delay = Impairment { delay_us: 1_000, ..Impairment::default() };
-        let mut queues = [(); 3].map(|()| ImpairmentQueue::new(delay, now));
-        for (number, (queue, bytes)) in frames.into_iter().enumerate() {
-            let taken = queues[queue].take(&frame(number, bytes), now, &mut memory);
-            let used: usize = queues.iter().map(|queue| queue.pieces.len()).sum();
-            prop_assert_eq!(used + memory.left + memory.spare.len(), PIECES);
-            prop_assert!(taken.is_ok() || memory.left + memory.spare.len() == 0);
-            if number % 5 == 0 {
-                queues[queue].remove_first(&mut memory);
-            }
-        }
-        queues.iter_mut().for_each(|queue| queue.clear(&mut memory));
-        prop_assert_eq!(memory.left + memory.spare.len(), PIECES);
-        prop_assert!(memory.spare.len() <= SPARE_MAX);
+        comparison.count();
+        prop_assert_eq!((comparison.unaccounted, comparison.link.queue.deadline()), (0, None));
+        prop_assert!(comparison.link.queue.store.is_empty());
     }
 }
 
 #[test]
-fn as_many_frames_are_lost_as_asked_for_and_a_seed_names_them() {
-    let loss = |loss_ppm, seed| lost(Impairment { loss_ppm, seed, ..Impairment::default() }, 100_000);
-    for (ppm, frames) in
-        [(0, 0..=0), (5_000, 430..=570), (100_000, 9_700..=10_300), (1_000_000, 100_000..=100_000)]
-    {
-        let count = loss(ppm, 42).len();
-        assert!(frames.contains(&count), "{count} of 100,000 with {ppm} ppm");
+fn random_impairments_have_their_rates() {
+    let run = |words: &str| {
+        let mut link = Link::new(settings(words));
+        link.send(50_000, 60, MS);
+        link.wait(100 * MS);
+        link
+    };
+    let is_near = |found: f64, expected: f64| (found / expected - 1.0).abs() < 0.1;
+    for (words, lost, mean_burst) in [
+        ("loss 2%", 1_000.0, 1.02),
+        ("loss 10% loss-burst 4", 5_000.0, 4.0),
+        ("loss 30% loss-burst 1", 15_000.0, 1.0),
+    ] {
+        let link = run(words);
+        let bursts = link.numbers().windows(2).filter(|pair| pair[1] > pair[0] + 1).count();
+        let found = link.queue.stats().lost as f64;
+        assert!(
+            is_near(found, lost) && is_near(found / bursts as f64, mean_burst),
+            "{words}: {found} in {bursts}"
+        );
     }
-    assert_eq!(loss(100_000, 7), loss(100_000, 7));
-    assert_ne!(loss(100_000, 7), loss(100_000, 8));
+    let link = run("duplicate 5% corruption 10%");
+    let ImpairmentStats { duplicated, corrupted, .. } = link.queue.stats();
+    assert!(
+        is_near(duplicated as f64, 2_500.0) && is_near(corrupted as f64, 5_250.0),
+        "{duplicated} {corrupted}"
+    );
+    let flipped = |raw: &Vec<u8>| {
+        raw.iter().zip(frame(number_of(raw), 60, false)).map(|(a, b)| (a ^ b).count_ones()).sum::<u32>()
+    };
+    assert_eq!(link.received.iter().map(|(_, raw)| u64::from(flipped(raw))).sum::<u64>(), corrupted);
+
+    let link = run("delay 10ms reorder 25%");
+    let at_once = link.received.iter().filter(|(at, raw)| *at == MS * number_of(raw) as u32).count();
+    assert!(is_near(at_once as f64, 12_500.0), "{at_once}");
 }
 
 #[test]
-fn one_queue_has_a_bound_of_its_own() {
-    let now = Instant::now();
-    let mut memory = FrameMemory::new(1 << 30);
-    let delay = Impairment { delay_us: 1_000, ..Impairment::default() };
-    let mut queue = ImpairmentQueue::new(delay, now);
-    let held = (0..10_000).take_while(|number| queue.take(&frame(*number, 65_000), now, &mut memory).is_ok());
-    assert_eq!(held.count(), 4 * PIECES_MAX);
+fn a_seed_loses_the_frames_that_it_lost_in_earlier_versions() {
+    let mut link =
+        Link::new(Impairment { seed: 42, ..settings("loss 20% duplicate 50% delay 1ms jitter 1ms") });
+    link.send(30, 60, 2 * MS);
+    let lost: Vec<usize> = (0..30).filter(|number| !link.numbers().contains(number)).collect();
+    assert_eq!(lost, [1, 4, 6, 9, 13, 18, 19, 20, 23]);
 }
 
 #[test]
-fn a_delay_does_not_limit_the_throughput() {
-    let (begin, mut memory) = (Instant::now(), FrameMemory::new(1 << 30));
-    let delay = Impairment { delay_us: 5_000, ..Impairment::default() };
-    let mut queue = ImpairmentQueue::new(delay, begin);
-    for number in 0..50_000 {
-        // 10 Gbit/s: more than 4,000 frames are in flight.
-        let now = begin + Duration::from_nanos(1_211 * number as u64);
-        while queue.first().is_some_and(|held| held.release_at <= now) {
-            queue.remove_first(&mut memory);
-        }
-        assert_eq!(queue.take(&frame(number, 1_514), now, &mut memory), Ok(false), "frame {number}");
+fn jitter_keeps_its_mean_only_if_it_may_reorder() {
+    for (jitter_reorders, mean_ms) in [(false, 73..77), (true, 49..51)] {
+        let mut link = Link::new(Impairment { jitter_reorders, ..settings("delay 50ms jitter 40ms") });
+        link.send(5_000, 100, 2 * MS);
+        let found = link.queue.stats().mean_delay_us().unwrap() / 1000;
+        assert!(mean_ms.contains(&found) && link.numbers().is_sorted() != jitter_reorders, "{found}");
     }
 }
 
 #[test]
-fn frames_without_a_checksum_of_their_own_are_not_changed() {
-    let mut raw = frame(0, 100);
-    raw[0] = vnet_hdr::F_NEEDS_CSUM;
-    assert!(!corrupt(&mut raw, u64::MAX) && !corrupt(&mut [0; vnet_hdr::HEADER_BYTES + 14], 0));
-    raw[0] = vnet_hdr::F_DATA_VALID;
-    assert!(corrupt(&mut raw, u64::MAX) && raw[0] == 0);
+fn new_settings_act_on_the_frames_that_are_waiting() {
+    for old in ["rate 100kbit", "rate 1kbit", "delay 60s"] {
+        let mut link = Link::new(settings(old));
+        link.send(100, 1_500, Duration::ZERO);
+        link.set(settings("rate 100mbit delay 1ms"));
+        link.send(10, 1_500, MS);
+        link.wait(MS);
+        let stats = link.queue.stats();
+        assert_eq!((stats.frames, stats.released, link.queue.deadline()), (10, 10, None), "{old}");
+        assert!(link.numbers().is_sorted() && link.received.len() > 50, "{old}");
+    }
+    let mut link = Link::new(settings("rate 100mbit"));
+    link.send(400, 1_500, Duration::ZERO);
+    link.set(settings("rate 1mbit"));
+    link.wait(600 * MS);
+    assert_eq!((link.received.len(), link.queue.stats().overflowed), (45, 355), "64 KiB are left");
 }
 
 #[test]
 fn a_limit_replaces_the_default_queue() {
-    for (delay_us, bits_per_s, limit_frames, expected) in
-        [(0, 1_000_000, 5, 5), (0, 1_000_000, 900, 900), (1_000, 0, 7, 7), (0, 0, 7, 1_000)]
-    {
-        let (now, mut memory) = (Instant::now(), FrameMemory::new(1 << 30));
-        let impairment = Impairment { delay_us, bits_per_s, limit_frames, ..Impairment::default() };
-        let mut queue = ImpairmentQueue::new(impairment, now);
-        for _ in 0..2 {
-            let taken = (0..1_000).filter(|n| queue.take(&frame(*n, 1_500), now, &mut memory).is_ok());
-            assert_eq!(taken.count(), expected, "{impairment}");
-            queue.remove_first(&mut memory);
-            assert_eq!(queue.take(&frame(0, 100), now, &mut memory), Ok(false));
-            queue.clear(&mut memory);
-        }
+    for (words, expected) in [
+        ("rate 1mbit limit 5", 5),
+        ("rate 1mbit limit 900", 900),
+        ("delay 1ms limit 7", 7),
+        ("limit 7", 1_000),
+    ] {
+        let mut link = Link::new(settings(words));
+        link.send(1_000, 1_500, Duration::ZERO);
+        link.wait(Duration::from_secs(60));
+        assert_eq!(link.received.len(), expected, "{words}");
     }
+}
+
+#[test]
+fn a_delay_does_not_limit_the_throughput() {
+    let mut link = Link::new(settings("delay 5ms"));
+    // 10 Gbit/s: more than 4,000 frames are in flight.
+    link.send(20_000, 1_514, Duration::from_nanos(1_211));
+    assert_eq!(link.queue.stats().overflowed, 0);
+}
+
+#[test]
+fn codel_drops_at_the_times_of_its_control_law() {
+    let mut impairment = settings("rate 8mbit");
+    impairment.use_codel(None, None);
+    let mut link = Link::new(impairment);
+    // Each frame takes one millisecond, so the sixth is the first that has waited for the target.
+    link.send(900, 1_000, Duration::ZERO);
+    link.wait(400 * MS);
+    let pairs = link.received.windows(2).filter(|pair| number_of(&pair[1].1) > number_of(&pair[0].1) + 1);
+    let drops_ms: Vec<u128> = pairs.map(|pair| pair[0].0.as_millis()).collect();
+    // The gaps are 100 ms divided by the square roots of 1, 2, 3 and 4.
+    assert_eq!(drops_ms, [105, 205, 276, 334, 384]);
+}
+
+#[test]
+fn frames_with_a_partial_checksum_are_not_corrupted() {
+    let corrupt = |raw: &mut [u8]| Chance::of_frame(1, 0).corrupt(&settings("corruption 100%"), raw);
+    let mut raw = frame(0, 100, false);
+    raw[0] = vnet_hdr::F_NEEDS_CSUM;
+    assert!(!corrupt(&mut raw) && !corrupt(&mut [0; vnet_hdr::HEADER_BYTES + 14]));
+    raw[0] = vnet_hdr::F_DATA_VALID;
+    assert!(corrupt(&mut raw) && raw[0] == 0);
+}
+
+#[test]
+fn frames_count_as_late_if_the_caller_falls_behind() {
+    let mut link = Link::new(settings("delay 10ms"));
+    link.send(5, 100, MS);
+    link.now += 20 * MS;
+    link.wait(MS);
+    assert_eq!(link.queue.stats().late, 5);
+    link.queue.set_behind(true, link.now);
+    link.send(10, 100, MS);
+    link.queue.set_behind(false, link.now);
+    link.send(10, 100, 10 * MS);
+    assert_eq!(link.queue.stats().late, 5 + 7);
 }
