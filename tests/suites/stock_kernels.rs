@@ -11,6 +11,7 @@ use vswitch_tests::pages::machine::Reader;
 use vswitch_tests::pages::root;
 
 mod apparmor;
+mod netem;
 mod transfers;
 
 /// Runs the steps on a kernel that `packaging/setup` has downloaded. A boot is expensive, so all steps run even if one fails.
@@ -47,6 +48,7 @@ fn debian_12() {
             ("README", follow_readme),
             ("transfers", transfers::are_lossless),
             ("wires", pass_frames_through_wires),
+            ("netem and CoDel", netem::impairments_match),
         ],
     );
 }
