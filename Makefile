@@ -203,7 +203,7 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 	$(WITH_PEERS) $(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
 # A part that fails does not stop the others. PARTS repeats some parts, and keeps the results of the rest.
-ALL_PARTS := run $(if $(LAB),,labs encryption lan vhost uplink nat captures impairments internet)
+ALL_PARTS := run impairments $(if $(LAB),,labs encryption lan vhost uplink nat captures internet)
 bench-full: ## measure all tables of docs/performance.md (30 minutes plus the build; most need root)
 	@packaging/setup test bench tunnels dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
@@ -268,10 +268,10 @@ bench-uplink: ## compare the frame rate between guests on two hosts with Open vS
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf uplink $(BENCH_ARGS)
 
-bench-impairments: ## measure the accuracy of delay, rate and loss, and 100 impaired links at once (needs root; 3 minutes)
+bench-impairments: ## compare impaired links with their settings and with published models of TCP (6 minutes)
 	@packaging/setup test bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
-	$(RELEASE)/vswitch-perf impairments $(BENCH_ARGS)
+	$(LAB) $(RELEASE)/vswitch-perf impairments $(BENCH_ARGS)
 
 # The simulator runs separately, so that it does not compete with the traffic tests for CPU time.
 soak: ## run the combination, traffic, power failure and cluster soak tests for SECONDS (600) each, and test all sizes and offloads

@@ -3,7 +3,7 @@
 //! A vswitch wire connects two network namespaces. Two other namespaces are connected through two VDE switches with `wirefilter`
 //! between them. In each round, every setting is measured on both links in turn. Delay is measured with pings on an otherwise
 //! idle machine, minus the round-trip time without impairment. For vswitch, that baseline uses the slow path, as impaired traffic
-//! does.
+//! does. [`validation`] adds the comparison with published results.
 
 use std::net::UdpSocket;
 use std::path::PathBuf;
@@ -18,6 +18,8 @@ use crate::lab::find_program;
 use crate::report::publish;
 use crate::report::table::Table;
 use crate::stats::{Summary, quantile};
+
+mod validation;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Impairments {
@@ -250,11 +252,24 @@ fn median(samples: &[f64]) -> anyhow::Result<f64> {
     Ok(Summary::of(samples).context("there are no samples")?.median)
 }
 
-/// Takes all measurements, and prints and saves two tables.
+/// Formats the median and the spread.
+fn shown(samples: &[f64]) -> String {
+    Summary::of(samples).map_or_else(String::new, |summary| {
+        let (low, high) = summary.spread();
+        format!("{:.2} ({low:.2}-{high:.2})", summary.median)
+    })
+}
+
+/// Takes all measurements, and prints and saves their tables.
 ///
 /// # Errors
-/// Fails if a measurement fails, or if vswitch's delays or rates are out of tolerance.
+/// Fails if a measurement fails, or if vswitch's results are out of tolerance.
 pub fn run(args: &Impairments) -> anyhow::Result<()> {
+    let validated = validation::run(args.rounds as usize, &args.out);
+    compare(args).and(validated)
+}
+
+fn compare(args: &Impairments) -> anyhow::Result<()> {
     let mut links = vec![Link::of_vswitch()];
     let has_vde = ["wirefilter", "vde_switch"].iter().all(|name| find_program(name).is_some());
     if has_vde {
@@ -274,13 +289,7 @@ pub fn run(args: &Impairments) -> anyhow::Result<()> {
     let mut table =
         Table::new(["Setting".to_owned()].into_iter().chain(links.iter().map(|link| link.name.into())));
     for (asked, samples) in ASKED.iter().zip(&samples) {
-        let shown = |samples: &Vec<f64>| {
-            Summary::of(samples).map_or_else(String::new, |summary| {
-                let (low, high) = summary.spread();
-                format!("{:.2} ({low:.2}-{high:.2})", summary.median)
-            })
-        };
-        table.push([asked.title()].into_iter().chain(samples.iter().map(shown)));
+        table.push([asked.title()].into_iter().chain(samples.iter().map(|samples| shown(samples))));
     }
     drop(links);
     publish::save(&table, &args.out, "impairments")?;

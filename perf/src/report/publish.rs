@@ -104,9 +104,10 @@ const TABLES: [Contents; 5] = [
 ];
 
 /// Names of the tables that other benchmarks store in the run's directory with [`save`].
-const SAVED: [&str; 12] = [
+const SAVED: [&str; 14] = [
     "captures",
     "chain",
+    "emulated-rates",
     "encryption",
     "impairments",
     "impaired-links",
@@ -116,6 +117,7 @@ const SAVED: [&str; 12] = [
     "loaded-encrypted",
     "nat",
     "uplink",
+    "validation",
     "vhost",
 ];
 
