@@ -11,8 +11,8 @@ use std::time::{Duration, Instant, SystemTime, UNIX_EPOCH};
 use anyhow::{Context, ensure};
 use nix::sys::socket::{setsockopt, sockopt};
 use vswitch_proto::api::Impaired;
-use vswitch_tests::Lab;
 use vswitch_tests::netns::inside;
+use vswitch_tests::{Host, Lab};
 
 use super::{median, shown};
 use crate::report::publish;
@@ -64,16 +64,29 @@ const FLOWS: [Flow; 4] = [
     },
 ];
 
-/// Time for the flows to leave slow start behind, and time for which they are measured.
-const FLOW_TIMES: [Duration; 2] = [Duration::from_secs(40), Duration::from_secs(60)];
+/// The packet with which periodic losses begin. It ends slow start at the peak of CUBIC's steady cycle, which CUBIC would otherwise
+/// approach for many minutes.
+const FIRST_LOSS: u32 = 190;
 
-const RATES_MBIT: [u32; 6] = [100, 500, 1_000, 1_500, 2_500, 4_000];
+/// Time for the flows to leave slow start behind, and time for which they are measured.
+const FLOW_TIMES: [Duration; 2] = [Duration::from_secs(20), Duration::from_secs(60)];
+
+const RATES_MBIT: [u32; 7] = [100, 500, 1_000, 1_500, 2_500, 4_000, 6_000];
 
 /// Share of a rate that TCP must reach, without a warning, for the emulation to count as faithful.
 const FAITHFUL: f64 = 0.98;
 
 /// The packets per millisecond in each second of the trace.
 const TRACE: [usize; 8] = [1, 4, 2, 5, 1, 3, 5, 2];
+
+/// In an ordinary user's lab, this program is root. This script gives the daemon another ID, so that it runs in rootless mode.
+const RUN_AS_USER: &str = r#"
+mkdir -p /run/build /run/user /run/vswitch
+mount --bind /mnt /run/build
+printf '#!/bin/sh\nHOME=/tmp XDG_RUNTIME_DIR=/run/user exec unshare --map-user=1000 --map-group=1000 /run/build/vswitchd "$@"\n' >/run/vswitchd
+chmod +x /run/vswitchd
+mount --bind /run/vswitchd /mnt/vswitchd
+"#;
 
 /// Creates a veth pair without offloads between the namespaces `n1` and `n2`.
 const VETH_PAIR: &str = "
@@ -114,9 +127,13 @@ struct Wires {
 
 impl Wires {
     fn new(count: usize) -> anyhow::Result<Wires> {
-        // In an ordinary user's lab, the daemon has no privileges anyway.
-        let is_root = !vswitch_sys::features::is_in_user_namespace();
-        let lab = if is_root { Lab::with_ports("rootless") } else { Lab::new() };
+        let lab = if vswitch_sys::features::is_in_user_namespace() {
+            let host = Host::new();
+            host.sh(RUN_AS_USER);
+            Lab::with(host, &["--socket=/run/vswitch/vswitchd.sock"])
+        } else {
+            Lab::with_ports("rootless")
+        };
         let node = |end: u8| {
             let exec: Vec<String> =
                 (0..count).map(|n| format!("ip address add 10.0.{n}.{end}/24 dev eth{n}")).collect();
@@ -132,6 +149,7 @@ impl Wires {
         );
         fs::write(lab.path("/tmp/v.clab.yml"), text)?;
         lab.ok(&["lab", "up", "/tmp/v.clab.yml"]);
+        eprintln!("without an impairment, the path of the wires is: {}", lab.port("clab-v-a").path);
         Ok(Wires { ends: ["clab-v-a", "clab-v-b"].map(|node| lab.netns(node)), lab })
     }
 
@@ -154,8 +172,9 @@ impl Wires {
             let percent = if *is_periodic { 0.0 } else { 100.0 / f64::from(*loss_period) };
             self.impair(wire, &[&format!("--delay={round_trip_ms}ms"), &format!("--loss={percent}")]);
             if *is_periodic {
-                let rule =
-                    format!("iifname eth{wire} meta length 1500 numgen inc mod {loss_period} == 1000 drop");
+                let rule = format!(
+                    "iifname eth{wire} meta length 1500 numgen inc mod {loss_period} == {FIRST_LOSS} drop"
+                );
                 let rules = format!(
                     "add table ip v; add chain ip v in {{ type filter hook input priority 0; }}; add rule ip v in {rule}"
                 );
