@@ -246,7 +246,7 @@ impl Fabric {
     }
 
     fn open_tap(&self, new: &NewInterface<'_>, dataplane: &Dataplane) -> Result<Tap, FabricError> {
-        let (tap, interfaces) = self.pairs.open_tap(new)?;
+        let (tap, interfaces) = self.pairs.open_tap(new, &dataplane.tables())?;
         let mut fast = self.fast();
         fast.attach_port(new.port, interfaces)?;
         let before = fast.counts(new.port).ok().flatten().unwrap_or_default();

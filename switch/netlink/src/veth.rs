@@ -167,15 +167,6 @@ pub fn set_mtu(ns: &NetNs, name: &str, mtu: u32) -> Result<(), NetlinkError> {
     })
 }
 
-/// Sets the length of an interface's transmit queue, in frames. A TAP keeps the frames that are in its queue.
-pub fn set_queue_length(ns: &NetNs, name: &str, frames: u32) -> Result<(), NetlinkError> {
-    visit(ns, async |handle| {
-        let link = LinkUnspec::new_with_name(name).append_extra_attribute(LinkAttribute::TxQueueLen(frames));
-        let set = unless_gone(handle.link().set(link.build()).execute().await);
-        set.map(drop).map_err(request(|| format!("setting the queue length of {name} to {frames}")))
-    })
-}
-
 /// Disables transmit checksum offload, so that the interface sends only fully checksummed frames that fit its MTU.
 pub fn disable_checksum_offload(ns: &NetNs, name: &str) -> Result<(), NetlinkError> {
     let disabled = ns.run(|| ethtool::disable_tx_checksum_offload(name)).map_err(NetlinkError::Namespace)?;

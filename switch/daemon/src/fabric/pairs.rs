@@ -13,18 +13,20 @@ use vswitch_datapath::tables::Tables;
 use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
 use vswitch_fastpath::{Counts, PORTS_MAX, PortInterfaces};
 use vswitch_netlink::{self as netlink, GSO_BYTES, HostEnd, Link, LinkConfig, NetlinkError};
+use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{EndpointId, PortId};
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
-use super::{FabricError, NewInterface, SlowReason, other_end};
+use super::{FabricError, NewInterface, SlowReason};
 
 /// Base for the interface indexes of the ports' veth ends in the fast path namespace. Each index is this value plus the port
 /// number. The kernel numbers interfaces from 1 in each namespace.
 pub(super) const FIRST_INDEX: u32 = 1 << 30;
 
 /// Length of the queue from a port to its worker, in frames. Each slot takes eight bytes. The queue is shorter than on other TAPs
-/// ([`netlink::TX_QUEUE_FRAMES`]), because most frames bypass it.
+/// ([`netlink::TX_QUEUE_FRAMES`]), because most frames bypass it. Wires get the longer queue, which holds the bursts of single
+/// packets on an impaired link. It cannot be lengthened on demand, because the kernel drops frames during that change.
 const SLOW_QUEUE_FRAMES: u32 = 2048;
 
 /// A fabric's network namespace, and the ports that this process has opened in it.
@@ -75,13 +77,18 @@ impl Pairs {
     }
 
     /// Opens the TAP of a port whose veth pair exists.
-    pub(super) fn open_tap(&self, new: &NewInterface<'_>) -> Result<(Tap, PortInterfaces), FabricError> {
+    pub(super) fn open_tap(
+        &self,
+        new: &NewInterface<'_>,
+        tables: &Tables,
+    ) -> Result<(Tap, PortInterfaces), FabricError> {
         let name = tap_name(new.port);
         let tap = Tap::open(&self.namespace, &name, TapConfig { must_be_new: false, ..new.config })?;
+        let is_wire = tables.port(new.port).is_some_and(|(_, network)| network.kind == NetworkKind::Wire);
         let link = LinkConfig {
             addresses: Vec::new(),
             gateways: Vec::new(),
-            tx_queue_frames: SLOW_QUEUE_FRAMES,
+            tx_queue_frames: if is_wire { netlink::TX_QUEUE_FRAMES } else { SLOW_QUEUE_FRAMES },
             gso_bytes: new.link.gso_bytes.min(GSO_BYTES),
             ..new.link.clone()
         };
@@ -95,25 +102,6 @@ impl Pairs {
     pub(super) fn set_link(&self, port: PortId, settings: &LinkSettings) {
         if let Some(open) = lock(&self.ports).get_mut(&port) {
             *open = OpenPort::new(open.interfaces, settings, open.before);
-        }
-    }
-
-    /// Gives an impaired port, and the other end of its wire, the queue of an ordinary TAP. All their frames pass through it,
-    /// including the burst of a whole TCP window.
-    pub(super) fn lengthen_queues(&self, port: PortId, tables: &Tables) {
-        let ends = [Some(port), other_end(tables, port)].into_iter().flatten();
-        let is_impaired = |end| {
-            lock(&self.ports).get(&end).is_some_and(|open| open.slow_because == Some(SlowReason::Impaired))
-        };
-        if !ends.clone().any(is_impaired) {
-            return;
-        }
-        for end in ends.filter(|end| self.has(*end)) {
-            if let Err(error) =
-                netlink::set_queue_length(&self.namespace, &tap_name(end), netlink::TX_QUEUE_FRAMES)
-            {
-                tracing::warn!(port = %end, %error, "an impaired link may lose bursts of frames");
-            }
         }
     }
 

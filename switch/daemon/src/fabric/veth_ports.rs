@@ -29,12 +29,10 @@ impl<'a> VethPorts<'a> {
     }
 
     pub fn attach(self, new: &NewInterface<'_>, dataplane: &Dataplane) -> Result<Tap, FabricError> {
-        let tap = match self {
+        match self {
             VethPorts::Programs(fabric) => fabric.attach(new, dataplane),
             VethPorts::Rules(wires) => wires.attach(new, dataplane),
-        }?;
-        self.pairs().lengthen_queues(new.port, &dataplane.tables());
-        Ok(tap)
+        }
     }
 
     /// Removes a port, and its veth pair unless `is_kept` is set.
@@ -58,7 +56,6 @@ impl<'a> VethPorts<'a> {
             VethPorts::Programs(fabric) => fabric.set_link(port, settings, dataplane),
             VethPorts::Rules(wires) => applied = wires.set_link(port, settings, dataplane),
         }
-        self.pairs().lengthen_queues(port, &dataplane.tables());
         self.pairs().set_carrier(port, !settings.is_down)?;
         Ok(applied?)
     }

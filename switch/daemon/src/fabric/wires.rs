@@ -91,7 +91,7 @@ impl Wires {
         }
         let is_kept = self.pairs.create(new)?;
         let open = || {
-            let (tap, interfaces) = self.pairs.open_tap(new)?;
+            let (tap, interfaces) = self.pairs.open_tap(new, &dataplane.tables())?;
             let mut state = self.state();
             let open = OpenPort::new(interfaces, &new.settings, state.rules.counts(new.port));
             lock(&self.pairs.ports).insert(new.port, open);
