@@ -322,6 +322,36 @@ fn a_replica_that_stops_without_a_quorum_loses_its_name_on_other_nodes() {
     wait_for_site(&addresses[..1]);
     two.ctl(&["start", "two"]).succeeded("start");
     wait_for_site(&addresses);
+
+    // Only the first node loses the leader, so the cluster records the stop, but that node does not hear of it.
+    cluster.set_one_way_cut(0, 1, true);
+    cluster.set_one_way_cut(1, 0, true);
+    cluster.set_cable(0, true);
+    two.ok_again(&["network", "create", "-d", "overlay", "proof-of-quorum"]);
+    two.ok(&["stop", "-t0", "two"]);
+    wait_until(
+        "the cluster records the stop",
+        || cluster.labs[0].ok(&["network", "inspect", "net"]),
+        |network| !network.contains("\"two\""),
+    );
+    two.ok_again(&["network", "rm", "proof-of-quorum"]);
+    wait_for_site(&addresses[..1]);
+}
+
+#[test]
+fn a_failed_node_stays_out_of_dns_when_the_daemon_restarts() {
+    let mut cluster = cluster(2);
+    cluster.labs[0].run_idle("one", &["--net=net", "--network-alias=site"]);
+    cluster.labs[1].run_idle("two", &["--net=net", "--network-alias=site"]);
+    let listed = |lab: &Lab| lab.ok(&["exec", "one", "grep", "-cw", "site$", "/etc/hosts"]);
+    wait_until("the name has both replicas", || listed(&cluster.labs[0]), |count| count == "2\n");
+    cluster.set_cable(1, false);
+    wait_until("the name has one replica", || listed(&cluster.labs[0]), |count| count == "1\n");
+    cluster.labs[0].kill9();
+    cluster.labs[0].start();
+    assert_eq!(listed(&cluster.labs[0]), "1\n");
+    cluster.set_cable(1, true);
+    wait_until("the replica is back", || listed(&cluster.labs[0]), |count| count == "2\n");
 }
 
 /// The container's node never tunnels such packets, so the test sends them in its place.

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
-use vswitch_proto::id::{EndpointId, Name, NetworkId, NodeId};
+use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, NodeId};
 
 use crate::View;
 use crate::shared::Lease;
@@ -92,15 +92,28 @@ impl<'a> View<'a> {
         sharing
     }
 
+    /// Returns the leases of a node that have a cluster-wide port, or share a name with another lease.
+    pub fn replicas_on(self, node: NodeId) -> impl Iterator<Item = &'a Lease> {
+        let mut holders = BTreeMap::new();
+        for lease in self.local.overlays().flat_map(|network| self.shared.leases_in(network)) {
+            names(lease).for_each(|name| *holders.entry((lease.network, name)).or_insert(0) += 1);
+        }
+        self.shared.leases_of(node).filter(move |lease| {
+            lease.service.is_some() || names(lease).any(|name| holders.get(&(lease.network, name)) > Some(&1))
+        })
+    }
+
+    /// Whether an endpoint of this node has an interface with this MAC address.
+    pub fn has_interface(self, endpoint: &EndpointId, mac: MacAddr) -> bool {
+        let interface = self.local.endpoint(endpoint).and_then(|endpoint| endpoint.interface.as_ref());
+        interface.is_some_and(|interface| interface.mac == mac)
+    }
+
     /// Returns this node's leases at which other nodes no longer reach a container, because the container has stopped or has
     /// another MAC address. Without a quorum, the cluster cannot record this.
     pub fn abandoned_leases(self) -> impl Iterator<Item = EndpointId> + use<'a> {
-        let is_reached = move |lease: &Lease| {
-            let interface =
-                self.local.endpoint(&lease.endpoint).and_then(|endpoint| endpoint.interface.as_ref());
-            interface.is_some_and(|interface| interface.mac == lease.addresses.mac)
-        };
-        self.shared.leases_of(self.me).filter(move |lease| !is_reached(lease)).map(|lease| lease.endpoint)
+        let is_gone = move |lease: &&Lease| !self.has_interface(&lease.endpoint, lease.addresses.mac);
+        self.shared.leases_of(self.me).filter(is_gone).map(|lease| lease.endpoint)
     }
 }
 

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use vswitch_proto::command::Protocol;
-use vswitch_proto::id::{Name, NetworkId, NodeId, Vni};
+use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, NodeId, Vni};
 
 use crate::host::underlay_probe::Scope;
 use crate::shared::Daemon;
@@ -36,6 +36,8 @@ pub enum Query {
     /// Checks that the node is running and reachable, and requests the leases whose containers are gone although the cluster's
     /// state still has them.
     Gone,
+    /// Like [`Query::Gone`], from a node whose copy of the cluster's state may be out of date. It asks about the leases that it knows.
+    GoneAmong { leases: Vec<(EndpointId, MacAddr)> },
     /// Starts an underlay probe with this random ID. The reply says whether the node takes part.
     #[serde(rename = "begin_trial")]
     StartProbe {
@@ -74,9 +76,18 @@ pub async fn ask_all<T: DeserializeOwned + Send + 'static>(
     question: &Query,
     limit: Duration,
 ) -> Vec<(NodeId, Name, Result<T, Unobserved>)> {
+    ask_each(daemon, nodes, |_| question.clone(), limit).await
+}
+
+/// Like [`ask_all`], with a separate query for each node.
+pub async fn ask_each<T: DeserializeOwned + Send + 'static>(
+    daemon: &Arc<Daemon>,
+    nodes: impl IntoIterator<Item = (NodeId, Name)>,
+    question: impl Fn(NodeId) -> Query,
+    limit: Duration,
+) -> Vec<(NodeId, Name, Result<T, Unobserved>)> {
     let ask_one = |(node, name)| {
-        let daemon = Arc::clone(daemon);
-        let question = question.clone();
+        let (daemon, question) = (Arc::clone(daemon), question(node));
         (node, name, async move { ask(&daemon, node, &question).await })
     };
     let asked: Vec<_> = nodes.into_iter().map(ask_one).collect();

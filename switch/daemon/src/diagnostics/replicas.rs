@@ -4,7 +4,7 @@
 //! Each node checks for itself, because a node that the leader shows as down may still serve the clients of other nodes, and because
 //! a failover must not need a quorum.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,12 +12,13 @@ use tokio::time::{Instant, MissedTickBehavior, interval};
 use vswitch_consensus::observer::Unobserved;
 use vswitch_consensus::service::{OBSERVE_TIMEOUT, PeerContact};
 use vswitch_datapath::gateway::dns::REPLICA_TTL_S;
-use vswitch_proto::id::{EndpointId, NodeId};
+use vswitch_proto::id::{EndpointId, MacAddr, NodeId};
+use vswitch_state::View;
 use vswitch_state::replicas::Outages;
 use vswitch_sys::lock;
 
 use super::query::{self, Query};
-use crate::shared::Daemon;
+use crate::shared::{Daemon, silent_nodes};
 
 /// Interval between checks while this node sends frames to other nodes.
 const BUSY_INTERVAL: Duration = Duration::from_secs(2);
@@ -25,7 +26,7 @@ const BUSY_INTERVAL: Duration = Duration::from_secs(2);
 const IDLE_INTERVAL: Duration = Duration::from_secs(30);
 /// Number of unanswered checks in a row after which a node is silent.
 const FAILURES_MAX: u64 = 2;
-/// Maximum number of abandoned leases in a reply.
+/// Maximum number of leases in a query or a reply.
 const LEASES_MAX: usize = 256;
 
 // The manual promises that clients avoid a failed node after 12 seconds, even if they cache DNS responses.
@@ -79,6 +80,35 @@ pub fn abandoned_leases(daemon: &Daemon) -> Vec<EndpointId> {
     daemon.recorded_snapshot().view().abandoned_leases().take(LEASES_MAX).collect()
 }
 
+/// Answers [`Query::GoneAmong`].
+pub fn gone_among(daemon: &Daemon, leases: Vec<(EndpointId, MacAddr)>) -> Vec<EndpointId> {
+    let seen = daemon.recorded_snapshot();
+    let gone = leases.into_iter().take(LEASES_MAX).filter(|(id, mac)| !seen.view().has_interface(id, *mac));
+    gone.map(|(id, _)| id).collect()
+}
+
+/// Returns the query that checks a node. Without a leader, this node misses the changes of the cluster's state, even if the other
+/// node does not.
+fn question(daemon: &Daemon, view: View<'_>, node: NodeId) -> Query {
+    if daemon.cluster.has_leader() {
+        return Query::Gone;
+    }
+    let leases = view.replicas_on(node).take(LEASES_MAX);
+    Query::GoneAmong { leases: leases.map(|lease| (lease.endpoint, lease.addresses.mac)).collect() }
+}
+
+/// Publishes the results of the checks.
+async fn publish(daemon: &Arc<Daemon>, peers: &BTreeMap<NodeId, Peer>) {
+    let nodes: BTreeSet<NodeId> =
+        peers.iter().filter(|(_, peer)| peer.is_silent()).map(|(node, _)| *node).collect();
+    if nodes != daemon.snapshot().outages.nodes {
+        let nodes = nodes.clone();
+        daemon.blocking(move |daemon| silent_nodes::save(&daemon.config.data_dir, &nodes)).await;
+    }
+    let leases = peers.iter().flat_map(|(node, peer)| peer.abandoned.iter().map(|id| (*node, *id)));
+    daemon.set_outages(Outages { nodes, leases: leases.collect() });
+}
+
 /// Returns the number of frames that the workers and the fast path have sent to other nodes.
 fn sent_frames(daemon: &Daemon) -> u64 {
     let fast = daemon.fabric.as_ref().map_or(0, |fabric| fabric.tunnel_counts().sent_frames);
@@ -87,7 +117,8 @@ fn sent_frames(daemon: &Daemon) -> u64 {
 
 /// Keeps the daemon's [`Outages`] up to date, for as long as the daemon runs.
 pub async fn keep(daemon: Arc<Daemon>) {
-    let mut peers: BTreeMap<NodeId, Peer> = BTreeMap::new();
+    let silent = |node: &NodeId| (*node, Peer { failures: FAILURES_MAX, ..Peer::default() });
+    let mut peers: BTreeMap<NodeId, Peer> = daemon.snapshot().outages.nodes.iter().map(silent).collect();
     let (mut sent_before, mut shared_before) = (0, daemon.cluster.state());
     let mut rounds = interval(BUSY_INTERVAL);
     rounds.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -112,7 +143,8 @@ pub async fn keep(daemon: Arc<Daemon>) {
             peer.is_due(names.contains(node), ports.contains(node), contact, is_busy)
                 || has_advanced && !peer.abandoned.is_empty()
         });
-        for (node, name, answer) in query::ask_all(&daemon, asked, &Query::Gone, OBSERVE_TIMEOUT).await {
+        let question = |node| question(&daemon, seen.view(), node);
+        for (node, name, answer) in query::ask_each(&daemon, asked, question, OBSERVE_TIMEOUT).await {
             let peer = peers.entry(node).or_default();
             let was_silent = peer.is_silent();
             peer.checked_at = Some(Instant::now());
@@ -131,13 +163,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
                 _ => {}
             }
         }
-        daemon.set_outages(Outages {
-            nodes: peers.iter().filter(|(_, peer)| peer.is_silent()).map(|(node, _)| *node).collect(),
-            leases: peers
-                .iter()
-                .flat_map(|(node, peer)| peer.abandoned.iter().map(|id| (*node, *id)))
-                .collect(),
-        });
+        publish(&daemon, &peers).await;
     }
 }
 

@@ -58,6 +58,7 @@ pub mod port_problems;
 pub mod port_readings;
 pub mod published;
 pub mod restarts;
+pub mod silent_nodes;
 pub mod udp_clients;
 pub mod unanswered;
 pub mod waits;
@@ -124,6 +125,7 @@ impl Daemon {
     ) -> Daemon {
         let settings = ArcSwap::from_pointee(interface_settings(&config, None));
         let dhcp_leases = DhcpLeases::load(&config.data_dir);
+        let outages = Outages { nodes: silent_nodes::load(&config.data_dir), ..Outages::default() };
         let lans = LanFacts { leases: dhcp_leases.all(), ..LanFacts::default() };
         Daemon {
             dhcp_leases,
@@ -154,7 +156,7 @@ impl Daemon {
             observed_change: Notify::new(),
             down_inside: Mutex::default(),
             lans: Mutex::new(Arc::new(lans)),
-            outages: ArcSwap::default(),
+            outages: ArcSwap::from_pointee(outages),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),
             shims: Mutex::default(),
