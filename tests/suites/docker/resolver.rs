@@ -8,6 +8,7 @@ use vswitch_tests::netns::inside;
 use vswitch_tests::outside::{own_configuration, set_name_servers};
 
 use super::*;
+use crate::combination::probes::resolve;
 
 /// Runs a script with the host's programs in a container's network namespace, with Docker's resolver as the DNS server.
 fn in_network_of(docker: &Docker, container: &str, script: &str) -> String {
@@ -91,7 +92,23 @@ fn names_resolve_across_hosts_without_a_dns_flag() {
         assert_says(&first_query, &[address]);
     }
     links_and_priorities_apply_from_the_first_query(one, two);
+    links_apply_before_docker_describes_them(one);
     docker_answers_while_the_daemon_is_down(one, &known_to_docker);
+}
+
+/// When a host boots, Docker starts containers before it serves its API.
+fn links_apply_before_docker_describes_them(one: &mut Docker) {
+    one.starts("linked", &["--net=blue", "--link=near:api"]);
+    let namespace = one.path(format!("/proc/{}/ns/net", one.pid("linked")));
+    one.kill9();
+    one.sh("mv /run/docker.sock /run/hidden.sock");
+    one.start();
+    let resolve = |name| resolve(&namespace, [127, 0, 0, 11].into(), name, false).unwrap_or_default();
+    wait_until("the proxy runs", || resolve("far"), |found| *found == [[10, 5, 0, 9].into()].into());
+    assert_eq!(resolve("api"), [[10, 5, 0, 8].into()].into());
+    assert_eq!(resolve("web").len(), 2, "a name keeps its replica on the other host");
+    one.sh("mv /run/hidden.sock /run/docker.sock");
+    one.does(&["rm", "-f", "linked"]);
 }
 
 fn links_and_priorities_apply_from_the_first_query(one: &Docker, two: &Docker) {

@@ -14,7 +14,7 @@ use std::{env, fs};
 use vswitch_proto::command::{ContainerKind, NetnsIdentity, Runtime};
 use vswitch_proto::id::ContainerId;
 
-use super::docker_dns::proxy::{Proxy, Resolve, Servers};
+use super::docker_dns::proxy::{Proxy, Resolve, Response, Servers};
 use super::namespaces::Namespaces;
 use crate::shared::{Daemon, blocking};
 use vswitch_datapath::forward::{EntryPoint, Ingress};
@@ -157,11 +157,11 @@ fn read_bridges() -> BTreeMap<ContainerId, Vec<Bridge>> {
 }
 
 /// Returns the response to a query, or `None` if it is for aardvark-dns. A name on the container's own bridges takes precedence.
-async fn resolve(daemon: Arc<Daemon>, container: ContainerId, query: Query<'_>) -> Option<Vec<u8>> {
+async fn resolve(daemon: Arc<Daemon>, container: ContainerId, query: Query<'_>) -> Option<Response> {
     let name = dns::query_name(query.message);
     let response = answer(&daemon, &container, query)?;
     let is_hidden = blocking(move || name.is_some_and(|name| is_on_bridge(&container, &name))).await;
-    (!is_hidden).then_some(response)
+    (!is_hidden).then_some(Response { message: response, unconfirmed: None })
 }
 
 /// Answers a query as the container's gateways would, unless it is for another server.

@@ -2,7 +2,7 @@
 //! vswitch can answer, and passes all others to the engine's resolver.
 
 use std::collections::VecDeque;
-use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, SocketAddrV4};
 use std::os::fd::AsFd;
 use std::pin::Pin;
 use std::sync::{Arc, LazyLock};
@@ -28,6 +28,10 @@ const LOCAL: SocketAddrV4 = SocketAddrV4::new(DOCKER_RESOLVER, 0);
 /// The search domain of Podman's bridges, as it appears in a query.
 const PODMAN_DOMAIN: &[u8] = b"\x03dns\x06podman\0";
 const NXDOMAIN: u8 = 3;
+/// The type, class, TTL and length of the A records that Docker's resolver has for containers.
+const DOCKER_RECORD: &[u8] = b"\0\x01\0\x01\0\0\x02\x58\0\x04";
+/// Time allowed for Docker's resolver to find a container. It takes longer only if it asks an upstream server.
+const CONFIRMATION_TIMEOUT: Duration = Duration::from_millis(400);
 
 /// Maximum number of UDP queries that wait for the engine's resolver. Docker has the same limit. Beyond it, the oldest is forgotten.
 const PENDING_MAX: usize = 1024;
@@ -40,7 +44,13 @@ const ERROR_PAUSE: Duration = Duration::from_millis(100);
 
 /// Returns vswitch's response to a query, or `None` if the query is for the engine's resolver.
 pub type Resolve = Arc<dyn Fn(Query<'_>) -> Resolving<'_> + Send + Sync>;
-type Resolving<'a> = Pin<Box<dyn Future<Output = Option<Vec<u8>>> + Send + 'a>>;
+type Resolving<'a> = Pin<Box<dyn Future<Output = Option<Response>> + Send + 'a>>;
+
+pub struct Response {
+    pub message: Vec<u8>,
+    /// The addresses of the name, if it may mean another container to Docker, because of a link or a priority that is not known yet.
+    pub unconfirmed: Option<Vec<IpAddr>>,
+}
 
 /// The DNS servers of a container.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -148,6 +158,21 @@ impl Server {
         Ok(socket)
     }
 
+    /// Returns vswitch's response to a query, or `None` if the query is for the engine's resolver.
+    async fn answer(&self, query: Query<'_>) -> Option<Vec<u8>> {
+        let Response { message, unconfirmed } = (self.resolve)(query).await?;
+        let Some(ours) = unconfirmed else { return Some(message) };
+        // Ask for A records whatever the client wants, so that both IP versions lead to the same container.
+        let name = query.message.get(dns::HEADER_BYTES..)?.split_inclusive(|byte| *byte == 0).next()?;
+        let probe = [&query.message[..2], b"\x01\0\0\x01\0\0\0\0\0\0", name, b"\0\x01\0\x01"].concat();
+        let asked = timeout(CONFIRMATION_TIMEOUT, self.ask(self.servers.engine, query.source_port, &probe));
+        let response = asked.await.ok().and_then(Result::ok).unwrap_or_default();
+        let mut theirs = response.windows(DOCKER_RECORD.len() + 4).filter_map(|record| {
+            <[u8; 4]>::try_from(record.strip_prefix(DOCKER_RECORD)?).ok().map(IpAddr::from)
+        });
+        theirs.all(|address| ours.contains(&address)).then_some(message)
+    }
+
     async fn serve_udp(self, socket: UdpSocket) {
         loop {
             // This fails while dockerd is down. Its resolver returns on another port, which only a new socket reaches.
@@ -196,7 +221,7 @@ impl Server {
                     }
                     let message = &query[..length];
                     let query = Query { transport: Transport::Udp, source_port: client.port(), message };
-                    if let Some(response) = (self.resolve)(query).await {
+                    if let Some(response) = self.answer(query).await {
                         _ = socket.send_to(&response, client).await;
                     } else if let [_, _, after_id @ ..] = message {
                         let message = [&add_pending(pending, client, message), after_id].concat();
@@ -237,7 +262,7 @@ impl Server {
         let message = &read_message(client).await?;
         let source_port = client.peer_addr()?.port();
         let query = Query { transport: Transport::Tcp, source_port, message };
-        if let Some(response) = (self.resolve)(query).await {
+        if let Some(response) = self.answer(query).await {
             return write_message(client, &response).await;
         }
         let mut response = self.ask(self.servers.engine, source_port, message).await?;

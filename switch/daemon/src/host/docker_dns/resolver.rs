@@ -8,6 +8,7 @@ use tokio::sync::watch;
 use tokio::time::timeout;
 use vswitch_proto::id::ContainerId;
 
+use super::proxy::Response;
 use super::search::{Directory, Endpoint, SearchList};
 use crate::shared::Daemon;
 use vswitch_datapath::forward::{EntryPoint, Ingress};
@@ -59,7 +60,7 @@ impl Resolver {
     }
 
     /// Returns the response to a query, or `None` if the query is for Docker's resolver.
-    pub async fn resolve(self: Arc<Self>, query: Query<'_>) -> Option<Vec<u8>> {
+    pub async fn resolve(self: Arc<Self>, query: Query<'_>) -> Option<Response> {
         if !self.has_timed_out.load(Ordering::Relaxed) {
             let mut directory = self.directory.clone();
             let described = directory.wait_for(|directory| directory.describes(&lock(&self.endpoints)));
@@ -71,6 +72,7 @@ impl Resolver {
         let (state, tables) = (self.daemon.state(), self.daemon.dataplane.tables());
         let (list, name) = (self.search_list(&directory, &state, &tables), dns::query_name(query.message)?);
         let record;
+        let mut unconfirmed = None;
         let names = match dns::reverse_address(&name.to_ascii_lowercase()) {
             Some(address) => {
                 // Docker knows the name of a new container before vswitchd does.
@@ -81,6 +83,8 @@ impl Resolver {
             }
             None => {
                 record = list.find(&name)?;
+                let addresses = record.addresses.values().chain(record.aliases.values()).flatten().copied();
+                unconfirmed = (!directory.describes(&lock(&self.endpoints))).then(|| addresses.collect());
                 vec![&record]
             }
         };
@@ -92,7 +96,7 @@ impl Resolver {
             is_relayed: true,
         };
         match dns::answer(&scope, query)? {
-            Answer::Response(response) => Some(response),
+            Answer::Response(message) => Some(Response { message, unconfirmed }),
             Answer::Foreign { .. } => None,
         }
     }

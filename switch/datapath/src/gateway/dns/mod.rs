@@ -67,7 +67,7 @@ const TTL: Ttl = Ttl::from_secs(5);
 /// TTL in seconds of a name with several addresses. It is shorter, because a cache would keep sending clients to a failed replica.
 pub const REPLICA_TTL_S: u32 = 2;
 
-const HEADER_BYTES: usize = 12;
+pub const HEADER_BYTES: usize = 12;
 /// Maximum size of a UDP response to a client without EDNS (RFC 1035 section 4.2.1).
 const PLAIN_BYTES_MAX: usize = 512;
 /// Maximum size of any UDP response. It fits into one packet at the minimum IPv6 MTU.
