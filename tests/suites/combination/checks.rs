@@ -14,6 +14,7 @@ use super::probes::Server;
 use super::world::World;
 
 pub use leftovers::{Baseline, nothing_is_left};
+pub use replicas::avoid_the_failed_host;
 pub use state::{commands_run, membership, networks};
 pub use wiretap::{Wiretap, send_secrets};
 
@@ -22,6 +23,7 @@ mod interfaces;
 mod leftovers;
 mod names;
 mod ports;
+mod replicas;
 mod state;
 mod traffic;
 mod wiretap;
@@ -52,6 +54,7 @@ pub fn everything(world: &World) {
     world.rig.iter().for_each(|(host, rig)| rig.check(world.lab(*host)));
     world.vm.iter().for_each(|vm| vm.check(world.lab(vm.host), &world.outsider));
     names::resolve(world);
+    replicas::are_all_listed(world);
     ports::answer(world);
     diagnosis::is_clean(world);
     // By now, the forbidden packets have had time to arrive.

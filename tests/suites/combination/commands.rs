@@ -210,7 +210,11 @@ impl Command {
             Command::Connect(id, network) if name(id) == "host" && model.networks[network].is_wire() => {
                 format!("network connect --interface=wire{network} {} host", net(network))
             }
-            Command::Connect(id, network) => format!("network connect {} {}", net(network), name(id)),
+            Command::Connect(id, network) => {
+                let alias = model.networks[network].alias(model.containers[id].kind);
+                let option = alias.map(|alias| format!(" --alias={alias}")).unwrap_or_default();
+                format!("network connect{option} {} {}", net(network), name(id))
+            }
             Command::Disconnect(id, network) => format!("network disconnect {} {}", net(network), name(id)),
             Command::Publish(id, port) => format!("port add {} {}", name(id), publish_value(*port)),
             Command::Unpublish(id, port) => {
@@ -348,7 +352,10 @@ fn create_network_line(id: NetworkId, network: &Network) -> String {
 fn create_line(model: &Model, kind: ContainerKind, networks: &[NetworkId], port: Option<Port>) -> String {
     let name = first_name(model.next_container);
     let mut options = vec![format!("--name={name}")];
-    options.extend(networks.iter().map(|id| format!("--network={}", model.networks[id].name)));
+    options.extend(networks.iter().map(|id| &model.networks[id]).map(|network| match network.alias(kind) {
+        Some(alias) => format!("--network=name={},alias={alias}", network.name),
+        None => format!("--network={}", network.name),
+    }));
     options.extend(port.map(|port| format!("-p {}", publish_value(port))));
     let options = options.join(" ");
     match kind {

@@ -1,4 +1,5 @@
-//! The three hosts, whose privileges, port type and addresses vary with the seed. They share one LAN, which has a router and a DHCP server.
+//! The three hosts, whose privileges, port type and addresses vary with the seed, and which have one to three workers.
+//! They share one LAN, which has a router and a DHCP server.
 
 use std::fmt;
 use std::fs;
@@ -132,6 +133,7 @@ impl Hosts {
                 format!("--listen={}", self.node_address(host)),
                 format!("--node-name=host{host}"),
                 format!("--ports={ports}"),
+                format!("--workers={}", host + 1),
                 format!("--bip={}/24", super::model::ipv4(host, 1)),
             ];
             lan.cluster.labs.push(Lab::with(machine, &arguments.each_ref().map(String::as_str)));

@@ -144,6 +144,12 @@ impl Network {
         !matches!(self.kind, NetworkKind::Bridge | NetworkKind::LocalWire | NetworkKind::LocalLan)
     }
 
+    /// Returns the alias that makes containers of this kind replicas of each other.
+    pub fn alias(&self, kind: ContainerKind) -> Option<String> {
+        (self.kind == NetworkKind::Overlay && kind == ContainerKind::Plain)
+            .then(|| format!("any-{}", self.name))
+    }
+
     pub fn is_wire(&self) -> bool {
         matches!(self.kind, NetworkKind::LocalWire | NetworkKind::OverlayWire)
     }

@@ -174,6 +174,7 @@ impl World {
             Step::AwaitDetection => self.wait_for_detection(),
             Step::Heal => {
                 checks::send_secrets(self);
+                checks::avoid_the_failed_host(self);
                 self.model.fault.unwrap().heal(&mut self.lan.cluster);
             }
             Step::Check => {
