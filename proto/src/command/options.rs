@@ -140,7 +140,7 @@ network_options! {
     /// `on` lets containers reach services on the host's loopback interface at the gateway's address. Default: `off`.
     EGRESS_LOOPBACK_OPTION = "vswitch.egress.loopback" => egress_loopback: bool = false,
         level: 6, parse: parse::on_off, values: &["on", "off"], with_parent: Never;
-    /// `off` disables the eBPF fast path, so that `vswitchd` forwards every frame in userspace. Default: `on`.
+    /// `off` disables the fast path in the kernel, so that `vswitchd` forwards every frame in userspace. Default: `on`.
     FASTPATH_OPTION = "vswitch.fastpath" => fast_path: bool = true,
         level: 6, parse: parse::on_off, values: &["on", "off"], also_in: &[Wire];
     /// `on` delivers frames with complete checksums and no larger than the MTU, for programs that read raw frames.

@@ -167,8 +167,8 @@ struct Raw {
     /// Do not use io_uring, even where it works
     #[arg(long, env = "VSWITCH_NO_URING", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
     no_uring: Option<bool>,
-    /// Type of container interfaces: tap, veth (forwarded in the kernel), or auto to use veth where it is supported [default:
-    /// auto]
+    /// Type of container interfaces: tap, veth (forwarded in the kernel), or auto to use veth where it is supported. Without
+    /// root, auto gives TAPs to Docker and Podman containers in bridge networks [default: auto]
     #[arg(long, value_name = "KIND", env = "VSWITCH_PORTS")]
     ports: Option<Ports>,
     /// NAT for outbound connections: auto offloads them to the kernel where possible, sockets proxies them through host sockets
