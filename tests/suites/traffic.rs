@@ -1,11 +1,10 @@
 //! Real traffic between containers: TCP and UDP, with and without offloads, while ports come and go.
 
-use std::net::UdpSocket;
+use std::ops::Range;
 use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use nix::sys::socket::{setsockopt, sockopt};
 use vswitch_tests::engines::engines;
 use vswitch_tests::netns::{PATIENT_NEIGHBOR_S, set_neighbor_patience};
 use vswitch_tests::pattern::{self, Pattern};
@@ -191,41 +190,85 @@ fn sixty_adopted_namespaces_on_one_network_reach_each_other() {
     assert!(!links.contains("eth0"), "{links}");
 }
 
-/// The daemon is paused while the frames are sent, so that they all wait in the TAP's queue.
+/// Returns the number of queues that the daemon reads of a container's TAP.
+fn queues(lab: &Lab, container: &str, interface: &str) -> usize {
+    let link = lab.ok(&["exec", container, "ip", "-d", "link", "show", interface]);
+    link.split_once("numqueues ").map_or(1, |(_, rest)| rest[..1].parse().unwrap())
+}
+
+/// Sends numbered datagrams in many flows, with replies in between, and checks that each flow arrives complete and in order.
+fn flows_stay_in_order(lab: &Lab, meanwhile: impl FnOnce() + Send) {
+    const FLOWS: usize = 32;
+    const WINDOW: u32 = 50;
+    let (a, b) = (Endpoint::new(lab, "a", "net"), Endpoint::new(lab, "b", "net"));
+    let flows: Vec<_> = (0..FLOWS).map(|n| (a.udp(n % 2 == 0), b.udp(n % 2 == 0))).collect();
+    let exchange = |numbers: Range<u32>| {
+        for (client, server) in &flows {
+            for number in numbers.clone() {
+                client.send_to(&number.to_be_bytes(), server.local_addr().unwrap()).unwrap();
+                // A reply that is written through the wrong queue would move the flow.
+                if number % WINDOW == WINDOW / 2 {
+                    server.send_to(b"", client.local_addr().unwrap()).unwrap();
+                }
+            }
+        }
+        for (_, server) in &flows {
+            for expected in numbers.clone() {
+                let mut number = [0; 4];
+                server.recv(&mut number).expect("no datagram is lost");
+                assert_eq!(u32::from_be_bytes(number), expected);
+            }
+        }
+    };
+    // Resolve the neighbors first.
+    exchange(0..1);
+    thread::scope(|scope| {
+        let other = scope.spawn(meanwhile);
+        let rounds = (1..).take_while(|round| *round < 10 || !other.is_finished());
+        rounds.for_each(|round| exchange(round * WINDOW..(round + 1) * WINDOW));
+    });
+}
+
 #[test]
-fn a_light_flow_overtakes_the_backlog_of_a_bulk_flow() {
-    const BULK: u32 = 9000;
-    const EARLIER: u32 = u32::MAX - 1;
-    const LIGHT: u32 = u32::MAX;
-    // Only root can give the receiver a buffer for all datagrams.
-    vswitch_needs::Need::Root.require();
-    let lab = two_containers(&["--ports=tap"]);
-    let (a, b) = (Endpoint::new(&lab, "a", "net"), Endpoint::new(&lab, "b", "net"));
-    let (bulk, receiver) = (a.udp(false), b.udp(false));
-    // Two flows share a hash bucket one time in 1,024, so use two light flows.
-    let light = [a.udp(false), a.udp(false)];
-    setsockopt(&receiver, sockopt::RcvBufForce, &(16 << 20)).unwrap();
-    let send = |socket: &UdpSocket, number: u32| {
-        socket.send_to(&number.to_be_bytes(), receiver.local_addr().unwrap()).unwrap()
-    };
-    let receive = || {
-        let mut number = [0; 4];
-        receiver.recv(&mut number).expect("no datagram is lost");
-        u32::from_be_bytes(number)
-    };
-    // Resolve the neighbor first.
-    send(&bulk, 0);
-    receive();
-    lab.pause();
-    // The worker starts to hold the bulk flow after it has seen a light one.
-    for (numbers, mark) in [(0..1000, EARLIER), (1000..BULK, LIGHT)] {
-        numbers.for_each(|number| _ = send(&bulk, number));
-        light.iter().for_each(|socket| _ = send(socket, mark));
+fn several_workers_read_a_tap_without_reordering_its_flows() {
+    let lab = two_containers(&["--ports=tap", "--workers=4"]);
+    lab.ok(&["network", "create", "--wire", "cable"]);
+    lab.ok(&["network", "connect", "cable", "a"]);
+    assert_eq!(["eth0", "eth1"].map(|interface| queues(&lab, "a", interface)), [4, 1]);
+    flows_stay_in_order(&lab, || {
+        for _ in 0..5 {
+            lab.ok(&["impair", "set", "--delay=2ms", "a:net"]);
+            lab.ok(&["impair", "rm", "a:net"]);
+        }
+    });
+
+    // An impairment gets the frames of all queues.
+    lab.ok(&["impair", "set", "--loss=100%", "a:net"]);
+    let (a, receiver) = (Endpoint::new(&lab, "a", "net"), Endpoint::new(&lab, "b", "net").udp(false));
+    let before = lab.dropped("impair_loss");
+    (0..64).for_each(|_| _ = a.udp(false).send_to(b"lost", receiver.local_addr().unwrap()).unwrap());
+    wait_until("the frames are dropped", || lab.dropped("impair_loss"), |count| *count >= before + 64);
+    receiver.set_nonblocking(true).unwrap();
+    assert!(receiver.recv(&mut [0; 4]).is_err());
+}
+
+#[test]
+fn running_containers_keep_working_when_the_number_of_workers_changes() {
+    let mut lab = Lab::with(Host::new(), &["--ports=tap"]);
+    lab.ok(&["network", "create", "--ipv6", "--subnet=10.3.0.0/24", "--subnet=fd00:3::/64", "net"]);
+    for (container, workers) in [("a", "VSWITCH_WORKERS=1"), ("b", "VSWITCH_WORKERS=6")] {
+        lab.term();
+        lab.start_with_environment(&[workers]);
+        lab.run_idle(container, &["--net=net"]);
     }
-    lab.resume();
-    let mut arrived: Vec<u32> = (0..BULK + 4).map(|_| receive()).collect();
-    let position = arrived.iter().position(|number| *number == LIGHT).unwrap();
-    assert!(position < BULK as usize / 2, "{position} datagrams arrived before the light flow");
-    arrived.retain(|number| *number < BULK);
-    assert!(arrived.into_iter().eq(0..BULK), "the bulk flow is reordered");
+    assert_eq!(["a", "b"].map(|container| queues(&lab, container, "eth0")), [1, 4]);
+    for workers in [1, 2] {
+        lab.kill9();
+        lab.start_with_environment(&[&format!("VSWITCH_WORKERS={workers}")]);
+        assert_eq!(["a", "b"].map(|container| queues(&lab, container, "eth0")), [1, workers]);
+        flows_stay_in_order(&lab, || ());
+        transfer(&lab, "b", "a", false, TRANSFER / 10);
+    }
+    lab.ok(&["network", "disconnect", "net", "b"]);
+    assert!(!lab.ok(&["exec", "b", "ip", "link"]).contains("eth0"));
 }

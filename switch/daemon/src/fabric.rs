@@ -16,11 +16,12 @@ use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
+use std::time::Instant;
 
 use vswitch_datapath::forward::{Verdict, wire_verdict};
 use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::{Network, Port, Role, Tables};
-use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
+use vswitch_dataplane::tap::{RELEASE_PAUSE, Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, Dataplane, DetachError};
 use vswitch_dataplane::xdp::XdpError;
 use vswitch_fastpath::{
@@ -125,6 +126,19 @@ pub struct NewInterface<'a> {
     pub wants_veth: bool,
     /// Settings of the TAP. The TAP is either the interface itself or, for a veth pair, a separate device in the fabric.
     pub config: TapConfig,
+}
+
+/// Like [`Tap::open`], but also waits for the other users of a multi-queue TAP, which the kernel would let share the device.
+pub fn open_tap(namespace: &NetNs, name: &str, config: TapConfig) -> Result<Tap, TapError> {
+    let deadline = Instant::now() + config.timeout;
+    let link = || netlink::link(namespace, name).ok().flatten();
+    while !config.must_be_new && link().is_some_and(|link| link.attached_queues > Some(0)) {
+        if Instant::now() >= deadline {
+            return Err(TapError::InUse(name.into()));
+        }
+        std::thread::sleep(RELEASE_PAUSE);
+    }
+    Tap::open(namespace, name, config)
 }
 
 #[derive(Debug, thiserror::Error)]

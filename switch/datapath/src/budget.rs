@@ -73,12 +73,6 @@ impl Cost {
         Cost { units: FRAME + OUTPUT + bytes as u64, outputs: 0 }
     }
 
-    /// Returns the cost of moving a frame from a TAP into the port's backlog. It is charged at a discount, so that the worker reads
-    /// faster than it forwards.
-    pub fn backlogged(bytes: usize) -> Cost {
-        Cost { units: FRAME + bytes as u64 / 4, outputs: 0 }
-    }
-
     /// Returns the cost of sending datagrams to another host in one call.
     pub fn sent(datagrams: usize, bytes: usize) -> Cost {
         let units = OUTPUT + datagrams.saturating_sub(1) as u64 * DATAGRAM + bytes as u64;

@@ -12,11 +12,10 @@
 //! 8. [`encryption`]: key exchange, encryption and replay protection for tunnels between nodes.
 //! 9. [`vhost_user`]: the state of a connection to a virtual machine.
 //! 10. [`dhcp_client`]: the client that obtains the addresses of containers on a LAN.
-//! 11. [`backlog`]: the queue that lets the light flows of a busy port overtake its bulk flows.
+//! 11. [`held_acks`]: the pacing of TCP that keeps the queue of a busy port short.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
-pub mod backlog;
 pub mod budget;
 pub mod cells;
 pub mod dhcp_client;
@@ -25,6 +24,7 @@ pub mod encryption;
 pub mod forward;
 pub mod frame;
 pub mod gateway;
+pub mod held_acks;
 pub mod link;
 mod recent;
 pub mod tables;

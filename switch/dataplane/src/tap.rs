@@ -5,6 +5,11 @@
 //! with a partial checksum takes one read and one write. Offloads, header size and byte order are properties of the device and
 //! outlive the descriptor, so they are set on every attach. The header is little-endian on all architectures.
 //!
+//! # Queues
+//! The kernel spreads the flows of a multi-queue device over its queues by their hash. A write through a queue moves the frame's
+//! flow to that queue for three seconds, which can reorder the flow. Such a device therefore has one more descriptor for writes,
+//! whose queue is detached. Whether a device has several queues is fixed when it is created.
+//!
 //! # Lifetime
 //! A persistent device outlives the switch, which reattaches to it by name.
 //!
@@ -45,10 +50,17 @@ pub fn check_device() -> io::Result<()> {
 }
 
 /// Pause between two attempts to attach to a device that is in use.
-const RELEASE_PAUSE: Duration = Duration::from_millis(2);
+pub const RELEASE_PAUSE: Duration = Duration::from_millis(2);
 
 /// Device flags: Ethernet frames with a virtio-net header and without the legacy packet information header.
 const FLAGS: libc::c_int = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
+
+/// Maximum number of queues. Each costs a file descriptor.
+pub const QUEUES_MAX: usize = 4;
+
+/// The owner of multi-queue devices. Without an owner, any process in the container could attach one more queue. No user has this ID,
+/// but a rootless daemon's subordinate IDs usually include it.
+const OWNER: libc::uid_t = 65_535;
 
 /// Settings for [`Tap::open`].
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -62,6 +74,8 @@ pub struct TapConfig {
     pub timeout: Duration,
     /// Whether the interface starts without a carrier.
     pub is_down: bool,
+    /// Number of queues. An existing device that has only one queue keeps it.
+    pub queues: usize,
 }
 
 impl TapConfig {
@@ -79,6 +93,7 @@ impl Default for TapConfig {
             offloads: Offloads::default(),
             timeout: TapConfig::TIMEOUT,
             is_down: false,
+            queues: 1,
         }
     }
 }
@@ -118,7 +133,9 @@ pub struct Granted(libc::c_uint);
 /// An attached TAP device. Dropping it closes the descriptor, which removes the device unless it is persistent.
 #[derive(Debug)]
 pub struct Tap {
+    /// The descriptor for writes and ioctls. If there is only one queue, it is also that queue's descriptor.
     fd: SharedFd,
+    queues: Vec<SharedFd>,
     granted: Granted,
     /// The subset of the granted offloads that is currently enabled.
     used: AtomicU32,
@@ -149,16 +166,16 @@ pub enum TapError {
 
 impl Tap {
     /// Attaches to the named device in `ns`, and creates the device if it does not exist. Blocks for at most
-    /// [`TapConfig::timeout`].
+    /// [`TapConfig::timeout`]. The kernel never reports a multi-queue device as being in use, so the caller must check that.
     pub fn open(ns: &NetNs, name: &str, config: TapConfig) -> Result<Tap, TapError> {
         let wire_name = wire_name(name)?;
         let made = ns.run(|| {
             if config.must_be_new && if_nametoindex(name).is_ok() {
                 return Err(TapError::Taken(name.into()));
             }
-            attach(name, &wire_name, &config)
+            attach_all(name, &wire_name, &config)
         });
-        let fd = made.map_err(TapError::Namespace)??;
+        let (fd, queues) = made.map_err(TapError::Namespace)??;
         let setup = |source| TapError::Setup { name: name.into(), source };
         let header_bytes = vnet_hdr::HEADER_BYTES as libc::c_int;
         tun::set_vnet_hdr_bytes(&fd, header_bytes).map_err(setup)?;
@@ -172,15 +189,15 @@ impl Tap {
             // Older kernels ignore IFF_NO_CARRIER.
             tun::set_carrier(&fd, false).map_err(setup)?;
         }
-        Ok(Tap { fd: Arc::new(fd), granted, used: AtomicU32::new(granted.0) })
+        Ok(Tap { fd, queues, granted, used: AtomicU32::new(granted.0) })
     }
 
-    /// Reads one frame with its virtio-net header and returns the total length. A frame longer than `buffer` is truncated.
+    /// Reads one frame with its virtio-net header from the first queue, and returns the total length. A frame longer than `buffer` is truncated.
     ///
     /// # Errors
     /// `WouldBlock` if there is no frame, EBADFD if the device was removed.
     pub fn read(&self, buffer: &mut [u8]) -> io::Result<usize> {
-        Ok(nix::unistd::read(&*self.fd, buffer)?)
+        Ok(nix::unistd::read(&*self.queues[0], buffer)?)
     }
 
     /// Writes one frame with its virtio-net header and returns the total length.
@@ -192,12 +209,17 @@ impl Tap {
     }
 
     /// Writes one frame with its virtio-net header, gathered from `pieces`, and returns the total length. Returns the same errors
-    /// as [`Tap::write`].
-    pub fn write_gathered(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
-        Ok(nix::sys::uio::writev(&*self.fd, pieces)?)
+    /// as [`Tap::write`]. With a `queue`, the frame's flow moves to that queue.
+    pub fn write_gathered(&self, pieces: &[IoSlice<'_>], queue: Option<usize>) -> io::Result<usize> {
+        Ok(nix::sys::uio::writev(queue.map_or(&self.fd, |queue| &self.queues[queue]), pieces)?)
     }
 
-    /// Returns the shared descriptor, for use by an I/O engine. The device stays in use until all owners have dropped the
+    /// Returns the descriptors from which frames are read.
+    pub fn queues(&self) -> &[SharedFd] {
+        &self.queues
+    }
+
+    /// Returns the descriptor for writes, for use by an I/O engine. The device stays in use until all owners have dropped the
     /// descriptor.
     pub fn descriptor(&self) -> &SharedFd {
         &self.fd
@@ -263,8 +285,35 @@ impl Granted {
     }
 }
 
-/// Attaches to a device in the network namespace of the calling thread.
-fn attach(name: &str, wire_name: &[u8; tun::NAME_BYTES], config: &TapConfig) -> Result<OwnedFd, TapError> {
+/// Attaches to a device in the network namespace of the calling thread. Returns the descriptor for writes, and those of the queues.
+fn attach_all(
+    name: &str,
+    wire_name: &[u8; tun::NAME_BYTES],
+    config: &TapConfig,
+) -> Result<(SharedFd, Vec<SharedFd>), TapError> {
+    let attach = |is_multi_queue| attach(name, wire_name, config, is_multi_queue).map(Arc::new);
+    let wants_several = config.queues > 1;
+    let (first, is_multi_queue) = match attach(wants_several) {
+        Err(TapError::NotOurs(_)) => (attach(!wants_several)?, !wants_several),
+        attached => (attached?, wants_several),
+    };
+    if !(is_multi_queue && wants_several) {
+        return Ok((Arc::clone(&first), vec![first]));
+    }
+    let setup = |source| TapError::Setup { name: name.into(), source };
+    let own_user = nix::unistd::geteuid().as_raw();
+    tun::set_owner(&first, OWNER).or_else(|_| tun::set_owner(&first, own_user)).map_err(setup)?;
+    // Frames that are written through a detached queue keep its index, and only index 0 is sure to stay valid.
+    tun::detach_queue(&first).map_err(setup)?;
+    Ok((first, (0..config.queues).map(|_| attach(true)).collect::<Result<_, _>>()?))
+}
+
+fn attach(
+    name: &str,
+    wire_name: &[u8; tun::NAME_BYTES],
+    config: &TapConfig,
+    is_multi_queue: bool,
+) -> Result<OwnedFd, TapError> {
     let file = OpenOptions::new()
         .read(true)
         .write(true)
@@ -276,6 +325,7 @@ fn attach(name: &str, wire_name: &[u8; tun::NAME_BYTES], config: &TapConfig) -> 
         return Err(TapError::Unsupported);
     }
     let flags = if config.is_down { FLAGS | libc::IFF_NO_CARRIER } else { FLAGS };
+    let flags = if is_multi_queue { flags | libc::IFF_MULTI_QUEUE } else { flags };
     let Err(source) = set_iff_when_released(file.as_fd(), wire_name, flags, config.timeout) else {
         return Ok(file.into());
     };

@@ -2,10 +2,11 @@
 //! out.
 //!
 //! # Theory of operation
-//! Each port is owned by one worker, and only that worker reads the port's device. A virtual machine, which can keep a worker busy,
-//! goes to the worker with the fewest of them. Any other port goes to worker `port % workers`. The worker that reads a frame
-//! also writes it to its destination, so the frames of a flow stay in order. Every worker can therefore write to all ports, but
-//! reads only from its own.
+//! Each port is owned by one worker, which reads the port's device and has its NAT flows and impairments. A virtual machine, which
+//! can keep a worker busy, goes to the worker with the fewest of them. Any other port goes to worker `port % workers`. If a TAP has
+//! several queues, the next workers read the others, and pass the frames that need the owner's state to the owner (`handoff`).
+//! Otherwise, the worker that reads a frame also writes it to its destination, so the frames of a flow stay in order. Every worker
+//! can therefore write to all ports.
 //!
 //! ```text
 //! engine ── reads ──> port_input ─┐
@@ -19,8 +20,8 @@
 //!
 //! Ports and underlay receivers share a worker's time according to the cost of their frames rather than the frame count
 //! ([`budget`](vswitch_datapath::budget)). If a port floods, or its frames are segmented into hundreds of datagrams, the worker
-//! defers that port, counts the deferral, and continues to serve the others. Within a busy port, light flows overtake bulk flows
-//! ([`backlog`](vswitch_datapath::backlog)).
+//! defers that port, counts the deferral, and continues to serve the others. To keep a busy TAP's queue short, the worker
+//! paces the ACKs for its bulk TCP connections ([`held_acks`](vswitch_datapath::held_acks)).
 //!
 //! With epoll, the worker reads a burst of at most [`DataplaneConfig::burst_frames`] frames from each ready port in turn, and
 //! collects new events between rounds. A port leaves the rotation when its device is empty, and its next frame triggers a new
@@ -97,26 +98,29 @@ use crate::xdp::XdpLink;
 use engine::{Engine, Wake};
 use impairments::Impairments;
 use inbound_frames::Inbox;
-use output::{Output, PortLink};
+use output::Output;
 use pipeline::Pipeline;
+use port_link::PortLink;
 use worker_loop::{Command, WorkerLoop};
 
 pub use device::Device;
 pub use engine::{EngineError, EngineKind};
 pub use impairments::{PortImpairment, PortImpairments};
-pub use output::PortConfig;
+pub use port_link::PortConfig;
 
-mod backlogs;
+mod ack_pacing;
 mod delivery;
 mod device;
 mod encrypted;
 mod engine;
+mod handoff;
 mod impairments;
 mod inbound_frames;
 mod meter;
 mod output;
 mod pipeline;
 mod port_input;
+mod port_link;
 mod source;
 mod tunnel;
 mod tunnel_admission;
@@ -323,8 +327,9 @@ impl Dataplane {
             tunnels: Mutex::default(),
             name_servers: shared.name_servers,
         };
+        let forwarder = Forwarder::new(Arc::clone(&config.fdb), config.forward);
         for ((engine, wake), gateway) in engines.into_iter().zip(gateways) {
-            let worker = dataplane.start_worker(config, engine, wake, gateway)?;
+            let worker = dataplane.start_worker(config, engine, wake, gateway, forwarder.clone())?;
             dataplane.workers.push(worker);
         }
         Ok(dataplane)
@@ -336,13 +341,13 @@ impl Dataplane {
         engine: Engine,
         wake: Wake,
         gateway: Gateway,
+        forwarder: Forwarder,
     ) -> io::Result<Worker> {
         let index = self.workers.len();
         // A capacity of one is enough, because `output` stays locked until the command completes or times out.
         let (commands, inbox) = mpsc::sync_channel(1);
         let tables = Cache::new(Arc::clone(&self.tables));
         let output = Output::new(index, Arc::clone(&self.counters), Arc::clone(&self.keys));
-        let forwarder = Forwarder::new(Arc::clone(&config.fdb), config.forward);
         let on_port_death = Arc::clone(&config.on_port_death);
         let inbound_frames = Arc::new(Inbox::new(Arc::clone(&wake)));
         let impairments = Impairments::new(config.workers.get(), Arc::clone(&inbound_frames))?;
@@ -402,7 +407,7 @@ impl Dataplane {
         self.attach_with(port, device, PortConfig::default())
     }
 
-    /// Attaches a device to a port, using the given port settings.
+    /// Attaches a device to a port, using the given port settings. A TAP must not have more queues than there are workers.
     pub fn attach_with(
         &self,
         port: PortId,
@@ -423,7 +428,8 @@ impl Dataplane {
             self.owner(&output, port)
         };
         let inbox = Arc::clone(&self.workers[owner].inbound_frames);
-        let link = Arc::new(PortLink::new(device, self.counters.add_port(port), owner, inbox, &config));
+        let cells = self.counters.add_port(port);
+        let link = Arc::new(PortLink::new(device, cells, owner, self.workers.len(), inbox, &config));
         let attached = self.attach_to_workers(port, &link, &config.impairments);
         if attached.is_ok() {
             output.attach(port, link);
@@ -437,8 +443,8 @@ impl Dataplane {
         attached
     }
 
-    /// Attaches a switch port to all workers. The worker that reads the port's device goes last, so that every worker can write
-    /// to the port before its first frame is read.
+    /// Attaches a switch port to all workers. The owner goes last, so that every worker can write to the port before its first
+    /// frame is read. The port's other queues are read only after that.
     fn attach_to_workers(
         &self,
         port: PortId,
@@ -451,12 +457,16 @@ impl Dataplane {
             let attach = move |worker: &mut WorkerLoop| {
                 worker.pipeline.output.attach(port, link);
                 if is_owner {
-                    return worker.start_reading(port, impairments);
+                    return worker.own(port, impairments);
                 }
                 // Close the listeners that this worker got while there was no device. The daemon passes them to the new owner.
                 if is_default_owner { worker.publish(port, Vec::new()) } else { Ok(()) }
             };
             self.command(index, attach)?.map_err(|source| AttachError::Poll { port, source })?;
+        }
+        for queue in link.queues.iter().filter(|queue| queue.worker != link.worker) {
+            let started = self.command(queue.worker, move |worker| worker.start_reading(port))?;
+            started.map_err(|source| AttachError::Poll { port, source })?;
         }
         Ok(())
     }
@@ -643,7 +653,7 @@ impl Dataplane {
     pub fn write_uncounted(&self, port: PortId, frame: &[u8]) -> Option<io::Result<()>> {
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let device = &output.get(port)?.device;
-        let written = device.send(&[&[0; vnet_hdr::HEADER_BYTES], frame].map(IoSlice::new));
+        let written = device.send(&[&[0; vnet_hdr::HEADER_BYTES], frame].map(IoSlice::new), None);
         device.wake_worker();
         Some(written.map(drop))
     }
@@ -688,7 +698,9 @@ impl Dataplane {
         let Ok(output) = self.output.try_lock() else { return Vec::new() };
         let (ports, mut polled): (Vec<PortId>, Vec<PollFd<'_>>) = output
             .links()
-            .map(|(port, link)| (port, PollFd::new(link.device.source(port).1.as_fd(), PollFlags::empty())))
+            .map(|(port, link)| {
+                (port, PollFd::new(link.device.source(port, 0).1.as_fd(), PollFlags::empty()))
+            })
             .unzip();
         if let Err(error) = poll(&mut polled, PollTimeout::ZERO) {
             tracing::warn!(%error, "cannot check for deleted interfaces");

@@ -1,6 +1,6 @@
 //! The NAT gateway, which connects containers to external networks and serves their published ports.
 //!
-//! Each worker has one [`Gateway`], which owns the flows of the containers whose ports the worker reads. The worker passes it the
+//! Each worker has one [`Gateway`], which owns the flows of the containers whose ports the worker owns. The worker passes it the
 //! packets that leave their network ([`Gateway::handle_packet`]). All of the gateway's sockets are in one epoll set, and the
 //! worker calls [`Gateway::serve`] when that set is readable. The gateway reaches the containers only through the [`Switch`]
 //! trait. Packet formats, egress rules and the TCP state machine are pure code, in [`vswitch_datapath::gateway`].

@@ -17,7 +17,7 @@ use netlink_packet_route::AddressFamily;
 use netlink_packet_route::RouteNetlinkMessage;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{
-    InfoKind, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
+    InfoData, InfoKind, LinkAttribute, LinkExtentMask, LinkFlags, LinkInfo, LinkLayerType, LinkMessage,
 };
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
@@ -107,6 +107,10 @@ const ROUTE_ORIGIN: RouteProtocol = RouteProtocol::Other(86);
 /// appends the owner's name to the alias.
 const ALIAS: &str = "vswitch";
 
+/// Queue length of a multi-queue TAP from [`prepare`] until [`take_qdisc`]. Its default qdisc has 768 queues of this length, which
+/// would use 96 MiB with [`TX_QUEUE_FRAMES`].
+const PREPARED_QUEUE_FRAMES: u32 = 500;
+
 /// The qdisc kind of an interface that does not queue packets.
 const NOQUEUE: &str = "noqueue";
 
@@ -144,6 +148,8 @@ pub struct Link {
     pub up: bool,
     pub has_carrier: bool,
     pub is_tap: bool,
+    /// For a multi-queue TAP, the number of descriptors that are attached to it.
+    pub attached_queues: Option<u32>,
     pub is_bridge: bool,
     /// Index of the other end of a veth pair, which may be in another namespace.
     pub peer: Option<u32>,
@@ -209,7 +215,10 @@ pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netl
 pub fn prepare(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let link = existing(&handle, name).await?;
-        set_link(&handle, &link, config, LinkUnspec::new_with_index(link.index)).await
+        let is_short = link.attached_queues.is_some() && !link.up;
+        let tx_queue_frames = if is_short { PREPARED_QUEUE_FRAMES } else { config.tx_queue_frames };
+        let config = LinkConfig { tx_queue_frames, ..config.clone() };
+        set_link(&handle, &link, &config, LinkUnspec::new_with_index(link.index)).await
     })
 }
 
@@ -238,7 +247,14 @@ pub fn take_qdisc(ns: &NetNs, link: &Link) -> Result<(), NetlinkError> {
             return Ok(());
         }
         let without = without_qdisc(&handle, link).await;
-        without.map_err(request(|| format!("removing the qdisc from {}", link.name)))
+        without.map_err(request(|| format!("removing the qdisc from {}", link.name)))?;
+        if link.attached_queues.is_none() || link.tx_queue_frames != PREPARED_QUEUE_FRAMES {
+            return Ok(());
+        }
+        let length = LinkAttribute::TxQueueLen(TX_QUEUE_FRAMES);
+        let set =
+            handle.link().set(LinkUnspec::new_with_index(link.index).append_extra_attribute(length).build());
+        set.execute().await.map_err(request(|| format!("setting the queue length of {}", link.name)))
     })
 }
 
@@ -561,6 +577,7 @@ fn link_of(message: LinkMessage) -> Link {
             }
             LinkAttribute::LinkInfo(info) => {
                 link.is_tap = ethernet && info.contains(&LinkInfo::Kind(InfoKind::Tun));
+                link.attached_queues = attached_queues(&info);
                 link.is_bridge = info.contains(&LinkInfo::Kind(InfoKind::Bridge));
                 is_veth = info.contains(&LinkInfo::Kind(InfoKind::Veth));
             }
@@ -571,6 +588,21 @@ fn link_of(message: LinkMessage) -> Link {
     }
     link.peer = lower.filter(|_| is_veth);
     link
+}
+
+fn attached_queues(info: &[LinkInfo]) -> Option<u32> {
+    /// IFLA_TUN_NUM_QUEUES and IFLA_TUN_NUM_DISABLED_QUEUES, which only multi-queue devices have.
+    const COUNTS: [u16; 2] = [8, 9];
+    let attributes = info.iter().find_map(|info| match info {
+        LinkInfo::Data(InfoData::Tun(attributes)) => Some(attributes),
+        _ => None,
+    })?;
+    let counts = attributes.iter().filter(|count| COUNTS.contains(&count.kind()) && count.value_len() == 4);
+    counts.fold(None, |sum, count| {
+        let mut bytes = [0; 4];
+        count.emit_value(&mut bytes);
+        Some(sum.unwrap_or(0) + u32::from_ne_bytes(bytes))
+    })
 }
 
 async fn list_routes(handle: &Handle, family: AddressFamily) -> Result<Vec<RouteMessage>, NetlinkError> {

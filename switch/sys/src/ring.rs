@@ -530,6 +530,14 @@ impl Filled<'_> {
         unsafe { slice::from_raw_parts(self.ring.memory.buffer(self.index), self.bytes) }
     }
 
+    /// Submits the ring's queued writes if one of them is for `target`. An error recurs in the next [`Ring::enter`].
+    pub fn submit_writes_to(&self, target: &SharedFd) {
+        let has_writes = self.ring.pending.borrow().iter().any(|write| write.fd == target.as_raw_fd());
+        if has_writes {
+            let _ = self.ring.submit();
+        }
+    }
+
     /// Queues a write of these bytes to `target`, ordered after all earlier writes. Normally this returns `None`, and the result
     /// arrives as a [`Completion::Written`] with this key. If too many writes are in flight, the write is performed synchronously
     /// and the number of bytes written is returned.

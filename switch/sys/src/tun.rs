@@ -31,6 +31,23 @@ pub fn set_iff(device: impl AsFd, name: &[u8; NAME_BYTES], flags: libc::c_int) -
     check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNSETIFF, &raw mut request) })
 }
 
+/// Stops a multi-queue device from putting frames into this descriptor's queue (TUNSETQUEUE). Writes and ioctls still work.
+pub fn detach_queue(device: impl AsFd) -> io::Result<()> {
+    let flags = libc::__c_anonymous_ifr_ifru { ifru_flags: libc::IFF_DETACH_QUEUE as libc::c_short };
+    let request = libc::ifreq { ifr_name: [0; NAME_BYTES], ifr_ifru: flags };
+    // SAFETY: TUNSETQUEUE reads one `struct ifreq`, which outlives the call.
+    check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNSETQUEUE, &raw const request) })
+}
+
+/// Allows only this user, and processes with `CAP_NET_ADMIN`, to attach to the device (TUNSETOWNER).
+///
+/// # Errors
+/// Returns EINVAL if the caller's user namespace does not map the user.
+pub fn set_owner(device: impl AsFd, uid: libc::uid_t) -> io::Result<()> {
+    // SAFETY: TUNSETOWNER takes its argument by value.
+    check(unsafe { libc::ioctl(device.as_fd().as_raw_fd(), libc::TUNSETOWNER, libc::c_ulong::from(uid)) })
+}
+
 /// Returns the current name of the device's interface (TUNGETIFF).
 pub fn name(device: impl AsFd) -> io::Result<String> {
     let mut request =

@@ -116,7 +116,9 @@ fn an_interface_has_its_offloads_and_no_queue_of_the_kernels(docker: &Docker) {
             &["tx-checksumming: on", "scatter-gather: on", "tcp-segmentation-offload: on"],
         );
         let link = || inside(&format!("ip -o link show dev {interface}"));
-        wait_until("it has no queue", link, |link| link.contains(" qdisc noqueue "));
+        wait_until("it has no queue", link, |link| {
+            link.contains(" qdisc noqueue ") && link.contains("qlen 10000")
+        });
     }
     docker.does(&["restart", "--time=0", "c1"]);
     docker.assert_pings("c1", "10.7.0.1");

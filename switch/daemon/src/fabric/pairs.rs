@@ -17,7 +17,7 @@ use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 
 use super::placement::Placement;
-use super::{FabricError, NewInterface, SlowReason};
+use super::{FabricError, NewInterface, SlowReason, open_tap};
 
 /// Base for the interface indexes of the ports' veth ends in the fast path namespace. Each index is this value plus the port
 /// number. The kernel numbers interfaces from 1 in each namespace.
@@ -79,7 +79,7 @@ impl Pairs {
         tx_queue_frames: u32,
     ) -> Result<(Tap, PortInterfaces), FabricError> {
         let name = tap_name(new.port);
-        let tap = Tap::open(&self.namespace, &name, TapConfig { must_be_new: false, ..new.config })?;
+        let tap = open_tap(&self.namespace, &name, TapConfig { must_be_new: false, ..new.config })?;
         let link = LinkConfig {
             addresses: Vec::new(),
             gateways: Vec::new(),

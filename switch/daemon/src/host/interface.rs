@@ -4,15 +4,17 @@
 use std::io;
 use std::time::Duration;
 
-use crate::fabric::{FabricError, NewInterface, VethPorts};
+use crate::fabric::{FabricError, NewInterface, VethPorts, open_tap};
 use crate::shared::Daemon;
 use identity::{Applied, Mark, Use, Wanted};
 use vswitch_datapath::forward::gso;
 use vswitch_datapath::link::LinkSettings;
-use vswitch_dataplane::tap::{Tap, TapConfig, TapError};
+use vswitch_dataplane::tap::{QUEUES_MAX, Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, DetachError, SetLinkError};
 use vswitch_netlink::{self as netlink, Link, LinkConfig, NetlinkError};
+use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{EndpointId, PortId};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_state::plan::{Attach, Backend};
 use vswitch_sys::netns::{NetNs, NetNsError};
 
@@ -82,7 +84,7 @@ pub fn create(
         Some(ports) => ports.attach(new, &daemon.dataplane)?,
         None => {
             let config = TapConfig { is_down: new.settings.is_down, ..new.config };
-            Tap::open(new.namespace, new.name, config)?
+            open_tap(new.namespace, new.name, config)?
         }
     };
     let signed = veth.map_or(Ok(()), |ports| ports.pairs().sign(new.port, endpoint));
@@ -93,6 +95,17 @@ pub fn create(
         None => drop(tap.delete()),
     }
     Err(error.into())
+}
+
+/// Returns the number of queues for a port's TAP. A wire keeps all frames in order, and the kernel forwards the bulk of a veth
+/// port's frames unless they need encryption.
+fn queues(daemon: &Daemon, attach: &Attach, wants_veth: bool) -> usize {
+    let seen = daemon.snapshot();
+    let network =
+        seen.view().local.endpoint(&attach.endpoint).and_then(|own| seen.view().network(&own.network));
+    let is_switched = network.is_some_and(|network| network.kind != NetworkKind::Wire);
+    let uses_workers = !wants_veth || attach.encapsulation == Some(Encapsulation::Encrypted);
+    if is_switched && uses_workers { QUEUES_MAX.min(daemon.config.workers as usize) } else { 1 }
 }
 
 /// Creates a container's interface in its network namespace, or takes over the existing one.
@@ -112,6 +125,7 @@ pub fn create_in_container(
     let link = link_config(daemon, attach);
     let Attach { port, link: settings, .. } = *attach;
     let wants_veth = daemon.makes_veth_for(attach, namespace.is_nested());
+    let config = TapConfig { queues: queues(daemon, attach, wants_veth), ..config };
     let new = NewInterface { port, namespace, name, link: &link, settings, wants_veth, config };
     let was_moved = found.is_none() && has_pair(daemon, &new);
     create(daemon, attach.endpoint, &new, || {
@@ -290,6 +304,6 @@ pub fn remove_left(daemon: &Daemon, ns: &NetNs, link: &Link) -> bool {
 
 /// Removes a TAP, unless a process stays attached to it for longer than `timeout`.
 fn remove_tap(ns: &NetNs, name: &str, timeout: Duration) -> bool {
-    let attached = Tap::open(ns, name, TapConfig { timeout, ..TapConfig::default() });
+    let attached = open_tap(ns, name, TapConfig { timeout, ..TapConfig::default() });
     attached.is_ok_and(|tap| tap.delete().is_ok())
 }

@@ -157,7 +157,7 @@ impl Host {
         }
         let Config { tso, uso, .. } = self.daemon.config;
         let offloads = Offloads { no_tso: !tso, no_uso: !uso, no_csum: false };
-        let config = TapConfig { persistent: true, must_be_new, offloads, timeout, is_down: false };
+        let config = TapConfig { persistent: true, must_be_new, offloads, timeout, ..TapConfig::default() };
         let daemon = Arc::clone(&self.daemon);
         let (source, sandbox) = (self.namespaces.of(container), self.namespaces.sandbox(container));
         let container = container.clone();

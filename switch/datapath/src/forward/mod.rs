@@ -53,7 +53,7 @@
 //! - VLAN tags are not interpreted, and all VLANs of a network share one forwarding table. Tagged frames are exchanged with
 //!   static remotes only if the network allows it ([`Tables::takes_tags`]).
 
-use std::sync::Arc;
+use std::sync::{Arc, Mutex, PoisonError};
 use std::time::Instant;
 
 use vswitch_proto::id::PortId;
@@ -95,16 +95,16 @@ pub use storm::{ForwardConfig, StormLimit};
 pub use verdict::Verdict;
 pub use wire::wire_verdict;
 
-/// One worker's forwarding state: a handle to the shared forwarding database, and the worker's own storm control buckets.
-#[derive(Debug)]
+/// A handle to the forwarding database and the storm control buckets. The workers have clones, which share both.
+#[derive(Debug, Clone)]
 pub struct Forwarder {
     fdb: Arc<Fdb>,
-    storm: StormControl,
+    storm: Arc<Mutex<StormControl>>,
 }
 
 impl Forwarder {
     pub fn new(fdb: Arc<Fdb>, config: ForwardConfig) -> Forwarder {
-        Forwarder { fdb, storm: StormControl::new(config) }
+        Forwarder { fdb, storm: Arc::new(Mutex::new(StormControl::new(config))) }
     }
 
     /// Decides where a frame goes, and records the decision. `now` must never decrease between calls.
@@ -139,7 +139,9 @@ impl Forwarder {
                 Err(reason) => decision.verdict = Verdict::Drop(reason),
             }
         }
-        self.storm.charge(tables, decision, now);
+        if decision.charge.is_some() {
+            self.storm.lock().unwrap_or_else(PoisonError::into_inner).charge(tables, decision, now);
+        }
     }
 
     /// Prefetches the database entries for the next few frames into the CPU cache. In a large database, each decision would

@@ -9,9 +9,8 @@
 //! timestamp instead of a token count that needs refilling.
 //!
 //! # Limits
-//! There is one bucket per ingress port, and one per network and tunnel endpoint. Each port is read by a single worker, so every
-//! worker keeps its own buckets without a lock. A tunnel endpoint has a separate bucket in each worker. When the map grows, the
-//! buckets of removed ports and the full buckets of tunnel endpoints are deleted.
+//! There is one bucket per ingress port, and one per network and tunnel endpoint. All workers share them, because several may
+//! read the same port. When the map grows, the buckets of removed ports and the full buckets of tunnel endpoints are deleted.
 
 use std::collections::HashMap;
 use std::num::NonZeroU32;
@@ -41,7 +40,7 @@ impl Default for StormLimit {
     }
 }
 
-/// The storm control limits of one worker. See the module documentation.
+/// The storm control limits. See the module documentation.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct ForwardConfig {
     /// Rate limit for flooded frames, and for ARP requests and neighbor solicitations that the switch answers. It applies
@@ -57,7 +56,7 @@ impl Default for ForwardConfig {
     }
 }
 
-/// One worker's token buckets for the ports and tunnel endpoints that it receives from.
+/// The token buckets of all ports and tunnel endpoints.
 #[derive(Debug)]
 pub(super) struct StormControl {
     storm: Buckets,

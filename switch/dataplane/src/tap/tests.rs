@@ -124,8 +124,9 @@ fn headers_are_little_endian_whatever_the_device_had_before() {
     assert!(tun::is_vnet_little_endian(&first).unwrap());
     drop(first);
     // Simulate a device created by another program, which does not set the byte order.
-    let other =
-        ns.run(|| attach("eth1", &wire_name("eth1").unwrap(), &TapConfig::default()).unwrap()).unwrap();
+    let other = ns
+        .run(|| attach("eth1", &wire_name("eth1").unwrap(), &TapConfig::default(), false).unwrap())
+        .unwrap();
     assert!(!tun::is_vnet_little_endian(&other).unwrap());
     tun::set_persist(&other, true).unwrap();
     drop(other);
@@ -202,4 +203,21 @@ fn a_device_in_use_is_waited_for_as_long_as_is_asked() {
         drop(tap);
         assert!(waiting.join().unwrap().is_ok());
     });
+}
+
+#[test]
+fn a_process_without_capabilities_cannot_attach_another_queue() {
+    // A user namespace may lack the owner's ID.
+    vswitch_needs::Need::Root.require();
+    let ns = NetNs::create().unwrap();
+    let _tap = Tap::open(&ns, "eth0", TapConfig { queues: 2, ..TapConfig::default() }).unwrap();
+    let attached = ns.run(|| {
+        // This affects only the temporary thread.
+        let mut sets = rustix::thread::capabilities(None).unwrap();
+        sets.effective = rustix::thread::CapabilitySet::empty();
+        rustix::thread::set_capabilities(None, sets).unwrap();
+        attach("eth0", &wire_name("eth0").unwrap(), &TapConfig::default(), true)
+    });
+    let Err(TapError::Create { source, .. }) = attached.unwrap() else { panic!("it was not refused") };
+    assert_eq!(source.raw_os_error(), Some(libc::EPERM));
 }

@@ -66,6 +66,32 @@ impl<'a> Delivery<'a> {
         cost
     }
 
+    /// Executes the verdict that another worker has reached for a frame from a port.
+    pub(super) fn resume(
+        &mut self,
+        port: PortId,
+        cell: &PortCell,
+        raw: RawFrame<'_>,
+        verdict: Verdict,
+    ) -> Cost {
+        let (Ok(frame), ingress) = (Frame::parse(raw.bytes()), Ingress::Port(port)) else {
+            return Cost::default();
+        };
+        let entry = EntryPoint::find(self.tx.tables, ingress).ok();
+        let decision =
+            Decision { entry, verdict, learn: None, charge: None, is_carried: false, rewrite: None };
+        let cost = self
+            .execute(&decision, &Inbound { frame: &frame, ingress, cell: Some(cell), form: Form::Raw(raw) });
+        cell.add(PortCounter::RxOutputs, cost.outputs);
+        cost
+    }
+
+    /// Passes a frame for the NAT gateway to the worker that owns its port. Returns `None` if that is this worker.
+    fn hand_to_owner(&self, inbound: &Inbound<'_>, verdict: Verdict) -> Option<Cost> {
+        let (Ingress::Port(port), Form::Raw(raw)) = (inbound.ingress, inbound.form) else { return None };
+        self.hand_off(port, self.tx.output.get(port)?, raw, Some(verdict))
+    }
+
     /// Forwards the first of `frames`, and any that follow it in the same [`Run`]. Removes them from `frames` and returns their
     /// processing cost.
     pub(super) fn forward_run(&mut self, port: PortId, cell: &PortCell, frames: &mut &[&[u8]]) -> Cost {
@@ -141,17 +167,18 @@ impl<'a> Delivery<'a> {
                 let length =
                     entry.and_then(|entry| gateway::answer_port(tx.tables, &entry, frame, self.reply));
                 let answer = length.map(|length| &self.reply[..length]);
-                let cost = self.answer(entry, answer).unwrap_or_else(|| {
+                let cost = self.answer(entry, answer).or_else(|| self.hand_to_owner(inbound, verdict));
+                let cost = cost.unwrap_or_else(|| {
                     let handled =
                         entry.map(|entry| self.gateway.handle_query(&tx.for_gateway(), &entry, frame));
                     self.gateway_cost(inbound, handled)
                 });
                 Cost::REQUEST + cost
             }
-            Verdict::Nat => {
+            Verdict::Nat => self.hand_to_owner(inbound, verdict).unwrap_or_else(|| {
                 let handled = entry.map(|entry| self.gateway.handle_packet(&tx.for_gateway(), &entry, frame));
                 self.gateway_cost(inbound, handled)
-            }
+            }),
             Verdict::Drop(reason) => self.drop(inbound, reason),
         }
     }

@@ -17,7 +17,7 @@ use crate::tap::{Offloads, Tap};
 use crate::vm::{Burst, SendError, VmDevice};
 use crate::xdp::XdpDevice;
 
-/// The device of a port. Any worker may send to it, but only one worker receives from it. In both directions, each frame starts
+/// The device of a port. Any worker may send to it, but only one worker receives from each of its queues. In both directions, each frame starts
 /// with a virtio-net header.
 #[derive(Debug)]
 pub enum Device {
@@ -80,11 +80,18 @@ impl From<SendError> for io::Error {
 impl Device {
     /// Returns how frames are received from the device, and the descriptor that the I/O engine waits on. The descriptor reports
     /// POLLERR once the device has been removed.
-    pub(super) fn source(&self, port: PortId) -> (Source, &SharedFd) {
+    pub(super) fn source(&self, port: PortId, queue: usize) -> (Source, &SharedFd) {
         match self {
-            Device::Tap(tap) => (Source::Port(port), tap.descriptor()),
+            Device::Tap(tap) => (Source::Port(port), &tap.queues()[queue]),
             Device::Vm(vm) => (Source::Polled(Polled::Vm(port)), vm.descriptor()),
             Device::Xdp(xdp) => (Source::Polled(Polled::Vm(port)), xdp.descriptor()),
+        }
+    }
+
+    pub(super) fn queues(&self) -> usize {
+        match self {
+            Device::Tap(tap) => tap.queues().len(),
+            Device::Vm(_) | Device::Xdp(_) => 1,
         }
     }
 
@@ -97,10 +104,10 @@ impl Device {
     }
 
     /// Sends one frame, gathered from `pieces`, and returns its length. Fails with EOPNOTSUPP if the frame must first be
-    /// segmented or have its checksum completed.
-    pub(super) fn send(&self, pieces: &[IoSlice<'_>]) -> io::Result<usize> {
+    /// segmented or have its checksum completed. With a `queue`, a TAP puts the replies to the frame into that queue.
+    pub(super) fn send(&self, pieces: &[IoSlice<'_>], queue: Option<usize>) -> io::Result<usize> {
         match self {
-            Device::Tap(tap) => tap.write_gathered(pieces),
+            Device::Tap(tap) => tap.write_gathered(pieces, queue),
             Device::Vm(vm) => Ok(vm.send(pieces).map(|()| pieces.iter().map(|piece| piece.len()).sum())?),
             Device::Xdp(xdp) => Ok(xdp.send(pieces)?),
         }
@@ -114,7 +121,14 @@ impl Device {
             (Device::Tap(tap), RawFrame::RingBuffer(filled)) => {
                 filled.write(tap.descriptor(), port.0).transpose()
             }
-            (Device::Vm(_) | Device::Xdp(_), _) => Some(self.send(&[IoSlice::new(raw.bytes())])),
+            (Device::Vm(_) | Device::Xdp(_), _) => Some(self.send(&[IoSlice::new(raw.bytes())], None)),
+        }
+    }
+
+    /// Performs the writes to this device that the I/O engine has queued, so that `raw` can be written without overtaking them.
+    pub(super) fn finish_writes(&self, raw: RawFrame<'_>) {
+        if let (Device::Tap(tap), RawFrame::RingBuffer(filled)) = (self, raw) {
+            filled.submit_writes_to(tap.descriptor());
         }
     }
 
@@ -173,11 +187,11 @@ impl Device {
         }
     }
 
-    /// Whether the device has frames that the worker has not read yet.
-    pub(super) fn has_unread_frames(&self) -> bool {
+    /// Whether a queue has frames that its worker has not read yet.
+    pub(super) fn has_unread_frames(&self, queue: usize) -> bool {
         match self {
             Device::Tap(tap) => {
-                let mut polled = [PollFd::new(tap.as_fd(), PollFlags::POLLIN)];
+                let mut polled = [PollFd::new(tap.queues()[queue].as_fd(), PollFlags::POLLIN)];
                 poll(&mut polled, PollTimeout::ZERO).is_ok() && polled[0].all() == Some(true)
             }
             // The answer matters only for flows that are offloaded to the kernel, which a guest's flows never are.

@@ -1,4 +1,4 @@
-//! Link impairment. The worker that reads an impaired port holds the port's frames and forwards each one when it is due. It does
+//! Link impairment. The worker that owns an impaired port holds the port's frames and forwards each one when it is due. It does
 //! the same with the frames for the port, which reach it through its [`Inbox`].
 //!
 //! The port's [`ImpairmentQueue`] decides what happens to each frame. A timer in the NAT gateway's epoll set wakes the worker at
@@ -21,7 +21,7 @@ use vswitch_proto::command::{Direction, Impairment};
 use vswitch_proto::id::PortId;
 
 use super::inbound_frames::{Frames, Inbox};
-use super::output::PortLink;
+use super::port_link::PortLink;
 
 /// Maximum memory for held frames across all workers, in bytes.
 const HELD_BYTES_MAX: usize = 256 << 20;
@@ -83,6 +83,10 @@ impl Impairments {
         })
     }
 
+    pub(super) fn inbox(&self) -> &Arc<Inbox> {
+        &self.inbox
+    }
+
     /// Returns the timer that becomes readable when frames are due.
     pub(super) fn timer(&self) -> &TimerFd {
         &self.timer
@@ -108,7 +112,10 @@ impl Impairments {
         });
         impaired.queue.set(emulation, now);
         impaired.missed_before = link.missed_frames(key.1, tap_drops);
-        link.uses_inbox.fetch_or(key.1 == Direction::Inbound, Ordering::Relaxed);
+        match key.1 {
+            Direction::Inbound => link.uses_inbox.store(true, Ordering::Relaxed),
+            Direction::Outbound => link.handoff.take_all(),
+        }
         if !std::mem::replace(&mut impaired.has_input, true) {
             self.active.push(key);
         }
@@ -191,10 +198,7 @@ impl Impairments {
             let Some(impaired) = self.ports.get_mut(&key) else { continue };
             let ImpairedPort { link, queue, account, .. } = impaired;
             if std::mem::take(&mut impaired.has_input) && key.1 == Direction::Outbound {
-                queue.set_behind(
-                    link.has_backlog.load(Ordering::Relaxed) || link.device.has_unread_frames(),
-                    now,
-                );
+                queue.set_behind(link.has_unread_frames(), now);
             }
             while !account.is_in_debt(round)
                 && let Some(cost) =
@@ -208,7 +212,8 @@ impl Impairments {
             }
             match deadline {
                 Some(deadline) => _ = self.deadlines.insert((deadline, key)),
-                None if *queue.impairment() == Impairment::default() => self.remove(key),
+                None if *queue.impairment() != Impairment::default() => {}
+                None if key.1 == Direction::Inbound || link.handoff.stop_taking_all() => self.remove(key),
                 None => {}
             }
         }

@@ -1,6 +1,7 @@
 //! Passes the frames for a port with an inbound impairment to the worker that holds its queue. Any thread may send to a port, but
-//! a link has only one bottleneck.
+//! a link has only one bottleneck. It also tells a worker which of its ports have frames in their [`Handoff`](super::handoff::Handoff).
 
+use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -17,6 +18,7 @@ const BYTES_MAX: usize = 16 << 20;
 pub(super) struct Inbox {
     frames: Mutex<Frames>,
     has_frames: AtomicBool,
+    announced: Mutex<VecDeque<PortId>>,
     wake: Wake,
 }
 
@@ -29,7 +31,26 @@ pub(super) struct Frames {
 
 impl Inbox {
     pub(super) fn new(wake: Wake) -> Inbox {
-        Inbox { frames: Mutex::default(), has_frames: AtomicBool::new(false), wake }
+        Inbox {
+            frames: Mutex::default(),
+            has_frames: AtomicBool::new(false),
+            announced: Mutex::default(),
+            wake,
+        }
+    }
+
+    /// Makes the worker serve a port's handoff in its next round.
+    pub(super) fn announce(&self, port: PortId) {
+        lock(&self.announced).push_back(port);
+        let _ = self.wake.write(1);
+    }
+
+    pub(super) fn announced_count(&self) -> usize {
+        lock(&self.announced).len()
+    }
+
+    pub(super) fn next_announced(&self) -> Option<PortId> {
+        lock(&self.announced).pop_front()
     }
 
     /// Adds a frame that is gathered from `pieces`. Returns false if the inbox is full.

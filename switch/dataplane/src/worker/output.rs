@@ -4,7 +4,7 @@ use std::cell::{Cell, RefCell};
 use std::io::{self, IoSlice};
 use std::net::IpAddr;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::atomic::Ordering;
 use std::time::Instant;
 
 use arc_swap::ArcSwap;
@@ -15,20 +15,17 @@ use vswitch_datapath::forward::send_queue::SendQueue;
 use vswitch_datapath::forward::{DropReason, Tunnel};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::probe::Probe;
-use vswitch_datapath::link::LinkSettings;
+use vswitch_datapath::held_acks::Segment;
 use vswitch_datapath::tables::{Map, Role, Tables};
 use vswitch_gateway::{Context, Switch};
-use vswitch_proto::command::Direction;
 use vswitch_proto::id::{PortId, Vni};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::{vnet_hdr, vxlan};
 
 use super::device::{Device, RawFrame};
-use super::impairments::PortImpairments;
-use super::inbound_frames::Inbox;
-use super::meter::Meter;
+use super::port_link::PortLink;
 use super::tunnel_output::Outbound;
-use crate::counters::{Counters, PortCell, PortCells, WorkerCells};
+use crate::counters::{Counters, PortCell, WorkerCells};
 use crate::drop_samples::{DropPlace, FramePrefix};
 use crate::probe_log::ReceivedProbe;
 use crate::underlay::Underlay;
@@ -39,115 +36,6 @@ const PIECES_MAX: usize = 8;
 
 /// Placeholder VNI for frames that go through the segmenter only to complete their checksums. Their VXLAN header is discarded.
 const ANY_NETWORK: Vni = Vni::new(1).expect("1 is a VNI");
-
-/// Settings of a port.
-#[derive(Debug, Clone, Default)]
-pub struct PortConfig {
-    pub link: LinkSettings,
-    /// The link's impairments, with their files loaded.
-    pub impairments: PortImpairments,
-    /// Whether all frames to the container have complete checksums, as on a physical link (the network option
-    /// `vswitch.checksums=on`).
-    pub complete_checksums: bool,
-    /// Whether the device delivers frames that the kernel's VXLAN device received from other hosts. Such a device is not a port
-    /// of any network.
-    pub is_tunnel: bool,
-}
-
-/// A port's device and counters, shared by all workers.
-#[derive(Debug)]
-pub(super) struct PortLink {
-    pub(super) device: Device,
-    pub(super) cells: Arc<PortCells>,
-    /// Index of the worker that reads the port.
-    pub(super) worker: usize,
-    to_container: Meter,
-    from_container: Meter,
-    pub(super) is_tunnel: bool,
-    /// Whether the worker that reads the port holds frames of it in a backlog.
-    pub(super) has_backlog: AtomicBool,
-    pub(super) backlog_drops: AtomicU64,
-    /// Whether the port has an inbound impairment, so that the frames for it go to the inbox of its worker.
-    pub(super) uses_inbox: AtomicBool,
-    inbox: Arc<Inbox>,
-    inbox_drops: AtomicU64,
-    is_down: AtomicBool,
-    complete_checksums: bool,
-}
-
-impl PortLink {
-    pub(super) fn new(
-        device: Device,
-        cells: Arc<PortCells>,
-        worker: usize,
-        inbox: Arc<Inbox>,
-        config: &PortConfig,
-    ) -> PortLink {
-        let link = PortLink {
-            device,
-            cells,
-            worker,
-            to_container: Meter::new(None),
-            from_container: Meter::new(None),
-            is_tunnel: config.is_tunnel,
-            has_backlog: AtomicBool::default(),
-            backlog_drops: AtomicU64::default(),
-            uses_inbox: AtomicBool::new(config.impairments[Direction::Inbound as usize].is_some()),
-            inbox,
-            inbox_drops: AtomicU64::default(),
-            is_down: AtomicBool::default(),
-            complete_checksums: config.complete_checksums,
-        };
-        link.set(&config.link);
-        if let Device::Vm(vm) = &link.device {
-            vm.set_carrier(!config.link.is_down);
-        }
-        link
-    }
-
-    /// Whether a frame of this length from the container is within the port's rate limit.
-    pub(super) fn accepts(&self, bytes: u64) -> bool {
-        self.from_container.admits(|| bytes)
-    }
-
-    /// Whether [`PortLink::accepts`] is true for every frame.
-    pub(super) fn accepts_all(&self) -> bool {
-        self.from_container.is_unlimited()
-    }
-
-    /// Replaces the rate limits and the link state. All frames are dropped while the link is down.
-    pub(super) fn set(&self, LinkSettings { rates, is_down, .. }: &LinkSettings) {
-        self.is_down.store(*is_down, Ordering::Relaxed);
-        for (meter, rate) in
-            [(&self.to_container, rates.to_container), (&self.from_container, rates.from_container)]
-        {
-            if *is_down { meter.close() } else { meter.set(rate) }
-        }
-    }
-
-    /// Returns the drop reason for a frame that the port's rate limiter rejected.
-    pub(super) fn refusal(&self) -> DropReason {
-        if self.is_down() { DropReason::LinkDown } else { DropReason::RateLimit }
-    }
-
-    pub(super) fn is_down(&self) -> bool {
-        self.is_down.load(Ordering::Relaxed)
-    }
-
-    /// Returns the number of frames that were lost before they could reach an impairment, given those that the TAP has dropped.
-    pub(super) fn missed_frames(&self, direction: Direction, tap_drops: u64) -> u64 {
-        match direction {
-            Direction::Outbound => tap_drops + self.backlog_drops.load(Ordering::Relaxed),
-            Direction::Inbound => self.inbox_drops.load(Ordering::Relaxed),
-        }
-    }
-
-    /// Whether frames for the port must be single packets with complete checksums.
-    #[inline]
-    fn needs_packets(&self) -> bool {
-        self.complete_checksums || self.uses_inbox.load(Ordering::Relaxed)
-    }
-}
 
 /// The egress state of one thread, which is either a worker or the control plane.
 #[derive(Debug)]
@@ -233,11 +121,16 @@ impl Output {
 
     /// Writes a frame to a port. The frame is gathered from `pieces`, which start with the virtio-net header.
     pub(super) fn emit(&self, to: PortId, pieces: &[IoSlice<'_>]) -> Cost {
+        self.emit_through(to, pieces, None)
+    }
+
+    /// Like [`Output::emit`]. See [`Device::send`] for `queue`.
+    fn emit_through(&self, to: PortId, pieces: &[IoSlice<'_>], queue: Option<usize>) -> Cost {
         let bytes = pieces.iter().map(|piece| piece.len()).sum();
         let frame = FramePrefix { bytes: beginning(pieces), frame_bytes: frame_bytes(bytes) as usize };
         match self.admit(to, bytes, frame) {
             Some(link) if link.needs_packets() => return self.write_completed(to, link, pieces, frame),
-            Some(link) => match link.device.send(pieces) {
+            Some(link) => match link.send(pieces, queue) {
                 Err(e) if needs_completion(&e) => return self.write_completed(to, link, pieces, frame),
                 result => self.count_written(to, link, result, frame),
             },
@@ -254,6 +147,10 @@ impl Output {
         let complete = |link| self.write_completed(to, link, &[IoSlice::new(raw.bytes())], frame);
         match self.admit(to, bytes, frame) {
             Some(link) if link.needs_packets() => return complete(link),
+            Some(link) if link.holds_acks() => {
+                link.device.finish_writes(raw);
+                self.count_written(to, link, link.send(&[IoSlice::new(raw.bytes())], None), frame);
+            }
             Some(link) => match link.device.send_raw(to, raw) {
                 Some(Err(e)) if needs_completion(&e) => return complete(link),
                 Some(result) => self.count_written(to, link, result, frame),
@@ -355,7 +252,7 @@ impl Output {
     /// Writes a packet to a port, or passes it to the port's inbound impairment.
     fn write_packet(&self, to: PortId, link: &PortLink, pieces: &[IoSlice<'_>], whole: FramePrefix<'_>) {
         if !link.uses_inbox.load(Ordering::Relaxed) {
-            self.count_written(to, link, link.device.send(pieces), whole);
+            self.count_written(to, link, link.send(pieces, None), whole);
         } else if !link.inbox.push(to, pieces) {
             link.inbox_drops.fetch_add(1, Ordering::Relaxed);
             self.not_sent(to, Some(link), DropReason::ImpairQueue, whole);
@@ -367,7 +264,7 @@ impl Output {
         let frame = FramePrefix::from(RawFrame::Scratch(raw).frame());
         match (self.get(to), outcome) {
             (Some(link), Ok(())) => {
-                self.count_written(to, link, link.device.send(&[IoSlice::new(raw)]), frame);
+                self.count_written(to, link, link.device.send(&[IoSlice::new(raw)], None), frame);
             }
             (link, _) => {
                 self.not_sent(to, link.map(Arc::as_ref), outcome.err().unwrap_or(DropReason::TapGone), frame);
@@ -457,7 +354,11 @@ impl<'a> TxContext<'a> {
 impl Switch for Output {
     fn write(&self, cx: &Context<'_>, port: PortId, pieces: &[IoSlice<'_>]) -> Cost {
         if cx.tables.role(port) != Some(Role::Remote) {
-            return self.emit(port, pieces);
+            // The rest of a TCP connection then arrives in this worker's queue, and needs no handoff. Other flows are left in their
+            // queue, because a move could reorder them. The gateway's TCP puts segments back in order.
+            let link = self.get(port).filter(|link| link.queues.len() > 1);
+            let queue = link.filter(|_| Segment::parse(beginning(pieces)).is_some());
+            return self.emit_through(port, pieces, queue.and_then(|link| link.queue_of(self.thread)));
         }
         let Some(Tunnel { vni, vtep, encapsulation }) = cx.tables.remote_endpoint(port) else {
             self.cells().dropped(None, DropReason::UnknownPort);
@@ -481,13 +382,12 @@ impl Switch for Output {
     }
 
     fn has_unread_frames(&self, port: PortId) -> bool {
-        self.get(port)
-            .is_some_and(|link| link.has_backlog.load(Ordering::Relaxed) || link.device.has_unread_frames())
+        self.get(port).is_some_and(|link| link.has_unread_frames())
     }
 }
 
 /// Returns the first contiguous bytes of a scattered frame, after its virtio-net header.
-fn beginning<'p>(pieces: &'p [IoSlice<'_>]) -> &'p [u8] {
+pub(super) fn beginning<'p>(pieces: &'p [IoSlice<'_>]) -> &'p [u8] {
     match pieces {
         [header, rest @ ..] if header.len() <= vnet_hdr::HEADER_BYTES => {
             rest.first().map_or(&[], |piece| piece)

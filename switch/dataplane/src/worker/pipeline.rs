@@ -15,7 +15,7 @@ use vswitch_proto::command::Direction;
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
-use super::backlogs::{Backlogs, TapInput};
+use super::ack_pacing::AckPacing;
 use super::delivery::Delivery;
 use super::device::{Device, RawFrame};
 use super::encrypted;
@@ -50,7 +50,9 @@ pub(super) struct Pipeline {
     pub(super) gateway: Gateway,
     pub(super) impairments: Impairments,
     pub(super) vms: VmInputs,
-    pub(super) backlogs: Backlogs,
+    pub(super) pacing: AckPacing,
+    /// Buffer for a frame that another worker has handed off.
+    pub(super) handed_off: Vec<u8>,
     round: u64,
     on_port_death: Arc<dyn Fn(PortId) + Send + Sync>,
 }
@@ -79,7 +81,8 @@ impl Pipeline {
             gateway,
             impairments,
             vms: VmInputs::default(),
-            backlogs: Backlogs::default(),
+            pacing: AckPacing::default(),
+            handed_off: Vec::new(),
             round: 0,
             on_port_death,
         }
@@ -87,18 +90,8 @@ impl Pipeline {
 
     /// Prepares to forward one burst from a port. Returns `None` if the port has no device.
     pub(super) fn input(&mut self, port: PortId, now: Instant) -> Option<PortInput<'_>> {
-        self.input_and_backlogs(port, now).map(|(input, _)| input)
-    }
-
-    /// Like [`Pipeline::input`], for a TAP, whose frames may be held in a backlog.
-    pub(super) fn tap_input(&mut self, port: PortId, now: Instant) -> Option<TapInput<'_>> {
-        let round = self.round;
-        self.input_and_backlogs(port, now).map(|(input, backlogs)| backlogs.input(input, round))
-    }
-
-    fn input_and_backlogs(&mut self, port: PortId, now: Instant) -> Option<(PortInput<'_>, &mut Backlogs)> {
         let link = self.output.get(port)?;
-        let input = PortInput {
+        Some(PortInput {
             port,
             link,
             cell: self.output.cell_of(link),
@@ -109,9 +102,9 @@ impl Pipeline {
                 gateway: &mut self.gateway,
             },
             impairments: &mut self.impairments,
+            pacing: &mut self.pacing,
             restored: &mut self.restored,
-        };
-        Some((input, &mut self.backlogs))
+        })
     }
 
     /// Starts the next scheduling round, which replenishes the budget of every `Account`.
@@ -144,7 +137,7 @@ impl Pipeline {
             }
         };
         if readiness == Readiness::Ready {
-            self.backlogs.note_busy_input();
+            self.pacing.note_busy_input();
         }
         readiness
     }
@@ -218,14 +211,14 @@ impl Pipeline {
         self.output.flush(Device::flush);
     }
 
-    /// Finishes a round. Forwards the frames of virtual machines, some frames of each backlog and the delayed frames of impaired
+    /// Finishes a round. Forwards the frames of virtual machines, those that other workers have handed off, and the delayed frames of impaired
     /// links that are due. Then runs the NAT gateway's deferred work, such as sending one ACK for many segments. If work remains,
     /// returns an input that the engine must treat as ready.
     pub(super) fn end_round(&mut self) -> Option<Polled> {
         if !self.vms.are_idle() {
             self.serve_vms();
         }
-        self.serve_backlogs();
+        self.serve_handoffs();
         let mut has_more = !self.impairments.are_none() && self.release() == Readiness::Ready;
         if self.gateway.end_reading() {
             let round = self.round;
@@ -233,6 +226,7 @@ impl Pipeline {
             has_more |= gateway.serve_ready(&cx, round) == Readiness::Ready;
         }
         self.output.send_queued();
+        self.pacing.end_round(&self.output);
         self.output.flush(Device::flush);
         has_more.then_some(Polled::Gateway)
     }
@@ -264,8 +258,10 @@ impl Pipeline {
         readiness
     }
 
-    /// Reports that a port's device was removed.
+    /// Reports that a port's device was removed, if this worker owns the port.
     pub(super) fn report_dead(&self, port: PortId) {
-        (self.on_port_death)(port);
+        if self.output.get(port).is_none_or(|link| link.worker == self.output.thread) {
+            (self.on_port_death)(port);
+        }
     }
 }

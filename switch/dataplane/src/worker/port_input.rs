@@ -14,11 +14,13 @@ use vswitch_proto::wire::ethernet;
 use vswitch_proto::wire::vnet_hdr::{self, F_NEEDS_CSUM};
 use vswitch_proto::wire::vxlan::HEADER_BYTES;
 
+use super::ack_pacing::AckPacing;
 use super::delivery::{Delivery, Form, Inbound};
 use super::device::RawFrame;
 use super::encrypted::fit_into;
 use super::impairments::Impairments;
-use super::output::{PortLink, frame_bytes};
+use super::output::frame_bytes;
+use super::port_link::PortLink;
 use crate::counters::PortCell;
 use crate::vm::Burst;
 
@@ -29,6 +31,7 @@ pub(super) struct PortInput<'a> {
     pub(super) cell: &'a PortCell,
     pub(super) delivery: Delivery<'a>,
     pub(super) impairments: &'a mut Impairments,
+    pub(super) pacing: &'a mut AckPacing,
     /// Buffer for restoring a frame that came from another host, or for the segments of a frame.
     pub(super) restored: &'a mut Vec<u8>,
 }
@@ -130,7 +133,12 @@ impl PortInput<'_> {
     }
 
     #[inline]
-    fn impair_or_deliver(&mut self, raw: RawFrame<'_>) -> Cost {
+    pub(super) fn impair_or_deliver(&mut self, raw: RawFrame<'_>) -> Cost {
+        if self.link.handoff.takes_all()
+            && let Some(cost) = self.delivery.hand_off(self.port, self.link, raw, None)
+        {
+            return Cost::READ + cost;
+        }
         match self.impairments.take(self.port, raw.bytes()) {
             None => Cost::READ + self.delivery.forward_raw(self.port, self.cell, raw),
             Some(Ok(())) => Cost::held(raw.bytes().len()),

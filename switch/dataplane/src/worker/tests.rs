@@ -11,6 +11,7 @@ use std::time::Instant;
 use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, SockaddrIn, recv, sendto, socket};
 use nix::sys::socket::{MsgFlags, setsockopt, sockopt::RcvBufForce, sockopt::ReceiveTimeout};
 use nix::sys::time::{TimeVal, TimeValLike};
+use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::{MacAddr, Vni};
 
 use super::*;
@@ -62,6 +63,7 @@ with_each_engine!(
     ports_come_and_go_while_traffic_flows,
     removed_interface_is_found,
     a_flow_stays_in_order,
+    acks_are_held_for_a_busy_tap_but_not_on_a_wire,
     a_port_that_never_stops_sending_can_be_detached,
     a_worker_goes_on_after_its_buffers_were_all_in_use,
     ports_with_much_to_send_take_turns,
@@ -225,6 +227,34 @@ fn tcp_arrives_whole_and_in_large_frames(engine: EngineKind) {
         let received = || rig.dataplane.port_counters(PortId(2)).unwrap().tx_bytes;
         eventually("not every byte was counted", || received() > bytes);
         println!("{workers} workers: {} bytes per frame", sent.rx_bytes / sent.rx_frames);
+    }
+}
+
+fn acks_are_held_for_a_busy_tap_but_not_on_a_wire(engine: EngineKind) {
+    for (workers, kind) in [(1, NetworkKind::Addressed), (2, NetworkKind::Addressed), (1, NetworkKind::Wire)]
+    {
+        let (rig, mut tables) = (Rig::new(engine, workers), tables(&[1, 2]));
+        tables.networks.values_mut().for_each(|network| Arc::make_mut(network).kind = kind);
+        rig.dataplane.publish(tables);
+        let [a, b] = [1, 2].map(|port| rig.host(port, TapConfig { queues: workers, ..TapConfig::default() }));
+        let link = Arc::clone(rig.dataplane.output.lock().unwrap().get(PortId(1)).unwrap());
+        let has_held = || {
+            thread::scope(|scope| {
+                let streams = [(); 4].map(|()| scope.spawn(|| transfer(&a, &b, ip(2), 100)));
+                let mut has_held = false;
+                while !streams.iter().all(|stream| stream.is_finished()) {
+                    // The senders get ahead while a worker pauses.
+                    rig.dataplane.command(0, |_| thread::sleep(Duration::from_millis(2))).unwrap();
+                    has_held |= link.holds_acks();
+                }
+                has_held
+            })
+        };
+        match kind {
+            NetworkKind::Wire => assert!(!has_held()),
+            _ => eventually("no ACK was held", has_held),
+        }
+        eventually("the worker cannot sleep", || !link.holds_acks());
     }
 }
 

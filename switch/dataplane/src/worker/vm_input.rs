@@ -89,7 +89,7 @@ impl Pipeline {
             });
             had_frames |= greatest > Turn::Empty;
             if greatest == Turn::OverBudget {
-                self.backlogs.note_busy_input();
+                self.pacing.note_busy_input();
             }
             match greatest {
                 Turn::Forwarded => {}

@@ -100,17 +100,17 @@ impl WorkerLoop {
         let mut sleeps_after = None;
         loop {
             let polls = sleeps_after.is_some_and(|then| Instant::now() < then);
-            let Pipeline { gateway, vms, backlogs, impairments, .. } = &self.pipeline;
-            let is_idle = vms.are_idle() && backlogs.are_empty() && impairments.are_idle();
+            let Pipeline { gateway, vms, pacing, impairments, .. } = &self.pipeline;
+            let is_idle = vms.are_idle() && pacing.is_idle() && impairments.are_idle();
             let may_sleep = !polls && !gateway.has_delayed_acks() && is_idle;
             let round = self.engine.run_round(&mut self.pipeline, may_sleep)?;
             self.pipeline.vms.has_other_input = round.has_moved;
             if round.is_woken && self.follow_commands()?.is_break() {
                 return Ok(());
             }
-            let Pipeline { vms, backlogs, .. } = &self.pipeline;
+            let Pipeline { vms, pacing, .. } = &self.pipeline;
             let was_empty_poll = if vms.are_idle() { polls } else { !vms.had_frames };
-            if was_empty_poll && !round.has_moved && backlogs.are_empty() {
+            if was_empty_poll && !round.has_moved && pacing.is_idle() {
                 // Yield, because the thread that sends the next frame may be waiting for this CPU.
                 thread::yield_now();
             }
@@ -137,17 +137,23 @@ impl WorkerLoop {
         }
     }
 
-    /// Starts reading a port that is already attached to this worker's output.
-    pub(super) fn start_reading(&mut self, port: PortId, impairments: PortImpairments) -> io::Result<()> {
+    /// Becomes the owner of a port that is already attached to this worker's output.
+    pub(super) fn own(&mut self, port: PortId, impairments: PortImpairments) -> io::Result<()> {
         self.impair(port, impairments);
         let (gateway, cx) = self.pipeline.gateway(Instant::now());
         gateway.take_over(&cx, port);
+        self.start_reading(port)
+    }
+
+    /// Starts reading this worker's queue of a port.
+    pub(super) fn start_reading(&mut self, port: PortId) -> io::Result<()> {
         let Some(link) = self.pipeline.output.get(port) else { return Ok(()) };
-        let (source, fd) = link.device.source(port);
+        let Some(queue) = link.queue_of(self.index) else { return Ok(()) };
+        let (source, fd) = link.device.source(port, queue);
         self.engine.start_reading(source, fd)
     }
 
-    /// Replaces the impairments of a port that this worker reads.
+    /// Replaces the impairments of a port that this worker owns.
     pub(super) fn impair(&mut self, port: PortId, impairments: PortImpairments) {
         if let Some(link) = self.pipeline.output.get(port) {
             for (direction, impairment) in Direction::ALL.into_iter().zip(impairments) {
@@ -165,7 +171,7 @@ impl WorkerLoop {
     }
 
     pub(super) fn detach(&mut self, port: PortId) -> io::Result<()> {
-        let source = self.pipeline.output.get(port).map(|link| link.device.source(port).0);
+        let source = self.pipeline.output.get(port).map(|link| link.device.source(port, 0).0);
         let mut stopped =
             source.map_or(Ok(()), |source| self.engine.stop_reading(source, &mut self.pipeline));
         stopped = stopped.and(self.engine.settle(&mut self.pipeline));
@@ -175,7 +181,6 @@ impl WorkerLoop {
         }
         self.pipeline.gateway.remove_port(port);
         Direction::ALL.into_iter().for_each(|direction| self.pipeline.impairments.remove((port, direction)));
-        self.pipeline.backlogs.remove(port);
         self.pipeline.output.detach(port);
         stopped
     }

@@ -184,12 +184,12 @@ impl EpollEngine {
             return Some(Readiness::Ready);
         }
         let now = Instant::now();
-        let mut input = pipeline.tap_input(port, now)?;
+        let mut input = pipeline.input(port, now)?;
         let mut burst = Some(Readiness::Ready);
         for _ in 0..self.burst_frames {
             match nix::unistd::read(&**fd, &mut self.buffer) {
                 Ok(length) => {
-                    let cost = input.forward(RawFrame::Scratch(&self.buffer[..length]));
+                    let cost = input.forward_from_tap(RawFrame::Scratch(&self.buffer[..length]));
                     if account.charge(cost, round) {
                         input.defer();
                         break;

@@ -404,8 +404,8 @@ impl Sources {
         now: Instant,
     ) {
         let round = pipeline.round();
-        let Some(mut input) = pipeline.tap_input(port, now) else { return };
-        let cost = input.forward(RawFrame::RingBuffer(filled));
+        let Some(mut input) = pipeline.input(port, now) else { return };
+        let cost = input.forward_from_tap(RawFrame::RingBuffer(filled));
         ring.add_read_cost(cost.beyond_plain().saturating_sub(filled.bytes().len()));
         if let Some(reading) = self.ports.get_mut(&port) {
             reading.frames = reading.frames.saturating_add(1);
