@@ -165,7 +165,7 @@ impl Server {
         // Ask for A records whatever the client wants, so that both IP versions lead to the same container.
         let name = query.message.get(dns::HEADER_BYTES..)?.split_inclusive(|byte| *byte == 0).next()?;
         let probe = [&query.message[..2], b"\x01\0\0\x01\0\0\0\0\0\0", name, b"\0\x01\0\x01"].concat();
-        let asked = timeout(CONFIRMATION_TIMEOUT, self.ask(self.servers.engine, query.source_port, &probe));
+        let asked = timeout(CONFIRMATION_TIMEOUT, self.ask(self.servers.engine, query, &probe));
         let response = asked.await.ok().and_then(Result::ok).unwrap_or_default();
         let mut theirs = response.windows(DOCKER_RECORD.len() + 4).filter_map(|record| {
             <[u8; 4]>::try_from(record.strip_prefix(DOCKER_RECORD)?).ok().map(IpAddr::from)
@@ -265,18 +265,19 @@ impl Server {
         if let Some(response) = self.answer(query).await {
             return write_message(client, &response).await;
         }
-        let mut response = self.ask(self.servers.engine, source_port, message).await?;
+        let mut response = self.ask(self.servers.engine, query, message).await?;
         if let Some(next) = self.servers.after(&response) {
-            response = self.ask(next, source_port, message).await?;
+            response = self.ask(next, query, message).await?;
         }
         write_message(client, &response).await
     }
 
-    /// Passes a client's query to a server over TCP.
-    async fn ask(&self, server: Ipv4Addr, client_port: u16, query: &[u8]) -> io::Result<Vec<u8>> {
-        let socket = self.open(Some(("tcp", client_port)), bind_tcp).await?;
+    /// Sends `message` to a server over TCP, on behalf of the client that sent `query`.
+    async fn ask(&self, server: Ipv4Addr, query: Query<'_>, message: &[u8]) -> io::Result<Vec<u8>> {
+        let protocol = if query.transport == Transport::Tcp { "tcp" } else { "udp" };
+        let socket = self.open(Some((protocol, query.source_port)), bind_tcp).await?;
         let mut server = socket.connect((server, dns::PORT).into()).await?;
-        write_message(&mut server, query).await?;
+        write_message(&mut server, message).await?;
         read_message(&mut server).await
     }
 }
