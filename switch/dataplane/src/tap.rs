@@ -58,8 +58,8 @@ const FLAGS: libc::c_int = libc::IFF_TAP | libc::IFF_NO_PI | libc::IFF_VNET_HDR;
 /// Maximum number of queues. Each costs a file descriptor.
 pub const QUEUES_MAX: usize = 4;
 
-/// The owner of multi-queue devices. Without an owner, any process in the container could attach one more queue. No user has this ID,
-/// but a rootless daemon's subordinate IDs usually include it.
+/// The owner of multi-queue devices. Without an owner, any process in the container could attach one more queue. With one, it must be
+/// able to change its user. No account has this ID, but a rootless daemon's subordinate IDs usually include it.
 const OWNER: libc::uid_t = 65_535;
 
 /// Settings for [`Tap::open`].

@@ -107,9 +107,9 @@ const ROUTE_ORIGIN: RouteProtocol = RouteProtocol::Other(86);
 /// appends the owner's name to the alias.
 const ALIAS: &str = "vswitch";
 
-/// Queue length of a multi-queue TAP from [`prepare`] until [`take_qdisc`]. Its default qdisc has 768 queues of this length, which
+/// Queue length of a multi-queue TAP that another program brings up, until [`take_qdisc`]. Its default qdisc has 768 queues of this length, which
 /// would use 96 MiB with [`TX_QUEUE_FRAMES`].
-const PREPARED_QUEUE_FRAMES: u32 = 500;
+pub const PREPARED_QUEUE_FRAMES: u32 = 500;
 
 /// The qdisc kind of an interface that does not queue packets.
 const NOQUEUE: &str = "noqueue";
@@ -215,10 +215,7 @@ pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netl
 pub fn prepare(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         let link = existing(&handle, name).await?;
-        let is_short = link.attached_queues.is_some() && !link.up;
-        let tx_queue_frames = if is_short { PREPARED_QUEUE_FRAMES } else { config.tx_queue_frames };
-        let config = LinkConfig { tx_queue_frames, ..config.clone() };
-        set_link(&handle, &link, &config, LinkUnspec::new_with_index(link.index)).await
+        set_link(&handle, &link, config, LinkUnspec::new_with_index(link.index)).await
     })
 }
 
@@ -243,11 +240,10 @@ pub fn take_qdisc(ns: &NetNs, link: &Link) -> Result<(), NetlinkError> {
         let mut roots = found.iter().filter(|message| {
             message.header.index == link.index as i32 && message.header.parent == TcHandle::ROOT
         });
-        if roots.any(|root| root.header.handle != TcHandle::UNSPEC || is_taken(root)) {
-            return Ok(());
+        if !roots.any(|root| root.header.handle != TcHandle::UNSPEC || is_taken(root)) {
+            let without = without_qdisc(&handle, link).await;
+            without.map_err(request(|| format!("removing the qdisc from {}", link.name)))?;
         }
-        let without = without_qdisc(&handle, link).await;
-        without.map_err(request(|| format!("removing the qdisc from {}", link.name)))?;
         if link.attached_queues.is_none() || link.tx_queue_frames != PREPARED_QUEUE_FRAMES {
             return Ok(());
         }

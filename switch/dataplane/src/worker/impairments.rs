@@ -178,9 +178,9 @@ impl Impairments {
         self.ports.is_empty() && self.inbox.is_empty()
     }
 
-    /// Whether the timer covers all frames, so that the worker may sleep.
+    /// Whether the timer covers all frames and no handoff waits, so that the worker may sleep.
     pub(super) fn are_idle(&self) -> bool {
-        self.active.is_empty() && self.inbox.is_empty()
+        self.active.is_empty() && self.inbox.is_empty() && self.inbox.announced_count() == 0
     }
 
     /// Calls `pass` for each frame that is due, until the frame's queue has used up its processing budget for this round. Then sets

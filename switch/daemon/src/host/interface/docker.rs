@@ -21,7 +21,7 @@ use crate::fabric::NewInterface;
 use crate::host::namespaces::sandbox::Sandbox;
 use crate::shared::{Daemon, blocking};
 use vswitch_dataplane::tap::{Tap, TapConfig};
-use vswitch_netlink::{self as netlink, Link, NetlinkError};
+use vswitch_netlink::{self as netlink, Link, LinkConfig, NetlinkError};
 use vswitch_state::plan::Attach;
 use vswitch_state::{Container, View};
 use vswitch_sys::netns::{NetNs, NetNsError};
@@ -114,7 +114,9 @@ pub fn create_for_engine(
             // The engine has already configured the interface.
             return create(daemon, attach.endpoint, &kept, || {
                 found.into_iter().for_each(|link| update(daemon, namespace, link, attach));
-                Ok(())
+                // The previous daemon may have stopped before the engine had moved the interface.
+                let unfinished = found.filter(|link| link.tx_queue_frames == netlink::PREPARED_QUEUE_FRAMES);
+                unfinished.map_or(Ok(()), |link| netlink::take_qdisc(namespace, link))
             });
         }
         // Check again, since the engine may have moved the interface back in the meantime.
@@ -135,7 +137,9 @@ pub fn create_for_engine(
     }
     remove_foreign_pair(daemon, attach, &[&host])?;
     create(daemon, attach.endpoint, &new, || {
-        netlink::prepare(&host, name, link)?;
+        let is_short = config.queues > 1 && !wants_veth;
+        let tx_queue_frames = if is_short { netlink::PREPARED_QUEUE_FRAMES } else { link.tx_queue_frames };
+        netlink::prepare(&host, name, &LinkConfig { tx_queue_frames, ..link.clone() })?;
         Mark::new(daemon, attach).write(&host, name)
     })
 }
