@@ -47,6 +47,7 @@ use vswitch_proto::command::{Command, Envelope};
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, RequestId};
 use vswitch_proto::stored::{Leveled as _, OLDEST};
 
+pub mod allocator;
 pub mod claims;
 mod container;
 mod containers;
@@ -56,7 +57,6 @@ pub mod egress;
 mod endpoint;
 mod ipam;
 pub mod lan;
-pub mod lease_book;
 mod ledger;
 mod lookup;
 mod memory;

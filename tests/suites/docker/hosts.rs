@@ -355,9 +355,15 @@ fn without_a_quorum_what_runs_goes_on() {
     // Containers restart with their addresses, and new ones get spare addresses.
     hosts[0].does(&["restart", "-t0", "c1"]);
     assert_eq!(hosts[0].says("{{.NetworkSettings.Networks.blue.IPAddress}}", "c1").trim(), "10.0.0.2");
-    // Docker does not say which container is starting, so these two swap their addresses.
-    ["c1", "c3"].iter().for_each(|name| _ = hosts[0].does(&["stop", "-t0", name]));
-    ["c1", "c3"].iter().for_each(|name| _ = hosts[0].does(&["start", name]));
+    // Docker does not say which container is starting. As on a bridge, the first one gets the lowest address.
+    for order in [["c1", "c3"], ["c3", "c1"]] {
+        ["c1", "c3"].iter().for_each(|name| _ = hosts[0].does(&["stop", "-t0", name]));
+        order.iter().for_each(|name| _ = hosts[0].does(&["start", name]));
+        assert_eq!(
+            hosts[0].says("{{.NetworkSettings.Networks.blue.IPAddress}}", order[0]).trim(),
+            "10.0.0.2"
+        );
+    }
     let wait_for_swap = |host: &Docker, from: &str| {
         for (name, reply) in [("c1", "from 10.0.0.4:"), ("c3", "from 10.0.0.2:")] {
             let ping = || host.docker(&["exec", from, "ping", "-c1", "-W1", name]);

@@ -18,9 +18,10 @@ use std::time::Duration;
 use vswitch_proto::api::{Created, Error, ErrorKind, Pruned, Warned};
 use vswitch_proto::command::{Addresses, Attachment, NewEndpoint, Reserve};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId, RequestId};
+use vswitch_state::allocator::{self, Held};
 
 use super::Control;
-use super::leases::{self, Held, settle_soon};
+use super::leases::settle_soon;
 use super::order::{Ordered, Subject};
 use crate::host::drivers::DriverError;
 use crate::host::drivers::ipam::Allocator;
@@ -262,7 +263,7 @@ impl<'a> Change<'a> {
             attachment: wanted.clone().shared(),
             is_fixed: wanted.names_address(),
         };
-        let (held, addresses) = leases::obtain(self.control, request, before.filter(fits), false).await?;
+        let (held, addresses) = allocator::obtain(self.control, request, before.filter(fits), false).await?;
         self.endpoints.insert(wanted.network, NewEndpoint { id: held.endpoint, lease: Some(addresses) });
         self.held.push(held);
         Ok(())

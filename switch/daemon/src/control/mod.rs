@@ -34,7 +34,6 @@ pub mod reconcile;
 
 use host_jobs::{HostJob, HostWorker};
 use jobs::Jobs;
-use leases::Leases;
 use order::Order;
 use reconcile::Followed;
 
@@ -54,7 +53,6 @@ pub struct Control {
     pub host: Arc<Host>,
     pub jobs: Jobs<HostJob>,
     pub order: Arc<Order>,
-    pub leases: Arc<Leases>,
     pub events: mpsc::Sender<ControlEvent>,
     core: Arc<tokio::sync::Mutex<Core>>,
     /// Semaphores that limit concurrent changes: one for this client, and one for all clients.
@@ -92,7 +90,6 @@ impl Control {
             host,
             jobs: worker.jobs(),
             order: Arc::default(),
-            leases: Arc::new(Leases::load(&daemon)),
             events,
             core,
             permits: [CHANGES_OF_CLIENT_MAX, 0].map(|permits| Arc::new(Semaphore::new(permits))),

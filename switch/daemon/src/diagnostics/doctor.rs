@@ -207,10 +207,16 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     let lost = encryption::check_result(daemon).await.map(|line| (Severity::Error, line));
     faults.extend(lost.filter(|lost| !faults.contains(lost)));
     let seen = daemon.snapshot();
-    faults.extend(daemon.borrowed.findings(&seen.shared).into_iter().map(|line| (Severity::Error, line)));
+    faults.extend(
+        daemon
+            .allocator
+            .findings(&seen.shared, daemon.started_at.elapsed())
+            .into_iter()
+            .map(|line| (Severity::Error, line)),
+    );
     let misrouted = cluster_ports::misrouted(seen.view(), &host.namespaces).await;
     let unreachable = cluster_ports::unpublished(seen.view()).into_iter().chain(misrouted);
-    let warnings = unreachable.chain(daemon.borrowed.shared_names(&seen.shared));
+    let warnings = unreachable.chain(daemon.allocator.shared_names(&seen.shared));
     faults.extend(warnings.map(|line| (Severity::Warning, line)));
     faults.extend(has_hidden_containers.then(|| (Severity::Warning, PRIVATE_MOUNTS.into())));
     faults.extend(

@@ -12,6 +12,7 @@ use vswitch_netlink as netlink;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Attachment, Command, Scope};
 use vswitch_proto::id::{MacAddr, Name};
+use vswitch_state::allocator::{PROBED_MAX, no_free_address};
 use vswitch_state::{Container, Network};
 
 use super::connect::attach;
@@ -21,7 +22,7 @@ use crate::control::commit::commit;
 use crate::control::order::Subject;
 use crate::fabric::Fabric;
 use crate::host::lan::dhcp::Moved;
-use crate::host::lan::{PROBED_MAX, mac, no_free_address};
+use crate::host::lan::mac;
 use crate::shared::{blocking, cluster_failed, error};
 
 /// Interval between checks of the parent interfaces and the leases, if nothing changes.

@@ -283,7 +283,10 @@ pub async fn publish_in_cluster(
     let present = seen.local.endpoint_at(container, &network).map(|endpoint| endpoint.id);
     let endpoint = present.unwrap_or_else(|| turn.endpoint(&network).id);
     // Other nodes get the ports of a container that starts without a quorum when its lease is recorded.
-    if present.is_none() && seen.shared.keeps_addresses(&network) && control.daemon.borrowed.has(&endpoint) {
+    if present.is_none()
+        && seen.shared.keeps_addresses(&network)
+        && control.daemon.allocator.is_borrowed(&endpoint)
+    {
         return Ok(());
     }
     // A container that restarts without a quorum has the lease in which its ports are still published.

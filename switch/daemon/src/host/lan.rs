@@ -8,7 +8,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use std::sync::{Arc, Mutex};
 
 use vswitch_fastpath::lan::LanMode;
-use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
+use vswitch_proto::api::{ProblemArea, Severity};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::command::options::MTU_OPTION;
 use vswitch_proto::id::{EndpointId, MacAddr, Vni};
@@ -16,7 +16,7 @@ use vswitch_state::{Network, Snapshot, View};
 use vswitch_sys::lock;
 
 use crate::fabric::{FabricError, WantedLan};
-use crate::shared::{Daemon, blocking, error};
+use crate::shared::{Daemon, blocking};
 use dhcp::{Dhcp, DhcpError};
 use parent::{Parent, ParentError};
 use socket::LanSocket;
@@ -28,16 +28,6 @@ pub mod socket;
 
 /// Maximum number of faults that the node's problem describes. The rest are only counted.
 const NAMED_MAX: usize = 3;
-
-/// Maximum number of addresses that are probed for one container.
-pub const PROBED_MAX: usize = 256;
-
-/// Returns the error for a container that gets no address because other machines have them.
-pub fn no_free_address() -> Error {
-    let message = "no address in the network's range is free on the LAN: remove containers, or recreate the network with an \
-        --ip-range that no other machine uses";
-    error(ErrorKind::Conflict, message)
-}
 
 /// The LANs of this host.
 pub struct Lans {

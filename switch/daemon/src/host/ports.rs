@@ -383,7 +383,7 @@ pub fn unchecked_warning(daemon: &Daemon, id: &ContainerId) -> Option<String> {
     let container = seen.local.container(id)?;
     let (target, _) = seen.view().port_target(container, PublishMode::Cluster)?;
     // A node that is cut off may borrow a lease before it notices that its leader is gone.
-    if daemon.cluster.has_leader() && !daemon.borrowed.has(&target.id) {
+    if daemon.cluster.has_leader() && !daemon.allocator.is_borrowed(&target.id) {
         return None;
     }
     let reserved = recorded.shared.lease(&target.id).and_then(|lease| lease.service.as_ref());

@@ -18,7 +18,6 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 use crate::config::{Config, Ports};
 use crate::fabric::{Fabric, Pairs, RootlessFabric, VethPorts};
 use blocked_ports::BlockedPorts;
-use borrowed::Borrowed;
 use dhcp_leases::DhcpLeases;
 use engine_lists::EngineLists;
 use feed::Feed;
@@ -37,6 +36,7 @@ use vswitch_datapath::dhcp_client::Lease;
 use vswitch_datapath::forward::Fdb;
 use vswitch_dataplane::worker::Dataplane;
 use vswitch_runtime::Shim;
+use vswitch_state::allocator::Allocator;
 use vswitch_state::lan::LanFacts;
 use vswitch_state::plan::{Attach, Settings, Surroundings};
 use vswitch_state::replicas::Outages;
@@ -46,7 +46,6 @@ use vswitch_sys::netns::NetNs;
 use waits::Waits;
 
 pub mod blocked_ports;
-pub mod borrowed;
 pub mod dhcp_leases;
 pub mod engine_lists;
 mod failure;
@@ -54,6 +53,7 @@ pub mod feed;
 pub mod impairment_files;
 pub mod keys;
 pub mod launches;
+pub mod lease_file;
 pub mod port_problems;
 pub mod port_readings;
 pub mod published;
@@ -87,7 +87,9 @@ pub struct Daemon {
     /// The reason why the cluster of `--cluster-store` has refused this node, if it has.
     pub join_refusal: Mutex<Option<String>>,
     pub keys: Keys,
-    pub borrowed: Borrowed,
+    pub allocator: Arc<Allocator>,
+    /// The IDs that may be in the [`lease_file`]. The lock is held while the file is written.
+    pub stored_leases: Mutex<BTreeSet<EndpointId>>,
     pub dhcp_leases: DhcpLeases,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
@@ -125,6 +127,7 @@ impl Daemon {
     ) -> Daemon {
         let settings = ArcSwap::from_pointee(interface_settings(&config, None));
         let dhcp_leases = DhcpLeases::load(&config.data_dir);
+        let stored_leases = lease_file::load(&config.data_dir);
         let outages = Outages { nodes: silent_nodes::load(&config.data_dir), ..Outages::default() };
         let lans = LanFacts { leases: dhcp_leases.all(), ..LanFacts::default() };
         Daemon {
@@ -144,7 +147,8 @@ impl Daemon {
             nat_problem: Mutex::default(),
             join_refusal: Mutex::default(),
             keys: Keys::default(),
-            borrowed: Borrowed::default(),
+            allocator: Allocator::new(&state, &stored_leases),
+            stored_leases: Mutex::new(stored_leases),
             port_problems: PortProblems::default(),
             published: Arc::default(),
             port_readings: PortReadings::default(),
@@ -265,10 +269,10 @@ impl Daemon {
 
     /// Returns a snapshot of the local state and the cluster state, which includes the lease of every local endpoint.
     pub fn snapshot(&self) -> Snapshot {
-        self.borrowed.anticipate(|| self.recorded_snapshot())
+        self.allocator.anticipate(|| self.recorded_snapshot())
     }
 
-    /// Returns a snapshot without the [borrowed] leases. The local state is read first, so the cluster state includes all others.
+    /// Returns a snapshot without the borrowed leases. The local state is read first, so the cluster state includes all others.
     pub fn recorded_snapshot(&self) -> Snapshot {
         let local = self.state();
         let cluster = self.cluster.in_effect();

@@ -4,6 +4,7 @@
 //! [`IDLE_LEVEL`], only its own node can release it. From that level on, a request [may take it](super::idle), and a spare does not
 //! reserve its MAC address.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -76,7 +77,7 @@ impl Shared {
     }
 
     /// Returns how many more spares a node may get in a network. At least half of the network's addresses stay free.
-    pub fn room_for_spares(&self, network: &Network, node: NodeId) -> usize {
+    fn room_for_spares(&self, network: &Network, node: NodeId) -> usize {
         let (spares, capacity) = (self.spares_in(&network.id), capacity(network));
         // On a LAN, an address must be checked against other machines when it is assigned.
         let is_suitable =
@@ -89,9 +90,33 @@ impl Shared {
         room.filter(|_| is_suitable && self.level >= SPARES_LEVEL).unwrap_or(0)
     }
 
-    /// Returns whether a network is so full that nodes should release their spares.
-    pub fn is_crowded(&self, network: &NetworkId) -> bool {
-        self.network(network).is_some_and(|network| self.used_in(network) > capacity(network) / 4 * 3)
+    /// Counts the unused spares of each node that has leases or spares in a network. Also returns how many each can have at once.
+    fn share_of_spares(&self, network: &Network) -> (BTreeMap<NodeId, usize>, usize) {
+        let mut unused: BTreeMap<_, _> = self.leases_in(&network.id).map(|lease| (lease.node, 0)).collect();
+        for spare in self.spares_in(&network.id).iter().filter(|spare| !spare.is_idle()) {
+            *unused.entry(spare.node).or_default() += 1;
+        }
+        let room =
+            (capacity(network) / 2).saturating_sub(self.used_in(network) - unused.values().sum::<usize>());
+        let share = (room.min(SPARES_MAX) / unused.len().max(1)).clamp(1, SPARES_PER_NODE);
+        (unused, share)
+    }
+
+    /// Returns how many more spares a node should ask for.
+    pub(crate) fn missing_spares(&self, network: &NetworkId, node: NodeId) -> usize {
+        let Some(network) = self.network(network) else { return 0 };
+        let (unused, share) = self.share_of_spares(network);
+        share.saturating_sub(*unused.get(&node).unwrap_or(&0)).min(self.room_for_spares(network, node))
+    }
+
+    /// Returns how many unused spares a node may keep: none in a crowded network, and only its share while another node gets none.
+    pub(crate) fn spares_to_keep(&self, network: &NetworkId) -> usize {
+        let is_roomy = |network: &&Network| self.used_in(network) <= capacity(network) / 4 * 3;
+        let Some(network) = self.network(network).filter(is_roomy) else { return 0 };
+        let (unused, share) = self.share_of_spares(network);
+        let without = unused.into_iter().find(|(_, count)| *count == 0);
+        let is_short = without.is_some_and(|(node, _)| self.room_for_spares(network, node) == 0);
+        if is_short { share } else { SPARES_PER_NODE }
     }
 
     pub(super) fn add_spares(

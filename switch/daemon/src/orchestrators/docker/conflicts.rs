@@ -3,13 +3,11 @@
 //! If Docker Engine is killed, it never reports the removal of its endpoints, and creates new ones when it restarts the containers.
 //! A conflict alone does not prove that, because a user can also start a second container with the same settings.
 
-use std::net::IpAddr;
 use std::time::{Duration, Instant};
 
 use tokio::task::JoinSet;
 use tokio::time::timeout;
 use vswitch_proto::docker::CreateEndpoint;
-use vswitch_proto::id::NetworkId;
 
 use super::Docker;
 use super::inventory::{ask_engine, take_away};
@@ -55,26 +53,6 @@ pub async fn remove_orphaned(docker: &Docker, request: &CreateEndpoint) {
         // An orphaned endpoint that is not found in time stays, and the new endpoint is rejected.
         _ = timeout(TIMEOUT, take_forgotten(docker, &conflicting)).await;
     }
-}
-
-/// Frees the addresses of starts that a power cut has interrupted: the `wanted` one, or else all. Docker has no record of those starts,
-/// so it never releases them. Returns whether there were any.
-pub async fn remove_interrupted(docker: &Docker, network: NetworkId, wanted: Option<IpAddr>) -> bool {
-    let (state, mut has_removed) = (docker.control.state(), false);
-    for old in docker.reservations_at_startup.iter() {
-        let is_wanted =
-            old.network == network && wanted.is_none_or(|ip| old.addresses.ips().any(|own| own == ip));
-        let holder = state.endpoint(&old.endpoint).and_then(|endpoint| state.container(&endpoint.container));
-        let has_joined = holder.and_then(Container::owner).is_some_and(|owner| owner.sandbox.is_some());
-        if is_wanted && !has_joined && state.reservation(&old.endpoint) == Some(old) {
-            if let Some(holder) = holder {
-                take_away(docker, Orphan::Endpoint(holder.id)).await;
-            }
-            take_away(docker, Orphan::Reservation(old.endpoint)).await;
-            has_removed = true;
-        }
-    }
-    has_removed
 }
 
 async fn take_forgotten(docker: &Docker, ends: &[&Container]) {

@@ -23,12 +23,11 @@ use vswitch_proto::port_syntax::PUBLISH_OPTION;
 
 use super::conflicts::remove_orphaned;
 use super::lan::{IP_OPTION, prepare_attachment};
-use super::leased::{gone, in_time, is_leased, late};
+use super::leased::{gone, in_time};
 use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_network};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::{commit, record};
-use crate::control::leases::LEADERLESS_TIMEOUT;
 use crate::control::order::Subject;
 use crate::control::reconcile::is_attached;
 use crate::endpoints::lan;
@@ -37,6 +36,8 @@ use crate::host::docker_hosts;
 use crate::host::interface::docker::{interface_name, remove_qdisc_when_moved};
 use crate::host::lan::ChosenMac;
 use crate::shared::error;
+use vswitch_state::allocator::docker::is_leased;
+use vswitch_state::allocator::{LEADERLESS_TIMEOUT, late};
 use vswitch_state::{Container, Network, Snapshot, plan};
 
 /// Maximum path length that the kernel accepts, in bytes.

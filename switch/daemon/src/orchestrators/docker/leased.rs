@@ -5,9 +5,8 @@
 //! network. If that network does not exist yet, it is [`planned`](super::planned). The Docker network is bound to it afterwards
 //! ([`network`](super::network)), without involving the cluster.
 //!
-//! An address is leased as soon as Docker requests it, under a generated endpoint ID, and is recorded as a [`Reservation`] until
-//! it is released. Docker's endpoint is created later and takes over the reservation. Requests for the same interface are matched
-//! by MAC address, which is why Docker must supply it.
+//! The [allocator](vswitch_state::allocator::docker) leases an address as soon as Docker requests it. Docker's endpoint is created
+//! later and takes over the [`Reservation`].
 
 use std::net::IpAddr;
 use std::time::Duration;
@@ -16,21 +15,24 @@ use ipnet::IpNet;
 use tokio::time::{Instant, timeout_at};
 use vswitch_proto::address::overlap;
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::command::{Attachment, DockerChange, Reservation, Reserve, Scope, SharedChange};
+use vswitch_proto::command::{Attachment, DockerChange, Reservation, SharedChange};
 use vswitch_proto::docker::{self, Answer, Pool};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
 use super::address::{PoolId, given, note_fixed};
-use super::conflicts::remove_interrupted;
+use super::inventory::take_away;
+use super::orphans::Orphan;
 use super::planned::Planned;
 use super::{Docker, conflict, invalid, provisional_name};
 use crate::control::change::Change;
-use crate::control::leases::{self, settle_soon};
+use crate::control::leases::settle_soon;
 use crate::endpoints::lan;
 use crate::networks::reclaim::adjust;
 use crate::networks::{overlay, subnets};
 use crate::shared::{cluster_failed, error, random_bytes, random_request_id, rejected};
 use vswitch_consensus::service::ClusterError;
+use vswitch_state::allocator::docker::{Plugin, Request};
+use vswitch_state::allocator::{self, Node, late};
 use vswitch_state::shared::SharedApplied;
 use vswitch_state::{Network, Rejected, Snapshot, default_gateway};
 
@@ -266,126 +268,37 @@ async fn lease_address(
     docker: &Docker,
     network: &Network,
     mac: MacAddr,
-    ipv6: bool,
+    is_ipv6: bool,
     wanted: Option<IpAddr>,
     until: Instant,
 ) -> Result<IpAddr, Error> {
     // Serialize calls per interface, so that a repeated call gets the same response even while the first is still running.
     let _turn = in_time(until, async { Ok(docker.planned.turn(mac).lock().await) }).await?;
-    let family = |reservation: &Reservation| {
-        let addresses = reservation.addresses;
-        if ipv6 { addresses.ipv6.map(IpAddr::V6) } else { addresses.ipv4.map(IpAddr::V4) }
-    };
-    let mut attachment = Attachment { mac: Some(mac), ..Attachment::to(network.id, Scope::Cluster) };
-    let is_it = |reserved: &&Reservation| reserved.network == network.id && reserved.addresses.mac == mac;
-    let find = || docker.control.state().reservations().find(is_it).copied();
-    if let Some(used) = find().filter(|found| docker.control.state().endpoint(&found.endpoint).is_some()) {
-        remove_interrupted(docker, network.id, used.addresses.ips().next()).await;
-    }
-    let before = find();
-    let mut protected = None;
-    if let Some(before) = before {
-        // If an endpoint already uses the reservation, this request is for a different endpoint with the same MAC address.
-        if docker.control.state().endpoint(&before.endpoint).is_some() {
-            let name = &network.name;
-            return Err(conflict(format!(
-                "MAC address {mac} is already in use in network {name}; choose another one"
-            )));
-        }
-        let seen = docker.control.snapshot();
-        let is_leased = is_leased(&seen, &before);
-        match family(&before) {
-            Some(address) if is_leased && wanted.is_none_or(|wanted| wanted == address) => {
-                return Ok(address);
-            }
-            // Keep the address of the other IP version.
-            _ if is_leased => {
-                (attachment.ipv4, attachment.ipv6) = (before.addresses.ipv4, before.addresses.ipv6);
-            }
-            // The lease was lost, so another endpoint may have the address by now.
-            _ => {}
-        }
-        // The IPv4 address counts as fixed while it has no reservation, so that no other container reuses it.
-        protected =
-            attachment.ipv4.map(IpAddr::V4).filter(|ip| ipv6 && !seen.local.is_fixed(&network.id, *ip));
-        if let Some(ip) = protected {
-            note_fixed(&docker.control, network.id, ip, true).await?;
-        }
-        adjust(&docker.control, DockerChange::Unreserve { endpoint: before.endpoint }).await?;
-        if !seen.shared.keeps_addresses(&network.id) {
-            let released = leases::release(&docker.control, vec![before.endpoint], false);
-            // Without a quorum, the new request borrows the same lease.
-            _ = timeout_at(until, released).await;
-        }
-    }
-    match wanted {
-        Some(IpAddr::V4(ip)) => attachment.ipv4 = Some(ip),
-        Some(IpAddr::V6(ip)) => attachment.ipv6 = Some(ip),
-        None => {}
-    }
-    let reserved = reserve_or_report(docker, network, attachment, wanted, until).await;
-    if let Some(ip) = protected {
-        note_fixed(&docker.control, network.id, ip, false).await?;
-    }
-    family(&reserved?).ok_or_else(gone)
+    let until = docker.control.now() + until.saturating_duration_since(Instant::now());
+    let request = Request { network, mac, is_ipv6, wanted, until };
+    let reservation = allocator::docker::request(&docker.control, docker, request).await?;
+    reservation.addresses.ips().find(|ip| ip.is_ipv6() == is_ipv6).ok_or_else(gone)
 }
 
-/// Reserves addresses, if necessary those of an interrupted start. A failure for lack of a quorum becomes a finding of `doctor`.
-async fn reserve_or_report(
-    docker: &Docker,
-    network: &Network,
-    attachment: Attachment,
-    wanted: Option<IpAddr>,
-    until: Instant,
-) -> Result<Reservation, Error> {
-    let daemon = &docker.control.daemon;
-    let mut reserved = reserve(docker, attachment.clone(), until).await;
-    if reserved.is_err() && remove_interrupted(docker, network.id, wanted).await {
-        reserved = reserve(docker, attachment, until).await;
+impl Plugin for Docker {
+    async fn commit(&self, change: DockerChange) -> Result<(), Error> {
+        adjust(&self.control, change).await
     }
-    match &reserved {
-        Ok(_) if daemon.cluster.has_leader() => daemon.borrowed.forget_refusal(network.id, wanted),
-        Err(error) if error.kind == ErrorKind::NoQuorum => daemon.borrowed.report_refusal(network, wanted),
-        _ => {}
-    }
-    reserved
-}
 
-async fn reserve(
-    docker: &Docker,
-    mut attachment: Attachment,
-    mut until: Instant,
-) -> Result<Reservation, Error> {
-    let endpoint = EndpointId(random_bytes());
-    let network = attachment.network;
-    docker.control.daemon.check_encryption(&network)?;
-    let container_name = provisional_name(&endpoint.short());
-    if docker.control.snapshot().shared.network(&network).is_some_and(Network::has_parent) {
-        // The LAN's DHCP server and ARP probes take longer than the cluster.
-        let begun = Instant::now();
-        lan::assign(&mut Change::new(&docker.control), &container_name, "", &mut attachment).await?;
-        until += begun.elapsed();
+    async fn reclaim(&self, reservation: EndpointId, endpoint: Option<ContainerId>) {
+        for orphan in endpoint.map(Orphan::Endpoint).into_iter().chain([Orphan::Reservation(reservation)]) {
+            take_away(self, orphan).await;
+        }
     }
-    // The quorum may just have been lost, and it takes this long to be sure.
-    until += leases::LEADERLESS_TIMEOUT;
-    let is_fixed = attachment.names_address();
-    let request = Reserve {
-        endpoint,
-        // The container is not known yet.
-        container: ContainerId(endpoint.0),
-        container_name,
-        attachment: attachment.shared(),
-        is_fixed,
-    };
-    let (held, addresses) = in_time(until, leases::obtain(&docker.control, request, None, true)).await?;
-    let reservation = Reservation { endpoint: held.endpoint, network, addresses };
-    adjust(&docker.control, DockerChange::Reserve(reservation)).await?;
-    Ok(reservation)
-}
 
-pub(super) fn is_leased(seen: &Snapshot, reservation: &Reservation) -> bool {
-    let lease = seen.shared.lease(&reservation.endpoint);
-    lease.is_some_and(|lease| Some(lease.node) == seen.node && lease.addresses == reservation.addresses)
+    async fn prepare(&self, id: EndpointId, attachment: &mut Attachment) -> Result<Name, Error> {
+        self.control.daemon.check_encryption(&attachment.network)?;
+        let name = provisional_name(&id.short());
+        if self.control.snapshot().shared.network(&attachment.network).is_some_and(Network::has_parent) {
+            lan::assign(&mut Change::new(&self.control), &name, "", attachment).await?;
+        }
+        Ok(name)
+    }
 }
 
 /// Releases an address in an overlay network. If the cluster is unreachable, the address is released on this node at once and in
@@ -411,8 +324,7 @@ pub async fn release_address(
     // A renumbered endpoint keeps its reservation, so two may have the address. Docker deletes an endpoint before this call.
     let found = seen.local.reservations().filter(is_it).map(|found| found.endpoint);
     if let Some(endpoint) = found.min_by_key(|id| seen.local.endpoint(id).is_some()) {
-        docker.control.leases.vacate(endpoint);
-        adjust(&docker.control, DockerChange::Unreserve { endpoint }).await?;
+        allocator::docker::release(&docker.control, docker, endpoint).await?;
         settle_by(docker, until).await;
     }
     Ok(Answer::NOTHING)
@@ -441,10 +353,6 @@ pub(super) async fn in_time<T>(
     asked: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
     timeout_at(until, asked).await.unwrap_or_else(|_| Err(late()))
-}
-
-pub(super) fn late() -> Error {
-    error(ErrorKind::NoQuorum, "the cluster did not respond in time: see vswitchctl cluster health")
 }
 
 pub(super) fn gone() -> Error {

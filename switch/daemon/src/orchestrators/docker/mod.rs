@@ -13,7 +13,6 @@ use std::sync::Arc;
 
 use tokio::sync::{Notify, Semaphore};
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::command::Reservation;
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 
 use crate::control::Control;
@@ -51,13 +50,11 @@ pub struct Docker {
     control: Control,
     planned: Arc<Planned>,
     calls: Arc<Notify>,
-    reservations_at_startup: Arc<[Reservation]>,
 }
 
 impl Docker {
     pub fn new(control: Control) -> Docker {
-        let reservations_at_startup = control.state().reservations().copied().collect();
-        Docker { control, reservations_at_startup, planned: Arc::default(), calls: Arc::default() }
+        Docker { control, planned: Arc::default(), calls: Arc::default() }
     }
 
     /// Returns a copy of this handle for one connection to the plugin socket. The semaphore `permits` limits how many changes the

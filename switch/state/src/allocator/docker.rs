@@ -1,0 +1,165 @@
+//! Serves Docker's requests for addresses, which come before the endpoint and do not name the container.
+//!
+//! An address is leased under a generated ID, and is recorded as a [`Reservation`] until Docker releases it. Docker asks for each IP
+//! version separately, so the requests for one interface are matched by MAC address.
+
+use std::net::IpAddr;
+use std::time::Duration;
+
+use vswitch_proto::api::{Error, ErrorKind};
+use vswitch_proto::command::{Attachment, DockerChange, Reservation, Reserve, Scope};
+use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
+
+use super::{Allocator, LEADERLESS_TIMEOUT, Node, error, in_time, level14, obtain};
+use crate::{Container, Network, Snapshot};
+
+/// The changes of the local state that Docker's requests need.
+#[expect(async_fn_in_trait, reason = "all callers know the implementing type")]
+pub trait Plugin {
+    async fn commit(&self, change: DockerChange) -> Result<(), Error>;
+    /// Removes a reservation that Docker has forgotten, and the endpoint that uses it.
+    async fn reclaim(&self, reservation: EndpointId, endpoint: Option<ContainerId>);
+    /// Checks that the node can use the network, and returns a name for the lease. On a LAN, it also obtains or probes the address.
+    async fn prepare(&self, id: EndpointId, attachment: &mut Attachment) -> Result<Name, Error>;
+}
+
+/// A call of `RequestAddress`. The caller must serialize those with the same MAC address.
+#[derive(Clone, Copy)]
+pub struct Request<'a> {
+    pub network: &'a Network,
+    pub mac: MacAddr,
+    pub is_ipv6: bool,
+    pub wanted: Option<IpAddr>,
+    /// The [time](Node::now) by which the cluster must have answered.
+    pub until: Duration,
+}
+
+/// Ends the entry of a reservation in `Book::replaced`.
+struct Replacing<'a>(&'a Allocator, EndpointId);
+
+impl Drop for Replacing<'_> {
+    fn drop(&mut self) {
+        self.0.book().replaced.remove(&self.1);
+    }
+}
+
+/// Returns the reservation that already has the requested address, or makes a new one.
+pub async fn request(
+    node: &impl Node,
+    plugin: &impl Plugin,
+    request: Request<'_>,
+) -> Result<Reservation, Error> {
+    let Request { network, mac, is_ipv6, wanted, until } = request;
+    let find = || {
+        let local = node.recorded().local;
+        let found = local.reservations().find(|old| old.network == network.id && old.addresses.mac == mac)?;
+        Some((*found, local.endpoint(&found.endpoint).is_some()))
+    };
+    if let Some((used, true)) = find() {
+        remove_interrupted(node, plugin, network.id, used.addresses.ips().next()).await;
+    }
+    let mut attachment = Attachment { mac: Some(mac), ..Attachment::to(network.id, Scope::Cluster) };
+    let _replacing;
+    if let Some((before, has_endpoint)) = find() {
+        if has_endpoint {
+            let message = format!(
+                "MAC address {mac} is already in use in network {}; choose another one",
+                network.name
+            );
+            return Err(error(ErrorKind::Conflict, message));
+        }
+        let seen = node.allocator().anticipate(|| node.recorded());
+        // If the lease was lost, another endpoint may have its addresses by now.
+        if is_leased(&seen, &before) {
+            if before
+                .addresses
+                .ips()
+                .any(|ip| ip.is_ipv6() == is_ipv6 && wanted.is_none_or(|wanted| wanted == ip))
+            {
+                return Ok(before);
+            }
+            // Keep the address of the other IP version.
+            (attachment.ipv4, attachment.ipv6) = (before.addresses.ipv4, before.addresses.ipv6);
+        }
+        // No other container may get the IPv4 address while it has no reservation.
+        node.allocator().book().replaced.insert(before.endpoint, mac);
+        _replacing = Replacing(node.allocator(), before.endpoint);
+        plugin.commit(DockerChange::Unreserve { endpoint: before.endpoint }).await?;
+        level14::release_replaced(node, &before, until).await;
+    }
+    match wanted {
+        Some(IpAddr::V4(ip)) => attachment.ipv4 = Some(ip),
+        Some(IpAddr::V6(ip)) => attachment.ipv6 = Some(ip),
+        None => {}
+    }
+    // Without a quorum, the request might otherwise get an IPv6 address that an interrupted start still has.
+    if wanted.is_some() {
+        remove_interrupted(node, plugin, network.id, wanted).await;
+    }
+    let mut reserved = reserve(node, plugin, attachment.clone(), until).await;
+    if reserved.is_err() && wanted.is_none() && remove_interrupted(node, plugin, network.id, None).await {
+        reserved = reserve(node, plugin, attachment, until).await;
+    }
+    match &reserved {
+        Ok(_) if node.has_leader() => node.allocator().book().findings.forget_refusal(network.id, wanted),
+        Err(failure) if failure.kind == ErrorKind::NoQuorum => {
+            let finding = node.allocator().book().findings.add_refusal(network, wanted, node.now());
+            node.warn(&finding);
+        }
+        _ => {}
+    }
+    reserved
+}
+
+async fn reserve(
+    node: &impl Node,
+    plugin: &impl Plugin,
+    mut attachment: Attachment,
+    until: Duration,
+) -> Result<Reservation, Error> {
+    let (endpoint, network, begun) = (node.new_id(), attachment.network, node.now());
+    let container_name = plugin.prepare(endpoint, &mut attachment).await?;
+    // A LAN takes longer than the cluster. The quorum may also just have been lost, and it takes a while to be sure.
+    let until = until + (node.now() - begun) + LEADERLESS_TIMEOUT;
+    let (container, is_fixed) = (ContainerId(endpoint.0), attachment.names_address());
+    let request = Reserve { endpoint, container, container_name, attachment: attachment.shared(), is_fixed };
+    let (held, addresses) = in_time(node, until, obtain(node, request, None, true)).await?;
+    let reservation = Reservation { endpoint: held.endpoint, network, addresses };
+    plugin.commit(DockerChange::Reserve(reservation)).await.map(|()| reservation)
+}
+
+/// Frees the addresses of starts that a power cut has interrupted: the `wanted` one, or else all. Docker has no record of those starts,
+/// so it never releases them. Returns whether there were any.
+async fn remove_interrupted(
+    node: &impl Node,
+    plugin: &impl Plugin,
+    network: NetworkId,
+    wanted: Option<IpAddr>,
+) -> bool {
+    let (local, mut has_removed) = (node.recorded().local, false);
+    let at_startup = node.allocator().book().reservations_at_startup.clone();
+    for old in at_startup {
+        let is_wanted =
+            old.network == network && wanted.is_none_or(|ip| old.addresses.ips().any(|own| own == ip));
+        let holder = local.endpoint(&old.endpoint).and_then(|endpoint| local.container(&endpoint.container));
+        let has_joined = holder.and_then(Container::owner).is_some_and(|owner| owner.sandbox.is_some());
+        if is_wanted && !has_joined && local.reservation(&old.endpoint) == Some(&old) {
+            plugin.reclaim(old.endpoint, holder.map(|holder| holder.id)).await;
+            has_removed = true;
+        }
+    }
+    has_removed
+}
+
+/// Ends a reservation. Its addresses are the first choice for Docker's next request.
+pub async fn release(node: &impl Node, plugin: &impl Plugin, endpoint: EndpointId) -> Result<(), Error> {
+    if let Some(left) = node.recorded().local.reservation(&endpoint) {
+        node.allocator().book().note_left(left, node.now());
+    }
+    plugin.commit(DockerChange::Unreserve { endpoint }).await
+}
+
+pub fn is_leased(seen: &Snapshot, reservation: &Reservation) -> bool {
+    let lease = seen.shared.lease(&reservation.endpoint);
+    lease.is_some_and(|lease| Some(lease.node) == seen.node && lease.addresses == reservation.addresses)
+}

@@ -1,0 +1,183 @@
+//! Serves a request for addresses.
+
+use std::future::pending;
+use std::sync::Mutex;
+
+use vswitch_proto::api::{Error, ErrorKind};
+use vswitch_proto::command::{Addresses, Reserve, SharedChange};
+
+use super::settle::{find_claims, release};
+use super::{Held, Node, POLL_INTERVAL, error, is_cut_off, level14, race, with_book};
+use crate::shared::{SPARES_LEVEL, SharedApplied};
+
+/// Maximum number of addresses that are tried for one container on a LAN.
+pub const PROBED_MAX: usize = 256;
+
+type Leased = (Held, Addresses);
+
+/// Obtains the addresses for a request. The lease may have another ID than the request. `before` holds the container's previous
+/// addresses. If the cluster grants a lease after the caller has given up, the next reconciliation vacates it.
+pub async fn obtain(
+    node: &impl Node,
+    mut request: Reserve,
+    before: Option<Addresses>,
+    is_docker: bool,
+) -> Result<Leased, Error> {
+    node.check_may_assign()?;
+    request.is_fixed &= node.recorded().shared.keeps_addresses(&request.attachment.network);
+    let again = before.map(|before| Reserve {
+        endpoint: node.new_id(),
+        attachment: request.attachment.with_addresses(before),
+        ..request.clone()
+    });
+    // The address whose use is being proposed. The container gets it even if the cluster does not respond.
+    let proposed = Mutex::new(None);
+    let from_cluster = async {
+        if let Some(again) = &again {
+            match reuse_or_reserve(node, again, is_docker, &proposed).await {
+                Err(taken) if taken.kind == ErrorKind::Conflict => {}
+                leased => return Ok(leased),
+            }
+        }
+        Ok(reuse_or_reserve(node, &request, is_docker, &proposed).await)
+    };
+    let borrow = || {
+        let any =
+            || again.iter().chain([&request]).find_map(|request| choose(node, request, is_docker, false));
+        let borrowed = swap(&proposed, None)
+            .or_else(any)
+            .or_else(|| without_addresses(node, again.as_ref().unwrap_or(&request)));
+        borrowed.inspect(|(held, _)| node.allocator().book().note_borrowed(held.endpoint))
+    };
+    let without_leader = async {
+        while !is_cut_off(node) {
+            node.sleep(POLL_INTERVAL).await;
+        }
+        let Some(borrowed) = borrow() else { return pending().await };
+        Err(borrowed)
+    };
+    let mut borrowed = match race(without_leader, from_cluster).await {
+        Ok(Err(Error { kind: kind @ ErrorKind::NoQuorum, message, .. })) => borrow().ok_or_else(|| {
+            error(
+                kind,
+                format!("this host has no suitable spare address for the container, and there is {message}"),
+            )
+        })?,
+        Ok(leased) => return leased,
+        Err(borrowed) => borrowed,
+    };
+    // Another host may have taken the address, and port security does not cover a LAN. Such addresses stay held, to skip them.
+    let mut taken = Vec::new();
+    while node.is_taken_on_lan(&request.attachment, borrowed.1).await {
+        taken.push(borrowed);
+        borrowed = borrow().filter(|_| taken.len() < PROBED_MAX).ok_or_else(no_free_address)?;
+    }
+    Ok(borrowed)
+}
+
+fn swap(slot: &Mutex<Option<Leased>>, new: Option<Leased>) -> Option<Leased> {
+    std::mem::replace(&mut *slot.lock().ok()?, new)
+}
+
+/// Holds the best of the node's unused addresses.
+fn choose(node: &impl Node, request: &Reserve, is_docker: bool, has_quorum: bool) -> Option<Leased> {
+    with_book(node, |book, view| {
+        // An older version releases leases without updating the file, so this needs a level that rules out a downgrade.
+        (view.shared.level() >= SPARES_LEVEL).then_some(())?;
+        let chosen = book.choose(view, request, is_docker, has_quorum);
+        let (id, addresses) =
+            chosen.or_else(|| (is_docker && !has_quorum).then(|| book.choose_ipv4(view, request))?)?;
+        Some((node.allocator().hold(book, id), addresses))
+    })?
+}
+
+/// Returns the lease that the cluster will probably grant, if the network has no IP addresses.
+fn without_addresses(node: &impl Node, request: &Reserve) -> Option<Leased> {
+    let (allocator, change) =
+        (node.allocator(), SharedChange::Reserve(Reserve { endpoint: node.new_id(), ..request.clone() }));
+    let seen = allocator.anticipate(|| node.recorded());
+    let me = seen.node.filter(|_| seen.shared.needs_no_spares(&request.attachment.network))?;
+    let SharedApplied::Reserved { endpoint, addresses } = seen.shared.foresee(me, &change).ok()? else {
+        return None;
+    };
+    Some((allocator.hold(&mut allocator.book(), endpoint), addresses))
+}
+
+/// Occupies one of the node's addresses, or else reserves a new one. If the cluster does not respond, the former is left in `proposed`.
+async fn reuse_or_reserve(
+    node: &impl Node,
+    request: &Reserve,
+    is_docker: bool,
+    proposed: &Mutex<Option<Leased>>,
+) -> Result<Leased, Error> {
+    if let Some((held, addresses)) = choose(node, request, is_docker, true) {
+        let occupy = Reserve {
+            endpoint: held.endpoint,
+            attachment: request.attachment.with_addresses(addresses),
+            ..request.clone()
+        };
+        swap(proposed, Some((held, addresses)));
+        let is_granted = node.propose(SharedChange::Occupy(occupy)).await?.is_ok();
+        if let Some(reused) = swap(proposed, None).filter(|_| is_granted)
+            && keep_if_free(node, request, &reused.0, addresses).await?
+        {
+            return Ok(reused);
+        }
+    }
+    reserve(node, request).await
+}
+
+/// Reserves a new lease. On a LAN, the cluster may choose an address that another machine has. That lease is exchanged for the next.
+pub(super) async fn reserve(node: &impl Node, request: &Reserve) -> Result<Leased, Error> {
+    let held = node.allocator().hold(&mut node.allocator().book(), request.endpoint);
+    for _ in 0..PROBED_MAX {
+        let addresses = reserve_once(node, request).await?;
+        if keep_if_free(node, request, &held, addresses).await? {
+            return Ok((held, addresses));
+        }
+    }
+    Err(no_free_address())
+}
+
+/// Releases a new lease and returns `false` if a machine on the network's LAN has one of its addresses.
+async fn keep_if_free(
+    node: &impl Node,
+    request: &Reserve,
+    held: &Held,
+    addresses: Addresses,
+) -> Result<bool, Error> {
+    let is_taken = node.is_taken_on_lan(&request.attachment, addresses).await;
+    if is_taken {
+        release(node, vec![held.endpoint], true).await?;
+    }
+    Ok(!is_taken)
+}
+
+/// Proposes one lease. It may conflict with a stale lease, so after a conflict those are ended and the lease is proposed again. That
+/// happens even if there are none, because a reconciliation may just have ended the conflicting one.
+async fn reserve_once(node: &impl Node, request: &Reserve) -> Result<Addresses, Error> {
+    level14::recall(node, request).await?;
+    let mut answer = node.propose(SharedChange::Reserve(request.clone())).await?;
+    if answer.as_ref().is_err_and(|refusal| refusal.kind() == ErrorKind::Conflict) {
+        for claim in find_claims(node) {
+            match claim {
+                SharedChange::Release { endpoints } => release(node, endpoints, false).await?,
+                SharedChange::Vacate { .. } => _ = node.propose(claim).await?,
+                _ => {}
+            }
+        }
+        answer = node.propose(SharedChange::Reserve(request.clone())).await?;
+    }
+    match answer {
+        Ok(SharedApplied::Reserved { addresses, .. }) => Ok(addresses),
+        Ok(_) => Err(error(ErrorKind::Failed, "the cluster gave an unexpected answer")),
+        Err(refusal) => Err(error(refusal.kind(), refusal.to_string())),
+    }
+}
+
+/// Returns the error for a container that gets no address because other machines have them.
+pub fn no_free_address() -> Error {
+    let message = "no address in the network's range is free on the LAN: remove containers, or recreate the network with an \
+        --ip-range that no other machine uses";
+    error(ErrorKind::Conflict, message)
+}

@@ -1,0 +1,218 @@
+//! Brings the cluster's records in line with what the node [claims](crate::claims). A request may fail and a daemon may be killed at
+//! any step, so no other code ends a lease whose endpoint is gone.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::time::Duration;
+
+use vswitch_proto::api::Error;
+use vswitch_proto::command::SharedChange;
+use vswitch_proto::id::{EndpointId, NetworkId};
+
+use super::book::{Address, Book, Stage};
+use super::{Allocator, Node, error, in_time, is_cut_off, level14, obtain, with_book};
+use crate::View;
+use crate::claims::{self, has_wrong_lease, replacement};
+use crate::shared::SPARES_LEVEL;
+
+const RETRY: Duration = Duration::from_secs(1);
+
+/// Interval between reconciliations when nothing changes.
+const IDLE_INTERVAL: Duration = Duration::from_secs(30);
+
+/// Maximum time that a request waits for its released addresses and new DNS names to be recorded.
+const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Time after the release of a spare in which the node takes no new ones.
+const SPARE_PAUSE: Duration = Duration::from_secs(2);
+
+/// Runs one reconciliation. Call this again after any change of the states, after [`Allocator::let_go`], or after the returned time.
+pub async fn reconcile(node: &impl Node) -> Duration {
+    let is_done = !is_cut_off(node)
+        && node.has_leader()
+        && settle(node).await.is_ok()
+        && add_spares(node).await == Ok(true);
+    if let Err(error) = node.store(Vec::new()).await {
+        node.warn(&error.message);
+    }
+    with_book(node, Book::tidy);
+    if is_done { IDLE_INTERVAL } else { RETRY }
+}
+
+/// Records the node's claims, but gives up after a short time. [`reconcile`] completes any remaining work.
+pub async fn settle_soon(node: &impl Node) {
+    if !is_cut_off(node) {
+        _ = in_time(node, node.now() + SETTLE_TIMEOUT, settle(node)).await;
+    }
+}
+
+/// The right to settle, which one task has at a time.
+struct Turn<'a>(&'a Allocator);
+
+impl Drop for Turn<'_> {
+    fn drop(&mut self) {
+        let mut book = self.0.book();
+        book.is_settling = false;
+        book.wakers.drain(..).for_each(std::task::Waker::wake);
+    }
+}
+
+async fn settle(node: &impl Node) -> Result<(), Error> {
+    node.allocator().until(|book| !std::mem::replace(&mut book.is_settling, true)).await;
+    let _turn = Turn(node.allocator());
+    if let Some(unwanted) = with_book(node, unwanted_spares).filter(|ids| !ids.is_empty()) {
+        release(node, unwanted, false).await?;
+        node.allocator().book().no_spares_until = node.now() + SPARE_PAUSE;
+    }
+    for claim in find_claims(node).into_iter().filter(|claim| !node.is_retrying(claim)) {
+        if let Some(reason) = propose(node, &claim).await? {
+            node.refused(claim, &reason);
+        }
+    }
+    Ok(())
+}
+
+/// Proposes a rejected claim again if it is still needed, and returns the reason if that fails.
+pub async fn retry(node: &impl Node, refused: &SharedChange) -> Result<(), String> {
+    let Some(claim) = claims::again(node.recorded().view(), refused) else { return Ok(()) };
+    propose(node, &claim).await.map_err(|error| error.message)?.map_or(Ok(()), Err)
+}
+
+pub(super) fn find_claims(node: &impl Node) -> Vec<SharedChange> {
+    let (held, seen) = {
+        let book = node.allocator().book();
+        (book.held(), node.recorded())
+    };
+    seen.node.map(|_| claims::claims(seen.view(), &held)).unwrap_or_default()
+}
+
+/// Proposes a claim. Returns the reason if the cluster rejects it.
+async fn propose(node: &impl Node, claim: &SharedChange) -> Result<Option<String>, Error> {
+    match claim {
+        SharedChange::Release { endpoints } => {
+            return release(node, endpoints.clone(), false).await.map(|()| None);
+        }
+        SharedChange::Reserve(request) => match renumber_if_lost(node, &request.endpoint).await {
+            Ok(true) => return Ok(None),
+            Ok(false) => level14::recall(node, request).await?,
+            Err(error) => {
+                return Ok(Some(format!("cannot replace the container's lost address: {}", error.message)));
+            }
+        },
+        // Without a quorum, the proposal would take effect much later, when a container may have borrowed the lease.
+        SharedChange::Vacate { .. } => node.catch_up().await?,
+        _ => {}
+    }
+    // A claim that is certain to be rejected would still add a log entry, which would cause another reconciliation.
+    let seen = node.recorded();
+    let refusal = match seen.node.and_then(|me| seen.shared.foresee(me, claim).err()) {
+        None => node.propose(claim.clone()).await?.err(),
+        foreseen => foreseen,
+    };
+    let effect = match claim {
+        SharedChange::Reserve(_) | SharedChange::Occupy(_) => {
+            "the container has no interface in its overlay network"
+        }
+        SharedChange::Bind { docker, .. } => {
+            &format!("other nodes may remove the overlay network used by Docker network {}", docker.short())
+        }
+        SharedChange::Publish { .. } => "cannot publish a container's ports on other nodes",
+        SharedChange::SetLink { .. } => "cannot send the link state to the other end of a wire",
+        SharedChange::Describe { .. } => "cannot send a container's DNS names to other nodes",
+        _ => "cannot update the address leases yet",
+    };
+    Ok(refusal.map(|refusal| format!("{effect}: {refusal}")))
+}
+
+/// Replaces an endpoint's addresses if they are lost and the user did not choose them. Returns whether it did.
+async fn renumber_if_lost(node: &impl Node, id: &EndpointId) -> Result<bool, Error> {
+    let seen = node.recorded();
+    if !has_wrong_lease(seen.view(), id) && replacement(seen.view(), id).is_none() {
+        return Ok(false);
+    }
+    // Only the current state proves the loss.
+    node.catch_up().await?;
+    let seen = node.recorded();
+    if has_wrong_lease(seen.view(), id) {
+        // Start over. Another endpoint of this node may be waiting for the lease's addresses.
+        return release(node, vec![*id], true).await.map(|()| false);
+    }
+    let Some((request, old)) = replacement(seen.view(), id).zip(seen.local.endpoint(id)) else {
+        return Ok(false);
+    };
+    let (_, addresses) = obtain::reserve(node, &request).await?;
+    node.renumber(old.clone(), addresses).await.map(|()| true)
+}
+
+/// Releases leases or spares. Without `is_forced`, it skips those that are held or in use.
+pub(super) async fn release(node: &impl Node, ids: Vec<EndpointId>, is_forced: bool) -> Result<(), Error> {
+    // An address cannot be borrowed once it is given up, so check first that the proposal is likely to succeed.
+    if !is_forced {
+        node.catch_up().await?;
+    }
+    let endpoints =
+        with_book(node, |book, view| book.give_up(view.local, ids, is_forced)).unwrap_or_default();
+    if !endpoints.is_empty() {
+        node.store(endpoints.clone()).await?;
+        let released = node.propose(SharedChange::Release { endpoints }).await?;
+        released.map_err(|refusal| error(refusal.kind(), refusal.to_string()))?;
+    }
+    Ok(())
+}
+
+/// Updates the node's file through `write`. `stored` has the IDs that may be in the file. It removes the `released` IDs or, if there
+/// are none, adds those that are missing.
+pub fn store<E>(
+    node: &impl Node,
+    stored: &mut BTreeSet<EndpointId>,
+    released: &[EndpointId],
+    write: impl Fn(&BTreeSet<EndpointId>) -> Result<(), E>,
+) -> Result<(), E> {
+    let unstored = |book: &mut Book, view: View<'_>| {
+        book.unstored(view, stored).filter(|_| view.shared.level() >= SPARES_LEVEL)
+    };
+    if released.iter().any(|id| stored.contains(id)) {
+        let rest = stored.iter().filter(|id| !released.contains(id)).copied().collect();
+        // A file can be removed even if the disk is full.
+        *stored =
+            write(&rest).map(|()| rest).or_else(|_| write(&BTreeSet::new()).map(|()| BTreeSet::new()))?;
+    } else if let Some(ids) = released.is_empty().then(|| with_book(node, unstored)?).flatten() {
+        stored.extend(&ids);
+        write(&ids)?;
+        *stored = ids;
+    }
+    Ok(())
+}
+
+/// Returns the spares that the node should release, because it may not use them or other nodes need them.
+fn unwanted_spares(book: &mut Book, view: View<'_>) -> Vec<EndpointId> {
+    let mut quotas = BTreeMap::new();
+    let is_unwanted = |own: &Address<'_>| match (own.stage, own.spare) {
+        (Stage::Spare, Some(spare)) if !spare.is_recalled => {
+            let left = quotas.entry(own.network).or_insert_with(|| view.shared.spares_to_keep(&own.network));
+            std::mem::replace(left, left.saturating_sub(1)) == 0
+        }
+        (Stage::Spare | Stage::GivenUp, Some(_)) => true,
+        _ => false,
+    };
+    book.addresses(view).into_iter().filter(is_unwanted).map(|own| own.id).collect()
+}
+
+/// Gets the spares that the node lacks. Returns `false` if that must be tried again soon. The only voter needs no spares.
+async fn add_spares(node: &impl Node) -> Result<bool, Error> {
+    let (seen, allocator) = (node.recorded(), node.allocator());
+    if node.now() < allocator.book().no_spares_until {
+        return Ok(false);
+    }
+    let Some(me) = seen.node.filter(|me| seen.shared.voters().any(|voter| voter.id != *me)) else {
+        return Ok(true);
+    };
+    for network in seen.shared.leases_of(me).map(|lease| lease.network).collect::<BTreeSet<NetworkId>>() {
+        let hold = |_| allocator.hold(&mut allocator.book(), node.new_id());
+        let held: Vec<_> = (0..seen.shared.missing_spares(&network, me)).map(hold).collect();
+        let endpoints = held.iter().map(|held| held.endpoint).collect();
+        if !held.is_empty() && node.propose(SharedChange::AddSpares { network, endpoints }).await?.is_err() {
+            return Ok(false);
+        }
+    }
+    Ok(true)
+}
