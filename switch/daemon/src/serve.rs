@@ -35,7 +35,7 @@ use vswitch_dataplane::worker::{Dataplane, DataplaneConfig, EngineKind};
 use vswitch_fastpath::nat::Nat;
 use vswitch_gateway::Divert;
 use vswitch_state::State;
-use vswitch_state::allocator::Node;
+use vswitch_state::allocator;
 use vswitch_sys::limits;
 use vswitch_sys::vitals::Vitals;
 
@@ -195,9 +195,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     }
     looping.abort();
     keepers.abort_all();
-    if let Err(error) = control.store(Vec::new()).await {
-        control.warn(&error.message);
-    }
+    allocator::store_missing(&control).await;
     daemon.blocking(crate::host::ports::save_udp_clients).await;
     plugin.stop();
     if tokio::time::timeout(RETIREMENT, cluster.shut_down()).await.is_err() {

@@ -59,7 +59,7 @@ use crate::{Endpoint, Rejected, Snapshot, State, View};
 use book::Book;
 
 pub use obtain::{PROBED_MAX, no_free_address, obtain};
-pub use settle::{reconcile, retry, settle_soon, store};
+pub use settle::{reconcile, retry, settle_soon, store, store_missing};
 
 mod book;
 pub mod docker;
@@ -104,7 +104,7 @@ pub trait Node {
     async fn renumber(&self, old: Endpoint, addresses: Addresses) -> Result<(), Error>;
 }
 
-/// What a node knows about its addresses, in addition to its states.
+/// A node's knowledge of its addresses, in addition to its states.
 pub struct Allocator(Mutex<Book>);
 
 /// Keeps an address in the stage `Held`.

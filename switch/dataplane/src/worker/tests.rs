@@ -242,7 +242,7 @@ fn acks_are_held_for_a_busy_tap_but_not_on_a_wire(engine: EngineKind) {
             thread::scope(|scope| {
                 let streams = [(); 4].map(|()| scope.spawn(|| transfer(&a, &b, ip(2), 100)));
                 let mut has_held = false;
-                while !streams.iter().all(|stream| stream.is_finished()) {
+                while !streams.iter().all(std::thread::ScopedJoinHandle::is_finished) {
                     // The senders get ahead while a worker pauses.
                     rig.dataplane.command(0, |_| thread::sleep(Duration::from_millis(2))).unwrap();
                     has_held |= link.holds_acks();

@@ -65,7 +65,7 @@ enum Origin {
     Borrowed,
 }
 
-/// What only this node knows about an ID. An ID without an entry counts as given up.
+/// The facts about an ID that only this node knows. An ID without an entry counts as given up.
 #[derive(Default)]
 struct Entry {
     is_held: bool,

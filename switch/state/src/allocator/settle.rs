@@ -31,11 +31,14 @@ pub async fn reconcile(node: &impl Node) -> Duration {
         && node.has_leader()
         && settle(node).await.is_ok()
         && add_spares(node).await == Ok(true);
-    if let Err(error) = node.store(Vec::new()).await {
-        node.warn(&error.message);
-    }
+    store_missing(node).await;
     with_book(node, Book::tidy);
     if is_done { IDLE_INTERVAL } else { RETRY }
+}
+
+/// Adds the node's new spares to its file.
+pub async fn store_missing(node: &impl Node) {
+    _ = node.store(Vec::new()).await.inspect_err(|error| node.warn(&error.message));
 }
 
 /// Records the node's claims, but gives up after a short time. [`reconcile`] completes any remaining work.

@@ -135,7 +135,7 @@ fn finish(simulation: &mut Simulation) {
 }
 
 fn run(seed: u64, level: u8, skips_storing: bool) -> usize {
-    let is_small = level >= IDLE_LEVEL && seed % 2 == 0;
+    let is_small = level >= IDLE_LEVEL && seed.is_multiple_of(2);
     let mut simulation = Simulation::new(seed, 3, level, if is_small { SMALL } else { LARGE });
     simulation.world.borrow_mut().skips_storing = skips_storing;
     (0..200).for_each(|_| step(&mut simulation, is_small));
@@ -258,7 +258,7 @@ fn every_one_of_many_nodes_can_start_a_container_without_a_quorum() {
     }
     simulation.toggle_all(&keys(1));
     keys(1).into_iter().for_each(|key| {
-        assert!(simulation.addresses(key).is_some(), "{key:?}: {:?}", simulation.status(key))
+        assert!(simulation.addresses(key).is_some(), "{key:?}: {:?}", simulation.status(key));
     });
 }
 

@@ -92,7 +92,7 @@ pub struct Host {
     retried: Rc<RefCell<Vec<SharedChange>>>,
 }
 
-/// What a user asks for.
+/// The settings that a user asks for.
 #[derive(Debug, Clone)]
 pub struct Spec {
     pub id: ContainerId,

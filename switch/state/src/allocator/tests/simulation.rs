@@ -16,6 +16,8 @@ use crate::shared::IDLE_LEVEL;
 use crate::shared::testing::{Fleet, info, into};
 use crate::testing::{Lab, id32, pool};
 
+type Task = Pin<Box<dyn Future<Output = ()>>>;
+
 const TICK: Duration = Duration::from_millis(100);
 
 /// A container's host and number.
@@ -43,7 +45,7 @@ pub struct Simulation {
     pub network: NetworkId,
     pub wire: NetworkId,
     pub containers: Rc<RefCell<BTreeMap<Key, Container>>>,
-    tasks: Vec<(usize, Pin<Box<dyn Future<Output = ()>>>)>,
+    tasks: Vec<(usize, Task)>,
     /// The number of changes at the last check.
     checked: usize,
 }
