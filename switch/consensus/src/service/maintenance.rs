@@ -53,7 +53,7 @@ pub(super) async fn run(member: Arc<Member>) {
 
 impl Member {
     /// Fetches the current CA key if this node is a voter, and deletes the key if this node is a learner.
-    async fn update_authority_key(&self) -> Result<(), ClusterError> {
+    pub(super) async fn update_authority_key(&self) -> Result<(), ClusterError> {
         let view = self.view();
         let state = &view.state;
         let Some(role) = state.node(self.node).map(|node| node.role) else { return Ok(()) };

@@ -89,7 +89,7 @@ impl Member {
         if !view.status.members.voters.contains(&node) {
             return Err(Response::Denied(Denied::NotAVoter(node)));
         }
-        self.check_quorum_without(node).await?;
+        self.prepare_to_lose(node).await?;
         if node == self.node {
             return self.step_aside().await;
         }
@@ -108,7 +108,7 @@ impl Member {
             return Err(Response::Denied(Denied::HasLeases { node, leases }));
         }
         if member.role == Role::Voter {
-            self.check_quorum_without(node).await?;
+            self.prepare_to_lose(node).await?;
         }
         if node == self.node {
             return self.step_aside().await;
@@ -217,8 +217,10 @@ impl Member {
         }
     }
 
-    /// Checks that the cluster would still have a quorum without `node`: a majority of the remaining voters must be reachable.
-    async fn check_quorum_without(&self, node: NodeId) -> Result<(), Response> {
+    /// Prepares for the loss of the voter `node`, and checks that a majority of the remaining voters is reachable.
+    async fn prepare_to_lose(&self, node: NodeId) -> Result<(), Response> {
+        // This node may have been promoted a moment ago, so that only `node` has the CA key.
+        _ = self.update_authority_key().await;
         let count = |view: &View| {
             let voters = view.status.members.voters.iter().filter(|voter| **voter != node);
             let answers = |voter: &NodeId| *voter == self.node || is_reachable(view, *voter);
