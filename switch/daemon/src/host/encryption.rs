@@ -156,6 +156,7 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
     }
     state.keyring.allow_packing(seen.shared.level() >= PACKING_LEVEL);
     state.keyring.allow_idling(seen.shared.level() >= IDLING_LEVEL);
+    state.keyring.set_relays(seen.shared.relays());
     let dropped = daemon.cluster.key_exchange().dropped_authorities();
     let suspended = time_suspended();
     if state.dropped_authorities != dropped || suspended > state.suspended + SUSPEND_MAX {
@@ -235,7 +236,7 @@ pub fn peers(daemon: &Daemon) -> Option<EncryptedPeers> {
 
 /// Starts a check of the UDP path to every peer.
 pub fn start_check(daemon: &Arc<Daemon>) {
-    change(daemon, Keyring::check_paths);
+    change(daemon, |keyring, now| keyring.check_paths(now, |_| true));
 }
 
 /// Returns the peers that have not answered an encrypted packet since `begun`, including those without keys.

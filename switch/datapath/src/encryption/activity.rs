@@ -38,6 +38,8 @@ pub(super) struct Sent {
 /// How closely a peer is watched, in ascending order.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(super) enum Pace {
+    /// No frame was sent or received recently, and a relay keeps the path open.
+    Dormant,
     /// No frame was sent recently.
     Idle,
     /// Frames were sent, and a packet has arrived since.
@@ -51,15 +53,18 @@ pub(super) struct Activity {
     pub(super) sent: Arc<Sent>,
     sent_at: Option<Instant>,
     pub(super) received_at: Option<Instant>,
+    pub(super) frames_received_at: Option<Instant>,
 }
 
 impl Activity {
+    /// Returns the lowest pace that the traffic allows.
     pub(super) fn poll(&mut self, now: Instant) -> Pace {
         if self.sent.frames.take() {
             self.sent_at = Some(now);
         }
         match self.sent_at.filter(|at| now < *at + IDLE_TIMEOUT) {
-            None => Pace::Idle,
+            None if self.frames_received_at.is_some_and(|at| now < at + IDLE_TIMEOUT) => Pace::Idle,
+            None => Pace::Dormant,
             sent_at if sent_at > self.received_at => Pace::Unanswered,
             _ => Pace::Active,
         }

@@ -176,6 +176,7 @@ impl Exchange {
             windows: [const { CacheLine(Mutex::new(ReplayWindow::new())) }; Lane::COUNT],
             is_confirmed: AtomicBool::new(false),
             has_received: Flag::default(),
+            has_received_frames: Flag::default(),
             replies: Default::default(),
             echoes: Mutex::default(),
         })
@@ -217,6 +218,8 @@ pub(super) struct Association {
     is_confirmed: AtomicBool,
     /// Whether a packet has arrived since the last call of [`Association::take_has_received`].
     has_received: Flag,
+    /// Set if that packet held frames.
+    pub(super) has_received_frames: Flag,
     /// The highest sequence numbers in echo replies: first for requests without padding, then for probes.
     replies: [AtomicU64; 2],
     echoes: Mutex<Echoes>,
@@ -225,9 +228,9 @@ pub(super) struct Association {
 /// Information from the echo packets since the last poll about the [candidates](super::reach).
 #[derive(Debug, Default)]
 pub(super) struct Echoes {
-    /// The sequence numbers in the latest replies, with zeros in the unused places.
-    pub(super) replies: [u64; CANDIDATES_MAX],
-    /// Source address of the latest request that crossed a NAT and was not relayed.
+    /// The sequence numbers and arrival times of the latest replies.
+    pub(super) replies: [Option<(u64, Instant)>; CANDIDATES_MAX],
+    /// Source address of the latest request that was not relayed.
     pub(super) source: Option<SocketAddr>,
 }
 
@@ -259,15 +262,15 @@ impl Association {
         self.replies[usize::from(is_probe)].load(Relaxed)
     }
 
-    pub(super) fn record_reply(&self, reply: Echo) {
+    pub(super) fn record_reply(&self, now: Instant, reply: Echo) {
         if reply.sequence & CANDIDATE_FLAG == 0 {
             self.replies[usize::from(reply.is_probe)].fetch_max(reply.sequence, Relaxed);
             return;
         }
         let replies = &mut self.echoes().replies;
-        if !replies.contains(&reply.sequence) {
+        if replies.iter().flatten().all(|(sequence, _)| *sequence != reply.sequence) {
             replies.rotate_right(1);
-            replies[0] = reply.sequence;
+            replies[0] = Some((reply.sequence, now));
         }
     }
 
@@ -340,6 +343,9 @@ impl Association {
         drop(window);
         if new != 0 {
             self.has_received.set();
+            if lane != Lane::CONTROL {
+                self.has_received_frames.set();
+            }
             if !self.is_confirmed() {
                 self.is_confirmed.store(true, Relaxed);
             }

@@ -15,7 +15,7 @@ use super::activity::Pace;
 use super::association::{Exchange, ExchangeError, Limits, Local, Role};
 use super::peer::{Peer, PeerState, PeerStatus};
 use super::reach::Ways;
-use super::relay::{RELAYS_MAX, Relay};
+use super::relay::{RELAYS_MAX, Relay, UNDESIGNATED_RELAYS_MAX};
 use super::table::{KeyTable, Sender, Target};
 
 /// Timeout for an [`Action::Call`]. If the result is still missing a second later, the keyring gives the call up by itself.
@@ -59,7 +59,9 @@ pub struct Keyring {
     has_changed: bool,
     may_pack: bool,
     may_idle: bool,
-    /// The relays that this node can use, if it is behind NAT.
+    /// See [`Keyring::set_relays`].
+    designated: Option<Vec<NodeId>>,
+    /// The relays that this node can use.
     relays: Vec<Relay>,
 }
 
@@ -74,6 +76,7 @@ impl Keyring {
             has_changed: false,
             may_pack: false,
             may_idle: false,
+            designated: None,
             relays: Vec::new(),
         }
     }
@@ -169,40 +172,29 @@ impl Keyring {
         }
     }
 
-    /// Starts a check of the path to every wanted peer. The results appear in [`Keyring::status`].
-    pub fn check_paths(&mut self, now: Instant) {
-        self.peers.values_mut().for_each(|peer| peer.check_path(now));
+    /// Starts a check of the path to each selected peer. The results appear in [`Keyring::status`].
+    pub fn check_paths(&mut self, now: Instant, is_selected: impl Fn(NodeId) -> bool) {
+        self.peers
+            .iter_mut()
+            .filter(|(node, _)| is_selected(**node))
+            .for_each(|(_, peer)| peer.check_path(now));
     }
 
     /// Runs the timers and returns the actions that are due.
     #[must_use]
     pub fn poll(&mut self, now: Instant) -> Vec<Action> {
         let mut actions = Vec::new();
-        let is_behind_nat = self.local.is_some_and(|local| local.is_behind_nat);
-        self.choose_relays(now, is_behind_nat);
-        // The fault may be on the way to the relays. For example, they must learn a new address before they forward anything.
-        let needs_relays =
-            is_behind_nat && self.peers.values().any(|peer| peer.is_behind_nat && peer.is_stalled());
-        for (node, peer) in &mut self.peers {
-            let pace_min = match peer.is_behind_nat {
-                false if needs_relays => Pace::Unanswered,
-                _ if self.may_idle => Pace::Idle,
-                _ => Pace::Active,
-            };
-            let ways = Ways {
-                peer: *node,
-                is_peer_behind_nat: peer.is_behind_nat,
-                is_behind_nat,
-                relays: &self.relays,
-            };
-            self.has_changed |=
-                peer.poll(now, ways, pace_min, |to, packet| actions.push(Action::Send { to, packet }));
-        }
+        let Some(local) = self.local else {
+            return std::mem::take(&mut self.has_changed)
+                .then(|| Action::Publish(self.table()))
+                .into_iter()
+                .collect();
+        };
+        self.poll_peers(now, &local, |to, packet| actions.push(Action::Send { to, packet }));
         if std::mem::take(&mut self.has_changed) {
             // The table comes first, so that the workers can decrypt the replies to the packets.
             actions.insert(0, Action::Publish(self.table()));
         }
-        let Some(local) = self.local else { return actions };
         let mut due: Vec<NodeId> =
             self.calls_due().filter(|(_, due)| now >= *due).map(|(node, _)| node).collect();
         // Unreachable nodes must not keep the others waiting.
@@ -241,17 +233,58 @@ impl Keyring {
         self.peers.get(&node).is_some_and(Peer::has_traffic)
     }
 
+    fn poll_peers(&mut self, now: Instant, local: &Local, mut send: impl FnMut(Target, Vec<u8>)) {
+        self.choose_relays(now, local.is_behind_nat);
+        let (designated, is_behind_nat) = (self.designated.as_deref(), local.is_behind_nat);
+        let is_relay = |node: &NodeId, is_behind_nat| is_relay(designated, node, is_behind_nat);
+        // The fault may be on the way to the relays. For example, they must learn a new address before they forward anything.
+        let needs_relays = is_behind_nat
+            && self.peers.iter().any(|(node, peer)| !is_relay(node, peer.is_behind_nat) && peer.is_stalled());
+        for (node, peer) in &mut self.peers {
+            let is_peer_relay = is_relay(node, peer.is_behind_nat);
+            let is_sparse = (is_behind_nat || peer.is_behind_nat)
+                && !is_peer_relay
+                && !is_relay(&local.node, is_behind_nat);
+            let pace_min = match designated {
+                _ if is_peer_relay && needs_relays => Pace::Unanswered,
+                Some(_) if is_sparse && peer.may_rest() => Pace::Dormant,
+                _ if self.may_idle => Pace::Idle,
+                _ => Pace::Active,
+            };
+            let relays = if is_sparse || designated.is_some() { &self.relays[..] } else { &[] };
+            let ways = Ways {
+                peer: *node,
+                is_peer_behind_nat: peer.is_behind_nat,
+                is_behind_nat,
+                is_sparse,
+                relays,
+            };
+            // From these requests, a relay learns the source address of the packets that it must forward.
+            let from_receiver = is_peer_relay && designated.is_some();
+            let send = |to: Target, packet| {
+                send(Target { crosses_nat: to.crosses_nat || from_receiver, ..to }, packet);
+            };
+            self.has_changed |= peer.poll(now, ways, pace_min, send);
+        }
+    }
+
     fn choose_relays(&mut self, now: Instant, is_behind_nat: bool) {
-        let reachable = self.peers.iter().filter(|(_, peer)| is_behind_nat && !peer.is_behind_nat);
-        let relays: Vec<Relay> = reachable
+        let all = self
+            .peers
+            .iter()
+            .filter(|(node, peer)| is_relay(self.designated.as_deref(), node, peer.is_behind_nat));
+        let relays: Vec<Relay> = all
             .map(|(node, peer)| peer.status(now, *node))
-            .filter(|peer| peer.state == PeerState::Established)
+            .filter(|peer| peer.state == PeerState::Established && peer.relay.is_none())
             .filter_map(|peer| Some(Relay { node: peer.node, address: peer.address? }))
-            .take(RELAYS_MAX)
+            .take(if self.designated.is_some() { RELAYS_MAX } else { UNDESIGNATED_RELAYS_MAX })
             .collect();
         if relays.iter().any(|relay| !self.relays.contains(relay)) {
-            // Calls to other nodes behind NAT need a reachable node too.
-            let failed = self.peers.values_mut().filter(|peer| peer.is_behind_nat && peer.failed_calls > 0);
+            // Calls across NAT may need a relay too.
+            let failed = self
+                .peers
+                .values_mut()
+                .filter(|peer| (is_behind_nat || peer.is_behind_nat) && peer.failed_calls > 0);
             failed.for_each(|peer| peer.allow_call(now));
         }
         self.relays = relays;
@@ -288,16 +321,31 @@ impl Keyring {
         self.may_idle = may_idle;
     }
 
+    /// Sets the nodes that relay between any two members, which every member must understand. With `None`, every node that is not
+    /// behind NAT relays, but only between nodes that are.
+    pub fn set_relays(&mut self, nodes: Option<Vec<NodeId>>) {
+        self.has_changed |= self.designated != nodes;
+        self.designated = nodes;
+    }
+
     fn table(&self) -> KeyTable {
         let mut table = KeyTable::new(self.local.map(|local| local.node), self.may_pack);
+        table.may_relay_all = self.designated.is_some();
         let is_behind_nat = self.local.is_some_and(|local| local.is_behind_nat);
+        let relays =
+            self.local.is_some_and(|local| is_relay(self.designated.as_deref(), &local.node, is_behind_nat));
         for (&node, peer) in &self.peers {
             let sender = Sender { node, vtep: peer.vtep, crosses_nat: is_behind_nat || peer.is_behind_nat };
-            let target = peer.reach.target().filter(|_| sender.crosses_nat);
+            let target = peer.reach.target().filter(|target| target.crosses_nat);
             let (associations, sent) =
                 (peer.associations().cloned().collect(), Arc::clone(&peer.activity.sent));
             table.insert(sender, associations, peer.path.reduced_mtu(), target, sent);
-            target.filter(|_| !is_behind_nat).inspect(|target| table.relayed.insert(node, *target));
+            let is_served = relays && (peer.is_behind_nat || self.designated.is_some());
+            let direct = peer.reach.target().filter(|target| is_served && target.relayed_to.is_none());
+            direct.inspect(|target| table.relayed.insert(node, *target));
+            peer.source
+                .filter(|_| is_served && !peer.is_behind_nat)
+                .inspect(|at| table.relayed.add_source(node, *at));
         }
         table
     }
@@ -306,6 +354,10 @@ impl Keyring {
     pub(super) fn associations(&self, node: NodeId) -> usize {
         self.peers.get(&node).map_or(0, |peer| peer.associations().count())
     }
+}
+
+fn is_relay(designated: Option<&[NodeId]>, node: &NodeId, is_behind_nat: bool) -> bool {
+    !is_behind_nat && designated.is_none_or(|nodes| nodes.contains(node))
 }
 
 impl fmt::Debug for Keyring {

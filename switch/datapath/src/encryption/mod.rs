@@ -30,7 +30,7 @@
 //!    holds even if the control plane hangs.
 //! 3. A packet changes nothing, not even a replay window, unless its tag is valid. Each packet is accepted at most once.
 //! 4. The key identifies the sender of a packet. The source address only says where a peer behind NAT may be; see `reach`.
-//!    A relay forwards packets between such peers without having their keys.
+//!    A relay forwards packets between peers that have no direct path, without having their keys.
 //! 5. A peer has at most four associations, of about 22 KB each. Encryption and decryption allocate no memory.
 //!
 //! Modules in reading order: `association`, `window`, `table`, `relay` (the workers' side), `backoff`, `activity`, `path`, `reach`,

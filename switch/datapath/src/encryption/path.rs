@@ -1,6 +1,6 @@
 //! Discovers the MTU of the path to a peer (RFC 8899).
 //!
-//! A *check* starts every 10 seconds while large packets are sent, and otherwise every hour. Each of its attempts sends a padded
+//! A *check* starts every 10 seconds while large packets are sent, and otherwise every hour or day. Each attempt sends a padded
 //! probe, followed by a small echo request. A probe counts as lost only if the small request is answered, so neither an outage nor a
 //! long round trip lowers the MTU.
 //!
@@ -117,9 +117,10 @@ impl Path {
     /// Returns the time at which [`Path::poll`] has work to do.
     pub(super) fn due(&self, pace: Pace) -> Instant {
         match self.step {
-            Some(_) if pace == Pace::Idle => self.timer.due(IDLE_CHECK_INTERVAL),
+            Some(_) if pace <= Pace::Idle => self.timer.due(IDLE_CHECK_INTERVAL),
             Some(_) => self.timer.due(ECHO_DELAY_MAX),
             None if self.is_in_use => self.checked_at + CHECK_INTERVAL,
+            None if pace == Pace::Dormant => self.checked_at + 24 * IDLE_CHECK_INTERVAL,
             None => self.checked_at + IDLE_CHECK_INTERVAL,
         }
     }

@@ -11,7 +11,7 @@ use super::activity::{Activity, Pace};
 use super::association::{Association, Cipher, ECHO_PACKET_BYTES, Exchange, Limits, Local, Role};
 use super::backoff::Backoff;
 use super::path::{Attempt, ECHO_DELAY_MAX, Path};
-use super::reach::{IDLE_INTERVAL, Reach, UNANSWERED_INTERVAL, Ways};
+use super::reach::{DORMANT_INTERVAL, IDLE_INTERVAL, Reach, UNANSWERED_INTERVAL, Ways};
 use super::table::Target;
 
 /// Maximum number of associations with one peer.
@@ -23,13 +23,14 @@ const SILENCE_TIMEOUT: Duration = Duration::from_secs(10);
 /// Time without an echo reply after which the peer is called if the check was requested; see [`Peer::check_path`].
 const CHECK_TIMEOUT: Duration = Duration::from_millis(250);
 /// Time after which an association that neither node sends with is removed. It exceeds [`IDLE_INTERVAL`] by more than it takes to
-/// notice silence, so a peer that still sends with a removed association has already noticed that it needs a new one.
+/// notice silence, so a peer that still sends with a removed association has already noticed that it needs a new one. For a sparse
+/// pair, [`DORMANT_INTERVAL`] is added.
 const UNUSED_TIMEOUT: Duration = Duration::from_secs(150);
 /// Maximum delay before a call is repeated while there are frames for the peer.
 const CALL_DELAY_MAX: Duration = Duration::from_secs(5);
 /// Maximum delay before a failed call to an idle peer is repeated.
 const IDLE_CALL_DELAY_MAX: Duration = Duration::from_secs(30);
-/// Maximum delay before a call between two idle nodes behind NAT is repeated. Each such call opens a connection through a relay.
+/// Maximum delay before a call within an idle sparse pair is repeated. Such a call usually opens a connection through a relay.
 const RELAYED_CALL_DELAY_MAX: Duration = Duration::from_secs(600);
 
 /// Summary of whether encrypted frames can be exchanged with a peer.
@@ -88,8 +89,12 @@ pub(super) struct Peer {
     pub(super) vtep: IpAddr,
     pub(super) is_wanted: bool,
     pub(super) is_behind_nat: bool,
+    /// Whether the pair was [sparse](super::reach) at the last poll.
+    is_sparse: bool,
     /// The address that replaces the one in the peer's key offers.
     pub(super) redirect: Option<SocketAddr>,
+    /// Source address of the latest direct request.
+    pub(super) source: Option<SocketAddr>,
     pub(super) path: Path,
     pub(super) reach: Reach,
     pub(super) activity: Activity,
@@ -119,7 +124,9 @@ impl Peer {
             vtep,
             is_wanted: false,
             is_behind_nat: false,
+            is_sparse: false,
             redirect: None,
+            source: None,
             reach: Reach::new(now),
             activity: Activity::default(),
             pace: Pace::Idle,
@@ -216,6 +223,9 @@ impl Peer {
             if has_received {
                 self.activity.received_at = Some(now);
             }
+            if self.entries[at].association.has_received_frames.take() {
+                self.activity.frames_received_at = Some(now);
+            }
             if has_received || self.is_current(&self.entries[at]) {
                 self.entries[at].used_at = now;
             }
@@ -241,10 +251,10 @@ impl Peer {
         pace_min: Pace,
         mut send: impl FnMut(Target, Vec<u8>),
     ) -> bool {
-        let before = (self.entries.len(), self.path.reduced_mtu(), self.reach.target());
+        let before = self.published();
         self.entries.retain(|entry| now < entry.association.expires_at);
         self.observe(now);
-        self.entries.retain(|entry| now < entry.used_at + UNUSED_TIMEOUT);
+        self.remove_unused(now, ways.is_sparse);
         if self.call.as_ref().is_some_and(|(_, deadline)| now >= *deadline) {
             self.fail_call(now, "the key exchange timed out".into());
         }
@@ -296,7 +306,25 @@ impl Peer {
             // GRO on the way may merge the first small request with the probe, so that both are lost. A short packet ends a merge.
             (0..2).for_each(|_| request(&current, target, false, sequence, ECHO_PACKET_BYTES));
         }
-        before != (self.entries.len(), self.path.reduced_mtu(), self.reach.target())
+        before != self.published()
+    }
+
+    /// Returns the values that the workers' table depends on.
+    fn published(&self) -> impl PartialEq + use<> {
+        (self.entries.len(), self.path.reduced_mtu(), self.reach.target(), self.source)
+    }
+
+    /// Whether a relay keeps the path to the peer open.
+    pub(super) fn may_rest(&self) -> bool {
+        self.current.is_some() && self.reach.has_working_relay()
+    }
+
+    fn remove_unused(&mut self, now: Instant, is_sparse: bool) {
+        if std::mem::replace(&mut self.is_sparse, is_sparse) != is_sparse {
+            self.entries.iter_mut().for_each(|entry| entry.used_at = now);
+        }
+        let timeout = UNUSED_TIMEOUT + if is_sparse { DORMANT_INTERVAL } else { Duration::ZERO };
+        self.entries.retain(|entry| now < entry.used_at + timeout);
     }
 
     /// Returns the association with which the paths are probed.
@@ -309,11 +337,12 @@ impl Peer {
         let (before, mut replies, mut source) = (self.reach.working_target(), Vec::new(), None);
         for association in self.associations() {
             let echoes = std::mem::take(&mut *association.echoes());
-            replies.extend(echoes.replies);
+            replies.extend(echoes.replies.into_iter().flatten());
             source = echoes.source.or(source);
         }
+        self.source = source.or(self.source);
         if let Some(newest) = self.entries.last() {
-            self.reach.update(now, ways, newest.association.address, source);
+            self.reach.update(now, ways, self.echo_pace, newest.association.address, source);
         }
         let requests = self.reach.poll(now, self.echo_pace, &replies);
         if self.reach.working_target().is_some_and(|target| Some(target) != before) {
@@ -329,7 +358,8 @@ impl Peer {
             return None;
         }
         let earliest = self.call_timer.due(match self.pace {
-            Pace::Idle if local.is_behind_nat && self.is_behind_nat => RELAYED_CALL_DELAY_MAX,
+            Pace::Dormant => RELAYED_CALL_DELAY_MAX,
+            Pace::Idle if self.is_sparse => RELAYED_CALL_DELAY_MAX,
             Pace::Idle if self.call_error.is_some() => IDLE_CALL_DELAY_MAX,
             Pace::Idle => IDLE_INTERVAL,
             Pace::Active | Pace::Unanswered => CALL_DELAY_MAX,
@@ -341,7 +371,8 @@ impl Peer {
         };
         // One node waits slightly longer, so that a routine renewal takes one call instead of two.
         let delay = if local.node < node { Duration::ZERO } else { limits.renew_after / 64 };
-        let renewal = current.created_at + limits.renew_after + delay;
+        let age = if self.pace == Pace::Dormant { limits.age_max / 2 } else { limits.renew_after };
+        let renewal = current.created_at + age + delay;
         let silence = self.reach.silent_since.map(|silent_since| silent_since.max(*since) + SILENCE_TIMEOUT);
         let unanswered_check = self.checked_at.filter(|at| at > since && Some(*at) > self.reach.answered_at);
         let reasons = silence.into_iter().chain(unanswered_check.map(|at| at + CHECK_TIMEOUT));
@@ -358,7 +389,7 @@ impl Peer {
     }
 
     pub(super) fn has_traffic(&self) -> bool {
-        self.pace != Pace::Idle
+        self.pace > Pace::Idle
     }
 
     pub(super) fn status(&self, now: Instant, node: NodeId) -> PeerStatus {

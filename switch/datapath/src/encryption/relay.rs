@@ -1,18 +1,21 @@
-//! Relaying between two nodes behind NAT. A reachable node forwards their packets unchanged, and does not have their keys.
+//! Relaying between two nodes that have no direct path. A third node forwards their packets unchanged, and does not have their keys.
 
 use std::net::SocketAddr;
 
 use vswitch_proto::id::NodeId;
+use vswitch_proto::peer::VOTERS_MAX;
 use vswitch_proto::wire::encrypted::{Header, Lane, relayed_to};
 
 use super::table::Target;
 use crate::frame::{DATAGRAMS_MAX, SEND_BYTES_MAX};
 use crate::tables::Map;
 
-/// Maximum number of relays that a node behind NAT keeps ready.
-pub(super) const RELAYS_MAX: usize = 3;
+/// Maximum number of relays that a node keeps ready.
+pub(super) const RELAYS_MAX: usize = VOTERS_MAX;
+/// Maximum number of those while no relays are designated. It is lower, because idle pairs then keep probing all of them.
+pub(super) const UNDESIGNATED_RELAYS_MAX: usize = 3;
 
-/// A reachable node that answers this node, and can therefore relay for it.
+/// A relay that answers this node directly.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) struct Relay {
     pub(super) node: NodeId,
@@ -26,7 +29,7 @@ impl Relay {
     }
 }
 
-/// The confirmed addresses of the members behind NAT between which this node relays.
+/// The addresses of the members between which this node relays.
 #[derive(Debug, Clone, Default)]
 pub(super) struct RelayTable {
     targets: Map<NodeId, Target>,
@@ -35,11 +38,17 @@ pub(super) struct RelayTable {
 
 impl RelayTable {
     pub(super) fn insert(&mut self, node: NodeId, target: Target) {
-        self.targets.insert(node, target);
+        // The receiver replies to the packet's source.
+        self.targets.insert(node, Target { crosses_nat: true, ..target });
         self.sources.insert(target.address, node);
     }
 
-    /// Returns where to forward a packet, or `None` unless both its sender and its receiver are members behind NAT.
+    /// Accepts a member's packets from another address than its own, for example from the NAT gateway of a private network.
+    pub(super) fn add_source(&mut self, node: NodeId, source: SocketAddr) {
+        self.sources.insert(source, node);
+    }
+
+    /// Returns where to forward a packet, or `None` unless both its sender and its receiver are members.
     pub(super) fn target(&self, source: SocketAddr, receiver: NodeId) -> Option<Target> {
         self.targets.get(&receiver).copied().filter(|_| self.sources.contains_key(&source))
     }

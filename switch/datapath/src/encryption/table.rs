@@ -94,6 +94,8 @@ pub struct KeyTable {
     node: Option<NodeId>,
     /// Whether every peer understands packed packets.
     may_pack: bool,
+    /// Whether packets may also be relayed between nodes that are not behind NAT.
+    pub(super) may_relay_all: bool,
     sending: Map<IpAddr, PeerKeys>,
     receiving: Map<KeyIndex, (Arc<Association>, Sender)>,
     pub(super) relayed: RelayTable,
@@ -112,7 +114,7 @@ struct PeerKeys {
     /// The peer's associations, oldest first.
     associations: Vec<Arc<Association>>,
     path_mtu: Option<u32>,
-    /// The way to a peer across NAT. Without it, packets go to the association's address.
+    /// The way to a peer across NAT or a relay. Without it, packets go to the association's address.
     target: Option<Target>,
     sent: Arc<Sent>,
 }
@@ -265,13 +267,11 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
         let found =
             table.receiving.get(&header.index).filter(|(association, _)| self.now < association.expires_at);
         let (association, sender) = found.ok_or(Rejected::NoKey)?;
-        let is_relayed = self.receiver().is_some();
         // All packets of a message have the same source address and port. Unless that is a relay, a packet with another node's key is
         // spoofed.
-        let is_valid = if is_relayed {
-            sender.crosses_nat
-        } else {
-            self.accepted.is_none_or(|(first, _)| first == sender.vtep)
+        let is_valid = match self.receiver() {
+            Some(_) => sender.crosses_nat || table.may_relay_all,
+            None => self.accepted.is_none_or(|(first, _)| first == sender.vtep),
         };
         if !is_valid {
             return Err(Rejected::NotAuthentic);
@@ -353,16 +353,17 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
         echo: Option<Echo>,
     ) {
         match echo {
-            Some(reply) if reply.is_reply => association.record_reply(reply),
+            Some(reply) if reply.is_reply => association.record_reply(self.now, reply),
             Some(request) => {
-                // Across NAT, a reply takes the way of its request.
+                // Across NAT or a relay, a reply takes the way of its request.
                 let back = Target {
                     address: self.source,
                     crosses_nat: true,
                     relayed_to: is_relayed.then_some(sender.node),
                 };
-                let target = if sender.crosses_nat { back } else { Target::plain(association.address) };
-                if sender.crosses_nat && !is_relayed {
+                let target =
+                    if sender.crosses_nat || is_relayed { back } else { Target::plain(association.address) };
+                if !is_relayed {
                     association.echoes().source = Some(self.source);
                 }
                 let mut packet = [0; ECHO_PACKET_BYTES];

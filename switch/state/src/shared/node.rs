@@ -6,8 +6,12 @@ use std::sync::Arc;
 use vswitch_proto::address::is_vtep;
 use vswitch_proto::command::{NODE_PREFIXES_MAX, NodeInfo, Role};
 use vswitch_proto::id::{EndpointId, NodeId};
+use vswitch_proto::wire::encrypted::RELAYING_LEVEL;
 
 use super::{NODES_MAX, Rejected, Shared, SharedApplied, VERSION_BYTES_MAX, VOTERS_MAX};
+
+/// Number of relays in a cluster with fewer voters. Each one costs a node behind NAT some traffic.
+const RELAYS_MIN: usize = 3;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Node {
@@ -68,6 +72,14 @@ impl Shared {
 
     pub fn voters(&self) -> impl Iterator<Item = &Node> + Clone {
         self.nodes().filter(|node| node.role == Role::Voter)
+    }
+
+    /// Returns the nodes that relay between any two others: the voters and, if those are few, the oldest learners that are not behind
+    /// NAT. Returns `None` below [`RELAYING_LEVEL`].
+    pub fn relays(&self) -> Option<Vec<NodeId>> {
+        let learners = self.nodes().filter(|node| node.role == Role::Learner && !node.info.is_behind_nat);
+        let all = self.voters().chain(learners.take(RELAYS_MIN.saturating_sub(self.voters().count())));
+        (self.level >= RELAYING_LEVEL).then(|| all.map(|node| node.id).collect())
     }
 
     /// Returns the learners to promote once they have caught up, in promotion order. Empty if the cluster has the maximum number

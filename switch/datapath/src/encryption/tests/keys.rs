@@ -248,7 +248,7 @@ fn a_requested_check_gives_a_fresh_answer_and_mtu() {
     for mtu in [1400, 1450] {
         let asked = network.now;
         network.mtu = mtu as usize;
-        network.with(1, Keyring::check_paths);
+        network.with(1, |keyring, now| keyring.check_paths(now, |_| true));
         assert!(network.status(1)[0].is_checking);
         network.run_ms(4500);
         let status = &network.status(1)[0];

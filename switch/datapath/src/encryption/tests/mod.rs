@@ -4,4 +4,5 @@ mod keys;
 mod nat;
 mod network;
 mod packets;
+mod relays;
 mod router;

@@ -17,16 +17,22 @@ fn address(host: u8) -> SocketAddr {
 
 #[test]
 fn a_new_source_address_is_used_only_after_it_has_answered() {
-    let ways = Ways { peer: NodeId(2), is_peer_behind_nat: true, is_behind_nat: false, relays: &[] };
+    let ways = Ways {
+        peer: NodeId(2),
+        is_peer_behind_nat: true,
+        is_behind_nat: false,
+        is_sparse: false,
+        relays: &[],
+    };
     let (mut reach, mut now, mut used) = (Reach::new(origin()), origin(), None);
     let mut replies = Vec::new();
     // The third address replaces the first, whose reply must not count for it.
     for source in [1, 2, 3].map(address) {
-        reach.update(now, ways, address(99), Some(source));
+        reach.update(now, ways, Pace::Idle, address(99), Some(source));
         let requests = reach.poll(now, Pace::Idle, &replies);
         assert_eq!(reach.target().map(|target| target.address), used);
         let &(_, sequence) = requests.iter().find(|(target, _)| target.address == source).unwrap();
-        replies.push(sequence);
+        replies.push((sequence, now));
         reach.poll(now, Pace::Idle, &replies);
         used = Some(source);
         assert_eq!(reach.target().map(|target| target.address), used);
@@ -127,15 +133,16 @@ fn idle_homes_keep_their_mappings_and_lose_no_first_frame() {
         assert!(network.frames_pass(), "after {idle_s} s");
     }
     assert_eq!(created(&network), before);
-    let relays: Vec<_> = network.status(3).iter().map(|peer| peer.relay.map(|relay| relay.0)).collect();
-    assert_eq!(relays, [None, None, None, Some(1), Some(1)]);
+    let relays: Vec<_> = network.status(3).iter().map(|peer| peer.relay.is_some()).collect();
+    assert_eq!(relays, [false, false, false, true, true]);
 }
 
 #[test]
 fn unanswered_frames_speed_up_the_search_for_a_path() {
     let mut network = homes(2, &[0, 1], 1500);
     network.run_ms(200_000);
-    network.nodes.remove(&1);
+    let used = network.status(3)[2].relay.unwrap().0 as u8;
+    network.nodes.remove(&used);
     assert!(seconds_until_delivery(&mut network, 3, 4) <= 6, "another relay takes over");
     network.run_ms(200_000);
     network.routers[0].public = [203, 0, 113, 99].into();
@@ -145,7 +152,10 @@ fn unanswered_frames_speed_up_the_search_for_a_path() {
     assert!(seconds_until_delivery(&mut network, 3, 4) <= 15, "the relay returns to the earlier address");
     network.run_ms(200_000);
     network.routers[1].reboot();
-    assert!(seconds_until_delivery(&mut network, 2, 4) <= 28, "the next keepalive opens a new mapping");
+    assert!(
+        seconds_until_delivery(&mut network, 3 - used, 4) <= 28,
+        "the next keepalive opens a new mapping"
+    );
     network.run_ms(200_000);
     network.blocked.insert(4);
     network.run_ms(3_000_000);
@@ -155,9 +165,13 @@ fn unanswered_frames_speed_up_the_search_for_a_path() {
 
 #[test]
 fn homes_find_each_other_after_new_addresses_lost_relays_and_restarts() {
-    for seed in 0..12 {
+    for seed in 0..18 {
         let limits = Limits { renew_after: Duration::from_secs(100 + seed % 2 * 3500), ..Limits::default() };
         let mut network = Network::with_homes(2, &[0, seed as usize % 2, 3], limits, seed);
+        if seed >= 12 {
+            network.relays = None;
+            (1..=5).for_each(|node| network.start(node));
+        }
         (network.fault_percent, network.delay_ms_max) = (seed % 4 * 10, 1 + seed % 5 * 100);
         for step in 0..60 {
             let (node, router) = (1 + network.below(5) as u8, network.below(4) as usize);

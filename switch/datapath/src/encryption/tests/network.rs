@@ -83,6 +83,14 @@ pub(super) struct Network {
     pub(super) mtu: usize,
     /// Nodes that receive no UDP packets.
     pub(super) blocked: BTreeSet<u8>,
+    /// The senders and receivers between which nothing passes directly.
+    pub(super) cut: BTreeSet<(u8, u8)>,
+    /// Servers whose packets arrive from another address than their own.
+    pub(super) masqueraded: BTreeSet<u8>,
+    /// Additional delay of all packets to a node.
+    pub(super) distances_ms: BTreeMap<u8, u64>,
+    /// The designated relays, which nodes learn when they start.
+    pub(super) relays: Option<Vec<NodeId>>,
     /// Frames that were sent, or could not be sent, and have not arrived.
     pub(super) missing: BTreeSet<u64>,
     /// Length of the frames that are sent.
@@ -130,6 +138,10 @@ impl Network {
             delay_ms_max: 4,
             mtu: 1500,
             blocked: BTreeSet::new(),
+            cut: BTreeSet::new(),
+            masqueraded: BTreeSet::new(),
+            distances_ms: BTreeMap::new(),
+            relays: Some((1..=servers.min(3)).map(|node| NodeId(node.into())).collect()),
             missing: BTreeSet::new(),
             frame_bytes: 16,
             routers: (0..4).map(|index| Router::new([203, 0, 113, index].into(), index % 2 == 1)).collect(),
@@ -162,6 +174,7 @@ impl Network {
     pub(super) fn start(&mut self, node: u8) {
         let mut keyring = Keyring::new(SystemRandom::new(), self.limits);
         keyring.allow_idling(true);
+        keyring.set_relays(self.relays.clone());
         self.nodes.insert(node, Node { keyring, table: KeyTable::default(), poll_at: self.now });
         let is_behind_nat = |node| self.homes.contains_key(&node);
         let members: Vec<Member> = (1..=self.size)
@@ -221,6 +234,9 @@ impl Network {
     fn translate(&mut self, from: u8, target: Target) -> Option<(SocketAddr, u8)> {
         let (home, to) = (self.homes.get(&from).copied(), target.address);
         let mut source = if target.crosses_nat { local(from).address } else { ANYWHERE };
+        if self.masqueraded.contains(&from) {
+            source.set_ip([198, 51, 100, from].into());
+        }
         let owner = (1..=self.size).find(|&node| local(node).address == to);
         if let Some(node) = owner.filter(|node| self.homes.contains_key(node)) {
             return (home == Some(self.homes[&node])).then_some((source, node));
@@ -237,10 +253,12 @@ impl Network {
     fn carry(&mut self, from: u8, target: Target, packet: &[u8]) {
         *self.bytes.entry(from).or_default() += packet.len() + 28;
         let Some((source, to)) = self.translate(from, target) else { return };
-        if packet.len() + 28 > self.mtu || self.blocked.contains(&to) {
+        if packet.len() + 28 > self.mtu || self.blocked.contains(&to) || self.cut.contains(&(from, to)) {
             return;
         }
         *self.bytes.entry(to).or_default() += packet.len() + 28;
+        let (sent_at, distance) = (self.now, self.distances_ms.get(&to).copied().unwrap_or(0));
+        self.now += Duration::from_millis(distance);
         // A probe and the request after it share a socket, so they stay in order.
         if packet.len() > 100 && self.below(100) >= self.fault_percent {
             self.serial += 1;
@@ -249,6 +267,7 @@ impl Network {
         } else if packet.len() <= 100 {
             self.transmit(|| Event::Packet { source, to, packet: packet.to_vec() });
         }
+        self.now = sent_at;
     }
 
     /// Sends a frame from each running node to each other one.
@@ -275,9 +294,18 @@ impl Network {
         frame
     }
 
-    /// Whether a call can be delivered. Between two nodes behind NAT, it needs a reachable node.
-    fn can_call(&self, from: u8, to: u8) -> bool {
-        [from, to].iter().chain(self.nodes.keys()).any(|node| !self.homes.contains_key(node))
+    /// Whether two nodes can reach each other, directly or through a relay.
+    pub(super) fn can_call(&self, from: u8, to: u8) -> bool {
+        let relays = self.nodes.keys().filter(|node| {
+            self.relays.as_ref().is_none_or(|relays| relays.contains(&NodeId(u64::from(**node))))
+        });
+        self.is_direct(from, to)
+            || relays.into_iter().any(|relay| self.is_direct(from, *relay) && self.is_direct(*relay, to))
+    }
+
+    pub(super) fn is_direct(&self, one: u8, other: u8) -> bool {
+        let is_open = !self.cut.contains(&(one, other)) && !self.cut.contains(&(other, one));
+        is_open && !(self.homes.contains_key(&one) && self.homes.contains_key(&other))
     }
 
     fn handle(&mut self, event: Event) {
