@@ -109,7 +109,7 @@ pub(super) async fn run(
             transport.book().set_seeds(found);
             sleep(LOOKUP_INTERVAL).await;
             transport.dial_failed.notified().await;
-            // Behind NAT, a node needs every reachable node as a relay, and the leader may know an alternate address.
+            // Behind NAT, a node needs every relay, and the leader may know an alternate address.
             if member.config.mobility().is_behind_nat
                 && let Some(Response::NodeAddresses(known)) =
                     member.ask_leader(Request::NodeAddresses, CALL_TIMEOUT).await

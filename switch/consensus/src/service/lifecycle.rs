@@ -26,7 +26,8 @@ use super::lost_changes::{self, WITNESSES};
 use super::member::{Member, TransportSlot};
 use super::snapshot::{self, SnapshotFileError};
 use super::{
-    ClusterHandle, Config, ELECTION_TICKS, damage, discovery, maintenance, outages, reconcile_members,
+    ClusterHandle, Config, ELECTION_TICKS, damage, discovery, maintenance, outages, reachability,
+    reconcile_members,
 };
 use crate::group::{Group, Settings};
 use crate::identity::{
@@ -39,9 +40,7 @@ use crate::log::{InitialLog, OpenError, Store, create};
 use crate::state_machine::{StateMachine, decode};
 use crate::token::Token;
 use crate::transport::tls::Credentials;
-use crate::transport::wire::{
-    Applicant, Denied, Joined, ManagementRequest, Refusal, Request, RequestStamp, Response,
-};
+use crate::transport::wire::{Applicant, Denied, Joined, ManagementRequest, Refusal, Request, Response};
 use crate::transport::{self, LinkError, Transport};
 use vswitch_state::shared::Shared;
 
@@ -133,6 +132,7 @@ impl RunningMember {
         let contacts = Contacts::read(&config.dir, member.identity().cluster);
         contacts.alternates.iter().for_each(|(node, address)| transport.confirm(*node, *address));
         let keep_contacts = contacts::run(member.clone(), transport.clone(), contacts, revision.clone());
+        let watch_reachability = reachability::run(member.clone(), transport.clone());
         let connecting = member.clone();
         let connect = move || {
             transport.accept(listener, connecting.config.address());
@@ -152,6 +152,7 @@ impl RunningMember {
         tasks.spawn(vitals().watch("a cluster task", reconcile_members::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", maintenance::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", discovery::run(member.clone())));
+        tasks.spawn(vitals().watch("a cluster task", watch_reachability));
         tasks.spawn(vitals().watch("a cluster task", keep_contacts));
         tasks.spawn(vitals().watch("a cluster task", outages::run(member.clone())));
         tasks.spawn(vitals().watch("a cluster task", lost_changes::run(member.clone())));
@@ -482,7 +483,7 @@ impl ClusterHandle {
         }
         let warning = format!(
             "the other nodes cannot connect to {}, so this node has joined as a node behind NAT, which uses only encrypted networks; \
-             if a firewall is the cause, leave the cluster, open TCP and UDP port {} and join again",
+             if a firewall is the cause, open TCP and UDP port {}, and the node becomes an ordinary learner within a minute",
             info.address,
             info.address.port()
         );
@@ -574,12 +575,12 @@ impl ClusterHandle {
         };
         // A user who advertises another address expects a one-to-one NAT or port forwarding to work.
         let may_fall_back = self.own_address().is_some_and(|own| own.advertise.is_none());
-        // Only a call from the leader counts, because another node may be behind the same router. A stalled leader looks
-        // like a NAT, so wait a second time once the leader is known to be running.
+        // Only a call from the leader counts, because another node may be behind the same router. A stalled or busy leader looks
+        // like a NAT, so wait a second time once the leader is known to be calling.
         if member.wait_for(Instant::now() + CALLBACK_TIMEOUT, here).await.is_none()
-            && may_fall_back
             && member.view().status.leader.is_none()
-            && let Some(leader) = find_running_leader(&member, nodes, deadline).await
+            && let Some(leader) = find_calling_leader(&member, nodes, &mut deadline).await
+            && may_fall_back
             && member.wait_for(Instant::now() + CALLBACK_TIMEOUT, here).await.is_none()
             && member.view().status.leader.is_none()
             && let Some(transport) = member.transport()
@@ -588,7 +589,7 @@ impl ClusterHandle {
                 .is_some()
         {
             member.set_mobility(Mobility { is_behind_nat: true, ..Mobility::default() })?;
-            transport.stand_by();
+            transport.set_behind_nat(true);
             deadline = Instant::now() + STATE_TIMEOUT;
         }
         if member.wait_for(deadline, here).await.is_some() {
@@ -670,17 +671,33 @@ impl Member {
     }
 }
 
-/// Proposes a change that has no effect until a leader commits it, and returns that leader.
-async fn find_running_leader(
+/// Waits until a leader commits changes and has added this node to the Raft group, and returns that leader. It adds one node at a
+/// time, so `deadline` moves while it adds others.
+async fn find_calling_leader(
     member: &Member,
     nodes: &[(NodeId, SocketAddr)],
-    deadline: Instant,
+    deadline: &mut Instant,
 ) -> Option<(NodeId, SocketAddr)> {
-    while Instant::now() < deadline {
-        if let Some(leader) = propose_info(member, nodes, member.info()).await {
-            return Some(leader);
+    let (mut leader, mut group_size) = (None, 0);
+    while Instant::now() < *deadline && member.view().status.leader.is_none() {
+        let Some((node, _)) = leader else {
+            // This change has no effect.
+            leader = propose_info(member, nodes, member.info()).await;
+            sleep(if leader.is_some() { Duration::ZERO } else { JOIN_RETRY }).await;
+            continue;
+        };
+        let Ok(Response::Progress(progress)) = member.call(node, Request::Progress, CALL_TIMEOUT).await
+        else {
+            leader = None;
+            continue;
+        };
+        if std::mem::replace(&mut group_size, progress.nodes.len()) < group_size {
+            *deadline = (*deadline).max(Instant::now() + STATE_TIMEOUT - CALLBACK_TIMEOUT);
         }
-        sleep(JOIN_RETRY).await;
+        if progress.nodes.iter().any(|listed| listed.node == member.node) {
+            return leader;
+        }
+        member.wait_for(Instant::now() + CALLBACK_TIMEOUT, |view| view.status.leader.is_some()).await;
     }
     None
 }
@@ -694,14 +711,9 @@ async fn propose_info(
 ) -> Option<(NodeId, SocketAddr)> {
     // Until this node has the cluster state, its entry has no start, which marks the join as unfinished.
     let info = NodeInfo { start: NodeStart::default(), ..info };
-    let change = Box::new(SharedChange::UpdateNode { node: member.node, info });
-    // This node does not know how many requests the cluster has processed. Applying this one twice would be harmless.
-    let stamp = RequestStamp { request: RequestId(rand::random()), at: u64::MAX };
     for &(node, address) in nodes {
-        let response =
-            member.call(node, Request::Propose { stamp, change: change.clone() }, CALL_TIMEOUT).await;
-        if let Ok(Response::Proposed(outcome)) = response {
-            return outcome.is_ok().then_some((node, address));
+        if let Some(is_recorded) = reachability::propose_info(member, node, info.clone()).await {
+            return is_recorded.then_some((node, address));
         }
     }
     None

@@ -66,6 +66,7 @@ mod maintenance;
 mod manage;
 mod member;
 mod outages;
+mod reachability;
 mod reconcile_members;
 mod refusals;
 mod report;

@@ -28,7 +28,8 @@ pub(super) async fn publish_changes(member: Arc<Member>, revision: watch::Sender
     loop {
         let state = views.borrow_and_update().state.clone();
         let is_in_effect = member.is_in_effect();
-        if !last.as_ref().is_some_and(|(last, _)| last.shares_nodes(&state)) {
+        if !last.as_ref().is_some_and(|(last, _)| last.shares_nodes(&state) && last.level() == state.level())
+        {
             note_nodes(&member, &state);
         }
         if !last.as_ref().is_some_and(|(last, was)| Arc::ptr_eq(last, &state) && *was == is_in_effect) {
@@ -59,9 +60,9 @@ pub(super) fn note_nodes(member: &Member, state: &Shared) {
     let addresses =
         reachable.iter().map(|node| (node.id, node.known_address().unwrap_or(AddressBook::UNKNOWN)));
     transport.set_addresses(addresses.collect());
-    if member.config.mobility().is_behind_nat {
-        transport.stand_by();
-    }
+    transport.book().designated_relays = state.relays();
+    let is_listed_behind_nat = state.node(member.node).is_some_and(|own| own.info.is_behind_nat);
+    transport.set_behind_nat(member.config.mobility().is_behind_nat || is_listed_behind_nat);
     transport.learn_starts(others.map(|node| (node.id, node.info.start)));
     transport.forget(|node| state.membership(node) == Membership::Removed);
 }
@@ -95,7 +96,13 @@ pub(super) async fn run(member: Arc<Member>) {
             _ = member.commit_change(SharedChange::DropAuthority { generation }).await;
         }
         match next_step(&member.view(), member.node) {
-            Some(Step::Group(change)) => _ = member.group.change(vec![change]).await,
+            Some(Step::Group(change)) => {
+                _ = member.group.change(vec![change]).await;
+                // Many nodes may be joining at once.
+                if matches!(change, MemberChange::AddLearner(_)) {
+                    looks.reset_after(member.config.tick / 4);
+                }
+            }
             Some(Step::Promote(node)) => {
                 _ = member.commit_change(SharedChange::SetRole { node, role: Role::Voter }).await;
             }

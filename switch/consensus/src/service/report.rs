@@ -257,8 +257,8 @@ impl Member {
         match (node.state, self.connects_from(node.id).filter(|_| !has_report)) {
             (NodeState::Ready, _) | (NodeState::Unknown, None) => None,
             _ if node.is_behind_nat => Some(format!(
-                "node {name}{IS_SILENT}: it is behind NAT, so check that it is running and can connect to the TCP port of every other \
-                 node that is not"
+                "node {name}{IS_SILENT}: it is behind NAT, so check that it is running and can connect to the TCP port of the \
+                 leader"
             )),
             (_, Some(source)) => {
                 let moved = (source != address.ip())

@@ -23,6 +23,10 @@ pub(crate) struct AddressBook {
     seeds: Vec<SocketAddr>,
     /// The nodes behind NAT, with their private addresses, at which only their neighbors can dial them.
     behind_nat: HashMap<NodeId, SocketAddr>,
+    /// See [`Shared::relays`](vswitch_state::Shared::relays).
+    pub(crate) designated_relays: Option<Vec<NodeId>>,
+    /// Whether this node has had no leader for so long that the relays may have changed.
+    pub(crate) is_outdated: bool,
 }
 
 impl AddressBook {
@@ -54,9 +58,12 @@ impl AddressBook {
         self.behind_nat.get(&node).copied()
     }
 
-    /// Returns the members that have an address.
-    pub(crate) fn reachable(&self) -> Vec<NodeId> {
-        self.replicated.keys().copied().collect()
+    /// Returns the other nodes that relay. If none are known, these are all that are not behind NAT.
+    pub(crate) fn relays(&self) -> Vec<NodeId> {
+        let is_relay = |node: &NodeId| {
+            self.is_outdated || self.designated_relays.as_ref().is_none_or(|all| all.contains(node))
+        };
+        self.replicated.keys().copied().filter(is_relay).collect()
     }
 
     /// Records the listen address that an authenticated node announced.

@@ -15,6 +15,10 @@ use super::{Handler, LinkError, Transport};
 const PAUSE_MAX: Duration = Duration::from_secs(30);
 /// Longest pause after an attempt that cost a TLS handshake, or if another task watches for the node's return.
 const RARE_PAUSE_MAX: Duration = Duration::from_secs(300);
+/// Longest pause after being rejected as a duplicate. The node is excluded from consensus only while such rejections continue.
+const DUPLICATE_PAUSE_MAX: Duration = Duration::from_secs(5);
+/// Longest pause after being rejected as an outdated copy. The other node reports the copy only while it keeps trying.
+const RESTORED_PAUSE_MAX: Duration = Duration::from_secs(15);
 
 #[derive(Default)]
 pub(super) struct Outage(Option<Failures>);
@@ -35,13 +39,18 @@ impl Outage {
     ) {
         let longest = match error {
             _ if !transport.handler.is_learner() => Duration::ZERO,
-            // Both nodes report a copied data directory only while the copy keeps trying.
-            LinkError::Refused { refusal: Refusal::Duplicate { .. } | Refusal::Restored(_), .. } => {
-                Duration::ZERO
+            LinkError::Refused { refusal: Refusal::Duplicate { .. } | Refusal::Busy, .. } => {
+                DUPLICATE_PAUSE_MAX
             }
+            LinkError::Refused { refusal: Refusal::Restored(_), .. } => RESTORED_PAUSE_MAX,
             LinkError::Connect { .. } | LinkError::Silent(_) if !is_watched => PAUSE_MAX,
             _ => RARE_PAUSE_MAX,
         };
+        self.extend(longest);
+    }
+
+    /// Records a failed attempt, after which the pause is at most `longest`.
+    pub(super) fn extend(&mut self, longest: Duration) {
         let last = Instant::now();
         let first = self.0.as_ref().map_or(last, |failures| failures.first);
         self.0 = Some(Failures { first, last, pause: ((last - first) / 2).min(longest) });

@@ -130,6 +130,8 @@ pub(super) struct Link {
     pub(super) levels: Levels,
     pub(super) incarnation: Incarnation,
     pub(super) address: SocketAddr,
+    /// Whether a relay replaces a direct connection that has failed.
+    pub(super) is_relayed: bool,
 }
 
 pub(super) async fn connect_to_node(
@@ -152,7 +154,7 @@ pub(super) async fn connect_through(
     let name = server_name(credentials, node);
     let (stream, peer) = connect(socket, address, name, credentials.client.clone(), &introduction).await?;
     let incarnation = peer.incarnation.ok_or(LinkError::Malformed(address))?;
-    Ok(Link { stream, levels: peer.levels, incarnation, address })
+    Ok(Link { stream, levels: peer.levels, incarnation, address, is_relayed: false })
 }
 
 fn server_name(credentials: &Credentials, node: NodeId) -> ServerName<'static> {
@@ -176,7 +178,7 @@ pub(super) async fn call_for_renewal(
 }
 
 /// Sends the only request of a connection, and returns the response.
-async fn call_once(
+pub(super) async fn call_once(
     stream: &mut TlsStream<Socket>,
     address: SocketAddr,
     request: Request,
@@ -184,8 +186,12 @@ async fn call_once(
     let broken = |source| LinkError::Broken { address, source };
     frame::write(stream, &encode(&ClientFrame::Call { id: 0, request })).await.map_err(broken)?;
     frame::flush(stream).await.map_err(broken)?;
-    let answer = frame::read(stream, FRAME_BYTES_MAX, JOIN_TIMEOUT).await.map_err(broken)?;
-    match decode(&answer) {
+    let mut answer = decode(&frame::read(stream, FRAME_BYTES_MAX, JOIN_TIMEOUT).await.map_err(broken)?);
+    let deadline = Instant::now() + JOIN_TIMEOUT;
+    while matches!(answer, Some(ServerFrame::Alive)) && Instant::now() < deadline {
+        answer = decode(&frame::read(stream, FRAME_BYTES_MAX, JOIN_TIMEOUT).await.map_err(broken)?);
+    }
+    match answer {
         Some(ServerFrame::Answer { id: 0, response }) => Ok(response),
         Some(ServerFrame::Refused(refusal)) => Err(LinkError::Refused { address, refusal }),
         _ => Err(LinkError::Malformed(address)),

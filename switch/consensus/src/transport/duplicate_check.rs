@@ -85,7 +85,12 @@ pub(super) async fn check_connecting<S: Handler>(
     let mut incarnations = lock(&transport.incarnations);
     if !answers_itself && incarnations.has_other_connection(node, incarnation.nonce) {
         drop(incarnations);
-        return Err(still_connected(transport, node, transport.address(node).unwrap_or(from)));
+        return Err(still_connected(
+            transport,
+            node,
+            incarnation.nonce,
+            transport.address(node).unwrap_or(from),
+        ));
     }
     incarnations.accept(node, incarnation);
     Ok(())
@@ -101,19 +106,24 @@ pub(super) fn check_answering<S: Handler>(
         let mut incarnations = lock(&transport.incarnations);
         if incarnations.has_other_connection(node, incarnation.nonce) {
             drop(incarnations);
-            return Err(still_connected(transport, node, at));
+            return Err(still_connected(transport, node, incarnation.nonce, at));
         }
         incarnations.accept(node, incarnation);
     }
     Ok(())
 }
 
-/// Returns the rejection for a new incarnation while another one has a connection. If that connection is idle, it may be left over
+/// Returns the rejection for a new incarnation while another one has a connection. That connection may be left over
 /// from before a power failure. A check either closes it or confirms the duplicate before the next attempts.
-fn still_connected<S: Handler>(transport: &Transport<S>, node: NodeId, at: SocketAddr) -> Refusal {
+fn still_connected<S: Handler>(
+    transport: &Transport<S>,
+    node: NodeId,
+    nonce: [u8; 16],
+    at: SocketAddr,
+) -> Refusal {
     let liveness = transport.liveness(node);
     liveness.check();
-    if liveness.is_heard_recently() { Refusal::Duplicate { node, at } } else { Refusal::Busy }
+    if liveness.is_heard_beside(nonce) { Refusal::Duplicate { node, at } } else { Refusal::Busy }
 }
 
 fn judge<S: Handler>(

@@ -32,7 +32,7 @@ use super::{
     ALIVE_INTERVAL, CALLS_MAX, Caller, HANDSHAKE_TIMEOUT, HANDSHAKES_MAX, HANDSHAKES_PER_HOST_MAX, Handler,
     QUEUE_MAX, SILENCE_TIMEOUT, Transport,
 };
-use super::{nat, tls};
+use super::{nat, relay, tls};
 use crate::group::Sender;
 use crate::identity::{Identity, digest, node_of};
 use crate::incarnations::Incarnation;
@@ -143,7 +143,7 @@ async fn connection<S: Handler>(
                 Service::Standby => {
                     nat::hold(&transport, node, (Box::new(stream), from), version.levels, renewals).await
                 }
-                Service::Relay(to) => nat::relay(&transport, Box::new(stream), to, renewals).await,
+                Service::Relay(to) => relay::serve(&transport, Box::new(stream), to, renewals).await,
             };
             served.map_err(ConnectionFailure::Frame)
         }
@@ -201,7 +201,7 @@ struct Identified {
     service: Option<Service>,
 }
 
-/// A service for a node [behind NAT](super::nat), whose connection carries no requests of its own.
+/// A service of a [relay], whose connection carries no requests of its own.
 #[derive(Clone, Copy)]
 enum Service {
     Standby,
@@ -285,7 +285,7 @@ async fn judge<S: Handler>(
             });
         }
         Introduction::Probe => {
-            node.ok_or(Refusal::NoCertificate)?;
+            lock(&transport.probed_by).insert(node.ok_or(Refusal::NoCertificate)?);
             return Ok(Identified {
                 caller: Caller::Prober,
                 incarnation: Some(transport.incarnation),

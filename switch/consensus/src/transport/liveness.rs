@@ -15,6 +15,7 @@ use tokio::sync::watch;
 use tokio::time::{Instant, sleep_until, timeout_at};
 use vswitch_proto::stored::Levels;
 
+use super::relay::Relayed;
 use super::{ALIVE_INTERVAL, SILENCE_TIMEOUT};
 use crate::group::QUIET_LEVEL;
 use crate::lock;
@@ -63,6 +64,11 @@ pub(super) struct Liveness {
     pub(super) breaks: watch::Sender<()>,
     pub(super) hurried_until: watch::Sender<Option<Instant>>,
     pub(super) is_receiving_snapshot: AtomicBool,
+    /// Whether the latest attempt to connect has failed.
+    pub(super) has_failed: AtomicBool,
+    pub(super) relay: Relayed,
+    /// The latest incarnation that appeared while another one had a connection, and the time at which it first did.
+    rival: Mutex<Option<([u8; 16], Instant)>>,
 }
 
 impl Liveness {
@@ -87,8 +93,12 @@ impl Liveness {
         *lock(&self.heard_at) = Some(Instant::now());
     }
 
-    pub(super) fn is_heard_recently(&self) -> bool {
-        lock(&self.heard_at).is_some_and(|at| at.elapsed() < SILENCE_TIMEOUT)
+    /// Whether the node has sent a frame after the incarnation with this nonce first appeared.
+    pub(super) fn is_heard_beside(&self, nonce: [u8; 16]) -> bool {
+        let mut rival = lock(&self.rival);
+        rival.take_if(|(known, _)| *known != nonce);
+        let (_, since) = *rival.get_or_insert((nonce, Instant::now()));
+        lock(&self.heard_at).is_some_and(|at| at > since)
     }
 
     pub(super) fn check(&self) {

@@ -46,7 +46,7 @@ pub(super) async fn connect<S: Handler>(
 }
 
 /// Returns the first connection that succeeds, or else the most informative error. Returns `None` if there are no addresses.
-async fn race<S: Handler>(
+pub(super) async fn race<S: Handler>(
     transport: &Transport<S>,
     node: NodeId,
     addresses: Vec<SocketAddr>,

@@ -21,10 +21,10 @@
 //! announced addresses on request, so two nodes whose addresses both changed can find each other through a third node.
 //!
 //! Modules in reading order: `frame`, `wire`, `tls`, `dial` (establishing a connection), `liveness`, `backoff`, `outgoing`,
-//! `incoming`, `duplicate_check`, `address_book`, `locate`, `nat`.
+//! `incoming`, `duplicate_check`, `address_book`, `locate`, `nat`, `relay`.
 #![forbid(unsafe_code)]
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -48,6 +48,7 @@ mod locate;
 mod log_throttle;
 mod nat;
 mod outgoing;
+mod relay;
 mod socket;
 #[cfg(test)]
 pub(crate) mod tests;
@@ -185,6 +186,8 @@ pub struct Transport<S> {
     /// Notified when a node does not answer at any of its known addresses.
     pub(crate) dial_failed: Notify,
     pub(crate) alternates_changed: Notify,
+    /// The nodes that have found that this node accepts connections.
+    pub(crate) probed_by: Mutex<HashSet<NodeId>>,
     handshakes: Arc<Mutex<incoming::Handshakes>>,
     is_behind_nat: AtomicBool,
     standby: nat::Standby,
@@ -269,6 +272,7 @@ impl<S: Handler> Transport<S> {
             book: Mutex::default(),
             dial_failed: Notify::new(),
             alternates_changed: Notify::new(),
+            probed_by: Mutex::default(),
             handshakes: Arc::default(),
             is_behind_nat: AtomicBool::new(false),
             standby: nat::Standby::default(),
@@ -346,14 +350,19 @@ impl<S: Handler> Transport<S> {
         if !request.is_periodic() {
             liveness.hurry();
         }
+        let needs_relay = matches!(request, Request::ExchangeKeys(_))
+            && liveness.has_failed.load(Ordering::Relaxed)
+            && !self.is_behind_nat()
+            && !self.book().is_behind_nat(node);
+        let relayed = needs_relay.then(|| Box::pin(relay::call(self, node, request.clone())));
         let (sender, answer) = oneshot::channel();
         let item = OutgoingItem::Call { request, answer: sender };
         self.peer(node).stream.try_send(item).map_err(|_| CallError::Full(node))?;
-        match timeout_at_moving(|| deadline + liveness.patience(), answer).await {
-            Some(Ok(outcome)) => outcome,
-            Some(Err(_)) => Err(CallError::Stopped),
-            None => Err(CallError::TimedOut(node)),
-        }
+        let direct = async { answer.await.unwrap_or(Err(CallError::Stopped)) };
+        let answered = relay::first_success(direct, async { relayed?.await });
+        timeout_at_moving(|| deadline + liveness.patience(), answered)
+            .await
+            .unwrap_or(Err(CallError::TimedOut(node)))
     }
 
     /// Returns the time to add to a timeout that was chosen for a LAN, when waiting for `node`.
@@ -408,10 +417,12 @@ impl<S: Handler> Transport<S> {
         self.alternates_changed.notify_one();
     }
 
-    /// Makes this node, which is behind NAT, available to all nodes that have an address. Call it again when these nodes change.
-    pub fn stand_by(self: &Arc<Self>) {
-        self.is_behind_nat.store(true, Ordering::Relaxed);
-        nat::dial_reachable(self);
+    /// Sets whether this node must make itself available to the relays. Call it again when the relays change.
+    pub fn set_behind_nat(self: &Arc<Self>, is_behind_nat: bool) {
+        self.is_behind_nat.store(is_behind_nat, Ordering::Relaxed);
+        if is_behind_nat {
+            nat::dial_relays(self);
+        }
     }
 
     fn is_behind_nat(&self) -> bool {
@@ -464,6 +475,12 @@ impl<S: Handler> Transport<S> {
     pub fn connects_from(&self, node: NodeId) -> Option<IpAddr> {
         let (source, at) = *lock(&self.last_frames).get(&node)?;
         (at.elapsed() < ALIVE_INTERVAL + ALIVE_INTERVAL / 4).then_some(source)
+    }
+
+    /// Returns whether this node can connect to `node`, which has not sent anything on a connection of its own within `time`.
+    pub fn is_one_way(&self, node: NodeId, time: Duration) -> bool {
+        let is_silent = lock(&self.last_frames).get(&node).is_none_or(|(_, at)| at.elapsed() > time);
+        is_silent && !self.liveness(node).has_failed.load(Ordering::Relaxed)
     }
 
     pub fn counters(&self) -> &Counters {

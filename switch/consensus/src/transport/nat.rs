@@ -1,37 +1,34 @@
 //! Connections to nodes behind NAT, which others cannot dial.
 //!
-//! Such a node keeps a *standby connection* open to each reachable node. To call it, a reachable node turns that connection into a
-//! plain byte stream, and the node opens the next one. Two nodes behind NAT ask a reachable node to join a connection from the caller
-//! with the standby connection of the other. In both cases, the two ends then run the usual TLS handshake inside the stream, so
-//! authentication is unchanged, and only a relay that holds the CA key could read or alter the connection. Without a relay,
-//! the caller tries the other node's private address.
+//! Such a node keeps a *standby connection* open to each [relay](super::relay). To call it, a relay turns that connection into a plain
+//! byte stream, and the node opens the next one. The two ends then run the usual TLS handshake inside the stream, so authentication
+//! is unchanged. All other nodes call it through a relay. Without one, a caller behind NAT tries the other node's private address.
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, HashMap};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use rand::seq::IteratorRandom as _;
-use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
+use tokio::io::AsyncReadExt as _;
 use tokio::sync::{Notify, oneshot, watch};
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use vswitch_proto::id::NodeId;
 use vswitch_proto::stored::Levels;
 
 use super::backoff::Outage;
-use super::dial::{self, Link, LinkError};
+use super::dial::{Link, LinkError};
 use super::frame::{self, FrameError};
-use super::liveness::{IDLE_PING_INTERVAL, QUIET_TIMEOUT, is_quiet};
+use super::liveness::{IDLE_PING_INTERVAL, is_quiet};
 use super::socket::{self, Socket};
 use super::wire::Introduction;
-use super::{ALIVE_INTERVAL, BACKOFF_MAX, Handler, SILENCE_TIMEOUT, Transport, incoming, locate};
+use super::{ALIVE_INTERVAL, BACKOFF_MAX, Handler, SILENCE_TIMEOUT, Transport, incoming, locate, relay};
 use crate::lock;
 
-/// Frame that a reachable node sends periodically, and that the other node returns.
+/// Frame that a relay sends periodically, and that the other node returns.
 const PING: &[u8] = &[0];
 /// Last frame of a standby connection. The byte stream follows it.
-const OPEN: &[u8] = &[1];
+pub(super) const OPEN: &[u8] = &[1];
 /// Time to wait for a node's next standby connection.
 const STANDBY_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time within which a node in the same private network accepts a TCP connection.
@@ -41,21 +38,23 @@ type Taker = oneshot::Sender<(Socket, SocketAddr)>;
 
 #[derive(Default)]
 pub(super) struct Standby {
-    /// On a reachable node: the way to take each node's standby connection.
-    waiting: Mutex<HashMap<NodeId, oneshot::Sender<Taker>>>,
+    /// On a relay: the way to take each node's standby connection, and its source address.
+    waiting: Mutex<HashMap<NodeId, (oneshot::Sender<Taker>, IpAddr)>>,
+    /// When each node's standby connection was last taken.
+    taken_at: Mutex<HashMap<NodeId, Instant>>,
     arrived: Notify,
     /// On a node behind NAT: the nodes that it dials, each with its address while it responds.
     dialed: Mutex<BTreeMap<NodeId, Option<SocketAddr>>>,
 }
 
-async fn send(stream: &mut Socket, message: &[u8]) -> Result<(), FrameError> {
+pub(super) async fn send(stream: &mut Socket, message: &[u8]) -> Result<(), FrameError> {
     frame::write(stream, message).await?;
     frame::flush(stream).await
 }
 
-/// Starts to keep a standby connection to each reachable node that has none.
-pub(super) fn dial_reachable<S: Handler>(transport: &Arc<Transport<S>>) {
-    let nodes = transport.book().reachable();
+/// Starts to keep a standby connection to each relay that has none.
+pub(super) fn dial_relays<S: Handler>(transport: &Arc<Transport<S>>) {
+    let nodes = transport.book().relays();
     let mut dialed = lock(&transport.standby.dialed);
     for node in nodes {
         dialed.entry(node).or_insert_with(|| {
@@ -65,12 +64,16 @@ pub(super) fn dial_reachable<S: Handler>(transport: &Arc<Transport<S>>) {
     }
 }
 
+fn is_wanted<S: Handler>(transport: &Transport<S>, node: NodeId) -> bool {
+    transport.is_behind_nat() && transport.book().relays().contains(&node)
+}
+
 async fn keep<S: Handler>(transport: Arc<Transport<S>>, node: NodeId) {
     let mut outage = Outage::default();
     loop {
         {
             let mut dialed = lock(&transport.standby.dialed);
-            if transport.addresses(node).is_empty() {
+            if !is_wanted(&transport, node) {
                 dialed.remove(&node);
                 return;
             }
@@ -98,7 +101,7 @@ async fn stand_by<S: Handler>(
     let (mut breaks, mut renewals) = (liveness.breaks.subscribe(), transport.renewals.subscribe());
     let answer_pings = async {
         while frame::read(&mut stream, 1, interval + liveness.silence_timeout()).await.ok()? == PING {
-            transport.handler.check_node(node).ok()?;
+            transport.handler.check_node(node).ok().filter(|()| is_wanted(transport, node))?;
             send(&mut stream, PING).await.ok()?;
         }
         Some(())
@@ -126,7 +129,7 @@ pub(super) async fn hold<S: Handler>(
     mut renewals: watch::Receiver<()>,
 ) -> Result<(), FrameError> {
     let (sender, mut taker) = oneshot::channel();
-    lock(&transport.standby.waiting).insert(node, sender);
+    lock(&transport.standby.waiting).insert(node, (sender, from.ip().to_canonical()));
     transport.standby.arrived.notify_waiters();
     while transport.handler.check_node(node).is_ok() {
         tokio::select! {
@@ -149,15 +152,16 @@ pub(super) async fn hold<S: Handler>(
 }
 
 /// Takes the standby connection of `node`.
-async fn take<S: Handler>(transport: &Transport<S>, node: NodeId) -> Option<(Socket, SocketAddr)> {
+pub(super) async fn take<S: Handler>(transport: &Transport<S>, node: NodeId) -> Option<(Socket, SocketAddr)> {
     let take = async {
         loop {
             let arrived = transport.standby.arrived.notified();
             let holder = lock(&transport.standby.waiting).remove(&node);
             let (taker, taken) = oneshot::channel();
-            if holder.is_none_or(|holder| holder.send(taker).is_err()) {
+            if holder.is_none_or(|(holder, _)| holder.send(taker).is_err()) {
                 arrived.await;
             } else if let Ok(taken) = taken.await {
+                lock(&transport.standby.taken_at).insert(node, Instant::now());
                 return taken;
             }
         }
@@ -165,20 +169,47 @@ async fn take<S: Handler>(transport: &Transport<S>, node: NodeId) -> Option<(Soc
     timeout(STANDBY_TIMEOUT, take).await.ok()
 }
 
-/// Connects to a node behind NAT.
-pub(super) async fn connect<S: Handler>(transport: &Transport<S>, node: NodeId) -> Result<Link, LinkError> {
-    let handshake = async |(socket, address)| {
-        let introduction = Introduction::Node(Box::new(transport.introduction()));
-        dial::connect_through(Some(socket), address, node, &transport.credentials(), introduction).await
-    };
-    if !transport.is_behind_nat() {
-        return handshake(take(transport, node).await.ok_or(LinkError::BehindNat)?).await;
+/// Whether this node has a standby connection to or from `node`, which shows that the two need no relay.
+pub(super) fn has_standby<S: Handler>(transport: &Transport<S>, node: NodeId) -> bool {
+    transport.standby_source(node).is_some()
+        || lock(&transport.standby.dialed).get(&node).is_some_and(Option::is_some)
+}
+
+/// Returns the relays to which this node has a standby connection, with their addresses.
+pub(super) fn answering_relays<S: Handler>(transport: &Transport<S>) -> Vec<(NodeId, SocketAddr)> {
+    lock(&transport.standby.dialed)
+        .iter()
+        .filter_map(|(relay, address)| Some((*relay, (*address)?)))
+        .collect()
+}
+
+impl<S: Handler> Transport<S> {
+    /// Returns the source address of the standby connection of `node`, if it has one.
+    pub(crate) fn standby_source(&self, node: NodeId) -> Option<IpAddr> {
+        let waiting = lock(&self.standby.waiting);
+        waiting.get(&node).filter(|(holder, _)| !holder.is_closed()).map(|(_, source)| *source)
     }
-    match open_relayed(transport, node).await {
-        Ok(stream) => handshake(stream).await,
+}
+
+/// Connects to a node behind NAT.
+pub(super) async fn connect<S: Handler>(
+    transport: &Arc<Transport<S>>,
+    node: NodeId,
+) -> Result<Link, LinkError> {
+    if !transport.is_behind_nat() {
+        let taken_at = lock(&transport.standby.taken_at).get(&node).copied();
+        let is_expected =
+            has_standby(transport, node) || taken_at.is_some_and(|at| at.elapsed() < SILENCE_TIMEOUT);
+        let direct = async {
+            relay::handshake(transport, node, take(transport, node).await.ok_or(LinkError::BehindNat)?).await
+        };
+        return relay::unless_direct(transport, node, is_expected, direct).await;
+    }
+    match relay::open(transport, node).await {
+        Ok(stream) => relay::handshake(transport, node, stream).await,
         // The private address probably belongs to another machine, so a failure there is not worth reporting.
         Err(error) => match open_private(transport, node).await {
-            Some(stream) => handshake(stream).await.map_err(|_| error),
+            Some(stream) => relay::handshake(transport, node, stream).await.map_err(|_| error),
             None => Err(error),
         },
     }
@@ -190,55 +221,4 @@ async fn open_private<S: Handler>(transport: &Transport<S>, node: NodeId) -> Opt
         transport.book().private_address(node).filter(|address| *address != transport.advertised())?;
     let stream = timeout(NEIGHBOR_TIMEOUT, socket::connect(address)).await.ok()?.ok()?;
     Some((Box::new(stream), address))
-}
-
-/// Opens a byte stream to a node through a relay, and returns it with the relay's address.
-async fn open_relayed<S: Handler>(
-    transport: &Transport<S>,
-    node: NodeId,
-) -> Result<(Socket, SocketAddr), LinkError> {
-    let dialed = lock(&transport.standby.dialed).clone();
-    let relay =
-        dialed.into_iter().filter_map(|(relay, address)| Some((relay, address?))).choose(&mut rand::rng());
-    let (relay, address) = relay.ok_or(LinkError::NoRelay)?;
-    let introduction = Introduction::Relay { from: Box::new(transport.introduction()), to: node };
-    let mut stream: Socket =
-        Box::new(dial::connect_to_node(address, relay, &transport.credentials(), introduction).await?.stream);
-    frame::read(&mut stream, 1, SILENCE_TIMEOUT).await.map_err(|_| LinkError::BehindNat)?;
-    Ok((stream, address))
-}
-
-/// Joins a member's connection with the standby connection of `to`, until either is closed or silent.
-pub(super) async fn relay<S: Handler>(
-    transport: &Transport<S>,
-    mut caller: Socket,
-    to: NodeId,
-    mut renewals: watch::Receiver<()>,
-) -> Result<(), FrameError> {
-    let (callee, _) = take(transport, to).await.ok_or(FrameError::Silent)?;
-    send(&mut caller, OPEN).await?;
-    let ((from_caller, to_caller), (from_callee, to_callee)) =
-        (tokio::io::split(caller), tokio::io::split(callee));
-    tokio::select! {
-        _ = renewals.changed() => Ok(()),
-        ended = copy(from_caller, to_callee) => ended,
-        ended = copy(from_callee, to_caller) => ended,
-    }
-}
-
-async fn copy(
-    mut reader: impl AsyncRead + Unpin,
-    mut writer: impl AsyncWrite + Unpin,
-) -> Result<(), FrameError> {
-    let mut buffer = vec![0; 16 << 10];
-    loop {
-        let step = async {
-            let length = reader.read(&mut buffer).await?;
-            writer.write_all(&buffer[..length]).await?;
-            writer.flush().await.map(|()| length)
-        };
-        if timeout(QUIET_TIMEOUT, step).await.map_err(|_| FrameError::Silent)?? == 0 {
-            return Ok(());
-        }
-    }
 }

@@ -21,7 +21,7 @@ use super::liveness::{Liveness, Pings, QUIET_TIMEOUT, watch_server};
 use super::wire::{
     ClientFrame, FRAME_BYTES_MAX, Introduction, Refusal, Request, Response, ServerFrame, decode, encode,
 };
-use super::{BACKOFF_MAX, BACKOFF_MIN, CallError, Handler, IDLE_TIMEOUT, Transport, locate, nat};
+use super::{BACKOFF_MAX, BACKOFF_MIN, CallError, Handler, IDLE_TIMEOUT, Transport, locate, nat, relay};
 use crate::lock;
 
 /// Smallest change of the estimated round trip that is reported to the handler.
@@ -39,7 +39,7 @@ enum ConnectionEnd {
     Malformed,
     Refused(Refusal),
     Idle,
-    /// The connection must be reestablished with this node's current credentials.
+    /// The connection must be reestablished with this node's current credentials, or without its relay.
     Renewed,
     /// The peer was removed from the cluster.
     Forgotten,
@@ -59,10 +59,13 @@ pub(super) async fn run<S: Handler>(
         }
         // Subscribe before reading the credentials, so that no change is missed.
         let renewals = transport.renewals.subscribe();
-        match connect(&transport, node).await {
+        let link = connect(&transport, node).await;
+        liveness.has_failed.store(link.is_err(), Ordering::Relaxed);
+        match link {
             Ok(link) => {
                 transport.handler.connected(node);
                 outage.note_success(&transport);
+                std::mem::take(&mut *lock(&liveness.relay.outage));
                 let connected = Instant::now();
                 let end = serve_connection(&transport, node, link, first, renewals, &mut items).await;
                 if matches!(end, ConnectionEnd::Forgotten) {
@@ -135,7 +138,12 @@ async fn connect<S: Handler>(transport: &Arc<Transport<S>>, node: NodeId) -> Res
     if transport.book().is_behind_nat(node) {
         return take(transport, node, nat::connect(transport, node).await?);
     }
-    take(transport, node, locate::connect(transport, node, Introduction::Node).await?)
+    let direct = locate::connect(transport, node, Introduction::Node);
+    let link = match transport.is_behind_nat() {
+        true => relay::unless_direct(transport, node, nat::has_standby(transport, node), direct).await,
+        false => direct.await,
+    };
+    take(transport, node, link?)
 }
 
 /// Checks that a newly opened connection reached the real `node`, and not a duplicate or an instance that was restored from a
@@ -158,7 +166,7 @@ async fn serve_connection<S: Handler>(
     mut renewals: watch::Receiver<()>,
     items: &mut mpsc::Receiver<OutgoingItem>,
 ) -> ConnectionEnd {
-    let Link { stream, levels, incarnation, .. } = link;
+    let Link { stream, levels, incarnation, is_relayed, .. } = link;
     let _open = OpenConnection::new(transport, node, &incarnation);
     let waiting = PendingCalls::default();
     let (reader, writer) = tokio::io::split(stream);
@@ -176,6 +184,7 @@ async fn serve_connection<S: Handler>(
         () = watch_server(&liveness, &pings) => ConnectionEnd::Broken(FrameError::Silent),
         // An error means that the transport was dropped, which also stops this task.
         _ = renewals.changed() => ConnectionEnd::Renewed,
+        () = relay::wait_until_needless(transport, node, is_relayed) => ConnectionEnd::Renewed,
         end = write(writer, encoder, (&liveness, &pings), first, items) => end,
     };
     let error = || match &end {

@@ -42,6 +42,8 @@ pub struct Tunnels {
     /// Whether this process has opened or closed the tunnel endpoint at least once. Until then, a previous daemon's VXLAN device
     /// may still exist.
     has_begun: bool,
+    /// Whether the node used only encrypted networks at that time.
+    required_encryption: bool,
     /// The VXLAN address that this node announces to the cluster, if one of the host's interfaces has ever had it. If such an
     /// address disappears, the daemon assumes that the interface went down, not that the host is behind a NAT.
     seen_locally: Option<IpAddr>,
@@ -102,13 +104,14 @@ impl Tunnels {
         let others = now.shared.nodes().filter(|node| Some(node.id) != now.node);
         let mut beyond = others.map(|node| node.info.vtep).filter(|vtep| !vtep.is_loopback());
         self.report_underlay(beyond.next(), daemon);
-        if self.is_vxlan_pending() {
+        if self.is_vxlan_pending() || self.required_encryption != daemon.requires_encryption() {
             self.reopen(daemon).await;
         }
     }
 
     async fn reopen(&mut self, daemon: &Arc<Daemon>) {
-        let wanted = self.wanted.filter(|_| !daemon.requires_encryption());
+        self.required_encryption = daemon.requires_encryption();
+        let wanted = self.wanted.filter(|_| !self.required_encryption);
         match daemon.blocking(move |daemon| open(wanted, daemon)).await {
             Ok(()) => {
                 if let Some(vtep) = wanted {
