@@ -12,6 +12,9 @@ use crate::address::HostPort;
 use crate::command::Role;
 use crate::id::{ClusterId, Name, NodeId};
 
+/// Number of nodes up to which `doctor` and `cluster health` probe all paths without being asked to.
+pub const ALL_PATHS_NODES_MAX: usize = 8;
+
 /// Maximum size of a snapshot in bytes.
 pub const SNAPSHOT_BYTES_MAX: usize = 64 << 20;
 

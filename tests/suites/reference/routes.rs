@@ -114,7 +114,8 @@ pub const GROUPS: &[(&str, &[Route])] = &[
             "Show the path that a packet from a container would take. `to` is a container, DNS name or address. The packet is a ping \
              unless `tcp` or `udp` gives a port. Alternatively, `frame` gives a whole frame in hexadecimal."),
         ("GET /v1/verify", Empty, json::<Diagnosis>(), "Compare the actual state of all nodes with the configuration."),
-        ("GET /v1/doctor", Empty, json::<Diagnosis>(), "Diagnose all nodes and the network between them."),
+        ("GET /v1/doctor?all_paths=boolean", Empty, json::<Diagnosis>(),
+            "Diagnose all nodes and the network between them. Without `all_paths`, a large cluster probes a sample of its paths."),
         ("GET /v1/events?since_ms=integer&until_ms=integer", Empty, Media("text/event-stream"),
             "Stream changes as server-sent events. `since_ms` first replays past events (the daemon keeps 4,096)."),
     ]),
@@ -130,7 +131,7 @@ pub const GROUPS: &[(&str, &[Route])] = &[
         ("POST /v1/cluster/ca/rotate?finish=boolean", Empty, json::<AuthorityRotation>(), "Rotate the certificate authority."),
         ("GET /v1/cluster/upgrade", Empty, json::<ClusterLevels>(), "Show the protocol levels of the cluster and its nodes."),
         ("POST /v1/cluster/upgrade", Empty, json::<ClusterLevels>(), "Raise the cluster's protocol level."),
-        ("GET /v1/cluster/health", Empty, json::<ClusterHealth>(), "Check the health of all nodes."),
+        ("GET /v1/cluster/health?all_paths=boolean", Empty, json::<ClusterHealth>(), "Check the health of all nodes."),
         ("GET /v1/cluster/hash", Empty, json::<ClusterHash>(), "Show the hash of the replicated state."),
         ("GET /v1/cluster/snapshot", Empty, BYTES, "Download a snapshot of the replicated state."),
         ("POST /v1/cluster/snapshot/inspect", BYTES, json::<SnapshotSummary>(), "Describe a snapshot."),

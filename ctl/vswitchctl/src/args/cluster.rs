@@ -80,11 +80,7 @@ Example: vswitchctl cluster update-addr host3 10.8.0.33:7946"
     /// Check quorum, nodes, tunnels, disk and certificates
     #[command(after_help = "Exit codes: 0 healthy, 5 no quorum, 1 other problems.\n\n\
 Templates use the keys of --format json.")]
-    Health {
-        /// Output format: json or a Go template [default: text]
-        #[arg(long, value_name = "FORMAT")]
-        format: Option<ItemFormat>,
-    },
+    Health(super::ProbeArgs),
     /// Show node versions and upgrade progress, or commit an upgrade
     #[command(
         after_help = "Upgrade nodes one at a time, in any order. Until you run --commit, each node can be downgraded to its previous version.\n\nTemplates use the keys of --format json."

@@ -155,7 +155,7 @@ and modify nothing. The exit code is 1 if anything fails or could not be checked
 Template fields: {{.nodes}} {{range .findings}}{{.node}} {{.severity}} {{.message}}{{end}} {{.unseen}}\n\n\
 Example: vswitchctl doctor"
     )]
-    Doctor(DiagnosisArgs),
+    Doctor(ProbeArgs),
     /// Display traffic and drop counters
     Stats(StatsArgs),
     /// Stream network, container and node events from the daemon

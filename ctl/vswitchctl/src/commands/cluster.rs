@@ -65,7 +65,7 @@ pub async fn execute(client: &Client, command: ClusterCommand) -> Result<u8, Fai
             client.perform(call).await.map(|()| 0)
         }
         ClusterCommand::TransferLeader { node } => transfer_leader(client, node).await,
-        ClusterCommand::Health { format } => report::health(client, format.as_ref()).await,
+        ClusterCommand::Health(args) => report::health(client, &args).await,
         ClusterCommand::Upgrade { commit, format } => upgrade::execute(client, commit, format.as_ref()).await,
         ClusterCommand::Token(command) => token(client, command).await,
         ClusterCommand::Ca(CaCommand::Rotate { finish, format }) => {

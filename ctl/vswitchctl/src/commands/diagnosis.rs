@@ -1,25 +1,42 @@
 //! `vswitchctl verify` and `vswitchctl doctor`.
 
-use vswitch_proto::api::{Diagnosis, Finding, Severity};
+use vswitch_proto::api::{ALL_PATHS_NODES_MAX, Diagnosis, Finding, Severity};
 use vswitch_proto::id::Name;
 
-use crate::args::DiagnosisArgs;
+use crate::args::{DiagnosisArgs, ProbeArgs};
 use crate::client::{Call, Client};
 use crate::failure::{FAILED, Failure, print};
 use crate::listing::show;
 
-/// Prints the findings returned by `GET /v1/PATH`. The exit code is 1 if there is an error or if something could not be checked.
-pub async fn execute(client: &Client, path: &str, args: DiagnosisArgs) -> Result<u8, Failure> {
-    let mut found: Diagnosis = client.fetch(Call::get(&[path])).await?;
-    if path == "doctor" {
-        // vswitchd knows nothing about labs, so the client checks those on its host.
-        let finding = |message| Finding { node: None, severity: Severity::Error, message };
-        match vswitch_deploy::restart_problems(client).await {
-            Ok(problems) => found.findings.extend(problems.into_iter().map(finding)),
-            Err(failure) => found.unseen.push(format!("the labs on this host: {failure}")),
+pub async fn verify(client: &Client, args: &DiagnosisArgs) -> Result<u8, Failure> {
+    report(&client.fetch(Call::get(&["verify"])).await?, args, "")
+}
+
+pub async fn doctor(client: &Client, args: &ProbeArgs) -> Result<u8, Failure> {
+    let call = Call::get(&["doctor"]).query("all_paths", &args.all_paths.to_string());
+    let mut found: Diagnosis = client.fetch(call).await?;
+    // vswitchd knows nothing about labs, so the client checks those on its host.
+    let finding = |message| Finding { node: None, severity: Severity::Error, message };
+    match vswitch_deploy::restart_problems(client).await {
+        Ok(problems) => found.findings.extend(problems.into_iter().map(finding)),
+        Err(failure) => found.unseen.push(format!("the labs on this host: {failure}")),
+    }
+    report(&found, &args.output, sample_note(args, found.nodes.len() + found.unseen.len()))
+}
+
+/// Returns a line that says so if only some of the paths between this many nodes were probed.
+pub fn sample_note(args: &ProbeArgs, nodes: usize) -> &'static str {
+    match args.all_paths || nodes <= ALL_PATHS_NODES_MAX {
+        true => "",
+        false => {
+            "This node's paths and a sample of the others were probed. Use --all-paths to probe all of them.\n"
         }
     }
-    print(show(args.format.as_ref(), &found, for_people)?)?;
+}
+
+/// Prints the findings. The exit code is 1 if there is an error or if something could not be checked.
+fn report(found: &Diagnosis, args: &DiagnosisArgs, note: &str) -> Result<u8, Failure> {
+    print(show(args.format.as_ref(), found, |found| for_people(found) + note)?)?;
     let is_error = |finding: &Finding| finding.severity == Severity::Error;
     Ok(if found.findings.iter().any(is_error) || !found.unseen.is_empty() { FAILED } else { 0 })
 }

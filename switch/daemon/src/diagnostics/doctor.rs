@@ -10,7 +10,7 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
-use vswitch_proto::api::{Diagnosis, Error, ErrorKind, Finding, Severity};
+use vswitch_proto::api::{ALL_PATHS_NODES_MAX, Diagnosis, Error, ErrorKind, Finding, Severity};
 use vswitch_proto::id::{Name, NodeId};
 
 use super::cluster_ports;
@@ -18,7 +18,7 @@ use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, add_answer, add_known, finish, of_cluster};
 use crate::config::Ports;
 use crate::control::Control;
-use crate::host::underlay_probe::{Scope, Underlay};
+use crate::host::underlay_probe::{Peers, Scope, Underlay};
 use crate::host::{Host, encryption};
 use crate::read::locations::Locations;
 use crate::read::{info, switch, vm, waits};
@@ -92,13 +92,13 @@ pub struct Facts {
 ///
 /// # Errors
 /// Fails if too many diagnoses are already running.
-pub async fn doctor(control: &Control) -> Result<Diagnosis, Error> {
+pub async fn doctor(control: &Control, all_paths: bool) -> Result<Diagnosis, Error> {
     let daemon = &control.daemon;
     let run_id = u64::from_be_bytes(random_bytes());
-    if !begin(daemon, &control.host, run_id, Scope::All).await {
+    if !begin(daemon, &control.host, run_id, Scope::All, Peers::default()).await {
         return Err(error(ErrorKind::Conflict, BUSY));
     }
-    let probed = probe_cluster(control, run_id, Scope::All, query::others(daemon));
+    let probed = probe_cluster(control, run_id, Scope::All, query::others(daemon), all_paths);
     let (health, (mut all, results)) = tokio::join!(of_cluster(daemon), probed);
     all.findings.extend(from_probes(&results));
     let is_reported = |message: &String| {
@@ -114,9 +114,9 @@ pub async fn doctor(control: &Control) -> Result<Diagnosis, Error> {
 }
 
 /// Starts an underlay probe on this node. Returns `false` if too many probes are already running.
-pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64, scope: Scope) -> bool {
+pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64, scope: Scope, peers: Peers) -> bool {
     if !scope.is_all() {
-        return host.probes.start(daemon, run_id, scope, Vec::new(), Vec::new());
+        return host.probes.start(daemon, run_id, scope, peers, Vec::new(), Vec::new());
     }
     let namespaces = Arc::clone(&host.namespaces);
     let read = daemon.blocking(move |daemon| {
@@ -125,7 +125,7 @@ pub async fn begin(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64, scope: S
     });
     let (ports, servers) = read.await;
     let down = ports.iter().filter(|port| !port.up).map(|port| port.id).collect();
-    host.probes.start(daemon, run_id, scope, down, servers)
+    host.probes.start(daemon, run_id, scope, peers, down, servers)
 }
 
 /// Starts the probe on the given other nodes, and collects the results once it has finished everywhere.
@@ -134,12 +134,22 @@ async fn probe_cluster(
     run_id: u64,
     scope: Scope,
     nodes: Vec<(NodeId, Name)>,
+    all_paths: bool,
 ) -> (Diagnosis, Vec<NodeProbes>) {
     let daemon = &control.daemon;
     let own = (control.daemon.cluster.node(), control.daemon.cluster.name());
     let deadline = Instant::now() + RESULTS_TIMEOUT;
-    let begin = Query::StartProbe { run_id, scope };
-    let begun = query::ask_all::<bool>(daemon, nodes, &begin, BEGIN_TIMEOUT).await;
+    let shared = daemon.cluster.state();
+    // Nodes behind NAT send no VXLAN probes, so they are no partners for the others.
+    let (homes, servers): (Vec<_>, Vec<_>) = (nodes.iter().map(|(node, _)| *node))
+        .partition(|node| shared.node(*node).is_some_and(|node| node.info.is_behind_nat));
+    let is_sampled = !all_paths && nodes.len() >= ALL_PATHS_NODES_MAX;
+    let peers = |node| {
+        let partners = [&homes, &servers].into_iter().flat_map(|nodes| group_of(nodes, node));
+        Peers(is_sampled.then(|| partners.copied().chain(own.0).collect()))
+    };
+    let begin = |node| Query::StartProbe { run_id, scope, peers: peers(node) };
+    let begun = query::ask_each::<bool>(daemon, nodes, begin, BEGIN_TIMEOUT).await;
     let mut all = Diagnosis::default();
     let mut results = Vec::new();
     let mut others = Vec::new();
@@ -176,6 +186,14 @@ async fn probe_cluster(
     (all, results)
 }
 
+/// Divides `nodes` into pairs, of which the last may have three members, and returns that of `node`. The sample of the paths is thus
+/// the same in every run, so that an alert does not flap.
+fn group_of(nodes: &[NodeId], node: NodeId) -> &[NodeId] {
+    let Some(at) = nodes.iter().position(|other| *other == node) else { return &[] };
+    let last = nodes.len().saturating_sub(2) / 2 * 2;
+    if at >= last { &nodes[last..] } else { &nodes[at / 2 * 2..][..2] }
+}
+
 /// Returns this node's results for the underlay probe with the ID `run_id`, and the faults found on this host. Returns `None` if
 /// this node does not know that probe.
 pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Option<Facts> {
@@ -204,7 +222,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
         .await;
     faults.extend(mtu::too_large(daemon, host).await.into_iter().map(|line| (Severity::Warning, line)));
     faults.extend(host.docker_dns.warning().await.map(|line| (Severity::Warning, line)));
-    let lost = encryption::check_result(daemon).await.map(|line| (Severity::Error, line));
+    let lost = encryption::check_result(daemon, &underlay.peers).await.map(|line| (Severity::Error, line));
     faults.extend(lost.filter(|lost| !faults.contains(lost)));
     let seen = daemon.snapshot();
     faults.extend(

@@ -10,7 +10,7 @@ use tokio::task::JoinSet;
 use vswitch_proto::command::Protocol;
 use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, NodeId, Vni};
 
-use crate::host::underlay_probe::Scope;
+use crate::host::underlay_probe::{Peers, Scope};
 use crate::shared::Daemon;
 use vswitch_consensus::observer::Unobserved;
 use vswitch_consensus::service::OBSERVE_TIMEOUT;
@@ -45,6 +45,8 @@ pub enum Query {
         run_id: u64,
         #[serde(default, skip_serializing_if = "Scope::is_all")]
         scope: Scope,
+        #[serde(default, skip_serializing_if = "Peers::is_all")]
+        peers: Peers,
     },
     /// Requests the node's results of an underlay probe, and its own faults.
     Facts {
@@ -141,7 +143,7 @@ mod tests {
     fn probe_queries_keep_the_format_that_older_nodes_read() {
         let json = |query| serde_json::to_string(&query).unwrap();
         assert_eq!(
-            json(Query::StartProbe { run_id: 7, scope: Scope::All }),
+            json(Query::StartProbe { run_id: 7, scope: Scope::All, peers: Peers::default() }),
             r#"{"begin_trial":{"trial":7}}"#
         );
         assert_eq!(json(Query::Facts { run_id: 7 }), r#"{"facts":{"trial":7}}"#);

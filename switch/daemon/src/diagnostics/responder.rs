@@ -42,7 +42,9 @@ async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: 
         Query::Ping => to_vec(&()),
         Query::Gone => to_vec(&replicas::abandoned_leases(daemon)),
         Query::GoneAmong { leases } => to_vec(&replicas::gone_among(daemon, leases)),
-        Query::StartProbe { run_id, scope } => to_vec(&doctor::begin(daemon, host, run_id, scope).await),
+        Query::StartProbe { run_id, scope, peers } => {
+            to_vec(&doctor::begin(daemon, host, run_id, scope, peers).await)
+        }
         Query::Facts { run_id } => to_vec(&doctor::facts(daemon, host, run_id).await.unwrap_or_default()),
     };
     answer.ok()

@@ -21,6 +21,7 @@ use vswitch_proto::wire::encrypted::{IDLING_LEVEL, PACKING_LEVEL};
 use vswitch_state::Snapshot;
 use vswitch_sys::lock;
 
+use super::underlay_probe::Peers;
 use crate::shared::Daemon;
 
 /// Time for which a peer may be without working keys before this is reported as a problem.
@@ -217,12 +218,14 @@ pub fn relay_to(daemon: &Daemon, peer: NodeId) -> Option<Name> {
     Some(daemon.cluster.state().node(relay)?.info.name.clone())
 }
 
-/// Fills in the relays of the nodes behind NAT.
+/// Fills in the relay through which this node reaches each of the others, if any.
 pub fn add_relays(daemon: &Daemon, nodes: &mut [Node]) {
-    nodes
-        .iter_mut()
-        .filter(|node| node.is_behind_nat)
-        .for_each(|node| node.relay = relay_to(daemon, node.id));
+    let relays: BTreeMap<_, _> =
+        status(daemon).into_iter().filter_map(|peer| Some((peer.node, peer.relay?))).collect();
+    let state = daemon.cluster.state();
+    for node in nodes {
+        node.relay = relays.get(&node.id).and_then(|relay| Some(state.node(*relay)?.info.name.clone()));
+    }
 }
 
 /// Counts this node's peers. Returns `None` if the cluster has no encrypted network.
@@ -234,9 +237,9 @@ pub fn peers(daemon: &Daemon) -> Option<EncryptedPeers> {
     })
 }
 
-/// Starts a check of the UDP path to every peer.
-pub fn start_check(daemon: &Arc<Daemon>) {
-    change(daemon, |keyring, now| keyring.check_paths(now, |_| true));
+/// Starts a check of the UDP paths to the peers.
+pub fn start_check(daemon: &Arc<Daemon>, peers: &Peers) {
+    change(daemon, |keyring, now| keyring.check_paths(now, |node| peers.contains(node)));
 }
 
 /// Returns the peers that have not answered an encrypted packet since `begun`, including those without keys.
@@ -246,11 +249,12 @@ pub fn silent_since(daemon: &Daemon, begun: Instant) -> Vec<NodeId> {
 }
 
 /// Returns a message that names the peers that have not answered the check that [`start_check`] began.
-pub async fn check_result(daemon: &Daemon) -> Option<String> {
+pub async fn check_result(daemon: &Daemon, checked: &Peers) -> Option<String> {
     let deadline = Instant::now() + REPLY_TIMEOUT;
     let is_silent = |peer: &&PeerStatus| peer.answered_at.is_none_or(|at| at.elapsed() > REPLY_AGE_MAX);
     loop {
-        let peers = status(daemon);
+        let mut peers = status(daemon);
+        peers.retain(|peer| checked.contains(peer.node));
         if !peers.iter().any(|peer| is_silent(&peer)) || Instant::now() >= deadline {
             return unanswered(&daemon.snapshot(), peers.iter().filter(is_silent));
         }

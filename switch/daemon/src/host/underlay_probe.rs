@@ -1,6 +1,6 @@
 //! Probes the underlay, the network between the hosts.
 //!
-//! Each node sends UDP packets of several sizes from its tunnel sockets to all other nodes, and reports which packets it
+//! Each node sends UDP packets of several sizes from its tunnel sockets to its [`Peers`], and reports which packets it
 //! received. They arrive like any frame from another host: at the kernel's VXLAN device or at the workers. The VXLAN device sends
 //! some probes too.
 //!
@@ -73,6 +73,20 @@ impl Scope {
     }
 }
 
+/// The nodes that one node probes, or `None` for all. Older versions always probe all.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+pub struct Peers(pub Option<Vec<NodeId>>);
+
+impl Peers {
+    pub fn is_all(&self) -> bool {
+        self.0.is_none()
+    }
+
+    pub fn contains(&self, node: NodeId) -> bool {
+        self.0.as_ref().is_none_or(|nodes| nodes.contains(&node))
+    }
+}
+
 /// The result of a probe run on one node. Default values are not serialized, to keep the result within the reply size limit even
 /// in the largest cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -98,6 +112,8 @@ pub struct Underlay {
     pub silent_encrypted: Vec<NodeId>,
     #[serde(skip)]
     pub scope: Scope,
+    #[serde(skip)]
+    pub peers: Peers,
     /// This node's switch ports that were down when the probe run started.
     #[serde(skip)]
     pub down: Vec<PortId>,
@@ -149,6 +165,7 @@ impl ProbeRuns {
         daemon: &Arc<Daemon>,
         run_id: u64,
         scope: Scope,
+        peers: Peers,
         down: Vec<PortId>,
         name_servers: ContainerServers,
     ) -> bool {
@@ -168,10 +185,10 @@ impl ProbeRuns {
         }
         let (runs, daemon) = (Arc::clone(self), Arc::clone(daemon));
         let begun = Instant::now();
-        encryption::start_check(&daemon);
+        encryption::start_check(&daemon, &peers);
         tokio::spawn(async move {
             let (mut found, faulty, faulty_for_containers) = tokio::join!(
-                run(&daemon, run_id, scope),
+                run(&daemon, run_id, scope, &peers),
                 async { if scope.is_all() { name_servers::faulty(&daemon).await } else { Vec::new() } },
                 name_servers::faulty_for_containers(name_servers)
             );
@@ -180,7 +197,8 @@ impl ProbeRuns {
             found.silent_name_servers = silent.into_iter().map(|(server, _)| server).collect();
             (found.useless_name_servers, found.faulty_for_containers) = (useless, faulty_for_containers);
             found.silent_encrypted = encryption::silent_since(&daemon, begun);
-            (found.is_over, found.scope, found.down) = (true, scope, down);
+            found.silent_encrypted.retain(|node| peers.contains(*node));
+            (found.is_over, found.scope, found.peers, found.down) = (true, scope, peers, down);
             lock(&runs.0).insert(run_id, found);
             sleep(KEPT).await;
             lock(&runs.0).remove(&run_id);
@@ -195,7 +213,7 @@ impl ProbeRuns {
     }
 }
 
-async fn run(daemon: &Arc<Daemon>, run_id: u64, scope: Scope) -> Underlay {
+async fn run(daemon: &Arc<Daemon>, run_id: u64, scope: Scope, peers: &Peers) -> Underlay {
     let seen = daemon.snapshot();
     let me = seen.node.and_then(|node| seen.shared.node(node));
     // Behind a NAT, the local address differs from the address that the other nodes know.
@@ -206,7 +224,10 @@ async fn run(daemon: &Arc<Daemon>, run_id: u64, scope: Scope) -> Underlay {
         }
         return Underlay::default();
     };
-    let others = seen.shared.nodes().filter(|node| node.id != me.id && !node.info.is_behind_nat);
+    let others = seen
+        .shared
+        .nodes()
+        .filter(|node| node.id != me.id && !node.info.is_behind_nat && peers.contains(node.id));
     let others: Vec<(NodeId, IpAddr)> = others.map(|node| (node.id, node.info.vtep)).collect();
     let count = others.len();
     let mtu = daemon.settings().underlay_mtu;

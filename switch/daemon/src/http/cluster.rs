@@ -12,7 +12,7 @@ use vswitch_proto::api::{
 };
 use vswitch_proto::command::Role;
 
-use super::failure::{CreatedResult, Done, Failure, Forced, Json, JsonResult, Snapshot, query};
+use super::failure::{CreatedResult, Done, Failure, Forced, Json, JsonResult, Probed, Snapshot, query};
 use crate::cluster;
 use crate::control::Control;
 use crate::diagnostics::doctor::health::check_tunnels;
@@ -137,9 +137,10 @@ pub async fn raise_level(State(control): State<Control>) -> JsonResult<ClusterLe
     .await
 }
 
-pub async fn health(State(control): State<Control>) -> JsonResult<ClusterHealth> {
+pub async fn health(State(control): State<Control>, uri: Uri) -> JsonResult<ClusterHealth> {
+    let Probed { all_paths } = query(&uri)?;
     let mut health = control.daemon.cluster.health().await?;
-    check_tunnels(&control, &mut health).await;
+    check_tunnels(&control, &mut health, all_paths).await;
     encryption::add_relays(&control.daemon, &mut health.nodes);
     Ok(Answer(ClusterHealth { encryption: encryption::peers(&control.daemon), ..health }))
 }

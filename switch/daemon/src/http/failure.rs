@@ -150,6 +150,12 @@ pub fn query<T: DeserializeOwned>(uri: &Uri) -> Result<T, Failure> {
 }
 
 #[derive(Deserialize)]
+pub struct Probed {
+    #[serde(default)]
+    pub all_paths: bool,
+}
+
+#[derive(Deserialize)]
 pub struct Forced {
     #[serde(default)]
     pub force: bool,

@@ -19,7 +19,7 @@ use vswitch_proto::api::{
 };
 use vswitch_proto::command::Protocol;
 
-use super::failure::{Done, Failure, Json, JsonResult, invalid, query};
+use super::failure::{Done, Failure, Json, JsonResult, Probed, invalid, query};
 use crate::admission::Connection;
 use crate::control::Control;
 use crate::diagnostics::trace::{self, Question};
@@ -42,8 +42,9 @@ pub async fn verify(State(control): State<Control>) -> Answer<Diagnosis> {
     Answer(verify::verify(&control).await)
 }
 
-pub async fn doctor(State(control): State<Control>) -> JsonResult<Diagnosis> {
-    Ok(Answer(doctor::doctor(&control).await?))
+pub async fn doctor(State(control): State<Control>, uri: Uri) -> JsonResult<Diagnosis> {
+    let Probed { all_paths } = query(&uri)?;
+    Ok(Answer(doctor::doctor(&control, all_paths).await?))
 }
 
 pub async fn info(

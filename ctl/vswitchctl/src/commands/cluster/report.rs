@@ -10,7 +10,9 @@ use vswitch_proto::id::{Name, NodeId};
 
 use crate::age::{as_docker, at_ms, duration, now};
 use crate::args::LsArgs;
+use crate::args::ProbeArgs;
 use crate::client::{Call, Client};
+use crate::commands::diagnosis::sample_note;
 use crate::failure::{FAILED, Failure, NO_QUORUM, print, warn};
 use crate::listing::{ItemFormat, ListFormat, Listing, show};
 use crate::table::{layout, short_id};
@@ -179,9 +181,12 @@ pub async fn warn_if_stale(client: &Client) -> Result<(), Failure> {
     Ok(())
 }
 
-pub async fn health(client: &Client, format: Option<&ItemFormat>) -> Result<u8, Failure> {
-    let health: ClusterHealth = client.fetch(Call::get(&["cluster", "health"])).await?;
-    print(show(format, &health, |health| health_text(health, &now()))?)?;
+pub async fn health(client: &Client, args: &ProbeArgs) -> Result<u8, Failure> {
+    let call = Call::get(&["cluster", "health"]).query("all_paths", &args.all_paths.to_string());
+    let health: ClusterHealth = client.fetch(call).await?;
+    let ready = health.nodes.iter().filter(|node| node.state == NodeState::Ready).count();
+    let text = |health: &_| health_text(health, &now()) + sample_note(args, ready);
+    print(show(args.output.format.as_ref(), &health, text)?)?;
     let code = match health.problems.len() {
         _ if !health.has_quorum => NO_QUORUM,
         0 => 0,

@@ -14,11 +14,11 @@ use super::findings::{NodeProbes, from_probes, lost_encrypted};
 use super::{BUSY, begin, probe_cluster};
 use crate::control::Control;
 use crate::diagnostics::report::NO_ANSWER;
-use crate::host::underlay_probe::Scope;
+use crate::host::underlay_probe::{Peers, Scope};
 use crate::shared::random_bytes;
 
-/// Probes the paths between all nodes that are ready, and adds the faults to `health`.
-pub async fn check_tunnels(control: &Control, health: &mut ClusterHealth) {
+/// Probes the paths between the nodes that are ready, and adds the faults to `health`.
+pub async fn check_tunnels(control: &Control, health: &mut ClusterHealth, all_paths: bool) {
     let others = health.nodes.iter().filter(|node| !node.is_self && node.state == NodeState::Ready);
     let mut others: Vec<(NodeId, Name)> = others.map(|node| (node.id, node.name.clone())).collect();
     for scope in [Scope::OneRound, Scope::Tunnels] {
@@ -26,11 +26,11 @@ pub async fn check_tunnels(control: &Control, health: &mut ClusterHealth) {
             return;
         }
         let run_id = u64::from_be_bytes(random_bytes());
-        if !begin(&control.daemon, &control.host, run_id, scope).await {
+        if !begin(&control.daemon, &control.host, run_id, scope, Peers::default()).await {
             health.problems.push(format!("the tunnels were not checked: {BUSY}"));
             return;
         }
-        let (all, mut results) = probe_cluster(control, run_id, scope, others.clone()).await;
+        let (all, mut results) = probe_cluster(control, run_id, scope, others.clone(), all_paths).await;
         for line in all.unseen {
             match line.strip_suffix(NO_ANSWER) {
                 Some(node) => health.problems.push(format!(

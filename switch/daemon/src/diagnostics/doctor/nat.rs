@@ -17,7 +17,7 @@ use crate::control::Control;
 use crate::control::reconcile::follow_cluster;
 use crate::diagnostics::query;
 use crate::host::tunnels::nat_address;
-use crate::host::underlay_probe::Scope;
+use crate::host::underlay_probe::{Peers, Scope};
 use crate::shared::random_bytes;
 
 /// Initial interval between underlay probes. The interval doubles after each failure, up to `PAUSE_MAX`.
@@ -44,10 +44,11 @@ pub async fn keep(control: Control) {
         let is_repeated = pause > PAUSE_MIN;
         pause = (pause * 2).min(PAUSE_MAX);
         let run_id = u64::from_be_bytes(random_bytes());
-        if !begin(daemon, &control.host, run_id, Scope::Tunnels).await {
+        if !begin(daemon, &control.host, run_id, Scope::Tunnels, Peers::default()).await {
             continue;
         }
-        let (_, mut results) = probe_cluster(&control, run_id, Scope::Tunnels, query::others(daemon)).await;
+        let (_, mut results) =
+            probe_cluster(&control, run_id, Scope::Tunnels, query::others(daemon), false).await;
         results.retain(|node| node.underlay.vtep.is_some());
         match unreachable_peer(daemon.cluster.node(), &results) {
             // Ignore the first failure, because another node may still have been opening its tunnels.
