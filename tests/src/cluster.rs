@@ -101,6 +101,25 @@ impl Cluster {
         host
     }
 
+    /// Connects one of `count` machines that know each other's MAC addresses. All namespaces share the kernel's limit on learned ones.
+    pub fn plug_among(&self, index: usize, count: usize) -> Host {
+        let (host, mac) = (self.plug(index), |index| format!("02:00:00:00:00:{index:02x}"));
+        let neighbor = |other| format!("neighbor add {} lladdr {} dev u0\n", address(other), mac(other));
+        let neighbors: String = (0..count).filter(|other| *other != index).map(neighbor).collect();
+        host.sh(&format!("ip -batch - <<END\nlink set u0 address {}\n{neighbors}END", mac(index)));
+        host
+    }
+
+    /// Joins the machines from `first` on as learners, all at the same time. Returns what each command has printed.
+    pub fn join_at_once(&self, first: usize) -> Vec<Output> {
+        let token = self.labs[0].ok_again(&["cluster", "token", "show", "-q", "--role=learner"]);
+        let command = &["cluster", "join", "--token", token.trim(), "10.8.0.1"];
+        std::thread::scope(|scope| {
+            let joins = Vec::from_iter(self.labs[first..].iter().map(|lab| scope.spawn(|| lab.ctl(command))));
+            joins.into_iter().map(|join| join.join().expect("the command ends")).collect()
+        })
+    }
+
     /// Connects a machine to the bridge.
     pub fn connect(&self, index: usize, host: &Host) {
         // From here on, the machine's namespace is identified by the pid of its first process.

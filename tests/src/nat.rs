@@ -22,7 +22,8 @@ impl Router {
         Router::on(self.add_host(2), subnet, "")
     }
 
-    fn on(host: Host, subnet: u8, flags: &str) -> Router {
+    /// Makes a router of a machine that is connected already.
+    pub fn on(host: Host, subnet: u8, flags: &str) -> Router {
         host.sh(&format!(
             "ip link add lan type bridge forward_delay 0; ip address add 192.168.{subnet}.1/24 dev lan; ip link set lan up
              echo 1 >/proc/sys/net/ipv4/ip_forward

@@ -294,7 +294,7 @@ fn nothing_is_readable_while_the_cluster_changes() {
 }
 
 /// Replaces the firewall rules for packets that arrive at a host.
-fn filter_input(host: &Host, rules: &str) {
+pub fn filter_input(host: &Host, rules: &str) {
     let table = format!("table inet wall {{ chain in {{ type filter hook input priority 0; {rules} }}; }}");
     host.sh(&format!("nft 'add table inet wall; delete table inet wall; {table}'"));
 }

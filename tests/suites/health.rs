@@ -8,6 +8,8 @@ use vswitch_tests::process::Output;
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Lab};
 
+use crate::encryption::filter_input;
+
 /// Creates a cluster of two hosts. The script `prepare` runs on the second before its daemon starts with
 /// `arguments`.
 fn pair(prepare: &str, arguments: &[&str]) -> Cluster {
@@ -124,12 +126,6 @@ fn a_host_without_the_device_for_interfaces_is_told() {
     wait_for_problem(one, &["node host1: cannot create container interfaces", "/dev/net/tun"]);
     two.sh("umount /dev/net");
     wait_for_no_problem(one);
-}
-
-/// Replaces the firewall rules for packets that arrive at a host.
-fn filter_input(lab: &Lab, rules: &str) {
-    let table = format!("table inet wall {{ chain in {{ type filter hook input priority 0; {rules} }}; }}");
-    lab.sh(&format!("nft 'add table inet wall; delete table inet wall; {table}'"));
 }
 
 /// Waits until `cluster health` on a node that is cut off reports `text`, and checks that it does not suggest a recovery.

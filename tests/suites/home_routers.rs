@@ -54,7 +54,7 @@ pub fn containers(cluster: &Cluster) -> Vec<Endpoint<'_>> {
 }
 
 /// Waits until datagrams pass between all pairs, and prints how long that took.
-fn wait_for_traffic(sockets: &[UdpSocket], event: &str) {
+pub fn wait_for_traffic(sockets: &[UdpSocket], event: &str) {
     let begun = Instant::now();
     for (index, from) in sockets.iter().enumerate() {
         for to in &sockets[..index] {
@@ -66,7 +66,7 @@ fn wait_for_traffic(sockets: &[UdpSocket], event: &str) {
 }
 
 /// Returns the name of the node through which `lab` sends to `peer`, or an empty string.
-fn relay(lab: &Lab, peer: &str) -> String {
+pub fn relay(lab: &Lab, peer: &str) -> String {
     let format = format!(
         "--format={{{{if eq .name \"{peer}\"}}}}{{{{if .relay}}}}{{{{.relay}}}}{{{{end}}}}{{{{end}}}}"
     );

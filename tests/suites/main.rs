@@ -92,6 +92,7 @@ mod overlay;
 mod packages;
 mod pages;
 mod past;
+mod paths;
 mod podman;
 mod port_security;
 mod previous_version;
