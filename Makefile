@@ -46,7 +46,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-labs bench-applications bench-cluster bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-labs bench-applications bench-cluster bench-scale bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
@@ -203,8 +203,8 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 	$(WITH_PEERS) $(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
 # A part that fails does not stop the others. PARTS repeats some parts, and keeps the results of the rest.
-ALL_PARTS := run impairments $(if $(LAB),,labs applications encryption lan vhost uplink nat captures internet)
-bench-full: ## measure all tables of docs/performance.md (35 minutes plus the build; most need root)
+ALL_PARTS := run impairments $(if $(LAB),,labs applications encryption lan vhost uplink nat captures internet scale)
+bench-full: ## measure all tables of docs/performance.md (55 minutes plus the build; most need root)
 	@packaging/setup test bench tunnels dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(if $(PARTS),,rm -f bench-out/*.json bench-out/*.md bench-out/*.versions)
@@ -222,6 +222,11 @@ bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and
 	@packaging/setup build
 	$(CARGO) build --locked --release -p vswitch-perf
 	$(RELEASE)/vswitch-perf cluster --suite quick --out bench-out $(BENCH_ARGS)
+
+bench-scale: ## measure real clusters of 5 and 50 nodes, and up to 5,000 endpoints (needs root; 20 minutes)
+	@packaging/setup test
+	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
+	$(RELEASE)/vswitch-perf scale $(BENCH_ARGS)
 
 bench-labs: ## measure a chain of routers, and pings beside bulk traffic (needs root; 3 minutes)
 	@packaging/setup bench

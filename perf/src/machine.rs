@@ -71,7 +71,12 @@ fn ticks_per_s() -> anyhow::Result<f64> {
 
 /// CPU time of a process, in seconds summed over all of its threads.
 pub fn process_cpu_s(pid: u32) -> anyhow::Result<f64> {
-    parse_process_stat(&read(format!("/proc/{pid}/stat"))?, ticks_per_s()?)
+    cpu_s_in(&read(format!("/proc/{pid}/stat"))?)
+}
+
+/// Like [`process_cpu_s`], for the content of `/proc/PID/stat`.
+pub fn cpu_s_in(stat: &str) -> anyhow::Result<f64> {
+    parse_process_stat(stat, ticks_per_s()?)
 }
 
 /// Parses fields 14 and 15 of `/proc/PID/stat`, counted from the end of the command name, which may contain

@@ -7,6 +7,7 @@
 //! | --- | --- |
 //! | [`run`] | A complete benchmark run |
 //! | [`cluster`] | Benchmarks of the replicated control plane |
+//! | [`scale`] | The costs of many nodes and endpoints |
 //! | [`captures`] | The effect of a packet capture on throughput |
 //! | [`encryption`] | An encrypted overlay network compared with other tunnels |
 //! | [`internet`] | A cluster-wide port over internet links, compared with wireguard-go |
@@ -56,6 +57,7 @@ mod record;
 mod report;
 mod results;
 mod run;
+mod scale;
 mod stats;
 mod stop;
 mod vhost;
@@ -96,6 +98,9 @@ enum Command {
     /// Measure the cluster's control plane, with three nodes on loopback and with simulated nodes
     #[command(after_help = "Example: vswitch-perf cluster --suite quick --only commit,failover")]
     Cluster(cluster::Cluster),
+    /// Measure how traffic and CPU time grow with the numbers of nodes and endpoints (needs root)
+    #[command(after_help = "Example: vswitch-perf scale --nodes 5,50,200")]
+    Scale(scale::ScaleArgs),
     /// Measure how much a container at full load slows down others, for each kind of attack (needs root)
     #[command(after_help = "Example: vswitch-perf fairness --only segments,broadcast")]
     Fairness(fairness::Fairness),
@@ -181,6 +186,7 @@ fn act(command: Command) -> anyhow::Result<bool> {
         Command::Captures(args) => captures::run(&args),
         Command::Impairments(args) => impairments::run(&args),
         Command::Internet(args) => internet::run(&args),
+        Command::Scale(args) => scale::run(&args),
         Command::Labs(args) => {
             stop::watch()?;
             return labs::run(&args);

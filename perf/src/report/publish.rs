@@ -105,7 +105,7 @@ const TABLES: [Contents; 5] = [
 ];
 
 /// Names of the tables that other benchmarks store in the run's directory with [`save`].
-const SAVED: [&str; 17] = [
+const SAVED: [&str; 19] = [
     "applications-one-host",
     "applications-published",
     "applications-two-hosts",
@@ -120,6 +120,8 @@ const SAVED: [&str; 17] = [
     "loaded-bridge",
     "loaded-encrypted",
     "nat",
+    "scale-endpoints",
+    "scale-nodes",
     "uplink",
     "validation",
     "vhost",
