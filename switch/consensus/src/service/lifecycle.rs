@@ -481,9 +481,13 @@ impl ClusterHandle {
             let role = self.state().node(node).map_or(token.role, |own| own.wanted);
             return Ok(ClusterJoined { cluster, node, role, warnings: self.warn_of_alternates().await });
         }
+        let remedy = match self.state().relays() {
+            Some(_) => "the node then becomes an ordinary learner",
+            None => "then leave the cluster and join again",
+        };
         let warning = format!(
             "the other nodes cannot connect to {}, so this node has joined as a node behind NAT, which uses only encrypted networks; \
-             if a firewall is the cause, open TCP and UDP port {}, and the node becomes an ordinary learner within a minute",
+             if a firewall is the cause, open TCP and UDP port {}; {remedy}",
             info.address,
             info.address.port()
         );

@@ -54,6 +54,7 @@ pub(super) async fn run(member: Arc<Member>) {
 impl Member {
     /// Fetches the current CA key if this node is a voter, and deletes the key if this node is a learner.
     pub(super) async fn update_authority_key(&self) -> Result<(), ClusterError> {
+        let _authority_lock = self.authority_lock.lock().await;
         let view = self.view();
         let state = &view.state;
         let Some(role) = state.node(self.node).map(|node| node.role) else { return Ok(()) };

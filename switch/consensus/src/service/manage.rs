@@ -221,6 +221,11 @@ impl Member {
     async fn prepare_to_lose(&self, node: NodeId) -> Result<(), Response> {
         // This node may have been promoted a moment ago, so that only `node` has the CA key.
         _ = self.update_authority_key().await;
+        let is_only_source =
+            node != self.node && self.state().voters().count() == 2 && is_reachable(&self.view(), node);
+        if is_only_source && self.present_authority().is_none() {
+            return Err(Response::Unsettled);
+        }
         let count = |view: &View| {
             let voters = view.status.members.voters.iter().filter(|voter| **voter != node);
             let answers = |voter: &NodeId| *voter == self.node || is_reachable(view, *voter);

@@ -48,6 +48,8 @@ pub(super) struct Member {
     pub(super) group: GroupHandle,
     /// Lock that is held during multi-step membership changes.
     pub(super) management_lock: tokio::sync::Mutex<()>,
+    /// Lock that is held while the CA key is fetched or deleted.
+    pub(super) authority_lock: tokio::sync::Mutex<()>,
     pub(super) refusals: Refusals,
     pub(super) duplicates: DuplicateNodes,
     pub(super) clocks: ClockProblems,
@@ -110,6 +112,7 @@ impl Member {
             start_problem: Mutex::default(),
             group,
             management_lock: tokio::sync::Mutex::default(),
+            authority_lock: tokio::sync::Mutex::default(),
             refusals: Refusals::default(),
             duplicates: DuplicateNodes::default(),
             clocks: ClockProblems::default(),

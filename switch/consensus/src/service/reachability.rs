@@ -15,10 +15,10 @@ use std::time::Duration;
 use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use vswitch_proto::command::{NodeInfo, SharedChange};
-use vswitch_proto::id::{NodeId, RequestId};
+use vswitch_proto::id::{NetworkId, NodeId, RequestId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_state::Network;
-use vswitch_state::shared::{Lease, Node};
+use vswitch_state::shared::Node;
 
 use super::address::Mobility;
 use super::member::Member;
@@ -52,14 +52,17 @@ pub(super) async fn run(member: Arc<Member>, transport: Arc<Transport<Member>>) 
             probe(&member, &transport, &mut schedule).await;
         } else if member.is_behind_nat() {
             transport.set_behind_nat(true);
-            let is_reached = state.voters().all(|voter| lock(&transport.probed_by).contains(&voter.id));
-            if is_reached && !member.config.mobility().has_moved {
-                record(&member, false);
+            lock(&transport.probed_by).retain(|_, at| at.elapsed() < 2 * LATE_PAUSE);
+            let is_reached = state.voters().all(|voter| lock(&transport.probed_by).contains_key(&voter.id));
+            if is_reached && !member.config.mobility().has_moved && store(&member, false) {
+                tracing::info!("all voters can connect to this node, so it is no longer behind NAT");
             }
         } else if led_at.max(asked_at).elapsed() > LEADERLESS_TIMEOUT {
             asked_at = Instant::now();
             if declare_if_unreachable(&member, &transport).await {
-                record(&member, true);
+                tracing::warn!(
+                    "the leader cannot connect to this node, so it continues as a node behind NAT, which uses only encrypted networks"
+                );
                 transport.set_behind_nat(true);
             }
         }
@@ -75,15 +78,12 @@ impl Member {
     }
 }
 
-/// Stores the result. The periodic maintenance brings the cluster state in line with it.
-fn record(member: &Member, is_behind_nat: bool) {
-    match member.set_mobility(Mobility { is_behind_nat, ..member.config.mobility() }) {
-        Ok(()) if is_behind_nat => tracing::warn!(
-            "the leader cannot connect to this node, so it continues as a node behind NAT, which uses only encrypted networks"
-        ),
-        Ok(()) => tracing::info!("all voters can connect to this node, so it is no longer behind NAT"),
-        Err(error) => tracing::warn!("cannot store whether this node is behind NAT: {error}"),
-    }
+/// Stores whether this node is behind NAT, and returns whether that has succeeded. The periodic maintenance reports it to the cluster.
+fn store(member: &Member, is_behind_nat: bool) -> bool {
+    let stored = member.set_mobility(Mobility { is_behind_nat, ..member.config.mobility() });
+    stored
+        .inspect_err(|error| tracing::debug!("cannot store whether this node is behind NAT: {error}"))
+        .is_ok()
 }
 
 /// Probes the nodes that are due. `schedule` has the times of the first and the next probe of each.
@@ -109,14 +109,16 @@ async fn probe(
 /// Asks the leader to record that this node is behind NAT, if the leader cannot reach it. Returns whether the leader has done so.
 async fn declare_if_unreachable(member: &Member, transport: &Transport<Member>) -> bool {
     let view = member.view();
-    let is_encrypted = |lease: &Lease| {
-        view.state.network(&lease.network).and_then(Network::encapsulation) == Some(Encapsulation::Encrypted)
+    let is_encrypted = |id: NetworkId| {
+        view.state.network(&id).and_then(Network::encapsulation) == Some(Encapsulation::Encrypted)
     };
+    // A container may have borrowed a spare during the outage.
+    let spares = view.state.spares_of(member.node).map(|(network, _)| network);
     // A user who advertises another address expects a one-to-one NAT or port forwarding to work.
     let may_fall_back = member.config.own_address().is_some_and(|own| own.advertise.is_none())
         && view.failure.is_none()
         && member.fenced().is_none()
-        && view.state.leases_of(member.node).all(is_encrypted);
+        && view.state.leases_of(member.node).map(|lease| lease.network).chain(spares).all(is_encrypted);
     for voter in view.state.voters().map(|voter| voter.id).collect::<Vec<_>>() {
         let is_suspected = || may_fall_back && transport.is_one_way(voter, LEADERLESS_TIMEOUT);
         if is_suspected()
@@ -126,10 +128,11 @@ async fn declare_if_unreachable(member: &Member, transport: &Transport<Member>) 
         {
             // An outage in both directions may just have ended.
             sleep(2 * CALL_TIMEOUT).await;
-            let info = member.info().behind_nat(member.node);
-            return is_suspected()
-                && !member.has_leader()
-                && propose_info(member, voter, info).await == Some(true);
+            if !is_suspected() || member.has_leader() || !store(member, true) {
+                return false;
+            }
+            let is_recorded = propose_info(member, voter, member.info()).await == Some(true);
+            return is_recorded || !store(member, false);
         }
     }
     false

@@ -285,7 +285,7 @@ async fn judge<S: Handler>(
             });
         }
         Introduction::Probe => {
-            lock(&transport.probed_by).insert(node.ok_or(Refusal::NoCertificate)?);
+            lock(&transport.probed_by).insert(node.ok_or(Refusal::NoCertificate)?, Instant::now());
             return Ok(Identified {
                 caller: Caller::Prober,
                 incarnation: Some(transport.incarnation),

@@ -24,7 +24,7 @@
 //! `incoming`, `duplicate_check`, `address_book`, `locate`, `nat`, `relay`.
 #![forbid(unsafe_code)]
 
-use std::collections::{HashMap, HashSet};
+use std::collections::HashMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
 use std::sync::{Arc, Mutex, MutexGuard};
@@ -186,8 +186,8 @@ pub struct Transport<S> {
     /// Notified when a node does not answer at any of its known addresses.
     pub(crate) dial_failed: Notify,
     pub(crate) alternates_changed: Notify,
-    /// The nodes that have found that this node accepts connections.
-    pub(crate) probed_by: Mutex<HashSet<NodeId>>,
+    /// The nodes that have found that this node accepts connections, and when they last did.
+    pub(crate) probed_by: Mutex<HashMap<NodeId, Instant>>,
     handshakes: Arc<Mutex<incoming::Handshakes>>,
     is_behind_nat: AtomicBool,
     standby: nat::Standby,

@@ -16,7 +16,7 @@ use rand::seq::SliceRandom as _;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::sync::{Semaphore, oneshot, watch};
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout};
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::VOTERS_MAX;
 
@@ -24,7 +24,7 @@ use super::backoff::Outage;
 use super::dial::{self, Link, LinkError};
 use super::duplicate_check::check_answering;
 use super::frame::{self, FrameError};
-use super::liveness::QUIET_TIMEOUT;
+use super::liveness::{IDLE_PING_INTERVAL, QUIET_TIMEOUT};
 use super::socket::{self, Socket};
 use super::wire::{Introduction, Request, Response};
 use super::{HANDSHAKE_TIMEOUT, HANDSHAKES_PER_HOST_MAX, Handler, SILENCE_TIMEOUT, Transport, locate, nat};
@@ -44,9 +44,23 @@ const UNAUTHENTICATED_MAX: Duration = Duration::from_secs(20);
 /// The state of relaying to one node.
 pub(super) struct Relayed {
     pub(super) outage: Mutex<Outage>,
-    unused: Mutex<Option<Link>>,
+    unused: Mutex<Option<Unused>>,
     /// The node counts unauthenticated connections by their source, so new streams must leave room for the relay's own connections.
     new_streams: Semaphore,
+}
+
+/// A relayed connection that waits for its call.
+struct Unused {
+    link: Link,
+    opened_at: Instant,
+    renewals: watch::Receiver<()>,
+}
+
+impl Unused {
+    /// Whether the node may have closed the connection, or may not be trusted anymore.
+    fn is_stale(&self) -> bool {
+        self.opened_at.elapsed() > IDLE_PING_INTERVAL || self.renewals.has_changed().unwrap_or(true)
+    }
 }
 
 impl Default for Relayed {
@@ -98,19 +112,26 @@ pub(super) async fn call<S: Handler>(
     request: Request,
 ) -> Option<Response> {
     let liveness = transport.liveness(node);
-    if lock(&liveness.relay.unused).is_none() {
+    if lock(&liveness.relay.unused).as_ref().is_none_or(Unused::is_stale) {
         let ((done, ended), connecting) = (oneshot::channel::<()>(), transport.clone());
         transport.spawn(async move {
+            let renewals = connecting.renewals.subscribe();
             if let Some(link) = connect(&connecting, node).await {
-                *lock(&connecting.liveness(node).relay.unused) = Some(link);
+                *lock(&connecting.liveness(node).relay.unused) =
+                    Some(Unused { link, opened_at: Instant::now(), renewals });
             }
             drop(done);
         });
         _ = timeout(CALL_WAIT, ended).await;
     }
-    let mut link = lock(&liveness.relay.unused).take()?;
+    let Unused { mut link, mut renewals, .. } =
+        lock(&liveness.relay.unused).take().filter(|unused| !unused.is_stale())?;
     check_answering(transport, node, link.incarnation, link.address).ok()?;
-    dial::call_once(&mut link.stream, link.address, request).await.ok()
+    tokio::select! {
+        biased;
+        _ = renewals.changed() => None,
+        response = dial::call_once(&mut link.stream, link.address, request) => response.ok(),
+    }
 }
 
 /// Returns when a connection to `node` should be replaced, because it is relayed and a direct one would work.
