@@ -215,7 +215,7 @@ bench-full: ## measure all tables of docs/performance.md (55 minutes plus the bu
 	done; [ -z "$$failed" ] || { echo "these parts failed:$$failed" >&2; exit 1; }
 
 bench-publish: ## update docs/performance.md and the README's table with the results of the last bench-full
-	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md --readme README.md
+	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md --readme README.md $(BENCH_ARGS)
 
 # This runs without packaging/lab, because it needs only loopback and its Raft logs must be on the real disk.
 bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and 200 hosts (2 minutes)

@@ -94,6 +94,9 @@ enum Command {
         /// Another document, which gets only the summary table
         #[arg(long, value_name = "FILE")]
         readme: Option<PathBuf>,
+        /// Publish even if the hypervisor stole more than 5% of the CPU time
+        #[arg(long)]
+        force: bool,
     },
     /// Measure the cluster's control plane, with three nodes on loopback and with simulated nodes
     #[command(after_help = "Example: vswitch-perf cluster --suite quick --only commit,failover")]
@@ -175,7 +178,10 @@ fn act(command: Command) -> anyhow::Result<bool> {
             return run::run(&args);
         }
         Command::Compare { before, after, strict } => return compare(&before, &after, strict),
-        Command::Publish { results, document, readme } => {
+        Command::Publish { results, document, readme, force } => {
+            if !force {
+                report::publish::check_steal(&results)?;
+            }
             report::publish::publish(&results, &document, readme.as_deref())
         }
         Command::Cluster(args) => {

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use anyhow::Context;
+use anyhow::{Context, ensure};
 
 use super::table::Table;
 use super::{charts, number, summary};
@@ -152,6 +152,18 @@ fn read(file: &Path) -> anyhow::Result<String> {
     fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
+/// Fails if the hypervisor has stolen so much CPU time that the figures of the run in the directory `run` are unreliable.
+pub fn check_steal(run: &Path) -> anyhow::Result<()> {
+    const STOLEN_PERCENT_MAX: f64 = 5.0;
+    let stolen = Results::read(&run.join("results.json"))?.machine.stolen_percent;
+    ensure!(
+        stolen <= STOLEN_PERCENT_MAX,
+        "the hypervisor stole {stolen:.1}% of the CPU time during this run, and the limit is {STOLEN_PERCENT_MAX}%: repeat the run, or \
+         publish it with --force (`make bench-publish BENCH_ARGS=--force`)"
+    );
+    Ok(())
+}
+
 /// Replaces a document's tables and charts, and the README's summary, with the results in the directory `run`. Tables for which the
 /// run has no results are left unchanged, with a warning.
 pub fn publish(run: &Path, document: &Path, readme: Option<&Path>) -> anyhow::Result<()> {
@@ -274,6 +286,16 @@ mod tests {
             .chain(TABLES.map(|(name, ..)| name));
         let places = names.map(|name| format!("# {name}\n\n{}\nold {name}\n{END}\n", mark(name)));
         places.collect::<String>() + "![TCP](charts/tcp-one.svg)\n"
+    }
+
+    #[test]
+    fn a_run_with_much_stolen_time_is_refused() {
+        let (dir, mut run) = (tempfile::tempdir().unwrap(), results(&[]));
+        for (percent, is_accepted) in [(5.0, true), (5.1, false)] {
+            run.machine.stolen_percent = percent;
+            run.save(&dir.path().join("results.json")).unwrap();
+            assert_eq!(check_steal(dir.path()).is_ok(), is_accepted);
+        }
     }
 
     #[test]
