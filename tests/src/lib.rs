@@ -18,6 +18,10 @@
 //! | [`rootless`] | an unprivileged user on a machine, who runs rootless daemons |
 //! | [`cni`] | a simulated container that is connected through the `vswitch-cni` plugin |
 //! | [`cluster`] | machines with daemons, joined by a bridge, whose cables can be unplugged |
+//! | [`nat`] | home routers that masquerade their private networks |
+//! | [`lan`] | a LAN with a router and other machines |
+//! | [`dhcp`] | DHCP servers for that LAN, and a reference client |
+//! | [`guest`] | a virtual machine in QEMU |
 //! | [`ctl`] | `vswitchctl` on a machine, and its output |
 //! | [`pinging`] | a continuous ping that counts losses |
 //! | [`impairment`] | impaired links, and the frames that they lose |
