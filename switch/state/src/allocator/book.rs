@@ -9,11 +9,11 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use vswitch_proto::command::{Addresses, Attachment, Reservation, Reserve, Scope};
-use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId};
+use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
 use super::findings::Findings;
 use crate::claims::unrecorded;
-use crate::shared::{IDLE_LEVEL, Spare};
+use crate::shared::{IDLE_LEVEL, Lease, Spare};
 use crate::{Shared, Snapshot, State, View};
 
 /// Maximum time between two stops of Docker containers that count as stopped together. `docker stop` takes up to ten seconds.
@@ -73,6 +73,8 @@ struct Entry {
     origin: Origin,
     /// If a Docker container has left it, the time of the first of the stops that happened together with that one.
     left_at: Option<Duration>,
+    /// That container, if Docker had identified it.
+    left_by: Option<ContainerId>,
     /// The container that last got it. The cluster may not know that.
     user: Option<Name>,
 }
@@ -86,6 +88,8 @@ pub(super) struct Book {
     anticipated: Option<(Snapshot, Arc<Shared>)>,
     /// The leases whose reservation Docker is replacing, each with the MAC address of the only request that may get it.
     pub replaced: BTreeMap<EndpointId, MacAddr>,
+    /// The containers that Docker has listed for the latest request, if it has.
+    pub existing: Option<BTreeSet<ContainerId>>,
     pub reservations_at_startup: Vec<Reservation>,
     pub leaderless_since: Option<Duration>,
     /// Time until which the node takes no new spares, which might include one that it has just released.
@@ -135,11 +139,20 @@ impl Book {
     }
 
     /// Notes that a Docker container has left a lease.
-    pub fn note_left(&mut self, left: &Reservation, now: Duration) {
+    pub fn note_left(&mut self, left: &Lease, now: Duration) {
         self.stops.retain(|_, (first, last)| now <= (*last + STOP_GAP_MAX).min(*first + STOPS_MAX));
         let (first, last) = self.stops.entry(left.network).or_insert((now, now));
         *last = now;
-        self.entries.entry(left.endpoint).and_modify(|entry| entry.left_at = Some(*first));
+        let Some(entry) = self.entries.get_mut(&left.endpoint) else { return };
+        let is_provisional =
+            left.container.0 == left.endpoint.0 || entry.user.as_ref() == Some(&left.container_name);
+        (entry.left_at, entry.left_by) = (Some(*first), Some(left.container).filter(|_| !is_provisional));
+    }
+
+    /// Whether Docker containers that stopped together have left several addresses.
+    pub fn has_joint_stop(&self) -> bool {
+        let mut stops = BTreeSet::new();
+        self.entries.values().filter_map(|entry| entry.left_at).any(|at| !stops.insert(at))
     }
 
     /// Gives up the IDs, and returns them. Without `is_forced`, it skips those that are held or in use.
@@ -281,7 +294,10 @@ impl Book {
                 && (request.is_fixed || !is_fixed)
                 && (!has_quorum || keeps_addresses && rank <= Rank::Idle)
                 && (has_mac || is_mac_released || shared.check_mac_free(network, mac).is_ok());
-            let order = (rank, Reverse(left_at), left_at.map(|_| (addresses.ipv4, addresses.ipv6)));
+            let left_by = entry.and_then(|entry| entry.left_by);
+            let is_removed = left_by.zip(self.existing.as_ref()).is_some_and(|(id, all)| !all.contains(&id));
+            let order =
+                (rank, Reverse(left_at), left_at.map(|_| (is_removed, addresses.ipv4, addresses.ipv6)));
             fits.then_some((order, own.id, Addresses { mac, ..addresses }))
         };
         let (_, id, addresses) =

@@ -3,6 +3,7 @@
 //! An address is leased under a generated ID, and is recorded as a [`Reservation`] until Docker releases it. Docker asks for each IP
 //! version separately, so the requests for one interface are matched by MAC address.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
@@ -13,10 +14,12 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 use super::{Allocator, LEADERLESS_TIMEOUT, Node, error, in_time, level14, obtain};
 use crate::{Container, Network, Snapshot};
 
-/// The changes of the local state that Docker's requests need.
+/// The access to Docker and the local state that Docker's requests need.
 #[expect(async_fn_in_trait, reason = "all callers know the implementing type")]
 pub trait Plugin {
     async fn commit(&self, change: DockerChange) -> Result<(), Error>;
+    /// Lists Docker's containers, including the stopped ones. Returns `None` unless Docker answers at once.
+    async fn containers(&self) -> Option<BTreeSet<ContainerId>>;
     /// Removes a reservation that Docker has forgotten, and the endpoint that uses it.
     async fn reclaim(&self, reservation: EndpointId, endpoint: Option<ContainerId>);
     /// Checks that the node can use the network, and returns a name for the lease. On a LAN, it also obtains or probes the address.
@@ -119,6 +122,10 @@ async fn reserve(
 ) -> Result<Reservation, Error> {
     let (endpoint, network, begun) = (node.new_id(), attachment.network, node.now());
     let container_name = plugin.prepare(endpoint, &mut attachment).await?;
+    if !attachment.names_address() && node.allocator().book().has_joint_stop() {
+        let existing = plugin.containers().await;
+        node.allocator().book().existing = existing;
+    }
     // A LAN takes longer than the cluster. The quorum may also just have been lost, and it takes a while to be sure.
     let until = until + (node.now() - begun) + LEADERLESS_TIMEOUT;
     let (container, is_fixed) = (ContainerId(endpoint.0), attachment.names_address());
@@ -153,7 +160,8 @@ async fn remove_interrupted(
 
 /// Ends a reservation. Its addresses are the first choice for Docker's next request.
 pub async fn release(node: &impl Node, plugin: &impl Plugin, endpoint: EndpointId) -> Result<(), Error> {
-    if let Some(left) = node.recorded().local.reservation(&endpoint) {
+    let seen = node.allocator().anticipate(|| node.recorded());
+    if let Some(left) = seen.shared.lease(&endpoint) {
         node.allocator().book().note_left(left, node.now());
     }
     plugin.commit(DockerChange::Unreserve { endpoint }).await

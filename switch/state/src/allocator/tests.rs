@@ -239,6 +239,21 @@ fn docker_containers_keep_their_addresses_as_on_a_bridge() {
 }
 
 #[test]
+fn a_restart_does_not_take_the_address_of_a_docker_container_that_was_just_removed() {
+    let (mut simulation, keys) = (Simulation::new(0, 3, IDLE_LEVEL, LARGE), [(1, 0), (1, 1)]);
+    for key in keys {
+        simulation.create(key, true, |_| ());
+        simulation.toggle_all(&[key]);
+    }
+    simulation.calm_down();
+    let before = simulation.addresses(keys[1]).unwrap().ipv4;
+    simulation.toggle_all(&keys);
+    simulation.create(keys[0], true, |_| ());
+    simulation.toggle_all(&keys[1..]);
+    assert_eq!(simulation.addresses(keys[1]).unwrap().ipv4, before);
+}
+
+#[test]
 fn every_one_of_many_nodes_can_start_a_container_without_a_quorum() {
     let mut simulation = Simulation::new(0, 50, IDLE_LEVEL, "10.9.0.0/24");
     // The first node is the only voter, which needs no spares. The next ones keep theirs after their containers have stopped.

@@ -51,6 +51,8 @@ const ANSWER_BYTES_MAX: usize = 64 << 20;
 
 const EVENT_BYTES_MAX: usize = 1 << 20;
 
+const CONTAINERS: &str = "/containers/json?all=true";
+
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
 
 /// Docker event actions that add, remove or rename containers, networks or endpoints.
@@ -194,7 +196,7 @@ impl EngineClient {
                 inventory.networks.insert(id, network.checked());
             }
         }
-        for container in self.json::<Vec<ListedContainer>>("/containers/json?all=true").await? {
+        for container in self.json::<Vec<ListedContainer>>(CONTAINERS).await? {
             let Ok(id) = container.id.parse::<ContainerId>() else { continue };
             let names = container.names.unwrap_or_default();
             let name = names.iter().find_map(|name| name.trim_start_matches('/').parse().ok());
@@ -235,6 +237,12 @@ impl EngineClient {
             Err(EngineError::Refused { status: 404, .. }) => Ok(BTreeSet::new()),
             Err(other) => Err(other),
         }
+    }
+
+    /// Lists all containers. Docker answers this even while one of them is starting.
+    pub async fn containers(&self) -> Result<BTreeSet<ContainerId>, EngineError> {
+        let listed = self.json::<Vec<ListedContainer>>(CONTAINERS).await?;
+        Ok(listed.iter().filter_map(|container| container.id.parse().ok()).collect())
     }
 
     pub async fn first_process(&self, container: &ContainerId) -> Result<Option<InitProcess>, EngineError> {

@@ -8,11 +8,12 @@
 //! The [allocator](vswitch_state::allocator::docker) leases an address as soon as Docker requests it. Docker's endpoint is created
 //! later and takes over the [`Reservation`].
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
-use tokio::time::{Instant, timeout_at};
+use tokio::time::{Instant, timeout, timeout_at};
 use vswitch_proto::address::overlap;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Attachment, DockerChange, Reservation, SharedChange};
@@ -20,6 +21,7 @@ use vswitch_proto::docker::{self, Answer, Pool};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
 use super::address::{PoolId, given, note_fixed};
+use super::engine::EngineClient;
 use super::inventory::take_away;
 use super::orphans::Orphan;
 use super::planned::Planned;
@@ -38,6 +40,9 @@ use vswitch_state::{Network, Rejected, Snapshot, default_gateway};
 
 /// Maximum time to wait for a new overlay network to be replicated from another node to this node.
 const ARRIVAL_TIMEOUT: Duration = Duration::from_millis(500);
+
+/// Maximum time to wait for Docker's list of containers. Docker does not answer while it restarts its containers at startup.
+const LIST_TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Timeout for the release of an address, or the removal of a network, to take effect in the cluster.
 const RELEASE_TIMEOUT: Duration = Duration::from_millis(500);
@@ -283,6 +288,11 @@ async fn lease_address(
 impl Plugin for Docker {
     async fn commit(&self, change: DockerChange) -> Result<(), Error> {
         adjust(&self.control, change).await
+    }
+
+    async fn containers(&self) -> Option<BTreeSet<ContainerId>> {
+        let engine = EngineClient::new(self.control.daemon.config.docker_host.clone());
+        timeout(LIST_TIMEOUT, engine.containers()).await.ok()?.ok()
     }
 
     async fn reclaim(&self, reservation: EndpointId, endpoint: Option<ContainerId>) {

@@ -43,6 +43,8 @@ pub struct World {
     /// Number of changes of any local state.
     pub local_changes: usize,
     pub renumbered: usize,
+    /// The containers that have been created and not removed.
+    pub containers: BTreeSet<ContainerId>,
     /// Whether the hosts have the bug of not removing an address from their file before they release it.
     pub skips_storing: bool,
 }
@@ -387,6 +389,10 @@ impl Node for Host {
 impl Plugin for Host {
     async fn commit(&self, change: DockerChange) -> Result<(), Error> {
         self.apply_soon(change).await
+    }
+
+    async fn containers(&self) -> Option<BTreeSet<ContainerId>> {
+        Some(self.world.borrow().containers.clone())
     }
 
     async fn reclaim(&self, reservation: EndpointId, endpoint: Option<ContainerId>) {

@@ -107,7 +107,9 @@ impl Simulation {
             before: None,
             is_granted: false,
         };
+        self.world.borrow_mut().containers.insert(id);
         if let Some(old) = self.containers.borrow_mut().insert(key, new) {
+            self.world.borrow_mut().containers.remove(&old.spec.id);
             _ = self.hosts[key.0].apply(Command::RemoveContainer { container: old.spec.id });
         }
     }
