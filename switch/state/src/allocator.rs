@@ -105,7 +105,13 @@ pub trait Node {
 }
 
 /// A node's knowledge of its addresses, in addition to its states.
-pub struct Allocator(Mutex<Book>);
+#[derive(Default)]
+pub struct Allocator {
+    book: Mutex<Book>,
+    /// Lets one task at a time propose the node's claims. It guards no data.
+    turn: tokio::sync::Mutex<()>,
+    has_let_go: tokio::sync::Notify,
+}
 
 /// Keeps an address in the stage `Held`.
 pub struct Held {
@@ -116,17 +122,18 @@ pub struct Held {
 impl Drop for Held {
     fn drop(&mut self) {
         self.allocator.book().let_go(&self.endpoint);
+        self.allocator.has_let_go.notify_one();
     }
 }
 
 impl Allocator {
     /// Creates the allocator of a daemon that starts with this state, and with the IDs in its file.
     pub fn new(local: &State, stored: &BTreeSet<EndpointId>) -> Arc<Allocator> {
-        Arc::new(Allocator(Mutex::new(Book::new(local, stored))))
+        Arc::new(Allocator { book: Book::new(local, stored).into(), ..Allocator::default() })
     }
 
     fn book(&self) -> MutexGuard<'_, Book> {
-        self.0.lock().unwrap_or_else(PoisonError::into_inner)
+        self.book.lock().unwrap_or_else(PoisonError::into_inner)
     }
 
     /// Holds an ID. A new ID must be held before it is proposed.
@@ -149,20 +156,7 @@ impl Allocator {
 
     /// Waits until a request has let go of an address, which may then need [`reconcile`].
     pub async fn let_go(&self) {
-        self.until(|book| std::mem::take(&mut book.has_let_go)).await;
-    }
-
-    async fn until(&self, mut is_ready: impl FnMut(&mut Book) -> bool) {
-        poll_fn(|context| {
-            let mut book = self.book();
-            if is_ready(&mut book) {
-                return Poll::Ready(());
-            }
-            book.wakers.retain(|waker| !waker.will_wake(context.waker()));
-            book.wakers.push(context.waker().clone());
-            Poll::Pending
-        })
-        .await;
+        self.has_let_go.notified().await;
     }
 }
 

@@ -47,10 +47,12 @@ pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
     let (serving, others): (Vec<&Lease>, Vec<&Lease>) =
         view.shared.leases_of(view.me).filter(is_free).partition(|lease| lease.service.is_some());
     for lease in serving.into_iter().chain(others) {
-        claims.extend(fixed_mark(view, lease));
-        claims.extend(description(view, lease));
-        claims.extend(publication(view, lease));
-        claims.extend(link(view, lease));
+        let Some(endpoint) = view.local.endpoint(&lease.endpoint) else { continue };
+        let Some(container) = view.local.container(&endpoint.container) else { continue };
+        claims.extend(fixed_mark(view, lease, container, endpoint));
+        claims.extend(description(view, lease, container));
+        claims.extend(publication(view, lease, container));
+        claims.extend(link(view, lease, container));
     }
     claims.extend(view.local.docker_networks().filter_map(|docker| binding(view, docker)));
     claims
@@ -80,22 +82,22 @@ fn request(view: View<'_>, endpoint: &Endpoint) -> Option<Reserve> {
         ..Attachment::to(endpoint.network, Scope::Cluster)
     };
     let container_name = container.name.clone();
-    let is_fixed = view.shared.keeps_addresses(&endpoint.network) && is_fixed(view, container, endpoint);
+    let is_fixed = is_fixed(view, container, endpoint);
     Some(Reserve { endpoint: endpoint.id, container: container.id, container_name, attachment, is_fixed })
 }
 
-/// Whether the user or a DHCP server chose one of an endpoint's addresses.
+/// Whether the user or a DHCP server chose one of an endpoint's addresses, in a network whose leases record that.
 fn is_fixed(view: View<'_>, container: &Container, endpoint: &Endpoint) -> bool {
-    if container.owner().is_none() {
-        return container.attachment(&endpoint.network).is_some_and(Attachment::names_address);
-    }
-    // Docker names the addresses of every endpoint.
-    endpoint
-        .interface
-        .iter()
-        .flat_map(Interface::addresses)
-        .any(|ip| view.local.is_fixed(&endpoint.network, ip))
-        || view.network(&endpoint.network).is_some_and(|network| network.options.dhcp)
+    let (network, mut addresses) =
+        (&endpoint.network, endpoint.interface.iter().flat_map(Interface::addresses));
+    let is_chosen = if container.owner().is_none() {
+        container.attachment(network).is_some_and(Attachment::names_address)
+    } else {
+        // Docker names the addresses of every endpoint.
+        addresses.any(|ip| view.local.is_fixed(network, ip))
+            || view.network(network).is_some_and(|n| n.options.dhcp)
+    };
+    is_chosen && view.shared.keeps_addresses(network)
 }
 
 /// Whether the lease or spare with an endpoint's ID has other addresses, because a [`replacement`] did not reach the endpoint.
@@ -122,9 +124,14 @@ pub fn replacement(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
 
 /// Returns a change that corrects whether a lease is fixed. The lease may have changed hands without a quorum, or may date from a
 /// protocol level that did not record this.
-fn fixed_mark(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
-    let endpoint = view.local.endpoint(&lease.endpoint).filter(|e| view.granted(e).is_some())?;
-    let request = request(view, endpoint).filter(|request| request.is_fixed != lease.is_fixed)?;
+fn fixed_mark(
+    view: View<'_>,
+    lease: &Lease,
+    container: &Container,
+    endpoint: &Endpoint,
+) -> Option<SharedChange> {
+    let is_wrong = is_fixed(view, container, endpoint) != lease.is_fixed && view.granted(endpoint).is_some();
+    let request = is_wrong.then(|| request(view, endpoint))??;
     Some(SharedChange::Occupy(Reserve { container: lease.container, ..request }))
 }
 
@@ -199,15 +206,12 @@ pub fn unrecorded(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
 
 /// Returns a change that updates the names in a lease, if they are out of date. This happens when a container is renamed, has a
 /// hostname, or belongs to a runtime that names it only after the address is leased.
-fn description(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
-    let endpoint = view.local.endpoint(&lease.endpoint)?;
-    let container = view.local.container(&endpoint.container)?;
+fn description(view: View<'_>, lease: &Lease, container: &Container) -> Option<SharedChange> {
     let id = container.owner().map_or(Some(container.id), |owner| owner.workload)?;
     // Containers that swapped leases without a quorum would each wait for the other's lease to change. To break the cycle, the
     // lease first gets an ID that no container has.
     let placeholder = ContainerId(lease.endpoint.0);
-    let has_other =
-        view.shared.lease_at((id, view.me), &lease.network).is_some_and(|own| own.endpoint != lease.endpoint);
+    let has_other = id != lease.container && view.shared.lease_at((id, view.me), &lease.network).is_some();
     let id = if has_other && lease.container != placeholder { placeholder } else { id };
     let aliases = container.shared_aliases(&lease.network);
     let is_same = (lease.container, &lease.container_name, &lease.aliases) == (id, &container.name, &aliases);
@@ -220,12 +224,11 @@ fn description(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
 }
 
 /// Returns a change that updates a lease's cluster-wide published ports, if they differ from the container's.
-fn publication(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
-    let endpoint = view.local.endpoint(&lease.endpoint)?;
-    let container = view.local.container(&endpoint.container)?;
+fn publication(view: View<'_>, lease: &Lease, container: &Container) -> Option<SharedChange> {
     let mut ports = of_cluster(&container.ports);
     let is_target = || {
-        view.port_target(container, PublishMode::Cluster).is_some_and(|(target, _)| target.id == endpoint.id)
+        view.port_target(container, PublishMode::Cluster)
+            .is_some_and(|(target, _)| target.id == lease.endpoint)
     };
     if !ports.is_empty() && !is_target() {
         ports.clear();
@@ -237,7 +240,7 @@ fn publication(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
 /// Returns the reason why the cluster refuses a container's cluster-wide published ports, if it does.
 pub fn refused_publication(view: View<'_>, container: &Container) -> Option<Rejected> {
     let (target, _) = view.port_target(container, PublishMode::Cluster)?;
-    let claim = publication(view, view.shared.lease(&target.id)?)?;
+    let claim = publication(view, view.shared.lease(&target.id)?, container)?;
     // The container's previous lease conflicts only until the ports have moved.
     let is_moving = view
         .shared
@@ -248,11 +251,9 @@ pub fn refused_publication(view: View<'_>, container: &Container) -> Option<Reje
 
 /// Returns a change that tells the cluster whether this node's end of a wire is up or down. Returns `None` if the lease already
 /// records the current link state, or if its network is not a wire.
-fn link(view: View<'_>, lease: &Lease) -> Option<SharedChange> {
+fn link(view: View<'_>, lease: &Lease, container: &Container) -> Option<SharedChange> {
     view.shared.network(&lease.network).filter(|network| network.kind == NetworkKind::Wire)?;
-    let endpoint = view.local.endpoint(&lease.endpoint)?;
-    let attachment = view.local.container(&endpoint.container)?.attachment(&lease.network)?;
-    let is_down = attachment.is_down || view.down_inside.contains(&endpoint.id);
+    let is_down = container.attachment(&lease.network)?.is_down || view.down_inside.contains(&lease.endpoint);
     (is_down != lease.is_down).then_some(SharedChange::SetLink { endpoint: lease.endpoint, is_down })
 }
 

@@ -4,7 +4,6 @@ use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::Ipv6Addr;
 use std::sync::Arc;
-use std::task::Waker;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -94,10 +93,6 @@ pub(super) struct Book {
     pub leaderless_since: Option<Duration>,
     /// Time until which the node takes no new spares, which might include one that it has just released.
     pub no_spares_until: Duration,
-    pub is_settling: bool,
-    pub has_let_go: bool,
-    /// The tasks that wait for a change of the last two fields.
-    pub wakers: Vec<Waker>,
     pub findings: Findings,
 }
 
@@ -121,8 +116,6 @@ impl Book {
 
     pub fn let_go(&mut self, id: &EndpointId) {
         self.entries.entry(*id).and_modify(|entry| entry.is_held = false);
-        self.has_let_go = true;
-        self.wakers.drain(..).for_each(Waker::wake);
     }
 
     pub fn held(&self) -> HashSet<EndpointId> {
@@ -163,44 +156,46 @@ impl Book {
         ids
     }
 
-    /// Lists the node's addresses: the leases, the idle spares with the latest first, and then the other spares.
-    pub fn addresses<'a>(&self, view: View<'a>) -> Vec<Address<'a>> {
-        let stage = |id: &EndpointId, unused: Stage, is_safe: bool| match self.entries.get(id) {
+    /// Returns the stage of an ID. Unless it is held or in use, that is `unused` if the node is sure to still have it.
+    fn stage(&self, local: &State, id: &EndpointId, unused: Stage, is_safe: bool) -> Stage {
+        match self.entries.get(id) {
             Some(entry) if entry.is_held => Stage::Held,
-            _ if view.local.uses_lease(id) => Stage::InUse,
+            _ if local.uses_lease(id) => Stage::InUse,
             entry if is_safe || entry.is_some_and(|entry| !entry.is_given_up) => unused,
             _ => Stage::GivenUp,
-        };
-        let leases = view.shared.leases_of(view.me).map(|lease| Address {
+        }
+    }
+
+    /// Lists the node's leases that are not in use, and then its spares.
+    fn addresses<'a>(&self, view: View<'a>) -> impl Iterator<Item = Address<'a>> {
+        let leases = view.stale_leases().map(move |lease| Address {
             id: lease.endpoint,
             network: lease.network,
-            stage: stage(&lease.endpoint, Stage::Stale, view.shared.level() >= IDLE_LEVEL),
+            stage: self.stage(view.local, &lease.endpoint, Stage::Stale, view.shared.level() >= IDLE_LEVEL),
             spare: None,
             addresses: lease.addresses,
             user: Some(&lease.container_name),
             is_fixed: lease.is_fixed,
         });
+        leases.chain(self.spares(view))
+    }
+
+    /// Lists the node's idle spares with the latest first, and then its other spares.
+    pub fn spares<'a>(&self, view: View<'a>) -> impl Iterator<Item = Address<'a>> {
         let (idle, unused): (Vec<_>, Vec<_>) =
             view.shared.spares_of(view.me).partition(|(_, spare)| spare.is_idle());
-        let spares = idle.into_iter().rev().chain(unused).map(|(network, spare)| Address {
-            id: spare.endpoint,
-            network,
-            stage: stage(
-                &spare.endpoint,
-                if spare.is_idle() { Stage::Idle } else { Stage::Spare },
-                spare.is_idle(),
-            ),
-            spare: Some(spare),
-            addresses: spare.addresses,
-            user: spare.last_user.as_ref(),
-            is_fixed: spare.is_fixed,
-        });
-        leases.chain(spares).collect()
+        idle.into_iter().rev().chain(unused).map(move |(network, spare)| {
+            let unused = if spare.is_idle() { Stage::Idle } else { Stage::Spare };
+            let (id, stage) =
+                (spare.endpoint, self.stage(view.local, &spare.endpoint, unused, spare.is_idle()));
+            let (addresses, user) = (spare.addresses, spare.last_user.as_ref());
+            Address { id, network, stage, spare: Some(spare), addresses, user, is_fixed: spare.is_fixed }
+        })
     }
 
     /// Lists the addresses that a request may get.
     fn available<'a>(&self, view: View<'a>, wanted: &Attachment) -> impl Iterator<Item = Address<'a>> {
-        self.addresses(view).into_iter().filter(|own| {
+        self.addresses(view).filter(|own| {
             matches!(own.stage, Stage::Stale | Stage::Idle | Stage::Spare)
                 && own.network == wanted.network
                 && self.replaced.get(&own.id).is_none_or(|mac| Some(*mac) == wanted.mac)
@@ -210,7 +205,7 @@ impl Book {
     /// Returns the IDs that the file should have, if it lacks one that is not about to be used.
     pub fn unstored(&self, view: View<'_>, stored: &BTreeSet<EndpointId>) -> Option<BTreeSet<EndpointId>> {
         let is_known = |own: &Address<'_>| self.entries.get(&own.id).is_some_and(|entry| !entry.is_given_up);
-        let mut all = self.addresses(view);
+        let mut all: Vec<_> = self.addresses(view).collect();
         all.retain(|own| {
             is_known(own) && !view.local.uses_lease(&own.id) && !own.spare.is_some_and(Spare::is_idle)
         });
@@ -220,14 +215,16 @@ impl Book {
 
     /// Forgets the IDs that nothing refers to, and stops anticipating the leases that the cluster has recorded.
     pub fn tidy(&mut self, view: View<'_>) {
-        let own: HashSet<EndpointId> = self.addresses(view).iter().map(|own| own.id).collect();
+        let spares: HashSet<_> = view.shared.spares_of(view.me).map(|(_, spare)| spare.endpoint).collect();
         self.entries.retain(|id, entry| {
             let is_needed = entry.is_held || view.local.uses_lease(id);
             // A borrowed lease may look recorded only because this node has yet to learn that it was vacated.
             if !is_needed || entry.origin == Origin::Inherited && unrecorded(view, id).is_none() {
                 entry.origin = Origin::Recorded;
             }
-            is_needed || own.contains(id)
+            is_needed
+                || spares.contains(id)
+                || view.shared.lease(id).is_some_and(|lease| lease.node == view.me)
         });
         self.findings.tidy(view.local);
     }

@@ -9,7 +9,7 @@ use vswitch_proto::command::SharedChange;
 use vswitch_proto::id::{EndpointId, NetworkId};
 
 use super::book::{Address, Book, Stage};
-use super::{Allocator, Node, error, in_time, is_cut_off, level14, obtain, with_book};
+use super::{Node, error, in_time, is_cut_off, level14, obtain, with_book};
 use crate::View;
 use crate::claims::{self, has_wrong_lease, replacement};
 use crate::shared::SPARES_LEVEL;
@@ -25,7 +25,7 @@ const SETTLE_TIMEOUT: Duration = Duration::from_secs(2);
 /// Time after the release of a spare in which the node takes no new ones.
 const SPARE_PAUSE: Duration = Duration::from_secs(2);
 
-/// Runs one reconciliation. Call this again after any change of the states, after [`Allocator::let_go`], or after the returned time.
+/// Runs one reconciliation. Call this again after any change of the states, after [`let_go`](super::Allocator::let_go), or after the returned time.
 pub async fn reconcile(node: &impl Node) -> Duration {
     let is_done = !is_cut_off(node)
         && node.has_leader()
@@ -48,20 +48,8 @@ pub async fn settle_soon(node: &impl Node) {
     }
 }
 
-/// The right to settle, which one task has at a time.
-struct Turn<'a>(&'a Allocator);
-
-impl Drop for Turn<'_> {
-    fn drop(&mut self) {
-        let mut book = self.0.book();
-        book.is_settling = false;
-        book.wakers.drain(..).for_each(std::task::Waker::wake);
-    }
-}
-
 async fn settle(node: &impl Node) -> Result<(), Error> {
-    node.allocator().until(|book| !std::mem::replace(&mut book.is_settling, true)).await;
-    let _turn = Turn(node.allocator());
+    let _turn = node.allocator().turn.lock().await;
     if let Some(unwanted) = with_book(node, unwanted_spares).filter(|ids| !ids.is_empty()) {
         release(node, unwanted, false).await?;
         node.allocator().book().no_spares_until = node.now() + SPARE_PAUSE;
@@ -197,7 +185,7 @@ fn unwanted_spares(book: &mut Book, view: View<'_>) -> Vec<EndpointId> {
         (Stage::Spare | Stage::GivenUp, Some(_)) => true,
         _ => false,
     };
-    book.addresses(view).into_iter().filter(is_unwanted).map(|own| own.id).collect()
+    book.spares(view).filter(is_unwanted).map(|own| own.id).collect()
 }
 
 /// Gets the spares that the node lacks. Returns `false` if that must be tried again soon. The only voter needs no spares.
