@@ -52,6 +52,14 @@ pub(super) async fn run(member: Arc<Member>, transport: Arc<Transport<Member>>) 
             probe(&member, &transport, &mut schedule).await;
         } else if member.is_behind_nat() {
             transport.set_behind_nat(true);
+            // The daemon may have stopped after it stored the change, and before the leader recorded it.
+            let is_unrecorded = state.node(member.node).is_some_and(|own| !own.info.is_behind_nat);
+            if is_unrecorded && led_at.max(asked_at).elapsed() > LEADERLESS_TIMEOUT {
+                asked_at = Instant::now();
+                for voter in state.voters() {
+                    _ = propose_info(&member, voter.id, member.info()).await;
+                }
+            }
             lock(&transport.probed_by).retain(|_, at| at.elapsed() < 2 * LATE_PAUSE);
             let is_reached = state.voters().all(|voter| lock(&transport.probed_by).contains_key(&voter.id));
             if is_reached && !member.config.mobility().has_moved && store(&member, false) {
