@@ -149,7 +149,8 @@ Example: vswitchctl verify --format json"
     Verify(DiagnosisArgs),
     /// Diagnose connectivity problems between containers and suggest fixes
     #[command(
-        after_help = "Every node sends UDP probes of several sizes to the other nodes, the same way it sends container traffic. \
+        after_help = "Every node sends UDP probes of several sizes to other nodes, the same way it sends container traffic. \
+In a cluster of more than eight nodes, this covers all paths of this node and a sample of the others, unless you use --all-paths. \
 Each node also checks its own setup and reports the frames that it dropped in the last minute. The checks take a few seconds \
 and modify nothing. The exit code is 1 if anything fails or could not be checked. Warnings do not affect the exit code.\n\n\
 Template fields: {{.nodes}} {{range .findings}}{{.node}} {{.severity}} {{.message}}{{end}} {{.unseen}}\n\n\
