@@ -74,8 +74,8 @@ impl Tables {
         Some((port, network))
     }
 
-    /// Returns the ports whose frames may be forwarded differently than with the `old` tables, including added and removed ports.
-    /// Returns `None` if all ports are affected.
+    /// Returns the ports whose own settings, network settings or wire may differ from the `old` tables, including added and removed
+    /// ports. Returns `None` if all ports are affected.
     pub fn changed_ports(&self, old: &Tables) -> Option<Vec<PortId>> {
         if (self.tunnel_mtu, &self.vteps, &self.outside) != (old.tunnel_mtu, &old.vteps, &old.outside) {
             return None;
@@ -83,8 +83,14 @@ impl Tables {
         let mut ports = Vec::new();
         for (tables, other) in [(old, self), (self, old)] {
             for (vni, network) in &tables.networks {
-                if other.networks.get(vni).is_none_or(|other| !Arc::ptr_eq(network, other)) {
-                    ports.extend(&network.ports);
+                match other.networks.get(vni) {
+                    Some(twin) if Arc::ptr_eq(network, twin) => {}
+                    Some(twin) if network.treats_ports_like(twin) => {
+                        ports.extend(
+                            network.ports.iter().filter(|id| tables.ports.get(id) != other.ports.get(id)),
+                        );
+                    }
+                    _ => ports.extend(&network.ports),
                 }
             }
         }
@@ -195,6 +201,49 @@ impl Lan {
 }
 
 impl Network {
+    /// Returns whether two tables differ at most in their members, and no port's settings depend on another member.
+    fn treats_ports_like(&self, other: &Network) -> bool {
+        // The pattern is exhaustive, so that a new field cannot be forgotten.
+        let Network {
+            ports: _,
+            endpoints: _,
+            neighbors: _,
+            overlay: _,
+            names: _,
+            gateway,
+            security,
+            servers,
+            encapsulation,
+            egress,
+            host,
+            lan,
+            is_slow,
+            is_isolated,
+            kind,
+            is_translated,
+            routes,
+        } = self;
+        *kind != NetworkKind::Wire
+            && (gateway, security, servers, encapsulation, egress, host)
+                == (
+                    &other.gateway,
+                    &other.security,
+                    &other.servers,
+                    &other.encapsulation,
+                    &other.egress,
+                    &other.host,
+                )
+            && (lan, is_slow, is_isolated, kind, is_translated, routes)
+                == (
+                    &other.lan,
+                    &other.is_slow,
+                    &other.is_isolated,
+                    &other.kind,
+                    &other.is_translated,
+                    &other.routes,
+                )
+    }
+
     /// Returns the network's port with the role [`Role::Lan`], if that port is on this host.
     #[inline]
     pub fn lan_port(&self) -> Option<PortId> {
@@ -227,7 +276,8 @@ impl Network {
     }
 }
 
-/// A network's DNS records for the gateway's resolver. Keys are lowercase, because DNS names are case-insensitive.
+/// A network's DNS records for the gateway's resolver. Keys are lowercase, because DNS names are case-insensitive. Each change of
+/// a container copies the maps, so the copies share their entries.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Names {
     /// The network's name, which can be used as a domain suffix for container names.
@@ -236,12 +286,12 @@ pub struct Names {
     pub docker: Vec<Box<str>>,
     /// The addresses for each container name. A container may have several names, and several containers may share a name. A
     /// dotted name resolves only with the network's suffix.
-    pub addresses: HashMap<Box<str>, Vec<IpAddr>>,
+    pub addresses: HashMap<Arc<str>, Arc<Vec<IpAddr>>>,
     /// DNS names that contain a dot but resolve without the network's suffix. These are the host's names, and aliases that
     /// deliberately override public DNS names.
-    pub aliases: HashMap<Box<str>, Vec<IpAddr>>,
+    pub aliases: HashMap<Arc<str>, Arc<Vec<IpAddr>>>,
     /// The name for reverse lookups of each address, as `container.network` in its original case.
-    pub containers: HashMap<IpAddr, Box<str>>,
+    pub containers: HashMap<IpAddr, Arc<str>>,
     /// The network's subnets. Reverse DNS lookups for addresses in them are not forwarded to upstream servers, unless the network
     /// `has_other_machines`.
     pub subnets: Vec<IpNet>,

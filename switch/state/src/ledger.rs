@@ -106,10 +106,10 @@ impl<M: Member> Ledger<M> {
         self.by_key.get(key).map(Arc::as_ref)
     }
 
-    /// Returns the first endpoint or lease whose key is at least `key`. Only one part of the map is searched; see
-    /// [`Sharded::first_from`].
-    pub(super) fn first_from(&self, key: &M::Key) -> Option<&M> {
-        self.by_key.first_from(key).map(Arc::as_ref)
+    /// Returns the endpoints or leases whose keys are at least `key`. Only one part of the map is searched; see
+    /// [`Sharded::range_from`].
+    pub(super) fn range_from(&self, key: M::Key) -> impl Iterator<Item = &M> {
+        self.by_key.range_from(key).map(|(_, member)| member.as_ref())
     }
 
     pub(super) fn members(&self) -> impl Iterator<Item = &M> + Clone {

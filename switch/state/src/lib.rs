@@ -37,6 +37,7 @@
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
+use std::collections::BTreeSet;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -315,6 +316,18 @@ impl State {
     /// Returns the endpoints in a network, sorted by container ID.
     pub fn endpoints_in(&self, network: &NetworkId) -> impl Iterator<Item = &Endpoint> + use<'_> {
         self.ledgers.get(network).into_iter().flat_map(|ledger| ledger.members())
+    }
+
+    /// Returns the endpoints that some containers, or else all, have in a network.
+    pub(crate) fn endpoints_among(
+        &self,
+        network: &NetworkId,
+        containers: Option<&BTreeSet<ContainerId>>,
+    ) -> impl Iterator<Item = &Endpoint> {
+        let all = containers.is_none().then(|| self.endpoints_in(network));
+        let some =
+            containers.into_iter().flatten().filter_map(|container| self.endpoint_at(container, network));
+        all.into_iter().flatten().chain(some)
     }
 
     /// Returns the sorted IDs of the cluster networks that have endpoints on this node.

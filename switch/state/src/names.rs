@@ -10,7 +10,6 @@
 //! chosen by someone who controls the daemon.
 
 use std::borrow::Cow;
-use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
@@ -87,7 +86,7 @@ impl<'a> HostsFiles<'a> {
 
     fn lines_for(&mut self, network: &NetworkId, viewer: &Container) -> Cow<'_, str> {
         if is_unlisted(self.view, network) && !asks_directly(self.view, viewer) {
-            Cow::Owned(network_lines(self.view, network, Some(viewer), Some(&viewer.id)))
+            Cow::Owned(network_lines(self.view, network, Some(viewer), Some(&[viewer.id].into())))
         } else if viewer.phase == Phase::Running || self.view.local.network(network).is_none() {
             Cow::Borrowed(self.lines(network))
         } else {
@@ -249,7 +248,7 @@ fn network_lines(
     view: View<'_>,
     id: &NetworkId,
     viewer: Option<&Container>,
-    only: Option<&ContainerId>,
+    only: Option<&BTreeSet<ContainerId>>,
 ) -> String {
     view.network(id).map_or_else(String::new, |network| write_lines(network, members(view, id, viewer, only)))
 }
@@ -265,18 +264,13 @@ pub struct Resolvable<'a> {
 }
 
 /// Returns the containers that can be resolved in a network: the running containers or, in a cluster network, the containers with
-/// a lease.
-pub fn resolvable<'a>(view: View<'a>, id: &NetworkId) -> Vec<Resolvable<'a>> {
-    members(view, id, None, None).into_iter().map(NetworkMember::resolvable).collect()
-}
-
-/// Returns one container's entry from [`resolvable`], if it has one.
-pub(crate) fn resolvable_one<'a>(
+/// a lease. With `only`, the result is limited to those containers.
+pub fn resolvable<'a>(
     view: View<'a>,
     id: &NetworkId,
-    container: &ContainerId,
-) -> Option<Resolvable<'a>> {
-    members(view, id, None, Some(container)).pop().map(NetworkMember::resolvable)
+    only: Option<&BTreeSet<ContainerId>>,
+) -> Vec<Resolvable<'a>> {
+    members(view, id, None, only).into_iter().map(NetworkMember::resolvable).collect()
 }
 
 struct NetworkMember<'a> {
@@ -319,12 +313,14 @@ fn members<'a>(
     view: View<'a>,
     id: &NetworkId,
     viewer: Option<&Container>,
-    only: Option<&ContainerId>,
+    only: Option<&BTreeSet<ContainerId>>,
 ) -> Vec<NetworkMember<'a>> {
     if view.local.network(id).is_none() {
-        let leases =
-            view.shared.leases_in(id).filter(|lease| only.is_none_or(|only| *only == lease.container));
-        let served = LazyCell::new(|| view.served_names(id));
+        let leases: Vec<_> = view.shared.leases_among(id, only).collect();
+        let unserved = leases.iter().filter(|lease| !view.can_serve(lease));
+        let unserved = unserved.flat_map(|lease| replicas::names(lease)).collect();
+        let served = view.leases_named(id, &unserved).filter(|lease| view.can_serve(lease));
+        let served: BTreeSet<_> = served.flat_map(replicas::names).collect();
         let member = |lease: &'a super::shared::Lease| NetworkMember {
             id: &lease.container,
             name: &lease.container_name,
@@ -338,7 +334,7 @@ fn members<'a>(
             hostname: None,
             addresses: lease.addresses,
         };
-        return leases.map(member).collect();
+        return leases.into_iter().map(member).collect();
     }
     let shown = |c: &Container| c.phase == Phase::Running || viewer.is_some_and(|v| v.id == c.id);
     let member = |(endpoint, interface): (&'a super::Endpoint, &'a super::Interface)| {
@@ -351,11 +347,7 @@ fn members<'a>(
         let (withheld, addresses) = (Vec::new(), interface.granted());
         Some(NetworkMember { id, name, has_bare_name, aliases, withheld, hostname, addresses })
     };
-    let endpoints: Vec<_> = match only {
-        Some(only) => view.local.endpoint_at(only, id).into_iter().collect(),
-        None => view.local.endpoints_in(id).collect(),
-    };
-    endpoints.into_iter().filter_map(|e| member((e, view.member(e)?))).collect()
+    view.local.endpoints_among(id, only).filter_map(|e| member((e, view.member(e)?))).collect()
 }
 
 fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>) -> String {
@@ -548,7 +540,7 @@ ff02::2 ip6-allrouters
             &crate::plan::Settings { mtu: 1500, underlay_mtu: 1500 },
         );
         let names = &tables.networks[&lab.state.network(&network).unwrap().vni].names;
-        let whole = |name: &str| names.aliases.get(name).map(Vec::len);
+        let whole = |name: &str| names.aliases.get(name).map(|addresses| addresses.len());
         assert_eq!((whole("shop.example.test"), whole("db.prod.svc.cluster.local")), (Some(1), None));
         assert!(names.addresses.contains_key("db.prod.svc.cluster.local"), "before the network's name");
     }

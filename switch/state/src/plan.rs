@@ -27,11 +27,12 @@
 //! such a network does not rewrite the files of other members.
 //!
 //! # Cost
-//! Parts that both views share are skipped. The cost of a change is proportional to the tables and names of the affected
-//! networks.
+//! Parts that both views share are skipped. A change of a container copies the tables of its networks, and computes only its own
+//! entries anew.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
+use std::cell::LazyCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv4Addr};
 
@@ -454,14 +455,16 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
     let mut before = HostsFiles::new(old);
     let mut after = HostsFiles::new(new);
     let mut readers: BTreeSet<ContainerId> = BTreeSet::new();
+    let asking_directly = LazyCell::new(|| {
+        new.local.containers().filter(|c| names::asks_directly(new, c)).map(|c| c.id).collect::<BTreeSet<_>>()
+    });
     let has_names = |id: &NetworkId| new.network(id).is_none_or(|network| network.kind.has_addresses());
     for network in networks.into_iter().filter(has_names) {
         let [was_unlisted, is_unlisted] = [old, new].map(|view| names::is_unlisted(view, &network));
-        let is_reader = |c: &&Container| {
-            let lists_others = !(was_unlisted && is_unlisted) || names::asks_directly(new, c);
-            lists_others && c.is_lab() && c.is_live() && !touched.contains(&c.id)
-        };
-        let members = new.local.endpoints_in(&network).filter_map(|e| new.local.container(&e.container));
+        let is_reader = |c: &&Container| c.is_lab() && c.is_live() && !touched.contains(&c.id);
+        let only = (was_unlisted && is_unlisted).then(|| &*asking_directly);
+        let members =
+            new.local.endpoints_among(&network, only).filter_map(|e| new.local.container(&e.container));
         let others: Vec<ContainerId> = members.filter(is_reader).map(|c| c.id).collect();
         if !others.is_empty()
             && (was_unlisted != is_unlisted || before.lines(&network) != after.lines(&network))

@@ -37,9 +37,14 @@ impl<'a> View<'a> {
             && !self.outages.leases.contains(&(lease.node, lease.endpoint))
     }
 
-    /// Returns the names in an overlay network that have a replica that can serve.
-    pub(crate) fn served_names(self, network: &NetworkId) -> BTreeSet<&'a Name> {
-        self.shared.leases_in(network).filter(|lease| self.can_serve(lease)).flat_map(names).collect()
+    /// Returns the leases in an overlay network that have one of these names.
+    pub(crate) fn leases_named(
+        self,
+        network: &NetworkId,
+        wanted: &BTreeSet<&Name>,
+    ) -> impl Iterator<Item = &'a Lease> {
+        let leases = (!wanted.is_empty()).then(|| self.shared.leases_in(network));
+        leases.into_iter().flatten().filter(|lease| names(lease).any(|name| wanted.contains(name)))
     }
 
     /// Returns this node's cluster-wide ports that have a replica that can serve.

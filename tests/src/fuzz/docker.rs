@@ -35,13 +35,13 @@ pub fn docker_calls(data: &[u8]) {
 
 /// Resolves an arbitrary query. If there is a response, it must repeat the question and fit within the client's size limit.
 pub fn dns(data: &[u8]) {
-    let addresses = (0..20u8).map(|n| [10, 0, 0, n].into()).collect();
+    let addresses: Vec<_> = (0..20u8).map(|n| [10, 0, 0, n].into()).collect();
     let docker = vec!["front".into()];
     let names = Names {
         network: "net".into(),
         docker,
-        addresses: [("web".into(), addresses)].into(),
-        aliases: [("shop.example".into(), vec![[10, 0, 0, 1].into()])].into(),
+        addresses: [("web".into(), addresses.into())].into(),
+        aliases: [("shop.example".into(), vec![[10, 0, 0, 1].into()].into())].into(),
         containers: [([10, 0, 0, 1].into(), "web.net".into())].into(),
         subnets: "10.0.0.0/24".parse().into_iter().collect(),
         has_other_machines: false,

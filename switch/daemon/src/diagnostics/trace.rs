@@ -158,7 +158,7 @@ fn address(view: View<'_>, from: &Container, sources: &[Source<'_>], to: &str) -
     };
     let own = sources.iter().flat_map(|(record, _)| &record.attachments).map(|attachment| attachment.network);
     for network in own {
-        let members = resolvable(view, &network);
+        let members = resolvable(view, &network, None);
         let found =
             members.iter().find(|member| member.names.iter().any(|name| name.eq_ignore_ascii_case(to)));
         if let Some(address) = found.and_then(|member| best(&mut member.addresses.ips())) {

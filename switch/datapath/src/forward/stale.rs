@@ -9,6 +9,7 @@
 
 use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
+use std::sync::Arc;
 
 use vswitch_proto::id::{MacAddr, Vni};
 
@@ -41,7 +42,7 @@ impl Stale {
         for (vni, before) in &old.networks {
             match new.networks.get(vni) {
                 None => _ = stale.networks.insert(*vni),
-                Some(after) if has_other_nodes || before != after => {
+                Some(after) if has_other_nodes || !Arc::ptr_eq(before, after) => {
                     stale.compare(*vni, old, before, new, after);
                 }
                 Some(_) => {}

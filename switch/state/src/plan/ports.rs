@@ -43,7 +43,7 @@ pub(super) fn changes(
     (releases, publications)
 }
 
-pub(super) fn far_services(view: View<'_>) -> impl Iterator<Item = (&Lease, &Service)> {
+fn far_services(view: View<'_>) -> impl Iterator<Item = (&Lease, &Service)> {
     view.shared.services().filter(move |(lease, _)| lease.node != view.me)
 }
 

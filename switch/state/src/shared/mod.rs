@@ -286,8 +286,32 @@ impl Shared {
     /// Returns a container's address lease in a network, on any node. If several nodes have a container with this ID, the lease
     /// of the node with the lowest ID is returned.
     pub fn lease_anywhere(&self, container: &ContainerId, network: &NetworkId) -> Option<&Lease> {
-        let first = self.ledgers.get(network)?.first_from(&(*container, NodeId(0)));
-        first.filter(|lease| lease.container == *container)
+        self.leases_anywhere(*container, network).next()
+    }
+
+    fn leases_anywhere(
+        &self,
+        container: ContainerId,
+        network: &NetworkId,
+    ) -> impl Iterator<Item = &Lease> + use<'_> {
+        let from = self
+            .ledgers
+            .get(network)
+            .into_iter()
+            .flat_map(move |ledger| ledger.range_from((container, NodeId(0))));
+        from.take_while(move |lease| lease.container == container)
+    }
+
+    /// Returns the leases that some containers, or else all, have in a network.
+    pub(crate) fn leases_among(
+        &self,
+        network: &NetworkId,
+        containers: Option<&BTreeSet<ContainerId>>,
+    ) -> impl Iterator<Item = &Lease> {
+        let all = containers.is_none().then(|| self.leases_in(network));
+        let some =
+            containers.into_iter().flatten().flat_map(|container| self.leases_anywhere(*container, network));
+        all.into_iter().flatten().chain(some)
     }
 
     /// Returns the leases in a network, sorted by container ID.

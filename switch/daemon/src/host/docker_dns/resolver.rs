@@ -83,7 +83,11 @@ impl Resolver {
             }
             None => {
                 record = list.find(&name)?;
-                let addresses = record.addresses.values().chain(record.aliases.values()).flatten().copied();
+                let addresses = record
+                    .addresses
+                    .values()
+                    .chain(record.aliases.values())
+                    .flat_map(|ips| ips.iter().copied());
                 unconfirmed = (!directory.describes(&lock(&self.endpoints))).then(|| addresses.collect());
                 vec![&record]
             }

@@ -131,7 +131,7 @@ impl<'a> SearchList<'a> {
                     let mut names = Names { network: domain.into(), ..Names::default() };
                     let table =
                         if is_alias(host, domain) { &mut names.aliases } else { &mut names.addresses };
-                    table.insert(host.into(), addresses.into());
+                    table.insert(host.into(), addresses.to_vec().into());
                     return Some(names);
                 } else if is_local {
                     return None;
@@ -189,7 +189,7 @@ impl<'a> Searched<'a> {
         let records = self.records?;
         if is_alias(host, domain) { &records.aliases } else { &records.addresses }
             .get(host)
-            .map(Vec::as_slice)
+            .map(|addresses| addresses.as_slice())
     }
 
     /// Returns all names in the network, some of them twice.

@@ -9,9 +9,9 @@ const TYPE_AAAA: u16 = 28;
 fn names() -> Names {
     let web: Vec<IpAddr> = vec!["10.0.0.2".parse().unwrap(), "fd00::2".parse().unwrap()];
     let containers = web.iter().map(|ip| (*ip, "Web.blue".into())).collect();
-    let one = |ip: &str| vec![ip.parse().unwrap()];
+    let one = |ip: &str| Arc::new(vec![ip.parse().unwrap()]);
     let addresses = [
-        ("web".into(), web),
+        ("web".into(), web.into()),
         ("db".into(), one("10.0.0.3")),
         ("db.prod.svc".into(), one("10.0.0.4")),
         ("shop.example".into(), one("10.0.0.5")),
@@ -127,14 +127,12 @@ fn missing_name_below_the_network_is_denied() {
 
 /// Returns the records of a second network, in which `web` is a different container.
 fn red() -> Names {
-    let addresses: Vec<(Box<str>, Vec<IpAddr>)> = vec![
-        ("web".into(), vec!["10.0.1.2".parse().unwrap()]),
-        ("mail".into(), vec!["10.0.1.3".parse().unwrap()]),
-    ];
+    let addresses: Vec<(&str, Vec<IpAddr>)> =
+        vec![("web", vec!["10.0.1.2".parse().unwrap()]), ("mail", vec!["10.0.1.3".parse().unwrap()])];
     Names {
         network: "red".into(),
         docker: Vec::new(),
-        addresses: addresses.into_iter().collect(),
+        addresses: addresses.into_iter().map(|(name, ips)| (name.into(), ips.into())).collect(),
         aliases: HashMap::new(),
         containers: [("10.0.1.3".parse().unwrap(), "mail.red".into())].into(),
         subnets: vec!["10.0.1.0/24".parse().unwrap()],
@@ -299,7 +297,7 @@ fn names_that_fit_no_record_are_left_out() {
 /// Returns records for `count` containers that share one name, each with an IPv4 and an IPv6 address.
 fn many(count: u8) -> Names {
     let ips = |n: u8| [IpAddr::from([10, 0, 1, n]), format!("fd00::{n:x}").parse().unwrap()];
-    Names { addresses: [("many".into(), (1..=count).flat_map(ips).collect())].into(), ..names() }
+    Names { addresses: [("many".into(), Arc::new((1..=count).flat_map(ips).collect()))].into(), ..names() }
 }
 
 #[test]

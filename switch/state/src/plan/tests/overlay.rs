@@ -8,10 +8,11 @@ use vswitch_proto::id::NodeId;
 
 use super::*;
 use crate::Shared;
+use crate::shared::Lease;
 use crate::shared::testing::{info, into};
 use crate::testing::cluster_node::{ClusterNode, ME, node_step, take};
 use vswitch_datapath::tables::Map;
-use vswitch_proto::command::options::VXLAN_REMOTE_OPTION;
+use vswitch_proto::command::options::{LAN_OPTION, PARENT_NODE_OPTION, PARENT_OPTION, VXLAN_REMOTE_OPTION};
 
 /// Returns the states of a node that has never been in a cluster.
 fn nothing() -> (State, Shared) {
@@ -200,7 +201,7 @@ fn check_overlay(node: &ClusterNode, network: &Network, tables: &Tables) {
     };
     assert!(table.ports.iter().eq(&ports));
     let overlay = table.overlay.as_ref().unwrap();
-    let vtep = |lease: &crate::shared::Lease| node.fleet.shared.node(lease.node).unwrap().info.vtep;
+    let vtep = |lease: &Lease| node.fleet.shared.node(lease.node).unwrap().info.vtep;
     let remote = || leases.iter().filter(|lease| lease.node != ME);
     let remotes: Map<MacAddr, IpAddr> = remote().map(|lease| (lease.addresses.mac, vtep(lease))).collect();
     assert_eq!(overlay.remotes, remotes);
@@ -211,8 +212,68 @@ fn check_overlay(node: &ClusterNode, network: &Network, tables: &Tables) {
     assert_eq!(table.neighbors, pairs.collect::<Map<_, _>>());
 }
 
+/// Returns a change that gives a lease the ID and name of another container, as Docker's leases get them. Without a name, the lease
+/// gets or loses a cluster-wide port instead.
+fn change_of(lease: &Lease, name: Option<u8>) -> SharedChange {
+    let (endpoint, aliases) = (lease.endpoint, lease.aliases.clone());
+    if let Some(name) = name {
+        let (container, container_name) = (ContainerId([name; 32]), format!("c{name}").parse().unwrap());
+        return SharedChange::Describe { endpoint, container, container_name, aliases };
+    }
+    let port = PublishedPort {
+        protocol: Protocol::Tcp,
+        host_ip: [0, 0, 0, 0].into(),
+        host_port: 8000 + u16::from(lease.addresses.mac.0[5]),
+        container_port: 80,
+        mode: PublishMode::Cluster,
+        nodes: Vec::new(),
+    };
+    SharedChange::Publish { endpoint, ports: Vec::from_iter(lease.service.is_none().then_some(port)) }
+}
+
 proptest! {
     #![proptest_config(ProptestConfig { cases: 256, failure_persistence: None, ..ProptestConfig::default() })]
+
+    #[test]
+    fn updated_tables_equal_new_ones_with_replicas_services_and_lans(
+        steps in prop::collection::vec((node_step(), any::<Option<(prop::sample::Index, Option<u8>)>>(), any::<bool>()), 1..80),
+        silent in prop::collection::btree_set((1..4u64).prop_map(NodeId), 0..2),
+    ) {
+        let mut node = ClusterNode::new();
+        node.fleet.apply(NodeId(1), SharedChange::RaiseLevel { level: vswitch_proto::stored::newest() }).unwrap();
+        let [blue, lan, far_lan] = [
+            ("blue", "10.1.0.0/24", &[][..]),
+            ("lan", "10.2.0.0/24", &[(LAN_OPTION, "on"), (PARENT_OPTION, "eth0")]),
+            ("far", "10.3.0.0/24", &[(LAN_OPTION, "on"), (PARENT_OPTION, "eth1"), (PARENT_NODE_OPTION, info(1).name.as_str())]),
+        ].map(|(name, subnet, options)| into(node.fleet.create(name, |r| {
+            r.pools = vec![pool(subnet)];
+            r.options.extend(options.iter().map(|(key, value)| ((*key).into(), (*value).into())));
+        }).unwrap()));
+        let replica = Attachment { aliases: vec!["front".parse().unwrap()], ..blue.clone() };
+        let networks = [blue.clone(), blue, replica.clone(), replica, lan.clone(), lan, far_lan];
+        let outages = &crate::replicas::Outages { nodes: silent, ..Default::default() };
+        let (mut done, mut known) = (node.clone(), tables(View { outages, ..node.view() }, &SETTINGS));
+        for (step, change, pause) in &steps {
+            take(&mut node, &networks, step);
+            let leases: Vec<_> = node.fleet.shared.leases().cloned().collect();
+            if let Some((which, name)) = change.filter(|_| !leases.is_empty()) {
+                let lease = which.get(&leases);
+                let _outcome = node.fleet.apply(lease.node, change_of(lease, name.map(|name| name % 6)));
+            }
+            if *pause {
+                continue;
+            }
+            let [old, new] = [&done, &node].map(|node| View { outages, ..node.view() });
+            let updated = diff(old, new, &known, &SETTINGS).tables;
+            prop_assert_eq!(&updated, &tables(new, &SETTINGS));
+            if let Some(changed) = updated.changed_ports(&known) {
+                let local = [&known, &updated].into_iter().flat_map(|tables| tables.networks.values()).flat_map(|table| &table.ports);
+                let differing: BTreeSet<_> = local.filter(|port| known.ports.get(port) != updated.ports.get(port)).collect();
+                prop_assert!(changed.iter().eq(differing));
+            }
+            (done, known) = (node.clone(), updated);
+        }
+    }
 
     /// Applying lease changes from this node and other nodes one by one has the same result as planning from scratch.
     #[test]
