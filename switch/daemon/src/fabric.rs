@@ -278,6 +278,10 @@ impl Fabric {
         lock(&self.pairs.ports).insert(new.port, open);
         // Read the forwarding tables only after inserting the port, so that no table update is missed.
         let tables = dataplane.tables();
+        if !Arc::ptr_eq(&lock(&self.followed), &tables) {
+            // The pending `follow` would skip this port if its entry changes back meanwhile, so let it update all ports.
+            *lock(&self.followed) = Arc::default();
+        }
         // Also update the other end of a wire, which was on the slow path while this end was missing.
         let changed = [Some(new.port), other_end(&tables, new.port)].into_iter().flatten();
         let known = |port| Some((port, entry(&fast, port, *lock(&self.pairs.ports).get(&port)?, &tables)?));

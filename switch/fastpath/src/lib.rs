@@ -507,6 +507,9 @@ impl FastPath {
         }
         let changes = entries.iter().map(|(id, entry)| (*id, Some(*entry)));
         let changes = changes.filter(|(id, entry)| self.ports[id].entry != *entry).collect::<Vec<_>>();
+        if changes.is_empty() {
+            return Ok(());
+        }
         // Apply the changes even if a rule is missing, because they may revoke permissions. `repair` adds the rule later.
         let relayed = changes.iter().try_for_each(|(id, entry)| self.add_relay(*id, *entry));
         Ok(self.change(&changes, false).and(relayed)?)
@@ -547,8 +550,10 @@ impl FastPath {
     /// Sets the ports that may use kernel NAT while they are on the fast path. Connections that are already translated continue
     /// until their worker closes them.
     pub fn set_translated(&mut self, ports: BTreeSet<PortId>) {
-        self.translated = if self.translates.is_ok() { ports } else { BTreeSet::new() };
-        self.publish_translated();
+        if self.translates.is_ok() && ports != self.translated {
+            self.translated = ports;
+            self.publish_translated();
+        }
     }
 
     /// Enables kernel NAT by attaching its programs to the host's external interfaces and to the veth pair between the fabric and
@@ -741,7 +746,17 @@ impl FastPath {
 
     /// Applies port changes: revokes the old permissions, waits for running programs to finish, and grants the new permissions.
     /// The caller sets `must_wait` if it has already removed map entries.
-    fn change(&mut self, changes: &[(PortId, Option<PortEntry>)], mut must_wait: bool) -> io::Result<()> {
+    fn change(&mut self, changes: &[(PortId, Option<PortEntry>)], must_wait: bool) -> io::Result<()> {
+        let written = self.write_changes(changes, must_wait);
+        self.publish_translated();
+        written
+    }
+
+    fn write_changes(
+        &mut self,
+        changes: &[(PortId, Option<PortEntry>)],
+        mut must_wait: bool,
+    ) -> io::Result<()> {
         let mut keys = Vec::new();
         for (id, entry) in changes {
             let Some(port) = self.ports.get_mut(id) else { continue };
@@ -784,7 +799,6 @@ impl FastPath {
                 self.endpoints.insert(key, owner);
             }
         }
-        self.publish_translated();
         Ok(())
     }
 

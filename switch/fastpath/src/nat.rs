@@ -11,7 +11,7 @@
 //! Like ports, NAT entries survive a restart of the daemon. The next daemon claims the entries of each port with
 //! [`Nat::take_over`].
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::{BTreeMap, HashSet};
 use std::io;
 use std::mem::offset_of;
 use std::net::SocketAddr;
@@ -124,7 +124,7 @@ struct Shared {
     /// Number of times that all UDP offloads were canceled. It changes only while `datagrams` is locked.
     epoch: AtomicU64,
     /// For each switch port that may use kernel NAT, the interface index of the host end of its veth pair.
-    host_ends: Mutex<HashMap<PortId, u32>>,
+    host_ends: Mutex<BTreeMap<PortId, u32>>,
     /// Ports that keep their existing NAT connections while they use the slow path.
     kept: Mutex<HashSet<PortId>>,
     /// Kernel NAT status of each host interface that a connection uses or needs, by interface index.
@@ -357,7 +357,7 @@ impl Nat {
         lock(&self.0.uplinks).remove(&interface);
     }
 
-    pub(crate) fn set_host_ends(&self, host_ends: HashMap<PortId, u32>) {
+    pub(crate) fn set_host_ends(&self, host_ends: BTreeMap<PortId, u32>) {
         *lock(&self.0.host_ends) = host_ends;
     }
 

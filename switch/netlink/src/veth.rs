@@ -193,12 +193,18 @@ pub fn rename_link(ns: &NetNs, name: &str, new_name: &str) -> Result<bool, Netli
 /// ignored. `group` is a nonzero interface group that no other interface in the namespace uses.
 pub fn delete_links(ns: &NetNs, names: &[&str], group: u32) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
+        let mut has_any = false;
         for &name in names {
             let Some(link) = find(&handle, name).await? else { continue };
+            has_any = true;
             let grouped = LinkUnspec::new_with_index(link.index);
             let grouped = grouped.append_extra_attribute(LinkAttribute::Group(group)).build();
             let set = unless_gone(handle.link().set(grouped).execute().await);
             set.map_err(request(|| format!("removing {name}")))?;
+        }
+        // The kernel searches all interfaces of the namespace for the group.
+        if !has_any {
+            return Ok(());
         }
         let mut all = handle.link().del(0);
         all.message_mut().attributes.push(LinkAttribute::Group(group));

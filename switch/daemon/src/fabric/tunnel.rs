@@ -4,11 +4,10 @@
 //! The device owns the VXLAN UDP port, so it receives all frames from other hosts. Frames that are not eligible for the fast path
 //! reach the workers through TAPs, one per worker. Workers always send through their own sockets.
 
-use std::collections::HashMap;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 
 use vswitch_datapath::forward::{Verdict, wire_verdict};
-use vswitch_datapath::tables::{Network, Tables};
+use vswitch_datapath::tables::{Map, Network, Tables};
 use vswitch_dataplane::tap::{Tap, TapConfig};
 use vswitch_dataplane::worker::{Dataplane, PortConfig};
 use vswitch_fastpath::{Counts, RemoteEndpoint, RemoteName};
@@ -173,10 +172,10 @@ fn far_end(tables: &Tables, port: PortId) -> Option<(RemoteName, RemoteEndpoint)
     Some((RemoteName::OtherEndOf(port), RemoteEndpoint { vtep, ipv4: None, ipv6: None }))
 }
 
-/// Maps the MAC address of each registered endpoint to its IP addresses.
-fn addresses(network: &Network) -> HashMap<MacAddr, (Option<Ipv4Addr>, Option<Ipv6Addr>)> {
-    let mut addresses = HashMap::<MacAddr, (Option<Ipv4Addr>, Option<Ipv6Addr>)>::new();
-    for (ip, mac) in &network.neighbors {
+/// Maps the MAC address of each endpoint on another host to its IP addresses.
+fn addresses(network: &Network) -> Map<MacAddr, (Option<Ipv4Addr>, Option<Ipv6Addr>)> {
+    let mut addresses = Map::<MacAddr, (Option<Ipv4Addr>, Option<Ipv6Addr>)>::default();
+    for (ip, mac) in network.neighbors.iter().filter(|(_, mac)| !network.endpoints.contains_key(mac)) {
         let (ipv4, ipv6) = addresses.entry(*mac).or_default();
         match ip {
             IpAddr::V4(ip) => *ipv4 = Some(*ip),
