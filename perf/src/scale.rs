@@ -1,6 +1,6 @@
 //! Measures how the costs of real daemons grow with the numbers of nodes and endpoints.
 //!
-//! Each cluster has three voters and one node behind NAT, and each node has an idle container in an encrypted network.
+//! Each cluster has three voters with slow disks and one node behind NAT, and each node has an idle container in an encrypted network.
 
 use std::path::PathBuf;
 use std::thread::sleep;
@@ -69,6 +69,7 @@ fn measure_nodes(count: usize, idle: Duration) -> anyhow::Result<Vec<String>> {
     for index in 0..servers {
         cluster.labs.push(daemon(cluster.plug_among(index, count), index, &[]));
     }
+    cluster.labs[..VOTERS].iter_mut().for_each(Lab::restart_with_slow_disk);
     cluster.labs[0].ok(&["cluster", "init"]);
     (1..VOTERS).for_each(|index| cluster.join(index));
     let begun = Instant::now();

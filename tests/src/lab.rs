@@ -199,10 +199,24 @@ impl Lab {
 
     /// Starts the daemon with its clock set ahead by `seconds`. Later starts use the normal clock.
     pub fn start_with_clock_ahead(&mut self, seconds: u32) {
-        let compile = ["cc", "-shared", "-fPIC", "-x", "c", "-o", "/tmp/clock.so", "-"];
-        let compiled = self.host.run_with_input(&compile, include_bytes!("clock.c"));
+        let preload = self.compile_library("clock", include_bytes!("clock.c"));
+        self.start_with_environment(&[&preload, &format!("CLOCK_AHEAD_S={seconds}")]);
+    }
+
+    /// Restarts the daemon so that each of its syncs takes 80 ms longer. Later starts are not affected.
+    pub fn restart_with_slow_disk(&mut self) {
+        let preload = self.compile_library("slow-disk", include_bytes!("slow_disk.c"));
+        self.kill9();
+        self.start_with_environment(&[&preload]);
+    }
+
+    /// Compiles a shared library, and returns the environment variable that preloads it.
+    fn compile_library(&self, name: &str, source: &[u8]) -> String {
+        let path = format!("/tmp/{name}.so");
+        let compiled =
+            self.host.run_with_input(&["cc", "-shared", "-fPIC", "-x", "c", "-o", &path, "-"], source);
         assert_eq!(compiled.code, 0, "`packaging/setup test` installs cc: {compiled:?}");
-        self.start_with_environment(&["LD_PRELOAD=/tmp/clock.so", &format!("CLOCK_AHEAD_S={seconds}")]);
+        format!("LD_PRELOAD={path}")
     }
 
     /// Starts the daemon with additional environment variables, each as `NAME=VALUE`. Later starts do not have them.

@@ -148,6 +148,7 @@ fn twenty_nodes_join_at_once_and_probe_a_sample_of_their_paths() {
     for index in 0..NODES {
         cluster.labs.push(daemon(cluster.plug_among(index, NODES), index, &["--ports=tap"]));
     }
+    cluster.labs[0].restart_with_slow_disk();
     let first = &cluster.labs[0];
     first.ok(&["cluster", "init"]);
     for joined in cluster.join_at_once(1) {
