@@ -2,7 +2,8 @@
 //!
 //! A seed determines the hosts and a script of several rounds. Each round has commands, a fault with more commands during it, and
 //! then the healing. After the healing, the system must agree with a simple model. In the last but one round, one host is behind
-//! NAT and the cluster loses its quorum. In the last round, two hosts are behind NAT, and their relay fails. Then everything is removed.
+//! NAT, needs a relay to reach a voter, and then sees the cluster lose its quorum. In the last round, two hosts are behind NAT, and their
+//! relay fails. Then everything is removed.
 //!
 //! | module | content |
 //! | --- | --- |

@@ -9,7 +9,7 @@ use vswitch_tests::lan::netns;
 use vswitch_tests::wait::eventually;
 
 use super::hosts::OUTSIDER;
-use super::model::ContainerId;
+use super::model::{ContainerId, NetworkId};
 use super::probes::Server;
 use super::world::World;
 
@@ -31,6 +31,17 @@ mod wiretap;
 /// The server in each network namespace, by the container that owns the namespace.
 type Servers = BTreeMap<ContainerId, Server>;
 
+/// A socket keeps its namespace alive, so the servers must run only during a check.
+fn start_servers(world: &World) -> Servers {
+    let owners = world.model.running().filter(|(_, container)| container.has_own_interfaces());
+    owners.map(|(id, _)| (id, Server::start(&world.netns(id), id))).collect()
+}
+
+pub fn relay_carries_traffic(world: &World, network: NetworkId) {
+    let _servers = start_servers(world);
+    traffic::right_pairs_reach_each_other(world, Some(network));
+}
+
 /// Checks everything that must be true after a fault has healed.
 pub fn everything(world: &World) {
     eventually("the cluster settles", || membership(world));
@@ -42,11 +53,10 @@ pub fn everything(world: &World) {
     interfaces::addresses_are_unique(world);
     interfaces::rootless_fabrics_are_refused(world);
 
-    // A socket keeps its namespace alive, so the servers run only during the check.
-    let owners = world.model.running().filter(|(_, container)| container.has_own_interfaces());
-    let servers: Servers = owners.map(|(id, _)| (id, Server::start(&world.netns(id), id))).collect();
+    let servers = start_servers(world);
     let outside = Server::start(&netns(&world.outsider), OUTSIDER);
-    traffic::right_pairs_reach_each_other(world);
+    traffic::right_pairs_reach_each_other(world, None);
+    world.wiretap.assert_works(&world.model);
     eventually("nodes behind NAT use the relay", || state::relays(world));
     traffic::send_forbidden_packets(world);
     traffic::broadcasts_arrive(world, &servers);

@@ -78,6 +78,8 @@ pub enum Step {
     Inject(Fault),
     /// Lets the fault last until the other nodes report a node as down.
     AwaitDetection,
+    /// Checks that all containers in an encrypted network reach each other, although two of their hosts have no direct path.
+    CheckRelay(NetworkId),
     Heal,
     Check,
 }
@@ -94,7 +96,7 @@ impl Step {
             Step::Inject(fault) => model.fault = Some(*fault),
             Step::AwaitSpares => model.spares = model.used_overlays(),
             Step::Heal => (model.fault, model.spares) = Default::default(),
-            Step::AwaitDetection | Step::Check => {}
+            Step::AwaitDetection | Step::CheckRelay(_) | Step::Check => {}
         }
     }
 
@@ -164,7 +166,7 @@ impl Generator {
         self.outlast(fault);
     }
 
-    /// Adds a round in which one host is behind NAT, and one of the two voters fails.
+    /// Adds a round in which one host is behind NAT. It first loses its path to a voter, and then that voter fails.
     fn small_cluster(&mut self) {
         HOSTS.into_iter().for_each(|host| self.run_if_allowed(Command::Join(host)));
         let can_leave = |host: &HostId| Command::Leave(*host).is_allowed(&self.model);
@@ -179,6 +181,9 @@ impl Generator {
         let create =
             |host| Command::Create { host, kind: ContainerKind::Plain, networks: vec![id], port: None };
         HOSTS.into_iter().for_each(|host| self.push(Step::Run(create(host))));
+        self.push(Step::Inject(Fault::Split(home, (home + 1) % HOSTS.len())));
+        self.push(Step::CheckRelay(id));
+        self.push(Step::Heal);
         for (host, percent) in HOSTS.into_iter().zip([50, 75, 100]) {
             self.push(Step::Crash(Command::Restart(first + host), percent));
         }

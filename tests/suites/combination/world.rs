@@ -172,6 +172,7 @@ impl World {
                 fault.inject(&mut self.lan.cluster);
             }
             Step::AwaitDetection => self.wait_for_detection(),
+            Step::CheckRelay(network) => checks::relay_carries_traffic(self, *network),
             Step::Heal => {
                 checks::send_secrets(self);
                 checks::avoid_the_failed_host(self);

@@ -7,7 +7,9 @@ use vswitch_tests::wait::eventually;
 
 use super::{Servers, wiretap};
 use crate::combination::hosts::{OUTSIDER, lan_address};
-use crate::combination::model::{Container, ContainerId, ContainerKind, Endpoint, Link, Model, Reach};
+use crate::combination::model::{
+    Container, ContainerId, ContainerKind, Endpoint, Link, Model, NetworkId, Reach,
+};
 use crate::combination::probes::{SERVER_PORT, Server, echo_tcp, echo_udp, send_note, unspecified};
 use crate::combination::world::World;
 
@@ -24,9 +26,12 @@ fn label(model: &Model, id: ContainerId) -> String {
 }
 
 /// Sends a packet of the full MTU and a TCP stream between each pair that must reach each other, over IPv4 and IPv6.
-pub fn right_pairs_reach_each_other(world: &World) {
+/// With `only`, the other networks are skipped.
+pub fn right_pairs_reach_each_other(world: &World, only: Option<NetworkId>) {
     let model = &world.model;
-    for (from, to) in pairs(model, Reach::Always) {
+    for (from, to) in
+        pairs(model, Reach::Always).filter(|(_, to)| only.is_none_or(|id| to.link.network == id))
+    {
         let (netns, text) = (world.netns(from), wiretap::payload(to.network));
         for address in &world.interface(to).addresses {
             let server = (*address, SERVER_PORT).into();
@@ -44,7 +49,6 @@ pub fn right_pairs_reach_each_other(world: &World) {
         }
         world.wiretap.check(world);
     }
-    world.wiretap.assert_works(model);
 }
 
 /// Whether a container may reach external hosts.
