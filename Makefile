@@ -218,7 +218,7 @@ bench-publish: ## update docs/performance.md and the README's table with the res
 	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md --readme README.md $(BENCH_ARGS)
 
 # This runs without packaging/lab, because it needs only loopback and its Raft logs must be on the real disk.
-bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and 200 hosts (2 minutes)
+bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and 1,024 hosts (2 minutes)
 	@packaging/setup build
 	$(CARGO) build --locked --release -p vswitch-perf
 	$(RELEASE)/vswitch-perf cluster --suite quick --out bench-out $(BENCH_ARGS)

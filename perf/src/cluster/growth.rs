@@ -9,11 +9,13 @@ use crate::results::{Key, Samples, Suite};
 use crate::stop;
 
 const ENDPOINTS_EACH: usize = 50;
+/// Maximum number of endpoints in a cluster. Each host keeps a snapshot of them in memory.
+const ENDPOINTS_MAX: usize = 10_240;
 
 pub fn measure(suite: Suite, samples: &mut Samples) -> anyhow::Result<()> {
     let sizes: &[usize] = match suite {
-        Suite::Quick => &[10, 50, 200],
-        Suite::Full => &[10, 25, 50, 100, 200],
+        Suite::Quick => &[10, 50, 200, 1024],
+        Suite::Full => &[10, 25, 50, 100, 200, 1024],
     };
     eprintln!("growth: simulated hosts");
     for hosts in sizes {
@@ -27,7 +29,7 @@ pub fn measure(suite: Suite, samples: &mut Samples) -> anyhow::Result<()> {
             slowest,
             snapshot_bytes,
             ..
-        } = grow(*hosts, ENDPOINTS_EACH)?;
+        } = grow(*hosts, ENDPOINTS_EACH.min(ENDPOINTS_MAX / hosts))?;
         let mut add = |metric, value: f64| {
             samples.add_at(Key { metric, peer: PeerKind::Vswitch, at: Some(*hosts as u64) }, value);
         };

@@ -9,7 +9,7 @@
 //! | `commit` | Creating endpoints with one client and with 64 concurrent clients |
 //! | `failover` | The time without a leader |
 //! | `scale` | The cost of 10,000 endpoints on a node |
-//! | `growth` | The traffic of a cluster of up to 200 hosts, in simulated time |
+//! | `growth` | The traffic of a cluster of up to 1,024 hosts, in simulated time |
 
 use std::fs;
 use std::path::{Path, PathBuf};
@@ -54,7 +54,7 @@ enum Part {
     Failover,
     /// Memory use, restart time and snapshot size with 10,000 endpoints
     Scale,
-    /// Control traffic in simulated clusters of up to 200 hosts
+    /// Control traffic in simulated clusters of up to 1,024 hosts
     Growth,
 }
 

@@ -15,6 +15,7 @@ use vswitch_proto::command::{
 };
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId, RequestId};
 use vswitch_proto::peer::{MemberChange, Message, VOTERS_MAX};
+use vswitch_proto::stored;
 use vswitch_state::Rejected;
 use vswitch_state::shared::{Shared, SharedApplied};
 
@@ -29,6 +30,8 @@ const CHANGES: u64 = 50;
 const BATCH: u32 = 200;
 /// Number of hosts that join in one step, each with a copy of the snapshot in memory.
 const JOINING: usize = 20;
+/// Seconds for which the idle traffic is counted. An idle learner gets two heartbeats in that time.
+const IDLE_S: u64 = 41;
 const TIMEOUT: Time = 60 * SECOND;
 
 /// Costs of a cluster of a given size.
@@ -121,7 +124,7 @@ pub fn grow(hosts: usize, endpoints_each: usize) -> anyhow::Result<Growth> {
     let network = cluster.fill(hosts, endpoints_each)?;
     cluster.join(hosts)?;
     let (messages, bytes) = (cluster.messages, cluster.bytes);
-    cluster.run(10 * SECOND)?;
+    cluster.run(IDLE_S * SECOND)?;
     let idle = (cluster.messages - messages, cluster.bytes - bytes);
     let (messages, bytes) = (cluster.messages, cluster.bytes);
     let mut slowest = 0;
@@ -138,8 +141,8 @@ pub fn grow(hosts: usize, endpoints_each: usize) -> anyhow::Result<Growth> {
         endpoints: leader.machine().0.leases().count(),
         messages_per_change: (cluster.messages - messages) / CHANGES,
         bytes_per_change: (cluster.bytes - bytes) / CHANGES,
-        idle_messages_per_second: idle.0 / 10,
-        idle_bytes_per_second: idle.1 / 10,
+        idle_messages_per_second: idle.0 / IDLE_S,
+        idle_bytes_per_second: idle.1 / IDLE_S,
         slowest,
         snapshot_bytes: leader.machine().to_bytes().len(),
     })
@@ -175,6 +178,7 @@ impl SimulatedCluster {
         for number in 1..=hosts {
             self.propose(LEADER, add_node(number as u32))?;
         }
+        self.propose(LEADER, SharedChange::RaiseLevel { level: stored::newest() })?;
         self.until_level()
     }
 
