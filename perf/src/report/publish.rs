@@ -168,7 +168,10 @@ pub fn check_steal(run: &Path) -> anyhow::Result<()> {
 /// run has no results are left unchanged, with a warning.
 pub fn publish(run: &Path, document: &Path, readme: Option<&Path>) -> anyhow::Result<()> {
     let results = Results::read(&run.join("results.json"))?;
-    let tables = tables(run, &results)?;
+    let mut tables = tables(run, &results)?;
+    let [summary, headlines] =
+        summary::tables(&results, &tables).map(|table| (!table.is_empty()).then(|| table.to_markdown()));
+    tables.extend(summary.map(|summary| ("summary", summary)));
     let text = put(document, tables.iter())?;
     for name in text.lines().filter_map(|line| line.strip_prefix("<!-- table: ")?.strip_suffix(" -->")) {
         if !tables.contains_key(name) {
@@ -179,7 +182,7 @@ pub fn publish(run: &Path, document: &Path, readme: Option<&Path>) -> anyhow::Re
     for chart in charts(&results).iter().filter(|chart| text.contains(&format!("(charts/{})", chart.file))) {
         write(&directory.join(&chart.file), &chart.svg)?;
     }
-    readme.map_or(Ok(()), |readme| put(readme, tables.get_key_value("summary").into_iter()).map(drop))
+    readme.map_or(Ok(()), |readme| put(readme, headlines.iter().map(|table| (&"summary", table))).map(drop))
 }
 
 /// Returns the Markdown of each table for which the run has results.
@@ -196,7 +199,6 @@ fn tables(run: &Path, results: &Results) -> anyhow::Result<BTreeMap<&'static str
         }
     }
     let mut built = Vec::from(TABLES.map(|contents| (contents.0, table(results, contents))));
-    built.push(("summary", summary::table(results, &tables)));
     let of_cluster = run.join("cluster.json");
     if of_cluster.exists() {
         let results = Results::read(&of_cluster)?;
@@ -317,7 +319,10 @@ mod tests {
         fs::write(at("README.md"), format!("{}\n{END}", mark("summary"))).unwrap();
         publish(&at("run"), &at("page.md"), Some(&at("README.md"))).unwrap();
         let readme = fs::read_to_string(at("README.md")).unwrap();
-        assert!(readme.contains("| TCP through five routers | veth pairs | 0.90 | 0.80 |\n"), "{readme}");
+        assert!(
+            readme.contains("| TCP through five routers, 1 stream | veth pairs | 0.90 | 0.80 |\n"),
+            "{readme}"
+        );
         let page = fs::read_to_string(at("page.md")).unwrap();
         for part in [
             "# machine\n\n<!-- table: machine -->\n\nSome <CPU>, 2 cores, ",
@@ -325,7 +330,7 @@ mod tests {
             "| TCP, 1 stream, Gbit/s | 9.25 (9.00-9.50) | 11.0 (10.0-12.0) |\n",
             "mean, µs | - | 10.0 |\n\n<!-- end -->\n# two-hosts",
             "; TCP with cubic; Nebula 1.9.\n",
-            "| TCP on one host, 1 stream | Linux bridge | - | 0.85 (0.79-0.90) |\n",
+            "| TCP on one host, 1 stream | Linux bridge | not measured | 0.85 (0.79-0.90) |\n",
             "<!-- table: captures -->\n\n| Ports | Ratio |\n",
             "old impairments",
             "old two-hosts",

@@ -17,9 +17,16 @@ use crate::results::Results;
 enum Source {
     /// A metric of the main run, the two variants of vswitch, and their baseline.
     Run(Metric, [PeerKind; 2], PeerKind),
-    /// The name of a saved table, and the titles of each cell's row and column.
-    Saved(&'static str, [Option<(&'static str, &'static str)>; 2]),
+    /// The name of a saved table, and the cell of each ratio.
+    Saved(&'static str, [Cell; 2]),
 }
+
+/// The titles of a cell's row and column, or the reason why there is no such cell.
+type Cell = Result<(&'static str, &'static str), &'static str>;
+
+const NOT_MEASURED: &str = "not measured";
+const NEEDS_ROOT: &str = "needs root";
+const LOWER_IS_BETTER: &str = "(lower is better)";
 
 use Source::{Run, Saved};
 
@@ -29,27 +36,28 @@ const SEGMENTED: [PeerKind; 2] = [VswitchVxlanVethSeg, VswitchVxlanSegRootless];
 const GATEWAY: [PeerKind; 2] = [VswitchGatewayKernel, VswitchGatewayRootless];
 
 const fn of_labs(table: &'static str, row: &'static str) -> Source {
-    Saved(table, [Some((row, "Root")), Some((row, "Rootless"))])
+    Saved(table, [Ok((row, "Root")), Ok((row, "Rootless"))])
 }
 
 const fn of_lan(row: &'static str) -> Source {
-    Saved("lan", [Some((row, "Median (spread)")), None])
+    Saved("lan", [Ok((row, "Median (spread)")), Err(NEEDS_ROOT)])
 }
 
-const ENCRYPTED: Source = Saved("encryption", [None, Some(("Encrypted vs. wireguard-go", "Segmented"))]);
+const ENCRYPTED: Source =
+    Saved("encryption", [Err(NOT_MEASURED), Ok(("Encrypted vs. wireguard-go", "Segmented"))]);
 const GUESTS: Source =
-    Saved("vhost", [Some(("vswitch vs. Open vSwitch with DPDK", "64 bytes, 1,000 flows")), None]);
+    Saved("vhost", [Ok(("vswitch vs. Open vSwitch with DPDK", "64 bytes, 1,000 flows")), Err(NOT_MEASURED)]);
 const REMOTE_GUESTS: Source = Saved(
     "uplink",
     [
-        Some(("VXLAN vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")),
-        Some(("Rootless VXLAN vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")),
+        Ok(("VXLAN vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")),
+        Ok(("Rootless VXLAN vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")),
     ],
 );
 
 /// The title, the baseline's title and the source of each row.
 const ROWS: [(&str, &str, Source); 21] = [
-    ("TCP through five routers", "veth pairs", of_labs("chain", "TCP, 1 stream vs. veth pairs")),
+    ("TCP through five routers, 1 stream", "veth pairs", of_labs("chain", "TCP, 1 stream vs. veth pairs")),
     (
         "Round trip through five routers (lower is better)",
         "veth pairs",
@@ -73,41 +81,85 @@ const ROWS: [(&str, &str, Source); 21] = [
         of_labs("applications-two-hosts", "redis, 1 client vs. Linux VXLAN"),
     ),
     (
-        "nginx on a published port, without keep-alive",
+        "nginx on a published port, 8 clients without keep-alive",
         "nftables NAT",
         of_labs("applications-published", "nginx without keep-alive vs. nftables NAT"),
     ),
-    ("TCP between hosts, link passes GSO", "Linux VXLAN", Run(Metric::TcpOne, TWO_HOSTS, KernelVxlan)),
-    ("TCP between hosts, segmented", "Linux VXLAN", Run(Metric::TcpOne, SEGMENTED, KernelVxlanSeg)),
-    ("Encrypted TCP, segmented", "wireguard-go", ENCRYPTED),
-    ("TCP to the LAN", "macvlan", of_lan("TCP throughput vs. macvlan")),
+    (
+        "TCP between hosts, 1 stream, link passes GSO",
+        "Linux VXLAN",
+        Run(Metric::TcpOne, TWO_HOSTS, KernelVxlan),
+    ),
+    ("TCP between hosts, 1 stream, segmented", "Linux VXLAN", Run(Metric::TcpOne, SEGMENTED, KernelVxlanSeg)),
+    ("Encrypted TCP, 1 stream, segmented", "wireguard-go", ENCRYPTED),
+    ("TCP to the LAN, 1 stream", "macvlan", of_lan("TCP throughput vs. macvlan")),
     ("64-byte frames to the LAN", "macvlan", of_lan("64-byte frames per second vs. macvlan")),
-    ("TCP upload", "nftables NAT", Run(Metric::UpOne, GATEWAY, KernelNat)),
-    ("New connections per second", "nftables NAT", Run(Metric::RequestsEight, GATEWAY, KernelNat)),
-    ("TCP upload", "pasta", Run(Metric::UpOne, GATEWAY, PastaLarge)),
-    ("TCP download", "pasta", Run(Metric::DownOne, GATEWAY, PastaLarge)),
+    ("TCP upload, 1 stream", "nftables NAT", Run(Metric::UpOne, GATEWAY, KernelNat)),
+    ("New outbound connections, 8 clients", "nftables NAT", Run(Metric::RequestsEight, GATEWAY, KernelNat)),
+    ("TCP upload, 1 stream", "pasta", Run(Metric::UpOne, GATEWAY, PastaLarge)),
+    ("TCP download, 1 stream", "pasta", Run(Metric::DownOne, GATEWAY, PastaLarge)),
     ("DNS queries for cached names", "aardvark-dns", Run(Metric::Names, GATEWAY, Aardvark)),
     ("DNS queries for new names", "aardvark-dns", Run(Metric::NewNames, GATEWAY, Aardvark)),
-    ("64-byte frames between guests", "Open vSwitch, DPDK", GUESTS),
-    ("Mixed frames between guests on two hosts", "Open vSwitch, AF_XDP", REMOTE_GUESTS),
+    ("64-byte frames between guests, 1,000 flows", "Open vSwitch, DPDK", GUESTS),
+    ("Mixed frames between guests on two hosts, 1,000 flows", "Open vSwitch, AF_XDP", REMOTE_GUESTS),
 ];
 
-/// Builds the table from the main run and from the other benchmarks' Markdown, by name. Rows without results are omitted.
-pub fn table(results: &Results, tables: &BTreeMap<&str, String>) -> Table {
-    let mut table = Table::new(["Measurement", "Compared with", "Root", "Rootless"]).with_text_columns(2);
-    for (title, baseline, source) in ROWS {
-        let ratios = match source {
-            Run(metric, peers, baseline) => {
-                peers.map(|peer| results.ratio(metric, peer, baseline).map(|ratio| number::ratio(&ratio)))
-            }
-            Saved(name, cells) => cells.map(|titles| cell(tables.get(name)?, titles?).map(str::to_owned)),
-        };
-        if ratios.iter().any(Option::is_some) {
-            let [root, rootless] = ratios.map(|ratio| ratio.unwrap_or("-".into()));
-            table.push([title, baseline, &root, &rootless]);
-        }
-    }
-    table
+/// The titles and baselines of the rows that the README always has.
+const HEADLINES: [(&str, &str); 7] = [
+    ("TCP through five routers, 1 stream", "veth pairs"),
+    ("TCP on one host, 1 stream", "Linux bridge"),
+    ("redis on one host, 1 client", "Linux bridge"),
+    ("redis between hosts, 1 client", "Linux VXLAN"),
+    ("nginx on a published port, 8 clients without keep-alive", "nftables NAT"),
+    ("Encrypted TCP, 1 stream, segmented", "wireguard-go"),
+    ("TCP download, 1 stream", "pasta"),
+];
+
+/// A title, the baseline's title, and the ratios with and without root.
+type Row = [String; 4];
+
+/// Builds the whole table and the README's from the main run and from the other benchmarks' Markdown, by name. The README gets the
+/// [`HEADLINES`] and the weakest of the other rows. Rows without results are omitted.
+pub fn tables(results: &Results, saved: &BTreeMap<&str, String>) -> [Table; 2] {
+    let rows: Vec<Row> = ROWS.into_iter().filter_map(|row| fill(row, results, saved)).collect();
+    let is_headline = |row: &&Row| HEADLINES.contains(&(&row[0], &row[1]));
+    let weakest = rows.iter().filter(|row| !is_headline(row)).min_by(|a, b| speed(a).total_cmp(&speed(b)));
+    [
+        rows.iter().collect(),
+        Vec::from_iter(rows.iter().filter(|row| is_headline(row) || Some(*row) == weakest)),
+    ]
+    .map(|rows| {
+        let mut table = Table::new(["Measurement", "Compared with", "Root", "Rootless"]).with_text_columns(2);
+        rows.into_iter().for_each(|row| table.push(row.clone()));
+        table
+    })
+}
+
+fn fill(
+    (title, baseline, source): (&str, &str, Source),
+    results: &Results,
+    saved: &BTreeMap<&str, String>,
+) -> Option<Row> {
+    let ratios = match source {
+        Run(metric, peers, baseline) => peers.map(|peer| {
+            results.ratio(metric, peer, baseline).map(|ratio| number::ratio(&ratio)).ok_or(NOT_MEASURED)
+        }),
+        Saved(name, cells) => cells.map(|titles| {
+            let titles = titles?;
+            saved.get(name).and_then(|text| cell(text, titles)).map(str::to_owned).ok_or(NOT_MEASURED)
+        }),
+    };
+    let has_result = ratios.iter().any(Result::is_ok);
+    let [root, rootless] = ratios.map(|ratio| ratio.unwrap_or_else(str::to_owned));
+    has_result.then(|| [title.into(), baseline.into(), root, rootless])
+}
+
+/// Returns the worse of a row's two medians, as a ratio for which higher is better.
+fn speed([title, _, ratios @ ..]: &Row) -> f64 {
+    let medians = ratios.iter().filter_map(|ratio| ratio.split(' ').next()?.parse::<f64>().ok());
+    medians
+        .map(|median| if title.ends_with(LOWER_IS_BETTER) { median.recip() } else { median })
+        .fold(f64::INFINITY, f64::min)
 }
 
 /// Finds a cell in the first table of a Markdown text.
@@ -115,4 +167,27 @@ fn cell<'a>(text: &'a str, (row, column): (&str, &str)) -> Option<&'a str> {
     let mut rows = text.lines().map(|line| Vec::from_iter(line.split('|').skip(1).map(str::trim)));
     let at = rows.next()?.iter().position(|title| *title == column)?;
     rows.find(|cells| cells.first() == Some(&row))?.get(at).copied()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::results::tests::results;
+
+    #[test]
+    fn the_readme_gets_the_headlines_and_the_weakest_other_row() {
+        assert!(HEADLINES.iter().all(|headline| ROWS.iter().any(|row| (row.0, row.1) == *headline)));
+        let lan = "| Ratio | Median (spread) |\n| TCP throughput vs. macvlan | 0.60 (0.50-0.70) |\n";
+        for (round_trip, weakest) in
+            [("1.50", "| macvlan | 0.60 (0.50-0.70) | needs root |"), ("2.00", "| 1.10 | 2.00 |")]
+        {
+            let chain = format!(
+                "| Five routers | Root | Rootless |\n| TCP, 1 stream vs. veth pairs | 0.90 | 0.80 |\n| Round trip vs. veth pairs | 1.10 | {round_trip} |\n"
+            );
+            let [all, readme] = tables(&results(&[]), &[("lan", lan.into()), ("chain", chain)].into())
+                .map(|table| table.to_markdown());
+            assert_eq!((all.lines().count(), readme.lines().count()), (5, 4), "{all}{readme}");
+            assert!(readme.contains("| 0.90 | 0.80 |") && readme.contains(weakest), "{readme}");
+        }
+    }
 }
