@@ -95,6 +95,30 @@ fn read(path: &str) -> Page {
     Page::read(&fs::read_to_string(root().join(path)).unwrap_or_else(|error| panic!("{path}: {error}")))
 }
 
+/// If a page needs a cluster but does not show how to create one, adds those commands before the first command on `host1`. All
+/// hosts up to the page's highest number become members.
+fn add_cluster(page: &mut Page) {
+    let last = page
+        .commands()
+        .filter_map(|typed| typed.host.strip_prefix("host")?.parse::<u8>().ok())
+        .max()
+        .unwrap_or(0);
+    if last < 2 || page.commands().any(|typed| typed.command.contains("cluster init")) {
+        return;
+    }
+    let join = "vswitchctl cluster join --token vswitch-1-voter-0b3c... 10.8.0.1:7946";
+    let mut session = format!(
+        "    host1$ vswitchctl cluster init --advertise-addr 10.8.0.1\n    ...\n        {join}\n    ...\n"
+    );
+    session.extend((2..=last).map(|host| format!("    host{host}$ {join}\n    ...\n")));
+    let first = page
+        .steps
+        .iter()
+        .position(|step| matches!(step, Step::Type(typed) if typed.host == "host1"))
+        .unwrap();
+    page.steps.splice(first..first, Page::read(&session).steps);
+}
+
 /// Runs the steps of a page from top to bottom, and checks their output.
 pub fn follow(path: &str, reader: Reader) {
     if reader == Reader::NewerPodman && Host::with_newer_podman().is_none()
@@ -103,7 +127,8 @@ pub fn follow(path: &str, reader: Reader) {
     {
         return;
     }
-    let page = read(path);
+    let mut page = read(path);
+    add_cluster(&mut page);
     let is_here = |step: &&Step| match step {
         Step::Type(typed) => !ELSEWHERE.iter().any(|(command, _)| typed.command.starts_with(command)),
         Step::Write { .. } => true,

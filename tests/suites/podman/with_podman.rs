@@ -400,7 +400,17 @@ router bgp 65001
   network 10.100.0.0/16
 ";
 
-/// Writes three labs: the router lab from docs/labs.md, containerlab's example with its router configurations, and `PEERS`.
+/// The configuration of the routers in frr.clab.yml.
+const RING: &str = "
+interface eth1
+ ip ospf network point-to-point
+interface eth2
+ ip ospf network point-to-point
+router ospf
+ network 10.0.0.0/16 area 0
+";
+
+/// Writes four labs: the router from docs/labs.md, a ring of routers, containerlab's example with its configurations, and `PEERS`.
 fn write_labs(podman: &Podman) {
     const DAEMONS: &str = "ospfd=yes\nvtysh_enable=yes\n";
     let write = |path: &str, content: &str| {
@@ -410,11 +420,13 @@ fn write_labs(podman: &Podman) {
     };
     for step in Page::read(include_str!("../../../docs/labs.md")).steps {
         if let Step::Write { path, content, .. } = step
-            && path.starts_with("frr")
+            && path == "router.clab.yml"
         {
             write(&path, &content);
         }
     }
+    write("frr.clab.yml", include_str!("frr.clab.yml"));
+    write("frr/frr.conf", RING);
     write("frr/daemons", DAEMONS);
     write("frr01.clab.yml", include_str!("frr01.clab.yml"));
     write("peers.clab.yml", PEERS);
@@ -460,6 +472,8 @@ fn labs_with_routers(podman: &Podman) {
         assert_eq!((output.code, output.stderr.as_str()), (0, ""), "{args:?}: {output:?}");
         output.stdout
     };
+    assert_says(&lab(&["up", "--runtime=podman", "/tmp/router.clab.yml"]), &[" running "]);
+    lab(&["down", "/tmp/router.clab.yml"]);
     lab(&["up", "--runtime=podman", "/tmp/frr.clab.yml"]);
     let up = ["up", "--runtime=podman", "/tmp/frr01.clab.yml"];
     let table = lab(&up);

@@ -1,7 +1,7 @@
 //! The service from the package's installation to its removal.
 
 use vswitch_tests::ctl::assert_says;
-use vswitch_tests::pages::Page;
+use vswitch_tests::pages::{Page, Typed};
 use vswitch_tests::systemd::{PACKAGE, Systemd};
 
 const README: &str = include_str!("../../../README.md");
@@ -16,10 +16,12 @@ const LEFT: &str = r"
 /// Runs the README's commands for a single host, using the prebuilt package. Returns the output of the last command.
 fn follow_readme(machine: &Systemd) -> String {
     let mut output = String::new();
-    for typed in Page::read(README)
-        .commands()
-        .filter(|typed| typed.host.is_empty() && !typed.command.starts_with("make "))
-    {
+    let page = Page::read(README);
+    let is_here = |typed: &&Typed| typed.host.is_empty() && !typed.command.starts_with("make ");
+    // The README shows the example before the installation.
+    let (install, example): (Vec<_>, Vec<_>) =
+        page.commands().filter(is_here).partition(|typed| typed.command.starts_with("apt "));
+    for typed in install.into_iter().chain(example) {
         if let Some(path) = typed.command.strip_prefix("apt install ") {
             machine.sh(&format!("cd /tmp; install -D -m 644 {PACKAGE} {}", path.replace('*', "0.3.0_amd64")));
         }
@@ -30,8 +32,8 @@ fn follow_readme(machine: &Systemd) -> String {
 
 /// Reinstalls the package, which restarts the daemon, while a container pings `web` and holds a connection to it.
 fn reinstall_under_traffic(machine: &Systemd) {
-    machine.sh("vswitchctl run -d --init --name pinger --net lab -- ping -i 0.05 web
-                vswitchctl run -d --init --name client --net lab -v /srv/client:/mnt -- sh -c \
+    machine.sh("vswitchctl run -d --init --name pinger --net app -- ping -i 0.05 web
+                vswitchctl run -d --init --name client --net app -v /srv/client:/mnt -- sh -c \
                   '{ echo GET / HTTP/1.0; : >/mnt/open; until [ -e /mnt/go ]; do sleep 0.1; done; echo; } | busybox nc web 80'");
     machine.wait_for("vswitchctl logs pinger | grep -q icmp_seq; vswitchctl exec client ss -tH | grep ESTAB");
     let pids = "systemctl show --value -p MainPID vswitchd; vswitchctl inspect --format '{{.State.Pid}}' web";
