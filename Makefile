@@ -204,7 +204,7 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 
 # A part that fails does not stop the others. PARTS repeats some parts, and keeps the results of the rest.
 ALL_PARTS := run impairments $(if $(LAB),,labs applications encryption lan vhost uplink nat captures internet scale)
-bench-full: ## measure all tables of docs/performance.md (55 minutes plus the build; most need root)
+bench-full: ## measure all tables of docs/performance.md (50 minutes plus the build; most need root)
 	@packaging/setup test bench tunnels dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(if $(PARTS),,rm -f bench-out/*.json bench-out/*.md bench-out/*.versions)
@@ -223,7 +223,7 @@ bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and
 	$(CARGO) build --locked --release -p vswitch-perf
 	$(RELEASE)/vswitch-perf cluster --suite quick --out bench-out $(BENCH_ARGS)
 
-bench-scale: ## measure real clusters of 5 and 50 nodes, and up to 5,000 endpoints (needs root; 20 minutes)
+bench-scale: ## measure real clusters of 5 and 50 nodes, and up to 5,000 endpoints (needs root; 12 minutes)
 	@packaging/setup test
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(RELEASE)/vswitch-perf scale $(BENCH_ARGS)
