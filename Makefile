@@ -124,18 +124,21 @@ test-rootless: ## run the network tests with rootless daemons, as a user that th
 	@$(BUILD_TESTS)
 	@$(PASS) "rootless daemons" env VSWITCH_TEST_ROOTLESS=yes $(NEXTEST) -j $(JOBS) -P rootless-all && $(PASS)
 
+# Compose passes a service's `driver_opts` to Docker only since 2.27.1, which the test of replicas needs. Compose 1 also links to
+# a random replica of a service, so the same project can resolve differently on two runs.
+OLD_COMPOSE = test(/^docker::with_docker::/) - test(::replicas::a_service_outlives_an_update)
+COMPOSE_1 = ($(OLD_COMPOSE)) - test(::like_a_bridge::random_projects)
+
 docker-test: ## run only the tests that use Docker Engine: this distribution's version and that of Debian testing (needs root)
 	@packaging/setup test nextest docker newer
 	@$(BUILD_TESTS)
 	@$(PASS) Docker $(NEXTEST) -j $(JOBS) -E 'test(with_docker)'
-	@$(PASS) "the oldest Docker" env TEST_OLDEST_DOCKER=yes $(NEXTEST) -j $(JOBS) -E 'test(/^docker::with_docker::/)' && $(PASS)
+	@$(PASS) "the oldest Docker" env TEST_OLDEST_DOCKER=yes $(NEXTEST) -j $(JOBS) -E '$(COMPOSE_1)' && $(PASS)
 
-# The test of replicas needs Compose 2.27.1, the first version that passes a service's `driver_opts` to Docker.
 test-engines: ## run the Docker tests with Docker 26, and the Podman tests with Podman 6 (needs root)
 	@packaging/setup test nextest docker podman6
 	@$(BUILD_TESTS)
-	@$(PASS) "Docker 26 and Podman 6" env TEST_OTHER_ENGINES=yes $(NEXTEST) -j $(JOBS) \
-	  -E '(test(/^docker::with_docker::/) - test(::replicas::a_service_outlives_an_update)) | test(with_podman)' && $(PASS)
+	@$(PASS) "Docker 26 and Podman 6" env TEST_OTHER_ENGINES=yes $(NEXTEST) -j $(JOBS) -E '($(OLD_COMPOSE)) | test(with_podman)' && $(PASS)
 
 # Each test binary runs in its own virtual machine.
 test-kernels: ## run the eBPF tests on the Debian 12 and 13 kernels (needs root; downloads 180 MB; takes hours without KVM)
