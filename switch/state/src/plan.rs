@@ -27,8 +27,8 @@
 //! such a network does not rewrite the files of other members.
 //!
 //! # Cost
-//! Parts that both views share are skipped. A change of a container copies the tables of its networks, and computes only its own
-//! entries anew.
+//! Parts that both views share are skipped. When a container changes, the tables of its networks are copied, and only that
+//! container's entries are recomputed.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
