@@ -64,6 +64,10 @@ fn full_size_tcp_needs_no_worker() {
 #[test]
 fn big_tcp_needs_no_worker() {
     let lab = tcp_needs_no_worker(&["-o", "vswitch.big-tcp=on"]);
+    if vswitch_sys::features::kernel_version() < (6, 3) {
+        vswitch_needs::Need::Missing("BIG TCP").check();
+        return;
+    }
     let [a, b] = ends(&lab);
     let capture = Packet::open(&b.netns(), "eth0");
     for is_v6 in [false, true] {
