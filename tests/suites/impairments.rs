@@ -5,6 +5,7 @@ use std::net::{SocketAddr, UdpSocket};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
+use nix::sys::socket::{setsockopt, sockopt};
 use vswitch_proto::api::Impaired;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
@@ -130,6 +131,8 @@ const DATAGRAMS: u32 = 300;
 
 /// Sends numbered datagrams, and returns the numbers of those that were lost.
 fn missing(pair: &Pair, (sender, receiver, to): &(UdpSocket, UdpSocket, SocketAddr)) -> BTreeSet<u32> {
+    // The datagrams are read only at the end, and the default buffer may hold as few as 222.
+    setsockopt(receiver, sockopt::RcvBuf, &(1 << 20)).unwrap();
     for number in 0..DATAGRAMS {
         sender.send_to(&number.to_le_bytes(), to).unwrap();
     }
