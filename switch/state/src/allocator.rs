@@ -45,9 +45,7 @@
 //! Protocol level 14 has stricter rules, which `level14` describes.
 
 use std::collections::BTreeSet;
-use std::future::poll_fn;
 use std::sync::{Arc, Mutex, MutexGuard, PoisonError};
-use std::task::Poll;
 use std::time::Duration;
 
 use vswitch_proto::api::{Error, ErrorKind};
@@ -174,26 +172,18 @@ fn is_cut_off(node: &impl Node) -> bool {
     since.is_some_and(|since| now >= since + LEADERLESS_TIMEOUT)
 }
 
-/// Returns the result of the future that finishes first, and drops the other. They are boxed, because they are too large for the stack.
-fn race<T>(first: impl Future<Output = T>, second: impl Future<Output = T>) -> impl Future<Output = T> {
-    let (mut first, mut second) = (Box::pin(first), Box::pin(second));
-    poll_fn(move |context| match first.as_mut().poll(context) {
-        Poll::Pending => second.as_mut().poll(context),
-        ready => ready,
-    })
-}
-
 /// Gives up on `work` at the time `until`.
 async fn in_time<T>(
     node: &impl Node,
     until: Duration,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    let timeout = async {
-        node.sleep(until.saturating_sub(node.now())).await;
-        Err(late())
-    };
-    race(work, timeout).await
+    // `biased` keeps the simulation deterministic. The work is too large for the stack.
+    tokio::select! {
+        biased;
+        done = Box::pin(work) => done,
+        () = node.sleep(until.saturating_sub(node.now())) => Err(late()),
+    }
 }
 
 pub fn late() -> Error {

@@ -1,13 +1,12 @@
 //! Serves a request for addresses.
 
-use std::future::pending;
 use std::sync::Mutex;
 
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Addresses, Reserve, SharedChange};
 
 use super::settle::{find_claims, release};
-use super::{Held, Node, POLL_INTERVAL, error, is_cut_off, level14, race, with_book};
+use super::{Held, Node, POLL_INTERVAL, error, is_cut_off, level14, with_book};
 use crate::shared::{SPARES_LEVEL, SharedApplied};
 
 /// Maximum number of addresses that are tried for one container on a LAN.
@@ -36,10 +35,10 @@ pub async fn obtain(
         if let Some(again) = &again {
             match reuse_or_reserve(node, again, is_docker, &proposed).await {
                 Err(taken) if taken.kind == ErrorKind::Conflict => {}
-                leased => return Ok(leased),
+                leased => return leased,
             }
         }
-        Ok(reuse_or_reserve(node, &request, is_docker, &proposed).await)
+        reuse_or_reserve(node, &request, is_docker, &proposed).await
     };
     let borrow = || {
         let any =
@@ -53,18 +52,18 @@ pub async fn obtain(
         while !is_cut_off(node) {
             node.sleep(POLL_INTERVAL).await;
         }
-        let Some(borrowed) = borrow() else { return pending().await };
-        Err(borrowed)
+        borrow()
     };
-    let mut borrowed = match race(without_leader, from_cluster).await {
-        Ok(Err(Error { kind: kind @ ErrorKind::NoQuorum, message, .. })) => borrow().ok_or_else(|| {
-            error(
-                kind,
-                format!("this host has no suitable spare address for the container, and there is {message}"),
-            )
-        })?,
-        Ok(leased) => return leased,
-        Err(borrowed) => borrowed,
+    let mut borrowed = tokio::select! {
+        biased;
+        Some(borrowed) = without_leader => borrowed,
+        leased = Box::pin(from_cluster) => match leased {
+            Err(Error { kind: kind @ ErrorKind::NoQuorum, message, .. }) => {
+                let message = format!("this host has no suitable spare address for the container, and there is {message}");
+                borrow().ok_or(error(kind, message))?
+            }
+            leased => return leased,
+        },
     };
     // Another host may have taken the address, and port security does not cover a LAN. Such addresses stay held, to skip them.
     let mut taken = Vec::new();

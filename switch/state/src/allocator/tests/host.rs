@@ -4,8 +4,10 @@
 //! never. A host's copy of the cluster state lags behind, and goes back in a crash.
 
 use std::cell::{Cell, RefCell, RefMut};
+use std::future::poll_fn;
 use std::net::IpAddr;
 use std::rc::Rc;
+use std::task::Poll;
 
 use vswitch_proto::command::{
     Command, ContainerKind, CreateContainer, DockerChange, LabSpec, NewEndpoint, Orchestrator, OwnedChange,
@@ -158,7 +160,12 @@ impl Host {
                 (!Arc::ptr_eq(&now.local, &before.local) || !Arc::ptr_eq(&now.shared, &before.shared))
                     .then_some(())
             };
-            race(self.wait_for(has_changed), race(self.allocator.let_go(), self.sleep(pause))).await;
+            tokio::select! {
+                biased;
+                () = self.wait_for(has_changed) => {}
+                () = self.allocator.let_go() => {}
+                () = self.sleep(pause) => {}
+            }
             self.sleep(POLL_INTERVAL).await;
         }
     }
