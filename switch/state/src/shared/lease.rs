@@ -120,15 +120,10 @@ impl Shared {
         }
         let network = self.network(&lease.network).expect("a lease's network exists");
         self.check_unleased(network, (container, from), Some(endpoint))?;
-        let described = Arc::new(Lease {
-            container,
-            container_name: name.clone(),
-            aliases: aliases.to_vec(),
-            ..lease.clone()
-        });
-        self.take_back(endpoint);
-        self.put_back(described);
-        Ok(SharedApplied::Described { endpoint: *endpoint })
+        self.amend(from, endpoint, |lease| {
+            (lease.container, lease.container_name, lease.aliases) =
+                (container, name.clone(), aliases.to_vec());
+        })
     }
 
     /// Changes a field of a node's lease that no other lease depends on.
