@@ -178,7 +178,7 @@ async fn in_time<T>(
     until: Duration,
     work: impl Future<Output = Result<T, Error>>,
 ) -> Result<T, Error> {
-    // `biased` keeps the simulation deterministic. The work is too large for the stack.
+    // `biased` keeps the simulation deterministic. `work` is boxed because it is too large for the stack.
     tokio::select! {
         biased;
         done = Box::pin(work) => done,
