@@ -18,6 +18,9 @@ use pulldown_cmark::{Event, Options, Parser, Tag, TagEnd};
 pub mod machine;
 pub mod printed;
 
+/// Part of the warning about a container that could serve the host's files to other machines. No example may cause it.
+pub const EXPOSURE_WARNING: &str = "runs as root on the host's files";
+
 /// Code block languages that readers would interpret as commands.
 const SHELLS: [&str; 4] = ["sh", "bash", "shell", "zsh"];
 

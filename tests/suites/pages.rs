@@ -9,6 +9,8 @@ use vswitch_tests::pages::machine::{Machines, Reader};
 use vswitch_tests::pages::{Page, Step, root};
 use vswitch_tests::podman::Podman;
 
+mod examples;
+
 /// Prefixes of commands that the test machines cannot run, each with the reason or with the test that covers the command.
 const ELSEWHERE: [(&str, &str); 7] = [
     ("vswitchctl vm run ", "it needs a cloud image; `make test-cloud` runs it"),

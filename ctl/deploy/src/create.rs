@@ -302,7 +302,9 @@ impl Creator {
                 self.interruptible(self.vms.prepare(&self.client, node, vm, &mut request)).await??;
             }
             let created: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
-            created.warnings.iter().for_each(warn);
+            for warning in &created.warnings {
+                warn(warning.replace(&self.current_name(&node.name), node.container.as_str()));
+            }
             self.record_run(node, &created.id).await?;
             return self.run_stage(node, Moment::BeforeLinks).await;
         }

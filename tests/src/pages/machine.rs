@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::printed::Values;
-use super::{Step, Typed};
+use super::{EXPOSURE_WARNING, Step, Typed};
 use crate::ctl::NO_QUORUM;
 use crate::docker::{Docker, IMAGE_FILES, is_late};
 use crate::internet::{Conditions, InternetLink};
@@ -383,7 +383,7 @@ impl Machines {
                         && self.values.learn(page, &output)
                 }
             };
-            if is_so {
+            if is_so && !output.contains(EXPOSURE_WARNING) {
                 return Ok(());
             }
             // On a busy machine, cluster nodes can stall for longer than a command waits for them.

@@ -152,9 +152,9 @@ container running.\n\n\
 Examples:\n  \
 vswitchctl run -itd --name container1 sh\n  \
 vswitchctl run --rm --network web -- ping -c 3 container1\n  \
-vswitchctl run -d --name web -p 8080:80 -- busybox httpd -f -p 80\n  \
-vswitchctl run -d --network web --ip 10.1.0.7 --rootfs /srv/alpine -- httpd -f\n  \
-vswitchctl run -d --name db --volume ./data:/data --memory 256m --restart always -- httpd -f"
+vswitchctl run -d --name web --user nobody -p 8080:80 -- busybox httpd -f -p 80 -h /tmp\n  \
+vswitchctl run -d --network web --ip 10.1.0.7 --rootfs /srv/alpine -- httpd -f -h /tmp\n  \
+vswitchctl run -d --name job --volume ./data:/data --memory 256m --restart always -- /data/job.sh"
 )]
 pub struct RunArgs {
     /// Run the container in the background and print its ID

@@ -23,7 +23,7 @@ pub enum Verb {
         mut_arg("detach_keys", |flag| flag.hide(true)),
         mut_arg("sig_proxy", |flag| flag.hide(true)),
         after_help = "Prints the ID of the new container.\n\n\
-Example: vswitchctl create --name web --restart always -- busybox httpd -f"
+Example: vswitchctl create --name web --restart always -- busybox httpd -f -h /tmp"
     )]
     Create(RunArgs),
     /// Start one or more stopped containers

@@ -4,6 +4,7 @@
 //! process exits, so they wait without a `Turn` and never block other changes.
 
 mod adopt;
+pub mod exposure;
 mod host_endpoint;
 mod launch;
 pub mod lifecycle;

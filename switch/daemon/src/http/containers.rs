@@ -20,7 +20,7 @@ use super::failure::{
 use super::networks::warned;
 use crate::admission::Connection;
 use crate::containers::lifecycle::is_restarting;
-use crate::containers::{self, Reason, shims};
+use crate::containers::{self, Reason, exposure, shims};
 use crate::control::Control;
 use crate::diagnostics::cluster_ports;
 use crate::endpoints;
@@ -125,6 +125,7 @@ pub async fn run(
     let size = query::<TerminalSize>(&uri)?.get();
     let mut created =
         control.once(request_id(&headers)?, |change| containers::run(change, request, size)).await?;
+    created.warnings.extend(exposure::warning(&control.daemon, &created.id));
     created.warnings.extend(cluster_ports::warnings(&control.daemon, &created.id).await);
     Ok((StatusCode::CREATED, Answer(created)))
 }
@@ -278,7 +279,8 @@ pub async fn publish(
     Json(PortChange { ports }): Json<PortChange>,
 ) -> Result<Response, Failure> {
     let publish = |change| endpoints::publish(change, &reference, ports);
-    let answer = control.once(request_id(&headers)?, publish).await?;
+    let mut answer = control.once(request_id(&headers)?, publish).await?;
+    answer.warnings.extend(exposure::warning(&control.daemon, &reference));
     Ok(with_port_warnings(&control, &reference, answer).await)
 }
 

@@ -84,11 +84,18 @@ pub async fn connect(
     Json(request): Json<Connect>,
 ) -> Result<Response, Failure> {
     let id = request_id(&headers)?;
-    let connected = if control.state().means_host(&request.container) {
+    let container = request.container.clone();
+    let was_exposed = containers::exposure::warning(&control.daemon, &container).is_some();
+
+    let mut connected = if control.state().means_host(&request.container) {
         control.once(id, |change| containers::connect_host(change, &network, request.endpoint)).await?
     } else {
         control.once(id, |change| endpoints::connect(change, network, request)).await?
     };
+
+    if !was_exposed {
+        connected.warnings.extend(containers::exposure::warning(&control.daemon, &container));
+    }
     Ok(warned(connected))
 }
 
