@@ -182,3 +182,40 @@ fn an_installation_by_make() {
     );
     assert_eq!(left(&host), "");
 }
+
+/// Script that makes `precious` the only installed package, and gives apt a package `rpm` that conflicts with it.
+const CONFLICTING_PACKAGES: &str = r#"
+rm -rf /usr/bin/rpmbuild /etc/apt/sources.list.d/* /etc/apt/apt.conf.d/* /var/lib/dpkg
+mkdir -p /var/lib/dpkg/info /var/lib/dpkg/updates /tmp/archive; touch /var/lib/dpkg/status; cd /tmp/archive
+for name in precious rpm; do
+    mkdir -p -m 755 $name/DEBIAN
+    printf 'Package: %s\nVersion: 1\nArchitecture: all\nMaintainer: none\nDescription: none\n' $name >$name/DEBIAN/control
+    [ $name = precious ] || echo 'Conflicts: precious' >>$name/DEBIAN/control
+    dpkg-deb --build $name
+done
+dpkg --install precious.deb
+cp rpm/DEBIAN/control Packages
+printf 'Filename: ./rpm.deb\nSize: %s\nSHA256: %.64s\n' $(stat -c %s rpm.deb) "$(sha256sum rpm.deb)" >>Packages
+echo 'deb [trusted=yes] file:/tmp/archive ./' >/etc/apt/sources.list
+"#;
+
+#[test]
+fn setup_removes_a_package_only_on_request() {
+    let host = Host::with_own_files();
+    host.sh(CONFLICTING_PACKAGES);
+    fs::copy(Path::new(PACKAGING).join("setup"), host.path("/tmp/setup")).unwrap();
+    let setup = |allowed| {
+        host.run(&["env", &format!("VSWITCH_SETUP_MAY_REMOVE={allowed}"), "sh", "/tmp/setup", "rpm"])
+    };
+    let installed = || host.sh("dpkg-query --show --showformat '${Package}'");
+
+    for allowed in ["", "other precious-too"] {
+        let refused = setup(allowed);
+        assert_eq!(refused.code, 1, "{refused:?}");
+        assert_says(&refused.stderr, &["apt would remove precious", "VSWITCH_SETUP_MAY_REMOVE='precious'"]);
+        assert_eq!(installed(), "precious");
+    }
+
+    assert_says(&setup("other precious").stderr, &["removing precious"]);
+    assert_eq!(installed(), "rpm");
+}
