@@ -10,6 +10,7 @@ use vswitch_proto::id::{MacAddr, NodeId, Vni};
 use vswitch_proto::wire::vxlan;
 use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::{assert_says, remedy};
+use vswitch_tests::host::DEBIAN13_FIREWALLS;
 use vswitch_tests::name_server::{Manner, Manners, NameServer};
 use vswitch_tests::outside::{OTHER_SERVER, Outside, SERVER, own_configuration, set_name_servers};
 use vswitch_tests::packet::{ETHERTYPE, Packet, frame};
@@ -519,4 +520,28 @@ fn faults_of_the_cluster_are_told() {
 
     cluster.labs[1].kill9();
     wait_for(&cluster.labs[0], "doctor", &["no quorum: 2 of 2 voters", "cluster recover"]);
+}
+
+#[test]
+fn the_advice_for_firewalld_survives_a_reload() {
+    vswitch_needs::Need::Root.require();
+    vswitch_needs::Need::Installed(DEBIAN13_FIREWALLS).require();
+    let mut cluster = Cluster::unjoined(1);
+    let host = Host::with_root(DEBIAN13_FIREWALLS.as_ref());
+    cluster.connect(1, &host);
+    host.sh(
+        "firewall-offline-cmd --add-port=7946/tcp --add-port=7946/udp
+             mkdir /run/dbus; dbus-daemon --system --fork >/dev/null 2>&1; firewalld --nopid >/dev/null 2>&1",
+    );
+    wait_until("firewalld runs", || host.run(&["firewall-cmd", "--state"]), |state| state.code == 0);
+    cluster.labs.push(daemon(host, 1, &[]));
+    cluster.join_all();
+    let lab = &cluster.labs[1];
+    lab.ok_again(&["network", "create", "-d", "overlay", "blue"]);
+
+    let finding = wait_for(lab, "doctor", &["firewall blocks UDP port 4789"]);
+    lab.sh(finding.split('`').find(|part| part.starts_with("firewall-cmd")).unwrap());
+    wait_until("doctor finds no problem", || lab.ctl(&["doctor"]), |doctor| doctor.code == 0);
+
+    lab.sh("firewall-cmd --reload; firewall-cmd --query-port=4789/udp");
 }

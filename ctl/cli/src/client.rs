@@ -122,7 +122,9 @@ fn without_access(socket: &Path) -> String {
     let group = std::fs::metadata(socket).map_or(0, |found| found.gid());
     match Group::from_gid(Gid::from_raw(group)) {
         Ok(Some(Group { name, .. })) if group != 0 => {
-            format!("use sudo, or join the socket's group and log in again: sudo usermod -aG {name} $USER")
+            format!(
+                "use sudo, or join the socket's group (equivalent to root access) and log in again: sudo usermod -aG {name} $USER"
+            )
         }
         _ => "use sudo".into(),
     }

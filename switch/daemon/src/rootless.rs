@@ -261,11 +261,11 @@ fn why_not(error: Errno) -> String {
     let is = |name: &str, value: &str| setting(name).trim() == value;
     let remedy = if is("kernel/apparmor_restrict_unprivileged_userns", "1") {
         "AppArmor blocks it for this executable; use a vswitchd that root installed with make install or, as root, run sysctl \
-         kernel.apparmor_restrict_unprivileged_userns=0"
+         kernel.apparmor_restrict_unprivileged_userns=0, which lifts that protection for all programs until the next boot"
     } else if is("kernel/unprivileged_userns_clone", "0") {
-        "the kernel forbids it; as root, run sysctl kernel.unprivileged_userns_clone=1"
+        "the kernel forbids it; as root, run sysctl kernel.unprivileged_userns_clone=1, and add the setting to /etc/sysctl.d"
     } else if is("user/max_user_namespaces", "0") {
-        "the kernel forbids it; as root, run sysctl user.max_user_namespaces=15000"
+        "the kernel forbids it; as root, run sysctl user.max_user_namespaces=15000, and add the setting to /etc/sysctl.d"
     } else {
         "start vswitchd as root"
     };

@@ -52,7 +52,7 @@ pub enum XdpError {
     )]
     Mtu { name: String, mtu: usize },
     #[error(
-        "AF_XDP supports at most {QUEUES_MAX} receive queues, but {name} has {queues}; reduce them with `ethtool -L {name}`"
+        "AF_XDP supports at most {QUEUES_MAX} receive queues, but {name} has {queues}; reduce them with `ethtool -L {name} combined {QUEUES_MAX}`"
     )]
     Queues { name: String, queues: u32 },
     #[error(

@@ -19,7 +19,7 @@ Examples:\n  \
 vswitchctl forward web 80\n  \
 vswitchctl forward web 8080:80 8443:443\n  \
 vswitchctl forward web :80\n  \
-vswitchctl forward --address 0.0.0.0 web 8080:80"
+vswitchctl forward --address 10.8.0.1 web 8080:80"
 )]
 pub struct ForwardArgs {
     /// Local addresses to listen on

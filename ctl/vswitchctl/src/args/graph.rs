@@ -13,7 +13,7 @@ Examples:\n  \
 vswitchctl graph -o network.svg\n  \
 vswitchctl graph --format mermaid\n  \
 vswitchctl graph --format dot | dot -Tpdf -o network.pdf\n  \
-vswitchctl graph --watch -o /srv/www/network.svg"
+vswitchctl graph --watch -o network.svg"
 )]
 pub struct GraphArgs {
     /// Output format: svg, dot (Graphviz) or mermaid [default: from the output file's extension, otherwise svg]

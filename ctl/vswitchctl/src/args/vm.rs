@@ -213,7 +213,7 @@ pub struct VmSshArgs {
     after_help = "The virtual machine gets one socket for each network, and is listed as a container. This command does not \
 start it; see 'vswitchctl vm options'.\n\n\
 Examples:\n  \
-vswitchctl vm add --name r1 --network lab -p 2222:22\n  \
+vswitchctl vm add --name r1 --network lab -p 127.0.0.1:2222:22\n  \
 vswitchctl vm add --name r2 --stream --owner alice"
 )]
 pub struct VmAddArgs {

@@ -17,7 +17,7 @@ pub fn missing() -> Vec<String> {
         (
             icmp::open_echo(false).is_err_and(|e| e.kind() == ErrorKind::PermissionDenied),
             "containers cannot ping external hosts: as root, run `sysctl \
-             net.ipv4.ping_group_range='0 2147483647'`",
+             net.ipv4.ping_group_range='0 2147483647'`, and add the setting to /etc/sysctl.d",
         ),
         (
             ends_with_session(Path::new("/"), &std::env::var("USER").unwrap_or_default()),
@@ -34,7 +34,8 @@ pub fn reserved_ports() -> Option<&'static str> {
     let first_port = fs::read_to_string("/proc/sys/net/ipv4/ip_unprivileged_port_start").ok()?;
     let are_reserved = first_port.trim().parse().is_ok_and(|first: u16| first >= 1024);
     are_reserved.then_some(
-        "ports below 1024 cannot be published: as root, run `sysctl net.ipv4.ip_unprivileged_port_start=80`",
+        "ports below 1024 cannot be published: as root, run `sysctl net.ipv4.ip_unprivileged_port_start=80`, which applies to \
+         all users, and add the setting to /etc/sysctl.d",
     )
 }
 

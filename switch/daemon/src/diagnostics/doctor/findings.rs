@@ -95,8 +95,8 @@ fn local_faults(node: &NodeProbes, paths: &[Path<'_>]) -> Vec<String> {
     if from_here.iter().any(|path| is_refused(path)) || paths.iter().any(is_shut_out) {
         faults.push(format!(
             "this host's firewall blocks UDP port {port}, which carries container traffic between hosts: open the port, for \
-             example with `firewall-cmd --add-port={port}/udp` or `ufw allow {port}/udp`; \
-             `nft list ruleset` shows the rules"
+             example with `firewall-cmd --add-port={port}/udp && firewall-cmd --permanent --add-port={port}/udp` or \
+             `ufw allow {port}/udp`; `nft list ruleset` shows the rules"
         ));
     }
     for path in from_here.iter().filter(|path| path.sent.error.is_some() && !is_refused(path)) {
