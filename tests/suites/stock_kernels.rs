@@ -43,7 +43,8 @@ fn pass_frames_through_wires() {
 }
 
 fn switch_without_root() {
-    crate::fast_path::in_kernel::rootless::tcp_needs_no_worker(&[]);
+    let lab = crate::fast_path::in_kernel::rootless::tcp_needs_no_worker(&[]);
+    crate::fast_path::in_kernel::rootless::connect_without_transactions(&lab);
 }
 
 #[test]

@@ -84,14 +84,15 @@ impl Rules {
     /// Fails if the kernel lacks a module that the rules need.
     pub fn open(fabric: &NetNs) -> io::Result<Rules> {
         let socket = fabric.run(Socket::open)??;
-        let mut transaction = with_sets();
+        let diverted = fabric.run(DivertedPorts::open)??;
+        let mut transaction = with_sets(&diverted);
         // The connections with diverted replies closed when the previous daemon exited.
         transaction.flush_set(diverted::SET).create_counter("probe");
         // The loopback interface is down, so this rule never runs.
         transaction.create_chain(ingress_chain("probe", "lo")).flush_chain("probe");
         transaction.insert_rule("probe", &[&[Expression::Key(&[0; 12])], &delivery("probe")[..]].concat());
         socket.commit(&transaction)?;
-        Ok(Rules { socket, receivers: None, diverted: DivertedPorts::new(fabric.run(Socket::open)??) })
+        Ok(Rules { socket, receivers: None, diverted })
     }
 
     /// Returns a handle for diverting replies to the workers.
@@ -115,7 +116,7 @@ impl Rules {
     fn change_receivers(&mut self, wanted: &HashMap<EndpointKey, Receiver>) -> io::Result<()> {
         let mut transaction = Transaction::new(TABLE);
         let known = self.receivers.take().unwrap_or_else(|| {
-            transaction = with_sets();
+            transaction = with_sets(&self.diverted);
             transaction.flush_set(RECEIVERS).flush_set(RECEIVED);
             HashMap::new()
         });
@@ -220,9 +221,10 @@ fn receivers_among(ports: &BTreeMap<PortId, RulePort>) -> HashMap<EndpointKey, R
 }
 
 /// Starts a transaction that creates the table and its sets, unless they exist.
-fn with_sets() -> Transaction {
+fn with_sets(diverted: &DivertedPorts) -> Transaction {
     let mut transaction = Transaction::new(TABLE);
-    transaction.create_table().create_set(RECEIVERS).create_set(RECEIVED).create_set(diverted::SET);
+    transaction.create_table().create_set(RECEIVERS).create_set(RECEIVED);
+    diverted.create_rules(&mut transaction);
     transaction
 }
 

@@ -1,6 +1,7 @@
 //! The expressions of which an nftables rule consists.
 
 use std::net::SocketAddrV4;
+use std::time::Duration;
 
 use super::{Family, NFT_OBJECT_COUNTER, NFTA_DATA_VALUE, NFTA_LIST_ELEM, Policy, Set, nested, number, text};
 use crate::netlink::encode;
@@ -28,6 +29,10 @@ const NFTA_LOOKUP_SET: u16 = 1;
 const NFTA_LOOKUP_SREG: u16 = 2;
 const NFTA_LOOKUP_DREG: u16 = 3;
 const NFTA_LOOKUP_FLAGS: u16 = 5;
+const NFTA_DYNSET_SET_NAME: u16 = 1;
+const NFTA_DYNSET_OP: u16 = 3;
+const NFTA_DYNSET_SREG_KEY: u16 = 4;
+const NFTA_DYNSET_TIMEOUT: u16 = 6;
 const NFTA_BYTEORDER_SREG: u16 = 1;
 const NFTA_BYTEORDER_DREG: u16 = 2;
 const NFTA_BYTEORDER_OP: u16 = 3;
@@ -54,6 +59,7 @@ const NFT_CMP_NEQ: u32 = 1;
 const NFT_CMP_GT: u32 = 4;
 const NFT_LOOKUP_F_INV: u32 = 1;
 const NFT_BYTEORDER_HTON: u32 = 1;
+const NFT_DYNSET_OP_UPDATE: u32 = 1;
 const NFT_NAT_DNAT: u32 = 1;
 const NFT_CT_ZONE: u32 = 17;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
@@ -111,6 +117,8 @@ pub enum Expression<'a> {
     LookUp(Set),
     /// Adds the packet to the key's counter, or ends the rule if the map lacks the key.
     CountInMap(Set),
+    /// Adds the value in the register to the set if it is missing, and makes it expire after this time.
+    KeepInSet(Set, Duration),
     /// Discards the packet, so that no later rule sees it.
     Drop,
     /// Adds the packet to the counter with this name.
@@ -160,6 +168,7 @@ impl Expression<'_> {
                 "objref",
                 vec![number(NFTA_OBJREF_SET_SREG, NFT_REG_2), text(NFTA_OBJREF_SET_NAME, map.name)],
             ),
+            Expression::KeepInSet(set, timeout) => ("dynset", keep_in_set(set, timeout)),
             Expression::Drop => {
                 let verdict = nested(NFTA_DATA_VERDICT, &[number(NFTA_VERDICT_CODE, Policy::Drop as u32)]);
                 let register = number(NFTA_IMMEDIATE_DREG, NFT_REG_VERDICT);
@@ -193,6 +202,15 @@ impl Expression<'_> {
         };
         element(name, &attributes)
     }
+}
+
+fn keep_in_set(set: Set, timeout: Duration) -> Vec<Vec<u8>> {
+    vec![
+        text(NFTA_DYNSET_SET_NAME, set.name),
+        number(NFTA_DYNSET_OP, NFT_DYNSET_OP_UPDATE),
+        number(NFTA_DYNSET_SREG_KEY, NFT_REG_1),
+        encode(NFTA_DYNSET_TIMEOUT, &(timeout.as_millis() as u64).to_be_bytes()),
+    ]
 }
 
 fn element(name: &str, attributes: &[Vec<u8>]) -> Vec<u8> {

@@ -19,6 +19,7 @@ const NFTA_SET_ELEM_DATA: u16 = 2;
 const NFTA_SET_ELEM_OBJREF: u16 = 9;
 
 const NFT_SET_MAP: u32 = 0x8;
+const NFT_SET_TIMEOUT: u32 = 0x10;
 const NFT_SET_OBJECT: u32 = 0x40;
 
 /// Data types of nft(8), which the kernel only stores.
@@ -36,7 +37,8 @@ pub struct Set {
 /// The kind of value that a [`Set`] has for each key.
 #[derive(Debug, Clone, Copy)]
 pub enum Values {
-    None,
+    /// Keys have no value, and expire unless [a rule](super::Expression::KeepInSet) refreshes them. There can be 65,535 of them.
+    Expirations,
     Interfaces,
     Counters,
 }
@@ -54,7 +56,7 @@ impl Transaction {
     /// Creates a set unless it exists.
     pub fn create_set(&mut self, set: Set) -> &mut Transaction {
         let values = match set.values {
-            Values::None => vec![],
+            Values::Expirations => vec![(NFTA_SET_FLAGS, NFT_SET_TIMEOUT)],
             Values::Interfaces => {
                 vec![
                     (NFTA_SET_FLAGS, NFT_SET_MAP),

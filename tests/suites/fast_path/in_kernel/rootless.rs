@@ -1,5 +1,6 @@
 //! Switched networks of a rootless daemon, whose frames nftables rules forward.
 
+use std::fs::File;
 use std::io::{Read, Write};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::atomic::{AtomicBool, Ordering};
@@ -7,6 +8,7 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::ensure;
+use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use vswitch_proto::api::Trace;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
@@ -218,8 +220,57 @@ fn a_container_reaches_its_neighbors_published_port() {
         lab.resume();
         pattern::transfer(through_host.0, through_host.1, BYTES);
     }
-    let diverted = || nft(&lab, "list set netdev vswitch diverted");
+    let diverted = || nft(&lab, "list set netdev vswitch diverted_ports");
     wait_until("the ended connections are forgotten", diverted, |set| !set.contains("elements"));
+}
+
+/// Returns the number of nftables transactions in the fabric so far. A host with auditing logs each of them.
+fn transactions(lab: &Lab) -> u32 {
+    const NFT_MSG_GETGEN: u16 = 0x0a10;
+    const GENERATION_AT: usize = 24;
+
+    let fabric = lab.path(format!("/proc/{}/root{DATA_DIR}/wires.netns", lab.daemon_pid()));
+    let netlink = inside(&fabric, || {
+        socket(AddressFamily::Netlink, SockType::Raw, SockFlag::SOCK_CLOEXEC, SockProtocol::NetlinkNetFilter)
+    });
+    let mut netlink = File::from(netlink.unwrap());
+
+    let request = [&20_u32.to_ne_bytes()[..], &NFT_MSG_GETGEN.to_ne_bytes(), &1_u16.to_ne_bytes(), &[0; 12]];
+    netlink.write_all(&request.concat()).unwrap();
+    let mut reply = [0; GENERATION_AT + 4];
+    netlink.read_exact(&mut reply).unwrap();
+    u32::from_be_bytes(*reply.last_chunk().unwrap())
+}
+
+/// Connects from `a` to the published port of `b` 20 times, and checks that the ruleset does not change.
+pub fn connect_without_transactions(lab: &Lab) {
+    let listener = inside(&lab.netns("b"), || TcpListener::bind("0.0.0.0:80")).unwrap();
+    let published = SocketAddr::new(lab.endpoint("a", "net").gateway.parse().unwrap(), 8080);
+    let client_netns = lab.netns("a");
+    let before = transactions(lab);
+
+    for _ in 0..20 {
+        let client = inside(&client_netns, || TcpStream::connect_timeout(&published, DEADLINE)).unwrap();
+        pattern::transfer(listener.accept().unwrap().0, client, 10_000);
+    }
+    assert_eq!(transactions(lab), before);
+}
+
+#[test]
+fn connections_to_a_neighbors_published_port_cause_no_audit_events() {
+    let mut lab = switched(&[]);
+    connect_without_transactions(&lab);
+
+    lab.kill9();
+    lab.start();
+    wait_until("the rules are taken over", || lab.ctl(&["verify"]), |verified| verified.code == 0);
+    connect_without_transactions(&lab);
+
+    let before = transactions(&lab);
+    nft(&lab, "flush ruleset");
+    wait_until("the rules are restored", || lab.ctl(&["verify"]), |verified| verified.code == 0);
+    assert!(transactions(&lab) > before);
+    connect_without_transactions(&lab);
 }
 
 fn nft(lab: &Lab, command: &str) -> String {

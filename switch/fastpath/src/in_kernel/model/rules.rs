@@ -171,7 +171,17 @@ fn first_packets_take_the_rules_unless_they_are_diverted() {
         for service in [Service::Tcp(40_001), Service::Tcp(68), Service::Udp(40_000), Service::Echo] {
             assert_eq!(receivers(1, service), [Some(PortId(2)); 2], "{service:?}");
         }
+        // A client may reconnect from the same port at any rate, and its last connection must not expire.
+        for _ in 0..1000 {
+            divert(pairs[1], false);
+            divert(pairs[1], true);
+        }
+        let outlast_delay = || std::thread::sleep(std::time::Duration::from_millis(500));
+        outlast_delay();
+        assert_eq!(receivers(1, Service::Tcp(40_000)), [None; 2]);
+
         divert(pairs[1], false);
+        outlast_delay();
         assert_eq!(receivers(1, Service::Tcp(40_000)), [Some(PortId(2)); 2]);
     };
     ns.run(check).unwrap();
