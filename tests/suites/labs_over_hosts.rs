@@ -435,3 +435,41 @@ exec env VSWITCH_HOST="unix://$socket" PATH=/mnt:/usr/sbin:/usr/bin:/sbin:/bin s
         wait_until("nothing is left", left, |now| *now == before);
     }
 }
+
+#[test]
+fn a_remote_nodes_name_is_not_taken_for_an_id_prefix() {
+    let cluster = Cluster::joined(2);
+    let ssh = Ssh::new(&cluster);
+    let [first, second] = &cluster.labs[..] else { panic!("there are two") };
+    // Each node's name is the start of a container ID on the other host.
+    let [on_second, on_first] = [first, second].map(|lab| lab.run_idle("bystander", &[])[..6].to_owned());
+    write(
+        first,
+        &format!("name: far\ntopology:\n  nodes: {{'{on_first}': {{}}, '{on_second}': {{host: host1}}}}\n"),
+    );
+    ssh.ok(&["lab", "up", FILE]);
+
+    for (lab, node, host) in [(first, &on_second, "host1"), (second, &on_first, "host0")] {
+        for command in [
+            "impair set NODE:eth0 --loss=100%",
+            "link down NODE:eth0",
+            "kill NODE",
+            "rm -f NODE",
+            "exec NODE true",
+            "inspect NODE",
+            "capture NODE:eth0 --duration=1 -w /tmp/capture",
+            "network disconnect bridge NODE",
+        ] {
+            let command = command.replace("NODE", node);
+            assert_says(
+                &lab.fails(&command.split(' ').collect::<Vec<_>>(), 4),
+                &["is on another host", host],
+            );
+        }
+        assert_eq!(lab.ok(&["impair", "ls", "-q"]), "");
+    }
+
+    ssh.ok(&["lab", "down", FILE]);
+    first.exec_ok(&on_second, &["true"]);
+    second.exec_ok(&on_first, &["true"]);
+}

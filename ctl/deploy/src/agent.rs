@@ -31,6 +31,7 @@ use crate::discovery::{Discovery, NodeStatus};
 use crate::engine::{Runtime, default_runtime, installed};
 use crate::file::{check, check_path};
 use crate::ownership::{Claimant, DiskStatus, Owner};
+use crate::remote_nodes::{self, RemoteNodes};
 use crate::remove::Remover;
 use crate::stages::run_steps;
 use crate::transfer::{self, Archive, Entry};
@@ -110,6 +111,9 @@ pub struct Definition {
     /// The [IDs](crate::ownership::file_ids) of the topology file.
     #[serde(default)]
     pub file_ids: Vec<String>,
+    /// The lab's nodes on the other hosts. Version 0.5.0 and earlier do not send them.
+    #[serde(default)]
+    pub remote_nodes: RemoteNodes,
 }
 
 impl Definition {
@@ -396,6 +400,10 @@ impl Agent {
     /// the files copied from another host.
     pub async fn end(&mut self, lab: &Name) -> Result<(), Failure> {
         let Some(directory) = &self.directory else { return Ok(()) };
+        if let Some(definition) = self.definition.as_ref().filter(|definition| self.owns_nodes(definition)) {
+            remote_nodes::store(directory.path(), &definition.remote_nodes)?;
+        }
+
         // `lab up` ends with a discovery, so there is no need to ask again if that found nodes.
         if self.creator.is_some() && self.remover.as_ref().is_some_and(|remover| remover.has_nodes()) {
             return Ok(());
@@ -408,8 +416,17 @@ impl Agent {
             directory.records.update(&[])?;
             directory.records.find_lost_links(&mut []);
             directory.remove_files(&self.client).await?;
+            if !directory.has_other_hosts() {
+                remote_nodes::store(directory.path(), &RemoteNodes::new())?;
+            }
         }
         Ok(())
+    }
+
+    /// Returns whether the nodes on this host come from the defined lab, rather than from another lab with the same name.
+    fn owns_nodes(&self, definition: &Definition) -> bool {
+        let Some(remover) = &self.remover else { return false };
+        remover.statuses().filter(|status| status.is_own).all(|status| status.file == definition.file)
     }
 }
 

@@ -145,6 +145,15 @@ impl Directory {
         Ok(Directory { vms: path.join(vms_name(client, info)), path, lock, records: Records::of(&labs, lab) })
     }
 
+    pub fn path(&self) -> &Path {
+        &self.path
+    }
+
+    /// Returns whether the lab was started here and has nodes on other hosts.
+    pub fn has_other_hosts(&self) -> bool {
+        self.path.join(HOSTS).exists()
+    }
+
     /// Returns the directory for the files copied from another host.
     pub fn files(&self) -> PathBuf {
         self.path.join(FILES)

@@ -8,10 +8,10 @@ use std::path::Path;
 use vswitch_cli::client::{ANSWER_TIMEOUT, Call, Client};
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, USAGE, complain};
 use vswitch_lab::{HOST, bridges, labels};
-use vswitch_proto::api::{ContainerSummary, Port};
+use vswitch_proto::api::{ContainerSummary, Info, Network, Port};
 use vswitch_proto::command::Direction;
 
-use crate::artifacts;
+use crate::{artifacts, directory, remote_nodes};
 
 /// The meaning of `NODE` or `NODE:INTERFACE`.
 enum Resolved {
@@ -59,7 +59,7 @@ pub async fn resolve_node(client: &Client, objects: &str, name: &mut String) -> 
     let start = std::time::Instant::now();
     match client.fetch_bytes(Call::get(&[objects, name])).await {
         // The name of a node, such as c1, takes precedence over an ID that starts with it.
-        Ok(_) if name.len() >= 12 || !name.chars().all(|c| c.is_ascii_hexdigit()) => return Ok(()),
+        Ok(_) if !may_be_id_prefix(name) => return Ok(()),
         Err(failure) if start.elapsed() >= ANSWER_TIMEOUT => return Err(failure),
         // The command reports this, after any mistake in its arguments.
         Err(failure) if !matches!(failure.code(), NOT_FOUND | USAGE) => return Ok(()),
@@ -75,6 +75,34 @@ pub async fn resolve_node(client: &Client, objects: &str, name: &mut String) -> 
         }
     }
     Ok(())
+}
+
+/// Fails if vswitchd would take the name of a lab node for the start of another container's ID. Commands that do not accept the
+/// names of nodes call this instead of [`resolve_node`].
+pub async fn refuse_node_as_id(client: &Client, name: &str) -> Result<(), Failure> {
+    if !may_be_id_prefix(name) {
+        return Ok(());
+    }
+
+    let all = containers(client).await?;
+    if !all.iter().any(|container| container.id.starts_with(name)) {
+        return Ok(());
+    }
+
+    match resolve(client, &all, name, false).await? {
+        Resolved::Name(container) if container != name => Err(Failure::new(
+            CONFLICT,
+            format_args!(
+                "{name} is both a lab node and the start of an ID; specify {container} or a longer ID"
+            ),
+        )),
+        _ => Ok(()),
+    }
+}
+
+/// Returns whether a name could match an ID by accident.
+fn may_be_id_prefix(name: &str) -> bool {
+    name.len() < 12 && name.chars().all(|c| c.is_ascii_hexdigit())
 }
 
 async fn containers(client: &Client) -> Result<Vec<ContainerSummary>, Failure> {
@@ -124,13 +152,35 @@ async fn resolve(
         return Err(Failure::new(CONFLICT, message));
     }
     Ok(match (found.pop_first(), interface) {
-        (None, _) => Resolved::Name(link.into()),
+        (None, _) => {
+            refuse_remote_node(client, name, with_bridges && interface.is_none()).await?;
+            Resolved::Name(link.into())
+        }
         (Some((full_name, _)), None) => Resolved::Name(full_name.clone()),
         (Some((network, (rank, member))), Some(port)) if !rank.is_container => {
             Resolved::BridgePort { peer: peer(all, member, network, port)? }
         }
         (Some((_, (_, node))), Some(port)) => Resolved::Name(interface_of(client, node, port).await?),
     })
+}
+
+/// Fails if a name belongs to a lab node on another host. With `may_be_network`, a network with that name takes precedence.
+async fn refuse_remote_node(client: &Client, name: &str, may_be_network: bool) -> Result<(), Failure> {
+    let info: Info = client.fetch(Call::get(&["info"])).await?;
+    // A user without a home directory has no labs.
+    let Ok(labs) = directory::labs(&info) else { return Ok(()) };
+    let Some((lab, host)) = remote_nodes::find(&labs, name) else { return Ok(()) };
+
+    if may_be_network {
+        let networks: Vec<Network> = client.fetch(Call::get(&["networks"])).await?;
+        if networks.iter().any(|network| network.name == name) {
+            return Ok(());
+        }
+    }
+    Err(Failure::new(
+        CONFLICT,
+        format_args!("node {name} of lab {lab} is on another host; run this command on {host}"),
+    ))
 }
 
 fn label<'a>(container: &'a ContainerSummary, key: &str) -> &'a str {

@@ -9,6 +9,10 @@ use crate::client::Client;
 use crate::failure::Failure;
 
 pub async fn resolve(client: &Client, command: &mut Command) -> Result<(), Failure> {
+    for name in names_to_remove(command) {
+        vswitch_deploy::refuse_node_as_id(client, name).await?;
+    }
+
     let takes_networks = matches!(command, Command::Capture(_) | Command::Inspect(_));
     let names: Vec<&mut String> = match command {
         Command::Trace(args) => args.to.iter_mut().chain([&mut args.from]).collect(),
@@ -19,6 +23,16 @@ pub async fn resolve(client: &Client, command: &mut Command) -> Result<(), Failu
             .await?;
     }
     Ok(())
+}
+
+fn names_to_remove(command: &Command) -> &[String] {
+    match command {
+        Command::Verb(Verb::Rm(args)) | Command::Container(ContainerCommand::Verb(Verb::Rm(args))) => {
+            &args.references.containers
+        }
+        Command::Vm(VmCommand::Rm { vms, .. }) => vms,
+        _ => &[],
+    }
 }
 
 /// Returns the arguments that name containers. `rm` is left out, because scripts run it to make sure that a name is free.
