@@ -61,6 +61,8 @@ pub struct Creator {
     started: Mutex<BTreeMap<String, Option<Instant>>>,
     /// The time at which this command began to start nodes, from which `startup-delay` counts.
     first_start: OnceLock<Instant>,
+    /// The warnings about new nodes that have been printed. Some of them apply to every node.
+    warnings: Mutex<BTreeSet<String>>,
 }
 
 impl Creator {
@@ -89,6 +91,7 @@ impl Creator {
             parse_run,
             started: Mutex::default(),
             first_start: OnceLock::new(),
+            warnings: Mutex::default(),
         }
     }
 
@@ -303,7 +306,7 @@ impl Creator {
             }
             let created: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
             for warning in &created.warnings {
-                warn(warning.replace(&self.current_name(&node.name), node.container.as_str()));
+                self.warn_once(warning.replace(&self.current_name(&node.name), node.container.as_str()));
             }
             self.record_run(node, &created.id).await?;
             return self.run_stage(node, Moment::BeforeLinks).await;
@@ -615,6 +618,12 @@ impl Creator {
         tokio::select! {
             done = work => Ok(done),
             () = stopped(self.stop.clone()) => Err(interrupted()),
+        }
+    }
+
+    fn warn_once(&self, warning: String) {
+        if self.warnings.lock().unwrap_or_else(PoisonError::into_inner).insert(warning.clone()) {
+            warn(warning);
         }
     }
 

@@ -97,7 +97,7 @@ pub use client::reconnect::{Found, ran_before_boot, reconnect, running_shims, wa
 pub use client::rpc::ShimError;
 pub use container::privileges::{can_grant, capability_name, is_resource};
 pub use container::sysctls::check as check_sysctl;
-pub use container::user_changes::has_single_user;
+pub use container::user_changes::{has_single_user, user_changes_warning};
 pub use container::visit::visit_network;
 pub use container::volumes::{path_in, tmpfs_options};
 pub use launch::{Launch, NetworkOwner, stop_settings};

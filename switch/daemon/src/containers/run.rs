@@ -101,6 +101,7 @@ async fn create(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     let wanted = new.spec.settings.port_requests();
     check_not_on_lan(control.snapshot().view(), &wanted, &new.attachments)?;
     let mut warnings = discarded(control, &wanted, &new.attachments);
+    warnings.extend(vswitch_runtime::user_changes_warning(&new.spec));
     let reserved = match start {
         true => {
             let publisher = Publisher { container, name: new.name.clone(), runtime: None };

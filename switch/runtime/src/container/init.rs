@@ -15,7 +15,7 @@ use nix::unistd::setsid;
 use vswitch_proto::api::Exit;
 
 use super::program::Program;
-use super::{mounts, namespaces, sysctls};
+use super::{mounts, namespaces, sysctls, user_changes};
 use crate::cgroup;
 use crate::launch::Launch;
 use crate::protocol::{NO_ROOT, NOT_EXECUTABLE, NOTE_BYTES_MAX, Note, START};
@@ -30,6 +30,9 @@ const LINE_CHARS_MAX: usize = 1000;
 pub(crate) fn run_init(launch: &Launch, has_builder: bool, stdio: [OwnedFd; 3], channel: OwnedFd) -> ! {
     let program = Program::of_container(&launch.spec, &launch.hostname);
     run(stdio, channel, |channel| {
+        if let Some(warning) = user_changes::user_changes_warning(&launch.spec) {
+            report(channel, &Note::Warning(warning), None);
+        }
         if let Some(group) = &launch.cgroup {
             cgroup::enter(group).map_err(cannot("enter the cgroup"))?;
         }

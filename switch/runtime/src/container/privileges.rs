@@ -87,7 +87,9 @@ impl Privileges {
         if self.capabilities != u64::MAX {
             drop_others(self.capabilities).map_err(|error| format!("cannot drop capabilities: {error}"))?;
         }
-        if self.user.is_some() || !self.groups.is_empty() {
+        // Without subordinate IDs, the kernel refuses setgroups(2) even to a process that stays root.
+        let stays_root = self.has_single_user && account.uid == 0 && account.gid == 0;
+        if (self.user.is_some() && !stays_root) || !self.groups.is_empty() {
             become_account(&account).map_err(|error| {
                 format!("cannot switch to user {} and group {}: {error}", account.uid, account.gid)
             })?;

@@ -6,6 +6,7 @@
 use std::env::consts::ARCH;
 
 use seccompiler::{BpfProgram, SeccompAction, SeccompFilter, apply_filter};
+use vswitch_proto::command::LabSpec;
 use vswitch_sys::text;
 
 const SKIPPED_CALLS: &[libc::c_long] = &[
@@ -29,6 +30,17 @@ const SKIPPED_CALLS: &[libc::c_long] = &[
 pub fn has_single_user() -> bool {
     let map = text::read("/proc/self/uid_map").unwrap_or_default();
     matches!(map.split_whitespace().collect::<Vec<_>>()[..], [_, _, "1"])
+}
+
+/// Returns a warning if the user changes of a container's command are pretended. Virtual machines are not affected.
+pub fn user_changes_warning(spec: &LabSpec) -> Option<String> {
+    if !has_single_user() || spec.settings.user.is_some() || spec.sockets.is_some() {
+        return None;
+    }
+
+    let warning = "user changes are only pretended without subordinate IDs, so an entry point that restarts itself as another user \
+                   will loop; with --user root, every user change fails instead";
+    Some(warning.into())
 }
 
 /// Installs the filter for the calling process and its future children. If the kernel lacks seccomp, user changes fail as usual.

@@ -69,3 +69,19 @@ fn system_calls_of_32_bit_programs_still_work() {
         lab.ok(&["run", "--rm", "-v", "/tmp/getpid:/tmp/getpid", "/tmp/getpid"]);
     }
 }
+
+#[test]
+fn a_looping_entry_point_is_explained() {
+    const ENTRY_POINT: &str = r#"if [ "$(id -u)" = 0 ]; then exec setpriv --reuid=65534 sh -c "$0" "$0"; fi"#;
+    let command = ["sh", "-c", ENTRY_POINT, ENTRY_POINT];
+    let explanation = ["user changes are only pretended", "--user root"];
+    let lab = lab_without_ids();
+
+    assert_says(&lab.ctl(&[&["run", "-d", "--name=loop"], &command[..]].concat()).stderr, &explanation);
+    assert_says(&lab.ctl(&["logs", "loop"]).stderr, &explanation);
+    lab.ok(&["rm", "-f", "loop"]);
+    assert_eq!(lab.ctl(&["run", "--rm", "true"]).stderr.matches(explanation[0]).count(), 1);
+
+    let failed = lab.ctl(&[&["run", "--rm", "--user", "root"], &command[..]].concat());
+    assert!(failed.code != 0 && failed.stderr.starts_with("setpriv: "), "{failed:?}");
+}
