@@ -244,7 +244,8 @@ fn a_container_cannot_command_its_daemon_by_whatever_path() {
     if vswitch_needs::Need::Root.is_met() {
         paths.push((&["sh", "-c", "umount /run && exec \"$@\"", "sh"], "/run/vswitch/vswitchd.sock"));
     } else {
-        assert_ne!(lab.exec("box", &["umount", "/run"]).code, 0);
+        let uncover = "umount /run; ! umount /run && test ! -e /run/vswitch";
+        lab.exec_ok("box", &["unshare", "--mount", "sh", "-c", uncover]);
     }
     for (command, socket) in paths {
         let refused = ps("box", command, socket);

@@ -84,13 +84,17 @@ impl Fresh {
         new.map_or_else(|error| Fresh::Daemons(error, Tree::of_all(path)), Fresh::Own)
     }
 
-    /// Attaches the mount at `path`, and returns whether it is the container's own. `content` says what the mount shows.
-    fn attach(self, path: &str, content: &str, warn: &mut dyn FnMut(String)) -> io::Result<bool> {
+    fn is_own(&self) -> bool {
+        matches!(self, Fresh::Own(_))
+    }
+
+    /// Attaches the mount at `path`. `content` says what the mount shows.
+    fn attach(self, path: &str, content: &str, warn: &mut dyn FnMut(String)) -> io::Result<()> {
         match self {
-            Fresh::Own(tree) => tree.attach(Path::new(path)).map(|()| true),
+            Fresh::Own(tree) => tree.attach(Path::new(path)),
             Fresh::Daemons(error, tree) => {
                 warn(format!("{path} shows the daemon's {content}, not the container's: {error}"));
-                tree?.attach_read_only(Path::new(path)).map(|()| false)
+                tree?.attach_read_only(Path::new(path))
             }
         }
     }
@@ -107,6 +111,8 @@ pub(super) fn build(
     mount::make_all_private().step("make the mounts private")?;
     let sources = take_sources(launch)?;
     let volumes = Volumes::take(&launch.spec.settings, &sources.hidden)?;
+    let must_lock_system_mounts = users.is_some() && system_mounts_protect_host(launch, &sources);
+
     match &launch.spec.rootfs {
         None => {
             mount::make_all_read_only().step("make the host's files read-only")?;
@@ -117,18 +123,32 @@ pub(super) fn build(
     }
     // The container's directory is hidden now, but /proc/1/cwd would still lead there.
     chdir("/").step("enter the root directory")?;
-    let has_own_proc = sources.proc.attach("/proc", "processes", warn).step("mount /proc")?;
-    sources.sys.attach("/sys", "network interfaces", warn).step("mount /sys")?;
-    mount::mount_new("tmpfs", Path::new("/dev"), MsFlags::MS_NOSUID, "mode=755,size=64k")
-        .step("mount /dev")?;
-    if let Some(users) = users {
-        users.enter().step("enter the user namespace")?;
-        unshare(CloneFlags::CLONE_NEWNS).step("lock the mounts")?;
+
+    let has_own_proc = sources.proc.is_own();
+    let has_own_sys = sources.sys.is_own();
+    match users {
+        None => mount_system(sources.proc, sources.sys, warn)?,
+        Some(users) if must_lock_system_mounts => {
+            mount_system(sources.proc, sources.sys, warn)?;
+            lock_mounts(users)?;
+            // Only the user namespace that mounted a tmpfs can resize it, so cover the locked ones with the container's own.
+            mount_dev()?;
+            if launch.spec.rootfs.is_none() {
+                mount_temporary_directories(warn)?;
+            }
+        }
+        Some(users) => {
+            lock_mounts(users)?;
+            mount_system(sources.proc, sources.sys, warn)?;
+        }
     }
+
     if has_own_proc {
         protect_proc(launch.host_network, warn);
     }
-    mount::make_read_only(Path::new("/sys")).step("make /sys read-only")?;
+    if has_own_sys {
+        protect_sys(users.is_some()).step("make /sys read-only")?;
+    }
     populate_dev(sources.devices, launch, warn)?;
     mount_own_files(sources.own_files, warn);
     volumes.attach()?;
@@ -136,6 +156,61 @@ pub(super) fn build(
         close_root(launch.spec.rootfs.is_some())?;
     }
     Ok(())
+}
+
+/// Returns whether a container could gain access to the host by removing or changing its /proc, /sys or /dev. Those mounts are
+/// locked only in that case, because a directory with locked submounts cannot be the source of a bind mount or an overlay.
+fn system_mounts_protect_host(launch: &Launch, sources: &Sources) -> bool {
+    let Some(root) = &launch.spec.rootfs else { return true };
+    if !sources.proc.is_own() || !sources.sys.is_own() {
+        return true;
+    }
+
+    // A directory that was prepared for chroot(8) has the host's /proc, /sys and /dev mounted in it.
+    has_submounts(&path_in(root)).unwrap_or(true)
+}
+
+fn has_submounts(directory: &Path) -> io::Result<bool> {
+    let directory = directory.canonicalize()?;
+    Ok(mount::mounted()?.iter().any(|mount| mount.point != directory && mount.point.starts_with(&directory)))
+}
+
+/// Enters the container's user namespace, in which the mounts made so far cannot be removed or made writable.
+fn lock_mounts(users: &UserNs) -> Result<(), MountError> {
+    users.enter().step("enter the user namespace")?;
+    unshare(CloneFlags::CLONE_NEWNS).step("lock the mounts")
+}
+
+/// Mounts /proc, /sys and an empty /dev.
+fn mount_system(proc: Fresh, sys: Fresh, warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
+    proc.attach("/proc", "processes", warn).step("mount /proc")?;
+    sys.attach("/sys", "network interfaces", warn).step("mount /sys")?;
+    mount_dev()
+}
+
+fn mount_dev() -> Result<(), MountError> {
+    mount::mount_new("tmpfs", Path::new("/dev"), MsFlags::MS_NOSUID, "mode=755,size=64k").step("mount /dev")
+}
+
+/// Mounts an empty /tmp and /run.
+fn mount_temporary_directories(warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
+    let private = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
+    mount::mount_new("tmpfs", Path::new("/tmp"), private, "mode=1777").step("mount /tmp")?;
+    if let Err(error) = mount::mount_new("tmpfs", Path::new("/run"), private, "mode=755") {
+        warn(format!("the host's /run stays visible: {error}"));
+    }
+    Ok(())
+}
+
+/// Makes the container's own /sys read-only.
+fn protect_sys(is_rootless: bool) -> io::Result<()> {
+    let sys = Path::new("/sys");
+    // `ip netns exec` mounts a writable sysfs only if it can first unmount /sys. In a user namespace, the kernel allows the new mount
+    // only if another sysfs remains. The container therefore gets two mounts, and `ip` removes only the upper one.
+    if is_rootless {
+        Tree::of(sys)?.attach(sys)?;
+    }
+    mount::make_read_only(sys)
 }
 
 /// Makes the container's root file system read-only, except for volumes. Without a rootfs, only /tmp and /run need to change,
@@ -192,10 +267,7 @@ fn hide(directories: &[PathBuf], warn: &mut dyn FnMut(String)) -> Result<(), Mou
         root_check::all_appearances(directories).step("find the mounts of the daemon's data directory")?;
     // If overlayfs is unavailable, the container sees the host's version of a file in /etc once the host replaces that file.
     let _ = cover_etc();
-    mount::mount_new("tmpfs", Path::new("/tmp"), private, "mode=1777").step("mount /tmp")?;
-    if let Err(error) = mount::mount_new("tmpfs", Path::new("/run"), private, "mode=755") {
-        warn(format!("the host's /run stays visible: {error}"));
-    }
+    mount_temporary_directories(warn)?;
     // Paths under /tmp or /run are already hidden by the new tmpfs mounts.
     for place in places.iter().filter(|path| path.exists()) {
         let flags = private | MsFlags::MS_NOEXEC | MsFlags::MS_RDONLY;

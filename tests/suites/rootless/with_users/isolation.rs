@@ -1,6 +1,7 @@
 //! A rootless container has every power over its own namespaces, and none over any other.
 
 use vswitch_tests::ctl::assert_says;
+use vswitch_tests::docker::IMAGE_FILES;
 use vswitch_tests::rootless::{self, PROBE_FABRIC, REFUSED};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
@@ -151,4 +152,53 @@ fn a_container_does_not_start_without_its_user_namespace() {
     lab.sh(&format!("nsenter --user --target {} sh -c '{limit}'", lab.daemon_pid()));
     assert_says(&lab.fails(&["run", "--rm", "true"], 1), &["user namespace", "user.max_user_namespaces"]);
     lab.assert_reaches("a", "10.0.0.2");
+}
+
+/// Script that writes to the /sys of a nested network namespace, although the container's own /sys is read-only.
+const WRITE_NESTED_SYS: &str = "
+if (echo 1400 >/sys/class/net/lo/mtu); then exit 1; fi
+ip netns add x
+ip -n x link add b0 type bridge
+ip netns exec x sh -c 'echo 16384 >/sys/class/net/b0/bridge/group_fwd_mask'
+";
+
+/// Creates a root file system in /tmp/image, with busybox and iproute2's `ip`.
+fn create_rootfs(host: &Host) {
+    host.sh(IMAGE_FILES);
+    host.sh("cd /tmp/image; rm bin/ip; ip=$(command -v ip); cp $ip bin/ip; cp -L --parents $(ldd $ip | grep -o '/[^ ]*') .
+             mkdir -p run var/run proc sys; chmod -R a+rwX .");
+}
+
+#[test]
+fn a_container_can_change_its_own_mounts() {
+    let lab = Lab::with_ports("rootless");
+    lab.ok(&["run", "--rm", "sh", "-exc", WRITE_NESTED_SYS]);
+    let resize =
+        "for point in /tmp /run /dev; do mount -o remount,size=100m $point; df -h $point | grep 100M; done";
+    lab.ok(&["run", "--rm", "sh", "-exc", resize]);
+
+    create_rootfs(&lab);
+    // The busybox shell may prefer its own `ip`.
+    lab.ok(&[
+        "run",
+        "--rm",
+        "--rootfs=/tmp/image",
+        "sh",
+        "-exc",
+        &WRITE_NESTED_SYS.replace("\nip ", "\n/bin/ip "),
+    ]);
+    let copy_root = "cd /dev/shm; mkdir bind overlay empty; mount --bind / bind; mount -t overlay -o lowerdir=/:empty none overlay
+                     test -e bind/bin/sh; test -e overlay/bin/sh";
+    lab.ok(&["run", "--rm", "--rootfs=/tmp/image", "sh", "-exc", copy_root]);
+}
+
+#[test]
+fn a_container_cannot_uncover_the_hosts_mounts_in_its_rootfs() {
+    let host = Host::new();
+    create_rootfs(&host);
+    host.sh("mount --rbind /proc /tmp/image/proc; mount --rbind /sys /tmp/image/sys");
+    let lab = lab_with_wire(host, &[]);
+
+    let uncover = "for point in /sys /sys /sys /proc /proc; do umount -l $point; done; cat /proc/1/comm; ls /sys/class/net; exit";
+    assert_eq!(lab.ok(&["run", "--rm", "--rootfs=/tmp/image", "sh", "-c", uncover]), "sh\neth0\nlo\n");
 }
