@@ -47,6 +47,21 @@ fn switch_without_root() {
     crate::fast_path::in_kernel::rootless::connect_without_transactions(&lab);
 }
 
+fn run_in_vrf() {
+    let lab = vswitch_tests::Lab::new();
+    lab.sh("mkdir /tmp/cgroup; mount -t cgroup2 -o nsdelegate none /tmp/cgroup; umount /tmp/cgroup");
+    let script = "ip link add v up type vrf table 5; ip vrf exec v ip vrf identify";
+    assert_eq!(lab.ok(&["run", "--rm", "sh", "-ec", script]), "v\n");
+
+    // A container with a limit has its own cgroup, in which `ip` creates more.
+    lab.run_idle("limited", &["--pids-limit=100"]);
+    assert_eq!(lab.exec_ok("limited", &["sh", "-ec", script]), "v\n");
+    lab.ok(&["rm", "-f", "limited"]);
+    lab.sh("grep nsdelegate /proc/mounts");
+    let has_cgroup = || std::path::Path::new("/sys/fs/cgroup/vswitch").exists();
+    vswitch_tests::wait::wait_until("the cgroup is removed", has_cgroup, |exists| !exists);
+}
+
 #[test]
 fn debian_12() {
     run_on(
@@ -60,6 +75,7 @@ fn debian_12() {
                 "direct delivery",
                 direct_wires::direct_delivery_follows_the_receiver_while_the_daemon_is_paused,
             ),
+            ("VRF", run_in_vrf),
             ("netem and CoDel", netem::impairments_match),
         ],
     );

@@ -152,13 +152,17 @@ pub(super) fn enter_that_of(pid: i32) -> io::Result<()> {
     let groups = text::read(format!("/proc/{pid}/cgroup"))?;
     let Some(group) = groups.lines().find_map(|line| line.strip_prefix("0::/")) else { return Ok(()) };
     match hierarchy() {
-        Some(root) if group.starts_with(PARENT) => enter(&root.join(group)),
+        // The process may have moved into a cgroup below the container's.
+        Some(root) if group.starts_with(PARENT) => {
+            enter(&root.join(group.split('/').take(2).collect::<PathBuf>()))
+        }
         _ => Ok(()),
     }
 }
 
 pub fn outside(group: &Path, pids: Vec<i32>) -> Vec<i32> {
-    let inside = fs::read_to_string(group.join("cgroup.procs")).unwrap_or_default();
+    let inside: String =
+        subtree(group).iter().flat_map(|group| fs::read_to_string(group.join("cgroup.procs"))).collect();
     let inside: Vec<i32> = inside.lines().filter_map(|line| line.parse().ok()).collect();
     pids.into_iter().filter(|pid| !inside.contains(pid)).collect()
 }
@@ -188,13 +192,20 @@ pub fn remove(id: &ContainerId) {
 pub fn remove_at_once(id: &ContainerId) -> bool {
     let Some(root) = hierarchy() else { return true };
     let parent = root.join(PARENT);
-    let removed = fs::remove_dir(parent.join(id.to_string()));
+    let removed = subtree(&parent.join(id.to_string())).iter().try_for_each(fs::remove_dir);
     if removed.is_err_and(|error| error.raw_os_error() == Some(libc::EBUSY)) {
         return false;
     }
     // Removing the parent fails harmlessly while another container has a cgroup.
     let _ = fs::remove_dir(parent);
     true
+}
+
+/// Returns a cgroup and those that programs such as `ip vrf exec` have created below it. Children come before their parents.
+fn subtree(group: &Path) -> Vec<PathBuf> {
+    let entries = fs::read_dir(group).into_iter().flatten().flatten();
+    let children = entries.filter(|entry| entry.file_type().is_ok_and(|kind| kind.is_dir()));
+    children.flat_map(|child| subtree(&child.path())).chain([group.into()]).collect()
 }
 
 /// Returns the mount point of the cgroup v2 hierarchy.

@@ -48,6 +48,7 @@ pub(crate) fn run_init(launch: &Launch, has_builder: bool, stdio: [OwnedFd; 3], 
         }
         let terminal = open_terminal(&program, None, channel)?;
         wait_for_start(channel);
+        namespaces::isolate_cgroups();
         sysctls::apply(&launch.spec.settings.sysctls).map_err(setup_failed)?;
         Err(become_program(program, terminal))
     })

@@ -21,6 +21,7 @@ use super::mount_point::make_file;
 use super::root_check;
 use super::volumes::{VolumeError, Volumes, path_in};
 use crate::launch::Launch;
+use vswitch_sys::features::is_in_user_namespace;
 use vswitch_sys::mount::{self, Tree};
 use vswitch_sys::userns::UserNs;
 
@@ -118,6 +119,7 @@ pub(super) fn build(
             mount::make_all_read_only().step("make the host's files read-only")?;
             hide(&sources.hidden, warn)?;
             volumes.make_missing_points(warn)?.seal().step("make the new mount points read-only")?;
+            detach_host_system_mounts();
         }
         Some(root) => enter(&path_in(root), &sources.hidden)?,
     }
@@ -179,6 +181,19 @@ fn has_submounts(directory: &Path) -> io::Result<bool> {
 fn lock_mounts(users: &UserNs) -> Result<(), MountError> {
     users.enter().step("enter the user namespace")?;
     unshare(CloneFlags::CLONE_NEWNS).step("lock the mounts")
+}
+
+/// Removes the host's /proc, /sys and /dev with their submounts. If they were only covered, /proc/mounts would still list them, and
+/// programs such as `ip vrf exec` would try to use them.
+fn detach_host_system_mounts() {
+    // In a user namespace, these mounts are locked, and the kernel needs them to allow a new proc or sysfs.
+    if is_in_user_namespace() {
+        return;
+    }
+
+    for point in ["/proc", "/sys", "/dev"] {
+        while umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok() {}
+    }
 }
 
 /// Mounts /proc, /sys and an empty /dev.

@@ -22,8 +22,8 @@ use nix::unistd::{Pid, sethostname};
 use crate::launch::Launch;
 use vswitch_sys::features::is_in_user_namespace;
 use vswitch_sys::netns::NetNs;
-use vswitch_sys::process;
 use vswitch_sys::userns::UserNs;
+use vswitch_sys::{process, text};
 
 /// Returns the user namespace for a new container, or `None` if the container stays in the daemon's.
 pub(crate) fn user_namespace(launch: &Launch) -> io::Result<Option<UserNs>> {
@@ -70,6 +70,18 @@ pub(super) fn create(launch: &Launch) -> io::Result<()> {
     Ok(sethostname(OsStr::new(&launch.hostname))?)
 }
 
+/// Gives a root daemon's container its own cgroup namespace, as Docker does. The init process must be in its final cgroup.
+///
+/// Programs such as `ip vrf exec` mount cgroup2 if they find no such mount. In the host's cgroup namespace, that would reset the
+/// host's mount options, such as `nsdelegate`. A container that has the host's cgroups as a volume needs the host's paths instead.
+pub(super) fn isolate_cgroups() {
+    let mounts = text::read("/proc/self/mountinfo").unwrap_or_default();
+    if !is_in_user_namespace() && !mounts.contains(" - cgroup2 ") {
+        // The kernel may have no cgroups.
+        let _ = unshare(CloneFlags::CLONE_NEWCGROUP);
+    }
+}
+
 /// Forks a process in the PID and network namespaces of a container. Returns `None` in the child.
 ///
 /// The child starts in the container's network namespace, because the container can read the child's /proc/PID/net at once.
@@ -95,6 +107,11 @@ pub(super) fn join_as_builder(init_pid: i32) -> io::Result<UserNs> {
 pub(super) fn join(init_pid: i32) -> io::Result<()> {
     // The init process can leave its user namespace, but not its PID namespace.
     let users = UserNs::owner_of(open(init_pid, "pid")?)?;
+    if !is_in_user_namespace()
+        && let Ok(cgroups) = open(init_pid, "cgroup")
+    {
+        setns(cgroups, CloneFlags::CLONE_NEWCGROUP)?;
+    }
     // Open all namespace files first, because joining the mount namespace replaces /proc.
     for namespace in ["uts", "ipc", "mnt"].map(|kind| open(init_pid, kind)) {
         setns(namespace?, CloneFlags::empty())?;
