@@ -55,7 +55,7 @@ pub(super) fn create(launch: &Launch) -> io::Result<()> {
     let own = CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWIPC;
     match &launch.network_of {
         Some(owner) => {
-            setns(owner.open("net")?, CloneFlags::CLONE_NEWNET)?;
+            enter_network(&NetNs::from_file(owner.open("net")?)?)?;
             unshare(own)?;
         }
         None if launch.host_network => unshare(own)?,
@@ -86,15 +86,20 @@ pub(super) fn isolate_cgroups() {
 ///
 /// The child starts in the container's network namespace, because the container can read the child's /proc/PID/net at once.
 pub(crate) fn fork_exec(init_pid: i32) -> io::Result<Option<Pid>> {
-    let (pids, network) = (open(init_pid, "pid")?, NetNs::from_file(open(init_pid, "net")?)?);
-    // A rootless daemon may not enter the host's network namespace, even though it is already there.
-    let is_inside = NetNs::current().is_ok_and(|here| here == network);
+    let pids = open(init_pid, "pid")?;
+    let network = NetNs::from_file(open(init_pid, "net")?)?;
     process::fork_after(|| {
-        if !is_inside {
-            setns(&network, CloneFlags::CLONE_NEWNET)?;
-        }
+        enter_network(&network)?;
         Ok(setns(&pids, CloneFlags::CLONE_NEWPID)?)
     })
+}
+
+fn enter_network(network: &NetNs) -> io::Result<()> {
+    // A rootless daemon may not enter the host's network namespace, even though it is already there.
+    if NetNs::current().is_ok_and(|here| here == *network) {
+        return Ok(());
+    }
+    Ok(setns(network, CloneFlags::CLONE_NEWNET)?)
 }
 
 /// Moves the mount builder, a child of [`fork_exec`], into the container's IPC namespace. Returns the container's user namespace.

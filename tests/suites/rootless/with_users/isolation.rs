@@ -202,3 +202,11 @@ fn a_container_cannot_uncover_the_hosts_mounts_in_its_rootfs() {
     let uncover = "for point in /sys /sys /sys /proc /proc; do umount -l $point; done; cat /proc/1/comm; ls /sys/class/net; exit";
     assert_eq!(lab.ok(&["run", "--rm", "--rootfs=/tmp/image", "sh", "-c", uncover]), "sh\neth0\nlo\n");
 }
+
+#[test]
+fn a_container_can_share_the_hosts_network_through_another_container() {
+    let lab = Lab::with_ports("rootless");
+    lab.run_idle("h", &["--net=host"]);
+    let namespace = lab.ok(&["run", "--rm", "--net=container:h", "readlink", "/proc/self/ns/net"]);
+    assert_eq!(namespace, lab.sh("readlink /proc/self/ns/net"));
+}
