@@ -277,6 +277,21 @@ fn a_detached_daemon_is_ready_or_has_reported_its_failure() {
     );
 }
 
+#[test]
+fn a_detached_daemon_releases_its_callers_pipes() {
+    let host = Host::new();
+    let user = User::new(&host);
+    let started =
+        user.run(&["sh", "-c", "/mnt/vswitchd --detach 2>&1 | timeout 60 cat"]).succeeded("the pipe closes");
+    let path = started
+        .lines()
+        .find_map(|line| line.strip_prefix("vswitchd: the log continues in "))
+        .expect(&started);
+
+    host.sh(&format!("kill {}", started.lines().last().unwrap()));
+    wait_until("the log continues", || host.sh(&format!("cat {path}")), |log| log.contains("stopping"));
+}
+
 /// Script that leaves files that the node's user cannot delete, and a link to a directory that must stay.
 const WRITE_AS_DAEMON: &str = "
 mkdir /state/private /state/closed; touch /state/closed/file; chmod 0 /state/closed

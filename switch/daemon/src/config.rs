@@ -65,7 +65,8 @@ pub struct Arguments {
     )]
     #[arg(hide_possible_values = true)]
     pub rootless: Rootless,
-    /// Run in the background; print the process ID and return once the daemon is ready. The log still goes to standard error
+    /// Run in the background; print the process ID and return once the daemon is ready. The log still goes to standard error,
+    /// unless that is a pipe; it then continues in vswitchd.log in the data directory
     #[arg(long)]
     pub detach: bool,
     #[command(flatten)]

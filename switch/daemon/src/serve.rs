@@ -2,8 +2,12 @@
 //!
 //! SIGTERM and SIGINT stop the daemon at any time, even while it waits for something. Containers keep running.
 
+use std::fs::File;
 use std::io::{IsTerminal, Write};
 use std::num::{NonZeroU32, NonZeroUsize};
+use std::os::fd::AsFd;
+use std::os::unix::fs::{FileTypeExt, OpenOptionsExt};
+use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -78,9 +82,28 @@ fn announce_ready(config: &Config) {
     // Without a service manager this has no effect.
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     if config.is_detached {
+        if let Err(error) = release_log_pipe(&config.data_dir) {
+            tracing::warn!(%error, "cannot move the log to a file, so standard error stays open");
+        }
         // The waiting process may have been interrupted.
         let _ = writeln!(std::io::stdout(), "{}", std::process::id());
     }
+}
+
+/// Moves the log to a file if standard error is a pipe, because the caller may be waiting for the pipe to close. Some callers, such
+/// as Node.js, use a socket in place of a pipe.
+fn release_log_pipe(data_dir: &Path) -> std::io::Result<()> {
+    let mut stderr = std::io::stderr();
+    let kind = File::from(stderr.as_fd().try_clone_to_owned()?).metadata()?.file_type();
+    if !(kind.is_fifo() || kind.is_socket()) || journal::is_standard_error() {
+        return Ok(());
+    }
+
+    let path = data_dir.join("vswitchd.log");
+    let log = File::options().append(true).create(true).mode(0o600).open(&path)?;
+    // The caller may have closed the pipe.
+    let _ = writeln!(stderr, "vswitchd: the log continues in {}", path.display());
+    Ok(nix::unistd::dup2_stderr(log)?)
 }
 
 fn start_log(config: &Config) {
