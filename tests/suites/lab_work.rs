@@ -370,3 +370,18 @@ fn a_deleted_veth_interface_is_repaired() {
 fn a_deleted_interface_is_repaired_for_a_user() {
     a_node_with_a_deleted_interface_is_repaired("rootless");
 }
+
+#[test]
+fn a_nested_rootless_lab_run_suggests_lab_exec() {
+    let host = Host::new();
+    let user = User::new(&host);
+    let _daemon = user.starts_daemon("", &[]);
+    write(&host, PAIR, WIRE);
+    user.ok(&["lab", "up", FILE]);
+
+    let nested = |verb| {
+        user.ctl(&["lab", "run", "--name=x", "a", "/mnt/vswitchctl", "lab", verb, "--name=x", "b", "true"])
+    };
+    assert_says(&nested("run").stderr, &["lab run cannot be nested", "lab exec"]);
+    nested("exec").succeeded("lab exec");
+}

@@ -43,6 +43,11 @@ pub async fn run(
         return Err(refused(FAILED, "is not among the processes visible here; run this where vswitchd runs"));
     }
     visit_network(pid.cast_signed(), resolv_conf.as_deref(), warn).map_err(|error| match error.kind() {
+        // Under a rootless `lab run`, this process is root in one node's user namespace, which has no power over the others.
+        ErrorKind::PermissionDenied if nix::unistd::geteuid().is_root() => refused(
+            FAILED,
+            "cannot be entered with this process's privileges (lab run cannot be nested with a rootless daemon); use lab exec",
+        ),
         ErrorKind::PermissionDenied => {
             refused(FAILED, "belongs to another user; use sudo -E, or use lab exec")
         }
