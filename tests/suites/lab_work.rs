@@ -385,3 +385,11 @@ fn a_nested_rootless_lab_run_suggests_lab_exec() {
     assert_says(&nested("run").stderr, &["lab run cannot be nested", "lab exec"]);
     nested("exec").succeeded("lab exec");
 }
+
+#[test]
+fn lab_up_names_a_slow_command() {
+    let lab = Lab::new();
+    write(&lab, "a: {exec: [sleep 1000]}", "");
+    let up = Process::spawn(&lab, &["vswitchctl", "lab", "up", FILE]);
+    up.wait_for("waiting for a command in node a: sleep 1000");
+}

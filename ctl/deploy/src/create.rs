@@ -6,7 +6,7 @@ use std::sync::{Mutex, MutexGuard, OnceLock, PoisonError};
 use std::time::Duration;
 
 use ipnet::IpNet;
-use tokio::time::{Instant, sleep, sleep_until};
+use tokio::time::{Instant, sleep, sleep_until, timeout};
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
@@ -38,6 +38,9 @@ const STARTUP: Duration = Duration::from_millis(500);
 
 /// Interval between checks of a node that other nodes wait for.
 const POLL: Duration = Duration::from_millis(250);
+
+/// Time after which the user is told that a node's command is still running.
+const SLOW_COMMAND: Duration = Duration::from_secs(4);
 
 /// The state needed to create a lab's nodes and links on this host.
 #[derive(Debug)]
@@ -576,7 +579,8 @@ impl Creator {
         commands: Vec<(&[String], bool)>,
     ) -> Result<(), Failure> {
         for (command, may_fail) in commands {
-            if let Err(reason) = self.interruptible(container.exec(command)).await?
+            if let Err(reason) =
+                self.interruptible(report_if_slow(node, command, container.exec(command))).await?
                 && !may_fail
             {
                 self.check_running(node).await?;
@@ -664,6 +668,17 @@ impl Creator {
             finished => finished,
         }
     }
+}
+
+/// Waits for a node's command, and tells the user if it takes long.
+async fn report_if_slow<T>(node: &Node, command: &[String], running: impl Future<Output = T>) -> T {
+    let mut running = std::pin::pin!(running);
+    if let Ok(result) = timeout(SLOW_COMMAND, &mut running).await {
+        return result;
+    }
+
+    complain(format_args!("waiting for a command in node {}: {}", node.name, command.join(" ")));
+    running.await
 }
 
 /// Where an external container runs.
