@@ -393,3 +393,25 @@ fn lab_up_names_a_slow_command() {
     let up = Process::spawn(&lab, &["vswitchctl", "lab", "up", FILE]);
     up.wait_for("waiting for a command in node a: sleep 1000");
 }
+
+#[test]
+#[ignore = "it takes minutes; `make soak` runs it"]
+fn soak_a_full_mesh_comes_up_with_a_starved_daemon() {
+    const NODES: usize = 35;
+    let nodes: Vec<String> = (1..=NODES).map(|node| format!("n{node}: {{}}")).collect();
+    let pairs = (1..=NODES).flat_map(|a| (1..a).map(move |b| (a, b)));
+    let links: Vec<String> =
+        pairs.map(|(a, b)| format!("{{endpoints: ['n{a}:eth{b}', 'n{b}:eth{a}']}}")).collect();
+    let lab = Lab::new();
+    write(&lab, &nodes.join(", "), &links.join(", "));
+
+    let mut up = Process::spawn(&lab, &["vswitchctl", "lab", "up", FILE]);
+    while up.try_wait().is_none() {
+        lab.pause();
+        std::thread::sleep(std::time::Duration::from_millis(800));
+        lab.resume();
+        std::thread::sleep(std::time::Duration::from_millis(200));
+    }
+    assert_eq!(up.wait(), 0, "{}", up.output());
+    assert_eq!(lab.ports().len(), NODES * NODES);
+}

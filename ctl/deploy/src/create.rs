@@ -25,13 +25,12 @@ use vswitch_proto::command::{
 };
 use vswitch_proto::id::Name;
 
-use crate::RunParser;
-use crate::about;
 use crate::container::Container;
 use crate::engine::{Engine, Inspected, Runtime, is_of_container, runtime_of, runtimes};
 use crate::records::{Records, run_of};
 use crate::remove::Remover;
 use crate::vm::nodes::Vms;
+use crate::{RunParser, about, node_timeout};
 
 /// Time for which a new node must keep running to count as started.
 const STARTUP: Duration = Duration::from_millis(500);
@@ -307,7 +306,8 @@ impl Creator {
             if let Some(vm) = &node.extras.vm {
                 self.interruptible(self.vms.prepare(&self.client, node, vm, &mut request)).await??;
             }
-            let created: Created = self.client.fetch(Call::post(&["containers"]).body(&request)).await?;
+            let call = Call::post(&["containers"]).timeout(node_timeout(request.networks.len()));
+            let created: Created = self.client.fetch(call.body(&request)).await?;
             for warning in &created.warnings {
                 self.warn_once(warning.replace(&self.current_name(&node.name), node.container.as_str()));
             }
@@ -441,7 +441,8 @@ impl Creator {
             id: None,
             runtime: None,
         };
-        let created: Created = self.client.fetch(Call::post(&["containers", "adopt"]).body(&request)).await?;
+        let call = Call::post(&["containers", "adopt"]).timeout(node_timeout(request.networks.len()));
+        let created: Created = self.client.fetch(call.body(&request)).await?;
         created.warnings.iter().for_each(warn);
         Ok(())
     }

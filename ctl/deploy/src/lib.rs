@@ -60,3 +60,8 @@ pub type RunParser = fn(Vec<String>) -> Result<vswitch_proto::api::Run, Failure>
 fn about(what: &str, failure: &Failure) -> Failure {
     Failure::new(failure.code().max(FAILED), format_args!("{what}: {failure}"))
 }
+
+/// Returns how long to wait for a request that creates or removes a node with its links. vswitchd has a deadline for each link.
+fn node_timeout(links: usize) -> Option<std::time::Duration> {
+    vswitch_cli::client::ANSWER_TIMEOUT.checked_mul(u32::try_from(links + 1).ok()?)
+}

@@ -110,7 +110,8 @@ impl Remover {
             return self.disconnect(status, |_| true).await;
         }
         if let Some(id) = status.id_in_daemon() {
-            self.perform(Call::delete(&["containers", id]).query("force", "true")).await?;
+            let call = Call::delete(&["containers", id]).query("force", "true");
+            self.perform(call.timeout(crate::node_timeout(status.links.len()))).await?;
         }
         if status.kind == Kind::Vm.as_str() {
             crate::vm::remove_relays(&self.client, &status.container_id).await?;

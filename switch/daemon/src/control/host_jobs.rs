@@ -17,7 +17,8 @@ use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{Daemon, error};
 use vswitch_state::plan::{self, Action, Attach};
 
-/// Maximum time that a change waits for the host jobs of the containers that it modifies.
+/// Maximum time that a change waits for each host job of the containers that it modifies. There is no limit for all jobs
+/// together, because a container with many interfaces makes slow but steady progress on a busy machine.
 const OWN_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// Maximum time that a change waits for other containers' hosts files to be rewritten, so that new names resolve when the
@@ -139,24 +140,23 @@ impl Begun {
     /// # Errors
     /// Fails if a job for one of the change's own containers fails or times out.
     pub async fn done(self) -> Result<(), Error> {
-        let own = async {
-            let mut outcome = Ok(());
-            for answer in self.own {
-                // No reply means that a job of a later change superseded this job.
-                if let Ok(Some(reason)) = answer.await {
-                    outcome = outcome.and(Err(error(ErrorKind::Failed, reason)));
-                }
+        let mut outcome = Ok(());
+        for answer in self.own {
+            let Ok(reply) = tokio::time::timeout(OWN_TIMEOUT, answer).await else {
+                let message = format!(
+                    "the change was not applied to the host within {} seconds: see the vswitchd log",
+                    OWN_TIMEOUT.as_secs()
+                );
+                outcome = Err(error(ErrorKind::Failed, message));
+                break;
+            };
+
+            // No reply means that a job of a later change superseded this job.
+            if let Ok(Some(reason)) = reply {
+                outcome = outcome.and(Err(error(ErrorKind::Failed, reason)));
             }
-            outcome
-        };
-        let late = || {
-            let message = format!(
-                "the change was not applied to the host within {} seconds: see the vswitchd log",
-                OWN_TIMEOUT.as_secs()
-            );
-            Err(error(ErrorKind::Failed, message))
-        };
-        let outcome = tokio::time::timeout(OWN_TIMEOUT, own).await.unwrap_or_else(|_| late());
+        }
+
         let others = async {
             for answer in self.others {
                 // The job queues report failures for other containers themselves.
@@ -373,5 +373,27 @@ pub fn wanted(action: &Action) -> Wanted {
         Action::SetLink { container, port, .. } => Wanted::Link(*container, *port),
         Action::WriteHosts { container, .. } => Wanted::Names(*container),
         Action::Publish { container, .. } | Action::Unpublish { container } => Wanted::Published(*container),
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    async fn wait_for_jobs(count: usize, job_duration: Duration) -> Result<(), Error> {
+        let (replies, own): (Vec<_>, Vec<_>) = (0..count).map(|_| oneshot::channel()).unzip();
+        tokio::spawn(async move {
+            for reply in replies {
+                tokio::time::sleep(job_duration).await;
+                let _ = reply.send(None);
+            }
+        });
+        Begun { own, others: Vec::new() }.done().await
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_change_times_out_only_without_progress() {
+        assert!(wait_for_jobs(34, OWN_TIMEOUT / 2).await.is_ok());
+        assert!(wait_for_jobs(34, OWN_TIMEOUT * 2).await.is_err());
     }
 }
