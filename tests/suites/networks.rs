@@ -319,3 +319,21 @@ fn prefixes_with_leading_zeros_are_refused() {
     let pod = vswitch_tests::cni::Pod::new(&lab, "pod").with("subnet", "010.5.0.0/24".into());
     assert!(pod.fails(&lab, "ADD", 7).contains("leading zeros"));
 }
+
+#[test]
+fn an_invalid_overlay_network_creates_no_cluster() {
+    let lab = Lab::new();
+    for (flag, advice) in [
+        ("--opt=encryted", "did you mean encrypted?"),
+        ("--opt=vxlan.id=0x", "vxlan.id"),
+        ("--subnet=10.1.2.3/16", "did you mean 10.1.0.0/16?"),
+        ("--route=10.9.0.0/16=192.0.2.7", "192.0.2.7"),
+    ] {
+        let message = lab.fails(&["network", "create", "-d", "overlay", flag, "x"], 2);
+        assert!(message.contains(advice), "{message}");
+        assert!(!lab.path(vswitch_tests::lab::DATA_DIR).join("cluster/identity").exists(), "{flag}");
+    }
+
+    lab.ok(&["network", "create", "-d", "overlay", "--opt=encrypted", "x"]);
+    assert!(lab.path(vswitch_tests::lab::DATA_DIR).join("cluster/identity").exists());
+}

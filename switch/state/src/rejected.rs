@@ -504,7 +504,14 @@ pub(super) fn driver_name(driver: Driver) -> &'static str {
 /// Returns advice for an option that a driver does not accept.
 fn other_options(name: &str, driver: Driver) -> String {
     let accepted = NetworkOption::listed().filter(|option| option.supports(driver));
-    let names = accepted.map(|option| option.name).collect::<Vec<_>>().join(", ");
+    let names: Vec<&str> = accepted.map(|option| option.name).collect();
+    if NetworkOption::named(name).is_none()
+        && let Some(meant) = vswitch_proto::text::nearest(name, names.iter().copied())
+    {
+        return format!("did you mean {meant}?");
+    }
+
+    let names = names.join(", ");
     let hint = match NetworkOption::named(name) {
         Some(option) if option.only == Some(Driver::Overlay) && driver != Driver::Overlay => {
             "it needs -d overlay; "

@@ -18,7 +18,7 @@ use crate::shared::{cluster_failed, error, random_bytes, rejected};
 use vswitch_consensus::service::ClusterError;
 use vswitch_datapath::frame::headers::VLAN_TAG_BYTES;
 use vswitch_proto::command::options::{LAN_OPTION, MTU_MIN, MTU_OPTION, OptionValues};
-use vswitch_proto::key_exchange;
+use vswitch_proto::{key_exchange, stored};
 use vswitch_state::Rejected;
 use vswitch_state::shared::{Shared, SharedApplied};
 
@@ -33,6 +33,12 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
         return Err(error(ErrorKind::NoQuorum, reason));
     }
     if control.daemon.config.cluster_store.is_none() {
+        // An invalid request must not leave a new cluster behind.
+        if cluster.state().nodes().next().is_none() {
+            let (asked, _) = plan(control, request.clone(), id).await?;
+            Shared::check_first_network(&asked.command, stored::newest())
+                .map_err(|reason| rejected(&reason))?;
+        }
         cluster.ensure_cluster().await.map_err(cluster_failed)?;
     }
     check_can_encrypt(&cluster.state(), &request)?;

@@ -14,6 +14,16 @@ use super::super::{NETWORKS_MAX, ipam, options};
 use super::{Network, Rejected, Shared, SharedApplied};
 
 impl Shared {
+    /// Checks the options, subnets and routes of a network as a new cluster with this protocol level would.
+    pub fn check_first_network(request: &CreateNetwork, level: u8) -> Result<(), Rejected> {
+        let mut empty = Shared { level, ..Shared::new() };
+        match empty.create_network(NodeId(1), request, 0) {
+            // The new cluster's node does not exist yet.
+            Ok(_) | Err(Rejected::InvalidOption { mistake: Mistake::OtherNode, .. }) => Ok(()),
+            Err(rejected) => Err(rejected),
+        }
+    }
+
     pub(super) fn create_network(
         &mut self,
         from: NodeId,
