@@ -225,3 +225,24 @@ fn a_renamed_interface_goes_on_also_after_a_restart_of_the_daemon() {
     lab.assert_reaches("victim", "beside");
     lab.ok(&["rm", "-f", "victim"]);
 }
+
+#[test]
+fn an_exit_is_not_reported_as_a_deleted_interface() {
+    let lab = Lab::with_ports("veth");
+    lab.run_idle("exiting", &[]);
+    lab.run_idle("victim", &[]);
+
+    // A stopped shim reports the exit late, as on a busy host.
+    let init = lab.inspect("exiting").state.pid;
+    let shim = lab.sh(&format!("cut -d ' ' -f 4 /proc/{init}/stat"));
+    lab.sh(&format!("kill -STOP {}; kill -KILL {init}", shim.trim()));
+    wait_until("the interface is gone", || port(&lab, "exiting", "bridge"), |port| !port.up);
+
+    // The search that finds this deletion also finds the other one.
+    inside(&lab, "victim", "ip link delete eth0");
+    lab.wait_for_log("the interface has been restored");
+    assert_eq!(lab.log().matches("was deleted inside the container").count(), 1, "{}", lab.log());
+
+    lab.sh(&format!("kill -CONT {shim}"));
+    assert_eq!(lab.wait_until_exited("exiting"), 137);
+}

@@ -45,6 +45,12 @@ pub fn port_died(control: &Control, port: PortId) {
     let mut connected = seen.local.endpoints().filter_map(|e| Some((e, e.interface.as_ref()?)));
     let Some((endpoint, interface)) = connected.find(|(_, interface)| interface.port == port) else { return };
     let Some(container) = seen.local.container(&endpoint.container) else { return };
+
+    // When a container exits, the kernel may delete its interfaces before the shim has reported the exit.
+    if control.host.namespaces.has_exited(container) {
+        return;
+    }
+
     let problem = Some(Problem::deleted(container));
     port_problems::report(&control.daemon, container, &interface.name(), port, problem);
 }

@@ -99,6 +99,11 @@ impl Namespaces {
         Some(self.init_processes.sandbox(&container.id, path))
     }
 
+    /// Returns whether the process of a container that vswitchd runs has exited. This reads only /proc, so it does not block.
+    pub fn has_exited(&self, container: &Container) -> bool {
+        container.lab().is_some() && self.of(container).open().is_err_and(|error| error.is_absence())
+    }
+
     /// Returns whether a missing interface can be recreated. For a Docker container, this requires that its namespace can be
     /// opened.
     pub async fn can_recreate_interface(&self, container: &Container) -> bool {
