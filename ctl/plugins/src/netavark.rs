@@ -27,7 +27,9 @@ use vswitch_proto::id::{InterfaceName, Name};
 use vswitch_proto::port_syntax::{self, PUBLISH_OPTION, PUBLISHED_TWICE};
 
 use crate::input;
-use crate::switch::{Given, Switch, Wanted, container_id, container_name, finish, told, value};
+use crate::switch::{
+    Given, Switch, Wanted, container_id, container_name, finish, request_address, told, value,
+};
 
 /// Version of netavark's plugin API.
 const API: &str = "1.0.0";
@@ -377,15 +379,7 @@ fn settings(options: &Options) -> Result<EndpointConfig, String> {
         (config.ingress, config.egress) = (Some(rate), Some(rate));
     }
     for ip in options.static_ips.iter().flatten().filter(|ip| !ip.is_unspecified()) {
-        let is_second = match ip {
-            IpAddr::V4(ip) => config.ipv4.replace(*ip).is_some(),
-            IpAddr::V6(ip) => config.ipv6.replace(*ip).is_some(),
-        };
-        if is_second {
-            return Err(format!(
-                "{ip} is a second address of the same family; an interface can have one IPv4 and one IPv6 address"
-            ));
-        }
+        request_address(&mut config.ipv4, &mut config.ipv6, *ip)?;
     }
     let mac = options.static_mac.as_deref().filter(|mac| !mac.is_empty());
     config.mac = mac.map(|mac| mac.parse().map_err(|error| format!("{mac}: {error}"))).transpose()?;

@@ -4,7 +4,7 @@ use std::collections::BTreeMap;
 use std::env;
 use std::fs;
 use std::io::{self, Write};
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
 use std::process::ExitCode;
@@ -29,6 +29,28 @@ const ARRIVAL_PAUSE: Duration = Duration::from_millis(50);
 
 /// File that holds the host's random boot ID. Containers do not survive a reboot, so the ID is stable for their lifetime.
 const BOOT_ID: &str = "/proc/sys/kernel/random/boot_id";
+
+/// Adds `ip` to the addresses that a runtime requests for an interface. An address may be repeated, because `podman network reload`
+/// appends the container's current addresses to the configured ones.
+///
+/// # Errors
+/// Fails if a different address of the same family was already requested.
+pub fn request_address(
+    ipv4: &mut Option<Ipv4Addr>,
+    ipv6: &mut Option<Ipv6Addr>,
+    ip: IpAddr,
+) -> Result<(), String> {
+    let previous = match ip {
+        IpAddr::V4(ip) => ipv4.replace(ip).map(IpAddr::V4),
+        IpAddr::V6(ip) => ipv6.replace(ip).map(IpAddr::V6),
+    };
+    if previous.is_some_and(|previous| previous != ip) {
+        return Err(format!(
+            "{ip} is a second address of the same family; an interface can have one IPv4 and one IPv6 address"
+        ));
+    }
+    Ok(())
+}
 
 /// A client for the daemon.
 pub struct Switch {

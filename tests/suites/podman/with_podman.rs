@@ -97,6 +97,33 @@ fn podman_5_connects_containers_by_netavark() {
 }
 
 #[test]
+fn a_network_reload_keeps_addresses_and_ports() {
+    let Some(podman) = Podman::with_netavark() else { return };
+    podman.does(&[
+        "network",
+        "create",
+        "-d",
+        "vswitch",
+        "--subnet=10.9.0.0/24",
+        "--ipv6",
+        "--subnet=fd09::/64",
+        "n",
+    ]);
+    podman.serves("fixed", &["--network=n", "--ip=10.9.0.9", "--ip6=fd09::9", "-p", "8080:80"]);
+    podman.serves("plain", &["--network=n"]);
+    let assigned = podman.address("plain", "n");
+
+    for _ in 0..2 {
+        podman.does(&["network", "reload", "--all"]);
+
+        assert_says(&podman.within("fixed", &["ip", "address"]), &["10.9.0.9/24", "fd09::9/64"]);
+        assert_eq!(podman.address("plain", "n"), assigned);
+        assert_eq!(fetch(&podman, &[], "http://127.0.0.1:8080/"), "fixed");
+        assert_eq!(podman.within("plain", &["wget", "-qO-", "http://10.9.0.9/"]), "fixed");
+    }
+}
+
+#[test]
 fn networks_come_and_go_while_a_container_runs() {
     let Some(podman) = Podman::with_netavark() else { return };
     podman.creates_network("blue", "10.5.0.0/24");
@@ -564,6 +591,19 @@ fn podman<'a>(args: &[&'a str]) -> Vec<&'a str> {
     [&settings[..], &["podman", "--storage-driver=vfs"], args].concat()
 }
 
+fn a_rootless_network_reload_keeps_a_fixed_address(user: &User<'_>) {
+    user.does(&podman(&["network", "create", "-d", "vswitch", "--subnet=10.9.0.0/24", "n"]));
+    let run = "run -d --name=fixed --network=n --ip=10.9.0.9 --rootfs /tmp/own/image sleep 1000";
+    user.does(&podman(&run.split(' ').collect::<Vec<_>>()));
+
+    user.does(&podman(&["network", "reload", "--all"]));
+    assert_says(&user.does(&podman(&["exec", "fixed", "ip", "address"])), &["10.9.0.9/24"]);
+
+    user.does(&podman(&["rm", "-f", "-t", "0", "fixed"]));
+    user.does(&podman(&["network", "rm", "n"]));
+    user.ok(&["network", "rm", "n"]);
+}
+
 #[test]
 fn an_ordinary_users_podman_has_a_daemon_of_that_user() {
     let Some(host) = Host::with_newer_podman() else { return };
@@ -602,6 +642,7 @@ fn an_ordinary_users_podman_has_a_daemon_of_that_user() {
     // Only the container that vswitchd runs is known to have no power over the fabric.
     assert_eq!(user.ok(&["port", "ls", "--format={{.container}} {{.path}}"]), "web tap\nlab fast\n");
     user.does(&podman(&["rm", "-f", "-t", "0", "web"]));
+    a_rootless_network_reload_keeps_a_fixed_address(&user);
     assert_eq!(user.ok(&["ps", "-a", "--format={{.Names}}"]), "lab\n");
     user.ok(&["rm", "-f", "lab"]);
     assert!(!daemon.output().contains("WARN"), "{}", daemon.output());

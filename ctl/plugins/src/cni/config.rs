@@ -4,7 +4,7 @@
 //! misspelled key would otherwise be silently ignored.
 
 use std::collections::BTreeMap;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::{Ipv4Addr, Ipv6Addr};
 use std::path::PathBuf;
 
 use serde::Deserialize;
@@ -19,6 +19,7 @@ use vswitch_proto::id::{MacAddr, Name};
 use super::failure::Failure;
 use super::spelling::{self, ATTACHMENT_LISTS};
 use super::version::{Step, Version};
+use crate::switch::request_address;
 use crate::switch::value;
 
 /// Names under which this plugin is installed.
@@ -347,16 +348,9 @@ impl RuntimeConfig {
     pub(super) fn add_address(&mut self, place: &str, text: &str) -> Result<(), Failure> {
         let address = address::ip(text.split_once('/').map_or(text, |(address, _)| address));
         let invalid = || Failure::config(format!("{place} has {text:?}, which is not an IP address"));
-        let is_second = match address.map_err(|_| invalid())? {
-            IpAddr::V4(ip) => self.ipv4.replace(ip).is_some_and(|other| other != ip),
-            IpAddr::V6(ip) => self.ipv6.replace(ip).is_some_and(|other| other != ip),
-        };
-        let message = || {
-            format!(
-                "{place} adds a second address of the same family; an interface can have one IPv4 and one IPv6 address"
-            )
-        };
-        if is_second { Err(Failure::config(message())) } else { Ok(()) }
+        let address = address.map_err(|_| invalid())?;
+        request_address(&mut self.ipv4, &mut self.ipv6, address)
+            .map_err(|reason| Failure::config(format!("{place}: {reason}")))
     }
 }
 
