@@ -29,7 +29,7 @@ pub(crate) fn names(lease: &Lease) -> impl Iterator<Item = &Name> {
 
 impl<'a> View<'a> {
     /// Whether the container of a lease can serve clients, as far as this node knows.
-    pub(crate) fn can_serve(self, lease: &Lease) -> bool {
+    pub fn can_serve(self, lease: &Lease) -> bool {
         if lease.node == self.me {
             return self.local.endpoint(&lease.endpoint).is_some();
         }

@@ -93,7 +93,7 @@ rm -rf /tmp/image
 "#;
 
 /// Script that imports an image with Debian's nginx and curl. Its start page takes many full-size packets.
-const NGINX_IMAGE: &str = r#"
+pub const NGINX_IMAGE: &str = r#"
 programs="/usr/sbin/nginx /usr/bin/curl"
 libraries=$(ldd $programs | grep -o '/[^ ]*\.so[^ ]*' | sort -u)
 mkdir -p /tmp/site/var/www/html

@@ -49,3 +49,5 @@ mod replicas;
 mod resolver;
 #[path = "run_flags.rs"]
 mod run_flags;
+#[path = "services.rs"]
+mod services;

@@ -21,6 +21,7 @@ use vswitch_state::{State, View};
 use vswitch_sys::lock;
 
 pub(super) mod proxy;
+mod replicas;
 mod resolver;
 pub mod search;
 

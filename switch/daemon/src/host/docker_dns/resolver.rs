@@ -9,6 +9,7 @@ use tokio::time::timeout;
 use vswitch_proto::id::ContainerId;
 
 use super::proxy::Response;
+use super::replicas::{self, Pings};
 use super::search::{Directory, Endpoint, SearchList};
 use crate::shared::Daemon;
 use vswitch_datapath::forward::{EntryPoint, Ingress};
@@ -28,11 +29,18 @@ pub struct Resolver {
     endpoints: Mutex<Vec<Endpoint>>,
     /// Whether a query has already waited in vain for a description of these endpoints.
     has_timed_out: AtomicBool,
+    pings: Pings,
 }
 
 impl Resolver {
     pub fn new(daemon: Arc<Daemon>, directory: watch::Receiver<Arc<Directory>>) -> Resolver {
-        Resolver { daemon, directory, endpoints: Mutex::default(), has_timed_out: AtomicBool::new(false) }
+        Resolver {
+            daemon,
+            directory,
+            endpoints: Mutex::default(),
+            has_timed_out: AtomicBool::new(false),
+            pings: Pings::default(),
+        }
     }
 
     pub fn set_endpoints(&self, new: Vec<Endpoint>) {
@@ -82,13 +90,16 @@ impl Resolver {
                 (!own.any(|ip| ip == address)).then(|| list.records())?
             }
             None => {
-                record = list.find(&name)?;
-                let addresses = record
-                    .addresses
-                    .values()
-                    .chain(record.aliases.values())
-                    .flat_map(|ips| ips.iter().copied());
-                unconfirmed = (!directory.describes(&lock(&self.endpoints))).then(|| addresses.collect());
+                let found = list.find(&name)?;
+                let addresses = replicas::addresses(&self.daemon, &found, &self.pings).await;
+                if addresses.is_empty() {
+                    return None;
+                }
+
+                if !directory.describes(&lock(&self.endpoints)) {
+                    unconfirmed = Some(addresses.clone());
+                }
+                record = found.into_record(addresses);
                 vec![&record]
             }
         };

@@ -48,10 +48,35 @@ pub struct Endpoint {
     pub has_others: bool,
 }
 
+/// The addresses that a name leads to.
+pub struct Found {
+    host: String,
+    domain: String,
+    /// The asking container's endpoint in the network that has the name.
+    pub endpoint: ContainerId,
+    /// The endpoints of this host's Docker containers that have the name.
+    pub local: Vec<ContainerId>,
+    /// The addresses in vswitch's records, which lack a new container until the cluster has recorded its names.
+    pub recorded: Vec<IpAddr>,
+}
+
+impl Found {
+    /// Returns a table with a single record, which maps the name to these addresses.
+    pub fn into_record(self, addresses: Vec<IpAddr>) -> Names {
+        let mut names = Names { network: self.domain.as_str().into(), ..Names::default() };
+        let table =
+            if is_alias(&self.host, &self.domain) { &mut names.aliases } else { &mut names.addresses };
+        table.insert(self.host.into(), addresses.into());
+        names
+    }
+}
+
 /// The networks of one container, in the order in which they are searched.
 pub struct SearchList<'a>(Vec<Searched<'a>>);
 
 struct Searched<'a> {
+    directory: &'a Directory,
+    endpoint: ContainerId,
     /// This is `None` until Docker has described the endpoint.
     member: Option<&'a Member>,
     local: Option<&'a LocalNames>,
@@ -99,7 +124,7 @@ impl Directory {
         let searched = |Endpoint { id, has_others }| {
             let member = self.members.get(&id);
             let local = member.and_then(|member| self.names.get(&member.network));
-            Searched { member, local, records: records(&id), has_others }
+            Searched { directory: self, endpoint: id, member, local, records: records(&id), has_others }
         };
         let mut networks: Vec<_> = endpoints.iter().copied().chain(foreign).map(searched).collect();
         networks.sort_by_key(|network| {
@@ -115,8 +140,8 @@ impl<'a> SearchList<'a> {
         self.0.iter().filter_map(|network| network.records).collect()
     }
 
-    /// Returns a table with just the record for `name`, or `None` if the name is for Docker's resolver.
-    pub fn find(&self, asked: &str) -> Option<Names> {
+    /// Looks up a name. Returns `None` if the name is for Docker's resolver.
+    pub fn find(&self, asked: &str) -> Option<Found> {
         let name = &*asked.to_ascii_lowercase();
         let qualified = name.rmatch_indices('.').map(|(at, _)| (&name[..at], &name[at + 1..]));
         for (host, domain) in [(name, "")].into_iter().chain(qualified) {
@@ -125,16 +150,21 @@ impl<'a> SearchList<'a> {
             let linked = networks.clone().filter_map(|network| Some((network, link(network)?)));
             let direct = networks.filter(|network| link(network).is_none());
             for (network, target) in linked.chain(direct.map(|network| (network, host))) {
-                let is_local = network.local(target).is_some();
-                let addresses = network.addresses(target, domain);
-                if let Some(addresses) = addresses.filter(|_| network.has_others || !is_local) {
-                    let mut names = Names { network: domain.into(), ..Names::default() };
-                    let table =
-                        if is_alias(host, domain) { &mut names.aliases } else { &mut names.addresses };
-                    table.insert(host.into(), addresses.to_vec().into());
-                    return Some(names);
-                } else if is_local {
+                let local = network.local_endpoints(target);
+                if !local.is_empty() && !network.has_others {
                     return None;
+                }
+
+                let recorded = network.addresses(target, domain).unwrap_or_default().to_vec();
+                if !local.is_empty() || !recorded.is_empty() {
+                    let endpoint = network.endpoint;
+                    return Some(Found {
+                        host: host.into(),
+                        domain: domain.into(),
+                        endpoint,
+                        local,
+                        recorded,
+                    });
                 }
             }
         }
@@ -183,6 +213,13 @@ impl<'a> Searched<'a> {
 
     fn local(&self, name: &str) -> Option<&'a BTreeSet<ContainerId>> {
         self.local?.get(name)
+    }
+
+    /// Returns the endpoints in this network of the local containers that have a name.
+    fn local_endpoints(&self, name: &str) -> Vec<ContainerId> {
+        let containers = self.local(name).into_iter().flatten();
+        let endpoints = containers.flat_map(|container| &self.directory.endpoints[container]);
+        endpoints.filter(|id| self.directory.members[*id].network == self.name()).copied().collect()
     }
 
     fn addresses(&self, host: &str, domain: &str) -> Option<&'a [IpAddr]> {

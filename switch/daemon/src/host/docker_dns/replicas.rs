@@ -1,0 +1,96 @@
+//! Chooses the [replicas](vswitch_state::replicas) that a name leads to while one of them is starting.
+//!
+//! A server may look up its own name and bind every address in the response. At that time, the cluster may not have recorded the
+//! container's names. The periodic checks of other nodes may not have begun either, because they cover only names that are shared.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::sync::Arc;
+use std::time::Duration;
+
+use tokio::sync::Mutex;
+use tokio::task::JoinSet;
+use tokio::time::timeout;
+use vswitch_consensus::observer::Unobserved;
+use vswitch_consensus::service::PeerContact;
+use vswitch_proto::id::{ContainerId, NodeId};
+use vswitch_state::State;
+
+use super::search::Found;
+use crate::shared::{Daemon, now_ms};
+
+/// Age of a container at which the periodic checks have found the failed nodes among those of its replicas.
+const STARTING_MS: u64 = 12_000;
+
+/// Maximum time for which a DNS query waits for another node.
+const PING_TIMEOUT: Duration = Duration::from_secs(1);
+
+/// The encoding of the diagnostic query `Query::Ping`.
+const PING: &[u8] = br#""ping""#;
+
+/// The nodes that were pinged for one container, and whether each of them responded.
+#[derive(Default)]
+pub struct Pings(Mutex<BTreeMap<NodeId, bool>>);
+
+/// Returns the addresses for a name: those of this host's containers, and those of the other replicas that can serve.
+pub async fn addresses(daemon: &Arc<Daemon>, found: &Found, pings: &Pings) -> Vec<IpAddr> {
+    let seen = daemon.snapshot();
+    let view = seen.view();
+    let interfaces = found.local.iter().flat_map(|id| view.interfaces_of(id));
+    let mut addresses: BTreeSet<IpAddr> =
+        interfaces.flat_map(|(_, interface)| interface.addresses()).collect();
+
+    let is_recorded = addresses.iter().all(|ip| found.recorded.contains(ip));
+    let needs_pings = found.local.contains(&found.endpoint) && is_starting(view.local, &found.endpoint);
+    if is_recorded && !needs_pings {
+        return found.recorded.clone();
+    }
+
+    let network = view.local.endpoints_of(&found.endpoint).next().map(|endpoint| endpoint.network);
+    let leases = network.iter().flat_map(|network| view.shared.leases_in(network));
+    let replicas: Vec<_> =
+        leases.filter(|lease| lease.addresses.ips().any(|ip| found.recorded.contains(&ip))).collect();
+
+    let mut silent = BTreeSet::new();
+    if needs_pings {
+        let remote = replicas.iter().filter(|lease| lease.node != view.me && view.can_serve(lease));
+        let nodes = remote.map(|lease| lease.node).collect();
+        silent = pings.silent_among(daemon, nodes).await;
+    }
+
+    let failed = replicas.iter().filter(|lease| !view.can_serve(lease) || silent.contains(&lease.node));
+    let failed: BTreeSet<IpAddr> = failed.flat_map(|lease| lease.addresses.ips()).collect();
+    addresses.extend(found.recorded.iter().filter(|ip| !failed.contains(*ip)));
+    addresses.into_iter().collect()
+}
+
+fn is_starting(state: &State, endpoint: &ContainerId) -> bool {
+    let started_at_ms = state.container(endpoint).and_then(|container| container.started_at_ms);
+    started_at_ms.is_some_and(|at| now_ms().abs_diff(at) < STARTING_MS)
+}
+
+impl Pings {
+    /// Returns the nodes that do not respond. Each node is pinged at most once, and only if Raft does not hear from it.
+    async fn silent_among(&self, daemon: &Arc<Daemon>, mut nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
+        let contacts = daemon.cluster.peer_contacts();
+        nodes.retain(|node| contacts.get(node) != Some(&PeerContact::Heard));
+
+        let mut has_responded = self.0.lock().await;
+        let mut pings = JoinSet::new();
+        for &node in &nodes {
+            if !has_responded.contains_key(&node) {
+                let daemon = Arc::clone(daemon);
+                pings.spawn(async move { (node, responds(&daemon, node).await) });
+            }
+        }
+        has_responded.extend(pings.join_all().await);
+
+        nodes.retain(|node| !has_responded[node]);
+        nodes
+    }
+}
+
+async fn responds(daemon: &Daemon, node: NodeId) -> bool {
+    let response = timeout(PING_TIMEOUT, daemon.cluster.observe(node, PING.into())).await;
+    matches!(response, Ok(Ok(_) | Err(Unobserved::Older(_))))
+}

@@ -1,0 +1,120 @@
+//! The names of Compose services while they start, move and run on several hosts.
+
+use std::collections::BTreeSet;
+use std::net::IpAddr;
+use std::{fs, thread};
+
+use vswitch_needs::Need;
+use vswitch_tests::Cluster;
+use vswitch_tests::pages::machine::NGINX_IMAGE;
+
+use super::hosts::{CREATE, engines};
+use super::*;
+use crate::combination::probes::resolve;
+
+/// Returns the IPv4 addresses that a container gets for a name.
+fn lookup(docker: &Docker, container: &str, name: &str) -> BTreeSet<IpAddr> {
+    let namespace = docker.path(format!("/proc/{}/ns/net", docker.pid(container)));
+    resolve(&namespace, [127, 0, 0, 11].into(), name, false).unwrap_or_default()
+}
+
+fn address_of(docker: &Docker, container: &str) -> IpAddr {
+    docker.says("{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}", container).parse().unwrap()
+}
+
+/// Imports the image `nginx`. Returns `false`, and counts the test as skipped, if the machine has no nginx.
+fn import_nginx(docker: &Docker) -> bool {
+    if docker.run(&["test", "-x", "/usr/sbin/nginx"]).code != 0 {
+        return Need::Missing("nginx beside this version of Docker").check();
+    }
+    docker.sh(NGINX_IMAGE);
+    true
+}
+
+/// Starts nginx in the network `blue`, with these directives in its only `server` block.
+fn start_nginx(docker: &Docker, name: &str, server: &str) {
+    fs::write(docker.path("/tmp/nginx.conf"), format!("events {{}} http {{ server {{ {server} }} }}"))
+        .unwrap();
+    let volume = "--volume=/tmp/nginx.conf:/etc/nginx/nginx.conf";
+    docker.does(&["run", "-d", "--net=blue", &format!("--name={name}"), volume, "nginx"]);
+}
+
+/// Runs a replica of `api` whose first command looks up that name. Returns its own address and those in the response.
+fn first_response(docker: &Docker) -> (IpAddr, BTreeSet<IpAddr>) {
+    let script = "nslookup -type=a api.; hostname -i";
+    let output =
+        docker.does(&["run", "--rm", "--net=blue", "--network-alias=api", "busybox", "sh", "-c", script]);
+    let mut addresses = output
+        .split_whitespace()
+        .filter(|word| word.starts_with("10.0.0."))
+        .map(|word| word.parse().unwrap());
+    (addresses.next_back().unwrap(), addresses.collect())
+}
+
+#[test]
+fn the_first_query_of_a_replica_includes_its_own_address() {
+    let (hosts, _cluster) = engines(&[], 2);
+    let [one, two] = &hosts[..] else { panic!("there are two") };
+    one.does(&CREATE);
+    two.does(&CREATE);
+    one.starts("far", &["--net=blue", "--network-alias=api"]);
+
+    thread::scope(|scope| {
+        let replicas = scope.spawn(|| {
+            for start in 1..=50 {
+                let (own, found) = first_response(two);
+                assert!(found.contains(&own), "start {start}: {own} is not in {found:?}");
+            }
+        });
+        // Other containers keep the engine, the daemon and the cluster busy.
+        while !replicas.is_finished() {
+            two.does(&["run", "--rm", "--net=blue", "busybox", "true"]);
+        }
+    });
+}
+
+#[test]
+fn a_service_moves_from_a_failed_host_without_a_quorum() {
+    let (mut hosts, cluster) = engines(&[], 2);
+    a_service_moves(&mut hosts, &cluster, 1);
+}
+
+/// Two followers exchange no Raft messages, so neither notices that the other has failed.
+#[test]
+fn a_service_moves_from_a_failed_follower_to_another() {
+    let mut cluster = Cluster::with(3, &["--docker-plugin"]);
+    cluster.join_all();
+    let mut hosts: Vec<_> = cluster.labs.drain(1..).map(Docker::beside).collect();
+    a_service_moves(&mut hosts, &cluster, 2);
+}
+
+/// Moves `api` from the second host, whose index in the cluster is `failing`, to the first.
+fn a_service_moves(hosts: &mut [Docker], cluster: &Cluster, failing: usize) {
+    let [one, two] = hosts else { panic!("there are two") };
+    if !import_nginx(one) {
+        return;
+    }
+    one.does(&CREATE);
+    two.does(&CREATE);
+    one.starts("client", &["--net=blue"]);
+    two.starts("api", &["--net=blue"]);
+    let old = address_of(two, "api");
+    wait_until("the name resolves", || lookup(one, "client", "api"), |found| found.contains(&old));
+    one.wait_for_spares(1);
+
+    cluster.set_cable(failing, false);
+    two.cut_power();
+    wait_until("the host is down", || one.ctl(&["cluster", "health"]), |health| health.code != 0);
+
+    let (own, found) = first_response(one);
+    assert_eq!(found, [own].into());
+
+    start_nginx(one, "api", "listen api:80; return 200 moved;");
+    let url = format!("http://{}/", address_of(one, "api"));
+    eventually("nginx responds", || {
+        assert_ne!(one.pid("api"), 0, "{:?}", one.docker(&["logs", "api"]));
+        let page = one.run_beside(one.pid("client"), &["wget", "-qO-", &url]);
+        ensure!(page.stdout == "moved", "{page:?}");
+        Ok(())
+    });
+}
