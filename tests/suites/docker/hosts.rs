@@ -23,7 +23,7 @@ fn engines_and_others(arguments: &[&str], count: usize, others: usize) -> (Vec<D
 }
 
 /// Gives the hosts a DNS server with an empty zone. Without a response, Docker's resolver would wait for seconds.
-fn serve_names(hosts: &[Docker], cluster: &Cluster) -> NameServer {
+pub fn serve_names(hosts: &[Docker], cluster: &Cluster) -> NameServer {
     let server = IpAddr::V4(Ipv4Addr::new(10, 8, 0, 254));
     cluster.fabric().sh(&format!("ip address add {server}/24 dev bridge0"));
     for host in hosts {

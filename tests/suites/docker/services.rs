@@ -9,6 +9,7 @@ use vswitch_tests::Cluster;
 use vswitch_tests::pages::machine::NGINX_IMAGE;
 
 use super::hosts::{CREATE, engines};
+use super::options::{compose, composes};
 use super::*;
 use crate::combination::probes::resolve;
 
@@ -117,4 +118,47 @@ fn a_service_moves(hosts: &mut [Docker], cluster: &Cluster, failing: usize) {
         ensure!(page.stdout == "moved", "{page:?}");
         Ok(())
     });
+}
+
+/// Returns the `networks` section of the README's Compose file.
+fn readme_networks() -> &'static str {
+    let readme = include_str!("../../../README.md");
+    readme[readme.find("\nnetworks:\n").unwrap()..].split_once("```").unwrap().0
+}
+
+/// Returns the `services` section of a project with `db` and `web`. `web` gets the additional `settings`.
+fn services(settings: &str) -> String {
+    let idle = "image: busybox, command: sleep 100000, stop_signal: SIGKILL";
+    format!("services: {{db: {{{idle}}}, web: {{{idle}, {settings}}}}}")
+}
+
+/// Returns the name of a service's container.
+fn container_of(docker: &Docker, service: &str) -> String {
+    docker.does(&[
+        "ps",
+        "--format={{.Names}}",
+        &format!("--filter=label=com.docker.compose.service={service}"),
+    ])
+}
+
+#[test]
+fn a_link_leads_only_to_the_container_that_compose_linked() {
+    let (hosts, cluster) = engines(&[], 2);
+    let _names = hosts::serve_names(&hosts, &cluster);
+    for host in &hosts {
+        composes(host, &(services("links: [db]") + readme_networks()));
+    }
+    let web = container_of(&hosts[0], "web");
+    let db = container_of(&hosts[0], "db");
+
+    for host in &hosts {
+        wait_until("the databases are replicas", || lookup(host, &db, "db"), |found| found.len() == 2);
+        assert_eq!(lookup(host, &web, "db"), [address_of(host, &db)].into());
+    }
+
+    compose(&hosts[0], "stop db");
+    // A container without the link still finds the other host's database.
+    hosts[0].starts("later", &["--net", &hosts[0].says("{{.HostConfig.NetworkMode}}", &web)]);
+    wait_until("one database is left", || lookup(&hosts[0], "later", "db"), |found| found.len() == 1);
+    assert_eq!(lookup(&hosts[0], &web, "db"), [].into());
 }

@@ -38,6 +38,8 @@ pub struct Directory {
     endpoints: BTreeMap<ContainerId, Vec<ContainerId>>,
     /// The names in each network.
     names: BTreeMap<String, LocalNames>,
+    /// The names of this host's containers in each network, including the stopped containers.
+    containers: BTreeMap<String, BTreeSet<String>>,
 }
 
 /// A container's endpoint in a vswitch network.
@@ -94,7 +96,10 @@ pub struct Ambiguity<'a> {
 }
 
 impl Directory {
-    pub fn new(members: BTreeMap<ContainerId, Member>) -> Directory {
+    pub fn new(
+        members: BTreeMap<ContainerId, Member>,
+        containers: BTreeMap<String, BTreeSet<String>>,
+    ) -> Directory {
         let mut directory = Directory::default();
         // Docker's default network has no DNS names.
         for (endpoint, member) in members.iter().filter(|(_, member)| member.network != "bridge") {
@@ -104,7 +109,7 @@ impl Directory {
                 names.entry(name.clone()).or_default().insert(member.container);
             }
         }
-        Directory { members, ..directory }
+        Directory { members, containers, ..directory }
     }
 
     pub fn describes(&self, endpoints: &[Endpoint]) -> bool {
@@ -155,7 +160,12 @@ impl<'a> SearchList<'a> {
                     return None;
                 }
 
-                let recorded = network.addresses(target, domain).unwrap_or_default().to_vec();
+                // A link means one container, but Compose gives the containers of a project the same names on every host.
+                let is_local_link = link(network).is_some() && network.has_local_container(target);
+                let recorded = match network.addresses(target, domain) {
+                    Some(addresses) if !is_local_link => addresses.to_vec(),
+                    _ => Vec::new(),
+                };
                 if !local.is_empty() || !recorded.is_empty() {
                     let endpoint = network.endpoint;
                     return Some(Found {
@@ -213,6 +223,10 @@ impl<'a> Searched<'a> {
 
     fn local(&self, name: &str) -> Option<&'a BTreeSet<ContainerId>> {
         self.local?.get(name)
+    }
+
+    fn has_local_container(&self, name: &str) -> bool {
+        self.directory.containers.get(self.name()).is_some_and(|names| names.contains(name))
     }
 
     /// Returns the endpoints in this network of the local containers that have a name.

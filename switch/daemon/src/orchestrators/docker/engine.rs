@@ -67,6 +67,8 @@ pub struct EngineInventory {
     pub inspected: BTreeMap<EndpointId, search::Member>,
     /// Endpoints for which the alias request failed.
     pub unanswered: BTreeSet<EndpointId>,
+    /// The names of the running and stopped containers, by the name of their network. All names are in lowercase.
+    pub container_names: BTreeMap<String, BTreeSet<String>>,
 }
 
 #[derive(Debug, Clone)]
@@ -199,8 +201,14 @@ impl EngineClient {
         for container in self.json::<Vec<ListedContainer>>(CONTAINERS).await? {
             let Ok(id) = container.id.parse::<ContainerId>() else { continue };
             let names = container.names.unwrap_or_default();
-            let name = names.iter().find_map(|name| name.trim_start_matches('/').parse().ok());
-            let mut networks = container.network_settings.unwrap_or_default().checked(id, &name);
+            let name: Option<Name> = names.iter().find_map(|name| name.trim_start_matches('/').parse().ok());
+            let listed = container.network_settings.unwrap_or_default();
+            for (network, _) in listed.networks.iter().flatten() {
+                let names = inventory.container_names.entry(network.to_lowercase()).or_default();
+                names.extend(name.as_ref().map(|name| name.as_str().to_lowercase()));
+            }
+
+            let mut networks = listed.checked(id, &name);
             if networks.iter().any(|(endpoint, _)| nameless(endpoint)) {
                 match self.json::<InspectedContainer>(&format!("/containers/{id}/json")).await {
                     Ok(inspected) => {

@@ -195,7 +195,7 @@ fn directory(members: &BTreeMap<EndpointId, Member>, inventory: &EngineInventory
             .extend(inventory.endpoints[endpoint].name.iter().map(|name| name.as_str().to_lowercase()));
         (super::container_of(endpoint), member)
     });
-    Directory::new(named.collect())
+    Directory::new(named.collect(), inventory.container_names.clone())
 }
 
 /// Removes an orphaned object that Docker Engine no longer lists, and reports the removal.
