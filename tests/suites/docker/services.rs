@@ -162,3 +162,20 @@ fn a_link_leads_only_to_the_container_that_compose_linked() {
     wait_until("one database is left", || lookup(&hosts[0], "later", "db"), |found| found.len() == 1);
     assert_eq!(lookup(&hosts[0], &web, "db"), [].into());
 }
+
+#[test]
+fn local_and_remote_clients_have_the_same_reverse_domain() {
+    let (hosts, _cluster) = engines(&[], 2);
+    for host in &hosts {
+        composes(host, &(services("") + readme_networks()));
+    }
+    let web = container_of(&hosts[0], "web");
+    let db = container_of(&hosts[0], "db");
+    let name = format!("{web}.blue");
+    let clients =
+        wait_until("both clients resolve", || lookup(&hosts[0], &db, &name), |found| found.len() == 2);
+
+    for client in clients {
+        assert_says(&hosts[0].within(&db, &["nslookup", &client.to_string()]), &[&format!("name = {name}")]);
+    }
+}

@@ -109,6 +109,6 @@ fn the_readmes_compose_file_creates_a_local_network() {
     };
     wait_until("Podman listens", || compose("ps"), |output| output.code == 0);
     compose("create").succeeded("compose create");
-    let network = podman.inspect_network("app_default");
+    let network = podman.inspect_network("blue");
     assert_eq!((network.driver.as_str(), network.options.get("encrypted")), ("bridge", None));
 }
