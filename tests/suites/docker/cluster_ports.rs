@@ -11,7 +11,7 @@ use super::*;
 const PUBLISHED: &str = "--net=name=blue,driver-opt=vswitch.publish=8080:80";
 
 /// Starts a web server that responds with its name.
-fn serve(docker: &Docker, name: &str, flags: &[&str]) {
+pub fn serve(docker: &Docker, name: &str, flags: &[&str]) {
     let named = format!("--name={name}");
     let run = ["run", "-d", "--stop-signal=KILL", &named, "--hostname", name];
     docker.does(&[&run, flags, &["busybox", "httpd", "-f", "-h", "/etc"]].concat());

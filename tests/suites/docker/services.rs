@@ -179,3 +179,33 @@ fn local_and_remote_clients_have_the_same_reverse_domain() {
         assert_says(&hosts[0].within(&db, &["nslookup", &client.to_string()]), &[&format!("name = {name}")]);
     }
 }
+
+#[test]
+fn the_manuals_nginx_finds_other_hosts_after_a_daemon_restart() {
+    let (mut hosts, _cluster) = engines(&[], 2);
+    let [one, two] = &mut hosts[..] else { panic!("there are two") };
+    if !import_nginx(one) {
+        return;
+    }
+    for (host, name) in [(&*one, "near"), (&*two, "far")] {
+        host.does(&CREATE);
+        cluster_ports::serve(host, name, &["--net=blue", "--network-alias=web"]);
+    }
+    let manual = include_str!("../../../docs/docker.md");
+    let example = manual.split_once("```nginx\n").unwrap().1.split_once("```").unwrap().0;
+    start_nginx(one, "proxy", &format!("{example} location /ready {{ return 200 ready; }}"));
+    wait_until("nginx listens", || fetch_from_proxy(one, "ready"), |page| page == "ready");
+
+    // This request makes nginx cache the response of Docker's resolver.
+    assert_eq!(one.term(), 0);
+    wait_until("Docker answers", || lookup(one, "proxy", "web"), |found| found.len() == 1);
+    fetch_from_proxy(one, "hostname");
+    one.start();
+
+    one.does(&["stop", "near"]);
+    wait_until("the other host serves", || fetch_from_proxy(one, "hostname"), |page| page == "far\n");
+}
+
+fn fetch_from_proxy(docker: &Docker, path: &str) -> String {
+    docker.docker(&["exec", "proxy", "curl", "-s", "-m", "3", &format!("http://127.0.0.1/{path}")]).stdout
+}
