@@ -112,3 +112,18 @@ fn the_readmes_compose_file_creates_a_local_network() {
     let network = podman.inspect_network("blue");
     assert_eq!((network.driver.as_str(), network.options.get("encrypted")), ("bridge", None));
 }
+
+#[test]
+fn podman_ignores_the_dns_flag_but_not_a_mounted_file() {
+    let Some(podman) = Podman::with_netavark() else { return };
+    podman.creates_network("blue", "10.5.0.0/24");
+    podman.sh("echo nameserver 10.5.0.53 >/tmp/resolv.conf");
+
+    for (flag, server) in
+        [("--dns=10.5.0.53", "10.5.0.1"), ("--volume=/tmp/resolv.conf:/etc/resolv.conf", "10.5.0.53")]
+    {
+        let output =
+            podman.run_container(&["--rm", "--network=blue", flag], "grep nameserver /etc/resolv.conf");
+        assert_eq!(output.succeeded(flag), format!("nameserver {server}\n"));
+    }
+}
