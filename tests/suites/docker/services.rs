@@ -209,3 +209,52 @@ fn the_manuals_nginx_finds_other_hosts_after_a_daemon_restart() {
 fn fetch_from_proxy(docker: &Docker, path: &str) -> String {
     docker.docker(&["exec", "proxy", "curl", "-s", "-m", "3", &format!("http://127.0.0.1/{path}")]).stdout
 }
+
+#[test]
+fn doctor_reports_the_aliases_that_compose_drops_in_a_move() {
+    let docker = Docker::new();
+    if docker.version() < 28 && !Need::Missing("a Compose that recreates changed networks").check() {
+        return;
+    }
+    let doctor = || docker.ctl(&["doctor"]).stdout;
+    let finding = "the name db does not lead to Docker container project-db-1";
+    composes(&docker, &services(""));
+
+    // Compose keeps the containers if the network keeps its name.
+    composes(&docker, &(services("") + &readme_networks().replace("name: blue", "")));
+    let report = wait_until("doctor names the container", doctor, |report| report.contains(finding));
+    assert_says(&report, &["docker compose up -d --force-recreate"]);
+    assert_eq!(docker.log().matches(finding).count(), 1);
+
+    compose(&docker, "up -d --force-recreate");
+    docker.assert_pings("project-web-1", "db");
+    wait_until("the finding is gone", doctor, |report| !report.contains("without its aliases"));
+
+    // These endpoints are not meant to have the alias.
+    docker.does(&["network", "create", "-d", "vswitch", "extra"]);
+    docker.does(&["network", "connect", "extra", "project-db-1"]);
+    compose(&docker, "run -d --name=job web");
+    wait_until("the job is known", || docker.ok(&["ps"]), |listed| listed.contains("job"));
+    assert!(!doctor().contains("without its aliases"));
+}
+
+#[test]
+fn both_ways_to_move_a_project_keep_its_names() {
+    let docker = Docker::new();
+    for is_stopped_first in [true, false] {
+        composes(&docker, &services("volumes: [/data]"));
+        let web = container_of(&docker, "web");
+        docker.within(&web, &["touch", "/data/kept"]);
+        if is_stopped_first {
+            compose(&docker, "down");
+        }
+
+        let file = services("volumes: [/data]") + readme_networks();
+        fs::write(docker.path("/tmp/project/docker-compose.yml"), file).unwrap();
+        compose(&docker, if is_stopped_first { "up -d" } else { "up -d --force-recreate" });
+
+        assert_says(&docker.within(&web, &["ping", "-c", "1", "db"]), &["10.5.0."]);
+        assert_eq!(docker.within(&web, &["ls", "/data"]), if is_stopped_first { "" } else { "kept" });
+        compose(&docker, "down");
+    }
+}

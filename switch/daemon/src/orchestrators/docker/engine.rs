@@ -69,6 +69,16 @@ pub struct EngineInventory {
     pub unanswered: BTreeSet<EndpointId>,
     /// The names of the running and stopped containers, by the name of their network. All names are in lowercase.
     pub container_names: BTreeMap<String, BTreeSet<String>>,
+    /// The service of each container of `docker compose up`.
+    pub services: BTreeMap<ContainerId, ComposeService>,
+    /// The project of each network that Compose has created.
+    pub projects: BTreeMap<NetworkId, String>,
+}
+
+#[derive(Debug, Clone)]
+pub struct ComposeService {
+    pub project: String,
+    pub name: String,
 }
 
 #[derive(Debug, Clone)]
@@ -196,6 +206,9 @@ impl EngineClient {
         for network in self.json::<Vec<ListedNetwork>>("/networks").await? {
             if let Ok(id) = network.id.parse() {
                 inventory.networks.insert(id, network.checked());
+                if let Some(project) = network.labels.and_then(|labels| labels.project) {
+                    inventory.projects.insert(id, project);
+                }
             }
         }
         for container in self.json::<Vec<ListedContainer>>(CONTAINERS).await? {
@@ -228,11 +241,14 @@ impl EngineClient {
                     }
                 }
             }
+
+            let labels = container.labels.unwrap_or_default();
             // Compose omits the `ports` of a one-off container, but passes on the options of its networks.
-            if container.labels.is_some_and(|labels| labels.one_off.as_deref() == Some("True")) {
+            if labels.one_off.as_deref() == Some("True") {
                 networks.values_mut().for_each(|endpoint| endpoint.cluster_ports.clear());
             }
             inventory.endpoints.extend(networks);
+            inventory.services.extend(labels.into_service().map(|service| (id, service)));
         }
         Ok(inventory)
     }
@@ -363,6 +379,8 @@ struct ListedNetwork {
     name: String,
     #[serde(rename = "IPAM", default)]
     ipam: Option<Ipam>,
+    #[serde(rename = "Labels", default)]
+    labels: Option<Labels>,
 }
 
 #[derive(Deserialize, Default)]
@@ -414,11 +432,25 @@ struct ListedContainer {
     network_settings: Option<Settings>,
 }
 
-#[derive(Deserialize)]
+#[derive(Deserialize, Default)]
 struct Labels {
     /// `True` for a container of `docker compose run`.
     #[serde(rename = "com.docker.compose.oneoff")]
     one_off: Option<String>,
+    #[serde(rename = "com.docker.compose.project")]
+    project: Option<String>,
+    #[serde(rename = "com.docker.compose.service")]
+    service: Option<String>,
+}
+
+impl Labels {
+    fn into_service(self) -> Option<ComposeService> {
+        // Any container inherits the other two labels from an image that Compose has built.
+        if self.one_off? != "False" {
+            return None;
+        }
+        Some(ComposeService { project: self.project?, name: self.service? })
+    }
 }
 
 #[derive(Deserialize)]

@@ -22,6 +22,7 @@ mod address;
 mod aliases;
 mod calls;
 mod cluster_ports;
+mod compose;
 mod conflicts;
 mod connectivity;
 mod endpoint;
