@@ -17,9 +17,8 @@
 //! **A request** gets the address that it asks for (`--ip`). That address is then *fixed* until another container gets it. Any
 //! other request gets the first of these that exists:
 //!
-//! 1. The address that its container had before. Docker does not identify the container, so its requests get the address that a
-//!    Docker container left last. Stops that follow each other within 15 seconds count as one, for up to a minute, and their
-//!    lowest address goes first. The addresses of removed containers go last among them.
+//! 1. The address that its container had before. Docker does not identify the container, so [`Stops`](crate::docker::Stops)
+//!    guesses for its requests.
 //! 2. Another `Stale` or `Idle` address, unless a stopped container of `vswitchctl` would get it back under rule 1.
 //! 3. With a quorum, a new address from the cluster.
 //! 4. Without a quorum, a `Spare`, and as a last resort an address that rule 2 skipped.

@@ -167,6 +167,40 @@ fn restarts_do_not_move_addresses() {
     assert_eq!(networks.map(|network| addresses(&docker, network)), before);
 }
 
+#[test]
+fn containers_that_stop_and_start_in_order_keep_their_addresses() {
+    let mut docker = Docker::new();
+    create_shared(&docker, "shared", &["--subnet=10.5.0.0/24"]);
+    docker.does(&[&CREATE[..], &["--subnet=10.6.0.0/24", "local"]].concat());
+    for name in ["ca", "cb"] {
+        docker.starts(name, &["--net=shared"]);
+        docker.does(&["network", "connect", "local", name]);
+    }
+    let networks = ["shared", "local"];
+    let before = networks.map(|network| addresses(&docker, network));
+
+    for restarts_daemon in [false, true] {
+        docker.does(&["stop", "-t0", "ca"]);
+        docker.does(&["stop", "-t0", "cb"]);
+        if restarts_daemon {
+            assert_eq!(docker.term(), 0);
+            docker.start();
+        }
+        docker.does(&["start", "ca"]);
+        docker.does(&["start", "cb"]);
+        assert_eq!(networks.map(|network| addresses(&docker, network)), before, "restart: {restarts_daemon}");
+    }
+
+    // A container that restarts alone does not take a lower address that was free before.
+    docker.does(&["stop", "-t0", "ca"]);
+    assert_eq!(docker.term(), 0);
+    docker.start();
+    docker.does(&["restart", "-t0", "cb"]);
+    for (network, before) in networks.into_iter().zip(before) {
+        assert_eq!(addresses(&docker, network)["cb"], before["cb"]);
+    }
+}
+
 with_each_interface! { a_container_that_lost_its_address_gets_another, }
 
 fn a_container_that_lost_its_address_gets_another(ports: &str) {

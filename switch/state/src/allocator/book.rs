@@ -1,6 +1,5 @@
 //! The stage of each of a node's addresses, and the choice among them.
 
-use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::net::Ipv6Addr;
 use std::sync::Arc;
@@ -8,18 +7,13 @@ use std::time::Duration;
 
 use ipnet::IpNet;
 use vswitch_proto::command::{Addresses, Attachment, Reservation, Reserve, Scope};
-use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
+use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId};
 
 use super::findings::Findings;
 use crate::claims::unrecorded;
+use crate::docker::Stops;
 use crate::shared::{IDLE_LEVEL, Lease, Spare};
 use crate::{Shared, Snapshot, State, View};
-
-/// Maximum time between two stops of Docker containers that count as stopped together. `docker stop` takes up to ten seconds.
-const STOP_GAP_MAX: Duration = Duration::from_secs(15);
-
-/// Maximum time between the first and the last of those stops.
-const STOPS_MAX: Duration = Duration::from_secs(60);
 
 /// See the [table](super).
 #[derive(Clone, Copy, PartialEq, Eq)]
@@ -70,10 +64,6 @@ struct Entry {
     is_held: bool,
     is_given_up: bool,
     origin: Origin,
-    /// If a Docker container has left it, the time of the first of the stops that happened together with that one.
-    left_at: Option<Duration>,
-    /// That container, if Docker had identified it.
-    left_by: Option<ContainerId>,
     /// The container that last got it. The cluster may not know that.
     user: Option<Name>,
 }
@@ -81,14 +71,11 @@ struct Entry {
 #[derive(Default)]
 pub(super) struct Book {
     entries: BTreeMap<EndpointId, Entry>,
-    /// The times of the first and the last of the latest stops of Docker containers in each network.
-    stops: BTreeMap<NetworkId, (Duration, Duration)>,
+    pub stops: Stops<EndpointId>,
     /// The last recorded states, and the cluster state that was anticipated from them.
     anticipated: Option<(Snapshot, Arc<Shared>)>,
     /// The leases whose reservation Docker is replacing, each with the MAC address of the only request that may get it.
     pub replaced: BTreeMap<EndpointId, MacAddr>,
-    /// The containers that Docker has listed for the latest request, if it has.
-    pub existing: Option<BTreeSet<ContainerId>>,
     pub reservations_at_startup: Vec<Reservation>,
     pub leaderless_since: Option<Duration>,
     /// Time until which the node takes no new spares, which might include one that it has just released.
@@ -133,19 +120,11 @@ impl Book {
 
     /// Notes that a Docker container has left a lease.
     pub fn note_left(&mut self, left: &Lease, now: Duration) {
-        self.stops.retain(|_, (first, last)| now <= (*last + STOP_GAP_MAX).min(*first + STOPS_MAX));
-        let (first, last) = self.stops.entry(left.network).or_insert((now, now));
-        *last = now;
-        let Some(entry) = self.entries.get_mut(&left.endpoint) else { return };
+        let Some(entry) = self.entries.get(&left.endpoint) else { return };
         let is_provisional =
             left.container.0 == left.endpoint.0 || entry.user.as_ref() == Some(&left.container_name);
-        (entry.left_at, entry.left_by) = (Some(*first), Some(left.container).filter(|_| !is_provisional));
-    }
-
-    /// Whether Docker containers that stopped together have left several addresses.
-    pub fn has_joint_stop(&self) -> bool {
-        let mut stops = BTreeSet::new();
-        self.entries.values().filter_map(|entry| entry.left_at).any(|at| !stops.insert(at))
+        let container = if is_provisional { None } else { Some(left.container) };
+        self.stops.insert(left.endpoint, left.network, container, now);
     }
 
     /// Gives up the IDs, and returns them. Without `is_forced`, it skips those that are held or in use.
@@ -226,6 +205,7 @@ impl Book {
                 || spares.contains(id)
                 || view.shared.lease(id).is_some_and(|lease| lease.node == view.me)
         });
+        self.stops.retain(|id| self.entries.contains_key(id));
         self.findings.tidy(view.local);
     }
 
@@ -268,14 +248,14 @@ impl Book {
             });
         let rank = |own: Address<'_>| {
             let (entry, addresses) = (self.entries.get(&own.id), shared.combine(me, own.addresses, request));
-            let left_at = entry.and_then(|entry| entry.left_at).filter(|_| is_docker);
+            let was_released = is_docker && self.stops.contains(&own.id);
             let is_same = shared.lease(&own.id).is_some_and(|lease| lease.container == request.container);
             let user = entry
                 .and_then(|entry| entry.user.as_ref())
                 .or(is_same.then_some(&request.container_name))
                 .or(own.user);
             let rank = match user {
-                _ if wanted.names_address() || left_at.is_some() => Rank::Own,
+                _ if wanted.names_address() || was_released => Rank::Own,
                 Some(user) if *user == request.container_name => Rank::Own,
                 _ if addresses.ips().any(|ip| retained.has(ip)) => Rank::OfAnother,
                 Some(_) if keeps_addresses => Rank::Idle,
@@ -291,16 +271,16 @@ impl Book {
                 && (request.is_fixed || !is_fixed)
                 && (!has_quorum || keeps_addresses && rank <= Rank::Idle)
                 && (has_mac || is_mac_released || shared.check_mac_free(network, mac).is_ok());
-            let left_by = entry.and_then(|entry| entry.left_by);
-            let is_removed = left_by.zip(self.existing.as_ref()).is_some_and(|(id, all)| !all.contains(&id));
-            let order =
-                (rank, Reverse(left_at), left_at.map(|_| (is_removed, addresses.ipv4, addresses.ipv6)));
-            fits.then_some((order, own.id, Addresses { mac, ..addresses }))
+            let preference = match addresses.ips().next() {
+                Some(ip) if is_docker && rank <= Rank::Idle => Some(self.stops.preference(&own.id, ip)),
+                _ => None,
+            };
+            fits.then_some(((rank, preference), own.id, Addresses { mac, ..addresses }))
         };
         let (_, id, addresses) =
             self.available(view, wanted).filter_map(rank).min_by_key(|(order, ..)| *order)?;
-        let entry = self.entries.entry(id).or_default();
-        (entry.left_at, entry.user) = (None, Some(request.container_name.clone()));
+        self.stops.remove(&id);
+        self.entries.entry(id).or_default().user = Some(request.container_name.clone());
         Some((id, addresses))
     }
 

@@ -122,9 +122,12 @@ async fn reserve(
 ) -> Result<Reservation, Error> {
     let (endpoint, network, begun) = (node.new_id(), attachment.network, node.now());
     let container_name = plugin.prepare(endpoint, &mut attachment).await?;
-    if !attachment.names_address() && node.allocator().book().has_joint_stop() {
-        let existing = plugin.containers().await;
-        node.allocator().book().existing = existing;
+    let has_joint_stop = node.allocator().book().stops.has_joint_stop(|_| true);
+    if has_joint_stop
+        && !attachment.names_address()
+        && let Some(existing) = plugin.containers().await
+    {
+        node.allocator().book().stops.mark_removed(&existing);
     }
     // A LAN takes longer than the cluster. The quorum may also just have been lost, and it takes a while to be sure.
     let until = until + (node.now() - begun) + LEADERLESS_TIMEOUT;

@@ -31,10 +31,12 @@ use vswitch_proto::id::{EndpointId, Name, NetworkId};
 use super::{Applied, Container, ENDPOINTS_MAX, NETWORKS_MAX, Network, Rejected, State, View};
 
 mod pool;
+mod stops;
 #[cfg(test)]
 mod tests;
 
 pub use pool::AddressPool;
+pub use stops::Stops;
 
 pub const POOLS_MAX: usize = NETWORKS_MAX;
 

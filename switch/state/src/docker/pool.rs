@@ -11,7 +11,7 @@ use vswitch_proto::id::NetworkId;
 
 use super::super::ipam::{self, Pool};
 use super::super::{Applied, Network, Rejected, State};
-use super::POOLS_MAX;
+use super::{POOLS_MAX, Stops};
 
 const ADDRESSES_MAX: usize = super::ENDPOINTS_MAX;
 
@@ -218,17 +218,27 @@ impl State {
         })
     }
 
-    /// Returns the address for a new interface that asks for none: the one that was released last, or else the lowest free one.
+    /// Returns the address for a new interface that asks for none: the free one that [`Stops`] ranks first.
     /// Returns `None` if the interface already has an address, or only [fixed](State::is_fixed) addresses are left.
-    pub fn preferred_address(&self, subnet: &IpNet, holder: AddressHolder) -> Option<IpAddr> {
+    pub fn preferred_address(
+        &self,
+        subnet: &IpNet,
+        holder: AddressHolder,
+        stops: &Stops<IpAddr>,
+    ) -> Option<IpAddr> {
         let pool = self.address_pool(subnet).filter(|pool| pool.held_by(holder).is_none())?;
         let network = &self.network_of_pool(subnet)?.id;
         let (ledger, kept) = (self.ledgers.get(network)?, self.retained_in(network));
         let is_taken = |ip| {
             pool.addresses.contains_key(&ip) || ledger.has(&ip) || self.is_fixed(network, ip) || kept.has(ip)
         };
-        let released = pool.rules().next_free(pool.cursor, is_taken).filter(|ip| pool.cursor == Some(*ip));
-        released.or_else(|| pool.rules().next_free(None, is_taken))
+
+        let rules = pool.rules();
+        let released = stops.keys().copied().filter(|ip| subnet.contains(ip) && !is_taken(*ip));
+        // A container may have asked for an address outside the pool's range.
+        let in_range = released.filter(|ip| rules.next_free(Some(*ip), is_taken) == Some(*ip));
+        let lowest = rules.next_free(None, is_taken);
+        in_range.chain(lowest).min_by_key(|ip| stops.preference(ip, *ip))
     }
 
     pub(super) fn request_address(
@@ -255,9 +265,8 @@ impl State {
 
     /// Releases an address. Releasing an address that is not in use is not an error.
     ///
-    /// An interface's address becomes the next address to be allocated. When Docker restarts a container, it releases the address
-    /// and requests a new one without identifying the container. The container thus keeps its address, as it does with Docker's
-    /// built-in IPAM driver.
+    /// The cursor moves to an interface's address. It matters only for requests without a [preferred](State::preferred_address)
+    /// address, such as those in the logs of older versions.
     ///
     /// Gateway and auxiliary addresses are requested once for each use of the pool. They are kept until the last use is released
     /// and no network uses the pool.

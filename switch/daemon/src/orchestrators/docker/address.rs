@@ -2,17 +2,18 @@
 
 use std::net::IpAddr;
 use std::str::FromStr;
+use std::sync::Arc;
 
 use ipnet::IpNet;
 use vswitch_proto::address::overlap;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{AddressHolder, DockerChange, Envelope};
 use vswitch_proto::docker::{self, ADDRESS_SPACE, Address, Answer, NETWORK_OPTION, Pool};
-use vswitch_proto::id::{Name, NetworkId};
+use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
-use super::invalid;
 use super::liveness::is_in_use;
 use super::orphans::Orphan;
+use super::{Docker, invalid};
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::{commit, propose};
@@ -21,8 +22,10 @@ use crate::endpoints::owned::report_reclaimed;
 use crate::networks::reclaim::remove_with_endpoints;
 use crate::networks::subnets;
 use crate::shared::{error, random_bytes, random_request_id, rejected};
+use vswitch_state::allocator::docker::Plugin;
 use vswitch_state::shared::IDLE_LEVEL;
-use vswitch_state::{Applied, State};
+use vswitch_state::{Applied, Container, Interface, State};
+use vswitch_sys::lock;
 
 const OPTIONS: &str = "vswitch.";
 
@@ -184,12 +187,45 @@ pub async fn release_pool(control: &Control, subnet: IpNet) -> Result<Answer, Er
     .await
 }
 
+/// Records that an endpoint is about to release its addresses. When Docker releases them, the endpoint's container is no longer known.
+pub fn note_stop(docker: &Docker, id: &ContainerId) {
+    let state = docker.control.state();
+    let container = state.container(id).and_then(Container::owner).and_then(|owner| owner.workload);
+    let now = docker.control.daemon.started_at.elapsed();
+
+    let mut stops = lock(&docker.stops);
+    for endpoint in state.endpoints_of(id) {
+        for ip in endpoint.interface.iter().flat_map(Interface::addresses) {
+            if state.pools().any(|pool| pool.addresses.contains_key(&ip)) {
+                stops.insert(ip, endpoint.network, container, now);
+            }
+        }
+    }
+}
+
 pub async fn request_address(
-    control: &Control,
+    docker: &Docker,
     subnet: IpNet,
     request: docker::RequestAddress,
 ) -> Result<Answer, Error> {
-    in_turn(Change::new(control), Some(Subject::Subnets), move |turn| async move {
+    let stops = Arc::clone(&docker.stops);
+    // A new network must not inherit the stops of a removed one.
+    if request.options.is_gateway() {
+        let state = docker.control.state();
+        let used: Vec<_> =
+            state.pools().filter(|pool| state.network_of_pool(&pool.subnet).is_some()).collect();
+        lock(&stops).retain(|ip| used.iter().any(|pool| pool.subnet.contains(ip)));
+    }
+
+    let has_joint_stop = lock(&stops).has_joint_stop(|ip| subnet.contains(ip));
+    if has_joint_stop
+        && request.address.is_none()
+        && let Some(existing) = docker.containers().await
+    {
+        lock(&stops).mark_removed(&existing);
+    }
+
+    in_turn(Change::new(&docker.control), Some(Subject::Subnets), move |turn| async move {
         let holder = match request.options.mac {
             _ if request.options.is_gateway() => AddressHolder::Gateway,
             Some(mac) => AddressHolder::Interface(mac),
@@ -209,10 +245,11 @@ pub async fn request_address(
         let address = request
             .address
             .or(gateway)
-            .or_else(|| network.and(seen.local.preferred_address(&subnet, holder)));
+            .or_else(|| network.and(seen.local.preferred_address(&subnet, holder, &lock(&stops))));
         let ask = DockerChange::RequestAddress { subnet, address, holder };
         match propose(&turn.control, turn.id, ask).await?.0 {
             Applied::AddressGiven { address } => {
+                lock(&stops).remove(&address);
                 if let Some(network) = network {
                     note_fixed(&turn.control, network.id, address, request.address.is_some()).await?;
                 }

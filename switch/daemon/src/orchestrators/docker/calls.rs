@@ -24,7 +24,10 @@ pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer,
         Call::CreateNetwork(request) => network::create(docker, request, until).await,
         Call::DeleteNetwork(request) => network::delete(docker, request.network, until).await,
         Call::CreateEndpoint(request) => endpoint::create(docker, request, until).await,
-        Call::DeleteEndpoint(request) => endpoint::delete(control, request).await,
+        Call::DeleteEndpoint(request) => {
+            address::note_stop(docker, &container_of(&request.endpoint));
+            endpoint::delete(control, request).await
+        }
         Call::Join(request) => endpoint::join(control, request).await,
         Call::Leave(request) => endpoint::leave(control, request).await,
         Call::ProgramConnectivity(request) => connectivity::publish(control, request).await,
@@ -58,7 +61,7 @@ pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer,
                 pool => pool,
             };
             match pool {
-                PoolId::Local(subnet) => address::request_address(control, subnet, request).await,
+                PoolId::Local(subnet) => address::request_address(docker, subnet, request).await,
                 pool => leased::request_address(docker, pool, &request, until).await,
             }
         }

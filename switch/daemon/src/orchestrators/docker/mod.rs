@@ -9,11 +9,13 @@
 //! # An endpoint's interface
 //! Docker moves the interface into the container, renames it, and assigns its addresses; see `host::interface::docker`.
 
-use std::sync::Arc;
+use std::net::IpAddr;
+use std::sync::{Arc, Mutex};
 
 use tokio::sync::{Notify, Semaphore};
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
+use vswitch_state::docker::Stops;
 
 use crate::control::Control;
 use crate::shared::error;
@@ -51,11 +53,13 @@ pub struct Docker {
     control: Control,
     planned: Arc<Planned>,
     calls: Arc<Notify>,
+    /// The stops in single-host networks. The allocator tracks those in shared networks.
+    stops: Arc<Mutex<Stops<IpAddr>>>,
 }
 
 impl Docker {
     pub fn new(control: Control) -> Docker {
-        Docker { control, planned: Arc::default(), calls: Arc::default() }
+        Docker { control, planned: Arc::default(), calls: Arc::default(), stops: Arc::default() }
     }
 
     /// Returns a copy of this handle for one connection to the plugin socket. The semaphore `permits` limits how many changes the

@@ -1,0 +1,98 @@
+//! Guesses which free address a starting Docker container had before, in single-host and in shared networks.
+//!
+//! Docker's request for an address does not identify the container. The only evidence is when each address was released, and whether
+//! its container still exists. That evidence is kept only in memory.
+
+use std::cmp::Reverse;
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
+use std::time::Duration;
+
+use vswitch_proto::id::{ContainerId, NetworkId};
+
+/// Maximum time between two stops that count as one joint stop. `docker stop` takes up to ten seconds.
+const GAP_MAX: Duration = Duration::from_secs(15);
+
+/// Maximum time between the first and the last stop of a joint stop.
+const JOINT_STOP_MAX: Duration = Duration::from_secs(60);
+
+/// The stops of Docker containers whose addresses are still free. `K` identifies an address.
+pub struct Stops<K> {
+    released: BTreeMap<K, Stop>,
+    /// The times of the first and the last stop of the latest joint stop in each network.
+    latest: BTreeMap<NetworkId, (Duration, Duration)>,
+}
+
+struct Stop {
+    /// The time at which the joint stop began.
+    at: Duration,
+    /// The container, if Docker had identified it.
+    container: Option<ContainerId>,
+    is_removed: bool,
+}
+
+/// The sort key of a free address. The address with the smallest key is assigned first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) struct Preference {
+    /// A container that restarts alone is the one that stopped last.
+    stopped_at: Reverse<Option<Duration>>,
+    is_removed: bool,
+    /// As on Docker's bridge, containers keep their addresses if they start in their original order.
+    address: IpAddr,
+}
+
+impl<K> Default for Stops<K> {
+    fn default() -> Stops<K> {
+        Stops { released: BTreeMap::new(), latest: BTreeMap::new() }
+    }
+}
+
+impl<K: Ord> Stops<K> {
+    /// Records that a container has released an address.
+    pub fn insert(&mut self, key: K, network: NetworkId, container: Option<ContainerId>, now: Duration) {
+        self.latest.retain(|_, (first, last)| now <= (*last + GAP_MAX).min(*first + JOINT_STOP_MAX));
+        let (first, last) = self.latest.entry(network).or_insert((now, now));
+        *last = now;
+
+        self.released.insert(key, Stop { at: *first, container, is_removed: false });
+    }
+
+    pub fn remove(&mut self, key: &K) {
+        self.released.remove(key);
+    }
+
+    pub fn retain(&mut self, is_kept: impl Fn(&K) -> bool) {
+        self.released.retain(|key, _| is_kept(key));
+    }
+
+    /// Whether several of the candidates were released in one joint stop. Only then is [`Stops::mark_removed`] needed.
+    pub fn has_joint_stop(&self, is_candidate: impl Fn(&K) -> bool) -> bool {
+        let mut times = BTreeSet::new();
+        self.released.iter().any(|(key, stop)| is_candidate(key) && !times.insert(stop.at))
+    }
+
+    /// Records which containers will not start again, given all containers that Docker has.
+    pub fn mark_removed(&mut self, existing: &BTreeSet<ContainerId>) {
+        for stop in self.released.values_mut() {
+            stop.is_removed = stop.container.is_some_and(|id| !existing.contains(&id));
+        }
+    }
+
+    pub(crate) fn contains(&self, key: &K) -> bool {
+        self.released.contains_key(key)
+    }
+
+    pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
+        self.released.keys()
+    }
+
+    /// Ranks a free address for Docker's next request. Without any evidence, the lowest address comes first.
+    pub(crate) fn preference(&self, key: &K, address: IpAddr) -> Preference {
+        let stop = self.released.get(key);
+        Preference {
+            stopped_at: Reverse(stop.map(|stop| stop.at)),
+            is_removed: stop.is_some_and(|stop| stop.is_removed),
+            address,
+        }
+    }
+}
