@@ -87,6 +87,9 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     leave_to_podman(control).await;
     // Read the link state of the wire endpoints. After a timeout, the rest are read when the daemon starts monitoring them.
     let _ = tokio::time::timeout(QUIET, control.host.wire_ends.read_all()).await;
+    // The clients of established connections must keep the addresses under which the containers know them.
+    let routes = crate::host::foreign_routes::read_all(&control.daemon, &control.host.namespaces);
+    let _ = tokio::time::timeout(QUIET, routes).await;
     follow_from_nothing(control).await;
     control.host.lans.update().await;
     // Notify third-party network drivers of the containers that exited while the daemon was down.

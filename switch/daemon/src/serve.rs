@@ -280,6 +280,9 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
             crate::host::podman_dns::keep(Arc::clone(&control.daemon), Arc::clone(&control.host.namespaces));
         keepers.spawn(vitals.clone().watch("the task that starts DNS proxies for Podman", proxies));
     }
+    let routes =
+        crate::host::foreign_routes::keep(Arc::clone(&control.daemon), Arc::clone(&control.host.namespaces));
+    keepers.spawn(vitals.clone().watch("the task that reads the routes of containers", routes));
     let overlaps = overlaps::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that tracks this host's routes", overlaps));
 }

@@ -96,7 +96,7 @@ pub use rejected::{Holder, NotAHost, Rejected};
 pub use sharded::Change;
 pub use shared::Shared;
 pub use snapshot::SnapshotError;
-pub use view::{Snapshot, View};
+pub use view::{ForeignRoutes, Snapshot, View};
 
 use containers::Containers;
 use docker::Docker;

@@ -51,9 +51,9 @@ fn request_of(port: &PublishedPort, requests: &[PortRequest]) -> Option<usize> {
 }
 
 impl Container {
-    /// Whether all clients of the published ports appear under the gateway's address. An engine may put the default route on another
+    /// Whether the state does not show where the replies of the published ports go. An engine may put the default route on another
     /// driver's network, where replies would get lost. Only ports that the engine itself publishes here indicate that it has not.
-    pub fn hides_clients(&self) -> bool {
+    pub fn has_unknown_routes(&self) -> bool {
         let has_engine = self.owner().is_some() || self.kind.runtime().is_some();
         has_engine
             && !self.ports.is_empty()

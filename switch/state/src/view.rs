@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
+use ipnet::IpNet;
 use vswitch_datapath::tables::Location;
 use vswitch_proto::command::{Attachment, NetworkKind, PublishMode, Scope};
 use vswitch_proto::id::{ContainerId, EndpointId, NetworkId, NodeId, PortId};
@@ -17,6 +18,10 @@ use super::replicas::Outages;
 use super::shared::Lease;
 use super::{Container, Endpoint, Interface, Network, Shared, State, Uplink};
 
+/// The prefixes that each container routes through interfaces other than its own vswitch interfaces. They are observed at run time,
+/// only for containers whose [routes are unknown](Container::has_unknown_routes), and are not stored.
+pub type ForeignRoutes = BTreeMap<ContainerId, Vec<IpNet>>;
+
 #[derive(Debug, Clone, Copy)]
 pub struct View<'a> {
     pub local: &'a State,
@@ -26,6 +31,7 @@ pub struct View<'a> {
     pub down_inside: &'a BTreeSet<EndpointId>,
     pub lans: &'a LanFacts,
     pub outages: &'a Outages,
+    pub foreign_routes: &'a ForeignRoutes,
 }
 
 /// The local and shared states at one point in time.
@@ -40,6 +46,7 @@ pub struct Snapshot {
     pub down_inside: Arc<BTreeSet<EndpointId>>,
     pub lans: Arc<LanFacts>,
     pub outages: Arc<Outages>,
+    pub foreign_routes: Arc<ForeignRoutes>,
 }
 
 impl Snapshot {
@@ -51,6 +58,7 @@ impl Snapshot {
             down_inside: &self.down_inside,
             lans: &self.lans,
             outages: &self.outages,
+            foreign_routes: &self.foreign_routes,
         }
     }
 
@@ -74,6 +82,7 @@ const ALONE: NodeId = NodeId(1);
 static EMPTY: Shared = Shared::new();
 static NO_LANS: LanFacts = LanFacts { parent_mtus: BTreeMap::new(), leases: BTreeMap::new() };
 static NO_OUTAGES: Outages = Outages { nodes: BTreeSet::new(), leases: BTreeSet::new() };
+static NO_ROUTES: ForeignRoutes = BTreeMap::new();
 static NO_ENDPOINTS: BTreeSet<EndpointId> = BTreeSet::new();
 
 impl<'a> View<'a> {
@@ -85,6 +94,7 @@ impl<'a> View<'a> {
             down_inside: &NO_ENDPOINTS,
             lans: &NO_LANS,
             outages: &NO_OUTAGES,
+            foreign_routes: &NO_ROUTES,
         }
     }
 

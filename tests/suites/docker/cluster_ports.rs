@@ -96,3 +96,49 @@ fn invalid_and_taken_ports_are_refused(docker: &Docker) {
     }
     docker.wait_until_nothing_is_left();
 }
+
+/// A web server that responds at `/cgi-bin/client` with the client's address.
+pub const ADDRESS_SERVER: &str = r#"
+mkdir -p /tmp/www/cgi-bin
+printf '#!/bin/sh\necho "Content-Type: text/plain"; echo; echo $REMOTE_ADDR' >/tmp/www/cgi-bin/client
+chmod +x /tmp/www/cgi-bin/client
+exec httpd -f -p 0.0.0.0:80 -h /tmp/www
+"#;
+
+/// Returns the addresses under which the server sees an external client that connects to each of the two nodes.
+pub fn client_addresses(cluster: &Cluster) -> [String; 2] {
+    ["10.8.0.1", "10.8.0.2"].map(|node| {
+        let url = format!("http://{node}:8080/cgi-bin/client");
+        let fetch = || cluster.fabric().run(&["curl", "-fs", "-m", "5", &url]);
+        wait_until(&format!("{url} answers"), fetch, |page| page.code == 0).stdout.trim().into()
+    })
+}
+
+#[test]
+fn a_service_without_host_ports_sees_the_clients_address() {
+    let (mut hosts, cluster) = engines(&[], 2);
+    cluster.fabric().sh("ip address add 10.8.0.254/24 dev bridge0");
+    let docker = &mut hosts[0];
+    docker.does(&CREATE);
+    docker.does(&["run", "-d", "--name=web", PUBLISHED, "busybox", "sh", "-c", ADDRESS_SERVER]);
+    assert_eq!(client_addresses(&cluster), ["10.8.0.254"; 2]);
+
+    docker.kill9();
+    docker.start();
+    assert_eq!(client_addresses(&cluster), ["10.8.0.254"; 2]);
+
+    // The first network takes the default route, and the second one has the client's subnet.
+    docker.does(&["network", "create", "--subnet=10.6.0.0/24", "a"]);
+    let without_host_address = "--opt=com.docker.network.bridge.inhibit_ipv4=true";
+    docker.does(&["network", "create", "--subnet=10.8.0.128/25", without_host_address, "lan"]);
+    for network in ["a", "lan"] {
+        for (verb, address) in [("connect", "10.0.0.1"), ("disconnect", "10.8.0.254")] {
+            docker.does(&["network", verb, network, "web"]);
+            wait_until(
+                &format!("{verb} {network}"),
+                || client_addresses(&cluster),
+                |seen| *seen == [address; 2],
+            );
+        }
+    }
+}

@@ -18,7 +18,7 @@ fn tell_engine(docker: &Docker, story: impl FnOnce(&Docker)) {
 }
 
 #[path = "cluster_ports.rs"]
-mod cluster_ports;
+pub mod cluster_ports;
 #[path = "command_line.rs"]
 mod command_line;
 #[path = "faults.rs"]

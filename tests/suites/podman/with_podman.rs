@@ -20,6 +20,8 @@ use vswitch_tests::rootless::User;
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Host, cluster};
 
+use crate::docker::with_docker::cluster_ports::{ADDRESS_SERVER, client_addresses};
+
 /// Fetches a web server's page, and retries until the server responds.
 fn fetch(host: &Host, command: &[&str], url: &str) -> String {
     let page = || host.run(&[command, &["timeout", "5", "busybox", "wget", "-qO-", url]].concat());
@@ -304,6 +306,14 @@ fn a_network_option_publishes_ports_on_all_nodes() {
     assert_eq!(podman.sh("ss -Hltn sport 8082"), "");
     podman.does(&["rm", "-f", "-t", "0", "web", "next", "far"]);
     wait_until("the port is closed", || other.sh("ss -Hltn sport 8080"), String::is_empty);
+
+    cluster.fabric().sh("ip address add 10.8.0.254/24 dev bridge0");
+    podman.run_container(&["-d", published], ADDRESS_SERVER).succeeded("the server starts");
+    wait_until(
+        "the server sees the client",
+        || client_addresses(&cluster),
+        |seen| *seen == ["10.8.0.254"; 2],
+    );
 }
 
 /// Podman 6 cannot bind a port that has any socket, even in TIME-WAIT.

@@ -112,7 +112,7 @@ pub async fn warnings(daemon: &Arc<Daemon>, reference: &str) -> Vec<String> {
 pub async fn misrouted(view: View<'_>, namespaces: &Namespaces) -> Vec<String> {
     let deadline = Instant::now() + ROUTES_TIMEOUT;
     let with_namespace = publishers(view)
-        .filter(|(container, _)| container.kind.sockets().is_none() && !container.hides_clients());
+        .filter(|(container, _)| container.kind.sockets().is_none() && !container.has_unknown_routes());
     let with_namespace: Vec<_> = with_namespace.collect();
     let mut lines = Vec::new();
     for (container, port) in with_namespace {

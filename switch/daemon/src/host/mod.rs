@@ -34,6 +34,7 @@ pub mod docker_hosts;
 pub mod drivers;
 pub mod encryption;
 mod error;
+pub mod foreign_routes;
 pub mod health;
 pub mod interface;
 pub mod lan;

@@ -40,7 +40,7 @@ use vswitch_state::allocator::Allocator;
 use vswitch_state::lan::LanFacts;
 use vswitch_state::plan::{Attach, Settings, Surroundings};
 use vswitch_state::replicas::Outages;
-use vswitch_state::{Network, Snapshot, State};
+use vswitch_state::{ForeignRoutes, Network, Snapshot, State};
 use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
 use waits::Waits;
@@ -102,11 +102,12 @@ pub struct Daemon {
     pub launches: Launches,
     pub engine_lists: EngineLists,
     pub unanswered: Unanswered,
-    /// Notified when [`Snapshot::down_inside`], [`Snapshot::lans`] or [`Snapshot::outages`] changes.
+    /// Notified when [`Snapshot::down_inside`], [`Snapshot::lans`], [`Snapshot::outages`] or [`Snapshot::foreign_routes`] changes.
     pub observed_change: Notify,
     down_inside: Mutex<Arc<BTreeSet<EndpointId>>>,
     lans: Mutex<Arc<LanFacts>>,
     outages: ArcSwap<Outages>,
+    foreign_routes: Mutex<Arc<ForeignRoutes>>,
     state: ArcSwap<State>,
     /// Counter that is incremented on every change, to wake tasks that wait for one.
     revision: watch::Sender<u64>,
@@ -161,6 +162,7 @@ impl Daemon {
             down_inside: Mutex::default(),
             lans: Mutex::new(Arc::new(lans)),
             outages: ArcSwap::from_pointee(outages),
+            foreign_routes: Mutex::default(),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),
             shims: Mutex::default(),
@@ -286,7 +288,22 @@ impl Daemon {
             down_inside,
             lans,
             outages: self.outages.load_full(),
+            foreign_routes: Arc::clone(&lock(&self.foreign_routes)),
         }
+    }
+
+    /// Records a container's entry in [`Snapshot::foreign_routes`], and forgets the containers that were removed.
+    pub fn set_foreign_routes(&self, container: ContainerId, prefixes: Vec<ipnet::IpNet>) {
+        let mut routes = lock(&self.foreign_routes);
+        if routes.get(&container) == Some(&prefixes) {
+            return;
+        }
+
+        let state = self.state();
+        let routes = Arc::make_mut(&mut routes);
+        routes.retain(|id, _| state.container(id).is_some());
+        routes.insert(container, prefixes);
+        self.observed_change.notify_one();
     }
 
     /// Records [`Snapshot::outages`].

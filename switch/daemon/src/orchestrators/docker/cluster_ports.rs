@@ -18,6 +18,7 @@ use crate::control::commit::commit;
 use crate::control::order::Subject;
 use crate::endpoints::cluster_ports;
 use crate::endpoints::owned::reclaim;
+use crate::host::foreign_routes;
 use crate::host::ports::{Publisher, reserve};
 use crate::shared::random_request_id;
 use crate::shared::waits::{Pauses, Wanted};
@@ -75,6 +76,8 @@ async fn try_publish(
         return Err(conflict(port_syntax::PUBLISHED_TWICE));
     }
     cluster_ports::check(seen.view(), &held.attachments, true, &wanted)?;
+    // Even the first client should appear under its own address.
+    foreign_routes::read(&control.daemon, &control.host.namespaces, held).await;
     let publisher = Publisher { container: endpoint, name: held.name.clone(), runtime: None };
     let reserved = reserve(&control.daemon, publisher, wanted).await?;
     let ports = [held.ports.clone(), reserved.ports()].concat();

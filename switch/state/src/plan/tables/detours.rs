@@ -26,15 +26,25 @@ pub(super) fn set(view: View<'_>, group: &[&Container], detours: &mut Map<PortId
             let of_networks = members
                 .iter()
                 .flat_map(|(member, network)| reached(view, member, network, member.port == interface.port));
-            let hidden = container.hides_clients().then(|| [false, true].map(everything));
             let prefixes: Prefixes =
-                elsewhere.chain(hidden.into_iter().flatten()).chain(of_networks).collect();
+                elsewhere.chain(foreign_routes(view, container)).chain(of_networks).collect();
             if prefixes.is_empty() {
                 detours.remove(&interface.port);
             } else {
                 detours.insert(interface.port, Arc::new(prefixes));
             }
         }
+    }
+}
+
+/// Returns the prefixes that a container may route through the networks of other drivers.
+fn foreign_routes(view: View<'_>, container: &Container) -> Vec<IpNet> {
+    if !container.has_unknown_routes() {
+        return Vec::new();
+    }
+    match view.foreign_routes.get(&container.id) {
+        Some(observed) => observed.clone(),
+        None => vec![everything(false), everything(true)],
     }
 }
 

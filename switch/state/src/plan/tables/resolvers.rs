@@ -30,6 +30,9 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
     if is_first || !std::ptr::eq(old.lans, new.lans) {
         touched.extend(new.local.containers().map(|container| container.id));
     }
+    if old.foreign_routes != new.foreign_routes {
+        touched.extend(old.foreign_routes.keys().chain(new.foreign_routes.keys()));
+    }
     let either = touched.iter().flat_map(|id| [old, new].map(|view| view.local.container(id)));
     let sandboxes: BTreeSet<&str> = either.flatten().filter_map(sandbox).collect();
     let alone = touched.iter().filter_map(|id| new.local.container(id)).filter(|c| sandbox(c).is_none());
