@@ -17,6 +17,7 @@ use std::net::{IpAddr, Ipv4Addr};
 use vswitch_proto::command::Addresses;
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
+use super::docker::unused_ipv6;
 use super::plan::Surroundings;
 use super::{Container, Network, Phase, Uplink, View, replicas};
 
@@ -332,7 +333,7 @@ fn members<'a>(
                 false => replicas::names(lease).filter(|name| served.contains(name)).collect(),
             },
             hostname: None,
-            addresses: lease.addresses,
+            addresses: lease.used_addresses(),
         };
         return leases.into_iter().map(member).collect();
     }
@@ -344,8 +345,8 @@ fn members<'a>(
         let name = &container.name;
         let hostname = container.given_hostname();
         let has_bare_name = !has_dots(name.as_str()) || !container.is_pod() || aliases.contains(name);
-        let (withheld, addresses) = (Vec::new(), interface.granted());
-        Some(NetworkMember { id, name, has_bare_name, aliases, withheld, hostname, addresses })
+        let addresses = view.local.used_interface(endpoint, interface).granted();
+        Some(NetworkMember { id, name, has_bare_name, aliases, withheld: Vec::new(), hostname, addresses })
     };
     view.local.endpoints_among(id, only).filter_map(|e| member((e, view.member(e)?))).collect()
 }
@@ -355,7 +356,8 @@ fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>) -> String
     let mut text = String::new();
     for member in &members {
         for address in member.addresses.ips() {
-            let aliases = member.aliases.iter().filter(|alias| *alias != member.name);
+            let aliases =
+                member.aliases.iter().filter(|alias| *alias != member.name && !unused_ipv6::is_mark(alias));
             for name in
                 [member.name].into_iter().chain(aliases).filter(|name| !member.withheld.contains(name))
             {

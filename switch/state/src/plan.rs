@@ -339,6 +339,7 @@ fn attach(
     settings: &Settings,
 ) -> Attach {
     let network = new.network(&endpoint.network).expect("the network of an interface in effect exists");
+    let interface = &new.local.used_interface(endpoint, interface);
     let name = interface.name();
     let had_interfaces = old.interfaces_of(&endpoint.container).next().is_some();
     let gateways = if had_interfaces {
@@ -408,7 +409,9 @@ pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
         }
         let via = |gateway| DefaultRoute { interface: interface.name(), gateway };
         ipv4 = ipv4.or_else(|| view.ipv4_router(network, interface).map(via));
-        ipv6 = ipv6.or_else(|| network.ipv6_gateway().map(|ip| via(ip.into())));
+        if !view.local.is_ipv6_unused(endpoint) {
+            ipv6 = ipv6.or_else(|| network.ipv6_gateway().map(|ip| via(ip.into())));
+        }
     }
     ipv4.into_iter().chain(ipv6).collect()
 }

@@ -51,3 +51,5 @@ mod resolver;
 mod run_flags;
 #[path = "services.rs"]
 mod services;
+#[path = "without_ipv6.rs"]
+mod without_ipv6;

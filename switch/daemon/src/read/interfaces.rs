@@ -23,6 +23,7 @@ pub fn interfaces(view: View<'_>, container: &Container, pid: u32, settings: &Se
     }
     let connected = view.local.endpoints_of(&container.id).filter_map(|e| Some((e, e.interface.as_ref()?)));
     let describe = |(endpoint, interface): (&Endpoint, &vswitch_state::Interface)| {
+        let interface = &view.local.used_interface(endpoint, interface);
         let network = view.network(&endpoint.network);
         let name = interface.name();
         let leads = |route: &&plan::DefaultRoute| !interface.is_bare && route.interface == name;

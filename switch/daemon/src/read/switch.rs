@@ -77,7 +77,7 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
         interface: interface.name(),
         mac: interface.mac,
         ipv4: interface.ipv4,
-        ipv6: interface.ipv6,
+        ipv6: view.local.used_interface(endpoint, interface).ipv6,
         mtu: daemon.settings().mtu_of(view, network),
         path: path.map_or_else(|| device.to_owned(), |path| path.to_string()),
         gateway: gateway.into(),

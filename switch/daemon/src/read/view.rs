@@ -16,6 +16,7 @@ use vswitch_proto::id::{EndpointId, Name};
 
 use super::ports::{self, attachments};
 use super::settings;
+use vswitch_state::docker::unused_ipv6;
 use vswitch_state::plan::{Settings, rates};
 use vswitch_state::shared::Lease;
 use vswitch_state::{Container, Endpoint, Interface, Network, Phase, State, View};
@@ -100,7 +101,8 @@ fn ipam(network: &Network) -> api::Ipam {
 fn running(state: &State, network: &Network) -> BTreeMap<String, api::NetworkContainer> {
     let shown = |endpoint: &Endpoint| {
         let container = state.container(&endpoint.container).filter(|c| c.phase == Phase::Running)?;
-        let addresses = endpoint.interface.as_ref().map(Interface::granted);
+        let addresses =
+            endpoint.interface.as_ref().map(|interface| state.used_interface(endpoint, interface).granted());
         let row = network_container(network, &container.name, &endpoint.id, addresses);
         Some((container.shown_id().to_string(), api::NetworkContainer { owner: owner(container), ..row }))
     };
@@ -109,7 +111,8 @@ fn running(state: &State, network: &Network) -> BTreeMap<String, api::NetworkCon
 
 fn leased(view: View<'_>, network: &Network) -> BTreeMap<String, api::NetworkContainer> {
     let shown = |lease: &Lease| {
-        let row = network_container(network, &lease.container_name, &lease.endpoint, Some(lease.addresses));
+        let row =
+            network_container(network, &lease.container_name, &lease.endpoint, Some(lease.used_addresses()));
         let here = view.local.endpoint(&lease.endpoint).and_then(|e| view.local.container(&e.container));
         let owner = here.map(owner).unwrap_or_default();
         (key_of(view, lease), api::NetworkContainer { owner, ..row })
@@ -368,8 +371,9 @@ fn network_settings(view: View<'_>, container: &Container, pid: u32) -> api::Net
         .filter_map(|(record, attachment)| {
             let network = view.network(&attachment.network)?;
             let endpoint = view.local.endpoint_at(&record.id, &network.id);
-            let interface = endpoint.and_then(|endpoint| view.granted(endpoint));
-            let settings = endpoint_settings(view, network, endpoint, interface);
+            let interface = endpoint
+                .and_then(|endpoint| Some(view.local.used_interface(endpoint, view.granted(endpoint)?)));
+            let settings = endpoint_settings(view, network, endpoint, interface.as_ref());
             let rate = rates(network, Some(attachment)).to_string();
             let options =
                 Some(rate).filter(|rate| !rate.is_empty()).map(|rate| (RATE_OPTION.to_owned(), rate));
@@ -414,7 +418,12 @@ fn asked(
     container: &Container,
     attachment: &Attachment,
 ) -> api::EndpointSettings {
-    let aliases: Vec<String> = attachment.aliases.iter().map(ToString::to_string).collect();
+    let aliases: Vec<String> = attachment
+        .aliases
+        .iter()
+        .filter(|alias| !unused_ipv6::is_mark(alias))
+        .map(ToString::to_string)
+        .collect();
     let text = |address: Option<String>| address.unwrap_or_default();
     let ipam_config = api::EndpointIpamConfig {
         ipv4_address: text(attachment.ipv4.map(|ip| ip.to_string())),
@@ -449,7 +458,7 @@ fn endpoint_settings(
         gateway: text(interface.and_then(|interface| view.ipv4_router(network, interface))),
         global_ipv6_address: ipv6.map(|ip| ip.to_string()).unwrap_or_default(),
         global_ipv6_prefix_len: ipv6.and(prefix_len(network, true)).unwrap_or(0),
-        ipv6_gateway: text(interface.and(network.ipv6_gateway()).map(IpAddr::V6)),
+        ipv6_gateway: text(ipv6.and(network.ipv6_gateway()).map(IpAddr::V6)),
         ..api::EndpointSettings::default()
     }
 }

@@ -34,6 +34,7 @@ mod pool;
 mod stops;
 #[cfg(test)]
 mod tests;
+pub mod unused_ipv6;
 
 pub use pool::AddressPool;
 pub use stops::Stops;

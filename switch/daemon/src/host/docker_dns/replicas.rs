@@ -37,8 +37,9 @@ pub async fn addresses(daemon: &Arc<Daemon>, found: &Found, pings: &Pings) -> Ve
     let seen = daemon.snapshot();
     let view = seen.view();
     let interfaces = found.local.iter().flat_map(|id| view.interfaces_of(id));
-    let mut addresses: BTreeSet<IpAddr> =
-        interfaces.flat_map(|(_, interface)| interface.addresses()).collect();
+    let mut addresses: BTreeSet<IpAddr> = interfaces
+        .flat_map(|(endpoint, interface)| view.local.used_interface(endpoint, interface).addresses())
+        .collect();
 
     let is_recorded = addresses.iter().all(|ip| found.recorded.contains(ip));
     let needs_pings = found.local.contains(&found.endpoint) && is_starting(view.local, &found.endpoint);

@@ -38,6 +38,7 @@ use crate::host::lan::ChosenMac;
 use crate::shared::error;
 use vswitch_state::allocator::docker::is_leased;
 use vswitch_state::allocator::{LEADERLESS_TIMEOUT, late};
+use vswitch_state::docker::unused_ipv6;
 use vswitch_state::{Container, Network, Snapshot, plan};
 
 /// Maximum path length that the kernel accepts, in bytes.
@@ -170,6 +171,15 @@ async fn new_attachment(
     let state = change.control.state();
     let network = state.docker_network(&request.network).ok_or_else(|| unknown_network(&request.network))?;
     let mut attachment = attachment(network, request)?;
+
+    // Docker requests only an IPv4 address for a container that has disabled IPv6.
+    let seen = change.control.snapshot();
+    let is_dual_stack =
+        seen.view().network(&network.network).is_some_and(|network| network.pool(true).is_some());
+    if is_dual_stack && attachment.ipv4.is_some() && attachment.ipv6.is_none() {
+        attachment.aliases.push(unused_ipv6::mark(&container_of(&request.endpoint)));
+    }
+
     super::cluster_ports::check(change.control, request, &attachment).await?;
     *chosen_mac = prepare_attachment(change.control, request, &mut attachment)?;
     lan::assign(change, &provisional_name(&request.endpoint.short()), "", &mut attachment).await?;
@@ -241,12 +251,9 @@ fn missing_addresses(control: &Control, given: &Interface, container: &Container
     let seen = control.snapshot();
     let endpoint = seen.local.endpoints_of(container).next()?;
     let network = seen.view().network(&endpoint.network)?;
-    let interface = endpoint.interface.as_ref()?;
+    let interface = seen.local.used_interface(endpoint, endpoint.interface.as_ref()?);
     let ipv4 = interface.ipv4.filter(|_| given.ipv4.is_none()).map(IpAddr::V4);
-    // An older version may have bound a Docker network to an overlay network without IPv6. Docker then neither requests nor
-    // accepts an IPv6 address.
-    let has_ipv6 = seen.local.network(&endpoint.network).is_some();
-    let ipv6 = interface.ipv6.filter(|_| given.ipv6.is_none() && has_ipv6).map(IpAddr::V6);
+    let ipv6 = interface.ipv6.filter(|_| given.ipv6.is_none()).map(IpAddr::V6);
     Some(Interface {
         ipv4: ipv4.and_then(|ip| with_prefix(network, ip)),
         ipv6: ipv6.and_then(|ip| with_prefix(network, ip)),
@@ -285,7 +292,12 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
         let seen = control.snapshot();
         let (docker, network) =
             seen.view().docker_network(&network).ok_or_else(|| unknown_network(&network))?;
-        let interface = seen.view().interfaces_of(&container).next().map(|(_, interface)| interface);
+        let interface = seen
+            .view()
+            .interfaces_of(&container)
+            .next()
+            .map(|(endpoint, interface)| seen.local.used_interface(endpoint, interface));
+        let interface = interface.as_ref();
         let mut static_routes =
             interface.map(|interface| static_routes(&seen, network, interface, &sandbox)).unwrap_or_default();
         static_routes.retain(|route| !super::lan::blocks_other_network(control, network, route));
@@ -298,8 +310,7 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
             tokio::spawn(remove_qdisc_when_moved(Arc::clone(&control.daemon), interface.port, interface.mac));
         }
         let internal = docker.internal || network.internal;
-        let attachment = seen.local.container(&container).and_then(|c| c.attachment(&network.id));
-        let has_ipv6 = docker.scope == Scope::Local || attachment.is_some_and(|a| a.ipv6.is_some());
+        let has_ipv6 = interface.is_some_and(|interface| interface.ipv6.is_some());
         let router = interface.and_then(|interface| seen.view().ipv4_router(network, interface));
         Ok(Answer::Joined(Joined {
             interface_name: InterfaceName { src_name: interface_name(&container), dst_prefix: "eth" },
@@ -327,7 +338,8 @@ fn static_routes(
     let mut subnets: Vec<IpNet> = pools.map(|pool| pool.subnet).collect();
     let beside = seen.local.owned_endpoints().filter(|(_, owner)| is_there(owner));
     for (endpoint, other) in beside.flat_map(|(container, _)| seen.view().interfaces_of(&container.id)) {
-        if let Some(network) = seen.view().network(&endpoint.network).filter(|_| other != interface) {
+        if let Some(network) = seen.view().network(&endpoint.network).filter(|_| other.port != interface.port)
+        {
             subnets.extend(
                 plan::static_routes(seen.view(), network, other).iter().map(|route| route.destination),
             );

@@ -23,6 +23,7 @@ use crate::networks::reclaim::adjust;
 use crate::shared::engine_lists::Listed;
 use crate::shared::{blocking, random_request_id};
 use vswitch_consensus::service::ClusterError;
+use vswitch_state::docker::unused_ipv6;
 use vswitch_state::{ALIASES_MAX, Container, Phase, State};
 
 /// Maximum interval between listings of Docker's networks and containers when Docker sends no events.
@@ -291,11 +292,22 @@ fn description(state: &State, id: &EndpointId, listed: &EngineEndpoint) -> Optio
     let name = listed.name.clone().unwrap_or_else(|| held.name.clone());
     let before = held.attachments.first().map_or(&[][..], |attachment| &attachment.aliases);
     let mut aliases: Vec<Name> = listed.aliases.clone().unwrap_or_else(|| before.to_vec());
+    aliases.retain(|alias| !unused_ipv6::is_mark(alias));
+    if before.iter().any(unused_ipv6::is_mark) || has_dropped_ipv6(state, &held.id, listed) {
+        aliases.insert(0, unused_ipv6::mark(&held.id));
+    }
     aliases.truncate(ALIASES_MAX);
     let same = known && held.name == name && before == aliases;
     let endpoint = held.id;
     let workload = listed.container;
     (!same).then_some(OwnedChange::Describe { endpoint, workload, name, aliases })
+}
+
+/// Whether Docker lists an endpoint without the IPv6 address that it has in the state. Docker 29 drops that address if a sysctl
+/// disables IPv6 on the interface.
+fn has_dropped_ipv6(state: &State, endpoint: &ContainerId, listed: &EngineEndpoint) -> bool {
+    let mut interfaces = state.endpoints_of(endpoint).flat_map(|endpoint| &endpoint.interface);
+    matches!(listed.addresses[..], [IpAddr::V4(_)]) && interfaces.any(|interface| interface.ipv6.is_some())
 }
 
 /// Reports to the cluster the name of each Docker network that is bound to an overlay network.
@@ -337,13 +349,15 @@ mod tests {
     use super::*;
     use vswitch_state::testing::{Lab, bridge, id32, to};
 
-    #[test]
-    fn of_too_many_aliases_the_first_are_taken() {
+    /// Returns a state with one endpoint in a dual-stack network, and Docker's description of that endpoint.
+    fn with_endpoint() -> (Lab, EndpointId, EngineEndpoint) {
         let mut lab = Lab::new();
         let mut docker = |change: Command| lab.apply(change).unwrap();
         let (id, endpoint) = (NetworkId(id32(1001)), EndpointId(id32(1002)));
         let network = DockerNetwork { id, network: id, scope: Scope::Local, internal: false };
-        docker(DockerChange::AddNetwork { network, local: Some(bridge(id, "net")) }.into());
+        let mut local = bridge(id, "net");
+        local.ipv6 = true;
+        docker(DockerChange::AddNetwork { network, local: Some(local) }.into());
         let orchestrator = Orchestrator::Docker { network: id };
         let owner = Owner { orchestrator, workload: None, sandbox: None, interface: "vs0".into() };
         let made = CreateContainer {
@@ -353,15 +367,36 @@ mod tests {
             attachments: vec![(to(id), endpoint.into())],
         };
         docker(OwnedChange::Add(made).into());
-        let aliases: Vec<Name> = (0..100).map(|i| format!("a{i}").parse().unwrap()).collect();
         let listed = EngineEndpoint {
             container: ContainerId(id32(1003)),
             name: "web".parse().ok(),
-            aliases: Some(aliases.clone()),
+            aliases: None,
             addresses: Vec::new(),
             cluster_ports: Vec::new(),
             fixed: Vec::new(),
         };
+        (lab, endpoint, listed)
+    }
+
+    #[test]
+    fn an_ipv6_address_that_docker_drops_becomes_unused() {
+        let (mut lab, id, mut listed) = with_endpoint();
+        let endpoint = lab.state.endpoint(&id).unwrap().clone();
+        listed.addresses = endpoint.interface.as_ref().unwrap().addresses().collect();
+        lab.apply(description(&lab.state, &id, &listed).unwrap().into()).unwrap();
+        assert!(!lab.state.is_ipv6_unused(&endpoint));
+
+        listed.addresses.retain(IpAddr::is_ipv4);
+        lab.apply(description(&lab.state, &id, &listed).unwrap().into()).unwrap();
+        assert!(lab.state.is_ipv6_unused(&endpoint));
+        assert_eq!(description(&lab.state, &id, &listed), None);
+    }
+
+    #[test]
+    fn of_too_many_aliases_the_first_are_taken() {
+        let (mut lab, endpoint, mut listed) = with_endpoint();
+        let aliases: Vec<Name> = (0..100).map(|i| format!("a{i}").parse().unwrap()).collect();
+        listed.aliases = Some(aliases.clone());
         let change = description(&lab.state, &endpoint, &listed).unwrap();
         let OwnedChange::Describe { aliases: described, .. } = &change else { panic!("{change:?}") };
         assert_eq!(*described, aliases[..ALIASES_MAX]);

@@ -331,9 +331,14 @@ pub async fn release_address(
         network.map_or_else(|| seen.shared.network(&other).is_none(), |network| network == other)
             && reservation.addresses.ips().any(|ip| Some(ip) == address)
     };
-    // A renumbered endpoint keeps its reservation, so two may have the address. Docker deletes an endpoint before this call.
+    // A renumbered endpoint keeps its reservation, so two may have the address. Docker usually deletes the endpoint first.
     let found = seen.local.reservations().filter(is_it).map(|found| found.endpoint);
     if let Some(endpoint) = found.min_by_key(|id| seen.local.endpoint(id).is_some()) {
+        // Docker 29 releases only the IPv6 address of a live endpoint if a sysctl disables IPv6 on the interface.
+        if address.is_some_and(|ip| ip.is_ipv6()) && seen.local.endpoint(&endpoint).is_some() {
+            return Ok(Answer::NOTHING);
+        }
+
         allocator::docker::release(&docker.control, docker, endpoint).await?;
         settle_by(docker, until).await;
     }

@@ -102,7 +102,7 @@ pub(super) fn add_members(
         if let Some(overlay) = &mut table.overlay {
             overlay.remotes.extend(node.known_vtep().map(|vtep| (mac, vtep)));
             overlay.remote_ports.extend(remote_port.map(|id| (mac, id)));
-            ports.extend(remote_port.map(|id| (id, port(Role::Remote, lease.addresses))));
+            ports.extend(remote_port.map(|id| (id, port(Role::Remote, lease.used_addresses()))));
         } else if let Some(lan) = table.lan_port() {
             // Without tunnels, the containers of other nodes are on the LAN.
             table.endpoints.insert(mac, lan);
@@ -120,7 +120,7 @@ pub(super) fn add_members(
         table.ports.push(interface.port);
         table.endpoints.insert(interface.mac, interface.port);
         table.neighbors.extend(interface.addresses().map(|ip| (ip, interface.mac)));
-        ports.insert(interface.port, port(role, interface.granted()));
+        ports.insert(interface.port, port(role, view.local.used_interface(endpoint, interface).granted()));
     }
     table.ports.sort();
     if let Some(overlay) = &mut table.overlay {
