@@ -420,8 +420,9 @@ async fn set_link(
     config: &LinkConfig,
     mut message: LinkMessageBuilder<LinkUnspec>,
 ) -> Result<(), NetlinkError> {
-    // An interface that is up was already configured, and replacing its qdisc would drop packets in transit.
-    if !link.up {
+    // An interface that is up was already configured, and replacing its qdisc would drop packets in transit. A veth
+    // interface has no qdisc anyway, and an explicit `noqueue` would make `tc qdisc add` fail in the container.
+    if link.is_tap && !link.up {
         let without = without_qdisc(handle, link).await;
         without.map_err(request(|| format!("removing the qdisc from {}", link.name)))?;
     }
