@@ -101,11 +101,8 @@ impl DatagramSocket {
     }
 
     fn exchange(socket: OwnedFd, is_ipv6: bool) -> io::Result<DatagramSocket> {
-        // GRO and the larger buffer only improve performance, so ignore errors.
+        // GRO only improves performance, so ignore errors.
         let _ = udp::coalesce_received(&socket);
-        if setsockopt(&socket, RcvBufForce, &BUFFER_BYTES).is_err() {
-            let _ = setsockopt(&socket, RcvBuf, &BUFFER_BYTES);
-        }
         if is_ipv6 {
             // Disable automatic flow labels. A flow must keep one label, and the eBPF programs that may take over the flow cannot
             // compute the kernel's label.
@@ -116,6 +113,11 @@ impl DatagramSocket {
 
     /// Wraps a non-blocking datagram socket.
     pub fn new(socket: OwnedFd, is_ipv6: bool) -> io::Result<DatagramSocket> {
+        // Without root, the buffer is limited to net.core.rmem_max.
+        if setsockopt(&socket, RcvBufForce, &BUFFER_BYTES).is_err() {
+            let _ = setsockopt(&socket, RcvBuf, &BUFFER_BYTES);
+        }
+
         udp::keep_failures(&socket, is_ipv6)?;
         Ok(DatagramSocket {
             fd: socket,
