@@ -1,5 +1,9 @@
 /* The conditions that a frame must meet for the fast path. A frame from a container or a tunnel that fails one goes to a worker.
- * A frame from an external interface that fails one is left to the host, except that to_container() drops it. */
+ * A frame from an external interface that fails one is left to the host, except that to_container() drops it.
+ *
+ * One flow takes one path: a valid frame must not fail a check because of its length, its payload or its offloads, or because it
+ * is a fragment. The rest of its flow would overtake it, and Linux discards a datagram once 64 fragments have overtaken one of its
+ * own. docs/linux.md lists the exceptions. */
 #pragma once
 
 #include "maps.h"
@@ -13,7 +17,8 @@ enum check {
 	CHECK_SOURCE_IP,		/* the source IP address is the sender's registered address */
 	CHECK_DHCP,			/* the packet is not addressed to a DHCP client */
 	CHECK_NEIGHBOR_DISCOVERY,	/* the packet is not a neighbor discovery message */
-	CHECK_EXTENSIONS,		/* TCP, UDP or ICMPv6 directly follows the IPv6 header */
+	CHECK_EXTENSIONS,		/* TCP, UDP or ICMPv6 directly follows the IPv6 header or its fragment header */
+	CHECK_FIRST_FRAGMENT,		/* the first fragment of an IPv6 packet includes the port numbers or the ICMPv6 type */
 	CHECK_MTU,			/* the packet fits the network's MTU */
 	CHECK_SEGMENTS,			/* each segment of a GSO frame fits the network's MTU */
 	CHECK_SEGMENT_COUNT,		/* a GSO frame has no more segments than a worker accepts */
@@ -49,36 +54,71 @@ enum check {
 #define NDISC_FIRST_TYPE 133	/* Router Solicitation (RFC 4861 section 4) */
 #define NDISC_LAST_TYPE 137	/* Redirect */
 
-/* With this much payload per segment, a GSO frame of 192 KiB has at most 2048 segments, the most that a worker accepts. */
-#define GSO_SIZE_MIN 96
+/* Maximum number of segments in a GSO frame that a worker accepts. */
+#define SEGMENTS_MAX 2048
+
+/* Only UDP has segments below TCP's minimum size. It sends up to 128 at once, and the limit leaves room for the headers. */
+#define TCP_MIN_GSO_SIZE 8
+#define TINY_SEGMENTS_MAX 256
 
 /* The kernel inserts a hop-by-hop header into a TCP frame larger than 64 KiB (BIG TCP), but not into its segments. The header
  * starts with these bytes: TCP follows, and the only option is the jumbo payload length (RFC 2675). */
 #define JUMBO_HEADER_START 0x0600c204
 #define JUMBO_HEADER_BYTES 8
 
-static __always_inline bool is_plain_ipv4(const struct iphdr *ip, const __be32 *registered)
+/* Only the first fragment of a datagram has port numbers, and the receiver cannot reassemble the datagram without it. A later
+ * fragment starts at byte 8 or beyond, so it cannot overwrite them either. */
+static __always_inline bool is_plain_ipv4(struct __sk_buff *skb, const struct iphdr *ip, const __be32 *registered)
 {
 	const struct udphdr *udp = (void *)(ip + 1);
 
-	/* In a fragment other than the first, the "port" is payload. A false match only sends the fragment to a worker. */
-	return CHECK(OPTIONS, !has_options(ip, IPV4)) && CHECK(SOURCE_IP, ip->saddr == *registered) &&
-	       CHECK(DHCP, ip->protocol != IPPROTO_UDP || udp->dest != bpf_htons(DHCP_CLIENT_PORT));
+	if (!CHECK(OPTIONS, !has_options(ip, IPV4)) || !CHECK(SOURCE_IP, ip->saddr == *registered))
+		return false;
+	if (ip->protocol != IPPROTO_UDP || is_later_ipv4_fragment(ip))
+		return true;
+	return read_frame(skb, ports_end(IPV4)) && CHECK(DHCP, udp->dest != bpf_htons(DHCP_CLIENT_PORT));
 }
 
-static __always_inline bool is_plain_ipv6(const struct ipv6hdr *ip, const __be32 *registered)
+/* Checks the first four bytes of the upper-layer header in an IPv6 packet. */
+static __always_inline bool is_plain_ipv6_message(__u8 protocol, const void *header)
 {
-	const struct udphdr *udp = (void *)(ip + 1);
-	const __u8 *icmp_type = (void *)(ip + 1);
+	const struct udphdr *udp = header;
+	const __u8 *icmp_type = header;
 
+	if (protocol == IPPROTO_TCP)
+		return true;
+	if (protocol == IPPROTO_UDP)
+		return CHECK(DHCP, udp->dest != bpf_htons(DHCPV6_CLIENT_PORT));
+	return CHECK(EXTENSIONS, protocol == IPPROTO_ICMPV6) &&
+	       CHECK(NEIGHBOR_DISCOVERY, *icmp_type < NDISC_FIRST_TYPE || *icmp_type > NDISC_LAST_TYPE);
+}
+
+/* As with IPv4, only the first fragment needs inspection. The receiver ignores any bytes beyond the length in the IPv6 header, so
+ * that length must cover the inspected bytes (RFC 7112). */
+static __always_inline bool is_plain_ipv6_fragment(struct __sk_buff *skb, const struct ipv6hdr *ip)
+{
+	const struct frag_hdr *fragment = (void *)(ip + 1);
+	__u16 length = bpf_ntohs(ip->payload_len);
+	__u8 protocol = fragment->nexthdr;
+	struct udphdr header;
+
+	/* The later fragments of other protocols follow their first fragment to a worker. */
+	if (fragment->frag_off & bpf_htons(IP6_OFFSET))
+		return length > sizeof(*fragment) &&
+		       (protocol == IPPROTO_UDP || protocol == IPPROTO_TCP || protocol == IPPROTO_ICMPV6);
+
+	return CHECK(FIRST_FRAGMENT, length >= sizeof(*fragment) + sizeof(header)) &&
+	       !bpf_skb_load_bytes(skb, transport_at(IPV6) + sizeof(*fragment), &header, sizeof(header)) &&
+	       is_plain_ipv6_message(protocol, &header);
+}
+
+static __always_inline bool is_plain_ipv6(struct __sk_buff *skb, const struct ipv6hdr *ip, const __be32 *registered)
+{
 	if (!CHECK(SOURCE_IP, same_address(&ip->saddr, registered, IPV6)))
 		return false;
-	if (ip->nexthdr == IPPROTO_TCP)
-		return true;
-	if (ip->nexthdr == IPPROTO_UDP)
-		return CHECK(DHCP, udp->dest != bpf_htons(DHCPV6_CLIENT_PORT));
-	return CHECK(EXTENSIONS, ip->nexthdr == IPPROTO_ICMPV6) &&
-	       CHECK(NEIGHBOR_DISCOVERY, *icmp_type < NDISC_FIRST_TYPE || *icmp_type > NDISC_LAST_TYPE);
+	if (likely(ip->nexthdr != IPPROTO_FRAGMENT))
+		return is_plain_ipv6_message(ip->nexthdr, ip + 1);
+	return is_plain_ipv6_fragment(skb, ip);
 }
 
 /* Returns whether a frame carries its sender's registered IP address, and nothing that port security must inspect: no ARP,
@@ -86,11 +126,19 @@ static __always_inline bool is_plain_ipv6(const struct ipv6hdr *ip, const __be32
 static __always_inline bool is_plain_packet(struct __sk_buff *skb, struct ethernet *eth, const __be32 *ipv4, const __be32 *ipv6)
 {
 	if (likely(eth->type == bpf_htons(ETH_P_IP)))
-		return is_plain_ipv4((void *)(eth + 1), ipv4);
+		return read_frame(skb, transport_at(IPV4)) && is_plain_ipv4(skb, (void *)(eth + 1), ipv4);
 	if (eth->type == bpf_htons(ETH_P_IPV6))
-		return read_frame(skb, ports_end(IPV6)) && is_plain_ipv6((void *)(eth + 1), ipv6);
+		return read_frame(skb, ports_end(IPV6)) && is_plain_ipv6(skb, (void *)(eth + 1), ipv6);
 	return CHECK(ETHER_TYPE, eth->type != bpf_htons(ETH_P_ARP) && eth->type != bpf_htons(ETH_P_8021Q) &&
 				 eth->type != bpf_htons(ETH_P_8021AD));
+}
+
+/* Returns whether a frame is a GSO frame with an acceptable number of segments. Its headers count as payload here. */
+static __always_inline bool has_few_segments(struct __sk_buff *skb)
+{
+	__u32 size = skb->gso_size;
+
+	return skb->len <= size * (likely(size >= TCP_MIN_GSO_SIZE) ? SEGMENTS_MAX : TINY_SEGMENTS_MAX);
 }
 
 static __always_inline bool fits_mtu(struct __sk_buff *skb, const struct port *port)
@@ -100,7 +148,7 @@ static __always_inline bool fits_mtu(struct __sk_buff *skb, const struct port *p
 	if (!skb->gso_size)
 		return CHECK(MTU, skb->len - ETH_HLEN <= port->mtu);
 	/* The helper accounts for the headers that each segment repeats, including those of a tunnel inside the container. */
-	return CHECK(SEGMENT_COUNT, skb->gso_size >= GSO_SIZE_MIN) &&
+	return CHECK(SEGMENT_COUNT, has_few_segments(skb)) &&
 	       CHECK(SEGMENTS, bpf_check_mtu(skb, port->host_end, &mtu, 0, BPF_MTU_CHK_SEGS) == 0);
 }
 
@@ -114,7 +162,7 @@ static __always_inline bool is_plain_big_tcp(struct __sk_buff *skb, const struct
 	return read_frame(skb, transport_at(IPV6) + JUMBO_HEADER_BYTES + sizeof(*tcp)) &&
 	       CHECK(SOURCE_IP, same_address(&ip->saddr, sender->ipv6, IPV6)) &&
 	       CHECK(EXTENSIONS, *options == bpf_htonl(JUMBO_HEADER_START)) &&
-	       CHECK(SEGMENT_COUNT, skb->gso_size >= GSO_SIZE_MIN) &&
+	       CHECK(SEGMENT_COUNT, has_few_segments(skb)) &&
 	       CHECK(SEGMENTS, sizeof(*ip) + tcp_header_bytes(tcp) + skb->gso_size <= sender->mtu);
 }
 
@@ -125,7 +173,7 @@ static __always_inline bool may_send(struct __sk_buff *skb, struct ethernet *eth
 
 	if (!CHECK(TAG, !skb->vlan_present) || !CHECK(SOURCE_MAC, same_mac(eth->source, sender->mac)))
 		return false;
-	if (eth->type == bpf_htons(ETH_P_IPV6) && ip->nexthdr == IPPROTO_HOPOPTS)
+	if (eth->type == bpf_htons(ETH_P_IPV6) && read_frame(skb, transport_at(IPV6)) && ip->nexthdr == IPPROTO_HOPOPTS)
 		return is_plain_big_tcp(skb, ip, sender);
 	return is_plain_packet(skb, eth, &sender->ipv4, sender->ipv6) && fits_mtu(skb, sender);
 }
@@ -188,9 +236,25 @@ static __always_inline bool may_receive(struct __sk_buff *skb, struct ethernet *
 	if (likely(!receiver->host_guard))
 		return true;
 	if (eth->type == bpf_htons(ETH_P_IP))
-		return CHECK(HOST, !(ip->frag_off & ~bpf_htons(IP_DF)) && is_to_high_port(ip, IPV4, receiver));
+		return CHECK(HOST, read_frame(skb, ports_end(IPV4)) && !(ip->frag_off & ~bpf_htons(IP_DF)) &&
+				   is_to_high_port(ip, IPV4, receiver));
 	return CHECK(HOST, eth->type == bpf_htons(ETH_P_IPV6) && read_frame(skb, ports_end(IPV6)) &&
 			   is_to_high_port(ip, IPV6, receiver));
+}
+
+/* Reads the port numbers of an IPv6 packet that has passed the checks, and returns whether it has a TCP header. */
+static __always_inline bool read_ipv6_tcp_ports(struct __sk_buff *skb, const struct ipv6hdr *ip, struct flow_key *key)
+{
+	const struct frag_hdr *extension = (void *)(ip + 1);
+	__u32 ports_at = transport_at(IPV6);
+
+	if (ip->nexthdr == IPPROTO_HOPOPTS)
+		ports_at += JUMBO_HEADER_BYTES;
+	else if (ip->nexthdr == IPPROTO_FRAGMENT && extension->nexthdr == IPPROTO_TCP && !(extension->frag_off & bpf_htons(IP6_OFFSET)))
+		ports_at += sizeof(*extension);
+	else if (ip->nexthdr != IPPROTO_TCP)
+		return false;
+	return !bpf_skb_load_bytes(skb, ports_at, &key->source_port, sizeof(key->source_port) + sizeof(key->destination_port));
 }
 
 /* Returns whether a frame may be a reply that must pass through a worker, because its client connected through a published
@@ -204,17 +268,15 @@ static __always_inline bool is_diverted(struct __sk_buff *skb, struct ethernet *
 	if (likely(count && !*count))
 		return false;
 	if (eth->type == bpf_htons(ETH_P_IP)) {
-		if (ip_protocol(ip, IPV4) != IPPROTO_TCP)
+		if (!read_frame(skb, ports_end(IPV4)) || ip_protocol(ip, IPV4) != IPPROTO_TCP || is_later_ipv4_fragment(ip))
 			return false;
 		key = flow_key(vni, ip, IPV4, false);
 	} else {
-		/* Frames that are not IP are also read as IPv6 here. A false match only sends them to a worker.
-		 * With BIG TCP, the ports are at a different offset, so leave the frame to a worker. */
-		if (!read_frame(skb, ports_end(IPV6)) || ip_protocol(ip, IPV6) == IPPROTO_HOPOPTS)
-			return true;
-		if (ip_protocol(ip, IPV6) != IPPROTO_TCP)
+		if (eth->type != bpf_htons(ETH_P_IPV6) || !read_frame(skb, ports_end(IPV6)))
 			return false;
 		key = flow_key(vni, ip, IPV6, false);
+		if (!read_ipv6_tcp_ports(skb, ip, &key))
+			return false;
 	}
 	return bpf_map_lookup_elem(&diverted_flows, &key);
 }

@@ -86,7 +86,7 @@ static __always_inline int forward_to_lan(struct __sk_buff *skb, struct ethernet
 /* Forwards a frame by its destination MAC address, within the sender's network. */
 static __always_inline int forward_in_network(struct __sk_buff *skb, const struct port *sender, bool with_nat)
 {
-	struct ethernet *eth = read_frame(skb, ports_end(IPV4));
+	struct ethernet *eth = pull_headers(skb);
 	struct remote_endpoint *remote;
 	struct endpoint_key key;
 	struct port *receiver;
@@ -121,7 +121,7 @@ static __always_inline int forward_in_wire(struct __sk_buff *skb, const struct p
 	struct remote_endpoint *remote;
 	struct port *receiver;
 
-	if (!eth || !CHECK(SEGMENT_COUNT, !skb->gso_size || skb->gso_size >= GSO_SIZE_MIN))
+	if (!eth || !CHECK(SEGMENT_COUNT, !skb->gso_size || has_few_segments(skb)))
 		return SLOW_PATH;
 
 	receiver = local_endpoint(&key);
@@ -212,7 +212,7 @@ static __always_inline int receive_in_wire(struct __sk_buff *skb, struct etherne
 /* Delivers a frame from another host, within the network that its VXLAN header names. */
 static __always_inline int receive(struct __sk_buff *skb, const struct tunnel_key *origin)
 {
-	struct ethernet *eth = read_frame(skb, ports_end(IPV4));
+	struct ethernet *eth = pull_headers(skb);
 	struct remote_endpoint *sender;
 	struct endpoint_key key;
 	struct port *receiver;

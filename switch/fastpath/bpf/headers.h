@@ -31,6 +31,8 @@
 #define IPV4_WITHOUT_OPTIONS 0x45	/* first byte of the header: version 4, five words */
 #define IP_DF 0x4000
 #define IP_MF_AND_OFFSET 0x3fff
+#define IP_OFFSET 0x1fff
+#define IP6_OFFSET 0xfff8
 #define PACKET_HOST 0
 
 #define TCP_FLAGS_AT 13
@@ -45,12 +47,26 @@ struct ethernet {
 	__be16 type;
 };
 
+/* The IPv6 fragment header (RFC 8200 section 4.5). */
+struct frag_hdr {
+	__u8 nexthdr, reserved;
+	__be16 frag_off;
+	__be32 identification;
+};
+
+/* Loads `data` or `data_end`. Given plain C, clang may keep the field's address in a register, which the verifier rejects. */
+#define FRAME_POINTER(skb, field) ({ \
+	void *pointer; \
+	asm volatile("%0 = *(u32 *)(%1 + %2)" : "=r"(pointer) : "r"(skb), "i"(offsetof(struct __sk_buff, field))); \
+	pointer; \
+})
+
 /* Returns the start of the frame, or NULL if fewer than `bytes` bytes are directly readable. */
 static __always_inline struct ethernet *read_frame(struct __sk_buff *skb, __u32 bytes)
 {
-	void *data = (void *)(long)READ_ONCE(skb->data);
+	void *data = FRAME_POINTER(skb, data);
 
-	if (!likely(data + bytes <= (void *)(long)READ_ONCE(skb->data_end)))
+	if (!likely(data + bytes <= FRAME_POINTER(skb, data_end)))
 		return NULL;
 	asm volatile("");	/* keeps the comparison a branch of its own, which is the only form that the verifier follows */
 	__builtin_assume(data);
@@ -101,6 +117,21 @@ static __always_inline void copy_address(void *to, const void *from, bool is_ipv
 #define transport_at(is_ipv6)		(ETH_HLEN + ip_header_bytes(is_ipv6))
 #define ports_end(is_ipv6)		(transport_at(is_ipv6) + 2 * sizeof(__be16))
 
+/* Length of the longest headers that the checks read: IPv6, an extension header of eight bytes, and TCP. */
+#define HEADERS_BYTES_MAX		(transport_at(IPV6) + 8 + sizeof(struct tcphdr))
+
+/* Returns the start of the frame, after making its headers directly readable as far as the port numbers. A packet socket or a
+ * NIC may leave the headers of a long frame outside the linear part of the buffer, which must not change the frame's path. */
+static __always_inline struct ethernet *pull_headers(struct __sk_buff *skb)
+{
+	struct ethernet *eth = read_frame(skb, ports_end(IPV4));
+
+	if (likely(eth && (eth->type != bpf_htons(ETH_P_IPV6) || read_frame(skb, ports_end(IPV6)))))
+		return eth;
+	bpf_skb_pull_data(skb, skb->len < HEADERS_BYTES_MAX ? skb->len : HEADERS_BYTES_MAX);
+	return read_frame(skb, ETH_HLEN);
+}
+
 static __always_inline bool has_options(const void *ip, bool is_ipv6)
 {
 	return !is_ipv6 && *(__u8 *)ip != IPV4_WITHOUT_OPTIONS;
@@ -110,6 +141,12 @@ static __always_inline bool has_options(const void *ip, bool is_ipv6)
 static __always_inline bool is_ipv4_fragment(const void *ip, bool is_ipv6)
 {
 	return !is_ipv6 && (((struct iphdr *)ip)->frag_off & bpf_htons(IP_MF_AND_OFFSET));
+}
+
+/* Returns whether a packet is a fragment other than the first, and so has payload in place of a transport header. */
+static __always_inline bool is_later_ipv4_fragment(const struct iphdr *ip)
+{
+	return ip->frag_off & bpf_htons(IP_OFFSET);
 }
 
 static __always_inline __u8 tcp_flags(const struct tcphdr *tcp)

@@ -18,7 +18,9 @@ use super::gso::Segmenter;
 use super::{Decision, DropReason, EntryPoint, Ingress, Side, Verdict, decide, flood, neighbor};
 use crate::frame::Frame;
 use crate::frame::headers::{Headers, PROTOCOL_TCP, PROTOCOL_UDP, TCP_HEADER_BYTES_MIN};
-use crate::frame::packet::{Envelope, HOPS, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, pseudo_header};
+use crate::frame::packet::{
+    Envelope, HOPS, PROTOCOL_FRAGMENT, PROTOCOL_ICMP, PROTOCOL_ICMPV6, Packet, pseudo_header,
+};
 use crate::gateway;
 use crate::gateway::dns::{self, Scope, Server, Transport};
 use crate::gateway::egress::{self, Service};
@@ -278,26 +280,49 @@ pub fn closer_look(entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Option<&'static
         port.ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED).into(),
     ];
     let is_own = source.is_some_and(|ip| own.contains(&ip));
-    let dhcp = |at: usize, client: u16| packet.get(at..at + 2) == Some(&client.to_be_bytes());
     match ethernet.ethertype() {
         _ if frame.is_tagged() => Some("the frame has a VLAN tag"),
         _ if ethernet.source() != port.mac => Some("the source MAC address is not the port's own"),
         ETHERTYPE_ARP => Some("the frame is ARP"),
         ETHERTYPE_IPV4 | ETHERTYPE_IPV6 if !is_own => Some("the source IP address is not the port's own"),
-        ETHERTYPE_IPV4 if packet.first() != Some(&0x45) => Some("the packet has IP options"),
-        ETHERTYPE_IPV4 if packet.get(9) == Some(&PROTOCOL_UDP) && dhcp(22, 68) => {
-            Some("the packet is for a DHCP client")
-        }
-        ETHERTYPE_IPV6 => match packet.get(6) {
-            Some(&PROTOCOL_TCP) => None,
-            Some(&PROTOCOL_UDP) if dhcp(42, 546) => Some("the packet is for a DHCP client"),
-            Some(&PROTOCOL_UDP) => None,
-            Some(&PROTOCOL_ICMPV6) if !matches!(packet.get(40), Some(133..=137)) => None,
-            Some(&PROTOCOL_ICMPV6) => Some("the packet is IPv6 neighbor discovery"),
-            _ => Some("the packet has IPv6 extension headers"),
-        },
+        ETHERTYPE_IPV4 => closer_look_at_ipv4(packet),
+        ETHERTYPE_IPV6 => closer_look_at_ipv6(packet),
         _ => None,
     }
+}
+
+fn closer_look_at_ipv4(packet: &[u8]) -> Option<&'static str> {
+    let (header, message) = packet.split_first_chunk::<20>()?;
+    if header[0] != 0x45 {
+        return Some("the packet has IP options");
+    }
+
+    let is_later_fragment = u16::from_be_bytes([header[6], header[7]]) & 0x1fff != 0;
+    let is_dhcp = header[9] == PROTOCOL_UDP && !is_later_fragment && is_to_port(message, 68);
+    is_dhcp.then_some("the packet is for a DHCP client")
+}
+
+fn closer_look_at_ipv6(packet: &[u8]) -> Option<&'static str> {
+    let (header, mut message) = packet.split_first_chunk::<40>()?;
+    let mut protocol = header[6];
+    if let (PROTOCOL_FRAGMENT, &[next_header, _, high, low, ..]) = (protocol, message) {
+        let is_first = u16::from_be_bytes([high, low]) & !7 == 0;
+        protocol = next_header;
+        message = if is_first { message.get(8..).unwrap_or_default() } else { &[] };
+    }
+
+    match protocol {
+        PROTOCOL_UDP if is_to_port(message, 546) => Some("the packet is for a DHCP client"),
+        PROTOCOL_ICMPV6 if matches!(message, [133..=137, ..]) => {
+            Some("the packet is IPv6 neighbor discovery")
+        }
+        PROTOCOL_TCP | PROTOCOL_UDP | PROTOCOL_ICMPV6 => None,
+        _ => Some("the packet has IPv6 extension headers"),
+    }
+}
+
+fn is_to_port(datagram: &[u8], port: u16) -> bool {
+    datagram.get(2..4) == Some(&port.to_be_bytes())
 }
 
 /// Returns the reason why a frame to the host's own switch port takes the slow path, if there is one. These checks apply in

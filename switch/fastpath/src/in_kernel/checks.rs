@@ -8,7 +8,7 @@ use vswitch_proto::id::PortId;
 use vswitch_sys::bpf::{Instruction, Program, ProgramKind};
 
 use super::fabric::{Fabric, port, tables};
-use super::frames::{allows, ethernet, ipv4, ipv6, ports};
+use super::frames::{allows, ethernet, fragment_header, ipv4, ipv6, ports};
 use super::mutation::Check;
 use crate::{PortEntry, host_guard};
 
@@ -20,7 +20,7 @@ const ICMPV6: u8 = 58;
 const SENDER: u32 = 1;
 const RECEIVER: u32 = 2;
 
-fn all() -> [Port; 3] {
+pub(super) fn all() -> [Port; 3] {
     [1, 2, 3].map(|id| port(id, 100, 1500))
 }
 
@@ -39,6 +39,56 @@ fn from_ipv6(next_header: u8, rest: &[u8]) -> Vec<u8> {
 /// Builds a neighbor advertisement for the address of the third port.
 fn advertisement() -> Vec<u8> {
     [&[136, 0, 0, 0, 0, 0, 0, 0][..], &all()[2].ipv6.unwrap().octets()].concat()
+}
+
+fn ipv4_fragment(flags_and_offset: u16, data: &[u8]) -> Vec<u8> {
+    let mut frame = from_ipv4(UDP, data);
+    frame[20..22].copy_from_slice(&flags_and_offset.to_be_bytes());
+    frame
+}
+
+fn ipv6_fragment(protocol: u8, offset: u16, data: &[u8]) -> Vec<u8> {
+    from_ipv6(44, &[&fragment_header(protocol, offset, true), data].concat())
+}
+
+/// Builds an empty first fragment. The padding after it looks like a harmless header.
+fn padded_first_fragment(protocol: u8) -> Vec<u8> {
+    [ipv6_fragment(protocol, 0, &[]), vec![128; 8]].concat()
+}
+
+/// Returns named fragments, each with whether it takes the fast path.
+pub(super) fn fragments() -> Vec<(&'static str, Vec<u8>, bool)> {
+    let atomic = [fragment_header(ICMPV6, 0, false), advertisement()].concat();
+    let behind_options = [vec![ICMPV6, 0, 1, 4, 0, 0, 0, 0], advertisement()].concat();
+    let mut truncated = ipv6_fragment(UDP, 0, &ports(53));
+    truncated.truncate(14 + 40 + 8 + 4);
+    let mut spoofed_ipv4 = ipv4_fragment(1, &[0; 8]);
+    spoofed_ipv4[26..30].copy_from_slice(&all()[2].ipv4.unwrap().octets());
+    let mut spoofed_ipv6 = ipv6_fragment(UDP, 8, &[0; 8]);
+    spoofed_ipv6[22..38].copy_from_slice(&all()[2].ipv6.unwrap().octets());
+
+    vec![
+        ("the last byte", ipv4_fragment(185, &[0]), true),
+        ("payload that looks like DHCP", ipv4_fragment(0x2001, &ports(68)), true),
+        ("DHCP", ipv4_fragment(0x2000, &ports(68)), false),
+        ("DHCP with all flags", ipv4_fragment(0xe000, &ports(68)), false),
+        ("half of the ports", ipv4_fragment(0x2000, &[0, 67]), false),
+        ("a spoofed later fragment", spoofed_ipv4, false),
+        ("UDP over IPv6", ipv6_fragment(UDP, 0, &ports(53)), true),
+        ("ping over IPv6", ipv6_fragment(ICMPV6, 0, &[128; 8]), true),
+        ("payload that looks like DHCPv6", ipv6_fragment(UDP, 8, &ports(546)), true),
+        ("payload that looks like an advertisement", ipv6_fragment(ICMPV6, 8, &advertisement()), true),
+        ("DHCPv6", ipv6_fragment(UDP, 0, &ports(546)), false),
+        ("an advertisement", ipv6_fragment(ICMPV6, 0, &advertisement()), false),
+        ("an advertisement with reserved bits", ipv6_fragment(ICMPV6, 6, &advertisement()), false),
+        ("an advertisement in an atomic fragment", from_ipv6(44, &atomic), false),
+        ("an advertisement behind two fragment headers", ipv6_fragment(44, 0, &atomic), false),
+        ("an advertisement behind options", ipv6_fragment(60, 0, &behind_options), false),
+        ("padding in place of ICMPv6", padded_first_fragment(ICMPV6), false),
+        ("padding in place of UDP", padded_first_fragment(UDP), false),
+        ("half of a UDP header", truncated, false),
+        ("a spoofed later fragment over IPv6", spoofed_ipv6, false),
+    ]
 }
 
 /// Returns a sending port and a frame that only this check keeps off the fast path, or `None` if the check is tested elsewhere.
@@ -76,6 +126,7 @@ fn case(check: Check) -> Option<(Port, Vec<u8>)> {
         Check::NeighborDiscovery => from_ipv6(ICMPV6, &advertisement()),
         // An IPv6 destination options header.
         Check::Extensions => from_ipv6(60, &[&[ICMPV6, 0, 1, 4, 0, 0, 0, 0][..], &advertisement()].concat()),
+        Check::FirstFragment => padded_first_fragment(ICMPV6),
         Check::Mtu => from_ipv4(TCP, &vec![0; 1500 - 20 + 1]),
         Check::Tag | Check::Segments | Check::SegmentCount | Check::Vtep | Check::Host => return None,
         Check::LanSource | Check::LanReceiver => return None,
@@ -129,6 +180,15 @@ fn ordinary_frames_are_fast() {
         ("ping over IPv6", from_ipv6(ICMPV6, &echo)),
     ] {
         assert_eq!(outcome(None, sender, &frame), (Some(Verdict::Port(PortId(RECEIVER))), true), "{name}");
+    }
+}
+
+#[test]
+fn forbidden_fragments_go_to_a_worker() {
+    let [sender, ..] = all();
+    for (name, frame, is_fast) in fragments() {
+        let (to, is_allowed) = outcome(None, sender, &frame);
+        assert_eq!((to.is_some(), is_allowed), (is_fast, is_fast), "{name}");
     }
 }
 

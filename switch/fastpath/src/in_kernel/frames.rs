@@ -47,6 +47,12 @@ pub(super) fn ipv6(from: Ipv6Addr, to: Ipv6Addr, next_header: u8, payload_bytes:
     [&[0x60, 0, 0, 0, high, low, next_header, 255][..], &from.octets(), &to.octets()].concat()
 }
 
+/// An IPv6 fragment header. The offset is in bytes.
+pub(super) fn fragment_header(next_header: u8, offset: u16, has_more: bool) -> Vec<u8> {
+    let [high, low] = (offset | u16::from(has_more)).to_be_bytes();
+    vec![next_header, 0, high, low, 0, 0, 0, 1]
+}
+
 /// Builds the start of a TCP or UDP header with source port 1 and the given destination port.
 pub(super) fn ports(destination: u16) -> Vec<u8> {
     [&[0, 1][..], &destination.to_be_bytes(), &[0; 16]].concat()

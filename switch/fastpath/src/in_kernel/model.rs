@@ -20,10 +20,11 @@ use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::netns::NetNs;
 
 use super::fabric::{run, tables};
-use super::frames::{DEVICE, allows, ethernet, ipv4, ipv6, ports};
+use super::frames::{DEVICE, allows, ethernet, fragment_header, ipv4, ipv6, ports};
 use super::mutation::Check;
 use crate::{FAR_END, FastPath, PortEntry, PortInterfaces, RemoteEndpoint, RemoteName, host_guard};
 
+mod flows;
 mod rules;
 
 const ROUNDS: u32 = 200;
@@ -205,6 +206,10 @@ impl Dice {
         if self.one_in(8) {
             header[6..8].copy_from_slice(&self.0.random::<[u8; 2]>());
         }
+        if self.one_in(8) {
+            // A first fragment, or a later one that overlaps it, with any flags.
+            header[6..8].copy_from_slice(&[self.0.random::<u8>() & 0xe0, self.one_of(&[0, 0, 1])]);
+        }
         [header, self.transport(68)].concat()
     }
 
@@ -235,6 +240,11 @@ impl Dice {
             rest.splice(0..0, extension);
             next = kind;
         }
+        if self.one_in(4) {
+            // An offset of 6 sets only the reserved bits.
+            rest.splice(0..0, fragment_header(next, self.one_of(&[0, 0, 6, 8, 256]), self.one_in(2)));
+            next = 44;
+        }
         let length = if self.one_in(12) { self.0.random_range(0..40) } else { rest.len() };
         [ipv6(from, v6(self.address()), next, length), rest].concat()
     }
@@ -264,10 +274,28 @@ fn interfaces(ns: &NetNs) -> Vec<PortInterfaces> {
     (1..=PORTS).map(pair).collect()
 }
 
-#[test]
-fn the_program_is_never_faster_than_decide_allows() {
+/// Returns the seed for a test's random input, and prints it in case the test fails.
+fn seed() -> u64 {
     let seed = std::env::var("PROPTEST_RNG_SEED").ok().and_then(|seed| seed.parse().ok());
     let seed = seed.unwrap_or_else(rand::random::<u64>);
+    println!("seed {seed}");
+    seed
+}
+
+fn set_remote_ports(fast: &mut FastPath, remote: &[RemotePort]) {
+    let endpoint = |remote: &RemotePort| {
+        let Port { vni, mac, ipv4, ipv6, .. } = remote.port;
+        ((vni, RemoteName::Mac(mac)), RemoteEndpoint { vtep: remote.vtep.into(), ipv4, ipv6 })
+    };
+    let far_end = RemoteEndpoint { vtep: vtep(1).into(), ipv4: None, ipv6: None };
+    let far_end = ((Vni::new(4).unwrap(), RemoteName::OtherEndOf(PortId(HALF_WIRE))), far_end);
+    let of_bridges = remote.iter().filter(|remote| remote.port.vni.get() < 3).map(endpoint);
+    fast.set_remote_endpoints(&of_bridges.chain([far_end]).collect::<Vec<_>>(), DEVICE).unwrap();
+}
+
+#[test]
+fn the_program_is_never_faster_than_decide_allows() {
+    let seed = seed();
     let mut dice = Dice(StdRng::seed_from_u64(seed));
     let ns = NetNs::create().unwrap();
     let mut fast = FastPath::load(&ns).unwrap();
@@ -281,14 +309,7 @@ fn the_program_is_never_faster_than_decide_allows() {
         let (mut tables, entries) = dice.tables();
         let remote = dice.spread(&mut tables);
         fast.set_ports(&entries).unwrap();
-        let endpoint = |remote: &RemotePort| {
-            let Port { vni, mac, ipv4, ipv6, .. } = remote.port;
-            ((vni, RemoteName::Mac(mac)), RemoteEndpoint { vtep: remote.vtep.into(), ipv4, ipv6 })
-        };
-        let far_end = RemoteEndpoint { vtep: vtep(1).into(), ipv4: None, ipv6: None };
-        let far_end = ((Vni::new(4).unwrap(), RemoteName::OtherEndOf(PortId(HALF_WIRE))), far_end);
-        let of_bridges = remote.iter().filter(|remote| remote.port.vni.get() < 3).map(endpoint);
-        fast.set_remote_endpoints(&of_bridges.chain([far_end]).collect::<Vec<_>>(), DEVICE).unwrap();
+        set_remote_ports(&mut fast, &remote);
         let check = || {
             for _ in 0..FRAMES {
                 let (ingress, is_slow, frame, verdict) = if dice.one_in(3) {

@@ -25,9 +25,9 @@ macro_rules! checks {
 }
 
 checks! {
-    Tag SourceMac Hairpin EtherType Options SourceIp Dhcp NeighborDiscovery Extensions Mtu Segments SegmentCount
-    Vtep Host FlowKey Gateway PathMtu Ttl Uplink Expiry Keepalive PacketType ReceiverMac ErrorReceiver
-    LanSource LanReceiver
+    Tag SourceMac Hairpin EtherType Options SourceIp Dhcp NeighborDiscovery Extensions FirstFragment Mtu Segments
+    SegmentCount Vtep Host FlowKey Gateway PathMtu Ttl Uplink Expiry Keepalive PacketType ReceiverMac
+    ErrorReceiver LanSource LanReceiver
 }
 
 impl FastPath {

@@ -228,10 +228,15 @@ fn segments_and_tags_are_checked() {
     let has_datagrams = tap.granted().uso();
     assert!(is_fast(&pair(None), tcp_segments(1460), &[], TCP, &tcp));
     assert!(!has_datagrams || is_fast(&pair(None), udp_segments(1472), &[], UDP, &udp(6000)));
+    assert!(is_fast(&pair(None), tcp_segments(8), &[], TCP, &tcp));
+    assert!(!has_datagrams || is_fast(&pair(None), udp_segments(1), &[], UDP, &udp(64)));
+
+    // Newer kernels raise a segment size of 4 to 8, so this frame is long enough to have too many segments with either size.
+    let long = [&tcp[..], &[0; 12_000]].concat();
     for (check, vnet, tag, protocol, payload) in [
         (Check::Segments, tcp_segments(1461), &[][..], TCP, &tcp),
         (Check::Segments, udp_segments(1473), &[], UDP, &udp(6000)),
-        (Check::SegmentCount, tcp_segments(4), &[], TCP, &tcp),
+        (Check::SegmentCount, tcp_segments(4), &[], TCP, &long),
         (Check::Tag, [0; 10], &[0x81, 0, 0, 5], UDP, &ports(53)),
     ] {
         if vnet[1] == vnet_hdr::GSO_UDP_L4 && !has_datagrams {

@@ -80,8 +80,11 @@ fn a_wire_passes_tags_and_a_bounded_number_of_segments() {
     let of = |size| segments(vnet_hdr::GSO_TCPV4, size, 16);
     assert!(is_fast(&wire(None), [0; 10], &[0x81, 0, 0, 5], TCP, &tcp[..600]));
     assert!(is_fast(&wire(None), of(1460), &[], TCP, &tcp));
-    assert!(!is_fast(&wire(None), of(4), &[], TCP, &tcp));
-    assert!(is_fast(&wire(Some(Check::SegmentCount)), of(4), &[], TCP, &tcp));
+
+    // Newer kernels raise a segment size of 4 to 8, so this frame is long enough to have too many segments with either size.
+    let long = [&tcp[..], &[0; 12_000]].concat();
+    assert!(!is_fast(&wire(None), of(4), &[], TCP, &long));
+    assert!(is_fast(&wire(Some(Check::SegmentCount)), of(4), &[], TCP, &long));
 }
 
 /// Enables direct delivery to a container, and returns the index of its interface too.

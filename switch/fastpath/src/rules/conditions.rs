@@ -1,5 +1,8 @@
 //! The conditions under which the rules forward a frame in a switched network. They correspond to `may_send` in `bpf/checks.h`, with
-//! one exception: nftables cannot read the segment size of a GSO frame, so any such frame counts as fitting the MTU.
+//! one exception: nftables cannot recognize a GSO frame or read its segment size, so the rules leave the MTU to the veth driver. Like
+//! a Linux bridge, the driver accepts all GSO frames, and packets that exceed the MTU by no more than a VLAN tag.
+//!
+//! One flow takes one path: some rule must accept each valid frame of an eligible flow, whatever its length and payload.
 //!
 //! A field that the frame is too short for ends the rule, like a failed comparison.
 
@@ -23,12 +26,26 @@ const IPV6: &[u8] = &[0x86, 0xdd];
 const INSPECTED_ETHERTYPES: [&[u8]; 5] = [IPV4, IPV6, &[0x08, 0x06], &[0x81, 0x00], &[0x88, 0xa8]];
 
 const IPV4_VERSION_AND_LENGTH: Field = network(0, 1);
+const IPV4_FLAGS_AND_OFFSET: Field = network(6, 2);
 const IPV4_PROTOCOL: Field = network(9, 1);
 const IPV4_SOURCE: Field = network(12, 4);
 const IPV4_PAYLOAD_AT: u32 = 20;
+const IPV6_PAYLOAD_LENGTH: Field = network(4, 2);
 const IPV6_NEXT_HEADER: Field = network(6, 1);
 const IPV6_SOURCE: Field = network(8, 16);
 const IPV6_PAYLOAD_AT: u32 = 40;
+
+/// The values of [`IPV4_FLAGS_AND_OFFSET`] in which the offset is zero.
+const IPV4_ZERO_OFFSETS: [&[u8]; 8] =
+    [&[0, 0], &[0x20, 0], &[0x40, 0], &[0x60, 0], &[0x80, 0], &[0xa0, 0], &[0xc0, 0], &[0xe0, 0]];
+
+/// The IPv6 fragment header (RFC 8200 section 4.5).
+const FRAGMENT: u8 = 44;
+const FRAGMENT_NEXT_HEADER: Field = network(IPV6_PAYLOAD_AT, 1);
+/// The flags are the lowest three bits.
+const FRAGMENT_OFFSET_AND_FLAGS: Field = network(IPV6_PAYLOAD_AT + 2, 2);
+const FRAGMENT_DATA_AT: u32 = IPV6_PAYLOAD_AT + 8;
+const FRAGMENT_ICMP_TYPE: Field = network(FRAGMENT_DATA_AT, 1);
 
 const DHCP_CLIENT_PORT: [u8; 2] = 68_u16.to_be_bytes();
 const DHCPV6_CLIENT_PORT: [u8; 2] = 546_u16.to_be_bytes();
@@ -73,8 +90,17 @@ pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>])) {
         ToBigEndian,
         Greater(&IP_PACKET_BYTES_MAX),
     ];
+    let fragment = ipv6(&[FRAGMENT]);
     let protocols = [
         vec![none_of(ETHERTYPE, INSPECTED_ETHERTYPES)],
+        vec![ipv4.clone(), vec![Load(IPV4_PROTOCOL), NotEqual(&[PROTOCOL_UDP]), NotEqual(&[PROTOCOL_TCP])]],
+        vec![ipv4.clone(), later_ipv4_fragment()],
+        vec![fragment.clone(), later_fragment(&[PROTOCOL_TCP])],
+        vec![fragment.clone(), first_fragment(&[PROTOCOL_TCP]), not_diverted(FRAGMENT_DATA_AT)],
+        vec![fragment.clone(), later_fragment(&[ICMPV6])],
+        vec![fragment.clone(), first_fragment(&[ICMPV6]), none_of(FRAGMENT_ICMP_TYPE, NEIGHBOR_DISCOVERY)],
+        vec![fragment.clone(), later_fragment(&[PROTOCOL_UDP])],
+        vec![fragment, first_fragment(&[PROTOCOL_UDP]), not_to_port(FRAGMENT_DATA_AT, &DHCPV6_CLIENT_PORT)],
         vec![ipv6(&[ICMPV6]), none_of(network(IPV6_PAYLOAD_AT, 1), NEIGHBOR_DISCOVERY)],
         vec![ipv6(&[HOP_BY_HOP]), is_big_tcp, not_diverted(IPV6_PAYLOAD_AT + JUMBO_HEADER_BYTES)],
         vec![ipv6(&[PROTOCOL_UDP]), not_to_port(IPV6_PAYLOAD_AT, &DHCPV6_CLIENT_PORT)],
@@ -86,13 +112,34 @@ pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>])) {
         vec![ipv6(&[PROTOCOL_TCP]), not_diverted(IPV6_PAYLOAD_AT)],
         vec![ipv4, vec![Load(IPV4_PROTOCOL), NotEqual(&[PROTOCOL_UDP])], not_diverted(IPV4_PAYLOAD_AT)],
     ];
-    // The veth driver drops a packet that exceeds the MTU by more than a VLAN tag, so anything longer is a GSO frame.
-    let oversized = [1, 2, 3, 4].map(|excess| (port.mtu + excess).to_ne_bytes());
-    let mut end = vec![LoadLength];
-    end.extend(oversized.iter().map(|length| NotEqual(length)));
-    end.extend([Load(SOURCE_MAC), Equal(&port.mac.0), Load(DESTINATION_MAC), NotEqual(&port.mac.0)]);
+
+    let mut end = vec![Load(SOURCE_MAC), Equal(&port.mac.0), Load(DESTINATION_MAC), NotEqual(&port.mac.0)];
     end.extend([Key(&vni), KeyField(DESTINATION_MAC)]);
     for protocol in protocols {
         insert(&[protocol.concat(), end.clone()].concat());
     }
+}
+
+/// Matches an IPv4 fragment with a nonzero offset. It needs no inspection, because it starts after the port numbers, and its
+/// datagram cannot be reassembled without the first fragment.
+fn later_ipv4_fragment<'a>() -> Vec<Expression<'a>> {
+    let mut conditions = vec![Load(IPV4_FLAGS_AND_OFFSET)];
+    conditions.extend(IPV4_ZERO_OFFSETS.map(NotEqual));
+    conditions
+}
+
+/// Matches an IPv6 fragment of this protocol that has a nonzero offset and at least one byte of data.
+fn later_fragment(protocol: &[u8]) -> Vec<Expression<'_>> {
+    let has_protocol = [Load(FRAGMENT_NEXT_HEADER), Equal(protocol)];
+    let has_offset = [Load(FRAGMENT_OFFSET_AND_FLAGS), Greater(&[0, 7])];
+    let has_data = [Load(IPV6_PAYLOAD_LENGTH), Greater(&[0, 8])];
+    [has_protocol, has_offset, has_data].concat()
+}
+
+/// Matches an IPv6 fragment of this protocol that has eight bytes of data, both in the frame and according to its header. A shorter
+/// first fragment could hide the port numbers or the ICMPv6 type (RFC 7112). Later fragments may match too, which is harmless.
+fn first_fragment(protocol: &[u8]) -> Vec<Expression<'_>> {
+    let mut conditions = vec![Load(FRAGMENT_NEXT_HEADER), Equal(protocol)];
+    conditions.extend([Load(IPV6_PAYLOAD_LENGTH), Greater(&[0, 15]), Load(network(FRAGMENT_DATA_AT, 8))]);
+    conditions
 }

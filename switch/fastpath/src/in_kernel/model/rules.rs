@@ -16,6 +16,7 @@ use nix::sys::socket::{
 use nix::sys::time::TimeVal;
 
 use super::*;
+use crate::in_kernel::checks;
 use crate::rules::{RulePort, Rules};
 
 const FRAMES: u32 = 500;
@@ -95,8 +96,7 @@ impl Bench {
 
 #[test]
 fn the_rules_are_never_faster_than_decide_allows() {
-    let seed = std::env::var("PROPTEST_RNG_SEED").ok().and_then(|seed| seed.parse().ok());
-    let seed = seed.unwrap_or_else(rand::random::<u64>);
+    let seed = seed();
     let mut dice = Dice(StdRng::seed_from_u64(seed));
     let (ns, fdb) = (NetNs::create().unwrap(), Fdb::new(FdbConfig::default()));
     let check = || {
@@ -106,7 +106,8 @@ fn the_rules_are_never_faster_than_decide_allows() {
             let (mut tables, mut entries) = dice.tables();
             for (id, entry) in &mut entries {
                 entry.port.mtu = mtu(*id);
-                tables.ports.get_mut(id).unwrap().mtu = mtu(*id);
+                // The rules leave the MTU to the veth driver, which allows for a VLAN tag whether or not the frame has one.
+                tables.ports.get_mut(id).unwrap().mtu = mtu(*id) + 4;
             }
             bench.set(&entries);
             for _ in 0..FRAMES {
@@ -135,6 +136,43 @@ fn the_rules_are_never_faster_than_decide_allows() {
     let (fast_frames, all) = (ns.run(check).unwrap(), u64::from(ROUNDS * FRAMES));
     println!("{fast_frames} of {all} frames were fast");
     assert!(fast_frames > all / 6, "only {fast_frames} of {all} frames were fast");
+}
+
+#[test]
+fn the_rules_give_all_frames_of_a_flow_one_path() {
+    let mut dice = Dice(StdRng::seed_from_u64(seed()));
+    let ns = NetNs::create().unwrap();
+    let check = || {
+        let mut bench = Bench::new(&ns);
+        let mut fast_flows = 0;
+        for _ in 0..ROUNDS {
+            let (tables, entries) = dice.tables();
+            bench.set(&entries);
+            for _ in 0..flows::FLOWS {
+                let (from, sender) = dice.one_of(&entries);
+                fast_flows +=
+                    u32::from(dice.assert_one_path(&sender.port, &tables, |frame| bench.send(from, frame)));
+            }
+        }
+        assert!(fast_flows > ROUNDS * flows::FLOWS / 10, "only {fast_flows} flows were fast");
+    };
+    ns.run(check).unwrap();
+}
+
+#[test]
+fn the_rules_leave_forbidden_fragments_to_a_worker() {
+    let ns = NetNs::create().unwrap();
+    let check = || {
+        let mut bench = Bench::new(&ns);
+        bench.set(&[1, 2].map(|id| {
+            let port = checks::all()[id as usize - 1];
+            (PortId(id), PortEntry { port, is_slow: false, host_guard: 0, other_end: None, has_lan: false })
+        }));
+        for (name, frame, is_fast) in checks::fragments() {
+            assert_eq!(bench.send(PortId(1), &frame).is_some(), is_fast, "{name}");
+        }
+    };
+    ns.run(check).unwrap();
 }
 
 #[test]
