@@ -289,7 +289,7 @@ bench-impairments: ## compare impaired links with their settings and with publis
 	$(LAB) $(RELEASE)/vswitch-perf impairments $(BENCH_ARGS)
 
 # The simulator runs separately, so that it does not compete with the traffic tests for CPU time.
-soak: ## run the combination, traffic, power failure and cluster soak tests for SECONDS (600) each, and test all sizes and offloads
+soak: ## run the combination, Linux comparison, traffic, power failure and cluster soak tests for SECONDS (600) each, and test all sizes and offloads
 	@packaging/setup test
 	$(CARGO) build --locked --release --workspace --bins
 	SOAK_SECONDS=$(SECONDS) $(LAB) $(CARGO) test --locked --offline --release -p vswitch-tests \

@@ -80,6 +80,7 @@ mod labs;
 mod labs_over_hosts;
 mod lan;
 mod leases;
+mod like_linux;
 mod like_veth;
 mod link_emulation;
 mod long_paths;

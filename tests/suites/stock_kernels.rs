@@ -71,6 +71,7 @@ fn debian_12() {
             ("transfers", transfers::are_lossless),
             ("wires", pass_frames_through_wires),
             ("switching without root", switch_without_root),
+            ("comparison with Linux", crate::like_linux::kernel_paths_match),
             (
                 "direct delivery",
                 direct_wires::direct_delivery_follows_the_receiver_while_the_daemon_is_paused,
@@ -91,6 +92,7 @@ fn debian_13_backports_with_apparmor() {
             ("transfers", transfers::are_lossless),
             ("wires", pass_frames_through_wires),
             ("switching without root", switch_without_root),
+            ("comparison with Linux", crate::like_linux::kernel_paths_match),
             ("confined programs as root", apparmor::confined_programs_stop_as_root),
             ("confined programs without root", apparmor::confined_programs_stop_without_root),
             ("forbidden signals", apparmor::forbidden_signals_are_reported),

@@ -1,0 +1,217 @@
+//! The intended differences between vswitch and Linux. This is the only place where the comparison is relaxed.
+
+use super::record::{Header, Record};
+use super::scenario::{Flow, OPTIONS_BYTES, Options, Protocol, Step};
+use super::site::{Mode, Path, Topology};
+
+/// The daemons' argument for the difference in storm control. Whether a burst reaches the limit would depend on timing.
+pub const NO_STORM_CONTROL: &str = "--storm-limit=0";
+
+struct Difference {
+    /// The three columns of the table in docs/linux.md.
+    place: &'static str,
+    behavior: &'static str,
+    reason: &'static str,
+    allowance: Allowance,
+}
+
+/// How the test allows for a difference. It treats Linux and vswitch alike.
+enum Allowance {
+    /// No scenario can observe the difference.
+    None,
+    Step(fn(Path, &mut Step)),
+    Record(fn(Path, &Flow, &mut Record)),
+}
+
+const DIFFERENCES: &[Difference] = &[
+    Difference {
+        place: "Switched networks",
+        behavior: "[Port security](security.md#port-security) drops spoofed addresses, DHCP replies and router \
+            advertisements. Storm control limits broadcasts and multicast.",
+        reason: "One container must not be able to impersonate or starve the others.",
+        allowance: Allowance::None,
+    },
+    Difference {
+        place: "All networks",
+        behavior: "ARP, neighbor discovery, multicast, proxied gateway flows and all other traffic on the [slow \
+            path](fast-path.md) stop while vswitchd is not running.",
+        reason: "The daemon forwards these frames itself.",
+        allowance: Allowance::None,
+    },
+    Difference {
+        place: "Fast path",
+        behavior: "Packets can be reordered if only some packets of a flow have IP options, or if fragments go to the \
+            host's own switch port or to a DHCP client. A packet socket that sends to a LAN or an external host \
+            can see this too, if only some of its frames use checksum offload.",
+        reason: "Port security must inspect these packets on the slow path.",
+        allowance: Allowance::None,
+    },
+    Difference {
+        place: "Fast path",
+        behavior: "Frames can be reordered at the moment when an impairment or a rate limit is removed.",
+        reason: "The kernel does not wait for the frames that a worker still holds.",
+        allowance: Allowance::None,
+    },
+    Difference {
+        place: "All interfaces",
+        behavior: "`txqueuelen` is 10,000 instead of 1,000, which is also the default limit of a `pfifo` qdisc.",
+        reason: "Bursts must be able to wait for a worker.",
+        allowance: Allowance::None,
+    },
+    Difference {
+        place: "TAP interfaces",
+        behavior: "`tc qdisc add dev eth0 root` fails; use `replace` instead of `add`. To remove a qdisc, run `tc qdisc \
+            replace dev eth0 root noqueue` instead of `del`.",
+        reason: "A TAP needs an explicit `noqueue`. Its default qdisc, which `del` restores, takes up to 96 MB.",
+        allowance: Allowance::Step(replace_root_qdisc),
+    },
+    Difference {
+        place: "TAP interfaces",
+        behavior: "A container's UDP flood can delay or drop its own other packets.",
+        reason: "They share a queue, and a TAP does not slow its sender down.",
+        allowance: Allowance::None,
+    },
+    Difference {
+        place: "Overlay networks, and TAPs with several workers",
+        behavior: "Whole and fragmented datagrams of one flow can overtake each other, as can different flows. The \
+            first TCP segments through the gateway after a pause of three seconds can be reordered too.",
+        reason: "The kernel chooses queues by flow hash, as a network card does with RSS, and fragments have no port \
+            numbers.",
+        allowance: Allowance::Record(separate_fragments),
+    },
+    Difference {
+        place: "Gateway",
+        behavior: "Only TCP, UDP and ping pass. Proxied flows lose their DSCP, ECN and IP options, and the TTL and the \
+            source port may differ.",
+        reason: "The [gateway](gateway.md) sends from ordinary host sockets, which need no root. The host's firewall \
+            therefore [sees the host's own traffic](gateway.md#what-the-hosts-firewall-sees).",
+        allowance: Allowance::Record(ignore_ip_header),
+    },
+    Difference {
+        place: "Gateway",
+        behavior: "Empty and fragmented UDP datagrams from a network card can overtake the other datagrams of their \
+            flow.",
+        reason: "The gateway's sockets use UDP GRO for speed, which briefly holds back only the others.",
+        allowance: Allowance::Record(separate_datagrams_without_gro),
+    },
+    Difference {
+        place: "Gateway",
+        behavior: "An [offloaded UDP flow](gateway.md#udp-offload) can overtake its own fragmented datagrams, and one \
+            other datagram every 15 seconds.",
+        reason: "These pass through the host, which reassembles them and refreshes conntrack.",
+        allowance: Allowance::Record(ignore_udp_order),
+    },
+    Difference {
+        place: "Published ports",
+        behavior: "If nothing listens in the container, a TCP client may be [accepted and then \
+            reset](ports.md#refused-connections). Without root, a UDP client gets no error.",
+        reason: "A socket on the host receives the client first.",
+        allowance: Allowance::Step(listen_on_published_ports),
+    },
+    Difference {
+        place: "LAN",
+        behavior: "Unlike with macvlan, a container reaches its host, and `ethtool -K` can change all offloads.",
+        reason: "The container has an ordinary veth interface.",
+        allowance: Allowance::Record(ignore_ethtool),
+    },
+];
+
+pub fn adapt_step(path: Path, step: &mut Step) {
+    for difference in DIFFERENCES {
+        if let Allowance::Step(adapt) = difference.allowance {
+            adapt(path, step);
+        }
+    }
+}
+
+pub fn adapt_record(path: Path, flow: &Flow, record: &mut Record) {
+    for difference in DIFFERENCES {
+        if let Allowance::Record(adapt) = difference.allowance {
+            adapt(path, flow, record);
+        }
+    }
+}
+
+fn replace_root_qdisc(path: Path, step: &mut Step) {
+    if !path.has_taps() {
+        return;
+    }
+
+    for command in step.commands_before.iter_mut().chain(&mut step.commands_after) {
+        *command = command
+            .replace("qdisc add dev eth0 root", "qdisc replace dev eth0 root")
+            .replace("qdisc del dev eth0 root", "qdisc replace dev eth0 root noqueue");
+    }
+}
+
+/// Compares the order of whole datagrams and that of fragmented datagrams separately.
+fn separate_fragments(path: Path, flow: &Flow, record: &mut Record) {
+    let is_eligible =
+        flow.options == Options::None && matches!(flow.protocol, Protocol::Udp | Protocol::Ping);
+    let has_queues = match path.topology {
+        Topology::Wire => false,
+        Topology::Overlay => path.mode != Mode::Root || !is_eligible,
+        Topology::Encrypted => true,
+        _ => path.mode == Mode::FourQueues,
+    };
+    if !has_queues {
+        return;
+    }
+
+    separate(record, |bytes| bytes > flow.room());
+    if flow.protocol == Protocol::Ping && flow.options != Options::None {
+        // A reply lacks the request's options, so it has more room.
+        separate(record, |bytes| bytes > flow.room() + OPTIONS_BYTES);
+    }
+}
+
+fn separate_datagrams_without_gro(path: Path, flow: &Flow, record: &mut Record) {
+    if path.topology.has_nat() && flow.link.has_network_cards && flow.protocol == Protocol::Udp {
+        separate(record, |bytes| bytes > flow.room());
+        separate(record, |bytes| bytes == 0);
+    }
+}
+
+/// Moves the datagrams of some sizes to the end of their burst, and keeps the order within both groups.
+fn separate(record: &mut Record, is_moved: impl Fn(usize) -> bool) {
+    record.arrivals.sort_by_key(|arrival| (arrival.burst, is_moved(arrival.payload.0.len())));
+}
+
+fn ignore_ip_header(path: Path, _: &Flow, record: &mut Record) {
+    if path.topology.has_nat() {
+        record.arrivals.iter_mut().for_each(|arrival| arrival.header = Header::default());
+    }
+}
+
+/// On a busy machine, any flow can last long enough to be offloaded.
+fn ignore_udp_order(path: Path, flow: &Flow, record: &mut Record) {
+    if path.has_kernel_nat() && flow.protocol == Protocol::Udp {
+        record.arrivals.sort();
+    }
+}
+
+fn listen_on_published_ports(path: Path, step: &mut Step) {
+    if path.topology == Topology::Published
+        && (path.mode == Mode::Rootless || step.flow.protocol == Protocol::Tcp)
+    {
+        step.flow.is_refused = false;
+    }
+}
+
+fn ignore_ethtool(path: Path, _: &Flow, record: &mut Record) {
+    if path.topology == Topology::Lan {
+        record.outcomes.retain(|outcome| !outcome.contains("ethtool -K"));
+    }
+}
+
+#[test]
+fn the_manual_lists_the_same_differences() {
+    let page = std::fs::read_to_string(vswitch_tests::pages::root().join("docs/linux.md")).unwrap();
+    let documented: Vec<&str> = page.lines().filter(|line| line.starts_with('|')).skip(2).collect();
+
+    let row = |Difference { place, behavior, reason, .. }: &Difference| {
+        format!("| {place} | {behavior} | {reason} |")
+    };
+    let intended: Vec<String> = DIFFERENCES.iter().map(row).collect();
+    assert!(documented == intended, "the table should be:\n{}", intended.join("\n"));
+}
