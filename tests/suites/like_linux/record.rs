@@ -1,4 +1,4 @@
-//! What the programs at both ends observe during one step.
+//! The observations of the programs at both ends during one step.
 
 use std::fmt::{self, Debug};
 use std::io::{self, ErrorKind};
