@@ -93,8 +93,8 @@ pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>])) {
     let fragment = ipv6(&[FRAGMENT]);
     let protocols = [
         vec![none_of(ETHERTYPE, INSPECTED_ETHERTYPES)],
-        vec![ipv4.clone(), vec![Load(IPV4_PROTOCOL), NotEqual(&[PROTOCOL_UDP]), NotEqual(&[PROTOCOL_TCP])]],
-        vec![ipv4.clone(), later_ipv4_fragment()],
+        vec![vec![Load(IPV4_PROTOCOL), NotEqual(&[PROTOCOL_UDP]), NotEqual(&[PROTOCOL_TCP])], ipv4.clone()],
+        vec![later_ipv4_fragment(), ipv4.clone()],
         vec![fragment.clone(), later_fragment(&[PROTOCOL_TCP])],
         vec![fragment.clone(), first_fragment(&[PROTOCOL_TCP]), not_diverted(FRAGMENT_DATA_AT)],
         vec![fragment.clone(), later_fragment(&[ICMPV6])],
