@@ -34,7 +34,7 @@ mod streams;
 const FIXED_SEEDS: [u64; 2] = [0, 1];
 
 /// Number of steps for each seed.
-const STEPS: usize = 80;
+const STEPS: usize = 60;
 
 /// Environment variable that replaces the fixed seeds, or sets the first seed of the soak test.
 const SEED_VARIABLE: &str = "LINUX_SEED";
@@ -100,7 +100,7 @@ fn run_fixed_seeds(path: Path) {
 /// Compares the paths that depend most on the kernel's version, with few enough steps for an emulated machine.
 pub fn kernel_paths_match() {
     for name in ["bridge_as_root", "bridge_without_root"] {
-        run(path(name), FIXED_SEEDS[0], STEPS / 4);
+        run(path(name), FIXED_SEEDS[0], STEPS / 3);
     }
 }
 

@@ -19,10 +19,13 @@ pub const RECIPES: &[(&str, &str)] = &[
          tc filter add dev eth0 protocol ip parent 1:0 prio 1 u32 match ip dst 192.0.2.1 flowid 1:4",
         "tc qdisc del dev eth0 root",
     ),
-    ("tc qdisc add dev eth0 root tbf rate 10gbit burst 16m limit 16m", "tc qdisc del dev eth0 root"),
     (
-        "tc qdisc add dev eth0 root pfifo
-         tc qdisc change dev eth0 root pfifo limit 1000",
+        "tc qdisc add dev eth0 root handle 1: tbf rate 10gbit burst 16m limit 16m",
+        "tc qdisc del dev eth0 root",
+    ),
+    (
+        "tc qdisc add dev eth0 root handle 1: pfifo
+         tc qdisc change dev eth0 root handle 1: pfifo limit 1000",
         "tc qdisc del dev eth0 root",
     ),
     ("tc qdisc add dev eth0 handle ffff: ingress", "tc qdisc del dev eth0 ingress"),

@@ -60,8 +60,8 @@ const DIFFERENCES: &[Difference] = &[
     },
     Difference {
         place: "TAP interfaces",
-        behavior: "`tc qdisc add dev eth0 root` fails; use `replace` instead of `add`. To remove a qdisc, run `tc qdisc \
-            replace dev eth0 root noqueue` instead of `del`.",
+        behavior: "`tc qdisc add dev eth0 root handle 1:` fails; use `replace` instead of `add`. To remove a qdisc, run \
+            `tc qdisc replace dev eth0 root noqueue` instead of `del`.",
         reason: "A TAP needs an explicit `noqueue`. Its default qdisc, which `del` restores, takes up to 96 MB.",
         allowance: Allowance::Step(replace_root_qdisc),
     },
