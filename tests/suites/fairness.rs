@@ -57,6 +57,9 @@ fn wait_until_charged(attacker: Endpoint<'_>, attack: Attack, crosses_hosts: boo
         Attack::Names | Attack::Arp | Attack::NeighborDiscovery => Some("gateway_limit"),
         Attack::Tcp | Attack::SegmentedUdp | Attack::SmallTcp | Attack::Datagrams => None,
     };
+    // On the fast path, the kernel segments frames in the sender's own CPU time, so they cost no worker anything.
+    let is_segmented_by_worker = crosses_hosts && attacker.lab.port(attacker.container).path != "fast";
+
     let before = counters(attacker);
     let dropped_before = limit.map(|reason| attacker.lab.dropped(reason));
     eventually(&format!("the counters show {attack:?}"), || {
@@ -67,11 +70,11 @@ fn wait_until_charged(attacker: Endpoint<'_>, attack: Attack, crosses_hosts: boo
         }
         let (frames, outputs) = (now.rx_frames - before.rx_frames, now.rx_outputs - before.rx_outputs);
         ensure!(frames > 0 && outputs >= frames / 2, "{now:?}");
-        if crosses_hosts && attack != Attack::Datagrams {
+        if is_segmented_by_worker && attack != Attack::Datagrams {
             ensure!(outputs > 10 * frames, "each frame becomes many datagrams: {now:?}");
         }
         // Each frame of this attack costs more than one scheduling share. UDP frames do so only if several arrive at once.
-        if crosses_hosts && attack == Attack::SmallTcp {
+        if is_segmented_by_worker && attack == Attack::SmallTcp {
             ensure!(now.rx_deferred > before.rx_deferred, "it is not held up: {now:?}");
         }
         Ok(())
@@ -138,7 +141,16 @@ fn a_client_of_the_api_costs_containers_and_other_clients_nothing() {
 
 #[test]
 fn others_on_both_hosts_lose_nothing() {
-    let cluster = Cluster::with(2, &[STORM_LIMIT]);
+    attack_across_hosts(&[STORM_LIMIT]);
+}
+
+#[test]
+fn others_on_both_hosts_lose_nothing_with_taps() {
+    attack_across_hosts(&[STORM_LIMIT, "--ports=tap"]);
+}
+
+fn attack_across_hosts(arguments: &[&str]) {
+    let cluster = Cluster::with(2, arguments);
     cluster.join_all();
     let [one, two] = &cluster.labs[..] else { panic!("there are two") };
     for (network, subnet, v6) in [("a", "10.1.0.0/24", "fd01::/64"), ("b", "10.2.0.0/24", "fd02::/64")] {
