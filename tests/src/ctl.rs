@@ -17,6 +17,8 @@ const NOT_FOUND: i32 = 3;
 const CONFLICT: i32 = 4;
 pub(crate) const NO_QUORUM: i32 = 5;
 
+const PRETENDED_USERS_WARNING: &str = "user changes are only pretended";
+
 /// Result of `ping`.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Ping {
@@ -32,7 +34,12 @@ impl Host {
     }
 
     pub fn ctl_with_input(&self, args: &[&str], input: &[u8]) -> Output {
-        self.run_with_input(&[&["vswitchctl"], args].concat(), input)
+        let mut output = self.run_with_input(&[&["vswitchctl"], args].concat(), input);
+        // Without root, the tests run in a user namespace with a single user, where every container gets this warning.
+        if output.stderr.contains(PRETENDED_USERS_WARNING) && !vswitch_needs::Need::Root.is_met() {
+            output.stderr = without_warning(&output.stderr, PRETENDED_USERS_WARNING);
+        }
+        output
     }
 
     /// Runs `vswitchctl`, which must succeed at the first attempt, and returns its output.
@@ -237,6 +244,11 @@ pub fn assert_says(message: &str, parts: &[&str]) {
 /// If the line contains no such command.
 pub fn remedy(line: &str) -> &str {
     line.rsplit('`').nth(1).unwrap_or_else(|| panic!("no command in {line}"))
+}
+
+/// Removes the lines with an expected warning from a command's error output.
+pub fn without_warning(stderr: &str, warning: &str) -> String {
+    stderr.split_inclusive('\n').filter(|line| !line.contains(warning)).collect()
 }
 
 /// Decodes the output of `inspect` for one object.

@@ -92,7 +92,7 @@ fn assert_no_gateway_is_assumed(lab: &Lab) {
     assert_says(&gateways, &["lan none <>", "closed none <>", "cable none <>"]);
     assert!(!gateways.contains("bridge none"), "{gateways}");
     let file = |networks: [&str; 2], flag: &str, path: &str| {
-        lab.ctl(&["run", "--rm", networks[0], networks[1], flag, "--", "cat", path])
+        lab.ctl(&["run", "--rm", "--user=nobody", networks[0], networks[1], flag, "--", "cat", path])
     };
     let add_host = "--add-host=x:host-gateway";
     for other in ["--net=closed", "--net=cable"] {
