@@ -214,6 +214,9 @@ fn first_packets_take_the_rules_unless_they_are_diverted() {
             divert(pairs[1], false);
             divert(pairs[1], true);
         }
+        // The bench's socket has seen those requests too, and its buffer is full.
+        while nix::sys::socket::recv(bench.socket.as_raw_fd(), &mut [0], MsgFlags::MSG_DONTWAIT).is_ok() {}
+
         let outlast_delay = || std::thread::sleep(std::time::Duration::from_millis(500));
         outlast_delay();
         assert_eq!(receivers(1, Service::Tcp(40_000)), [None; 2]);
