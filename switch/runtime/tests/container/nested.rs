@@ -107,7 +107,8 @@ async fn containers_run_where_the_kernel_refuses_a_new_sysfs() {
     let (code, out, err) = finish(&shim).await;
     assert_eq!((code, out.as_str()), (0, "/proc/1\n/sys/class\nwell\n"), "{err}");
     let log = fs::read_to_string(lab.dir().join("log")).unwrap();
-    assert_eq!(log.matches("vswitch: ").count(), 1, "{log}");
+    assert_eq!(log.matches("vswitch: ").count(), 2, "{log}");
+    assert!(log.contains("user changes are only pretended"), "{log}");
     assert!(log.contains("/sys shows the daemon's network interfaces"), "{log}");
 }
 
