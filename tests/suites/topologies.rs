@@ -3,7 +3,9 @@
 use std::fs;
 use std::path::Path;
 
+use vswitch_tests::ctl::without_warning;
 use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::pages::EXPOSURE_WARNING;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Lab, frr, pattern};
 
@@ -19,10 +21,14 @@ fn start(files: &[(&str, &str)]) -> Lab {
     lab
 }
 
-/// Runs `lab up` without a warning, and returns the nodes that it lists.
+/// Runs `lab up` without a warning about the file, and returns the nodes that it lists.
 fn up(lab: &Lab, path: &str) -> String {
     let up = lab.ctl(&["lab", "up", "--strict", &format!("/tmp/{path}")]);
-    assert_eq!((up.code, up.stderr.as_str()), (0, ""), "{up:?}");
+
+    // A node may publish a port, and a busy machine may make a command slow.
+    let stderr = without_warning(&up.stderr, EXPOSURE_WARNING);
+    let stderr = without_warning(&stderr, "waiting for a command in node");
+    assert_eq!((up.code, stderr.as_str()), (0, ""), "{up:?}");
     up.stdout
 }
 
