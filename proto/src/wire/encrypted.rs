@@ -144,7 +144,7 @@ impl Header {
 /// MTU.
 ///
 /// ```text
-/// | type (1) | is probe (1) | sequence (8) | padding |
+/// | type (1) | is probe (1) | sequence (8) | reply to (1) | padding |
 /// ```
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Echo {
@@ -153,26 +153,48 @@ pub struct Echo {
     pub is_probe: bool,
     /// Number that the reply repeats.
     pub sequence: u64,
+    /// Where the reply goes. A reply repeats this value.
+    pub reply_to: ReplyTo,
+}
+
+/// The address to which an echo reply is sent, so that a request and its reply test the same kind of path.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum ReplyTo {
+    /// The sender has version 0.5.0 or older, for which this field is padding. The reply goes to the source if either node is behind NAT.
+    Unspecified = 0,
+    /// The source of the request. Both packets leave from the port on which their sender receives.
+    Source = 1,
+    /// The address in the requester's key offer. Both packets leave from other ports.
+    Offered = 2,
 }
 
 impl Echo {
     /// Size of a message without padding, in bytes.
-    pub const BYTES: usize = 10;
+    pub const BYTES: usize = 11;
 
     /// Parses a plaintext of [`Lane::CONTROL`]. Returns `None` for other types of messages, which later versions may add.
     pub fn parse(plaintext: &[u8]) -> Option<Echo> {
-        let [kind @ (0 | 1), is_probe @ (0 | 1), sequence @ ..] =
-            *plaintext.first_chunk::<{ Echo::BYTES }>()?
-        else {
-            return None;
+        let (fields, rest) = plaintext.split_first_chunk::<10>()?;
+        let [kind @ (0 | 1), is_probe @ (0 | 1), sequence @ ..] = *fields else { return None };
+        let reply_to = match rest.first() {
+            Some(1) => ReplyTo::Source,
+            Some(2) => ReplyTo::Offered,
+            _ => ReplyTo::Unspecified,
         };
-        Some(Echo { is_reply: kind == 1, is_probe: is_probe == 1, sequence: u64::from_be_bytes(sequence) })
+
+        Some(Echo {
+            is_reply: kind == 1,
+            is_probe: is_probe == 1,
+            sequence: u64::from_be_bytes(sequence),
+            reply_to,
+        })
     }
 
     pub fn to_bytes(self) -> [u8; Echo::BYTES] {
         let mut bytes = [0; Echo::BYTES];
         bytes[..2].copy_from_slice(&[self.is_reply.into(), self.is_probe.into()]);
-        bytes[2..].copy_from_slice(&self.sequence.to_be_bytes());
+        bytes[2..10].copy_from_slice(&self.sequence.to_be_bytes());
+        bytes[10] = self.reply_to as u8;
         bytes
     }
 }
@@ -232,10 +254,16 @@ mod tests {
     #[test]
     fn an_echo_is_read_and_written() {
         let padded = [0, 1, 0, 0, 0, 0, 0, 0, 1, 2, 0, 0, 0];
-        let echo = Echo { is_reply: false, is_probe: true, sequence: 258 };
+        let echo = Echo { is_reply: false, is_probe: true, sequence: 258, reply_to: ReplyTo::Unspecified };
         assert_eq!(Echo::parse(&padded), Some(echo));
         assert_eq!(echo.to_bytes(), padded[..Echo::BYTES]);
-        assert_eq!(Echo::parse(&padded[..Echo::BYTES - 1]), None);
+        assert_eq!(Echo::parse(&padded[..10]), Some(echo), "older versions send ten bytes");
+        assert_eq!(Echo::parse(&padded[..9]), None);
+        for (reply_to, byte) in [(ReplyTo::Source, 1), (ReplyTo::Offered, 2)] {
+            let bytes = [0, 1, 0, 0, 0, 0, 0, 0, 1, 2, byte];
+            assert_eq!(Echo { reply_to, ..echo }.to_bytes(), bytes);
+            assert_eq!(Echo::parse(&bytes), Some(Echo { reply_to, ..echo }));
+        }
         assert_eq!(Echo::parse(&[8, 0, 0, 0, 0, 0, 1, 0, 0, 0]), None, "a VXLAN packet is not an echo");
     }
 }

@@ -230,8 +230,10 @@ pub(super) struct Association {
 pub(super) struct Echoes {
     /// The sequence numbers and arrival times of the latest replies.
     pub(super) replies: [Option<(u64, Instant)>; CANDIDATES_MAX],
-    /// Source address of the latest request that was not relayed.
+    /// Source address of the latest request that was not relayed, and that may have left from the peer's receiving port.
     pub(super) source: Option<SocketAddr>,
+    /// Whether the latest echo packet was from a version that ignores [`Echo::reply_to`].
+    pub(super) is_peer_older: Option<bool>,
 }
 
 #[derive(Debug, Default)]

@@ -13,15 +13,22 @@ use vswitch_proto::wire::encrypted::KeyIndex;
 
 use super::activity::Pace;
 use super::association::{Exchange, ExchangeError, Limits, Local, Role};
-use super::peer::{Peer, PeerState, PeerStatus};
+use super::peer::{HANDOVER_TIME, PathStatus, Peer, PeerStatus};
 use super::reach::Ways;
-use super::relay::{RELAYS_MAX, Relay, UNDESIGNATED_RELAYS_MAX};
+use super::relay::{RELAYS_MAX, Relay, RelayTable, UNDESIGNATED_RELAYS_MAX};
 use super::table::{KeyTable, Sender, Target};
 
 /// Timeout for an [`Action::Call`]. If the result is still missing a second later, the keyring gives the call up by itself.
 pub const CALL_TIMEOUT: Duration = Duration::from_secs(3);
 /// Maximum number of unanswered calls.
 pub(super) const CALLS_MAX: usize = 16;
+/// Interval between a node's [first calls](Keyring::pace_first_calls), so that their TLS handshakes do not delay Raft.
+const FIRST_CALL_INTERVAL: Duration = Duration::from_millis(50);
+/// Time for which a node waits for the first call of a peer with a higher ID.
+const FIRST_CALL_WAIT: Duration = Duration::from_secs(3);
+/// Interval between the requests to a relay that was lost less than [`RECENT_LOSS`] ago. Other nodes may reach this one only through it.
+const LOST_RELAY_INTERVAL: Duration = Duration::from_secs(5);
+const RECENT_LOSS: Duration = Duration::from_secs(600);
 /// Maximum time between polls. It bounds the delay in noticing byte counts and timeouts.
 const POLL_INTERVAL_MAX: Duration = Duration::from_secs(1);
 
@@ -63,6 +70,10 @@ pub struct Keyring {
     designated: Option<Vec<NodeId>>,
     /// The relays that this node can use.
     relays: Vec<Relay>,
+    /// Time until which this node forwards for others, which is extended while it is not behind NAT.
+    relays_until: Option<Instant>,
+    /// See [`Keyring::pace_first_calls`].
+    paces_first_calls: bool,
 }
 
 impl Keyring {
@@ -78,6 +89,8 @@ impl Keyring {
             may_idle: false,
             designated: None,
             relays: Vec::new(),
+            relays_until: None,
+            paces_first_calls: false,
         }
     }
 
@@ -93,15 +106,17 @@ impl Keyring {
         let mut old = std::mem::take(&mut self.peers);
         self.has_changed |= before != local;
         let Some(local) = local else { return };
-        if before.is_none_or(|before| Local { underlay_mtu: local.underlay_mtu, ..before } != local) {
+        let Local { underlay_mtu, is_behind_nat, .. } = local;
+        if before.is_none_or(|before| Local { underlay_mtu, is_behind_nat, ..before } != local) {
             old.clear();
         }
+
         for Member { node, vtep, is_wanted, is_behind_nat } in
             members.into_iter().filter(|member| member.node != local.node)
         {
             self.has_changed |= !old.contains_key(&node);
             let mut peer = old.remove(&node).unwrap_or_else(|| Peer::new(now, vtep, local.underlay_mtu));
-            if before != Some(local) {
+            if before.is_none_or(|before| before.underlay_mtu != underlay_mtu) {
                 peer.path.set_interface_mtu(now, local.underlay_mtu);
             }
             self.has_changed |= (peer.vtep, peer.is_behind_nat) != (vtep, is_behind_nat);
@@ -109,6 +124,51 @@ impl Keyring {
             self.peers.insert(node, peer);
         }
         self.has_changed |= !old.is_empty();
+
+        if before.is_none() && std::mem::take(&mut self.paces_first_calls) {
+            self.schedule_first_calls(now, local.node);
+        }
+    }
+
+    /// Announces that encryption will start on all nodes at once, because the cluster has no encrypted network yet. One end of each
+    /// pair then calls first, and the calls are spread over time. Otherwise, a new keyring calls all peers at once, as a restart requires.
+    pub fn pace_first_calls(&mut self) {
+        self.paces_first_calls = true;
+    }
+
+    /// Lets each node call the lower IDs in descending order, so that it also answers only one call at a time.
+    fn schedule_first_calls(&mut self, now: Instant, own: NodeId) {
+        for (turn, (_, peer)) in (0..).zip(self.peers.range_mut(..own).rev()) {
+            peer.first_call_at = now + turn * FIRST_CALL_INTERVAL;
+        }
+        for (turn, (_, peer)) in (0..).zip(self.peers.range_mut(own..)) {
+            peer.first_call_at = now + turn * FIRST_CALL_INTERVAL + FIRST_CALL_WAIT;
+        }
+    }
+
+    /// Sets the longest interval between the echo requests to a peer. With `None`, the interval depends only on the traffic. Returns
+    /// whether the setting has changed.
+    pub fn watch(&mut self, node: NodeId, interval: Option<Duration>) -> bool {
+        let Some(peer) = self.peers.get_mut(&node) else { return false };
+        std::mem::replace(&mut peer.watch_interval, interval) != interval
+    }
+
+    /// Probes the paths to a peer at once, and ends the delay after failed calls.
+    pub fn retry(&mut self, now: Instant, node: NodeId) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.reach.check(now);
+            peer.allow_call(now);
+        }
+    }
+
+    /// Returns the status of the path to a peer as of the last poll.
+    pub fn path(&self, now: Instant, node: NodeId) -> PathStatus {
+        self.peers.get(&node).map_or(PathStatus::Unknown, |peer| peer.path_status(now))
+    }
+
+    /// Returns the time of a peer's latest echo reply.
+    pub fn answered_at(&self, node: NodeId) -> Option<Instant> {
+        self.peers.get(&node)?.reach.answered_at
     }
 
     /// Sets the address that replaces the one in the key offers of `node`, which may not know its public address. If packets must
@@ -198,7 +258,7 @@ impl Keyring {
         let mut due: Vec<NodeId> =
             self.calls_due().filter(|(_, due)| now >= *due).map(|(node, _)| node).collect();
         // Unreachable nodes must not keep the others waiting.
-        due.sort_by_key(|node| self.peers[node].failed_calls);
+        due.sort_by_key(|node| (self.peers[node].failed_calls, !self.peers[node].is_needed()));
         due.truncate(self.free_calls());
         for node in due {
             let exchange = self.begin(&local, Role::Caller);
@@ -234,51 +294,70 @@ impl Keyring {
     }
 
     fn poll_peers(&mut self, now: Instant, local: &Local, mut send: impl FnMut(Target, Vec<u8>)) {
-        self.choose_relays(now, local.is_behind_nat);
-        let (designated, is_behind_nat) = (self.designated.as_deref(), local.is_behind_nat);
-        let is_relay = |node: &NodeId, is_behind_nat| is_relay(designated, node, is_behind_nat);
+        let is_behind_nat = local.is_behind_nat;
+        if !is_behind_nat {
+            self.relays_until = Some(now + HANDOVER_TIME);
+        }
+        self.has_changed |= self.relays_until.take_if(|until| now >= *until).is_some();
+
+        self.choose_relays(now, is_behind_nat);
+        let designated = self.designated.as_deref();
+        let uses_spares = self.relays.iter().any(|relay| !is_relay(designated, &relay.node, false));
+
         // The fault may be on the way to the relays. For example, they must learn a new address before they forward anything.
-        let needs_relays = is_behind_nat
-            && self.peers.iter().any(|(node, peer)| !is_relay(node, peer.is_behind_nat) && peer.is_stalled());
+        let mut others =
+            self.peers.iter().filter(|(node, peer)| !is_relay(designated, node, peer.is_behind_nat));
+        let needs_relays = is_behind_nat && others.any(|(_, peer)| peer.is_stalled());
+        let silent = self.peers.values().filter(|peer| peer.reach.silent_since.is_some());
+        let relay_interval = silent.filter_map(|peer| peer.watch_interval).min();
+
         for (node, peer) in &mut self.peers {
-            let is_peer_relay = is_relay(node, peer.is_behind_nat);
+            let is_designated = is_relay(designated, node, peer.is_behind_nat);
+            let is_peer_relay = is_designated || self.relays.iter().any(|relay| relay.node == *node);
             let is_sparse = (is_behind_nat || peer.is_behind_nat)
-                && !is_peer_relay
-                && !is_relay(&local.node, is_behind_nat);
+                && !is_designated
+                && !is_relay(designated, &local.node, is_behind_nat);
             let pace_min = match designated {
                 _ if is_peer_relay && needs_relays => Pace::Unanswered,
-                Some(_) if is_sparse && peer.may_rest() => Pace::Dormant,
+                // The peer need not keep a path to a spare relay open.
+                Some(_) if is_sparse && !uses_spares && peer.may_rest(now) => Pace::Dormant,
                 _ if self.may_idle => Pace::Idle,
                 _ => Pace::Active,
             };
-            let relays = if is_sparse || designated.is_some() { &self.relays[..] } else { &[] };
+
+            let mut interval_max = peer.watch_interval.unwrap_or(Duration::MAX);
+            if is_designated && let Some(silent_since) = peer.reach.silent_since {
+                interval_max = interval_max.min(relay_interval.unwrap_or(Duration::MAX));
+                if now < silent_since + RECENT_LOSS {
+                    interval_max = interval_max.min(LOST_RELAY_INTERVAL);
+                }
+            }
+            peer.reach.interval_max = interval_max;
+
             let ways = Ways {
                 peer: *node,
                 is_peer_behind_nat: peer.is_behind_nat,
                 is_behind_nat,
                 is_sparse,
-                relays,
+                is_peer_relay: is_peer_relay && designated.is_some(),
+                relays: if is_sparse || designated.is_some() { &self.relays } else { &[] },
             };
-            // From these requests, a relay learns the source address of the packets that it must forward.
-            let from_receiver = is_peer_relay && designated.is_some();
-            let send = |to: Target, packet| {
-                send(Target { crosses_nat: to.crosses_nat || from_receiver, ..to }, packet);
-            };
-            self.has_changed |= peer.poll(now, ways, pace_min, send);
+            self.has_changed |= peer.poll(now, ways, pace_min, &mut send);
         }
     }
 
+    /// Chooses the designated relays that answer directly. If none does, other nodes that are not behind NAT serve as *spare relays*.
     fn choose_relays(&mut self, now: Instant, is_behind_nat: bool) {
-        let all = self
-            .peers
-            .iter()
-            .filter(|(node, peer)| is_relay(self.designated.as_deref(), node, peer.is_behind_nat));
-        let relays: Vec<Relay> = all
-            .map(|(node, peer)| peer.status(now, *node))
-            .filter(|peer| peer.state == PeerState::Established && peer.relay.is_none())
-            .filter_map(|peer| Some(Relay { node: peer.node, address: peer.address? }))
-            .take(if self.designated.is_some() { RELAYS_MAX } else { UNDESIGNATED_RELAYS_MAX })
-            .collect();
+        let ordinary = self.peers.iter().filter(|(_, peer)| !peer.is_behind_nat);
+        let answering = ordinary.filter_map(|(node, peer)| peer.as_relay(*node));
+
+        let designated = self.designated.as_deref().unwrap_or_default();
+        let mut relays: Vec<Relay> =
+            answering.clone().filter(|relay| designated.contains(&relay.node)).take(RELAYS_MAX).collect();
+        if relays.is_empty() {
+            relays.extend(answering.take(UNDESIGNATED_RELAYS_MAX));
+        }
+
         if relays.iter().any(|relay| !self.relays.contains(relay)) {
             // Calls across NAT may need a relay too.
             let failed = self
@@ -332,20 +411,48 @@ impl Keyring {
         let mut table = KeyTable::new(self.local.map(|local| local.node), self.may_pack);
         table.may_relay_all = self.designated.is_some();
         let is_behind_nat = self.local.is_some_and(|local| local.is_behind_nat);
-        let relays =
-            self.local.is_some_and(|local| is_relay(self.designated.as_deref(), &local.node, is_behind_nat));
         for (&node, peer) in &self.peers {
             let sender = Sender { node, vtep: peer.vtep, crosses_nat: is_behind_nat || peer.is_behind_nat };
-            let target = peer.reach.target().filter(|target| target.crosses_nat);
-            let (associations, sent) =
-                (peer.associations().cloned().collect(), Arc::clone(&peer.activity.sent));
-            table.insert(sender, associations, peer.path.reduced_mtu(), target, sent);
-            let is_served = relays && (peer.is_behind_nat || self.designated.is_some());
-            let direct = peer.reach.target().filter(|target| is_served && target.relayed_to.is_none());
-            direct.inspect(|target| table.relayed.insert(node, *target));
-            peer.source
-                .filter(|_| is_served && !peer.is_behind_nat)
-                .inspect(|at| table.relayed.add_source(node, *at));
+            let target = peer.reach.target().filter(|target| target.crosses_nat || sender.crosses_nat);
+            let associations = peer.associations().cloned().collect();
+            table.insert(
+                sender,
+                associations,
+                peer.path.reduced_mtu(),
+                target,
+                Arc::clone(&peer.activity.sent),
+            );
+        }
+
+        if self.relays_until.is_some() {
+            table.relayed = self.relay_table();
+        }
+        table
+    }
+
+    /// Returns the members between which this node forwards. Any of them may choose this node as a spare relay.
+    fn relay_table(&self) -> RelayTable {
+        let direct = self.peers.iter().filter_map(|(node, peer)| {
+            Some((*node, peer, peer.reach.target().filter(|target| target.relayed_to.is_none())?))
+        });
+
+        // Relayed packets have no hop limit, so they would loop if a member could offer the address of a relay as its own.
+        let at_own_vtep = direct.clone().filter(|(_, peer, target)| target.address.ip() == peer.vtep);
+        let mut owners: BTreeMap<_, _> =
+            at_own_vtep.map(|(node, _, target)| (target.address, node)).collect();
+        owners.extend(self.local.map(|local| (local.address, local.node)));
+
+        let mut table = RelayTable::default();
+        for (node, peer, target) in direct {
+            let is_served = peer.is_behind_nat || self.designated.is_some();
+            if !is_served || owners.get(&target.address).is_some_and(|owner| *owner != node) {
+                continue;
+            }
+
+            table.insert(node, target);
+            if let Some(source) = peer.source.filter(|_| !peer.is_behind_nat) {
+                table.add_source(node, source);
+            }
         }
         table
     }

@@ -29,7 +29,7 @@
 //! 2. No frame is sent with an association that is unconfirmed or beyond its [`Limits`]. The workers check this themselves, so it
 //!    holds even if the control plane hangs.
 //! 3. A packet changes nothing, not even a replay window, unless its tag is valid. Each packet is accepted at most once.
-//! 4. The key identifies the sender of a packet. The source address only says where a peer behind NAT may be; see `reach`.
+//! 4. The key identifies the sender of a packet. The source address only says where a peer may be; see `reach`.
 //!    A relay forwards packets between peers that have no direct path, without having their keys.
 //! 5. A peer has at most four associations, of about 22 KB each. Encryption and decryption allocate no memory.
 //!
@@ -51,6 +51,6 @@ mod window;
 
 pub use association::{Cipher, ExchangeError, Limits, Local, cpu_has_aes};
 pub use keyring::{Action, CALL_TIMEOUT, Keyring, Member};
-pub use peer::{PeerState, PeerStatus};
+pub use peer::{PathStatus, PeerState, PeerStatus};
 pub use ring::rand::SystemRandom;
 pub use table::{KeyTable, Plaintext, Rejected, Route, SendBuffer, SendError, Target};

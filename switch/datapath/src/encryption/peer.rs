@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use vswitch_proto::id::NodeId;
-use vswitch_proto::wire::encrypted::{Echo, KeyIndex};
+use vswitch_proto::wire::encrypted::{Echo, KeyIndex, ReplyTo};
 
 use super::activity::{Activity, Pace};
 use super::association::{Association, Cipher, ECHO_PACKET_BYTES, Exchange, Limits, Local, Role};
 use super::backoff::Backoff;
 use super::path::{Attempt, ECHO_DELAY_MAX, Path};
 use super::reach::{DORMANT_INTERVAL, IDLE_INTERVAL, Reach, UNANSWERED_INTERVAL, Ways};
+use super::relay::Relay;
 use super::table::Target;
 
 /// Maximum number of associations with one peer.
@@ -32,6 +33,25 @@ const CALL_DELAY_MAX: Duration = Duration::from_secs(5);
 const IDLE_CALL_DELAY_MAX: Duration = Duration::from_secs(30);
 /// Maximum delay before a call within an idle sparse pair is repeated. Such a call usually opens a connection through a relay.
 const RELAYED_CALL_DELAY_MAX: Duration = Duration::from_secs(600);
+
+/// Time for which a former relay keeps forwarding, and keeps its direct paths. Other nodes may learn of the change later.
+pub(super) const HANDOVER_TIME: Duration = Duration::from_secs(120);
+/// Time without a working path after which the path is [lost](PathStatus::Lost). It bridges a change of the candidates.
+const LOSS_DELAY: Duration = Duration::from_secs(1);
+/// Time after the first call within which a peer must have answered by UDP.
+const FIRST_ANSWER_TIMEOUT: Duration = Duration::from_secs(7);
+
+/// Whether packets of one protocol reach a peer, and how.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+pub enum PathStatus {
+    /// There is no evidence.
+    #[default]
+    Unknown,
+    Direct,
+    /// Packets pass through this relay.
+    Relayed(NodeId),
+    Lost,
+}
 
 /// Summary of whether encrypted frames can be exchanged with a peer.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,15 +111,25 @@ pub(super) struct Peer {
     pub(super) is_behind_nat: bool,
     /// Whether the pair was [sparse](super::reach) at the last poll.
     is_sparse: bool,
+    /// The last time at which the pair had keys and was not sparse.
+    dense_at: Option<Instant>,
     /// The address that replaces the one in the peer's key offers.
     pub(super) redirect: Option<SocketAddr>,
     /// Source address of the latest direct request.
     pub(super) source: Option<SocketAddr>,
+    /// Whether the peer ignores [`Echo::reply_to`].
+    is_older: bool,
+    /// See [`Keyring::watch`](super::Keyring::watch).
+    pub(super) watch_interval: Option<Duration>,
+    /// Time before which the peer is called only if it is needed.
+    pub(super) first_call_at: Instant,
     pub(super) path: Path,
     pub(super) reach: Reach,
     pub(super) activity: Activity,
     /// The pace of calls as of the last poll.
     pace: Pace,
+    /// Whether frames were sent recently, as of the last poll.
+    has_frames: bool,
     /// The pace of echo requests as of the last poll, which is at least that of calls.
     echo_pace: Pace,
     /// The unanswered call to the peer, and the time at which it is given up.
@@ -125,11 +155,16 @@ impl Peer {
             is_wanted: false,
             is_behind_nat: false,
             is_sparse: false,
+            dense_at: None,
             redirect: None,
             source: None,
+            is_older: false,
+            watch_interval: None,
+            first_call_at: now,
             reach: Reach::new(now),
             activity: Activity::default(),
             pace: Pace::Idle,
+            has_frames: false,
             echo_pace: Pace::Idle,
             path: Path::new(now, interface_mtu),
             call: None,
@@ -203,7 +238,7 @@ impl Peer {
 
     /// Whether there are frames for the peer, but no path to it.
     pub(super) fn is_stalled(&self) -> bool {
-        self.pace == Pace::Unanswered && self.reach.silent_since.is_some()
+        self.has_frames && self.reach.silent_since.is_some()
     }
 
     pub(super) fn fail_call(&mut self, now: Instant, reason: String) {
@@ -255,43 +290,56 @@ impl Peer {
         self.entries.retain(|entry| now < entry.association.expires_at);
         self.observe(now);
         self.remove_unused(now, ways.is_sparse);
+        if !ways.is_sparse && self.current.is_some() {
+            self.dense_at = Some(now);
+        }
         if self.call.as_ref().is_some_and(|(_, deadline)| now >= *deadline) {
             self.fail_call(now, "the key exchange timed out".into());
         }
-        let mut request = |association: &Association, target: Target, is_probe, sequence, bytes| {
-            let mut packet = vec![0; bytes];
-            if association
-                .encrypt_echo(now, Echo { is_reply: false, is_probe, sequence }, &mut packet)
-                .is_some()
-            {
-                target.mark(&mut packet);
-                send(target, packet);
-            }
-        };
-        self.pace = self.activity.poll(now).max(pace_min);
+
+        let traffic = self.activity.poll(now);
+        self.has_frames = traffic > Pace::Idle;
+        self.pace = traffic.max(pace_min);
         // A packet from a silent peer suggests that the path works again.
         let is_back = self.reach.silent_since.is_some()
             && self.activity.received_at.is_some_and(|at| now < at + UNANSWERED_INTERVAL);
         self.echo_pace = if is_back { Pace::Unanswered } else { self.pace };
         let requests = self.find_path(now, ways);
-        if let Some(current) = self.probed_association() {
-            for (target, sequence) in requests {
-                request(current, target, false, sequence, ECHO_PACKET_BYTES);
+
+        // An older relay expects the packets to forward from the source of the latest request, whatever its kind.
+        let needs_single_port = self.is_older && ways.is_peer_relay;
+        let mut request = |association: &Association, target: Target, is_probe, sequence, bytes| {
+            let reply_to = if target.crosses_nat { ReplyTo::Source } else { ReplyTo::Offered };
+            let echo = Echo { is_reply: false, is_probe, sequence, reply_to };
+            let mut packet = vec![0; bytes];
+            if association.encrypt_echo(now, echo, &mut packet).is_some() {
+                target.mark(&mut packet);
+                send(Target { crosses_nat: target.crosses_nat || needs_single_port, ..target }, packet);
+            }
+        };
+        for association in self.probed_association().into_iter().chain(self.unconfirmed_association(now)) {
+            for &(target, sequence) in &requests {
+                request(association, target, false, sequence, ECHO_PACKET_BYTES);
             }
         }
+
+        let may_be_hidden = ways.is_behind_nat
+            || !ways.is_peer_behind_nat
+                && self.reach.working_target().is_some_and(|target| target.crosses_nat);
         let is_due =
             |entry: &&mut Entry| entry.awaits_confirmation(now) && now >= entry.timer.due(ECHO_DELAY_MAX);
         for entry in self.entries.iter_mut().filter(is_due) {
             // The responder sends nothing, since the caller may not have the keys yet. Its timer only schedules the next poll. Behind
-            // NAT, it only waits a moment, because the caller may not know where to send.
+            // NAT or a firewall, it only waits a moment, because the caller may not know where to send.
             let Entry { association, timer, .. } = entry;
             timer.postpone(now);
-            if association.role == Role::Caller || ways.is_behind_nat && now > association.created_at {
+            if association.role == Role::Caller || may_be_hidden && now > association.created_at {
                 self.reach
                     .candidates()
                     .for_each(|target| request(association, target, false, 0, ECHO_PACKET_BYTES));
             }
         }
+
         let last_reply =
             |is_probe| self.associations().map(|each| each.last_reply(is_probe)).max().unwrap_or(0);
         let (answered, answered_probe) = (last_reply(false), last_reply(true));
@@ -315,8 +363,9 @@ impl Peer {
     }
 
     /// Whether a relay keeps the path to the peer open.
-    pub(super) fn may_rest(&self) -> bool {
-        self.current.is_some() && self.reach.has_working_relay()
+    pub(super) fn may_rest(&self, now: Instant) -> bool {
+        let is_handing_over = self.dense_at.is_some_and(|at| now < at + HANDOVER_TIME);
+        !is_handing_over && self.current.is_some() && self.reach.has_working_relay()
     }
 
     fn remove_unused(&mut self, now: Instant, is_sparse: bool) {
@@ -332,11 +381,19 @@ impl Peer {
         self.current.as_ref().filter(|_| self.is_wanted).map(|(current, _)| current)
     }
 
+    /// Returns the newest association if an outage has kept it from being confirmed. After a restart, the peer has no other.
+    fn unconfirmed_association(&self, now: Instant) -> Option<&Arc<Association>> {
+        let newest = self.entries.last().filter(|_| self.is_wanted && self.reach.silent_since.is_some())?;
+        Some(&newest.association)
+            .filter(|association| !association.is_confirmed() && !newest.awaits_confirmation(now))
+    }
+
     /// Passes the received echo packets to `reach`. Returns the requests that are due.
     fn find_path(&mut self, now: Instant, ways: Ways<'_>) -> Vec<(Target, u64)> {
         let (before, mut replies, mut source) = (self.reach.working_target(), Vec::new(), None);
-        for association in self.associations() {
-            let echoes = std::mem::take(&mut *association.echoes());
+        for entry in &self.entries {
+            let echoes = std::mem::take(&mut *entry.association.echoes());
+            self.is_older = echoes.is_peer_older.unwrap_or(self.is_older);
             replies.extend(echoes.replies.into_iter().flatten());
             source = echoes.source.or(source);
         }
@@ -364,6 +421,10 @@ impl Peer {
             Pace::Idle => IDLE_INTERVAL,
             Pace::Active | Pace::Unanswered => CALL_DELAY_MAX,
         });
+        if self.current.is_none() && self.reach.answered_at.is_none() && !self.is_needed() {
+            return Some(earliest.max(self.first_call_at));
+        }
+
         let Some((current, since)) =
             self.current.as_ref().filter(|(current, _)| current.sent_bytes() < limits.renew_bytes)
         else {
@@ -389,7 +450,30 @@ impl Peer {
     }
 
     pub(super) fn has_traffic(&self) -> bool {
-        self.pace > Pace::Idle
+        self.has_frames
+    }
+
+    /// Whether frames or a decision about replicas depend on the path to the peer.
+    pub(super) fn is_needed(&self) -> bool {
+        self.has_frames || self.watch_interval.is_some()
+    }
+
+    pub(super) fn path_status(&self, now: Instant) -> PathStatus {
+        let Some(silent_since) = self.reach.silent_since else {
+            return self.reach.relay().map_or(PathStatus::Direct, PathStatus::Relayed);
+        };
+
+        let lost_at = match self.reach.answered_at {
+            Some(_) => silent_since + LOSS_DELAY,
+            None => self.first_call_at + FIRST_ANSWER_TIMEOUT,
+        };
+        if now >= lost_at { PathStatus::Lost } else { PathStatus::Unknown }
+    }
+
+    /// Describes the peer as a relay, if it answers directly.
+    pub(super) fn as_relay(&self, node: NodeId) -> Option<Relay> {
+        let target = self.reach.working_target().filter(|target| target.relayed_to.is_none())?;
+        Some(Relay { node, address: target.address })
     }
 
     pub(super) fn status(&self, now: Instant, node: NodeId) -> PeerStatus {

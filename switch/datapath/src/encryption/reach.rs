@@ -1,11 +1,18 @@
-//! Checks that a peer answers by UDP, and chooses the path to it.
+//! Checks that a peer answers by UDP, and chooses the path to it. Only echo replies count as evidence.
 //!
-//! Each *candidate* gets echo requests, at an interval that follows the peer's [`Pace`]. Frames take the best candidate that answers.
-//! A direct path is better than any relay, and a nearer relay is better than a distant one.
+//! Each *candidate* gets echo requests, at an interval that follows the peer's [`Pace`]. Frames take the best candidate that answers:
+//!
+//! 1. The *usual path* leads from many source ports to the peer's advertised address, so that several workers share the flows.
+//! 2. A *single-port path* leaves from the port on which this node receives, and so passes NAT and stateful firewalls. It leads to the
+//!    advertised address, or to the source of the peer's requests.
+//! 3. A relay. A nearer one is better than a distant one.
+//!
+//! A worse kind of path becomes a candidate when the better kinds have not answered for two seconds. The better kinds are still probed.
+//! The NAT flags only suggest which candidates to try: a path that carries frames stays until it fails, or until a better one answers.
 //!
 //! A node behind NAT keeps its router's mappings open only towards the relays. Its pairs with all other nodes are *sparse*: they always
 //! have the relays as candidates, and cost almost nothing while they are idle. The first frames for the node behind NAT then take a
-//! relay, until that node has opened a direct path. Other pairs try the relays only while no direct path answers.
+//! relay, until that node has opened a direct path.
 
 use std::cmp::Reverse;
 use std::net::SocketAddr;
@@ -19,8 +26,8 @@ use super::path::{ECHO_DELAY_MAX, ROUTINE_ECHO_DELAY};
 use super::relay::{RELAYS_MAX, Relay};
 use super::table::Target;
 
-/// Maximum number of candidates: the offered address, two source addresses and the relays.
-pub(super) const CANDIDATES_MAX: usize = 3 + RELAYS_MAX;
+/// Maximum number of candidates: two paths to the offered address, a source address, the relays, and the path in use.
+pub(super) const CANDIDATES_MAX: usize = 4 + RELAYS_MAX;
 
 /// Interval between requests while frames go unanswered.
 pub(super) const UNANSWERED_INTERVAL: Duration = Duration::from_secs(2);
@@ -32,8 +39,10 @@ const KEEPALIVE_INTERVAL: Duration = Duration::from_secs(25);
 pub(super) const IDLE_INTERVAL: Duration = Duration::from_secs(120);
 /// Interval between the requests to a dormant peer.
 pub(super) const DORMANT_INTERVAL: Duration = Duration::from_secs(3600);
-/// Time without a direct path after which a pair that is not sparse tries the relays.
-const RELAY_DELAY: Duration = Duration::from_secs(2);
+/// Time without a reply after which the next kind of path is tried too. That path is then ready when the current one has failed.
+const FALLBACK_DELAY: Duration = Duration::from_secs(2);
+/// Time for which a pair keeps its single-port path after a node has stopped being behind NAT. Its firewall may be open only briefly.
+const PROBATION: Duration = Duration::from_secs(600);
 /// Difference in round-trip time that never justifies a change of the relay.
 const NEARER_MIN: Duration = Duration::from_millis(5);
 /// Time for which a request may go unanswered before its candidate has failed.
@@ -51,13 +60,20 @@ pub(super) struct Ways<'a> {
     pub(super) is_peer_behind_nat: bool,
     pub(super) is_behind_nat: bool,
     pub(super) is_sparse: bool,
+    pub(super) is_peer_relay: bool,
     pub(super) relays: &'a [Relay],
+}
+
+impl Ways<'_> {
+    fn crosses_nat(&self) -> bool {
+        self.is_behind_nat || self.is_peer_behind_nat
+    }
 }
 
 /// How this node learned of a candidate.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
-    /// The address in the key exchange of a reachable peer. It is used even if it does not answer.
+    /// The address in the key exchange of a reachable peer. It is used if no candidate answers.
     Public,
     /// The address in the key exchange of a peer behind NAT. It answers only if both nodes share a private network.
     Private,
@@ -93,9 +109,21 @@ struct Candidate {
     asked_at: Option<Instant>,
     /// The last two round-trip times. A lost request inflates one of them.
     round_trips: [Duration; 2],
+    /// Whether the candidate remains only because frames take it.
+    is_retired: bool,
+    /// Whether the next poll sends a request, whatever the timer says.
+    is_prompted: bool,
 }
 
 impl Candidate {
+    fn is_usual(&self) -> bool {
+        !self.target.crosses_nat
+    }
+
+    fn has_failed(&self) -> bool {
+        matches!(self.state, PathState::Failed { .. })
+    }
+
     fn relay(&self) -> Option<NodeId> {
         if let Origin::Relay(node) = self.origin { Some(node) } else { None }
     }
@@ -105,8 +133,10 @@ impl Candidate {
     }
 
     /// Returns the time of the next request.
-    fn due(&self, pace: Pace) -> Instant {
+    fn due(&self, pace: Pace, interval_max: Duration) -> Instant {
         let interval = match (pace, self.origin, self.is_usable()) {
+            // Each node must notice the loss of its relay by itself, even if it only answers frames.
+            (Pace::Active, Origin::Relay(_), true) => UNANSWERED_INTERVAL,
             // A private address that does not answer probably belongs to another machine.
             (Pace::Active, ..) | (Pace::Unanswered, Origin::Private, false) => ACTIVE_INTERVAL,
             (Pace::Unanswered, ..) => UNANSWERED_INTERVAL,
@@ -115,6 +145,8 @@ impl Candidate {
             (Pace::Idle, ..) => IDLE_INTERVAL,
             (Pace::Dormant, ..) => DORMANT_INTERVAL,
         };
+        let interval = interval.min(interval_max);
+
         match self.state {
             PathState::Working { answered_at } => answered_at + interval,
             PathState::Unconfirmed { .. } | PathState::Probing { .. } => self.timer.due(ECHO_DELAY_MAX),
@@ -122,8 +154,8 @@ impl Candidate {
         }
     }
 
-    /// Advances the state. `reply` is the arrival time of a new reply. Returns whether a request is due.
-    fn poll(&mut self, now: Instant, pace: Pace, reply: Option<Instant>) -> bool {
+    /// Advances the state. `reply` is the arrival time of a new reply.
+    fn advance(&mut self, now: Instant, reply: Option<Instant>) {
         if let Some(arrival) = reply
             && let Some(asked_at) = self.asked_at.take()
         {
@@ -138,9 +170,10 @@ impl Candidate {
             }
             unchanged => unchanged,
         };
-        if now < self.due(pace) {
-            return false;
-        }
+    }
+
+    /// Records that a request is sent.
+    fn ask(&mut self, now: Instant) {
         if matches!(self.state, PathState::Working { .. }) {
             self.check(now);
             self.timer.postpone_at_least(now, ROUTINE_ECHO_DELAY);
@@ -148,7 +181,7 @@ impl Candidate {
             self.timer.postpone(now);
         }
         self.asked_at.get_or_insert(now);
-        true
+        self.is_prompted = false;
     }
 
     fn check(&mut self, now: Instant) {
@@ -170,8 +203,14 @@ pub(super) struct Reach {
     pub(super) answered_at: Option<Instant>,
     /// Time since which no candidate is usable, or `None` if one is.
     pub(super) silent_since: Option<Instant>,
-    /// Time since which no direct candidate is usable, or `None` if one is.
-    indirect_since: Option<Instant>,
+    /// Time since which the usual path has owed a reply.
+    usual_unanswered_since: Option<Instant>,
+    /// Time since which all direct paths have owed a reply.
+    direct_unanswered_since: Option<Instant>,
+    /// End of the [`PROBATION`].
+    probation_until: Instant,
+    /// Upper limit of the interval between requests, whatever the pace.
+    pub(super) interval_max: Duration,
 }
 
 impl Reach {
@@ -182,7 +221,10 @@ impl Reach {
             last_sequence: CANDIDATE_FLAG,
             answered_at: None,
             silent_since: Some(now),
-            indirect_since: Some(now),
+            usual_unanswered_since: None,
+            direct_unanswered_since: None,
+            probation_until: now,
+            interval_max: Duration::MAX,
         }
     }
 
@@ -196,15 +238,11 @@ impl Reach {
     }
 
     pub(super) fn relay(&self) -> Option<NodeId> {
-        self.chosen?.relay()
-    }
-
-    fn relay_count(&self) -> usize {
-        self.candidates.iter().filter_map(Candidate::relay).count()
+        self.chosen.filter(|_| self.silent_since.is_none())?.relay()
     }
 
     pub(super) fn has_working_relay(&self) -> bool {
-        self.candidates.iter().any(|known| known.relay().is_some() && known.is_usable())
+        self.candidates.iter().any(|known| known.relay().is_some() && known.is_usable() && !known.is_retired)
     }
 
     pub(super) fn candidates(&self) -> impl Iterator<Item = Target> {
@@ -212,7 +250,7 @@ impl Reach {
     }
 
     pub(super) fn due(&self, pace: Pace) -> Option<Instant> {
-        self.candidates.iter().map(|candidate| candidate.due(pace)).min()
+        self.candidates.iter().map(|candidate| candidate.due(pace, self.interval_max)).min()
     }
 
     /// Makes a request to each candidate due at once.
@@ -221,20 +259,24 @@ impl Reach {
     }
 
     fn add(&mut self, now: Instant, origin: Origin, target: Target) {
-        if self.candidates().all(|known| known != target) {
-            self.last_sequence += 1;
-            let (state, timer) = (PathState::Unconfirmed { since: now }, Backoff::starting_at(now));
-            let (sequence, round_trips) = (self.last_sequence, [Duration::MAX; 2]);
-            self.candidates.push(Candidate {
-                sequence,
-                origin,
-                target,
-                state,
-                timer,
-                asked_at: None,
-                round_trips,
-            });
+        if let Some(known) = self.candidates.iter_mut().find(|known| known.target == target) {
+            known.origin = origin;
+            known.is_retired = false;
+            return;
         }
+
+        self.last_sequence += 1;
+        self.candidates.push(Candidate {
+            sequence: self.last_sequence,
+            origin,
+            target,
+            state: PathState::Unconfirmed { since: now },
+            timer: Backoff::starting_at(now),
+            asked_at: None,
+            round_trips: [Duration::MAX; 2],
+            is_retired: false,
+            is_prompted: false,
+        });
     }
 
     /// Updates the candidates. `offered` is the address in the peer's key exchange, and `source` that of a new request from the peer.
@@ -246,46 +288,104 @@ impl Reach {
         offered: SocketAddr,
         source: Option<SocketAddr>,
     ) {
-        let crosses_nat = ways.is_behind_nat || ways.is_peer_behind_nat;
-        let direct = |address| Target { address, crosses_nat, relayed_to: None };
-        let origin = match (ways.is_behind_nat, ways.is_peer_behind_nat) {
-            (_, false) => Some(Origin::Public),
-            (true, true) => Some(Origin::Private),
-            (false, true) => None,
-        };
-        // The peer's router is about to forget its mapping.
-        let keeps_sources = crosses_nat && (ways.is_behind_nat || pace != Pace::Dormant);
-        let source = source.filter(|_| crosses_nat);
-        let needs_relays =
-            ways.is_sparse || self.indirect_since.is_some_and(|since| now >= since + RELAY_DELAY);
-        let relays = ways.relays.iter().filter(|relay| needs_relays && relay.node != ways.peer);
-        let relayed = relays.map(|relay| (Origin::Relay(relay.node), relay.target_for(ways.peer)));
-        let configured = origin.map(|origin| (origin, direct(offered))).into_iter().chain(relayed);
-        // A request from another address than the one in use may mean that the peer has returned to an earlier address.
-        if source.zip(self.working_target()).is_some_and(|(source, target)| source != target.address)
-            && self.answered_at.is_some_and(|at| now >= at + ACTIVE_INTERVAL)
-        {
-            self.check(now);
+        if ways.crosses_nat() {
+            self.probation_until = now + PROBATION;
         }
-        let source = source
-            .map(direct)
-            .filter(|source| keeps_sources && self.candidates().all(|known| known != *source));
-        self.chosen.take_if(|chosen| chosen.relay().is_none() && chosen.target.crosses_nat != crosses_nat);
-        let (in_use, relay_count) = (self.target(), self.relay_count());
-        self.candidates.retain(|known| match (known.origin, known.state) {
-            (Origin::Source, PathState::Failed { since }) if now >= since + FORGET_TIMEOUT => false,
-            (Origin::Source, _) => {
-                let is_replaced = source.is_some() && Some(known.target) != in_use;
-                keeps_sources && !is_replaced && configured.clone().all(|(_, target)| target != known.target)
+
+        let mut wanted = self.configured(now, ways, offered);
+        if self.needs_single_port(now) {
+            if let Some(source) = source {
+                self.note_request(now, source);
             }
-            _ => configured.clone().any(|each| each == (known.origin, known.target)),
-        });
-        // The peer may have lost the remaining relays.
-        if ways.is_sparse && self.relay_count() < relay_count {
+            // The router of a dormant peer is about to forget its mapping.
+            if ways.is_behind_nat || pace != Pace::Dormant {
+                self.add_sources(now, source, &mut wanted);
+            }
+        }
+
+        self.remove_unwanted(now, ways, pace, &wanted);
+        for (origin, target) in wanted {
+            self.add(now, origin, target);
+        }
+    }
+
+    fn needs_single_port(&self, now: Instant) -> bool {
+        now < self.probation_until || is_overdue(now, self.usual_unanswered_since)
+    }
+
+    /// Returns the candidates that follow from the offered address and from the relays.
+    fn configured(&self, now: Instant, ways: Ways<'_>, offered: SocketAddr) -> Vec<(Origin, Target)> {
+        let mut wanted = Vec::new();
+        if !ways.crosses_nat() {
+            wanted.push((Origin::Public, Target::plain(offered)));
+        }
+
+        if ways.is_peer_behind_nat && ways.is_behind_nat {
+            wanted.push((Origin::Private, single_port(offered)));
+        }
+        // From these requests, a relay learns the source address of the packets that it must forward.
+        if !ways.is_peer_behind_nat && (ways.is_peer_relay || self.needs_single_port(now)) {
+            wanted.push((Origin::Public, single_port(offered)));
+        }
+
+        if ways.is_sparse || is_overdue(now, self.direct_unanswered_since) {
+            let relays = ways.relays.iter().filter(|relay| relay.node != ways.peer);
+            wanted.extend(relays.map(|relay| (Origin::Relay(relay.node), relay.target_for(ways.peer))));
+        }
+        wanted
+    }
+
+    /// Handles a request that came directly from the peer's receiving port.
+    fn note_request(&mut self, now: Instant, source: SocketAddr) {
+        // The request has opened the peer's firewall for this path.
+        for known in &mut self.candidates {
+            known.is_prompted |= known.has_failed() && known.target == single_port(source);
+        }
+
+        // A request from another address than the one in use may mean that the peer has returned to an earlier address.
+        let is_unexpected = self.working_target().is_some_and(|target| source != target.address);
+        if is_unexpected && self.answered_at.is_some_and(|at| now >= at + ACTIVE_INTERVAL) {
             self.check(now);
         }
-        for (origin, target) in configured.chain(source.map(|source| (Origin::Source, source))) {
-            self.add(now, origin, target);
+    }
+
+    /// Adds the latest source address, and the one that frames take.
+    fn add_sources(&self, now: Instant, source: Option<SocketAddr>, wanted: &mut Vec<(Origin, Target)>) {
+        let latest = source.map(single_port);
+        let is_new = latest.is_some_and(|latest| self.candidates().all(|known| known != latest));
+
+        let earlier = self.candidates.iter().filter(|known| match (known.origin, known.state) {
+            (Origin::Source, PathState::Failed { since }) if now >= since + FORGET_TIMEOUT => false,
+            (Origin::Source, _) => !is_new || Some(known.target) == self.target(),
+            _ => false,
+        });
+        for target in earlier.map(|known| known.target).chain(latest) {
+            if wanted.iter().all(|(_, listed)| *listed != target) {
+                wanted.push((Origin::Source, target));
+            }
+        }
+    }
+
+    /// Removes the candidates that are not wanted. One that carries frames is only retired.
+    fn remove_unwanted(&mut self, now: Instant, ways: Ways<'_>, pace: Pace, wanted: &[(Origin, Target)]) {
+        let in_use = self.working_target().filter(|_| pace != Pace::Dormant);
+        let mut needs_check = false;
+
+        self.candidates.retain_mut(|known| {
+            if wanted.iter().any(|(_, target)| *target == known.target) {
+                return true;
+            }
+
+            let stays = Some(known.target) == in_use;
+            // If this node has lost one relay, the peer may have lost the others.
+            let is_lost_relay = ways.is_sparse && known.relay().is_some();
+            needs_check |= !known.is_retired && (stays || is_lost_relay);
+            known.is_retired = true;
+            stays
+        });
+
+        if needs_check {
+            self.check(now);
         }
     }
 
@@ -296,36 +396,107 @@ impl Reach {
         pace: Pace,
         replies: &[(u64, Instant)],
     ) -> Vec<(Target, u64)> {
-        let mut requests = Vec::new();
         for candidate in &mut self.candidates {
             let reply = replies.iter().find(|(sequence, _)| *sequence == candidate.sequence);
             if reply.is_some() {
                 self.answered_at = Some(now);
             }
-            if candidate.poll(now, pace, reply.map(|(_, arrival)| *arrival)) {
+            candidate.advance(now, reply.map(|(_, arrival)| *arrival));
+        }
+
+        let was_silent = self.silent_since.is_some();
+        self.choose(now);
+        // The first path that answers after an outage need not be the best one.
+        let has_returned = was_silent && self.silent_since.is_none();
+
+        let mut requests = Vec::new();
+        for candidate in &mut self.candidates {
+            candidate.is_prompted |= has_returned && candidate.has_failed();
+            if candidate.is_prompted || now >= candidate.due(pace, self.interval_max) {
+                candidate.ask(now);
                 requests.push((candidate.target, candidate.sequence));
             }
         }
-        // A change of the relay reorders frames, so the new one must be clearly nearer.
-        let distance = |known: &Candidate| {
-            let round_trip = known.round_trips[0].min(known.round_trips[1]);
-            let bonus = if Some(known.target) == self.target() {
-                round_trip / 4 + NEARER_MIN
-            } else {
-                Duration::ZERO
-            };
-            known.relay().map(|_| (round_trip.saturating_sub(bonus), Some(known.target) != self.target()))
-        };
-        // Of two direct paths, the newer one is more likely to last.
-        let usable = self.candidates.iter().filter(|known| known.is_usable());
-        let best = usable.min_by_key(|known| (distance(known), Reverse(known.sequence)));
-        self.indirect_since =
-            best.is_none_or(|best| best.relay().is_some()).then(|| self.indirect_since.unwrap_or(now));
-        self.silent_since = best.is_none().then(|| self.silent_since.unwrap_or(now));
-        let public = self.candidates.iter().find(|known| known.origin == Origin::Public);
-        let last =
-            self.chosen.filter(|_| self.silent_since.is_some_and(|since| now < since + FORGET_TIMEOUT));
-        self.chosen = best.or(public).copied().or(last);
+
+        self.usual_unanswered_since =
+            self.unanswered_since(now, self.usual_unanswered_since, Candidate::is_usual);
+        self.direct_unanswered_since =
+            self.unanswered_since(now, self.direct_unanswered_since, |known| known.relay().is_none());
         requests
     }
+
+    /// Returns the time since which none of the selected candidates has answered. `before` is the previous result.
+    fn unanswered_since(
+        &self,
+        now: Instant,
+        before: Option<Instant>,
+        is_selected: fn(&Candidate) -> bool,
+    ) -> Option<Instant> {
+        let mut selected = self.candidates.iter().filter(|known| is_selected(known));
+        if selected.any(|known| matches!(known.state, PathState::Working { .. })) {
+            return None;
+        }
+        before.or(Some(now))
+    }
+
+    fn choose(&mut self, now: Instant) {
+        // Of two equal paths, the newer one is more likely to last.
+        let usable = self.candidates.iter().filter(|known| known.is_usable());
+        if let Some(best) = usable.min_by_key(|known| (self.rank(now, known), Reverse(known.sequence))) {
+            self.chosen = Some(*best);
+            self.silent_since = None;
+            return;
+        }
+
+        // Frames take the path that is most likely to return, so that they need not wait for the next reply.
+        let silent_since = *self.silent_since.get_or_insert(now);
+        let public =
+            self.candidates.iter().filter(|known| known.origin == Origin::Public && !known.is_retired);
+        let public = public.max_by_key(|known| known.is_usual()).copied();
+        let last = self.chosen.filter(|_| now < silent_since + FORGET_TIMEOUT);
+        let relayed = self.candidates.iter().find(|known| known.relay().is_some()).copied();
+        self.chosen = public.or(last).or(relayed);
+    }
+
+    fn rank(&self, now: Instant, known: &Candidate) -> Rank {
+        let is_in_use = Some(known.target) == self.working_target();
+        if known.is_usual() {
+            return if is_in_use || now >= self.probation_until { Rank::Usual } else { Rank::OnProbation };
+        }
+        if known.relay().is_none() {
+            return Rank::SinglePort;
+        }
+        if known.is_retired {
+            return Rank::RetiredRelay;
+        }
+
+        // A change of the relay reorders frames, so the new one must be clearly nearer.
+        let mut distance = known.round_trips[0].min(known.round_trips[1]);
+        if is_in_use {
+            distance = distance.saturating_sub(distance / 4 + NEARER_MIN);
+        }
+        Rank::Relayed { distance, is_change: !is_in_use }
+    }
+}
+
+/// The order of preference among the candidates that answer, best first.
+#[derive(PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    Usual,
+    SinglePort,
+    /// The usual path during the [`PROBATION`].
+    OnProbation,
+    Relayed {
+        distance: Duration,
+        is_change: bool,
+    },
+    RetiredRelay,
+}
+
+fn single_port(address: SocketAddr) -> Target {
+    Target { address, crosses_nat: true, relayed_to: None }
+}
+
+fn is_overdue(now: Instant, unanswered_since: Option<Instant>) -> bool {
+    unanswered_since.is_some_and(|since| now >= since + FALLBACK_DELAY)
 }

@@ -12,7 +12,7 @@ use crate::tables::Map;
 
 /// Maximum number of relays that a node keeps ready.
 pub(super) const RELAYS_MAX: usize = VOTERS_MAX;
-/// Maximum number of those while no relays are designated. It is lower, because idle pairs then keep probing all of them.
+/// Maximum number of those while no designated relay answers. It is lower, because idle pairs then keep probing all of them.
 pub(super) const UNDESIGNATED_RELAYS_MAX: usize = 3;
 
 /// A relay that answers this node directly.
@@ -48,9 +48,13 @@ impl RelayTable {
         self.sources.insert(source, node);
     }
 
-    /// Returns where to forward a packet, or `None` unless both its sender and its receiver are members.
+    /// Returns where to forward a packet, or `None` unless both its sender and its receiver are members. A packet is never
+    /// returned to its source.
     pub(super) fn target(&self, source: SocketAddr, receiver: NodeId) -> Option<Target> {
-        self.targets.get(&receiver).copied().filter(|_| self.sources.contains_key(&source))
+        self.targets
+            .get(&receiver)
+            .copied()
+            .filter(|target| target.address != source && self.sources.contains_key(&source))
     }
 }
 

@@ -9,7 +9,7 @@ use std::time::Instant;
 
 use vswitch_proto::id::NodeId;
 use vswitch_proto::wire::encrypted::{
-    Echo, HEADER_BYTES, Header, KeyIndex, Lane, OVERHEAD_BYTES, TAG_BYTES, mark_relayed, relayed_to,
+    Echo, HEADER_BYTES, Header, KeyIndex, Lane, OVERHEAD_BYTES, ReplyTo, TAG_BYTES, mark_relayed, relayed_to,
 };
 use vswitch_proto::wire::vxlan;
 
@@ -70,7 +70,8 @@ const PACKED_BYTES_MAX: usize = 1200;
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct Target {
     pub address: SocketAddr,
-    /// Whether the packet must leave from the port on which this node receives, because a router lets only that port pass.
+    /// Whether the packet must leave from the port on which this node receives, because a router or a firewall lets only that port
+    /// pass.
     pub crosses_nat: bool,
     /// The receiver of the packet, if `address` is that of a relay.
     pub relayed_to: Option<NodeId>,
@@ -352,30 +353,27 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
         is_relayed: bool,
         echo: Option<Echo>,
     ) {
-        match echo {
-            Some(reply) if reply.is_reply => association.record_reply(self.now, reply),
-            Some(request) => {
-                // Across NAT or a relay, a reply takes the way of its request.
-                let back = Target {
-                    address: self.source,
-                    crosses_nat: true,
-                    relayed_to: is_relayed.then_some(sender.node),
-                };
-                let target =
-                    if sender.crosses_nat || is_relayed { back } else { Target::plain(association.address) };
-                if !is_relayed {
-                    association.echoes().source = Some(self.source);
-                }
-                let mut packet = [0; ECHO_PACKET_BYTES];
-                if association
-                    .encrypt_echo(self.now, Echo { is_reply: true, ..request }, &mut packet)
-                    .is_some()
-                {
-                    target.mark(&mut packet);
-                    (self.send)(target, &packet, packet.len());
-                }
-            }
-            None => {}
+        let Some(echo) = echo else { return };
+        association.echoes().is_peer_older = Some(echo.reply_to == ReplyTo::Unspecified);
+        if echo.is_reply {
+            return association.record_reply(self.now, echo);
+        }
+        if !is_relayed && echo.reply_to != ReplyTo::Offered {
+            association.echoes().source = Some(self.source);
+        }
+
+        let back = Target { address: self.source, crosses_nat: true, relayed_to: None };
+        let target = match echo.reply_to {
+            _ if is_relayed => Target { relayed_to: Some(sender.node), ..back },
+            ReplyTo::Source => back,
+            ReplyTo::Unspecified if sender.crosses_nat => back,
+            ReplyTo::Unspecified | ReplyTo::Offered => Target::plain(association.address),
+        };
+
+        let mut packet = [0; ECHO_PACKET_BYTES];
+        if association.encrypt_echo(self.now, Echo { is_reply: true, ..echo }, &mut packet).is_some() {
+            target.mark(&mut packet);
+            (self.send)(target, &packet, packet.len());
         }
     }
 }

@@ -182,6 +182,30 @@ fn sixteen_calls_run_at_a_time_and_new_peers_go_first() {
 }
 
 #[test]
+fn the_first_network_needs_one_call_for_each_pair() {
+    const NODES: u8 = 12;
+    let mut network = established(NODES, 0);
+    network.calls = 0;
+    for node in 1..=NODES {
+        network.with(node, |keyring, now| {
+            keyring.configure(now, None, []);
+            keyring.pace_first_calls();
+            keyring.configure(now, Some(local(node)), (1..=NODES).map(member));
+        });
+    }
+    assert_eq!(network.calls, usize::from(NODES - 1), "each node has begun at most one call");
+
+    // The turn of this pair would come last.
+    network.send_frame(NODES, 1);
+    network.run_ms(100);
+    let frame = network.send_frame(NODES, 1);
+    network.run_ms(20_000);
+    assert!(!network.missing.contains(&frame), "a peer with traffic goes first");
+    assert_eq!(network.calls, usize::from(NODES * (NODES - 1) / 2));
+    assert!(network.frames_pass());
+}
+
+#[test]
 fn late_repeated_and_invalid_answers_install_nothing() {
     let now = origin();
     let [mut one, mut two] = [1, 2].map(|node| {

@@ -22,6 +22,7 @@ fn a_new_source_address_is_used_only_after_it_has_answered() {
         is_peer_behind_nat: true,
         is_behind_nat: false,
         is_sparse: false,
+        is_peer_relay: false,
         relays: &[],
     };
     let (mut reach, mut now, mut used) = (Reach::new(origin()), origin(), None);
@@ -47,7 +48,7 @@ fn a_relay_forwards_only_between_members() {
         .into_iter()
         .for_each(|host| table.relayed.insert(NodeId(host.into()), Target::plain(address(host))));
     let header = Header { index: KeyIndex(7), lane: Lane::of_flow(0), more: 0, counter: 0 };
-    for (from, to, is_relayed) in [(2, 3, true), (3, 2, true), (9, 3, false), (2, 9, false)] {
+    for (from, to, is_relayed) in [(2, 3, true), (3, 2, true), (9, 3, false), (2, 9, false), (2, 2, false)] {
         let mut packet = [&header.to_bytes()[..], &[0x55; 100]].concat();
         mark_relayed(&mut packet, NodeId(u8::into(to)));
         let (expected, mut sent, mut rejected) = ((address(to), packet.clone()), None, 0);

@@ -1,7 +1,9 @@
 //! Tests of relays between any two nodes, and of the pairs that rest while they are idle.
 
-use super::network::Network;
-use crate::encryption::Limits;
+use vswitch_proto::id::NodeId;
+
+use super::network::{Network, local, member};
+use crate::encryption::{Limits, Local};
 
 fn settled(servers: u8, routers: &[usize], seed: u64) -> Network {
     let mut network = Network::with_homes(servers, routers, Limits::default(), seed);
@@ -131,5 +133,22 @@ fn a_dormant_pair_notices_that_it_has_no_relay_in_common() {
         let frame = network.send_frame(4, 5);
         network.run_ms(20);
         assert!(!network.missing.contains(&frame), "{cut:?}");
+    }
+}
+
+#[test]
+fn nothing_is_forwarded_by_a_home_or_to_the_address_of_another_member() {
+    let mut network = settled(4, &[0], 0);
+    let forwards = |network: &Network, relay: u8, receiver| {
+        network.nodes[&relay].table.relayed.target(local(3).address, NodeId(receiver)).is_some()
+    };
+    assert!(forwards(&network, 1, 4) && forwards(&network, 4, 1) && !forwards(&network, 5, 1));
+
+    for claimed in [1, 2] {
+        network.blocked.insert(4);
+        let lying = Local { address: local(claimed).address, ..local(4) };
+        network.with(4, |keyring, now| keyring.configure(now, Some(lying), (1..=4).map(member)));
+        network.run_ms(30_000);
+        assert!(!forwards(&network, 1, 4) && forwards(&network, 1, 2), "with the address of node {claimed}");
     }
 }
