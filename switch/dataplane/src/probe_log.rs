@@ -48,6 +48,20 @@ impl ProbeLog {
         log.push_back(received);
     }
 
+    /// Removes the probes of the probe run `run`, and returns their source addresses.
+    pub(crate) fn take_sources(&self, run: u64) -> Vec<IpAddr> {
+        let mut sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);
+        let mut taken = Vec::new();
+        for (source, log) in sources.iter_mut() {
+            let before = log.len();
+            log.retain(|received| received.probe.run_id != run);
+            if log.len() < before {
+                taken.push(*source);
+            }
+        }
+        taken
+    }
+
     /// Returns the received probes that belong to the probe run `run`.
     pub(crate) fn of(&self, run: u64) -> Vec<ReceivedProbe> {
         let sources = self.0.lock().unwrap_or_else(PoisonError::into_inner);

@@ -686,6 +686,15 @@ impl Dataplane {
         self.counters.probes.of(run)
     }
 
+    /// Returns the tunnel endpoints that have returned a VXLAN echo request with this ID since the last call.
+    pub fn take_echo_replies(&self, id: u64) -> Vec<IpAddr> {
+        self.counters.probes.take_sources(id)
+    }
+
+    pub fn has_device(&self, port: PortId) -> bool {
+        self.output.lock().unwrap_or_else(PoisonError::into_inner).get(port).is_some()
+    }
+
     /// Returns the network namespace of a port's interface, or `None` if the port has no device or the kernel does not report it.
     pub fn locate(&self, port: PortId) -> Option<NetNs> {
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);

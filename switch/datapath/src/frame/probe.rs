@@ -2,6 +2,8 @@
 //!
 //! A probe is a VXLAN packet with the VNI 0, which no network uses. Receivers therefore never forward it, and anything other than
 //! a cluster node drops it.
+//!
+//! A probe may be an *echo request*, which the receiver returns as an ordinary probe. Versions up to 0.5.0 do not return it.
 
 use vswitch_proto::id::NodeId;
 use vswitch_proto::wire::vxlan;
@@ -11,6 +13,12 @@ const FRAME_BYTES_MIN: usize = BEGIN.len() + 16;
 
 /// Offset of a byte that is 1 if the frame was sent through the kernel's VXLAN device.
 const DEVICE_AT: usize = FRAME_BYTES_MIN;
+
+/// Offset of a byte that is 1 in an echo request.
+const ECHO_AT: usize = DEVICE_AT + 1;
+
+/// Length of the frames of an echo request and its reply, which is the minimum for Ethernet.
+const ECHO_FRAME_BYTES: usize = 60;
 
 /// Offset of the bytes in a probe frame that give the sender's eBPF program the destination and the flow hash. Receivers ignore
 /// these bytes.
@@ -47,6 +55,25 @@ impl Probe {
         [&HEADER[..], &self.to_frame(frame_bytes)].concat()
     }
 
+    /// Builds the UDP payload of an echo request.
+    pub fn to_echo_request(self) -> Vec<u8> {
+        let mut datagram = self.to_datagram(ECHO_FRAME_BYTES);
+        datagram[HEADER.len() + ECHO_AT] = 1;
+        datagram
+    }
+
+    /// Builds the UDP payload of the reply, if `frame` is an echo request. The reply is no larger than the request.
+    pub fn echo_reply(frame: &[u8]) -> Option<[u8; HEADER.len() + ECHO_FRAME_BYTES]> {
+        if frame.len() != ECHO_FRAME_BYTES || !frame.starts_with(&BEGIN) || frame[ECHO_AT] != 1 {
+            return None;
+        }
+
+        let mut datagram = [0; HEADER.len() + ECHO_FRAME_BYTES];
+        datagram[..HEADER.len()].copy_from_slice(&HEADER);
+        datagram[HEADER.len()..][..FRAME_BYTES_MIN].copy_from_slice(&frame[..FRAME_BYTES_MIN]);
+        Some(datagram)
+    }
+
     /// Parses the inner frame of a VXLAN packet with the VNI 0 as a probe.
     pub fn read(frame: &[u8]) -> Option<Probe> {
         let (run_id, rest) = frame.strip_prefix(&BEGIN)?.split_first_chunk()?;
@@ -60,6 +87,18 @@ impl Probe {
 mod tests {
     use super::*;
     use crate::forward::{DropReason, vxlan::decapsulate};
+
+    #[test]
+    fn an_echo_request_is_returned_only_once() {
+        let probe = Probe { run_id: 7 << 40, sender: NodeId(3), is_by_device: false };
+        let request = probe.to_echo_request();
+        let reply = Probe::echo_reply(&request[8..]).unwrap();
+
+        assert_eq!(reply.len(), request.len());
+        assert_eq!(Probe::read(&reply[8..]), Some(probe));
+        assert_eq!(Probe::echo_reply(&reply[8..]), None);
+        assert_eq!(Probe::echo_reply(&request[8..request.len() - 1]), None);
+    }
 
     #[test]
     fn a_probe_is_read_from_a_datagram_that_is_in_no_network() {

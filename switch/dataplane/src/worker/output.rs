@@ -13,8 +13,9 @@ use vswitch_datapath::encryption::{KeyTable, SendBuffer};
 use vswitch_datapath::forward::gso::Segmenter;
 use vswitch_datapath::forward::send_queue::SendQueue;
 use vswitch_datapath::forward::{DropReason, Tunnel};
-use vswitch_datapath::frame::Frame;
+use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_datapath::frame::probe::Probe;
+use vswitch_datapath::frame::{Datagrams, Frame};
 use vswitch_datapath::held_acks::Segment;
 use vswitch_datapath::tables::{Map, Role, Tables};
 use vswitch_gateway::{Context, Switch};
@@ -331,12 +332,20 @@ impl<'a> TxContext<'a> {
         Context { switch: self.output, tables: self.tables, now: self.now }
     }
 
-    /// Handles a tunneled frame with VNI 0, which is reserved for probes. Probes are recorded, and other frames are dropped. A
-    /// probe from an unknown tunnel endpoint is counted as a drop but still recorded, because a node may be sending from an
-    /// unexpected address.
+    /// Handles a tunneled frame with VNI 0, which is reserved for probes. Probes are answered or recorded, and other frames are
+    /// dropped. A probe from an unknown tunnel endpoint is never answered. It is counted as a drop but still recorded, because a node
+    /// may be sending from an unexpected address.
     #[cold]
     pub(super) fn take_probe(&self, from: IpAddr, frame: &[u8]) {
         let output = self.output;
+        if let Some(reply) = Probe::echo_reply(frame)
+            && self.tables.vteps.contains(&from)
+            && let Some(underlay) = output.underlay(Encapsulation::Vxlan)
+        {
+            underlay.send(from, 0, Ecn::NotEct, &Datagrams::one(&[IoSlice::new(&reply)]));
+            return;
+        }
+
         let probe = Probe::read(frame);
         if let Some(probe) = probe {
             output.counters.probes.record(ReceivedProbe { probe, from, frame_bytes: frame.len() });
