@@ -2,7 +2,7 @@
 //! changes that will not work.
 //!
 //! The component that detects a problem sets it, and clears it once it is resolved. Each [`ProblemArea`] holds at most one
-//! problem, which limits the size of the list.
+//! problem, apart from the warning about replicas, which limits the size of the list.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeMap;
@@ -13,13 +13,16 @@ use vswitch_proto::api::{Problem, ProblemArea, Severity};
 use crate::lock;
 
 #[derive(Debug, Default)]
-pub struct Problems(Mutex<BTreeMap<ProblemArea, Problem>>);
+pub struct Problems {
+    by_area: Mutex<BTreeMap<ProblemArea, Problem>>,
+    replicas: Mutex<Option<Problem>>,
+}
 
 impl Problems {
     /// Sets the current problem for one area of this node, such as its tunnels, or clears it if `problem` is `None`. Returns
     /// whether anything changed.
     pub fn set(&self, area: ProblemArea, problem: Option<(Severity, String)>) -> bool {
-        let mut problems = lock(&self.0);
+        let mut problems = lock(&self.by_area);
         let now = problem.map(|(severity, message)| Problem { area, severity, message });
         let before = match &now {
             Some(problem) => problems.insert(area, problem.clone()),
@@ -28,8 +31,16 @@ impl Problems {
         before != now
     }
 
+    /// Sets or clears the warning about replicas that get no clients. It has no area of its own, because older nodes could not decode one.
+    pub fn set_withheld_replicas(&self, message: Option<String>) {
+        *lock(&self.replicas) =
+            message.map(|message| Problem { area: ProblemArea::Ports, severity: Severity::Warning, message });
+    }
+
     pub fn list(&self) -> Vec<Problem> {
-        lock(&self.0).values().cloned().collect()
+        let mut problems: Vec<Problem> = lock(&self.by_area).values().cloned().collect();
+        problems.extend(lock(&self.replicas).clone());
+        problems
     }
 
     /// Returns the messages of all problems that block incoming overlay traffic on this node.
@@ -41,7 +52,7 @@ impl Problems {
                     ProblemArea::Tunnels | ProblemArea::Underlay | ProblemArea::Encryption
                 )
         };
-        lock(&self.0).values().filter(concerns).map(|problem| problem.message.clone()).collect()
+        lock(&self.by_area).values().filter(concerns).map(|problem| problem.message.clone()).collect()
     }
 }
 

@@ -271,8 +271,8 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
     keepers.spawn(vitals.clone().watch("the task that tracks this host's addresses", host_addresses));
     let nat = crate::diagnostics::doctor::nat::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that checks tunnels behind a NAT", nat));
-    let replicas = crate::diagnostics::replicas::keep(Arc::clone(&control.daemon));
-    keepers.spawn(vitals.clone().watch("the task that checks the nodes behind shared ports", replicas));
+    let peers = crate::host::peers::keep(Arc::clone(&control.daemon));
+    keepers.spawn(vitals.clone().watch("the task that checks the paths to other nodes", peers));
     let lans = crate::endpoints::lan::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that keeps networks connected to their LANs", lans));
     if control.daemon.config.dns_proxy {

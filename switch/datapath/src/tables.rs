@@ -55,6 +55,8 @@ pub struct Tables {
     /// For each port, the addresses outside its subnets that its container routes through another interface or another router
     /// than the port's gateway. Ports without such addresses have no entry.
     pub detours: Map<PortId, Arc<Prefixes>>,
+    /// The ports of the replicas that are ready. Other replicas get the clients of a shared TCP port only if none of these accepts them.
+    pub ready_replicas: Set<PortId>,
     /// Tunnel endpoints of the cluster's other nodes.
     pub vteps: Set<IpAddr>,
     /// The tunnel endpoints in `vteps` that handle ECN marks in the outer header (RFC 6040). Older versions of vswitchd ignore

@@ -68,6 +68,7 @@ pub mod names;
 mod network;
 mod options;
 mod owned;
+pub mod peers;
 pub mod plan;
 mod ports;
 mod rejected;

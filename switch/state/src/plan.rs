@@ -447,7 +447,7 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
     networks.extend(endpoints.iter().flat_map(|c| [c.before, c.after]).flatten().map(|e| e.network));
     let leases = new.shared.changed_leases(old.shared);
     networks.extend(leases.iter().flat_map(|c| [c.before, c.after]).flatten().map(|lease| lease.network));
-    if old.outages != new.outages {
+    if !old.outages.withholds_same(new.outages) {
         networks.extend(new.local.overlays());
     }
     let containers = new.local.changed_containers(old.local);

@@ -8,18 +8,39 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::SocketAddr;
 
 use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
-use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, NodeId};
+use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, NodeId, PortId};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
-use crate::View;
 use crate::shared::Lease;
+use crate::{Container, View};
 
-/// Failures that this node has found by checking other nodes. They are observed at run time and not stored.
+/// The conclusions of the [table of peers](crate::peers) about replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outages {
-    /// Nodes that do not answer.
-    pub nodes: BTreeSet<NodeId>,
-    /// The [abandoned leases](View::abandoned_leases) of nodes that answer.
+    /// The nodes that frames of an encapsulation do not reach.
+    pub paths: BTreeSet<(NodeId, Encapsulation)>,
+    /// The leases whose containers are gone, according to their own nodes.
     pub leases: BTreeSet<(NodeId, EndpointId)>,
+    /// The endpoints with cluster-wide ports that have not failed a health check. A new replica is missing until its node was asked.
+    pub ready: BTreeSet<EndpointId>,
+}
+
+impl Outages {
+    /// Returns the outages of nodes that no frames reach.
+    pub fn of_nodes(nodes: &BTreeSet<NodeId>) -> Outages {
+        let paths = nodes.iter().flat_map(|node| Encapsulation::ALL.map(|kind| (*node, kind)));
+        Outages { paths: paths.collect(), ..Outages::default() }
+    }
+
+    /// Returns the nodes that frames of at least one encapsulation do not reach.
+    pub fn nodes(&self) -> BTreeSet<NodeId> {
+        self.paths.iter().map(|(node, _)| *node).collect()
+    }
+
+    /// Whether both give the same results for [`View::can_serve`].
+    pub(crate) fn withholds_same(&self, other: &Outages) -> bool {
+        self.paths == other.paths && self.leases == other.leases
+    }
 }
 
 /// Returns the name and the aliases of a lease's container.
@@ -30,11 +51,28 @@ pub(crate) fn names(lease: &Lease) -> impl Iterator<Item = &Name> {
 impl<'a> View<'a> {
     /// Whether the container of a lease can serve clients, as far as this node knows.
     pub fn can_serve(self, lease: &Lease) -> bool {
+        if self.outages.leases.contains(&(lease.node, lease.endpoint)) {
+            return false;
+        }
         if lease.node == self.me {
             return self.local.endpoint(&lease.endpoint).is_some();
         }
-        !self.outages.nodes.contains(&lease.node)
-            && !self.outages.leases.contains(&(lease.node, lease.endpoint))
+
+        let lost = &self.outages.paths;
+        lost.is_empty() || self.encapsulation_of(lease).is_none_or(|kind| !lost.contains(&(lease.node, kind)))
+    }
+
+    /// Returns the encapsulation of the frames that other nodes send to a lease's container.
+    pub fn encapsulation_of(self, lease: &Lease) -> Option<Encapsulation> {
+        self.shared.network(&lease.network)?.encapsulation()
+    }
+
+    /// Returns the switch ports of the replicas that are [ready](Outages::ready).
+    pub(crate) fn ready_ports(self) -> impl Iterator<Item = PortId> {
+        self.outages.ready.iter().filter_map(move |id| match self.local.endpoint(id) {
+            Some(endpoint) => Some(endpoint.interface.as_ref()?.port),
+            None => Some(self.shared.lease(id)?.service.as_ref()?.port()),
+        })
     }
 
     /// Returns the leases in an overlay network that have one of these names.
@@ -56,7 +94,7 @@ impl<'a> View<'a> {
 
     /// Returns the cluster-wide ports that are meant for this node, each with its lease if the container is on another node. The
     /// ports of local containers come from the local state, because the cluster learns of them only with a quorum.
-    fn cluster_ports(self) -> impl Iterator<Item = (Option<&'a Lease>, &'a PublishedPort)> {
+    pub(crate) fn cluster_ports(self) -> impl Iterator<Item = (Option<&'a Lease>, &'a PublishedPort)> {
         let remote = self.shared.services().filter(move |(lease, _)| lease.node != self.me);
         let remote =
             remote.flat_map(|(lease, service)| service.ports.iter().map(move |port| (Some(lease), port)));
@@ -65,47 +103,40 @@ impl<'a> View<'a> {
         remote.chain(local).filter(move |(_, port)| self.is_among(&port.nodes))
     }
 
-    /// Returns the other nodes whose containers share one of this node's ports with a container on a different node.
-    pub fn nodes_sharing_ports(self) -> BTreeSet<NodeId> {
-        let node = |lease: Option<&Lease>| lease.map_or(self.me, |lease| lease.node);
-        self.nodes_sharing(
-            self.cluster_ports().map(|(lease, port)| ((port.protocol, port.host()), (node(lease), None))),
+    /// Whether another container has one of a local container's cluster-wide ports.
+    pub fn shares_port(self, container: &Container) -> bool {
+        let others = self.shared.services().filter(|(lease, _)| lease.container != container.id);
+        let mut ports = others.flat_map(|(_, service)| &service.ports);
+        ports.any(|port| {
+            container.ports.iter().any(|own| own.protocol == port.protocol && own.host() == port.host())
+        })
+    }
+
+    /// Returns the leases of other nodes that share one of this node's ports with another container.
+    pub(crate) fn leases_sharing_ports(self) -> Vec<&'a Lease> {
+        self.leases_sharing(self.cluster_ports().map(|(lease, port)| ((port.protocol, port.host()), lease)))
+    }
+
+    /// Returns the leases of other nodes that share a name with another container, in the networks that this node's containers use.
+    pub(crate) fn leases_sharing_names(self) -> Vec<&'a Lease> {
+        let leases = self.local.overlays().flat_map(|network| self.shared.leases_in(network));
+        self.leases_sharing(
+            leases.flat_map(|lease| names(lease).map(move |name| ((lease.network, name), Some(lease)))),
         )
     }
 
-    /// Returns the other nodes whose containers share a name with another container, in the networks that this node's containers use.
-    pub fn nodes_sharing_names(self) -> BTreeSet<NodeId> {
-        let leases = self.local.overlays().flat_map(|network| self.shared.leases_in(network));
-        self.nodes_sharing(leases.flat_map(|lease| {
-            names(lease).map(|name| ((lease.network, name), (lease.node, Some(lease.endpoint))))
-        }))
-    }
-
-    /// Returns the other nodes that hold a key together with another holder, which is a node or one of its endpoints.
-    fn nodes_sharing<K: Ord>(
-        self,
-        replicas: impl Iterator<Item = (K, (NodeId, Option<EndpointId>))>,
-    ) -> BTreeSet<NodeId> {
-        let (mut first_holders, mut sharing) = (BTreeMap::new(), BTreeSet::new());
-        for (key, holder) in replicas {
+    /// Returns the leases of other nodes that hold a key together with another holder. `None` stands for a local container.
+    fn leases_sharing<K: Ord>(self, holders: impl Iterator<Item = (K, Option<&'a Lease>)>) -> Vec<&'a Lease> {
+        let mut first_holders = BTreeMap::new();
+        let mut sharing = BTreeMap::new();
+        for (key, holder) in holders {
             let first = *first_holders.entry(key).or_insert(holder);
-            if first != holder {
-                sharing.extend([first.0, holder.0]);
+            if first.map(|lease| lease.endpoint) != holder.map(|lease| lease.endpoint) {
+                sharing.extend([first, holder].into_iter().flatten().map(|lease| (lease.endpoint, lease)));
             }
         }
-        sharing.remove(&self.me);
-        sharing
-    }
 
-    /// Returns the leases of a node that have a cluster-wide port, or share a name with another lease.
-    pub fn replicas_on(self, node: NodeId) -> impl Iterator<Item = &'a Lease> {
-        let mut holders = BTreeMap::new();
-        for lease in self.local.overlays().flat_map(|network| self.shared.leases_in(network)) {
-            names(lease).for_each(|name| *holders.entry((lease.network, name)).or_insert(0) += 1);
-        }
-        self.shared.leases_of(node).filter(move |lease| {
-            lease.service.is_some() || names(lease).any(|name| holders.get(&(lease.network, name)) > Some(&1))
-        })
+        sharing.into_values().filter(|lease| lease.node != self.me).collect()
     }
 
     /// Whether an endpoint of this node has an interface with this MAC address.
@@ -155,20 +186,21 @@ mod tests {
         node.lab.apply(Command::Publish { container: near, ports }).unwrap();
         let mut stopped = node.clone();
         stopped.lab.exit(near).unwrap();
-        assert_eq!(
-            [node.view().nodes_sharing_names(), node.view().nodes_sharing_ports()],
-            [BTreeSet::from([peer]), BTreeSet::from([peer])]
-        );
+        for sharing in [node.view().leases_sharing_names(), node.view().leases_sharing_ports()] {
+            assert_eq!(sharing, [node.fleet.shared.lease(&far).unwrap()]);
+        }
         assert_eq!([&node, &stopped].map(|node| node.view().abandoned_leases().count()), [0, 1]);
 
         let none = Outages::default();
-        let silent = Outages { nodes: [peer].into(), ..Outages::default() };
+        let silent = Outages { paths: [(peer, Encapsulation::Vxlan)].into(), ..Outages::default() };
+        let unrelated = Outages { paths: [(peer, Encapsulation::Encrypted)].into(), ..Outages::default() };
         let abandoned = Outages { leases: [(peer, far)].into(), ..Outages::default() };
         let (far_ip, near_ip) = ("10.0.0.2", "10.0.0.3");
         let vni = node.fleet.shared.network(&blue).unwrap().vni;
         let known = plan::tables(node.view(), &SETTINGS);
         for (now, outages, expected) in [
             (&node, &none, &[far_ip, near_ip][..]),
+            (&node, &unrelated, &[far_ip, near_ip]),
             (&node, &silent, &[near_ip]),
             (&node, &abandoned, &[near_ip]),
             (&stopped, &none, &[far_ip]),

@@ -81,7 +81,8 @@ const ALONE: NodeId = NodeId(1);
 
 static EMPTY: Shared = Shared::new();
 static NO_LANS: LanFacts = LanFacts { parent_mtus: BTreeMap::new(), leases: BTreeMap::new() };
-static NO_OUTAGES: Outages = Outages { nodes: BTreeSet::new(), leases: BTreeSet::new() };
+static NO_OUTAGES: Outages =
+    Outages { paths: BTreeSet::new(), leases: BTreeSet::new(), ready: BTreeSet::new() };
 static NO_ROUTES: ForeignRoutes = BTreeMap::new();
 static NO_ENDPOINTS: BTreeSet<EndpointId> = BTreeSet::new();
 

@@ -21,9 +21,10 @@
 //! `lost_changes`, `report`, `damage`, `snapshot`.
 #![forbid(unsafe_code)]
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -137,6 +138,8 @@ pub struct HostInfo {
     /// specifies no address.
     address: Mutex<Option<OwnAddress>>,
     mobility: Mutex<Mobility>,
+    /// See [`ClusterHandle::set_relays_ports_in_vxlan`].
+    relays_ports_in_vxlan: AtomicBool,
 }
 
 /// Placeholder address that a single-node cluster records for its node if the node has no listen address.
@@ -202,16 +205,6 @@ fn now_ms() -> u64 {
     now.map_or(0, |since| since.as_millis() as u64)
 }
 
-/// This node's contact with another member through Raft's own messages. Only the leader hears from all members.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
-pub enum PeerContact {
-    Heard,
-    /// Both nodes are voters, and one is down or neither is the leader.
-    UnheardVoter,
-    #[default]
-    Unheard,
-}
-
 /// Handle to the cluster. Clones refer to the same cluster.
 #[derive(Clone)]
 pub struct ClusterHandle(Arc<Inner>);
@@ -261,17 +254,10 @@ impl ClusterHandle {
         self.member().ok().is_none_or(|member| member.has_leader())
     }
 
-    /// Returns this node's contact with each other member, without sending a message.
-    pub fn peer_contacts(&self) -> BTreeMap<NodeId, PeerContact> {
-        let Ok(member) = self.member() else { return BTreeMap::new() };
-        let status = member.view().status;
-        let is_voter = |node| status.members.voters.contains(&node);
-        let contact = |node, is_reachable| match is_reachable {
-            true => PeerContact::Heard,
-            false if is_voter(node) && is_voter(status.node) => PeerContact::UnheardVoter,
-            false => PeerContact::Unheard,
-        };
-        status.peers.iter().map(|peer| (peer.node, contact(peer.node, peer.is_reachable))).collect()
+    /// Returns the members from which this node receives Raft's messages. Only the leader hears from all members.
+    pub fn heard_nodes(&self) -> BTreeSet<NodeId> {
+        let Ok(member) = self.member() else { return BTreeSet::new() };
+        member.view().status.peers.iter().filter(|peer| peer.is_reachable).map(|peer| peer.node).collect()
     }
 
     /// Subscribes to changes of [`ClusterHandle::state`] and [`ClusterHandle::in_effect`].

@@ -200,9 +200,31 @@ pub(super) async fn open<S: Handler>(
     while outcome.is_err()
         && let Some(attempt) = attempts.join_next().await
     {
-        outcome = attempt.unwrap_or(outcome);
+        // The verdict of a relay that has answered says more than the silence of another.
+        match attempt {
+            Ok(Err(_)) if matches!(outcome, Err(LinkError::BehindNat)) => {}
+            Ok(attempt) => outcome = attempt,
+            Err(_) => {}
+        }
     }
     outcome
+}
+
+impl<S: Handler> Transport<S> {
+    /// Asks the relays to connect to this node. Returns whether they answer, but none can.
+    pub(crate) async fn is_unreachable_for_relays(self: &Arc<Self>) -> bool {
+        let credentials = self.credentials();
+        let own = credentials.identity.node;
+        match open(self, own).await {
+            Ok((socket, address)) => {
+                // Without a handshake, this node would log its own connection as a stray one.
+                _ = dial::connect_through(Some(socket), address, own, &credentials, Introduction::Probe)
+                    .await;
+                false
+            }
+            Err(error) => matches!(error, LinkError::BehindNat),
+        }
+    }
 }
 
 /// Opens a byte stream from this relay to `node`.

@@ -4,7 +4,6 @@ pub mod capture;
 pub mod cluster_ports;
 pub mod doctor;
 pub mod query;
-pub mod replicas;
 mod report;
 pub mod responder;
 pub mod topology;

@@ -8,7 +8,7 @@ use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use tokio::task::JoinSet;
 use vswitch_proto::command::Protocol;
-use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, NodeId, Vni};
+use vswitch_proto::id::{Name, NetworkId, NodeId, Vni};
 
 use crate::host::underlay_probe::{Peers, Scope};
 use crate::shared::Daemon;
@@ -31,13 +31,6 @@ pub enum Query {
     /// Requests the reason why the node does not open one of these cluster-wide ports of a container on the querying node.
     /// `is_named` says whether one of the ports names the node.
     ClusterPorts { ports: Vec<(Protocol, u16)>, is_named: bool },
-    /// Checks that the node is running and reachable. Older versions send this instead of [`Query::Gone`].
-    Ping,
-    /// Checks that the node is running and reachable, and requests the leases whose containers are gone although the cluster's
-    /// state still has them.
-    Gone,
-    /// Like [`Query::Gone`], from a node whose copy of the cluster's state may be out of date. It asks about the leases that it knows.
-    GoneAmong { leases: Vec<(EndpointId, MacAddr)> },
     /// Starts an underlay probe with this random ID. The reply says whether the node takes part.
     #[serde(rename = "begin_trial")]
     StartProbe {

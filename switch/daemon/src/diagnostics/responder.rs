@@ -7,9 +7,10 @@ use tokio::runtime::Handle;
 use vswitch_proto::id::NodeId;
 
 use super::query::Query;
-use super::{doctor, replicas, topology, trace, verify};
+use super::{doctor, topology, trace, verify};
 use crate::control::Control;
 use crate::host::Host;
+use crate::host::peers;
 use crate::host::ports::remote;
 use crate::networks::vm_networks;
 use crate::shared::Daemon;
@@ -28,6 +29,10 @@ pub fn answer_nodes(control: &Control) {
 
 /// Handles a query from another node. Returns `None` for a query that this version does not know.
 async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: &[u8]) -> Option<Vec<u8>> {
+    if let Some(answer) = peers::query::answer(daemon, question) {
+        return Some(answer);
+    }
+
     let answer = match serde_json::from_slice(question).ok()? {
         Query::Trace { vni, frame } => to_vec(&trace::from_node(daemon, host, from, vni, &frame).await?),
         Query::Topology => return topology::for_node(daemon),
@@ -39,9 +44,6 @@ async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: 
         Query::ClusterPorts { ports, is_named } => {
             to_vec(&daemon.blocking(move |daemon| remote::refusal(daemon, &ports, is_named)).await)
         }
-        Query::Ping => to_vec(&()),
-        Query::Gone => to_vec(&replicas::abandoned_leases(daemon)),
-        Query::GoneAmong { leases } => to_vec(&replicas::gone_among(daemon, leases)),
         Query::StartProbe { run_id, scope, peers } => {
             to_vec(&doctor::begin(daemon, host, run_id, scope, peers).await)
         }

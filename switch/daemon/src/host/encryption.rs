@@ -146,6 +146,10 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
         is_wanted: true,
         is_behind_nat: node.info.is_behind_nat,
     });
+    // Without a leader, the state may lack a network only because this node is still reading its log.
+    if seen.node.is_some() && daemon.cluster.has_leader() && !seen.shared.has_encrypted_network() {
+        state.keyring.pace_first_calls();
+    }
     state.keyring.configure(now, local, members);
     let alternates = daemon.cluster.alternate_addresses();
     for node in seen.shared.nodes() {
@@ -303,7 +307,7 @@ fn unanswered<'a>(seen: &Snapshot, silent: impl Iterator<Item = &'a PeerStatus>)
     ))
 }
 
-fn names(seen: &Snapshot, nodes: impl Iterator<Item = NodeId>) -> String {
+pub(super) fn names(seen: &Snapshot, nodes: impl Iterator<Item = NodeId>) -> String {
     let names: Vec<&str> =
         nodes.filter_map(|node| seen.shared.node(node)).map(|node| node.info.name.as_str()).collect();
     match names.split_at_checked(NAMED_MAX) {

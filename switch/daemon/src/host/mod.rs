@@ -41,6 +41,7 @@ pub mod lan;
 pub mod name_servers;
 pub mod namespaces;
 pub mod nat_policy;
+pub mod peers;
 pub mod podman_dns;
 pub mod ports;
 pub mod sockets;

@@ -24,6 +24,7 @@ use feed::Feed;
 use impairment_files::ImpairmentFiles;
 use keys::Keys;
 use launches::Launches;
+use peers::Peers;
 use port_problems::PortProblems;
 use port_readings::PortReadings;
 use published::Published;
@@ -54,6 +55,7 @@ pub mod impairment_files;
 pub mod keys;
 pub mod launches;
 pub mod lease_file;
+pub mod peers;
 pub mod port_problems;
 pub mod port_readings;
 pub mod published;
@@ -87,6 +89,7 @@ pub struct Daemon {
     /// The reason why the cluster of `--cluster-store` has refused this node, if it has.
     pub join_refusal: Mutex<Option<String>>,
     pub keys: Keys,
+    pub peers: Peers,
     pub allocator: Arc<Allocator>,
     /// The IDs that may be in the [`lease_file`]. The lock is held while the file is written.
     pub stored_leases: Mutex<BTreeSet<EndpointId>>,
@@ -129,7 +132,7 @@ impl Daemon {
         let settings = ArcSwap::from_pointee(interface_settings(&config, None));
         let dhcp_leases = DhcpLeases::load(&config.data_dir);
         let stored_leases = lease_file::load(&config.data_dir);
-        let outages = Outages { nodes: silent_nodes::load(&config.data_dir), ..Outages::default() };
+        let lost_nodes = silent_nodes::load(&config.data_dir);
         let lans = LanFacts { leases: dhcp_leases.all(), ..LanFacts::default() };
         Daemon {
             dhcp_leases,
@@ -148,6 +151,7 @@ impl Daemon {
             nat_problem: Mutex::default(),
             join_refusal: Mutex::default(),
             keys: Keys::default(),
+            peers: Peers::new(&lost_nodes),
             allocator: Allocator::new(&state, &stored_leases),
             stored_leases: Mutex::new(stored_leases),
             port_problems: PortProblems::default(),
@@ -161,7 +165,7 @@ impl Daemon {
             observed_change: Notify::new(),
             down_inside: Mutex::default(),
             lans: Mutex::new(Arc::new(lans)),
-            outages: ArcSwap::from_pointee(outages),
+            outages: ArcSwap::from_pointee(Outages::of_nodes(&lost_nodes)),
             foreign_routes: Mutex::default(),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),

@@ -271,7 +271,7 @@ impl PublishedTcpPort {
         false
     }
 
-    /// Queues an accepted client for this port's container, or passes it on if the container is gone or has no address.
+    /// Queues an accepted client for this port's container, or passes it on if the container is gone, has no address or is not ready.
     fn admit(
         &mut self,
         key: FlowKey,
@@ -282,6 +282,10 @@ impl PublishedTcpPort {
         offload: &mut Offload,
         cx: &Context<'_>,
     ) {
+        if listeners.replicas.prefers_other(self.listens_at, self.tuple.port, Some(&client), cx.tables) {
+            return listeners.replicas.pass_on(socket, client, self.tuple.port, Failure::NotReady);
+        }
+
         let Some(ends) = self.addresses_for(client.address, || socket.local_addr().ok(), io, cx) else {
             return listeners.replicas.pass_on(socket, client, self.tuple.port, Failure::Refusal);
         };

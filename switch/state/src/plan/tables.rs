@@ -39,6 +39,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         resolvers: known.resolvers.clone(),
         guests: known.guests.clone(),
         detours: known.detours.clone(),
+        ready_replicas: new.ready_ports().collect(),
         vteps: peers().map(|node| node.info.vtep).collect(),
         marked_vteps: peers().filter(takes_marks).map(|node| node.info.vtep).collect(),
         tunnel_mtu: settings.tunnel_mtu(new, Encapsulation::Vxlan),
@@ -113,7 +114,10 @@ fn networks_to_rebuild(old: View<'_>, new: View<'_>, is_first: bool) -> BTreeSet
     let mut changed = called_otherwise(old, new);
     if is_first {
         changed.extend(new.networks().map(|network| network.id));
-    } else if old.me != new.me || !new.shared.shares_nodes(old.shared) || old.outages != new.outages {
+    } else if old.me != new.me
+        || !new.shared.shares_nodes(old.shared)
+        || !old.outages.withholds_same(new.outages)
+    {
         changed.extend(new.shared.networks().map(|network| network.id));
     }
     changed

@@ -9,14 +9,12 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::sync::Mutex;
-use tokio::task::JoinSet;
-use tokio::time::timeout;
-use vswitch_consensus::observer::Unobserved;
-use vswitch_consensus::service::PeerContact;
 use vswitch_proto::id::{ContainerId, NodeId};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_state::State;
 
 use super::search::Found;
+use crate::host::peers;
 use crate::shared::{Daemon, now_ms};
 
 /// Age of a container at which the periodic checks have found the failed nodes among those of its replicas.
@@ -25,12 +23,11 @@ const STARTING_MS: u64 = 12_000;
 /// Maximum time for which a DNS query waits for another node.
 const PING_TIMEOUT: Duration = Duration::from_secs(1);
 
-/// The encoding of the diagnostic query `Query::Ping`.
-const PING: &[u8] = br#""ping""#;
+type Path = (NodeId, Encapsulation);
 
-/// The nodes that were pinged for one container, and whether each of them responded.
+/// The paths that were probed for one container, and whether each of them responded.
 #[derive(Default)]
-pub struct Pings(Mutex<BTreeMap<NodeId, bool>>);
+pub struct Pings(Mutex<BTreeMap<Path, bool>>);
 
 /// Returns the addresses for a name: those of this host's containers, and those of the other replicas that can serve.
 pub async fn addresses(daemon: &Arc<Daemon>, found: &Found, pings: &Pings) -> Vec<IpAddr> {
@@ -55,8 +52,8 @@ pub async fn addresses(daemon: &Arc<Daemon>, found: &Found, pings: &Pings) -> Ve
     let mut silent = BTreeSet::new();
     if needs_pings {
         let remote = replicas.iter().filter(|lease| lease.node != view.me && view.can_serve(lease));
-        let nodes = remote.map(|lease| lease.node).collect();
-        silent = pings.silent_among(daemon, nodes).await;
+        let paths = remote.filter_map(|lease| Some((lease.node, view.encapsulation_of(lease)?))).collect();
+        silent = pings.silent_among(daemon, paths).await;
     }
 
     let failed = replicas.iter().filter(|lease| !view.can_serve(lease) || silent.contains(&lease.node));
@@ -71,27 +68,14 @@ fn is_starting(state: &State, endpoint: &ContainerId) -> bool {
 }
 
 impl Pings {
-    /// Returns the nodes that do not respond. Each node is pinged at most once, and only if Raft does not hear from it.
-    async fn silent_among(&self, daemon: &Arc<Daemon>, mut nodes: BTreeSet<NodeId>) -> BTreeSet<NodeId> {
-        let contacts = daemon.cluster.peer_contacts();
-        nodes.retain(|node| contacts.get(node) != Some(&PeerContact::Heard));
-
+    /// Returns the nodes whose paths do not respond. Each path is probed at most once.
+    async fn silent_among(&self, daemon: &Daemon, paths: BTreeSet<Path>) -> BTreeSet<NodeId> {
         let mut has_responded = self.0.lock().await;
-        let mut pings = JoinSet::new();
-        for &node in &nodes {
-            if !has_responded.contains_key(&node) {
-                let daemon = Arc::clone(daemon);
-                pings.spawn(async move { (node, responds(&daemon, node).await) });
-            }
-        }
-        has_responded.extend(pings.join_all().await);
+        let new: BTreeSet<Path> =
+            paths.iter().filter(|path| !has_responded.contains_key(path)).copied().collect();
+        let silent = peers::silent_among(daemon, new.clone(), PING_TIMEOUT).await;
+        has_responded.extend(new.into_iter().map(|path| (path, !silent.contains(&path))));
 
-        nodes.retain(|node| !has_responded[node]);
-        nodes
+        paths.into_iter().filter(|path| !has_responded[path]).map(|(node, _)| node).collect()
     }
-}
-
-async fn responds(daemon: &Daemon, node: NodeId) -> bool {
-    let response = timeout(PING_TIMEOUT, daemon.cluster.observe(node, PING.into())).await;
-    matches!(response, Ok(Ok(_) | Err(Unobserved::Older(_))))
 }

@@ -69,6 +69,8 @@ pub struct EngineInventory {
     pub unanswered: BTreeSet<EndpointId>,
     /// The names of the running and stopped containers, by the name of their network. All names are in lowercase.
     pub container_names: BTreeMap<String, BTreeSet<String>>,
+    /// The endpoints of the containers whose health status is `starting` or `unhealthy`.
+    pub unhealthy: BTreeSet<EndpointId>,
     /// The service of each container of `docker compose up`.
     pub services: BTreeMap<ContainerId, ComposeService>,
     /// The project of each network that Compose has created.
@@ -221,10 +223,19 @@ impl EngineClient {
                 names.extend(name.as_ref().map(|name| name.as_str().to_lowercase()));
             }
 
+            // The list has the health status only as part of a text, such as "Up 3 seconds (health: starting)".
+            let status = container.status.unwrap_or_default();
+            let mut is_unhealthy = status.ends_with("(health: starting)") || status.ends_with("(unhealthy)");
+
             let mut networks = listed.checked(id, &name);
             if networks.iter().any(|(endpoint, _)| nameless(endpoint)) {
                 match self.json::<InspectedContainer>(&format!("/containers/{id}/json")).await {
                     Ok(inspected) => {
+                        // The container may have started since it was listed.
+                        if let Some(health) = inspected.state.and_then(|state| state.health) {
+                            is_unhealthy = matches!(health.status.as_str(), "starting" | "unhealthy");
+                        }
+
                         let settings = inspected.network_settings.unwrap_or_default();
                         inventory.inspected.extend(settings.members(id, &name));
                         networks = settings.checked(id, &name);
@@ -246,6 +257,9 @@ impl EngineClient {
             // Compose omits the `ports` of a one-off container, but passes on the options of its networks.
             if labels.one_off.as_deref() == Some("True") {
                 networks.values_mut().for_each(|endpoint| endpoint.cluster_ports.clear());
+            }
+            if is_unhealthy {
+                inventory.unhealthy.extend(networks.keys());
             }
             inventory.endpoints.extend(networks);
             inventory.services.extend(labels.into_service().map(|service| (id, service)));
@@ -368,7 +382,9 @@ fn matters(line: &[u8]) -> bool {
         #[serde(rename = "Action", default)]
         action: String,
     }
-    serde_json::from_slice::<Event>(line).is_ok_and(|event| ACTIONS.contains(&event.action.as_str()))
+    serde_json::from_slice::<Event>(line).is_ok_and(|event| {
+        ACTIONS.contains(&event.action.as_str()) || event.action.starts_with("health_status")
+    })
 }
 
 #[derive(Deserialize)]
@@ -428,6 +444,7 @@ impl InspectedNetwork {
 struct ListedContainer {
     id: String,
     names: Option<Vec<String>>,
+    status: Option<String>,
     labels: Option<Labels>,
     network_settings: Option<Settings>,
 }
@@ -465,6 +482,14 @@ struct ProcessState {
     /// PID of the container's init process, or 0 if the container is not running.
     #[serde(rename = "Pid", default)]
     pid: u32,
+    #[serde(rename = "Health")]
+    health: Option<Health>,
+}
+
+#[derive(Deserialize)]
+struct Health {
+    #[serde(rename = "Status", default)]
+    status: String,
 }
 
 #[derive(Deserialize, Default)]

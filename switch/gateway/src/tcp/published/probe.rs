@@ -261,6 +261,9 @@ fn begin_probe(
     if !offloads && port.has_replica(&gateway.listeners) {
         return None;
     }
+    if gateway.listeners.replicas.prefers_other(port.listens_at, port.tuple.port, None, cx.tables) {
+        return None;
+    }
     let probes = &mut gateway.listeners.prober.as_mut()?.probes;
     if probes.len() >= PROBES_MAX {
         probes.retain(|_, probe| cx.now < probe.expires_at);

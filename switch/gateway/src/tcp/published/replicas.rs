@@ -1,4 +1,4 @@
-//! Passes an accepted client to another replica if its container refuses the connection, does not answer, or is removed.
+//! Passes an accepted client to another replica if its container is not ready, refuses the connection, does not answer, or is removed.
 //!
 //! Replicas are the containers whose listening sockets have the same address, and they may belong to different workers. A client is
 //! passed on only before a container has completed the handshake, so no container has seen any of its data.
@@ -9,7 +9,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sys::eventfd::EventFd;
-use vswitch_datapath::tables::Map;
+use vswitch_datapath::tables::{Map, Tables};
 use vswitch_proto::id::PortId;
 use vswitch_sys::{lock, tcp};
 
@@ -27,9 +27,10 @@ pub(crate) const ANSWER_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of failures after which a client no longer returns to a replica that was too slow. All replicas may be behind slow links.
 const RETURNS_MAX: usize = 4;
 
-/// Why a replica did not get a client. After a timeout, the replica may be tried again.
+/// Why a replica did not get a client. Unless it has refused the client, the replica may be tried again.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Failure {
+    NotReady,
     Timeout,
     Refusal,
 }
@@ -108,11 +109,30 @@ impl Replicas {
         self.any(listens_at, |other| other != port)
     }
 
+    /// Whether the container on `port` is not ready, while a replica that `client` has not tried is ready.
+    pub fn prefers_other(
+        &self,
+        listens_at: SocketAddr,
+        port: PortId,
+        client: Option<&WaitingClient>,
+        tables: &Tables,
+    ) -> bool {
+        let ready = &tables.ready_replicas;
+        if ready.is_empty() || ready.contains(&port) {
+            return false;
+        }
+
+        self.any(listens_at, |other| {
+            ready.contains(&other) && client.is_none_or(|client| client.last_failure(other).is_none())
+        })
+    }
+
     /// Whether a replica other than the one on `port` may accept a client. One that timed out may only have lost a SYN.
     pub fn has_alternative(&self, client: &WaitingClient, port: PortId) -> bool {
+        let attempts = client.failures.iter().filter(|(_, failure)| *failure != Failure::NotReady).count();
         let may_accept = |other| match client.last_failure(other) {
             None => true,
-            Some(Failure::Timeout) => client.failures.len() < RETURNS_MAX,
+            Some(Failure::NotReady | Failure::Timeout) => attempts < RETURNS_MAX,
             Some(Failure::Refusal) => false,
         };
         self.any(client.listens_at, |other| other != port && may_accept(other))

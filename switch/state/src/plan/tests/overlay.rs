@@ -251,7 +251,7 @@ proptest! {
         }).unwrap()));
         let replica = Attachment { aliases: vec!["front".parse().unwrap()], ..blue.clone() };
         let networks = [blue.clone(), blue, replica.clone(), replica, lan.clone(), lan, far_lan];
-        let outages = &crate::replicas::Outages { nodes: silent, ..Default::default() };
+        let outages = &crate::replicas::Outages::of_nodes(&silent);
         let (mut done, mut known) = (node.clone(), tables(View { outages, ..node.view() }, &SETTINGS));
         for (step, change, pause) in &steps {
             take(&mut node, &networks, step);

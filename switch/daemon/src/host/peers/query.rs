@@ -1,0 +1,114 @@
+//! Asks other nodes about their replicas, and answers the same queries from them.
+
+use std::collections::BTreeSet;
+
+use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
+use tokio::time::timeout;
+use vswitch_consensus::observer::Unobserved;
+use vswitch_consensus::service::OBSERVE_TIMEOUT;
+use vswitch_proto::id::{EndpointId, MacAddr, NodeId};
+use vswitch_state::peers::{Answer, ReplicaStatus};
+
+use super::local;
+use crate::shared::Daemon;
+
+/// Maximum number of leases in each list of a query or a reply.
+const LEASES_MAX: usize = 256;
+
+type Leases = Vec<(EndpointId, MacAddr)>;
+
+/// These queries share their channel with the diagnostic ones, so the names must differ from theirs.
+#[derive(Debug, Serialize, Deserialize)]
+#[serde(rename_all = "snake_case")]
+enum Query {
+    /// Requests a [`ReplicaStatus`]. A node whose copy of the cluster's state may be out of date lists the leases that it knows.
+    Replicas(Option<Leases>),
+    /// Requests only [`ReplicaStatus::gone`], as version 0.5.0 does.
+    Gone,
+    /// Like [`Query::Gone`], with a list of leases.
+    GoneAmong { leases: Leases },
+    /// Checks that the node is running, as versions before 0.5.0 do.
+    Ping,
+}
+
+/// Asks a node about its replicas. Returns `None` if it does not answer.
+pub(super) async fn ask(daemon: &Daemon, node: NodeId, mut leases: Option<Leases>) -> Option<Answer> {
+    if let Some(leases) = &mut leases {
+        leases.truncate(LEASES_MAX);
+    }
+
+    if let Reply::Known(replicas) = send(daemon, node, &Query::Replicas(leases.clone())).await? {
+        return Some(Answer { replicas, returns_echoes: true });
+    }
+
+    let older = leases.map_or(Query::Gone, |leases| Query::GoneAmong { leases });
+    let mut answer = Answer::default();
+    if let Reply::Known(gone) = send(daemon, node, &older).await? {
+        answer.replicas.gone = gone;
+    }
+    Some(answer)
+}
+
+enum Reply<T> {
+    Known(T),
+    /// The node does not know the query.
+    Unknown,
+}
+
+async fn send<T: DeserializeOwned>(daemon: &Daemon, node: NodeId, query: &Query) -> Option<Reply<T>> {
+    let query = serde_json::to_vec(query).ok()?;
+    match timeout(OBSERVE_TIMEOUT, daemon.cluster.observe(node, query)).await.ok()? {
+        Ok(reply) => serde_json::from_slice(&reply).ok().map(Reply::Known),
+        Err(Unobserved::Older(_)) => Some(Reply::Unknown),
+        Err(Unobserved::Silent(_)) => None,
+    }
+}
+
+/// Answers another node's query. Returns `None` if the query is not about replicas. Blocks briefly.
+pub fn answer(daemon: &Daemon, query: &[u8]) -> Option<Vec<u8>> {
+    let reply = match serde_json::from_slice(query).ok()? {
+        Query::Replicas(leases) => {
+            serde_json::to_vec(&ReplicaStatus { gone: gone(daemon, leases), unhealthy: unhealthy(daemon) })
+        }
+        Query::Gone => serde_json::to_vec(&gone(daemon, None)),
+        Query::GoneAmong { leases } => serde_json::to_vec(&gone(daemon, Some(leases))),
+        Query::Ping => serde_json::to_vec(&()),
+    };
+    reply.ok()
+}
+
+fn gone(daemon: &Daemon, known: Option<Leases>) -> BTreeSet<EndpointId> {
+    let seen = daemon.recorded_snapshot();
+    let view = seen.view();
+    let mut gone: Vec<EndpointId> = local::without_interface(daemon, view).collect();
+
+    // If both nodes have a leader, the cluster's state reports a stopped container sooner than the next query would.
+    if let Some(known) = known {
+        gone.extend(known.iter().filter(|(id, mac)| !view.has_interface(id, *mac)).map(|(id, _)| *id));
+    } else if !daemon.cluster.has_leader() {
+        gone.extend(view.abandoned_leases());
+    }
+    gone.into_iter().take(LEASES_MAX).collect()
+}
+
+fn unhealthy(daemon: &Daemon) -> BTreeSet<EndpointId> {
+    let seen = daemon.recorded_snapshot();
+    let leases = seen.shared.leases_of(seen.view().me).map(|lease| lease.endpoint);
+    leases.filter(|id| daemon.peers.is_unhealthy(id)).take(LEASES_MAX).collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn queries_and_replies_keep_their_format() {
+        let queries = [Query::Ping, Query::Gone, Query::GoneAmong { leases: vec![] }, Query::Replicas(None)];
+        assert_eq!(
+            serde_json::to_string(&queries).unwrap(),
+            r#"["ping","gone",{"gone_among":{"leases":[]}},{"replicas":null}]"#
+        );
+        assert_eq!(serde_json::to_string(&ReplicaStatus::default()).unwrap(), "{}");
+    }
+}

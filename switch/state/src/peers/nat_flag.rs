@@ -1,0 +1,214 @@
+//! Decides whether a learner is behind NAT, so that the result of its join is not final.
+//!
+//! The flag says that the node accepts no TCP connections, and only evidence about TCP changes it. Encrypted paths survive a change. VXLAN
+//! does not, so the flag is not set while frames depend on VXLAN.
+//!
+//! - A node clears the flag once every voter has connected to its current address. [`InboundProbes`] schedules those connections.
+//! - A node sets the flag if it reaches the leader, but the leader cannot reach it.
+//! - A node that has cleared the flag sets it again as soon as the evidence no longer holds: if the node moves, or if no relay can connect
+//!   to it. The leader would not notice a firewall, which lets established connections pass.
+
+use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::time::{Duration, Instant};
+
+use vswitch_proto::id::NodeId;
+use vswitch_proto::wire::encapsulation::Encapsulation;
+
+use crate::{Network, Shared};
+
+/// Interval between polls.
+pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
+/// Time without a leader after which a learner suspects that it cannot be reached.
+pub const LEADERLESS_TIMEOUT: Duration = Duration::from_secs(20);
+/// Number of failed checks in a row after which the flag is set. After the first, an outage in both directions may just have ended.
+const FAILURES_MAX: u32 = 2;
+/// Pause after a failed check, or after one without a leader.
+const REPEAT_PAUSE: Duration = Duration::from_secs(10);
+/// Usual pause between two checks or probes.
+const PAUSE: Duration = Duration::from_secs(30);
+/// Pause between the checks and probes that cost a TLS handshake or go to a private address, after the first [`RECENT`].
+const LATE_PAUSE: Duration = Duration::from_secs(300);
+const RECENT: Duration = Duration::from_secs(3600);
+
+/// A learner's circumstances.
+#[derive(Debug, Clone)]
+pub struct Facts {
+    pub me: NodeId,
+    /// The flag as this node has stored it. The cluster's state follows it.
+    pub is_behind_nat: bool,
+    pub address: SocketAddr,
+    pub has_leader: bool,
+    /// Whether this node's settings allow it to set the flag.
+    pub may_set: bool,
+    /// See [`PeerTable::relays_ports_in_vxlan`](super::PeerTable::relays_ports_in_vxlan).
+    pub relays_ports_in_vxlan: bool,
+    /// When each node last opened a connection to probe this node.
+    pub probed_at: BTreeMap<NodeId, Instant>,
+}
+
+/// A task for the owner of a [`NatFlag`]. The result of a check goes to [`NatFlag::observe_check`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Action {
+    /// Check whether a voter is the leader, and says that it cannot reach this node.
+    AskLeader,
+    /// Check whether the relays answer, but cannot connect to this node.
+    AskRelays,
+    /// Store the flag, and ask the leader to record it.
+    Set,
+    /// Ask the leader again to record the stored flag.
+    Announce,
+    Clear,
+}
+
+#[derive(Debug)]
+pub struct NatFlag {
+    /// The flag and the address at the last poll.
+    last: Option<(bool, SocketAddr)>,
+    /// Time at which one of them changed. Older evidence does not count.
+    changed_at: Instant,
+    /// The address for which this node last cleared the flag.
+    cleared_for: Option<SocketAddr>,
+    led_at: Instant,
+    checked_at: Instant,
+    failures: u32,
+}
+
+impl NatFlag {
+    pub fn new(now: Instant) -> NatFlag {
+        NatFlag { last: None, changed_at: now, cleared_for: None, led_at: now, checked_at: now, failures: 0 }
+    }
+
+    /// Whether this node has had no leader for [`LEADERLESS_TIMEOUT`].
+    pub fn is_leaderless(&self, now: Instant) -> bool {
+        now > self.led_at + LEADERLESS_TIMEOUT
+    }
+
+    pub fn observe_check(&mut self, now: Instant, is_unreachable: bool) {
+        self.checked_at = now;
+        self.failures = if is_unreachable { self.failures + 1 } else { 0 };
+    }
+
+    pub fn poll(&mut self, now: Instant, shared: &Shared, facts: &Facts) -> Option<Action> {
+        let current = (facts.is_behind_nat, facts.address);
+        if self.last.replace(current).is_some_and(|last| last != current) {
+            self.changed_at = now;
+            self.failures = 0;
+        }
+        if facts.has_leader {
+            if self.is_leaderless(now) {
+                self.failures = 0;
+            }
+            self.led_at = now;
+        }
+
+        if facts.is_behind_nat {
+            self.poll_while_set(now, shared, facts)
+        } else {
+            self.poll_while_clear(now, shared, facts)
+        }
+    }
+
+    fn poll_while_set(&mut self, now: Instant, shared: &Shared, facts: &Facts) -> Option<Action> {
+        let is_valid = |at: &Instant| *at >= self.changed_at && now < *at + 2 * LATE_PAUSE;
+        if shared.voters().all(|voter| facts.probed_at.get(&voter.id).is_some_and(is_valid)) {
+            self.cleared_for = Some(facts.address);
+            self.checked_at = now;
+            return Some(Action::Clear);
+        }
+
+        // The daemon may have stopped after it stored the flag, and before the leader recorded it.
+        let is_unrecorded = !shared.node(facts.me)?.info.is_behind_nat;
+        if is_unrecorded && self.is_leaderless(now) && now >= self.checked_at + LEADERLESS_TIMEOUT {
+            self.checked_at = now;
+            return Some(Action::Announce);
+        }
+        None
+    }
+
+    fn poll_while_clear(&mut self, now: Instant, shared: &Shared, facts: &Facts) -> Option<Action> {
+        if !facts.may_set || facts.relays_ports_in_vxlan || has_unencrypted_addresses(shared, facts.me) {
+            // A move says nothing about the time when this obstacle ends.
+            self.cleared_for = self.cleared_for.and(Some(facts.address));
+            self.failures = 0;
+            return None;
+        }
+
+        let has_moved = self.cleared_for.take_if(|address| *address != facts.address).is_some();
+        if has_moved || self.failures >= FAILURES_MAX {
+            self.failures = 0;
+            return Some(Action::Set);
+        }
+
+        let (check, pause) = if self.is_leaderless(now) {
+            (Action::AskLeader, LEADERLESS_TIMEOUT)
+        } else if self.cleared_for.is_none() {
+            return None;
+        } else if now < self.changed_at + RECENT {
+            (Action::AskRelays, PAUSE)
+        } else {
+            (Action::AskRelays, LATE_PAUSE)
+        };
+        let pause = if self.failures > 0 { REPEAT_PAUSE } else { pause };
+        if now >= self.checked_at + pause { Some(check) } else { None }
+    }
+}
+
+/// Whether a node has a lease or a spare address in an unencrypted network. A container may borrow a spare during an outage.
+fn has_unencrypted_addresses(shared: &Shared, node: NodeId) -> bool {
+    let spares = shared.spares_of(node).map(|(network, _)| network);
+    let mut networks = shared.leases_of(node).map(|lease| lease.network).chain(spares);
+    networks.any(|id| shared.network(&id).and_then(Network::encapsulation) != Some(Encapsulation::Encrypted))
+}
+
+/// A voter's schedule for connecting to the nodes behind NAT.
+#[derive(Debug, Default)]
+pub struct InboundProbes(BTreeMap<(NodeId, SocketAddr), Schedule>);
+
+#[derive(Debug)]
+struct Schedule {
+    first_at: Instant,
+    last_at: Instant,
+    has_succeeded: bool,
+}
+
+impl InboundProbes {
+    /// Returns the nodes to probe. `sources` has the source address of each node's standby connection, which shows that the node runs.
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        shared: &Shared,
+        sources: &BTreeMap<NodeId, IpAddr>,
+    ) -> Vec<(NodeId, SocketAddr)> {
+        self.0.retain(|(node, address), _| {
+            shared.node(*node).is_some_and(|node| node.info.is_behind_nat && node.info.address == *address)
+        });
+
+        let mut due = Vec::new();
+        for node in shared.nodes().filter(|node| node.info.is_behind_nat) {
+            let Some(source) = sources.get(&node.id) else { continue };
+            let key = (node.id, node.info.address);
+            let schedule =
+                self.0.entry(key).or_insert(Schedule { first_at: now, last_at: now, has_succeeded: false });
+
+            let age = schedule.last_at - schedule.first_at;
+            let is_translated = *source != node.info.address.ip();
+            let pause = if age >= RECENT && (is_translated || schedule.has_succeeded) {
+                LATE_PAUSE
+            } else {
+                PAUSE.min(age)
+            };
+            if now >= schedule.last_at + pause {
+                schedule.last_at = now;
+                due.push(key);
+            }
+        }
+        due
+    }
+
+    pub fn observe(&mut self, node: NodeId, address: SocketAddr, has_succeeded: bool) {
+        if let Some(schedule) = self.0.get_mut(&(node, address)) {
+            schedule.has_succeeded = has_succeeded;
+        }
+    }
+}
