@@ -68,7 +68,8 @@ fn row(node: &Node) -> NodeRow {
         NodeState::Unknown => "Unknown",
     };
     let address = match (node.is_behind_nat, &node.relay) {
-        (false, _) => node.address.to_string(),
+        (false, None) => node.address.to_string(),
+        (false, Some(relay)) => format!("{} (via {relay})", node.address),
         (true, None) => "behind NAT".into(),
         (true, Some(relay)) => format!("behind NAT (via {relay})"),
     };

@@ -23,7 +23,7 @@ const MEMBERS: Listing = Listing {
         ("NAME", "{{.name}}"),
         (
             "ADDRESS",
-            "{{if .is_behind_nat}}behind NAT{{if .relay}} (via {{.relay}}){{end}}{{else}}{{.address}}{{end}}",
+            "{{if .is_behind_nat}}behind NAT{{else}}{{.address}}{{end}}{{if .relay}} (via {{.relay}}){{end}}",
         ),
         ("ROLE", "{{.role}}{{if ne .role .wanted}} (to be {{.wanted}}){{end}}"),
         ("STATE", "{{.state}}"),
