@@ -1,0 +1,146 @@
+//! Simulates clusters with passing faults. The nodes run the real table of peers, NAT flag, keyring, ciphers and choice of replicas.
+//!
+//! `PEERS_SEEDS=FIRST..END` selects the seeds of the random scenarios.
+#![allow(clippy::unwrap_used, reason = "a test may panic")]
+
+mod cluster;
+mod node;
+mod rules;
+mod scenario;
+mod underlay;
+
+use scenario::Client::{Busy, FollowsDns, Quiet};
+use scenario::Site::{Firewalled, Home, Learner, Server};
+use scenario::{Client, Episode, Fault, Machine, Scenario, Site};
+use underlay::{ALL_PORTS, Port, UDP_PORTS};
+
+fn replica(site: Site) -> Machine {
+    Machine { site, client: Quiet, has_replica: true }
+}
+
+fn client(site: Site, client: Client) -> Machine {
+    Machine { site, client, has_replica: false }
+}
+
+fn scenario(machines: &[Machine], episodes: &[(&[Fault], u32)]) -> Scenario {
+    let episodes =
+        episodes.iter().map(|(faults, seconds)| Episode { faults: faults.to_vec(), seconds: *seconds });
+    Scenario { machines: machines.to_vec(), has_port: false, episodes: episodes.collect() }
+}
+
+#[test]
+fn random_faults_break_no_rule() {
+    let seeds = std::env::var("PEERS_SEEDS").unwrap_or_else(|_| "0..60".into());
+    let (first, end) = seeds.split_once("..").expect("PEERS_SEEDS is FIRST..END");
+
+    let mut failed = Vec::new();
+    for seed in first.parse().unwrap()..end.parse().unwrap() {
+        if std::panic::catch_unwind(|| rules::check(&Scenario::from_seed(seed))).is_err() {
+            eprintln!("seed {seed} has failed");
+            failed.push(seed);
+        }
+    }
+    assert_eq!(failed, [0; 0]);
+}
+
+#[test]
+fn opening_a_firewall_for_a_while_loses_no_frame() {
+    for closed in [&[], UDP_PORTS] {
+        rules::check(&scenario(
+            &[client(Server, Busy), client(Firewalled, Busy)],
+            &[(&[Fault::Firewall(1, closed)], 80)],
+        ));
+    }
+}
+
+#[test]
+fn a_new_stateful_firewall_leaves_a_path() {
+    for host in [0, 1] {
+        rules::check(&scenario(
+            &[client(Server, Busy), client(Server, Quiet)],
+            &[(&[Fault::Firewall(host, ALL_PORTS)], 80)],
+        ));
+    }
+}
+
+#[test]
+fn a_replica_returns_although_no_client_sends_to_it() {
+    for site in [Server, Home] {
+        let machines =
+            [client(Server, Quiet), Machine { client: FollowsDns, ..replica(site) }, replica(site)];
+        rules::check(&scenario(
+            &machines,
+            &[(&[Fault::Unplug(2)], 20), (&[Fault::Reboot(2)], 20), (&[Fault::Unplug(2)], 4000)],
+        ));
+    }
+}
+
+#[test]
+fn a_learner_that_has_moved_is_behind_nat_only_during_a_fault() {
+    let blocked = [Fault::BlockAll(1, &[Port::Tcp])];
+    let machines = [client(Server, Busy), client(Learner, Busy)];
+    rules::check(&scenario(&machines, &[(&[Fault::Renumber(1)], 5), (&blocked, 55), (&blocked, 4000)]));
+}
+
+#[test]
+fn a_learner_keeps_serving_cluster_ports_without_the_leader() {
+    let machines = [client(Server, Quiet), client(Learner, Busy)];
+    rules::check(&Scenario {
+        has_port: true,
+        ..scenario(&machines, &[(&[Fault::BlockAll(1, &[Port::Tcp])], 90)])
+    });
+}
+
+#[test]
+fn homes_use_another_learner_while_all_relays_are_down() {
+    let mut machines = vec![client(Server, Quiet); 4];
+    machines.extend([client(Home, Busy), client(Home, Quiet)]);
+    rules::check(&scenario(&machines, &[(&[0, 1, 2].map(Fault::Reboot), 200)]));
+}
+
+#[test]
+fn a_replica_behind_a_relay_gets_clients() {
+    let machines = [client(Server, Quiet), client(Learner, FollowsDns), replica(Learner), replica(Learner)];
+    let faults = [Fault::Block(1, 2, ALL_PORTS), Fault::Block(2, 1, ALL_PORTS), Fault::Reboot(3)];
+    rules::check(&scenario(&machines, &[(&faults[..2], 60), (&faults, 60)]));
+}
+
+#[test]
+fn a_replica_that_only_tcp_reaches_gets_no_clients() {
+    let machines = [client(Server, FollowsDns), replica(Server), replica(Server)];
+    for ports in [UDP_PORTS, &[Port::Vxlan], &[Port::Encrypted]] {
+        rules::check(&scenario(&machines, &[(&[Fault::BlockAll(2, ports)], 60)]));
+    }
+}
+
+#[test]
+fn a_replica_returns_after_a_restart_during_a_long_loss_of_udp() {
+    for site in [Server, Home] {
+        let machines = [replica(Server), client(site, FollowsDns), replica(site)];
+        rules::check(&scenario(&machines, &[(&[Fault::BlockAll(2, UDP_PORTS), Fault::Restart(2)], 1000)]));
+    }
+}
+
+#[test]
+fn an_idle_home_pays_little_for_replicas() {
+    let megabytes_a_month = |has_replica, is_away: bool| {
+        let mut machines = vec![Machine { has_replica, ..client(Server, Quiet) }; 6];
+        machines[5].site = Home;
+        let mut cluster = scenario(&machines, &[]).build();
+
+        (0..2).for_each(|_| cluster.run_second());
+        cluster.underlay.hosts[4].is_up = !is_away;
+        (0..700).for_each(|_| cluster.run_second());
+        cluster.bytes[5] = 0;
+        (0..3600).for_each(|_| cluster.run_second());
+        cluster.bytes[5] * 24 * 30 / 1_000_000
+    };
+
+    let alone = megabytes_a_month(false, false);
+    let with_replicas = megabytes_a_month(true, false);
+    let with_lost_replica = megabytes_a_month(true, true);
+    println!(
+        "{alone} MB of UDP a month, {with_replicas} MB with replicas, and {with_lost_replica} MB if one of them is lost"
+    );
+    assert!(with_replicas <= alone + 1 && with_lost_replica <= alone + 30);
+}

@@ -1,0 +1,249 @@
+//! Describes a cluster and its faults, draws such descriptions from a seed, and builds the cluster.
+
+use std::collections::BTreeSet;
+use std::time::Instant;
+
+use vswitch_proto::command::{
+    Attachment, Command, ContainerKind, CreateContainer, LabSpec, NewEndpoint, Protocol, PublishMode,
+    PublishedPort, SharedChange,
+};
+use vswitch_proto::stored;
+use vswitch_state::State;
+use vswitch_state::replicas::Outages;
+use vswitch_state::shared::testing::{Fleet, info, into};
+use vswitch_state::testing::{Lab, pool};
+
+use crate::cluster::{Cluster, LEADER};
+use crate::node::{Daemon, Node, id};
+use crate::underlay::{ALL_PORTS, Host, Port, UDP_PORTS, Underlay};
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Site {
+    /// A reachable host with containers in the encrypted and the unencrypted network.
+    Server,
+    /// A reachable host with containers only in the encrypted network.
+    Learner,
+    /// A host whose firewall accepts only replies.
+    Firewalled,
+    Home,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Client {
+    /// Sends to all other nodes every second.
+    Busy,
+    /// Resolves the shared name every second, and sends only to the addresses that it gets.
+    FollowsDns,
+    Quiet,
+}
+
+#[derive(Debug, Clone, Copy)]
+pub struct Machine {
+    pub site: Site,
+    pub client: Client,
+    pub has_replica: bool,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Fault {
+    /// Drops the packets from the first host to these ports of the second.
+    Block(usize, usize, &'static [Port]),
+    /// Drops all packets to these ports of a host.
+    BlockAll(usize, &'static [Port]),
+    /// Replaces the ports on which a host accepts only replies.
+    Firewall(usize, &'static [Port]),
+    Unplug(usize),
+    Pause(usize),
+    Reboot(usize),
+    /// Restarts a daemon at the beginning of the episode.
+    Restart(usize),
+    /// Stops a host's replicas without the knowledge of the cluster's state.
+    StopReplicas(usize),
+    /// Moves a host behind another router.
+    Travel(usize),
+    /// Gives a host a new address, which it keeps.
+    Renumber(usize),
+}
+
+impl Fault {
+    pub fn affects_tcp(self) -> bool {
+        match self {
+            Fault::Block(_, _, ports) | Fault::BlockAll(_, ports) | Fault::Firewall(_, ports) => {
+                ports.contains(&Port::Tcp)
+            }
+            Fault::Restart(_) | Fault::StopReplicas(_) => false,
+            _ => true,
+        }
+    }
+}
+
+/// Faults that begin and end together.
+#[derive(Debug, Clone)]
+pub struct Episode {
+    pub faults: Vec<Fault>,
+    pub seconds: u32,
+}
+
+#[derive(Debug, Clone)]
+pub struct Scenario {
+    pub machines: Vec<Machine>,
+    /// Whether the leader has a container with a cluster-wide port in the unencrypted network.
+    pub has_port: bool,
+    pub episodes: Vec<Episode>,
+}
+
+/// SplitMix64.
+struct Random(u64);
+
+impl Random {
+    fn below(&mut self, bound: usize) -> usize {
+        self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
+        let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+        let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
+        (mixed ^ mixed >> 31) as usize % bound
+    }
+
+    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+        choices[self.below(choices.len())]
+    }
+
+    fn fault(&mut self, machines: &[Machine]) -> Fault {
+        let host = self.below(machines.len());
+        let other = (host + 1 + self.below(machines.len() - 1)) % machines.len();
+        let ports = self.pick(&[
+            &[Port::Tcp][..],
+            &[Port::Tcp],
+            &[Port::Encrypted],
+            &[Port::Vxlan],
+            UDP_PORTS,
+            ALL_PORTS,
+        ]);
+        let site = machines[host].site;
+
+        match self.below(15) {
+            0..5 if site == Site::Firewalled => Fault::Firewall(host, self.pick(&[&[][..], UDP_PORTS])),
+            0 | 1 => Fault::Firewall(host, ports),
+            5 => Fault::Unplug(host),
+            6 => Fault::Pause(host),
+            7 => Fault::Reboot(host),
+            8 => Fault::StopReplicas(host),
+            9 if site != Site::Server => Fault::Travel(host),
+            10 if host != LEADER => Fault::Renumber(host),
+            13 => Fault::Restart(host),
+            11 | 12 => Fault::BlockAll(host, ports),
+            _ => Fault::Block(other, host, ports),
+        }
+    }
+}
+
+impl Scenario {
+    pub fn from_seed(seed: u64) -> Scenario {
+        let mut random = Random(seed);
+        let mut machines = Vec::new();
+        for _ in 0..random.pick(&[3, 3, 4, 4, 5, 6]) {
+            machines.push(Machine {
+                site: random.pick(&[
+                    Site::Server,
+                    Site::Learner,
+                    Site::Learner,
+                    Site::Firewalled,
+                    Site::Home,
+                ]),
+                client: random.pick(&[Client::Busy, Client::FollowsDns, Client::Quiet, Client::Quiet]),
+                has_replica: random.below(3) > 0,
+            });
+        }
+        machines[LEADER].site = Site::Server;
+
+        let mut episodes = Vec::new();
+        for _ in 0..1 + random.below(2) {
+            let faults = (0..random.pick(&[1, 1, 2, 3])).map(|_| random.fault(&machines)).collect();
+            episodes.push(Episode { faults, seconds: 1 + random.below(90) as u32 });
+        }
+        Scenario { machines, has_port: random.below(3) == 0, episodes }
+    }
+
+    pub fn build(&self) -> Cluster {
+        let now = Instant::now();
+        let mut fleet = Fleet::new(self.machines.len() as u8);
+        fleet.apply(id(LEADER), SharedChange::RaiseLevel { level: stored::newest() }).unwrap();
+        let [plain, encrypted] = [("plain", "10.1.0.0/24", "false"), ("secret", "10.2.0.0/24", "true")].map(
+            |(name, subnet, value)| {
+                let created = fleet.create(name, |request| {
+                    request.pools = vec![pool(subnet)];
+                    request.options.insert("encrypted".into(), value.into());
+                });
+                into(created.unwrap())
+            },
+        );
+        if self.has_port {
+            publish_port(&mut fleet, plain.clone());
+        }
+
+        let mut underlay = Underlay::default();
+        let mut nodes = Vec::new();
+        for (at, machine) in self.machines.iter().enumerate() {
+            let mut attachments = vec![encrypted.clone()];
+            if machine.site == Site::Server {
+                attachments.push(plain.clone());
+            }
+            if machine.has_replica {
+                attachments.iter_mut().for_each(|attachment| attachment.aliases.push("web".parse().unwrap()));
+            }
+            let local = create_container(&mut fleet, at, attachments);
+
+            underlay.hosts.push(Host {
+                ip: info(at as u8 + 1).vtep,
+                router: if machine.site == Site::Home { Some([203, 0, 113, at as u8].into()) } else { None },
+                closed: if machine.site == Site::Firewalled { ALL_PORTS } else { &[] },
+                is_up: true,
+            });
+            nodes.push(Node {
+                id: id(at),
+                local,
+                shared: fleet.shared.clone(),
+                is_behind_nat: matches!(machine.site, Site::Firewalled | Site::Home),
+                is_running: true,
+                has_leader_connection: false,
+                gone: BTreeSet::new(),
+                outages: Outages::default(),
+                resolved: BTreeSet::new(),
+                daemon: Daemon::new(now, &BTreeSet::new()),
+            });
+        }
+        Cluster::new(now, underlay, nodes, fleet)
+    }
+}
+
+/// Returns the local state of a node with one container.
+fn create_container(fleet: &mut Fleet, node: usize, attachments: Vec<Attachment>) -> State {
+    let mut lab = Lab::new();
+    let container = fleet.container_id();
+    let name = format!("c{node}");
+
+    let mut endpoints = Vec::new();
+    for attachment in attachments {
+        let (endpoint, addresses) =
+            fleet.reserve_for(id(node), container, &name, attachment.clone()).unwrap();
+        endpoints.push((attachment, NewEndpoint { id: endpoint, lease: Some(addresses) }));
+    }
+
+    let kind = ContainerKind::Lab(LabSpec::default());
+    let request =
+        CreateContainer { id: container, name: name.parse().unwrap(), kind, attachments: endpoints };
+    lab.apply(Command::CreateContainer(request)).unwrap();
+    lab.state
+}
+
+fn publish_port(fleet: &mut Fleet, attachment: Attachment) {
+    let (endpoint, _) = fleet.reserve(id(LEADER), "published", attachment).unwrap();
+    let port = PublishedPort {
+        protocol: Protocol::Tcp,
+        host_ip: [0, 0, 0, 0].into(),
+        host_port: 8080,
+        container_port: 80,
+        mode: PublishMode::Cluster,
+        nodes: Vec::new(),
+    };
+    fleet.apply(id(LEADER), SharedChange::Publish { endpoint, ports: vec![port] }).unwrap();
+}
