@@ -92,6 +92,7 @@ mod offloads;
 mod overlay;
 mod packages;
 mod pages;
+mod passing_faults;
 mod past;
 mod paths;
 mod podman;

@@ -23,7 +23,7 @@ use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 use vswitch_tests::{Cluster, Endpoint, Host, Lab, guest, rootless};
 
 /// Environment variable that names the directory of the earlier programs.
-const PROGRAMS: &str = "TEST_PREVIOUS_PROGRAMS";
+pub const PROGRAMS: &str = "TEST_PREVIOUS_PROGRAMS";
 
 /// The container of each node.
 const CONTAINERS: [&str; 4] = ["c0", "c1", "c2", "c3"];
@@ -53,7 +53,7 @@ poweroff -f
 "#;
 
 #[derive(Debug, Clone, Copy)]
-enum Version {
+pub enum Version {
     Previous,
     Current,
 }
@@ -249,7 +249,7 @@ impl Site {
 }
 
 /// Copies the earlier programs to a machine. Their directory may be below /tmp, where the machine cannot see it.
-fn copy_previous_programs(host: &Host) {
+pub fn copy_previous_programs(host: &Host) {
     let programs = env::var_os(PROGRAMS).expect("`make test-upgrade` names the programs");
     fs::create_dir(host.path("/tmp/previous")).unwrap();
     for file in fs::read_dir(programs).unwrap().map(Result::unwrap) {
@@ -258,7 +258,7 @@ fn copy_previous_programs(host: &Host) {
 }
 
 /// Switches a machine to the other version. The earlier programs are mounted over those of this build, so that the paths stay the same.
-fn replace_programs(host: &Host, version: Version) {
+pub fn replace_programs(host: &Host, version: Version) {
     host.sh(match version {
         Version::Previous => "mount --bind /tmp/previous /mnt",
         Version::Current => "umount --lazy /mnt",

@@ -187,3 +187,51 @@ fn a_service_outlives_an_update_and_the_loss_of_a_host() {
         },
     );
 }
+
+#[test]
+fn a_shared_port_avoids_a_replica_whose_health_check_does_not_pass() {
+    let (hosts, cluster) = engines(&[], 2);
+    cluster.fabric().sh("ip address add 10.8.0.254/24 dev bridge0");
+    let [one, two] = &hosts[..] else { panic!("there are two") };
+    let start = |docker: &Docker, name: &str| {
+        let options = format!(
+            "run -d --name={name} --hostname={name} --network=name=blue,alias=web,driver-opt=vswitch.publish=8080:80 \
+             --health-interval=1s --health-retries=1 --health-start-period=1h"
+        );
+        let mut command: Vec<&str> = options.split(' ').collect();
+        command.extend(["--health-cmd=test -e /ready", "busybox", "httpd", "-f", "-h", "/etc"]);
+        docker.does(&command);
+    };
+    // Eight clients can all go to one replica by chance.
+    let expect_only = |name: &str| {
+        let fetch = || {
+            cluster
+                .fabric()
+                .run(&["curl", "-s", "-m", "5", "http://10.8.0.[1-2]:8080/hostname?[1-20]"])
+                .stdout
+        };
+        wait_until(&format!("only {name} gets clients"), fetch, |answers| {
+            answers.lines().filter(|line| *line == name).count() == 40
+        });
+    };
+    one.does(&CREATE);
+    two.does(&CREATE);
+
+    // Without a healthy replica, those that are starting get the clients.
+    start(one, "first");
+    start(two, "second");
+    wait_for_servers(&cluster, 8080, &["first", "second"]);
+
+    one.does(&["exec", "first", "touch", "/ready"]);
+    expect_only("first");
+    let netns = one.path(format!("/proc/{}/ns/net", one.pid("first")));
+    let mut resolver = Resolver { netns, cached: Vec::new(), expires_at: Instant::now() };
+    wait_until("the name ignores the health status", || resolver.resolve().len(), |count| *count == 2);
+    let warning = "the shared ports of container second, because its health check is not passing";
+    wait_until(warning, || one.ctl(&["cluster", "health"]).stdout, |shown| shown.contains(warning));
+
+    two.does(&["exec", "second", "touch", "/ready"]);
+    wait_for_servers(&cluster, 8080, &["first", "second"]);
+    one.does(&["exec", "first", "rm", "/ready"]);
+    expect_only("second");
+}
