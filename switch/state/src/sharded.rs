@@ -5,7 +5,7 @@
 //! maps skips the groups and parts that they share. IDs are spread over 256 parts, so all three operations stay cheap up to the
 //! state's size limits. If keys are deliberately far apart, the parts are small and the map costs as much as a plain map.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, btree_map};
 use std::fmt::Debug;
 use std::net::IpAddr;
 use std::sync::Arc;
@@ -103,10 +103,12 @@ impl ShardKey for MacAddr {
 /// Shared maps, keyed by part or group number.
 type Shards<K, T> = BTreeMap<<K as ShardKey>::Part, Arc<T>>;
 
+type Group<K, V> = Shards<K, BTreeMap<K, V>>;
+
 /// Ordered map divided into groups of parts. No group or part is empty. See the module's documentation.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(super) struct Sharded<K: ShardKey, V> {
-    groups: Shards<K, Shards<K, BTreeMap<K, V>>>,
+    groups: Shards<K, Group<K, V>>,
     len: usize,
 }
 
@@ -160,7 +162,7 @@ impl<K: ShardKey, V> Sharded<K, V> {
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&K, &V)> + Clone {
-        self.groups.values().flat_map(|group| group.values()).flat_map(|part| part.iter())
+        Iter::<K, V> { groups: self.groups.values(), parts: Default::default(), entries: Default::default() }
     }
 
     pub(super) fn keys(&self) -> impl Iterator<Item = &K> + Clone {
@@ -204,6 +206,38 @@ impl<K: ShardKey, V: Clone> Sharded<K, V> {
     pub(super) fn get_mut(&mut self, key: &K) -> Option<&mut V> {
         self.get(key)?;
         self.part_mut(key).get_mut(key)
+    }
+}
+
+/// Iterator over a map's entries. Two nested `flat_map`s would do the same, but generate kilobytes of code for every caller.
+struct Iter<'a, K: ShardKey, V> {
+    groups: btree_map::Values<'a, K::Part, Arc<Group<K, V>>>,
+    /// Remaining parts of the current group.
+    parts: btree_map::Values<'a, K::Part, Arc<BTreeMap<K, V>>>,
+    /// Remaining entries of the current part.
+    entries: btree_map::Iter<'a, K, V>,
+}
+
+impl<K: ShardKey, V> Clone for Iter<'_, K, V> {
+    fn clone(&self) -> Self {
+        Iter { groups: self.groups.clone(), parts: self.parts.clone(), entries: self.entries.clone() }
+    }
+}
+
+impl<'a, K: ShardKey, V> Iterator for Iter<'a, K, V> {
+    type Item = (&'a K, &'a V);
+
+    fn next(&mut self) -> Option<(&'a K, &'a V)> {
+        loop {
+            if let Some(entry) = self.entries.next() {
+                return Some(entry);
+            }
+
+            match self.parts.next() {
+                Some(part) => self.entries = part.iter(),
+                None => self.parts = self.groups.next()?.values(),
+            }
+        }
     }
 }
 
