@@ -13,6 +13,7 @@ use crate::control::{Control, ControlEvent};
 use crate::endpoints::lost::{self, port_died};
 use crate::orchestrators::docker::{Docker, ask_engine};
 use vswitch_datapath::gateway::guest::ADVERTISEMENT_INTERVAL;
+use vswitch_sys::task;
 
 /// Interval for aging learned addresses, checking interfaces and namespaces, and retrying failures.
 const TICK: Duration = Duration::from_secs(1);
@@ -60,7 +61,7 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
 /// Sends an IPv6 router advertisement to each virtual machine, so that its default route does not expire.
 fn advertise_routers(control: &Control) {
     let daemon = Arc::clone(&control.daemon);
-    tokio::task::spawn_blocking(move || {
+    task::spawn_blocking(move || {
         daemon.dataplane.tables().guests.keys().for_each(|port| daemon.dataplane.advertise_router(*port));
     });
 }
@@ -69,12 +70,12 @@ fn follow(control: &Control, docker: &Docker, event: ControlEvent) {
     match event {
         ControlEvent::NamespaceLost(container) => {
             let control = control.clone();
-            tokio::spawn(async move { notify(&control, container, Event::NamespaceLost).await });
+            task::spawn(async move { notify(&control, container, Event::NamespaceLost).await });
         }
         ControlEvent::PortDied(port) => port_died(control, port),
         ControlEvent::AskOrchestrators(endpoints, reply) => {
             let docker = docker.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 let starting = ask_engine(&docker, endpoints).await;
                 // The requester may have stopped waiting.
                 let _ = reply.send(starting);

@@ -45,6 +45,7 @@ use vswitch_runtime::{Found, Shim, files};
 use vswitch_state::plan::ends;
 use vswitch_state::{Phase, State};
 use vswitch_sys::netns::NetNs;
+use vswitch_sys::task;
 
 const BUILTIN: [(&str, Driver); 3] =
     [("bridge", Driver::Bridge), ("none", Driver::None), ("host", Driver::Host)];
@@ -164,14 +165,14 @@ async fn find_shims(control: &Control) {
         let control = control.clone();
         let id = container.id;
         let permits = Arc::clone(&permits);
-        asked.spawn(async move {
+        asked.spawn(task::boxed(async move {
             // The semaphore is never closed.
             let _permit = permits.acquire().await.ok();
             let Err(reason) = find_shim(&control, id).await else { return };
             let again = move |control: Control| async move { find_shim(&control, id).await };
             let wanted = Wanted::Process(id);
             control.daemon.wait_for(wanted, &reason, Pauses::USUAL, control.clone(), again);
-        });
+        }));
     }
     join_or_detach(asked).await;
 }
@@ -221,7 +222,7 @@ async fn find_shim(control: &Control, id: ContainerId) -> Result<(), String> {
                 record_start(control, id).await;
             } else if is_following(control).await {
                 // Startup has continued without this shim.
-                tokio::spawn(finish_start(control.clone(), id));
+                task::spawn(finish_start(control.clone(), id));
             }
             return Ok(());
         }
@@ -284,7 +285,7 @@ fn remove_unknown(control: &Control) -> anyhow::Result<()> {
         let Some(id) = id else { continue };
         if control.state().container(&id).is_none() {
             let control = control.clone();
-            tokio::spawn(async move {
+            task::spawn(async move {
                 if !files::is_marked_for_removal(&entry.path()) {
                     report_unknown(&entry.path()).await;
                 } else if end_unknown(&entry.path()).await {

@@ -40,8 +40,8 @@ use vswitch_fastpath::nat::Nat;
 use vswitch_gateway::Divert;
 use vswitch_state::State;
 use vswitch_state::allocator;
-use vswitch_sys::limits;
 use vswitch_sys::vitals::Vitals;
+use vswitch_sys::{limits, task};
 
 /// Maximum number of events queued for the control loop.
 const QUEUE_MAX: usize = 256;
@@ -135,7 +135,7 @@ async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<
     // Check for another daemon on this socket before starting anything that could disturb it.
     socket::refuse_served(&config.socket).await?;
     let (stop, stopping) = watch::channel(false);
-    let mut serving = tokio::spawn(serve(config.clone(), replica, stopping));
+    let mut serving = task::spawn(serve(config.clone(), replica, stopping));
     tokio::select! {
         served = &mut serving => return served.context("the control task failed")?,
         _ = terminate.recv() => {}

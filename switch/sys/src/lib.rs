@@ -24,6 +24,7 @@
 //! | [`text`] | reading text files that may not be valid UTF-8 |
 //! | [`listeners`] | systemd socket activation |
 //! | [`features`] | detection of optional kernel features |
+//! | [`task`] | spawning Tokio tasks with little generated code |
 //! | [`vitals`] | threads and tasks whose failure stops the daemon |
 //! | [`schedule`] | CPU scheduling settings for threads |
 //! | [`bpf`] | eBPF programs and maps |
@@ -59,6 +60,7 @@ pub mod pty;
 pub mod replace;
 pub mod ring;
 pub mod schedule;
+pub mod task;
 pub mod tcp;
 pub mod text;
 pub mod tun;

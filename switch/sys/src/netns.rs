@@ -226,6 +226,13 @@ fn parse_start_time(stat: &[u8]) -> Option<u64> {
 }
 
 fn on_thread<T: Send>(f: impl FnOnce() -> T + Send) -> io::Result<T> {
+    let mut output = None;
+    run_thread(Box::new(|| output = Some(f())))?;
+    Ok(output.expect("the thread has run to its end"))
+}
+
+/// The part of [`on_thread`] that is not generic, so that the code that starts a thread is compiled only once.
+fn run_thread(f: Box<dyn FnOnce() + Send + '_>) -> io::Result<()> {
     thread::scope(|scope| {
         let thread = thread::Builder::new().name("vswitch-netns".into()).spawn_scoped(scope, f)?;
         thread.join().or_else(|panic| std::panic::resume_unwind(panic))

@@ -8,9 +8,10 @@ use std::any::Any;
 use std::fmt;
 use std::future::poll_fn;
 use std::panic::{AssertUnwindSafe, catch_unwind};
-use std::pin::pin;
 use std::sync::Arc;
 use std::task::Poll;
+
+use crate::task::{BoxFuture, boxed};
 
 /// Handle for reporting the failure of an essential thread or task.
 #[derive(Clone)]
@@ -41,8 +42,11 @@ impl Vitals {
     }
 
     /// Runs a task, and reports a failure if it panics. Aborting the task does not count as a failure.
-    pub async fn watch(self, name: &str, task: impl Future<Output = ()>) {
-        let mut task = pin!(task);
+    pub fn watch(self, name: &'static str, task: impl Future<Output = ()> + Send + 'static) -> BoxFuture<()> {
+        boxed(self.watch_boxed(name, boxed(task)))
+    }
+
+    async fn watch_boxed(self, name: &str, mut task: BoxFuture<()>) {
         // After a panic the task is not polled again.
         let ended = poll_fn(|context| match catch_unwind(AssertUnwindSafe(|| task.as_mut().poll(context))) {
             Ok(poll) => poll.map(|()| Ok(())),

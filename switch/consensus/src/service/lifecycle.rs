@@ -43,6 +43,7 @@ use crate::transport::tls::Credentials;
 use crate::transport::wire::{Applicant, Denied, Joined, ManagementRequest, Refusal, Request, Response};
 use crate::transport::{self, LinkError, Transport};
 use vswitch_state::shared::Shared;
+use vswitch_sys::task;
 
 pub(super) const LOG: &str = "log.journal";
 /// Name of the identity file while the files of a former member are being removed.
@@ -143,7 +144,7 @@ impl RunningMember {
         let mut tasks = JoinSet::new();
         match record_start(&config.dir, start.count) {
             Ok(()) => connect(),
-            Err(error) => _ = tasks.spawn(connect_when_recorded(member.clone(), error, connect)),
+            Err(error) => _ = tasks.spawn(task::boxed(connect_when_recorded(member.clone(), error, connect))),
         }
         let vitals = || config.vitals.clone();
         tasks.spawn(
@@ -338,7 +339,7 @@ impl ClusterHandle {
             found => return found.map(drop),
         }
         let founder = self.clone();
-        match tokio::spawn(async move { founder.create_for_network().await }).await {
+        match task::spawn(async move { founder.create_for_network().await }).await {
             Ok(founded) => founded,
             Err(error) => match error.try_into_panic() {
                 Ok(panic) => std::panic::resume_unwind(panic),

@@ -36,6 +36,7 @@ use tokio::time::Instant;
 use vswitch_proto::command::NodeStart;
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Body, Message};
+use vswitch_sys::task;
 
 pub(crate) mod address_book;
 mod backoff;
@@ -535,9 +536,13 @@ impl<S: Handler> Transport<S> {
 
     /// Spawns a task that runs until it completes or the transport stops.
     fn spawn(&self, work: impl Future<Output = ()> + Send + 'static) {
+        self.spawn_boxed(task::boxed(work));
+    }
+
+    fn spawn_boxed(&self, work: task::BoxFuture<()>) {
         let Some(alive) = self.alive.upgrade() else { return };
         let mut stop = self.stop.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             let _alive = alive;
             tokio::select! {
                 () = work => {}

@@ -21,7 +21,7 @@ use crate::shared::Daemon;
 use crate::shared::waits::{Pauses, Wanted};
 use vswitch_consensus::LinkError;
 use vswitch_consensus::service::ClusterError;
-use vswitch_sys::lock;
+use vswitch_sys::{lock, task};
 
 const PAUSES: Pauses = Pauses { first: Duration::from_secs(1), longest: Duration::from_secs(30) };
 const TOKEN_BYTES_MAX: u64 = 4096;
@@ -45,7 +45,7 @@ enum Setback {
 pub fn join_when_possible(daemon: &Arc<Daemon>, store: ClusterStore) {
     let daemon = Arc::clone(daemon);
     let store = Arc::new(store);
-    tokio::spawn(async move {
+    task::spawn(async move {
         let Err(reason) = join(&daemon, &store).await else { return };
         let context = (Arc::clone(&daemon), store);
         daemon.wait_for(Wanted::Membership, &reason, PAUSES, context, |(daemon, store)| async move {

@@ -39,6 +39,7 @@ use crate::shared::waits::Wanted;
 use crate::shared::{Daemon, error, find_container, random_bytes, random_request_id, rejected};
 use vswitch_runtime::{Shim, cgroup, files};
 use vswitch_state::{Container, Phase, View};
+use vswitch_sys::task;
 
 const GONE: &str = "its network namespace is gone";
 
@@ -170,7 +171,7 @@ pub fn watch(control: &Control, container: ContainerId, shim: Shim) {
     control.daemon.shims().insert(container, Arc::clone(&shim));
     control.daemon.wake();
     let control = control.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let exit = shim.wait().await;
         // If the container exits after the daemon has stopped, the next daemon detects that.
         notify(&control, container, Event::ProcessExited(shim, exit)).await;
@@ -190,7 +191,7 @@ pub fn check_namespaces_again(control: &Control, task: &mut Option<JoinHandle<()
         return check_namespaces(control);
     }
     let control = control.clone();
-    *task = Some(tokio::task::spawn_blocking(move || {
+    *task = Some(task::spawn_blocking(move || {
         check_namespaces_if(&control, |container| !control.host.namespaces.is_at_its_path(container));
     }));
 }

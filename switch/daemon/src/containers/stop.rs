@@ -23,6 +23,7 @@ use crate::shared::restarts::Kept;
 use crate::shared::{error, find_container};
 use vswitch_runtime::{Found, Shim, ShimError, files, reconnect, stop_settings};
 use vswitch_state::{Container, Phase, View};
+use vswitch_sys::task;
 
 /// Records a manual stop, so that the restart policy does not restart the container. Depending on the policy, this also holds
 /// after the daemon restarts.
@@ -124,7 +125,7 @@ pub async fn stop_containers_without_scope(config: &Config) {
         if group_of(&shim.pid().to_string()) == group_of("self") {
             let (signal, timeout) = stop_settings(&launch.spec.settings);
             longest = longest.max(timeout);
-            stopping.spawn(async move { stop_process(&shim, signal, timeout).await });
+            stopping.spawn(task::boxed(async move { stop_process(&shim, signal, timeout).await }));
         }
     }
     systemd::extend_stop_timeout(longest);

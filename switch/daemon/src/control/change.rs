@@ -28,6 +28,7 @@ use crate::host::drivers::ipam::Allocator;
 use crate::host::lan::ChosenAddress;
 use crate::shared::{error, find_network, random_bytes, random_request_id, rejected};
 use vswitch_state::{Applied, LookupError};
+use vswitch_sys::task;
 
 /// Timeout for catching up with the cluster when a request names a network that this node does not know.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(2);
@@ -142,15 +143,26 @@ impl Control {
 }
 
 /// Runs a change after all earlier changes with the same `subject` have finished, and returns its result.
-pub async fn in_turn<T, F>(
+pub fn in_turn<T, F>(
     change: Change<'_>,
     subject: Option<Subject>,
     make: impl FnOnce(Turn) -> F + Send + 'static,
-) -> Result<T, Error>
+) -> impl Future<Output = Result<T, Error>>
 where
     T: Send + 'static,
     F: Future<Output = Result<T, Error>> + Send + 'static,
 {
+    run_and_settle(change, subject, Box::new(|turn| task::boxed(make(turn))))
+}
+
+/// The work of a change. It is boxed so that the functions below are not compiled again for each kind of change.
+type Work<T> = Box<dyn FnOnce(Turn) -> task::BoxFuture<Result<T, Error>> + Send>;
+
+async fn run_and_settle<T: Send + 'static>(
+    change: Change<'_>,
+    subject: Option<Subject>,
+    make: Work<T>,
+) -> Result<T, Error> {
     let control = change.control;
     let has_leases = !change.endpoints.is_empty();
     let container = if let Some(Subject::Container(id)) = subject { Some(id) } else { None };
@@ -168,15 +180,11 @@ where
 }
 
 /// Runs a change in its own task, which continues if the client disconnects.
-async fn in_task<T, F>(
+async fn in_task<T: Send + 'static>(
     change: Change<'_>,
     subject: Option<Subject>,
-    make: impl FnOnce(Turn) -> F + Send + 'static,
-) -> Result<T, Error>
-where
-    T: Send + 'static,
-    F: Future<Output = Result<T, Error>> + Send + 'static,
-{
+    make: Work<T>,
+) -> Result<T, Error> {
     let Change { control, id, endpoints, held, assigned, chosen, locks } = change;
     let waiting = control.order.wait();
     let mut in_progress = Vec::new();
@@ -185,7 +193,7 @@ where
     }
     drop(waiting);
     let turn = Turn { control: control.clone(), id, endpoints };
-    let task = tokio::spawn(async move {
+    let work = task::boxed(async move {
         // These guards are held until the change has finished, and are then dropped in reverse order.
         let _in_progress = (locks, in_progress);
         let _ordered = match subject {
@@ -195,7 +203,7 @@ where
         let _acquired = (held, assigned, chosen);
         make(turn).await
     });
-    task.await.unwrap_or_else(|ended| Err(if ended.is_panic() { panicked() } else { stopping() }))
+    task::run(work).await.unwrap_or_else(|ended| Err(if ended.is_panic() { panicked() } else { stopping() }))
 }
 
 fn panicked() -> Error {
@@ -301,7 +309,7 @@ impl Drop for Assigned {
         if !is_applied {
             let allocator = self.allocator.clone();
             let address = self.address;
-            tokio::spawn(async move {
+            task::spawn(async move {
                 if let Err(error) = allocator.release(&[address]).await {
                     tracing::warn!(%error, "cannot release an address to its IPAM driver");
                 }

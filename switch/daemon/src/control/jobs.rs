@@ -18,7 +18,7 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use vswitch_proto::id::ContainerId;
-use vswitch_sys::lock;
+use vswitch_sys::{lock, task};
 
 /// Polling interval while waiting for all lanes to become idle.
 const POLL: Duration = Duration::from_millis(5);
@@ -132,7 +132,7 @@ impl<W: Job> Jobs<W> {
     fn start(&self, id: LaneId, lane: &mut Lane<W>) {
         if lane.since.is_none() && lane.held == 0 && !lane.waiting.is_empty() {
             lane.since = Some(Instant::now());
-            tokio::spawn(self.clone().run(id));
+            task::spawn(self.clone().run(id));
         }
     }
 

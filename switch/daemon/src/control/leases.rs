@@ -12,7 +12,7 @@ use vswitch_proto::id::EndpointId;
 use vswitch_state::allocator::{self, Allocator, Node};
 use vswitch_state::shared::SharedApplied;
 use vswitch_state::{Endpoint, Rejected, Snapshot};
-use vswitch_sys::lock;
+use vswitch_sys::{lock, task};
 
 use super::Control;
 use super::commit::commit;
@@ -128,7 +128,7 @@ impl Node for Control {
 
     async fn renumber(&self, old: Endpoint, addresses: Addresses) -> Result<(), Error> {
         // A separate task finishes the change even if the caller times out.
-        tokio::spawn(renumber(self.clone(), old, addresses)).await.map_err(failed)?
+        task::spawn(renumber(self.clone(), old, addresses)).await.map_err(failed)?
     }
 }
 

@@ -17,6 +17,7 @@ use vswitch_datapath::forward::stale::Stale;
 use vswitch_datapath::tables::Tables;
 use vswitch_state::Snapshot;
 use vswitch_state::plan::{self, Announcement, Left, Surroundings};
+use vswitch_sys::task;
 
 /// Maximum number of address announcement frames per change, across all ports. Writing that many takes a few milliseconds.
 const ANNOUNCED_COPIES_MAX: usize = 16_384;
@@ -130,7 +131,7 @@ pub(super) async fn bring_host(
     if daemon.fabric.as_ref().is_ok_and(Fabric::request_follow) {
         // This may block until running eBPF programs have finished.
         let daemon = Arc::clone(daemon);
-        tokio::task::spawn_blocking(move || {
+        task::spawn_blocking(move || {
             if let Ok(fabric) = &daemon.fabric {
                 fabric.follow(&daemon.dataplane);
             }
@@ -141,7 +142,7 @@ pub(super) async fn bring_host(
     {
         let daemon = Arc::clone(daemon);
         // The periodic repair retries and reports a failure.
-        tokio::task::spawn_blocking(move || {
+        task::spawn_blocking(move || {
             daemon.rootless_fabric.iter().flatten().for_each(|fabric| _ = fabric.follow(&daemon.dataplane));
         });
     }
@@ -183,7 +184,7 @@ fn announce(control: &Control, tables: &Tables, announcements: &[Announcement], 
     }));
     if !copies.is_empty() {
         let daemon = Arc::clone(&control.daemon);
-        tokio::task::spawn_blocking(move || {
+        task::spawn_blocking(move || {
             for (port, ip, mac) in copies {
                 daemon.dataplane.announce(port, ip, mac);
             }

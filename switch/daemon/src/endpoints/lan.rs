@@ -14,6 +14,7 @@ use vswitch_proto::command::{Attachment, Command, Scope};
 use vswitch_proto::id::{MacAddr, Name};
 use vswitch_state::allocator::{PROBED_MAX, no_free_address};
 use vswitch_state::{Container, Network};
+use vswitch_sys::task;
 
 use super::connect::attach;
 use crate::control::Control;
@@ -193,7 +194,7 @@ pub async fn keep(control: Control) {
         if has_lans || had_lans {
             control.host.lans.update().await;
             for moved in control.host.lans.dhcp.take_moved(control.snapshot().view()) {
-                tokio::spawn(follow_lease(control.clone(), moved));
+                task::spawn(follow_lease(control.clone(), moved));
             }
         }
         had_lans = has_lans || control.daemon.fabric.as_ref().is_ok_and(Fabric::has_lans);

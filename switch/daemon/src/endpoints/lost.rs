@@ -26,6 +26,7 @@ use crate::fabric::Pairs;
 use crate::shared::port_problems::{self, Problem};
 use vswitch_state::plan;
 use vswitch_state::{Container, Endpoint, Phase};
+use vswitch_sys::task;
 
 /// Maximum number of containers whose interfaces are checked each second. Each check takes about a millisecond of CPU time.
 const CHECKED_AT_ONCE: usize = 16;
@@ -65,7 +66,7 @@ pub fn check(control: &Control, last: &mut LastChecked) {
     }
     if control.daemon.veth_ports().is_some() {
         let daemon = Arc::clone(&control.daemon);
-        tokio::task::spawn_blocking(move || {
+        task::spawn_blocking(move || {
             daemon.veth_ports().into_iter().for_each(|ports| ports.repair(&daemon.dataplane));
         });
     }

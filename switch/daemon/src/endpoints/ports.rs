@@ -26,6 +26,7 @@ use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{cluster_failed, error, find_container, random_request_id};
 use vswitch_state::{Container, NotUnpublished, Phase, Unpublished, Uplink, View, of_cluster};
 use vswitch_sys::liveness::ProcessHandle;
+use vswitch_sys::task;
 
 /// Publishes additional ports for a container, even while it is running.
 pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortRequest>) -> Result<Warned, Error> {
@@ -162,7 +163,7 @@ pub fn publish_while_run(control: &Control, id: ContainerId) {
     // A recreated container gets its own task, so remember which instance this task serves.
     let made_at = move |control: &Control| control.state().container(&id).map(|found| found.created_at_ms);
     let made = made_at(&control);
-    tokio::spawn(async move {
+    task::spawn(async move {
         while let Some(process) = podman::wait_for_start(&control.daemon, &id).await {
             let Ok(process) = watch(process).map(Arc::new) else { return };
             let is_over = {
@@ -190,7 +191,7 @@ pub fn publish_soon(
     is_over: impl Fn(&Control) -> bool + Clone + Send + Sync + 'static,
 ) {
     let control = control.clone();
-    tokio::spawn(async move {
+    task::spawn(async move {
         let Err(reason) = publish_now(&control, id, &is_over).await else { return };
         let daemon = Arc::clone(&control.daemon);
         let context = (control, is_over);

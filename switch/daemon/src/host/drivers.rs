@@ -20,6 +20,7 @@ use serde_json::{Value, json};
 use tokio::net::UnixStream;
 
 use vswitch_state::{Network, Pool};
+use vswitch_sys::task;
 
 use super::text_file;
 
@@ -183,7 +184,7 @@ impl Driver {
         let (mut sender, connection) =
             handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
         // This task exits once the response is complete.
-        tokio::spawn(async move { _ = connection.await });
+        task::spawn(async move { _ = connection.await });
         let body = Full::new(Bytes::from(request.to_string()));
         let request = Request::post(format!("/{call}"))
             .header(HOST, "plugin")

@@ -20,6 +20,7 @@ use crate::host::encryption;
 use crate::networks::overlaps;
 use crate::shared::cluster_failed;
 use vswitch_consensus::service;
+use vswitch_sys::task;
 
 #[derive(Deserialize)]
 struct ReadOptions {
@@ -41,7 +42,7 @@ fn voter() -> Role {
 pub async fn whole<T: Send + 'static>(
     work: impl Future<Output = Result<T, Failure>> + Send + 'static,
 ) -> Result<T, Failure> {
-    ended(tokio::spawn(work).await)?
+    ended(task::run(task::boxed(work)).await)?
 }
 
 fn ended<T>(outcome: Result<T, JoinError>) -> Result<T, Failure> {
@@ -156,7 +157,7 @@ pub async fn snapshot(State(control): State<Control>) -> Result<Response, Failur
 
 pub async fn inspect_snapshot(Snapshot(bytes): Snapshot) -> JsonResult<SnapshotSummary> {
     // Hashing and decoding tens of megabytes would block the async runtime.
-    let summary = ended(tokio::task::spawn_blocking(move || service::inspect(&bytes)).await)?;
+    let summary = ended(task::spawn_blocking(move || service::inspect(&bytes)).await)?;
     Ok(Answer(summary?))
 }
 

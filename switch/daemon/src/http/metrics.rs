@@ -15,6 +15,7 @@ use hyper_util::rt::TokioIo;
 use hyper_util::service::TowerToHyperService;
 use tokio::net::TcpListener;
 use tokio::sync::{Semaphore, mpsc};
+use vswitch_sys::task;
 
 use super::{failure, http};
 use crate::control::Control;
@@ -86,7 +87,7 @@ pub async fn serve(mut listeners: mpsc::Receiver<TcpListener>, control: Control)
             continue;
         };
         let connection = http().serve_connection(TokioIo::new(stream), router.clone());
-        tokio::spawn(async move {
+        task::spawn(async move {
             let _permit = permit;
             // Ignore connection errors, which affect only this scraper.
             let _ = tokio::time::timeout(CONNECTION_TIMEOUT, connection).await;

@@ -28,7 +28,7 @@ use crate::admission::containers::refuse_container_client;
 use crate::admission::{Bounds, Class, Connection, Gate, SMALL_BODY_BYTES_MAX};
 use crate::control::Control;
 use failure::Failure;
-use vswitch_sys::process;
+use vswitch_sys::{process, task};
 
 mod cluster;
 mod containers;
@@ -56,7 +56,7 @@ pub async fn serve(listener: UnixListener, control: Control) {
             (stream, Ok(connection)) => match refuse_container_client(&control, &stream) {
                 Ok(()) => {
                     connection.allow_eviction();
-                    tokio::spawn(serve_connection(stream, connection, router.clone()));
+                    task::spawn(serve_connection(stream, connection, router.clone()));
                 }
                 Err(error) => turn_away(&gate, stream, Failure::forbidden(error)),
             },
@@ -67,7 +67,7 @@ pub async fn serve(listener: UnixListener, control: Control) {
 
 fn turn_away(gate: &Arc<Gate>, stream: UnixStream, failure: Failure) {
     let gate = Arc::clone(gate);
-    tokio::spawn(async move { gate.turn_away(refuse(stream, failure)).await });
+    task::spawn(async move { gate.turn_away(refuse(stream, failure)).await });
 }
 
 async fn serve_connection(

@@ -26,6 +26,7 @@ use crate::host::sockets;
 use crate::shared::find_container;
 use vswitch_runtime::{LogOptions, Shim, ShimError};
 use vswitch_state::Phase;
+use vswitch_sys::task;
 
 #[derive(Deserialize)]
 struct Attach {
@@ -146,7 +147,7 @@ fn upgraded<F>(
 where
     F: Future<Output = ()> + Send + 'static,
 {
-    tokio::spawn(async move {
+    task::spawn(async move {
         // Keep the connection's admission slot until the stream ends.
         let _connection = connection;
         match hyper::upgrade::on(request).await {

@@ -18,6 +18,7 @@ use vswitch_proto::command::options::{
 };
 use vswitch_state::egress::{check_prefix_options, normalize_options};
 use vswitch_state::{Rejected, default_pools};
+use vswitch_sys::task;
 
 /// Maximum number of attempts to choose a subnet when the request specifies none.
 const CHOICES: usize = 8;
@@ -185,7 +186,7 @@ async fn create_in_driver(control: &Control, driver: &drivers::Driver, id: Netwo
     record(control, Command::RemoveNetwork { network: id }).await;
     // A driver that merely timed out may have created the network anyway.
     let driver = driver.clone();
-    tokio::spawn(async move { driver.delete_network(&network).await });
+    task::spawn(async move { driver.delete_network(&network).await });
     Err(error(ErrorKind::Failed, failure.to_string()))
 }
 

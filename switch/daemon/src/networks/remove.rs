@@ -23,6 +23,7 @@ use crate::shared::engine_lists::{Listed, not_listed_yet};
 use crate::shared::{cluster_failed, error, random_request_id};
 use vswitch_consensus::service::ClusterError;
 use vswitch_state::{Network, State};
+use vswitch_sys::task;
 
 /// Removes a network. `force` also removes an orphaned network that Docker Engine no longer has.
 pub async fn remove(change: Change<'_>, reference: &str, force: bool) -> Result<(), Error> {
@@ -178,7 +179,7 @@ async fn prune_local(
         // Third-party drivers may be slow, so notify them in the background.
         let before = Arc::clone(&state);
         let removed = network.clone();
-        tokio::spawn(async move {
+        task::spawn(async move {
             _ = remove_there(&removed, true).await;
             return_to_host(&before, &removed.id).await;
         });

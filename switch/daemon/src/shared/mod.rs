@@ -42,8 +42,8 @@ use vswitch_state::lan::LanFacts;
 use vswitch_state::plan::{Attach, Settings, Surroundings};
 use vswitch_state::replicas::Outages;
 use vswitch_state::{ForeignRoutes, Network, Snapshot, State};
-use vswitch_sys::lock;
 use vswitch_sys::netns::NetNs;
+use vswitch_sys::{lock, task};
 use waits::Waits;
 
 pub mod blocked_ports;
@@ -434,7 +434,7 @@ pub fn now_ms() -> u64 {
 
 /// Runs work that may block on Tokio's blocking thread pool.
 pub async fn blocking<T: Send + 'static>(work: impl FnOnce() -> T + Send + 'static) -> T {
-    tokio::task::spawn_blocking(work).await.expect("the work does not panic")
+    task::run_blocking(Box::new(work)).await.expect("the work does not panic")
 }
 
 pub fn random_bytes<const N: usize>() -> [u8; N] {

@@ -25,7 +25,7 @@ mod list;
 
 use list::{Attempt, News, WaitList};
 pub use list::{Pauses, Shown};
-use vswitch_sys::lock;
+use vswitch_sys::{lock, task};
 
 /// Maximum number of retries started in one batch.
 const AT_ONCE: usize = 64;
@@ -222,7 +222,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
         let is_crowded = due.len() == AT_ONCE;
         for attempt in due {
             let daemon = Arc::clone(&daemon);
-            tokio::spawn(async move {
+            task::spawn(async move {
                 // Use a nested task, so that a panic fails only this attempt and the action is still retried.
                 let tried = tokio::spawn((attempt.again)()).await;
                 let result =

@@ -21,6 +21,7 @@ use crate::shared::blocking;
 use vswitch_datapath::gateway::dns::{self, Query, Question, Transport};
 use vswitch_netlink::Redirect;
 use vswitch_sys::netns::{NetNs, NetNsId};
+use vswitch_sys::task;
 
 const DOCKER_RESOLVER: Ipv4Addr = Ipv4Addr::new(127, 0, 0, 11);
 /// The address of our listening sockets. Port 53 stays free for a DNS server in the container.
@@ -96,8 +97,8 @@ impl Proxy {
         })??;
         let server = Server { namespace: Arc::new(namespace), servers, resolve };
         let mut tasks = JoinSet::new();
-        tasks.spawn(server.clone().serve_udp(UdpSocket::from_std(udp)?));
-        tasks.spawn(server.clone().serve_tcp(TcpListener::from_std(tcp)?));
+        tasks.spawn(task::boxed(server.clone().serve_udp(UdpSocket::from_std(udp)?)));
+        tasks.spawn(task::boxed(server.clone().serve_tcp(TcpListener::from_std(tcp)?)));
         Ok(Proxy { namespace: server.namespace.id(), running: Some((redirect, tasks)) })
     }
 }
@@ -251,9 +252,9 @@ impl Server {
             };
             _ = client.set_nodelay(true);
             let server = self.clone();
-            connections.spawn(async move {
+            connections.spawn(task::boxed(async move {
                 while let Ok(Ok(())) = timeout(EXCHANGE_TIMEOUT, server.exchange(&mut client)).await {}
-            });
+            }));
         }
     }
 

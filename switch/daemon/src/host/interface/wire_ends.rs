@@ -20,8 +20,8 @@ use crate::host::namespaces::Namespaces;
 use crate::shared::{Daemon, blocking};
 use vswitch_netlink::{self as netlink, Link, LinkState, LinkWatch};
 use vswitch_state::{Endpoint, Network, View};
-use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsId};
+use vswitch_sys::{lock, task};
 
 /// Minimum time between two changes of a wire end, which limits the work that a flapping interface causes.
 const PAUSE: Duration = Duration::from_millis(20);
@@ -51,7 +51,7 @@ impl WireEnds {
         if !seen.local.endpoint(&id).is_some_and(|endpoint| is_wire_end(seen.view(), endpoint)) {
             return;
         }
-        let task = tokio::spawn(Arc::clone(self).follow(id, port));
+        let task = task::spawn(Arc::clone(self).follow(id, port));
         if let Some((_, earlier)) = lock(&self.tasks).insert(port, (id, task)) {
             earlier.abort();
         }

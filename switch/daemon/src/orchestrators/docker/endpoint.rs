@@ -40,6 +40,7 @@ use vswitch_state::allocator::docker::is_leased;
 use vswitch_state::allocator::{LEADERLESS_TIMEOUT, late};
 use vswitch_state::docker::unused_ipv6;
 use vswitch_state::{Container, Network, Snapshot, plan};
+use vswitch_sys::task;
 
 /// Maximum path length that the kernel accepts, in bytes.
 const PATH_BYTES_MAX: usize = 4095;
@@ -307,7 +308,7 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
         }
         control.host.docker_dns.update().await;
         if let Some(interface) = interface {
-            tokio::spawn(remove_qdisc_when_moved(Arc::clone(&control.daemon), interface.port, interface.mac));
+            task::spawn(remove_qdisc_when_moved(Arc::clone(&control.daemon), interface.port, interface.mac));
         }
         let internal = docker.internal || network.internal;
         let has_ipv6 = interface.is_some_and(|interface| interface.ipv6.is_some());

@@ -18,8 +18,8 @@ use tokio::time::timeout;
 use super::{Docker, inventory, server};
 use crate::host::docker_dns::DockerDns;
 use crate::socket::{self, remove_socket};
-use vswitch_sys::listeners;
 use vswitch_sys::vitals::Vitals;
+use vswitch_sys::{listeners, task};
 
 /// Maximum time to wait for Docker's next call while rejecting queued calls after a failed daemon startup.
 const NEXT_CALL_TIMEOUT: Duration = Duration::from_millis(250);
@@ -95,7 +95,7 @@ pub fn refuse_waiting_calls(reason: &str) {
         let listener = UnixListener::from_std(passed)?;
         let mut refusals = JoinSet::new();
         while let Ok(accepted) = timeout(NEXT_CALL_TIMEOUT, listener.accept()).await {
-            refusals.spawn(server::refuse(accepted?.0, message.clone()));
+            refusals.spawn(task::boxed(server::refuse(accepted?.0, message.clone())));
         }
         refusals.join_all().await;
         std::io::Result::Ok(())

@@ -39,7 +39,7 @@ use super::Docker;
 use super::calls::{call, wait_for_leader};
 use crate::admission::containers::refuse_container_client;
 use crate::admission::{Bounds, Class, Connection, Gate, SMALL_BODY_BYTES_MAX};
-use vswitch_sys::process;
+use vswitch_sys::{process, task};
 
 /// Timeout for receiving a request's body after its headers.
 const RECEIVE_TIMEOUT: Duration = Duration::from_secs(2);
@@ -86,7 +86,7 @@ pub async fn serve(listener: UnixListener, docker: Docker) {
             Ok(connection) => match refuse_container_client(&docker.control, &stream) {
                 Ok(()) => {
                     let docker = docker.of(connection.changes());
-                    connections.spawn(serve_connection(stream, connection, docker));
+                    connections.spawn(task::boxed(serve_connection(stream, connection, docker)));
                 }
                 Err(error) => turn_away(&mut connections, &gate, stream, error.message),
             },
@@ -98,7 +98,7 @@ pub async fn serve(listener: UnixListener, docker: Docker) {
 fn turn_away(connections: &mut JoinSet<()>, gate: &Arc<Gate>, stream: UnixStream, reason: String) {
     tracing::warn!(reason, "a connection to the plugin socket was refused");
     let gate = Arc::clone(gate);
-    connections.spawn(async move { gate.turn_away(refuse(stream, reason)).await });
+    connections.spawn(task::boxed(async move { gate.turn_away(refuse(stream, reason)).await }));
 }
 
 async fn serve_connection(stream: UnixStream, connection: Arc<Connection>, docker: Docker) {

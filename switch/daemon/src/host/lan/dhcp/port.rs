@@ -15,7 +15,7 @@ use vswitch_datapath::dhcp_client::{Client, Lease, Received, Reply};
 use vswitch_datapath::tables::Network;
 use vswitch_proto::id::{MacAddr, Vni};
 use vswitch_proto::security::PortSecurity;
-use vswitch_sys::lock;
+use vswitch_sys::{lock, task};
 
 use crate::host::lan::socket::LanSocket;
 use crate::shared::{Daemon, blocking};
@@ -74,7 +74,7 @@ impl Port {
     pub fn start(daemon: &Arc<Daemon>, vni: Vni) -> Arc<Port> {
         let progress = watch::Sender::new(());
         let port = Arc::new(Port { vni, clients: Mutex::default(), wake: Notify::new(), progress });
-        tokio::spawn(Arc::clone(&port).run(Arc::clone(daemon)));
+        task::spawn(Arc::clone(&port).run(Arc::clone(daemon)));
         port
     }
 
@@ -94,7 +94,7 @@ impl Port {
             let is_working =
                 socket.as_ref().is_some_and(|open| send(&daemon, self.vni, open.get_ref(), &frames));
             if let Some(unused) = socket.take_if(|_| !is_listening || !is_working) {
-                tokio::spawn(blocking(move || drop(unused)));
+                task::spawn(blocking(move || drop(unused)));
             }
             // Most frames concern no client, and the LAN may be full of them.
             let relevant = async {
