@@ -36,7 +36,7 @@ pub struct Captures {
     #[arg(long, value_name = "S", default_value_t = 1.0)]
     seconds: f64,
     /// Number of samples per result
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = crate::stats::PUBLISHED_ROUNDS, value_parser = clap::value_parser!(u32).range(1..=100))]
     repeats: u32,
     /// Directory in which the results are stored for `publish`
     #[arg(long, default_value = "bench-out")]

@@ -148,7 +148,7 @@ mod tests {
         let text = table(&rows).to_markdown();
         assert!(
             text.contains(
-                "| TCP, 1 stream, Gbit/s | bridge | 10.1 (10.0-10.1) | 5.05 (5.00-5.10) | -49.8% | worse |"
+                "| TCP, 1 stream, Gbit/s | bridge | 10.1 (10.0-10.1) | 5.1 (5.0-5.1) | -49.8% | worse |"
             ),
             "{text}"
         );

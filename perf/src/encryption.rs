@@ -70,7 +70,7 @@ pub const NAT: Comparison = Comparison {
 #[derive(Debug, Clone, clap::Args)]
 pub struct Encryption {
     /// Number of samples per result
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = crate::stats::PUBLISHED_ROUNDS, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Duration of each sample, in seconds
     #[arg(long, value_name = "S", default_value_t = 1, value_parser = clap::value_parser!(u32).range(1..=60))]
@@ -186,10 +186,10 @@ mod tests {
         let (slow, fast, incomplete) = (link(&[2.0, 1.0, 4.0]), link(&[4.0, 2.0, 4.0]), link(&[1.0, 1.0]));
         let (table, missed) = ratios(&TUNNELS, &[slow.clone(), incomplete, fast.clone()]);
         let text = table.to_markdown();
-        assert!(text.contains("vs. wireguard-go | 3.00 (1.00-3.00) | - | 1.50 (1.00-1.50) |\n"), "{text}");
+        assert!(text.contains("vs. wireguard-go | 3.0 (1.0-3.0) | - | 1.5 (1.0-1.5) |\n"), "{text}");
         assert!(text.contains("vs. Nebula | - | - | - |\n") && missed.0.is_empty(), "{text}");
         let (table, missed) = ratios(&TUNNELS, &[slow.clone(), fast, slow]);
-        assert!(table.to_markdown().contains("| 1.50 (1.00-1.50) |"));
+        assert!(table.to_markdown().contains("| 1.5 (1.0-1.5) |"));
         assert_eq!(
             missed.0,
             ["Encrypted vs. wireguard-go (Segmented): the ratio is 1.50, but the goal is at least 1.7"]

@@ -35,7 +35,7 @@ const RATIOS: [(&str, Metric, PeerKind, PeerKind, f64); 5] = [
 #[derive(Debug, Clone, clap::Args)]
 pub struct Lan {
     /// Number of samples per result
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = crate::stats::PUBLISHED_ROUNDS, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Directory in which the results are stored for `publish` and `compare`
     #[arg(long, default_value = "bench-out")]

@@ -29,14 +29,14 @@ pub struct Run {
     peers: Vec<PeerKind>,
     #[arg(long, value_enum, default_value = "quick")]
     suite: Suite,
-    /// Number of samples per result [default: 3, or 5 in the full suite]
+    /// Number of samples per result [default: 3, or 9 in the full suite]
     #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
     repeats: Option<u32>,
     /// Take only measurements whose names contain this, for example "address scale"; may be repeated
     #[arg(long, value_name = "NAME")]
     only: Vec<String>,
     /// Time limit in minutes; a new round starts only if it is expected to finish in time
-    #[arg(long, default_value_t = 25, value_name = "N")]
+    #[arg(long, default_value_t = 40, value_name = "N")]
     minutes: u64,
     /// TCP congestion control algorithm for the containers, such as cubic or bbr [default: the host's]
     #[arg(long, value_name = "NAME")]
@@ -188,7 +188,7 @@ pub fn set_up(
 fn repeats(args: &Run, kind: PeerKind, measurement: Measurement) -> u32 {
     let by_suite = match args.suite {
         Suite::Quick => 3,
-        Suite::Full => 5,
+        Suite::Full => crate::stats::PUBLISHED_ROUNDS,
     };
     match measurement {
         _ if !measurement.concerns(kind) => 0,

@@ -79,7 +79,7 @@ pub struct Vhost {
     #[arg(long, value_delimiter = ',')]
     only: Vec<Case>,
     /// Number of samples per result
-    #[arg(long, default_value_t = 5, value_parser = clap::value_parser!(u32).range(1..=100))]
+    #[arg(long, default_value_t = crate::stats::PUBLISHED_ROUNDS, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
     /// Duration of each sample, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 200, value_parser = clap::value_parser!(u64).range(50..=60_000))]
@@ -306,7 +306,7 @@ mod tests {
             ((Case::Latency, Switch::Dpdk), vec![2e6]),
         ]);
         let (table, missed) = ratios(&ONE_HOST, &rates);
-        assert!(table.to_markdown().ends_with("| 0.80 (0.80-2.00) | - | - | - |\n") && missed.0.len() == 1);
+        assert!(table.to_markdown().ends_with("| 0.8 (0.8-2.0) | - | - | - |\n") && missed.0.len() == 1);
         assert!(medians(&ONE_HOST, &rates).to_markdown().ends_with("driver | - | - | - | - | 0.500 |\n"));
         rates.insert((Case::Small, Switch::Vswitch), vec![10e6, 5e6, 6e6]);
         assert!(ratios(&ONE_HOST, &rates).1.0.is_empty());

@@ -61,9 +61,9 @@ mod tests {
         ]);
         let text = plain(&results).to_markdown() + &sizes(&results).to_markdown();
         for part in [
-            "| Write on the leader, 1 client: median, ms | 2.00 (1.00-3.00) |",
+            "| Write on the leader, 1 client: median, ms | 2.0 (1.0-3.0) |",
             "| Writes, 64 clients on 3 nodes, 1/s | 1900 (1500-2500) |",
-            "| Write on the leader, 1 client: p99, ms | 4.50 (4.00-5.00) |",
+            "| Write on the leader, 1 client: p99, ms | 4.5 (4.0-5.0) |",
             "| Measurement | 10 hosts | 200 hosts |",
             "| Time for a change to reach all hosts, worst of 50, ms simulated | 4.00 | 1004 |",
         ] {

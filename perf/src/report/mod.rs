@@ -194,7 +194,7 @@ mod tests {
             "Some &lt;CPU&gt;, 2 cores",
             "<li>ovs-tso: skipped: ovs-vsctl is not installed (apt install openvswitch-switch)</li>",
             "<li>bare: it broke</li>",
-            "<td>TCP, 1 stream, Gbit/s</td><td>9.25 (9.00-9.50)</td><td>11.0 (10.0-12.0)</td>",
+            "<td>TCP, 1 stream, Gbit/s</td><td>9.3 (9.0-9.5)</td><td>11 (10-12)</td>",
             "<td>1024</td><td>vswitch</td><td>0.400</td>",
         ] {
             assert!(page.contains(part), "{part} is not in\n{page}");

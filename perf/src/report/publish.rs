@@ -327,10 +327,10 @@ mod tests {
         for part in [
             "# machine\n\n<!-- table: machine -->\n\nSome <CPU>, 2 cores, ",
             "| Measurement | vswitch rootless | Linux bridge |\n",
-            "| TCP, 1 stream, Gbit/s | 9.25 (9.00-9.50) | 11.0 (10.0-12.0) |\n",
+            "| TCP, 1 stream, Gbit/s | 9.3 (9.0-9.5) | 11 (10-12) |\n",
             "mean, µs | - | 10.0 |\n\n<!-- end -->\n# two-hosts",
             "; TCP with cubic; Nebula 1.9.\n",
-            "| TCP on one host, 1 stream | Linux bridge | not measured | 0.85 (0.79-0.90) |\n",
+            "| TCP on one host, 1 stream | Linux bridge | not measured | 0.8 (0.8-0.9) |\n",
             "<!-- table: captures -->\n\n| Ports | Ratio |\n",
             "old impairments",
             "old two-hosts",
