@@ -3,6 +3,8 @@
 //! A difference is significant if the spreads of the two runs do not overlap and the medians differ by at least [`NOTICEABLE`].
 //! With five samples per run, the chance of a false positive is 1 in 126. With three samples, it is 1 in 10. A single sample has
 //! no spread and is not evaluated.
+//!
+//! Overlapping spreads do not show that nothing changed. Two results are the same only if both spreads fit into [`SAME_WITHIN`].
 #![deny(clippy::disallowed_methods)]
 
 use std::fmt;
@@ -16,11 +18,16 @@ use crate::stats::Summary;
 /// Minimum relative difference between two medians that is reported as a change.
 const NOTICEABLE: f64 = 0.02;
 
+/// Maximum width of two spreads together, relative to the earlier median, at which the results count as the same.
+const SAME_WITHIN: f64 = 0.05;
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Judgement {
     Better,
     Worse,
     Same,
+    /// The samples vary too much to show a change or to rule one out.
+    Unclear,
     /// The runs cannot be compared, because one of them has only a single sample.
     Unjudged,
 }
@@ -31,6 +38,7 @@ impl fmt::Display for Judgement {
             Judgement::Better => "better",
             Judgement::Worse => "worse",
             Judgement::Same => "same",
+            Judgement::Unclear => "unclear",
             Judgement::Unjudged => "one sample",
         })
     }
@@ -65,10 +73,13 @@ pub fn judge(better: Better, old: &Summary, new: &Summary) -> Judgement {
     let noticeable = (new.median - old.median).abs() >= NOTICEABLE * old.median.abs();
     let higher = new_low > old_high && noticeable;
     let lower = new_high < old_low && noticeable;
+    let width = old_high.max(new_high) - old_low.min(new_low);
+
     match (higher, lower, better) {
         (true, _, Better::Higher) | (_, true, Better::Lower) => Judgement::Better,
         (true, _, Better::Lower) | (_, true, Better::Higher) => Judgement::Worse,
-        _ => Judgement::Same,
+        _ if width <= SAME_WITHIN * old.median.abs() => Judgement::Same,
+        _ => Judgement::Unclear,
     }
 }
 
@@ -112,10 +123,18 @@ mod tests {
     }
 
     #[test]
-    fn spreads_that_touch_are_the_same() {
-        assert_eq!(judged(Better::Higher, &[10.0, 11.0, 12.0], &[12.0, 13.0, 14.0]), Judgement::Same);
+    fn spreads_that_touch_are_not_a_difference() {
+        assert_eq!(judged(Better::Higher, &[10.0, 11.0, 12.0], &[12.0, 13.0, 14.0]), Judgement::Unclear);
         assert_eq!(judged(Better::Higher, &[10.0, 11.0, 12.0], &[12.1, 13.0, 14.0]), Judgement::Better);
         assert_eq!(judged(Better::Higher, &[12.1, 13.0, 14.0], &[10.0, 11.0, 12.0]), Judgement::Worse);
+    }
+
+    #[test]
+    fn results_are_the_same_only_if_their_spreads_rule_out_a_loss() {
+        assert_eq!(judged(Better::Higher, &[90.0, 100.0, 110.0], &[81.0, 90.0, 99.0]), Judgement::Unclear);
+        assert_eq!(judged(Better::Higher, &[90.0, 100.0, 110.0], &[90.0, 100.0, 110.0]), Judgement::Unclear);
+        assert_eq!(judged(Better::Higher, &[99.0, 100.0, 102.0], &[98.0, 99.0, 101.0]), Judgement::Same);
+        assert_eq!(judged(Better::Lower, &[0.0, 0.0], &[0.0, 0.0]), Judgement::Same);
     }
 
     #[test]
