@@ -21,6 +21,9 @@ use vswitch_sys::netns::NetNs;
 /// Directory in which vswitchd mounts the namespace of its fast path.
 const RUN: &str = "/run";
 
+/// File with the nice value of this process's session, such as `/autogroup-7 nice 0`.
+const AUTOGROUP: &str = "/proc/self/autogroup";
+
 #[derive(Debug, clap::Args)]
 pub struct Inside {
     #[arg(long)]
@@ -35,7 +38,7 @@ pub struct Inside {
 pub fn become_command(args: Inside) -> anyhow::Result<()> {
     prctl::set_pdeathsig(Signal::SIGKILL)?;
     // Detach from the terminal, so that Ctrl-C reaches only the parent, which stops its children in order.
-    setsid()?;
+    start_session()?;
     crate::stop::unblock()?;
     if let Some(netns) = &args.netns {
         setns(NetNs::open(netns)?, CloneFlags::CLONE_NEWNET).context("cannot enter the namespace")?;
@@ -46,6 +49,22 @@ pub fn become_command(args: Inside) -> anyhow::Result<()> {
     let program = &args.command[0];
     let error = Command::new(program).args(&args.command[1..]).exec();
     Err(error).with_context(|| format!("cannot run {}", program.to_string_lossy()))
+}
+
+/// Starts a new session with the priority of the current one. With autogroups (sched(7)), the scheduler divides the CPU time
+/// between sessions, and a new session would start with a nice value of 0.
+fn start_session() -> anyhow::Result<()> {
+    // The file is missing if the kernel has no autogroups.
+    let autogroup = fs::read_to_string(AUTOGROUP).unwrap_or_default();
+    setsid()?;
+
+    if let Some((_, nice)) = autogroup.trim().split_once(" nice ")
+        && nice != "0"
+    {
+        // Root in a user namespace may lack the permission, and can measure without it.
+        drop(fs::write(AUTOGROUP, nice));
+    }
+    Ok(())
 }
 
 /// Gives this process a private mount namespace and a private [`RUN`], which disappear when it and its children exit. The host's
