@@ -204,7 +204,7 @@ fn see(line: &AtomicU32, deadline: Instant, is_it: impl Fn(u32) -> bool) -> Opti
 }
 
 /// Pins the calling thread to one CPU.
-fn bind(cpu: usize) -> nix::Result<()> {
+pub fn bind(cpu: usize) -> nix::Result<()> {
     let mut only = CpuSet::new();
     only.set(cpu)?;
     sched_setaffinity(Pid::from_raw(0), &only)

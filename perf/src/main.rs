@@ -18,6 +18,7 @@
 //! | [`fairness`] | The effect of a container at full load on others |
 //! | [`impairments`] | The accuracy of configured delay, rate and loss |
 //! | [`mod@compare`] | Comparison of two runs |
+//! | [`builds`] | Comparison of two builds in alternating samples |
 //! | [`peers`] | The switches, each set up in its own namespaces |
 //! | [`measure`] | The measurements taken on each switch |
 //! | [`probe`] | Traffic generators and the bare forwarder, run inside the namespaces |
@@ -36,6 +37,7 @@ use clap::{Parser, Subcommand};
 use results::Results;
 
 mod applications;
+mod builds;
 mod captures;
 mod closeness;
 mod cluster;
@@ -85,6 +87,11 @@ enum Command {
         #[arg(long)]
         strict: bool,
     },
+    /// Measure two builds in alternating samples, and exit with status 1 if the later one is slower (needs root)
+    #[command(
+        after_help = "Example: vswitch-perf compare-builds /usr/local/bin --only tap-tcp,encrypted-tcp"
+    )]
+    CompareBuilds(builds::Builds),
     /// Update the marked tables and the charts in a Markdown document with a run's results
     #[command(after_help = "Example: vswitch-perf publish bench-out docs/performance.md")]
     Publish {
@@ -178,6 +185,10 @@ fn act(command: Command) -> anyhow::Result<bool> {
             return run::run(&args);
         }
         Command::Compare { before, after, strict } => return compare(&before, &after, strict),
+        Command::CompareBuilds(args) => {
+            stop::watch()?;
+            return builds::run(&args);
+        }
         Command::Publish { results, document, readme, force } => {
             if !force {
                 report::publish::check_steal(&results)?;
@@ -246,6 +257,11 @@ fn compare(before: &Path, after: &Path, strict: bool) -> anyhow::Result<bool> {
     let better = count(compare::Judgement::Better);
     let worse = count(compare::Judgement::Worse);
     println!("\n{better} better, {worse} worse, {} others", rows.len() - better - worse);
+    if count(compare::Judgement::Unclear) > 0 {
+        eprintln!(
+            "warning: an unclear result may hide a loss; `vswitch-perf compare-builds` is more precise"
+        );
+    }
     Ok(!strict || worse == 0)
 }
 

@@ -31,7 +31,7 @@ use crate::stats::Summary;
 use switches::{GUESTS, Rig, Setup, Switch};
 
 mod hosts;
-mod switches;
+pub mod switches;
 mod testpmd;
 
 /// Number of frames that circulate in each direction. All of them fit into one ring, so a switch has no reason to drop any.
@@ -102,7 +102,7 @@ pub struct Vhost {
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, ValueEnum)]
-enum Case {
+pub enum Case {
     /// Frame rate with 64 bytes and one flow
     #[value(name = "64")]
     Small,
@@ -151,7 +151,7 @@ impl Case {
     }
 
     /// Builds the UDP frames that one of the two guests sends to the other.
-    fn frames(self, from: usize) -> Vec<Vec<u8>> {
+    pub fn frames(self, from: usize) -> Vec<Vec<u8>> {
         let ((gateway, source), (container, destination)) = (GUESTS[from], GUESTS[1 - from]);
         let ends = Envelope { gateway, container, source: source.into(), destination: destination.into() };
         let frame = |n: u16| {

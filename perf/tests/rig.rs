@@ -119,6 +119,39 @@ fn a_chain_of_wires_is_compared_with_veth_pairs() {
     }
 }
 
+#[test]
+fn two_builds_are_compared_and_leave_nothing_behind() {
+    let dir = tempfile::tempdir().unwrap();
+    let program = Path::new(env!("CARGO_BIN_EXE_vswitch-perf"));
+    let mark = format!("builds-{}", std::process::id());
+    let rows = ["tap-tcp", "tap-frames", "tap-requests", "guest-frames"];
+    let compare_with = |before: &Path| {
+        let mut command = Command::new(program);
+        command.arg("compare-builds").arg(before).args(["--rounds", "1", "--only", &rows.join(",")]);
+        command.env("TMPDIR", dir.path()).env(MARK, &mark).stdin(Stdio::null()).output().unwrap()
+    };
+
+    let refused = compare_with(dir.path());
+    let message = format!("vswitch-perf: vswitchd is not in {}\n", dir.path().display());
+    assert_eq!(refused.status.code(), Some(1));
+    assert_eq!(String::from_utf8_lossy(&refused.stderr), message);
+
+    let output = compare_with(program.parent().unwrap());
+    assert!(output.status.success(), "{}", String::from_utf8_lossy(&output.stderr));
+
+    // A single round is never judged, so the result does not depend on the timing.
+    let table = String::from_utf8(output.stdout).unwrap();
+    assert!(table.ends_with("0 better, 0 worse, 0 same, 4 unclear\n"), "{table}");
+    for (line, row) in table.lines().skip(1).zip(rows) {
+        let cells: Vec<&str> = line.split_whitespace().collect();
+        assert_eq!(cells[0], row);
+        assert!(cells[2..4].iter().all(|rate| rate.parse::<f64>().unwrap() > 0.0), "{table}");
+    }
+
+    assert_eq!(fs::read_dir(dir.path()).unwrap().count(), 0);
+    wait_until("no process is left", || processes(&mark), Vec::is_empty);
+}
+
 /// Builds a command that measures the round-trip times of these peers. Results go to `dir`/out, and all other files to `dir`/tmp.
 fn round_trips(dir: &Path, peers: &str) -> Command {
     let temporary = dir.join("tmp");

@@ -108,6 +108,12 @@ impl Process {
         }
     }
 
+    /// Sends SIGKILL. Dropping the handle waits for the exit.
+    pub fn kill(&mut self) {
+        // This fails only if the process has already exited.
+        drop(self.child.kill());
+    }
+
     /// Waits until the process exits successfully, and returns its output.
     pub fn finish(mut self, timeout: Duration) -> anyhow::Result<String> {
         let end = Instant::now() + timeout;

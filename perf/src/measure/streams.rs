@@ -20,7 +20,7 @@ use crate::stop;
 pub const PORT: u16 = 5201;
 
 /// Size of each read and write, which is also iperf3's default.
-const BLOCK_BYTES: usize = 128 << 10;
+pub const BLOCK_BYTES: usize = 128 << 10;
 
 /// Data received in one sample.
 #[derive(Debug, Clone, Copy, PartialEq)]
@@ -75,7 +75,7 @@ impl<'a> Path<'a> {
     }
 
     /// Opens the connections, and returns the sender and the receiver of each.
-    fn connect(self, count: u32) -> anyhow::Result<Vec<[TcpStream; 2]>> {
+    pub fn connect(self, count: u32) -> anyhow::Result<Vec<[TcpStream; 2]>> {
         let any: IpAddr =
             if self.to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let listener = self.server.enter(|| Ok(TcpListener::bind((any, PORT))?))?;

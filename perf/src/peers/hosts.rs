@@ -52,7 +52,8 @@ pub(super) fn set_up_with_neighbor(lab: &mut Lab, dir: &Path, setting: &Setting)
     Ok(parts)
 }
 
-fn start_cluster(
+/// Connects the two hosts, and starts a cluster whose leader is the first daemon.
+pub fn start_cluster(
     lab: &Lab,
     dir: &Path,
     setting: &Setting,

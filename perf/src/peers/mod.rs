@@ -421,10 +421,20 @@ impl Peer {
         Ok(())
     }
 
+    /// Sets the congestion control algorithm on the first host, where a gateway opens its sockets.
+    pub fn set_host_congestion_control(&self, name: &str) -> anyhow::Result<()> {
+        host(&self.lab, 0).enter(|| Ok(set_sysctl("net/ipv4/tcp_congestion_control", name)?))
+    }
+
     /// Refreshes the switch's forwarding table and the stations' neighbor entries.
     pub fn warm(&mut self) -> anyhow::Result<()> {
         self.switch.iter_mut().try_for_each(Process::check_running)?;
         self.connect(TIMEOUT)
+    }
+
+    /// Kills the switch's processes, so that dropping the peer does not wait for their shutdown.
+    pub fn kill_switch(&mut self) {
+        self.switch.iter_mut().for_each(Process::kill);
     }
 
     /// CPU time of the switch's processes in seconds; `None` if the kernel forwards.

@@ -83,14 +83,24 @@ impl Daemon {
 impl Control {
     /// Runs vswitchctl and returns its output.
     pub fn ctl(&self, args: &[&str]) -> anyhow::Result<String> {
-        let mut command: Command = self.host.command(&self.program);
+        process::run(self.command(args), TIMEOUT + SHORT)
+    }
+
+    /// Builds a vswitchctl command for this daemon.
+    pub fn command(&self, args: &[&str]) -> Command {
+        let mut command = self.host.command(&self.program);
         command.arg("-H").arg(format!("unix://{}", self.socket.display())).args(args);
-        process::run(command, TIMEOUT + SHORT)
+        command
+    }
+
+    /// Returns a client for the daemon's API.
+    pub fn client(&self) -> anyhow::Result<Client> {
+        Ok(Client::new(&self.socket)?)
     }
 
     /// Number of learned and static addresses in the forwarding database.
     pub fn known_addresses(&self) -> anyhow::Result<u64> {
-        let stats: Stats = Client::new(&self.socket)?.fetch(Call::get(&["stats"]))?;
+        let stats: Stats = self.client()?.fetch(Call::get(&["stats"]))?;
         Ok(stats.fdb_entries)
     }
 

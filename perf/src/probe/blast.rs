@@ -61,14 +61,19 @@ pub struct Blasted {
 }
 
 pub fn run(args: &Blast) -> anyhow::Result<()> {
+    super::report(&send(&open(&args.interface)?, &mut sequence(args), args)?)
+}
+
+/// Opens a packet socket that sends through an interface of the calling thread's namespace.
+pub fn open(interface: &str) -> anyhow::Result<OwnedFd> {
     // Protocol 0: the socket receives nothing.
     let socket = socket(AddressFamily::Packet, SockType::Raw, SockFlag::SOCK_CLOEXEC, None)
         .context("cannot open a packet socket")?;
-    bind(socket.as_raw_fd(), &link_address(&args.interface)?)?;
+    bind(socket.as_raw_fd(), &link_address(interface)?)?;
     // Root in a user namespace cannot exceed the system's limit.
     setsockopt(&socket, sockopt::SndBufForce, &SEND_BUFFER_BYTES)
         .or_else(|_| setsockopt(&socket, sockopt::SndBuf, &SEND_BUFFER_BYTES))?;
-    super::report(&send(&socket, &mut sequence(args), args)?)
+    Ok(socket)
 }
 
 /// Address of the interface for `bind`, taken from the kernel's address list.

@@ -174,6 +174,11 @@ fn start_vswitch(host: &Netns, dir: &Path, setup: &Setup) -> anyhow::Result<Star
 
 /// Adds one guest to each daemon, and returns the DPDK options that connect to them.
 pub fn add_guests(daemons: [&Daemon; 2], has_addresses: bool) -> anyhow::Result<Vec<String>> {
+    Ok(virtio_options(add_guest_sockets(daemons, has_addresses)?, ""))
+}
+
+/// Adds one guest to each daemon, and returns the paths of their vhost-user sockets.
+pub fn add_guest_sockets(daemons: [&Daemon; 2], has_addresses: bool) -> anyhow::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for ((name, (mac, ip)), daemon) in ["a", "b"].into_iter().zip(GUESTS).zip(daemons) {
         let (mac, ip) = (format!("--mac-address={mac}"), format!("--ip={ip}"));
@@ -183,7 +188,7 @@ pub fn add_guests(daemons: [&Daemon; 2], has_addresses: bool) -> anyhow::Result<
         let path = options.split([',', ' ']).find_map(|option| option.strip_prefix("path="));
         paths.push(PathBuf::from(path.context("`vm options` names no socket")?));
     }
-    Ok(virtio_options(paths, ""))
+    Ok(paths)
 }
 
 fn start_ovs(switch: Switch, host: &Netns, dir: &Path, setup: &Setup) -> anyhow::Result<Started> {

@@ -1,0 +1,237 @@
+//! Compares the speed of two builds of vswitch, precisely enough to notice a loss of 10% within two minutes.
+//!
+//! Each source of noise has its own remedy:
+//!
+//! - The machine's speed drifts. The builds therefore take turns in very short samples, and each ratio compares a *pair* of
+//!   adjacent samples.
+//! - The scheduler's placement of threads matters more than most changes to the code. Everything therefore runs on one CPU, which
+//!   shows the cost of a path, but not a loss of parallelism.
+//! - A daemon can be a few percent faster than its twin for as long as it runs. Each *round* therefore starts new daemons, and the
+//!   [`estimate`] takes its confidence interval from the differences between rounds.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::path::{Path, PathBuf};
+use std::process::Command;
+use std::time::{Duration, Instant};
+
+use anyhow::{Context, ensure};
+use clap::ValueEnum;
+
+use crate::compare::Judgement;
+use crate::lab::process;
+use crate::peers::{Setting, need_program};
+use crate::report::number;
+use crate::report::table::Table;
+use crate::stats::Summary;
+use crate::{closeness, run, stop};
+use estimate::{Estimate, Pair, Round};
+use row::{Row, Topology};
+use testbed::Testbed;
+
+mod estimate;
+mod guest;
+mod row;
+mod testbed;
+mod traffic;
+
+/// In each round, a row is measured for this long, and then until it has [`PAIRS`] pairs or [`ROUND_MAX`] has passed.
+const ROUND_MIN: Duration = Duration::from_millis(250);
+const ROUND_MAX: Duration = Duration::from_secs(2);
+const PAIRS: usize = 40;
+
+#[derive(Debug, Clone, clap::Args)]
+pub struct Builds {
+    /// Directory that contains vswitchd and vswitchctl of the earlier build
+    before: PathBuf,
+    /// Directory that contains the programs of the later build [default: the directory of vswitch-perf]
+    after: Option<PathBuf>,
+    /// Rows to measure, separated by commas [default: all]
+    #[arg(long, value_name = "ROWS", value_delimiter = ',')]
+    only: Vec<Row>,
+    /// Difference in percent that still counts as the same speed
+    #[arg(long, value_name = "PERCENT", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=40))]
+    tolerance: u32,
+    /// Time limit; rows that are undecided by then are reported as unclear
+    #[arg(long, value_name = "S", default_value_t = 110, value_parser = clap::value_parser!(u64).range(1..=86_400))]
+    seconds: u64,
+    /// Measure each row in exactly this many rounds, instead of stopping once it is decided
+    #[arg(long, value_name = "N", conflicts_with = "seconds", value_parser = clap::value_parser!(u32).range(1..=1000))]
+    rounds: Option<u32>,
+}
+
+/// A comparison in progress.
+struct Comparison<'a> {
+    args: &'a Builds,
+    /// The settings with the earlier and the later build.
+    builds: [Setting; 2],
+    rows: BTreeMap<Row, Vec<Round>>,
+}
+
+/// Measures both builds and prints the table. Returns false if any row is worse.
+pub fn run(args: &Builds) -> anyhow::Result<bool> {
+    let builds = [find_build(Some(&args.before))?, find_build(args.after.as_deref())?];
+    let selected = if args.only.is_empty() { Row::value_variants() } else { &args.only };
+    let rows = selected.iter().map(|row| (*row, Vec::new())).collect();
+
+    use_one_cpu()?;
+
+    let mut comparison = Comparison { args, builds, rows };
+    let measured = comparison.measure();
+
+    // After Ctrl-C, report the signal instead of the step that it interrupted.
+    stop::check()?;
+    measured?;
+    Ok(comparison.report())
+}
+
+fn find_build(dir: Option<&Path>) -> anyhow::Result<Setting> {
+    let setting = run::setting(dir)?;
+    for name in ["vswitchd", "vswitchctl"] {
+        ensure!(setting.bin_dir.join(name).is_file(), "{name} is not in {}", setting.bin_dir.display());
+    }
+    Ok(setting)
+}
+
+/// Moves the main thread, and therefore every process that it starts, to one CPU.
+fn use_one_cpu() -> anyhow::Result<()> {
+    // The first CPU usually handles the most interrupts.
+    let cpu = closeness::cpus().pop().context("cannot find out which CPUs are available")?;
+    closeness::bind(cpu).with_context(|| format!("cannot move to CPU {cpu}"))?;
+
+    // Without SCHED_BATCH, a worker would preempt the sender after each frame, and context switches would dominate the samples.
+    let mut command = Command::new(need_program("chrt", "util-linux")?);
+    command.args(["--batch", "--pid", "0", &std::process::id().to_string()]);
+    process::run(command, process::SHORT)?;
+    Ok(())
+}
+
+impl Comparison<'_> {
+    /// Takes rounds until every row is finished or the time is up. The first round is always completed.
+    fn measure(&mut self) -> anyhow::Result<()> {
+        let deadline = Instant::now() + Duration::from_secs(self.args.seconds);
+
+        for round in 0.. {
+            let topologies: BTreeSet<Topology> = self.unfinished().map(Row::topology).collect();
+            if topologies.is_empty() {
+                break;
+            }
+
+            for topology in topologies {
+                if round > 0 && self.args.rounds.is_none() && Instant::now() >= deadline {
+                    return Ok(());
+                }
+                self.take_round(topology, round)?;
+            }
+        }
+        Ok(())
+    }
+
+    fn unfinished(&self) -> impl Iterator<Item = Row> {
+        self.rows.iter().filter(|(_, rounds)| !self.is_finished(rounds)).map(|(row, _)| *row)
+    }
+
+    fn is_finished(&self, rounds: &[Round]) -> bool {
+        match self.args.rounds {
+            Some(count) => rounds.len() >= count as usize,
+            None => self.judge(rounds) != Judgement::Unclear,
+        }
+    }
+
+    fn judge(&self, rounds: &[Round]) -> Judgement {
+        let tolerance = f64::from(self.args.tolerance) / 100.0;
+        Estimate::of(rounds).map_or(Judgement::Unclear, |estimate| estimate.judge(tolerance))
+    }
+
+    /// Starts new daemons of both builds, and measures the topology's unfinished rows on them.
+    fn take_round(&mut self, topology: Topology, round: usize) -> anyhow::Result<()> {
+        let rows: Vec<Row> = self.unfinished().filter(|row| row.topology() == topology).collect();
+
+        // The builds take turns to be started and sampled first, which can make a difference of several percent.
+        let mut testbeds = Vec::new();
+        for build in run::order(2, round) {
+            let setting = &self.builds[build];
+            let testbed = Testbed::start(topology, setting)
+                .with_context(|| format!("cannot set up {} with {}", rows[0], setting.bin_dir.display()))?;
+            testbeds.push((build, testbed));
+        }
+
+        for row in rows {
+            let pairs = take_pairs(row, &testbeds).with_context(|| format!("cannot measure {row}"))?;
+            if let Some(ratios) = estimate::ratios(&pairs) {
+                eprintln!("round {}, {row}: {:.2}", round + 1, ratios.median);
+            }
+            self.rows.entry(row).or_default().push(pairs);
+        }
+        Ok(())
+    }
+
+    /// Prints the results, and returns false if any row is worse.
+    fn report(&self) -> bool {
+        let mut table =
+            Table::new(["row", "unit", "before", "after", "ratio", "95% interval", "rounds", "judgement"])
+                .with_text_columns(2);
+        let mut judgements = Vec::new();
+
+        for (row, rounds) in &self.rows {
+            let Some(estimate) = Estimate::of(rounds) else { continue };
+            let judgement = self.judge(rounds);
+            table.push([
+                row.to_string(),
+                row.unit().to_owned(),
+                median_rate(rounds, |pair| pair.before),
+                median_rate(rounds, |pair| pair.after),
+                format!("{:.2}", estimate.ratio),
+                estimate.interval().map_or("-".into(), |(low, high)| format!("{low:.2}-{high:.2}")),
+                rounds.len().to_string(),
+                judgement.to_string(),
+            ]);
+            judgements.push(judgement);
+        }
+
+        let counts = [Judgement::Better, Judgement::Worse, Judgement::Same, Judgement::Unclear]
+            .map(|kind| format!("{} {kind}", judgements.iter().filter(|each| **each == kind).count()));
+        println!("{}\n{}", table.to_terminal(), counts.join(", "));
+        if judgements.contains(&Judgement::Unclear) {
+            eprintln!(
+                "warning: an unclear row may hide a loss; select it with --only to give it more rounds"
+            );
+        }
+
+        !judgements.contains(&Judgement::Worse)
+    }
+}
+
+/// Takes one round of a row. Each testbed comes with the index of its build.
+fn take_pairs(row: Row, testbeds: &[(usize, Testbed)]) -> anyhow::Result<Round> {
+    let mut samplers = Vec::new();
+    for (build, testbed) in testbeds {
+        let mut sampler = testbed.sampler(row)?;
+        // The first sample pays for page faults and for TCP's slow start.
+        sampler()?;
+        samplers.push((*build, sampler));
+    }
+
+    // A build never has two samples in a row, because the second would find warmer caches.
+    let start = Instant::now();
+    let mut pairs = Round::new();
+    while !is_complete(&pairs, start.elapsed()) {
+        stop::check()?;
+
+        let mut rates = [0.0; 2];
+        for (build, sampler) in &mut samplers {
+            rates[*build] = sampler()?;
+        }
+        pairs.push(Pair { before: rates[0], after: rates[1] });
+    }
+    Ok(pairs)
+}
+
+fn is_complete(pairs: &[Pair], elapsed: Duration) -> bool {
+    let duration = if pairs.len() < PAIRS { ROUND_MAX } else { ROUND_MIN };
+    !pairs.is_empty() && elapsed >= duration
+}
+
+fn median_rate(rounds: &[Round], rate: fn(&Pair) -> f64) -> String {
+    let rates: Vec<f64> = rounds.iter().flatten().map(rate).collect();
+    Summary::of(&rates).map_or("-".into(), |rates| number::short(rates.median))
+}
