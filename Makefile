@@ -46,7 +46,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-labs bench-applications bench-cluster bench-scale bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-compare bench-labs bench-applications bench-cluster bench-scale bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 help: ## list the targets
@@ -209,7 +209,7 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 
 # A part that fails does not stop the others. PARTS repeats some parts, and keeps the results of the rest.
 ALL_PARTS := run impairments $(if $(LAB),,labs applications encryption lan vhost uplink nat captures internet scale)
-bench-full: ## measure all tables of docs/performance.md (50 minutes plus the build; most need root)
+bench-full: ## measure all tables of docs/performance.md (70 minutes plus the build; most need root)
 	@packaging/setup test bench tunnels dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(if $(PARTS),,rm -f bench-out/*.json bench-out/*.md bench-out/*.versions)
@@ -222,6 +222,12 @@ bench-full: ## measure all tables of docs/performance.md (50 minutes plus the bu
 bench-publish: ## update docs/performance.md and the README's table with the results of the last bench-full
 	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md --readme README.md $(BENCH_ARGS)
 
+bench-compare: ## check whether this build is slower than the programs in BEFORE=DIR (needs root; 2 minutes)
+	@[ -n "$(BEFORE)" ] || { echo "name the directory of the earlier build: make bench-compare BEFORE=DIR" >&2; exit 2; }
+	@packaging/setup test
+	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
+	$(RELEASE)/vswitch-perf compare-builds "$(BEFORE)" $(BENCH_ARGS)
+
 # This runs without packaging/lab, because it needs only loopback and its Raft logs must be on the real disk.
 bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and 1,024 hosts (2 minutes)
 	@packaging/setup build
@@ -233,12 +239,12 @@ bench-scale: ## measure real clusters of 5 and 50 nodes, and up to 5,000 endpoin
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(RELEASE)/vswitch-perf scale $(BENCH_ARGS)
 
-bench-labs: ## measure a chain of routers, and pings beside bulk traffic (needs root; 3 minutes)
+bench-labs: ## measure a chain of routers, and pings beside bulk traffic (needs root; 5 minutes)
 	@packaging/setup bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf labs $(BENCH_ARGS)
 
-bench-applications: ## measure redis and nginx on one host, through a published port and between hosts (needs root; 3 minutes)
+bench-applications: ## measure redis and nginx on one host, through a published port and between hosts (needs root; 5 minutes)
 	@packaging/setup bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf applications $(BENCH_ARGS)
@@ -248,17 +254,17 @@ bench-fairness: ## measure how much a container at full load slows down others (
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(RELEASE)/vswitch-perf fairness $(BENCH_ARGS)
 
-bench-captures: ## measure how much a packet capture reduces throughput (needs root; 1 minute)
+bench-captures: ## measure how much a packet capture reduces throughput (needs root; 2 minutes)
 	@packaging/setup test
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(RELEASE)/vswitch-perf captures $(BENCH_ARGS)
 
-bench-encryption: ## compare encrypted networks with wireguard-go, Nebula and plain VXLAN (needs root; 2 minutes)
+bench-encryption: ## compare encrypted networks with wireguard-go, Nebula and plain VXLAN (needs root; 3 minutes)
 	@packaging/setup bench tunnels
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(WITH_PEERS) $(RELEASE)/vswitch-perf encryption $(BENCH_ARGS)
 
-bench-nat: ## compare nodes behind NAT and relays with port forwarding (needs root; 2 minutes)
+bench-nat: ## compare nodes behind NAT and relays with port forwarding (needs root; 3 minutes)
 	@packaging/setup bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf nat $(BENCH_ARGS)
@@ -268,17 +274,17 @@ bench-internet: ## compare a cluster-wide port with wireguard-go over emulated i
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(WITH_PEERS) $(RELEASE)/vswitch-perf internet $(BENCH_ARGS)
 
-bench-lan: ## compare a network on the LAN with the kernel's macvlan driver (needs root; 1 minute)
+bench-lan: ## compare a network on the LAN with the kernel's macvlan driver (needs root; 2 minutes)
 	@packaging/setup bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf lan $(BENCH_ARGS)
 
-bench-vhost: ## compare vhost-user ports with Open vSwitch and DPDK (needs root; 1 minute)
+bench-vhost: ## compare vhost-user ports with Open vSwitch and DPDK (needs root; 2 minutes)
 	@packaging/setup bench dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf vhost $(BENCH_ARGS)
 
-bench-uplink: ## compare the frame rate between guests on two hosts with Open vSwitch with AF_XDP (needs root; 3 minutes)
+bench-uplink: ## compare the frame rate between guests on two hosts with Open vSwitch with AF_XDP (needs root; 5 minutes)
 	@packaging/setup bench dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf uplink $(BENCH_ARGS)
