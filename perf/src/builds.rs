@@ -10,26 +10,28 @@
 //!   [`estimate`] takes its confidence interval from the differences between rounds.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
 use std::process::Command;
 use std::time::{Duration, Instant};
 
-use anyhow::{Context, ensure};
+use anyhow::Context;
 use clap::ValueEnum;
 
 use crate::compare::Judgement;
 use crate::lab::process;
-use crate::peers::{Setting, need_program};
+use crate::peers::need_program;
 use crate::report::number;
 use crate::report::table::Table;
 use crate::stats::Summary;
 use crate::{closeness, run, stop};
 use estimate::{Estimate, Pair, Round};
+use programs::{Copies, Programs};
 use row::{Row, Topology};
 use testbed::Testbed;
 
 mod estimate;
 mod guest;
+mod programs;
 mod row;
 mod testbed;
 mod traffic;
@@ -41,7 +43,7 @@ const PAIRS: usize = 40;
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Builds {
-    /// Directory that contains vswitchd and vswitchctl of the earlier build
+    /// Directory that contains vswitchd, vswitchctl and vswitch-shim of the earlier build
     before: PathBuf,
     /// Directory that contains the programs of the later build [default: the directory of vswitch-perf]
     after: Option<PathBuf>,
@@ -62,14 +64,14 @@ pub struct Builds {
 /// A comparison in progress.
 struct Comparison<'a> {
     args: &'a Builds,
-    /// The settings with the earlier and the later build.
-    builds: [Setting; 2],
+    /// The earlier and the later build.
+    builds: [Programs; 2],
     rows: BTreeMap<Row, Vec<Round>>,
 }
 
 /// Measures both builds and prints the table. Returns false if any row is worse.
 pub fn run(args: &Builds) -> anyhow::Result<bool> {
-    let builds = [find_build(Some(&args.before))?, find_build(args.after.as_deref())?];
+    let builds = [Programs::find(Some(&args.before))?, Programs::find(args.after.as_deref())?];
     let selected = if args.only.is_empty() { Row::value_variants() } else { &args.only };
     let rows = selected.iter().map(|row| (*row, Vec::new())).collect();
 
@@ -82,14 +84,6 @@ pub fn run(args: &Builds) -> anyhow::Result<bool> {
     stop::check()?;
     measured?;
     Ok(comparison.report())
-}
-
-fn find_build(dir: Option<&Path>) -> anyhow::Result<Setting> {
-    let setting = run::setting(dir)?;
-    for name in ["vswitchd", "vswitchctl"] {
-        ensure!(setting.bin_dir.join(name).is_file(), "{name} is not in {}", setting.bin_dir.display());
-    }
-    Ok(setting)
 }
 
 /// Moves the main thread, and therefore every process that it starts, to one CPU.
@@ -116,11 +110,12 @@ impl Comparison<'_> {
                 break;
             }
 
+            let copies = [self.builds[0].copy()?, self.builds[1].copy()?];
             for topology in topologies {
                 if round > 0 && self.args.rounds.is_none() && Instant::now() >= deadline {
                     return Ok(());
                 }
-                self.take_round(topology, round)?;
+                self.take_round(topology, round, &copies)?;
             }
         }
         Ok(())
@@ -143,15 +138,15 @@ impl Comparison<'_> {
     }
 
     /// Starts new daemons of both builds, and measures the topology's unfinished rows on them.
-    fn take_round(&mut self, topology: Topology, round: usize) -> anyhow::Result<()> {
+    fn take_round(&mut self, topology: Topology, round: usize, copies: &[Copies; 2]) -> anyhow::Result<()> {
         let rows: Vec<Row> = self.unfinished().filter(|row| row.topology() == topology).collect();
 
         // The builds take turns to be started and sampled first, which can make a difference of several percent.
         let mut testbeds = Vec::new();
         for build in run::order(2, round) {
-            let setting = &self.builds[build];
-            let testbed = Testbed::start(topology, setting)
-                .with_context(|| format!("cannot set up {} with {}", rows[0], setting.bin_dir.display()))?;
+            let dir = self.builds[build].dir().display();
+            let testbed = Testbed::start(topology, &copies[build].setting)
+                .with_context(|| format!("cannot set up {} with {dir}", rows[0]))?;
             testbeds.push((build, testbed));
         }
 

@@ -39,19 +39,23 @@ pub struct Estimate {
     rounds: usize,
     /// Standard error of the ratio's logarithm. It has no meaning for a single round.
     error: f64,
+    /// The standard error if all pairs were independent. Rounds that agree better than this do so by chance.
+    error_min: f64,
 }
 
 impl Estimate {
     /// Returns `None` if there are no pairs.
     pub fn of(rounds: &[Round]) -> Option<Estimate> {
-        let ratio = ratios(&rounds.concat())?.median;
+        let pairs = ratios(&rounds.concat())?;
+        let ratio = pairs.median;
+        let error_min = pairs.standard_error() / ratio;
 
         let medians = rounds.iter().filter_map(|round| ratios(round)).map(|ratios| ratios.median);
         let squares: f64 = medians.map(|median| (median / ratio).ln().powi(2)).sum();
         let count = rounds.len() as f64;
         let error = (squares / (count - 1.0) / count).sqrt();
 
-        Some(Estimate { ratio, rounds: rounds.len(), error })
+        Some(Estimate { ratio, rounds: rounds.len(), error, error_min })
     }
 
     /// Returns the ratio's 95% confidence interval, or `None` for a single round.
@@ -82,7 +86,10 @@ impl Estimate {
     /// Returns a confidence interval. There must be at least two rounds.
     fn bounds(&self, quantiles: &[f64]) -> (f64, f64) {
         let degrees_of_freedom = (self.rounds - 1).min(quantiles.len());
-        let factor = (quantiles[degrees_of_freedom - 1] * self.error).exp();
+        let margin = quantiles[degrees_of_freedom - 1] * self.error;
+        let margin_min = quantiles[quantiles.len() - 1] * self.error_min;
+
+        let factor = margin.max(margin_min).exp();
         (self.ratio / factor, self.ratio * factor)
     }
 }
@@ -163,6 +170,12 @@ mod tests {
         assert_eq!(estimate(&[0.97; 4]).judge(TOLERANCE), Judgement::Same);
         assert_eq!(estimate(&[0.97; 4]).judge(0.02), Judgement::Worse);
         assert_eq!(estimate(&[1.05; 40]).judge(TOLERANCE), Judgement::Better);
+    }
+
+    #[test]
+    fn noisy_rounds_that_agree_by_chance_are_unclear() {
+        let round = Vec::from([0.7, 0.9, 1.1].map(|after| Pair { before: 1.0, after }));
+        assert_eq!(Estimate::of(&vec![round; 4]).unwrap().judge(TOLERANCE), Judgement::Unclear);
     }
 
     #[test]

@@ -41,7 +41,7 @@ pub enum Row {
     GuestFrames,
     /// Overlay networks that one client creates and removes in a cluster of two nodes
     ClusterWrites,
-    /// Runs of `vswitchctl run --rm true`
+    /// Starts of a container, from `vswitchctl run` to the container's first output
     ContainerStarts,
 }
 

@@ -1,5 +1,7 @@
 //! Starts the daemons of one build for one round, and provides the sampler of each row.
 
+use std::io::Read;
+use std::process::Stdio;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, ensure};
@@ -106,15 +108,21 @@ fn cluster_writes(leader: &Control) -> anyhow::Result<Sampler<'static>> {
 
 fn container_starts(daemon: &Control) -> Sampler<'_> {
     Box::new(|| {
-        let mut command = daemon.command(&["run", "--rm", "--net", NETWORK, "true"]);
+        let mut command = daemon.command(&["run", "--rm", "--net", NETWORK, "echo"]);
+        command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::piped());
 
-        // Ctrl-C does not interrupt this wait, because a container that is half started would outlive its daemon.
+        // The sample ends with the container's output, because the time of its removal varies widely.
         let start = Instant::now();
-        let output = command.output().context("cannot run vswitchctl")?;
+        let mut child = command.spawn().context("cannot run vswitchctl")?;
+        let printed = child.stdout.as_mut().expect("stdout is a pipe").read_exact(&mut [0]);
         let elapsed = start.elapsed();
 
+        // Ctrl-C does not interrupt these waits, because a container that is half started would outlive its daemon.
+        let output = child.wait_with_output()?;
         let message = String::from_utf8_lossy(&output.stderr);
         ensure!(output.status.success(), "`vswitchctl run` failed ({}): {}", output.status, message.trim());
+        printed.context("the container printed nothing")?;
+
         Ok(elapsed.as_secs_f64().recip())
     })
 }
