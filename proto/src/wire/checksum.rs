@@ -17,6 +17,7 @@ impl Sum {
     /// Adds a slice to the sum. The slice must start at an even offset in the checksummed data, so only the last slice may have
     /// an odd length.
     #[must_use]
+    #[inline]
     pub fn bytes(self, bytes: &[u8]) -> Sum {
         let (words, tail) = bytes.as_chunks::<WORD_BYTES>();
         let last = tail.iter().rev().fold(0, |word, &byte| word << 8 | u64::from(byte));
@@ -31,6 +32,7 @@ impl Sum {
 
     /// Returns the sum of the pseudo-header. `addresses` holds the source and destination addresses, which are adjacent in the IP
     /// header. `bytes` is the length of the transport header and payload.
+    #[inline]
     pub fn pseudo_header(addresses: &[u8], protocol: u8, bytes: usize) -> Sum {
         // The upper half of IPv6's 32-bit length is non-zero only for data larger than a packet.
         let high = (bytes >> 16) as u16;

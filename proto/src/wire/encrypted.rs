@@ -47,6 +47,7 @@ pub fn mark_relayed(packet: &mut [u8], receiver: NodeId) {
 }
 
 /// Returns the receiver of a packet that is marked as relayed.
+#[inline]
 pub fn relayed_to(packet: &[u8]) -> Option<NodeId> {
     let &[RELAYED, high, middle, low, ..] = packet else { return None };
     Some(NodeId(u32::from_be_bytes([0, high, middle, low]).into())).filter(|node| node.0 != 0)
@@ -105,6 +106,7 @@ pub struct Header {
 
 impl Header {
     /// Parses the header of a whole packet, which must also contain a tag and at least one byte of ciphertext.
+    #[inline]
     pub fn parse(packet: &[u8]) -> Result<Header, HeaderError> {
         let header = packet.first_chunk::<HEADER_BYTES>().filter(|_| packet.len() > OVERHEAD_BYTES);
         let [p0, p1, p2, p3, i0, i1, i2, i3, position @ ..] = *header.ok_or(HeaderError::Short)?;
@@ -129,6 +131,7 @@ impl Header {
         })
     }
 
+    #[inline]
     pub fn to_bytes(self) -> [u8; HEADER_BYTES] {
         debug_assert!(self.counter >> COUNTER_BITS == 0);
         let mut bytes = [0; HEADER_BYTES];

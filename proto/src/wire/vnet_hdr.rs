@@ -96,6 +96,7 @@ impl VnetHdr {
         self.gso_type != GSO_NONE
     }
 
+    #[inline]
     pub fn to_bytes(&self) -> [u8; HEADER_BYTES] {
         let mut raw = [0; HEADER_BYTES];
         raw[0] = self.flags;

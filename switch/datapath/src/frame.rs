@@ -80,6 +80,7 @@ impl<'a> Frame<'a> {
     }
 
     /// Validates a frame that has no virtio-net header. It is treated as a single packet with a complete checksum.
+    #[inline]
     pub fn complete(bytes: &'a [u8]) -> Result<Frame<'a>, FrameError> {
         if bytes.len() > FRAME_BYTES_MAX {
             return Err(FrameError::Oversized);
@@ -107,6 +108,7 @@ impl<'a> Frame<'a> {
         self.packet_bytes
     }
 
+    #[inline]
     pub fn segments(&self) -> usize {
         if !self.vnet.is_gso() {
             return 1;
@@ -123,6 +125,7 @@ impl<'a> Frame<'a> {
 
     /// Returns a frame in which no packet, including its VLAN tags, is longer than `mtu`. Longer TCP segments are marked for
     /// segmentation. Returns `None` if any other packet is too long.
+    #[inline]
     pub fn fit_into(&self, mtu: usize) -> Option<Frame<'a>> {
         let tag_bytes = if self.is_tagged() { VLAN_TAG_BYTES } else { 0 };
         if self.packet_bytes + tag_bytes <= mtu {
@@ -183,6 +186,7 @@ fn segment_packet_bytes(vnet: &VnetHdr, frame: &[u8]) -> Result<usize, FrameErro
 
 /// Returns three lengths for a GSO frame: the IP packet, the headers that each segment repeats, and the second VLAN tag (if any).
 /// Returns `None` if the headers do not match the GSO type.
+#[inline]
 fn segments(vnet: &VnetHdr, frame: &[u8]) -> Option<(usize, usize, usize)> {
     let headers = Headers::parse(frame)?;
     let Headers { is_ipv6, network_at, protocol, transport_at, .. } = headers;

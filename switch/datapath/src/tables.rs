@@ -143,6 +143,7 @@ impl Tables {
 
     /// Returns whether VLAN-tagged frames may pass to and from this tunnel endpoint. Cluster nodes always support them. A static
     /// remote runs other software, which drops tagged frames unless configured otherwise (RFC 7348 section 6.1).
+    #[inline]
     pub fn takes_tags(&self, overlay: &Overlay, vtep: IpAddr) -> bool {
         overlay.inner_vlan || self.vteps.contains(&vtep)
     }

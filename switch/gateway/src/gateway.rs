@@ -275,6 +275,7 @@ impl Gateway {
     }
 
     /// Sends the UDP datagrams that are waiting in the send batch. Call this after each burst of frames.
+    #[inline]
     pub fn end_burst(&mut self, cx: &Context<'_>) {
         udp::flush(self, cx);
     }

@@ -449,6 +449,7 @@ impl Ring {
     }
 
     /// Returns the next completion, or `None` if there are no more until the next [`Ring::enter`] or [`Ring::submit`].
+    #[inline]
     pub fn next(&self) -> Option<Completion<'_>> {
         // SAFETY: only this thread uses the ring, and it holds no other reference to the completion queue.
         let entry = unsafe { self.uring.completion_shared() }.next()?;
@@ -531,6 +532,7 @@ impl Filled<'_> {
     }
 
     /// Submits the ring's queued writes if one of them is for `target`. An error recurs in the next [`Ring::enter`].
+    #[inline]
     pub fn submit_writes_to(&self, target: &SharedFd) {
         let has_writes = self.ring.pending.borrow().iter().any(|write| write.fd == target.as_raw_fd());
         if has_writes {
@@ -544,6 +546,7 @@ impl Filled<'_> {
     ///
     /// # Errors
     /// Returns EAGAIN if the kernel does not accept more requests. Also returns the errors of write(2).
+    #[inline]
     pub fn write(&self, target: &SharedFd, key: u32) -> io::Result<Option<usize>> {
         let ring = self.ring;
         if ring.unfinished_writes.get() >= UNFINISHED_WRITES_MAX {

@@ -85,6 +85,7 @@ pub struct TunneledSegment<'a> {
 }
 
 /// Classifies an inner frame and verifies its checksums.
+#[inline]
 pub fn read<'a>(frame: &Frame<'a>) -> Inner<'a> {
     let bytes = frame.bytes();
     let is_ipv6 = match network_header(bytes) {
@@ -149,11 +150,13 @@ impl TunneledSegment<'_> {
     }
 
     /// Returns whether the segment can start a group. It must be mergeable and have neither FIN nor PSH set.
+    #[inline]
     pub fn begins_group(&self) -> bool {
         self.is_mergeable() && !self.ends_group()
     }
 
     /// Returns the virtio-net header for writing this segment on its own to a port with the given MTU.
+    #[inline]
     pub fn vnet(&self, mtu: usize) -> VnetHdr {
         if !self.is_partial {
             return VnetHdr { flags: F_DATA_VALID, ..VnetHdr::default() };
@@ -244,12 +247,14 @@ impl Coalescer {
 
     /// Starts a new group with a segment for which [`TunneledSegment::begins_group`] is true. The flow must have no open group,
     /// and fewer than [`GROUPS_MAX`] groups must be open.
+    #[inline]
     pub fn begin(&mut self, origin: Tunnel, port: PortId, segment: &TunneledSegment<'_>, payload_at: usize) {
         self.groups[self.open].begin(origin, port, segment, payload_at);
         self.open += 1;
     }
 
     /// Closes a group and returns it. The group is valid until the next call.
+    #[inline]
     pub fn end(&mut self, index: usize) -> &mut Group {
         self.groups[index..self.open].rotate_left(1);
         self.open -= 1;
@@ -392,6 +397,7 @@ impl Group {
     }
 
     /// Returns the virtio-net header and the frame's headers, which precede the payload.
+    #[inline]
     pub fn headers(&self) -> &[u8] {
         &self.headers[..vnet_hdr::HEADER_BYTES + self.header_bytes]
     }
@@ -431,6 +437,7 @@ impl Group {
     }
 
     /// Returns the payload of each segment, as slices of the batch's receive buffer.
+    #[inline]
     pub fn payload<'b>(&self, buffer: &'b [u8]) -> impl ExactSizeIterator<Item = &'b [u8]> + use<'b, '_> {
         self.pieces[..self.count].iter().map(move |piece| &buffer[piece.at as usize..][..piece.bytes.into()])
     }

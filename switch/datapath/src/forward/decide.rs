@@ -298,6 +298,7 @@ fn for_switch(verdict: Verdict, entry: &EntryPoint<'_>) -> Verdict {
 }
 
 /// Returns whether the frame may be exchanged with a tunnel endpoint. VLAN-tagged frames require an endpoint that supports tags.
+#[inline]
 fn may_cross(tables: &Tables, network: &Network, frame: &Frame<'_>, vtep: IpAddr) -> bool {
     !frame.is_tagged() || network.overlay.as_ref().is_some_and(|overlay| tables.takes_tags(overlay, vtep))
 }

@@ -235,6 +235,7 @@ impl Fdb {
     }
 
     /// Returns whether the table is large enough for prefetching with [`Fdb::touch`] to pay off.
+    #[inline]
     pub(super) fn is_large(&self) -> bool {
         self.entries.is_large()
     }

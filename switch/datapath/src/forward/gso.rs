@@ -160,6 +160,7 @@ impl Segmenter {
     }
 }
 
+#[inline]
 fn piece(payload: &[u8], segment_bytes: usize, index: usize) -> &[u8] {
     let start = index * segment_bytes;
     &payload[start..payload.len().min(start + segment_bytes)]
@@ -234,6 +235,7 @@ impl Template {
 
     /// Writes the headers of a segment. The checksums are computed from the fields' values, because reading back bytes that
     /// were just written stalls the CPU.
+    #[inline]
     fn write(&self, slot: &mut [u8; HEADER_BYTES_MAX], position: SegmentPosition, payload: &[u8]) {
         slot[..self.bytes].copy_from_slice(&self.header[..self.bytes]);
         let mut put = |at: usize, value: u16| slot[at..at + 2].copy_from_slice(&value.to_be_bytes());

@@ -89,11 +89,13 @@ impl SendQueue {
     }
 
     /// Whether the queue may hold a packet of a flow, which a packet that bypasses the queue would overtake.
+    #[inline]
     pub fn has_flow(&self, vtep: IpAddr, flow: u32) -> bool {
         self.of_flow[slot(vtep, flow.into(), FLOW_SLOTS)] >= self.first
     }
 
     /// Copies a packet, which consists of `pieces`, into the queue. `flow` is the hash of its flow.
+    #[inline]
     pub fn push(&mut self, way: Way, flow: u32, pieces: &[IoSlice<'_>]) -> Added {
         let offset = self.bytes.len();
         pieces.iter().for_each(|piece| self.bytes.extend_from_slice(piece));

@@ -20,6 +20,7 @@ use crate::frame::{Frame, TCP_CHECKSUM_AT, UDP_CHECKSUM_AT};
 ///
 /// VLAN tags are not checked here, because whether they are allowed depends on the sender. The frame has no offload metadata, so
 /// its checksum is treated as complete.
+#[inline]
 pub fn decapsulate(datagram: &[u8]) -> Result<(Vni, Frame<'_>), DropReason> {
     let packet = Vxlan::parse(datagram).map_err(|_| DropReason::BadVxlan)?;
     let frame = Frame::complete(packet.inner).map_err(|_| DropReason::BadVxlan)?;
@@ -34,6 +35,7 @@ pub fn decapsulate(datagram: &[u8]) -> Result<(Vni, Frame<'_>), DropReason> {
 /// socket cannot report this, so the checksum is treated as partial if it equals the sum of the pseudo-header. This is harmless
 /// if a complete checksum happens to have that value, because completing it again changes nothing. A corrupt packet is as
 /// unlikely to have that value as to pass checksum verification.
+#[inline]
 pub fn unfinished(frame: &Frame<'_>, mtu: usize) -> VnetHdr {
     let bytes = frame.bytes();
     let Some(vnet) = partial_checksum(bytes) else { return VnetHdr::default() };
@@ -82,6 +84,7 @@ pub(super) fn uncut_tcp(vnet: VnetHdr, headers: &[u8], payload_bytes: usize, mtu
 /// therefore treated as several datagrams if a VXLAN header appears where the second datagram would start. If a USO frame's
 /// payload matches those 40 header bits by chance, the frame is lost. The two cases cannot be told apart if a container crafts its
 /// payload, so the VXLAN device of a cluster node segments USO frames before it encapsulates them.
+#[inline]
 pub fn uncut(message: &[u8], segment_bytes: usize) -> Option<(Vni, Frame<'_>, VnetHdr)> {
     let gso_size = u16::try_from(segment_bytes).ok()?;
     if message.get(segment_bytes..).is_some_and(begins_with_header) {
@@ -125,6 +128,7 @@ fn partial_checksum(frame: &[u8]) -> Option<VnetHdr> {
 /// reordered.
 ///
 /// The hash is not keyed, because a sender that provokes collisions only puts its own flows on the same source port.
+#[inline]
 pub fn flow_hash(frame: &[u8]) -> u32 {
     let mut hasher = FixedState::default().build_hasher();
     match Headers::parse(frame) {

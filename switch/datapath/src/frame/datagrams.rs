@@ -19,18 +19,21 @@ pub struct Datagrams<'a> {
 }
 
 impl<'a> Datagrams<'a> {
+    #[inline]
     pub fn one(slices: &'a [IoSlice<'a>]) -> Datagrams<'a> {
         let bytes = slices.iter().map(|slice| slice.len()).sum();
         Datagrams { slices, slices_each: slices.len().max(1), bytes_each: bytes, bytes }
     }
 
     /// Creates a batch in which each datagram is one slice.
+    #[inline]
     pub fn singles(slices: &'a [IoSlice<'a>]) -> Datagrams<'a> {
         let bytes = slices.iter().map(|slice| slice.len()).sum();
         Datagrams { slices, slices_each: 1, bytes_each: slices.first().map_or(0, |slice| slice.len()), bytes }
     }
 
     /// Creates a batch in which each datagram consists of two slices.
+    #[inline]
     pub fn pairs(slices: &'a [IoSlice<'a>]) -> Datagrams<'a> {
         let bytes = slices.iter().map(|slice| slice.len()).sum();
         let bytes_each = slices.iter().take(2).map(|slice| slice.len()).sum();
@@ -55,6 +58,7 @@ impl<'a> Datagrams<'a> {
         self.slices
     }
 
+    #[inline]
     pub fn each(&self) -> impl ExactSizeIterator<Item = &'a [IoSlice<'a>]> + use<'a> {
         self.slices.chunks(self.slices_each)
     }

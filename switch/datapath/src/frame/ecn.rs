@@ -30,6 +30,7 @@ impl Ecn {
     }
 
     /// Returns the ECN field of the IP packet in a frame.
+    #[inline]
     pub fn inside(frame: &[u8]) -> Ecn {
         let field = || {
             let (ethertype, at) = ip_header(frame)?;
@@ -42,11 +43,13 @@ impl Ecn {
 
     /// Returns whether a packet that arrived with this outer ECN field must be dropped. That is the case if the outer header is
     /// marked CE and the inner packet does not support ECN.
+    #[inline]
     pub fn refuses(self, frame: &[u8]) -> bool {
         self == Ecn::Ce && ip_header(frame).is_some() && Ecn::inside(frame) == Ecn::NotEct
     }
 
     /// Merges this outer ECN field into the IP header of a decapsulated frame (RFC 6040 section 4.2).
+    #[inline]
     pub fn leave_tunnel(self, frame: &mut [u8]) {
         let field = match (self, Ecn::inside(frame)) {
             (_, Ecn::NotEct | Ecn::Ce) | (Ecn::NotEct | Ecn::Ect0, _) | (Ecn::Ect1, Ecn::Ect1) => return,

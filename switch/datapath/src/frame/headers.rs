@@ -32,6 +32,7 @@ pub struct Headers {
 
 impl Headers {
     /// Locates the headers, or returns `None` if the frame has no complete IP header. The transport header is not validated.
+    #[inline]
     pub fn parse(frame: &[u8]) -> Option<Headers> {
         let (ethertype, network_at) = network_header(frame)?;
         let packet = frame.get(network_at..)?;
@@ -47,12 +48,14 @@ impl Headers {
     }
 
     /// Returns the packet length stated in the IP header, which may exceed the bytes in the frame.
+    #[inline]
     pub fn packet_bytes(&self, frame: &[u8]) -> usize {
         let ip = &frame[self.network_at..];
         let length = |at: usize| usize::from(u16::from_be_bytes([ip[at], ip[at + 1]]));
         if self.is_ipv6 { IPV6_HEADER_BYTES + length(4) } else { length(2) }
     }
 
+    #[inline]
     pub fn is_fragment(&self, frame: &[u8]) -> bool {
         const IPV6_FRAGMENT: u8 = 44;
         let ip = &frame[self.network_at..];
@@ -61,11 +64,13 @@ impl Headers {
     }
 
     /// Returns the source and destination IP addresses as one slice.
+    #[inline]
     pub fn addresses<'a>(&self, frame: &'a [u8]) -> &'a [u8] {
         let addresses = if self.is_ipv6 { 8..IPV6_HEADER_BYTES } else { 12..IPV4_HEADER_BYTES_MIN };
         &frame[self.network_at + addresses.start..self.network_at + addresses.end]
     }
 
+    #[inline]
     pub fn ends(&self, frame: &[u8]) -> [IpAddr; 2] {
         let addresses = self.addresses(frame);
         let (source, destination) = addresses.split_at(addresses.len() / 2);
@@ -83,6 +88,7 @@ pub(super) fn is_vlan(ethertype: u16) -> bool {
 }
 
 /// Skips up to two VLAN tags, and returns the EtherType and the offset of the network header.
+#[inline]
 pub fn network_header(frame: &[u8]) -> Option<(u16, usize)> {
     let mut at = ethernet::HEADER_BYTES;
     for _ in 0..3 {
@@ -97,6 +103,7 @@ pub fn network_header(frame: &[u8]) -> Option<(u16, usize)> {
 
 /// Parses an IPv4 header, and returns the same tuple as [`ipv6_headers`]. The routing header flag is always false, because IPv4
 /// has no such header (RFC 791 section 3.1).
+#[inline]
 fn ipv4_header(packet: &[u8]) -> Option<(u8, usize, bool)> {
     let header = packet.first_chunk::<IPV4_HEADER_BYTES_MIN>()?;
     let bytes = usize::from(header[0] & 0x0f) * 4;
@@ -131,6 +138,7 @@ fn ipv6_headers(packet: &[u8]) -> Option<(u8, usize, bool)> {
 }
 
 /// Returns the length of a TCP header from its data offset field (RFC 9293 section 3.1).
+#[inline]
 pub fn tcp_header_bytes(transport: &[u8]) -> Option<usize> {
     let header = transport.first_chunk::<TCP_HEADER_BYTES_MIN>()?;
     let bytes = usize::from(header[12] >> 4) * 4;

@@ -75,6 +75,7 @@ impl Probe {
     }
 
     /// Parses the inner frame of a VXLAN packet with the VNI 0 as a probe.
+    #[inline]
     pub fn read(frame: &[u8]) -> Option<Probe> {
         let (run_id, rest) = frame.strip_prefix(&BEGIN)?.split_first_chunk()?;
         let sender = NodeId(u64::from_be_bytes(*rest.first_chunk()?));
