@@ -49,12 +49,18 @@ endif
 .PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-compare bench-labs bench-applications bench-cluster bench-scale bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
+USER_TARGETS := demo test deb rpm tarball build install uninstall clean
+LIST_TARGETS = sed -n 's/^\([a-z0-9-]*\):.*\#\# \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 26
+
 help: ## list the targets
-	@sed -n 's/^\([a-z0-9-]*\):.*## \(.*\)/  make \1\t\2/p' $(MAKEFILE_LIST) | expand -t 26
+	@echo "Try and install vswitch:"
+	@for target in $(USER_TARGETS); do $(LIST_TARGETS) | grep "^  make $$target "; done
+	@printf '\nDevelop and measure vswitch:\n'
+	@$(LIST_TARGETS) | grep -v $(foreach target,$(USER_TARGETS),-e '^  make $(target) ')
 
 build: ## build release binaries of vswitchd, vswitch-shim, vswitchctl and the plugins
 	@packaging/setup build $(SETUP_CROSS)
-	@packaging/build $(CARGO) build --locked --release -p vswitch $(if $(CROSS),--target $(CROSS)-unknown-linux-gnu)
+	$(CARGO) build --locked --release -p vswitch $(if $(CROSS),--target $(CROSS)-unknown-linux-gnu)
 
 # `make demo` and `make test` share one build, whose profile favors a short build time. CI passes its own profile instead, and
 # in DEMO_PROGRAMS a directory with programs that are already built.
@@ -337,7 +343,7 @@ rpm: ## build RPM packages for Fedora, openSUSE and similar distributions
 tarball: ## build an archive of static binaries for any distribution
 	@[ -z "$(CROSS)" ] || { echo "static binaries cannot be cross-compiled: run 'make tarball' on an $(ARCH) machine" >&2; exit 1; }
 	@packaging/setup build static
-	@packaging/build $(CARGO) build --locked --release --target $(MUSL) -p vswitch
+	$(CARGO) build --locked --release --target $(MUSL) -p vswitch
 	@packaging/package tarball "$(CARGO_TARGET_DIR)/$(MUSL)/release" "$(PACKAGES)"
 
 clean: ## remove all build output
