@@ -329,11 +329,12 @@ install: ## install the output of `make build`; works with sudo (variables: PREF
 uninstall: ## stop the service and remove the installed files
 	@packaging/uninstall "$(DESTDIR)" "$(PREFIX)" "$(UNITDIR)"
 
+# By default, the debug package has only function names, which lintian would warn about.
 deb: ## build Debian and Ubuntu packages in target/packages; ARCH=arm64 builds them for arm64
 	@packaging/setup deb $(SETUP_CROSS)
 	@[ "$(PROGRAMS)" != "$(RELEASE)" ] || $(MAKE) --no-print-directory build
 	@made=$$(packaging/package deb "$(PROGRAMS)" "$(PACKAGES)") && echo "$$made" && \
-	  { ! command -v lintian >/dev/null || lintian --allow-root --fail-on error $$made; }
+	  { ! command -v lintian >/dev/null || lintian --allow-root --fail-on error --suppress-tags debug-file-with-no-debug-symbols $$made; }
 
 rpm: ## build RPM packages for Fedora, openSUSE and similar distributions
 	@packaging/setup rpm $(SETUP_CROSS)
