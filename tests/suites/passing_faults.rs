@@ -78,7 +78,7 @@ fn a_replica_leaves_dns_only_while_frames_do_not_reach_it() {
     expect(&site, &[1], &[1, 2]);
     for command in [&["cluster", "health"][..], &["doctor"]] {
         let warning =
-            "clients avoid the replicas on node host2, because VXLAN packets (UDP port 4789) get no reply";
+            "clients avoid the replicas on host2, because VXLAN packets (UDP port 4789) get no reply";
         wait_until(warning, || site.lab(0).ctl(command).stdout, |shown| shown.contains(warning));
     }
 

@@ -149,7 +149,7 @@ impl Trial {
             let reached: Vec<UdpSocket> = hosts.iter().map(|at| sockets[*at].try_clone().unwrap()).collect();
             wait_for_traffic(&reached, "the fault");
             if hosts.len() < sockets.len() {
-                let warning = format!("the replicas on node host{host}, because");
+                let warning = format!("the replicas on host{host}, because");
                 wait_until(
                     &warning,
                     || self.site.lab(hosts[0]).ctl(&["cluster", "health"]).stdout,

@@ -5,13 +5,14 @@ use std::sync::Arc;
 use std::sync::atomic::Ordering;
 use std::time::Duration;
 
-use tokio::task::{JoinSet, spawn_blocking};
+use tokio::task::JoinSet;
 use tokio::time::{Instant, sleep};
 use vswitch_proto::command::{NodeInfo, SharedChange};
 use vswitch_proto::id::{NodeId, RequestId};
 use vswitch_state::peers::nat_flag::{
     Action, Facts, InboundProbes, LEADERLESS_TIMEOUT, NatFlag, POLL_INTERVAL,
 };
+use vswitch_sys::task::spawn_blocking;
 
 use super::ClusterHandle;
 use super::address::Mobility;

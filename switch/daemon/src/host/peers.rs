@@ -14,7 +14,7 @@ use vswitch_proto::id::NodeId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_state::Snapshot;
 use vswitch_state::peers::{Action, Hints, Reason, Settings};
-use vswitch_sys::lock;
+use vswitch_sys::{lock, task};
 
 use crate::shared::{Daemon, blocking, random_bytes, silent_nodes};
 
@@ -107,7 +107,7 @@ impl Driver {
             }
             Action::Query { node, leases } => {
                 let daemon = Arc::clone(daemon);
-                tokio::spawn(async move {
+                task::spawn(async move {
                     let answer = query::ask(&daemon, node, leases).await;
                     if lock(&daemon.peers.table).observe_answer(Instant::now(), node, answer) {
                         daemon.peers.changed.notify_one();
@@ -127,7 +127,7 @@ impl Driver {
 
         let view = seen.view();
         outages.leases.extend(local::without_interface(daemon, view).map(|id| (view.me, id)));
-        outages.ready.extend(local::services(view).filter(|id| !daemon.peers.is_unhealthy(id)));
+        outages.ready.extend(local::ready(daemon, view));
 
         let lost_nodes = outages.nodes();
         if lost_nodes != seen.outages.nodes() {

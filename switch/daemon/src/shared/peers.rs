@@ -5,7 +5,7 @@ use std::sync::Mutex;
 use std::time::Instant;
 
 use tokio::sync::Notify;
-use vswitch_proto::id::{EndpointId, NodeId};
+use vswitch_proto::id::{ContainerId, NodeId};
 use vswitch_state::peers::PeerTable;
 use vswitch_sys::lock;
 
@@ -15,7 +15,7 @@ pub struct Peers {
     /// Notified when the table should be polled.
     pub changed: Notify,
     /// The Docker endpoints whose containers have the health status `starting` or `unhealthy`.
-    unhealthy: Mutex<BTreeSet<EndpointId>>,
+    unhealthy: Mutex<BTreeSet<ContainerId>>,
 }
 
 impl Peers {
@@ -27,12 +27,12 @@ impl Peers {
         }
     }
 
-    pub fn set_unhealthy(&self, endpoints: BTreeSet<EndpointId>) {
+    pub fn set_unhealthy(&self, endpoints: BTreeSet<ContainerId>) {
         *lock(&self.unhealthy) = endpoints;
         self.changed.notify_one();
     }
 
-    pub fn is_unhealthy(&self, endpoint: &EndpointId) -> bool {
+    pub fn is_unhealthy(&self, endpoint: &ContainerId) -> bool {
         lock(&self.unhealthy).contains(endpoint)
     }
 }

@@ -14,11 +14,10 @@ pub fn publishers(view: View<'_>) -> impl Iterator<Item = &Container> {
         .filter(|container| container.ports.iter().any(|port| port.mode == PublishMode::Cluster))
 }
 
-/// Returns the endpoints of the containers that have cluster-wide ports.
-pub fn services(view: View<'_>) -> impl Iterator<Item = EndpointId> {
-    publishers(view)
-        .flat_map(move |container| view.local.endpoints_of(&container.id))
-        .map(|endpoint| endpoint.id)
+/// Returns the endpoints of the containers that have cluster-wide ports, unless their health checks are not passing.
+pub fn ready(daemon: &Daemon, view: View<'_>) -> Vec<EndpointId> {
+    let healthy = publishers(view).filter(|container| !daemon.peers.is_unhealthy(&container.id));
+    healthy.flat_map(|container| view.local.endpoints_of(&container.id)).map(|endpoint| endpoint.id).collect()
 }
 
 /// Returns the endpoints in overlay networks that the state lists although their interfaces do not exist. After a reboot, the endpoints
@@ -29,7 +28,7 @@ pub fn without_interface(daemon: &Daemon, view: View<'_>) -> impl Iterator<Item 
 
     let mut missing = Vec::new();
     for (container, _) in view.local.owned_endpoints() {
-        // The interface of a newer container may still be in the making.
+        // The interface of a newer container may not have been created yet.
         let is_from_before = container.started_at_ms.is_some_and(|at| at < daemon_started_at_ms);
         for endpoint in view
             .local

@@ -94,8 +94,10 @@ fn gone(daemon: &Daemon, known: Option<Leases>) -> BTreeSet<EndpointId> {
 
 fn unhealthy(daemon: &Daemon) -> BTreeSet<EndpointId> {
     let seen = daemon.recorded_snapshot();
-    let leases = seen.shared.leases_of(seen.view().me).map(|lease| lease.endpoint);
-    leases.filter(|id| daemon.peers.is_unhealthy(id)).take(LEASES_MAX).collect()
+    let containers = seen.local.containers().filter(|container| daemon.peers.is_unhealthy(&container.id));
+    let endpoints =
+        containers.flat_map(|container| seen.local.endpoints_of(&container.id)).map(|endpoint| endpoint.id);
+    endpoints.filter(|id| seen.shared.lease(id).is_some()).take(LEASES_MAX).collect()
 }
 
 #[cfg(test)]

@@ -32,10 +32,8 @@ pub fn warning(daemon: &Daemon, seen: &Snapshot, withheld: &BTreeSet<(Reason, No
     }
 
     let view = seen.view();
-    let mut unhealthy = local::publishers(view).filter(|container| {
-        view.local.endpoints_of(&container.id).any(|endpoint| daemon.peers.is_unhealthy(&endpoint.id))
-            && view.shares_port(container)
-    });
+    let mut unhealthy = local::publishers(view)
+        .filter(|container| daemon.peers.is_unhealthy(&container.id) && view.shares_port(container));
     if let Some(first) = unhealthy.next() {
         parts.push(match unhealthy.count() {
             0 => format!("the shared ports of container {}, because its health check is not passing", first.name),

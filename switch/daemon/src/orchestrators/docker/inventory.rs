@@ -156,7 +156,7 @@ async fn follow(
     // Read the state first, so that a network created in the meantime is not considered missing.
     let state = docker.control.state();
     let mut inventory = engine.inventory(nameless).await?;
-    docker.control.daemon.peers.set_unhealthy(inventory.unhealthy.clone());
+    docker.control.daemon.peers.set_unhealthy(inventory.unhealthy.iter().map(super::container_of).collect());
     known.members.append(&mut inventory.inspected);
     known.members.retain(|endpoint, _| inventory.endpoints.contains_key(endpoint));
     docker.control.host.docker_dns.set_directory(directory(&known.members, &inventory));
