@@ -119,7 +119,7 @@ pub(super) fn build(
             mount::make_all_read_only().step("make the host's files read-only")?;
             hide(&sources.hidden, warn)?;
             volumes.make_missing_points(warn)?.seal().step("make the new mount points read-only")?;
-            detach_host_system_mounts();
+            detach_host_sys();
         }
         Some(root) => enter(&path_in(root), &sources.hidden)?,
     }
@@ -183,17 +183,15 @@ fn lock_mounts(users: &UserNs) -> Result<(), MountError> {
     unshare(CloneFlags::CLONE_NEWNS).step("lock the mounts")
 }
 
-/// Removes the host's /proc, /sys and /dev with their submounts. If they were only covered, /proc/mounts would still list them, and
-/// programs such as `ip vrf exec` would try to use them.
-fn detach_host_system_mounts() {
-    // In a user namespace, these mounts are locked, and the kernel needs them to allow a new proc or sysfs.
+/// Removes the host's /sys with its submounts. If it were only covered, /proc/mounts would still list the host's cgroups, and programs
+/// such as `ip vrf exec` would try to use them. /proc and /dev are only covered, because each unmount waits for an RCU grace period.
+fn detach_host_sys() {
+    // In a user namespace, this mount is locked, and the kernel needs it to allow a new sysfs.
     if is_in_user_namespace() {
         return;
     }
 
-    for point in ["/proc", "/sys", "/dev"] {
-        while umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok() {}
-    }
+    while umount2("/sys", MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok() {}
 }
 
 /// Mounts /proc, /sys and an empty /dev.
