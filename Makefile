@@ -301,13 +301,15 @@ bench-impairments: ## compare impaired links with their settings and with publis
 	$(LAB) $(RELEASE)/vswitch-perf impairments $(BENCH_ARGS)
 
 # The simulator runs separately, so that it does not compete with the traffic tests for CPU time.
-soak: ## run the combination, Linux comparison, traffic, power failure and cluster soak tests for SECONDS (600) each, and test all sizes and offloads
+soak: ## run the combination, Linux comparison, passing faults, traffic, power failure and cluster soak tests for SECONDS (600) each, and test all sizes and offloads
 	@packaging/setup test
 	$(CARGO) build --locked --release --workspace --bins
 	SOAK_SECONDS=$(SECONDS) $(LAB) $(CARGO) test --locked --offline --release -p vswitch-tests \
 	  --test quick --test suites soak_ -- --ignored --nocapture --test-threads 1 --skip simulator::
 	SOAK_SECONDS=$(SECONDS) $(CARGO) test --locked --release -p vswitch-tests --test suites soak_simulator \
 	  -- --ignored --nocapture
+	first=$$(date +%s)0; PEERS_SEEDS=$$first..$$((first + 10 * $(SECONDS))) \
+	  $(CARGO) test --locked --release -p vswitch-state --features testing --test peers random
 
 # New inputs go to the target directory, to keep the committed corpus small.
 fuzz: ## fuzz each target for FUZZ_SECONDS (needs nightly Rust and cargo-fuzz)
