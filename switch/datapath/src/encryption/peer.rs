@@ -196,13 +196,14 @@ impl Peer {
         if self.entries.len() == ASSOCIATIONS_MAX {
             let unconfirmed = self.associations().filter(|association| !association.is_confirmed()).count();
             // Two confirmed associations are kept, since the nodes may send with different ones. Among the unconfirmed ones, the
-            // peer can be sending only with one that this node called for.
+            // peer can be sending only with one that this node called for. New ones stay, or simultaneous calls would undo each other.
             let rank = |entry: &Entry| {
                 let is_confirmed = entry.association.is_confirmed();
                 let may_be_confirmed_by_peer = !is_confirmed && entry.association.role == Role::Caller;
                 (
                     self.is_current(entry),
                     is_confirmed == (unconfirmed >= 2),
+                    entry.awaits_confirmation(now),
                     may_be_confirmed_by_peer,
                     entry.used_at,
                 )
