@@ -111,13 +111,13 @@ fn with_fixed_keys(has_aes: bool) -> Pair {
 #[test]
 fn packets_match_the_test_vectors() {
     let aes = [
-        "0100000022222222200000000000000024bc9d953851ec3925eec0b9ebd3052f70d563f9d24393be9298",
-        "010000001111111120000000000000000c84b305ecbdb24afe8036268bd2669a3c65b2b93a47184cd94d",
+        "0100000022222222200000000000000024bc9d953851ec3925eede93818299708efd5ad506de87d214c3f4",
+        "010000001111111120000000000000000c84b305ecbdb24afe80b5658f41a922af3ab07840793d105a4591",
         "0100000022222222050000000000000147d85614976842db19b7984f572dd0767edf8056ac84",
     ];
     let chacha = [
-        "01000000222222222000000000000000d1265f6a9d405e143a1791a67dbf49781f27d6fec10fb5a472fb",
-        "01000000111111112000000000000000b8c28c966f48d617d745eee8ec5c80661bc3ac30e66609fa3147",
+        "01000000222222222000000000000000d1265f6a9d405e143a17f7ffea7698ace9d6638b3934ad607042fb",
+        "01000000111111112000000000000000b8c28c966f48d617d745599a8aba8266d9db0e664470999a29628f",
         "01000000222222220500000000000001b3cffaaa5d667d0fcbb74034038c95887dbbaaf17628",
     ];
     for (has_aes, expected) in [(true, aes), (false, chacha)] {
@@ -127,6 +127,28 @@ fn packets_match_the_test_vectors() {
         let packets = [pair.request.clone(), reply, pair.send(5, b"second")];
         let hex = |packet: Vec<u8>| packet.iter().map(|byte| format!("{byte:02x}")).collect::<String>();
         assert_eq!(packets.map(hex), expected);
+    }
+}
+
+#[test]
+fn the_shorter_echoes_of_version_0_5_confirm_keys() {
+    let aes = [
+        "0100000022222222200000000000000024bc9d953851ec3925eec0b9ebd3052f70d563f9d24393be9298",
+        "010000001111111120000000000000000c84b305ecbdb24afe8036268bd2669a3c65b2b93a47184cd94d",
+    ];
+    let chacha = [
+        "01000000222222222000000000000000d1265f6a9d405e143a1791a67dbf49781f27d6fec10fb5a472fb",
+        "01000000111111112000000000000000b8c28c966f48d617d745eee8ec5c80661bc3ac30e66609fa3147",
+    ];
+    let bytes = |hex: &str| -> Vec<u8> {
+        (0..hex.len()).step_by(2).map(|at| u8::from_str_radix(&hex[at..at + 2], 16).unwrap()).collect()
+    };
+
+    for (has_aes, [request, reply]) in [(true, aes), (false, chacha)] {
+        let pair = with_fixed_keys(has_aes);
+        assert_eq!(pair.receive(&bytes(request)).replies.len(), 1);
+        assert_eq!(receive(&pair.one, pair.now, &bytes(reply), None), Received::default());
+        assert_eq!(pair.receive(&pair.send(5, b"frame")).frames, [b"frame"]);
     }
 }
 
@@ -213,7 +235,7 @@ fn a_frame_is_never_taken_for_an_echo() {
 
 #[test]
 fn keys_stop_at_their_limits_without_the_control_plane() {
-    let pair = Pair::new(Limits { bytes_max: 42 + 3 * 100, ..Limits::default() }, true);
+    let pair = Pair::new(Limits { bytes_max: 43 + 3 * 100, ..Limits::default() }, true);
     let (packet, end) = (pair.send(0, &[8; 68]), pair.now + Duration::from_secs(24 * 3600));
     assert_eq!(encrypt(&pair.one, end, 2, 0, b"x"), Err(SendError::NoKey));
     assert_eq!(receive(&pair.two, end, &packet, None), rejected(NoKey));
