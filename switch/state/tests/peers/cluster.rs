@@ -220,7 +220,7 @@ impl Cluster {
 
         match daemon.flag.poll(self.now, shared, &facts) {
             Some(nat_flag::Action::AskLeader) => {
-                daemon.flag.observe_check(self.now, reaches_leader && !facts.has_leader)
+                daemon.flag.observe_check(self.now, reaches_leader && !facts.has_leader);
             }
             Some(nat_flag::Action::AskRelays) => {
                 let mut relays = self.relays(at);
@@ -267,7 +267,7 @@ impl Cluster {
                     );
                 }
                 Action::Query { node, .. } => {
-                    self.timeouts.push((now + CALL_TIMEOUT, at, index(node), Unanswered::Query))
+                    self.timeouts.push((now + CALL_TIMEOUT, at, index(node), Unanswered::Query));
                 }
                 Action::PollKeyring => self.nodes[at].daemon.poll_keyring_at = now,
             }
@@ -312,7 +312,7 @@ impl Cluster {
             let daemon = &mut self.nodes[caller].daemon;
             match call {
                 Unanswered::Keys(request) => {
-                    daemon.keyring.finish_call(now, id(callee), &request, Err("timeout".into()))
+                    daemon.keyring.finish_call(now, id(callee), &request, Err("timeout".into()));
                 }
                 Unanswered::Query => _ = daemon.table.observe_answer(now, id(callee), None),
             }

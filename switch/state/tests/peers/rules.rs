@@ -130,7 +130,7 @@ impl Run<'_> {
         let Cluster { underlay, nodes, fleet, .. } = &mut self.cluster;
         match fault {
             Fault::Block(from, to, ports) => {
-                underlay.blocked.extend(ports.iter().map(|port| (from, to, *port)))
+                underlay.blocked.extend(ports.iter().map(|port| (from, to, *port)));
             }
             Fault::BlockAll(to, ports) => {
                 underlay.blocked.extend(
@@ -145,7 +145,7 @@ impl Run<'_> {
                 nodes[host].is_running = false;
             }
             Fault::StopReplicas(host) => {
-                nodes[host].gone = fleet.shared.leases_of(id(host)).map(|lease| lease.endpoint).collect()
+                nodes[host].gone = fleet.shared.leases_of(id(host)).map(|lease| lease.endpoint).collect();
             }
             Fault::Travel(host) => {
                 underlay.hosts[host].ip = [192, 168, 1, 10 + host as u8].into();
