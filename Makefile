@@ -58,9 +58,13 @@ help: ## list the targets
 	@printf '\nDevelop and measure vswitch:\n'
 	@$(LIST_TARGETS) | grep -v $(foreach target,$(USER_TARGETS),-e '^  make $(target) ')
 
+# Limits a release build to as many compilers as the memory allows. The largest needs about 2 GiB, and each further one 1.2 GiB.
+RELEASE_JOBS = $(or $(CARGO_BUILD_JOBS),$(shell awk -v cpus=$$(nproc) \
+  '/^MemAvailable:/ { jobs = int(($$2 / 1024 - 800) / 1200); print (jobs < 1 ? 1 : jobs > cpus ? cpus : jobs) }' /proc/meminfo),1)
+
 build: ## build release binaries of vswitchd, vswitch-shim, vswitchctl and the plugins
 	@packaging/setup build $(SETUP_CROSS)
-	$(CARGO) build --locked --release -p vswitch $(if $(CROSS),--target $(CROSS)-unknown-linux-gnu)
+	$(CARGO) build --locked --release -j $(RELEASE_JOBS) -p vswitch $(if $(CROSS),--target $(CROSS)-unknown-linux-gnu)
 
 # `make demo` and `make test` share one build, whose profile favors a short build time. CI passes its own profile instead, and
 # in DEMO_PROGRAMS a directory with programs that are already built.
@@ -346,7 +350,7 @@ rpm: ## build RPM packages for Fedora, openSUSE and similar distributions
 tarball: ## build an archive of static binaries for any distribution
 	@[ -z "$(CROSS)" ] || { echo "static binaries cannot be cross-compiled: run 'make tarball' on an $(ARCH) machine" >&2; exit 1; }
 	@packaging/setup build static
-	$(CARGO) build --locked --release --target $(MUSL) -p vswitch
+	$(CARGO) build --locked --release -j $(RELEASE_JOBS) --target $(MUSL) -p vswitch
 	@packaging/package tarball "$(CARGO_TARGET_DIR)/$(MUSL)/release" "$(PACKAGES)"
 
 clean: ## remove all build output
