@@ -21,7 +21,7 @@ use crate::shared::{Daemon, blocking, random_bytes, silent_nodes};
 /// Minimum time between two rounds. After a change of the state, a round reads all leases.
 const PAUSE: Duration = Duration::from_millis(100);
 
-/// What one round leaves for the next.
+/// The state that is kept between rounds.
 #[derive(Default)]
 struct Driver {
     /// Random ID of this daemon's VXLAN echo requests.

@@ -13,7 +13,7 @@ const REPEAT_DELAY: Duration = Duration::from_secs(2);
 /// Time after which the last answer of a peer that does not answer is forgotten. Its containers may have recovered.
 const ANSWER_LIFETIME: Duration = Duration::from_secs(45);
 
-/// What a node says about its own replicas.
+/// A node's report about its own replicas.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(default)]
 pub struct ReplicaStatus {

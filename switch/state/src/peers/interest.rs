@@ -9,7 +9,7 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 use super::Settings;
 use crate::View;
 
-/// What this node needs to know about another node.
+/// The facts about another node that decide which of its paths are probed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Interest {
     /// The encapsulations of the node's containers that this node can send.

@@ -22,7 +22,7 @@ pub fn index(node: NodeId) -> usize {
     node.0 as usize - 1
 }
 
-/// What a restart loses.
+/// The state that a restart loses.
 pub struct Daemon {
     pub keyring: Keyring,
     pub keys: KeyTable,

@@ -24,7 +24,7 @@ struct Run<'a> {
     cluster: Cluster,
     /// All flows that work without faults.
     flows: Vec<Flow>,
-    /// What each node resolves without faults.
+    /// The replicas that each node resolves without faults.
     replicas: Vec<BTreeSet<(Encapsulation, usize)>>,
     /// The episode and the second, for the message of a failure.
     position: (usize, u32),

@@ -8,7 +8,7 @@ pub const ENCRYPTED_PORT: u16 = 7946;
 pub const VXLAN_PORT: u16 = 4789;
 /// A source port on which nothing is received.
 pub const SENDING_PORT: u16 = 50_000;
-/// What a router adds to a source port.
+/// The number that a router adds to a source port.
 const PORT_OFFSET: u16 = 1000;
 /// Time after which a firewall or a router forgets a UDP flow that its host does not use.
 const FLOW_TIMEOUT: Duration = Duration::from_secs(30);
