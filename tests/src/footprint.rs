@@ -58,13 +58,11 @@ impl Footprint {
         let links = descriptors.iter().filter_map(|fd| fs::read_link(fd).ok());
         footprint.descriptors = links.filter(|to| is_container_resource(to)).collect();
         // A daemon that stops without containers removes its fabric, and the next daemon creates another.
-        let fabric =
-            fs::metadata(lab.path(FABRIC)).map(|file| PathBuf::from(format!("net:[{}]", file.ino()))).ok();
-        footprint
-            .descriptors
-            .iter_mut()
-            .filter(|to| Some(&**to) == fabric.as_ref())
-            .for_each(|to| *to = FABRIC.into());
+        for pin in [FABRIC.to_owned(), format!("/proc/{daemon}/root{DATA_DIR}/wires.netns")] {
+            let Ok(file) = fs::metadata(lab.path(pin)) else { continue };
+            let fabric = PathBuf::from(format!("net:[{}]", file.ino()));
+            footprint.descriptors.iter_mut().filter(|to| **to == fabric).for_each(|to| *to = FABRIC.into());
+        }
         footprint.descriptors.sort();
         for directory in [PathBuf::from("/run"), Path::new(DATA_DIR).join("containers")] {
             add_files(&lab.path(directory), &mut footprint.files);

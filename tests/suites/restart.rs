@@ -136,6 +136,10 @@ fn churn(lab: &Lab, thread: usize) {
 fn killed_in_the_middle_of_many_changes_it_stays_consistent() {
     let mut lab = Lab::new();
     let before = Footprint::of(&lab);
+    // Without a running container, a rootless daemon's namespaces end with it.
+    lab.kill9();
+    lab.start();
+
     for round in 0..3 {
         lab.ok(&["network", "create", "net"]);
         thread::scope(|scope| {
