@@ -9,6 +9,7 @@
 //! Functions return a [`NetlinkError`] that names the failed request and the kernel's error.
 #![forbid(unsafe_code)]
 
+use std::collections::BTreeMap;
 use std::io;
 use std::net::IpAddr;
 
@@ -349,17 +350,40 @@ pub fn routes_beside(
     ns: &NetNs,
     is_left_out: impl Fn(&Link) -> bool + Send,
 ) -> Result<Vec<IpNet>, NetlinkError> {
-    visit(ns, async |handle| {
-        let links = list_links(&handle).await?;
-        let left_out: Vec<u32> = links.into_iter().filter(is_left_out).map(|link| link.index).collect();
-        let routes = list_all_routes(&handle).await?;
-        let leads_there = |route| interface_of(route).is_some_and(|index| left_out.contains(&index));
-        let mut prefixes: Vec<_> =
-            routes.iter().filter(|route| !leads_there(route)).filter_map(occupied_prefix).collect();
-        prefixes.sort_unstable();
-        prefixes.dedup();
-        Ok(prefixes)
-    })
+    visit(ns, async |handle| routed_prefixes(&handle, is_left_out).await)
+}
+
+/// Like [`routes_beside`], for the namespace of the calling thread. It needs no thread of its own, so an async task must not call it.
+pub fn own_routes_beside(is_left_out: impl Fn(&Link) -> bool) -> Result<Vec<IpNet>, NetlinkError> {
+    connect(async |handle| routed_prefixes(&handle, is_left_out).await)
+}
+
+async fn routed_prefixes(
+    handle: &Handle,
+    is_left_out: impl Fn(&Link) -> bool,
+) -> Result<Vec<IpNet>, NetlinkError> {
+    let mut by_interface: BTreeMap<Option<u32>, Vec<IpNet>> = BTreeMap::new();
+    for route in list_all_routes(handle).await? {
+        if let Some(prefix) = occupied_prefix(&route) {
+            by_interface.entry(interface_of(&route)).or_default().push(prefix);
+        }
+    }
+
+    // An interface is slow to parse, and most interfaces of a container host have no route.
+    let mut prefixes = Vec::new();
+    for (interface, routed) in by_interface {
+        let link = match interface {
+            Some(index) => find_at(handle, index).await?,
+            None => None,
+        };
+        if !link.is_some_and(|link| is_left_out(&link)) {
+            prefixes.extend(routed);
+        }
+    }
+
+    prefixes.sort_unstable();
+    prefixes.dedup();
+    Ok(prefixes)
 }
 
 /// Runs a series of requests inside a namespace.
@@ -367,16 +391,18 @@ fn visit<T: Send>(
     ns: &NetNs,
     conversation: impl AsyncFnOnce(Handle) -> Result<T, NetlinkError> + Send,
 ) -> Result<T, NetlinkError> {
-    let inside = || {
-        let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(NetlinkError::Socket)?;
-        runtime.block_on(async {
-            let (connection, handle, _) = rtnetlink::new_connection_with_socket::<Lenient<RequestSocket>>()
-                .map_err(NetlinkError::Socket)?;
-            tokio::spawn(connection);
-            conversation(handle).await
-        })
-    };
-    ns.run(inside).map_err(NetlinkError::Namespace)?
+    ns.run(|| connect(conversation)).map_err(NetlinkError::Namespace)?
+}
+
+/// Runs a series of requests in the namespace of the calling thread.
+fn connect<T>(conversation: impl AsyncFnOnce(Handle) -> Result<T, NetlinkError>) -> Result<T, NetlinkError> {
+    let runtime = tokio::runtime::Builder::new_current_thread().build().map_err(NetlinkError::Socket)?;
+    runtime.block_on(async {
+        let (connection, handle, _) = rtnetlink::new_connection_with_socket::<Lenient<RequestSocket>>()
+            .map_err(NetlinkError::Socket)?;
+        tokio::spawn(connection);
+        conversation(handle).await
+    })
 }
 
 /// Builds a request that lists interfaces without their statistics, which are slower to read than all other attributes together.

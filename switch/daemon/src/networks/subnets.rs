@@ -13,7 +13,6 @@ use crate::shared::{blocking, error, rejected};
 use vswitch_netlink as netlink;
 use vswitch_state::default_pools::{self, Choice, DefaultPool};
 use vswitch_state::{Network, Pool, Rejected, Snapshot, State};
-use vswitch_sys::netns::NetNs;
 
 /// Returns the prefixes that this host has routes to, or an empty list if the routes cannot be read.
 pub async fn routes() -> Vec<IpNet> {
@@ -27,11 +26,7 @@ pub async fn routes() -> Vec<IpNet> {
 
 /// Reads the prefixes that this host has routes to, excluding routes through its own vswitch interfaces.
 pub async fn read_routes() -> Result<Vec<IpNet>, String> {
-    blocking(|| {
-        let here = NetNs::current().map_err(|e| e.to_string())?;
-        netlink::routes_beside(&here, host_endpoint::is_host_interface).map_err(|e| e.to_string())
-    })
-    .await
+    blocking(|| netlink::own_routes_beside(host_endpoint::is_host_interface).map_err(|e| e.to_string())).await
 }
 
 pub async fn complete(
