@@ -345,6 +345,8 @@ mod tests {
             assert_eq!((share_ppm(text), Percent(ppm).to_string().as_str()), (Ok(ppm), text));
         }
         assert_eq!(share_ppm("10"), Ok(100_000));
+        assert_eq!(share_ppm("0.30000000000000004%"), Ok(3_000));
+        assert_eq!(time_us("33.333333333333336ms"), Ok(33_333));
         for text in ["", "%", "-1%", "100.1%", "a", "1%%"] {
             assert!(share_ppm(text).is_err(), "{text}");
         }

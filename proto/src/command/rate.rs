@@ -22,8 +22,8 @@ const UNITS: [(&str, u64); 5] =
 /// Minimum rate, at which a 1500-byte frame takes 12 seconds. A lower value most likely means that the unit was omitted.
 const BITS_PER_S_MIN: u64 = 1_000;
 
-/// Maximum number of decimal places.
-const DIGITS_MAX: usize = 9;
+/// Number of decimal places that are read. Further ones cannot change the rounded result.
+const DIGITS_MAX: usize = 18;
 
 /// Reason why a rate cannot be parsed.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -66,16 +66,19 @@ impl FromStr for Rate {
     }
 }
 
-/// Parses a decimal number and multiplies it by a factor. The result is rounded down.
+/// Parses a decimal number and multiplies it by a factor. The result is rounded to the nearest integer.
 pub(super) fn scaled(number: &str, factor: u64) -> Option<u64> {
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let is_number = |text: &str| !text.is_empty() && text.bytes().all(|byte| byte.is_ascii_digit());
-    if !is_number(whole) || !is_number(fraction) || fraction.len() > DIGITS_MAX {
+    if !is_number(whole) || !is_number(fraction) {
         return None;
     }
-    let (whole, parts): (u64, u64) = (whole.parse().ok()?, fraction.parse().ok()?);
-    let part = u128::from(factor) * u128::from(parts) / 10_u128.pow(fraction.len() as u32);
-    whole.checked_mul(factor)?.checked_add(part as u64)
+
+    let fraction = &fraction[..fraction.len().min(DIGITS_MAX)];
+    let numerator: u128 = fraction.parse().ok()?;
+    let denominator = 10_u128.pow(fraction.len() as u32);
+    let part = (u128::from(factor) * numerator + denominator / 2) / denominator;
+    whole.parse::<u64>().ok()?.checked_mul(factor)?.checked_add(part as u64)
 }
 
 impl fmt::Display for Rate {
@@ -105,6 +108,8 @@ mod tests {
             ("1000000", 1_000_000, "1mbit"),
             ("1234bit", 1_234, "1234bit"),
             ("64kbit", 64_000, "64kbit"),
+            ("1.0764169265mbit", 1_076_417, "1076417bit"),
+            ("0.29999999999999999999999999999999999999999993gbit", 300_000_000, "300mbit"),
             ("0", 0, "0"),
         ] {
             let rate: Rate = text.parse().unwrap();
