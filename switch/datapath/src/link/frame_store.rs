@@ -1,52 +1,58 @@
 //! The memory for the frames that impaired links hold. Frames are stored back to back in chunks, so that holding one does not
-//! allocate.
+//! allocate. The size of a new chunk follows the bytes that its link holds, so that thousands of links can each hold a few frames.
 
 use std::collections::VecDeque;
 use std::ops::Range;
 
 use crate::frame;
 
-/// Size of a chunk, which holds at least three frames of the maximum size.
-const CHUNK_BYTES: usize = 256 << 10;
-const _: () = assert!(CHUNK_BYTES >= 3 * frame::BUFFER_BYTES);
+/// The sizes of chunks are the powers of two in this range. The largest holds at least three frames of the maximum size.
+const CHUNK_BYTES_MIN: usize = 2 << 10;
+const CHUNK_BYTES_MAX: usize = 256 << 10;
+const _: () = assert!(CHUNK_BYTES_MAX >= 3 * frame::BUFFER_BYTES);
 
-/// Maximum number of frames per chunk. This limits the memory used for their metadata.
-const CHUNK_FRAMES_MAX: usize = 2048;
+const CHUNK_SIZES: usize = size_index(CHUNK_BYTES_MAX) + 1;
 
-/// Maximum number of chunks per link (32 MiB).
-const CHUNKS_MAX: usize = 128;
+/// A smaller frame counts as this many bytes. This limits the memory used for the frames' metadata.
+const FRAME_BYTES_MIN: usize = 128;
 
-/// Maximum number of empty chunks that are kept for reuse.
-const SPARE_MAX: usize = 4;
+/// A link whose chunks have this total size gets no further one.
+const LINK_BYTES_MAX: usize = 32 << 20;
+
+/// Maximum total size of the empty chunks of one size that are kept for reuse.
+const SPARE_BYTES_MAX: usize = 1 << 20;
+
+const fn size_index(chunk_bytes: usize) -> usize {
+    (chunk_bytes / CHUNK_BYTES_MIN).ilog2() as usize
+}
 
 /// A memory pool for queued frames, shared by several links.
 #[derive(Debug)]
 pub struct FrameMemory {
-    /// Number of chunks that may still be allocated.
+    /// Number of bytes that links may still take.
     left: usize,
-    spare: Vec<Vec<u8>>,
+    spare: [Vec<Vec<u8>>; CHUNK_SIZES],
 }
 
 impl FrameMemory {
     /// Creates a pool with a budget of `bytes`. The memory is allocated on demand.
     pub fn new(bytes: usize) -> FrameMemory {
-        FrameMemory { left: bytes / CHUNK_BYTES, spare: Vec::new() }
+        FrameMemory { left: bytes, spare: Default::default() }
     }
 
-    fn take(&mut self) -> Option<Vec<u8>> {
-        if let Some(spare) = self.spare.pop() {
-            return Some(spare);
-        }
-        self.left = self.left.checked_sub(1)?;
-        Some(Vec::with_capacity(CHUNK_BYTES))
+    fn take(&mut self, size: usize) -> Option<Chunk> {
+        self.left = self.left.checked_sub(size)?;
+        let bytes = self.spare[size_index(size)].pop().unwrap_or_else(|| Vec::with_capacity(size));
+        Some(Chunk { bytes, size, added: 0, removed: 0 })
     }
 
-    fn give_back(&mut self, mut bytes: Vec<u8>) {
-        if self.spare.len() == SPARE_MAX {
-            self.left += 1;
-        } else {
+    fn give_back(&mut self, Chunk { mut bytes, size, .. }: Chunk) {
+        self.left += size;
+
+        let spare = &mut self.spare[size_index(size)];
+        if spare.len() * size < SPARE_BYTES_MAX {
             bytes.clear();
-            self.spare.push(bytes);
+            spare.push(bytes);
         }
     }
 }
@@ -57,13 +63,22 @@ pub(super) struct FrameStore {
     chunks: VecDeque<Chunk>,
     /// Number of chunks that were freed, which is also the number of the oldest chunk.
     freed: usize,
+    chunk_bytes: usize,
+    frame_bytes: usize,
 }
 
 #[derive(Debug)]
 struct Chunk {
     bytes: Vec<u8>,
+    size: usize,
     added: usize,
     removed: usize,
+}
+
+impl Chunk {
+    fn has_room(&self, frame_bytes: usize) -> bool {
+        self.bytes.len() + frame_bytes <= self.size && self.added < self.size / FRAME_BYTES_MIN
+    }
 }
 
 /// The position of a frame in a [`FrameStore`].
@@ -82,12 +97,17 @@ impl Slot {
 impl FrameStore {
     /// Copies a frame into the store. Returns `None` if the link or the pool has no memory left.
     pub(super) fn add(&mut self, raw: &[u8], memory: &mut FrameMemory) -> Option<Slot> {
-        let has_room =
-            |chunk: &Chunk| chunk.bytes.len() + raw.len() <= CHUNK_BYTES && chunk.added < CHUNK_FRAMES_MAX;
-        if !self.chunks.back().is_some_and(has_room) {
-            let bytes = if self.chunks.len() < CHUNKS_MAX { memory.take()? } else { return None };
-            self.chunks.push_back(Chunk { bytes, added: 0, removed: 0 });
+        if !self.chunks.back().is_some_and(|chunk| chunk.has_room(raw.len())) {
+            if self.chunk_bytes >= LINK_BYTES_MAX {
+                return None;
+            }
+            let size =
+                (self.frame_bytes + raw.len()).next_power_of_two().clamp(CHUNK_BYTES_MIN, CHUNK_BYTES_MAX);
+            self.chunks.push_back(memory.take(size)?);
+            self.chunk_bytes += size;
         }
+
+        self.frame_bytes += raw.len();
         let index = self.chunks.len() - 1;
         let chunk = &mut self.chunks[index];
         let start = chunk.bytes.len() as u32;
@@ -102,8 +122,13 @@ impl FrameStore {
 
     pub(super) fn remove(&mut self, slot: Slot, memory: &mut FrameMemory) {
         self.chunks[slot.chunk - self.freed].removed += 1;
+        self.frame_bytes -= slot.bytes();
+
         let unused = self.chunks.iter().take_while(|chunk| chunk.removed == chunk.added).count();
-        self.chunks.drain(..unused).for_each(|chunk| memory.give_back(chunk.bytes));
+        for chunk in self.chunks.drain(..unused) {
+            self.chunk_bytes -= chunk.size;
+            memory.give_back(chunk);
+        }
         self.freed += unused;
     }
 
@@ -113,7 +138,7 @@ impl FrameStore {
 
     /// Returns all chunks to the pool.
     pub(super) fn discard(self, memory: &mut FrameMemory) {
-        self.chunks.into_iter().for_each(|chunk| memory.give_back(chunk.bytes));
+        self.chunks.into_iter().for_each(|chunk| memory.give_back(chunk));
     }
 }
 
@@ -128,14 +153,14 @@ mod tests {
         fn frames_stay_intact_and_memory_is_bounded(
             steps in prop::collection::vec((0..3_usize, 1..65_000_usize, prop::option::weighted(0.3, any::<usize>())), 1..300),
         ) {
-            const CHUNKS: usize = 10;
-            let mut memory = FrameMemory::new(CHUNKS * CHUNK_BYTES);
+            const BUDGET: usize = 10 * CHUNK_BYTES_MAX;
+            let mut memory = FrameMemory::new(BUDGET);
             let mut links: [(FrameStore, Vec<(Slot, u8)>); 3] = Default::default();
             for (number, (link, bytes, removed)) in steps.into_iter().enumerate() {
                 let (store, slots) = &mut links[link];
                 match store.add(&vec![number as u8; bytes], &mut memory) {
                     Some(slot) => slots.push((slot, number as u8)),
-                    None => prop_assert_eq!(memory.left + memory.spare.len(), 0),
+                    None => prop_assert!(memory.left < CHUNK_BYTES_MAX),
                 }
                 if let Some(index) = removed.and_then(|index| index.checked_rem(slots.len())) {
                     let (slot, filling) = slots.remove(index);
@@ -143,12 +168,12 @@ mod tests {
                     store.remove(slot, &mut memory);
                 }
                 prop_assert_eq!(store.is_empty(), slots.is_empty());
-                let used: usize = links.iter().map(|(store, _)| store.chunks.len()).sum();
-                prop_assert_eq!(used + memory.left + memory.spare.len(), CHUNKS);
+                let used: usize = links.iter().flat_map(|(store, _)| &store.chunks).map(|chunk| chunk.bytes.capacity()).sum();
+                prop_assert_eq!(used + memory.left, BUDGET);
             }
             links.into_iter().for_each(|(store, _)| store.discard(&mut memory));
-            prop_assert_eq!(memory.left + memory.spare.len(), CHUNKS);
-            prop_assert!(memory.spare.len() <= SPARE_MAX);
+            prop_assert_eq!(memory.left, BUDGET);
+            prop_assert!(memory.spare.iter().all(|spare| spare.iter().map(Vec::capacity).sum::<usize>() <= SPARE_BYTES_MAX));
         }
     }
 
@@ -156,6 +181,18 @@ mod tests {
     fn one_link_cannot_take_all_memory() {
         let (mut store, mut memory) = (FrameStore::default(), FrameMemory::new(1 << 30));
         let frame = vec![0; 65_000];
-        assert_eq!(std::iter::from_fn(|| store.add(&frame, &mut memory)).count(), 4 * CHUNKS_MAX);
+        assert_eq!(std::iter::from_fn(|| store.add(&frame, &mut memory)).count(), 515);
+    }
+
+    #[test]
+    fn a_link_with_light_traffic_takes_little_memory() {
+        let mut memory = FrameMemory::new(2 * CHUNK_BYTES_MIN);
+        let mut store = FrameStore::default();
+        let mut oldest = store.add(&[0; 112], &mut memory).unwrap();
+
+        for _ in 0..10_000 {
+            let newest = store.add(&[0; 112], &mut memory).unwrap();
+            store.remove(std::mem::replace(&mut oldest, newest), &mut memory);
+        }
     }
 }
