@@ -16,6 +16,7 @@ use crate::id::{ContainerId, EndpointId, InterfaceName, MacAddr, Name, NetworkId
 mod docker;
 mod impairment;
 mod impairment_files;
+mod impairment_rules;
 mod log;
 pub mod options;
 mod owner;
@@ -27,9 +28,11 @@ mod vm;
 
 pub use docker::{AddressHolder, DockerChange, DockerNetwork, Reservation};
 pub use impairment::{
-    Direction, Impairment, ImpairmentError, Percent, Time, decimal, milliframes, share_ppm, time_us,
+    Direction, Impairment, ImpairmentError, MeasuredRate, Percent, QueueSize, Time, decimal,
+    independent_seed, milliframes, share_ppm, time_us,
 };
-pub use impairment_files::{FileError, IMPAIRMENT_FILE_BYTES_MAX, Schedule, Trace};
+pub use impairment_files::{FileError, IMPAIRMENT_FILE_BYTES_MAX, Schedule, ScheduledSettings, Trace};
+pub use impairment_rules::{Destination, ImpairmentRule, RuleError, list_destinations};
 pub use log::LogLimits;
 pub use options::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, ISOLATE_OPTION, RATE_OPTION, ROUTE_OPTION};
 pub use owner::{Orchestrator, OwnedChange, Owner, Runtime};
@@ -161,6 +164,13 @@ pub enum Command {
         container: ContainerId,
         network: NetworkId,
         impairment: Option<Impairment>,
+    },
+    /// Like `Impair`, and also replaces the impairments for chosen destinations.
+    ImpairWithRules {
+        container: ContainerId,
+        network: NetworkId,
+        impairment: Option<Impairment>,
+        rules: Vec<ImpairmentRule>,
     },
 }
 
@@ -402,6 +412,8 @@ pub struct Attachment {
     pub impairment: Option<Impairment>,
     /// Impairment of the traffic that the container receives from the network.
     pub inbound_impairment: Option<Impairment>,
+    /// Impairments that take the place of `impairment` for chosen destinations, oldest first.
+    pub impairment_rules: Vec<ImpairmentRule>,
     /// Whether the link was taken down. The interface then has no carrier and passes no frames.
     pub is_down: bool,
     /// Whether `ipv4` is leased from a LAN's DHCP server, as opposed to being chosen by the user or by vswitch.
@@ -443,6 +455,7 @@ impl Attachment {
             origin: String::new(),
             impairment: None,
             inbound_impairment: None,
+            impairment_rules: Vec::new(),
             is_down: false,
             uses_dhcp: false,
         }

@@ -37,6 +37,12 @@ pub enum ParseIdError {
 pub struct MacAddr(pub [u8; 6]);
 
 impl MacAddr {
+    /// Returns the IPv6 link-local address that is derived from this address (RFC 4291 appendix A).
+    pub fn to_link_local(self) -> Ipv6Addr {
+        let [a, b, c, d, e, f] = self.0;
+        Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 0x02, b, c, 0xff, 0xfe, d, e, f])
+    }
+
     pub const BROADCAST: MacAddr = MacAddr([0xff; 6]);
     pub const ZERO: MacAddr = MacAddr([0; 6]);
 

@@ -9,7 +9,11 @@ use vswitch_proto::api::Impaired;
 use vswitch_proto::command::Impairment;
 
 use crate::Host;
-use crate::wait::eventually;
+use crate::wait::{eventually, wait_until};
+
+mod mesh;
+
+pub use mesh::Mesh;
 
 /// Returns which of the first `frames` frames are lost at a loss rate of 20% with this seed.
 pub fn lost(seed: u64, frames: u32) -> BTreeSet<u32> {
@@ -52,4 +56,28 @@ pub fn assert_impairs(host: &Host, link: &str, ping: &dyn Fn(&[&str]) -> String)
     host.ok(&["impair", "rm", link]);
     assert_eq!(host.ok(&["impair", "ls", "-q"]), "");
     ping(&["-c", "1"]);
+}
+
+/// Cuts a link such as `c1:eth0` off from a container, and checks that this lasts through `restart`. `reaches` must send one ping
+/// from the link's container to the other, and return whether it was answered.
+///
+/// # Panics
+/// If a ping passes the partition, or none passes after its removal.
+pub fn assert_partitions(host: &Host, link: &str, to: &str, reaches: &dyn Fn() -> bool, restart: &dyn Fn()) {
+    let assert_cut_off = || {
+        eventually("the rule drops the ping", || {
+            ensure!(!reaches(), "the ping was answered");
+            let row: Impaired = serde_json::from_str(&host.ok(&["impair", "ls", "--format=json"]))?;
+            ensure!(row.stats.lost > 0 && row.stats.released == 0, "{row:?}");
+            Ok(())
+        });
+    };
+
+    host.ok_again(&["impair", "set", link, "--to", to, "--loss=100%"]);
+    assert_cut_off();
+    restart();
+    assert_cut_off();
+
+    host.ok(&["impair", "rm", link, "--to", to]);
+    wait_until("the partition has ended", reaches, |is_answered| *is_answered);
 }

@@ -4,11 +4,12 @@ use std::collections::BTreeSet;
 use std::fs;
 use std::net::{TcpListener, TcpStream, UdpSocket};
 use std::thread;
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use anyhow::ensure;
 use vswitch_proto::api::{Impaired, ImpairmentStats};
 use vswitch_tests::ctl::assert_says;
+use vswitch_tests::impairment::lost;
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::netns::inside;
 use vswitch_tests::ssh::Ssh;
@@ -130,7 +131,8 @@ fn every_frame_is_delivered_or_counted(ports: &str) {
     assert_says(&wire.lab.ctl(&["impair", "ls"]).stderr, &[&warning]);
 
     let listener = inside(&wire.lab.netns("clab-x-b"), || TcpListener::bind(RECEIVER)).unwrap();
-    // The limit makes a TAP send single packets, as a veth interface does.
+    // The kernel counts a TSO frame as one packet.
+    wire.lab.exec_ok("clab-x-a", &["ethtool", "-K", "eth1", "tso", "off"]);
     let stats = wire.account("--delay=20ms --limit=100000", || {
         thread::scope(|scope| {
             for _ in 0..4 {
@@ -280,4 +282,75 @@ fn a_topology_file_takes_its_files_to_other_hosts() {
     assert_says(&up("2"), &[&format!("trace {:.12}", here.sh("sha256sum /tmp/trace"))]);
     let ping = || here.exec("clab-x-a", &["busybox", "ping", "-c2", "-i0.2", "192.0.2.2"]).stdout;
     wait_until("replies are duplicated", ping, |output| output.contains("DUP!"));
+}
+
+#[test]
+fn an_outage_in_a_schedule_fills_the_queue() {
+    let wire = Wire::new(Lab::new());
+    wire.lab.sh("cd /tmp; echo 0s rate 0.0mbit queue 6 >outage; echo 1 >trace");
+    wire.impair("--schedule=/tmp/outage --delay=33.333333333333336ms");
+    wire.send(10);
+    wait_until("the queue is full", || wire.impaired().stats, |stats| stats.overflowed == 4);
+
+    let lines = wire.lab.sh("/mnt/vswitchctl impair ls --interval 10ms | head -n 3");
+    let rows: Vec<Impaired> = lines.lines().map(|line| serde_json::from_str(line).unwrap()).collect();
+    let ImpairmentStats { backlog_frames, backlog_bytes, released, .. } = rows[2].stats;
+    assert_eq!((backlog_frames, backlog_bytes, released, rows[2].mtu), (6, 6 * 1514, 0, 1500));
+
+    let set = wire.lab.ctl(&["impair", "set", "a:eth1", "--trace=/tmp/trace", "--delay=30ms", "--limit=6"]);
+    assert_says(
+        &set.stderr,
+        &["warning: clab-x-a:eth1: a limit of 6 frames caps the rate at 2.42mbit", "--queue"],
+    );
+    wait_until("the waiting frames arrive", || wire.frames().1, |received| *received == 6);
+}
+
+#[test]
+fn several_interfaces_share_a_start_but_not_their_losses() {
+    let mut lab = Lab::new();
+    lab.sh("echo 1 >/tmp/trace");
+    let text = "name: x\ntopology:\n  nodes: {a: {}, b: {startup-delay: 1}}\n  \
+                links: [{endpoints: ['a:eth1', 'b:eth1'], netem: {loss: 20, seed: 7, trace: trace}}]\n";
+    fs::write(lab.path(FILE), text).unwrap();
+    let check = |lab: &Lab| {
+        let rows: Vec<Impaired> = lab.http("GET", "/v1/impairments", "").parsed();
+        let [first, second] = [0, 1].map(|index| rows[index].impairment);
+        assert!(rows.iter().all(|row| !row.file_lost), "{rows:?}");
+        assert_eq!((first.seed, first.set_at_ms), (7, second.set_at_ms));
+
+        let both = lost(first.seed, 1_000).intersection(&lost(second.seed, 1_000)).count();
+        assert!((25..55).contains(&both), "{both}");
+        Duration::from_millis(first.set_at_ms)
+    };
+
+    let began = UNIX_EPOCH.elapsed().unwrap();
+    let up = lab.ctl(&["lab", "up", "--strict", FILE]);
+    assert_says(&up.stderr, &["warning: link a:eth1: the default MTU is 9500"]);
+    assert!(up.code == 0 && check(&lab) >= began + Duration::from_secs(1), "{up:?}");
+
+    lab.kill9();
+    lab.sh(&format!("rm {DATA_DIR}/impairments/*"));
+    lab.start();
+    assert_eq!(lab.ctl(&["lab", "up", FILE]).code, 0);
+    check(&lab);
+
+    lab.ok(&["impair", "set", "a:eth1", "b:eth1", "--loss=20%", "--seed=7", "--trace=/tmp/trace"]);
+    check(&lab);
+}
+
+#[test]
+fn one_file_runs_under_several_names() {
+    let lab = Lab::new();
+    write(&lab, "{delay: 1ms}", "");
+    thread::scope(|scope| {
+        for name in ["--name=ci-1", "--name=ci-2"] {
+            scope.spawn(|| lab.ok(&["lab", "up", name, FILE]));
+        }
+    });
+    assert_eq!(lab.ok(&["impair", "ls", "-q"]), "clab-ci-1-a:eth1\nclab-ci-2-a:eth1\n");
+
+    lab.ok(&["lab", "down", "--name=ci-1", "--cleanup", FILE]);
+    lab.ok(&["lab", "exec", "--name=ci-2", "a", "busybox", "ping", "-c1", "-W60", "192.0.2.2"]);
+    lab.ok(&["lab", "down", "--name=ci-2", "--cleanup"]);
+    assert_eq!(lab.sh("/mnt/vswitchctl ps -aq; find /tmp -name 'clab-*'"), "");
 }

@@ -67,6 +67,7 @@ mod hangs;
 mod health;
 mod home_routers;
 mod host_port;
+mod impairment_rules;
 mod impairments;
 mod info;
 mod insight;

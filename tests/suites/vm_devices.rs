@@ -20,7 +20,7 @@ use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::link::{Emulation, LinkSettings};
 use vswitch_datapath::tables::{Network, Port, Role, Tables};
 use vswitch_dataplane::vm::{Protocol, Socket, State, Status, VmDevice};
-use vswitch_dataplane::worker::{Dataplane, EngineKind, PortImpairment};
+use vswitch_dataplane::worker::{Dataplane, EngineKind, PortImpairments};
 use vswitch_proto::command::Impairment;
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::vhost::Notifier;
@@ -256,8 +256,11 @@ fn links_can_be_impaired_and_taken_down_and_guests_come_back() {
     let switch = Switch::new(None);
     let (mut a, mut b) = (switch.guest(1, LINUX), switch.guest(2, LINUX));
     let rate = Impairment { bits_per_s: 100_000_000, ..Impairment::default() };
-    let impairment = PortImpairment { emulation: Emulation::constant(rate, Instant::now()), tap_drops: 0 };
-    switch.dataplane.set_link(PortId(1), &LinkSettings::default(), [Some(impairment), None]).unwrap();
+    let impairments = PortImpairments {
+        outbound: Some(Emulation::constant(rate, Instant::now())),
+        ..PortImpairments::default()
+    };
+    switch.dataplane.set_link(PortId(1), &LinkSettings::default(), impairments).unwrap();
     a.send(SEGMENTED, &segment(1, 2, 0, 4500));
     assert_segmented(1, 2, || b.receive().1);
 

@@ -1,9 +1,11 @@
 //! Virtual machines as ports. Here, the tests themselves use the stream sockets; those in the submodules boot real guests.
 
 use std::io::{Read, Write};
+use std::net::Ipv4Addr;
 use std::os::fd::AsFd;
 use std::os::unix::net::UnixStream;
 
+use etherparse::PacketBuilder;
 use vswitch_proto::api::{Created, EndpointSocket, SocketStatus};
 use vswitch_proto::id::MacAddr;
 use vswitch_tests::ctl::{assert_says, only_line};
@@ -37,9 +39,12 @@ fn plug(lab: &Lab, vm: &str, network: &str) -> UnixStream {
     stream
 }
 
-fn send(mut stream: &UnixStream, source: MacAddr, payload: &[u8]) {
-    let frame = frame(MacAddr::BROADCAST, source, 0x88b5, payload);
-    stream.write_all(&[&(frame.len() as u32).to_be_bytes()[..], &frame].concat()).unwrap();
+fn send(stream: &UnixStream, source: MacAddr, payload: &[u8]) {
+    send_frame(stream, &frame(MacAddr::BROADCAST, source, 0x88b5, payload));
+}
+
+fn send_frame(mut stream: &UnixStream, frame: &[u8]) {
+    stream.write_all(&[&(frame.len() as u32).to_be_bytes()[..], frame].concat()).unwrap();
 }
 
 /// Reads frames from a stream socket up to the one that contains `marker`, and returns them.
@@ -54,6 +59,32 @@ fn receive_until(mut stream: &UnixStream, marker: &[u8]) -> Vec<Vec<u8>> {
         frames.push(frame);
     }
     frames
+}
+
+#[test]
+fn a_virtual_machine_has_impairment_rules_and_is_their_destination() {
+    let lab = Lab::with_idle(&["c"]);
+    lab.ok(&words("vm add --name vm --stream"));
+    let stream = plug(&lab, "vm", "bridge");
+    lab.ok(&words("impair set vm:eth0 --to c --duplicate 100%"));
+    lab.ok(&words("impair set c:eth0 --to vm --loss 100%"));
+
+    let [from, to] =
+        ["vm", "c"].map(|name| lab.address(name, "bridge").parse::<Ipv4Addr>().unwrap().octets());
+    let ethernet = PacketBuilder::ethernet2(lab.mac("vm", "bridge").0, lab.mac("c", "bridge").0);
+    let mut ping = Vec::new();
+    ethernet.ipv4(from, to, 64).icmpv4_echo_request(1, 1).write(&mut ping, b"ping").unwrap();
+    lab.exec_ok(
+        "c",
+        &words(&format!(
+            "ip neigh replace {} lladdr {} dev eth0",
+            Ipv4Addr::from(from),
+            lab.mac("vm", "bridge")
+        )),
+    );
+
+    send_frame(&stream, &ping);
+    wait_until("both replies are lost", || lab.dropped("impair_loss"), |count| *count == 2);
 }
 
 #[test]

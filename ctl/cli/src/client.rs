@@ -41,9 +41,13 @@ impl Client {
 
     /// Sends a request like [`Client::perform`], and prints the daemon's warnings.
     pub async fn perform_warned(&self, call: Call) -> Result<(), Failure> {
-        let warnings = self.0.perform(call).await.map_err(|error| self.failure(error))?;
-        warnings.iter().for_each(warn);
+        self.perform_for_warnings(call).await?.iter().for_each(warn);
         Ok(())
+    }
+
+    /// Performs a call, and returns the daemon's warnings instead of printing them.
+    pub async fn perform_for_warnings(&self, call: Call) -> Result<Vec<String>, Failure> {
+        self.0.perform(call).await.map_err(|error| self.failure(error))
     }
 
     pub async fn attach(&self, container: &str, foreground: bool) -> Result<Stream, Failure> {

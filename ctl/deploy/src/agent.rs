@@ -43,7 +43,7 @@ pub const VERSION: u32 = 1;
 
 /// Revision of the protocol, which counts the additions to [`VERSION`]. It lets labs keep working while their hosts are being
 /// upgraded.
-pub const REVISION: u32 = EMULATION_REVISION;
+pub const REVISION: u32 = RULES_REVISION;
 /// A host with an earlier revision than this is sent only the requests and steps of revision 0.
 pub const WATCHERS_REVISION: u32 = 2;
 /// First revision in which virtual machines have a cloud-init seed, a lasting disk and a choice of KVM.
@@ -52,6 +52,8 @@ pub const SEEDS_REVISION: u32 = 3;
 pub const SIZES_REVISION: u32 = 4;
 /// First revision with the impairments of protocol level 16, and with [`Request::Upload`].
 pub const EMULATION_REVISION: u32 = 5;
+/// First revision with the impairments of protocol level 17, and with [`Request::RestartSchedules`].
+pub const RULES_REVISION: u32 = 6;
 
 /// Maximum size of a request or response, in bytes. Even the largest lab needs only a fraction of this.
 const MESSAGE_BYTES_MAX: usize = 64 << 20;
@@ -82,6 +84,8 @@ pub enum Request {
     /// Run the given steps of the lab's plan.
     #[serde(rename = "Do")]
     Run(Vec<Step>),
+    /// Start the schedules and traces of these links over. Each link is given by its node and its network.
+    RestartSchedules { links: Vec<(String, Name)>, start_ms: u64 },
     /// Start a [watcher](crate::watch) for the lab that was defined.
     Watch,
     /// Delete the disks of the lab's virtual machines. This is used only if one of the two hosts is too old for `DeleteDisks`.
@@ -254,6 +258,11 @@ impl Agent {
             Request::Define(definition) => self.define(*definition, stop)?,
             Request::Discover { lab, first } => {
                 return self.discover(lab.as_ref(), &first).await.map(Response::State);
+            }
+            Request::RestartSchedules { links, start_ms } => {
+                if let Some(creator) = &self.creator {
+                    creator.restart_schedules(&links, crate::impairments::on_this_clock(start_ms)).await?;
+                }
             }
             Request::Watch => {
                 if let Some(definition) = &self.definition {

@@ -11,6 +11,7 @@ use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::change::commands_for;
+use vswitch_lab::netem::is_of_lab;
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
 use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
 use vswitch_lab::startup::{Moment, StageCommand, Startup};
@@ -21,7 +22,7 @@ use vswitch_proto::api::{
 };
 use vswitch_proto::command::options::{ENCRYPTED_OPTION, MTU_OPTION};
 use vswitch_proto::command::{
-    CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, Direction, HOST_NAMESPACE, Impairment,
+    CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, Direction, HOST_NAMESPACE, Impairment, ImpairmentRule,
 };
 use vswitch_proto::id::Name;
 
@@ -30,7 +31,7 @@ use crate::engine::{Engine, Inspected, Runtime, is_of_container, runtime_of, run
 use crate::records::{Records, run_of};
 use crate::remove::Remover;
 use crate::vm::nodes::Vms;
-use crate::{RunParser, about, node_timeout};
+use crate::{RunParser, about, impairments, node_timeout};
 
 /// Time for which a new node must keep running to count as started.
 const STARTUP: Duration = Duration::from_millis(500);
@@ -105,7 +106,7 @@ impl Creator {
             Step::AddNode(name) => (name, self.add(node(name)).await),
             Step::Connect(name, networks) => (name, self.add_links(node(name), networks, remover).await),
             Step::Restore(name) => (name, self.restore(node(name), remover).await),
-            Step::Impair(name, networks) => (name, self.impair(node(name), networks).await),
+            Step::Impair(name, networks) => (name, self.impair(node(name), networks, remover).await),
             Step::Exec(name) => (name, self.exec(node(name)).await),
             Step::AwaitHealth(name) => (name, self.interruptible(self.await_health(node(name))).await?),
             Step::AwaitExit(name) => (name, self.interruptible(self.await_exit(node(name))).await?),
@@ -363,8 +364,7 @@ impl Creator {
             self.record_run(node, &status.container_id).await?;
             return self.run_stage(node, Moment::BeforeLinks).await;
         }
-        let mut impaired: Vec<Impaired> =
-            self.client.fetch(Call::get(&["impairments"]).query("inbound", "true")).await?;
+        let mut impaired: Vec<Impaired> = self.client.fetch(impairments::list()).await?;
         impaired.retain(|link| status.adopted == Some(link.container_id.to_string()));
         impaired.retain(|link| self.lab.links_of(&node.name).contains_key(&link.network));
         if let Some(id) = &status.adopted {
@@ -378,11 +378,18 @@ impl Creator {
         }
         self.run_stage(node, Moment::BeforeLinks).await?;
         self.adopt(node, &engine, pid, &status.container_id).await?;
-        for Impaired { network, up, inbound, impairment, .. } in impaired {
+        for Impaired { network, up, inbound, to, impairment, .. } in impaired {
             let place = format!("{network}{}", if inbound { Direction::Inbound.suffix() } else { "" });
             let path = |part| ["containers", &name, "interfaces", &place, part];
-            if impairment != Impairment::default() {
-                self.client.perform(Call::put(&path("impairment")).body(&impairment)).await?;
+            if !to.is_empty() {
+                let rules = [ImpairmentRule { to, impairment }];
+                self.client
+                    .perform(impairments::set_rules(&name, &place, &rules, impairment.set_at_ms))
+                    .await?;
+            } else if impairment != Impairment::default() {
+                self.client
+                    .perform(impairments::set(&name, &place, &impairment, impairment.set_at_ms))
+                    .await?;
             }
             if !up && !inbound {
                 self.client.perform(Call::post(&path("link")).query("up", "false")).await?;
@@ -488,18 +495,54 @@ impl Creator {
         self.finish(node).await
     }
 
-    async fn impair(&self, node: &Node, networks: &[Name]) -> Result<(), Failure> {
-        let container = match self.container(node).await? {
+    /// Returns the name by which `vswitchd` knows a node's interfaces.
+    async fn name_in_daemon(&self, node: &Node) -> Result<String, Failure> {
+        Ok(match self.container(node).await? {
             Container::Host => HOST_NAMESPACE.into(),
             Container::Builtin(_, name) => name,
             Container::Engine(..) => self.current_name(&node.name),
-        };
+        })
+    }
+
+    async fn impair(&self, node: &Node, networks: &[Name], remover: &Remover) -> Result<(), Failure> {
+        let container = self.name_in_daemon(node).await?;
+        let status = remover.status(&node.name);
+
         for network in networks {
-            let path = ["containers", &container, "interfaces", network.as_str(), "impairment"];
-            let netem = self.lab.networks[network].ends[&node.name].netem;
-            self.client
-                .perform(netem.map_or_else(|| Call::delete(&path), |netem| Call::put(&path).body(&netem)))
-                .await?;
+            // Settings that impair nothing remove those of an earlier `lab up`. The user's own stay.
+            let mut end = self.lab.networks[network].ends[&node.name].clone();
+            if status.and_then(|status| status.impairments.get(network)).is_some_and(is_of_lab) {
+                end.netem.get_or_insert_default();
+            }
+            let old = status.and_then(|status| status.rules.get(network)).into_iter().flatten();
+            for rule in old.filter(|rule| is_of_lab(&rule.impairment)) {
+                end.rules.insert(0, ImpairmentRule::new(rule.to.clone(), Impairment::default()));
+            }
+
+            for call in impairments::set_end(&container, network, &end, impairments::now_ms()) {
+                // The daemon's warnings begin with the temporary name of the node's container.
+                let place = format!("{container}:{network}");
+                for warning in self.client.perform_for_warnings(call).await? {
+                    warn(warning.replacen(&place, &format!("{}:{}", node.name, end.interface), 1));
+                }
+            }
+        }
+        Ok(())
+    }
+
+    /// Starts the schedules and traces of these links over, all at the same time. Each link is given by its node and its network.
+    pub async fn restart_schedules(&self, links: &[(String, Name)], start_ms: u64) -> Result<(), Failure> {
+        for (node, network) in links {
+            let container = self.name_in_daemon(&self.lab.nodes[node]).await?;
+            for call in
+                impairments::set_end(&container, network, &self.lab.networks[network].ends[node], start_ms)
+            {
+                match self.client.perform(call).await {
+                    // The node has already exited.
+                    Err(failure) if failure.is_not_found() => {}
+                    result => result?,
+                }
+            }
         }
         Ok(())
     }

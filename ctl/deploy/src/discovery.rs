@@ -8,8 +8,8 @@ use vswitch_cli::failure::{Failure, warn};
 use vswitch_lab::plan::{Found, FoundNode, STARTING_SUFFIX};
 use vswitch_lab::{HOST, Kind, labels};
 use vswitch_proto::api::{Container, ContainerSummary, Impaired, Network, Port};
-use vswitch_proto::command::Impairment;
-use vswitch_proto::id::{EndpointId, InterfaceName, MacAddr, Name};
+use vswitch_proto::command::{Impairment, ImpairmentRule};
+use vswitch_proto::id::{EndpointId, FileDigest, InterfaceName, MacAddr, Name};
 
 use crate::directory::labs;
 use crate::engine::{Engine, Inspected, Runtime};
@@ -61,6 +61,8 @@ pub struct NodeStatus {
     /// Impairments of the interfaces, by the name of their network.
     #[serde(skip)]
     pub impairments: BTreeMap<Name, Impairment>,
+    #[serde(skip)]
+    pub rules: BTreeMap<Name, Vec<ImpairmentRule>>,
     /// ID under which `vswitchd` adopted the network namespace, if another program runs the container.
     #[serde(skip)]
     pub adopted: Option<String>,
@@ -175,7 +177,7 @@ impl Discovery {
         }
         let mut statuses: Vec<NodeStatus> = statuses.into_values().collect();
         statuses.extend(external_nodes(lab.unwrap_or_default(), &ports, &networks, &statuses));
-        add_impairments(&mut statuses, client.fetch(Call::get(&["impairments"])).await?);
+        add_impairments(&mut statuses, client.fetch(crate::impairments::list()).await?);
         Ok(Discovery { engines, statuses, networks })
     }
 
@@ -228,6 +230,7 @@ impl Discovery {
                 links: status.links.clone(),
                 macs: status.macs.clone(),
                 impairments: status.impairments.clone(),
+                rules: status.rules.clone(),
                 lost_links: status.lost_links.clone(),
             };
             (status.node.clone(), there)
@@ -237,10 +240,22 @@ impl Discovery {
 }
 
 fn add_impairments(statuses: &mut [NodeStatus], links: Vec<Impaired>) {
-    for Impaired { container_id, network, impairment, .. } in links {
-        let id = container_id.to_string();
-        if let Some(status) = statuses.iter_mut().find(|status| status.id_in_daemon() == Some(&id)) {
-            status.impairments.insert(network, Impairment { set_at_ms: 0, ..impairment });
+    for link in links.into_iter().filter(|link| !link.inbound) {
+        let id = link.container_id.to_string();
+        let Some(status) = statuses.iter_mut().find(|status| status.id_in_daemon() == Some(&id)) else {
+            continue;
+        };
+
+        let mut impairment = Impairment { set_at_ms: 0, ..link.impairment };
+        if link.file_lost {
+            // No file has this digest, so the planner sets the impairment again.
+            impairment.trace = Some(FileDigest([0; 32]));
+        }
+
+        if link.to.is_empty() {
+            status.impairments.insert(link.network, impairment);
+        } else {
+            status.rules.entry(link.network).or_default().push(ImpairmentRule { to: link.to, impairment });
         }
     }
 }

@@ -10,6 +10,7 @@ use vswitch_lab::limits::{FILE_BYTES_MAX, SETTINGS_BYTES_MAX};
 use vswitch_lab::node::Bind;
 use vswitch_lab::template::{self, Variables, is_template};
 use vswitch_lab::{Environment, Kind, Lab, Node, Problem, env_file, labels, read};
+use vswitch_proto::id::Name;
 use vswitch_proto::text::{decode, nearest};
 
 use crate::artifacts::is_generated;
@@ -22,6 +23,8 @@ pub struct LabFile {
     path: PathBuf,
     /// Files with the variables of a template. If there are none, they are looked for beside the topology file.
     vars: Vec<PathBuf>,
+    /// A name for the lab that takes the place of the one in the file.
+    name: Option<Name>,
 }
 
 impl LabFile {
@@ -36,7 +39,12 @@ impl LabFile {
         let known = directory.zip(path.file_name()).map(|(directory, name)| directory.join(name));
         let path = known.unwrap_or(path);
         path.metadata().map_err(|error| unreadable(&path, &error))?;
-        Ok(LabFile { path, vars: vars.into() })
+        Ok(LabFile { path, vars: vars.into(), name: None })
+    }
+
+    #[must_use]
+    pub fn with_name(self, name: Option<Name>) -> LabFile {
+        LabFile { name, ..self }
     }
 
     /// Reads the lab, and returns it with warnings about ignored settings. `here` is this host's name in the cluster.
@@ -45,7 +53,13 @@ impl LabFile {
         let variable = |name: &str| std::env::var(name).ok();
         let directory = self.directory();
         let home = std::env::var("HOME").unwrap_or_default();
-        let environment = Environment { variable: &variable, directory: &directory, home: &home, host: here };
+        let environment = Environment {
+            variable: &variable,
+            directory: &directory,
+            home: &home,
+            host: here,
+            name: self.name.as_ref(),
+        };
         let lab = if is_template(&text) {
             template::read(&text, &self.variables()?, &environment)
         } else {
@@ -87,6 +101,7 @@ impl LabFile {
     pub fn check(&self, strict: bool) -> Result<Lab, Failure> {
         let (mut lab, warnings) = self.read("")?;
         self.report(&warnings, strict)?;
+        lab.netem_pitfalls().iter().for_each(|pitfall| warn(format_args!("{}: {pitfall}", self.shown())));
         read_env_files(&mut lab)
             .and_then(|()| read_startup_configs(&mut lab))
             .and_then(|()| crate::ImpairmentFiles::of_lab(&mut lab, &self.directory()).map(drop))

@@ -7,7 +7,7 @@ use sha2::{Digest, Sha256};
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::Failure;
 use vswitch_cli::private_file;
-use vswitch_lab::Lab;
+use vswitch_lab::{End, Lab};
 use vswitch_proto::command::{FileError, IMPAIRMENT_FILE_BYTES_MAX, Impairment, Schedule, Trace};
 use vswitch_proto::id::FileDigest;
 
@@ -24,10 +24,10 @@ impl ImpairmentFiles {
     /// Reads the files that a lab's `netem` keys name. `directory` contains the topology file.
     pub fn of_lab(lab: &mut Lab, directory: &str) -> Result<ImpairmentFiles, Failure> {
         let mut files = ImpairmentFiles::default();
-        for end in lab.networks.values_mut().flat_map(|network| network.ends.values_mut()) {
-            let Some(netem) = &mut end.netem else { continue };
-            let path = |name: &Option<String>| name.as_ref().map(|name| Path::new(directory).join(name));
-            files.add(netem, path(&end.netem_files.schedule), path(&end.netem_files.trace))?;
+        let path = |name: String| Path::new(directory).join(name);
+        let ends = lab.networks.values_mut().flat_map(|network| network.ends.values_mut());
+        for (netem, names) in ends.flat_map(End::impairments_mut) {
+            files.add(netem, names.schedule.map(path), names.trace.map(path))?;
         }
         Ok(files)
     }

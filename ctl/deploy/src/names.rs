@@ -9,7 +9,7 @@ use vswitch_cli::client::{ANSWER_TIMEOUT, Call, Client};
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, USAGE, complain};
 use vswitch_lab::{HOST, bridges, labels};
 use vswitch_proto::api::{ContainerSummary, Info, Network, Port};
-use vswitch_proto::command::Direction;
+use vswitch_proto::command::{Destination, Direction};
 
 use crate::{artifacts, directory, remote_nodes};
 
@@ -46,6 +46,23 @@ pub async fn resolve_links(client: &Client, links: Vec<String>) -> Result<Vec<St
         (Resolved::BridgePort { peer }, Direction::Inbound) => peer,
     };
     Ok(resolve_all(client, &names).await?.into_iter().zip(directions).map(name).collect())
+}
+
+/// Replaces the names of lab nodes among the destinations of a rule with the names of their containers. Only the nodes in the lab
+/// of the sending container count, because several labs may have the same nodes.
+pub fn resolve_destinations(all: &[ContainerSummary], sender: &str, to: &[Destination]) -> Vec<Destination> {
+    let lab = all
+        .iter()
+        .find(|container| container.names == sender)
+        .map_or("", |sender| label(sender, labels::LAB));
+    let nodes: BTreeMap<&str, &str> = all
+        .iter()
+        .filter(|container| !lab.is_empty() && label(container, labels::LAB) == lab)
+        .map(|container| (label(container, labels::NODE), container.names.as_str()))
+        .collect();
+
+    let container_of = |destination: &Destination| nodes.get(destination.to_string().as_str())?.parse().ok();
+    to.iter().map(|destination| container_of(destination).unwrap_or_else(|| destination.clone())).collect()
 }
 
 /// Like [`resolve_links`], for a change that affects both ends of a link. A bridge's port is replaced with the other end.

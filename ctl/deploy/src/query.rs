@@ -17,7 +17,7 @@ use crate::discovery::{Discovery, NodeStatus, RESTARTED};
 use crate::file::LabFile;
 use crate::ownership::Claimant;
 
-/// Selects a lab by its name, or else by its topology file. The default is the only topology file in the current directory.
+/// Selects a lab by its name, its topology file or both. The default is the only topology file in the current directory.
 pub struct Selector {
     pub name: Option<Name>,
     pub file: Option<PathBuf>,
@@ -47,11 +47,11 @@ pub struct SelectedLab {
 
 impl SelectedLab {
     pub fn of(here: &LocalHost, Selector { name, file, vars }: &Selector) -> Result<SelectedLab, Failure> {
-        if let Some(name) = name {
+        if let (Some(name), None) = (name, file) {
             let hosts = hosts_of(&here.labs, name);
             return Ok(SelectedLab { name: name.clone(), file: None, hosts, claimant: None });
         }
-        let file = LabFile::find(file.as_ref(), vars)?;
+        let file = LabFile::find(file.as_ref(), vars)?.with_name(name.clone());
         let (lab, _) = file.read(&here.hello.name)?;
         let hosts = hosts_of(&here.labs, &lab.name).into_iter().chain(lab.hosts()).collect();
         let claimant = Some(Claimant::of_file(&file.shown(), &lab));

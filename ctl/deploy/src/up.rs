@@ -5,14 +5,14 @@ use std::collections::BTreeSet;
 use vswitch_cli::client::Client;
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, catch_signals, never};
-use vswitch_lab::plan::{self, Hosts, Plan};
-use vswitch_lab::{HostName, Kind, Lab, NetworkMode, Node, Problem};
+use vswitch_lab::plan::{self, Hosts, Plan, Step};
+use vswitch_lab::{End, HostName, Kind, Lab, NetworkMode, Node, Problem};
 use vswitch_proto::command::Impairment;
 use vswitch_proto::stored::Leveled;
 
 use crate::agent::{
-    Agent, Definition, EMULATION_REVISION, HostState, Request, SEEDS_REVISION, SIZES_REVISION,
-    WATCHERS_REVISION,
+    Agent, Definition, EMULATION_REVISION, HostState, RULES_REVISION, Request, SEEDS_REVISION,
+    SIZES_REVISION, WATCHERS_REVISION,
 };
 use crate::artifacts;
 use crate::coordinator::{Coordinator, LocalHost, check, found};
@@ -69,6 +69,7 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
         lab.encrypt();
     }
     lab.fit_mtus(&coordinator.tunnel_mtus(&here.hello)).iter().for_each(warn);
+    lab.netem_pitfalls().iter().for_each(warn);
     let claimant = Claimant::of_file(&file.shown(), &lab);
     let up = Up {
         here,
@@ -148,6 +149,10 @@ impl Up {
             .older(&self.here.hello, EMULATION_REVISION)
             .iter()
             .try_for_each(|host| self.check_impairments(host))?;
+        coordinator
+            .older(&self.here.hello, RULES_REVISION)
+            .iter()
+            .try_for_each(|host| self.check_rules(host))?;
         let hosts: BTreeSet<HostName> =
             coordinator.others().chain(coordinator.unreachable.keys()).cloned().collect();
         set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
@@ -227,13 +232,65 @@ impl Up {
         Err(Failure::new(CONFLICT, message))
     }
 
+    fn check_rules(&self, host: &HostName) -> Result<(), Failure> {
+        if self
+            .ends_on(Some(host))
+            .any(|end| !end.rules.is_empty() || end.impairments().any(Impairment::has_queue))
+        {
+            let message = format!(
+                "host {host} has an older vswitchctl, which does not support netem's queue or rules; upgrade it"
+            );
+            return Err(Failure::new(CONFLICT, message));
+        }
+        Ok(())
+    }
+
     /// Returns the impairments of the interfaces on a host.
     fn impairments_on(&self, host: Option<&HostName>) -> impl Iterator<Item = &Impairment> {
+        self.ends_on(host).flat_map(End::impairments)
+    }
+
+    fn ends_on(&self, host: Option<&HostName>) -> impl Iterator<Item = &End> {
         let ends = self.lab.networks.values().flat_map(|network| &network.ends);
         let there = ends.filter(move |(node, _)| {
             self.lab.nodes.get(*node).is_some_and(|node| node.host.as_ref() == host)
         });
-        there.filter_map(|(_, end)| end.netem.as_ref())
+        there.map(|(_, end)| end)
+    }
+
+    /// Gives the schedules and traces that the plans have set a common start, now that all nodes are up.
+    async fn restart_schedules(
+        &self,
+        coordinator: &mut Coordinator,
+        plans: &Hosts<Plan>,
+    ) -> Result<(), Failure> {
+        let older = coordinator.older(&self.here.hello, RULES_REVISION);
+        let start_ms = crate::impairments::now_ms();
+
+        let mut requests = Hosts::new();
+        for (host, plan) in plans {
+            let mut links = Vec::new();
+            for step in plan.iter().flatten() {
+                if let Step::Impair(node, networks) = step {
+                    links.extend(networks.iter().map(|network| (node.clone(), network.clone())));
+                }
+            }
+            links.retain(|(node, network)| {
+                self.lab.networks[network].ends[node].impairments().any(Impairment::has_file)
+            });
+
+            if links.is_empty() {
+                continue;
+            }
+            if let Some(host) = host.as_ref().filter(|host| older.contains(host)) {
+                warn(format_args!(
+                    "host {host} has an older vswitchctl, so its schedules and traces have started early"
+                ));
+                continue;
+            }
+            requests.insert(host.clone(), (Request::RestartSchedules { links, start_ms }, Vec::new()));
+        }
+        coordinator.ask(requests, &never()).await
     }
 
     /// Uploads each schedule and trace to the hosts that use it.
@@ -332,7 +389,7 @@ impl Up {
         let plans = plan::up(&self.lab, &found);
         let mut started = Hosts::new();
         let Err(failure) = coordinator.run_steps(&plans, &mut started, &self.stop).await else {
-            return Ok(());
+            return self.restart_schedules(coordinator, &plans).await;
         };
         // Steps that were started but did not finish may also have created something.
         let undone = async {

@@ -156,9 +156,10 @@ pub fn impairment_changes(lab: &Lab, node: &Node, found: &Found, change: &Change
             Change::Relink { new, .. } => new.contains(name),
             Change::Keep | Change::Restore => false,
         };
-        let there =
-            found.nodes.get(&node.name).filter(|_| !is_new).and_then(|there| there.impairments.get(*name));
-        !netem::is_current(end.netem.as_ref(), there)
+        let there = if is_new { None } else { found.nodes.get(&node.name) };
+        let impairment = there.and_then(|there| there.impairments.get(*name));
+        let rules = there.and_then(|there| there.rules.get(*name)).map_or(&[][..], Vec::as_slice);
+        !netem::is_current(end.netem.as_ref(), impairment) || !netem::are_rules_current(&end.rules, rules)
     };
     lab.links_of(&node.name).into_iter().filter(differs).map(|(name, _)| name.clone()).collect()
 }

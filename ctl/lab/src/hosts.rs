@@ -124,7 +124,7 @@ impl Lab {
                 .ends
                 .iter_mut()
                 .filter(|(node, _)| is_elsewhere(node))
-                .for_each(|(_, end)| end.netem = None);
+                .for_each(|(_, end)| *end = end.unimpaired());
             (name.clone(), network)
         };
         Lab {

@@ -6,7 +6,7 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
 use sha2::{Digest, Sha256};
-use vswitch_proto::command::Impairment;
+use vswitch_proto::command::{Destination, Impairment, ImpairmentRule};
 use vswitch_proto::id::{InterfaceName, MacAddr, Name};
 
 use crate::hosts::HostName;
@@ -35,6 +35,9 @@ pub struct Network {
     pub is_wire: bool,
     /// The MTU, or `None` to use the largest MTU that fits between the hosts.
     pub mtu: Option<u32>,
+    /// Whether the topology file gives no MTU. Only the host that has read the file knows this.
+    #[serde(skip)]
+    pub has_default_mtu: bool,
     /// Whether the network's endpoints are on more than one host.
     pub is_overlay: bool,
     /// Whether the network spans hosts and encrypts its traffic between them.
@@ -57,9 +60,11 @@ pub struct End {
     /// The impairment of the frames that the interface sends.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub netem: Option<Impairment>,
-    /// Only the host that has read the topology file knows these paths.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<ImpairmentRule>,
+    /// See [`Netem::files`]. Only the host that has read the topology file knows these paths.
     #[serde(skip)]
-    pub netem_files: NetemFiles,
+    pub netem_files: BTreeMap<Vec<Destination>, NetemFiles>,
 }
 
 impl Network {
@@ -67,6 +72,7 @@ impl Network {
         Network {
             is_wire,
             mtu: None,
+            has_default_mtu: false,
             is_overlay: false,
             is_encrypted: false,
             parent: None,
@@ -83,6 +89,7 @@ impl Network {
             self.is_overlay = hosts.any(|host| host != first);
             self.host = first.clone().filter(|_| !self.is_overlay);
         }
+        self.has_default_mtu = self.mtu.is_none();
         if !self.is_overlay && self.parent.is_none() {
             let mtu = self.mtu.unwrap_or(MTU);
             self.mtu = Some(if self.is_wire { mtu } else { mtu.min(MTU) });
@@ -134,11 +141,10 @@ impl Endpoint {
             Problem::at(self.place, message)
         };
         let mac = self.mac(lab);
-        let netem = self.netem.as_ref().map(|netem| netem.impairment);
-        let netem_files = self.netem.clone().unwrap_or_default().files;
+        let Netem { impairment: netem, rules, files: netem_files } = self.netem.clone().unwrap_or_default();
         Ok((
             self.node.clone(),
-            End { interface: self.interface.parse().map_err(bad)?, mac, netem, netem_files },
+            End { interface: self.interface.parse().map_err(bad)?, mac, netem, rules, netem_files },
         ))
     }
 }

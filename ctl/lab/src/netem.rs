@@ -1,29 +1,77 @@
 //! The `netem` key of a link or of one of its endpoints.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
-use vswitch_proto::command::{Impairment, ImpairmentError, time_us};
+use vswitch_proto::command::{
+    Destination, Impairment, ImpairmentError, ImpairmentRule, independent_seed, time_us,
+};
 use vswitch_proto::id::FileDigest;
 
-use crate::Problem;
 use crate::levels::{Text, unknown};
 use crate::node::boolean;
 use crate::topology::Lab;
 use crate::yaml::{Entry, Value, Yaml};
+use crate::{End, Place, Problem};
 
 /// The keys besides [`Impairment::KEYS`].
-const KEYS: [&str; 7] =
-    ["jitter-reorders", "codel", "codel-target", "codel-interval", "schedule", "trace", "seed"];
+const KEYS: [&str; 9] = [
+    "jitter-reorders",
+    "codel",
+    "codel-target",
+    "codel-interval",
+    "schedule",
+    "trace",
+    "seed",
+    "to",
+    "rules",
+];
 
 /// The seeds that `lab up` draws are this number plus a smaller one. That distinguishes their impairments from those that the user
 /// has set, in a way that every version of vswitchd can store.
 const DRAWN_SEEDS: u64 = 1 << 48;
 
+/// The MTU that published experiments and traces assume.
+const ETHERNET_MTU: u32 = 1500;
+
+/// The impairments of one endpoint. The digests of their files are placeholders until the caller has read the files.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Netem {
-    /// The digests of the files are placeholders until the caller has read the files.
-    pub impairment: Impairment,
-    pub files: NetemFiles,
+    pub impairment: Option<Impairment>,
+    pub rules: Vec<ImpairmentRule>,
+    /// The files of each rule, by its destinations. The interface's own impairment has no destinations.
+    pub files: BTreeMap<Vec<Destination>, NetemFiles>,
+}
+
+impl End {
+    /// Returns the interface's own impairment and those of its rules.
+    pub fn impairments(&self) -> impl Iterator<Item = &Impairment> {
+        self.netem.iter().chain(self.rules.iter().map(|rule| &rule.impairment))
+    }
+
+    /// Like [`End::impairments`], with the files of each.
+    pub fn impairments_mut(&mut self) -> impl Iterator<Item = (&mut Impairment, NetemFiles)> {
+        let own = self.netem.iter_mut().map(|netem| (netem, &[][..]));
+        let rules = self.rules.iter_mut().map(|rule| (&mut rule.impairment, &rule.to[..]));
+        own.chain(rules).map(|(netem, to)| (netem, self.netem_files.get(to).cloned().unwrap_or_default()))
+    }
+
+    #[must_use]
+    pub fn unimpaired(&self) -> End {
+        End { netem: None, rules: Vec::new(), ..self.clone() }
+    }
+
+    /// Drops the settings that need protocol level 17, and returns their keys.
+    fn drop_keys_of_level_17(&mut self) -> Vec<&'static str> {
+        let mut keys = Vec::new();
+        if !std::mem::take(&mut self.rules).is_empty() {
+            keys.push("to");
+        }
+        if let Some(netem) = self.netem.as_mut().filter(|netem| netem.has_queue()) {
+            *netem = Impairment { queue_frames: 0, queue_bytes: 0, ..*netem };
+            keys.push("queue");
+        }
+        keys
+    }
 }
 
 /// The paths of an impairment's files. A relative path starts at the topology file's directory.
@@ -34,12 +82,19 @@ pub struct NetemFiles {
 }
 
 impl Lab {
-    /// Drops the keys that need protocol level 16 if the cluster's `level` is lower, because earlier versions ignored them. Returns a
+    /// Drops the keys that need a higher protocol level than the cluster's `level`, because earlier versions ignored them. Returns a
     /// warning for each such key.
     pub fn limit_netem_to(&mut self, level: u8) -> Vec<Problem> {
         let mut ignored = BTreeSet::new();
         let ends = self.networks.values_mut().flat_map(|network| network.ends.values_mut());
-        for end in ends.filter(|_| level < 16) {
+        for end in ends {
+            if level < 17 {
+                ignored.extend(end.drop_keys_of_level_17().into_iter().map(|key| (key, 17)));
+            }
+            if level >= 16 {
+                continue;
+            }
+
             let Some(netem) = end.netem else { continue };
             let keys = [
                 ("seed", netem.has_topology_seed),
@@ -51,7 +106,7 @@ impl Lab {
                 ("schedule", netem.schedule.is_some()),
                 ("trace", netem.trace.is_some()),
             ];
-            ignored.extend(keys.into_iter().filter_map(|(key, is_used)| is_used.then_some(key)));
+            ignored.extend(keys.into_iter().filter_map(|(key, is_used)| is_used.then_some((key, 16))));
             let Impairment {
                 delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, limit_frames, ..
             } = netem;
@@ -64,20 +119,76 @@ impl Lab {
                 limit_frames,
                 ..Impairment::default()
             };
-            (end.netem, end.netem_files) = (kept.check().is_ok().then_some(kept), NetemFiles::default());
+            (end.netem, end.netem_files) = (kept.check().is_ok().then_some(kept), BTreeMap::new());
         }
         let remedy = "upgrade every node, and run 'vswitchctl cluster upgrade --commit'";
-        let warning = |key| format!("{key} in netem is ignored below protocol level 16; {remedy}");
+        let warning =
+            |(key, level)| format!("{key} in netem is ignored below protocol level {level}; {remedy}");
         ignored.into_iter().map(|key| Problem::of_file(warning(key))).collect()
+    }
+
+    /// Returns warnings about valid settings that are likely to spoil an experiment.
+    pub fn netem_pitfalls(&self) -> Vec<String> {
+        self.mtu_pitfall().into_iter().chain(self.seed_pitfall()).collect()
+    }
+
+    fn mtu_pitfall(&self) -> Option<String> {
+        let mut links = Vec::new();
+        for network in self.networks.values().filter(|network| network.has_default_mtu) {
+            let Some(mtu) = network.mtu.filter(|mtu| *mtu > ETHERNET_MTU) else { continue };
+            let impaired = network.ends.iter().find(|(_, end)| end.impairments().any(depends_on_mtu));
+            links.extend(impaired.map(|(node, end)| (node, &end.interface, mtu)));
+        }
+
+        let ((node, interface, mtu), others) = links.split_first()?;
+        let others = if others.is_empty() { String::new() } else { format!(" and {} more", others.len()) };
+        Some(format!(
+            "link {node}:{interface}{others}: the default MTU is {mtu}, so queues and losses act on much larger packets than in \
+             most networks; set mtu: {ETHERNET_MTU} on the link, or mtu: {mtu} to keep it"
+        ))
+    }
+
+    fn seed_pitfall(&self) -> Option<String> {
+        let mut users = BTreeMap::new();
+        for (node, end) in self.networks.values().flat_map(|network| &network.ends) {
+            for netem in end.impairments().filter(|netem| netem.has_topology_seed && netem.uses_seed()) {
+                let name = format!("{node}:{}", end.interface);
+                if let Some(other) = users.insert(netem.seed, name.clone()) {
+                    return Some(format!(
+                        "{other} and {name} have the same seed, so they lose the same frames; give each link or rule its own seed"
+                    ));
+                }
+            }
+        }
+        None
     }
 
     /// Gives a random seed to each impairment that has none in the topology file.
     pub fn draw_seeds(&mut self, mut random: impl FnMut() -> u64) {
         let ends = self.networks.values_mut().flat_map(|network| network.ends.values_mut());
-        for netem in ends.filter_map(|end| end.netem.as_mut()).filter(|netem| !netem.has_topology_seed) {
+        for (netem, _) in ends.flat_map(End::impairments_mut).filter(|(netem, _)| !netem.has_topology_seed) {
             netem.seed = DRAWN_SEEDS + random() % DRAWN_SEEDS;
         }
     }
+}
+
+fn depends_on_mtu(netem: &Impairment) -> bool {
+    let has_losses = netem.loss_ppm > 0 || netem.corruption_ppm > 0;
+    !netem.is_partition() && (has_losses || netem.bits_per_s > 0 || netem.has_file())
+}
+
+/// Whether `lab up` has set an impairment, rather than the user.
+pub fn is_of_lab(found: &Impairment) -> bool {
+    found.has_topology_seed || found.seed / DRAWN_SEEDS == 1
+}
+
+/// Like [`is_current`], for the rules of an interface.
+pub fn are_rules_current(wanted: &[ImpairmentRule], found: &[ImpairmentRule]) -> bool {
+    let found: Vec<_> = found.iter().filter(|rule| is_of_lab(&rule.impairment)).collect();
+    wanted.len() == found.len()
+        && wanted.iter().zip(found).all(|(wanted, found)| {
+            wanted.to == found.to && is_current(Some(&wanted.impairment), Some(&found.impairment))
+        })
 }
 
 /// Whether an interface that has the impairment `found` needs no change. The user's own impairment counts as none, and all drawn
@@ -87,7 +198,7 @@ pub fn is_current(wanted: Option<&Impairment>, found: Option<&Impairment>) -> bo
         seed: if netem.has_topology_seed { netem.seed } else { 0 },
         ..*netem
     };
-    let of_lab = found.filter(|found| found.has_topology_seed || found.seed / DRAWN_SEEDS == 1);
+    let of_lab = found.filter(|found| is_of_lab(found));
     wanted.map(settings) == of_lab.map(settings)
 }
 
@@ -101,7 +212,15 @@ pub fn of_link(yaml: Yaml, count: usize, warnings: &mut Vec<Problem>) -> Result<
             Err(Problem::at(yaml.place, "netem has more entries than the link has endpoints"))
         }
         Value::List(entries) => entries.into_iter().map(|entry| read(entry, warnings)).collect(),
-        _ => Ok(vec![read(yaml, warnings)?; count]),
+        _ => {
+            let mut ends = vec![read(yaml, warnings)?; count];
+            for (index, Netem { impairment, rules, .. }) in ends.iter_mut().flatten().enumerate() {
+                for netem in impairment.iter_mut().chain(rules.iter_mut().map(|rule| &mut rule.impairment)) {
+                    netem.seed = independent_seed(netem.seed, index);
+                }
+            }
+            Ok(ends)
+        }
     }
 }
 
@@ -110,11 +229,91 @@ pub fn of_link(yaml: Yaml, count: usize, warnings: &mut Vec<Problem>) -> Result<
 /// # Errors
 /// When a value is invalid or out of range.
 pub fn read(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Option<Netem>, Problem> {
-    let start = yaml.place;
-    let Netem { impairment: mut netem, mut files } = Netem::default();
+    let place = yaml.place;
+    let mut entries = yaml.into_map("netem")?;
+    let rules = take(&mut entries, "rules");
+
+    let mut netem = Netem::default();
+    netem.add(place, entries, warnings)?;
+    for rule in rules.map_or(Ok(Vec::new()), |rules| rules.into_list("rules of netem"))? {
+        let place = rule.place;
+        let entries = rule.into_map("a rule of netem")?;
+        if entries.iter().all(|entry| entry.key != "to") {
+            return Err(Problem::at(place, "a rule of netem needs destinations, such as to: 10.0.3.0/24"));
+        }
+        netem.add(place, entries, warnings)?;
+    }
+
+    if netem.impairment.is_none() && netem.rules.is_empty() {
+        return Ok(None);
+    }
+    Ok(Some(netem))
+}
+
+fn take(entries: &mut Vec<Entry>, key: &str) -> Option<Yaml> {
+    let index = entries.iter().position(|entry| entry.key == key)?;
+    Some(entries.remove(index).value)
+}
+
+impl Netem {
+    /// Reads one map of settings, which is a rule if it has destinations.
+    fn add(
+        &mut self,
+        place: Place,
+        mut entries: Vec<Entry>,
+        warnings: &mut Vec<Problem>,
+    ) -> Result<(), Problem> {
+        let to = take(&mut entries, "to").map(read_destinations).transpose()?;
+        let Some((impairment, files)) = read_settings(place, entries, warnings)? else { return Ok(()) };
+        let Some(to) = to else {
+            self.impairment = Some(impairment);
+            self.files.insert(Vec::new(), files);
+            return Ok(());
+        };
+
+        let rule = ImpairmentRule::new(to, impairment);
+        rule.clone()
+            .add_to(&mut self.rules)
+            .map_err(|mistake| Problem::at(place, format!("netem: {mistake}")))?;
+        if self.files.insert(rule.to, files).is_some() {
+            return Err(Problem::at(place, "netem has two rules with the same destinations; combine them"));
+        }
+        Ok(())
+    }
+}
+
+/// Reads a list of prefixes, or one text in which commas separate them.
+fn read_destinations(yaml: Yaml) -> Result<Vec<Destination>, Problem> {
+    let items = if matches!(yaml.value, Value::List(_)) { yaml.into_list("to")? } else { vec![yaml] };
+
+    let mut destinations = Vec::new();
+    for item in items {
+        let place = item.place;
+        for text in item.into_text("a destination of netem")?.split(',').map(str::trim) {
+            let Ok(prefix @ Destination::Prefix(_)) = text.parse() else {
+                let message = format!(
+                    "invalid destination '{text}' in netem: give an IP address or a prefix such as 10.0.3.0/24, because vswitch \
+                     does not know the addresses on a lab's links"
+                );
+                return Err(Problem::at(place, message));
+            };
+            destinations.push(prefix);
+        }
+    }
+    Ok(destinations)
+}
+
+/// Returns `None` if the settings impair nothing.
+fn read_settings(
+    start: Place,
+    entries: Vec<Entry>,
+    warnings: &mut Vec<Problem>,
+) -> Result<Option<(Impairment, NetemFiles)>, Problem> {
+    let mut netem = Impairment::default();
+    let mut files = NetemFiles::default();
     let (mut codel, mut target_us, mut interval_us) = (None, None, None);
     let placeholder = Some(FileDigest([0; 32]));
-    for Entry { place, key, value } in yaml.into_map("netem")? {
+    for Entry { place, key, value } in entries {
         let text = value.into_text(&format!("{key} of netem"))?;
         let bad = |reason: &str| Problem::at(place, format!("invalid {key} '{text}' in netem: {reason}"));
         let flag = || boolean(&key, &Text { place, text: text.clone() });
@@ -148,5 +347,5 @@ pub fn read(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Option<Netem>, Pr
         return Ok(None);
     }
     netem.check().map_err(|mistake| Problem::at(start, format!("netem: {mistake}")))?;
-    Ok(Some(Netem { impairment: netem, files }))
+    Ok(Some((netem, files)))
 }

@@ -10,7 +10,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use serde::{Deserialize, Serialize};
-use vswitch_proto::command::Impairment;
+use vswitch_proto::command::{Impairment, ImpairmentRule};
 use vswitch_proto::id::{InterfaceName, MacAddr, Name};
 
 use crate::change::{Change, has_network, impairment_changes};
@@ -62,6 +62,9 @@ pub struct FoundNode {
     /// Impairments of the node's links, by network name.
     #[serde(default)]
     pub impairments: BTreeMap<Name, Impairment>,
+    /// Impairment rules of the node's links, by network name.
+    #[serde(default)]
+    pub rules: BTreeMap<Name, Vec<ImpairmentRule>>,
     /// The networks whose interface was deleted in the node. `vswitchd` recreates such an interface, but not its configuration.
     #[serde(default)]
     pub lost_links: BTreeSet<Name>,
@@ -87,7 +90,7 @@ pub enum Step {
     Connect(String, Vec<Name>),
     /// Prepares a restarted node for its `exec` commands, and connects its links again if it has lost them.
     Restore(String),
-    /// Gives a node's interfaces on these networks the impairment that the topology file has for them, or none.
+    /// Gives a node's interfaces on these networks the impairment and the rules that the topology file has for them.
     Impair(String, Vec<Name>),
     /// Runs a node's `exec` commands.
     Exec(String),

@@ -251,7 +251,8 @@ mod tests {
 
     #[test]
     fn braces_are_text_in_a_file_without_variables_that_is_no_template() {
-        let environment = Environment { variable: &|_| None, directory: "/srv", home: "", host: "" };
+        let environment =
+            Environment { variable: &|_| None, directory: "/srv", home: "", host: "", name: None };
         let read = |nodes: &str, variables: &Variables| {
             read(&format!("name: x\ntopology:\n  nodes:\n    {nodes}\n"), variables, &environment)
         };

@@ -8,7 +8,8 @@ use crate::run_args::{run_builtin, run_image, subnets};
 /// Parses a topology file as if it were in `/srv/labs`, with `TAG` set in the environment.
 fn try_read(text: &str) -> Result<(Lab, Vec<String>), String> {
     let variable = |name: &str| (name == "TAG").then(|| "10.5.1".to_owned());
-    let environment = Environment { variable: &variable, directory: "/srv/labs", home: "/root", host: "" };
+    let environment =
+        Environment { variable: &variable, directory: "/srv/labs", home: "/root", host: "", name: None };
     let (lab, warnings) = read(text, &environment).map_err(|problem| problem.to_string())?;
     Ok((lab, warnings.iter().map(Problem::to_string).collect()))
 }
@@ -132,7 +133,8 @@ fn binds_have_containerlabs_directories() {
 
 #[test]
 fn a_bind_below_a_directory_with_a_colon_is_refused() {
-    let environment = Environment { variable: &|_| None, directory: "/srv/10:30", home: "", host: "" };
+    let environment =
+        Environment { variable: &|_| None, directory: "/srv/10:30", home: "", host: "", name: None };
     let text = |bind: &str| format!("name: x\ntopology: {{nodes: {{a: {{binds: ['{bind}']}}}}}}\n");
     let refused = read(&text("cfg:/cfg"), &environment).unwrap_err();
     assert!(refused.message.contains("/srv/10:30/cfg, which contains a colon"), "{refused}");
@@ -573,7 +575,7 @@ fn other_settings_are_values_of_their_own_flags() {
 #[test]
 fn the_directory_of_the_file_stays_inside_its_argument() {
     let node = |directory: &str, settings: &str| {
-        let environment = Environment { variable: &|_| None, directory, home: "", host: "" };
+        let environment = Environment { variable: &|_| None, directory, home: "", host: "", name: None };
         read(&with_defaults(settings, 1), &environment).map(|(lab, _)| lab.nodes["n0"].clone())
     };
     let exec = node("/srv/Bob's labs -r", "exec: [ls __clabDir__/a]").unwrap().exec;

@@ -59,8 +59,7 @@ impl Lab {
     /// change.
     pub fn digest(&self, node: &Node) -> String {
         let links = self.links_of(&node.name).into_iter();
-        let links: BTreeMap<&Name, End> =
-            links.map(|(name, end)| (name, End { netem: None, ..end.clone() })).collect();
+        let links: BTreeMap<&Name, End> = links.map(|(name, end)| (name, end.unimpaired())).collect();
         let node = Node { extras: Default::default(), startup: Default::default(), ..node.clone() };
         let all = (node, links, &self.management);
         let json = serde_json::to_vec(&all).expect("a node is plain data");
@@ -119,6 +118,8 @@ pub struct Environment<'a> {
     pub home: &'a str,
     /// This host's name in the cluster. May be empty.
     pub host: &'a str,
+    /// A name for the lab that takes the place of the one in the file.
+    pub name: Option<&'a Name>,
 }
 
 /// Parses a topology file. Also returns warnings about settings that are ignored.
@@ -135,7 +136,7 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
     let file = File::read(parse(&expanded.text)?, &mut warnings)?;
     let Text { place, text: name } = &file.name;
     let bad = |_| Problem::at(*place, "a lab name may only contain letters, digits, '_', '.' and '-'");
-    let name: Name = name.parse().map_err(bad)?;
+    let name: Name = environment.name.cloned().map_or_else(|| name.parse().map_err(bad), Ok)?;
     let long_name = format!("clab-{name}");
     let before = match file.prefix.as_deref() {
         None => format!("{long_name}-"),

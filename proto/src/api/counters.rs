@@ -196,6 +196,16 @@ counters! {
         Missed = missed: Frames "missed",
         /// Frames that vswitchd read or forwarded more than 2 ms too late.
         Late = late: Frames "late",
+        /// Frames that are at the bottleneck now, including the one that is being transmitted.
+        BacklogFrames = backlog_frames: Frames "backlog",
+        /// Bytes in the frames that are at the bottleneck now.
+        BacklogBytes = backlog_bytes: Bytes "backlog",
+        /// Total time that the forwarded frames spent at the bottleneck, in nanoseconds.
+        QueuingNs = queuing_ns: Nanoseconds "queuing",
+        /// Bits in the forwarded frames, except for the first frame after each pause in the traffic.
+        ActiveBits = active_bits: Bits "active",
+        /// Nanoseconds between the forwarded frames, except for pauses in the traffic.
+        ActiveNs = active_ns: Nanoseconds "active",
     }
 }
 
@@ -205,9 +215,14 @@ impl ImpairmentStats {
         Some(self.delay_ns.checked_div(self.released)? / 1_000)
     }
 
-    /// Returns the throughput in bits per second, measured while frames had to wait for the rate limit.
+    /// Returns the mean time per frame at the bottleneck in microseconds, or `None` if no frame has been forwarded.
+    pub fn mean_queuing_us(&self) -> Option<u64> {
+        Some(self.queuing_ns.checked_div(self.released)? / 1_000)
+    }
+
+    /// Returns the throughput in bits per second that the receiver has seen, apart from pauses in the traffic.
     pub fn bits_per_s(&self) -> Option<u64> {
-        let bits = u128::from(self.queued_bits) * 1_000_000_000;
-        u64::try_from(bits.checked_div(self.queued_ns.into())?).ok()
+        let bits = u128::from(self.active_bits) * 1_000_000_000;
+        u64::try_from(bits.checked_div(self.active_ns.into())?).ok()
     }
 }

@@ -1,11 +1,12 @@
 //! API type of impaired interfaces.
 
 use alloc::string::String;
+use alloc::vec::Vec;
 
 use serde::{Deserialize, Serialize};
 
 use super::ImpairmentStats;
-use crate::command::Impairment;
+use crate::command::{Destination, Impairment};
 use crate::id::{ContainerId, Name, NetworkId};
 
 /// Interface that is impaired, or whose link is down.
@@ -20,8 +21,18 @@ pub struct Impaired {
     /// Whether the impairment acts on the frames that the interface receives. An interface can have a row for each direction.
     #[serde(default)]
     pub inbound: bool,
+    /// The destinations, if this row is one of the interface's rules.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+    pub to: Vec<Destination>,
     pub network: Name,
     pub network_id: NetworkId,
+    /// MTU of the network. Queue lengths and losses count packets of up to this size.
+    #[serde(default)]
+    pub mtu: u32,
+    /// Time at which the counters were read, in milliseconds since the Unix epoch.
+    #[serde(default)]
+    pub time_ms: u64,
     /// Whether the link is up.
     pub up: bool,
     /// Requested impairment, for example `delay 50ms, loss 0.5%, seed 42`.
@@ -31,6 +42,9 @@ pub struct Impaired {
     /// The reason why the link does not behave as requested, for example because vswitchd could not keep up. Usually empty.
     #[serde(default)]
     pub warning: String,
+    /// Whether the link passes no frames because vswitchd has lost its copy of the schedule or the trace.
+    #[serde(default)]
+    pub file_lost: bool,
     #[serde(flatten)]
     pub impairment: Impairment,
     #[serde(flatten)]

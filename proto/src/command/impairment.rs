@@ -4,6 +4,7 @@ use alloc::format;
 use alloc::string::{String, ToString};
 use alloc::vec::Vec;
 use core::fmt;
+use core::str::FromStr;
 
 use serde::{Deserialize, Serialize};
 
@@ -88,6 +89,12 @@ pub struct Impairment {
     /// Whether the seed is from a topology file, so that `lab up` removes the impairment when the file no longer has it.
     #[serde(skip_serializing_if = "is_unused")]
     pub has_topology_seed: bool,
+    /// Maximum number of frames at the bottleneck. Unlike `limit_frames`, it does not count the frames in the delay.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub queue_frames: u32,
+    /// Maximum number of bytes at the bottleneck.
+    #[serde(skip_serializing_if = "is_unused")]
+    pub queue_bytes: u32,
 }
 
 /// Keeps an unused field out of JSON, because older versions refuse unknown fields.
@@ -134,14 +141,26 @@ pub enum ImpairmentError {
     CodelTimes,
     #[error("CoDel needs a bottleneck: give a rate or a trace")]
     CodelWithoutRate,
+    #[error("a queue needs a bottleneck: give a rate or a trace")]
+    QueueWithoutRate,
     #[error("a trace takes the place of the rate: give only one of them")]
     TraceWithRate,
 }
 
 impl Impairment {
     /// Names of the settings that [`Impairment::set`] accepts. A schedule can change these.
-    pub const KEYS: [&str; 9] =
-        ["delay", "jitter", "loss", "loss-burst", "corruption", "duplicate", "reorder", "rate", "limit"];
+    pub const KEYS: [&str; 10] = [
+        "delay",
+        "jitter",
+        "loss",
+        "loss-burst",
+        "corruption",
+        "duplicate",
+        "reorder",
+        "rate",
+        "limit",
+        "queue",
+    ];
 
     /// Changes the setting that has this name in flags, topology files and schedules.
     ///
@@ -160,9 +179,37 @@ impl Impairment {
             "limit" => {
                 self.limit_frames = value.parse().map_err(|_| "give a number of frames, such as 100")?;
             }
+            "queue" => self.set_queue(value.parse()?),
             _ => return Err(format!("the settings are {}", Impairment::KEYS.join(", "))),
         }
         Ok(())
+    }
+
+    pub fn set_queue(&mut self, size: QueueSize) {
+        (self.queue_frames, self.queue_bytes) = match size {
+            QueueSize::Frames(frames) => (frames, 0),
+            QueueSize::Bytes(bytes) => (0, bytes),
+        };
+    }
+
+    /// Whether the size of the bottleneck's queue is set.
+    pub fn has_queue(&self) -> bool {
+        self.queue_frames > 0 || self.queue_bytes > 0
+    }
+
+    /// Whether a schedule or a trace changes the link over time.
+    pub fn has_file(&self) -> bool {
+        self.schedule.is_some() || self.trace.is_some()
+    }
+
+    /// Whether every frame is lost, for as long as the impairment is set.
+    pub fn is_partition(&self) -> bool {
+        self.loss_ppm == MILLION && self.schedule.is_none()
+    }
+
+    /// Whether the seed can affect any frame.
+    pub fn uses_seed(&self) -> bool {
+        self.jitter_us > 0 || self.has_shares() || self.schedule.is_some()
     }
 
     /// Selects CoDel, with its default for each time that is not given.
@@ -208,6 +255,7 @@ impl Impairment {
             _ if self.reorder_ppm > 0 && delay_us == 0 => Err(ImpairmentError::ReorderWithoutDelay),
             _ if !has_line && delay_us == 0 && !self.has_shares() => Err(ImpairmentError::Nothing),
             _ if !has_line && codel != [0, 0] => Err(ImpairmentError::CodelWithoutRate),
+            _ if !has_line && self.has_queue() => Err(ImpairmentError::QueueWithoutRate),
             _ => Ok(()),
         }
     }
@@ -228,8 +276,11 @@ impl Impairment {
 
     /// Whether GSO frames must be split into single packets first. Otherwise, all packets in a frame would be lost together.
     pub fn needs_packets(&self) -> bool {
-        let has_file = self.schedule.or(self.trace).is_some();
-        self.has_shares() || self.bits_per_s > 0 || self.limit_frames > 0 || self.jitter_reorders || has_file
+        self.has_shares()
+            || self.bits_per_s > 0
+            || self.limit_frames > 0
+            || self.jitter_reorders
+            || self.has_file()
     }
 }
 
@@ -253,12 +304,67 @@ impl fmt::Display for Impairment {
             (bits_per_s > 0).then(|| format!("rate {rate}")),
             self.trace.map(|digest| format!("trace {}", digest.short())),
             (self.limit_frames > 0).then(|| format!("limit {}", self.limit_frames)),
+            (self.queue_frames > 0).then(|| format!("queue {}", self.queue_frames)),
+            (self.queue_bytes > 0).then(|| format!("queue {}", QueueSize::Bytes(self.queue_bytes))),
             (codel_target_us > 0)
                 .then(|| format!("codel {}/{}", Time(codel_target_us), Time(self.codel_interval_us))),
             self.schedule.map(|digest| format!("schedule {}", digest.short())),
-            (jitter_us > 0 || self.has_shares() || self.schedule.is_some()).then(|| format!("seed {seed}")),
+            self.uses_seed().then(|| format!("seed {seed}")),
         ];
         f.write_str(&parts.into_iter().flatten().collect::<Vec<String>>().join(", "))
+    }
+}
+
+/// Returns the seed for one of several interfaces that were given the same seed, so that they do not lose the same frames. The
+/// first keeps the seed. The others get hashed seeds, because the next run of an experiment is likely to use `seed + 1`.
+pub fn independent_seed(seed: u64, index: usize) -> u64 {
+    if seed == 0 || index == 0 {
+        return seed;
+    }
+
+    let hash = (seed ^ (index as u64).rotate_right(24)).wrapping_mul(0xbf58_476d_1ce4_e5b9);
+    let hash = (hash ^ (hash >> 31)).wrapping_mul(0x94d0_49bb_1331_11eb);
+    (hash >> 32).max(1)
+}
+
+/// The size of a bottleneck's queue, written like `6` or `64kb`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum QueueSize {
+    Frames(u32),
+    Bytes(u32),
+}
+
+/// The size units of tc(8), largest first.
+const BYTE_UNITS: [(&str, u32); 3] = [("mb", 1 << 20), ("kb", 1 << 10), ("b", 1)];
+
+impl FromStr for QueueSize {
+    type Err = &'static str;
+
+    fn from_str(text: &str) -> Result<QueueSize, &'static str> {
+        const ADVICE: &str = "give a number of packets, such as 100, or a size in b, kb or mb, such as 64kb";
+        if let Ok(frames) = text.parse() {
+            return Ok(QueueSize::Frames(frames));
+        }
+
+        let number = text.trim_end_matches(|c: char| c.is_ascii_alphabetic());
+        let unit = &text[number.len()..];
+        let (_, factor) =
+            BYTE_UNITS.iter().find(|(known, _)| known.eq_ignore_ascii_case(unit)).ok_or(ADVICE)?;
+        let bytes = scaled(number, u64::from(*factor)).ok_or(ADVICE)?;
+        bytes.try_into().map(QueueSize::Bytes).map_err(|_| "give a size below 4096mb")
+    }
+}
+
+impl fmt::Display for QueueSize {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        match self {
+            QueueSize::Frames(frames) => write!(f, "{frames}"),
+            QueueSize::Bytes(bytes) => {
+                let fits = BYTE_UNITS.iter().find(|(_, factor)| bytes.is_multiple_of(*factor));
+                let (unit, factor) = fits.unwrap_or(&("b", 1));
+                write!(f, "{}{unit}", bytes / factor)
+            }
+        }
     }
 }
 
@@ -271,6 +377,21 @@ impl fmt::Display for Time {
         let fits = UNITS.iter().find(|(_, factor)| self.0 >= *factor);
         let (unit, factor) = fits.unwrap_or(&("ms", 1_000));
         write!(f, "{}{unit}", decimal(self.0, *factor))
+    }
+}
+
+/// Rate in bits per second, displayed with at most two decimal places, like `9.98mbit`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct MeasuredRate(pub u64);
+
+impl fmt::Display for MeasuredRate {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        let (unit, factor) = match self.0 {
+            1_000_000_000.. => ("gbit", 1_000_000_000),
+            1_000_000.. => ("mbit", 1_000_000),
+            _ => ("kbit", 1_000),
+        };
+        write!(f, "{}{unit}", decimal(self.0 / (factor / 100), 100))
     }
 }
 
@@ -395,6 +516,7 @@ mod tests {
         let file = Some(FileDigest([0xab; 32]));
         for (impairment, result) in [
             (Impairment { reorder_ppm: 1, delay_us: 0, ..delay }, Err(ImpairmentError::ReorderWithoutDelay)),
+            (Impairment { queue_frames: 6, ..delay }, Err(ImpairmentError::QueueWithoutRate)),
             (codel, Err(ImpairmentError::CodelWithoutRate)),
             (Impairment { codel_interval_us: 0, ..codel }, Err(ImpairmentError::CodelTimes)),
             (Impairment { trace: file, bits_per_s: 1_000, ..delay }, Err(ImpairmentError::TraceWithRate)),
@@ -409,13 +531,13 @@ mod tests {
     #[test]
     fn settings_are_shown_with_their_names() {
         let mut all = Impairment::default();
-        let values = ["50ms", "5ms", "1%", "2.5", "2%", "3%", "4%", "10mbit", "100"];
+        let values = ["50ms", "5ms", "1%", "2.5", "2%", "3%", "4%", "10mbit", "100", "0.5MB"];
         Impairment::KEYS.iter().zip(values).for_each(|(key, value)| all.set(key, value).unwrap());
         all.use_codel(None, Some(50_000));
         assert_eq!(
             all.to_string(),
             "delay 50ms ±5ms, loss 1%, loss-burst 2.5, corruption 2%, duplicate 3%, reorder 4%, rate 10mbit, limit 100, \
-             codel 5ms/50ms, seed 0"
+             queue 512kb, codel 5ms/50ms, seed 0"
         );
     }
 }

@@ -6,7 +6,8 @@ use alloc::vec::Vec;
 use core::time::Duration;
 
 use super::impairment::BITS_PER_S;
-use super::{Impairment, time_us};
+use super::rate::RateError;
+use super::{Impairment, Rate, time_us};
 use crate::text::{NotText, decode};
 
 /// Maximum size of a schedule or a trace. A trace of this size lasts about 18 minutes at 100 Mbit/s.
@@ -52,11 +53,44 @@ fn quoted(word: &str) -> String {
     format!("'{}'", word.chars().take(40).collect::<String>().escape_debug())
 }
 
+/// The settings of a link during one step of a schedule.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct ScheduledSettings {
+    pub impairment: Impairment,
+    /// Whether the line transmits nothing. The impairment keeps its last rate, which determines the size of the default queue.
+    pub is_stopped: bool,
+}
+
+impl From<Impairment> for ScheduledSettings {
+    fn from(impairment: Impairment) -> ScheduledSettings {
+        ScheduledSettings { impairment, is_stopped: false }
+    }
+}
+
+impl ScheduledSettings {
+    fn set(&mut self, key: &str, value: &str) -> Result<(), String> {
+        if key == "rate" {
+            self.is_stopped = is_outage(value);
+            if self.is_stopped {
+                return Ok(());
+            }
+        }
+        self.impairment.set(key, value)
+    }
+}
+
+/// Whether a rate in a schedule stops the line, as `0.0mbit` in a measured log does. Without a unit, 0 means no limit, and another
+/// small number is probably a mistake.
+fn is_outage(rate: &str) -> bool {
+    let has_unit = rate.ends_with(|c: char| c.is_ascii_alphabetic());
+    has_unit && matches!(rate.parse(), Ok(Rate::UNLIMITED) | Err(RateError::TooLow))
+}
+
 /// The settings of a link over time.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Schedule {
     /// The complete settings from each time on. The first time is 0.
-    steps: Vec<(Duration, Impairment)>,
+    steps: Vec<(Duration, ScheduledSettings)>,
     /// The time at which the schedule starts over.
     period: Option<Duration>,
 }
@@ -71,7 +105,7 @@ impl Schedule {
         let mut schedule = Schedule { steps: Vec::new(), period: None };
         read_lines(file, |line| schedule.add(line, initial))?;
         if schedule.steps.first().ok_or(FileError::EmptySchedule)?.0 > Duration::ZERO {
-            schedule.steps.insert(0, (Duration::ZERO, *initial));
+            schedule.steps.insert(0, (Duration::ZERO, (*initial).into()));
         }
         Ok(schedule)
     }
@@ -95,20 +129,20 @@ impl Schedule {
         } else if self.steps.len() == STEPS_MAX {
             return Err(format!("a schedule may have at most {STEPS_MAX} changes"));
         }
-        let mut settings = last.map_or(*initial, |(_, settings)| *settings);
+        let mut settings = last.map_or((*initial).into(), |(_, settings)| *settings);
         while let Some(key) = words.next() {
             let value = words.next().unwrap_or_default();
             let invalid =
                 |reason| format!("invalid setting {}: {reason}", quoted(format!("{key} {value}").trim()));
             settings.set(key, value).map_err(invalid)?;
         }
-        settings.check().map_err(|mistake| mistake.to_string())?;
+        settings.impairment.check().map_err(|mistake| mistake.to_string())?;
         self.steps.push((time, settings));
         Ok(())
     }
 
     /// Returns the settings at a time since the start, and the time of the next change.
-    pub fn at(&self, time: Duration) -> (&Impairment, Option<Duration>) {
+    pub fn at(&self, time: Duration) -> (&ScheduledSettings, Option<Duration>) {
         let offset = self
             .period
             .map_or(time, |period| Duration::from_nanos((time.as_nanos() % period.as_nanos()) as u64));
@@ -117,9 +151,9 @@ impl Schedule {
         (&self.steps[next - 1].1, next_offset.map(|next| time - offset + next))
     }
 
-    /// Whether the schedule corrupts frames at any time.
-    pub fn corrupts(&self) -> bool {
-        self.steps.iter().any(|(_, settings)| settings.corruption_ppm > 0)
+    /// Returns the settings of all steps.
+    pub fn settings(&self) -> impl Iterator<Item = &ScheduledSettings> {
+        self.steps.iter().map(|(_, settings)| settings)
     }
 }
 
@@ -208,11 +242,21 @@ mod tests {
             (3_999, (0, 1_000_000, 1_000_000, 4_000)),
             (8_000, (7_000, 0, 0, 9_000)),
         ] {
-            let (settings, next) = schedule.at(Duration::from_millis(ms));
+            let (ScheduledSettings { impairment: settings, .. }, next) =
+                schedule.at(Duration::from_millis(ms));
             let found =
                 (settings.delay_us, settings.bits_per_s, settings.loss_ppm, next.unwrap().as_millis());
             assert_eq!(found, expected, "at {ms} ms");
         }
+    }
+
+    #[test]
+    fn zero_with_a_unit_stops_the_line() {
+        let schedule =
+            schedule("0s rate 1mbit\n1s rate 0.0mbit\n2s loss 1\n3s rate 0\n4s rate 0.0004mbit").unwrap();
+        let found: Vec<_> =
+            schedule.settings().map(|step| (step.impairment.bits_per_s, step.is_stopped)).collect();
+        assert_eq!(found, [(1_000_000, false), (1_000_000, true), (1_000_000, true), (0, false), (0, true)]);
     }
 
     #[test]

@@ -13,11 +13,11 @@ use crate::api::{Problem, ProblemArea, Severity};
 use crate::command::options::NetworkOption;
 use crate::command::{
     AddressHolder, Addresses, AdoptSpec, Attachment, Bind, Command, ContainerKind, ContainerPort,
-    CreateContainer, CreateNetwork, Dns, DockerChange, DockerNetwork, Driver, Envelope, ExtraHost,
-    Impairment, LabSpec, Limits, LogLimits, NetnsIdentity, NetnsSource, NewEndpoint, NodeInfo, NodeStart,
-    Orchestrator, OwnedChange, Owner, PoolRequest, PortRange, PortRequest, Protocol, PublishMode,
-    PublishedPort, Rate, Reservation, Reserve, RestartPolicy, Role, Runtime, Scope, Settings, SharedChange,
-    SharedCommand, SocketProtocol, Sockets, TmpfsMount, Ulimit, VmSpec,
+    CreateContainer, CreateNetwork, Destination, Dns, DockerChange, DockerNetwork, Driver, Envelope,
+    ExtraHost, Impairment, ImpairmentRule, LabSpec, Limits, LogLimits, NetnsIdentity, NetnsSource,
+    NewEndpoint, NodeInfo, NodeStart, Orchestrator, OwnedChange, Owner, PoolRequest, PortRange, PortRequest,
+    Protocol, PublishMode, PublishedPort, Rate, Reservation, Reserve, RestartPolicy, Role, Runtime, Scope,
+    Settings, SharedChange, SharedCommand, SocketProtocol, Sockets, TmpfsMount, Ulimit, VmSpec,
 };
 use crate::id::{
     ContainerId, EndpointId, FileDigest, InterfaceName, MacAddr, Name, NetworkId, NodeId, RequestId,
@@ -27,7 +27,7 @@ use crate::record;
 record!(NodeInfo { name, address, vtep, version, certificate, levels, start } 8 { prefixes } 14 { is_behind_nat });
 record!(unleveled CreateNetwork { id, name, driver, pools, internal, ipv6, options, labels, occupied, builtin } 11 { kind });
 record!(PoolRequest { subnet, gateway, ip_range, aux_addresses });
-record!(Attachment { network, scope, ipv4, ipv6, mac, aliases } 7 { interface, ingress, egress, is_bare, origin } 10 { impairment, is_down } 13 { uses_dhcp } 16 { inbound_impairment });
+record!(Attachment { network, scope, ipv4, ipv6, mac, aliases } 7 { interface, ingress, egress, is_bare, origin } 10 { impairment, is_down } 13 { uses_dhcp } 16 { inbound_impairment } 17 { impairment_rules });
 record!(Reserve { endpoint, container, container_name, attachment } 15 { is_fixed });
 record!(SharedCommand { from, asked_at, change });
 record!(unleveled NewEndpoint { id, lease });
@@ -68,7 +68,8 @@ record!(json LogLimits { max_bytes, max_files });
 record!(json Impairment { delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, seed, set_at_ms } 15 { limit_frames } 16 {
     loss_burst_milliframes, duplicate_ppm, reorder_ppm, jitter_reorders, codel_target_us, codel_interval_us, schedule, trace,
     has_topology_seed
-});
+} 17 { queue_frames, queue_bytes });
+record!(json ImpairmentRule { to, impairment });
 record!(json ContainerPort { port, protocol });
 record!(json PortRequest { container_port, protocol, host_ip, host_ports, mode } 15 { nodes });
 record!(json PortRange { first, last });
@@ -106,7 +107,10 @@ impl Leveled for Command {
             Command::ChangePorts { requests, ports, .. } => requests.level().max(ports.level()).max(9),
             Command::LimitTraffic { .. } => 9,
             Command::Renumber { .. } => 15,
-            Command::ImpairInbound { .. } => 16,
+            Command::ImpairInbound { impairment, .. } => impairment.level().max(16),
+            Command::ImpairWithRules { impairment, rules, .. } => {
+                impairment.level().max(rules.level()).max(17)
+            }
             Command::Impair { impairment, .. } => impairment.level().max(10),
             Command::SetLink { .. } => 10,
             Command::RemoveNetwork { .. }
@@ -231,6 +235,7 @@ plain!(ContainerId, EndpointId, FileDigest, InterfaceName, MacAddr, Name, Networ
 plain!(
     AddressHolder,
     Addresses,
+    Destination,
     Driver,
     NetnsSource,
     NodeStart,

@@ -35,7 +35,7 @@ pub use record::{is_set, next_field};
 /// Oldest protocol level that this build can read.
 pub const OLDEST: u8 = 6;
 /// Newest protocol level that this build can read and write.
-pub const NEWEST: u8 = 16;
+pub const NEWEST: u8 = 17;
 
 /// Simulated protocol level after [`NEWEST`], used to test upgrades; see [`pretend`].
 #[cfg(debug_assertions)]

@@ -214,6 +214,49 @@ fn later_local_commands(level: u8) -> Vec<Command> {
             impairment,
         });
     }
+    if level >= 17 {
+        commands.extend(commands_of_17());
+    }
+    commands
+}
+
+fn rules_of_17() -> Vec<ImpairmentRule> {
+    let to = ["10.0.17.0/24", "fd17::1", "web"].map(|text| text.parse().unwrap()).into();
+    let impairment =
+        Impairment { bits_per_s: 17_000, queue_frames: 6, queue_bytes: 64_000, ..Impairment::default() };
+    vec![ImpairmentRule::new(to, impairment)]
+}
+
+/// Returns commands that give two Podman containers impairment rules, and stop the first.
+fn commands_of_17() -> Vec<Command> {
+    let network = NetworkId([13; 32]);
+    let mut commands = Vec::new();
+    for number in [170, 171] {
+        let container = ContainerId([number; 32]);
+        let spec = AdoptSpec {
+            source: NetnsSource::Path(format!("/run/netns/{number}")),
+            namespace: NetnsIdentity { boot_id: 5, device: 6, inode: number.into(), cookie: None },
+            labels: Default::default(),
+            runtime: Some(Runtime::Podman),
+            publish: Vec::new(),
+        };
+        commands.push(Command::CreateContainer(CreateContainer {
+            id: container,
+            name: name(&format!("ruled{number}")),
+            kind: ContainerKind::Adopted(spec),
+            attachments: vec![(
+                Attachment::to(network, Scope::Local),
+                NewEndpoint { id: EndpointId([number; 32]), lease: None },
+            )],
+        }));
+        commands.push(Command::ImpairWithRules {
+            container,
+            network,
+            impairment: None,
+            rules: rules_of_17(),
+        });
+    }
+    commands.push(Command::RemoveContainer { container: ContainerId([170; 32]) });
     commands
 }
 
@@ -769,6 +812,10 @@ fn check_state_of_10(state: &State, level: u8) {
     assert_eq!((impairment.loss_ppm, impairment.corruption_ppm, link.is_down), (5_001, 11, true));
     assert_eq!(impairment.trace, (level >= 16).then_some(FileDigest([17; 32])));
     assert_eq!(link.inbound_impairment.map(|inbound| inbound.seed), (level >= 16).then_some(61));
+    if level >= 17 {
+        assert!(state.container(&ContainerId([170; 32])).is_none());
+        assert!(state.impairment_rules().eq(&[rules_of_17(), rules_of_17()].concat()));
+    }
 }
 
 fn check_state_of_11(state: &State) {

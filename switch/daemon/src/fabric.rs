@@ -121,7 +121,7 @@ pub struct NewInterface<'a> {
     pub name: &'a str,
     pub link: &'a LinkConfig,
     /// Settings of the link between the interface and the switch.
-    pub settings: LinkSettings,
+    pub settings: &'a LinkSettings,
     /// Whether a new interface should be a veth pair instead of a TAP.
     pub wants_veth: bool,
     /// Settings of the TAP. The TAP is either the interface itself or, for a veth pair, a separate device in the fabric.
@@ -273,8 +273,8 @@ impl Fabric {
         let mut fast = self.fast();
         fast.attach_port(new.port, interfaces)?;
         let before = fast.counts(new.port).ok().flatten().unwrap_or_default();
-        let open = OpenPort::new(interfaces, &new.settings, before);
-        fast.nat().set_kept(new.port, keeps_connections(&new.settings));
+        let open = OpenPort::new(interfaces, new.settings, before);
+        fast.nat().set_kept(new.port, keeps_connections(new.settings));
         lock(&self.pairs.ports).insert(new.port, open);
         // Read the forwarding tables only after inserting the port, so that no table update is missed.
         let tables = dataplane.tables();

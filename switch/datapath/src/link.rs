@@ -9,9 +9,11 @@ mod codel;
 mod frame_store;
 mod impairment_queue;
 mod line;
+mod rules;
 
 pub use frame_store::FrameMemory;
 pub use impairment_queue::{Emulation, ImpairmentQueue};
+pub use rules::{ResolvedRule, RuleTable};
 
 /// Rate limits of an interface, one per direction.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
@@ -35,11 +37,13 @@ impl fmt::Display for Rates {
 }
 
 /// The settings of a link that can be changed while it is in use.
-#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct LinkSettings {
     pub rates: Rates,
     /// Impairments applied to the frames that the container sends.
     pub impairment: Option<Impairment>,
+    /// Impairments that take the place of `impairment` for chosen destinations, oldest first.
+    pub rules: Vec<ResolvedRule>,
     /// Impairments applied to the frames that the container receives.
     pub inbound_impairment: Option<Impairment>,
     /// Whether the link is down, so that no frames pass in either direction.
@@ -48,7 +52,7 @@ pub struct LinkSettings {
 
 impl LinkSettings {
     pub fn is_impaired(&self) -> bool {
-        self.impairment.is_some() || self.inbound_impairment.is_some()
+        self.impairment.is_some() || self.inbound_impairment.is_some() || !self.rules.is_empty()
     }
 
     /// Whether the link's frames must pass through a worker, because the link is down, impaired or rate-limited.

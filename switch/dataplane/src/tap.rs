@@ -27,7 +27,6 @@ use std::io::{self, IoSlice};
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
 use std::os::unix::fs::OpenOptionsExt;
 use std::sync::Arc;
-use std::sync::atomic::{AtomicU32, Ordering};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -137,8 +136,6 @@ pub struct Tap {
     fd: SharedFd,
     queues: Vec<SharedFd>,
     granted: Granted,
-    /// The subset of the granted offloads that is currently enabled.
-    used: AtomicU32,
 }
 
 /// An error from opening a TAP device.
@@ -189,7 +186,7 @@ impl Tap {
             // Older kernels ignore IFF_NO_CARRIER.
             tun::set_carrier(&fd, false).map_err(setup)?;
         }
-        Ok(Tap { fd, queues, granted, used: AtomicU32::new(granted.0) })
+        Ok(Tap { fd, queues, granted })
     }
 
     /// Reads one frame with its virtio-net header from the first queue, and returns the total length. A frame longer than `buffer` is truncated.
@@ -228,19 +225,6 @@ impl Tap {
     /// Returns the offloads that the kernel granted for this device.
     pub fn granted(&self) -> Granted {
         self.granted
-    }
-
-    /// Disables the given offloads on the attached device and enables all other granted offloads.
-    ///
-    /// # Errors
-    /// EBADFD if the device was removed.
-    pub fn set_offloads(&self, left_out: Offloads) -> io::Result<()> {
-        let used = left_out.others().into_iter().fold(0, |mask, bits| mask | bits) & self.granted.0;
-        if self.used.load(Ordering::Relaxed) != used {
-            tun::set_offload(&self.fd, used)?;
-            self.used.store(used, Ordering::Relaxed);
-        }
-        Ok(())
     }
 
     /// Sets whether the interface has a carrier. Frames can be read and written either way.

@@ -81,8 +81,7 @@ use vswitch_fastpath::nat::Nat;
 use vswitch_gateway::{
     Context, Divert, FlowInfo, Gateway, GatewayConfig, NameServers, Publication, UdpClient,
 };
-use vswitch_proto::api::{ImpairmentStats, PortCounters};
-use vswitch_proto::command::Direction;
+use vswitch_proto::api::PortCounters;
 use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::vnet_hdr;
@@ -105,7 +104,7 @@ use worker_loop::{Command, WorkerLoop};
 
 pub use device::Device;
 pub use engine::{EngineError, EngineKind};
-pub use impairments::{PortImpairment, PortImpairments};
+pub use impairments::{PortImpairmentStats, PortImpairments, RuleId};
 pub use port_link::PortConfig;
 
 mod ack_pacing;
@@ -221,8 +220,6 @@ pub enum AttachError {
     Attached(PortId),
     #[error("cannot poll the device of port {port}: {source}")]
     Poll { port: PortId, source: io::Error },
-    #[error("cannot configure the device of port {port}: {source}")]
-    Offloads { port: PortId, source: io::Error },
     #[error(transparent)]
     Worker(#[from] WorkerError),
 }
@@ -419,9 +416,6 @@ impl Dataplane {
             return Err(AttachError::Attached(port));
         }
         let device = device.into();
-        device
-            .set_offloads_for(config.impairments[Direction::Outbound as usize].as_ref())
-            .map_err(|source| AttachError::Offloads { port, source })?;
         let owner = if matches!(device, Device::Vm(_) | Device::Xdp(_)) {
             self.least_busy(&output)
         } else {
@@ -498,8 +492,6 @@ impl Dataplane {
         let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(link) = links.get(port) else { return Ok(()) };
         link.set(settings);
-        unless_gone(link.device.set_offloads_for(impairments[Direction::Outbound as usize].as_ref()))
-            .map_err(|source| SetLinkError::Device { port, source })?;
         Ok(self.command(link.worker, move |worker| worker.impair(port, impairments))?)
     }
 
@@ -511,17 +503,12 @@ impl Dataplane {
     }
 
     /// Returns the counters of an impaired port, given the number of frames that its TAP has dropped so far.
-    pub fn impairment_stats(
-        &self,
-        port: PortId,
-        direction: Direction,
-        tap_drops: u64,
-    ) -> Option<ImpairmentStats> {
+    pub fn impairment_stats(&self, port: PortId, tap_drops: u64) -> Option<PortImpairmentStats> {
         let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         self.command(links.get(port)?.worker, move |worker| {
-            worker.pipeline.impairments.stats((port, direction), tap_drops)
+            worker.pipeline.impairments.stats(port, tap_drops)
         })
-        .ok()?
+        .ok()
     }
 
     /// See [`Device::tap_interface`].

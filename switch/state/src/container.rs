@@ -396,6 +396,7 @@ impl State {
         if container.phase == Phase::Running {
             return Err(Rejected::ContainerRunning(container.name.clone()));
         }
+        self.keep_rules(id, None);
         self.release_all(id);
         self.containers.remove(id);
         self.forget_container(id);
@@ -442,6 +443,7 @@ impl State {
         if let Some(endpoint) = endpoint {
             self.release(&endpoint);
         }
+        self.keep_rules(id, Some(network));
         container.attachments.remove(at);
         self.insert_container(container, Allocation::default());
         self.forget_attachment(id, network);
@@ -471,7 +473,8 @@ impl State {
     }
 
     /// Inserts or replaces a container, together with the endpoints allocated for it.
-    pub(super) fn insert_container(&mut self, container: Container, allocation: Allocation) {
+    pub(super) fn insert_container(&mut self, mut container: Container, allocation: Allocation) {
+        self.restore_rules(&mut container);
         self.containers.insert(container);
         self.insert(allocation);
     }

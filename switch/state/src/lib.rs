@@ -56,6 +56,7 @@ pub mod default_pools;
 pub mod docker;
 pub mod egress;
 mod endpoint;
+pub mod impairment_rules;
 mod ipam;
 pub mod lan;
 mod ledger;
@@ -267,6 +268,12 @@ impl State {
             }
             Command::ImpairInbound { container, network, impairment } => {
                 self.change_link(container, network, |link| link.inbound_impairment = *impairment)
+            }
+            Command::ImpairWithRules { container, network, impairment, rules } => {
+                self.change_link(container, network, |link| {
+                    link.impairment = *impairment;
+                    link.impairment_rules.clone_from(rules);
+                })
             }
             Command::SetLink { container, network, is_down } => {
                 self.change_link(container, network, |link| link.is_down = *is_down)

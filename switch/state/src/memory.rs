@@ -13,6 +13,7 @@ use std::sync::Arc;
 use vswitch_proto::command::{Addresses, Attachment};
 use vswitch_proto::id::{ContainerId, MacAddr, Name, NetworkId};
 
+use super::impairment_rules::KeptRules;
 use super::{Applied, Container, ENDPOINTS_MAX, Rejected, State};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -21,9 +22,11 @@ pub(super) struct Memory {
     /// containers were attached to them.
     names: BTreeMap<NetworkId, Name>,
     kept: BTreeMap<(NetworkId, ContainerId), Addresses>,
+    /// The impairment rules of stopped Docker and Podman containers, oldest first.
+    pub(super) rules: Vec<KeptRules>,
 }
 
-vswitch_proto::record!(unleveled Memory { names, kept });
+vswitch_proto::record!(unleveled Memory { names, kept } 17 { rules });
 
 /// Addresses of exited containers in one network. They are not reallocated while other addresses are free.
 #[derive(Debug, Default)]
@@ -56,7 +59,7 @@ impl State {
         &self.memory
     }
 
-    fn memory_mut(&mut self) -> &mut Memory {
+    pub(super) fn memory_mut(&mut self) -> &mut Memory {
         Arc::make_mut(&mut self.memory)
     }
 

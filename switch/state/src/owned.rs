@@ -33,6 +33,7 @@ impl State {
             OwnedChange::Add(request) => self.add_owned(request, at_ms),
             OwnedChange::Remove { endpoint } => {
                 self.owned(endpoint)?;
+                self.keep_rules(endpoint, None);
                 self.release_all(endpoint);
                 self.containers.remove(endpoint);
                 Ok(Applied::ContainerRemoved { container: *endpoint })
@@ -83,6 +84,7 @@ impl State {
         let mut owner = owner.clone();
         change(&mut container, &mut owner);
         container.kind = ContainerKind::Owned(owner);
+        self.restore_rules(&mut container);
         self.containers.insert(container);
         Ok(Applied::ContainerChanged { container: *id })
     }

@@ -28,6 +28,9 @@ use super::rig::Rig;
 use super::script::Step;
 use super::vm::Vm;
 
+/// The destinations of the rule that comes with each delay.
+const RULE: &str = "--to=10.0.0.0/8";
+
 /// Exit codes of `vswitchctl`.
 const NOT_FOUND: i32 = 3;
 const CONFLICT: i32 = 4;
@@ -204,9 +207,14 @@ impl World {
                 lab.sh(WRITE_IMPAIRMENT_FILES);
                 let line = command.line(&self.model) + "/in";
                 let words: Vec<&str> = line.split(' ').collect();
-                match impairment {
-                    Some(Impairment::Delay) => _ = lab.ok(&words),
-                    _ => _ = lab.ctl(&["impair", "rm", words[words.len() - 1]]),
+                let inbound = words[words.len() - 1];
+                let outbound = inbound.trim_end_matches("/in");
+                if *impairment == Some(Impairment::Delay) {
+                    lab.ok(&words);
+                    lab.ok(&["impair", "set", outbound, RULE, "--delay=1ms", "--rate=1gbit", "--queue=16mb"]);
+                } else {
+                    lab.ctl(&["impair", "rm", inbound]);
+                    lab.ctl(&["impair", "rm", outbound, RULE]);
                 }
             }
             Command::Join(_) | Command::JoinBehindNat(_) => {

@@ -5,7 +5,7 @@ use vswitch_tests::Cluster;
 use vswitch_tests::capture::{FILE, capture, end, tally, tcp_data};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::docker::Docker;
-use vswitch_tests::impairment::assert_impairs;
+use vswitch_tests::impairment::{assert_impairs, assert_partitions};
 use vswitch_tests::wait::{eventually, wait_until};
 
 #[path = "exited.rs"]
@@ -146,4 +146,9 @@ fn a_container_is_impaired_by_its_name(docker: &Docker) {
     docker.assert_pings("near", "10.7.0.9");
     let ping = |options: &[&str]| docker.within("near", &[&["ping"], options, &["10.7.0.9"]].concat());
     assert_impairs(docker, "near:eth0", &ping);
+
+    let reaches = || docker.docker(&["exec", "near", "ping", "-c1", "-W1", "10.7.0.9"]).code == 0;
+    assert_partitions(docker, "near:eth0", "away", &reaches, &|| {
+        docker.does(&["restart", "-t0", "near", "away"]);
+    });
 }

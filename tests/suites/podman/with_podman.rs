@@ -8,7 +8,7 @@ use vswitch_tests::cni::Pod;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::docker::Docker;
 use vswitch_tests::frr;
-use vswitch_tests::impairment::assert_impairs;
+use vswitch_tests::impairment::{assert_impairs, assert_partitions};
 use vswitch_tests::lan::netns;
 use vswitch_tests::netns::inside;
 use vswitch_tests::node_settings;
@@ -44,6 +44,11 @@ fn containers_are_connected(mut podman: Podman) {
     let address = podman.address("lab", "blue");
     let ping = |options: &[&str]| podman.within("web", &[&["ping"], options, &[address.as_str()]].concat());
     assert_impairs(&podman, "web:eth0", &ping);
+    let reaches = || podman.podman(&["exec", "web", "ping", "-c1", "-W1", &address]).code == 0;
+    assert_partitions(&podman, "web:eth0", "lab", &reaches, &|| {
+        podman.does(&["stop", "-t0", "web"]);
+        podman.does(&["start", "web"]);
+    });
 
     // Podman owns the container, so vswitchctl refuses to remove, disconnect or stop it.
     for (command, remedy) in [

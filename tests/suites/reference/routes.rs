@@ -3,7 +3,7 @@
 use schemars::{JsonSchema, Schema, SchemaGenerator};
 use serde::de::DeserializeOwned;
 use vswitch_proto::api::*;
-use vswitch_proto::command::Impairment;
+use vswitch_proto::command::{Impairment, ImpairmentRule};
 
 use Body::{Empty, Media, Upgrade};
 
@@ -81,10 +81,14 @@ pub const GROUPS: &[(&str, &[Route])] = &[
     ]),
     ("Ports and links", &[
         ("GET /v1/containers/{container}/interfaces?check=boolean", Empty, json::<Interfaces>(), "List a container's interfaces."),
-        ("PUT /v1/containers/{container}/interfaces/{place}/impairment", json::<Impairment>(), Empty, "Impair the frames that an interface sends, or with `%2Fin` after its name, those that it receives."),
-        ("DELETE /v1/containers/{container}/interfaces/{place}/impairment", Empty, Empty, "Remove the impairment of an interface."),
+        ("PUT /v1/containers/{container}/interfaces/{place}/impairment?start_ms=integer", json::<Impairment>(), json::<Warned>(), "Impair the frames that an interface sends, or with `%2Fin` after its name, those that it receives. A schedule or trace counts from `start_ms`, by default from now."),
+        ("DELETE /v1/containers/{container}/interfaces/{place}/impairment", Empty, Empty, "Remove the impairment and the rules of an interface."),
+        ("POST /v1/containers/{container}/interfaces/{place}/impairment-rules?start_ms=integer&dry_run=boolean", json::<Vec<ImpairmentRule>>(), json::<Warned>(),
+            "Add or replace rules for chosen destinations."),
+        ("DELETE /v1/containers/{container}/interfaces/{place}/impairment-rules?to=string!", Empty, Empty,
+            "Remove the newest rule with these destinations, which are separated by commas."),
         ("POST /v1/containers/{container}/interfaces/{place}/link?up=boolean!", Empty, Empty, "Take a link up or down."),
-        ("GET /v1/impairments?inbound=boolean", Empty, json::<Vec<Impaired>>(), "List impaired interfaces, optionally with inbound impairments."),
+        ("GET /v1/impairments?inbound=boolean&rules=boolean", Empty, json::<Vec<Impaired>>(), "List impaired interfaces, optionally with inbound impairments and rules."),
         ("PUT /v1/impairments/files/{digest}", BYTES, Empty, "Upload a schedule or a trace, named by its SHA-256 digest."),
         ("GET /v1/ports", Empty, json::<Vec<Port>>(), "List the switch's ports."),
         ("POST /v1/ports/retry?port=integer!&protocol=string", Empty, Empty,

@@ -2,7 +2,8 @@ use super::*;
 use crate::{Environment, read};
 
 fn lab(text: &str) -> Lab {
-    let environment = Environment { variable: &|_| None, directory: "/srv", home: "", host: "h1" };
+    let environment =
+        Environment { variable: &|_| None, directory: "/srv", home: "", host: "h1", name: None };
     read(text, &environment).unwrap().0
 }
 

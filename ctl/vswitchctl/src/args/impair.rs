@@ -2,9 +2,10 @@
 #![allow(rustdoc::broken_intra_doc_links, reason = "brackets in help texts are not links")]
 
 use std::path::PathBuf;
+use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use vswitch_proto::command::{Impairment, Rate, milliframes, share_ppm, time_us};
+use vswitch_proto::command::{Destination, Impairment, QueueSize, Rate, milliframes, share_ppm, time_us};
 
 use crate::listing::ListFormat;
 
@@ -15,19 +16,23 @@ pub enum ImpairCommand {
         after_help = "The new settings replace any previous impairment of the interface. They persist across restarts until you \
 run 'vswitchctl impair rm' or set them all to zero. By default, only outgoing traffic is impaired. To impair both directions, also name the \
 interface at the other end, or append /in to the interface for its incoming traffic.\n\n\
+With --to, the settings become a rule for those destinations, beside the interface's other rules. A packet follows the most specific \
+rule, or the newest among equally specific ones.\n\n\
 Examples:\n  \
 vswitchctl impair set r1:eth0 --delay 50ms --jitter 5ms\n  \
 vswitchctl impair set r1:eth0 r2:eth0 --loss 0.5% --rate 10mbit --seed 42\n  \
-vswitchctl impair set r1:eth0 --trace lte.down --codel"
+vswitchctl impair set r1:eth0 --trace lte.down --codel\n  \
+vswitchctl impair set us1:eth0 --to eu1,eu2 --loss 100%"
     )]
     Set(Box<ImpairArgs>),
     /// List impaired interfaces with their configured and measured values
     #[command(
         visible_alias = "list",
-        after_help = "Template fields: {{.container}} {{.container_id}} {{.interface}} {{.inbound}} {{.network}} {{.network_id}} {{.up}} \
-{{.asked}} {{.achieved}} {{.warning}} {{.delay_us}} {{.jitter_us}} {{.loss_ppm}} {{.corruption_ppm}} {{.bits_per_s}} {{.seed}} {{.set_at_ms}} \
+        after_help = "Template fields: {{.container}} {{.container_id}} {{.interface}} {{.inbound}} {{.to}} {{.network}} {{.network_id}} {{.mtu}} {{.time_ms}} {{.up}} \
+{{.asked}} {{.achieved}} {{.warning}} {{.file_lost}} {{.delay_us}} {{.jitter_us}} {{.loss_ppm}} {{.corruption_ppm}} {{.bits_per_s}} {{.seed}} {{.set_at_ms}} \
 {{.frames}} {{.lost}} {{.corrupted}} {{.overflowed}} {{.released}} {{.delay_ns}} {{.queued_bits}} {{.queued_ns}} \
-{{.duplicated}} {{.codel_dropped}} {{.codel_marked}} {{.missed}} {{.late}}"
+{{.duplicated}} {{.codel_dropped}} {{.codel_marked}} {{.missed}} {{.late}} {{.backlog_frames}} {{.backlog_bytes}} {{.queuing_ns}} \
+{{.active_bits}} {{.active_ns}}"
     )]
     Ls {
         /// Only display interface names
@@ -36,10 +41,19 @@ vswitchctl impair set r1:eth0 --trace lte.down --codel"
         /// Output format: table, 'table TEMPLATE', json or a Go template
         #[arg(long, value_name = "FORMAT", default_value = "table", hide_default_value = true)]
         format: ListFormat,
+        /// Repeat at this interval until interrupted, such as 100ms; the default format is then json
+        #[arg(long, value_name = "TIME", value_parser = interval, conflicts_with = "quiet")]
+        interval: Option<Duration>,
     },
-    /// Remove the impairment from interfaces
+    /// Remove the impairment and all rules from interfaces
     #[command(visible_alias = "remove")]
-    Rm(Links),
+    Rm {
+        #[command(flatten)]
+        links: Links,
+        /// Remove only the newest rule with these destinations
+        #[arg(long, value_name = "DESTINATION", value_delimiter = ',')]
+        to: Vec<Destination>,
+    },
 }
 
 #[derive(Debug, Subcommand)]
@@ -67,6 +81,9 @@ pub struct Links {
 pub struct ImpairArgs {
     #[command(flatten)]
     pub links: Links,
+    /// Impair only the packets to these containers, IP addresses or prefixes, separated by commas
+    #[arg(long, value_name = "DESTINATION", value_delimiter = ',')]
+    pub to: Vec<Destination>,
     /// Delay added to each frame, such as 50ms; at most 60s
     #[arg(long, value_name = "TIME", value_parser = time_us)]
     pub delay: Option<u64>,
@@ -97,7 +114,10 @@ pub struct ImpairArgs {
     /// Mahimahi trace file that says when packets may leave, instead of --rate
     #[arg(long, value_name = "FILE")]
     pub trace: Option<PathBuf>,
-    /// Queue length: the maximum number of frames that wait for the rate limit or the delay, as in netem
+    /// Size of the bottleneck's queue, in packets (100) or bytes (64kb)
+    #[arg(long, value_name = "SIZE")]
+    pub queue: Option<QueueSize>,
+    /// Maximum number of frames that wait for the rate limit or the delay, as in netem
     #[arg(long, value_name = "FRAMES")]
     pub limit: Option<u32>,
     /// Manage the queue with CoDel, which marks packets that support ECN and drops the others
@@ -138,10 +158,20 @@ impl ImpairArgs {
             limit_frames: self.limit.unwrap_or_default(),
             ..Impairment::default()
         };
+        if let Some(size) = self.queue {
+            impairment.set_queue(size);
+        }
         if self.codel || self.codel_target.or(self.codel_interval).is_some() {
             impairment.use_codel(self.codel_target, self.codel_interval);
         }
         is_given.then_some(impairment)
+    }
+}
+
+fn interval(text: &str) -> Result<Duration, &'static str> {
+    match time_us(text)? {
+        ..1_000 => Err("the minimum is 1ms"),
+        us => Ok(Duration::from_micros(us)),
     }
 }
 

@@ -123,6 +123,9 @@ const FIELDS: &str = "Template fields: {{.lab_name}} {{.node}} {{.name}} {{.cont
 pub struct LabUpArgs {
     #[command(flatten)]
     pub source: TopologyArgs,
+    /// Name of the lab, instead of the name in the file; this lets one file run several times at once
+    #[arg(long, value_name = "LAB")]
+    pub name: Option<Name>,
     /// Reject a topology file that has unknown or ignored keys
     #[arg(long)]
     pub strict: bool,
@@ -179,7 +182,7 @@ pub struct LabArgs {
     #[command(flatten)]
     pub source: TopologyArgs,
     /// Select the lab by name instead of by topology file
-    #[arg(long, value_name = "LAB", conflicts_with_all = ["file", "topology"])]
+    #[arg(long, value_name = "LAB")]
     pub name: Option<Name>,
 }
 
@@ -211,7 +214,7 @@ pub struct NodeCommandArgs {
     #[arg(short = 't', long = "topo", value_name = "FILE", value_parser = parse::path())]
     pub topology: Option<PathBuf>,
     /// Select the lab by name instead of by topology file
-    #[arg(long, value_name = "LAB", conflicts_with = "topology")]
+    #[arg(long, value_name = "LAB")]
     pub name: Option<Name>,
     /// Name of the node in the topology file
     #[arg(id = "lab_node", value_name = "NODE")]

@@ -31,7 +31,7 @@ pub use drops::*;
 pub use flow::*;
 pub use forward::*;
 pub use graph::*;
-pub use impair::{ImpairCommand, LinkCommand, parts as link_parts};
+pub use impair::{ImpairArgs, ImpairCommand, LinkCommand, parts as link_parts};
 pub use lab::*;
 pub use management::*;
 pub use network::*;

@@ -1,14 +1,22 @@
 //! `vswitchctl impair` and `vswitchctl link`. The rows are API types, so templates use the API's field names.
 
-use vswitch_deploy::{ImpairmentFiles, resolve_either_end, resolve_links, upload_impairment_file};
-use vswitch_proto::api::Impaired;
-use vswitch_proto::command::{Direction, ImpairmentError};
+use std::time::Duration;
+
+use tokio::time::MissedTickBehavior;
+use vswitch_deploy::{
+    ImpairmentFiles, impairments, resolve_destinations, resolve_either_end, resolve_links,
+    upload_impairment_file,
+};
+use vswitch_proto::api::{ContainerSummary, Impaired};
+use vswitch_proto::command::{
+    Destination, Direction, Impairment, ImpairmentError, ImpairmentRule, independent_seed, list_destinations,
+};
 
 use super::each;
-use crate::args::{ImpairCommand, LinkCommand, link_parts};
+use crate::args::{ImpairArgs, ImpairCommand, LinkCommand, link_parts};
 use crate::client::{Call, Client};
 use crate::failure::{Failure, print, warn};
-use crate::listing::Listing;
+use crate::listing::{ListFormat, Listing};
 
 const NAME: &str = "{{.container}}:{{.interface}}{{if .inbound}}/in{{end}}";
 
@@ -16,7 +24,7 @@ const IMPAIRMENTS: Listing = Listing {
     columns: &[
         ("INTERFACE", NAME),
         ("NETWORK", "{{.network}}"),
-        ("ASKED", "{{.asked}}"),
+        ("ASKED", r#"{{if .to}}to {{join .to ","}}: {{end}}{{.asked}}"#),
         ("ACHIEVED", "{{if .achieved}}{{.achieved}}{{else}}-{{end}}"),
         ("FRAMES", "{{.frames}}"),
         ("LOST", "{{.lost}}"),
@@ -25,44 +33,107 @@ const IMPAIRMENTS: Listing = Listing {
         ("CODEL", "{{.codel_dropped}}"),
         ("MISSED", "{{.missed}}"),
         ("DUPLICATED", "{{.duplicated}}"),
+        ("BACKLOG", "{{.backlog_frames}}p/{{.backlog_bytes}}b"),
+        ("MTU", "{{.mtu}}"),
     ],
-    fields: "container container_id interface inbound network network_id up asked achieved warning delay_us jitter_us loss_ppm \
-             corruption_ppm bits_per_s seed set_at_ms frames lost corrupted overflowed released delay_ns queued_bits \
-             queued_ns duplicated codel_dropped codel_marked missed late",
+    fields: "container container_id interface inbound to network network_id mtu time_ms up asked achieved warning file_lost \
+             delay_us jitter_us loss_ppm corruption_ppm bits_per_s seed set_at_ms frames lost corrupted overflowed released \
+             delay_ns queued_bits queued_ns duplicated codel_dropped codel_marked missed late backlog_frames backlog_bytes \
+             queuing_ns active_bits active_ns",
     headings: &[],
     quiet: NAME,
 };
 
 pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Failure> {
     match command {
-        ImpairCommand::Set(args) => {
-            let mut impairment = args.impairment().ok_or_else(|| Failure::usage(ImpairmentError::Nothing))?;
-            let mut files = ImpairmentFiles::default();
-            files.add(&mut impairment, args.schedule, args.trace)?;
-            for bytes in files.contents.into_values() {
-                upload_impairment_file(client, bytes).await?;
-            }
-            each(client, resolve_links(client, args.links.links).await?, |link| {
-                Call::put(&path(link, "impairment")).body(&impairment)
-            })
-            .await
+        ImpairCommand::Set(args) => set(client, *args).await,
+        ImpairCommand::Ls { format, interval: Some(interval), .. } => follow(client, format, interval).await,
+        ImpairCommand::Ls { quiet, format, interval: None } => list(client, &format, quiet).await,
+        ImpairCommand::Rm { links, to } => remove(client, links.links, &to).await,
+    }
+}
+
+async fn set(client: &Client, args: ImpairArgs) -> Result<u8, Failure> {
+    let mut impairment = args.impairment().ok_or_else(|| Failure::usage(ImpairmentError::Nothing))?;
+    let mut files = ImpairmentFiles::default();
+    files.add(&mut impairment, args.schedule, args.trace)?;
+    for bytes in files.contents.into_values() {
+        upload_impairment_file(client, bytes).await?;
+    }
+
+    let links = resolve_links(client, args.links.links).await?;
+    let containers = containers_for(client, &args.to).await?;
+    let call = |link: &str, start_ms: u64| {
+        let index = links.iter().position(|other| other == link).unwrap_or_default();
+        let impairment = Impairment { seed: independent_seed(impairment.seed, index), ..impairment };
+        let (container, interface) = link_parts(link);
+        if args.to.is_empty() {
+            return impairments::set(container, interface, &impairment, start_ms);
         }
-        ImpairCommand::Ls { quiet, format } => {
-            let rows: Vec<Impaired> =
-                client.fetch(Call::get(&["impairments"]).query("inbound", "true")).await?;
-            print(IMPAIRMENTS.print(&format, quiet, &rows)?)?;
-            for row in rows.iter().filter(|row| !quiet && !row.warning.is_empty()) {
-                let suffix = if row.inbound { Direction::Inbound.suffix() } else { "" };
-                warn(format_args!("{}:{}{suffix}: {}", row.container, row.interface, row.warning));
-            }
-            Ok(0)
+
+        let rule = ImpairmentRule::new(resolve_destinations(&containers, container, &args.to), impairment);
+        impairments::set_rules(container, interface, &[rule], start_ms)
+    };
+
+    // A mistake must not leave half of a partition behind.
+    if !args.to.is_empty() && links.len() > 1 {
+        for link in &links {
+            let checked = client.perform(call(link, 0).query("dry_run", "true")).await;
+            checked.map_err(|failure| Failure::new(failure.code(), format_args!("{link}: {failure}")))?;
         }
-        ImpairCommand::Rm(links) => {
-            each(client, resolve_links(client, links.links).await?, |link| {
-                Call::delete(&path(link, "impairment"))
-            })
-            .await
+    }
+
+    let start_ms = impairments::now_ms();
+    each(client, links.clone(), |link| call(link, start_ms)).await
+}
+
+async fn remove(client: &Client, links: Vec<String>, to: &[Destination]) -> Result<u8, Failure> {
+    let containers = containers_for(client, to).await?;
+
+    each(client, resolve_links(client, links).await?, |link| {
+        if to.is_empty() {
+            return Call::delete(&path(link, "impairment"));
         }
+        let to = resolve_destinations(&containers, link_parts(link).0, to);
+        Call::delete(&path(link, "impairment-rules")).query("to", &list_destinations(&to))
+    })
+    .await
+}
+
+/// Lists the containers if there are destinations to resolve.
+async fn containers_for(client: &Client, to: &[Destination]) -> Result<Vec<ContainerSummary>, Failure> {
+    if to.is_empty() {
+        return Ok(Vec::new());
+    }
+    client.fetch(Call::get(&["containers"]).query("all", "true")).await
+}
+
+async fn list(client: &Client, format: &ListFormat, quiet: bool) -> Result<u8, Failure> {
+    let mut rows: Vec<Impaired> = client.fetch(impairments::list()).await?;
+    if quiet {
+        rows.dedup_by_key(|row| (row.container_id, row.network_id, row.inbound));
+    }
+    print(IMPAIRMENTS.print(format, quiet, &rows)?)?;
+
+    for row in rows.iter().filter(|row| !quiet && !row.warning.is_empty()) {
+        let suffix = if row.inbound { Direction::Inbound.suffix() } else { "" };
+        let rule =
+            if row.to.is_empty() { String::new() } else { format!(" to {}", list_destinations(&row.to)) };
+        warn(format_args!("{}:{}{suffix}{rule}: {}", row.container, row.interface, row.warning));
+    }
+    Ok(0)
+}
+
+/// Prints the list at each interval. Warnings appear only in the rows.
+async fn follow(client: &Client, format: ListFormat, interval: Duration) -> Result<u8, Failure> {
+    let format = if matches!(format, ListFormat::Table) { ListFormat::Json } else { format };
+    let mut ticks = tokio::time::interval(interval);
+    ticks.set_missed_tick_behavior(MissedTickBehavior::Skip);
+
+    loop {
+        ticks.tick().await;
+        let rows: Vec<Impaired> = client.fetch(impairments::list()).await?;
+        print(IMPAIRMENTS.print(&format, false, &rows)?)?;
     }
 }
 
@@ -86,7 +157,6 @@ fn path<'a>(link: &'a str, part: &'a str) -> [&'a str; 5] {
 #[cfg(test)]
 mod tests {
     use vswitch_proto::api::ImpairmentStats;
-    use vswitch_proto::command::Impairment;
     use vswitch_proto::id::{ContainerId, NetworkId};
 
     use super::*;
@@ -98,6 +168,10 @@ mod tests {
             container_id: ContainerId([2; 32]),
             interface: "eth1".into(),
             inbound: false,
+            to: Vec::new(),
+            mtu: 1500,
+            time_ms: 1,
+            file_lost: false,
             network: "blue".parse().unwrap(),
             network_id: NetworkId([1; 32]),
             up: true,
@@ -111,8 +185,8 @@ mod tests {
         let print = |format: &str, quiet| IMPAIRMENTS.print(&format.parse().unwrap(), quiet, &rows).unwrap();
         assert_eq!(
             print("table", false),
-            "INTERFACE   NETWORK   ASKED        ACHIEVED       FRAMES    LOST      CORRUPTED   OVERFLOWED   CODEL     MISSED    DUPLICATED\n\
-             r1:eth1     blue      delay 50ms   delay 50.1ms   10        0         0           0            0         0         0\n"
+            "INTERFACE   NETWORK   ASKED        ACHIEVED       FRAMES    LOST      CORRUPTED   OVERFLOWED   CODEL     MISSED    DUPLICATED   BACKLOG   MTU\n\
+             r1:eth1     blue      delay 50ms   delay 50.1ms   10        0         0           0            0         0         0            0p/0b     1500\n"
         );
         assert_eq!(print("table", true), "r1:eth1\n");
         assert_eq!(print("{{.delay_us}} {{.seed}} {{.frames}}", false), "50000 7 10\n");

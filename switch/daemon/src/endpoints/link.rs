@@ -1,68 +1,14 @@
-//! Impairs the links between containers and networks, and takes them down or up.
+//! Finds and changes the links between containers and networks, and takes them down or up.
 
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::command::{Attachment, Command, Direction, Impairment, ImpairmentError};
+use vswitch_proto::command::{Attachment, Command};
 use vswitch_proto::id::{ContainerId, NetworkId};
 
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::order::Subject;
-use crate::shared::{error, find_container, now_ms, random_bytes};
+use crate::shared::{error, find_container};
 use vswitch_state::{Container, Snapshot, State};
-
-/// Impairs one direction of a container's interface, which the suffix of `link_name` selects. Settings that impair nothing remove the impairment.
-pub async fn impair(
-    change: Change<'_>,
-    container: &str,
-    link_name: &str,
-    asked: Impairment,
-) -> Result<(), Error> {
-    let drawn = || u64::from(u32::from_ne_bytes(random_bytes())).max(1);
-    let seed = if asked.seed == 0 { drawn() } else { asked.seed };
-    // The parsed files stay in the cache until the link uses them.
-    let loaded = match asked.check() {
-        Ok(()) => {
-            Some(change.control.daemon.blocking(move |daemon| daemon.impairment_files.load(&asked)).await?)
-        }
-        Err(ImpairmentError::Nothing) => None,
-        Err(mistake) => return Err(error(ErrorKind::Invalid, mistake.to_string())),
-    };
-    let impairment = loaded.is_some().then(|| Impairment { seed, set_at_ms: now_ms(), ..asked });
-    let (link_name, direction) = Direction::split(link_name);
-    change_link(change, container, link_name, move |container, network, before| {
-        let impair = |impairment| command(container, network, direction, impairment);
-        Ok((impair(impairment), impair(before.impairment_of(direction))))
-    })
-    .await
-}
-
-/// Removes the impairment from an interface.
-///
-/// # Errors
-/// Fails if the interface is not impaired.
-pub async fn repair(change: Change<'_>, container: &str, link_name: &str) -> Result<(), Error> {
-    let message = format!("{container}:{link_name} is not impaired; see: vswitchctl impair ls");
-    let (link_name, direction) = Direction::split(link_name);
-    change_link(change, container, link_name, move |container, network, before| {
-        let impair = |impairment| command(container, network, direction, impairment);
-        let impairment =
-            before.impairment_of(direction).ok_or_else(|| error(ErrorKind::NotFound, message))?;
-        Ok((impair(None), impair(Some(impairment))))
-    })
-    .await
-}
-
-fn command(
-    container: ContainerId,
-    network: NetworkId,
-    direction: Direction,
-    impairment: Option<Impairment>,
-) -> Command {
-    match direction {
-        Direction::Outbound => Command::Impair { container, network, impairment },
-        Direction::Inbound => Command::ImpairInbound { container, network, impairment },
-    }
-}
 
 /// Sets the link of an interface up or down.
 pub async fn set_link(
@@ -80,7 +26,7 @@ pub async fn set_link(
 
 /// Changes the settings of the link between a container and a network, such as its impairment. `commands` returns two state
 /// machine commands: one that applies the change, and one that undoes it if the host cannot be configured accordingly.
-async fn change_link(
+pub(super) async fn change_link(
     change: Change<'_>,
     container: &str,
     link_name: &str,

@@ -3,6 +3,7 @@
 pub mod claims;
 pub mod cluster_ports;
 pub mod connect;
+pub mod impair;
 pub mod lan;
 pub mod link;
 pub mod lost;

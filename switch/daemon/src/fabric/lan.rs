@@ -221,7 +221,7 @@ impl Fabric {
         };
         netlink::prepare(&self.pairs.namespace, &name, &link)?;
         let config = TapConfig { persistent: true, ..TapConfig::default() };
-        let settings = LinkSettings::default();
+        let settings = &LinkSettings::default();
         let new = NewInterface {
             port,
             namespace: &self.pairs.namespace,

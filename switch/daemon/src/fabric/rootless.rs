@@ -114,7 +114,7 @@ impl RootlessFabric {
         let open = || {
             let (tap, interfaces) = self.pairs.open_tap(new, netlink::TX_QUEUE_FRAMES)?;
             let mut state = self.state();
-            let open = OpenPort::new(interfaces, &new.settings, state.rules.counts(new.port));
+            let open = OpenPort::new(interfaces, new.settings, state.rules.counts(new.port));
             lock(&self.pairs.ports).insert(new.port, open);
             state.written.remove(&new.port);
             state.detached.remove(&new.port);

@@ -123,7 +123,7 @@ pub fn create_in_container(
         return Err(TapError::Taken(name.clone()).into());
     }
     let link = link_config(daemon, attach);
-    let Attach { port, link: settings, .. } = *attach;
+    let Attach { port, link: ref settings, .. } = *attach;
     let wants_veth = daemon.makes_veth_for(attach, namespace.is_nested());
     let config = TapConfig { queues: queues(daemon, attach, wants_veth), ..config };
     let new = NewInterface { port, namespace, name, link: &link, settings, wants_veth, config };

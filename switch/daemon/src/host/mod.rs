@@ -322,7 +322,7 @@ fn give_to_workers(
     let device: Device = device.into();
     let impairments = interface::impairment::prepare(daemon, &attach.link, || device.tap_interface());
     let config = PortConfig {
-        link: attach.link,
+        link: attach.link.clone(),
         impairments,
         complete_checksums: attach.has_checksums,
         is_tunnel: false,

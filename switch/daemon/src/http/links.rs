@@ -4,14 +4,16 @@ use axum::Json as Answer;
 use axum::body::Body;
 use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
+use axum::response::Response;
 use serde::Deserialize;
 use vswitch_proto::api::Impaired;
-use vswitch_proto::command::{IMPAIRMENT_FILE_BYTES_MAX, Impairment};
+use vswitch_proto::command::{Destination, IMPAIRMENT_FILE_BYTES_MAX, Impairment, ImpairmentRule};
 use vswitch_proto::id::FileDigest;
 
 use super::failure::{Caller, Failure, Json, body, invalid, query, request_id};
+use super::networks::warned;
 use crate::control::Control;
-use crate::endpoints::link;
+use crate::endpoints::{impair, link};
 use crate::read::impairments::impairments;
 
 #[derive(Deserialize)]
@@ -19,13 +21,33 @@ struct Listing {
     /// Older clients would take an inbound impairment for an outbound one.
     #[serde(default)]
     inbound: bool,
+    /// They would also take a rule for the impairment of the whole interface.
+    #[serde(default)]
+    rules: bool,
+}
+
+#[derive(Deserialize)]
+struct Start {
+    start_ms: Option<u64>,
+}
+
+#[derive(Deserialize)]
+struct RuleOptions {
+    start_ms: Option<u64>,
+    #[serde(default)]
+    dry_run: bool,
+}
+
+#[derive(Deserialize)]
+struct Destinations {
+    to: String,
 }
 
 pub async fn list(State(control): State<Control>, uri: Uri) -> Result<Answer<Vec<Impaired>>, Failure> {
-    let Listing { inbound } = query(&uri)?;
+    let Listing { inbound, rules } = query(&uri)?;
     // This may block while a port is being changed.
     let mut rows = control.daemon.blocking(impairments).await;
-    rows.retain(|row| inbound || !row.inbound);
+    rows.retain(|row| (inbound || !row.inbound) && (rules || row.to.is_empty()));
     Ok(Answer(rows))
 }
 
@@ -47,11 +69,40 @@ pub async fn upload(
 pub async fn impair(
     Caller(control): Caller,
     Path((container, link_name)): Path<(String, String)>,
+    uri: Uri,
     headers: HeaderMap,
     Json(impairment): Json<Impairment>,
+) -> Result<Response, Failure> {
+    let Start { start_ms } = query(&uri)?;
+    let set = |change| impair::set(change, &container, &link_name, impairment, start_ms);
+    Ok(warned(control.once(request_id(&headers)?, set).await?))
+}
+
+pub async fn set_rules(
+    Caller(control): Caller,
+    Path((container, link_name)): Path<(String, String)>,
+    uri: Uri,
+    headers: HeaderMap,
+    Json(rules): Json<Vec<ImpairmentRule>>,
+) -> Result<Response, Failure> {
+    let RuleOptions { start_ms, dry_run } = query(&uri)?;
+    let set = |change| impair::set_rules(change, &container, &link_name, rules, start_ms, dry_run);
+    Ok(warned(control.once(request_id(&headers)?, set).await?))
+}
+
+pub async fn remove_rule(
+    Caller(control): Caller,
+    Path((container, link_name)): Path<(String, String)>,
+    uri: Uri,
+    headers: HeaderMap,
 ) -> Result<StatusCode, Failure> {
-    let impair = |change| link::impair(change, &container, &link_name, impairment);
-    control.once(request_id(&headers)?, impair).await?;
+    let Destinations { to } = query(&uri)?;
+    let to: Result<Vec<Destination>, _> = to.split(',').map(str::parse).collect();
+    let to = to.map_err(|advice| invalid(format!("invalid destination: {advice}")))?;
+
+    control
+        .once(request_id(&headers)?, |change| impair::remove_rule(change, &container, &link_name, to))
+        .await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -60,7 +111,7 @@ pub async fn repair(
     Path((container, link_name)): Path<(String, String)>,
     headers: HeaderMap,
 ) -> Result<StatusCode, Failure> {
-    control.once(request_id(&headers)?, |change| link::repair(change, &container, &link_name)).await?;
+    control.once(request_id(&headers)?, |change| impair::remove(change, &container, &link_name)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

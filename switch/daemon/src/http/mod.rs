@@ -174,6 +174,10 @@ fn router(control: Control) -> Router {
             "/containers/{container}/interfaces/{place}/impairment",
             put(links::impair).delete(links::repair),
         )
+        .route(
+            "/containers/{container}/interfaces/{place}/impairment-rules",
+            post(links::set_rules).delete(links::remove_rule),
+        )
         .route("/containers/{container}/interfaces/{place}/link", post(links::set_link))
         .route("/containers/{container}/start", post(containers::start))
         .route("/containers/{container}/stop", post(containers::stop))

@@ -1,18 +1,17 @@
 //! Lists impaired interfaces, with the configured impairment and its measured effect.
 
+use vswitch_dataplane::worker::RuleId;
 use vswitch_proto::api::{Impaired, ImpairmentStats};
-use vswitch_proto::command::{Attachment, Direction, Impairment, Percent, Time, decimal};
+use vswitch_proto::command::{Attachment, Impairment, MeasuredRate, Percent, Time};
 use vswitch_proto::text::natural_key;
 
 use crate::host::interface::impairment;
-use crate::shared::Daemon;
-use vswitch_state::{Container, Interface, Snapshot};
+use crate::shared::impairment_files::limit_warning;
+use crate::shared::{Daemon, now_ms};
+use vswitch_state::{Container, Interface, Snapshot, impairment_rules};
 
 /// Step to which measured percentages are rounded down, in parts per million. This gives two decimal places.
 const SHOWN_PPM: u64 = 100;
-
-/// Rate units and their values in bits per second, largest first.
-const UNITS: [(&str, u64); 3] = [("gbit", 1_000_000_000), ("mbit", 1_000_000), ("kbit", 1_000)];
 
 /// Lists the interfaces that are impaired or whose link is down, sorted by container name.
 pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
@@ -20,10 +19,7 @@ pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
     let mut impaired = Vec::new();
     for container in seen.local.containers() {
         for attachment in &container.attachments {
-            let directions = Direction::ALL.into_iter();
-            impaired.extend(
-                directions.filter_map(|direction| describe(daemon, &seen, container, attachment, direction)),
-            );
+            impaired.extend(describe(daemon, &seen, container, attachment).unwrap_or_default());
         }
     }
     impaired
@@ -31,43 +27,87 @@ pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
     impaired
 }
 
-/// Returns `None` if this direction is not impaired. A link that is down is listed with its outbound direction.
+/// Returns the rows of one interface: its outbound impairment, its rules and its inbound impairment. A link that is down is listed
+/// with its outbound direction.
 fn describe(
     daemon: &Daemon,
     seen: &Snapshot,
     container: &Container,
     attachment: &Attachment,
-    direction: Direction,
-) -> Option<Impaired> {
-    let (impairment, inbound) = (attachment.impairment_of(direction), direction == Direction::Inbound);
-    if impairment.is_none() && (inbound || !attachment.is_down) {
+) -> Option<Vec<Impaired>> {
+    let Attachment { network, impairment, inbound_impairment, impairment_rules: rules, is_down, .. } =
+        attachment;
+    if impairment.is_none() && inbound_impairment.is_none() && rules.is_empty() && !is_down {
         return None;
     }
-    let network = attachment.network;
-    let known = seen.view().network(&network).map(|network| &network.name);
-    let name = known.or_else(|| seen.local.remembered_name(&network))?.clone();
-    let endpoint = seen.local.endpoint_at(&container.id, &network);
+
+    let known = seen.view().network(network);
+    let name = known.map(|network| &network.name).or_else(|| seen.local.remembered_name(network))?;
+    let mtu = known.map_or(0, |network| daemon.settings().mtu_of(seen.view(), network));
+    let endpoint = seen.local.endpoint_at(&container.id, network);
     let interface = endpoint.and_then(|endpoint| endpoint.interface.as_ref());
-    let stats =
-        impairment.and(interface).and_then(|interface| impairment::stats(daemon, interface.port, direction));
-    let stats = stats.unwrap_or_default();
-    let impairment = impairment.unwrap_or_default();
-    let asked = [(attachment.is_down, "link down".to_owned()), (true, impairment.to_string())];
-    let asked = asked.into_iter().filter(|(is_so, text)| *is_so && !text.is_empty()).map(|(_, text)| text);
-    Some(Impaired {
-        container: seen.local.name_in_commands(container),
-        container_id: *container.shown_id(),
-        interface: interface.map_or_else(|| name.to_string(), Interface::name),
-        inbound,
-        network: name,
-        network_id: network,
-        up: !attachment.is_down,
-        asked: asked.collect::<Vec<String>>().join(", "),
-        achieved: achieved(&impairment, &stats),
-        warning: daemon.impairment_files.failure(&impairment).unwrap_or_else(|| overload(&stats)),
-        impairment,
-        stats,
-    })
+    let stats = interface.and_then(|interface| impairment::stats(daemon, interface.port)).unwrap_or_default();
+    let time_ms = now_ms();
+
+    let row = |impairment: Impairment, stats: ImpairmentStats| {
+        let failure = daemon.impairment_files.failure(&impairment);
+        Impaired {
+            container: seen.local.name_in_commands(container),
+            container_id: *container.shown_id(),
+            interface: interface.map_or_else(|| name.to_string(), Interface::name),
+            inbound: false,
+            to: Vec::new(),
+            network: name.clone(),
+            network_id: *network,
+            mtu,
+            time_ms,
+            up: !is_down,
+            asked: asked(&impairment, *is_down),
+            achieved: achieved(&impairment, &stats),
+            file_lost: failure.is_some(),
+            warning: failure
+                .or_else(|| capped(daemon, &impairment, &stats, mtu))
+                .unwrap_or_else(|| overload(&stats)),
+            impairment,
+            stats,
+        }
+    };
+
+    let mut rows = Vec::new();
+    if impairment.is_some() || *is_down {
+        rows.push(row(impairment.unwrap_or_default(), stats.outbound));
+    }
+    let addresses = impairment_rules::addresses_by_name(seen.view(), rules);
+    for rule in rules {
+        let mut row = row(rule.impairment, stats.rules.get(&RuleId::of(rule)).copied().unwrap_or_default());
+        if row.warning.is_empty()
+            && let Some(name) = rule.names().find(|name| !addresses.contains_key(name))
+        {
+            row.warning =
+                format!("no container named {name} is running; the rule applies to it when it starts");
+        }
+        rows.push(Impaired { to: rule.to.clone(), ..row });
+    }
+    if let Some(impairment) = inbound_impairment {
+        rows.push(Impaired { inbound: true, ..row(*impairment, stats.inbound) });
+    }
+    Some(rows)
+}
+
+fn asked(impairment: &Impairment, is_down: bool) -> String {
+    match impairment.to_string() {
+        settings if !is_down => settings,
+        settings if settings.is_empty() => "link down".into(),
+        settings => format!("link down, {settings}"),
+    }
+}
+
+/// Returns a warning if a limit that caps the rate has dropped frames.
+fn capped(daemon: &Daemon, impairment: &Impairment, stats: &ImpairmentStats, mtu: u32) -> Option<String> {
+    if stats.overflowed == 0 {
+        return None;
+    }
+    limit_warning(&daemon.impairment_files.load(impairment).ok()?, mtu)
 }
 
 /// Returns a warning if vswitchd lost frames, or was late for more than 1% of them. Otherwise, returns an empty string.
@@ -83,29 +123,37 @@ fn overload(&ImpairmentStats { missed, late, released, .. }: &ImpairmentStats) -
 
 /// Formats the measured effect of each configured impairment, such as `delay 50.1ms, loss 0.48%`.
 fn achieved(asked: &Impairment, stats: &ImpairmentStats) -> String {
-    let is_asked = |setting: u64| setting > 0 || asked.schedule.is_some();
-    let share = |name: &str, asked_ppm: u32, frames: u64| {
-        let ppm = (frames * 1_000_000).checked_div(stats.frames - stats.missed)?;
-        (asked_ppm > 0 || frames > 0)
-            .then(|| format!("{name} {}", Percent((ppm / SHOWN_PPM * SHOWN_PPM) as u32)))
-    };
-    let has_line = is_asked(asked.bits_per_s) || asked.trace.is_some();
-    let parts = [
-        stats.mean_delay_us().filter(|_| is_asked(asked.delay_us)).map(|us| format!("delay {}", Time(us))),
-        share("loss", asked.loss_ppm, stats.lost),
-        share("corruption", asked.corruption_ppm, stats.corrupted),
-        share("duplicate", asked.duplicate_ppm, stats.duplicated),
-        stats.bits_per_s().filter(|_| has_line).map(|bits| format!("rate {}", rate(bits))),
-        share("marked", 0, stats.codel_marked),
-    ];
-    parts.into_iter().flatten().collect::<Vec<String>>().join(", ")
+    let mut parts = Vec::new();
+    if (asked.delay_us > 0 || asked.schedule.is_some())
+        && let Some(delay_us) = stats.mean_delay_us()
+    {
+        parts.push(format!("delay {}", Time(delay_us)));
+    }
+
+    // Each share refers to the frames that have reached its stage.
+    let read = stats.frames - stats.missed;
+    let kept = read - stats.lost;
+    let queued = (kept + stats.duplicated).saturating_sub(stats.overflowed);
+    parts.extend(share("loss", asked.loss_ppm, stats.lost, read));
+    parts.extend(share("corruption", asked.corruption_ppm, stats.corrupted, queued));
+    parts.extend(share("duplicate", asked.duplicate_ppm, stats.duplicated, kept));
+
+    if asked.bits_per_s > 0 || asked.has_file() {
+        parts.extend(stats.bits_per_s().map(|rate| format!("rate {}", MeasuredRate(rate))));
+    }
+    if let Some(queuing_us @ 1..) = stats.mean_queuing_us() {
+        parts.push(format!("queuing {}", Time(queuing_us)));
+    }
+    parts.extend(share("marked", 0, stats.codel_marked, stats.released));
+    parts.join(", ")
 }
 
-/// Formats a rate with at most two decimal places.
-fn rate(bits_per_s: u64) -> String {
-    let fits = UNITS.iter().find(|(_, factor)| bits_per_s >= *factor);
-    let (unit, factor) = fits.unwrap_or(&("kbit", 1_000));
-    format!("{}{unit}", decimal((u128::from(bits_per_s) * 100 / u128::from(*factor)) as u64, 100))
+fn share(name: &str, asked_ppm: u32, frames: u64, total: u64) -> Option<String> {
+    if asked_ppm == 0 && frames == 0 {
+        return None;
+    }
+    let ppm = (frames.min(total) * 1_000_000).checked_div(total)?;
+    Some(format!("{name} {}", Percent((ppm / SHOWN_PPM * SHOWN_PPM) as u32)))
 }
 
 #[cfg(test)]
@@ -120,8 +168,8 @@ mod tests {
             corrupted: 1,
             released: 2_986,
             delay_ns: 2_986 * 50_123_456,
-            queued_bits: 9_983_210,
-            queued_ns: 1_000_000_000,
+            active_bits: 9_983_210,
+            active_ns: 1_000_000_000,
             ..ImpairmentStats::default()
         };
         let all = Impairment {
@@ -132,9 +180,21 @@ mod tests {
             ..Impairment::default()
         };
         assert_eq!(achieved(&all, &stats), "delay 50.123ms, loss 0.46%, corruption 0.03%, rate 9.98mbit");
+        let lossy = ImpairmentStats {
+            frames: 200,
+            lost: 100,
+            corrupted: 10,
+            released: 100,
+            queuing_ns: 7_400_000_000,
+            ..ImpairmentStats::default()
+        };
+        assert_eq!(achieved(&Impairment::default(), &lossy), "loss 50%, corruption 10%, queuing 74ms");
         let lossless = ImpairmentStats { lost: 0, corrupted: 0, ..stats };
         assert_eq!(achieved(&Impairment::default(), &lossless), "");
         assert_eq!(achieved(&all, &ImpairmentStats::default()), "");
-        assert_eq!([999, 1_500, 2_000_000_000].map(rate), ["0.99kbit", "1.5kbit", "2gbit"]);
+        assert_eq!(
+            [999, 1_500, 2_000_000_000].map(|rate| MeasuredRate(rate).to_string()),
+            ["0.99kbit", "1.5kbit", "2gbit"]
+        );
     }
 }

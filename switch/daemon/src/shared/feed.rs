@@ -235,6 +235,7 @@ pub fn events(command: &Command, old: View<'_>, new: View<'_>) -> Vec<NewEvent> 
         | Command::ChangePorts { container: id, .. }
         | Command::LimitTraffic { container: id, .. }
         | Command::Impair { container: id, .. }
+        | Command::ImpairWithRules { container: id, .. }
         | Command::ImpairInbound { container: id, .. }
         | Command::SetLink { container: id, .. } => {
             vec![container(new, id, "update", BTreeMap::new())]

@@ -6,17 +6,17 @@ use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use sha2::{Digest, Sha256};
 use vswitch_datapath::link::Emulation;
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::command::{FileError, Impairment, Schedule, Trace};
+use vswitch_proto::command::{FileError, Impairment, MeasuredRate, Schedule, Time, Trace};
 use vswitch_proto::id::FileDigest;
 use vswitch_state::State;
 use vswitch_sys::{lock, replace};
 
-use super::{error, now_ms};
+use super::error;
 
 /// Time for which an uploaded file is kept although no impairment uses it. `lab up` uploads its files before it pulls images.
 const UNUSED_MAX: Duration = Duration::from_secs(3600);
@@ -64,6 +64,7 @@ impl ImpairmentFiles {
     fn remove_unused(&self, state: &State) -> io::Result<()> {
         let links = state.containers().flat_map(|container| &container.attachments);
         let impairments = links.flat_map(|link| [link.impairment, link.inbound_impairment]).flatten();
+        let impairments = impairments.chain(state.impairment_rules().map(|rule| rule.impairment));
         let used: BTreeSet<FileDigest> =
             impairments.flat_map(|link| [link.schedule, link.trace]).flatten().collect();
         for entry in fs::read_dir(&self.directory)? {
@@ -92,8 +93,9 @@ impl ImpairmentFiles {
         let trace = impairment
             .trace
             .map(|digest| cached(&self.traces, digest, || self.read("trace", digest, Trace::parse)));
-        let (now, age) =
-            (Instant::now(), Duration::from_millis(now_ms().saturating_sub(impairment.set_at_ms)));
+
+        let age = (UNIX_EPOCH + Duration::from_millis(impairment.set_at_ms)).elapsed().unwrap_or_default();
+        let now = Instant::now();
         let start = now.checked_sub(age).unwrap_or(now);
         Ok(Emulation {
             impairment: *impairment,
@@ -144,6 +146,17 @@ impl ImpairmentFiles {
             Err(e) => Err(lost(&format!("cannot be read from {}: {e}", self.directory.display()))),
         }
     }
+}
+
+/// Returns a warning if a link's limit keeps it from reaching its rate.
+pub fn limit_warning(emulation: &Emulation, mtu: u32) -> Option<String> {
+    let (Impairment { limit_frames, delay_us, .. }, cap) = emulation.capped_rate(mtu)?;
+    Some(format!(
+        "a limit of {limit_frames} frames caps the rate at {}, because it also counts the frames in the delay of {}; to size only \
+         the bottleneck's queue, use --queue",
+        MeasuredRate(cap),
+        Time(delay_us)
+    ))
 }
 
 fn digest_of(bytes: &[u8]) -> FileDigest {

@@ -155,8 +155,7 @@ impl<'t> Client<'t> {
     /// Returns the gateway's link-local address, which is derived from its MAC address (RFC 4291 appendix A). Port security
     /// reserves this address for the gateway.
     fn link_local(&self) -> Ipv6Addr {
-        let [a, b, c, d, e, f] = self.gateway.mac.0;
-        Ipv6Addr::from([0xfe, 0x80, 0, 0, 0, 0, 0, 0, a ^ 0x02, b, c, 0xff, 0xfe, d, e, f])
+        self.gateway.mac.to_link_local()
     }
 
     fn link_local_gateway(&self) -> Gateway {

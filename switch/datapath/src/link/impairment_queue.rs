@@ -18,8 +18,9 @@
 //! 2. The counters tell when the caller was too slow for the result to be faithful.
 //!
 //! # Limits
-//! The bottleneck queue holds [`QUEUE_TIME`] of traffic or [`QUEUE_BYTES_MIN`], whichever is more. A configured limit replaces
-//! that and, as in netem, also counts the frames on the line and in the delay. [`FrameMemory`] limits the bytes in all stages.
+//! The bottleneck queue holds [`QUEUE_TIME`] of traffic or [`QUEUE_BYTES_MIN`], whichever is more. A configured queue or
+//! limit replaces that. A configured queue also counts the frame on the line, which Mahimahi and tbf would still have in their
+//! queues. A limit, as in netem, counts the frames in the delay too. [`FrameMemory`] limits the bytes in all stages.
 
 use std::cmp::Ordering;
 use std::collections::{BinaryHeap, VecDeque};
@@ -27,8 +28,8 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use vswitch_proto::api::ImpairmentStats;
-use vswitch_proto::command::{Impairment, Schedule, Trace};
-use vswitch_proto::wire::vnet_hdr;
+use vswitch_proto::command::{Impairment, Schedule, ScheduledSettings, Trace};
+use vswitch_proto::wire::{ethernet, vnet_hdr};
 
 use super::chance::Chance;
 use super::codel::Codel;
@@ -49,6 +50,9 @@ const CODEL_FRAMES_MIN: usize = 1000;
 /// Delay caused by the caller from which a frame counts as late.
 const LATE: Duration = Duration::from_millis(2);
 
+/// Time for which a link must be empty for that to count as a pause in the traffic, which is left out of the measured rate.
+const PAUSE: Duration = Duration::from_millis(500);
+
 /// Number of frames for which an empty link keeps memory in each stage.
 const IDLE_FRAMES_MAX: usize = 1024;
 
@@ -68,15 +72,32 @@ impl Emulation {
         Emulation { impairment, schedule: None, trace: None, start }
     }
 
-    /// Whether the link corrupts frames at any time.
-    pub fn corrupts(&self) -> bool {
-        self.impairment.corruption_ppm > 0
-            || self.schedule.as_ref().is_some_and(|schedule| schedule.corrupts())
+    /// Returns the rate of the line with these settings, which is the mean rate if there is a trace.
+    fn bits_per_s(&self, settings: &Impairment) -> u64 {
+        self.trace.as_ref().map_or(settings.bits_per_s, |trace| trace.bits_per_s())
+    }
+
+    /// Returns the first settings whose limit keeps full-size frames from reaching the line's rate, and the rate that they reach.
+    pub fn capped_rate(&self, mtu: u32) -> Option<(Impairment, u64)> {
+        let frame_bits = 8 * (u128::from(mtu) + ethernet::HEADER_BYTES as u128);
+        let cap = |settings: Impairment| {
+            let bits = u128::from(settings.limit_frames) * frame_bits;
+            let cap = (bits * 1_000_000).checked_div(settings.delay_us.into())?;
+            if settings.limit_frames == 0 || cap >= self.bits_per_s(&settings).into() {
+                return None;
+            }
+            Some((settings, cap as u64))
+        };
+
+        match &self.schedule {
+            Some(schedule) => schedule.settings().find_map(|step| cap(step.impairment)),
+            None => cap(self.impairment),
+        }
     }
 
     /// Returns the settings at a time, and the time of their next change.
-    fn settings_at(&self, time: Instant) -> (Impairment, Option<Instant>) {
-        let Some(schedule) = &self.schedule else { return (self.impairment, None) };
+    fn settings_at(&self, time: Instant) -> (ScheduledSettings, Option<Instant>) {
+        let Some(schedule) = &self.schedule else { return (self.impairment.into(), None) };
         let (settings, next) = schedule.at(time.saturating_duration_since(self.start));
         (*settings, next.map(|next| self.start + next))
     }
@@ -94,6 +115,8 @@ struct Held {
     release_at: Instant,
     /// Whether the frame had to wait for the line.
     has_waited: bool,
+    /// Time that the frame spent in the queue and on the line.
+    queuing_ns: u64,
     is_read_late: bool,
 }
 
@@ -142,6 +165,8 @@ pub struct ImpairmentQueue {
     due: VecDeque<(Held, Result<(), DropReason>)>,
     /// Time at which the caller last forwarded a frame.
     released_at: Instant,
+    /// Whether the traffic has had a [pause](PAUSE) since then.
+    has_paused: bool,
     /// Time since which the interface has had frames that the caller has not read.
     behind_since: Option<Instant>,
 }
@@ -166,6 +191,7 @@ impl ImpairmentQueue {
             last_release: now,
             due: VecDeque::new(),
             released_at: now,
+            has_paused: false,
             behind_since: None,
         };
         queue.update_settings(now);
@@ -178,7 +204,14 @@ impl ImpairmentQueue {
 
     /// Returns the counters since the impairment was set. Frames from before that count only if they are dropped.
     pub fn stats(&self) -> ImpairmentStats {
-        self.stats
+        let (backlog_frames, backlog_bytes) = self.backlog();
+        ImpairmentStats { backlog_frames, backlog_bytes, ..self.stats }
+    }
+
+    /// Returns the number of frames in the queue and on the line, and their size.
+    fn backlog(&self) -> (u64, u64) {
+        let frames = self.queue.len() + usize::from(self.on_line.is_some());
+        (frames as u64, self.queue_bytes + self.on_line.as_ref().map_or(0, Held::bytes))
     }
 
     /// Replaces the impairment, and restarts the random sequence and the counters. Nothing is left of the old impairment: the
@@ -187,12 +220,12 @@ impl ImpairmentQueue {
         self.advance(now);
         let had_trace = std::mem::replace(&mut self.emulation, emulation).trace.is_some();
         (self.stats, self.codel, self.was_last_lost) = Default::default();
-        (self.entered_before, self.released_at, self.line.trace_bytes) = (self.entered, now, 0);
-        self.update_settings(now);
-        if let Some(frame) = self.on_line.take_if(|_| had_trace || self.emulation.trace.is_some()) {
-            self.line.free_at = now;
-            self.transmit(frame, now);
+        self.entered_before = self.entered;
+        self.released_at = now;
+        if had_trace || self.emulation.trace.is_some() {
+            self.restart_transmission(now);
         }
+        self.update_settings(now);
         let longest = Duration::from_micros(self.settings.delay_us + self.settings.jitter_us);
         let shorten =
             |frame: Held| Held { release_at: frame.release_at.min(frame.since + longest).max(now), ..frame };
@@ -201,7 +234,7 @@ impl ImpairmentQueue {
         self.advance(now);
         while let Some(last) = self.queue.pop_back() {
             self.queue_bytes -= last.bytes();
-            if !self.is_full() {
+            if self.has_room(last.bytes()) {
                 self.queue_bytes += last.bytes();
                 return self.queue.push_back(last);
             }
@@ -239,15 +272,26 @@ impl ImpairmentQueue {
         now: Instant,
         memory: &mut FrameMemory,
     ) -> Result<(), DropReason> {
-        let Some(slot) = (!self.is_full()).then(|| self.store.add(raw, memory)).flatten() else {
+        self.has_paused |= self.store.is_empty() && now >= self.released_at + PAUSE;
+        let has_room = self.has_room(raw.len().saturating_sub(vnet_hdr::HEADER_BYTES) as u64);
+        let slot = if has_room { self.store.add(raw, memory) } else { None };
+        let Some(slot) = slot else {
             self.stats.overflowed += 1;
             return Err(DropReason::ImpairQueue);
         };
         self.stats.corrupted += u64::from(chance.corrupt(&self.settings, self.store.get(&slot)));
         // A frame that joins a queue would have waited anyway.
         let is_read_late = self.queue.is_empty() && self.behind_since.is_some_and(|since| now > since + LATE);
-        let (number, has_waited) = (self.entered, self.on_line.is_some());
-        let frame = Held { slot, chance, number, since: now, release_at: now, has_waited, is_read_late };
+        let frame = Held {
+            slot,
+            chance,
+            number: self.entered,
+            since: now,
+            release_at: now,
+            has_waited: self.on_line.is_some(),
+            queuing_ns: 0,
+            is_read_late,
+        };
         self.entered += 1;
         self.queue_bytes += frame.bytes();
         self.queue.push_back(frame);
@@ -256,50 +300,82 @@ impl ImpairmentQueue {
         Ok(())
     }
 
-    fn is_full(&self) -> bool {
-        if self.settings.limit_frames > 0 {
-            let frames = self.queue.len() + usize::from(self.on_line.is_some()) + self.delayed.len();
-            return frames >= self.settings.limit_frames as usize;
+    /// Whether the queue accepts a frame of this size.
+    fn has_room(&self, bytes: u64) -> bool {
+        let Impairment { limit_frames, queue_frames, queue_bytes, .. } = self.settings;
+        if limit_frames == 0 && !self.settings.has_queue() {
+            return self.has_room_by_default();
         }
-        let bits_per_s =
-            self.emulation.trace.as_ref().map_or(self.settings.bits_per_s, |trace| trace.bits_per_s());
-        let bytes_max = QUEUE_BYTES_MIN.max(bits_per_s / 8_000 * QUEUE_TIME.as_millis() as u64);
-        self.queue_bytes >= bytes_max
-            && (self.settings.codel_target_us == 0 || self.queue.len() >= CODEL_FRAMES_MIN)
+
+        let (backlog_frames, backlog_bytes) = self.backlog();
+        let fits = |amount: u64, maximum: u32| maximum == 0 || amount <= maximum.into();
+        fits(backlog_frames + self.delayed.len() as u64 + 1, limit_frames)
+            && fits(backlog_frames + 1, queue_frames)
+            // A queue that is smaller than one frame must not drop all of them.
+            && (backlog_frames == 0 || fits(backlog_bytes + bytes, queue_bytes))
     }
 
-    /// Replays the events up to `now`.
-    fn advance(&mut self, now: Instant) {
+    fn has_room_by_default(&self) -> bool {
+        let bytes_per_ms = self.emulation.bits_per_s(&self.settings) / 8_000;
+        self.queue_bytes < QUEUE_BYTES_MIN.max(bytes_per_ms * QUEUE_TIME.as_millis() as u64)
+            || self.settings.codel_target_us > 0 && self.queue.len() < CODEL_FRAMES_MIN
+    }
+
+    /// Replays the events up to `now`. Call this before [`ImpairmentQueue::stats`] to get the current backlog.
+    pub fn advance(&mut self, now: Instant) {
         loop {
-            let (free_at, change) = (self.line.free_at, self.next_change.filter(|change| *change <= now));
-            if let Some(frame) =
-                self.on_line.take_if(|_| free_at <= now && change.is_none_or(|change| free_at < change))
-            {
+            let free_at = self.line.free_at;
+            let change = self.next_change.filter(|change| *change <= now);
+            let is_sent =
+                !self.line.is_stopped() && free_at <= now && change.is_none_or(|change| free_at < change);
+
+            if is_sent && let Some(frame) = self.on_line.take() {
                 self.delay(frame, free_at);
                 self.dequeue(free_at);
             } else if let Some(change) = change {
                 // An idle line skips to the latest change.
-                self.update_settings(if self.on_line.is_some() { change } else { now });
+                self.update_settings(if self.backlog().0 > 0 { change } else { now });
             } else {
                 break;
             }
         }
+
         while self.delayed.peek().is_some_and(|frame| frame.release_at <= now) {
             self.due.extend(self.delayed.pop().map(|frame| (frame, Ok(()))));
         }
     }
 
     fn update_settings(&mut self, now: Instant) {
-        let before = self.settings.bits_per_s;
-        (self.settings, self.next_change) = self.emulation.settings_at(now);
-        if self.settings.bits_per_s != before {
-            self.line.set_rate(self.settings.bits_per_s, now);
+        let (ScheduledSettings { impairment, is_stopped }, next_change) = self.emulation.settings_at(now);
+        let before = std::mem::replace(&mut self.settings, impairment);
+        self.next_change = next_change;
+
+        self.line.resume(now);
+        if impairment.bits_per_s != before.bits_per_s {
+            self.line.set_rate(impairment.bits_per_s, now);
+        }
+        if is_stopped {
+            if self.emulation.trace.is_some() {
+                self.restart_transmission(now);
+            }
+            self.line.stop(now);
+        }
+        self.dequeue(now);
+    }
+
+    /// Returns the frame on the line to the queue, because the delivery opportunities that it was given no longer apply.
+    fn restart_transmission(&mut self, now: Instant) {
+        self.line.reset(now);
+        if let Some(frame) = self.on_line.take() {
+            self.queue_bytes += frame.bytes();
+            self.queue.push_front(frame);
         }
     }
 
     /// Moves the next frame from the queue to the line, if the line is free.
     fn dequeue(&mut self, now: Instant) {
         while self.on_line.is_none()
+            && !self.line.is_stopped()
             && let Some(frame) = self.queue.pop_front()
         {
             self.queue_bytes -= frame.bytes();
@@ -335,7 +411,8 @@ impl ImpairmentQueue {
                 self.last_release = release_at;
             }
         }
-        self.delayed.push(Held { since: now, release_at, ..frame });
+        let queuing_ns = (now - frame.since).as_nanos() as u64;
+        self.delayed.push(Held { since: now, release_at, queuing_ns, ..frame });
     }
 
     /// Removes the next frame that is due, and passes it to `pass`. It comes with an error if the queue has dropped it.
@@ -368,7 +445,14 @@ impl ImpairmentQueue {
         if frame.number < self.entered_before {
             return;
         }
+
+        let has_paused = std::mem::take(&mut self.has_paused);
+        if self.stats.released > 0 && !has_paused {
+            self.stats.active_bits += 8 * frame.bytes();
+            self.stats.active_ns += ns_since(previous);
+        }
         self.stats.released += 1;
+        self.stats.queuing_ns = self.stats.queuing_ns.wrapping_add(frame.queuing_ns);
         self.stats.delay_ns = self.stats.delay_ns.wrapping_add(ns_since(frame.since));
         self.stats.late += u64::from(frame.is_read_late || now > frame.release_at + LATE);
         if frame.has_waited {
@@ -377,21 +461,30 @@ impl ImpairmentQueue {
         }
     }
 
-    /// Returns the earliest time at which a frame can be due, or `None` if the link is empty.
+    /// Returns the earliest time at which a frame can be due, or `None` if the link is empty or stopped for good.
     pub fn deadline(&self) -> Option<Instant> {
-        let Impairment { delay_us, jitter_us, reorder_ppm, .. } = self.settings;
-        let least_us = if reorder_ppm > 0 { 0 } else { delay_us.saturating_sub(jitter_us) };
-        let from_line = self.on_line.as_ref().map(|_| {
-            let earliest = self.line.free_at + Duration::from_micros(least_us);
-            self.next_change.map_or(earliest, |change| earliest.min(change))
-        });
         let first = self.due.front().map(|(frame, _)| frame).or(self.delayed.peek());
-        first.map(|frame| frame.release_at).into_iter().chain(from_line).min()
+        first.map(|frame| frame.release_at).into_iter().chain(self.backlog_deadline()).min()
     }
 
-    /// Records whether the interface has frames that the caller has not read yet.
-    pub fn set_behind(&mut self, is_behind: bool, now: Instant) {
-        self.behind_since = is_behind.then(|| self.behind_since.unwrap_or(now));
+    /// Returns the earliest time at which a frame that has not left the line can be due.
+    fn backlog_deadline(&self) -> Option<Instant> {
+        if self.backlog().0 == 0 {
+            return None;
+        }
+        if self.line.is_stopped() {
+            return self.next_change;
+        }
+
+        let Impairment { delay_us, jitter_us, reorder_ppm, .. } = self.settings;
+        let least_us = if reorder_ppm > 0 { 0 } else { delay_us.saturating_sub(jitter_us) };
+        let earliest = self.line.free_at + Duration::from_micros(least_us);
+        Some(self.next_change.map_or(earliest, |change| earliest.min(change)))
+    }
+
+    /// Records since when the interface has had frames that the caller has not read yet.
+    pub fn set_behind_since(&mut self, since: Option<Instant>) {
+        self.behind_since = since;
     }
 
     /// Drops all frames, and returns their memory to the pool.

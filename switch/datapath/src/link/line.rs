@@ -11,19 +11,43 @@ const UNCOUNTED_BYTES: u64 = 10;
 
 #[derive(Debug)]
 pub(super) struct Line {
-    /// Time at which the last transmission ends.
+    /// Time at which the last transmission ends, unless the line is stopped.
     pub(super) free_at: Instant,
+    stopped_at: Option<Instant>,
     /// The rate, or 0 if transmissions take no time.
     bits_per_s: u64,
     /// Times are rounded up to nanoseconds. This is what the line can transmit in that extra time, in billionths of a bit.
     spare_nanobits: u64,
     /// Number of bytes of the trace's delivery opportunities that were used or have passed.
-    pub(super) trace_bytes: u64,
+    trace_bytes: u64,
 }
 
 impl Line {
     pub(super) fn new(now: Instant) -> Line {
-        Line { free_at: now, bits_per_s: 0, spare_nanobits: 0, trace_bytes: 0 }
+        Line { free_at: now, stopped_at: None, bits_per_s: 0, spare_nanobits: 0, trace_bytes: 0 }
+    }
+
+    /// Abandons the current transmission.
+    pub(super) fn reset(&mut self, now: Instant) {
+        *self = Line { bits_per_s: self.bits_per_s, ..Line::new(now) };
+    }
+
+    pub(super) fn is_stopped(&self) -> bool {
+        self.stopped_at.is_some()
+    }
+
+    /// Interrupts the current transmission.
+    pub(super) fn stop(&mut self, now: Instant) {
+        self.stopped_at = Some(now);
+    }
+
+    /// Continues the transmission that [`Line::stop`] has interrupted.
+    pub(super) fn resume(&mut self, now: Instant) {
+        if let Some(stopped_at) = self.stopped_at.take()
+            && self.free_at >= stopped_at
+        {
+            self.free_at += now - stopped_at;
+        }
     }
 
     /// Starts to transmit a frame at the line's rate.

@@ -11,9 +11,8 @@ use vswitch_sys::netns::NetNs;
 use vswitch_sys::ring::{Filled, SharedFd};
 use vswitch_sys::tun;
 
-use super::impairments::PortImpairment;
 use super::source::{Polled, Source};
-use crate::tap::{Offloads, Tap};
+use crate::tap::Tap;
 use crate::vm::{Burst, SendError, VmDevice};
 use crate::xdp::XdpDevice;
 
@@ -207,19 +206,6 @@ impl Device {
                 Ok(())
             }
             Device::Xdp(_) => Ok(()),
-        }
-    }
-
-    /// Disables the container's offloads that would defeat a link impairment, and enables the others. Segmentation offload is
-    /// disabled if the impairment acts on individual packets. Checksum offload is disabled if it corrupts packets, so that the
-    /// recipient detects the damage.
-    pub(super) fn set_offloads_for(&self, impairment: Option<&PortImpairment>) -> io::Result<()> {
-        let no_gso = impairment.is_some_and(|port| port.emulation.impairment.needs_packets());
-        let no_csum = impairment.is_some_and(|port| port.emulation.corrupts());
-        match self {
-            Device::Tap(tap) => tap.set_offloads(Offloads { no_csum, no_tso: no_gso, no_uso: no_gso }),
-            // A guest's offloads cannot be changed, so the worker segments its frames instead.
-            Device::Vm(_) | Device::Xdp(_) => Ok(()),
         }
     }
 

@@ -19,7 +19,7 @@ use super::ack_pacing::AckPacing;
 use super::delivery::Delivery;
 use super::device::{Device, RawFrame};
 use super::encrypted;
-use super::impairments::Impairments;
+use super::impairments::{Impairments, Key};
 use super::output::{Output, TxContext};
 use super::port_input::PortInput;
 use super::source::Polled;
@@ -241,19 +241,20 @@ impl Pipeline {
             reply: &mut self.reply,
             gateway: &mut self.gateway,
         };
-        let readiness = self.impairments.release(now, self.round, |(port, direction), link, raw, outcome| {
-            let outcome = outcome.and(if link.is_down() { Err(DropReason::LinkDown) } else { Ok(()) });
-            if direction == Direction::Inbound {
-                return self.output.emit_impaired(port, raw, outcome);
-            }
-            let cell = self.output.cell_of(link);
-            let raw = RawFrame::Scratch(raw);
-            if let Err(reason) = outcome {
-                delivery.refuse(port, cell, reason, raw);
-                return Cost::READ;
-            }
-            delivery.forward_raw(port, cell, raw)
-        });
+        let readiness =
+            self.impairments.release(now, self.round, |Key { port, direction, .. }, link, raw, outcome| {
+                let outcome = outcome.and(if link.is_down() { Err(DropReason::LinkDown) } else { Ok(()) });
+                if direction == Direction::Inbound {
+                    return self.output.emit_impaired(port, raw, outcome);
+                }
+                let cell = self.output.cell_of(link);
+                let raw = RawFrame::Scratch(raw);
+                if let Err(reason) = outcome {
+                    delivery.refuse(port, cell, reason, raw);
+                    return Cost::READ;
+                }
+                delivery.forward_raw(port, cell, raw)
+            });
         self.end_burst(now);
         readiness
     }

@@ -1,12 +1,13 @@
 //! Handles frames read from ports: frames from containers, and frames from other hosts that the kernel's VXLAN device has
 //! decapsulated.
 
+use std::time::Instant;
+
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::{DropReason, Ingress, Tunnel};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::tunneled;
 use vswitch_proto::api::{PortCounter, TunnelCounter};
-use vswitch_proto::command::Impairment;
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::PortId;
 use vswitch_proto::qemu::DEFAULT_MTU;
@@ -19,7 +20,7 @@ use super::delivery::{Delivery, Form, Inbound};
 use super::device::RawFrame;
 use super::encrypted::fit_into;
 use super::impairments::Impairments;
-use super::output::frame_bytes;
+use super::output::{frame_bytes, gather};
 use super::port_link::PortLink;
 use crate::counters::PortCell;
 use crate::vm::Burst;
@@ -48,7 +49,6 @@ impl PortInput<'_> {
     /// Forwards frames from a virtual machine and returns their processing cost.
     pub(super) fn forward_burst(&mut self, burst: &Burst) -> Cost {
         self.delivery.forwarder.prefetch(self.delivery.tx.tables, burst.frames().map(|raw| (self.port, raw)));
-        let impairment = self.impairments.of(self.port);
         let network = self.delivery.tx.tables.port(self.port);
         let small_mtu = network.and_then(|(port, network)| {
             // A wire within this host carries frames of any size.
@@ -57,19 +57,14 @@ impl PortInput<'_> {
         });
         let all_fit =
             || small_mtu.is_none_or(|mtu| burst.frames().all(|raw| split_to_fit(raw, mtu).is_none()));
-        if impairment.is_none() && self.link.accepts_all() && all_fit() {
+        if !self.link.handoff.takes_all() && self.link.accepts_all() && all_fit() {
             return self.forward_unrestricted(burst);
         }
-        let needs_packets = impairment.is_some_and(Impairment::needs_packets);
         let mut cost = Cost::default();
         for raw in burst.frames() {
-            let has_offloads = raw.first().is_some_and(|flags| flags & F_NEEDS_CSUM != 0);
-            let fitted = small_mtu.and_then(|mtu| split_to_fit(raw, mtu));
-            let raw = RawFrame::Scratch(raw);
-            cost += if fitted.is_some() || needs_packets && has_offloads {
-                self.forward_segments(raw, fitted)
-            } else {
-                self.forward(raw)
+            cost += match small_mtu.and_then(|mtu| split_to_fit(raw, mtu)) {
+                Some(fitted) => self.forward_segments(RawFrame::Scratch(raw), &fitted),
+                None => self.forward(RawFrame::Scratch(raw)),
             };
         }
         cost
@@ -93,9 +88,8 @@ impl PortInput<'_> {
         cost
     }
 
-    /// Segments a frame and completes its checksums, so that the port's impairment acts on each packet separately, or so that the
-    /// packets fit the MTU. `fitted` is the result of [`split_to_fit`].
-    fn forward_segments(&mut self, raw: RawFrame<'_>, fitted: Option<Frame<'_>>) -> Cost {
+    /// Segments a frame, so that its packets fit the MTU. `fitted` is the result of [`split_to_fit`].
+    fn forward_segments(&mut self, raw: RawFrame<'_>, fitted: &Frame<'_>) -> Cost {
         let mut cost = Cost::READ;
         if !self.admit(raw) {
             return cost;
@@ -103,12 +97,9 @@ impl PortInput<'_> {
         let (mut segments, mut segment_bytes) = (std::mem::take(self.restored), None);
         segments.clear();
         // Delivery needs the segmenter too, so the segments are collected first. All but the last have the same length.
-        let frame = fitted.map_or_else(|| Frame::parse(raw.bytes()), Ok);
-        let completed = frame.map_err(DropReason::from).and_then(|frame| {
-            self.delivery.tx.output.complete(&frame, |pieces| {
-                pieces.iter().for_each(|piece| segments.extend_from_slice(piece));
-                segment_bytes.get_or_insert(segments.len());
-            })
+        let completed = self.delivery.tx.output.complete(fitted, |pieces| {
+            pieces.iter().for_each(|piece| segments.extend_from_slice(piece));
+            segment_bytes.get_or_insert(segments.len());
         });
         for segment in segments.chunks(segment_bytes.unwrap_or(1)) {
             cost += self.impair_or_deliver(RawFrame::Scratch(segment));
@@ -135,18 +126,49 @@ impl PortInput<'_> {
     #[inline]
     pub(super) fn impair_or_deliver(&mut self, raw: RawFrame<'_>) -> Cost {
         if self.link.handoff.takes_all()
-            && let Some(cost) = self.delivery.hand_off(self.port, self.link, raw, None)
+            && let Some(cost) = self.impair(raw)
         {
-            return Cost::READ + cost;
+            return cost;
         }
-        match self.impairments.take(self.port, raw.bytes()) {
-            None => Cost::READ + self.delivery.forward_raw(self.port, self.cell, raw),
-            Some(Ok(())) => Cost::held(raw.bytes().len()),
-            Some(Err(reason)) => {
-                self.delivery.refuse(self.port, self.cell, reason, raw);
-                Cost::READ
+        Cost::READ + self.delivery.forward_raw(self.port, self.cell, raw)
+    }
+
+    /// Puts a frame into its impairment queue, and returns the cost. Returns `None` if the impairment has just been removed.
+    fn impair(&mut self, raw: RawFrame<'_>) -> Option<Cost> {
+        if let Some(cost) = self.delivery.hand_off(self.port, self.link, raw, None) {
+            return Some(Cost::READ + cost);
+        }
+        let (queue, needs_packets) = self.impairments.select(self.port, raw)?;
+
+        // Read the clock again. The burst may have started before this frame was sent, and no frame may be released early.
+        let now = Instant::now();
+        let mut cost = Cost::default();
+        let mut hold = |packet: &[u8]| {
+            if let Some(Err(reason)) = self.impairments.hold(queue, packet, now) {
+                self.delivery.refuse(self.port, self.cell, reason, RawFrame::Scratch(packet));
+                cost += Cost::READ;
+            } else {
+                cost += Cost::held(packet.len());
+            }
+        };
+
+        // Losses and queues act on single packets, and only a complete checksum lets the receiver detect corruption.
+        let has_offloads = raw.bytes().first().is_some_and(|flags| flags & F_NEEDS_CSUM != 0);
+        if needs_packets
+            && has_offloads
+            && let Ok(frame) = Frame::parse(raw.bytes())
+        {
+            let completed = self.delivery.tx.output.complete(&frame, |pieces| {
+                gather(pieces, self.restored);
+                hold(self.restored);
+            });
+            if completed.is_ok() {
+                return Some(cost);
             }
         }
+
+        hold(raw.bytes());
+        Some(cost)
     }
 
     /// Forwards a frame that the kernel's VXLAN device received from another host.

@@ -82,7 +82,7 @@ impl PortLink {
             is_tunnel: config.is_tunnel,
             handoff: Handoff::default(),
             handoff_drops: AtomicU64::default(),
-            uses_inbox: AtomicBool::new(config.impairments[Direction::Inbound as usize].is_some()),
+            uses_inbox: AtomicBool::new(config.impairments.inbound.is_some()),
             inbox,
             inbox_drops: AtomicU64::default(),
             is_down: AtomicBool::default(),

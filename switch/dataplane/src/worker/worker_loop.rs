@@ -9,7 +9,6 @@ use std::thread;
 use std::time::{Duration, Instant};
 
 use vswitch_gateway::Publication;
-use vswitch_proto::command::Direction;
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_sys::vitals::Vitals;
@@ -156,9 +155,7 @@ impl WorkerLoop {
     /// Replaces the impairments of a port that this worker owns.
     pub(super) fn impair(&mut self, port: PortId, impairments: PortImpairments) {
         if let Some(link) = self.pipeline.output.get(port) {
-            for (direction, impairment) in Direction::ALL.into_iter().zip(impairments) {
-                self.pipeline.impairments.set((port, direction), link, impairment);
-            }
+            self.pipeline.impairments.set(port, link, impairments);
         }
     }
 
@@ -180,7 +177,7 @@ impl WorkerLoop {
             tracing::warn!(?port, "cannot release the device; it stays open until vswitchd exits: {e}");
         }
         self.pipeline.gateway.remove_port(port);
-        Direction::ALL.into_iter().for_each(|direction| self.pipeline.impairments.remove((port, direction)));
+        self.pipeline.impairments.remove_port(port);
         self.pipeline.output.detach(port);
         stopped
     }

@@ -6,7 +6,7 @@ use vswitch_proto::command::{Attachment, NetworkKind, Rate};
 use vswitch_proto::id::{ContainerId, NetworkId, PortId};
 
 use super::{Action, View};
-use crate::{Container, Endpoint, Network};
+use crate::{Container, Endpoint, Network, impairment_rules};
 use vswitch_datapath::link::{LinkSettings, Rates};
 
 /// Returns the rate limits of an attachment. Its own limits take precedence over the network's.
@@ -24,6 +24,10 @@ pub fn link_settings(view: View<'_>, network: &Network, container: &ContainerId)
     LinkSettings {
         rates: rates(network, attachment),
         impairment: attachment.and_then(|attachment| attachment.impairment),
+        rules: impairment_rules::resolve(
+            view,
+            attachment.map_or(&[], |attachment| &attachment.impairment_rules),
+        ),
         inbound_impairment: attachment.and_then(|attachment| attachment.inbound_impairment),
         is_down: attachment.is_some_and(|attachment| attachment.is_down)
             || network.kind == NetworkKind::Wire && is_cut(view, network, container),
@@ -57,8 +61,8 @@ fn of_container<'a>(
     })
 }
 
-/// Returns the containers whose links may have changed: the changed containers and the containers at the other ends of their
-/// wires.
+/// Returns the containers whose links may have changed: the changed containers, the containers at the other ends of their
+/// wires, and those with an impairment rule that names them.
 fn touched(old: View<'_>, new: View<'_>) -> BTreeSet<ContainerId> {
     let changed = new.local.changed_containers(old.local);
     let changed: Vec<&Container> =
@@ -73,7 +77,12 @@ fn touched(old: View<'_>, new: View<'_>) -> BTreeSet<ContainerId> {
     networks.extend(flipped.map(|id| new.local.endpoint(id).map_or(NetworkId(id.0), |end| end.network)));
     let is_wire = |id: &&NetworkId| new.network(id).is_some_and(|network| network.kind == NetworkKind::Wire);
     let ends = networks.iter().filter(is_wire).flat_map(|network| new.local.endpoints_in(network));
-    changed.iter().map(|container| container.id).chain(ends.map(|endpoint| endpoint.container)).collect()
+    changed
+        .iter()
+        .map(|container| container.id)
+        .chain(ends.map(|endpoint| endpoint.container))
+        .chain(impairment_rules::affected_containers(old, new))
+        .collect()
 }
 
 /// Returns the actions that update existing interfaces whose link settings changed.

@@ -56,7 +56,7 @@ impl Host {
                 Action::SetLink { port, link, .. } => {
                     let mut interfaces = self.interfaces.values_mut();
                     let changed = interfaces.find(|interface| interface.port == *port);
-                    changed.expect("the interface with the link exists").link = *link;
+                    changed.expect("the interface with the link exists").link = link.clone();
                 }
                 Action::WriteHosts { container, content, .. } => {
                     let was = self.files.insert(*container, content.clone());

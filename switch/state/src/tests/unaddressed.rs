@@ -137,7 +137,7 @@ fn both_ends_of_a_wire_lose_their_carrier() {
     let (up, down) = (node.view(), View { down_inside: &down_inside, ..node.view() });
     for (old, new, is_down) in [(up, down, true), (down, up, false)] {
         let found = actions(old, new, &settings);
-        let is_for_other_end = matches!(found[..], [Action::SetLink { container, link, .. }] if container != a && link.is_down == is_down);
+        let is_for_other_end = matches!(found[..], [Action::SetLink { container, ref link, .. }] if container != a && link.is_down == is_down);
         assert!(is_for_other_end, "{found:?}");
     }
 

@@ -124,14 +124,14 @@ pub fn commands_run(lab: &Lab) -> anyhow::Result<()> {
 pub fn impairments(world: &World) -> anyhow::Result<()> {
     for host in HOSTS {
         let mut found = BTreeMap::new();
-        for link in world.get::<Vec<Impaired>>(host, "impairments?inbound=true")? {
+        for link in world.get::<Vec<Impaired>>(host, "impairments?inbound=true&rules=true")? {
             let impairment = match (link.impairment.delay_us, link.impairment.loss_ppm) {
                 (0, 0) => None,
                 (_, 0) => Some(Impairment::Delay),
                 _ => Some(Impairment::TotalLoss),
             };
             found.insert(
-                (format!("{}:{}", link.container, link.network), link.inbound),
+                (format!("{}:{}", link.container, link.network), link.inbound, link.to.len()),
                 (!link.up, impairment),
             );
         }
@@ -141,9 +141,10 @@ pub fn impairments(world: &World) -> anyhow::Result<()> {
                 let network = &world.model.networks[&link.network].name;
                 let name = format!("{}:{network}", container.reference());
                 if link.impairment == Some(Impairment::Delay) {
-                    expected.insert((name.clone(), true), (link.is_down, link.impairment));
+                    expected.insert((name.clone(), true, 0), (link.is_down, link.impairment));
+                    expected.insert((name.clone(), false, 1), (link.is_down, link.impairment));
                 }
-                expected.insert((name, false), (link.is_down, link.impairment));
+                expected.insert((name, false, 0), (link.is_down, link.impairment));
             }
         }
         compare(host, found, expected)?;

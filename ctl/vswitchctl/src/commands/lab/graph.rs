@@ -97,7 +97,8 @@ topology:
     - endpoints: ['a:eth1', 'b:eth1']
     - endpoints: ['b:eth2', 'sw:p1']
 ";
-        let environment = Environment { variable: &|_| None, directory: "/srv", home: "", host: "" };
+        let environment =
+            Environment { variable: &|_| None, directory: "/srv", home: "", host: "", name: None };
         let Diagram { hosts, networks } = diagram(&read(text, &environment).unwrap().0);
         let names: Vec<&str> = networks.iter().map(|network| network.name.as_str()).collect();
         assert_eq!(names, ["", "sw"]);

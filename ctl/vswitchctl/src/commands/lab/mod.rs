@@ -64,9 +64,9 @@ const LABS: Listing = Listing {
 
 pub async fn execute(client: Client, command: LabCommand) -> Result<u8, Failure> {
     match command {
-        LabCommand::Up(LabUpArgs { source, strict, reconfigure, runtime, format }) => {
+        LabCommand::Up(LabUpArgs { source, name, strict, reconfigure, runtime, format }) => {
             NODES.check(&format, &NodeStatus::default())?;
-            let file = LabFile::find(source.path(), &source.vars)?;
+            let file = LabFile::find(source.path(), &source.vars)?.with_name(name);
             let options = UpOptions { file, strict, reconfigure, runtime, parse_run };
             show(&vswitch_deploy::up(client, options).await?, &format)
         }

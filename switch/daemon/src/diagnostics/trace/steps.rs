@@ -4,7 +4,7 @@ use std::net::IpAddr;
 use std::time::Instant;
 
 use vswitch_proto::api::{Interface, Trace, TraceDrop, TraceStep};
-use vswitch_proto::command::{Impairment, Protocol, PublishMode, PublishedPort};
+use vswitch_proto::command::{Impairment, Protocol, PublishMode, PublishedPort, list_destinations};
 use vswitch_proto::id::{MacAddr, Name, PortId, Vni};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
@@ -21,7 +21,7 @@ use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::summary::Summary;
 use vswitch_datapath::gateway::dns::HOST_NAMES;
 use vswitch_datapath::gateway::egress::Service;
-use vswitch_datapath::link::{LinkSettings, Rates};
+use vswitch_datapath::link::{LinkSettings, Rates, RuleTable};
 use vswitch_datapath::tables::{Location, Tables};
 use vswitch_fastpath::host_guard;
 use vswitch_state::View;
@@ -96,7 +96,7 @@ impl<'a> Steps<'a> {
         // A wire with only one end has no carrier either, but report that drop as a missing receiver, which is the root cause.
         if let Ingress::Port(port) = ingress
             && way.outcome != Outcome::Dropped(DropReason::NoReceiver)
-            && let Some(reason) = self.sender_link(port)
+            && let Some(reason) = self.sender_link(port, frame)
         {
             return Some(self.end_dropped(reason, frame));
         }
@@ -172,8 +172,8 @@ impl<'a> Steps<'a> {
     }
 
     /// Adds a step if the sender's link is down or impaired. Returns a drop reason if the link passes no frames at all.
-    fn sender_link(&mut self, port: PortId) -> Option<DropReason> {
-        let LinkSettings { impairment, is_down, .. } = self.link(port)?;
+    fn sender_link(&mut self, port: PortId, frame: &Frame<'_>) -> Option<DropReason> {
+        let LinkSettings { impairment, rules, is_down, .. } = self.link(port)?;
         if is_down {
             self.note("link", format!("the link of {} is down", self.locations.interface(port)));
             return Some(DropReason::LinkDown);
@@ -181,7 +181,19 @@ impl<'a> Steps<'a> {
         if self.note_disconnected(port) {
             return Some(DropReason::VmDisconnected);
         }
-        self.note_impairment("impaired", impairment?);
+
+        let Some(index) = RuleTable::new(&rules).find(frame.bytes()) else {
+            self.note_impairment("impaired", impairment?);
+            return None;
+        };
+        let rule = &rules[index].rule;
+        self.note_impairment(
+            &format!("impaired by the rule to {}", list_destinations(&rule.to)),
+            rule.impairment,
+        );
+        if rule.impairment.is_partition() {
+            return Some(DropReason::ImpairLoss);
+        }
         None
     }
 

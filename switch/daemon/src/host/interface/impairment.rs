@@ -1,10 +1,8 @@
 //! Prepares the impairment of an interface for the workers, and reads its counters.
 
-use vswitch_datapath::link::LinkSettings;
-use vswitch_dataplane::worker::{PortImpairment, PortImpairments};
+use vswitch_datapath::link::{LinkSettings, ResolvedRule, RuleTable};
+use vswitch_dataplane::worker::{PortImpairmentStats, PortImpairments, RuleId};
 use vswitch_netlink as netlink;
-use vswitch_proto::api::ImpairmentStats;
-use vswitch_proto::command::Direction;
 use vswitch_proto::id::PortId;
 use vswitch_sys::netns::NetNs;
 
@@ -16,15 +14,26 @@ pub fn prepare(
     link: &LinkSettings,
     tap: impl Fn() -> Option<(NetNs, String)>,
 ) -> PortImpairments {
-    let prepare = |impairment| PortImpairment {
-        emulation: daemon.impairment_files.load_for_link(impairment),
+    if !link.is_impaired() {
+        return PortImpairments::default();
+    }
+
+    let load = |impairment| daemon.impairment_files.load_for_link(impairment);
+    PortImpairments {
+        outbound: link.impairment.map(load),
+        inbound: link.inbound_impairment.map(load),
+        rules: link
+            .rules
+            .iter()
+            .map(|ResolvedRule { rule, .. }| (RuleId::of(rule), load(rule.impairment)))
+            .collect(),
+        table: RuleTable::new(&link.rules),
         tap_drops: drops(tap()),
-    };
-    [link.impairment, link.inbound_impairment].map(|impairment| impairment.map(prepare))
+    }
 }
 
-pub fn stats(daemon: &Daemon, port: PortId, direction: Direction) -> Option<ImpairmentStats> {
-    daemon.dataplane.impairment_stats(port, direction, drops(daemon.dataplane.tap_interface(port)))
+pub fn stats(daemon: &Daemon, port: PortId) -> Option<PortImpairmentStats> {
+    daemon.dataplane.impairment_stats(port, drops(daemon.dataplane.tap_interface(port)))
 }
 
 fn drops(tap: Option<(NetNs, String)>) -> u64 {

@@ -96,11 +96,14 @@ enum Step {
     Set(Box<Setting>),
 }
 
+/// A duration in milliseconds, the complete settings for that time, and whether the line is stopped.
+type ScheduleStep = (u64, Impairment, bool);
+
 #[derive(Debug, Clone)]
 struct Setting {
     impairment: Impairment,
-    /// Complete settings, each with its duration in milliseconds, and whether they repeat.
-    schedule: Option<(Vec<(u64, Impairment)>, bool)>,
+    /// The steps, and whether they repeat.
+    schedule: Option<(Vec<ScheduleStep>, bool)>,
     trace_ms: Option<Vec<u64>>,
     age_ms: u64,
 }
@@ -109,10 +112,10 @@ impl Setting {
     fn emulation(&self, now: Instant) -> Emulation {
         let schedule = self.schedule.as_ref().map(|(steps, repeats)| {
             let (mut text, mut ms) = (String::new(), 0);
-            for (duration_ms, step) in steps {
+            for (duration_ms, step, is_stopped) in steps {
                 let percent = |ppm: u32| f64::from(ppm) / 1e4;
                 text += &format!(
-                    "{ms}ms delay {}us jitter {}us loss {} loss-burst {} corruption {} duplicate {} reorder {} rate {} limit {}\n",
+                    "{ms}ms delay {}us jitter {}us loss {} loss-burst {} corruption {} duplicate {} reorder {} rate {} limit {}",
                     step.delay_us,
                     step.jitter_us,
                     percent(step.loss_ppm),
@@ -123,6 +126,11 @@ impl Setting {
                     step.bits_per_s,
                     step.limit_frames,
                 );
+                text += &match step.queue_frames {
+                    0 => format!(" queue {}b", step.queue_bytes),
+                    frames => format!(" queue {frames}"),
+                };
+                text += if *is_stopped { " rate 0.0mbit\n" } else { "\n" };
                 ms += duration_ms;
             }
             text += &if *repeats { format!("{ms}ms repeat") } else { String::new() };
@@ -148,6 +156,7 @@ prop_compose! {
         burst in prop_oneof![Just(0), 1..9_u32],
         bits_per_s in prop_oneof![1 => Just(0), 4 => 100_000..20_000_000_u64, 1 => 1_000..1_000_000_000_000_u64],
         limit_frames in prop_oneof![2 => Just(0), 1 => 1..60_u32],
+        (queue_frames, queue_bytes) in prop_oneof![2 => Just((0, 0)), 1 => (1..60_u32, Just(0)), 1 => (Just(0), 1..60_000_u32)],
         codel in prop::option::of((100..6_000_u64, 1_000..30_000_u64)),
         seed: u64,
     ) -> Impairment {
@@ -164,6 +173,8 @@ prop_compose! {
             reorder_ppm,
             bits_per_s,
             limit_frames,
+            queue_frames,
+            queue_bytes,
             codel_target_us,
             codel_interval_us,
             seed,
@@ -175,7 +186,7 @@ prop_compose! {
 prop_compose! {
     fn any_setting()(
         mut impairment in impairments(),
-        mut schedule in prop::option::weighted(0.3, (prop::collection::vec((1..30_u64, impairments()), 1..4), any::<bool>())),
+        mut schedule in prop::option::weighted(0.3, (prop::collection::vec((1..30_u64, impairments(), prop::bool::weighted(0.3)), 1..4), any::<bool>())),
         mut trace_ms in prop::option::weighted(0.25, prop::collection::vec(0..25_u64, 1..20)),
         age_ms in 0..100_u64,
     ) -> Setting {
@@ -183,7 +194,7 @@ prop_compose! {
             times.push(1);
             times.sort_unstable();
             impairment.bits_per_s = 0;
-            schedule.iter_mut().flat_map(|(steps, _)| steps).for_each(|(_, step)| step.bits_per_s = 0);
+            schedule.iter_mut().flat_map(|(steps, _)| steps).for_each(|(_, step, _)| step.bits_per_s = 0);
         }
         Setting { impairment, schedule, trace_ms, age_ms }
     }
@@ -223,6 +234,10 @@ impl Comparison {
         assert!(released.iter().eq(expected.iter().map(|(_, raw)| raw)), "the contents differ");
         assert!(!is_on_time || expected.iter().all(|(at, _)| at == now), "a deadline was too late");
         self.unaccounted -= released.len() as i64;
+
+        let stats = queue.stats();
+        let backlog = self.model.backlog();
+        assert_eq!((stats.backlog_frames, stats.backlog_bytes), (backlog.len() as u64, backlog.iter().sum()));
     }
 
     fn wait(&mut self, time: Duration, is_on_time: bool) {
@@ -289,6 +304,70 @@ proptest! {
         comparison.count();
         prop_assert_eq!((comparison.unaccounted, comparison.link.queue.deadline()), (0, None));
         prop_assert!(comparison.link.queue.store.is_empty());
+    }
+
+    /// The gaps give anything from light traffic to a saturated link.
+    #[test]
+    fn the_figures_are_those_that_the_receiver_measures(
+        setting in any_setting(),
+        bytes in 60..1_515_usize,
+        gap_us in prop_oneof![0..100_u64, 100..2_000_u64],
+    ) {
+        const FRAMES: usize = 200;
+        let gap = Duration::from_micros(gap_us);
+        let mut link = Link::new(Impairment::default());
+        link.queue.set(setting.emulation(link.now), link.now);
+        link.send(FRAMES, bytes, gap);
+        link.wait(200 * MS);
+        link.queue.advance(link.now);
+        link.wait(Duration::ZERO);
+
+        let stats = link.queue.stats();
+        let received = &link.received;
+        let dropped = stats.lost + stats.overflowed + stats.codel_dropped;
+        let held = stats.backlog_frames + link.queue.delayed.len() as u64;
+        prop_assert_eq!((stats.frames, stats.released), (FRAMES as u64, received.len() as u64));
+        prop_assert_eq!(stats.frames + stats.duplicated, stats.released + dropped + held);
+
+        let latency: Duration = received.iter().map(|(at, raw)| *at - gap * number_of(raw) as u32).sum();
+        prop_assert_eq!(Duration::from_nanos(stats.queuing_ns + stats.delay_ns), latency);
+
+        let corrupted = received.iter().filter(|(_, raw)| *raw != frame(number_of(raw), bytes, false)).count() as u64;
+        prop_assert!((corrupted..=corrupted + stats.codel_dropped + held).contains(&stats.corrupted));
+
+        if let [(first, _), .., (last, _)] = &received[..] {
+            let bits = (8 * bytes * (received.len() - 1)) as u128;
+            let rate = (bits * 1_000_000_000).checked_div((*last - *first).as_nanos());
+            prop_assert_eq!(stats.bits_per_s().map(u128::from), rate);
+        }
+    }
+}
+
+#[test]
+fn a_pause_in_the_traffic_does_not_lower_the_rate() {
+    let mut link = Link::new(settings("rate 8mbit"));
+    for _ in 0..3 {
+        link.send(50, 1_000, Duration::ZERO);
+        link.wait(1_000 * MS);
+    }
+    assert_eq!(link.queue.stats().bits_per_s(), Some(8_000_000));
+}
+
+#[test]
+fn a_short_queue_carries_the_rate_where_a_short_limit_does_not() {
+    for (words, kbit, cap) in
+        [("delay 30ms queue 6", 12_100..12_120, None), ("delay 30ms limit 6", 2_300..2_400, Some(2_422_400))]
+    {
+        let setting =
+            Setting { impairment: settings(words), schedule: None, trace_ms: Some(vec![1]), age_ms: 0 };
+        let mut link = Link::new(Impairment::default());
+        let emulation = setting.emulation(link.now);
+        assert_eq!(emulation.capped_rate(1500).map(|(_, cap)| cap), cap);
+
+        link.queue.set(emulation, link.now);
+        link.send(10_000, 1_514, Duration::from_micros(850));
+        let found = link.queue.stats().bits_per_s().unwrap() / 1000;
+        assert!(kbit.contains(&found), "{words}: {found}");
     }
 }
 
@@ -422,9 +501,9 @@ fn frames_count_as_late_if_the_caller_falls_behind() {
     link.now += 20 * MS;
     link.wait(MS);
     assert_eq!(link.queue.stats().late, 5);
-    link.queue.set_behind(true, link.now);
+    link.queue.set_behind_since(Some(link.now));
     link.send(10, 100, MS);
-    link.queue.set_behind(false, link.now);
+    link.queue.set_behind_since(None);
     link.send(10, 100, 10 * MS);
     assert_eq!(link.queue.stats().late, 5 + 7);
 }

@@ -35,6 +35,7 @@ pub struct Model {
     opportunity: usize,
     start: Instant,
     current: Impairment,
+    is_stopped: bool,
     was_lost: bool,
     queue: Vec<Packet>,
     control: Control,
@@ -54,6 +55,7 @@ impl Model {
             stats: ImpairmentStats::default(),
             delivered: Vec::new(),
             current: setting.impairment,
+            is_stopped: false,
             setting,
             now,
             step: 0,
@@ -74,7 +76,7 @@ impl Model {
         let surplus = self.surplus;
         (self.start, self.current) = (now - Duration::from_millis(setting.age_ms), setting.impairment);
         (self.setting, self.step, self.opportunity) = (setting, 0, 0);
-        (self.stats, self.control, self.was_lost) = Default::default();
+        (self.stats, self.control, self.was_lost, self.is_stopped) = Default::default();
         while self.next_step().is_some_and(|at| at <= now) {
             self.apply_step();
         }
@@ -84,27 +86,35 @@ impl Model {
         let uses_trace = had_trace || self.setting.trace_ms.is_some();
         self.surplus = if uses_trace || old_rate != self.current.bits_per_s { 0 } else { surplus };
         if let Some((packet, _)) = self.on_line.take_if(|_| uses_trace) {
-            self.put_on_line(packet);
+            self.queue.insert(0, packet);
         }
         let longest = Duration::from_micros(self.current.delay_us + self.current.jitter_us);
         self.delayed.iter_mut().for_each(|(at, packet)| *at = (*at).min(packet.since + longest).max(now));
         self.last_release = self.delayed.iter().map(|(at, _)| *at).max().unwrap_or(now);
         self.run_until(now);
-        let keeps = |model: &Model, count| model.has_room(&model.queue[..count]);
+        let keeps =
+            |model: &Model, count: usize| model.has_room(&model.queue[..count], model.queue[count].bytes());
         let kept = (0..self.queue.len()).take_while(|count| keeps(self, *count)).count();
         self.stats.overflowed += self.queue.drain(kept..).count() as u64;
     }
 
     fn next_step(&self) -> Option<Instant> {
         let (steps, repeats) = self.setting.schedule.as_ref()?;
-        let ms = steps.iter().cycle().take(self.step).map(|(ms, _)| ms).sum();
+        let ms = steps.iter().cycle().take(self.step).map(|(ms, ..)| ms).sum();
         (*repeats || self.step < steps.len()).then(|| self.start + Duration::from_millis(ms))
     }
 
     fn apply_step(&mut self) {
         let steps = &self.setting.schedule.as_ref().unwrap().0;
         let Impairment { jitter_reorders, codel_target_us, codel_interval_us, .. } = self.current;
-        let step = steps[self.step % steps.len()].1;
+        let (_, step, is_stopped) = steps[self.step % steps.len()];
+        self.is_stopped = is_stopped;
+        if is_stopped
+            && self.setting.trace_ms.is_some()
+            && let Some((packet, _)) = self.on_line.take()
+        {
+            self.queue.insert(0, packet);
+        }
         if step.bits_per_s != self.current.bits_per_s {
             self.surplus = 0;
         }
@@ -118,11 +128,33 @@ impl Model {
         Some(self.start + Duration::from_millis(round as u64 * times[times.len() - 1] + times[index]))
     }
 
-    fn has_room(&self, queue: &[Packet]) -> bool {
+    /// Returns the sizes of the packet on the line and of those in `queue`.
+    fn sizes(&self, queue: &[Packet]) -> Vec<u64> {
+        self.on_line.iter().map(|(packet, _)| packet).chain(queue).map(Packet::bytes).collect()
+    }
+
+    pub fn backlog(&self) -> Vec<u64> {
+        self.sizes(&self.queue)
+    }
+
+    fn has_room(&self, queue: &[Packet], bytes: u64) -> bool {
+        let sizes = self.sizes(queue);
+        let mut verdicts = Vec::new();
         if self.current.limit_frames > 0 {
-            return queue.len() + self.on_line.iter().count() + self.delayed.len()
-                < self.current.limit_frames as usize;
+            verdicts.push(sizes.len() + self.delayed.len() < self.current.limit_frames as usize);
         }
+        if self.current.queue_frames > 0 {
+            verdicts.push(sizes.len() < self.current.queue_frames as usize);
+        }
+        if self.current.queue_bytes > 0 {
+            verdicts.push(
+                sizes.is_empty() || sizes.iter().sum::<u64>() + bytes <= self.current.queue_bytes.into(),
+            );
+        }
+        if !verdicts.is_empty() {
+            return !verdicts.contains(&false);
+        }
+
         let of_trace = |times: &Vec<u64>| times.len() as u64 * 1514 * 8_000 / times[times.len() - 1];
         let rate = self.setting.trace_ms.as_ref().map_or(self.current.bits_per_s, of_trace);
         queue.iter().map(Packet::bytes).sum::<u64>() < (rate / 8_000 * 50).max(65_536)
@@ -141,7 +173,7 @@ impl Model {
         self.stats.duplicated += u64::from(copy.is_some());
         let mut results = Vec::new();
         for chance in [chance].into_iter().chain(copy) {
-            let has_room = self.has_room(&self.queue);
+            let has_room = self.has_room(&self.queue, (raw.len() - vnet_hdr::HEADER_BYTES) as u64);
             results.push(if has_room { Ok(()) } else { Err(DropReason::ImpairQueue) });
             self.stats.overflowed += u64::from(!has_room);
             if has_room {
@@ -169,7 +201,7 @@ impl Model {
             if self.now == end {
                 return;
             }
-            let rate = i128::from(self.current.bits_per_s);
+            let rate = if self.is_stopped { 0 } else { i128::from(self.current.bits_per_s) };
             let left = self.on_line.as_mut().map(|(_, left)| left).filter(|_| rate > 0);
             let sent_at =
                 left.map(|left| self.now + Duration::from_nanos(((*left + rate - 1) / rate) as u64));
@@ -188,6 +220,9 @@ impl Model {
     fn serve_line(&mut self) {
         while self.next_opportunity() == Some(self.now) {
             (self.opportunity, self.surplus) = (self.opportunity + 1, self.surplus + 1504);
+        }
+        if self.is_stopped {
+            return;
         }
         let is_instant = self.setting.trace_ms.is_none() && self.current.bits_per_s == 0;
         loop {

@@ -1,0 +1,153 @@
+//! Resolves the names in impairment rules, and keeps the rules of Docker and Podman containers while those are stopped.
+//!
+//! These runtimes remove a container's endpoints when it stops, and do not say whether it will start again. Its rules are therefore
+//! kept under the runtime's container ID, until it has an endpoint in the same network again.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use ipnet::IpNet;
+use vswitch_datapath::link::ResolvedRule;
+use vswitch_proto::command::{Addresses, ContainerKind, Destination, ImpairmentRule};
+use vswitch_proto::id::{ContainerId, Name, NetworkId};
+
+use crate::{Container, State, View};
+
+/// Maximum number of removed interfaces whose rules are kept. Beyond that, the oldest are forgotten.
+const KEPT_MAX: usize = 256;
+
+/// The rules of an interface that its container runtime has removed.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) struct KeptRules {
+    container: ContainerId,
+    network: NetworkId,
+    rules: Vec<ImpairmentRule>,
+}
+
+vswitch_proto::record!(unleveled KeptRules { container, network, rules });
+
+impl State {
+    /// Returns the rules of all interfaces, including those that are kept for stopped containers.
+    pub fn impairment_rules(&self) -> impl Iterator<Item = &ImpairmentRule> {
+        let attachments = self.containers().flat_map(|container| &container.attachments);
+        let kept = self.memory().rules.iter().flat_map(|kept| &kept.rules);
+        attachments.flat_map(|attachment| &attachment.impairment_rules).chain(kept)
+    }
+
+    /// Keeps the rules of a container that is about to leave one network, or all of them.
+    pub(super) fn keep_rules(&mut self, id: &ContainerId, only: Option<&NetworkId>) {
+        let Some(container) = self.container(id).filter(|container| has_runtime(container)) else { return };
+
+        let mut leaving = Vec::new();
+        for attachment in &container.attachments {
+            let network = attachment.network;
+            if !attachment.impairment_rules.is_empty() && only.is_none_or(|only| *only == network) {
+                let rules = attachment.impairment_rules.clone();
+                leaving.push(KeptRules { container: *container.shown_id(), network, rules });
+            }
+        }
+
+        if !leaving.is_empty() {
+            let kept = &mut self.memory_mut().rules;
+            kept.extend(leaving);
+            kept.drain(..kept.len().saturating_sub(KEPT_MAX));
+        }
+    }
+
+    /// Gives a container the rules that were kept for its networks.
+    pub(super) fn restore_rules(&mut self, container: &mut Container) {
+        let id = *container.shown_id();
+        for attachment in &mut container.attachments {
+            let is_own = |kept: &KeptRules| kept.container == id && kept.network == attachment.network;
+            if let Some(index) = self.memory().rules.iter().position(is_own) {
+                attachment.impairment_rules = self.memory_mut().rules.remove(index).rules;
+            }
+        }
+    }
+}
+
+fn has_runtime(container: &Container) -> bool {
+    match &container.kind {
+        ContainerKind::Owned(_) => true,
+        ContainerKind::Adopted(spec) => spec.runtime.is_some(),
+        ContainerKind::Lab(_) | ContainerKind::Vm(_) => false,
+    }
+}
+
+/// Returns the current addresses of the containers that the rules name, on this node and on others. A container without addresses
+/// is left out.
+pub fn addresses_by_name<'a>(
+    view: View<'a>,
+    rules: &[ImpairmentRule],
+) -> BTreeMap<&'a Name, BTreeSet<IpNet>> {
+    let names: BTreeSet<&Name> = rules.iter().flat_map(ImpairmentRule::names).collect();
+    let mut found: BTreeMap<&Name, BTreeSet<IpNet>> = BTreeMap::new();
+    if names.is_empty() {
+        return found;
+    }
+
+    let mut add = |name: &'a Name, addresses: Addresses| {
+        if addresses.ips().next().is_some() {
+            let all = addresses.ips().chain([addresses.mac.to_link_local().into()]);
+            found.entry(name).or_default().extend(all.map(IpNet::from));
+        }
+    };
+    for container in view.local.containers().filter(|container| names.contains(&container.name)) {
+        for interface in
+            view.local.endpoints_of(&container.id).filter_map(|endpoint| endpoint.interface.as_ref())
+        {
+            add(&container.name, interface.granted());
+        }
+    }
+    for lease in view.shared.leases() {
+        if lease.node != view.me && names.contains(&lease.container_name) {
+            add(&lease.container_name, lease.addresses);
+        }
+    }
+    found
+}
+
+/// Returns the rules with the addresses that their destinations currently stand for.
+pub fn resolve(view: View<'_>, rules: &[ImpairmentRule]) -> Vec<ResolvedRule> {
+    let addresses = addresses_by_name(view, rules);
+
+    let mut resolved = Vec::new();
+    for rule in rules {
+        let mut prefixes = Vec::new();
+        for destination in &rule.to {
+            match destination {
+                Destination::Prefix(prefix) => prefixes.push(*prefix),
+                Destination::Container(name) => prefixes.extend(addresses.get(name).into_iter().flatten()),
+            }
+        }
+        resolved.push(ResolvedRule { rule: rule.clone(), prefixes });
+    }
+    resolved
+}
+
+/// Returns the containers with a rule that names a container whose addresses may have changed.
+pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<ContainerId> {
+    let mut names = BTreeSet::new();
+    for change in new.local.changed_containers(old.local) {
+        let [before, after] = [change.before, change.after].map(|container| Some(&container?.name));
+        if before != after {
+            names.extend(before.into_iter().chain(after));
+        }
+    }
+    for change in new.local.changed_endpoints(old.local) {
+        let container =
+            change.after.or(change.before).and_then(|endpoint| new.local.container(&endpoint.container));
+        names.extend(container.map(|container| &container.name));
+    }
+    for change in new.shared.changed_leases(old.shared) {
+        names.extend(change.before.into_iter().chain(change.after).map(|lease| &lease.container_name));
+    }
+    if names.is_empty() {
+        return Vec::new();
+    }
+
+    let is_affected = |container: &&Container| {
+        let rules = container.attachments.iter().flat_map(|attachment| &attachment.impairment_rules);
+        rules.flat_map(ImpairmentRule::names).any(|name| names.contains(name))
+    };
+    new.local.containers().filter(is_affected).map(|container| container.id).collect()
+}
