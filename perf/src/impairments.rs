@@ -19,6 +19,7 @@ use crate::report::publish;
 use crate::report::table::Table;
 use crate::stats::{Summary, quantile};
 
+mod rules;
 mod validation;
 
 #[derive(Debug, Clone, clap::Args)]
@@ -266,6 +267,7 @@ fn shown(samples: &[f64]) -> String {
 /// Fails if a measurement fails, or if vswitch's results are out of tolerance.
 pub fn run(args: &Impairments) -> anyhow::Result<()> {
     let validated = validation::run(args.rounds as usize, &args.out);
+    publish::save(&rules::measure(args.rounds as usize)?, &args.out, "impairment-rules")?;
     compare(args).and(validated)
 }
 

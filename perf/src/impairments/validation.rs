@@ -79,6 +79,9 @@ const FAITHFUL: f64 = 0.98;
 /// The packets per millisecond in each second of the trace.
 const TRACE: [usize; 8] = [1, 4, 2, 5, 1, 3, 5, 2];
 
+/// Two emulated paths of Pantheon (Yan et al., 2018): the mean rate in Mbit/s, the one-way delay in ms and the queue in packets.
+const PANTHEON_PATHS: [(f64, u32, u32); 2] = [(12.0, 30, 6), (77.72, 51, 94)];
+
 /// In an ordinary user's lab, this program is root. This script gives the daemon another ID, so that it runs in rootless mode.
 const RUN_AS_USER: &str = r#"
 mkdir -p /run/build /run/user /run/vswitch
@@ -223,6 +226,69 @@ impl Wires {
         ))
     }
 
+    /// Sends full-size datagrams over a path of Pantheon, at a share of its rate. Returns the received rate relative to the path's, and
+    /// the share of the datagrams that arrived.
+    fn udp_on_path(&self, (mbit, delay_ms, queue): (f64, u32, u32), load: f64) -> anyhow::Result<(f64, f64)> {
+        const TRACE_SECONDS: f64 = 3.0;
+        let per_s = mbit * 1e6 / (1500.0 * 8.0);
+        let opportunities = (per_s * TRACE_SECONDS).round() as u32;
+        let trace: String =
+            (1..=opportunities).map(|n| format!("{}\n", (f64::from(n) * 1e3 / per_s).round())).collect();
+        fs::write(self.lab.path("/tmp/trace"), trace)?;
+
+        let sender = inside(&self.ends[0], || UdpSocket::bind("0.0.0.0:0"))?;
+        let receiver = inside(&self.ends[1], || UdpSocket::bind("0.0.0.0:7"))?;
+        receiver.set_read_timeout(Some(Duration::from_millis(500)))?;
+        setsockopt(&receiver, sockopt::RcvBuf, &(4 << 20))?;
+        self.impair(
+            0,
+            &["--trace=/tmp/trace", &format!("--delay={delay_ms}ms"), &format!("--queue={queue}")],
+        );
+
+        let gap = Duration::from_secs_f64(1.0 / (per_s * load));
+        let mut arrivals = Vec::new();
+        thread::scope(|scope| {
+            scope.spawn(|| {
+                let mut due = Instant::now();
+                for _ in 0..opportunities {
+                    thread::sleep(due.saturating_duration_since(Instant::now()));
+                    let _ = sender.send_to(&[0; 1472], "10.0.0.2:7");
+                    // A sender that was held up must not catch up in one burst, which would exceed the rate.
+                    due = (due + gap).max(Instant::now() - gap);
+                }
+            });
+            while receiver.recv(&mut [0; 1472]).is_ok() {
+                arrivals.push(Instant::now());
+            }
+        });
+
+        let [first, .., last] = arrivals[..] else { anyhow::bail!("no datagrams arrived") };
+        let rate = (arrivals.len() - 1) as f64 / (last - first).as_secs_f64();
+        Ok((rate / per_s, arrivals.len() as f64 / f64::from(opportunities)))
+    }
+
+    /// Returns two rows for each path of Pantheon: with UDP above its rate, and below it.
+    fn pantheon_rows(&self, rounds: usize) -> anyhow::Result<Vec<[String; 3]>> {
+        let mut rows = Vec::new();
+        for path @ (mbit, delay_ms, queue) in PANTHEON_PATHS {
+            let mut rates = Vec::new();
+            let mut lost_percents = Vec::new();
+            for _ in 0..rounds {
+                rates.push(self.udp_on_path(path, 1.2)?.0);
+                lost_percents.push(100.0 * (1.0 - self.udp_on_path(path, 0.9)?.1));
+            }
+
+            let title = format!("Pantheon, {delay_ms} ms, {queue} packets");
+            rows.push([format!("{title}, UDP at 120%"), format!("{mbit} Mbit/s"), shown(&rates)]);
+            rows.push([
+                format!("{title}, UDP at 90%"),
+                "no loss".into(),
+                format!("{}% lost", shown(&lost_percents)),
+            ]);
+        }
+        Ok(rows)
+    }
+
     /// Measures one TCP stream at each rate, in turn with htb on a veth pair. Also returns vswitch's median at 1 Gbit/s.
     fn rates(&self, rounds: usize) -> anyhow::Result<(Table, f64)> {
         self.lab.sh(VETH_PAIR);
@@ -266,14 +332,21 @@ fn bytes_per_s(
     ends: &[PathBuf; 2],
     wire: usize,
     algorithm: &str,
-    [warm_up, time]: [Duration; 2],
+    times: [Duration; 2],
 ) -> anyhow::Result<f64> {
     let listener = inside(&ends[1], || TcpListener::bind(format!("10.0.{wire}.2:0")))?;
     let address = listener.local_addr()?;
     let sender = inside(&ends[0], || TcpStream::connect(address))?;
     setsockopt(&sender, sockopt::TcpCongestion, &algorithm.into())
         .with_context(|| format!("cannot select {algorithm}"))?;
-    let mut receiver = listener.accept()?.0;
+    stream_bytes_per_s(sender, listener.accept()?.0, times)
+}
+
+pub(super) fn stream_bytes_per_s(
+    sender: TcpStream,
+    mut receiver: TcpStream,
+    [warm_up, time]: [Duration; 2],
+) -> anyhow::Result<f64> {
     receiver.set_read_timeout(Some(Duration::from_secs(30)))?;
     let mut buffer = vec![0; 1 << 18];
     let mut receive = |time: Duration| {
@@ -305,6 +378,7 @@ pub fn run(rounds: usize, out: &Path) -> anyhow::Result<()> {
     publish::save(&rates, out, "emulated-rates")?;
     eprintln!("measuring a trace");
     let trace = (0..rounds).map(|_| wires.worst_second_of_trace()).collect::<anyhow::Result<Vec<f64>>>()?;
+    let pantheon = wires.pantheon_rows(rounds)?;
     eprintln!("measuring TCP's windows");
     let mut table = Table::new(["Case", "Predicted", "Measured to predicted"]);
     for (flow, windows) in FLOWS.iter().zip(wires.windows(rounds)?.chunks(rounds)) {
@@ -312,6 +386,7 @@ pub fn run(rounds: usize, out: &Path) -> anyhow::Result<()> {
         table.push([flow.title.into(), format!("{:.1} segments", flow.predicted_window()), shown(&ratios)]);
     }
     table.push(["Trace, worst second".into(), "12 to 60 Mbit/s".into(), shown(&trace)]);
+    pantheon.into_iter().for_each(|row| table.push(row));
     publish::save(&table, out, "validation")?;
     ensure!(
         (median(&trace)? - 1.0).abs() <= 0.02,

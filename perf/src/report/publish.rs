@@ -105,7 +105,7 @@ const TABLES: [Contents; 5] = [
 ];
 
 /// Names of the tables that other benchmarks store in the run's directory with [`save`].
-const SAVED: [&str; 19] = [
+const SAVED: [&str; 20] = [
     "applications-one-host",
     "applications-published",
     "applications-two-hosts",
@@ -115,6 +115,7 @@ const SAVED: [&str; 19] = [
     "encryption",
     "impairments",
     "impaired-links",
+    "impairment-rules",
     "internet",
     "lan",
     "loaded-bridge",
