@@ -22,6 +22,15 @@ const ELSEWHERE: [(&str, &str); 7] = [
     (PERF, "it measures for minutes; `arguments_in_sentences_are_understood` reads its arguments"),
 ];
 
+/// The optional programs that pages run.
+const PROGRAMS: [(&str, &str); 5] = [
+    ("docs/bufferbloat.md", "/usr/bin/gnuplot"),
+    ("docs/bufferbloat.md", "/usr/bin/iperf3"),
+    ("docs/experiment.md", "/usr/lib/frr/ospfd"),
+    ("docs/partitions.md", "/usr/bin/etcd"),
+    ("docs/partitions.md", "/usr/bin/etcdctl"),
+];
+
 /// Path of the benchmark program, as written in the pages.
 const PERF: &str = "target/release/vswitch-perf ";
 
@@ -54,6 +63,8 @@ pages! {
     quick_start: "docs/quick-start.md", Root;
     api: "docs/api.md", Root;
     backup: "docs/backup.md", Root;
+    bufferbloat: "docs/bufferbloat.md", PastingUser;
+    partitions: "docs/partitions.md", PastingUser;
     experiment: "docs/experiment.md", PastingUser;
     host: "docs/host.md", Root;
     impair: "docs/impair.md", Root;
@@ -125,7 +136,9 @@ fn add_cluster(page: &mut Page) {
 pub fn follow(path: &str, reader: Reader) {
     if reader == Reader::NewerPodman && Host::with_newer_podman().is_none()
         || reader == Reader::Podman && !Podman::check_cni()
-        || path == "docs/experiment.md" && !vswitch_needs::Need::Installed("/usr/lib/frr/ospfd").check()
+        || PROGRAMS
+            .iter()
+            .any(|(page, program)| *page == path && !vswitch_needs::Need::Installed(program).check())
     {
         return;
     }
