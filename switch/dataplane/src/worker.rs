@@ -8,15 +8,20 @@
 //! Otherwise, the worker that reads a frame also writes it to its destination, so the frames of a flow stay in order. Every worker
 //! can therefore write to all ports.
 //!
-//! ```text
-//! engine ── reads ──> port_input ─┐
-//!                     tunnel ─────┴─> delivery: decide, record, execute ──> output: emit, encapsulate
-//! ```
+//! A frame passes through these layers from the top down. A module uses only those that come after it in the table.
+//!
+//! | Layer | Modules |
+//! | --- | --- |
+//! | Scheduling | `worker_loop`, `engine`, `pipeline` |
+//! | Input | `vm_input`, `port_input`, `encrypted`, `tunnel_admission`, `tunnel`, `impairments`, `ack_pacing` |
+//! | Decision | `delivery` |
+//! | Output | `gateway_output`, `tunnel_output`, `underlay_output`, `output` |
+//! | Ports | `port_link`, `port_config`, `handoff`, `inbound_frames`, `meter`, `device`, `source`, `raw_frame`, `wake` |
 //!
 //! An I/O engine (`engine`) reads and writes the frames. There are two engines, based on io_uring and on epoll. All other code is
 //! shared between them. An engine knows two kinds of input (`source`): descriptors from which it reads frames, and descriptors
 //! that only signal readiness. A TAP is of the first kind. The devices in [`crate::vm`] and [`crate::xdp`] are of the second, and
-//! `vm_input` reads their frames. Every frame leaves through `output` or `tunnel_output`.
+//! `vm_input` reads their frames.
 //!
 //! Ports and underlay receivers share a worker's time according to the cost of their frames rather than the frame count
 //! ([`budget`](vswitch_datapath::budget)). If a port floods, or its frames are segmented into hundreds of datagrams, the worker
@@ -94,37 +99,43 @@ use crate::probe_log::ReceivedProbe;
 use crate::underlay::{SOURCE_PORTS, Underlay};
 use crate::vm::{self, Capture, VmDevice};
 use crate::xdp::XdpLink;
-use engine::{Engine, Wake};
+use engine::Engine;
 use impairments::Impairments;
 use inbound_frames::Inbox;
 use output::Output;
 use pipeline::Pipeline;
 use port_link::PortLink;
+use wake::Wake;
 use worker_loop::{Command, WorkerLoop};
 
 pub use device::Device;
 pub use engine::{EngineError, EngineKind};
-pub use impairments::{PortImpairmentStats, PortImpairments, RuleId};
-pub use port_link::PortConfig;
+pub use impairments::PortImpairmentStats;
+pub use port_config::{PortConfig, PortImpairments, RuleId};
 
 mod ack_pacing;
 mod delivery;
 mod device;
 mod encrypted;
 mod engine;
+mod gateway_output;
 mod handoff;
 mod impairments;
 mod inbound_frames;
 mod meter;
 mod output;
 mod pipeline;
+mod port_config;
 mod port_input;
 mod port_link;
+mod raw_frame;
 mod source;
 mod tunnel;
 mod tunnel_admission;
 mod tunnel_output;
+mod underlay_output;
 mod vm_input;
+mod wake;
 mod worker_loop;
 
 /// Time limit for a worker to execute a command. A command normally takes microseconds, but a busy machine may delay the worker.
@@ -282,7 +293,7 @@ impl Dataplane {
 
     fn start_with(config: &DataplaneConfig, kind: EngineKind) -> Result<Dataplane, EngineError> {
         let new = |_| {
-            let wake = engine::new_wake()?;
+            let wake = wake::new_wake()?;
             let engine = Engine::new(kind, config.burst_frames.get(), Arc::clone(&wake))?;
             if config.engine.is_none() && engine.waits_as_iowait() {
                 return Err(EngineError::CountsAsIowait);

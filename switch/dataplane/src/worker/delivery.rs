@@ -2,6 +2,7 @@
 
 use std::io::IoSlice;
 use std::net::IpAddr;
+use std::sync::atomic::Ordering;
 
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::{
@@ -14,8 +15,10 @@ use vswitch_proto::api::{PortCounter, TrafficCounter};
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
 
-use super::device::RawFrame;
+use super::handoff::{Pushed, Stage};
 use super::output::TxContext;
+use super::port_link::PortLink;
+use super::raw_frame::RawFrame;
 use super::tunnel_output::Outbound;
 use crate::counters::PortCell;
 use crate::drop_samples::DropPlace;
@@ -84,12 +87,6 @@ impl<'a> Delivery<'a> {
             .execute(&decision, &Inbound { frame: &frame, ingress, cell: Some(cell), form: Form::Raw(raw) });
         cell.add(PortCounter::RxOutputs, cost.outputs);
         cost
-    }
-
-    /// Passes a frame for the NAT gateway to the worker that owns its port. Returns `None` if that is this worker.
-    fn hand_to_owner(&self, inbound: &Inbound<'_>, verdict: Verdict) -> Option<Cost> {
-        let (Ingress::Port(port), Form::Raw(raw)) = (inbound.ingress, inbound.form) else { return None };
-        self.hand_off(port, self.tx.output.get(port)?, raw, Some(verdict))
     }
 
     /// Forwards the first of `frames`, and any that follow it in the same [`Run`]. Removes them from `frames` and returns their
@@ -210,6 +207,37 @@ impl<'a> Delivery<'a> {
         };
         self.reply = buffer;
         cost
+    }
+
+    /// Passes a frame for the NAT gateway to the worker that owns its port. Returns `None` if that is this worker.
+    fn hand_to_owner(&self, inbound: &Inbound<'_>, verdict: Verdict) -> Option<Cost> {
+        let (Ingress::Port(port), Form::Raw(raw)) = (inbound.ingress, inbound.form) else { return None };
+        self.hand_off(port, self.tx.output.get(port)?, raw, Stage::Decided(verdict))
+    }
+
+    /// Passes a frame from a port to the port's owner, and returns the cost. Returns `None` if this worker must handle the frame.
+    pub(super) fn hand_off(
+        &self,
+        port: PortId,
+        link: &PortLink,
+        raw: RawFrame<'_>,
+        stage: Stage,
+    ) -> Option<Cost> {
+        if link.worker == self.tx.output.thread {
+            return None;
+        }
+
+        match link.handoff.push(raw.bytes(), stage) {
+            Pushed::First => link.inbox.announce(port),
+            Pushed::Behind => {}
+            Pushed::Full => {
+                link.handoff_drops.fetch_add(1, Ordering::Relaxed);
+                self.refuse(port, self.tx.output.cell_of(link), DropReason::QueueFull, raw);
+                return Some(Cost::default());
+            }
+            Pushed::NotNeeded => return None,
+        }
+        Some(Cost { outputs: 0, ..Cost::written(raw.bytes().len()) })
     }
 
     pub(super) fn mtu_of(&self, port: PortId) -> usize {

@@ -6,11 +6,11 @@ use std::os::fd::AsFd;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use vswitch_datapath::budget::Readiness;
 use vswitch_proto::id::PortId;
-use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::netns::NetNs;
-use vswitch_sys::ring::{Filled, SharedFd};
+use vswitch_sys::ring::SharedFd;
 use vswitch_sys::tun;
 
+use super::raw_frame::RawFrame;
 use super::source::{Polled, Source};
 use crate::tap::Tap;
 use crate::vm::{Burst, SendError, VmDevice};
@@ -23,29 +23,6 @@ pub enum Device {
     Tap(Tap),
     Vm(VmDevice),
     Xdp(XdpDevice),
-}
-
-/// A frame as an I/O engine read it, including the virtio-net header.
-#[derive(Debug, Clone, Copy)]
-pub(super) enum RawFrame<'a> {
-    /// The frame is in a buffer that is reused for the next frame.
-    Scratch(&'a [u8]),
-    /// The frame is in an io_uring buffer, which stays reserved until the frame is written.
-    RingBuffer(&'a Filled<'a>),
-}
-
-impl<'a> RawFrame<'a> {
-    pub(super) fn bytes(self) -> &'a [u8] {
-        match self {
-            RawFrame::Scratch(bytes) => bytes,
-            RawFrame::RingBuffer(filled) => filled.bytes(),
-        }
-    }
-
-    /// Returns the frame without its virtio-net header.
-    pub(super) fn frame(self) -> &'a [u8] {
-        self.bytes().get(vnet_hdr::HEADER_BYTES..).unwrap_or_default()
-    }
 }
 
 impl From<Tap> for Device {

@@ -4,13 +4,12 @@
 //! so the kernel reads ahead and writes in batches.
 
 use std::io;
-use std::sync::Arc;
 
-use nix::sys::eventfd::{EfdFlags, EventFd};
 use vswitch_sys::ring::{SharedFd, Unavailable};
 
 use super::pipeline::Pipeline;
 use super::source::Source;
+use super::wake::Wake;
 use epoll::EpollEngine;
 use uring::UringEngine;
 
@@ -48,13 +47,6 @@ impl RoundResult {
         self.is_woken |= later.is_woken;
         self.has_moved |= later.has_moved;
     }
-}
-
-/// An eventfd(2) that wakes a worker. Any thread can write to it.
-pub(super) type Wake = Arc<EventFd>;
-
-pub(super) fn new_wake() -> io::Result<Wake> {
-    Ok(Arc::new(EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?))
 }
 
 /// The reason why an I/O engine cannot be used.

@@ -4,17 +4,9 @@ use std::collections::VecDeque;
 use std::io::Read;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
-use std::time::Instant;
 
-use vswitch_datapath::budget::{Cost, QUANTUM};
-use vswitch_datapath::forward::{DropReason, Verdict};
-use vswitch_proto::id::PortId;
+use vswitch_datapath::forward::Verdict;
 use vswitch_sys::lock;
-
-use super::delivery::Delivery;
-use super::device::RawFrame;
-use super::pipeline::Pipeline;
-use super::port_link::PortLink;
 
 /// Maximum number of waiting frames per port. It equals the length of a TAP's queue.
 const FRAMES_MAX: usize = 10_000;
@@ -24,6 +16,24 @@ const BYTES_MAX: usize = 32 << 20;
 
 /// Size of the buffer that a port keeps while no frames wait.
 const IDLE_BYTES_MAX: usize = 256 << 10;
+
+/// The point at which the owner continues with a frame.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum Stage {
+    BeforeImpairment,
+    Decided(Verdict),
+}
+
+/// The result of [`Handoff::push`].
+pub(super) enum Pushed {
+    /// The frame waits, and the owner must be told.
+    First,
+    /// The frame waits behind others, of which the owner knows.
+    Behind,
+    Full,
+    /// The impairment has just been removed, so the caller must forward the frame itself.
+    NotNeeded,
+}
 
 /// The frames of one port that wait for its owner.
 #[derive(Debug, Default)]
@@ -36,8 +46,8 @@ pub(super) struct Handoff {
 #[derive(Debug, Default)]
 struct Waiting {
     bytes: VecDeque<u8>,
-    /// The length of each frame, and its verdict unless it has yet to pass the impairment.
-    frames: VecDeque<(usize, Option<Verdict>)>,
+    /// The length of each frame, and its stage.
+    frames: VecDeque<(usize, Stage)>,
     /// Whether the owner knows that frames wait.
     is_announced: bool,
 }
@@ -63,77 +73,29 @@ impl Handoff {
         lock(&self.waiting).frames.is_empty()
     }
 
-    /// Moves the oldest frame to `buffer`, and returns its verdict.
-    fn pop(&self, buffer: &mut Vec<u8>) -> Option<Option<Verdict>> {
+    pub(super) fn push(&self, bytes: &[u8], stage: Stage) -> Pushed {
         let mut waiting = lock(&self.waiting);
-        let Some((length, verdict)) = waiting.frames.pop_front() else {
+        if matches!(stage, Stage::BeforeImpairment) && !self.takes_all() {
+            return Pushed::NotNeeded;
+        }
+        if waiting.frames.len() == FRAMES_MAX || waiting.bytes.len() + bytes.len() > BYTES_MAX {
+            return Pushed::Full;
+        }
+
+        waiting.bytes.extend(bytes);
+        waiting.frames.push_back((bytes.len(), stage));
+        if std::mem::replace(&mut waiting.is_announced, true) { Pushed::Behind } else { Pushed::First }
+    }
+
+    /// Moves the oldest frame to `buffer`, and returns its stage.
+    pub(super) fn pop(&self, buffer: &mut Vec<u8>) -> Option<Stage> {
+        let mut waiting = lock(&self.waiting);
+        let Some((length, stage)) = waiting.frames.pop_front() else {
             waiting.bytes.shrink_to(IDLE_BYTES_MAX);
             waiting.is_announced = false;
             return None;
         };
         buffer.resize(length, 0);
-        waiting.bytes.read_exact(buffer).ok().map(|()| verdict)
-    }
-}
-
-impl Delivery<'_> {
-    /// Passes a frame from a port to the port's owner, and returns the cost. Returns `None` if this worker must handle the frame.
-    pub(super) fn hand_off(
-        &self,
-        port: PortId,
-        link: &PortLink,
-        raw: RawFrame<'_>,
-        verdict: Option<Verdict>,
-    ) -> Option<Cost> {
-        if link.worker == self.tx.output.thread {
-            return None;
-        }
-        let (mut waiting, bytes) = (lock(&link.handoff.waiting), raw.bytes());
-        if verdict.is_none() && !link.handoff.takes_all() {
-            return None;
-        }
-        if waiting.frames.len() == FRAMES_MAX || waiting.bytes.len() + bytes.len() > BYTES_MAX {
-            link.handoff_drops.fetch_add(1, Ordering::Relaxed);
-            self.refuse(port, self.tx.output.cell_of(link), DropReason::QueueFull, raw);
-            return Some(Cost::default());
-        }
-        waiting.bytes.extend(bytes);
-        waiting.frames.push_back((bytes.len(), verdict));
-        let was_announced = std::mem::replace(&mut waiting.is_announced, true);
-        drop(waiting);
-        if !was_announced {
-            link.inbox.announce(port);
-        }
-        Some(Cost { outputs: 0, ..Cost::written(bytes.len()) })
-    }
-}
-
-impl Pipeline {
-    /// Handles the frames that other workers have handed off, up to one round's budget for each port.
-    pub(super) fn serve_handoffs(&mut self) {
-        let mut buffer = std::mem::take(&mut self.handed_off);
-        for _ in 0..self.impairments.inbox().announced_count() {
-            let (now, Some(port)) = (Instant::now(), self.impairments.inbox().next_announced()) else {
-                break;
-            };
-            let Some(mut input) = self.input(port, now) else { continue };
-            let mut spent = 0;
-            while spent < QUANTUM
-                && let Some(verdict) = input.link.handoff.pop(&mut buffer)
-            {
-                let raw = RawFrame::Scratch(&buffer);
-                let cost = match verdict {
-                    Some(verdict) => Cost::READ + input.delivery.resume(port, input.cell, raw, verdict),
-                    None => input.impair_or_deliver(raw),
-                };
-                spent += cost.units;
-            }
-            if spent >= QUANTUM {
-                input.link.inbox.announce(port);
-                input.pacing.note_busy_input();
-            }
-            self.end_burst(now);
-        }
-        self.handed_off = buffer;
+        waiting.bytes.read_exact(buffer).ok().map(|()| stage)
     }
 }

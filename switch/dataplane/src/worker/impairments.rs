@@ -17,40 +17,16 @@ use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::link::{Emulation, FrameMemory, ImpairmentQueue, RuleTable};
 use vswitch_datapath::tables::Map;
 use vswitch_proto::api::ImpairmentStats;
-use vswitch_proto::command::{Destination, Direction, Impairment, ImpairmentRule};
+use vswitch_proto::command::{Direction, Impairment};
 use vswitch_proto::id::PortId;
 
-use super::device::RawFrame;
 use super::inbound_frames::{Frames, Inbox};
+use super::port_config::{PortImpairments, RuleId};
 use super::port_link::PortLink;
+use super::raw_frame::RawFrame;
 
 /// Maximum memory for held frames across all workers, in bytes.
 const HELD_BYTES_MAX: usize = 256 << 20;
-
-/// The impairments of a port, with their files loaded.
-#[derive(Debug, Clone, Default)]
-pub struct PortImpairments {
-    pub outbound: Option<Emulation>,
-    pub inbound: Option<Emulation>,
-    pub rules: Vec<(RuleId, Emulation)>,
-    /// Gives the index into `rules` for a frame.
-    pub table: RuleTable,
-    /// Number of frames that the port's TAP has dropped so far, because the worker did not read them in time.
-    pub tap_drops: u64,
-}
-
-/// Identifies a rule of a port, so that it keeps its queue while other rules or the addresses of its destinations change.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub struct RuleId {
-    to: Vec<Destination>,
-    is_partition: bool,
-}
-
-impl RuleId {
-    pub fn of(rule: &ImpairmentRule) -> RuleId {
-        RuleId { to: rule.to.clone(), is_partition: rule.impairment.is_partition() }
-    }
-}
 
 /// The counters of a port's impairments.
 #[derive(Debug, Default)]

@@ -9,7 +9,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use vswitch_proto::id::PortId;
 use vswitch_sys::lock;
 
-use super::engine::Wake;
+use super::wake::Wake;
 
 /// Maximum size of the frames that wait for one worker. It takes all of them in each round.
 const BYTES_MAX: usize = 16 << 20;

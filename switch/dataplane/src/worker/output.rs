@@ -10,22 +10,20 @@ use std::time::Instant;
 use arc_swap::ArcSwap;
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::encryption::{KeyTable, SendBuffer};
+use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::gso::Segmenter;
 use vswitch_datapath::forward::send_queue::SendQueue;
-use vswitch_datapath::forward::{DropReason, Tunnel};
 use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_datapath::frame::probe::Probe;
 use vswitch_datapath::frame::{Datagrams, Frame};
-use vswitch_datapath::held_acks::Segment;
-use vswitch_datapath::tables::{Map, Role, Tables};
-use vswitch_gateway::{Context, Switch};
+use vswitch_datapath::tables::{Map, Tables};
 use vswitch_proto::id::{PortId, Vni};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::{vnet_hdr, vxlan};
 
-use super::device::{Device, RawFrame};
+use super::device::Device;
 use super::port_link::PortLink;
-use super::tunnel_output::Outbound;
+use super::raw_frame::{RawFrame, beginning, frame_bytes, gather};
 use crate::counters::{Counters, PortCell, WorkerCells};
 use crate::drop_samples::{DropPlace, FramePrefix};
 use crate::probe_log::ReceivedProbe;
@@ -55,7 +53,7 @@ pub(super) struct Output {
     /// IP identification of the next datagram that is fragmented to fit a tunnel.
     pub(super) fragment_id: Cell<u32>,
     /// Buffer for assembling a frame from several slices.
-    buffer: RefCell<Vec<u8>>,
+    pub(super) buffer: RefCell<Vec<u8>>,
     /// The ports whose devices this thread has sent frames to and must flush.
     unflushed: RefCell<Vec<PortId>>,
 }
@@ -126,7 +124,7 @@ impl Output {
     }
 
     /// Like [`Output::emit`]. See [`Device::send`] for `queue`.
-    fn emit_through(&self, to: PortId, pieces: &[IoSlice<'_>], queue: Option<usize>) -> Cost {
+    pub(super) fn emit_through(&self, to: PortId, pieces: &[IoSlice<'_>], queue: Option<usize>) -> Cost {
         let bytes = pieces.iter().map(|piece| piece.len()).sum();
         let frame = FramePrefix { bytes: beginning(pieces), frame_bytes: frame_bytes(bytes) as usize };
         match self.admit(to, bytes, frame) {
@@ -326,12 +324,7 @@ pub(super) struct TxContext<'a> {
     pub(super) now: Instant,
 }
 
-impl<'a> TxContext<'a> {
-    /// Returns the context for a call into the NAT gateway.
-    pub(super) fn for_gateway(self) -> Context<'a> {
-        Context { switch: self.output, tables: self.tables, now: self.now }
-    }
-
+impl TxContext<'_> {
     /// Handles a tunneled frame with VNI 0, which is reserved for probes. Probes are answered or recorded, and other frames are
     /// dropped. A probe from an unknown tunnel endpoint is never answered. It is counted as a drop but still recorded, because a node
     /// may be sending from an unexpected address.
@@ -358,63 +351,6 @@ impl<'a> TxContext<'a> {
         output.cells().dropped(None, reason);
         output.sample_drop(reason, DropPlace::FromHost(from), frame);
     }
-}
-
-impl Switch for Output {
-    fn write(&self, cx: &Context<'_>, port: PortId, pieces: &[IoSlice<'_>]) -> Cost {
-        if cx.tables.role(port) != Some(Role::Remote) {
-            // The rest of a TCP connection then arrives in this worker's queue, and needs no handoff. Other flows are left in their
-            // queue, because a move could reorder them. The gateway's TCP puts segments back in order.
-            let link = self.get(port).filter(|link| link.queues.len() > 1);
-            let queue = link.filter(|_| Segment::parse(beginning(pieces)).is_some());
-            return self.emit_through(port, pieces, queue.and_then(|link| link.queue_of(self.thread)));
-        }
-        let Some(Tunnel { vni, vtep, encapsulation }) = cx.tables.remote_endpoint(port) else {
-            self.cells().dropped(None, DropReason::UnknownPort);
-            return Cost::default();
-        };
-        let buffer = &mut *self.buffer.borrow_mut();
-        gather(pieces, buffer);
-        let Ok(frame) = Frame::parse(buffer) else { return Cost::default() };
-        let outbound = Outbound { vni, encapsulation, frame: &frame, sender: None };
-        TxContext { tables: cx.tables, output: self, now: cx.now }
-            .encapsulate(outbound, std::iter::once(vtep))
-    }
-
-    fn count_drop(&self, from: Option<PortId>, reason: DropReason) {
-        let link = from.and_then(|port| self.get(port));
-        self.cells().dropped(link.map(|link| self.cell_of(link)), reason);
-    }
-
-    fn accepts_udp_gso(&self, port: PortId) -> bool {
-        self.get(port).is_some_and(|link| link.device.accepts_udp_gso())
-    }
-
-    fn has_unread_frames(&self, port: PortId) -> bool {
-        self.get(port).is_some_and(|link| link.has_unread_frames())
-    }
-}
-
-/// Returns the first contiguous bytes of a scattered frame, after its virtio-net header.
-pub(super) fn beginning<'p>(pieces: &'p [IoSlice<'_>]) -> &'p [u8] {
-    match pieces {
-        [header, rest @ ..] if header.len() <= vnet_hdr::HEADER_BYTES => {
-            rest.first().map_or(&[], |piece| piece)
-        }
-        [first, ..] => &first[vnet_hdr::HEADER_BYTES..],
-        [] => &[],
-    }
-}
-
-/// Replaces the contents of `buffer` with the concatenation of `pieces`.
-pub(super) fn gather(pieces: &[IoSlice<'_>], buffer: &mut Vec<u8>) {
-    buffer.clear();
-    pieces.iter().for_each(|piece| buffer.extend_from_slice(piece));
-}
-
-/// Returns the length of a frame without its virtio-net header.
-pub(super) fn frame_bytes(raw_bytes: usize) -> u64 {
-    raw_bytes.saturating_sub(vnet_hdr::HEADER_BYTES) as u64
 }
 
 /// Whether a device refused a frame because of its offloads. See [`Device::send`].

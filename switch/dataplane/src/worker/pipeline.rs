@@ -1,4 +1,4 @@
-//! A worker's forwarding state, which is used by both I/O engines.
+//! Holds a worker's forwarding state, and gives each of its inputs a turn in every round. Both I/O engines use it.
 
 use std::sync::Arc;
 use std::time::Instant;
@@ -17,16 +17,17 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::ack_pacing::AckPacing;
 use super::delivery::Delivery;
-use super::device::{Device, RawFrame};
+use super::device::Device;
 use super::encrypted;
 use super::impairments::{Impairments, Key};
 use super::output::{Output, TxContext};
 use super::port_input::PortInput;
+use super::raw_frame::RawFrame;
 use super::source::Polled;
 use super::tunnel::{self, Pending, TunnelInput};
 use super::tunnel_admission::TunnelAdmission;
-use super::tunnel_output::underlay_refusal;
-use super::vm_input::VmInputs;
+use super::underlay_output::underlay_refusal;
+use super::vm_input::{SPIN_TIME, Turn, VmInputs};
 use crate::underlay::Batch;
 
 /// Maximum number of bytes by which a gateway reply can be longer than its request.
@@ -52,7 +53,7 @@ pub(super) struct Pipeline {
     pub(super) vms: VmInputs,
     pub(super) pacing: AckPacing,
     /// Buffer for a frame that another worker has handed off.
-    pub(super) handed_off: Vec<u8>,
+    handed_off: Vec<u8>,
     round: u64,
     on_port_death: Arc<dyn Fn(PortId) + Send + Sync>,
 }
@@ -128,7 +129,9 @@ impl Pipeline {
         let readiness = match input {
             Polled::Receiver(encapsulation, index) => self.receive(encapsulation, index),
             Polled::Vm(port) => {
-                self.activate_vm(port);
+                if let Some(link) = self.output.get(port) {
+                    self.vms.activate(port, &link.device, round);
+                }
                 Readiness::Drained
             }
             Polled::Gateway => {
@@ -229,6 +232,55 @@ impl Pipeline {
         self.pacing.end_round(&self.output);
         self.output.flush(Device::flush);
         has_more.then_some(Polled::Gateway)
+    }
+
+    /// Gives the active virtual machines one burst each, in turn, until all of them are empty or have used up their budget for this round.
+    fn serve_vms(&mut self) {
+        let VmInputs { mut active, burst, has_other_input, .. } = std::mem::take(&mut self.vms);
+        let mut burst = burst.unwrap_or_default();
+        let round = self.round;
+        let mut now = Instant::now();
+        let spins_until = if has_other_input { now } else { now + SPIN_TIME };
+        let mut had_frames = false;
+
+        loop {
+            let mut greatest = Turn::Inactive;
+            active.retain_mut(|vm| {
+                let Some(mut input) = self.input(vm.port, now) else { return false };
+                let turn = vm.take_turn(&mut input, &mut burst, round);
+                if turn == Turn::Forwarded {
+                    self.end_burst(now);
+                }
+                greatest = greatest.max(turn);
+                turn != Turn::Inactive
+            });
+
+            had_frames |= greatest > Turn::Empty;
+            if greatest == Turn::OverBudget {
+                self.pacing.note_busy_input();
+            }
+            match greatest {
+                Turn::Forwarded => {}
+                Turn::Empty if now < spins_until => self.output.send_queued(),
+                Turn::Empty | Turn::OverBudget | Turn::Inactive => break,
+            }
+            now = Instant::now();
+        }
+        self.vms = VmInputs { active, burst: Some(burst), has_other_input, had_frames };
+    }
+
+    /// Forwards the frames that other workers have handed off.
+    fn serve_handoffs(&mut self) {
+        let mut buffer = std::mem::take(&mut self.handed_off);
+        for _ in 0..self.impairments.inbox().announced_count() {
+            let Some(port) = self.impairments.inbox().next_announced() else { break };
+            let now = Instant::now();
+            if let Some(mut input) = self.input(port, now) {
+                input.forward_handed_off(&mut buffer);
+                self.end_burst(now);
+            }
+        }
+        self.handed_off = buffer;
     }
 
     /// Forwards the held frames of impaired ports that are due.

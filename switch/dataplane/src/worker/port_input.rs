@@ -3,10 +3,11 @@
 
 use std::time::Instant;
 
-use vswitch_datapath::budget::Cost;
+use vswitch_datapath::budget::{Cost, QUANTUM};
 use vswitch_datapath::forward::{DropReason, Ingress, Tunnel};
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::tunneled;
+use vswitch_datapath::held_acks::LARGE_BYTES;
 use vswitch_proto::api::{PortCounter, TunnelCounter};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::PortId;
@@ -17,11 +18,11 @@ use vswitch_proto::wire::vxlan::HEADER_BYTES;
 
 use super::ack_pacing::AckPacing;
 use super::delivery::{Delivery, Form, Inbound};
-use super::device::RawFrame;
-use super::encrypted::fit_into;
+use super::handoff::Stage;
 use super::impairments::Impairments;
-use super::output::{frame_bytes, gather};
 use super::port_link::PortLink;
+use super::raw_frame::{RawFrame, frame_bytes, gather};
+use super::tunnel_output::fit_into;
 use crate::counters::PortCell;
 use crate::vm::Burst;
 
@@ -38,8 +39,39 @@ pub(super) struct PortInput<'a> {
 }
 
 impl PortInput<'_> {
+    /// Forwards a frame that was read from a TAP, and returns its processing cost.
+    #[inline]
+    pub(super) fn forward_from_tap(&mut self, raw: RawFrame<'_>) -> Cost {
+        let is_paced = raw.bytes().len() >= LARGE_BYTES
+            && self.pacing.note_large(self.delivery.tx, self.port, self.link, raw);
+        let cost = self.forward(raw);
+        if !is_paced {
+            self.pacing.note_unpaced(cost);
+        }
+        cost
+    }
+
+    /// Forwards the frames that other workers have handed off, up to one round's budget.
+    pub(super) fn forward_handed_off(&mut self, buffer: &mut Vec<u8>) {
+        let mut spent = 0;
+        while spent < QUANTUM {
+            let Some(stage) = self.link.handoff.pop(buffer) else { return };
+            let raw = RawFrame::Scratch(buffer);
+            let cost = match stage {
+                Stage::BeforeImpairment => self.impair_or_deliver(raw),
+                Stage::Decided(verdict) => {
+                    Cost::READ + self.delivery.resume(self.port, self.cell, raw, verdict)
+                }
+            };
+            spent += cost.units;
+        }
+
+        self.link.inbox.announce(self.port);
+        self.pacing.note_busy_input();
+    }
+
     /// Forwards one frame and returns its processing cost.
-    pub(super) fn forward(&mut self, raw: RawFrame<'_>) -> Cost {
+    fn forward(&mut self, raw: RawFrame<'_>) -> Cost {
         if self.link.is_tunnel {
             return self.forward_tunneled(raw.bytes());
         }
@@ -124,7 +156,7 @@ impl PortInput<'_> {
     }
 
     #[inline]
-    pub(super) fn impair_or_deliver(&mut self, raw: RawFrame<'_>) -> Cost {
+    fn impair_or_deliver(&mut self, raw: RawFrame<'_>) -> Cost {
         if self.link.handoff.takes_all()
             && let Some(cost) = self.impair(raw)
         {
@@ -135,7 +167,7 @@ impl PortInput<'_> {
 
     /// Puts a frame into its impairment queue, and returns the cost. Returns `None` if the impairment has just been removed.
     fn impair(&mut self, raw: RawFrame<'_>) -> Option<Cost> {
-        if let Some(cost) = self.delivery.hand_off(self.port, self.link, raw, None) {
+        if let Some(cost) = self.delivery.hand_off(self.port, self.link, raw, Stage::BeforeImpairment) {
             return Some(Cost::READ + cost);
         }
         let (queue, needs_packets) = self.impairments.select(self.port, raw)?;

@@ -1,34 +1,22 @@
 //! The state of a port that all workers share.
 
 use std::io::{self, IoSlice};
-use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, AtomicU64, Ordering};
+use std::sync::{Arc, Mutex};
 
 use vswitch_datapath::forward::DropReason;
+use vswitch_datapath::held_acks::{HeldAcks, Segment};
 use vswitch_datapath::link::LinkSettings;
 use vswitch_proto::command::Direction;
+use vswitch_sys::lock;
 
-use super::ack_pacing::QueueAcks;
 use super::device::Device;
 use super::handoff::Handoff;
-use super::impairments::PortImpairments;
 use super::inbound_frames::Inbox;
 use super::meter::Meter;
+use super::port_config::PortConfig;
+use super::raw_frame::beginning;
 use crate::counters::PortCells;
-
-/// Settings of a port.
-#[derive(Debug, Clone, Default)]
-pub struct PortConfig {
-    pub link: LinkSettings,
-    /// The link's impairments, with their files loaded.
-    pub impairments: PortImpairments,
-    /// Whether all frames to the container have complete checksums, as on a physical link (the network option
-    /// `vswitch.checksums=on`).
-    pub complete_checksums: bool,
-    /// Whether the device delivers frames that the kernel's VXLAN device received from other hosts. Such a device is not a port
-    /// of any network.
-    pub is_tunnel: bool,
-}
 
 /// A port's device and counters, shared by all workers.
 #[derive(Debug)]
@@ -56,7 +44,15 @@ pub(super) struct PortLink {
 pub(super) struct Queue {
     /// Index of the worker that reads the queue.
     pub(super) worker: usize,
-    pub(super) acks: QueueAcks,
+    acks: QueueAcks,
+}
+
+/// The held ACKs for one queue of a port.
+#[derive(Debug, Default)]
+struct QueueAcks {
+    held: Mutex<HeldAcks>,
+    /// A copy of [`HeldAcks::is_holding`] that can be read without the lock.
+    is_holding: AtomicBool,
 }
 
 impl PortLink {
@@ -116,6 +112,38 @@ impl PortLink {
             return Ok(pieces.iter().map(|piece| piece.len()).sum());
         }
         self.device.send(pieces, queue)
+    }
+
+    #[inline]
+    pub(super) fn holds_acks(&self) -> bool {
+        self.queues.iter().any(|queue| queue.acks.is_holding.load(Ordering::Relaxed))
+    }
+
+    /// Holds a frame for this port and returns true, or releases the ACKs that it must not overtake. `only` restricts this to one
+    /// queue.
+    fn intercept(&self, pieces: &[IoSlice<'_>], only: Option<usize>) -> bool {
+        let Some(segment) = Segment::parse(beginning(pieces)) else { return false };
+        let mut is_held = false;
+        for queue in (0..self.queues.len()).filter(|queue| only.is_none_or(|only| only == *queue)) {
+            if !is_held && self.queues[queue].acks.is_holding.load(Ordering::Relaxed) {
+                self.with_acks(queue, |held, write| is_held = held.intercept(segment, pieces, write));
+            }
+        }
+        is_held
+    }
+
+    /// Calls `work` with a queue's held ACKs and the function that writes one, and returns whether ACKs are being held afterward.
+    pub(super) fn with_acks(
+        &self,
+        queue: usize,
+        work: impl FnOnce(&mut HeldAcks, &mut dyn FnMut(&[u8])),
+    ) -> bool {
+        let QueueAcks { held, is_holding } = &self.queues[queue].acks;
+        let mut held = lock(held);
+        // The ACK was counted when it was held. A write fails only if the interface is down or gone.
+        work(&mut held, &mut |ack| _ = self.device.send(&[IoSlice::new(ack)], Some(queue)));
+        is_holding.store(held.is_holding(), Ordering::Relaxed);
+        held.is_holding()
     }
 
     /// Whether a frame of this length from the container is within the port's rate limit.

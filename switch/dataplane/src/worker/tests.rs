@@ -42,7 +42,7 @@ macro_rules! with_each_engine {
         }
         mod uring {
             $(#[test] fn $name() {
-                match super::Engine::new(super::EngineKind::Uring, 1, super::engine::new_wake().unwrap()) {
+                match super::Engine::new(super::EngineKind::Uring, 1, super::wake::new_wake().unwrap()) {
                     Ok(_) => super::$name(super::EngineKind::Uring),
                     Err(_) => _ = vswitch_needs::Need::Missing("io_uring").check(),
                 }

@@ -1,28 +1,26 @@
-//! Sends frames to other hosts.
-//!
-//! A system call for each small frame would take most of a worker's time. Such frames therefore wait in the worker's
-//! [queue](vswitch_datapath::forward::send_queue) until its inputs are empty or the round ends, and never for a timer. The segments
-//! of a GSO frame already share a call, and are sent at once.
+//! Turns a frame for other hosts into tunnel packets that fit their paths.
 
-use std::io;
+use std::io::IoSlice;
 use std::net::IpAddr;
-use std::time::Instant;
 
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::DropReason;
-use vswitch_datapath::forward::send_queue::{Added, Way};
+use vswitch_datapath::forward::gso::is_signed;
+use vswitch_datapath::forward::send_queue::Way;
 use vswitch_datapath::forward::vxlan::flow_hash;
+use vswitch_datapath::frame::Frame;
 use vswitch_datapath::frame::ecn::Ecn;
 use vswitch_datapath::frame::headers::Headers;
-use vswitch_datapath::frame::{Datagrams, Frame};
-use vswitch_proto::api::TunnelCounter;
+use vswitch_datapath::frame::packet::Packet;
+use vswitch_datapath::gateway::fragments;
+use vswitch_datapath::gateway::icmp::{self, Problem};
+use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_proto::id::{PortId, Vni};
 use vswitch_proto::wire::encapsulation::Encapsulation;
+use vswitch_proto::wire::ethernet::ETHERTYPE_IPV6;
 
 use super::output::{Output, TxContext};
-use crate::counters::WorkerCells;
-use crate::drop_samples::{DropPlace, FramePrefix};
-use crate::underlay::{How, LANES, Sent};
+use crate::underlay::LANES;
 
 /// A frame for other hosts.
 #[derive(Clone, Copy)]
@@ -56,12 +54,48 @@ impl TxContext<'_> {
         }
     }
 
+    /// Sends a frame of an encrypted network to another node, if there are keys and the frame fits the path.
+    fn send_encrypted(&self, outbound: Outbound<'_>, vtep: IpAddr) -> Cost {
+        let (Outbound { frame, sender, .. }, output) = (outbound, self.output);
+        let mtu = match output.keys.load().route(self.now, vtep) {
+            Ok(route) => route.inner_mtu().unwrap_or(u32::MAX),
+            Err(error) => {
+                output.not_tunneled(vtep, error.into(), frame);
+                return Cost::default();
+            }
+        };
+        let fitted = fit_into(frame, mtu);
+        if fitted.is_none()
+            && let Some(cost) = self.send_fragments(outbound, vtep, mtu)
+        {
+            return cost;
+        }
+        let Some(fitted) = fitted.or_else(|| fit_into(frame, mtu_min(frame))) else {
+            output.not_tunneled(vtep, DropReason::TunnelTooBig, frame);
+            return sender.and_then(|port| report_too_big(output, port, frame, mtu)).unwrap_or_default();
+        };
+        self.send_fitting(Outbound { frame: &fitted, ..outbound }, std::iter::once(vtep))
+    }
+
+    /// Sends UDP between a gateway and a container in fragments that fit the path. Returns `None` for all other frames.
+    ///
+    /// An ICMP error would not help here. The client of a published port never sees it, and QUIC cannot send smaller datagrams.
+    fn send_fragments(&self, outbound: Outbound<'_>, vtep: IpAddr, mtu: u32) -> Option<Cost> {
+        let gateway = self.tables.networks.get(&outbound.vni)?.gateway?;
+        let ethernet = outbound.frame.ethernet();
+        if ethernet.source() != gateway.mac && ethernet.destination() != gateway.mac {
+            return None;
+        }
+        let (mut id, mut cost) = (self.output.fragment_id.get(), Cost::default());
+        fragments::split_udp(outbound.frame, mtu as usize, &mut id, |frame| {
+            cost += self.send_fitting(Outbound { frame, ..outbound }, std::iter::once(vtep));
+        })?;
+        self.output.fragment_id.set(id);
+        Some(cost)
+    }
+
     /// Sends a frame whose packets fit the paths to the given tunnel endpoints.
-    pub(super) fn send_fitting(
-        &self,
-        outbound: Outbound<'_>,
-        to: impl Iterator<Item = IpAddr> + Clone,
-    ) -> Cost {
+    fn send_fitting(&self, outbound: Outbound<'_>, to: impl Iterator<Item = IpAddr> + Clone) -> Cost {
         let (Outbound { vni, encapsulation, frame, .. }, output) = (outbound, self.output);
         let (flow, inner) = (flow_hash(frame.bytes()), Ecn::inside(frame.bytes()));
         // Each worker has its own lanes, and so its own sockets. Encryption has enough lanes for four workers.
@@ -82,86 +116,33 @@ impl TxContext<'_> {
     }
 }
 
-impl Output {
-    fn send_or_queue(&self, now: Instant, way: Way, flow: u32, datagrams: &Datagrams<'_>) -> Cost {
-        let (count, bytes, queue) = (datagrams.count(), datagrams.bytes(), &mut *self.queue.borrow_mut());
-        if if count == 1 { queue.is_full(bytes) } else { queue.has_flow(way.vtep, flow) } {
-            queue.drain(|way, datagrams| self.send(now, way, datagrams));
-        }
-        let cipher =
-            if way.encapsulation == Encapsulation::Encrypted { Cost::cipher(bytes) } else { Cost::default() };
-        if count > 1 {
-            self.send(now, way, datagrams);
-        } else if queue.push(way, flow, datagrams.slices()) == Added::ToGroup {
-            return Cost::added(bytes) + cipher;
-        }
-        Cost::sent(count, bytes) + cipher
-    }
-
-    /// Sends the queued packets. This must happen before the thread waits for more frames.
-    #[inline]
-    pub(super) fn send_queued(&self) {
-        let mut queue = self.queue.borrow_mut();
-        if !queue.is_empty() {
-            let now = Instant::now();
-            queue.drain(|way, datagrams| self.send(now, way, datagrams));
-        }
-    }
-
-    fn send(&self, now: Instant, way: Way, datagrams: &Datagrams<'_>) {
-        let Way { vtep, lane, ecn, .. } = way;
-        let Some(underlay) = self.underlay(way.encapsulation) else {
-            return self.count_lost(vtep, DropReason::UnderlayAbsent, datagrams.count());
-        };
-        let sent = match way.encapsulation {
-            Encapsulation::Encrypted => return self.encrypt(now, underlay, way, datagrams),
-            Encapsulation::Vxlan => underlay.send(vtep, lane, ecn, datagrams),
-        };
-        let lost = datagrams.count() - sent.datagrams;
-        self.count_sent(vtep, sent, datagrams, lost);
-    }
-
-    /// Counts and records a frame that could not be sent to a tunnel endpoint.
-    pub(super) fn not_tunneled(&self, vtep: IpAddr, reason: DropReason, frame: &Frame<'_>) {
-        self.cells().drops.add(reason, 1);
-        self.sample_drop(reason, DropPlace::ToHost(vtep), frame.bytes());
-    }
-
-    pub(super) fn count_lost(&self, vtep: IpAddr, reason: DropReason, frames: usize) {
-        self.cells().drops.add(reason, frames as u64);
-        self.sample_drop(reason, DropPlace::ToHost(vtep), FramePrefix::default());
-    }
-
-    /// Counts the result of sending datagrams to a tunnel endpoint. `lost` is the number of frames in those that were not sent.
-    pub(super) fn count_sent(&self, vtep: IpAddr, sent: Sent, datagrams: &Datagrams<'_>, lost: usize) {
-        let WorkerCells { tunnel, .. } = self.cells();
-        match sent.how {
-            How::AtOnce if sent.error.is_none() => tunnel.add(TunnelCounter::SegmentedSends, 1),
-            How::Refused => tunnel.add(TunnelCounter::RefusedSends, 1),
-            How::AtOnce | How::OneByOne => {}
-        }
-        let bytes = datagrams.bytes().min(sent.datagrams * datagrams.bytes_each());
-        tunnel.add(TunnelCounter::TxDatagrams, sent.datagrams as u64);
-        tunnel.add(TunnelCounter::TxBytes, bytes as u64);
-        if let Some(error) = sent.error {
-            self.count_lost(vtep, underlay_refusal(&error), lost);
-        }
-    }
+/// Like [`Frame::fit_into`], but never splits a signed TCP segment, because the receiver would reject every piece.
+pub(super) fn fit_into<'a>(frame: &Frame<'a>, mtu: u32) -> Option<Frame<'a>> {
+    let is_split = |fitted: &Frame<'_>| fitted.vnet().is_gso() && !frame.vnet().is_gso();
+    frame.fit_into(mtu as usize).filter(|fitted| !(is_split(fitted) && is_signed(frame)))
 }
 
-/// Maps an underlay socket error to a drop reason.
-pub(super) fn underlay_refusal(error: &io::Error) -> DropReason {
-    match error.raw_os_error() {
-        Some(libc::EAGAIN | libc::ENOBUFS) => DropReason::UnderlayFull,
-        Some(libc::EMSGSIZE) => DropReason::TunnelTooBig,
-        Some(
-            libc::ENETUNREACH
-            | libc::EHOSTUNREACH
-            | libc::ENETDOWN
-            | libc::EADDRNOTAVAIL
-            | libc::EAFNOSUPPORT
-            | libc::EINVAL,
-        ) => DropReason::UnderlayUnreachable,
-        _ => DropReason::UnderlayRefused,
-    }
+/// Returns the smallest path MTU that the sender of a frame accepts. Packets up to this size are sent whatever the measured MTU is,
+/// because the sender would not make them smaller.
+fn mtu_min(frame: &Frame<'_>) -> u32 {
+    /// Linux's default for `net.ipv4.route.min_pmtu`.
+    const IPV4_MTU_MIN: u32 = 552;
+    if frame.ethernet().ethertype() == ETHERTYPE_IPV6 { IPV6_MTU_MIN } else { IPV4_MTU_MIN }
+}
+
+/// Tells a container that its packet exceeds the path MTU. As with the kernel's tunnels, the ICMP error appears to come from the
+/// packet's destination, because a network need not have a gateway.
+#[cold]
+fn report_too_big(output: &Output, port: PortId, frame: &Frame<'_>, mtu: u32) -> Option<Cost> {
+    let packet = Packet::parse(frame)?;
+    let mut raw = [0; icmp::ROOM_BYTES];
+    let mac = frame.ethernet().destination();
+    let length = icmp::error(
+        &packet,
+        mac,
+        packet.destination,
+        Problem::TooBig { mtu: mtu.max(mtu_min(frame)) },
+        &mut raw,
+    )?;
+    Some(Cost::REQUEST + output.emit(port, &[IoSlice::new(&raw[..length])]))
 }

@@ -15,10 +15,11 @@ use vswitch_sys::vitals::Vitals;
 use vswitch_sys::{features, schedule};
 
 use super::device::Device;
-use super::engine::{Engine, Wake};
-use super::impairments::PortImpairments;
+use super::engine::Engine;
 use super::pipeline::Pipeline;
+use super::port_config::PortImpairments;
 use super::source::{Polled, Source};
+use super::wake::Wake;
 use crate::underlay::Underlay;
 
 /// Scheduler time slice of a worker. With the default slice of several milliseconds, frames would wait that long whenever a

@@ -14,8 +14,8 @@ use vswitch_datapath::frame;
 use vswitch_proto::id::PortId;
 use vswitch_sys::ring::SharedFd;
 
-use super::super::device::RawFrame;
 use super::super::pipeline::Pipeline;
+use super::super::raw_frame::RawFrame;
 use super::super::source::{Polled, Source};
 use super::{RoundResult, Wake};
 

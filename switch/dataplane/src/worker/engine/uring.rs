@@ -41,8 +41,8 @@ use vswitch_proto::api::TrafficCounter;
 use vswitch_proto::id::PortId;
 use vswitch_sys::ring::{Completion, Filled, Ring, SharedFd};
 
-use super::super::device::RawFrame;
 use super::super::pipeline::Pipeline;
+use super::super::raw_frame::RawFrame;
 use super::super::source::{Polled, Source};
 use super::{EngineError, RoundResult, Wake};
 

@@ -7,7 +7,7 @@ use crate::underlay::UnderlayConfig;
 
 #[test]
 fn failed_ring_is_replaced_by_epoll() {
-    let wake = engine::new_wake().unwrap();
+    let wake = wake::new_wake().unwrap();
     let config = config(EngineKind::Uring, 1);
     let engine = match Engine::new(EngineKind::Uring, config.burst_frames.get(), Arc::clone(&wake)) {
         Ok(engine) => engine,
@@ -65,7 +65,7 @@ fn a_worker_that_panics_is_reported_with_epoll() {
 
 #[test]
 fn a_worker_that_panics_is_reported_with_io_uring() {
-    match Engine::new(EngineKind::Uring, 1, engine::new_wake().unwrap()) {
+    match Engine::new(EngineKind::Uring, 1, wake::new_wake().unwrap()) {
         Ok(_) => a_worker_that_panics_is_reported(EngineKind::Uring),
         Err(_) => _ = vswitch_needs::Need::Missing("io_uring").check(),
     }

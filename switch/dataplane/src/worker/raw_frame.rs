@@ -1,0 +1,51 @@
+//! Frames as devices read and write them, which start with a virtio-net header.
+
+use std::io::IoSlice;
+
+use vswitch_proto::wire::vnet_hdr;
+use vswitch_sys::ring::Filled;
+
+/// A frame as an I/O engine read it, including the virtio-net header.
+#[derive(Debug, Clone, Copy)]
+pub(super) enum RawFrame<'a> {
+    /// The frame is in a buffer that is reused for the next frame.
+    Scratch(&'a [u8]),
+    /// The frame is in an io_uring buffer, which stays reserved until the frame is written.
+    RingBuffer(&'a Filled<'a>),
+}
+
+impl<'a> RawFrame<'a> {
+    pub(super) fn bytes(self) -> &'a [u8] {
+        match self {
+            RawFrame::Scratch(bytes) => bytes,
+            RawFrame::RingBuffer(filled) => filled.bytes(),
+        }
+    }
+
+    /// Returns the frame without its virtio-net header.
+    pub(super) fn frame(self) -> &'a [u8] {
+        self.bytes().get(vnet_hdr::HEADER_BYTES..).unwrap_or_default()
+    }
+}
+
+/// Returns the first contiguous bytes of a scattered frame, after its virtio-net header.
+pub(super) fn beginning<'p>(pieces: &'p [IoSlice<'_>]) -> &'p [u8] {
+    match pieces {
+        [header, rest @ ..] if header.len() <= vnet_hdr::HEADER_BYTES => {
+            rest.first().map_or(&[], |piece| piece)
+        }
+        [first, ..] => &first[vnet_hdr::HEADER_BYTES..],
+        [] => &[],
+    }
+}
+
+/// Replaces the contents of `buffer` with the concatenation of `pieces`.
+pub(super) fn gather(pieces: &[IoSlice<'_>], buffer: &mut Vec<u8>) {
+    buffer.clear();
+    pieces.iter().for_each(|piece| buffer.extend_from_slice(piece));
+}
+
+/// Returns the length of a frame without its virtio-net header.
+pub(super) fn frame_bytes(raw_bytes: usize) -> u64 {
+    raw_bytes.saturating_sub(vnet_hdr::HEADER_BYTES) as u64
+}
