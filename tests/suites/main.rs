@@ -84,6 +84,7 @@ mod leases;
 mod like_linux;
 mod like_veth;
 mod link_emulation;
+mod link_merging;
 mod long_paths;
 mod lost_interfaces;
 mod metrics;

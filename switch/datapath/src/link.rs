@@ -46,6 +46,8 @@ pub struct LinkSettings {
     pub rules: Vec<ResolvedRule>,
     /// Impairments applied to the frames that the container receives.
     pub inbound_impairment: Option<Impairment>,
+    /// Whether the container needs single packets, and gets all of them from the impaired end of a wire on this host.
+    pub receives_impaired_packets: bool,
     /// Whether the link is down, so that no frames pass in either direction.
     pub is_down: bool,
 }

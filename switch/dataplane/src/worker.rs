@@ -13,7 +13,7 @@
 //! | Layer | Modules |
 //! | --- | --- |
 //! | Scheduling | `worker_loop`, `engine`, `pipeline` |
-//! | Input | `vm_input`, `port_input`, `encrypted`, `tunnel_admission`, `tunnel`, `impairments`, `ack_pacing` |
+//! | Input | `vm_input`, `port_input`, `encrypted`, `tunnel_admission`, `tunnel`, `link_output`, `impairments`, `ack_pacing` |
 //! | Decision | `delivery` |
 //! | Output | `gateway_output`, `tunnel_output`, `underlay_output`, `output` |
 //! | Ports | `port_link`, `port_config`, `handoff`, `inbound_frames`, `meter`, `device`, `source`, `raw_frame`, `wake` |
@@ -122,6 +122,7 @@ mod gateway_output;
 mod handoff;
 mod impairments;
 mod inbound_frames;
+mod link_output;
 mod meter;
 mod output;
 mod pipeline;
@@ -504,6 +505,19 @@ impl Dataplane {
         let Some(link) = links.get(port) else { return Ok(()) };
         link.set(settings);
         Ok(self.command(link.worker, move |worker| worker.impair(port, impairments))?)
+    }
+
+    /// Records whether the kernel splits GSO frames on their way to a port's container, and returns the previous value.
+    pub fn set_splits_in_kernel(&self, port: PortId, splits: bool) -> Result<bool, WorkerError> {
+        let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let did_split =
+            links.get(port).is_some_and(|link| link.splits_in_kernel.swap(splits, Ordering::Relaxed));
+
+        // Wait until no worker has a merged frame for the port.
+        if did_split && !splits {
+            (0..self.workers.len()).try_for_each(|index| self.command(index, |_| ()))?;
+        }
+        Ok(did_split)
     }
 
     /// Sets the carrier state of a port's device. Does nothing if the port has no device.

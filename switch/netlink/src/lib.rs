@@ -74,8 +74,8 @@ pub use readings::{LinkReading, link_readings, lost_frames};
 pub use redirect::Redirect;
 pub use resolved_route::{ResolvedRoute, resolve_route, route_mtu};
 pub use veth::{
-    HostEnd, add_nat_link, add_veth, delete_links, disable_checksum_offload, disable_ipv6, is_joined,
-    is_marked, leads_to, mark, peer_of, rename_link, set_mtu, set_up,
+    HostEnd, add_nat_link, add_veth, delete_links, disable_ipv6, is_joined, is_marked, leads_to, mark,
+    peer_of, rename_link, set_checksum_offload, set_mtu, set_up,
 };
 pub use vxlan::add_vxlan;
 

@@ -172,11 +172,12 @@ pub fn set_mtu(ns: &NetNs, name: &str, mtu: u32) -> Result<(), NetlinkError> {
     })
 }
 
-/// Disables transmit checksum offload, so that the interface sends only fully checksummed frames that fit its MTU.
-pub fn disable_checksum_offload(ns: &NetNs, name: &str) -> Result<(), NetlinkError> {
-    let disabled = ns.run(|| ethtool::disable_tx_checksum_offload(name)).map_err(NetlinkError::Namespace)?;
-    let what = format!("turning off checksum offload on {name}");
-    disabled.map_err(|source| NetlinkError::Request { what, source })
+/// Turns transmit checksum offload on or off. Without it, the interface sends only fully checksummed frames that fit its MTU.
+pub fn set_checksum_offload(ns: &NetNs, name: &str, is_on: bool) -> Result<(), NetlinkError> {
+    let changed =
+        ns.run(|| ethtool::set_tx_checksum_offload(name, is_on)).map_err(NetlinkError::Namespace)?;
+    let what = format!("turning {} checksum offload on {name}", if is_on { "on" } else { "off" });
+    changed.map_err(|source| NetlinkError::Request { what, source })
 }
 
 /// Renames an interface. Returns false if it does not exist.

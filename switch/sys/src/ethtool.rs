@@ -19,9 +19,9 @@ const ETH_SS_FEATURES: u32 = 4;
 /// Length of a name in a string set, in 32-bit words.
 const NAME_WORDS: usize = 8;
 
-/// Turns off transmit checksum offload, like `ethtool -K NAME tx off`. This also turns off segmentation offload, which depends on it.
-pub fn disable_tx_checksum_offload(name: &str) -> io::Result<()> {
-    call(name, ETHTOOL_STXCSUM, 0).map(drop)
+/// Turns transmit checksum offload on or off, like `ethtool -K NAME tx`. Segmentation offload depends on it, and follows it.
+pub fn set_tx_checksum_offload(name: &str, is_on: bool) -> io::Result<()> {
+    call(name, ETHTOOL_STXCSUM, is_on.into()).map(drop)
 }
 
 /// Turns off an offload, like `ethtool -K NAME FEATURE off`. It is looked up by name, because its number varies between kernels.

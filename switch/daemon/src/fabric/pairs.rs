@@ -176,6 +176,11 @@ impl Pairs {
         netlink::set_up(&self.namespace, &host_end_name(port), has_carrier)
     }
 
+    /// Sets whether the fabric's end of a port passes GSO frames and partial checksums on to the container.
+    pub fn set_offloads(&self, port: PortId, are_on: bool) -> Result<(), NetlinkError> {
+        netlink::set_checksum_offload(&self.namespace, &host_end_name(port), are_on)
+    }
+
     /// Sets the size of the largest packet that a port's container can send. The kernel may refuse it if the container has a
     /// native XDP program. Larger packets are [counted](PortReading::oversized_frames).
     pub fn set_mtu(&self, port: PortId, mtu: u32) {

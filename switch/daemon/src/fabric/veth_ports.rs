@@ -60,6 +60,14 @@ impl<'a> VethPorts<'a> {
         applied
     }
 
+    /// Whether the frames from a worker to the end of a wire on this host pass through the veth driver.
+    pub fn wires_use_driver(self) -> bool {
+        match self {
+            VethPorts::Programs(fabric) => fabric.fast().relay_error().is_none(),
+            VethPorts::Rules(_) => true,
+        }
+    }
+
     pub fn path(self, port: PortId, tables: &Tables) -> Option<PortPath> {
         match self {
             VethPorts::Programs(fabric) => fabric.path(port, tables),

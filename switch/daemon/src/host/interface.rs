@@ -214,6 +214,7 @@ fn is_foreign(daemon: &Daemon, attach: &Attach, link: &Link) -> bool {
 pub fn set_link(daemon: &Daemon, port: PortId, settings: &LinkSettings) -> Result<(), InterfaceError> {
     let impairments = impairment::prepare(daemon, settings, || daemon.dataplane.tap_interface(port));
     daemon.dataplane.set_link(port, settings, impairments)?;
+    impairment::update_splitting(daemon, port, settings);
     match daemon.veth_port(port) {
         Some(ports) => ports.set_link(port, settings, &daemon.dataplane)?,
         None => daemon.dataplane.set_carrier(port, !settings.is_down)?,
@@ -243,7 +244,7 @@ pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Resul
     }
     // Workers fill in the checksums of the frames that they forward. On the fast path, the sender must do so.
     if !attach.has_checksum_offload && daemon.veth_port(attach.port).is_some() {
-        netlink::disable_checksum_offload(ns, name)?;
+        netlink::set_checksum_offload(ns, name, false)?;
     }
     let link = link_config(daemon, attach);
     // The gateway may be reachable only through an on-link route.

@@ -334,6 +334,7 @@ fn give_to_workers(
         }
         return Err(error.into());
     }
+    interface::impairment::update_splitting(daemon, attach.port, &attach.link);
     ports::publish_again(daemon, attach.port);
     Ok(())
 }

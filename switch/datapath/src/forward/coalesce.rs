@@ -1,4 +1,4 @@
-//! Merges TCP segments from a tunnel into one frame (like GRO), so that they need only one write to a TAP.
+//! Merges TCP segments from a tunnel or an impaired link into one frame (like GRO), so that they need only one write to a TAP.
 //!
 //! # Theory of operation
 //! [`read`] classifies an inner frame. A complete TCP segment with valid checksums and no IP options is a [`TunneledSegment`]. A
@@ -14,7 +14,7 @@
 //! - Segments with SYN, RST or URG, and segments without payload, are never merged.
 //! - Fragments and packets with IPv4 options or IPv6 extension headers are never merged.
 //! - IPv4 packets without Don't Fragment must have consecutive IP IDs, because segmenting the merged frame assigns consecutive
-//!   IDs.
+//!   IDs. So must all packets from an impaired link, whose receiver may compare them with those that were sent.
 //!
 //! UDP is never merged. The receiver of a merged UDP frame must know that it contains several datagrams, and a nested tunnel
 //! would lose that information.
@@ -31,9 +31,7 @@
 //! There are at most [`GROUPS_MAX`] groups, each with at most [`SEGMENTS_MAX`] segments and an IP packet of 65,535 bytes. A full
 //! group is closed. If all groups are in use, a new flow closes the oldest group.
 
-use std::net::IpAddr;
-
-use vswitch_proto::id::{PortId, Vni};
+use vswitch_proto::id::PortId;
 use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::ethernet::{ETHERTYPE_IPV4, ETHERTYPE_IPV6, HEADER_BYTES as ETHERNET_BYTES};
 use vswitch_proto::wire::vnet_hdr::{self, F_DATA_VALID, F_NEEDS_CSUM, GSO_TCPV4, GSO_TCPV6, VnetHdr};
@@ -189,7 +187,8 @@ struct PayloadRange {
 /// Contiguous segments of one flow.
 #[derive(Debug)]
 pub struct Group {
-    origin: Tunnel,
+    /// The tunnel that the segments came from, or `None` for an impaired link.
+    origin: Option<Tunnel>,
     port: PortId,
     /// A virtio-net header, followed by the headers of the first segment.
     headers: [u8; vnet_hdr::HEADER_BYTES + HEADERS_BYTES_MAX],
@@ -234,7 +233,17 @@ impl Coalescer {
     }
 
     /// Tries to append a segment to its flow's group. `payload_at` is the offset of the payload in the receive buffer.
-    pub fn add(&mut self, origin: Tunnel, segment: &TunneledSegment<'_>, payload_at: usize) -> Fit {
+    #[inline]
+    pub fn add(
+        &mut self,
+        origin: impl Into<Option<Tunnel>>,
+        segment: &TunneledSegment<'_>,
+        payload_at: usize,
+    ) -> Fit {
+        self.add_from(origin.into(), segment, payload_at)
+    }
+
+    fn add_from(&mut self, origin: Option<Tunnel>, segment: &TunneledSegment<'_>, payload_at: usize) -> Fit {
         let mut groups = self.groups[..self.open].iter_mut().enumerate();
         let Some((index, group)) = groups.find(|(_, group)| group.is_of_flow(origin, segment)) else {
             return Fit::New;
@@ -248,8 +257,14 @@ impl Coalescer {
     /// Starts a new group with a segment for which [`TunneledSegment::begins_group`] is true. The flow must have no open group,
     /// and fewer than [`GROUPS_MAX`] groups must be open.
     #[inline]
-    pub fn begin(&mut self, origin: Tunnel, port: PortId, segment: &TunneledSegment<'_>, payload_at: usize) {
-        self.groups[self.open].begin(origin, port, segment, payload_at);
+    pub fn begin(
+        &mut self,
+        origin: impl Into<Option<Tunnel>>,
+        port: PortId,
+        segment: &TunneledSegment<'_>,
+        payload_at: usize,
+    ) {
+        self.groups[self.open].begin(origin.into(), port, segment, payload_at);
         self.open += 1;
     }
 
@@ -265,7 +280,7 @@ impl Coalescer {
 impl Group {
     fn unused() -> Group {
         Group {
-            origin: Tunnel::vxlan(Vni::new(1).expect("1 is a VNI"), IpAddr::V4([0; 4].into())),
+            origin: None,
             port: PortId(0),
             headers: [0; vnet_hdr::HEADER_BYTES + HEADERS_BYTES_MAX],
             header_bytes: 0,
@@ -286,7 +301,13 @@ impl Group {
         self.count
     }
 
-    fn begin(&mut self, origin: Tunnel, port: PortId, segment: &TunneledSegment<'_>, payload_at: usize) {
+    fn begin(
+        &mut self,
+        origin: Option<Tunnel>,
+        port: PortId,
+        segment: &TunneledSegment<'_>,
+        payload_at: usize,
+    ) {
         (self.origin, self.port) = (origin, port);
         self.header_bytes = segment.headers.len();
         self.headers[vnet_hdr::HEADER_BYTES..][..self.header_bytes].copy_from_slice(segment.headers);
@@ -331,7 +352,7 @@ impl Group {
         self.header_bytes - self.network_at + self.payload_bytes
     }
 
-    fn is_of_flow(&self, origin: Tunnel, segment: &TunneledSegment<'_>) -> bool {
+    fn is_of_flow(&self, origin: Option<Tunnel>, segment: &TunneledSegment<'_>) -> bool {
         let headers = self.frame_headers();
         let addresses = self.addresses_at();
         let ports = self.transport_at;
@@ -383,7 +404,8 @@ impl Group {
         let first = u16::from_be_bytes([own[4], own[5]]);
         let identification = u16::from_be_bytes([other[4], other[5]]);
         let is_next = identification == first.wrapping_add(self.count as u16);
-        own[..2] == other[..2] && own[6..10] == other[6..10] && (own[6] & DONT_FRAGMENT != 0 || is_next)
+        let may_renumber = own[6] & DONT_FRAGMENT != 0 && self.origin.is_some();
+        own[..2] == other[..2] && own[6..10] == other[6..10] && (may_renumber || is_next)
     }
 
     /// Finalizes the headers of the merged frame. A single segment keeps its headers, and its checksum is marked as verified.

@@ -270,14 +270,14 @@ impl Impairments {
         self.active.is_empty() && self.inbox.is_empty() && self.inbox.announced_count() == 0
     }
 
-    /// Calls `pass` for each frame that is due, until the frame's queue has used up its processing budget for this round. Then sets
-    /// the timer for the next deadline. A frame that the queue has dropped is passed with the reason.
+    /// Calls `pass` for each frame that is due, until the frame's queue has used up its processing budget for this round.
+    /// A frame that the queue has dropped is passed with the reason.
     pub(super) fn release(
         &mut self,
         now: Instant,
         round: u64,
         mut pass: impl FnMut(Key, &PortLink, &[u8], Result<(), DropReason>) -> Cost,
-    ) -> Readiness {
+    ) {
         let mut active = std::mem::take(&mut self.active);
         self.note_unread_frames(&active, now);
         let due = self.deadlines.iter().take_while(|(at, _)| *at <= now).map(|(_, key)| *key);
@@ -297,7 +297,10 @@ impl Impairments {
             self.reschedule(key);
         }
         self.active = active;
+    }
 
+    /// Sets the timer for the next deadline, unless more frames are due already.
+    pub(super) fn schedule(&mut self) -> Readiness {
         if self.deadlines.first().is_some_and(|(at, _)| *at <= Instant::now()) {
             return Readiness::Ready;
         }

@@ -272,6 +272,25 @@ impl Output {
         Cost::written(raw.len())
     }
 
+    /// Writes TCP segments as one frame to a port that [accepts that](PortLink::accepts_merged), and counts each of them.
+    pub(super) fn emit_merged(&self, to: PortId, headers: &[u8], payload: &[u8], segments: usize) {
+        let Some(link) = self.get(to) else { return };
+        let bytes = segments as u64 * frame_bytes(headers.len()) + payload.len() as u64;
+
+        match link.send(&[headers, payload].map(IoSlice::new), None) {
+            Ok(_) => self.count_delivered(to, link, segments as u64, bytes),
+            Err(error) => {
+                let frame = FramePrefix {
+                    bytes: RawFrame::Scratch(headers).frame(),
+                    frame_bytes: bytes as usize / segments,
+                };
+                for _ in 0..segments {
+                    self.not_sent(to, Some(link), device_refusal(&error), frame);
+                }
+            }
+        }
+    }
+
     /// Segments a frame and completes its checksums. Calls `each` with the pieces of every resulting frame, which start with an empty
     /// virtio-net header.
     pub(super) fn complete(

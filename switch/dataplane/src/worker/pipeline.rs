@@ -5,13 +5,12 @@ use std::time::Instant;
 
 use arc_swap::{ArcSwap, Cache};
 use vswitch_datapath::budget::{Cost, Readiness};
+use vswitch_datapath::forward::Forwarder;
 use vswitch_datapath::forward::coalesce::Coalescer;
-use vswitch_datapath::forward::{DropReason, Forwarder};
 use vswitch_datapath::frame;
 use vswitch_datapath::tables::Tables;
 use vswitch_gateway::{Context, Gateway};
 use vswitch_proto::api::TunnelCounter;
-use vswitch_proto::command::Direction;
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
@@ -19,10 +18,10 @@ use super::ack_pacing::AckPacing;
 use super::delivery::Delivery;
 use super::device::Device;
 use super::encrypted;
-use super::impairments::{Impairments, Key};
+use super::impairments::Impairments;
+use super::link_output::LinkOutput;
 use super::output::{Output, TxContext};
 use super::port_input::PortInput;
-use super::raw_frame::RawFrame;
 use super::source::Polled;
 use super::tunnel::{self, Pending, TunnelInput};
 use super::tunnel_admission::TunnelAdmission;
@@ -287,28 +286,24 @@ impl Pipeline {
     fn release(&mut self) -> Readiness {
         self.impairments.take_inbound(|port, raw, outcome| _ = self.output.emit_impaired(port, raw, outcome));
         let now = Instant::now();
-        let mut delivery = Delivery {
+        let delivery = Delivery {
             tx: TxContext { tables: self.tables.load(), output: &self.output, now },
             forwarder: &mut self.forwarder,
             reply: &mut self.reply,
             gateway: &mut self.gateway,
         };
-        let readiness =
-            self.impairments.release(now, self.round, |Key { port, direction, .. }, link, raw, outcome| {
-                let outcome = outcome.and(if link.is_down() { Err(DropReason::LinkDown) } else { Ok(()) });
-                if direction == Direction::Inbound {
-                    return self.output.emit_impaired(port, raw, outcome);
-                }
-                let cell = self.output.cell_of(link);
-                let raw = RawFrame::Scratch(raw);
-                if let Err(reason) = outcome {
-                    delivery.refuse(port, cell, reason, raw);
-                    return Cost::READ;
-                }
-                delivery.forward_raw(port, cell, raw)
-            });
+        let mut links = LinkOutput {
+            delivery,
+            coalescer: &mut self.coalescer,
+            payload: &mut self.restored,
+            merging: None,
+        };
+
+        self.impairments
+            .release(now, self.round, |queue, link, raw, outcome| links.pass(queue, link, raw, outcome));
+        links.flush();
         self.end_burst(now);
-        readiness
+        self.impairments.schedule()
     }
 
     /// Reports that a port's device was removed, if this worker owns the port.

@@ -21,7 +21,7 @@ use super::delivery::{Delivery, Form, Inbound};
 use super::handoff::Stage;
 use super::impairments::Impairments;
 use super::port_link::PortLink;
-use super::raw_frame::{RawFrame, frame_bytes, gather};
+use super::raw_frame::{RawFrame, SPLIT_MARK, frame_bytes, gather};
 use super::tunnel_output::fit_into;
 use crate::counters::PortCell;
 use crate::vm::Burst;
@@ -192,6 +192,9 @@ impl PortInput<'_> {
         {
             let completed = self.delivery.tx.output.complete(&frame, |pieces| {
                 gather(pieces, self.restored);
+                if frame.vnet().is_gso() {
+                    self.restored[0] = SPLIT_MARK;
+                }
                 hold(self.restored);
             });
             if completed.is_ok() {

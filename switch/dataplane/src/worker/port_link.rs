@@ -37,6 +37,8 @@ pub(super) struct PortLink {
     pub(super) inbox_drops: AtomicU64,
     is_down: AtomicBool,
     complete_checksums: bool,
+    /// Whether the kernel splits GSO frames and completes their checksums on the way to the container.
+    pub(super) splits_in_kernel: AtomicBool,
 }
 
 /// One of the queues from which a port's frames are read.
@@ -83,6 +85,7 @@ impl PortLink {
             inbox_drops: AtomicU64::default(),
             is_down: AtomicBool::default(),
             complete_checksums: config.complete_checksums,
+            splits_in_kernel: AtomicBool::default(),
         };
         link.set(&config.link);
         if let Device::Vm(vm) = &link.device {
@@ -181,6 +184,18 @@ impl PortLink {
             Direction::Outbound => tap_drops + self.handoff_drops.load(Ordering::Relaxed),
             Direction::Inbound => self.inbox_drops.load(Ordering::Relaxed),
         }
+    }
+
+    /// Whether TCP segments from an impaired link may be written as one frame. `were_split` says that they were sent as one.
+    pub(super) fn accepts_merged(&self, were_split: bool) -> bool {
+        // A rate limit and an inbound impairment judge each packet. Only a TAP needs a system call for each write.
+        if !self.to_container.is_unlimited()
+            || self.uses_inbox.load(Ordering::Relaxed)
+            || !matches!(self.device, Device::Tap(_))
+        {
+            return false;
+        }
+        if self.complete_checksums { self.splits_in_kernel.load(Ordering::Relaxed) } else { were_split }
     }
 
     /// Whether frames for the port must be single packets with complete checksums.

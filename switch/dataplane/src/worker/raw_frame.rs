@@ -5,6 +5,9 @@ use std::io::IoSlice;
 use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::ring::Filled;
 
+/// The virtio-net flags of a packet that a worker has cut from a GSO frame for an impaired link.
+pub(super) const SPLIT_MARK: u8 = vnet_hdr::F_DATA_VALID;
+
 /// A frame as an I/O engine read it, including the virtio-net header.
 #[derive(Debug, Clone, Copy)]
 pub(super) enum RawFrame<'a> {

@@ -29,9 +29,19 @@ pub fn link_settings(view: View<'_>, network: &Network, container: &ContainerId)
             attachment.map_or(&[], |attachment| &attachment.impairment_rules),
         ),
         inbound_impairment: attachment.and_then(|attachment| attachment.inbound_impairment),
+        receives_impaired_packets: network.kind == NetworkKind::Wire
+            && !network.has_checksum_offload()
+            && is_other_end_impaired(view, network, container),
         is_down: attachment.is_some_and(|attachment| attachment.is_down)
             || network.kind == NetworkKind::Wire && is_cut(view, network, container),
     }
+}
+
+fn is_other_end_impaired(view: View<'_>, network: &Network, container: &ContainerId) -> bool {
+    let other_end = view.local.endpoints_in(&network.id).find(|end| end.container != *container);
+    let attachment = other_end.and_then(|end| view.local.container(&end.container)?.attachment(&network.id));
+    attachment
+        .is_some_and(|attachment| attachment.impairment.is_some() || !attachment.impairment_rules.is_empty())
 }
 
 /// Whether the other end of a wire is missing, or its link or interface is down. Like a cable, the wire then has no carrier.

@@ -32,6 +32,23 @@ pub fn prepare(
     }
 }
 
+/// Lets the kernel split the TCP segments that workers merge for a lab node, which must receive single packets. This is undone with
+/// the impairment, because it would slow down a node that has turned its offloads back on. A failure costs only speed.
+pub fn update_splitting(daemon: &Daemon, port: PortId, link: &LinkSettings) {
+    let Some(ports) = daemon.veth_port(port) else { return };
+    let set_offloads = |are_on| {
+        let result = ports.pairs().set_offloads(port, are_on);
+        result
+            .inspect_err(|error| tracing::debug!(%port, %error, "cannot change the offloads of a port"))
+            .is_ok()
+    };
+
+    let splits = link.receives_impaired_packets && ports.wires_use_driver() && set_offloads(false);
+    if daemon.dataplane.set_splits_in_kernel(port, splits) == Ok(true) && !splits {
+        set_offloads(true);
+    }
+}
+
 pub fn stats(daemon: &Daemon, port: PortId) -> Option<PortImpairmentStats> {
     daemon.dataplane.impairment_stats(port, drops(daemon.dataplane.tap_interface(port)))
 }
