@@ -160,6 +160,20 @@ impl Segmenter {
     }
 }
 
+/// Returns the sum of a GSO frame's pseudo-header without its length.
+fn pseudo_header_sum(frame: &Frame<'_>, headers: &Headers, is_tcp: bool) -> Option<Sum> {
+    if !headers.is_routed {
+        return Some(Sum::pseudo_header(headers.addresses(frame.bytes()), headers.protocol, 0));
+    }
+
+    // With a routing header, the checksum covers the final destination instead of the one in the IP header. As the kernel does,
+    // take the sum from the partial checksum, and subtract the length.
+    let transport = &frame.bytes()[headers.transport_at..];
+    let at = usize::from(if is_tcp { TCP_CHECKSUM_AT } else { UDP_CHECKSUM_AT });
+    let length = u16::try_from(transport.len()).ok()?;
+    Some(Sum::default().bytes(transport.get(at..at + 2)?).number(!length))
+}
+
 #[inline]
 fn piece(payload: &[u8], segment_bytes: usize, index: usize) -> &[u8] {
     let start = index * segment_bytes;
@@ -193,8 +207,7 @@ impl Template {
     /// Extracts the headers of a GSO frame, or returns `None` if the frame cannot be segmented.
     fn new(vxlan: &[u8; vxlan::HEADER_BYTES], frame: &Frame<'_>) -> Option<Template> {
         let bytes = frame.bytes();
-        // With a routing header, the checksum covers the final destination instead of the one in the IP header.
-        let headers = Headers::parse(bytes).filter(|headers| !headers.is_routed)?;
+        let headers = Headers::parse(bytes)?;
         let (is_tcp, transport_bytes) = match frame.vnet().gso_type {
             GSO_TCPV4 | GSO_TCPV6 => (true, tcp_header_bytes(&bytes[headers.transport_at..])?),
             GSO_UDP_L4 => (false, UDP_HEADER_BYTES),
@@ -220,8 +233,7 @@ impl Template {
         });
         // These bytes hold TCP's sequence number, or UDP's length and checksum.
         transport[4..8].fill(0);
-        let transport_sum =
-            Sum::pseudo_header(headers.addresses(bytes), headers.protocol, 0).bytes(transport);
+        let transport_sum = pseudo_header_sum(frame, &headers, is_tcp)?.bytes(transport);
         Some(Template {
             header,
             bytes: vxlan.len() + frame_headers.len(),

@@ -170,15 +170,36 @@ fn unsegmentable_frame_is_refused() {
     assert_eq!(refused(&Whole { payload: vec![0; 65_400], ..jumbo }.raw()), Ok(()));
     let long = [&[0; 12][..], &[2; 12], &[8, 6], &vec![7; 65_500]].concat();
     assert_eq!(refused(&long), Err(DropReason::TunnelTooBig));
-    // A routing header, since the checksum covers the final destination.
+}
+
+#[test]
+fn checksums_behind_a_routing_header_cover_the_final_destination() {
+    let tcp_segments = |raw: &[u8]| {
+        let mut segments = Vec::new();
+        let collect = |datagrams: &vswitch_datapath::frame::Datagrams<'_>| {
+            for datagram in datagrams.each() {
+                segments.push(
+                    datagram.iter().flat_map(|piece| piece.iter().copied()).skip(8 + 62).collect::<Vec<u8>>(),
+                );
+            }
+        };
+        Segmenter::default()
+            .encapsulate(vswitch_proto::id::Vni::new(1).unwrap(), &Frame::parse(raw).unwrap(), collect)
+            .unwrap();
+        segments
+    };
+
     let mut routed = Whole { is_ipv6: true, ..Whole::tcp(5000) }.raw();
     routed[12 + 20] = 43;
     let header = [6, 0, 0, 1, 0, 0, 0, 0];
     routed.splice(12 + 54..12 + 54, header);
     routed[6] = 62;
-    assert_eq!(refused(&routed), Err(DropReason::TunnelUnsegmentable));
-    routed[12 + 20] = 60;
-    assert_eq!(refused(&routed), Ok(()), "destination options are copied to each segment");
+    let mut with_options = routed.clone();
+    with_options[12 + 20] = 60;
+
+    // The IP header names the next hop.
+    routed[12 + 53] ^= 0x55;
+    assert_eq!(tcp_segments(&routed), tcp_segments(&with_options));
 }
 
 proptest! {
