@@ -32,7 +32,7 @@ pub use impairment::{
     independent_seed, milliframes, share_ppm, time_us,
 };
 pub use impairment_files::{FileError, IMPAIRMENT_FILE_BYTES_MAX, Schedule, ScheduledSettings, Trace};
-pub use impairment_rules::{Destination, ImpairmentRule, RuleError, list_destinations};
+pub use impairment_rules::{Destination, ImpairmentRule, RULES_MAX, RuleError, list_destinations};
 pub use log::LogLimits;
 pub use options::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, ISOLATE_OPTION, RATE_OPTION, ROUTE_OPTION};
 pub use owner::{Orchestrator, OwnedChange, Owner, Runtime};
@@ -388,6 +388,12 @@ pub struct NetnsIdentity {
     /// Unique number that the kernel assigns (SO_NETNS_COOKIE); absent before Linux 5.14.
     pub cookie: Option<u64>,
 }
+
+/// The label of a lab node's container, whose value is the node's name.
+pub const LAB_NODE_LABEL: &str = "lab.node";
+
+/// Suffix of the name of a lab node's container until the node is ready.
+pub const LAB_STARTING_SUFFIX: &str = ".new";
 
 /// Requested connection of a container to a network; kept for the container's next start.
 #[derive(Debug, Clone, PartialEq, Eq)]

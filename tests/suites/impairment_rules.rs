@@ -6,6 +6,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use vswitch_proto::api::Impaired;
+use vswitch_proto::command::independent_seed;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::impairment::{Mesh, assert_partitions};
@@ -147,9 +148,16 @@ fn a_bad_rule_changes_nothing() {
         assert_eq!(rows(&lab).len(), 64, "{line}");
     }
 
-    lab.ok(&words("impair set a:eth0 --to c --delay 1ms"));
-    for line in ["impair set a:eth0 --loss 100% --to 10.5.0.0/24", "impair set a:eth0 --loss 100%"] {
-        assert_says(&lab.ctl(&words(line)).stderr, &["warning: a:eth0: packets to c still pass"]);
+    for (flags, warning) in [
+        ("--to c,192.0.2.1 --delay 1ms", ""),
+        ("--to b --delay 0ms", "zeros only remove a rule"),
+        ("--to 10.5.0.0/24 --loss 100%", "the partition does not apply to c, because"),
+        ("--to c --loss 100%", ""),
+        ("--loss 100%", "the partition does not apply to 192.0.2.1, because"),
+        ("--to b,c --delay 1ms", "the partition does not apply to b,c, because"),
+    ] {
+        let stderr = lab.ctl(&words(&format!("impair set a:eth0 {flags}"))).stderr;
+        assert!(stderr.contains(warning) && stderr.is_empty() == warning.is_empty(), "{flags}: {stderr}");
     }
 }
 
@@ -181,7 +189,21 @@ fn a_topology_file_has_rules_and_keeps_those_of_the_user() {
     lab.ok(&words("impair set a:eth1 --to 192.0.2.1 --delay 4ms"));
     let own = "eth0 [clab-x-b] delay 3ms\neth1 [192.0.2.1] delay 4ms\n";
     assert_eq!(up("{to: 10.0.0.3, delay: 5ms}"), format!("{own}eth1 [10.0.0.3] delay 5ms\n"));
+    lab.ok(&words("impair set a:eth1 --to 10.0.0.3 --loss 100% --seed 1"));
+    assert_eq!(
+        up("{to: 10.0.0.3, delay: 6ms}"),
+        format!("{own}eth1 [10.0.0.3] delay 6ms\neth1 [10.0.0.3] loss 100%, seed 1\n")
+    );
+    lab.ok(&words("impair rm a:eth1 --to 10.0.0.3"));
     assert_eq!(up(""), own);
+    assert_says(
+        &up("{seed: 7, rules: [{to: 10.0.0.3, loss: 1}]}"),
+        &[&format!("seed {}", independent_seed(7, 2))],
+    );
+
+    // A node has this name while it starts.
+    lab.ok(&words("rename clab-x-b clab-x-b.new"));
+    assert_says(&lab.ok(&words("trace clab-x-a clab-x-b.new")), &["impaired by the rule to clab-x-b"]);
 
     write("{to: b, delay: 5ms}");
     assert_says(

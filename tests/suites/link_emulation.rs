@@ -334,6 +334,10 @@ fn several_interfaces_share_a_start_but_not_their_losses() {
     assert_eq!(lab.ctl(&["lab", "up", FILE]).code, 0);
     check(&lab);
 
+    lab.ok(&["rm", "-f", "clab-x-a"]);
+    assert_eq!(lab.ctl(&["lab", "up", FILE]).code, 0);
+    check(&lab);
+
     lab.ok(&["impair", "set", "a:eth1", "b:eth1", "--loss=20%", "--seed=7", "--trace=/tmp/trace"]);
     check(&lab);
 }

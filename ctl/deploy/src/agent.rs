@@ -260,8 +260,10 @@ impl Agent {
                 return self.discover(lab.as_ref(), &first).await.map(Response::State);
             }
             Request::RestartSchedules { links, start_ms } => {
-                if let Some(creator) = &self.creator {
-                    creator.restart_schedules(&links, crate::impairments::on_this_clock(start_ms)).await?;
+                if let (Some(creator), Some(remover)) = (&self.creator, &self.remover) {
+                    creator
+                        .restart_schedules(&links, crate::impairments::on_this_clock(start_ms), remover)
+                        .await?;
                 }
             }
             Request::Watch => {

@@ -504,13 +504,23 @@ impl Creator {
         })
     }
 
+    /// Returns an end of a link with the rules of the topology file, and then the user's partitions, which those would replace.
+    fn impaired_end(&self, node: &str, network: &Name, remover: &Remover) -> vswitch_lab::End {
+        let mut end = self.lab.networks[network].ends[node].clone();
+        let found = remover.status(node).and_then(|status| status.rules.get(network)).into_iter().flatten();
+        end.rules.extend(
+            found.filter(|rule| rule.impairment.is_partition() && !is_of_lab(&rule.impairment)).cloned(),
+        );
+        end
+    }
+
     async fn impair(&self, node: &Node, networks: &[Name], remover: &Remover) -> Result<(), Failure> {
         let container = self.name_in_daemon(node).await?;
         let status = remover.status(&node.name);
 
         for network in networks {
             // Settings that impair nothing remove those of an earlier `lab up`. The user's own stay.
-            let mut end = self.lab.networks[network].ends[&node.name].clone();
+            let mut end = self.impaired_end(&node.name, network, remover);
             if status.and_then(|status| status.impairments.get(network)).is_some_and(is_of_lab) {
                 end.netem.get_or_insert_default();
             }
@@ -531,12 +541,20 @@ impl Creator {
     }
 
     /// Starts the schedules and traces of these links over, all at the same time. Each link is given by its node and its network.
-    pub async fn restart_schedules(&self, links: &[(String, Name)], start_ms: u64) -> Result<(), Failure> {
+    pub async fn restart_schedules(
+        &self,
+        links: &[(String, Name)],
+        start_ms: u64,
+        remover: &Remover,
+    ) -> Result<(), Failure> {
         for (node, network) in links {
             let container = self.name_in_daemon(&self.lab.nodes[node]).await?;
-            for call in
-                impairments::set_end(&container, network, &self.lab.networks[network].ends[node], start_ms)
-            {
+            for call in impairments::set_end(
+                &container,
+                network,
+                &self.impaired_end(node, network, remover),
+                start_ms,
+            ) {
                 match self.client.perform(call).await {
                     // The node has already exited.
                     Err(failure) if failure.is_not_found() => {}

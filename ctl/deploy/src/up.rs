@@ -258,37 +258,44 @@ impl Up {
         there.map(|(_, end)| end)
     }
 
-    /// Gives the schedules and traces that the plans have set a common start, now that all nodes are up.
+    /// If the plans have set a schedule or a trace, gives all of them a common start, now that all nodes are up.
     async fn restart_schedules(
         &self,
         coordinator: &mut Coordinator,
         plans: &Hosts<Plan>,
     ) -> Result<(), Failure> {
+        let has_file = |end: &End| end.impairments().any(Impairment::has_file);
+        let sets_file = |step: &Step| match step {
+            Step::Impair(node, networks) => {
+                networks.iter().any(|name| has_file(&self.lab.networks[name].ends[node]))
+            }
+            _ => false,
+        };
+        if !plans.values().flatten().flatten().any(sets_file) {
+            return Ok(());
+        }
+
+        let mut by_host = Hosts::<Vec<_>>::new();
+        for (name, network) in &self.lab.networks {
+            for (node, _) in network.ends.iter().filter(|(_, end)| has_file(end)) {
+                by_host
+                    .entry(self.lab.nodes[node].host.clone())
+                    .or_default()
+                    .push((node.clone(), name.clone()));
+            }
+        }
+
         let older = coordinator.older(&self.here.hello, RULES_REVISION);
         let start_ms = crate::impairments::now_ms();
-
         let mut requests = Hosts::new();
-        for (host, plan) in plans {
-            let mut links = Vec::new();
-            for step in plan.iter().flatten() {
-                if let Step::Impair(node, networks) = step {
-                    links.extend(networks.iter().map(|network| (node.clone(), network.clone())));
-                }
-            }
-            links.retain(|(node, network)| {
-                self.lab.networks[network].ends[node].impairments().any(Impairment::has_file)
-            });
-
-            if links.is_empty() {
-                continue;
-            }
+        for (host, links) in by_host {
             if let Some(host) = host.as_ref().filter(|host| older.contains(host)) {
                 warn(format_args!(
-                    "host {host} has an older vswitchctl, so its schedules and traces have started early"
+                    "host {host} has an older vswitchctl, so its schedules and traces have started early, and a rate of zero means no limit"
                 ));
                 continue;
             }
-            requests.insert(host.clone(), (Request::RestartSchedules { links, start_ms }, Vec::new()));
+            requests.insert(host, (Request::RestartSchedules { links, start_ms }, Vec::new()));
         }
         coordinator.ask(requests, &never()).await
     }

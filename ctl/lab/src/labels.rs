@@ -4,7 +4,7 @@
 pub const LAB: &str = "lab";
 
 /// Label that holds the node's name in the topology file.
-pub const NODE: &str = "lab.node";
+pub const NODE: &str = vswitch_proto::command::LAB_NODE_LABEL;
 
 pub const KIND: &str = "lab.kind";
 

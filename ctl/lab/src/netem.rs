@@ -234,7 +234,7 @@ pub fn read(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Option<Netem>, Pr
     let rules = take(&mut entries, "rules");
 
     let mut netem = Netem::default();
-    netem.add(place, entries, warnings)?;
+    let seed = netem.add(place, entries, warnings)?;
     for rule in rules.map_or(Ok(Vec::new()), |rules| rules.into_list("rules of netem"))? {
         let place = rule.place;
         let entries = rule.into_map("a rule of netem")?;
@@ -242,6 +242,14 @@ pub fn read(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Option<Netem>, Pr
             return Err(Problem::at(place, "a rule of netem needs destinations, such as to: 10.0.3.0/24"));
         }
         netem.add(place, entries, warnings)?;
+    }
+
+    // The indexes 0 and 1 belong to the two ends of the link.
+    for (index, rule) in (2..).zip(&mut netem.rules) {
+        if seed != 0 && !rule.impairment.has_topology_seed {
+            rule.impairment.seed = independent_seed(seed, index);
+            rule.impairment.has_topology_seed = true;
+        }
     }
 
     if netem.impairment.is_none() && netem.rules.is_empty() {
@@ -256,19 +264,28 @@ fn take(entries: &mut Vec<Entry>, key: &str) -> Option<Yaml> {
 }
 
 impl Netem {
-    /// Reads one map of settings, which is a rule if it has destinations.
+    /// Reads one map of settings, which is a rule if it has destinations. Returns its seed, or 0.
     fn add(
         &mut self,
         place: Place,
         mut entries: Vec<Entry>,
         warnings: &mut Vec<Problem>,
-    ) -> Result<(), Problem> {
+    ) -> Result<u64, Problem> {
         let to = take(&mut entries, "to").map(read_destinations).transpose()?;
-        let Some((impairment, files)) = read_settings(place, entries, warnings)? else { return Ok(()) };
+        let (impairment, files) = read_settings(entries, warnings)?;
+        if impairment.check() == Err(ImpairmentError::Nothing) {
+            if to.is_some() {
+                let message = "a rule that impairs nothing is ignored; to exempt its destinations, give it a delay of 1us";
+                warnings.push(Problem::at(place, message));
+            }
+            return Ok(impairment.seed);
+        }
+        impairment.check().map_err(|mistake| Problem::at(place, format!("netem: {mistake}")))?;
+
         let Some(to) = to else {
             self.impairment = Some(impairment);
             self.files.insert(Vec::new(), files);
-            return Ok(());
+            return Ok(impairment.seed);
         };
 
         let rule = ImpairmentRule::new(to, impairment);
@@ -278,7 +295,7 @@ impl Netem {
         if self.files.insert(rule.to, files).is_some() {
             return Err(Problem::at(place, "netem has two rules with the same destinations; combine them"));
         }
-        Ok(())
+        Ok(impairment.seed)
     }
 }
 
@@ -303,12 +320,10 @@ fn read_destinations(yaml: Yaml) -> Result<Vec<Destination>, Problem> {
     Ok(destinations)
 }
 
-/// Returns `None` if the settings impair nothing.
 fn read_settings(
-    start: Place,
     entries: Vec<Entry>,
     warnings: &mut Vec<Problem>,
-) -> Result<Option<(Impairment, NetemFiles)>, Problem> {
+) -> Result<(Impairment, NetemFiles), Problem> {
     let mut netem = Impairment::default();
     let mut files = NetemFiles::default();
     let (mut codel, mut target_us, mut interval_us) = (None, None, None);
@@ -343,9 +358,5 @@ fn read_settings(
     if codel.unwrap_or(target_us.or(interval_us).is_some()) {
         netem.use_codel(target_us, interval_us);
     }
-    if netem.check() == Err(ImpairmentError::Nothing) {
-        return Ok(None);
-    }
-    netem.check().map_err(|mistake| Problem::at(start, format!("netem: {mistake}")))?;
-    Ok(Some((netem, files)))
+    Ok((netem, files))
 }

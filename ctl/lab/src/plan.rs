@@ -21,7 +21,7 @@ use crate::startup::Moment;
 use crate::topology::Lab;
 
 /// Suffix of a node's container name in `vswitchd` until the node is ready.
-pub const STARTING_SUFFIX: &str = ".new";
+pub const STARTING_SUFFIX: &str = vswitch_proto::command::LAB_STARTING_SUFFIX;
 
 /// The nodes and networks of a lab that currently exist on one host.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]

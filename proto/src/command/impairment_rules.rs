@@ -13,7 +13,7 @@ use super::{Impairment, ImpairmentError};
 use crate::id::Name;
 
 /// Maximum number of rules of an interface.
-const RULES_MAX: usize = 64;
+pub const RULES_MAX: usize = 64;
 
 /// Maximum number of destinations in all rules of an interface.
 const DESTINATIONS_MAX: usize = 1024;

@@ -7,7 +7,9 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
 use vswitch_datapath::link::ResolvedRule;
-use vswitch_proto::command::{Addresses, ContainerKind, Destination, ImpairmentRule};
+use vswitch_proto::command::{
+    Addresses, Attachment, ContainerKind, Destination, ImpairmentRule, LAB_NODE_LABEL, LAB_STARTING_SUFFIX,
+};
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
 use crate::{Container, State, View};
@@ -73,13 +75,22 @@ fn has_runtime(container: &Container) -> bool {
     }
 }
 
+/// Returns a container's name without the suffix of a lab node that is starting, so that a partition holds during that time.
+fn name_in_rules(container: &Container) -> &str {
+    match container.name.as_str().strip_suffix(LAB_STARTING_SUFFIX) {
+        Some(name) if container.labels().contains_key(LAB_NODE_LABEL) => name,
+        _ => container.name.as_str(),
+    }
+}
+
 /// Returns the current addresses of the containers that the rules name, on this node and on others. A container without addresses
 /// is left out.
 pub fn addresses_by_name<'a>(
     view: View<'a>,
-    rules: &[ImpairmentRule],
+    rules: &'a [ImpairmentRule],
 ) -> BTreeMap<&'a Name, BTreeSet<IpNet>> {
-    let names: BTreeSet<&Name> = rules.iter().flat_map(ImpairmentRule::names).collect();
+    let names: BTreeMap<&str, &Name> =
+        rules.iter().flat_map(ImpairmentRule::names).map(|name| (name.as_str(), name)).collect();
     let mut found: BTreeMap<&Name, BTreeSet<IpNet>> = BTreeMap::new();
     if names.is_empty() {
         return found;
@@ -91,15 +102,16 @@ pub fn addresses_by_name<'a>(
             found.entry(name).or_default().extend(all.map(IpNet::from));
         }
     };
-    for container in view.local.containers().filter(|container| names.contains(&container.name)) {
+    for container in view.local.containers() {
+        let Some(name) = names.get(name_in_rules(container)) else { continue };
         for interface in
             view.local.endpoints_of(&container.id).filter_map(|endpoint| endpoint.interface.as_ref())
         {
-            add(&container.name, interface.granted());
+            add(name, interface.granted());
         }
     }
     for lease in view.shared.leases() {
-        if lease.node != view.me && names.contains(&lease.container_name) {
+        if lease.node != view.me && names.contains_key(lease.container_name.as_str()) {
             add(&lease.container_name, lease.addresses);
         }
     }
@@ -124,11 +136,35 @@ pub fn resolve(view: View<'_>, rules: &[ImpairmentRule]) -> Vec<ResolvedRule> {
     resolved
 }
 
+/// Returns the destinations that lie within one of an interface's partitions, but follow a rule that lets packets pass.
+pub fn partition_exceptions(view: View<'_>, link: &Attachment) -> BTreeSet<Destination> {
+    let mut blocked = BTreeSet::new();
+    let mut passing = BTreeSet::new();
+    for ResolvedRule { rule, prefixes } in resolve(view, &link.impairment_rules) {
+        if rule.impairment.is_partition() {
+            passing.retain(|prefix| !prefixes.contains(prefix));
+            blocked.extend(prefixes);
+        } else {
+            passing.extend(prefixes);
+        }
+    }
+    if !link.impairment.is_some_and(|own| own.is_partition()) {
+        passing.retain(|prefix: &IpNet| blocked.iter().any(|outer| outer.contains(prefix)));
+    }
+
+    let addresses = addresses_by_name(view, &link.impairment_rules);
+    let passes = |destination: &&Destination| match destination {
+        Destination::Prefix(prefix) => passing.contains(prefix),
+        Destination::Container(name) => addresses.get(name).is_some_and(|own| !own.is_disjoint(&passing)),
+    };
+    link.impairment_rules.iter().flat_map(|rule| &rule.to).filter(passes).cloned().collect()
+}
+
 /// Returns the containers with a rule that names a container whose addresses may have changed.
 pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<ContainerId> {
     let mut names = BTreeSet::new();
     for change in new.local.changed_containers(old.local) {
-        let [before, after] = [change.before, change.after].map(|container| Some(&container?.name));
+        let [before, after] = [change.before, change.after].map(|container| container.map(name_in_rules));
         if before != after {
             names.extend(before.into_iter().chain(after));
         }
@@ -136,10 +172,11 @@ pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<Container
     for change in new.local.changed_endpoints(old.local) {
         let container =
             change.after.or(change.before).and_then(|endpoint| new.local.container(&endpoint.container));
-        names.extend(container.map(|container| &container.name));
+        names.extend(container.map(name_in_rules));
     }
     for change in new.shared.changed_leases(old.shared) {
-        names.extend(change.before.into_iter().chain(change.after).map(|lease| &lease.container_name));
+        names
+            .extend(change.before.into_iter().chain(change.after).map(|lease| lease.container_name.as_str()));
     }
     if names.is_empty() {
         return Vec::new();
@@ -147,7 +184,7 @@ pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<Container
 
     let is_affected = |container: &&Container| {
         let rules = container.attachments.iter().flat_map(|attachment| &attachment.impairment_rules);
-        rules.flat_map(ImpairmentRule::names).any(|name| names.contains(name))
+        rules.flat_map(ImpairmentRule::names).any(|name| names.contains(name.as_str()))
     };
     new.local.containers().filter(is_affected).map(|container| container.id).collect()
 }

@@ -3,8 +3,8 @@
 use vswitch_datapath::link::Emulation;
 use vswitch_proto::api::{Error, ErrorKind, Warned};
 use vswitch_proto::command::{
-    Attachment, Command, Destination, Direction, Impairment, ImpairmentError, ImpairmentRule,
-    list_destinations,
+    Attachment, Command, Destination, Direction, Impairment, ImpairmentError, ImpairmentRule, RULES_MAX,
+    RuleError, list_destinations,
 };
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 use vswitch_state::{View, impairment_rules};
@@ -30,9 +30,9 @@ pub async fn set(
 
     let link = attachment(change.control, container, link_name)?;
     let mut warnings = limit_warnings(change.control, &link, loaded.as_slice());
-    if asked.is_partition() && direction == Direction::Outbound {
-        let exception = link.impairment_rules.iter().find(|rule| !rule.impairment.is_partition());
-        warnings.extend(exception.map(exception_warning));
+    if direction == Direction::Outbound {
+        let after = Attachment { impairment, ..link.clone() };
+        warnings.extend(partition_warning(change.control.snapshot().view(), &link, &after));
     }
 
     change_link(change, container, link_name, move |container, network, before| {
@@ -76,8 +76,13 @@ pub async fn set_rules(
     check_outbound(link_name)?;
     let control = change.control;
     let link = attachment(control, container, link_name)?;
-    // Check the limits before any file is loaded.
-    add_rules(&Attachment::to(link.network, link.scope), &asked)?;
+
+    // Check this before any file is loaded. One request may remove all rules and add as many.
+    let removals =
+        asked.iter().filter(|rule| rule.impairment.check() == Err(ImpairmentError::Nothing)).count();
+    if removals > RULES_MAX || asked.len() - removals > RULES_MAX {
+        return Err(error(ErrorKind::Invalid, RuleError::TooManyRules.to_string()));
+    }
 
     let mut new = Vec::new();
     let mut loaded = Vec::new();
@@ -93,8 +98,11 @@ pub async fn set_rules(
     }
 
     let mut warnings = limit_warnings(control, &link, &loaded);
-    let rules = add_rules(&link, &new)?;
-    warnings.extend(partition_warning(control.snapshot().view(), &rules, &new));
+    let after = Attachment { impairment_rules: add_rules(&link, &new)?, ..link.clone() };
+    warnings.extend(partition_warning(control.snapshot().view(), &link, &after));
+    if after == link && removals > 0 && (link.impairment.is_some() || !link.impairment_rules.is_empty()) {
+        warnings.push("zeros only remove a rule; to exempt destinations from another impairment, give them a delay of 1us".into());
+    }
 
     if !is_dry_run {
         change_link(change, container, link_name, move |container, _, before| {
@@ -249,31 +257,19 @@ fn limit_warnings(control: &Control, link: &Attachment, emulations: &[Emulation]
     emulations.iter().filter_map(|emulation| limit_warning(emulation, mtu)).collect()
 }
 
-/// Returns a warning if a more specific rule lets packets through a new partition.
-fn partition_warning(view: View<'_>, rules: &[ImpairmentRule], new: &[ImpairmentRule]) -> Option<String> {
-    let (partitions, others): (Vec<_>, Vec<_>) = impairment_rules::resolve(view, rules)
-        .into_iter()
-        .partition(|resolved| resolved.rule.impairment.is_partition());
-    let blocked: Vec<_> = partitions
-        .into_iter()
-        .filter(|resolved| new.contains(&resolved.rule))
-        .flat_map(|resolved| resolved.prefixes)
-        .collect();
+/// Returns a warning if a change lets further destinations through one of the interface's partitions.
+fn partition_warning(view: View<'_>, before: &Attachment, after: &Attachment) -> Option<String> {
+    let known = impairment_rules::partition_exceptions(view, before);
+    let new: Vec<Destination> =
+        impairment_rules::partition_exceptions(view, after).difference(&known).cloned().collect();
+    if new.is_empty() {
+        return None;
+    }
 
-    let exception = others.iter().find(|other| {
-        other
-            .prefixes
-            .iter()
-            .any(|prefix| !blocked.contains(prefix) && blocked.iter().any(|outer| outer.contains(prefix)))
-    });
-    exception.map(|resolved| exception_warning(&resolved.rule))
-}
-
-fn exception_warning(rule: &ImpairmentRule) -> String {
-    let to = list_destinations(&rule.to);
-    format!(
-        "packets to {to} still pass, because they have a more specific rule; repeat the command with --to {to}"
-    )
+    let to = list_destinations(&new);
+    Some(format!(
+        "the partition does not apply to {to}, because a more specific or newer rule does; to extend it, set --to {to} --loss 100%"
+    ))
 }
 
 fn warned(container: &str, place: &str, warnings: &[String]) -> Warned {

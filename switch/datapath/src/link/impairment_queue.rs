@@ -50,7 +50,8 @@ const CODEL_FRAMES_MIN: usize = 1000;
 /// Delay caused by the caller from which a frame counts as late.
 const LATE: Duration = Duration::from_millis(2);
 
-/// Time for which a link must be empty for that to count as a pause in the traffic, which is left out of the measured rate.
+/// Time for which a link must be empty and be offered nothing, for that
+/// to count as a pause in the traffic, which is left out of the measured rate.
 const PAUSE: Duration = Duration::from_millis(500);
 
 /// Number of frames for which an empty link keeps memory in each stage.
@@ -167,6 +168,7 @@ pub struct ImpairmentQueue {
     released_at: Instant,
     /// Whether the traffic has had a [pause](PAUSE) since then.
     has_paused: bool,
+    offered_at: Instant,
     /// Time since which the interface has had frames that the caller has not read.
     behind_since: Option<Instant>,
 }
@@ -192,6 +194,7 @@ impl ImpairmentQueue {
             due: VecDeque::new(),
             released_at: now,
             has_paused: false,
+            offered_at: now,
             behind_since: None,
         };
         queue.update_settings(now);
@@ -250,6 +253,9 @@ impl ImpairmentQueue {
     pub fn take(&mut self, raw: &[u8], now: Instant, memory: &mut FrameMemory) -> Result<(), DropReason> {
         let chance = Chance::of_frame(self.emulation.impairment.seed, self.stats.frames);
         self.advance(now);
+        let last_active = std::mem::replace(&mut self.offered_at, now).max(self.released_at);
+        self.has_paused |= self.store.is_empty() && now >= last_active + PAUSE;
+
         self.stats.frames += 1;
         self.was_last_lost = chance.is_lost(&self.settings, self.was_last_lost);
         if self.was_last_lost {
@@ -272,7 +278,6 @@ impl ImpairmentQueue {
         now: Instant,
         memory: &mut FrameMemory,
     ) -> Result<(), DropReason> {
-        self.has_paused |= self.store.is_empty() && now >= self.released_at + PAUSE;
         let has_room = self.has_room(raw.len().saturating_sub(vnet_hdr::HEADER_BYTES) as u64);
         let slot = if has_room { self.store.add(raw, memory) } else { None };
         let Some(slot) = slot else {
