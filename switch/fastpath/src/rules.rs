@@ -34,6 +34,7 @@ use crate::chains::{TABLE, ingress_chain};
 use crate::layout::{EndpointKey, wire_key};
 use crate::{Counts, PortEntry, PortInterfaces};
 
+use conditions::Target;
 pub use diverted::DivertedPorts;
 
 mod conditions;
@@ -159,11 +160,20 @@ impl Rules {
         if let Some(entry) = port.fast_entry() {
             let sent = sent(id);
             transaction.create_counter(&sent);
-            let mut insert = |start: &[Expression<'_>]| {
-                transaction.insert_rule(&chains[0], &[start, &delivery(&sent)].concat());
+            let to_receiver = delivery(&sent);
+            let to_worker = [Expression::Immediate(&targets[0]), Expression::Duplicate, Expression::Drop];
+            let mut insert = |start: &[Expression<'_>], target| {
+                let end: &[Expression<'_>] = match target {
+                    Target::Receiver => &to_receiver,
+                    Target::Worker => &to_worker,
+                };
+                transaction.insert_rule(&chains[0], &[start, end].concat());
             };
             match entry.other_end {
-                Some(_) => insert(&[Expression::Key(wire_key(entry.port.vni.get(), id).as_bytes())]),
+                Some(_) => insert(
+                    &[Expression::Key(wire_key(entry.port.vni.get(), id).as_bytes())],
+                    Target::Receiver,
+                ),
                 None => conditions::for_each(&entry.port, insert),
             }
         }

@@ -39,6 +39,16 @@ const IPV6_PAYLOAD_AT: u32 = 40;
 const IPV4_ZERO_OFFSETS: [&[u8]; 8] =
     [&[0, 0], &[0x20, 0], &[0x40, 0], &[0x60, 0], &[0x80, 0], &[0xa0, 0], &[0xc0, 0], &[0xe0, 0]];
 
+/// Matches a TCP segment with the Don't Fragment flag.
+const WHOLE_IPV4_TCP: [Expression<'_>; 6] = [
+    Load(IPV4_PROTOCOL),
+    Equal(&[PROTOCOL_TCP]),
+    Load(IPV4_FLAGS_AND_OFFSET),
+    Equal(&[0x40, 0]),
+    Load(ETHERTYPE),
+    Equal(IPV4),
+];
+
 /// The IPv6 fragment header (RFC 8200 section 4.5).
 const FRAGMENT: u8 = 44;
 const FRAGMENT_NEXT_HEADER: Field = network(IPV6_PAYLOAD_AT, 1);
@@ -62,9 +72,16 @@ const fn network(offset: u32, bytes: u32) -> Field {
     Field { header: Header::Network, offset, bytes }
 }
 
-/// Calls `insert` with the start of each rule for a port's frames, which ends with the receiver's key. The rule for the most common
-/// frames comes last, and each rule starts with the cheapest way to tell that it does not apply.
-pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>])) {
+/// Where a rule sends the frames that meet its conditions.
+pub(super) enum Target {
+    /// The conditions end with the receiver's key.
+    Receiver,
+    Worker,
+}
+
+/// Calls `insert` with the start of each rule for a port's frames. The rule for the most common frames comes last, and each rule
+/// starts with the cheapest way to tell that it does not apply.
+pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>], Target)) {
     let vni = port.vni.get().to_ne_bytes();
     let own_ipv4 = port.ipv4.map_or([0; 4], |ip| ip.octets());
     let own_ipv6 = port.ipv6.map_or([0; 16], |ip| ip.octets());
@@ -91,7 +108,7 @@ pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>])) {
         Greater(&IP_PACKET_BYTES_MAX),
     ];
     let fragment = ipv6(&[FRAGMENT]);
-    let protocols = [
+    let rare = [
         vec![none_of(ETHERTYPE, INSPECTED_ETHERTYPES)],
         vec![vec![Load(IPV4_PROTOCOL), NotEqual(&[PROTOCOL_UDP]), NotEqual(&[PROTOCOL_TCP])], ipv4.clone()],
         vec![later_ipv4_fragment(), ipv4.clone()],
@@ -103,6 +120,8 @@ pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>])) {
         vec![fragment, first_fragment(&[PROTOCOL_UDP]), not_to_port(FRAGMENT_DATA_AT, &DHCPV6_CLIENT_PORT)],
         vec![ipv6(&[ICMPV6]), none_of(network(IPV6_PAYLOAD_AT, 1), NEIGHBOR_DISCOVERY)],
         vec![ipv6(&[HOP_BY_HOP]), is_big_tcp, not_diverted(IPV6_PAYLOAD_AT + JUMBO_HEADER_BYTES)],
+    ];
+    let common = [
         vec![ipv6(&[PROTOCOL_UDP]), not_to_port(IPV6_PAYLOAD_AT, &DHCPV6_CLIENT_PORT)],
         vec![
             vec![Load(IPV4_PROTOCOL), Equal(&[PROTOCOL_UDP])],
@@ -115,8 +134,16 @@ pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>])) {
 
     let mut end = vec![Load(SOURCE_MAC), Equal(&port.mac.0), Load(DESTINATION_MAC), NotEqual(&port.mac.0)];
     end.extend([Key(&vni), KeyField(DESTINATION_MAC)]);
-    for protocol in protocols {
-        insert(&[protocol.concat(), end.clone()].concat());
+    for protocol in rare {
+        insert(&[protocol.concat(), end.clone()].concat(), Target::Receiver);
+    }
+
+    // Whole TCP segments that the common rules have left, such as those for the gateway, match none of the rare ones.
+    insert(&[Load(IPV6_NEXT_HEADER), Equal(&[PROTOCOL_TCP]), Load(ETHERTYPE), Equal(IPV6)], Target::Worker);
+    insert(&WHOLE_IPV4_TCP, Target::Worker);
+
+    for protocol in common {
+        insert(&[protocol.concat(), end.clone()].concat(), Target::Receiver);
     }
 }
 
