@@ -4,7 +4,7 @@
 use std::collections::VecDeque;
 use std::io::IoSlice;
 use std::sync::Mutex;
-use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 
 use vswitch_proto::id::PortId;
 use vswitch_sys::lock;
@@ -19,6 +19,8 @@ pub(super) struct Inbox {
     frames: Mutex<Frames>,
     has_frames: AtomicBool,
     announced: Mutex<VecDeque<PortId>>,
+    /// The length of `announced`, which the worker checks in every round.
+    announced_count: AtomicUsize,
     wake: Wake,
 }
 
@@ -35,6 +37,7 @@ impl Inbox {
             frames: Mutex::default(),
             has_frames: AtomicBool::new(false),
             announced: Mutex::default(),
+            announced_count: AtomicUsize::new(0),
             wake,
         }
     }
@@ -42,15 +45,18 @@ impl Inbox {
     /// Makes the worker serve a port's handoff in its next round.
     pub(super) fn announce(&self, port: PortId) {
         lock(&self.announced).push_back(port);
+        self.announced_count.fetch_add(1, Ordering::Release);
         let _ = self.wake.write(1);
     }
 
     pub(super) fn announced_count(&self) -> usize {
-        lock(&self.announced).len()
+        self.announced_count.load(Ordering::Acquire)
     }
 
     pub(super) fn next_announced(&self) -> Option<PortId> {
-        lock(&self.announced).pop_front()
+        let port = lock(&self.announced).pop_front()?;
+        self.announced_count.fetch_sub(1, Ordering::Relaxed);
+        Some(port)
     }
 
     /// Adds a frame that is gathered from `pieces`. Returns false if the inbox is full.

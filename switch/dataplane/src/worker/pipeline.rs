@@ -177,9 +177,10 @@ impl Pipeline {
         };
         admission.weigh(self.batch.messages(), self.batch.buffer(), fill);
         tunnel::take_marks(&mut self.batch, encapsulation);
+        let now = Instant::now();
         let input = TunnelInput {
             delivery: Delivery {
-                tx: TxContext { tables: self.tables.load(), output: &self.output, now: Instant::now() },
+                tx: TxContext { tables: self.tables.load(), output: &self.output, now },
                 forwarder: &mut self.forwarder,
                 reply: &mut self.reply,
                 gateway: &mut self.gateway,
@@ -196,7 +197,7 @@ impl Pipeline {
             self.output.cells().tunnel.add(TunnelCounter::RxDeferred, 1);
         }
         // Replies from containers on other hosts may still be waiting in the NAT gateway's send batch.
-        self.end_burst(Instant::now());
+        self.end_burst(now);
         // A partial batch means that the socket is empty. Later datagrams will trigger a new event.
         Readiness::Drained.or_ready_if(is_full)
     }

@@ -207,34 +207,37 @@ impl UringEngine {
         let now = Instant::now();
         let mut round = RoundResult::default();
         let mut rearmed = Ok(());
-        loop {
-            let mut completions = std::iter::from_fn(|| ring.next()).fuse();
-            let batch: [_; PREFETCHED] = std::array::from_fn(|_| completions.next());
-            pipeline.prefetch(batch.iter().flatten().filter_map(frame_of));
-            let is_last = batch[PREFETCHED - 1].is_none();
-            for completion in batch.into_iter().flatten() {
-                match completion {
-                    Completion::Read { key, result, more } => {
-                        round.has_moved = true;
-                        sources.take(ring, PortId(key), result, more, pipeline, now);
-                    }
-                    Completion::Written { key, result } => pipeline.output.written(PortId(key), result),
-                    Completion::Polled { key: WAKE, more } => {
-                        round.is_woken = true;
-                        // Every write to the eventfd triggers an event, so its value does not matter.
-                        let _ = wake.read();
-                        if !more {
-                            rearmed = ring.poll(wake_fd, WAKE);
-                        }
-                    }
-                    Completion::Polled { key, more } => sources.handle_poll(Polled::from_key(key), more),
-                    Completion::Cancelled => {}
+        let mut handle = |pipeline: &mut Pipeline, completion| match completion {
+            Completion::Read { key, result, more } => {
+                round.has_moved = true;
+                sources.take(ring, PortId(key), result, more, pipeline, now);
+            }
+            Completion::Written { key, result } => pipeline.output.written(PortId(key), result),
+            Completion::Polled { key: WAKE, more } => {
+                round.is_woken = true;
+                // Every write to the eventfd triggers an event, so its value does not matter.
+                let _ = wake.read();
+                if !more {
+                    rearmed = ring.poll(wake_fd, WAKE);
                 }
             }
-            if is_last {
-                break;
+            Completion::Polled { key, more } => sources.handle_poll(Polled::from_key(key), more),
+            Completion::Cancelled => {}
+        };
+
+        // Most rounds of request traffic have only one completion, which needs no group.
+        if let Some(completion) = ring.next() {
+            handle(pipeline, completion);
+        }
+        while let Some(first) = ring.next() {
+            let mut completions = std::iter::once(first).chain(std::iter::from_fn(|| ring.next())).fuse();
+            let group: [_; PREFETCHED] = std::array::from_fn(|_| completions.next());
+            pipeline.prefetch(group.iter().flatten().filter_map(frame_of));
+            for completion in group.into_iter().flatten() {
+                handle(pipeline, completion);
             }
         }
+
         pipeline.end_burst(now);
         let shortages = std::mem::take(&mut sources.shortages);
         if shortages > 0 && !ring.raise_target() {
