@@ -257,7 +257,7 @@ bench-labs: ## measure a chain of routers, and pings beside bulk traffic (needs 
 bench-applications: ## measure redis and nginx on one host, through a published port and between hosts (needs root; 5 minutes)
 	@packaging/setup bench
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
-	$(RELEASE)/vswitch-perf applications $(BENCH_ARGS)
+	$(WITH_PEERS) $(RELEASE)/vswitch-perf applications $(BENCH_ARGS)
 
 bench-fairness: ## measure how much a container at full load slows down others (needs root; 4 minutes)
 	@packaging/setup test

@@ -19,9 +19,9 @@ pub struct Applications {
 enum Group {
     /// A client in another container, compared with a Linux bridge
     OneHost,
-    /// An external client of a published port, compared with nftables NAT
+    /// An external client of a published port, compared with nftables NAT and pasta
     Published,
-    /// A client in a container on another host, compared with Linux VXLAN
+    /// A client in a container on another host, compared with Linux VXLAN on the host and inside pasta
     TwoHosts,
 }
 
@@ -30,7 +30,7 @@ const LOADS: &[Load] = &[Load::Redis1, Load::Redis50, Load::Nginx, Load::NginxCl
 const ONE_HOST: Plan = Plan {
     name: "applications-one-host",
     title: "One host",
-    baseline: Some((PeerKind::Bridge, "Linux bridge")),
+    baselines: &[(PeerKind::Bridge, "Linux bridge")],
     daemons: &[(PeerKind::VswitchVeth, Daemon::Root), (PeerKind::VswitchRootless, Daemon::Rootless)],
     loads: LOADS,
 };
@@ -38,7 +38,7 @@ const ONE_HOST: Plan = Plan {
 const PUBLISHED: Plan = Plan {
     name: "applications-published",
     title: "Published port",
-    baseline: Some((PeerKind::KernelNat, "nftables NAT")),
+    baselines: &[(PeerKind::KernelNat, "nftables NAT"), (PeerKind::PastaLarge, "pasta")],
     daemons: &[
         (PeerKind::VswitchGatewayKernel, Daemon::Root),
         (PeerKind::VswitchGatewayRootless, Daemon::Rootless),
@@ -49,7 +49,7 @@ const PUBLISHED: Plan = Plan {
 const TWO_HOSTS: Plan = Plan {
     name: "applications-two-hosts",
     title: "Two hosts",
-    baseline: Some((PeerKind::KernelVxlan, "Linux VXLAN")),
+    baselines: &[(PeerKind::KernelVxlan, "Linux VXLAN"), (PeerKind::PastaVxlan, "VXLAN in pasta")],
     daemons: &[
         (PeerKind::VswitchVxlanVeth, Daemon::Root),
         (PeerKind::VswitchVxlanRootless, Daemon::Rootless),

@@ -19,6 +19,7 @@ use crate::report::publish;
 use crate::report::table::Table;
 use crate::stats::{Summary, quantile};
 
+mod rates;
 mod rules;
 mod validation;
 

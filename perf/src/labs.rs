@@ -29,7 +29,7 @@ pub struct Labs {
 /// Options of the benchmarks that consist of [`Plan`]s.
 #[derive(Debug, Clone, clap::Args)]
 pub struct Options {
-    /// Daemons to measure; the kernel's equivalent always takes part [default: all]
+    /// Daemons to measure; the alternatives always take part [default: all]
     #[arg(long, value_delimiter = ',')]
     daemons: Vec<Daemon>,
     /// Measurements to take [default: all]
@@ -75,7 +75,8 @@ pub struct Plan {
     /// Name of the table in the document.
     pub name: &'static str,
     pub title: &'static str,
-    pub baseline: Option<(PeerKind, &'static str)>,
+    /// The kernel's equivalent, and the alternative for a user without root if that is another one.
+    pub baselines: &'static [(PeerKind, &'static str)],
     pub daemons: &'static [(PeerKind, Daemon)],
     pub loads: &'static [Load],
 }
@@ -83,7 +84,7 @@ pub struct Plan {
 const CHAIN: Plan = Plan {
     name: "chain",
     title: "Five routers",
-    baseline: Some((PeerKind::VethChain, "veth pairs")),
+    baselines: &[(PeerKind::VethChain, "veth pairs")],
     daemons: &[
         (PeerKind::VswitchChain, Daemon::Root),
         (PeerKind::VswitchChainRootless, Daemon::Rootless),
@@ -95,7 +96,7 @@ const CHAIN: Plan = Plan {
 const BRIDGE: Plan = Plan {
     name: "loaded-bridge",
     title: "Bridge network",
-    baseline: Some((PeerKind::Bridge, "Linux bridge")),
+    baselines: &[(PeerKind::Bridge, "Linux bridge")],
     daemons: &[(PeerKind::VswitchVeth, Daemon::Root), (PeerKind::VswitchRootless, Daemon::Rootless)],
     loads: &[Load::Tcp1, Load::Tcp4, Load::Tcp4Ipv6, Load::PingTcp4, Load::PingFlood],
 };
@@ -103,7 +104,7 @@ const BRIDGE: Plan = Plan {
 const ENCRYPTED: Plan = Plan {
     name: "loaded-encrypted",
     title: "Encrypted network",
-    baseline: None,
+    baselines: &[],
     daemons: &[
         (PeerKind::VswitchNeighbor, Daemon::Root),
         (PeerKind::VswitchNeighborRootless, Daemon::Rootless),
@@ -178,7 +179,7 @@ fn run_group(plan: &Plan, args: &Options, taking: &mut Taking) -> anyhow::Result
     let setting = setting_of(args.bin_dir.as_deref())?;
     let previous = args.previous.as_deref().map(|dir| setting_of(Some(dir))).transpose()?;
     let mut cases = Vec::new();
-    if let Some((kind, title)) = plan.baseline {
+    for &(kind, title) in plan.baselines {
         cases.push(Case::set_up(kind, title.into(), &setting)?);
     }
     for (setting, suffix) in [(&setting, "")].into_iter().chain(previous.iter().zip([", previous"])) {
@@ -227,17 +228,20 @@ fn measure(cases: &mut [Case], loads: &[Load], args: &Options, taking: &mut Taki
     Ok(is_complete)
 }
 
-/// Builds a group's table, with a column for each case. The main figures also get a row of ratios to the baseline.
+/// Builds a group's table, with a column for each case. The main figures also get a row of ratios to each baseline.
 fn table(plan: &Plan, cases: &[Case]) -> Table {
     let mut table = Table::new([plan.title].into_iter().chain(cases.iter().map(|case| case.title.as_str())));
     for &figure in cases[0].samples.keys() {
         table.push_measured(figure.title(), cases.iter().map(|case| case.median(figure)));
-        if let Some((_, baseline)) = plan.baseline
-            && figure.is_main()
-        {
-            let ratios = cases[1..].iter().map(|case| case.ratio(figure, &cases[0]));
-            let title = format!("{} vs. {baseline}", figure.name());
-            table.push_measured(title, [None].into_iter().chain(ratios));
+        if !figure.is_main() {
+            continue;
+        }
+
+        let (baselines, daemons) = cases.split_at(plan.baselines.len());
+        for baseline in baselines {
+            let ratios = daemons.iter().map(|case| case.ratio(figure, baseline));
+            let title = format!("{} vs. {}", figure.name(), baseline.title);
+            table.push_measured(title, baselines.iter().map(|_| None).chain(ratios));
         }
     }
     table

@@ -14,13 +14,13 @@ use vswitch_proto::api::Impaired;
 use vswitch_tests::netns::inside;
 use vswitch_tests::{Host, Lab};
 
-use super::{median, shown};
+use super::{median, rates, shown};
 use crate::report::publish;
 use crate::report::table::Table;
 
 /// TCP payload and total size of a full frame.
-const SEGMENT_BYTES: f64 = 1448.0;
-const FRAME_BYTES: f64 = 1514.0;
+pub(super) const SEGMENT_BYTES: f64 = 1448.0;
+pub(super) const FRAME_BYTES: f64 = 1514.0;
 
 /// A TCP flow whose mean window a model predicts.
 struct Flow {
@@ -71,11 +71,6 @@ const FIRST_LOSS: u32 = 190;
 /// Time for the flows to leave slow start behind, and time for which they are measured.
 const FLOW_TIMES: [Duration; 2] = [Duration::from_secs(20), Duration::from_secs(60)];
 
-const RATES_MBIT: [u32; 7] = [100, 500, 1_000, 1_500, 2_500, 4_000, 6_000];
-
-/// Share of a rate that TCP must reach, without a warning, for the emulation to count as faithful.
-const FAITHFUL: f64 = 0.98;
-
 /// The packets per millisecond in each second of the trace.
 const TRACE: [usize; 8] = [1, 4, 2, 5, 1, 3, 5, 2];
 
@@ -90,17 +85,6 @@ printf '#!/bin/sh\nHOME=/tmp XDG_RUNTIME_DIR=/run/user exec unshare --map-user=1
 chmod +x /run/vswitchd
 mount --bind /run/vswitchd /mnt/vswitchd
 "#;
-
-/// Creates a veth pair without offloads between the namespaces `n1` and `n2`.
-const VETH_PAIR: &str = "
-ip netns add n1; ip netns add n2
-ip link add eth0 netns n1 type veth peer eth0 netns n2
-for n in 1 2; do
-    ip netns exec n$n ethtool -K eth0 tx off >/dev/null
-    ip -n n$n address add 10.0.0.$n/24 dev eth0
-    ip -n n$n link set eth0 up
-done
-";
 
 impl Flow {
     /// Returns the mean window in segments: that of Mathis et al. (1997) for Reno, and that of RFC 9438 section 5.1 for CUBIC.
@@ -288,47 +272,10 @@ impl Wires {
         }
         Ok(rows)
     }
-
-    /// Measures one TCP stream at each rate, in turn with htb on a veth pair. Also returns vswitch's median at 1 Gbit/s.
-    fn rates(&self, rounds: usize) -> anyhow::Result<(Table, f64)> {
-        self.lab.sh(VETH_PAIR);
-        let veth = ["n1", "n2"].map(|name| self.lab.path(format!("/run/netns/{name}")));
-        let mut table = Table::new(["Rate", "vswitch", "htb on a veth pair", "Warnings"]);
-        let (mut highest, mut at_gigabit) = (0, 0.0);
-        for mbit in RATES_MBIT {
-            let share = |ends| {
-                let bytes =
-                    bytes_per_s(ends, 0, "cubic", [Duration::from_millis(500), Duration::from_secs(2)])?;
-                anyhow::Ok(bytes * FRAME_BYTES / SEGMENT_BYTES * 8.0 / (f64::from(mbit) * 1e6))
-            };
-            self.lab.sh(&format!(
-                "tc -n n1 qdisc delete dev eth0 root 2>/dev/null || true
-                 tc -n n1 qdisc add dev eth0 root handle 1: htb default 1
-                 tc -n n1 class add dev eth0 parent 1: classid 1:1 htb rate {mbit}mbit burst 64k cburst 64k quantum 1514"
-            ));
-            let (mut ours, mut theirs, mut warnings) = (Vec::new(), Vec::new(), 0);
-            for _ in 0..rounds {
-                self.impair(0, &[&format!("--rate={mbit}mbit")]);
-                ours.push(share(&self.ends)?);
-                warnings += usize::from(!self.impaired()?.warning.is_empty());
-                theirs.push(share(&veth)?);
-            }
-            highest = if median(&ours)? >= FAITHFUL && 2 * warnings < rounds { mbit } else { highest };
-            at_gigabit = if mbit == 1_000 { median(&ours)? } else { at_gigabit };
-            table.push([
-                format!("{mbit} Mbit/s"),
-                shown(&ours),
-                shown(&theirs),
-                format!("{warnings} of {rounds}"),
-            ]);
-        }
-        table.push(["Highest faithful rate".into(), format!("{highest} Mbit/s"), "-".into(), "-".into()]);
-        Ok((table, at_gigabit))
-    }
 }
 
 /// Returns the throughput of one TCP stream on a wire, after a time to warm up.
-fn bytes_per_s(
+pub(super) fn bytes_per_s(
     ends: &[PathBuf; 2],
     wire: usize,
     algorithm: &str,
@@ -367,15 +314,14 @@ pub(super) fn stream_bytes_per_s(
     })
 }
 
-/// Takes all measurements, and prints and saves two tables.
+/// Takes all measurements, and prints and saves their tables.
 ///
 /// # Errors
 /// Fails if a measurement fails, a trace is missed by more than 2%, or a rate of 1 Gbit/s by more than 10%.
 pub fn run(rounds: usize, out: &Path) -> anyhow::Result<()> {
     let wires = Wires::new(FLOWS.len() * rounds)?;
     eprintln!("measuring rates");
-    let (rates, at_gigabit) = wires.rates(rounds)?;
-    publish::save(&rates, out, "emulated-rates")?;
+    let at_gigabit = rates::run(&wires.lab, &wires.ends, rounds, out)?;
     eprintln!("measuring a trace");
     let trace = (0..rounds).map(|_| wires.worst_second_of_trace()).collect::<anyhow::Result<Vec<f64>>>()?;
     let pantheon = wires.pantheon_rows(rounds)?;

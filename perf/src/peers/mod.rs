@@ -77,6 +77,8 @@ pub enum PeerKind {
     VswitchVxlanRootless,
     /// Linux bridge and VXLAN between two hosts, over a link that carries GSO frames
     KernelVxlan,
+    /// kernel-vxlan inside a namespace of pasta on each host, which a user can build without root
+    PastaVxlan,
     /// vswitch overlay network between two hosts, over a link that requires segmentation
     VswitchVxlanSeg,
     /// vswitch-vxlan-seg in rootless mode on both hosts
@@ -127,6 +129,8 @@ pub enum PeerKind {
     VswitchGateway,
     /// vswitch gateway to an external server, offloaded to the kernel (`--gateway auto`)
     VswitchGatewayKernel,
+    /// vswitch-gateway-kernel on a host that tracks connections for a masquerading rule, as with Docker
+    VswitchGatewayConntrack,
     /// vswitch-gateway in rootless mode
     VswitchGatewayRootless,
     /// Linux bridge with nftables for masquerading and published ports
@@ -173,6 +177,7 @@ impl PeerKind {
                 | PeerKind::VswitchLanHost
                 | PeerKind::VswitchGateway
                 | PeerKind::VswitchGatewayKernel
+                | PeerKind::VswitchGatewayConntrack
         ) || self.is_rootless()
             || self.has_router()
     }
@@ -244,7 +249,7 @@ impl PeerKind {
         match self {
             PeerKind::Bare => Some(PeerKind::VswitchEpoll),
             PeerKind::VswitchEncrypted => Some(PeerKind::VswitchVxlan),
-            PeerKind::KernelVxlan | PeerKind::VswitchEncryptedRootless => {
+            PeerKind::KernelVxlan | PeerKind::PastaVxlan | PeerKind::VswitchEncryptedRootless => {
                 Some(PeerKind::VswitchVxlanRootless)
             }
             PeerKind::KernelVxlanSeg => Some(PeerKind::VswitchVxlanSegRootless),
@@ -484,6 +489,7 @@ fn start(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow
         PeerKind::VswitchVxlanVeth => hosts::set_up(lab, dir, setting, wire, &VETH, &[]),
         PeerKind::VswitchVxlanVethSeg => hosts::set_up(lab, dir, setting, Wire::MustSegment, &VETH, &[]),
         PeerKind::KernelVxlan => vxlan::set_up(lab, wire),
+        PeerKind::PastaVxlan => vxlan::set_up_in_pasta(lab, dir, wire),
         PeerKind::KernelVxlanSeg => vxlan::set_up(lab, Wire::MustSegment),
         PeerKind::VswitchEncrypted | PeerKind::VswitchEncryptedRootless => {
             hosts::set_up_encrypted(lab, dir, setting)

@@ -41,6 +41,24 @@ table ip vswitch_perf {
     chain in { type nat hook prerouting priority -100; iifname wire tcp dport { 5201, 7000, 6379, 8080 } dnat to 10.99.0.1; }
 }";
 
+/// A rule like that of Docker's default bridge. It matches no measured packet, but makes the host track all connections.
+const CONNTRACK_RULES: &str = "
+table ip vswitch_perf {
+    chain out { type nat hook postrouting priority 100; ip saddr 172.17.0.0/16 masquerade; }
+}";
+
+/// The options with which pasta serves an existing namespace.
+pub(super) const PASTA_OPTIONS: [&str; 8] = [
+    "--foreground",
+    "--ipv4-only",
+    "--config-net",
+    "--no-netns-quit",
+    "--netns-only",
+    "--runas=0",
+    "--tcp-ns=none",
+    "--udp-ns=none",
+];
+
 /// Returns the host's address as seen by external clients.
 pub fn host_address() -> Ipv4Addr {
     Ipv4Addr::new(192, 168, 99, 1)
@@ -66,6 +84,10 @@ pub(super) fn set_up(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Settin
     lay_wire(lab)?;
     match kind {
         PeerKind::VswitchGatewayKernel => kernel_gateway(lab, dir, setting),
+        PeerKind::VswitchGatewayConntrack => {
+            add_rules(lab, CONNTRACK_RULES)?;
+            kernel_gateway(lab, dir, setting)
+        }
         _ if kind.is_ours() => Ok(gateway(lab, dir, setting, "sockets")?.0),
         PeerKind::Pasta => pasta(lab, dir, MTU),
         PeerKind::PastaLarge => pasta(lab, dir, 65_520),
@@ -126,8 +148,8 @@ fn tune(netns: &Netns) -> anyhow::Result<()> {
 const DESCRIPTORS: u32 = 65_536;
 
 /// Builds a command that runs on the host after bind-mounting each (source, target) pair in `mounts`.
-fn with_mounts(lab: &Lab, mounts: &[(&Path, &Path)], program: &Path) -> Command {
-    let mut command = host(lab, 0).command_with_own_run("sh");
+pub(super) fn with_mounts(host: &Netns, mounts: &[(&Path, &Path)], program: &Path) -> Command {
+    let mut command = host.command_with_own_run("sh");
     let script = format!(
         "while [ \"$1\" != -- ]; do mount --bind \"$1\" \"$2\" || exit 1; shift 2; done; shift
          ulimit -n {DESCRIPTORS} 2>/dev/null || ulimit -n $(ulimit -Hn); exec \"$@\""
@@ -148,7 +170,7 @@ fn with_names(lab: &Lab, dir: &Path, program: &Path) -> anyhow::Result<Command> 
     let netns = netns(dir);
     fs::write(&netns, "")?;
     let mounts = [(servers.as_path(), Path::new(NAME_SERVERS)), (container(lab, 0).path(), &netns)];
-    Ok(with_mounts(lab, &mounts, program))
+    Ok(with_mounts(host(lab, 0), &mounts, program))
 }
 
 /// Returns the path at which commands built by [`with_names`] find the container's namespace.
@@ -206,14 +228,16 @@ fn bridge(lab: &Lab) -> anyhow::Result<()> {
     container(lab, 0).ip(&[format!("route add default via {GATEWAY}")])
 }
 
-fn kernel(lab: &Lab) -> anyhow::Result<Parts> {
-    let nft = need_program("nft", "nftables")?;
-    bridge(lab)?;
-    let host = host(lab, 0);
-    host.enter(|| Ok(set_sysctl("net/ipv4/ip_forward", "1")?))?;
-    let mut command = host.command(nft);
+fn add_rules(lab: &Lab, rules: &str) -> anyhow::Result<()> {
+    let mut command = host(lab, 0).command(need_program("nft", "nftables")?);
     command.args(["-f", "-"]);
-    process::run_with_input(command, RULES, SHORT)?;
+    process::run_with_input(command, rules, SHORT).map(drop)
+}
+
+fn kernel(lab: &Lab) -> anyhow::Result<Parts> {
+    add_rules(lab, RULES)?;
+    bridge(lab)?;
+    host(lab, 0).enter(|| Ok(set_sysctl("net/ipv4/ip_forward", "1")?))?;
     Ok(Parts { version: Some(machine::kernel_release()?), switch: Vec::new(), helpers: Vec::new() })
 }
 
@@ -241,7 +265,7 @@ fn pasta(lab: &Lab, dir: &Path, mtu: usize) -> anyhow::Result<Parts> {
     // With the default send buffers, pasta's uploads stall at a fraction of its speed.
     host(lab, 0).enter(|| Ok(set_sysctl("net/ipv4/tcp_wmem", "4096 16777216 16777216")?))?;
     let mut command = with_names(lab, dir, &program)?;
-    command.args(["--foreground", "--ipv4-only", "--config-net", "--no-netns-quit", "--runas", "0"]);
+    command.args(PASTA_OPTIONS);
     command.args([
         "--address",
         "10.99.0.1",
@@ -254,15 +278,18 @@ fn pasta(lab: &Lab, dir: &Path, mtu: usize) -> anyhow::Result<Parts> {
     ]);
     command.args(["--ns-ifname", INTERFACE, "--dns-forward", &PASTA_NAMES.to_string()]);
     let ports = PUBLISHED.map(|port| port.to_string()).join(",");
-    command.args(["--tcp-ports", &ports, "--udp-ports", "none", "--tcp-ns", "none", "--udp-ns", "none"]);
-    command.arg("--netns-only").arg("--netns").arg(netns(dir));
+    command.args(["--tcp-ports", &ports, "--udp-ports", "none"]);
+    command.arg("--netns").arg(netns(dir));
     let mut process = Process::start("pasta", command, dir)?;
-    wait_for_interface(lab, &mut process)?;
+    wait_for_interface(container(lab, 0), &mut process)?;
+    Ok(Parts { version: pasta_version(lab, &program)?, switch: vec![process], helpers: Vec::new() })
+}
+
+pub(super) fn pasta_version(lab: &Lab, program: &Path) -> anyhow::Result<Option<String>> {
     // pasta exits without flushing its output.
     let mut command = host(lab, 0).command("stdbuf");
-    command.arg("--output=L").arg(&program).arg("--version");
-    let version = process::run(command, SHORT)?.lines().next().map(str::to_owned);
-    Ok(Parts { version, switch: vec![process], helpers: Vec::new() })
+    command.arg("--output=L").arg(program).arg("--version");
+    Ok(process::run(command, SHORT)?.lines().next().map(str::to_owned))
 }
 
 fn slirp(lab: &Lab, dir: &Path) -> anyhow::Result<Parts> {
@@ -271,15 +298,15 @@ fn slirp(lab: &Lab, dir: &Path) -> anyhow::Result<Parts> {
     command.args(["--configure", "--mtu=65520", "--netns-type=path"]);
     command.arg(netns(dir)).arg(INTERFACE);
     let mut process = Process::start("slirp4netns", command, dir)?;
-    wait_for_interface(lab, &mut process)?;
+    wait_for_interface(container(lab, 0), &mut process)?;
     Ok(Parts { version: host(lab, 0).version(&program)?, switch: vec![process], helpers: Vec::new() })
 }
 
 /// Waits until a gateway has configured the container's interface.
-fn wait_for_interface(lab: &Lab, process: &mut Process) -> anyhow::Result<()> {
+pub(super) fn wait_for_interface(netns: &Netns, process: &mut Process) -> anyhow::Result<()> {
     process::wait_until("the container's default route", SHORT, || {
         process.check_running()?;
-        let routes = container(lab, 0).ip_json(&["route", "show", "default"])?;
+        let routes = netns.ip_json(&["route", "show", "default"])?;
         Ok(routes.as_array().is_some_and(|routes| !routes.is_empty()).then_some(()))
     })
 }

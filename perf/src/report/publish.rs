@@ -49,6 +49,7 @@ const TABLES: [Contents; 5] = [
             (PeerKind::VswitchVxlanVeth, "vswitch"),
             (PeerKind::VswitchVxlanRootless, "vswitch rootless"),
             (PeerKind::KernelVxlan, "Linux VXLAN"),
+            (PeerKind::PastaVxlan, "VXLAN in pasta"),
             (PeerKind::VswitchVxlanVethSeg, "vswitch, segmented"),
             (PeerKind::VswitchVxlanSegRootless, "vswitch rootless, segmented"),
             (PeerKind::KernelVxlanSeg, "Linux VXLAN, segmented"),
@@ -59,6 +60,7 @@ const TABLES: [Contents; 5] = [
         "gateway",
         &[
             (PeerKind::VswitchGatewayKernel, "vswitch, offloaded"),
+            (PeerKind::VswitchGatewayConntrack, "vswitch, offloaded, with conntrack"),
             (PeerKind::VswitchGatewayRootless, "vswitch, sockets"),
             (PeerKind::KernelNat, "nftables"),
             (PeerKind::PastaLarge, "pasta"),
@@ -105,13 +107,14 @@ const TABLES: [Contents; 5] = [
 ];
 
 /// Names of the tables that other benchmarks store in the run's directory with [`save`].
-const SAVED: [&str; 20] = [
+const SAVED: [&str; 21] = [
     "applications-one-host",
     "applications-published",
     "applications-two-hosts",
     "captures",
     "chain",
     "emulated-rates",
+    "emulated-timing",
     "encryption",
     "impairments",
     "impaired-links",

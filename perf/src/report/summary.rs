@@ -6,9 +6,9 @@ use super::number;
 use super::table::Table;
 use crate::metric::Metric;
 use crate::peers::PeerKind::{
-    self, Aardvark, Bridge, KernelNat, KernelVxlan, KernelVxlanSeg, PastaLarge, VswitchGatewayKernel,
-    VswitchGatewayRootless, VswitchRootless, VswitchVeth, VswitchVxlanRootless, VswitchVxlanSegRootless,
-    VswitchVxlanVeth, VswitchVxlanVethSeg,
+    self, Aardvark, Bridge, KernelNat, KernelVxlan, KernelVxlanSeg, PastaLarge, PastaVxlan,
+    VswitchGatewayConntrack, VswitchGatewayKernel, VswitchGatewayRootless, VswitchRootless, VswitchVeth,
+    VswitchVxlanRootless, VswitchVxlanSegRootless, VswitchVxlanVeth, VswitchVxlanVethSeg,
 };
 use crate::results::Results;
 
@@ -17,6 +17,8 @@ use crate::results::Results;
 enum Source {
     /// A metric of the main run, the two variants of vswitch, and their baseline.
     Run(Metric, [PeerKind; 2], PeerKind),
+    /// Like `Run`, for a measurement that is taken only as root.
+    RootRun(Metric, PeerKind, PeerKind),
     /// The name of a saved table, and the cell of each ratio.
     Saved(&'static str, [Cell; 2]),
 }
@@ -28,7 +30,7 @@ const NOT_MEASURED: &str = "not measured";
 const NEEDS_ROOT: &str = "needs root";
 const LOWER_IS_BETTER: &str = "(lower is better)";
 
-use Source::{Run, Saved};
+use Source::{RootRun, Run, Saved};
 
 const ONE_HOST: [PeerKind; 2] = [VswitchVeth, VswitchRootless];
 const TWO_HOSTS: [PeerKind; 2] = [VswitchVxlanVeth, VswitchVxlanRootless];
@@ -56,7 +58,7 @@ const REMOTE_GUESTS: Source = Saved(
 );
 
 /// The title, the baseline's title and the source of each row.
-const ROWS: [(&str, &str, Source); 21] = [
+const ROWS: [(&str, &str, Source); 25] = [
     ("TCP through five routers, 1 stream", "veth pairs", of_labs("chain", "TCP, 1 stream vs. veth pairs")),
     (
         "Round trip through five routers (lower is better)",
@@ -81,14 +83,29 @@ const ROWS: [(&str, &str, Source); 21] = [
         of_labs("applications-two-hosts", "redis, 1 client vs. Linux VXLAN"),
     ),
     (
+        "redis between hosts, 1 client",
+        "VXLAN in pasta",
+        of_labs("applications-two-hosts", "redis, 1 client vs. VXLAN in pasta"),
+    ),
+    (
         "nginx on a published port, 8 clients without keep-alive",
         "nftables NAT",
         of_labs("applications-published", "nginx without keep-alive vs. nftables NAT"),
     ),
     (
+        "nginx on a published port, 8 clients without keep-alive",
+        "pasta",
+        of_labs("applications-published", "nginx without keep-alive vs. pasta"),
+    ),
+    (
         "TCP between hosts, 1 stream, link passes GSO",
         "Linux VXLAN",
         Run(Metric::TcpOne, TWO_HOSTS, KernelVxlan),
+    ),
+    (
+        "TCP between hosts, 1 stream, link passes GSO",
+        "VXLAN in pasta",
+        Run(Metric::TcpOne, TWO_HOSTS, PastaVxlan),
     ),
     ("TCP between hosts, 1 stream, segmented", "Linux VXLAN", Run(Metric::TcpOne, SEGMENTED, KernelVxlanSeg)),
     ("Encrypted TCP, 1 stream, segmented", "wireguard-go", ENCRYPTED),
@@ -96,6 +113,11 @@ const ROWS: [(&str, &str, Source); 21] = [
     ("64-byte frames to the LAN", "macvlan", of_lan("64-byte frames per second vs. macvlan")),
     ("TCP upload, 1 stream", "nftables NAT", Run(Metric::UpOne, GATEWAY, KernelNat)),
     ("New outbound connections, 8 clients", "nftables NAT", Run(Metric::RequestsEight, GATEWAY, KernelNat)),
+    (
+        "New outbound connections, 8 clients, host with conntrack",
+        "nftables NAT",
+        RootRun(Metric::RequestsEight, VswitchGatewayConntrack, KernelNat),
+    ),
     ("TCP upload, 1 stream", "pasta", Run(Metric::UpOne, GATEWAY, PastaLarge)),
     ("TCP download, 1 stream", "pasta", Run(Metric::DownOne, GATEWAY, PastaLarge)),
     ("DNS queries for cached names", "aardvark-dns", Run(Metric::Names, GATEWAY, Aardvark)),
@@ -105,12 +127,14 @@ const ROWS: [(&str, &str, Source); 21] = [
 ];
 
 /// The titles and baselines of the rows that the README always has.
-const HEADLINES: [(&str, &str); 7] = [
+const HEADLINES: [(&str, &str); 9] = [
     ("TCP through five routers, 1 stream", "veth pairs"),
     ("TCP on one host, 1 stream", "Linux bridge"),
     ("redis on one host, 1 client", "Linux bridge"),
     ("redis between hosts, 1 client", "Linux VXLAN"),
+    ("redis between hosts, 1 client", "VXLAN in pasta"),
     ("nginx on a published port, 8 clients without keep-alive", "nftables NAT"),
+    ("nginx on a published port, 8 clients without keep-alive", "pasta"),
     ("Encrypted TCP, 1 stream, segmented", "wireguard-go"),
     ("TCP download, 1 stream", "pasta"),
 ];
@@ -140,10 +164,12 @@ fn fill(
     results: &Results,
     saved: &BTreeMap<&str, String>,
 ) -> Option<Row> {
+    let ratio = |metric, peer, baseline| {
+        results.ratio(metric, peer, baseline).map(|ratio| number::ratio(&ratio)).ok_or(NOT_MEASURED)
+    };
     let ratios = match source {
-        Run(metric, peers, baseline) => peers.map(|peer| {
-            results.ratio(metric, peer, baseline).map(|ratio| number::ratio(&ratio)).ok_or(NOT_MEASURED)
-        }),
+        Run(metric, peers, baseline) => peers.map(|peer| ratio(metric, peer, baseline)),
+        RootRun(metric, peer, baseline) => [ratio(metric, peer, baseline), Err(NOT_MEASURED)],
         Saved(name, cells) => cells.map(|titles| {
             let titles = titles?;
             saved.get(name).and_then(|text| cell(text, titles)).map(str::to_owned).ok_or(NOT_MEASURED)
