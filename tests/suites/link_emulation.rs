@@ -289,6 +289,7 @@ fn an_outage_in_a_schedule_fills_the_queue() {
     let wire = Wire::new(Lab::new());
     wire.lab.sh("cd /tmp; echo 0s rate 0.0mbit queue 6 >outage; echo 1 >trace");
     wire.impair("--schedule=/tmp/outage --delay=33.333333333333336ms");
+    let before = wire.frames().1;
     wire.send(10);
     wait_until("the queue is full", || wire.impaired().stats, |stats| stats.overflowed == 4);
 
@@ -302,7 +303,7 @@ fn an_outage_in_a_schedule_fills_the_queue() {
         &set.stderr,
         &["warning: clab-x-a:eth1: a limit of 6 frames caps the rate at 2.42mbit", "--queue"],
     );
-    wait_until("the waiting frames arrive", || wire.frames().1, |received| *received == 6);
+    wait_until("the waiting frames arrive", || wire.frames().1 - before, |received| *received == 6);
 }
 
 #[test]

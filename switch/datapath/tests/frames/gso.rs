@@ -183,9 +183,7 @@ fn checksums_behind_a_routing_header_cover_the_final_destination() {
                 );
             }
         };
-        Segmenter::default()
-            .encapsulate(vswitch_proto::id::Vni::new(1).unwrap(), &Frame::parse(raw).unwrap(), collect)
-            .unwrap();
+        Segmenter::default().encapsulate(vni(), &Frame::parse(raw).unwrap(), collect).unwrap();
         segments
     };
 

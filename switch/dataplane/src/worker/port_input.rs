@@ -190,14 +190,25 @@ impl PortInput<'_> {
             && has_offloads
             && let Ok(frame) = Frame::parse(raw.bytes())
         {
+            let mut packets = 0;
+            let mut bytes = 0;
             let completed = self.delivery.tx.output.complete(&frame, |pieces| {
                 gather(pieces, self.restored);
+                packets += 1;
+                bytes += frame_bytes(self.restored.len());
                 if frame.vnet().is_gso() {
                     self.restored[0] = SPLIT_MARK;
                 }
                 hold(self.restored);
             });
+
             if completed.is_ok() {
+                // The port counts the same packets as the link. It has counted the whole frame already.
+                self.delivery.tx.output.cells().received(
+                    self.cell,
+                    packets - 1,
+                    bytes - frame.bytes().len() as u64,
+                );
                 return Some(cost);
             }
         }
