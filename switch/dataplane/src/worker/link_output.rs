@@ -21,6 +21,9 @@ use super::impairments::Key;
 use super::port_link::PortLink;
 use super::raw_frame::{RawFrame, SPLIT_MARK};
 
+/// The smallest segment size of a valid GSO frame (TCP_MIN_GSO_SIZE).
+const PAYLOAD_BYTES_MIN: usize = 8;
+
 /// The state for forwarding the frames that are due in one round.
 pub(super) struct LinkOutput<'a> {
     pub(super) delivery: Delivery<'a>,
@@ -93,10 +96,14 @@ impl LinkOutput<'_> {
             return false;
         }
         let Some(segment) = tcp_segment(frame).filter(TunneledSegment::begins_group) else { return false };
+        let payload = &frame.bytes()[segment.header_bytes()..];
+        if payload.len() < PAYLOAD_BYTES_MIN {
+            return false;
+        }
 
         self.coalescer.begin(None, to, &segment, 0);
         self.payload.clear();
-        self.payload.extend_from_slice(&frame.bytes()[segment.header_bytes()..]);
+        self.payload.extend_from_slice(payload);
         true
     }
 

@@ -1,6 +1,7 @@
 //! Handles frames read from ports: frames from containers, and frames from other hosts that the kernel's VXLAN device has
 //! decapsulated.
 
+use std::io::IoSlice;
 use std::time::Instant;
 
 use vswitch_datapath::budget::{Cost, QUANTUM};
@@ -213,7 +214,13 @@ impl PortInput<'_> {
             }
         }
 
-        hold(raw.bytes());
+        // The kernel sets the same flag on verified packets that the container forwards.
+        if raw.bytes().first() == Some(&SPLIT_MARK) {
+            gather(&[IoSlice::new(&[0]), IoSlice::new(&raw.bytes()[1..])], self.restored);
+            hold(self.restored);
+        } else {
+            hold(raw.bytes());
+        }
         Some(cost)
     }
 
