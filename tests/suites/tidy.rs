@@ -105,6 +105,31 @@ fn circles(source: &Source) -> Vec<String> {
     complaints
 }
 
+/// Finds imports against the order of the table in `worker.rs`.
+fn worker_layers(source: &Source) -> Vec<String> {
+    if !source.path.starts_with("switch/dataplane/src/worker/") || source.module()[1] == "tests" {
+        return Vec::new();
+    }
+
+    let table =
+        include_str!("../../switch/dataplane/src/worker.rs").lines().filter(|line| line.starts_with("//! |"));
+    let modules: Vec<&str> = table.flat_map(|line| line.split('`').skip(1).step_by(2)).collect();
+    let own = source.module()[1];
+    let Some(position) = modules.iter().position(|module| *module == own) else {
+        return vec![format!("{}: the table in worker.rs lacks this module", source.path)];
+    };
+
+    let mut complaints = Vec::new();
+    for (token, path) in paths(source) {
+        let [_, parent, other, ..] = &path[..] else { continue };
+        if parent == "worker" && modules[..position].contains(&other.as_str()) {
+            complaints
+                .push(source.complain(&token, format_args!("{own} imports {other}, which is above it")));
+        }
+    }
+    complaints
+}
+
 fn unsafe_code(source: &Source) -> Vec<String> {
     if source.path.starts_with(SYSTEM_CALLS) {
         return Vec::new();
@@ -263,7 +288,7 @@ fn sources_follow_each_rule() {
         assert!(sources.iter().any(|source| source.path == path), "{path} was not read");
     }
     assert!(sources.iter().map(|source| paths(source).len()).sum::<usize>() > 1000);
-    let rules = [purity, circles, unsafe_code, sizes, vague_names];
+    let rules = [purity, circles, worker_layers, unsafe_code, sizes, vague_names];
     let complaints: Vec<String> = rules.iter().flat_map(|rule| sources.iter().flat_map(rule)).collect();
     assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
 }

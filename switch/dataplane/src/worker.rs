@@ -13,7 +13,7 @@
 //! | Layer | Modules |
 //! | --- | --- |
 //! | Scheduling | `worker_loop`, `engine`, `pipeline` |
-//! | Input | `vm_input`, `port_input`, `encrypted`, `tunnel_admission`, `tunnel`, `link_output`, `impairments`, `ack_pacing` |
+//! | Input | `vm_input`, `port_input`, `decryption`, `tunnel_admission`, `tunnel`, `released`, `impairments`, `ack_pacing` |
 //! | Decision | `delivery` |
 //! | Output | `gateway_output`, `tunnel_output`, `underlay_output`, `output` |
 //! | Ports | `port_link`, `port_config`, `handoff`, `inbound_frames`, `meter`, `device`, `source`, `raw_frame`, `wake` |
@@ -114,15 +114,14 @@ pub use impairments::PortImpairmentStats;
 pub use port_config::{PortConfig, PortImpairments, RuleId};
 
 mod ack_pacing;
+mod decryption;
 mod delivery;
 mod device;
-mod encrypted;
 mod engine;
 mod gateway_output;
 mod handoff;
 mod impairments;
 mod inbound_frames;
-mod link_output;
 mod meter;
 mod output;
 mod pipeline;
@@ -130,6 +129,7 @@ mod port_config;
 mod port_input;
 mod port_link;
 mod raw_frame;
+mod released;
 mod source;
 mod tunnel;
 mod tunnel_admission;

@@ -41,6 +41,13 @@ fn imports_of_upper_rooms_are_seen() {
 }
 
 #[test]
+fn imports_of_upper_worker_layers_are_seen() {
+    let text = "use super::output::Output; use super::pipeline::Pipeline;";
+    assert_eq!(complaints(super::worker_layers, "switch/dataplane/src/worker/delivery.rs", text), 1);
+    assert_eq!(complaints(super::worker_layers, "switch/dataplane/src/worker/engine/epoll.rs", text), 0);
+}
+
+#[test]
 fn unsafe_elsewhere_is_seen() {
     let text = "fn f() { unsafe { g() } }";
     assert_eq!(complaints(unsafe_code, "switch/dataplane/src/tap.rs", text), 1);

@@ -15,13 +15,13 @@ use vswitch_proto::id::PortId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::ack_pacing::AckPacing;
+use super::decryption;
 use super::delivery::Delivery;
 use super::device::Device;
-use super::encrypted;
 use super::impairments::Impairments;
-use super::link_output::LinkOutput;
 use super::output::{Output, TxContext};
 use super::port_input::PortInput;
+use super::released::ReleasedInput;
 use super::source::Polled;
 use super::tunnel::{self, Pending, TunnelInput};
 use super::tunnel_admission::TunnelAdmission;
@@ -42,7 +42,8 @@ pub(super) struct Pipeline {
     /// Whether TCP segments from tunnels are coalesced.
     coalesces: bool,
     reply: Box<[u8]>,
-    restored: Vec<u8>,
+    /// A buffer that each input may use during its turn.
+    scratch: Vec<u8>,
     batch: Batch,
     pending: Pending,
     /// Overload control for each tunnel socket that this worker reads, indexed by encapsulation and then by socket.
@@ -74,7 +75,7 @@ impl Pipeline {
             coalescer: Coalescer::default(),
             coalesces,
             reply: vec![0; frame::BUFFER_BYTES + REPLY_MARGIN_BYTES].into(),
-            restored: Vec::new(),
+            scratch: Vec::new(),
             batch: Batch::default(),
             pending: Pending::default(),
             admissions: Default::default(),
@@ -103,7 +104,7 @@ impl Pipeline {
             },
             impairments: &mut self.impairments,
             pacing: &mut self.pacing,
-            restored: &mut self.restored,
+            scratch: &mut self.scratch,
         })
     }
 
@@ -173,7 +174,7 @@ impl Pipeline {
         let fill = is_full.then(|| receiver.fill().unwrap_or_default());
         let cost = match encapsulation {
             Encapsulation::Vxlan => Cost::default(),
-            Encapsulation::Encrypted => encrypted::decrypt(&mut self.batch, &self.output, underlay),
+            Encapsulation::Encrypted => decryption::decrypt(&mut self.batch, &self.output, underlay),
         };
         admission.weigh(self.batch.messages(), self.batch.buffer(), fill);
         tunnel::take_marks(&mut self.batch, encapsulation);
@@ -293,10 +294,10 @@ impl Pipeline {
             reply: &mut self.reply,
             gateway: &mut self.gateway,
         };
-        let mut links = LinkOutput {
+        let mut links = ReleasedInput {
             delivery,
             coalescer: &mut self.coalescer,
-            payload: &mut self.restored,
+            payload: &mut self.scratch,
             merging: None,
         };
 

@@ -36,7 +36,7 @@ pub(super) struct PortInput<'a> {
     pub(super) impairments: &'a mut Impairments,
     pub(super) pacing: &'a mut AckPacing,
     /// Buffer for restoring a frame that came from another host, or for the segments of a frame.
-    pub(super) restored: &'a mut Vec<u8>,
+    pub(super) scratch: &'a mut Vec<u8>,
 }
 
 impl PortInput<'_> {
@@ -127,7 +127,7 @@ impl PortInput<'_> {
         if !self.admit(raw) {
             return cost;
         }
-        let (mut segments, mut segment_bytes) = (std::mem::take(self.restored), None);
+        let (mut segments, mut segment_bytes) = (std::mem::take(self.scratch), None);
         segments.clear();
         // Delivery needs the segmenter too, so the segments are collected first. All but the last have the same length.
         let completed = self.delivery.tx.output.complete(fitted, |pieces| {
@@ -137,7 +137,7 @@ impl PortInput<'_> {
         for segment in segments.chunks(segment_bytes.unwrap_or(1)) {
             cost += self.impair_or_deliver(RawFrame::Scratch(segment));
         }
-        *self.restored = segments;
+        *self.scratch = segments;
         if let Err(reason) = completed {
             self.delivery.refuse(self.port, self.cell, reason, raw);
         }
@@ -194,13 +194,13 @@ impl PortInput<'_> {
             let mut packets = 0;
             let mut bytes = 0;
             let completed = self.delivery.tx.output.complete(&frame, |pieces| {
-                gather(pieces, self.restored);
+                gather(pieces, self.scratch);
                 packets += 1;
-                bytes += frame_bytes(self.restored.len());
+                bytes += frame_bytes(self.scratch.len());
                 if frame.vnet().is_gso() {
-                    self.restored[0] = SPLIT_MARK;
+                    self.scratch[0] = SPLIT_MARK;
                 }
-                hold(self.restored);
+                hold(self.scratch);
             });
 
             if completed.is_ok() {
@@ -216,8 +216,8 @@ impl PortInput<'_> {
 
         // The kernel sets the same flag on verified packets that the container forwards.
         if raw.bytes().first() == Some(&SPLIT_MARK) {
-            gather(&[IoSlice::new(&[0]), IoSlice::new(&raw.bytes()[1..])], self.restored);
-            hold(self.restored);
+            gather(&[IoSlice::new(&[0]), IoSlice::new(&raw.bytes()[1..])], self.scratch);
+            hold(self.scratch);
         } else {
             hold(raw.bytes());
         }
@@ -227,15 +227,15 @@ impl PortInput<'_> {
     /// Forwards a frame that the kernel's VXLAN device received from another host.
     fn forward_tunneled(&mut self, raw: &[u8]) -> Cost {
         let cells = self.delivery.tx.output.cells();
-        let Some((vni, vtep)) = tunneled::restore(raw, self.restored) else {
+        let Some((vni, vtep)) = tunneled::restore(raw, self.scratch) else {
             cells.dropped(None, DropReason::UnknownVni);
             return Cost::READ;
         };
         let Some(vni) = vni else {
-            self.delivery.tx.take_probe(vtep, RawFrame::Scratch(self.restored).frame());
+            self.delivery.tx.take_probe(vtep, RawFrame::Scratch(self.scratch).frame());
             return Cost::READ;
         };
-        let frame = match Frame::parse(self.restored) {
+        let frame = match Frame::parse(self.scratch) {
             Ok(frame) => frame,
             Err(error) => {
                 cells.dropped(None, error.into());
@@ -249,7 +249,7 @@ impl PortInput<'_> {
             cells.tunnel.add(TunnelCounter::CoalescedFrames, 1);
         }
         let ingress = Ingress::Tunnel(Tunnel::vxlan(vni, vtep));
-        let form = Form::Raw(RawFrame::Scratch(self.restored));
+        let form = Form::Raw(RawFrame::Scratch(self.scratch));
         Cost::READ + self.delivery.forward(&Inbound { frame: &frame, ingress, cell: None, form })
     }
 

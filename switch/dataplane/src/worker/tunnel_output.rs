@@ -49,13 +49,13 @@ impl TxContext<'_> {
         match outbound.encapsulation {
             Encapsulation::Vxlan => self.send_fitting(outbound, to),
             Encapsulation::Encrypted => {
-                to.fold(Cost::default(), |cost, vtep| cost + self.send_encrypted(outbound, vtep))
+                to.fold(Cost::default(), |cost, vtep| cost + self.fit_to_path(outbound, vtep))
             }
         }
     }
 
     /// Sends a frame of an encrypted network to another node, if there are keys and the frame fits the path.
-    fn send_encrypted(&self, outbound: Outbound<'_>, vtep: IpAddr) -> Cost {
+    fn fit_to_path(&self, outbound: Outbound<'_>, vtep: IpAddr) -> Cost {
         let (Outbound { frame, sender, .. }, output) = (outbound, self.output);
         let mtu = match output.keys.load().route(self.now, vtep) {
             Ok(route) => route.inner_mtu().unwrap_or(u32::MAX),

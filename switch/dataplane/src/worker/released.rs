@@ -25,7 +25,7 @@ use super::raw_frame::{RawFrame, SPLIT_MARK};
 const PAYLOAD_BYTES_MIN: usize = 8;
 
 /// The state for forwarding the frames that are due in one round.
-pub(super) struct LinkOutput<'a> {
+pub(super) struct ReleasedInput<'a> {
     pub(super) delivery: Delivery<'a>,
     /// It has at most one open group.
     pub(super) coalescer: &'a mut Coalescer,
@@ -35,8 +35,8 @@ pub(super) struct LinkOutput<'a> {
     pub(super) merging: Option<Key>,
 }
 
-impl LinkOutput<'_> {
-    /// Forwards a frame from a queue, or counts it if the queue has dropped it. Call [`LinkOutput::flush`] after the last frame.
+impl ReleasedInput<'_> {
+    /// Forwards a frame from a queue, or counts it if the queue has dropped it. Call [`ReleasedInput::flush`] after the last frame.
     pub(super) fn pass(
         &mut self,
         queue: Key,
