@@ -23,7 +23,7 @@
 //! 3. With a quorum, a new address from the cluster.
 //! 4. Without a quorum, a `Spare`, and as a last resort an address that rule 2 skipped.
 //!
-//! The node itself gives a fixed address only to a request that asks for it.
+//! The node itself gives a fixed address only to a request that asks for it. The module `choice` implements these rules.
 //!
 //! **With a quorum**, a request waits until the cluster has recorded the lease. The cluster never takes a lease from a member. It
 //! *takes* a `Spare` or `Idle` address without asking its node, if a request asks for it or the network is full (fixed ones last).
@@ -55,10 +55,12 @@ use crate::shared::SharedApplied;
 use crate::{Endpoint, Rejected, Snapshot, State, View};
 use book::Book;
 
+pub use choice::Requester;
 pub use obtain::{PROBED_MAX, no_free_address, obtain};
 pub use settle::{reconcile, retry, settle_soon, store, store_missing};
 
 mod book;
+mod choice;
 pub mod docker;
 mod findings;
 mod level14;
@@ -160,15 +162,22 @@ impl Allocator {
 /// Runs `work` unless the node is in no cluster. The states are read under the lock, because an address stops being held only
 /// after its endpoint has entered the local state.
 fn with_book<T>(node: &impl Node, work: impl FnOnce(&mut Book, View<'_>) -> T) -> Option<T> {
-    let (mut book, seen) = (node.allocator().book(), node.recorded());
+    let mut book = node.allocator().book();
+    let seen = node.recorded();
     seen.node.map(|_| work(&mut book, seen.view()))
 }
 
 /// Whether the node has had no leader for [`LEADERLESS_TIMEOUT`]. The time counts from the first call that found none.
 fn is_cut_off(node: &impl Node) -> bool {
-    let (now, since) = (node.now(), &mut node.allocator().book().leaderless_since);
-    *since = (!node.has_leader()).then(|| since.unwrap_or(now));
-    since.is_some_and(|since| now >= since + LEADERLESS_TIMEOUT)
+    let now = node.now();
+    let mut book = node.allocator().book();
+    if node.has_leader() {
+        book.leaderless_since = None;
+        return false;
+    }
+
+    let since = *book.leaderless_since.get_or_insert(now);
+    now >= since + LEADERLESS_TIMEOUT
 }
 
 /// Gives up on `work` at the time `until`.

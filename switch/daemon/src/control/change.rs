@@ -271,7 +271,13 @@ impl<'a> Change<'a> {
             attachment: wanted.clone().shared(),
             is_fixed: wanted.names_address(),
         };
-        let (held, addresses) = allocator::obtain(self.control, request, before.filter(fits), false).await?;
+        let (held, addresses) = allocator::obtain(
+            self.control,
+            request,
+            before.filter(fits),
+            allocator::Requester::KnownContainer,
+        )
+        .await?;
         self.endpoints.insert(wanted.network, NewEndpoint { id: held.endpoint, lease: Some(addresses) });
         self.held.push(held);
         Ok(())

@@ -1,12 +1,10 @@
-//! The stage of each of a node's addresses, and the choice among them.
+//! The stage of each of a node's addresses.
 
 use std::collections::{BTreeMap, BTreeSet, HashSet};
-use std::net::Ipv6Addr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use ipnet::IpNet;
-use vswitch_proto::command::{Addresses, Attachment, Reservation, Reserve, Scope};
+use vswitch_proto::command::{Addresses, Attachment, Reservation, Scope};
 use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId};
 
 use super::findings::Findings;
@@ -32,21 +30,18 @@ pub(super) struct Address<'a> {
     pub network: NetworkId,
     pub stage: Stage,
     pub spare: Option<&'a Spare>,
-    addresses: Addresses,
+    pub addresses: Addresses,
     /// The container that had it last, according to the cluster.
-    user: Option<&'a Name>,
-    is_fixed: bool,
+    pub user: Option<&'a Name>,
+    pub is_fixed: bool,
 }
 
-/// Suitability of an address for a container, best first.
-#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
-enum Rank {
-    /// The container asks for it, or probably had it before.
-    Own,
-    Idle,
-    Unused,
-    /// A stopped container expects to get it back.
-    OfAnother,
+/// Selects which of the given addresses a release applies to.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Release {
+    /// Only those that are neither held nor in use.
+    IfUnused,
+    Always,
 }
 
 #[derive(Clone, Copy, Default, PartialEq, Eq)]
@@ -98,7 +93,8 @@ impl Book {
 
     pub fn hold(&mut self, id: EndpointId) {
         let entry = self.entries.entry(id).or_default();
-        (entry.is_held, entry.is_given_up) = (true, false);
+        entry.is_held = true;
+        entry.is_given_up = false;
     }
 
     pub fn let_go(&mut self, id: &EndpointId) {
@@ -127,21 +123,56 @@ impl Book {
         self.stops.insert(left.endpoint, left.network, container, now);
     }
 
-    /// Gives up the IDs, and returns them. Without `is_forced`, it skips those that are held or in use.
-    pub fn give_up(&mut self, local: &State, mut ids: Vec<EndpointId>, is_forced: bool) -> Vec<EndpointId> {
-        let held = self.held();
-        ids.retain(|id| is_forced || !held.contains(id) && !local.uses_lease(id));
-        ids.iter().for_each(|id| _ = self.entries.entry(*id).and_modify(|entry| entry.is_given_up = true));
+    /// Notes which container gets an address.
+    pub fn note_user(&mut self, id: EndpointId, user: Name) {
+        self.stops.remove(&id);
+        self.entries.entry(id).or_default().user = Some(user);
+    }
+
+    /// Returns the container to which this daemon last gave an address.
+    pub fn user(&self, id: &EndpointId) -> Option<&Name> {
+        self.entries.get(id)?.user.as_ref()
+    }
+
+    /// Gives up the IDs that `release` selects, and returns them.
+    pub fn give_up(&mut self, local: &State, mut ids: Vec<EndpointId>, release: Release) -> Vec<EndpointId> {
+        if release == Release::IfUnused {
+            ids.retain(|id| !self.is_held(id) && !local.uses_lease(id));
+        }
+
+        for id in &ids {
+            if let Some(entry) = self.entries.get_mut(id) {
+                entry.is_given_up = true;
+            }
+        }
         ids
     }
 
-    /// Returns the stage of an ID. Unless it is held or in use, that is `unused` if the node is sure to still have it.
-    fn stage(&self, local: &State, id: &EndpointId, unused: Stage, is_safe: bool) -> Stage {
-        match self.entries.get(id) {
-            Some(entry) if entry.is_held => Stage::Held,
-            _ if local.uses_lease(id) => Stage::InUse,
-            entry if is_safe || entry.is_some_and(|entry| !entry.is_given_up) => unused,
-            _ => Stage::GivenUp,
+    fn is_held(&self, id: &EndpointId) -> bool {
+        self.entries.get(id).is_some_and(|entry| entry.is_held)
+    }
+
+    /// Whether this daemon or an earlier one may have proposed the release of an ID.
+    fn is_given_up(&self, id: &EndpointId) -> bool {
+        self.entries.get(id).is_none_or(|entry| entry.is_given_up)
+    }
+
+    /// Returns the stage of one of the node's spares or, without a `spare`, of one of its leases.
+    fn stage(&self, view: View<'_>, id: &EndpointId, spare: Option<&Spare>) -> Stage {
+        if self.is_held(id) {
+            return Stage::Held;
+        }
+        if view.local.uses_lease(id) {
+            return Stage::InUse;
+        }
+
+        match spare {
+            // Idle addresses, and leases that will become idle, remain usable without an entry in the node's file.
+            Some(spare) if spare.is_idle() => Stage::Idle,
+            None if view.shared.level() >= IDLE_LEVEL => Stage::Stale,
+            _ if self.is_given_up(id) => Stage::GivenUp,
+            Some(_) => Stage::Spare,
+            None => Stage::Stale,
         }
     }
 
@@ -150,7 +181,7 @@ impl Book {
         let leases = view.stale_leases().map(move |lease| Address {
             id: lease.endpoint,
             network: lease.network,
-            stage: self.stage(view.local, &lease.endpoint, Stage::Stale, view.shared.level() >= IDLE_LEVEL),
+            stage: self.stage(view, &lease.endpoint, None),
             spare: None,
             addresses: lease.addresses,
             user: Some(&lease.container_name),
@@ -163,17 +194,19 @@ impl Book {
     pub fn spares<'a>(&self, view: View<'a>) -> impl Iterator<Item = Address<'a>> {
         let (idle, unused): (Vec<_>, Vec<_>) =
             view.shared.spares_of(view.me).partition(|(_, spare)| spare.is_idle());
-        idle.into_iter().rev().chain(unused).map(move |(network, spare)| {
-            let unused = if spare.is_idle() { Stage::Idle } else { Stage::Spare };
-            let (id, stage) =
-                (spare.endpoint, self.stage(view.local, &spare.endpoint, unused, spare.is_idle()));
-            let (addresses, user) = (spare.addresses, spare.last_user.as_ref());
-            Address { id, network, stage, spare: Some(spare), addresses, user, is_fixed: spare.is_fixed }
+        idle.into_iter().rev().chain(unused).map(move |(network, spare)| Address {
+            id: spare.endpoint,
+            network,
+            stage: self.stage(view, &spare.endpoint, Some(spare)),
+            spare: Some(spare),
+            addresses: spare.addresses,
+            user: spare.last_user.as_ref(),
+            is_fixed: spare.is_fixed,
         })
     }
 
     /// Lists the addresses that a request may get.
-    fn available<'a>(&self, view: View<'a>, wanted: &Attachment) -> impl Iterator<Item = Address<'a>> {
+    pub fn available<'a>(&self, view: View<'a>, wanted: &Attachment) -> impl Iterator<Item = Address<'a>> {
         self.addresses(view).filter(|own| {
             matches!(own.stage, Stage::Stale | Stage::Idle | Stage::Spare)
                 && own.network == wanted.network
@@ -183,13 +216,17 @@ impl Book {
 
     /// Returns the IDs that the file should have, if it lacks one that is not about to be used.
     pub fn unstored(&self, view: View<'_>, stored: &BTreeSet<EndpointId>) -> Option<BTreeSet<EndpointId>> {
-        let is_known = |own: &Address<'_>| self.entries.get(&own.id).is_some_and(|entry| !entry.is_given_up);
-        let mut all: Vec<_> = self.addresses(view).collect();
-        all.retain(|own| {
-            is_known(own) && !view.local.uses_lease(&own.id) && !own.spare.is_some_and(Spare::is_idle)
-        });
-        let is_missing = all.iter().any(|own| own.stage != Stage::Held && !stored.contains(&own.id));
-        is_missing.then(|| all.iter().map(|own| own.id).collect())
+        let wanted: Vec<_> =
+            self.addresses(view).filter(|own| self.belongs_in_file(view.local, own)).collect();
+        if wanted.iter().all(|own| own.stage == Stage::Held || stored.contains(&own.id)) {
+            return None;
+        }
+        Some(wanted.iter().map(|own| own.id).collect())
+    }
+
+    /// Whether the next daemon may use an address, and could not tell that from the states alone.
+    fn belongs_in_file(&self, local: &State, own: &Address<'_>) -> bool {
+        !self.is_given_up(&own.id) && !local.uses_lease(&own.id) && !own.spare.is_some_and(Spare::is_idle)
     }
 
     /// Forgets the IDs that nothing refers to, and stops anticipating the leases that the cluster has recorded.
@@ -209,99 +246,25 @@ impl Book {
         self.findings.tidy(view.local);
     }
 
+    /// Adds the leases that the node may have borrowed to the recorded states.
     pub fn anticipate(&mut self, recorded: Snapshot) -> Snapshot {
         let Some(node) = recorded.node else { return recorded };
-        let is_current = |(of, _): &(Snapshot, _)| {
-            Arc::ptr_eq(&of.local, &recorded.local) && Arc::ptr_eq(&of.shared, &recorded.shared)
-        };
-        let anticipated = self.anticipated.take().filter(is_current).unwrap_or_else(|| {
-            let unsure = self.entries.iter().filter(|(_, entry)| entry.origin != Origin::Recorded);
-            let occupied: Vec<_> = unsure.filter_map(|(id, _)| unrecorded(recorded.view(), id)).collect();
-            let anticipate =
-                || Arc::new(recorded.shared.anticipate(node, &occupied, |id| recorded.local.uses_lease(id)));
-            (recorded.clone(), if occupied.is_empty() { Arc::clone(&recorded.shared) } else { anticipate() })
-        });
-        Snapshot { shared: Arc::clone(&self.anticipated.insert(anticipated).1), ..recorded }
-    }
-
-    /// Chooses the best of the node's unused addresses for a request. The caller must hold it.
-    pub fn choose(
-        &mut self,
-        view: View<'_>,
-        request: &Reserve,
-        is_docker: bool,
-        has_quorum: bool,
-    ) -> Option<(EndpointId, Addresses)> {
-        let (View { shared, local, me, .. }, wanted) = (view, &request.attachment);
-        let network = shared.check_wanted(wanted).ok()?;
-        if wanted.ipv6.is_some_and(|ip| shared.node_with(&network.id, ip) != Some(me)) {
-            return None;
+        if let Some((source, shared)) = &self.anticipated
+            && Arc::ptr_eq(&source.local, &recorded.local)
+            && Arc::ptr_eq(&source.shared, &recorded.shared)
+        {
+            return Snapshot { shared: Arc::clone(shared), ..recorded };
         }
-        let (keeps_addresses, retained) =
-            (shared.keeps_addresses(&network.id), local.retained_in(&network.id));
-        // The cluster may still record the wanted MAC address for a lease that another Docker container has borrowed since.
-        let is_mac_released = !has_quorum
-            && shared.leases_in(&network.id).any(|lease| {
-                let now = local.reservation(&lease.endpoint);
-                Some(lease.addresses.mac) == wanted.mac
-                    && now.is_some_and(|now| Some(now.addresses.mac) != wanted.mac)
-            });
-        let rank = |own: Address<'_>| {
-            let (entry, addresses) = (self.entries.get(&own.id), shared.combine(me, own.addresses, request));
-            let was_released = is_docker && self.stops.contains(&own.id);
-            let is_same = shared.lease(&own.id).is_some_and(|lease| lease.container == request.container);
-            let user = entry
-                .and_then(|entry| entry.user.as_ref())
-                .or(is_same.then_some(&request.container_name))
-                .or(own.user);
-            let rank = match user {
-                _ if wanted.names_address() || was_released => Rank::Own,
-                Some(user) if *user == request.container_name => Rank::Own,
-                _ if addresses.ips().any(|ip| retained.has(ip)) => Rank::OfAnother,
-                Some(_) if keeps_addresses => Rank::Idle,
-                Some(_) => Rank::OfAnother,
-                None => Rank::Unused,
-            };
-            let is_fixed = own.is_fixed || addresses.ips().any(|ip| local.is_fixed(&network.id, ip));
-            // The previous container may have chosen the MAC address.
-            let derived = addresses.ipv4.map(MacAddr::from_ipv4).filter(|_| keeps_addresses);
-            let mac = wanted.mac.or(derived).unwrap_or(addresses.mac);
-            let has_mac = mac == addresses.mac && (!keeps_addresses || own.spare.is_none());
-            let fits = addresses.satisfies(wanted)
-                && (request.is_fixed || !is_fixed)
-                && (!has_quorum || keeps_addresses && rank <= Rank::Idle)
-                && (has_mac || is_mac_released || shared.check_mac_free(network, mac).is_ok());
-            let preference = match addresses.ips().next() {
-                Some(ip) if is_docker && rank <= Rank::Idle => Some(self.stops.preference(&own.id, ip)),
-                _ => None,
-            };
-            fits.then_some(((rank, preference), own.id, Addresses { mac, ..addresses }))
-        };
-        let (_, id, addresses) =
-            self.available(view, wanted).filter_map(rank).min_by_key(|(order, ..)| *order)?;
-        self.stops.remove(&id);
-        self.entries.entry(id).or_default().user = Some(request.container_name.clone());
-        Some((id, addresses))
-    }
 
-    /// Chooses the IPv4 address of a Docker container that has `--ip6` but no `--ip`. Docker's first request does not say whether
-    /// it is for that container, so the address comes with a random IPv6 address. This is a last resort without a quorum.
-    pub fn choose_ipv4(&self, view: View<'_>, request: &Reserve) -> Option<(EndpointId, Addresses)> {
-        let (network, wanted) = (&request.attachment.network, &request.attachment);
-        let pool = view.shared.network(network)?.pool(true)?;
-        // The range must be so large that no other node chooses the same address.
-        let range = match pool.range() {
-            IpNet::V6(range) if range.prefix_len() <= 96 && view.shared.keeps_addresses(network) => range,
-            _ => return None,
+        let unsure = self.entries.iter().filter(|(_, entry)| entry.origin != Origin::Recorded);
+        let occupied: Vec<_> = unsure.filter_map(|(id, _)| unrecorded(recorded.view(), id)).collect();
+        let shared = if occupied.is_empty() {
+            Arc::clone(&recorded.shared)
+        } else {
+            Arc::new(recorded.shared.anticipate(node, &occupied, |id| recorded.local.uses_lease(id)))
         };
-        let ipv6 = Some(
-            range.network() | range.hostmask() & Ipv6Addr::from(*request.endpoint.0.first_chunk::<16>()?),
-        );
-        let mac = wanted.mac.filter(|_| !wanted.names_address())?;
-        self.available(view, wanted).find_map(|Address { id, addresses, .. }| {
-            let fits = view.local.is_fixed(network, addresses.ipv6?.into())
-                && !view.local.is_fixed(network, addresses.ipv4?.into());
-            fits.then_some((id, Addresses { mac, ipv6, ..addresses }))
-        })
+
+        self.anticipated = Some((recorded.clone(), Arc::clone(&shared)));
+        Snapshot { shared, ..recorded }
     }
 }

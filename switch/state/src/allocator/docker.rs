@@ -11,7 +11,7 @@ use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Attachment, DockerChange, Reservation, Reserve, Scope};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
-use super::{Allocator, LEADERLESS_TIMEOUT, Node, error, in_time, level14, obtain};
+use super::{Allocator, LEADERLESS_TIMEOUT, Node, Requester, error, in_time, level14, obtain};
 use crate::{Container, Network, Snapshot};
 
 /// The access to Docker and the local state that Docker's requests need.
@@ -133,7 +133,7 @@ async fn reserve(
     let until = until + (node.now() - begun) + LEADERLESS_TIMEOUT;
     let (container, is_fixed) = (ContainerId(endpoint.0), attachment.names_address());
     let request = Reserve { endpoint, container, container_name, attachment: attachment.shared(), is_fixed };
-    let (held, addresses) = in_time(node, until, obtain(node, request, None, true)).await?;
+    let (held, addresses) = in_time(node, until, obtain(node, request, None, Requester::Docker)).await?;
     let reservation = Reservation { endpoint: held.endpoint, network, addresses };
     plugin.commit(DockerChange::Reserve(reservation)).await.map(|()| reservation)
 }

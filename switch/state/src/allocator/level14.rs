@@ -6,6 +6,7 @@ use std::time::Duration;
 use vswitch_proto::api::Error;
 use vswitch_proto::command::{Reservation, Reserve, SharedChange};
 
+use super::book::Release;
 use super::settle::release;
 use super::{Node, POLL_INTERVAL, in_time};
 use crate::shared::IDLE_LEVEL;
@@ -34,6 +35,6 @@ pub(super) async fn recall(node: &impl Node, request: &Reserve) -> Result<(), Er
 /// Releases the lease of a reservation that Docker is about to replace. Without a quorum, the new one borrows the same lease.
 pub(super) async fn release_replaced(node: &impl Node, old: &Reservation, until: Duration) {
     if !node.recorded().shared.keeps_addresses(&old.network) {
-        _ = in_time(node, until, release(node, vec![old.endpoint], false)).await;
+        _ = in_time(node, until, release(node, vec![old.endpoint], Release::IfUnused)).await;
     }
 }

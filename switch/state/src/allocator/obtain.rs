@@ -5,6 +5,8 @@ use std::sync::Mutex;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Addresses, Reserve, SharedChange};
 
+use super::book::Release;
+use super::choice::{self, Quorum, Requester};
 use super::settle::{find_claims, release};
 use super::{Held, Node, POLL_INTERVAL, error, is_cut_off, level14, with_book};
 use crate::shared::{SPARES_LEVEL, SharedApplied};
@@ -20,40 +22,37 @@ pub async fn obtain(
     node: &impl Node,
     mut request: Reserve,
     before: Option<Addresses>,
-    is_docker: bool,
+    requester: Requester,
 ) -> Result<Leased, Error> {
     node.check_may_assign()?;
     request.is_fixed &= node.recorded().shared.keeps_addresses(&request.attachment.network);
+
     let again = before.map(|before| Reserve {
         endpoint: node.new_id(),
         attachment: request.attachment.with_addresses(before),
         ..request.clone()
     });
+
     // The address whose use is being proposed. The container gets it even if the cluster does not respond.
     let proposed = Mutex::new(None);
     let from_cluster = async {
         if let Some(again) = &again {
-            match reuse_or_reserve(node, again, is_docker, &proposed).await {
+            match reuse_or_reserve(node, again, requester, &proposed).await {
                 Err(taken) if taken.kind == ErrorKind::Conflict => {}
                 leased => return leased,
             }
         }
-        reuse_or_reserve(node, &request, is_docker, &proposed).await
+        reuse_or_reserve(node, &request, requester, &proposed).await
     };
-    let borrow = || {
-        let any =
-            || again.iter().chain([&request]).find_map(|request| choose(node, request, is_docker, false));
-        let borrowed = swap(&proposed, None)
-            .or_else(any)
-            .or_else(|| without_addresses(node, again.as_ref().unwrap_or(&request)));
-        borrowed.inspect(|(held, _)| node.allocator().book().note_borrowed(held.endpoint))
-    };
+
+    let borrow = || borrow(node, &request, again.as_ref(), requester, &proposed);
     let without_leader = async {
         while !is_cut_off(node) {
             node.sleep(POLL_INTERVAL).await;
         }
         borrow()
     };
+
     let mut borrowed = tokio::select! {
         biased;
         Some(borrowed) = without_leader => borrowed,
@@ -65,6 +64,7 @@ pub async fn obtain(
             leased => return leased,
         },
     };
+
     // Another host may have taken the address, and port security does not cover a LAN. Such addresses stay held, to skip them.
     let mut taken = Vec::new();
     while node.is_taken_on_lan(&request.attachment, borrowed.1).await {
@@ -74,26 +74,44 @@ pub async fn obtain(
     Ok(borrowed)
 }
 
+/// Takes an address without a quorum. `again` is the same request with the container's previous addresses.
+fn borrow(
+    node: &impl Node,
+    request: &Reserve,
+    again: Option<&Reserve>,
+    requester: Requester,
+    proposed: &Mutex<Option<Leased>>,
+) -> Option<Leased> {
+    let (held, addresses) = swap(proposed, None)
+        .or_else(|| choose(node, again?, requester, Quorum::Lost))
+        .or_else(|| choose(node, request, requester, Quorum::Lost))
+        .or_else(|| without_addresses(node, again.unwrap_or(request)))?;
+
+    node.allocator().book().note_borrowed(held.endpoint);
+    Some((held, addresses))
+}
+
 fn swap(slot: &Mutex<Option<Leased>>, new: Option<Leased>) -> Option<Leased> {
     std::mem::replace(&mut *slot.lock().ok()?, new)
 }
 
 /// Holds the best of the node's unused addresses.
-fn choose(node: &impl Node, request: &Reserve, is_docker: bool, has_quorum: bool) -> Option<Leased> {
+fn choose(node: &impl Node, request: &Reserve, requester: Requester, quorum: Quorum) -> Option<Leased> {
     with_book(node, |book, view| {
         // An older version releases leases without updating the file, so this needs a level that rules out a downgrade.
-        (view.shared.level() >= SPARES_LEVEL).then_some(())?;
-        let chosen = book.choose(view, request, is_docker, has_quorum);
-        let (id, addresses) =
-            chosen.or_else(|| (is_docker && !has_quorum).then(|| book.choose_ipv4(view, request))?)?;
+        if view.shared.level() < SPARES_LEVEL {
+            return None;
+        }
+
+        let (id, addresses) = choice::choose(book, view, request, requester, quorum)?;
         Some((node.allocator().hold(book, id), addresses))
     })?
 }
 
 /// Returns the lease that the cluster will probably grant, if the network has no IP addresses.
 fn without_addresses(node: &impl Node, request: &Reserve) -> Option<Leased> {
-    let (allocator, change) =
-        (node.allocator(), SharedChange::Reserve(Reserve { endpoint: node.new_id(), ..request.clone() }));
+    let allocator = node.allocator();
+    let change = SharedChange::Reserve(Reserve { endpoint: node.new_id(), ..request.clone() });
     let seen = allocator.anticipate(|| node.recorded());
     let me = seen.node.filter(|_| seen.shared.needs_no_spares(&request.attachment.network))?;
     let SharedApplied::Reserved { endpoint, addresses } = seen.shared.foresee(me, &change).ok()? else {
@@ -106,10 +124,10 @@ fn without_addresses(node: &impl Node, request: &Reserve) -> Option<Leased> {
 async fn reuse_or_reserve(
     node: &impl Node,
     request: &Reserve,
-    is_docker: bool,
+    requester: Requester,
     proposed: &Mutex<Option<Leased>>,
 ) -> Result<Leased, Error> {
-    if let Some((held, addresses)) = choose(node, request, is_docker, true) {
+    if let Some((held, addresses)) = choose(node, request, requester, Quorum::Present) {
         let occupy = Reserve {
             endpoint: held.endpoint,
             attachment: request.attachment.with_addresses(addresses),
@@ -147,7 +165,7 @@ async fn keep_if_free(
 ) -> Result<bool, Error> {
     let is_taken = node.is_taken_on_lan(&request.attachment, addresses).await;
     if is_taken {
-        release(node, vec![held.endpoint], true).await?;
+        release(node, vec![held.endpoint], Release::Always).await?;
     }
     Ok(!is_taken)
 }
@@ -160,7 +178,7 @@ async fn reserve_once(node: &impl Node, request: &Reserve) -> Result<Addresses, 
     if answer.as_ref().is_err_and(|refusal| refusal.kind() == ErrorKind::Conflict) {
         for claim in find_claims(node) {
             match claim {
-                SharedChange::Release { endpoints } => release(node, endpoints, false).await?,
+                SharedChange::Release { endpoints } => release(node, endpoints, Release::IfUnused).await?,
                 SharedChange::Vacate { .. } => _ = node.propose(claim).await?,
                 _ => {}
             }

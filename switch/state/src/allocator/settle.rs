@@ -8,7 +8,7 @@ use vswitch_proto::api::Error;
 use vswitch_proto::command::SharedChange;
 use vswitch_proto::id::{EndpointId, NetworkId};
 
-use super::book::{Address, Book, Stage};
+use super::book::{Book, Release, Stage};
 use super::{Node, error, in_time, is_cut_off, level14, obtain, with_book};
 use crate::View;
 use crate::claims::{self, has_wrong_lease, replacement};
@@ -51,7 +51,7 @@ pub async fn settle_soon(node: &impl Node) {
 async fn settle(node: &impl Node) -> Result<(), Error> {
     let _turn = node.allocator().turn.lock().await;
     if let Some(unwanted) = with_book(node, unwanted_spares).filter(|ids| !ids.is_empty()) {
-        release(node, unwanted, false).await?;
+        release(node, unwanted, Release::IfUnused).await?;
         node.allocator().book().no_spares_until = node.now() + SPARE_PAUSE;
     }
     for claim in find_claims(node).into_iter().filter(|claim| !node.is_retrying(claim)) {
@@ -80,7 +80,7 @@ pub(super) fn find_claims(node: &impl Node) -> Vec<SharedChange> {
 async fn propose(node: &impl Node, claim: &SharedChange) -> Result<Option<String>, Error> {
     match claim {
         SharedChange::Release { endpoints } => {
-            return release(node, endpoints.clone(), false).await.map(|()| None);
+            return release(node, endpoints.clone(), Release::IfUnused).await.map(|()| None);
         }
         SharedChange::Reserve(request) => match renumber_if_lost(node, &request.endpoint).await {
             Ok(true) => return Ok(None),
@@ -125,7 +125,7 @@ async fn renumber_if_lost(node: &impl Node, id: &EndpointId) -> Result<bool, Err
     let seen = node.recorded();
     if has_wrong_lease(seen.view(), id) {
         // Start over. Another endpoint of this node may be waiting for the lease's addresses.
-        return release(node, vec![*id], true).await.map(|()| false);
+        return release(node, vec![*id], Release::Always).await.map(|()| false);
     }
     let Some((request, old)) = replacement(seen.view(), id).zip(seen.local.endpoint(id)) else {
         return Ok(false);
@@ -134,14 +134,13 @@ async fn renumber_if_lost(node: &impl Node, id: &EndpointId) -> Result<bool, Err
     node.renumber(old.clone(), addresses).await.map(|()| true)
 }
 
-/// Releases leases or spares. Without `is_forced`, it skips those that are held or in use.
-pub(super) async fn release(node: &impl Node, ids: Vec<EndpointId>, is_forced: bool) -> Result<(), Error> {
+/// Releases the leases or spares among `ids` that `which` selects.
+pub(super) async fn release(node: &impl Node, ids: Vec<EndpointId>, which: Release) -> Result<(), Error> {
     // An address cannot be borrowed once it is given up, so check first that the proposal is likely to succeed.
-    if !is_forced {
+    if which == Release::IfUnused {
         node.catch_up().await?;
     }
-    let endpoints =
-        with_book(node, |book, view| book.give_up(view.local, ids, is_forced)).unwrap_or_default();
+    let endpoints = with_book(node, |book, view| book.give_up(view.local, ids, which)).unwrap_or_default();
     if !endpoints.is_empty() {
         node.store(endpoints.clone()).await?;
         let released = node.propose(SharedChange::Release { endpoints }).await?;
@@ -158,39 +157,82 @@ pub fn store<E>(
     released: &[EndpointId],
     write: impl Fn(&BTreeSet<EndpointId>) -> Result<(), E>,
 ) -> Result<(), E> {
-    let unstored = |book: &mut Book, view: View<'_>| {
-        book.unstored(view, stored).filter(|_| view.shared.level() >= SPARES_LEVEL)
-    };
-    if released.iter().any(|id| stored.contains(id)) {
-        let rest = stored.iter().filter(|id| !released.contains(id)).copied().collect();
-        // A file can be removed even if the disk is full.
-        *stored =
-            write(&rest).map(|()| rest).or_else(|_| write(&BTreeSet::new()).map(|()| BTreeSet::new()))?;
-    } else if let Some(ids) = released.is_empty().then(|| with_book(node, unstored)?).flatten() {
-        stored.extend(&ids);
-        write(&ids)?;
-        *stored = ids;
+    if released.is_empty() {
+        add_to_file(node, stored, write)
+    } else {
+        remove_from_file(stored, released, write)
     }
+}
+
+fn add_to_file<E>(
+    node: &impl Node,
+    stored: &mut BTreeSet<EndpointId>,
+    write: impl Fn(&BTreeSet<EndpointId>) -> Result<(), E>,
+) -> Result<(), E> {
+    let unstored = with_book(node, |book, view| {
+        // After a downgrade, an older version would release leases without updating the file.
+        if view.shared.level() < SPARES_LEVEL {
+            return None;
+        }
+        book.unstored(view, stored)
+    });
+    let Some(ids) = unstored.flatten() else { return Ok(()) };
+
+    // After a failed write, the file may have either the old or the new IDs.
+    stored.extend(&ids);
+    write(&ids)?;
+    *stored = ids;
+    Ok(())
+}
+
+fn remove_from_file<E>(
+    stored: &mut BTreeSet<EndpointId>,
+    released: &[EndpointId],
+    write: impl Fn(&BTreeSet<EndpointId>) -> Result<(), E>,
+) -> Result<(), E> {
+    if !released.iter().any(|id| stored.contains(id)) {
+        return Ok(());
+    }
+
+    let rest = stored.iter().filter(|id| !released.contains(id)).copied().collect();
+    if write(&rest).is_ok() {
+        *stored = rest;
+        return Ok(());
+    }
+
+    // Writing no IDs removes the file, which works even if the disk is full.
+    write(&BTreeSet::new())?;
+    stored.clear();
     Ok(())
 }
 
 /// Returns the spares that the node should release, because it may not use them or other nodes need them.
 fn unwanted_spares(book: &mut Book, view: View<'_>) -> Vec<EndpointId> {
     let mut quotas = BTreeMap::new();
-    let is_unwanted = |own: &Address<'_>| match (own.stage, own.spare) {
-        (Stage::Spare, Some(spare)) if !spare.is_recalled => {
-            let left = quotas.entry(own.network).or_insert_with(|| view.shared.spares_to_keep(&own.network));
-            std::mem::replace(left, left.saturating_sub(1)) == 0
+    let mut unwanted = Vec::new();
+    for own in book.spares(view) {
+        match own.stage {
+            Stage::GivenUp => unwanted.push(own.id),
+            Stage::Spare if own.spare.is_some_and(|spare| spare.is_recalled) => unwanted.push(own.id),
+            Stage::Spare => {
+                let quota =
+                    quotas.entry(own.network).or_insert_with(|| view.shared.spares_to_keep(&own.network));
+                if *quota == 0 {
+                    unwanted.push(own.id);
+                } else {
+                    *quota -= 1;
+                }
+            }
+            Stage::Held | Stage::InUse | Stage::Stale | Stage::Idle => {}
         }
-        (Stage::Spare | Stage::GivenUp, Some(_)) => true,
-        _ => false,
-    };
-    book.spares(view).filter(is_unwanted).map(|own| own.id).collect()
+    }
+    unwanted
 }
 
 /// Gets the spares that the node lacks. Returns `false` if that must be tried again soon. The only voter needs no spares.
 async fn add_spares(node: &impl Node) -> Result<bool, Error> {
-    let (seen, allocator) = (node.recorded(), node.allocator());
+    let seen = node.recorded();
+    let allocator = node.allocator();
     if node.now() < allocator.book().no_spares_until {
         return Ok(false);
     }

@@ -37,6 +37,7 @@ mod tests;
 pub mod unused_ipv6;
 
 pub use pool::AddressPool;
+pub(crate) use stops::Preference;
 pub use stops::Stops;
 
 pub const POOLS_MAX: usize = NETWORKS_MAX;

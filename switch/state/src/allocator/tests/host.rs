@@ -196,8 +196,13 @@ impl Host {
             attachment,
             is_fixed,
         };
-        let (held, addresses) =
-            obtain(self, request, before.filter(|before| before.satisfies(&wanted)), false).await?;
+        let (held, addresses) = obtain(
+            self,
+            request,
+            before.filter(|before| before.satisfies(&wanted)),
+            Requester::KnownContainer,
+        )
+        .await?;
         let endpoint = NewEndpoint { id: held.endpoint, lease: Some(addresses) };
         if self.recorded().local.container(&container).is_none() {
             let (kind, attachments) = (ContainerKind::Lab(LabSpec::default()), vec![(wanted, endpoint)]);

@@ -1,0 +1,288 @@
+//! Chooses which of the node's unused addresses a request gets. The rules apply in this order:
+//!
+//! 1. The request must be valid, and any IPv6 address that it names must belong to this node ([`Choice::new`]).
+//! 2. Each [available](Book::available) address becomes a [`Candidate`], with a [rank](Choice::rank) and a
+//!    [MAC address](Choice::mac).
+//! 3. Candidates that the request may not get are dropped ([`Choice::is_eligible`]).
+//! 4. The best rank wins. Within a rank, [`Choice::preference`] decides, and then the order of the available addresses.
+//! 5. If no candidate is left, a request of Docker without a quorum has a [last resort](choose_ipv4).
+
+use std::net::Ipv6Addr;
+
+use ipnet::IpNet;
+use vswitch_proto::command::{Addresses, Reserve};
+use vswitch_proto::id::{EndpointId, MacAddr, Name};
+
+use super::book::{Address, Book};
+use crate::docker::Preference;
+use crate::memory::RetainedAddresses;
+use crate::{Network, View};
+
+/// The source of a request for addresses.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Requester {
+    /// Docker, which does not say which container the addresses are for.
+    Docker,
+    /// Any other runtime. Its request identifies the container.
+    KnownContainer,
+}
+
+/// Whether the cluster can grant a new address if none of the node's own addresses suits a request.
+#[derive(Clone, Copy, PartialEq, Eq)]
+pub(super) enum Quorum {
+    Present,
+    Lost,
+}
+
+/// Suitability of an address for a container, best first.
+#[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+enum Rank {
+    /// The container asks for it, or probably had it before.
+    Own,
+    /// Another container had it, and does not expect to get it back.
+    Idle,
+    /// No container has had it.
+    Unused,
+    /// A stopped container expects to get it back.
+    OfAnother,
+}
+
+/// An available address, as one request would get it.
+struct Candidate<'a> {
+    source: Address<'a>,
+    /// The addresses that the container would get.
+    addresses: Addresses,
+    /// Whether the MAC address in `addresses` replaces the one that came with the IP addresses.
+    has_new_mac: bool,
+    rank: Rank,
+}
+
+/// A request, and the facts that are the same for all its candidates.
+struct Choice<'a> {
+    book: &'a Book,
+    view: View<'a>,
+    request: &'a Reserve,
+    requester: Requester,
+    quorum: Quorum,
+    network: &'a Network,
+    /// Whether nodes keep the addresses of stopped containers in this network, as idle addresses.
+    keeps_addresses: bool,
+    /// The addresses that stopped containers expect to get back.
+    retained: RetainedAddresses,
+    /// Whether the requested MAC address is free, although the cluster still records it.
+    is_mac_released: bool,
+}
+
+/// Chooses the best of the node's unused addresses for a request. The caller must hold it.
+pub(super) fn choose(
+    book: &mut Book,
+    view: View<'_>,
+    request: &Reserve,
+    requester: Requester,
+    quorum: Quorum,
+) -> Option<(EndpointId, Addresses)> {
+    let best = Choice::new(book, view, request, requester, quorum).and_then(|choice| choice.best());
+    if let Some((id, addresses)) = best {
+        book.note_user(id, request.container_name.clone());
+        return Some((id, addresses));
+    }
+
+    if requester == Requester::Docker && quorum == Quorum::Lost {
+        return choose_ipv4(book, view, request);
+    }
+    None
+}
+
+impl<'a> Choice<'a> {
+    /// Returns `None` if only the cluster can answer the request.
+    fn new(
+        book: &'a Book,
+        view: View<'a>,
+        request: &'a Reserve,
+        requester: Requester,
+        quorum: Quorum,
+    ) -> Option<Choice<'a>> {
+        let wanted = &request.attachment;
+        let network = view.shared.check_wanted(wanted).ok()?;
+        if let Some(ip) = wanted.ipv6
+            && view.shared.node_with(&network.id, ip) != Some(view.me)
+        {
+            return None;
+        }
+
+        Some(Choice {
+            book,
+            view,
+            request,
+            requester,
+            quorum,
+            network,
+            keeps_addresses: view.shared.keeps_addresses(&network.id),
+            retained: view.local.retained_in(&network.id),
+            is_mac_released: quorum == Quorum::Lost && is_mac_released(view, request),
+        })
+    }
+
+    fn best(&self) -> Option<(EndpointId, Addresses)> {
+        let available = self.book.available(self.view, &self.request.attachment);
+        let best = available
+            .map(|source| self.candidate(source))
+            .filter(|candidate| self.is_eligible(candidate))
+            .min_by_key(|candidate| (candidate.rank, self.preference(candidate)))?;
+        Some((best.source.id, best.addresses))
+    }
+
+    fn candidate(&self, source: Address<'a>) -> Candidate<'a> {
+        let addresses = self.view.shared.combine(self.view.me, source.addresses, self.request);
+        let rank = self.rank(&source, addresses);
+        let mac = self.mac(addresses);
+        Candidate {
+            source,
+            addresses: Addresses { mac, ..addresses },
+            has_new_mac: mac != addresses.mac,
+            rank,
+        }
+    }
+
+    fn rank(&self, source: &Address<'a>, addresses: Addresses) -> Rank {
+        // Only the address that the request names will be eligible.
+        if self.request.attachment.names_address() {
+            return Rank::Own;
+        }
+
+        // Docker does not say which container asks, so an address that a Docker container has released probably belongs to it.
+        if self.requester == Requester::Docker && self.book.stops.contains(&source.id) {
+            return Rank::Own;
+        }
+
+        let last_user = self.last_user(source);
+        if last_user == Some(&self.request.container_name) {
+            return Rank::Own;
+        }
+
+        if addresses.ips().any(|ip| self.retained.has(ip)) {
+            return Rank::OfAnother;
+        }
+
+        match last_user {
+            Some(_) if self.keeps_addresses => Rank::Idle,
+            Some(_) => Rank::OfAnother,
+            None => Rank::Unused,
+        }
+    }
+
+    /// Returns the name of the container that had an address last.
+    fn last_user(&self, source: &Address<'a>) -> Option<&'a Name> {
+        // The cluster does not know who has borrowed the address.
+        if let Some(user) = self.book.user(&source.id) {
+            return Some(user);
+        }
+
+        // The container may have been renamed since the lease was recorded.
+        let lease = self.view.shared.lease(&source.id);
+        if lease.is_some_and(|lease| lease.container == self.request.container) {
+            return Some(&self.request.container_name);
+        }
+
+        source.user
+    }
+
+    /// Returns the MAC address that the container would get with these IP addresses.
+    fn mac(&self, addresses: Addresses) -> MacAddr {
+        if let Some(requested) = self.request.attachment.mac {
+            return requested;
+        }
+
+        match addresses.ipv4 {
+            // The previous container may have chosen its MAC address, which the next one must not inherit.
+            Some(ip) if self.keeps_addresses => MacAddr::from_ipv4(ip),
+            _ => addresses.mac,
+        }
+    }
+
+    fn is_eligible(&self, candidate: &Candidate<'_>) -> bool {
+        candidate.addresses.satisfies(&self.request.attachment)
+            && !self.is_fixed_for_another(candidate)
+            && !self.prefers_new_address(candidate)
+            && self.is_mac_free(candidate)
+    }
+
+    /// An address that a user has chosen goes only to a request that chooses it too, because its container will ask for it again.
+    fn is_fixed_for_another(&self, candidate: &Candidate<'_>) -> bool {
+        if self.request.is_fixed {
+            return false;
+        }
+        candidate.source.is_fixed
+            || candidate.addresses.ips().any(|ip| self.view.local.is_fixed(&self.network.id, ip))
+    }
+
+    /// While the cluster can grant a new address, spares are saved for an outage, and stopped containers keep their addresses.
+    fn prefers_new_address(&self, candidate: &Candidate<'_>) -> bool {
+        match self.quorum {
+            Quorum::Present => !self.keeps_addresses || candidate.rank > Rank::Idle,
+            Quorum::Lost => false,
+        }
+    }
+
+    /// No two endpoints of a network may have the same MAC address.
+    fn is_mac_free(&self, candidate: &Candidate<'_>) -> bool {
+        // A lease reserves its MAC address. A spare does so only in a network without idle addresses.
+        let reserves_its_mac = candidate.source.spare.is_none() || !self.keeps_addresses;
+        if reserves_its_mac && !candidate.has_new_mac {
+            return true;
+        }
+
+        self.is_mac_released || self.view.shared.check_mac_free(self.network, candidate.addresses.mac).is_ok()
+    }
+
+    /// Orders the addresses that a Docker container may have had before, with the most likely first.
+    fn preference(&self, candidate: &Candidate<'_>) -> Option<Preference> {
+        if self.requester != Requester::Docker || candidate.rank > Rank::Idle {
+            return None;
+        }
+
+        let ip = candidate.addresses.ips().next()?;
+        Some(self.book.stops.preference(&candidate.source.id, ip))
+    }
+}
+
+/// Whether the cluster records the requested MAC address for a lease that another Docker container has borrowed since.
+fn is_mac_released(view: View<'_>, request: &Reserve) -> bool {
+    let Some(mac) = request.attachment.mac else { return false };
+    view.shared
+        .leases_in(&request.attachment.network)
+        .filter(|lease| lease.addresses.mac == mac)
+        .filter_map(|lease| view.local.reservation(&lease.endpoint))
+        .any(|reservation| reservation.addresses.mac != mac)
+}
+
+/// Chooses the IPv4 address of a Docker container that has `--ip6` but no `--ip`. Docker's first request does not say whether it
+/// is for that container, so the address comes with a random IPv6 address.
+fn choose_ipv4(book: &Book, view: View<'_>, request: &Reserve) -> Option<(EndpointId, Addresses)> {
+    let wanted = &request.attachment;
+    let network = &wanted.network;
+    if wanted.names_address() || !view.shared.keeps_addresses(network) {
+        return None;
+    }
+
+    let mac = wanted.mac?;
+    let random = random_ipv6(view.shared.network(network)?, request)?;
+    for Address { id, addresses, .. } in book.available(view, wanted) {
+        let Addresses { ipv4: Some(ipv4), ipv6: Some(ipv6), .. } = addresses else { continue };
+        if view.local.is_fixed(network, ipv6.into()) && !view.local.is_fixed(network, ipv4.into()) {
+            return Some((id, Addresses { mac, ipv6: Some(random), ..addresses }));
+        }
+    }
+    None
+}
+
+/// Derives an address from the request's random ID, if the range is so large that no other node will choose the same address.
+fn random_ipv6(network: &Network, request: &Reserve) -> Option<Ipv6Addr> {
+    let IpNet::V6(range) = network.pool(true)?.range() else { return None };
+    if range.prefix_len() > 96 {
+        return None;
+    }
+
+    let random = Ipv6Addr::from(*request.endpoint.0.first_chunk::<16>()?);
+    Some(range.network() | (range.hostmask() & random))
+}
