@@ -1,4 +1,4 @@
-//! The agent, which manages one host's part of a lab, and the protocol that controls it.
+//! The agent, which manages one host's part of a lab.
 //!
 //! The first host, where the user runs the command, sends the same [requests](Request) to itself and to the other hosts. On the
 //! other hosts, `vswitchctl lab part -` reads them in [`serve`].
@@ -9,54 +9,35 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
-use tokio::io::{AsyncBufRead, AsyncBufReadExt, AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
+use tokio::io::{AsyncReadExt, AsyncWriteExt, BufReader, DuplexStream};
 use tokio::sync::{mpsc, watch};
 use tokio::time::timeout;
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{FAILED, Failure, print, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
+use vswitch_lab::Copies;
 use vswitch_lab::limits::COPIED_BYTES_MAX;
-use vswitch_lab::plan::{Found, Step};
-use vswitch_lab::{Copies, Lab};
+use vswitch_lab::plan::Step;
 use vswitch_proto::api::Info;
 use vswitch_proto::command::IMPAIRMENT_FILE_BYTES_MAX;
 use vswitch_proto::id::Name;
-use vswitch_proto::wire::vxlan::overhead_bytes;
 
 use crate::RunParser;
+use crate::background::spawn_watcher;
 use crate::create::Creator;
 use crate::directory::{Directory, labs, watcher_problem};
-use crate::discovery::{Discovery, NodeStatus};
-use crate::engine::{Runtime, default_runtime, installed};
+use crate::discovery::Discovery;
+use crate::engine::{default_runtime, installed};
 use crate::file::{check, check_path};
-use crate::ownership::{Claimant, DiskStatus, Owner};
+use crate::json_lines::{line, receive};
+use crate::ownership::Claimant;
+use crate::protocol::{Definition, Hello, HostState, Request, Response};
 use crate::remote_nodes::{self, RemoteNodes};
 use crate::remove::Remover;
 use crate::stages::run_steps;
-use crate::transfer::{self, Archive, Entry};
+use crate::transfer::{self, Archive};
 use crate::vm::nodes::{self, Vms};
 use crate::vm::report_deletion;
-
-/// Version of the protocol between the hosts of a lab. Hosts with different versions refuse to work together.
-pub const VERSION: u32 = 1;
-
-/// Revision of the protocol, which counts the additions to [`VERSION`]. It lets labs keep working while their hosts are being
-/// upgraded.
-pub const REVISION: u32 = RULES_REVISION;
-/// A host with an earlier revision than this is sent only the requests and steps of revision 0.
-pub const WATCHERS_REVISION: u32 = 2;
-/// First revision in which virtual machines have a cloud-init seed, a lasting disk and a choice of KVM.
-pub const SEEDS_REVISION: u32 = 3;
-/// First revision with the size of a disk and the limit of an impairment.
-pub const SIZES_REVISION: u32 = 4;
-/// First revision with the impairments of protocol level 16, and with [`Request::Upload`].
-pub const EMULATION_REVISION: u32 = 5;
-/// First revision with the impairments of protocol level 17, and with [`Request::RestartSchedules`].
-pub const RULES_REVISION: u32 = 6;
-
-/// Maximum size of a request or response, in bytes. Even the largest lab needs only a fraction of this.
-const MESSAGE_BYTES_MAX: usize = 64 << 20;
 
 /// Maximum time without any data, including keepalives, from the host that coordinates the lab. After that, the connection is
 /// considered lost. TCP alone would take hours to notice.
@@ -64,141 +45,6 @@ const SILENCE_MAX: Duration = Duration::from_secs(30);
 
 /// Size of each read from standard input, in bytes.
 const CHUNK_BYTES: usize = 1 << 16;
-
-/// A request to an agent. The serialized names are part of the protocol and must not change.
-#[derive(Debug, Serialize, Deserialize)]
-pub enum Request {
-    /// Lock a lab for exclusive use.
-    #[serde(rename = "Begin")]
-    Lock(Name),
-    /// Store files. Their contents follow the request.
-    Copy(Vec<Entry>),
-    /// Give vswitchd a schedule or a trace of this size. Its contents follow the request.
-    Upload(usize),
-    /// Set the lab definition from which later steps create nodes.
-    #[serde(rename = "Make")]
-    Define(Box<Definition>),
-    /// Report the existing nodes and networks of one lab, or of all labs. `first` names the host where the user runs the command.
-    #[serde(rename = "Look")]
-    Discover { lab: Option<Name>, first: String },
-    /// Run the given steps of the lab's plan.
-    #[serde(rename = "Do")]
-    Run(Vec<Step>),
-    /// Start the schedules and traces of these links over. Each link is given by its node and its network.
-    RestartSchedules { links: Vec<(String, Name)>, start_ms: u64 },
-    /// Start a [watcher](crate::watch) for the lab that was defined.
-    Watch,
-    /// Delete the disks of the lab's virtual machines. This is used only if one of the two hosts is too old for `DeleteDisks`.
-    RemoveDisks,
-    /// Delete the disks in these directories, which the host has reported.
-    DeleteDisks(Vec<String>),
-    /// Record the lab that was defined as the owner of the disks in these directories, which the host has reported.
-    RecordOwner(Vec<String>),
-    /// Abort the current request.
-    Stop,
-}
-
-#[derive(Debug, Clone, Serialize, Deserialize)]
-pub struct Definition {
-    pub lab: Lab,
-    /// Value of the `lab.file` label on nodes, which identifies the topology file.
-    pub file: String,
-    /// Value of the `lab.file` label on networks that span hosts.
-    pub shared_file: String,
-    /// Directory of the topology file on the host where the user runs the command.
-    pub directory: String,
-    /// The container engine for nodes that do not specify one, or `None` for the host's default engine.
-    pub runtime: Option<Runtime>,
-    /// The public SSH keys of the user who runs the command, for virtual machines.
-    #[serde(default)]
-    pub ssh_keys: Vec<String>,
-    /// The [IDs](crate::ownership::file_ids) of the topology file.
-    #[serde(default)]
-    pub file_ids: Vec<String>,
-    /// The lab's nodes on the other hosts. Version 0.5.0 and earlier do not send them.
-    #[serde(default)]
-    pub remote_nodes: RemoteNodes,
-}
-
-impl Definition {
-    fn owner(&self) -> Owner {
-        Owner { file: self.file.clone(), ids: self.file_ids.clone() }
-    }
-}
-
-#[derive(Debug, Serialize, Deserialize)]
-pub enum Response {
-    Hello(Hello),
-    Done,
-    #[serde(rename = "Seen")]
-    State(HostState),
-    Failed {
-        code: u8,
-        message: String,
-    },
-}
-
-/// The greeting that a host sends before it receives any request.
-#[derive(Debug, Clone, Default, Serialize, Deserialize)]
-pub struct Hello {
-    pub version: u32,
-    #[serde(default)]
-    pub revision: u32,
-    /// Name of the host in the cluster.
-    pub name: String,
-    /// ID of the host's cluster. Empty if the host is not in a cluster.
-    pub cluster: String,
-    /// The host's node ID in the cluster. Empty if the host is not in a cluster.
-    pub node: String,
-    /// Largest MTU that fits in a VXLAN packet from this host. It is `None` if the host is not in a cluster or runs an older
-    /// version.
-    #[serde(default)]
-    pub tunnel_mtu: Option<u32>,
-    /// Whether the host's `vswitchd` refuses unencrypted links to other hosts.
-    #[serde(default)]
-    pub requires_encryption: bool,
-}
-
-impl Hello {
-    pub fn of(info: &Info) -> Hello {
-        let cluster = info.cluster.id.clone();
-        let node = info.cluster.node_id.clone();
-        let overhead = info.data_plane.vtep.parse().ok().map(overhead_bytes);
-        let tunnel_mtu = overhead.map(|overhead| info.data_plane.underlay_mtu.saturating_sub(overhead));
-        Hello {
-            version: VERSION,
-            revision: REVISION,
-            name: info.name.clone(),
-            cluster,
-            node,
-            tunnel_mtu,
-            requires_encryption: info.data_plane.requires_encryption,
-        }
-    }
-}
-
-/// The nodes and networks of a lab that exist on one host.
-#[derive(Debug, Default, Serialize, Deserialize)]
-pub struct HostState {
-    #[serde(rename = "members")]
-    pub statuses: Vec<NodeStatus>,
-    pub found: Found,
-    /// The last problem that the lab's watcher on this host has logged. Only commands that change nothing ask for it.
-    #[serde(default)]
-    pub watcher_problem: Option<String>,
-    /// Whether the host has disks under the lab's name, which can outlast their nodes. Only commands that lock the lab ask.
-    #[serde(default)]
-    pub has_disks: bool,
-    /// The list of those disks. Version 0.4.0 and earlier do not send it.
-    #[serde(default)]
-    pub disks: Option<Vec<DiskStatus>>,
-}
-
-impl HostState {
-    pub fn disks(&self) -> impl Iterator<Item = &DiskStatus> {
-        self.disks.iter().flatten()
-    }
-}
 
 /// The part of a lab on this host.
 #[derive(Debug)]
@@ -268,7 +114,7 @@ impl Agent {
             }
             Request::Watch => {
                 if let Some(definition) = &self.definition {
-                    crate::watch::spawn(&self.client, self.locked()?, definition)?;
+                    spawn_watcher(&self.client, self.locked()?, definition)?;
                 }
             }
             Request::RemoveDisks => self.delete_disks(&self.own_disks()?)?,
@@ -441,31 +287,6 @@ impl Agent {
     }
 }
 
-/// Reads one line of JSON, skipping empty keepalive lines. Returns `None` at the end of the input.
-pub async fn receive<T: for<'a> Deserialize<'a>>(
-    from: &mut (impl AsyncBufRead + Unpin),
-) -> Result<Option<T>, String> {
-    let mut line = Vec::new();
-    loop {
-        let read = (&mut *from).take(MESSAGE_BYTES_MAX as u64).read_until(b'\n', &mut line).await;
-        read.map_err(|error| error.to_string())?;
-        match &line[..] {
-            [] => return Ok(None),
-            b"\n" => line.clear(),
-            _ => break,
-        }
-    }
-    let shown = || String::from_utf8_lossy(&line[..line.len().min(80)]).trim().to_owned();
-    serde_json::from_slice(&line).map(Some).map_err(|_| shown())
-}
-
-/// Serializes a message as one line of JSON.
-pub fn line(message: &impl Serialize) -> Vec<u8> {
-    let mut line = serde_json::to_vec(message).expect("it is plain data");
-    line.push(b'\n');
-    line
-}
-
 /// Returns an async stream of the data read from `input`. The stream ends at end of file, or when no data arrives for
 /// `silence_max`.
 fn listen(mut input: File, silence_max: Duration) -> DuplexStream {
@@ -545,29 +366,6 @@ pub async fn serve(client: Client, parse_run: RunParser) -> Result<u8, Failure> 
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn messages_of_the_first_revision_are_understood() {
-        for request in
-            [r#"{"Begin":"x"}"#, r#"{"Look":{"lab":"x","first":"h"}}"#, r#"{"Do":[{"RemoveNode":"a"}]}"#]
-        {
-            assert_eq!(
-                serde_json::to_string(&serde_json::from_str::<Request>(request).unwrap()).unwrap(),
-                request
-            );
-        }
-        let node = r#"{"is_stranger":true,"is_ready":true,"is_running":true,"digest":"","links":{}}"#;
-        let state =
-            format!(r#"{{"Seen":{{"members":[],"found":{{"nodes":{{"a":{node}}},"networks":{{}}}}}}}}"#);
-        assert!(
-            matches!(serde_json::from_str(&state), Ok(Response::State(state)) if state.found.nodes["a"].is_external)
-        );
-        let hello = r#"{"Hello":{"version":1,"name":"h","cluster":"","node":""}}"#;
-        assert!(matches!(
-            serde_json::from_str(hello),
-            Ok(Response::Hello(Hello { version: VERSION, revision: 0, .. }))
-        ));
-    }
 
     #[tokio::test]
     async fn a_first_host_that_is_silent_has_gone_away() {

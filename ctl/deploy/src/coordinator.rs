@@ -2,49 +2,21 @@
 //! first host.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::path::PathBuf;
 
 use tokio::task::JoinSet;
-use vswitch_cli::client::{Call, Client};
+use vswitch_cli::client::Client;
 use vswitch_cli::failure::{CONFLICT, Failure};
 use vswitch_cli::interrupt::{Stop, interrupted, never, stopped};
 use vswitch_lab::HostName;
 use vswitch_lab::plan::{Found, Hosts, Plan, Step};
-use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
 
-use crate::agent::{Agent, Hello, HostState, Request, Response};
-use crate::directory::labs;
+use crate::agent::Agent;
 use crate::discovery::NodeStatus;
+use crate::disk_owner::is_gone;
+use crate::hosts::{LocalHost, message_prefix};
+use crate::protocol::{Hello, HostState, Request, Response};
 use crate::remote::Remote;
-
-/// Information about the local host.
-#[derive(Debug)]
-pub struct LocalHost {
-    pub hello: Hello,
-    pub info: Info,
-    /// The directory that holds the state of this user's labs.
-    pub labs: PathBuf,
-}
-
-impl LocalHost {
-    pub async fn of(client: &Client) -> Result<LocalHost, Failure> {
-        let info: Info = client.fetch(Call::get(&["info"])).await?;
-        Ok(LocalHost { hello: Hello::of(&info), labs: labs(&info)?, info })
-    }
-
-    /// Returns the value of the `lab.file` label for lab nodes on `host`: the topology file's path, prefixed with the local
-    /// host's name if `host` is remote.
-    pub fn label(&self, host: Option<&HostName>, file: &str) -> String {
-        if host.is_some() { self.shared_label(file) } else { file.into() }
-    }
-
-    /// Returns the value of the `lab.file` label for nodes and networks that other hosts can see. It has the form `HOST:PATH`,
-    /// with the local host's name and the topology file's path.
-    pub fn shared_label(&self, file: &str) -> String {
-        format!("{}:{file}", self.hello.name)
-    }
-}
 
 #[derive(Debug)]
 enum Connection {
@@ -154,7 +126,7 @@ impl Coordinator {
         Ok(())
     }
 
-    /// Returns the connected hosts that have an earlier [revision](crate::agent::REVISION) of the protocol than this one.
+    /// Returns the connected hosts that have an earlier [revision](crate::protocol::REVISION) of the protocol than this one.
     pub fn older(&self, here: &Hello, revision: u32) -> BTreeSet<HostName> {
         let older = self.hellos(here).filter(|(_, hello)| hello.revision < revision);
         older.filter_map(|(host, _)| host.clone()).collect()
@@ -373,14 +345,4 @@ pub fn check(
         return Err(Failure::new(CONFLICT, message));
     }
     Ok(())
-}
-
-/// Returns whether it is certain that a path on this host does not exist.
-pub fn is_gone(path: &str) -> bool {
-    path.starts_with('/') && matches!(std::fs::exists(path), Ok(false))
-}
-
-/// Returns the start of a message about a host, which is empty for the local host.
-pub fn message_prefix(host: Option<&HostName>) -> String {
-    host.map(|host| format!("host {host}: ")).unwrap_or_default()
 }

@@ -9,11 +9,13 @@ use vswitch_lab::HostName;
 use vswitch_lab::plan::{self, Hosts, Plan};
 use vswitch_proto::id::Name;
 
-use crate::agent::{Agent, HostState, Request};
+use crate::agent::Agent;
 use crate::artifacts;
-use crate::coordinator::{Coordinator, LocalHost, check};
+use crate::coordinator::{Coordinator, check};
 use crate::directory::{Directory, hosts_of, set_hosts};
+use crate::hosts::LocalHost;
 use crate::ownership::Claimant;
+use crate::protocol::{HostState, Request};
 use crate::query::{SelectedLab, Selector, no_lab};
 
 /// Removes a lab and returns its name. With `force`, unreachable hosts are skipped and no longer tracked. With `cleanup`, the

@@ -8,25 +8,30 @@
 //! Each host of a lab runs an `agent`. On that host, `discovery` finds what already exists, `create` and `remove` run the steps
 //! of each stage, `container` runs commands in nodes, and `engine` calls `docker` and `podman`. `vm` runs QEMU on a `disk`.
 //! The `coordinator` sends requests to all agents. It reaches other hosts over ssh through `remote`, and `transfer` copies files to
-//! them.
+//! them. Both sides import their messages from `protocol`, which imports neither side.
 #![forbid(unsafe_code)]
 
 mod agent;
 mod artifacts;
+mod background;
 mod container;
 mod coordinator;
 mod create;
 mod directory;
 mod discovery;
 mod disk;
+mod disk_owner;
 mod down;
 mod engine;
 mod file;
+mod hosts;
 mod impairment_files;
 pub mod impairments;
+mod json_lines;
 mod names;
 mod node_files;
 mod ownership;
+mod protocol;
 mod query;
 mod records;
 mod remote;

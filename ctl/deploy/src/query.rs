@@ -11,10 +11,11 @@ use vswitch_lab::HostName;
 use vswitch_proto::id::Name;
 use vswitch_proto::text::natural_key;
 
-use crate::coordinator::{Coordinator, LocalHost, check, message_prefix};
+use crate::coordinator::{Coordinator, check};
 use crate::directory::{hosts_of, hosts_of_all};
 use crate::discovery::{Discovery, NodeStatus, RESTARTED};
 use crate::file::LabFile;
+use crate::hosts::{LocalHost, message_prefix};
 use crate::ownership::Claimant;
 
 /// Selects a lab by its name, its topology file or both. The default is the only topology file in the current directory.

@@ -17,7 +17,8 @@ use vswitch_proto::id::Name;
 use vswitch_proto::text;
 
 use crate::about;
-use crate::agent::{Hello, Request, Response, VERSION, line, receive};
+use crate::json_lines::{line, receive};
+use crate::protocol::{Hello, Request, Response, VERSION};
 
 /// Environment variable that overrides the `ssh` command. Its value is split into words as a shell would.
 const SSH: &str = "VSWITCH_SSH";

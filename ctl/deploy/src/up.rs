@@ -10,17 +10,20 @@ use vswitch_lab::{End, HostName, Kind, Lab, NetworkMode, Node, Problem};
 use vswitch_proto::command::Impairment;
 use vswitch_proto::stored::Leveled;
 
-use crate::agent::{
-    Agent, Definition, EMULATION_REVISION, HostState, RULES_REVISION, Request, SEEDS_REVISION,
-    SIZES_REVISION, WATCHERS_REVISION,
-};
+use crate::agent::Agent;
 use crate::artifacts;
-use crate::coordinator::{Coordinator, LocalHost, check, found};
+use crate::coordinator::{Coordinator, check, found};
 use crate::directory::{Directory, hosts_of, set_hosts};
 use crate::discovery::NodeStatus;
+use crate::disk_owner::file_ids;
 use crate::engine::Runtime;
 use crate::file::{LabFile, check_path, read_env_files, read_startup_configs};
-use crate::ownership::{Claimant, file_ids};
+use crate::hosts::LocalHost;
+use crate::ownership::Claimant;
+use crate::protocol::{
+    Definition, EMULATION_REVISION, HostState, RULES_REVISION, Request, SEEDS_REVISION, SIZES_REVISION,
+    WATCHERS_REVISION,
+};
 use crate::query::no_lab;
 use crate::transfer::{self, Archive};
 use crate::{ImpairmentFiles, RunParser};

@@ -8,29 +8,26 @@
 //! Its standard error is a log in the lab's directory. `lab inspect` shows the last warning in that log.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
-use std::io::{self, Write};
-use std::os::fd::RawFd;
-use std::os::unix::fs::OpenOptionsExt;
 use std::path::PathBuf;
-use std::process::{Command, Stdio};
 use std::time::{Duration, Instant};
+use std::{fs, io};
 
 use jiff::Timestamp;
-use nix::fcntl::OFlag;
 use tokio::time::{sleep, timeout};
 use vswitch_cli::client::Client;
-use vswitch_cli::failure::{FAILED, Failure, complain, warn};
+use vswitch_cli::failure::{Failure, complain, warn};
 use vswitch_cli::interrupt::never;
 use vswitch_lab::plan::{self, STARTING_SUFFIX, Step};
 use vswitch_proto::api::Event;
 
 use crate::RunParser;
-use crate::agent::{Agent, Definition, line};
-use crate::coordinator::LocalHost;
+use crate::agent::Agent;
+use crate::background::{UNREACHABLE_MAX, detach};
 use crate::directory::{Directory, WATCHER, WATCHER_LOG};
 use crate::discovery::{Discovery, NodeStatus, RESTARTED};
 use crate::engine::{default_runtime, runtimes};
+use crate::hosts::LocalHost;
+use crate::protocol::Definition;
 use crate::records::Records;
 
 /// Time without events after which the watcher checks the nodes that the events were about, and whether it should exit.
@@ -39,32 +36,11 @@ const QUIET: Duration = Duration::from_millis(300);
 /// Maximum interval between checks for a stopped Docker or Podman node. `vswitchd` has no event for the start of such a node.
 const POLL_MAX: Duration = Duration::from_secs(5);
 
-/// Time after which the watcher gives up on an unreachable `vswitchd`.
-pub const UNREACHABLE_MAX: Duration = Duration::from_secs(600);
-
 /// Time limit for one step, such as a node's `exec` commands. The watcher holds the lab's lock meanwhile.
 const STEP_MAX: Duration = Duration::from_secs(120);
 
 /// Size of the log above which the watcher empties it before it writes more.
 const LOG_BYTES_MAX: u64 = 1 << 20;
-
-/// Starts a watcher with an empty log. It replaces the lab's current watcher.
-pub fn spawn(client: &Client, directory: &Directory, definition: &Definition) -> Result<(), Failure> {
-    let start = || -> io::Result<()> {
-        let host = format!("unix://{}", std::path::absolute(client.socket())?.display());
-        // `current_exe` needs /proc.
-        let mut command = Command::new(std::env::current_exe().unwrap_or_else(|_| "vswitchctl".into()));
-        command.args(["-H", &host, "lab", "watch", definition.lab.name.as_str()]).current_dir("/");
-        let log = File::options().create(true).append(true).mode(0o600).open(directory.watcher_log())?;
-        log.set_len(0)?;
-        let mut child = command.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(log).spawn()?;
-        fs::write(directory.watcher(), child.id().to_string())?;
-        child.stdin.take().expect("it was piped").write_all(&line(definition))
-    };
-    start().map_err(|error| {
-        Failure::new(FAILED, format_args!("cannot start the process that watches the lab: {error}"))
-    })
-}
 
 /// Runs as the watcher of the lab that is defined on standard input.
 pub async fn watch(client: Client, parse_run: RunParser) -> Result<u8, Failure> {
@@ -93,25 +69,6 @@ pub async fn watch(client: Client, parse_run: RunParser) -> Result<u8, Failure> 
 
 fn report_exit(failure: &Failure) {
     warn(format_args!("restarted nodes are no longer restored, until the next lab up: {failure}"));
-}
-
-/// Leaves the terminal's session and closes inherited file descriptors, such as a lock or a pipe of the calling script.
-pub fn detach() {
-    // This fails only for the leader of a process group, which a spawned watcher is not.
-    let _ = nix::unistd::setsid();
-    let is_inherited = |entry: fs::DirEntry| {
-        let text = fs::read_to_string(entry.path()).ok()?;
-        let flags =
-            i32::from_str_radix(text.lines().find_map(|line| line.strip_prefix("flags:"))?.trim(), 8).ok()?;
-        let descriptor: RawFd = entry.file_name().to_str()?.parse().ok()?;
-        // All descriptors that this process opens have the flag.
-        (descriptor > 2 && flags & OFlag::O_CLOEXEC.bits() == 0).then_some(descriptor)
-    };
-    for descriptor in
-        fs::read_dir("/proc/self/fdinfo").into_iter().flatten().flatten().filter_map(is_inherited)
-    {
-        let _ = nix::unistd::close(descriptor);
-    }
 }
 
 struct Watcher {

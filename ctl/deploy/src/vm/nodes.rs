@@ -15,7 +15,7 @@ use vswitch_proto::api::Run;
 use super::{add_qemu, find, find_qemu};
 use crate::discovery::NodeStatus;
 use crate::disk::{self, Base, Disk, Image, OWNER, Settings, Store, legacy};
-use crate::ownership::{DiskStatus, Owner};
+use crate::disk_owner::{DiskStatus, Owner};
 
 #[derive(Debug)]
 pub struct Vms {

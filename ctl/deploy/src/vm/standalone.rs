@@ -18,10 +18,10 @@ use vswitch_proto::api::{self, ContainerSummary, Created, Info, Network, Run};
 use vswitch_proto::qemu::is_supervisor;
 
 use super::{Changes, add_qemu, await_qemu, find, find_qemu, own_program, relay, report_deletion, user_keys};
+use crate::background::{UNREACHABLE_MAX, detach};
 use crate::container::Container;
 use crate::directory::{failed, labs, vms_name};
 use crate::disk::{self, Base, Disk, DiskError, Header, Image, Settings, Store, legacy};
-use crate::watch::{UNREACHABLE_MAX, detach};
 
 /// Interval between checks whether a virtual machine that has exited was removed.
 const POLL: Duration = Duration::from_millis(200);

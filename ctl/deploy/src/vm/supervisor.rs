@@ -26,10 +26,10 @@ use vswitch_lab::vm::{MONITOR, Vm, by_position};
 use vswitch_proto::qemu::{DEVICES_VARIABLE, DISK_IN_CONTAINER, SEED_IN_CONTAINER};
 
 use super::{find_qemu, probe_qemu};
-use crate::agent::line;
 use crate::container::Container;
 use crate::directory::failed;
 use crate::disk::{Disk, KNOWN_HOSTS, Settings, UEFI_CODE, UEFI_VARIABLES, legacy};
+use crate::json_lines::line;
 
 /// Exit code of a container whose guest has died under KVM.
 pub const KVM_FAILED: u8 = 70;
