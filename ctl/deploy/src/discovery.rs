@@ -7,7 +7,7 @@ use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{Failure, warn};
 use vswitch_lab::plan::{Found, FoundNode, STARTING_SUFFIX};
 use vswitch_lab::{HOST, Kind, labels};
-use vswitch_proto::api::{Container, ContainerSummary, Impaired, Network, Port};
+use vswitch_proto::api::{Container, ContainerSummary, Impaired, InterfaceProblem, Network, Port};
 use vswitch_proto::command::{Impairment, ImpairmentRule};
 use vswitch_proto::id::{EndpointId, FileDigest, InterfaceName, MacAddr, Name};
 
@@ -298,7 +298,7 @@ impl NodeStatus {
         let link = |port: &Port| Some((port.network.clone(), port.interface.parse().ok()?));
         let is_link = |port: &&Port| networks.contains_key(&port.network);
         let is_deleted =
-            |port: &&Port| port.problem.as_ref().is_some_and(|text| text.contains("will be recreated"));
+            |port: &&Port| port.interface_problem().is_some_and(InterfaceProblem::will_be_recreated);
         let address = |ip: Option<String>| ip.unwrap_or_default();
         let management = own().find(|port| !is_link(port));
         let is_adopted = container.kind == "adopted";

@@ -12,7 +12,6 @@ use vswitch_proto::peer::Message;
 
 use super::cluster_thread::{Input, Proposed};
 use super::member::Member;
-use super::{CLOCK_IS_WRONG, IS_SILENT};
 use crate::group::{NotProposed, RaftRole, Sender};
 use crate::identity::PublicKey;
 use crate::incarnations::LogPosition;
@@ -121,14 +120,14 @@ impl Handler for Member {
             LinkError::FoundOutOfTime(_) if self.has_expired() => {}
             LinkError::OutOfTime { when: when @ OutOfTime::Expired(_), .. } if !self.is_voter(node) => {
                 let reason = format!(
-                    "{IS_SILENT}, because its certificate is {when}: if this host's clock is right, the node renews the \
+                    " does not answer, because its certificate is {when}: if this host's clock is right, the node renews the \
                      certificate through a voter; if this persists, upgrade its vswitchd, and run `vswitchctl cluster health` \
                      on it"
                 );
                 self.clocks.note(node, reason.into());
             }
             LinkError::OutOfTime { .. } | LinkError::FoundOutOfTime(_) => {
-                self.clocks.note(node, format!("{CLOCK_IS_WRONG}: {error}").into());
+                self.clocks.note(node, format!(" is unreachable because of a wrong clock: {error}").into());
             }
             _ => {}
         }

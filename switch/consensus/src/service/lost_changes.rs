@@ -11,20 +11,18 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
-use vswitch_proto::api::Problem;
 use vswitch_proto::id::{ClusterId, NodeId};
 
 use super::ClusterHandle;
 use super::cluster_thread::{Input, View};
 use super::error::ClusterError;
 use super::member::Member;
+use super::node_report::{Cause, ParsedReport, RESTORED};
 use crate::group::{NotProposed, RaftRole};
 use crate::identity::{load, save};
 use crate::transport::wire::{Request, Response};
 
 pub(super) const WITNESSES: &str = "witnesses";
-/// Text by which a node recognizes this problem in the reports of other nodes.
-const CAUSE: &str = "because a voter's data directory was restored from a backup";
 const REPAIR: &str = "follow \"Repair a restored voter\" in the manual's backup.md";
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
@@ -55,10 +53,6 @@ pub(super) async fn run(member: Arc<Member>) {
     }
 }
 
-pub(super) fn is_about_lost_changes(problem: &Problem) -> bool {
-    problem.message.contains(CAUSE)
-}
-
 impl ClusterHandle {
     /// Fails if this node has lost changes, so that even its idle and spare addresses may be in use elsewhere.
     pub fn check_may_assign_addresses(&self) -> Result<(), ClusterError> {
@@ -74,7 +68,7 @@ impl Member {
     pub(super) fn lost_changes(&self, view: &View) -> Option<String> {
         if self.is_witness(view) {
             return Some(format!(
-                "the cluster has lost changes that this node still has, {CAUSE}: run `vswitchctl cluster snapshot save` on this \
+                "the cluster has lost changes that this node still has, {RESTORED}: run `vswitchctl cluster snapshot save` on this \
                  node, and {REPAIR}"
             ));
         }
@@ -86,7 +80,7 @@ impl Member {
             None => (format!("a node that joined after the backup (ID {})", witness.0), ""),
         };
         Some(format!(
-            "the cluster has lost changes that {node} still has, {CAUSE}, so it assigns no addresses: run `vswitchctl cluster \
+            "the cluster has lost changes that {node} still has, {RESTORED}, so it assigns no addresses: run `vswitchctl cluster \
              snapshot save` on that node, and {REPAIR}{otherwise}"
         ))
     }
@@ -105,7 +99,7 @@ impl Member {
         }
         let Some(voter) = view.status.only_voter().filter(|voter| *voter != self.node) else { return false };
         match self.call(voter, Request::NodeReport, CALL_TIMEOUT).await {
-            Ok(Response::NodeReport(report)) => report.problems.iter().any(is_about_lost_changes),
+            Ok(Response::NodeReport(report)) => ParsedReport::new(report).has(Cause::LostChanges),
             _ => false,
         }
     }

@@ -66,6 +66,7 @@ mod lost_changes;
 mod maintenance;
 mod manage;
 mod member;
+mod node_report;
 mod outages;
 mod reachability;
 mod reconcile_members;
@@ -81,7 +82,7 @@ pub use error::{ClusterError, Effect};
 use lifecycle::RunningMember;
 pub use lifecycle::recover;
 use member::Member;
-pub use report::{CLOCK_IS_WRONG, IS_SILENT, inspect};
+pub use report::{HealthProblem, inspect};
 pub use snapshot::SnapshotFileError;
 
 /// Maximum time that a change waits for a quorum.

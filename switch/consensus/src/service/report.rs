@@ -24,9 +24,9 @@ use vswitch_state::shared::Shared;
 
 use super::cluster_thread::View;
 use super::error::{ClusterError, Effect};
-use super::lost_changes::is_about_lost_changes;
 use super::manage::LAG_MAX;
 use super::member::Member;
+use super::node_report::{Cause, ParsedReport};
 use super::{ClusterHandle, CommitTimes, snapshot};
 use crate::identity::SLACK_MS;
 use crate::lock;
@@ -226,7 +226,7 @@ impl Member {
     fn quorum_advice(
         &self,
         nodes: &[Node],
-        reports: &BTreeMap<NodeId, NodeReport>,
+        reports: &BTreeMap<NodeId, ParsedReport>,
         is_clock: bool,
     ) -> &'static str {
         let is_running =
@@ -236,7 +236,7 @@ impl Member {
             self.config.problems.list().iter().any(|problem| problem.area == ProblemArea::Cluster);
         if lacks_address || self.transport().is_none() || self.has_expired() {
             "this node cannot take part: fix its problems, which are described below"
-        } else if reports.values().flat_map(|report| &report.problems).any(is_about_lost_changes) {
+        } else if reports.values().any(|report| report.has(Cause::LostChanges)) {
             "a voter was restored from a backup: repair the cluster as described below"
         } else if is_clock {
             "nodes reject each other's certificates: correct the clocks as described below"
@@ -257,14 +257,14 @@ impl Member {
         match (node.state, self.connects_from(node.id).filter(|_| !has_report)) {
             (NodeState::Ready, _) | (NodeState::Unknown, None) => None,
             _ if node.is_behind_nat => Some(format!(
-                "node {name}{IS_SILENT}: it is behind NAT, so check that it is running and can connect to the TCP port of the \
+                "node {name} does not answer: it is behind NAT, so check that it is running and can connect to the TCP port of the \
                  leader"
             )),
             (_, Some(source)) => {
                 let moved = (source != address.ip())
                     .then(|| format!("if its address has changed, restart its vswitchd with `--listen {source}`; otherwise "));
                 Some(format!(
-                    "node {name}{IS_SILENT} at {address}, although it is running and connects from {source}: {}open TCP port \
+                    "node {name} does not answer at {address}, although it is running and connects from {source}: {}open TCP port \
                      {port} in the firewalls on and in front of that host",
                     moved.unwrap_or_default()
                 ))
@@ -355,8 +355,32 @@ impl ClockProblems {
     }
 }
 
+/// One of the problems in [`ClusterHealth`].
+#[derive(Debug)]
+pub enum HealthProblem {
+    /// A node cannot be reached, because it does not answer or a clock is wrong.
+    Unreachable {
+        node: Name,
+        message: String,
+    },
+    Other(String),
+}
+
+impl HealthProblem {
+    pub fn message(&self) -> &str {
+        match self {
+            HealthProblem::Unreachable { message, .. } | HealthProblem::Other(message) => message,
+        }
+    }
+}
+
 impl ClusterHandle {
     pub async fn health(&self) -> Result<ClusterHealth, ClusterError> {
+        Ok(self.health_with_problems().await?.0)
+    }
+
+    /// Returns the cluster's health, and its problems in a form that callers can match on.
+    pub async fn health_with_problems(&self) -> Result<(ClusterHealth, Vec<HealthProblem>), ClusterError> {
         let member = self.member()?;
         let (read, mut progress) = tokio::join!(member.read_within(READ_TIMEOUT), member.ask_progress());
         let mut known = progress.iter().flat_map(|progress| &progress.nodes);
@@ -388,42 +412,44 @@ impl ClusterHandle {
             problems: Vec::new(),
             warnings: Vec::new(),
         };
+
         let clocks = member.clock_problems(&reports);
-        health.problems.extend(read.err().map(|error| match error {
-            ClusterError::NoQuorum { voters, needed, .. } => {
+        let mut found = Vec::new();
+        match read {
+            Ok(_) => {}
+            Err(ClusterError::NoQuorum { voters, needed, .. }) => {
                 let advice = member.quorum_advice(&health.nodes, &reports, !clocks.is_empty());
-                format!("no quorum: {needed} of {voters} voters must agree, but {advice}")
+                found.push(HealthProblem::Other(format!(
+                    "no quorum: {needed} of {voters} voters must agree, but {advice}"
+                )));
             }
-            other => other.to_string(),
-        }));
-        health.problems.extend(clocks);
-        health.problems.extend(problems(&member, &view, &health, &reports));
+            Err(other) => found.push(HealthProblem::Other(other.to_string())),
+        }
+        found.extend(clocks);
+        found.extend(unreachable_nodes(&member, &view, &health, &reports));
+        found.extend(problems(&member, &view).into_iter().map(HealthProblem::Other));
+
         health.warnings.extend(health.nodes.iter().filter_map(catching_up));
         health.warnings.extend(other_versions(&member.config.version, &health.nodes));
         health.warnings.extend(upgrade_left(&view.state));
-        report_nodes(&mut health);
-        Ok(health)
+        report_nodes(&mut health, &mut found);
+        health.problems = found.iter().map(|problem| problem.message().to_owned()).collect();
+        Ok((health, found))
     }
 }
 
-/// Text after the node name in the message that reports a node as unreachable because of a wrong clock.
-pub const CLOCK_IS_WRONG: &str = " is unreachable because of a wrong clock";
-
-/// Text after the node name in the message that reports a node as down.
-pub const IS_SILENT: &str = " does not answer";
-
 fn silent(name: &Name) -> String {
-    format!("node {name}{IS_SILENT}: restart it, or run `vswitchctl node rm --force {name}`")
+    format!("node {name} does not answer: restart it, or run `vswitchctl node rm --force {name}`")
 }
 
 /// Copies each node's problems into the cluster-wide lists of problems and warnings, prefixed with the node's name.
-fn report_nodes(health: &mut ClusterHealth) {
-    let ClusterHealth { nodes, problems, warnings, .. } = health;
+fn report_nodes(health: &mut ClusterHealth, problems: &mut Vec<HealthProblem>) {
+    let ClusterHealth { nodes, warnings, .. } = health;
     for node in nodes {
         for problem in &node.problems {
             let line = format!("node {}: {}", node.name, problem.message);
             match problem.severity {
-                Severity::Error => problems.push(line),
+                Severity::Error => problems.push(HealthProblem::Other(line)),
                 Severity::Warning => warnings.push(line),
             }
         }
@@ -434,22 +460,33 @@ fn micros(duration: Duration) -> u64 {
     duration.as_micros() as u64
 }
 
-fn problems(
+fn unreachable_nodes(
     member: &Member,
     view: &View,
     health: &ClusterHealth,
-    reports: &BTreeMap<NodeId, NodeReport>,
-) -> Vec<String> {
+    reports: &BTreeMap<NodeId, ParsedReport>,
+) -> Vec<HealthProblem> {
     // A node that is down for a known reason is reported separately.
     let clocks = member.clocks.recent();
     let is_explained = |node: &Node| {
         clocks.contains_key(&node.id)
             || view.status.witnesses.contains(&node.id)
-            || node.problems.iter().any(|problem| is_about_lost_changes(problem) || is_about_the_log(problem))
+            || reports
+                .get(&node.id)
+                .is_some_and(|report| report.has(Cause::LostChanges) || report.has(Cause::UnusableLog))
     };
-    let nodes = health.nodes.iter().filter(|node| !is_explained(node));
-    let unreachable = |node: &Node| member.unreachable(node, reports.contains_key(&node.id));
-    let mut problems: Vec<String> = nodes.filter_map(unreachable).collect();
+
+    let mut problems = Vec::new();
+    for node in health.nodes.iter().filter(|node| !is_explained(node)) {
+        if let Some(message) = member.unreachable(node, reports.contains_key(&node.id)) {
+            problems.push(HealthProblem::Unreachable { node: node.name.clone(), message });
+        }
+    }
+    problems
+}
+
+fn problems(member: &Member, view: &View) -> Vec<String> {
+    let mut problems = Vec::new();
     let is_rotating = view.state.authorities().is_some_and(|authorities| !authorities.former.is_empty());
     if is_rotating {
         let behind = view.state.behind_authority().filter_map(|id| view.state.node(id));
@@ -471,11 +508,6 @@ fn problems(
         problems.push("this node's disk is slow, which delays changes to the cluster".into());
     }
     problems
-}
-
-/// Returns whether a node reports that it cannot use its Raft log, for example because its disk is full.
-fn is_about_the_log(problem: &Problem) -> bool {
-    problem.area == ProblemArea::Cluster && problem.message.contains("Raft log")
 }
 
 /// Returns a warning if a node responds but is far behind the leader.
@@ -571,9 +603,9 @@ impl Member {
     async fn nodes_with_reports(
         self: &Arc<Member>,
         progress: Option<Progress>,
-    ) -> (Vec<Node>, BTreeMap<NodeId, NodeReport>) {
+    ) -> (Vec<Node>, BTreeMap<NodeId, ParsedReport>) {
         let mut nodes = self.list(progress.as_ref());
-        let mut reports = BTreeMap::from([(self.node, self.report())]);
+        let mut reports = BTreeMap::from([(self.node, ParsedReport::new(self.report()))]);
         let is_asked =
             |node: &&Node| self.transport().is_some_and(|transport| transport.ask_for_frame(node.id));
         if nodes.iter().filter(|node| node.state == NodeState::Down).filter(is_asked).count() > 0 {
@@ -593,7 +625,7 @@ impl Member {
         for (id, answer) in asked.join_all().await {
             // Nodes that are busy or run an older version are listed without a report.
             if let Ok(Response::NodeReport(told)) = answer {
-                reports.insert(id, told.bounded());
+                reports.insert(id, ParsedReport::new(told));
             }
         }
         for node in &mut nodes {
@@ -605,7 +637,7 @@ impl Member {
 
     /// Returns a message for each clock problem: a clock that is outside a certificate's validity period, or another node's clock
     /// that differs too much from this host's clock.
-    fn clock_problems(&self, reports: &BTreeMap<NodeId, NodeReport>) -> Vec<String> {
+    fn clock_problems(&self, reports: &BTreeMap<NodeId, ParsedReport>) -> Vec<HealthProblem> {
         let state = self.state();
         let name = |id: &NodeId| state.node(*id).map_or(id.0.to_string(), |node| node.info.name.to_string());
         let now_ms = (self.config.clock)();
@@ -614,39 +646,40 @@ impl Member {
         let from = issued.issued_at_ms.saturating_sub(SLACK_MS);
         let until = issued.expires_at_ms;
         if let Some(reason) = lock(&self.renewal_problem).as_ref().filter(|_| now_ms >= until) {
-            problems.push(format!(
+            problems.push(HealthProblem::Other(format!(
                 "this node's certificate expired at {} and cannot be renewed: {reason}; this host's clock shows {}; if that is \
                  right and the problem persists, run `vswitchctl node rm --force {}` on a voter and `vswitchctl cluster leave \
                  --force` on this node, then join it again",
                 utc(until / 1000),
                 utc(now_ms / 1000),
                 name(&self.node)
-            ));
+            )));
         } else if !(from..until).contains(&now_ms) {
-            problems.push(format!(
+            problems.push(HealthProblem::Other(format!(
                 "this host's clock shows {}, but this node's certificate is valid from {} until {}: correct the clock; if \
                  the clock is right, the certificate is renewed automatically",
                 utc(now_ms / 1000),
                 utc(from / 1000),
                 utc(until / 1000)
-            ));
+            )));
         }
         for (node, reason) in self.clocks.recent() {
-            problems.push(format!(
-                "node {}{reason}; this host's clock shows {}",
-                name(&node),
-                utc(now_ms / 1000)
-            ));
+            let message =
+                format!("node {}{reason}; this host's clock shows {}", name(&node), utc(now_ms / 1000));
+            problems.push(match state.node(node) {
+                Some(node) => HealthProblem::Unreachable { node: node.info.name.clone(), message },
+                None => HealthProblem::Other(message),
+            });
         }
         for (node, reports) in reports {
             if reports.at_ms.abs_diff(now_ms) > SKEW_MS {
-                problems.push(format!(
+                problems.push(HealthProblem::Other(format!(
                     "the clock of node {} shows {}, but this host's clock shows {}: correct the wrong clock; certificates \
                      tolerate a difference of at most one day",
                     name(node),
                     utc(reports.at_ms / 1000),
                     utc(now_ms / 1000)
-                ));
+                )));
             }
         }
         problems

@@ -15,7 +15,7 @@ use vswitch_proto::id::{Name, NodeId};
 
 use super::cluster_ports;
 use super::query::{self, Query};
-use super::report::{FINDINGS_MAX, add_answer, add_known, finish, of_cluster};
+use super::report::{FINDINGS_MAX, Report, Unseen, add_answer, add_known, finish, of_cluster};
 use crate::config::Ports;
 use crate::control::Control;
 use crate::host::underlay_probe::{Peers, Scope, Underlay};
@@ -107,10 +107,9 @@ pub async fn doctor(control: &Control, all_paths: bool) -> Result<Diagnosis, Err
             None => *message == finding.message,
         })
     };
-    let known = health.into_iter().filter(|finding| !is_reported(&finding.message)).collect();
+    let known = health.into_iter().filter(|known| !is_reported(&known.finding.message)).collect();
     add_known(&mut all, known);
-    finish(&mut all);
-    Ok(all)
+    Ok(finish(all))
 }
 
 /// Starts an underlay probe on this node. Returns `false` if too many probes are already running.
@@ -135,7 +134,7 @@ async fn probe_cluster(
     scope: Scope,
     nodes: Vec<(NodeId, Name)>,
     all_paths: bool,
-) -> (Diagnosis, Vec<NodeProbes>) {
+) -> (Report, Vec<NodeProbes>) {
     let daemon = &control.daemon;
     let own = (control.daemon.cluster.node(), control.daemon.cluster.name());
     let deadline = Instant::now() + RESULTS_TIMEOUT;
@@ -150,13 +149,13 @@ async fn probe_cluster(
     };
     let begin = |node| Query::StartProbe { run_id, scope, peers: peers(node) };
     let begun = query::ask_each::<bool>(daemon, nodes, begin, BEGIN_TIMEOUT).await;
-    let mut all = Diagnosis::default();
+    let mut all = Report::default();
     let mut results = Vec::new();
     let mut others = Vec::new();
     for (node, name, begun) in begun {
         match begun {
             Ok(true) => others.push((node, name)),
-            Ok(false) => all.unseen.push(format!("node {name} was not checked: {BUSY}")),
+            Ok(false) => all.unseen.push(Unseen::Other(format!("node {name} was not checked: {BUSY}"))),
             Err(reason) => add_answer(&mut all, &name, Err(reason)),
         }
     }
@@ -179,7 +178,7 @@ async fn probe_cluster(
                 add_answer(&mut all, &name, Ok(own));
                 results.push(NodeProbes { node, name, underlay });
             }
-            Ok(_) => all.unseen.push(format!("node {name} was not checked: it took too long")),
+            Ok(_) => all.unseen.push(Unseen::Other(format!("node {name} was not checked: it took too long"))),
             Err(reason) => add_answer(&mut all, &name, Err(reason)),
         }
     }

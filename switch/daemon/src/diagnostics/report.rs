@@ -5,65 +5,124 @@ use vswitch_proto::id::Name;
 
 use crate::shared::Daemon;
 use vswitch_consensus::observer::Unobserved;
-use vswitch_consensus::service::{CLOCK_IS_WRONG, ClusterError, IS_SILENT};
+use vswitch_consensus::service::{ClusterError, HealthProblem};
 
 /// Maximum number of findings reported per node.
 pub const FINDINGS_MAX: usize = 100;
 
+/// A [`Diagnosis`] that is still being collected.
+#[derive(Debug, Default)]
+pub struct Report {
+    pub nodes: Vec<Name>,
+    pub findings: Vec<Finding>,
+    pub unseen: Vec<Unseen>,
+}
+
+/// The reason why a part of the cluster was not checked.
+#[derive(Debug, PartialEq, Eq)]
+pub enum Unseen {
+    /// A node did not reply to this node. It need not be down, since other nodes may still reach it.
+    NoAnswer(Name),
+    Other(String),
+}
+
+/// A problem or a warning from `cluster health`.
+pub struct HealthFinding {
+    pub finding: Finding,
+    /// The node that the finding reports as unreachable.
+    unreachable: Option<Name>,
+}
+
+impl From<Diagnosis> for Report {
+    fn from(Diagnosis { nodes, findings, unseen }: Diagnosis) -> Report {
+        Report { nodes, findings, unseen: unseen.into_iter().map(Unseen::Other).collect() }
+    }
+}
+
+impl Unseen {
+    fn into_message(self) -> String {
+        match self {
+            Unseen::NoAnswer(node) => {
+                format!("node {node} was not checked: it is busy or unreachable; try again in a few seconds")
+            }
+            Unseen::Other(message) => message,
+        }
+    }
+}
+
+impl HealthFinding {
+    fn new(severity: Severity, message: String) -> HealthFinding {
+        HealthFinding { finding: Finding { node: None, severity, message }, unreachable: None }
+    }
+
+    /// Returns whether this finding says why a node did not reply.
+    pub fn explains(&self, unseen: &Unseen) -> bool {
+        match unseen {
+            Unseen::NoAnswer(node) => self.unreachable.as_ref() == Some(node),
+            Unseen::Other(_) => false,
+        }
+    }
+}
+
+impl From<HealthProblem> for HealthFinding {
+    fn from(problem: HealthProblem) -> HealthFinding {
+        match problem {
+            HealthProblem::Unreachable { node, message } => {
+                HealthFinding { unreachable: Some(node), ..HealthFinding::new(Severity::Error, message) }
+            }
+            HealthProblem::Other(message) => HealthFinding::new(Severity::Error, message),
+        }
+    }
+}
+
 /// Returns the problems and warnings that concern the cluster as a whole.
-pub async fn of_cluster(daemon: &Daemon) -> Vec<Finding> {
-    let finding = |severity| move |message| Finding { node: None, severity, message };
-    match daemon.cluster.health().await {
-        Ok(health) => {
-            let problems = health.problems.into_iter().map(finding(Severity::Error));
-            problems.chain(health.warnings.into_iter().map(finding(Severity::Warning))).collect()
+pub async fn of_cluster(daemon: &Daemon) -> Vec<HealthFinding> {
+    match daemon.cluster.health_with_problems().await {
+        Ok((health, problems)) => {
+            let warnings =
+                health.warnings.into_iter().map(|message| HealthFinding::new(Severity::Warning, message));
+            problems.into_iter().map(HealthFinding::from).chain(warnings).collect()
         }
         Err(ClusterError::NotInACluster) => Vec::new(),
-        Err(error) => vec![finding(Severity::Error)(error.to_string())],
+        Err(error) => vec![HealthFinding::new(Severity::Error, error.to_string())],
     }
 }
 
 /// Adds another node's findings, or the reason why that node was not checked.
-pub fn add_answer(all: &mut Diagnosis, name: &Name, answer: Result<Diagnosis, Unobserved>) {
+pub fn add_answer(all: &mut Report, name: &Name, answer: Result<Diagnosis, Unobserved>) {
     match answer {
         Ok(told) => {
             all.nodes.push(name.clone());
             let own = |finding| Finding { node: Some(name.clone()), ..finding };
             all.findings.extend(told.findings.into_iter().take(FINDINGS_MAX).map(own));
-            all.unseen.extend(told.unseen.into_iter().take(FINDINGS_MAX));
+            all.unseen.extend(told.unseen.into_iter().take(FINDINGS_MAX).map(Unseen::Other));
         }
-        Err(Unobserved::Older(_)) => all
-            .unseen
-            .push(format!("node {name} was not checked: it runs an older version, or has only just started")),
-        Err(Unobserved::Silent(_)) => all.unseen.push(format!("node {name}{NO_ANSWER}")),
+        Err(Unobserved::Older(_)) => {
+            let message =
+                format!("node {name} was not checked: it runs an older version, or has only just started");
+            all.unseen.push(Unseen::Other(message));
+        }
+        Err(Unobserved::Silent(_)) => all.unseen.push(Unseen::NoAnswer(name.clone())),
     }
 }
 
-/// Suffix of the message about a node that did not reply. The message does not say that the node is down, since other nodes may
-/// still reach it.
-pub const NO_ANSWER: &str = " was not checked: it is busy or unreachable; try again in a few seconds";
-
-/// Returns whether the cluster health finding `known` explains `line`, a message that a node did not reply. It does if it says
-/// that the same node is unresponsive or has a wrong clock.
-pub fn explains(known: &Finding, line: &str) -> bool {
-    let node = line.strip_suffix(NO_ANSWER);
-    let reason = node.and_then(|node| known.message.strip_prefix(node));
-    reason.is_some_and(|reason| reason.starts_with(IS_SILENT) || reason.starts_with(CLOCK_IS_WRONG))
-}
-
 /// Adds cluster health findings, and removes the "not checked" lines that they explain.
-pub fn add_known(all: &mut Diagnosis, known: Vec<Finding>) {
-    all.unseen.retain(|line| !known.iter().any(|known| explains(known, line)));
-    all.findings.extend(known);
+pub fn add_known(all: &mut Report, known: Vec<HealthFinding>) {
+    all.unseen.retain(|unseen| !known.iter().any(|known| known.explains(unseen)));
+    all.findings.extend(known.into_iter().map(|known| known.finding));
 }
 
 /// Sorts the diagnosis by node name and replaces control characters, so that text from other nodes cannot control the user's
 /// terminal.
-pub fn finish(all: &mut Diagnosis) {
+pub fn finish(Report { nodes, findings, unseen }: Report) -> Diagnosis {
+    let unseen = unseen.into_iter().map(Unseen::into_message).collect();
+    let mut all = Diagnosis { nodes, findings, unseen };
     all.nodes.sort();
     all.findings.sort_by(|one, other| one.node.cmp(&other.node));
+
     let messages = all.findings.iter_mut().map(|finding| &mut finding.message);
     messages.chain(&mut all.unseen).for_each(|line| *line = line.replace(char::is_control, " "));
+    all
 }
 
 #[cfg(test)]
@@ -79,29 +138,37 @@ mod tests {
             |node| Finding { node: Some(node), severity: Severity::Error, message: "\u{1b}[2J".into() };
         let told =
             Diagnosis { findings: vec![finding(name("other")); FINDINGS_MAX + 1], ..Diagnosis::default() };
-        let mut all = Diagnosis::default();
+        let mut all = Report::default();
         add_answer(&mut all, &name("one"), Ok(told));
-        finish(&mut all);
+        let all = finish(all);
         assert_eq!((all.nodes, all.findings.len()), (vec![name("one")], FINDINGS_MAX));
         assert_eq!((&all.findings[0].node, all.findings[0].message.as_str()), (&Some(name("one")), " [2J"));
     }
 
     #[test]
     fn a_node_of_an_earlier_version_is_no_fault() {
-        let (mut all, name) = (Diagnosis::default(), "one".parse().unwrap());
+        let (mut all, name) = (Report::default(), "one".parse().unwrap());
         add_answer(&mut all, &name, Err(Unobserved::Older(NodeId(1))));
+        let all = finish(all);
         assert!(all.findings.is_empty() && all.unseen[0].contains("node one was not checked"), "{all:?}");
     }
 
     #[test]
     fn only_the_cluster_says_that_a_node_is_down() {
-        let mut all = Diagnosis::default();
+        let mut all = Report::default();
         for name in ["one", "one2"] {
             add_answer(&mut all, &name.parse().unwrap(), Err(Unobserved::Silent("it is late".into())));
         }
-        assert!(all.findings.is_empty() && all.unseen[0].starts_with("node one was not checked"), "{all:?}");
+        assert!(
+            all.findings.is_empty() && all.unseen[0] == Unseen::NoAnswer("one".parse().unwrap()),
+            "{all:?}"
+        );
         let down = "node one does not answer: start it again".to_owned();
-        add_known(&mut all, vec![Finding { node: None, severity: Severity::Error, message: down }]);
+        add_known(
+            &mut all,
+            vec![HealthProblem::Unreachable { node: "one".parse().unwrap(), message: down }.into()],
+        );
+        let all = finish(all);
         assert_eq!((all.findings.len(), all.unseen.len()), (1, 1), "{all:?}");
         assert!(all.unseen[0].starts_with("node one2 was not checked"), "{all:?}");
     }

@@ -16,7 +16,7 @@ use vswitch_proto::id::MacAddr;
 
 use super::cluster_ports;
 use super::query::{self, Query};
-use super::report::{FINDINGS_MAX, add_answer, add_known, explains, finish, of_cluster};
+use super::report::{FINDINGS_MAX, Report, add_answer, add_known, finish, of_cluster};
 use crate::containers::shims;
 use crate::control::Control;
 use crate::fabric::VethPorts;
@@ -64,24 +64,46 @@ struct ExpectedContainer {
     wanted: Vec<(Interface, Option<Arc<Network>>)>,
 }
 
+/// A difference between this node's state and its actual configuration, with its message.
+#[derive(PartialEq, Eq)]
+enum Fault {
+    /// The tables of the workers or of the fast path are outdated.
+    Tables(String),
+    Other(String),
+}
+
+impl Fault {
+    fn is_in_tables(&self) -> bool {
+        matches!(self, Fault::Tables(_))
+    }
+}
+
+/// The result of one verification pass.
+struct Pass {
+    faults: Vec<Fault>,
+    /// Number of containers that were left unchecked at the deadline.
+    unchecked: usize,
+}
+
 /// Verifies this node and all other nodes of its cluster.
 pub async fn verify(control: &Control) -> Diagnosis {
     let daemon = &control.daemon;
     let others = query::ask_all(daemon, query::others(daemon), &Query::Verify, OBSERVE_TIMEOUT);
-    let (mut all, answers, unequal, mut known) = tokio::join!(
+    let (own, answers, unequal, mut known) = tokio::join!(
         node(daemon, &control.host, LOCAL_CHECK_TIMEOUT),
         others,
         compare_states(daemon),
         of_cluster(daemon)
     );
+
+    let mut all = Report::from(own);
     for (_, name, answer) in answers {
         add_answer(&mut all, &name, answer);
     }
-    known.retain(|known| all.unseen.iter().any(|line| explains(known, line)));
+    known.retain(|known| all.unseen.iter().any(|unseen| known.explains(unseen)));
     add_known(&mut all, known);
     all.findings.extend(unequal.map(|message| Finding { node: None, severity: Severity::Error, message }));
-    finish(&mut all);
-    all
+    finish(all)
 }
 
 /// Compares the cluster state on all nodes that reply. Returns a message if the states differ or cannot be compared.
@@ -118,29 +140,39 @@ fn are_unequal(nodes: &[NodeHash]) -> bool {
 /// change in progress causes temporary ones.
 pub async fn node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagnosis {
     let before = daemon.snapshot();
-    let mut found = check_node(daemon, host, limit).await;
-    if !found.findings.is_empty() {
+    let name = daemon.cluster.name();
+    let Pass { mut faults, unchecked } = check_node(daemon, host, limit).await;
+    let mut unseen = Vec::new();
+    if unchecked > 0 {
+        unseen.push(format!(
+            "node {name} ran out of time and left {unchecked} containers unchecked: run this command on that node"
+        ));
+    }
+
+    if !faults.is_empty() {
         sleep(PAUSE).await;
         let again = check_node(daemon, host, limit).await;
-        found.findings.retain(|finding| again.findings.contains(finding));
-        let is_of_tables = |finding: &Finding| finding.message.ends_with(RESTART);
-        // If the state changed meanwhile, both passes may have seen tables that were not updated yet. Do not report that as a
-        // fault.
-        if found.findings.iter().any(is_of_tables) && !is_unchanged(&before, &daemon.snapshot()) {
-            found.findings.retain(|finding| !is_of_tables(finding));
-            let name = &found.nodes[0];
-            found.unseen.push(format!(
-                "the tables of node {name} were not checked because changes are in progress: try again later"
-            ));
-        }
+        faults.retain(|fault| again.faults.contains(fault));
     }
-    if found.findings.len() > FINDINGS_MAX {
-        let name = &found.nodes[0];
-        let more = found.findings.len() - FINDINGS_MAX;
-        found.unseen.push(format!("node {name} has {more} more findings"));
-        found.findings.truncate(FINDINGS_MAX);
+
+    // If the state changed meanwhile, both passes may have seen tables that were not updated yet.
+    if faults.iter().any(Fault::is_in_tables) && !is_unchanged(&before, &daemon.snapshot()) {
+        faults.retain(|fault| !fault.is_in_tables());
+        unseen.push(format!(
+            "the tables of node {name} were not checked because changes are in progress: try again later"
+        ));
     }
-    found
+
+    if faults.len() > FINDINGS_MAX {
+        unseen.push(format!("node {name} has {} more findings", faults.len() - FINDINGS_MAX));
+        faults.truncate(FINDINGS_MAX);
+    }
+
+    let mut findings = Vec::new();
+    for Fault::Tables(message) | Fault::Other(message) in faults {
+        findings.push(Finding { node: Some(name.clone()), severity: Severity::Error, message });
+    }
+    Diagnosis { nodes: vec![name], findings, unseen }
 }
 
 /// Returns whether nothing changed between two snapshots. Outside a cluster, each snapshot has its own empty cluster state, so
@@ -151,33 +183,28 @@ fn is_unchanged(before: &Snapshot, after: &Snapshot) -> bool {
     Arc::ptr_eq(&before.local, &after.local) && (is_in_none || is_same_cluster)
 }
 
-async fn check_node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Diagnosis {
+async fn check_node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> Pass {
     let deadline = Instant::now() + limit;
     let seen = daemon.snapshot();
     let seen_by_tables = seen.clone();
-    let (mut messages, tables) = daemon
+    let (mut faults, tables) = daemon
         .blocking(move |daemon| {
+            let view = seen_by_tables.view();
             let tables = wanted_tables(daemon, &seen_by_tables);
-            let found = daemon.dataplane.tables();
-            let mut messages = outdated_tables(seen_by_tables.view(), &found, &tables);
-            messages.extend(outdated_programs(daemon, &seen_by_tables, &tables));
-            messages.extend(missing_sockets(daemon, seen_by_tables.view()));
-            messages.extend(cluster_ports::unpublished(seen_by_tables.view()));
-            (messages, tables)
+            let mut outdated = outdated_tables(view, &daemon.dataplane.tables(), &tables);
+            outdated.extend(outdated_programs(daemon, &seen_by_tables, &tables));
+
+            let mut faults: Vec<Fault> = outdated.into_iter().map(Fault::Tables).collect();
+            faults.extend(missing_sockets(daemon, view).into_iter().map(Fault::Other));
+            faults.extend(cluster_ports::unpublished(view).into_iter().map(Fault::Other));
+            (faults, tables)
         })
         .await;
+
     let (found, unseen) = check_interfaces(host, expected_containers(daemon, &seen, &tables), deadline).await;
-    messages.extend(found);
     let (missing, unread) = daemon.blocking(move |daemon| missing_names(daemon, &seen, deadline)).await;
-    messages.extend(missing);
-    let unseen = unseen.max(unread);
-    let name = daemon.cluster.name();
-    let finding = |message| Finding { node: Some(name.clone()), severity: Severity::Error, message };
-    let findings = messages.into_iter().map(finding).collect();
-    let unseen = (unseen > 0).then(|| {
-        format!("node {name} ran out of time and left {unseen} containers unchecked: run this command on that node")
-    });
-    Diagnosis { findings, unseen: unseen.into_iter().collect(), nodes: vec![name] }
+    faults.extend(found.into_iter().chain(missing).map(Fault::Other));
+    Pass { faults, unchecked: unseen.max(unread) }
 }
 
 /// Builds the expected tables from scratch, without incremental updates.

@@ -52,7 +52,7 @@ pub fn port_died(control: &Control, port: PortId) {
         return;
     }
 
-    let problem = Some(Problem::deleted(container));
+    let problem = Some(port_problems::deleted(container));
     port_problems::report(&control.daemon, container, &interface.name(), port, problem);
 }
 

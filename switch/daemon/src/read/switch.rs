@@ -9,7 +9,7 @@ use vswitch_proto::text::natural_key;
 
 use super::{socket_reasons, vm};
 use crate::fabric::Pairs;
-use crate::shared::port_problems::Problem;
+use crate::shared::port_problems;
 use crate::shared::{Daemon, error, find_container, find_network};
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::forward::fdb::StaticError;
@@ -32,7 +32,7 @@ pub fn ports(daemon: &Daemon) -> Vec<Port> {
         let mut port = port(daemon, seen.view(), endpoint, interface)?;
         let container = seen.local.container(&endpoint.container)?;
         if port.up && dead.contains(&port.id) {
-            (port.up, port.problem) = (false, Some(Problem::deleted(container).text().into()));
+            (port.up, port.problem) = (false, Some(port_problems::deleted(container).text().into()));
         }
         Some(port)
     };

@@ -3,6 +3,7 @@
 use std::collections::BTreeMap;
 use std::sync::Mutex;
 
+pub use vswitch_proto::api::InterfaceProblem as Problem;
 use vswitch_proto::id::PortId;
 
 use super::{Daemon, feed, now_ms};
@@ -12,30 +13,9 @@ use vswitch_sys::lock;
 #[derive(Debug, Default)]
 pub struct PortProblems(Mutex<BTreeMap<PortId, Problem>>);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Problem {
-    /// The interface was deleted inside its container and will be recreated.
-    Deleted,
-    /// The interface disappeared from an external runtime's container, and will be recreated if the container still exists.
-    Lost,
-    /// The interface was moved out of its container's network namespace.
-    Moved,
-}
-
-impl Problem {
-    pub fn deleted(container: &Container) -> Problem {
-        if container.owner().is_some() { Problem::Lost } else { Problem::Deleted }
-    }
-
-    pub fn text(self) -> &'static str {
-        match self {
-            Problem::Deleted => "the interface was deleted inside the container and will be recreated",
-            Problem::Lost => {
-                "the interface disappeared from the container and will be recreated if the container is still running"
-            }
-            Problem::Moved => "the interface was moved to another network namespace",
-        }
-    }
+/// Returns the problem of a container whose interface no longer exists.
+pub fn deleted(container: &Container) -> Problem {
+    if container.owner().is_some() { Problem::Lost } else { Problem::Deleted }
 }
 
 impl PortProblems {

@@ -13,7 +13,7 @@ use vswitch_state::shared::Shared;
 use super::findings::{NodeProbes, from_probes, lost_encrypted};
 use super::{BUSY, begin, probe_cluster};
 use crate::control::Control;
-use crate::diagnostics::report::NO_ANSWER;
+use crate::diagnostics::report::Unseen;
 use crate::host::underlay_probe::{Peers, Scope};
 use crate::shared::random_bytes;
 
@@ -31,13 +31,13 @@ pub async fn check_tunnels(control: &Control, health: &mut ClusterHealth, all_pa
             return;
         }
         let (all, mut results) = probe_cluster(control, run_id, scope, others.clone(), all_paths).await;
-        for line in all.unseen {
-            match line.strip_suffix(NO_ANSWER) {
-                Some(node) => health.problems.push(format!(
-                    "{node} answers the leader, but not this node: check the route and the firewalls between the two hosts, \
+        for unseen in all.unseen {
+            match unseen {
+                Unseen::NoAnswer(node) => health.problems.push(format!(
+                    "node {node} answers the leader, but not this node: check the route and the firewalls between the two hosts, \
                      and the load of that host"
                 )),
-                None => health.warnings.push(line),
+                Unseen::Other(line) => health.warnings.push(line),
             }
         }
         others.retain(|(id, _)| results.iter().any(|result| result.node == *id));
