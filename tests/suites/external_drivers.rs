@@ -275,7 +275,7 @@ fn containers_have_interfaces_of_a_driver_that_is_not_ours() {
         lab.assert_reaches("c", "a");
         lab.ok(&["network", "disconnect", "ext", "c"]);
         assert!(!lab.exec_ok("c", &["ip", "-o", "link"]).contains("eth1"));
-        assert!(lab.fails(&["network", "rm", "ext"], 4).contains("a"));
+        assert_says(&lab.fails(&["network", "rm", "ext"], 4), &["network ext is in use by a, b:"]);
         lab.ok(&["rm", "-f", "a", "b", "c"]);
         // The gateway may have an interface of its own.
         let links = || lab.sh("ip -o link | sed '/: vswitch0[@:]/d'");

@@ -50,6 +50,8 @@ pub fn announcement(ip: IpAddr, mac: MacAddr, raw: &mut [u8; REPLY_BYTES_MAX]) -
 
 #[cfg(test)]
 mod tests {
+    use std::net::Ipv6Addr;
+
     use super::*;
 
     const MAC: MacAddr = MacAddr([2, 0, 0, 0, 0, 9]);
@@ -69,10 +71,21 @@ mod tests {
 
     #[test]
     fn solicitation_with_a_foreign_partial_checksum_is_ignored() {
-        let mut raw = [&[0; 12], &REQUEST[..]].concat();
-        raw[0] = vnet_hdr::F_NEEDS_CSUM;
-        raw[8] = 16;
-        let frame = Frame::parse(&raw).unwrap();
-        assert_eq!(answer(&frame, MAC, &mut [0; REPLY_BYTES_MAX]), None);
+        let ethernet = [0x33, 0x33, 0xff, 0, 0, 9, 2, 0, 0, 0, 0, 1, 0x86, 0xdd];
+        let ipv6 = [0x60, 0, 0, 0, 0, 24, 58, 255];
+        let source = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 1).octets();
+        let group = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 1, 0xff00, 9).octets();
+        let solicitation = [135, 0, 0, 0, 0, 0, 0, 0];
+        let target = Ipv6Addr::new(0xfd00, 0, 0, 0, 0, 0, 0, 9).octets();
+        let packet = [&ethernet[..], &ipv6, &source, &group, &solicitation, &target].concat();
+
+        // ICMPv6 has its checksum at offset 2, and TCP at offset 16.
+        for (csum_offset, expected) in [(2, Some(REPLY_BYTES_MAX)), (16, None)] {
+            let header =
+                VnetHdr { flags: vnet_hdr::F_NEEDS_CSUM, csum_start: 54, csum_offset, ..VnetHdr::default() };
+            let raw = [&header.to_bytes()[..], &packet].concat();
+            let frame = Frame::parse(&raw).unwrap();
+            assert_eq!(answer(&frame, MAC, &mut [0; REPLY_BYTES_MAX]), expected);
+        }
     }
 }
