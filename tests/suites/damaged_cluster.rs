@@ -5,6 +5,7 @@ use std::fs;
 use vswitch_tests::Cluster;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lab::DATA_DIR;
+use vswitch_tests::wait::wait_until;
 
 use crate::cluster_address::{hosts, join};
 
@@ -81,7 +82,7 @@ fn voter_with_an_empty_file_rejoins() {
     cluster.labs[0].ok(&["cluster", "init"]);
     join(&cluster, 1, &["10.8.0.1"]);
     join(&cluster, 2, &["--advertise-addr=u0:7000", "10.8.0.1"]);
-    for (name, port) in [("mobility", 7000), ("authority", 7000), ("starts", 7000), ("address", 7946)] {
+    for (name, port) in [("starts", 7000), ("identity", 7946)] {
         cluster.wait_until_settled();
         let lab = &mut cluster.labs[2];
         lab.kill9();
@@ -91,6 +92,24 @@ fn voter_with_an_empty_file_rejoins() {
         join(&cluster, 2, &["10.8.0.1"]);
         assert_says(&cluster.labs[2].ok(&["cluster", "members"]), &[&format!("10.8.0.3:{port}")]);
     }
+}
+
+#[test]
+fn two_voters_keep_their_quorum_if_a_replaceable_file_is_empty() {
+    let mut cluster = hosts(2);
+    cluster.labs[0].ok(&["cluster", "init"]);
+    join(&cluster, 1, &["--advertise-addr=u0:7000", "10.8.0.1"]);
+    cluster.wait_until_settled();
+
+    let lab = &mut cluster.labs[1];
+    lab.kill9();
+    lab.sh(&format!("cd {DATA_DIR}/cluster; truncate -s 0 mobility address authority"));
+    lab.start();
+
+    lab.ok_again(&["network", "create", "-d", "overlay", "net"]);
+    assert_says(&lab.ok(&["cluster", "members"]), &["10.8.0.2:7000"]);
+    let key = lab.path(DATA_DIR).join("cluster/authority");
+    wait_until("the CA key is back", || fs::read(&key).unwrap_or_default().len(), |size| *size > 0);
 }
 
 #[test]

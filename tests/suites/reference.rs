@@ -6,6 +6,7 @@ use std::path::PathBuf;
 use std::process::Command;
 use std::{env, fs};
 
+use vswitch_consensus::side_file;
 use vswitch_datapath::forward::DropReason;
 use vswitch_proto::api::{Counter, GatewayStats, ImpairmentStats, PortCounters, TrafficStats, TunnelStats};
 use vswitch_proto::command::options::{DHCP_OPTION, NetworkOption, WithParent};
@@ -80,6 +81,14 @@ fn drop_reasons_are_those_of_the_code() {
     let row =
         |reason: &DropReason| [format!("`{}`", reason.name()), text(reason.cause()), text(reason.remedy())];
     check("drops.md", &[("reasons", table(["Reason", "Cause", "Remedy"], DropReason::ALL.iter().map(row)))]);
+}
+
+#[test]
+fn side_files_are_those_of_the_code() {
+    let rows = side_file::list::ALL.iter().map(|file| {
+        [format!("`{}`", file.path()), format!("{:?}", file.kind), file.contents.into(), text(file.if_lost)]
+    });
+    check("vswitchd.md", &[("side files", table(["File", "Kind", "Contents", "If it is lost"], rows))]);
 }
 
 #[test]

@@ -11,22 +11,15 @@
 //! own, so nodes that know only the old CA still trust it.
 //!
 //! # On disk
-//! | File | Content | Mode |
-//! | --- | --- | --- |
-//! | `identity` | [`Identity`]: the node ID, the node's key and certificate, and the CA certificate | 0600 |
-//! | `authority` | [`Authority`]: the CA key, on voters only | 0600 |
-//! | `authority.next` | the key of the new CA during a rotation | 0600 |
-//!
-//! Each file is a version byte followed by postcard data. Files are replaced atomically by renaming, so a key is never read
-//! together with the certificate of a different key.
+//! [`Identity`] and [`Authority`] are each one [side file](crate::side_file), so a key is never read together with the certificate of
+//! a different key.
 //!
 //! Functions take the current time as an argument, in milliseconds since the Unix epoch.
 #![forbid(unsafe_code)]
 
 use std::fmt;
-use std::fs::{DirBuilder, File};
-use std::io::ErrorKind;
-use std::os::unix::fs::{DirBuilderExt as _, FileExt as _};
+use std::fs::DirBuilder;
+use std::os::unix::fs::DirBuilderExt as _;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
@@ -36,7 +29,6 @@ use rcgen::{
     SigningKey as _,
 };
 use rustls::pki_types::{CertificateDer, PrivatePkcs8KeyDer, UnixTime};
-use serde::de::DeserializeOwned;
 use serde::{Deserialize, Serialize};
 use sha2::{Digest as _, Sha256};
 use time::{OffsetDateTime, PrimitiveDateTime};
@@ -44,6 +36,7 @@ use vswitch_proto::id::{ClusterId, NodeId};
 use vswitch_sys::replace;
 
 use super::log::is_unwritable;
+use super::side_file::{Codec, FileError, SideFile, list};
 use super::token::hex;
 use super::voter_proof::{is_voter, statement};
 
@@ -52,11 +45,11 @@ const AUTHORITY_DAYS: u64 = 20 * 365;
 const DAY_MS: u64 = 24 * 60 * 60 * 1000;
 /// Amount by which the start of a certificate's validity is backdated, to tolerate clock skew between nodes.
 pub(super) const SLACK_MS: u64 = DAY_MS;
-const FILE_BYTES_MAX: u64 = 64 << 10;
-const VERSION: u8 = 1;
-pub(super) const IDENTITY: &str = "identity";
-pub(super) const AUTHORITY: &str = "authority";
-pub(super) const NEXT_AUTHORITY: &str = "authority.next";
+pub(super) const IDENTITY: SideFile<Identity> = SideFile { entry: list::IDENTITY, codec: Codec::POSTCARD };
+pub(super) const AUTHORITY: SideFile<AuthorityKey> =
+    SideFile { entry: list::AUTHORITY, codec: Codec::POSTCARD };
+const NEXT_AUTHORITY: SideFile<AuthorityKey> =
+    SideFile { entry: list::NEXT_AUTHORITY, codec: Codec::POSTCARD };
 const DOMAIN: &str = "vswitch.internal";
 
 /// Ed25519 public key of a node.
@@ -85,6 +78,16 @@ pub enum IdentityError {
         "the join response does not match the cluster's certificate authority: check that you are joining the right cluster"
     )]
     Foreign,
+}
+
+impl From<FileError> for IdentityError {
+    fn from(error: FileError) -> IdentityError {
+        match error {
+            FileError::Io { path, source } => IdentityError::Io { path, source },
+            FileError::Damaged(path) => IdentityError::Damaged(path),
+            FileError::Newer { path, found } => IdentityError::Newer { path, found },
+        }
+    }
 }
 
 /// Secret bytes, which are redacted in debug output.
@@ -150,11 +153,11 @@ impl Identity {
     }
 
     pub fn load(dir: &Path) -> Result<Option<Identity>, IdentityError> {
-        load(&dir.join(IDENTITY))
+        Ok(IDENTITY.load(dir)?)
     }
 
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
-        save(dir, IDENTITY, self)
+        Ok(IDENTITY.save(dir, self)?)
     }
 }
 
@@ -194,29 +197,33 @@ impl Authority {
     }
 
     pub fn load(dir: &Path) -> Result<Option<Authority>, IdentityError> {
-        load(&dir.join(AUTHORITY))?.as_ref().map(Authority::of).transpose()
+        AUTHORITY.load(dir)?.as_ref().map(Authority::of).transpose()
     }
 
     pub fn save(&self, dir: &Path) -> Result<(), IdentityError> {
-        save(dir, AUTHORITY, &self.key())
+        Ok(AUTHORITY.save(dir, &self.key())?)
     }
 
     pub fn load_next(dir: &Path) -> Result<Option<Authority>, IdentityError> {
-        load(&dir.join(NEXT_AUTHORITY))?.as_ref().map(Authority::of).transpose()
+        NEXT_AUTHORITY.load(dir)?.as_ref().map(Authority::of).transpose()
     }
 
     pub fn save_as_next(&self, dir: &Path) -> Result<(), IdentityError> {
-        save(dir, NEXT_AUTHORITY, &self.key())
+        Ok(NEXT_AUTHORITY.save(dir, &self.key())?)
     }
 
     pub fn forget_next(dir: &Path) -> Result<(), IdentityError> {
-        remove(&dir.join(NEXT_AUTHORITY))
+        Ok(NEXT_AUTHORITY.remove(dir)?)
     }
 
     /// Deletes the CA keys from a node that is no longer a voter.
     pub fn forget(dir: &Path) -> Result<(), IdentityError> {
-        Authority::forget_next(dir)?;
-        remove(&dir.join(AUTHORITY))
+        for file in [NEXT_AUTHORITY, AUTHORITY] {
+            // A damaged copy may still hold the key.
+            remove(&file.entry.damaged_copy(dir))?;
+            file.remove(dir)?;
+        }
+        Ok(())
     }
 
     pub fn key(&self) -> AuthorityKey {
@@ -342,47 +349,6 @@ fn validity(now_ms: u64, days: u64) -> (OffsetDateTime, OffsetDateTime) {
 pub(super) fn make_private_dir(dir: &Path) -> Result<(), IdentityError> {
     let made = DirBuilder::new().recursive(true).mode(0o700).create(dir);
     made.map_err(|source| IdentityError::Io { path: dir.into(), source })
-}
-
-/// Atomically replaces a file. The change is durable when this function returns.
-pub(super) fn save(dir: &Path, name: &str, value: &impl Serialize) -> Result<(), IdentityError> {
-    make_private_dir(dir)?;
-    let written = replace::by_rename(&dir.join(name), &encode(value), 0o600);
-    let durable = written.and_then(|()| File::open(dir)?.sync_all());
-    durable.map_err(|source| IdentityError::Io { path: dir.join(name), source })
-}
-
-/// Overwrites an existing file in place, which needs no free space on most file systems. The new content must fit into one sector
-/// and must not be shorter than the old content.
-pub(super) fn overwrite(path: &Path, value: &impl Serialize) -> std::io::Result<()> {
-    let file = File::options().write(true).open(path)?;
-    file.write_all_at(&encode(value), 0)?;
-    file.sync_all()
-}
-
-fn encode(value: &impl Serialize) -> Vec<u8> {
-    postcard::to_extend(value, vec![VERSION]).expect("plain data into memory can always be encoded")
-}
-
-pub(super) fn load<T: DeserializeOwned>(path: &Path) -> Result<Option<T>, IdentityError> {
-    let io = |source| IdentityError::Io { path: path.into(), source };
-    let length = match std::fs::metadata(path) {
-        Ok(metadata) => metadata.len(),
-        Err(error) if error.kind() == ErrorKind::NotFound => return Ok(None),
-        Err(error) => return Err(io(error)),
-    };
-    if length > FILE_BYTES_MAX {
-        return Err(IdentityError::Damaged(path.into()));
-    }
-    let bytes = std::fs::read(path).map_err(io)?;
-    match bytes.split_first() {
-        Some((&VERSION, body)) => match postcard::take_from_bytes(body) {
-            Ok((value, [])) => Ok(Some(value)),
-            _ => Err(IdentityError::Damaged(path.into())),
-        },
-        Some((&found, _)) if found > VERSION => Err(IdentityError::Newer { path: path.into(), found }),
-        _ => Err(IdentityError::Damaged(path.into())),
-    }
 }
 
 pub(super) fn remove(path: &Path) -> Result<(), IdentityError> {

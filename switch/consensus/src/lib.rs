@@ -16,7 +16,7 @@
 //!
 //! 1. [`group`]: one member of a Raft group, without sockets or clocks.
 //! 2. `state_machine`: the replicated state.
-//! 3. `log` and `journal`: the write-ahead log.
+//! 3. `log` and `journal`: the write-ahead log. [`side_file`] stores the small files beside it.
 //! 4. `replica`: a group with a single voter.
 //! 5. `identity`, `token`, `join_proof`, `voter_proof` and `incarnations`: certificates, join tokens and peer authentication.
 //! 6. `transport`: connections between nodes.
@@ -38,6 +38,7 @@ pub mod observer;
 pub mod problems;
 mod replica;
 pub mod service;
+pub mod side_file;
 mod state_machine;
 pub mod testing;
 #[cfg(test)]

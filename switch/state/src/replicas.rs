@@ -14,7 +14,8 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 use crate::shared::Lease;
 use crate::{Container, View};
 
-/// The conclusions of the [table of peers](crate::peers) about replicas.
+/// The conclusions of the [table of peers](crate::peers) about replicas. Only the [unreachable nodes](Outages::nodes) survive a
+/// restart, in the file `silent-nodes.json`.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Outages {
     /// The nodes that frames of an encapsulation do not reach.

@@ -15,11 +15,13 @@ use vswitch_proto::id::ClusterId;
 use super::error::ClusterError;
 use super::member::Member;
 use super::{ClusterHandle, Config};
-use crate::identity::{load, remove, save};
+use crate::side_file::{Codec, SideFile, list};
 use crate::{lock, transport};
 
-pub(super) const ADDRESS: &str = "address";
-pub(super) const MOBILITY: &str = "mobility";
+pub(super) const ADDRESS: SideFile<(ClusterId, OwnAddress)> =
+    SideFile { entry: list::ADDRESS, codec: Codec::POSTCARD };
+pub(super) const MOBILITY: SideFile<(ClusterId, Mobility)> =
+    SideFile { entry: list::MOBILITY, codec: Codec::POSTCARD };
 
 /// How a node's address relates to the other nodes, and whether it may change.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
@@ -29,12 +31,6 @@ pub struct Mobility {
     pub is_automatic: bool,
     /// Whether the daemon has replaced the address that it chose first.
     pub has_moved: bool,
-}
-
-/// Reads the file `mobility`. Like the address, it counts only in the cluster that it was written for.
-pub(super) fn read_mobility(dir: &Path, cluster: ClusterId) -> Result<Mobility, ClusterError> {
-    let stored = load::<(ClusterId, Mobility)>(&dir.join(MOBILITY))?;
-    Ok(stored.filter(|(of, _)| *of == cluster).map(|(_, mobility)| mobility).unwrap_or_default())
 }
 
 impl ClusterHandle {
@@ -99,32 +95,17 @@ impl OwnAddress {
     }
 }
 
-/// Content of the address file.
-#[derive(Serialize, Deserialize)]
-struct Stored {
-    /// ID of the cluster that the address belongs to. Older versions do not delete the file when the node leaves a cluster, so
-    /// the file is ignored if the node is in a different cluster.
-    cluster: ClusterId,
-    address: OwnAddress,
-}
-
-/// Reads this node's stored address. Returns `None` if no address is stored for `cluster`.
-pub(super) fn read(dir: &Path, cluster: ClusterId) -> Result<Option<OwnAddress>, ClusterError> {
-    let stored = load::<Stored>(&dir.join(ADDRESS))?;
-    Ok(stored.filter(|stored| stored.cluster == cluster).map(|stored| stored.address))
-}
-
 /// Stores `chosen`, if given, as this node's address in `cluster`.
 pub(super) fn write(dir: &Path, cluster: ClusterId, chosen: Option<OwnAddress>) -> Result<(), ClusterError> {
     let Some(address) = chosen else { return Ok(()) };
-    Ok(save(dir, ADDRESS, &Stored { cluster, address })?)
+    Ok(ADDRESS.save(dir, &(cluster, address))?)
 }
 
 /// Overwrites the stored address, if there is one, with the configured address. This keeps the node from reverting to an old
 /// address if `--listen` is later removed.
 pub(super) fn follow_configuration(config: &Config, cluster: ClusterId) -> Result<(), ClusterError> {
     let configured = config.listen.map(|listen| OwnAddress { listen, advertise: config.advertise });
-    match read(&config.dir, cluster)? {
+    match ADDRESS.load_for(&config.dir, cluster) {
         Some(stored) if Some(stored) != configured => write(&config.dir, cluster, configured),
         _ => Ok(()),
     }
@@ -137,7 +118,7 @@ pub(super) fn listen(address: SocketAddr) -> Result<TcpListener, ClusterError> {
 impl Member {
     pub(super) fn set_mobility(&self, mobility: Mobility) -> Result<(), ClusterError> {
         if mobility != self.config.mobility() {
-            save(&self.config.dir, MOBILITY, &(self.identity().cluster, mobility))?;
+            MOBILITY.save(&self.config.dir, &(self.identity().cluster, mobility))?;
             *lock(&self.config.host_info.mobility) = mobility;
         }
         Ok(())
@@ -176,7 +157,7 @@ impl Member {
             return;
         }
         tracing::info!("this node was removed from the cluster and has closed its cluster port");
-        if let Err(error) = remove(&self.config.dir.join(ADDRESS)) {
+        if let Err(error) = ADDRESS.remove(&self.config.dir) {
             tracing::warn!("cannot delete the stored address of this node: {error}");
         }
     }

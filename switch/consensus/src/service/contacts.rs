@@ -7,7 +7,6 @@
 
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -20,11 +19,12 @@ use vswitch_proto::id::{ClusterId, NodeId};
 
 use super::ClusterHandle;
 use super::member::Member;
-use crate::identity::{IdentityError, load, save};
+use crate::side_file::{Codec, SideFile, list};
 use crate::transport::Transport;
 use crate::transport::wire::{Joined, Request, Response};
 
-pub(super) const CONTACTS: &str = "contacts";
+pub(super) const CONTACTS: SideFile<(ClusterId, Contacts)> =
+    SideFile { entry: list::CONTACTS, codec: Codec::POSTCARD };
 /// Maximum number of seeds, and of the addresses that they resolve to.
 const SEEDS_MAX: usize = 16;
 /// Minimum time between two lookups of the seeds.
@@ -33,10 +33,8 @@ const LOOKUP_INTERVAL: Duration = Duration::from_secs(10);
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(12);
 const CALL_TIMEOUT: Duration = Duration::from_secs(4);
 
-#[derive(Clone, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 pub(super) struct Contacts {
-    /// Older versions do not delete the file when the node leaves, so it counts only in this cluster.
-    cluster: ClusterId,
     seeds: Vec<HostPort>,
     pub(super) alternates: BTreeMap<NodeId, SocketAddr>,
 }
@@ -52,18 +50,7 @@ impl Contacts {
         seeds.truncate(SEEDS_MAX);
         let leader = joined.nodes.first().filter(|(_, listed)| *listed != address);
         let alternates = leader.map(|(node, _)| (*node, address)).into_iter().collect();
-        Contacts { cluster: joined.cluster, seeds, alternates }
-    }
-
-    pub(super) fn read(dir: &Path, cluster: ClusterId) -> Contacts {
-        let stored = load::<Contacts>(&dir.join(CONTACTS))
-            .inspect_err(|error| tracing::warn!("ignoring the stored addresses of other nodes: {error}"));
-        let stored = stored.ok().flatten().filter(|stored| stored.cluster == cluster);
-        stored.unwrap_or(Contacts { cluster, seeds: Vec::new(), alternates: BTreeMap::new() })
-    }
-
-    pub(super) fn write(&self, dir: &Path) -> Result<(), IdentityError> {
-        save(dir, CONTACTS, self)
+        Contacts { seeds, alternates }
     }
 }
 
@@ -98,7 +85,9 @@ pub(super) async fn run(
             }
             contacts.alternates = alternates;
             revision.send_modify(|revision| *revision += 1);
-            if let Err(error) = contacts.write(&member.config.dir) {
+            if let Err(error) =
+                CONTACTS.save(&member.config.dir, &(member.identity().cluster, contacts.clone()))
+            {
                 tracing::warn!("cannot store the addresses of other nodes: {error}");
             }
         }

@@ -1,60 +1,71 @@
 //! Detection of damaged cluster files, and the way back into the cluster.
 //!
-//! A node with a damaged or missing file starts no member, so it cannot vote, and its cluster requests fail with
+//! A node that has lost its log, identity or start count starts no member, so it cannot vote, and its cluster requests fail with
 //! [`ClusterError::Damaged`]. It may have lost votes and acknowledged entries, so it must never use its node ID again. Instead, it
 //! joins as a new node, and the leader removes the former one. The damaged directory is then renamed, never deleted.
 //!
 //! Only the log has checksums. The other files are checked against their signatures and against the log.
 #![forbid(unsafe_code)]
 
+use std::path::Path;
 use std::sync::Arc;
 
 use tokio::time::Instant;
 use vswitch_proto::command::Role;
+use vswitch_proto::id::ClusterId;
 use vswitch_state::shared::Shared;
 
-use super::address::{self, OwnAddress};
+use super::address::{ADDRESS, MOBILITY, OwnAddress};
 use super::duplicate_nodes::{STARTS, next_start};
 use super::error::ClusterError;
-use super::lifecycle::{LEFT, LOG, replay_log};
+use super::lifecycle::{LOG, replay_log};
 use super::manage::is_heard;
 use super::member::Member;
 use super::{ClusterHandle, Config, STEP_TIMEOUT};
 use crate::identity::{AUTHORITY, Authority, IDENTITY, Identity, IdentityError};
 use crate::lock;
 use crate::log::{OpenError, Store};
+use crate::side_file::{FileError, list};
 use crate::transport::tls::Credentials;
 use crate::transport::wire::{Applicant, Response};
 
 /// Reads and checks a member's files, and stores its address in `config`. Returns `None` if this node is not in a cluster.
 pub(super) fn load_checked(config: &Config) -> Result<Option<Identity>, ClusterError> {
     let dir = &config.dir;
-    let exists = |name| dir.join(name).exists();
-    let damaged = |name| ClusterError::from(IdentityError::Damaged(dir.join(name)));
     let Some(identity) = Identity::load(dir)? else {
         // The start count is written after the identity.
-        return if exists(STARTS) && !exists(LEFT) { Err(damaged(IDENTITY)) } else { Ok(None) };
+        if dir.join(STARTS).exists() && !dir.join(list::LEFT.name).exists() {
+            return Err(FileError::Damaged(dir.join(IDENTITY)).into());
+        }
+        return Ok(None);
     };
     if !identity.is_signed() || Credentials::new(Arc::new(identity.clone()), &config.clock).is_err() {
-        return Err(damaged(IDENTITY));
+        return Err(FileError::Damaged(dir.join(IDENTITY)).into());
     }
+
     let host = &config.host_info;
     if config.listen.is_none() {
-        *lock(&host.address) = address::read(dir, identity.cluster)?;
+        *lock(&host.address) = ADDRESS.load_for(dir, identity.cluster);
     }
-    *lock(&host.mobility) = address::read_mobility(dir, identity.cluster)?;
-    match Authority::load(dir) {
-        Err(IdentityError::Certificate(_)) => return Err(damaged(AUTHORITY)),
-        Ok(Some(authority)) if !authority.is_of(identity.cluster) => return Err(damaged(AUTHORITY)),
-        loaded => drop(loaded?),
+    *lock(&host.mobility) = MOBILITY.load_for(dir, identity.cluster).unwrap_or_default();
+
+    let start = next_start(dir)?;
+    let state = logged_state(config)?;
+    if let Err(error) = check_authority(dir, identity.cluster) {
+        // A sole node would run until its certificate expires, although `cluster init` can repair it now without any loss.
+        if state.nodes().count() == 1 {
+            return Err(error.into());
+        }
+        AUTHORITY.entry.set_aside(dir, &error);
     }
-    let (start, state) = (next_start(dir)?, logged_state(config)?);
+
     let Some(node) = state.node(identity.node).filter(|_| state.nodes().nth(1).is_some()) else {
         return Ok(Some(identity));
     };
     if start <= node.info.start.count {
-        return Err(damaged(STARTS));
+        return Err(FileError::Damaged(dir.join(STARTS)).into());
     }
+
     // A node that joined with `--listen` has no address file. It stays reachable if that option is removed.
     if config.own_address().is_none() {
         *lock(&host.address) = node.known_address().map(|listen| OwnAddress { listen, advertise: None });
@@ -64,6 +75,15 @@ pub(super) fn load_checked(config: &Config) -> Result<Option<Identity>, ClusterE
         lock(&host.mobility).is_behind_nat = node.info.is_behind_nat;
     }
     Ok(Some(identity))
+}
+
+/// Checks the CA key, if this node has one.
+fn check_authority(dir: &Path, cluster: ClusterId) -> Result<(), FileError> {
+    let Some(key) = AUTHORITY.load(dir)? else { return Ok(()) };
+    match Authority::of(&key) {
+        Ok(authority) if authority.is_of(cluster) => Ok(()),
+        _ => Err(FileError::Damaged(dir.join(AUTHORITY))),
+    }
 }
 
 fn logged_state(config: &Config) -> Result<Shared, ClusterError> {

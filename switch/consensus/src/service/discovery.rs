@@ -21,12 +21,12 @@ use vswitch_proto::id::NodeId;
 use vswitch_state::shared::Node;
 
 use super::member::Member;
-use crate::identity::{load, save};
+use crate::side_file::{Codec, SideFile, list};
 use crate::transport::Handler as _;
 use crate::transport::wire::{Request, Response};
 
-/// Name of the file that stores the last known node addresses.
-pub(super) const ADDRESSES_FILE: &str = "whereabouts";
+pub(super) const ADDRESSES_FILE: SideFile<NodeAddresses> =
+    SideFile { entry: list::WHEREABOUTS, codec: Codec::POSTCARD };
 /// Maximum number of saved addresses. The saved addresses belong to voters and to nodes whose address changed.
 const KEPT_MAX: usize = 1024;
 const DISCOVERY_INTERVAL: Duration = Duration::from_secs(1);
@@ -40,8 +40,7 @@ type NodeAddresses = Vec<(NodeId, SocketAddr)>;
 pub(super) async fn run(member: Arc<Member>) {
     let mut looks = interval(DISCOVERY_INTERVAL.min(member.config.tick * 10));
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
-    let mut kept: NodeAddresses =
-        load(&member.config.dir.join(ADDRESSES_FILE)).ok().flatten().unwrap_or_default();
+    let mut kept = ADDRESSES_FILE.load_hint(&member.config.dir).unwrap_or_default();
     // Skip the first tick: the other nodes will contact a newly started node shortly.
     looks.tick().await;
     let (mut complete_at, mut not_before) = (Instant::now(), Instant::now());
@@ -98,7 +97,7 @@ impl Member {
         if found == *kept || self.view().status.leader.is_none() {
             return;
         }
-        match save(&self.config.dir, ADDRESSES_FILE, &found) {
+        match ADDRESSES_FILE.save(&self.config.dir, &found) {
             Ok(()) => *kept = found,
             Err(error) => tracing::debug!("cannot save the addresses of other nodes: {error}"),
         }

@@ -9,32 +9,28 @@ use std::path::Path;
 use std::sync::Mutex;
 use std::time::Duration;
 
-use serde::{Deserialize, Serialize};
 use tokio::time::Instant;
 use vswitch_proto::id::NodeId;
 
-use crate::identity::{IdentityError, load, overwrite, save};
+use crate::identity::IdentityError;
 use crate::lock;
+use crate::side_file::{Codec, SideFile, list};
 use crate::transport::wire::Refusal;
 
-pub(super) const STARTS: &str = "starts";
+pub(super) const STARTS: SideFile<u64> = SideFile { entry: list::STARTS, codec: Codec::POSTCARD };
 /// How long this node reports a problem after it has rejected a peer as a duplicate or an outdated copy. A rejected peer retries
 /// every second.
 const SHOWN: Duration = Duration::from_secs(30);
 
-#[derive(Serialize, Deserialize)]
-struct StartCount(u64);
-
 /// Returns the number of times that this node has started, including this start.
 pub(super) fn next_start(dir: &Path) -> Result<u64, IdentityError> {
-    Ok(load::<StartCount>(&dir.join(STARTS))?.map_or(1, |StartCount(before)| before + 1))
+    Ok(STARTS.load(dir)?.map_or(1, |before| before + 1))
 }
 
 /// Persists the start count. No other node may see the count before this has succeeded. Otherwise the next start would repeat the
 /// count, and would be rejected as a start from an old copy.
 pub(super) fn record_start(dir: &Path, count: u64) -> Result<(), IdentityError> {
-    let count = StartCount(count);
-    save(dir, STARTS, &count).or_else(|error| overwrite(&dir.join(STARTS), &count).map_err(|_| error))
+    STARTS.save(dir, &count).or_else(|error| STARTS.overwrite(dir, &count).map_err(|_| error.into()))
 }
 
 /// Peers that this node rejected as duplicates or outdated copies. Each entry holds the peer's address, the reason and the time

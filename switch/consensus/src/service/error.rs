@@ -12,6 +12,7 @@ use super::snapshot::SnapshotFileError;
 use crate::group::NotProposed;
 use crate::identity::IdentityError;
 use crate::log::OpenError;
+use crate::side_file::FileError;
 use crate::token::TokenError;
 use crate::transport::LinkError;
 use crate::transport::tls::CredentialsError;
@@ -138,6 +139,12 @@ fn listen_advice(address: SocketAddr, error: &std::io::Error) -> &'static str {
 
 fn list(names: &[Name]) -> String {
     names.iter().map(Name::as_str).collect::<Vec<_>>().join(", ")
+}
+
+impl From<FileError> for ClusterError {
+    fn from(error: FileError) -> ClusterError {
+        ClusterError::Identity(error.into())
+    }
 }
 
 impl ClusterError {

@@ -17,10 +17,10 @@ use vswitch_proto::id::{ClusterId, NodeId, RequestId};
 use vswitch_proto::peer::Payload;
 use vswitch_proto::stored::newest;
 
-use super::address::{self, ADDRESS, MOBILITY, Mobility, OwnAddress};
+use super::address::{self, Mobility, OwnAddress};
 use super::cluster_thread::{GroupHandle, Thread};
 use super::contacts::{self, CONTACTS, Contacts};
-use super::duplicate_nodes::{STARTS, next_start, record_start};
+use super::duplicate_nodes::{next_start, record_start};
 use super::error::{ClusterError, Effect};
 use super::lost_changes::{self, WITNESSES};
 use super::member::{Member, TransportSlot};
@@ -31,12 +31,13 @@ use super::{
 };
 use crate::group::{Group, Settings};
 use crate::identity::{
-    AUTHORITY, Authority, IDENTITY, Identity, IdentityError, NEXT_AUTHORITY, PublicKey, Secret, digest, load,
-    make_private_dir, new_key, node_of, remove, save,
+    Authority, IDENTITY, Identity, IdentityError, PublicKey, Secret, digest, make_private_dir, new_key,
+    node_of, remove,
 };
 use crate::incarnations::{Incarnation, LogPosition};
 use crate::lock;
 use crate::log::{InitialLog, OpenError, Store, create};
+use crate::side_file::{Codec, Scope, SideFile, list};
 use crate::state_machine::{StateMachine, decode};
 use crate::token::Token;
 use crate::transport::tls::Credentials;
@@ -46,9 +47,7 @@ use vswitch_state::shared::Shared;
 use vswitch_sys::task;
 
 pub(super) const LOG: &str = "log.journal";
-/// Name of the identity file while the files of a former member are being removed.
-pub(super) const LEFT: &str = "identity.left";
-const JOINING: &str = "joining";
+const JOINING: SideFile<JoinAttempt> = SideFile { entry: list::JOINING, codec: Codec::POSTCARD };
 /// Maximum time that a joining node waits for the cluster to have a leader.
 const JOIN_TIMEOUT: Duration = Duration::from_secs(20);
 /// Interval between attempts to persist the start count on a disk that is full or read-only.
@@ -111,7 +110,9 @@ impl RunningMember {
         let bound = listener.local_addr().map_err(failed)?;
         let config = Arc::new(Config { listen: Some(bound), ..Config::clone(config) });
         let credentials = Credentials::new(Arc::new(identity.clone()), &config.clock)?;
-        let authority = Authority::load(&config.dir)?;
+        // A damaged key has been reported already, but stays in place on a read-only disk.
+        let authority =
+            Authority::load(&config.dir).ok().flatten().filter(|authority| authority.is_of(identity.cluster));
         let (group, log_at_start) = open_group(&config, &identity).await?;
         let incarnation =
             Incarnation { starts: next_start(&config.dir)?, nonce: rand::random(), log_at_start };
@@ -130,7 +131,7 @@ impl RunningMember {
         let start = NodeStart { count: incarnation.starts, nonce: incarnation.nonce };
         let member = Arc::new(Member::new(config.clone(), identity, authority, start, group, slot.clone()));
         let (transport, going) = Transport::new(config.address(), credentials, incarnation, member.clone());
-        let contacts = Contacts::read(&config.dir, member.identity().cluster);
+        let contacts = CONTACTS.load_for(&config.dir, member.identity().cluster).unwrap_or_default();
         contacts.alternates.iter().for_each(|(node, address)| transport.confirm(*node, *address));
         let keep_contacts = contacts::run(member.clone(), transport.clone(), contacts, revision.clone());
         let watch_reachability = reachability::run(member.clone(), transport.clone());
@@ -221,7 +222,7 @@ async fn open_group(
     if group.node() != identity.node {
         return Err(IdentityError::Damaged(path).into());
     }
-    for witness in lost_changes::read_witnesses(&config.dir, identity.cluster) {
+    for witness in WITNESSES.load_for(&config.dir, identity.cluster).unwrap_or_default() {
         group.add_witness(witness);
     }
     if group.members().voters == [identity.node] {
@@ -243,7 +244,7 @@ impl ClusterHandle {
                 self.catch_up().await
             }
             // Files may be left over from a failed attempt to create or join a cluster.
-            None => remove_files(&config.dir, false).or_else(|error| {
+            None => remove_files(&config.dir).or_else(|error| {
                 tracing::warn!("cannot remove the files of a former cluster membership: {error}");
                 Ok(())
             }),
@@ -441,7 +442,8 @@ impl ClusterHandle {
         self.set_damaged_files_aside()?;
         *lock(&self.0.config.host_info.address) = None;
         *lock(&self.0.config.host_info.mobility) = Mobility::default();
-        remove_files(&self.0.config.dir, true)
+        remove_files(&self.0.config.dir)?;
+        Ok(JOINING.remove(&self.0.config.dir)?)
     }
 
     /// Joins the cluster that issued the token. The cluster state is available when this function returns.
@@ -473,7 +475,7 @@ impl ClusterHandle {
         let identity = Identity { cluster, recoveries, node, issued, key, authority, cross, trusted };
         make_private_dir(&config.dir)?;
         create(&config.dir.join(LOG), node, InitialLog::Joiner)?;
-        contacts.write(&config.dir)?;
+        CONTACTS.save(&config.dir, &(cluster, contacts))?;
         self.enter(identity, config.listen.is_none().then_some(own)).await?;
         if let Err(error) = self.wait_for_state(&nodes).await {
             return Err(self.withdraw(&nodes, error).await?);
@@ -527,7 +529,7 @@ impl ClusterHandle {
             let outcome = ask_to_join(config, &request.addresses, token, &join_attempt, info).await;
             if let Err(ClusterError::Denied(denied)) = &outcome {
                 // The rejection is final, so the next attempt needs a new request.
-                remove(&config.dir.join(JOINING))?;
+                JOINING.remove(&config.dir)?;
                 // An earlier attempt added this host as a node, but the response was lost, and that node has since been removed.
                 if is_first && matches!(denied, Denied::NotAMember(_)) {
                     is_first = false;
@@ -552,7 +554,7 @@ impl ClusterHandle {
 
     fn join_attempt(&self, authority: [u8; 32]) -> Result<JoinAttempt, ClusterError> {
         let dir = &self.0.config.dir;
-        if let Ok(Some(join_attempt)) = load::<JoinAttempt>(&dir.join(JOINING))
+        if let Some(join_attempt) = JOINING.load_hint(dir)
             && join_attempt.authority == authority
         {
             return Ok(join_attempt);
@@ -563,7 +565,7 @@ impl ClusterHandle {
             None => RequestId(rand::random()),
         };
         let join_attempt = JoinAttempt { authority, request, key, public_key };
-        save(dir, JOINING, &join_attempt)?;
+        JOINING.save(dir, &join_attempt)?;
         Ok(join_attempt)
     }
 
@@ -870,29 +872,21 @@ pub(super) fn replay_log(store: &Store) -> Result<Shared, ClusterError> {
 }
 
 /// Removes a member's files. The identity is renamed first, so that any files left after a crash are treated as orphaned.
-fn remove_files(dir: &Path, also_joining: bool) -> Result<(), ClusterError> {
+///
+/// An unfinished join request stays, because it must survive a restart.
+fn remove_files(dir: &Path) -> Result<(), ClusterError> {
     // On a full disk, renaming may fail.
-    _ = std::fs::rename(dir.join(IDENTITY), dir.join(LEFT));
-    for name in [
-        IDENTITY,
-        ADDRESS,
-        MOBILITY,
-        CONTACTS,
-        STARTS,
-        WITNESSES,
-        discovery::ADDRESSES_FILE,
-        AUTHORITY,
-        NEXT_AUTHORITY,
-        LOG,
-        "log.journal.new",
-        "log.recovered",
-        "log.recovered.new",
-        LEFT,
-    ] {
-        remove(&dir.join(name))?;
+    _ = std::fs::rename(dir.join(IDENTITY), dir.join(list::LEFT.name));
+
+    for file in list::ALL {
+        if file.scope == Scope::Cluster && *file != list::JOINING {
+            remove(&dir.join(file.name))?;
+            remove(&file.damaged_copy(dir))?;
+        }
     }
-    if also_joining {
-        remove(&dir.join(JOINING))?;
+
+    for name in [LOG, "log.journal.new", "log.recovered", "log.recovered.new"] {
+        remove(&dir.join(name))?;
     }
     Ok(())
 }

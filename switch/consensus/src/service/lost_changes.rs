@@ -7,7 +7,6 @@
 //! until it is removed from the cluster.
 #![forbid(unsafe_code)]
 
-use std::path::Path;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -19,29 +18,27 @@ use super::error::ClusterError;
 use super::member::Member;
 use super::node_report::{Cause, ParsedReport, RESTORED};
 use crate::group::{NotProposed, RaftRole};
-use crate::identity::{load, save};
+use crate::side_file::{Codec, SideFile, list};
 use crate::transport::wire::{Request, Response};
 
-pub(super) const WITNESSES: &str = "witnesses";
+pub(super) const WITNESSES: SideFile<(ClusterId, Vec<NodeId>)> =
+    SideFile { entry: list::WITNESSES, codec: Codec::POSTCARD };
 const REPAIR: &str = "follow \"Repair a restored voter\" in the manual's backup.md";
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
-/// Reads the stored witnesses. Older versions do not delete the file when the node leaves, so it counts only in its own cluster.
-pub(super) fn read_witnesses(dir: &Path, cluster: ClusterId) -> Vec<NodeId> {
-    let stored = load::<(ClusterId, Vec<NodeId>)>(&dir.join(WITNESSES))
-        .inspect_err(|error| tracing::warn!("ignoring the stored list of nodes with later changes: {error}"));
-    stored.ok().flatten().filter(|(of, _)| *of == cluster).map(|(_, nodes)| nodes).unwrap_or_default()
-}
-
 /// Stores the witnesses and logs the problem whenever they change. Runs until this node's cluster member stops.
 pub(super) async fn run(member: Arc<Member>) {
-    let (dir, cluster) = (&member.config.dir, member.identity().cluster);
-    let (mut views, mut stored, mut logged) = (member.group.watch(), read_witnesses(dir, cluster), None);
+    let dir = &member.config.dir;
+    let cluster = member.identity().cluster;
+    let mut views = member.group.watch();
+    let mut stored = WITNESSES.load_for(dir, cluster).unwrap_or_default();
+    let mut logged = None;
+
     while views.changed().await.is_ok() {
         let view = member.view();
         if view.status.witnesses != stored {
             stored.clone_from(&view.status.witnesses);
-            if let Err(error) = save(dir, WITNESSES, &(cluster, &stored)) {
+            if let Err(error) = WITNESSES.save(dir, &(cluster, stored.clone())) {
                 tracing::warn!("cannot store the list of nodes with later changes: {error}");
             }
         }

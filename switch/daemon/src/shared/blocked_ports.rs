@@ -4,15 +4,15 @@
 //! after vswitchd at boot, so a port that is free later is not necessarily unused. Only `vswitchctl port retry` unblocks a port.
 
 use std::collections::BTreeMap;
-use std::fs::{self, File};
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
 
+use vswitch_consensus::side_file::{Codec, SideFile, list};
 use vswitch_proto::command::Protocol;
-use vswitch_sys::{lock, replace};
+use vswitch_sys::lock;
 
-const FILE: &str = "blocked-ports.json";
+const FILE: SideFile<BTreeMap<String, String>> = SideFile { entry: list::BLOCKED_PORTS, codec: Codec::JSON };
 
 pub struct BlockedPorts {
     data_dir: PathBuf,
@@ -32,14 +32,7 @@ fn key(protocol: Protocol, port: u16) -> String {
 impl BlockedPorts {
     /// Reads the file in a data directory. A damaged file counts as empty.
     pub fn load(data_dir: &Path) -> BlockedPorts {
-        let path = data_dir.join(FILE);
-        let holders = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        let holders = holders.unwrap_or_else(|error: io::Error| {
-            if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(%error, "cannot read {}; this node will open every cluster-wide port that is free", path.display());
-            }
-            BTreeMap::new()
-        });
+        let holders = FILE.load_hint(data_dir).unwrap_or_default();
         BlockedPorts { data_dir: data_dir.into(), stored: Mutex::new(Stored { holders, is_changed: false }) }
     }
 
@@ -63,8 +56,7 @@ impl BlockedPorts {
     pub fn save(&self) -> io::Result<()> {
         let mut stored = lock(&self.stored);
         if stored.is_changed {
-            replace::by_rename(&self.data_dir.join(FILE), &serde_json::to_vec(&stored.holders)?, 0o600)?;
-            File::open(&self.data_dir)?.sync_all()?;
+            FILE.save(&self.data_dir, &stored.holders)?;
             stored.is_changed = false;
         }
         Ok(())

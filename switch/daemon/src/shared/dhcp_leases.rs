@@ -5,27 +5,30 @@
 //! real-time clock could not trust them after a power cut, and they would cause a write at each renewal.
 
 use std::collections::BTreeMap;
+use std::io;
 use std::net::{IpAddr, Ipv4Addr};
 use std::path::{Path, PathBuf};
 use std::sync::Mutex;
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use vswitch_consensus::side_file::{Codec, SideFile, list};
 use vswitch_datapath::dhcp_client::Lease;
 use vswitch_proto::id::{InterfaceName, MacAddr};
 use vswitch_state::Network;
 use vswitch_state::lan::{DhcpLease, LeaseSettings, lease_key, lease_prefix};
-use vswitch_sys::{lock, netns, replace};
+use vswitch_sys::{lock, netns};
+
+const FILE: SideFile<Stored> = SideFile { entry: list::DHCP_LEASES, codec: Codec::JSON };
 
 /// Maximum number of leases. Beyond it, the one that has been unchanged for the longest time is forgotten.
 const LEASES_MAX: usize = 4096;
 
 pub struct DhcpLeases {
-    path: PathBuf,
+    data_dir: PathBuf,
     stored: Mutex<Stored>,
 }
 
-#[derive(Default, Serialize, Deserialize)]
+#[derive(Clone, Default, Serialize, Deserialize)]
 struct Stored {
     /// Random value that makes the MAC addresses that this host chooses differ from those of other hosts.
     seed: u32,
@@ -52,15 +55,12 @@ fn boot_id() -> String {
 impl DhcpLeases {
     /// Reads the file in a data directory. A damaged file counts as empty.
     pub fn load(data_dir: &Path) -> DhcpLeases {
-        let path = data_dir.join("dhcp-leases.json");
-        let stored = fs::read(&path).and_then(|bytes| Ok(serde_json::from_slice(&bytes)?));
-        let stored = stored.unwrap_or_else(|error: io::Error| {
-            if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(%error, "cannot read {}; stopped containers on a LAN may get new addresses", path.display());
-            }
-            Stored { seed: rand::random(), boot_id: boot_id(), ..Stored::default() }
+        let stored = FILE.load_hint(data_dir).unwrap_or_else(|| Stored {
+            seed: rand::random(),
+            boot_id: boot_id(),
+            ..Stored::default()
         });
-        DhcpLeases { path, stored: Mutex::new(stored) }
+        DhcpLeases { data_dir: data_dir.into(), stored: Mutex::new(stored) }
     }
 
     /// Writes the file if it has changed. Calls must not overlap.
@@ -69,9 +69,11 @@ impl DhcpLeases {
         if !std::mem::take(&mut stored.is_changed) {
             return Ok(());
         }
-        let bytes = serde_json::to_vec(&*stored)?;
+        let copy = stored.clone();
         drop(stored);
-        replace::by_rename(&self.path, &bytes, 0o600).inspect_err(|_| lock(&self.stored).is_changed = true)
+
+        FILE.save(&self.data_dir, &copy).inspect_err(|_| lock(&self.stored).is_changed = true)?;
+        Ok(())
     }
 
     pub fn seed(&self) -> u32 {
@@ -80,7 +82,7 @@ impl DhcpLeases {
 
     /// Makes sure that the file exists after the next [`DhcpLeases::save`], even without any lease.
     pub fn create(&self) {
-        lock(&self.stored).is_changed |= !self.path.exists();
+        lock(&self.stored).is_changed |= !self.data_dir.join(FILE).exists();
     }
 
     /// Returns whether the host has rebooted since [`DhcpLeases::record_boot`] was last called.
@@ -158,6 +160,8 @@ impl Stored {
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     /// Every later version must read this file.

@@ -2,19 +2,20 @@
 //! and the state holds only that digest, so large files stay out of the journal.
 
 use std::collections::BTreeSet;
-use std::fs::{self, File};
+use std::fs;
 use std::io;
 use std::path::{Path, PathBuf};
 use std::sync::{Arc, Mutex, Weak};
 use std::time::{Duration, Instant, UNIX_EPOCH};
 
 use sha2::{Digest, Sha256};
+use vswitch_consensus::side_file::{self, list};
 use vswitch_datapath::link::Emulation;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{FileError, Impairment, MeasuredRate, Schedule, Time, Trace};
 use vswitch_proto::id::FileDigest;
 use vswitch_state::State;
-use vswitch_sys::{lock, replace};
+use vswitch_sys::lock;
 
 use super::error;
 
@@ -38,7 +39,13 @@ pub struct ImpairmentFiles {
 impl ImpairmentFiles {
     pub fn new(data_dir: &Path) -> ImpairmentFiles {
         let (writing, schedules, traces, failures) = Default::default();
-        ImpairmentFiles { directory: data_dir.join("impairments"), writing, schedules, traces, failures }
+        ImpairmentFiles {
+            directory: data_dir.join(list::IMPAIRMENTS.name),
+            writing,
+            schedules,
+            traces,
+            failures,
+        }
     }
 
     /// Stores an uploaded file durably, and removes the copies that are no longer needed. Blocks.
@@ -53,8 +60,9 @@ impl ImpairmentFiles {
         let write = || {
             fs::create_dir_all(&self.directory)?;
             self.remove_unused(state)?;
-            replace::by_rename(&self.directory.join(digest.to_string()), bytes, 0o600)?;
-            self.directory.ancestors().take(2).try_for_each(|directory| File::open(directory)?.sync_all())
+            side_file::write(&self.directory, &digest.to_string(), bytes)?;
+            // The directory itself may be new.
+            self.directory.parent().map_or(Ok(()), side_file::sync_directory)
         };
         write().map_err(|e| {
             error(ErrorKind::Failed, format!("cannot store the file in {}: {e}", self.directory.display()))

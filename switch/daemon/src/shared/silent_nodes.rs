@@ -2,31 +2,29 @@
 //! send clients to the replicas of a failed node again.
 
 use std::collections::BTreeSet;
-use std::fs;
 use std::path::Path;
 
+use vswitch_consensus::side_file::{Codec, SideFile, list};
 use vswitch_proto::id::NodeId;
-use vswitch_sys::replace;
 
-const FILE: &str = "silent-nodes.json";
+const FILE: SideFile<BTreeSet<NodeId>> = SideFile { entry: list::SILENT_NODES, codec: Codec::JSON };
 
 /// Reads the file in a data directory. A missing or damaged file counts as empty, because the checks soon find the nodes again.
 pub fn load(data_dir: &Path) -> BTreeSet<NodeId> {
-    let bytes = fs::read(data_dir.join(FILE)).unwrap_or_default();
-    serde_json::from_slice(&bytes).unwrap_or_default()
+    FILE.load_hint(data_dir).unwrap_or_default()
 }
 
 /// Writes the file in a data directory. Blocks.
 pub fn save(data_dir: &Path, nodes: &BTreeSet<NodeId>) {
-    let path = data_dir.join(FILE);
-    let bytes = serde_json::to_vec(nodes).map_err(Into::into);
-    if let Err(error) = bytes.and_then(|bytes| replace::by_rename(&path, &bytes, 0o600)) {
-        tracing::warn!(%error, "cannot write {}", path.display());
+    if let Err(error) = FILE.save(data_dir, nodes) {
+        tracing::warn!("{error}");
     }
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     #[test]

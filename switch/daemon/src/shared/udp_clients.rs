@@ -3,17 +3,18 @@
 //! A container on another node may send only to clients that this node has heard from, and a client that only receives never sends
 //! again. The file is written when the daemon stops, and the next daemon reads and deletes it.
 
+use std::io;
 use std::net::{IpAddr, SocketAddr};
 use std::path::Path;
 use std::sync::Mutex;
-use std::{fs, io};
 
 use serde::{Deserialize, Serialize};
+use vswitch_consensus::side_file::{Codec, SideFile, list};
 use vswitch_gateway::UdpClient;
 use vswitch_proto::id::{ContainerId, PortId};
-use vswitch_sys::{lock, replace};
+use vswitch_sys::lock;
 
-const FILE: &str = "udp-clients.json";
+const FILE: SideFile<Vec<ContainerClients>> = SideFile { entry: list::UDP_CLIENTS, codec: Codec::JSON };
 
 /// The clients that the previous daemon saved, and whose ports are not published again yet.
 pub struct SavedClients(Mutex<Vec<ContainerClients>>);
@@ -50,17 +51,14 @@ impl ContainerClients {
 impl SavedClients {
     /// Reads and deletes the file in a data directory. A damaged file counts as empty.
     pub fn load(data_dir: &Path) -> SavedClients {
-        let path = data_dir.join(FILE);
-        let saved = fs::read(&path).and_then(|bytes| {
-            fs::remove_file(&path)?;
-            Ok(serde_json::from_slice(&bytes)?)
-        });
-        SavedClients(Mutex::new(saved.unwrap_or_else(|error: io::Error| {
-            if error.kind() != io::ErrorKind::NotFound {
-                tracing::warn!(%error, "cannot read {}; clients of published UDP ports may have to send again", path.display());
-            }
-            Vec::new()
-        })))
+        let Some(saved) = FILE.load_hint(data_dir) else { return SavedClients(Mutex::default()) };
+
+        // A file that cannot be deleted may be left over from an earlier stop.
+        if let Err(error) = FILE.remove(data_dir) {
+            tracing::warn!("{error}. {}", FILE.entry.if_lost);
+            return SavedClients(Mutex::default());
+        }
+        SavedClients(Mutex::new(saved))
     }
 
     /// Removes and returns the saved clients of a container, if it had any on this switch port.
@@ -77,11 +75,13 @@ pub fn save(data_dir: &Path, mut all: Vec<ContainerClients>) -> io::Result<()> {
     if all.is_empty() {
         return Ok(());
     }
-    replace::by_rename(&data_dir.join(FILE), &serde_json::to_vec(&all)?, 0o600)
+    Ok(FILE.save(data_dir, &all)?)
 }
 
 #[cfg(test)]
 mod tests {
+    use std::fs;
+
     use super::*;
 
     /// The next version must read this file.

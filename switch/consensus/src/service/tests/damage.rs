@@ -40,8 +40,8 @@ async fn damaged_file_is_named_and_kept_unless_it_is_harmless() {
             "log.journal" => (8250, &[]),
             "identity" => (300, &[]),
             "starts" => (1, &[]),
-            "authority" => (good.len() - 40, &["missing"]),
-            "address" | "mobility" => (5, &["flipped", "missing"]),
+            "authority" => (good.len() - 40, &["empty", "truncated", "flipped", "missing"]),
+            "address" | "mobility" => (5, &["empty", "truncated", "flipped", "missing"]),
             _ => (1, &["empty", "truncated", "flipped", "missing"]),
         };
         let mut flipped = good.clone();
@@ -73,7 +73,7 @@ async fn damaged_file_is_named_and_kept_unless_it_is_harmless() {
 async fn sole_node_keeps_its_networks_unless_its_log_is_damaged() {
     let host = &mut cluster(1).await.remove(0);
     host.network("blue").await.unwrap();
-    for name in ["identity", "authority", "mobility", "starts"] {
+    for name in ["identity", "authority", "starts"] {
         restart_with_empty(host, name).await;
         assert!(host.damage().unwrap().contains("`vswitchctl cluster init`"));
         host.init(None).await.unwrap();
@@ -88,7 +88,7 @@ async fn sole_node_keeps_its_networks_unless_its_log_is_damaged() {
     assert_eq!(host.status(true).await.membership, Membership::Alone);
     assert_eq!(
         fs::read_dir(host.config.dir.parent().unwrap()).unwrap().count(),
-        6,
+        5,
         "all damaged files are kept"
     );
 }

@@ -2,7 +2,6 @@
 
 use super::super::discovery::ADDRESSES_FILE;
 use super::*;
-use crate::identity::load;
 
 async fn move_away(host: &mut Host) {
     host.stop().await;
@@ -30,7 +29,7 @@ async fn wait_until_found(hosts: &[Host], round: usize) {
 async fn wait_until_written_down(hosts: &[Host]) {
     let is_known = |host: &Host| {
         let kept: Vec<(NodeId, SocketAddr)> =
-            load(&host.config.dir.join(ADDRESSES_FILE)).unwrap().unwrap_or_default();
+            ADDRESSES_FILE.load(&host.config.dir).unwrap().unwrap_or_default();
         hosts.iter().all(|other| kept.contains(&(other.node().unwrap(), other.address())))
     };
     eventually("the addresses to be written down", async || hosts.iter().all(is_known)).await;
