@@ -6,6 +6,7 @@
 use std::any::Any;
 use std::pin::Pin;
 
+use tokio::runtime::{Handle, RuntimeFlavor};
 use tokio::task::{JoinError, JoinHandle};
 
 pub type BoxFuture<T> = Pin<Box<dyn Future<Output = T> + Send>>;
@@ -37,6 +38,17 @@ pub async fn run_blocking<T: Send + 'static>(work: Box<dyn FnOnce() -> T + Send>
     spawn_blocking(move || erase(work())).await.map(restore)
 }
 
+/// Runs blocking work on this thread, after handing the runtime's other tasks to another thread. Unlike with [`spawn_blocking`], the
+/// work cannot outlive a cancelled caller. Outside a multi-threaded runtime, it is a plain call.
+pub fn block_in_place<T>(work: impl FnOnce() -> T) -> T {
+    match Handle::try_current() {
+        Ok(runtime) if runtime.runtime_flavor() == RuntimeFlavor::MultiThread => {
+            tokio::task::block_in_place(work)
+        }
+        _ => work(),
+    }
+}
+
 fn erase<T: Send + 'static>(output: T) -> Box<dyn Any + Send> {
     Box::new(output)
 }
@@ -50,6 +62,16 @@ mod tests {
     use tokio::sync::oneshot;
 
     use super::*;
+
+    #[tokio::test(flavor = "multi_thread", worker_threads = 1)]
+    async fn other_tasks_run_while_one_blocks_in_place() {
+        let (sender, receiver) = std::sync::mpsc::channel();
+        let blocked = spawn(async move {
+            spawn(async move { sender.send(()) });
+            block_in_place(|| receiver.recv())
+        });
+        blocked.await.unwrap().unwrap();
+    }
 
     #[tokio::test]
     async fn outputs_keep_their_types() {

@@ -408,7 +408,7 @@ impl ClusterHandle {
 
         self.remove_member().await?;
         make_private_dir(&config.dir)?;
-        create(&config.dir.join(LOG), node, InitialLog::founder(&state))?;
+        task::block_in_place(|| create(&config.dir.join(LOG), node, InitialLog::founder(&state)))?;
         authority.save(&config.dir)?;
         self.enter(identity, chosen).await?;
         let member = self.member()?;
@@ -442,7 +442,7 @@ impl ClusterHandle {
         self.set_damaged_files_aside()?;
         *lock(&self.0.config.host_info.address) = None;
         *lock(&self.0.config.host_info.mobility) = Mobility::default();
-        remove_files(&self.0.config.dir)?;
+        task::block_in_place(|| remove_files(&self.0.config.dir))?;
         Ok(JOINING.remove(&self.0.config.dir)?)
     }
 
@@ -474,7 +474,7 @@ impl ClusterHandle {
         let key = join_attempt.key;
         let identity = Identity { cluster, recoveries, node, issued, key, authority, cross, trusted };
         make_private_dir(&config.dir)?;
-        create(&config.dir.join(LOG), node, InitialLog::Joiner)?;
+        task::block_in_place(|| create(&config.dir.join(LOG), node, InitialLog::Joiner))?;
         CONTACTS.save(&config.dir, &(cluster, contacts))?;
         self.enter(identity, config.listen.is_none().then_some(own)).await?;
         if let Err(error) = self.wait_for_state(&nodes).await {

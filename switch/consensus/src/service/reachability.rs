@@ -12,7 +12,6 @@ use vswitch_proto::id::{NodeId, RequestId};
 use vswitch_state::peers::nat_flag::{
     Action, Facts, InboundProbes, LEADERLESS_TIMEOUT, NatFlag, POLL_INTERVAL,
 };
-use vswitch_sys::task::spawn_blocking;
 
 use super::ClusterHandle;
 use super::address::Mobility;
@@ -83,16 +82,16 @@ async fn update_flag(member: &Arc<Member>, transport: &Arc<Transport<Member>>, f
         }
         Some(Action::Set) => set_flag(member, transport).await,
         Some(Action::Announce) => _ = announce(member).await,
-        Some(Action::Clear) => clear_flag(member).await,
+        Some(Action::Clear) => clear_flag(member),
         None => {}
     }
 }
 
 async fn set_flag(member: &Arc<Member>, transport: &Arc<Transport<Member>>) {
-    if !store(member, true).await {
+    if !store(member, true) {
         return;
     }
-    if !announce(member).await && store(member, false).await {
+    if !announce(member).await && store(member, false) {
         return;
     }
 
@@ -103,22 +102,19 @@ async fn set_flag(member: &Arc<Member>, transport: &Arc<Transport<Member>>) {
 }
 
 /// Clears the stored flag. The periodic maintenance reports that to the cluster.
-async fn clear_flag(member: &Arc<Member>) {
-    if store(member, false).await {
+fn clear_flag(member: &Member) {
+    if store(member, false) {
         tracing::info!("all voters can connect to this node, so it is no longer behind NAT");
     }
 }
 
 /// Stores whether this node is behind NAT, and returns whether that has succeeded.
-async fn store(member: &Arc<Member>, is_behind_nat: bool) -> bool {
-    let member = Arc::clone(member);
-    let stored =
-        spawn_blocking(move || member.set_mobility(Mobility { is_behind_nat, ..member.config.mobility() }))
-            .await;
-    if let Ok(Err(error)) = &stored {
+fn store(member: &Member, is_behind_nat: bool) -> bool {
+    let stored = member.set_mobility(Mobility { is_behind_nat, ..member.config.mobility() });
+    if let Err(error) = &stored {
         tracing::debug!("cannot store whether this node is behind NAT: {error}");
     }
-    matches!(stored, Ok(Ok(())))
+    stored.is_ok()
 }
 
 /// Asks the leader, which may be any voter, to record this node's flag. Returns whether it has done so.

@@ -3,6 +3,8 @@
 //! # Invariants
 //! - A file is replaced atomically, and is durable when [`SideFile::save`] returns.
 //! - A damaged [hint](Kind::Hint) does no more harm than a missing one, and is kept for inspection.
+//! - A sync never holds up other async tasks. It also never outlives its own task, so a member that has stopped cannot recreate
+//!   a file that `cluster leave` has deleted.
 //! - Names and formats never change, because side files have no protocol level. The postcard format rejects trailing bytes, so a
 //!   new fact needs a new file, which older versions ignore.
 #![forbid(unsafe_code)]
@@ -14,6 +16,7 @@ use std::path::{Path, PathBuf};
 
 use vswitch_proto::id::ClusterId;
 use vswitch_sys::replace::{self, ignore_absent};
+use vswitch_sys::task::block_in_place;
 
 pub use codec::Codec;
 use codec::Undecodable;
@@ -105,7 +108,7 @@ impl<T> SideFile<T> {
     pub(crate) fn overwrite(&self, dir: &Path, value: &T) -> io::Result<()> {
         let file = File::options().write(true).open(dir.join(self))?;
         file.write_all_at(&(self.codec.encode)(value)?, 0)?;
-        file.sync_all()
+        block_in_place(|| file.sync_all())
     }
 
     /// Deletes the file durably, if it exists. This works on a full disk.
@@ -181,14 +184,16 @@ impl Entry {
 
 /// Replaces a private file atomically and durably, and creates its directory if necessary.
 pub fn write(dir: &Path, name: &str, bytes: &[u8]) -> io::Result<()> {
-    DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
-    replace::by_rename(&dir.join(name), bytes, 0o600)?;
-    sync_directory(dir)
+    block_in_place(|| {
+        DirBuilder::new().recursive(true).mode(0o700).create(dir)?;
+        replace::by_rename(&dir.join(name), bytes, 0o600)?;
+        sync_directory(dir)
+    })
 }
 
 /// Makes the creation, renaming and removal of a directory's files durable.
 pub fn sync_directory(dir: &Path) -> io::Result<()> {
-    File::open(dir)?.sync_all()
+    block_in_place(|| File::open(dir)?.sync_all())
 }
 
 #[cfg(test)]
