@@ -112,6 +112,7 @@ mod routers;
 mod routes;
 mod run_flags;
 mod several_addresses;
+mod side_files;
 mod simulator;
 mod slow_links;
 mod soak;
