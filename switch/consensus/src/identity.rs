@@ -216,11 +216,15 @@ impl Authority {
         Ok(NEXT_AUTHORITY.remove(dir)?)
     }
 
+    /// Whether a file may hold the CA key, even if it is damaged or unreadable.
+    pub(crate) fn is_stored(dir: &Path) -> bool {
+        dir.join(AUTHORITY).exists() || AUTHORITY.entry.copies(dir).iter().any(|copy| copy.exists())
+    }
+
     /// Deletes the CA keys from a node that is no longer a voter.
     pub fn forget(dir: &Path) -> Result<(), IdentityError> {
         for file in [NEXT_AUTHORITY, AUTHORITY] {
-            // A damaged copy may still hold the key.
-            remove(&file.entry.damaged_copy(dir))?;
+            file.entry.copies(dir).iter().try_for_each(|copy| remove(copy))?;
             file.remove(dir)?;
         }
         Ok(())

@@ -443,6 +443,7 @@ impl ClusterHandle {
         *lock(&self.0.config.host_info.address) = None;
         *lock(&self.0.config.host_info.mobility) = Mobility::default();
         task::block_in_place(|| remove_files(&self.0.config.dir))?;
+        list::JOINING.copies(&self.0.config.dir).iter().try_for_each(|copy| remove(copy))?;
         Ok(JOINING.remove(&self.0.config.dir)?)
     }
 
@@ -881,7 +882,7 @@ fn remove_files(dir: &Path) -> Result<(), ClusterError> {
     for file in list::ALL {
         if file.scope == Scope::Cluster && *file != list::JOINING {
             remove(&dir.join(file.name))?;
-            remove(&file.damaged_copy(dir))?;
+            file.copies(dir).iter().try_for_each(|copy| remove(copy))?;
         }
     }
 

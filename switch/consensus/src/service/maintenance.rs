@@ -60,7 +60,7 @@ impl Member {
         let Some(role) = state.node(self.node).map(|node| node.role) else { return Ok(()) };
         let Some(authorities) = state.authorities() else { return Ok(()) };
         match (role, self.present_authority()) {
-            (Role::Learner, _) if self.authority().is_some() => {
+            (Role::Learner, _) if self.authority().is_some() || Authority::is_stored(&self.config.dir) => {
                 Authority::forget(&self.config.dir)?;
                 self.set_authority(None);
             }

@@ -166,6 +166,11 @@ impl Entry {
         dir.join(format!("{}.damaged", self.name))
     }
 
+    /// Returns the paths of the damaged copy and of an unfinished replacement. Either may hold a key that the file held.
+    pub(crate) fn copies(&self, dir: &Path) -> [PathBuf; 2] {
+        [self.damaged_copy(dir), dir.join(format!("{}.new", self.name))]
+    }
+
     /// Warns that the daemon continues without the file, and renames it so that the next save does not replace it.
     pub(crate) fn set_aside(&self, dir: &Path, error: &FileError) {
         // An unreadable file may be intact.
