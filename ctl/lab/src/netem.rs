@@ -284,7 +284,9 @@ impl Netem {
 
         let Some(to) = to else {
             self.impairment = Some(impairment);
-            self.files.insert(Vec::new(), files);
+            if impairment.has_file() {
+                self.files.insert(Vec::new(), files);
+            }
             return Ok(impairment.seed);
         };
 
