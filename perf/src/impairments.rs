@@ -98,6 +98,7 @@ mkdir -p /run/netns
 for n in 1 2; do
     ip netns add end$n
     ip netns exec end$n vde_switch -s /run/vde$n -tap eth1 -d -p /run/vde$n.pid </dev/null
+    timeout 10 sh -c \"until ip -n end$n link show eth1; do sleep 0.05; done\" >/dev/null 2>&1
     ip -n end$n address add 192.0.2.$n/24 dev eth1
     ip -n end$n link set eth1 up
 done
