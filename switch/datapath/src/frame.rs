@@ -36,7 +36,7 @@ pub const SEGMENTS_MAX: usize = 2048;
 const UDP_SEGMENTS_MAX: usize = 128;
 
 /// Minimum payload per segment of a TCP GSO frame (TCP_MIN_GSO_SIZE in include/net/tcp.h).
-const TCP_SEGMENT_BYTES_MIN: usize = 8;
+pub const TCP_SEGMENT_BYTES_MIN: usize = 8;
 
 pub const TCP_CHECKSUM_AT: u16 = 16;
 pub const UDP_CHECKSUM_AT: u16 = 6;

@@ -147,7 +147,8 @@ mod tests {
 
     #[test]
     fn a_node_of_an_earlier_version_is_no_fault() {
-        let (mut all, name) = (Report::default(), "one".parse().unwrap());
+        let mut all = Report::default();
+        let name = "one".parse().unwrap();
         add_answer(&mut all, &name, Err(Unobserved::Older(NodeId(1))));
         let all = finish(all);
         assert!(all.findings.is_empty() && all.unseen[0].contains("node one was not checked"), "{all:?}");

@@ -26,9 +26,12 @@ impl Switch for Output {
         if cx.tables.role(port) != Some(Role::Remote) {
             // The rest of a TCP connection then arrives in this worker's queue, and needs no handoff. Other flows are left in their
             // queue, because a move could reorder them. The gateway's TCP puts segments back in order.
-            let link = self.get(port).filter(|link| link.queues.len() > 1);
-            let queue = link.filter(|_| Segment::parse(beginning(pieces)).is_some());
-            return self.emit_through(port, pieces, queue.and_then(|link| link.queue_of(self.thread)));
+            let is_tcp = || Segment::parse(beginning(pieces)).is_some();
+            let queue = match self.get(port) {
+                Some(link) if link.queues.len() > 1 && is_tcp() => link.queue_of(self.thread),
+                _ => None,
+            };
+            return self.emit_through(port, pieces, queue);
         }
         let Some(Tunnel { vni, vtep, encapsulation }) = cx.tables.remote_endpoint(port) else {
             self.cells().dropped(None, DropReason::UnknownPort);

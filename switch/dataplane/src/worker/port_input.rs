@@ -127,7 +127,8 @@ impl PortInput<'_> {
         if !self.admit(raw) {
             return cost;
         }
-        let (mut segments, mut segment_bytes) = (std::mem::take(self.scratch), None);
+        let mut segments = std::mem::take(self.scratch);
+        let mut segment_bytes = None;
         segments.clear();
         // Delivery needs the segmenter too, so the segments are collected first. All but the last have the same length.
         let completed = self.delivery.tx.output.complete(fitted, |pieces| {

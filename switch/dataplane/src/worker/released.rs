@@ -3,15 +3,16 @@
 //! A write for each packet would take most of the worker's time, because it also runs the receiver's TCP stack.
 //!
 //! # Invariants
-//! 1. Only segments that are already due are merged, and none waits beyond the round. A merged frame grows only when the worker is late.
-//! 2. The order of all frames is kept, because any other frame ends the merged one.
-//! 3. A receiver sees a GSO frame only if its sender has sent one. Otherwise, segments are merged only if the kernel splits them again.
+//! 1. Segments are merged only when several are due at once, and none waits beyond the round.
+//! 2. Frames keep their order, because the merged frame is written before any frame that cannot be added to it.
+//! 3. A receiver sees a GSO frame only if its sender has sent one. Segments that were sent individually are merged only if the
+//!    kernel will split them again.
 //! 4. The counters of the link and of the receiver count each segment.
 
 use vswitch_datapath::budget::Cost;
 use vswitch_datapath::forward::coalesce::{self, Coalescer, Fit, Inner, TunneledSegment};
 use vswitch_datapath::forward::{DropReason, Ingress, Verdict};
-use vswitch_datapath::frame::Frame;
+use vswitch_datapath::frame::{Frame, TCP_SEGMENT_BYTES_MIN};
 use vswitch_proto::api::PortCounter;
 use vswitch_proto::command::Direction;
 use vswitch_proto::id::PortId;
@@ -21,13 +22,10 @@ use super::impairments::Key;
 use super::port_link::PortLink;
 use super::raw_frame::{RawFrame, SPLIT_MARK};
 
-/// The smallest segment size of a valid GSO frame (TCP_MIN_GSO_SIZE).
-const PAYLOAD_BYTES_MIN: usize = 8;
-
 /// The state for forwarding the frames that are due in one round.
 pub(super) struct ReleasedInput<'a> {
     pub(super) delivery: Delivery<'a>,
-    /// It has at most one open group.
+    /// Merges consecutive TCP segments into one frame, and holds at most one such frame at a time.
     pub(super) coalescer: &'a mut Coalescer,
     /// The payload of the open group.
     pub(super) payload: &'a mut Vec<u8>,
@@ -97,7 +95,7 @@ impl ReleasedInput<'_> {
         }
         let Some(segment) = tcp_segment(frame).filter(TunneledSegment::begins_group) else { return false };
         let payload = &frame.bytes()[segment.header_bytes()..];
-        if payload.len() < PAYLOAD_BYTES_MIN {
+        if payload.len() < TCP_SEGMENT_BYTES_MIN {
             return false;
         }
 

@@ -56,7 +56,8 @@ impl TxContext<'_> {
 
     /// Sends a frame of an encrypted network to another node, if there are keys and the frame fits the path.
     fn fit_to_path(&self, outbound: Outbound<'_>, vtep: IpAddr) -> Cost {
-        let (Outbound { frame, sender, .. }, output) = (outbound, self.output);
+        let Outbound { frame, sender, .. } = outbound;
+        let output = self.output;
         let mtu = match output.keys.load().route(self.now, vtep) {
             Ok(route) => route.inner_mtu().unwrap_or(u32::MAX),
             Err(error) => {
@@ -86,7 +87,8 @@ impl TxContext<'_> {
         if ethernet.source() != gateway.mac && ethernet.destination() != gateway.mac {
             return None;
         }
-        let (mut id, mut cost) = (self.output.fragment_id.get(), Cost::default());
+        let mut id = self.output.fragment_id.get();
+        let mut cost = Cost::default();
         fragments::split_udp(outbound.frame, mtu as usize, &mut id, |frame| {
             cost += self.send_fitting(Outbound { frame, ..outbound }, std::iter::once(vtep));
         })?;

@@ -22,7 +22,9 @@ use crate::underlay::{How, Sent, Underlay};
 
 impl Output {
     pub(super) fn send_or_queue(&self, now: Instant, way: Way, flow: u32, datagrams: &Datagrams<'_>) -> Cost {
-        let (count, bytes, queue) = (datagrams.count(), datagrams.bytes(), &mut *self.queue.borrow_mut());
+        let count = datagrams.count();
+        let bytes = datagrams.bytes();
+        let queue = &mut *self.queue.borrow_mut();
         if if count == 1 { queue.is_full(bytes) } else { queue.has_flow(way.vtep, flow) } {
             queue.drain(|way, datagrams| self.send(now, way, datagrams));
         }
@@ -61,7 +63,8 @@ impl Output {
 
     /// Encrypts VXLAN packets and sends them.
     fn encrypt(&self, now: Instant, underlay: &Underlay, way: Way, datagrams: &Datagrams<'_>) {
-        let (keys, mut left) = (self.keys.load(), datagrams.count());
+        let keys = self.keys.load();
+        let mut left = datagrams.count();
         let encrypted = keys.route(now, way.vtep).and_then(|route| {
             let packed = route.packed(datagrams);
             route.encrypt(way.lane, datagrams, &mut self.send_buffer.borrow_mut(), |packets| {

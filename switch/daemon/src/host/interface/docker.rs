@@ -89,7 +89,8 @@ pub fn create_for_engine(
     let owner = endpoint.owner().expect("only endpoints with an owner have the engine as their backend");
     let host = engine_namespace(&daemon.config)?;
     let (port, name, link) = (attach.port, &owner.interface, &link_config(daemon, attach));
-    let (settings, wants_veth) = (&attach.link, daemon.makes_veth_for(attach, false));
+    let settings = &attach.link;
+    let wants_veth = daemon.makes_veth_for(attach, false);
     let config = TapConfig { queues: super::queues(daemon, attach, wants_veth), ..config };
     let new = NewInterface { port, namespace: &host, name, link, settings, wants_veth, config };
     let inside = sandbox.as_ref().and_then(Sandbox::open);
