@@ -11,13 +11,15 @@ use regex_lite::{Regex, escape};
 /// Kinds of example values, each with one pattern that finds it on the page and one that matches the real output. The first
 /// entries have no output pattern. They match text that must be compared literally, even though part of it looks like an example
 /// value.
-const KINDS: [(&str, &str); 15] = [
+const KINDS: [(&str, &str); 16] = [
     (r"(?:[0-9a-f]{2}:){5}[0-9a-f]{2}", ""),
     (r"\d+(?:\.\d+){2,}", ""),
     // A port that the kernel has chosen.
     (r":[3-6]\d{4}\b", r":[3-6]\d{4}\b"),
     // A token or an ID that is abbreviated.
     (r"[A-Za-z0-9-]*[0-9a-f]{4}(?:\.\.\.-?[0-9a-f]*)+", r"(\S+)"),
+    // A line with only `...` matches any number of lines, including none.
+    (r"^\.\.\.\n", r"(?s:(?:.*?\n)?)"),
     (r"\n[ \t]*\.\.\.[ \t]*", r"(?s:(?:\n.*?)?)"),
     (r"\.\.\.", r"(?s:.*?)"),
     (r"\b[0-9a-f]{64}\b", r"([0-9a-f]{64})"),
@@ -107,6 +109,8 @@ mod tests {
             ("since 2026-01-31T12:00:00.5Z", "since 2027-11-01T02:10:59.123456Z"),
             ("a\n...\nc", "a\nb\nb\nc"),
             ("a\n...\nc", "a\nc"),
+            ("...\nc", "a\nb\nc"),
+            ("...\nc", "c"),
             ("[...]", "[\n  {}\n]"),
             ("a ... c", "a b b c"),
         ] {
@@ -126,6 +130,7 @@ mod tests {
             ("02:42:ac:11:00:02", "02:42:ac:11:00:03"),
             ("0.1.0", "0.2.0"),
             ("7fca4eb8c647", "7fca4eb8c6"),
+            ("...\nc", "bc"),
             ("a.c", "abc"),
             ("a\nb", "a b"),
         ] {
