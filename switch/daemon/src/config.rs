@@ -43,7 +43,7 @@ const POLL_US_MAX: u32 = 1_000_000;
 #[command(
     name = "vswitchd",
     version,
-    about = "Userspace virtual switch for containers: the daemon",
+    about = "Userspace virtual switch for containers and virtual machines: the daemon",
     long_about = "vswitchd gives each container an interface, learns MAC addresses and forwards Ethernet frames per network. Use vswitchctl to control it.",
     after_help = "Flags take precedence over VSWITCH_* variables, which take precedence over the configuration file.\n\
                   Stop vswitchd with SIGTERM. Containers keep running, and vswitchd reconnects to them when it starts again.\n\

@@ -106,7 +106,7 @@ fn containers_stop_cleanly_at_poweroff_and_return_after_the_boot() {
     let position = |text: &str| journal.find(text).unwrap_or_else(|| panic!("no `{text}` in {journal}"));
     assert!(
         position("Stopped docker.service")
-            < position("Stopping vswitchd.service - vswitch, a userspace virtual switch for containers...")
+            < position("Stopping vswitchd.service - vswitch, a virtual switch for containers and VMs...")
     );
     for complaint in ["Unable to connect to plugin", "Force shutdown", "timed out", "remains running"] {
         assert!(!journal.contains(complaint), "`{complaint}` in {journal}");
