@@ -188,7 +188,7 @@ fn is_path(code: &str) -> bool {
 /// Splits a line into the host name in its prompt and the command.
 fn prompt(line: &str) -> Option<(&str, &str)> {
     let (host, command) = line.split_once('$')?;
-    let is_host = ["", "client", "home", "server"].contains(&host)
+    let is_host = ["", "client", "home", "server", "user"].contains(&host)
         || host
             .strip_prefix("host")
             .is_some_and(|number| number.parse::<u8>().is_ok_and(|number| number > 0));

@@ -60,6 +60,7 @@ macro_rules! pages {
 
 pages! {
     readme: "README.md", Root;
+    readme_without_root: "README.md", PastingUser;
     quick_start: "docs/quick-start.md", Root;
     api: "docs/api.md", Root;
     backup: "docs/backup.md", Root;
@@ -145,6 +146,10 @@ pub fn follow(path: &str, reader: Reader) {
     let mut page = read(path);
     add_cluster(&mut page);
     let is_here = |step: &&Step| match step {
+        // The README has two readers: an unprivileged user for the prompt `user$`, and root for all others.
+        Step::Type(typed) if path == "README.md" && (typed.host == "user") == (reader == Reader::Root) => {
+            false
+        }
         Step::Type(typed) => !ELSEWHERE.iter().any(|(command, _)| typed.command.starts_with(command)),
         Step::Write { .. } => true,
     };
