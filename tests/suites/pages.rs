@@ -90,6 +90,7 @@ pages! {
     ports: "docs/ports.md", Root;
     rootless: "docs/rootless.md", User;
     docker_with_docker: "docs/docker.md", Docker;
+    migrate_with_docker: "docs/migrate.md", Docker;
     podman_with_podman: "docs/podman.md", NewerPodman;
 }
 
