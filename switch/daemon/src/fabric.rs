@@ -25,8 +25,8 @@ use vswitch_dataplane::tap::{RELEASE_PAUSE, Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, Dataplane, DetachError};
 use vswitch_dataplane::xdp::XdpError;
 use vswitch_fastpath::{
-    AttachTunnelError, Counts, EnableNatError, FAR_END, FastPath, FastPathError, ONLY_ANSWERS, PortEntry,
-    Unsupported, WatchedWireEnd, host_guard,
+    AttachTunnelError, Counts, EnableNatError, FAR_END, FastPath, FastPathError, HOST_GUARD, ONLY_ANSWERS,
+    PortEntry, Unsupported, WatchedWireEnd,
 };
 use vswitch_gateway::Divert;
 use vswitch_gateway::host_policy::Inspector;
@@ -288,7 +288,7 @@ impl Fabric {
         let entries: Vec<_> = changed.filter_map(known).collect();
         // `follow` reports a failure, which concerns only networks with a parent interface.
         _ = fast.set_lan_members(lan::members(&tables));
-        fast.set_ports(&entries)?;
+        set_ports(&mut fast, &entries, &tables)?;
         fast.set_translated(self.translated(&tables));
         Ok(tap)
     }
@@ -402,7 +402,7 @@ impl Fabric {
         if let Err(error) = fast.set_lan_members(lan::members(&tables)) {
             tracing::warn!(%error, "some containers will not receive frames from their LAN");
         }
-        if let Err(error) = fast.set_ports(&entries) {
+        if let Err(error) = set_ports(&mut fast, &entries, &tables) {
             tracing::warn!(%error, "cannot apply a change to the fast path");
             // The next call updates all ports.
             *lock(&self.followed) = Arc::default();
@@ -437,6 +437,14 @@ impl Fabric {
         }
     }
 
+    /// See [`FastPath::close_host_ports`].
+    ///
+    /// # Errors
+    /// Fails if the eBPF map cannot be changed.
+    pub fn close_host_ports(&self, ports: &[u16]) -> std::io::Result<()> {
+        self.fast().close_host_ports(ports)
+    }
+
     /// Returns the ports whose eBPF map entries differ from `tables`.
     ///
     /// # Errors
@@ -446,7 +454,15 @@ impl Fabric {
         let ports = lock(&self.pairs.ports).clone();
         let entries =
             ports.into_iter().filter_map(|(port, open)| Some((port, entry(&fast, port, open, tables)?)));
-        fast.find_outdated(&entries.collect::<Vec<_>>())
+        let entries: Vec<_> = entries.collect();
+
+        let mut outdated = fast.find_outdated(&entries)?;
+        if !fast.has_open_host_ports(&tables.outside)? {
+            outdated.extend(host_switch_ports(&entries));
+            outdated.sort();
+            outdated.dedup();
+        }
+        Ok(outdated)
     }
 
     /// Returns whether the remote endpoints in the eBPF maps match `tables`.
@@ -522,6 +538,32 @@ fn keeps_connections(settings: &LinkSettings) -> bool {
     settings.is_down || settings.is_slow_one_way()
 }
 
+/// Writes the entries of ports, and the port numbers that the host accepts if one of them is the host's. When these
+/// numbers change, [`Tables::changed_ports`] asks for all entries.
+fn set_ports(
+    fast: &mut FastPath,
+    entries: &[(PortId, PortEntry)],
+    tables: &Tables,
+) -> Result<(), FastPathError> {
+    if host_switch_ports(entries).next().is_some()
+        && let Err(error) = fast.set_open_host_ports(&tables.outside)
+    {
+        // Only the workers know the right port numbers now.
+        let mut entries = entries.to_vec();
+        for (_, entry) in &mut entries {
+            entry.is_slow |= entry.host_guard == HOST_GUARD;
+        }
+        fast.set_ports(&entries)?;
+        return Err(error.into());
+    }
+
+    fast.set_ports(entries)
+}
+
+fn host_switch_ports(entries: &[(PortId, PortEntry)]) -> impl Iterator<Item = PortId> {
+    entries.iter().filter(|(_, entry)| entry.host_guard == HOST_GUARD).map(|(id, _)| *id)
+}
+
 /// Builds a port's eBPF map entry. A port that was removed from the tables is marked slow, so the kernel forwards nothing to or
 /// from it.
 fn entry(fast: &FastPath, id: PortId, open: OpenPort, tables: &Tables) -> Option<PortEntry> {
@@ -535,7 +577,7 @@ fn entry(fast: &FastPath, id: PortId, open: OpenPort, tables: &Tables) -> Option
 fn port_entry(id: PortId, open: OpenPort, tables: &Tables) -> Option<PortEntry> {
     let (port, network) = tables.port(id)?;
     let host_guard = match port.role {
-        Role::Host => host_guard(&tables.outside),
+        Role::Host => HOST_GUARD,
         _ if open.is_slow_one_way => ONLY_ANSWERS,
         _ => 0,
     };

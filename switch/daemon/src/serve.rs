@@ -333,8 +333,20 @@ fn open_fabric(config: &Config) -> anyhow::Result<Result<Fabric, String>> {
             tracing::info!("frames between containers are not forwarded in the kernel: {error}");
             Ok(Err(error.to_string()))
         }
-        Ok(fabric) => Ok(Ok(fabric)),
+        Ok(fabric) => {
+            protect_own_ports(config, &fabric)?;
+            Ok(Ok(fabric))
+        }
     }
+}
+
+/// Closes this daemon's ports to containers before it listens on them. The fast path is still forwarding with the settings of the
+/// previous daemon, which may have used other ports.
+fn protect_own_ports(config: &Config, fabric: &Fabric) -> anyhow::Result<()> {
+    let mut ports = vec![config.vxlan_port];
+    ports.extend(config.listen.map(|address| address.port()));
+    ports.extend(config.metrics_listen.map(|address| address.port()));
+    fabric.close_host_ports(&ports).context("cannot close the ports of vswitchd to containers")
 }
 
 /// Opens the fast path of a rootless daemon, or returns the reason why that failed. With `--ports tap`, it is opened only if

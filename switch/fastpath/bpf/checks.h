@@ -201,14 +201,49 @@ static __always_inline bool fits_wire_tunnel(struct __sk_buff *skb, const struct
 	return CHECK(SEGMENTS, result == 0) && CHECK(MTU, longest + skb->vlan_present * 4 <= sender->mtu);
 }
 
-static __always_inline bool is_to_high_port(void *ip, bool is_ipv6, const struct port *host)
+static __always_inline bool is_tcp_or_udp(__u8 protocol)
 {
-	const struct udphdr *tcp_or_udp = ip + ip_header_bytes(is_ipv6);
-	bool has_address = is_ipv6 ? *(__u64 *)host->ipv6 != 0 : host->ipv4 != 0;
+	return protocol == IPPROTO_TCP || protocol == IPPROTO_UDP;
+}
 
-	return (ip_protocol(ip, is_ipv6) == IPPROTO_TCP || ip_protocol(ip, is_ipv6) == IPPROTO_UDP) && has_address &&
-	       same_address(ip_destination(ip, is_ipv6), is_ipv6 ? host->ipv6 : &host->ipv4, is_ipv6) &&
-	       *(__u8 *)&tcp_or_udp->dest >= host->host_guard;
+/* Returns whether the TCP or UDP header at this offset is addressed to a port number that vswitchd does not use. */
+static __always_inline bool is_to_open_port(struct __sk_buff *skb, __u32 header_at)
+{
+	const struct port_numbers *open = lookup_index(&open_host_ports, 0);
+	__u8 bytes[2];
+	__u32 number;
+
+	if (!open || bpf_skb_load_bytes(skb, header_at + sizeof(__be16), bytes, sizeof(bytes)))
+		return false;
+	number = bytes[0] * 256 + bytes[1];
+	return (open->bits[number / 8] >> (number % 8)) & 1;
+}
+
+static __always_inline bool may_host_receive_ipv4(struct __sk_buff *skb, const struct iphdr *ip, const struct port *host)
+{
+	if (!host->ipv4 || ip->daddr != host->ipv4 || !is_tcp_or_udp(ip->protocol))
+		return false;
+	return is_later_ipv4_fragment(ip) || is_to_open_port(skb, transport_at(IPV4));
+}
+
+static __always_inline bool may_host_receive_ipv6(struct __sk_buff *skb, const struct ipv6hdr *ip, const struct port *host)
+{
+	const struct frag_hdr *fragment = (void *)(ip + 1);
+
+	if (!*(__u64 *)host->ipv6 || !same_address(&ip->daddr, host->ipv6, IPV6))
+		return false;
+	/* Only is_plain_big_tcp() lets this header pass. A worker would get the frame's segments, which do not have it. */
+	if (ip->nexthdr == IPPROTO_HOPOPTS)
+		return is_to_open_port(skb, transport_at(IPV6) + JUMBO_HEADER_BYTES);
+	if (ip->nexthdr != IPPROTO_FRAGMENT)
+		return is_tcp_or_udp(ip->nexthdr) && is_to_open_port(skb, transport_at(IPV6));
+
+	if (!is_tcp_or_udp(fragment->nexthdr))
+		return false;
+	/* A later fragment has no port numbers, so it needs only a complete fragment header. */
+	if (fragment->frag_off & bpf_htons(IP6_OFFSET))
+		return skb->len >= transport_at(IPV6) + sizeof(*fragment);
+	return is_to_open_port(skb, transport_at(IPV6) + sizeof(*fragment));
 }
 
 /* Returns whether a frame has a partial checksum whose position was chosen by a program, through a packet socket or a TAP device.
@@ -228,18 +263,18 @@ static __always_inline bool may_overwrite_headers(struct __sk_buff *skb, const s
 }
 
 /* Returns whether a port is clearly allowed to receive a frame. Only the host's own switch port is restricted: it accepts
- * unfragmented TCP and UDP to its address in the network, and to a port number above those that vswitchd listens on. */
+ * TCP and UDP to its address in the network, except to vswitchd. The frame must have passed the sender's checks, which rule out
+ * IP options. */
 static __always_inline bool may_receive(struct __sk_buff *skb, struct ethernet *eth, const struct port *receiver)
 {
-	struct iphdr *ip = (void *)(eth + 1);
+	void *ip = eth + 1;
 
 	if (likely(!receiver->host_guard))
 		return true;
 	if (eth->type == bpf_htons(ETH_P_IP))
-		return CHECK(HOST, read_frame(skb, ports_end(IPV4)) && !(ip->frag_off & ~bpf_htons(IP_DF)) &&
-				   is_to_high_port(ip, IPV4, receiver));
+		return CHECK(HOST, read_frame(skb, transport_at(IPV4)) && may_host_receive_ipv4(skb, ip, receiver));
 	return CHECK(HOST, eth->type == bpf_htons(ETH_P_IPV6) && read_frame(skb, ports_end(IPV6)) &&
-			   is_to_high_port(ip, IPV6, receiver));
+			   may_host_receive_ipv6(skb, ip, receiver));
 }
 
 /* Reads the port numbers of an IPv6 packet that has passed the checks, and returns whether it has a TCP header. */

@@ -47,7 +47,7 @@ struct port {
 	__u32 network;		/* VNI of the port's network, or 0 while the port is on the slow path */
 	__u32 mtu;
 	__u8 mac[ETH_ALEN];
-	__u16 host_guard;	/* if not 0, the port receives only TCP and UDP to port numbers from host_guard * 256 upward */
+	__u16 host_guard;	/* if not 0, the port receives only TCP and UDP to the numbers in `open_host_ports` */
 	__be32 ipv4;		/* registered addresses, or all zeros if there is none */
 	__u32 vni;		/* like `network`, but stays set on the slow path; only the daemon reads it */
 	__be32 ipv6[4];
@@ -91,6 +91,11 @@ struct remote_endpoint {
 	__be32 ipv6[4];
 	__u32 device;		/* interface index of the VXLAN device */
 	__u32 padding;
+};
+
+/* A set of TCP and UDP port numbers. */
+struct port_numbers {
+	__u8 bits[65536 / 8];
 };
 
 struct counts {
@@ -193,6 +198,8 @@ MAP(source_vtep, ARRAY, __u32, struct vtep, 1, 0);
 /* The set of all endpoints in networks with a LAN port, including those on the slow path and those behind tunnels. */
 MAP(lan_members, HASH, struct endpoint_key, __u32, LAN_MEMBERS_MAX, BPF_F_NO_PREALLOC);
 MAP(ports, ARRAY, __u32, struct port, PORTS_MAX, 0);
+/* The port numbers that the host's own switch ports accept: all except those of vswitchd. */
+MAP(open_host_ports, ARRAY, __u32, struct port_numbers, 1, 0);
 MAP(counters, PERCPU_ARRAY, __u32, struct counts, PORTS_MAX + 1, 0);
 /* The set of TCP connections whose replies must pass through a worker, and the size of that set. */
 MAP(diverted_flows, HASH, struct flow_key, __u32, REPLIES_MAX, 0);

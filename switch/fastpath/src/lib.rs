@@ -35,8 +35,8 @@
 //! that no program still holds a pointer to a map entry whose memory the kernel reuses.
 //!
 //! # Order of frames
-//! Frames on the fast path may overtake frames on the slow path. All frames of a TCP connection take the same path, unless the
-//! switch port is reconfigured. In a UDP flow over IPv6, fragmented packets take the slow path and the others take the fast path.
+//! Frames on the fast path may overtake frames on the slow path. All frames of a flow therefore take the same path, unless the
+//! switch port is reconfigured. `docs/linux.md` lists the exceptions.
 //!
 //! # Restart
 //! The programs and maps live as long as the fabric and its interfaces, so they keep forwarding while no daemon runs. The next
@@ -53,9 +53,8 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use vswitch_datapath::frame::probe::WAY_AT;
-use vswitch_datapath::tables::{Outside, Port, Role};
+use vswitch_datapath::tables::{Port, Role};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
-use vswitch_proto::wire::vxlan;
 use vswitch_sys::bpf::{LoadError, Program};
 use vswitch_sys::features;
 use vswitch_sys::netns::NetNs;
@@ -74,6 +73,7 @@ mod chains;
 mod delivery;
 mod filter;
 pub mod first_packets;
+mod host_ports;
 pub mod lan;
 mod layout;
 mod maps;
@@ -111,7 +111,7 @@ pub struct PortEntry {
     /// Whether all frames from and to the port take the slow path.
     pub is_slow: bool,
     /// Restricts which frames this switch port receives over the fast path. For the switch port that connects the host to a
-    /// network, the value is the result of [`host_guard`]. For a container's port, it is 0 (no restriction) or [`ONLY_ANSWERS`].
+    /// network, the value is [`HOST_GUARD`]. For a container's port, it is 0 (no restriction) or [`ONLY_ANSWERS`].
     pub host_guard: u16,
     /// The switch port at the other end if this port is part of a wire, or [`FAR_END`] if the other end is on another host. This
     /// port then receives all frames from the other end, and no other frames.
@@ -139,13 +139,9 @@ pub const FAR_END: PortId = PortId::FAR_END;
 /// still offloaded, but frames from other containers take the slow path.
 pub const ONLY_ANSWERS: u16 = u16::MAX;
 
-/// Returns the `host_guard` value for the host's own switch port: `highest / 256 + 1`, where `highest` is the highest TCP or UDP
-/// port of vswitchd. Frames to a destination port below `host_guard * 256` take the slow path, so that a worker can drop those
-/// addressed to vswitchd.
-pub fn host_guard(outside: &Outside) -> u16 {
-    let own = outside.own_ports.iter().copied().chain([outside.vxlan_port, vxlan::PORT]);
-    own.max().unwrap_or_default() / 256 + 1
-}
+/// Value of `host_guard` for the host's own switch port; see [`FastPath::set_open_host_ports`]. The programs of version 0.5.0 and
+/// earlier still run during an upgrade, and this value makes them leave all frames for the host to the workers.
+pub const HOST_GUARD: u16 = 256;
 
 /// Identifies an endpoint on another host within its network.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -768,8 +764,8 @@ impl FastPath {
             let loses_answers =
                 old.host_guard == ONLY_ANSWERS && new.host_guard != ONLY_ANSWERS && !port.is_fast();
             if before.is_fast() || loses_answers {
-                // The port's NAT connections may continue during the change. Until it is complete, use the larger `host_guard`,
-                // which is stricter.
+                // The port's NAT connections may continue during the change. The larger `host_guard` keeps both
+                // `ONLY_ANSWERS` and the checks for the host in force until it is complete.
                 let host_guard = if loses_answers { 0 } else { old.host_guard.max(new.host_guard) };
                 self.maps.write_port(PortValue { network: 0, host_guard, ..old })?;
                 must_wait = true;

@@ -34,6 +34,8 @@ pub(crate) const NAT_MAPS: [Names; 2] = [("nat_flows", "vswitch_flows"), ("nat_e
 pub(crate) const LAN_MAPS: [Names; 1] = [("lan_members", "vswitch_lan")];
 /// The map with the source address of VXLAN packets. It survives a restart.
 pub(crate) const TUNNEL_MAPS: [Names; 1] = [("source_vtep", "vswitch_source")];
+/// The map of the host's port numbers that containers may reach. It survives a restart.
+pub(crate) const HOST_MAPS: [Names; 1] = [("open_host_ports", "vswitch_host")];
 /// The maps that control delivery to containers. They are recreated on every restart.
 const DELIVERY_MAPS: [Names; 4] = [
     ("delivery_flags", "vswitch_flags"),
@@ -55,6 +57,7 @@ pub(crate) struct Maps {
     nat: Map,
     lan: Map,
     source: Map,
+    host: Map,
     flags: Map,
     direct: Map,
     wire_ends: Map,
@@ -103,7 +106,7 @@ fn entries<K: FromBytes, V: FromBytes, C: FromIterator<(K, V)>>(map: &Map) -> io
 }
 
 impl Maps {
-    /// Reuses the maps left by the previous daemon, given their IDs. The maps of ports, of NAT, of LANs and of tunnels form
+    /// Reuses the maps left by the previous daemon, given their IDs. The maps of ports, of NAT, of LANs, of tunnels and of the host form
     /// one group each. If any map of a group is missing or has a different layout, the whole group is recreated.
     pub(crate) fn take_over(ids: &[u32]) -> io::Result<(Maps, TakenOver)> {
         let (left_of_ports, left_of_connections) = (open(ids, PORT_MAPS)?, open(ids, NAT_MAPS)?);
@@ -114,6 +117,7 @@ impl Maps {
         let [flows, nat] = left_of_connections.map_or_else(|| create(NAT_MAPS), Ok)?;
         let [lan] = open(ids, LAN_MAPS)?.map_or_else(|| create(LAN_MAPS), Ok)?;
         let [source] = open(ids, TUNNEL_MAPS)?.map_or_else(|| create(TUNNEL_MAPS), Ok)?;
+        let [host] = open(ids, HOST_MAPS)?.map_or_else(|| create(HOST_MAPS), Ok)?;
         let grace = Map::create("vswitch_grace", program::object()?.shape("grace_period")?, Some(&links))?;
         let [flags, direct, wire_ends, last_queued] = create(DELIVERY_MAPS)?;
         let maps = Maps {
@@ -128,6 +132,7 @@ impl Maps {
             nat,
             lan,
             source,
+            host,
             flags,
             direct,
             wire_ends,
@@ -146,6 +151,7 @@ impl Maps {
             &self.nat,
             &self.lan,
             &self.source,
+            &self.host,
             &self.flags,
             &self.direct,
             &self.wire_ends,
@@ -156,6 +162,7 @@ impl Maps {
             .chain(&NAT_MAPS)
             .chain(&LAN_MAPS)
             .chain(&TUNNEL_MAPS)
+            .chain(&HOST_MAPS)
             .chain(&DELIVERY_MAPS)
             .map(|(name, _)| *name)
             .zip(maps)
@@ -236,6 +243,14 @@ impl Maps {
 
     pub(crate) fn remove_remote(&self, key: &EndpointKey) -> io::Result<()> {
         self.remote.delete(key.as_bytes()).map(drop)
+    }
+
+    pub(crate) fn read_open_host_ports(&self) -> io::Result<Vec<u8>> {
+        Ok(self.host.look_up(&[0; 4])?.unwrap_or_default())
+    }
+
+    pub(crate) fn write_open_host_ports(&self, bitmap: &[u8]) -> io::Result<()> {
+        self.host.update(&[0; 4], bitmap)
     }
 
     pub(crate) fn read_lan_members(&self) -> io::Result<HashSet<EndpointKey>> {

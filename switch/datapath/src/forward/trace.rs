@@ -26,7 +26,7 @@ use crate::gateway::dns::{self, Scope, Server, Transport};
 use crate::gateway::egress::{self, Service};
 use crate::gateway::tcp::segment::{ACK, RST, SYN, Segment};
 use crate::gateway::udp::{Datagram, Ports};
-use crate::tables::{Location, Port, Tables};
+use crate::tables::{Location, Outside, Port, Tables};
 
 /// Length of an ICMP echo request without data.
 const ECHO_BYTES: usize = 8;
@@ -292,25 +292,17 @@ pub fn closer_look(entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Option<&'static
 }
 
 fn closer_look_at_ipv4(packet: &[u8]) -> Option<&'static str> {
-    let (header, message) = packet.split_first_chunk::<20>()?;
-    if header[0] != 0x45 {
+    let (protocol, message) = ipv4_message(packet)?;
+    if packet[0] != 0x45 {
         return Some("the packet has IP options");
     }
 
-    let is_later_fragment = u16::from_be_bytes([header[6], header[7]]) & 0x1fff != 0;
-    let is_dhcp = header[9] == PROTOCOL_UDP && !is_later_fragment && is_to_port(message, 68);
+    let is_dhcp = protocol == PROTOCOL_UDP && is_to_port(message, 68);
     is_dhcp.then_some("the packet is for a DHCP client")
 }
 
 fn closer_look_at_ipv6(packet: &[u8]) -> Option<&'static str> {
-    let (header, mut message) = packet.split_first_chunk::<40>()?;
-    let mut protocol = header[6];
-    if let (PROTOCOL_FRAGMENT, &[next_header, _, high, low, ..]) = (protocol, message) {
-        let is_first = u16::from_be_bytes([high, low]) & !7 == 0;
-        protocol = next_header;
-        message = if is_first { message.get(8..).unwrap_or_default() } else { &[] };
-    }
-
+    let (protocol, message) = ipv6_message(packet)?;
     match protocol {
         PROTOCOL_UDP if is_to_port(message, 546) => Some("the packet is for a DHCP client"),
         PROTOCOL_ICMPV6 if matches!(message, [133..=137, ..]) => {
@@ -321,30 +313,46 @@ fn closer_look_at_ipv6(packet: &[u8]) -> Option<&'static str> {
     }
 }
 
+/// Returns the protocol of an IPv4 packet without options, and the start of its message, which is empty in a later fragment.
+fn ipv4_message(packet: &[u8]) -> Option<(u8, &[u8])> {
+    let (header, message) = packet.split_first_chunk::<20>()?;
+    let is_first = u16::from_be_bytes([header[6], header[7]]) & 0x1fff == 0;
+    Some((header[9], if is_first { message } else { &[] }))
+}
+
+/// Like [`ipv4_message`], for an IPv6 packet with no extension header other than a fragment header.
+fn ipv6_message(packet: &[u8]) -> Option<(u8, &[u8])> {
+    let (header, message) = packet.split_first_chunk::<40>()?;
+    let (PROTOCOL_FRAGMENT, &[protocol, _, high, low, ..]) = (header[6], message) else {
+        return Some((header[6], message));
+    };
+
+    let is_first = u16::from_be_bytes([high, low]) & !7 == 0;
+    Some((protocol, if is_first { message.get(8..).unwrap_or_default() } else { &[] }))
+}
+
 fn is_to_port(datagram: &[u8], port: u16) -> bool {
     datagram.get(2..4) == Some(&port.to_be_bytes())
 }
 
 /// Returns the reason why a frame to the host's own switch port takes the slow path, if there is one. These checks apply in
-/// addition to those of [`closer_look`]. Destination ports below `guarded * 256` take the slow path, because vswitchd may use
-/// them.
-pub fn closer_look_for_host(host: &Port, guarded: u16, frame: &Frame<'_>) -> Option<&'static str> {
+/// addition to those of [`closer_look`].
+pub fn closer_look_for_host(host: &Port, outside: &Outside, frame: &Frame<'_>) -> Option<&'static str> {
+    const OTHER_PROTOCOL: &str = "only TCP and UDP packets take the fast path to this host";
+
     let bytes = frame.bytes();
-    let headers = Headers::parse(bytes).filter(|headers| {
-        [PROTOCOL_TCP, PROTOCOL_UDP].contains(&headers.protocol) && !headers.is_fragment(bytes)
-    });
-    let Some(headers) = headers else {
-        return Some("only unfragmented TCP and UDP packets take the fast path to this host");
-    };
+    let Some(headers) = Headers::parse(bytes) else { return Some(OTHER_PROTOCOL) };
+    let packet = &bytes[headers.network_at..];
+    let parsed = if headers.is_ipv6 { ipv6_message(packet) } else { ipv4_message(packet) };
+    let Some((PROTOCOL_TCP | PROTOCOL_UDP, message)) = parsed else { return Some(OTHER_PROTOCOL) };
+
     let own = [host.ipv4.map(IpAddr::V4), host.ipv6.map(IpAddr::V6)];
     if !own.contains(&Some(headers.ends(bytes)[1])) {
         return Some("the destination is not this host's address in the network");
     }
-    let block = bytes.get(headers.transport_at + 2);
-    let is_guarded = block.is_none_or(|block| u16::from(*block) < guarded);
-    is_guarded.then_some(
-        "the destination port is in the range of low ports that is excluded to protect vswitchd's own ports",
-    )
+
+    let is_guarded = outside.guarded_ports().any(|port| is_to_port(message, port));
+    is_guarded.then_some("vswitchd may use the destination port")
 }
 
 fn connection_request(ends: &Envelope, source_port: u16, port: u16) -> Vec<u8> {

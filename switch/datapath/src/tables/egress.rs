@@ -102,6 +102,11 @@ impl Outside {
     pub fn is_tunnel_port(&self, port: u16) -> bool {
         [self.vxlan_port, vxlan::PORT].contains(&port)
     }
+
+    /// Returns the ports for which [`Outside::is_own_port`] or [`Outside::is_tunnel_port`] is true.
+    pub fn guarded_ports(&self) -> impl Iterator<Item = u16> {
+        self.own_ports.iter().copied().chain([self.vxlan_port, vxlan::PORT])
+    }
 }
 
 /// Returns whether a cloud metadata service may use this address.

@@ -10,7 +10,7 @@ use vswitch_sys::bpf::{Instruction, Program, ProgramKind};
 use super::fabric::{Fabric, port, tables};
 use super::frames::{allows, ethernet, fragment_header, ipv4, ipv6, ports};
 use super::mutation::Check;
-use crate::{PortEntry, host_guard};
+use crate::{FastPath, HOST_GUARD, PortEntry};
 
 const TCP: u8 = 6;
 const UDP: u8 = 17;
@@ -199,18 +199,32 @@ fn the_host_gets_by_the_fast_path_what_decide_would_give_it() {
         frame[at..at + address.len()].copy_from_slice(address);
         frame
     };
-    let mut fragment = from_ipv4(UDP, &ports(9000));
-    fragment[20] = 0x20;
+    let fragment =
+        |protocol, port, offset: u8| to_other(from_ipv4(protocol, &ports(port)), 20, &[0x20, offset / 8]);
+    let fragment6 = |protocol, port, offset| {
+        from_ipv6(44, &[fragment_header(protocol, offset, true), ports(port)].concat())
+    };
     // The last value is whether a worker would allow the frame.
     for (name, frame, is_fast, is_allowed) in [
         ("an answer", from_ipv4(TCP, &ports(40_000)), true, true),
         ("an answer over IPv6", from_ipv6(TCP, &ports(40_000)), true, true),
-        ("a service", from_ipv4(TCP, &ports(80)), false, true),
+        ("a service", from_ipv4(TCP, &ports(80)), true, true),
+        ("below the cluster", from_ipv4(TCP, &ports(7945)), true, true),
+        ("above the cluster", from_ipv4(TCP, &ports(7947)), true, true),
+        ("the highest port", from_ipv4(UDP, &ports(65_535)), true, true),
         ("the cluster", from_ipv4(TCP, &ports(7946)), false, false),
         ("a tunnel", from_ipv4(UDP, &ports(4789)), false, false),
         ("a tunnel over IPv6", from_ipv6(UDP, &ports(4789)), false, false),
         ("another protocol", from_ipv4(4, &ports(40_000)), false, false),
-        ("a fragment", fragment, false, true),
+        ("a first fragment", fragment(UDP, 9000, 0), true, true),
+        ("a first fragment for a tunnel", fragment(UDP, 4789, 0), false, false),
+        ("a first fragment for the cluster", fragment(TCP, 7946, 0), false, false),
+        ("a later fragment", fragment(UDP, 4789, 8), true, true),
+        ("a later fragment of another protocol", fragment(4, 9000, 8), false, true),
+        ("a first IPv6 fragment", fragment6(UDP, 9000, 0), true, true),
+        ("a first IPv6 fragment for a tunnel", fragment6(UDP, 4789, 0), false, false),
+        ("a first IPv6 fragment for the cluster", fragment6(TCP, 7946, 0), false, false),
+        ("a later IPv6 fragment", fragment6(UDP, 4789, 8), true, true),
         ("elsewhere", to_other(from_ipv4(TCP, &ports(40_000)), 30, &[192, 0, 2, 1]), false, false),
         ("elsewhere over IPv6", to_other(from_ipv6(TCP, &ports(40_000)), 38, &[0x20, 1]), false, false),
         ("another EtherType", ethernet(receiver.mac, sender.mac, 0x8847, &[0; 60]), false, false),
@@ -229,10 +243,11 @@ fn the_host_gets_by_the_fast_path_what_decide_would_give_it() {
             let entry = PortEntry {
                 port: receiver,
                 is_slow: false,
-                host_guard: host_guard(&tables.outside),
+                host_guard: HOST_GUARD,
                 other_end: None,
                 has_lan: false,
             };
+            fabric.fast.set_open_host_ports(&tables.outside).unwrap();
             fabric.fast.set_ports(&[(PortId(RECEIVER), entry)]).unwrap();
             let to = fabric.ns.run(|| fabric.fast.test(PortId(SENDER), &frame)).unwrap();
             assert_eq!(to.is_some(), is_fast || without.is_some(), "{name}, without {without:?}");
@@ -242,6 +257,48 @@ fn the_host_gets_by_the_fast_path_what_decide_would_give_it() {
             assert_eq!(allowed, is_allowed, "{name}");
         }
     }
+}
+
+/// Returns a fabric in which the receiver is the host, with no open port numbers yet.
+fn fabric_with_host() -> Fabric {
+    let [sender, receiver, _] = all();
+    let mut fabric = Fabric::without(None);
+    fabric.add(SENDER, sender);
+    fabric.add(RECEIVER, receiver);
+    let entry =
+        PortEntry { port: receiver, is_slow: false, host_guard: HOST_GUARD, other_end: None, has_lan: false };
+    fabric.fast.set_ports(&[(PortId(RECEIVER), entry)]).unwrap();
+    fabric
+}
+
+#[test]
+fn big_tcp_reaches_only_the_open_ports_of_the_host() {
+    let mut fabric = fabric_with_host();
+    fabric.fast.set_open_host_ports(&Outside { own_ports: vec![7946], ..Outside::default() }).unwrap();
+
+    for (port, gso_size, is_fast) in [(80, 1000, true), (7946, 1000, false), (80, 0, false)] {
+        let jumbo_header = vec![TCP, 0, 0xc2, 4, 0, 2, 0, 0];
+        let frame = from_ipv6(0, &[jumbo_header, ports(port), vec![0; 100]].concat());
+        let to = fabric.ns.run(|| fabric.fast.test_segments(PortId(SENDER), &frame, gso_size)).unwrap();
+        assert_eq!(to.is_some(), is_fast, "port {port}, segments of {gso_size} bytes");
+    }
+}
+
+#[test]
+fn the_next_daemon_inherits_the_open_host_ports_and_can_close_them() {
+    let mut fabric = fabric_with_host();
+    let is_open = |fast: &FastPath, port| {
+        let frame = from_ipv4(TCP, &ports(port));
+        fabric.ns.run(|| fast.test(PortId(SENDER), &frame)).unwrap().is_some()
+    };
+    assert!(!is_open(&fabric.fast, 7000));
+    fabric.fast.set_open_host_ports(&Outside::default()).unwrap();
+
+    let mut next = FastPath::load(&fabric.ns).unwrap();
+    assert!(is_open(&fabric.fast, 7000));
+    next.close_host_ports(&[7000]).unwrap();
+    assert!(!is_open(&fabric.fast, 7000));
+    assert!(is_open(&fabric.fast, 7001));
 }
 
 #[test]

@@ -61,8 +61,14 @@ pub(super) fn ports(destination: u16) -> Vec<u8> {
 impl FastPath {
     /// Returns the program's verdict for a frame from a port, or `None` for the slow path. Must run in the fabric's namespace.
     pub(super) fn test(&self, from: PortId, frame: &[u8]) -> Option<Verdict> {
+        self.test_segments(from, frame, 0)
+    }
+
+    /// Like [`FastPath::test`], for a GSO frame with `gso_size` payload bytes per segment.
+    pub(super) fn test_segments(&self, from: PortId, frame: &[u8], gso_size: u32) -> Option<Verdict> {
         let port = &self.ports[&from];
-        let input = TestInput { interface: port.interfaces.host_end, repeat: 1, ..TestInput::default() };
+        let input =
+            TestInput { interface: port.interfaces.host_end, gso_size, repeat: 1, ..TestInput::default() };
         let output = self.from_container.run(frame, input).unwrap();
         // A frame that continues goes to the relay rule of a wire's end.
         let is_in_wire = port.entry.is_some_and(|entry| entry.other_end.is_some());

@@ -22,7 +22,7 @@ use vswitch_sys::netns::NetNs;
 use super::fabric::{run, tables};
 use super::frames::{DEVICE, allows, ethernet, fragment_header, ipv4, ipv6, ports};
 use super::mutation::Check;
-use crate::{FAR_END, FastPath, PortEntry, PortInterfaces, RemoteEndpoint, RemoteName, host_guard};
+use crate::{FAR_END, FastPath, HOST_GUARD, PortEntry, PortInterfaces, RemoteEndpoint, RemoteName};
 
 mod flows;
 mod rules;
@@ -117,7 +117,7 @@ impl Dice {
             if self.one_in(2) && network.host.is_none() {
                 Arc::make_mut(network).host = Some(*id);
                 tables.ports.get_mut(id).unwrap().role = Role::Host;
-                entry.host_guard = host_guard(&tables.outside);
+                entry.host_guard = HOST_GUARD;
             }
         }
         for (vni, network) in &mut tables.networks {
@@ -308,6 +308,7 @@ fn the_program_is_never_faster_than_decide_allows() {
     for round in 0..ROUNDS {
         let (mut tables, entries) = dice.tables();
         let remote = dice.spread(&mut tables);
+        fast.set_open_host_ports(&tables.outside).unwrap();
         fast.set_ports(&entries).unwrap();
         set_remote_ports(&mut fast, &remote);
         let check = || {
@@ -355,9 +356,8 @@ fn is_told_to_be_fast(tables: &Tables, ingress: Ingress, verdict: Verdict, frame
         Verdict::Port(to) if entry.network.host == Some(to) => tables.port(to),
         _ => None,
     };
-    let guarded = host_guard(&tables.outside);
     closer_look(&entry, &frame).is_none()
-        && host.is_none_or(|(host, _)| closer_look_for_host(host, guarded, &frame).is_none())
+        && host.is_none_or(|(host, _)| closer_look_for_host(host, &tables.outside, &frame).is_none())
 }
 
 #[test]
@@ -371,6 +371,7 @@ fn a_trace_tells_whether_the_kernel_forwards_a_first_packet() {
     let (mut fast_frames, mut slow_frames) = (0, 0);
     for _ in 0..ROUNDS {
         let (tables, entries) = dice.tables();
+        fast.set_open_host_ports(&tables.outside).unwrap();
         fast.set_ports(&entries).unwrap();
         let name = |entry: &PortEntry| (entry.port.vni, entry.port.mac);
         let is_unique =

@@ -11,7 +11,7 @@ use super::*;
 use crate::first_packets::{Hold, RELEASED_TTL, UNTAGGED_SYN};
 use crate::in_kernel::mutation::{Check, TESTING};
 use crate::lan::LanMode;
-use crate::maps::{LAN_MAPS, NAT_MAPS, PORT_MAPS, TUNNEL_MAPS};
+use crate::maps::{HOST_MAPS, LAN_MAPS, NAT_MAPS, PORT_MAPS, TUNNEL_MAPS};
 use crate::{FAR_END, LOOPBACK, NAT_LINK, ONLY_ANSWERS, program};
 
 /// Returns the size of a C struct and the offset of each field, or the size of a C enum and the value of each constant. The
@@ -70,11 +70,12 @@ fn each_map_has_the_layout_that_its_name_stands_for() {
     const HASH: u32 = 1;
     const ARRAY: u32 = 2;
     const PER_CPU_ARRAY: u32 = 6;
-    let found =
-        PORT_MAPS.iter().chain(&NAT_MAPS).chain(&LAN_MAPS).chain(&TUNNEL_MAPS).map(|(declared, name)| {
+    let found = PORT_MAPS.iter().chain(&NAT_MAPS).chain(&LAN_MAPS).chain(&TUNNEL_MAPS).chain(&HOST_MAPS).map(
+        |(declared, name)| {
             let shape = program::object().unwrap().shape(declared).unwrap();
             (*name, [shape.kind, shape.flags, shape.key_bytes, shape.value_bytes, shape.entries])
-        });
+        },
+    );
     let expected = [
         ("vswitch_links", [HASH, 0, 4, 4, 8192]),
         ("vswitch_macs", [HASH, 0, 12, 4, 4096]),
@@ -87,6 +88,7 @@ fn each_map_has_the_layout_that_its_name_stands_for() {
         ("vswitch_nat", [ARRAY, 1024, 4, 176, 32_768]),
         ("vswitch_lan", [HASH, 1, 12, 4, 16_384]),
         ("vswitch_source", [ARRAY, 0, 4, 16, 1]),
+        ("vswitch_host", [ARRAY, 0, 4, 8192, 1]),
     ];
     assert_eq!(found.collect::<Vec<_>>(), expected);
     assert_layout!(PortValue, "port", 60, slot 0, lan 2, port 4, host_end 8, tap 12, network 16, mtu 20, mac 24,

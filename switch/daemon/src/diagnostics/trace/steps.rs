@@ -23,7 +23,6 @@ use vswitch_datapath::gateway::dns::HOST_NAMES;
 use vswitch_datapath::gateway::egress::Service;
 use vswitch_datapath::link::{LinkSettings, Rates, RuleTable};
 use vswitch_datapath::tables::{Location, Tables};
-use vswitch_fastpath::host_guard;
 use vswitch_state::View;
 use vswitch_state::plan::link_settings;
 
@@ -340,7 +339,7 @@ impl<'a> Steps<'a> {
     ) -> Option<&'static str> {
         let Outcome::Delivered(to) = outcome else { return None };
         let (host, _) = self.tables.port(*to).filter(|_| entry.network.host == Some(*to))?;
-        closer_look_for_host(host, host_guard(&self.tables.outside), frame)
+        closer_look_for_host(host, &self.tables.outside, frame)
     }
 
     /// Adds the reasons why the frame may still be dropped at run time, such as rate limits and full queues. The forwarding

@@ -53,11 +53,14 @@ impl Network {
 }
 
 impl Dice {
-    /// Generates the frames of one flow. It omits the two exceptions, which are fragments for the host and for a DHCP client.
+    /// Generates the frames of one flow. It avoids the port numbers that a worker must check: those of DHCP clients and vswitchd.
     fn flow(&mut self, sender: &Port, tables: &Tables) -> Vec<Vec<u8>> {
         let receiver = self.0.random_range(1..REMOTE.end);
-        let is_for_host =
-            tables.ports.values().any(|port| port.role == Role::Host && port.mac == mac(receiver));
+        let mut port = self.0.random_range(1024..=u16::MAX);
+        while tables.outside.guarded_ports().any(|guarded| guarded == port) {
+            port -= 1;
+        }
+
         let network = match (self.0.random_range(0..9), sender.ipv4, sender.ipv6) {
             (0..4, Some(from), _) => Network::Ipv4 { from, to: v4(receiver), has_options: self.one_in(8) },
             (4..8, _, Some(from)) => Network::Ipv6 { from, to: v6(receiver) },
@@ -65,7 +68,7 @@ impl Dice {
         };
         let protocol = self.one_of(&[6, 17, 17, 1, ICMPV6, DESTINATION_OPTIONS, 253]);
         let header = match protocol {
-            6 | 17 => ports(self.0.random_range(1024..=u16::MAX)),
+            6 | 17 => ports(port),
             1 | ICMPV6 => vec![128, 0, 0, 0, 0, 0, 0, 0],
             DESTINATION_OPTIONS => [vec![17, 0, 1, 4, 0, 0, 0, 0], ports(9000)].concat(),
             _ => vec![0],
@@ -73,7 +76,7 @@ impl Dice {
 
         let mut frames = Vec::new();
         for _ in 0..8 {
-            let full_fragments = if is_for_host { 0 } else { self.0.random_range(0..3) };
+            let full_fragments = self.0.random_range(0..3);
             let last_bytes = if self.one_in(4) { FRAGMENT_BYTES } else { self.0.random_range(1..32) };
             let bytes = header.len().max(full_fragments * FRAGMENT_BYTES + last_bytes);
             let mut message =
@@ -120,6 +123,7 @@ fn the_program_gives_all_frames_of_a_flow_one_path() {
     for _ in 0..ROUNDS {
         let (mut tables, entries) = dice.tables();
         let remote = dice.spread(&mut tables);
+        fast.set_open_host_ports(&tables.outside).unwrap();
         fast.set_ports(&entries).unwrap();
         set_remote_ports(&mut fast, &remote);
 
