@@ -6,7 +6,7 @@ use super::number;
 use crate::stats::Summary;
 
 const WIDTH: f64 = 760.0;
-const LABEL_WIDTH: f64 = 150.0;
+const LABEL_WIDTH: f64 = 210.0;
 /// Width reserved for the value label to the right of the longest bar.
 const FIGURE_WIDTH: f64 = 170.0;
 const TITLE_HEIGHT: f64 = 34.0;
@@ -15,7 +15,7 @@ const BAR_HEIGHT: f64 = 16.0;
 
 const PLOT_HEIGHT: f64 = 260.0;
 const PLOT_LEFT: f64 = 70.0;
-const PLOT_RIGHT: f64 = 20.0;
+const PLOT_RIGHT: f64 = 36.0;
 const AXIS_HEIGHT: f64 = 50.0;
 
 const HIGHLIGHT: &str = "#0b6e99";

@@ -112,7 +112,9 @@ fn medians(results: &Results, peers: &[PeerKind]) -> Table {
 
 /// Draws a bar chart for each metric measured on several peers, and a line chart for each metric measured at several sizes.
 fn charts(results: &Results) -> Vec<Chart> {
-    let groups = groups(results);
+    let with_names =
+        |peers: &Vec<PeerKind>| Vec::from_iter(peers.iter().map(|&peer| (peer, peer.to_string())));
+    let groups: Vec<_> = groups(results).iter().map(with_names).collect();
     let metrics = Metric::value_variants();
     let bars = metrics
         .iter()
@@ -125,10 +127,11 @@ fn charts(results: &Results) -> Vec<Chart> {
     bars.chain(lines).collect()
 }
 
-fn bar_chart(results: &Results, metric: Metric, peers: &[PeerKind]) -> Option<Chart> {
-    let bar = |&peer: &PeerKind| {
-        let summary = results.plain(metric, peer)?;
-        Some(Bar { label: peer.to_string(), summary, highlighted: peer.is_ours() })
+/// Draws a bar for each peer, with the given label.
+fn bar_chart<L: ToString>(results: &Results, metric: Metric, peers: &[(PeerKind, L)]) -> Option<Chart> {
+    let bar = |(peer, label): &(PeerKind, L)| {
+        let summary = results.plain(metric, *peer)?;
+        Some(Bar { label: label.to_string(), summary, highlighted: peer.is_ours() })
     };
     let bars: Vec<Bar> = peers.iter().filter_map(bar).collect();
     let spec = metric.spec();

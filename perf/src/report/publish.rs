@@ -1,7 +1,7 @@
 //! Puts the tables and charts of a run into `docs/performance.md`.
 //!
 //! Each table goes between the lines `<!-- table: NAME -->` and `<!-- end -->`. The charts that the document references are
-//! written to the `charts` directory next to it.
+//! written to the `charts` directory next to it. A chart shows one row of the first table, with the same names.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
@@ -10,7 +10,7 @@ use std::path::Path;
 use anyhow::{Context, ensure};
 
 use super::table::Table;
-use super::{charts, number, summary};
+use super::{bar_chart, number, summary};
 use crate::cluster::report as cluster;
 use crate::metric::Metric;
 use crate::peers::PeerKind;
@@ -183,7 +183,9 @@ pub fn publish(run: &Path, document: &Path, readme: Option<&Path>) -> anyhow::Re
         }
     }
     let directory = document.with_file_name("charts");
-    for chart in charts(&results).iter().filter(|chart| text.contains(&format!("(charts/{})", chart.file))) {
+    let (_, columns, metrics) = TABLES[0];
+    let charts = metrics.iter().filter_map(|&metric| bar_chart(&results, metric, columns));
+    for chart in charts.filter(|chart| text.contains(&format!("(charts/{})", chart.file))) {
         write(&directory.join(&chart.file), &chart.svg)?;
     }
     readme.map_or(Ok(()), |readme| put(readme, headlines.iter().map(|table| (&"summary", table))).map(drop))
@@ -311,6 +313,7 @@ mod tests {
         let run = results(&[
             (Metric::TcpOne, PeerKind::VswitchRootless, None, &[9.0, 9.5]),
             (Metric::TcpOne, PeerKind::Bridge, None, &[10.0, 12.0]),
+            (Metric::TcpOne, PeerKind::Bare, None, &[8.0]),
             (Metric::RttMean, PeerKind::Bridge, None, &[10.0]),
             (Metric::PortsIdle, PeerKind::Vswitch, Some(500), &[4.0]),
         ]);
@@ -343,7 +346,10 @@ mod tests {
         ] {
             assert!(page.contains(part), "{part} is not in\n{page}");
         }
-        assert!(!page.contains("old one-host") && at("charts/tcp-one.svg").exists());
+        assert!(!page.contains("old one-host"));
+        let chart = fs::read_to_string(at("charts/tcp-one.svg")).unwrap();
+        assert!(chart.contains(">vswitch rootless<") && chart.contains(">Linux bridge<"), "{chart}");
+        assert_eq!(chart.matches("<rect x=").count(), 2, "{chart}");
         assert!(!at("charts/ports-idle.svg").exists(), "the page does not show it");
         publish(&at("run"), &at("page.md"), None).unwrap();
         assert_eq!(fs::read_to_string(at("page.md")).unwrap(), page);
