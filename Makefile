@@ -35,7 +35,7 @@ WITH_PEERS := PATH="/var/cache/vswitch/tunnels/usr/bin:/var/cache/vswitch/gatewa
 FUZZ_SECONDS ?= 60
 SECONDS ?= 600
 # Tag or commit from which `make test-upgrade` upgrades. FROM_PROGRAMS names a directory with its programs, if they are already built.
-FROM ?= d801b1a3
+FROM ?= fda8b159
 
 # Number of concurrent light tests in `make test-all`. It exceeds the number of CPUs, because many tests mostly wait for other programs.
 JOBS ?= $(shell echo $$(($$(nproc) * 4)))
@@ -74,7 +74,7 @@ QUICK := $(CARGO_TARGET_DIR)/$(patsubst dev,debug,$(QUICK_PROFILE))
 BUILD_DEMO = $(CARGO) build --locked --profile $(QUICK_PROFILE) --workspace --examples \
   $(addprefix --bin=,vswitchd vswitchctl vswitch-shim demo-guest)
 
-demo: ## run a demo with containers, networks and pings (4 to 8 minutes with the first build)
+demo: ## run a demo with containers, networks and pings
 	@packaging/setup quick
 	@tests/demo/run $(or $(DEMO_PROGRAMS),$(QUICK) $(HUGE_PAGES) $(BUILD_DEMO))
 
@@ -118,7 +118,7 @@ OTHER_PASSES = \
 
 # The fairness tests need the machine to themselves. The pipe carries nothing: unlike `&`, it lets Ctrl-C reach both sides.
 test-nextest: test-all
-test-all: ## run all tests; as root, this installs Docker, Podman, QEMU and more (20 to 40 minutes once built)
+test-all: ## run all tests; as root, this installs Docker, Podman, QEMU and more
 	@packaging/setup test nextest $(if $(LAB),,docker newer)
 	@packaging/lab true
 	@$(BUILD_TESTS)
