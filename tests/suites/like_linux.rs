@@ -69,6 +69,7 @@ paths! {
     published_without_root: Published Rootless,
     published_with_four_queues: Published FourQueues,
     lan_as_root: Lan Root,
+    attached_host_as_root: AttachedHost Root,
 }
 
 fn path(name: &str) -> Path {

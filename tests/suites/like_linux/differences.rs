@@ -32,6 +32,13 @@ const DIFFERENCES: &[Difference] = &[
         allowance: Allowance::None,
     },
     Difference {
+        place: "Attached host",
+        behavior: "The [host's own interface](host.md#attach-the-host-to-a-network) in a network receives only TCP, \
+            UDP, SCTP and ICMP without IP options, and nothing for vswitchd or for the host's other addresses.",
+        reason: "A container must not be able to reach other networks through the host.",
+        allowance: Allowance::Step(omit_options_for_host),
+    },
+    Difference {
         place: "All networks",
         behavior: "ARP, neighbor discovery, multicast, proxied gateway flows and all other traffic on the [slow \
             path](fast-path.md) stop while vswitchd is not running.",
@@ -40,8 +47,8 @@ const DIFFERENCES: &[Difference] = &[
     },
     Difference {
         place: "Fast path",
-        behavior: "Packets can be reordered if only some packets of a flow have IP options, or if fragments go to the \
-            host's own switch port or to a DHCP client. A packet socket that sends to a LAN or an external host \
+        behavior: "Packets can be reordered if only some packets of a flow have IP options, or if fragments go to \
+            a DHCP client. A packet socket that sends to a LAN or an external host \
             can see this too, if only some of its frames use checksum offload.",
         reason: "Port security must inspect these packets on the slow path.",
         allowance: Allowance::None,
@@ -129,6 +136,12 @@ pub fn adapt_record(path: Path, flow: &Flow, record: &mut Record) {
         if let Allowance::Record(adapt) = difference.allowance {
             adapt(path, flow, record);
         }
+    }
+}
+
+fn omit_options_for_host(path: Path, step: &mut Step) {
+    if path.topology == Topology::AttachedHost {
+        step.flow.options = Options::None;
     }
 }
 

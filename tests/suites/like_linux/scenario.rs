@@ -127,7 +127,7 @@ pub struct Message {
 impl Scenario {
     pub fn new(seed: u64, topology: Topology) -> Scenario {
         let mtus: &[usize] = match topology {
-            Topology::Bridge | Topology::Wire => &[1500, 9000, 1283],
+            Topology::Bridge | Topology::Wire | Topology::AttachedHost => &[1500, 9000, 1283],
             Topology::Overlay | Topology::Encrypted => &[1400, 1283, 1350],
             Topology::Gateway | Topology::Published | Topology::Lan => &[1500],
         };
@@ -158,7 +158,7 @@ impl Scenario {
         use Protocol::{Ethernet, Multicast, Ping, RawIp, Tcp, Udp};
         match self.topology {
             Topology::Published => self.one_of(&[Tcp, Udp]),
-            Topology::Gateway => self.one_of(&[Tcp, Tcp, Udp, Udp, Ping]),
+            Topology::Gateway | Topology::AttachedHost => self.one_of(&[Tcp, Tcp, Udp, Udp, Ping]),
             _ => self.one_of(&[Tcp, Tcp, Tcp, Udp, Udp, Udp, Udp, Multicast, Ping, RawIp, Ethernet]),
         }
     }

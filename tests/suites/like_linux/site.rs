@@ -36,6 +36,8 @@ pub enum Topology {
     Published,
     /// A container and a machine on its host's LAN. The reference is macvlan.
     Lan,
+    /// A container, and its host as a client in the same network. The reference is a Linux bridge.
+    AttachedHost,
 }
 
 /// How the daemons run.
@@ -79,8 +81,12 @@ impl Topology {
         matches!(self, Topology::Overlay | Topology::Encrypted)
     }
 
+    fn has_container_as_server(self) -> bool {
+        matches!(self, Topology::Published | Topology::AttachedHost)
+    }
+
     fn is_within_host(self) -> bool {
-        matches!(self, Topology::Bridge | Topology::Wire)
+        matches!(self, Topology::Bridge | Topology::Wire | Topology::AttachedHost)
     }
 
     /// Returns the host index of each container.
@@ -88,7 +94,7 @@ impl Topology {
         match self {
             Topology::Bridge | Topology::Wire => &[0, 0],
             Topology::Overlay | Topology::Encrypted => &[0, 1],
-            Topology::Gateway | Topology::Published | Topology::Lan => &[0],
+            Topology::Gateway | Topology::Published | Topology::Lan | Topology::AttachedHost => &[0],
         }
     }
 
@@ -138,6 +144,13 @@ impl Site {
         if topology.has_nat() {
             add_linux_nat(&hosts[0], containers[0].addresses);
         }
+        if topology == Topology::AttachedHost {
+            let mtu = link.mtu;
+            hosts[0]
+                .sh(&format!("ip link add v1 up mtu {mtu} master br0 type veth peer name eth0 mtu {mtu}"));
+            containers.push(End::new(&netns(&hosts[0]), "eth0", topology.container_addresses(1)));
+            add_addresses(&containers[1]);
+        }
         Site::new(topology, containers, hosts, cluster)
     }
 
@@ -158,6 +171,10 @@ impl Site {
             if topology.has_tunnel() {
                 cluster.wait_until_equal();
             }
+        }
+
+        if topology == Topology::AttachedHost {
+            containers.push(attach_host(&cluster.labs[0]));
         }
 
         let expected = if path.has_taps() { "tap" } else { "fast" };
@@ -191,7 +208,7 @@ impl Site {
             wait_until("the ends reach each other", ping, |output| output.code == 0);
         }
 
-        if topology == Topology::Published {
+        if topology.has_container_as_server() {
             ends.reverse();
         }
         let client = ends.remove(0);
@@ -209,7 +226,7 @@ impl Site {
 
     /// Returns the end in which commands run.
     pub fn container(&self) -> &End {
-        if self.topology == Topology::Published { &self.server } else { &self.client }
+        if self.topology.has_container_as_server() { &self.server } else { &self.client }
     }
 
     pub fn counters(&self) -> Counters {
@@ -284,7 +301,9 @@ fn linux_network(topology: Topology, number: usize, mtu: usize) -> String {
             format!("{bridge}; {port}; ip link add vx0 up mtu {mtu} master br0 {vxlan}; {offloads}")
         }
         (Topology::Bridge, 1) => port,
-        (Topology::Bridge | Topology::Gateway | Topology::Published, _) => format!("{bridge}; {port}"),
+        (Topology::Bridge | Topology::Gateway | Topology::Published | Topology::AttachedHost, _) => {
+            format!("{bridge}; {port}")
+        }
     }
 }
 
@@ -323,7 +342,7 @@ fn start_daemon(host: Host, index: usize, mode: Mode) -> Lab {
 fn create_network(lab: &Lab, topology: Topology, mtu: usize) {
     let subnets = "--subnet=10.9.0.0/24 --ipv6 --subnet=fd09::/64";
     let options = match topology {
-        Topology::Bridge | Topology::Gateway | Topology::Published => subnets.into(),
+        Topology::Bridge | Topology::Gateway | Topology::Published | Topology::AttachedHost => subnets.into(),
         Topology::Wire => "--wire".into(),
         Topology::Overlay => format!("-d overlay -o encrypted=false {subnets}"),
         Topology::Encrypted => format!("-d overlay -o encrypted=true {subnets}"),
@@ -335,6 +354,12 @@ fn create_network(lab: &Lab, topology: Topology, mtu: usize) {
     };
     let command = format!("network create {options} -o com.docker.network.driver.mtu={mtu} net");
     lab.ok_again(&command.split(' ').collect::<Vec<_>>());
+}
+
+fn attach_host(lab: &Lab) -> End {
+    let [ipv4, ipv6] = Topology::AttachedHost.container_addresses(1);
+    lab.ok(&["network", "connect", &format!("--ip={ipv4}"), &format!("--ip6={ipv6}"), "net", "host"]);
+    End::new(&netns(lab), "vsw-net", [ipv4, ipv6])
 }
 
 fn start_container(lab: &Lab, topology: Topology, number: usize) -> End {
