@@ -42,7 +42,8 @@ pub(super) fn set_up_in_pasta(lab: &Lab, dir: &Path, wire: Wire) -> anyhow::Resu
 
         let mut process = Process::start("pasta", command, dir)?;
         outside::wait_for_interface(inner, &mut process)?;
-        add_tunnel(lab, inner, index, "nolearning")?;
+        // pasta opens a socket for each source port, and thousands of them make it several times slower.
+        add_tunnel(lab, inner, index, "nolearning srcport 50000 50001")?;
         switch.push(process);
     }
     Ok(Parts { version: outside::pasta_version(lab, &program)?, switch, helpers: Vec::new() })
