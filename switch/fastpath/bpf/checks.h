@@ -216,6 +216,9 @@ static __always_inline bool is_to_open_port(struct __sk_buff *skb, __u32 header_
 	if (!open || bpf_skb_load_bytes(skb, header_at + sizeof(__be16), bytes, sizeof(bytes)))
 		return false;
 	number = bytes[0] * 256 + bytes[1];
+	/* The compiler turns this into a byte swap, after which older verifiers do not know the number's range. */
+	asm volatile("" : "+r"(number));
+	number &= 0xffff;
 	return (open->bits[number / 8] >> (number % 8)) & 1;
 }
 
