@@ -203,7 +203,8 @@ impl Fabric {
             }
         };
         netlink::mark(&namespace)?;
-        let mut fast = FastPath::load(&namespace)?;
+        let namespace = Arc::new(namespace);
+        let mut fast = FastPath::open(Arc::clone(&namespace))?;
         if let Some(error) = fast.relay_error() {
             // The kernel loads the module by itself if it has it. Some kernels, such as WSL2's, do not, and few users run XDP.
             tracing::info!(
@@ -500,7 +501,7 @@ impl Fabric {
         let Ok(mut mended) = self.mended.try_lock() else { return };
         let Mended::Until(last, age_s) = *mended else { return };
         let mut restored = Ok(());
-        if NetNs::open(&self.pin).ok().as_ref() != Some(&self.pairs.namespace) {
+        if NetNs::open(&self.pin).ok().as_ref() != Some(&*self.pairs.namespace) {
             tracing::warn!(path = %self.pin.display(), "the fast path's network namespace was unmounted; mounting it again");
             restored = pin::mount(&self.pairs.namespace, &self.pin);
         }

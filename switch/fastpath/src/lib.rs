@@ -46,7 +46,6 @@
 //! maps has changed.
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
-use std::fs::File;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::os::fd::AsFd;
@@ -215,7 +214,7 @@ pub enum EnableNatError {
 /// Owns the eBPF programs and maps of a fabric. Only one instance may exist per fabric.
 #[derive(Debug)]
 pub struct FastPath {
-    fabric: NetNs,
+    fabric: Arc<NetNs>,
     maps: Arc<Maps>,
     from_container: Program,
     from_worker: Program,
@@ -317,8 +316,7 @@ impl From<io::Error> for Unsupported {
 impl FastPath {
     /// Loads the eBPF programs for a fabric. If a previous daemon left maps behind, they are reused, and [`FastPath::ports`]
     /// lists the ports found in them.
-    pub fn load(fabric: &NetNs) -> Result<FastPath, Unsupported> {
-        let fabric = NetNs::from_file(File::from(fabric.as_fd().try_clone_to_owned()?))?;
+    pub fn open(fabric: Arc<NetNs>) -> Result<FastPath, Unsupported> {
         let found = fabric.run(|| filter::attached(LOOPBACK, Place::ONLY))??;
         let left = found.map(|id| Program::open(id)?.maps()).transpose()?.unwrap_or_default();
         let (maps, taken_over) = Maps::take_over(&left)?;

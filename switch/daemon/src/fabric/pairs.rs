@@ -3,7 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 
 use nix::errno::Errno;
 use nix::sys::socket::setsockopt;
@@ -26,7 +26,7 @@ pub(super) const FIRST_INDEX: u32 = 1 << 30;
 /// A fabric's network namespace, and the ports that this process has opened in it.
 #[derive(Debug)]
 pub struct Pairs {
-    pub(super) namespace: NetNs,
+    pub(super) namespace: Arc<NetNs>,
     pub(super) ports: Mutex<BTreeMap<PortId, OpenPort>>,
     /// Lock this before `ports`.
     placement: Placement,
@@ -52,7 +52,7 @@ impl OpenPort {
 }
 
 impl Pairs {
-    pub(super) fn new(namespace: NetNs) -> Pairs {
+    pub(super) fn new(namespace: Arc<NetNs>) -> Pairs {
         Pairs { placement: Placement::new(&namespace), namespace, ports: Mutex::default() }
     }
 

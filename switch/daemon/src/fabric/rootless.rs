@@ -102,7 +102,7 @@ impl RootlessFabric {
             is_closed: false,
             removed: Counts::default(),
         };
-        Ok(Some(RootlessFabric { pairs: Pairs::new(namespace), pin, state: Mutex::new(state) }))
+        Ok(Some(RootlessFabric { pairs: Pairs::new(namespace.into()), pin, state: Mutex::new(state) }))
     }
 
     /// See [`Fabric::attach`](super::Fabric::attach).

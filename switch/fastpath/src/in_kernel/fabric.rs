@@ -207,3 +207,11 @@ fn forward(forwarder: &mut Forwarder, tables: &Tables, taps: &[(PortId, Tap)], f
         let _ = tap.write(raw);
     }
 }
+
+impl FastPath {
+    /// Like [`FastPath::open`], for a namespace that the test keeps.
+    pub(super) fn load(ns: &NetNs) -> Result<FastPath, crate::Unsupported> {
+        let file = File::from(ns.as_fd().try_clone_to_owned()?);
+        FastPath::open(NetNs::from_file(file)?.into())
+    }
+}
