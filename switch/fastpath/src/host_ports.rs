@@ -13,7 +13,7 @@ use crate::FastPath;
 const BITMAP_BYTES: usize = (1 << 16) / 8;
 
 impl FastPath {
-    /// Opens all port numbers except those of vswitchd. Until the first call, all of them are left to the workers.
+    /// Opens all port numbers except those of vswitchd. A new map leaves all of them to the workers.
     pub fn set_open_host_ports(&mut self, outside: &Outside) -> io::Result<()> {
         self.replace_open_host_ports(&open_ports(outside))
     }
