@@ -46,7 +46,7 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-compare bench-labs bench-applications bench-cluster bench-scale bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
+.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-compare bench-compare-summary bench-labs bench-applications bench-cluster bench-scale bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 USER_TARGETS := demo test deb rpm tarball build install uninstall clean
@@ -232,11 +232,35 @@ bench-full: ## measure all tables of docs/performance.md (70 minutes plus the bu
 bench-publish: ## update docs/performance.md and the README's table with the results of the last bench-full
 	$(RELEASE)/vswitch-perf publish bench-out docs/performance.md --readme README.md $(BENCH_ARGS)
 
+REQUIRE_BEFORE = [ -n "$(BEFORE)" ] || { echo "name the directory of the earlier build: make $@ BEFORE=DIR" >&2; exit 2; }
+
 bench-compare: ## check whether this build is slower than the programs in BEFORE=DIR (needs root; 2 minutes)
-	@[ -n "$(BEFORE)" ] || { echo "name the directory of the earlier build: make bench-compare BEFORE=DIR" >&2; exit 2; }
+	@$(REQUIRE_BEFORE)
 	@packaging/setup test
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(RELEASE)/vswitch-perf compare-builds "$(BEFORE)" $(BENCH_ARGS)
+
+# The partial results must not replace those of bench-full.
+WITH_PREVIOUS = --previous "$(BEFORE)" --out bench-out/compared
+COMPARE_RUN = $(RELEASE)/vswitch-perf run --repeats 9 $(WITH_PREVIOUS)
+COMPARE_DAEMONS = --daemons root,rootless $(WITH_PREVIOUS)
+
+bench-compare-summary: ## compare all rows of the benchmark summary with the programs in BEFORE=DIR (needs root; 20 minutes)
+	@$(REQUIRE_BEFORE)
+	@packaging/setup test bench dpdk
+	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
+	$(COMPARE_RUN) --only "gateway: TCP up, 1" --only "gateway: TCP down, 1" --only "gateway: connections, 8" --only names \
+	  --peers vswitch-gateway-kernel,vswitch-gateway-conntrack,vswitch-gateway-rootless
+	$(COMPARE_RUN) --only "TCP, 1" --peers vswitch-vxlan-veth,vswitch-vxlan-rootless,vswitch-vxlan-veth-seg,vswitch-vxlan-seg-rootless
+	$(COMPARE_RUN) --only "TCP, 1" --only "small frames" --peers vswitch-lan,vswitch-encrypted-rootless
+	$(COMPARE_RUN) --only "TCP, 1" --only "TCP, 4" --peers vswitch-veth,vswitch-rootless
+	$(RELEASE)/vswitch-perf labs --groups chain --only tcp1,ping $(COMPARE_DAEMONS)
+	$(RELEASE)/vswitch-perf labs --groups bridge --only ping-tcp4 $(COMPARE_DAEMONS)
+	$(WITH_PEERS) $(RELEASE)/vswitch-perf applications --groups one-host,two-hosts --only redis1 $(COMPARE_DAEMONS)
+	$(WITH_PEERS) $(RELEASE)/vswitch-perf applications --groups published --only nginx-close $(COMPARE_DAEMONS)
+	$(RELEASE)/vswitch-perf uplink --only mix --before "$(BEFORE)" --out bench-out/compared \
+	  --peers vxlan,vxlan-before,vxlan-rootless,vxlan-rootless-before
+	$(RELEASE)/vswitch-perf compare-builds "$(BEFORE)" --only guest-frames
 
 # This runs without packaging/lab, because it needs only loopback and its Raft logs must be on the real disk.
 bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and 1,024 hosts (2 minutes)

@@ -87,13 +87,8 @@ pub fn judge(better: Better, old: &Summary, new: &Summary) -> Judgement {
 pub fn table(rows: &[Row]) -> Table {
     let mut table = Table::new(["metric", "peer", "before", "after", "change", "judgement"]);
     for row in rows {
-        let spec = row.key.metric.spec();
-        let size = match (row.key.at, spec.axis) {
-            (Some(at), Some(axis)) => format!(", {at} {axis}"),
-            _ => String::new(),
-        };
         table.push([
-            format!("{}{size}, {}", spec.title, spec.unit),
+            format!("{}, {}", title(row.key), row.key.metric.spec().unit),
             row.key.peer.to_string(),
             number::with_spread(&row.old),
             number::with_spread(&row.new),
@@ -102,6 +97,27 @@ pub fn table(rows: &[Row]) -> Table {
         ]);
     }
     table
+}
+
+/// Builds the table of ratios between two versions that were measured in the same rounds.
+pub fn ratios(old: &Results, new: &Results) -> Table {
+    let mut table = Table::new(["Measurement", "Switch", "Ratio to the previous version"]);
+    for series in &new.series {
+        let key = series.key;
+        let ratio = Summary::of_ratios(&series.samples, old.samples(key));
+        let cell = ratio.as_ref().map_or_else(|| String::from("-"), number::ratio);
+        let remark = if key.metric.spec().better == Better::Lower { " (lower is better)" } else { "" };
+        table.push([title(key) + remark, key.peer.to_string(), cell]);
+    }
+    table
+}
+
+fn title(key: Key) -> String {
+    let spec = key.metric.spec();
+    match (key.at, spec.axis) {
+        (Some(at), Some(axis)) => format!("{}, {at} {axis}", spec.title),
+        _ => spec.title.into(),
+    }
 }
 
 fn change(row: &Row) -> String {
@@ -147,6 +163,25 @@ mod tests {
     fn small_changes_and_single_samples_are_not_a_difference() {
         assert_eq!(judged(Better::Higher, &[100.0, 100.1], &[101.0, 101.1]), Judgement::Same);
         assert_eq!(judged(Better::Higher, &[1.0], &[9.0, 9.1]), Judgement::Unjudged);
+    }
+
+    #[test]
+    fn ratios_pair_the_samples_of_each_round() {
+        let old = results(&[
+            (Metric::TcpOne, PeerKind::Vswitch, None, &[10.0, 20.0, 5.0]),
+            (Metric::TcpFour, PeerKind::Vswitch, None, &[10.0]),
+            (Metric::Rate64Loss, PeerKind::Vswitch, None, &[0.0, 1.0]),
+        ]);
+        let new = results(&[
+            (Metric::TcpOne, PeerKind::Vswitch, None, &[8.0, 16.0, 4.0]),
+            (Metric::TcpFour, PeerKind::Vswitch, None, &[10.0, 11.0]),
+            (Metric::Rate64Loss, PeerKind::Vswitch, None, &[0.0, 1.0]),
+        ]);
+
+        let text = ratios(&old, &new).to_markdown();
+        assert!(text.contains("| TCP, 1 stream | vswitch | 0.80 (0.80-0.80) |"), "{text}");
+        assert!(text.contains("| TCP, 4 streams | vswitch | - |"), "{text}");
+        assert!(text.contains("loss (lower is better) | vswitch | - |"), "{text}");
     }
 
     #[test]

@@ -186,9 +186,7 @@ impl Results {
     /// Returns the summary of the ratios between two peers. Each ratio compares two samples of the same round.
     pub fn ratio(&self, metric: Metric, peer: PeerKind, baseline: PeerKind) -> Option<Summary> {
         let [ours, theirs] = [peer, baseline].map(|peer| self.samples(Key { metric, peer, at: None }));
-        let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
-        // If a sample is missing, the remaining samples cannot be paired by round.
-        Summary::of(&ratios).filter(|_| ours.len() == theirs.len())
+        Summary::of_ratios(ours, theirs)
     }
 
     /// Returns the known versions of the measured programs, without that of the kernel.

@@ -18,9 +18,9 @@ use crate::measure::alone::Alone;
 use crate::measure::{Measurement, Passage};
 use crate::peers::{Peer, PeerKind, Setting, Unavailable, Wire};
 use crate::record::Record;
-use crate::report;
 use crate::results::{PeerInfo, Suite};
 use crate::stop::{self, Stopped};
+use crate::{compare, report};
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Run {
@@ -47,6 +47,34 @@ pub struct Run {
     /// Directory that contains vswitchd and vswitchctl [default: the directory of vswitch-perf]
     #[arg(long)]
     bin_dir: Option<PathBuf>,
+    /// Directory with another version of the programs, which is measured in the same rounds
+    #[arg(long, value_name = "DIR")]
+    previous: Option<PathBuf>,
+}
+
+/// One version of vswitch, with its own instances of all peers and its own results.
+struct Version {
+    setting: Setting,
+    record: Record,
+    peers: Vec<Peer>,
+}
+
+impl Version {
+    fn begin(args: &Run, bin_dir: Option<&Path>, file: &str) -> anyhow::Result<Version> {
+        let setting = setting(bin_dir)?;
+        let record = Record::begin(args.suite, args.out.join(file))?;
+        Ok(Version { setting, record, peers: Vec::new() })
+    }
+
+    /// Takes one sample, unless the peer was skipped.
+    fn take(&mut self, kind: PeerKind, measurement: Measurement, step: &str) -> anyhow::Result<()> {
+        let Some(peer) = self.peers.iter_mut().find(|peer| peer.kind == kind) else { return Ok(()) };
+
+        eprintln!("{step}");
+        stop::check()?;
+        let taken = self.record.taking.take(|samples| measurement.take(peer, samples));
+        self.record.note(taken, step)
+    }
 }
 
 /// Variants of vswitch on which the vswitch-only measurements are taken.
@@ -89,27 +117,49 @@ fn is_named(title: &str, name: &str) -> bool {
 
 /// Runs all measurements and writes the report, even if interrupted by a signal. Returns whether every measurement succeeded.
 pub fn run(args: &Run) -> anyhow::Result<bool> {
-    let setting = setting(args.bin_dir.as_deref())?;
     let chosen = Chosen::of(args)?;
-    let mut record = Record::begin(args.suite, args.out.join("results.json"))?;
+    let mut versions = vec![Version::begin(args, args.bin_dir.as_deref(), "results.json")?];
+    if let Some(previous) = &args.previous {
+        ensure!(
+            previous.join("vswitchd").is_file(),
+            "{} has no vswitchd: name the directory with the other version's programs",
+            previous.display()
+        );
+        versions.push(Version::begin(args, Some(previous), "previous.json")?);
+    }
+
     let is_cluster_complete = !chosen.cluster || cluster::run(&Cluster::quick(&args.out))?;
-    let measured = measure(args, &chosen, &setting, &mut record);
-    record.save()?;
-    let results = &record.results;
+    let measured = measure(args, &chosen, &mut versions);
+    save(&mut versions)?;
+
+    let results = &versions[0].record.results;
     if !results.series.is_empty() {
         report::write(results, &args.out)?;
         println!("{}", report::terminal(results));
         eprintln!("wrote {}", args.out.join("report.html").display());
     }
+    if let Some(previous) = versions.get(1) {
+        println!("{}", compare::ratios(&previous.record.results, results).to_markdown());
+    }
+
     measured?;
-    Ok(is_cluster_complete && record.is_complete())
+    Ok(is_cluster_complete && versions.iter().all(|version| version.record.is_complete()))
 }
 
-fn measure(args: &Run, chosen: &Chosen, setting: &Setting, record: &mut Record) -> anyhow::Result<()> {
+fn measure(args: &Run, chosen: &Chosen, versions: &mut [Version]) -> anyhow::Result<()> {
     let kinds = kinds(args, chosen);
-    alone(&chosen.alone, &kinds, setting, record)?;
-    let mut peers = set_up(&kinds, setting, args.congestion.as_deref(), record)?;
-    rounds(args, &chosen.rounds, &mut peers, record)
+    for version in versions.iter_mut() {
+        alone(&chosen.alone, &kinds, &version.setting, &mut version.record)?;
+    }
+    for version in versions.iter_mut() {
+        version.peers = set_up(&kinds, &version.setting, args.congestion.as_deref(), &mut version.record)?;
+    }
+
+    rounds(args, &chosen.rounds, versions)
+}
+
+fn save(versions: &mut [Version]) -> anyhow::Result<()> {
+    versions.iter_mut().try_for_each(|version| version.record.save())
 }
 
 /// Checks that this process can set up peers, and returns their default settings.
@@ -198,32 +248,30 @@ fn repeats(args: &Run, kind: PeerKind, measurement: Measurement) -> u32 {
     }
 }
 
-fn rounds(
-    args: &Run,
-    measurements: &[Measurement],
-    peers: &mut [Peer],
-    record: &mut Record,
-) -> anyhow::Result<()> {
-    let rounds = peers.iter().flat_map(|peer| measurements.iter().map(|m| repeats(args, peer.kind, *m)));
+fn rounds(args: &Run, measurements: &[Measurement], versions: &mut [Version]) -> anyhow::Result<()> {
+    let started = versions[0].record.started;
+    let kinds: Vec<PeerKind> = versions[0].peers.iter().map(|peer| peer.kind).collect();
+    let rounds = kinds.iter().flat_map(|kind| measurements.iter().map(|m| repeats(args, *kind, *m)));
     let last = rounds.max().unwrap_or(0);
     let time_limit = Duration::from_secs(args.minutes * 60);
     for round in 0..last {
         let begun = Instant::now();
         for measurement in measurements {
-            for at in order(peers.len(), round as usize) {
-                let peer = &mut peers[at];
-                if round >= repeats(args, peer.kind, *measurement) {
+            for kind in order(kinds.len(), round as usize).map(|at| kinds[at]) {
+                if round >= repeats(args, kind, *measurement) {
                     continue;
                 }
-                let step = format!("round {} of {last}, {}: {}", round + 1, peer.kind, measurement.title());
-                eprintln!("{step}");
-                stop::check()?;
-                let taken = record.taking.take(|samples| measurement.take(peer, samples));
-                record.note(taken, &step)?;
+
+                for at in order(versions.len(), round as usize) {
+                    let suffix = if at == 0 { "" } else { ", previous" };
+                    let step =
+                        format!("round {} of {last}, {kind}{suffix}: {}", round + 1, measurement.title());
+                    versions[at].take(kind, *measurement, &step)?;
+                }
             }
-            record.save()?;
+            save(versions)?;
         }
-        if round + 1 < last && record.started.elapsed() + begun.elapsed() > time_limit {
+        if round + 1 < last && started.elapsed() + begun.elapsed() > time_limit {
             eprintln!(
                 "stopping after {} of {last} rounds to stay within {} minutes",
                 round + 1,

@@ -33,6 +33,13 @@ impl Summary {
         })
     }
 
+    /// Summarizes the ratios between samples of the same round. If a sample is missing, the others cannot be paired by round.
+    pub fn of_ratios(ours: &[f64], theirs: &[f64]) -> Option<Summary> {
+        let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
+        let is_complete = ours.len() == theirs.len() && ratios.iter().all(|ratio| ratio.is_finite());
+        Summary::of(&ratios).filter(|_| is_complete)
+    }
+
     /// Returns the spread: the full range for few samples, or the interquartile range for many.
     pub fn spread(&self) -> (f64, f64) {
         if self.count < QUARTILES_FROM {

@@ -65,6 +65,7 @@ pub const TWO_HOSTS: Comparison = Comparison {
         (Switch::Wire, Switch::OvsWire, [0.0; 3]),
         (Switch::WireXdp, Switch::OvsWire, [0.9, 0.0, 0.0]),
         (Switch::Vxlan, Switch::VxlanBefore, [0.0; 3]),
+        (Switch::VxlanRootless, Switch::VxlanRootlessBefore, [0.0; 3]),
         (Switch::Encrypted, Switch::EncryptedBefore, [0.0; 3]),
         (Switch::EncryptedRootless, Switch::EncryptedBefore, [0.0; 3]),
     ],

@@ -103,6 +103,35 @@ fn chosen_measurements_are_taken_and_compared() {
 }
 
 #[test]
+fn a_previous_version_takes_turns_with_this_one() {
+    let dir = tempfile::tempdir().unwrap();
+    let previous = dir.path().join("previous");
+    fs::create_dir(&previous).unwrap();
+    let mut command = Command::new(env!("CARGO_BIN_EXE_vswitch-perf"));
+    command.args("run --peers vswitch --only memory --repeats 2 --previous previous".split(' '));
+    command.current_dir(&dir).env("TMPDIR", dir.path()).stdin(Stdio::null());
+
+    let refused = command.output().unwrap();
+    assert!(!refused.status.success());
+    assert!(String::from_utf8_lossy(&refused.stderr).contains("previous has no vswitchd"), "{refused:?}");
+
+    for name in ["vswitchd", "vswitchctl", "vswitch-shim"] {
+        symlink(vswitch_tests::binary(name), previous.join(name)).unwrap();
+    }
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{output:?}");
+
+    let log = String::from_utf8_lossy(&output.stderr);
+    let steps = log.lines().filter(|line| line.starts_with("round "));
+    let is_previous: Vec<bool> = steps.map(|line| line.contains("previous")).collect();
+    assert_eq!(is_previous, [false, true, true, false], "{log}");
+
+    let report = String::from_utf8_lossy(&output.stdout);
+    let (_, ratio) = report.split_once("(lower is better) | vswitch | ").expect(&report);
+    assert!(ratio.starts_with(|first: char| first.is_ascii_digit()), "{report}");
+}
+
+#[test]
 fn a_chain_of_wires_is_compared_with_veth_pairs() {
     let dir = tempfile::tempdir().unwrap();
     let mut command = Command::new(env!("CARGO_BIN_EXE_vswitch-perf"));

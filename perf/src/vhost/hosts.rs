@@ -34,7 +34,8 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
     let ends = [&lab.namespaces[0], &lab.namespaces[1]];
     lay_cable(ends)?;
     let setting = if switch.is_before() { setup.before.as_ref() } else { Some(&setup.setting) };
-    let is_rootless = matches!(switch, Switch::VxlanRootless | Switch::EncryptedRootless);
+    let is_rootless =
+        matches!(switch, Switch::VxlanRootless | Switch::VxlanRootlessBefore | Switch::EncryptedRootless);
     let setting = Setting { is_rootless, ..setting.context("this switch needs --before")?.clone() };
     let start = |n: usize| {
         let (cpu, listen) = (format!("--pin-cpus={}", setup.cpus[1]), format!("--listen={}", address(n)));

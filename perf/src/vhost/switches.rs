@@ -44,6 +44,8 @@ pub enum Switch {
     VxlanRootless,
     /// vxlan with the programs of --before
     VxlanBefore,
+    /// vxlan-rootless with the programs of --before
+    VxlanRootlessBefore,
     /// vswitch on two hosts with an encrypted network
     Encrypted,
     /// encrypted in rootless mode
@@ -69,6 +71,7 @@ impl Switch {
             Switch::Vxlan => "VXLAN",
             Switch::VxlanRootless => "Rootless VXLAN",
             Switch::VxlanBefore => "VXLAN of the other version",
+            Switch::VxlanRootlessBefore => "Rootless VXLAN of the other version",
             Switch::Encrypted => "Encrypted",
             Switch::EncryptedRootless => "Rootless encrypted",
             Switch::EncryptedBefore => "Encrypted of the other version",
@@ -80,7 +83,7 @@ impl Switch {
     }
 
     pub fn is_before(self) -> bool {
-        matches!(self, Switch::VxlanBefore | Switch::EncryptedBefore)
+        matches!(self, Switch::VxlanBefore | Switch::VxlanRootlessBefore | Switch::EncryptedBefore)
     }
 
     /// Whether the switch uses its CPU even when it is idle.
