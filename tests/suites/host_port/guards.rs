@@ -1,11 +1,17 @@
 //! A container uses raw frames to try to reach more than the host's services. None of these frames may arrive at the host's
 //! interface, even though the host has forwarding enabled.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::io::ErrorKind;
+use std::net::{Ipv4Addr, Ipv6Addr, SocketAddr, TcpStream};
+use std::sync::mpsc::{self, TryRecvError};
+use std::thread;
+use std::time::Duration;
 
 use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, ETHERTYPE_VLAN};
+use vswitch_tests::netns::inside;
 use vswitch_tests::packet::{Packet, frame, holds};
+use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
 const TCP: u8 = 6;
@@ -159,4 +165,34 @@ fn a_container_reaches_neither_vswitchd_nor_others_through_the_host() {
     let evil: Vec<_> = arrived.iter().filter(|frame| holds(frame, EVIL)).collect();
     assert!(evil.is_empty(), "{} attempts arrived, such as {:02x?}", evil.len(), evil[0]);
     assert!(leaving.drain().iter().all(|frame| !holds(frame, EVIL)));
+}
+
+#[test]
+fn a_port_that_vswitchd_opens_after_a_restart_is_never_reachable() {
+    let mut lab = Lab::new();
+    lab.ok(&["network", "create", "--subnet=10.7.0.0/24", "blue"]);
+    lab.run_idle("client", &["--net=blue"]);
+    lab.ok(&["network", "connect", "--ip=10.7.0.9", "blue", "host"]);
+
+    let client = lab.netns("client");
+    let metrics = SocketAddr::from(([10, 7, 0, 9], 9100));
+    let connect = || inside(&client, || TcpStream::connect_timeout(&metrics, Duration::from_millis(20)));
+    let error = || connect().err().map(|error| error.kind());
+    wait_until("the host itself answers", error, |kind| *kind == Some(ErrorKind::ConnectionRefused));
+
+    thread::scope(|scope| {
+        let (_running, stopped) = mpsc::channel::<()>();
+        scope.spawn(move || {
+            while stopped.try_recv() == Err(TryRecvError::Empty) {
+                assert!(connect().is_err(), "the container reached the daemon during its start");
+            }
+        });
+
+        lab.kill9();
+        lab.start_with(&["--metrics-listen=0.0.0.0:9100"]);
+    });
+
+    inside(&lab.path("/proc/1/ns/net"), || TcpStream::connect(metrics)).expect("the host reaches the port");
+    lab.assert_reaches("client", "10.7.0.9");
+    assert!(connect().is_err());
 }
