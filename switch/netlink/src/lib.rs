@@ -45,6 +45,7 @@ macro_rules! attribute {
     };
 }
 
+mod bypass;
 mod firewall;
 mod host;
 mod ipv6;
@@ -60,6 +61,7 @@ mod resolved_route;
 mod veth;
 mod vxlan;
 
+pub use bypass::{ALL_DESTINATIONS, routes_bypassing};
 pub use firewall::{RuleChanges, rules_apply_to_bridges};
 pub use host::{
     Addresses, Interface, StableAddress, address_changes, addresses, interfaces, path_changes,
@@ -342,18 +344,11 @@ pub fn mtu_at(ns: &NetNs, address: IpAddr) -> Result<Option<u32>, NetlinkError> 
 /// Lists the prefixes that a namespace has routes to, including connected routes, in ascending order. A new subnet must not
 /// overlap them. Default routes and loopback, link-local and multicast prefixes are omitted.
 pub fn routes(ns: &NetNs) -> Result<Vec<IpNet>, NetlinkError> {
-    routes_beside(ns, |_| false)
+    visit(ns, async |handle| routed_prefixes(&handle, |_| false).await)
 }
 
-/// Lists the same prefixes as [`routes`], but skips routes through interfaces for which `is_left_out` returns true.
-pub fn routes_beside(
-    ns: &NetNs,
-    is_left_out: impl Fn(&Link) -> bool + Send,
-) -> Result<Vec<IpNet>, NetlinkError> {
-    visit(ns, async |handle| routed_prefixes(&handle, is_left_out).await)
-}
-
-/// Like [`routes_beside`], for the namespace of the calling thread. It needs no thread of its own, so an async task must not call it.
+/// Like [`routes`], for the namespace of the calling thread, and without the routes through interfaces for which `is_left_out`
+/// returns true. It needs no thread of its own, so an async task must not call it.
 pub fn own_routes_beside(is_left_out: impl Fn(&Link) -> bool) -> Result<Vec<IpNet>, NetlinkError> {
     connect(async |handle| routed_prefixes(&handle, is_left_out).await)
 }

@@ -209,6 +209,32 @@ fn refused_request_is_named_in_the_error() {
 }
 
 #[test]
+fn every_route_to_another_next_hop_bypasses_the_gateway() {
+    for (command, expected) in [
+        ("route add 192.0.2.0/24 via 172.17.0.1", None),
+        ("route add 192.0.2.0/24 via 172.17.0.9", Some("192.0.2.0/24")),
+        ("route add 192.0.2.0/24 dev eth0", Some("192.0.2.0/24")),
+        ("route add 2001:db8::/32 via fd00:17::9", Some("2001:db8::/32")),
+        ("route add default via 172.17.0.9", Some("0.0.0.0/0")),
+        ("route add default via 172.17.0.9 table 7", Some("0.0.0.0/0")),
+        ("route add default nexthop via 172.17.0.1 nexthop via 172.17.0.9", Some("0.0.0.0/0")),
+        ("route add blackhole default", Some("0.0.0.0/0")),
+        ("route del default", Some("0.0.0.0/0")),
+        ("-6 route add default via fe80::9 dev eth0", Some("::/0")),
+    ] {
+        let ns = NetNs::create().expect("needs root");
+        let _tap = Tap::open(&ns, "eth0", TapConfig::default()).unwrap();
+        configure(&ns, "eth0", &eth0()).unwrap();
+        let status = ns.run(|| std::process::Command::new("ip").args(command.split(' ')).status()).unwrap();
+        assert!(status.unwrap().success(), "{command}");
+
+        let mut found = routes_bypassing(&ns, eth0().mac, &eth0().gateways).unwrap();
+        found.retain(|prefix| eth0().addresses.iter().all(|address| address.trunc() != *prefix));
+        assert_eq!(found, prefixes(expected.as_slice()), "{command}");
+    }
+}
+
+#[test]
 fn a_host_is_known_by_its_own_addresses() {
     let ns = NetNs::create().expect("needs root");
     assert_eq!(super::addresses(&ns).unwrap(), Addresses::default());

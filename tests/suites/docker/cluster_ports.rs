@@ -142,3 +142,30 @@ fn a_service_without_host_ports_sees_the_clients_address() {
         }
     }
 }
+
+#[test]
+fn a_service_that_routes_through_another_container_stays_reachable() {
+    let (hosts, cluster) = engines(&[], 2);
+    cluster.fabric().sh("ip address add 10.8.0.254/24 dev bridge0");
+    let docker = &hosts[0];
+    docker.does(&CREATE);
+    docker.does(&[
+        "run",
+        "-d",
+        "--name=web",
+        "--cap-add=NET_ADMIN",
+        PUBLISHED,
+        "busybox",
+        "sh",
+        "-c",
+        ADDRESS_SERVER,
+    ]);
+
+    for destination in ["default", "10.8.0.0/24"] {
+        for (router, address) in [("10.0.0.200", "10.0.0.1"), ("10.0.0.1", "10.8.0.254")] {
+            docker.within("web", &["ip", "route", "replace", destination, "via", router]);
+            let route = format!("{destination} via {router}");
+            wait_until(&route, || client_addresses(&cluster), |seen| *seen == [address; 2]);
+        }
+    }
+}

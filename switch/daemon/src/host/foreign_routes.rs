@@ -1,16 +1,17 @@
 //! Reads the routes of the Docker and Podman containers that have only cluster-wide ports.
 //!
-//! A container may see a client's real address only if its replies to that address pass through vswitch. An engine does not tell a
+//! A container may see a client's real address only if its replies to that address reach the gateway. An engine does not tell a
 //! plugin about a container's other networks, so the routes are read from the container's network namespace.
 
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use ipnet::IpNet;
 use tokio::time::timeout;
-use vswitch_netlink::{self as netlink, Link, NetlinkError};
-use vswitch_proto::id::{ContainerId, MacAddr};
+use vswitch_netlink as netlink;
+use vswitch_proto::command::PublishMode;
+use vswitch_proto::id::ContainerId;
 use vswitch_state::Container;
 use vswitch_sys::netns::NetNs;
 
@@ -26,12 +27,6 @@ const PAUSE_RATIO: u32 = 20;
 
 /// Maximum number of prefixes for one container. A container with more sees all clients under the gateway's address.
 const PREFIXES_MAX: usize = 256;
-
-/// The destinations of the IPv4 and the IPv6 default route.
-const EVERYTHING: [IpNet; 2] = [
-    IpNet::new_assert(IpAddr::V4(Ipv4Addr::UNSPECIFIED), 0),
-    IpNet::new_assert(IpAddr::V6(Ipv6Addr::UNSPECIFIED), 0),
-];
 
 /// Keeps the daemon's [`ForeignRoutes`](vswitch_state::ForeignRoutes) up to date, for as long as the daemon runs.
 pub async fn keep(daemon: Arc<Daemon>, namespaces: Arc<Namespaces>) {
@@ -58,16 +53,28 @@ pub async fn read_all(daemon: &Daemon, namespaces: &Namespaces) {
 
 /// Reads and records the routes of one container. If that fails, all of them count as foreign.
 pub async fn read(daemon: &Daemon, namespaces: &Namespaces, container: &Container) {
-    let state = daemon.state();
-    let interfaces = state.endpoints_of(&container.id).flat_map(|endpoint| &endpoint.interface);
-    let own: Vec<MacAddr> = interfaces.map(|interface| interface.mac).collect();
+    let prefixes = foreign_prefixes(daemon, namespaces, container).await;
+    let prefixes = prefixes.filter(|prefixes| prefixes.len() <= PREFIXES_MAX);
+    daemon.set_foreign_routes(container.id, prefixes.unwrap_or_else(|| netlink::ALL_DESTINATIONS.into()));
+}
 
-    let prefixes =
-        match namespaces.of(container).with(move |namespace| foreign_prefixes(namespace, &own)).await {
-            Ok(Ok(prefixes)) if prefixes.len() <= PREFIXES_MAX => prefixes,
-            _ => EVERYTHING.into(),
-        };
-    daemon.set_foreign_routes(container.id, prefixes);
+/// Returns the prefixes outside the network of a container's ports that the container may not route to that network's gateway.
+async fn foreign_prefixes(
+    daemon: &Daemon,
+    namespaces: &Namespaces,
+    container: &Container,
+) -> Option<Vec<IpNet>> {
+    let seen = daemon.snapshot();
+    let (endpoint, interface) = seen.view().port_target(container, PublishMode::Cluster)?;
+    let pools = &seen.view().network(&endpoint.network)?.pools;
+
+    let mac = interface.mac;
+    let gateways: Vec<IpAddr> = pools.iter().map(|pool| pool.gateway).collect();
+    let read = move |namespace: &NetNs| netlink::routes_bypassing(namespace, mac, &gateways);
+    let mut prefixes = namespaces.of(container).with(read).await.ok()?.ok()?;
+
+    prefixes.retain(|prefix| pools.iter().all(|pool| pool.subnet != *prefix));
+    Some(prefixes)
 }
 
 fn watched(daemon: &Daemon) -> Vec<ContainerId> {
@@ -82,22 +89,4 @@ fn watched(daemon: &Daemon) -> Vec<ContainerId> {
 async fn wait_for_change(daemon: &Daemon, known: &[ContainerId]) {
     let mut revisions = daemon.revisions();
     while watched(daemon) == known && revisions.changed().await.is_ok() {}
-}
-
-/// Returns the prefixes that a namespace may not route through the interfaces with the MAC addresses `own`.
-fn foreign_prefixes(namespace: &NetNs, own: &[MacAddr]) -> Result<Vec<IpNet>, NetlinkError> {
-    let is_own = |link: &Link| link.mac.is_some_and(|mac| own.contains(&mac));
-    let mut prefixes = netlink::routes_beside(namespace, is_own)?;
-
-    let interfaces = netlink::present(namespace)?;
-    for destination in EVERYTHING {
-        let defaults: Vec<_> = interfaces
-            .iter()
-            .filter(|interface| interface.gateways.iter().any(|ip| destination.contains(ip)))
-            .collect();
-        if defaults.is_empty() || defaults.iter().any(|interface| !is_own(&interface.link)) {
-            prefixes.push(destination);
-        }
-    }
-    Ok(prefixes)
 }
