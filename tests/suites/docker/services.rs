@@ -239,6 +239,21 @@ fn doctor_reports_the_aliases_that_compose_drops_in_a_move() {
 }
 
 #[test]
+fn doctor_expects_no_alias_for_a_service_with_a_network_mode() {
+    let docker = Docker::new();
+    docker.does(&["network", "create", "-d", "vswitch", "extra"]);
+    composes(&docker, &services("network_mode: extra"));
+    let db = container_of(&docker, "db");
+    docker.does(&["network", "connect", "extra", &db]);
+
+    // A container's first query waits until the daemon knows its aliases.
+    docker.assert_pings(&container_of(&docker, "web"), &db);
+    wait_until("both are known", || docker.ok(&["ps"]), |listed| listed.contains(&db));
+    assert!(!docker.ctl(&["doctor"]).stdout.contains("without its aliases"));
+    assert!(!docker.log().contains("without its aliases"));
+}
+
+#[test]
 fn both_ways_to_move_a_project_keep_its_names() {
     let docker = Docker::new();
     for is_stopped_first in [true, false] {

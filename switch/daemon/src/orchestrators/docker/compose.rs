@@ -31,11 +31,9 @@ pub fn missing_aliases(
             continue;
         }
 
-        // The user may have added a network with `docker network connect`, which sets no alias either.
-        let is_project_network = inventory.projects.get(network) == Some(&service.project);
-        let has_alias_elsewhere =
-            members.values().any(|other| other.container == member.container && other.names.contains(&alias));
-        if is_project_network || !has_alias_elsewhere {
+        // Compose recreates only its project's networks. A container may have joined others with `docker network connect` or
+        // `network_mode`, which set no alias either.
+        if inventory.projects.get(network) == Some(&service.project) {
             warnings.insert(format!(
                 "the name {alias} does not lead to Docker container {name} in network {}, because the container was connected \
                  without its aliases: run `docker compose up -d --force-recreate` in project {}",
