@@ -152,9 +152,10 @@ fn a_replica_behind_a_relay_gets_clients() {
 
     wait_until(
         "the relay is shown",
-        || site.shown_address(1, 2),
-        |shown| shown == "10.8.0.3:7946 (via host0)",
+        || site.lab(1).ctl(&["node", "ls"]).stdout,
+        |table| table.contains("10.8.0.3:7946 (via host0)"),
     );
+    assert_eq!(site.shown_address(1, 2), "10.8.0.3:7946");
     site.wait_for_replicas(1, Secret, &[1, 2]);
 }
 

@@ -7,7 +7,7 @@ use super::cluster::{self, report};
 use crate::args::{LsArgs, NodeCommand};
 use crate::client::{Call, Client};
 use crate::failure::{Failure, print};
-use crate::listing::Listing;
+use crate::listing::{ListFormat, Listing};
 
 const LISTING: Listing = Listing {
     columns: &[
@@ -53,14 +53,14 @@ pub async fn execute(client: &Client, command: NodeCommand) -> Result<u8, Failur
 async fn ls(client: &Client, args: &LsArgs) -> Result<u8, Failure> {
     LISTING.check(&args.format, &NodeRow::default())?;
     let nodes: Vec<Node> = client.fetch(Call::get(&["nodes"])).await?;
-    let rows: Vec<NodeRow> = nodes.iter().map(row).collect();
+    let rows: Vec<NodeRow> = nodes.iter().map(|node| row(node, &args.format)).collect();
     print(LISTING.print(&args.format, args.quiet, &rows)?)?;
     report::warn_of_nodes(&nodes);
     report::warn_if_stale(client).await?;
     Ok(0)
 }
 
-fn row(node: &Node) -> NodeRow {
+fn row(node: &Node, format: &ListFormat) -> NodeRow {
     let status = match node.state {
         NodeState::Ready if report::errors(node).next().is_some() => "Degraded",
         NodeState::Ready => "Ready",
@@ -68,8 +68,11 @@ fn row(node: &Node) -> NodeRow {
         NodeState::Unknown => "Unknown",
     };
     let address = match (node.is_behind_nat, &node.relay) {
-        (false, None) => node.address.to_string(),
-        (false, Some(relay)) => format!("{} (via {relay})", node.address),
+        // Scripts expect a plain address in the other formats.
+        (false, Some(relay)) if matches!(format, ListFormat::Table) => {
+            format!("{} (via {relay})", node.address)
+        }
+        (false, _) => node.address.to_string(),
         (true, None) => "behind NAT".into(),
         (true, Some(relay)) => format!("behind NAT (via {relay})"),
     };
@@ -116,7 +119,8 @@ mod tests {
             leases: 5,
             problems: Vec::new(),
         };
-        let rows = [row(&node(1, false, NodeState::Ready)), row(&node(12, true, NodeState::Down))];
+        let nodes = [node(1, false, NodeState::Ready), node(12, true, NodeState::Down)];
+        let rows = nodes.map(|node| row(&node, &ListFormat::Table));
         let print = |format: &str, quiet| LISTING.print(&format.parse().unwrap(), quiet, &rows).unwrap();
         assert_eq!(
             print("table", false),
@@ -127,7 +131,7 @@ mod tests {
         let broken = |severity| {
             let area = ProblemArea::Tunnels;
             let problems = vec![Problem { area, severity, message: "no tunnels".into() }];
-            row(&Node { problems, ..node(1, false, NodeState::Ready) }).status
+            row(&Node { problems, ..node(1, false, NodeState::Ready) }, &ListFormat::Table).status
         };
         assert_eq!((&broken(Severity::Error)[..], &broken(Severity::Warning)[..]), ("Degraded", "Ready"));
         assert_eq!(print("table", true), "1\n12\n");
