@@ -122,8 +122,9 @@ impl Lab {
             (end.netem, end.netem_files) = (kept.check().is_ok().then_some(kept), BTreeMap::new());
         }
         let remedy = "upgrade every node, and run 'vswitchctl cluster upgrade --commit'";
-        let warning =
-            |(key, level)| format!("{key} in netem is ignored below protocol level {level}; {remedy}");
+        let warning = |(key, level)| {
+            format!("the key '{key}' in netem is ignored below protocol level {level}; {remedy}")
+        };
         ignored.into_iter().map(|key| Problem::of_file(warning(key))).collect()
     }
 
