@@ -273,7 +273,15 @@ impl Netem {
         warnings: &mut Vec<Problem>,
     ) -> Result<u64, Problem> {
         let to = take(&mut entries, "to").map(read_destinations).transpose()?;
-        let (impairment, files) = read_settings(entries, warnings)?;
+        let (mut impairment, files) = read_settings(entries, warnings)?;
+
+        // This is no error, because versions without the key accepted such files.
+        if impairment.has_queue() && impairment.bits_per_s == 0 && !impairment.has_file() {
+            warnings
+                .push(Problem::at(place, "the key 'queue' in netem is ignored without a rate or a trace"));
+            impairment = Impairment { queue_frames: 0, queue_bytes: 0, ..impairment };
+        }
+
         if impairment.check() == Err(ImpairmentError::Nothing) {
             if to.is_some() {
                 let message = "a rule that impairs nothing is ignored; to exempt its destinations, give it a delay of 1us";

@@ -639,3 +639,21 @@ fn netem_keys_of_level_16_are_ignored_below_it() {
         assert_eq!((keys.join(" ").as_str(), ends(&lab)), (ignored, ends(&with(&kept))));
     }
 }
+
+#[test]
+fn a_queue_without_a_bottleneck_is_ignored_with_a_warning() {
+    let file = |netem: &str| {
+        format!(
+            "name: x\ntopology:\n  nodes: {{a: , b: }}\n  links:\n    - {{endpoints: [a:e1, b:e1], netem: {{{netem}}}}}"
+        )
+    };
+
+    let (read, warnings) = try_read(&file("delay: 1ms, queue: 10")).unwrap();
+    assert_eq!(read.networks, lab(&file("delay: 1ms")).networks);
+    assert!(
+        matches!(&warnings[..], [warning] if warning.contains("'queue' in netem is ignored")),
+        "{warnings:?}"
+    );
+
+    assert_ne!(lab(&file("rate: 1mbit, queue: 10")).networks, lab(&file("rate: 1mbit")).networks);
+}
