@@ -9,7 +9,8 @@ use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
 
 use super::{
-    NetlinkError, gateway_of, interface_of, is_default, list_all_routes, list_links, occupied_prefix, visit,
+    NetlinkError, destination_of, gateway_of, interface_of, is_default, is_special, list_all_routes,
+    list_links, visit,
 };
 
 /// The destinations of the IPv4 and the IPv6 default route.
@@ -48,10 +49,10 @@ pub fn routes_bypassing(ns: &NetNs, mac: MacAddr, gateways: &[IpAddr]) -> Result
     })
 }
 
-/// Returns a route's destination, unless it is a local, link-local or multicast prefix.
+/// Returns a route's destination, unless it is a loopback, link-local or multicast prefix.
 fn destination(route: &RouteMessage) -> Option<IpNet> {
     if route.header.destination_prefix_length != 0 {
-        return occupied_prefix(route);
+        return destination_of(route).filter(|prefix| !is_special(prefix));
     }
 
     let [ipv4, ipv6] = ALL_DESTINATIONS;

@@ -688,12 +688,15 @@ fn occupied_prefix(route: &RouteMessage) -> Option<IpNet> {
         RouteType::Local | RouteType::Broadcast | RouteType::Anycast | RouteType::Multicast => false,
         _ => route.header.table != RT_TABLE_LOCAL,
     };
-    let destination = destination_of(route).filter(|_| occupies)?;
-    let special = match destination.addr() {
+    destination_of(route).filter(|destination| occupies && !is_special(destination))
+}
+
+/// Whether this is a loopback, link-local or multicast prefix.
+fn is_special(prefix: &IpNet) -> bool {
+    match prefix.addr() {
         IpAddr::V4(ip) => ip.is_loopback() || ip.is_link_local() || ip.is_multicast(),
         IpAddr::V6(ip) => ip.is_loopback() || ip.is_unicast_link_local() || ip.is_multicast(),
-    };
-    (!special).then_some(destination)
+    }
 }
 
 /// Returns the destination prefix of a route, or `None` for a default route.

@@ -219,6 +219,7 @@ fn every_route_to_another_next_hop_bypasses_the_gateway() {
         ("route add default via 172.17.0.9 table 7", Some("0.0.0.0/0")),
         ("route add default nexthop via 172.17.0.1 nexthop via 172.17.0.9", Some("0.0.0.0/0")),
         ("route add blackhole default", Some("0.0.0.0/0")),
+        ("address add 192.0.2.7/32 dev eth0", Some("192.0.2.7/32")),
         ("route del default", Some("0.0.0.0/0")),
         ("-6 route add default via fe80::9 dev eth0", Some("::/0")),
     ] {
@@ -229,7 +230,7 @@ fn every_route_to_another_next_hop_bypasses_the_gateway() {
         assert!(status.unwrap().success(), "{command}");
 
         let mut found = routes_bypassing(&ns, eth0().mac, &eth0().gateways).unwrap();
-        found.retain(|prefix| eth0().addresses.iter().all(|address| address.trunc() != *prefix));
+        found.retain(|prefix| eth0().addresses.iter().all(|address| !address.contains(prefix)));
         assert_eq!(found, prefixes(expected.as_slice()), "{command}");
     }
 }

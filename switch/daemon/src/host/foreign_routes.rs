@@ -73,7 +73,7 @@ async fn foreign_prefixes(
     let read = move |namespace: &NetNs| netlink::routes_bypassing(namespace, mac, &gateways);
     let mut prefixes = namespaces.of(container).with(read).await.ok()?.ok()?;
 
-    prefixes.retain(|prefix| pools.iter().all(|pool| pool.subnet != *prefix));
+    prefixes.retain(|prefix| pools.iter().all(|pool| !pool.subnet.contains(prefix)));
     Some(prefixes)
 }
 
