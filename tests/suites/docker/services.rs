@@ -161,6 +161,9 @@ fn a_link_leads_only_to_the_container_that_compose_linked() {
     hosts[0].starts("later", &["--net", &hosts[0].says("{{.HostConfig.NetworkMode}}", &web)]);
     wait_until("one database is left", || lookup(&hosts[0], "later", "db"), |found| found.len() == 1);
     assert_eq!(lookup(&hosts[0], &web, "db"), [].into());
+
+    hosts[0].does(&["start", &db]);
+    assert_eq!(lookup(&hosts[0], &web, "db"), [address_of(&hosts[0], &db)].into());
 }
 
 #[test]

@@ -92,11 +92,12 @@ impl Resolver {
             None => {
                 let found = list.find(&name)?;
                 let addresses = replicas::addresses(&self.daemon, &found, &self.pings).await;
-                if addresses.is_empty() {
+                if addresses.is_empty() && !found.is_empty() {
                     return None;
                 }
 
-                if !directory.describes(&lock(&self.endpoints)) {
+                // Docker is the first to know when a link's target starts again.
+                if found.is_empty() || !directory.describes(&lock(&self.endpoints)) {
                     unconfirmed = Some(addresses.clone());
                 }
                 record = found.into_record(addresses);

@@ -63,6 +63,11 @@ pub struct Found {
 }
 
 impl Found {
+    /// Whether the name has no addresses, like a link to a stopped container.
+    pub fn is_empty(&self) -> bool {
+        self.local.is_empty() && self.recorded.is_empty()
+    }
+
     /// Returns a table with a single record, which maps the name to these addresses.
     pub fn into_record(self, addresses: Vec<IpAddr>) -> Names {
         let mut names = Names { network: self.domain.as_str().into(), ..Names::default() };
@@ -149,6 +154,7 @@ impl<'a> SearchList<'a> {
     pub fn find(&self, asked: &str) -> Option<Found> {
         let name = &*asked.to_ascii_lowercase();
         let qualified = name.rmatch_indices('.').map(|(at, _)| (&name[..at], &name[at + 1..]));
+        let mut stopped = None;
         for (host, domain) in [(name, "")].into_iter().chain(qualified) {
             let networks = self.0.iter().filter(|network| domain.is_empty() || network.has_domain(domain));
             let link = |network: &Searched<'a>| network.link(&asked[..host.len()]);
@@ -166,19 +172,19 @@ impl<'a> SearchList<'a> {
                     Some(addresses) if !is_local_link => addresses.to_vec(),
                     _ => Vec::new(),
                 };
-                if !local.is_empty() || !recorded.is_empty() {
-                    let endpoint = network.endpoint;
-                    return Some(Found {
-                        host: host.into(),
-                        domain: domain.into(),
-                        endpoint,
-                        local,
-                        recorded,
-                    });
+                let endpoint = network.endpoint;
+                let found = Found { host: host.into(), domain: domain.into(), endpoint, local, recorded };
+                if !found.is_empty() {
+                    return Some(found);
+                }
+
+                // Before version 28, Docker would pass the name on to the gateway, which knows nothing of the link.
+                if is_local_link && network.addresses(host, domain).is_some() {
+                    stopped = Some(found);
                 }
             }
         }
-        None
+        stopped
     }
 
     /// Returns the ambiguous names that vswitch answers.
