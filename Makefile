@@ -328,14 +328,15 @@ bench-impairments: ## compare impaired links with their settings and with publis
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(LAB) $(RELEASE)/vswitch-perf impairments $(BENCH_ARGS)
 
-# The simulator runs separately, so that it does not compete with the traffic tests for CPU time.
+# Each test runs alone and in its own process, because its name selects its version of Docker.
+SOAK = $(CARGO) test --locked --offline --release -p vswitch-tests --test quick --test suites -- --ignored
 soak: ## run the combination, Linux comparison, passing faults, traffic, power failure and cluster soak tests for SECONDS (600) each, and test all sizes and offloads
-	@packaging/setup test
+	@packaging/setup test $(if $(LAB),,docker newer)
 	$(CARGO) build --locked --release --workspace --bins
-	SOAK_SECONDS=$(SECONDS) $(LAB) $(CARGO) test --locked --offline --release -p vswitch-tests \
-	  --test quick --test suites soak_ -- --ignored --nocapture --test-threads 1 --skip simulator::
-	SOAK_SECONDS=$(SECONDS) $(CARGO) test --locked --release -p vswitch-tests --test suites soak_simulator \
-	  -- --ignored --nocapture
+	@listed=$$($(SOAK) --list soak_) || exit; failed=; \
+	for name in $$(echo "$$listed" | sed -n 's/: test$$//p'); do \
+	  SOAK_SECONDS=$(SECONDS) $(LAB) $(SOAK) --nocapture --exact $$name || { [ $$? != 130 ] || exit 130; failed="$$failed $$name"; }; \
+	done; [ -z "$$failed" ] || { echo "these tests failed:$$failed" >&2; exit 1; }
 	first=$$(date +%s)0; PEERS_SEEDS=$$first..$$((first + 10 * $(SECONDS))) \
 	  $(CARGO) test --locked --release -p vswitch-state --features testing --test peers random
 

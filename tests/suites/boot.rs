@@ -385,7 +385,7 @@ fn a_host_comes_back_in_whatever_order_its_parts_appear() {
 #[test]
 #[ignore = "minutes: make soak"]
 fn soak_boots() {
-    let first = number("BOOT_SEED").unwrap_or(1000);
+    let first = number("BOOT_SEED").unwrap_or_else(|| rand::random::<u32>().into());
     let (start, end) = (Instant::now(), number("SOAK_SECONDS").map(Duration::from_secs));
     run_seeds((first..).take_while(|_| end.is_none_or(|end| start.elapsed() < end)), |seed| {
         run(seed, 20);

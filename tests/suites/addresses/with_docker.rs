@@ -367,6 +367,6 @@ fn containers_outlive_random_reboots_and_absent_peers() {
 #[ignore = "minutes: make soak"]
 fn soak_addresses() {
     let (start, seconds) = (Instant::now(), number("SOAK_SECONDS").unwrap_or(600));
-    let seeds = number("ADDRESS_SEED").unwrap_or(1000)..;
+    let seeds = number("ADDRESS_SEED").unwrap_or_else(|| rand::random::<u32>().into())..;
     seeds.take_while(|_| start.elapsed().as_secs() < seconds).for_each(|seed| run(seed, 3));
 }

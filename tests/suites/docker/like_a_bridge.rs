@@ -285,5 +285,6 @@ fn random_projects_resolve_the_same_names_as_on_bridges() {
 #[ignore = "minutes: make soak"]
 fn soak_names() {
     let (start, seconds) = (Instant::now(), number("SOAK_SECONDS").unwrap_or(600));
-    compare((number("NAMES_SEED").unwrap_or(1000)..).take_while(|_| start.elapsed().as_secs() < seconds));
+    let first = number("NAMES_SEED").unwrap_or_else(|| rand::random::<u32>().into());
+    compare((first..).take_while(|_| start.elapsed().as_secs() < seconds));
 }
