@@ -371,12 +371,13 @@ impl Pair {
         receiver.set_read_timeout(Some(AGAIN)).expect("it can be set");
         let to = receiver.local_addr().expect("it is bound");
         let mut buffer = vec![0; 1 << 16];
+        let pattern: Vec<u8> = (0..buffer.len() + 256).map(|i| (i * 31) as u8).collect();
         let (mut count, mut sent, mut arrived) = (0, 0, 0);
         for bytes in sizes {
-            let payload: Vec<u8> = (0..bytes).map(|i| (i * 31 + bytes) as u8).collect();
+            let payload = &pattern[bytes % 256..][..bytes];
             count += 1;
             eventually(&format!("{bytes} bytes arrive"), || {
-                sender.send_to(&payload, to)?;
+                sender.send_to(payload, to)?;
                 sent += 1;
                 loop {
                     let got = receiver.recv(&mut buffer)?;
