@@ -134,8 +134,8 @@ test-rootless: ## run the network tests with rootless daemons, as a user that th
 	@$(BUILD_TESTS)
 	@$(PASS) "rootless daemons" env VSWITCH_TEST_ROOTLESS=yes $(NEXTEST) -j $(JOBS) -P rootless-all && $(PASS)
 
-# Compose passes a service's `driver_opts` to Docker only since 2.27.1, which the test of replicas needs. Compose 1 also links to
-# a random replica of a service, so the same project can resolve differently on two runs.
+# Compose passes a service's `driver_opts` to Docker only since 2.27.1, which the test of replicas needs. The random projects
+# link to replicas by the names that Compose 2 gives them.
 OLD_COMPOSE = test(/^docker::with_docker::/) - test(::replicas::a_service_outlives_an_update)
 COMPOSE_1 = ($(OLD_COMPOSE)) - test(::like_a_bridge::random_projects)
 

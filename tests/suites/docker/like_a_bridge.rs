@@ -73,7 +73,15 @@ impl Project {
                 }
             }
             if let Some(target) = SERVICES[..index].choose(random).filter(|_| random.random_bool(0.7)) {
-                service["links"] = json!([format!("{target}:{}", ALIASES.choose(random).unwrap())]);
+                let alias = ALIASES.choose(random).unwrap();
+                if file["services"][target]["scale"].is_null() {
+                    service["links"] = json!([format!("{target}:{alias}")]);
+                } else {
+                    // `links` would list the replicas in the order of their creation, which differs between the two runs.
+                    let links = [1, 2].map(|replica| format!("project-{target}-{replica}:{alias}"));
+                    service["external_links"] = json!(links);
+                    service["depends_on"] = json!([target]);
+                }
             }
             let hostname = json!(ALIASES.choose(random));
             for (key, value) in
