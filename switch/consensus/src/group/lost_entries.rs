@@ -102,11 +102,12 @@ fn contradicts_committed(body: &Body, raft: &RaftNode) -> bool {
     };
     match body {
         Body::Append { index, log_term, entries, .. } => {
-            // A restored voter may repeat a term, so entries with equal terms can differ too.
+            // A restored voter may repeat a term, so entries with equal terms can differ too. That also counts beyond the commit
+            // index, which may lag behind: Raft would take the two entries for the same, and apply this node's.
             differs(*index, *log_term)
-                || entries.iter().take_while(|entry| entry.index <= commit).any(|entry| {
+                || entries.iter().any(|entry| {
                     differs(entry.index, entry.term)
-                        || raft.entry(entry.index).is_some_and(|own| own != *entry)
+                        || raft.entry(entry.index).is_some_and(|own| own.term == entry.term && own != *entry)
                 })
         }
         Body::Snapshot(snapshot) => differs(snapshot.index, snapshot.term),

@@ -276,6 +276,35 @@ fn restored_voter_is_detected_whether_its_log_is_shorter_or_longer() {
 }
 
 #[test]
+fn restored_voter_is_detected_by_an_entry_whose_commit_the_learner_missed() {
+    let mut net = TestCluster::with_learner();
+    let backup = net.disks[0].image();
+    net.restart_first();
+    net.settle();
+
+    // The learner stores the entry, but does not hear that it is committed.
+    let lost = net.envelope("lost");
+    net.groups[0].propose(&lost).unwrap();
+    let mut sent = Vec::new();
+    net.groups[0].ready(|message| sent.push(message));
+    net.groups[1].step(NodeId(1), sent.remove(0)).unwrap();
+    net.cut_off = Some(NodeId(2));
+    net.settle();
+    let learner = net.groups[1].status();
+    assert_eq!(learner.last, learner.committed + 1);
+
+    net.disks[0].put_image(backup);
+    net.is_restored = true;
+    net.restart_first();
+    net.settle();
+    net.commit("new");
+    net.cut_off = None;
+    net.beat();
+
+    assert_eq!(net.groups[0].status().witnesses, ids(&[2]));
+}
+
+#[test]
 fn learner_that_claims_later_entries_does_not_stop_the_leader() {
     let mut net = TestCluster::with_learner();
     let term = net.groups[0].status().term;
