@@ -635,7 +635,7 @@ fn netem_keys_of_level_16_are_ignored_below_it() {
         assert!(lab.limit_netem_to(16).is_empty());
         assert_eq!(ends(&lab), ends(&with(&netem)));
         let warnings = lab.limit_netem_to(15);
-        let keys: Vec<_> = warnings.iter().filter_map(|warning| warning.message.split(' ').next()).collect();
+        let keys: Vec<_> = warnings.iter().filter_map(|warning| warning.message.split('\'').nth(1)).collect();
         assert_eq!((keys.join(" ").as_str(), ends(&lab)), (ignored, ends(&with(&kept))));
     }
 }
