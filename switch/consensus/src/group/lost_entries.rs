@@ -4,8 +4,9 @@
 //! a backup, it elects itself with an old log, and would assign the addresses of the lost entries again. With several voters, a
 //! restored voter and a lagging one can do the same.
 //!
-//! 1. A member whose committed entries contradict a leader's message is a *witness*. It keeps its log, follows no leader and starts
-//!    no election until it is restarted. It answers leaders by rejecting the entry at its own commit index.
+//! 1. A member is a *witness* if a leader's message contradicts its committed entries, or has a different entry with the index and
+//!    term of any of its own. It keeps its log, follows no leader and starts no election until it is restarted. It answers leaders by
+//!    rejecting the entry at its own commit index.
 //! 2. A healthy member never rejects that entry, and never acknowledges one beyond the end of the leader's log. A leader that
 //!    receives either answer records the sender as a witness. Older versions send these answers too, if less reliably.
 //! 3. A node that knows a witness proposes no command that [assigns addresses](StateMachine::assigns_addresses).
@@ -68,7 +69,7 @@ impl<M: StateMachine> Group<M> {
         else {
             return Ok(());
         };
-        if !self.is_witness && !contradicts_committed(&message.body, raft) {
+        if !self.is_witness && !contradicts_log(&message.body, raft) {
             return Ok(());
         }
         // A candidate asks for votes in the term after its own.
@@ -92,8 +93,8 @@ pub(super) fn is_from_witness(message: &Message, raft: &RaftNode) -> bool {
     is_answer && (index > raft.last_index() || (rejected.is_some() && index <= commit))
 }
 
-/// Returns whether a leader's message describes a log that differs from this node's committed entries.
-fn contradicts_committed(body: &Body, raft: &RaftNode) -> bool {
+/// Returns whether a leader's message describes a log that differs from this node's in a way that Raft rules out.
+fn contradicts_log(body: &Body, raft: &RaftNode) -> bool {
     let commit = raft.committed();
     let differs = |index: u64, term: u64| {
         // Terms never decrease along a log, so the term at the commit index is an upper limit for compacted entries.
