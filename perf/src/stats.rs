@@ -37,7 +37,10 @@ impl Summary {
     pub fn of_ratios(ours: &[f64], theirs: &[f64]) -> Option<Summary> {
         let ratios: Vec<f64> = ours.iter().zip(theirs).map(|(ours, theirs)| ours / theirs).collect();
         let is_complete = ours.len() == theirs.len() && ratios.iter().all(|ratio| ratio.is_finite());
-        Summary::of(&ratios).filter(|_| is_complete)
+        if !is_complete {
+            return None;
+        }
+        Summary::of(&ratios)
     }
 
     /// Returns the spread: the full range for few samples, or the interquartile range for many.
