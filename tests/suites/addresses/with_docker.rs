@@ -201,6 +201,34 @@ fn containers_that_stop_and_start_in_order_keep_their_addresses() {
     }
 }
 
+#[test]
+fn a_recreated_container_keeps_its_address_while_another_is_stopped() {
+    let docker = Docker::new();
+    create_shared(&docker, "shared", &["--subnet=10.5.0.0/24"]);
+    docker.does(&[&CREATE[..], &["--subnet=10.6.0.0/24", "local"]].concat());
+
+    for network in ["shared", "local"] {
+        let option = format!("--net={network}");
+        docker.starts("web", &[&option]);
+        docker.starts("worker", &[&option]);
+        // Removals are noticed only for containers that vswitchd has identified.
+        eventually("vswitchd identifies both containers", || {
+            let shown = docker.ok(&["network", "inspect", network]);
+            ensure!(shown.contains(r#""web""#) && shown.contains(r#""worker""#), "{shown}");
+            Ok(())
+        });
+        let before = addresses(&docker, network);
+
+        docker.does(&["stop", "-t0", "worker"]);
+        docker.does(&["rm", "-f", "web"]);
+        docker.starts("web", &[&option]);
+        docker.does(&["start", "worker"]);
+        assert_eq!(addresses(&docker, network), before);
+
+        docker.does(&["rm", "-f", "web", "worker"]);
+    }
+}
+
 with_each_interface! { a_container_that_lost_its_address_gets_another, }
 
 fn a_container_that_lost_its_address_gets_another(ports: &str) {

@@ -18,7 +18,8 @@ use crate::{Container, Network, Snapshot};
 #[expect(async_fn_in_trait, reason = "all callers know the implementing type")]
 pub trait Plugin {
     async fn commit(&self, change: DockerChange) -> Result<(), Error>;
-    /// Lists Docker's containers, including the stopped ones. Returns `None` unless Docker answers at once.
+    /// Lists Docker's containers, including the stopped ones. Returns `None` if Docker does not answer at once, or if a new container
+    /// is about to start: it may replace a removed one, and must then be able to get that container's address.
     async fn containers(&self) -> Option<BTreeSet<ContainerId>>;
     /// Removes a reservation that Docker has forgotten, and the endpoint that uses it.
     async fn reclaim(&self, reservation: EndpointId, endpoint: Option<ContainerId>);
@@ -123,11 +124,9 @@ async fn reserve(
     let (endpoint, network, begun) = (node.new_id(), attachment.network, node.now());
     let container_name = plugin.prepare(endpoint, &mut attachment).await?;
     let has_joint_stop = node.allocator().book().stops.has_joint_stop(|_| true);
-    if has_joint_stop
-        && !attachment.names_address()
-        && let Some(existing) = plugin.containers().await
-    {
-        node.allocator().book().stops.mark_removed(&existing);
+    if has_joint_stop && !attachment.names_address() {
+        let existing = plugin.containers().await;
+        node.allocator().book().stops.mark_removed(existing.as_ref());
     }
     // A LAN takes longer than the cluster. The quorum may also just have been lost, and it takes a while to be sure.
     let until = until + (node.now() - begun) + LEADERLESS_TIMEOUT;

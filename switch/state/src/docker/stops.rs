@@ -71,17 +71,11 @@ impl<K: Ord> Stops<K> {
         self.released.iter().any(|(key, stop)| is_candidate(key) && !times.insert(stop.at))
     }
 
-    /// Records which containers will not start again, given all containers that Docker has.
-    ///
-    /// A removal counts only if another container of the same joint stop is known to exist. Otherwise, a recreated container would get
-    /// the address of one that exited too quickly to be identified.
-    pub fn mark_removed(&mut self, existing: &BTreeSet<ContainerId>) {
-        let exists = |stop: &Stop| stop.container.map(|id| existing.contains(&id));
-        let survivors = self.released.values().filter(|stop| exists(stop) == Some(true));
-        let with_survivors: BTreeSet<Duration> = survivors.map(|stop| stop.at).collect();
-
+    /// Records which containers will not start again, given all containers that Docker has. Without that list, none counts as removed.
+    pub fn mark_removed(&mut self, existing: Option<&BTreeSet<ContainerId>>) {
         for stop in self.released.values_mut() {
-            stop.is_removed = exists(stop) == Some(false) && with_survivors.contains(&stop.at);
+            stop.is_removed =
+                stop.container.zip(existing).is_some_and(|(id, existing)| !existing.contains(&id));
         }
     }
 
@@ -100,28 +94,6 @@ impl<K: Ord> Stops<K> {
             stopped_at: Reverse(stop.map(|stop| stop.at)),
             is_removed: stop.is_some_and(|stop| stop.is_removed),
             address,
-        }
-    }
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_removed_container_yields_only_to_one_that_is_known_to_exist() {
-        let removed = ContainerId([1; 32]);
-        let stopped = ContainerId([2; 32]);
-
-        for (other, expected) in [(Some(stopped), 8), (None, 2)] {
-            let mut stops = Stops::default();
-            stops.insert(8, NetworkId([0; 32]), other, Duration::ZERO);
-            stops.insert(2, NetworkId([0; 32]), Some(removed), Duration::from_secs(1));
-            stops.mark_removed(&[stopped].into());
-
-            let first =
-                [2u8, 8].into_iter().min_by_key(|host| stops.preference(host, [10, 0, 0, *host].into()));
-            assert_eq!(first, Some(expected));
         }
     }
 }

@@ -218,11 +218,9 @@ pub async fn request_address(
     }
 
     let has_joint_stop = lock(&stops).has_joint_stop(|ip| subnet.contains(ip));
-    if has_joint_stop
-        && request.address.is_none()
-        && let Some(existing) = docker.containers().await
-    {
-        lock(&stops).mark_removed(&existing);
+    if has_joint_stop && request.address.is_none() {
+        let existing = docker.containers().await;
+        lock(&stops).mark_removed(existing.as_ref());
     }
 
     in_turn(Change::new(&docker.control), Some(Subject::Subnets), move |turn| async move {

@@ -16,7 +16,7 @@ use std::net::IpAddr;
 use std::path::PathBuf;
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, AtomicI32, Ordering};
-use std::time::Duration;
+use std::time::{Duration, UNIX_EPOCH};
 
 use axum::body::Bytes;
 use http_body_util::{BodyExt, Empty, Limited};
@@ -278,9 +278,10 @@ impl EngineClient {
     }
 
     /// Lists all containers. Docker answers this even while one of them is starting.
-    pub async fn containers(&self) -> Result<BTreeSet<ContainerId>, EngineError> {
+    pub async fn containers(&self) -> Result<Containers, EngineError> {
         let listed = self.json::<Vec<ListedContainer>>(CONTAINERS).await?;
-        Ok(listed.iter().filter_map(|container| container.id.parse().ok()).collect())
+        let ids = listed.iter().filter_map(|container| container.id.parse().ok()).collect();
+        Ok(Containers { ids, has_new: listed.iter().any(ListedContainer::is_new) })
     }
 
     pub async fn first_process(&self, container: &ContainerId) -> Result<Option<InitProcess>, EngineError> {
@@ -439,14 +440,35 @@ impl InspectedNetwork {
     }
 }
 
+/// Docker's containers, including the stopped ones.
+pub struct Containers {
+    pub ids: BTreeSet<ContainerId>,
+    /// Whether one of them was just created, and has not started yet.
+    pub has_new: bool,
+}
+
 #[derive(Deserialize)]
 #[serde(rename_all = "PascalCase")]
 struct ListedContainer {
     id: String,
+    /// The time of its creation, in seconds since the Unix epoch.
+    created: Option<i64>,
+    state: Option<String>,
     names: Option<Vec<String>>,
     status: Option<String>,
     labels: Option<Labels>,
     network_settings: Option<Settings>,
+}
+
+impl ListedContainer {
+    /// Maximum age of a new container. An older one may never start, for example if it only holds volumes.
+    const NEW_SECONDS: u64 = 120;
+
+    fn is_new(&self) -> bool {
+        let now = UNIX_EPOCH.elapsed().unwrap_or_default().as_secs() as i64;
+        let is_recent = self.created.is_some_and(|created| now.abs_diff(created) <= Self::NEW_SECONDS);
+        is_recent && self.state.as_deref() == Some("created")
+    }
 }
 
 #[derive(Deserialize, Default)]

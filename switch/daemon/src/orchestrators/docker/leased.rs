@@ -292,7 +292,11 @@ impl Plugin for Docker {
 
     async fn containers(&self) -> Option<BTreeSet<ContainerId>> {
         let engine = EngineClient::new(self.control.daemon.config.docker_host.clone());
-        timeout(LIST_TIMEOUT, engine.containers()).await.ok()?.ok()
+        let listed = timeout(LIST_TIMEOUT, engine.containers()).await.ok()?.ok()?;
+        if listed.has_new {
+            return None;
+        }
+        Some(listed.ids)
     }
 
     async fn reclaim(&self, reservation: EndpointId, endpoint: Option<ContainerId>) {
