@@ -241,24 +241,25 @@ bench-compare: ## check whether this build is slower than the programs in BEFORE
 	$(RELEASE)/vswitch-perf compare-builds "$(BEFORE)" $(BENCH_ARGS)
 
 # The partial results must not replace those of bench-full.
-WITH_PREVIOUS = --previous "$(BEFORE)" --out bench-out/compared
-COMPARE_RUN = $(RELEASE)/vswitch-perf run --repeats 9 $(WITH_PREVIOUS)
-COMPARE_DAEMONS = --daemons root,rootless $(WITH_PREVIOUS)
+COMPARED := bench-out/compared
+COMPARE_RUN = $(RELEASE)/vswitch-perf run --repeats 9 --previous "$(BEFORE)"
+COMPARE_DAEMONS = --daemons root,rootless --previous "$(BEFORE)"
 
 bench-compare-summary: ## compare all rows of the benchmark summary with the programs in BEFORE=DIR (needs root; 20 minutes)
 	@$(REQUIRE_BEFORE)
 	@packaging/setup test bench dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(COMPARE_RUN) --only "gateway: TCP up, 1" --only "gateway: TCP down, 1" --only "gateway: connections, 8" --only names \
-	  --peers vswitch-gateway-kernel,vswitch-gateway-conntrack,vswitch-gateway-rootless
-	$(COMPARE_RUN) --only "TCP, 1" --peers vswitch-vxlan-veth,vswitch-vxlan-rootless,vswitch-vxlan-veth-seg,vswitch-vxlan-seg-rootless
-	$(COMPARE_RUN) --only "TCP, 1" --only "small frames" --peers vswitch-lan,vswitch-encrypted-rootless
-	$(COMPARE_RUN) --only "TCP, 1" --only "TCP, 4" --peers vswitch-veth,vswitch-rootless
-	$(RELEASE)/vswitch-perf labs --groups chain --only tcp1,ping $(COMPARE_DAEMONS)
-	$(RELEASE)/vswitch-perf labs --groups bridge --only ping-tcp4 $(COMPARE_DAEMONS)
-	$(WITH_PEERS) $(RELEASE)/vswitch-perf applications --groups one-host,two-hosts --only redis1 $(COMPARE_DAEMONS)
-	$(WITH_PEERS) $(RELEASE)/vswitch-perf applications --groups published --only nginx-close $(COMPARE_DAEMONS)
-	$(RELEASE)/vswitch-perf uplink --only mix --before "$(BEFORE)" --out bench-out/compared \
+	  --peers vswitch-gateway-kernel,vswitch-gateway-conntrack,vswitch-gateway-rootless --out $(COMPARED)/gateway
+	$(COMPARE_RUN) --only "TCP, 1" --out $(COMPARED)/two-hosts \
+	  --peers vswitch-vxlan-veth,vswitch-vxlan-rootless,vswitch-vxlan-veth-seg,vswitch-vxlan-seg-rootless
+	$(COMPARE_RUN) --only "TCP, 1" --only "small frames" --peers vswitch-lan,vswitch-encrypted-rootless --out $(COMPARED)/lan-and-encrypted
+	$(COMPARE_RUN) --only "TCP, 1" --only "TCP, 4" --peers vswitch-veth,vswitch-rootless --out $(COMPARED)/one-host
+	$(RELEASE)/vswitch-perf labs --groups chain --only tcp1,ping $(COMPARE_DAEMONS) --out $(COMPARED)/chain
+	$(RELEASE)/vswitch-perf labs --groups bridge --only ping-tcp4 $(COMPARE_DAEMONS) --out $(COMPARED)/bridge
+	$(WITH_PEERS) $(RELEASE)/vswitch-perf applications --groups one-host,two-hosts --only redis1 $(COMPARE_DAEMONS) --out $(COMPARED)/redis
+	$(WITH_PEERS) $(RELEASE)/vswitch-perf applications --groups published --only nginx-close $(COMPARE_DAEMONS) --out $(COMPARED)/nginx
+	$(RELEASE)/vswitch-perf uplink --only mix --before "$(BEFORE)" --out $(COMPARED)/guests \
 	  --peers vxlan,vxlan-before,vxlan-rootless,vxlan-rootless-before
 	$(RELEASE)/vswitch-perf compare-builds "$(BEFORE)" --only guest-frames
 
