@@ -122,7 +122,9 @@ impl TunnelAdmission {
             let (origin, sender) = self.slots(message.source, bytes);
             let weight = weight(message.datagrams().count(), bytes);
             self.origins.add(origin, weight);
-            self.senders.add(sender, weight);
+            if let Some(sender) = sender {
+                self.senders.add(sender, weight);
+            }
             units += weight;
             kept_bytes += bytes.len() as u64 + MESSAGE_BYTES;
         }
@@ -149,7 +151,7 @@ impl TunnelAdmission {
         }
         let (origin, sender) = self.slots(message.source, bytes);
         self.origins.is_light(origin)
-            || (self.spares && self.senders.is_light(sender))
+            || (self.spares && sender.is_some_and(|sender| self.senders.is_light(sender)))
             || self.origins.thin_out(origin, weight(message.datagrams().count(), bytes))
     }
 
@@ -161,13 +163,18 @@ impl TunnelAdmission {
     }
 
     /// Returns the count-min sketch slots for a message: first those of its network and tunnel endpoint, then those of the
-    /// container that sent it.
-    fn slots(&self, vtep: IpAddr, bytes: &[u8]) -> (SketchSlots, SketchSlots) {
+    /// container that sent it, if any.
+    fn slots(&self, vtep: IpAddr, bytes: &[u8]) -> (SketchSlots, Option<SketchSlots>) {
         let vni = bytes.get(4..7).unwrap_or_default();
-        let sender = bytes.get(vxlan::HEADER_BYTES..).and_then(Ethernet::new).map(|inner| inner.source().0);
         let origin = self.key.hash_one((vtep, vni));
-        let sender = self.key.hash_one((origin, sender));
-        (place(origin), place(sender))
+        // The VNI 0 marks a node's probe. If it counted as a container, a lone sender would be held to `BACKLOG_SHARED`.
+        if vni == [0; 3] {
+            return (place(origin), None);
+        }
+
+        let frame = bytes.get(vxlan::HEADER_BYTES..).and_then(Ethernet::new);
+        let sender = frame.map(|frame| place(self.key.hash_one((origin, frame.source().0))));
+        (place(origin), sender)
     }
 }
 
@@ -303,6 +310,8 @@ fn level(arrivals: &[u64; SLOTS], target: u64) -> u64 {
 mod tests {
     use super::*;
     use vswitch_datapath::frame::ecn::Ecn;
+    use vswitch_datapath::frame::probe::Probe;
+    use vswitch_proto::id::NodeId;
 
     fn slots(arrivals: &[u64]) -> SketchRow {
         let mut slots = SketchRow::default();
@@ -378,6 +387,44 @@ mod tests {
         assert!((0..20).any(|_| passes(876, [2, 1, 1], [2, 1, 2])[1] < 100));
     }
 
+    /// Weighs a batch of packets from one host, and returns whether each is admitted.
+    fn admitted(packets: &[&[u8]], fill: Fill) -> Vec<bool> {
+        let mut buffer = vec![];
+        let mut batch = vec![];
+        for packet in packets {
+            let range = buffer.len()..buffer.len() + packet.len();
+            buffer.extend_from_slice(packet);
+            batch.push(Message {
+                source: IpAddr::from([10, 8, 0, 2]),
+                range,
+                segment_bytes: None,
+                ecn: Ecn::NotEct,
+            });
+        }
+
+        let mut admission = TunnelAdmission::default();
+        admission.weigh(batch.iter().cloned(), &buffer, Some(fill));
+        batch.iter().zip(packets).map(|(message, packet)| admission.admits(message, packet)).collect()
+    }
+
+    #[test]
+    fn a_probe_does_not_count_as_a_second_container() {
+        let probe = Probe { run_id: 1, sender: NodeId(1), is_by_device: false }.to_echo_request();
+        let frame = vec![8; probe.len()];
+        let other = vec![9; probe.len()];
+        let queued = BACKLOG.midpoint(BACKLOG_SHARED) / weight(1, &frame);
+        let moderate = Fill { bytes: (queued * (frame.len() as u64 + MESSAGE_BYTES)) as u32, of: u32::MAX };
+
+        assert_eq!(admitted(&[&frame, &frame, &probe], moderate), [true; 3]);
+        // Retry, because one hash key in 4,096 puts two senders in the same slots.
+        assert!((0..20).any(|_| admitted(&[&frame, &frame, &other], moderate).contains(&false)));
+
+        // During an overload, a single probe passes, but a flood of them is throttled.
+        let overload = Fill { bytes: 800, of: 1000 };
+        assert!((0..20).any(|_| admitted(&[&frame, &frame, &frame, &frame, &probe], overload)[4]));
+        assert!(admitted(&[&probe[..]; 4], overload).contains(&false));
+    }
+
     #[test]
     fn light_sender_sharing_one_slot_is_spared() {
         let mut rows = CountMinSketch::default();
@@ -399,7 +446,7 @@ mod tests {
             segment_bytes: None,
             ecn: Ecn::NotEct,
         };
-        let mut places: Vec<(SketchSlots, SketchSlots)> = vec![];
+        let mut places = vec![];
         for _ in 0..3 * KEY_BATCHES {
             let fill = Some(Fill { bytes: 900, of: 1000 });
             admission.weigh(std::iter::once(message.clone()), &buffer, fill);
