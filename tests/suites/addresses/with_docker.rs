@@ -202,7 +202,7 @@ fn containers_that_stop_and_start_in_order_keep_their_addresses() {
 }
 
 #[test]
-fn a_recreated_container_keeps_its_address_while_another_is_stopped() {
+fn a_recreated_container_keeps_its_address_while_a_later_one_is_stopped() {
     let docker = Docker::new();
     create_shared(&docker, "shared", &["--subnet=10.5.0.0/24"]);
     docker.does(&[&CREATE[..], &["--subnet=10.6.0.0/24", "local"]].concat());
@@ -213,7 +213,7 @@ fn a_recreated_container_keeps_its_address_while_another_is_stopped() {
         docker.starts("worker", &[&option]);
         // Removals are noticed only for containers that vswitchd has identified.
         eventually("vswitchd identifies both containers", || {
-            let shown = docker.ok(&["network", "inspect", network]);
+            let shown = docker.ctl(&["network", "inspect", network]).stdout;
             ensure!(shown.contains(r#""web""#) && shown.contains(r#""worker""#), "{shown}");
             Ok(())
         });
