@@ -245,7 +245,7 @@ COMPARED := bench-out/compared
 COMPARE_RUN = $(RELEASE)/vswitch-perf run --repeats 9 --previous "$(BEFORE)"
 COMPARE_DAEMONS = --daemons root,rootless --previous "$(BEFORE)"
 
-bench-compare-summary: ## compare all rows of the benchmark summary with the programs in BEFORE=DIR (needs root; 20 minutes)
+bench-compare-summary: ## compare all rows of the benchmark summary with the programs in BEFORE=DIR (needs root; 15 minutes)
 	@$(REQUIRE_BEFORE)
 	@packaging/setup test bench dpdk
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
