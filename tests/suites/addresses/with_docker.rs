@@ -201,6 +201,40 @@ fn containers_that_stop_and_start_in_order_keep_their_addresses() {
     }
 }
 
+/// Waits until vswitchd knows a container's name. It notices the removal only of containers that it has identified.
+fn wait_until_identified(docker: &Docker, network: &str, name: &str) {
+    eventually(&format!("vswitchd identifies {name}"), || {
+        let shown = docker.ctl(&["network", "inspect", network]).stdout;
+        ensure!(shown.contains(&format!("\"{name}\"")), "{shown}");
+        Ok(())
+    });
+}
+
+#[test]
+fn a_recreated_container_keeps_its_address_after_a_one_off_container() {
+    let docker = Docker::new();
+    create_shared(&docker, "shared", &["--subnet=10.5.0.0/24"]);
+    docker.does(&[&CREATE[..], &["--subnet=10.6.0.0/24", "local"]].concat());
+
+    for network in ["shared", "local"] {
+        let option = format!("--net={network}");
+        docker.starts("web", &[&option]);
+        wait_until_identified(&docker, network, "web");
+        let before = addresses(&docker, network);
+
+        // Both take an address. The first may exit before vswitchd identifies it, and the second never runs.
+        for (command, code) in [("true", 0), ("missing-program", 127)] {
+            assert_eq!(docker.docker(&["run", "--rm", &option, "busybox", command]).code, code);
+            docker.does(&["rm", "-f", "web"]);
+            docker.starts("web", &[&option]);
+            wait_until_identified(&docker, network, "web");
+            assert_eq!(addresses(&docker, network), before, "after {command}");
+        }
+
+        docker.does(&["rm", "-f", "web"]);
+    }
+}
+
 #[test]
 fn a_recreated_container_keeps_its_address_while_a_later_one_is_stopped() {
     let docker = Docker::new();
@@ -211,12 +245,8 @@ fn a_recreated_container_keeps_its_address_while_a_later_one_is_stopped() {
         let option = format!("--net={network}");
         docker.starts("web", &[&option]);
         docker.starts("worker", &[&option]);
-        // Removals are noticed only for containers that vswitchd has identified.
-        eventually("vswitchd identifies both containers", || {
-            let shown = docker.ctl(&["network", "inspect", network]).stdout;
-            ensure!(shown.contains(r#""web""#) && shown.contains(r#""worker""#), "{shown}");
-            Ok(())
-        });
+        wait_until_identified(&docker, network, "web");
+        wait_until_identified(&docker, network, "worker");
         let before = addresses(&docker, network);
 
         docker.does(&["stop", "-t0", "worker"]);
