@@ -174,7 +174,7 @@ test-upgrade: ## upgrade a cluster under traffic from the programs of the commit
 	@packaging/setup test
 	$(CARGO) build --locked --workspace --bins --tests
 	@programs=$(or $(abspath $(FROM_PROGRAMS)),$$(CARGO="$(CARGO)" tests/previous "$(FROM)")) && TEST_PREVIOUS_PROGRAMS=$$programs \
-	  $(CARGO) test --locked --offline --workspace --tests previous_version:: -- --ignored --nocapture
+	  $(CARGO) test --locked --offline --workspace --tests $(or $(FILTER),previous_version::) -- --ignored --nocapture
 
 book: ## build the manual as a website in target/book
 	@packaging/setup book

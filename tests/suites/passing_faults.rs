@@ -160,7 +160,7 @@ fn a_replica_behind_a_relay_gets_clients() {
 }
 
 #[test]
-#[ignore = "needs the programs of version 0.5.0 in TEST_PREVIOUS_PROGRAMS"]
+#[ignore = "make test-upgrade FROM=fda8b159 FILTER=version_0_5"]
 fn an_upgrade_repairs_the_nodes_that_version_0_5_has_marked_wrongly() {
     let mut site = with_firewalled_learner();
     site.join(site.cluster.plug(2));
