@@ -99,7 +99,17 @@ pub fn process_rss_kib(pid: u32) -> anyhow::Result<u64> {
 pub fn kernel_memory_kib() -> anyhow::Result<f64> {
     let meminfo = read("/proc/meminfo")?;
     let field = |name| Ok::<f64, anyhow::Error>(kib_field(&meminfo, name)? as f64);
-    Ok(field("MemTotal:")? - field("MemAvailable:")? - field("AnonPages:")?)
+    let used_kib = field("MemTotal:")? - field("MemAvailable:")? - field("AnonPages:")?;
+
+    let page_bytes = sysconf(SysconfVar::PAGE_SIZE)?.context("the page size is unknown")?;
+    let free_pages = per_cpu_free_pages(&read("/proc/zoneinfo")?)?;
+    Ok(used_kib - free_pages as f64 * page_bytes as f64 / 1024.0)
+}
+
+/// Counts the pages in the per-CPU free lists. `/proc/meminfo` shows them as used, and they can vary by hundreds of MiB.
+fn per_cpu_free_pages(zoneinfo: &str) -> anyhow::Result<u64> {
+    let counts = zoneinfo.lines().filter_map(|line| line.trim_start().strip_prefix("count:"));
+    counts.map(|count| count.trim().parse::<u64>().context("cannot parse /proc/zoneinfo")).sum()
 }
 
 /// Parses a line such as `VmRSS:     1234 kB`.
@@ -187,6 +197,21 @@ mod tests {
         let stat = "42 (a) b (c)) S 1 42 42 0 -1 4194560 100 0 0 0 150 50 0 0 20 0 1 0 100 1000 10 1\n";
         assert_eq!(parse_process_stat(stat, 100.0).unwrap(), 2.0);
         assert!(parse_process_stat("42 (a) S 1", 100.0).is_err());
+    }
+
+    #[test]
+    fn free_pages_are_summed_over_zones_and_cpus() {
+        let zone = "Node 0, zone   Normal
+  pages free     9000
+  pagesets
+    cpu: 0
+              count:    100
+              high:     6433
+    cpu: 1
+              count:    23
+              high:     9984
+";
+        assert_eq!(per_cpu_free_pages(&zone.repeat(2)).unwrap(), 246);
     }
 
     #[test]
