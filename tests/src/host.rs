@@ -82,7 +82,18 @@ impl Host {
     /// # Panics
     /// If the machine cannot be created.
     pub fn with_newer_docker() -> Host {
-        let (root, version) = if tests_other_engines() { (DEBIAN13_FIREWALLS, 26) } else { (TESTING, 28) };
+        if tests_other_engines() { Host::with_docker_and_ufw() } else { Host::with_docker_in(TESTING, 28) }
+    }
+
+    /// Creates a Debian 13 machine with Docker 26, ufw and firewalld.
+    ///
+    /// # Panics
+    /// If the machine cannot be created.
+    pub fn with_docker_and_ufw() -> Host {
+        Host::with_docker_in(DEBIAN13_FIREWALLS, 26)
+    }
+
+    fn with_docker_in(root: &'static str, version: u32) -> Host {
         Need::Installed(root).require();
         assert!(Path::new(root).exists(), "{root} is missing; `packaging/setup newer` makes it");
         let mut host = Host::with_root(Path::new(root));

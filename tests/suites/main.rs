@@ -88,6 +88,7 @@ mod link_merging;
 mod long_paths;
 mod lost_interfaces;
 mod metrics;
+mod migration_with_docker;
 mod names;
 mod networks;
 mod offloads;

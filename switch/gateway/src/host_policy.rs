@@ -11,10 +11,12 @@ use nix::sys::socket::{AddressFamily, SockFlag, SockProtocol, SockType, socket};
 use vswitch_fastpath::has_foreign_filter;
 use vswitch_fastpath::nat::policy::{Assessment, HostPolicy, Obstacle};
 use vswitch_proto::api::SocketReason;
+use vswitch_proto::command::Protocol;
 use vswitch_sys::ip::Routes;
 
-use ruleset::{Protocol, Ruleset};
+use ruleset::Ruleset;
 
+pub mod docker_user;
 mod nftables;
 mod routing;
 mod ruleset;

@@ -19,7 +19,7 @@ use super::report::{FINDINGS_MAX, Report, Unseen, add_answer, add_known, finish,
 use crate::config::Ports;
 use crate::control::Control;
 use crate::host::underlay_probe::{Peers, Scope, Underlay};
-use crate::host::{Host, encryption};
+use crate::host::{Host, docker_user, encryption};
 use crate::read::locations::Locations;
 use crate::read::{info, switch, vm, waits};
 use crate::shared::{Daemon, error, random_bytes};
@@ -221,6 +221,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
         .await;
     faults.extend(mtu::too_large(daemon, host).await.into_iter().map(|line| (Severity::Warning, line)));
     faults.extend(host.docker_dns.warning().await.map(|line| (Severity::Warning, line)));
+    faults.extend(docker_user::warning(daemon).await.map(|line| (Severity::Warning, line)));
     let lost = encryption::check_result(daemon, &underlay.peers).await.map(|line| (Severity::Error, line));
     faults.extend(lost.filter(|lost| !faults.contains(lost)));
     let seen = daemon.snapshot();

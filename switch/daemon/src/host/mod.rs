@@ -31,6 +31,7 @@ use vswitch_sys::netns::NetNs;
 
 pub mod docker_dns;
 pub mod docker_hosts;
+pub mod docker_user;
 pub mod drivers;
 pub mod encryption;
 mod error;

@@ -3,12 +3,13 @@
 //! The analysis traces a packet through the chains, knowing only its IP version, protocol and conntrack state. For any other
 //! match it follows both outcomes. The analysis is therefore conservative: when in doubt, the flow uses a host socket.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 
 use vswitch_datapath::frame::headers::{PROTOCOL_TCP, PROTOCOL_UDP};
 use vswitch_datapath::gateway::tcp::segment::{ACK, FIN, PSH, RST, SYN};
 use vswitch_fastpath::nat::policy::Assessment;
 use vswitch_proto::api::SocketReason;
+use vswitch_proto::command::Protocol;
 
 use super::obstacle;
 
@@ -27,12 +28,6 @@ const LATER_SEGMENTS: [u8; 5] = [ACK, ACK | PSH, ACK | FIN, ACK | RST, RST];
 
 /// The name that diagnostic messages use for a match on TCP flags.
 pub(super) const TCP_FLAGS: &str = "tcp flags";
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(super) enum Protocol {
-    Tcp,
-    Udp,
-}
 
 /// Identifies a chain or a set.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -118,7 +113,16 @@ struct Exits {
     to_caller: bool,
 }
 
-/// The traversal of a base chain, and of the chains that it jumps to, by one kind of packet.
+/// The result of [`Ruleset::reach`].
+#[derive(Debug, Default)]
+pub(super) struct Reach {
+    /// The chains that a packet can enter.
+    pub(super) chains: HashSet<Name>,
+    /// Whether a packet can reach a rule that drops or rejects it. The chain's policy does not count.
+    pub(super) has_drop: bool,
+}
+
+/// The traversal of a chain, and of the chains that it jumps to, by one kind of packet.
 struct Walk<'a> {
     ruleset: &'a Ruleset,
     protocol: Protocol,
@@ -127,6 +131,8 @@ struct Walk<'a> {
     knows_state: bool,
     /// For each chain visited so far, whether the packet can return from it to the calling chain.
     visited: HashMap<&'a Name, bool>,
+    /// Whether the packet can reach a rule that drops or rejects it.
+    reaches_drop: bool,
     found: &'a mut Assessment,
 }
 
@@ -144,13 +150,37 @@ impl Ruleset {
                     is_established,
                     knows_state: base.knows_state,
                     visited: HashMap::new(),
+                    reaches_drop: false,
                     found: &mut found,
                 };
                 let reaches_policy = walk.chain(&base.name);
-                found.may_drop |= is_established && reaches_policy && base.has_drop_policy;
+                let may_drop = walk.reaches_drop || reaches_policy && base.has_drop_policy;
+                found.may_drop |= is_established && may_drop;
             }
         }
         found
+    }
+
+    /// Returns what the packets of a flow can reach from the start of a chain that runs after conntrack.
+    pub(super) fn reach(&self, chain: &Name, protocol: Protocol) -> Reach {
+        let mut reach = Reach::default();
+        for is_established in [false, true] {
+            let mut walk = Walk {
+                ruleset: self,
+                protocol,
+                family: chain.family,
+                is_established,
+                knows_state: true,
+                visited: HashMap::new(),
+                reaches_drop: false,
+                found: &mut Assessment::default(),
+            };
+            walk.chain(chain);
+
+            reach.has_drop |= walk.reaches_drop;
+            reach.chains.extend(walk.visited.into_keys().cloned());
+        }
+        reach
     }
 }
 
@@ -234,7 +264,7 @@ impl<'a> Walk<'a> {
         let mut exits = Exits::default();
         match verdict {
             Verdict::Accept => {}
-            Verdict::Drop => self.found.may_drop |= self.is_established,
+            Verdict::Drop => self.reaches_drop = true,
             Verdict::Continue => exits.to_next_rule = true,
             Verdict::Return => exits.to_caller = true,
             Verdict::Jump(chain) => exits.to_next_rule = self.chain(chain),

@@ -8,16 +8,24 @@ use vswitch_sys::netns::NetNs;
 
 use super::*;
 
-/// Runs a script in a new network namespace, and returns the policy there.
-fn policy_after(script: &str) -> HostPolicy {
-    let inspect = || {
+/// Runs a script and then `read` in a new network namespace.
+fn read_after<T: Send>(script: &str, read: impl FnOnce() -> T + Send) -> T {
+    let run = || {
         let output = Command::new("sh").args(["-ec", script]).output().unwrap();
         assert!(output.status.success(), "{script}: {output:?}");
-        let mut inspector = Inspector::open();
-        inspector.read_firewall();
-        inspector.policy(&[])
+        read()
     };
-    NetNs::create().expect("needs root").run(inspect).unwrap()
+    NetNs::create().expect("needs root").run(run).unwrap()
+}
+
+fn read_policy() -> HostPolicy {
+    let mut inspector = Inspector::open();
+    inspector.read_firewall();
+    inspector.policy(&[])
+}
+
+fn policy_after(script: &str) -> HostPolicy {
+    read_after(script, read_policy)
 }
 
 /// Returns a script that adds rules to a base chain on a hook. The script also creates the regular chains `marks` and `drops`.
@@ -147,5 +155,37 @@ fn in_kernel_routing_rules_are_assessed() {
     for selector in ["tos 0x10", "oif lo", "uidrange 0-9"] {
         let script = format!("ip rule add pref 9 {selector} table 7");
         assert_tcp(&script, "ip rule 9 matches on more than addresses, ports and marks");
+    }
+}
+
+#[test]
+fn in_kernel_docker_user_is_bypassed_until_input_jumps_to_its_copy() {
+    const CHAINS: &str =
+        "-N DOCKER-USER; -N VSWITCH-USER; -N bans; -P FORWARD DROP; -A FORWARD -j DOCKER-USER";
+    const DROP: &str = "-A DOCKER-USER -i eth0 ! -s 192.0.2.1 -j DROP";
+
+    // The results are for TCP and UDP.
+    for (rules, expected) in [
+        (&["-A DOCKER-USER -j RETURN"][..], [false, false]),
+        (&["-A DOCKER-USER -j RETURN", DROP], [false, false]),
+        (&["-A DOCKER-USER -m conntrack --ctstate INVALID -j DROP"], [false, false]),
+        (&["-A DOCKER-USER -j bans", "-A bans -j RETURN"], [false, false]),
+        (&[DROP], [true, true]),
+        (&["-A DOCKER-USER -m conntrack --ctstate ESTABLISHED -j RETURN", DROP], [true, true]),
+        (&["-A DOCKER-USER -p udp -m conntrack --ctorigdstport 53 -j DROP"], [false, true]),
+        (&["-A DOCKER-USER -p tcp --dport 80 -j bans", "-A bans -s 192.0.2.1 -j REJECT"], [true, false]),
+        (&[DROP, "-P INPUT DROP", "-A INPUT -p tcp --dport 8000 -j ACCEPT"], [true, true]),
+        (&[DROP, "-A VSWITCH-USER -j DROP"], [true, true]),
+        (&[DROP, "-A INPUT -j ACCEPT", "-A INPUT -j VSWITCH-USER"], [true, true]),
+        (&[DROP, "-A INPUT -p tcp -j VSWITCH-USER"], [false, true]),
+        (&[DROP, "-A INPUT -j bans", "-A bans ! -i lo -j VSWITCH-USER"], [false, false]),
+    ] {
+        let commands = CHAINS.split("; ").chain(rules.iter().copied());
+        let script: String = commands.map(|rule| format!("iptables-nft {rule}\n")).collect();
+        let found = read_after(&script, || docker_user::Rules::read().unwrap());
+
+        let protocols = [Protocol::Tcp, Protocol::Udp];
+        assert_eq!(protocols.map(|protocol| found.are_bypassed(protocol, false)), expected, "{rules:?}");
+        assert_eq!(protocols.map(|protocol| found.are_bypassed(protocol, true)), [false; 2], "{rules:?}");
     }
 }

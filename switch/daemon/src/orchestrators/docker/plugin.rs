@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use super::{Docker, inventory, server};
 use crate::host::docker_dns::DockerDns;
+use crate::host::docker_user;
 use crate::socket::{self, remove_socket};
 use vswitch_sys::vitals::Vitals;
 use vswitch_sys::{listeners, task};
@@ -75,6 +76,8 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     plugin.tasks.push(tokio::spawn(inventory));
     let dns = Arc::clone(plugin.dns.insert(Arc::clone(&docker.control.host.docker_dns)));
     plugin.tasks.push(tokio::spawn(vitals.clone().watch("the task that starts DNS proxies", dns.run())));
+    let firewall = docker_user::keep(Arc::clone(&docker.control.daemon));
+    plugin.tasks.push(tokio::spawn(vitals.clone().watch("the task that checks DOCKER-USER", firewall)));
     let server = vitals.clone().watch("the Docker plugin server", server::serve(listener, docker));
     plugin.tasks.push(tokio::spawn(server));
     Ok(plugin)

@@ -1,0 +1,116 @@
+//! Warns if the firewall chain `DOCKER-USER` restricts clients, because it does not apply to the ports that vswitch publishes.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
+use std::time::{Duration, Instant};
+
+use tokio::time::sleep;
+use vswitch_gateway::host_policy::docker_user::{DOCKER_USER, Rules, VSWITCH_USER};
+use vswitch_netlink::RuleChanges;
+use vswitch_proto::command::Protocol;
+use vswitch_proto::id::Name;
+
+use crate::shared::{Daemon, blocking};
+
+/// Minimum pause between two checks, because a tool such as fail2ban can change the firewall constantly.
+const PAUSE_MIN: Duration = Duration::from_secs(1);
+
+/// Minimum ratio of a pause to the preceding check. It limits the CPU time that a large ruleset can cost.
+const PAUSE_RATIO: u32 = 50;
+
+/// A published port of a Docker container that other machines can connect to.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+struct HostPort {
+    is_ipv6: bool,
+    protocol: Protocol,
+    number: u16,
+}
+
+/// Ports with the names of their containers.
+type Ports = BTreeMap<HostPort, Name>;
+
+/// Returns a warning for `doctor` if a published port bypasses the rules of `DOCKER-USER`.
+pub async fn warning(daemon: &Daemon) -> Option<String> {
+    describe(&unrestricted(public_ports(daemon)).await)
+}
+
+/// Logs the warning whenever another port is affected, for as long as the daemon runs.
+pub async fn keep(daemon: Arc<Daemon>) {
+    // A rootless daemon can neither watch nor read the host's firewall, but that firewall does not see rootless Docker's bridges either.
+    let Ok(rule_changes) = RuleChanges::open() else { return std::future::pending().await };
+
+    let mut logged = BTreeSet::new();
+    loop {
+        let begun = Instant::now();
+        let public = public_ports(&daemon);
+        let affected = unrestricted(public.clone()).await;
+        if affected.keys().any(|port| !logged.contains(port))
+            && let Some(warning) = describe(&affected)
+        {
+            tracing::warn!("{warning}");
+        }
+        logged = affected.into_keys().collect();
+
+        sleep(PAUSE_MIN.max(begun.elapsed() * PAUSE_RATIO)).await;
+        tokio::select! {
+            _ = rule_changes.next(), if !public.is_empty() => {}
+            () = wait_for_other_ports(&daemon, &public) => {}
+        }
+    }
+}
+
+async fn wait_for_other_ports(daemon: &Daemon, known: &Ports) {
+    let mut revisions = daemon.revisions();
+    while public_ports(daemon).keys().eq(known.keys()) {
+        _ = revisions.changed().await;
+        sleep(PAUSE_MIN).await;
+    }
+}
+
+fn public_ports(daemon: &Daemon) -> Ports {
+    let mut ports = Ports::new();
+    for (container, _) in daemon.state().docker_endpoints() {
+        for port in container.ports.iter().filter(|port| !port.host_ip.is_loopback()) {
+            let is_ipv6 = port.host_ip.is_ipv6();
+            let port = HostPort { is_ipv6, protocol: port.protocol, number: port.host_port };
+            ports.insert(port, container.name.clone());
+        }
+    }
+    ports
+}
+
+/// Returns those of the ports whose clients `DOCKER-USER` might have dropped on a bridge, and that have no copy of its rules.
+async fn unrestricted(mut ports: Ports) -> Ports {
+    if ports.is_empty() {
+        return ports;
+    }
+
+    blocking(move || {
+        let Ok(rules) = Rules::read() else { return Ports::new() };
+        for protocol in [Protocol::Tcp, Protocol::Udp] {
+            for is_ipv6 in [false, true] {
+                if !rules.are_bypassed(protocol, is_ipv6) {
+                    ports.retain(|port, _| port.protocol != protocol || port.is_ipv6 != is_ipv6);
+                }
+            }
+        }
+        ports
+    })
+    .await
+}
+
+fn describe(ports: &Ports) -> Option<String> {
+    let (first, container) = ports.first_key_value()?;
+    let program = if first.is_ipv6 { "ip6tables" } else { "iptables" };
+    let others = match ports.keys().filter(|port| port.is_ipv6 == first.is_ipv6).count() {
+        1 => String::new(),
+        count => format!(" and {} more", count - 1),
+    };
+
+    Some(format!(
+        "the {program} chain {DOCKER_USER} can drop packets, but does not protect port {}/{} of container {container}{others}, \
+         because clients of vswitch's ports pass INPUT instead: copy its rules to a chain {VSWITCH_USER} that INPUT jumps to, as \
+         \"Move from a Docker bridge or Swarm\" in the manual shows",
+        first.number, first.protocol
+    ))
+}
