@@ -10,6 +10,7 @@ use vswitch_sys::netlink::{REQUEST, ask, attribute, attributes, dump, encode};
 use super::open_netlink;
 use super::ruleset::{BaseChain, Field, IPV4, IPV6, NETDEV, Name, Rule, Ruleset, Step, TCP_FLAGS, Verdict};
 
+mod marks;
 mod xtables;
 
 /// Netlink message types: the nftables subsystem ID combined with `NFT_MSG_GET*`.
@@ -137,6 +138,7 @@ fn read_once(socket: &OwnedFd) -> io::Result<Ruleset> {
             set_flags: &set_flags,
             chain: &chain,
             loaded: Loaded::Nothing,
+            mark_register: None,
             steps: Vec::new(),
         };
         for expression in rule.list(EXPRESSIONS) {
@@ -168,6 +170,8 @@ fn base_chain(message: &[u8]) -> Option<BaseChain> {
     const POLICY: u16 = 5;
     const TYPE: u16 = 7;
     const FORWARD: u32 = 2;
+    const OUTPUT: u32 = 3;
+    const POSTROUTING: u32 = 4;
     const INGRESS: u32 = 5;
     const CONNTRACK_PRIORITY: i32 = -200;
     let (name, chain) = (name_in(message, NAME), Attributes::of_message(message));
@@ -175,6 +179,7 @@ fn base_chain(message: &[u8]) -> Option<BaseChain> {
     let priority = chain.nested(HOOK).number(2)? as i32;
     Some(BaseChain {
         is_nat: chain.text(TYPE) == "nat",
+        is_outbound: matches!(hook, OUTPUT | POSTROUTING),
         knows_state: name.family != NETDEV && hook != INGRESS && priority > CONNTRACK_PRIORITY,
         has_drop_policy: chain.number(POLICY) == Some(0),
         name,
@@ -195,6 +200,8 @@ struct Decoder<'a> {
     set_flags: &'a HashMap<Name, u32>,
     chain: &'a Name,
     loaded: Loaded,
+    /// The register that holds the packet mark or the connection mark, or some of its bits.
+    mark_register: Option<u32>,
     steps: Vec<Step>,
 }
 
@@ -205,6 +212,9 @@ impl Decoder<'_> {
     /// Attribute 1, the destination register, is present only when they read.
     fn expression(&mut self, name: &str, data: Attributes<'_>) -> io::Result<()> {
         let reads = data.number(1).is_some();
+        let mark_register = self.mark_register;
+        self.mark_register = marks::register_after(name, data, mark_register);
+
         match name {
             "counter" | "log" | "last" => {}
             "meta" | "ct" | "payload" if reads => self.load(name, data),
@@ -214,6 +224,8 @@ impl Decoder<'_> {
                 self.steps.extend(varies.then(|| Step::PerPacket("a TCP option".into())));
                 self.loaded = Loaded::Other;
             }
+            "meta" if marks::is_copy(name, data, mark_register) => {}
+            "ct" if marks::is_copy(name, data, mark_register) => self.steps.push(Step::SaveMark),
             "meta" | "ct" | "payload" => self.steps.push(Step::Unsupported(format!("{name} set"))),
             "fib" | "rt" | "socket" | "xfrm" | "osf" | "hash" | "byteorder" => self.loaded = Loaded::Other,
             "bitwise" => self.mask(data),
@@ -240,7 +252,7 @@ impl Decoder<'_> {
             "reject" => self.steps.push(Step::Verdict(Verdict::Drop)),
             "nat" | "masq" | "redir" => self.steps.push(Step::Verdict(Verdict::Accept)),
             "match" => self.steps.extend(xtables::of_match(&data.text(1), data.number(2), data.bytes(3))),
-            "target" => self.steps.extend(xtables::of_target(&data.text(1))),
+            "target" => self.steps.extend(xtables::of_target(&data.text(1), data.number(2), data.bytes(3))),
             _ => self.steps.push(Step::Unsupported(name.into())),
         }
         Ok(())

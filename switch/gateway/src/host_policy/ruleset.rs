@@ -50,6 +50,8 @@ pub(super) struct BaseChain {
     pub(super) name: Name,
     /// Whether this is a NAT chain. NAT chains see only the first packet of a flow.
     pub(super) is_nat: bool,
+    /// Whether the chain sees the packets that the host sends.
+    pub(super) is_outbound: bool,
     /// Whether the chain runs after conntrack.
     pub(super) knows_state: bool,
     pub(super) has_drop_policy: bool,
@@ -85,8 +87,10 @@ pub(super) enum Step {
     /// A match whose result can change during a flow even if the ruleset does not, such as a quota. Contains the name of the
     /// match.
     PerPacket(String),
-    /// Marks that the rule reads conntrack data. The match itself is the next step.
+    /// Marks that the rule uses conntrack data. If it matches on that data, the match is the next step.
     Conntrack,
+    /// Copies bits of the packet mark to the connection mark.
+    SaveMark,
     Verdict(Verdict),
     /// A verdict map, keyed by the value of a field. The field is `None` if the analysis cannot evaluate the key.
     VerdictMap(Option<Field>, Vec<(u32, Verdict)>),
@@ -128,6 +132,7 @@ struct Walk<'a> {
     protocol: Protocol,
     family: u8,
     is_established: bool,
+    is_outbound: bool,
     knows_state: bool,
     /// For each chain visited so far, whether the packet can return from it to the calling chain.
     visited: HashMap<&'a Name, bool>,
@@ -148,6 +153,7 @@ impl Ruleset {
                     protocol,
                     family,
                     is_established,
+                    is_outbound: base.is_outbound,
                     knows_state: base.knows_state,
                     visited: HashMap::new(),
                     reaches_drop: false,
@@ -170,6 +176,7 @@ impl Ruleset {
                 protocol,
                 family: chain.family,
                 is_established,
+                is_outbound: false,
                 knows_state: true,
                 visited: HashMap::new(),
                 reaches_drop: false,
@@ -222,7 +229,12 @@ impl<'a> Walk<'a> {
                     }
                     continue;
                 }
-                Step::Conntrack => {
+                // An arriving packet may have a mark from elsewhere, such as a bridge's rules or a filter on a lower device.
+                Step::SaveMark if !self.is_outbound => {
+                    self.refuse(chain, rule, "the mark of arriving packets");
+                    continue;
+                }
+                Step::Conntrack | Step::SaveMark => {
                     self.found.is_stateful |= self.knows_state;
                     continue;
                 }

@@ -2,8 +2,11 @@
 
 vswitch_needs::needs!(FullRun, Root);
 
+use std::os::fd::AsRawFd;
 use std::process::Command;
 
+use nix::sys::socket::{MsgFlags, recv, send};
+use vswitch_sys::netlink::{REQUEST, encode, message};
 use vswitch_sys::netns::NetNs;
 
 use super::*;
@@ -78,6 +81,17 @@ fn in_kernel_nftables_rules_are_assessed() {
         ("tcp dport 22 jump marks", "inet t marks handle 7 uses meta set"),
         ("tcp dport vmap { 22 : jump marks, 80 : accept }", "uses meta set"),
         ("ct state new ct mark set 1", "uses ct set"),
+        ("meta mark set ct mark; meta mark set ct mark & 0xff0000", "passes"),
+        ("ct mark set meta mark", "uses the mark of arriving packets"),
+        ("ct mark & 0xff0000 != 0 meta mark set ct mark & 0xff0000", "passes"),
+        ("meta mark set ct mark | 1", "uses meta set"),
+        ("meta mark set ct mark ^ 1", "uses meta set"),
+        ("meta mark set ct mark map { 0 : 1 }", "uses meta set"),
+        ("ct mark 0 meta mark set 1", "uses meta set"),
+        ("meta mark 0 ct mark set numgen inc mod 2", "uses ct set"),
+        ("meta priority set ct mark map { 0 : 1:1 }", "uses meta set"),
+        ("meta mark set ct mark; jump marks", "inet t marks handle 7 uses meta set"),
+        ("meta mark set ct mark; meta mark != 7 drop", "may drop"),
         ("ip ttl set 65", "uses payload set"),
         ("tcp flags syn tcp option maxseg size set 1200", "uses exthdr"),
         ("ct state new ct count over 2 drop", "uses connlimit"),
@@ -99,6 +113,8 @@ fn in_kernel_nftables_rules_are_assessed() {
         assert_tcp(&nft("input priority 0", rules), expected);
     }
     assert_tcp(&nft("forward priority 0", "policy drop; jump marks"), "passes");
+    assert_tcp(&nft("output priority mangle", "ct state new ct mark set meta mark & 0xff0000"), "passes");
+    assert_tcp(&nft("postrouting priority mangle", "meta mark 7 ct mark set meta mark"), "passes");
     // Conntrack has not run yet.
     assert_tcp(&nft("output priority raw", "policy drop; ct state established accept"), "may drop");
     assert_tcp(
@@ -126,6 +142,12 @@ fn in_kernel_iptables_rules_are_assessed() {
         (&["-t nat -A POSTROUTING -j MASQUERADE", "-t nat -A OUTPUT -j DNAT --to 192.0.2.1"], "passes"),
         (&["-A OUTPUT -m string --algo bm --string x -j DROP"], "uses -m string"),
         (&["-t mangle -A OUTPUT -j MARK --set-mark 1"], "uses -j MARK"),
+        (&["-t mangle -A PREROUTING -j CONNMARK --restore-mark"], "passes"),
+        (&["-t mangle -A OUTPUT -j CONNMARK --save-mark --nfmask 0xff0000 --ctmask 0xff0000"], "passes"),
+        (&["-t mangle -A PREROUTING -j CONNMARK --save-mark"], "uses the mark of arriving packets"),
+        (&["-t mangle -A OUTPUT -j CONNMARK --set-mark 1"], "uses -j CONNMARK"),
+        (&["-t mangle -A OUTPUT -j CONNMARK --set-mark 0x0201"], "uses -j CONNMARK"),
+        (&["-t mangle -A OUTPUT -j CONNMARK --save-mark --left-shift-mark 1"], "uses -j CONNMARK"),
         (&["-t mangle -A OUTPUT -j DSCP --set-dscp 1"], "uses -j DSCP"),
     ] {
         assert_tcp(&rules.iter().map(|rule| format!("iptables-nft {rule}\n")).collect::<String>(), expected);
@@ -187,5 +209,55 @@ fn in_kernel_docker_user_is_bypassed_until_input_jumps_to_its_copy() {
         let protocols = [Protocol::Tcp, Protocol::Udp];
         assert_eq!(protocols.map(|protocol| found.are_bypassed(protocol, false)), expected, "{rules:?}");
         assert_eq!(protocols.map(|protocol| found.are_bypassed(protocol, true)), [false; 2], "{rules:?}");
+    }
+}
+
+/// Adds a rule to the chain `inet t c` through netlink. Each expression has a name and encoded attributes.
+fn add_rule(expressions: &[(&str, Vec<Vec<u8>>)]) {
+    const NEW_RULE: u16 = 10 << 8 | 6;
+    const CREATE_AND_ACKNOWLEDGE: u16 = (libc::NLM_F_CREATE | libc::NLM_F_ACK) as u16;
+
+    let mut list = Vec::new();
+    for (name, attributes) in expressions {
+        let element = [encode(1, format!("{name}\0").as_bytes()), encode(2, &attributes.concat())];
+        list.extend(encode(1, &element.concat()));
+    }
+    let rule = [vec![ruleset::INET, 0, 0, 0], encode(1, b"t\0"), encode(2, b"c\0"), encode(4, &list)];
+    let rule = message([NEW_RULE, REQUEST | CREATE_AND_ACKNOWLEDGE], &rule.concat());
+    let [begin, end] = [16, 17].map(|kind| message([kind, REQUEST], &[0, 0, 0, 10]));
+
+    let socket = open_netlink(SockProtocol::NetlinkNetFilter).unwrap();
+    send(socket.as_raw_fd(), &[begin, rule, end].concat(), MsgFlags::empty()).unwrap();
+    let mut reply = [0; 20];
+    recv(socket.as_raw_fd(), &mut reply, MsgFlags::empty()).unwrap();
+    assert_eq!(reply[16..], [0; 4], "the kernel's error code");
+}
+
+/// Tailscale's nftables mode compares the connection mark, and then stores the same register. `nft` would load the mark again.
+#[test]
+fn in_kernel_a_mark_stays_in_its_register_until_that_is_overwritten() {
+    let number = |kind, value: u32| encode(kind, &value.to_be_bytes());
+    let constant = |kind, value: u32| encode(kind, &encode(1, &value.to_ne_bytes()));
+    let load = ("ct", vec![number(1, 1), number(2, 3)]);
+    let mask =
+        ("bitwise", vec![number(1, 1), number(2, 1), number(3, 4), constant(4, 0xff_0000), constant(5, 0)]);
+    let is_not_zero = ("cmp", vec![number(1, 1), number(2, 1), constant(3, 0)]);
+    let overwrite = ("immediate", vec![number(1, 1), constant(2, 7)]);
+    let store = ("meta", vec![number(2, 3), number(3, 1)]);
+
+    for (between, expected) in [
+        (vec![], "passes"),
+        (vec![is_not_zero.clone()], "passes"),
+        (vec![is_not_zero, overwrite], "uses meta set"),
+    ] {
+        let rule = [vec![load.clone(), mask.clone()], between, vec![store.clone()]].concat();
+        let policy = read_after(&nft("prerouting priority mangle", "counter"), || {
+            add_rule(&rule);
+            read_policy()
+        });
+
+        for assessment in policy.tcp.iter().chain(&policy.udp) {
+            assert!(summary(assessment).ends_with(expected), "{assessment:?}");
+        }
     }
 }

@@ -23,6 +23,7 @@ use crate::gateway::site::{Site, exchange, patient, reset};
 mod firewalls;
 mod packages;
 mod routes;
+mod tailscale;
 
 /// Time to wait for a packet that must not arrive. Packets that must arrive get a much longer timeout.
 const SILENCE: Duration = Duration::from_millis(400);

@@ -26,12 +26,33 @@ pub(super) fn of_match(name: &str, revision: Option<u32>, info: &[u8]) -> Vec<St
 }
 
 /// Decodes an iptables target. Returns `None` if the target has no effect on the packet.
-pub(super) fn of_target(name: &str) -> Option<Step> {
+pub(super) fn of_target(name: &str, revision: Option<u32>, info: &[u8]) -> Option<Step> {
     match name {
         "LOG" | "NFLOG" => None,
+        "CONNMARK" => Some(mark_copy(revision, info).unwrap_or(Step::Unsupported("-j CONNMARK".into()))),
         "REJECT" => Some(Step::Verdict(Verdict::Drop)),
         "DNAT" | "SNAT" | "MASQUERADE" | "REDIRECT" | "NETMAP" => Some(Step::Verdict(Verdict::Accept)),
         _ => Some(Step::Unsupported(format!("-j {name}"))),
+    }
+}
+
+/// Decodes `struct xt_connmark_tginfo1` or `xt_connmark_tginfo2`. Returns `None` unless the target only [copies a mark](super::marks).
+fn mark_copy(revision: Option<u32>, info: &[u8]) -> Option<Step> {
+    const SAVE: u8 = 1;
+    const RESTORE: u8 = 2;
+    /// Size of the value and the two masks, with which both revisions start.
+    const MASKS_BYTES: usize = 12;
+
+    let mode = match (revision, info.get(MASKS_BYTES..)) {
+        (Some(1), Some(&[mode, ..])) => mode,
+        // The second byte is the number of bits by which the mark is shifted.
+        (Some(2), Some(&[_, 0, mode, ..])) => mode,
+        _ => return None,
+    };
+    match mode {
+        SAVE => Some(Step::SaveMark),
+        RESTORE => Some(Step::Conntrack),
+        _ => None,
     }
 }
 
