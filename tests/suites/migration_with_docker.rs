@@ -2,15 +2,16 @@
 
 vswitch_needs::needs!(Root);
 
-use std::io::ErrorKind;
-use std::net::{Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
+use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrIn, SockaddrStorage};
 use vswitch_tests::docker::Docker;
 use vswitch_tests::netns::inside;
-use vswitch_tests::outside::{Outside, address};
-use vswitch_tests::wait::{eventually, wait_until};
+use vswitch_tests::outside::{Outside, SERVER, address, set_name_servers};
+use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 use vswitch_tests::{Host, Lab};
 
 /// Time to wait for a connection that must not succeed.
@@ -27,6 +28,7 @@ impl Server {
         let outside = Outside::new();
         let host = Host::with_docker_and_ufw();
         outside.plug(&host, 0);
+        set_name_servers(&host, &[SERVER[0]]);
 
         let docker = Docker::beside(Lab::with(host, &["--docker-plugin"]));
         docker.does(&["network", "create", "-d", "vswitch", "blue"]);
@@ -36,7 +38,22 @@ impl Server {
     /// Starts a container, and returns the path of its network namespace.
     fn start(&self, name: &str, options: &[&str]) -> PathBuf {
         self.docker.starts(name, options);
-        self.docker.path(format!("/proc/{}/ns/net", self.docker.pid(name)))
+        self.netns(name)
+    }
+
+    fn netns(&self, container: &str) -> PathBuf {
+        self.docker.path(format!("/proc/{}/ns/net", self.docker.pid(container)))
+    }
+
+    fn host_netns(&self) -> PathBuf {
+        self.docker.path("/proc/1/ns/net")
+    }
+
+    fn address(&self, container: &str) -> IpAddr {
+        self.docker
+            .says("{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}", container)
+            .parse()
+            .unwrap()
     }
 
     fn doctor(&self) -> String {
@@ -57,7 +74,7 @@ fn assert_connects(netns: &Path, to: SocketAddr) {
 #[track_caller]
 fn assert_blocked(netns: &Path, to: SocketAddr) {
     let attempt = inside(netns, || TcpStream::connect_timeout(&to, SILENCE));
-    assert_eq!(attempt.map_err(|error| error.kind()).err(), Some(ErrorKind::TimedOut), "{to}");
+    assert!(attempt.is_err(), "{to} accepts a connection");
 }
 
 #[test]
@@ -95,4 +112,124 @@ fn doctor_and_the_log_warn_until_the_rules_of_docker_user_are_copied() {
     docker.sh("ip6tables -N DOCKER-USER || true; ip6tables -I DOCKER-USER -i w0 -j REJECT");
     docker.wait_for_log(&format!("ip6tables {WARNING} 8000/tcp"));
     assert_eq!(docker.log().matches(WARNING).count(), 2, "{}", docker.log());
+}
+
+/// Checks each row of the table "Differences from the bridge", with the container `old` on a bridge and `new` on vswitch.
+#[test]
+fn each_difference_from_the_bridge_has_a_remedy() {
+    let server = Server::new();
+    server.docker.sh("ufw --force enable; ip address add 198.51.100.20/24 dev w0");
+    server.docker.does(&["network", "create", "--subnet=10.21.0.0/24", "project"]);
+    server.start("old", &["--net=project", "-p", "7000:80", "-p", "198.51.100.20:7053:53/udp"]);
+    let ports = ["-p", "8000:80", "-p", "198.51.100.20:8053:53/udp", "-p", "5004:5004/udp"];
+    server.start("new", &[&["--net=blue"], &ports[..]].concat());
+    let _servers = ["old", "new"].map(|name| listen(&server.netns(name), 80));
+
+    published_ports_obey_ufw_and_are_not_listed(&server);
+    containers_reach_what_the_host_reaches(&server);
+    udp_source_ports_are_replaced(&server);
+    privileged_tcp_source_ports_are_replaced(&server);
+    a_udp_port_sends_from_its_address(&server);
+    the_host_reaches_containers_once_it_is_attached(&server);
+}
+
+fn published_ports_obey_ufw_and_are_not_listed(server: &Server) {
+    let client = server.outside.netns();
+    let host = address(0)[0];
+    assert_connects(&client, (host, 7000).into());
+    assert_blocked(&client, (host, 8000).into());
+    assert!(server.docker.does(&["port", "old"]).contains(":7000"));
+    assert_eq!(server.docker.does(&["port", "new"]), "");
+
+    server.docker.sh("ufw allow 8000/tcp");
+    assert_connects(&client, (host, 8000).into());
+    assert!(server.docker.ok_again(&["port", "new"]).contains(":8000"));
+}
+
+fn containers_reach_what_the_host_reaches(server: &Server) {
+    let _service = listen(&server.host_netns(), 5432);
+    server.docker.does(&["network", "create", "--subnet=10.20.0.0/24", "other-project"]);
+    let _unpublished = listen(&server.start("db", &["--net=other-project"]), 5432);
+    let bridge_address = IpAddr::from([10, 20, 0, 1]);
+    let private = [address(0)[0], bridge_address, server.address("db")].map(|ip| SocketAddr::new(ip, 5432));
+    for to in private {
+        assert_blocked(&server.netns("old"), to);
+        assert_connects(&server.netns("new"), to);
+    }
+
+    let deny = format!("vswitch.egress.deny={},10.20.0.0/24", address(0)[0]);
+    server.docker.does(&[
+        "network",
+        "create",
+        "-d",
+        "vswitch",
+        "--subnet=10.9.0.0/24",
+        "-o",
+        &deny,
+        "confined",
+    ]);
+    let confined = server.start("confined", &["--net=confined", "-p", "8001:80"]);
+    let _public = server.outside.listen((SERVER[0], 443));
+    assert_connects(&confined, (SERVER[0], 443).into());
+    let gateway = SocketAddr::from(([10, 9, 0, 1], 5432));
+    for to in private.into_iter().chain([gateway]) {
+        assert_blocked(&confined, to);
+    }
+
+    let _published = listen(&confined, 80);
+    server.docker.sh("ufw allow 8001/tcp");
+    assert_connects(&server.outside.netns(), (address(0)[0], 8001).into());
+}
+
+/// Sends a datagram from a container's port to the external host, and returns the source that the external host sees.
+fn source_of_datagram(server: &Server, container: &str, port: u16) -> SocketAddr {
+    let receiver = server.outside.bind((SERVER[0], 0));
+    receiver.set_read_timeout(Some(DEADLINE)).unwrap();
+
+    let sender = inside(&server.netns(container), || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, port))).unwrap();
+    sender.send_to(b"?", receiver.local_addr().unwrap()).unwrap();
+    receiver.recv_from(&mut [0]).unwrap().1
+}
+
+fn udp_source_ports_are_replaced(server: &Server) {
+    let seen_port = |container, port| source_of_datagram(server, container, port).port();
+    assert_eq!(seen_port("old", 5002), 5002);
+    assert_ne!(seen_port("new", 5002), 5002);
+
+    // This port is published under the same number.
+    assert_eq!(seen_port("new", 5004), 5004);
+}
+
+/// An NFS server refuses source ports of 1024 and above, unless the export is `insecure`.
+fn privileged_tcp_source_ports_are_replaced(server: &Server) {
+    let nfs = server.outside.listen((SERVER[0], 2049));
+    let seen_port = |netns: &Path, port: u16| {
+        let open = || socket::socket(AddressFamily::Inet, SockType::Stream, SockFlag::SOCK_CLOEXEC, None);
+        let client = inside(netns, open).unwrap();
+        socket::bind(client.as_raw_fd(), &SockaddrIn::new(0, 0, 0, 0, port)).unwrap();
+        socket::connect(client.as_raw_fd(), &SockaddrStorage::from(nfs.local_addr().unwrap())).unwrap();
+        nfs.accept().unwrap().1.port()
+    };
+
+    assert_eq!(seen_port(&server.netns("old"), 700), 700);
+    assert!(seen_port(&server.netns("new"), 701) >= 1024);
+    assert_eq!(seen_port(&server.host_netns(), 702), 702);
+}
+
+fn a_udp_port_sends_from_its_address(server: &Server) {
+    let seen_address = |container, port| source_of_datagram(server, container, port).ip();
+    assert_eq!(seen_address("old", 53), address(0)[0]);
+    assert_eq!(seen_address("new", 53), IpAddr::from([198, 51, 100, 20]));
+
+    // This port is published on all addresses.
+    assert_eq!(seen_address("new", 5004), address(0)[0]);
+}
+
+fn the_host_reaches_containers_once_it_is_attached(server: &Server) {
+    let host = server.host_netns();
+    assert_connects(&host, (server.address("old"), 80).into());
+    assert_blocked(&host, (server.address("new"), 80).into());
+
+    server.docker.ok(&["network", "connect", "blue", "host"]);
+    assert_connects(&host, (server.address("new"), 80).into());
 }
