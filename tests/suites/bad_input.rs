@@ -92,6 +92,11 @@ const WRONG: &[(&[&str], i32, &[&str])] = &[
     (&["run", "-d", "--name=a/b"], USAGE, &["a/b"]),
     (&["network", "connect", "--alias=no/good", "bridge", "a"], USAGE, &["no/good"]),
     (&["network", "create", "-d", "nosuch", "new"], USAGE, &["nosuch"]),
+    (
+        &["network", "create", "-o", "encrypted", "new"],
+        USAGE,
+        &["driver bridge does not support", "it needs -d overlay"],
+    ),
     (&["network", "create", "--label", "=x", "new"], USAGE, &["label"]),
     // Subnets that are invalid or overlap.
     (&["network", "create", "--subnet=10.0.0.0/33", "new"], USAGE, &["10.0.0.0/33"]),

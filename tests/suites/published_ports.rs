@@ -200,6 +200,17 @@ fn ports_are_added_and_removed_while_a_container_runs() {
         lab.fails(&["port", "add", "web", "8080:82"], 2)
             .contains("port 8080 is mapped to two container ports")
     );
+    let on_loopback = "is already published on 127.0.0.1";
+    assert!(lab.fails(&["port", "add", "web", "5353:53/udp"], 2).contains(on_loopback));
+    assert!(lab.fails(&["port", "add", "web", "127.0.0.1:8082:82", "8082:82"], 2).contains(on_loopback));
+    assert!(
+        lab.fails(&["port", "add", "web", "127.0.0.1:8080:80"], 2).contains("already published on 0.0.0.0")
+    );
+    let too_many = lab.fails(&["port", "add", "web", "20000-21999:20000-21999"], 2);
+    assert!(
+        too_many.contains("more than 2048 published ports") && too_many.contains("IPv4 and IPv6"),
+        "{too_many}"
+    );
     assert_eq!(
         (ports(&lab, "web").as_str(), listening(&lab, "8082").len()),
         (all, 0),

@@ -50,7 +50,7 @@ pub enum Rejected {
     OneInstance { driver: Driver, existing: Name },
     #[error("driver {} does not support subnets, options, --internal or --ipv6: omit them", driver_name(*.0))]
     DriverTakesNothing(Driver),
-    #[error("unknown driver option {option:?}: {}", other_options(.option, *.driver))]
+    #[error("{}", unsupported_option(.option, *.driver))]
     UnknownOption { option: String, driver: Driver },
     #[error(
         "invalid {MTU_OPTION} {0:?}: give a number of bytes from {MTU_MIN} to 65535, at least {IPV6_MTU_MIN} with --ipv6"
@@ -330,7 +330,10 @@ pub enum Rejected {
         "port {port} is published by container {holder}: choose another port, or stop or remove that container"
     )]
     PortPublished { port: u16, holder: Holder },
-    #[error("container {0} would have more than {PUBLISHED_MAX} published ports: publish fewer")]
+    #[error(
+        "container {0} would have more than {PUBLISHED_MAX} published ports (a port on all addresses counts twice, for IPv4 and \
+         IPv6): publish fewer"
+    )]
     TooManyPorts(Name),
     #[error("invalid {option} {value:?}: {}", option_advice(.option, .mistake))]
     InvalidOption { option: String, value: String, mistake: Mistake },
@@ -501,27 +504,27 @@ pub(super) fn driver_name(driver: Driver) -> &'static str {
     }
 }
 
-/// Returns advice for an option that a driver does not accept.
-fn other_options(name: &str, driver: Driver) -> String {
+/// Returns the message for an option that a driver does not accept.
+fn unsupported_option(name: &str, driver: Driver) -> String {
     let accepted = NetworkOption::listed().filter(|option| option.supports(driver));
     let names: Vec<&str> = accepted.map(|option| option.name).collect();
-    if NetworkOption::named(name).is_none()
-        && let Some(meant) = vswitch_proto::text::nearest(name, names.iter().copied())
-    {
-        return format!("did you mean {meant}?");
-    }
+    let valid = format!("valid options are {}", names.join(", "));
 
-    let names = names.join(", ");
-    let hint = match NetworkOption::named(name) {
-        Some(option) if option.only == Some(Driver::Overlay) && driver != Driver::Overlay => {
-            "it needs -d overlay; "
-        }
-        Some(option) if option.with_parent == WithParent::Only && name != PARENT_OPTION => {
-            "it needs -o parent=INTERFACE; "
-        }
-        _ => "",
+    let Some(option) = NetworkOption::named(name) else {
+        return match vswitch_proto::text::nearest(name, names.iter().copied()) {
+            Some(meant) => format!("unknown driver option {name:?}: did you mean {meant}?"),
+            None => format!("unknown driver option {name:?}: {valid}; use --label for custom metadata"),
+        };
     };
-    format!("{hint}valid options are {names}; use --label for custom metadata")
+
+    let advice = if option.only == Some(Driver::Overlay) && driver != Driver::Overlay {
+        "it needs -d overlay"
+    } else if option.with_parent == WithParent::Only && name != PARENT_OPTION {
+        "it needs -o parent=INTERFACE"
+    } else {
+        &valid
+    };
+    format!("driver {} does not support the option {name:?}: {advice}", driver_name(driver))
 }
 
 fn option_advice(name: &str, mistake: &Mistake) -> String {

@@ -56,6 +56,11 @@ enum BindError {
     InUse { port: u16, process: Option<String> },
     #[error("host port {0} is mapped to two container ports: choose a different host port for one of them")]
     Twice(u16),
+    #[error(
+        "host port {port} is already published on {address} for this container: remove that mapping first, or choose a \
+         different host port"
+    )]
+    AlreadyPublished { port: u16, address: IpAddr },
     #[error("every port in the range {0} is in use: choose a different range")]
     RangeInUse(PortRange),
     #[error("this host has no free port left: publish fewer ports")]
@@ -98,7 +103,9 @@ impl BindError {
             | BindError::InUse { .. }
             | BindError::RangeInUse(_)
             | BindError::NoneFree => ErrorKind::Conflict,
-            BindError::NoAddress(_) | BindError::Twice(_) => ErrorKind::Invalid,
+            BindError::NoAddress(_) | BindError::Twice(_) | BindError::AlreadyPublished { .. } => {
+                ErrorKind::Invalid
+            }
             BindError::Denied(_) | BindError::Failed { .. } => ErrorKind::Failed,
         }
     }
@@ -118,9 +125,13 @@ struct Claim<'a> {
 }
 
 impl Claim<'_> {
+    /// Returns the ports that the container already publishes.
+    fn published(&self) -> &[PublishedPort] {
+        self.state.container(&self.container).map_or(&[], |container| &container.ports)
+    }
+
     fn has(&self, wanted: &PublishedPort) -> bool {
-        let container = self.state.container(&self.container);
-        container.is_some_and(|container| container.ports.iter().any(|port| port.overlaps(wanted)))
+        self.published().iter().any(|port| port.overlaps(wanted))
     }
 
     /// Checks that no other container has published or reserved a conflicting port.
@@ -155,26 +166,21 @@ pub async fn reserve(
             for request in &requests {
                 check_nodes(seen.view(), request)?;
                 if let Some(range) = request.host_ports.filter(|_| !seen.view().is_among(&request.nodes)) {
+                    if let Some(conflict) = own_conflict(claim.published(), request, range.first) {
+                        return Err(error(conflict.kind(), conflict.to_string()));
+                    }
                     for port in WILDCARDS.map(|ip| request.published_at(ip, range.first)) {
-                        let is_free = if claim.has(&port) {
-                            Err(BindError::Twice(range.first))
-                        } else {
-                            claim.check_others(&port)
-                        };
-                        is_free.map_err(|e| error(e.kind(), e.to_string()))?;
+                        claim.check_others(&port).map_err(|e| error(e.kind(), e.to_string()))?;
                         elsewhere.push(port);
                     }
                     continue;
                 }
-                let is_own = |port: u16| {
-                    let known = state.container(&container).map_or(&[][..], |container| &container.ports);
-                    let mut own = sockets.iter().map(|bound| &bound.port).chain(known);
-                    own.any(|own| (own.protocol, own.host_port) == (request.protocol, port))
-                };
+                let own = sockets.iter().map(|bound| &bound.port).chain(claim.published());
                 let host_ip = request.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 let found = find(request, &claim).map_err(|error| match error {
-                    BindError::InUse { port, .. } if is_own(port) => BindError::Twice(port),
-                    error => error.named(request.protocol, host_ip),
+                    BindError::InUse { port, .. } => own_conflict(own, request, port)
+                        .unwrap_or_else(|| error.named(request.protocol, host_ip)),
+                    error => error,
                 });
                 sockets.extend(found.map_err(|e| error(e.kind(), e.to_string()))?);
                 if sockets.len() > PUBLISHED_MAX {
@@ -188,6 +194,24 @@ pub async fn reserve(
             Ok(daemon.published.reserve(container, name, sockets, elsewhere))
         })
         .await
+}
+
+/// Returns the error for a request whose host port conflicts with one of the container's `own` ports, if it does.
+fn own_conflict<'a>(
+    own: impl IntoIterator<Item = &'a PublishedPort>,
+    request: &PortRequest,
+    host_port: u16,
+) -> Option<BindError> {
+    let addresses = request.host_ip.as_ref().map_or(&WILDCARDS[..], std::slice::from_ref);
+    let wanted: Vec<PublishedPort> =
+        addresses.iter().map(|&ip| request.published_at(ip, host_port)).collect();
+    let conflict = own.into_iter().find(|own| wanted.iter().any(|port| own.overlaps(port)))?;
+
+    if conflict.container_port == request.container_port {
+        Some(BindError::AlreadyPublished { port: host_port, address: conflict.host_ip })
+    } else {
+        Some(BindError::Twice(host_port))
+    }
 }
 
 /// Checks that the cluster can limit a port to the nodes that a request names. One existing node is enough, so that a container can
