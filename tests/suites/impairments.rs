@@ -304,6 +304,8 @@ fn errors_name_what_is_wrong() {
         assert_says(&lab.fails(&[&["impair", "set", "c:eth0"], options].concat(), code), parts);
     };
     set(&[], 2, &["no impairment specified"]);
+    set(&["--queue", "10"], 2, &["a queue needs a bottleneck", "give a rate"]);
+    set(&["--codel"], 2, &["CoDel needs a bottleneck", "give a rate"]);
     set(&["--delay=70s"], 2, &["invalid delay 70s", "the maximum is 60s"]);
     set(&["--delay=50"], 2, &["'50'", "--delay", "such as 50ms"]);
     set(&["--delay=5ms", "--jitter=6ms"], 2, &["invalid jitter 6ms", "the maximum is 5ms"]);

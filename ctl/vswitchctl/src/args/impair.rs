@@ -5,7 +5,9 @@ use std::path::PathBuf;
 use std::time::Duration;
 
 use clap::{Args, Subcommand};
-use vswitch_proto::command::{Destination, Impairment, QueueSize, Rate, milliframes, share_ppm, time_us};
+use vswitch_proto::command::{
+    Destination, Impairment, ImpairmentError, QueueSize, Rate, milliframes, share_ppm, time_us,
+};
 
 use crate::listing::ListFormat;
 
@@ -138,8 +140,8 @@ pub struct ImpairArgs {
 }
 
 impl ImpairArgs {
-    /// Returns the settings without their files, or `None` if no flag names an impairment.
-    pub fn impairment(&self) -> Option<Impairment> {
+    /// Returns the settings without their files. Fails if no flag names an impairment.
+    pub fn impairment(&self) -> Result<Impairment, ImpairmentError> {
         let is_given = self.delay.or(self.jitter).is_some()
             || self.loss.or(self.corruption).or(self.duplicate).or(self.reorder).is_some()
             || self.rate.is_some()
@@ -164,7 +166,16 @@ impl ImpairArgs {
         if self.codel || self.codel_target.or(self.codel_interval).is_some() {
             impairment.use_codel(self.codel_target, self.codel_interval);
         }
-        is_given.then_some(impairment)
+
+        if is_given {
+            Ok(impairment)
+        } else if self.queue.is_some() {
+            Err(ImpairmentError::QueueWithoutRate)
+        } else if impairment.codel_target_us > 0 {
+            Err(ImpairmentError::CodelWithoutRate)
+        } else {
+            Err(ImpairmentError::Nothing)
+        }
     }
 }
 

@@ -9,7 +9,7 @@ use vswitch_deploy::{
 };
 use vswitch_proto::api::{ContainerSummary, Impaired};
 use vswitch_proto::command::{
-    Destination, Direction, Impairment, ImpairmentError, ImpairmentRule, independent_seed, list_destinations,
+    Destination, Direction, Impairment, ImpairmentRule, independent_seed, list_destinations,
 };
 
 use super::each;
@@ -54,7 +54,7 @@ pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Fail
 }
 
 async fn set(client: &Client, args: ImpairArgs) -> Result<u8, Failure> {
-    let mut impairment = args.impairment().ok_or_else(|| Failure::usage(ImpairmentError::Nothing))?;
+    let mut impairment = args.impairment().map_err(Failure::usage)?;
     let mut files = ImpairmentFiles::default();
     files.add(&mut impairment, args.schedule, args.trace)?;
     for bytes in files.contents.into_values() {
