@@ -43,6 +43,10 @@ fn the_host_reaches_a_network_until_it_is_disconnected() {
     for line in ["  resolvectl dns vsw-blue 10.7.0.1\n", "  resolvectl domain vsw-blue '~blue'\n"] {
         assert!(connected.stdout.contains(line), "{connected:?}");
     }
+    assert!(
+        connected.stdout.contains("If .blue is also a public domain, these commands hide it"),
+        "{connected:?}"
+    );
     assert!(connected.stderr.contains("every service that listens on all addresses"), "{connected:?}");
     assert_eq!(fetch(&lab, "10.7.0.2"), "web\n");
     lab.assert_reaches("web", "10.7.0.3");

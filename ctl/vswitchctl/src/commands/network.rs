@@ -199,7 +199,8 @@ async fn print_host(client: &Client, network: &str) -> Result<(), Failure> {
     if let Some(server) = interface.name_server {
         text += &format!(
             "To resolve names such as web.{domain} on the host with systemd-resolved, run:\n  \
-             resolvectl dns {name} {server}\n  resolvectl domain {name} '~{domain}'\n"
+             resolvectl dns {name} {server}\n  resolvectl domain {name} '~{domain}'\n\
+             If .{domain} is also a public domain, these commands hide it from the host.\n"
         );
     }
     print(text)
