@@ -6,7 +6,7 @@ use std::path::{Path, PathBuf};
 
 use nix::unistd::{Gid, Group};
 use serde::de::DeserializeOwned;
-use vswitch_client::{Capture, Connection, Error, Events, Logs, Stream};
+use vswitch_client::{Capture, Connection, Error, Events, Logs, LostSocket, SYSTEM_SOCKET, Stream};
 use vswitch_proto::api::Exec;
 
 pub use vswitch_client::{ANSWER_TIMEOUT, Call};
@@ -99,6 +99,9 @@ impl Client {
                     }
                     _ => (cause.to_string(), "specify the socket of vswitchd with -H".into()),
                 };
+                let remedy = self
+                    .lost_socket()
+                    .map_or(remedy, |lost| format!("{lost}, or specify its socket with -H"));
                 (UNREACHABLE, format!("cannot reach the daemon at unix://{path}: {cause}; {remedy}"))
             }
             Error::Closed => {
@@ -118,6 +121,13 @@ impl Client {
             ),
         };
         Failure::new(code, message)
+    }
+
+    /// Returns the user's daemon if it has lost its socket, unless the user chose an unrelated socket. A client whose user has no
+    /// socket falls back to the system's.
+    fn lost_socket(&self) -> Option<LostSocket> {
+        LostSocket::find()
+            .filter(|lost| self.socket() == lost.socket || self.socket() == Path::new(SYSTEM_SOCKET))
     }
 }
 

@@ -25,6 +25,7 @@ mod capture;
 mod client;
 mod error;
 mod events;
+mod lost_socket;
 mod socket;
 mod stream;
 
@@ -33,6 +34,7 @@ pub use capture::Capture;
 pub use client::{Client, Connection};
 pub use error::Error;
 pub use events::Events;
+pub use lost_socket::LostSocket;
 pub use socket::{SYSTEM_SOCKET, own_socket, socket};
 pub use stream::{FrameReader, FrameWriter, Logs, Stream};
 

@@ -14,7 +14,7 @@ use std::time::Duration;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
 use sha2::{Digest, Sha256};
-use vswitch_client::{Call, Error, blocking};
+use vswitch_client::{Call, Error, LostSocket, blocking};
 use vswitch_proto::api::{
     self, Adopt, Connect, Container, ContainerSummary, Created, Disconnect, EndpointConfig, ErrorKind, Info,
     Interface, Interfaces, Network, NetworkCreate, PortChange, RunNetwork,
@@ -376,7 +376,13 @@ pub fn optional<T>(done: Result<T, Error>) -> Result<Option<T>, Error> {
 
 /// Formats the error of a daemon request, with a remedy if the daemon is not running.
 pub fn told(error: Error) -> String {
-    format!("{error}{}", if matches!(error, Error::Connect(_)) { "; start vswitchd" } else { "" })
+    if !matches!(error, Error::Connect(_)) {
+        return error.to_string();
+    }
+    match LostSocket::find() {
+        Some(lost) => format!("{error}; {lost}"),
+        None => format!("{error}; start vswitchd"),
+    }
 }
 
 /// Writes a plugin's result or error to standard output, and returns the exit code.

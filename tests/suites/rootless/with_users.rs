@@ -7,7 +7,7 @@ use vswitch_tests::Host;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::process::Process;
 use vswitch_tests::rootless::User;
-use vswitch_tests::wait::eventually;
+use vswitch_tests::wait::{eventually, wait_until};
 
 mod docker;
 mod dpdk;
@@ -78,6 +78,26 @@ fn a_user_has_containers_with_names_and_ports() {
     user.ok(&["rm", "-f", "web", "client"]);
     daemon.signal("TERM");
     assert_eq!(daemon.wait(), 0, "{}", daemon.output());
+}
+
+#[test]
+fn a_daemon_that_lost_its_socket_at_logout_is_named() {
+    let host = Host::new();
+    let user = User::new(&host);
+    let pid = user.does(&["/mnt/vswitchd", "--detach"]);
+    let kill = format!("kill {}", pid.trim());
+    user.ok(&["run", "-d", "--name=idle", "sleep", "100000"]);
+
+    host.sh("rm -r /run/user/1717/*");
+    assert_says(&user.ctl(&["ps"]).stderr, &["is running", "restart it", &format!("`{kill}`")]);
+    assert_says(&user.ctl(&["-H", "unix:///run/other.sock", "ps"]).stderr, &["start vswitchd, or"]);
+
+    // The lock file still has the process ID after the daemon has ended.
+    user.does(&["sh", "-c", &kill]);
+    wait_until("the daemon has ended", || user.ctl(&["ps"]), |ps| ps.stderr.contains("start vswitchd, or"));
+    user.does(&["/mnt/vswitchd", "--detach"]);
+    user.ok(&["exec", "idle", "true"]);
+    user.ok(&["rm", "-f", "idle"]);
 }
 
 #[test]
