@@ -610,6 +610,39 @@ mod with_reference_plugins {
         assert!(missing.contains("nobody") && missing.contains("CNI_PATH"), "{missing}");
     }
 
+    /// Runs ADD in vswitch and then in `tuning`, and returns the pod with the result of that chain.
+    fn add_with_tuned_mac(lab: &Lab, pod: &Pod, mac: &str) -> Pod {
+        let pod = pod.with("cniVersion", json!("1.0.0"));
+        let added = pod.does(lab, "ADD");
+        let config = json!({ "cniVersion": "1.0.0", "name": "pods", "type": "tuning", "mac": mac, "prevResult": added });
+        let tuned = Pod { plugin: "tuning".into(), config, ..pod.clone() }.does(lab, "ADD");
+        pod.with("prevResult", tuned)
+    }
+
+    #[test]
+    fn check_expects_the_mac_address_that_tuning_set() {
+        let lab = Lab::new();
+        let mac = "02:00:00:00:00:77";
+        let pod = add_with_tuned_mac(&lab, &Pod::new(&lab, "pod"), mac);
+        pod.does(&lab, "CHECK");
+        pod.run(&lab, "busybox ping -c 1 -W 30 10.5.0.1");
+
+        // CHECK still finds other damage, and any other MAC address, even the one that vswitch assigned.
+        pod.run(&lab, "ip route del default");
+        assert_says(&pod.fails(&lab, "CHECK", 100), &["no default route"]);
+        for other in ["02:00:00:00:00:78", "02:42:0a:05:00:02"] {
+            pod.run(&lab, &format!("ip link set eth0 address {other}"));
+            assert_says(&pod.fails(&lab, "CHECK", 100), &[&format!("{other} instead of {mac}")]);
+        }
+
+        // Strict port security drops all frames from the new address.
+        let strict =
+            Pod::new(&lab, "strict").with("name", json!("strict")).with("subnet", json!("10.6.0.0/24"));
+        let strict = strict.with("options", json!({ "vswitch.port-security": "strict" }));
+        let message = add_with_tuned_mac(&lab, &strict, mac).fails(&lab, "CHECK", 100);
+        assert_says(&message, &[&format!("{mac} instead of 02:42:0a:06:00:02")]);
+    }
+
     /// Returns the interfaces through which a pod reaches external IPv4 and IPv6 addresses.
     fn outgoing_interfaces(lab: &Lab, pod: &Pod) -> [String; 2] {
         ["192.0.2.1", "2001:db8::1"].map(|address| {

@@ -20,7 +20,7 @@ use vswitch_proto::api::{
     Interface, Interfaces, Network, NetworkCreate, PortChange, RunNetwork,
 };
 use vswitch_proto::command::{HOST_NAMESPACE, PortRequest, Runtime};
-use vswitch_proto::id::{ContainerId, InterfaceName, Name};
+use vswitch_proto::id::{ContainerId, InterfaceName, MacAddr, Name};
 
 /// Maximum number of polls for a network or container that another node or plugin call has just created.
 const ARRIVAL_LOOKS: u32 = 40;
@@ -142,6 +142,17 @@ impl Switch {
     pub fn interfaces(&self, container: &ContainerId, check: bool) -> Result<Interfaces, Error> {
         let call = Call::get(&["containers", &container.to_string(), "interfaces"]);
         self.client.fetch(call.query("check", if check { "true" } else { "false" }))
+    }
+
+    /// Fetches and checks a container's interfaces, of which the interface `name` should have the address `mac`.
+    pub fn interfaces_with_mac(
+        &self,
+        container: &ContainerId,
+        name: &str,
+        mac: MacAddr,
+    ) -> Result<Interfaces, Error> {
+        let call = Call::get(&["containers", &container.to_string(), "interfaces"]).query("check", "true");
+        self.client.fetch(call.query("interface", name).query("mac", &mac.to_string()))
     }
 
     /// Fetches a network by name or ID. Unlike the daemon, it does not take a name such as `db` for the start of another network's ID.

@@ -11,6 +11,7 @@ use ipnet::IpNet;
 use serde::Deserialize;
 use serde::de::DeserializeOwned;
 use serde_json::{Map, Value};
+use vswitch_proto::id::MacAddr;
 
 use super::call::Call;
 use super::failure::Failure;
@@ -119,13 +120,14 @@ fn find(plugin: &str) -> Result<PathBuf, Failure> {
     })
 }
 
-/// Whether a CNI result, of any version, has an interface with the given name and MAC address.
-pub(super) fn has_interface(result: &Map<String, Value>, name: &str, mac: &str) -> bool {
-    let interfaces = result.get("interfaces").and_then(Value::as_array);
-    interfaces.into_iter().flatten().any(|interface| {
-        let found = interface["mac"].as_str().unwrap_or_default();
-        interface["name"] == name && found.eq_ignore_ascii_case(mac)
-    })
+/// Returns the MAC address that a CNI result, of any version, gives to the container's interface `name`.
+pub(super) fn mac_of(result: &Map<String, Value>, name: &str) -> Option<MacAddr> {
+    let interfaces = result.get("interfaces")?.as_array()?;
+    let named = interfaces.iter().filter(|interface| interface["name"] == name);
+    // An interface of the host, which has no sandbox, may have the same name.
+    let interface =
+        named.max_by_key(|interface| interface["sandbox"].as_str().is_some_and(|path| !path.is_empty()))?;
+    interface["mac"].as_str()?.parse().ok()
 }
 
 #[cfg(test)]
@@ -143,10 +145,13 @@ mod tests {
 
     #[test]
     fn a_result_names_its_interfaces() {
-        let result = r#"{ "interfaces": [{ "name": "eth0", "mac": "02:42:0A:00:00:02" }] }"#;
+        let result = r#"{ "interfaces": [
+            { "name": "eth0", "mac": "02:42:0A:00:00:02", "sandbox": "/run/netns/pod" },
+            { "name": "eth0", "mac": "02:00:00:00:00:01" }
+        ] }"#;
         let result = serde_json::from_str(result).unwrap();
-        assert!(has_interface(&result, "eth0", "02:42:0a:00:00:02"));
-        assert!(!has_interface(&result, "eth1", "02:42:0a:00:00:02"));
-        assert!(!has_interface(&Map::new(), "eth0", "02:42:0a:00:00:02"));
+        assert_eq!(mac_of(&result, "eth0"), Some("02:42:0a:00:00:02".parse().unwrap()));
+        assert_eq!(mac_of(&result, "eth1"), None);
+        assert_eq!(mac_of(&Map::new(), "eth0"), None);
     }
 }

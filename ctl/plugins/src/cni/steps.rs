@@ -153,7 +153,14 @@ fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
         return Err(Failure::config("prevResult is missing, but CHECK requires it"));
     };
     let wrong = |message: String| Failure::new(Failure::OWN, message);
-    let found = switch.interfaces(&call.id(), true).map_err(|error| match error.is_not_found() {
+
+    // A later plugin in the chain, such as `tuning`, may have changed the MAC address, and then recorded it in the result.
+    let mac = ipam::mac_of(previous, call.interface_name());
+    let found = match mac {
+        Some(mac) => switch.interfaces_with_mac(&call.id(), call.interface_name(), mac),
+        None => switch.interfaces(&call.id(), true),
+    };
+    let found = found.map_err(|error| match error.is_not_found() {
         true => Failure::new(Failure::NO_CONTAINER, format!("vswitch has no container {}", call.container)),
         false => error.into(),
     })?;
@@ -168,11 +175,18 @@ fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
         return Err(wrong(format!("vswitch has no interface {} for the container", call.interface_name())));
     };
     if let Some(problem) = interface.problems.first() {
-        return Err(wrong(problem.clone()));
+        return Err(wrong(match mac {
+            Some(mac) if mac != interface.mac => {
+                format!(
+                    "{problem} (prevResult has the MAC address {mac}, and vswitch assigned {})",
+                    interface.mac
+                )
+            }
+            _ => problem.clone(),
+        }));
     }
-    let mac = interface.mac.to_string();
-    if config.addresses != Addresses::Allocator && !ipam::has_interface(previous, &interface.name, &mac) {
-        return Err(wrong(format!("prevResult has no interface {} with the address {mac}", interface.name)));
+    if config.addresses != Addresses::Allocator && mac.is_none() {
+        return Err(wrong(format!("prevResult has no interface {} with a MAC address", interface.name)));
     }
     let ips = previous.get("ips").and_then(Value::as_array);
     let told: Vec<&str> = ips.into_iter().flatten().filter_map(|ip| ip["address"].as_str()).collect();

@@ -192,7 +192,7 @@ async fn check_interfaces(control: &Control, view: View<'_>, sources: &[Source<'
     for (record, interface) in sources {
         let mut wanted = interfaces(view, record, 0, &settings).interfaces;
         wanted.retain(|wanted| wanted.name == interface.name());
-        let found = inspect::check(&control.host.namespaces, view, record, wanted).await;
+        let found = inspect::check(&control.host.namespaces, view, record, wanted, None).await;
         problems.extend(found.into_iter().flat_map(|interface| interface.problems));
     }
     if !problems.is_empty() {

@@ -12,7 +12,7 @@ use vswitch_proto::api::{
     self, AddVm, Adopt, Container, ContainerSummary, Created, Exit, Interfaces, PortChange, Run, Top, Update,
     Warned,
 };
-use vswitch_proto::id::Name;
+use vswitch_proto::id::{MacAddr, Name};
 
 use super::failure::{
     At, Caller, CreatedResult, Done, Failure, Forced, Json, JsonResult, Unclaimed, invalid, query, request_id,
@@ -85,10 +85,13 @@ fn describe(control: &Control, view: View<'_>, container: &vswitch_state::Contai
 struct Check {
     #[serde(default)]
     check: bool,
+    /// An interface whose MAC address the client has changed to `mac`.
+    interface: Option<String>,
+    mac: Option<MacAddr>,
 }
 
 pub async fn interfaces(At(control, reference): At, uri: Uri) -> JsonResult<Interfaces> {
-    let Check { check } = query(&uri)?;
+    let Check { check, interface, mac } = query(&uri)?;
     let snapshot = control.snapshot();
     let container = find_container(snapshot.view(), &reference)?;
     let pid = shims::pid(&control.daemon, &container.id);
@@ -97,8 +100,10 @@ pub async fn interfaces(At(control, reference): At, uri: Uri) -> JsonResult<Inte
     if !check || container.kind.sockets().is_some() {
         return Ok(Answer(found));
     }
+    let changed_mac = interface.as_deref().zip(mac);
     let interfaces =
-        inspect::check(&control.host.namespaces, snapshot.view(), container, found.interfaces).await;
+        inspect::check(&control.host.namespaces, snapshot.view(), container, found.interfaces, changed_mac)
+            .await;
     Ok(Answer(Interfaces { interfaces, ..found }))
 }
 

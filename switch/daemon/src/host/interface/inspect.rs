@@ -6,11 +6,12 @@ use std::net::IpAddr;
 use ipnet::IpNet;
 use vswitch_proto::api::{Interface, Route};
 use vswitch_proto::id::MacAddr;
+use vswitch_proto::security::PortSecurity;
 
 use super::wire_ends::may_raise_mtu;
 use crate::host::namespaces::Namespaces;
 use vswitch_netlink::Present;
-use vswitch_state::{Container, View};
+use vswitch_state::{Container, Network, View};
 
 /// A setting of a container's interface that differs from the expected configuration.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -118,11 +119,15 @@ impl fmt::Display for Difference {
 
 /// Inspects a container's namespace and records any misconfiguration in each interface's `problems`. Bare interfaces, which
 /// another program configures, are skipped.
+///
+/// `changed_mac` names an interface and the MAC address that the runtime has given it. That address is expected instead of the
+/// registered one, unless the network would drop its frames.
 pub async fn check(
     namespaces: &Namespaces,
     view: View<'_>,
     container: &Container,
     mut interfaces: Vec<Interface>,
+    changed_mac: Option<(&str, MacAddr)>,
 ) -> Vec<Interface> {
     let present = namespaces.of(container).interfaces().await;
     for interface in interfaces.iter_mut().filter(|interface| !interface.is_bare) {
@@ -133,12 +138,26 @@ pub async fn check(
                 if container.owner().is_none() {
                     wanted.name.clone_from(&interface.name);
                 }
+                if let Some((name, mac)) = changed_mac
+                    && name == interface.name
+                    && view.network(&interface.network_id).is_some_and(allows_other_macs)
+                {
+                    wanted.mac = mac;
+                }
                 differences(&wanted, present).iter().map(Difference::to_string).collect()
             }
             Err(reason) => vec![reason.clone()],
         };
     }
     interfaces
+}
+
+/// Returns whether a container may send from a MAC address that is not registered.
+fn allows_other_macs(network: &Network) -> bool {
+    if network.has_parent() {
+        return network.is_learning_lan();
+    }
+    network.options.port_security != PortSecurity::Strict
 }
 
 /// Clears the expected MTU of an interface if its network carries packets of any size, as a wire within one host does.
