@@ -1,14 +1,18 @@
-//! Generates the reference of the HTTP API, and compares its routes with the daemon's.
+//! Generates the reference of the HTTP API, and compares it with the daemon.
 
 use std::collections::BTreeSet;
-use std::fs;
+use std::process::Command;
+use std::{fs, mem};
 
 use regex_lite::Regex;
 use schemars::SchemaGenerator;
 use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
+use vswitch_needs::Need;
 use vswitch_proto::api::{Error, ErrorKind, Event};
+use vswitch_tests::Cluster;
 use vswitch_tests::pages::root;
+use vswitch_tests::process::Output;
 
 use super::routes::{self, Body, GROUPS, Route};
 use super::{check, check_file, lab_with_cluster, table};
@@ -26,41 +30,96 @@ fn generator() -> SchemaGenerator {
 fn content(body: Body, generator: &mut SchemaGenerator) -> Option<Value> {
     match body {
         Body::Json { schema, .. } => Some(json!({ "application/json": { "schema": schema(generator) } })),
-        Body::Media(media) => Some(json!({ media: {} })),
+        Body::Media(media) if media.starts_with("text/") => {
+            Some(json!({ media: { "schema": { "type": "string" } } }))
+        }
+        Body::Media(media) => Some(json!({ media: { "schema": { "type": "string", "format": "binary" } } })),
         Body::Empty | Body::Upgrade => None,
     }
 }
 
-fn operation(group: &str, route: &Route, generator: &mut SchemaGenerator) -> Value {
-    let &(signature, request, response, summary) = route;
+fn parameters(signature: &str, response: Body) -> Vec<Value> {
     let (_, path, query) = routes::split(signature);
     let parameter = |name: &str, place: &str, kind: &str| {
         let schema = json!({ "type": kind.trim_end_matches('!') });
         json!({ "name": name, "in": place, "required": kind.ends_with('!'), "schema": schema })
     };
-    let in_path = path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}'));
-    let in_query = query.iter().map(|(name, kind)| parameter(name, "query", kind));
-    let parameters: Vec<Value> =
-        in_path.map(|name| parameter(name, "path", "string!")).chain(in_query).collect();
-    let mut responses = match (response, content(response, generator)) {
-        (Body::Upgrade, _) => json!({ "101": { "description": "Upgraded to `vswitch-stream`." } }),
-        (_, Some(content)) => json!({ "2XX": { "description": "Success.", "content": content } }),
-        (_, None) => json!({ "204": { "description": "Success." } }),
+
+    let mut parameters = Vec::new();
+    for name in path.split('/').filter_map(|segment| segment.strip_prefix('{')?.strip_suffix('}')) {
+        parameters.push(parameter(name, "path", "string!"));
+    }
+    parameters.extend(query.iter().map(|(name, kind)| parameter(name, "query", kind)));
+    if matches!(response, Body::Upgrade) {
+        let mut upgrade = parameter("Upgrade", "header", "string!");
+        upgrade["schema"]["pattern"] = json!("^vswitch-stream$");
+        upgrade["schema"]["default"] = json!("vswitch-stream");
+        parameters.push(upgrade);
+    }
+    parameters
+}
+
+fn responses(response: Body, generator: &mut SchemaGenerator) -> Value {
+    let statuses: &[u16] = match response {
+        Body::Json { statuses, .. } => statuses,
+        Body::Media(_) => &[200],
+        Body::Empty => &[204],
+        Body::Upgrade => &[101],
     };
-    responses["default"] = json!({ "$ref": "#/components/responses/Error" });
-    let mut operation =
-        json!({ "tags": [group], "summary": summary, "parameters": parameters, "responses": responses });
+
+    let mut responses = json!({ "default": { "$ref": "#/components/responses/Error" } });
+    for status in statuses {
+        responses[status.to_string()] = match status {
+            101 => json!({ "description": "Upgraded to `vswitch-stream`." }),
+            204 => json!({ "description": "Success." }),
+            _ => json!({ "description": "Success.", "content": content(response, generator) }),
+        };
+    }
+    responses
+}
+
+fn operation(group: &str, route: &Route, generator: &mut SchemaGenerator) -> Value {
+    let &(id, signature, request, response, summary) = route;
+    let mut operation = json!({
+        "operationId": id,
+        "tags": [group],
+        "summary": summary,
+        "parameters": parameters(signature, response),
+        "responses": responses(response, generator),
+    });
+
     if let Some(content) = content(request, generator) {
-        operation["requestBody"] = json!({ "content": content });
+        // The daemon takes a missing JSON body for an empty object.
+        let is_optional = matches!(request, Body::Json { decode, .. } if decode(b"{}").is_ok());
+        operation["requestBody"] = json!({ "content": content, "required": !is_optional });
     }
     operation
+}
+
+/// Returns the schemas of all types that the generator has seen, with corrections to the derived ones.
+fn schemas(generator: &mut SchemaGenerator) -> Value {
+    let mut schemas = Value::Object(generator.take_definitions(true));
+
+    // ipnet's pattern for IPv6 also matches IPv4, so its `oneOf` would reject every IPv4 network.
+    let ip_net = schemas["IpNet"].as_object_mut().unwrap();
+    let families = ip_net.remove("oneOf").unwrap();
+    ip_net.insert("anyOf".into(), families);
+
+    // openapi-python-client omits a variant that contains an object without a name.
+    let variants = schemas["RestartPolicy"]["oneOf"].as_array_mut().unwrap();
+    let on_failure =
+        variants.iter_mut().find_map(|variant| variant.pointer_mut("/properties/on-failure")).unwrap();
+    let fields = mem::replace(on_failure, json!({ "$ref": "#/components/schemas/OnFailure" }));
+    schemas["OnFailure"] = fields;
+
+    schemas
 }
 
 #[test]
 fn the_openapi_document_matches_the_types() {
     let (mut generator, mut paths) = (generator(), Value::Object(Map::new()));
     for (group, route) in GROUPS.iter().flat_map(|(group, all)| all.iter().map(move |route| (group, route))) {
-        let (method, path, _) = routes::split(route.0);
+        let (method, path, _) = routes::split(route.1);
         paths[path][method.to_lowercase()] = operation(group, route, &mut generator);
     }
     let error = json!({ "application/json": { "schema": generator.subschema_for::<Error>() } });
@@ -72,7 +131,7 @@ fn the_openapi_document_matches_the_types() {
         "paths": paths,
         "components": {
             "responses": { "Error": { "description": "The request failed.", "content": error } },
-            "schemas": generator.take_definitions(true),
+            "schemas": schemas(&mut generator),
         },
     });
     document.sort_all_objects();
@@ -98,7 +157,7 @@ fn name(body: Body) -> String {
 
 #[test]
 fn the_page_lists_every_route() {
-    let row = |&(signature, request, response, summary): &Route| {
+    let row = |&(_, signature, request, response, summary): &Route| {
         let (method, path, query) = routes::split(signature);
         let query: Vec<String> = query.iter().map(|(name, _)| format!("`{name}`")).collect();
         [format!("`{method} {path}`"), summary.into(), query.join(", "), name(request), name(response)]
@@ -130,14 +189,14 @@ fn the_routes_are_those_of_the_daemon() {
             method.captures_iter(call).map(|found| (found[1].to_uppercase(), format!("{prefix}{path}"))),
         );
     }
-    let listed = routes::all().map(|route| routes::split(route.0));
+    let listed = routes::all().map(|route| routes::split(route.1));
     assert_eq!(listed.map(|(method, path, _)| (method.into(), path.into())).collect::<BTreeSet<_>>(), served);
 }
 
 #[test]
 fn responses_have_the_documented_types() {
     let lab = lab_with_cluster();
-    for &(signature, _, response, _) in routes::all() {
+    for &(_, signature, _, response, _) in routes::all() {
         let (("GET", path, _), Body::Json { decode, .. }) = (routes::split(signature), response) else {
             continue;
         };
@@ -147,4 +206,20 @@ fn responses_have_the_documented_types() {
         assert_eq!(answer.status, 200, "{path}: {answer:?}");
         decode(answer.body.as_ref()).unwrap_or_else(|error| panic!("{path}: {error}"));
     }
+}
+
+/// The scripts know only the OpenAPI document, so they share no code with the daemon or with the document's generator.
+#[test]
+fn real_requests_and_responses_of_every_route_match_the_openapi_document() {
+    // Without root, every start of a container has a warning, so some responses never occur.
+    Need::Root.require();
+    Need::Installed("/usr/lib/python3/dist-packages/jsonschema").require();
+    let cluster = Cluster::unjoined(2);
+    cluster.labs[0].sh("ip netns add adopted");
+
+    let mut python = Command::new("/usr/bin/python3");
+    python.arg("-B").arg(root().join("tests/suites/reference/every_route.py"));
+    python.arg(root().join("docs/openapi.json")).args(cluster.labs.iter().map(|lab| lab.socket()));
+    let output = Output::of(python, b"");
+    assert_eq!(output.code, 0, "{}", output.stderr);
 }
