@@ -112,7 +112,38 @@ fn schemas(generator: &mut SchemaGenerator) -> Value {
     let fields = mem::replace(on_failure, json!({ "$ref": "#/components/schemas/OnFailure" }));
     schemas["OnFailure"] = fields;
 
+    schemas.as_object_mut().unwrap().values_mut().for_each(merge_string_variants);
     schemas
+}
+
+/// Merges the string variants of a `oneOf` into one `enum`, and moves their descriptions to that of the type.
+///
+/// schemars writes a `const` for each documented variant, but a client from openapi-python-client accepts only the first `const`.
+fn merge_string_variants(schema: &mut Value) {
+    let Some(variants) = schema["oneOf"].as_array() else { return };
+    let (strings, mut others): (Vec<Value>, Vec<Value>) =
+        variants.iter().cloned().partition(|variant| variant["type"] == "string");
+    if strings.is_empty() {
+        return;
+    }
+
+    let mut values = Vec::new();
+    let mut paragraphs = Vec::from_iter(schema["description"].as_str().map(String::from));
+    for variant in &strings {
+        values.extend(variant["enum"].as_array().into_iter().flatten().chain(variant.get("const")));
+        if let Some(description) = variant["description"].as_str() {
+            paragraphs.push(format!("`{}`: {description}", variant["const"]));
+        }
+    }
+
+    let merged = json!({ "type": "string", "enum": values });
+    if others.is_empty() {
+        *schema = merged;
+    } else {
+        others.insert(0, merged);
+        schema["oneOf"] = others.into();
+    }
+    schema["description"] = paragraphs.join("\n\n").into();
 }
 
 #[test]
