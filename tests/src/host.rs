@@ -35,6 +35,9 @@ pub const DEBIAN13_FIREWALLS: &str = "/var/cache/vswitch/debian13-firewalls";
 /// Root directory of Debian 13 with aardvark-dns, the DNS server of Podman's bridges.
 pub const DEBIAN13_AARDVARK: &str = "/var/cache/vswitch/debian13-aardvark";
 
+/// Root directory of Debian 13 with services that configure the network or resolve names.
+const DEBIAN13_SERVICES: &str = "/var/cache/vswitch/debian13-services";
+
 /// Root directory of Debian testing, which has the current Docker and Compose.
 const TESTING: &str = "/var/cache/vswitch/testing";
 
@@ -129,6 +132,16 @@ impl Host {
     /// If the machine cannot be created.
     pub fn with_debian13() -> Option<Host> {
         Need::Installed(DEBIAN13).check().then(|| Host::with_root(Path::new(DEBIAN13)))
+    }
+
+    /// Creates a Debian 13 machine that has udev, NetworkManager, systemd-resolved, nscd, Avahi, cloud-init and netplan. None of them
+    /// runs yet.
+    ///
+    /// # Panics
+    /// If the machine cannot be created.
+    pub fn with_services() -> Host {
+        Need::Installed(DEBIAN13_SERVICES).require();
+        Host::with_root(Path::new(DEBIAN13_SERVICES))
     }
 
     /// Returns the real machine that the tests run on. It is meant for rootless tests, whose daemons are isolated anyway.
