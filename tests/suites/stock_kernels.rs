@@ -62,6 +62,29 @@ fn run_in_vrf() {
     vswitch_tests::wait::wait_until("the cgroup is removed", has_cgroup, |exists| !exists);
 }
 
+/// Script that moves into a child cgroup, as systemd does.
+const MOVE_TO_CHILD_CGROUP: &str = "
+mkdir /tmp/cgroup; mount -t cgroup2 none /tmp/cgroup; mkdir /tmp/cgroup/init.scope
+echo $$ >/tmp/cgroup/init.scope/cgroup.procs
+echo moved; exec sleep 100000";
+
+fn exec_with_child_cgroups() {
+    let lab = vswitch_tests::Lab::new();
+    lab.ok(&["run", "-d", "--name=nested", "-m200m", "sh", "-ec", MOVE_TO_CHILD_CGROUP]);
+    vswitch_tests::wait::wait_until("init has moved", || lab.ok(&["logs", "nested"]), |log| log == "moved\n");
+    let cgroup_of_exec = || lab.exec_ok("nested", &["cat", "/proc/self/cgroup"]);
+    let before = cgroup_of_exec();
+
+    let group = format!("/sys/fs/cgroup/vswitch/{}", lab.inspect("nested").id);
+    lab.sh(&format!("echo +memory >{group}/cgroup.subtree_control"));
+    assert_eq!(cgroup_of_exec(), "0::/init.scope\n");
+    assert_eq!(before, "0::/\n", "without controllers, exec stays out of the child cgroup");
+
+    lab.ok(&["update", "-m300m", "nested"]);
+    lab.ok(&["restart", "-t0", "nested"]);
+    lab.ok(&["rm", "-f", "nested"]);
+}
+
 #[test]
 fn debian_12() {
     run_on(
@@ -77,6 +100,7 @@ fn debian_12() {
                 direct_wires::direct_delivery_follows_the_receiver_while_the_daemon_is_paused,
             ),
             ("VRF", run_in_vrf),
+            ("child cgroups", exec_with_child_cgroups),
             ("netem and CoDel", netem::impairments_match),
         ],
     );

@@ -147,17 +147,28 @@ pub(super) fn enter(group: &Path) -> io::Result<()> {
     fs::write(group.join("cgroup.procs"), "0")
 }
 
-/// Moves the calling process into the cgroup of process `pid`, if that is a container's cgroup.
+/// Moves the calling process into the cgroup of the container whose init process is `pid`, if that container has a cgroup.
 pub(super) fn enter_that_of(pid: i32) -> io::Result<()> {
-    let groups = text::read(format!("/proc/{pid}/cgroup"))?;
-    let Some(group) = groups.lines().find_map(|line| line.strip_prefix("0::/")) else { return Ok(()) };
-    match hierarchy() {
-        // The process may have moved into a cgroup below the container's.
-        Some(root) if group.starts_with(PARENT) => {
-            enter(&root.join(group.split('/').take(2).collect::<PathBuf>()))
+    let Some(root) = hierarchy() else { return Ok(()) };
+    let Some(group) = container_group_of(pid)? else { return Ok(()) };
+
+    // The init process may have moved into a cgroup below the container's, for example into that of a VRF.
+    let top: PathBuf = group.iter().take(2).collect();
+    match enter(&root.join(top)) {
+        // A cgroup cannot hold processes once it has enabled controllers for its children, as systemd does. The init process may
+        // have moved only just now.
+        Err(error) if error.raw_os_error() == Some(libc::EBUSY) => {
+            enter(&root.join(container_group_of(pid)?.ok_or(error)?))
         }
-        _ => Ok(()),
+        entered => entered,
     }
+}
+
+/// Returns the cgroup of a process, relative to the root of the hierarchy, if it is a container's cgroup or lies below one.
+fn container_group_of(pid: i32) -> io::Result<Option<PathBuf>> {
+    let groups = text::read(format!("/proc/{pid}/cgroup"))?;
+    let group = groups.lines().find_map(|line| line.strip_prefix("0::/")).map(PathBuf::from);
+    Ok(group.filter(|group| group.starts_with(PARENT)))
 }
 
 pub fn outside(group: &Path, pids: Vec<i32>) -> Vec<i32> {
