@@ -11,6 +11,8 @@ use vswitch_tests::rootless::{PROBE_FABRIC, REFUSED, User, remove_subordinate_id
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, Lab};
 
+mod names;
+
 /// The topology file, in the home directory of the first user.
 const FILE: &str = "/tmp/own/x.clab.yml";
 

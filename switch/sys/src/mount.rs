@@ -67,14 +67,19 @@ impl Tree {
 
     /// Attaches the mount read-only at `target`, which must exist. Symbolic links are followed.
     pub fn attach_read_only(self, target: &Path) -> io::Result<()> {
-        let target = fs::canonicalize(target)?;
+        self.cover_read_only(&fs::canonicalize(target)?)
+    }
+
+    /// Attaches the mount read-only at `target`, which must exist in a directory whose path is canonical. If `target` is a symbolic
+    /// link, the mount covers the link itself.
+    pub fn cover_read_only(self, target: &Path) -> io::Result<()> {
         match attributes::set_tree_read_only(&self.0) {
             Err(error) if error.raw_os_error() == Some(libc::ENOSYS) => {
-                self.attach_at(&target)?;
-                remount_each_read_only(&target)
+                self.attach_at(target)?;
+                remount_each_read_only(target)
             }
             Err(error) => Err(error),
-            Ok(()) => self.attach_at(&target),
+            Ok(()) => self.attach_at(target),
         }
     }
 

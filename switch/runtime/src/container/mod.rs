@@ -1,6 +1,7 @@
 //! Container setup: the code that runs in a process between the shim's `fork` and the `execve` of its program.
 
 mod accounts;
+mod host_resolver;
 pub(crate) mod init;
 mod mount_point;
 mod mounts;

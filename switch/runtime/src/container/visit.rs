@@ -13,12 +13,12 @@ use vswitch_sys::mount::Tree;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::userns::UserNs;
 
-use super::{namespaces, user_changes};
+use super::{host_resolver, namespaces, user_changes};
 
 const CGROUPS: &str = "/sys/fs/cgroup";
 
 /// Moves the calling process, which must have one thread, into the network namespace of the process `pid`. The caller keeps its
-/// files, except that /sys shows that network and `resolv_conf` replaces /etc/resolv.conf. Failures of those two go to `warn`.
+/// files, except that /sys shows that network and `resolv_conf` replaces the host's resolver. Failures of those two go to `warn`.
 pub fn visit_network(pid: i32, resolv_conf: Option<&Path>, warn: fn(String)) -> io::Result<()> {
     let network = NetNs::from_file(namespaces::open(pid, "net")?)?;
     if NetNs::current().is_ok_and(|here| here == network) {
@@ -38,10 +38,8 @@ pub fn visit_network(pid: i32, resolv_conf: Option<&Path>, warn: fn(String)) -> 
     if let Err(error) = replace_sys() {
         warn(format!("/sys shows the host's network interfaces: {error}"));
     }
-    if let Some(Err(error)) =
-        resolv_conf.map(|path| Tree::of(path)?.attach_read_only(Path::new("/etc/resolv.conf")))
-    {
-        warn(format!("/etc/resolv.conf names the host's DNS servers: {error}"));
+    if let Some(resolv_conf) = resolv_conf {
+        host_resolver::replace(resolv_conf, warn);
     }
     if user_changes::has_single_user() {
         user_changes::pretend();
