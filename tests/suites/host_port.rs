@@ -11,6 +11,7 @@ use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Host, Lab};
 
 mod guards;
+mod network_manager;
 
 /// Gives a container a web server, whose page is the container's name.
 fn serve(host: &Host, container: &str, address: &str) {

@@ -19,7 +19,7 @@ const UNITS: &str = "/usr/lib/systemd/system";
 
 /// Script that prints all files that belong to vswitch.
 const FIND: &str = r"find /etc /opt /run /usr /var \( -path /var/cache -o -name openvswitch \) -prune \
-    -o \( -name 'vswitch*' -o -name '_vswitch*' \) -print";
+    -o \( -name 'vswitch*' -o -name '_vswitch*' -o -name '*-vswitch.rules' \) -print";
 
 /// Removes any vswitch installation that the test machine inherited from the real machine.
 fn clear(host: &Host) {
@@ -89,6 +89,7 @@ fn follow(host: &Host) {
     let before = interfaces();
     dpkg(host, "--install /tmp/packages/old.deb");
     host.sh("test -h /etc/systemd/system/multi-user.target.wants/vswitchd.service");
+    host.sh("test -f /usr/lib/udev/rules.d/85-vswitch.rules");
     host.sh("CNI_COMMAND=VERSION /opt/cni/bin/vswitch </dev/null; test -x /usr/libexec/netavark/vswitch");
 
     let daemon = start(host, UNITS);
@@ -175,6 +176,9 @@ fn an_installation_by_make() {
     );
     let lines = host.sh("/tmp/packaging/install /mnt /tmp/staged '/R&D |5%*' /units
                          grep -h '^ExecStart\\|^profile' /tmp/staged/units/vswitchd.service /tmp/staged/etc/apparmor.d/*
+                         test -f /tmp/staged/etc/udev/rules.d/85-vswitch.rules
+                         /tmp/packaging/uninstall /tmp/staged '/R&D |5%*' /units
+                         test ! -e /tmp/staged/etc/udev/rules.d/85-vswitch.rules
                          rm -r /tmp/staged");
     assert_eq!(
         lines,
