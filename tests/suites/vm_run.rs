@@ -16,6 +16,7 @@ mod disks;
 mod first_steps;
 mod ownership;
 mod random;
+mod red_hat;
 
 const FILE: &str = "/tmp/x.clab.yml";
 

@@ -18,7 +18,8 @@ use crate::node::{Node, boolean};
 use crate::topology::Lab;
 use crate::{Place, Problem};
 
-pub const PROGRAM: &str = "qemu-system-x86_64";
+/// The architecture of the guests, as in the name of QEMU's program.
+pub const GUEST_ARCH: &str = "x86_64";
 
 /// Name of the file in a disk's directory that holds the guest's changes to its image.
 pub const OVERLAY: &str = "overlay.qcow2";

@@ -13,6 +13,7 @@ use vswitch_proto::api::{self, Info};
 use vswitch_proto::id::Name;
 use vswitch_proto::qemu::is_supervisor;
 
+use super::installed::next_qemu;
 use super::standalone::{check_unused, containers, parent_directory, user_of};
 use super::{await_qemu, find_qemu};
 use crate::container::Container;
@@ -64,8 +65,7 @@ pub async fn update(client: &Client, vm: &api::Container, changes: &Changes) -> 
         );
         return if *changes == Changes::default() { Ok(()) } else { Err(Failure::new(FAILED, message)) };
     };
-    let is_current =
-        |stored: Settings| stored.name == name && find_qemu().ok().is_none_or(|qemu| qemu == stored.qemu);
+    let is_current = |stored: Settings| stored.name == name && next_qemu(&stored.qemu) == stored.qemu;
     if *changes == Changes::default() && disk.read().is_ok_and(|found| is_current(found.settings)) {
         return Ok(());
     }
@@ -81,7 +81,7 @@ pub async fn update(client: &Client, vm: &api::Container, changes: &Changes) -> 
     }
     disk.check_size(changes.disk_bytes)?;
     let before = disk.read()?.settings;
-    let mut settings = Settings { name: name.into(), qemu: find_qemu().unwrap_or(before.qemu), ..before };
+    let mut settings = Settings { name: name.into(), qemu: next_qemu(&before.qemu), ..before };
     changes.apply(&mut settings);
     Ok(disk.configure(settings)?)
 }

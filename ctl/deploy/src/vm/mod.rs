@@ -3,7 +3,9 @@
 //! Each virtual machine has a directory that belongs to the user who created it. It holds the disk and the SSH
 //! `keys`. The `supervisor` runs QEMU in the container, and the guest gets only the disk and the seed for cloud-init. `ssh` logs in
 //! through a `relay`. `nodes` creates the virtual machines of a lab, and `standalone` the others. `manage` changes existing ones.
+//! `installed` finds the host's QEMU.
 
+mod installed;
 mod keys;
 mod manage;
 pub(crate) mod nodes;
@@ -18,7 +20,6 @@ use std::path::Path;
 use std::time::Duration;
 
 use nix::unistd::{AccessFlags, access};
-use tokio::process::Command;
 use tokio::time::{Instant, sleep};
 use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{FAILED, Failure, complain, warn};
@@ -27,9 +28,11 @@ use vswitch_lab::vm::{self, Device};
 use vswitch_lab::{Kind, labels};
 use vswitch_proto::api::{Container, Network, Run};
 use vswitch_proto::command::Bind;
-use vswitch_proto::qemu::{self, Qemu};
+use vswitch_proto::qemu;
 
 use crate::disk::{COPY, Disk, Settings};
+pub use installed::locate_qemu;
+use installed::{check_vvfat, find_qemu, probe_qemu};
 pub(crate) use keys::user_keys;
 pub use manage::{Changes, DiskRow, disks, record_name, remove_disk, start, update};
 pub use relay::relay;
@@ -122,8 +125,12 @@ async fn find(client: &Client, name: &str) -> Result<Container, Failure> {
 fn in_path(program: &str) -> Option<String> {
     let directories = std::env::var_os("PATH")?;
     let mut paths = std::env::split_paths(&directories).map(|directory| directory.join(program));
-    let found = paths.find(|path| path.is_file() && access(path, AccessFlags::X_OK).is_ok())?;
+    let found = paths.find(|path| is_executable(path))?;
     std::path::absolute(found).ok()?.into_os_string().into_string().ok()
+}
+
+fn is_executable(path: &Path) -> bool {
+    path.is_file() && access(path, AccessFlags::X_OK).is_ok()
 }
 
 fn own_program() -> Result<String, Failure> {
@@ -141,23 +148,6 @@ fn run_own_program(request: &mut Run, arguments: impl IntoIterator<Item = String
     expose(&program, &mut request.settings.binds);
     request.command = [program, "vm".into()].into_iter().chain(arguments).collect();
     Ok(())
-}
-
-fn find_qemu() -> Result<String, Failure> {
-    in_path(vm::PROGRAM).ok_or_else(|| no_qemu(vm::PROGRAM))
-}
-
-fn no_qemu(program: &str) -> Failure {
-    Failure::new(FAILED, format_args!("cannot run {program}; install QEMU to run virtual machines"))
-}
-
-/// Finds out the version of a QEMU.
-async fn probe_qemu(program: &str) -> Result<Qemu, Failure> {
-    let output = Command::new(program).arg("--version").output().await;
-    let version =
-        output.ok().and_then(|output| qemu::parse_version(&String::from_utf8_lossy(&output.stdout)));
-    // Only QEMU itself finds out whether its container may use KVM.
-    Ok(Qemu { version: version.ok_or_else(|| no_qemu(program))?, has_kvm: false })
 }
 
 /// Returns the network devices for the networks of a request.

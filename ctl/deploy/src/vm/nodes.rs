@@ -12,7 +12,7 @@ use vswitch_lab::vm::Vm;
 use vswitch_lab::{Kind, Node, labels};
 use vswitch_proto::api::Run;
 
-use super::{add_qemu, find, find_qemu};
+use super::{add_qemu, check_vvfat, find, find_qemu};
 use crate::discovery::NodeStatus;
 use crate::disk::{self, Base, Disk, Image, OWNER, Settings, Store, legacy};
 use crate::disk_owner::{DiskStatus, Owner};
@@ -68,6 +68,7 @@ impl Vms {
             qemu: find_qemu()?,
             ..Settings::default()
         };
+        check_vvfat(&settings).await?;
         legacy::unlink(&disk)?;
         if let Some(image) = open_image(&disk, vm, &node.cmd).await? {
             self.choose_disk(&node.name, &disk, image, &settings).await?;

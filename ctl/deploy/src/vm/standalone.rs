@@ -17,7 +17,10 @@ use vswitch_lab::links::default_mac;
 use vswitch_proto::api::{self, ContainerSummary, Created, Info, Network, Run};
 use vswitch_proto::qemu::is_supervisor;
 
-use super::{Changes, add_qemu, await_qemu, find, find_qemu, own_program, relay, report_deletion, user_keys};
+use super::{
+    Changes, add_qemu, await_qemu, check_vvfat, find, find_qemu, own_program, relay, report_deletion,
+    user_keys,
+};
 use crate::background::{UNREACHABLE_MAX, detach};
 use crate::container::Container;
 use crate::directory::{failed, labs, vms_name};
@@ -48,6 +51,7 @@ pub async fn run(
     let mut settings =
         Settings { keys: user_keys().await, qemu: find_qemu()?, ..stored.clone().unwrap_or_default() };
     changes.apply(&mut settings);
+    check_vvfat(&settings).await?;
     let random = || format!("vm-{unique:.6}").parse().expect("it is a name");
     settings.name =
         request.name.get_or_insert_with(|| settings.name.parse().unwrap_or_else(|_| random())).to_string();

@@ -190,11 +190,8 @@ fn find_qemu(args: &VmOptionsArgs) -> Option<Qemu> {
 }
 
 fn installed_qemu() -> Option<(u32, u32)> {
-    // Red Hat's distributions keep QEMU outside the PATH.
-    [format!("qemu-system-{ARCH}"), "/usr/libexec/qemu-kvm".into()].into_iter().find_map(|program| {
-        let output = Command::new(program).arg("--version").output().ok()?;
-        qemu::parse_version(&String::from_utf8_lossy(&output.stdout))
-    })
+    let output = Command::new(vm::locate_qemu(ARCH)?).arg("--version").output().ok()?;
+    qemu::parse_version(&String::from_utf8_lossy(&output.stdout))
 }
 
 fn for_dpdk(devices: &[Device]) -> Vec<String> {
