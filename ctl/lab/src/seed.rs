@@ -40,7 +40,7 @@ impl Seed {
         };
         let ethernets: Map<String, Value> = managed().map(ethernet).collect();
         // Without any configuration, cloud-init would wait for DHCP on the first card.
-        let network = match ethernets.is_empty() {
+        let mut network = match ethernets.is_empty() {
             true => json!({"config": "disabled"}),
             false => json!({"version": 2, "ethernets": ethernets}),
         };
@@ -49,6 +49,8 @@ impl Seed {
         let instance_id =
             digest(json!([full_name, network, user_data, normalize(&vm.disk)]).to_string().as_bytes());
         let instance_id = format!("vswitch-{instance_id}");
+        // Settings that were added later must stay out of the instance ID, or every existing guest would count as a new one.
+        use_mac_as_client_id(&mut network);
         let meta_data = json!({"instance-id": instance_id, "local-hostname": full_name, "public-keys": keys});
         // root is the only user that all images have. The user data can override the vendor data.
         let vendor_data = "#cloud-config\ndisable_root: false\nprefer_fqdn_over_hostname: false\n";
@@ -62,6 +64,15 @@ impl Seed {
     }
 }
 
+/// Makes the guest send the same DHCP client ID as vswitchd, which leases the guest's address on a LAN before the guest boots. By
+/// default, systemd-networkd sends a DUID, and would get a second address.
+fn use_mac_as_client_id(network: &mut Value) {
+    let Some(Value::Object(ethernets)) = network.get_mut("ethernets") else { return };
+    for settings in ethernets.values_mut() {
+        settings["dhcp-identifier"] = "mac".into();
+    }
+}
+
 /// Returns the public SSH key on a line, without its comment. Returns `None` for any other line, such as one of a private key.
 pub fn public_key(line: &str) -> Option<String> {
     let mut words = line.split_ascii_whitespace();
@@ -70,4 +81,62 @@ pub fn public_key(line: &str) -> Option<String> {
         && !kind.contains("-cert-")
         && kind.chars().chain(key.chars()).all(|c| c.is_ascii_graphic());
     is_key.then(|| format!("{kind} {key}"))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::vm::by_position;
+
+    fn device(interface: &str, network: &str, mac: &str, has_dhcp6: bool) -> Device {
+        Device {
+            interface: interface.into(),
+            network: network.into(),
+            mac: mac.parse().unwrap(),
+            mtu: 1500,
+            is_wire: false,
+            is_server: false,
+            has_dhcp4: true,
+            has_dhcp6,
+        }
+    }
+
+    fn seed(hostname: &str, devices: Vec<Device>, user_data: Option<&str>) -> Seed {
+        let vm = Vm { disk: "/tmp/a.img".into(), user_data: user_data.map(String::from), ..Vm::default() };
+        Seed::new(&vm, hostname, &by_position(devices), &[])
+    }
+
+    fn two_devices() -> Vec<Device> {
+        vec![
+            device("eth0", "dual", "0e:e8:1d:4c:b2:4a", true),
+            device("eth1", "lan", "7e:2a:c7:47:fe:29", false),
+        ]
+    }
+
+    /// Version 0.6.0 wrote these IDs. With another ID, a guest gets new host keys and runs its user data again.
+    #[test]
+    fn instance_ids_never_change() {
+        let one_device = vec![device("eth0", "lan", "16:09:af:25:8f:83", false)];
+        assert_eq!(seed("r1", one_device, None).instance_id, "vswitch-ebab669d9f6152f5");
+
+        let user_data = "#cloud-config\nruncmd: [date]\n";
+        assert_eq!(seed("r2", two_devices(), Some(user_data)).instance_id, "vswitch-49a0dbdeebefb5d8");
+
+        assert_eq!(seed("r3", Vec::new(), None).instance_id, "vswitch-9d8ffd7e1e371d4a");
+    }
+
+    #[test]
+    fn each_interface_uses_its_mac_address_as_dhcp_client_id() {
+        let network_config = |seed: Seed| {
+            let (_, text) = seed.files.iter().find(|(name, _)| *name == "network-config").unwrap();
+            serde_json::from_str::<Value>(text).unwrap()
+        };
+
+        let network = network_config(seed("r2", two_devices(), None));
+        for interface in ["eth0", "eth1"] {
+            assert_eq!(network["ethernets"][interface]["dhcp-identifier"], "mac");
+        }
+
+        assert_eq!(network_config(seed("r3", Vec::new(), None)), json!({"config": "disabled"}));
+    }
 }

@@ -1,8 +1,12 @@
 //! Addresses from the LAN's DHCP server.
 
+use std::fs;
+
+use vswitch_tests::Host;
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::guest::{self, Guest};
 use vswitch_tests::lan::{Lan, ROUTER, exchange, mac_of, netns};
+use vswitch_tests::process::Process;
 use vswitch_tests::wait::wait_until;
 
 use super::{RANGE, create, interfaces, pod, refuses, wait_for_doctor};
@@ -99,6 +103,43 @@ fn a_guest_asks_the_dhcp_server_itself() {
     guest.eventually("udhcpc -nq -s /dhcp -i eth0");
     guest.eventually(&format!("ping -c 1 -W 1 {ROUTER}"));
     lab.sh(&format!("busybox ping -c 1 -W 60 {}", lab.address("vm", "lan")));
+}
+
+/// Script that applies the network configuration of a seed with cloud-init, netplan and systemd-networkd. A veth interface has no
+/// permanent MAC address, and a read-only /sys keeps systemd-networkd from waiting for udev.
+const CONFIGURE_FROM_SEED: &str = "
+cloud-init devel net-convert --network-data /tmp/network-config --kind yaml --directory / --distro debian --output-kind netplan
+/usr/libexec/netplan/generate
+sed -i s/PermanentMACAddress/MACAddress/ /run/systemd/network/*.network
+mount -o remount,bind,ro /sys
+exec /usr/lib/systemd/systemd-networkd";
+
+#[test]
+fn a_guest_with_systemd_networkd_gets_the_address_of_its_endpoint() {
+    if !guest::is_available() {
+        return;
+    }
+    let stand_in = Host::with_services();
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    create(lab, &["-o", "parent=u0", "lan"]);
+    lab.sh("truncate -s 1M /tmp/a.img");
+    lab.ok(&["vm", "run", "--no-kvm", "-m16m", "--name=vm", "--network=lan", "/tmp/a.img", "--", "-S"]);
+    let address = lab.address("vm", "lan");
+    lan.wait_for_lease(&[&address], true);
+
+    // An emulated guest would take minutes to boot, so another machine takes over its seed and its MAC address.
+    let seed = lab.file("vm", "/run/vswitch-guest/seed/network-config");
+    fs::copy(seed, stand_in.path("/tmp/network-config")).unwrap();
+    let mac = lab.mac("vm", "lan");
+    lan.cluster.connect(1, &stand_in);
+    stand_in.sh(&format!("ip address flush u0; ip link set u0 down; ip link set u0 name eth0 address {mac}"));
+    let networkd = Process::spawn(&stand_in, &["sh", "-ec", CONFIGURE_FROM_SEED]);
+
+    let look = || (stand_in.sh("ip -4 -brief address show eth0"), networkd.output());
+    let (shown, _) = wait_until("the guest has a lease", look, |(shown, _)| shown.contains("10.8.0."));
+    assert!(shown.contains(&format!(" {address}/24")), "{address}: {shown}");
 }
 
 #[test]
