@@ -2,6 +2,9 @@
 //!
 //! A container that keeps crashing must not wear out an SD card. An automatic restart therefore creates and syncs no files
 //! ([`prepare_restart`]), and hosts files, which change whenever a neighbor starts or stops, are kept in memory ([`link_hosts`]).
+//!
+//! The exit status must not get lost if the disk fills up or turns read-only, or a job that has succeeded would run again. Its
+//! space is therefore reserved at the start, and the tmpfs is the last resort.
 
 use std::borrow::Cow;
 use std::fs::{self, DirBuilder, File};
@@ -15,6 +18,7 @@ use std::time::Duration;
 use nix::sys::statfs::{TMPFS_MAGIC, statfs};
 use nix::unistd::geteuid;
 use serde::de::DeserializeOwned;
+use serde::{Deserialize, Serialize};
 use vswitch_proto::api::Exit;
 use vswitch_proto::command::Dns;
 
@@ -30,6 +34,9 @@ const PRIVATE: u32 = 0o600;
 
 /// Size of a JSON file that is overwritten in place. A disk writes one sector atomically.
 const SECTOR: usize = 512;
+
+/// A blank file that reserves disk space, and becomes `exit.json` when the container exits.
+const RESERVED_EXIT: &str = "exit.json.new";
 
 /// Keeps the directory of the hosts files from being removed while a file is added to it.
 static HOSTS_DIRECTORY: Mutex<()> = Mutex::new(());
@@ -162,7 +169,9 @@ pub fn prepare_restart(launch: &Launch, hosts: &str, resolv_conf: &str) -> io::R
         // A socket file cannot be reused, so the shim creates it on the tmpfs.
         let socket = linked_hosts(&launch.dir).map(|hosts| hosts.with_extension("sock"));
         socket.iter().try_for_each(|stale| ignore_absent(fs::remove_file(stale)))?;
-        set_link(&launch.dir.join("shim.sock"), socket)
+        // A long link needs a disk block, which a socket in the container's directory does not.
+        let link = launch.dir.join("shim.sock");
+        set_link(&link, socket).or_else(|_| set_link(&link, None))
     } else {
         prepare(launch, hosts, resolv_conf)
     }
@@ -195,6 +204,11 @@ fn overwrite(path: &Path, json: &[u8]) -> bool {
     json.len() <= SECTOR
         && file.metadata().is_ok_and(|found| found.len() <= SECTOR as u64)
         && file.write_all_at(&[json, &[b' '; SECTOR][json.len()..]].concat(), 0).is_ok()
+}
+
+/// Like [`overwrite`], but also syncs the file.
+fn overwrite_durably(path: &Path, json: &[u8]) -> bool {
+    overwrite(path, json) && File::open(path).and_then(|file| file.sync_all()).is_ok()
 }
 
 /// Makes the hosts file of the container in `dir` a symbolic link into the directory `shared`, which is created if necessary.
@@ -241,6 +255,7 @@ fn remove_linked_hosts(dir: &Path) -> io::Result<()> {
     let Some(target) = linked_hosts(dir) else { return Ok(()) };
     let _removing = lock(&HOSTS_DIRECTORY);
     ignore_absent(fs::remove_file(target.with_extension("sock")))?;
+    ignore_absent(fs::remove_file(target.with_extension("exit")))?;
     ignore_absent(fs::remove_file(&target))?;
     // This succeeds only for the last container.
     _ = target.parent().map(fs::remove_dir);
@@ -281,24 +296,80 @@ pub fn read_config(dir: &Path) -> io::Result<Launch> {
     Ok(serde_json::from_slice(&fs::read(dir.join("config.json"))?)?)
 }
 
-pub(super) fn write_exit(dir: &Path, exit: &Exit) -> io::Result<()> {
-    let (path, json) = (dir.join("exit.json"), serde_json::to_vec(exit)?);
-    if overwrite(&path, &json) { Ok(()) } else { replace::by_rename(&path, &json, PRIVATE) }
+/// An exit status that is kept on the tmpfs, because `exit.json` could not be written. It names its shim, so that it is never
+/// mistaken for the status of a later run.
+#[derive(Serialize, Deserialize)]
+struct ExitInMemory {
+    shim_pid: i32,
+    shim_start_ticks: u64,
+    exit: Exit,
 }
 
-/// Reads `exit.json`. Returns `None` if the container has not exited.
+/// Reserves disk space for the exit status, unless [`prepare_restart`] has left a blank `exit.json`.
+pub(super) fn reserve_exit(dir: &Path) {
+    if !dir.join("exit.json").exists() {
+        // The container can run without the reserve.
+        let _ = fs::write(dir.join(RESERVED_EXIT), [b' '; SECTOR]);
+    }
+}
+
+/// Writes `exit.json` for the run that `status` describes. If that fails, the exit status is kept on the tmpfs if possible, and
+/// the error is still returned.
+pub(super) fn write_exit(dir: &Path, status: &Status, exit: &Exit) -> io::Result<()> {
+    let Err(error) = write_exit_to_disk(dir, &serde_json::to_vec(exit)?) else { return Ok(()) };
+
+    if let Some(hosts) = linked_hosts(dir) {
+        let Status { shim_pid, shim_start_ticks, .. } = *status;
+        let json = serde_json::to_vec(&ExitInMemory { shim_pid, shim_start_ticks, exit: exit.clone() })?;
+        // The daemon still gets the status from the shim, if it is running.
+        let _ = fs::write(hosts.with_extension("exit"), json);
+    }
+    Err(error)
+}
+
+fn write_exit_to_disk(dir: &Path, json: &[u8]) -> io::Result<()> {
+    let path = dir.join("exit.json");
+    if overwrite(&path, json) {
+        return Ok(());
+    }
+
+    let reserved = dir.join(RESERVED_EXIT);
+    if overwrite_durably(&reserved, json) {
+        return fs::rename(reserved, path);
+    }
+    replace::by_rename(&path, json, PRIVATE)
+}
+
+/// Reads the status that [`write_exit`] has written. Returns `None` if the container has not exited.
 ///
 /// # Errors
 /// Fails if the file cannot be read, for example because no file descriptor is available.
 pub(super) fn read_exit(dir: &Path) -> io::Result<Option<Exit>> {
-    read_json(&dir.join("exit.json"))
+    if let Some(exit) = read_json(&dir.join("exit.json"))? {
+        return Ok(Some(exit));
+    }
+
+    let Some(hosts) = linked_hosts(dir) else { return Ok(None) };
+    let Some(kept) = read_json::<ExitInMemory>(&hosts.with_extension("exit"))? else { return Ok(None) };
+    let is_of_last_run = read_status(dir)?.is_some_and(|status| {
+        status.shim_pid == kept.shim_pid && status.shim_start_ticks == kept.shim_start_ticks
+    });
+    Ok(is_of_last_run.then_some(kept.exit))
 }
 
 pub(super) fn write_status(dir: &Path, status: &Status) -> io::Result<()> {
     let (path, json) = (dir.join("shim.json"), serde_json::to_vec(status)?);
     // While a shim runs, `exit.json` exists only after `prepare_restart`. A host shutdown must be recorded durably.
     let may_reuse = dir.join("exit.json").exists() && !status.stopped_by_host;
-    if may_reuse && overwrite(&path, &json) { Ok(()) } else { replace::by_rename(&path, &json, PRIVATE) }
+    if may_reuse && overwrite(&path, &json) {
+        return Ok(());
+    }
+
+    match replace::by_rename(&path, &json, PRIVATE) {
+        // Overwriting needs no free space.
+        Err(_) if overwrite_durably(&path, &json) => Ok(()),
+        written => written,
+    }
 }
 
 /// Reads `shim.json`. Returns `None` if no shim has written it.
@@ -404,6 +475,39 @@ mod tests {
         assert_eq!(fs::read(&path).unwrap(), expected);
     }
 
+    fn status_of_shim(shim_pid: i32) -> Status {
+        Status {
+            shim_pid,
+            shim_start_ticks: 1,
+            protocol: 0,
+            init_pid: shim_pid + 1,
+            init_start_ticks: 1,
+            boot_id: None,
+            started: true,
+            stopped_by_host: false,
+        }
+    }
+
+    #[test]
+    fn an_exit_status_in_memory_applies_only_to_its_own_run() {
+        let temp = tempfile::tempdir_in("/dev/shm").unwrap();
+        let dir = temp.path().join("container");
+        let shared = temp.path().join("hosts");
+        link_hosts(&dir, Some(&shared)).unwrap();
+        write_status(&dir, &status_of_shim(10)).unwrap();
+        // A directory in its place keeps the file from being written.
+        fs::create_dir(dir.join(RESERVED_EXIT)).unwrap();
+
+        let exit = Exit { exit_code: 3, error: String::new() };
+        write_exit(&dir, &status_of_shim(10), &exit).unwrap_err();
+        assert_eq!(read_exit(&dir).unwrap(), Some(exit));
+
+        write_status(&dir, &status_of_shim(20)).unwrap();
+        assert_eq!(read_exit(&dir).unwrap(), None);
+        remove(&dir).unwrap();
+        assert!(!shared.exists());
+    }
+
     #[test]
     fn a_second_start_keeps_the_log_and_forgets_the_end() {
         let temp = tempfile::tempdir().unwrap();
@@ -428,7 +532,7 @@ mod tests {
             (0o700, 0o644, 0o600)
         );
 
-        write_exit(&dir, &Exit { exit_code: 3, error: String::new() }).unwrap();
+        write_exit(&dir, &status_of_shim(10), &Exit { exit_code: 3, error: String::new() }).unwrap();
         assert_eq!(read_exit(&dir).unwrap().map(|exit| exit.exit_code), Some(3));
         fs::write(dir.join("log"), "kept").unwrap();
         prepare(&launch, "", "").unwrap();

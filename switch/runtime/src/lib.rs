@@ -47,13 +47,14 @@
 //! | `shim.json` | PIDs and start times of the shim and init | 0600 |
 //! | `shim.err` | empty unless the shim itself failed | 0600 |
 //! | `exit.json` | exit code and error, as an [`Exit`] | 0600 |
+//! | `exit.json.new` | blank; reserves the space for `exit.json` while the container runs | 0600 |
 //!
 //! # Invariants
 //!
 //! 1. A container never outlives its shim. When the shim dies, `PR_SET_PDEATHSIG` kills init, and the kernel then kills every
 //!    process in the PID namespace. Namespaces and mounts disappear with their last process. If PID 1 changes its user ID, the
 //!    kernel clears the parent-death signal. In that case, [`Shim::wait`] and [`reconnect`] kill it.
-//! 2. `exit.json` is fully written before any client is notified of the exit.
+//! 2. `exit.json` is fully written before any client is notified of the exit, if the disk allows it; see [`files`].
 //! 3. Only a container's foreground client and an exec's own client can block a process by not reading its output. Every client's
 //!    input and output queues are bounded, and any other client that does not read is disconnected; see `shim`.
 //! 4. A container is considered exited only if its shim has reported the exit, or if the shim is dead and nothing is listening on
@@ -76,6 +77,8 @@
 //! A shim starts in the daemon's cgroup, and the daemon then moves it to its own scope unit. The daemon's unit still needs
 //! `KillMode=process`. Otherwise, restarting the unit would kill any containers that have no scope.
 #![forbid(unsafe_code)]
+// These macros panic if the write fails, as it does on a full disk.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 pub mod cgroup;
 mod client;

@@ -19,7 +19,7 @@ use vswitch_proto::api::Exit;
 use super::client::{Client, POLL_INTERVAL, Role};
 use super::supervisor::{INIT, Supervisor};
 use super::task::Task;
-use super::{is_stop_request, notes, output};
+use super::{is_stop_request, notes, output, print_error};
 use crate::protocol::{Answer, KILLED};
 use crate::{cgroup, files};
 
@@ -68,11 +68,11 @@ pub(super) fn conclude(shim: &mut Supervisor, exit: &Exit) {
     if !exit.error.is_empty() {
         shim.log_line(&exit.error);
     }
-    if let Err(error) = files::write_exit(&shim.launch.dir, exit) {
-        eprintln!("cannot write exit.json: {error}");
+    if let Err(error) = files::write_exit(&shim.launch.dir, &shim.status, exit) {
+        print_error(format_args!("cannot write exit.json: {error}"));
     }
     if let Err(error) = fs::remove_file(files::socket_path()) {
-        eprintln!("cannot remove shim.sock: {error}");
+        print_error(format_args!("cannot remove shim.sock: {error}"));
     }
     let now = Instant::now();
     for client in shim.clients.values_mut() {

@@ -130,10 +130,15 @@ fn supervise(dir: &Path, mut report: File) -> ExitCode {
     match event_loop.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
-            eprintln!("the shim failed: {error}");
+            print_error(format_args!("the shim failed: {error}"));
             ExitCode::FAILURE
         }
     }
+}
+
+/// Prints a line to standard error, which is `shim.err` in a running shim. The line is lost if the disk is full or read-only.
+pub fn print_error(line: std::fmt::Arguments<'_>) {
+    let _ = writeln!(io::stderr(), "{line}");
 }
 
 fn fail(report: &mut dyn Write, error: &SetupError) -> ExitCode {
@@ -203,6 +208,8 @@ fn watch_signals() -> io::Result<SignalFd> {
     let mut blocked = watched;
     blocked.add(Signal::SIGHUP);
     blocked.add(Signal::SIGINT);
+    // A log that reaches RLIMIT_FSIZE must not kill the shim.
+    blocked.add(Signal::SIGXFSZ);
     blocked.thread_block()?;
     Ok(SignalFd::with_flags(&watched, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?)
 }
@@ -300,5 +307,6 @@ fn status_of(task: &Task, launch: &Launch) -> Result<Status, SetupError> {
         stopped_by_host: false,
     };
     files::write_status(&launch.dir, &status).step("write shim.json")?;
+    files::reserve_exit(&launch.dir);
     Ok(status)
 }

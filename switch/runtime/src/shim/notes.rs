@@ -3,6 +3,7 @@
 use std::io;
 
 use super::client::Role;
+use super::print_error;
 use super::supervisor::{INIT, Supervisor};
 use crate::protocol::{Answer, Note};
 
@@ -22,7 +23,7 @@ pub(super) fn take(shim: &mut Supervisor, id: u64) -> bool {
         }
         Err(error) if error.kind() == io::ErrorKind::WouldBlock => return false,
         Err(error) => {
-            eprintln!("invalid message from a process of this container: {error}");
+            print_error(format_args!("invalid message from a process of this container: {error}"));
         }
     }
     true

@@ -5,6 +5,7 @@ use std::time::{Instant, SystemTime};
 
 use super::bounds::Bounds;
 use super::client::{Client, Role};
+use super::print_error;
 use super::task::Task;
 use crate::files;
 use crate::launch::Launch;
@@ -91,7 +92,7 @@ impl Supervisor {
 
     pub(super) fn write_status(&self) {
         if let Err(error) = files::write_status(&self.launch.dir, &self.status) {
-            eprintln!("cannot write shim.json: {error}");
+            print_error(format_args!("cannot write shim.json: {error}"));
         }
     }
 
