@@ -4,6 +4,7 @@
 //! would inherit its label, and confined programs such as tcpdump accept signals only from processes labeled `unconfined`.
 
 use std::fs;
+use std::io::{self, Write};
 
 const LABEL_FILE: &str = "/proc/self/attr/apparmor/current";
 
@@ -13,7 +14,8 @@ pub fn leave_profile() {
     if fs::read_to_string(LABEL_FILE).is_ok_and(|label| label.trim_end() == "vswitchd (unconfined)")
         && let Err(error) = fs::write(LABEL_FILE, "changeprofile unconfined")
     {
-        eprintln!(
+        let _ = writeln!(
+            io::stderr(),
             "vswitchd: cannot leave its AppArmor profile, so containers with confined programs may not stop: {error}"
         );
     }

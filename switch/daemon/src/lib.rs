@@ -20,6 +20,8 @@
 //!
 //! `docs/architecture.md` describes where each feature is implemented.
 #![forbid(unsafe_code)]
+// These macros panic if the write fails, as it does on a full disk.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 mod admission;
 mod apparmor;

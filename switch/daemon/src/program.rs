@@ -7,6 +7,7 @@ use std::process::ExitCode;
 use std::sync::Arc;
 
 use clap::CommandFactory;
+use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{dup2_stdin, dup2_stdout, setsid};
 use vswitch_proto::stored::Levels;
 use vswitch_runtime::ShimExecutable;
@@ -41,6 +42,8 @@ fn version(commit: &str) -> &'static str {
 }
 
 fn run(commit: &'static str) -> ExitCode {
+    // A log that reaches RLIMIT_FSIZE must not kill the daemon. Blocking a valid signal cannot fail.
+    let _ = SigSet::from(Signal::SIGXFSZ).thread_block();
     let arguments = match config::parse::<Arguments>(std::env::args_os(), version(commit)) {
         Ok(arguments) => arguments,
         Err(error) if error.use_stderr() => {

@@ -173,7 +173,7 @@ fn wait_for_engine() -> anyhow::Result<UserEngine> {
     let deadline = Instant::now() + ENGINE_TIMEOUT;
     let mut joined = join_engine();
     if joined.is_err() && std::io::stderr().is_terminal() {
-        eprintln!("vswitchd: waiting for rootless Docker to start");
+        let _ = writeln!(std::io::stderr(), "vswitchd: waiting for rootless Docker to start");
     }
     while joined.is_err() && Instant::now() < deadline {
         std::thread::sleep(ENGINE_POLL_INTERVAL);
@@ -224,7 +224,8 @@ fn make() -> anyhow::Result<()> {
         bail!("{}", why_not(error));
     }
     if let Err(reason) = mapped(mapper) {
-        eprintln!("vswitchd: user changes in containers are only pretended: {reason}");
+        let _ =
+            writeln!(std::io::stderr(), "vswitchd: user changes in containers are only pretended: {reason}");
         let mapped = map_one(uid, gid);
         mapped.map_err(|error| {
             anyhow::anyhow!("{}", why_not(Errno::from_raw(error.raw_os_error().unwrap_or(0))))
