@@ -19,7 +19,7 @@ use vswitch_proto::id::{ClusterId, NodeId};
 
 use super::ClusterHandle;
 use super::member::Member;
-use crate::side_file::{Codec, SideFile, list};
+use crate::side_file::{Codec, Retry, SideFile, list};
 use crate::transport::Transport;
 use crate::transport::wire::{Joined, Request, Response};
 
@@ -72,10 +72,14 @@ pub(super) async fn run(
 ) {
     let seeds = [&member.config.hints[..], &contacts.seeds].concat();
     let store = async {
+        let mut retry = Retry::default();
         loop {
-            transport.alternates_changed.notified().await;
+            tokio::select! {
+                () = transport.alternates_changed.notified() => {}
+                () = retry.due() => {}
+            }
             let alternates = transport.book().alternates().clone();
-            if alternates == contacts.alternates {
+            if alternates == contacts.alternates && !retry.is_due() {
                 continue;
             }
             for (node, address) in
@@ -83,13 +87,12 @@ pub(super) async fn run(
             {
                 tracing::info!("found node {} at {address}", node.0);
             }
-            contacts.alternates = alternates;
-            revision.send_modify(|revision| *revision += 1);
-            if let Err(error) =
-                CONTACTS.save(&member.config.dir, &(member.identity().cluster, contacts.clone()))
-            {
-                tracing::warn!("cannot store the addresses of other nodes: {error}");
+            if alternates != contacts.alternates {
+                contacts.alternates = alternates;
+                revision.send_modify(|revision| *revision += 1);
             }
+            let saved = CONTACTS.save(&member.config.dir, &(member.identity().cluster, contacts.clone()));
+            retry.note("the addresses of other nodes", saved);
         }
     };
     let search = async {

@@ -18,7 +18,7 @@ use super::error::ClusterError;
 use super::member::Member;
 use super::node_report::{Cause, ParsedReport, RESTORED};
 use crate::group::{NotProposed, RaftRole};
-use crate::side_file::{Codec, SideFile, list};
+use crate::side_file::{Codec, Retry, SideFile, list};
 use crate::transport::wire::{Request, Response};
 
 pub(super) const WITNESSES: SideFile<(ClusterId, Vec<NodeId>)> =
@@ -33,14 +33,18 @@ pub(super) async fn run(member: Arc<Member>) {
     let mut views = member.group.watch();
     let mut stored = WITNESSES.load_for(dir, cluster).unwrap_or_default();
     let mut logged = None;
+    let mut retry = Retry::default();
 
-    while views.changed().await.is_ok() {
+    loop {
+        tokio::select! {
+            changed = views.changed() => if changed.is_err() { return },
+            () = retry.due() => {}
+        }
         let view = member.view();
-        if view.status.witnesses != stored {
+        if view.status.witnesses != stored || retry.is_due() {
             stored.clone_from(&view.status.witnesses);
-            if let Err(error) = WITNESSES.save(dir, &(cluster, stored.clone())) {
-                tracing::warn!("cannot store the list of nodes with later changes: {error}");
-            }
+            let saved = WITNESSES.save(dir, &(cluster, stored.clone()));
+            retry.note("the list of nodes with later changes", saved);
         }
         let problem = member.lost_changes(&view);
         if let Some(problem) = problem.as_ref().filter(|_| problem != logged) {

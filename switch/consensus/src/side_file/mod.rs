@@ -20,9 +20,11 @@ use vswitch_sys::task::block_in_place;
 
 pub use codec::Codec;
 use codec::Undecodable;
+pub use retry::Retry;
 
 mod codec;
 pub mod list;
+mod retry;
 
 /// A side file that holds a `T`. The `dir` that its methods take is the directory of its [`Scope`].
 pub struct SideFile<T> {

@@ -29,6 +29,7 @@ struct Driver {
     /// The state with which the table was configured.
     configured: Option<(Snapshot, Settings)>,
     withheld: BTreeSet<(Reason, NodeId)>,
+    save_again: vswitch_consensus::side_file::Retry,
 }
 
 /// Keeps the table and the daemon's outages up to date, for as long as the daemon runs.
@@ -130,8 +131,9 @@ impl Driver {
         outages.ready.extend(local::ready(daemon, view));
 
         let lost_nodes = outages.nodes();
-        if lost_nodes != seen.outages.nodes() {
-            silent_nodes::save(&daemon.config.data_dir, &lost_nodes);
+        if lost_nodes != seen.outages.nodes() || self.save_again.is_due() {
+            let saved = silent_nodes::save(&daemon.config.data_dir, &lost_nodes);
+            self.save_again.note("the list of silent nodes", saved);
         }
         daemon.problems.set_withheld_replicas(report::warning(daemon, seen, &withheld));
         daemon.set_outages(outages);

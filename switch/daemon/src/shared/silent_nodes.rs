@@ -4,7 +4,7 @@
 use std::collections::BTreeSet;
 use std::path::Path;
 
-use vswitch_consensus::side_file::{Codec, SideFile, list};
+use vswitch_consensus::side_file::{Codec, FileError, SideFile, list};
 use vswitch_proto::id::NodeId;
 
 const FILE: SideFile<BTreeSet<NodeId>> = SideFile { entry: list::SILENT_NODES, codec: Codec::JSON };
@@ -15,10 +15,8 @@ pub fn load(data_dir: &Path) -> BTreeSet<NodeId> {
 }
 
 /// Writes the file in a data directory. Blocks.
-pub fn save(data_dir: &Path, nodes: &BTreeSet<NodeId>) {
-    if let Err(error) = FILE.save(data_dir, nodes) {
-        tracing::warn!("{error}");
-    }
+pub fn save(data_dir: &Path, nodes: &BTreeSet<NodeId>) -> Result<(), FileError> {
+    FILE.save(data_dir, nodes)
 }
 
 #[cfg(test)]
@@ -31,7 +29,7 @@ mod tests {
     fn the_stored_format_is_read_and_written() {
         let (dir, nodes) = (tempfile::tempdir().unwrap(), [NodeId(2), NodeId(7)].into());
         assert_eq!(load(dir.path()), [].into());
-        save(dir.path(), &nodes);
+        save(dir.path(), &nodes).unwrap();
         assert_eq!(fs::read_to_string(dir.path().join(FILE)).unwrap(), "[2,7]");
         assert_eq!(load(dir.path()), nodes);
     }
