@@ -61,6 +61,7 @@ mod fairness;
 mod fast_path;
 mod faults;
 mod forged_payloads;
+mod full_disks;
 mod gateway;
 mod graph;
 mod hangs;

@@ -22,6 +22,8 @@
 //! 6. `transport`: connections between nodes.
 //! 7. [`service`]: the daemon's interface to the cluster.
 #![forbid(unsafe_code)]
+// These macros panic if the write fails, as it does on a full disk.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 use vswitch_sys::lock;
 
@@ -52,7 +54,7 @@ pub use group::{
     Settings, SnapshotPolicy,
 };
 pub use journal::Storage;
-pub use log::{InitialLog, OpenError, Store, initialise};
+pub use log::{InitialLog, OpenError, Store, initialise, is_unwritable};
 pub use replica::{ProposeError, Replica};
 pub use state_machine::{StateMachine, Unreadable};
 pub use transport::LinkError;

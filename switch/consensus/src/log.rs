@@ -308,7 +308,7 @@ fn decode<T: DeserializeOwned>(bytes: &[u8], path: &Path) -> Result<T, OpenError
 }
 
 /// Returns whether an error means that the disk is full or read-only.
-pub(super) fn is_unwritable(error: &std::io::Error) -> bool {
+pub fn is_unwritable(error: &std::io::Error) -> bool {
     matches!(error.kind(), ErrorKind::StorageFull | ErrorKind::QuotaExceeded | ErrorKind::ReadOnlyFilesystem)
 }
 

@@ -33,6 +33,8 @@ pub struct Replica {
     group: Group<State>,
     /// Maximum protocol level of commands; see [`Replica::set_level`].
     level: u8,
+    /// The last failure that was logged since the last successful proposal.
+    logged_failure: Option<String>,
 }
 
 #[derive(Debug, thiserror::Error)]
@@ -56,6 +58,15 @@ pub enum ProposeError {
 }
 
 impl ProposeError {
+    /// Returns what is wrong with the store, or `None` if the command itself was refused.
+    pub fn store_failure(&self) -> Option<String> {
+        match self {
+            ProposeError::NotStored(failure) | ProposeError::Uncertain(failure) => Some(failure.to_string()),
+            ProposeError::Unavailable(error) => Some(error.to_string()),
+            ProposeError::Rejected(_) | ProposeError::TooLarge(_) | ProposeError::Level(_) => None,
+        }
+    }
+
     pub fn kind(&self) -> ErrorKind {
         match self {
             ProposeError::Rejected(rejected) => rejected.kind(),
@@ -69,6 +80,10 @@ impl ProposeError {
 }
 
 impl Replica {
+    fn new(group: Group<State>) -> Replica {
+        Replica { group, level: stored::newest(), logged_failure: None }
+    }
+
     /// Opens the store at `path`, or creates one.
     pub fn open(path: &Path) -> Result<Replica, OpenError> {
         match create(path, NodeId(1), InitialLog::founder(&State::new())) {
@@ -79,7 +94,7 @@ impl Replica {
             Err(cause @ OpenError::Unwritable { .. }) => {
                 let settings = Settings { snapshot_policy: LIMITS, ..Settings::new(1) };
                 let (group, _) = Group::open_unwritable(path, settings, cause)?;
-                let mut replica = Replica { group, level: stored::newest() };
+                let mut replica = Replica::new(group);
                 // Discard the group's report of this failure, so that it is not attributed to the next proposal.
                 replica.run();
                 Ok(replica)
@@ -90,7 +105,7 @@ impl Replica {
 
     pub(super) fn with(store: Store, snapshot_policy: SnapshotPolicy) -> Result<Replica, OpenError> {
         let settings = Settings { snapshot_policy, ..Settings::new(1) };
-        let mut replica = Replica { group: Group::open(store, settings)?, level: stored::newest() };
+        let mut replica = Replica::new(Group::open(store, settings)?);
         replica.lead()?;
         Ok(replica)
     }
@@ -113,11 +128,17 @@ impl Replica {
         self.level = level;
     }
 
-    /// Persists and applies `envelope`, and returns the result.
-    pub fn propose(&mut self, envelope: &Envelope) -> Result<Applied, ProposeError> {
+    /// Reopens the store if a failure has closed it.
+    pub fn ensure_open(&mut self) -> Result<(), ProposeError> {
         if self.group.role() != RaftRole::Leader {
             self.reopen().map_err(ProposeError::Unavailable)?;
         }
+        Ok(())
+    }
+
+    /// Persists and applies `envelope`, and returns the result.
+    pub fn propose(&mut self, envelope: &Envelope) -> Result<Applied, ProposeError> {
+        self.ensure_open()?;
         if let Some(outcome) = self.outcome(envelope) {
             return Ok(outcome?);
         }
@@ -141,6 +162,9 @@ impl Replica {
             }
         }
         let failure = self.run();
+        if failure.is_none() {
+            self.logged_failure = None;
+        }
         match (self.outcome(envelope), failure) {
             (Some(outcome), _) => Ok(outcome?),
             (None, failure) => self.settle(envelope, failure.unwrap_or(Failure::Panicked)),
@@ -189,8 +213,11 @@ impl Replica {
             let output = self.group.ready(|_| {});
             failure = failure.or(output.failure);
         }
-        if let Some(failure) = &failure {
-            tracing::warn!("the local store failed: {failure}");
+        if let Some(message) = failure.as_ref().map(Failure::to_string)
+            && self.logged_failure.as_ref() != Some(&message)
+        {
+            tracing::warn!("the local store failed: {message}");
+            self.logged_failure = Some(message);
         }
         failure
     }

@@ -26,7 +26,7 @@ use crate::containers::lifecycle::{
     watch,
 };
 use crate::control::Control;
-use crate::control::commit::propose;
+use crate::control::commit::propose_or_defer;
 use crate::control::host_jobs::{Begun, HostJob, STUCK};
 use crate::control::jobs::Part;
 use crate::control::order::Subject;
@@ -236,13 +236,7 @@ async fn find_shim(control: &Control, id: ContainerId) -> Result<(), String> {
             ));
         }
     };
-    let before = control.state();
     record_exit(control, &id, exit).await;
-    if control.is_active(&id) && Arc::ptr_eq(&before, &control.state()) {
-        return Err(
-            "the container has exited, but this cannot be recorded: free some space or check the disk".into(),
-        );
-    }
     if vswitch_runtime::ran_before_boot(&dir) {
         restart_after_boot(control, &id);
     }
@@ -267,7 +261,7 @@ async fn record_start(control: &Control, id: ContainerId) {
     });
     let ports = reserved.as_ref().map(Reserved::ports).unwrap_or_default();
     let start = start_command(control, None, &id, Start::Asked, ports);
-    if let Err(error) = propose(control, random_request_id(), start).await {
+    if let Err(error) = propose_or_defer(control, random_request_id(), start).await {
         tracing::warn!(error = %error.message, "cannot record that a container is running");
     }
 }

@@ -22,14 +22,14 @@ use tracing_subscriber::prelude::*;
 use crate::config::{Config, Engine, Gateway, LogFormat, LogLevel, NO_OFFLOADS, Ports};
 use crate::containers::lifecycle::restart_all;
 use crate::containers::stop_containers_without_scope;
-use crate::control::{Control, ControlEvent, host_addresses, leases};
+use crate::control::{Control, ControlEvent, commit, host_addresses, leases};
 use crate::diagnostics::responder;
 use crate::fabric::{self, Fabric, RootlessFabric, VethPorts};
 use crate::host::{encryption, name_servers, nat_policy};
 use crate::networks::overlaps;
 use crate::orchestrators::docker::{self, Docker};
 use crate::recover::{open_namespaces, recover};
-use crate::shared::{Daemon, waits};
+use crate::shared::{Daemon, disk, waits};
 use crate::socket::{self, remove_socket};
 use crate::{cluster, events, http, journal};
 use vswitch_consensus::Replica;
@@ -62,7 +62,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     start_log(&config);
     limits::raise_descriptors(None);
     let lock = socket::lock_data_dir(&config.data_dir)?;
-    let replica = Replica::open(&config.data_dir.join("state.journal"))?;
+    let replica = Replica::open(&config.data_dir.join(disk::JOURNAL))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_name("vswitch-control")
@@ -117,7 +117,9 @@ fn start_log(config: &Config) {
     // netlink_packet_route warns about every attribute of a newer kernel that it does not know.
     let levels =
         Targets::new().with_default(level).with_target("netlink_packet_route", tracing::Level::ERROR);
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false);
+    // The subscriber would report a failed write with `eprintln!`, which panics on a full disk.
+    let lines = tracing_subscriber::fmt::layer().log_internal_errors(false);
+    let lines = lines.with_writer(std::io::stderr).with_target(false);
     let log = tracing_subscriber::registry().with(levels);
     match config.log_format {
         LogFormat::Text if journal::is_standard_error() => {
@@ -218,6 +220,9 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     }
     looping.abort();
     keepers.abort_all();
+    if let Err(cause) = commit::flush(&control).await {
+        tracing::warn!("exiting with changes that are not stored: {cause}");
+    }
     allocator::store_missing(&control).await;
     daemon.blocking(crate::host::ports::save_udp_clients).await;
     plugin.stop();

@@ -49,7 +49,10 @@ const CREATION_WAIT: Duration = Duration::from_millis(500);
 const END_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Exit code of a killed process: 128 + `SIGKILL`.
-const KILLED: i32 = 137;
+pub const KILLED: i32 = 137;
+
+/// Exit code of a container whose process could not be created.
+pub const NOT_LAUNCHED: i32 = 128;
 
 /// Creates a container's namespaces and its init process, which waits until the command is started. `watch` receives the shim.
 pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim)) -> Result<(), Error> {

@@ -20,11 +20,11 @@ use vswitch_proto::api::{Error, ErrorKind, Exit, Warned};
 use vswitch_proto::command::{self, Command, ContainerKind, PublishedPort, Scope, Start};
 use vswitch_proto::id::{ContainerId, EndpointId, RequestId};
 
-use super::launch::{end_process, forget_shim, launch, start_process};
+use super::launch::{KILLED, NOT_LAUNCHED, end_process, forget_shim, launch, start_process};
 use super::prerequisites;
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
-use crate::control::commit::{commit, propose, record};
+use crate::control::commit::{Durability, commit, propose, propose_or_defer, record};
 use crate::control::host_jobs::{Begun, HostJob};
 use crate::control::jobs::Hold;
 use crate::control::order::Subject;
@@ -35,8 +35,9 @@ use crate::host::{systemd, vm};
 use crate::networks::overlaps;
 use crate::shared::launches::Launching;
 use crate::shared::published::Reserved;
-use crate::shared::waits::Wanted;
+use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{Daemon, error, find_container, random_bytes, random_request_id, rejected};
+use vswitch_consensus::is_unwritable;
 use vswitch_runtime::{Shim, cgroup, files};
 use vswitch_state::{Container, Phase, View};
 use vswitch_sys::task;
@@ -220,9 +221,17 @@ pub async fn start_created(
         cancel_restart(control, id);
         return Err(failure);
     }
-    commit(control, request, start_command(control, None, id, Start::Asked, reserved.ports()), None)
-        .await
-        .map(drop)
+
+    let start = start_command(control, None, id, Start::Asked, reserved.ports());
+    let (durability, begun) = propose_or_defer(control, request, start).await?;
+    begun.done().await?;
+    match durability {
+        Durability::Stored => Ok(()),
+        Durability::Deferred(cause) => Err(error(
+            ErrorKind::Failed,
+            format!("the container was started, but that is not stored yet: {cause}"),
+        )),
+    }
 }
 
 /// Records a container without processes as running, and then creates its processes and starts its command. `was_pending` says
@@ -258,7 +267,7 @@ async fn relaunch(
     };
     let exit = match shim {
         Some(shim) => end_process(&shim, &failure).await,
-        None => Exit { exit_code: 128, error: failure.message.clone() },
+        None => Exit { exit_code: NOT_LAUNCHED, error: failure.message.clone() },
     };
     record_exit(control, id, exit).await;
     // The caller receives the error, so a failed manual start does not schedule a restart.
@@ -379,7 +388,12 @@ async fn delete(control: &Control, found: &Container, request: RequestId) -> Res
     if found.phase != Phase::Running {
         mark_for_removal(control, &container);
     }
-    commit(control, request, Command::RemoveContainer { container }, None).await?;
+    if let Err(failure) = commit(control, request, Command::RemoveContainer { container }, None).await {
+        if found.is_lab() && found.phase == Phase::Created {
+            record_exit(control, &container, Exit { exit_code: KILLED, error: String::new() }).await;
+        }
+        return Err(failure);
+    }
     clean_up(control, &container);
     Ok(())
 }
@@ -393,7 +407,7 @@ async fn reclaim(control: &Control, container: &Container, id: RequestId) -> Res
     owned::remove(control, container.id, id).await
 }
 
-/// Removes a container without a client's request, after its exit or a failed creation. A failure is only logged.
+/// Removes a container without a client's request, after its exit or a failed creation.
 pub async fn purge(control: &Control, id: &ContainerId) {
     mark_for_removal(control, id);
     record(control, Command::RemoveContainer { container: *id }).await;
@@ -423,10 +437,30 @@ pub fn clean_up(control: &Control, id: &ContainerId) {
     cancel_restart(control, id);
     cgroup::remove_at_once(id);
     vm::remove_directory(&control.daemon.config, id);
+    let Err(reason) = remove_files(control, id) else { return };
+
+    let id = *id;
+    let again = move |control: Control| async move {
+        let _ordered = control.order.turn(Subject::Container(id)).await;
+        // A container runtime may have used the ID again.
+        if control.state().container(&id).is_some() {
+            return Ok(());
+        }
+        mark_for_removal(&control, &id);
+        remove_files(&control, &id)
+    };
+    control.daemon.wait_for(Wanted::Files(id), &reason, Pauses::USUAL, control.clone(), again);
+}
+
+/// Deletes the directory of a removed container. Fails if that must be retried, because the disk is not writable.
+fn remove_files(control: &Control, id: &ContainerId) -> Result<(), String> {
     let dir = control.daemon.container_dir(id);
-    if let Err(error) = files::remove(&dir) {
-        tracing::warn!(%error, dir = %dir.display(), "cannot remove a container's files; vswitchd will retry at its next start");
+    let Err(error) = files::remove(&dir) else { return Ok(()) };
+    if is_unwritable(&error) {
+        return Err(format!("cannot remove {}: {error}: check the disk", dir.display()));
     }
+    tracing::warn!(%error, dir = %dir.display(), "cannot remove a container's files; vswitchd will retry at its next start");
+    Ok(())
 }
 
 // --- restart policy ----------------------------------------------------------------------------------------

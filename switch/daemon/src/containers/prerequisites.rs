@@ -1,4 +1,4 @@
-//! Checks what a container needs before it can start: the container whose network it shares, and its host directories.
+//! Checks what a container needs before it can start: the container whose network it shares, its host directories, and disk space.
 //!
 //! The checks run before anything changes, so failed restart attempts leave no trace. A manual start creates a missing directory,
 //! as Docker does, but an automatic restart does not. A directory that existed earlier is probably on a disk that is not mounted
@@ -13,6 +13,7 @@ use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{ContainerKind, LabSpec};
 use vswitch_proto::id::ContainerId;
 
+use super::launch::NOT_LAUNCHED;
 use super::supervisor::with_current_paths;
 use crate::control::Control;
 use crate::shared::{blocking, error};
@@ -31,6 +32,11 @@ pub async fn check(control: &Control, container: &Container, is_automatic: bool)
     if !is_automatic {
         return Ok(());
     }
+    if needs_writable_disk(container, spec) {
+        let written = control.daemon.blocking(|daemon| daemon.disk.try_write()).await;
+        written.map_err(|fault| error(ErrorKind::Failed, fault))?;
+    }
+
     let spec = spec.clone();
     let checking =
         tokio::time::timeout(CHECK_TIMEOUT, blocking(move || missing_directory(&with_current_paths(spec))));
@@ -41,6 +47,16 @@ pub async fn check(control: &Control, container: &Container, is_automatic: bool)
             Err(error(ErrorKind::Failed, "the container's root file system or a volume is not responding"))
         }
     }
+}
+
+/// Returns whether an automatic restart must wait while the disk is full. A restart usually needs no new space, so it is tried
+/// once. But every failed attempt uses up some of the journal's preallocated space, and counts against the limit of `on-failure`.
+fn needs_writable_disk(container: &Container, spec: &LabSpec) -> bool {
+    let has_failed =
+        matches!(&container.phase, Phase::Exited { code: NOT_LAUNCHED, error } if !error.is_empty());
+    let is_last_attempt =
+        !spec.settings.restart.wants(NOT_LAUNCHED, container.restarts.saturating_add(1), false);
+    has_failed || is_last_attempt
 }
 
 /// Looks up the container `owner`, whose network another container will share, and returns it with its shim. Fails if that

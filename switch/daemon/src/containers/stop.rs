@@ -1,4 +1,7 @@
 //! The requests that end a container's process or wait for it to end: `stop`, `kill`, `restart`, `rm` and `wait`.
+//!
+//! Ending a process never depends on the disk, because that process may be what fills it. A request whose change could not be stored
+//! still fails, and says what it has done.
 
 use std::fs;
 use std::sync::Arc;
@@ -7,14 +10,14 @@ use std::time::{Duration, Instant};
 use tokio::task::JoinSet;
 use vswitch_proto::api::{Error, ErrorKind, Exit, Warned};
 use vswitch_proto::command::{Command, RestartPolicy};
-use vswitch_proto::id::ContainerId;
+use vswitch_proto::id::{ContainerId, Name};
 
 use super::lifecycle::{Event, Reason, cancel_restart, handle, is_restarting, start};
 use super::shims;
 use crate::config::Config;
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
-use crate::control::commit::commit;
+use crate::control::commit::{Durability, commit, flush, propose_or_defer};
 use crate::control::leases::settle_soon;
 use crate::control::order::Subject;
 use crate::endpoints::claims::check_removal;
@@ -26,29 +29,50 @@ use vswitch_state::{Container, Phase, View};
 use vswitch_sys::task;
 
 /// Records a manual stop, so that the restart policy does not restart the container. Depending on the policy, this also holds
-/// after the daemon restarts.
-async fn stop_by_hand(control: &Control, id: &ContainerId) -> Result<(), Error> {
+/// after the daemon restarts, provided that it is stored by then.
+async fn stop_by_hand(control: &Control, id: &ContainerId) -> Result<Durability, Error> {
     let state = control.state();
     let policy = state.container(id).and_then(Container::lab).map(|spec| spec.settings.restart);
+    let mut durability = Durability::Stored;
     if policy.is_some_and(|policy| policy != RestartPolicy::No) {
         let container = *id;
         // Pass `None` as the subject, so that this change does not wait behind a hung start of the same container.
-        in_turn(Change::new(control), None, move |turn| async move {
-            cancel_restart(&turn.control, &container);
-            commit(&turn.control, turn.id, Command::StopByHand { container }, None).await
+        durability = in_turn(Change::new(control), None, move |turn| async move {
+            let control = &turn.control;
+            cancel_restart(control, &container);
+            // Repeated requests must not pile up while the disk is not writable.
+            if control.state().container(&container).is_some_and(|found| found.stopped_by_hand) {
+                return Ok(flush(control).await.map_or_else(Durability::Deferred, |()| Durability::Stored));
+            }
+
+            let (durability, begun) =
+                propose_or_defer(control, turn.id, Command::StopByHand { container }).await?;
+            begun.done().await?;
+            Ok(durability)
         })
         .await?;
     }
     cancel_restart(control, id);
-    Ok(())
+    Ok(durability)
+}
+
+/// Fails if a manual stop is not stored. `done` says what has happened to the container anyway.
+fn check_stored(durability: Durability, name: &Name, done: &str) -> Result<(), Error> {
+    let Durability::Deferred(cause) = durability else { return Ok(()) };
+    let message = format!(
+        "container {name} {done}, but its restart policy may start it again if vswitchd restarts before it can store that: {cause}"
+    );
+    Err(error(ErrorKind::Failed, message))
 }
 
 /// Sends a signal to a container's process. If the container is still starting, the signal is delivered once its command runs,
 /// except that `SIGKILL` cancels the start.
 pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(), Error> {
-    let id = find_container(control.snapshot().view(), reference)?.id;
+    let seen = control.snapshot();
+    let container = find_container(seen.view(), reference)?;
+    let id = container.id;
     if signal == nix::libc::SIGKILL && control.daemon.launches.end(&id) {
-        return kill_and_wait(control, &id).await;
+        return check_stored(kill_and_wait(control, &id).await?, &container.name, "was killed");
     }
     wait_for_launch(control, &id).await;
     let shim = shims::started(&control.daemon, &id.to_string())?;
@@ -56,10 +80,10 @@ pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(),
     let stop_signal =
         state.container(&id).and_then(Container::lab).and_then(|spec| spec.settings.stop_signal);
     // As in Docker, any other signal leaves the restart policy in force.
-    if signal == nix::libc::SIGKILL || stop_signal.is_none_or(|stop| stop == signal) {
-        stop_by_hand(control, &id).await?;
-    }
-    shim.signal(signal).await.map_err(|e| error(ErrorKind::Failed, e.to_string()))
+    let is_stop = signal == nix::libc::SIGKILL || stop_signal.is_none_or(|stop| stop == signal);
+    let durability = if is_stop { stop_by_hand(control, &id).await? } else { Durability::Stored };
+    shim.signal(signal).await.map_err(|e| error(ErrorKind::Failed, e.to_string()))?;
+    check_stored(durability, &container.name, "received the signal")
 }
 
 /// Stops a container by sending its stop signal, and then `SIGKILL` if it does not exit in time. For a container that is not
@@ -68,8 +92,18 @@ pub async fn stop(control: &Control, reference: &str, timeout: Option<Duration>)
     let seen = control.snapshot();
     let container = find_container(seen.view(), reference)?;
     shims::of_container(&control.daemon, container)?;
-    stop_by_hand(control, &container.id).await?;
-    let spec = container.lab().expect("containers of other kinds were refused above");
+    let durability = stop_by_hand(control, &container.id).await?;
+    stop_and_wait(control, container, timeout).await?;
+    check_stored(durability, &container.name, "was stopped")
+}
+
+/// Stops the process of a container that vswitchd runs, and waits until the exit is recorded in the state.
+async fn stop_and_wait(
+    control: &Control,
+    container: &Container,
+    timeout: Option<Duration>,
+) -> Result<(), Error> {
+    let spec = container.lab().expect("the callers refuse containers of other kinds");
     let (signal, own_timeout) = stop_settings(&spec.settings);
     let timeout = timeout.unwrap_or(own_timeout);
     let id = container.id;
@@ -133,14 +167,14 @@ pub async fn stop_containers_without_scope(config: &Config) {
 }
 
 /// Kills a container's process or cancels its start, and waits until the exit is recorded in the state.
-async fn kill_and_wait(control: &Control, id: &ContainerId) -> Result<(), Error> {
-    stop_by_hand(control, id).await?;
+async fn kill_and_wait(control: &Control, id: &ContainerId) -> Result<Durability, Error> {
+    let durability = stop_by_hand(control, id).await?;
     control.daemon.launches.end(id);
     if let Some(shim) = control.daemon.shim(id) {
         kill_process(&shim).await?;
         wait_for_exit(control, id, &shim).await;
     }
-    Ok(())
+    Ok(durability)
 }
 
 /// Waits until a container exits without being restarted, and returns its exit status.
@@ -198,16 +232,23 @@ async fn wait_for_exit(control: &Control, id: &ContainerId, shim: &Arc<Shim>) ->
     exit
 }
 
-/// Stops a container and starts it again.
+/// Stops a container and starts it again. The process keeps running if the log cannot be written, because it could not be started again.
 pub async fn restart(control: &Control, reference: &str, timeout: Option<Duration>) -> Result<Warned, Error> {
-    let (id, is_auto_removed) = {
-        let seen = control.snapshot();
-        let container = find_container(seen.view(), reference)?;
-        (container.id, container.lab().is_some_and(|spec| spec.auto_remove))
-    };
+    let seen = control.snapshot();
+    let container = find_container(seen.view(), reference)?;
+    shims::of_container(&control.daemon, container)?;
+    let id = container.id;
+    let is_auto_removed = container.lab().is_some_and(|spec| spec.auto_remove);
+
+    in_turn(Change::new(control), None, move |turn| async move {
+        commit(&turn.control, turn.id, Command::StopByHand { container: id }, None).await
+    })
+    .await?;
+    cancel_restart(control, &id);
+
     let kept = Kept::new(&control.daemon.restarts, id);
     let reference = id.to_string();
-    stop(control, &reference, timeout).await?;
+    stop_and_wait(control, container, timeout).await?;
     let started = start(Change::new(control), &reference, Reason::ByHand).await;
     drop(kept);
     if started.is_err() && is_auto_removed {
@@ -224,17 +265,25 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed:
     let seen = control.snapshot();
     let found = find_container(seen.view(), reference)?;
     let container = found.id;
+    let is_killed = force && control.daemon.shim(&container).is_some();
     if force {
         check_removal(control, found, unclaimed).await?;
         // A process may take a long time to exit. Wait before `in_turn`, so that other changes to the container are not blocked.
-        kill_and_wait(control, &container).await?;
+        // If the stop is not stored, the removal fails too.
+        let _ = kill_and_wait(control, &container).await?;
     }
     let removed = in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         handle(&turn.control, container, Event::Remove { request: turn.id, force }).await
     })
     .await;
     settle_soon(control).await;
-    removed?;
+    removed.map_err(|mut failure| {
+        if is_killed && control.state().container(&container).is_some() {
+            failure.message =
+                format!("container {} was killed, but not removed: {}", found.name, failure.message);
+        }
+        failure
+    })?;
     crate::host::ports::time_wait::free_ports(found).await;
     Ok(())
 }

@@ -78,9 +78,10 @@ async fn update_process(
     if request.restart.is_some() {
         cancel_restart(control, &container);
     }
-    commit(control, id, Command::UpdateContainer { container, restart, limits }, None).await?;
+    let committed = commit(control, id, Command::UpdateContainer { container, restart, limits }, None).await;
+    // After a failure, this restores the restart that the old policy requires.
     restart_if_wanted(control, &container);
-    Ok(())
+    committed.map(drop)
 }
 
 /// Returns the limits after an update. New values replace old ones, and 0 removes a limit.

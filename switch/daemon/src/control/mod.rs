@@ -3,7 +3,8 @@
 //! 1. Each operation is a function in the module of the object that it affects. It resolves names to IDs, requests what it needs
 //!    from the cluster, and waits for earlier changes to the same object; see [`change`] and [`order`].
 //! 2. The operation then chooses the [`Command`](vswitch_proto::command::Command)s that fulfill the request.
-//! 3. [`commit`] writes each command to the log and applies it, or rejects it without any effect.
+//! 3. [`commit`] writes each command to the log and applies it, or rejects it without any effect. Only a command that records
+//!    a fact may take effect before it is written.
 //! 4. [`reconcile`] turns the difference between the old and new state into actions on the host and tables for the data plane.
 //! 5. [`jobs`] runs the actions in per-container queues, so a job that hangs blocks no other container. If an action fails for
 //!    the container being changed, a compensating command rolls the change back. Other failures are
@@ -31,11 +32,13 @@ pub mod jobs;
 pub mod leases;
 pub mod order;
 pub mod reconcile;
+mod store;
 
 use host_jobs::{HostJob, HostWorker};
 use jobs::Jobs;
 use order::Order;
 use reconcile::Followed;
+use store::Store;
 
 /// Maximum number of concurrent changes per client. Further changes are queued.
 pub const CHANGES_OF_CLIENT_MAX: usize = 16;
@@ -72,7 +75,7 @@ pub enum ControlEvent {
 
 /// The local state with its log, and the state last applied to the host. Only one command accesses them at a time.
 struct Core {
-    replica: Replica,
+    store: Store,
     followed: Followed,
     /// Whether changes are applied to the host. This is set once recovery has finished.
     is_following: bool,
@@ -82,7 +85,7 @@ impl Control {
     /// Creates the daemon's control handle. Changes are queued until it is [opened](Control::open).
     pub fn new(replica: Replica, daemon: Arc<Daemon>, events: mpsc::Sender<ControlEvent>) -> Control {
         let host = Arc::new(Host::new(Arc::clone(&daemon)));
-        let core = Core { replica, followed: Followed::default(), is_following: false };
+        let core = Core { store: Store::new(replica), followed: Followed::default(), is_following: false };
         let core = Arc::new(tokio::sync::Mutex::new(core));
         let worker =
             HostWorker::new(Arc::clone(&host), Arc::clone(&daemon), Arc::clone(&core), events.clone());

@@ -182,6 +182,7 @@ fn warnings(daemon: &Daemon, info: &Info, ports: &[Port]) -> Vec<String> {
 pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
     let problems = daemon.problems.list().into_iter();
     let mut faults: Vec<_> = problems.map(|problem| (problem.severity, problem.message)).collect();
+    faults.extend(daemon.disk.fault().map(|message| (Severity::Error, message)));
     let mut warn = |message| faults.push((Severity::Warning, message));
     subnets::unmet_bip(&daemon.config, &daemon.snapshot()).into_iter().for_each(&mut warn);
     if daemon.config.is_of_user {

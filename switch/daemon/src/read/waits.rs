@@ -98,8 +98,8 @@ pub fn faults(daemon: &Daemon) -> Vec<(Severity, String)> {
     for Shown { wanted, reason, .. } in blocked {
         let container = wanted.container().and_then(|id| seen.local.container(&id));
         match (wanted, container) {
-            // These are reported above, or as ports that are down.
-            (Wanted::Lease(..) | Wanted::Interface(..), _) => {}
+            // These are reported above, as ports that are down, or as a fault of the disk.
+            (Wanted::Lease(..) | Wanted::Interface(..) | Wanted::Store, _) => {}
             (_, Some(container)) => faults.push((
                 Severity::Warning,
                 format!("container {} is waiting for its {wanted}: {reason}", container.name),

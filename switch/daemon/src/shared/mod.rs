@@ -19,6 +19,7 @@ use crate::config::{Config, Ports};
 use crate::fabric::{Fabric, Pairs, RootlessFabric, VethPorts};
 use blocked_ports::BlockedPorts;
 use dhcp_leases::DhcpLeases;
+use disk::Disk;
 use engine_lists::EngineLists;
 use feed::Feed;
 use impairment_files::ImpairmentFiles;
@@ -48,6 +49,7 @@ use waits::Waits;
 
 pub mod blocked_ports;
 pub mod dhcp_leases;
+pub mod disk;
 pub mod engine_lists;
 mod failure;
 pub mod feed;
@@ -88,6 +90,7 @@ pub struct Daemon {
     pub nat_problem: Mutex<Option<String>>,
     /// The reason why the cluster of `--cluster-store` has refused this node, if it has.
     pub join_refusal: Mutex<Option<String>>,
+    pub disk: Disk,
     pub keys: Keys,
     pub peers: Peers,
     pub allocator: Arc<Allocator>,
@@ -139,6 +142,7 @@ impl Daemon {
             blocked_ports: BlockedPorts::load(&config.data_dir),
             saved_udp_clients: SavedClients::load(&config.data_dir),
             impairment_files: ImpairmentFiles::new(&config.data_dir),
+            disk: Disk::new(&config.data_dir),
             config,
             dataplane,
             fdb,

@@ -60,6 +60,10 @@ pub enum Wanted {
     Metrics,
     /// Joining the cluster.
     Membership,
+    /// Writing to the local store again, after a write has failed.
+    Store,
+    /// Deleting the files of a removed container.
+    Files(ContainerId),
 }
 
 impl Wanted {
@@ -68,8 +72,10 @@ impl Wanted {
             Wanted::Start(id) | Wanted::Process(id) | Wanted::Routes(id) | Wanted::Names(id) => Some(*id),
             Wanted::Published(id) | Wanted::Interface(id, _) | Wanted::External(id, _) => Some(*id),
             Wanted::Addresses(id, _) | Wanted::Lease(id, _) | Wanted::Link(id, _) => Some(*id),
-            Wanted::ClusterPorts(id) => Some(*id),
-            Wanted::Binding(_) | Wanted::Address | Wanted::Metrics | Wanted::Membership => None,
+            Wanted::ClusterPorts(id) | Wanted::Files(id) => Some(*id),
+            Wanted::Binding(_) | Wanted::Address | Wanted::Metrics | Wanted::Membership | Wanted::Store => {
+                None
+            }
         }
     }
 }
@@ -91,6 +97,8 @@ impl fmt::Display for Wanted {
             Wanted::Address => "address of this node",
             Wanted::Metrics => "address for metrics",
             Wanted::Membership => "cluster membership",
+            Wanted::Store => "storing changes",
+            Wanted::Files(_) => "file removal",
         })
     }
 }
