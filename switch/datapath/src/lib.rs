@@ -15,6 +15,8 @@
 //! 11. [`held_acks`]: the pacing of TCP that keeps the queue of a busy port short.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
+// These macros panic if the write fails, as it does on a full disk.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 pub mod budget;
 pub mod cells;

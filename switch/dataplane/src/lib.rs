@@ -4,6 +4,8 @@
 //! 2. [`tap`], [`vm`], [`xdp`] and [`underlay`]: the devices and sockets that carry frames.
 //! 3. [`counters`]: per-worker counters, summed when read. [`drop_samples`] and [`probe_log`] record individual frames.
 #![forbid(unsafe_code)]
+// These macros panic if the write fails, as it does on a full disk.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 pub mod counters;
 pub mod drop_samples;

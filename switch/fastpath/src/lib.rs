@@ -44,6 +44,8 @@
 //! new version uses a different map layout, it recreates those maps. The old programs keep forwarding with the old maps until the
 //! new maps are filled ([`FastPath::finish_take_over`]). Connections to external hosts are lost only if the layout of the NAT
 //! maps has changed.
+// These macros panic if the write fails, as it does on a full disk.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 use std::collections::{BTreeMap, BTreeSet, HashMap, HashSet};
 use std::io;

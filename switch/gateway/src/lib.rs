@@ -50,6 +50,8 @@
 //! 2. The number of flows is limited per container and per worker.
 //! 3. A container's flows are closed when its port is detached.
 #![forbid(unsafe_code)]
+// These macros panic if the write fails, as it does on a full disk.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 pub use context::{Context, Switch};
 pub use flow::{FlowInfo, FlowKey, FlowPage};

@@ -8,6 +8,8 @@
 //! # Errors
 //! Functions return a [`NetlinkError`] that names the failed request and the kernel's error.
 #![forbid(unsafe_code)]
+// These macros panic if the write fails, as it does on a full disk.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 use std::collections::BTreeMap;
 use std::io;

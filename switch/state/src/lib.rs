@@ -36,6 +36,8 @@
 //!    it.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
+// These macros panic if the write fails, as it does on a full disk.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 use std::collections::BTreeSet;
 use std::sync::Arc;

@@ -37,6 +37,8 @@
 //! All functions preserve I/O safety (see "I/O Safety" in `std::io`). They borrow a descriptor for the duration of a call (`impl
 //! AsFd`), take ownership of it (`OwnedFd`), or share ownership with an operation that outlives the call ([`ring::SharedFd`]). No
 //! function stores a raw descriptor without owning it, or closes a descriptor that is still in use.
+// These macros panic if the write fails, as it does on a full disk.
+#![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 use std::sync::{Mutex, MutexGuard, PoisonError};
 
