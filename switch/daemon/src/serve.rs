@@ -22,7 +22,7 @@ use tracing_subscriber::prelude::*;
 use crate::config::{Config, Engine, Gateway, LogFormat, LogLevel, NO_OFFLOADS, Ports};
 use crate::containers::lifecycle::restart_all;
 use crate::containers::stop_containers_without_scope;
-use crate::control::{Control, ControlEvent, commit, host_addresses, leases};
+use crate::control::{Control, ControlEvent, host_addresses, leases};
 use crate::diagnostics::responder;
 use crate::fabric::{self, Fabric, RootlessFabric, VethPorts};
 use crate::host::{encryption, name_servers, nat_policy};
@@ -220,9 +220,6 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     }
     looping.abort();
     keepers.abort_all();
-    if let Err(cause) = commit::flush(&control).await {
-        tracing::warn!("exiting with changes that are not stored: {cause}");
-    }
     allocator::store_missing(&control).await;
     daemon.blocking(crate::host::ports::save_udp_clients).await;
     plugin.stop();

@@ -135,7 +135,7 @@ impl Control {
         self.permits[1].add_permits(CHANGES_MAX as usize);
     }
 
-    /// Waits up to `FINISH_TIMEOUT` for running changes to finish, and rejects new ones.
+    /// Waits up to `FINISH_TIMEOUT` for running changes to finish, rejects new ones, and writes the deferred commands.
     pub async fn finish(&self) {
         let all = self.permits[1].acquire_many(CHANGES_MAX);
         if tokio::time::timeout(FINISH_TIMEOUT, all).await.is_err() {
@@ -144,5 +144,11 @@ impl Control {
             );
         }
         self.permits[1].close();
+
+        if let Err(cause) = commit::flush(self).await {
+            tracing::warn!(
+                "the local store is not writable, so recent exits and stops may not be stored: {cause}"
+            );
+        }
     }
 }
