@@ -29,7 +29,7 @@ use crate::host::{encryption, name_servers, nat_policy};
 use crate::networks::overlaps;
 use crate::orchestrators::docker::{self, Docker};
 use crate::recover::{open_namespaces, recover};
-use crate::shared::{Daemon, waits};
+use crate::shared::{Daemon, disk, waits};
 use crate::socket::{self, remove_socket};
 use crate::{cluster, events, http, journal};
 use vswitch_consensus::Replica;
@@ -62,7 +62,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     start_log(&config);
     limits::raise_descriptors(None);
     let lock = socket::lock_data_dir(&config.data_dir)?;
-    let replica = Replica::open(&config.data_dir.join("state.journal"))?;
+    let replica = Replica::open(&config.data_dir.join(disk::JOURNAL))?;
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_name("vswitch-control")
@@ -117,7 +117,9 @@ fn start_log(config: &Config) {
     // netlink_packet_route warns about every attribute of a newer kernel that it does not know.
     let levels =
         Targets::new().with_default(level).with_target("netlink_packet_route", tracing::Level::ERROR);
-    let lines = tracing_subscriber::fmt::layer().with_writer(std::io::stderr).with_target(false);
+    // The subscriber would report a failed write with `eprintln!`, which panics on a full disk.
+    let lines = tracing_subscriber::fmt::layer().log_internal_errors(false);
+    let lines = lines.with_writer(std::io::stderr).with_target(false);
     let log = tracing_subscriber::registry().with(levels);
     match config.log_format {
         LogFormat::Text if journal::is_standard_error() => {
