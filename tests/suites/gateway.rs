@@ -16,6 +16,7 @@ mod names;
 mod policy;
 mod published;
 mod refusals_in_kernel;
+mod renumbering;
 mod requests;
 mod resolution;
 mod shared_source_port;

@@ -59,8 +59,8 @@ pub(crate) struct DatagramSocket {
     is_ipv6: bool,
     /// Whether this is a dual-stack IPv6 socket, which also handles IPv4.
     is_dual: bool,
-    /// Whether the socket is bound to a loopback address and therefore cannot reach other hosts.
-    is_loopback: bool,
+    /// The address that the socket is bound to, unless it uses all of the host's addresses.
+    bound: Option<IpAddr>,
     /// Current TTL or hop limit. The initial value, [`HOPS`], represents the host's default.
     hops: u8,
     may_fragment: Option<bool>,
@@ -97,7 +97,8 @@ impl DatagramSocket {
             udp::keep_failures(&socket, false)?;
         }
         let socket = DatagramSocket::exchange(socket.into(), local.is_ipv6())?;
-        Ok(DatagramSocket { is_dual, is_loopback: local.ip().is_loopback(), port: local.port(), ..socket })
+        let bound = Some(local.ip()).filter(|ip| !ip.is_unspecified());
+        Ok(DatagramSocket { is_dual, bound, port: local.port(), ..socket })
     }
 
     fn exchange(socket: OwnedFd, is_ipv6: bool) -> io::Result<DatagramSocket> {
@@ -123,7 +124,7 @@ impl DatagramSocket {
             fd: socket,
             is_ipv6,
             is_dual: false,
-            is_loopback: false,
+            bound: None,
             hops: HOPS,
             may_fragment: None,
             port: 0,
@@ -145,9 +146,15 @@ impl DatagramSocket {
         self.is_ipv6
     }
 
+    /// Whether the socket is bound to one of the host's addresses.
+    pub fn is_bound(&self) -> bool {
+        self.bound.is_some()
+    }
+
     /// Whether the socket can send to this address.
     pub fn reaches(&self, ip: IpAddr) -> bool {
-        (self.is_ipv6 == ip.is_ipv6() || self.is_dual) && (!self.is_loopback || ip.is_loopback())
+        let is_loopback = self.bound.is_some_and(|bound| bound.is_loopback());
+        (self.is_ipv6 == ip.is_ipv6() || self.is_dual) && (!is_loopback || ip.is_loopback())
     }
 
     /// Applies the hop limit and the Don't Fragment setting of a container's packet to subsequent datagrams. The gateway counts

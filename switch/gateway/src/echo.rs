@@ -26,6 +26,7 @@ use vswitch_sys::icmp::{self, EchoSocketKind};
 use crate::container_writer::ContainerWriter;
 use crate::datagram_socket::{DatagramSocket, Failures, refusal};
 use crate::icmp_errors::relayed;
+use crate::lost_addresses::LostAddresses;
 use crate::mappings::MappingUsage;
 use crate::receive_buffer::ReceiveBuffer;
 use crate::{After, ContainerSide, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io};
@@ -49,6 +50,8 @@ pub(crate) struct EchoMapping {
     id: u16,
     /// Address that the socket is connected to.
     host: IpAddr,
+    /// The host's address that the kernel chose when the socket was connected.
+    source: Option<IpAddr>,
     pub(crate) usage: MappingUsage,
 }
 
@@ -108,6 +111,14 @@ pub(crate) fn handle_request(
     let container = SocketAddr::new(packet.source, u16::from_be_bytes(request.id));
     let remote = Some(SocketAddr::new(packet.destination, 0));
     let tuple = FlowTuple { port: side.port, protocol: packet.protocol, container, remote };
+
+    // A connected socket cannot change its source address, so replace it.
+    if let Some((key, Flow::Echo(mapping))) = gateway.flows.find(&tuple)
+        && mapping.source.is_some_and(|source| LostAddresses::default().is_lost(cx, source))
+    {
+        gateway.remove(key);
+    }
+
     let key = match gateway.flows.find(&tuple) {
         Some((key, ..)) => key,
         None => {
@@ -184,11 +195,12 @@ impl EchoMapping {
         let (socket, kind) = icmp::open_echo(host.is_ipv6())?;
         connect(socket.as_raw_fd(), &SockaddrStorage::from(SocketAddr::new(host, 0)))?;
         let socket = DatagramSocket::new(socket, host.is_ipv6())?;
+        let source = socket.local_address().map(|address| address.ip());
         let id = NEXT_ID.fetch_add(1, Ordering::Relaxed);
         let mut usage = MappingUsage::new(now);
         // Pings have no port.
         usage.record_peer_port(0);
-        Ok(EchoMapping { tuple, mac, socket, kind, id, host, usage })
+        Ok(EchoMapping { tuple, mac, socket, kind, id, host, source, usage })
     }
 
     fn send(

@@ -42,6 +42,7 @@
 //! | `flow`, `admission`, `mappings` | The flow table, its limits, and eviction |
 //! | `flow_io`, `scheduler` | The epoll set, the timers and the other resources that all protocols share |
 //! | `tcp`, `udp`, `echo`, `icmp_errors`, `resolver` | One module per protocol, including its published ports |
+//! | `lost_addresses` | Detects that the host has lost a flow's source address |
 //! | `offload` | Kernel NAT |
 //! | `hairpin`, `remote_containers` | Published ports with a client on this host, or with a container on another host |
 //!
@@ -74,6 +75,7 @@ mod gateway;
 mod hairpin;
 pub mod host_policy;
 mod icmp_errors;
+mod lost_addresses;
 mod mappings;
 mod offload;
 mod port_counts;

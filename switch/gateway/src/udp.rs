@@ -31,6 +31,7 @@ use crate::container_writer::{ContainerWriter, PIECES_MAX};
 use crate::datagram_socket::{DatagramSocket, Failures, QUOTED_BYTES, refusal};
 use crate::hairpin::{HairpinGuard, HairpinTable};
 use crate::icmp_errors::relayed;
+use crate::lost_addresses::LostAddresses;
 use crate::mappings::MappingUsage;
 use crate::offload::Offload;
 use crate::receive_buffer::ReceiveBuffer;
@@ -45,7 +46,7 @@ mod send_batch;
 pub use published::UdpClient;
 pub(crate) use published::publish;
 
-pub(crate) use offloaded::take_over;
+pub(crate) use offloaded::{own_address, take_over};
 pub(crate) use send_batch::{SendBatch, flush};
 
 /// Maximum size of a datagram that is queued for a batched send. Larger datagrams gain little from batching.
@@ -72,6 +73,8 @@ pub(crate) struct UdpMapping {
     usage: MappingUsage,
     /// The clients, if this is a published port.
     published: Option<Box<Clients>>,
+    /// The addresses that clients have sent to, but that the host no longer has.
+    lost: LostAddresses,
     /// Hairpin table entry, present once the container has sent to a service on this host.
     hairpin: Option<Box<HairpinGuard>>,
     offloaded: OffloadedFlows,
@@ -161,7 +164,7 @@ pub(crate) fn external_addresses(
     let key = published.or_else(|| Some(gateway.flows.find(&FlowTuple { remote: None, ..*tuple })?.0))?;
     let Flow::Udp(mapping) = gateway.flows.get_mut(key)? else { return None };
     let (from, to, socket) = match mapping.published.as_mut().and_then(|clients| clients.find(seen)) {
-        Some(client) => (client.local, client.address, client.socket),
+        Some(client) => (mapping.source_for_client(cx, client), client.address, client.socket),
         None => {
             let ip = egress::reach(cx.tables, network, seen.ip(), Service::Udp(seen.port())).ok()?;
             let to =
@@ -169,7 +172,7 @@ pub(crate) fn external_addresses(
             (egress::source_for(ip), to, mapping.sockets.iter().position(|socket| socket.reaches(ip))?)
         }
     };
-    let own = from.or_else(|| offloaded::own_address(to).ok())?;
+    let own = from.or_else(|| own_address(to).ok())?;
     Some([SocketAddr::new(own.to_canonical(), mapping.sockets[socket].port()), to])
 }
 
@@ -226,6 +229,7 @@ impl UdpMapping {
             host: None,
             usage: MappingUsage::new(now),
             published: None,
+            lost: LostAddresses::default(),
             hairpin: None,
             offloaded: OffloadedFlows::default(),
         }
@@ -240,9 +244,10 @@ impl UdpMapping {
         payload: &[u8],
         segment_bytes: Option<u16>,
     ) -> Result<(), Refused> {
+        let mut from = route.from;
         let mut is_repeated = false;
         loop {
-            let sent = self.sockets[route.socket].send(route.from, route.to, payload, segment_bytes);
+            let sent = self.sockets[route.socket].send(from, route.to, payload, segment_bytes);
             let Err(error) = sent else {
                 let each = segment_bytes.map_or(payload.len(), usize::from).max(1);
                 io.count_sent(payload.len().div_ceil(each).max(1), payload.len());
@@ -254,14 +259,24 @@ impl UdpMapping {
                 return Err(Refused { reason: DropReason::EgressTooBig, mtu: failures.mtu });
             }
             // The error may belong to an earlier datagram to another destination, so retry once.
-            if is_repeated || !failures.any() {
-                let reason = refusal(&error);
-                if reason != DropReason::EgressFull {
-                    self.offloaded.end_to(route.to, cx.now);
-                }
+            if failures.any() && !is_repeated {
+                is_repeated = true;
+                continue;
+            }
+
+            let reason = refusal(&error);
+            if reason != DropReason::EgressFull {
+                self.offloaded.end_to(route.to, cx.now);
+            }
+
+            // The host may have lost the source address since the route was cached, or so recently that the tables still list it.
+            let may_move = reason == DropReason::EgressUnreachable && !self.sockets[route.socket].is_bound();
+            let has_moved = may_move && from.is_some_and(|from| self.lost.check(from, cx.now));
+            if !has_moved {
                 return Err(Refused { reason, mtu: None });
             }
-            is_repeated = true;
+            from = None;
+            self.route = None;
         }
     }
 
@@ -277,7 +292,8 @@ impl UdpMapping {
         }
         let until = cx.now + ROUTE_TIME;
         if let Some(client) = self.published.as_mut().and_then(|clients| clients.find(seen)) {
-            let Client { local: from, address: to, socket } = client;
+            let from = self.source_for_client(cx, client);
+            let Client { address: to, socket, .. } = client;
             return Ok(*self.route.insert(CachedRoute { seen, from, to, socket, until }));
         }
         let ip = egress::reach(cx.tables, network, seen.ip(), Service::Udp(seen.port()))?;
@@ -290,6 +306,12 @@ impl UdpMapping {
         let socket = self.sockets.iter().position(|socket| socket.reaches(ip));
         let socket = socket.ok_or(DropReason::EgressUnreachable)?;
         Ok(*self.route.insert(CachedRoute { seen, from: egress::source_for(ip), to, socket, until }))
+    }
+
+    /// Returns the source address for datagrams to a client of a published port, which is the address that the client has sent to.
+    /// While the host lacks that address, returns `None` so that the kernel chooses one, unless the port is bound to it.
+    fn source_for_client(&mut self, cx: &Context<'_>, client: Client) -> Option<IpAddr> {
+        client.local.filter(|local| self.sockets[client.socket].is_bound() || !self.lost.is_lost(cx, *local))
     }
 
     /// Registers the socket in the hairpin table before its first datagram to this host, so that other workers can identify the
@@ -315,6 +337,7 @@ impl UdpMapping {
         if let Some(clients) = &mut self.published {
             let local = hairpins.sender(cx, message.source);
             let (seen, container) = published::admit(clients, fdb, cx, self.tuple, local, socket, message)?;
+            self.lost.record_arrival(message.local);
             // Drop the cached route if the client has switched to another address of this host.
             self.route = self.route.filter(|route| route.seen != seen || route.from == message.local);
             return Some((seen, container));
