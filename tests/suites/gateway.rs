@@ -1,5 +1,6 @@
 //! Outbound traffic and published ports, tested with real hosts, routers and servers.
 
+mod abandoned_attempts;
 mod checksums;
 mod clients_in_kernel;
 mod crowds;

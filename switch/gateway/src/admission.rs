@@ -1,4 +1,5 @@
-//! Admission of new flows. Each container has a flow limit, and closed or idle connections are evicted to make space.
+//! Admission of new flows. Each container has a flow limit, and closed, idle or abandoned connections are evicted to make
+//! space.
 
 use std::time::{Duration, Instant};
 
@@ -9,7 +10,7 @@ use vswitch_proto::id::PortId;
 
 use crate::flow::FLOWS_PER_PORT_MAX;
 use crate::gateway::CLOSED_AT_ONCE;
-use crate::{FlowKey, Gateway};
+use crate::{Flow, FlowKey, Gateway};
 
 /// Time to wait after an unsuccessful search for evictable flows before searching again for the same container. A search scans
 /// all flows.
@@ -37,12 +38,46 @@ impl EvictionCandidates {
 }
 
 impl Gateway {
-    /// Checks whether a container may open another flow. At the limit, it first tries to evict closed or idle connections.
+    /// Checks whether a container may open another flow. At the limit, it first tries to evict closed or idle connections, and then
+    /// the container's abandoned connection attempts.
     pub(crate) fn admit(&mut self, port: PortId) -> Result<(), DropReason> {
-        if !self.flows.has_capacity(port) {
-            self.evict(port, Instant::now());
+        if self.flows.has_capacity(port) {
+            return Ok(());
+        }
+
+        let now = Instant::now();
+        self.evict(port, now);
+        for _ in 0..CLOSED_AT_ONCE {
+            if self.flows.has_capacity(port) || !self.end_abandoned_handshake(port, now) {
+                break;
+            }
         }
         if self.flows.has_capacity(port) { Ok(()) } else { Err(DropReason::EgressFlows) }
+    }
+
+    /// Checks whether a container may begin another outbound TCP connection.
+    pub(crate) fn admit_handshake(&mut self, port: PortId, now: Instant) -> Result<(), DropReason> {
+        self.admit(port)?;
+
+        let is_admitted = self.io.handshakes.has_capacity(port) || self.end_abandoned_handshake(port, now);
+        if is_admitted { Ok(()) } else { Err(DropReason::EgressFlows) }
+    }
+
+    /// Evicts the container's longest-abandoned connection attempt, without telling the container. If that attempt turns out to be
+    /// answered, it stays and only stops counting as a handshake. Returns whether there was such an attempt.
+    fn end_abandoned_handshake(&mut self, port: PortId, now: Instant) -> bool {
+        let Some(key) = self.io.handshakes.abandoned(port, now) else { return false };
+        let is_opening = match (self.flows.get_mut(key), &mut self.offload.kernel) {
+            (Some(Flow::Proxied(flow)), _) => flow.update_handshake(&mut self.io),
+            (Some(Flow::Offloaded(flow)), Some(kernel)) => flow.update_handshake(&mut self.io, kernel),
+            _ => return false,
+        };
+
+        if is_opening {
+            self.remove(key);
+            self.io.count(GatewayCounter::DisplacedFlows, 1);
+        }
+        true
     }
 
     /// Evicts connections to make space for a container. If the container is at its own limit, only its own connections are

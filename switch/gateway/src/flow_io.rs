@@ -15,7 +15,7 @@ use vswitch_proto::id::PortId;
 use vswitch_sys::ip::PacketSender;
 
 use crate::hairpin::HairpinTable;
-use crate::port_counts::PortCounts;
+use crate::handshakes::Handshakes;
 use crate::scheduler::FlowScheduler;
 
 /// Epoll token of the timers. Flow keys never collide with this token or the two below.
@@ -39,8 +39,7 @@ pub(crate) struct Io {
     /// Processing cost accumulated during the current call into the gateway.
     pub(crate) cost: Cost,
     pub(crate) counters: Arc<GatewayCells>,
-    /// Number of outbound TCP connections of each container that are still in the handshake, both proxied and offloaded.
-    pub(crate) handshakes: PortCounts,
+    pub(crate) handshakes: Handshakes,
     /// Per-container rate limits for ICMP errors.
     pub(crate) icmp_limits: Map<PortId, IcmpRateLimit>,
     pub(crate) raw_sender: Option<PacketSender>,

@@ -31,9 +31,9 @@ use crate::context::Context;
 use crate::flow::{After, ContainerSide, Flow, FlowKey, FlowPage, FlowTable};
 use crate::flow_io::{FIRST_PACKETS, GatewayCells, HELD_SYNS, Io, TIMER};
 use crate::hairpin::{Divert, HairpinTable};
+use crate::handshakes::Handshakes;
 use crate::mappings::Mappings;
 use crate::offload::Offload;
-use crate::port_counts::PortCounts;
 use crate::receive_buffer::ReceiveBuffer;
 use crate::remote_containers::PeerWorkers;
 use crate::resolver::{NameServers, Resolver};
@@ -128,7 +128,7 @@ impl Gateway {
             buffer: vec![0; frame::BUFFER_BYTES].into(),
             cost: Cost::default(),
             counters: Arc::default(),
-            handshakes: PortCounts::default(),
+            handshakes: Handshakes::default(),
             icmp_limits: Map::default(),
             raw_sender: None,
             next_id: 0,
@@ -501,7 +501,6 @@ impl Gateway {
         self.eviction.remove_port(port);
         self.offload.remove_port(port);
         self.proxy.held.subtract(port, usize::MAX);
-        self.io.handshakes.subtract(port, usize::MAX);
         self.io.scheduler.remove_port(port);
         self.io.icmp_limits.remove(&port);
         self.fragments.forget(port);

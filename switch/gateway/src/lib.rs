@@ -39,7 +39,7 @@
 //! | Module | Contents |
 //! | --- | --- |
 //! | `gateway` | The entry points, which pass each packet, event and timer to its flow |
-//! | `flow`, `admission`, `mappings` | The flow table, its limits, and eviction |
+//! | `flow`, `admission`, `handshakes`, `mappings` | The flow table, its limits, and eviction |
 //! | `flow_io`, `scheduler` | The epoll set, the timers and the other resources that all protocols share |
 //! | `tcp`, `udp`, `echo`, `icmp_errors`, `resolver` | One module per protocol, including its published ports |
 //! | `lost_addresses` | Detects that the host has lost a flow's source address |
@@ -73,6 +73,7 @@ mod flow;
 mod flow_io;
 mod gateway;
 mod hairpin;
+mod handshakes;
 pub mod host_policy;
 mod icmp_errors;
 mod lost_addresses;

@@ -48,9 +48,6 @@ mod receive_queue;
 /// Maximum number of data frames written to a container before other flows are served.
 const BURST: usize = 8;
 
-/// Maximum number of outbound connections per container that are still in the handshake.
-const OPENING_MAX: usize = 1024;
-
 /// Maximum number of bytes buffered for all flows of a container, including out-of-order segments.
 const HELD_BYTES_MAX: usize = 32 << 20;
 
@@ -85,7 +82,7 @@ pub(crate) struct ProxiedConnection {
     /// container.
     pub(crate) socket: Option<TcpStream>,
     machine: Machine,
-    /// Whether the connection counts against [`OPENING_MAX`].
+    /// Whether the connection counts against its container's limit of outbound handshakes.
     is_opening: bool,
     /// Data from the container that the socket could not accept yet.
     held: Vec<u8>,
@@ -130,6 +127,9 @@ pub(crate) fn handle_segment(
         container: SocketAddr::new(packet.source, port_at(0)),
         remote: Some(SocketAddr::new(packet.destination, port_at(2))),
     };
+    if segment.flags & (SYN | ACK | RST) == SYN {
+        gateway.io.handshakes.record_syn(tuple, cx.now);
+    }
     if segment.has(RST)
         && let Some((_, Flow::Proxied(flow))) = gateway.flows.find(&tuple)
         && let Some(listener) = flow.waiting_listener()
@@ -197,10 +197,7 @@ fn open_outbound(
     } else {
         reach(cx.tables, entry.network, ip, Service::Tcp(port))?
     };
-    gateway.admit(tuple.port)?;
-    if gateway.io.handshakes.get(tuple.port) >= OPENING_MAX {
-        return Err(DropReason::EgressFlows);
-    }
+    gateway.admit_handshake(tuple.port, cx.now)?;
     // If `reach` changed the destination, the container is connecting to the host through the gateway's address.
     let begun = match ip == addresses.envelope.source {
         true => offload::tcp::open_outbound(gateway, cx, tuple, addresses, packet, syn),
@@ -262,8 +259,8 @@ fn connect(
     let can_peek_from = gateway.proxy.can_peek_from[usize::from(ip.is_ipv6())];
     let mut flow = ProxiedConnection::new(tuple, addresses, socket, can_peek_from, machine, reason, cx.now);
     (flow.is_opening, flow.hairpin) = (true, hairpin);
-    gateway.add(Flow::Proxied(Box::new(flow)))?;
-    gateway.io.handshakes.add(tuple.port, 1);
+    let key = gateway.add(Flow::Proxied(Box::new(flow)))?;
+    gateway.io.handshakes.begin(tuple, key, cx.now);
     Ok(())
 }
 
@@ -392,7 +389,9 @@ impl ProxiedConnection {
 
     /// Subtracts a removed connection from its container's handshake count and buffered bytes.
     pub fn unregister(&self, io: &mut Io, proxy: &mut TcpProxy) {
-        io.handshakes.subtract(self.tuple.port, usize::from(self.is_opening));
+        if self.is_opening {
+            io.handshakes.end(&self.tuple);
+        }
         proxy
             .held
             .subtract(self.tuple.port, self.held.len() + self.reorder.bytes() + self.received.memory_bytes());
@@ -623,12 +622,18 @@ impl ProxiedConnection {
         After::Keep
     }
 
-    /// Executes the state machine's pending actions, up to one burst.
-    fn proceed(&mut self, key: FlowKey, io: &mut Io, proxy: &mut TcpProxy, cx: &Context<'_>) -> After {
+    /// Stops counting an outbound connection as a handshake once that is over. Returns whether it still counts.
+    pub fn update_handshake(&mut self, io: &mut Io) -> bool {
         if self.is_opening && !self.machine.is_opening() {
             self.is_opening = false;
-            io.handshakes.subtract(self.tuple.port, 1);
+            io.handshakes.end(&self.tuple);
         }
+        self.is_opening
+    }
+
+    /// Executes the state machine's pending actions, up to one burst.
+    fn proceed(&mut self, key: FlowKey, io: &mut Io, proxy: &mut TcpProxy, cx: &Context<'_>) -> After {
+        self.update_handshake(io);
         let mut copies = 0;
         while copies < BURST {
             match self.machine.next(cx.now) {

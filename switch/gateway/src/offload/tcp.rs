@@ -162,7 +162,7 @@ pub(crate) fn open_outbound(
     // The caller has already checked the flow limit.
     let key = gateway.add(Flow::Offloaded(Box::new(flow))).map_err(not_ready)?;
     gateway.io.count(GatewayCounter::TranslatedFlows, 1);
-    gateway.io.handshakes.add(tuple.port, 1);
+    gateway.io.handshakes.begin(tuple, key, cx.now);
     gateway.io.scheduler.wake_about(key, cx.now + FIRST_CHECK);
     Ok(())
 }
@@ -242,9 +242,17 @@ impl OffloadedConnection {
             if self.is_published() {
                 kernel.half_open.end_handshake(self.tuple.port);
             } else {
-                io.handshakes.subtract(self.tuple.port, 1);
+                io.handshakes.end(&self.tuple);
             }
         }
+    }
+
+    /// Stops counting the connection as a handshake if it was answered since the last check. Returns whether it still counts.
+    pub fn update_handshake(&mut self, io: &mut Io, kernel: &mut KernelNat) -> bool {
+        if self.translation.sent().is_ok_and(|[_, remote]| remote.packets > 0) {
+            self.end_handshake(io, kernel);
+        }
+        self.is_opening
     }
 
     /// Handles a segment from the container that the eBPF programs passed to the worker.
