@@ -311,8 +311,9 @@ pub struct Resolver {
     pub servers: Vec<IpAddr>,
     /// Whether the gateway is the container's only DNS server.
     pub is_only_server: bool,
-    /// Whether the container engine has its own resolver, which forwards queries to servers other than the gateway.
-    pub is_relayed: bool,
+    /// Whether dotted aliases resolve even in queries to other servers. Docker's resolver forwards the names that it does not know
+    /// to such servers, so a Docker container needs this if its networks have such names and it has no DNS proxy.
+    pub intercepts_aliases: bool,
 }
 
 /// The settings that the gateway hands out on one port of a virtual machine, in addition to those of the port and its network.

@@ -32,6 +32,7 @@ pub struct View<'a> {
     pub lans: &'a LanFacts,
     pub outages: &'a Outages,
     pub foreign_routes: &'a ForeignRoutes,
+    pub dns_proxies: &'a BTreeSet<ContainerId>,
 }
 
 /// The local and shared states at one point in time.
@@ -47,6 +48,8 @@ pub struct Snapshot {
     pub lans: Arc<LanFacts>,
     pub outages: Arc<Outages>,
     pub foreign_routes: Arc<ForeignRoutes>,
+    /// One endpoint of each Docker container that has a running DNS proxy. This is observed at run time and not stored.
+    pub dns_proxies: Arc<BTreeSet<ContainerId>>,
 }
 
 impl Snapshot {
@@ -59,6 +62,7 @@ impl Snapshot {
             lans: &self.lans,
             outages: &self.outages,
             foreign_routes: &self.foreign_routes,
+            dns_proxies: &self.dns_proxies,
         }
     }
 
@@ -84,6 +88,7 @@ static NO_LANS: LanFacts = LanFacts { parent_mtus: BTreeMap::new(), leases: BTre
 static NO_OUTAGES: Outages =
     Outages { paths: BTreeSet::new(), leases: BTreeSet::new(), ready: BTreeSet::new() };
 static NO_ROUTES: ForeignRoutes = BTreeMap::new();
+static NO_CONTAINERS: BTreeSet<ContainerId> = BTreeSet::new();
 static NO_ENDPOINTS: BTreeSet<EndpointId> = BTreeSet::new();
 
 impl<'a> View<'a> {
@@ -96,6 +101,7 @@ impl<'a> View<'a> {
             lans: &NO_LANS,
             outages: &NO_OUTAGES,
             foreign_routes: &NO_ROUTES,
+            dns_proxies: &NO_CONTAINERS,
         }
     }
 

@@ -8,6 +8,8 @@ use vswitch_tests::docker::Docker;
 use vswitch_tests::impairment::{assert_impairs, assert_partitions};
 use vswitch_tests::wait::{eventually, wait_until};
 
+#[path = "dns_servers.rs"]
+mod dns_servers;
 #[path = "exited.rs"]
 mod exited;
 #[path = "protocol.rs"]

@@ -8,8 +8,6 @@ use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use tokio::sync::watch;
-use vswitch_proto::command::Scope;
-use vswitch_proto::id::{ContainerId, NetworkId};
 
 use super::interface::docker::engine_namespace;
 use super::namespaces::Namespaces;
@@ -17,7 +15,7 @@ use crate::shared::{Daemon, blocking};
 use proxy::{Proxy, Servers};
 use resolver::Resolver;
 use search::{Ambiguity, Directory, Endpoint};
-use vswitch_state::{State, View};
+use vswitch_state::View;
 use vswitch_sys::lock;
 
 pub(super) mod proxy;
@@ -126,7 +124,11 @@ impl DockerDns {
                 }
                 (!matches!(client.status, Status::Running(_))).then_some(client.next_attempt)
             });
-            attempts.min()
+            let next_attempt = attempts.min();
+
+            let running = clients.values().filter(|client| matches!(client.status, Status::Running(_)));
+            dns.daemon.set_dns_proxies(running.map(|client| client.resolver.first_endpoint()).collect());
+            next_attempt
         })
         .await
     }
@@ -220,11 +222,7 @@ impl DockerDns {
 /// Returns the namespaces that need a proxy, each with all its endpoints.
 fn wanted(view: View<'_>) -> BTreeMap<&str, Vec<Endpoint>> {
     let state = view.local;
-    let has_others =
-        |network| state.endpoints_in(network).any(|other| !belongs_to_docker(state, &other.container));
-    let networks = state.docker_networks().filter(|n| n.scope == Scope::Cluster || has_others(&n.network));
-    let networks = networks.filter(|n| view.network(&n.network).is_some_and(|n| n.kind.has_addresses()));
-    let networks: BTreeSet<NetworkId> = networks.map(|docker| docker.id).collect();
+    let networks = view.docker_networks_with_others();
     let mut wanted: BTreeMap<&str, Vec<Endpoint>> = BTreeMap::new();
     for (container, network) in state.docker_endpoints() {
         if let Some(path) = container.owner().and_then(|owner| owner.sandbox.as_deref()) {
@@ -234,8 +232,4 @@ fn wanted(view: View<'_>) -> BTreeMap<&str, Vec<Endpoint>> {
     }
     wanted.retain(|_, endpoints| endpoints.iter().any(|endpoint| endpoint.has_others));
     wanted
-}
-
-fn belongs_to_docker(state: &State, container: &ContainerId) -> bool {
-    state.container(container).is_some_and(|container| container.docker_network().is_some())
 }

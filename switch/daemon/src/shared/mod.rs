@@ -105,12 +105,14 @@ pub struct Daemon {
     pub launches: Launches,
     pub engine_lists: EngineLists,
     pub unanswered: Unanswered,
-    /// Notified when [`Snapshot::down_inside`], [`Snapshot::lans`], [`Snapshot::outages`] or [`Snapshot::foreign_routes`] changes.
+    /// Notified when [`Snapshot::down_inside`], [`Snapshot::lans`], [`Snapshot::outages`], [`Snapshot::foreign_routes`] or
+    /// [`Snapshot::dns_proxies`] changes.
     pub observed_change: Notify,
     down_inside: Mutex<Arc<BTreeSet<EndpointId>>>,
     lans: Mutex<Arc<LanFacts>>,
     outages: ArcSwap<Outages>,
     foreign_routes: Mutex<Arc<ForeignRoutes>>,
+    dns_proxies: ArcSwap<BTreeSet<ContainerId>>,
     state: ArcSwap<State>,
     /// Counter that is incremented on every change, to wake tasks that wait for one.
     revision: watch::Sender<u64>,
@@ -167,6 +169,7 @@ impl Daemon {
             lans: Mutex::new(Arc::new(lans)),
             outages: ArcSwap::from_pointee(Outages::of_nodes(&lost_nodes)),
             foreign_routes: Mutex::default(),
+            dns_proxies: ArcSwap::default(),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),
             shims: Mutex::default(),
@@ -293,6 +296,15 @@ impl Daemon {
             lans,
             outages: self.outages.load_full(),
             foreign_routes: Arc::clone(&lock(&self.foreign_routes)),
+            dns_proxies: self.dns_proxies.load_full(),
+        }
+    }
+
+    /// Replaces [`Snapshot::dns_proxies`].
+    pub fn set_dns_proxies(&self, endpoints: BTreeSet<ContainerId>) {
+        if **self.dns_proxies.load() != endpoints {
+            self.dns_proxies.store(Arc::new(endpoints));
+            self.observed_change.notify_one();
         }
     }
 

@@ -237,4 +237,23 @@ impl<'a> View<'a> {
         let docker = self.local.docker_network(id)?;
         Some((docker, self.network(&docker.network)?))
     }
+
+    /// Returns the Docker networks that may have names which Docker does not know. These are the shared networks, and those with
+    /// containers that are not Docker's.
+    pub fn docker_networks_with_others(&self) -> BTreeSet<NetworkId> {
+        let state = self.local;
+        let is_of_docker =
+            |id| state.container(id).is_some_and(|container| container.docker_network().is_some());
+        let is_mixed =
+            |network| state.endpoints_in(network).any(|endpoint| !is_of_docker(&endpoint.container));
+
+        state
+            .docker_networks()
+            .filter(|docker| docker.scope == Scope::Cluster || is_mixed(&docker.network))
+            .filter(|docker| {
+                self.network(&docker.network).is_some_and(|network| network.kind.has_addresses())
+            })
+            .map(|docker| docker.id)
+            .collect()
+    }
 }

@@ -109,7 +109,7 @@ impl Resolver {
             server: Server::Gateway,
             has_way_out: true,
             is_only_server: false,
-            is_relayed: true,
+            intercepts_aliases: false,
         };
         match dns::answer(&scope, query)? {
             Answer::Response(message) => Some(Response { message, unconfirmed }),

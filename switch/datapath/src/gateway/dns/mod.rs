@@ -11,9 +11,14 @@
 //! alias. The tables list all dotted names as aliases, except the names of pods. An alias overrides only address records, so
 //! other record types come from public DNS.
 //!
-//! A query for an alias that is sent to another server gets that server's response. The exception is containers whose engine has
-//! its own resolver, which forwards queries to other servers and cannot query the gateway first. For those containers, aliases
-//! resolve regardless of the server.
+//! # Queries to other servers
+//! The gateway also sees the UDP queries that a container sends to other servers, and intercepts those for its own names. This
+//! serves clients with fixed servers. However, the sender may be a DNS server itself, for which `app` is a top-level domain and not
+//! a container. If the other server is reachable, the gateway therefore intercepts only what an ordinary client would send: a query
+//! that asks for recursion, and is for an address or a reverse name.
+//!
+//! A query for an alias gets the other server's response. The exception is a Docker container that has no other way to resolve
+//! the alias, because Docker's resolver may not know it and there is no DNS proxy.
 //!
 //! # External names
 //! All other names are [`Foreign`](Answer::Foreign), and are forwarded to upstream servers. A [`Question`] is the forwarded
@@ -40,7 +45,7 @@ use domain::base::iana::{Class, Opcode, OptRcode, Rcode};
 use domain::base::message_builder::{AnswerBuilder, StaticCompressor};
 use domain::base::name::ToLabelIter;
 use domain::base::opt::OptRecord;
-use domain::base::{Message, MessageBuilder, Name, ParsedName, Rtype, ToName, Ttl};
+use domain::base::{Header, Message, MessageBuilder, Name, ParsedName, Rtype, ToName, Ttl};
 use domain::rdata::{A, Aaaa, Ptr};
 use foldhash::fast::FixedState;
 
@@ -99,8 +104,8 @@ pub struct Scope<'a> {
     pub has_way_out: bool,
     /// Whether the gateway is the container's only DNS server.
     pub is_only_server: bool,
-    /// Whether the container engine has its own resolver, which forwards queries to other servers.
-    pub is_relayed: bool,
+    /// See [`Resolver::intercepts_aliases`].
+    pub intercepts_aliases: bool,
 }
 
 /// A DNS query, with the transport details that affect the response.
@@ -138,14 +143,23 @@ impl<'a> Scope<'a> {
             server,
             has_way_out,
             is_only_server: resolver.is_some_and(|resolver| resolver.is_only_server),
-            is_relayed: resolver.is_some_and(|resolver| resolver.is_relayed),
+            intercepts_aliases: resolver.is_some_and(|resolver| resolver.intercepts_aliases),
         }
     }
 
     /// Returns whether the gateway itself answers queries for container aliases that contain a dot. If not, such a query is left
     /// to the DNS server that it is addressed to.
     fn means_aliases(&self) -> bool {
-        self.server == Server::Gateway || self.is_relayed || !self.has_way_out
+        self.server == Server::Gateway || self.intercepts_aliases || !self.has_way_out
+    }
+
+    /// Returns whether the gateway may answer a query for one of its own names, although upstream servers are reachable.
+    fn may_answer(&self, header: Header, kind: Rtype, name: &str) -> bool {
+        if self.server == Server::Gateway {
+            return true;
+        }
+
+        header.rd() && ([Rtype::A, Rtype::AAAA].contains(&kind) || reverse::address(name).is_some())
     }
 }
 
@@ -217,8 +231,8 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
         Err(Missing::Absent) => reverse::address(&name).is_some(),
         Err(Missing::Foreign) => false,
     };
-    if !is_ours && scope.has_way_out {
-        return Some(Answer::Foreign { is_alias: found.is_ok() });
+    if scope.has_way_out && !(is_ours && scope.may_answer(header, question.qtype(), &name)) {
+        return Some(Answer::Foreign { is_alias: matches!(found, Ok(Resolved::Alias(_))) });
     }
     let edns = message.opt();
     let opt_bytes = if edns.is_some() { OPT_BYTES } else { 0 };

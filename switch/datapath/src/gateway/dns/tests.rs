@@ -50,7 +50,7 @@ fn with_edns(mut query: Vec<u8>, bytes_max: u16, version: u8) -> Vec<u8> {
 
 /// Returns the scope of a container in a single network without outbound access.
 fn scope(names: &Names, server: Server) -> Scope<'_> {
-    Scope { names: vec![names], server, has_way_out: false, is_only_server: false, is_relayed: false }
+    Scope { names: vec![names], server, has_way_out: false, is_only_server: false, intercepts_aliases: false }
 }
 
 fn ask_from(names: &Names, source_port: u16, message: &[u8]) -> Vec<u8> {
@@ -185,13 +185,46 @@ fn other_servers_are_asked_for_other_names_only() {
         for (name, kind) in [
             ("web", TYPE_AAAA),
             ("db", TYPE_AAAA),
-            ("db", 15),
             ("web.blue", TYPE_A),
             ("web.front", TYPE_A),
             ("77.0.0.10.in-addr.arpa", TYPE_PTR),
         ] {
             assert!(!is_foreign(name, kind), "{name}");
         }
+    }
+}
+
+#[test]
+fn queries_of_dns_servers_are_not_intercepted() {
+    const TYPE_NS: u16 = 2;
+    const TYPE_DS: u16 = 43;
+    const TYPE_DNSKEY: u16 = 48;
+    let names = names();
+    let is_answered = |server, has_way_out, message: &[u8]| {
+        let scope = Scope { has_way_out, intercepts_aliases: true, ..scope(&names, server) };
+        let query = Query { transport: Transport::Udp, source_port: 40_000, message };
+        matches!(answer(&scope, query).unwrap(), Answer::Response(_))
+    };
+
+    let mut messages = [15, TYPE_NS, TYPE_DS, TYPE_DNSKEY].map(|kind| query("db", kind)).to_vec();
+    for (name, kind) in [
+        ("db", TYPE_A),
+        ("web.blue", TYPE_AAAA),
+        ("shop.example", TYPE_A),
+        (HOST_NAMES[0], TYPE_A),
+        ("2.0.0.10.in-addr.arpa", TYPE_PTR),
+    ] {
+        let mut message = query(name, kind);
+        assert!(is_answered(Server::Elsewhere, true, &message), "{name}");
+        // Clear the flag that asks for recursion.
+        message[2] = 0;
+        messages.push(message);
+    }
+
+    for message in messages {
+        assert!(!is_answered(Server::Elsewhere, true, &message), "{message:?}");
+        assert!(is_answered(Server::Elsewhere, false, &message), "no other server is reachable: {message:?}");
+        assert!(is_answered(Server::Gateway, true, &message), "{message:?}");
     }
 }
 
@@ -232,7 +265,7 @@ fn a_name_with_dots_hides_none_of_the_world_unless_it_is_an_alias() {
         assert_eq!(told(&closed, "shop.example", TYPE_TXT), Told::Nothing);
     }
     let gateway = Scope { has_way_out: true, ..scope(&names, Server::Gateway) };
-    let relayed = Scope { server: Server::Elsewhere, is_relayed: true, ..gateway.clone() };
+    let relayed = Scope { server: Server::Elsewhere, intercepts_aliases: true, ..gateway.clone() };
     for scope in [&gateway, &relayed] {
         assert_eq!(told(scope, "Shop.example", TYPE_A), Told::Address(5));
         assert_eq!(told(scope, "shop.example", TYPE_AAAA), Told::Nothing, "not the address of the real one");

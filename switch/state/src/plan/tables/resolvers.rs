@@ -4,7 +4,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use vswitch_proto::id::{ContainerId, PortId};
+use vswitch_proto::id::{ContainerId, NetworkId, PortId};
 
 use super::super::changed_interfaces;
 use super::{Tables, View, detours, guests};
@@ -33,11 +33,17 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
     if old.foreign_routes != new.foreign_routes {
         touched.extend(old.foreign_routes.keys().chain(new.foreign_routes.keys()));
     }
+    touched.extend(old.dns_proxies.symmetric_difference(new.dns_proxies));
+    let with_others = new.docker_networks_with_others();
+    for docker in old.docker_networks_with_others().symmetric_difference(&with_others) {
+        let members = new.local.docker_endpoints().filter(|(_, network)| *network == docker);
+        touched.extend(members.map(|(container, _)| container.id));
+    }
     let either = touched.iter().flat_map(|id| [old, new].map(|view| view.local.container(id)));
     let sandboxes: BTreeSet<&str> = either.flatten().filter_map(sandbox).collect();
     let alone = touched.iter().filter_map(|id| new.local.container(id)).filter(|c| sandbox(c).is_none());
     for container in alone {
-        set(new, &[container], resolvers);
+        set(new, &[container], &with_others, resolvers);
         guests::set(new, container, guests);
         detours::set(new, &[container], detours);
     }
@@ -50,7 +56,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
         }
     }
     for group in groups.values() {
-        set(new, group, resolvers);
+        set(new, group, &with_others, resolvers);
         detours::set(new, group, detours);
     }
 }
@@ -60,15 +66,22 @@ fn sandbox(container: &Container) -> Option<&str> {
     container.owner()?.sandbox.as_deref()
 }
 
-/// Sets the resolver settings of all ports in one network namespace.
-fn set(view: View<'_>, group: &[&Container], resolvers: &mut Map<PortId, Arc<Resolver>>) {
+/// Sets the resolver settings of all ports in one network namespace. `with_others` is [`View::docker_networks_with_others`].
+fn set(
+    view: View<'_>,
+    group: &[&Container],
+    with_others: &BTreeSet<NetworkId>,
+    resolvers: &mut Map<PortId, Arc<Resolver>>,
+) {
     let interfaces = group.iter().flat_map(|container| view.interfaces_of(&container.id));
     let interfaces = interfaces
         .filter_map(|(endpoint, interface)| Some((interface.port, view.network(&endpoint.network)?)));
     let interfaces: Vec<(PortId, &Network)> = interfaces.collect();
     let dns = group.iter().find_map(|container| container.lab()).map(|spec| &spec.settings.dns);
-    // Docker containers query Docker's embedded DNS server, which relays to the gateway.
-    let is_relayed = group.iter().any(|container| container.owner().is_some());
+    let needs_proxy =
+        group.iter().filter_map(|container| container.docker_network()).any(|id| with_others.contains(id));
+    let has_proxy = group.iter().any(|container| view.dns_proxies.contains(&container.id));
+    let intercepts_aliases = needs_proxy && !has_proxy;
     // Exclude the gateway's own addresses, so that it never forwards queries to itself.
     let is_gateway = |server| interfaces.iter().any(|(_, network)| is_own_gateway(network, server));
     let servers = dns.map_or(&[][..], |dns| &dns.servers).iter().copied();
@@ -77,7 +90,7 @@ fn set(view: View<'_>, group: &[&Container], resolvers: &mut Map<PortId, Arc<Res
         let others =
             interfaces.iter().map(|(_, other)| other.vni).filter(|vni| *vni != network.vni).collect();
         let servers = servers.clone();
-        let resolver = Resolver { others, servers, is_only_server: dns.is_some(), is_relayed };
+        let resolver = Resolver { others, servers, is_only_server: dns.is_some(), intercepts_aliases };
         if resolver == Resolver::default() {
             resolvers.remove(port);
         } else {
