@@ -186,6 +186,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
         }
     }
     control.open();
+    docker::readiness::read_at_startup(&daemon).await;
     // Start answering other nodes' queries only after recovery, because all ports are down until then.
     responder::answer_nodes(&control);
     restart_all(&control);

@@ -9,12 +9,14 @@ use std::sync::mpsc::{self, Receiver, RecvTimeoutError};
 use std::thread;
 use std::time::{Duration, Instant};
 
+use vswitch_tests::Cluster;
 use vswitch_tests::cluster::address;
+use vswitch_tests::http;
 use vswitch_tests::lan::netns;
 use vswitch_tests::netns::inside;
 use vswitch_tests::wait::DEADLINE;
 
-use super::cluster_ports::wait_for_servers;
+use super::cluster_ports::{serve, wait_for_servers};
 use super::hosts::{CREATE, engines};
 use super::*;
 
@@ -202,18 +204,6 @@ fn a_shared_port_avoids_a_replica_whose_health_check_does_not_pass() {
         command.extend(["--health-cmd=test -e /ready", "busybox", "httpd", "-f", "-h", "/etc"]);
         docker.does(&command);
     };
-    // Eight clients can all go to one replica by chance.
-    let expect_only = |name: &str| {
-        let fetch = || {
-            cluster
-                .fabric()
-                .run(&["curl", "-s", "-m", "5", "http://10.8.0.[1-2]:8080/hostname?[1-20]"])
-                .stdout
-        };
-        wait_until(&format!("only {name} gets clients"), fetch, |answers| {
-            answers.lines().filter(|line| *line == name).count() == 40
-        });
-    };
     one.does(&CREATE);
     two.does(&CREATE);
 
@@ -223,7 +213,7 @@ fn a_shared_port_avoids_a_replica_whose_health_check_does_not_pass() {
     wait_for_servers(&cluster, 8080, &["first", "second"]);
 
     one.does(&["exec", "first", "touch", "/ready"]);
-    expect_only("first");
+    expect_only(&cluster, "first");
     let netns = one.path(format!("/proc/{}/ns/net", one.pid("first")));
     let mut resolver = Resolver { netns, cached: Vec::new(), expires_at: Instant::now() };
     wait_until("the name ignores the health status", || resolver.resolve().len(), |count| *count == 2);
@@ -233,5 +223,53 @@ fn a_shared_port_avoids_a_replica_whose_health_check_does_not_pass() {
     two.does(&["exec", "second", "touch", "/ready"]);
     wait_for_servers(&cluster, 8080, &["first", "second"]);
     one.does(&["exec", "first", "rm", "/ready"]);
-    expect_only("second");
+    expect_only(&cluster, "second");
+}
+
+/// Waits until one replica answers all clients of both nodes. Eight clients can all go to one replica by chance.
+fn expect_only(cluster: &Cluster, name: &str) {
+    let curl = ["curl", "-s", "--fail-early", "-m", "2", "http://10.8.0.[1-2]:8080/hostname?[1-20]"];
+    wait_until(
+        &format!("only {name} gets clients"),
+        || cluster.fabric().run(&curl).stdout,
+        |answers| answers.lines().filter(|line| *line == name).count() == 40,
+    );
+}
+
+/// Unpauses the container `first` through this Docker socket when a test fails. With cgroup v1, a frozen process cannot be killed, so
+/// its machine would never shut down.
+struct UnpauseOnFailure(PathBuf);
+
+impl Drop for UnpauseOnFailure {
+    fn drop(&mut self) {
+        if thread::panicking() {
+            // The container may not be paused.
+            let _ = http::Request::new("POST", "/containers/first/unpause").send(&self.0);
+        }
+    }
+}
+
+#[test]
+fn a_shared_port_avoids_a_paused_replica() {
+    let (mut hosts, cluster) = engines(&[], 2);
+    cluster.fabric().sh("ip address add 10.8.0.254/24 dev bridge0");
+    let [one, two] = &mut hosts[..] else { panic!("there are two") };
+    for (docker, name) in [(&*one, "first"), (&*two, "second")] {
+        docker.does(&CREATE);
+        serve(docker, name, &["--network=name=blue,alias=web,driver-opt=vswitch.publish=8080:80"]);
+    }
+    wait_for_servers(&cluster, 8080, &["first", "second"]);
+
+    let _unpause = UnpauseOnFailure(one.path("/run/docker.sock"));
+    one.does(&["pause", "first"]);
+    expect_only(&cluster, "second");
+    let warning = "the shared ports of container first, because it is paused";
+    wait_until(warning, || two.ctl(&["cluster", "health"]).stdout, |shown| shown.contains(warning));
+
+    // Docker sends no event about a container that was paused before the daemon started.
+    one.kill9();
+    one.start();
+    expect_only(&cluster, "second");
+    one.does(&["unpause", "first"]);
+    wait_for_servers(&cluster, 8080, &["first", "second"]);
 }

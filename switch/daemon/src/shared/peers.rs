@@ -1,6 +1,6 @@
-//! The table of peers, and the health of this node's own replicas. [`host::peers`](crate::host::peers) keeps the table up to date.
+//! The table of peers, and the readiness of this node's own replicas. [`host::peers`](crate::host::peers) keeps the table up to date.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Instant;
 
@@ -9,13 +9,22 @@ use vswitch_proto::id::{ContainerId, NodeId};
 use vswitch_state::peers::PeerTable;
 use vswitch_sys::lock;
 
+/// Why a running container should get no clients of a shared port.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Unready {
+    /// Its health status is `starting` or `unhealthy`.
+    Unhealthy,
+    /// Its processes are frozen. The kernel still accepts its connections, so clients would hang.
+    Paused,
+}
+
 pub struct Peers {
     /// The table. Lock it before the [keys](super::keys::Keys), if both are needed.
     pub table: Mutex<PeerTable>,
     /// Notified when the table should be polled.
     pub changed: Notify,
-    /// The Docker endpoints whose containers have the health status `starting` or `unhealthy`.
-    unhealthy: Mutex<BTreeSet<ContainerId>>,
+    /// The Docker endpoints whose containers are not ready.
+    unready: Mutex<BTreeMap<ContainerId, Unready>>,
 }
 
 impl Peers {
@@ -23,16 +32,17 @@ impl Peers {
         Peers {
             table: Mutex::new(PeerTable::new(Instant::now(), lost_nodes)),
             changed: Notify::new(),
-            unhealthy: Mutex::default(),
+            unready: Mutex::default(),
         }
     }
 
-    pub fn set_unhealthy(&self, endpoints: BTreeSet<ContainerId>) {
-        *lock(&self.unhealthy) = endpoints;
+    pub fn set_unready(&self, endpoints: BTreeMap<ContainerId, Unready>) {
+        *lock(&self.unready) = endpoints;
         self.changed.notify_one();
     }
 
-    pub fn is_unhealthy(&self, endpoint: &ContainerId) -> bool {
-        lock(&self.unhealthy).contains(endpoint)
+    /// Returns why an endpoint's container is not ready, or `None` if it is ready.
+    pub fn unready(&self, endpoint: &ContainerId) -> Option<Unready> {
+        lock(&self.unready).get(endpoint).copied()
     }
 }

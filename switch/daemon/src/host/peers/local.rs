@@ -14,10 +14,10 @@ pub fn publishers(view: View<'_>) -> impl Iterator<Item = &Container> {
         .filter(|container| container.ports.iter().any(|port| port.mode == PublishMode::Cluster))
 }
 
-/// Returns the endpoints of the containers that have cluster-wide ports, unless their health checks are not passing.
+/// Returns the endpoints of the containers that have cluster-wide ports, unless they are paused or unhealthy.
 pub fn ready(daemon: &Daemon, view: View<'_>) -> Vec<EndpointId> {
-    let healthy = publishers(view).filter(|container| !daemon.peers.is_unhealthy(&container.id));
-    healthy.flat_map(|container| view.local.endpoints_of(&container.id)).map(|endpoint| endpoint.id).collect()
+    let ready = publishers(view).filter(|container| daemon.peers.unready(&container.id).is_none());
+    ready.flat_map(|container| view.local.endpoints_of(&container.id)).map(|endpoint| endpoint.id).collect()
 }
 
 /// Returns the endpoints in overlay networks that the state lists although their interfaces do not exist. After a reboot, the endpoints

@@ -94,7 +94,8 @@ fn gone(daemon: &Daemon, known: Option<Leases>) -> BTreeSet<EndpointId> {
 
 fn unhealthy(daemon: &Daemon) -> BTreeSet<EndpointId> {
     let seen = daemon.recorded_snapshot();
-    let containers = seen.local.containers().filter(|container| daemon.peers.is_unhealthy(&container.id));
+    let containers =
+        seen.local.containers().filter(|container| daemon.peers.unready(&container.id).is_some());
     let endpoints =
         containers.flat_map(|container| seen.local.endpoints_of(&container.id)).map(|endpoint| endpoint.id);
     endpoints.filter(|id| seen.shared.lease(id).is_some()).take(LEASES_MAX).collect()

@@ -10,8 +10,10 @@ use vswitch_state::peers::Reason;
 use super::local;
 use crate::host::encryption::names;
 use crate::shared::Daemon;
+use crate::shared::peers::Unready;
 
-/// Returns this node's warning about the replicas that it avoids, if there are any. Only its own node reports an unhealthy replica.
+/// Returns this node's warning about the replicas that it avoids, if there are any. Only its own node reports a paused or
+/// unhealthy replica.
 pub fn warning(daemon: &Daemon, seen: &Snapshot, withheld: &BTreeSet<(Reason, NodeId)>) -> Option<String> {
     let reasons: BTreeSet<Reason> = withheld.iter().map(|(reason, _)| *reason).collect();
     let mut parts = Vec::new();
@@ -32,12 +34,19 @@ pub fn warning(daemon: &Daemon, seen: &Snapshot, withheld: &BTreeSet<(Reason, No
     }
 
     let view = seen.view();
-    let mut unhealthy = local::publishers(view)
-        .filter(|container| daemon.peers.is_unhealthy(&container.id) && view.shares_port(container));
-    if let Some(first) = unhealthy.next() {
-        parts.push(match unhealthy.count() {
-            0 => format!("the shared ports of container {}, because its health check is not passing", first.name),
-            more => format!("the shared ports of container {} and {more} more, because their health checks are not passing", first.name),
+    for (reason, of_one, of_several) in [
+        (Unready::Unhealthy, "its health check is not passing", "their health checks are not passing"),
+        (Unready::Paused, "it is paused", "they are paused"),
+    ] {
+        let mut avoided = local::publishers(view).filter(|container| {
+            daemon.peers.unready(&container.id) == Some(reason) && view.shares_port(container)
+        });
+        let Some(first) = avoided.next() else { continue };
+        parts.push(match avoided.count() {
+            0 => format!("the shared ports of container {}, because {of_one}", first.name),
+            more => {
+                format!("the shared ports of container {} and {more} more, because {of_several}", first.name)
+            }
         });
     }
 

@@ -37,6 +37,7 @@ use vswitch_proto::port_syntax::{self, PUBLISH_OPTION};
 
 use crate::host::docker_dns::search;
 use crate::host::namespaces::sandbox::InitProcess;
+use crate::shared::peers::Unready;
 use vswitch_sys::lock;
 
 const TIMEOUT: Duration = Duration::from_secs(30);
@@ -55,9 +56,20 @@ const CONTAINERS: &str = "/containers/json?all=true";
 
 const EVENTS: &str = "/events?filters=%7B%22type%22%3A%5B%22container%22%2C%22network%22%5D%7D";
 
-/// Docker event actions that add, remove or rename containers, networks or endpoints.
-const ACTIONS: [&str; 9] =
-    ["start", "die", "destroy", "rename", "connect", "disconnect", "create", "remove", "restart"];
+/// Docker event actions that add, remove or rename containers, networks or endpoints, or that pause or unpause containers.
+const ACTIONS: [&str; 11] = [
+    "start",
+    "die",
+    "destroy",
+    "rename",
+    "connect",
+    "disconnect",
+    "create",
+    "remove",
+    "restart",
+    "pause",
+    "unpause",
+];
 
 #[derive(Debug, Clone, Default)]
 pub struct EngineInventory {
@@ -69,8 +81,8 @@ pub struct EngineInventory {
     pub unanswered: BTreeSet<EndpointId>,
     /// The names of the running and stopped containers, by the name of their network. All names are in lowercase.
     pub container_names: BTreeMap<String, BTreeSet<String>>,
-    /// The endpoints of the containers whose health status is `starting` or `unhealthy`.
-    pub unhealthy: BTreeSet<EndpointId>,
+    /// The endpoints of the containers that are paused or unhealthy.
+    pub unready: BTreeMap<EndpointId, Unready>,
     /// The service of each container of `docker compose up`.
     pub services: BTreeMap<ContainerId, ComposeService>,
     /// The project of each network that Compose has created.
@@ -215,6 +227,7 @@ impl EngineClient {
         }
         for container in self.json::<Vec<ListedContainer>>(CONTAINERS).await? {
             let Ok(id) = container.id.parse::<ContainerId>() else { continue };
+            let mut unready = container.unready();
             let names = container.names.unwrap_or_default();
             let name: Option<Name> = names.iter().find_map(|name| name.trim_start_matches('/').parse().ok());
             let listed = container.network_settings.unwrap_or_default();
@@ -223,17 +236,13 @@ impl EngineClient {
                 names.extend(name.as_ref().map(|name| name.as_str().to_lowercase()));
             }
 
-            // The list has the health status only as part of a text, such as "Up 3 seconds (health: starting)".
-            let status = container.status.unwrap_or_default();
-            let mut is_unhealthy = status.ends_with("(health: starting)") || status.ends_with("(unhealthy)");
-
             let mut networks = listed.checked(id, &name);
             if networks.iter().any(|(endpoint, _)| nameless(endpoint)) {
                 match self.json::<InspectedContainer>(&format!("/containers/{id}/json")).await {
                     Ok(inspected) => {
                         // The container may have started since it was listed.
-                        if let Some(health) = inspected.state.and_then(|state| state.health) {
-                            is_unhealthy = matches!(health.status.as_str(), "starting" | "unhealthy");
+                        if let Some(state) = inspected.state {
+                            unready = state.unready();
                         }
 
                         let settings = inspected.network_settings.unwrap_or_default();
@@ -258,8 +267,8 @@ impl EngineClient {
             if labels.one_off.as_deref() == Some("True") {
                 networks.values_mut().for_each(|endpoint| endpoint.cluster_ports.clear());
             }
-            if is_unhealthy {
-                inventory.unhealthy.extend(networks.keys());
+            if let Some(reason) = unready {
+                inventory.unready.extend(networks.keys().map(|endpoint| (*endpoint, reason)));
             }
             inventory.endpoints.extend(networks);
             inventory.services.extend(labels.into_service().map(|service| (id, service)));
@@ -469,6 +478,17 @@ impl ListedContainer {
         let is_recent = self.created.is_some_and(|created| now.abs_diff(created) <= Self::NEW_SECONDS);
         is_recent && self.state.as_deref() == Some("created")
     }
+
+    fn unready(&self) -> Option<Unready> {
+        if self.state.as_deref() == Some("paused") {
+            return Some(Unready::Paused);
+        }
+
+        // The list has the health status only as part of a text, such as "Up 3 seconds (health: starting)".
+        let status = self.status.as_deref()?;
+        (status.ends_with("(health: starting)") || status.ends_with("(unhealthy)"))
+            .then_some(Unready::Unhealthy)
+    }
 }
 
 #[derive(Deserialize, Default)]
@@ -506,6 +526,19 @@ struct ProcessState {
     pid: u32,
     #[serde(rename = "Health")]
     health: Option<Health>,
+    #[serde(rename = "Paused", default)]
+    is_paused: bool,
+}
+
+impl ProcessState {
+    fn unready(&self) -> Option<Unready> {
+        if self.is_paused {
+            return Some(Unready::Paused);
+        }
+
+        matches!(self.health.as_ref()?.status.as_str(), "starting" | "unhealthy")
+            .then_some(Unready::Unhealthy)
+    }
 }
 
 #[derive(Deserialize)]
@@ -610,6 +643,7 @@ mod tests {
     #[test]
     fn events_of_containers_matter_and_those_of_execs_do_not() {
         assert!(matters(br#"{"Type":"container","Action":"start","id":"x"}"#));
+        assert!(matters(br#"{"Action":"pause"}"#) && matters(br#"{"Action":"unpause"}"#));
         assert!(!matters(br#"{"Type":"container","Action":"exec_create: ps"}"#));
         assert!(!matters(b"") && !matters(b"{"));
     }

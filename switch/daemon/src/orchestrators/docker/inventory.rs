@@ -68,7 +68,7 @@ pub async fn keep(docker: Docker) {
                 Err(error) => {
                     // Restart the grace periods, since Docker's objects are unknown during the outage.
                     known.missing = Missing::default();
-                    docker.control.daemon.peers.set_unhealthy(BTreeSet::new());
+                    docker.control.daemon.peers.set_unready(BTreeMap::new());
                     docker.control.daemon.engine_lists.unset(error.is_absence(), Instant::now());
                     // Do not warn on a host that does not use Docker.
                     let is_missed =
@@ -156,7 +156,7 @@ async fn follow(
     // Read the state first, so that a network created in the meantime is not considered missing.
     let state = docker.control.state();
     let mut inventory = engine.inventory(nameless).await?;
-    docker.control.daemon.peers.set_unhealthy(inventory.unhealthy.iter().map(super::container_of).collect());
+    super::readiness::publish(&docker.control.daemon, &inventory);
     known.members.append(&mut inventory.inspected);
     known.members.retain(|endpoint, _| inventory.endpoints.contains_key(endpoint));
     docker.control.host.docker_dns.set_directory(directory(&known.members, &inventory));

@@ -38,6 +38,7 @@ mod network;
 mod orphans;
 mod planned;
 mod plugin;
+pub mod readiness;
 pub mod server;
 mod shared_pools;
 
