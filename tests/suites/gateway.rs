@@ -1,5 +1,6 @@
 //! Outbound traffic and published ports, tested with real hosts, routers and servers.
 
+mod abandoned_attempts;
 mod checksums;
 mod clients_in_kernel;
 mod crowds;
@@ -16,6 +17,7 @@ mod names;
 mod policy;
 mod published;
 mod refusals_in_kernel;
+mod renumbering;
 mod requests;
 mod resolution;
 mod shared_source_port;
