@@ -71,6 +71,7 @@ mod control_group;
 pub mod ctl;
 pub mod dhcp;
 pub mod docker;
+pub mod docker29;
 pub mod dpdk;
 pub mod endpoint;
 pub mod engines;

@@ -12,9 +12,11 @@
 //! only in that network, so the host's file is read instead ([`UserEngine::read_host_file`]).
 
 use std::env;
+use std::ffi::OsStr;
 use std::fs;
 use std::io::{ErrorKind, IsTerminal, Read, Write};
 use std::os::fd::OwnedFd;
+use std::os::unix::ffi::OsStrExt;
 use std::path::{Path, PathBuf};
 use std::process::{Child, Command, Stdio};
 use std::sync::Arc;
@@ -28,7 +30,7 @@ use nix::mount::{MsFlags, mount};
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::unistd::{Gid, Uid, User, geteuid, getgid, getuid};
 use vswitch_sys::features::is_in_user_namespace;
-use vswitch_sys::netns::NetNs;
+use vswitch_sys::netns::{NetNs, NetNsError};
 use vswitch_sys::text;
 
 /// First command-line argument of the helper process that maps IDs.
@@ -44,6 +46,9 @@ const TUN: &str = "/dev/net/tun";
 
 /// Environment variable that rootless Podman sets for its own processes, including `podman unshare`.
 const PODMAN_USER: &str = "_CONTAINERS_ROOTLESS_UID";
+
+/// Start of the environment entry in which RootlessKit passes its state directory to Docker.
+const STATE_DIRECTORY: &[u8] = b"ROOTLESSKIT_STATE_DIR=";
 
 /// Maximum time to wait for rootless Docker to start.
 const ENGINE_TIMEOUT: Duration = Duration::from_secs(30);
@@ -65,7 +70,10 @@ pub enum Rootless {
 /// A rootless Docker Engine whose user and mount namespaces the daemon has entered.
 #[derive(Debug)]
 pub struct UserEngine {
+    /// The network namespace in which Docker expects the interfaces of new endpoints.
     pub network: Arc<NetNs>,
+    /// The message for the user if the daemon cannot create interfaces there.
+    pub fault: Option<String>,
     root: OwnedFd,
 }
 
@@ -196,12 +204,39 @@ fn join_engine() -> anyhow::Result<UserEngine> {
         let root = fs::File::open("/")?.into();
         let [user, mounts] = ["user", "mnt"].map(|kind| fs::File::open(format!("/proc/{engine}/ns/{kind}")));
         let mounts = mounts?;
-        let network = Arc::new(NetNs::of_pid(engine)?);
+        let own = NetNs::of_pid(engine)?;
+        let environment = fs::read(format!("/proc/{engine}/environ"))?;
         setns(user?, CloneFlags::CLONE_NEWUSER)?;
         setns(mounts, CloneFlags::CLONE_NEWNS)?;
-        Ok(UserEngine { network, root })
+
+        let (network, reason) = match detached_namespace(&environment) {
+            Ok(Some(detached)) => (detached, None),
+            Ok(None) if own.is_in_reach() => (own, None),
+            Ok(None) => (own, Some("it does not belong to Docker's user namespace".into())),
+            Err(error) => (own, Some(error.to_string())),
+        };
+        let fault = reason.map(|reason| {
+            format!(
+                "cannot use the network namespace of rootless Docker ({reason}), so its containers cannot start in vswitch \
+                 networks: restart Docker with DOCKERD_ROOTLESS_ROOTLESSKIT_DETACH_NETNS=false, and then restart vswitchd"
+            )
+        });
+        Ok(UserEngine { network: Arc::new(network), fault, root })
     };
     join().with_context(|| format!("cannot enter the namespaces of Docker (pid {engine})"))
+}
+
+/// Opens the network namespace of `rootlesskit --detach-netns`, if Docker has one. That is the default since Docker 29.5, where dockerd
+/// itself stays in the host's network namespace. The file is mounted only in Docker's mount namespace, so enter that first.
+fn detached_namespace(environment: &[u8]) -> Result<Option<NetNs>, NetNsError> {
+    let mut entries = environment.split(|byte| *byte == 0);
+    let directory = entries.find_map(|entry| entry.strip_prefix(STATE_DIRECTORY));
+    let Some(directory) = directory.filter(|directory| !directory.is_empty()) else { return Ok(None) };
+
+    match NetNs::open(&Path::new(OsStr::from_bytes(directory)).join("netns")) {
+        Err(NetNsError::Open { source, .. }) if source.kind() == ErrorKind::NotFound => Ok(None),
+        opened => opened.map(Some),
+    }
 }
 
 fn join(process: i32) -> anyhow::Result<()> {

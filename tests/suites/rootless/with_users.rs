@@ -9,6 +9,7 @@ use vswitch_tests::process::Process;
 use vswitch_tests::rootless::User;
 use vswitch_tests::wait::eventually;
 
+mod detached_netns;
 mod docker;
 mod dpdk;
 mod isolation;

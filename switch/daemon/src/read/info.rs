@@ -13,6 +13,7 @@ use super::switch::{ports, stats};
 use super::{privileges, socket_reasons, version, waits};
 use crate::config::{Config, Engine, Gateway, NO_OFFLOADS, Ports};
 use crate::control::Control;
+use crate::host::interface::docker::engine_namespace_fault;
 use crate::networks::subnets;
 use crate::shared::{Daemon, blocking};
 use vswitch_dataplane::worker::EngineKind;
@@ -182,6 +183,7 @@ fn warnings(daemon: &Daemon, info: &Info, ports: &[Port]) -> Vec<String> {
 pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
     let problems = daemon.problems.list().into_iter();
     let mut faults: Vec<_> = problems.map(|problem| (problem.severity, problem.message)).collect();
+    faults.extend(engine_namespace_fault(&daemon.config).map(|fault| (Severity::Error, fault)));
     let mut warn = |message| faults.push((Severity::Warning, message));
     subnets::unmet_bip(&daemon.config, &daemon.snapshot()).into_iter().for_each(&mut warn);
     if daemon.config.is_of_user {

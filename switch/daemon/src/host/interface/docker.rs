@@ -56,6 +56,11 @@ pub fn engine_namespace(config: &Config) -> Result<Arc<NetNs>, NetNsError> {
     }
 }
 
+/// Returns the message for the user if interfaces cannot be created in the [`engine_namespace`].
+pub fn engine_namespace_fault(config: &Config) -> Option<String> {
+    config.docker_of_user.as_ref()?.fault.clone()
+}
+
 /// Returns all endpoints in the same container as the given endpoint, including itself.
 fn together<'a>(view: View<'a>, owner: &'a Owner) -> impl Iterator<Item = &'a Container> {
     let is_together = move |other: &Owner| other.sandbox.is_some() && other.sandbox == owner.sandbox;

@@ -33,7 +33,7 @@ use crate::control::reconcile::is_attached;
 use crate::endpoints::lan;
 use crate::endpoints::owned;
 use crate::host::docker_hosts;
-use crate::host::interface::docker::{interface_name, remove_qdisc_when_moved};
+use crate::host::interface::docker::{engine_namespace_fault, interface_name, remove_qdisc_when_moved};
 use crate::host::lan::ChosenMac;
 use crate::shared::error;
 use vswitch_state::allocator::docker::is_leased;
@@ -52,6 +52,10 @@ pub async fn create(
     until: Instant,
 ) -> Result<Answer, Error> {
     let control = &docker.control;
+    if let Some(fault) = engine_namespace_fault(&control.daemon.config) {
+        return Err(error(ErrorKind::Failed, fault));
+    }
+
     let endpoint = container_of(&request.endpoint);
     let mut change = Change::new(control);
     let (mut wanted, mut chosen_mac) = (None, None);

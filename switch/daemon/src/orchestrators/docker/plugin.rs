@@ -17,6 +17,7 @@ use tokio::time::timeout;
 
 use super::{Docker, inventory, server};
 use crate::host::docker_dns::DockerDns;
+use crate::host::interface::docker::engine_namespace_fault;
 use crate::socket::{self, remove_socket};
 use vswitch_sys::vitals::Vitals;
 use vswitch_sys::{listeners, task};
@@ -70,6 +71,9 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     let at = listener.local_addr().ok();
     let at = at.as_ref().and_then(|address| address.as_pathname()).map(|path| path.display().to_string());
     tracing::info!(socket = at.unwrap_or_default(), "serving the Docker engine");
+    if let Some(fault) = engine_namespace_fault(config) {
+        tracing::error!("{fault}");
+    }
     let inventory =
         vitals.clone().watch("the task that watches Docker Engine", inventory::keep(docker.clone()));
     plugin.tasks.push(tokio::spawn(inventory));
