@@ -15,7 +15,7 @@ use super::lan::IP_OPTION;
 use super::liveness::{Liveness, has_exited, is_in_use};
 use super::orphans::Orphan;
 use crate::shared::engine_lists::Listed;
-use vswitch_state::{Container, Interface};
+use vswitch_state::{Container, Interface, Network, State};
 
 /// Timeout for finding and removing orphaned endpoints while Docker waits.
 const TIMEOUT: Duration = Duration::from_secs(5);
@@ -26,8 +26,7 @@ pub async fn remove_orphaned(docker: &Docker, request: &CreateEndpoint) {
     let Some((_, network)) = seen.view().docker_network(&request.network) else { return };
     let is_full_wire = seen.view().is_full_wire(network);
     // The vswitch IPAM driver never assigns an address that is in use.
-    let has_other_ipam = seen.local.network(&network.id).is_some()
-        && network.pools.iter().all(|pool| seen.local.address_pool(&pool.subnet).is_none());
+    let has_other_ipam = has_other_ipam(&seen.local, network);
     let assigned = [request.interface.ipv4, request.interface.ipv6].map(|net| Some(net?.addr()));
     let fixed = request.options.get(IP_OPTION).and_then(|text| text.parse().ok());
     let is_requested = |held: &Interface| {
@@ -53,6 +52,12 @@ pub async fn remove_orphaned(docker: &Docker, request: &CreateEndpoint) {
         // An orphaned endpoint that is not found in time stays, and the new endpoint is rejected.
         _ = timeout(TIMEOUT, take_forgotten(docker, &conflicting)).await;
     }
+}
+
+/// Returns whether the addresses of a Docker network come from another IPAM driver than vswitch.
+pub fn has_other_ipam(state: &State, network: &Network) -> bool {
+    state.network(&network.id).is_some()
+        && network.pools.iter().all(|pool| state.address_pool(&pool.subnet).is_none())
 }
 
 async fn take_forgotten(docker: &Docker, ends: &[&Container]) {

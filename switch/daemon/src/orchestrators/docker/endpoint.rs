@@ -24,6 +24,7 @@ use vswitch_proto::port_syntax::PUBLISH_OPTION;
 use super::conflicts::remove_orphaned;
 use super::lan::{IP_OPTION, prepare_attachment};
 use super::leased::{gone, in_time};
+use super::sysctls::frees_ipv6;
 use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_network};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
@@ -176,6 +177,9 @@ async fn new_attachment(
     let state = change.control.state();
     let network = state.docker_network(&request.network).ok_or_else(|| unknown_network(&request.network))?;
     let mut attachment = attachment(network, request)?;
+    if frees_ipv6(change.control, request).await {
+        attachment.ipv6 = None;
+    }
 
     // Docker requests only an IPv4 address for a container that has disabled IPv6.
     let seen = change.control.snapshot();

@@ -284,6 +284,13 @@ impl EngineClient {
         Ok(Containers { ids, has_new: listed.iter().any(ListedContainer::is_new) })
     }
 
+    /// Returns the major and minor version of Docker's API, if Docker responds.
+    pub async fn api_version(&self) -> Option<(u32, u32)> {
+        let response = send(&mut self.connect().await.ok()?, "/_ping").await.ok()?;
+        let (major, minor) = response.headers().get("api-version")?.to_str().ok()?.split_once('.')?;
+        Some((major.parse().ok()?, minor.parse().ok()?))
+    }
+
     pub async fn first_process(&self, container: &ContainerId) -> Result<Option<InitProcess>, EngineError> {
         let inspected: InspectedContainer = self.json(&format!("/containers/{container}/json")).await?;
         let engine = Some(self.process.load(Ordering::Relaxed)).filter(|pid| *pid > 0);

@@ -40,6 +40,7 @@ mod planned;
 mod plugin;
 pub mod server;
 mod shared_pools;
+mod sysctls;
 
 pub use inventory::ask_engine;
 pub use lan::reclaim_after_reboot;
