@@ -29,6 +29,12 @@ use vswitch_state::{Container, Uplink, of_cluster};
 /// Maximum time to wait for the kernel to destroy the interface of an exited container.
 const EXIT_TIMEOUT: Duration = Duration::from_secs(2);
 
+/// The programs that bind the published ports of Docker's bridges.
+const DOCKER_PROGRAMS: [&str; 3] = ["docker-proxy", "dockerd", "rootlesskit"];
+
+const BRIDGE_ADVICE: &str = "if this container is also on a Docker bridge without IPv6, Docker publishes its ports on both \
+    networks, so enable IPv6 on that bridge and recreate the container";
+
 pub async fn publish(control: &Control, request: docker::ProgramConnectivity) -> Result<Answer, Error> {
     let endpoint = container_of(&request.endpoint);
     in_turn(Change::new(control), Some(Subject::Container(endpoint)), move |turn| async move {
@@ -90,7 +96,13 @@ async fn replace_ports(
     let requests = options.ports.iter().map(request).collect::<Result<Vec<_>, _>>()?;
     let requests: Vec<_> = requests.into_iter().filter_map(|request| families.limit(request)).collect();
     let has_ipv6 = blocking(has_ipv6).await;
+    let is_dual_stack = network.is_some_and(|network| network.pool(true).is_some());
     if is_answered(&requests, &host_ports(held), has_ipv6) {
+        // Docker 29 repeats the call when a bridge takes over the IPv4 gateway. The bridge then fails to bind the same host ports.
+        let has_fixed_port = requests.iter().any(|request| request.host_ports.is_some());
+        if is_dual_stack && has_fixed_port && siblings.is_empty() && families == Families::Both {
+            tracing::warn!(container = %held.name, "Docker asked twice to publish a container's ports: {BRIDGE_ADVICE}");
+        }
         return Ok(());
     }
     release(control, endpoint).await?;
@@ -113,6 +125,7 @@ async fn replace_ports(
             };
             commit(control, id, publish, Some(undo.into())).await.map(|_| ())
         }
+        Err(refusal) if is_dual_stack => Err(explain_bridge_conflict(refusal)),
         Err(refusal) => Err(refusal),
     };
     if done.is_err() {
@@ -121,6 +134,18 @@ async fn replace_ports(
         }
     }
     done
+}
+
+/// Adds the likely cause to the error for a port that Docker itself has bound. If a container's IPv4 gateway is on a bridge and its IPv6
+/// gateway is on a vswitch network, Docker asks both drivers to publish its ports. That call looks like the one for both families.
+fn explain_bridge_conflict(refusal: Error) -> Error {
+    let Some((conflict, _)) = refusal.message.split_once(": ") else { return refusal };
+    if !DOCKER_PROGRAMS.iter().any(|program| conflict.ends_with(&format!("({program})"))) {
+        return refusal;
+    }
+
+    let message = format!("{conflict}: {BRIDGE_ADVICE}; otherwise, choose another port");
+    Error { message, ..refusal }
 }
 
 /// Returns the ports that Docker has asked an endpoint to publish. Docker's calls leave the cluster-wide ports unchanged.
