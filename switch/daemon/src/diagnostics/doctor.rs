@@ -248,7 +248,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     });
     let servers = useless.chain(name_servers::faulty(&underlay.faulty_for_containers));
     faults.extend(servers.map(|line| (Severity::Warning, line)));
-    faults.extend(host.docker_dns.missing_aliases().into_iter().map(|line| (Severity::Warning, line)));
+    faults.extend(daemon.engine_lists.warnings().into_iter().map(|line| (Severity::Warning, line)));
     faults.extend(host.docker_dns.ambiguous_names().await.into_iter().map(|line| (Severity::Warning, line)));
     faults.truncate(FINDINGS_MAX);
     let name = daemon.cluster.name();

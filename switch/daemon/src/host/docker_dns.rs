@@ -39,8 +39,6 @@ pub struct DockerDns {
     directory: watch::Sender<Arc<Directory>>,
     /// The containers that need a proxy, by the path of their network namespace.
     clients: Mutex<BTreeMap<String, Client>>,
-    /// Warnings about the containers that lack the alias for their Compose service.
-    missing_aliases: Mutex<BTreeSet<String>>,
 }
 
 struct Client {
@@ -58,31 +56,11 @@ enum Status {
 
 impl DockerDns {
     pub fn new(daemon: Arc<Daemon>, namespaces: Arc<Namespaces>) -> DockerDns {
-        DockerDns {
-            daemon,
-            namespaces,
-            directory: watch::Sender::default(),
-            clients: Mutex::default(),
-            missing_aliases: Mutex::default(),
-        }
+        DockerDns { daemon, namespaces, directory: watch::Sender::default(), clients: Mutex::default() }
     }
 
     pub fn set_directory(&self, directory: Directory) {
         self.directory.send_replace(Arc::new(directory));
-    }
-
-    /// Replaces the warnings about missing aliases, and logs the new ones.
-    pub fn set_missing_aliases(&self, warnings: BTreeSet<String>) {
-        let mut known = lock(&self.missing_aliases);
-        for warning in warnings.difference(&known) {
-            tracing::warn!("{warning}");
-        }
-        *known = warnings;
-    }
-
-    /// Returns a warning for `doctor` for each container that lacks the alias for its Compose service.
-    pub fn missing_aliases(&self) -> BTreeSet<String> {
-        lock(&self.missing_aliases).clone()
     }
 
     /// Keeps the proxies in line with the state for as long as the daemon runs.

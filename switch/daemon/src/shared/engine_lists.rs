@@ -1,7 +1,7 @@
 //! Tracks which networks and endpoints Docker Engine still lists, for modules that do not query Docker themselves.
 #![forbid(unsafe_code)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
@@ -51,6 +51,8 @@ pub enum Listed {
 pub struct EngineLists {
     lists: Mutex<Lists>,
     is_followed: AtomicBool,
+    /// Warnings about the containers in the latest lists, such as those that did not get their requested address.
+    warnings: Mutex<BTreeSet<String>>,
 }
 
 impl EngineLists {
@@ -87,6 +89,19 @@ impl EngineLists {
         let mut lists = lock(&self.lists);
         let since = if let Lists::Away(since) = &*lists { *since } else { now };
         *lists = if is_away { Lists::Away(since) } else { Lists::NotKnown };
+    }
+
+    /// Replaces the warnings about Docker's containers, and logs the new ones.
+    pub fn set_warnings(&self, warnings: BTreeSet<String>) {
+        let mut known = lock(&self.warnings);
+        for warning in warnings.difference(&known) {
+            tracing::warn!("{warning}");
+        }
+        *known = warnings;
+    }
+
+    pub fn warnings(&self) -> BTreeSet<String> {
+        lock(&self.warnings).clone()
     }
 
     pub fn is_forgotten(&self, network: &NetworkId, now: Instant) -> bool {

@@ -14,6 +14,7 @@ use super::address::note_fixed;
 use super::aliases::AliasRetries;
 use super::compose::missing_aliases;
 use super::engine::{EngineClient, EngineEndpoint, EngineError, EngineInventory, Signal};
+use super::lan::ignored_addresses;
 use super::liveness::is_in_use;
 use super::orphans::{self, Missing, Orphan};
 use crate::endpoints::owned::report_reclaimed;
@@ -160,7 +161,9 @@ async fn follow(
     known.members.append(&mut inventory.inspected);
     known.members.retain(|endpoint, _| inventory.endpoints.contains_key(endpoint));
     docker.control.host.docker_dns.set_directory(directory(&known.members, &inventory));
-    docker.control.host.docker_dns.set_missing_aliases(missing_aliases(&state, &inventory, &known.members));
+    let mut warnings = missing_aliases(&state, &inventory, &known.members);
+    warnings.extend(ignored_addresses(&docker.control.snapshot(), &inventory));
+    docker.control.daemon.engine_lists.set_warnings(warnings);
     let due = known.missing.due(&orphans::missing(&state, &inventory), grace, Instant::now());
     docker.control.daemon.engine_lists.set(known.missing.unlisted());
     for endpoint in known.unanswered.follow(&inventory) {

@@ -3,6 +3,7 @@
 //! Docker never accepts a subnet from an IPAM driver if the host has a route to it, which is always so for the host's own LAN. A
 //! network that uses DHCP therefore has Docker's `null` IPAM driver, and each endpoint gets its address when it is created.
 
+use std::net::IpAddr;
 use std::time::Duration;
 
 use ipnet::IpNet;
@@ -11,8 +12,10 @@ use vswitch_proto::api::{Error, NetworkCreate, Pool};
 use vswitch_proto::command::options::{DHCP_OPTION, PARENT_OPTION};
 use vswitch_proto::command::{Attachment, NetworkKind};
 use vswitch_proto::docker::{self, Call, EXPOSED_PORTS_OPTION, IpamData, NEXT_HOP, StaticRoute};
-use vswitch_state::{Container, Network};
+use vswitch_proto::id::EndpointId;
+use vswitch_state::{Container, Network, Snapshot};
 
+use super::engine::EngineInventory;
 use super::liveness::Liveness;
 use super::{conflict, invalid};
 use crate::control::Control;
@@ -20,7 +23,7 @@ use crate::endpoints::owned::reclaim;
 use crate::host::lan::{ChosenMac, dhcp};
 use crate::networks::lan::complete;
 
-/// Endpoint option for a fixed address in a network that uses DHCP. Docker's `null` IPAM driver refuses `--ip`.
+/// Endpoint option for a fixed address in a network that uses DHCP. Docker's `null` IPAM driver refuses or ignores `--ip`.
 pub(super) const IP_OPTION: &str = "vswitch.ip";
 
 /// Removes the endpoints that a reboot has left in networks that use DHCP. After a power cut, Docker does not remove them, but creates
@@ -98,6 +101,28 @@ pub(super) fn prepare_attachment(
         .map(|network| control.host.lans.choose_mac(network, identity));
     attachment.mac = attachment.mac.or(chosen.as_ref().map(|chosen| chosen.mac));
     Ok(chosen)
+}
+
+/// Returns a warning for each container in a network with DHCP that did not get the address in its `--ip`. Docker 29 accepts that flag,
+/// but passes it only to the `null` IPAM driver, which ignores it.
+pub(super) fn ignored_addresses(seen: &Snapshot, inventory: &EngineInventory) -> Vec<String> {
+    let mut warnings = Vec::new();
+    for (endpoint, network) in seen.local.docker_endpoints() {
+        let Some(listed) = inventory.endpoints.get(&EndpointId(endpoint.id.0)) else { continue };
+        let Some((_, network)) = seen.view().docker_network(network) else { continue };
+        let wanted = listed.fixed.iter().copied().find(IpAddr::is_ipv4);
+        let actual = listed.addresses.iter().copied().find(IpAddr::is_ipv4);
+        let Some((wanted, actual)) = wanted.zip(actual) else { continue };
+
+        if network.options.dhcp && wanted != actual {
+            let name = listed.name.as_ref().map_or_else(|| listed.container.short(), ToString::to_string);
+            warnings.push(format!(
+                "Docker container {name} has the address {actual} instead of {wanted}, because Docker ignores --ip and \
+                 ipv4_address in a network that uses DHCP: recreate it with the driver option {IP_OPTION}={wanted} instead"
+            ));
+        }
+    }
+    warnings
 }
 
 /// Returns whether a route from a DHCP lease overlaps another network on this host. Docker refuses to connect a container to a
