@@ -238,12 +238,14 @@ fn network_request(podman: PodmanNetwork) -> Result<NetworkCreate, String> {
     }
     let subnets = podman.subnets.iter().flatten();
     let pools = subnets.map(pool).collect::<Result<Vec<_>, _>>()?;
+    // As with Podman's bridge driver, an IPv6 subnet implies `--ipv6`.
+    let ipv6 = podman.ipv6_enabled || pools.iter().any(|pool| pool.subnet.addr().is_ipv6());
     Ok(NetworkCreate {
         // As with Docker, a network given with `vswitch.network` defaults to the overlay driver.
         driver: driver.or_else(|| is_bound.then(|| "overlay".into())),
         pools,
         internal: podman.internal,
-        ipv6: podman.ipv6_enabled,
+        ipv6,
         options,
         ..NetworkCreate::named(network_name(&podman)?)
     })

@@ -131,6 +131,14 @@ fn a_network_reload_keeps_addresses_and_ports() {
 }
 
 #[test]
+fn an_ipv6_subnet_enables_ipv6() {
+    let Some(podman) = Podman::with_netavark() else { return };
+    podman.does(&["network", "create", "-d", "vswitch", "--subnet=fd09::/64", "n"]);
+    podman.serves("web", &["--network=n"]);
+    assert_says(&podman.within("web", &["ip", "address"]), &["fd09::2/64"]);
+}
+
+#[test]
 fn networks_come_and_go_while_a_container_runs() {
     let Some(podman) = Podman::with_netavark() else { return };
     podman.creates_network("blue", "10.5.0.0/24");
