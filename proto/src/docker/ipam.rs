@@ -46,6 +46,19 @@ pub struct RequestPool {
     pub v6: bool,
 }
 
+impl RequestPool {
+    /// Returns the subnet, if the request is for a particular one.
+    pub fn subnet(&self) -> Option<IpNet> {
+        self.pool.filter(|pool| !pool.addr().is_unspecified())
+    }
+
+    /// Returns the prefix length, if the request is for any subnet of that size, as in `--subnet 0.0.0.0/24`.
+    pub fn size(&self) -> Option<u8> {
+        let any = self.pool.filter(|pool| pool.addr().is_unspecified())?;
+        Some(any.prefix_len()).filter(|length| *length > 0)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Pool {
     #[serde(rename = "PoolID")]

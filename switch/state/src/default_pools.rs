@@ -68,6 +68,12 @@ pub fn unique_local(network: &NetworkId, taken: &[IpNet], routes: &[IpNet]) -> O
     ipam::unique_local(network).find(|subnet| overlapping(&[*subnet], &unavailable).is_none())
 }
 
+/// Derives a whole unique local prefix from a network's ID, to be divided into subnets of any size.
+pub fn unique_local_site(network: &NetworkId) -> Option<IpNet> {
+    let subnet = ipam::unique_local(network).next()?;
+    Some(IpNet::new(subnet.addr(), ULA_PREFIX_LEN).ok()?.trunc())
+}
+
 /// Length of a site's unique local prefix (RFC 4193 section 3.1).
 const ULA_PREFIX_LEN: u8 = 48;
 

@@ -4,12 +4,12 @@
 
 use ipnet::IpNet;
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::command::{CreateNetwork, Driver, OVERLAY_PREFIX_LEN, PoolRequest};
-use vswitch_proto::id::Name;
+use vswitch_proto::command::{CreateNetwork, Driver, OVERLAY_POOL, OVERLAY_PREFIX_LEN, PoolRequest};
+use vswitch_proto::id::{Name, NetworkId};
 
 use crate::config::Config;
 use crate::host::interface::host_endpoint;
-use crate::shared::{blocking, error, rejected};
+use crate::shared::{blocking, error, random_bytes, rejected};
 use vswitch_netlink as netlink;
 use vswitch_state::default_pools::{self, Choice, DefaultPool};
 use vswitch_state::{Network, Pool, Rejected, Snapshot, State};
@@ -182,11 +182,59 @@ pub fn for_engine(
     if !pools.iter().any(is_family) {
         return Ok(None);
     }
-    let networks = seen.local.networks().chain(seen.shared.networks());
-    let taken: Vec<IpNet> = subnets(networks).chain(seen.local.pools().map(|pool| pool.subnet)).collect();
-    let choice = default_pools::choose(&pools, ipv6, &taken, routes).filter(|choice| choice.route.is_none());
+    let choice =
+        default_pools::choose(&pools, ipv6, &allocated(seen), routes).filter(|choice| choice.route.is_none());
     let message = "every default address pool of vswitchd overlaps with a network or a route of this host: give a --subnet";
     choice.map(|choice| Some(choice.subnet)).ok_or_else(|| error(ErrorKind::Conflict, message))
+}
+
+/// Chooses a subnet with the prefix length `size` from the default address pools.
+pub fn local_of_size(
+    config: &Config,
+    seen: &Snapshot,
+    ipv6: bool,
+    size: u8,
+    routes: &[IpNet],
+) -> Result<IpNet, Error> {
+    let bases = default_address_pools(config).iter().map(|pool| pool.base).collect();
+    of_size(bases, ipv6, size, &allocated(seen), routes)
+}
+
+/// Chooses a subnet with the prefix length `size` for an overlay network. It overlaps with none of the `occupied` prefixes.
+pub fn overlay_of_size(seen: &Snapshot, ipv6: bool, size: u8, occupied: &[IpNet]) -> Result<IpNet, Error> {
+    let taken = [&allocated(seen), occupied].concat();
+    let routes: Vec<IpNet> = seen.shared.nodes().flat_map(|node| &node.info.prefixes).copied().collect();
+    of_size(vec![OVERLAY_POOL.into()], ipv6, size, &taken, &routes)
+}
+
+fn of_size(
+    mut bases: Vec<IpNet>,
+    ipv6: bool,
+    size: u8,
+    taken: &[IpNet],
+    routes: &[IpNet],
+) -> Result<IpNet, Error> {
+    bases.retain(|base| base.addr().is_ipv6() == ipv6);
+    if bases.is_empty() {
+        bases.extend(default_pools::unique_local_site(&NetworkId(random_bytes())));
+    }
+
+    // A subnet needs room for its gateway and a container.
+    bases.retain(|base| (base.prefix_len()..=base.max_prefix_len() - 2).contains(&size));
+    let pools: Vec<_> = bases.into_iter().map(|base| DefaultPool { base, prefix_len: size }).collect();
+    let choice = default_pools::choose(&pools, ipv6, taken, routes).ok_or_else(|| {
+        let message = format!(
+            "no address pool has a usable /{size} subnet: choose another size, or give a specific --subnet"
+        );
+        error(ErrorKind::Conflict, message)
+    })?;
+    Ok(choice.subnet)
+}
+
+/// Returns the subnets of all networks, and of the address pools that Docker Engine has requested.
+fn allocated(seen: &Snapshot) -> Vec<IpNet> {
+    let networks = seen.local.networks().chain(seen.shared.networks());
+    subnets(networks).chain(seen.local.pools().map(|pool| pool.subnet)).collect()
 }
 
 /// Returns the configured default address pools, plus the standard pools if none is configured for IPv4.

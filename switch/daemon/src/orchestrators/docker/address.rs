@@ -79,7 +79,7 @@ fn cluster_pool(text: &str) -> Option<PoolId> {
 /// Validates a request for an address pool.
 ///
 /// # Errors
-/// Fails for another driver's address space, a subnet of the wrong IP version, or an unknown option.
+/// Fails for another driver's address space, a subnet of the wrong IP version, a range without a subnet, or an unknown option.
 pub(super) fn check_request(request: &docker::RequestPool) -> Result<(), Error> {
     if request.address_space != ADDRESS_SPACE {
         return Err(invalid(format!(
@@ -92,6 +92,9 @@ pub(super) fn check_request(request: &docker::RequestPool) -> Result<(), Error> 
             let family = if request.v6 { "IPv6" } else { "IPv4" };
             return Err(invalid(format!("{prefix} is not an {family} subnet")));
         }
+    }
+    if request.sub_pool.is_some() && request.pool != request.subnet() {
+        return Err(invalid("--ip-range needs a specific --subnet, not only its size"));
     }
     let is_unknown = |key: &&String| key.starts_with(OPTIONS) && *key != NETWORK_OPTION;
     match request.options.keys().find(is_unknown) {
@@ -116,15 +119,17 @@ pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Re
         let control = &turn.control;
         let seen = control.snapshot();
         let mut occupied = subnets::routes().await;
-        let chosen = match request.pool {
-            Some(_) => None,
-            None => subnets::for_engine(&control.daemon.config, &seen, request.v6, &occupied)?,
+        let config = &control.daemon.config;
+        let subnet = match (request.subnet(), request.size()) {
+            (Some(subnet), _) => Some(subnet),
+            (None, Some(size)) => Some(subnets::local_of_size(config, &seen, request.v6, size, &occupied)?),
+            (None, None) => subnets::for_engine(config, &seen, request.v6, &occupied)?,
         };
         occupied.extend(seen.shared.networks().flat_map(|n| &n.pools).map(|pool| pool.subnet));
         // An existing pool can be reused. If its network is orphaned, it is removed once the new network has been validated.
-        let new_subnet = request.pool.filter(|subnet| seen.local.address_pool(subnet).is_none());
+        let new_subnet = request.subnet().filter(|subnet| seen.local.address_pool(subnet).is_none());
         let request = DockerChange::RequestPool {
-            subnet: request.pool.or(chosen),
+            subnet,
             ip_range: request.sub_pool,
             ipv6: request.v6,
             occupied,

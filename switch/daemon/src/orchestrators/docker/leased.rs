@@ -103,14 +103,15 @@ fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]
         )));
     };
     let subnet = pool.subnet;
-    if request.pool.is_some_and(|asked| asked != subnet) {
+    let has_other_size = request.size().is_some_and(|size| size != subnet.prefix_len());
+    if has_other_size || request.subnet().is_some_and(|asked| asked != subnet) {
         return Err(differs(name, "subnet", subnet));
     }
     if request.sub_pool.is_some() && request.sub_pool != pool.ip_range {
         return Err(differs(name, "ip-range", pool.ip_range.unwrap_or(subnet)));
     }
     match routes.iter().find(|route| overlap(**route, subnet)) {
-        Some(route) if request.pool.is_none() => Err(conflict(format!(
+        Some(route) if request.subnet().is_none() => Err(conflict(format!(
             "the subnet {subnet} of network {name} overlaps with the route {route} of this host; add --subnet {subnet} to use \
              it anyway"
         ))),
@@ -137,7 +138,10 @@ async fn plan_shared_pool(
     let network = NetworkId(random_bytes());
     docker.planned.plan(name, request, |avoided| {
         occupied.extend(avoided);
-        seen.shared.plan_subnet(request.pool, request.v6, &network, &occupied).map_err(|e| rejected(&e))
+        if let Some(size) = request.size() {
+            return subnets::overlay_of_size(&seen, request.v6, size, &occupied);
+        }
+        seen.shared.plan_subnet(request.subnet(), request.v6, &network, &occupied).map_err(|e| rejected(&e))
     })
 }
 

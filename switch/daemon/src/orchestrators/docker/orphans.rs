@@ -124,7 +124,11 @@ pub fn missing(state: &State, inventory: &EngineInventory) -> BTreeSet<Orphan> {
     let pools: BTreeSet<IpNet> = inventory.networks.values().flat_map(|n| n.pools.iter().copied()).collect();
     for pool in state.pools() {
         let is_used = pool.addresses.keys().any(|address| in_use.contains(address));
-        if !pools.contains(&pool.subnet) && !is_used {
+        // If the user gave only the size of the subnet, Docker may list that request instead of the subnet.
+        let has_network = state
+            .network_of_pool(&pool.subnet)
+            .is_some_and(|network| inventory.networks.contains_key(&network.id));
+        if !pools.contains(&pool.subnet) && !is_used && !has_network {
             missing.insert(Orphan::Pool(pool.subnet));
             continue;
         }
