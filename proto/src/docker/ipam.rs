@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{absent, null};
-use crate::id::MacAddr;
+use crate::id::{MacAddr, Name};
 
 /// Value of `RequestAddressType` for a gateway's address.
 const GATEWAY: &str = "com.docker.network.gateway";
@@ -90,11 +90,19 @@ pub struct AddressOptions {
     /// MAC address of the interface that will have the address.
     #[serde(rename = "com.docker.network.endpoint.macaddress", default, deserialize_with = "absent")]
     pub mac: Option<MacAddr>,
+    /// Name of the container. Older engines omit it.
+    #[serde(rename = "com.docker.network.endpoint.name", default, deserialize_with = "null")]
+    pub name: String,
 }
 
 impl AddressOptions {
     pub fn is_gateway(&self) -> bool {
         self.purpose == GATEWAY
+    }
+
+    /// Returns the container's name, if Docker sent one that is valid in vswitch.
+    pub fn container_name(&self) -> Option<Name> {
+        self.name.parse().ok()
     }
 }
 

@@ -17,8 +17,8 @@
 //! **A request** gets the address that it asks for (`--ip`). That address is then *fixed* until another container gets it. Any
 //! other request gets the first of these that exists:
 //!
-//! 1. The address that its container had before. Docker does not identify the container, so [`Stops`](crate::docker::Stops)
-//!    guesses for its requests.
+//! 1. The address that its container had before. Docker 29 sends the container's name. If that name is unknown or missing,
+//!    [`Stops`](crate::docker::Stops) guesses.
 //! 2. Another `Stale` or `Idle` address, unless a stopped container of `vswitchctl` would get it back under rule 1.
 //! 3. With a quorum, a new address from the cluster.
 //! 4. Without a quorum, a `Spare`, and as a last resort an address that rule 2 skipped.

@@ -20,11 +20,24 @@ use crate::{Network, View};
 
 /// The source of a request for addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Requester {
-    /// Docker, which does not say which container the addresses are for.
-    Docker,
+pub enum Requester<'a> {
+    /// Docker, which says at most the name of the container that the addresses are for.
+    Docker { name: Option<&'a Name> },
     /// Any other runtime. Its request identifies the container.
     KnownContainer,
+}
+
+impl<'a> Requester<'a> {
+    fn is_docker(self) -> bool {
+        matches!(self, Requester::Docker { .. })
+    }
+
+    fn docker_name(self) -> Option<&'a Name> {
+        match self {
+            Requester::Docker { name } => name,
+            Requester::KnownContainer => None,
+        }
+    }
 }
 
 /// Whether the cluster can grant a new address if none of the node's own addresses suits a request.
@@ -37,6 +50,8 @@ pub(super) enum Quorum {
 /// Suitability of an address for a container, best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
+    /// A Docker container with the same name had it. The number counts the addresses that the name has had since.
+    Named(usize),
     /// The container asks for it, or probably had it before.
     Own,
     /// Another container had it, and does not expect to get it back.
@@ -54,6 +69,8 @@ struct Candidate<'a> {
     addresses: Addresses,
     /// Whether the MAC address in `addresses` replaces the one that came with the IP addresses.
     has_new_mac: bool,
+    /// Whether a random IPv6 address replaces a fixed one; see [`choose_ipv4`].
+    has_new_ipv6: bool,
     rank: Rank,
 }
 
@@ -62,9 +79,11 @@ struct Choice<'a> {
     book: &'a Book,
     view: View<'a>,
     request: &'a Reserve,
-    requester: Requester,
+    requester: Requester<'a>,
     quorum: Quorum,
     network: &'a Network,
+    /// The addresses that this daemon has seen with the name of the Docker container, with the latest first.
+    named: Vec<EndpointId>,
     /// Whether nodes keep the addresses of stopped containers in this network, as idle addresses.
     keeps_addresses: bool,
     /// The addresses that stopped containers expect to get back.
@@ -78,7 +97,7 @@ pub(super) fn choose(
     book: &mut Book,
     view: View<'_>,
     request: &Reserve,
-    requester: Requester,
+    requester: Requester<'_>,
     quorum: Quorum,
 ) -> Option<(EndpointId, Addresses)> {
     let best = Choice::new(book, view, request, requester, quorum).and_then(|choice| choice.best());
@@ -87,7 +106,7 @@ pub(super) fn choose(
         return Some((id, addresses));
     }
 
-    if requester == Requester::Docker && quorum == Quorum::Lost {
+    if requester.is_docker() && quorum == Quorum::Lost {
         return choose_ipv4(book, view, request);
     }
     None
@@ -99,7 +118,7 @@ impl<'a> Choice<'a> {
         book: &'a Book,
         view: View<'a>,
         request: &'a Reserve,
-        requester: Requester,
+        requester: Requester<'a>,
         quorum: Quorum,
     ) -> Option<Choice<'a>> {
         let wanted = &request.attachment;
@@ -117,6 +136,12 @@ impl<'a> Choice<'a> {
             requester,
             quorum,
             network,
+            named: requester
+                .docker_name()
+                .iter()
+                .flat_map(|name| book.stops.used_by(name))
+                .copied()
+                .collect(),
             keeps_addresses: view.shared.keeps_addresses(&network.id),
             retained: view.local.retained_in(&network.id),
             is_mac_released: quorum == Quorum::Lost && is_mac_released(view, request),
@@ -136,10 +161,15 @@ impl<'a> Choice<'a> {
         let addresses = self.view.shared.combine(self.view.me, source.addresses, self.request);
         let rank = self.rank(&source, addresses);
         let mac = self.mac(addresses);
+
+        // A container with `--ip6` gets its IPv4 address back, and asks for the IPv6 address in its next request.
+        let has_own_ipv4 = matches!(rank, Rank::Named(_)) && has_only_fixed_ipv6(self.view, &source);
+        let new_ipv6 = if has_own_ipv4 { random_ipv6(self.network, self.request) } else { None };
         Candidate {
             source,
-            addresses: Addresses { mac, ..addresses },
+            addresses: Addresses { mac, ipv6: new_ipv6.or(addresses.ipv6), ..addresses },
             has_new_mac: mac != addresses.mac,
+            has_new_ipv6: new_ipv6.is_some(),
             rank,
         }
     }
@@ -150,8 +180,13 @@ impl<'a> Choice<'a> {
             return Rank::Own;
         }
 
-        // Docker does not say which container asks, so an address that a Docker container has released probably belongs to it.
-        if self.requester == Requester::Docker && self.book.stops.contains(&source.id) {
+        let is_retained = addresses.ips().any(|ip| self.retained.has(ip));
+        if let Some(age) = self.age_for_name(source).filter(|_| !is_retained) {
+            return Rank::Named(age);
+        }
+
+        // Without a known name, an address that a Docker container has released probably belongs to the container that asks.
+        if self.requester.is_docker() && self.book.stops.contains(&source.id) {
             return Rank::Own;
         }
 
@@ -160,7 +195,7 @@ impl<'a> Choice<'a> {
             return Rank::Own;
         }
 
-        if addresses.ips().any(|ip| self.retained.has(ip)) {
+        if is_retained {
             return Rank::OfAnother;
         }
 
@@ -169,6 +204,17 @@ impl<'a> Choice<'a> {
             Some(_) => Rank::OfAnother,
             None => Rank::Unused,
         }
+    }
+
+    /// Returns how many addresses the Docker container's name has had since this one, or `None` if it never had this one.
+    fn age_for_name(&self, source: &Address<'a>) -> Option<usize> {
+        let name = self.requester.docker_name()?;
+        if let Some(age) = self.named.iter().position(|id| *id == source.id) {
+            return Some(age);
+        }
+
+        // The cluster's record outlives the daemon.
+        (source.user == Some(name)).then_some(self.named.len())
     }
 
     /// Returns the name of the container that had an address last.
@@ -209,7 +255,7 @@ impl<'a> Choice<'a> {
 
     /// An address that a user has chosen goes only to a request that chooses it too, because its container will ask for it again.
     fn is_fixed_for_another(&self, candidate: &Candidate<'_>) -> bool {
-        if self.request.is_fixed {
+        if self.request.is_fixed || candidate.has_new_ipv6 {
             return false;
         }
         candidate.source.is_fixed
@@ -237,7 +283,7 @@ impl<'a> Choice<'a> {
 
     /// Orders the addresses that a Docker container may have had before, with the most likely first.
     fn preference(&self, candidate: &Candidate<'_>) -> Option<Preference> {
-        if self.requester != Requester::Docker || candidate.rank > Rank::Idle {
+        if !self.requester.is_docker() || candidate.rank > Rank::Idle {
             return None;
         }
 
@@ -267,13 +313,14 @@ fn choose_ipv4(book: &Book, view: View<'_>, request: &Reserve) -> Option<(Endpoi
 
     let mac = wanted.mac?;
     let random = random_ipv6(view.shared.network(network)?, request)?;
-    for Address { id, addresses, .. } in book.available(view, wanted) {
-        let Addresses { ipv4: Some(ipv4), ipv6: Some(ipv6), .. } = addresses else { continue };
-        if view.local.is_fixed(network, ipv6.into()) && !view.local.is_fixed(network, ipv4.into()) {
-            return Some((id, Addresses { mac, ipv6: Some(random), ..addresses }));
-        }
-    }
-    None
+    let own = book.available(view, wanted).find(|own| has_only_fixed_ipv6(view, own))?;
+    Some((own.id, Addresses { mac, ipv6: Some(random), ..own.addresses }))
+}
+
+/// Whether the last Docker container with these addresses had `--ip6` but no `--ip`.
+fn has_only_fixed_ipv6(view: View<'_>, own: &Address<'_>) -> bool {
+    let Addresses { ipv4: Some(ipv4), ipv6: Some(ipv6), .. } = own.addresses else { return false };
+    view.local.is_fixed(&own.network, ipv6.into()) && !view.local.is_fixed(&own.network, ipv4.into())
 }
 
 /// Derives an address from the request's random ID, if the range is so large that no other node will choose the same address.

@@ -1,4 +1,4 @@
-//! Serves Docker's requests for addresses, which come before the endpoint and do not name the container.
+//! Serves Docker's requests for addresses, which come before the endpoint. Only Docker 29 and later name the container.
 //!
 //! An address is leased under a generated ID, and is recorded as a [`Reservation`] until Docker releases it. Docker asks for each IP
 //! version separately, so the requests for one interface are matched by MAC address.
@@ -32,6 +32,8 @@ pub trait Plugin {
 pub struct Request<'a> {
     pub network: &'a Network,
     pub mac: MacAddr,
+    /// The container's name, if Docker sent it.
+    pub name: Option<&'a Name>,
     pub is_ipv6: bool,
     pub wanted: Option<IpAddr>,
     /// The [time](Node::now) by which the cluster must have answered.
@@ -53,7 +55,7 @@ pub async fn request(
     plugin: &impl Plugin,
     request: Request<'_>,
 ) -> Result<Reservation, Error> {
-    let Request { network, mac, is_ipv6, wanted, until } = request;
+    let Request { network, mac, name, is_ipv6, wanted, until } = request;
     let find = || {
         let local = node.recorded().local;
         let found = local.reservations().find(|old| old.network == network.id && old.addresses.mac == mac)?;
@@ -100,9 +102,9 @@ pub async fn request(
     if wanted.is_some() {
         remove_interrupted(node, plugin, network.id, wanted).await;
     }
-    let mut reserved = reserve(node, plugin, attachment.clone(), until).await;
+    let mut reserved = reserve(node, plugin, attachment.clone(), name, until).await;
     if reserved.is_err() && wanted.is_none() && remove_interrupted(node, plugin, network.id, None).await {
-        reserved = reserve(node, plugin, attachment, until).await;
+        reserved = reserve(node, plugin, attachment, name, until).await;
     }
     match &reserved {
         Ok(_) if node.has_leader() => node.allocator().book().findings.forget_refusal(network.id, wanted),
@@ -119,6 +121,7 @@ async fn reserve(
     node: &impl Node,
     plugin: &impl Plugin,
     mut attachment: Attachment,
+    name: Option<&Name>,
     until: Duration,
 ) -> Result<Reservation, Error> {
     let (endpoint, network, begun) = (node.new_id(), attachment.network, node.now());
@@ -132,7 +135,11 @@ async fn reserve(
     let until = until + (node.now() - begun) + LEADERLESS_TIMEOUT;
     let (container, is_fixed) = (ContainerId(endpoint.0), attachment.names_address());
     let request = Reserve { endpoint, container, container_name, attachment: attachment.shared(), is_fixed };
-    let (held, addresses) = in_time(node, until, obtain(node, request, None, Requester::Docker)).await?;
+    let (held, addresses) =
+        in_time(node, until, obtain(node, request, None, Requester::Docker { name })).await?;
+    if let Some(name) = name {
+        note_name(node, held.endpoint, name);
+    }
     let reservation = Reservation { endpoint: held.endpoint, network, addresses };
     plugin.commit(DockerChange::Reserve(reservation)).await.map(|()| reservation)
 }
@@ -158,6 +165,11 @@ async fn remove_interrupted(
         }
     }
     has_removed
+}
+
+/// Records the name of the container that has a reservation, so that a later request with that name gets the same addresses.
+pub fn note_name(node: &impl Node, reservation: EndpointId, name: &Name) {
+    node.allocator().book().stops.note_user(reservation, name.clone());
 }
 
 /// Ends a reservation. Its addresses are the first choice for Docker's next request.

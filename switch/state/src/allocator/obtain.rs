@@ -22,7 +22,7 @@ pub async fn obtain(
     node: &impl Node,
     mut request: Reserve,
     before: Option<Addresses>,
-    requester: Requester,
+    requester: Requester<'_>,
 ) -> Result<Leased, Error> {
     node.check_may_assign()?;
     request.is_fixed &= node.recorded().shared.keeps_addresses(&request.attachment.network);
@@ -79,7 +79,7 @@ fn borrow(
     node: &impl Node,
     request: &Reserve,
     again: Option<&Reserve>,
-    requester: Requester,
+    requester: Requester<'_>,
     proposed: &Mutex<Option<Leased>>,
 ) -> Option<Leased> {
     let (held, addresses) = swap(proposed, None)
@@ -96,7 +96,7 @@ fn swap(slot: &Mutex<Option<Leased>>, new: Option<Leased>) -> Option<Leased> {
 }
 
 /// Holds the best of the node's unused addresses.
-fn choose(node: &impl Node, request: &Reserve, requester: Requester, quorum: Quorum) -> Option<Leased> {
+fn choose(node: &impl Node, request: &Reserve, requester: Requester<'_>, quorum: Quorum) -> Option<Leased> {
     with_book(node, |book, view| {
         // An older version releases leases without updating the file, so this needs a level that rules out a downgrade.
         if view.shared.level() < SPARES_LEVEL {
@@ -124,7 +124,7 @@ fn without_addresses(node: &impl Node, request: &Reserve) -> Option<Leased> {
 async fn reuse_or_reserve(
     node: &impl Node,
     request: &Reserve,
-    requester: Requester,
+    requester: Requester<'_>,
     proposed: &Mutex<Option<Leased>>,
 ) -> Result<Leased, Error> {
     if let Some((held, addresses)) = choose(node, request, requester, Quorum::Present) {

@@ -138,6 +138,8 @@ fn run(seed: u64, level: u8, skips_storing: bool) -> usize {
     let is_small = level >= IDLE_LEVEL && seed.is_multiple_of(2);
     let mut simulation = Simulation::new(seed, 3, level, if is_small { SMALL } else { LARGE });
     simulation.world.borrow_mut().skips_storing = skips_storing;
+    // One host keeps an older Docker.
+    (0..3).filter(|host| *host != seed as usize % 3).for_each(|host| simulation.upgrade_docker(host));
     (0..200).for_each(|_| step(&mut simulation, is_small));
     finish(&mut simulation);
     simulation.world.borrow().renumbered
@@ -169,6 +171,9 @@ fn the_simulation_detects_a_release_that_is_not_stored_first() {
 fn containers_return_when_their_host_boots_without_a_quorum() {
     for seed in seeds(300) {
         let mut simulation = Simulation::new(seed, 3, IDLE_LEVEL, [SMALL, LARGE][seed as usize % 2]);
+        if seed % 3 == 0 {
+            simulation.upgrade_docker(1);
+        }
         for key in (0..6).map(|number| (1, number)) {
             // Without spares, a Docker container may take the address that one of the host's own containers expects back.
             create_any(
@@ -236,6 +241,45 @@ fn docker_containers_keep_their_addresses_as_on_a_bridge() {
         [None, Some(3), Some(4)],
         "a restart while another container has long been stopped"
     );
+}
+
+#[test]
+fn named_docker_containers_keep_their_addresses_in_any_order() {
+    for seed in seeds(20) {
+        let mut simulation = Simulation::new(seed, 3, IDLE_LEVEL, [SMALL, LARGE][seed as usize % 2]);
+        simulation.upgrade_docker(1);
+        let keys: Vec<Key> = (0..10).map(|number| (1, number)).collect();
+        for key in &keys {
+            let fixed = Ipv6Addr::new(0xfd09, 0, 0, 0, 0, 0, 0, 0x60 + u16::from(key.1));
+            simulation.create(*key, true, |wanted| wanted.ipv6 = (key.1 < 2).then_some(fixed));
+            simulation.toggle_all(&[*key]);
+        }
+        simulation.calm_down();
+        let before: Vec<_> = keys.iter().map(|key| simulation.addresses(*key).unwrap()).collect();
+
+        // The cluster has recorded the names, so they outlive the daemon.
+        simulation.toggle_all(&keys);
+        simulation.calm_down();
+        simulation.restart_daemon(1, 0);
+
+        for _ in 0..20 {
+            match simulation.below(8) {
+                0 => simulation.set_cut(1, true),
+                1 => simulation.calm_down(),
+                _ => simulation.run(simulation.below(2) * 200),
+            }
+
+            let running = simulation.running_on(1);
+            let toggled: Vec<Key> = keys.iter().copied().filter(|_| simulation.below(3) == 0).collect();
+            simulation.toggle_all(&toggled);
+            for key in toggled.iter().filter(|key| !running.contains(key)) {
+                let now = simulation.addresses(*key);
+                let now = now.unwrap_or_else(|| panic!("{key:?} is {:?}", simulation.status(*key)));
+                let before = before[usize::from(key.1)];
+                assert!(now.ips().eq(before.ips()), "{key:?} has {now:?} instead of {before:?}");
+            }
+        }
+    }
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use ipnet::IpNet;
 use vswitch_proto::address::overlap;
 use vswitch_proto::command::AddressHolder;
-use vswitch_proto::id::NetworkId;
+use vswitch_proto::id::{Name, NetworkId};
 
 use super::super::ipam::{self, Pool};
 use super::super::{Applied, Network, Rejected, State};
@@ -218,12 +218,14 @@ impl State {
         })
     }
 
-    /// Returns the address for a new interface that asks for none: the free one that [`Stops`] ranks first.
+    /// Returns the address for a new interface that asks for none: the free one that its container's `name` had last, or else the
+    /// one that [`Stops`] ranks first.
     /// Returns `None` if the interface already has an address, or only [fixed](State::is_fixed) addresses are left.
     pub fn preferred_address(
         &self,
         subnet: &IpNet,
         holder: AddressHolder,
+        name: Option<&Name>,
         stops: &Stops<IpAddr>,
     ) -> Option<IpAddr> {
         let pool = self.address_pool(subnet).filter(|pool| pool.held_by(holder).is_none())?;
@@ -234,11 +236,18 @@ impl State {
         };
 
         let rules = pool.rules();
-        let released = stops.keys().copied().filter(|ip| subnet.contains(ip) && !is_taken(*ip));
         // A container may have asked for an address outside the pool's range.
-        let in_range = released.filter(|ip| rules.next_free(Some(*ip), is_taken) == Some(*ip));
+        let is_available = |ip: &IpAddr| {
+            subnet.contains(ip) && !is_taken(*ip) && rules.next_free(Some(*ip), is_taken) == Some(*ip)
+        };
+        let own = name.and_then(|name| stops.used_by(name).copied().find(is_available));
+        if own.is_some() {
+            return own;
+        }
+
+        let released = stops.keys().copied().filter(is_available);
         let lowest = rules.next_free(None, is_taken);
-        in_range.chain(lowest).min_by_key(|ip| stops.preference(ip, *ip))
+        released.chain(lowest).min_by_key(|ip| stops.preference(ip, *ip))
     }
 
     pub(super) fn request_address(

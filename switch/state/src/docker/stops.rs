@@ -1,14 +1,14 @@
-//! Guesses which free address a starting Docker container had before, in single-host and in shared networks.
+//! Finds the free address that a starting Docker container had before, in single-host and in shared networks.
 //!
-//! Docker's request for an address does not identify the container. The only evidence is when each address was released, and whether
-//! its container still exists. That evidence is kept only in memory.
+//! Docker 29 sends the container's name with its request for an address. For an unknown name or an older engine, the address must be
+//! guessed from the time of its release, and from whether its container still exists. All this evidence is kept only in memory.
 
 use std::cmp::Reverse;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::net::IpAddr;
 use std::time::Duration;
 
-use vswitch_proto::id::{ContainerId, NetworkId};
+use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
 /// Maximum time between two stops that count as one joint stop. `docker stop` takes up to ten seconds.
 const GAP_MAX: Duration = Duration::from_secs(15);
@@ -16,11 +16,16 @@ const GAP_MAX: Duration = Duration::from_secs(15);
 /// Maximum time between the first and the last stop of a joint stop.
 const JOINT_STOP_MAX: Duration = Duration::from_secs(60);
 
+/// Maximum number of remembered pairs of a name and an address. Short-lived containers often have random names.
+const USERS_MAX: usize = 4096;
+
 /// The stops of Docker containers whose addresses are still free. `K` identifies an address.
 pub struct Stops<K> {
     released: BTreeMap<K, Stop>,
     /// The times of the first and the last stop of the latest joint stop in each network.
     latest: BTreeMap<NetworkId, (Duration, Duration)>,
+    /// The addresses that container names have had, with the latest first. An entry remains when another container gets the address.
+    users: VecDeque<(Name, K)>,
 }
 
 struct Stop {
@@ -43,7 +48,7 @@ pub(crate) struct Preference {
 
 impl<K> Default for Stops<K> {
     fn default() -> Stops<K> {
-        Stops { released: BTreeMap::new(), latest: BTreeMap::new() }
+        Stops { released: BTreeMap::new(), latest: BTreeMap::new(), users: VecDeque::new() }
     }
 }
 
@@ -63,6 +68,20 @@ impl<K: Ord> Stops<K> {
 
     pub fn retain(&mut self, is_kept: impl Fn(&K) -> bool) {
         self.released.retain(|key, _| is_kept(key));
+        self.users.retain(|(_, key)| is_kept(key));
+    }
+
+    /// Records that the container with this name has an address.
+    pub fn note_user(&mut self, key: K, name: Name) {
+        let user = (name, key);
+        self.users.retain(|other| *other != user);
+        self.users.push_front(user);
+        self.users.truncate(USERS_MAX);
+    }
+
+    /// Lists the addresses that a name has had in any network, with the latest first. Some may be in use.
+    pub(crate) fn used_by(&self, name: &Name) -> impl Iterator<Item = &K> {
+        self.users.iter().filter(move |(user, _)| user == name).map(|(_, key)| key)
     }
 
     /// Whether several of the candidates were released in one joint stop. Only then is [`Stops::mark_removed`] needed.

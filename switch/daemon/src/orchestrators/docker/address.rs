@@ -22,7 +22,7 @@ use crate::endpoints::owned::report_reclaimed;
 use crate::networks::reclaim::remove_with_endpoints;
 use crate::networks::subnets;
 use crate::shared::{error, random_bytes, random_request_id, rejected};
-use vswitch_state::allocator::docker::Plugin;
+use vswitch_state::allocator::{self, docker::Plugin};
 use vswitch_state::shared::IDLE_LEVEL;
 use vswitch_state::{Applied, Container, Interface, State};
 use vswitch_sys::lock;
@@ -196,13 +196,22 @@ pub async fn release_pool(control: &Control, subnet: IpNet) -> Result<Answer, Er
 pub fn note_stop(docker: &Docker, id: &ContainerId) {
     let state = docker.control.state();
     let container = state.container(id).and_then(Container::owner).and_then(|owner| owner.workload);
+    // The container may have been renamed since it asked for its addresses, or may have asked an earlier daemon.
+    let name = container.and(state.container(id)).map(|described| &described.name);
     let now = docker.control.daemon.started_at.elapsed();
 
-    let mut stops = lock(&docker.stops);
     for endpoint in state.endpoints_of(id) {
+        if let Some(name) = name.filter(|_| state.reservation(&endpoint.id).is_some()) {
+            allocator::docker::note_name(&docker.control, endpoint.id, name);
+        }
+
+        let mut stops = lock(&docker.stops);
         for ip in endpoint.interface.iter().flat_map(Interface::addresses) {
             if state.pools().any(|pool| pool.addresses.contains_key(&ip)) {
                 stops.insert(ip, endpoint.network, container, now);
+                if let Some(name) = name {
+                    stops.note_user(ip, name.clone());
+                }
             }
         }
     }
@@ -245,14 +254,17 @@ pub async fn request_address(
             .find_map(|pool| (is_new_gateway && pool.subnet == subnet).then_some(pool.gateway));
         let network =
             seen.local.network_of_pool(&subnet).filter(|_| matches!(holder, AddressHolder::Interface(_)));
-        let address = request
-            .address
-            .or(gateway)
-            .or_else(|| network.and(seen.local.preferred_address(&subnet, holder, &lock(&stops))));
+        let name = request.options.container_name();
+        let address = request.address.or(gateway).or_else(|| {
+            network.and(seen.local.preferred_address(&subnet, holder, name.as_ref(), &lock(&stops)))
+        });
         let ask = DockerChange::RequestAddress { subnet, address, holder };
         match propose(&turn.control, turn.id, ask).await?.0 {
             Applied::AddressGiven { address } => {
                 lock(&stops).remove(&address);
+                if let Some(name) = name {
+                    lock(&stops).note_user(address, name);
+                }
                 if let Some(network) = network {
                     note_fixed(&turn.control, network.id, address, request.address.is_some()).await?;
                 }

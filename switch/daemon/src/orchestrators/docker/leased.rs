@@ -234,7 +234,7 @@ pub async fn request_address(
             return Err(gone());
         }
         Some(mac) => {
-            let leased = lease_address(docker, network, mac, pool.is_ipv6(), request.address, until).await?;
+            let leased = lease_address(docker, network, mac, pool.is_ipv6(), request, until).await?;
             note_fixed(&docker.control, network.id, leased, request.address.is_some()).await?;
             leased
         }
@@ -278,13 +278,14 @@ async fn lease_address(
     network: &Network,
     mac: MacAddr,
     is_ipv6: bool,
-    wanted: Option<IpAddr>,
+    asked: &docker::RequestAddress,
     until: Instant,
 ) -> Result<IpAddr, Error> {
     // Serialize calls per interface, so that a repeated call gets the same response even while the first is still running.
     let _turn = in_time(until, async { Ok(docker.planned.turn(mac).lock().await) }).await?;
     let until = docker.control.now() + until.saturating_duration_since(Instant::now());
-    let request = Request { network, mac, is_ipv6, wanted, until };
+    let name = asked.options.container_name();
+    let request = Request { network, mac, name: name.as_ref(), is_ipv6, wanted: asked.address, until };
     let reservation = allocator::docker::request(&docker.control, docker, request).await?;
     reservation.addresses.ips().find(|ip| ip.is_ipv6() == is_ipv6).ok_or_else(gone)
 }

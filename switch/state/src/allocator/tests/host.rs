@@ -84,6 +84,8 @@ pub struct Machine {
     /// The time at which the host was cut off.
     pub cut_at: Option<Duration>,
     pub file: BTreeSet<EndpointId>,
+    /// Whether its Docker sends a container's name with each request for an address.
+    pub sends_names: bool,
 }
 
 /// One run of a host's daemon.
@@ -234,6 +236,7 @@ impl Host {
             let local = self.recorded().local;
             local.reservations().find(|reserved| reserved.addresses.mac == mac).copied()
         };
+        let name = self.machine.borrow().sends_names.then_some(&spec.name);
         let steps = async {
             let mut given = Vec::new();
             for (is_ipv6, wanted) in
@@ -242,6 +245,7 @@ impl Host {
                 let request = docker::Request {
                     network: &network,
                     mac,
+                    name,
                     is_ipv6,
                     wanted,
                     until: self.now() + CLUSTER_TIMEOUT,

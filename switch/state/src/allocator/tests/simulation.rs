@@ -65,7 +65,16 @@ impl Simulation {
             Simulation { world, hosts: Vec::new(), network, wire, containers, tasks, checked: 0 };
         for id in (1..=hosts.into()).map(NodeId) {
             let (local, file) = Default::default();
-            let machine = Machine { id, lab: Lab::new(), local, applied: 0, joined: 0, cut_at: None, file };
+            let machine = Machine {
+                id,
+                lab: Lab::new(),
+                local,
+                applied: 0,
+                joined: 0,
+                cut_at: None,
+                file,
+                sends_names: false,
+            };
             let host = Host::boot(&simulation.world, Rc::new(machine.into()));
             let network = DockerNetwork { id: network, network, scope: Scope::Cluster, internal: false };
             host.apply(DockerChange::AddNetwork { network, local: None }).unwrap();
@@ -167,6 +176,11 @@ impl Simulation {
             assert!(self.world.borrow().now < deadline, "a request hangs");
             self.run(1);
         }
+    }
+
+    /// Gives a host a Docker that sends the names of containers.
+    pub fn upgrade_docker(&self, host: usize) {
+        self.hosts[host].machine.borrow_mut().sends_names = true;
     }
 
     pub fn set_cut(&self, host: usize, is_cut: bool) {
