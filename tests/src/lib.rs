@@ -12,6 +12,7 @@
 //! | [`boot`] | a machine that loses power and reboots |
 //! | [`systemd`] | a Debian 13 machine whose real systemd is process 1 |
 //! | [`docker`] | a machine with a Docker engine as well |
+//! | [`docker29`] | the plugin calls of Docker Engine 29, without that engine |
 //! | [`podman`] | a machine with Podman as well |
 //! | [`containerd`] | a machine with containerd as well, which starts pods for a kubelet |
 //! | [`frr`] | FRR routers, run directly or from an image |

@@ -4,5 +4,6 @@
 
 vswitch_needs::needs!(Root);
 
+mod engine29;
 pub mod with_docker;
 mod with_docker_of_any_version;
