@@ -11,12 +11,12 @@ use std::net::Ipv6Addr;
 
 use ipnet::IpNet;
 use vswitch_proto::command::{Addresses, Reserve};
-use vswitch_proto::id::{EndpointId, MacAddr, Name};
+use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId};
 
 use super::book::{Address, Book};
 use crate::docker::Preference;
 use crate::memory::RetainedAddresses;
-use crate::{Network, View};
+use crate::{Network, State, View};
 
 /// The source of a request for addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -69,8 +69,8 @@ struct Candidate<'a> {
     addresses: Addresses,
     /// Whether the MAC address in `addresses` replaces the one that came with the IP addresses.
     has_new_mac: bool,
-    /// Whether a random IPv6 address replaces a fixed one; see [`choose_ipv4`].
-    has_new_ipv6: bool,
+    /// Whether a Docker container with the same name had these addresses, with `--ip6` but no `--ip`.
+    had_fixed_ipv6: bool,
     rank: Rank,
 }
 
@@ -162,14 +162,17 @@ impl<'a> Choice<'a> {
         let rank = self.rank(&source, addresses);
         let mac = self.mac(addresses);
 
-        // A container with `--ip6` gets its IPv4 address back, and asks for the IPv6 address in its next request.
-        let has_own_ipv4 = matches!(rank, Rank::Named(_)) && has_only_fixed_ipv6(self.view, &source);
-        let new_ipv6 = if has_own_ipv4 { random_ipv6(self.network, self.request) } else { None };
+        // Such a container gets its IPv4 address back. Only its next request says whether it still wants the IPv6 address. With a
+        // quorum, that address stays in the lease, because the node would lose it if a proposal without it took effect late.
+        let is_own = matches!(rank, Rank::Named(_))
+            && has_only_fixed_ipv6(self.view.local, &source.network, source.addresses);
+        let random = if is_own { random_ipv6(self.network, &self.request.endpoint) } else { None };
+        let new_ipv6 = random.filter(|_| self.quorum == Quorum::Lost);
         Candidate {
             source,
             addresses: Addresses { mac, ipv6: new_ipv6.or(addresses.ipv6), ..addresses },
             has_new_mac: mac != addresses.mac,
-            has_new_ipv6: new_ipv6.is_some(),
+            had_fixed_ipv6: random.is_some(),
             rank,
         }
     }
@@ -255,7 +258,7 @@ impl<'a> Choice<'a> {
 
     /// An address that a user has chosen goes only to a request that chooses it too, because its container will ask for it again.
     fn is_fixed_for_another(&self, candidate: &Candidate<'_>) -> bool {
-        if self.request.is_fixed || candidate.has_new_ipv6 {
+        if self.request.is_fixed || candidate.had_fixed_ipv6 {
             return false;
         }
         candidate.source.is_fixed
@@ -312,24 +315,25 @@ fn choose_ipv4(book: &Book, view: View<'_>, request: &Reserve) -> Option<(Endpoi
     }
 
     let mac = wanted.mac?;
-    let random = random_ipv6(view.shared.network(network)?, request)?;
-    let own = book.available(view, wanted).find(|own| has_only_fixed_ipv6(view, own))?;
+    let random = random_ipv6(view.shared.network(network)?, &request.endpoint)?;
+    let own =
+        book.available(view, wanted).find(|own| has_only_fixed_ipv6(view.local, network, own.addresses))?;
     Some((own.id, Addresses { mac, ipv6: Some(random), ..own.addresses }))
 }
 
 /// Whether the last Docker container with these addresses had `--ip6` but no `--ip`.
-fn has_only_fixed_ipv6(view: View<'_>, own: &Address<'_>) -> bool {
-    let Addresses { ipv4: Some(ipv4), ipv6: Some(ipv6), .. } = own.addresses else { return false };
-    view.local.is_fixed(&own.network, ipv6.into()) && !view.local.is_fixed(&own.network, ipv4.into())
+pub(super) fn has_only_fixed_ipv6(local: &State, network: &NetworkId, addresses: Addresses) -> bool {
+    let Addresses { ipv4: Some(ipv4), ipv6: Some(ipv6), .. } = addresses else { return false };
+    local.is_fixed(network, ipv6.into()) && !local.is_fixed(network, ipv4.into())
 }
 
-/// Derives an address from the request's random ID, if the range is so large that no other node will choose the same address.
-fn random_ipv6(network: &Network, request: &Reserve) -> Option<Ipv6Addr> {
+/// Derives an address from a random ID, if the range is so large that no other node will choose the same address.
+pub(super) fn random_ipv6(network: &Network, id: &EndpointId) -> Option<Ipv6Addr> {
     let IpNet::V6(range) = network.pool(true)?.range() else { return None };
     if range.prefix_len() > 96 {
         return None;
     }
 
-    let random = Ipv6Addr::from(*request.endpoint.0.first_chunk::<16>()?);
+    let random = Ipv6Addr::from(*id.0.first_chunk::<16>()?);
     Some(range.network() | (range.hostmask() & random))
 }

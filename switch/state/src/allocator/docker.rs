@@ -11,6 +11,7 @@ use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Attachment, DockerChange, Reservation, Reserve, Scope};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
+use super::choice::{has_only_fixed_ipv6, random_ipv6};
 use super::{Allocator, LEADERLESS_TIMEOUT, Node, Requester, error, in_time, level14, obtain};
 use crate::{Container, Network, Snapshot};
 
@@ -55,7 +56,8 @@ pub async fn request(
     plugin: &impl Plugin,
     request: Request<'_>,
 ) -> Result<Reservation, Error> {
-    let Request { network, mac, name, is_ipv6, wanted, until } = request;
+    let Request { network, mac, name, is_ipv6, until, .. } = request;
+    let wanted = request.wanted.or_else(|| replacement_for_fixed_ipv6(node, request));
     let find = || {
         let local = node.recorded().local;
         let found = local.reservations().find(|old| old.network == network.id && old.addresses.mac == mac)?;
@@ -115,6 +117,23 @@ pub async fn request(
         _ => {}
     }
     reserved
+}
+
+/// Returns another IPv6 address for a container that got its previous lease by name, but no longer has `--ip6`. The user may have
+/// moved that flag to another container.
+fn replacement_for_fixed_ipv6(node: &impl Node, request: Request<'_>) -> Option<IpAddr> {
+    if !request.is_ipv6 || request.name.is_none() || !node.has_leader() {
+        return None;
+    }
+
+    let local = node.recorded().local;
+    let network = request.network;
+    let own =
+        local.reservations().find(|own| own.network == network.id && own.addresses.mac == request.mac)?;
+    if !has_only_fixed_ipv6(&local, &network.id, own.addresses) {
+        return None;
+    }
+    random_ipv6(network, &node.new_id()).map(IpAddr::V6)
 }
 
 async fn reserve(

@@ -283,6 +283,25 @@ fn named_docker_containers_keep_their_addresses_in_any_order() {
 }
 
 #[test]
+fn a_fixed_ipv6_address_can_move_to_another_named_docker_container() {
+    let mut simulation = Simulation::new(0, 3, IDLE_LEVEL, LARGE);
+    simulation.upgrade_docker(1);
+    let keys = [(1, 0), (1, 1)];
+    let fixed = Ipv6Addr::new(0xfd09, 0, 0, 0, 0, 0, 0, 0x66);
+    for owner in keys {
+        for key in keys {
+            simulation.create(key, true, |wanted| wanted.ipv6 = (key == owner).then_some(fixed));
+            simulation.toggle_all(&[key]);
+        }
+        assert_eq!(simulation.addresses(owner).unwrap().ipv6, Some(fixed));
+        assert_eq!(keys.map(|key| simulation.addresses(key).unwrap().ipv4.unwrap().octets()[3]), [2, 3]);
+
+        simulation.toggle_all(&keys);
+        simulation.calm_down();
+    }
+}
+
+#[test]
 fn a_restart_does_not_take_the_address_of_a_docker_container_that_was_just_removed() {
     let (mut simulation, keys) = (Simulation::new(0, 3, IDLE_LEVEL, LARGE), [(1, 0), (1, 1)]);
     for key in keys {
