@@ -8,7 +8,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 
 use super::{absent, null};
-use crate::id::MacAddr;
+use crate::id::{MacAddr, Name};
 
 /// Value of `RequestAddressType` for a gateway's address.
 const GATEWAY: &str = "com.docker.network.gateway";
@@ -46,6 +46,19 @@ pub struct RequestPool {
     pub v6: bool,
 }
 
+impl RequestPool {
+    /// Returns the subnet, if the request is for a particular one.
+    pub fn subnet(&self) -> Option<IpNet> {
+        self.pool.filter(|pool| !pool.addr().is_unspecified())
+    }
+
+    /// Returns the prefix length, if the request is for any subnet of that size, as in `--subnet 0.0.0.0/24`.
+    pub fn size(&self) -> Option<u8> {
+        let any = self.pool.filter(|pool| pool.addr().is_unspecified())?;
+        Some(any.prefix_len()).filter(|length| *length > 0)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq, Serialize)]
 pub struct Pool {
     #[serde(rename = "PoolID")]
@@ -77,11 +90,19 @@ pub struct AddressOptions {
     /// MAC address of the interface that will have the address.
     #[serde(rename = "com.docker.network.endpoint.macaddress", default, deserialize_with = "absent")]
     pub mac: Option<MacAddr>,
+    /// Name of the container. Older engines omit it.
+    #[serde(rename = "com.docker.network.endpoint.name", default, deserialize_with = "null")]
+    pub name: String,
 }
 
 impl AddressOptions {
     pub fn is_gateway(&self) -> bool {
         self.purpose == GATEWAY
+    }
+
+    /// Returns the container's name, if Docker sent one that is valid in vswitch.
+    pub fn container_name(&self) -> Option<Name> {
+        self.name.parse().ok()
     }
 }
 

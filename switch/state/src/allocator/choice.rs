@@ -11,20 +11,33 @@ use std::net::Ipv6Addr;
 
 use ipnet::IpNet;
 use vswitch_proto::command::{Addresses, Reserve};
-use vswitch_proto::id::{EndpointId, MacAddr, Name};
+use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId};
 
 use super::book::{Address, Book};
 use crate::docker::Preference;
 use crate::memory::RetainedAddresses;
-use crate::{Network, View};
+use crate::{Network, State, View};
 
 /// The source of a request for addresses.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum Requester {
-    /// Docker, which does not say which container the addresses are for.
-    Docker,
+pub enum Requester<'a> {
+    /// Docker, which says at most the name of the container that the addresses are for.
+    Docker { name: Option<&'a Name> },
     /// Any other runtime. Its request identifies the container.
     KnownContainer,
+}
+
+impl<'a> Requester<'a> {
+    fn is_docker(self) -> bool {
+        matches!(self, Requester::Docker { .. })
+    }
+
+    fn docker_name(self) -> Option<&'a Name> {
+        match self {
+            Requester::Docker { name } => name,
+            Requester::KnownContainer => None,
+        }
+    }
 }
 
 /// Whether the cluster can grant a new address if none of the node's own addresses suits a request.
@@ -37,6 +50,8 @@ pub(super) enum Quorum {
 /// Suitability of an address for a container, best first.
 #[derive(Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 enum Rank {
+    /// A Docker container with the same name had it. The number counts the addresses that the name has had since.
+    Named(usize),
     /// The container asks for it, or probably had it before.
     Own,
     /// Another container had it, and does not expect to get it back.
@@ -54,6 +69,8 @@ struct Candidate<'a> {
     addresses: Addresses,
     /// Whether the MAC address in `addresses` replaces the one that came with the IP addresses.
     has_new_mac: bool,
+    /// Whether a Docker container with the same name had these addresses, with `--ip6` but no `--ip`.
+    had_fixed_ipv6: bool,
     rank: Rank,
 }
 
@@ -62,9 +79,11 @@ struct Choice<'a> {
     book: &'a Book,
     view: View<'a>,
     request: &'a Reserve,
-    requester: Requester,
+    requester: Requester<'a>,
     quorum: Quorum,
     network: &'a Network,
+    /// The addresses that this daemon has seen with the name of the Docker container, with the latest first.
+    named: Vec<EndpointId>,
     /// Whether nodes keep the addresses of stopped containers in this network, as idle addresses.
     keeps_addresses: bool,
     /// The addresses that stopped containers expect to get back.
@@ -78,7 +97,7 @@ pub(super) fn choose(
     book: &mut Book,
     view: View<'_>,
     request: &Reserve,
-    requester: Requester,
+    requester: Requester<'_>,
     quorum: Quorum,
 ) -> Option<(EndpointId, Addresses)> {
     let best = Choice::new(book, view, request, requester, quorum).and_then(|choice| choice.best());
@@ -87,7 +106,7 @@ pub(super) fn choose(
         return Some((id, addresses));
     }
 
-    if requester == Requester::Docker && quorum == Quorum::Lost {
+    if requester.is_docker() && quorum == Quorum::Lost {
         return choose_ipv4(book, view, request);
     }
     None
@@ -99,7 +118,7 @@ impl<'a> Choice<'a> {
         book: &'a Book,
         view: View<'a>,
         request: &'a Reserve,
-        requester: Requester,
+        requester: Requester<'a>,
         quorum: Quorum,
     ) -> Option<Choice<'a>> {
         let wanted = &request.attachment;
@@ -117,6 +136,12 @@ impl<'a> Choice<'a> {
             requester,
             quorum,
             network,
+            named: requester
+                .docker_name()
+                .iter()
+                .flat_map(|name| book.stops.used_by(name))
+                .copied()
+                .collect(),
             keeps_addresses: view.shared.keeps_addresses(&network.id),
             retained: view.local.retained_in(&network.id),
             is_mac_released: quorum == Quorum::Lost && is_mac_released(view, request),
@@ -136,10 +161,18 @@ impl<'a> Choice<'a> {
         let addresses = self.view.shared.combine(self.view.me, source.addresses, self.request);
         let rank = self.rank(&source, addresses);
         let mac = self.mac(addresses);
+
+        // Such a container gets its IPv4 address back. Only its next request says whether it still wants the IPv6 address. With a
+        // quorum, that address stays in the lease, because the node would lose it if a proposal without it took effect late.
+        let is_own = matches!(rank, Rank::Named(_))
+            && has_only_fixed_ipv6(self.view.local, &source.network, source.addresses);
+        let random = if is_own { random_ipv6(self.network, &self.request.endpoint) } else { None };
+        let new_ipv6 = random.filter(|_| self.quorum == Quorum::Lost);
         Candidate {
             source,
-            addresses: Addresses { mac, ..addresses },
+            addresses: Addresses { mac, ipv6: new_ipv6.or(addresses.ipv6), ..addresses },
             has_new_mac: mac != addresses.mac,
+            had_fixed_ipv6: random.is_some(),
             rank,
         }
     }
@@ -150,8 +183,13 @@ impl<'a> Choice<'a> {
             return Rank::Own;
         }
 
-        // Docker does not say which container asks, so an address that a Docker container has released probably belongs to it.
-        if self.requester == Requester::Docker && self.book.stops.contains(&source.id) {
+        let is_retained = addresses.ips().any(|ip| self.retained.has(ip));
+        if let Some(age) = self.age_for_name(source).filter(|_| !is_retained) {
+            return Rank::Named(age);
+        }
+
+        // Without a known name, an address that a Docker container has released probably belongs to the container that asks.
+        if self.requester.is_docker() && self.book.stops.contains(&source.id) {
             return Rank::Own;
         }
 
@@ -160,7 +198,7 @@ impl<'a> Choice<'a> {
             return Rank::Own;
         }
 
-        if addresses.ips().any(|ip| self.retained.has(ip)) {
+        if is_retained {
             return Rank::OfAnother;
         }
 
@@ -169,6 +207,17 @@ impl<'a> Choice<'a> {
             Some(_) => Rank::OfAnother,
             None => Rank::Unused,
         }
+    }
+
+    /// Returns how many addresses the Docker container's name has had since this one, or `None` if it never had this one.
+    fn age_for_name(&self, source: &Address<'a>) -> Option<usize> {
+        let name = self.requester.docker_name()?;
+        if let Some(age) = self.named.iter().position(|id| *id == source.id) {
+            return Some(age);
+        }
+
+        // The cluster's record outlives the daemon.
+        (source.user == Some(name)).then_some(self.named.len())
     }
 
     /// Returns the name of the container that had an address last.
@@ -209,7 +258,7 @@ impl<'a> Choice<'a> {
 
     /// An address that a user has chosen goes only to a request that chooses it too, because its container will ask for it again.
     fn is_fixed_for_another(&self, candidate: &Candidate<'_>) -> bool {
-        if self.request.is_fixed {
+        if self.request.is_fixed || candidate.had_fixed_ipv6 {
             return false;
         }
         candidate.source.is_fixed
@@ -237,7 +286,7 @@ impl<'a> Choice<'a> {
 
     /// Orders the addresses that a Docker container may have had before, with the most likely first.
     fn preference(&self, candidate: &Candidate<'_>) -> Option<Preference> {
-        if self.requester != Requester::Docker || candidate.rank > Rank::Idle {
+        if !self.requester.is_docker() || candidate.rank > Rank::Idle {
             return None;
         }
 
@@ -266,23 +315,25 @@ fn choose_ipv4(book: &Book, view: View<'_>, request: &Reserve) -> Option<(Endpoi
     }
 
     let mac = wanted.mac?;
-    let random = random_ipv6(view.shared.network(network)?, request)?;
-    for Address { id, addresses, .. } in book.available(view, wanted) {
-        let Addresses { ipv4: Some(ipv4), ipv6: Some(ipv6), .. } = addresses else { continue };
-        if view.local.is_fixed(network, ipv6.into()) && !view.local.is_fixed(network, ipv4.into()) {
-            return Some((id, Addresses { mac, ipv6: Some(random), ..addresses }));
-        }
-    }
-    None
+    let random = random_ipv6(view.shared.network(network)?, &request.endpoint)?;
+    let own =
+        book.available(view, wanted).find(|own| has_only_fixed_ipv6(view.local, network, own.addresses))?;
+    Some((own.id, Addresses { mac, ipv6: Some(random), ..own.addresses }))
 }
 
-/// Derives an address from the request's random ID, if the range is so large that no other node will choose the same address.
-fn random_ipv6(network: &Network, request: &Reserve) -> Option<Ipv6Addr> {
+/// Whether the last Docker container with these addresses had `--ip6` but no `--ip`.
+pub(super) fn has_only_fixed_ipv6(local: &State, network: &NetworkId, addresses: Addresses) -> bool {
+    let Addresses { ipv4: Some(ipv4), ipv6: Some(ipv6), .. } = addresses else { return false };
+    local.is_fixed(network, ipv6.into()) && !local.is_fixed(network, ipv4.into())
+}
+
+/// Derives an address from a random ID, if the range is so large that no other node will choose the same address.
+pub(super) fn random_ipv6(network: &Network, id: &EndpointId) -> Option<Ipv6Addr> {
     let IpNet::V6(range) = network.pool(true)?.range() else { return None };
     if range.prefix_len() > 96 {
         return None;
     }
 
-    let random = Ipv6Addr::from(*request.endpoint.0.first_chunk::<16>()?);
+    let random = Ipv6Addr::from(*id.0.first_chunk::<16>()?);
     Some(range.network() | (range.hostmask() & random))
 }

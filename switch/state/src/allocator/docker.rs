@@ -1,4 +1,4 @@
-//! Serves Docker's requests for addresses, which come before the endpoint and do not name the container.
+//! Serves Docker's requests for addresses, which come before the endpoint. Only Docker 29 and later name the container.
 //!
 //! An address is leased under a generated ID, and is recorded as a [`Reservation`] until Docker releases it. Docker asks for each IP
 //! version separately, so the requests for one interface are matched by MAC address.
@@ -11,6 +11,7 @@ use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Attachment, DockerChange, Reservation, Reserve, Scope};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, Name, NetworkId};
 
+use super::choice::{has_only_fixed_ipv6, random_ipv6};
 use super::{Allocator, LEADERLESS_TIMEOUT, Node, Requester, error, in_time, level14, obtain};
 use crate::{Container, Network, Snapshot};
 
@@ -32,6 +33,8 @@ pub trait Plugin {
 pub struct Request<'a> {
     pub network: &'a Network,
     pub mac: MacAddr,
+    /// The container's name, if Docker sent it.
+    pub name: Option<&'a Name>,
     pub is_ipv6: bool,
     pub wanted: Option<IpAddr>,
     /// The [time](Node::now) by which the cluster must have answered.
@@ -53,7 +56,8 @@ pub async fn request(
     plugin: &impl Plugin,
     request: Request<'_>,
 ) -> Result<Reservation, Error> {
-    let Request { network, mac, is_ipv6, wanted, until } = request;
+    let Request { network, mac, name, is_ipv6, until, .. } = request;
+    let wanted = request.wanted.or_else(|| replacement_for_fixed_ipv6(node, request));
     let find = || {
         let local = node.recorded().local;
         let found = local.reservations().find(|old| old.network == network.id && old.addresses.mac == mac)?;
@@ -100,9 +104,9 @@ pub async fn request(
     if wanted.is_some() {
         remove_interrupted(node, plugin, network.id, wanted).await;
     }
-    let mut reserved = reserve(node, plugin, attachment.clone(), until).await;
+    let mut reserved = reserve(node, plugin, attachment.clone(), name, until).await;
     if reserved.is_err() && wanted.is_none() && remove_interrupted(node, plugin, network.id, None).await {
-        reserved = reserve(node, plugin, attachment, until).await;
+        reserved = reserve(node, plugin, attachment, name, until).await;
     }
     match &reserved {
         Ok(_) if node.has_leader() => node.allocator().book().findings.forget_refusal(network.id, wanted),
@@ -115,10 +119,28 @@ pub async fn request(
     reserved
 }
 
+/// Returns another IPv6 address for a container that got its previous lease by name, but no longer has `--ip6`. The user may have
+/// moved that flag to another container.
+fn replacement_for_fixed_ipv6(node: &impl Node, request: Request<'_>) -> Option<IpAddr> {
+    if !request.is_ipv6 || request.name.is_none() || !node.has_leader() {
+        return None;
+    }
+
+    let local = node.recorded().local;
+    let network = request.network;
+    let own =
+        local.reservations().find(|own| own.network == network.id && own.addresses.mac == request.mac)?;
+    if !has_only_fixed_ipv6(&local, &network.id, own.addresses) {
+        return None;
+    }
+    random_ipv6(network, &node.new_id()).map(IpAddr::V6)
+}
+
 async fn reserve(
     node: &impl Node,
     plugin: &impl Plugin,
     mut attachment: Attachment,
+    name: Option<&Name>,
     until: Duration,
 ) -> Result<Reservation, Error> {
     let (endpoint, network, begun) = (node.new_id(), attachment.network, node.now());
@@ -132,7 +154,11 @@ async fn reserve(
     let until = until + (node.now() - begun) + LEADERLESS_TIMEOUT;
     let (container, is_fixed) = (ContainerId(endpoint.0), attachment.names_address());
     let request = Reserve { endpoint, container, container_name, attachment: attachment.shared(), is_fixed };
-    let (held, addresses) = in_time(node, until, obtain(node, request, None, Requester::Docker)).await?;
+    let (held, addresses) =
+        in_time(node, until, obtain(node, request, None, Requester::Docker { name })).await?;
+    if let Some(name) = name {
+        note_name(node, held.endpoint, name);
+    }
     let reservation = Reservation { endpoint: held.endpoint, network, addresses };
     plugin.commit(DockerChange::Reserve(reservation)).await.map(|()| reservation)
 }
@@ -158,6 +184,11 @@ async fn remove_interrupted(
         }
     }
     has_removed
+}
+
+/// Records the name of the container that has a reservation, so that a later request with that name gets the same addresses.
+pub fn note_name(node: &impl Node, reservation: EndpointId, name: &Name) {
+    node.allocator().book().stops.note_user(reservation, name.clone());
 }
 
 /// Ends a reservation. Its addresses are the first choice for Docker's next request.

@@ -22,7 +22,7 @@ use crate::endpoints::owned::report_reclaimed;
 use crate::networks::reclaim::remove_with_endpoints;
 use crate::networks::subnets;
 use crate::shared::{error, random_bytes, random_request_id, rejected};
-use vswitch_state::allocator::docker::Plugin;
+use vswitch_state::allocator::{self, docker::Plugin};
 use vswitch_state::shared::IDLE_LEVEL;
 use vswitch_state::{Applied, Container, Interface, State};
 use vswitch_sys::lock;
@@ -79,7 +79,7 @@ fn cluster_pool(text: &str) -> Option<PoolId> {
 /// Validates a request for an address pool.
 ///
 /// # Errors
-/// Fails for another driver's address space, a subnet of the wrong IP version, or an unknown option.
+/// Fails for another driver's address space, a subnet of the wrong IP version, a range without a subnet, or an unknown option.
 pub(super) fn check_request(request: &docker::RequestPool) -> Result<(), Error> {
     if request.address_space != ADDRESS_SPACE {
         return Err(invalid(format!(
@@ -92,6 +92,9 @@ pub(super) fn check_request(request: &docker::RequestPool) -> Result<(), Error> 
             let family = if request.v6 { "IPv6" } else { "IPv4" };
             return Err(invalid(format!("{prefix} is not an {family} subnet")));
         }
+    }
+    if request.sub_pool.is_some() && request.pool != request.subnet() {
+        return Err(invalid("--ip-range needs a specific --subnet, not only its size"));
     }
     let is_unknown = |key: &&String| key.starts_with(OPTIONS) && *key != NETWORK_OPTION;
     match request.options.keys().find(is_unknown) {
@@ -116,15 +119,17 @@ pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Re
         let control = &turn.control;
         let seen = control.snapshot();
         let mut occupied = subnets::routes().await;
-        let chosen = match request.pool {
-            Some(_) => None,
-            None => subnets::for_engine(&control.daemon.config, &seen, request.v6, &occupied)?,
+        let config = &control.daemon.config;
+        let subnet = match (request.subnet(), request.size()) {
+            (Some(subnet), _) => Some(subnet),
+            (None, Some(size)) => Some(subnets::local_of_size(config, &seen, request.v6, size, &occupied)?),
+            (None, None) => subnets::for_engine(config, &seen, request.v6, &occupied)?,
         };
         occupied.extend(seen.shared.networks().flat_map(|n| &n.pools).map(|pool| pool.subnet));
         // An existing pool can be reused. If its network is orphaned, it is removed once the new network has been validated.
-        let new_subnet = request.pool.filter(|subnet| seen.local.address_pool(subnet).is_none());
+        let new_subnet = request.subnet().filter(|subnet| seen.local.address_pool(subnet).is_none());
         let request = DockerChange::RequestPool {
-            subnet: request.pool.or(chosen),
+            subnet,
             ip_range: request.sub_pool,
             ipv6: request.v6,
             occupied,
@@ -191,13 +196,22 @@ pub async fn release_pool(control: &Control, subnet: IpNet) -> Result<Answer, Er
 pub fn note_stop(docker: &Docker, id: &ContainerId) {
     let state = docker.control.state();
     let container = state.container(id).and_then(Container::owner).and_then(|owner| owner.workload);
+    // The container may have been renamed since it asked for its addresses, or may have asked an earlier daemon.
+    let name = container.and(state.container(id)).map(|described| &described.name);
     let now = docker.control.daemon.started_at.elapsed();
 
-    let mut stops = lock(&docker.stops);
     for endpoint in state.endpoints_of(id) {
+        if let Some(name) = name.filter(|_| state.reservation(&endpoint.id).is_some()) {
+            allocator::docker::note_name(&docker.control, endpoint.id, name);
+        }
+
+        let mut stops = lock(&docker.stops);
         for ip in endpoint.interface.iter().flat_map(Interface::addresses) {
             if state.pools().any(|pool| pool.addresses.contains_key(&ip)) {
                 stops.insert(ip, endpoint.network, container, now);
+                if let Some(name) = name {
+                    stops.note_user(ip, name.clone());
+                }
             }
         }
     }
@@ -240,14 +254,17 @@ pub async fn request_address(
             .find_map(|pool| (is_new_gateway && pool.subnet == subnet).then_some(pool.gateway));
         let network =
             seen.local.network_of_pool(&subnet).filter(|_| matches!(holder, AddressHolder::Interface(_)));
-        let address = request
-            .address
-            .or(gateway)
-            .or_else(|| network.and(seen.local.preferred_address(&subnet, holder, &lock(&stops))));
+        let name = request.options.container_name();
+        let address = request.address.or(gateway).or_else(|| {
+            network.and(seen.local.preferred_address(&subnet, holder, name.as_ref(), &lock(&stops)))
+        });
         let ask = DockerChange::RequestAddress { subnet, address, holder };
         match propose(&turn.control, turn.id, ask).await?.0 {
             Applied::AddressGiven { address } => {
                 lock(&stops).remove(&address);
+                if let Some(name) = name {
+                    lock(&stops).note_user(address, name);
+                }
                 if let Some(network) = network {
                     note_fixed(&turn.control, network.id, address, request.address.is_some()).await?;
                 }

@@ -24,6 +24,7 @@ use vswitch_proto::port_syntax::PUBLISH_OPTION;
 use super::conflicts::remove_orphaned;
 use super::lan::{IP_OPTION, prepare_attachment};
 use super::leased::{gone, in_time};
+use super::sysctls::frees_ipv6;
 use super::{Docker, conflict, container_of, invalid, provisional_name, unknown_network};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
@@ -33,7 +34,7 @@ use crate::control::reconcile::is_attached;
 use crate::endpoints::lan;
 use crate::endpoints::owned;
 use crate::host::docker_hosts;
-use crate::host::interface::docker::{interface_name, remove_qdisc_when_moved};
+use crate::host::interface::docker::{engine_namespace_fault, interface_name, remove_qdisc_when_moved};
 use crate::host::lan::ChosenMac;
 use crate::shared::error;
 use vswitch_state::allocator::docker::is_leased;
@@ -52,6 +53,10 @@ pub async fn create(
     until: Instant,
 ) -> Result<Answer, Error> {
     let control = &docker.control;
+    if let Some(fault) = engine_namespace_fault(&control.daemon.config) {
+        return Err(error(ErrorKind::Failed, fault));
+    }
+
     let endpoint = container_of(&request.endpoint);
     let mut change = Change::new(control);
     let (mut wanted, mut chosen_mac) = (None, None);
@@ -172,6 +177,9 @@ async fn new_attachment(
     let state = change.control.state();
     let network = state.docker_network(&request.network).ok_or_else(|| unknown_network(&request.network))?;
     let mut attachment = attachment(network, request)?;
+    if frees_ipv6(change.control, request).await {
+        attachment.ipv6 = None;
+    }
 
     // Docker requests only an IPv4 address for a container that has disabled IPv6.
     let seen = change.control.snapshot();

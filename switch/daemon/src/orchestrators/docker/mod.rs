@@ -41,6 +41,7 @@ mod plugin;
 pub mod readiness;
 pub mod server;
 mod shared_pools;
+mod sysctls;
 
 pub use inventory::ask_engine;
 pub use lan::reclaim_after_reboot;
