@@ -108,7 +108,7 @@ impl Keyring {
         let Some(local) = local else { return };
         let Local { underlay_mtu, is_behind_nat, .. } = local;
         if before.is_none_or(|before| Local { underlay_mtu, is_behind_nat, ..before } != local) {
-            old.clear();
+            old.values_mut().for_each(|peer| peer.reset(now, underlay_mtu));
         }
 
         for Member { node, vtep, is_wanted, is_behind_nat } in

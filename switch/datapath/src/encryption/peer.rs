@@ -179,6 +179,11 @@ impl Peer {
         }
     }
 
+    /// Starts over after this node has moved. A [handover](HANDOVER_TIME) continues, because the peer relies on it.
+    pub(super) fn reset(&mut self, now: Instant, interface_mtu: u32) {
+        *self = Peer { dense_at: self.dense_at, ..Peer::new(now, self.vtep, interface_mtu) };
+    }
+
     /// Iterates over the associations, oldest first.
     pub(super) fn associations(&self) -> impl DoubleEndedIterator<Item = &Arc<Association>> {
         self.entries.iter().map(|entry| &entry.association)
@@ -192,6 +197,10 @@ impl Peer {
     /// Adds an association. If there are too many, removes the one that the peer is least likely to send with.
     pub(super) fn install(&mut self, now: Instant, mut association: Association) {
         association.address = self.redirect.unwrap_or(association.address);
+        if self.entries.last().is_some_and(|newest| newest.association.address != association.address) {
+            self.reach.note_move(now);
+        }
+
         self.observe(now);
         if self.entries.len() == ASSOCIATIONS_MAX {
             let unconfirmed = self.associations().filter(|association| !association.is_confirmed()).count();

@@ -9,6 +9,7 @@
 //!
 //! A worse kind of path becomes a candidate when the better kinds have not answered for two seconds. The better kinds are still probed.
 //! The NAT flags only suggest which candidates to try: a path that carries frames stays until it fails, or until a better one answers.
+//! The exception is a peer that offers another address in a key exchange, because it has closed its former socket.
 //!
 //! A node behind NAT keeps its router's mappings open only towards the relays. Its pairs with all other nodes are *sparse*: they always
 //! have the relays as candidates, and cost almost nothing while they are idle. The first frames for the node behind NAT then take a
@@ -256,6 +257,13 @@ impl Reach {
     /// Makes a request to each candidate due at once.
     pub(super) fn check(&mut self, now: Instant) {
         self.candidates.iter_mut().for_each(|candidate| candidate.check(now));
+    }
+
+    /// Forgets the direct paths to a peer that has offered another address, and tries all kinds of direct paths to that address at once.
+    pub(super) fn note_move(&mut self, now: Instant) {
+        self.candidates.retain(|known| known.relay().is_some());
+        self.chosen.take_if(|chosen| chosen.relay().is_none());
+        self.usual_unanswered_since = now.checked_sub(FALLBACK_DELAY);
     }
 
     fn add(&mut self, now: Instant, origin: Origin, target: Target) {
