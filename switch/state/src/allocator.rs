@@ -49,7 +49,7 @@ use std::time::Duration;
 
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Addresses, Attachment, SharedChange};
-use vswitch_proto::id::EndpointId;
+use vswitch_proto::id::{EndpointId, NetworkId};
 
 use crate::shared::SharedApplied;
 use crate::{Endpoint, Rejected, Snapshot, State, View};
@@ -82,8 +82,8 @@ pub trait Node {
     /// Returns the current states, without borrowed leases.
     fn recorded(&self) -> Snapshot;
     fn has_leader(&self) -> bool;
-    /// Fails if the node must not assign any address, because it has lost part of its state.
-    fn check_may_assign(&self) -> Result<(), Error>;
+    /// Fails if the node must not assign addresses in a network, because it has lost part of its state or cannot reach that network.
+    fn check_may_assign(&self, network: &NetworkId) -> Result<(), Error>;
     fn new_id(&self) -> EndpointId;
     /// Returns the time since the daemon started.
     fn now(&self) -> Duration;

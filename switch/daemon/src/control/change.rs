@@ -260,7 +260,6 @@ impl<'a> Change<'a> {
         wanted: &Attachment,
         before: Option<Addresses>,
     ) -> Result<(), Error> {
-        self.control.daemon.check_encryption(&wanted.network)?;
         let fits =
             |before: &Addresses| before.satisfies(wanted) && wanted.mac.is_none_or(|mac| before.mac == mac);
         let endpoint = EndpointId(random_bytes());

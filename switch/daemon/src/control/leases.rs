@@ -8,7 +8,7 @@ use tokio::time::sleep;
 use vswitch_consensus::service::ClusterError;
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{Addresses, Attachment, Command, SharedChange};
-use vswitch_proto::id::EndpointId;
+use vswitch_proto::id::{EndpointId, NetworkId};
 use vswitch_state::allocator::{self, Allocator, Node};
 use vswitch_state::shared::SharedApplied;
 use vswitch_state::{Endpoint, Rejected, Snapshot};
@@ -58,7 +58,8 @@ impl Node for Control {
         self.daemon.cluster.has_leader()
     }
 
-    fn check_may_assign(&self) -> Result<(), Error> {
+    fn check_may_assign(&self, network: &NetworkId) -> Result<(), Error> {
+        self.daemon.check_encryption(network)?;
         self.daemon.cluster.check_may_assign_addresses().map_err(cluster_failed)
     }
 

@@ -20,11 +20,25 @@ type Leased = (Held, Addresses);
 /// addresses. If the cluster grants a lease after the caller has given up, the next reconciliation vacates it.
 pub async fn obtain(
     node: &impl Node,
+    request: Reserve,
+    before: Option<Addresses>,
+    requester: Requester,
+) -> Result<Leased, Error> {
+    let network = request.attachment.network;
+    node.check_may_assign(&network)?;
+    let leased = lease_or_borrow(node, request, before, requester).await?;
+
+    // While the request waited for a leader, the node may have found that it is behind NAT.
+    node.check_may_assign(&network)?;
+    Ok(leased)
+}
+
+async fn lease_or_borrow(
+    node: &impl Node,
     mut request: Reserve,
     before: Option<Addresses>,
     requester: Requester,
 ) -> Result<Leased, Error> {
-    node.check_may_assign()?;
     request.is_fixed &= node.recorded().shared.keeps_addresses(&request.attachment.network);
 
     let again = before.map(|before| Reserve {

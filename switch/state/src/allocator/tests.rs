@@ -164,6 +164,27 @@ fn the_simulation_detects_a_release_that_is_not_stored_first() {
     );
 }
 
+#[test]
+fn a_waiting_request_borrows_nothing_once_its_node_is_behind_nat() {
+    for (is_docker, is_behind_nat) in [(false, false), (false, true), (true, false), (true, true)] {
+        let mut simulation = Simulation::new(0, 3, IDLE_LEVEL, LARGE);
+        let [first, second] = [(1, 0), (1, 1)];
+        simulation.create(first, is_docker, |_| ());
+        simulation.create(second, is_docker, |_| ());
+        simulation.toggle_all(&[first]);
+        simulation.calm_down();
+
+        simulation.set_cut(1, true);
+        simulation.toggle(second);
+        simulation.run(10);
+        assert_eq!(simulation.addresses(second), None, "the request is still waiting");
+
+        simulation.world.borrow_mut().is_behind_nat = is_behind_nat;
+        simulation.toggle_all(&[]);
+        assert_eq!(simulation.addresses(second).is_none(), is_behind_nat, "{:?}", simulation.status(second));
+    }
+}
+
 /// The host may have shut down cleanly, and may lose power again while its containers start.
 #[test]
 fn containers_return_when_their_host_boots_without_a_quorum() {

@@ -49,6 +49,8 @@ pub struct World {
     pub containers: BTreeSet<ContainerId>,
     /// Whether the hosts have the bug of not removing an address from their file before they release it.
     pub skips_storing: bool,
+    /// Whether the hosts refuse the networks, as a node behind NAT does with unencrypted ones.
+    pub is_behind_nat: bool,
 }
 
 impl World {
@@ -329,7 +331,10 @@ impl Node for Host {
         self.machine.borrow().cut_at.is_none_or(|at| self.now() < at + Duration::from_secs(1))
     }
 
-    fn check_may_assign(&self) -> Result<(), Error> {
+    fn check_may_assign(&self, _: &NetworkId) -> Result<(), Error> {
+        if self.world().is_behind_nat {
+            return Err(error(ErrorKind::Conflict, "this node is behind NAT"));
+        }
         Ok(())
     }
 
