@@ -2,6 +2,8 @@
 //!
 //! The tests look at traffic and DNS before they run `cluster health` or `doctor`, whose probes could repair a wrong verdict.
 
+mod homes;
+mod laptops;
 mod random;
 mod site;
 
@@ -105,22 +107,6 @@ fn a_learner_that_has_moved_is_ordinary_again_after_a_fault() {
 }
 
 #[test]
-fn a_learner_with_a_translated_source_is_ordinary_once_its_port_is_open() {
-    let mut site = Site::new(0);
-    let host = site.cluster.plug(1);
-    host.sh(
-        "ip address add 10.8.0.52/24 dev u0
-         nft 'table ip gateway { chain out { type nat hook postrouting priority 100; tcp dport 7946 snat to 10.8.0.52; }; }'",
-    );
-    filter_input(&host, "tcp dport 7946 drop;");
-    site.join(host);
-    assert_eq!(site.shown_address(0, 1), "behind NAT");
-
-    filter_input(site.lab(1), "");
-    site.wait_for_address(1, "10.8.0.2:7946", &[]);
-}
-
-#[test]
 fn homes_use_another_learner_while_all_relays_are_down() {
     let mut site = Site::new(3);
     let routers = [1, 2].map(|number| Router::new(&site.cluster, 10 + usize::from(number), number, "random"));
@@ -191,5 +177,29 @@ fn an_upgrade_repairs_the_nodes_that_version_0_5_has_marked_wrongly() {
             site.wait_for_replicas(3, Secret, &[0, 1, 2, 3]);
         }
     }
+    site.wait_for_no_trace();
+}
+
+#[test]
+#[ignore = "make test-upgrade FROM=fda8b159 FILTER=version_0_5"]
+fn a_replica_on_version_0_5_gets_clients_although_it_returns_no_echoes() {
+    let mut site = Site::with_voters(3);
+    for host in [0, 1] {
+        replace_programs(site.lab(host), Version::Current);
+        site.restart(host);
+        site.cluster.wait_until_settled();
+    }
+    let sockets = [0, 1, 2].map(|host| site.run_replica(host, Plain));
+    wait_for_traffic(&sockets, "the start");
+
+    // By the time that one replica has been given up, the other has left as many requests unanswered.
+    filter_input(site.lab(1), "udp dport 4789 drop;");
+    site.wait_for_replicas(0, Plain, &[0, 2]);
+    filter_input(site.lab(1), "");
+
+    site.cluster.set_cable(2, false);
+    site.wait_for_replicas(0, Plain, &[0, 1]);
+    site.cluster.set_cable(2, true);
+    site.wait_for_replicas(0, Plain, &[0, 1, 2]);
     site.wait_for_no_trace();
 }

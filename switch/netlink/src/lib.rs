@@ -74,7 +74,7 @@ pub use parent::{Parent, parent, set_promiscuous, vlan_name};
 pub use present::{Present, present};
 pub use readings::{LinkReading, link_readings, lost_frames};
 pub use redirect::Redirect;
-pub use resolved_route::{ResolvedRoute, resolve_route, route_mtu};
+pub use resolved_route::{ResolvedRoute, RouteMtu, resolve_route, route_mtu};
 pub use veth::{
     HostEnd, add_nat_link, add_veth, delete_links, disable_ipv6, is_joined, is_marked, leads_to, mark,
     peer_of, rename_link, set_checksum_offload, set_mtu, set_up,

@@ -46,9 +46,18 @@ pub fn resolve_route(ns: &NetNs, to: IpAddr) -> Result<Option<ResolvedRoute>, Ne
     })
 }
 
+/// The MTU of the route to a host.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct RouteMtu {
+    pub mtu: u32,
+    pub destination: IpAddr,
+    /// Name of the outgoing interface.
+    pub interface: String,
+}
+
 /// Returns the smallest MTU of the routes from a local address to other hosts, or `None` if none of them has a route. An MTU that
 /// the kernel has learned from an ICMP error is ignored, because it is temporary and easily forged.
-pub fn route_mtu(ns: &NetNs, from: IpAddr, to: &[IpAddr]) -> Result<Option<u32>, NetlinkError> {
+pub fn route_mtu(ns: &NetNs, from: IpAddr, to: &[IpAddr]) -> Result<Option<RouteMtu>, NetlinkError> {
     visit(ns, async |handle| {
         let mut mtus = Vec::new();
         for &to in to {
@@ -63,16 +72,22 @@ pub fn route_mtu(ns: &NetNs, from: IpAddr, to: &[IpAddr]) -> Result<Option<u32>,
                 continue;
             };
             let Some(index) = interface_of(route) else { continue };
-            mtus.extend(find_at(&handle, index).await?.map(|link| link.mtu));
+            let Some(link) = find_at(&handle, index).await? else { continue };
+
             let is_learned =
                 attribute!(route, RouteAttribute::CacheInfo).is_some_and(|info| info.expires != 0);
             let metrics = attribute!(route, RouteAttribute::Metrics).filter(|_| !is_learned);
-            mtus.extend(metrics.into_iter().flatten().filter_map(|metric| match metric {
+            let of_route = metrics.into_iter().flatten().filter_map(|metric| match metric {
                 RouteMetric::Mtu(mtu) => Some(*mtu),
                 _ => None,
-            }));
+            });
+            mtus.push(RouteMtu {
+                mtu: of_route.fold(link.mtu, u32::min),
+                destination: to,
+                interface: link.name,
+            });
         }
-        Ok(mtus.into_iter().min())
+        Ok(mtus.into_iter().min_by_key(|route| route.mtu))
     })
 }
 

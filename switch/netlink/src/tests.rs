@@ -358,7 +358,8 @@ fn routes_with_unusual_attributes_are_resolved_and_listed() {
         }
         assert_eq!(routes(&ns).unwrap(), prefixes(&["10.8.0.0/24", "10.9.0.0/16"]), "{options}");
         assert_eq!(resolve_route(&ns, to).unwrap().unwrap().link.name, "u0", "{options}");
-        assert_eq!(route_mtu(&ns, from, &[to]).unwrap(), Some(1300), "{options}");
+        let smallest = RouteMtu { mtu: 1300, destination: to, interface: "u0".into() };
+        assert_eq!(route_mtu(&ns, from, &[to]).unwrap(), Some(smallest), "{options}");
         assert!(sh(&ns, "ip route del 10.9.0.0/16"));
     }
 }

@@ -230,7 +230,11 @@ fn a_shared_port_avoids_a_replica_whose_health_check_does_not_pass() {
     let warning = "the shared ports of container second, because its health check is not passing";
     wait_until(warning, || one.ctl(&["cluster", "health"]).stdout, |shown| shown.contains(warning));
 
+    // The replica recovers during a passing fault.
+    cluster.set_cable(1, false);
+    wait_until("the name avoids the lost host", || resolver.resolve().len(), |count| *count == 1);
     two.does(&["exec", "second", "touch", "/ready"]);
+    cluster.set_cable(1, true);
     wait_for_servers(&cluster, 8080, &["first", "second"]);
     one.does(&["exec", "first", "rm", "/ready"]);
     expect_only("second");

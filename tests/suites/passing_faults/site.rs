@@ -1,4 +1,4 @@
-//! A cluster of one voter and several learners, whose containers are replicas of `web`.
+//! A cluster of voters and learners, whose containers are replicas of `web`.
 //!
 //! If `TEST_PREVIOUS_PROGRAMS` is set, the nodes run those programs, which shows how an earlier release fares in the same scenario.
 
@@ -71,6 +71,24 @@ impl Site {
         site
     }
 
+    /// Creates this many voters, and both networks.
+    pub fn with_voters(voters: usize) -> Site {
+        let mut site = Site::new(0);
+        for index in 1..voters {
+            site.start_daemon(site.cluster.plug(index));
+            site.cluster.join(index);
+        }
+        site.cluster.wait_until_settled();
+        site
+    }
+
+    /// Gives a host a default route on which nothing answers, as the internet does for private addresses.
+    pub fn add_uplink(&self, host: usize) {
+        self.lab(host).sh(
+            "ip neighbor add 10.8.0.254 lladdr 02:00:00:00:00:fe dev u0; ip route add default via 10.8.0.254",
+        );
+    }
+
     fn start_daemon(&mut self, host: Host) {
         if std::env::var_os(PROGRAMS).is_some() {
             copy_previous_programs(&host);
@@ -83,9 +101,16 @@ impl Site {
     }
 
     pub fn join(&mut self, host: Host) {
-        self.start_daemon(host);
-        let joined = self.cluster.join_at_once(self.cluster.labs.len() - 1);
-        assert_eq!(joined[0].code, 0, "{joined:?}");
+        self.join_all([host]);
+    }
+
+    /// Joins several learners at the same time.
+    pub fn join_all(&mut self, hosts: impl IntoIterator<Item = Host>) {
+        let first = self.cluster.labs.len();
+        hosts.into_iter().for_each(|host| self.start_daemon(host));
+
+        let joined = self.cluster.join_at_once(first);
+        assert!(joined.iter().all(|output| output.code == 0), "{joined:?}");
         self.cluster.wait_until_settled();
     }
 
@@ -137,7 +162,7 @@ impl Site {
         listed.lines().find_map(|line| line.strip_prefix(&format!("host{of} "))).unwrap_or_default().into()
     }
 
-    /// Waits until the voter shows an address for a node. Meanwhile, no datagram between the sockets may be lost.
+    /// Waits until the first voter shows an address for a node. Meanwhile, no datagram between the sockets may be lost.
     pub fn wait_for_address(&self, of: usize, address: &str, sockets: &[UdpSocket]) {
         let look = || {
             assert_flowing(sockets);

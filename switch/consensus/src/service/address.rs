@@ -78,6 +78,11 @@ impl ClusterHandle {
         member.set_mobility(Mobility { has_moved: true, ..self.mobility() })?;
         member.move_to(address).await
     }
+
+    /// Asks the cluster to record this node's address. This takes several seconds if the leader cannot connect to it.
+    pub async fn report_address(&self) -> Result<(), ClusterError> {
+        self.member()?.update_info().await
+    }
 }
 
 /// The address that a node listens on, and the address that other nodes connect to.
@@ -147,7 +152,7 @@ impl Member {
         *lock(&config.host_info.address) = Some(address);
         // New connections announce the new address.
         transport.reconnect();
-        self.update_info().await
+        Ok(())
     }
 
     /// Records that this node was removed from the cluster, closes its port, and deletes the stored address.

@@ -321,6 +321,7 @@ impl ClusterHandle {
         let token = self.token(Role::Voter).await?.token;
         if let Some(chosen) = chosen.filter(|chosen| Some(*chosen) != self.own_address()) {
             member.move_to(chosen).await?;
+            member.update_info().await?;
         }
         let address = self.0.config.address();
         Ok(ClusterFounded {
@@ -486,7 +487,10 @@ impl ClusterHandle {
             return Ok(ClusterJoined { cluster, node, role, warnings: self.warn_of_alternates().await });
         }
         let remedy = match self.state().relays() {
-            Some(_) => "the node then becomes an ordinary learner",
+            Some(_) => {
+                "the node then becomes an ordinary learner, but if a router translates its address, you must also leave the cluster \
+                 and join again"
+            }
             None => "then leave the cluster and join again",
         };
         let warning = format!(

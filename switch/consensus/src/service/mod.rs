@@ -24,7 +24,6 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
-use std::sync::atomic::AtomicBool;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -47,6 +46,7 @@ use crate::key_exchange::KeyExchange;
 use crate::lock;
 use crate::observer::{Observer, Unobserved};
 use crate::problems::Problems;
+use vswitch_state::peers::nat_flag::VxlanUse;
 use vswitch_state::shared::{Shared, SharedApplied};
 use vswitch_sys::vitals::Vitals;
 
@@ -139,8 +139,10 @@ pub struct HostInfo {
     /// specifies no address.
     address: Mutex<Option<OwnAddress>>,
     mobility: Mutex<Mobility>,
-    /// See [`ClusterHandle::set_relays_ports_in_vxlan`].
-    relays_ports_in_vxlan: AtomicBool,
+    /// See [`ClusterHandle::set_vxlan_use`].
+    vxlan_use: Mutex<VxlanUse>,
+    /// The reason why this node cannot continue as a node behind NAT, if it needs to.
+    nat_flag_problem: Mutex<Option<String>>,
 }
 
 /// Placeholder address that a single-node cluster records for its node if the node has no listen address.

@@ -1,8 +1,8 @@
 //! Runs the checks that decide about a learner's [NAT flag](vswitch_state::peers::nat_flag), and stores the result.
 #![forbid(unsafe_code)]
 
+use std::net::SocketAddr;
 use std::sync::Arc;
-use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
@@ -10,7 +10,7 @@ use tokio::time::{Instant, sleep};
 use vswitch_proto::command::{NodeInfo, SharedChange};
 use vswitch_proto::id::{NodeId, RequestId};
 use vswitch_state::peers::nat_flag::{
-    Action, Facts, InboundProbes, LEADERLESS_TIMEOUT, NatFlag, POLL_INTERVAL,
+    Action, Facts, InboundProbes, LEADERLESS_TIMEOUT, NatFlag, POLL_INTERVAL, VxlanUse,
 };
 
 use super::ClusterHandle;
@@ -23,9 +23,9 @@ use crate::transport::{Handler as _, Transport};
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
 
 impl ClusterHandle {
-    /// Records [`Facts::relays_ports_in_vxlan`].
-    pub fn set_relays_ports_in_vxlan(&self, relays_ports: bool) {
-        self.0.config.host_info.relays_ports_in_vxlan.store(relays_ports, Ordering::Relaxed);
+    /// Records [`Facts::vxlan_use`].
+    pub fn set_vxlan_use(&self, vxlan_use: VxlanUse) {
+        *lock(&self.0.config.host_info.vxlan_use) = vxlan_use;
     }
 }
 
@@ -38,6 +38,7 @@ pub(super) async fn run(member: Arc<Member>, transport: Arc<Transport<Member>>) 
     let mut flag = NatFlag::new(now());
     let mut probes = InboundProbes::default();
     loop {
+        report_obstacle(&member, &flag);
         sleep(POLL_INTERVAL).await;
 
         // Below the level that has relays, older nodes would not follow a change of the flag.
@@ -61,7 +62,7 @@ async fn update_flag(member: &Arc<Member>, transport: &Arc<Transport<Member>>, f
         has_leader: member.has_leader(),
         // A user who advertises another address expects a one-to-one NAT or port forwarding to work.
         may_set: own.advertise.is_none() && member.view().failure.is_none() && member.fenced().is_none(),
-        relays_ports_in_vxlan: member.config.host_info.relays_ports_in_vxlan.load(Ordering::Relaxed),
+        vxlan_use: lock(&member.config.host_info.vxlan_use).clone(),
         probed_at: lock(&transport.probed_by).iter().map(|(node, at)| (*node, at.into_std())).collect(),
     };
     let action = flag.poll(now(), &member.state(), &facts);
@@ -85,6 +86,39 @@ async fn update_flag(member: &Arc<Member>, transport: &Arc<Transport<Member>>, f
         Some(Action::Clear) => clear_flag(member),
         None => {}
     }
+}
+
+/// Reports what keeps this node from setting a flag that it needs.
+fn report_obstacle(member: &Member, flag: &NatFlag) {
+    let host_info = &member.config.host_info;
+    let vxlan_use = lock(&host_info.vxlan_use).clone();
+    let problem =
+        if flag.is_needed() { describe_obstacle(&vxlan_use, member.config.address()) } else { None };
+
+    let before = std::mem::replace(&mut *lock(&host_info.nat_flag_problem), problem.clone());
+    if before != problem
+        && let Some(problem) = problem
+    {
+        tracing::warn!("{problem}");
+    }
+}
+
+fn describe_obstacle(vxlan_use: &VxlanUse, address: SocketAddr) -> Option<String> {
+    let obstacle = match vxlan_use {
+        VxlanUse::Unknown | VxlanUse::Unused => return None,
+        VxlanUse::Container { container, network } => format!(
+            "container {container} uses the unencrypted network {network}: stop or disconnect the containers of unencrypted networks"
+        ),
+        VxlanUse::Ports => {
+            "it serves cluster-wide ports of unencrypted networks: restart vswitchd with --no-cluster-ports"
+                .into()
+        }
+    };
+    Some(format!(
+        "the other nodes cannot connect to {address}, and this node cannot continue as a node behind NAT while {obstacle}, or open TCP \
+         port {}",
+        address.port()
+    ))
 }
 
 async fn set_flag(member: &Arc<Member>, transport: &Arc<Transport<Member>>) {

@@ -563,6 +563,7 @@ impl Member {
         };
         let mut messages = self.duplicates.problems(view.status.only_voter(), name);
         messages.extend(self.lost_changes(&view));
+        messages.extend(lock(&self.config.host_info.nat_flag_problem).clone());
         messages.extend(lock(&self.start_problem).clone());
         messages.extend(view.failure.as_deref().map(String::from));
         for (node, violation) in view.violations.iter() {

@@ -7,7 +7,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
-use tokio::time::sleep;
+use tokio::time::{MissedTickBehavior, interval};
 use vswitch_consensus::service::OwnAddress;
 use vswitch_netlink::{self as netlink, NetlinkError, StableAddress};
 use vswitch_proto::address::{HostPort, NODE_PORT};
@@ -119,8 +119,10 @@ pub fn record_choice(daemon: &Daemon, is_automatic: bool) {
 pub async fn follow(control: Control) {
     let daemon = &control.daemon;
     let mut checked = None;
+    let mut checks = interval(FOLLOW_INTERVAL);
+    checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
-        sleep(FOLLOW_INTERVAL).await;
+        checks.tick().await;
         let (mobility, here) = (daemon.cluster.mobility(), daemon.host_addresses());
         let may_move =
             mobility.is_behind_nat || mobility.has_moved || host_addresses::missing_address(daemon).is_some();
@@ -150,7 +152,12 @@ pub async fn follow(control: Control) {
             checked = Some(here);
         }
         daemon.waits.retry_now(|_| true);
+
+        // Encrypted networks follow at once, because they do not wait for the cluster to record the address.
         follow_cluster(&control).await;
+        if let Err(error) = daemon.cluster.report_address().await {
+            tracing::warn!("the cluster has not recorded the address {address} of this node: {error}");
+        }
     }
 }
 

@@ -71,6 +71,18 @@ pub fn open_port(address: Option<SocketAddr>, daemon: &Daemon) -> bool {
     has_succeeded
 }
 
+/// Returns the address for encrypted packets if vswitchd chooses it. It follows a move at once, because a node that has moved behind a
+/// router may not hear from the leader for a long time. Other nodes use their recorded tunnel endpoint, as a one-to-one NAT requires.
+pub fn automatic_address(daemon: &Daemon) -> Option<SocketAddr> {
+    let is_configured = daemon.config.listen.is_some() || daemon.config.vtep.is_some();
+    if is_configured || !daemon.cluster.mobility().is_automatic {
+        return None;
+    }
+
+    let own = daemon.cluster.own_address().filter(|own| own.advertise.is_none())?;
+    Some(own.listen)
+}
+
 /// Answers key exchanges, runs the keyring's timers and reports problems, for as long as the daemon runs.
 pub async fn keep(daemon: Arc<Daemon>) {
     // A weak reference avoids a cycle: the daemon owns the cluster handle, which owns this closure.
@@ -202,10 +214,11 @@ fn local(daemon: &Daemon, seen: &Snapshot) -> Option<Local> {
     // A NAT in front of the advertised address may translate the port too.
     let port =
         if me.info.vtep == own.advertised().ip() { own.advertised().port() } else { own.listen.port() };
+    let recorded = if me.info.is_behind_nat { own.listen } else { SocketAddr::new(me.info.vtep, port) };
     Some(Local {
         cluster: daemon.cluster.id()?,
         node: me.id,
-        address: if me.info.is_behind_nat { own.listen } else { SocketAddr::new(me.info.vtep, port) },
+        address: automatic_address(daemon).unwrap_or(recorded),
         is_behind_nat: me.info.is_behind_nat,
         has_aes: daemon.keys.has_aes,
         underlay_mtu: daemon.settings().underlay_mtu,

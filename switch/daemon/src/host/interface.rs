@@ -13,9 +13,11 @@ use vswitch_dataplane::tap::{QUEUES_MAX, Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, DetachError, SetLinkError};
 use vswitch_netlink::{self as netlink, Link, LinkConfig, NetlinkError};
 use vswitch_proto::command::NetworkKind;
+use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_proto::id::{EndpointId, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_state::plan::{Attach, Backend};
+use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsError};
 
 pub mod docker;
@@ -55,6 +57,10 @@ pub enum InterfaceError {
          namespace; in the second case, vswitchd needs Docker's API to find it: check Docker and --docker-host"
     )]
     NoSandbox(String),
+    #[error(
+        "the tunnels to other nodes leave an MTU of {mtu} bytes, less than the {IPV6_MTU_MIN} that IPv6 needs: {remedy}"
+    )]
+    MtuTooSmall { mtu: u32, remedy: String },
 }
 
 /// Creates an interface, or takes over the existing one, and configures it with `set_up`. If that fails, the interface is
@@ -140,6 +146,17 @@ pub fn create_in_container(
         }
         Ok(())
     })
+    .map_err(|error| explain_small_mtu(daemon, attach, error))
+}
+
+/// Replaces the kernel's "Invalid argument", with which it refuses an IPv6 address on an interface whose MTU is too small.
+fn explain_small_mtu(daemon: &Daemon, attach: &Attach, error: InterfaceError) -> InterfaceError {
+    let has_ipv6 = attach.addresses.iter().any(|address| address.addr().is_ipv6());
+    let is_too_small = has_ipv6 && attach.encapsulation.is_some() && attach.mtu < IPV6_MTU_MIN;
+    if is_too_small && matches!(error, InterfaceError::Netlink(_)) {
+        return InterfaceError::MtuTooSmall { mtu: attach.mtu, remedy: lock(&daemon.mtu_remedy).clone() };
+    }
+    error
 }
 
 /// Removes a port's veth pair if a daemon with another store left it in some other container. Taking it over would put that

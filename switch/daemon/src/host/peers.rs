@@ -13,6 +13,7 @@ use vswitch_datapath::frame::probe::Probe;
 use vswitch_proto::id::NodeId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_state::Snapshot;
+use vswitch_state::peers::nat_flag::VxlanUse;
 use vswitch_state::peers::{Action, Hints, Reason, Settings};
 use vswitch_sys::{lock, task};
 
@@ -122,7 +123,7 @@ impl Driver {
         let table = lock(&daemon.peers.table);
         let mut outages = table.outages();
         let withheld = table.withheld();
-        daemon.cluster.set_relays_ports_in_vxlan(table.relays_ports_in_vxlan());
+        daemon.cluster.set_vxlan_use(VxlanUse::find(seen.view(), &table));
         drop(table);
 
         let view = seen.view();

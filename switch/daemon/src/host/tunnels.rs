@@ -91,11 +91,17 @@ impl Tunnels {
         let has_peers = now.shared.nodes().nth(1).is_some();
         let has_remotes = || now.shared.networks().any(|network| !network.options.static_vteps.is_empty());
         self.wanted = me.filter(|_| has_peers || has_remotes());
+
+        let automatic = encryption::automatic_address(daemon);
         if let Some(vtep) = me {
-            self.mtu.follow(vtep, now, &daemon.cluster.alternate_addresses()).await;
+            let source = automatic.map_or(vtep, |address| address.ip());
+            self.mtu.follow(source, now, &daemon.cluster.alternate_addresses()).await;
         }
+        *lock(&daemon.mtu_remedy) = self.mtu.remedy(&daemon.config);
+
         let own = daemon.cluster.own_address().filter(|_| now.shared.has_encrypted_network());
-        let encrypted = self.wanted.zip(own).map(|(ip, own)| SocketAddr::new(ip, own.listen.port()));
+        let encrypted =
+            self.wanted.zip(own).map(|(ip, own)| automatic.unwrap_or(SocketAddr::new(ip, own.listen.port())));
         if self.encrypted != encrypted || self.has_encryption_failed {
             self.has_encryption_failed =
                 !daemon.blocking(move |daemon| encryption::open_port(encrypted, daemon)).await;
@@ -184,7 +190,8 @@ impl Tunnels {
                 Severity::Warning,
                 format!(
                     "the network between the hosts has an MTU of {mtu} bytes, less than the {mtu_min} that \
-                     IPv6 inside a tunnel needs: raise the MTU of the interface that carries the tunnels"
+                     IPv6 inside a tunnel needs: {}",
+                    self.mtu.remedy(&daemon.config)
                 ),
             )),
             _ => None,

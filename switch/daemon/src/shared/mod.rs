@@ -86,6 +86,8 @@ pub struct Daemon {
     /// The reason why this node's tunnels carry no traffic, if the node is behind a NAT and its probes fail. See
     /// [`nat`](crate::diagnostics::doctor::nat).
     pub nat_problem: Mutex<Option<String>>,
+    /// Advice on how to get a larger MTU in overlay networks.
+    pub mtu_remedy: Mutex<String>,
     /// The reason why the cluster of `--cluster-store` has refused this node, if it has.
     pub join_refusal: Mutex<Option<String>>,
     pub keys: Keys,
@@ -149,6 +151,7 @@ impl Daemon {
             cluster,
             started_at: Instant::now(),
             nat_problem: Mutex::default(),
+            mtu_remedy: Mutex::default(),
             join_refusal: Mutex::default(),
             keys: Keys::default(),
             peers: Peers::new(&lost_nodes),

@@ -24,7 +24,7 @@
 //! | | `Lost` | Ten unanswered requests, which take five seconds | Any reply |
 //! | Control | `Direct` | An answer to the query about replicas | Becoming `Lost` |
 //! | | `Lost` | Two unanswered queries | Any answer |
-//! | This node's [NAT flag](nat_flag) | Set | Two failed checks of inbound TCP, while no frames depend on VXLAN | A connection from every voter |
+//! | This node's [NAT flag](nat_flag) | Set | Two failed checks of inbound TCP, while no frames depend on VXLAN | A connection from every voter, unless the source address is translated |
 //!
 //! The [`Keyring`] chooses among the encrypted paths, and the table tells it how often to probe. Versions up to 0.5.0 return no VXLAN echo
 //! requests, so the VXLAN path to such a peer is `Unknown`, unless the control path is `Lost` too.
@@ -180,7 +180,7 @@ impl PeerTable {
     }
 
     /// Whether this node passes the clients of cluster-wide ports to other nodes in VXLAN, on a path that is not lost.
-    pub fn relays_ports_in_vxlan(&self) -> bool {
+    fn relays_ports_in_vxlan(&self) -> bool {
         self.peers.values().any(Peer::serves_ports_in_vxlan)
     }
 

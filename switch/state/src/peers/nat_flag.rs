@@ -1,10 +1,10 @@
 //! Decides whether a learner is behind NAT, so that the result of its join is not final.
 //!
 //! The flag says that the node accepts no TCP connections, and only evidence about TCP changes it. Encrypted paths survive a change. VXLAN
-//! does not, so the flag is not set while frames depend on VXLAN.
+//! does not, so the flag is not set while the node [uses VXLAN](VxlanUse).
 //!
 //! - A node clears the flag once every voter has connected to its current address. [`InboundProbes`] schedules those connections.
-//! - A node sets the flag if it reaches the leader, but the leader cannot reach it.
+//! - A node sets the flag if it reaches the leader, but the leader cannot reach it. After a move, it asks the relays at once.
 //! - A node that has cleared the flag sets it again as soon as the evidence no longer holds: if the node moves, or if no relay can connect
 //!   to it. The leader would not notice a firewall, which lets established connections pass.
 
@@ -12,10 +12,11 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::time::{Duration, Instant};
 
-use vswitch_proto::id::NodeId;
+use vswitch_proto::id::{Name, NodeId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
-use crate::{Network, Shared};
+use super::PeerTable;
+use crate::{Shared, View};
 
 /// Interval between polls.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -27,9 +28,45 @@ const FAILURES_MAX: u32 = 2;
 const REPEAT_PAUSE: Duration = Duration::from_secs(10);
 /// Usual pause between two checks or probes.
 const PAUSE: Duration = Duration::from_secs(30);
-/// Pause between the checks and probes that cost a TLS handshake or go to a private address, after the first [`RECENT`].
+/// Pause between the checks and probes that cost a TLS handshake, after the first [`RECENT`].
 const LATE_PAUSE: Duration = Duration::from_secs(300);
 const RECENT: Duration = Duration::from_secs(3600);
+
+/// A use of VXLAN on this node, which setting the flag would end.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum VxlanUse {
+    /// The daemon has not read its containers yet.
+    #[default]
+    Unknown,
+    Unused,
+    /// A container is connected to an unencrypted network.
+    Container {
+        container: Name,
+        network: Name,
+    },
+    /// This node passes the clients of cluster-wide ports to other nodes in an unencrypted network.
+    Ports,
+}
+
+impl VxlanUse {
+    /// Reads the local endpoints. The cluster's leases would not do: without a leader, they include those of stopped containers, and lack
+    /// the borrowed ones.
+    pub fn find(view: View<'_>, table: &PeerTable) -> VxlanUse {
+        let networks = view.local.overlays().filter_map(|id| view.shared.network(id));
+        for network in networks.filter(|network| network.encapsulation() == Some(Encapsulation::Vxlan)) {
+            let mut endpoints = view.local.endpoints_in(&network.id);
+            if let Some(container) = endpoints.find_map(|endpoint| view.local.container(&endpoint.container))
+            {
+                return VxlanUse::Container {
+                    container: container.name.clone(),
+                    network: network.name.clone(),
+                };
+            }
+        }
+
+        if table.relays_ports_in_vxlan() { VxlanUse::Ports } else { VxlanUse::Unused }
+    }
+}
 
 /// A learner's circumstances.
 #[derive(Debug, Clone)]
@@ -41,8 +78,7 @@ pub struct Facts {
     pub has_leader: bool,
     /// Whether this node's settings allow it to set the flag.
     pub may_set: bool,
-    /// See [`PeerTable::relays_ports_in_vxlan`](super::PeerTable::relays_ports_in_vxlan).
-    pub relays_ports_in_vxlan: bool,
+    pub vxlan_use: VxlanUse,
     /// When each node last opened a connection to probe this node.
     pub probed_at: BTreeMap<NodeId, Instant>,
 }
@@ -69,6 +105,8 @@ pub struct NatFlag {
     changed_at: Instant,
     /// The address for which this node last cleared the flag.
     cleared_for: Option<SocketAddr>,
+    /// Whether the check that follows a move has been made for the current address.
+    has_checked_move: bool,
     led_at: Instant,
     checked_at: Instant,
     failures: u32,
@@ -76,7 +114,15 @@ pub struct NatFlag {
 
 impl NatFlag {
     pub fn new(now: Instant) -> NatFlag {
-        NatFlag { last: None, changed_at: now, cleared_for: None, led_at: now, checked_at: now, failures: 0 }
+        NatFlag {
+            last: None,
+            changed_at: now,
+            cleared_for: None,
+            has_checked_move: false,
+            led_at: now,
+            checked_at: now,
+            failures: 0,
+        }
     }
 
     /// Whether this node has had no leader for [`LEADERLESS_TIMEOUT`].
@@ -84,15 +130,21 @@ impl NatFlag {
         now > self.led_at + LEADERLESS_TIMEOUT
     }
 
+    /// Whether the checks have shown that this node needs the flag. That stays so while its [`VxlanUse`] keeps it from setting the flag.
+    pub fn is_needed(&self) -> bool {
+        self.failures >= FAILURES_MAX
+    }
+
     pub fn observe_check(&mut self, now: Instant, is_unreachable: bool) {
         self.checked_at = now;
-        self.failures = if is_unreachable { self.failures + 1 } else { 0 };
+        self.failures = if is_unreachable { self.failures.saturating_add(1) } else { 0 };
     }
 
     pub fn poll(&mut self, now: Instant, shared: &Shared, facts: &Facts) -> Option<Action> {
         let current = (facts.is_behind_nat, facts.address);
         if self.last.replace(current).is_some_and(|last| last != current) {
             self.changed_at = now;
+            self.has_checked_move = false;
             self.failures = 0;
         }
         if facts.has_leader {
@@ -127,22 +179,33 @@ impl NatFlag {
     }
 
     fn poll_while_clear(&mut self, now: Instant, shared: &Shared, facts: &Facts) -> Option<Action> {
-        if !facts.may_set || facts.relays_ports_in_vxlan || has_unencrypted_addresses(shared, facts.me) {
+        let uses_vxlan = facts.vxlan_use != VxlanUse::Unused;
+        if !facts.may_set || uses_vxlan {
             // A move says nothing about the time when this obstacle ends.
             self.cleared_for = self.cleared_for.and(Some(facts.address));
+        }
+        if !facts.may_set {
             self.failures = 0;
             return None;
         }
 
         let has_moved = self.cleared_for.take_if(|address| *address != facts.address).is_some();
-        if has_moved || self.failures >= FAILURES_MAX {
+        if !uses_vxlan && (has_moved || self.is_needed()) {
             self.failures = 0;
             return Some(Action::Set);
         }
 
+        // The leader has not delivered the new address, which counts as the first failed check. This also works after a restart.
+        let is_unrecorded = shared.node(facts.me)?.info.address != facts.address;
+        if is_unrecorded && !self.has_checked_move {
+            self.has_checked_move = true;
+            self.failures = FAILURES_MAX - 1;
+            return Some(Action::AskRelays);
+        }
+
         let (check, pause) = if self.is_leaderless(now) {
             (Action::AskLeader, LEADERLESS_TIMEOUT)
-        } else if self.cleared_for.is_none() {
+        } else if self.failures == 0 && (self.cleared_for.is_none() || uses_vxlan) {
             return None;
         } else if now < self.changed_at + RECENT {
             (Action::AskRelays, PAUSE)
@@ -154,14 +217,10 @@ impl NatFlag {
     }
 }
 
-/// Whether a node has a lease or a spare address in an unencrypted network. A container may borrow a spare during an outage.
-fn has_unencrypted_addresses(shared: &Shared, node: NodeId) -> bool {
-    let spares = shared.spares_of(node).map(|(network, _)| network);
-    let mut networks = shared.leases_of(node).map(|lease| lease.network).chain(spares);
-    networks.any(|id| shared.network(&id).and_then(Network::encapsulation) != Some(Encapsulation::Encrypted))
-}
-
 /// A voter's schedule for connecting to the nodes behind NAT.
+///
+/// It includes only the nodes whose connections come from their own address, because only a firewall can be hiding those. The address of
+/// any other node is private. Packets for it would leave on the voter's uplink, or reach the node through a VPN that was not meant for them.
 #[derive(Debug, Default)]
 pub struct InboundProbes(BTreeMap<(NodeId, SocketAddr), Schedule>);
 
@@ -186,18 +245,16 @@ impl InboundProbes {
 
         let mut due = Vec::new();
         for node in shared.nodes().filter(|node| node.info.is_behind_nat) {
-            let Some(source) = sources.get(&node.id) else { continue };
+            if sources.get(&node.id) != Some(&node.info.address.ip()) {
+                continue;
+            }
+
             let key = (node.id, node.info.address);
             let schedule =
                 self.0.entry(key).or_insert(Schedule { first_at: now, last_at: now, has_succeeded: false });
 
             let age = schedule.last_at - schedule.first_at;
-            let is_translated = *source != node.info.address.ip();
-            let pause = if age >= RECENT && (is_translated || schedule.has_succeeded) {
-                LATE_PAUSE
-            } else {
-                PAUSE.min(age)
-            };
+            let pause = if age >= RECENT && schedule.has_succeeded { LATE_PAUSE } else { PAUSE.min(age) };
             if now >= schedule.last_at + pause {
                 schedule.last_at = now;
                 due.push(key);

@@ -1,4 +1,4 @@
-//! Runs the nodes' state machines, and executes their actions. Raft and the TCP transport are models: the first node is the only voter.
+//! Runs the nodes' state machines, and executes their actions. Raft and the TCP transport are models.
 
 use std::collections::BTreeMap;
 use std::io::IoSlice;
@@ -16,7 +16,10 @@ use vswitch_state::shared::testing::{Fleet, info};
 use crate::node::{Daemon, Node, id, index};
 use crate::underlay::{ENCRYPTED_PORT, Port, SENDING_PORT, Underlay, VXLAN_PORT};
 
-pub const LEADER: usize = 0;
+/// The node that has created the cluster. It is a voter, and the first leader.
+pub const FOUNDER: usize = 0;
+/// Time that a relay takes to find that it cannot connect to a node.
+const RELAY_TIMEOUT: Duration = Duration::from_secs(4);
 const STEP: Duration = Duration::from_millis(50);
 
 /// A call that gets no answer.
@@ -31,6 +34,8 @@ pub struct Cluster {
     pub nodes: Vec<Node>,
     /// The leader's state.
     pub fleet: Fleet,
+    /// The leader, unless no voter has a quorum.
+    pub leader: Option<usize>,
     /// Total size of the encrypted IP packets that each node has sent and received.
     pub bytes: Vec<usize>,
     /// The deadline, the caller and the callee of each unanswered call.
@@ -46,6 +51,7 @@ impl Cluster {
             underlay,
             nodes,
             fleet,
+            leader: Some(FOUNDER),
             bytes,
             timeouts: Vec::new(),
             buffer: SendBuffer::default(),
@@ -67,14 +73,26 @@ impl Cluster {
         self.nodes[at].configure(self.now, self.underlay.hosts[at].ip);
     }
 
+    /// Follows a change of a host's address. A node that has had a leader until now proposes the address at once.
+    pub fn note_move(&mut self, at: usize) {
+        self.nodes[at].has_leader_connection = false;
+        if self.nodes[at].daemon.hints.has_leader && self.underlay.hosts[at].is_up && self.reaches_leader(at)
+        {
+            self.record_info(at);
+        }
+        self.configure(at);
+    }
+
     pub fn restart(&mut self, at: usize) {
         self.nodes[at].daemon = Daemon::new(self.now, &self.nodes[at].outages.nodes());
+        self.nodes[at].has_leader_connection = false;
         self.timeouts.retain(|(_, caller, ..)| *caller != at);
         self.configure(at);
     }
 
     pub fn run_second(&mut self) {
         let end = self.now + Duration::from_secs(1);
+        self.elect();
         for at in 0..self.nodes.len() {
             self.replicate(at);
         }
@@ -95,8 +113,8 @@ impl Cluster {
 
         if self.now >= self.nodes[at].daemon.poll_flag_at {
             self.nodes[at].daemon.poll_flag_at = self.now + nat_flag::POLL_INTERVAL;
-            if at == LEADER {
-                self.probe_inbound();
+            if self.voters().contains(&at) {
+                self.probe_inbound(at);
             } else {
                 self.poll_flag(at);
             }
@@ -113,13 +131,43 @@ impl Cluster {
         from == to || self.underlay.admits(from, to, Port::Tcp)
     }
 
+    pub fn voters(&self) -> Vec<usize> {
+        self.fleet.shared.voters().map(|voter| index(voter.id)).collect()
+    }
+
+    fn reaches_leader(&self, from: usize) -> bool {
+        self.leader.is_some_and(|leader| self.can_dial(from, leader))
+    }
+
+    /// Replaces a leader that has lost its quorum, if another voter has one.
+    fn elect(&mut self) {
+        let voters = self.voters();
+        let has_quorum = |candidate: &usize| {
+            let is_connected =
+                |voter: &&usize| self.can_dial(*candidate, **voter) && self.can_dial(**voter, *candidate);
+            voters.iter().filter(is_connected).count() > voters.len() / 2
+        };
+
+        let leader = self.leader.into_iter().chain(voters.iter().copied()).find(has_quorum);
+        if leader == self.leader {
+            return;
+        }
+
+        self.leader = leader;
+        for node in &mut self.nodes {
+            node.has_leader_connection = false;
+            node.daemon.hints.has_leader = false;
+            node.daemon.hints.heard.clear();
+        }
+    }
+
     /// Returns the designated relays, as far as a node knows them.
     pub fn relays(&self, of: usize) -> Vec<usize> {
         self.nodes[of].shared.relays().unwrap().into_iter().map(index).collect()
     }
 
     /// Whether the transport can deliver a call. Between two ordinary nodes, it relays only if `may_relay` is set.
-    fn can_call(&self, from: usize, to: usize, may_relay: bool) -> bool {
+    pub fn can_call(&self, from: usize, to: usize, may_relay: bool) -> bool {
         let callee = &self.nodes[to];
         if self.nodes[from].lists_behind_nat(to) {
             let stands_by = callee.is_behind_nat || callee.lists_behind_nat(to);
@@ -129,7 +177,7 @@ impl Cluster {
                     .into_iter()
                     .any(|relay| self.can_dial(from, relay) && relay != to && self.can_dial(to, relay));
         }
-        if self.can_dial(from, to) || from == LEADER && callee.has_leader_connection {
+        if self.can_dial(from, to) || Some(from) == self.leader && callee.has_leader_connection {
             return true;
         }
 
@@ -142,14 +190,15 @@ impl Cluster {
 
     /// Brings a node's entry and its copy of the state up to date, if the leader reaches it.
     fn replicate(&mut self, at: usize) {
+        let Some(leader) = self.leader else { return };
         let stays_connected =
-            self.nodes[at].has_leader_connection && self.underlay.passes(LEADER, at, Port::Tcp);
-        self.nodes[at].has_leader_connection = stays_connected || self.can_dial(LEADER, at);
+            self.nodes[at].has_leader_connection && self.underlay.passes(leader, at, Port::Tcp);
+        self.nodes[at].has_leader_connection = stays_connected || self.can_dial(leader, at);
 
-        let has_leader = self.can_call(LEADER, at, false);
-        let is_heard = has_leader && self.can_call(at, LEADER, false);
+        let has_leader = self.can_call(leader, at, false);
+        let is_heard = has_leader && self.can_call(at, leader, false);
         self.nodes[at].daemon.hints.has_leader = has_leader;
-        for (node, other, hears) in [(at, LEADER, has_leader), (LEADER, at, is_heard)] {
+        for (node, other, hears) in [(at, leader, has_leader), (leader, at, is_heard)] {
             let heard = &mut self.nodes[node].daemon.hints.heard;
             if hears {
                 heard.insert(id(other));
@@ -185,28 +234,33 @@ impl Cluster {
         self.fleet.apply(id(of), SharedChange::UpdateNode { node: id(of), info }).unwrap();
     }
 
-    fn probe_inbound(&mut self) {
+    fn probe_inbound(&mut self, voter: usize) {
         let mut sources = BTreeMap::new();
         for (at, host) in self.underlay.hosts.iter().enumerate() {
-            if self.nodes[at].is_behind_nat && self.can_dial(at, LEADER) {
+            if self.nodes[at].is_behind_nat && self.can_dial(at, voter) {
                 sources.insert(id(at), host.router.unwrap_or(host.ip));
             }
         }
 
-        for (node, address) in
-            self.nodes[LEADER].daemon.inbound_probes.poll(self.now, &self.fleet.shared, &sources)
-        {
-            let has_succeeded = address == self.address(index(node)) && self.can_dial(LEADER, index(node));
-            self.nodes[LEADER].daemon.inbound_probes.observe(node, address, has_succeeded);
+        let Node { daemon, shared, .. } = &mut self.nodes[voter];
+        for (node, address) in daemon.inbound_probes.poll(self.now, shared, &sources) {
+            assert!(
+                self.underlay.hosts[index(node)].router.is_none(),
+                "a voter has dialed a private address"
+            );
+
+            let has_succeeded = address == self.address(index(node)) && self.can_dial(voter, index(node));
+            self.nodes[voter].daemon.inbound_probes.observe(node, address, has_succeeded);
             if has_succeeded {
-                self.nodes[index(node)].daemon.probed_at.insert(id(LEADER), self.now);
+                self.nodes[index(node)].daemon.probed_at.insert(id(voter), self.now);
             }
         }
     }
 
     fn poll_flag(&mut self, at: usize) {
         let address = self.address(at);
-        let reaches_leader = self.can_dial(at, LEADER);
+        let reaches_leader = self.reaches_leader(at);
+        let vxlan_use = self.nodes[at].vxlan_use();
         let Node { daemon, shared, is_behind_nat, .. } = &mut self.nodes[at];
         let facts = nat_flag::Facts {
             me: id(at),
@@ -214,7 +268,7 @@ impl Cluster {
             address,
             has_leader: daemon.hints.has_leader,
             may_set: true,
-            relays_ports_in_vxlan: daemon.table.relays_ports_in_vxlan(),
+            vxlan_use,
             probed_at: daemon.probed_at.clone(),
         };
 
@@ -227,7 +281,11 @@ impl Cluster {
                 relays.retain(|relay| *relay != at && self.can_dial(at, *relay));
                 let is_unreachable =
                     !relays.is_empty() && !relays.iter().any(|relay| self.can_dial(*relay, at));
-                self.nodes[at].daemon.flag.observe_check(self.now, is_unreachable);
+                let daemon = &mut self.nodes[at].daemon;
+                daemon.flag.observe_check(self.now, is_unreachable);
+                if is_unreachable {
+                    daemon.poll_flag_at += RELAY_TIMEOUT;
+                }
             }
             Some(nat_flag::Action::Set | nat_flag::Action::Announce) if reaches_leader => {
                 *is_behind_nat = true;
@@ -251,20 +309,19 @@ impl Cluster {
         for action in actions {
             match action {
                 Action::ProbeVxlan(node) => {
-                    if self.send_vxlan(at, index(node)) && self.send_vxlan(index(node), at) {
+                    if self.send_vxlan(at, index(node))
+                        && self.nodes[index(node)].returns_echoes
+                        && self.send_vxlan(index(node), at)
+                    {
                         self.nodes[at].daemon.table.observe_vxlan_reply(now, node);
                     }
                 }
                 Action::Query { node, .. } if self.can_call(at, index(node), false) => {
-                    let replicas = ReplicaStatus {
-                        gone: self.nodes[index(node)].gone.clone(),
-                        ..ReplicaStatus::default()
-                    };
-                    self.nodes[at].daemon.table.observe_answer(
-                        now,
-                        node,
-                        Some(Answer { replicas, returns_echoes: true }),
-                    );
+                    let callee = &self.nodes[index(node)];
+                    let replicas =
+                        ReplicaStatus { gone: callee.gone.clone(), unhealthy: callee.unhealthy.clone() };
+                    let answer = Answer { replicas, returns_echoes: callee.returns_echoes };
+                    self.nodes[at].daemon.table.observe_answer(now, node, Some(answer));
                 }
                 Action::Query { node, .. } => {
                     self.timeouts.push((now + CALL_TIMEOUT, at, index(node), Unanswered::Query));
@@ -319,13 +376,13 @@ impl Cluster {
         }
     }
 
-    fn has_sockets(&self, at: usize) -> bool {
-        let ip = self.underlay.hosts[at].ip;
-        self.nodes[at].bound_ip(ip) == ip
+    /// Whether the host still has the address of its VXLAN socket, which follows the cluster's state.
+    fn has_vxlan_socket(&self, at: usize) -> bool {
+        self.nodes[at].lists_behind_nat(at) || self.nodes[at].vtep(at) == self.underlay.hosts[at].ip
     }
 
     fn send_vxlan(&mut self, from: usize, to: usize) -> bool {
-        if [from, to].into_iter().any(|at| self.nodes[at].is_behind_nat || !self.has_sockets(at)) {
+        if [from, to].into_iter().any(|at| self.nodes[at].is_behind_nat || !self.has_vxlan_socket(at)) {
             return false;
         }
 
@@ -336,10 +393,6 @@ impl Cluster {
 
     /// Delivers an encrypted packet, and all replies and relayed packets that follow. Returns the node that has decrypted a frame.
     fn send_packet(&mut self, from: usize, target: Target, mut packet: Vec<u8>) -> Option<usize> {
-        if !self.has_sockets(from) {
-            return None;
-        }
-
         let source_port = if target.crosses_nat { ENCRYPTED_PORT } else { SENDING_PORT };
         self.bytes[from] += packet.len() + 28;
         let (to, source) = self.underlay.carry(self.now, from, source_port, target.address)?;

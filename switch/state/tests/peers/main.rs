@@ -15,17 +15,23 @@ use scenario::{Client, Episode, Fault, Machine, Scenario, Site};
 use underlay::{ALL_PORTS, Port, UDP_PORTS};
 
 fn replica(site: Site) -> Machine {
-    Machine { site, client: Quiet, has_replica: true }
+    Machine { site, client: Quiet, has_replica: true, is_older: false }
 }
 
 fn client(site: Site, client: Client) -> Machine {
-    Machine { site, client, has_replica: false }
+    Machine { site, client, has_replica: false, is_older: false }
 }
 
 fn scenario(machines: &[Machine], episodes: &[(&[Fault], u32)]) -> Scenario {
     let episodes =
         episodes.iter().map(|(faults, seconds)| Episode { faults: faults.to_vec(), seconds: *seconds });
-    Scenario { machines: machines.to_vec(), has_port: false, episodes: episodes.collect() }
+    Scenario {
+        machines: machines.to_vec(),
+        voters: 1,
+        shares_port: false,
+        has_port: false,
+        episodes: episodes.collect(),
+    }
 }
 
 #[test]
@@ -80,6 +86,62 @@ fn a_learner_that_has_moved_is_behind_nat_only_during_a_fault() {
     let blocked = [Fault::BlockAll(1, &[Port::Tcp])];
     let machines = [client(Server, Busy), client(Learner, Busy)];
     rules::check(&scenario(&machines, &[(&[Fault::Renumber(1)], 5), (&blocked, 55), (&blocked, 4000)]));
+}
+
+#[test]
+fn a_laptop_follows_its_moves_even_across_a_restart() {
+    for (site, trip) in [(Home, Fault::Visit(3)), (Learner, Fault::Travel(3)), (Server, Fault::Travel(3))] {
+        let machines = [
+            client(Server, Busy),
+            client(Server, Quiet),
+            client(Server, Quiet),
+            client(site, Busy),
+            client(Home, Busy),
+        ];
+        let episodes = [(&[trip][..], 60), (&[trip, Fault::RestartLater(3)], 60)];
+        for voters in [1, 3] {
+            rules::check(&Scenario { voters, ..scenario(&machines, &episodes) });
+        }
+    }
+}
+
+#[test]
+fn an_idle_learner_reaches_a_laptop_that_has_just_gone_home() {
+    let mut machines = vec![client(Server, Quiet); 3];
+    machines.extend([client(Learner, Quiet), client(Home, Quiet)]);
+    for seconds in 62..64 {
+        rules::check(&Scenario { voters: 3, ..scenario(&machines, &[(&[Fault::Visit(4)], seconds)]) });
+    }
+}
+
+#[test]
+fn a_new_leader_takes_over_the_nodes_behind_nat() {
+    let mut machines = vec![replica(Server); 3];
+    machines.extend([client(Home, FollowsDns), client(Learner, Busy)]);
+    let faults = [Fault::Reboot(0), Fault::Travel(4)];
+    let scenario = Scenario { voters: 3, ..scenario(&machines, &[(&faults[..1], 60), (&faults, 60)]) };
+    rules::check(&scenario);
+
+    let mut cluster = scenario.build();
+    cluster.underlay.hosts[0].is_up = false;
+    cluster.underlay.hosts[4].closed = ALL_PORTS;
+    (0..60).for_each(|_| cluster.run_second());
+    assert_eq!(cluster.leader, Some(1));
+    assert!(cluster.nodes[3].lists_behind_nat(4));
+}
+
+#[test]
+fn a_peer_without_echoes_is_judged_by_its_control_connection() {
+    let machines =
+        [client(Server, FollowsDns), replica(Server), Machine { is_older: true, ..replica(Server) }];
+    rules::check(&scenario(&machines, &[(&[Fault::Unplug(2)], 30), (&[Fault::BlockAll(1, UDP_PORTS)], 60)]));
+}
+
+#[test]
+fn an_unhealthy_replica_gets_no_clients_until_it_recovers() {
+    let machines = [client(Server, Busy), replica(Learner), replica(Home), client(Home, FollowsDns)];
+    let episodes = [(&[Fault::Unhealthy(1)][..], 30), (&[Fault::Unhealthy(2), Fault::Restart(0)], 30)];
+    rules::check(&Scenario { shares_port: true, ..scenario(&machines, &episodes) });
 }
 
 #[test]

@@ -7,7 +7,7 @@ use std::time::Instant;
 use vswitch_datapath::encryption::{KeyTable, Keyring, Limits, Local, Member, SystemRandom};
 use vswitch_proto::id::{ClusterId, EndpointId, NodeId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
-use vswitch_state::peers::nat_flag::{InboundProbes, NatFlag};
+use vswitch_state::peers::nat_flag::{InboundProbes, NatFlag, VxlanUse};
 use vswitch_state::peers::{Hints, PeerTable, Settings};
 use vswitch_state::replicas::Outages;
 use vswitch_state::{Shared, State, View, plan};
@@ -61,10 +61,14 @@ pub struct Node {
     /// The stored NAT flag.
     pub is_behind_nat: bool,
     pub is_running: bool,
+    /// Whether this node returns VXLAN echo requests, which versions up to 0.5.0 do not.
+    pub returns_echoes: bool,
     /// Whether the leader has a connection to this node, which a firewall lets pass.
     pub has_leader_connection: bool,
     /// The containers that have stopped, unknown to the cluster's state.
     pub gone: BTreeSet<EndpointId>,
+    /// The containers whose health check fails.
+    pub unhealthy: BTreeSet<EndpointId>,
     pub outages: Outages,
     /// The nodes to which the shared name leads, in each of this node's networks.
     pub resolved: BTreeSet<(Encapsulation, usize)>,
@@ -80,17 +84,17 @@ impl Node {
         self.shared.node(id(node)).unwrap().info.is_behind_nat
     }
 
-    /// Returns the address of the tunnel sockets on a host that has the address `ip`.
-    pub fn bound_ip(&self, ip: IpAddr) -> IpAddr {
-        if self.lists_behind_nat(index(self.id)) { ip } else { self.vtep(index(self.id)) }
+    pub fn vxlan_use(&self) -> VxlanUse {
+        let view = View { shared: &self.shared, me: self.id, ..View::alone(&self.local) };
+        VxlanUse::find(view, &self.daemon.table)
     }
 
-    /// Passes the current state to the keyring and the table.
+    /// Passes the current state to the keyring and the table. The encrypted socket follows `ip`, the address of the host.
     pub fn configure(&mut self, now: Instant, ip: IpAddr) {
         let local = Local {
             cluster: ClusterId([7; 16]),
             node: self.id,
-            address: SocketAddr::new(self.bound_ip(ip), ENCRYPTED_PORT),
+            address: SocketAddr::new(ip, ENCRYPTED_PORT),
             has_aes: true,
             underlay_mtu: 1500,
             is_behind_nat: self.lists_behind_nat(index(self.id)),

@@ -4,7 +4,7 @@ use std::collections::BTreeSet;
 
 use vswitch_proto::wire::encapsulation::Encapsulation::{self, Encrypted, Vxlan};
 
-use crate::cluster::{Cluster, LEADER};
+use crate::cluster::{Cluster, FOUNDER};
 use crate::node::id;
 use crate::scenario::{Client, Episode, Fault, Scenario, Site};
 use crate::underlay::{Host, Port};
@@ -15,6 +15,10 @@ const RESTORE_S: u32 = 13;
 /// Time within which a pair finds a path during a fault. An idle receiver notices a fault only at its next keepalive.
 const DETOUR_S: u32 = 45;
 const RECOVERY_S: u32 = 60;
+/// Time within which encrypted traffic returns after a move, if there is no other fault.
+const MOVE_S: u32 = 15;
+/// Time within which a node that has moved behind a router sets its NAT flag.
+const FLAG_S: u32 = 20;
 
 /// The sender, the receiver and the encapsulation of frames.
 type Flow = (usize, usize, Encapsulation);
@@ -58,7 +62,7 @@ fn flows(scenario: &Scenario) -> Vec<Flow> {
         for (to, receiver) in scenario.machines.iter().enumerate().filter(|(to, _)| *to != from) {
             flows.push((from, to, Encrypted));
 
-            let serves_port = scenario.has_port && sender.site == Site::Learner && to == LEADER;
+            let serves_port = scenario.has_port && sender.site == Site::Learner && to == FOUNDER;
             if serves_port || sender.site == Site::Server && receiver.site == Site::Server {
                 flows.push((from, to, Vxlan));
             }
@@ -71,16 +75,18 @@ impl Run<'_> {
     fn play(&mut self, episode: &Episode) {
         let is_harmless = episode.faults.iter().all(|fault| self.is_harmless(*fault));
         // A node that moves or restarts loses its keys, so its paths depend on the control connection too.
-        let moves = episode.faults.iter().any(|fault| matches!(fault, Fault::Travel(_) | Fault::Renumber(_)));
+        let moves = episode.faults.iter().any(|fault| fault.moved_host().is_some());
         let restarts = episode.faults.iter().any(|fault| matches!(fault, Fault::Restart(_)));
         let may_lack_keys = moves || restarts && episode.faults.iter().any(|fault| fault.affects_tcp());
 
         // Closing a firewall again is a fault of the control connection, which new keys and returning containers need.
         let closes_firewall = episode.faults.iter().any(|fault| self.opens_firewall(*fault));
-        let needs_calls = episode
-            .faults
-            .iter()
-            .any(|fault| matches!(fault, Fault::Reboot(_) | Fault::Restart(_) | Fault::StopReplicas(_)));
+        let needs_calls = episode.faults.iter().any(|fault| {
+            matches!(
+                fault,
+                Fault::Reboot(_) | Fault::Restart(_) | Fault::StopReplicas(_) | Fault::Unhealthy(_)
+            )
+        });
         let restore_s = if may_lack_keys || closes_firewall && needs_calls { RECOVERY_S } else { RESTORE_S };
 
         let mut hosts = self.cluster.underlay.hosts.clone();
@@ -92,10 +98,12 @@ impl Run<'_> {
             assert!(!is_harmless || lost.is_empty(), "rule 1: {lost:?} stopped");
             if second >= WITHHOLD_S {
                 self.check_withheld();
+                self.check_unhealthy();
             }
+            self.check_move(episode, second, &lost);
             if is_harmless || second >= DETOUR_S && !may_lack_keys {
                 assert!(!lost.iter().any(|flow| self.must_pass(*flow)), "rule 2: {lost:?} found no path");
-                self.check_listed();
+                self.check_listed(second >= DETOUR_S);
             }
         }
 
@@ -103,11 +111,30 @@ impl Run<'_> {
         for second in 1..=RECOVERY_S {
             let lost = self.second();
             assert!(!is_harmless || lost.is_empty(), "rule 2: {lost:?} gave up a working path");
+            self.check_move(episode, second, &lost);
             if is_harmless || second >= restore_s {
-                self.check_listed();
+                self.check_listed(second >= restore_s);
             }
         }
         self.check_no_trace();
+    }
+
+    /// Checks the deadlines that follow a move, if the episode has no other fault.
+    fn check_move(&self, episode: &Episode, second: u32, lost: &[Flow]) {
+        let ([fault] | [fault, Fault::RestartLater(_)]) = episode.faults[..] else { return };
+        let Some(host) = fault.moved_host() else { return };
+
+        if second >= MOVE_S {
+            assert!(lost.iter().all(|(.., kind)| *kind == Vxlan), "rule 2: {lost:?} did not follow a move");
+        }
+        // After a short visit, the node may have cleared its flag so recently that the leader still reaches it at home.
+        if second.min(episode.seconds) >= FLAG_S && self.cluster.underlay.hosts[host].router.is_some() {
+            let has_unencrypted_endpoint = self.scenario.machines[host].site == Site::Server;
+            assert_eq!(
+                self.cluster.nodes[host].is_behind_nat, !has_unencrypted_endpoint,
+                "the NAT flag after a move"
+            );
+        }
     }
 
     fn opens_firewall(&self, fault: Fault) -> bool {
@@ -139,6 +166,11 @@ impl Run<'_> {
             }
             Fault::Firewall(host, closed) => underlay.hosts[host].closed = closed,
             Fault::Restart(host) => self.cluster.restart(host),
+            Fault::RestartLater(_) => {}
+            Fault::Unhealthy(host) => {
+                nodes[host].unhealthy =
+                    fleet.shared.leases_of(id(host)).map(|lease| lease.endpoint).collect();
+            }
             Fault::Unplug(host) => underlay.hosts[host].is_up = false,
             Fault::Pause(host) | Fault::Reboot(host) => {
                 underlay.hosts[host].is_up = false;
@@ -150,19 +182,19 @@ impl Run<'_> {
             Fault::Travel(host) => {
                 underlay.hosts[host].ip = [192, 168, 1, 10 + host as u8].into();
                 underlay.hosts[host].router = Some([198, 51, 100, host as u8].into());
-                self.note_move(host);
+                self.cluster.note_move(host);
+            }
+            Fault::Visit(host) => {
+                underlay.hosts[host].ip = [192, 0, 2, 200 + host as u8].into();
+                underlay.hosts[host].router = None;
+                self.cluster.note_move(host);
             }
             Fault::Renumber(host) => {
                 afterwards[host].ip = [192, 0, 2, (100 + 10 * self.position.0 + host) as u8].into();
                 underlay.hosts[host].ip = afterwards[host].ip;
-                self.note_move(host);
+                self.cluster.note_move(host);
             }
         }
-    }
-
-    fn note_move(&mut self, host: usize) {
-        self.cluster.nodes[host].has_leader_connection = false;
-        self.cluster.configure(host);
     }
 
     fn end(&mut self, episode: &Episode, hosts: Vec<Host>) {
@@ -171,13 +203,17 @@ impl Run<'_> {
         for node in &mut self.cluster.nodes {
             node.is_running = true;
             node.gone.clear();
+            node.unhealthy.clear();
         }
 
         for fault in &episode.faults {
-            match *fault {
-                Fault::Reboot(host) => self.cluster.restart(host),
-                Fault::Travel(host) => self.note_move(host),
-                _ => {}
+            if let Fault::Reboot(host) | Fault::RestartLater(host) = *fault {
+                self.cluster.restart(host);
+            }
+        }
+        for fault in &episode.faults {
+            if let Fault::Travel(host) | Fault::Visit(host) = *fault {
+                self.cluster.note_move(host);
             }
         }
     }
@@ -254,13 +290,45 @@ impl Run<'_> {
         })
     }
 
+    /// Whether only the control connection gives evidence about a flow.
+    fn lacks_echoes(&self, (_, to, kind): Flow) -> bool {
+        kind == Vxlan && self.scenario.machines[to].is_older
+    }
+
+    /// Whether one node takes the replica of the shared port on another node for healthy.
+    fn is_ready(&self, from: usize, to: usize) -> bool {
+        let node = &self.cluster.nodes[from];
+        let mut services = node.shared.services().filter(|(lease, _)| lease.node == id(to));
+        services.all(|(lease, _)| node.outages.ready.contains(&lease.endpoint))
+    }
+
+    fn check_unhealthy(&self) {
+        let replicas = self.scenario.machines.iter().filter(|machine| machine.has_replica).count();
+        if !self.scenario.shares_port || replicas < 2 {
+            return;
+        }
+
+        for flow @ (from, to, kind) in self.flows_to_replicas().filter(|(.., kind)| *kind == Encrypted) {
+            let node = &self.cluster.nodes[from];
+            let is_known = !self.cluster.nodes[to].unhealthy.is_empty()
+                && self.cluster.underlay.admits(from, to, Port::Tcp)
+                && !node.lists_behind_nat(to);
+            let is_avoided = !self.is_ready(from, to)
+                || !node.resolved.contains(&(kind, to))
+                || node.outages.paths.contains(&(id(to), kind));
+            assert!(!is_known || is_avoided, "rule 4: the unhealthy replica of {flow:?} still gets clients");
+        }
+    }
+
     fn check_withheld(&self) {
         for flow @ (from, to, kind) in self.flows_to_replicas() {
             let node = &self.cluster.nodes[from];
             let is_known_gone = !self.cluster.nodes[to].gone.is_empty()
                 && self.cluster.underlay.admits(from, to, Port::Tcp)
                 && !node.lists_behind_nat(to);
-            if self.may_pass(flow) && !is_known_gone {
+            let seems_reachable =
+                self.may_pass(flow) || self.lacks_echoes(flow) && self.cluster.can_call(from, to, false);
+            if seems_reachable && !is_known_gone {
                 continue;
             }
 
@@ -276,11 +344,14 @@ impl Run<'_> {
         }
     }
 
-    fn check_listed(&self) {
+    /// `has_settled` is whether the nodes have had time to notice the latest change of the control connections.
+    fn check_listed(&self, has_settled: bool) {
         for flow @ (from, to, kind) in self.flows_to_replicas() {
             let is_listed = self.cluster.nodes[from].resolved.contains(&(kind, to));
             let is_gone = !self.cluster.nodes[to].gone.is_empty();
-            assert!(is_listed || is_gone || !self.must_pass(flow), "rule 4: {flow:?} gets no clients");
+            let seems_lost = !self.must_pass(flow)
+                || self.lacks_echoes(flow) && !(has_settled && self.cluster.can_call(from, to, false));
+            assert!(is_listed || is_gone || seems_lost, "rule 4: {flow:?} gets no clients");
         }
     }
 
@@ -302,6 +373,10 @@ impl Run<'_> {
         }
 
         for &(from, to, kind) in &self.flows {
+            assert!(
+                self.is_ready(from, to),
+                "rule 3: node {from} takes the replica on node {to} for unhealthy"
+            );
             assert!(
                 self.cluster.send_frame(from, to, kind),
                 "rule 3: the first {kind:?} frame from {from} to {to} is lost"

@@ -5,15 +5,16 @@ use std::time::Instant;
 
 use vswitch_proto::command::{
     Attachment, Command, ContainerKind, CreateContainer, LabSpec, NewEndpoint, Protocol, PublishMode,
-    PublishedPort, SharedChange,
+    PublishedPort, Role, SharedChange,
 };
+use vswitch_proto::id::EndpointId;
 use vswitch_proto::stored;
 use vswitch_state::State;
 use vswitch_state::replicas::Outages;
 use vswitch_state::shared::testing::{Fleet, info, into};
 use vswitch_state::testing::{Lab, pool};
 
-use crate::cluster::{Cluster, LEADER};
+use crate::cluster::{Cluster, FOUNDER};
 use crate::node::{Daemon, Node, id};
 use crate::underlay::{ALL_PORTS, Host, Port, UDP_PORTS, Underlay};
 
@@ -21,7 +22,7 @@ use crate::underlay::{ALL_PORTS, Host, Port, UDP_PORTS, Underlay};
 pub enum Site {
     /// A reachable host with containers in the encrypted and the unencrypted network.
     Server,
-    /// A reachable host with containers only in the encrypted network.
+    /// A reachable host with containers only in the encrypted network. It still has a lease in the other one.
     Learner,
     /// A host whose firewall accepts only replies.
     Firewalled,
@@ -42,6 +43,8 @@ pub struct Machine {
     pub site: Site,
     pub client: Client,
     pub has_replica: bool,
+    /// Whether the host runs a version that returns no VXLAN echo requests.
+    pub is_older: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -57,10 +60,16 @@ pub enum Fault {
     Reboot(usize),
     /// Restarts a daemon at the beginning of the episode.
     Restart(usize),
+    /// Restarts a daemon at the end of the episode, which is between the two moves of a host that travels.
+    RestartLater(usize),
+    /// Makes the health check of a host's replicas fail.
+    Unhealthy(usize),
     /// Stops a host's replicas without the knowledge of the cluster's state.
     StopReplicas(usize),
     /// Moves a host behind another router.
     Travel(usize),
+    /// Moves a host from behind its router into the network of the servers.
+    Visit(usize),
     /// Gives a host a new address, which it keeps.
     Renumber(usize),
 }
@@ -71,8 +80,18 @@ impl Fault {
             Fault::Block(_, _, ports) | Fault::BlockAll(_, ports) | Fault::Firewall(_, ports) => {
                 ports.contains(&Port::Tcp)
             }
-            Fault::Restart(_) | Fault::StopReplicas(_) => false,
+            Fault::Restart(_) | Fault::RestartLater(_) | Fault::StopReplicas(_) | Fault::Unhealthy(_) => {
+                false
+            }
             _ => true,
+        }
+    }
+
+    /// Returns the host that the fault gives another address.
+    pub fn moved_host(self) -> Option<usize> {
+        match self {
+            Fault::Travel(host) | Fault::Visit(host) | Fault::Renumber(host) => Some(host),
+            _ => None,
         }
     }
 }
@@ -87,7 +106,11 @@ pub struct Episode {
 #[derive(Debug, Clone)]
 pub struct Scenario {
     pub machines: Vec<Machine>,
-    /// Whether the leader has a container with a cluster-wide port in the unencrypted network.
+    /// Number of voters, which are the first machines.
+    pub voters: usize,
+    /// Whether the replicas share a cluster-wide port in the encrypted network.
+    pub shares_port: bool,
+    /// Whether the founder has a container with a cluster-wide port in the unencrypted network.
     pub has_port: bool,
     pub episodes: Vec<Episode>,
 }
@@ -107,7 +130,7 @@ impl Random {
         choices[self.below(choices.len())]
     }
 
-    fn fault(&mut self, machines: &[Machine]) -> Fault {
+    fn fault(&mut self, machines: &[Machine], voters: usize) -> Fault {
         let host = self.below(machines.len());
         let other = (host + 1 + self.below(machines.len() - 1)) % machines.len();
         let ports = self.pick(&[
@@ -120,15 +143,18 @@ impl Random {
         ]);
         let site = machines[host].site;
 
-        match self.below(15) {
+        match self.below(18) {
             0..5 if site == Site::Firewalled => Fault::Firewall(host, self.pick(&[&[][..], UDP_PORTS])),
             0 | 1 => Fault::Firewall(host, ports),
             5 => Fault::Unplug(host),
             6 => Fault::Pause(host),
             7 => Fault::Reboot(host),
             8 => Fault::StopReplicas(host),
-            9 if site != Site::Server => Fault::Travel(host),
-            10 if host != LEADER => Fault::Renumber(host),
+            15 | 16 if site == Site::Home => Fault::Visit(host),
+            9 | 15 if host >= voters => Fault::Travel(host),
+            15 | 16 if host < voters => Fault::Reboot(FOUNDER),
+            17 => Fault::Unhealthy(host),
+            10 if host != FOUNDER => Fault::Renumber(host),
             13 => Fault::Restart(host),
             11 | 12 => Fault::BlockAll(host, ports),
             _ => Fault::Block(other, host, ports),
@@ -151,23 +177,42 @@ impl Scenario {
                 ]),
                 client: random.pick(&[Client::Busy, Client::FollowsDns, Client::Quiet, Client::Quiet]),
                 has_replica: random.below(3) > 0,
+                is_older: random.below(4) == 0,
             });
         }
-        machines[LEADER].site = Site::Server;
+
+        let voters = if machines.len() > 3 { random.pick(&[1, 3]) } else { 1 };
+        machines[..voters].iter_mut().for_each(|machine| machine.site = Site::Server);
+        // A learner gives up the founder's port if it gets no echoes.
+        machines[FOUNDER].is_older = false;
 
         let mut episodes = Vec::new();
         for _ in 0..1 + random.below(2) {
-            let faults = (0..random.pick(&[1, 1, 2, 3])).map(|_| random.fault(&machines)).collect();
+            let mut faults: Vec<_> =
+                (0..random.pick(&[1, 1, 2, 3])).map(|_| random.fault(&machines, voters)).collect();
+            if let Some(host) = faults[0].moved_host().filter(|_| random.below(2) == 0) {
+                faults.push(Fault::RestartLater(host));
+            }
             episodes.push(Episode { faults, seconds: 1 + random.below(90) as u32 });
         }
-        Scenario { machines, has_port: random.below(3) == 0, episodes }
+        Scenario {
+            machines,
+            voters,
+            shares_port: random.below(2) == 0,
+            has_port: random.below(3) == 0,
+            episodes,
+        }
     }
 
-    pub fn build(&self) -> Cluster {
-        let now = Instant::now();
+    /// Returns the state of the cluster without its containers, and attachments to the unencrypted and the encrypted network.
+    fn found(&self) -> (Fleet, [Attachment; 2]) {
         let mut fleet = Fleet::new(self.machines.len() as u8);
-        fleet.apply(id(LEADER), SharedChange::RaiseLevel { level: stored::newest() }).unwrap();
-        let [plain, encrypted] = [("plain", "10.1.0.0/24", "false"), ("secret", "10.2.0.0/24", "true")].map(
+        fleet.apply(id(FOUNDER), SharedChange::RaiseLevel { level: stored::newest() }).unwrap();
+        for voter in 1..self.voters {
+            fleet.apply(id(FOUNDER), SharedChange::SetRole { node: id(voter), role: Role::Voter }).unwrap();
+        }
+
+        let networks = [("plain", "10.1.0.0/24", "false"), ("secret", "10.2.0.0/24", "true")].map(
             |(name, subnet, value)| {
                 let created = fleet.create(name, |request| {
                     request.pools = vec![pool(subnet)];
@@ -176,8 +221,15 @@ impl Scenario {
                 into(created.unwrap())
             },
         );
+        (fleet, networks)
+    }
+
+    pub fn build(&self) -> Cluster {
+        let now = Instant::now();
+        let (mut fleet, [plain, encrypted]) = self.found();
         if self.has_port {
-            publish_port(&mut fleet, plain.clone());
+            let (endpoint, _) = fleet.reserve(id(FOUNDER), "published", plain.clone()).unwrap();
+            publish_port(&mut fleet, FOUNDER, endpoint, 8080);
         }
 
         let mut underlay = Underlay::default();
@@ -191,6 +243,13 @@ impl Scenario {
                 attachments.iter_mut().for_each(|attachment| attachment.aliases.push("web".parse().unwrap()));
             }
             let local = create_container(&mut fleet, at, attachments);
+            if self.shares_port && machine.has_replica {
+                let endpoint = local.endpoints_in(&encrypted.network).next().unwrap().id;
+                publish_port(&mut fleet, at, endpoint, 8081);
+            }
+            if machine.site == Site::Learner {
+                fleet.reserve(id(at), &format!("stopped{at}"), plain.clone()).unwrap();
+            }
 
             underlay.hosts.push(Host {
                 ip: info(at as u8 + 1).vtep,
@@ -204,8 +263,10 @@ impl Scenario {
                 shared: fleet.shared.clone(),
                 is_behind_nat: matches!(machine.site, Site::Firewalled | Site::Home),
                 is_running: true,
+                returns_echoes: !machine.is_older,
                 has_leader_connection: false,
                 gone: BTreeSet::new(),
+                unhealthy: BTreeSet::new(),
                 outages: Outages::default(),
                 resolved: BTreeSet::new(),
                 daemon: Daemon::new(now, &BTreeSet::new()),
@@ -235,15 +296,14 @@ fn create_container(fleet: &mut Fleet, node: usize, attachments: Vec<Attachment>
     lab.state
 }
 
-fn publish_port(fleet: &mut Fleet, attachment: Attachment) {
-    let (endpoint, _) = fleet.reserve(id(LEADER), "published", attachment).unwrap();
+fn publish_port(fleet: &mut Fleet, node: usize, endpoint: EndpointId, host_port: u16) {
     let port = PublishedPort {
         protocol: Protocol::Tcp,
         host_ip: [0, 0, 0, 0].into(),
-        host_port: 8080,
+        host_port,
         container_port: 80,
         mode: PublishMode::Cluster,
         nodes: Vec::new(),
     };
-    fleet.apply(id(LEADER), SharedChange::Publish { endpoint, ports: vec![port] }).unwrap();
+    fleet.apply(id(node), SharedChange::Publish { endpoint, ports: vec![port] }).unwrap();
 }

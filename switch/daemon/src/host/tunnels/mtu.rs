@@ -7,11 +7,12 @@
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 
-use vswitch_netlink::{self as netlink, NetlinkError};
+use vswitch_netlink::{self as netlink, NetlinkError, RouteMtu};
 use vswitch_proto::id::NodeId;
 use vswitch_state::Snapshot;
 use vswitch_sys::netns::NetNs;
 
+use crate::config::Config;
 use crate::shared::blocking;
 
 /// Largest size of an IP packet. Only the loopback interface has a larger MTU.
@@ -21,14 +22,30 @@ const PACKET_BYTES_MAX: u32 = 65_535;
 pub(super) struct UnderlayMtu {
     /// This node's address and those of its peers, as of the last lookup.
     ends: Option<(IpAddr, Vec<IpAddr>)>,
-    of_routes: Option<u32>,
+    of_routes: Option<RouteMtu>,
     of_interface: Option<u32>,
     is_pending: bool,
 }
 
 impl UnderlayMtu {
     pub(super) fn get(&self) -> Option<u32> {
-        self.of_routes.or(self.of_interface)
+        self.of_routes.as_ref().map(|route| route.mtu).or(self.of_interface)
+    }
+
+    /// Says how to get a larger MTU.
+    pub(super) fn remedy(&self, config: &Config) -> String {
+        if config.underlay_mtu.is_some() {
+            return "raise --underlay-mtu".into();
+        }
+
+        match &self.of_routes {
+            Some(RouteMtu { destination, interface, .. }) => {
+                format!(
+                    "raise the MTU of the route to {destination} through {interface}, and restart vswitchd"
+                )
+            }
+            None => "raise the MTU of the interface that carries the tunnels".into(),
+        }
     }
 
     /// Requests another lookup if no peer had a route so far. A routing daemon may add the routes long after the host has booted.
@@ -68,7 +85,7 @@ impl UnderlayMtu {
             return;
         }
         match blocking(move || look_up(vtep, &peers)).await {
-            Ok([of_routes, of_interface]) => {
+            Ok((of_routes, of_interface)) => {
                 (self.of_routes, self.of_interface) = (of_routes, of_interface.or(self.of_interface));
             }
             Err(error) => {
@@ -78,9 +95,10 @@ impl UnderlayMtu {
     }
 }
 
-/// Returns the smallest MTU of the routes to `peers`, and the MTU of the interface that has the address `vtep`.
-fn look_up(vtep: IpAddr, peers: &[IpAddr]) -> Result<[Option<u32>; 2], NetlinkError> {
+/// Returns the route to `peers` that has the smallest MTU, and the MTU of the interface that has the address `vtep`.
+fn look_up(vtep: IpAddr, peers: &[IpAddr]) -> Result<(Option<RouteMtu>, Option<u32>), NetlinkError> {
     let here = NetNs::current().map_err(|error| NetlinkError::Namespace(std::io::Error::other(error)))?;
-    let mtus = [netlink::route_mtu(&here, vtep, peers)?, netlink::mtu_at(&here, vtep)?];
-    Ok(mtus.map(|mtu| mtu.filter(|mtu| *mtu <= PACKET_BYTES_MAX)))
+    let of_routes = netlink::route_mtu(&here, vtep, peers)?.filter(|route| route.mtu <= PACKET_BYTES_MAX);
+    let of_interface = netlink::mtu_at(&here, vtep)?.filter(|mtu| *mtu <= PACKET_BYTES_MAX);
+    Ok((of_routes, of_interface))
 }
