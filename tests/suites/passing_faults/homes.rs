@@ -82,6 +82,10 @@ fn a_server_sends_nothing_to_the_private_addresses_of_its_homes() {
     let sockets = ipv6_sockets(&site, "before");
     wait_for_traffic(&sockets, "the start");
 
+    // The leader's last attempt to call a joining node outlasts the join.
+    let attempts = || site.lab(0).run(&["ss", "-Htn", "dst", "192.168.0.0/16"]);
+    wait_until("the server stops calling", attempts, |shown| shown.code == 0 && shown.stdout.is_empty());
+
     add_vpn(site.lab(0), &router);
     site.lab(0).sh(
         "nft 'table ip watch { chain out { type filter hook postrouting priority 0; ip daddr 192.168.0.0/16 counter; }; }'",
