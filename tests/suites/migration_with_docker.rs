@@ -89,7 +89,7 @@ fn doctor_and_the_log_warn_until_the_rules_of_docker_user_are_copied() {
     // The rule protects a port on the bridge, and a port on loopback needs no protection.
     let _old = listen(&server.start("old", &["-p", "7000:80"]), 80);
     assert_connects(&client, old_port);
-    docker.sh("iptables -I DOCKER-USER -i w0 ! -s 192.0.2.1 -j DROP");
+    docker.sh("iptables -I DOCKER-USER -p tcp --dport 80 -m conntrack --ctstate DNAT ! -s 192.0.2.1 -j DROP");
     assert_blocked(&client, old_port);
     server.start("local", &["--net=blue", "-p", "127.0.0.1:8001:80"]);
     assert!(!server.doctor().contains(WARNING));
@@ -109,9 +109,21 @@ fn doctor_and_the_log_warn_until_the_rules_of_docker_user_are_copied() {
     assert!(!server.doctor().contains(WARNING));
 
     // The warning also follows a new rule.
+    let ipv6_port = SocketAddr::new(address(0)[1], 8000);
     docker.sh("ip6tables -N DOCKER-USER || true; ip6tables -I DOCKER-USER -i w0 -j REJECT");
     docker.wait_for_log(&format!("ip6tables {WARNING} 8000/tcp"));
+    assert_connects(&client, ipv6_port);
     assert_eq!(docker.log().matches(WARNING).count(), 2, "{}", docker.log());
+
+    // With ufw, the copies are in its files.
+    docker.sh(r"iptables -F INPUT
+        sed -i '/^# End required lines/a :VSWITCH-USER - [0:0]\n-A VSWITCH-USER -p tcp --dport 8000 -j DROP' /etc/ufw/before*.rules
+        sed -i '/^-A VSWITCH-USER/a -A ufw-before-input ! -i lo -j VSWITCH-USER' /etc/ufw/before.rules
+        sed -i '/^-A VSWITCH-USER/a -A ufw6-before-input ! -i lo -j VSWITCH-USER' /etc/ufw/before6.rules
+        ufw allow 8000/tcp; ufw --force enable");
+    assert_blocked(&client, new_port);
+    assert_blocked(&client, ipv6_port);
+    assert!(!server.doctor().contains(WARNING));
 }
 
 /// Checks each row of the table "Differences from the bridge", with the container `old` on a bridge and `new` on vswitch.
@@ -141,8 +153,9 @@ fn published_ports_obey_ufw_and_are_not_listed(server: &Server) {
     assert!(server.docker.does(&["port", "old"]).contains(":7000"));
     assert_eq!(server.docker.does(&["port", "new"]), "");
 
-    server.docker.sh("ufw allow 8000/tcp");
+    server.docker.sh(&format!("ufw allow from {} to any port 8000 proto tcp", SERVER[0]));
     assert_connects(&client, (host, 8000).into());
+    assert_blocked(&client, (address(0)[1], 8000).into());
     assert!(server.docker.ok_again(&["port", "new"]).contains(":8000"));
 }
 

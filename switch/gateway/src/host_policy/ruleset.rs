@@ -23,6 +23,9 @@ pub(super) const IPV6: u8 = 10;
 const ESTABLISHED: u32 = 2;
 const NEW: u32 = 8;
 
+/// The bit that iptables adds to the conntrack state of a flow whose destination is translated.
+const DNAT: u32 = 1 << 7;
+
 /// TCP flag combinations that can occur after the handshake.
 const LATER_SEGMENTS: [u8; 5] = [ACK, ACK | PSH, ACK | FIN, ACK | RST, RST];
 
@@ -133,6 +136,8 @@ struct Walk<'a> {
     family: u8,
     is_established: bool,
     is_outbound: bool,
+    /// Whether the flow may have a translated destination. An offloaded flow never has.
+    may_have_dnat: bool,
     knows_state: bool,
     /// For each chain visited so far, whether the packet can return from it to the calling chain.
     visited: HashMap<&'a Name, bool>,
@@ -154,6 +159,7 @@ impl Ruleset {
                     family,
                     is_established,
                     is_outbound: base.is_outbound,
+                    may_have_dnat: false,
                     knows_state: base.knows_state,
                     visited: HashMap::new(),
                     reaches_drop: false,
@@ -177,6 +183,7 @@ impl Ruleset {
                 family: chain.family,
                 is_established,
                 is_outbound: false,
+                may_have_dnat: true,
                 knows_state: true,
                 visited: HashMap::new(),
                 reaches_drop: false,
@@ -288,10 +295,12 @@ impl<'a> Walk<'a> {
     /// Returns the values that a field can have in the packet being analyzed. An empty list means that the values are unknown.
     fn values(&self, field: Field) -> Vec<u32> {
         let is_tcp = self.protocol == Protocol::Tcp;
+        let state = if self.is_established { ESTABLISHED } else { NEW };
         match field {
             Field::Family => vec![self.family.into()],
             Field::Protocol => vec![if is_tcp { PROTOCOL_TCP } else { PROTOCOL_UDP }.into()],
-            Field::State if self.knows_state => vec![if self.is_established { ESTABLISHED } else { NEW }],
+            Field::State if self.may_have_dnat => vec![state, state | DNAT],
+            Field::State if self.knows_state => vec![state],
             Field::TcpFlags if is_tcp && self.is_established => {
                 LATER_SEGMENTS.into_iter().chain([SYN | ACK]).map(u32::from).collect()
             }

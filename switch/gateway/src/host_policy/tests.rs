@@ -193,6 +193,7 @@ fn in_kernel_docker_user_is_bypassed_until_input_jumps_to_its_copy() {
         (&["-A DOCKER-USER -m conntrack --ctstate INVALID -j DROP"], [false, false]),
         (&["-A DOCKER-USER -j bans", "-A bans -j RETURN"], [false, false]),
         (&[DROP], [true, true]),
+        (&["-A DOCKER-USER -p tcp --dport 80 -m conntrack --ctstate DNAT -j DROP"], [true, false]),
         (&["-A DOCKER-USER -m conntrack --ctstate ESTABLISHED -j RETURN", DROP], [true, true]),
         (&["-A DOCKER-USER -p udp -m conntrack --ctorigdstport 53 -j DROP"], [false, true]),
         (&["-A DOCKER-USER -p tcp --dport 80 -j bans", "-A bans -s 192.0.2.1 -j REJECT"], [true, false]),
