@@ -2,7 +2,8 @@
 
 vswitch_needs::needs!(Root);
 
-use vswitch_proto::api::Info;
+use vswitch_proto::api::{ClusterStatus, Info};
+use vswitch_tests::cluster::{self, Cluster};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::process::Process;
@@ -13,11 +14,14 @@ const FULL: &str = "No space left on device";
 const READ_ONLY: &str = "Read-only file system";
 
 fn lab_on_ext4() -> Lab {
-    let host = Host::new();
+    Lab::with(with_ext4(Host::new()), &[])
+}
+
+fn with_ext4(host: Host) -> Host {
     host.sh(&format!(
         "mkfs.ext4 -q -b 4096 /tmp/disk 16M; mkdir -p {DATA_DIR}; mount -o loop,errors=remount-ro /tmp/disk {DATA_DIR}"
     ));
-    Lab::with(host, &[])
+    host
 }
 
 fn fill_disk(lab: &Lab) {
@@ -207,6 +211,30 @@ fn jobs_run_once_and_servers_return_on_a_full_disk() {
         wait_until_restarted(&lab, name, pid);
     }
     assert_succeeded_once(&lab, "watched");
+}
+
+#[test]
+fn a_restart_that_waits_for_the_disk_leases_no_address() {
+    let cluster = Cluster::without_daemons();
+    let lab = cluster::daemon(with_ext4(cluster.plug(0)), 0, &[]);
+    lab.ok(&["cluster", "init"]);
+    lab.ok(&["network", "create", "-d", "overlay", "--subnet=10.5.0.0/24", "blue"]);
+    lab.run_idle("server", &["--restart=on-failure:1", "--net=blue", "--ip=10.5.0.99"]);
+    fill_disk(&lab);
+
+    let pid = crash(&lab, "server");
+    let committed_after = |attempts| {
+        let waiting = || lab.http("GET", "/v1/info", "").parsed::<Info>().waiting;
+        wait_until("the restart is retried", waiting, |all| all.iter().any(|wait| wait.attempts >= attempts));
+        lab.http("GET", "/v1/cluster", "").parsed::<ClusterStatus>().committed
+    };
+    let before = committed_after(2);
+    // The container's address may be released late, but each attempt that leases it would add two changes.
+    let changes = committed_after(5) - before;
+    assert!(changes < 4, "{changes} changes");
+
+    free_space(&lab);
+    wait_until_restarted(&lab, "server", pid);
 }
 
 #[test]

@@ -527,6 +527,8 @@ async fn attempt_restart(control: Control, id: ContainerId, reason: Reason) -> R
     if systemd::is_shutting_down(&control.daemon.config).await {
         return Err("the host is shutting down".into());
     }
+    prerequisites::check_disk(&control, &id).await?;
+
     match start(Change::new(&control), &id.to_string(), reason).await {
         Err(failure) if is_wanted() => Err(failure.message),
         _ => Ok(()),

@@ -32,11 +32,6 @@ pub async fn check(control: &Control, container: &Container, is_automatic: bool)
     if !is_automatic {
         return Ok(());
     }
-    if needs_writable_disk(container, spec) {
-        let written = control.daemon.blocking(|daemon| daemon.disk.try_write()).await;
-        written.map_err(|fault| error(ErrorKind::Failed, fault))?;
-    }
-
     let spec = spec.clone();
     let checking =
         tokio::time::timeout(CHECK_TIMEOUT, blocking(move || missing_directory(&with_current_paths(spec))));
@@ -49,9 +44,22 @@ pub async fn check(control: &Control, container: &Container, is_automatic: bool)
     }
 }
 
+/// Fails if an automatic restart must wait for the disk. Call this before leasing addresses, because each lease uses up some of the
+/// preallocated space of the cluster's journal.
+pub async fn check_disk(control: &Control, id: &ContainerId) -> Result<(), String> {
+    if let Some(fault) = control.daemon.disk.store_fault() {
+        return Err(fault);
+    }
+    if !control.state().container(id).is_some_and(needs_writable_disk) {
+        return Ok(());
+    }
+    control.daemon.blocking(|daemon| daemon.disk.try_write()).await
+}
+
 /// Returns whether an automatic restart must wait while the disk is full. A restart usually needs no new space, so it is tried
 /// once. But every failed attempt uses up some of the journal's preallocated space, and counts against the limit of `on-failure`.
-fn needs_writable_disk(container: &Container, spec: &LabSpec) -> bool {
+fn needs_writable_disk(container: &Container) -> bool {
+    let Some(spec) = container.lab() else { return false };
     let has_failed =
         matches!(&container.phase, Phase::Exited { code: NOT_LAUNCHED, error } if !error.is_empty());
     let is_last_attempt =

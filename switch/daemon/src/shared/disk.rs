@@ -40,12 +40,16 @@ impl Disk {
     /// Returns a message that names the disk, if it is full or read-only, or if the local store cannot be written for another
     /// reason. Blocks briefly, and writes nothing to a healthy disk.
     pub fn fault(&self) -> Option<String> {
-        let store_failure = lock(&self.store_failure).clone();
-        match store_failure {
-            Some(failure) => Some(self.message(&failure)),
+        match self.store_fault() {
+            Some(fault) => Some(fault),
             None if self.has_plenty_of_space() && !self.is_read_only() => None,
             None => self.try_write().err(),
         }
+    }
+
+    /// Returns a message that names the disk, if the last write to the local store has failed.
+    pub fn store_fault(&self) -> Option<String> {
+        lock(&self.store_failure).as_deref().map(|failure| self.message(failure))
     }
 
     /// Writes a temporary file, and fails if the disk is full or read-only. Blocks briefly.
