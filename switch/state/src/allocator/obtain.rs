@@ -22,7 +22,7 @@ pub async fn obtain(
     node: &impl Node,
     request: Reserve,
     before: Option<Addresses>,
-    requester: Requester,
+    requester: Requester<'_>,
 ) -> Result<Leased, Error> {
     let network = request.attachment.network;
     node.check_may_assign(&network)?;
