@@ -10,9 +10,9 @@ use schemars::generate::SchemaSettings;
 use serde_json::{Map, Value, json};
 use vswitch_needs::Need;
 use vswitch_proto::api::{Error, ErrorKind, Event};
-use vswitch_tests::Cluster;
 use vswitch_tests::pages::root;
 use vswitch_tests::process::Output;
+use vswitch_tests::{Cluster, Lab};
 
 use super::routes::{self, Body, GROUPS, Route};
 use super::{check, check_file, lab_with_cluster, table};
@@ -250,7 +250,7 @@ fn real_requests_and_responses_of_every_route_match_the_openapi_document() {
 
     let mut python = Command::new("/usr/bin/python3");
     python.arg("-B").arg(root().join("tests/suites/reference/every_route.py"));
-    python.arg(root().join("docs/openapi.json")).args(cluster.labs.iter().map(|lab| lab.socket()));
+    python.arg(root().join("docs/openapi.json")).args(cluster.labs.iter().map(Lab::socket));
     let output = Output::of(python, b"");
     assert_eq!(output.code, 0, "{}", output.stderr);
 }

@@ -2,7 +2,7 @@
 //!
 //! A container gets a [`proxy`] while it is in a shared network, or in a network with containers that are not Docker's.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::io;
 use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
