@@ -158,11 +158,7 @@ async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<
 async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<bool>) -> anyhow::Result<()> {
     let (events, queue) = mpsc::channel(QUEUE_MAX);
     let (vitals, mut failures) = vitals();
-    let fdb = Arc::new(Fdb::new(FdbConfig {
-        age: Duration::from_secs(config.fdb_ageing_s.into()),
-        capacity: config.fdb_capacity as usize,
-        ..FdbConfig::default()
-    }));
+    let fdb = Arc::new(Fdb::new(fdb_config(&config)));
     take_over_fabric(&config, replica.state()).await;
     let (fabric, rootless) = (open_fabric(&config)?, open_rootless_fabric(&config)?);
     let (divert, nat) = fabric.as_ref().ok().map(|fabric| (fabric.divert(), fabric.nat())).unzip();
@@ -206,7 +202,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     announce_ready(&control.daemon.config);
 
     start_keepers(&mut keepers, &control, &vitals);
-    let looping = events::run(control.clone(), docker, queue);
+    let looping = events::run(control.clone(), docker.clone(), queue);
     let looping = tokio::spawn(vitals.clone().watch("the control loop", looping));
     let outcome = tokio::select! {
         // An error means that the signal-handling task has exited.
@@ -224,12 +220,21 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     allocator::store_missing(&control).await;
     daemon.blocking(crate::host::ports::save_udp_clients).await;
     plugin.stop();
+    daemon.blocking(move |_| docker.save_addresses()).await;
     if tokio::time::timeout(RETIREMENT, cluster.shut_down()).await.is_err() {
         tracing::warn!("timed out notifying the other nodes of the shutdown; they will detect it");
     }
     daemon.veth_ports().into_iter().for_each(VethPorts::close);
     remove_socket(&config.socket);
     outcome
+}
+
+fn fdb_config(config: &Config) -> FdbConfig {
+    FdbConfig {
+        age: Duration::from_secs(config.fdb_ageing_s.into()),
+        capacity: config.fdb_capacity as usize,
+        ..FdbConfig::default()
+    }
 }
 
 /// Takes over the fast path namespace that an older vswitchd created for this data directory, by moving its bind mount to the

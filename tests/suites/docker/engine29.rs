@@ -218,7 +218,7 @@ fn request_address(plugin: &Plugin, pool: &str, options: &Value) -> String {
 
 #[test]
 fn containers_get_their_addresses_back_by_name() {
-    let (_lab, plugin) = start();
+    let (mut lab, plugin) = start();
     for (name, subnets, options) in [
         ("local", ["10.5.0.0/24", "fd05::/64"], json!({})),
         ("blue", ["10.6.0.0/24", "fd06::/64"], json!({"vswitch.network": "blue"})),
@@ -240,6 +240,16 @@ fn containers_get_their_addresses_back_by_name() {
 
         // The address that the name had is in use now.
         assert!(!before.contains(&network.start("job")), "{name}");
+
+        // At a reboot, Docker stops its containers before vswitchd stops.
+        names.iter().for_each(|name| network.stop(name));
+        if name == "local" {
+            lab.term();
+            lab.start();
+        }
+        for number in [3, 8, 1, 6, 0, 9, 4, 7, 2, 5] {
+            assert_eq!(network.start(&names[number]), before[number], "c{number} in {name}");
+        }
     }
 }
 

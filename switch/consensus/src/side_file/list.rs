@@ -5,6 +5,7 @@ use super::{Entry, Kind, Scope};
 /// All side files. `cluster leave` deletes those of the cluster in this order, so [`IDENTITY`] is their first and [`LEFT`] their last.
 pub const ALL: &[Entry] = &[
     DHCP_LEASES,
+    DOCKER_ADDRESSES,
     BLOCKED_PORTS,
     SILENT_NODES,
     UDP_CLIENTS,
@@ -30,6 +31,15 @@ pub const DHCP_LEASES: Entry = Entry {
     contents: "The last DHCP address of each container [on a LAN](lan.md#dhcp), and the seed for the MAC addresses of \
         Docker's containers there",
     if_lost: "Containers on a LAN may get new addresses at their next start.",
+};
+
+pub const DOCKER_ADDRESSES: Entry = Entry {
+    name: "docker-addresses.json",
+    scope: Scope::Host,
+    kind: Kind::Hint,
+    contents: "The [addresses that Docker's containers had](docker.md#ip-and-mac-addresses) in single-host networks when vswitchd \
+        last stopped",
+    if_lost: "Stopped Docker containers may get other addresses at their next start.",
 };
 
 pub const BLOCKED_PORTS: Entry = Entry {

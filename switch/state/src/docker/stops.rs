@@ -1,7 +1,8 @@
 //! Finds the free address that a starting Docker container had before, in single-host and in shared networks.
 //!
 //! Docker 29 sends the container's name with its request for an address. For an unknown name or an older engine, the address must be
-//! guessed from the time of its release, and from whether its container still exists. All this evidence is kept only in memory.
+//! guessed from the time of its release, and from whether its container still exists. The evidence for that guess is kept only
+//! in memory.
 
 use std::cmp::Reverse;
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
@@ -77,6 +78,11 @@ impl<K: Ord> Stops<K> {
         self.users.retain(|other| *other != user);
         self.users.push_front(user);
         self.users.truncate(USERS_MAX);
+    }
+
+    /// Lists all names with the addresses that they have had, with the latest last. [`Stops::note_user`] can replay this list.
+    pub fn users(&self) -> impl Iterator<Item = &(Name, K)> {
+        self.users.iter().rev()
     }
 
     /// Lists the addresses that a name has had in any network, with the latest first. Some may be in use.

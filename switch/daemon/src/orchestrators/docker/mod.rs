@@ -16,6 +16,7 @@ use tokio::sync::{Notify, Semaphore};
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::id::{ContainerId, EndpointId, Name, NetworkId};
 use vswitch_state::docker::Stops;
+use vswitch_sys::lock;
 
 use crate::control::Control;
 use crate::shared::error;
@@ -39,6 +40,7 @@ mod orphans;
 mod planned;
 mod plugin;
 pub mod readiness;
+mod saved_addresses;
 pub mod server;
 mod shared_pools;
 mod sysctls;
@@ -61,7 +63,13 @@ pub struct Docker {
 
 impl Docker {
     pub fn new(control: Control) -> Docker {
-        Docker { control, planned: Arc::default(), calls: Arc::default(), stops: Arc::default() }
+        let stops = Arc::new(Mutex::new(saved_addresses::load(&control.daemon.config.data_dir)));
+        Docker { control, planned: Arc::default(), calls: Arc::default(), stops }
+    }
+
+    /// Saves the addresses that container names have had, for the next daemon. Blocks.
+    pub fn save_addresses(&self) {
+        saved_addresses::save(&self.control.daemon.config.data_dir, &lock(&self.stops));
     }
 
     /// Returns a copy of this handle for one connection to the plugin socket. The semaphore `permits` limits how many changes the
