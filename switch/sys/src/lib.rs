@@ -18,7 +18,7 @@
 //! | [`netns`] | network namespace handles, and running code inside a namespace |
 //! | [`process`], [`mount`], [`pty`], [`userns`] | building blocks for containers |
 //! | [`liveness`] | checking whether a process is alive |
-//! | [`inotify`] | notifications about new entries in directories |
+//! | [`dnotify`] | notifications about new entries in directories |
 //! | [`limits`] | this process's file descriptor limit |
 //! | [`peer`] | identifying the peer of a Unix socket |
 //! | [`replace`] | atomic replacement of a file's content |
@@ -45,10 +45,10 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub mod bpf;
 pub mod conntrack;
+pub mod dnotify;
 pub mod ethtool;
 pub mod features;
 pub mod icmp;
-pub mod inotify;
 pub mod ip;
 pub mod limits;
 pub mod listeners;

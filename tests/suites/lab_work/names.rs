@@ -125,4 +125,9 @@ fn a_user_uses_the_dns_server_of_the_node() {
     let user = User::new(&host);
     let _daemon = user.starts_daemon("", &[]);
     names_resolve(&host, user.prefix());
+
+    // The helper process leaves the user's inotify instances to other programs. The limit applies only to the node's user namespace.
+    let run = |script| user.ok(&["lab", "run", "--name=x", "a", "sh", "-ec", script]);
+    run("echo 1 >/proc/sys/user/max_inotify_instances");
+    assert_eq!(run("python3 -c 'import ctypes; print(ctypes.CDLL(None).inotify_init() >= 0)'"), "True\n");
 }

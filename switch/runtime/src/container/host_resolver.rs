@@ -19,7 +19,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl;
 use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{chdir, getpid, setsid};
-use vswitch_sys::inotify::Inotify;
+use vswitch_sys::dnotify::Dnotify;
 use vswitch_sys::liveness::ProcessHandle;
 use vswitch_sys::mount::{self, Tree};
 use vswitch_sys::process;
@@ -32,7 +32,7 @@ const SERVICES: [&str; 3] = ["/run/systemd/resolve", "/run/nscd", "/run/avahi-da
 /// The directories in which [`RESOLV_CONF`] and the [`SERVICES`] are created.
 const PARENTS: [&str; 3] = ["/etc", "/run", "/run/systemd"];
 
-/// Interval between the watcher's checks if the user's inotify instances or watches are used up, in milliseconds.
+/// Interval between the watcher's checks if it cannot watch the directories, in milliseconds.
 const POLL_MS: u16 = 250;
 
 /// Makes the processes of the caller's mount namespace use only the DNS servers in `resolv_conf`. The caller must have one thread.
@@ -97,15 +97,15 @@ fn detach(kept: OwnedFd) -> io::Result<OwnedFd> {
 
 /// Restores the mounts until the process with the pidfd `caller` has exited, along with all others in the mount namespace.
 fn run_watcher(resolv_conf: &Path, caller: OwnedFd) -> ! {
-    let inotify = Inotify::new().ok();
+    let dnotify = Dnotify::new().ok();
     let mut visitor = caller;
     loop {
         // The watches come first, so that a change during the check is not missed.
-        let is_notified = inotify.as_ref().is_some_and(watch_parents);
+        let watches = dnotify.as_ref().and_then(watch_parents);
         restore_mounts(resolv_conf);
 
-        let timeout = if is_notified { PollTimeout::NONE } else { POLL_MS.into() };
-        if !wait_for_exit_or_change(&visitor, inotify.as_ref(), timeout) {
+        let timeout = if watches.is_some() { PollTimeout::NONE } else { POLL_MS.into() };
+        if !wait_for_exit_or_change(&visitor, dnotify.as_ref(), timeout) {
             continue;
         }
 
@@ -116,10 +116,10 @@ fn run_watcher(resolv_conf: &Path, caller: OwnedFd) -> ! {
     }
 }
 
-/// Returns whether all of the [`PARENTS`] that exist are watched.
-fn watch_parents(inotify: &Inotify) -> bool {
-    let mut existing = PARENTS.map(Path::new).into_iter().filter(|parent| parent.exists());
-    existing.all(|parent| inotify.watch(parent).is_ok())
+/// Watches all of the [`PARENTS`] that exist, for as long as the returned files are open.
+fn watch_parents(dnotify: &Dnotify) -> Option<Vec<File>> {
+    let existing = PARENTS.map(Path::new).into_iter().filter(|parent| parent.exists());
+    existing.map(|parent| dnotify.watch(parent).ok()).collect()
 }
 
 /// Adds the mounts that are missing. Any existing mount stays on top, because the visitor may have made it. Errors are ignored: a
@@ -138,13 +138,13 @@ fn restore_mounts(resolv_conf: &Path) {
 }
 
 /// Waits for a change in a watched directory, or for the exit of a process. Returns whether the process has exited.
-fn wait_for_exit_or_change(pidfd: &OwnedFd, inotify: Option<&Inotify>, timeout: PollTimeout) -> bool {
+fn wait_for_exit_or_change(pidfd: &OwnedFd, dnotify: Option<&Dnotify>, timeout: PollTimeout) -> bool {
     let mut polled = vec![PollFd::new(pidfd.as_fd(), PollFlags::POLLIN)];
-    polled.extend(inotify.map(|inotify| PollFd::new(inotify.as_fd(), PollFlags::POLLIN)));
+    polled.extend(dnotify.map(|dnotify| PollFd::new(dnotify.as_fd(), PollFlags::POLLIN)));
     let _ = poll(&mut polled, timeout);
 
-    if let Some(inotify) = inotify {
-        inotify.discard_events();
+    if let Some(dnotify) = dnotify {
+        dnotify.discard_event();
     }
     polled[0].any() == Some(true)
 }
