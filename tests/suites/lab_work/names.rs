@@ -18,7 +18,7 @@ mgmt: {network: local, ipv4-subnet: 10.7.0.0/24}
 topology: {nodes: {a: {}, b: {mgmt-ipv4: 10.7.0.9}}}
 ";
 
-const FOUND: &str = "10.7.0.9 10.7.0.9";
+const FOUND: &str = "10.7.0.9";
 
 /// A server that goes into the background, and looks up `b` for each client of its socket.
 const SERVER: &str = r#"
@@ -33,7 +33,7 @@ os.closerange(0, 3)
 while True:
     with listener.accept()[0] as client:
         try:
-            client.send(" ".join(map(socket.gethostbyname, ["b", "b.local"])).encode())
+            client.send(socket.gethostbyname("b").encode())
         except OSError as error:
             client.send(str(error).encode())
 "#;
@@ -117,6 +117,12 @@ fn root_uses_the_dns_server_of_the_node() {
 
     lab.ok(&["lab", "run", "--name=x", "a", "sh", "-ec", "echo mine >/etc/made; mv /etc/made /etc/new"]);
     assert_eq!(lab.sh("cat /etc/new"), "mine\n");
+
+    // An Avahi that runs in the node stays visible there, both to its own shell and to later commands.
+    lab.sh("rm -r /run/avahi-daemon");
+    let start = "avahi-daemon --daemonize --no-chroot --no-rlimits; test -S /run/avahi-daemon/socket";
+    lab.ok(&["lab", "run", "--name=x", "a", "sh", "-ec", start]);
+    lab.ok(&["lab", "run", "--name=x", "a", "avahi-daemon", "--check"]);
 }
 
 #[test]

@@ -26,8 +26,11 @@ use vswitch_sys::process;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
-/// The directories with the sockets of systemd-resolved, nscd and Avahi. Without the sockets, the C library falls back to DNS.
-const SERVICES: [&str; 3] = ["/run/systemd/resolve", "/run/nscd", "/run/avahi-daemon"];
+/// The directories with the sockets of systemd-resolved and nscd. Without the sockets, the C library falls back to DNS.
+const SERVICES: [&str; 2] = ["/run/systemd/resolve", "/run/nscd"];
+
+/// The directory with the socket of Avahi. The watcher leaves it alone, because a visitor may run its own Avahi.
+const AVAHI: &str = "/run/avahi-daemon";
 
 /// The directories in which [`RESOLV_CONF`] and the [`SERVICES`] are created.
 const PARENTS: [&str; 3] = ["/etc", "/run", "/run/systemd"];
@@ -41,7 +44,8 @@ pub(super) fn replace(resolv_conf: &Path, warn: fn(String)) {
         warn(format!("{RESOLV_CONF} names the host's DNS servers: {error}"));
     }
 
-    for directory in SERVICES.map(Path::new).into_iter().filter(|directory| directory.exists()) {
+    let services = SERVICES.into_iter().chain(has_foreign_avahi().then_some(AVAHI));
+    for directory in services.map(Path::new).filter(|directory| directory.exists()) {
         if let Err(error) = cover_service(directory) {
             warn(format!("the host's service in {} may resolve names: {error}", directory.display()));
         }
@@ -50,6 +54,13 @@ pub(super) fn replace(resolv_conf: &Path, warn: fn(String)) {
     if let Err(error) = spawn_watcher(resolv_conf) {
         warn(format!("the host's DNS servers apply again if the host replaces {RESOLV_CONF}: {error}"));
     }
+}
+
+/// Returns whether Avahi's socket exists, and does not belong to the caller's network namespace.
+fn has_foreign_avahi() -> bool {
+    let socket = format!("{AVAHI}/socket");
+    let own_sockets = fs::read("/proc/self/net/unix").unwrap_or_default();
+    Path::new(&socket).exists() && !String::from_utf8_lossy(&own_sockets).contains(&socket)
 }
 
 /// If the host's file is a symbolic link, this covers the link, because its target is replaced far more often or may be missing.
