@@ -48,12 +48,7 @@ fn dns_servers_in_a_container_get_the_answers_of_their_upstream_servers() {
     docker.starts("proxy", &["--net=blue", "--ip", PROXY, "--network-alias=shop.example.com"]);
     docker.starts("app", &["--net=blue", "--ip", APP, "--dns", &upstream]);
     docker.starts("dns", &["--net=blue"]);
-    let dnsmasq = format!(
-        "nsenter -t {} -n dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --cache-size=0 --server={upstream} \
-         --bind-interfaces --listen-address=127.0.0.1",
-        docker.pid("dns")
-    );
-    let _dnsmasq = Process::spawn(&docker, &dnsmasq.split(' ').collect::<Vec<_>>());
+    let _dnsmasq = start_dnsmasq(&docker, "127.0.0.1", 0);
 
     // Only Docker's containers are in the network, so its resolver knows all aliases.
     expect(&docker, "dns", GATEWAY, "shop.example.com", PROXY);
@@ -61,6 +56,7 @@ fn dns_servers_in_a_container_get_the_answers_of_their_upstream_servers() {
     expect(&docker, "app", "127.0.0.11", "shop.example.com", PROXY);
     expect(&docker, "app", "127.0.0.11", "host.docker.internal", GATEWAY);
     expect(&docker, "dns", &upstream, "app", APP);
+    other_record_types_do_not_hide_a_name_from_a_cache(&docker, &names);
     if Need::Installed(UNPACKED).check() {
         unbound_validates_names_under_app(&docker, &outside);
     }
@@ -82,6 +78,32 @@ fn dns_servers_in_a_container_get_the_answers_of_their_upstream_servers() {
     expect(&docker, "dns", "127.0.0.1", "shop.example.com", PUBLIC);
     docker.run_idle("wiki", &["--net=blue", "--ip=10.5.0.21", "--network-alias=wiki.example.com"]);
     expect(&docker, "app", "127.0.0.11", "wiki.example.com", "10.5.0.21");
+}
+
+/// Starts dnsmasq at `address`, in the network namespace of the container `dns`.
+fn start_dnsmasq(docker: &Docker, address: &str, cache_size: usize) -> Process {
+    let command = format!(
+        "nsenter -t {} -n dnsmasq --no-daemon --conf-file=/dev/null --no-resolv --no-hosts --cache-size={cache_size} \
+         --server={} --bind-interfaces --listen-address={address}",
+        docker.pid("dns"),
+        SERVER[0]
+    );
+    let dnsmasq = Process::spawn(docker, &command.split(' ').collect::<Vec<_>>());
+    dnsmasq.wait_for("started");
+    dnsmasq
+}
+
+/// If the upstream server answered an MX query with NXDOMAIN, the cache would deny the name's address too.
+fn other_record_types_do_not_hide_a_name_from_a_cache(docker: &Docker, names: &NameServer) {
+    let cache = "127.0.0.4";
+    let _dnsmasq = start_dnsmasq(docker, cache, 100);
+    names.set_ttl(3600);
+
+    for (name, address) in [("host.docker.internal", GATEWAY), ("app.blue", APP), ("app", APP)] {
+        docker.docker(&["exec", "dns", "busybox", "nslookup", "-type=mx", name, cache]);
+        expect(docker, "dns", cache, name, address);
+    }
+    names.set_ttl(0);
 }
 
 /// Returns a script that runs with the unpacked programs.

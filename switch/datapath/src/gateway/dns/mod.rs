@@ -15,7 +15,8 @@
 //! The gateway also sees the UDP queries that a container sends to other servers, and intercepts those for its own names. This
 //! serves clients with fixed servers. However, the sender may be a DNS server itself, for which `app` is a top-level domain and not
 //! a container. If the other server is reachable, the gateway therefore intercepts only what an ordinary client would send: a query
-//! that asks for recursion, and is for an address or a reverse name.
+//! that asks for recursion, and is not for a zone's delegation or keys. Intercepting only address queries would not be enough. The
+//! other server would return NXDOMAIN for an MX or HTTPS query, and caches apply that to all record types (RFC 2308 section 5).
 //!
 //! A query for an alias gets the other server's response. The exception is a Docker container that has no other way to resolve
 //! the alias, because Docker's resolver may not know it and there is no DNS proxy.
@@ -66,6 +67,9 @@ pub const PORT: u16 = 53;
 
 /// DNS names for this host, which resolve to the gateway's addresses. The `internal` domain does not exist in public DNS.
 pub const HOST_NAMES: [&str; 2] = ["host.vswitch.internal", "host.docker.internal"];
+
+/// The record types that a DNS server requests in order to find and validate a zone.
+const ZONE_TYPES: [Rtype; 4] = [Rtype::SOA, Rtype::NS, Rtype::DS, Rtype::DNSKEY];
 
 const TTL: Ttl = Ttl::from_secs(5);
 
@@ -159,7 +163,7 @@ impl<'a> Scope<'a> {
             return true;
         }
 
-        header.rd() && ([Rtype::A, Rtype::AAAA].contains(&kind) || reverse::address(name).is_some())
+        header.rd() && (!ZONE_TYPES.contains(&kind) || reverse::address(name).is_some())
     }
 }
 

@@ -185,6 +185,7 @@ fn other_servers_are_asked_for_other_names_only() {
         for (name, kind) in [
             ("web", TYPE_AAAA),
             ("db", TYPE_AAAA),
+            ("db", 15),
             ("web.blue", TYPE_A),
             ("web.front", TYPE_A),
             ("77.0.0.10.in-addr.arpa", TYPE_PTR),
@@ -197,6 +198,7 @@ fn other_servers_are_asked_for_other_names_only() {
 #[test]
 fn queries_of_dns_servers_are_not_intercepted() {
     const TYPE_NS: u16 = 2;
+    const TYPE_SOA: u16 = 6;
     const TYPE_DS: u16 = 43;
     const TYPE_DNSKEY: u16 = 48;
     let names = names();
@@ -206,7 +208,7 @@ fn queries_of_dns_servers_are_not_intercepted() {
         matches!(answer(&scope, query).unwrap(), Answer::Response(_))
     };
 
-    let mut messages = [15, TYPE_NS, TYPE_DS, TYPE_DNSKEY].map(|kind| query("db", kind)).to_vec();
+    let mut messages = [TYPE_SOA, TYPE_NS, TYPE_DS, TYPE_DNSKEY].map(|kind| query("db", kind)).to_vec();
     for (name, kind) in [
         ("db", TYPE_A),
         ("web.blue", TYPE_AAAA),
