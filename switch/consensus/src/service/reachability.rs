@@ -109,6 +109,9 @@ fn describe_obstacle(vxlan_use: &VxlanUse, address: SocketAddr) -> Option<String
         VxlanUse::Container { container, network } => format!(
             "container {container} uses the unencrypted network {network}: stop or disconnect the containers of unencrypted networks"
         ),
+        VxlanUse::Lan { network } => {
+            format!("it connects the unencrypted network {network} to a LAN: remove that network")
+        }
         VxlanUse::Ports => {
             "it serves cluster-wide ports of unencrypted networks: restart vswitchd with --no-cluster-ports"
                 .into()

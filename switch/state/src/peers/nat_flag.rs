@@ -16,7 +16,7 @@ use vswitch_proto::id::{Name, NodeId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::PeerTable;
-use crate::{Shared, View};
+use crate::{Network, Shared, View};
 
 /// Interval between polls.
 pub const POLL_INTERVAL: Duration = Duration::from_secs(2);
@@ -44,6 +44,10 @@ pub enum VxlanUse {
         container: Name,
         network: Name,
     },
+    /// An interface of this node connects an unencrypted network to a LAN.
+    Lan {
+        network: Name,
+    },
     /// This node passes the clients of cluster-wide ports to other nodes in an unencrypted network.
     Ports,
 }
@@ -52,8 +56,9 @@ impl VxlanUse {
     /// Reads the local endpoints. The cluster's leases would not do: without a leader, they include those of stopped containers, and lack
     /// the borrowed ones.
     pub fn find(view: View<'_>, table: &PeerTable) -> VxlanUse {
+        let is_unencrypted = |network: &&Network| network.encapsulation() == Some(Encapsulation::Vxlan);
         let networks = view.local.overlays().filter_map(|id| view.shared.network(id));
-        for network in networks.filter(|network| network.encapsulation() == Some(Encapsulation::Vxlan)) {
+        for network in networks.filter(is_unencrypted) {
             let mut endpoints = view.local.endpoints_in(&network.id);
             if let Some(container) = endpoints.find_map(|endpoint| view.local.container(&endpoint.container))
             {
@@ -62,6 +67,11 @@ impl VxlanUse {
                     network: network.name.clone(),
                 };
             }
+        }
+
+        let mut unencrypted = view.shared.networks().filter(is_unencrypted);
+        if let Some(network) = unencrypted.find(|network| view.lan_port(network).is_some()) {
+            return VxlanUse::Lan { network: network.name.clone() };
         }
 
         if table.relays_ports_in_vxlan() { VxlanUse::Ports } else { VxlanUse::Unused }

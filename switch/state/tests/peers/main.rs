@@ -8,6 +8,7 @@ mod node;
 mod rules;
 mod scenario;
 mod underlay;
+mod vxlan_use;
 
 use scenario::Client::{Busy, FollowsDns, Quiet};
 use scenario::Site::{Firewalled, Home, Learner, Server};

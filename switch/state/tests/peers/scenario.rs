@@ -277,7 +277,7 @@ impl Scenario {
 }
 
 /// Returns the local state of a node with one container.
-fn create_container(fleet: &mut Fleet, node: usize, attachments: Vec<Attachment>) -> State {
+pub fn create_container(fleet: &mut Fleet, node: usize, attachments: Vec<Attachment>) -> State {
     let mut lab = Lab::new();
     let container = fleet.container_id();
     let name = format!("c{node}");
