@@ -73,11 +73,11 @@ impl Cluster {
         self.nodes[at].configure(self.now, self.underlay.hosts[at].ip);
     }
 
-    /// Follows a change of a host's address. A node that has had a leader until now proposes the address at once.
-    pub fn note_move(&mut self, at: usize) {
+    /// Follows a change of a host's address. If `keeps_leader` is set, a node that has had a leader proposes the address at once.
+    pub fn note_move(&mut self, at: usize, keeps_leader: bool) {
         self.nodes[at].has_leader_connection = false;
-        if self.nodes[at].daemon.hints.has_leader && self.underlay.hosts[at].is_up && self.reaches_leader(at)
-        {
+        let has_leader = keeps_leader && self.nodes[at].daemon.hints.has_leader;
+        if has_leader && self.underlay.hosts[at].is_up && self.reaches_leader(at) {
             self.record_info(at);
         }
         self.configure(at);

@@ -31,6 +31,7 @@ fn scenario(machines: &[Machine], episodes: &[(&[Fault], u32)]) -> Scenario {
         voters: 1,
         shares_port: false,
         has_port: false,
+        moves_quickly: true,
         episodes: episodes.collect(),
     }
 }

@@ -182,17 +182,17 @@ impl Run<'_> {
             Fault::Travel(host) => {
                 underlay.hosts[host].ip = [192, 168, 1, 10 + host as u8].into();
                 underlay.hosts[host].router = Some([198, 51, 100, host as u8].into());
-                self.cluster.note_move(host);
+                self.cluster.note_move(host, self.scenario.moves_quickly);
             }
             Fault::Visit(host) => {
                 underlay.hosts[host].ip = [192, 0, 2, 200 + host as u8].into();
                 underlay.hosts[host].router = None;
-                self.cluster.note_move(host);
+                self.cluster.note_move(host, self.scenario.moves_quickly);
             }
             Fault::Renumber(host) => {
                 afterwards[host].ip = [192, 0, 2, (100 + 10 * self.position.0 + host) as u8].into();
                 underlay.hosts[host].ip = afterwards[host].ip;
-                self.cluster.note_move(host);
+                self.cluster.note_move(host, self.scenario.moves_quickly);
             }
         }
     }
@@ -213,7 +213,7 @@ impl Run<'_> {
         }
         for fault in &episode.faults {
             if let Fault::Travel(host) | Fault::Visit(host) = *fault {
-                self.cluster.note_move(host);
+                self.cluster.note_move(host, self.scenario.moves_quickly);
             }
         }
     }

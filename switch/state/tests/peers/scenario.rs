@@ -112,6 +112,8 @@ pub struct Scenario {
     pub shares_port: bool,
     /// Whether the founder has a container with a cluster-wide port in the unencrypted network.
     pub has_port: bool,
+    /// Whether a host gets its new address before it has noticed the loss of its leader.
+    pub moves_quickly: bool,
     pub episodes: Vec<Episode>,
 }
 
@@ -200,6 +202,7 @@ impl Scenario {
             voters,
             shares_port: random.below(2) == 0,
             has_port: random.below(3) == 0,
+            moves_quickly: random.below(2) == 0,
             episodes,
         }
     }
