@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::task::JoinSet;
-use tokio::time::{Instant, sleep};
+use tokio::time::{Instant, sleep_until};
 use vswitch_proto::command::{NodeInfo, SharedChange};
 use vswitch_proto::id::{NodeId, RequestId};
 use vswitch_state::peers::nat_flag::{
@@ -21,6 +21,8 @@ use crate::transport::wire::{Request, RequestStamp, Response};
 use crate::transport::{Handler as _, Transport};
 
 const CALL_TIMEOUT: Duration = Duration::from_secs(5);
+/// Interval between the first polls. A node that was moved while it was off chooses its new address just after its start.
+const FIRST_POLL_INTERVAL: Duration = Duration::from_millis(250);
 
 impl ClusterHandle {
     /// Records [`Facts::vxlan_use`].
@@ -37,9 +39,15 @@ fn now() -> std::time::Instant {
 pub(super) async fn run(member: Arc<Member>, transport: Arc<Transport<Member>>) {
     let mut flag = NatFlag::new(now());
     let mut probes = InboundProbes::default();
+    let started_at = Instant::now();
+    let mut polled_at = started_at;
     loop {
         report_obstacle(&member, &flag);
-        sleep(POLL_INTERVAL).await;
+
+        // The time of a check counts towards the interval, so a check that has timed out takes effect at once.
+        let has_just_started = polled_at < started_at + POLL_INTERVAL;
+        sleep_until(polled_at + if has_just_started { FIRST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
+        polled_at = Instant::now();
 
         // Below the level that has relays, older nodes would not follow a change of the flag.
         if member.state().relays().is_none() {

@@ -169,6 +169,17 @@ pub(super) async fn take<S: Handler>(transport: &Transport<S>, node: NodeId) -> 
     timeout(STANDBY_TIMEOUT, take).await.ok()
 }
 
+/// Returns once `node` is listed as behind NAT, and has a standby connection to this node.
+pub(super) async fn wait_for_standby<S: Handler>(transport: &Transport<S>, node: NodeId) {
+    loop {
+        let arrived = transport.standby.arrived.notified();
+        if transport.standby_source(node).is_some() && transport.book().is_behind_nat(node) {
+            return;
+        }
+        arrived.await;
+    }
+}
+
 /// Whether this node has a standby connection to or from `node`, which shows that the two need no relay.
 pub(super) fn has_standby<S: Handler>(transport: &Transport<S>, node: NodeId) -> bool {
     transport.standby_source(node).is_some()

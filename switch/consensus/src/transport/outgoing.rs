@@ -135,15 +135,26 @@ fn drop_item<S: Handler>(transport: &Transport<S>, node: NodeId, item: OutgoingI
 }
 
 async fn connect<S: Handler>(transport: &Arc<Transport<S>>, node: NodeId) -> Result<Link, LinkError> {
-    if transport.book().is_behind_nat(node) {
-        return take(transport, node, nat::connect(transport, node).await?);
+    if !transport.book().is_behind_nat(node) {
+        // If the node has just moved behind a router, the attempts to dial it would take up to ten seconds to fail.
+        tokio::select! {
+            link = connect_to_ordinary(transport, node) => return take(transport, node, link?),
+            () = nat::wait_for_standby(transport, node) => {}
+        }
     }
+
+    take(transport, node, nat::connect(transport, node).await?)
+}
+
+async fn connect_to_ordinary<S: Handler>(
+    transport: &Arc<Transport<S>>,
+    node: NodeId,
+) -> Result<Link, LinkError> {
     let direct = locate::connect(transport, node, Introduction::Node);
-    let link = match transport.is_behind_nat() {
-        true => relay::unless_direct(transport, node, nat::has_standby(transport, node), direct).await,
-        false => direct.await,
-    };
-    take(transport, node, link?)
+    if transport.is_behind_nat() {
+        return relay::unless_direct(transport, node, nat::has_standby(transport, node), direct).await;
+    }
+    direct.await
 }
 
 /// Checks that a newly opened connection reached the real `node`, and not a duplicate or an instance that was restored from a
