@@ -88,12 +88,15 @@ impl Commute {
 
         let obstacle = format!("container plain{} uses the unencrypted network plain", self.laptop);
         let doctor = || laptop.ctl(&["doctor"]).stdout;
-        println!("{}", wait_until(&obstacle, doctor, |shown| shown.contains(&obstacle)));
+        let shown =
+            wait_until(&obstacle, doctor, |shown| shown.contains(&obstacle) && shown.contains("has moved"));
+        assert!(!["--vtep", "--listen"].iter().any(|flag| shown.contains(flag)), "{shown}");
+        println!("{shown}");
         self.site.transfer(SERVER, self.laptop, Secret);
         assert_ne!(self.site.shown_address(SERVER, self.laptop), "behind NAT");
 
         // Without a leader, the container's lease stays in the cluster's state.
-        laptop.ok(&["rm", "-f", &format!("plain{}", self.laptop)]);
+        laptop.ok(&["stop", "-t0", &format!("plain{}", self.laptop)]);
         self.wait_until_behind_nat();
         wait_until("the obstacle is gone", doctor, |shown| !shown.contains(&obstacle));
     }

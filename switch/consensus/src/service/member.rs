@@ -45,6 +45,8 @@ pub(super) struct Member {
     pub(super) start: NodeStart,
     /// Reason why `start` is not on disk yet. The member has no transport until it is.
     pub(super) start_problem: Mutex<Option<String>>,
+    /// The reason why this node cannot continue as a node behind NAT, if it needs to.
+    pub(super) nat_flag_problem: Mutex<Option<String>>,
     pub(super) group: GroupHandle,
     /// Lock that is held during multi-step membership changes.
     pub(super) management_lock: tokio::sync::Mutex<()>,
@@ -110,6 +112,7 @@ impl Member {
             node: identity.node,
             start,
             start_problem: Mutex::default(),
+            nat_flag_problem: Mutex::default(),
             group,
             management_lock: tokio::sync::Mutex::default(),
             authority_lock: tokio::sync::Mutex::default(),

@@ -141,8 +141,6 @@ pub struct HostInfo {
     mobility: Mutex<Mobility>,
     /// See [`ClusterHandle::set_vxlan_use`].
     vxlan_use: Mutex<VxlanUse>,
-    /// The reason why this node cannot continue as a node behind NAT, if it needs to.
-    nat_flag_problem: Mutex<Option<String>>,
 }
 
 /// Placeholder address that a single-node cluster records for its node if the node has no listen address.

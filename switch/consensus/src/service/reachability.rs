@@ -42,20 +42,21 @@ pub(super) async fn run(member: Arc<Member>, transport: Arc<Transport<Member>>) 
     let started_at = Instant::now();
     let mut polled_at = started_at;
     loop {
-        report_obstacle(&member, &flag);
-
         // The time of a check counts towards the interval, so a check that has timed out takes effect at once.
         let has_just_started = polled_at < started_at + POLL_INTERVAL;
         sleep_until(polled_at + if has_just_started { FIRST_POLL_INTERVAL } else { POLL_INTERVAL }).await;
         polled_at = Instant::now();
 
         // Below the level that has relays, older nodes would not follow a change of the flag.
-        if member.state().relays().is_none() {
-            flag = NatFlag::new(now());
-        } else if member.is_learner() {
+        let has_relays = member.state().relays().is_some();
+        if has_relays && member.is_learner() {
             update_flag(&member, &transport, &mut flag).await;
-        } else {
-            flag = NatFlag::new(now());
+            continue;
+        }
+
+        flag = NatFlag::new(now());
+        *lock(&member.nat_flag_problem) = None;
+        if has_relays {
             probe(&member, &transport, &mut probes).await;
         }
     }
@@ -74,6 +75,8 @@ async fn update_flag(member: &Arc<Member>, transport: &Arc<Transport<Member>>, f
         probed_at: lock(&transport.probed_by).iter().map(|(node, at)| (*node, at.into_std())).collect(),
     };
     let action = flag.poll(now(), &member.state(), &facts);
+    // The poll has discarded the checks of a former address.
+    report_obstacle(member, flag, &facts);
 
     transport.book().is_outdated = facts.is_behind_nat && flag.is_leaderless(now());
     if facts.is_behind_nat {
@@ -97,13 +100,10 @@ async fn update_flag(member: &Arc<Member>, transport: &Arc<Transport<Member>>, f
 }
 
 /// Reports what keeps this node from setting a flag that it needs.
-fn report_obstacle(member: &Member, flag: &NatFlag) {
-    let host_info = &member.config.host_info;
-    let vxlan_use = lock(&host_info.vxlan_use).clone();
-    let problem =
-        if flag.is_needed() { describe_obstacle(&vxlan_use, member.config.address()) } else { None };
+fn report_obstacle(member: &Member, flag: &NatFlag, facts: &Facts) {
+    let problem = if flag.is_needed() { describe_obstacle(&facts.vxlan_use, facts.address) } else { None };
 
-    let before = std::mem::replace(&mut *lock(&host_info.nat_flag_problem), problem.clone());
+    let before = std::mem::replace(&mut *lock(&member.nat_flag_problem), problem.clone());
     if before != problem
         && let Some(problem) = problem
     {

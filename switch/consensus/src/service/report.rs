@@ -269,6 +269,8 @@ impl Member {
                     moved.unwrap_or_default()
                 ))
             }
+            // This node's own report has the cause, and its current address.
+            (NodeState::Down, None) if node.is_self && lock(&self.nat_flag_problem).is_some() => None,
             (NodeState::Down, None) if node.is_self => Some(format!(
                 "the leader gets no answer from this node at {address}: open TCP port {port} in the firewalls on and in front of \
                  this host or, if its address has changed, restart vswitchd with `--listen`"
@@ -563,7 +565,7 @@ impl Member {
         };
         let mut messages = self.duplicates.problems(view.status.only_voter(), name);
         messages.extend(self.lost_changes(&view));
-        messages.extend(lock(&self.config.host_info.nat_flag_problem).clone());
+        messages.extend(lock(&self.nat_flag_problem).clone());
         messages.extend(lock(&self.start_problem).clone());
         messages.extend(view.failure.as_deref().map(String::from));
         for (node, violation) in view.violations.iter() {

@@ -19,7 +19,7 @@ use super::report::{FINDINGS_MAX, Report, Unseen, add_answer, add_known, finish,
 use crate::config::Ports;
 use crate::control::Control;
 use crate::host::underlay_probe::{Peers, Scope, Underlay};
-use crate::host::{Host, encryption};
+use crate::host::{Host, encryption, tunnels};
 use crate::read::locations::Locations;
 use crate::read::{info, switch, vm, waits};
 use crate::shared::{Daemon, error, random_bytes};
@@ -196,7 +196,12 @@ fn group_of(nodes: &[NodeId], node: NodeId) -> &[NodeId] {
 /// Returns this node's results for the underlay probe with the ID `run_id`, and the faults found on this host. Returns `None` if
 /// this node does not know that probe.
 pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Option<Facts> {
-    let underlay = host.probes.result(daemon, run_id)?;
+    let mut underlay = host.probes.result(daemon, run_id)?;
+    // The lost probes of a node that has moved say nothing about routes or firewalls. The node reports the move itself.
+    if underlay.vtep.take_if(|vtep| tunnels::moved_to(vtep.ip(), daemon).is_some()).is_some() {
+        underlay.sent.clear();
+    }
+
     if !underlay.is_over || !underlay.scope.is_all() {
         return Some(Facts { underlay, ..Facts::default() });
     }

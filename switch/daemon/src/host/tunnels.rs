@@ -128,6 +128,7 @@ impl Tunnels {
             }
             Err(failure) => {
                 self.open = None;
+                let failure = wanted.and_then(|vtep| describe_move(vtep, daemon)).unwrap_or(failure);
                 if self.failure.as_ref() != Some(&failure) {
                     tracing::error!("no tunnels to other nodes, retrying: {failure}");
                 }
@@ -156,10 +157,12 @@ impl Tunnels {
         }
         // A failed lookup does not mean that the address was removed.
         let gone = matches!(interface_mtu(vtep).await, Ok(None));
-        let message = format!(
-            "no tunnels to other nodes: {vtep} is no longer assigned to this host; restore the address, or restart vswitchd \
-             with a different --vtep"
-        );
+        let reason = describe_move(vtep, daemon).unwrap_or_else(|| {
+            format!(
+                "{vtep} is no longer assigned to this host; restore the address, or restart vswitchd with a different --vtep"
+            )
+        });
+        let message = format!("no tunnels to other nodes: {reason}");
         daemon.problems.set(ProblemArea::Tunnels, gone.then_some((Severity::Error, message)));
     }
 
@@ -199,6 +202,20 @@ impl Tunnels {
         let behind_nat = lock(&daemon.nat_problem).clone().map(|message| (Severity::Error, message));
         daemon.problems.set(ProblemArea::Underlay, behind_nat.or(problem));
     }
+}
+
+/// Returns this node's new address if the host has lost the VXLAN address `vtep`, and vswitchd has chosen another.
+pub fn moved_to(vtep: IpAddr, daemon: &Daemon) -> Option<IpAddr> {
+    let address = encryption::automatic_address(daemon)?.ip();
+    let is_assigned = daemon.host_addresses().host.iter().any(|prefix| prefix.contains(&vtep));
+    (address != vtep && !is_assigned).then_some(address)
+}
+
+fn describe_move(vtep: IpAddr, daemon: &Daemon) -> Option<String> {
+    let address = moved_to(vtep, daemon)?;
+    Some(format!(
+        "this host has moved from {vtep} to {address}, and its unencrypted networks are down until the leader reaches it there"
+    ))
 }
 
 /// Returns this node's advertised cluster address if the node is behind a NAT. A NAT is assumed if the address is not assigned to
