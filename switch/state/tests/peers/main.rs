@@ -8,6 +8,7 @@ mod node;
 mod rules;
 mod scenario;
 mod underlay;
+mod vxlan_use;
 
 use scenario::Client::{Busy, FollowsDns, Quiet};
 use scenario::Site::{Firewalled, Home, Learner, Server};
@@ -30,6 +31,7 @@ fn scenario(machines: &[Machine], episodes: &[(&[Fault], u32)]) -> Scenario {
         voters: 1,
         shares_port: false,
         has_port: false,
+        moves_quickly: true,
         episodes: episodes.collect(),
     }
 }
