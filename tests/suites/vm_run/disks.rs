@@ -220,7 +220,9 @@ fn disks_in_the_old_format_are_taken_over() {
     let directory = &lab.inspect("r1").config.labels["vm.directory"];
     for name in ["meta-data", "user-data", "network-config"] {
         let seed = lab.exec_ok("r1", &["cat", &format!("/run/vswitch-guest/seed/{name}")]);
-        assert_eq!(seed, lab.sh(&format!("cat {directory}/seed/{name}")));
+        // The DHCP client ID is the only addition. It must not change the instance ID in meta-data.
+        let old = lab.sh(&format!("cat {directory}/seed/{name}"));
+        assert_eq!(seed, old.replace("\"dhcp4\"", "\"dhcp-identifier\": \"mac\",\n      \"dhcp4\""));
     }
     lab.sh("rm /tmp/a.img; mv /tmp/lab /tmp/renamed");
     let options = boot(&lab, &["restart", "-t0", "r1"], "r1", "A3");
