@@ -31,6 +31,7 @@ mod addresses;
 mod admission;
 mod adopt;
 mod api;
+mod backup;
 mod bad_input;
 mod behind_nat;
 mod boot;
