@@ -53,6 +53,7 @@ mod diagnosis;
 mod disk_writes;
 mod docker;
 mod docker_flags;
+mod downtime;
 mod drops;
 mod egress;
 mod encryption;
