@@ -21,6 +21,7 @@ use crate::offload::tcp::OffloadedConnection;
 use crate::port_counts::PortCounts;
 use crate::resolver::{Lookup, Stream};
 use crate::tcp::ProxiedConnection;
+use crate::tcp::ending::Draining;
 use crate::tcp::published::PublishedTcpPort;
 use crate::udp::UdpMapping;
 
@@ -103,6 +104,7 @@ pub(crate) enum After {
 pub(crate) enum Flow {
     Proxied(Box<ProxiedConnection>),
     Offloaded(Box<OffloadedConnection>),
+    Draining(Box<Draining>),
     Udp(Box<UdpMapping>),
     Echo(Box<EchoMapping>),
     /// A published TCP port.
@@ -116,12 +118,18 @@ impl Flow {
         match self {
             Flow::Proxied(flow) => flow.tuple,
             Flow::Offloaded(flow) => flow.tuple,
+            Flow::Draining(flow) => flow.tuple,
             Flow::Udp(flow) => flow.tuple,
             Flow::Echo(flow) => flow.tuple,
             Flow::Listen(flow) => flow.tuple,
             Flow::Lookup(flow) => flow.tuple,
             Flow::Stream(flow) => flow.tuple,
         }
+    }
+
+    /// Whether the flow is included in the gateway's flow counters.
+    pub fn is_counted(&self) -> bool {
+        !matches!(self, Flow::Listen(_) | Flow::Draining(_))
     }
 
     /// Whether the flow is a closed TCP connection, which a new connection with the same addresses may replace.
@@ -159,6 +167,7 @@ impl Flow {
             Flow::Proxied(flow) => flow.socket.as_ref().map_or(Ok(()), |socket| add(socket.as_fd(), stream)),
             // The reservation socket receives no data.
             Flow::Offloaded(_) => Ok(()),
+            Flow::Draining(flow) => add(flow.remainder.socket.as_fd(), stream),
             // Do not poll for EPOLLOUT, which would fire for every datagram sent.
             Flow::Udp(flow) => {
                 flow.sockets.iter().try_for_each(|socket| add(socket.as_fd(), EpollFlags::EPOLLIN))
@@ -180,9 +189,12 @@ impl Flow {
     /// Returns the time of last use for UDP and echo mappings, which are evicted in LRU order. Returns `None` for other flows.
     pub fn last_use(&self) -> Option<Instant> {
         match self {
-            Flow::Proxied(_) | Flow::Offloaded(_) | Flow::Listen(_) | Flow::Lookup(_) | Flow::Stream(_) => {
-                None
-            }
+            Flow::Proxied(_)
+            | Flow::Offloaded(_)
+            | Flow::Draining(_)
+            | Flow::Listen(_)
+            | Flow::Lookup(_)
+            | Flow::Stream(_) => None,
             Flow::Udp(flow) => flow.last_use(),
             Flow::Echo(flow) => Some(flow.usage.last),
         }
@@ -194,7 +206,7 @@ impl Flow {
             Flow::Offloaded(flow) => Some(flow.info(now)),
             Flow::Udp(flow) => Some(flow.info(now)),
             Flow::Echo(flow) => Some(flow.info(now)),
-            Flow::Listen(_) | Flow::Lookup(_) | Flow::Stream(_) => None,
+            Flow::Draining(_) | Flow::Listen(_) | Flow::Lookup(_) | Flow::Stream(_) => None,
         }
     }
 }

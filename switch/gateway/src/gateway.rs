@@ -363,6 +363,7 @@ impl Gateway {
             Flow::Offloaded(flow) => {
                 offload.kernel.as_mut().map_or(After::End, |kernel| flow.check(key, io, kernel, cx))
             }
+            Flow::Draining(flow) => flow.serve(key, events, io, cx.now),
             Flow::Udp(flow) => flow.serve(key, events, io, receive_buffer, offload, cx),
             Flow::Echo(flow) => flow.serve(key, events, io, receive_buffer, cx),
             Flow::Listen(flow) => flow.serve(key, io, listeners, offload, cx),
@@ -377,7 +378,7 @@ impl Gateway {
         let Some(flow) = flows.get_mut(key) else { return After::Keep };
         match flow {
             Flow::Proxied(flow) => flow.expire(key, io, &listeners.replicas, cx),
-            Flow::Offloaded(_) => self.serve_flow(key, EpollFlags::empty(), cx),
+            Flow::Offloaded(_) | Flow::Draining(_) => self.serve_flow(key, EpollFlags::empty(), cx),
             Flow::Udp(flow) => flow.expire(key, io, offload, cx),
             Flow::Echo(flow) => flow.usage.expire(key, io, cx.now),
             Flow::Listen(_) => {
@@ -395,7 +396,7 @@ impl Gateway {
     /// # Errors
     /// Fails if a flow limit is reached or the sockets cannot be polled.
     pub(crate) fn add(&mut self, flow: Flow) -> Result<FlowKey, DropReason> {
-        let (port, is_counted) = (flow.tuple().port, !matches!(flow, Flow::Listen(_)));
+        let (port, is_counted) = (flow.tuple().port, flow.is_counted());
         self.admit(port)?;
         let key = self.flows.insert(flow, &self.io.epoll).map_err(|_| DropReason::EgressUnreachable)?;
         self.io.scheduler.add_flow(key, port);
@@ -426,7 +427,7 @@ impl Gateway {
     fn unregister(&mut self, key: FlowKey) -> Option<Flow> {
         let mut flow = self.flows.remove(key)?;
         let Gateway { io, proxy, listeners, resolver, offload, .. } = self;
-        if !matches!(flow, Flow::Listen(_)) {
+        if flow.is_counted() {
             io.counters.0.take(GatewayCounter::PresentFlows, 1);
         }
         io.scheduler.remove_flow(key);
@@ -436,6 +437,7 @@ impl Gateway {
                 flow.pass_on(Failure::Refusal, io, &listeners.replicas);
             }
             Flow::Offloaded(flow) => offload.kernel.iter_mut().for_each(|kernel| flow.unregister(io, kernel)),
+            Flow::Draining(flow) => flow.unregister(proxy),
             Flow::Udp(flow) => flow.stop_offloading_all(io, Instant::now()),
             Flow::Echo(_) => {}
             Flow::Listen(flow) => flow.unregister(io, listeners, offload),
@@ -456,9 +458,12 @@ impl Gateway {
             Flow::Udp(mapping) => mapping.occupies(port),
             Flow::Lookup(lookup) => lookup.tuple.container.port() == port,
             // A TCP connection can share its local port with a listening socket ([`vswitch_sys::tcp::connect`]).
-            Flow::Proxied(_) | Flow::Offloaded(_) | Flow::Echo(_) | Flow::Listen(_) | Flow::Stream(_) => {
-                false
-            }
+            Flow::Proxied(_)
+            | Flow::Offloaded(_)
+            | Flow::Draining(_)
+            | Flow::Echo(_)
+            | Flow::Listen(_)
+            | Flow::Stream(_) => false,
         };
         for key in self.flows.keys_where(occupies) {
             if let Some(Flow::Lookup(lookup)) = self.unregister(key) {
@@ -491,8 +496,11 @@ impl Gateway {
         for key in self.flows.keys_where(|flow| flow.tuple().port == port) {
             // TCP connections can be numerous, so they are closed gradually. Other flows are closed now, to free their host
             // ports.
-            let connection =
+            let mut connection =
                 self.unregister(key).filter(|flow| matches!(flow, Flow::Proxied(_) | Flow::Offloaded(_)));
+            if let Some(Flow::Proxied(connection)) = &mut connection {
+                tcp::ending::drain(self, connection);
+            }
             self.closing.extend(connection);
         }
         if !self.closing.is_empty() {

@@ -50,6 +50,7 @@
 //! 1. Every socket call is non-blocking, and each call into the gateway does a limited amount of work.
 //! 2. The number of flows is limited per container and per worker.
 //! 3. A container's flows are closed when its port is detached.
+//! 4. A remote peer gets a FIN only after the container's whole stream, even if the process is killed (`tcp::ending`).
 #![forbid(unsafe_code)]
 // These macros panic if the write fails, as it does on a full disk.
 #![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]

@@ -8,7 +8,7 @@
 
 use std::hash::{BuildHasher, RandomState};
 use std::io::{self, ErrorKind, IoSlice, Write};
-use std::net::{IpAddr, Ipv4Addr, Shutdown, SocketAddr, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, SocketAddr, TcpStream};
 use std::time::Instant;
 
 use nix::sys::epoll::EpollFlags;
@@ -37,10 +37,12 @@ use crate::tcp::published::{AcceptedConnection, ReservedAddresses};
 use crate::{
     After, ContainerSide, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io, offload, resolver,
 };
+use ending::Remainder;
 use published::probe;
 use published::replicas::{ANSWER_TIMEOUT, Failure, Replicas, WaitingClient};
 use receive_queue::ReceiveQueue;
 
+pub(crate) mod ending;
 mod peer_liveness;
 pub(crate) mod published;
 mod receive_queue;
@@ -255,6 +257,7 @@ fn connect(
             return Ok(());
         }
     };
+    ending::begin_stream(&socket);
     let machine = Machine::from_container(syn, initial_seq(&tuple, cx.now), mss_of(&tuple, cx), cx.now);
     let can_peek_from = gateway.proxy.can_peek_from[usize::from(ip.is_ipv6())];
     let mut flow = ProxiedConnection::new(tuple, addresses, socket, can_peek_from, machine, reason, cx.now);
@@ -652,8 +655,7 @@ impl ProxiedConnection {
                     copies += 1;
                 }
                 Action::Discard(bytes) => self.discard(bytes, proxy),
-                // Ignore errors here, because they also trigger a socket event.
-                Action::Shut => _ = self.socket.as_ref().map(|socket| socket.shutdown(Shutdown::Write)),
+                Action::Shut => self.socket.iter().for_each(ending::finish_stream),
                 Action::CheckPeer(check) => {
                     let responded = |socket| peer_liveness::has_responded(socket, &check, cx.now);
                     // Ignore errors here, because they also trigger a socket event.
@@ -667,8 +669,8 @@ impl ProxiedConnection {
                     self.socket = None;
                 }
                 Action::End { aborts } => {
-                    // To abort, keep the socket in the flow, because dropping a flow with an open socket sends a reset. Undelivered
-                    // data in memory causes a reset too, as it would in the socket.
+                    // To abort, keep the socket in the flow, which sends the reset when it is dropped. Undelivered data in memory
+                    // causes a reset too, as it would in the socket.
                     self.socket = self.socket.take().filter(|_| aborts || self.received.memory_bytes() > 0);
                     return After::End;
                 }
@@ -725,6 +727,19 @@ impl ProxiedConnection {
         }
     }
 
+    /// Takes the socket and the buffered data, if the connection has lost nothing and the container has finished its stream.
+    fn take_remainder(&mut self) -> Option<Remainder> {
+        let socket = self.socket.as_ref().filter(|_| self.machine.is_upload_complete())?;
+        if let Some(bytes) = self.machine.take_discard() {
+            self.received.discard(socket, bytes as usize);
+        }
+        if self.received.len(socket) > 0 {
+            return None;
+        }
+
+        Some(Remainder::new(self.socket.take()?, std::mem::take(&mut self.held)))
+    }
+
     /// Discards data that the container has acknowledged.
     fn discard(&mut self, bytes: u32, proxy: &mut TcpProxy) {
         let Some(socket) = self.socket.as_ref() else { return };
@@ -735,11 +750,11 @@ impl ProxiedConnection {
     }
 }
 
-/// Resets the connection if the flow is dropped while its socket is still open. After a normal close, the remote peer would
-/// mistake truncated data for a complete stream.
+/// If the flow still has its socket, delivers a stream that the container has finished, and resets any other connection.
 impl Drop for ProxiedConnection {
     fn drop(&mut self) {
-        // If this fails, the remote peer gets a reset anyway.
+        drop(self.take_remainder());
+        // The option may have been cleared at the container's FIN. Setting it cannot fail on a socket.
         let _ = self.socket.as_ref().map(tcp::reset_on_close);
     }
 }

@@ -9,6 +9,8 @@ use std::ptr;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::Duration;
 
+use nix::sys::socket::setsockopt;
+use nix::sys::socket::sockopt::{SndBuf, SndBufForce};
 use rustix::io::Errno;
 use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 
@@ -118,6 +120,19 @@ pub fn silence(socket: impl AsFd) -> io::Result<Duration> {
 /// Configures a socket to reset its connection when it is closed.
 pub fn reset_on_close(socket: impl AsFd) -> io::Result<()> {
     Ok(sockopt::set_socket_linger(socket, Some(Duration::ZERO))?)
+}
+
+/// Undoes [`reset_on_close`], so that the kernel delivers a closed socket's remaining data.
+pub fn deliver_on_close(socket: impl AsFd) -> io::Result<()> {
+    Ok(sockopt::set_socket_linger(socket, None)?)
+}
+
+/// Enlarges the send buffer so that it accepts `bytes` more bytes. Without CAP_NET_ADMIN, `net.core.wmem_max` limits its size.
+pub fn grow_send_buffer(socket: impl AsFd, bytes: usize) -> io::Result<()> {
+    // The kernel doubles the size, which covers its overhead.
+    let size = sockopt::socket_send_buffer_size(&socket)? + bytes;
+    setsockopt(&socket, SndBufForce, &size).or_else(|_| setsockopt(&socket, SndBuf, &size))?;
+    Ok(())
 }
 
 /// Returns whether [`peek_from`] is supported for IPv4 sockets (Linux 6.9) and for IPv6 sockets (Linux 6.11).

@@ -242,6 +242,7 @@ impl PublishedTcpPort {
             io.cost += Cost::written(0);
             match tcp::accept(&self.listener) {
                 Ok((socket, client)) => {
+                    super::ending::begin_stream(&socket);
                     // A dual-stack socket reports IPv4 clients as IPv4-mapped addresses.
                     let client = SocketAddr::new(client.ip().to_canonical(), client.port());
                     if self.filter != Some(Filter::Nothing) {

@@ -669,6 +669,17 @@ impl Machine {
         matches!(self.state, TcpState::TimeWait | TcpState::Closed { .. })
     }
 
+    /// Returns whether all of the container's data and its FIN have arrived, and the connection was not aborted afterward.
+    pub fn is_upload_complete(&self) -> bool {
+        self.upload.has_ended && !matches!(self.state, TcpState::Closed { aborts: true, .. })
+    }
+
+    /// Returns the number of bytes of a pending [`Action::Discard`], which the caller must perform. Call this before closing the
+    /// socket early, because the kernel resets a connection with unread data.
+    pub fn take_discard(&mut self) -> Option<u32> {
+        self.download.discard()
+    }
+
     /// Returns whether the connection may be evicted when the flow limit is reached.
     pub fn may_yield(&self, now: Instant) -> bool {
         let idle = now.saturating_duration_since(self.active_at);

@@ -4,14 +4,14 @@
 //! passed on only before a container has completed the handshake, so no container has seen any of its data.
 
 use std::net::{SocketAddr, TcpStream};
-use std::sync::mpsc::{Receiver, SyncSender, TrySendError, sync_channel};
+use std::sync::mpsc::{Receiver, SyncSender, sync_channel};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use nix::sys::eventfd::EventFd;
 use vswitch_datapath::tables::{Map, Tables};
 use vswitch_proto::id::PortId;
-use vswitch_sys::{lock, tcp};
+use vswitch_sys::lock;
 
 use crate::{Context, Flow, FlowKey, Gateway};
 
@@ -151,16 +151,12 @@ impl Replicas {
             let last_attempt = |port| client.failures.iter().rposition(|(failed, _)| *failed == port);
             left.min_by_key(|replica| (last_attempt(replica.port), rand::random::<u32>())).copied()
         });
-        // A normal close would look to the client as if it had been served.
-        let reset = |socket: TcpStream| _ = tcp::reset_on_close(&socket);
-        let Some(next) = next else { return reset(socket) };
+        // Dropping the socket resets the client.
+        let Some(next) = next else { return };
         let (queue, wake) = &self.to[next.worker];
-        match queue.try_send((next.listener, socket, client)) {
+        if queue.try_send((next.listener, socket, client)).is_ok() {
             // The write fails only if the eventfd counter is saturated, in which case the worker wakes up anyway.
-            Ok(()) => _ = wake.write(1),
-            Err(TrySendError::Full((_, socket, _)) | TrySendError::Disconnected((_, socket, _))) => {
-                reset(socket);
-            }
+            let _ = wake.write(1);
         }
     }
 }
