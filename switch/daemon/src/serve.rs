@@ -25,7 +25,7 @@ use crate::containers::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, host_addresses, leases};
 use crate::diagnostics::responder;
 use crate::fabric::{self, Fabric, RootlessFabric, VethPorts};
-use crate::host::{encryption, name_servers, nat_policy};
+use crate::host::{encryption, lost_connections, name_servers, nat_policy};
 use crate::networks::overlaps;
 use crate::orchestrators::docker::{self, Docker};
 use crate::recover::{open_namespaces, recover};
@@ -184,6 +184,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
         }
     }
     control.open();
+    keepers.spawn(lost_connections::reset_all(Arc::clone(&daemon), Arc::clone(&control.host.namespaces)));
     docker::readiness::read_at_startup(&daemon).await;
     // Start answering other nodes' queries only after recovery, because all ports are down until then.
     responder::answer_nodes(&control);

@@ -84,7 +84,7 @@ use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::Tables;
 use vswitch_fastpath::nat::Nat;
 use vswitch_gateway::{
-    Context, Divert, FlowInfo, Gateway, GatewayConfig, NameServers, Publication, UdpClient,
+    ContainerSocket, Context, Divert, FlowInfo, Gateway, GatewayConfig, NameServers, Publication, UdpClient,
 };
 use vswitch_proto::api::PortCounters;
 use vswitch_proto::id::{MacAddr, PortId};
@@ -563,6 +563,20 @@ impl Dataplane {
         let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         self.command(self.owner(&output, port), move |worker| {
             worker.pipeline.gateway.restore_udp_clients(port, &clients);
+        })
+    }
+
+    /// See [`Gateway::prompt_lost`]. Does nothing if the port has no device.
+    pub fn prompt_lost(
+        &self,
+        port: PortId,
+        sockets: Vec<ContainerSocket>,
+    ) -> Result<Vec<ContainerSocket>, WorkerError> {
+        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let Some(link) = output.get(port) else { return Ok(Vec::new()) };
+        self.command(link.worker, move |worker| {
+            let (gateway, cx) = worker.pipeline.gateway(Instant::now());
+            gateway.prompt_lost(&cx, port, sockets)
         })
     }
 

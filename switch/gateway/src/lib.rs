@@ -61,6 +61,7 @@ pub use flow_io::GatewayCells;
 pub use gateway::{Gateway, GatewayConfig, Listener, Publication};
 pub use hairpin::Divert;
 pub use resolver::NameServers;
+pub use tcp::lost::ContainerSocket;
 pub use tcp::published::replicas::SPARE_PORT;
 pub use udp::UdpClient;
 

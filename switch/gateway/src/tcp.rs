@@ -43,6 +43,7 @@ use published::replicas::{ANSWER_TIMEOUT, Failure, Replicas, WaitingClient};
 use receive_queue::ReceiveQueue;
 
 pub(crate) mod ending;
+pub(crate) mod lost;
 mod peer_liveness;
 pub(crate) mod published;
 mod receive_queue;

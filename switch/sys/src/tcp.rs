@@ -17,6 +17,7 @@ use rustix::net::{AddressFamily, SocketFlags, SocketType, sockopt};
 pub use ports::LocalPorts;
 pub use reserve::{ReservingSocket, cookie, drop_all_packets, dropped_packets, path_mtu, set_filter};
 
+pub mod diag;
 mod ports;
 mod reserve;
 

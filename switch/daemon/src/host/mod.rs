@@ -39,6 +39,7 @@ pub mod foreign_routes;
 pub mod health;
 pub mod interface;
 pub mod lan;
+pub mod lost_connections;
 pub mod name_servers;
 pub mod namespaces;
 pub mod nat_policy;
