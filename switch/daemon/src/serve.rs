@@ -41,7 +41,7 @@ use vswitch_gateway::Divert;
 use vswitch_state::State;
 use vswitch_state::allocator;
 use vswitch_sys::vitals::Vitals;
-use vswitch_sys::{limits, task};
+use vswitch_sys::{limits, schedule, task};
 
 /// Maximum number of events queued for the control loop.
 const QUEUE_MAX: usize = 256;
@@ -71,6 +71,8 @@ pub fn run(config: Config) -> anyhow::Result<()> {
         .build()
         .context("cannot start the control threads")?;
     let served = runtime.block_on(serve_until_signal(config, replica));
+    // The daemon may have failed without a signal, or started another idle thread since the signal.
+    schedule::stop_using_idle_time();
     // This disconnects clients that are still following a log or attached to a terminal.
     runtime.shutdown_timeout(Duration::from_secs(1));
     drop(lock);
@@ -143,6 +145,7 @@ async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
+    schedule::stop_using_idle_time();
     stop_containers_without_scope(&config).await;
     tracing::info!("stopping; containers keep running");
     stop.send_replace(true);

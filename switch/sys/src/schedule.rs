@@ -1,4 +1,4 @@
-//! CPU scheduling settings for the calling thread.
+//! CPU scheduling settings for the threads of this process.
 #![expect(unsafe_code, reason = "no library has sched_setattr(2) with the slice of an ordinary thread")]
 
 use std::io;
@@ -40,10 +40,32 @@ pub fn add_niceness(steps: i32) -> io::Result<()> {
 /// # Errors
 /// Returns EPERM in a sandbox that forbids the system call.
 pub fn use_idle_time() -> io::Result<()> {
+    set_policy(0, libc::SCHED_IDLE)
+}
+
+/// Switches all SCHED_IDLE threads of this process back to the normal policy. A process has not exited until each of its threads
+/// has run once more, which can take seconds for such a thread on a busy host. Without CAP_SYS_NICE, this may have no effect.
+pub fn stop_using_idle_time() {
+    for entry in std::fs::read_dir("/proc/self/task").into_iter().flatten().flatten() {
+        let Some(thread) = entry.file_name().to_str().and_then(|name| name.parse().ok()) else { continue };
+        if policy(thread) == libc::SCHED_IDLE {
+            // After a failure, the exit only takes longer.
+            let _ = set_policy(thread, libc::SCHED_OTHER);
+        }
+    }
+}
+
+/// Returns the policy of a thread, or -1 if it has exited. ID 0 means the calling thread.
+fn policy(thread: libc::pid_t) -> libc::c_int {
+    // SAFETY: the call takes no pointers.
+    unsafe { libc::syscall(libc::SYS_sched_getscheduler, thread) as libc::c_int }
+}
+
+/// Sets the policy of a thread. ID 0 means the calling thread.
+fn set_policy(thread: libc::pid_t, policy: libc::c_int) -> io::Result<()> {
     // This int is the kernel's `struct sched_param`. The raw system call is needed because musl's wrapper is a stub.
     let priority: libc::c_int = 0;
-    // SAFETY: the kernel reads one C int, which outlives the call. PID 0 means the calling thread.
-    let set =
-        unsafe { libc::syscall(libc::SYS_sched_setscheduler, 0, libc::SCHED_IDLE, &raw const priority) };
+    // SAFETY: the kernel reads one C int, which outlives the call.
+    let set = unsafe { libc::syscall(libc::SYS_sched_setscheduler, thread, policy, &raw const priority) };
     if set < 0 { Err(io::Error::last_os_error()) } else { Ok(()) }
 }

@@ -39,7 +39,7 @@ const SPARE_FOR: Duration = Duration::from_millis(50);
 const BATCH: usize = 32;
 
 /// Scheduler time slice of the background thread. On a busy machine, the thread waits several hundred slices before it runs
-/// again, which also delays process exit. A short slice keeps that wait short.
+/// again, which also delays the exit of a killed process. A short slice keeps that wait short.
 const SLICE: Duration = Duration::from_micros(100);
 
 /// The eBPF socket filters for the reservations of outbound and inbound connections.
