@@ -20,6 +20,7 @@ mod refusals_in_kernel;
 mod renumbering;
 mod requests;
 mod resolution;
+mod restarts;
 mod shared_source_port;
 mod site;
 mod streams;

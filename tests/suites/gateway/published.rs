@@ -1,6 +1,6 @@
 //! Published ports: clients reach the container, which sees their addresses.
 
-use std::io::{ErrorKind, Read, Write};
+use std::io::{ErrorKind, Read};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 
 use vswitch_tests::ctl::assert_says;
@@ -326,13 +326,9 @@ fn ports_and_connections_after_the_daemon_was_killed() {
     site.lab.ok(&["network", "connect", "other", "web"]);
     site.lab.ok(&["network", "disconnect", "net", "web"]);
     wait_for_page(&site, &url(0, 8080));
-    // Connections that are proxied through sockets cannot survive. Both ends notice, the container as soon as it sends something.
+    // Connections that are proxied through sockets cannot survive. Both ends notice.
     for (mut inner, mut outer) in pairs {
-        match outer.read(&mut [0]) {
-            Ok(bytes) => assert_eq!(bytes, 0),
-            Err(error) => assert_eq!(error.kind(), ErrorKind::ConnectionReset),
-        }
-        inner.write_all(b"are you there").unwrap();
+        assert_eq!(outer.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
         assert_eq!(inner.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
         site.pair("c", outer.local_addr().unwrap().ip());
     }
