@@ -128,9 +128,8 @@ pub fn deliver_on_close(socket: impl AsFd) -> io::Result<()> {
     Ok(sockopt::set_socket_linger(socket, None)?)
 }
 
-/// Enlarges the send buffer so that it accepts `bytes` more bytes. Without CAP_NET_ADMIN, `net.core.wmem_max` limits its size.
+/// Enlarges the send buffer by at least `bytes` bytes. Without CAP_NET_ADMIN, `net.core.wmem_max` limits its size.
 pub fn grow_send_buffer(socket: impl AsFd, bytes: usize) -> io::Result<()> {
-    // The kernel doubles the size, which covers its overhead.
     let size = sockopt::socket_send_buffer_size(&socket)? + bytes;
     setsockopt(&socket, SndBufForce, &size).or_else(|_| setsockopt(&socket, SndBuf, &size))?;
     Ok(())

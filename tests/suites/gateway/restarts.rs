@@ -363,10 +363,10 @@ mod as_root {
         let mut docker = Docker::with_own_mounts(&[]);
         docker.does(&["network", "create", "-d", "vswitch", "--subnet=10.5.0.0/24", "net"]);
         docker.does(&["network", "create", "--subnet=10.6.0.0/24", "other"]);
-        docker.starts("c", &["--net=net"]);
-        docker.does(&["network", "connect", "other", "c"]);
+        docker.starts("web", &["--net=net"]);
+        docker.does(&["network", "connect", "other", "web"]);
 
-        let netns = docker.path(format!("/proc/{}/ns/net", docker.pid("c")));
+        let netns = docker.path(format!("/proc/{}/ns/net", docker.pid("web")));
         let [lost, intact] = ["10.5.0.1", "10.6.0.1"].map(|gateway| to_host(&docker, &netns, gateway));
         restart(&mut docker);
         assert_both_are_reset(&lost);

@@ -73,15 +73,15 @@ impl Remainder {
 /// Leaves the data to the kernel, because the daemon may be exiting. If the data does not fit, the connection is reset.
 impl Drop for Remainder {
     fn drop(&mut self) {
-        if !self.unwritten().is_empty() {
-            // After an error, data remains unwritten.
-            let _ = tcp::grow_send_buffer(&self.socket, self.unwritten().len());
-            let _ = self.write();
+        // One enlargement may not suffice, because the overhead of each segment counts against the buffer.
+        while !self.unwritten().is_empty() {
+            let grown = tcp::grow_send_buffer(&self.socket, self.unwritten().len());
+            if !matches!(grown.and_then(|()| self.write()), Ok(1..)) {
+                return;
+            }
         }
 
-        if self.unwritten().is_empty() {
-            finish_stream(&self.socket);
-        }
+        finish_stream(&self.socket);
     }
 }
 
