@@ -1,4 +1,4 @@
-//! What both ends of a TCP connection see when vswitchd stops or a container exits: the whole stream, or an error.
+//! Tests that both ends of a TCP connection get the whole stream or an error when vswitchd stops or a container exits.
 
 use std::io::{ErrorKind, Read, Write};
 use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
