@@ -881,7 +881,6 @@ fn connections_outlive_the_daemon() {
     let (_, mut inner, _outer) = pair(&site, SERVER[0]);
     site.lab.term();
     site.lab.start_with(&["--gateway=sockets"]);
-    inner.write_all(b"?").ok();
     assert_eq!(inner.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
     assert_eq!(pair(&site, SERVER[0]).0, "socket");
     let left = || site.lab.sh("ip -o link | grep vswitch0 || true; tc qdisc show | grep clsact || true");
@@ -910,9 +909,10 @@ fn both_ends_are_told_of_connections_that_the_next_daemon_does_not_know() {
     site.lab.kill9();
     site.lab.sh(&format!("nsenter --net={FABRIC} tc filter del dev lo ingress"));
     site.lab.start();
-    for (inner, outer) in [(inner, outer), other] {
+    for (inner, mut outer) in [(inner, outer), other] {
+        // The daemon no longer knows the remote end, which is therefore reset only when it sends.
+        outer.write_all(b"?").unwrap();
         for mut end in [outer, inner] {
-            end.write_all(b"?").unwrap();
             assert_eq!(end.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
         }
     }
