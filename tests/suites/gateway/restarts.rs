@@ -338,24 +338,18 @@ mod as_root {
 
     #[test]
     fn a_stopping_daemon_has_no_idle_thread() {
+        vswitch_needs::Need::Installed("strace").require();
         let mut site = in_kernel::site();
         let pid = site.lab.daemon_pid();
         let policies = || site.lab.sh(&format!("ps -L -o cls= -p {pid}"));
         wait_until("a thread uses idle time", policies, |found| found.contains("IDL"));
 
-        // An unfinished request keeps the daemon from exiting at once.
-        let script = "trap 'echo asked' TERM; echo ready; while :; do sleep 100000 & wait $!; done";
-        site.lab.ok(&["run", "-d", "--name=slow", "--", "sh", "-c", script]);
-        let logs = || site.lab.ok(&["logs", "slow"]);
-        wait_until("the trap is set", logs, |found| found.contains("ready"));
-        let _request = Process::spawn(&site.lab, &["vswitchctl", "stop", "-t", "1000", "slow"]);
-        wait_until("the request has begun", logs, |found| found.contains("asked"));
-
-        site.lab.sh(&format!("kill -TERM {pid}"));
-        site.lab.wait_for_log("stopping");
-        let found = policies();
-        assert!(found.lines().count() > 1 && !found.contains("IDL"), "{found}");
-        site.lab.kill9();
+        // The process may be gone before its threads can be listed again.
+        let pid = pid.to_string();
+        let strace = Process::spawn(&site.lab, &["strace", "-f", "--trace=sched_setscheduler", "-p", &pid]);
+        strace.wait_for("attached");
+        assert_eq!(site.lab.term(), 0);
+        strace.wait_for("SCHED_OTHER");
     }
 
     #[test]
