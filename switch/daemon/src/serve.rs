@@ -25,7 +25,7 @@ use crate::containers::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, host_addresses, leases};
 use crate::diagnostics::responder;
 use crate::fabric::{self, Fabric, RootlessFabric, VethPorts};
-use crate::host::{encryption, name_servers, nat_policy};
+use crate::host::{encryption, lost_connections, name_servers, nat_policy};
 use crate::networks::overlaps;
 use crate::orchestrators::docker::{self, Docker};
 use crate::recover::{open_namespaces, recover};
@@ -41,7 +41,7 @@ use vswitch_gateway::Divert;
 use vswitch_state::State;
 use vswitch_state::allocator;
 use vswitch_sys::vitals::Vitals;
-use vswitch_sys::{limits, task};
+use vswitch_sys::{limits, schedule, task};
 
 /// Maximum number of events queued for the control loop.
 const QUEUE_MAX: usize = 256;
@@ -71,6 +71,8 @@ pub fn run(config: Config) -> anyhow::Result<()> {
         .build()
         .context("cannot start the control threads")?;
     let served = runtime.block_on(serve_until_signal(config, replica));
+    // The daemon may have failed without a signal, or started another idle thread since the signal.
+    schedule::stop_using_idle_time();
     // This disconnects clients that are still following a log or attached to a terminal.
     runtime.shutdown_timeout(Duration::from_secs(1));
     drop(lock);
@@ -143,6 +145,7 @@ async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
+    schedule::stop_using_idle_time();
     stop_containers_without_scope(&config).await;
     tracing::info!("stopping; containers keep running");
     stop.send_replace(true);
@@ -184,6 +187,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
         }
     }
     control.open();
+    keepers.spawn(lost_connections::reset_all(Arc::clone(&daemon), Arc::clone(&control.host.namespaces)));
     docker::readiness::read_at_startup(&daemon).await;
     // Start answering other nodes' queries only after recovery, because all ports are down until then.
     responder::answer_nodes(&control);
