@@ -28,6 +28,7 @@ const ROOMS: &[&str] = &[
     "apparmor",
     "config",
     "socket",
+    "handover",
     "fabric",
     "shared",
     "host",

@@ -16,6 +16,7 @@
 //! | `host` | namespaces, interfaces, published ports, third-party drivers and tunnels on this host |
 //! | `shared` | the daemon's shared in-memory data |
 //! | `fabric` | the fast path's network namespace: veth pairs, the VXLAN device and kernel NAT |
+//! | `handover` | the descriptors that pass from one daemon to the next |
 //! | [`config`], `socket`, [`rootless`], `apparmor` | settings, Unix sockets, and startup as an unprivileged user |
 //!
 //! `docs/architecture.md` describes where each feature is implemented.
@@ -33,6 +34,7 @@ mod diagnostics;
 mod endpoints;
 mod events;
 mod fabric;
+mod handover;
 mod host;
 mod http;
 mod journal;

@@ -14,7 +14,7 @@ use vswitch_runtime::ShimExecutable;
 
 use crate::config::{self, Arguments, Config, RecoverArguments};
 use crate::orchestrators::docker;
-use crate::{apparmor, cluster, rootless, serve};
+use crate::{apparmor, cluster, handover, rootless, serve};
 
 /// Environment variable that makes a debug build act as the next version, for upgrade tests.
 #[cfg(debug_assertions)]
@@ -42,11 +42,14 @@ fn version(commit: &str) -> &'static str {
 }
 
 fn run(commit: &'static str) -> ExitCode {
+    // This comes first, because ports that stayed in systemd's store after a failed start would accept clients and never answer.
+    let received = handover::receive();
     // A log that reaches RLIMIT_FSIZE must not kill the daemon. Blocking a valid signal cannot fail.
     let _ = SigSet::from(Signal::SIGXFSZ).thread_block();
     let arguments = match config::parse::<Arguments>(std::env::args_os(), version(commit)) {
         Ok(arguments) => arguments,
         Err(error) if error.use_stderr() => {
+            handover::close_unclaimed();
             let code = usage(&error.to_string());
             docker::refuse_waiting_calls(&first_paragraph(&error.to_string()));
             return code;
@@ -64,8 +67,13 @@ fn run(commit: &'static str) -> ExitCode {
     let shim = ShimExecutable::locate();
     let served = load(arguments).and_then(|config| {
         shim?.select();
+        serve::start_log(&config);
+        if let Err(error) = received {
+            tracing::warn!("not using the descriptors of the previous vswitchd: {error:#}");
+        }
         serve::run(Config { commit, is_detached, ..config })
     });
+    handover::close_unclaimed();
     let Err(error) = served else { return ExitCode::SUCCESS };
     let reason = format!("{error:#}");
     let code = fail(&reason);
@@ -84,6 +92,7 @@ fn detach() -> io::Result<Option<ExitCode>> {
         return Ok(None);
     }
     drop(writer);
+    handover::close_unclaimed();
     let Some(pid) = BufReader::new(reader).lines().next() else { return Ok(Some(ExitCode::FAILURE)) };
     // Standard output may already be closed.
     let _ = writeln!(io::stdout(), "{}", pid?);

@@ -6,6 +6,7 @@
 //! 3. Interrupted removals of containers are finished. Other containers that are not in the state keep their processes and files.
 //! 4. Interfaces are reopened or created. Interfaces with vswitch's names that are not in the state are deleted.
 //! 5. A container that was recorded as running just before a crash, and still waits to run its command, is started.
+//! 6. The descriptors that the previous daemon [passed on](crate::handover) are closed, unless they were claimed.
 //!
 //! A hung container does not block recovery. An unresponsive shim, or an interface that another process holds, is
 //! [retried](crate::shared::waits) while the daemon serves all other containers.
@@ -33,8 +34,9 @@ use crate::control::order::Subject;
 use crate::control::reconcile::{follow_from_nothing, is_following};
 use crate::endpoints::ports::{leave_to_podman, publish_soon, publish_while_run, reserve_again};
 use crate::fabric::Fabric;
+use crate::handover;
 use crate::host::interface::orphans;
-use crate::host::vm;
+use crate::host::{ports, vm};
 use crate::networks::create::{create_builtin, move_bridge};
 use crate::networks::subnets;
 use crate::orchestrators::docker;
@@ -110,10 +112,20 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     })
     .await;
     docker::reclaim_after_reboot(control).await;
+    task::spawn(release_inherited(control.clone()));
     publish_missing(control);
     let starts = control.state().containers().map(|c| finish_start(control.clone(), c.id)).collect();
     join_or_detach(starts).await;
     Ok(())
+}
+
+/// Releases the unclaimed descriptors of the previous daemon. On a busy host, the jobs that claim them can outlast startup.
+async fn release_inherited(control: Control) {
+    let settled = control.jobs.settle(handover::CLAIM_TIMEOUT);
+    _ = tokio::time::timeout(handover::CLAIM_TIMEOUT, settled).await;
+
+    control.daemon.blocking(ports::spare::adopt_inherited).await;
+    blocking(handover::close_unclaimed).await;
 }
 
 /// Opens the network namespaces of all running containers. A namespace that cannot be opened yields `None`.

@@ -25,7 +25,7 @@ use crate::containers::stop_containers_without_scope;
 use crate::control::{Control, ControlEvent, host_addresses, leases};
 use crate::diagnostics::responder;
 use crate::fabric::{self, Fabric, RootlessFabric, VethPorts};
-use crate::host::{encryption, name_servers, nat_policy};
+use crate::host::{encryption, name_servers, nat_policy, successor};
 use crate::networks::overlaps;
 use crate::orchestrators::docker::{self, Docker};
 use crate::recover::{open_namespaces, recover};
@@ -59,7 +59,6 @@ const NO_VETH: &str = "containers cannot have veth interfaces on this host (--po
 
 /// Runs the daemon until SIGTERM or SIGINT. Containers keep running after it exits.
 pub fn run(config: Config) -> anyhow::Result<()> {
-    start_log(&config);
     limits::raise_descriptors(None);
     let lock = socket::lock_data_dir(&config.data_dir)?;
     let replica = Replica::open(&config.data_dir.join(disk::JOURNAL))?;
@@ -106,7 +105,8 @@ fn release_log_pipe(data_dir: &Path) -> std::io::Result<()> {
     Ok(nix::unistd::dup2_stderr(log)?)
 }
 
-fn start_log(config: &Config) {
+/// Sends the log to standard error. Call this once, before [`run`].
+pub fn start_log(config: &Config) {
     let level = match config.log_level {
         LogLevel::Error => tracing::Level::ERROR,
         LogLevel::Warn => tracing::Level::WARN,
@@ -179,6 +179,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     tokio::select! {
         recovered = recover(&control) => recovered?,
         _ = stopping.wait_for(|stop| *stop) => {
+            successor::pass_on(&daemon);
             remove_socket(&config.socket);
             return Ok(());
         }
@@ -225,6 +226,9 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
         tracing::warn!("timed out notifying the other nodes of the shutdown; they will detect it");
     }
     daemon.veth_ports().into_iter().for_each(VethPorts::close);
+    if outcome.is_ok() {
+        daemon.blocking(successor::pass_on).await;
+    }
     remove_socket(&config.socket);
     outcome
 }

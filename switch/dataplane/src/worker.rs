@@ -374,6 +374,7 @@ impl Dataplane {
             wake: Arc::clone(&wake),
             pipeline,
             vitals: config.vitals.clone(),
+            is_stopped: false,
         };
         let (started, start) = mpsc::sync_channel(1);
         let builder = thread::Builder::new().name(format!("vswitch-worker-{index}"));
@@ -807,6 +808,13 @@ impl Dataplane {
     /// Asks the workers to close any offloaded connections that the current tables do not allow.
     pub fn check_flows(&self) -> Result<(), WorkerError> {
         self.on_each_gateway(Gateway::check_offloaded)
+    }
+
+    /// Makes the workers stop reading from all devices and sockets for good, so that another process can take those over. The workers
+    /// still execute commands.
+    pub fn stop(&self) -> Result<(), WorkerError> {
+        let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        (0..self.workers.len()).try_for_each(|index| self.command(index, WorkerLoop::stop))
     }
 
     fn on_each_gateway(

@@ -92,6 +92,8 @@ impl DatagramSocket {
         socket.set_nonblocking(true)?;
         let local = socket.local_addr()?;
         udp::report_local_addresses(&socket, local.is_ipv6())?;
+        // The socket may have been in use before, also by another daemon.
+        udp::reset_hops(&socket, local.is_ipv6())?;
         let is_dual = local.is_ipv6() && !getsockopt(&socket, Ipv6V6Only)?;
         if is_dual {
             udp::keep_failures(&socket, false)?;

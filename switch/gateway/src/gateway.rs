@@ -3,6 +3,7 @@
 
 use std::io;
 use std::net::{TcpListener, UdpSocket};
+use std::os::fd::{AsFd, BorrowedFd};
 use std::sync::Arc;
 use std::time::Instant;
 
@@ -70,6 +71,15 @@ pub struct Publication {
 pub enum Listener {
     Tcp(TcpListener),
     Udp(UdpSocket),
+}
+
+impl AsFd for Listener {
+    fn as_fd(&self) -> BorrowedFd<'_> {
+        match self {
+            Listener::Tcp(listener) => listener.as_fd(),
+            Listener::Udp(socket) => socket.as_fd(),
+        }
+    }
 }
 
 /// The settings that the gateways of all workers share.

@@ -24,6 +24,7 @@
 //! | [`replace`] | atomic replacement of a file's content |
 //! | [`text`] | reading text files that may not be valid UTF-8 |
 //! | [`listeners`] | systemd socket activation |
+//! | [`descriptor_store`] | passing descriptors to the next process of a systemd service |
 //! | [`features`] | detection of optional kernel features |
 //! | [`task`] | spawning Tokio tasks with little generated code |
 //! | [`vitals`] | threads and tasks whose failure stops the daemon |
@@ -45,6 +46,7 @@ use std::sync::{Mutex, MutexGuard, PoisonError};
 
 pub mod bpf;
 pub mod conntrack;
+pub mod descriptor_store;
 pub mod dnotify;
 pub mod ethtool;
 pub mod features;

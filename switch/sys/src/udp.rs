@@ -15,7 +15,7 @@ mod exchange;
 
 pub use exchange::{
     Failure, IcmpReport, disable_flow_labels, keep_failures, next_failure, report_local_addresses,
-    report_traffic_classes, set_hops, set_may_fragment,
+    report_traffic_classes, reset_hops, set_hops, set_may_fragment,
 };
 
 pub const MESSAGES_MAX: usize = 64;

@@ -46,6 +46,7 @@ pub mod peers;
 pub mod podman_dns;
 pub mod ports;
 pub mod sockets;
+pub mod successor;
 pub mod systemd;
 mod text_file;
 mod trusted_process;

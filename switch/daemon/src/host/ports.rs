@@ -2,9 +2,9 @@
 //!
 //! A port is bound before the change that publishes it is committed ([`reserve`]), so it cannot be given to two containers, or to
 //! a container and another program. The job that applies the change ([`publish`]) hands the sockets to the data plane, and
-//! binds them again after the daemon restarts. If another program has taken a port in the meantime, the container keeps running
-//! without it, the problem is reported, and the job is retried until the port is free. For containers on other nodes, such a
-//! port is [blocked](remote) instead.
+//! binds them again after the daemon restarts, unless the previous daemon [passed them on](handover). If another program has taken a
+//! port in the meantime, the container keeps running without it, the problem is reported, and the job is retried until the port is
+//! free. For containers on other nodes, such a port is [blocked](remote) instead.
 //!
 //! For Podman containers, Podman binds the ports and the daemon [takes them over](podman).
 
@@ -24,6 +24,7 @@ use vswitch_proto::id::{ContainerId, Name, PortId};
 use vswitch_proto::port_syntax;
 
 use super::error::HostError;
+use crate::handover;
 use crate::shared::published::{BoundPort, Open, Reserved, duplicate};
 use crate::shared::udp_clients::{self, ContainerClients};
 use crate::shared::{Daemon, error};
@@ -34,7 +35,7 @@ use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State, View, of_cluster};
 pub mod podman;
 mod process;
 pub mod remote;
-mod spare;
+pub mod spare;
 pub mod time_wait;
 
 /// Maximum number of attempts to find a port that is free for both IPv4 and IPv6.
@@ -296,9 +297,15 @@ fn is_no_ipv6(error: &io::Error) -> bool {
     matches!(errno, Some(Errno::EAFNOSUPPORT | Errno::EADDRNOTAVAIL))
 }
 
-/// Opens a listening socket for a published port, or duplicates the socket that Podman has bound.
+/// Opens a listening socket for a published port, or duplicates the socket that Podman or the previous daemon has bound.
 fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> io::Result<Listener> {
     if let Some(socket) = kept.and_then(|kept| kept.socket(port)) {
+        return Ok(socket);
+    }
+    // The replicas of a cluster-wide port need separate sockets, and can bind them next to the inherited ones.
+    if port.mode == PublishMode::Host
+        && let Some(socket) = handover::duplicate_socket(port)?
+    {
         return Ok(socket);
     }
     let family = if port.host_ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
@@ -337,7 +344,8 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
                 let _ = vswitch_sys::tcp::drop_all_packets(&socket);
             }
             // A listening socket takes its share of the clients of its replicas, and would lose them if it was only a reservation.
-            if !spare::is_shareable(port) || !daemon.published.has_socket_like(port) {
+            let has_replica = || daemon.published.has_socket_like(port) || handover::has_socket(port);
+            if !spare::is_shareable(port) || !has_replica() {
                 socket::listen(&socket, Backlog::MAXALLOWABLE)?;
             }
             Listener::Tcp(TcpListener::from(socket))
@@ -458,8 +466,8 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
             continue;
         }
         let is_for_port = |bound: &BoundPort| bound.port == *port;
-        let spare = if own.iter().any(is_for_port) { None } else { spare::take(daemon, port) };
-        let bound = match spare.or_else(|| known.iter().find(|bound| is_for_port(bound)).cloned()) {
+        let unused = if own.iter().any(is_for_port) { None } else { take_unused(daemon, container, port) };
+        let bound = match unused.or_else(|| known.iter().find(|bound| is_for_port(bound)).cloned()) {
             Some(bound) => Ok(bound),
             None => open(daemon, port, kept.as_ref())
                 .map(|socket| BoundPort { port: port.clone(), socket: Arc::new(socket) }),
@@ -484,7 +492,10 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
             let _ = daemon.dataplane.publish_ports(before.to, Vec::new());
         }
     }
-    if !is_given {
+    if !is_given && awaits_interface(daemon, to) {
+        // The problem makes the job run again.
+        problem.get_or_insert_with(|| format!("{name} is not reachable until its interface is attached"));
+    } else if !is_given {
         let given = hand_over(&daemon.dataplane, to, &sockets);
         is_given = given.is_ok();
         if let Err(reason) = given {
@@ -492,6 +503,21 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
         }
     }
     Open { to, sockets, is_given, problem }
+}
+
+/// Takes a socket that is already bound to a port and may have waiting clients: the container's socket from the previous daemon, or a
+/// spare.
+fn take_unused(daemon: &Daemon, container: ContainerId, port: &PublishedPort) -> Option<BoundPort> {
+    match handover::take_socket(container, port) {
+        Some(socket) => Some(BoundPort { port: port.clone(), socket: Arc::new(socket) }),
+        None => spare::take(daemon, port),
+    }
+}
+
+/// Returns whether the clients that arrived during a restart must stay in their sockets, because the switch port `to` has no device
+/// yet. [`publish_again`] serves them once it has one.
+fn awaits_interface(daemon: &Daemon, to: PortId) -> bool {
+    handover::is_recent() && !to.is_remote() && !daemon.dataplane.has_device(to)
 }
 
 /// Describes why a container's published port could not be opened. `known` is the message from the previous attempt, if any.

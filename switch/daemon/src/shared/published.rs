@@ -97,6 +97,13 @@ impl Published {
         lock(&self.sockets).open.get(container).cloned()
     }
 
+    /// Returns the sockets of all containers.
+    pub fn all_open(&self) -> Vec<(ContainerId, BoundPort)> {
+        let sockets = lock(&self.sockets);
+        let open = sockets.open.iter();
+        open.flat_map(|(id, open)| open.sockets.iter().map(|bound| (*id, bound.clone()))).collect()
+    }
+
     /// Replaces a container's sockets, or closes them if `open` is `None`.
     pub fn set_open(&self, container: ContainerId, open: Option<Open>) {
         let mut sockets = lock(&self.sockets);

@@ -50,6 +50,8 @@ pub(super) struct WorkerLoop {
     pub(super) wake: Wake,
     pub(super) pipeline: Pipeline,
     pub(super) vitals: Vitals,
+    /// Whether the worker only executes commands, and runs no more rounds.
+    pub(super) is_stopped: bool,
 }
 
 impl WorkerLoop {
@@ -129,10 +131,26 @@ impl WorkerLoop {
         loop {
             self.pipeline.output.send_queued();
             self.pipeline.output.flush(Device::flush);
-            match self.inbox.try_recv() {
+            let next = if self.is_stopped {
+                self.inbox.recv().map_err(TryRecvError::from)
+            } else {
+                self.inbox.try_recv()
+            };
+            match next {
                 Ok(command) => command(self),
                 Err(TryRecvError::Empty) => return Ok(ControlFlow::Continue(())),
                 Err(TryRecvError::Disconnected) => return Ok(ControlFlow::Break(())),
+            }
+        }
+    }
+
+    /// Ends the worker's rounds, and cancels its reads, with which io_uring would take more frames from the TAPs.
+    pub(super) fn stop(&mut self) {
+        self.is_stopped = true;
+        let ports: Vec<PortId> = self.pipeline.output.links().map(|(port, _)| port).collect();
+        for port in ports {
+            if let Err(error) = self.engine.stop_reading(Source::Port(port), &mut self.pipeline) {
+                tracing::debug!(?port, %error, "cannot stop reading from a device");
             }
         }
     }

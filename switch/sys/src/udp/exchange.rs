@@ -50,6 +50,15 @@ pub fn set_hops(socket: impl AsFd, is_ipv6: bool, hops: u8) -> io::Result<()> {
     }
 }
 
+/// Restores the host's default TTL or hop limit.
+pub fn reset_hops(socket: impl AsFd, is_ipv6: bool) -> io::Result<()> {
+    if is_ipv6 {
+        set_option(socket, libc::SOL_IPV6, libc::IPV6_UNICAST_HOPS, -1)
+    } else {
+        set_option(socket, libc::SOL_IP, libc::IP_TTL, -1)
+    }
+}
+
 /// Sets whether a socket may fragment packets. If it may not, IPv4 packets have the Don't Fragment bit set, and sending a
 /// datagram that exceeds the path MTU fails with EMSGSIZE.
 pub fn set_may_fragment(socket: impl AsFd, is_ipv6: bool, may_fragment: bool) -> io::Result<()> {

@@ -10,6 +10,7 @@ use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
 use vswitch_proto::id::ContainerId;
 use vswitch_sys::lock;
 
+use crate::handover::{self, SocketUse};
 use crate::shared::Daemon;
 use crate::shared::published::{BoundPort, Open, duplicate};
 
@@ -44,6 +45,29 @@ pub(super) fn take(daemon: &Daemon, port: &PublishedPort) -> Option<BoundPort> {
     let BoundPort { socket, .. } = spares.swap_remove(at);
     hand_over(daemon, &spares);
     Some(BoundPort { port: port.clone(), socket })
+}
+
+/// Turns the previous daemon's unclaimed sockets into spares if their ports still have replicas, and closes the others.
+pub fn adopt_inherited(daemon: &Daemon) {
+    let mut spares = lock(&daemon.published.spares);
+    let before = spares.len();
+    for (SocketUse { protocol, mode, address, .. }, socket) in handover::take_sockets() {
+        let port = PublishedPort {
+            protocol,
+            host_ip: address.ip(),
+            host_port: address.port(),
+            container_port: 0,
+            mode,
+            nodes: Vec::new(),
+        };
+        if is_shareable(&port) && daemon.published.has_socket_like(&port) {
+            spares.push(BoundPort { port, socket: Arc::new(socket) });
+        }
+    }
+
+    if spares.len() != before {
+        hand_over(daemon, &spares);
+    }
 }
 
 fn hand_over(daemon: &Daemon, spares: &[BoundPort]) {

@@ -1,0 +1,66 @@
+//! Collects the descriptors that a stopping daemon [passes](crate::handover) to its successor.
+
+use std::collections::{BTreeMap, BTreeSet};
+use std::os::fd::AsFd;
+use std::sync::Arc;
+
+use vswitch_gateway::Listener;
+use vswitch_proto::command::Runtime;
+use vswitch_sys::{descriptor_store, lock, tcp};
+
+use crate::handover::{self, SocketUse};
+use crate::shared::Daemon;
+
+/// Stops the workers, and passes their descriptors to the next daemon. Does nothing without a service manager.
+pub fn pass_on(daemon: &Daemon) {
+    if !descriptor_store::is_available() {
+        return;
+    }
+    if let Err(error) = stop_and_send(daemon) {
+        tracing::warn!("cannot keep the published ports open for the next vswitchd: {error:#}");
+    }
+}
+
+fn stop_and_send(daemon: &Daemon) -> anyhow::Result<()> {
+    daemon.dataplane.stop()?;
+
+    let sockets = sockets(daemon);
+    for (_, socket) in &sockets {
+        if let Listener::Tcp(listener) = &**socket {
+            // The filter passes SYNs to a worker that has stopped. Without it, the kernel accepts clients into the backlog.
+            tcp::set_filter(listener, None)?;
+        }
+    }
+
+    let sockets: Vec<_> = sockets.iter().map(|(purpose, socket)| (*purpose, socket.as_fd())).collect();
+    handover::send(&sockets)
+}
+
+/// Returns the sockets of all published ports, except those of Podman's containers, which Podman keeps open.
+fn sockets(daemon: &Daemon) -> Vec<(SocketUse, Arc<Listener>)> {
+    let state = daemon.state();
+    let of_podman = state.containers().filter(|container| container.kind.runtime() == Some(Runtime::Podman));
+    let of_podman: BTreeSet<_> = of_podman.map(|container| container.id).collect();
+
+    let mut sockets = Vec::new();
+    for (container, bound) in daemon.published.all_open() {
+        if !of_podman.contains(&container) {
+            sockets.push((SocketUse::new(Some(container), &bound.port), bound.socket));
+        }
+    }
+    // Some are unclaimed if the signal has interrupted recovery.
+    for (purpose, socket) in handover::take_sockets() {
+        sockets.push((purpose, Arc::new(socket)));
+    }
+    for spare in lock(&daemon.published.spares).iter() {
+        sockets.push((SocketUse::new(None, &spare.port), Arc::clone(&spare.socket)));
+    }
+
+    // If there are too many, a container with a large range of ports must not displace the others.
+    let mut counts = BTreeMap::new();
+    for (purpose, _) in &sockets {
+        *counts.entry(purpose.container).or_insert(0_usize) += 1;
+    }
+    sockets.sort_by_key(|(purpose, _)| counts[&purpose.container]);
+    sockets
+}
