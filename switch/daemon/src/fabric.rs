@@ -36,6 +36,8 @@ use vswitch_proto::id::{EndpointId, PortId};
 use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsError};
 
+use crate::handover;
+
 mod lan;
 mod nat;
 mod pairs;
@@ -129,7 +131,12 @@ pub struct NewInterface<'a> {
 }
 
 /// Like [`Tap::open`], but also waits for the other users of a multi-queue TAP, which the kernel would let share the device.
+/// If the previous daemon passed the TAP on, its descriptors are used instead.
 pub fn open_tap(namespace: &NetNs, name: &str, config: TapConfig) -> Result<Tap, TapError> {
+    if let Some(tap) = inherited_tap(namespace, name, config) {
+        return Ok(tap);
+    }
+
     let deadline = Instant::now() + config.timeout;
     let link = || netlink::link(namespace, name).ok().flatten();
     while !config.must_be_new && link().is_some_and(|link| link.attached_queues > Some(0)) {
@@ -139,6 +146,26 @@ pub fn open_tap(namespace: &NetNs, name: &str, config: TapConfig) -> Result<Tap,
         std::thread::sleep(RELEASE_PAUSE);
     }
     Tap::open(namespace, name, config)
+}
+
+/// Takes over a TAP from the previous daemon, with the frames in its queues. If the descriptors do not suit `config`, they are closed,
+/// so that the TAP can be opened again.
+fn inherited_tap(namespace: &NetNs, name: &str, config: TapConfig) -> Option<Tap> {
+    if config.must_be_new {
+        return None;
+    }
+
+    let mut descriptors = handover::take_tap(namespace, name).into_iter();
+    let first = descriptors.next()?;
+    let others: Vec<_> = descriptors.collect();
+
+    // A single-queue device keeps its one queue. A multi-queue device must have the wanted number, and no other users.
+    if let Some(attached) = netlink::link(namespace, name).ok()??.attached_queues
+        && (others.len().max(1) != config.queues || attached as usize != 1 + others.len())
+    {
+        return None;
+    }
+    Tap::inherit(name, first, others, config).ok()
 }
 
 #[derive(Debug, thiserror::Error)]

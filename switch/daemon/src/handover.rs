@@ -1,4 +1,4 @@
-//! Passes the sockets of published ports to the next daemon, so that clients wait during a restart (ADR 58).
+//! Passes the sockets of published ports and the TAPs to the next daemon, so that clients and frames wait during a restart (ADR 58).
 //!
 //! 1. At SIGTERM, the daemon stops its workers and [sends](send) a description and the descriptors to systemd's [`descriptor_store`].
 //! 2. The next daemon [receives](receive) them before it does anything that can fail. If it exits, they are closed.
@@ -11,7 +11,7 @@ use std::fs::File;
 use std::io::{self, Read, Seek, Write};
 use std::net::SocketAddr;
 use std::os::fd::{AsFd, BorrowedFd, OwnedFd};
-use std::sync::Mutex;
+use std::sync::{Arc, Mutex};
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
@@ -20,8 +20,9 @@ use serde::{Deserialize, Serialize};
 use vswitch_gateway::Listener;
 use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
 use vswitch_proto::id::ContainerId;
-use vswitch_sys::netns::NetNs;
-use vswitch_sys::{descriptor_store, lock};
+use vswitch_sys::netns::{NetNs, NetNsId};
+use vswitch_sys::ring::SharedFd;
+use vswitch_sys::{descriptor_store, lock, tun};
 
 /// Version of the [`Description`]. Raise it if an older daemon would misuse the descriptors.
 const VERSION: u32 = 1;
@@ -39,10 +40,27 @@ static INHERITED: Mutex<Inherited> = Mutex::new(Inherited::NOTHING);
 struct Inherited {
     received_at: Option<Instant>,
     sockets: Vec<(SocketUse, OwnedFd)>,
+    taps: Vec<InheritedTap>,
 }
 
 impl Inherited {
-    const NOTHING: Inherited = Inherited { received_at: None, sockets: Vec::new() };
+    const NOTHING: Inherited = Inherited { received_at: None, sockets: Vec::new(), taps: Vec::new() };
+}
+
+/// The [descriptors](vswitch_dataplane::tap::Tap::descriptors) of a TAP.
+struct InheritedTap {
+    descriptors: Vec<SharedFd>,
+    /// The namespace and name that the TAP had when it was last located.
+    location: Option<(NetNsId, String)>,
+}
+
+impl InheritedTap {
+    /// Returns the TAP's current namespace and name, or `None` if it was deleted or is in a namespace that this daemon cannot manage.
+    fn locate(&self) -> Option<(NetNsId, String)> {
+        let first = self.descriptors.first()?;
+        let namespace = NetNs::from_file(tun::device_namespace(first).ok()?.into()).ok()?;
+        Some((namespace.id(), tun::name(first).ok()?))
+    }
 }
 
 /// The JSON content of the first descriptor, a memfd. It lists the other descriptors in order.
@@ -52,6 +70,8 @@ struct Description {
     /// Inode number of the daemon's network namespace, in which the sockets are bound.
     namespace: u64,
     sockets: Vec<SocketUse>,
+    /// The number of descriptors of each TAP.
+    taps: Vec<usize>,
 }
 
 /// The part of a [`Description`] that all versions share.
@@ -87,10 +107,10 @@ impl SocketUse {
     }
 }
 
-/// Passes sockets to the next daemon. Those beyond [`DESCRIPTORS_MAX`] are left out.
-pub fn send(sockets: &[(SocketUse, BorrowedFd<'_>)]) -> anyhow::Result<()> {
+/// Passes sockets and then TAPs to the next daemon. Those beyond [`DESCRIPTORS_MAX`] are left out.
+pub fn send(sockets: &[(SocketUse, BorrowedFd<'_>)], taps: &[Vec<SharedFd>]) -> anyhow::Result<()> {
     let namespace = NetNs::current()?.id().inode;
-    let mut description = Description { version: VERSION, namespace, sockets: Vec::new() };
+    let mut description = Description { version: VERSION, namespace, sockets: Vec::new(), taps: Vec::new() };
     let mut file = File::from(memfd_create(c"vswitch-handover", MFdFlags::MFD_CLOEXEC)?);
     let mut descriptors = Vec::new();
     let room = DESCRIPTORS_MAX - 1;
@@ -99,8 +119,14 @@ pub fn send(sockets: &[(SocketUse, BorrowedFd<'_>)]) -> anyhow::Result<()> {
         description.sockets.push(*purpose);
         descriptors.push(*socket);
     }
+    for tap in taps {
+        if descriptors.len() + tap.len() <= room {
+            description.taps.push(tap.len());
+            descriptors.extend(tap.iter().map(AsFd::as_fd));
+        }
+    }
 
-    let left_out = sockets.len() - description.sockets.len();
+    let left_out = sockets.len() + taps.iter().map(Vec::len).sum::<usize>() - descriptors.len();
     if left_out > 0 {
         tracing::info!(left_out, "too many descriptors to pass on; the next vswitchd will reopen the rest");
     }
@@ -133,7 +159,11 @@ pub fn receive() -> anyhow::Result<()> {
     );
 
     let sockets = description.sockets.into_iter().zip(&mut descriptors).collect();
-    *lock(&INHERITED) = Inherited { received_at: Some(Instant::now()), sockets };
+    let taps = description.taps.into_iter().map(|count| InheritedTap {
+        descriptors: descriptors.by_ref().take(count).map(Arc::new).collect(),
+        location: None,
+    });
+    *lock(&INHERITED) = Inherited { received_at: Some(Instant::now()), sockets, taps: taps.collect() };
     Ok(())
 }
 
@@ -168,7 +198,30 @@ pub fn take_sockets() -> Vec<(SocketUse, Listener)> {
     sockets.into_iter().map(|(purpose, socket)| (purpose, purpose.listener(socket))).collect()
 }
 
-/// Closes all unclaimed descriptors.
+/// Takes the descriptors of the TAP that now has this name in this namespace. The result is empty if there is no such TAP.
+pub fn take_tap(namespace: &NetNs, name: &str) -> Vec<SharedFd> {
+    let wanted = Some((namespace.id(), name.to_owned()));
+    let taps = &mut lock(&INHERITED).taps;
+    let find =
+        |taps: &[InheritedTap]| taps.iter().position(|tap| tap.location == wanted && tap.locate() == wanted);
+
+    // A container engine or the user can move, rename or delete a TAP at any time.
+    let index = find(taps).or_else(|| {
+        for tap in taps.iter_mut() {
+            tap.location = tap.locate();
+        }
+        find(taps)
+    });
+    index.map(|index| taps.swap_remove(index).descriptors).unwrap_or_default()
+}
+
+/// Takes the descriptors of all unclaimed TAPs.
+pub fn take_taps() -> Vec<Vec<SharedFd>> {
+    std::mem::take(&mut lock(&INHERITED).taps).into_iter().map(|tap| tap.descriptors).collect()
+}
+
+/// Closes all unclaimed descriptors. A TAP would keep its network namespace alive.
 pub fn close_unclaimed() {
     drop(take_sockets());
+    drop(take_taps());
 }

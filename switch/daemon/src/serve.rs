@@ -174,6 +174,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     let metrics = http::metrics::listen(&daemon).await?;
     host_addresses::refresh(&daemon).await;
     host_addresses::await_address(&daemon);
+    daemon.blocking(name_servers::publish_at_startup).await;
     let mut keepers = start_early_keepers(&daemon, &vitals);
     let control = Control::new(replica, Arc::clone(&daemon), events);
     tokio::select! {

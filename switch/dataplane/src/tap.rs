@@ -11,7 +11,8 @@
 //! whose queue is detached. Whether a device has several queues is fixed when it is created.
 //!
 //! # Lifetime
-//! A persistent device outlives the switch, which reattaches to it by name.
+//! A persistent device outlives the switch, which reattaches to it by name. Frames are lost while no descriptor is open, so the switch
+//! can also pass its [descriptors](Tap::descriptors) to its successor.
 //!
 //! A `/dev/net/tun` descriptor can attach only to devices in the network namespace where it was opened, and it keeps that
 //! namespace alive. A container's namespace therefore exists until its TAPs are closed, even after its last process has exited.
@@ -136,6 +137,7 @@ pub struct Tap {
     fd: SharedFd,
     queues: Vec<SharedFd>,
     granted: Granted,
+    is_persistent: bool,
 }
 
 /// An error from opening a TAP device.
@@ -173,6 +175,32 @@ impl Tap {
             attach_all(name, &wire_name, &config)
         });
         let (fd, queues) = made.map_err(TapError::Namespace)??;
+        Tap::configure(name, fd, queues, config)
+    }
+
+    /// Takes over a device from the [descriptors](Tap::descriptors) of another process, and applies the settings of `config`. The
+    /// number of queues stays as it is. `first` is the first descriptor, and `others` are the rest.
+    pub fn inherit(
+        name: &str,
+        first: SharedFd,
+        others: Vec<SharedFd>,
+        config: TapConfig,
+    ) -> Result<Tap, TapError> {
+        let queues = if others.is_empty() { vec![Arc::clone(&first)] } else { others };
+        let tap = Tap::configure(name, first, queues, config)?;
+        if !config.is_down {
+            // Attaching would have turned the carrier on.
+            tap.set_carrier(true).map_err(|source| TapError::Setup { name: name.into(), source })?;
+        }
+        Ok(tap)
+    }
+
+    fn configure(
+        name: &str,
+        fd: SharedFd,
+        queues: Vec<SharedFd>,
+        config: TapConfig,
+    ) -> Result<Tap, TapError> {
         let setup = |source| TapError::Setup { name: name.into(), source };
         let header_bytes = vnet_hdr::HEADER_BYTES as libc::c_int;
         tun::set_vnet_hdr_bytes(&fd, header_bytes).map_err(setup)?;
@@ -186,7 +214,7 @@ impl Tap {
             // Older kernels ignore IFF_NO_CARRIER.
             tun::set_carrier(&fd, false).map_err(setup)?;
         }
-        Ok(Tap { fd, queues, granted })
+        Ok(Tap { fd, queues, granted, is_persistent: config.persistent })
     }
 
     /// Reads one frame with its virtio-net header from the first queue, and returns the total length. A frame longer than `buffer` is truncated.
@@ -220,6 +248,17 @@ impl Tap {
     /// descriptor.
     pub fn descriptor(&self) -> &SharedFd {
         &self.fd
+    }
+
+    /// Returns each of the device's descriptors once, starting with the one for writes.
+    pub fn descriptors(&self) -> Vec<SharedFd> {
+        let others = self.queues.iter().filter(|queue| !Arc::ptr_eq(queue, &self.fd));
+        std::iter::once(&self.fd).chain(others).cloned().collect()
+    }
+
+    /// Returns whether the device outlives its descriptors.
+    pub fn is_persistent(&self) -> bool {
+        self.is_persistent
     }
 
     /// Returns the offloads that the kernel granted for this device.

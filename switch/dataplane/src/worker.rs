@@ -91,6 +91,7 @@ use vswitch_proto::id::{MacAddr, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::vnet_hdr;
 use vswitch_sys::netns::NetNs;
+use vswitch_sys::ring::SharedFd;
 use vswitch_sys::vitals::Vitals;
 
 use crate::counters::{Counters, Totals};
@@ -815,6 +816,16 @@ impl Dataplane {
     pub fn stop(&self) -> Result<(), WorkerError> {
         let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         (0..self.workers.len()).try_for_each(|index| self.command(index, WorkerLoop::stop))
+    }
+
+    /// Returns the [descriptors](crate::tap::Tap::descriptors) of each persistent TAP.
+    pub fn persistent_taps(&self) -> Vec<Vec<SharedFd>> {
+        let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+        let taps = output.links().filter_map(|(_, link)| match &link.device {
+            Device::Tap(tap) if tap.is_persistent() => Some(tap.descriptors()),
+            Device::Tap(_) | Device::Vm(_) | Device::Xdp(_) => None,
+        });
+        taps.collect()
     }
 
     fn on_each_gateway(

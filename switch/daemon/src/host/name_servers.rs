@@ -56,6 +56,11 @@ pub async fn follow(daemon: Arc<Daemon>) {
     tokio::join!(counting, publish(&daemon, seen));
 }
 
+/// Gives the gateways their first servers. The TAPs may hold queries from before the start, which must not find an empty list.
+pub fn publish_at_startup(daemon: &Daemon) {
+    daemon.dataplane.set_name_servers(parse(&read_resolv_conf(&daemon.config)));
+}
+
 async fn publish(daemon: &Arc<Daemon>, mut epochs: watch::Receiver<u64>) {
     let mut known = Servers::default();
     loop {

@@ -17,7 +17,7 @@ pub fn pass_on(daemon: &Daemon) {
         return;
     }
     if let Err(error) = stop_and_send(daemon) {
-        tracing::warn!("cannot keep the published ports open for the next vswitchd: {error:#}");
+        tracing::warn!("cannot keep the published ports and TAPs open for the next vswitchd: {error:#}");
     }
 }
 
@@ -33,7 +33,9 @@ fn stop_and_send(daemon: &Daemon) -> anyhow::Result<()> {
     }
 
     let sockets: Vec<_> = sockets.iter().map(|(purpose, socket)| (*purpose, socket.as_fd())).collect();
-    handover::send(&sockets)
+    let mut taps = daemon.dataplane.persistent_taps();
+    taps.extend(handover::take_taps());
+    handover::send(&sockets, &taps)
 }
 
 /// Returns the sockets of all published ports, except those of Podman's containers, which Podman keeps open.
