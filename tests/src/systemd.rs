@@ -4,7 +4,7 @@
 //! The script `systemd/boot` describes how it is isolated from the real machine.
 
 use std::fs;
-use std::path::Path;
+use std::path::{Path, PathBuf};
 use std::process::Command;
 
 use vswitch_needs::Need;
@@ -30,6 +30,15 @@ pub const IMAGE_ROOT: &str = "/srv/image";
 
 /// Address of the machine's router.
 pub const ROUTER: &str = "192.0.2.1";
+
+/// Address of the machine.
+pub const ADDRESS: &str = "192.0.2.2";
+
+/// Wraps a script so that it runs as the user of [`Systemd::start_daemon_of_user`].
+pub fn as_user(script: &str) -> String {
+    let script = script.replace('\'', r"'\''");
+    format!("runuser -u lab -- env XDG_RUNTIME_DIR=/run/user/1000 sh -ec '{script}'")
+}
 
 /// A machine with systemd. Its fields are dropped in this order.
 pub struct Systemd {
@@ -74,7 +83,7 @@ impl Systemd {
              ip netns add guest
              ip link add guest0 up type veth peer name eth0 netns guest
              ip address add {ROUTER}/24 dev guest0
-             ip -n guest address add 192.0.2.2/24 dev eth0
+             ip -n guest address add {ADDRESS}/24 dev eth0
              ip -n guest link set eth0 up
              ip -n guest route add default via {ROUTER}"
         ));
@@ -142,8 +151,26 @@ impl Systemd {
     /// # Panics
     /// If its directory is missing.
     pub fn write(&self, path: &str, content: &str) {
+        fs::write(self.path(path), content).expect("the directory exists");
+    }
+
+    /// Translates an absolute path on the machine to the corresponding path outside.
+    pub fn path(&self, inside: &str) -> PathBuf {
         let (_, pid) = self.running.as_ref().expect("the machine runs");
-        fs::write(self.outer.path(format!("/proc/{pid}/root{path}")), content).expect("the directory exists");
+        self.outer.path(format!("/proc/{pid}/root{inside}"))
+    }
+
+    /// Returns the outer host, which has the address [`ROUTER`].
+    pub fn router(&self) -> &Host {
+        &self.outer
+    }
+
+    /// Creates the user `lab`, and starts its rootless daemon.
+    pub fn start_daemon_of_user(&self) {
+        self.sh("useradd --create-home --uid 1000 lab; install -d -o lab /srv/rootless
+                 systemd-run --wait loginctl enable-linger lab");
+        self.wait_for("systemctl is-active user@1000");
+        self.sh(&as_user("systemctl --user enable --now vswitchd"));
     }
 }
 

@@ -1,14 +1,19 @@
 //! The daemon: sources of its settings, notifications to systemd, and the effects of settings.
 
+use std::fs::{self, File};
 use std::io::{Read, Write};
+use std::net::TcpListener;
+use std::os::fd::AsFd;
 use std::os::unix::net::{UnixDatagram, UnixListener, UnixStream};
 
 use anyhow::ensure;
 use serde_json::Value;
 use vswitch_proto::api::{FdbEntry, FdbKind, Version};
 use vswitch_proto::id::MacAddr;
-use vswitch_tests::ctl::only_line;
+use vswitch_sys::descriptor_store;
+use vswitch_tests::ctl::{assert_says, only_line};
 use vswitch_tests::http::Request;
+use vswitch_tests::netns::inside;
 use vswitch_tests::packet::{self, ETHERTYPE, Packet, holds};
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
@@ -235,4 +240,33 @@ fn a_plugin_socket_may_be_passed_on() {
     daemon.signal("TERM");
     assert_eq!(daemon.wait(), 0);
     assert!(path.exists(), "the socket is not the daemon's");
+}
+
+/// A later version may describe its descriptors differently. The daemon closes them, and does not take their socket for Docker's.
+#[test]
+fn descriptors_with_an_unusable_description_are_closed() {
+    let host = Host::new();
+    let bind = || inside(&host.path("/proc/1/ns/net"), || TcpListener::bind("0.0.0.0:8080"));
+    for (description, reason) in [
+        (r#"{"version": 2, "sockets": "other"}"#, "has version 2"),
+        (r#"{"version": 1, "namespace": 0, "sockets": [], "taps": []}"#, "another network namespace"),
+        ("damaged", "expected value"),
+    ] {
+        fs::write(host.path("/tmp/description"), description).unwrap();
+        let file = File::open(host.path("/tmp/description")).unwrap();
+        let stored = descriptor_store::pack(&[file.as_fd(), bind().unwrap().as_fd()]).unwrap();
+        assert!(bind().is_err(), "the socket in flight keeps the port");
+
+        // systemd keeps its own copy of the socket until it has read the daemon's request to remove it.
+        let command = ["env", "LISTEN_FDNAMES=handover", "/mnt/vswitchd", "--data-dir=/tmp/data"];
+        let mut daemon = Process::spawn_with_socket(&host, &command, stored.try_clone().unwrap());
+        daemon.wait_for("ready");
+        eventually("the port is free", || Ok(bind()?));
+        let log = daemon.output();
+        assert_says(&log, &["not using the descriptors of the previous vswitchd", reason]);
+        assert!(!log.contains("serving the Docker engine"), "{log}");
+
+        daemon.signal("TERM");
+        assert_eq!(daemon.wait(), 0);
+    }
 }

@@ -1,7 +1,7 @@
 //! Containers across a poweroff and the next boot.
 
 use vswitch_tests::pages::{Page, Step};
-use vswitch_tests::systemd::{IMAGE_ROOT, Systemd};
+use vswitch_tests::systemd::{IMAGE_ROOT, Systemd, as_user};
 
 /// A server that needs two seconds and a working network to stop cleanly. It records in /mnt what happens to it and to its
 /// worker, which must not be signaled by anyone else. Its first argument is the name of its stop signal.
@@ -23,18 +23,6 @@ fn run_server(name: &str, signal: &str, flags: &str) -> String {
            -v /srv/{name}:/mnt -- sh /srv/server {signal} {name}
          until [ -s /srv/{name}/notes ]; do sleep 0.1; done"
     )
-}
-
-fn as_user(script: &str) -> String {
-    format!("runuser -u lab -- env XDG_RUNTIME_DIR=/run/user/1000 sh -ec '{script}'")
-}
-
-fn start_daemon_of_user(machine: &Systemd) {
-    machine.sh(
-        "useradd --create-home --uid 1000 lab; install -d -o lab /srv/rootless; systemd-run --wait loginctl enable-linger lab",
-    );
-    machine.wait_for("systemctl is-active user@1000");
-    machine.sh(&as_user("systemctl --user enable --now vswitchd"));
 }
 
 const LIBVIRT_UNITS: &str = "libvirtd virtqemud libvirt-guests";
@@ -75,7 +63,7 @@ fn containers_stop_cleanly_at_poweroff_and_return_after_the_boot() {
     machine.sh("vswitchctl run -d --name retried --init --restart on-failure:1 -v /srv/retried:/mnt -- \
                 sh -c 'echo started >>/mnt/notes; [ $(wc -l </mnt/notes) != 1 ] && exec sleep 100000'");
     machine.wait_for("[ $(wc -l </srv/retried/notes) = 2 ]");
-    start_daemon_of_user(&machine);
+    machine.start_daemon_of_user();
     machine.sh(&as_user(&run_server("rootless", "USR2", "--restart always")));
     machine.import_image();
     // This container is the last one to exit, so only the order of the units keeps vswitchd running for it.
@@ -121,7 +109,7 @@ fn containers_of_rootless_docker_return_after_the_boot() {
     // A user namespace can mount proc only if some mount shows all of it, and the machine's /proc is partly covered.
     machine.sh("systemctl disable docker docker.socket containerd; ln -s /usr/share/docker.io/contrib/dockerd-rootless* /usr/bin
                 mkdir /root/proc; echo proc /root/proc proc defaults >>/etc/fstab; mount /root/proc");
-    start_daemon_of_user(&machine);
+    machine.start_daemon_of_user();
     machine.sh(&as_user(
         r#"mkdir -p ~/.config/vswitch ~/.config/docker ~/.config/systemd/user/vswitchd.service.d
            echo VSWITCH_ROOTLESS=docker >~/.config/vswitch/environment
