@@ -18,6 +18,9 @@ use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 
 const SERVER: &str = "busybox httpd -f -p 80 -h /etc";
 
+/// The end of a TAP descriptor's path. The path lacks `/dev` once the mount namespace of the daemon that opened it is gone.
+const TAP_PATH: &str = "/net/tun";
+
 /// Pause between two clients that connect during the restarts.
 const CLIENT_PAUSE: Duration = Duration::from_millis(20);
 
@@ -124,7 +127,7 @@ impl Service<'_> {
 
     fn count_tap_descriptors(&self) -> usize {
         let pid = self.sh("systemctl show --value -p MainPID vswitchd");
-        self.machine.sh(&format!("ls -l /proc/{}/fd || true", pid.trim())).matches("/dev/net/tun").count()
+        self.machine.sh(&format!("ls -l /proc/{}/fd || true", pid.trim())).matches(TAP_PATH).count()
     }
 }
 
@@ -387,7 +390,7 @@ fn only_the_daemon_has_the_descriptors(service: &Service<'_>) {
     let init = service.pid("late");
     let shim = service.sh(&format!("ps -o ppid= -p {init}"));
     let open = service.machine.sh(&format!("ls -l /proc/{init}/fd /proc/{}/fd", shim.trim()));
-    assert!(!open.contains("/dev/net/tun") && !open.contains("vswitch-handover"), "{open}");
+    assert!(!open.contains(TAP_PATH) && !open.contains("vswitch-handover"), "{open}");
     service.sh("vswitchctl rm -f late");
 }
 
