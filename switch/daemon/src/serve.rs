@@ -174,8 +174,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     let metrics = http::metrics::listen(&daemon).await?;
     host_addresses::refresh(&daemon).await;
     host_addresses::await_address(&daemon);
-    daemon.blocking(name_servers::publish_at_startup).await;
-    let mut keepers = start_early_keepers(&daemon, &vitals);
+    let mut keepers = start_early_keepers(&daemon, &vitals).await;
     let control = Control::new(replica, Arc::clone(&daemon), events);
     tokio::select! {
         recovered = recover(&control) => recovered?,
@@ -252,7 +251,9 @@ async fn take_over_fabric(config: &Config, state: &State) {
     }
 }
 
-fn start_early_keepers(daemon: &Arc<Daemon>, vitals: &Vitals) -> JoinSet<()> {
+async fn start_early_keepers(daemon: &Arc<Daemon>, vitals: &Vitals) -> JoinSet<()> {
+    daemon.blocking(name_servers::publish_at_startup).await;
+
     let mut keepers = JoinSet::new();
     let name_servers = name_servers::follow(Arc::clone(daemon));
     keepers.spawn(vitals.clone().watch("the task that tracks the host's DNS servers", name_servers));
