@@ -24,19 +24,19 @@ fn with_ext4(host: Host) -> Host {
     host
 }
 
-fn fill_disk(lab: &Lab) {
+pub fn fill_disk(lab: &Lab) {
     // Writing the data back releases blocks that were reserved for metadata.
     lab.sh(&format!(
         "for round in 1 2; do dd if=/dev/zero bs=4k >>{DATA_DIR}/filler 2>/dev/null || true; sync -f {DATA_DIR}; done"
     ));
 }
 
-fn free_space(lab: &Lab) {
+pub fn free_space(lab: &Lab) {
     lab.sh(&format!("rm {DATA_DIR}/filler; sync -f {DATA_DIR}"));
 }
 
 /// Uses up the journal's preallocated space with ever smaller changes.
-fn fill_journal(lab: &Lab) {
+pub fn fill_journal(lab: &Lab) {
     let mut number = 0;
     for bytes in [30_000, 4000, 500, 0] {
         let label = format!("--label=note={}", "x".repeat(bytes));

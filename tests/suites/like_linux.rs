@@ -6,6 +6,8 @@
 //! No step depends on timing: a burst is smaller than every queue on its path, and is received before the next one is sent. The test
 //! and its daemons share one CPU. The kernel then keeps all packets in order, and a frame that takes a detour through a worker is
 //! overtaken by the rest of its burst.
+//!
+//! Nothing happens to the hosts in these scenarios. Those of [`events`] restart daemons and containers, and change the hosts.
 
 vswitch_needs::needs!(Root, Installed("tc"), Installed("ethtool"));
 
@@ -24,6 +26,7 @@ mod commands;
 mod datagrams;
 mod differences;
 mod end;
+mod events;
 mod record;
 mod scenario;
 mod site;

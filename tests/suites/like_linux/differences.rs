@@ -1,5 +1,7 @@
 //! The intended differences between vswitch and Linux. This is the only place where the comparison is relaxed.
 
+use super::events::allowances::{self, Case};
+use super::events::traffic::Outcome;
 use super::record::{Header, Record};
 use super::scenario::{Flow, OPTIONS_BYTES, Options, Protocol, Step};
 use super::site::{Mode, Path, Topology};
@@ -15,12 +17,14 @@ struct Difference {
     allowance: Allowance,
 }
 
-/// How the test allows for a difference. It treats Linux and vswitch alike.
+/// How the test allows for a difference. Steps and records are adapted alike for Linux and vswitch.
 enum Allowance {
     /// No scenario can observe the difference.
     None,
     Step(fn(Path, &mut Step)),
     Record(fn(Path, &Flow, &mut Record)),
+    /// Lowers the outcomes that a scenario with events requires of vswitch.
+    Outcomes(fn(&Case<'_>, &mut [Outcome; 2])),
 }
 
 const DIFFERENCES: &[Difference] = &[
@@ -116,6 +120,33 @@ const DIFFERENCES: &[Difference] = &[
         allowance: Allowance::Step(listen_on_published_ports),
     },
     Difference {
+        place: "Gateway",
+        behavior: "A [restart of vswitchd](upgrade.md#while-vswitchd-is-down) ends proxied TCP connections with an error at \
+            both ends. If the uplink is down at that moment, the external peer misses its reset.",
+        reason: "The daemon's own sockets carry these connections.",
+        allowance: Allowance::Outcomes(allowances::proxied_connections_end),
+    },
+    Difference {
+        place: "Gateway",
+        behavior: "After a restart of vswitchd, a container must send from an unpublished UDP port before it receives there \
+            again. So must [some clients](ports.md#udp-clients-and-restarts) of published ports.",
+        reason: "Storing each new flow would cost a write to disk.",
+        allowance: Allowance::Outcomes(allowances::udp_clients_send_again),
+    },
+    Difference {
+        place: "Cluster-wide ports",
+        behavior: "A restart of vswitchd on the container's node can reset the connections that another node relays. After \
+            a restart on that other node, the container gets its reset only when it next sends.",
+        reason: "Each of the two nodes keeps its part of the path in memory.",
+        allowance: Allowance::Outcomes(allowances::relayed_connections_end),
+    },
+    Difference {
+        place: "Cluster-wide ports",
+        behavior: "Just after a container has started, the other nodes may still refuse its clients.",
+        reason: "The command does not wait for them.",
+        allowance: Allowance::Outcomes(allowances::cluster_ports_open_later),
+    },
+    Difference {
         place: "LAN",
         behavior: "Unlike with macvlan, a container reaches its host, and `ethtool -K` can change all offloads.",
         reason: "The container has an ordinary veth interface.",
@@ -137,6 +168,18 @@ pub fn adapt_record(path: Path, flow: &Flow, record: &mut Record) {
             adapt(path, flow, record);
         }
     }
+}
+
+/// Returns the outcomes that a flow's client and server need on vswitch, given their outcomes on Linux.
+pub fn required_outcomes(case: &Case<'_>, linux: [Outcome; 2]) -> [Outcome; 2] {
+    let mut required = linux;
+    allowances::races_at_exit(case, &mut required);
+    for difference in DIFFERENCES {
+        if let Allowance::Outcomes(lower) = difference.allowance {
+            lower(case, &mut required);
+        }
+    }
+    required
 }
 
 fn omit_options_for_host(path: Path, step: &mut Step) {

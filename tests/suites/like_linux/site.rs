@@ -17,7 +17,7 @@ use super::scenario::Link;
 pub const PORTS: Range<u16> = 7000..7016;
 
 /// Keeps br_netfilter, if it is loaded, away from a machine's bridges. It drops TCP segments that have IPv6 extension headers.
-const PLAIN_BRIDGES: &str =
+pub const PLAIN_BRIDGES: &str =
     "for file in /proc/sys/net/bridge/bridge-nf-call-*; do [ ! -e $file ] || echo 0 >$file; done";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -103,6 +103,17 @@ impl Topology {
         let last = 200 + number as u8;
         let ipv6 = Ipv6Addr::new(0xfd00 + u16::from(subnet), 0, 0, 0, 0, 0, 0, last.into());
         [Ipv4Addr::new(10, subnet, 0, last).into(), ipv6.into()]
+    }
+}
+
+impl Mode {
+    pub fn arguments(self) -> [&'static str; 2] {
+        match self {
+            Mode::Root => ["--ports=veth", "--workers=1"],
+            Mode::Rootless => ["--ports=auto", "--workers=1"],
+            Mode::Taps => ["--ports=tap", "--workers=1"],
+            Mode::FourQueues => ["--ports=tap", "--workers=4"],
+        }
     }
 }
 
@@ -330,12 +341,7 @@ fn start_daemon(host: Host, index: usize, mode: Mode) -> Lab {
     if mode == Mode::Rootless {
         rootless::run_daemons_as_user(&host);
     }
-    let [ports, workers] = match mode {
-        Mode::Root => ["--ports=veth", "--workers=1"],
-        Mode::Rootless => ["--ports=auto", "--workers=1"],
-        Mode::Taps => ["--ports=tap", "--workers=1"],
-        Mode::FourQueues => ["--ports=tap", "--workers=4"],
-    };
+    let [ports, workers] = mode.arguments();
     cluster::daemon(host, index, &[ports, workers, super::differences::NO_STORM_CONTROL])
 }
 

@@ -1,0 +1,139 @@
+//! The cases in which a flow may fare worse than on Linux. Each function belongs to a row in [`differences`](crate::like_linux::differences).
+
+use super::scenario::{
+    CLIENT, Event, Flow, HostChange, Kind, Place, Route, SERVER, Scenario, Signal, State, Step,
+};
+use super::traffic::Outcome;
+
+/// A flow in a scenario.
+pub struct Case<'a> {
+    pub scenario: &'a Scenario,
+    pub flow: Flow,
+    /// Whether the flow was an offloaded TCP connection before the events.
+    pub is_offloaded: bool,
+}
+
+fn lower(required: &mut [Outcome; 2], end: usize, outcome: Outcome) {
+    required[end] = required[end].min(outcome);
+}
+
+fn lower_both(required: &mut [Outcome; 2], outcome: Outcome) {
+    *required = required.map(|required| required.min(outcome));
+}
+
+fn is_restart(event: Event, node: usize) -> bool {
+    event == Event::Daemon(node, Signal::Term) || event == Event::Daemon(node, Signal::Kill)
+}
+
+impl Case<'_> {
+    /// Returns the state of a TCP connection that was open during the events.
+    fn state(&self) -> Option<State> {
+        match self.flow.kind {
+            Kind::Tcp(state) if !self.flow.is_new => Some(state),
+            _ => None,
+        }
+    }
+
+    /// Whether an end of a TCP connection has nothing to send until its peer has sent something.
+    fn only_listens(&self, end: usize) -> bool {
+        (end == self.flow.sender) == (self.state() == Some(State::Unread))
+    }
+
+    fn has_restarted(&self, node: usize) -> bool {
+        self.scenario.events().any(|event| is_restart(event, node))
+    }
+
+    /// Whether an event of the second kind begins after an event of the first kind has begun.
+    fn has_sequence(&self, is_first: impl Fn(Event) -> bool, is_second: impl Fn(Event) -> bool) -> bool {
+        self.scenario.events().skip_while(|event| !is_first(*event)).skip(1).any(is_second)
+    }
+
+    /// Whether an event of the second kind begins during an event of the first kind.
+    fn has_overlap(&self, first: Event, is_second: impl Fn(Event) -> bool) -> bool {
+        let mut is_ongoing = false;
+        for &step in &self.scenario.steps {
+            match step {
+                Step::Begin(event) if is_ongoing && is_second(event) => return true,
+                Step::Begin(event) if event == first => is_ongoing = true,
+                Step::End(event) if event == first => is_ongoing = false,
+                _ => {}
+            }
+        }
+        false
+    }
+
+    /// Returns the node whose restart ended this connection, because its daemon was forwarding the connection at that time.
+    fn lost_proxy(&self) -> Option<usize> {
+        let node = self.scenario.gateway_of(&self.flow).filter(|_| self.state().is_some())?;
+        let is_lost = if self.is_offloaded {
+            // After a change to the host, an offloaded connection passes through the daemon until it has been checked.
+            let is_host_change = |event| matches!(event, Event::Host(changed, _) if changed == node);
+            self.has_sequence(is_host_change, |event| is_restart(event, node))
+        } else {
+            self.has_restarted(node)
+        };
+        is_lost.then_some(node)
+    }
+}
+
+/// Allows for the races that Linux has too. It could otherwise set the standard by luck.
+pub fn races_at_exit(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    // A program that exits sends a FIN or a reset, depending on whether it has just read all data.
+    if case.state() == Some(State::Busy) && required.contains(&Outcome::Exited) {
+        lower_both(required, Outcome::Error);
+    }
+}
+
+pub fn proxied_connections_end(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    let Some(node) = case.lost_proxy() else { return };
+    lower_both(required, Outcome::Error);
+
+    // The host sends its reset only once.
+    let outside = case.scenario.places(&case.flow).iter().position(|place| *place == Place::Outside);
+    if let Some(outside) = outside
+        && case.has_overlap(Event::Host(node, HostChange::UplinkDown), |event| is_restart(event, node))
+        && (case.only_listens(outside) || case.scenario.has_firewall)
+    {
+        lower(required, outside, Outcome::Waiting);
+    }
+}
+
+pub fn relayed_connections_end(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    if case.flow.route != Route::Relayed || case.state().is_none() {
+        return;
+    }
+
+    if case.has_restarted(case.scenario.node_of(case.flow.container)) {
+        lower_both(required, Outcome::Error);
+    }
+    if case.lost_proxy().is_some() && case.only_listens(SERVER) {
+        lower(required, SERVER, Outcome::Waiting);
+    }
+}
+
+pub fn udp_clients_send_again(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    let flow = &case.flow;
+    let Some(node) = case.scenario.gateway_of(flow) else { return };
+    if !matches!(flow.kind, Kind::Udp { .. }) || flow.is_new || flow.sender == CLIENT {
+        return;
+    }
+
+    let is_forgotten = match flow.route {
+        Route::Relayed => {
+            case.has_restarted(1 - node)
+                || case.scenario.events().any(|event| event == Event::Daemon(node, Signal::Kill))
+        }
+        _ => !flow.has_published_port() && case.has_restarted(node),
+    };
+    if is_forgotten {
+        lower_both(required, Outcome::Waiting);
+    }
+}
+
+pub fn cluster_ports_open_later(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    let is_started =
+        |event| matches!(event, Event::Container(container, _) if container == case.flow.container);
+    if case.flow.route == Route::Relayed && case.flow.is_new && case.scenario.events().any(is_started) {
+        lower_both(required, Outcome::Retried);
+    }
+}
