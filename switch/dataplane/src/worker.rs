@@ -823,6 +823,11 @@ impl Dataplane {
         self.on_each_gateway(Gateway::check_offloaded)
     }
 
+    /// See [`Gateway::check_host_addresses`].
+    pub fn check_host_addresses(&self) -> Result<(), WorkerError> {
+        self.on_each_gateway(Gateway::check_host_addresses)
+    }
+
     fn on_each_gateway(
         &self,
         call: impl Fn(&mut Gateway, &Context<'_>) + Copy + Send + 'static,

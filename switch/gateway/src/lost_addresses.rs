@@ -9,6 +9,10 @@ use std::time::{Duration, Instant};
 use crate::Context;
 use crate::udp::own_address;
 
+/// Time for which a TCP connection is kept after its local address was removed from the host. The address often comes back when the
+/// host rejoins its network.
+pub(crate) const ADDRESS_AWAITED_FOR: Duration = Duration::from_secs(10);
+
 /// Time for which an address counts as lost without another check.
 const LOST_FOR: Duration = Duration::from_secs(1);
 
@@ -48,7 +52,7 @@ impl LostAddresses {
 
 /// Whether the kernel says that the host does not have an address. A successful bind(2) proves nothing, because of the sysctl
 /// `ip_nonlocal_bind`.
-fn is_missing(address: IpAddr) -> bool {
+pub(crate) fn is_missing(address: IpAddr) -> bool {
     let itself = SocketAddr::new(address, DISCARD_PORT);
     let source = match address {
         // IPv4 refuses to route from a foreign address.

@@ -47,6 +47,7 @@ pub(crate) mod lost;
 mod peer_liveness;
 pub(crate) mod published;
 mod receive_queue;
+mod renumbering;
 
 /// Maximum number of data frames written to a container before other flows are served.
 const BURST: usize = 8;
@@ -102,6 +103,8 @@ pub(crate) struct ProxiedConnection {
     waiting: Option<WaitingClient>,
     /// Why the connection is proxied rather than offloaded.
     reason: SocketReason,
+    /// The time from which the connection waits for its host address to come back.
+    address_missing_since: Option<Instant>,
 }
 
 /// The result of handling a TCP segment from a container.
@@ -388,6 +391,7 @@ impl ProxiedConnection {
             listener: None,
             waiting: None,
             reason,
+            address_missing_since: None,
         }
     }
 
@@ -615,6 +619,9 @@ impl ProxiedConnection {
             && replicas.has_alternative(client, self.tuple.port)
         {
             self.pass_on(Failure::Timeout, io, replicas);
+            return After::End;
+        }
+        if self.await_address(key, io, cx) == After::End {
             return After::End;
         }
         self.machine.expire(cx.now);

@@ -126,11 +126,29 @@ pub async fn keep(control: Control) {
             Ok(None) => changes = None,
             Err(_) => {}
         }
+
+        let before = control.daemon.host_addresses();
         if refresh(&control.daemon).await {
             await_address(&control.daemon);
             // A container may be waiting for the new address, for example to publish a port on it.
             control.daemon.waits.retry_now(|_| true);
             follow_cluster(&control).await;
+            check_connections(&control.daemon, &before).await;
         }
+    }
+}
+
+/// Lets the gateway end the connections from any address that the host had `before` and has lost.
+async fn check_connections(daemon: &Arc<Daemon>, before: &Surroundings) {
+    // Link-local addresses come and go with the interfaces of other container runtimes.
+    let is_link_local =
+        |prefix: &IpNet| matches!(prefix.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let now = daemon.host_addresses();
+    if before.host.iter().all(|prefix| now.host.contains(prefix) || is_link_local(prefix)) {
+        return;
+    }
+
+    if let Err(error) = daemon.blocking(|daemon| daemon.dataplane.check_host_addresses()).await {
+        tracing::warn!(%error, "cannot check the open connections after an address change");
     }
 }

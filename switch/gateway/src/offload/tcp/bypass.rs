@@ -21,13 +21,10 @@ use vswitch_fastpath::nat::policy::Assessment;
 use vswitch_proto::api::SocketReason;
 
 use super::State;
+use crate::lost_addresses::ADDRESS_AWAITED_FOR;
 use crate::offload::KernelNat;
 use crate::offload::tcp::OffloadedConnection;
 use crate::{After, Context, Io};
-
-/// Time for which a connection is kept after its local address was removed from the host. The address often comes back when the
-/// host rejoins its network.
-const ADDRESS_AWAITED_FOR: Duration = Duration::from_secs(10);
 
 /// Minimum interval between updates of a conntrack entry. Most connections close before the first update.
 const TRACK_EVERY: Duration = Duration::from_secs(1);
