@@ -39,7 +39,7 @@ impl EvictionCandidates {
 
 impl Gateway {
     /// Checks whether a container may open another flow. At the limit, it first tries to evict closed or idle connections, and then
-    /// the container's abandoned connection attempts.
+    /// the container's abandoned connection attempts and mappings.
     pub(crate) fn admit(&mut self, port: PortId) -> Result<(), DropReason> {
         if self.flows.has_capacity(port) {
             return Ok(());
@@ -48,7 +48,10 @@ impl Gateway {
         let now = Instant::now();
         self.evict(port, now);
         for _ in 0..CLOSED_AT_ONCE {
-            if self.flows.has_capacity(port) || !self.end_abandoned_handshake(port, now) {
+            if self.flows.has_capacity(port) {
+                break;
+            }
+            if !self.end_abandoned_handshake(port, now) && !self.evict_abandoned_mapping(port, now) {
                 break;
             }
         }

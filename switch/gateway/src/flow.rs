@@ -16,6 +16,7 @@ use vswitch_proto::id::{MacAddr, PortId};
 
 use crate::echo::EchoMapping;
 use crate::flow_io::Io;
+use crate::mappings::MappingUsage;
 use crate::offload::Offload;
 use crate::offload::tcp::OffloadedConnection;
 use crate::port_counts::PortCounts;
@@ -188,6 +189,11 @@ impl Flow {
 
     /// Returns the time of last use for UDP and echo mappings, which are evicted in LRU order. Returns `None` for other flows.
     pub fn last_use(&self) -> Option<Instant> {
+        self.usage().map(|usage| usage.last)
+    }
+
+    /// Returns the usage of a UDP or echo mapping that can expire.
+    pub fn usage(&self) -> Option<&MappingUsage> {
         match self {
             Flow::Proxied(_)
             | Flow::Offloaded(_)
@@ -195,8 +201,8 @@ impl Flow {
             | Flow::Listen(_)
             | Flow::Lookup(_)
             | Flow::Stream(_) => None,
-            Flow::Udp(flow) => flow.last_use(),
-            Flow::Echo(flow) => Some(flow.usage.last),
+            Flow::Udp(flow) => flow.usage(),
+            Flow::Echo(flow) => Some(&flow.usage),
         }
     }
 

@@ -17,7 +17,7 @@ const PER_PORT_MAX: usize = 1024;
 
 /// Time without a SYN after which an attempt may be evicted. Younger attempts must stay, or none of a load tester's attempts would
 /// last until its answer arrives.
-const ABANDONED_AFTER: Duration = Duration::from_secs(5);
+pub(crate) const ABANDONED_AFTER: Duration = Duration::from_secs(5);
 
 /// The time of an attempt's last SYN, and its flow.
 type Attempt = (Instant, FlowKey);

@@ -12,6 +12,7 @@ use vswitch_datapath::tables::Map;
 use vswitch_proto::api::{GatewayCounter, SocketReason};
 use vswitch_proto::id::PortId;
 
+use crate::handshakes::ABANDONED_AFTER;
 use crate::{After, Context, Flow, FlowInfo, FlowKey, FlowTuple, Gateway, Io};
 
 /// Maximum number of mappings per container.
@@ -70,6 +71,11 @@ impl MappingUsage {
     pub fn receive(&mut self, bytes: usize, now: Instant) {
         (self.last, self.is_answered) = (now, true);
         self.received_bytes += bytes as u64;
+    }
+
+    /// Whether the mapping has never had a reply, and has not been used for some seconds.
+    fn is_abandoned(&self, now: Instant) -> bool {
+        !self.is_answered && now.saturating_duration_since(self.last) > ABANDONED_AFTER
     }
 
     /// Returns the time at which the mapping expires if it stays idle.
@@ -198,6 +204,22 @@ impl Gateway {
         // Charge for opening a socket and possibly closing another.
         self.io.cost += Cost::REQUEST;
         Ok(key)
+    }
+
+    /// Evicts one of the container's abandoned mappings, to make space for any kind of flow. Returns whether it found one.
+    pub(crate) fn evict_abandoned_mapping(&mut self, port: PortId, now: Instant) -> bool {
+        let flows = &self.flows;
+        let usage = |key| flows.get(key).and_then(Flow::usage);
+        // All other mappings count as just used, so that an abandoned one is preferred.
+        let rank = |key| usage(key).map(|usage| if usage.is_abandoned(now) { usage.last } else { now });
+        let Some(key) = self.mappings.least_used(port, rank) else { return false };
+        if !usage(key).is_some_and(|usage| usage.is_abandoned(now)) {
+            return false;
+        }
+
+        self.remove(key);
+        self.io.count(GatewayCounter::DisplacedFlows, 1);
+        true
     }
 }
 

@@ -463,9 +463,9 @@ impl UdpMapping {
         self.published.is_none() && self.sockets.iter().any(|socket| socket.port() == port)
     }
 
-    /// Returns the time of last use, or `None` for a published port, which never expires.
-    pub fn last_use(&self) -> Option<Instant> {
-        self.published.is_none().then_some(self.usage.last)
+    /// Returns the mapping's usage, or `None` for a published port, which never expires.
+    pub fn usage(&self) -> Option<&MappingUsage> {
+        self.published.is_none().then_some(&self.usage)
     }
 
     pub fn info(&self, now: Instant) -> FlowInfo {
