@@ -17,6 +17,24 @@ mod interfaces;
 mod starts;
 
 #[test]
+fn an_address_from_before_a_restart_is_announced_with_its_new_mac() {
+    let mut lab = Lab::new();
+    lab.ok(&["network", "create", "--subnet=10.9.0.0/24", "net"]);
+    lab.run_idle("watcher", &["--net=net"]);
+    lab.run_idle("service", &["--net=net", "--ip=10.9.0.77"]);
+    lab.assert_reaches("watcher", "10.9.0.77");
+    lab.ok(&["rm", "-f", "service"]);
+    lab.term();
+    lab.start();
+
+    // The watcher sends nothing, so only an announcement can change its entry.
+    let mac = "02:00:00:00:00:01";
+    lab.run_idle("service", &["--net=net", "--ip=10.9.0.77", "--mac-address", mac]);
+    let entry = || lab.exec_ok("watcher", &["ip", "neighbor", "show", "to", "10.9.0.77"]);
+    wait_until("the watcher knows the new MAC address", entry, |entry| entry.contains(mac));
+}
+
+#[test]
 fn containers_that_end_while_the_daemon_is_down_are_found_ended() {
     let mut lab = Lab::new();
     let ends_with_7 = "trap 'exit 7' TERM; echo ready; while :; do sleep 100000 & wait $!; done";

@@ -156,6 +156,9 @@ pub(super) async fn bring_host(
         let is_own = changed.contains(&container_of(&action));
         begun.push(&control.jobs, action, is_own, recovering);
     }
+    if recovering {
+        followed.left.inherit(&followed.tables);
+    }
     let on_lan = std::mem::take(&mut plan.moves.on_lan);
     announce(control, &followed.tables, &followed.left.follow(plan.moves), &on_lan);
     begun

@@ -5,7 +5,7 @@
 //! node therefore announces the new MAC address on the owner's behalf, as specified in RFC 5227 section 3 and RFC 4861 section
 //! 7.2.6. Kernels without a cache entry for the IP address ignore the announcement.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::IpAddr;
 
 use vswitch_proto::command::Driver;
@@ -32,19 +32,34 @@ pub struct Moves {
     pub on_lan: Vec<Announcement>,
 }
 
-/// Last MAC address of each IP address that currently has no owner.
+/// What the containers may still have in their neighbor caches about IP addresses that currently have no owner.
 #[derive(Debug, Default)]
-pub struct Left(HashMap<(Vni, IpAddr), MacAddr>);
+pub struct Left {
+    /// Last MAC address of each such IP address.
+    macs: HashMap<(Vni, IpAddr), MacAddr>,
+    /// The networks whose containers may know addresses that were released before the daemon started.
+    inherited: HashSet<Vni>,
+}
 
 impl Left {
-    /// Records released addresses, and returns the addresses that were reassigned with a different MAC address.
+    /// Records the networks that already have containers on this node when the daemon starts.
+    pub fn inherit(&mut self, tables: &Tables) {
+        let used = tables.networks.iter().filter(|(_, network)| !network.ports.is_empty());
+        self.inherited.extend(used.map(|(vni, _)| *vni));
+    }
+
+    /// Records released addresses, and returns the addresses that were, or may have been, reassigned with a different MAC address.
     pub fn follow(&mut self, moves: Moves) -> Vec<Announcement> {
-        if self.0.len() + moves.gone.len() > LEFT_MAX {
-            self.0.clear();
+        if self.macs.len() + moves.gone.len() > LEFT_MAX {
+            self.macs.clear();
         }
-        self.0.extend(moves.gone.iter().map(|gone| ((gone.vni, gone.ip), gone.mac)));
+        self.macs.extend(moves.gone.iter().map(|gone| ((gone.vni, gone.ip), gone.mac)));
+
         let mut come = moves.come;
-        come.retain(|come| self.0.remove(&(come.vni, come.ip)).is_some_and(|before| before != come.mac));
+        come.retain(|come| match self.macs.remove(&(come.vni, come.ip)) {
+            Some(before) => before != come.mac,
+            None => self.inherited.contains(&come.vni),
+        });
         come
     }
 }
