@@ -45,9 +45,10 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         place: "All networks",
         behavior: "ARP, neighbor discovery, multicast, proxied gateway flows and all other traffic on the [slow \
-            path](fast-path.md) stop while vswitchd is not running.",
+            path](fast-path.md) stop while vswitchd is not running. If a container exits then, its neighbors may miss \
+            the end of its connections.",
         reason: "The daemon forwards these frames itself.",
-        allowance: Allowance::None,
+        allowance: Allowance::Outcomes(allowances::last_segments_need_the_daemon),
     },
     Difference {
         place: "Fast path",
@@ -132,6 +133,20 @@ const DIFFERENCES: &[Difference] = &[
             again. So must [some clients](ports.md#udp-clients-and-restarts) of published ports.",
         reason: "Storing each new flow would cost a write to disk.",
         allowance: Allowance::Outcomes(allowances::udp_clients_send_again),
+    },
+    Difference {
+        place: "Gateway",
+        behavior: "If the host loses the address of its default route, a container's connections to the [gateway's \
+            address](host.md#reach-the-host-from-a-container) are reset, and its UDP sockets must send again.",
+        reason: "No interface of the host has the gateway's address, so these flows go to that other address.",
+        allowance: Allowance::Outcomes(allowances::host_connections_need_the_address),
+    },
+    Difference {
+        place: "Gateway",
+        behavior: "A container that has just reached its [limit of flows](limits.md#gateway) gets no new ones for five \
+            seconds, even if it has given up the others.",
+        reason: "The gateway cannot see that a program has given up.",
+        allowance: Allowance::Outcomes(allowances::abandoned_flows_count_briefly),
     },
     Difference {
         place: "Cluster-wide ports",

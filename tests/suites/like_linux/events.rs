@@ -12,6 +12,7 @@
 //! Linux loses some connections too, so each end of a flow only needs an [`Outcome`] that is as good as its outcome on Linux. A busy
 //! machine can make Linux achieve less, but vswitch always has until the deadline.
 
+use std::collections::BTreeSet;
 use std::fmt::Write;
 use std::thread;
 use std::time::{Duration, Instant};
@@ -43,6 +44,9 @@ const LINUX_TIME: Duration = Duration::from_secs(2);
 /// Time after which the gateway normally has offloaded a busy UDP flow. The comparison holds either way.
 const UDP_OFFLOAD_TIME: Duration = Duration::from_secs(3);
 
+/// Interval between two comparisons of the outcomes.
+const PAUSE: Duration = Duration::from_millis(100);
+
 macro_rules! fixed_seeds {
     ($($name:ident: $seed:literal,)*) => {
         const FIXED_SEEDS: &[u64] = &[$($seed),*];
@@ -52,13 +56,21 @@ macro_rules! fixed_seeds {
 }
 
 fixed_seeds! {
-    seed_0: 0,
+    seed_786: 786,
+    seed_111: 111,
+    seed_403: 403,
+    seed_2226: 2226,
+    seed_412: 412,
+    seed_256: 256,
+    seed_13: 13,
+    seed_903: 903,
+    seed_32: 32,
 }
 
 #[test]
 fn the_fixed_seeds_cover_every_dimension() {
     let scenarios: Vec<Scenario> = FIXED_SEEDS.iter().map(|&seed| Scenario::new(seed)).collect();
-    let covered: std::collections::BTreeSet<String> = scenarios.iter().flat_map(Scenario::features).collect();
+    let covered: BTreeSet<String> = scenarios.iter().flat_map(Scenario::features).collect();
 
     for seed in 0..1000 {
         let missing: Vec<String> = Scenario::new(seed).features().difference(&covered).cloned().collect();
@@ -70,14 +82,6 @@ fn the_fixed_seeds_cover_every_dimension() {
 #[ignore = "needs LINUX_SEED"]
 fn replay() {
     assert!(passes(number_from(SEED_VARIABLE).expect("LINUX_SEED names the scenario")));
-}
-
-#[test]
-#[ignore = "temporary"]
-fn list_seeds() {
-    for seed in 0..3000 {
-        println!("@@ {}\n## {:?}", Scenario::new(seed), Scenario::new(seed).features());
-    }
 }
 
 /// Runs new seeds for `SOAK_SECONDS`.
@@ -115,7 +119,14 @@ fn compare(scenario: &Scenario) {
         Traffic::open(site)
     });
     for (site, traffic) in sites.iter().zip(&traffic) {
-        wait_until("the flows are open", || traffic.unprepared(), Vec::is_empty);
+        let unprepared = || {
+            // Abandoned flows count against the gateway's limits for some seconds.
+            if scenario.abandoning.is_some() {
+                traffic.retry(site, false);
+            }
+            traffic.unprepared()
+        };
+        wait_until("the flows are open", unprepared, Vec::is_empty);
         site.abandon_connections();
     }
     if scenario.has_kernel_nat() {
@@ -159,15 +170,14 @@ fn check_flows(
     let start = Instant::now();
     let mut lag = Duration::ZERO;
     loop {
-        const PAUSE: Duration = Duration::from_millis(100);
         thread::sleep(PAUSE);
         for (site, traffic) in sites.iter().zip(traffic) {
-            traffic.retry_new_flows(site);
+            traffic.retry(site, true);
         }
 
         let mut report = String::new();
         let mut is_linux_done = true;
-        let mut is_truncated = false;
+
         for ((flow, linux), (_, vswitch)) in traffic[0].outcomes().into_iter().zip(traffic[1].outcomes()) {
             assert!(!linux.contains(&Outcome::Truncated), "Linux itself truncates {flow}");
             if linux.contains(&Outcome::Waiting) {
@@ -175,7 +185,7 @@ fn check_flows(
                 is_linux_done &= !flow.is_new && start.elapsed() > linux_time;
                 assert!(!flow.is_new || start.elapsed() < DEADLINE, "Linux itself fails to carry {flow}");
             }
-            is_truncated |= vswitch.contains(&Outcome::Truncated);
+            assert!(!vswitch.contains(&Outcome::Truncated), "vswitch truncates {flow}: {vswitch:?}");
 
             let is_offloaded = matches!(flow.kind, Kind::Tcp(_)) && offloaded.contains(&flow.port);
             let required = differences::required_outcomes(&Case { scenario, flow, is_offloaded }, linux);
@@ -190,8 +200,8 @@ fn check_flows(
         }
         if !report.is_empty() {
             lag += PAUSE;
-            let is_final = is_truncated || start.elapsed() > linux_time + patience();
-            assert!(!is_final, "the [client, server] of these flows fare worse than on Linux:\n{report}");
+            let is_late = start.elapsed() > linux_time + patience();
+            assert!(!is_late, "the [client, server] of these flows fare worse than on Linux:\n{report}");
         }
     }
 }

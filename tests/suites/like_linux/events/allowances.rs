@@ -1,7 +1,8 @@
 //! The cases in which a flow may fare worse than on Linux. Each function belongs to a row in [`differences`](crate::like_linux::differences).
 
 use super::scenario::{
-    CLIENT, Event, Flow, HostChange, Kind, Place, Route, SERVER, Scenario, Signal, State, Step,
+    CLIENT, ContainerChange, Event, Flow, HostChange, Kind, Place, Route, SERVER, Scenario, Signal, State,
+    Step,
 };
 use super::traffic::Outcome;
 
@@ -134,6 +135,56 @@ pub fn cluster_ports_open_later(case: &Case<'_>, required: &mut [Outcome; 2]) {
     let is_started =
         |event| matches!(event, Event::Container(container, _) if container == case.flow.container);
     if case.flow.route == Route::Relayed && case.flow.is_new && case.scenario.events().any(is_started) {
+        lower_both(required, Outcome::Retried);
+    }
+}
+
+pub fn host_connections_need_the_address(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    let flow = &case.flow;
+    if flow.route != Route::ToHost || flow.is_new {
+        return;
+    }
+
+    let node = case.scenario.node_of(flow.container);
+    let has_happened = |change| case.scenario.events().any(|event| event == Event::Host(node, change));
+    let renumbering = if flow.is_ipv6 { HostChange::NewIpv6Prefix } else { HostChange::NewIpv4Address };
+    let is_address_lost = has_happened(renumbering) || has_happened(HostChange::ReplacedUplink);
+    if case.state().is_some() {
+        if is_address_lost {
+            lower(required, CLIENT, Outcome::Error);
+            lower(required, SERVER, Outcome::Waiting);
+        }
+    } else if is_address_lost && flow.sender == SERVER {
+        lower_both(required, Outcome::Waiting);
+    }
+}
+
+pub fn last_segments_need_the_daemon(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    let scenario = case.scenario;
+    let is_slow = scenario.nodes() == 2 || !scenario.has_fast_path();
+    if case.flow.route != Route::Neighbor || case.state().is_none() || !is_slow {
+        return;
+    }
+
+    for (end, place) in scenario.places(&case.flow).into_iter().enumerate() {
+        let is_outage = |event| matches!(event, Event::Daemon(..));
+        let is_exit =
+            |event| matches!(event, Event::Container(container, _) if place == Place::Container(container));
+        if !case.has_sequence(is_outage, is_exit) {
+            continue;
+        }
+
+        // The survivor gets a reset when it next sends, if a container has the address again.
+        let survivor = 1 - end;
+        let is_for_good =
+            |event| is_exit(event) && matches!(event, Event::Container(_, ContainerChange::StopForGood));
+        let is_unanswered = case.only_listens(survivor) || scenario.events().any(is_for_good);
+        lower(required, survivor, if is_unanswered { Outcome::Waiting } else { Outcome::Error });
+    }
+}
+
+pub fn abandoned_flows_count_briefly(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    if case.flow.is_new && case.scenario.abandoning == Some(case.flow.container) {
         lower_both(required, Outcome::Retried);
     }
 }

@@ -61,6 +61,16 @@ fn add_address(interface: &str, address: IpAddr) -> String {
     }
 }
 
+fn ip_command(is_ipv6: bool) -> &'static str {
+    if is_ipv6 { "ip -6" } else { "ip -4" }
+}
+
+/// Makes the router drop all packets from and to an address, as a provider does.
+fn withdraw(address: IpAddr, router: &Host) {
+    let ip = ip_command(address.is_ipv6());
+    router.sh(&format!("{ip} rule add from {address} blackhole; {ip} rule add to {address} blackhole"));
+}
+
 pub fn load_rules(host: &Host, rules: &str) {
     let script = format!("flush ruleset\n{rules}\n");
     host.run_with_input(&["nft", "-f", "-"], script.as_bytes()).succeeded(rules);
@@ -86,6 +96,9 @@ impl Uplinks {
             HostChange::NewIpv6Prefix => self.renumber(true, host, router),
             HostChange::AdditionalUplink => self.add(host, router),
             HostChange::ReplacedUplink => {
+                for is_ipv6 in [false, true] {
+                    withdraw(self.address(is_ipv6), router);
+                }
                 host.sh(&format!("ip link del {}", self.links.pop().unwrap().name));
                 self.add(host, router);
             }
@@ -125,9 +138,7 @@ impl Uplinks {
         command.args(["link", "add", &name, "netns", &router.pid().to_string()]);
         command.args(["type", "veth", "peer", "name", &name, "netns", &host.pid().to_string()]);
         Output::of(command, b"").succeeded("connecting an uplink");
-        for machine in [host, router] {
-            set_neighbor_patience(&netns(machine), PATIENT_NEIGHBOR_S);
-        }
+        set_neighbor_patience(&netns(router), PATIENT_NEIGHBOR_S);
 
         let addresses = [false, true].map(|is_ipv6| add_address(&name, address(is_ipv6, subnet, ROUTER)));
         router.sh(&format!("{}ip link set {name} up", addresses.concat()));
@@ -135,17 +146,15 @@ impl Uplinks {
         self.configure(host);
     }
 
-    /// Moves the current uplink to a new subnet. Like a provider, the router no longer forwards packets from or to the old address.
+    /// Moves the current uplink to a new subnet.
     fn renumber(&mut self, is_ipv6: bool, host: &Host, router: &Host) {
-        let old = self.address(is_ipv6);
+        withdraw(self.address(is_ipv6), router);
         let subnet = self.new_subnet();
         self.links.last_mut().unwrap().subnets[usize::from(is_ipv6)] = subnet;
 
         let name = &self.current().name;
-        let ip = if is_ipv6 { "ip -6" } else { "ip -4" };
-        let new = add_address(name, address(is_ipv6, subnet, ROUTER));
-        router.sh(&format!("{new}{ip} rule add from {old} blackhole; {ip} rule add to {old} blackhole"));
-        host.sh(&format!("{ip} address flush dev {name} scope global"));
+        router.sh(&add_address(name, address(is_ipv6, subnet, ROUTER)));
+        host.sh(&format!("{} address flush dev {name} scope global", ip_command(is_ipv6)));
         self.configure(host);
     }
 

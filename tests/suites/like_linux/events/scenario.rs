@@ -189,6 +189,10 @@ impl Scenario {
         container % self.nodes()
     }
 
+    pub fn has_fast_path(&self) -> bool {
+        self.mode == Mode::Root || self.mode == Mode::Rootless && self.nodes() == 1
+    }
+
     pub fn has_kernel_nat(&self) -> bool {
         self.mode == Mode::Root && !self.is_proxy_forced
     }

@@ -149,8 +149,11 @@ impl Stream {
         }
 
         self.listener = None;
-        *self = Stream { is_retried: true, ..Stream::open(site, flow, self.state) };
-        self.proceed();
+        *self = Stream::open(site, flow, self.state);
+        if flow.is_new {
+            self.is_retried = true;
+            self.proceed();
+        }
     }
 
     pub fn advance(&mut self) {

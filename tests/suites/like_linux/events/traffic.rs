@@ -114,9 +114,9 @@ impl Traffic {
         }
     }
 
-    /// Opens each new connection again that has failed.
-    pub fn retry_new_flows(&self, site: &Site<'_>) {
-        for (flow, program) in self.programs().iter_mut().filter(|(flow, _)| flow.is_new) {
+    /// Opens each connection again that has failed, among either the new flows or the old ones.
+    pub fn retry(&self, site: &Site<'_>, are_new: bool) {
+        for (flow, program) in self.programs().iter_mut().filter(|(flow, _)| flow.is_new == are_new) {
             if let Program::Stream(stream) = program {
                 stream.retry_if_failed(site, flow);
             }

@@ -161,10 +161,8 @@ impl<'a> Daemons<'a> {
     }
 
     fn check_paths(&self, container: usize) -> anyhow::Result<()> {
-        let scenario = self.scenario;
-        let is_fast = scenario.mode == Mode::Root || scenario.mode == Mode::Rootless && scenario.nodes() == 1;
-        let path = if is_fast { "fast" } else { "tap" };
-        let gateway = if scenario.has_kernel_nat() { "kernel" } else { "socket" };
+        let path = if self.scenario.has_fast_path() { "fast" } else { "tap" };
+        let gateway = if self.scenario.has_kernel_nat() { "kernel" } else { "socket" };
 
         let port = self.lab_of(container).port(&format!("c{container}"));
         ensure!(port.path == path && port.gateway == gateway, "{port:?}");
