@@ -842,6 +842,11 @@ impl Dataplane {
         taps.collect()
     }
 
+    /// See [`Gateway::check_host_addresses`].
+    pub fn check_host_addresses(&self) -> Result<(), WorkerError> {
+        self.on_each_gateway(Gateway::check_host_addresses)
+    }
+
     fn on_each_gateway(
         &self,
         call: impl Fn(&mut Gateway, &Context<'_>) + Copy + Send + 'static,
