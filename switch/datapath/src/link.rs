@@ -13,6 +13,7 @@ mod rules;
 
 pub use frame_store::FrameMemory;
 pub use impairment_queue::{Emulation, ImpairmentQueue};
+pub(crate) use rules::destination;
 pub use rules::{ResolvedRule, RuleTable};
 
 /// Rate limits of an interface, one per direction.

@@ -55,6 +55,8 @@ pub struct Tables {
     /// For each port, the addresses outside its subnets that its container routes through another interface or another router
     /// than the port's gateway. Ports without such addresses have no entry.
     pub detours: Map<PortId, Arc<Prefixes>>,
+    /// For each port whose rules include a partition, the ports that do not get its multicast and broadcast packets.
+    pub partitions: Map<PortId, Arc<CutOff>>,
     /// The ports of the replicas that are ready. Other replicas get the clients of a shared TCP port only if none of these accepts them.
     pub ready_replicas: Set<PortId>,
     /// Tunnel endpoints of the cluster's other nodes.
@@ -324,6 +326,13 @@ pub struct Guest {
     pub has_default_ipv4: bool,
     /// Whether the virtual machine's IPv6 default route uses this port.
     pub has_default_ipv6: bool,
+}
+
+/// The local ports that a sender's partitions cut off, for each IP version.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct CutOff {
+    pub ipv4: Set<PortId>,
+    pub ipv6: Set<PortId>,
 }
 
 /// The remote endpoints and tunnels of a network that spans several hosts.

@@ -234,6 +234,7 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
     for (name, differs) in [
         ("ports", found.ports != wanted.ports),
         ("the containers' routes", found.detours != wanted.detours),
+        ("partitions", found.partitions != wanted.partitions),
         ("DNS servers", found.resolvers != wanted.resolvers),
         ("tunnel endpoints", (&found.vteps, &found.marked_vteps) != (&wanted.vteps, &wanted.marked_vteps)),
         ("the MTU between hosts", found.tunnel_mtu != wanted.tunnel_mtu),

@@ -231,7 +231,12 @@ fn isolated(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdi
         return Verdict::Gateway;
     }
     match network.host.filter(|_| entry.port().is_some()) {
-        Some(host) if is_for_all && host_filter::admits(tables, network, frame) => Verdict::Port(host),
+        Some(host) if is_for_all && host_filter::admits(tables, network, frame) => {
+            match flood::cut_off(tables, frame, Some(*entry)) {
+                Some(cut_off) if cut_off.contains(&host) => Verdict::Drop(DropReason::ImpairLoss),
+                _ => Verdict::Port(host),
+            }
+        }
         Some(host) if network.location(destination) == Some(Location::Port(host)) => {
             give(tables, network, frame, host)
         }

@@ -9,7 +9,8 @@ use vswitch_proto::id::PortId;
 
 use super::host_filter;
 use crate::frame::Frame;
-use crate::tables::{EntryPoint, Overlay, Side, Tables};
+use crate::link;
+use crate::tables::{EntryPoint, Overlay, Set, Side, Tables};
 
 /// Returns the ports that receive a flooded frame, in ascending order. These are all ports of the network except the ingress
 /// port. The host's own port is included only if the host may receive the frame.
@@ -25,6 +26,33 @@ pub fn ports<'t>(
         let members = entry.network.ports.iter().copied().filter(move |&to| refused != Some(to));
         members.filter(move |&to| entry.port() != Some(to) && tables.is_member(entry.vni, to))
     })
+}
+
+/// Returns the ports that must not get a copy of a frame, because a partition cuts its sender off from them. This applies only to IP
+/// multicast and broadcast. As with the rules themselves, ARP and neighbor discovery pass.
+#[inline]
+pub fn cut_off<'t>(
+    tables: &'t Tables,
+    frame: &Frame<'_>,
+    entry: Option<EntryPoint<'_>>,
+) -> Option<&'t Set<PortId>> {
+    if tables.partitions.is_empty() {
+        return None;
+    }
+    cut_off_from(tables, frame, entry?.port()?)
+}
+
+#[cold]
+fn cut_off_from<'t>(tables: &'t Tables, frame: &Frame<'_>, sender: PortId) -> Option<&'t Set<PortId>> {
+    let cut_off = tables.partitions.get(&sender)?;
+    if !frame.ethernet().destination().is_multicast() {
+        return None;
+    }
+
+    match link::destination(frame.bytes())? {
+        IpAddr::V4(_) => Some(&cut_off.ipv4),
+        IpAddr::V6(_) => Some(&cut_off.ipv6),
+    }
 }
 
 /// Returns the tunnel endpoints that receive a flooded frame. A frame from a tunnel goes to none of them. A VLAN-tagged frame

@@ -94,10 +94,13 @@ pub fn trace<'t>(
         (_, None) => Outcome::Dropped(DropReason::UnknownPort),
         (Verdict::Port(to), _) => Outcome::Delivered(to),
         (Verdict::Tunnel(vtep), _) => Outcome::Tunneled(vtep),
-        (Verdict::Flood, entry) => Outcome::Flooded {
-            ports: flood::ports(tables, frame, entry).collect(),
-            vteps: flood::vteps(tables, frame, entry).collect(),
-        },
+        (Verdict::Flood, entry) => {
+            let mut ports: Vec<PortId> = flood::ports(tables, frame, entry).collect();
+            if let Some(cut_off) = flood::cut_off(tables, frame, entry) {
+                ports.retain(|port| !cut_off.contains(port));
+            }
+            Outcome::Flooded { ports, vteps: flood::vteps(tables, frame, entry).collect() }
+        }
         (Verdict::Neighbor(mac), _) => {
             match neighbor::answer(frame, mac, &mut [0; neighbor::REPLY_BYTES_MAX]) {
                 Some(_) => Outcome::Answered,

@@ -51,7 +51,11 @@ impl RuleTable {
             return None;
         }
 
-        let destination = destination(frame)?;
+        self.find_address(destination(frame)?)
+    }
+
+    /// Returns the index of the rule for the packets to an address.
+    pub fn find_address(&self, destination: IpAddr) -> Option<usize> {
         self.lengths.iter().rev().find_map(|length| {
             let prefix = IpNet::new(destination, *length).ok()?.trunc();
             self.rules.get(&prefix).copied()
@@ -60,7 +64,7 @@ impl RuleTable {
 }
 
 /// Returns the destination of an IP packet, unless it belongs to neighbor discovery.
-fn destination(frame: &[u8]) -> Option<IpAddr> {
+pub(crate) fn destination(frame: &[u8]) -> Option<IpAddr> {
     let headers = Headers::parse(frame)?;
     let is_icmpv6 = headers.is_ipv6 && headers.protocol == PROTOCOL_ICMPV6;
     if is_icmpv6 && frame.get(headers.transport_at).is_some_and(|kind| NEIGHBOR_DISCOVERY.contains(kind)) {

@@ -10,6 +10,7 @@ use vswitch_datapath::forward::{
 };
 use vswitch_datapath::frame::Frame;
 use vswitch_datapath::gateway;
+use vswitch_datapath::tables::Set;
 use vswitch_gateway::Gateway;
 use vswitch_proto::api::{PortCounter, TrafficCounter};
 use vswitch_proto::id::PortId;
@@ -151,7 +152,11 @@ impl<'a> Delivery<'a> {
             Verdict::Flood => {
                 tx.output.cells().traffic.add(TrafficCounter::FloodedFrames, 1);
                 let mut cost = Cost::default();
-                flood::ports(tx.tables, frame, entry).for_each(|to| cost += self.write(inbound, to));
+                let ports = flood::ports(tx.tables, frame, entry);
+                match flood::cut_off(tx.tables, frame, entry) {
+                    None => ports.for_each(|to| cost += self.write(inbound, to)),
+                    Some(cut_off) => cost = self.flood_around(inbound, ports, cut_off),
+                }
                 cost + self.encapsulate(frame, entry, flood::vteps(tx.tables, frame, entry))
             }
             Verdict::Neighbor(mac) => {
@@ -178,6 +183,25 @@ impl<'a> Delivery<'a> {
             }),
             Verdict::Drop(reason) => self.drop(inbound, reason),
         }
+    }
+
+    /// Writes a frame to the ports that are not cut off from its sender, and counts a drop for each of the others.
+    #[cold]
+    fn flood_around(
+        &self,
+        inbound: &Inbound<'_>,
+        ports: impl Iterator<Item = PortId>,
+        cut_off: &Set<PortId>,
+    ) -> Cost {
+        let mut cost = Cost::default();
+        for to in ports {
+            if cut_off.contains(&to) {
+                cost += self.drop(inbound, DropReason::ImpairLoss);
+            } else {
+                cost += self.write(inbound, to);
+            }
+        }
+        cost
     }
 
     /// Forwards a copy of the frame in which the address or port of a published port's client is changed as `rewrite` specifies.

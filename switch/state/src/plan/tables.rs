@@ -18,6 +18,7 @@ use vswitch_datapath::tables::{self, Lan, Map, Names, Overlay, Role};
 mod detours;
 mod guests;
 mod members;
+mod partitions;
 mod resolvers;
 
 /// Lowest protocol level at which nodes process the outer ECN field of received VXLAN packets.
@@ -39,6 +40,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         resolvers: known.resolvers.clone(),
         guests: known.guests.clone(),
         detours: known.detours.clone(),
+        partitions: known.partitions.clone(),
         ready_replicas: new.ready_ports().collect(),
         vteps: peers().map(|node| node.info.vtep).collect(),
         marked_vteps: peers().filter(takes_marks).map(|node| node.info.vtep).collect(),
@@ -87,6 +89,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         }
     }
     resolvers::update(old, new, is_first, &mut tables);
+    partitions::update(old, new, is_first, &mut tables.partitions);
     tables
 }
 

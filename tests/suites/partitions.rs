@@ -1,0 +1,144 @@
+//! A partition holds until it is healed, and the commands say where it does not.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
+
+use nix::net::if_::if_nametoindex;
+use vswitch_tests::ctl::{assert_says, remedy};
+use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::wait::{DEADLINE, wait_until};
+use vswitch_tests::{Lab, frr};
+
+with_each_interface!(multicast_and_broadcast_follow_a_partition,);
+with_rootless_wires!(multicast_and_broadcast_follow_a_partition,);
+
+const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const PORT: u16 = 4000;
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Returns a socket that receives the broadcasts and multicasts of both IP versions.
+fn listen(lab: &Lab, name: &str) -> UdpSocket {
+    let endpoint = Endpoint::new(lab, name, "net");
+    let IpAddr::V4(own) = endpoint.ip(false) else { unreachable!("it is an IPv4 address") };
+    let socket = endpoint.socket(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT)));
+    socket.join_multicast_v4(&GROUP, &own).unwrap();
+    socket.set_read_timeout(Some(DEADLINE)).unwrap();
+    socket
+}
+
+/// Sends from `a` to each kind of group, and checks which listeners receive it.
+fn assert_floods(lab: &Lab, reached: &[&UdpSocket], cut_off: &[&UdpSocket]) {
+    let a = Endpoint::new(lab, "a", "net");
+    let scope = a.socket(|| Ok(if_nametoindex("eth0")?));
+    let groups: [SocketAddr; 4] = [
+        (GROUP, PORT).into(),
+        (Ipv4Addr::BROADCAST, PORT).into(),
+        ([10, 5, 0, 255], PORT).into(),
+        SocketAddrV6::new(ALL_NODES, PORT, 0, scope).into(),
+    ];
+
+    for group in groups {
+        let sender = a.udp(group.is_ipv6());
+        sender.set_broadcast(true).unwrap();
+        let text = group.to_string();
+        sender.send_to(text.as_bytes(), group).unwrap();
+
+        for socket in reached {
+            let mut buffer = [0; 100];
+            let length = socket.recv(&mut buffer).unwrap();
+            assert_eq!(&buffer[..length], text.as_bytes());
+        }
+    }
+
+    // A copy that comes even later fails the next round, in which it is not the expected datagram.
+    for socket in cut_off {
+        socket.set_nonblocking(true).unwrap();
+        assert_eq!(socket.recv(&mut [0; 100]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+        socket.set_nonblocking(false).unwrap();
+    }
+}
+
+fn multicast_and_broadcast_follow_a_partition(ports: &str) {
+    let mut lab = Lab::with_ports(ports);
+    lab.ok(&words("network create --ipv6 --subnet=10.5.0.0/24 net"));
+    for name in ["a", "b", "c"] {
+        lab.run_idle(name, &["--net=net"]);
+    }
+    let b = listen(&lab, "b");
+    let c = listen(&lab, "c");
+    assert_floods(&lab, &[&b, &c], &[]);
+
+    lab.ok(&words("impair set a:eth0 --to b --loss 100%"));
+    assert_floods(&lab, &[&c], &[&b]);
+    for is_v6 in [false, true] {
+        let address = Endpoint::new(&lab, "b", "net").ip(is_v6).to_string();
+        lab.exec_ok("a", &words("ip neigh flush all"));
+        Endpoint::new(&lab, "a", "net").udp(is_v6).send_to(b"lost", (address.as_str(), PORT)).unwrap();
+        let entry = || lab.exec_ok("a", &["ip", "neigh", "show", &address]);
+        wait_until("a resolves b", entry, |entry| entry.contains("lladdr"));
+    }
+
+    // The partition follows the name to a new container, and outlasts the daemon and a restart of the sender.
+    drop(b);
+    lab.ok(&words("rm -f b"));
+    lab.run_idle("other", &["--net=net"]);
+    lab.ok(&words("rename other b"));
+    let b = listen(&lab, "b");
+    assert_floods(&lab, &[&c], &[&b]);
+    lab.kill9();
+    lab.start();
+    lab.ok(&words("restart -t0 a"));
+    assert_floods(&lab, &[&c], &[&b]);
+
+    // A prefix covers a container that comes later, and a more specific rule is an exemption.
+    let subnet = lab.inspect_network("net").ipam.config[1].subnet.to_string();
+    lab.ok(&words(&format!("impair set a:eth0 --to 10.5.0.0/25,{subnet} --loss 100%")));
+    lab.ok(&words("impair set a:eth0 --to c --delay 1us"));
+    lab.run_idle("d", &["--net=net"]);
+    let d = listen(&lab, "d");
+    assert_floods(&lab, &[&c], &[&b, &d]);
+    assert!(!lab.ctl(&["verify"]).stdout.contains("outdated tables"));
+
+    lab.ok(&words("impair rm a:eth0"));
+    assert_floods(&lab, &[&b, &c, &d], &[]);
+}
+
+#[test]
+fn both_vrrp_routers_become_master_during_a_partition() {
+    let lab = Lab::new();
+    lab.ok(&words("network create --subnet=10.5.0.0/24 net"));
+    for (name, priority) in [("first", 200), ("second", 100)] {
+        let script = format!(
+            "ip link add vrrp1 link eth0 address 00:00:5e:00:01:01 type macvlan mode bridge
+             ip address add 10.5.0.200/32 dev vrrp1; ip link set vrrp1 up
+             printf 'interface eth0\n vrrp 1 version 3\n vrrp 1 priority {priority}\n \
+             vrrp 1 advertisement-interval 200\n vrrp 1 ip 10.5.0.200\n' >/tmp/frr.conf\n{}",
+            frr::script("vrrpd")
+        );
+        lab.ok(&["run", "-d", "--name", name, "--net=net", "--", "sh", "-c", &script]);
+    }
+
+    // The virtual router's interface is down on a backup router.
+    let wait_for_masters = |expected: &[&str]| {
+        let is_master =
+            |name: &&str| lab.exec(name, &["cat", "/sys/class/net/vrrp1/proto_down"]).stdout == "0\n";
+        let masters = || ["first", "second"].into_iter().filter(is_master).collect::<Vec<_>>();
+        wait_until(&format!("the masters are {expected:?}"), masters, |masters| masters == expected);
+    };
+    let is_backup = || lab.exec("second", &["cat", "/sys/class/net/vrrp1/proto_down"]).stdout;
+    wait_until("the second router has started as a backup", is_backup, |down| down == "1\n");
+    wait_for_masters(&["first"]);
+
+    lab.ok(&words("impair set first:net --to second --loss 100%"));
+    lab.ok(&words("impair set second:net --to first --loss 100%"));
+    wait_for_masters(&["first", "second"]);
+    assert_says(&lab.ok(&["drops"]), &["impair_loss"]);
+
+    lab.ok(&words("impair rm first:net --to second"));
+    lab.ok(&words("impair rm second:net --to first"));
+    wait_for_masters(&["first"]);
+}
