@@ -165,7 +165,8 @@ pub enum Command {
         network: NetworkId,
         impairment: Option<Impairment>,
     },
-    /// Like `Impair`, and also replaces the impairments for chosen destinations.
+    /// Like `Impair`, and also replaces the impairments for chosen destinations. With a runtime's ID for a stopped container, it
+    /// replaces the rules that are kept for that container.
     ImpairWithRules {
         container: ContainerId,
         network: NetworkId,

@@ -142,3 +142,50 @@ fn both_vrrp_routers_become_master_during_a_partition() {
     lab.ok(&words("impair rm second:net --to first"));
     wait_for_masters(&["first"]);
 }
+
+/// Starts a and b in the networks `front` and `back`, and c only in `back`.
+fn two_networks() -> Lab {
+    let lab = Lab::new();
+    for network in ["front", "back"] {
+        lab.ok(&["network", "create", network]);
+    }
+    for name in ["a", "b"] {
+        lab.run_idle(name, &["--net=front", "--net=back"]);
+    }
+    lab.run_idle("c", &["--net=back"]);
+    lab
+}
+
+fn rules(lab: &Lab) -> String {
+    lab.ok(&["impair", "ls", "--format={{.container}}:{{.network}} {{.to}} {{.loss_ppm}}"])
+}
+
+#[test]
+fn a_command_changes_all_interfaces_or_none() {
+    let lab = two_networks();
+    lab.run_idle("open", &["--net=host"]);
+    lab.ok(&words("impair set a:front --loss 1%"));
+    let before = rules(&lab);
+
+    for (line, code, message) in [
+        ("set a:front b:eth9 --loss 2%", 3, "no interface or network \"eth9\""),
+        ("set a:front open:host --loss 2%", 4, "vswitch did not create the interface"),
+        ("set a:front nobody:eth0 --to b --loss 2%", 3, "no such container"),
+        ("rm a:front b:front", 3, "b:front is not impaired"),
+        ("rm", 2, "specify the interfaces"),
+    ] {
+        assert_says(&lab.fails(&words(&format!("impair {line}")), code), &[message]);
+        assert_eq!(rules(&lab), before, "{line}");
+    }
+
+    // The list has a stopped container, an inbound impairment, and a link that is only down.
+    lab.ok(&words("impair set b:back/in b:front --delay 1ms"));
+    lab.ok(&words("stop -t0 b"));
+    lab.ok(&words("link down c:eth0"));
+    let listed = lab.ok(&words("impair ls -q"));
+    let removed = lab.ctl(&[words("impair rm"), listed.lines().collect()].concat());
+    assert_eq!((removed.code, removed.stdout), (0, listed));
+    lab.ok(&words(remedy(&removed.stderr))[1..]);
+    assert_eq!(rules(&lab), "");
+    lab.ok(&words("impair rm"));
+}

@@ -1,4 +1,4 @@
-//! API type of impaired interfaces.
+//! API types of impaired interfaces.
 
 use alloc::string::String;
 use alloc::vec::Vec;
@@ -13,10 +13,10 @@ use crate::id::{ContainerId, Name, NetworkId};
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 pub struct Impaired {
-    /// Name of the container as commands accept it, or `host` for the host itself.
+    /// Name of the container as commands accept it, or `host` for the host itself. The short ID if no name leads to it.
     pub container: Name,
     pub container_id: ContainerId,
-    /// Name of the interface inside the container. Empty while the interface does not exist.
+    /// Name of the interface inside the container. Name of the network if the interface does not exist or its name is ambiguous.
     pub interface: String,
     /// Whether the impairment acts on the frames that the interface receives. An interface can have a row for each direction.
     #[serde(default)]
@@ -49,4 +49,30 @@ pub struct Impaired {
     pub impairment: Impairment,
     #[serde(flatten)]
     pub stats: ImpairmentStats,
+}
+
+/// The traffic whose impairment a request changes.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct ImpairmentTarget {
+    pub container: String,
+    /// Name of an interface or a network, followed by `/in` for the frames that it receives. Without it, the target is every network
+    /// that the container shares with the destinations.
+    #[serde(default)]
+    pub interface: Option<String>,
+    /// The destinations of a rule. Empty for the interface's own impairment.
+    #[serde(default)]
+    #[cfg_attr(feature = "schema", schemars(with = "Vec<String>"))]
+    pub to: Vec<Destination>,
+}
+
+/// Request to impair several interfaces: either all of them or none.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]
+#[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
+#[serde(deny_unknown_fields)]
+pub struct SetImpairments {
+    pub targets: Vec<ImpairmentTarget>,
+    /// The first interface gets its seed, and the others get seeds derived from it.
+    pub impairment: Impairment,
 }

@@ -8,7 +8,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use ipnet::IpNet;
 use vswitch_datapath::link::ResolvedRule;
 use vswitch_proto::command::{
-    Addresses, Attachment, ContainerKind, Destination, ImpairmentRule, LAB_NODE_LABEL, LAB_STARTING_SUFFIX,
+    Addresses, ContainerKind, Destination, Impairment, ImpairmentRule, LAB_NODE_LABEL, LAB_STARTING_SUFFIX,
 };
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
@@ -19,10 +19,11 @@ const KEPT_MAX: usize = 256;
 
 /// The rules of an interface that its container runtime has removed.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub(super) struct KeptRules {
-    container: ContainerId,
-    network: NetworkId,
-    rules: Vec<ImpairmentRule>,
+pub struct KeptRules {
+    /// The runtime's ID for the container.
+    pub container: ContainerId,
+    pub network: NetworkId,
+    pub rules: Vec<ImpairmentRule>,
 }
 
 vswitch_proto::record!(unleveled KeptRules { container, network, rules });
@@ -33,6 +34,29 @@ impl State {
         let attachments = self.containers().flat_map(|container| &container.attachments);
         let kept = self.memory().rules.iter().flat_map(|kept| &kept.rules);
         attachments.flat_map(|attachment| &attachment.impairment_rules).chain(kept)
+    }
+
+    /// Returns the rules that are kept for removed interfaces, oldest first.
+    pub fn kept_rules(&self) -> &[KeptRules] {
+        &self.memory().rules
+    }
+
+    /// Replaces the rules that are kept for a removed interface. Returns false if none are kept.
+    pub(super) fn replace_kept_rules(
+        &mut self,
+        container: ContainerId,
+        network: NetworkId,
+        rules: &[ImpairmentRule],
+    ) -> bool {
+        let is_it = |kept: &KeptRules| kept.container == container && kept.network == network;
+        let Some(index) = self.kept_rules().iter().position(is_it) else { return false };
+
+        let kept = &mut self.memory_mut().rules;
+        kept.retain(|kept| !is_it(kept));
+        if !rules.is_empty() {
+            kept.insert(index, KeptRules { container, network, rules: rules.to_vec() });
+        }
+        true
     }
 
     /// Keeps the rules of a container that is about to leave one network, or all of them.
@@ -67,7 +91,8 @@ impl State {
     }
 }
 
-fn has_runtime(container: &Container) -> bool {
+/// Whether a container's rules are kept when it leaves a network.
+pub fn has_runtime(container: &Container) -> bool {
     match &container.kind {
         ContainerKind::Owned(_) => true,
         ContainerKind::Adopted(spec) => spec.runtime.is_some(),
@@ -76,7 +101,7 @@ fn has_runtime(container: &Container) -> bool {
 }
 
 /// Returns a container's name without the suffix of a lab node that is starting, so that a partition holds during that time.
-fn name_in_rules(container: &Container) -> &str {
+pub fn name_in_rules(container: &Container) -> &str {
     match container.name.as_str().strip_suffix(LAB_STARTING_SUFFIX) {
         Some(name) if container.labels().contains_key(LAB_NODE_LABEL) => name,
         _ => container.name.as_str(),
@@ -137,10 +162,14 @@ pub fn resolve(view: View<'_>, rules: &[ImpairmentRule]) -> Vec<ResolvedRule> {
 }
 
 /// Returns the destinations that lie within one of an interface's partitions, but follow a rule that lets packets pass.
-pub fn partition_exceptions(view: View<'_>, link: &Attachment) -> BTreeSet<Destination> {
+pub fn partition_exceptions(
+    view: View<'_>,
+    own: Option<Impairment>,
+    rules: &[ImpairmentRule],
+) -> BTreeSet<Destination> {
     let mut blocked = BTreeSet::new();
     let mut passing = BTreeSet::new();
-    for ResolvedRule { rule, prefixes } in resolve(view, &link.impairment_rules) {
+    for ResolvedRule { rule, prefixes } in resolve(view, rules) {
         if rule.impairment.is_partition() {
             passing.retain(|prefix| !prefixes.contains(prefix));
             blocked.extend(prefixes);
@@ -148,16 +177,16 @@ pub fn partition_exceptions(view: View<'_>, link: &Attachment) -> BTreeSet<Desti
             passing.extend(prefixes);
         }
     }
-    if !link.impairment.is_some_and(|own| own.is_partition()) {
+    if !own.is_some_and(|own| own.is_partition()) {
         passing.retain(|prefix: &IpNet| blocked.iter().any(|outer| outer.contains(prefix)));
     }
 
-    let addresses = addresses_by_name(view, &link.impairment_rules);
+    let addresses = addresses_by_name(view, rules);
     let passes = |destination: &&Destination| match destination {
         Destination::Prefix(prefix) => passing.contains(prefix),
         Destination::Container(name) => addresses.get(name).is_some_and(|own| !own.is_disjoint(&passing)),
     };
-    link.impairment_rules.iter().flat_map(|rule| &rule.to).filter(passes).cloned().collect()
+    rules.iter().flat_map(|rule| &rule.to).filter(passes).cloned().collect()
 }
 
 /// Returns the containers with a rule that names a container whose addresses may have changed.

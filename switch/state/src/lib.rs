@@ -272,6 +272,9 @@ impl State {
                 self.change_link(container, network, |link| link.inbound_impairment = *impairment)
             }
             Command::ImpairWithRules { container, network, impairment, rules } => {
+                if self.replace_kept_rules(*container, *network, rules) {
+                    return Ok(Applied::ContainerChanged { container: *container });
+                }
                 self.change_link(container, network, |link| {
                     link.impairment = *impairment;
                     link.impairment_rules.clone_from(rules);

@@ -99,6 +99,7 @@ fn containers_of_an_engine_are_captured_and_impaired() {
     let docker = Docker::new();
     a_capture_has_what_a_container_with_less_processor_time_sends(&docker);
     a_container_is_impaired_by_its_name(&docker);
+    whatever_is_listed_can_be_removed(&docker);
 }
 
 fn a_capture_has_what_a_container_with_less_processor_time_sends(docker: &Docker) {
@@ -153,4 +154,43 @@ fn a_container_is_impaired_by_its_name(docker: &Docker) {
     assert_partitions(docker, "near:eth0", "away", &reaches, &|| {
         docker.does(&["restart", "-t0", "near", "away"]);
     });
+}
+
+fn whatever_is_listed_can_be_removed(docker: &Docker) {
+    let listed = || docker.ok(&["impair", "ls", "-q"]);
+    let wait_for_list = |expected: &str| {
+        wait_until(&format!("the list is {expected:?}"), listed, |list| list == expected);
+    };
+    let partition =
+        || docker.ok_again(&["impair", "set", "near:lossy", "near:back", "--to=away", "--loss=100%"]);
+    let remove_all = || docker.sh("/mnt/vswitchctl impair rm $(/mnt/vswitchctl impair ls -q)");
+    let both = "near:back\nnear:lossy\n";
+
+    docker.does(&["network", "create", "-d", "vswitch", "--subnet=10.8.0.0/24", "back"]);
+    docker.does(&["network", "connect", "--ip=10.8.0.9", "back", "away"]);
+    docker.does(&["network", "connect", "back", "near"]);
+    partition();
+    assert_eq!(listed(), both);
+    remove_all();
+    assert_eq!(listed(), "");
+
+    // The rules of a stopped or disconnected container are listed, because they apply again.
+    partition();
+    docker.does(&["network", "disconnect", "back", "near"]);
+    wait_for_list("near:back\nnear:eth0\n");
+    docker.does(&["stop", "-t0", "near"]);
+    wait_for_list(both);
+    assert_says(&docker.ctl(&["impair", "ls"]).stderr, &["near:back to away: the container is stopped"]);
+    assert_says(&docker.fails(&["impair", "set", "near:back", "--delay=1ms"], 3), &["start or connect"]);
+    remove_all();
+    docker.does(&["network", "connect", "back", "near"]);
+    docker.does(&["start", "near"]);
+    docker.ok_again(&["impair", "set", "near:lossy", "near:back", "--delay=0ms"]);
+    assert_eq!(listed(), "");
+    docker.assert_pings("near", "10.7.0.9");
+    docker.assert_pings("near", "10.8.0.9");
+
+    partition();
+    docker.does(&["rm", "-f", "near"]);
+    wait_for_list("");
 }

@@ -105,6 +105,10 @@ def links(host):
     assert len(host("listImpairments", inbound=True, rules=True)) == 3
     host("removeImpairmentRule", to="10.5.0.99", **link)
     host("removeImpairment", **link)
+    targets = [{"container": link["container"], "interface": link["place"], "to": ["10.5.0.99"]}]
+    assert host("setImpairments", {"targets": targets, "impairment": {"delay_us": 100_000, "bits_per_s": 10**9, "limit_frames": 1}})["warnings"]
+    host("setLink", up=False, **link)
+    assert host("removeImpairments", targets)["warnings"]
     host("setLink", up=True, **link)
     host("migratePorts", container="web")
 

@@ -50,8 +50,9 @@ vswitchctl impair set us1:eth0 --to eu1,eu2 --loss 100%"
     /// Remove the impairment and all rules from interfaces
     #[command(visible_alias = "remove")]
     Rm {
-        #[command(flatten)]
-        links: Links,
+        /// Container interfaces, such as r1:eth0, or whatever 'vswitchctl impair ls -q' prints
+        #[arg(value_name = "CONTAINER:INTERFACE", value_parser = link)]
+        links: Vec<String>,
         /// Remove only the newest rule with these destinations
         #[arg(long, value_name = "DESTINATION", value_delimiter = ',')]
         to: Vec<Destination>,

@@ -7,7 +7,7 @@ use vswitch_deploy::{
     ImpairmentFiles, impairments, resolve_destinations, resolve_either_end, resolve_links,
     upload_impairment_file,
 };
-use vswitch_proto::api::{ContainerSummary, Impaired};
+use vswitch_proto::api::{ContainerSummary, Impaired, ImpairmentTarget, SetImpairments};
 use vswitch_proto::command::{
     Destination, Direction, Impairment, ImpairmentRule, independent_seed, list_destinations,
 };
@@ -15,7 +15,7 @@ use vswitch_proto::command::{
 use super::each;
 use crate::args::{ImpairArgs, ImpairCommand, LinkCommand, link_parts};
 use crate::client::{Call, Client};
-use crate::failure::{Failure, print, warn};
+use crate::failure::{FAILED, Failure, NOT_FOUND, print, warn};
 use crate::listing::{ListFormat, Listing};
 
 const NAME: &str = "{{.container}}:{{.interface}}{{if .inbound}}/in{{end}}";
@@ -49,7 +49,7 @@ pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Fail
         ImpairCommand::Set(args) => set(client, *args).await,
         ImpairCommand::Ls { format, interval: Some(interval), .. } => follow(client, format, interval).await,
         ImpairCommand::Ls { quiet, format, interval: None } => list(client, &format, quiet).await,
-        ImpairCommand::Rm { links, to } => remove(client, links.links, &to).await,
+        ImpairCommand::Rm { links, to } => remove(client, links, &to).await,
     }
 }
 
@@ -62,21 +62,33 @@ async fn set(client: &Client, args: ImpairArgs) -> Result<u8, Failure> {
     }
 
     let links = resolve_links(client, args.links.links).await?;
-    let containers = containers_for(client, &args.to).await?;
+    let request = SetImpairments { targets: targets(client, &links, &args.to).await?, impairment };
+    if change_all(client, &links, Call::post(&["impairments", "set"]).body(&request)).await? {
+        return Ok(0);
+    }
+    set_one_by_one(client, links, &request).await
+}
+
+/// Sets impairments with the routes of vswitchd 0.6.0 and earlier.
+async fn set_one_by_one(
+    client: &Client,
+    links: Vec<String>,
+    request: &SetImpairments,
+) -> Result<u8, Failure> {
+    let SetImpairments { targets, impairment } = request;
     let call = |link: &str, start_ms: u64| {
         let index = links.iter().position(|other| other == link).unwrap_or_default();
-        let impairment = Impairment { seed: independent_seed(impairment.seed, index), ..impairment };
+        let impairment = Impairment { seed: independent_seed(impairment.seed, index), ..*impairment };
         let (container, interface) = link_parts(link);
-        if args.to.is_empty() {
+        let to = &targets[index].to;
+        if to.is_empty() {
             return impairments::set(container, interface, &impairment, start_ms);
         }
-
-        let rule = ImpairmentRule::new(resolve_destinations(&containers, container, &args.to), impairment);
-        impairments::set_rules(container, interface, &[rule], start_ms)
+        impairments::set_rules(container, interface, &[ImpairmentRule::new(to.clone(), impairment)], start_ms)
     };
 
     // A mistake must not leave half of a partition behind.
-    if !args.to.is_empty() && links.len() > 1 {
+    if links.len() > 1 && !targets[0].to.is_empty() {
         for link in &links {
             let checked = client.perform(call(link, 0).query("dry_run", "true")).await;
             checked.map_err(|failure| Failure::new(failure.code(), format_args!("{link}: {failure}")))?;
@@ -88,16 +100,72 @@ async fn set(client: &Client, args: ImpairArgs) -> Result<u8, Failure> {
 }
 
 async fn remove(client: &Client, links: Vec<String>, to: &[Destination]) -> Result<u8, Failure> {
-    let containers = containers_for(client, to).await?;
+    // `impair rm $(impair ls -q)` must also work if the list is empty.
+    if links.is_empty() {
+        if client.fetch::<Vec<Impaired>>(impairments::list()).await?.is_empty() {
+            return Ok(0);
+        }
+        return Err(Failure::usage(
+            "specify the interfaces; to remove every impairment, run `vswitchctl impair rm $(vswitchctl impair ls -q)`",
+        ));
+    }
 
-    each(client, resolve_links(client, links).await?, |link| {
+    let links = resolve_links(client, links).await?;
+    let targets = targets(client, &links, to).await?;
+    if change_all(client, &links, Call::post(&["impairments", "remove"]).body(&targets)).await? {
+        return Ok(0);
+    }
+
+    // These are the routes of vswitchd 0.6.0 and earlier.
+    each(client, links.clone(), |link| {
+        let to = &targets[links.iter().position(|other| other == link).unwrap_or_default()].to;
         if to.is_empty() {
             return Call::delete(&path(link, "impairment"));
         }
-        let to = resolve_destinations(&containers, link_parts(link).0, to);
-        Call::delete(&path(link, "impairment-rules")).query("to", &list_destinations(&to))
+        Call::delete(&path(link, "impairment-rules")).query("to", &list_destinations(to))
     })
     .await
+}
+
+async fn targets(
+    client: &Client,
+    links: &[String],
+    to: &[Destination],
+) -> Result<Vec<ImpairmentTarget>, Failure> {
+    let containers = containers_for(client, to).await?;
+
+    let mut targets = Vec::new();
+    for link in links {
+        let (container, interface) = link_parts(link);
+        targets.push(ImpairmentTarget {
+            container: container.into(),
+            interface: (!interface.is_empty()).then(|| interface.into()),
+            to: resolve_destinations(&containers, container, to),
+        });
+    }
+    Ok(targets)
+}
+
+/// Changes all links with one call, and prints them. Returns false if vswitchd is too old for that, but can change them one by one.
+async fn change_all(client: &Client, links: &[String], call: Call) -> Result<bool, Failure> {
+    match client.perform_warned(call).await {
+        Ok(()) => {
+            print(links.join("\n") + "\n")?;
+            Ok(true)
+        }
+        Err(failure)
+            if failure.code() == NOT_FOUND && failure.to_string().contains("is not part of this API") =>
+        {
+            let Some(container) = links.iter().find(|link| link_parts(link).1.is_empty()) else {
+                return Ok(false);
+            };
+            let message = format!(
+                "vswitchd is too old to choose the interfaces of {container}; upgrade it, or name each one, such as {container}:eth0"
+            );
+            Err(Failure::new(FAILED, message))
+        }
+        Err(failure) => Err(failure),
+    }
 }
 
 /// Lists the containers if there are destinations to resolve.

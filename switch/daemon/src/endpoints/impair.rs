@@ -1,67 +1,90 @@
 //! Sets and removes the impairments of interfaces, and their rules for chosen destinations.
 
 use vswitch_datapath::link::Emulation;
-use vswitch_proto::api::{Error, ErrorKind, Warned};
+use vswitch_proto::api::{Error, ErrorKind, ImpairmentTarget, SetImpairments, Warned};
 use vswitch_proto::command::{
-    Attachment, Command, Destination, Direction, Impairment, ImpairmentError, ImpairmentRule, RULES_MAX,
-    RuleError, list_destinations,
+    Destination, Direction, Impairment, ImpairmentError, ImpairmentRule, RULES_MAX, RuleError,
+    independent_seed, list_destinations,
 };
-use vswitch_proto::id::{ContainerId, Name, NetworkId};
+use vswitch_proto::id::{Name, NetworkId};
 use vswitch_state::{View, impairment_rules};
 
-use super::link::{change_link, find_link};
+use super::link::{Link, Links};
 use crate::control::Control;
 use crate::control::change::Change;
 use crate::shared::impairment_files::limit_warning;
 use crate::shared::{error, now_ms, random_bytes};
+use edit::{Edit, Planned, Step};
 
-/// Impairs one direction of a container's interface, which the suffix of `place` selects. Settings that impair nothing remove the
-/// impairment. A schedule or a trace counts from `start_ms`, or else from now.
+mod edit;
+
+/// Impairs the targets: either all of them or none. Settings that impair nothing remove the impairment or the rule. A schedule or a
+/// trace counts from `start_ms`, or else from now.
 pub async fn set(
     change: Change<'_>,
-    container: &str,
-    place: &str,
-    asked: Impairment,
+    request: SetImpairments,
     start_ms: Option<u64>,
 ) -> Result<Warned, Error> {
-    let (link_name, direction) = Direction::split(place);
-    let loaded = load(change.control, asked, start_ms).await?;
+    let control = change.control;
+    let loaded = load(control, request.impairment, start_ms).await?;
     let impairment = loaded.as_ref().map(|emulation| emulation.impairment);
 
-    let link = attachment(change.control, container, link_name)?;
-    let mut warnings = limit_warnings(change.control, &link, loaded.as_slice());
-    if direction == Direction::Outbound {
-        let after = Attachment { impairment, ..link.clone() };
-        warnings.extend(partition_warning(change.control.snapshot().view(), &link, &after));
+    let seen = control.snapshot();
+    let view = seen.view();
+    let mut steps = Vec::new();
+    for target in &request.targets {
+        let links = Links::find(&control.daemon, view, &target.container)?;
+        let to = stored_destinations(view, target.to.clone());
+        let selected = vec![select(view, &links, target, &to)?];
+
+        for Selected { label, link, direction, to } in selected {
+            let impairment = impairment
+                .map(|asked| Impairment { seed: independent_seed(asked.seed, steps.len()), ..asked });
+            let edit = if to.is_empty() {
+                Edit::Set(direction, impairment)
+            } else {
+                let rule = ImpairmentRule::new(to, impairment.unwrap_or_default());
+                check_names(view, &link, &rule)?;
+                Edit::AddRules(vec![rule])
+            };
+            steps.push(Step { label, link, edit });
+        }
     }
 
-    change_link(change, container, link_name, move |container, network, before| {
-        let impair = |impairment| command(container, network, direction, impairment);
-        Ok((impair(impairment), impair(before.impairment_of(direction))))
-    })
-    .await?;
-    Ok(warned(container, place, &warnings))
+    let plan = edit::plan(view, &steps)?;
+    let warnings = step_warnings(control, &steps, &plan, loaded.as_slice());
+    edit::run(change, steps).await?;
+    Ok(Warned { warnings })
 }
 
-/// Removes the impairment from one direction of an interface, together with its rules.
+/// Removes a rule from each target that has destinations, and the impairment and all rules from each other target.
 ///
 /// # Errors
-/// Fails if the interface is not impaired.
-pub async fn remove(change: Change<'_>, container: &str, place: &str) -> Result<(), Error> {
-    let message = format!("{container}:{place} is not impaired; see: vswitchctl impair ls");
-    let (link_name, direction) = Direction::split(place);
+/// Fails without changing anything if a target is not impaired.
+pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Result<Warned, Error> {
+    let control = change.control;
+    let seen = control.snapshot();
+    let view = seen.view();
 
-    change_link(change, container, link_name, move |container, network, before| {
-        if direction == Direction::Outbound && !before.impairment_rules.is_empty() {
-            return Ok(rule_commands(container, before, None, Vec::new()));
+    let mut steps = Vec::new();
+    let mut warnings = Vec::new();
+    for target in &targets {
+        let links = Links::find(&control.daemon, view, &target.container)?;
+        let to = stored_destinations(view, target.to.clone());
+        let selected = vec![select(view, &links, target, &to)?];
+
+        for Selected { label, link, direction, to } in selected {
+            if link.is_down && direction == Direction::Outbound {
+                warnings
+                    .push(format!("{label} is still down; to bring it up, run `vswitchctl link up {label}`"));
+            }
+            let edit = if to.is_empty() { Edit::Remove(direction) } else { Edit::RemoveRule(to) };
+            steps.push(Step { label, link, edit });
         }
+    }
 
-        let impair = |impairment| command(container, network, direction, impairment);
-        let impairment =
-            before.impairment_of(direction).ok_or_else(|| error(ErrorKind::NotFound, message))?;
-        Ok((impair(None), impair(Some(impairment))))
-    })
-    .await
+    edit::run(change, steps).await?;
+    Ok(Warned { warnings })
 }
 
 /// [Adds](ImpairmentRule::add_to) rules to an interface: either all of them or none. A dry run only checks them.
@@ -75,67 +98,61 @@ pub async fn set_rules(
 ) -> Result<Warned, Error> {
     check_outbound(link_name)?;
     let control = change.control;
-    let link = attachment(control, container, link_name)?;
+    let seen = control.snapshot();
+    let view = seen.view();
+    let link = Links::find(&control.daemon, view, container)?.get(view, link_name)?.clone();
 
     // Check this before any file is loaded. One request may remove all rules and add as many.
-    let removals =
-        asked.iter().filter(|rule| rule.impairment.check() == Err(ImpairmentError::Nothing)).count();
+    let removals = asked.iter().filter(|rule| is_removal(rule)).count();
     if removals > RULES_MAX || asked.len() - removals > RULES_MAX {
         return Err(error(ErrorKind::Invalid, RuleError::TooManyRules.to_string()));
     }
 
-    let mut new = Vec::new();
+    let mut rules = Vec::new();
     let mut loaded = Vec::new();
     for ImpairmentRule { to, impairment } in asked {
         let emulation = load(control, impairment, start_ms).await?;
         let impairment = emulation.as_ref().map(|emulation| emulation.impairment).unwrap_or_default();
-        let rule = ImpairmentRule::new(with_stored_names(control.snapshot().view(), to), impairment);
-        if emulation.is_some() {
-            rule.names().try_for_each(|name| check_name(control.snapshot().view(), &link, name))?;
-        }
-        new.push(rule);
+        let rule = ImpairmentRule::new(stored_destinations(view, to), impairment);
+        check_names(view, &link, &rule)?;
+        rules.push(rule);
         loaded.extend(emulation);
     }
 
-    let mut warnings = limit_warnings(control, &link, &loaded);
-    let after = Attachment { impairment_rules: add_rules(&link, &new)?, ..link.clone() };
-    warnings.extend(partition_warning(control.snapshot().view(), &link, &after));
-    if after == link && removals > 0 && (link.impairment.is_some() || !link.impairment_rules.is_empty()) {
-        warnings.push("zeros only remove a rule; to exempt destinations from another impairment, give them a delay of 1us".into());
-    }
-
+    let steps = vec![Step { label: format!("{container}:{link_name}"), link, edit: Edit::AddRules(rules) }];
+    let plan = edit::plan(view, &steps)?;
+    let warnings = step_warnings(control, &steps, &plan, &loaded);
     if !is_dry_run {
-        change_link(change, container, link_name, move |container, _, before| {
-            Ok(rule_commands(container, before, before.impairment, add_rules(before, &new)?))
-        })
-        .await?;
+        edit::run(change, steps).await?;
     }
-    Ok(warned(container, link_name, &warnings))
+    Ok(Warned { warnings })
 }
 
-/// Removes the newest rule of an interface that has exactly these destinations.
-pub async fn remove_rule(
-    change: Change<'_>,
-    container: &str,
-    link_name: &str,
+/// A link that a target stands for.
+struct Selected {
+    label: String,
+    link: Link,
+    direction: Direction,
     to: Vec<Destination>,
-) -> Result<(), Error> {
-    check_outbound(link_name)?;
-    let message = format!(
-        "{container}:{link_name} has no rule to {}; see: vswitchctl impair ls",
-        list_destinations(&to)
-    );
-    let to =
-        ImpairmentRule::new(with_stored_names(change.control.snapshot().view(), to), Impairment::default())
-            .to;
+}
 
-    change_link(change, container, link_name, move |container, _, before| {
-        let mut rules = before.impairment_rules.clone();
-        let newest = rules.iter().rposition(|rule| rule.to == to);
-        rules.remove(newest.ok_or_else(|| error(ErrorKind::NotFound, message))?);
-        Ok(rule_commands(container, before, before.impairment, rules))
-    })
-    .await
+/// Finds the link that a target names.
+fn select(
+    view: View<'_>,
+    links: &Links,
+    target: &ImpairmentTarget,
+    to: &[Destination],
+) -> Result<Selected, Error> {
+    let Some(place) = &target.interface else {
+        return Err(error(ErrorKind::Invalid, "specify an interface, or the destinations of a rule"));
+    };
+    if !to.is_empty() {
+        check_outbound(place)?;
+    }
+
+    let (link_name, direction) = Direction::split(place);
+    let link = links.get(view, link_name)?.clone();
+    Ok(Selected { label: format!("{}:{place}", target.container), link, direction, to: to.to_vec() })
 }
 
 /// Checks an impairment, gives it a seed and a start time, and loads its files. Returns `None` if it impairs nothing. The parsed
@@ -162,11 +179,8 @@ async fn load(
     Ok(Some(Emulation { impairment, ..loaded }))
 }
 
-fn attachment(control: &Control, container: &str, link_name: &str) -> Result<Attachment, Error> {
-    let seen = control.snapshot();
-    let (container, network) = find_link(&seen, container, link_name)?;
-    let found = seen.local.container(&container).and_then(|container| container.attachment(&network));
-    Ok(found.expect("the link was found in this snapshot").clone())
+fn is_removal(rule: &ImpairmentRule) -> bool {
+    rule.impairment.check() == Err(ImpairmentError::Nothing)
 }
 
 fn check_outbound(place: &str) -> Result<(), Error> {
@@ -177,24 +191,31 @@ fn check_outbound(place: &str) -> Result<(), Error> {
     Ok(())
 }
 
-/// Replaces `host` with the name that the host's own port has in the state.
-fn with_stored_names(view: View<'_>, mut to: Vec<Destination>) -> Vec<Destination> {
-    let Some(host) = view.local.host_port() else { return to };
-    let shown = Destination::Container(view.local.name_in_commands(host));
-
-    for destination in to.iter_mut().filter(|destination| **destination == shown) {
-        *destination = Destination::Container(host.name.clone());
+/// Returns destinations as a rule stores them: sorted, and with the name that the host's own port has in the state instead of `host`.
+fn stored_destinations(view: View<'_>, mut to: Vec<Destination>) -> Vec<Destination> {
+    if let Some(host) = view.local.host_port() {
+        let shown = Destination::Container(view.local.name_in_commands(host));
+        for destination in to.iter_mut().filter(|destination| **destination == shown) {
+            *destination = Destination::Container(host.name.clone());
+        }
     }
-    to
+    ImpairmentRule::new(to, Impairment::default()).to
+}
+
+fn check_names(view: View<'_>, link: &Link, rule: &ImpairmentRule) -> Result<(), Error> {
+    if is_removal(rule) {
+        return Ok(());
+    }
+    rule.names().try_for_each(|name| check_name(view, link, name))
 }
 
 /// Checks that vswitch knows the addresses at which an interface reaches a container, or will know them once that container starts.
-fn check_name(view: View<'_>, link: &Attachment, name: &Name) -> Result<(), Error> {
+fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
     const ADVICE: &str = "give an IP address or a prefix instead, such as 10.0.3.0/24";
     let has_addresses = |id: &NetworkId| view.network(id).is_some_and(|network| !network.pools.is_empty());
 
     // A container that one of the interface's rules already names may be stopped on another host.
-    if link.impairment_rules.iter().flat_map(ImpairmentRule::names).any(|known| known == name) {
+    if link.rules.iter().flat_map(ImpairmentRule::names).any(|known| known == name) {
         return Ok(());
     }
     if !has_addresses(&link.network) {
@@ -214,54 +235,33 @@ fn check_name(view: View<'_>, link: &Attachment, name: &Name) -> Result<(), Erro
     Ok(())
 }
 
-fn add_rules(link: &Attachment, new: &[ImpairmentRule]) -> Result<Vec<ImpairmentRule>, Error> {
-    let mut rules = link.impairment_rules.clone();
-    for rule in new {
-        rule.clone().add_to(&mut rules).map_err(|mistake| error(ErrorKind::Invalid, mistake.to_string()))?;
-    }
-    Ok(rules)
-}
-
-fn command(
-    container: ContainerId,
-    network: NetworkId,
-    direction: Direction,
-    impairment: Option<Impairment>,
-) -> Command {
-    match direction {
-        Direction::Outbound => Command::Impair { container, network, impairment },
-        Direction::Inbound => Command::ImpairInbound { container, network, impairment },
-    }
-}
-
-/// Returns the command that replaces a link's outbound impairment and its rules, and the command that undoes this.
-fn rule_commands(
-    container: ContainerId,
-    before: &Attachment,
-    impairment: Option<Impairment>,
-    rules: Vec<ImpairmentRule>,
-) -> (Command, Command) {
-    let command = |impairment, rules| Command::ImpairWithRules {
-        container,
-        network: before.network,
-        impairment,
-        rules,
-    };
-    (command(impairment, rules), command(before.impairment, before.impairment_rules.clone()))
-}
-
-fn limit_warnings(control: &Control, link: &Attachment, emulations: &[Emulation]) -> Vec<String> {
+fn step_warnings(control: &Control, steps: &[Step], plan: &[Planned], loaded: &[Emulation]) -> Vec<String> {
     let seen = control.snapshot();
-    let Some(network) = seen.view().network(&link.network) else { return Vec::new() };
-    let mtu = control.daemon.settings().mtu_of(seen.view(), network);
-    emulations.iter().filter_map(|emulation| limit_warning(emulation, mtu)).collect()
+    let view = seen.view();
+
+    let mut all = Vec::new();
+    for (step, Planned { before, after }) in steps.iter().zip(plan) {
+        let mut warnings = Vec::new();
+        if let Some(network) = view.network(&before.network) {
+            let mtu = control.daemon.settings().mtu_of(view, network);
+            warnings.extend(loaded.iter().filter_map(|emulation| limit_warning(emulation, mtu)));
+        }
+        warnings.extend(partition_warning(view, before, after));
+
+        let has_zeros = matches!(&step.edit, Edit::AddRules(rules) if rules.iter().any(is_removal));
+        if has_zeros && after == before && (before.impairment.is_some() || !before.rules.is_empty()) {
+            warnings.push("zeros only remove a rule; to exempt destinations from another impairment, give them a delay of 1us".into());
+        }
+        all.extend(warnings.iter().map(|warning| format!("{}: {warning}", step.label)));
+    }
+    all
 }
 
 /// Returns a warning if a change lets further destinations through one of the interface's partitions.
-fn partition_warning(view: View<'_>, before: &Attachment, after: &Attachment) -> Option<String> {
-    let known = impairment_rules::partition_exceptions(view, before);
-    let new: Vec<Destination> =
-        impairment_rules::partition_exceptions(view, after).difference(&known).cloned().collect();
+fn partition_warning(view: View<'_>, before: &Link, after: &Link) -> Option<String> {
+    let known = impairment_rules::partition_exceptions(view, before.impairment, &before.rules);
+    let all = impairment_rules::partition_exceptions(view, after.impairment, &after.rules);
+    let new: Vec<Destination> = all.difference(&known).cloned().collect();
     if new.is_empty() {
         return None;
     }
@@ -270,8 +270,4 @@ fn partition_warning(view: View<'_>, before: &Attachment, after: &Attachment) ->
     Some(format!(
         "the partition does not apply to {to}, because a more specific or newer rule does; to extend it, set --to {to} --loss 100%"
     ))
-}
-
-fn warned(container: &str, place: &str, warnings: &[String]) -> Warned {
-    Warned { warnings: warnings.iter().map(|warning| format!("{container}:{place}: {warning}")).collect() }
 }

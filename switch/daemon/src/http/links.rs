@@ -6,7 +6,7 @@ use axum::extract::{Path, State};
 use axum::http::{HeaderMap, StatusCode, Uri};
 use axum::response::Response;
 use serde::Deserialize;
-use vswitch_proto::api::Impaired;
+use vswitch_proto::api::{Impaired, ImpairmentTarget, SetImpairments};
 use vswitch_proto::command::{Destination, IMPAIRMENT_FILE_BYTES_MAX, Impairment, ImpairmentRule};
 use vswitch_proto::id::FileDigest;
 
@@ -74,8 +74,28 @@ pub async fn impair(
     Json(impairment): Json<Impairment>,
 ) -> Result<Response, Failure> {
     let Start { start_ms } = query(&uri)?;
-    let set = |change| impair::set(change, &container, &link_name, impairment, start_ms);
-    Ok(warned(control.once(request_id(&headers)?, set).await?))
+    let request = SetImpairments { targets: one_target(container, link_name, Vec::new()), impairment };
+    Ok(warned(control.once(request_id(&headers)?, |change| impair::set(change, request, start_ms)).await?))
+}
+
+pub async fn set_all(
+    Caller(control): Caller,
+    headers: HeaderMap,
+    Json(request): Json<SetImpairments>,
+) -> Result<Response, Failure> {
+    Ok(warned(control.once(request_id(&headers)?, |change| impair::set(change, request, None)).await?))
+}
+
+pub async fn remove_all(
+    Caller(control): Caller,
+    headers: HeaderMap,
+    Json(targets): Json<Vec<ImpairmentTarget>>,
+) -> Result<Response, Failure> {
+    Ok(warned(control.once(request_id(&headers)?, |change| impair::remove(change, targets)).await?))
+}
+
+fn one_target(container: String, link_name: String, to: Vec<Destination>) -> Vec<ImpairmentTarget> {
+    vec![ImpairmentTarget { container, interface: Some(link_name), to }]
 }
 
 pub async fn set_rules(
@@ -100,9 +120,8 @@ pub async fn remove_rule(
     let to: Result<Vec<Destination>, _> = to.split(',').map(str::parse).collect();
     let to = to.map_err(|advice| invalid(format!("invalid destination: {advice}")))?;
 
-    control
-        .once(request_id(&headers)?, |change| impair::remove_rule(change, &container, &link_name, to))
-        .await?;
+    let targets = one_target(container, link_name, to);
+    control.once(request_id(&headers)?, |change| impair::remove(change, targets)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 
@@ -111,7 +130,8 @@ pub async fn repair(
     Path((container, link_name)): Path<(String, String)>,
     headers: HeaderMap,
 ) -> Result<StatusCode, Failure> {
-    control.once(request_id(&headers)?, |change| impair::remove(change, &container, &link_name)).await?;
+    let targets = one_target(container, link_name, Vec::new());
+    control.once(request_id(&headers)?, |change| impair::remove(change, targets)).await?;
     Ok(StatusCode::NO_CONTENT)
 }
 

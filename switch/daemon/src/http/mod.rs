@@ -202,6 +202,8 @@ fn router(control: Control) -> Router {
         .route("/fdb/flush", post(observe::fdb_flush))
         .route("/flows", get(observe::flows))
         .route("/impairments", get(links::list))
+        .route("/impairments/set", post(links::set_all))
+        .route("/impairments/remove", post(links::remove_all))
         .route("/impairments/files/{digest}", put(links::upload))
         .route("/capture", get(observe::capture))
         .route("/capture/{number}", delete(observe::end_capture))

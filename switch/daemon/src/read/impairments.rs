@@ -1,14 +1,17 @@
 //! Lists impaired interfaces, with the configured impairment and its measured effect.
 
+use std::collections::BTreeSet;
+
 use vswitch_dataplane::worker::RuleId;
 use vswitch_proto::api::{Impaired, ImpairmentStats};
 use vswitch_proto::command::{Attachment, Impairment, MeasuredRate, Percent, Time};
 use vswitch_proto::text::natural_key;
 
+use crate::endpoints::link::{Link, Links};
 use crate::host::interface::impairment;
 use crate::shared::impairment_files::limit_warning;
 use crate::shared::{Daemon, now_ms};
-use vswitch_state::{Container, Interface, Snapshot, impairment_rules};
+use vswitch_state::{Snapshot, impairment_rules};
 
 /// Step to which measured percentages are rounded down, in parts per million. This gives two decimal places.
 const SHOWN_PPM: u64 = 100;
@@ -16,10 +19,18 @@ const SHOWN_PPM: u64 = 100;
 /// Lists the interfaces that are impaired or whose link is down, sorted by container name.
 pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
     let seen = daemon.snapshot();
-    let mut impaired = Vec::new();
+    let mut containers: BTreeSet<_> = seen.local.kept_rules().iter().map(|kept| kept.container).collect();
     for container in seen.local.containers() {
-        for attachment in &container.attachments {
-            impaired.extend(describe(daemon, &seen, container, attachment).unwrap_or_default());
+        if container.attachments.iter().any(is_listed) {
+            containers.insert(*container.shown_id());
+        }
+    }
+
+    let mut impaired = Vec::new();
+    for id in containers {
+        let links = Links::of(daemon, seen.view(), id);
+        for link in &links.all {
+            impaired.extend(describe(daemon, &seen, &links, link).unwrap_or_default());
         }
     }
     impaired
@@ -27,24 +38,26 @@ pub fn impairments(daemon: &Daemon) -> Vec<Impaired> {
     impaired
 }
 
+fn is_listed(link: &Attachment) -> bool {
+    link.impairment.is_some()
+        || link.inbound_impairment.is_some()
+        || !link.impairment_rules.is_empty()
+        || link.is_down
+}
+
 /// Returns the rows of one interface: its outbound impairment, its rules and its inbound impairment. A link that is down is listed
 /// with its outbound direction.
-fn describe(
-    daemon: &Daemon,
-    seen: &Snapshot,
-    container: &Container,
-    attachment: &Attachment,
-) -> Option<Vec<Impaired>> {
-    let Attachment { network, impairment, inbound_impairment, impairment_rules: rules, is_down, .. } =
-        attachment;
+fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Option<Vec<Impaired>> {
+    let Link { network, impairment, inbound_impairment, rules, is_down, .. } = link;
     if impairment.is_none() && inbound_impairment.is_none() && rules.is_empty() && !is_down {
         return None;
     }
 
     let known = seen.view().network(network);
-    let name = known.map(|network| &network.name).or_else(|| seen.local.remembered_name(network))?;
+    let name = link.network_name(seen.view())?;
+    let link_name = links.link_name(seen.view(), link);
     let mtu = known.map_or(0, |network| daemon.settings().mtu_of(seen.view(), network));
-    let endpoint = seen.local.endpoint_at(&container.id, network);
+    let endpoint = seen.local.endpoint_at(&link.record, network);
     let interface = endpoint.and_then(|endpoint| endpoint.interface.as_ref());
     let stats = interface.and_then(|interface| impairment::stats(daemon, interface.port)).unwrap_or_default();
     let time_ms = now_ms();
@@ -52,9 +65,9 @@ fn describe(
     let row = |impairment: Impairment, stats: ImpairmentStats| {
         let failure = daemon.impairment_files.failure(&impairment);
         Impaired {
-            container: seen.local.name_in_commands(container),
-            container_id: *container.shown_id(),
-            interface: interface.map_or_else(|| name.to_string(), Interface::name),
+            container: links.name.clone(),
+            container_id: links.id,
+            interface: link_name.clone(),
             inbound: false,
             to: Vec::new(),
             network: name.clone(),
@@ -80,6 +93,10 @@ fn describe(
     let addresses = impairment_rules::addresses_by_name(seen.view(), rules);
     for rule in rules {
         let mut row = row(rule.impairment, stats.rules.get(&RuleId::of(rule)).copied().unwrap_or_default());
+        if row.warning.is_empty() && link.is_kept {
+            row.warning =
+                "the container is stopped or disconnected; the rule applies again when it is back".into();
+        }
         if row.warning.is_empty()
             && let Some(name) = rule.names().find(|name| !addresses.contains_key(name))
         {

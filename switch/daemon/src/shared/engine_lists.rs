@@ -7,7 +7,7 @@ use std::sync::atomic::{AtomicBool, Ordering};
 use std::time::{Duration, Instant};
 
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::id::{ContainerId, NetworkId};
+use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
 use super::error;
 use vswitch_sys::lock;
@@ -53,6 +53,8 @@ pub struct EngineLists {
     is_followed: AtomicBool,
     /// Warnings about the containers in the latest lists, such as those that did not get their requested address.
     warnings: Mutex<BTreeSet<String>>,
+    /// The names of the containers in the latest lists, including stopped ones.
+    names: Mutex<BTreeMap<ContainerId, Name>>,
 }
 
 impl EngineLists {
@@ -102,6 +104,15 @@ impl EngineLists {
 
     pub fn warnings(&self) -> BTreeSet<String> {
         lock(&self.warnings).clone()
+    }
+
+    pub fn set_names(&self, names: BTreeMap<ContainerId, Name>) {
+        *lock(&self.names) = names;
+    }
+
+    /// Returns the name of the container with this Docker ID.
+    pub fn name(&self, container: &ContainerId) -> Option<Name> {
+        lock(&self.names).get(container).cloned()
     }
 
     pub fn is_forgotten(&self, network: &NetworkId, now: Instant) -> bool {

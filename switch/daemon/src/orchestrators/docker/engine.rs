@@ -75,6 +75,8 @@ const ACTIONS: [&str; 11] = [
 pub struct EngineInventory {
     pub networks: BTreeMap<NetworkId, EngineNetwork>,
     pub endpoints: BTreeMap<EndpointId, EngineEndpoint>,
+    /// The running and stopped containers, each with its name if that is a valid vswitch name.
+    pub containers: BTreeMap<ContainerId, Option<Name>>,
     /// The DNS settings of the endpoints whose aliases were fetched. The names do not include that of the container, which may change.
     pub inspected: BTreeMap<EndpointId, search::Member>,
     /// Endpoints for which the alias request failed.
@@ -230,6 +232,7 @@ impl EngineClient {
             let mut unready = container.unready();
             let names = container.names.unwrap_or_default();
             let name: Option<Name> = names.iter().find_map(|name| name.trim_start_matches('/').parse().ok());
+            inventory.containers.insert(id, name.clone());
             let listed = container.network_settings.unwrap_or_default();
             for (network, _) in listed.networks.iter().flatten() {
                 let names = inventory.container_names.entry(network.to_lowercase()).or_default();

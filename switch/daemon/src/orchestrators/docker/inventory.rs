@@ -14,6 +14,7 @@ use super::address::note_fixed;
 use super::aliases::AliasRetries;
 use super::compose::missing_aliases;
 use super::engine::{EngineClient, EngineEndpoint, EngineError, EngineInventory, Signal};
+use super::kept_rules::DockerContainers;
 use super::lan::ignored_addresses;
 use super::liveness::is_in_use;
 use super::orphans::{self, Missing, Orphan};
@@ -41,6 +42,7 @@ struct Known {
     unanswered: AliasRetries,
     /// The DNS settings of all endpoints, including those of other drivers.
     members: BTreeMap<EndpointId, Member>,
+    containers: DockerContainers,
     /// Whether a listing was completed. The first one inspects all containers, because some may still wait for cluster-wide ports.
     has_listed: bool,
 }
@@ -179,6 +181,7 @@ async fn follow(
     find_processes(docker, engine, &inventory).await;
     // Record the names last, since these calls may block. `name_bindings` waits for the cluster.
     name(docker, &inventory).await;
+    known.containers.follow(&docker.control, &state, &inventory).await;
     for (id, endpoint) in
         inventory.endpoints.iter().filter(|(_, endpoint)| !endpoint.cluster_ports.is_empty())
     {

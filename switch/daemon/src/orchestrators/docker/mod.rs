@@ -32,6 +32,7 @@ mod endpoint;
 mod engine;
 mod families;
 mod inventory;
+mod kept_rules;
 mod lan;
 mod leased;
 mod liveness;
