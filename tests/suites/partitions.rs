@@ -133,13 +133,13 @@ fn both_vrrp_routers_become_master_during_a_partition() {
     wait_until("the second router has started as a backup", is_backup, |down| down == "1\n");
     wait_for_masters(&["first"]);
 
-    lab.ok(&words("impair set first:net --to second --loss 100%"));
-    lab.ok(&words("impair set second:net --to first --loss 100%"));
+    lab.ok(&words("impair set first --to second --loss 100%"));
+    lab.ok(&words("impair set second --to first --loss 100%"));
     wait_for_masters(&["first", "second"]);
     assert_says(&lab.ok(&["drops"]), &["impair_loss"]);
 
-    lab.ok(&words("impair rm first:net --to second"));
-    lab.ok(&words("impair rm second:net --to first"));
+    lab.ok(&words("impair rm first --to second"));
+    lab.ok(&words("impair rm second --to first"));
     wait_for_masters(&["first"]);
 }
 
@@ -188,4 +188,96 @@ fn a_command_changes_all_interfaces_or_none() {
     lab.ok(&words(remedy(&removed.stderr))[1..]);
     assert_eq!(rules(&lab), "");
     lab.ok(&words("impair rm"));
+}
+
+/// Runs a command that must succeed, and returns its warnings.
+fn warnings(lab: &Lab, line: &str) -> String {
+    let output = lab.ctl(&words(line));
+    assert_eq!(output.code, 0, "{line}: {output:?}");
+    output.stderr
+}
+
+#[test]
+fn a_rule_without_an_interface_covers_every_shared_network() {
+    let lab = two_networks();
+    assert_eq!(warnings(&lab, "impair set a --to b --delay 1ms"), "");
+    assert_eq!(warnings(&lab, "impair set a --to b --loss 100%"), "");
+    for network in ["front", "back"] {
+        lab.assert_cannot_reach("a", &lab.address("b", network));
+    }
+    lab.assert_reaches("a", "c");
+    lab.ok(&words("impair rm a --to b"));
+    let delays = "a:front [b] 0\na:back [b] 0\n";
+    assert_eq!(rules(&lab), delays);
+
+    // A partition in one network is reported, and healing it leaves the delays in both.
+    let warning = warnings(&lab, "impair set a:front --to b --loss 100%");
+    assert_says(&warning, &["a still reaches b in network back"]);
+    assert_eq!(remedy(&warning), "vswitchctl impair set a --to b --loss 100%");
+    lab.ok(&words("impair rm a --to b"));
+    assert_eq!(rules(&lab), delays);
+    lab.ok(&words("impair set a --to b --delay 0ms"));
+    assert_eq!(rules(&lab), "");
+
+    for (line, parts) in [
+        ("a:front a:back --to b", &[][..]),
+        ("a:front --to c", &["c is not in network front", "`vswitchctl impair set a --to c --loss 100%`"]),
+        ("a:front --to a", &["the rule has no effect"]),
+        ("a b c --to a,b,c", &[]),
+    ] {
+        let warning = warnings(&lab, &format!("impair set {line} --loss 100%"));
+        assert_eq!(warning.is_empty(), parts.is_empty(), "{line}: {warning}");
+        assert_says(&warning, parts);
+        lab.ok(&words(&format!("impair rm {line}")));
+        assert_eq!(rules(&lab), "", "{line}");
+    }
+
+    // Only shared networks get a rule for a name, even if the containers are stopped.
+    lab.ok(&words("stop -t0 c"));
+    lab.ok(&words("impair set a c --to a,c --loss 100%"));
+    assert_eq!(rules(&lab), "a:back [a c] 1000000\nc:back [a c] 1000000\n");
+    lab.ok(&words("impair rm a c --to a,c"));
+
+    lab.run_idle("far", &[]);
+    for (line, code, message) in [
+        ("set a --to b,far --loss 100%", 2, "a and far share no network"),
+        ("set a far --to b --loss 100%", 2, "far and b share no network"),
+        ("set a --to nobody --loss 100%", 3, "no container named nobody"),
+        ("set a --to a --loss 100%", 2, "a has no interface that leads to a"),
+        ("rm a --to b", 3, "a has no rule to b"),
+        ("rm a", 2, "a needs an interface"),
+    ] {
+        assert_says(&lab.fails(&words(&format!("impair {line}")), code), &[message]);
+        assert_eq!(rules(&lab), "", "{line}");
+    }
+
+    wires_are_skipped_with_a_warning(&lab);
+}
+
+fn wires_are_skipped_with_a_warning(lab: &Lab) {
+    for (wire, peer) in [("w1", "b"), ("w2", "far")] {
+        lab.ok(&["network", "create", "--wire", wire]);
+        lab.ok(&["network", "connect", wire, "a"]);
+        lab.ok(&["network", "connect", wire, peer]);
+    }
+    assert_says(
+        &lab.fails(&words("impair set a --to far --delay 5ms"), 2),
+        &["`vswitchctl impair set a:eth3 --delay 5ms`"],
+    );
+
+    let warning = warnings(lab, "impair set a --to b --loss 100%");
+    let commands: Vec<&str> = warning.lines().map(remedy).collect();
+    assert_eq!(
+        commands,
+        ["vswitchctl impair set a:eth2 --loss 100%", "vswitchctl impair set a:eth3 --to ADDRESS --loss 100%"]
+    );
+    assert_eq!(rules(lab), "a:front [b] 1000000\na:back [b] 1000000\n");
+    for command in commands {
+        lab.ok(&words(&command.replace("ADDRESS", "192.0.2.2"))[1..]);
+    }
+    assert_eq!(warnings(lab, "impair set a --to b --loss 100%"), "");
+
+    // An address means something on every interface.
+    lab.ok(&words("impair set b --to 192.0.2.1 --loss 100%"));
+    assert_eq!(rules(lab).matches("[192.0.2.1]").count(), 3);
 }

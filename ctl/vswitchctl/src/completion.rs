@@ -129,7 +129,7 @@ fn by_name(name: &str, phase: Phase) -> Option<Source> {
     Some(match name {
         "CONTAINER" | "SOURCE" | "DESTINATION" => Source::Containers(phase),
         "NETWORK" => Source::Networks,
-        "CONTAINER:INTERFACE" => Source::Interfaces,
+        "CONTAINER:INTERFACE" | "CONTAINER[:INTERFACE]" => Source::Interfaces,
         "NODE" => Source::Nodes,
         "COMMAND" | "DIR" | "FILE" | "HOST:CONTAINER[:ro]" | "PATH" | "[unix://]PATH" => Source::Files,
         "MODEL" => Source::Words(&["e1000", "e1000e", "rtl8139", "virtio-net-pci", "vmxnet3"]),

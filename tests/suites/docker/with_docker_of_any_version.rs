@@ -169,7 +169,11 @@ fn whatever_is_listed_can_be_removed(docker: &Docker) {
     docker.does(&["network", "create", "-d", "vswitch", "--subnet=10.8.0.0/24", "back"]);
     docker.does(&["network", "connect", "--ip=10.8.0.9", "back", "away"]);
     docker.does(&["network", "connect", "back", "near"]);
-    partition();
+    let networks = || docker.ok(&["ps", "--format={{.Networks}}"]);
+    wait_until("both endpoints have their names", networks, |list| {
+        list.lines().filter(|line| line.contains("back") && line.contains("lossy")).count() == 2
+    });
+    docker.ok(&["impair", "set", "near", "--to=away", "--loss=100%"]);
     assert_eq!(listed(), both);
     remove_all();
     assert_eq!(listed(), "");

@@ -19,12 +19,12 @@ pub enum ImpairCommand {
 run 'vswitchctl impair rm' or set them all to zero. By default, only outgoing traffic is impaired. To impair both directions, also name the \
 interface at the other end, or append /in to the interface for its incoming traffic.\n\n\
 With --to, the settings become a rule for those destinations, beside the interface's other rules. A packet follows the most specific \
-rule, or the newest among equally specific ones.\n\n\
+rule, or the newest among equally specific ones. If the command fails for one interface, it changes none.\n\n\
 Examples:\n  \
 vswitchctl impair set r1:eth0 --delay 50ms --jitter 5ms\n  \
 vswitchctl impair set r1:eth0 r2:eth0 --loss 0.5% --rate 10mbit --seed 42\n  \
 vswitchctl impair set r1:eth0 --trace lte.down --codel\n  \
-vswitchctl impair set us1:eth0 --to eu1,eu2 --loss 100%"
+vswitchctl impair set us1 --to eu1,eu2 --loss 100%"
     )]
     Set(Box<ImpairArgs>),
     /// List impaired interfaces with their configured and measured values
@@ -50,8 +50,9 @@ vswitchctl impair set us1:eth0 --to eu1,eu2 --loss 100%"
     /// Remove the impairment and all rules from interfaces
     #[command(visible_alias = "remove")]
     Rm {
-        /// Container interfaces, such as r1:eth0, or whatever 'vswitchctl impair ls -q' prints
-        #[arg(value_name = "CONTAINER:INTERFACE", value_parser = link)]
+        /// Container interfaces, such as r1:eth0, or whatever 'vswitchctl impair ls -q' prints. With --to, a container alone
+        /// stands for all of its interfaces that have the rule
+        #[arg(value_name = "CONTAINER[:INTERFACE]", value_parser = container_or_link)]
         links: Vec<String>,
         /// Remove only the newest rule with these destinations
         #[arg(long, value_name = "DESTINATION", value_delimiter = ',')]
@@ -82,8 +83,11 @@ pub struct Links {
 
 #[derive(Debug, Args)]
 pub struct ImpairArgs {
-    #[command(flatten)]
-    pub links: Links,
+    /// Container interfaces, such as r1:eth0. You can give the network's name instead of the interface name, and the
+    /// name of a lab node instead of the container name. With --to, a container alone stands for every network that it
+    /// shares with the destinations
+    #[arg(required = true, value_name = "CONTAINER[:INTERFACE]", value_parser = container_or_link)]
+    pub links: Vec<String>,
     /// Impair only the packets to these containers, IP addresses or prefixes, separated by commas
     #[arg(long, value_name = "DESTINATION", value_delimiter = ',')]
     pub to: Vec<Destination>,
@@ -193,6 +197,13 @@ fn link(text: &str) -> Result<String, &'static str> {
         ("", _) | (_, "") => Err("expected a container and its interface, such as c1:eth0"),
         _ => Ok(text.into()),
     }
+}
+
+fn container_or_link(text: &str) -> Result<String, &'static str> {
+    if !text.is_empty() && !text.contains(':') {
+        return Ok(text.into());
+    }
+    link(text)
 }
 
 /// Splits a link into the container name and the interface or network name.

@@ -54,6 +54,7 @@ pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Fail
 }
 
 async fn set(client: &Client, args: ImpairArgs) -> Result<u8, Failure> {
+    check_interfaces(&args.links, &args.to)?;
     let mut impairment = args.impairment().map_err(Failure::usage)?;
     let mut files = ImpairmentFiles::default();
     files.add(&mut impairment, args.schedule, args.trace)?;
@@ -61,7 +62,7 @@ async fn set(client: &Client, args: ImpairArgs) -> Result<u8, Failure> {
         upload_impairment_file(client, bytes).await?;
     }
 
-    let links = resolve_links(client, args.links.links).await?;
+    let links = resolve_links(client, args.links).await?;
     let request = SetImpairments { targets: targets(client, &links, &args.to).await?, impairment };
     if change_all(client, &links, Call::post(&["impairments", "set"]).body(&request)).await? {
         return Ok(0);
@@ -100,6 +101,8 @@ async fn set_one_by_one(
 }
 
 async fn remove(client: &Client, links: Vec<String>, to: &[Destination]) -> Result<u8, Failure> {
+    check_interfaces(&links, to)?;
+
     // `impair rm $(impair ls -q)` must also work if the list is empty.
     if links.is_empty() {
         if client.fetch::<Vec<Impaired>>(impairments::list()).await?.is_empty() {
@@ -125,6 +128,16 @@ async fn remove(client: &Client, links: Vec<String>, to: &[Destination]) -> Resu
         Call::delete(&path(link, "impairment-rules")).query("to", &list_destinations(to))
     })
     .await
+}
+
+/// Checks that only a rule is given without an interface.
+fn check_interfaces(links: &[String], to: &[Destination]) -> Result<(), Failure> {
+    match links.iter().find(|link| link_parts(link).1.is_empty()) {
+        Some(container) if to.is_empty() => Err(Failure::usage(format_args!(
+            "{container} needs an interface, such as c1:eth0, or destinations with --to"
+        ))),
+        _ => Ok(()),
+    }
 }
 
 async fn targets(

@@ -1,5 +1,7 @@
 //! Sets and removes the impairments of interfaces, and their rules for chosen destinations.
 
+use std::collections::BTreeSet;
+
 use vswitch_datapath::link::Emulation;
 use vswitch_proto::api::{Error, ErrorKind, ImpairmentTarget, SetImpairments, Warned};
 use vswitch_proto::command::{
@@ -17,6 +19,9 @@ use crate::shared::{error, now_ms, random_bytes};
 use edit::{Edit, Planned, Step};
 
 mod edit;
+mod paths;
+
+const ADVICE: &str = "give an IP address or a prefix instead, such as 10.0.3.0/24";
 
 /// Impairs the targets: either all of them or none. Settings that impair nothing remove the impairment or the rule. A schedule or a
 /// trace counts from `start_ms`, or else from now.
@@ -32,10 +37,23 @@ pub async fn set(
     let seen = control.snapshot();
     let view = seen.view();
     let mut steps = Vec::new();
+    let mut senders = Vec::new();
+    let mut warnings = Vec::new();
     for target in &request.targets {
         let links = Links::find(&control.daemon, view, &target.container)?;
         let to = stored_destinations(view, target.to.clone());
-        let selected = vec![select(view, &links, target, &to)?];
+        let selected = match &impairment {
+            Some(impairment) if is_for_all_links(target) => paths::to_cover(view, &links, &to, impairment)?,
+            None if is_for_all_links(target) => paths::all_with_rule(view, &links, &to),
+            _ => {
+                let selected = select(view, &links, target, &to)?;
+                if impairment.is_some() {
+                    warnings.extend(paths::missed_names(view, &links, &selected));
+                }
+                vec![selected]
+            }
+        };
+        senders.push((links, to, is_for_all_links(target)));
 
         for Selected { label, link, direction, to } in selected {
             let impairment = impairment
@@ -52,7 +70,21 @@ pub async fn set(
     }
 
     let plan = edit::plan(view, &steps)?;
-    let warnings = step_warnings(control, &steps, &plan, loaded.as_slice());
+    warnings.extend(step_warnings(control, &steps, &plan, loaded.as_slice()));
+    if let Some(impairment) = &impairment {
+        for (mut links, to, is_for_all_links) in senders {
+            edit::preview(&plan, &mut links);
+            if impairment.is_partition() {
+                warnings.extend(paths::open_paths(view, &links, &to, impairment));
+            }
+            if is_for_all_links {
+                warnings.extend(paths::skipped_links(view, &links, &to, impairment));
+            }
+        }
+    }
+
+    let mut seen_warnings = BTreeSet::new();
+    warnings.retain(|warning| seen_warnings.insert(warning.clone()));
     edit::run(change, steps).await?;
     Ok(Warned { warnings })
 }
@@ -71,7 +103,16 @@ pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Resul
     for target in &targets {
         let links = Links::find(&control.daemon, view, &target.container)?;
         let to = stored_destinations(view, target.to.clone());
-        let selected = vec![select(view, &links, target, &to)?];
+        let selected = if is_for_all_links(target) {
+            paths::with_rule(view, &links, &to)
+        } else {
+            vec![select(view, &links, target, &to)?]
+        };
+        if selected.is_empty() {
+            let to = list_destinations(&to);
+            let message = format!("{} has no rule to {to}; see: vswitchctl impair ls", target.container);
+            return Err(error(ErrorKind::NotFound, message));
+        }
 
         for Selected { label, link, direction, to } in selected {
             if link.is_down && direction == Direction::Outbound {
@@ -134,6 +175,10 @@ struct Selected {
     link: Link,
     direction: Direction,
     to: Vec<Destination>,
+}
+
+fn is_for_all_links(target: &ImpairmentTarget) -> bool {
+    target.interface.is_none() && !target.to.is_empty()
 }
 
 /// Finds the link that a target names.
@@ -211,7 +256,6 @@ fn check_names(view: View<'_>, link: &Link, rule: &ImpairmentRule) -> Result<(),
 
 /// Checks that vswitch knows the addresses at which an interface reaches a container, or will know them once that container starts.
 fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
-    const ADVICE: &str = "give an IP address or a prefix instead, such as 10.0.3.0/24";
     let has_addresses = |id: &NetworkId| view.network(id).is_some_and(|network| !network.pools.is_empty());
 
     // A container that one of the interface's rules already names may be stopped on another host.
@@ -228,11 +272,15 @@ fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
     let leased =
         view.shared.leases().filter(|lease| lease.container_name == *name).map(|lease| &lease.network);
     if !local.chain(leased).any(has_addresses) {
-        let message =
-            format!("no container named {name} has an address from vswitch; check the name, or {ADVICE}");
-        return Err(error(ErrorKind::NotFound, message));
+        return Err(unknown_name(name));
     }
     Ok(())
+}
+
+fn unknown_name(name: &Name) -> Error {
+    let message =
+        format!("no container named {name} has an address from vswitch; check the name, or {ADVICE}");
+    error(ErrorKind::NotFound, message)
 }
 
 fn step_warnings(control: &Control, steps: &[Step], plan: &[Planned], loaded: &[Emulation]) -> Vec<String> {

@@ -11,7 +11,7 @@ use vswitch_state::{Rejected, View};
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::{commit, compact, record};
 use crate::control::order::Subject;
-use crate::endpoints::link::{Link, just_disconnected};
+use crate::endpoints::link::{Link, Links, just_disconnected};
 use crate::shared::{error, random_request_id, rejected};
 
 #[derive(Debug, Clone)]
@@ -103,6 +103,16 @@ pub fn plan(view: View<'_>, steps: &[Step]) -> Result<Vec<Planned>, Error> {
         plan.push(Planned { before, after });
     }
     Ok(plan)
+}
+
+/// Gives a container's links the settings that they will have after a plan.
+pub fn preview(plan: &[Planned], links: &mut Links) {
+    for Planned { after, .. } in plan {
+        let is_same = |link: &&mut Link| link.record == after.record && link.network == after.network;
+        if let Some(link) = links.all.iter_mut().find(is_same) {
+            link.clone_from(after);
+        }
+    }
 }
 
 /// Checks that the link has an interface that can be impaired.
