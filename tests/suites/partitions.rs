@@ -281,3 +281,21 @@ fn wires_are_skipped_with_a_warning(lab: &Lab) {
     lab.ok(&words("impair set b --to 192.0.2.1 --loss 100%"));
     assert_eq!(rules(lab).matches("[192.0.2.1]").count(), 3);
 }
+
+#[test]
+fn the_hint_for_an_exemption_from_total_loss_works() {
+    let lab = two_networks();
+    lab.ok(&words("impair set a:back --loss 100%"));
+    let hint = warnings(&lab, "impair set a:back --to b --loss 0%");
+    assert_says(&hint, &["a delay of 1us", "--to 0.0.0.0/0,::/0"]);
+    assert_eq!(remedy(&warnings(&lab, "impair set a:back --to b --delay 1us")), remedy(&hint));
+
+    for command in remedy(&hint).split(" && ") {
+        lab.ok(&words(command)[1..]);
+    }
+    for name in ["a", "b"] {
+        lab.exec_ok(name, &words("ip neigh flush all"));
+    }
+    lab.assert_reaches("a", &lab.address("b", "back"));
+    lab.assert_cannot_reach("a", &lab.address("c", "back"));
+}

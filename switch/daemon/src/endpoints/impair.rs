@@ -294,11 +294,23 @@ fn step_warnings(control: &Control, steps: &[Step], plan: &[Planned], loaded: &[
             let mtu = control.daemon.settings().mtu_of(view, network);
             warnings.extend(loaded.iter().filter_map(|emulation| limit_warning(emulation, mtu)));
         }
-        warnings.extend(partition_warning(view, before, after));
-
+        let exemption = partition_warning(view, before, after);
         let has_zeros = matches!(&step.edit, Edit::AddRules(rules) if rules.iter().any(is_removal));
-        if has_zeros && after == before && (before.impairment.is_some() || !before.rules.is_empty()) {
+        let is_useless =
+            has_zeros && after == before && (before.impairment.is_some() || !before.rules.is_empty());
+        if is_useless {
             warnings.push("zeros only remove a rule; to exempt destinations from another impairment, give them a delay of 1us".into());
+        }
+
+        let wants_exemption = is_useless || exemption.is_some();
+        warnings.extend(exemption);
+        if wants_exemption && after.impairment.is_some_and(|own| own.is_partition()) {
+            let label = &step.label;
+            warnings.push(format!(
+                "the interface's own loss also drops ARP and neighbor discovery, which cuts off exempt destinations too; to \
+                 replace it with a rule, run `vswitchctl impair set {label} --to 0.0.0.0/0,::/0 --loss 100% && \
+                 vswitchctl impair set {label} --loss 0%`"
+            ));
         }
         all.extend(warnings.iter().map(|warning| format!("{}: {warning}", step.label)));
     }
