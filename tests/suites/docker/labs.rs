@@ -126,6 +126,8 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
 
     a_node_ends_before_it_is_linked(docker);
 
+    the_management_interface_is_not_impaired(docker);
+
     // vswitchd does not track containers that use the host's network.
     let settings = "{image: 'busybox:latest', image-pull-policy: Never, privileged: false, network-mode: host, cmd: sleep 9999}";
     fs::write(docker.path(FILE), format!("name: images\ntopology: {{nodes: {{r1: {settings}}}}}\n"))
@@ -134,6 +136,19 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
     assert_eq!(docker.ok(&["lab", "ls", "--format={{.name}} {{.running}}"]), "images 1\n");
     docker.ok(&["lab", "down", "--name=images"]);
     assert_eq!(docker.ok(&["lab", "ls", "-q"]), "");
+}
+
+fn the_management_interface_is_not_impaired(docker: &Docker) {
+    let node = "{image: 'busybox:latest', image-pull-policy: Never, privileged: false, cmd: sleep 9999}";
+    fs::write(docker.path(FILE), format!("name: images\ntopology: {{nodes: {{a: {node}, b: {node}}}}}\n"))
+        .unwrap();
+    docker.ok(&["lab", "up", FILE]);
+
+    for (sender, to, code) in [("a:eth0", "--to=b", 3), ("a", "--to=b", 2), ("a", "--to=172.20.20.0/24", 2)] {
+        let refusal = docker.fails(&["impair", "set", sender, to, "--loss=100%"], code);
+        assert_says(&refusal, &["(eth0) of a node with an image belongs to Docker's"]);
+    }
+    docker.ok(&["lab", "down", FILE]);
 }
 
 fn a_node_has_its_healthcheck_and_dns_settings(docker: &Docker) {

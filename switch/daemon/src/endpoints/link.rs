@@ -3,7 +3,9 @@
 use std::cmp::Reverse;
 
 use vswitch_proto::api::{Error, ErrorKind};
-use vswitch_proto::command::{Attachment, Command, Impairment, ImpairmentRule};
+use vswitch_proto::command::{
+    Attachment, Command, ContainerKind, Impairment, ImpairmentRule, LAB_NODE_LABEL,
+};
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
 use crate::control::change::{Change, in_turn};
@@ -11,7 +13,10 @@ use crate::control::commit::commit;
 use crate::control::order::Subject;
 use crate::shared::{Daemon, error, find_container};
 use vswitch_state::impairment_rules::KeptRules;
-use vswitch_state::{Container, Snapshot, State, View};
+use vswitch_state::{Container, Phase, Snapshot, State, View};
+
+/// Says why the management interface of a lab node with an image cannot be impaired.
+pub(super) const ENGINE_BRIDGE: &str = "the management interface (eth0) of a node with an image belongs to Docker's or Podman's bridge, not to vswitch";
 
 /// The link between a container and a network, with its impairments.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -156,9 +161,12 @@ impl Links {
 
         let interfaces = self.all.iter().map(|link| link.interface.as_str());
         let interfaces: Vec<&str> = interfaces.filter(|interface| !interface.is_empty()).collect();
-        let has = if !interfaces.is_empty() {
+        let is_running = view.local.container(&self.id).is_some_and(|found| found.phase == Phase::Running);
+        let has = if link_name == "eth0" && is_engine_node(view.local, &self.id) {
+            format!("{ENGINE_BRIDGE}; use a link of the lab instead")
+        } else if !interfaces.is_empty() {
             format!("it has {}", interfaces.join(", "))
-        } else if self.all.is_empty() {
+        } else if self.all.is_empty() || is_running {
             "it is not connected to any network".into()
         } else {
             "specify the network, since the container is not running".into()
@@ -183,6 +191,13 @@ impl Links {
     pub fn label(&self, view: View<'_>, link: &Link) -> String {
         format!("{}:{}", self.name, self.link_name(view, link))
     }
+}
+
+/// Whether a container is a lab node that Docker or Podman runs. vswitch provides only its links.
+pub(super) fn is_engine_node(state: &State, id: &ContainerId) -> bool {
+    state.container(id).is_some_and(|container| {
+        matches!(container.kind, ContainerKind::Adopted(_)) && container.labels().contains_key(LAB_NODE_LABEL)
+    })
 }
 
 /// Returns the ID that users see for a container, which may have nothing left but its rules.

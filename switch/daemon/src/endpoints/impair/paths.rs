@@ -14,7 +14,7 @@ use vswitch_state::impairment_rules::{addresses_by_name, name_in_rules};
 use vswitch_state::{Network, View};
 
 use super::{Selected, unknown_name};
-use crate::endpoints::link::{Link, Links};
+use crate::endpoints::link::{ENGINE_BRIDGE, Link, Links, is_engine_node};
 use crate::shared::error;
 
 /// A destination's name, and the networks that its container is connected to on any node.
@@ -107,7 +107,10 @@ pub fn to_cover(
         return Err(not_covered(view, sender, peer, impairment));
     }
     if links.is_empty() {
-        let message = format!("{} has no interface that leads to {}", sender.name, list_destinations(to));
+        let mut message = format!("{} has no interface that leads to {}", sender.name, list_destinations(to));
+        if is_engine_node(view.local, &sender.id) {
+            message = format!("{message}; {ENGINE_BRIDGE}");
+        }
         return Err(error(ErrorKind::Invalid, message));
     }
     Ok(links)
@@ -126,6 +129,9 @@ fn not_covered(view: View<'_>, sender: &Links, peer: &Peer<'_>, impairment: &Imp
     parts.extend(
         links.iter().map(|(link, network)| link_advice(view, sender, link, network, peer, impairment)),
     );
+    if is_engine_node(view.local, &sender.id) {
+        parts.push(ENGINE_BRIDGE.into());
+    }
     if parts.len() == 1 {
         parts.push(format!("if a router connects them, name the interface: {}:INTERFACE", sender.name));
     }
@@ -228,14 +234,18 @@ fn is_blocked(view: View<'_>, link: &Link, network: &Network, peer: &Peer<'_>) -
     !addresses.is_empty() && addresses.iter().all(is_in_prefix)
 }
 
-/// Returns a warning for each wire or lab link that a rule without an interface has skipped.
+/// Returns a warning for each interface that a rule without an interface has skipped.
 pub fn skipped_links(
     view: View<'_>,
     sender: &Links,
     to: &[Destination],
     impairment: &Impairment,
 ) -> Vec<String> {
-    link_warnings(view, sender, &peers(view, sender, to), impairment, true)
+    let mut warnings = link_warnings(view, sender, &peers(view, sender, to), impairment, true);
+    if is_engine_node(view.local, &sender.id) {
+        warnings.push(format!("the rule covers only the links of {}: {ENGINE_BRIDGE}", sender.name));
+    }
+    warnings
 }
 
 fn link_warnings(
