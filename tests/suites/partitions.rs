@@ -299,3 +299,47 @@ fn the_hint_for_an_exemption_from_total_loss_works() {
     lab.assert_reaches("a", &lab.address("b", "back"));
     lab.assert_cannot_reach("a", &lab.address("c", "back"));
 }
+
+#[test]
+fn a_command_that_ends_or_bypasses_a_partition_names_it() {
+    let mut lab = two_networks();
+    lab.ok(&words("impair set a --to b --loss 100%"));
+    let before = rules(&lab);
+    let assert_holds = |lab: &Lab, name: &str| {
+        assert_eq!(rules(lab), before.replace("a:", &format!("{name}:")));
+        lab.assert_cannot_reach(name, &lab.address("b", "back"));
+    };
+
+    for line in [
+        "restart -t0 a b",
+        "stop -t0 a b",
+        "start a b",
+        "network disconnect back b",
+        "network connect back b",
+    ] {
+        assert_eq!(warnings(&lab, line), "", "{line}");
+    }
+    lab.kill9();
+    lab.start();
+    assert_eq!(warnings(&lab, "rename a sender"), "");
+    assert_holds(&lab, "sender");
+
+    assert_says(
+        &warnings(&lab, "rename b peer"),
+        &["the rule of sender:eth0 to b (loss 100%", "the rule of sender:eth1 to b", "with the name peer"],
+    );
+    assert_eq!(warnings(&lab, "rename peer b"), "");
+
+    assert_says(
+        &warnings(&lab, "network disconnect back sender"),
+        &["the rule to b (loss 100%", "was removed"],
+    );
+    let warning = warnings(&lab, "network connect back sender");
+    assert_says(&warning, &["sender still reaches b in network back"]);
+    lab.ok(&words(remedy(&warning))[1..]);
+    assert_holds(&lab, "sender");
+
+    lab.ok(&words("network create third"));
+    assert_eq!(warnings(&lab, "network connect third sender"), "");
+    assert_says(&warnings(&lab, "network connect third b"), &["sender still reaches b in network third"]);
+}

@@ -96,10 +96,11 @@ fn a_container_cannot_be_in_networks_with_overlapping_subnets() {
 
 #[test]
 fn containers_of_an_engine_are_captured_and_impaired() {
-    let docker = Docker::new();
+    let mut docker = Docker::new();
     a_capture_has_what_a_container_with_less_processor_time_sends(&docker);
     a_container_is_impaired_by_its_name(&docker);
     whatever_is_listed_can_be_removed(&docker);
+    a_partition_outlasts_the_engine(&mut docker);
 }
 
 fn a_capture_has_what_a_container_with_less_processor_time_sends(docker: &Docker) {
@@ -197,4 +198,28 @@ fn whatever_is_listed_can_be_removed(docker: &Docker) {
     partition();
     docker.does(&["rm", "-f", "near"]);
     wait_for_list("");
+}
+
+fn a_partition_outlasts_the_engine(docker: &mut Docker) {
+    docker.starts("sender", &["--net=lossy"]);
+    docker.ok_again(&["impair", "set", "sender", "--to=away", "--loss=100%"]);
+    let assert_cut_off = |docker: &Docker| {
+        eventually("the rule drops the ping", || {
+            let ping = docker.docker(&["exec", "sender", "ping", "-c1", "-W1", "10.7.0.9"]);
+            let rows =
+                docker.ok(&["impair", "ls", "--format={{.container}} {{.to}} {{if .lost}}drops{{end}}"]);
+            ensure!(ping.code != 0 && rows == "sender [away] drops\n", "{ping:?}, {rows}");
+            Ok(())
+        });
+    };
+
+    docker.does(&["stop", "-t0", "sender"]);
+    docker.does(&["kill", "web", "client", "away"]);
+    docker.stop_engine();
+    docker.start_engine();
+    docker.does(&["start", "away", "sender"]);
+    assert_cut_off(docker);
+
+    docker.ok(&["impair", "rm", "sender", "--to=away"]);
+    docker.assert_pings("sender", "10.7.0.9");
 }

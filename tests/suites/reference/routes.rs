@@ -62,7 +62,7 @@ pub const GROUPS: &[(&str, &[Route])] = &[
         ("compareNetwork", "POST /v1/networks/{network}/compare", json::<NetworkCreate>(), Empty,
             "Check that a network has the given settings. Any difference is returned as an error."),
         ("connectContainer", "POST /v1/networks/{network}/connect", json::<Connect>(), WARNED, "Connect a container to a network."),
-        ("disconnectContainer", "POST /v1/networks/{network}/disconnect?unclaimed=boolean", json::<Disconnect>(), Empty,
+        ("disconnectContainer", "POST /v1/networks/{network}/disconnect?unclaimed=boolean", json::<Disconnect>(), WARNED,
             "Disconnect a container from a network."),
     ]),
     ("Containers", &[
@@ -82,7 +82,7 @@ pub const GROUPS: &[(&str, &[Route])] = &[
         ("killContainer", "POST /v1/containers/{container}/kill?signal=string", Empty, Empty,
             "Send a signal to a container (default: `KILL`)."),
         ("waitForContainer", "POST /v1/containers/{container}/wait", Empty, json::<Exit>(), "Wait until a container exits."),
-        ("renameContainer", "POST /v1/containers/{container}/rename?name=string!", Empty, Empty, "Rename a container."),
+        ("renameContainer", "POST /v1/containers/{container}/rename?name=string!", Empty, WARNED, "Rename a container."),
         ("updateContainer", "POST /v1/containers/{container}/update", json::<Update>(), Empty,
             "Change a container's restart policy and limits."),
         ("publishPorts", "POST /v1/containers/{container}/ports", json::<PortChange>(), WARNED, "Publish ports."),

@@ -25,7 +25,7 @@ pub async fn restart(client: &Client, args: StopArgs) -> Result<u8, Failure> {
 
 pub async fn rename(client: &Client, args: &RenameArgs) -> Result<u8, Failure> {
     let call = Call::post(&["containers", &args.container, "rename"]).query("name", args.name.as_str());
-    client.perform(call).await?;
+    client.perform_warned(call).await?;
     vm::record_name(client, args.name.as_str()).await.unwrap_or_else(warn);
     Ok(0)
 }

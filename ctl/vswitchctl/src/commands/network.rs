@@ -66,7 +66,7 @@ pub async fn execute(client: &Client, command: NetworkCommand) -> Result<u8, Fai
         NetworkCommand::Connect(args) => connect(client, args).await,
         NetworkCommand::Disconnect { force, network, container } => {
             let call = Call::post(&["networks", &network, "disconnect"]).query("unclaimed", "true");
-            client.perform(call.body(&Disconnect { container, force })).await.map(|()| 0)
+            client.perform_warned(call.body(&Disconnect { container, force })).await.map(|()| 0)
         }
     }
 }

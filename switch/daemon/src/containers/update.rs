@@ -1,6 +1,6 @@
 //! Changes a container's name, restart policy and resource limits.
 
-use vswitch_proto::api::{self, Error, ErrorKind};
+use vswitch_proto::api::{self, Error, ErrorKind, Warned};
 use vswitch_proto::command::{Command, ContainerKind, LabSpec, Limits};
 use vswitch_proto::id::{ContainerId, Name, RequestId};
 
@@ -11,6 +11,7 @@ use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::leases::settle_soon;
 use crate::control::order::Subject;
+use crate::endpoints::impair::notices;
 use crate::shared::{blocking, error, find_container, random_request_id, rejected};
 use vswitch_runtime::{cgroup, processes};
 use vswitch_state::View;
@@ -19,16 +20,20 @@ use vswitch_state::View;
 /// can fork before it is moved.
 const MOVE_ROUNDS_MAX: u32 = 16;
 
-pub async fn rename(change: Change<'_>, reference: &str, name: Name) -> Result<(), Error> {
+pub async fn rename(change: Change<'_>, reference: &str, name: Name) -> Result<Warned, Error> {
     let control = change.control;
-    let container = find_container(control.snapshot().view(), reference)?.id;
+    let seen = control.snapshot();
+    let found = find_container(seen.view(), reference)?;
+    let warnings = notices::of_rename(&control.daemon, seen.view(), found, &name);
+
+    let container = found.id;
     let renamed = in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let rename = Command::RenameContainer { container, name };
         commit(&turn.control, turn.id, rename, None).await.map(|_| ())
     })
     .await;
     settle_soon(control).await;
-    renamed
+    renamed.map(|()| Warned { warnings })
 }
 
 /// Changes a container's restart policy and resource limits, even while it is running.

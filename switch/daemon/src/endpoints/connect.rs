@@ -13,6 +13,7 @@ use vswitch_proto::command::{Attachment, Command, Scope};
 use vswitch_proto::id::{ContainerId, InterfaceName, MacAddr, Name, NetworkId};
 
 use super::claims::check_disconnection;
+use super::impair::notices;
 use super::lan;
 use super::ports::follow_networks;
 use crate::control::Control;
@@ -285,7 +286,7 @@ pub async fn disconnect(
     network: &str,
     request: api::Disconnect,
     unclaimed: bool,
-) -> Result<(), Error> {
+) -> Result<Warned, Error> {
     let control = change.control;
     let seen = control.snapshot();
     let found = find_container(seen.view(), &request.container)?;
@@ -293,6 +294,7 @@ pub async fn disconnect(
     if unclaimed {
         check_disconnection(control, found, &network).await?;
     }
+    let warnings = notices::of_disconnection(found, &network);
     let container = found.id;
     let disconnected = in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let control = &turn.control;
@@ -310,7 +312,7 @@ pub async fn disconnect(
     })
     .await;
     settle_soon(control).await;
-    disconnected
+    disconnected.map(|()| Warned { warnings })
 }
 
 pub fn is_of_host(state: &State, endpoint: &Endpoint) -> bool {

@@ -19,6 +19,7 @@ use crate::shared::{error, now_ms, random_bytes};
 use edit::{Edit, Planned, Step};
 
 mod edit;
+pub mod notices;
 mod paths;
 
 const ADVICE: &str = "give an IP address or a prefix instead, such as 10.0.3.0/24";

@@ -261,10 +261,10 @@ pub async fn rename(
     Path(reference): Path<String>,
     uri: Uri,
     headers: HeaderMap,
-) -> Done {
+) -> Result<Response, Failure> {
     let NewName { name } = query(&uri)?;
-    control.once(request_id(&headers)?, |change| containers::rename(change, &reference, name)).await?;
-    Ok(StatusCode::NO_CONTENT)
+    let rename = |change| containers::rename(change, &reference, name);
+    Ok(warned(control.once(request_id(&headers)?, rename).await?))
 }
 
 pub async fn update(

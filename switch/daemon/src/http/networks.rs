@@ -86,6 +86,7 @@ pub async fn connect(
     let id = request_id(&headers)?;
     let container = request.container.clone();
     let was_exposed = containers::exposure::warning(&control.daemon, &container).is_some();
+    let open_before = endpoints::impair::notices::open_paths(&control.daemon, &container);
 
     let mut connected = if control.state().means_host(&request.container) {
         control.once(id, |change| containers::connect_host(change, &network, request.endpoint)).await?
@@ -96,6 +97,8 @@ pub async fn connect(
     if !was_exposed {
         connected.warnings.extend(containers::exposure::warning(&control.daemon, &container));
     }
+    let open = endpoints::impair::notices::open_paths(&control.daemon, &container);
+    connected.warnings.extend(open.difference(&open_before).cloned());
     Ok(warned(connected))
 }
 
@@ -105,9 +108,8 @@ pub async fn disconnect(
     uri: Uri,
     headers: HeaderMap,
     Json(request): Json<Disconnect>,
-) -> Done {
+) -> Result<Response, Failure> {
     let Unclaimed { unclaimed } = query(&uri)?;
     let disconnect = |change| endpoints::disconnect(change, &network, request, unclaimed);
-    control.once(request_id(&headers)?, disconnect).await?;
-    Ok(StatusCode::NO_CONTENT)
+    Ok(warned(control.once(request_id(&headers)?, disconnect).await?))
 }

@@ -3,8 +3,8 @@
 use std::collections::BTreeSet;
 
 use vswitch_proto::command::{Command, ImpairmentRule};
-use vswitch_proto::id::{ContainerId, NetworkId};
-use vswitch_state::State;
+use vswitch_proto::id::{ContainerId, EndpointId, NetworkId};
+use vswitch_state::{Container, State};
 
 use super::engine::EngineInventory;
 use crate::control::Control;
@@ -26,21 +26,53 @@ impl DockerContainers {
             }
         }
 
+        hand_over(control, inventory).await;
+
         self.0.retain(|id| state.kept_rules().iter().any(|kept| kept.container == *id));
         self.0.extend(state.owned_endpoints().filter_map(|(_, owner)| owner.workload));
         self.0.extend(inventory.containers.keys());
     }
 }
 
-/// Replaces the rules of an interface. A failed change is retried after the next inventory.
+/// Gives a restarted container the rules of an endpoint that is left over from its previous run. Docker leaves one behind if it
+/// cannot reach vswitchd when the container stops.
+async fn hand_over(control: &Control, inventory: &EngineInventory) {
+    let is_listed = |endpoint: &Container| inventory.endpoints.contains_key(&EndpointId(endpoint.id.0));
+    let state = control.state();
+
+    for (old, _) in state.owned_endpoints() {
+        let [link] = &old.attachments[..] else { continue };
+        if link.impairment_rules.is_empty() || is_listed(old) {
+            continue;
+        }
+
+        let is_successor = |new: &&Container| {
+            let has_no_rules =
+                new.attachment(&link.network).is_some_and(|link| link.impairment_rules.is_empty());
+            has_no_rules && is_listed(new) && new.created_at_ms > old.created_at_ms
+        };
+        if let Some(new) = state.endpoints_of_workload(old).find(is_successor)
+            && set_rules(control, new.id, link.network, link.impairment_rules.clone()).await
+        {
+            set_rules(control, old.id, link.network, Vec::new()).await;
+        }
+    }
+}
+
+/// Replaces the rules of an interface, and returns false if that failed. A failed change is retried after the next inventory.
 async fn set_rules(
     control: &Control,
     container: ContainerId,
     network: NetworkId,
     rules: Vec<ImpairmentRule>,
-) {
-    let command = Command::ImpairWithRules { container, network, impairment: None, rules };
-    if let Err(error) = adjust(control, command).await {
+) -> bool {
+    let state = control.state();
+    let link = state.container(&container).and_then(|container| container.attachment(&network));
+    let impairment = link.and_then(|link| link.impairment);
+
+    let done = adjust(control, Command::ImpairWithRules { container, network, impairment, rules }).await;
+    if let Err(error) = &done {
         tracing::debug!(error = error.message, "cannot update the impairment rules of a Docker container");
     }
+    done.is_ok()
 }
