@@ -384,3 +384,34 @@ fn a_topology_file_with_newer_netem_keys_works_before_the_level_is_raised() {
         lab.ok(&["cluster", "upgrade", "--commit"]);
     }
 }
+
+#[test]
+#[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+fn rules_are_set_with_the_previous_daemon_and_outlast_it() {
+    let host = Host::new();
+    copy_previous_programs(&host);
+    replace_programs(&host, Version::Previous);
+    let mut lab = Lab::with(host, &[]);
+    for name in ["a", "b"] {
+        lab.run_idle(name, &[]);
+    }
+
+    // Only vswitchctl is new here.
+    replace_programs(&lab, Version::Current);
+    let short = lab.ctl(&["impair", "set", "a", "--to=b", "--loss=100%"]);
+    assert!(short.code == 0 || short.stderr.contains("too old to choose the interfaces of a"), "{short:?}");
+    lab.ok(&["impair", "set", "a:eth0", "b:eth0", "--to=a,b", "--loss=100%"]);
+    lab.ok(&["impair", "set", "b:eth0", "--delay=1ms"]);
+    lab.ok(&["impair", "rm", "b:eth0", "--to=a,b"]);
+    lab.ok(&["impair", "rm", "b:eth0"]);
+    assert_eq!(lab.ok(&["impair", "ls", "-q"]), "a:eth0\n");
+
+    assert_eq!(lab.term(), 0);
+    lab.start();
+    lab.assert_cannot_reach("a", &lab.address("b", "bridge"));
+    lab.ok(&["impair", "rm", "a", "--to=a,b"]);
+    if short.code == 0 {
+        lab.ok(&["impair", "rm", "a", "--to=b"]);
+    }
+    lab.assert_reaches("a", "b");
+}

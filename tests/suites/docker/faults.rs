@@ -76,7 +76,7 @@ fn containers_of_an_engine_with_its_own_mounts_outlive_a_daemon_that_is_killed()
     outlives_a_daemon(&mut docker);
 }
 
-/// Two containers exit while the daemon is down. They exit concurrently, because Docker retries each of three teardown calls for
+/// Containers exit while the daemon is down. They exit concurrently, because Docker retries each of three teardown calls for
 /// 15 seconds. They are in separate networks, because Docker 20.10 may otherwise miscount a network's endpoints.
 fn containers_that_end_without_a_daemon_leave_nothing_in_the_way(docker: &mut Docker) {
     let create = ["network", "create", "-d", "vswitch", "--subnet=10.7.0.0/24", "removed"];
@@ -84,9 +84,10 @@ fn containers_that_end_without_a_daemon_leave_nothing_in_the_way(docker: &mut Do
     docker.does(&["network", "create", "-d", "vswitch", "--subnet=10.8.0.0/24", "killed"]);
     docker.starts("c1", &["--net=removed", "-p", "8080:80"]);
     docker.starts("c2", &["--net=killed"]);
+    start_with_a_rule(docker);
     docker.kill9();
     let engine: &Docker = docker;
-    let ends: [&[&str]; 2] = [&["rm", "-f", "c1"], &["kill", "c2"]];
+    let ends: [&[&str]; 3] = [&["rm", "-f", "c1"], &["kill", "c2"], &["kill", "sender"]];
     std::thread::scope(|scope| {
         for end in ends {
             scope.spawn(move || engine.does(end));
@@ -96,6 +97,8 @@ fn containers_that_end_without_a_daemon_leave_nothing_in_the_way(docker: &mut Do
         assert_says(&engine.refuses(&run), &["vswitch"]);
     });
     docker.start();
+
+    a_rule_moves_from_the_leftover_endpoint(docker);
 
     // The port, an address and a subnet are requested again.
     let run = ["run", "-d", "--name=next", "--net=killed", "-p", "8080:80", "busybox", "sh", "-c"];
@@ -111,6 +114,27 @@ fn containers_that_end_without_a_daemon_leave_nothing_in_the_way(docker: &mut Do
     let networks = docker.ok(&["network", "ls", "--format={{.Name}}"]);
     assert_eq!(networks.lines().count(), 5, "{networks}");
     docker.clears();
+}
+
+/// Starts a container with a partition. It gets a lower address at its next start, so its old endpoint is not in the way.
+fn start_with_a_rule(docker: &Docker) {
+    docker.does(&["network", "create", "-d", "vswitch", "--subnet=10.9.0.0/24", "cut"]);
+    docker.starts("lower", &["--net=cut"]);
+    docker.starts("sender", &["--net=cut"]);
+    docker.does(&["rm", "-f", "lower"]);
+    docker.ok_again(&["impair", "set", "sender", "--to=10.9.0.1", "--loss=100%"]);
+}
+
+fn a_rule_moves_from_the_leftover_endpoint(docker: &Docker) {
+    docker.does(&["start", "sender"]);
+    assert_eq!(docker.says("{{.NetworkSettings.Networks.cut.IPAddress}}", "sender").trim(), "10.9.0.2");
+    let ping = || docker.docker(&["exec", "sender", "ping", "-c1", "-W1", "10.9.0.1"]);
+    wait_until("the partition applies again", ping, |ping| ping.code != 0);
+
+    docker.ok(&["impair", "rm", "sender", "--to=10.9.0.1"]);
+    docker.assert_pings("sender", "10.9.0.1");
+    docker.does(&["rm", "-f", "sender"]);
+    docker.does(&["network", "rm", "cut"]);
 }
 
 #[test]

@@ -61,6 +61,12 @@ def containers(host):
     host("updateContainer", {"restart": "no"}, container="job")
     host("connectContainer", {"container": "job", "aliases": ["worker"], "ipv4": "10.5.0.77"}, network="blue")
     host("disconnectContainer", {"container": "job"}, network="blue", unclaimed=True)
+    host("connectContainer", {"container": "job"}, network="blue")
+    partition = {"targets": [{"container": "job", "to": ["adopted"]}], "impairment": {"loss_ppm": 1_000_000}}
+    host("setImpairments", partition)
+    assert host("renameContainer", container="adopted", name="renamed")["warnings"]
+    host("renameContainer", container="renamed", name="adopted")
+    assert host("disconnectContainer", {"container": "job"}, network="blue")["warnings"]
     host("restartContainer", container="job", timeout_s=0)
     host("killContainer", container="job", signal="KILL")
     assert host("waitForContainer", container="job")["exit_code"] == 137
