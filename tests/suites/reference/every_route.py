@@ -113,6 +113,8 @@ def links(host):
     host("removeImpairment", **link)
     targets = [{"container": link["container"], "interface": link["place"], "to": ["10.5.0.99"]}]
     assert host("setImpairments", {"targets": targets, "impairment": {"delay_us": 100_000, "bits_per_s": 10**9, "limit_frames": 1}})["warnings"]
+    host("removeImpairments", targets)
+    host("setImpairments", {"targets": targets, "impairment": {"delay_us": 1000}})
     host("setLink", up=False, **link)
     assert host("removeImpairments", targets)["warnings"]
     host("setLink", up=True, **link)
