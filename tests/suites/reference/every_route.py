@@ -61,6 +61,12 @@ def containers(host):
     host("updateContainer", {"restart": "no"}, container="job")
     host("connectContainer", {"container": "job", "aliases": ["worker"], "ipv4": "10.5.0.77"}, network="blue")
     host("disconnectContainer", {"container": "job"}, network="blue", unclaimed=True)
+    host("connectContainer", {"container": "job"}, network="blue")
+    partition = {"targets": [{"container": "job", "to": ["adopted"]}], "impairment": {"loss_ppm": 1_000_000}}
+    host("setImpairments", partition)
+    assert host("renameContainer", container="adopted", name="renamed")["warnings"]
+    host("renameContainer", container="renamed", name="adopted")
+    assert host("disconnectContainer", {"container": "job"}, network="blue")["warnings"]
     host("restartContainer", container="job", timeout_s=0)
     host("killContainer", container="job", signal="KILL")
     assert host("waitForContainer", container="job")["exit_code"] == 137
@@ -105,6 +111,12 @@ def links(host):
     assert len(host("listImpairments", inbound=True, rules=True)) == 3
     host("removeImpairmentRule", to="10.5.0.99", **link)
     host("removeImpairment", **link)
+    targets = [{"container": link["container"], "interface": link["place"], "to": ["10.5.0.99"]}]
+    assert host("setImpairments", {"targets": targets, "impairment": {"delay_us": 100_000, "bits_per_s": 10**9, "limit_frames": 1}})["warnings"]
+    host("removeImpairments", targets)
+    host("setImpairments", {"targets": targets, "impairment": {"delay_us": 1000}})
+    host("setLink", up=False, **link)
+    assert host("removeImpairments", targets)["warnings"]
     host("setLink", up=True, **link)
     host("migratePorts", container="web")
 
