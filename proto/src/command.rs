@@ -389,6 +389,18 @@ pub struct NetnsIdentity {
     pub cookie: Option<u64>,
 }
 
+/// The label of a lab's containers and networks, whose value is the lab's name.
+pub const LAB_LABEL: &str = "lab";
+
+/// The label of a lab node's container, whose value is the node's kind.
+pub const LAB_KIND_LABEL: &str = "lab.kind";
+
+/// The kind of a container that is connected to a lab's links, but does not belong to the lab.
+pub const LAB_EXTERNAL_KIND: &str = "ext-container";
+
+/// The label of a lab node's container that lists the short names of all the lab's nodes, separated by commas.
+pub const LAB_NAMES_LABEL: &str = "lab.names";
+
 /// The label of a lab node's container, whose value is the node's name.
 pub const LAB_NODE_LABEL: &str = "lab.node";
 

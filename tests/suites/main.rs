@@ -96,6 +96,7 @@ mod offloads;
 mod overlay;
 mod packages;
 mod pages;
+mod parallel_labs;
 mod passing_faults;
 mod past;
 mod paths;

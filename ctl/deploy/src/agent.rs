@@ -34,6 +34,7 @@ use crate::ownership::Claimant;
 use crate::protocol::{Definition, Hello, HostState, Request, Response};
 use crate::remote_nodes::{self, RemoteNodes};
 use crate::remove::Remover;
+use crate::shared_names::warn_if_shared;
 use crate::stages::run_steps;
 use crate::transfer::{self, Archive};
 use crate::vm::nodes::{self, Vms};
@@ -115,6 +116,8 @@ impl Agent {
             Request::Watch => {
                 if let Some(definition) = &self.definition {
                     spawn_watcher(&self.client, self.locked()?, definition)?;
+                    // This is the last request of `lab up`, so of two labs that start at once, at least one sees the other.
+                    warn_if_shared(&definition.lab, definition.runtime.unwrap_or_else(default_runtime)).await;
                 }
             }
             Request::RemoveDisks => self.delete_disks(&self.own_disks()?)?,
@@ -164,7 +167,7 @@ impl Agent {
     pub fn define(&mut self, definition: Definition, stop: &Stop) -> Result<(), Failure> {
         self.definition = Some(definition.clone());
         let owner = definition.owner();
-        let Definition { mut lab, file, shared_file, directory, runtime, ssh_keys, .. } = definition;
+        let Definition { mut lab, file, shared_file, directory, runtime, ssh_keys, names, .. } = definition;
         let own = self.locked()?;
         let is_elsewhere = !file.starts_with('/');
         if is_elsewhere && own.files().exists() {
@@ -186,6 +189,7 @@ impl Agent {
             lab,
             file,
             shared_file,
+            names,
             lock,
             records,
             vms,

@@ -51,6 +51,8 @@ pub struct Creator {
     file: String,
     /// Value of the `lab.file` label on networks that span hosts.
     shared_file: String,
+    /// Value of the `lab.names` label on nodes.
+    names: String,
     /// The lock that prevents concurrent changes to the lab. `docker` and `podman` child processes inherit it.
     lock: File,
     records: Records,
@@ -74,6 +76,7 @@ impl Creator {
         lab: Lab,
         file: String,
         shared_file: String,
+        names: String,
         lock: File,
         records: Records,
         vms: Vms,
@@ -86,6 +89,7 @@ impl Creator {
             lab,
             file,
             shared_file,
+            names,
             lock,
             records,
             vms,
@@ -303,6 +307,9 @@ impl Creator {
             // Insert the label right after `run`. It lists the lab's container engines, so that later commands can find nodes
             // that are unknown to vswitchd.
             words.insert(1, format!("--label={}={}", labels::RUNTIMES, self.names_of_runtimes()));
+            if node.network_mode == NetworkMode::Management && !self.names.is_empty() {
+                words.insert(1, format!("--label={}={}", labels::NAMES, self.names));
+            }
             let mut request = Run { start: true, ..(self.parse_run)(words)? };
             if let Some(vm) = &node.extras.vm {
                 self.interruptible(self.vms.prepare(&self.client, node, vm, &mut request)).await??;

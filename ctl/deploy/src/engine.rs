@@ -80,6 +80,8 @@ pub struct InspectedHealth {
 pub struct InspectedConfig {
     #[serde(default)]
     pub image: String,
+    #[serde(default)]
+    pub hostname: String,
     pub labels: Option<BTreeMap<String, String>>,
 }
 
@@ -91,10 +93,13 @@ pub struct InspectedHostConfig {
 }
 
 impl Inspected {
+    pub fn label(&self, key: &str) -> Option<&str> {
+        self.config.labels.as_ref()?.get(key).map(String::as_str)
+    }
+
     /// Whether this container is a real lab node, rather than a container that inherited a node's labels from a committed image.
     fn is_node(&self) -> bool {
-        let name = self.config.labels.as_ref().and_then(|labels| labels.get(labels::CONTAINER));
-        name.is_none_or(|name| name == self.name.trim_start_matches('/'))
+        self.label(labels::CONTAINER).is_none_or(|name| name == self.name.trim_start_matches('/'))
     }
 
     /// Whether the container shares the network namespace of the host or of another container.
@@ -124,6 +129,8 @@ pub struct InspectedEndpoint {
     pub ipv4_length: u8,
     #[serde(rename = "GlobalIPv6PrefixLen", default)]
     pub ipv6_length: u8,
+    #[serde(rename = "Aliases", default)]
+    pub aliases: Option<Vec<String>>,
 }
 
 /// Whether a local process belongs to the container `id`, judging by the names of its cgroups and mounts. If the engine runs on

@@ -38,6 +38,7 @@ mod remote;
 mod remote_nodes;
 mod remove;
 mod run;
+mod shared_names;
 mod stages;
 mod transfer;
 mod up;

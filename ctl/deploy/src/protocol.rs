@@ -83,6 +83,9 @@ pub struct Definition {
     /// The lab's nodes on the other hosts. Version 0.5.0 and earlier do not send them.
     #[serde(default)]
     pub remote_nodes: RemoteNodes,
+    /// Value of the `lab.names` label on nodes. Version 0.6.0 and earlier do not send it.
+    #[serde(default)]
+    pub names: String,
 }
 
 impl Definition {

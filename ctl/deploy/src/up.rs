@@ -346,6 +346,7 @@ impl Up {
             let definition = Definition {
                 lab: lab.part(host.as_ref()),
                 remote_nodes: crate::remote_nodes::seen_from(lab, host.as_ref(), &self.here.hello.name),
+                names: lab.names_label(host.as_ref()),
                 file: self.here.label(host.as_ref(), &self.file.shown()),
                 shared_file: self.here.shared_label(&self.file.shown()),
                 directory: directory.clone(),

@@ -1,12 +1,15 @@
 //! Keys of the labels that mark a lab's containers and networks.
 
 /// Label that holds the name of the lab.
-pub const LAB: &str = "lab";
+pub const LAB: &str = vswitch_proto::command::LAB_LABEL;
 
 /// Label that holds the node's name in the topology file.
 pub const NODE: &str = vswitch_proto::command::LAB_NODE_LABEL;
 
-pub const KIND: &str = "lab.kind";
+/// Label that holds the [names](crate::Lab::names_label) that must not lead out of the node's lab.
+pub const NAMES: &str = vswitch_proto::command::LAB_NAMES_LABEL;
+
+pub const KIND: &str = vswitch_proto::command::LAB_KIND_LABEL;
 
 /// Label that holds the container name of a Docker or Podman node. A container created from a committed image of the node
 /// inherits all labels, but its name differs from this label, so it is not mistaken for the node.

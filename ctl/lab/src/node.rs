@@ -41,7 +41,7 @@ impl Kind {
             Kind::Vm => "vm",
             Kind::Bridge => "bridge",
             Kind::Host => "host",
-            Kind::ExtContainer => "ext-container",
+            Kind::ExtContainer => vswitch_proto::command::LAB_EXTERNAL_KIND,
         }
     }
 }

@@ -34,7 +34,7 @@ pub fn labels(lab: &Lab, node: &Node, file: &str) -> BTreeMap<String, String> {
         Some((key, rest)) => (key.to_owned(), format!("{rest}={value}")),
         None => (key.clone(), value.clone()),
     });
-    let is_reserved = |key: &str| [labels::CONTAINER, labels::RUNTIMES].contains(&key);
+    let is_reserved = |key: &str| [labels::CONTAINER, labels::RUNTIMES, labels::NAMES].contains(&key);
     given.filter(|(key, _)| !is_reserved(key)).chain(own).collect()
 }
 

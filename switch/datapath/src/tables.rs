@@ -50,6 +50,8 @@ pub struct Tables {
     pub ports: Map<PortId, Port>,
     /// DNS settings for each port whose container does not use the defaults.
     pub resolvers: Map<PortId, Arc<Resolver>>,
+    /// The names of each lab that has nodes on this host, by the lab's name.
+    pub labs: Map<Arc<str>, Arc<LabNames>>,
     /// The ports of virtual machines, which get their addresses from the gateway's DHCP server.
     pub guests: Map<PortId, Arc<Guest>>,
     /// For each port, the addresses outside its subnets that its container routes through another interface or another router
@@ -314,6 +316,23 @@ pub struct Resolver {
     /// Whether dotted aliases resolve even in queries to other servers. Docker's resolver forwards the names that it does not know
     /// to such servers, so a Docker container needs this if its networks have such names and it has no DNS proxy.
     pub intercepts_aliases: bool,
+    /// The lab whose node the container is, as a key of [`Tables::labs`].
+    pub lab: Option<Box<str>>,
+}
+
+/// The names that a lab has. For the lab's nodes, they lead only to the lab's own addresses.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct LabNames {
+    /// The names in lowercase, without a network's suffix.
+    pub names: Set<Box<str>>,
+    pub addresses: Set<IpAddr>,
+}
+
+impl LabNames {
+    /// Whether a name may lead to an address for the lab's nodes.
+    pub fn allows(&self, name: &str, address: IpAddr) -> bool {
+        self.addresses.contains(&address) || !self.names.contains(name.to_ascii_lowercase().as_str())
+    }
 }
 
 /// The settings that the gateway hands out on one port of a virtual machine, in addition to those of the port and its network.

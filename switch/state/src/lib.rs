@@ -60,6 +60,7 @@ pub mod egress;
 mod endpoint;
 pub mod impairment_rules;
 mod ipam;
+mod lab_names;
 pub mod lan;
 mod ledger;
 mod lookup;

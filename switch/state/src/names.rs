@@ -4,7 +4,8 @@
 //! standard localhost lines. One section follows for each network, in the order of connection. A section lists each running
 //! container's name and aliases, with and without the network's name appended, sorted by address. It then lists each container's
 //! short ID and explicit hostname in the same order. For a cluster network, the section lists every container that has a lease,
-//! on any node. A name that several containers share leads only to the [replicas] that can serve.
+//! on any node. A name that several containers share leads only to the [replicas] that can serve. The file of a lab node
+//! omits the entries that would lead a name of its lab to another container.
 //!
 //! A pod's dotted name could shadow a real DNS name, so it is listed only with the network's name appended. All other names were
 //! chosen by someone who controls the daemon.
@@ -14,10 +15,12 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
 
+use vswitch_datapath::tables::LabNames;
 use vswitch_proto::command::Addresses;
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
 use super::docker::unused_ipv6;
+use super::lab_names::{lab_names, lab_of};
 use super::plan::Surroundings;
 use super::{Container, Network, Phase, Uplink, View, replicas};
 
@@ -53,7 +56,8 @@ pub fn hosts_file(view: View<'_>, container: &ContainerId) -> String {
 /// Generates the hosts files of many containers, formatting each network's lines only once.
 pub struct HostsFiles<'a> {
     view: View<'a>,
-    lines: BTreeMap<NetworkId, String>,
+    /// The lines of each network, for the nodes of each lab and for all other containers.
+    lines: BTreeMap<(NetworkId, Option<&'a str>), String>,
 }
 
 impl<'a> HostsFiles<'a> {
@@ -61,10 +65,10 @@ impl<'a> HostsFiles<'a> {
         HostsFiles { view, lines: BTreeMap::new() }
     }
 
-    /// Returns the /etc/hosts lines for all running containers in a network.
-    pub(crate) fn lines(&mut self, network: &NetworkId) -> &str {
+    /// Returns the /etc/hosts lines for all running containers in a network, as the nodes of `lab` see them.
+    pub(crate) fn lines(&mut self, network: &NetworkId, lab: Option<&'a str>) -> &str {
         let view = self.view;
-        self.lines.entry(*network).or_insert_with(|| network_lines(view, network, None, None))
+        self.lines.entry((*network, lab)).or_insert_with(|| network_lines(view, network, lab, None, None))
     }
 
     /// Returns the complete hosts file of a container.
@@ -85,13 +89,14 @@ impl<'a> HostsFiles<'a> {
         text
     }
 
-    fn lines_for(&mut self, network: &NetworkId, viewer: &Container) -> Cow<'_, str> {
+    fn lines_for(&mut self, network: &NetworkId, viewer: &'a Container) -> Cow<'_, str> {
+        let lab = lab_of(viewer);
         if is_unlisted(self.view, network) && !asks_directly(self.view, viewer) {
-            Cow::Owned(network_lines(self.view, network, Some(viewer), Some(&[viewer.id].into())))
+            Cow::Owned(network_lines(self.view, network, None, Some(viewer), Some(&[viewer.id].into())))
         } else if viewer.phase == Phase::Running || self.view.local.network(network).is_none() {
-            Cow::Borrowed(self.lines(network))
+            Cow::Borrowed(self.lines(network, lab))
         } else {
-            Cow::Owned(network_lines(self.view, network, Some(viewer), None))
+            Cow::Owned(network_lines(self.view, network, lab, Some(viewer), None))
         }
     }
 }
@@ -248,10 +253,15 @@ fn own_names(container: &Container) -> String {
 fn network_lines(
     view: View<'_>,
     id: &NetworkId,
+    lab: Option<&str>,
     viewer: Option<&Container>,
     only: Option<&BTreeSet<ContainerId>>,
 ) -> String {
-    view.network(id).map_or_else(String::new, |network| write_lines(network, members(view, id, viewer, only)))
+    let Some(network) = view.network(id).filter(|network| network.kind.has_addresses()) else {
+        return String::new();
+    };
+    let lab = lab.map(|lab| lab_names(view, lab)).unwrap_or_default();
+    write_lines(network, members(view, id, viewer, only), &lab)
 }
 
 /// Names and addresses under which a container can be resolved in a network.
@@ -351,16 +361,16 @@ fn members<'a>(
     view.local.endpoints_among(id, only).filter_map(|e| member((e, view.member(e)?))).collect()
 }
 
-fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>) -> String {
+fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>, lab: &LabNames) -> String {
     members.sort_by_key(|member| (member.addresses.ipv4, member.addresses.ipv6));
     let mut text = String::new();
     for member in &members {
         for address in member.addresses.ips() {
             let aliases =
                 member.aliases.iter().filter(|alias| *alias != member.name && !unused_ipv6::is_mark(alias));
-            for name in
-                [member.name].into_iter().chain(aliases).filter(|name| !member.withheld.contains(name))
-            {
+            let is_listed =
+                |name: &&Name| !member.withheld.contains(name) && lab.allows(name.as_str(), address);
+            for name in [member.name].into_iter().chain(aliases).filter(is_listed) {
                 if member.has_bare_name || name != member.name {
                     push_line(&mut text, address, name);
                 }
@@ -371,7 +381,9 @@ fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>) -> String
     for member in &members {
         for address in member.addresses.ips() {
             push_line(&mut text, address, member.id.short());
-            if let Some(hostname) = member.hostname.filter(|name| !member.has(name)) {
+            if let Some(hostname) =
+                member.hostname.filter(|name| !member.has(name) && lab.allows(name, address))
+            {
                 push_line(&mut text, address, hostname);
             }
         }

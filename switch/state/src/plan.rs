@@ -41,6 +41,7 @@ use vswitch_proto::api::Route;
 use vswitch_proto::command::{ContainerKind, NetworkKind, PublishedPort, Sockets};
 use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 
+use crate::lab_names::{self, changed_labs, lab_of};
 use crate::lan::is_default_gateway;
 use crate::names::{self, HostsFiles, name_server};
 use crate::{Container, Endpoint, Interface, Network, Uplink, View};
@@ -455,6 +456,11 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
         touched.insert(container.id);
         networks.extend(container.attachments.iter().map(|a| a.network));
     }
+    // A lab's names also depend on those of its nodes that are not in the network.
+    for lab in changed_labs(old, new) {
+        let attachments = lab_names::nodes(new, lab).flat_map(|node| &node.attachments);
+        networks.extend(attachments.map(|attachment| attachment.network));
+    }
     let mut before = HostsFiles::new(old);
     let mut after = HostsFiles::new(new);
     let mut readers: BTreeSet<ContainerId> = BTreeSet::new();
@@ -468,11 +474,14 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
         let only = (was_unlisted && is_unlisted).then(|| &*asking_directly);
         let members =
             new.local.endpoints_among(&network, only).filter_map(|e| new.local.container(&e.container));
-        let others: Vec<ContainerId> = members.filter(is_reader).map(|c| c.id).collect();
-        if !others.is_empty()
-            && (was_unlisted != is_unlisted || before.lines(&network) != after.lines(&network))
-        {
-            readers.extend(others);
+        let mut others: BTreeMap<Option<&str>, Vec<ContainerId>> = BTreeMap::new();
+        for container in members.filter(is_reader) {
+            others.entry(lab_of(container)).or_default().push(container.id);
+        }
+        for (lab, others) in others {
+            if was_unlisted != is_unlisted || before.lines(&network, lab) != after.lines(&network, lab) {
+                readers.extend(others);
+            }
         }
     }
     let mut actions = Vec::new();

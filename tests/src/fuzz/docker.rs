@@ -48,8 +48,14 @@ pub fn dns(data: &[u8]) {
     };
     let server = dns::Server::Gateway;
     let names = vec![&names];
-    let mut scope =
-        dns::Scope { names, server, has_way_out: true, is_only_server: false, intercepts_aliases: false };
+    let mut scope = dns::Scope {
+        names,
+        server,
+        has_way_out: true,
+        is_only_server: false,
+        intercepts_aliases: false,
+        lab: None,
+    };
     let query = dns::Query { transport: dns::Transport::Udp, source_port: 40_000, message: data };
     let answer = dns::answer(&scope, query);
     if matches!(answer, Some(dns::Answer::Foreign { .. })) {

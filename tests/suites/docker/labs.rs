@@ -108,6 +108,7 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
 
     links_change_and_return_in_place(docker);
     a_deleted_interface_is_repaired(docker);
+    a_name_that_another_lab_has_is_warned_about(docker);
 
     docker.ok(&["lab", "down", FILE]);
     docker.does(&["rm", "saved"]);
@@ -248,4 +249,19 @@ fn a_deleted_interface_is_repaired(docker: &Docker) {
     docker.ok(&["lab", "exec", "-t", FILE, "r2", "ip", "link", "delete", "eth1"]);
     assert_says(&docker.ctl(&["lab", "up", FILE]).stderr, &["recreating node r2: it lost the link on eth1"]);
     docker.wait_for_ping("clab-images-r1", "192.0.2.2");
+}
+
+fn a_name_that_another_lab_has_is_warned_about(docker: &Docker) {
+    const TWIN: &str = "/tmp/twin.clab.yml";
+    let up = |management: &str| {
+        let node = "{image: 'busybox:latest', image-pull-policy: Never, privileged: false, cmd: sleep 9999}";
+        let text = format!("name: twin\nmgmt: {management}\ntopology: {{nodes: {{r1: {node}}}}}\n");
+        fs::write(docker.path(TWIN), text).expect("the directory is there");
+        let output = docker.ctl(&["lab", "up", TWIN]);
+        assert_eq!(output.code, 0, "{output:?}");
+        output.stderr
+    };
+    assert_says(&up("{}"), &["lab images also has the name r1", "mgmt: {network: NAME, ipv4-subnet: auto}"]);
+    assert_eq!(up("{network: twin, ipv4-subnet: auto}"), "vswitchctl: recreating node r1: mgmt changed\n");
+    docker.ok(&["lab", "down", TWIN]);
 }

@@ -235,6 +235,7 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
         ("ports", found.ports != wanted.ports),
         ("the containers' routes", found.detours != wanted.detours),
         ("DNS servers", found.resolvers != wanted.resolvers),
+        ("the names of labs", found.labs != wanted.labs),
         ("tunnel endpoints", (&found.vteps, &found.marked_vteps) != (&wanted.vteps, &wanted.marked_vteps)),
         ("the MTU between hosts", found.tunnel_mtu != wanted.tunnel_mtu),
         ("addresses of this host", found.outside != wanted.outside),

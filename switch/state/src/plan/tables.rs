@@ -37,6 +37,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         networks: known.networks.clone(),
         ports: known.ports.clone(),
         resolvers: known.resolvers.clone(),
+        labs: known.labs.clone(),
         guests: known.guests.clone(),
         detours: known.detours.clone(),
         ready_replicas: new.ready_ports().collect(),
@@ -87,6 +88,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         }
     }
     resolvers::update(old, new, is_first, &mut tables);
+    resolvers::update_labs(old, new, is_first, &mut tables);
     tables
 }
 

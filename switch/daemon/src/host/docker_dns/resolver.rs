@@ -110,6 +110,7 @@ impl Resolver {
             has_way_out: true,
             is_only_server: false,
             intercepts_aliases: false,
+            lab: None,
         };
         match dns::answer(&scope, query)? {
             Answer::Response(message) => Some(Response { message, unconfirmed }),

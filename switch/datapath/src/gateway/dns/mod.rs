@@ -4,7 +4,8 @@
 //! or NXDOMAIN. The server is authoritative only for names under a network's domain and for addresses in a network's subnets.
 //! Addresses may move at any time, so records have a short `TTL`.
 //!
-//! A container can resolve the names of all its networks through the gateway of any of them.
+//! A container can resolve the names of all its networks through the gateway of any of them. For a lab node, the
+//! [names of its lab](LabNames) lead only into that lab.
 //!
 //! # Dotted names
 //! A dotted name could shadow a real DNS name, so it resolves only under the network's domain, unless the tables list it as an
@@ -37,6 +38,7 @@
 //! so that the client can retry over TCP. A response sent on behalf of another server is never marked as truncated, because that
 //! server would not know the name.
 
+use std::borrow::Cow;
 use std::hash::BuildHasher;
 use std::net::IpAddr;
 use std::str::FromStr;
@@ -51,7 +53,7 @@ use domain::rdata::{A, Aaaa, Ptr};
 use foldhash::fast::FixedState;
 
 use crate::gateway::egress::{self, Service};
-use crate::tables::{EntryPoint, Names, Network, Resolver, Tables};
+use crate::tables::{EntryPoint, LabNames, Names, Network, Resolver, Tables};
 
 pub use cache::{Cache, QuestionKey};
 pub use lookup::{Lookup, LookupAction, Servers, Silent};
@@ -110,6 +112,8 @@ pub struct Scope<'a> {
     pub is_only_server: bool,
     /// See [`Resolver::intercepts_aliases`].
     pub intercepts_aliases: bool,
+    /// The names of the container's lab, if it is a lab node.
+    pub lab: Option<&'a LabNames>,
 }
 
 /// A DNS query, with the transport details that affect the response.
@@ -148,7 +152,15 @@ impl<'a> Scope<'a> {
             has_way_out,
             is_only_server: resolver.is_some_and(|resolver| resolver.is_only_server),
             intercepts_aliases: resolver.is_some_and(|resolver| resolver.intercepts_aliases),
+            lab: resolver.and_then(|resolver| tables.labs.get(resolver.lab.as_deref()?)).map(AsRef::as_ref),
         }
+    }
+
+    /// Returns those of a name's addresses that the container may see, or `None` if there are none.
+    fn visible(&self, name: &str, addresses: &'a [IpAddr]) -> Option<Cow<'a, [IpAddr]>> {
+        let Some(lab) = self.lab else { return Some(addresses.into()) };
+        let allowed: Vec<IpAddr> = addresses.iter().copied().filter(|ip| lab.allows(name, *ip)).collect();
+        (!allowed.is_empty()).then_some(allowed.into())
     }
 
     /// Returns whether the gateway itself answers queries for container aliases that contain a dot. If not, such a query is left
@@ -195,11 +207,11 @@ fn way_out<'a>(tables: &'a Tables, entry: &EntryPoint<'a>) -> Option<&'a Network
     networks(tables, entry).find(|network| !network.egress.is_off)
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 enum Resolved<'a> {
-    Addresses(&'a [IpAddr]),
+    Addresses(Cow<'a, [IpAddr]>),
     /// The name is an alias with these addresses. Its other record types may exist in public DNS.
-    Alias(&'a [IpAddr]),
+    Alias(Cow<'a, [IpAddr]>),
     /// The container name for a reverse lookup.
     Container(&'a str),
 }
@@ -257,7 +269,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
         match found {
             Ok(Resolved::Addresses(addresses) | Resolved::Alias(addresses)) => {
                 let first = FixedState::default().hash_one((header.id(), query.source_port));
-                let is_whole = push_addresses(&mut response, &question, addresses, first);
+                let is_whole = push_addresses(&mut response, &question, &addresses, first);
                 // A retry over TCP works only if the query was addressed to the gateway itself.
                 response.header_mut().set_tc(!is_whole && scope.server == Server::Gateway);
             }
@@ -364,14 +376,16 @@ fn look_up<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
     let is_of_host = HOST_NAMES.contains(&name);
     let mut is_ours = false;
     for names in networks {
-        if let Some(addresses) = names.aliases.get(name).filter(|_| is_of_host || scope.means_aliases()) {
+        let alias = names.aliases.get(name).filter(|_| is_of_host || scope.means_aliases());
+        if let Some(addresses) = alias.and_then(|addresses| scope.visible(name, addresses)) {
             return Ok(if is_of_host { Resolved::Addresses(addresses) } else { Resolved::Alias(addresses) });
         }
         let mut suffixes = [&names.network].into_iter().chain(&names.docker);
         let below_network = suffixes.find_map(|network| below(name, network));
         is_ours |= below_network.is_some();
         let of_container = if name.contains('.') { below_network } else { Some(name) };
-        if let Some(addresses) = of_container.and_then(|name| names.addresses.get(name)) {
+        if let Some(addresses) = of_container.and_then(|name| scope.visible(name, names.addresses.get(name)?))
+        {
             return Ok(Resolved::Addresses(addresses));
         }
     }

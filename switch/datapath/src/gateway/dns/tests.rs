@@ -50,7 +50,14 @@ fn with_edns(mut query: Vec<u8>, bytes_max: u16, version: u8) -> Vec<u8> {
 
 /// Returns the scope of a container in a single network without outbound access.
 fn scope(names: &Names, server: Server) -> Scope<'_> {
-    Scope { names: vec![names], server, has_way_out: false, is_only_server: false, intercepts_aliases: false }
+    Scope {
+        names: vec![names],
+        server,
+        has_way_out: false,
+        is_only_server: false,
+        intercepts_aliases: false,
+        lab: None,
+    }
 }
 
 fn ask_from(names: &Names, source_port: u16, message: &[u8]) -> Vec<u8> {

@@ -8,6 +8,7 @@ use vswitch_proto::id::{ContainerId, NetworkId, PortId};
 
 use super::super::changed_interfaces;
 use super::{Tables, View, detours, guests};
+use crate::lab_names::{changed_labs, lab_names, lab_of, nodes};
 use crate::names::is_own_gateway;
 use crate::{Container, Network};
 use vswitch_datapath::tables::{Map, Resolver};
@@ -61,6 +62,35 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
     }
 }
 
+/// Updates the names of the labs whose nodes may have changed.
+pub(super) fn update_labs(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut Tables) {
+    let mut labs = changed_labs(old, new);
+    for change in new.local.changed_endpoints(old.local) {
+        let container = change.before.or(change.after).and_then(|e| new.local.container(&e.container));
+        labs.extend(container.and_then(lab_of));
+    }
+    if is_first {
+        labs.extend(new.local.containers().filter_map(lab_of));
+    }
+
+    // A lease may belong to a node on another host.
+    let leases = new.shared.changed_leases(old.shared);
+    let overlays: BTreeSet<NetworkId> =
+        leases.iter().filter_map(|c| c.before.or(c.after)).map(|lease| lease.network).collect();
+    if !tables.labs.is_empty() {
+        let endpoints = overlays.iter().flat_map(|network| new.local.endpoints_in(network));
+        labs.extend(endpoints.filter_map(|endpoint| lab_of(new.local.container(&endpoint.container)?)));
+    }
+
+    for lab in labs {
+        if nodes(new, lab).next().is_some() {
+            tables.labs.insert(lab.into(), Arc::new(lab_names(new, lab)));
+        } else {
+            tables.labs.remove(lab);
+        }
+    }
+}
+
 /// Returns the path of the network namespace into which a container runtime has moved the endpoint.
 fn sandbox(container: &Container) -> Option<&str> {
     container.owner()?.sandbox.as_deref()
@@ -86,11 +116,18 @@ fn set(
     let is_gateway = |server| interfaces.iter().any(|(_, network)| is_own_gateway(network, server));
     let servers = dns.map_or(&[][..], |dns| &dns.servers).iter().copied();
     let servers: Vec<IpAddr> = servers.filter(|server| !is_gateway(*server)).collect();
+    let lab = group.iter().find_map(|container| lab_of(container));
     for (port, network) in &interfaces {
         let others =
             interfaces.iter().map(|(_, other)| other.vni).filter(|vni| *vni != network.vni).collect();
         let servers = servers.clone();
-        let resolver = Resolver { others, servers, is_only_server: dns.is_some(), intercepts_aliases };
+        let resolver = Resolver {
+            others,
+            servers,
+            is_only_server: dns.is_some(),
+            intercepts_aliases,
+            lab: lab.map(Into::into),
+        };
         if resolver == Resolver::default() {
             resolvers.remove(port);
         } else {

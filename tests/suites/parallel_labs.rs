@@ -1,0 +1,138 @@
+//! Labs that run at the same time share their management network, but not their names.
+
+use std::collections::BTreeSet;
+use std::fs;
+use std::net::IpAddr;
+
+use vswitch_tests::ssh::Ssh;
+use vswitch_tests::wait::wait_until;
+use vswitch_tests::{Cluster, Lab};
+
+const FILE: &str = "/tmp/x.clab.yml";
+
+/// Node `a` looks up `late` before that node exists.
+const TWINS: &str = "
+name: x
+mgmt: {ipv4-subnet: 10.7.0.0/24, ipv6-subnet: 'fd00:7::/64'}
+topology:
+  nodes:
+    a: {exec: [cp /etc/hosts /tmp/early]}
+    b: {aliases: [DB, db.example]}
+    late: {stages: {create: {wait-for: [{node: a, stage: configure}]}}}
+    side: {network-mode: 'container:a'}
+";
+
+/// Returns the addresses of containers in a network.
+fn addresses(lab: &Lab, network: &str, containers: &[&str]) -> BTreeSet<IpAddr> {
+    let endpoints = containers.iter().map(|container| lab.endpoint(container, network));
+    let texts = endpoints.flat_map(|endpoint| [endpoint.ip_address, endpoint.global_ipv6_address]);
+    texts.filter_map(|text| text.parse().ok()).collect()
+}
+
+fn in_hosts_file(file: &str, name: &str) -> BTreeSet<IpAddr> {
+    let entries = file.lines().filter_map(|line| line.split_once('\t'));
+    entries.filter(|(_, found)| found.eq_ignore_ascii_case(name)).map(|(ip, _)| ip.parse().unwrap()).collect()
+}
+
+fn in_nslookup(output: &str) -> BTreeSet<IpAddr> {
+    // The server's own address has a port, so it does not parse.
+    output.lines().filter_map(|line| line.strip_prefix("Address:")?.trim().parse().ok()).collect()
+}
+
+/// Waits until a name leads to exactly these addresses, both in a container's hosts file and in its DNS.
+fn assert_leads_to(lab: &Lab, container: &str, name: &str, expected: &BTreeSet<IpAddr>) {
+    let look = || {
+        let file = lab.exec_ok(container, &["cat", "/etc/hosts"]);
+        let answer = lab.exec(container, &["busybox", "nslookup", "-timeout=1", &format!("{name}.")]);
+        [in_hosts_file(&file, name), in_nslookup(&answer.stdout)]
+    };
+    let what = format!("in {container}, {name} leads to {expected:?}");
+    wait_until(&what, look, |found| found.iter().all(|found| found == expected));
+}
+
+#[test]
+fn a_name_of_a_lab_leads_only_into_that_lab() {
+    let lab = Lab::new();
+    let up = |name: &str, text: &str| {
+        fs::write(lab.path(FILE), text).unwrap();
+        lab.ok(&["lab", "up", "--name", name, FILE]);
+    };
+    let leads = |container: &str, name: &str, to: &[&str]| {
+        assert_leads_to(&lab, container, name, &addresses(&lab, "clab", to));
+    };
+    up("one", &format!("{TWINS}    only: {{}}\n"));
+    up("two", TWINS);
+    lab.run_idle("visitor", &["--net=clab", "--network-alias=db"]);
+    assert_eq!(addresses(&lab, "clab", &["clab-two-b"]).len(), 2);
+
+    for name in ["b", "db", "db.example", "db.clab"] {
+        leads("clab-one-a", name, &["clab-one-b"]);
+        leads("clab-two-a", name, &["clab-two-b"]);
+    }
+    leads("clab-two-side", "b", &["clab-two-b"]);
+    let early = lab.exec_ok("clab-two-a", &["cat", "/tmp/early"]);
+    assert!(in_hosts_file(&early, "late").is_empty() && !in_hosts_file(&early, "only").is_empty(), "{early}");
+
+    // Names that the lab does not have still resolve, and a container outside the labs sees all names.
+    for (name, container) in [("clab-one-b", "clab-one-b"), ("only", "clab-one-only"), ("visitor", "visitor")]
+    {
+        leads("clab-two-a", name, &[container]);
+    }
+    leads("visitor", "b", &["clab-one-b", "clab-two-b"]);
+
+    for command in [&["kill", "clab-two-b"][..], &["rm", "clab-two-b"]] {
+        lab.ok(command);
+        leads("clab-two-a", "b", &[]);
+        leads("clab-two-a", "db.example", &[]);
+    }
+
+    // A node that is added later claims its name too, although it is not in the management network.
+    up("two", TWINS);
+    leads("clab-two-a", "b", &["clab-two-b"]);
+    up("two", &format!("{TWINS}    only: {{network-mode: none}}\n"));
+    leads("clab-two-a", "only", &[]);
+    up("two", TWINS);
+    leads("clab-two-a", "only", &["clab-one-only"]);
+
+    // The nodes that version 0.6.0 created have no list of names.
+    for node in ["a", "b"] {
+        let flags = [format!("--label=lab.node={node}"), format!("--hostname={node}")];
+        lab.run_idle(&format!("clab-old-{node}"), &["--net=clab", "--label=lab=old", &flags[0], &flags[1]]);
+    }
+    leads("clab-old-a", "b", &["clab-old-b"]);
+    lab.ok(&["kill", "clab-old-b"]);
+    leads("clab-old-a", "b", &[]);
+    assert!(lab.ok(&["verify"]).contains("No problems.\n"));
+}
+
+#[test]
+fn the_name_of_a_node_on_another_host_leads_to_no_other_lab() {
+    let cluster = Cluster::joined(2);
+    let ssh = Ssh::new(&cluster);
+    let [first, second] = &cluster.labs[..] else { panic!("there are two") };
+    let up = |name: &str, network: &str, [a, b]: [&str; 2]| {
+        let nodes = format!("{{a: {{host: {a}}}, b: {{host: {b}, aliases: [db]}}}}");
+        let text = format!("name: {name}\nmgmt: {{network: {network}}}\ntopology: {{nodes: {nodes}}}\n");
+        let file = format!("/tmp/{name}.clab.yml");
+        fs::write(first.path(&file), text).unwrap();
+        ssh.ok(&["lab", "up", &file]);
+    };
+
+    // Each host has its own management network, in which it has `a` of one lab and `b` of the other.
+    up("one", "clab", ["host0", "host1"]);
+    up("two", "clab", ["host1", "host0"]);
+    assert_leads_to(first, "clab-one-a", "db", &BTreeSet::new());
+    assert_leads_to(second, "clab-two-a", "b", &BTreeSet::new());
+
+    // In an overlay network, the node on the other host can be reached.
+    first.ok(&["network", "create", "-d", "overlay", "wide"]);
+    second.ok_again(&["network", "inspect", "wide"]);
+    for name in ["ci", "ci-1"] {
+        up(name, "wide", ["host0", "host1"]);
+    }
+    for name in ["ci", "ci-1"] {
+        let own = addresses(second, "wide", &[&format!("clab-{name}-b")]);
+        assert_leads_to(first, &format!("clab-{name}-a"), "b", &own);
+    }
+    assert!(first.ok(&["verify"]).contains("No problems.\n"));
+}
