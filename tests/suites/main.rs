@@ -75,6 +75,7 @@ mod insight;
 mod isolated;
 mod kill_switches;
 mod lab_compatibility;
+mod lab_impairments;
 mod lab_links;
 mod lab_vms;
 mod lab_work;

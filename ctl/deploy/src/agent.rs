@@ -102,7 +102,13 @@ impl Agent {
                 transfer::write(&directory.files(), &directory.copied(), &Archive { entries, bytes })?;
             }
             Request::Upload(_) => crate::upload_impairment_file(&self.client, bytes).await?,
-            Request::Define(definition) => self.define(*definition, stop)?,
+            Request::Define(definition) => {
+                let reconfigure = definition.reconfigure;
+                self.define(*definition, stop)?;
+                if reconfigure {
+                    self.locked()?.kept_impairments().clear()?;
+                }
+            }
             Request::Discover { lab, first } => {
                 return self.discover(lab.as_ref(), &first).await.map(Response::State);
             }
@@ -167,7 +173,9 @@ impl Agent {
     pub fn define(&mut self, definition: Definition, stop: &Stop) -> Result<(), Failure> {
         self.definition = Some(definition.clone());
         let owner = definition.owner();
-        let Definition { mut lab, file, shared_file, directory, runtime, ssh_keys, names, .. } = definition;
+        let Definition {
+            mut lab, file, shared_file, directory, runtime, ssh_keys, names, reconfigure, ..
+        } = definition;
         let own = self.locked()?;
         let is_elsewhere = !file.starts_with('/');
         if is_elsewhere && own.files().exists() {
@@ -192,6 +200,8 @@ impl Agent {
             names,
             lock,
             records,
+            own.kept_impairments(),
+            reconfigure,
             vms,
             runtime,
             stop.clone(),
@@ -221,6 +231,7 @@ impl Agent {
         if let Some(directory) = &self.directory {
             directory.records.update(&discovery.statuses)?;
             directory.records.find_lost_links(&mut discovery.statuses);
+            directory.kept_impairments().update(&discovery.statuses)?;
         }
         let watcher_problem = match lab.filter(|_| !self.is_quick && self.directory.is_none()) {
             Some(lab) => {
@@ -266,7 +277,13 @@ impl Agent {
         }
 
         // `lab up` ends with a discovery, so there is no need to ask again if that found nodes.
-        if self.creator.is_some() && self.remover.as_ref().is_some_and(|remover| remover.has_nodes()) {
+        let has_nodes = self.remover.as_ref().is_some_and(|remover| remover.has_nodes());
+        if let Some(definition) = self.definition.as_ref().filter(|definition| self.owns_nodes(definition)) {
+            directory
+                .kept_impairments()
+                .report(|node| has_nodes && definition.lab.nodes.contains_key(node))?;
+        }
+        if self.creator.is_some() && has_nodes {
             return Ok(());
         }
         let engines = if directory.files().exists() { installed() } else { Vec::new() };
@@ -276,6 +293,7 @@ impl Agent {
             let _ = std::fs::remove_file(directory.watcher_log());
             directory.records.update(&[])?;
             directory.records.find_lost_links(&mut []);
+            directory.kept_impairments().clear()?;
             directory.remove_files(&self.client).await?;
             if !directory.has_other_hosts() {
                 remote_nodes::store(directory.path(), &RemoteNodes::new())?;

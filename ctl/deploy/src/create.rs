@@ -11,27 +11,27 @@ use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, FAILED, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, interrupted, stopped};
 use vswitch_lab::change::commands_for;
-use vswitch_lab::netem::is_of_lab;
 use vswitch_lab::plan::{STARTING_SUFFIX, Step};
 use vswitch_lab::run_args::{IPV4, IPV6, labels as labels_of, run_builtin, run_image, subnets};
 use vswitch_lab::startup::{Moment, StageCommand, Startup};
 use vswitch_lab::{Kind, Lab, NetworkMode, Node, Pull, labels};
 use vswitch_proto::api::{
-    self, Adopt, Connect, ContainerSummary, Created, Disconnect, EndpointConfig, Impaired, Network,
-    NetworkCreate, Pool, Run, RunNetwork,
+    self, Adopt, Connect, ContainerSummary, Created, Disconnect, EndpointConfig, Network, NetworkCreate,
+    Pool, Run, RunNetwork,
 };
 use vswitch_proto::command::options::{ENCRYPTED_OPTION, MTU_OPTION};
-use vswitch_proto::command::{
-    CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, Direction, HOST_NAMESPACE, Impairment, ImpairmentRule,
-};
+use vswitch_proto::command::{CHECKSUM_OFFLOAD_LABEL, CHECKSUMS_OPTION, HOST_NAMESPACE};
 use vswitch_proto::id::Name;
 
 use crate::container::Container;
 use crate::engine::{Engine, Inspected, Runtime, is_of_container, runtime_of, runtimes};
+use crate::kept_impairments::{KeptImpairments, Setting};
 use crate::records::{Records, run_of};
 use crate::remove::Remover;
 use crate::vm::nodes::Vms;
-use crate::{RunParser, about, impairments, node_timeout};
+use crate::{RunParser, about, node_timeout};
+
+mod impairments;
 
 /// Time for which a new node must keep running to count as started.
 const STARTUP: Duration = Duration::from_millis(500);
@@ -56,6 +56,11 @@ pub struct Creator {
     /// The lock that prevents concurrent changes to the lab. `docker` and `podman` child processes inherit it.
     lock: File,
     records: Records,
+    kept: KeptImpairments,
+    /// The kept settings that this command has restored, by node.
+    restored: Mutex<BTreeMap<String, Vec<Setting>>>,
+    /// Whether the user has asked for a new lab, which does not get the old one's impairments.
+    reconfigure: bool,
     vms: Vms,
     /// The container engine for nodes that do not specify one.
     pub runtime: Runtime,
@@ -79,6 +84,8 @@ impl Creator {
         names: String,
         lock: File,
         records: Records,
+        kept: KeptImpairments,
+        reconfigure: bool,
         vms: Vms,
         runtime: Runtime,
         stop: Stop,
@@ -92,6 +99,9 @@ impl Creator {
             names,
             lock,
             records,
+            kept,
+            restored: Mutex::default(),
+            reconfigure,
             vms,
             runtime,
             stop,
@@ -123,11 +133,18 @@ impl Creator {
                         self.vms.check_disk(&self.client, status, vm, &self.lab.nodes[name].cmd).await?;
                     }
                     self.vms.shut_down(&self.client, status).await?;
+                    self.keep_for_new_node(status)?;
                 }
                 remover.step(&step).await?;
                 return self.vms.roll_back(name);
             }
-            Step::Disconnect(..) | Step::RemoveNetwork(_) | Step::RemoveManagement => {
+            Step::Disconnect(name, networks) => {
+                if let Some(status) = remover.status(name) {
+                    self.keep_for_new_links(status, networks)?;
+                }
+                return remover.step(&step).await;
+            }
+            Step::RemoveNetwork(_) | Step::RemoveManagement => {
                 return remover.step(&step).await;
             }
         };
@@ -282,7 +299,8 @@ impl Creator {
         self.run_stage(node, Moment::BeforeCreation).await?;
         if matches!(node.kind, Kind::ExtContainer | Kind::Host) {
             self.run_stage(node, Moment::BeforeLinks).await?;
-            return self.link(node).await;
+            self.link(node).await?;
+            return self.restore_kept(node).await;
         }
         let first_start = *self.first_start.get_or_init(Instant::now);
         if let Startup { delay_s: delay_s @ 1.., is_dependent, .. } = node.startup {
@@ -310,7 +328,9 @@ impl Creator {
             if node.network_mode == NetworkMode::Management && !self.names.is_empty() {
                 words.insert(1, format!("--label={}={}", labels::NAMES, self.names));
             }
-            let mut request = Run { start: true, ..(self.parse_run)(words)? };
+            // A partition must be in place before the node's command can send anything.
+            let has_kept = !self.kept.get(&node.name)?.is_empty();
+            let mut request = Run { start: !has_kept, ..(self.parse_run)(words)? };
             if let Some(vm) = &node.extras.vm {
                 self.interruptible(self.vms.prepare(&self.client, node, vm, &mut request)).await??;
             }
@@ -318,6 +338,11 @@ impl Creator {
             let created: Created = self.client.fetch(call.body(&request)).await?;
             for warning in &created.warnings {
                 self.warn_once(warning.replace(&self.current_name(&node.name), node.container.as_str()));
+            }
+            if has_kept {
+                self.restore_kept(node).await?;
+                let call = Call::post(&["containers", &created.id, "start"]);
+                self.client.perform(call.timeout(node_timeout(request.networks.len()))).await?;
             }
             self.record_run(node, &created.id).await?;
             return self.run_stage(node, Moment::BeforeLinks).await;
@@ -342,12 +367,13 @@ impl Creator {
         let id = id?;
         self.run_stage(node, Moment::BeforeLinks).await?;
         if is_joined && self.lab.links_of(&node.name).is_empty() {
-            return Ok(());
+            return self.restore_kept(node).await;
         }
         if let Some(pid @ 1..) = engine.inspect(&[&id]).await?.first().map(|container| container.state.pid) {
             let adopted = self.adopt(node, &engine, pid, &id).await;
             if adopted.is_ok() || !engine.has_ended(&id).await {
-                return adopted;
+                adopted?;
+                return self.restore_kept(node).await;
             }
         }
         if node.startup.exit_round.is_some() {
@@ -371,38 +397,19 @@ impl Creator {
             self.record_run(node, &status.container_id).await?;
             return self.run_stage(node, Moment::BeforeLinks).await;
         }
-        let mut impaired: Vec<Impaired> = self.client.fetch(impairments::list()).await?;
-        impaired.retain(|link| status.adopted == Some(link.container_id.to_string()));
-        impaired.retain(|link| self.lab.links_of(&node.name).contains_key(&link.network));
+        self.keep_for_new_namespace(status)?;
         if let Some(id) = &status.adopted {
             self.client.perform(Call::delete(&["containers", id]).query("force", "true")).await?;
         }
         self.started().insert(node.name.clone(), None);
-        let (engine, name) = (self.engine(node), self.current_name(&node.name));
+        let engine = self.engine(node);
         let pid = engine.inspect(&[&status.container_id]).await?.pop().unwrap_or_default().state.pid;
         if pid == 0 {
             return Err(Failure::new(NOT_FOUND, "it exited while it was being restored"));
         }
         self.run_stage(node, Moment::BeforeLinks).await?;
         self.adopt(node, &engine, pid, &status.container_id).await?;
-        for Impaired { network, up, inbound, to, impairment, .. } in impaired {
-            let place = format!("{network}{}", if inbound { Direction::Inbound.suffix() } else { "" });
-            let path = |part| ["containers", &name, "interfaces", &place, part];
-            if !to.is_empty() {
-                let rules = [ImpairmentRule { to, impairment }];
-                self.client
-                    .perform(impairments::set_rules(&name, &place, &rules, impairment.set_at_ms))
-                    .await?;
-            } else if impairment != Impairment::default() {
-                self.client
-                    .perform(impairments::set(&name, &place, &impairment, impairment.set_at_ms))
-                    .await?;
-            }
-            if !up && !inbound {
-                self.client.perform(Call::post(&path("link")).query("up", "false")).await?;
-            }
-        }
-        Ok(())
+        self.restore_kept(node).await
     }
 
     /// Returns the current name of a node's container in `vswitchd`. The name of a container outside the lab is returned
@@ -495,81 +502,12 @@ impl Creator {
         let mut links = self.links(node);
         links.retain(|link| networks.iter().any(|name| name.as_str() == link.network));
         self.connect(links, id).await?;
+        self.restore_kept(node).await?;
         if commands.is_empty() {
             return Ok(());
         }
         self.run_commands(node, &self.container(node).await?, commands).await?;
         self.finish(node).await
-    }
-
-    /// Returns the name by which `vswitchd` knows a node's interfaces.
-    async fn name_in_daemon(&self, node: &Node) -> Result<String, Failure> {
-        Ok(match self.container(node).await? {
-            Container::Host => HOST_NAMESPACE.into(),
-            Container::Builtin(_, name) => name,
-            Container::Engine(..) => self.current_name(&node.name),
-        })
-    }
-
-    /// Returns an end of a link with the rules of the topology file, and then the user's partitions, which those would replace.
-    fn impaired_end(&self, node: &str, network: &Name, remover: &Remover) -> vswitch_lab::End {
-        let mut end = self.lab.networks[network].ends[node].clone();
-        let found = remover.status(node).and_then(|status| status.rules.get(network)).into_iter().flatten();
-        end.rules.extend(
-            found.filter(|rule| rule.impairment.is_partition() && !is_of_lab(&rule.impairment)).cloned(),
-        );
-        end
-    }
-
-    async fn impair(&self, node: &Node, networks: &[Name], remover: &Remover) -> Result<(), Failure> {
-        let container = self.name_in_daemon(node).await?;
-        let status = remover.status(&node.name);
-
-        for network in networks {
-            // Settings that impair nothing remove those of an earlier `lab up`. The user's own stay.
-            let mut end = self.impaired_end(&node.name, network, remover);
-            if status.and_then(|status| status.impairments.get(network)).is_some_and(is_of_lab) {
-                end.netem.get_or_insert_default();
-            }
-            let old = status.and_then(|status| status.rules.get(network)).into_iter().flatten();
-            for rule in old.filter(|rule| is_of_lab(&rule.impairment)) {
-                end.rules.insert(0, ImpairmentRule::new(rule.to.clone(), Impairment::default()));
-            }
-
-            for call in impairments::set_end(&container, network, &end, impairments::now_ms()) {
-                // The daemon's warnings begin with the temporary name of the node's container.
-                let place = format!("{container}:{network}");
-                for warning in self.client.perform_for_warnings(call).await? {
-                    warn(warning.replacen(&place, &format!("{}:{}", node.name, end.interface), 1));
-                }
-            }
-        }
-        Ok(())
-    }
-
-    /// Starts the schedules and traces of these links over, all at the same time. Each link is given by its node and its network.
-    pub async fn restart_schedules(
-        &self,
-        links: &[(String, Name)],
-        start_ms: u64,
-        remover: &Remover,
-    ) -> Result<(), Failure> {
-        for (node, network) in links {
-            let container = self.name_in_daemon(&self.lab.nodes[node]).await?;
-            for call in impairments::set_end(
-                &container,
-                network,
-                &self.impaired_end(node, network, remover),
-                start_ms,
-            ) {
-                match self.client.perform(call).await {
-                    // The node has already exited.
-                    Err(failure) if failure.is_not_found() => {}
-                    result => result?,
-                }
-            }
-        }
-        Ok(())
     }
 
     /// Adds the [`STARTING_SUFFIX`] to the name of a running node, so that the next `lab up` recreates the node if this command

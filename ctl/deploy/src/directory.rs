@@ -3,7 +3,7 @@
 //! The lock is shared by all users of one `vswitchd`. The directory belongs to one user and is next to the daemon's data
 //! directory. It lists the other hosts on which the lab has nodes, and holds the files copied from another host, the
 //! [records](Records) of the nodes, the directories of [virtual machines](crate::vm) and the ID and log of the [watcher](crate::watch).
-//! It is removed when it is empty and not in use.
+//! It also holds the [impairments](crate::kept_impairments) of nodes that are being replaced. It is removed when it is empty and not in use.
 
 use std::collections::BTreeSet;
 use std::fs::{self, File};
@@ -25,6 +25,7 @@ use vswitch_lab::{HostName, digest};
 use vswitch_proto::api::Info;
 use vswitch_proto::id::Name;
 
+use crate::kept_impairments::KeptImpairments;
 use crate::records::Records;
 
 /// Name of the file that holds the process ID of the lab's watcher.
@@ -147,6 +148,10 @@ impl Directory {
 
     pub fn path(&self) -> &Path {
         &self.path
+    }
+
+    pub fn kept_impairments(&self) -> KeptImpairments {
+        KeptImpairments::new(&self.path)
     }
 
     /// Returns whether the lab was started here and has nodes on other hosts.

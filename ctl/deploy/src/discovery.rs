@@ -63,6 +63,9 @@ pub struct NodeStatus {
     pub impairments: BTreeMap<Name, Impairment>,
     #[serde(skip)]
     pub rules: BTreeMap<Name, Vec<ImpairmentRule>>,
+    /// All rows that `impair ls` has for the node.
+    #[serde(skip)]
+    pub impaired: Vec<Impaired>,
     /// ID under which `vswitchd` adopted the network namespace, if another program runs the container.
     #[serde(skip)]
     pub adopted: Option<String>,
@@ -240,11 +243,16 @@ impl Discovery {
 }
 
 fn add_impairments(statuses: &mut [NodeStatus], links: Vec<Impaired>) {
-    for link in links.into_iter().filter(|link| !link.inbound) {
+    for link in links {
         let id = link.container_id.to_string();
-        let Some(status) = statuses.iter_mut().find(|status| status.id_in_daemon() == Some(&id)) else {
+        let is_owner =
+            |status: &&mut NodeStatus| status.container_id == id || status.id_in_daemon() == Some(&id);
+        let Some(status) = statuses.iter_mut().find(is_owner) else { continue };
+
+        status.impaired.push(link.clone());
+        if link.inbound || status.id_in_daemon() != Some(&id) {
             continue;
-        };
+        }
 
         let mut impairment = Impairment { set_at_ms: 0, ..link.impairment };
         if link.file_lost {

@@ -28,6 +28,7 @@ mod hosts;
 mod impairment_files;
 pub mod impairments;
 mod json_lines;
+mod kept_impairments;
 mod names;
 mod node_files;
 mod ownership;

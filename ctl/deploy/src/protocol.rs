@@ -86,6 +86,9 @@ pub struct Definition {
     /// Value of the `lab.names` label on nodes. Version 0.6.0 and earlier do not send it.
     #[serde(default)]
     pub names: String,
+    /// Whether the existing lab is removed first, together with its impairments.
+    #[serde(default)]
+    pub reconfigure: bool,
 }
 
 impl Definition {

@@ -351,6 +351,7 @@ impl Up {
                 shared_file: self.here.shared_label(&self.file.shown()),
                 directory: directory.clone(),
                 runtime: self.runtime,
+                reconfigure: self.reconfigure,
                 ssh_keys: ssh_keys.clone(),
                 file_ids: file_ids(&self.file.shown()),
             };

@@ -248,6 +248,11 @@ pub(super) fn a_lab_with_an_image_on_another_host(hosts: &mut [Docker]) {
 fn a_deleted_interface_is_repaired(docker: &Docker) {
     docker.ok(&["lab", "exec", "-t", FILE, "r2", "ip", "link", "delete", "eth1"]);
     assert_says(&docker.ctl(&["lab", "up", FILE]).stderr, &["recreating node r2: it lost the link on eth1"]);
+    assert_eq!(docker.ok(&["impair", "ls", "-q"]), "clab-images-r2:eth1\n");
+
+    docker.does(&["kill", "clab-images-r2"]);
+    docker.ok(&["lab", "up", FILE]);
+    assert_eq!(docker.ok(&["impair", "ls", "-q"]), "clab-images-r2:eth1\n");
     docker.wait_for_ping("clab-images-r1", "192.0.2.2");
 }
 

@@ -1,0 +1,141 @@
+//! The impairments that a user has set stay when `lab up` repairs or recreates a node.
+
+use std::fs;
+
+use vswitch_tests::Lab;
+use vswitch_tests::ctl::assert_says;
+use vswitch_tests::process::{Output, Process};
+use vswitch_tests::wait::wait_until;
+
+const FILE: &str = "/tmp/x.clab.yml";
+
+/// Node `a` pings `b` as soon as it starts, and records the result.
+const TOPOLOGY: &str = "
+name: x
+mgmt: {ipv4-subnet: 10.7.0.0/24}
+topology:
+  nodes:
+    a: {cmd: \"sh -c 'busybox ping -c 1 -W 1 10.7.0.9 >/tmp/ping; exec sleep 9999'\", mgmt-ipv4: 10.7.0.8}
+    b: {mgmt-ipv4: 10.7.0.9}
+    c: {}
+  links:
+    - {endpoints: ['a:eth1', 'b:eth1'], mtu: 1500}
+    - {endpoints: ['a:eth2', 'c:eth1'], mtu: 1400, netem: [{delay: 1ms, rules: [{to: 10.0.0.3, delay: 5ms}]}]}
+";
+
+fn run(lab: &Lab, command: &str) -> String {
+    lab.ok(&command.split(' ').collect::<Vec<_>>())
+}
+
+fn try_up(lab: &Lab, text: &str) -> Output {
+    fs::write(lab.path(FILE), text).unwrap();
+    lab.ctl(&["lab", "up", FILE])
+}
+
+/// Runs `lab up`, and returns its messages.
+fn up(lab: &Lab, text: &str) -> String {
+    let output = try_up(lab, text);
+    assert_eq!(output.code, 0, "{output:?}");
+    output.stderr
+}
+
+fn listed(lab: &Lab) -> String {
+    lab.ok(&["impair", "ls", "--format={{.container}}:{{.interface}} {{.inbound}} {{.to}} {{.asked}}"])
+}
+
+fn impaired_lab() -> Lab {
+    let lab = Lab::new();
+    up(&lab, TOPOLOGY);
+    for command in [
+        "impair set a:eth0 --to b --delay 2ms",
+        "impair set a:eth0 --to b --loss 100%",
+        "impair set a:eth0 --delay 3ms --jitter 1ms",
+        "impair set a:eth0/in --delay 4ms",
+        "impair set a:eth1 --delay 6ms",
+        "impair set a:eth2 --to 10.0.0.3 --loss 100%",
+        "link down a:eth2",
+        "link down b:eth1",
+    ] {
+        run(&lab, command);
+    }
+    lab
+}
+
+#[test]
+fn impairments_stay_when_nodes_and_links_are_replaced() {
+    let lab = impaired_lab();
+    let before = listed(&lab);
+    let assert_kept = |messages: String| {
+        assert!(!messages.contains("warning"), "{messages}");
+        assert_eq!(listed(&lab), before, "{messages}");
+    };
+
+    run(&lab, "kill a");
+    assert_kept(up(&lab, TOPOLOGY));
+    let first_ping = || lab.exec("clab-x-a", &["cat", "/tmp/ping"]).stdout;
+    assert_says(
+        &wait_until("the ping ends", first_ping, |text| text.contains("loss")),
+        &["100% packet loss"],
+    );
+    assert_eq!(lab.exec_ok("clab-x-a", &["cat", "/sys/class/net/eth2/carrier"]), "0\n");
+
+    // The destination of the partition does not exist yet when `a` starts.
+    run(&lab, "kill a b");
+    assert_kept(up(&lab, &TOPOLOGY.replace("b: {", "b: {startup-delay: 1, ")));
+    lab.assert_cannot_reach("clab-x-a", "10.7.0.9");
+
+    let changed = TOPOLOGY.replace("a: {", "a: {env: {A: b}, ");
+    assert_kept(up(&lab, &changed));
+    assert_kept(up(&lab, &changed.replace("mtu: 1", "mtu: 2")));
+
+    // A failed `lab up` leaves the node removed.
+    let failed =
+        try_up(&lab, &TOPOLOGY.replace("exec sleep 9999", "true").replace("-W 1 10.7.0.9", "--help"));
+    assert_ne!(failed.code, 0);
+    assert_says(
+        &failed.stderr,
+        &["the next lab up restores the impairment of a:eth0 to clab-x-b (loss 100%"],
+    );
+    assert_kept(up(&lab, TOPOLOGY));
+
+    // So does a killed one.
+    fs::write(lab.path(FILE), TOPOLOGY.replace("a: {", "a: {env: {A: c}, startup-delay: 999, ")).unwrap();
+    let mut killed = Process::spawn(&lab, &["vswitchctl", "lab", "up", FILE]);
+    killed.wait_for("delaying node a");
+    killed.signal("KILL");
+    killed.wait();
+    assert_kept(up(&lab, TOPOLOGY));
+}
+
+#[test]
+fn lab_up_names_the_impairments_that_it_cannot_keep() {
+    let lab = impaired_lab();
+    run(&lab, "network create extra");
+    run(&lab, "network connect extra clab-x-c");
+    run(&lab, "impair set clab-x-c:extra --delay 7ms");
+    run(&lab, "kill c");
+    assert_says(&up(&lab, TOPOLOGY), &["cannot keep the impairment of c:extra (delay 7ms)"]);
+
+    let unlinked = TOPOLOGY.replace("- {endpoints: ['a:eth1'", "# ");
+    assert_says(
+        &up(&lab, &unlinked),
+        &["impairment of a:eth1 (delay 6ms)", "impairment of b:eth1 (link down)"],
+    );
+    up(&lab, TOPOLOGY);
+    assert!(!listed(&lab).contains(":eth1"));
+
+    // The file's `netem` replaces the user's delay, and a new lab has only the file's.
+    run(&lab, "impair set a:eth2 --delay 8ms");
+    run(&lab, "kill a");
+    up(&lab, TOPOLOGY);
+    assert_says(&listed(&lab), &["clab-x-a:eth2 false [] link down, delay 1ms\n"]);
+    lab.ok(&["lab", "up", "--reconfigure", FILE]);
+    assert_eq!(listed(&lab), "clab-x-a:eth2 false [] delay 1ms\nclab-x-a:eth2 false [10.0.0.3] delay 5ms\n");
+
+    // Nothing is kept for a lab that has no nodes left.
+    run(&lab, "impair set a:eth0 --to b --loss 100%");
+    let failed = try_up(&lab, "name: x\ntopology: {nodes: {a: {cmd: 'false'}}}");
+    assert_says(&failed.stderr, &["cannot keep the impairment of a:eth0 to clab-x-b (loss 100%"]);
+    up(&lab, TOPOLOGY);
+    assert!(!listed(&lab).contains("100%"));
+}
