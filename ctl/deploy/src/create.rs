@@ -42,6 +42,9 @@ const POLL: Duration = Duration::from_millis(250);
 /// Time after which the user is told that a node's command is still running.
 const SLOW_COMMAND: Duration = Duration::from_secs(4);
 
+/// Maximum number of attempts to create a node while other labs keep removing the management network.
+const CREATE_ATTEMPTS_MAX: u32 = 10;
+
 /// The state needed to create a lab's nodes and links on this host.
 #[derive(Debug)]
 pub struct Creator {
@@ -256,12 +259,23 @@ impl Creator {
         Ok(())
     }
 
-    async fn add_builtin_management(&self) -> Result<(), Failure> {
-        let management = &self.lab.management;
-        match self.client.fetch::<Network>(Call::get(&["networks", management.network.as_str()])).await {
-            Err(failure) if failure.is_not_found() => {}
-            found => return found.map(drop),
+    async fn has_builtin_management(&self) -> Result<bool, Failure> {
+        match self
+            .client
+            .fetch::<Network>(Call::get(&["networks", self.lab.management.network.as_str()]))
+            .await
+        {
+            Err(failure) if failure.is_not_found() => Ok(false),
+            found => found.map(|_| true),
         }
+    }
+
+    async fn add_builtin_management(&self) -> Result<(), Failure> {
+        if self.has_builtin_management().await? {
+            return Ok(());
+        }
+
+        let management = &self.lab.management;
         // Nodes with an image get their addresses from their engine's management network instead.
         let here = || self.lab.nodes.values().filter(|node| node.image.is_none());
         let has = |address: fn(&Node) -> bool| here().any(address);
@@ -289,7 +303,12 @@ impl Creator {
         };
         match self.client.fetch::<Created>(Call::post(&["networks"]).body(&request)).await {
             // Another lab created the network in the meantime.
-            Err(failure) if failure.code() == CONFLICT && subnets.is_empty() => Ok(()),
+            Err(failure)
+                if failure.code() == CONFLICT
+                    && (subnets.is_empty() || self.has_builtin_management().await?) =>
+            {
+                Ok(())
+            }
             created => created.map(drop),
         }
     }
@@ -334,8 +353,7 @@ impl Creator {
             if let Some(vm) = &node.extras.vm {
                 self.interruptible(self.vms.prepare(&self.client, node, vm, &mut request)).await??;
             }
-            let call = Call::post(&["containers"]).timeout(node_timeout(request.networks.len()));
-            let created: Created = self.client.fetch(call.body(&request)).await?;
+            let created = self.create_builtin(node, &request).await?;
             for warning in &created.warnings {
                 self.warn_once(warning.replace(&self.current_name(&node.name), node.container.as_str()));
             }
@@ -381,6 +399,29 @@ impl Creator {
         }
         let container = Container::Engine(engine, id);
         Err(container.exit_failure(&container.process().await?).await)
+    }
+
+    /// Creates the container of a node without an image. Until the lab has a container in the management network, another lab's
+    /// `lab down` may remove that network as unused, so it is created again if necessary.
+    async fn create_builtin(&self, node: &Node, request: &Run) -> Result<Created, Failure> {
+        let mut attempts = 1;
+        loop {
+            let call = Call::post(&["containers"]).timeout(node_timeout(request.networks.len()));
+            let failure = match self.client.fetch(call.body(request)).await {
+                Ok(created) => return Ok(created),
+                Err(failure) => failure,
+            };
+
+            let lacks_network = failure.is_not_found() && failure.to_string().contains("network");
+            if !lacks_network
+                || node.network_mode != NetworkMode::Management
+                || attempts == CREATE_ATTEMPTS_MAX
+            {
+                return Err(failure);
+            }
+            self.add_builtin_management().await?;
+            attempts += 1;
+        }
     }
 
     async fn record_run(&self, node: &Node, id: &str) -> Result<(), Failure> {
