@@ -331,7 +331,7 @@ bench-impairments: ## compare impaired links with their settings and with publis
 
 # Each test runs alone and in its own process, because its name selects its version of Docker.
 SOAK = $(CARGO) test --locked --offline --release -p vswitch-tests --test quick --test suites -- --ignored
-soak: ## run the combination, Linux comparison, passing faults, traffic, power failure and cluster soak tests for SECONDS (600) each, and test all sizes and offloads
+soak: ## run the combination, Linux comparison, passing faults, partition, lab, traffic, power failure and cluster soak tests for SECONDS (600) each, and test all sizes and offloads
 	@packaging/setup test $(if $(LAB),,docker newer)
 	$(CARGO) build --locked --release --workspace --bins
 	@listed=$$($(SOAK) --list soak_) || exit; failed=; \

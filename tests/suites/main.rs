@@ -106,6 +106,7 @@ mod port_security;
 mod previous_version;
 mod public_addresses;
 mod published_ports;
+mod random_partitions;
 mod rates;
 mod reference;
 mod resolver;

@@ -136,3 +136,108 @@ fn the_name_of_a_node_on_another_host_leads_to_no_other_lab() {
     }
     assert!(first.ok(&["verify"]).contains("No problems.\n"));
 }
+
+#[test]
+fn a_lab_starts_although_its_unused_management_network_is_removed() {
+    let lab = Lab::new();
+    // The command does what another lab's `lab down` would do at that moment.
+    let stages = "{create: {exec: [{command: vswitchctl network rm clab, target: host}]}}";
+    fs::write(lab.path(FILE), format!("name: x\ntopology: {{nodes: {{a: {{stages: {stages}}}}}}}")).unwrap();
+
+    let output = lab.ctl(&["lab", "up", FILE]);
+    assert_eq!((output.code, output.stderr.as_str()), (0, ""));
+    assert_eq!(addresses(&lab, "clab", &["clab-x-a"]).len(), 1);
+}
+
+mod with_users {
+    vswitch_needs::needs!(Root);
+
+    use std::thread;
+
+    use vswitch_tests::footprint::Footprint;
+    use vswitch_tests::lab::DATA_DIR;
+
+    use super::*;
+
+    /// Runs the README's lab under the name `$1`, in a directory of its own. It checks the names while `$2` labs are up.
+    const RUN: &str = r#"
+mkdir -p /tmp/$1; cd /tmp/$1
+echo '{name: demo, topology: {nodes: {a: {}, b: {}, c: {}}}}' >demo.clab.yml
+chmod a+rwx .
+vswitchctl lab up --name $1 >/dev/null
+vswitchctl impair set a --to b --delay 50ms >/dev/null
+vswitchctl impair set a --to c --loss 100% >/dev/null
+vswitchctl impair set c --to a --loss 100% >/dev/null
+touch /tmp/$1/up
+for attempt in $(seq 1200); do [ $(ls /tmp/*/up | wc -l) -lt $2 ] || break; sleep 0.1; done
+
+for node in b c; do
+    own=$(vswitchctl inspect --format '{{.NetworkSettings.Networks.clab.IPAddress}}' clab-$1-$node)
+    found=$(vswitchctl lab exec --name $1 a sh -c "getent ahostsv4 $node | grep STREAM; busybox nslookup -type=a $node." |
+        sed -n 's/ *STREAM.*//p; s/^Address: *\([0-9.]*\)$/\1/p' | xargs)
+    [ "$found" = "$own $own" ] || { echo "$node leads to $found instead of $own" >&2; exit 1; }
+done
+vswitchctl lab exec --name $1 a busybox ping -c 1 -W 60 b >/dev/null
+vswitchctl lab exec --name $1 a busybox ping -c 1 -W 1 c | grep -q '100% packet loss'
+
+touch /tmp/$1/checked
+for attempt in $(seq 1200); do [ $(ls /tmp/*/checked | wc -l) -lt $2 ] || break; sleep 0.1; done
+vswitchctl lab down --name $1
+"#;
+
+    /// Starts and removes a lab named `$1` for `$2` times. With so little to do, the management network is often unused.
+    const CHURN: &str = r#"
+echo '{name: demo, topology: {nodes: {a: {}}}}' >/tmp/$1.clab.yml
+for round in $(seq $2); do
+    vswitchctl lab up --name $1 /tmp/$1.clab.yml >/dev/null
+    vswitchctl lab down --name $1
+done
+"#;
+
+    /// Runs a script for several labs at once as an ordinary user, and checks that nothing is left afterward.
+    fn run_at_once(script: &str, labs: usize, argument: usize) {
+        let lab = Lab::with_ports("rootless");
+        let networks = lab.ok(&["network", "ls", "-q"]);
+        // The daemon creates some of its resources for the first container.
+        lab.ok(&["run", "--rm", "true"]);
+        let before = Footprint::of(&lab);
+
+        let run = |number: usize| {
+            let output =
+                lab.run(&["sh", "-ec", script, "sh", &format!("ci-{number}"), &argument.to_string()]);
+            assert_eq!((output.code, output.stderr.as_str()), (0, ""), "lab {number}");
+        };
+        thread::scope(|scope| {
+            for number in 1..=labs {
+                scope.spawn(move || run(number));
+            }
+        });
+
+        assert_eq!(lab.ok(&["ps", "-aq"]), "");
+        assert_eq!(lab.ok(&["impair", "ls", "-q"]), "");
+        assert_eq!(lab.ok(&["network", "ls", "-q"]), networks);
+        assert_eq!(
+            lab.sh(&format!("find {DATA_DIR}-labs /tmp/own -path '*-labs/*' 2>/dev/null || true")),
+            ""
+        );
+        lab.wait_for_footprint(&before);
+    }
+
+    #[test]
+    fn an_ordinary_user_runs_the_lab_of_the_readme_ten_times_at_once() {
+        run_at_once(RUN, 10, 10);
+    }
+
+    #[test]
+    fn labs_start_while_others_are_removed() {
+        run_at_once(CHURN, 3, 5);
+    }
+
+    #[test]
+    #[ignore = "minutes: make soak"]
+    fn soak_labs_start_while_others_are_removed() {
+        for labs in 2..=5 {
+            run_at_once(CHURN, labs, 50);
+        }
+    }
+}
