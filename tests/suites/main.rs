@@ -98,6 +98,7 @@ mod overlay;
 mod packages;
 mod pages;
 mod parallel_labs;
+mod partitions;
 mod passing_faults;
 mod past;
 mod paths;

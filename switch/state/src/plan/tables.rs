@@ -18,6 +18,7 @@ use vswitch_datapath::tables::{self, Lan, Map, Names, Overlay, Role};
 mod detours;
 mod guests;
 mod members;
+mod partitions;
 mod resolvers;
 
 /// Lowest protocol level at which nodes process the outer ECN field of received VXLAN packets.
@@ -40,6 +41,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         labs: known.labs.clone(),
         guests: known.guests.clone(),
         detours: known.detours.clone(),
+        partitions: known.partitions.clone(),
         ready_replicas: new.ready_ports().collect(),
         vteps: peers().map(|node| node.info.vtep).collect(),
         marked_vteps: peers().filter(takes_marks).map(|node| node.info.vtep).collect(),
@@ -89,6 +91,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
     }
     resolvers::update(old, new, is_first, &mut tables);
     resolvers::update_labs(old, new, is_first, &mut tables);
+    partitions::update(old, new, is_first, &mut tables.partitions);
     tables
 }
 

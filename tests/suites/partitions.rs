@@ -1,0 +1,345 @@
+//! A partition holds until it is healed, and the commands say where it does not.
+
+use std::io::ErrorKind;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
+
+use nix::net::if_::if_nametoindex;
+use vswitch_tests::ctl::{assert_says, remedy};
+use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::wait::{DEADLINE, wait_until};
+use vswitch_tests::{Lab, frr};
+
+with_each_interface!(multicast_and_broadcast_follow_a_partition,);
+with_rootless_wires!(multicast_and_broadcast_follow_a_partition,);
+
+const GROUP: Ipv4Addr = Ipv4Addr::new(239, 1, 2, 3);
+const ALL_NODES: Ipv6Addr = Ipv6Addr::new(0xff02, 0, 0, 0, 0, 0, 0, 1);
+const PORT: u16 = 4000;
+
+fn words(line: &str) -> Vec<&str> {
+    line.split(' ').collect()
+}
+
+/// Returns a socket that receives the broadcasts and multicasts of both IP versions.
+fn listen(lab: &Lab, name: &str) -> UdpSocket {
+    let endpoint = Endpoint::new(lab, name, "net");
+    let IpAddr::V4(own) = endpoint.ip(false) else { unreachable!("it is an IPv4 address") };
+    let socket = endpoint.socket(|| UdpSocket::bind((Ipv6Addr::UNSPECIFIED, PORT)));
+    socket.join_multicast_v4(&GROUP, &own).unwrap();
+    socket.set_read_timeout(Some(DEADLINE)).unwrap();
+    socket
+}
+
+/// Sends from `a` to each kind of group, and checks which listeners receive it.
+fn assert_floods(lab: &Lab, reached: &[&UdpSocket], cut_off: &[&UdpSocket]) {
+    let a = Endpoint::new(lab, "a", "net");
+    let scope = a.socket(|| Ok(if_nametoindex("eth0")?));
+    let groups: [SocketAddr; 4] = [
+        (GROUP, PORT).into(),
+        (Ipv4Addr::BROADCAST, PORT).into(),
+        ([10, 5, 0, 255], PORT).into(),
+        SocketAddrV6::new(ALL_NODES, PORT, 0, scope).into(),
+    ];
+
+    for group in groups {
+        let sender = a.udp(group.is_ipv6());
+        sender.set_broadcast(true).unwrap();
+        let text = group.to_string();
+        sender.send_to(text.as_bytes(), group).unwrap();
+
+        for socket in reached {
+            let mut buffer = [0; 100];
+            let length = socket.recv(&mut buffer).unwrap();
+            assert_eq!(&buffer[..length], text.as_bytes());
+        }
+    }
+
+    // A copy that comes even later fails the next round, in which it is not the expected datagram.
+    for socket in cut_off {
+        socket.set_nonblocking(true).unwrap();
+        assert_eq!(socket.recv(&mut [0; 100]).map_err(|error| error.kind()), Err(ErrorKind::WouldBlock));
+        socket.set_nonblocking(false).unwrap();
+    }
+}
+
+fn multicast_and_broadcast_follow_a_partition(ports: &str) {
+    let mut lab = Lab::with_ports(ports);
+    lab.ok(&words("network create --ipv6 --subnet=10.5.0.0/24 net"));
+    for name in ["a", "b", "c"] {
+        lab.run_idle(name, &["--net=net"]);
+    }
+    let b = listen(&lab, "b");
+    let c = listen(&lab, "c");
+    assert_floods(&lab, &[&b, &c], &[]);
+
+    lab.ok(&words("impair set a:eth0 --to b --loss 100%"));
+    assert_floods(&lab, &[&c], &[&b]);
+    for is_v6 in [false, true] {
+        let address = Endpoint::new(&lab, "b", "net").ip(is_v6).to_string();
+        lab.exec_ok("a", &words("ip neigh flush all"));
+        Endpoint::new(&lab, "a", "net").udp(is_v6).send_to(b"lost", (address.as_str(), PORT)).unwrap();
+        let entry = || lab.exec_ok("a", &["ip", "neigh", "show", &address]);
+        wait_until("a resolves b", entry, |entry| entry.contains("lladdr"));
+    }
+
+    // The partition follows the name to a new container, and outlasts the daemon and a restart of the sender.
+    drop(b);
+    lab.ok(&words("rm -f b"));
+    lab.run_idle("other", &["--net=net"]);
+    lab.ok(&words("rename other b"));
+    let b = listen(&lab, "b");
+    assert_floods(&lab, &[&c], &[&b]);
+    lab.kill9();
+    lab.start();
+    lab.ok(&words("restart -t0 a"));
+    assert_floods(&lab, &[&c], &[&b]);
+
+    // A prefix covers a container that comes later, and a more specific rule is an exemption.
+    let subnet = lab.inspect_network("net").ipam.config[1].subnet.to_string();
+    lab.ok(&words(&format!("impair set a:eth0 --to 10.5.0.0/25,{subnet} --loss 100%")));
+    lab.ok(&words("impair set a:eth0 --to c --delay 1us"));
+    lab.run_idle("d", &["--net=net"]);
+    let d = listen(&lab, "d");
+    assert_floods(&lab, &[&c], &[&b, &d]);
+    assert!(!lab.ctl(&["verify"]).stdout.contains("outdated tables"));
+
+    lab.ok(&words("impair rm a:eth0"));
+    assert_floods(&lab, &[&b, &c, &d], &[]);
+}
+
+#[test]
+fn both_vrrp_routers_become_master_during_a_partition() {
+    let lab = Lab::new();
+    lab.ok(&words("network create --subnet=10.5.0.0/24 net"));
+    for (name, priority) in [("first", 200), ("second", 100)] {
+        let script = format!(
+            "ip link add vrrp1 link eth0 address 00:00:5e:00:01:01 type macvlan mode bridge
+             ip address add 10.5.0.200/32 dev vrrp1; ip link set vrrp1 up
+             printf 'interface eth0\n vrrp 1 version 3\n vrrp 1 priority {priority}\n \
+             vrrp 1 advertisement-interval 200\n vrrp 1 ip 10.5.0.200\n' >/tmp/frr.conf\n{}",
+            frr::script("vrrpd")
+        );
+        lab.ok(&["run", "-d", "--name", name, "--net=net", "--", "sh", "-c", &script]);
+    }
+
+    // The virtual router's interface is down on a backup router.
+    let wait_for_masters = |expected: &[&str]| {
+        let is_master =
+            |name: &&str| lab.exec(name, &["cat", "/sys/class/net/vrrp1/proto_down"]).stdout == "0\n";
+        let masters = || ["first", "second"].into_iter().filter(is_master).collect::<Vec<_>>();
+        wait_until(&format!("the masters are {expected:?}"), masters, |masters| masters == expected);
+    };
+    let is_backup = || lab.exec("second", &["cat", "/sys/class/net/vrrp1/proto_down"]).stdout;
+    wait_until("the second router has started as a backup", is_backup, |down| down == "1\n");
+    wait_for_masters(&["first"]);
+
+    lab.ok(&words("impair set first --to second --loss 100%"));
+    lab.ok(&words("impair set second --to first --loss 100%"));
+    wait_for_masters(&["first", "second"]);
+    assert_says(&lab.ok(&["drops"]), &["impair_loss"]);
+
+    lab.ok(&words("impair rm first --to second"));
+    lab.ok(&words("impair rm second --to first"));
+    wait_for_masters(&["first"]);
+}
+
+/// Starts a and b in the networks `front` and `back`, and c only in `back`.
+fn two_networks() -> Lab {
+    let lab = Lab::new();
+    for network in ["front", "back"] {
+        lab.ok(&["network", "create", network]);
+    }
+    for name in ["a", "b"] {
+        lab.run_idle(name, &["--net=front", "--net=back"]);
+    }
+    lab.run_idle("c", &["--net=back"]);
+    lab
+}
+
+fn rules(lab: &Lab) -> String {
+    lab.ok(&["impair", "ls", "--format={{.container}}:{{.network}} {{.to}} {{.loss_ppm}}"])
+}
+
+#[test]
+fn a_command_changes_all_interfaces_or_none() {
+    let lab = two_networks();
+    lab.run_idle("open", &["--net=host"]);
+    lab.ok(&words("impair set a:front --loss 1%"));
+    let before = rules(&lab);
+
+    for (line, code, message) in [
+        ("set a:front b:eth9 --loss 2%", 3, "no interface or network \"eth9\""),
+        ("set a:front open:host --loss 2%", 4, "vswitch did not create the interface"),
+        ("set a:front nobody:eth0 --to b --loss 2%", 3, "no such container"),
+        ("rm a:front b:front", 3, "b:front is not impaired"),
+        ("rm", 2, "specify the interfaces"),
+    ] {
+        assert_says(&lab.fails(&words(&format!("impair {line}")), code), &[message]);
+        assert_eq!(rules(&lab), before, "{line}");
+    }
+
+    // The list has a stopped container, an inbound impairment, and a link that is only down.
+    lab.ok(&words("impair set b:back/in b:front --delay 1ms"));
+    lab.ok(&words("stop -t0 b"));
+    lab.ok(&words("link down c:eth0"));
+    let listed = lab.ok(&words("impair ls -q"));
+    let removed = lab.ctl(&[words("impair rm"), listed.lines().collect()].concat());
+    assert_eq!((removed.code, removed.stdout), (0, listed));
+    lab.ok(&words(remedy(&removed.stderr))[1..]);
+    assert_eq!(rules(&lab), "");
+    lab.ok(&words("impair rm"));
+}
+
+/// Runs a command that must succeed, and returns its warnings.
+fn warnings(lab: &Lab, line: &str) -> String {
+    let output = lab.ctl(&words(line));
+    assert_eq!(output.code, 0, "{line}: {output:?}");
+    output.stderr
+}
+
+#[test]
+fn a_rule_without_an_interface_covers_every_shared_network() {
+    let lab = two_networks();
+    assert_eq!(warnings(&lab, "impair set a --to b --delay 1ms"), "");
+    assert_eq!(warnings(&lab, "impair set a --to b --loss 100%"), "");
+    for network in ["front", "back"] {
+        lab.assert_cannot_reach("a", &lab.address("b", network));
+    }
+    lab.assert_reaches("a", "c");
+    lab.ok(&words("impair rm a --to b"));
+    let delays = "a:front [b] 0\na:back [b] 0\n";
+    assert_eq!(rules(&lab), delays);
+
+    // A partition in one network is reported, and healing it leaves the delays in both.
+    let warning = warnings(&lab, "impair set a:front --to b --loss 100%");
+    assert_says(&warning, &["a still reaches b in network back"]);
+    assert_eq!(remedy(&warning), "vswitchctl impair set a --to b --loss 100%");
+    lab.ok(&words("impair rm a --to b"));
+    assert_eq!(rules(&lab), delays);
+    lab.ok(&words("impair set a --to b --delay 0ms"));
+    assert_eq!(rules(&lab), "");
+
+    for (line, parts) in [
+        ("a:front a:back --to b", &[][..]),
+        ("a:front --to c", &["c is not in network front", "`vswitchctl impair set a --to c --loss 100%`"]),
+        ("a:front --to a", &["the rule has no effect"]),
+        ("a b c --to a,b,c", &[]),
+    ] {
+        let warning = warnings(&lab, &format!("impair set {line} --loss 100%"));
+        assert_eq!(warning.is_empty(), parts.is_empty(), "{line}: {warning}");
+        assert_says(&warning, parts);
+        lab.ok(&words(&format!("impair rm {line}")));
+        assert_eq!(rules(&lab), "", "{line}");
+    }
+
+    // Only shared networks get a rule for a name, even if the containers are stopped.
+    lab.ok(&words("stop -t0 c"));
+    lab.ok(&words("impair set a c --to a,c --loss 100%"));
+    assert_eq!(rules(&lab), "a:back [a c] 1000000\nc:back [a c] 1000000\n");
+    lab.ok(&words("impair rm a c --to a,c"));
+
+    lab.run_idle("far", &[]);
+    for (line, code, message) in [
+        ("set a --to b,far --loss 100%", 2, "a and far share no network"),
+        ("set a far --to b --loss 100%", 2, "far and b share no network"),
+        ("set a --to nobody --loss 100%", 3, "no container named nobody"),
+        ("set a --to a --loss 100%", 2, "a has no interface that leads to a"),
+        ("rm a --to b", 3, "a has no rule to b"),
+        ("rm a", 2, "a needs an interface"),
+    ] {
+        assert_says(&lab.fails(&words(&format!("impair {line}")), code), &[message]);
+        assert_eq!(rules(&lab), "", "{line}");
+    }
+
+    wires_are_skipped_with_a_warning(&lab);
+}
+
+fn wires_are_skipped_with_a_warning(lab: &Lab) {
+    for (wire, peer) in [("w1", "b"), ("w2", "far")] {
+        lab.ok(&["network", "create", "--wire", wire]);
+        lab.ok(&["network", "connect", wire, "a"]);
+        lab.ok(&["network", "connect", wire, peer]);
+    }
+    assert_says(
+        &lab.fails(&words("impair set a --to far --delay 5ms"), 2),
+        &["`vswitchctl impair set a:eth3 --delay 5ms`"],
+    );
+
+    let warning = warnings(lab, "impair set a --to b --loss 100%");
+    let commands: Vec<&str> = warning.lines().map(remedy).collect();
+    assert_eq!(
+        commands,
+        ["vswitchctl impair set a:eth2 --loss 100%", "vswitchctl impair set a:eth3 --to ADDRESS --loss 100%"]
+    );
+    assert_eq!(rules(lab), "a:front [b] 1000000\na:back [b] 1000000\n");
+    for command in commands {
+        lab.ok(&words(&command.replace("ADDRESS", "192.0.2.2"))[1..]);
+    }
+    assert_eq!(warnings(lab, "impair set a --to b --loss 100%"), "");
+
+    // An address means something on every interface.
+    lab.ok(&words("impair set b --to 192.0.2.1 --loss 100%"));
+    assert_eq!(rules(lab).matches("[192.0.2.1]").count(), 3);
+}
+
+#[test]
+fn the_hint_for_an_exemption_from_total_loss_works() {
+    let lab = two_networks();
+    lab.ok(&words("impair set a:back --loss 100%"));
+    let hint = warnings(&lab, "impair set a:back --to b --loss 0%");
+    assert_says(&hint, &["a delay of 1us", "--to 0.0.0.0/0,::/0"]);
+    assert_eq!(remedy(&warnings(&lab, "impair set a:back --to b --delay 1us")), remedy(&hint));
+
+    for command in remedy(&hint).split(" && ") {
+        lab.ok(&words(command)[1..]);
+    }
+    for name in ["a", "b"] {
+        lab.exec_ok(name, &words("ip neigh flush all"));
+    }
+    lab.assert_reaches("a", &lab.address("b", "back"));
+    lab.assert_cannot_reach("a", &lab.address("c", "back"));
+}
+
+#[test]
+fn a_command_that_ends_or_bypasses_a_partition_names_it() {
+    let mut lab = two_networks();
+    lab.ok(&words("impair set a --to b --loss 100%"));
+    let before = rules(&lab);
+    let assert_holds = |lab: &Lab, name: &str| {
+        assert_eq!(rules(lab), before.replace("a:", &format!("{name}:")));
+        lab.assert_cannot_reach(name, &lab.address("b", "back"));
+    };
+
+    for line in [
+        "restart -t0 a b",
+        "stop -t0 a b",
+        "start a b",
+        "network disconnect back b",
+        "network connect back b",
+    ] {
+        assert_eq!(warnings(&lab, line), "", "{line}");
+    }
+    lab.kill9();
+    lab.start();
+    assert_eq!(warnings(&lab, "rename a sender"), "");
+    assert_holds(&lab, "sender");
+
+    assert_says(
+        &warnings(&lab, "rename b peer"),
+        &["the rule of sender:eth0 to b (loss 100%", "the rule of sender:eth1 to b", "with the name peer"],
+    );
+    assert_eq!(warnings(&lab, "rename peer b"), "");
+
+    assert_says(
+        &warnings(&lab, "network disconnect back sender"),
+        &["the rule to b (loss 100%", "was removed"],
+    );
+    let warning = warnings(&lab, "network connect back sender");
+    assert_says(&warning, &["sender still reaches b in network back"]);
+    lab.ok(&words(remedy(&warning))[1..]);
+    assert_holds(&lab, "sender");
+
+    lab.ok(&words("network create third"));
+    assert_eq!(warnings(&lab, "network connect third sender"), "");
+    assert_says(&warnings(&lab, "network connect third b"), &["sender still reaches b in network third"]);
+}
