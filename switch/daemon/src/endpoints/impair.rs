@@ -268,6 +268,12 @@ fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
         return Err(error(ErrorKind::Invalid, message));
     }
 
+    // `lab up` restores the rules of a node that it recreates, possibly before it has recreated their destinations.
+    let sender = view.local.container(&link.record);
+    if sender.is_some_and(|sender| impairment_rules::name_in_rules(sender) != sender.name.as_str()) {
+        return Ok(());
+    }
+
     let local = view.local.containers().filter(|container| container.name == *name);
     let local = local.flat_map(|container| &container.attachments).map(|attachment| &attachment.network);
     let leased =
