@@ -141,7 +141,7 @@ fn the_name_of_a_node_on_another_host_leads_to_no_other_lab() {
 fn a_lab_starts_although_its_unused_management_network_is_removed() {
     let lab = Lab::new();
     // The command does what another lab's `lab down` would do at that moment.
-    let stages = "{create: {exec: [{command: vswitchctl network rm clab, target: host}]}}";
+    let stages = "{create: {exec: [{command: /mnt/vswitchctl network rm clab, target: host}]}}";
     fs::write(lab.path(FILE), format!("name: x\ntopology: {{nodes: {{a: {{stages: {stages}}}}}}}")).unwrap();
 
     let output = lab.ctl(&["lab", "up", FILE]);
@@ -202,6 +202,7 @@ done
         lab.ok(&["run", "--rm", "true"]);
         let before = Footprint::of(&lab);
 
+        let script = &format!("PATH=/mnt:$PATH{script}");
         let run = |number: usize| {
             let output =
                 lab.run(&["sh", "-ec", script, "sh", &format!("ci-{number}"), &argument.to_string()]);
