@@ -66,7 +66,7 @@ fn impairments_stay_when_nodes_and_links_are_replaced() {
     let lab = impaired_lab();
     let before = listed(&lab);
     let assert_kept = |messages: String| {
-        assert!(!messages.contains("warning"), "{messages}");
+        assert!(!messages.contains("cannot keep"), "{messages}");
         assert_eq!(listed(&lab), before, "{messages}");
     };
 

@@ -164,7 +164,9 @@ impl Scenario {
     fn select(&mut self, path: Path) -> (String, Vec<Path>) {
         if path.network != BRIDGE && self.random.random() {
             let paths = [FRONT, BACK].map(|network| Path { network, ..path });
-            return (format!("{} --to {}", path.from, path.to), paths.into());
+            // Only a node of the lab can use another node's short name.
+            let to = if is_node(path.from) { path.to.into() } else { path.destination() };
+            return (format!("{} --to {to}", path.from), paths.into());
         }
         (format!("{}:{} --to {}", path.from, path.network, path.destination()), vec![path])
     }

@@ -279,9 +279,12 @@ impl Agent {
         // `lab up` ends with a discovery, so there is no need to ask again if that found nodes.
         let has_nodes = self.remover.as_ref().is_some_and(|remover| remover.has_nodes());
         if let Some(definition) = self.definition.as_ref().filter(|definition| self.owns_nodes(definition)) {
-            directory
-                .kept_impairments()
-                .report(|node| has_nodes && definition.lab.nodes.contains_key(node))?;
+            // Removing a node from the file ends its impairments, so that needs no warning.
+            let kept = directory.kept_impairments();
+            kept.retain(|node| {
+                definition.lab.nodes.contains_key(node) || definition.remote_nodes.contains_key(node)
+            })?;
+            kept.report(|node| has_nodes && definition.lab.nodes.contains_key(node))?;
         }
         if self.creator.is_some() && has_nodes {
             return Ok(());

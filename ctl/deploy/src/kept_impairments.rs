@@ -169,7 +169,11 @@ impl KeptImpairments {
     }
 
     pub fn clear(&self) -> Result<(), Failure> {
-        self.nodes().iter().try_for_each(|node| self.remove(node))
+        self.retain(|_| false)
+    }
+
+    pub fn retain(&self, is_kept: impl Fn(&str) -> bool) -> Result<(), Failure> {
+        self.nodes().iter().filter(|node| !is_kept(node)).try_for_each(|node| self.remove(node))
     }
 
     /// Forgets the settings of interfaces that were not removed after all, because the user may have changed them since.
@@ -194,7 +198,7 @@ impl KeptImpairments {
                     warn(format_args!("the next lab up restores the impairment of {node}:{setting}"));
                 });
             } else {
-                settings.for_each(|setting| setting.report_loss(&node, "the node is gone"));
+                settings.for_each(|setting| setting.report_loss(&node, "the node is no longer on this host"));
                 self.remove(&node)?;
             }
         }

@@ -46,16 +46,18 @@ impl Creator {
         Setting::of(row, self.lab.links_of(&status.node).contains_key(&row.network))
     }
 
-    /// Stores the settings whose interfaces will exist again, and names the others.
+    /// Stores the settings whose interfaces will exist again, and names the others. If the node is not in this host's part of
+    /// the lab, the [agent](crate::agent) decides at the end, because it knows whether the node has moved.
     fn keep(&self, name: &str, settings: impl Iterator<Item = Setting>) -> Result<(), Failure> {
         let node = self.lab.nodes.get(name);
         let is_managed = node.is_some_and(|node| node.network_mode == NetworkMode::Management);
 
         let mut kept = Vec::new();
         for setting in settings {
-            if node.is_none() {
-                setting.report_loss(name, "the node is removed from this host");
-            } else if setting.is_link || is_managed && setting.network == self.lab.management.network {
+            if node.is_none()
+                || setting.is_link
+                || is_managed && setting.network == self.lab.management.network
+            {
                 kept.push(setting);
             } else {
                 setting.report_loss(
