@@ -34,6 +34,7 @@ use crate::ownership::Claimant;
 use crate::protocol::{Definition, Hello, HostState, Request, Response};
 use crate::remote_nodes::{self, RemoteNodes};
 use crate::remove::Remover;
+use crate::shared_names::warn_if_shared;
 use crate::stages::run_steps;
 use crate::transfer::{self, Archive};
 use crate::vm::nodes::{self, Vms};
@@ -101,7 +102,13 @@ impl Agent {
                 transfer::write(&directory.files(), &directory.copied(), &Archive { entries, bytes })?;
             }
             Request::Upload(_) => crate::upload_impairment_file(&self.client, bytes).await?,
-            Request::Define(definition) => self.define(*definition, stop)?,
+            Request::Define(definition) => {
+                let reconfigure = definition.reconfigure;
+                self.define(*definition, stop)?;
+                if reconfigure {
+                    self.locked()?.kept_impairments().clear()?;
+                }
+            }
             Request::Discover { lab, first } => {
                 return self.discover(lab.as_ref(), &first).await.map(Response::State);
             }
@@ -115,6 +122,8 @@ impl Agent {
             Request::Watch => {
                 if let Some(definition) = &self.definition {
                     spawn_watcher(&self.client, self.locked()?, definition)?;
+                    // This is the last request of `lab up`, so of two labs that start at once, at least one sees the other.
+                    warn_if_shared(&definition.lab, definition.runtime.unwrap_or_else(default_runtime)).await;
                 }
             }
             Request::RemoveDisks => self.delete_disks(&self.own_disks()?)?,
@@ -164,7 +173,9 @@ impl Agent {
     pub fn define(&mut self, definition: Definition, stop: &Stop) -> Result<(), Failure> {
         self.definition = Some(definition.clone());
         let owner = definition.owner();
-        let Definition { mut lab, file, shared_file, directory, runtime, ssh_keys, .. } = definition;
+        let Definition {
+            mut lab, file, shared_file, directory, runtime, ssh_keys, names, reconfigure, ..
+        } = definition;
         let own = self.locked()?;
         let is_elsewhere = !file.starts_with('/');
         if is_elsewhere && own.files().exists() {
@@ -186,8 +197,11 @@ impl Agent {
             lab,
             file,
             shared_file,
+            names,
             lock,
             records,
+            own.kept_impairments(),
+            reconfigure,
             vms,
             runtime,
             stop.clone(),
@@ -217,6 +231,7 @@ impl Agent {
         if let Some(directory) = &self.directory {
             directory.records.update(&discovery.statuses)?;
             directory.records.find_lost_links(&mut discovery.statuses);
+            directory.kept_impairments().update(&discovery.statuses)?;
         }
         let watcher_problem = match lab.filter(|_| !self.is_quick && self.directory.is_none()) {
             Some(lab) => {
@@ -262,7 +277,16 @@ impl Agent {
         }
 
         // `lab up` ends with a discovery, so there is no need to ask again if that found nodes.
-        if self.creator.is_some() && self.remover.as_ref().is_some_and(|remover| remover.has_nodes()) {
+        let has_nodes = self.remover.as_ref().is_some_and(|remover| remover.has_nodes());
+        if let Some(definition) = self.definition.as_ref().filter(|definition| self.owns_nodes(definition)) {
+            // Removing a node from the file ends its impairments, so that needs no warning.
+            let kept = directory.kept_impairments();
+            kept.retain(|node| {
+                definition.lab.nodes.contains_key(node) || definition.remote_nodes.contains_key(node)
+            })?;
+            kept.report(|node| has_nodes && definition.lab.nodes.contains_key(node))?;
+        }
+        if self.creator.is_some() && has_nodes {
             return Ok(());
         }
         let engines = if directory.files().exists() { installed() } else { Vec::new() };
@@ -272,6 +296,7 @@ impl Agent {
             let _ = std::fs::remove_file(directory.watcher_log());
             directory.records.update(&[])?;
             directory.records.find_lost_links(&mut []);
+            directory.kept_impairments().clear()?;
             directory.remove_files(&self.client).await?;
             if !directory.has_other_hosts() {
                 remote_nodes::store(directory.path(), &RemoteNodes::new())?;
