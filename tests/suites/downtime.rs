@@ -26,7 +26,13 @@ const ROWS: [(&str, &[&str]); 12] = [
             "downtime/in_kernel.rs: a_long_stop_ends_all_traffic_but_busy_tcp",
         ],
     ),
-    ("Proxied TCP", &["gateway/published.rs: ports_and_connections_after_the_daemon_was_killed"]),
+    (
+        "Proxied TCP",
+        &[
+            "gateway/restarts.rs: a_truncated_download_fails",
+            "gateway/restarts.rs: waiting_programs_get_an_error",
+        ],
+    ),
     (
         "[Offloaded UDP flows]",
         &[
@@ -38,15 +44,32 @@ const ROWS: [(&str, &[&str]); 12] = [
         "Other UDP flows",
         &[
             "downtime/in_kernel.rs: traffic_in_userspace_pauses",
+            "systemd/handover.rs: traffic_waits_for_the_next_daemon",
             "cluster_ports.rs: a_udp_client_keeps_receiving_after_its_node_restarts",
         ],
     ),
-    ("New connections", &["gateway/in_kernel.rs: new_connections_wait_for_the_next_daemon"]),
+    (
+        "New connections",
+        &[
+            "gateway/in_kernel.rs: new_connections_wait_for_the_next_daemon",
+            "systemd/handover.rs: no_client_is_refused",
+            "systemd/handover.rs: stops_and_failures_close_the_ports",
+        ],
+    ),
     (
         "Connections that another node relays",
-        &["long_paths.rs: a_download_continues_or_is_reset_after_a_restart_at_home"],
+        &[
+            "long_paths.rs: a_download_continues_or_is_reset_after_a_restart_at_home",
+            "gateway/restarts.rs: idle_relayed_connections_continue",
+        ],
     ),
-    ("DNS queries to the gateway", &["downtime/in_kernel.rs: traffic_in_userspace_pauses"]),
+    (
+        "DNS queries to the gateway",
+        &[
+            "downtime/in_kernel.rs: traffic_in_userspace_pauses",
+            "systemd/handover.rs: traffic_waits_for_the_next_daemon",
+        ],
+    ),
     ("DNS queries of Docker containers", &["docker/resolver.rs: docker_answers_while_the_daemon_is_down"]),
 ];
 
