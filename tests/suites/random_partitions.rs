@@ -66,7 +66,7 @@ fn bridge_address(node: &str) -> String {
     format!("192.0.2.{}", node.as_bytes()[0])
 }
 
-/// What the commands so far have asked for.
+/// The state that the commands so far have asked for.
 #[derive(Debug, Default)]
 struct Model {
     partitions: BTreeSet<Path>,
