@@ -136,10 +136,33 @@ const DIFFERENCES: &[Difference] = &[
     },
     Difference {
         place: "Gateway",
-        behavior: "If the host loses the address of its default route, a container's connections to the [gateway's \
-            address](host.md#reach-the-host-from-a-container) are reset, and its UDP sockets must send again.",
-        reason: "No interface of the host has the gateway's address, so these flows go to that other address.",
-        allowance: Allowance::Outcomes(allowances::host_connections_need_the_address),
+        behavior: "If vswitchd starts while the host has no route to the peer of an offloaded TCP connection, that \
+            connection is lost too.",
+        reason: "The new daemon cannot reserve the connection's addresses without a route.",
+        allowance: Allowance::Outcomes(allowances::offloaded_connections_need_a_route),
+    },
+    Difference {
+        place: "Gateway",
+        behavior: "If a container exits while vswitchd is suspended, the peers of its proxied connections may get a reset \
+            instead of the end of the stream.",
+        reason: "The daemon may learn of the exit before it reads the container's last frames.",
+        allowance: Allowance::Outcomes(allowances::exit_during_a_pause_resets),
+    },
+    Difference {
+        place: "Gateway",
+        behavior: "Ten seconds after the host has [lost an address](gateway.md#firewall-and-route-changes), the container's \
+            end of each TCP connection from that address is reset. This includes connections to the [gateway's \
+            address](host.md#reach-the-host-from-a-container). A proxied connection that both ends have finished by then \
+            closes without an error.",
+        reason: "Each connection has a host socket, which cannot change its address.",
+        allowance: Allowance::Outcomes(allowances::connections_need_their_address),
+    },
+    Difference {
+        place: "Gateway",
+        behavior: "After the host's default route has changed, a UDP server on the host may have to hear from a container \
+            again before it can send to it.",
+        reason: "The gateway's address stands for the source address of that route.",
+        allowance: Allowance::Outcomes(allowances::udp_to_the_host_follows_the_route),
     },
     Difference {
         place: "Gateway",

@@ -49,18 +49,54 @@ impl Case<'_> {
         self.scenario.events().skip_while(|event| !is_first(*event)).skip(1).any(is_second)
     }
 
-    /// Whether an event of the second kind begins during an event of the first kind.
-    fn has_overlap(&self, first: Event, is_second: impl Fn(Event) -> bool) -> bool {
+    /// Returns the events that begin, and those that end, while an event lasts.
+    fn during(&self, outer: Event) -> (Vec<Event>, Vec<Event>) {
+        let mut begun = Vec::new();
+        let mut ended = Vec::new();
         let mut is_ongoing = false;
         for &step in &self.scenario.steps {
             match step {
-                Step::Begin(event) if is_ongoing && is_second(event) => return true,
-                Step::Begin(event) if event == first => is_ongoing = true,
-                Step::End(event) if event == first => is_ongoing = false,
+                Step::Begin(event) if event == outer => is_ongoing = true,
+                Step::End(event) if event == outer => is_ongoing = false,
+                Step::Begin(event) if is_ongoing => begun.push(event),
+                Step::End(event) if is_ongoing => ended.push(event),
                 _ => {}
             }
         }
-        false
+        (begun, ended)
+    }
+
+    /// Returns the ends of a flow through the gateway: first the container, then its peer.
+    fn container_and_peer(&self) -> (usize, usize) {
+        if matches!(self.flow.route, Route::Outbound | Route::ToHost) {
+            (CLIENT, SERVER)
+        } else {
+            (SERVER, CLIENT)
+        }
+    }
+
+    fn has_host_change(&self, node: usize, change: HostChange) -> bool {
+        self.scenario.events().any(|event| event == Event::Host(node, change))
+    }
+
+    /// Whether a host loses the address that the flow uses, for long enough to end a connection.
+    fn loses_address(&self, node: usize) -> bool {
+        let renumbering =
+            if self.flow.is_ipv6 { HostChange::NewIpv6Prefix } else { HostChange::NewIpv4Address };
+        // A link that is down has no IPv6 addresses. The gateway waits for them only while the host has no other uplink.
+        let (begun, _) = self.during(Event::Host(node, HostChange::UplinkDown));
+        let has_moved = self.flow.is_ipv6 && begun.contains(&Event::Host(node, HostChange::AdditionalUplink));
+        has_moved
+            || self.has_host_change(node, renumbering)
+            || self.has_host_change(node, HostChange::ReplacedUplink)
+    }
+
+    /// Allows the container's peer to miss the reset of a lost connection, unless it draws another.
+    fn miss_reset(&self, required: &mut [Outcome; 2]) {
+        let (_, peer) = self.container_and_peer();
+        if self.only_listens(peer) || self.scenario.has_firewall {
+            lower(required, peer, Outcome::Waiting);
+        }
     }
 
     /// Returns the node whose restart ended this connection, because its daemon was forwarding the connection at that time.
@@ -89,13 +125,36 @@ pub fn proxied_connections_end(case: &Case<'_>, required: &mut [Outcome; 2]) {
     let Some(node) = case.lost_proxy() else { return };
     lower_both(required, Outcome::Error);
 
-    // The host sends its reset only once.
-    let outside = case.scenario.places(&case.flow).iter().position(|place| *place == Place::Outside);
-    if let Some(outside) = outside
-        && case.has_overlap(Event::Host(node, HostChange::UplinkDown), |event| is_restart(event, node))
-        && (case.only_listens(outside) || case.scenario.has_firewall)
+    // The host sends its reset only once. Without its uplink, it can still reach its own IPv4 address.
+    let (begun, _) = case.during(Event::Host(node, HostChange::UplinkDown));
+    let is_local = matches!(case.flow.route, Route::ToHost | Route::FromHost) && !case.flow.is_ipv6;
+    if !is_local && begun.iter().any(|event| is_restart(*event, node)) {
+        case.miss_reset(required);
+    }
+}
+
+pub fn offloaded_connections_need_a_route(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    let Some(node) = case.scenario.gateway_of(&case.flow) else { return };
+    let (_, ended) = case.during(Event::Host(node, HostChange::UplinkDown));
+    if case.is_offloaded && case.state().is_some() && ended.iter().any(|event| is_restart(*event, node)) {
+        lower_both(required, Outcome::Error);
+        case.miss_reset(required);
+    }
+}
+
+pub fn exit_during_a_pause_resets(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    if case.is_offloaded || case.state().is_none() || case.flow.route == Route::Neighbor {
+        return;
+    }
+
+    let container = case.flow.container;
+    for node in
+        [Some(case.scenario.node_of(container)), case.scenario.gateway_of(&case.flow)].into_iter().flatten()
     {
-        lower(required, outside, Outcome::Waiting);
+        let (begun, _) = case.during(Event::Daemon(node, Signal::Stop));
+        if begun.iter().any(|event| matches!(event, Event::Container(exited, _) if *exited == container)) {
+            lower_both(required, Outcome::Error);
+        }
     }
 }
 
@@ -139,22 +198,36 @@ pub fn cluster_ports_open_later(case: &Case<'_>, required: &mut [Outcome; 2]) {
     }
 }
 
-pub fn host_connections_need_the_address(case: &Case<'_>, required: &mut [Outcome; 2]) {
+pub fn connections_need_their_address(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    let Some(node) = case.scenario.gateway_of(&case.flow) else { return };
+    let Some(state) = case.state().filter(|_| case.loses_address(node)) else { return };
+    let (container, peer) = case.container_and_peer();
+    lower(required, container, Outcome::Error);
+    lower(required, peer, Outcome::Waiting);
+
+    // After the peer's FIN, the proxy closes the connection as soon as it has the container's data and FIN.
+    let closes_last = state == if case.flow.sender == container { State::HalfClosed } else { State::Unread };
+    if closes_last && !case.is_offloaded {
+        lower(required, container, Outcome::Undelivered);
+    }
+}
+
+pub fn udp_to_the_host_follows_the_route(case: &Case<'_>, required: &mut [Outcome; 2]) {
+    use HostChange::{AdditionalUplink, UplinkDown};
+
     let flow = &case.flow;
-    if flow.route != Route::ToHost || flow.is_new {
+    if flow.route != Route::ToHost
+        || !matches!(flow.kind, Kind::Udp { .. })
+        || flow.is_new
+        || flow.sender == CLIENT
+    {
         return;
     }
 
     let node = case.scenario.node_of(flow.container);
-    let has_happened = |change| case.scenario.events().any(|event| event == Event::Host(node, change));
-    let renumbering = if flow.is_ipv6 { HostChange::NewIpv6Prefix } else { HostChange::NewIpv4Address };
-    let is_address_lost = has_happened(renumbering) || has_happened(HostChange::ReplacedUplink);
-    if case.state().is_some() {
-        if is_address_lost {
-            lower(required, CLIENT, Outcome::Error);
-            lower(required, SERVER, Outcome::Waiting);
-        }
-    } else if is_address_lost && flow.sender == SERVER {
+    let has_other_route =
+        [AdditionalUplink, UplinkDown].iter().any(|change| case.has_host_change(node, *change));
+    if has_other_route || case.loses_address(node) {
         lower_both(required, Outcome::Waiting);
     }
 }

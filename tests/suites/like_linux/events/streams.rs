@@ -180,9 +180,8 @@ impl Stream {
             let end = &self.ends[index];
             let peer = &self.ends[1 - index];
             match end.outcome {
-                // A proxy may have acknowledged data that has not arrived yet, and perhaps never will.
                 Some(Outcome::Complete) if peer.received < end.sent && peer.socket.is_some() => {
-                    Outcome::Waiting
+                    Outcome::Undelivered
                 }
                 Some(Outcome::Complete) if self.is_retried => Outcome::Retried,
                 outcome => outcome.unwrap_or(Outcome::Waiting),

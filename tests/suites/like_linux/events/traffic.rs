@@ -22,6 +22,8 @@ pub enum Outcome {
     Truncated,
     /// The program has neither its data nor an error.
     Waiting,
+    /// The connection closed normally, but the last data that the program sent has not arrived.
+    Undelivered,
     Error,
     /// A new connection worked, but not at the first attempt.
     Retried,
