@@ -164,6 +164,13 @@ impl Stream {
         }
 
         let [client, server] = &mut self.ends;
+        // A client that neither reads nor writes would not notice that it was turned away.
+        if self.listener.is_some()
+            && client.socket.as_ref().is_some_and(|socket| socket.take_error().unwrap().is_some())
+        {
+            client.outcome = Some(Outcome::Error);
+        }
+
         let (sender, receiver) = if self.sender == CLIENT { (client, server) } else { (server, client) };
         if self.state == State::Busy && !self.are_events_over {
             sender.goal = sender.sent + BUSY_BYTES;

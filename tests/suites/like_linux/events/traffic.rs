@@ -15,7 +15,7 @@ use super::streams::Stream;
 /// Pause between two rounds in which each program sends and receives.
 const ROUND: Duration = Duration::from_millis(25);
 
-/// What the program at one end of a flow has experienced, from the worst to the best.
+/// The result for the program at one end of a flow, from the worst to the best.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub enum Outcome {
     /// The stream ended cleanly, but too early.

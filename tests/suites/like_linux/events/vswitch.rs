@@ -4,7 +4,7 @@
 
 use std::path::PathBuf;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use vswitch_proto::api::{Flow, FlowList};
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::outside::{self, SERVER};
@@ -164,7 +164,9 @@ impl<'a> Daemons<'a> {
         let path = if self.scenario.has_fast_path() { "fast" } else { "tap" };
         let gateway = if self.scenario.has_kernel_nat() { "kernel" } else { "socket" };
 
-        let port = self.lab_of(container).port(&format!("c{container}"));
+        let ports = self.lab_of(container).ports();
+        let port = ports.iter().find(|port| port.container.as_str() == format!("c{container}"));
+        let port = port.with_context(|| format!("its port is missing from {ports:?}"))?;
         ensure!(port.path == path && port.gateway == gateway, "{port:?}");
         Ok(())
     }
