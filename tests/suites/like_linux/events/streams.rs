@@ -164,6 +164,13 @@ impl Stream {
         }
 
         let [client, server] = &mut self.ends;
+        // A client that neither reads nor writes would not notice that it was turned away.
+        if self.listener.is_some()
+            && client.socket.as_ref().is_some_and(|socket| socket.take_error().unwrap().is_some())
+        {
+            client.outcome = Some(Outcome::Error);
+        }
+
         let (sender, receiver) = if self.sender == CLIENT { (client, server) } else { (server, client) };
         if self.state == State::Busy && !self.are_events_over {
             sender.goal = sender.sent + BUSY_BYTES;
@@ -180,9 +187,8 @@ impl Stream {
             let end = &self.ends[index];
             let peer = &self.ends[1 - index];
             match end.outcome {
-                // A proxy may have acknowledged data that has not arrived yet, and perhaps never will.
                 Some(Outcome::Complete) if peer.received < end.sent && peer.socket.is_some() => {
-                    Outcome::Waiting
+                    Outcome::Undelivered
                 }
                 Some(Outcome::Complete) if self.is_retried => Outcome::Retried,
                 outcome => outcome.unwrap_or(Outcome::Waiting),
