@@ -41,6 +41,7 @@ use ending::Remainder;
 use published::probe;
 use published::replicas::{ANSWER_TIMEOUT, Failure, Replicas, WaitingClient};
 use receive_queue::ReceiveQueue;
+use renumbering::AddressLoss;
 
 pub(crate) mod ending;
 pub(crate) mod lost;
@@ -103,8 +104,8 @@ pub(crate) struct ProxiedConnection {
     waiting: Option<WaitingClient>,
     /// Why the connection is proxied rather than offloaded.
     reason: SocketReason,
-    /// The time from which the connection waits for its host address to come back.
-    address_missing_since: Option<Instant>,
+    /// Set while the connection waits for its host address to come back.
+    address_loss: Option<AddressLoss>,
 }
 
 /// The result of handling a TCP segment from a container.
@@ -391,7 +392,7 @@ impl ProxiedConnection {
             listener: None,
             waiting: None,
             reason,
-            address_missing_since: None,
+            address_loss: None,
         }
     }
 

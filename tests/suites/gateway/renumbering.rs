@@ -2,17 +2,19 @@
 
 vswitch_needs::needs!(Root);
 
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::io::{ErrorKind, Read, Write};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::ensure;
 use vswitch_tests::outside::{SERVER, address};
+use vswitch_tests::pattern::Pattern;
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 
 use super::datagrams::any;
 use super::in_kernel::{self, flows};
-use super::site::Site;
+use super::site::{Site, exchange, patient, receive_all};
 
 /// The addresses that replace the host's first ones.
 const NEW: [&str; 2] = ["198.51.100.99", "2001:db8:3::99"];
@@ -159,5 +161,47 @@ fn offloaded_udp_flows_and_pings_follow_the_hosts_new_address() {
     for ping in &pings {
         let before = replies(ping);
         wait_until("the ping gets replies again", || replies(ping), |count| *count > before);
+    }
+}
+
+#[test]
+fn a_lost_address_resets_only_the_proxied_connections_that_linux_would_lose() {
+    const DOWNLOAD_BYTES: usize = 50_000;
+
+    let site = Site::with(&["--gateway=sockets"]);
+    site.run("c", &["--net=net", "-p=8080:80"]);
+    site.lab.exec_ok("c", &["sh", "-c", "echo 4096 4096 4096 >/proc/sys/net/ipv4/tcp_rmem"]);
+    site.outside.distant().sh("ip address add 10.99.0.1/32 dev lo");
+    site.outside.router().sh(&format!("ip route add 10.99.0.1 via {}", SERVER[0]));
+
+    let (mut used, _used_server) = site.pair("c", SERVER[0]);
+    let idle = site.pair("c", SERVER[0]);
+    let private = site.pair("c", [10, 99, 0, 1].into());
+    let listener = site.listen("c", (site.address("c", SERVER[0]), 80));
+    let client = patient(site.outside.dial((address(0)[0], 8080).into()).unwrap());
+    let inbound = (patient(listener.accept().unwrap().0), client);
+
+    // Most of this stream waits in the host's socket.
+    let (download, mut sender) = site.pair("c", SERVER[0]);
+    Pattern(1).send(&mut sender, DOWNLOAD_BYTES).unwrap();
+    sender.shutdown(Shutdown::Write).unwrap();
+    wait_until("the host has it all", || vswitch_sys::tcp::is_acknowledged(&sender).unwrap(), |has| *has);
+
+    let old = address(0)[0];
+    add_new_addresses(&site);
+    site.lab.sh(&format!("ip address del {old}/24 dev w0"));
+    let send = |mut stream: &TcpStream| stream.write_all(b"?").unwrap();
+    send(&private.0);
+    send(&inbound.0);
+    send(&used);
+    assert_eq!(used.read(&mut [0]).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    receive_all(&download, 1, DOWNLOAD_BYTES);
+
+    site.lab.sh(&format!("ip address add {old}/24 dev w0"));
+    for mut peer in [&private.1, &inbound.1] {
+        peer.read_exact(&mut [0]).unwrap();
+    }
+    for (inner, outer) in [&idle, &private, &inbound] {
+        exchange(inner, outer, 1000);
     }
 }

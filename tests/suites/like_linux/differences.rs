@@ -150,10 +150,10 @@ const DIFFERENCES: &[Difference] = &[
     },
     Difference {
         place: "Gateway",
-        behavior: "Ten seconds after the host has [lost an address](gateway.md#firewall-and-route-changes), the container's \
-            end of each TCP connection from that address is reset. This includes connections to the [gateway's \
-            address](host.md#reach-the-host-from-a-container). A proxied connection that both ends have finished by then \
-            closes without an error.",
+        behavior: "If the host has [lost the address](gateway.md#lost-host-addresses) of a TCP connection, the container's \
+            reset comes ten seconds later, or only after a timeout if the connection is proxied to a private address. This \
+            also ends connections to the [gateway's address](host.md#reach-the-host-from-a-container). A proxied connection \
+            that both ends have finished by then closes without an error.",
         reason: "Each connection has a host socket, which cannot change its address.",
         allowance: Allowance::Outcomes(allowances::connections_need_their_address),
     },

@@ -655,6 +655,11 @@ impl Machine {
         (self.upload.next, self.download.sent)
     }
 
+    /// Returns whether the remote peer's FIN has reached the host socket.
+    pub fn has_peer_finished(&self) -> bool {
+        self.is_final
+    }
+
     /// Returns whether the host socket is still connecting.
     pub fn is_connecting(&self) -> bool {
         self.state == TcpState::Connecting
