@@ -61,7 +61,7 @@ pub enum Kind {
     },
 }
 
-/// What a TCP connection does during the events.
+/// The state of a TCP connection during the events.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     Busy,
@@ -92,7 +92,7 @@ pub enum Route {
     Neighbor,
 }
 
-/// Where the socket of one end is.
+/// The machine or container that has the socket of one end.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Place {
     Outside,
