@@ -32,7 +32,7 @@ pub struct Moves {
     pub on_lan: Vec<Announcement>,
 }
 
-/// What the containers may still have in their neighbor caches about IP addresses that currently have no owner.
+/// IP addresses that currently have no owner, but may still be in the containers' neighbor caches.
 #[derive(Debug, Default)]
 pub struct Left {
     /// Last MAC address of each such IP address.
