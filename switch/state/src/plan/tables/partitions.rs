@@ -63,11 +63,14 @@ fn cut_off(view: View<'_>, link: &Attachment) -> Option<CutOff> {
         return None;
     }
 
-    let table = RuleTable::new(&impairment_rules::resolve(view, &link.impairment_rules));
+    let rules = impairment_rules::resolve(view, &link.impairment_rules);
+    let table = RuleTable::new(&rules);
     let is_cut_off = |address: IpAddr| {
-        table
-            .find_address(address)
-            .is_some_and(|index| link.impairment_rules[index].impairment.is_partition())
+        let Some(index) = table.find_address(address) else { return false };
+
+        // A rule for all addresses matches the groups themselves, so a packet that passes it has its own exemption.
+        let mut prefixes = rules[index].prefixes.iter().filter(|prefix| prefix.prefix_len() > 0);
+        rules[index].rule.impairment.is_partition() && prefixes.any(|prefix| prefix.contains(&address))
     };
 
     let mut ports = CutOff::default();
