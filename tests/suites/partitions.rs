@@ -105,6 +105,12 @@ fn multicast_and_broadcast_follow_a_partition(ports: &str) {
 
     lab.ok(&words("impair rm a:eth0"));
     assert_floods(&lab, &[&b, &c, &d], &[]);
+
+    // The groups can be exempted from a rule for all addresses, but not from a partition by name.
+    lab.ok(&words("impair set a --to 0.0.0.0/0,::/0 --loss 100%"));
+    lab.ok(&words("impair set a --to 224.0.0.0/4,255.255.255.255,10.5.0.255,ff00::/8 --delay 1us"));
+    lab.ok(&words("impair set a --to b --loss 100%"));
+    assert_floods(&lab, &[&c, &d], &[&b]);
 }
 
 #[test]
@@ -171,12 +177,18 @@ fn a_command_changes_all_interfaces_or_none() {
         ("set a:front b:eth9 --loss 2%", 3, "no interface or network \"eth9\""),
         ("set a:front open:host --loss 2%", 4, "vswitch did not create the interface"),
         ("set a:front nobody:eth0 --to b --loss 2%", 3, "no such container"),
-        ("rm a:front b:front", 3, "b:front is not impaired"),
+        ("rm a:front b:eth9", 3, "no interface or network \"eth9\""),
+        ("rm b:front b:back", 3, "b:front is not impaired"),
         ("rm", 2, "specify the interfaces"),
     ] {
         assert_says(&lab.fails(&words(&format!("impair {line}")), code), &[message]);
         assert_eq!(rules(&lab), before, "{line}");
     }
+
+    // An interface that is already clean does not keep a script from cleaning the others.
+    let removed = lab.ctl(&words("impair rm b:front a:front a:front"));
+    assert_eq!((removed.code, rules(&lab).as_str()), (0, ""));
+    assert_says(&removed.stderr, &["warning: b:front is not impaired"]);
 
     // The list has a stopped container, an inbound impairment, and a link that is only down.
     lab.ok(&words("impair set b:back/in b:front --delay 1ms"));

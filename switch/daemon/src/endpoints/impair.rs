@@ -93,13 +93,14 @@ pub async fn set(
 /// Removes a rule from each target that has destinations, and the impairment and all rules from each other target.
 ///
 /// # Errors
-/// Fails without changing anything if a target is not impaired.
+/// Fails if no target is impaired. If only some are not, they get a warning, so that a cleanup still removes the others.
 pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Result<Warned, Error> {
     let control = change.control;
     let seen = control.snapshot();
     let view = seen.view();
 
     let mut steps = Vec::new();
+    let mut missing = Vec::new();
     let mut warnings = Vec::new();
     for target in &targets {
         let links = Links::find(&control.daemon, view, &target.container)?;
@@ -112,7 +113,7 @@ pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Resul
         if selected.is_empty() {
             let to = list_destinations(&to);
             let message = format!("{} has no rule to {to}; see: vswitchctl impair ls", target.container);
-            return Err(error(ErrorKind::NotFound, message));
+            missing.push(error(ErrorKind::NotFound, message));
         }
 
         for Selected { label, link, direction, to } in selected {
@@ -125,6 +126,13 @@ pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Resul
         }
     }
 
+    let (steps, unneeded) = edit::split_removals(steps);
+    missing.extend(unneeded);
+    if steps.is_empty() && !missing.is_empty() {
+        return Err(missing.swap_remove(0));
+    }
+
+    warnings.extend(missing.into_iter().map(|error| error.message));
     edit::run(change, steps).await?;
     Ok(Warned { warnings })
 }

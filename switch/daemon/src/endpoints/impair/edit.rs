@@ -1,6 +1,6 @@
 //! Changes the impairments of several links: either all of them or none.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_proto::command::{
@@ -103,6 +103,21 @@ pub fn plan(view: View<'_>, steps: &[Step]) -> Result<Vec<Planned>, Error> {
         plan.push(Planned { before, after });
     }
     Ok(plan)
+}
+
+/// Returns the removals that have something to remove, and an error for each of the others.
+pub fn split_removals(steps: Vec<Step>) -> (Vec<Step>, Vec<Error>) {
+    let mut links = BTreeMap::new();
+    let mut needed = Vec::new();
+    let mut missing = Vec::new();
+    for step in steps {
+        let link = links.entry((step.link.record, step.link.network)).or_insert_with(|| step.link.clone());
+        match step.apply(link) {
+            Ok(()) => needed.push(step),
+            Err(error) => missing.push(error),
+        }
+    }
+    (needed, missing)
 }
 
 /// Gives a container's links the settings that they will have after a plan.
