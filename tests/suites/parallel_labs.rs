@@ -80,6 +80,15 @@ fn a_name_of_a_lab_leads_only_into_that_lab() {
     }
     leads("visitor", "b", &["clab-one-b", "clab-two-b"]);
 
+    // The suffix of one of the user's own networks leaves no doubt about which container is meant.
+    lab.ok(&["network", "create", "own"]);
+    lab.run_idle("b", &["--net=own"]);
+    lab.ok(&["network", "connect", "own", "clab-two-a"]);
+    let answer = lab.exec("clab-two-a", &["busybox", "nslookup", "b.own."]);
+    assert_eq!(in_nslookup(&answer.stdout), addresses(&lab, "own", &["b"]));
+    leads("clab-two-a", "b", &["clab-two-b"]);
+    lab.ok(&["network", "disconnect", "own", "clab-two-a"]);
+
     for command in [&["kill", "clab-two-b"][..], &["rm", "clab-two-b"]] {
         lab.ok(command);
         leads("clab-two-a", "b", &[]);

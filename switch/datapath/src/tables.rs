@@ -328,6 +328,8 @@ pub struct LabNames {
     /// The names in lowercase, without a network's suffix.
     pub names: Set<Box<str>>,
     pub addresses: Set<IpAddr>,
+    /// The lab's management networks, in lowercase. With the suffix of another network, a name resolves as usual.
+    pub networks: Set<Box<str>>,
 }
 
 impl LabNames {

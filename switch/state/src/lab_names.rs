@@ -50,6 +50,9 @@ pub(crate) fn lab_names(view: View<'_>, lab: &str) -> LabNames {
         let names = aliases.map(Name::as_str).chain(container.given_hostname()).chain([node]);
         found.names.extend(names.map(lowercase));
 
+        let management = container.attachments.first().and_then(|first| view.network(&first.network));
+        found.networks.extend(management.map(|network| lowercase(network.name.as_str())));
+
         for endpoint in view.local.endpoints_of(&container.id) {
             found.addresses.extend(endpoint.interface.iter().flat_map(|interface| interface.addresses()));
             if view.local.network(&endpoint.network).is_none() {

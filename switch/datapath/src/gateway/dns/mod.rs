@@ -384,8 +384,13 @@ fn look_up<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
         let below_network = suffixes.find_map(|network| below(name, network));
         is_ours |= below_network.is_some();
         let of_container = if name.contains('.') { below_network } else { Some(name) };
-        if let Some(addresses) = of_container.and_then(|name| scope.visible(name, names.addresses.get(name)?))
-        {
+        let Some(container) = of_container else { continue };
+        let Some(addresses) = names.addresses.get(container) else { continue };
+
+        if below_network.is_some() && scope.lab.is_some_and(|lab| !lab.networks.contains(&names.network)) {
+            return Ok(Resolved::Addresses(addresses.as_slice().into()));
+        }
+        if let Some(addresses) = scope.visible(container, addresses) {
             return Ok(Resolved::Addresses(addresses));
         }
     }
