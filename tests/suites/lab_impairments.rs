@@ -71,7 +71,9 @@ fn impairments_stay_when_nodes_and_links_are_replaced() {
     };
 
     run(&lab, "kill a");
-    assert_kept(up(&lab, TOPOLOGY));
+    let messages = up(&lab, TOPOLOGY);
+    assert_says(&messages, &["keeping the impairment of a:eth2 (link down)"]);
+    assert_kept(messages);
     let first_ping = || lab.exec("clab-x-a", &["cat", "/tmp/ping"]).stdout;
     assert_says(
         &wait_until("the ping ends", first_ping, |text| text.contains("loss")),

@@ -2,7 +2,7 @@
 
 use std::sync::PoisonError;
 
-use vswitch_cli::failure::{Failure, UNREACHABLE, warn};
+use vswitch_cli::failure::{Failure, UNREACHABLE, complain, warn};
 use vswitch_lab::netem::is_of_lab;
 use vswitch_lab::{NetworkMode, Node};
 use vswitch_proto::api::Impaired;
@@ -81,17 +81,28 @@ impl Creator {
             // The engine connects a node to the management network, which may use vswitch's plugin.
             let is_of_engine = node.image.is_some() && !setting.is_link;
             let container = if is_of_engine { node.container.as_str() } else { &in_daemon };
-            for call in setting.calls(container) {
-                match self.client.perform(call).await {
-                    Err(failure) if failure.code() == UNREACHABLE => return Err(failure),
-                    Err(failure) => setting.report_loss(&node.name, failure),
-                    Ok(()) => {}
+            match self.restore_setting(container, setting).await {
+                Err(failure) if failure.code() == UNREACHABLE => return Err(failure),
+                Err(failure) => setting.report_loss(&node.name, failure),
+                Ok(()) => {
+                    if let Some(own) = setting.clone().of_user() {
+                        complain(format_args!("keeping the impairment of {}:{own}", node.name));
+                    }
                 }
             }
         }
 
         self.restored.lock().unwrap_or_else(PoisonError::into_inner).insert(node.name.clone(), settings);
         self.kept.remove(&node.name)
+    }
+
+    async fn restore_setting(&self, container: &str, setting: &Setting) -> Result<(), Failure> {
+        let mut result = Ok(());
+        for call in setting.calls(container) {
+            // A link must stay down even if its impairment is refused.
+            result = result.and(self.client.perform(call).await);
+        }
+        result
     }
 
     /// Returns the rules that an interface had before this command, or before an earlier command removed it.
