@@ -1,6 +1,6 @@
 //! Passes the sockets of published ports and the TAPs to the next daemon, so that clients and frames wait during a restart (ADR 58).
 //!
-//! 1. At SIGTERM, the daemon stops its workers and [sends](send) a description and the descriptors to systemd's [`descriptor_store`].
+//! 1. If its unit asks for it, a stopping daemon [sends](send) a description and the descriptors to systemd's [`descriptor_store`].
 //! 2. The next daemon [receives](receive) them before it does anything that can fail. If it exits, they are closed.
 //! 3. Recovery takes each descriptor at the point where it would otherwise open a new one.
 //! 4. The rest is closed.

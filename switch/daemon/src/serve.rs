@@ -136,6 +136,7 @@ pub fn start_log(config: &Config) {
 async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<()> {
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for SIGINT")?;
+    successor::await_request().context("cannot wait for SIGWINCH")?;
     // Check for another daemon on this socket before starting anything that could disturb it.
     socket::refuse_served(&config.socket).await?;
     let (stop, stopping) = watch::channel(false);
@@ -182,13 +183,12 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     tokio::select! {
         recovered = recover(&control) => recovered?,
         _ = stopping.wait_for(|stop| *stop) => {
-            successor::pass_on(&daemon);
+            successor::pass_on_early(&daemon);
             remove_socket(&config.socket);
             return Ok(());
         }
     }
     control.open();
-    keepers.spawn(lost_connections::reset_all(Arc::clone(&daemon), Arc::clone(&control.host.namespaces)));
     docker::readiness::read_at_startup(&daemon).await;
     // Start answering other nodes' queries only after recovery, because all ports are down until then.
     responder::answer_nodes(&control);
@@ -281,6 +281,8 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
         let renaming = cluster::follow_host_name(control.daemon.cluster.clone());
         keepers.spawn(vitals.clone().watch("the task that tracks this host's name", renaming));
     }
+    let namespaces = Arc::clone(&control.host.namespaces);
+    keepers.spawn(lost_connections::reset_all(Arc::clone(&control.daemon), namespaces));
     let moving = cluster::address::follow(control.clone());
     keepers.spawn(vitals.clone().watch("the task that follows this node's address", moving));
     let leases = leases::keep(control.clone());

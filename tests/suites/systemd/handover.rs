@@ -364,6 +364,12 @@ fn stops_and_failures_close_the_ports(service: &Service<'_>) {
 
     a_failed_start_closes_the_ports(service, "mv vswitchd away", "mv away vswitchd");
 
+    // With this mistake, systemd cannot run any command of the unit.
+    service.sh("mv flags away; ! systemctl restart vswitchd");
+    service.wait_until_closed(1);
+    service.sh("mv away flags; systemctl restart vswitchd");
+    service.wait_until_served(1);
+
     // A daemon that can be executed closes the ports without the unit's help.
     service.sh("printf '[Service]\\nExecStopPost=\\n' | systemctl edit --stdin --drop-in alone vswitchd");
     let data = if service.is_rootless { "~/.local/share/vswitch" } else { "/var/lib/vswitch" };

@@ -3,16 +3,48 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::fd::AsFd;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
+use tokio::signal::unix::{SignalKind, signal};
 use vswitch_gateway::Listener;
 use vswitch_proto::command::Runtime;
-use vswitch_sys::{descriptor_store, lock, tcp};
+use vswitch_sys::{descriptor_store, lock, task, tcp};
 
 use crate::handover::{self, SocketUse};
 use crate::shared::Daemon;
 
-/// Stops the workers, and passes their descriptors to the next daemon. Does nothing without a service manager.
+/// Whether the unit has asked for the descriptors.
+static IS_REQUESTED: AtomicBool = AtomicBool::new(false);
+
+/// Starts to wait for SIGWINCH, which the unit's `ExecStop=` command sends just before SIGTERM. Older versions ignore that signal.
+///
+/// It shows that this process is the main process of a unit with a store, and that systemd can run commands with the unit's current
+/// settings. Without that, nothing might ever empty the store.
+pub fn await_request() -> std::io::Result<()> {
+    let mut requests = signal(SignalKind::window_change())?;
+    task::spawn(async move {
+        requests.recv().await;
+        IS_REQUESTED.store(true, Ordering::Relaxed);
+    });
+    Ok(())
+}
+
+/// Passes the descriptors to the next daemon, if the unit has asked for them.
 pub fn pass_on(daemon: &Daemon) {
+    if IS_REQUESTED.load(Ordering::Relaxed) {
+        store(daemon);
+    }
+}
+
+/// Passes on the descriptors of a daemon whose start was interrupted, if it had inherited some. systemd does not run `ExecStop=` then.
+pub fn pass_on_early(daemon: &Daemon) {
+    if handover::is_recent() {
+        store(daemon);
+    }
+}
+
+/// Stops the workers, and leaves their descriptors with the service manager.
+fn store(daemon: &Daemon) {
     if !descriptor_store::is_available() {
         return;
     }
