@@ -216,6 +216,7 @@ impl World {
                     lab.ctl(&["impair", "rm", inbound]);
                     lab.ctl(&["impair", "rm", outbound, RULE]);
                 }
+                partition_and_heal(lab, outbound);
             }
             Command::Join(_) | Command::JoinBehindNat(_) => {
                 hosts::set_nat(lab, matches!(command, Command::JoinBehindNat(_)));
@@ -388,4 +389,17 @@ fn exit_code_if_done(command: &Command) -> Option<i32> {
         }
         _ => None,
     }
+}
+
+/// Sets and removes a partition without naming an interface. It must cover `link`, and the checks then find any rule that it has
+/// changed or left behind.
+fn partition_and_heal(lab: &Lab, link: &str) {
+    let (container, network) = link.split_once(':').unwrap();
+    lab.ok(&["impair", "set", container, "--to=192.0.2.0/24", "--loss=100%"]);
+
+    let rules = lab.ok(&["impair", "ls", "--format={{.network}} {{.to}}"]);
+    let covers_link = |row: &str| row.starts_with(&format!("{network} ")) && row.contains("192.0.2.0/24");
+    assert!(rules.lines().any(covers_link), "{link}: {rules}");
+
+    lab.ok(&["impair", "rm", container, "--to=192.0.2.0/24"]);
 }
