@@ -232,7 +232,7 @@ impl Reservations {
     }
 
     /// Reserves the addresses of a connection inherited from a previous daemon process. This works even if a socket already
-    /// listens on the local port, such as the listener of the published port.
+    /// listens on the local port, such as the listener of the published port, and while the host's uplink is down.
     ///
     /// # Errors
     /// Fails if the addresses are in use or a socket cannot be opened.
@@ -244,7 +244,10 @@ impl Reservations {
     ) -> io::Result<Reservation> {
         let kind = Kind { is_ipv4: to.is_ipv4(), is_published };
         let mut socket = self.filters.open_socket(kind, true)?;
-        socket.reserve(own, to).map(|()| Reservation { socket, kind, packets: 0 })
+        if socket.reserve(own, to).is_err() {
+            socket.reserve_without_route(own, to)?;
+        }
+        Ok(Reservation { socket, kind, packets: 0 })
     }
 
     /// Releases a connection's addresses immediately, and keeps its socket for reuse.

@@ -17,6 +17,9 @@ const SENT: i32 = 2;
 /// IP_LOCAL_PORT_RANGE, available since Linux 6.3. It restricts the ports from which connect(2) chooses.
 const LOCAL_PORT_RANGE: i32 = 51;
 
+/// An IPv6 segment routing header (RFC 8754) whose only segment is `::1`.
+const VIA_LOOPBACK: [[u8; 8]; 3] = [[0, 2, 4, 0, 0, 0, 0, 0], [0; 8], [0, 0, 0, 0, 0, 0, 0, 1]];
+
 /// TCP socket that reserves a connection's 4-tuple, so that no other socket on this host can use it. It holds one reservation at
 /// a time and can be reused for later connections.
 #[derive(Debug)]
@@ -76,6 +79,27 @@ impl ReservingSocket {
             self.bound = Some(own);
         }
         Ok(rustix::net::connect(&self.socket, &to)?)
+    }
+
+    /// Like [`ReservingSocket::reserve`], but works even if the host lacks the address `own` or a route to `to`.
+    ///
+    /// connect(2) insists on a route, although the socket never sends. For that call only, the socket is routed through the loopback
+    /// interface. IPv4 needs no route on the interface that a socket is bound to, and IPv6 looks up the first hop of a routing header.
+    ///
+    /// # Errors
+    /// Returns the errors of setsockopt(2), bind(2) and connect(2). The socket must not be reused after an error.
+    pub fn reserve_without_route(&mut self, own: SocketAddr, to: SocketAddr) -> io::Result<()> {
+        set_option(&self.socket, libc::SOL_IP, libc::IP_TRANSPARENT, &1i32)?;
+        if to.is_ipv4() {
+            set_option(&self.socket, libc::SOL_SOCKET, libc::SO_BINDTODEVICE, b"lo")?;
+            self.reserve(own, to)?;
+            set_option(&self.socket, libc::SOL_SOCKET, libc::SO_BINDTODEVICE, b"")?;
+        } else {
+            set_option(&self.socket, libc::SOL_IPV6, libc::IPV6_RTHDR, &VIA_LOOPBACK)?;
+            self.reserve(own, to)?;
+            set_option(&self.socket, libc::SOL_IPV6, libc::IPV6_RTHDR, b"")?;
+        }
+        set_option(&self.socket, libc::SOL_IP, libc::IP_TRANSPARENT, &0i32)
     }
 
     /// Reserves a 4-tuple with the remote address `to` and the source port `port`. The kernel chooses the source IP address.
