@@ -144,6 +144,12 @@ mod worker_loop;
 /// A worker that exceeds the limit is considered broken.
 const COMMAND_TIMEOUT: Duration = Duration::from_secs(20);
 
+/// Time limit for [`Dataplane::wait_for_queued_frames`]. A container that is still running may never let its queue become empty.
+const QUEUED_FRAMES_TIMEOUT: Duration = Duration::from_secs(2);
+
+/// Interval between two checks for queued frames.
+const QUEUED_FRAMES_INTERVAL: Duration = Duration::from_millis(1);
+
 pub struct DataplaneConfig {
     pub workers: NonZeroUsize,
     /// The I/O engine to use, or `None` to select the best engine that works on this host.
@@ -477,6 +483,30 @@ impl Dataplane {
             started.map_err(|source| AttachError::Poll { port, source })?;
         }
         Ok(())
+    }
+
+    /// Waits a limited time until the workers have forwarded the frames in the TAPs of these ports. Call this before publishing
+    /// tables without the ports, because the last frames of a container that has exited end its connections.
+    pub fn wait_for_queued_frames(&self, ports: &[PortId]) {
+        let deadline = Instant::now() + QUEUED_FRAMES_TIMEOUT;
+        // Release the lock between the checks, and keep no link, so that other ports can be attached and detached.
+        let has_unread_frames = |port: &PortId| {
+            let output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
+            output.get(*port).is_some_and(|link| link.has_unread_frames())
+        };
+
+        // The first pass may end with frames that another worker has just handed off to the port's owner.
+        for _ in 0..self.workers.len().min(2) {
+            while ports.iter().any(has_unread_frames) && Instant::now() < deadline {
+                thread::sleep(QUEUED_FRAMES_INTERVAL);
+            }
+
+            // A worker runs a command only after it has handled the frames that it has read. Other calls report a broken worker.
+            for index in 0..self.workers.len() {
+                let _ =
+                    self.command_within(deadline.saturating_duration_since(Instant::now()), index, |_| ());
+            }
+        }
     }
 
     /// Detaches a port's device and returns it. Returns `None` if the port had no device.
@@ -887,6 +917,15 @@ impl Dataplane {
         index: usize,
         command: impl FnOnce(&mut WorkerLoop) -> T + Send + 'static,
     ) -> Result<T, WorkerError> {
+        self.command_within(COMMAND_TIMEOUT, index, command)
+    }
+
+    fn command_within<T: Send + 'static>(
+        &self,
+        timeout: Duration,
+        index: usize,
+        command: impl FnOnce(&mut WorkerLoop) -> T + Send + 'static,
+    ) -> Result<T, WorkerError> {
         let (done, answer) = mpsc::sync_channel(1);
         // The reply fails only if this function has timed out.
         let command: Command = Box::new(move |worker| _ = done.try_send(command(worker)));
@@ -897,7 +936,7 @@ impl Dataplane {
             mpsc::TrySendError::Disconnected(_) => WorkerError::Ended(index),
         })?;
         worker.wake.write(1).map_err(|_| WorkerError::Ended(index))?;
-        answer.recv_timeout(COMMAND_TIMEOUT).map_err(|e| match e {
+        answer.recv_timeout(timeout).map_err(|e| match e {
             RecvTimeoutError::Timeout => WorkerError::Silent(index),
             RecvTimeoutError::Disconnected => WorkerError::Ended(index),
         })

@@ -16,7 +16,7 @@ use crate::shared::{feed, now_ms};
 use vswitch_datapath::forward::stale::Stale;
 use vswitch_datapath::tables::Tables;
 use vswitch_state::Snapshot;
-use vswitch_state::plan::{self, Announcement, Left, Surroundings};
+use vswitch_state::plan::{self, Action, Announcement, Left, Surroundings};
 use vswitch_sys::task;
 
 /// Maximum number of address announcement frames per change, across all ports. Writing that many takes a few milliseconds.
@@ -107,18 +107,21 @@ pub(super) async fn bring_host(
     let daemon = &control.daemon;
     followed.tunnels.follow(&new, daemon).await;
     let settings = followed.tunnels.settings(&daemon.config);
-    let before = std::mem::take(&mut followed.tables);
+    let before = Arc::clone(&followed.tables);
     let nothing = Tables::default();
-    let mut known = &*before;
-    if settings != daemon.settings() || new.lans.parent_mtus != followed.snapshot.lans.parent_mtus {
+    let has_new_settings =
+        settings != daemon.settings() || new.lans.parent_mtus != followed.snapshot.lans.parent_mtus;
+    let known = if has_new_settings { &nothing } else { &*before };
+    let mut plan = plan::diff(followed.snapshot.view(), new.view(), known, &settings);
+    forward_last_frames(control, &plan.actions).await;
+
+    if has_new_settings {
         daemon.set_settings(settings);
-        known = &nothing;
         for container in followed.snapshot.local.containers().filter(|container| container.is_live()) {
             HostJob::UpdateMtu.push_check(&control.jobs, container.id);
         }
     }
     let old = std::mem::replace(&mut followed.snapshot, new.clone());
-    let mut plan = plan::diff(old.view(), new.view(), known, &settings);
     let here = daemon.host_addresses();
     let known = Arc::ptr_eq(&here, &followed.host_addresses).then_some(&before.outside);
     plan.tables.outside = plan::outside(old.view(), new.view(), known, &here);
@@ -162,6 +165,20 @@ pub(super) async fn bring_host(
     let on_lan = std::mem::take(&mut plan.moves.on_lan);
     announce(control, &followed.tables, &followed.left.follow(plan.moves), &on_lan);
     begun
+}
+
+/// Lets the workers read the ports that will be detached, while the tables still have these ports.
+async fn forward_last_frames(control: &Control, actions: &[Action]) {
+    let mut ports = Vec::new();
+    for action in actions {
+        if let Action::Detach { port, .. } = action {
+            ports.push(*port);
+        }
+    }
+
+    if !ports.is_empty() {
+        control.daemon.blocking(move |daemon| daemon.dataplane.wait_for_queued_frames(&ports)).await;
+    }
 }
 
 /// Announces the new MAC address of each reassigned IP address to the other containers in its network, and the addresses in
