@@ -1,7 +1,7 @@
 //! Tests that both ends of a TCP connection get the whole stream or an error when vswitchd stops or a container exits.
 
 use std::io::{ErrorKind, Read, Write};
-use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv6Addr, Shutdown, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::path::Path;
 
 use rustix::net::sockopt::set_socket_recv_buffer_size;
@@ -203,6 +203,30 @@ fn finished_streams_arrive_whole_at_a_slow_reader() {
     finished_streams_arrive_whole(false);
 }
 
+#[test]
+fn a_stream_arrives_whole_if_its_container_exits_before_the_daemon_has_read_it() {
+    let site = proxying_site(false);
+    let pairs = SERVER.map(|server| site.pair("c", server));
+    pairs.iter().for_each(assert_works);
+    let pid = site.lab.inspect("c").state.pid;
+    let udp = inside(&site.lab.netns("c"), || UdpSocket::bind("0.0.0.0:0")).unwrap();
+
+    // The worker must read these datagrams first, so the daemon learns of the exit before it sees the streams.
+    site.lab.pause();
+    for _ in 0..3000 {
+        udp.send_to(b"?", (SERVER[0], 9)).unwrap();
+    }
+    let peers = pairs.map(|(mut inner, outer)| {
+        Pattern(1).send(&mut inner, QUEUED_BYTES).unwrap();
+        outer
+    });
+    site.lab.sh(&format!("kill -KILL {pid}"));
+    wait_until("the container has exited", || site.lab.path(&format!("/proc/{pid}")).exists(), |runs| !runs);
+
+    site.lab.resume();
+    peers.iter().for_each(|outer| receive_all(outer, 1, QUEUED_BYTES));
+}
+
 fn waiting_programs_get_an_error(is_rootless: bool) {
     let mut site = proxying_site(is_rootless);
     site.run("client", &["--net=net"]);
@@ -334,6 +358,27 @@ mod as_root {
         restart(&mut site.lab);
         lost.iter().for_each(assert_both_are_reset);
         offloaded.iter().for_each(|(inner, outer)| exchange(inner, outer, 100_000));
+    }
+
+    #[test]
+    fn offloaded_connections_survive_a_start_without_a_route() {
+        let mut site = in_kernel::site();
+        let pairs = SERVER.map(|server| site.pair("c", server));
+        pairs.iter().for_each(assert_works);
+        wait_until("the connections are offloaded", || paths(&site), |paths| paths == &["kernel"; 2]);
+
+        site.lab.kill9();
+        for server in SERVER {
+            site.lab.sh(&format!("ip route add unreachable {server}"));
+        }
+        site.lab.start();
+        wait_until("the connections are taken over", || paths(&site), |paths| paths == &["socket"; 2]);
+
+        for server in SERVER {
+            site.lab.sh(&format!("ip route del unreachable {server}"));
+        }
+        pairs.iter().for_each(|(inner, outer)| exchange(inner, outer, 100_000));
+        wait_until("the connections are offloaded again", || paths(&site), |paths| paths == &["kernel"; 2]);
     }
 
     #[test]

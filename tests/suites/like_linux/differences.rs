@@ -136,20 +136,6 @@ const DIFFERENCES: &[Difference] = &[
     },
     Difference {
         place: "Gateway",
-        behavior: "If vswitchd starts while the host has no route to the peer of an offloaded TCP connection, that \
-            connection is lost too.",
-        reason: "The new daemon cannot reserve the connection's addresses without a route.",
-        allowance: Allowance::Outcomes(allowances::offloaded_connections_need_a_route),
-    },
-    Difference {
-        place: "Gateway",
-        behavior: "If a container exits while vswitchd is suspended, the peers of its proxied connections may get a reset \
-            instead of the end of the stream.",
-        reason: "The daemon may learn of the exit before it reads the container's last frames.",
-        allowance: Allowance::Outcomes(allowances::exit_during_a_pause_resets),
-    },
-    Difference {
-        place: "Gateway",
         behavior: "If the host has [lost the address](gateway.md#lost-host-addresses) of a TCP connection, the container's \
             reset comes ten seconds later, or only after a timeout if the connection is proxied to a private address. This \
             also ends connections to the [gateway's address](host.md#reach-the-host-from-a-container). A proxied connection \

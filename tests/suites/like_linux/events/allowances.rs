@@ -133,31 +133,6 @@ pub fn proxied_connections_end(case: &Case<'_>, required: &mut [Outcome; 2]) {
     }
 }
 
-pub fn offloaded_connections_need_a_route(case: &Case<'_>, required: &mut [Outcome; 2]) {
-    let Some(node) = case.scenario.gateway_of(&case.flow) else { return };
-    let (_, ended) = case.during(Event::Host(node, HostChange::UplinkDown));
-    if case.is_offloaded && case.state().is_some() && ended.iter().any(|event| is_restart(*event, node)) {
-        lower_both(required, Outcome::Error);
-        case.miss_reset(required);
-    }
-}
-
-pub fn exit_during_a_pause_resets(case: &Case<'_>, required: &mut [Outcome; 2]) {
-    if case.is_offloaded || case.state().is_none() || case.flow.route == Route::Neighbor {
-        return;
-    }
-
-    let container = case.flow.container;
-    for node in
-        [Some(case.scenario.node_of(container)), case.scenario.gateway_of(&case.flow)].into_iter().flatten()
-    {
-        let (begun, _) = case.during(Event::Daemon(node, Signal::Stop));
-        if begun.iter().any(|event| matches!(event, Event::Container(exited, _) if *exited == container)) {
-            lower_both(required, Outcome::Error);
-        }
-    }
-}
-
 pub fn relayed_connections_end(case: &Case<'_>, required: &mut [Outcome; 2]) {
     if case.flow.route != Route::Relayed || case.state().is_none() {
         return;
