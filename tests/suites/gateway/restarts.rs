@@ -221,7 +221,7 @@ fn a_stream_arrives_whole_if_its_container_exits_before_the_daemon_has_read_it()
         outer
     });
     site.lab.sh(&format!("kill -KILL {pid}"));
-    wait_until("the container has exited", || site.lab.path(&format!("/proc/{pid}")).exists(), |runs| !runs);
+    wait_until("the container has exited", || site.lab.path(format!("/proc/{pid}")).exists(), |runs| !runs);
 
     site.lab.resume();
     peers.iter().for_each(|outer| receive_all(outer, 1, QUEUED_BYTES));

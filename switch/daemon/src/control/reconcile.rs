@@ -15,8 +15,8 @@ use crate::host::tunnels::Tunnels;
 use crate::shared::{feed, now_ms};
 use vswitch_datapath::forward::stale::Stale;
 use vswitch_datapath::tables::Tables;
-use vswitch_state::Snapshot;
 use vswitch_state::plan::{self, Action, Announcement, Left, Surroundings};
+use vswitch_state::{Container, Snapshot};
 use vswitch_sys::task;
 
 /// Maximum number of address announcement frames per change, across all ports. Writing that many takes a few milliseconds.
@@ -113,7 +113,7 @@ pub(super) async fn bring_host(
         settings != daemon.settings() || new.lans.parent_mtus != followed.snapshot.lans.parent_mtus;
     let known = if has_new_settings { &nothing } else { &*before };
     let mut plan = plan::diff(followed.snapshot.view(), new.view(), known, &settings);
-    forward_last_frames(control, &plan.actions).await;
+    forward_last_frames(control, &new, &plan.actions).await;
 
     if has_new_settings {
         daemon.set_settings(settings);
@@ -167,11 +167,14 @@ pub(super) async fn bring_host(
     begun
 }
 
-/// Lets the workers read the ports that will be detached, while the tables still have these ports.
-async fn forward_last_frames(control: &Control, actions: &[Action]) {
+/// Lets the workers read the ports of the containers that have ended, while the tables still have these ports. A container that is only
+/// disconnected is skipped, because it may keep its queue full.
+async fn forward_last_frames(control: &Control, new: &Snapshot, actions: &[Action]) {
     let mut ports = Vec::new();
     for action in actions {
-        if let Action::Detach { port, .. } = action {
+        if let Action::Detach { container, port, .. } = action
+            && !new.local.container(container).is_some_and(Container::is_live)
+        {
             ports.push(*port);
         }
     }
