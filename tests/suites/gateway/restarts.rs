@@ -211,9 +211,10 @@ fn a_stream_arrives_whole_if_its_container_exits_before_the_daemon_has_read_it()
     let pid = site.lab.inspect("c").state.pid;
     let udp = inside(&site.lab.netns("c"), || UdpSocket::bind("0.0.0.0:0")).unwrap();
 
-    // The worker must read these datagrams first, so the daemon learns of the exit before it sees the streams.
+    // The worker must read these datagrams first, so the daemon learns of the exit before it sees the streams. The TAP has
+    // room for 2,048 frames.
     site.lab.pause();
-    for _ in 0..3000 {
+    for _ in 0..1800 {
         udp.send_to(b"?", (SERVER[0], 9)).unwrap();
     }
     let peers = pairs.map(|(mut inner, outer)| {
@@ -377,8 +378,9 @@ mod as_root {
         for server in SERVER {
             site.lab.sh(&format!("ip route del unreachable {server}"));
         }
-        pairs.iter().for_each(|(inner, outer)| exchange(inner, outer, 100_000));
+        pairs.iter().for_each(assert_works);
         wait_until("the connections are offloaded again", || paths(&site), |paths| paths == &["kernel"; 2]);
+        pairs.iter().for_each(|(inner, outer)| exchange(inner, outer, 100_000));
     }
 
     #[test]

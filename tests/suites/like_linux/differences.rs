@@ -138,8 +138,9 @@ const DIFFERENCES: &[Difference] = &[
         place: "Gateway",
         behavior: "If the host has [lost the address](gateway.md#lost-host-addresses) of a TCP connection, the container's \
             reset comes ten seconds later, or only after a timeout if the connection is proxied to a private address. This \
-            also ends connections to the [gateway's address](host.md#reach-the-host-from-a-container). A proxied connection \
-            that both ends have finished by then closes without an error.",
+            also ends connections to the [gateway's address](host.md#reach-the-host-from-a-container), whose containers get \
+            the reset only after they next send. A proxied connection that both ends have finished by then closes without an \
+            error.",
         reason: "Each connection has a host socket, which cannot change its address.",
         allowance: Allowance::Outcomes(allowances::connections_need_their_address),
     },

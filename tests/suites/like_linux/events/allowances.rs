@@ -180,6 +180,11 @@ pub fn connections_need_their_address(case: &Case<'_>, required: &mut [Outcome; 
     lower(required, container, Outcome::Error);
     lower(required, peer, Outcome::Waiting);
 
+    // The gateway keeps a connection that the container does not use, because the address may return.
+    if case.flow.route == Route::ToHost && case.only_listens(container) {
+        lower(required, container, Outcome::Waiting);
+    }
+
     // After the peer's FIN, the proxy closes the connection as soon as it has the container's data and FIN.
     let closes_last = state == if case.flow.sender == container { State::HalfClosed } else { State::Unread };
     if closes_last && !case.is_offloaded {
