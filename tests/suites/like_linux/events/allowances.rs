@@ -153,11 +153,11 @@ pub fn udp_clients_send_again(case: &Case<'_>, required: &mut [Outcome; 2]) {
         return;
     }
 
+    let has_crashed = case.scenario.events().any(|event| event == Event::Daemon(node, Signal::Kill));
     let is_forgotten = match flow.route {
-        Route::Relayed => {
-            case.has_restarted(1 - node)
-                || case.scenario.events().any(|event| event == Event::Daemon(node, Signal::Kill))
-        }
+        Route::Relayed => has_crashed || case.has_restarted(1 - node),
+        // The datagrams then leave from the address of the new default route.
+        Route::Published => has_crashed && case.has_host_change(node, HostChange::AdditionalUplink),
         _ => !flow.has_published_port() && case.has_restarted(node),
     };
     if is_forgotten {
