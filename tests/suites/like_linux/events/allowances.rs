@@ -153,11 +153,11 @@ pub fn udp_clients_send_again(case: &Case<'_>, required: &mut [Outcome; 2]) {
         return;
     }
 
+    let has_crashed = case.scenario.events().any(|event| event == Event::Daemon(node, Signal::Kill));
     let is_forgotten = match flow.route {
-        Route::Relayed => {
-            case.has_restarted(1 - node)
-                || case.scenario.events().any(|event| event == Event::Daemon(node, Signal::Kill))
-        }
+        Route::Relayed => has_crashed || case.has_restarted(1 - node),
+        // The datagrams then leave from the address of the new default route.
+        Route::Published => has_crashed && case.has_host_change(node, HostChange::AdditionalUplink),
         _ => !flow.has_published_port() && case.has_restarted(node),
     };
     if is_forgotten {
@@ -179,6 +179,11 @@ pub fn connections_need_their_address(case: &Case<'_>, required: &mut [Outcome; 
     let (container, peer) = case.container_and_peer();
     lower(required, container, Outcome::Error);
     lower(required, peer, Outcome::Waiting);
+
+    // The gateway keeps a connection that the container does not use, because the address may return.
+    if case.flow.route == Route::ToHost && case.only_listens(container) {
+        lower(required, container, Outcome::Waiting);
+    }
 
     // After the peer's FIN, the proxy closes the connection as soon as it has the container's data and FIN.
     let closes_last = state == if case.flow.sender == container { State::HalfClosed } else { State::Unread };
