@@ -12,6 +12,7 @@ use vswitch_proto::command::{
 };
 use vswitch_proto::id::{Name, NetworkId};
 
+use crate::endpoint::Interface;
 use crate::shared::Lease;
 use crate::{Container, View};
 
@@ -54,7 +55,7 @@ pub(crate) fn lab_names(view: View<'_>, lab: &str) -> LabNames {
         found.networks.extend(management.map(|network| lowercase(network.name.as_str())));
 
         for endpoint in view.local.endpoints_of(&container.id) {
-            found.addresses.extend(endpoint.interface.iter().flat_map(|interface| interface.addresses()));
+            found.addresses.extend(endpoint.interface.iter().flat_map(Interface::addresses));
             if view.local.network(&endpoint.network).is_none() {
                 overlays.insert(&endpoint.network);
             }

@@ -54,7 +54,7 @@ topology:
     - endpoints: ['beside:net0', 'plain:eth3']
 ";
 
-pub(super) fn a_lab_with_images(docker: &Docker) {
+fn write_lab_with_images(docker: &Docker) {
     docker.sh("mkdir -p /tmp/data/r1; echo bound >/tmp/data/r1/file");
     fs::write(docker.path(FILE), IMAGES).expect("the engine has the directory");
     fs::write(
@@ -62,6 +62,10 @@ pub(super) fn a_lab_with_images(docker: &Docker) {
         "WORD=overridden\nSECRET='a b'\nKEY=\"c\nd\"\nDOCKER_HOST='e\nf'\n",
     )
     .expect("it is beside the file");
+}
+
+pub(super) fn a_lab_with_images(docker: &Docker) {
+    write_lab_with_images(docker);
     for outside in ["far", "outside"] {
         docker.starts(outside, &["--net=none", "--cap-add=NET_ADMIN"]);
     }

@@ -181,10 +181,10 @@ impl<'a> Site<'a> {
                 self.uplinks[node].begin(change, switch.host(node), self.outside.router());
             }
             (Step::End(Event::Host(node, change)), switch) => {
-                self.uplinks[node].end(change, switch.host(node))
+                self.uplinks[node].end(change, switch.host(node));
             }
             (Step::Begin(Event::Container(container, change)), _) => {
-                self.stop_container(container, change, traffic)
+                self.stop_container(container, change, traffic);
             }
             (Step::End(Event::Container(_, ContainerChange::StopForGood)), _) => {}
             (Step::End(Event::Container(container, change)), _) => self.start_container(container, change),

@@ -124,7 +124,7 @@ impl<'a> Daemons<'a> {
                 return self.run(container, mac);
             }
             ContainerChange::StopAndStart => {
-                _ = self.lab_of(container).ok_again(&["start", &format!("c{container}")])
+                _ = self.lab_of(container).ok_again(&["start", &format!("c{container}")]);
             }
             _ => {}
         }
