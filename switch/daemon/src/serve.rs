@@ -80,6 +80,13 @@ pub fn run(config: Config) -> anyhow::Result<()> {
 
 /// Tells the service manager, or the process that waits because of `--detach`, that the daemon is ready.
 fn announce_ready(config: &Config) {
+    tracing::info!(
+        version = env!("CARGO_PKG_VERSION"),
+        socket = %config.socket.display(),
+        data_dir = %config.data_dir.display(),
+        "ready"
+    );
+
     // Without a service manager this has no effect.
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Ready]);
     if config.is_detached {
@@ -198,12 +205,6 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     serve_metrics(&mut keepers, metrics, &control, &vitals);
     let docker = Docker::new(control.clone());
     let plugin = docker::start(docker.clone(), &vitals).await?;
-    tracing::info!(
-        version = env!("CARGO_PKG_VERSION"),
-        socket = %config.socket.display(),
-        data_dir = %config.data_dir.display(),
-        "ready"
-    );
     announce_ready(&control.daemon.config);
 
     start_keepers(&mut keepers, &control, &vitals);
