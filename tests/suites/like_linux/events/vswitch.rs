@@ -206,8 +206,15 @@ impl<'a> Daemons<'a> {
             });
         }
 
+        // A client cannot close its connection to an address that the host has lost. Like a conntrack entry, the flow then times out.
+        let addresses: String = self.cluster.labs.iter().map(|lab| lab.sh("ip -oneline address")).collect();
+        let is_at_lost_address = |flow: &Flow| {
+            flow.host.is_some_and(|host| !addresses.contains(&format!(" {}/", host.ip().to_canonical())))
+        };
+
         eventually("the gateway forgets all connections", || {
             let mut flows = self.flows();
+            flows.retain(|flow| flow.state != "half-closed" || !is_at_lost_address(flow));
             flows.retain(|flow| flow.protocol == "tcp" && flow.remote.is_some() && flow.state != "closed");
             ensure!(flows.is_empty(), "{} remain, such as {:?}", flows.len(), flows[0]);
             Ok(())
