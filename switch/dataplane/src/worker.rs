@@ -502,9 +502,9 @@ impl Dataplane {
             }
 
             // A worker runs a command only after it has handled the frames that it has read. Other calls report a broken worker.
+            let _one_command_each = self.output.lock().unwrap_or_else(PoisonError::into_inner);
             for index in 0..self.workers.len() {
-                let _ =
-                    self.command_within(deadline.saturating_duration_since(Instant::now()), index, |_| ());
+                let _ = self.command(index, |_| ());
             }
         }
     }
@@ -917,15 +917,6 @@ impl Dataplane {
         index: usize,
         command: impl FnOnce(&mut WorkerLoop) -> T + Send + 'static,
     ) -> Result<T, WorkerError> {
-        self.command_within(COMMAND_TIMEOUT, index, command)
-    }
-
-    fn command_within<T: Send + 'static>(
-        &self,
-        timeout: Duration,
-        index: usize,
-        command: impl FnOnce(&mut WorkerLoop) -> T + Send + 'static,
-    ) -> Result<T, WorkerError> {
         let (done, answer) = mpsc::sync_channel(1);
         // The reply fails only if this function has timed out.
         let command: Command = Box::new(move |worker| _ = done.try_send(command(worker)));
@@ -936,7 +927,7 @@ impl Dataplane {
             mpsc::TrySendError::Disconnected(_) => WorkerError::Ended(index),
         })?;
         worker.wake.write(1).map_err(|_| WorkerError::Ended(index))?;
-        answer.recv_timeout(timeout).map_err(|e| match e {
+        answer.recv_timeout(COMMAND_TIMEOUT).map_err(|e| match e {
             RecvTimeoutError::Timeout => WorkerError::Silent(index),
             RecvTimeoutError::Disconnected => WorkerError::Ended(index),
         })
