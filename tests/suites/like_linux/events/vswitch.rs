@@ -94,7 +94,10 @@ impl<'a> Daemons<'a> {
         // The cluster may still be electing a leader, or releasing the addresses.
         let lab = self.lab_of(container);
         eventually("the container is created", || {
-            lab.ctl(&["rm", "-f", &name]);
+            // If no container has this name, it could be the beginning of the other container's ID.
+            if lab.names().contains(&name) {
+                lab.ctl(&["rm", "-f", &name]);
+            }
             let output = lab.ctl(&command.split(' ').collect::<Vec<_>>());
             ensure!(output.code == 0, "{output:?}");
             Ok(())
