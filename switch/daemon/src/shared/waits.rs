@@ -7,7 +7,7 @@
 //!
 //! - An attempt that finds the action unnecessary returns `Ok`.
 //! - A change that cancels the action, or completes it in another way, [removes](Waits::remove) the wait.
-//! - When a resource appears (an address, a container), the waits that may need it are [retried immediately](Waits::hasten).
+//! - When a resource appears (an address, a container), the waits that may need it are [retried immediately](Waits::retry_now).
 //!
 //! `ps`, `inspect` and `info` show the waits. Each new reason is logged, and also emits an event if it concerns a container.
 
