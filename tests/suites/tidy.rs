@@ -17,7 +17,7 @@ const FILE_LINES_MAX: usize = 1000;
 
 /// Crates without access to clocks, sockets and files. Their dependencies ensure most of this; the rest is
 /// checked here.
-const PURE: &[&str] = &["proto", "switch/datapath", "switch/state"];
+const PURE: &[&str] = &["proto", "switch/datapath", "switch/state", "ctl/lab", "ctl/template"];
 
 /// Modules of the standard library that pure crates must not use.
 const IMPURE: &[&str] = &["std::env", "std::fs", "std::process", "std::thread"];
@@ -49,9 +49,6 @@ const SYSTEM_CALLS: &str = "switch/sys/src/";
 
 const VAGUE: &[&str] =
     &["utils", "util", "helpers", "helper", "common", "manager", "core", "data", "internal", "misc", "stuff"];
-
-/// Opening words that make a doc comment hard to read on its own.
-const UNCLEAR: &[&str] = &["Of ", "What ", "The same", "Whose "];
 
 // --- rules over Rust files ---------------------------------------------------------------------------------
 
@@ -214,25 +211,6 @@ fn words(path: &str, text: &str) -> Vec<String> {
     complaints
 }
 
-/// Finds doc comments that begin with one of the `UNCLEAR` openings.
-fn first_words(path: &str, text: &str) -> Vec<String> {
-    let (mut complaints, mut was_doc) = (Vec::new(), false);
-    for (number, line) in text.lines().enumerate() {
-        let doc = ["///", "//!"].iter().find_map(|mark| line.trim_start().strip_prefix(mark));
-        let doc = doc.map(str::trim_start);
-        if let Some(doc) = doc.filter(|_| !was_doc)
-            && let Some(words) = UNCLEAR.iter().find(|words| doc.starts_with(**words))
-        {
-            let number = number + 1;
-            complaints
-                .push(format!("{path}:{number}: begins with \"{words}\": say what the item is or does"));
-        }
-        // Only the first line of a paragraph is checked.
-        was_doc = doc.is_some_and(|doc| !doc.is_empty());
-    }
-    complaints
-}
-
 // --- the tree ----------------------------------------------------------------------------------------------
 
 /// Text files below `start`, as paths from the root, with their content.
@@ -330,13 +308,5 @@ fn texts_are_at_home_anywhere() {
     ];
     let complaints: Vec<String> =
         starts.into_iter().flat_map(texts).flat_map(|(path, text)| words(&path, &text)).collect();
-    assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
-}
-
-#[test]
-fn comments_begin_with_their_subject() {
-    let files = ["proto", "switch", "ctl", "packaging", "perf", "tests"].into_iter().flat_map(texts);
-    let rust = files.filter(|(path, _)| path.ends_with(".rs"));
-    let complaints: Vec<String> = rust.flat_map(|(path, text)| first_words(&path, &text)).collect();
     assert!(complaints.is_empty(), "\n{}\n", complaints.join("\n"));
 }

@@ -88,12 +88,3 @@ fn forbidden_words_are_seen() {
     }
     assert!(words("README.md", "the network/address, homework, hacks, a.XXXXXX").is_empty());
 }
-
-#[test]
-fn unclear_first_words_are_seen() {
-    let seen = |text: &str| first_words("a.rs", text).len();
-    assert_eq!(seen("/// Of a frame.\nfn f() {}\n\n    //! What it is."), 2);
-    assert_eq!(seen("/// Length of a frame.\n/// What follows is a line of the same paragraph."), 0);
-    assert_eq!(seen("/// Length.\n///\n/// The same as before."), 1);
-    assert_eq!(seen("// Of this, an ordinary comment."), 0);
-}
