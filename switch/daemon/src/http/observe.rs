@@ -26,6 +26,7 @@ use crate::diagnostics::trace::{self, Question};
 use crate::diagnostics::{capture, doctor, topology, verify};
 use crate::endpoints::migrate;
 use crate::host::ports::remote;
+use crate::networks;
 use crate::read;
 use crate::read::{drops, flows, info, switch};
 use vswitch_datapath::gateway::egress::Service;
@@ -72,17 +73,17 @@ pub async fn fdb(State(control): State<Control>, uri: Uri) -> JsonResult<Vec<Fdb
 }
 
 pub async fn fdb_add(State(control): State<Control>, Json(change): Json<FdbChange>) -> Done {
-    switch::fdb_add(&control.daemon, &change)?;
+    networks::fdb::add(&control.daemon, &change)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub async fn fdb_remove(State(control): State<Control>, Json(change): Json<FdbChange>) -> Done {
-    switch::fdb_remove(&control.daemon, &change)?;
+    networks::fdb::remove(&control.daemon, &change)?;
     Ok(StatusCode::NO_CONTENT)
 }
 
 pub async fn fdb_flush(State(control): State<Control>, Json(flush): Json<FdbFlush>) -> JsonResult<Flushed> {
-    let entries = switch::fdb_flush(&control.daemon, flush.network.as_deref())?;
+    let entries = networks::fdb::flush(&control.daemon, flush.network.as_deref())?;
     Ok(Answer(Flushed { entries }))
 }
 

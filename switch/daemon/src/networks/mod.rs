@@ -2,6 +2,7 @@
 
 mod configuration;
 pub mod create;
+pub mod fdb;
 pub mod lan;
 pub mod overlaps;
 pub mod overlay;

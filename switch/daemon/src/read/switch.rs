@@ -2,17 +2,15 @@
 
 use std::time::Instant;
 
-use vswitch_proto::api::{Error, ErrorKind, FdbChange, FdbEntry, FdbKind, Port, PortCounters, Stats};
-use vswitch_proto::command::NetworkKind;
+use vswitch_proto::api::{Error, FdbEntry, FdbKind, Port, PortCounters, Stats};
 use vswitch_proto::id::{Name, PortId, Vni};
 use vswitch_proto::text::natural_key;
 
 use super::{socket_reasons, vm};
 use crate::fabric::Pairs;
 use crate::shared::port_problems;
-use crate::shared::{Daemon, error, find_container, find_network};
+use crate::shared::{Daemon, find_network};
 use vswitch_datapath::forward::DropReason;
-use vswitch_datapath::forward::fdb::StaticError;
 use vswitch_datapath::tables::Location;
 use vswitch_fastpath::Counts;
 use vswitch_state::plan::{link_settings, rates};
@@ -120,65 +118,6 @@ pub fn fdb_entries(daemon: &Daemon, network: Option<&str>) -> Result<Vec<FdbEntr
     Ok(entries)
 }
 
-/// Adds a static forwarding entry that points a MAC address at a container's port.
-pub fn fdb_add(daemon: &Daemon, change: &FdbChange) -> Result<(), Error> {
-    let seen = daemon.snapshot();
-    let view = seen.view();
-    let network = find_network(view, &change.network)?;
-    if network.kind == NetworkKind::Wire {
-        let message = format!("network {} is a wire, which has no forwarding table", network.name);
-        return Err(error(ErrorKind::Invalid, message));
-    }
-    let Some(reference) = &change.container else {
-        return Err(error(
-            ErrorKind::Invalid,
-            "a container is required: specify which container receives frames for this address",
-        ));
-    };
-    let container = find_container(view, reference)?;
-    let endpoint = view.local.endpoint_at(&container.id, &network.id);
-    let Some(interface) = endpoint.and_then(|endpoint| view.interface(endpoint)) else {
-        let message = format!("container {} is not connected to network {}", container.name, network.name);
-        return Err(error(ErrorKind::Conflict, message));
-    };
-    if let Some(owner) = owner(view, network, change) {
-        let message = format!("{} is the registered address of container {owner}", change.mac);
-        return Err(error(ErrorKind::Conflict, message));
-    }
-    if network.has_parent() && !network.is_learning_lan() {
-        let message =
-            "a network with a parent interface accepts static entries only with vswitch.port-security=off";
-        return Err(error(ErrorKind::Conflict, message));
-    }
-    daemon.fdb.add_static(network.vni, change.mac, interface.port).map_err(static_refused)
-}
-
-/// Removes a static or learned entry.
-pub fn fdb_remove(daemon: &Daemon, change: &FdbChange) -> Result<(), Error> {
-    let seen = daemon.snapshot();
-    let network = find_network(seen.view(), &change.network)?;
-    if let Some(owner) = owner(seen.view(), network, change) {
-        let message = format!(
-            "{} is the registered address of container {owner}; the entry is removed when the container disconnects",
-            change.mac
-        );
-        return Err(error(ErrorKind::Conflict, message));
-    }
-    if daemon.fdb.remove(network.vni, change.mac) {
-        return Ok(());
-    }
-    let message =
-        format!("network {} has no entry for {}; see: vswitchctl fdb show", network.name, change.mac);
-    Err(error(ErrorKind::NotFound, message))
-}
-
-/// Removes the learned forwarding entries, and returns how many were removed.
-pub fn fdb_flush(daemon: &Daemon, network: Option<&str>) -> Result<u64, Error> {
-    let seen = daemon.snapshot();
-    let found = network.map(|reference| find_network(seen.view(), reference)).transpose()?;
-    Ok(daemon.fdb.flush(found.map(|network| network.vni)) as u64)
-}
-
 /// Returns this node's counters since the daemon started.
 pub fn stats(daemon: &Daemon) -> Stats {
     let seen = daemon.snapshot();
@@ -248,14 +187,6 @@ fn with_fast(slow: PortCounters, fast: Counts) -> PortCounters {
     }
 }
 
-fn static_refused(refused: StaticError) -> Error {
-    let kind = match refused {
-        StaticError::NotUnicast(_) => ErrorKind::Invalid,
-        StaticError::Full => ErrorKind::Conflict,
-    };
-    error(kind, refused.to_string())
-}
-
 fn connected<'a>(view: View<'a>) -> impl Iterator<Item = (&'a Endpoint, &'a Interface)> {
     view.networks().flat_map(move |network| view.interfaces_in(&network.id))
 }
@@ -285,10 +216,6 @@ fn registered<'a>(view: View<'a>, network: &'a Network) -> Vec<FdbEntry> {
         entry(lease.addresses.mac, None, vtep, Some(lease.container_name.clone()))
     });
     here.chain(elsewhere).collect()
-}
-
-fn owner(view: View<'_>, network: &Network, change: &FdbChange) -> Option<Name> {
-    registered(view, network).into_iter().find(|entry| entry.mac == change.mac)?.container
 }
 
 /// Returns the daemon's resident memory in KiB, or 0 if /proc/self/status cannot be parsed.
