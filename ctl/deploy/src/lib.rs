@@ -38,6 +38,7 @@ mod records;
 mod remote;
 mod remote_nodes;
 mod remove;
+mod revisions;
 mod run;
 mod shared_names;
 mod stages;

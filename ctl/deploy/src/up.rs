@@ -8,7 +8,6 @@ use vswitch_cli::interrupt::{Stop, catch_signals, never};
 use vswitch_lab::plan::{self, Hosts, Plan, Step};
 use vswitch_lab::{End, HostName, Kind, Lab, NetworkMode, Node, Problem};
 use vswitch_proto::command::Impairment;
-use vswitch_proto::stored::Leveled;
 
 use crate::agent::Agent;
 use crate::artifacts;
@@ -20,11 +19,9 @@ use crate::engine::Runtime;
 use crate::file::{LabFile, check_path, read_env_files, read_startup_configs};
 use crate::hosts::LocalHost;
 use crate::ownership::Claimant;
-use crate::protocol::{
-    Definition, EMULATION_REVISION, HostState, RULES_REVISION, Request, SEEDS_REVISION, SIZES_REVISION,
-    WATCHERS_REVISION,
-};
+use crate::protocol::{Definition, HostState, RULES_REVISION, Request, WATCHERS_REVISION};
 use crate::query::no_lab;
+use crate::revisions;
 use crate::transfer::{self, Archive};
 use crate::{ImpairmentFiles, RunParser};
 
@@ -138,24 +135,14 @@ impl Up {
         self.check_reachable(coordinator)?;
         coordinator.unreachable.values().for_each(warn);
         coordinator.check_cluster(&self.here.hello)?;
+        revisions::check(&self.lab, coordinator, &self.here.hello)?;
         let older = coordinator.older(&self.here.hello, WATCHERS_REVISION);
-        older.intersection(&self.lab.hosts()).try_for_each(|host| self.check_older(host))?;
-        coordinator
-            .older(&self.here.hello, SEEDS_REVISION)
-            .iter()
-            .try_for_each(|host| self.check_vms(host))?;
-        coordinator
-            .older(&self.here.hello, SIZES_REVISION)
-            .iter()
-            .try_for_each(|host| self.check_sizes(host))?;
-        coordinator
-            .older(&self.here.hello, EMULATION_REVISION)
-            .iter()
-            .try_for_each(|host| self.check_impairments(host))?;
-        coordinator
-            .older(&self.here.hello, RULES_REVISION)
-            .iter()
-            .try_for_each(|host| self.check_rules(host))?;
+        for host in older.intersection(&self.lab.hosts()) {
+            warn(format_args!(
+                "host {host} has an older vswitchctl, so its nodes do not get CLAB_INTFS and are not restored when they restart"
+            ));
+        }
+
         let hosts: BTreeSet<HostName> =
             coordinator.others().chain(coordinator.unreachable.keys()).cloned().collect();
         set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
@@ -179,86 +166,6 @@ impl Up {
         let nodes = nodes.filter(|node| node.host.as_ref().is_none_or(|host| !older.contains(host)));
         let watches = nodes.map(|node| (node.host.clone(), (Request::Watch, Vec::new()))).collect();
         coordinator.ask(watches, &never()).await
-    }
-
-    /// Checks that a host with an older vswitchctl can run its part of the lab.
-    fn check_older(&self, host: &HostName) -> Result<(), Failure> {
-        let older = format!("host {host} has an older vswitchctl");
-        if let Some(setting) = self.lab.part(Some(host)).newer_setting() {
-            let message =
-                format!("{older}, which does not support {setting}; upgrade it, or remove that setting");
-            return Err(Failure::new(CONFLICT, message));
-        }
-        warn(format_args!(
-            "{older}, so its nodes do not get CLAB_INTFS and are not restored when they restart"
-        ));
-        Ok(())
-    }
-
-    /// Checks that the virtual machines on a host with an older vswitchctl use no key that it would ignore.
-    fn check_vms(&self, host: &HostName) -> Result<(), Failure> {
-        let is_newer =
-            |node: &&Node| node.extras.vm.as_ref().is_some_and(|vm| vm.is_emulated || vm.user_data.is_some());
-        let mut nodes = self.lab.nodes.values().filter(|node| node.host.as_ref() == Some(host));
-        let Some(Node { name, .. }) = nodes.find(is_newer) else { return Ok(()) };
-        let message = format!(
-            "host {host} has an older vswitchctl, which does not support startup-config or kvm for node {name}; upgrade it, or \
-             remove that setting"
-        );
-        Err(Failure::new(CONFLICT, message))
-    }
-
-    fn check_sizes(&self, host: &HostName) -> Result<(), Failure> {
-        let part = self.lab.part(Some(host));
-        if self.impairments_on(Some(host)).any(|netem| netem.limit_frames > 0)
-            || part
-                .nodes
-                .values()
-                .any(|node| node.extras.vm.as_ref().is_some_and(|vm| vm.disk_bytes.is_some()))
-        {
-            let message = format!(
-                "host {host} has an older vswitchctl, which does not support disk-size or netem's limit; upgrade it"
-            );
-            return Err(Failure::new(CONFLICT, message));
-        }
-        Ok(())
-    }
-
-    /// Checks that a host with an older vswitchctl supports the impairments of its nodes.
-    fn check_impairments(&self, host: &HostName) -> Result<(), Failure> {
-        let Some(netem) = self.impairments_on(Some(host)).find(|netem| netem.level() >= 16) else {
-            return Ok(());
-        };
-        let message = format!(
-            "host {host} has an older vswitchctl, which does not support this netem: {netem}; upgrade it"
-        );
-        Err(Failure::new(CONFLICT, message))
-    }
-
-    fn check_rules(&self, host: &HostName) -> Result<(), Failure> {
-        if self
-            .ends_on(Some(host))
-            .any(|end| !end.rules.is_empty() || end.impairments().any(Impairment::has_queue))
-        {
-            let message = format!(
-                "host {host} has an older vswitchctl, which does not support netem's queue or rules; upgrade it"
-            );
-            return Err(Failure::new(CONFLICT, message));
-        }
-        Ok(())
-    }
-
-    /// Returns the impairments of the interfaces on a host.
-    fn impairments_on(&self, host: Option<&HostName>) -> impl Iterator<Item = &Impairment> {
-        self.ends_on(host).flat_map(End::impairments)
-    }
-
-    fn ends_on(&self, host: Option<&HostName>) -> impl Iterator<Item = &End> {
-        let ends = self.lab.networks.values().flat_map(|network| &network.ends);
-        let there = ends.filter(move |(node, _)| {
-            self.lab.nodes.get(*node).is_some_and(|node| node.host.as_ref() == host)
-        });
-        there.map(|(_, end)| end)
     }
 
     /// If the plans have set a schedule or a trace, gives all of them a common start, now that all nodes are up.
@@ -308,7 +215,7 @@ impl Up {
         for (digest, bytes) in &self.impairment_files.contents {
             let is_used = |netem: &Impairment| [netem.schedule, netem.trace].contains(&Some(*digest));
             let hosts = self.lab.hosts().into_iter().map(Some).chain([None]);
-            let users = hosts.filter(|host| self.impairments_on(host.as_ref()).any(is_used));
+            let users = hosts.filter(|host| self.lab.impairments_on(host.as_ref()).any(is_used));
             let uploads = users.map(|host| (host, (Request::Upload(bytes.len()), bytes.clone())));
             coordinator.ask(uploads.collect(), &self.stop).await?;
         }

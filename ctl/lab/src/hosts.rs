@@ -5,10 +5,11 @@ use std::fmt::{self, Display};
 use std::str::FromStr;
 
 use serde::{Deserialize, Serialize};
+use vswitch_proto::command::Impairment;
 use vswitch_proto::id::Name;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
-use crate::links::{MTU_MIN, Network};
+use crate::links::{End, MTU_MIN, Network};
 use crate::node::Node;
 use crate::plan::Hosts;
 use crate::topology::{Lab, Management};
@@ -172,6 +173,19 @@ impl Lab {
             )
         };
         too_large.into_iter().map(warning).collect()
+    }
+
+    /// Returns the impairments of the interfaces on a host.
+    pub fn impairments_on(&self, host: Option<&HostName>) -> impl Iterator<Item = &Impairment> {
+        self.ends_on(host).flat_map(End::impairments)
+    }
+
+    /// Returns the interfaces on a host.
+    pub fn ends_on(&self, host: Option<&HostName>) -> impl Iterator<Item = &End> {
+        let ends = self.networks.values().flat_map(|network| &network.ends);
+        let there = ends
+            .filter(move |(node, _)| self.nodes.get(*node).is_some_and(|node| node.host.as_ref() == host));
+        there.map(|(_, end)| end)
     }
 
     /// Names the first setting in this part of a lab that version 0.2.0 would ignore or could not run.

@@ -1,4 +1,4 @@
-//! Changes a network's forwarding table on request: `vswitchctl fdb add`, `rm` and `flush`. The changes are not stored.
+//! Changes a network's forwarding table on request: `vswitchctl fdb add`, `del` and `flush`. The changes are not stored.
 
 use vswitch_datapath::forward::fdb::StaticError;
 use vswitch_proto::api::{Error, ErrorKind, FdbChange};
