@@ -46,7 +46,10 @@ ifdef CI
 export PROPTEST_RNG_SEED ?= 1
 endif
 
-.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-compare bench-compare-summary bench-labs bench-applications bench-cluster bench-scale bench-fairness bench-captures bench-encryption bench-nat bench-internet bench-lan bench-vhost bench-uplink bench-impairments soak fuzz install uninstall deb rpm tarball clean
+# Each of these targets runs the command of vswitch-perf that has its name.
+SECTION_TARGETS := $(addprefix bench-,scale labs applications fairness captures encryption nat internet lan vhost uplink)
+
+.PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-compare bench-compare-summary bench-cluster bench-impairments $(SECTION_TARGETS) soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
 
 USER_TARGETS := demo test deb rpm tarball build install uninstall clean
@@ -217,11 +220,14 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
 	$(WITH_PEERS) $(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
+# Some benchmarks use helper programs of the tests.
+BUILD_BENCH = $(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
+
 # A part that fails does not stop the others. PARTS repeats some parts, and keeps the results of the rest.
 ALL_PARTS := run impairments $(if $(LAB),,labs applications encryption lan vhost uplink nat captures internet scale)
 bench-full: ## measure all tables of docs/performance.md (70 minutes plus the build; most need root)
 	@packaging/setup test bench tunnels dpdk
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
+	$(BUILD_BENCH)
 	$(if $(PARTS),,rm -f bench-out/*.json bench-out/*.md bench-out/*.versions)
 	@failed=; for part in $(or $(PARTS),$(ALL_PARTS)); do \
 	  echo "$$(date +%T) vswitch-perf $$part"; \
@@ -248,7 +254,7 @@ COMPARE_DAEMONS = --daemons root,rootless --previous "$(BEFORE)"
 bench-compare-summary: ## compare all rows of the benchmark summary with the programs in BEFORE=DIR (needs root; 15 minutes)
 	@$(REQUIRE_BEFORE)
 	@packaging/setup test bench dpdk
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
+	$(BUILD_BENCH)
 	$(COMPARE_RUN) --only "gateway: TCP up, 1" --only "gateway: TCP down, 1" --only "gateway: connections, 8" --only names \
 	  --peers vswitch-gateway-kernel,vswitch-gateway-conntrack,vswitch-gateway-rootless --out $(COMPARED)/gateway
 	$(COMPARE_RUN) --only "TCP, 1" --out $(COMPARED)/two-hosts \
@@ -270,63 +276,38 @@ bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and
 	$(RELEASE)/vswitch-perf cluster --suite quick --out bench-out $(BENCH_ARGS)
 
 bench-scale: ## measure real clusters of 5 and 50 nodes, and up to 5,000 endpoints (needs root; 12 minutes)
-	@packaging/setup test
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
-	$(RELEASE)/vswitch-perf scale $(BENCH_ARGS)
-
 bench-labs: ## measure a chain of routers, and pings beside bulk traffic (needs root; 5 minutes)
-	@packaging/setup bench
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
-	$(RELEASE)/vswitch-perf labs $(BENCH_ARGS)
-
 bench-applications: ## measure redis and nginx on one host, through a published port and between hosts (needs root; 5 minutes)
-	@packaging/setup bench
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
-	$(WITH_PEERS) $(RELEASE)/vswitch-perf applications $(BENCH_ARGS)
-
 bench-fairness: ## measure how much a container at full load slows down others (needs root; 4 minutes)
-	@packaging/setup test
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
-	$(RELEASE)/vswitch-perf fairness $(BENCH_ARGS)
-
 bench-captures: ## measure how much a packet capture reduces throughput (needs root; 2 minutes)
-	@packaging/setup test
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
-	$(RELEASE)/vswitch-perf captures $(BENCH_ARGS)
-
 bench-encryption: ## compare encrypted networks with wireguard-go, Nebula and plain VXLAN (needs root; 3 minutes)
-	@packaging/setup bench tunnels
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
-	$(WITH_PEERS) $(RELEASE)/vswitch-perf encryption $(BENCH_ARGS)
-
 bench-nat: ## compare nodes behind NAT and relays with port forwarding (needs root; 3 minutes)
-	@packaging/setup bench
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
-	$(RELEASE)/vswitch-perf nat $(BENCH_ARGS)
-
 bench-internet: ## compare a cluster-wide port with wireguard-go over emulated internet links (needs root; 5 minutes)
-	@packaging/setup test bench tunnels
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
-	$(WITH_PEERS) $(RELEASE)/vswitch-perf internet $(BENCH_ARGS)
-
 bench-lan: ## compare a network on the LAN with the kernel's macvlan driver (needs root; 2 minutes)
-	@packaging/setup bench
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
-	$(RELEASE)/vswitch-perf lan $(BENCH_ARGS)
-
 bench-vhost: ## compare vhost-user ports with Open vSwitch and DPDK (needs root; 2 minutes)
-	@packaging/setup bench dpdk
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
-	$(RELEASE)/vswitch-perf vhost $(BENCH_ARGS)
-
 bench-uplink: ## compare the frame rate between guests on two hosts with Open vSwitch with AF_XDP (needs root; 5 minutes)
-	@packaging/setup bench dpdk
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
-	$(RELEASE)/vswitch-perf uplink $(BENCH_ARGS)
+
+# Arguments of packaging/setup for each of these targets.
+SETUP_scale := test
+SETUP_labs := bench
+SETUP_applications := bench
+SETUP_fairness := test
+SETUP_captures := test
+SETUP_encryption := bench tunnels
+SETUP_nat := bench
+SETUP_internet := test bench tunnels
+SETUP_lan := bench
+SETUP_vhost := bench dpdk
+SETUP_uplink := bench dpdk
+
+$(SECTION_TARGETS): bench-%:
+	@packaging/setup $(SETUP_$*)
+	$(BUILD_BENCH)
+	$(WITH_PEERS) $(RELEASE)/vswitch-perf $* $(BENCH_ARGS)
 
 bench-impairments: ## compare impaired links with their settings and with published models of TCP (6 minutes)
 	@packaging/setup test bench
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
+	$(BUILD_BENCH)
 	$(LAB) $(RELEASE)/vswitch-perf impairments $(BENCH_ARGS)
 
 # Each test runs alone and in its own process, because its name selects its version of Docker.
