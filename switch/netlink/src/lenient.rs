@@ -3,6 +3,8 @@
 //! rtnetlink discards a whole message if one attribute fails to decode, such as a route's `congctl` metric or an alias that is not
 //! UTF-8. A request would then wait forever, a dump would lack the entry, and a notification would be lost. A message that cannot
 //! be repaired becomes a netlink error.
+//!
+//! It also removes the [attributes of interfaces](crate::link_attributes) that this crate does not read.
 
 use std::io;
 use std::panic::catch_unwind;
@@ -13,6 +15,8 @@ use netlink_packet_route::RouteNetlinkMessage;
 use rtnetlink::packet_core::{NLMSG_DONE, NLMSG_ERROR, NetlinkMessage};
 use rtnetlink::sys::{AsyncSocket, Socket, SocketAddr};
 use vswitch_sys::netlink::{attribute, attributes, encode};
+
+use crate::link_attributes::{LINK_HEADER_BYTES, without_unread};
 
 /// Size of `struct nlmsghdr`.
 const HEADER_BYTES: usize = 16;
@@ -81,23 +85,38 @@ fn repair_datagram(mut rest: &[u8]) -> Vec<u8> {
         match body.first_chunk().map(|code| i32::from_ne_bytes(*code)) {
             // rtnetlink would take a failed dump for a complete one.
             Some(code @ ..0) if kind == NLMSG_DONE => repaired.extend(error(header, code)),
-            _ if decodes(&rest[..length]) => repaired.extend(&rest[..length]),
-            _ => repaired.extend(repair(header, kind, body).unwrap_or_else(|| error(header, -libc::EBADMSG))),
+            _ if group_of(kind) == libc::RTM_NEWLINK => {
+                repaired.extend(decodable(header, kind, &without_unread(body)));
+            }
+            _ => repaired.extend(decodable(header, kind, body)),
         }
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
     }
     repaired
 }
 
+/// Builds a message that can be decoded: the original one if possible, and otherwise a repaired one or an error.
+fn decodable(header: &[u8], kind: u16, body: &[u8]) -> Vec<u8> {
+    let original = message(header, kind, body);
+    if decodes(&original) {
+        return original;
+    }
+    repair(header, kind, body).unwrap_or_else(|| error(header, -libc::EBADMSG))
+}
+
+/// Message types come in groups of four. Returns the first type of a group, which is `RTM_NEW*`.
+fn group_of(kind: u16) -> u16 {
+    kind & !3
+}
+
 /// Rebuilds a message from the attributes, or the parts of them, that can be decoded.
 fn repair(header: &[u8], kind: u16, body: &[u8]) -> Option<Vec<u8>> {
-    // Message types come in groups of four, of which the first is `RTM_NEW*`.
-    let group = kind & !3;
+    let group = group_of(kind);
     let (fixed, rest) = body.split_at_checked(match group {
         libc::RTM_NEWNSID => 4,
         libc::RTM_NEWADDR => 8,
         libc::RTM_NEWROUTE | libc::RTM_NEWNEIGH | libc::RTM_NEWRULE => 12,
-        libc::RTM_NEWLINK => 16,
+        libc::RTM_NEWLINK => LINK_HEADER_BYTES,
         libc::RTM_NEWQDISC => 20,
         _ => return None,
     })?;

@@ -35,6 +35,7 @@ use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
 
 use lenient::Lenient;
+use link_attributes::GRO_MAX_SIZE;
 use request_socket::RequestSocket;
 
 /// Returns a reference to the value of a netlink message's first attribute of the given variant.
@@ -52,6 +53,7 @@ mod firewall;
 mod host;
 mod ipv6;
 mod lenient;
+mod link_attributes;
 mod link_watch;
 mod moved;
 mod parent;
@@ -562,8 +564,6 @@ fn route_to(destination: IpNet) -> RouteMessageBuilder<IpAddr> {
 }
 
 fn link_of(message: LinkMessage) -> Link {
-    /// IFLA_GRO_MAX_SIZE, since Linux 5.19.
-    const GRO_MAX_SIZE: u16 = 58;
     let mut link = Link {
         index: message.header.index,
         gso_bytes: GSO_BYTES,
