@@ -1,6 +1,6 @@
 //! Configures the links, addresses and routes of a network namespace through rtnetlink(7).
 //!
-//! Each function enters the namespace on a separate thread, opens a socket, and sends its requests in sequence. All functions
+//! Each function enters the namespace on a [temporary thread](NetNs::run), opens a socket, and sends its requests in sequence. All functions
 //! block, so async code calls them through `spawn_blocking`. All functions are idempotent.
 //!
 //! If IPv6 is disabled in the kernel or the namespace, interfaces get only IPv4 and a warning is logged.

@@ -44,7 +44,7 @@ pub fn without_unread(body: &[u8]) -> Vec<u8> {
 mod tests {
     use std::fs;
 
-    use netlink_packet_route::link::LinkMessage;
+    use netlink_packet_route::link::{LinkMessage, LinkMessageBuffer};
     use rtnetlink::packet_core::Parseable;
 
     use super::*;
@@ -95,8 +95,7 @@ mod tests {
                 [vec![0; LINK_HEADER_BYTES], encode(libc::IFLA_GROUP, &[0; 4]), encode(number, &value)];
 
             let kept = without_unread(&body.concat());
-            let decoded =
-                LinkMessage::parse(&netlink_packet_route::link::LinkMessageBuffer::new(&kept)).unwrap();
+            let decoded = LinkMessage::parse(&LinkMessageBuffer::new(&kept)).unwrap();
 
             let [attribute] = &decoded.attributes[..] else { panic!("{decoded:?}") };
             assert!(format!("{attribute:?}").starts_with(&format!("{variant}(")), "{attribute:?}");

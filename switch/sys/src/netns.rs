@@ -1,12 +1,14 @@
 //! Network namespaces (network_namespaces(7)).
 //!
 //! A [`NetNs`] holds a file descriptor for a namespace and thereby keeps the namespace alive. [`NetNs::run`] runs code inside a
-//! namespace on a temporary thread, so no other thread ever switches namespaces. A socket or TAP descriptor stays in the
+//! namespace on a temporary thread, so no other thread ever switches namespaces. [`NetNs::run_series`] lets many such calls share
+//! one temporary thread, which still ends with the call that started it. A socket or TAP descriptor stays in the
 //! namespace in which it was opened, regardless of where it is used later.
 //!
 //! PIDs are reused. A PID combined with its [`start_time`] is unique until the host reboots, and adding the [`boot_id`] makes it
 //! unique across reboots.
 
+use std::cell::Cell;
 use std::fs::{File, OpenOptions};
 use std::io;
 use std::os::fd::{AsFd, AsRawFd, BorrowedFd};
@@ -22,6 +24,12 @@ use nix::sched::{CloneFlags, setns, unshare};
 use crate::replace::ignore_absent;
 
 pub(crate) mod nsfs;
+
+thread_local! {
+    /// The namespace to which the thread of a [series](NetNs::run_series) returns after each call of [`NetNs::run`]. It is `None`
+    /// on all other threads, and during such a call.
+    static SERIES_NAMESPACE: Cell<Option<NetNs>> = const { Cell::new(None) };
+}
 
 /// Identifier of a namespace (ioctl_ns(2)). It is valid only while the namespace exists, because inode numbers are reused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord)]
@@ -172,14 +180,53 @@ impl NetNs {
     /// Runs `f` inside the namespace on a temporary thread, and waits for it to finish. This call blocks, so async code must use
     /// `spawn_blocking`.
     pub fn run<T: Send>(&self, f: impl FnOnce() -> T + Send) -> io::Result<T> {
+        let mut output = None;
+        self.run_boxed(Box::new(|| output = Some(f())))?;
+        Ok(output.expect("the closure has run to its end"))
+    }
+
+    /// Like [`NetNs::run`], for a closure that itself calls `run` many times, on this or other namespaces. Those calls reuse the
+    /// temporary thread, because starting a thread takes longer than most netlink requests.
+    ///
+    /// The closure must not start threads that outlive it, because they would inherit the namespace. Without root, it cannot enter
+    /// the host's namespace from another one.
+    pub fn run_series<T: Send>(&self, f: impl FnOnce() -> T + Send) -> io::Result<T> {
+        let own = NetNs { file: self.file.try_clone()?, id: self.id };
         on_thread(|| {
-            // Skip `setns` if the thread is already in the namespace, because an unprivileged user may not enter the host's
-            // namespace.
-            if NetNs::current().is_ok_and(|here| here == *self) {
-                return Ok(f());
+            // The thread may only leave a namespace that it is allowed to enter again.
+            if self.enter()? {
+                SERIES_NAMESPACE.set(Some(own));
             }
-            setns(&self.file, CloneFlags::CLONE_NEWNET).map(|()| f()).map_err(io::Error::from)
+            let output = f();
+
+            // The destructors of thread-local values may run too late for a caller that expects the namespace to be released.
+            SERIES_NAMESPACE.take();
+            Ok(output)
         })?
+    }
+
+    /// The part of [`NetNs::run`] that is not generic.
+    fn run_boxed(&self, f: Box<dyn FnOnce() + Send + '_>) -> io::Result<()> {
+        let Some(own) = SERIES_NAMESPACE.take() else { return on_thread(|| self.enter().map(|_| f()))? };
+
+        let entered = setns(&self.file, CloneFlags::CLONE_NEWNET);
+        if entered.is_ok() {
+            f();
+            // After a failure, the series must not continue in the wrong namespace.
+            setns(&own.file, CloneFlags::CLONE_NEWNET).expect("the thread has entered this namespace before");
+        }
+        SERIES_NAMESPACE.set(Some(own));
+        Ok(entered?)
+    }
+
+    /// Moves the calling thread into the namespace, and returns whether it has the permission to do so. A thread that is already
+    /// there needs none, which is the case for an unprivileged user in the host's namespace.
+    fn enter(&self) -> io::Result<bool> {
+        match setns(&self.file, CloneFlags::CLONE_NEWNET) {
+            Ok(()) => Ok(true),
+            Err(_) if NetNs::current().is_ok_and(|here| here == *self) => Ok(false),
+            Err(error) => Err(error.into()),
+        }
     }
 }
 

@@ -121,6 +121,16 @@ pub fn create_in_container(
     attach: &Attach,
     config: TapConfig,
 ) -> Result<Tap, InterfaceError> {
+    let made = namespace.run_series(|| create_or_take_over(daemon, namespace, attach, config));
+    made.map_err(NetlinkError::Namespace)?
+}
+
+fn create_or_take_over(
+    daemon: &Daemon,
+    namespace: &NetNs,
+    attach: &Attach,
+    config: TapConfig,
+) -> Result<Tap, InterfaceError> {
     remove_foreign_pair(daemon, attach, &[namespace])?;
     let links = if config.must_be_new { Vec::new() } else { netlink::links(namespace)? };
     let found = if config.must_be_new { None } else { identity::find(daemon, &links, &Wanted::of(attach)) };

@@ -29,6 +29,55 @@ fn run_leaves_no_thread_behind_in_the_namespace() {
     assert_eq!(NetNs::current().unwrap(), here);
 }
 
+/// Returns the calling thread and its namespace.
+fn place() -> (thread::ThreadId, NetNsId) {
+    (thread::current().id(), NetNs::current().unwrap().id())
+}
+
+#[test]
+fn a_series_uses_one_thread_and_returns_to_its_namespace() {
+    vswitch_needs::Need::Namespaces.require();
+    let first = NetNs::create().expect("needs root");
+    let second = NetNs::create().expect("needs root");
+    let caller = place();
+
+    let series = || {
+        let (thread, namespace) = place();
+        assert_eq!(namespace, first.id());
+
+        assert_eq!(second.run(place).unwrap(), (thread, second.id()));
+        assert_eq!(place(), (thread, first.id()));
+        assert_eq!(first.run(place).unwrap(), (thread, first.id()));
+
+        // A deeper call has a thread of its own, because the outer one may have started an async runtime.
+        let (deeper, namespace) = second.run(|| first.run(place)).unwrap().unwrap();
+        assert_eq!(namespace, first.id());
+        assert_ne!(deeper, thread);
+        assert_eq!(second.run(place).unwrap(), (thread, second.id()));
+        thread
+    };
+    let threads = [first.run_series(series).unwrap(), first.run_series(series).unwrap()];
+
+    assert_eq!(place(), caller);
+    assert!(threads[0] != threads[1] && !threads.contains(&caller.0));
+    assert!(!threads.contains(&second.run(place).unwrap().0));
+}
+
+#[test]
+fn a_series_continues_in_its_namespace_after_another_one_refuses_it() {
+    vswitch_needs::Need::Namespaces.require();
+    let first = NetNs::create().expect("needs root");
+    let unusable = NetNs::from_file(File::open("/dev/null").unwrap()).unwrap();
+
+    let series = || {
+        let before = place();
+        assert!(unusable.run(|| panic!("must not run")).is_err());
+        assert_eq!(first.run(place).unwrap(), before);
+    };
+    first.run_series(series).unwrap();
+    assert!(unusable.run_series(|| panic!("must not run")).is_err());
+}
+
 #[test]
 fn a_panic_inside_reaches_the_caller() {
     vswitch_needs::Need::Namespaces.require();

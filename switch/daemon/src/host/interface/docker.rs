@@ -91,19 +91,32 @@ pub fn create_for_engine(
     attach: &Attach,
     config: TapConfig,
 ) -> Result<Tap, InterfaceError> {
-    let owner = endpoint.owner().expect("only endpoints with an owner have the engine as their backend");
     let host = engine_namespace(&daemon.config)?;
+    let made = host.run_series(|| create_or_take_over(daemon, &host, endpoint, sandbox, attach, config));
+    made.map_err(NetlinkError::Namespace)?
+}
+
+/// Does the work of [`create_for_engine`]. `host` is the container engine's network namespace.
+fn create_or_take_over(
+    daemon: &Daemon,
+    host: &NetNs,
+    endpoint: &Container,
+    sandbox: Option<Sandbox>,
+    attach: &Attach,
+    config: TapConfig,
+) -> Result<Tap, InterfaceError> {
+    let owner = endpoint.owner().expect("only endpoints with an owner have the engine as their backend");
     let (port, name, link) = (attach.port, &owner.interface, &link_config(daemon, attach));
     let settings = &attach.link;
     let wants_veth = daemon.makes_veth_for(attach, false);
     let config = TapConfig { queues: super::queues(daemon, attach, wants_veth), ..config };
-    let new = NewInterface { port, namespace: &host, name, link, settings, wants_veth, config };
+    let new = NewInterface { port, namespace: host, name, link, settings, wants_veth, config };
     let inside = sandbox.as_ref().and_then(Sandbox::open);
     // If the container's namespace cannot be opened yet, the pair may be in it.
     if let Some(inside) = &inside {
-        remove_foreign_pair(daemon, attach, &[&host, inside])?;
+        remove_foreign_pair(daemon, attach, &[host, inside])?;
     }
-    let is_outside = || netlink::link(&host, name).map(|link| link.is_some_and(|link| link.is_port()));
+    let is_outside = || netlink::link(host, name).map(|link| link.is_some_and(|link| link.is_port()));
     // After `Leave`, the engine moves the interface back out of the container, but may not have done so yet.
     if let Some(sandbox) = sandbox
         && !is_outside()?
@@ -141,12 +154,12 @@ pub fn create_for_engine(
             return Ok(tap);
         }
     }
-    remove_foreign_pair(daemon, attach, &[&host])?;
+    remove_foreign_pair(daemon, attach, &[host])?;
     create(daemon, attach.endpoint, &new, || {
         let is_short = config.queues > 1 && !wants_veth;
         let tx_queue_frames = if is_short { netlink::PREPARED_QUEUE_FRAMES } else { link.tx_queue_frames };
-        netlink::prepare(&host, name, &LinkConfig { tx_queue_frames, ..link.clone() })?;
-        Mark::new(daemon, attach).write(&host, name)
+        netlink::prepare(host, name, &LinkConfig { tx_queue_frames, ..link.clone() })?;
+        Mark::new(daemon, attach).write(host, name)
     })
 }
 
