@@ -8,8 +8,8 @@ use vswitch_sys::netlink::{attributes, encode};
 /// Size of `struct ifinfomsg`, which precedes the attributes.
 pub const LINK_HEADER_BYTES: usize = 16;
 
-/// IFLA_GRO_MAX_SIZE, since Linux 5.19.
-pub const GRO_MAX_SIZE: u16 = 58;
+/// An attribute since Linux 5.19, for which `LinkAttribute` has no variant.
+pub const GRO_MAX_SIZE: u16 = libc::IFLA_GRO_MAX_SIZE;
 
 /// The attributes that this crate reads, each with the name of its `LinkAttribute` variant. All others are discarded.
 const READ: [(u16, &str); 12] = [

@@ -11,7 +11,7 @@ use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
 use tokio::sync::Semaphore;
-use tokio::task::JoinHandle;
+use tokio::task::{JoinHandle, JoinSet};
 use vswitch_proto::command::{ContainerKind, NetworkKind};
 use vswitch_proto::id::{EndpointId, PortId};
 
@@ -68,12 +68,18 @@ impl WireEnds {
 
     /// Reads whether each wire end's interface is up or down, once at daemon startup. Without this, an interface whose peer is
     /// down would briefly regain its carrier, until the task that watches the peer has started.
-    pub async fn read_all(&self) {
+    pub async fn read_all(self: &Arc<Self>) {
         let seen = self.daemon.snapshot();
+        let mut reads = JoinSet::new();
         for endpoint in seen.local.endpoints().filter(|endpoint| is_wire_end(seen.view(), endpoint)) {
-            let is_down = self.with_interface(endpoint.id, |_, link| Some(!link.up)).await;
-            self.daemon.set_down_inside(endpoint.id, is_down == Some(true));
+            let wire_ends = Arc::clone(self);
+            let id = endpoint.id;
+            reads.spawn(task::boxed(async move {
+                let is_down = wire_ends.with_interface(id, |_, link| Some(!link.up)).await;
+                wire_ends.daemon.set_down_inside(id, is_down == Some(true));
+            }));
         }
+        reads.join_all().await;
     }
 
     async fn follow(self: Arc<Self>, id: EndpointId, port: PortId) {
