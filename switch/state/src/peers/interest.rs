@@ -21,6 +21,8 @@ pub(super) struct Interest {
     pub(super) shares_ports: bool,
     /// Whether this node is a learner, and would stop serving some of these ports if it set its NAT flag.
     pub(super) has_vxlan_ports: bool,
+    /// Whether both nodes have containers in the same unencrypted network.
+    pub(super) shares_vxlan_network: bool,
     pub(super) is_peer_behind_nat: bool,
     pub(super) crosses_nat: bool,
     pub(super) are_both_voters: bool,
@@ -52,6 +54,9 @@ pub(super) fn of_all(view: View<'_>, settings: Settings) -> BTreeMap<NodeId, Int
         let kind =
             view.encapsulation_of(lease).filter(|kind| *kind == Encapsulation::Encrypted || may_use_vxlan);
         interest.kinds.extend(kind);
+        if kind == Some(Encapsulation::Vxlan) && !interest.shares_vxlan_network {
+            interest.shares_vxlan_network = view.local.endpoints_in(&lease.network).next().is_some();
+        }
     }
 
     let mut port_replicas = Vec::new();

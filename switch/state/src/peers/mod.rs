@@ -29,10 +29,14 @@
 //! The [`Keyring`] chooses among the encrypted paths, and the table tells it how often to probe. Versions up to 0.5.0 return no VXLAN echo
 //! requests, so the VXLAN path to such a peer is `Unknown`, unless the control path is `Lost` too.
 //!
+//! A sleeping laptop's VXLAN path is `Lost` too, which is no fault. A path is [blocked](PeerTable::blocked_vxlan_paths) only if the peer
+//! answers a query and then leaves ten more requests unanswered. That verdict ends with a reply, or when the control path is `Lost`.
+//!
 //! # Intervals
 //! A path to a replica is probed every two seconds while there may be clients, and otherwise every 30 seconds. Across NAT, an idle name
 //! causes no probes, because the line may be metered. A negative verdict is checked every five seconds, or every 30 once it is ten minutes
-//! old and this node is idle.
+//! old and this node is idle. Without replicas, a VXLAN path is probed every 30 seconds while both nodes have containers in the same
+//! unencrypted network.
 //!
 //! Modules in reading order: `interest`, `vxlan`, `control`, `peer`, `nat_flag`. `tests/peers` simulates them with the real keyring.
 
@@ -191,6 +195,11 @@ impl PeerTable {
             peer.add_outages(*node, &mut outages);
         }
         outages
+    }
+
+    /// Lists the running nodes that VXLAN does not reach, although they share an unencrypted network with this node's containers.
+    pub fn blocked_vxlan_paths(&self) -> Vec<NodeId> {
+        self.peers.iter().filter(|(_, peer)| peer.is_vxlan_blocked()).map(|(node, _)| *node).collect()
     }
 
     /// Lists the nodes with replicas that get no clients.

@@ -96,6 +96,9 @@ impl Peer {
         if !interest.kinds.contains(&Vxlan) {
             self.vxlan = VxlanProbe::default();
         }
+        if !interest.shares_vxlan_network {
+            self.vxlan.observe_running(false);
+        }
         self.interest = interest;
     }
 
@@ -106,7 +109,11 @@ impl Peer {
 
     pub(super) fn observe_answer(&mut self, now: Instant, answer: Option<Answer>) {
         let Some(Answer { mut replicas, returns_echoes }) = answer else {
-            return self.queries.observe(now, None);
+            self.queries.observe(now, None);
+            if self.queries.is_lost() {
+                self.vxlan.observe_running(false);
+            }
+            return;
         };
 
         // The silence of the version that ran before says nothing about the path.
@@ -118,6 +125,7 @@ impl Peer {
             self.vxlan = VxlanProbe::default();
         }
         self.returns_echoes = returns_echoes;
+        self.vxlan.observe_running(returns_echoes && self.interest.shares_vxlan_network);
 
         replicas.gone.retain(|id| self.interest.replicas.contains_key(id));
         replicas
@@ -243,9 +251,13 @@ impl Peer {
 
         let is_lost = self.path(kind) == PathStatus::Lost;
         if !self.interest.has_replicas_in(kind) {
-            // The keyring checks its lost paths by itself.
-            let needs_probes = kind == Vxlan && (is_lost || self.interest.has_vxlan_ports);
-            return if needs_probes { Some(IDLE_INTERVAL) } else { None };
+            let is_needed = is_lost || self.interest.has_vxlan_ports || self.interest.shares_vxlan_network;
+            return match kind {
+                Vxlan if self.is_vxlan_blocked() => Some(self.retry_interval(now, false)),
+                Vxlan if is_needed => Some(IDLE_INTERVAL),
+                // The keyring checks its lost paths by itself.
+                Vxlan | Encrypted => None,
+            };
         }
 
         if is_recent(now, self.busy_at) {
@@ -304,7 +316,15 @@ impl Peer {
     }
 
     pub(super) fn is_watched(&self, now: Instant) -> bool {
-        !self.interest.replicas.is_empty() || self.probe_interval(now, Vxlan).is_some()
+        let is_suspected = self.interest.kinds.contains(&Vxlan) && is_recent(now, self.suspected_at);
+        !self.interest.replicas.is_empty()
+            || self.interest.has_vxlan_ports
+            || is_suspected
+            || self.vxlan.is_undecided()
+    }
+
+    pub(super) fn is_vxlan_blocked(&self) -> bool {
+        self.vxlan.is_blocked()
     }
 
     fn path(&self, kind: Encapsulation) -> PathStatus {
