@@ -24,7 +24,41 @@ tests:
         values: 5x30
       - series: vswitch_raft_commit_seconds_count{instance="b"}
         values: 1x30
+      - series: vswitch_problems{instance="a", kind="blocked_vxlan", severity="error"}
+        values: 0x5 1x10 0x14
+      # A fault that passes, as during an upgrade, raises no alert.
+      - series: vswitch_problems{instance="a", kind="tunnels", severity="error"}
+        values: 0x8 1x3 0x18
+      - series: vswitch_problems{instance="a", kind="encryption", severity="warning"}
+        values: 1x30
+      - series: vswitch_problems{instance="a", kind="port_down", severity="error"}
+        values: 1x30
+      - series: vswitch_problems{instance="a", kind="waiting", severity="warning"}
+        values: 2x30
     alert_rule_test:
+      - eval_time: 10m
+        alertname: VswitchProblem
+        exp_alerts: []
+      - eval_time: 12m
+        alertname: VswitchProblem
+        exp_alerts:
+          - exp_labels: { instance: a, kind: blocked_vxlan, severity: critical }
+            exp_annotations:
+              summary: "vswitchd on a has a problem: blocked_vxlan"
+              description: Containers on this host may be cut off. Run 'vswitchctl doctor' on this host to see the cause and the remedy.
+      - eval_time: 17m
+        alertname: VswitchProblem
+        exp_alerts: []
+      - eval_time: 14m
+        alertname: VswitchWaiting
+        exp_alerts: []
+      - eval_time: 15m
+        alertname: VswitchWaiting
+        exp_alerts:
+          - exp_labels: { instance: a, kind: waiting, severity: warning }
+            exp_annotations:
+              summary: vswitchd on a cannot complete an operation, such as restarting a container
+              description: Run 'vswitchctl info' on this host, and read the reason under 'Waiting'.
       - eval_time: 5m
         alertname: VswitchdDown
         exp_alerts: []

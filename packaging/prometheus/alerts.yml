@@ -9,6 +9,21 @@ groups:
         annotations:
           summary: "vswitchd on {{ $labels.instance }} is not responding"
           description: "Containers on this host keep running, but no changes are possible. Run 'systemctl status vswitchd' and check the log."
+      - alert: VswitchProblem
+        # The two kinds that are left out have alerts of their own.
+        expr: vswitch_problems{severity="error", kind!~"port_down|no_quorum"} > 0
+        for: 5m
+        labels: { severity: critical }
+        annotations:
+          summary: "vswitchd on {{ $labels.instance }} has a problem: {{ $labels.kind }}"
+          description: "Containers on this host may be cut off. Run 'vswitchctl doctor' on this host to see the cause and the remedy."
+      - alert: VswitchWaiting
+        expr: vswitch_problems{severity="warning", kind="waiting"} > 0
+        for: 15m
+        labels: { severity: warning }
+        annotations:
+          summary: "vswitchd on {{ $labels.instance }} cannot complete an operation, such as restarting a container"
+          description: "Run 'vswitchctl info' on this host, and read the reason under 'Waiting'."
       - alert: VswitchLosesFrames
         expr: >-
           sum by (instance, reason) (rate(vswitch_dropped_frames_total{reason=~"queue_full|tap_full|tunnel_too_big|unknown_vtep|underlay_.+|egress_flows"}[5m])) > 1

@@ -4,7 +4,8 @@
 //! | --- | --- |
 //! | `GET /v1/problems` | `[`[`Problem`]`]`, of the node that responds |
 //!
-//! `node ls` and `cluster health` show the problems of all nodes.
+//! `node ls` and `cluster health` show the problems that each node reports to the others. `GET /v1/problems` also lists the rest, such as
+//! a missing quorum, a full disk or an interface that is down.
 
 use alloc::string::String;
 
@@ -26,7 +27,7 @@ pub struct Problem {
     pub message: String,
 }
 
-/// Component of the node that a problem concerns. At most one problem is reported per component.
+/// Component of the node that a problem concerns. A component may have several problems.
 ///
 /// Problems are sent to other nodes, so adding a component requires a new protocol level.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
@@ -43,7 +44,7 @@ pub enum ProblemArea {
     Engine,
     /// Worker threads that forward frames.
     Workers,
-    /// TAP devices.
+    /// TAP devices and other interfaces of containers, and the resources of the host that containers need.
     Devices,
     /// Cluster membership of this node, or connections to other nodes.
     Cluster,

@@ -37,9 +37,19 @@ impl Problems {
             message.map(|message| Problem { area: ProblemArea::Ports, severity: Severity::Warning, message });
     }
 
+    pub fn withheld_replicas(&self) -> Option<Problem> {
+        lock(&self.replicas).clone()
+    }
+
+    /// Returns the problem of each area that has one.
+    pub fn of_areas(&self) -> Vec<Problem> {
+        lock(&self.by_area).values().cloned().collect()
+    }
+
+    /// Returns the problems that this node reports to the others.
     pub fn list(&self) -> Vec<Problem> {
-        let mut problems: Vec<Problem> = lock(&self.by_area).values().cloned().collect();
-        problems.extend(lock(&self.replicas).clone());
+        let mut problems = self.of_areas();
+        problems.extend(self.withheld_replicas());
         problems
     }
 

@@ -140,7 +140,7 @@ pub const GROUPS: &[(&str, &[Route])] = &[
         ("getInfo", "GET /v1/info", Empty, json::<Info>(), "Show information about the daemon and its host."),
         ("getStats", "GET /v1/stats", Empty, json::<Stats>(), "Show traffic and drop counters."),
         ("getMetrics", "GET /metrics", Empty, Media("text/plain"), "Show all metrics in the Prometheus text format."),
-        ("listProblems", "GET /v1/problems", Empty, json::<Vec<Problem>>(), "List the daemon's current problems."),
+        ("listProblems", "GET /v1/problems", Empty, json::<Vec<Problem>>(), "List this node's current problems, which the metric `vswitch_problems` counts. Needs no quorum."),
         ("listFlows", "GET /v1/flows?container=string", Empty, json::<FlowList>(), "List connections through the gateway."),
         ("listDrops", "GET /v1/drops?after=integer", Empty, json::<DropList>(),
             "List recently dropped frames with a number greater than `after`."),

@@ -31,7 +31,7 @@ use ipnet::IpNet;
 use tokio::sync::watch;
 use tokio::time::Instant;
 use vswitch_proto::address::HostPort;
-use vswitch_proto::api::{AuthorityRotation, ClusterToken, JoinToken, Problem, ProblemArea, Severity};
+use vswitch_proto::api::{AuthorityRotation, ClusterToken, JoinToken, Problem};
 use vswitch_proto::command::{NodeInfo, Role, SharedChange};
 use vswitch_proto::id::{ClusterId, Name, NodeId, RequestId};
 use vswitch_proto::key_exchange::KeyOffer;
@@ -338,13 +338,9 @@ impl ClusterHandle {
         *lock(&self.0.config.host_info.name) = Some(name);
     }
 
-    /// Returns all problems known to this node, including cluster problems.
-    pub fn faults(&self) -> Vec<Problem> {
-        let mut problems =
-            self.member().map_or_else(|_| self.problems().list(), |member| member.report().problems);
-        let (area, severity) = (ProblemArea::Cluster, Severity::Error);
-        problems.extend(self.damage().map(|message| Problem { area, severity, message }));
-        problems
+    /// Returns the problems that this node has as a member, such as a Raft log that cannot be written.
+    pub fn member_problems(&self) -> Vec<Problem> {
+        self.member().map(|member| member.node_problems()).unwrap_or_default()
     }
 
     /// Returns the ID of the cluster, or `None` if this node is not in one.

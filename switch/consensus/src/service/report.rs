@@ -378,10 +378,13 @@ impl HealthProblem {
 
 impl ClusterHandle {
     pub async fn health(&self) -> Result<ClusterHealth, ClusterError> {
-        Ok(self.health_with_problems().await?.0)
+        let mut health = self.health_with_problems().await?.0;
+        report_nodes(&mut health);
+        Ok(health)
     }
 
-    /// Returns the cluster's health, and its problems in a form that callers can match on.
+    /// Returns the cluster's health, and its problems in a form that callers can match on. The problems that the nodes report about
+    /// themselves are only in [`ClusterHealth::nodes`].
     pub async fn health_with_problems(&self) -> Result<(ClusterHealth, Vec<HealthProblem>), ClusterError> {
         let member = self.member()?;
         let (read, mut progress) = tokio::join!(member.read_within(READ_TIMEOUT), member.ask_progress());
@@ -434,7 +437,6 @@ impl ClusterHandle {
         health.warnings.extend(health.nodes.iter().filter_map(catching_up));
         health.warnings.extend(other_versions(&member.config.version, &health.nodes));
         health.warnings.extend(upgrade_left(&view.state));
-        report_nodes(&mut health, &mut found);
         health.problems = found.iter().map(|problem| problem.message().to_owned()).collect();
         Ok((health, found))
     }
@@ -445,13 +447,13 @@ fn silent(name: &Name) -> String {
 }
 
 /// Copies each node's problems into the cluster-wide lists of problems and warnings, prefixed with the node's name.
-fn report_nodes(health: &mut ClusterHealth, problems: &mut Vec<HealthProblem>) {
-    let ClusterHealth { nodes, warnings, .. } = health;
+fn report_nodes(health: &mut ClusterHealth) {
+    let ClusterHealth { nodes, problems, warnings, .. } = health;
     for node in nodes {
         for problem in &node.problems {
             let line = format!("node {}: {}", node.name, problem.message);
             match problem.severity {
-                Severity::Error => problems.push(HealthProblem::Other(line)),
+                Severity::Error => problems.push(line),
                 Severity::Warning => warnings.push(line),
             }
         }
@@ -558,7 +560,7 @@ impl Member {
         NodeReport { at_ms: (self.config.clock)(), problems }.bounded()
     }
 
-    fn node_problems(&self) -> Vec<Problem> {
+    pub(super) fn node_problems(&self) -> Vec<Problem> {
         let view = self.view();
         let name = |node: NodeId| {
             view.state.node(node).map_or(node.0.to_string(), |node| node.info.name.to_string())

@@ -1,7 +1,7 @@
 //! The `doctor` command, which looks for faults that keep containers from reaching each other: on the hosts, in the network
 //! between them, and in the cluster. It changes nothing.
 //!
-//! Each node reports its own known faults, as in `info`, and the results of an [underlay probe](crate::host::underlay_probe).
+//! Each node reports its [current faults](crate::read::faults) and the results of an [underlay probe](crate::host::underlay_probe).
 //! [`findings`] turns the probe results into findings. The problems that
 //! [`health`](vswitch_consensus::service::ClusterHandle::health) reports about the cluster are added to them.
 
@@ -10,18 +10,21 @@ use std::time::{Duration, SystemTime};
 
 use serde::{Deserialize, Serialize};
 use tokio::time::{Instant, sleep};
-use vswitch_proto::api::{ALL_PATHS_NODES_MAX, Diagnosis, Error, ErrorKind, Finding, Severity};
-use vswitch_proto::id::{Name, NodeId};
+use vswitch_proto::api::{
+    ALL_PATHS_NODES_MAX, Diagnosis, Error, ErrorKind, Finding, Problem, ProblemArea, Severity,
+};
+use vswitch_proto::id::{Name, NodeId, PortId};
 
 use super::cluster_ports;
 use super::query::{self, Query};
-use super::report::{FINDINGS_MAX, Report, Unseen, add_answer, add_known, finish, of_cluster};
+use super::report::{FINDINGS_MAX, HealthFinding, Report, Unseen, add_answer, add_known, finish, of_cluster};
 use crate::config::Ports;
 use crate::control::Control;
 use crate::host::underlay_probe::{Peers, Scope, Underlay};
 use crate::host::{Host, docker_user, encryption, tunnels};
+use crate::read::faults::{self, Fault, FaultKind};
 use crate::read::locations::Locations;
-use crate::read::{info, switch, vm, waits};
+use crate::read::switch;
 use crate::shared::{Daemon, error, random_bytes};
 use findings::{NodeProbes, from_probes};
 use vswitch_datapath::forward::DropReason;
@@ -85,6 +88,8 @@ const DESCRIPTORS_MIN: u64 = 4096;
 pub struct Facts {
     /// Faults that the node found on its own host. Empty until the probe has finished.
     pub own: Diagnosis,
+    /// Whether `own` includes all problems that the node reports to `cluster health`.
+    pub is_complete: bool,
     pub underlay: Underlay,
 }
 
@@ -101,13 +106,18 @@ pub async fn doctor(control: &Control, all_paths: bool) -> Result<Diagnosis, Err
     let probed = probe_cluster(control, run_id, Scope::All, query::others(daemon), all_paths);
     let (health, (mut all, results)) = tokio::join!(of_cluster(daemon), probed);
     all.findings.extend(from_probes(&results));
-    let is_reported = |message: &String| {
-        all.findings.iter().any(|finding| match &finding.node {
-            Some(node) => *message == format!("node {node}: {}", finding.message),
-            None => *message == finding.message,
-        })
-    };
-    let known = health.into_iter().filter(|known| !is_reported(&known.finding.message)).collect();
+
+    let mut known = health.findings;
+    for node in health.nodes {
+        for Problem { area, severity, message } in node.problems {
+            // Versions up to 0.6.0 leave their problems as a member out of their findings.
+            let is_listed = all.complete.contains(&node.name)
+                || all.nodes.contains(&node.name) && area != ProblemArea::Cluster;
+            if !is_listed {
+                known.push(HealthFinding::new(severity, format!("node {}: {message}", node.name)));
+            }
+        }
+    }
     add_known(&mut all, known);
     Ok(finish(all))
 }
@@ -174,7 +184,8 @@ async fn probe_cluster(
     };
     for (node, name, answer) in answers {
         match answer {
-            Ok(Facts { own, underlay }) if underlay.is_over => {
+            Ok(Facts { own, is_complete, underlay }) if underlay.is_over => {
+                all.complete.extend(is_complete.then(|| name.clone()));
                 add_answer(&mut all, &name, Ok(own));
                 results.push(NodeProbes { node, name, underlay });
             }
@@ -205,47 +216,31 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     if !underlay.is_over || !underlay.scope.is_all() {
         return Some(Facts { underlay, ..Facts::default() });
     }
-    let has_hidden_containers = !host.namespaces.init_processes.is_empty();
-    let down = underlay.down.clone();
-    let mut faults = daemon
-        .blocking(move |daemon| {
-            let mut ports = switch::ports(daemon);
-            for port in &mut ports {
-                // A port appears in the state before its interface is created. Do not report such a port as down.
-                port.up |= !down.contains(&port.id) || daemon.launches.is_in_progress(&port.container_id);
-            }
-            let mut faults = info::faults(daemon, &ports);
-            let mistakes = vm::mistakes(daemon, daemon.snapshot().view());
-            faults.extend(mistakes.into_iter().map(|line| (Severity::Warning, line)));
-            faults.extend(recent_drops(daemon));
-            let mut blocked = waits::faults(daemon);
-            blocked.retain(|(_, line)| !faults.iter().any(|(_, known)| known == line));
-            faults.extend(blocked);
-            faults
-        })
-        .await;
+
+    let known = known_faults(daemon, underlay.down.clone()).await;
+    let knows_encryption_error = known.iter().any(|fault| fault.is_error_in(ProblemArea::Encryption));
+    let (of_containers, known): (Vec<_>, Vec<_>) = known
+        .into_iter()
+        .partition(|fault| fault.kind == FaultKind::Container && fault.severity == Severity::Warning);
+    let mut faults: Vec<_> = known.into_iter().map(|fault| (fault.severity, fault.message)).collect();
+
+    faults.extend(daemon.blocking(recent_drops).await);
     faults.extend(mtu::too_large(daemon, host).await.into_iter().map(|line| (Severity::Warning, line)));
     faults.extend(host.docker_dns.warning().await.map(|line| (Severity::Warning, line)));
-    faults.extend(docker_user::warning(daemon).await.map(|line| (Severity::Warning, line)));
-    let lost = encryption::check_result(daemon, &underlay.peers).await.map(|line| (Severity::Error, line));
-    faults.extend(lost.filter(|lost| !faults.contains(lost)));
+    if !knows_encryption_error {
+        faults.extend(
+            encryption::check_result(daemon, &underlay.peers).await.map(|line| (Severity::Error, line)),
+        );
+    }
+
     let seen = daemon.snapshot();
-    faults.extend(
-        daemon
-            .allocator
-            .findings(&seen.shared, daemon.started_at.elapsed())
-            .into_iter()
-            .map(|line| (Severity::Error, line)),
-    );
+    let refusals = daemon.allocator.recent_refusals(&seen.shared, daemon.started_at.elapsed());
+    faults.extend(refusals.into_iter().map(|line| (Severity::Error, line)));
     let misrouted = cluster_ports::misrouted(seen.view(), &host.namespaces).await;
-    let unreachable = cluster_ports::unpublished(seen.view()).into_iter().chain(misrouted);
-    let warnings = unreachable.chain(daemon.allocator.shared_names(&seen.shared));
-    faults.extend(warnings.map(|line| (Severity::Warning, line)));
-    faults.extend(has_hidden_containers.then(|| (Severity::Warning, PRIVATE_MOUNTS.into())));
-    faults.extend(
-        [slow_path(daemon), few_descriptors()].into_iter().flatten().map(|line| (Severity::Warning, line)),
-    );
-    // Containers can cause many DNS warnings. They come last, so that truncation does not hide other faults.
+    faults.extend(misrouted.into_iter().map(|line| (Severity::Warning, line)));
+    faults.extend(advice(daemon, host).map(|line| (Severity::Warning, line)));
+
+    // Containers can cause many warnings. They come last, so that truncation does not hide other faults.
     let useless = underlay.useless_name_servers.iter().map(|(server, fault)| {
         format!(
             "DNS server {} {fault}, so containers cannot resolve external names through it: fix /etc/resolv.conf or that server",
@@ -254,14 +249,47 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     });
     let servers = useless.chain(name_servers::faulty(&underlay.faulty_for_containers));
     faults.extend(servers.map(|line| (Severity::Warning, line)));
-    faults.extend(daemon.engine_lists.warnings().into_iter().map(|line| (Severity::Warning, line)));
+    faults.extend(of_containers.into_iter().map(|fault| (fault.severity, fault.message)));
     faults.extend(host.docker_dns.ambiguous_names().await.into_iter().map(|line| (Severity::Warning, line)));
     faults.truncate(FINDINGS_MAX);
     let name = daemon.cluster.name();
     let finding = |(severity, message)| Finding { node: Some(name.clone()), severity, message };
     let findings = faults.into_iter().map(finding).collect();
     let own = Diagnosis { findings, nodes: vec![name.clone()], unseen: Vec::new() };
-    Some(Facts { own, underlay })
+    Some(Facts { own, is_complete: true, underlay })
+}
+
+/// Returns this node's current faults, except for those that `doctor` tests itself. `down` lists the ports that were down when the
+/// probe began.
+async fn known_faults(daemon: &Arc<Daemon>, down: Vec<PortId>) -> Vec<Fault> {
+    docker_user::refresh(daemon).await;
+    let cluster = daemon.cluster.status(true).await;
+    let mut known = daemon
+        .blocking(move |daemon| {
+            let mut ports = switch::ports(daemon);
+            for port in &mut ports {
+                // A port appears in the state before its interface is created. Do not report such a port as down.
+                port.up |= !down.contains(&port.id);
+            }
+            faults::current(daemon, &ports, &cluster)
+        })
+        .await;
+
+    // The probes and the cluster's health check are more recent than the list, and also find the cause.
+    known.retain(|fault| {
+        !matches!(
+            fault.kind,
+            FaultKind::BlockedVxlan | FaultKind::NoQuorum | FaultKind::Fenced | FaultKind::DamagedFile
+        )
+    });
+    known
+}
+
+/// Returns advice on the host's setup.
+fn advice(daemon: &Daemon, host: &Host) -> impl Iterator<Item = String> + use<> {
+    let has_hidden_containers = !host.namespaces.init_processes.is_empty();
+    let private_mounts = has_hidden_containers.then(|| PRIVATE_MOUNTS.into());
+    [private_mounts, slow_path(daemon), few_descriptors()].into_iter().flatten()
 }
 
 const PRIVATE_MOUNTS: &str = "Docker Engine runs in its own mount namespace (snap, PrivateMounts=), so vswitchd can find the \

@@ -1,6 +1,6 @@
 //! Combines the findings of several nodes into the report of `doctor` or `verify`.
 
-use vswitch_proto::api::{Diagnosis, Finding, Severity};
+use vswitch_proto::api::{Diagnosis, Finding, Node, Severity};
 use vswitch_proto::id::Name;
 
 use crate::shared::Daemon;
@@ -16,6 +16,8 @@ pub struct Report {
     pub nodes: Vec<Name>,
     pub findings: Vec<Finding>,
     pub unseen: Vec<Unseen>,
+    /// The nodes whose findings include all problems that they report to `cluster health`.
+    pub complete: Vec<Name>,
 }
 
 /// The reason why a part of the cluster was not checked.
@@ -28,14 +30,19 @@ pub enum Unseen {
 
 /// A problem or a warning from `cluster health`.
 pub struct HealthFinding {
-    pub finding: Finding,
+    finding: Finding,
     /// The node that the finding reports as unreachable.
     unreachable: Option<Name>,
 }
 
 impl From<Diagnosis> for Report {
     fn from(Diagnosis { nodes, findings, unseen }: Diagnosis) -> Report {
-        Report { nodes, findings, unseen: unseen.into_iter().map(Unseen::Other).collect() }
+        Report {
+            nodes,
+            findings,
+            unseen: unseen.into_iter().map(Unseen::Other).collect(),
+            complete: Vec::new(),
+        }
     }
 }
 
@@ -51,7 +58,7 @@ impl Unseen {
 }
 
 impl HealthFinding {
-    fn new(severity: Severity, message: String) -> HealthFinding {
+    pub fn new(severity: Severity, message: String) -> HealthFinding {
         HealthFinding { finding: Finding { node: None, severity, message }, unreachable: None }
     }
 
@@ -75,16 +82,28 @@ impl From<HealthProblem> for HealthFinding {
     }
 }
 
-/// Returns the problems and warnings that concern the cluster as a whole.
-pub async fn of_cluster(daemon: &Daemon) -> Vec<HealthFinding> {
+/// The result of `cluster health`, without its probes.
+#[derive(Default)]
+pub struct Health {
+    /// The problems and warnings that concern the cluster as a whole.
+    pub findings: Vec<HealthFinding>,
+    /// The nodes, with the problems that they report about themselves.
+    pub nodes: Vec<Node>,
+}
+
+pub async fn of_cluster(daemon: &Daemon) -> Health {
     match daemon.cluster.health_with_problems().await {
         Ok((health, problems)) => {
             let warnings =
                 health.warnings.into_iter().map(|message| HealthFinding::new(Severity::Warning, message));
-            problems.into_iter().map(HealthFinding::from).chain(warnings).collect()
+            let findings = problems.into_iter().map(HealthFinding::from).chain(warnings).collect();
+            Health { findings, nodes: health.nodes }
         }
-        Err(ClusterError::NotInACluster) => Vec::new(),
-        Err(error) => vec![HealthFinding::new(Severity::Error, error.to_string())],
+        Err(ClusterError::NotInACluster) => Health::default(),
+        Err(error) => Health {
+            findings: vec![HealthFinding::new(Severity::Error, error.to_string())],
+            nodes: Vec::new(),
+        },
     }
 }
 
@@ -114,7 +133,7 @@ pub fn add_known(all: &mut Report, known: Vec<HealthFinding>) {
 
 /// Sorts the diagnosis by node name and replaces control characters, so that text from other nodes cannot control the user's
 /// terminal.
-pub fn finish(Report { nodes, findings, unseen }: Report) -> Diagnosis {
+pub fn finish(Report { nodes, findings, unseen, .. }: Report) -> Diagnosis {
     let unseen = unseen.into_iter().map(Unseen::into_message).collect();
     let mut all = Diagnosis { nodes, findings, unseen };
     all.nodes.sort();

@@ -14,7 +14,6 @@ use tokio::time::{Instant, sleep, timeout_at};
 use vswitch_proto::api::{ClusterHash, Diagnosis, Finding, Interface, NodeHash, Severity};
 use vswitch_proto::id::MacAddr;
 
-use super::cluster_ports;
 use super::query::{self, Query};
 use super::report::{FINDINGS_MAX, Report, add_answer, add_known, finish, of_cluster};
 use crate::containers::shims;
@@ -22,6 +21,7 @@ use crate::control::Control;
 use crate::fabric::VethPorts;
 use crate::host::Host;
 use crate::host::interface::inspect::{Difference, adapted, differences, is_plain, is_word, with_mtu_limit};
+use crate::read::cluster_ports::unpublished;
 use crate::read::interfaces::interfaces;
 use crate::read::locations::Locations;
 use crate::read::vm::missing_sockets;
@@ -89,7 +89,7 @@ struct Pass {
 pub async fn verify(control: &Control) -> Diagnosis {
     let daemon = &control.daemon;
     let others = query::ask_all(daemon, query::others(daemon), &Query::Verify, OBSERVE_TIMEOUT);
-    let (own, answers, unequal, mut known) = tokio::join!(
+    let (own, answers, unequal, health) = tokio::join!(
         node(daemon, &control.host, LOCAL_CHECK_TIMEOUT),
         others,
         compare_states(daemon),
@@ -100,6 +100,7 @@ pub async fn verify(control: &Control) -> Diagnosis {
     for (_, name, answer) in answers {
         add_answer(&mut all, &name, answer);
     }
+    let mut known = health.findings;
     known.retain(|known| all.unseen.iter().any(|unseen| known.explains(unseen)));
     add_known(&mut all, known);
     all.findings.extend(unequal.map(|message| Finding { node: None, severity: Severity::Error, message }));
@@ -196,7 +197,7 @@ async fn check_node(daemon: &Arc<Daemon>, host: &Arc<Host>, limit: Duration) -> 
 
             let mut faults: Vec<Fault> = outdated.into_iter().map(Fault::Tables).collect();
             faults.extend(missing_sockets(daemon, view).into_iter().map(Fault::Other));
-            faults.extend(cluster_ports::unpublished(view).into_iter().map(Fault::Other));
+            faults.extend(unpublished(view).into_iter().map(Fault::Other));
             (faults, tables)
         })
         .await;

@@ -9,6 +9,7 @@ use vswitch_gateway::host_policy::docker_user::{DOCKER_USER, Rules, VSWITCH_USER
 use vswitch_netlink::RuleChanges;
 use vswitch_proto::command::Protocol;
 use vswitch_proto::id::Name;
+use vswitch_sys::lock;
 
 use crate::shared::{Daemon, blocking};
 
@@ -29,12 +30,13 @@ struct HostPort {
 /// Ports with the names of their containers.
 type Ports = BTreeMap<HostPort, Name>;
 
-/// Returns a warning for `doctor` if a published port bypasses the rules of `DOCKER-USER`.
-pub async fn warning(daemon: &Daemon) -> Option<String> {
-    describe(&unrestricted(public_ports(daemon)).await)
+/// Updates the warning at once, so that `doctor` sees a change to the firewall that was just made.
+pub async fn refresh(daemon: &Daemon) {
+    let affected = unrestricted(public_ports(daemon)).await;
+    *lock(&daemon.docker_user_warning) = describe(&affected);
 }
 
-/// Logs the warning whenever another port is affected, for as long as the daemon runs.
+/// Keeps the warning up to date and logs it whenever another port is affected, for as long as the daemon runs.
 pub async fn keep(daemon: Arc<Daemon>) {
     // A rootless daemon can neither watch nor read the host's firewall, but that firewall does not see rootless Docker's bridges either.
     let Ok(rule_changes) = RuleChanges::open() else { return std::future::pending().await };
@@ -44,6 +46,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
         let begun = Instant::now();
         let public = public_ports(&daemon);
         let affected = unrestricted(public.clone()).await;
+        *lock(&daemon.docker_user_warning) = describe(&affected);
         if affected.keys().any(|port| !logged.contains(port))
             && let Some(warning) = describe(&affected)
         {

@@ -320,7 +320,8 @@ fn unanswered<'a>(seen: &Snapshot, silent: impl Iterator<Item = &'a PeerStatus>)
     ))
 }
 
-pub(super) fn names(seen: &Snapshot, nodes: impl Iterator<Item = NodeId>) -> String {
+/// Lists the names of some nodes for a message, and counts the rest.
+pub fn names(seen: &Snapshot, nodes: impl Iterator<Item = NodeId>) -> String {
     let names: Vec<&str> =
         nodes.filter_map(|node| seen.shared.node(node)).map(|node| node.info.name.as_str()).collect();
     match names.split_at_checked(NAMED_MAX) {

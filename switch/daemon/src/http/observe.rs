@@ -27,7 +27,7 @@ use crate::diagnostics::{capture, doctor, topology, verify};
 use crate::endpoints::migrate;
 use crate::host::ports::remote;
 use crate::read;
-use crate::read::{drops, flows, info, switch};
+use crate::read::{drops, faults, flows, info, switch};
 use vswitch_datapath::gateway::egress::Service;
 
 pub async fn version(State(control): State<Control>) -> Answer<Version> {
@@ -35,7 +35,8 @@ pub async fn version(State(control): State<Control>) -> Answer<Version> {
 }
 
 pub async fn problems(State(control): State<Control>) -> Answer<Vec<Problem>> {
-    Answer(control.daemon.cluster.faults())
+    let cluster = control.daemon.cluster.status(true).await;
+    Answer(control.daemon.blocking(move |daemon| faults::problems(daemon, &cluster)).await)
 }
 
 pub async fn verify(State(control): State<Control>) -> Answer<Diagnosis> {

@@ -4,17 +4,15 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use vswitch_proto::api::{
-    ClusterInfo, ClusterStatus, DataPlaneInfo, DockerInfo, Info, LimitsInfo, Membership, Port, Severity,
-    Stats,
+    ClusterInfo, ClusterStatus, DataPlaneInfo, DockerInfo, Info, LimitsInfo, Membership, Severity, Stats,
 };
 use vswitch_proto::command::Role;
 
+use super::faults::{self, Fault, FaultKind};
 use super::switch::{ports, stats};
 use super::{privileges, socket_reasons, version, waits};
 use crate::config::{Config, Engine, Gateway, NO_OFFLOADS, Ports};
 use crate::control::Control;
-use crate::host::interface::docker::engine_namespace_fault;
-use crate::networks::subnets;
 use crate::shared::{Daemon, blocking};
 use vswitch_dataplane::worker::EngineKind;
 use vswitch_gateway::host_policy::describe_routes;
@@ -26,8 +24,18 @@ pub async fn info(control: &Control) -> Info {
     let daemon = &control.daemon;
     let seen = control.snapshot();
     let version = version(daemon);
+    let cluster = daemon.cluster.status(true).await;
+
     // Reading the kernel's counters may block while a change is being applied.
-    let (stats, ports) = daemon.blocking(move |daemon| (stats(daemon), ports(daemon))).await;
+    let status = cluster.clone();
+    let (stats, ports, faults) = daemon
+        .blocking(move |daemon| {
+            let ports = ports(daemon);
+            let faults = faults::current(daemon, &ports, &status);
+            (stats(daemon), ports, faults)
+        })
+        .await;
+
     let count = |is: fn(&Phase) -> bool| seen.local.containers().filter(|c| is(&c.phase)).count() as u32;
     let routes = blocking(describe_routes).await;
     let mut info = Info {
@@ -47,7 +55,7 @@ pub async fn info(control: &Control) -> Info {
         ports: ports.len() as u32,
         ports_down: ports.iter().filter(|port| !port.up).count() as u32,
         data_plane: data_plane_info(daemon, &seen, &stats, routes),
-        cluster: cluster_info(daemon.cluster.status(true).await, daemon.pending_join()),
+        cluster: cluster_info(cluster, daemon.pending_join()),
         protocol_level: seen.level(),
         docker: docker_info(daemon, &seen),
         limits: limits_info(control),
@@ -57,10 +65,9 @@ pub async fn info(control: &Control) -> Info {
         socket: daemon.config.socket.display().to_string(),
         waiting_count: 0,
         waiting: Vec::new(),
-        warnings: Vec::new(),
+        warnings: warnings(daemon, faults),
     };
     (info.waiting_count, info.waiting) = waits::listed(daemon, &seen.local);
-    info.warnings = warnings(daemon, &info, &ports);
     info
 }
 
@@ -168,57 +175,17 @@ fn kernel_features(daemon: &Daemon) -> BTreeMap<String, bool> {
     found
 }
 
-fn warnings(daemon: &Daemon, info: &Info, ports: &[Port]) -> Vec<String> {
-    let mut warnings: Vec<String> = faults(daemon, ports).into_iter().map(|(_, message)| message).collect();
+fn warnings(daemon: &Daemon, faults: Vec<Fault>) -> Vec<String> {
+    // Blocked actions have a section of their own, with more details.
+    let is_in_waiting_section =
+        |fault: &Fault| fault.kind == FaultKind::Waiting && fault.severity == Severity::Warning;
+    let faults = faults.into_iter().filter(|fault| !is_in_waiting_section(fault));
+
+    let mut warnings: Vec<String> = faults.map(|fault| fault.message).collect();
     if daemon.config.is_of_user {
         warnings.extend(privileges::reserved_ports().map(String::from));
     }
-    if info.cluster.state == "fenced" || (info.cluster.state == "member" && !info.cluster.has_quorum) {
-        warnings.push(info.cluster.reason.clone());
-    }
     warnings
-}
-
-/// Returns this node's faults and limitations, excluding those of the cluster. Blocks briefly.
-pub fn faults(daemon: &Daemon, ports: &[Port]) -> Vec<(Severity, String)> {
-    let problems = daemon.problems.list().into_iter();
-    let mut faults: Vec<_> = problems.map(|problem| (problem.severity, problem.message)).collect();
-    faults.extend(daemon.disk.fault().map(|message| (Severity::Error, message)));
-    faults.extend(engine_namespace_fault(&daemon.config).map(|fault| (Severity::Error, fault)));
-    let mut warn = |message| faults.push((Severity::Warning, message));
-    subnets::unmet_bip(&daemon.config, &daemon.snapshot()).into_iter().for_each(&mut warn);
-    if daemon.config.is_of_user {
-        privileges::missing().into_iter().for_each(&mut warn);
-    }
-    let descriptors = process::descriptors();
-    let descriptors_max = process::descriptors_max();
-    if descriptors > descriptors_max / 10 * 9 {
-        warn(format!(
-            "{descriptors} of {descriptors_max} file descriptors are in use: raise LimitNOFILE= in the systemd unit of vswitchd"
-        ));
-    }
-    // The vswitch package enables the Docker plugin's socket even on hosts without Docker.
-    let expects_docker =
-        daemon.config.docker_plugin.is_some() || daemon.state().docker_networks().next().is_some();
-    if expects_docker && daemon.engine_lists.contact() == "away" {
-        warn(format!(
-            "Docker Engine does not respond at {}: start it, or specify its socket with `--docker-host`",
-            daemon.config.docker_host.display()
-        ));
-    }
-    let mut down = ports.iter().filter(|port| !port.up);
-    if let Some(first) = down.next() {
-        let message = format!(
-            "{} of {} ports are down, including {} of container {}: {}; `vswitchctl port ls` lists them all",
-            1 + down.count(),
-            ports.len(),
-            first.interface,
-            first.container,
-            first.problem.as_deref().unwrap_or_default()
-        );
-        faults.push((Severity::Error, message));
-    }
-    faults
 }
 
 fn networks_by_driver(view: View<'_>) -> BTreeMap<String, u32> {

@@ -1,19 +1,22 @@
 //! Metrics in the Prometheus text format.
 //!
 //! The counter families are generated from the tables in [`vswitch_proto::api`] and from the drop reasons, so a new counter is
-//! exported automatically. Series are labeled only by port, drop reason and worker, and the number of ports is limited.
+//! exported automatically. Series are labeled only by port, drop reason, worker and kind of fault, and the number of ports is limited.
 
+use std::collections::BTreeMap;
 use std::fmt::{self, Display, Write};
 use std::fs;
 
 use vswitch_proto::api::{
-    ClusterStatus, Counter, EncryptedPeers, GatewayStats, Port, PortCounters, Stats, TrafficStats,
-    TunnelStats,
+    ClusterStatus, Counter, EncryptedPeers, GatewayStats, Membership, Port, PortCounters, Severity, Stats,
+    TrafficStats, TunnelStats,
 };
 
+use super::faults::{self, Fault, FaultKind};
 use super::switch;
 use crate::control::Control;
 use crate::host::encryption;
+use crate::shared::Daemon;
 use vswitch_consensus::service::CommitTimes;
 use vswitch_datapath::forward::DropReason;
 use vswitch_sys::process;
@@ -28,6 +31,7 @@ pub const CONTENT_TYPE: &str = "text/plain; version=0.0.4; charset=utf-8";
 struct Sample {
     stats: Stats,
     ports: Vec<Port>,
+    faults: Vec<Fault>,
     cluster: ClusterStatus,
     encryption: EncryptedPeers,
     sync_s: Option<f64>,
@@ -39,22 +43,26 @@ struct Sample {
 
 /// Returns all metrics of this node in the Prometheus text format.
 pub async fn metrics(control: &Control) -> String {
-    let (stats, ports, workers) = control
-        .daemon
-        .blocking(|daemon| (switch::stats(daemon), switch::ports(daemon), worker_seconds()))
-        .await;
-    let cluster = &control.daemon.cluster;
-    let sample = Sample {
+    let cluster = control.daemon.cluster.status(true).await;
+    let changes_waiting = control.order.waiting();
+    text(&control.daemon.blocking(move |daemon| sample(daemon, cluster, changes_waiting)).await)
+}
+
+/// Reads the current values. Blocks briefly.
+fn sample(daemon: &Daemon, cluster: ClusterStatus, changes_waiting: usize) -> Sample {
+    let stats = switch::stats(daemon);
+    let ports = switch::ports(daemon);
+    Sample {
         stats,
+        faults: faults::current(daemon, &ports, &cluster),
         ports,
-        cluster: cluster.status(true).await,
-        encryption: encryption::peers(&control.daemon).unwrap_or_default(),
-        sync_s: cluster.sync_median().map(|median| median.as_secs_f64()),
-        commit_times: cluster.commit_times(),
-        changes_waiting: control.order.waiting(),
-        workers,
-    };
-    text(&sample)
+        cluster,
+        encryption: encryption::peers(daemon).unwrap_or_default(),
+        sync_s: daemon.cluster.sync_median().map(|median| median.as_secs_f64()),
+        commit_times: daemon.cluster.commit_times(),
+        changes_waiting,
+        workers: worker_seconds(),
+    }
 }
 
 /// Buffer in which the Prometheus text is built.
@@ -150,6 +158,7 @@ fn text(sample: &Sample) -> String {
         out.sample(name, &[("worker", &number.to_string())], seconds);
     }
     write_gauges(&mut out, sample);
+    write_faults(&mut out, &sample.faults);
     let EncryptedPeers { peers, established } = sample.encryption;
     let help = "Other nodes with which this node needs keys for encrypted networks.";
     out.single("vswitch_encryption_peers", Kind::Gauge, help, peers);
@@ -164,7 +173,8 @@ fn text(sample: &Sample) -> String {
 
 fn write_gauges(out: &mut Exposition, sample: &Sample) {
     let Sample { stats, cluster, .. } = sample;
-    let is_member = cluster.node.is_some();
+    // A node with damaged files has no ID, but its cluster still counts on it.
+    let is_member = cluster.membership != Membership::Alone;
     for (name, help, value) in [
         ("uptime_seconds", "Time since vswitchd started.", stats.uptime_s),
         ("networks", "Number of networks, including overlay networks.", stats.networks.into()),
@@ -191,6 +201,27 @@ fn write_gauges(out: &mut Exposition, sample: &Sample) {
     if let Some(seconds) = sample.sync_s {
         let help = "Median time that this node takes to sync the Raft log to disk.";
         out.single("vswitch_raft_sync_seconds", Kind::Gauge, help, seconds);
+    }
+}
+
+/// Writes a series for every kind and severity, so that none appears or disappears with a fault.
+fn write_faults(out: &mut Exposition, faults: &[Fault]) {
+    let mut counts = BTreeMap::new();
+    for kind in FaultKind::ALL {
+        counts.extend([((kind, Severity::Warning), 0), ((kind, Severity::Error), 0)]);
+    }
+    for fault in faults {
+        *counts.entry((fault.kind, fault.severity)).or_insert(0) += 1;
+    }
+
+    let name = "vswitch_problems";
+    out.family(name, Kind::Gauge, "Number of current problems of this node. See vswitchctl doctor.");
+    for ((kind, severity), count) in counts {
+        let severity = match severity {
+            Severity::Warning => "warning",
+            Severity::Error => "error",
+        };
+        out.sample(name, &[("kind", kind.name()), ("severity", severity)], count);
     }
 }
 

@@ -5,7 +5,9 @@ use vswitch_proto::stored::Levels;
 
 use crate::shared::Daemon;
 
+pub mod cluster_ports;
 pub mod drops;
+pub mod faults;
 pub mod flows;
 pub mod impairments;
 pub mod info;

@@ -1,13 +1,13 @@
-//! Shows [pending actions](crate::shared::waits) in `ps`, `inspect`, `info` and `doctor`.
+//! Shows [pending actions](crate::shared::waits) in `ps`, `inspect` and `info`.
 
 use std::collections::BTreeMap;
 
-use vswitch_proto::api::{Container, ContainerSummary, Severity, Waiting};
+use vswitch_proto::api::{Container, ContainerSummary, Waiting};
 use vswitch_proto::id::ContainerId;
 
 use crate::shared::Daemon;
-use crate::shared::waits::{Shown, Waits, Wanted};
-use vswitch_state::{Phase, State};
+use crate::shared::waits::{Shown, Waits};
+use vswitch_state::State;
 
 /// Maximum number of pending actions listed in `info`. The rest are only counted.
 const LISTED_MAX: usize = 100;
@@ -71,46 +71,7 @@ pub fn listed(daemon: &Daemon, state: &State) -> (u32, Vec<Waiting>) {
     (count, listed.collect())
 }
 
-/// Returns a line for each running container that lacks an overlay interface, for a missing cluster membership, and for each other
-/// blocked action.
-pub fn faults(daemon: &Daemon) -> Vec<(Severity, String)> {
-    let seen = daemon.snapshot();
-    let blocked: Vec<Shown> = with_reason(&daemon.waits).collect();
-    let mut faults: Vec<_> =
-        daemon.pending_join().map(|reason| (Severity::Error, reason)).into_iter().collect();
-    // Damaged cluster files have their own message and remedy.
-    for endpoint in seen.view().unleased_endpoints().filter(|_| daemon.cluster.damage().is_none()) {
-        let running = seen.local.container(&endpoint.container).filter(|found| found.phase == Phase::Running);
-        let Some(container) = running else { continue };
-        let refused = blocked.iter().find(|shown| shown.wanted == Wanted::Lease(container.id, endpoint.id));
-        let reason = match (refused, seen.node) {
-            (Some(refused), _) => refused.reason.as_str(),
-            (None, Some(_)) => {
-                "the container has no interface in its overlay network until the cluster grants its address"
-            }
-            (None, None) => {
-                "the container has no interface in its overlay network, because this node is not a cluster member"
-            }
-        };
-        let remedy = "if this persists, disconnect the container from that network, and connect it again for a new address";
-        faults.push((Severity::Error, format!("container {}: {reason}; {remedy}", container.name)));
-    }
-    for Shown { wanted, reason, .. } in blocked {
-        let container = wanted.container().and_then(|id| seen.local.container(&id));
-        match (wanted, container) {
-            // These are reported above, as ports that are down, or as a fault of the disk.
-            (Wanted::Lease(..) | Wanted::Interface(..) | Wanted::Store, _) => {}
-            (_, Some(container)) => faults.push((
-                Severity::Warning,
-                format!("container {} is waiting for its {wanted}: {reason}", container.name),
-            )),
-            (_, None) => faults.push((Severity::Warning, reason)),
-        }
-    }
-    faults
-}
-
 /// Lists the actions that are blocked, omitting those that are merely scheduled for later.
-fn with_reason(waits: &Waits) -> impl Iterator<Item = Shown> + use<> {
+pub(super) fn with_reason(waits: &Waits) -> impl Iterator<Item = Shown> + use<> {
     waits.shown().into_iter().filter(|shown| !shown.reason.is_empty())
 }

@@ -92,6 +92,8 @@ pub struct Daemon {
     pub mtu_remedy: Mutex<String>,
     /// The reason why the cluster of `--cluster-store` has refused this node, if it has.
     pub join_refusal: Mutex<Option<String>>,
+    /// The latest warning about the firewall chain `DOCKER-USER`. See [`docker_user`](crate::host::docker_user).
+    pub docker_user_warning: Mutex<Option<String>>,
     pub disk: Disk,
     pub keys: Keys,
     pub peers: Peers,
@@ -159,6 +161,7 @@ impl Daemon {
             nat_problem: Mutex::default(),
             mtu_remedy: Mutex::default(),
             join_refusal: Mutex::default(),
+            docker_user_warning: Mutex::default(),
             keys: Keys::default(),
             peers: Peers::new(&lost_nodes),
             allocator: Allocator::new(&state, &stored_leases),

@@ -62,13 +62,18 @@ impl Allocator {
         finding
     }
 
-    /// Describes the containers that got no address, or lost theirs.
-    pub fn findings(&self, shared: &Shared, now: Duration) -> BTreeSet<String> {
-        let Findings { renumbered, refusals } = &self.book().findings;
+    /// Describes the Docker containers that have recently got no address.
+    pub fn recent_refusals(&self, shared: &Shared, now: Duration) -> BTreeSet<String> {
+        let refusals = &self.book().findings.refusals;
         let current = refusals.iter().filter(|((network, _), at, _)| {
             now < *at + REFUSAL_LIFETIME && shared.network(network).is_some()
         });
-        current.map(|(.., finding)| finding).chain(renumbered.values()).cloned().collect()
+        current.map(|(.., finding)| finding).cloned().collect()
+    }
+
+    /// Describes the running containers that have lost their addresses and got others.
+    pub fn renumbered(&self) -> BTreeSet<String> {
+        self.book().findings.renumbered.values().cloned().collect()
     }
 
     /// Describes the containers that started without a quorum and have the name of a container on another node. Containers with a

@@ -82,7 +82,7 @@ async fn renamed_node_frees_its_former_name() {
     })
     .await;
     assert_eq!(name_of(node, &hosts[0]).as_deref(), Some("desk"));
-    let told = hosts[1].faults();
+    let told = hosts[1].member_problems();
     let expected = "this node keeps the name desk in the cluster, because node 3 is already named host2";
     assert!(told.iter().any(|problem| problem.message.contains(expected)), "{told:?}");
 }
