@@ -221,6 +221,13 @@ impl Member {
         self.transport()?.connects_from(node)
     }
 
+    /// Whether this node has its address, its port and a valid certificate.
+    fn can_take_part(&self) -> bool {
+        let lacks_address =
+            self.config.problems.list().iter().any(|problem| problem.area == ProblemArea::Cluster);
+        !lacks_address && self.transport().is_some() && !self.has_expired()
+    }
+
     /// Returns the advice for a missing quorum. A recovery discards the other nodes, so it is suggested only if no other cause is
     /// known.
     fn quorum_advice(
@@ -232,9 +239,7 @@ impl Member {
         let is_running =
             |node: &&Node| reports.contains_key(&node.id) || self.connects_from(node.id).is_some();
         let voters = || nodes.iter().filter(|node| node.role == Role::Voter);
-        let lacks_address =
-            self.config.problems.list().iter().any(|problem| problem.area == ProblemArea::Cluster);
-        if lacks_address || self.transport().is_none() || self.has_expired() {
+        if !self.can_take_part() {
             "this node cannot take part: fix its problems, which are described below"
         } else if reports.values().any(|report| report.has(Cause::LostChanges)) {
             "a voter was restored from a backup: repair the cluster as described below"
@@ -251,7 +256,7 @@ impl Member {
 
     /// Returns a message if the leader, or this node in its absence, cannot reach `node`. `has_report` is whether `node` has just
     /// answered this node.
-    fn unreachable(&self, node: &Node, has_report: bool) -> Option<String> {
+    fn unreachable(&self, node: &Node, has_report: bool, has_leader: bool) -> Option<String> {
         let Node { name, address, .. } = node;
         let port = address.port();
         match (node.state, self.connects_from(node.id).filter(|_| !has_report)) {
@@ -275,7 +280,11 @@ impl Member {
                 "the leader gets no answer from this node at {address}: open TCP port {port} in the firewalls on and in front of \
                  this host or, if its address has changed, restart vswitchd with `--listen`"
             )),
-            (NodeState::Down, None) => Some(silent(name)),
+            (NodeState::Down, None) if has_leader => Some(silent(name)),
+            // Removing the node would need a quorum.
+            (NodeState::Down, None) => Some(format!(
+                "node {name} does not answer at {address}: start its vswitchd, or check the network between the two hosts"
+            )),
         }
     }
 
@@ -394,7 +403,12 @@ impl ClusterHandle {
             progress = member.ask_progress().await;
         }
         let view = member.view();
-        let (nodes, reports) = member.nodes_with_reports(progress).await;
+        let has_leader = progress.is_some();
+        let (mut nodes, reports) = member.nodes_with_reports(progress).await;
+        if !has_leader && matches!(read, Err(ClusterError::NoQuorum { .. })) && member.can_take_part() {
+            judge_voters(&mut nodes, &reports);
+        }
+
         let voters = view.status.members.voters.len() as u64;
         let is_ready =
             |id: &&NodeId| nodes.iter().any(|node| node.id == **id && node.state == NodeState::Ready);
@@ -406,7 +420,7 @@ impl ClusterHandle {
             has_quorum: read.is_ok(),
             voters,
             reachable_voters,
-            failure_tolerance: reachable_voters.saturating_sub(voters / 2 + 1),
+            failure_tolerance: if has_leader { reachable_voters.saturating_sub(voters / 2 + 1) } else { 0 },
             nodes,
             sync_median_us: view.sync_times.median().map(micros),
             sync_max_us: view.sync_times.max().map(micros),
@@ -431,7 +445,7 @@ impl ClusterHandle {
             Err(other) => found.push(HealthProblem::Other(other.to_string())),
         }
         found.extend(clocks);
-        found.extend(unreachable_nodes(&member, &view, &health, &reports));
+        found.extend(unreachable_nodes(&member, &view, &health, &reports, has_leader));
         found.extend(problems(&member, &view).into_iter().map(HealthProblem::Other));
 
         health.warnings.extend(health.nodes.iter().filter_map(catching_up));
@@ -439,6 +453,13 @@ impl ClusterHandle {
         health.warnings.extend(upgrade_left(&view.state));
         health.problems = found.iter().map(|problem| problem.message().to_owned()).collect();
         Ok((health, found))
+    }
+}
+
+/// Sets the state of each voter according to whether it has just answered this node, for lack of a leader that would know.
+fn judge_voters(nodes: &mut [Node], reports: &BTreeMap<NodeId, ParsedReport>) {
+    for voter in nodes.iter_mut().filter(|node| node.role == Role::Voter) {
+        voter.state = if reports.contains_key(&voter.id) { NodeState::Ready } else { NodeState::Down };
     }
 }
 
@@ -469,6 +490,7 @@ fn unreachable_nodes(
     view: &View,
     health: &ClusterHealth,
     reports: &BTreeMap<NodeId, ParsedReport>,
+    has_leader: bool,
 ) -> Vec<HealthProblem> {
     // A node that is down for a known reason is reported separately.
     let clocks = member.clocks.recent();
@@ -482,7 +504,7 @@ fn unreachable_nodes(
 
     let mut problems = Vec::new();
     for node in health.nodes.iter().filter(|node| !is_explained(node)) {
-        if let Some(message) = member.unreachable(node, reports.contains_key(&node.id)) {
+        if let Some(message) = member.unreachable(node, reports.contains_key(&node.id), has_leader) {
             problems.push(HealthProblem::Unreachable { node: node.name.clone(), message });
         }
     }
