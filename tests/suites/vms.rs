@@ -16,6 +16,7 @@ use vswitch_tests::wait::{DEADLINE, wait_until};
 use vswitch_tests::{Host, Lab};
 
 mod across_hosts;
+mod advice;
 pub mod batches;
 mod reconnection;
 mod with_users;

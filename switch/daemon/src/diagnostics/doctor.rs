@@ -24,7 +24,7 @@ use crate::host::underlay_probe::{Peers, Scope, Underlay};
 use crate::host::{Host, docker_user, encryption, tunnels};
 use crate::read::faults::{self, Fault, FaultKind};
 use crate::read::locations::Locations;
-use crate::read::switch;
+use crate::read::{switch, vm};
 use crate::shared::{Daemon, error, random_bytes};
 use findings::{NodeProbes, from_probes};
 use vswitch_datapath::forward::DropReason;
@@ -239,6 +239,8 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     let misrouted = cluster_ports::misrouted(seen.view(), &host.namespaces).await;
     faults.extend(misrouted.into_iter().map(|line| (Severity::Warning, line)));
     faults.extend(advice(daemon, host).map(|line| (Severity::Warning, line)));
+    let for_guests = daemon.blocking(|daemon| vm::ports_advice(daemon, daemon.snapshot().view())).await;
+    faults.extend(for_guests.map(|line| (Severity::Warning, line)));
 
     // Containers can cause many warnings. They come last, so that truncation does not hide other faults.
     let useless = underlay.useless_name_servers.iter().map(|(server, fault)| {

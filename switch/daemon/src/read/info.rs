@@ -10,7 +10,7 @@ use vswitch_proto::command::Role;
 
 use super::faults::{self, Fault, FaultKind};
 use super::switch::{ports, stats};
-use super::{privileges, socket_reasons, version, waits};
+use super::{privileges, socket_reasons, version, vm, waits};
 use crate::config::{Config, Engine, Gateway, NO_OFFLOADS, Ports};
 use crate::control::Control;
 use crate::shared::{Daemon, blocking};
@@ -68,6 +68,7 @@ pub async fn info(control: &Control) -> Info {
         warnings: warnings(daemon, faults),
     };
     (info.waiting_count, info.waiting) = waits::listed(daemon, &seen.local);
+    info.warnings.extend(daemon.blocking(|daemon| vm::ports_advice(daemon, daemon.snapshot().view())).await);
     info
 }
 
