@@ -295,6 +295,7 @@ fn of_waits(daemon: &Daemon, seen: &Snapshot, blocked: Vec<Shown>, reports_addre
         let is_covered = match wanted {
             // These are listed as containers without a lease, as ports that are down, or as a fault of the disk.
             Wanted::Lease(..) | Wanted::Interface(..) | Wanted::Store => true,
+            Wanted::Published(id) => daemon.published.open(&id).is_some_and(|open| open.problem.is_some()),
             Wanted::Address => reports_address,
             Wanted::Membership => daemon.pending_join().is_some(),
             _ => false,
