@@ -107,6 +107,7 @@ mod paths;
 mod podman;
 mod port_security;
 mod previous_version;
+mod problems;
 mod public_addresses;
 mod published_ports;
 mod random_partitions;

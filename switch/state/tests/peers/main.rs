@@ -3,6 +3,7 @@
 //! `PEERS_SEEDS=FIRST..END` selects the seeds of the random scenarios.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod blocked;
 mod cluster;
 mod node;
 mod rules;
