@@ -207,9 +207,10 @@ fn ordinary_events_raise_no_alert() {
     fault.assert_repaired(server);
 
     server.ok(&["link", "down", "web0:eth0"]);
-    server.exec_ok("a", &["ip", "address", "add", "192.0.2.7/32", "dev", "eth0"]);
+    let stolen = laptop.address("web1", "net");
+    server.exec_ok("a", &["ip", "address", "add", &format!("{stolen}/32"), "dev", "eth0"]);
     let spoof = || {
-        server.exec("a", &["busybox", "ping", "-c1", "-W1", "-I", "192.0.2.7", &far]);
+        server.exec("a", &["busybox", "ping", "-c1", "-W1", "-I", &stolen, &far]);
         server.dropped("guard_ip") + server.dropped("guard_arp")
     };
     wait_until("a spoofed frame is dropped", spoof, |count| *count > 0);
