@@ -28,7 +28,7 @@ use crate::endpoints::migrate;
 use crate::host::ports::remote;
 use crate::networks;
 use crate::read;
-use crate::read::{drops, flows, info, switch};
+use crate::read::{drops, faults, flows, info, switch};
 use vswitch_datapath::gateway::egress::Service;
 
 pub async fn version(State(control): State<Control>) -> Answer<Version> {
@@ -36,7 +36,8 @@ pub async fn version(State(control): State<Control>) -> Answer<Version> {
 }
 
 pub async fn problems(State(control): State<Control>) -> Answer<Vec<Problem>> {
-    Answer(control.daemon.cluster.faults())
+    let cluster = control.daemon.cluster.status(true).await;
+    Answer(control.daemon.blocking(move |daemon| faults::problems(daemon, &cluster)).await)
 }
 
 pub async fn verify(State(control): State<Control>) -> Answer<Diagnosis> {
