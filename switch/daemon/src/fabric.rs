@@ -361,25 +361,22 @@ impl Fabric {
         })
     }
 
-    /// Removes a port and its interfaces. Once this returns, no frame is in flight to the port. Idempotent.
+    /// Removes a port and its interfaces. Idempotent.
     pub fn detach(&self, port: PortId) -> Result<(), FabricError> {
-        let withdrawn = self.withdraw(port);
-        self.pairs.remove_links(port)?;
+        let withdrawn = self.withdraw(&[port]);
+        self.pairs.remove_links(&[port])?;
         withdrawn
     }
 
-    /// Removes a port but leaves its interface in the container. The interface then neither sends nor receives frames.
-    pub fn detach_kept(&self, port: PortId) -> Result<(), FabricError> {
-        let withdrawn = self.withdraw(port);
-        self.pairs.remove_tap(port)?;
-        withdrawn
-    }
-
-    fn withdraw(&self, port: PortId) -> Result<(), FabricError> {
+    /// Removes ports but leaves their interfaces, which then neither send nor receive frames. Once this returns, no frame is in
+    /// flight to the ports. Idempotent.
+    fn withdraw(&self, ports: &[PortId]) -> Result<(), FabricError> {
         let mut fast = self.fast();
-        lock(&self.pairs.ports).remove(&port);
-        fast.nat().set_kept(port, false);
-        Ok(fast.remove_ports(&[port])?)
+        for port in ports {
+            lock(&self.pairs.ports).remove(port);
+            fast.nat().set_kept(*port, false);
+        }
+        Ok(fast.remove_ports(ports)?)
     }
 
     /// Removes the interfaces and map entries that a previous daemon left for ports that are not in `known`. LAN ports are
@@ -388,12 +385,10 @@ impl Fabric {
         let in_maps = self.fast().ports().map(|(port, ..)| port).collect();
         let left = self.pairs.find_unknown(known, in_maps)?;
         self.fast().remove_ports(&left)?;
-        let mut result = Ok(());
-        for port in left {
+        for port in &left {
             tracing::info!(%port, "removing an interface orphaned by a crash");
-            result = result.and(self.pairs.remove_links(port));
         }
-        Ok(result?)
+        Ok(self.pairs.remove_links(&left)?)
     }
 
     /// Requests an update of the eBPF maps, and returns whether the caller must call [`Fabric::follow`]. Returns `false` if an

@@ -230,6 +230,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     if tokio::time::timeout(RETIREMENT, cluster.shut_down()).await.is_err() {
         tracing::warn!("timed out notifying the other nodes of the shutdown; they will detect it");
     }
+    control.host.removals.finish().await;
     daemon.veth_ports().into_iter().for_each(VethPorts::close);
     if outcome.is_ok() {
         daemon.blocking(successor::pass_on).await;

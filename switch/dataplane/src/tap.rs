@@ -284,6 +284,12 @@ impl Tap {
 
     /// Closes the descriptor and removes the device. Idempotent: a device that was removed already is not an error.
     pub fn delete(self) -> io::Result<()> {
+        self.delete_on_close()
+    }
+
+    /// Makes the kernel remove the device when its descriptors are closed, even if that happens in a crash. Unlike closing them, this
+    /// does not block.
+    pub fn delete_on_close(&self) -> io::Result<()> {
         match tun::set_persist(&self.fd, false) {
             Err(e) if e.raw_os_error() == Some(libc::EBADFD) => Ok(()),
             done => done,

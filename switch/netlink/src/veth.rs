@@ -196,12 +196,10 @@ pub fn delete_links(ns: &NetNs, names: &[&str], group: u32) -> Result<(), Netlin
     visit(ns, async |handle| {
         let mut has_any = false;
         for &name in names {
-            let Some(link) = find(&handle, name).await? else { continue };
-            has_any = true;
-            let grouped = LinkUnspec::new_with_index(link.index);
+            let grouped = LinkUnspec::new_with_name(name);
             let grouped = grouped.append_extra_attribute(LinkAttribute::Group(group)).build();
             let set = unless_gone(handle.link().set(grouped).execute().await);
-            set.map_err(request(|| format!("removing {name}")))?;
+            has_any |= set.map_err(request(|| format!("removing {name}")))?;
         }
         // The kernel searches all interfaces of the namespace for the group.
         if !has_any {

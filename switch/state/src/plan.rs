@@ -109,12 +109,7 @@ pub struct Plan {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Attach(Attach),
-    Detach {
-        container: ContainerId,
-        endpoint: EndpointId,
-        port: PortId,
-        interface: String,
-    },
+    Detach(Detach),
     SetRoutes {
         container: ContainerId,
         routes: Vec<DefaultRoute>,
@@ -205,6 +200,24 @@ pub struct Attach {
     pub link: LinkSettings,
 }
 
+/// All interfaces that a container loses in one change. They are removed together, because the kernel takes about as long to delete
+/// many interfaces as to delete one.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct Detach {
+    pub container: ContainerId,
+    pub interfaces: Vec<OldInterface>,
+    /// Whether no container will use the interfaces' network namespace again. If so, nothing needs to wait for their deletion.
+    pub is_abandoned: bool,
+}
+
+/// An interface to remove.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct OldInterface {
+    pub endpoint: EndpointId,
+    pub port: PortId,
+    pub name: String,
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DefaultRoute {
     pub interface: String,
@@ -224,16 +237,13 @@ pub fn diff(old: View<'_>, new: View<'_>, known: &Tables, settings: &Settings) -
 
 pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action> {
     let changed = changed_interfaces(old, new);
-    let mut detaches = Vec::new();
+    let mut removed: BTreeMap<ContainerId, Vec<OldInterface>> = BTreeMap::new();
     let mut attaches = Vec::new();
     for (before, after) in &changed {
         if let Some((endpoint, interface)) = before {
-            detaches.push(Action::Detach {
-                container: endpoint.container,
-                endpoint: endpoint.id,
-                port: interface.port,
-                interface: interface.name(),
-            });
+            let interface =
+                OldInterface { endpoint: endpoint.id, port: interface.port, name: interface.name() };
+            removed.entry(endpoint.container).or_default().push(interface);
         }
         if let Some((endpoint, interface)) = after {
             attaches.push(attach(old, new, endpoint, interface, settings));
@@ -244,7 +254,11 @@ pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action>
     attaches.sort_by_key(|attach| (attach.container, attach.port));
     let (mut actions, publications) = ports::changes(old, new, &changed_containers);
     let (leaves, joins) = external::changes(old, new);
-    actions.extend(detaches.into_iter().chain(leaves));
+    for (container, interfaces) in removed {
+        let is_abandoned = is_abandoned(old, new, &container);
+        actions.push(Action::Detach(Detach { container, interfaces, is_abandoned }));
+    }
+    actions.extend(leaves);
     actions.extend(attaches.into_iter().map(Action::Attach).chain(joins));
     actions.extend(link::changes(old, new));
     actions.extend(changed_containers.iter().filter_map(|container| set_routes(old, new, *container)));
@@ -260,10 +274,14 @@ pub fn again(view: View<'_>, failed: &Action, settings: &Settings) -> Option<Act
         Action::Attach(attach) => {
             attach_again(view, &attach.endpoint, attach.port, settings).map(Action::Attach)
         }
-        Action::Detach { endpoint, port, .. } => {
-            let has_it = |endpoint| view.interface(endpoint).is_some_and(|interface| interface.port == *port);
-            let is_back = view.local.endpoint(endpoint).is_some_and(has_it);
-            (!is_back).then(|| failed.clone())
+        Action::Detach(detach) => {
+            let mut detach = detach.clone();
+            detach.interfaces.retain(|old| {
+                let current =
+                    view.local.endpoint(&old.endpoint).and_then(|endpoint| view.interface(endpoint));
+                current.is_none_or(|current| current.port != old.port)
+            });
+            (!detach.interfaces.is_empty()).then_some(Action::Detach(detach))
         }
         Action::SetRoutes { container, .. } => {
             let has_interface = view.interfaces_of(container).next().is_some();
@@ -330,6 +348,16 @@ fn changed_interfaces<'a>(
     };
     let both = ids.iter().map(|id| (connected(old, id), connected(new, id)));
     both.filter(|(before, after)| before != after).collect()
+}
+
+/// Returns whether a container's network namespace has ended with it. vswitchd creates a new one for each run of its own containers,
+/// but another container may share it. Any other container's namespace belongs to someone else, who may go on using it.
+fn is_abandoned(old: View<'_>, new: View<'_>, id: &ContainerId) -> bool {
+    let is_user = |container: &Container| {
+        container.id == *id || container.lab().is_some_and(|spec| spec.network_of == Some(*id))
+    };
+    old.local.container(id).is_some_and(Container::is_lab)
+        && !new.local.containers().any(|container| container.is_live() && is_user(container))
 }
 
 fn attach(

@@ -262,7 +262,7 @@ fn interfaces_that_a_crash_has_left_are_removed() {
     lab.assert_reaches("a", "b");
     wait_until("the interfaces of c are removed", || links(&lab), |now| *now == none + 4);
     lab.ok(&["rm", "-f", "a", "b", "c"]);
-    assert_eq!(links(&lab), none);
+    wait_until("all interfaces are removed", || links(&lab), |now| *now == none);
     lab.wait_for_footprint(&before);
     // The fabric namespace is removed when the daemon exits with no containers left.
     assert_eq!(lab.term(), 0);

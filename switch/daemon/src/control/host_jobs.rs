@@ -15,7 +15,7 @@ use crate::host::interface::orphans;
 use crate::shared::port_problems::{self, Problem};
 use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{Daemon, error};
-use vswitch_state::plan::{self, Action, Attach};
+use vswitch_state::plan::{self, Action, Attach, Detach};
 
 /// Maximum time that a change waits for each host job of the containers that it modifies. There is no limit for all jobs
 /// together, because a container with many interfaces makes slow but steady progress on a busy machine.
@@ -97,8 +97,8 @@ impl Job for HostJob {
     fn supersedes(&self, earlier: &HostJob) -> bool {
         match (self, earlier) {
             (HostJob::Act { action, .. }, HostJob::Act { action: earlier, .. }) => {
-                let detaches = |action: &Action| matches!(action, Action::Detach { .. } | Action::Leave(_));
-                wanted(action) == wanted(earlier) && (detaches(action) || !detaches(earlier))
+                let detaches = |action: &Action| matches!(action, Action::Detach(_) | Action::Leave(_));
+                covers(action, earlier) && (detaches(action) || !detaches(earlier))
             }
             (HostJob::Renew { .. }, _) => false,
             (one, other) => mem::discriminant(one) == mem::discriminant(other),
@@ -220,8 +220,8 @@ impl HostWorker {
                 match reason.as_deref() {
                     // The retry queue handles the result.
                     _ if is_retry => {}
-                    Some(reason) => self.note(jobs, action, recovering, reason, waiter.as_ref()),
-                    None => drop(self.daemon.waits.remove(&wanted(&action))),
+                    Some(reason) => self.note(jobs, &action, recovering, reason, waiter.as_ref()),
+                    None => cancel_retries(&self.daemon, &action),
                 }
                 if let Some(waiter) = waiter {
                     // The change may have stopped waiting.
@@ -285,14 +285,14 @@ impl HostWorker {
         }
         let port = attach.port;
         let interface = attach.interface.clone();
-        self.host.detach(port, false, None).await;
+        self.host.removals.remove_port(port).await;
         let action = Action::Attach(attach);
         let reason = self.host.execute(&action, false, true).await.err().map(|error| error.to_string());
         match reason.clone() {
             None => port_problems::report(&self.daemon, container, &interface, port, None),
             Some(reason) => {
                 self.daemon.port_problems.clear(port);
-                self.note(jobs, action, false, &reason, waiter.as_ref());
+                self.note(jobs, &action, false, &reason, waiter.as_ref());
             }
         }
         if let Some(waiter) = waiter {
@@ -305,21 +305,22 @@ impl HostWorker {
     fn note(
         &self,
         jobs: &Jobs<HostJob>,
-        action: Action,
+        action: &Action,
         recovering: bool,
         reason: &str,
         waiter: Option<&Waiter>,
     ) {
-        let wanted = wanted(&action);
-        let context = (self.clone(), jobs.clone(), action);
         let again = move |(worker, jobs, action): (HostWorker, Jobs<HostJob>, Action)| async move {
             worker.act_again(&jobs, &action, recovering).await
         };
         let is_answer = waiter.is_some_and(|waiter| waiter.is_own && !waiter.reply.is_closed());
-        if is_answer {
-            self.daemon.wait_in_silence(wanted, reason, Pauses::USUAL, context, again);
-        } else {
-            self.daemon.wait_for(wanted, reason, Pauses::USUAL, context, again);
+        for wanted in targets(action) {
+            let context = (self.clone(), jobs.clone(), action.clone());
+            if is_answer {
+                self.daemon.wait_in_silence(wanted, reason, Pauses::USUAL, context, again);
+            } else {
+                self.daemon.wait_for(wanted, reason, Pauses::USUAL, context, again);
+            }
         }
     }
 
@@ -332,12 +333,11 @@ impl HostWorker {
             let settings = self.daemon.settings();
             let action = plan::again(core.followed.snapshot.view(), failed, &settings);
             let Some(action) = action else { return Ok(()) };
-            let target = wanted(&action);
             let waiter = Some(Waiter { reply, is_own: true });
             let container = container_of(&action);
             let job = HostJob::Act { action, recovering, is_retry: true, waiter };
             let is_same =
-                |other: &HostJob| matches!(other, HostJob::Act { action, .. } if wanted(action) == target);
+                |other: &HostJob| matches!(other, HostJob::Act { action, .. } if covers(action, failed));
             jobs.push_once((container, job.part()), job, is_same);
         }
         // No reply means that a newer job has the same target. That job reports its own failure.
@@ -349,8 +349,8 @@ pub fn container_of(action: &Action) -> ContainerId {
     match action {
         Action::Attach(attach) => attach.container,
         Action::Join(external) | Action::Leave(external) => external.container,
-        Action::Detach { container, .. }
-        | Action::SetRoutes { container, .. }
+        Action::Detach(detach) => detach.container,
+        Action::SetRoutes { container, .. }
         | Action::SetLink { container, .. }
         | Action::WriteHosts { container, .. }
         | Action::Publish { container, .. }
@@ -359,21 +359,36 @@ pub fn container_of(action: &Action) -> ContainerId {
     }
 }
 
-/// Returns the key that identifies what an action modifies, such as one interface. A later action with the same key supersedes an
-/// earlier one.
-pub fn wanted(action: &Action) -> Wanted {
-    match action {
+/// Cancels the pending retries of earlier actions with the same targets.
+pub fn cancel_retries(daemon: &Daemon, action: &Action) {
+    for wanted in targets(action) {
+        daemon.waits.remove(&wanted);
+    }
+}
+
+/// Returns whether `action` modifies everything that `other` modifies.
+fn covers(action: &Action, other: &Action) -> bool {
+    let own = targets(action);
+    targets(other).iter().all(|target| own.contains(target))
+}
+
+/// Returns the keys that identify what an action modifies, such as an interface.
+fn targets(action: &Action) -> Vec<Wanted> {
+    let only = match action {
+        Action::Detach(Detach { container, interfaces, .. }) => {
+            return interfaces.iter().map(|old| Wanted::Interface(*container, old.port)).collect();
+        }
         Action::Attach(attach) => Wanted::Interface(attach.container, attach.port),
         Action::Join(external) | Action::Leave(external) => {
             Wanted::External(external.container, external.endpoint)
         }
         Action::Release { container, network, .. } => Wanted::Addresses(*container, network.id),
-        Action::Detach { container, port, .. } => Wanted::Interface(*container, *port),
         Action::SetRoutes { container, .. } => Wanted::Routes(*container),
         Action::SetLink { container, port, .. } => Wanted::Link(*container, *port),
         Action::WriteHosts { container, .. } => Wanted::Names(*container),
         Action::Publish { container, .. } | Action::Unpublish { container } => Wanted::Published(*container),
-    }
+    };
+    vec![only]
 }
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use vswitch_proto::id::ContainerId;
 
 use super::Control;
-use super::host_jobs::{Begun, HostJob, container_of, wanted};
+use super::host_jobs::{Begun, HostJob, cancel_retries, container_of};
 use crate::fabric::Fabric;
 use crate::host::health::HostHealth;
 use crate::host::lan;
@@ -155,7 +155,7 @@ pub(super) async fn bring_host(
     let mut begun = Begun::default();
     for action in plan.actions {
         // A new action replaces any pending retry for the same target.
-        daemon.waits.remove(&wanted(&action));
+        cancel_retries(daemon, &action);
         let is_own = changed.contains(&container_of(&action));
         begun.push(&control.jobs, action, is_own, recovering);
     }
@@ -172,10 +172,10 @@ pub(super) async fn bring_host(
 async fn forward_last_frames(control: &Control, new: &Snapshot, actions: &[Action]) {
     let mut ports = Vec::new();
     for action in actions {
-        if let Action::Detach { container, port, .. } = action
-            && !new.local.container(container).is_some_and(Container::is_live)
+        if let Action::Detach(detach) = action
+            && !new.local.container(&detach.container).is_some_and(Container::is_live)
         {
-            ports.push(*port);
+            ports.extend(detach.interfaces.iter().map(|old| old.port));
         }
     }
 

@@ -233,7 +233,7 @@ impl Fabric {
         };
         let opened = self.open_tap(&new, dataplane).and_then(|tap| Ok(dataplane.attach(port, tap)?));
         // Withdraw the port after a failure, so that the next call tries again.
-        opened.inspect_err(|_| drop(self.withdraw(port)))
+        opened.inspect_err(|_| drop(self.withdraw(&[port])))
     }
 
     fn remove_lan(&self, port: PortId, dataplane: &Dataplane) -> Result<(), FabricError> {

@@ -60,7 +60,7 @@ impl Pairs {
     pub(super) fn create(&self, new: &NewInterface<'_>) -> Result<bool, FabricError> {
         let is_kept = self.take_over(new)?;
         if !is_kept {
-            self.remove_links(new.port)?;
+            self.remove_links(&[new.port])?;
             let name = host_end_name(new.port);
             let host_end = HostEnd { ns: &self.namespace, name: &name, index: FIRST_INDEX + new.port.0 };
             let has_offloads = !new.config.offloads.no_tso;
@@ -228,10 +228,15 @@ impl Pairs {
         ports.iter().filter(|(_, open)| is_known(open.interfaces.host_end)).map(|(port, _)| *port).collect()
     }
 
-    pub(super) fn remove_links(&self, port: PortId) -> Result<(), NetlinkError> {
-        let names = [host_end_name(port), tap_name(port)];
+    /// Deletes the veth pairs and TAPs of these ports. This blocks for tens of milliseconds, however few they are.
+    pub fn remove_links(&self, ports: &[PortId]) -> Result<(), NetlinkError> {
+        let Some(first) = ports.first() else { return Ok(()) };
+        let names: Vec<String> =
+            ports.iter().flat_map(|&port| [host_end_name(port), tap_name(port)]).collect();
+        let names: Vec<&str> = names.iter().map(String::as_str).collect();
+
         // Add 1, because interface group 0 is the default group.
-        netlink::delete_links(&self.namespace, &names.each_ref().map(String::as_str), port.0 + 1)
+        netlink::delete_links(&self.namespace, &names, first.0 + 1)
     }
 
     /// Records a port's endpoint in the alias of the fabric's end, which a container cannot change.
@@ -297,7 +302,8 @@ impl Pairs {
         dead.into_iter().filter(|port| ports.contains_key(port)).collect()
     }
 
-    pub(super) fn remove_tap(&self, port: PortId) -> Result<(), NetlinkError> {
+    /// Deletes a port's TAP but keeps its veth pair.
+    pub fn remove_tap(&self, port: PortId) -> Result<(), NetlinkError> {
         netlink::delete_link(&self.namespace, &tap_name(port)).map(drop)
     }
 

@@ -122,28 +122,50 @@ impl RootlessFabric {
             Ok(tap)
         };
         // Report the original error, not a cleanup failure.
-        open().inspect_err(|_| _ = self.detach(new.port, is_kept, dataplane))
+        open().inspect_err(|_| _ = self.detach(&[new.port], is_kept, dataplane))
     }
 
-    /// Removes a port. Its veth pair stays if `is_kept` is set, but carries no frames.
+    /// Removes ports. Their veth pairs stay if `is_kept` is set, but carry no frames.
     pub(super) fn detach(
         &self,
-        port: PortId,
+        ports: &[PortId],
+        is_kept: bool,
+        dataplane: &Dataplane,
+    ) -> Result<(), FabricError> {
+        let withdrawn = self.withdraw(ports, is_kept, dataplane);
+        if is_kept {
+            ports.iter().try_for_each(|port| self.pairs.remove_tap(*port))?;
+        } else {
+            self.pairs.remove_links(ports)?;
+        }
+        withdrawn
+    }
+
+    /// Removes ports but leaves their interfaces, which then carry no frames. The rules and counters stay if `is_kept` is set.
+    pub(super) fn withdraw(
+        &self,
+        ports: &[PortId],
         is_kept: bool,
         dataplane: &Dataplane,
     ) -> Result<(), FabricError> {
         let mut state = self.state();
-        let open = lock(&self.pairs.ports).remove(&port);
-        state.written.remove(&port);
-        let blocked = state.rules.block(port).and(self.write_rules(&mut state, dataplane));
-        if let Some(open) = open {
+        let mut blocked = Ok(());
+        let mut closed = Vec::new();
+        for &port in ports {
+            closed.extend(lock(&self.pairs.ports).remove_entry(&port));
+            state.written.remove(&port);
+            blocked = blocked.and(state.rules.block(port));
+        }
+        blocked = blocked.and(self.write_rules(&mut state, dataplane));
+
+        for (port, open) in closed {
             let counts = since(open.before, state.rules.counts(port));
             state.removed.add(counts);
         }
-        state.detached.extend((!is_kept).then_some(port));
+        if !is_kept {
+            state.detached.extend(ports);
+        }
         state.remove_detached();
-        drop(state);
-        if is_kept { self.pairs.remove_tap(port) } else { self.pairs.remove_links(port) }?;
         Ok(blocked?)
     }
 
@@ -251,12 +273,15 @@ impl RootlessFabric {
         known: BTreeMap<PortId, EndpointId>,
         dataplane: &Dataplane,
     ) -> Result<(), FabricError> {
-        let mut result = Ok(());
-        for port in self.pairs.find_unknown(known, BTreeSet::new())? {
-            tracing::info!(%port, "removing an interface orphaned by a crash");
-            result = result.and(self.detach(port, false, dataplane));
+        let left = self.pairs.find_unknown(known, BTreeSet::new())?;
+        if left.is_empty() {
+            return Ok(());
         }
-        result
+
+        for port in &left {
+            tracing::info!(%port, "removing an interface orphaned by a crash");
+        }
+        self.detach(&left, false, dataplane)
     }
 
     /// Returns the ports whose rules are missing or were not written for these tables.

@@ -35,12 +35,19 @@ impl<'a> VethPorts<'a> {
         }
     }
 
-    /// Removes a port, and its veth pair unless `is_kept` is set.
-    pub fn detach(self, port: PortId, is_kept: bool, dataplane: &Dataplane) -> Result<(), FabricError> {
+    pub fn detach(self, port: PortId, dataplane: &Dataplane) -> Result<(), FabricError> {
         match self {
-            VethPorts::Programs(fabric) if is_kept => fabric.detach_kept(port),
             VethPorts::Programs(fabric) => fabric.detach(port),
-            VethPorts::Rules(fabric) => fabric.detach(port, is_kept, dataplane),
+            VethPorts::Rules(fabric) => fabric.detach(&[port], false, dataplane),
+        }
+    }
+
+    /// Stops all forwarding from and to these ports. The caller must then delete their interfaces, or only their TAPs if `is_kept` is
+    /// set.
+    pub fn withdraw(self, ports: &[PortId], is_kept: bool, dataplane: &Dataplane) -> Result<(), FabricError> {
+        match self {
+            VethPorts::Programs(fabric) => fabric.withdraw(ports),
+            VethPorts::Rules(fabric) => fabric.withdraw(ports, is_kept, dataplane),
         }
     }
 

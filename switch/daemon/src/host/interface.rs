@@ -97,7 +97,7 @@ pub fn create(
     let Err(error) = signed.and_then(|()| set_up()) else { return Ok(tap) };
     // Report the original error, not a cleanup failure.
     match veth {
-        Some(ports) => drop(ports.detach(new.port, false, &daemon.dataplane)),
+        Some(ports) => drop(ports.detach(new.port, &daemon.dataplane)),
         None => drop(tap.delete()),
     }
     Err(error.into())
@@ -166,7 +166,7 @@ fn remove_foreign_pair(daemon: &Daemon, attach: &Attach, namespaces: &[&NetNs]) 
     let port = attach.port;
     if ports.pairs().is_foreign(port, attach.endpoint, namespaces)? {
         tracing::warn!(%port, "removing an interface that has this port's number but is not in its container");
-        ports.detach(port, false, &daemon.dataplane)?;
+        ports.detach(port, &daemon.dataplane)?;
     }
     Ok(())
 }

@@ -6,7 +6,7 @@ use std::net::IpAddr;
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
-use vswitch_proto::id::{ContainerId, EndpointId, PortId};
+use vswitch_proto::id::ContainerId;
 
 use crate::config::Config;
 use crate::shared::{Daemon, blocking};
@@ -17,10 +17,11 @@ use interface::docker::create_for_engine;
 use interface::identity::{self, Wanted};
 use interface::wire_ends::WireEnds;
 use interface::{InterfaceError, create_in_container, set_up};
-use namespaces::{NamespaceSource, Namespaces};
+use namespaces::Namespaces;
+use removal::Removals;
 use underlay_probe::ProbeRuns;
 use vswitch_dataplane::tap::{Offloads, TapConfig};
-use vswitch_dataplane::worker::{DetachError, Device, PortConfig};
+use vswitch_dataplane::worker::{Device, PortConfig};
 use vswitch_netlink as netlink;
 use vswitch_runtime::files::{self, Written};
 use vswitch_state::names;
@@ -46,6 +47,7 @@ pub mod nat_policy;
 pub mod peers;
 pub mod podman_dns;
 pub mod ports;
+mod removal;
 pub mod sockets;
 pub mod successor;
 pub mod systemd;
@@ -64,6 +66,7 @@ pub struct Host {
     held_open: Mutex<HashSet<ContainerId>>,
     pub probes: Arc<ProbeRuns>,
     pub wire_ends: Arc<WireEnds>,
+    pub removals: Removals,
     pub lans: Arc<lan::Lans>,
     pub docker_dns: Arc<DockerDns>,
 }
@@ -72,12 +75,14 @@ impl Host {
     pub fn new(daemon: Arc<Daemon>) -> Host {
         let namespaces = Arc::new(Namespaces::new(Arc::clone(&daemon)));
         let wire_ends = Arc::new(WireEnds::new(Arc::clone(&daemon), Arc::clone(&namespaces)));
+        let removals = Removals::new(Arc::clone(&daemon), Arc::clone(&namespaces), Arc::clone(&wire_ends));
         let lans = Arc::new(lan::Lans::new(Arc::clone(&daemon)));
         let docker_dns = Arc::new(DockerDns::new(Arc::clone(&daemon), Arc::clone(&namespaces)));
         Host {
             daemon,
             namespaces,
             wire_ends,
+            removals,
             lans,
             docker_dns,
             probes: Arc::default(),
@@ -97,14 +102,8 @@ impl Host {
                 self.wire_ends.watch(endpoint, port);
                 Ok(())
             }
-            Action::Detach { container, endpoint, port, interface } => {
-                let inside = state.container(&container).filter(|container| container.owner().is_none());
-                if let Some(sockets) = inside.and_then(|container| container.kind.sockets()) {
-                    vm::remove_socket(&self.daemon.config, &container, &interface, sockets);
-                }
-                let source = inside.map(|container| (self.namespaces.of(container), interface));
-                let is_kept = is_kept(&state, &container, &endpoint);
-                self.detach(port, is_kept, source).await;
+            Action::Detach(detach) => {
+                self.removals.detach(&state, detach).await;
                 Ok(())
             }
             Action::SetLink { container, port, link } => {
@@ -176,37 +175,6 @@ impl Host {
             Ok(tap.and_then(|tap| give_to_workers(&daemon, &attach, tap)))
         });
         made.await?.map_err(|error| HostError::Attach { name, interface, error })
-    }
-
-    /// Removes a switch port, and deletes its interface unless `is_kept` is set. `inside` gives the interface's network namespace
-    /// and name, which are used to delete a TAP that the worker threads fail to release.
-    pub async fn detach(&self, port: PortId, is_kept: bool, inside: Option<(NamespaceSource, String)>) {
-        self.wire_ends.forget(port).await;
-        let daemon = Arc::clone(&self.daemon);
-        let gone = blocking(move || -> Result<(), InterfaceError> {
-            let veth = daemon.veth_port(port);
-            let detached = daemon.dataplane.detach(port);
-            // Do this after detaching, or a worker could learn new entries from the port's frames.
-            daemon.fdb.forget_port(port);
-            if let Some(ports) = veth {
-                drop(detached);
-                return Ok(ports.detach(port, is_kept, &daemon.dataplane)?);
-            }
-            let error = match detached {
-                Ok(Some(tap)) if !is_kept => return Ok(tap.delete()?),
-                Ok(_) => return Ok(()),
-                Err(error) => error,
-            };
-            let inside = inside.filter(|_| matches!(error, DetachError::Held { .. }));
-            let inside = inside.and_then(|(source, interface)| Some((source.open().ok()?, interface)));
-            let Some((namespace, interface)) = inside else { return Err(error.into()) };
-            tracing::warn!(%port, "removing the interface {interface} anyway: {error}");
-            netlink::delete_link(&namespace, &interface)?;
-            Ok(())
-        });
-        if let Err(error) = gone.await {
-            tracing::warn!(%error, %port, "cannot remove an interface; vswitchd will remove it at its next start");
-        }
     }
 
     async fn set_routes(
@@ -333,19 +301,11 @@ fn give_to_workers(
     if let Err(error) = daemon.dataplane.attach_with(attach.port, device, config) {
         if let Some(ports) = daemon.veth_port(attach.port) {
             // Report the original error, not a cleanup failure.
-            let _ = ports.detach(attach.port, false, &daemon.dataplane);
+            let _ = ports.detach(attach.port, &daemon.dataplane);
         }
         return Err(error.into());
     }
     interface::impairment::update_splitting(daemon, attach.port, &attach.link);
     ports::publish_again(daemon, attach.port);
     Ok(())
-}
-
-/// Returns whether an interface must stay in its container when its switch port is detached. This applies to Docker endpoints
-/// that still exist, because Docker cannot replace a container's interface. The interface carries no traffic until the cluster's
-/// lease of its address is in effect again.
-fn is_kept(state: &State, container: &ContainerId, endpoint: &EndpointId) -> bool {
-    let owner = state.container(container).and_then(Container::owner);
-    owner.is_some_and(|owner| owner.sandbox.is_some()) && state.endpoint(endpoint).is_some()
 }

@@ -158,6 +158,6 @@ mod tests {
         let settings = Settings { mtu: 1500, underlay_mtu: 1600 };
         let all = actions(View::alone(&before), View::alone(&lab.state), &settings);
         assert_eq!(all[0], Action::Unpublish { container: web });
-        assert!(matches!(all[1], Action::Detach { .. }));
+        assert!(matches!(all[1], Action::Detach(_)));
     }
 }

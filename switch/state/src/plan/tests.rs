@@ -39,16 +39,7 @@ impl Host {
         for action in actions {
             match action {
                 Action::Attach(a) => self.attach(a),
-                Action::Detach { container, endpoint, port, interface } => {
-                    let was = self
-                        .interfaces
-                        .remove(&(*container, interface.clone()))
-                        .expect("the interface to detach exists");
-                    assert_eq!((was.endpoint, was.port), (*endpoint, *port));
-                    if let Some(routes) = self.routes.get_mut(container) {
-                        routes.retain(|(via, _)| via != interface);
-                    }
-                }
+                Action::Detach(detach) => self.detach(detach),
                 Action::SetRoutes { container, routes } => {
                     let routes = routes.iter().map(|r| (r.interface.clone(), r.gateway)).collect();
                     self.routes.insert(*container, routes);
@@ -88,6 +79,17 @@ impl Host {
         }
     }
 
+    fn detach(&mut self, Detach { container, interfaces, .. }: &Detach) {
+        for OldInterface { endpoint, port, name } in interfaces {
+            let was =
+                self.interfaces.remove(&(*container, name.clone())).expect("the interface to detach exists");
+            assert_eq!((was.endpoint, was.port), (*endpoint, *port));
+            if let Some(routes) = self.routes.get_mut(container) {
+                routes.retain(|(via, _)| via != name);
+            }
+        }
+    }
+
     fn attach(&mut self, attach: &Attach) {
         let Attach { container, endpoint, port, interface, mac, mtu, addresses, gateways, link, .. } =
             attach.clone();
@@ -119,7 +121,7 @@ fn step<T>(lab: &mut Lab, change: impl FnOnce(&mut Lab) -> Result<T, Rejected>) 
 fn kinds(actions: &[Action]) -> Vec<&'static str> {
     let kind = |action: &Action| match action {
         Action::Attach(_) => "attach",
-        Action::Detach { .. } => "detach",
+        Action::Detach(_) => "detach",
         Action::SetRoutes { .. } => "routes",
         Action::SetLink { .. } => "link",
         Action::WriteHosts { .. } => "hosts",
@@ -180,6 +182,33 @@ fn actions_follow_the_networking_guide() {
     assert_eq!(moved[1], Action::SetRoutes { container: c2, routes });
     let (_, exited) = step(&mut lab, |lab| lab.exit(c2));
     assert_eq!(kinds(&exited), ["detach", "hosts"], "the file of container3 loses its name");
+}
+
+/// Returns the number of interfaces in the only `Detach` among the actions, and whether their namespace is abandoned.
+fn detached(actions: &[Action]) -> (usize, bool) {
+    let [Action::Detach(detach), rest @ ..] = actions else { panic!("{actions:?}") };
+    assert!(!kinds(rest).contains(&"detach"), "{actions:?}");
+    (detach.interfaces.len(), detach.is_abandoned)
+}
+
+#[test]
+fn a_namespace_is_abandoned_only_when_no_container_can_use_it_again() {
+    let mut lab = Lab::new();
+    let networks = ["one", "two", "three"].map(|name| lab.create(name, |_| ()).unwrap());
+    let all = || networks.map(to).to_vec();
+
+    let own = lab.run("own", all()).unwrap();
+    assert_eq!(detached(&step(&mut lab, |lab| lab.disconnect(own, networks[2])).1), (1, false));
+    assert_eq!(detached(&step(&mut lab, |lab| lab.exit(own)).1), (2, true));
+
+    let foreign = lab.container("foreign", adopted(1), all()).unwrap();
+    lab.start(foreign).unwrap();
+    assert_eq!(detached(&step(&mut lab, |lab| lab.exit(foreign)).1), (3, false));
+
+    let owner = lab.run("owner", all()).unwrap();
+    let sharing = ContainerKind::Lab(LabSpec { network_of: Some(owner), ..LabSpec::default() });
+    lab.container("sharing", sharing, Vec::new()).unwrap();
+    assert_eq!(detached(&step(&mut lab, |lab| lab.exit(owner)).1), (3, false));
 }
 
 #[test]
