@@ -206,17 +206,28 @@ pub async fn remove(client: &Client, name: &str, force: bool) -> Result<(), Fail
     relay::remove_all(client, &vm.id).await
 }
 
+/// Builds the request that removes a container, but not its disk.
+pub fn removal_call(container: &api::Container, force: bool) -> Call {
+    Call::delete(&["containers", &container.id]).query("force", &force.to_string()).query("unclaimed", "true")
+}
+
+/// Returns the directory that [`remove_with_disk`] deletes with a container. The disk of a lab node belongs to its lab.
+pub fn own_directory(container: &api::Container) -> Option<&Path> {
+    let own = &container.config.labels;
+    if own.contains_key(labels::LAB) && own.contains_key(labels::NODE) {
+        return None;
+    }
+    own.get(labels::VM_DIRECTORY).map(Path::new)
+}
+
 /// Removes a container, and its disk if it is a virtual machine of `vm run`.
 pub async fn remove_with_disk(
     client: &Client,
     container: &api::Container,
     force: bool,
 ) -> Result<(), Failure> {
-    let call = Call::delete(&["containers", &container.id]).query("force", &force.to_string());
-    client.perform_warned(call.query("unclaimed", "true")).await?;
-    let own = &container.config.labels;
-    let is_node = own.contains_key(labels::LAB) && own.contains_key(labels::NODE);
-    if let Some(directory) = own.get(labels::VM_DIRECTORY).filter(|_| !is_node).map(Path::new) {
+    client.perform_warned(removal_call(container, force)).await?;
+    if let Some(directory) = own_directory(container) {
         let existed = directory.exists();
         // Any container can have the label.
         if is_supervisor(&container.config.cmd) {

@@ -67,14 +67,6 @@ struct ContainerRow {
     waits_for: String,
 }
 
-pub async fn remove(client: &Client, names: Vec<String>, force: bool) -> Result<u8, Failure> {
-    for_each(names, async |name| {
-        let found = client.fetch(Call::get(&["containers", name])).await?;
-        vswitch_deploy::vm::remove_with_disk(client, &found, force).await
-    })
-    .await
-}
-
 pub async fn start(client: &Client, references: References) -> Result<u8, Failure> {
     for_each(references.containers, async |name| {
         vswitch_deploy::vm::start(client, name, Call::post(&["containers", name, "start"])).await

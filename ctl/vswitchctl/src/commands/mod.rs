@@ -22,6 +22,7 @@ mod node;
 mod outcome;
 mod port;
 mod prune;
+mod remove;
 mod run;
 mod stream;
 mod switch;
@@ -109,7 +110,7 @@ async fn verb_of_container(client: &Client, verb: Verb) -> Result<u8, Failure> {
             })
             .await
         }
-        Verb::Rm(args) => container::remove(client, args.references.containers, args.force).await,
+        Verb::Rm(args) => remove::containers(client, args.references.containers, args.force).await,
         Verb::Wait(references) => container::wait(client, references).await,
         Verb::Adopt(args) => container::adopt(client, args).await,
     }

@@ -31,6 +31,14 @@ impl Outcomes {
         }
     }
 
+    /// Like [`Outcomes::note`], but prints the object's name if the operation succeeded.
+    pub fn report(&mut self, name: &str, result: Result<(), Failure>) -> Result<(), Failure> {
+        match result {
+            Ok(()) => print(format!("{name}\n")),
+            failed => self.note(failed),
+        }
+    }
+
     pub fn code(&self) -> u8 {
         self.code
     }
@@ -48,10 +56,7 @@ pub async fn for_each(
 ) -> Result<u8, Failure> {
     let mut outcomes = Outcomes::default();
     for name in names {
-        match operation(&name).await {
-            Ok(()) => print(format!("{name}\n"))?,
-            failed => outcomes.note(failed)?,
-        }
+        outcomes.report(&name, operation(&name).await)?;
     }
     Ok(outcomes.code())
 }

@@ -28,10 +28,11 @@ use crate::terminal;
 const NO_PROGRAM: u8 = 127;
 /// Maximum time to wait for a detached command to start. Shims from older versions do not signal the start.
 const DETACH_TIMEOUT: Duration = Duration::from_secs(5);
-const REMOVAL_POLL: Duration = Duration::from_millis(20);
-/// Maximum number of polls while waiting for an exited container to be removed. The polls take one minute in total, which is
-/// enough even on a busy host.
-const REMOVAL_POLLS_MAX: u32 = 3000;
+/// Maximum pause between polls while waiting for an exited container to be removed, in milliseconds. The first pauses are shorter,
+/// because the removal usually takes only a few milliseconds.
+const REMOVAL_PAUSE_MS_MAX: u64 = 20;
+/// Maximum number of those polls. They take one minute in total, which is enough even on a busy host.
+const REMOVAL_POLLS_MAX: u64 = 3000;
 
 pub async fn run(client: &Client, args: RunArgs) -> Result<u8, Failure> {
     if !args.detach {
@@ -264,9 +265,10 @@ fn exit_code(code: i32) -> u8 {
 }
 
 async fn await_removal(client: &Client, id: &str) -> Result<(), Failure> {
-    for _ in 0..REMOVAL_POLLS_MAX {
+    for poll in 0..REMOVAL_POLLS_MAX {
+        let pause = Duration::from_millis((1 + poll / 2).min(REMOVAL_PAUSE_MS_MAX));
         match client.fetch::<Container>(Call::get(&["containers", id])).await {
-            Ok(_) => tokio::time::sleep(REMOVAL_POLL).await,
+            Ok(_) => tokio::time::sleep(pause).await,
             Err(failure) if failure.is_not_found() => return Ok(()),
             Err(failure) => return Err(failure),
         }
