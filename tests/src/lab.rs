@@ -22,6 +22,9 @@ pub const DATA_DIR: &str = "/tmp/vswitch";
 /// Mount point of the network namespace that holds the peer ends of the containers' interfaces.
 pub const FABRIC: &str = "/run/vswitchd-tmp-vswitch.netns";
 
+/// The file that blocks the deletion of interfaces after [`Lab::restart_with_held_deletions`]. Each blocked deletion appends a byte.
+pub const HOLD_DELETIONS: &str = "/tmp/hold-deletions";
+
 /// Path of the daemon's default socket on the machine.
 pub const SOCKET: &str = "/run/vswitch/vswitchd.sock";
 
@@ -206,6 +209,13 @@ impl Lab {
     /// Restarts the daemon so that each of its syncs takes 80 ms longer. Later starts are not affected.
     pub fn restart_with_slow_disk(&mut self) {
         let preload = self.compile_library("slow-disk", include_bytes!("slow_disk.c"));
+        self.kill9();
+        self.start_with_environment(&[&preload]);
+    }
+
+    /// Restarts the daemon so that it cannot delete interfaces while the file [`HOLD_DELETIONS`] exists. Later starts are not affected.
+    pub fn restart_with_held_deletions(&mut self) {
+        let preload = self.compile_library("held-deletions", include_bytes!("held_deletions.c"));
         self.kill9();
         self.start_with_environment(&[&preload]);
     }

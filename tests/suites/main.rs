@@ -112,6 +112,7 @@ mod published_ports;
 mod random_partitions;
 mod rates;
 mod reference;
+mod removal;
 mod resolver;
 mod restart;
 mod restored_voter;

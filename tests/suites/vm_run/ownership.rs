@@ -145,7 +145,12 @@ fn a_container_with_the_label_of_a_disk_does_not_own_it() {
     lab.run_idle("other", &["--label", &format!("vm.directory={disk}")]);
     assert_keeps(&lab, &["rm", "-f", "other"], 0, disk);
     boot(&lab, &["vm", "run", disk], "r1", "A2");
-    assert_deletes(&lab, &["rm", "r1"], disk);
+
+    // The disk is deleted after the removals before it, although `rm` removes other containers concurrently.
+    lab.run_idle("before", &["--net=none"]);
+    lab.run_idle("after", &["--net=none"]);
+    assert_deletes(&lab, &["rm", "-f", "before", "r1", "after"], disk);
+    assert_eq!(lab.names(), [""; 0]);
 }
 
 #[test]
