@@ -1,4 +1,4 @@
-//! What holds when a removal returns, although the kernel may still be deleting interfaces, and how `rm` removes several containers.
+//! The guarantees of a removal that returns while the kernel is still deleting interfaces, and `rm` of several containers.
 
 use std::fs::{self, File};
 use std::net::{TcpListener, TcpStream, UdpSocket};

@@ -108,8 +108,8 @@ fn stop_and_start_keep_their_order(lab: &Lab) {
 
 #[test]
 fn rm_stays_within_the_limit_on_connections() {
-    // This allows a session 16 connections.
-    let lab = Lab::with_descriptors(128, &["--workers=1"]);
+    // This allows a session 32 connections.
+    let lab = Lab::with_descriptors(256, &["--workers=1"]);
     let names = ["one", "two", "three", "four", "five"];
     run_all(&lab, &names);
     run_all(&lab, &["stuck"]);
@@ -117,12 +117,12 @@ fn rm_stays_within_the_limit_on_connections() {
 
     let request = Request::new("DELETE", "/v1/containers/stuck?force=true").to_bytes();
     let mut occupied = Vec::new();
-    for _ in 0..14 {
+    for _ in 0..30 {
         let mut stream = connect(&lab.socket()).unwrap();
         stream.write_all(&request).unwrap();
         occupied.push(stream);
     }
-    wait_until("two connections are left", || limit(&lab, "Connections"), |count| *count == 15);
+    wait_until("two connections are left", || limit(&lab, "Connections"), |count| *count == 31);
     let mut command = Process::spawn(&lab, &[&["vswitchctl", "rm", "-f"], &names[..]].concat());
     wait_until("a request is refused", || limit(&lab, "Refusals"), |count| *count > 0);
 

@@ -12,14 +12,17 @@ use tokio::task::JoinHandle;
 use vswitch_cli::interrupt::{Stop, catch_signals, interrupted};
 use vswitch_client::Error;
 use vswitch_deploy::vm::{own_directory, removal_call, remove_with_disk};
-use vswitch_proto::api::{Container, ErrorKind};
+use vswitch_proto::api::{Container, ErrorKind, Info};
 
 use super::outcome::{Outcomes, for_each};
 use crate::client::{Call, Client};
-use crate::failure::{FAILED, Failure, warn};
+use crate::failure::{FAILED, Failure, UNREACHABLE, warn};
 
 /// Maximum number of concurrent removals. vswitchd runs no more changes than this for one client.
 const CONCURRENCY_MAX: usize = 16;
+
+/// Number of free file descriptors that vswitchd must have for each concurrent removal.
+const DESCRIPTORS_PER_REMOVAL: u64 = 16;
 
 /// Maximum number of retries of a request that has hit the limit on connections.
 const RETRIES_MAX: usize = 5;
@@ -76,8 +79,9 @@ pub async fn containers(client: &Client, names: Vec<String>, force: bool) -> Res
 
 impl Removals<'_> {
     async fn run(&mut self, names: Vec<String>, stop: &Stop) -> Result<(), Failure> {
+        let concurrency = self.concurrency().await?;
         for name in names {
-            self.report_all_but(CONCURRENCY_MAX - 1).await?;
+            self.report_all_but(concurrency - 1).await?;
             let mut found = self.find(&name).await;
             if !self.running.is_empty() && !found.as_ref().is_ok_and(|found| self.may_overlap(found)) {
                 self.report_all_but(0).await?;
@@ -98,6 +102,17 @@ impl Removals<'_> {
 
         self.report_all_but(0).await?;
         if *stop.borrow() { Err(interrupted()) } else { Ok(()) }
+    }
+
+    /// Returns how many removals may run at once. A daemon that is short of file descriptors could fail all of them.
+    async fn concurrency(&self) -> Result<usize, Failure> {
+        let limits = match self.client.fetch::<Info>(Call::get(&["info"])).await {
+            Ok(info) => info.limits,
+            Err(failure) if failure.code() == UNREACHABLE => return Err(failure),
+            Err(_) => return Ok(1),
+        };
+        let affordable = limits.descriptors_max.saturating_sub(limits.descriptors) / DESCRIPTORS_PER_REMOVAL;
+        Ok(usize::try_from(affordable).unwrap_or(CONCURRENCY_MAX).clamp(1, CONCURRENCY_MAX))
     }
 
     async fn find(&self, name: &str) -> Result<Container, Failure> {
