@@ -113,6 +113,7 @@ mod published_ports;
 mod random_partitions;
 mod rates;
 mod reference;
+mod removal;
 mod resolver;
 mod restart;
 mod restored_voter;
