@@ -21,11 +21,13 @@ use crate::frame::tunneled::Tunnel;
 mod egress;
 mod ingress;
 mod prefixes;
+mod shared_map;
 
 pub(crate) use egress::is_metadata;
 pub use egress::{Egress, Outside};
 pub use ingress::{EntryPoint, Ingress, Side};
 pub use prefixes::Prefixes;
+pub use shared_map::SharedMap;
 
 /// A map with a fast keyed hash. Create one with `Map::default()` or `collect()`.
 pub type Map<K, V> = HashMap<K, V, RandomState>;
@@ -284,7 +286,7 @@ impl Network {
 }
 
 /// A network's DNS records for the gateway's resolver. Keys are lowercase, because DNS names are case-insensitive. Each change of
-/// a container copies the maps, so the copies share their entries.
+/// a container copies the maps, so the copies share their unchanged parts.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Names {
     /// The network's name, which can be used as a domain suffix for container names.
@@ -293,12 +295,12 @@ pub struct Names {
     pub docker: Vec<Box<str>>,
     /// The addresses for each container name. A container may have several names, and several containers may share a name. A
     /// dotted name resolves only with the network's suffix.
-    pub addresses: HashMap<Arc<str>, Arc<Vec<IpAddr>>>,
+    pub addresses: SharedMap<Arc<str>, Arc<Vec<IpAddr>>>,
     /// DNS names that contain a dot but resolve without the network's suffix. These are the host's names, and aliases that
     /// deliberately override public DNS names.
-    pub aliases: HashMap<Arc<str>, Arc<Vec<IpAddr>>>,
+    pub aliases: SharedMap<Arc<str>, Arc<Vec<IpAddr>>>,
     /// The name for reverse lookups of each address, as `container.network` in its original case.
-    pub containers: HashMap<IpAddr, Arc<str>>,
+    pub containers: SharedMap<IpAddr, Arc<str>>,
     /// The network's subnets. Reverse DNS lookups for addresses in them are not forwarded to upstream servers, unless the network
     /// `has_other_machines`.
     pub subnets: Vec<IpNet>,

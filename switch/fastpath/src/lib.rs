@@ -54,7 +54,7 @@ use std::os::fd::AsFd;
 use std::sync::Arc;
 
 use vswitch_datapath::frame::probe::WAY_AT;
-use vswitch_datapath::tables::{Port, Role};
+use vswitch_datapath::tables::{Map, Port, Role};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::bpf::{LoadError, Program};
 use vswitch_sys::features;
@@ -225,7 +225,7 @@ pub struct FastPath {
     /// Userspace copy of the eBPF map of local endpoints, which gives each endpoint's index in the port array.
     endpoints: HashMap<EndpointKey, u32>,
     /// Userspace copy of the eBPF map of endpoints on other hosts.
-    remote: HashMap<EndpointKey, RemoteValue>,
+    remote: Map<EndpointKey, RemoteValue>,
     /// Userspace copy of the eBPF map of endpoints in networks with a LAN port.
     lan_members: HashSet<EndpointKey>,
     /// Accumulated counters of the ports that were removed.
@@ -838,7 +838,7 @@ pub fn direct(frame: &mut Vec<u8>, vtep: IpAddr, flow_hash: u32) {
 fn remote_values(
     endpoints: &[((Vni, RemoteName), RemoteEndpoint)],
     device: u32,
-) -> HashMap<EndpointKey, RemoteValue> {
+) -> Map<EndpointKey, RemoteValue> {
     let key = |vni: Vni, name| match name {
         RemoteName::Mac(mac) => endpoint_key(vni.get(), mac),
         RemoteName::OtherEndOf(port) => wire_key(vni.get(), port),

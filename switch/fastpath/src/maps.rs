@@ -5,7 +5,7 @@ use std::io;
 use std::net::{Ipv4Addr, Ipv6Addr};
 use std::os::fd::{AsFd, AsRawFd};
 
-use vswitch_datapath::tables::{Port, Role};
+use vswitch_datapath::tables::{self, Port, Role};
 use vswitch_proto::id::{MacAddr, PortId, Vni};
 use vswitch_sys::bpf::{LoadError, Map, Program};
 use zerocopy::{FromBytes, IntoBytes};
@@ -321,7 +321,7 @@ impl Maps {
     }
 
     /// Reads the map of endpoints on other hosts, which may have been filled by the previous daemon.
-    pub(crate) fn read_remote(&self) -> io::Result<HashMap<EndpointKey, RemoteValue>> {
+    pub(crate) fn read_remote(&self) -> io::Result<tables::Map<EndpointKey, RemoteValue>> {
         entries(&self.remote)
     }
 

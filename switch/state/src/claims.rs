@@ -2,7 +2,8 @@
 //!
 //! For each node, the cluster stores address leases (with container names and cluster-wide published ports) and bindings of
 //! Docker networks. The node's local state determines what they should be. [`claims`] compares the two states, much as
-//! [`plan::diff`](crate::plan::diff) does for the host.
+//! [`plan::diff`](crate::plan::diff) does for the host. The allocator gets the same result through the module `unsettled`, which
+//! compares only what has changed, and must know every fact that a claim depends on.
 #![forbid(unsafe_code)]
 #![deny(clippy::disallowed_methods)]
 
@@ -17,15 +18,32 @@ use super::ports::of_cluster;
 use super::shared::{Binding, Lease};
 use super::{Container, Endpoint, Interface, Rejected, View};
 
+mod unsettled;
+
+pub(crate) use unsettled::Unsettled;
+
 /// Maximum number of leases or bindings that one change releases.
 const RELEASED_MAX: usize = 1024;
 
 /// Returns the changes that this node must propose, in order. Releases come first, so that their addresses can be reserved again.
 /// Leases in `held` are left unchanged, because their endpoints are still being created.
 pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
-    let is_free = |lease: &&Lease| !held.contains(&lease.endpoint);
+    let leases: Vec<&Lease> = view.shared.leases_of(view.me).collect();
+    let unleased: Vec<&Endpoint> = view.unleased_endpoints().collect();
+    claims_for(view, held, &leases, &unleased)
+}
+
+/// Returns the claims for some of this node's leases and unleased endpoints, and for all its Docker networks.
+fn claims_for(
+    view: View<'_>,
+    held: &HashSet<EndpointId>,
+    leases: &[&Lease],
+    unleased: &[&Endpoint],
+) -> Vec<SharedChange> {
+    let free = leases.iter().copied().filter(|lease| !held.contains(&lease.endpoint));
+    let stale = free.clone().filter(|lease| !view.local.uses_lease(&lease.endpoint));
     let (kept, released): (Vec<&Lease>, Vec<&Lease>) =
-        view.stale_leases().filter(is_free).partition(|lease| view.shared.keeps_addresses(&lease.network));
+        stale.partition(|lease| view.shared.keeps_addresses(&lease.network));
     let vacate = |leases: &[&Lease]| SharedChange::Vacate {
         leases: leases.iter().map(|lease| (lease.endpoint, lease.generation)).collect(),
     };
@@ -42,19 +60,24 @@ pub fn claims(view: View<'_>, held: &HashSet<EndpointId>) -> Vec<SharedChange> {
         view.shared.bindings_of(view.me).filter(is_gone).map(|binding| binding.docker).collect();
     let unbindings = gone.chunks(RELEASED_MAX);
     claims.extend(unbindings.map(|docker| SharedChange::Unbind { docker: docker.to_vec() }));
-    claims.extend(view.unleased_endpoints().filter_map(|endpoint| reservation(view, endpoint)));
+    claims.extend(unleased.iter().filter_map(|endpoint| reservation(view, endpoint)));
     // Leases that have ports come first, so that a port which moves to another network is withdrawn before it is published there.
-    let (serving, others): (Vec<&Lease>, Vec<&Lease>) =
-        view.shared.leases_of(view.me).filter(is_free).partition(|lease| lease.service.is_some());
-    for lease in serving.into_iter().chain(others) {
-        let Some(endpoint) = view.local.endpoint(&lease.endpoint) else { continue };
-        let Some(container) = view.local.container(&endpoint.container) else { continue };
-        claims.extend(fixed_mark(view, lease, container, endpoint));
-        claims.extend(description(view, lease, container));
-        claims.extend(publication(view, lease, container));
-        claims.extend(link(view, lease, container));
-    }
+    let (serving, others): (Vec<&Lease>, Vec<&Lease>) = free.partition(|lease| lease.service.is_some());
+    claims.extend(serving.into_iter().chain(others).flat_map(|lease| corrections(view, lease)));
     claims.extend(view.local.docker_networks().filter_map(|docker| binding(view, docker)));
+    claims
+}
+
+/// Returns the changes that make one of this node's leases agree with its endpoint and container.
+fn corrections(view: View<'_>, lease: &Lease) -> Vec<SharedChange> {
+    let Some(endpoint) = view.local.endpoint(&lease.endpoint) else { return Vec::new() };
+    let Some(container) = view.local.container(&endpoint.container) else { return Vec::new() };
+
+    let mut claims = Vec::new();
+    claims.extend(fixed_mark(view, lease, container, endpoint));
+    claims.extend(description(view, lease, container));
+    claims.extend(publication(view, lease, container));
+    claims.extend(link(view, lease, container));
     claims
 }
 

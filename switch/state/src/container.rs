@@ -4,6 +4,7 @@
 //! and port allocated for an attachment, and exists only while the container is created or running.
 
 use std::collections::BTreeMap;
+use std::net::IpAddr;
 
 use serde::{Deserialize, Serialize};
 use vswitch_proto::command::{
@@ -162,6 +163,11 @@ impl Container {
             }
         }
         aliases
+    }
+
+    /// Returns the DNS servers that the container was given.
+    pub(crate) fn name_servers(&self) -> &[IpAddr] {
+        self.lab().map_or(&[], |spec| &spec.settings.dns.servers)
     }
 
     pub fn attachment(&self, network: &NetworkId) -> Option<&Attachment> {

@@ -12,7 +12,7 @@ use vswitch_proto::command::{
 };
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
-use crate::{Container, State, View};
+use crate::{Container, Feature, State, View};
 
 /// Maximum number of removed interfaces whose rules are kept. Beyond that, the oldest are forgotten.
 const KEPT_MAX: usize = 256;
@@ -31,7 +31,8 @@ vswitch_proto::record!(unleveled KeptRules { container, network, rules });
 impl State {
     /// Returns the rules of all interfaces, including those that are kept for stopped containers.
     pub fn impairment_rules(&self) -> impl Iterator<Item = &ImpairmentRule> {
-        let attachments = self.containers().flat_map(|container| &container.attachments);
+        let attachments =
+            self.containers_with(Feature::ImpairmentRules).flat_map(|container| &container.attachments);
         let kept = self.memory().rules.iter().flat_map(|kept| &kept.rules);
         attachments.flat_map(|attachment| &attachment.impairment_rules).chain(kept)
     }
@@ -215,5 +216,9 @@ pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<Container
         let rules = container.attachments.iter().flat_map(|attachment| &attachment.impairment_rules);
         rules.flat_map(ImpairmentRule::names).any(|name| names.contains(name.as_str()))
     };
-    new.local.containers().filter(is_affected).map(|container| container.id).collect()
+    new.local
+        .containers_with(Feature::ImpairmentRules)
+        .filter(is_affected)
+        .map(|container| container.id)
+        .collect()
 }

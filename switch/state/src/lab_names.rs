@@ -14,7 +14,7 @@ use vswitch_proto::id::{Name, NetworkId};
 
 use crate::endpoint::Interface;
 use crate::shared::Lease;
-use crate::{Container, View};
+use crate::{Container, Feature, View};
 
 /// Returns the name of the lab whose node a container is.
 pub(crate) fn lab_of(container: &Container) -> Option<&str> {
@@ -32,7 +32,7 @@ pub(crate) fn changed_labs<'a>(old: View<'a>, new: View<'a>) -> BTreeSet<&'a str
 
 /// Returns the containers of a lab on this host.
 pub(crate) fn nodes<'a>(view: View<'a>, lab: &'a str) -> impl Iterator<Item = &'a Container> {
-    view.local.containers().filter(move |container| lab_of(container) == Some(lab))
+    view.local.containers_with(Feature::LabNode).filter(move |container| lab_of(container) == Some(lab))
 }
 
 /// Returns a lab's names, and the addresses to which they may lead.

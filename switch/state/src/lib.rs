@@ -90,6 +90,7 @@ mod tests;
 mod view;
 
 pub use container::{Container, Phase};
+pub use containers::Feature;
 pub use endpoint::{Endpoint, Interface};
 pub use ipam::{Pool, default_gateway};
 pub use lookup::{LookupError, Object};
@@ -299,6 +300,11 @@ impl State {
     /// Returns the containers, sorted by ID.
     pub fn containers(&self) -> impl Iterator<Item = &Container> + Clone {
         self.containers.values().map(Arc::as_ref)
+    }
+
+    /// Returns the containers that have a feature, sorted by ID, without reading the others.
+    pub fn containers_with(&self, feature: Feature) -> impl Iterator<Item = &Container> {
+        self.containers.with(feature)
     }
 
     pub fn container(&self, id: &ContainerId) -> Option<&Container> {

@@ -218,7 +218,7 @@ pub fn is_elsewhere(view: View<'_>, container: &Container) -> bool {
 /// containers that are only in default networks. It also applies if a server is inside one of the container's networks, because
 /// the host cannot reach that server.
 pub fn asks_directly(view: View<'_>, container: &Container) -> bool {
-    let servers = container.lab().map_or(&[][..], |spec| &spec.settings.dns.servers);
+    let servers = container.name_servers();
     if servers.is_empty() {
         return false;
     }
@@ -556,7 +556,7 @@ ff02::2 ip6-allrouters
         let names = &tables.networks[&lab.state.network(&network).unwrap().vni].names;
         let whole = |name: &str| names.aliases.get(name).map(|addresses| addresses.len());
         assert_eq!((whole("shop.example.test"), whole("db.prod.svc.cluster.local")), (Some(1), None));
-        assert!(names.addresses.contains_key("db.prod.svc.cluster.local"), "before the network's name");
+        assert!(names.addresses.get("db.prod.svc.cluster.local").is_some(), "before the network's name");
     }
 
     #[test]

@@ -8,12 +8,12 @@
 use vswitch_proto::command::{ContainerKind, CreateContainer, Orchestrator, OwnedChange, Owner};
 use vswitch_proto::id::{ContainerId, Name};
 
-use super::{ALIASES_MAX, Applied, Container, Phase, Rejected, State};
+use super::{ALIASES_MAX, Applied, Container, Feature, Phase, Rejected, State};
 
 impl State {
     /// Returns the endpoints that container runtimes own, each with its owner, sorted by ID.
     pub fn owned_endpoints(&self) -> impl Iterator<Item = (&Container, &Owner)> {
-        self.containers().filter_map(|container| Some((container, container.owner()?)))
+        self.containers_with(Feature::Owner).filter_map(|container| Some((container, container.owner()?)))
     }
 
     /// Returns all endpoints of the same runtime container as `container`, including `container` itself. The result is empty

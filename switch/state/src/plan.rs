@@ -44,7 +44,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 use crate::lab_names::{self, changed_labs, lab_of};
 use crate::lan::is_default_gateway;
 use crate::names::{self, HostsFiles, name_server};
-use crate::{Container, Endpoint, Interface, Network, Uplink, View};
+use crate::{Container, Endpoint, Feature, Interface, Network, Uplink, View};
 use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::Tables;
 use vswitch_proto::command::options::{IPV6_MTU_MIN, MTU_MIN};
@@ -465,7 +465,8 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
     let mut after = HostsFiles::new(new);
     let mut readers: BTreeSet<ContainerId> = BTreeSet::new();
     let asking_directly = LazyCell::new(|| {
-        new.local.containers().filter(|c| names::asks_directly(new, c)).map(|c| c.id).collect::<BTreeSet<_>>()
+        let candidates = new.local.containers_with(Feature::NameServers);
+        candidates.filter(|c| names::asks_directly(new, c)).map(|c| c.id).collect::<BTreeSet<_>>()
     });
     let has_names = |id: &NetworkId| new.network(id).is_none_or(|network| network.kind.has_addresses());
     for network in networks.into_iter().filter(has_names) {

@@ -5,14 +5,16 @@
 //! show which ones can, because it does not change without a quorum, and because it keeps the leases of a node that is down.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::hash::Hash;
 use std::net::SocketAddr;
 
+use vswitch_datapath::tables::Map;
 use vswitch_proto::command::{Protocol, PublishMode, PublishedPort};
 use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId, NodeId, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use crate::shared::Lease;
-use crate::{Container, View};
+use crate::{Container, Feature, View};
 
 /// The conclusions of the [table of peers](crate::peers) about replicas. Only the [unreachable nodes](Outages::nodes) survive a
 /// restart, in the file `silent-nodes.json`.
@@ -99,7 +101,7 @@ impl<'a> View<'a> {
         let remote = self.shared.services().filter(move |(lease, _)| lease.node != self.me);
         let remote =
             remote.flat_map(|(lease, service)| service.ports.iter().map(move |port| (Some(lease), port)));
-        let local = self.local.containers().flat_map(|container| &container.ports);
+        let local = self.local.containers_with(Feature::Ports).flat_map(|container| &container.ports);
         let local = local.filter(|port| port.mode == PublishMode::Cluster).map(|port| (None, port));
         remote.chain(local).filter(move |(_, port)| self.is_among(&port.nodes))
     }
@@ -120,19 +122,24 @@ impl<'a> View<'a> {
 
     /// Returns the leases of other nodes that share a name with another container, in the networks that this node's containers use.
     pub(crate) fn leases_sharing_names(self) -> Vec<&'a Lease> {
-        let leases = self.local.overlays().flat_map(|network| self.shared.leases_in(network));
+        let has_others = |network: &&NetworkId| self.shared.nodes_in(network).any(|node| node != self.me);
+        let leases =
+            self.local.overlays().filter(has_others).flat_map(|network| self.shared.leases_in(network));
         self.leases_sharing(
-            leases.flat_map(|lease| names(lease).map(move |name| ((lease.network, name), Some(lease)))),
+            leases.flat_map(|lease| names(lease).map(move |name| ((&lease.network, name), Some(lease)))),
         )
     }
 
     /// Returns the leases of other nodes that hold a key together with another holder. `None` stands for a local container.
-    fn leases_sharing<K: Ord>(self, holders: impl Iterator<Item = (K, Option<&'a Lease>)>) -> Vec<&'a Lease> {
-        let mut first_holders = BTreeMap::new();
+    fn leases_sharing<K: Hash + Eq>(
+        self,
+        holders: impl Iterator<Item = (K, Option<&'a Lease>)>,
+    ) -> Vec<&'a Lease> {
+        let mut first_holders = Map::default();
         let mut sharing = BTreeMap::new();
         for (key, holder) in holders {
             let first = *first_holders.entry(key).or_insert(holder);
-            if first.map(|lease| lease.endpoint) != holder.map(|lease| lease.endpoint) {
+            if first.map(|lease| &lease.endpoint) != holder.map(|lease| &lease.endpoint) {
                 sharing.extend([first, holder].into_iter().flatten().map(|lease| (lease.endpoint, lease)));
             }
         }
@@ -210,7 +217,14 @@ mod tests {
             let view = View { outages, ..now.view() };
             let plan = plan::diff(node.view(), view, &known, &SETTINGS);
             let resolve = |name: &str| -> Vec<String> {
-                plan.tables.networks[&vni].names.addresses[name].iter().map(ToString::to_string).collect()
+                plan.tables.networks[&vni]
+                    .names
+                    .addresses
+                    .get(name)
+                    .unwrap()
+                    .iter()
+                    .map(ToString::to_string)
+                    .collect()
             };
             assert_eq!(resolve("site"), expected);
             assert_eq!(resolve("far"), [far_ip], "a name without another replica stays");

@@ -221,8 +221,13 @@ impl<'a> View<'a> {
     /// Returns the endpoints in cluster networks that have no lease. Their leases should be reserved again with the same ID and
     /// addresses.
     pub fn unleased_endpoints(self) -> impl Iterator<Item = &'a Endpoint> + use<'a> {
-        let unleased = move |e: &&'a Endpoint| e.interface.is_some() && self.granted(e).is_none();
-        self.local.overlays().flat_map(move |id| self.local.endpoints_in(id)).filter(unleased)
+        let endpoints = self.local.overlays().flat_map(move |id| self.local.endpoints_in(id));
+        endpoints.filter(move |endpoint| self.is_unleased(endpoint))
+    }
+
+    /// Whether an endpoint is in a cluster network and lacks its address lease.
+    pub(crate) fn is_unleased(self, endpoint: &'a Endpoint) -> bool {
+        endpoint.interface.is_some() && self.granted(endpoint).is_none()
     }
 }
 

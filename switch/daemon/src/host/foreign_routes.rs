@@ -12,7 +12,7 @@ use tokio::time::timeout;
 use vswitch_netlink as netlink;
 use vswitch_proto::command::PublishMode;
 use vswitch_proto::id::ContainerId;
-use vswitch_state::Container;
+use vswitch_state::{Container, Feature};
 use vswitch_sys::netns::NetNs;
 
 use super::namespaces::Namespaces;
@@ -80,7 +80,7 @@ async fn foreign_prefixes(
 fn watched(daemon: &Daemon) -> Vec<ContainerId> {
     daemon
         .state()
-        .containers()
+        .containers_with(Feature::Ports)
         .filter(|container| container.has_unknown_routes())
         .map(|container| container.id)
         .collect()

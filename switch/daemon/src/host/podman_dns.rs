@@ -11,7 +11,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 use std::{env, fs};
 
-use vswitch_proto::command::{ContainerKind, NetnsIdentity, Runtime};
+use vswitch_proto::command::{ContainerKind, NetnsIdentity};
 use vswitch_proto::id::ContainerId;
 
 use super::docker_dns::proxy::{Proxy, Resolve, Response, Servers};
@@ -19,8 +19,8 @@ use super::namespaces::Namespaces;
 use crate::shared::{Daemon, blocking};
 use vswitch_datapath::forward::{EntryPoint, Ingress};
 use vswitch_datapath::gateway::dns::{self, Answer, Query, Server};
-use vswitch_state::View;
 use vswitch_state::names::name_server_of;
+use vswitch_state::{Feature, View};
 
 /// The files are written after the plugin's call, shortly before the container runs. The pause between two readings is the time since
 /// the last change divided by this value.
@@ -90,9 +90,8 @@ async fn start(
 /// Returns all Podman containers.
 fn clients(view: View<'_>) -> BTreeMap<ContainerId, Client> {
     let mut bridges = None;
-    let clients = view.local.containers().filter_map(|container| {
+    let clients = view.local.containers_with(Feature::Podman).filter_map(|container| {
         let ContainerKind::Adopted(spec) = &container.kind else { return None };
-        spec.runtime.filter(|runtime| *runtime == Runtime::Podman)?;
         let bridges = bridges.get_or_insert_with(read_bridges).get(&container.id);
         let servers = bridges.map(|bridges| servers(view, &container.id, bridges));
         Some((container.id, (spec.namespace.clone(), servers)))

@@ -8,7 +8,7 @@ use vswitch_proto::command::{Addresses, Attachment, Reservation, Scope};
 use vswitch_proto::id::{EndpointId, MacAddr, Name, NetworkId};
 
 use super::findings::Findings;
-use crate::claims::unrecorded;
+use crate::claims::{Unsettled, unrecorded};
 use crate::docker::Stops;
 use crate::shared::{IDLE_LEVEL, Lease, Spare};
 use crate::{Shared, Snapshot, State, View};
@@ -76,6 +76,8 @@ pub(super) struct Book {
     /// Time until which the node takes no new spares, which might include one that it has just released.
     pub no_spares_until: Duration,
     pub findings: Findings,
+    /// The IDs that needed a claim when the node last looked for claims.
+    pub unsettled: Arc<Unsettled>,
 }
 
 impl Book {
@@ -178,7 +180,7 @@ impl Book {
 
     /// Lists the node's leases that are not in use, and then its spares.
     fn addresses<'a>(&self, view: View<'a>) -> impl Iterator<Item = Address<'a>> {
-        let leases = view.stale_leases().map(move |lease| Address {
+        let leases = self.unsettled.stale_leases(view).into_iter().map(move |lease| Address {
             id: lease.endpoint,
             network: lease.network,
             stage: self.stage(view, &lease.endpoint, None),

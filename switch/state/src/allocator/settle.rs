@@ -2,11 +2,12 @@
 //! any step, so no other code ends a lease whose endpoint is gone.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::sync::Arc;
 use std::time::Duration;
 
 use vswitch_proto::api::Error;
 use vswitch_proto::command::SharedChange;
-use vswitch_proto::id::{EndpointId, NetworkId};
+use vswitch_proto::id::EndpointId;
 
 use super::book::{Book, Release, Stage};
 use super::{Node, error, in_time, is_cut_off, level14, obtain, with_book};
@@ -69,11 +70,18 @@ pub async fn retry(node: &impl Node, refused: &SharedChange) -> Result<(), Strin
 }
 
 pub(super) fn find_claims(node: &impl Node) -> Vec<SharedChange> {
-    let (held, seen) = {
+    let (held, before, seen) = {
         let book = node.allocator().book();
-        (book.held(), node.recorded())
+        (book.held(), Arc::clone(&book.unsettled), node.recorded())
     };
-    seen.node.map(|_| claims::claims(seen.view(), &held)).unwrap_or_default()
+    if seen.node.is_none() {
+        return Vec::new();
+    }
+
+    // This may read all leases, so it runs without the lock. If two calls overlap, the result of either can be kept.
+    let unsettled = Arc::new(before.update(seen));
+    node.allocator().book().unsettled = Arc::clone(&unsettled);
+    unsettled.claims(&held)
 }
 
 /// Proposes a claim. Returns the reason if the cluster rejects it.
@@ -239,7 +247,7 @@ async fn add_spares(node: &impl Node) -> Result<bool, Error> {
     let Some(me) = seen.node.filter(|me| seen.shared.voters().any(|voter| voter.id != *me)) else {
         return Ok(true);
     };
-    for network in seen.shared.leases_of(me).map(|lease| lease.network).collect::<BTreeSet<NetworkId>>() {
+    for network in seen.shared.networks_of(me) {
         let hold = |_| allocator.hold(&mut allocator.book(), node.new_id());
         let held: Vec<_> = (0..seen.shared.missing_spares(&network, me)).map(hold).collect();
         let endpoints = held.iter().map(|held| held.endpoint).collect();

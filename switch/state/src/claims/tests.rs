@@ -1,14 +1,18 @@
 //! Tests claims against a naive model of what the cluster should store about a node.
 
+use std::collections::BTreeSet;
+use std::sync::Arc;
+
 use proptest::prelude::*;
 use vswitch_proto::command::{Command, DockerChange, Protocol, PublishedPort};
 use vswitch_proto::id::NodeId;
 
 use super::*;
-use crate::Rejected;
+use crate::shared::IDLE_LEVEL;
 use crate::shared::testing::into;
 use crate::testing::cluster_node::{ClusterNode, ME, NodeStep, node_step, take};
 use crate::testing::{pool, to};
+use crate::{Rejected, Snapshot};
 
 /// Random change that affects what the cluster should store about the node.
 #[derive(Debug, Clone)]
@@ -63,6 +67,12 @@ fn apply(node: &mut ClusterNode, networks: &[Attachment], change: &NodeChange) {
     };
     // Rejected changes have no effect, which other tests verify.
     let _outcome = command.map(|command| node.lab.apply(command));
+}
+
+/// Returns the IDs of this node's leases that a bit mask selects.
+fn some_leases(node: &ClusterNode, mask: u8) -> impl Iterator<Item = EndpointId> {
+    let numbered = node.fleet.shared.leases_of(ME).zip(0..8);
+    numbered.filter(move |(_, bit)| (mask >> bit) & 1 == 1).map(|(lease, _)| lease.endpoint)
 }
 
 fn docker_id(n: u8) -> NetworkId {
@@ -181,5 +191,47 @@ proptest! {
         prop_assert!((0..20).any(|_| !node.reconcile()), "there are always further claims");
         check(&node);
         prop_assert_eq!(foreign(&node), before);
+    }
+
+    /// Each step says whether the node looks for claims, which endpoints are held, and which are down inside their containers.
+    #[test]
+    fn following_the_changes_finds_the_claims_of_a_full_search(
+        steps in prop::collection::vec((node_change(), any::<bool>(), any::<u8>(), prop::option::weighted(0.1, any::<u8>())), 1..60),
+        raised_at in 0..60usize,
+    ) {
+        let mut node = ClusterNode::new();
+        let bridge = node.lab.named("bridge");
+        let small = node.fleet.create("small", |r| r.pools = vec![pool("10.9.0.0/29")]).unwrap();
+        let six = node.fleet.create("six", |r| r.ipv6 = true).unwrap();
+        let cable = node.fleet.create("cable", |r| r.kind = NetworkKind::Wire).unwrap();
+        let fixed = Attachment { ipv4: Some([10, 9, 0, 5].into()), ..into(small) };
+        let networks = [to(bridge), into(small), into(six), into(cable), fixed, into(six), into(small)];
+
+        let mut unsettled = Unsettled::default();
+        let mut down_inside = Arc::default();
+        for (index, (change, is_checked, held, down)) in steps.into_iter().enumerate() {
+            apply(&mut node, &networks, &change);
+            if index == raised_at {
+                node.fleet.apply(NodeId(1), SharedChange::RaiseLevel { level: IDLE_LEVEL }).unwrap();
+            }
+            if let Some(down) = down {
+                down_inside = Arc::new(some_leases(&node, down).collect::<BTreeSet<_>>());
+            }
+
+            let snapshot = Snapshot {
+                local: Arc::new(node.lab.state.clone()),
+                shared: Arc::new(node.fleet.shared.clone()),
+                node: Some(ME),
+                down_inside: Arc::clone(&down_inside),
+                ..Snapshot::default()
+            };
+            let view = snapshot.view();
+            prop_assert_eq!(unsettled.stale_leases(view), view.stale_leases().collect::<Vec<_>>());
+            if is_checked {
+                let held = some_leases(&node, held).collect();
+                unsettled = unsettled.update(snapshot.clone());
+                prop_assert_eq!(unsettled.claims(&held), claims(view, &held));
+            }
+        }
     }
 }

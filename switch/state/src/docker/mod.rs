@@ -70,7 +70,7 @@ impl State {
 
     /// Returns the endpoints that Docker owns, each with Docker's ID for its network.
     pub fn docker_endpoints(&self) -> impl Iterator<Item = (&Container, &NetworkId)> {
-        self.containers().filter_map(|container| Some((container, container.docker_network()?)))
+        self.owned_endpoints().filter_map(|(container, _)| Some((container, container.docker_network()?)))
     }
 
     pub fn pools(&self) -> impl Iterator<Item = &AddressPool> {
@@ -92,6 +92,20 @@ impl State {
     /// Whether the latest Docker container with this address on this node asked for it.
     pub fn is_fixed(&self, network: &NetworkId, address: IpAddr) -> bool {
         self.docker.fixed.contains(&(*network, address))
+    }
+
+    /// Whether [`State::is_fixed`] gives the same results for both states.
+    pub(crate) fn has_same_fixed_addresses(&self, other: &State) -> bool {
+        Arc::ptr_eq(&self.docker, &other.docker) || self.docker.fixed == other.docker.fixed
+    }
+
+    /// Returns the IDs of the reservations that only the `old` state has.
+    pub(crate) fn ended_reservations(&self, old: &State) -> Vec<EndpointId> {
+        if Arc::ptr_eq(&self.docker, &old.docker) {
+            return Vec::new();
+        }
+
+        old.docker.reservations.keys().filter(|id| self.reservation(id).is_none()).copied().collect()
     }
 
     pub(super) fn apply_docker(&mut self, change: &DockerChange, at_ms: u64) -> Result<Applied, Rejected> {

@@ -46,12 +46,15 @@ pub(super) fn of_all(view: View<'_>, settings: Settings) -> BTreeMap<NodeId, Int
         all.insert(node.id, interest);
     }
 
-    for lease in view.shared.leases() {
-        let Some(interest) = all.get_mut(&lease.node) else { continue };
-        let may_use_vxlan = settings.uses_vxlan && !interest.crosses_nat;
-        let kind =
-            view.encapsulation_of(lease).filter(|kind| *kind == Encapsulation::Encrypted || may_use_vxlan);
-        interest.kinds.extend(kind);
+    for network in view.shared.networks() {
+        let Some(kind) = network.encapsulation() else { continue };
+        for node in view.shared.nodes_in(&network.id) {
+            let Some(interest) = all.get_mut(&node) else { continue };
+            let may_use_vxlan = settings.uses_vxlan && !interest.crosses_nat;
+            if kind == Encapsulation::Encrypted || may_use_vxlan {
+                interest.kinds.insert(kind);
+            }
+        }
     }
 
     let mut port_replicas = Vec::new();

@@ -87,7 +87,7 @@ impl Shared {
         });
         self.take_spares(&lease);
         self.ledger_mut(&lease.network).insert_granted(&lease, &grant);
-        self.leases.insert(*endpoint, lease);
+        self.leases.insert(lease);
         Ok(SharedApplied::Reserved { endpoint: *endpoint, addresses: grant.addresses })
     }
 
@@ -178,7 +178,7 @@ impl Shared {
             self.serving.insert(lease.endpoint);
         }
         self.ledger_mut(&lease.network).insert(&lease);
-        self.leases.insert(lease.endpoint, lease);
+        self.leases.insert(lease);
     }
 
     fn ledger_mut(&mut self, network: &NetworkId) -> &mut Ledger<Lease> {

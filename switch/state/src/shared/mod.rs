@@ -43,11 +43,13 @@ use super::ledger::Ledger;
 use super::requests::Requests;
 use super::sharded::Sharded;
 use super::{Change, Network, Rejected};
+use lease_index::Leases;
 
 mod authority;
 mod binding;
 mod idle;
 mod lease;
+mod lease_index;
 mod level;
 #[cfg(test)]
 mod model;
@@ -90,7 +92,7 @@ pub struct Shared {
     level: u8,
     nodes: Sharded<NodeId, Arc<Node>>,
     networks: Sharded<NetworkId, Arc<Network>>,
-    leases: Sharded<EndpointId, Arc<Lease>>,
+    leases: Leases,
     /// Bindings, keyed by Docker network ID and node.
     bindings: Sharded<(NetworkId, NodeId), Arc<Binding>>,
     ledgers: Sharded<NetworkId, Arc<Ledger<Lease>>>,
@@ -147,7 +149,7 @@ impl Shared {
             level: OLDEST,
             nodes: Sharded::new(),
             networks: Sharded::new(),
-            leases: Sharded::new(),
+            leases: Leases::new(),
             bindings: Sharded::new(),
             ledgers: Sharded::new(),
             spares: Sharded::new(),
@@ -322,6 +324,16 @@ impl Shared {
     /// Returns a node's leases, sorted by ID. This scans all leases.
     pub fn leases_of(&self, node: NodeId) -> impl Iterator<Item = &Lease> + Clone + use<'_> {
         self.leases().filter(move |lease| lease.node == node)
+    }
+
+    /// Returns the nodes that have leases in a network, sorted by ID.
+    pub(crate) fn nodes_in(&self, network: &NetworkId) -> impl Iterator<Item = NodeId> + use<'_> {
+        self.leases.nodes_in(network)
+    }
+
+    /// Returns the networks in which a node has leases, sorted by ID.
+    pub(crate) fn networks_of(&self, node: NodeId) -> impl Iterator<Item = NetworkId> + use<'_> {
+        self.leases.networks_of(node)
     }
 
     pub fn changed_leases<'a>(&'a self, old: &'a Shared) -> Vec<Change<'a, Lease>> {

@@ -98,7 +98,7 @@ fn rebuild(read: ReadShared, bindings: Vec<Binding>) -> Result<Shared, SnapshotE
         if lease.service.is_some() {
             shared.serving.insert(lease.endpoint);
         }
-        if shared.leases.insert(lease.endpoint, lease).is_some() {
+        if shared.leases.insert(lease).is_some() {
             return Err(SnapshotError::Inconsistent("duplicate lease"));
         }
     }

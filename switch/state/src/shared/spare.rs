@@ -92,7 +92,7 @@ impl Shared {
 
     /// Counts the unused spares of each node that has leases or spares in a network. Also returns how many each can have at once.
     fn share_of_spares(&self, network: &Network) -> (BTreeMap<NodeId, usize>, usize) {
-        let mut unused: BTreeMap<_, _> = self.leases_in(&network.id).map(|lease| (lease.node, 0)).collect();
+        let mut unused: BTreeMap<_, _> = self.nodes_in(&network.id).map(|node| (node, 0)).collect();
         for spare in self.spares_in(&network.id).iter().filter(|spare| !spare.is_idle()) {
             *unused.entry(spare.node).or_default() += 1;
         }

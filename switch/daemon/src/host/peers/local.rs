@@ -2,7 +2,7 @@
 
 use vswitch_proto::command::PublishMode;
 use vswitch_proto::id::EndpointId;
-use vswitch_state::{Container, View};
+use vswitch_state::{Container, Feature, View};
 
 use crate::shared::port_problems::Problem;
 use crate::shared::{Daemon, now_ms};
@@ -10,7 +10,7 @@ use crate::shared::{Daemon, now_ms};
 /// Returns the containers that have cluster-wide ports.
 pub fn publishers(view: View<'_>) -> impl Iterator<Item = &Container> {
     view.local
-        .containers()
+        .containers_with(Feature::Ports)
         .filter(|container| container.ports.iter().any(|port| port.mode == PublishMode::Cluster))
 }
 

@@ -1,4 +1,4 @@
-use std::collections::{BTreeSet, HashMap};
+use std::collections::BTreeSet;
 
 use super::*;
 
@@ -140,7 +140,7 @@ fn red() -> Names {
         network: "red".into(),
         docker: Vec::new(),
         addresses: addresses.into_iter().map(|(name, ips)| (name.into(), ips.into())).collect(),
-        aliases: HashMap::new(),
+        aliases: [].into(),
         containers: [("10.0.1.3".parse().unwrap(), "mail.red".into())].into(),
         subnets: vec!["10.0.1.0/24".parse().unwrap()],
         has_other_machines: false,

@@ -78,7 +78,11 @@ pub(super) fn remove_members(
     }
     table.ports.retain(|port| ports.contains_key(port));
     let gateways = gateways(network);
-    table.names.aliases.retain(|name, addresses| !HOST_NAMES.contains(&&**name) || **addresses != gateways);
+    for host in HOST_NAMES {
+        if table.names.aliases.get(host).is_some_and(|addresses| **addresses == gateways) {
+            table.names.aliases.remove(host);
+        }
+    }
     for member in resolvable(view, &network.id, Some(containers)) {
         remove_names(&mut table.names, &member);
     }
@@ -136,7 +140,9 @@ pub(super) fn add_members(
     }
     // Only vswitch's gateway stands for the host, and a container may use the host's names as aliases.
     for host in HOST_NAMES.into_iter().filter(|_| !has_other_router(network)) {
-        table.names.aliases.entry(host.into()).or_insert_with(|| gateways(network).into());
+        if table.names.aliases.get(host).is_none() {
+            table.names.aliases.insert(host.into(), gateways(network).into());
+        }
     }
 }
 
@@ -146,26 +152,27 @@ fn add_names(names: &mut Names, network: &Network, member: &Resolvable<'_>) {
     }
     for (known, found) in [(&mut names.addresses, &member.names), (&mut names.aliases, &member.full_aliases)]
     {
-        for name in found {
-            let of_name = Arc::make_mut(known.entry(name.to_ascii_lowercase().into()).or_default());
+        for name in found.iter().map(|name| name.to_ascii_lowercase()) {
+            let mut of_name = known.remove(name.as_str()).map(Arc::unwrap_or_clone).unwrap_or_default();
             // Keep the addresses sorted, so that the table does not depend on the order in which containers were added.
             for ip in member.addresses.ips() {
                 of_name.insert(of_name.partition_point(|other| *other < ip), ip);
             }
+            known.insert(name.into(), of_name.into());
         }
     }
     let name = format!("{}.{}", member.name, network.name);
-    names.containers.extend(member.addresses.ips().map(|ip| (ip, name.as_str().into())));
+    member.addresses.ips().for_each(|ip| names.containers.insert(ip, name.as_str().into()));
 }
 
 fn remove_names(names: &mut Names, member: &Resolvable<'_>) {
     for (known, found) in [(&mut names.addresses, &member.names), (&mut names.aliases, &member.full_aliases)]
     {
         for name in found.iter().map(|name| name.to_ascii_lowercase()) {
-            let Some(of_name) = known.get_mut(name.as_str()).map(Arc::make_mut) else { continue };
+            let Some(mut of_name) = known.remove(name.as_str()).map(Arc::unwrap_or_clone) else { continue };
             of_name.retain(|ip| member.addresses.ips().all(|own| own != *ip));
-            if of_name.is_empty() {
-                known.remove(name.as_str());
+            if !of_name.is_empty() {
+                known.insert(name.into(), of_name.into());
             }
         }
     }
