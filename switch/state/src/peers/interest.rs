@@ -48,14 +48,16 @@ pub(super) fn of_all(view: View<'_>, settings: Settings) -> BTreeMap<NodeId, Int
         all.insert(node.id, interest);
     }
 
-    for lease in view.shared.leases() {
-        let Some(interest) = all.get_mut(&lease.node) else { continue };
-        let may_use_vxlan = settings.uses_vxlan && !interest.crosses_nat;
-        let kind =
-            view.encapsulation_of(lease).filter(|kind| *kind == Encapsulation::Encrypted || may_use_vxlan);
-        interest.kinds.extend(kind);
-        if kind == Some(Encapsulation::Vxlan) && !interest.shares_vxlan_network {
-            interest.shares_vxlan_network = view.local.endpoints_in(&lease.network).next().is_some();
+    for network in view.shared.networks() {
+        let Some(kind) = network.encapsulation() else { continue };
+        let has_own_endpoints = view.local.endpoints_in(&network.id).next().is_some();
+        for node in view.shared.nodes_in(&network.id) {
+            let Some(interest) = all.get_mut(&node) else { continue };
+            let may_use_vxlan = settings.uses_vxlan && !interest.crosses_nat;
+            if kind == Encapsulation::Encrypted || may_use_vxlan {
+                interest.kinds.insert(kind);
+                interest.shares_vxlan_network |= kind == Encapsulation::Vxlan && has_own_endpoints;
+            }
         }
     }
 
