@@ -34,15 +34,21 @@ pub struct Process {
 
 impl Process {
     /// Starts a process; its output goes to a file in `dir`, so that it never blocks on a reader.
-    pub fn start(name: &str, mut command: Command, dir: &Path) -> anyhow::Result<Process> {
+    pub fn start(name: &str, command: Command, dir: &Path) -> anyhow::Result<Process> {
+        Process::start_with(name, command, dir, Command::spawn)
+    }
+
+    /// Like [`Process::start`], but `spawn` starts the command.
+    pub fn start_with(
+        name: &str,
+        mut command: Command,
+        dir: &Path,
+        spawn: impl FnOnce(&mut Command) -> std::io::Result<Child>,
+    ) -> anyhow::Result<Process> {
         let output =
             tempfile::tempfile_in(dir).context("cannot create a file for the output of a process")?;
-        let child = command
-            .stdin(Stdio::piped())
-            .stdout(output.try_clone()?)
-            .stderr(output.try_clone()?)
-            .spawn()
-            .with_context(|| format!("cannot start {name}"))?;
+        command.stdin(Stdio::piped()).stdout(output.try_clone()?).stderr(output.try_clone()?);
+        let child = spawn(&mut command).with_context(|| format!("cannot start {name}"))?;
         Ok(Process { name: name.to_owned(), child, output, ended: false })
     }
 
@@ -76,11 +82,15 @@ impl Process {
         })
     }
 
+    pub fn write_line(&mut self, line: &str) -> anyhow::Result<()> {
+        self.check_running()?;
+        Ok(writeln!(self.child.stdin.as_ref().expect("stdin is a pipe"), "{line}")?)
+    }
+
     /// Writes a line to the process, and returns what it prints until its next prompt.
     pub fn ask(&mut self, line: &str, prompt: &str) -> anyhow::Result<String> {
-        self.check_running()?;
         let offset = self.output.metadata()?.len();
-        writeln!(self.child.stdin.as_ref().expect("stdin is a pipe"), "{line}")?;
+        self.write_line(line)?;
         self.wait_for_prompt(prompt, offset)
     }
 
@@ -238,7 +248,7 @@ fn describe(command: &Command) -> String {
     words[from..].join(" ")
 }
 
-fn last_line(text: &str) -> &str {
+pub fn last_line(text: &str) -> &str {
     text.lines().rev().map(str::trim).find(|line| !line.is_empty()).unwrap_or("no output")
 }
 

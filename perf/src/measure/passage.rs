@@ -1,5 +1,6 @@
 //! Measures gateway traffic between a container and an external server.
 
+use std::process::Command;
 use std::thread;
 use std::time::Duration;
 
@@ -15,14 +16,15 @@ use crate::peers::{Peer, PeerKind, Station, outside};
 use crate::probe::blast::Blasted;
 use crate::probe::visit::{PAYLOAD_BYTES, Visited};
 use crate::results::Samples;
+use crate::stop;
 
 /// Combined size of the Ethernet, IPv4 and UDP headers.
 const HEADER_BYTES: u64 = 14 + 20 + 8;
 
 const SECONDS: f64 = SAMPLE.as_secs_f64();
 
-/// Warm-up time that vswitch needs to offload a busy UDP flow to the kernel.
-const SETTLED_SECONDS: f64 = 4.0;
+/// Warm-up time of a UDP flow. It is repeated until the flow is offloaded, if the gateway does that.
+const WARM_UP: Duration = Duration::from_millis(100);
 
 /// Time to wait for vswitch to clean up closed offloaded connections, so that the cleanup does not slow down the next sample.
 const FLOWS_REMOVED: Duration = Duration::from_millis(2500);
@@ -138,9 +140,7 @@ impl Passage {
             Passage::Answers => {
                 let visited: Visited = visit(&peer.a, "answers", peer.b.ip, 1)?;
                 samples.add(peer.kind, Metric::TripTcp, visited.p50_us);
-                let warm_up = if peer.kind == PeerKind::VswitchGatewayKernel { SETTLED_SECONDS } else { 0.1 };
-                let visited: Visited = visit_after(warm_up, &peer.a, "datagram-answers", peer.b.ip, 1)?;
-                samples.add(peer.kind, Metric::TripUdp, visited.p50_us);
+                samples.add(peer.kind, Metric::TripUdp, udp_round_trips(peer)?.p50_us);
             }
             Passage::Datagrams => {
                 let before = peer.b.received()?;
@@ -183,7 +183,7 @@ fn requests(peer: &Peer, clients: u32, is_published: bool, samples: &mut Samples
 
 /// Waits until the gateway has removed the short connections of a sample. See [`FLOWS_REMOVED`].
 pub(super) fn wait_for_cleanup(peer: &Peer) {
-    if peer.kind == PeerKind::VswitchGatewayKernel {
+    if peer.kind.offloads_flows() {
         thread::sleep(FLOWS_REMOVED);
     }
 }
@@ -195,22 +195,43 @@ fn visit<T: DeserializeOwned>(
     to: std::net::Ipv4Addr,
     clients: u32,
 ) -> anyhow::Result<T> {
-    visit_after(0.0, from, kind, to, clients)
+    let text = process::run(visit_command(from, kind, to, clients), SAMPLE + SHORT)?;
+    serde_json::from_str(&text).with_context(|| format!("cannot parse the report about {kind}"))
 }
 
-/// Runs probe clients like [`visit`], but starts measuring after a warm-up period.
-fn visit_after<T: DeserializeOwned>(
-    after_seconds: f64,
-    from: &Station,
-    kind: &str,
-    to: std::net::Ipv4Addr,
-    clients: u32,
-) -> anyhow::Result<T> {
+fn visit_command(from: &Station, kind: &str, to: std::net::Ipv4Addr, clients: u32) -> Command {
     let mut command = from.netns.rig();
     command.args(["visit", kind, "--to", &to.to_string(), "--seconds", &SECONDS.to_string()]);
-    command.args(["--count", &clients.to_string(), "--after-seconds", &after_seconds.to_string()]);
-    let text = process::run(command, Duration::from_secs_f64(after_seconds + SECONDS) + SHORT)?;
-    serde_json::from_str(&text).with_context(|| format!("cannot parse the report about {kind}"))
+    command.args(["--count", &clients.to_string()]);
+    command
+}
+
+/// Measures the round trips of a UDP flow. If the gateway offloads flows, the sample starts once it lists this one as offloaded.
+fn udp_round_trips(peer: &Peer) -> anyhow::Result<Visited> {
+    let dir = tempfile::tempdir()?;
+    let mut command = visit_command(&peer.a, "datagram-answers", peer.b.ip, 1);
+    command.arg("--warm-up");
+    let mut client = Process::start("the UDP client", command, dir.path())?;
+    let port: u16 = client.wait_for_line("port ", SHORT)?.trim_start_matches("port ").parse()?;
+
+    process::wait_until("the UDP flow to be offloaded", SHORT, || {
+        stop::sleep(WARM_UP)?;
+        client.check_running()?;
+        let is_warm = !peer.kind.offloads_flows() || is_offloaded(peer, port)?;
+        Ok(is_warm.then_some(()))
+    })?;
+
+    client.write_line("start")?;
+    let text = client.finish(SAMPLE + SHORT)?;
+    serde_json::from_str(process::last_line(&text)).context("cannot parse the report about UDP round trips")
+}
+
+/// Whether the container's UDP flow from this port is offloaded to the kernel.
+fn is_offloaded(peer: &Peer, port: u16) -> anyhow::Result<bool> {
+    let flows = peer.flows()?;
+    Ok(flows
+        .iter()
+        .any(|flow| flow.protocol == "udp" && flow.address.port() == port && flow.path == "kernel"))
 }
 
 fn flows(peer: &Peer, samples: &mut Samples) -> anyhow::Result<()> {

@@ -10,6 +10,8 @@ use anyhow::{Context, anyhow};
 use clap::ValueEnum;
 use serde::{Deserialize, Serialize};
 use tempfile::TempDir;
+use vswitch_client::{Call, blocking::Client};
+use vswitch_proto::api::{Flow, FlowList};
 use vswitch_proto::id::MacAddr;
 
 use crate::lab::process::{self, Process};
@@ -26,7 +28,7 @@ mod nat;
 mod nebula;
 pub mod outside;
 pub mod ovs;
-mod user;
+pub mod user;
 pub mod vswitch;
 mod vxlan;
 pub mod wire;
@@ -207,6 +209,11 @@ impl PeerKind {
         self as u8 >= PeerKind::VswitchGateway as u8
     }
 
+    /// Whether this peer is a gateway of vswitch that offloads flows to the kernel.
+    pub const fn offloads_flows(self) -> bool {
+        matches!(self, PeerKind::VswitchGatewayKernel | PeerKind::VswitchGatewayConntrack)
+    }
+
     /// Whether this peer carries IP packets instead of Ethernet frames.
     pub const fn is_ip_tunnel(self) -> bool {
         matches!(self, PeerKind::WireguardGo | PeerKind::Nebula)
@@ -345,7 +352,7 @@ pub struct Peer {
     switch: Vec<Process>,
     // Fields are dropped in this order. Containers exit with the lab, and would write files while the directory is being removed.
     _helpers: Vec<Process>,
-    _dir: TempDir,
+    dir: TempDir,
     lab: Lab,
 }
 
@@ -388,7 +395,7 @@ impl Peer {
         if kind.is_gateway() {
             helpers.extend([outside::serve(&a, dir.path())?, outside::serve(&b, dir.path())?]);
         }
-        let peer = Peer { kind, version, a, b, switch, _helpers: helpers, lab, _dir: dir };
+        let peer = Peer { kind, version, a, b, switch, _helpers: helpers, lab, dir };
         peer.connect(TIMEOUT).context("the containers cannot reach each other")?;
         if !kind.is_gateway() {
             peer.b.reach(&peer.a, TIMEOUT).context("the containers cannot reach each other")?;
@@ -435,6 +442,13 @@ impl Peer {
     pub fn warm(&mut self) -> anyhow::Result<()> {
         self.switch.iter_mut().try_for_each(Process::check_running)?;
         self.connect(TIMEOUT)
+    }
+
+    /// Lists the flows of a peer that is a gateway of vswitch.
+    pub fn flows(&self) -> anyhow::Result<Vec<Flow>> {
+        let client = Client::new(&self.dir.path().join(vswitch::SOCKET))?;
+        let list: FlowList = client.fetch(Call::get(&["flows"]))?;
+        Ok(list.flows)
     }
 
     /// Kills the switch's processes, so that dropping the peer does not wait for their shutdown.

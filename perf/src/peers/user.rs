@@ -8,7 +8,7 @@ use std::path::Path;
 use nix::sys::stat::{Mode, SFlag, makedev, mknod};
 
 /// User and group ID of `nobody`.
-const USER: u32 = 65_534;
+pub const USER: u32 = 65_534;
 
 /// Script that makes /dev/net/tun accessible to all users, as most distributions do, and runs a program as `nobody`.
 const SCRIPT: &str = "mount --bind \"$0\" /dev/net/tun && \

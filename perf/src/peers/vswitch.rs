@@ -15,6 +15,9 @@ use crate::lab::{Lab, Netns};
 /// Name of the network for all containers. Its subnet holds about 65,000 addresses.
 pub const NETWORK: &str = "bench";
 
+/// Name of a daemon's socket in its directory.
+pub(super) const SOCKET: &str = "vswitchd.sock";
+
 /// A running vswitchd, with its data in a temporary directory.
 #[derive(Debug)]
 pub struct Daemon {
@@ -44,7 +47,7 @@ impl Daemon {
         let control = Control {
             host: host.clone(),
             program: own_program("vswitchctl", setting)?,
-            socket: dir.join("vswitchd.sock"),
+            socket: dir.join(SOCKET),
         };
         command.arg("--data-dir").arg(dir.join("data")).arg("--socket").arg(&control.socket);
         // Ignore the system's configuration file.

@@ -3,6 +3,7 @@
 use std::io::{ErrorKind, IoSlice, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
+use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
@@ -56,9 +57,9 @@ pub struct Visit {
     pub to: Ipv4Addr,
     #[arg(long, default_value_t = 10.0)]
     pub seconds: f64,
-    /// Warm-up time in seconds, during which queries are sent but not measured.
-    #[arg(long, default_value_t = 0.0)]
-    pub after_seconds: f64,
+    /// Prints the local port, and sends DNS queries without measuring them until a line arrives on stdin.
+    #[arg(long)]
+    pub warm_up: bool,
     /// Number of idle connections, or of clients that make requests.
     #[arg(long, default_value_t = 1)]
     pub count: usize,
@@ -185,10 +186,9 @@ fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect((args.to, port))?;
     socket.set_read_timeout(Some(Duration::from_millis(200)))?;
-    let start = Instant::now();
-    let after = Duration::from_secs_f64(args.after_seconds);
-    let end = after + Duration::from_secs_f64(args.seconds);
-    let mut sent = [start; WINDOW as usize];
+    let start = start_of_sample(args, &socket)?;
+    let duration = Duration::from_secs_f64(args.seconds);
+    let mut sent = [Instant::now(); WINDOW as usize];
     let is_new = args.kind == Kind::NewNames;
     let mut next = if is_new { u64::from(std::process::id()) << 32 } else { 0 };
     let mut ask = |slot: u16, sent: &mut [Instant]| -> anyhow::Result<()> {
@@ -200,7 +200,7 @@ fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
     (0..window).try_for_each(|slot| ask(slot, &mut sent))?;
     let mut trips_us = Vec::new();
     let mut response = [0; 512];
-    while start.elapsed() < end {
+    while start.get().is_none_or(|start| start.elapsed() < duration) {
         match socket.recv(&mut response) {
             Ok(bytes) => {
                 let slot = u16::from_be_bytes([response[0], response[1]]);
@@ -208,7 +208,7 @@ fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
                     bytes > 12 && slot < window && response[3] & 0xf == 0,
                     "received an invalid DNS response or a DNS error"
                 );
-                if start.elapsed() >= after {
+                if start.get().is_some() {
                     trips_us.push(sent[usize::from(slot)].elapsed().as_secs_f64() * 1e6);
                 }
                 ask(slot, &mut sent)?;
@@ -220,7 +220,24 @@ fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
             Err(error) => bail!("{} does not respond to DNS queries: {error}", args.to),
         }
     }
-    summary(trips_us, start.elapsed() - after)
+    summary(trips_us, start.wait().elapsed())
+}
+
+/// Returns the time at which the measurement starts. With a warm-up, that time is set later.
+fn start_of_sample(args: &Visit, socket: &UdpSocket) -> anyhow::Result<Arc<OnceLock<Instant>>> {
+    if !args.warm_up {
+        return Ok(Arc::new(OnceLock::from(Instant::now())));
+    }
+
+    println!("port {}", socket.local_addr()?.port());
+    let start = Arc::new(OnceLock::new());
+    let shared = Arc::clone(&start);
+    thread::spawn(move || {
+        // An error or the end of the input ends the warm-up too.
+        drop(std::io::stdin().read_line(&mut String::new()));
+        shared.get_or_init(Instant::now);
+    });
+    Ok(start)
 }
 
 /// Builds a DNS query for the A records of `nNUMBER.example`.
