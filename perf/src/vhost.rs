@@ -59,6 +59,7 @@ pub const TWO_HOSTS: Comparison = Comparison {
     cases: &[Case::SmallFlows, Case::LargeFlows, Case::Mix, Case::MixFewFlows, Case::Latency],
     ratios: &[
         (Switch::Vxlan, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
+        (Switch::VxlanTap, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
         (Switch::VxlanRootless, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
         (Switch::Encrypted, Switch::OvsVxlan, [0.0; 3]),
         (Switch::EncryptedRootless, Switch::OvsVxlan, [0.0; 3]),

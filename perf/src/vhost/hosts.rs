@@ -13,7 +13,7 @@ use crate::lab::{Lab, Netns, set_sysctl};
 use crate::peers::ovs::Ovs;
 use crate::peers::vswitch::{self, NETWORK};
 use crate::peers::wire::{address, disable_gso};
-use crate::peers::{Setting, hosts};
+use crate::peers::{Setting, TAP, hosts};
 
 /// Connects the interface `u0` of the first host with `u1` of the second. The hosts may be the same.
 fn lay_cable(ends: [&Netns; 2]) -> anyhow::Result<()> {
@@ -37,10 +37,12 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
     let is_rootless =
         matches!(switch, Switch::VxlanRootless | Switch::VxlanRootlessBefore | Switch::EncryptedRootless);
     let setting = Setting { is_rootless, ..setting.context("this switch needs --before")?.clone() };
+    let ports: &[&str] = if switch == Switch::VxlanTap { &TAP } else { &[] };
     let start = |n: usize| {
         let (cpu, listen) = (format!("--pin-cpus={}", setup.cpus[1]), format!("--listen={}", address(n)));
         ends[n].ip(&[format!("address add {}/24 dev u{n}", address(n))])?;
-        let daemon = hosts::start(ends[n], n, dir, &setting, &["--workers=1", &cpu, &listen])?;
+        let daemon =
+            hosts::start(ends[n], n, dir, &setting, &[&["--workers=1", &cpu, &listen], ports].concat())?;
         // Unlike a card, a veth receives on its sender's CPU. A heartbeat from another CPU would move the receive processing there,
         // where it competes with the generator, and the link would drop or reorder frames.
         let mut pin = ends[n].command("taskset");

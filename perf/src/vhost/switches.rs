@@ -40,6 +40,8 @@ pub enum Switch {
     Dpdk,
     /// vswitch on two hosts with an overlay network
     Vxlan,
+    /// vxlan with `--ports tap`
+    VxlanTap,
     /// vxlan in rootless mode
     VxlanRootless,
     /// vxlan with the programs of --before
@@ -69,6 +71,7 @@ impl Switch {
             Switch::Ovs => "Open vSwitch with DPDK",
             Switch::Dpdk => "DPDK vhost driver",
             Switch::Vxlan => "VXLAN",
+            Switch::VxlanTap => "VXLAN with `--ports tap`",
             Switch::VxlanRootless => "Rootless VXLAN",
             Switch::VxlanBefore => "VXLAN of the other version",
             Switch::VxlanRootlessBefore => "Rootless VXLAN of the other version",
