@@ -8,6 +8,8 @@
 //!   shows the cost of a path, but not a loss of parallelism.
 //! - A daemon can be a few percent faster than its twin for as long as it runs. Each *round* therefore starts new daemons, and the
 //!   [`estimate`] takes its confidence interval from the differences between rounds.
+//!
+//! The rows of [`lifecycle`] take much longer, and are measured only on request.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::PathBuf;
@@ -15,10 +17,10 @@ use std::process::Command;
 use std::time::{Duration, Instant};
 
 use anyhow::Context;
-use clap::ValueEnum;
 
 use crate::compare::Judgement;
 use crate::lab::process;
+use crate::lifecycle::{ENDPOINTS, ROUNDS};
 use crate::peers::need_program;
 use crate::report::number;
 use crate::report::table::Table;
@@ -27,12 +29,15 @@ use crate::{closeness, run, stop};
 use estimate::{Estimate, Pair, Round};
 use programs::{Copies, Programs};
 use row::{Row, Topology};
+use selection::Selection;
 use testbed::Testbed;
 
 mod estimate;
 mod guest;
-mod programs;
+mod lifecycle;
+pub mod programs;
 mod row;
+mod selection;
 mod testbed;
 mod traffic;
 
@@ -41,24 +46,30 @@ const ROUND_MIN: Duration = Duration::from_millis(250);
 const ROUND_MAX: Duration = Duration::from_secs(2);
 const PAIRS: usize = 40;
 
+/// The unit of the rows that show times instead of rates. Their ratios are below 1 if the later build is faster.
+const TIME_UNIT: &str = "ms";
+
 #[derive(Debug, Clone, clap::Args)]
 pub struct Builds {
     /// Directory that contains vswitchd, vswitchctl and vswitch-shim of the earlier build
     before: PathBuf,
     /// Directory that contains the programs of the later build [default: the directory of vswitch-perf]
     after: Option<PathBuf>,
-    /// Rows to measure, separated by commas [default: all]
-    #[arg(long, value_name = "ROWS", value_delimiter = ',')]
-    only: Vec<Row>,
+    /// Rows to measure, separated by commas [default: all but the lifecycle rows, which take about four minutes]
+    #[arg(long, value_name = "ROWS", value_delimiter = ',', value_parser = Selection::parser())]
+    only: Vec<Selection>,
     /// Difference in percent that still counts as the same speed
     #[arg(long, value_name = "PERCENT", default_value_t = 4, value_parser = clap::value_parser!(u32).range(1..=40))]
     tolerance: u32,
-    /// Time limit; rows that are undecided by then are reported as unclear
+    /// Time limit, except for the lifecycle rows; rows that are undecided by then are reported as unclear
     #[arg(long, value_name = "S", default_value_t = 110, value_parser = clap::value_parser!(u64).range(1..=86_400))]
     seconds: u64,
-    /// Measure each row in exactly this many rounds, instead of stopping once it is decided
+    /// Measure each row in exactly this many rounds, instead of stopping once it is decided [default for the lifecycle rows: 5]
     #[arg(long, value_name = "N", conflicts_with = "seconds", value_parser = clap::value_parser!(u32).range(1..=1000))]
     rounds: Option<u32>,
+    /// Number of endpoints among which the endpoint rows add one more
+    #[arg(long, value_name = "N", default_value_t = ENDPOINTS, value_parser = clap::value_parser!(u32).range(1..=5000))]
+    endpoints: u32,
 }
 
 /// A comparison in progress.
@@ -67,18 +78,17 @@ struct Comparison<'a> {
     /// The earlier and the later build.
     builds: [Programs; 2],
     rows: BTreeMap<Row, Vec<Round>>,
+    lifecycle_rows: lifecycle::Rows,
 }
 
 /// Measures both builds and prints the table. Returns false if any row is worse.
 pub fn run(args: &Builds) -> anyhow::Result<bool> {
     let builds = [Programs::find(Some(&args.before))?, Programs::find(args.after.as_deref())?];
-    let selected = if args.only.is_empty() { Row::value_variants() } else { &args.only };
-    let rows = selected.iter().map(|row| (*row, Vec::new())).collect();
+    let (rows, lifecycle_rows) = selection::rows(&args.only);
+    let rows = rows.into_iter().map(|row| (row, Vec::new())).collect();
 
-    use_one_cpu()?;
-
-    let mut comparison = Comparison { args, builds, rows };
-    let measured = comparison.measure();
+    let mut comparison = Comparison { args, builds, rows, lifecycle_rows: BTreeMap::new() };
+    let measured = comparison.measure_lifecycle(&lifecycle_rows).and_then(|()| comparison.measure());
 
     // After Ctrl-C, report the signal instead of the step that it interrupted.
     stop::check()?;
@@ -100,8 +110,17 @@ fn use_one_cpu() -> anyhow::Result<()> {
 }
 
 impl Comparison<'_> {
+    /// Measures the rows that need all CPUs.
+    fn measure_lifecycle(&mut self, rows: &[lifecycle::Row]) -> anyhow::Result<()> {
+        let rounds = self.args.rounds.unwrap_or(ROUNDS);
+        self.lifecycle_rows = lifecycle::measure(rows, &self.builds, rounds, self.args.endpoints)?;
+        Ok(())
+    }
+
     /// Takes rounds until every row is finished or the time is up. The first round is always completed.
     fn measure(&mut self) -> anyhow::Result<()> {
+        use_one_cpu()?;
+
         let deadline = Instant::now() + Duration::from_secs(self.args.seconds);
 
         for round in 0.. {
@@ -167,16 +186,20 @@ impl Comparison<'_> {
                 .with_text_columns(2);
         let mut judgements = Vec::new();
 
-        for (row, rounds) in &self.rows {
+        let rates = self.rows.iter().map(|(row, rounds)| (row.to_string(), row.unit(), rounds));
+        let times = self.lifecycle_rows.iter().map(|(row, rounds)| (row.to_string(), TIME_UNIT, rounds));
+        for (name, unit, rounds) in rates.chain(times) {
             let Some(estimate) = Estimate::of(rounds) else { continue };
             let judgement = self.judge(rounds);
+            let shown = if unit == TIME_UNIT { f64::recip } else { std::convert::identity };
+            let interval = estimate.interval().map(|(low, high)| (shown(low), shown(high)));
             table.push([
-                row.to_string(),
-                row.unit().to_owned(),
-                median_rate(rounds, |pair| pair.before),
-                median_rate(rounds, |pair| pair.after),
-                format!("{:.2}", estimate.ratio),
-                estimate.interval().map_or("-".into(), |(low, high)| format!("{low:.2}-{high:.2}")),
+                name,
+                unit.to_owned(),
+                median(rounds, |pair| shown(pair.before)),
+                median(rounds, |pair| shown(pair.after)),
+                format!("{:.2}", shown(estimate.ratio)),
+                interval.map_or("-".into(), |(a, b)| format!("{:.2}-{:.2}", a.min(b), a.max(b))),
                 rounds.len().to_string(),
                 judgement.to_string(),
             ]);
@@ -188,7 +211,7 @@ impl Comparison<'_> {
         println!("{}\n{}", table.to_terminal(), counts.join(", "));
         if judgements.contains(&Judgement::Unclear) {
             eprintln!(
-                "warning: an unclear row may hide a loss; select it with --only to give it more rounds"
+                "warning: an unclear row may hide a loss; give it more rounds with --only and --rounds"
             );
         }
 
@@ -226,7 +249,7 @@ fn is_complete(pairs: &[Pair], elapsed: Duration) -> bool {
     !pairs.is_empty() && elapsed >= duration
 }
 
-fn median_rate(rounds: &[Round], rate: fn(&Pair) -> f64) -> String {
-    let rates: Vec<f64> = rounds.iter().flatten().map(rate).collect();
-    Summary::of(&rates).map_or("-".into(), |rates| number::short(rates.median))
+fn median(rounds: &[Round], value: impl Fn(&Pair) -> f64) -> String {
+    let values: Vec<f64> = rounds.iter().flatten().map(value).collect();
+    Summary::of(&values).map_or("-".into(), |values| number::short(values.median))
 }

@@ -6,7 +6,8 @@ use std::thread;
 use std::time::Duration;
 
 use anyhow::{Context, bail};
-use nix::unistd::{SysconfVar, sysconf};
+use nix::time::{ClockId, clock_getcpuclockid};
+use nix::unistd::{Pid, SysconfVar, sysconf};
 
 use crate::results::{Apart, Machine};
 
@@ -71,10 +72,12 @@ fn ticks_per_s() -> anyhow::Result<f64> {
 
 /// CPU time of a process, in seconds summed over all of its threads.
 pub fn process_cpu_s(pid: u32) -> anyhow::Result<f64> {
-    cpu_s_in(&read(format!("/proc/{pid}/stat"))?)
+    let time = clock_getcpuclockid(Pid::from_raw(pid as i32)).and_then(ClockId::now);
+    let time = time.with_context(|| format!("cannot read the CPU time of process {pid}"))?;
+    Ok(Duration::from(time).as_secs_f64())
 }
 
-/// Like [`process_cpu_s`], for the content of `/proc/PID/stat`.
+/// Like [`process_cpu_s`], for the content of `/proc/PID/stat`, which is only as precise as a clock tick.
 pub fn cpu_s_in(stat: &str) -> anyhow::Result<f64> {
     parse_process_stat(stat, ticks_per_s()?)
 }

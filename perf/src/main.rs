@@ -8,6 +8,7 @@
 //! | [`run`] | A complete benchmark run |
 //! | [`cluster`] | Benchmarks of the replicated control plane |
 //! | [`scale`] | The costs of many nodes and endpoints |
+//! | [`lifecycle`] | The time to start and remove containers and labs, compared with Docker |
 //! | [`captures`] | The effect of a packet capture on throughput |
 //! | [`encryption`] | An encrypted overlay network compared with other tunnels |
 //! | [`internet`] | A cluster-wide port over internet links, compared with wireguard-go |
@@ -34,6 +35,7 @@ use std::process::ExitCode;
 
 use clap::{Parser, Subcommand};
 
+use report::publish::Scope;
 use results::Results;
 
 mod applications;
@@ -50,6 +52,7 @@ mod internet;
 mod lab;
 mod labs;
 mod lan;
+mod lifecycle;
 mod machine;
 mod measure;
 mod metric;
@@ -104,6 +107,9 @@ enum Command {
         /// Publish even if the hypervisor stole more than 5% of the CPU time
         #[arg(long)]
         force: bool,
+        /// The run has only some of the tables; keep the description of the run that the others come from
+        #[arg(long)]
+        partial: bool,
     },
     /// Measure the cluster's control plane, with three nodes on loopback and with simulated nodes
     #[command(after_help = "Example: vswitch-perf cluster --suite quick --only commit,failover")]
@@ -111,6 +117,9 @@ enum Command {
     /// Measure how traffic and CPU time grow with the numbers of nodes and endpoints (needs root)
     #[command(after_help = "Example: vswitch-perf scale --nodes 5,50,200")]
     Scale(scale::ScaleArgs),
+    /// Measure how long containers and labs take to start and to end, compared with Docker (needs root)
+    #[command(after_help = "Example: vswitch-perf lifecycle --only run,containers --rounds 9")]
+    Lifecycle(lifecycle::Lifecycle),
     /// Measure how much a container at full load slows down others, for each kind of attack (needs root)
     #[command(after_help = "Example: vswitch-perf fairness --only segments,broadcast")]
     Fairness(fairness::Fairness),
@@ -189,11 +198,12 @@ fn act(command: Command) -> anyhow::Result<bool> {
             stop::watch()?;
             return builds::run(&args);
         }
-        Command::Publish { results, document, readme, force } => {
+        Command::Publish { results, document, readme, force, partial } => {
             if !force {
                 report::publish::check_steal(&results)?;
             }
-            report::publish::publish(&results, &document, readme.as_deref())
+            let scope = if partial { Scope::Partial } else { Scope::Full };
+            report::publish::publish(&results, &document, readme.as_deref(), scope)
         }
         Command::Cluster(args) => {
             stop::watch()?;
@@ -204,6 +214,10 @@ fn act(command: Command) -> anyhow::Result<bool> {
         Command::Impairments(args) => impairments::run(&args),
         Command::Internet(args) => internet::run(&args),
         Command::Scale(args) => scale::run(&args),
+        Command::Lifecycle(args) => {
+            stop::watch()?;
+            lifecycle::run(&args)
+        }
         Command::Labs(args) => {
             stop::watch()?;
             return labs::run(&args);

@@ -14,6 +14,9 @@ use std::time::{Duration, Instant};
 
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
+use vswitch_needs::Need;
+use vswitch_tests::binary;
+use vswitch_tests::host::TESTING;
 use vswitch_tests::wait::wait_until;
 
 /// Environment variable that marks the processes of this test.
@@ -75,7 +78,7 @@ fn chosen_measurements_are_taken_and_compared() {
     let dir = tempfile::tempdir().unwrap();
     let out = dir.path().join("out");
     let rig = |args: &[&str]| {
-        let output = Command::new(env!("CARGO_BIN_EXE_vswitch-perf"))
+        let output = Command::new(binary("vswitch-perf"))
             .args(args)
             .env("TMPDIR", dir.path())
             .stdin(Stdio::null())
@@ -107,7 +110,7 @@ fn a_previous_version_takes_turns_with_this_one() {
     let dir = tempfile::tempdir().unwrap();
     let previous = dir.path().join("previous");
     fs::create_dir(&previous).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_vswitch-perf"));
+    let mut command = Command::new(binary("vswitch-perf"));
     command.args("run --peers vswitch --only memory --repeats 2 --previous previous".split(' '));
     command.current_dir(&dir).env("TMPDIR", dir.path()).stdin(Stdio::null());
 
@@ -116,7 +119,7 @@ fn a_previous_version_takes_turns_with_this_one() {
     assert!(String::from_utf8_lossy(&refused.stderr).contains("previous has no vswitchd"), "{refused:?}");
 
     for name in ["vswitchd", "vswitchctl", "vswitch-shim"] {
-        symlink(vswitch_tests::binary(name), previous.join(name)).unwrap();
+        symlink(binary(name), previous.join(name)).unwrap();
     }
     let output = command.output().unwrap();
     assert!(output.status.success(), "{output:?}");
@@ -134,7 +137,7 @@ fn a_previous_version_takes_turns_with_this_one() {
 #[test]
 fn a_chain_of_wires_is_compared_with_veth_pairs() {
     let dir = tempfile::tempdir().unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_vswitch-perf"));
+    let mut command = Command::new(binary("vswitch-perf"));
     command.args(
         "labs --groups chain --daemons root --only ping,ping-flood --rounds 1 --milliseconds 50".split(' '),
     );
@@ -151,11 +154,11 @@ fn a_chain_of_wires_is_compared_with_veth_pairs() {
 #[test]
 fn two_builds_are_compared_and_leave_nothing_behind() {
     let dir = tempfile::tempdir().unwrap();
-    let program = Path::new(env!("CARGO_BIN_EXE_vswitch-perf"));
+    let program = binary("vswitch-perf");
     let mark = format!("builds-{}", std::process::id());
     let rows = ["tap-tcp", "tap-frames", "tap-requests", "guest-frames"];
     let compare_with = |before: &Path| {
-        let mut command = Command::new(program);
+        let mut command = Command::new(&program);
         command.arg("compare-builds").arg(before).args(["--rounds", "1", "--only", &rows.join(",")]);
         command.env("TMPDIR", dir.path()).env(MARK, &mark).stdin(Stdio::null()).output().unwrap()
     };
@@ -181,11 +184,85 @@ fn two_builds_are_compared_and_leave_nothing_behind() {
     wait_until("no process is left", || processes(&mark), Vec::is_empty);
 }
 
+#[test]
+fn the_lifecycle_rows_of_two_builds_are_compared() {
+    Need::Root.require();
+    let dir = tempfile::tempdir().unwrap();
+    let program = binary("vswitch-perf");
+    let programs = program.parent().unwrap().to_str().unwrap();
+
+    // The test of `vswitch-perf lifecycle` covers the other combinations of tasks and modes.
+    let only = "--only=run-rm,endpoint-own,endpoint-peer,run-rm-rootless";
+    let table = run_in(dir.path(), &["compare-builds", programs, only, "--rounds=1", "--endpoints=1"]);
+
+    let rows =
+        Vec::from_iter(table.lines().skip(1).take(4).map(|line| Vec::from_iter(line.split_whitespace())));
+    let names = Vec::from_iter(rows.iter().map(|cells| cells[0]));
+    assert_eq!(names, ["run-rm", "endpoint-own", "endpoint-peer", "run-rm-rootless"], "{table}");
+    for cells in rows {
+        assert_eq!(cells[1], "ms");
+        assert!(cells[2..5].iter().all(|figure| figure.parse::<f64>().unwrap() > 0.0), "{table}");
+    }
+}
+
+#[test]
+fn the_lifecycle_tables_are_measured_and_published() {
+    Need::Root.require();
+    Need::Installed(TESTING).require();
+    let dir = tempfile::tempdir().unwrap();
+    let page = dir.path().join("performance.md");
+    let before = include_str!("../../docs/performance.md");
+    fs::write(&page, before).unwrap();
+
+    let printed = run_in(dir.path(), &["lifecycle", "--rounds=1", "--endpoints=1"]);
+    run_in(dir.path(), &["publish", "--partial", "bench-out", "performance.md"]);
+
+    let after = fs::read_to_string(&page).unwrap();
+    let tables = Vec::from_iter(printed.trim_end().split("\n\n"));
+    assert_eq!(Vec::from_iter(tables.iter().map(|table| table.lines().count())), [8, 7], "{printed}");
+    assert!(tables.iter().all(|table| after.contains(table)), "{after}");
+    assert!(printed.lines().all(|row| !row.contains(", ms |") || !row.contains(" - ")), "{printed}");
+
+    let summary =
+        |text: &str| text.split("<!-- table: ").find(|part| part.starts_with("summary")).map(String::from);
+    assert_eq!(summary(&after).unwrap(), summary(before).unwrap());
+}
+
+#[test]
+fn udp_round_trips_with_conntrack_are_measured_on_an_offloaded_flow() {
+    Need::Root.require();
+    let dir = tempfile::tempdir().unwrap();
+
+    // The run fails if the daemon never lists the flow as offloaded.
+    run_in(
+        dir.path(),
+        &["run", "--peers=vswitch-gateway-conntrack", "--only=gateway: answers", "--repeats=1"],
+    );
+
+    let results = read(&dir.path().join("bench-out"));
+    let mut series = results["series"].as_array().unwrap().iter();
+    let is_measured =
+        series.any(|series| series["peer"] == "vswitch-gateway-conntrack" && series["metric"] == "trip_udp");
+    assert!(is_measured, "{results:#}");
+}
+
+/// Runs a benchmark in `dir`, and returns its output. It must succeed and leave no process behind.
+fn run_in(dir: &Path, args: &[&str]) -> String {
+    let mark = dir.to_str().unwrap();
+    let mut command = Command::new(binary("vswitch-perf"));
+    command.args(args).current_dir(dir).env("TMPDIR", dir).env(MARK, mark).stdin(Stdio::null());
+
+    let output = command.output().unwrap();
+    assert!(output.status.success(), "{args:?}: {}", String::from_utf8_lossy(&output.stderr));
+    wait_until("no process is left", || processes(mark), Vec::is_empty);
+    String::from_utf8(output.stdout).unwrap()
+}
+
 /// Builds a command that measures the round-trip times of these peers. Results go to `dir`/out, and all other files to `dir`/tmp.
 fn round_trips(dir: &Path, peers: &str) -> Command {
     let temporary = dir.join("tmp");
     fs::create_dir(&temporary).unwrap();
-    let mut command = Command::new(env!("CARGO_BIN_EXE_vswitch-perf"));
+    let mut command = Command::new(binary("vswitch-perf"));
     command.args(["run", "--peers", peers, "--repeats", "1", "--only", "round trip", "--out"]);
     command.arg(dir.join("out")).env("TMPDIR", temporary).stdout(Stdio::null()).stderr(Stdio::piped());
     command

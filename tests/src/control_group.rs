@@ -5,12 +5,13 @@ use std::path::{Path, PathBuf};
 use std::sync::atomic::{AtomicU32, Ordering};
 
 /// Parent cgroup of a container engine's containers. It outlives the machine and must be removed explicitly.
-pub(crate) struct ControlGroup {
-    pub(crate) name: String,
+pub struct ControlGroup {
+    pub name: String,
 }
 
 impl ControlGroup {
-    pub(crate) fn new() -> ControlGroup {
+    #[expect(clippy::new_without_default, reason = "each value has a new name")]
+    pub fn new() -> ControlGroup {
         static NEXT: AtomicU32 = AtomicU32::new(0);
         let number = NEXT.fetch_add(1, Ordering::Relaxed);
         ControlGroup { name: format!("vswitch-test-{}-{number}", std::process::id()) }

@@ -39,7 +39,7 @@ pub const DEBIAN13_AARDVARK: &str = "/var/cache/vswitch/debian13-aardvark";
 const DEBIAN13_SERVICES: &str = "/var/cache/vswitch/debian13-services";
 
 /// Root directory of Debian testing, which has the current Docker and Compose.
-const TESTING: &str = "/var/cache/vswitch/testing";
+pub const TESTING: &str = "/var/cache/vswitch/testing";
 
 /// Root directory of Debian testing with Podman 6.
 const PODMAN6: &str = "/var/cache/vswitch/testing-podman";

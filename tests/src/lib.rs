@@ -13,6 +13,7 @@
 //! | [`systemd`] | a Debian 13 machine whose real systemd is process 1 |
 //! | [`docker`] | a machine with a Docker engine as well |
 //! | [`docker29`] | the plugin calls of Docker Engine 29, without that engine |
+//! | [`control_group`] | the cgroup of an engine's containers |
 //! | [`podman`] | a machine with Podman as well |
 //! | [`containerd`] | a machine with containerd as well, which starts pods for a kubelet |
 //! | [`frr`] | FRR routers, run directly or from an image |
@@ -68,7 +69,7 @@ pub mod client_attack;
 pub mod cluster;
 pub mod cni;
 pub mod containerd;
-mod control_group;
+pub mod control_group;
 pub mod ctl;
 pub mod dhcp;
 pub mod docker;

@@ -50,12 +50,17 @@ impl Programs {
 
     pub fn copy(&self) -> anyhow::Result<Copies> {
         let dir = tempfile::Builder::new().prefix("vswitch-perf-").tempdir()?;
-        for (name, file) in &self.files {
-            fs::copy(file, dir.path().join(name))
-                .with_context(|| format!("cannot copy {} to {}", file.display(), dir.path().display()))?;
-        }
+        self.copy_into(dir.path())?;
 
         let setting = Setting { bin_dir: dir.path().to_owned(), ..self.setting.clone() };
         Ok(Copies { setting, _dir: dir })
+    }
+
+    pub fn copy_into(&self, dir: &Path) -> anyhow::Result<()> {
+        for (name, file) in &self.files {
+            fs::copy(file, dir.join(name))
+                .with_context(|| format!("cannot copy {} to {}", file.display(), dir.display()))?;
+        }
+        Ok(())
     }
 }

@@ -7,7 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fs;
 use std::path::Path;
 
-use anyhow::{Context, ensure};
+use anyhow::{Context, bail, ensure};
 
 use super::table::Table;
 use super::{bar_chart, number, summary};
@@ -107,7 +107,7 @@ const TABLES: [Contents; 5] = [
 ];
 
 /// Names of the tables that other benchmarks store in the run's directory with [`save`].
-const SAVED: [&str; 21] = [
+const SAVED: [&str; 23] = [
     "applications-one-host",
     "applications-published",
     "applications-two-hosts",
@@ -121,6 +121,8 @@ const SAVED: [&str; 21] = [
     "impairment-rules",
     "internet",
     "lan",
+    "lifecycle-containers",
+    "lifecycle-labs",
     "loaded-bridge",
     "loaded-encrypted",
     "nat",
@@ -156,10 +158,16 @@ fn read(file: &Path) -> anyhow::Result<String> {
     fs::read_to_string(file).with_context(|| format!("cannot read {}", file.display()))
 }
 
+/// Reads the results of `vswitch-perf run`, if the directory has any.
+fn read_results(run: &Path) -> anyhow::Result<Option<Results>> {
+    let file = run.join("results.json");
+    file.exists().then(|| Results::read(&file)).transpose()
+}
+
 /// Fails if the hypervisor has stolen so much CPU time that the figures of the run in the directory `run` are unreliable.
 pub fn check_steal(run: &Path) -> anyhow::Result<()> {
     const STOLEN_PERCENT_MAX: f64 = 5.0;
-    let stolen = Results::read(&run.join("results.json"))?.machine.stolen_percent;
+    let stolen = read_results(run)?.map_or(0.0, |results| results.machine.stolen_percent);
     ensure!(
         stolen <= STOLEN_PERCENT_MAX,
         "the hypervisor stole {stolen:.1}% of the CPU time during this run, and the limit is {STOLEN_PERCENT_MAX}%: repeat the run, or \
@@ -168,43 +176,75 @@ pub fn check_steal(run: &Path) -> anyhow::Result<()> {
     Ok(())
 }
 
-/// Replaces a document's tables and charts, and the README's summary, with the results in the directory `run`. Tables for which the
-/// run has no results are left unchanged, with a warning.
-pub fn publish(run: &Path, document: &Path, readme: Option<&Path>) -> anyhow::Result<()> {
-    let results = Results::read(&run.join("results.json"))?;
-    let mut tables = tables(run, &results)?;
-    let [summary, headlines] =
-        summary::tables(&results, &tables).map(|table| (!table.is_empty()).then(|| table.to_markdown()));
+/// How much of the document a run is meant to replace.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Scope {
+    Full,
+    /// Some tables. The description of the earlier run stays, because the other tables come from it.
+    Partial,
+}
+
+/// Replaces a document's tables and charts, and the README's summary, with the results in the directory `run`. Tables and rows of the
+/// summary for which the run has no results are left unchanged.
+pub fn publish(run: &Path, document: &Path, readme: Option<&Path>, scope: Scope) -> anyhow::Result<()> {
+    let results = read_results(run)?;
+    let old_text = read(document)?;
+    let mut tables = tables(run, results.as_ref())?;
+    ensure!(!tables.is_empty(), "{} has no results: name the directory of a run", run.display());
+
+    let versions = versions(run, results.as_ref())?;
+    let description = match (scope, &results) {
+        (Scope::Full, Some(results)) => machine(&results.machine, versions),
+        (Scope::Full, None) => {
+            bail!("{} has no results.json: run `make bench-full`, or use --partial", run.display())
+        }
+        (Scope::Partial, _) => {
+            let names = Vec::from_iter(tables.keys().copied());
+            machine_after_partial_run(published(&old_text, "machine"), &names, versions)
+        }
+    };
+    tables.insert("machine", description);
+
+    let [summary, headlines] = summary::tables(results.as_ref(), &tables, published(&old_text, "summary"))
+        .map(|table| (!table.is_empty()).then(|| table.to_markdown()));
     tables.extend(summary.map(|summary| ("summary", summary)));
     let text = put(document, tables.iter())?;
+
     for name in text.lines().filter_map(|line| line.strip_prefix("<!-- table: ")?.strip_suffix(" -->")) {
-        if !tables.contains_key(name) {
+        if scope == Scope::Full && !tables.contains_key(name) {
             eprintln!("warning: the run has no results for the table {name}, which keeps its old figures");
         }
     }
-    let directory = document.with_file_name("charts");
-    let (_, columns, metrics) = TABLES[0];
-    let charts = metrics.iter().filter_map(|&metric| bar_chart(&results, metric, columns));
-    for chart in charts.filter(|chart| text.contains(&format!("(charts/{})", chart.file))) {
-        write(&directory.join(&chart.file), &chart.svg)?;
+    if let Some(results) = &results {
+        write_charts(results, &text, &document.with_file_name("charts"))?;
     }
     readme.map_or(Ok(()), |readme| put(readme, headlines.iter().map(|table| (&"summary", table))).map(drop))
 }
 
+/// Writes the charts that the document's text references.
+fn write_charts(results: &Results, text: &str, directory: &Path) -> anyhow::Result<()> {
+    let (_, columns, metrics) = TABLES[0];
+    let charts = metrics.iter().filter_map(|&metric| bar_chart(results, metric, columns));
+    for chart in charts.filter(|chart| text.contains(&format!("(charts/{})", chart.file))) {
+        write(&directory.join(&chart.file), &chart.svg)?;
+    }
+    Ok(())
+}
+
 /// Returns the Markdown of each table for which the run has results.
-fn tables(run: &Path, results: &Results) -> anyhow::Result<BTreeMap<&'static str, String>> {
+fn tables(run: &Path, results: Option<&Results>) -> anyhow::Result<BTreeMap<&'static str, String>> {
     let mut tables = BTreeMap::new();
-    let mut versions = BTreeSet::from_iter(results.versions());
     for name in SAVED {
-        let [table, programs] = ["md", "versions"].map(|extension| run.join(name).with_extension(extension));
-        if table.exists() {
-            tables.insert(name, read(&table)?);
-        }
-        if programs.exists() {
-            versions.extend(read(&programs)?.lines().map(str::to_owned));
+        let file = run.join(name).with_extension("md");
+        if file.exists() {
+            tables.insert(name, read(&file)?);
         }
     }
-    let mut built = Vec::from(TABLES.map(|contents| (contents.0, table(results, contents))));
+
+    let mut built = Vec::new();
+    if let Some(results) = results {
+        built.extend(TABLES.map(|contents| (contents.0, table(results, contents))));
+    }
     let of_cluster = run.join("cluster.json");
     if of_cluster.exists() {
         let results = Results::read(&of_cluster)?;
@@ -212,8 +252,19 @@ fn tables(run: &Path, results: &Results) -> anyhow::Result<BTreeMap<&'static str
     }
     built.retain(|(_, table)| !table.is_empty());
     tables.extend(built.iter().map(|(name, table)| (*name, table.to_markdown())));
-    tables.insert("machine", machine(&results.machine, versions));
     Ok(tables)
+}
+
+/// Returns the versions of all programs that the run measured.
+fn versions(run: &Path, results: Option<&Results>) -> anyhow::Result<BTreeSet<String>> {
+    let mut versions = BTreeSet::from_iter(results.into_iter().flat_map(Results::versions));
+    for name in SAVED {
+        let file = run.join(name).with_extension("versions");
+        if file.exists() {
+            versions.extend(read(&file)?.lines().map(str::to_owned));
+        }
+    }
+    Ok(versions)
 }
 
 /// Replaces tables in a file, and returns its new text.
@@ -236,6 +287,12 @@ fn mark(name: &str) -> String {
 
 const END: &str = "<!-- end -->";
 
+/// Returns the text between the markers of a table.
+fn published<'a>(text: &'a str, name: &str) -> &'a str {
+    let table = text.split_once(&mark(name)).and_then(|(_, rest)| rest.split_once(END));
+    table.map_or("", |(table, _)| table.trim())
+}
+
 fn replaced(text: &str, name: &str, table: &str) -> Option<String> {
     let mark = mark(name);
     let (before, rest) = text.split_once(&mark)?;
@@ -254,6 +311,16 @@ fn machine(machine: &Machine, versions: BTreeSet<String>) -> String {
         facts.push(format!("{:.0}% of CPU time stolen by the hypervisor", machine.stolen_percent));
     }
     facts.join("; ") + ".\n"
+}
+
+/// Appends to the published description of the machine which tables come from a later run.
+fn machine_after_partial_run(published: &str, names: &[&str], versions: BTreeSet<String>) -> String {
+    let mut note = format!("These tables come from a later run: {}.", names.join(", "));
+    if !versions.is_empty() {
+        note += &format!(" It measured {}.", Vec::from_iter(versions).join("; "));
+    }
+
+    if published.ends_with(&note) { format!("{published}\n") } else { format!("{published}\n\n{note}\n") }
 }
 
 /// Builds a table of medians and spreads, omitting metrics and peers without results. For a metric measured at several sizes, it
@@ -307,6 +374,34 @@ mod tests {
     }
 
     #[test]
+    fn a_partial_run_changes_only_its_own_figures() {
+        let dir = tempfile::tempdir().unwrap();
+        let run = dir.path().join("run");
+        let page = dir.path().join("page.md");
+        let old_row = "| TCP on one host, 1 stream | Linux bridge | 1.0 (0.9-1.1) | 0.9 (0.8-1.0) |\n";
+        fs::write(&page, document().replace("old summary", old_row)).unwrap();
+
+        let error = publish(&run, &page, None, Scope::Partial).unwrap_err().to_string();
+        assert!(error.contains("has no results"), "{error}");
+
+        let lan = "| Ratio | Median (spread) |\n| TCP throughput vs. macvlan | 0.60 |\n";
+        save_markdown(lan, &run, "lan").unwrap();
+        save_versions(["vswitchd 9".to_owned()].into_iter(), &run, "lan").unwrap();
+        let error = publish(&run, &page, None, Scope::Full).unwrap_err().to_string();
+        assert!(error.contains("--partial"), "{error}");
+
+        publish(&run, &page, None, Scope::Partial).unwrap();
+        let text = fs::read_to_string(&page).unwrap();
+        let note = "old machine\n\nThese tables come from a later run: lan. It measured vswitchd 9.\n";
+        for part in [note, lan, old_row, "| macvlan | 0.60 | needs root |", "old one-host", "old uplink"] {
+            assert!(text.contains(part), "{part} is not in\n{text}");
+        }
+
+        publish(&run, &page, None, Scope::Partial).unwrap();
+        assert_eq!(fs::read_to_string(&page).unwrap(), text);
+    }
+
+    #[test]
     fn a_document_gets_the_tables_and_charts_of_a_run() {
         let dir = tempfile::tempdir().unwrap();
         let at = |name: &str| dir.path().join(name);
@@ -316,6 +411,7 @@ mod tests {
             (Metric::TcpOne, PeerKind::Bare, None, &[8.0]),
             (Metric::RttMean, PeerKind::Bridge, None, &[10.0]),
             (Metric::PortsIdle, PeerKind::Vswitch, Some(500), &[4.0]),
+            (Metric::PortMemoryAll, PeerKind::Vswitch, Some(500), &[90.0]),
         ]);
         run.save(&at("run/results.json")).unwrap();
         save(&Table::new(["Ports", "Ratio"]), &at("run"), "captures").unwrap();
@@ -324,7 +420,7 @@ mod tests {
         save_versions(["Nebula 1.9".to_owned()].into_iter(), &at("run"), "encryption").unwrap();
         fs::write(at("page.md"), document()).unwrap();
         fs::write(at("README.md"), format!("{}\n{END}", mark("summary"))).unwrap();
-        publish(&at("run"), &at("page.md"), Some(&at("README.md"))).unwrap();
+        publish(&at("run"), &at("page.md"), Some(&at("README.md")), Scope::Full).unwrap();
         let readme = fs::read_to_string(at("README.md")).unwrap();
         assert!(
             readme.contains("| TCP through five routers, 1 stream | veth pairs | 0.90 | 0.80 |\n"),
@@ -342,6 +438,7 @@ mod tests {
             "old impairments",
             "old two-hosts",
             "old cluster",
+            "| Memory per port, including kernel memory (500 ports), KiB | 90.0 |\n",
             "| CPU usage when idle (500 ports), % of one CPU | 4.00 |\n",
         ] {
             assert!(page.contains(part), "{part} is not in\n{page}");
@@ -351,10 +448,10 @@ mod tests {
         assert!(chart.contains(">vswitch rootless<") && chart.contains(">Linux bridge<"), "{chart}");
         assert_eq!(chart.matches("<rect x=").count(), 2, "{chart}");
         assert!(!at("charts/ports-idle.svg").exists(), "the page does not show it");
-        publish(&at("run"), &at("page.md"), None).unwrap();
+        publish(&at("run"), &at("page.md"), None, Scope::Full).unwrap();
         assert_eq!(fs::read_to_string(at("page.md")).unwrap(), page);
         fs::write(at("page.md"), "no place").unwrap();
-        let error = publish(&at("run"), &at("page.md"), None).unwrap_err().to_string();
+        let error = publish(&at("run"), &at("page.md"), None, Scope::Full).unwrap_err().to_string();
         assert!(error.contains("page.md has no marker `<!-- table: captures -->`"), "{error}");
     }
 }

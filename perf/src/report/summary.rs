@@ -56,9 +56,13 @@ const REMOTE_GUESTS: Source = Saved(
         Ok(("Rootless VXLAN vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")),
     ],
 );
+const REMOTE_GUESTS_TAP: Source = Saved(
+    "uplink",
+    [Ok(("VXLAN with `--ports tap` vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")), Err(NOT_MEASURED)],
+);
 
 /// The title, the baseline's title and the source of each row.
-const ROWS: [(&str, &str, Source); 25] = [
+const ROWS: [(&str, &str, Source); 26] = [
     ("TCP through five routers, 1 stream", "veth pairs", of_labs("chain", "TCP, 1 stream vs. veth pairs")),
     (
         "Round trip through five routers (lower is better)",
@@ -124,6 +128,11 @@ const ROWS: [(&str, &str, Source); 25] = [
     ("DNS queries for new names", "aardvark-dns", Run(Metric::NewNames, GATEWAY, Aardvark)),
     ("64-byte frames between guests, 1,000 flows", "Open vSwitch, DPDK", GUESTS),
     ("Mixed frames between guests on two hosts, 1,000 flows", "Open vSwitch, AF_XDP", REMOTE_GUESTS),
+    (
+        "Mixed frames between guests on two hosts, 1,000 flows, `--ports tap`",
+        "Open vSwitch, AF_XDP",
+        REMOTE_GUESTS_TAP,
+    ),
 ];
 
 /// The titles and baselines of the rows that the README always has.
@@ -142,30 +151,55 @@ const HEADLINES: [(&str, &str); 9] = [
 /// A title, the baseline's title, and the ratios with and without root.
 type Row = [String; 4];
 
-/// Builds the whole table and the README's from the main run and from the other benchmarks' Markdown, by name. The README gets the
-/// [`HEADLINES`] and the weakest of the other rows. Rows without results are omitted.
-pub fn tables(results: &Results, saved: &BTreeMap<&str, String>) -> [Table; 2] {
-    let rows: Vec<Row> = ROWS.into_iter().filter_map(|row| fill(row, results, saved)).collect();
-    let is_headline = |row: &&Row| HEADLINES.contains(&(&row[0], &row[1]));
-    let weakest = rows.iter().filter(|row| !is_headline(row)).min_by(|a, b| speed(a).total_cmp(&speed(b)));
-    [
-        rows.iter().collect(),
-        Vec::from_iter(rows.iter().filter(|row| is_headline(row) || Some(*row) == weakest)),
-    ]
-    .map(|rows| {
+/// The indices of the two ratios in a [`Row`].
+const RATIO_COLUMNS: [usize; 2] = [2, 3];
+
+/// Builds the whole table and the README's from the main run and from the other benchmarks' Markdown, by name. A row without results
+/// keeps its figures from the `published` table, or is omitted.
+pub fn tables(results: Option<&Results>, saved: &BTreeMap<&str, String>, published: &str) -> [Table; 2] {
+    let mut rows = Vec::new();
+    for row in ROWS {
+        rows.extend(fill(row, results, saved).or_else(|| published_row(published, row.0, row.1)));
+    }
+
+    [rows.iter().collect(), readme_rows(&rows)].map(|rows| {
         let mut table = Table::new(["Measurement", "Compared with", "Root", "Rootless"]).with_text_columns(2);
         rows.into_iter().for_each(|row| table.push(row.clone()));
         table
     })
 }
 
+/// Selects the [`HEADLINES`], and the weakest other row with root and without. The weakest rows come with their variants, which
+/// have a longer title.
+fn readme_rows(rows: &[Row]) -> Vec<&Row> {
+    let weakest = Vec::from_iter(RATIO_COLUMNS.into_iter().filter_map(|column| weakest_row(rows, column)));
+    let is_weakest = |row: &Row| weakest.iter().any(|weak| row[0].starts_with(&weak[0]) && row[1] == weak[1]);
+    rows.iter().filter(|row| is_headline(row) || is_weakest(row)).collect()
+}
+
+fn is_headline(row: &Row) -> bool {
+    HEADLINES.contains(&(&row[0], &row[1]))
+}
+
+fn weakest_row(rows: &[Row], column: usize) -> Option<&Row> {
+    let others = rows.iter().filter(|row| !is_headline(row));
+    let speeds = others.filter_map(|row| Some((speed(row, column)?, row)));
+    speeds.min_by(|(a, _), (b, _)| a.total_cmp(b)).map(|(_, row)| row)
+}
+
+fn published_row(published: &str, title: &str, baseline: &str) -> Option<Row> {
+    let cells = published.lines().map(cells).find(|cells| cells.starts_with(&[title, baseline]))?;
+    Some(cells.first_chunk::<4>()?.map(str::to_owned))
+}
+
 fn fill(
     (title, baseline, source): (&str, &str, Source),
-    results: &Results,
+    results: Option<&Results>,
     saved: &BTreeMap<&str, String>,
 ) -> Option<Row> {
     let ratio = |metric, peer, baseline| {
-        results.ratio(metric, peer, baseline).map(|ratio| number::ratio(&ratio)).ok_or(NOT_MEASURED)
+        let ratio = results.and_then(|results| results.ratio(metric, peer, baseline));
+        ratio.map(|ratio| number::ratio(&ratio)).ok_or(NOT_MEASURED)
     };
     let ratios = match source {
         Run(metric, peers, baseline) => peers.map(|peer| ratio(metric, peer, baseline)),
@@ -180,40 +214,75 @@ fn fill(
     has_result.then(|| [title.into(), baseline.into(), root, rootless])
 }
 
-/// Returns the worse of a row's two medians, as a ratio for which higher is better.
-fn speed([title, _, ratios @ ..]: &Row) -> f64 {
-    let medians = ratios.iter().filter_map(|ratio| ratio.split(' ').next()?.parse::<f64>().ok());
-    medians
-        .map(|median| if title.ends_with(LOWER_IS_BETTER) { median.recip() } else { median })
-        .fold(f64::INFINITY, f64::min)
+/// Returns the median in a column of a row, as a ratio for which higher is better.
+fn speed(row: &Row, column: usize) -> Option<f64> {
+    let median: f64 = row[column].split(' ').next()?.parse().ok()?;
+    Some(if row[0].ends_with(LOWER_IS_BETTER) { median.recip() } else { median })
 }
 
 /// Finds a cell in the first table of a Markdown text.
 fn cell<'a>(text: &'a str, (row, column): (&str, &str)) -> Option<&'a str> {
-    let mut rows = text.lines().map(|line| Vec::from_iter(line.split('|').skip(1).map(str::trim)));
+    let mut rows = text.lines().map(cells);
     let at = rows.next()?.iter().position(|title| *title == column)?;
     rows.find(|cells| cells.first() == Some(&row))?.get(at).copied()
+}
+
+fn cells(line: &str) -> Vec<&str> {
+    line.split('|').skip(1).map(str::trim).collect()
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::results::tests::results;
+
+    const LAN: &str = "| Ratio | Median (spread) |\n| TCP throughput vs. macvlan | 0.60 (0.50-0.70) |\n";
+
+    const UPLINK: &str = "\
+| Frame rate ratio | Mix, 1,000 flows |
+| VXLAN vs. Open vSwitch with VXLAN | 0.49 |
+| VXLAN with `--ports tap` vs. Open vSwitch with VXLAN | 1.30 |
+| Rootless VXLAN vs. Open vSwitch with VXLAN | 1.20 |
+";
+
+    fn chain(root_round_trip: &str) -> String {
+        format!(
+            "| Five routers | Root | Rootless |\n| TCP, 1 stream vs. veth pairs | 0.90 | 0.80 |\n\
+             | Round trip vs. veth pairs | {root_round_trip} | 2.50 |\n"
+        )
+    }
+
+    fn markdown(saved: &[(&str, &str)], published: &str) -> [String; 2] {
+        let saved = saved.iter().map(|(name, text)| (*name, (*text).to_owned())).collect();
+        tables(None, &saved, published).map(|table| table.to_markdown())
+    }
+
+    /// Returns the Root column of a table.
+    fn root_ratios(table: &str) -> Vec<&str> {
+        table.lines().skip(2).map(|line| cells(line)[2]).collect()
+    }
 
     #[test]
-    fn the_readme_gets_the_headlines_and_the_weakest_other_row() {
+    fn the_readme_gets_the_headlines_and_the_weakest_other_row_of_each_mode() {
         assert!(HEADLINES.iter().all(|headline| ROWS.iter().any(|row| (row.0, row.1) == *headline)));
-        let lan = "| Ratio | Median (spread) |\n| TCP throughput vs. macvlan | 0.60 (0.50-0.70) |\n";
-        for (round_trip, weakest) in
-            [("1.50", "| macvlan | 0.60 (0.50-0.70) | needs root |"), ("2.00", "| 1.10 | 2.00 |")]
-        {
-            let chain = format!(
-                "| Five routers | Root | Rootless |\n| TCP, 1 stream vs. veth pairs | 0.90 | 0.80 |\n| Round trip vs. veth pairs | 1.10 | {round_trip} |\n"
-            );
-            let [all, readme] = tables(&results(&[]), &[("lan", lan.into()), ("chain", chain)].into())
-                .map(|table| table.to_markdown());
-            assert_eq!((all.lines().count(), readme.lines().count()), (5, 4), "{all}{readme}");
-            assert!(readme.contains("| 0.90 | 0.80 |") && readme.contains(weakest), "{readme}");
-        }
+
+        let [_, readme] = markdown(&[("lan", LAN), ("chain", &chain("1.10"))], "");
+        assert_eq!(root_ratios(&readme), ["0.90", "1.10", "0.60 (0.50-0.70)"]);
+
+        let [all, readme] = markdown(&[("lan", LAN), ("chain", &chain("2.00"))], "");
+        assert_eq!(root_ratios(&all), ["0.90", "2.00", "0.60 (0.50-0.70)"]);
+        assert_eq!(root_ratios(&readme), ["0.90", "2.00"]);
+    }
+
+    #[test]
+    fn the_readme_shows_root_guests_with_both_kinds_of_ports() {
+        let [_, readme] = markdown(&[("lan", LAN), ("chain", &chain("1.10")), ("uplink", UPLINK)], "");
+        assert_eq!(root_ratios(&readme), ["0.90", "1.10", "0.49", "1.30"]);
+    }
+
+    #[test]
+    fn a_row_without_results_keeps_its_published_figures() {
+        let [published, _] = markdown(&[("lan", LAN), ("chain", &chain("1.10"))], "");
+        let [all, _] = markdown(&[("chain", &chain("2.00"))], &published);
+        assert_eq!(root_ratios(&all), ["0.90", "2.00", "0.60 (0.50-0.70)"]);
     }
 }
