@@ -49,6 +49,27 @@ enum Shaper {
     Htb { burst: &'static str, segments: u32 },
 }
 
+/// The rounds of one case at one rate.
+#[derive(Default)]
+struct Samples {
+    shares: Vec<f64>,
+    warnings: usize,
+}
+
+impl Samples {
+    fn has_warned(&self) -> bool {
+        2 * self.warnings >= self.shares.len()
+    }
+
+    fn is_faithful(&self) -> bool {
+        !self.has_warned() && median(&self.shares).is_ok_and(|share| share >= FAITHFUL)
+    }
+
+    fn cell(&self) -> String {
+        shown(&self.shares) + if self.has_warned() { ", warned" } else { "" }
+    }
+}
+
 struct Case<'a> {
     lab: &'a Lab,
     title: &'static str,
@@ -74,12 +95,12 @@ impl Case<'_> {
         Ok(bytes * FRAME_BYTES / SEGMENT_BYTES * 8.0 / (f64::from(mbit) * 1e6))
     }
 
-    /// Removes vswitch's impairment, and returns whether it had a warning.
-    fn take_warning(&self) -> bool {
-        let Shaper::Vswitch(interface) = self.shaper else { return false };
+    /// Removes vswitch's impairment, and returns its warning, if it had one.
+    fn take_warning(&self) -> Option<String> {
+        let Shaper::Vswitch(interface) = self.shaper else { return None };
         let warning = self.lab.ctl(&["impair", "ls", "--format={{.warning}}"]).stdout;
         self.lab.ok(&["impair", "rm", interface]);
-        !warning.trim().is_empty()
+        Some(warning.trim().to_owned()).filter(|warning| !warning.is_empty())
     }
 
     /// Returns the median spread of arrival times around those of an ideal line, in microseconds.
@@ -159,33 +180,27 @@ pub(super) fn run(lab: &Lab, lab_ends: &[PathBuf; 2], rounds: usize, out: &Path)
     let cases = cases(lab, lab_ends);
     let new_table = |title| Table::new([title].into_iter().chain(cases.iter().map(|case| case.title)));
 
-    let mut table = new_table("Rate");
-    let mut highest = [0; 4];
-    let mut at_gigabit = 0.0;
-    for mbit in RATES_MBIT {
-        let mut shares: [Vec<f64>; 4] = Default::default();
-        let mut warnings = [0; 4];
-        for (index, case) in (0..rounds).flat_map(|_| cases.iter().enumerate()) {
-            shares[index].push(case.share(mbit)?);
-            warnings[index] += usize::from(case.take_warning());
-        }
-
-        let mut row = vec![format!("{mbit} Mbit/s")];
-        for (index, shares) in shares.iter().enumerate() {
-            let has_warned = 2 * warnings[index] >= rounds;
-            if median(shares)? >= FAITHFUL && !has_warned {
-                highest[index] = mbit;
+    // Each round has all rates. A disturbance of some seconds would otherwise affect every sample of one rate.
+    let mut samples: [[Samples; 4]; RATES_MBIT.len()] = Default::default();
+    for _ in 0..rounds {
+        for (mbit, of_cases) in RATES_MBIT.into_iter().zip(&mut samples) {
+            for (case, samples) in cases.iter().zip(of_cases) {
+                samples.shares.push(case.share(mbit)?);
+                if let Some(warning) = case.take_warning() {
+                    eprintln!("{}, {mbit} Mbit/s: {warning}", case.title);
+                    samples.warnings += 1;
+                }
             }
-            row.push(shown(shares) + if has_warned { ", warned" } else { "" });
-        }
-        table.push(row);
-        if mbit == 1_000 {
-            at_gigabit = median(&shares[0])?;
         }
     }
-    table.push(
-        ["Highest faithful rate".into()].into_iter().chain(highest.map(|mbit| format!("{mbit} Mbit/s"))),
-    );
+
+    let mut table = new_table("Rate");
+    for (mbit, of_cases) in RATES_MBIT.into_iter().zip(&samples) {
+        table.push([format!("{mbit} Mbit/s")].into_iter().chain(of_cases.iter().map(Samples::cell)));
+    }
+    let highest = (0..cases.len())
+        .map(|case| highest_faithful_rate(samples.each_ref().map(|of_cases| of_cases[case].is_faithful())));
+    table.push(["Highest faithful rate".into()].into_iter().chain(highest));
     publish::save(&table, out, "emulated-rates")?;
 
     let mut table = new_table("Spread of arrival times, ms");
@@ -199,12 +214,36 @@ pub(super) fn run(lab: &Lab, lab_ends: &[PathBuf; 2], rounds: usize, out: &Path)
         );
     }
     publish::save(&table, out, "emulated-timing")?;
-    Ok(at_gigabit)
+
+    let gigabit = RATES_MBIT.iter().position(|mbit| *mbit == 1_000).expect("1 Gbit/s is one of the rates");
+    median(&samples[gigabit][0].shares)
+}
+
+/// Names the highest faithful rate, and any lower rates that are not faithful.
+fn highest_faithful_rate(are_faithful: [bool; RATES_MBIT.len()]) -> String {
+    let Some(highest) = are_faithful.iter().rposition(|is_faithful| *is_faithful) else {
+        return "none".into();
+    };
+    let exceptions = (0..highest).filter(|at| !are_faithful[*at]).map(|at| RATES_MBIT[at].to_string());
+    let exceptions = Vec::from_iter(exceptions);
+
+    if exceptions.is_empty() {
+        return format!("{} Mbit/s", RATES_MBIT[highest]);
+    }
+    format!("{} Mbit/s, but not {}", RATES_MBIT[highest], exceptions.join(" or "))
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn the_highest_faithful_rate_names_lower_rates_that_are_not_faithful() {
+        let of = |marks: &[u8; 7]| highest_faithful_rate(marks.map(|mark| mark == b'y'));
+        assert_eq!(of(b"yyyy---"), "1500 Mbit/s");
+        assert_eq!(of(b"-y-y---"), "1500 Mbit/s, but not 100 or 1000");
+        assert_eq!(of(b"-------"), "none");
+    }
 
     #[test]
     fn a_burst_has_a_spread_and_an_even_line_has_none() {
