@@ -1,5 +1,7 @@
 //! Measures the CPU time that one more endpoint costs the two nodes of a cluster.
 
+use std::thread;
+
 use anyhow::Context;
 use vswitch_tests::cluster::{Cluster, address};
 
@@ -13,6 +15,9 @@ use crate::peers::vswitch::NETWORK;
 
 /// Number of endpoints that each sample adds. They stay, because a new endpoint could otherwise reuse an idle address.
 const BATCH: u32 = 20;
+
+/// Number of concurrent clients that fill a cluster. The daemons do some of their work only once for several changes.
+const FILLING_CLIENTS: u32 = 8;
 
 /// Two nodes in an overlay network. The first has many endpoints, and its peer has one.
 pub struct Endpoints {
@@ -48,13 +53,26 @@ impl Endpoints {
 
     /// Adds so many endpoints that `samples` samples see `mean` endpoints on average.
     pub fn fill(&mut self, mean: u32, samples: u32) -> anyhow::Result<()> {
-        self.add(mean.saturating_sub(samples * BATCH / 2))
+        let count = mean.saturating_sub(samples * BATCH / 2);
+        let fill_share = |first: u32| {
+            (first..count).step_by(FILLING_CLIENTS as usize).try_for_each(|number| self.add(number))
+        };
+
+        thread::scope(|scope| {
+            let clients =
+                Vec::from_iter((0..FILLING_CLIENTS).map(|first| scope.spawn(move || fill_share(first))));
+            clients.into_iter().try_for_each(|client| client.join().ok().context("cannot add an endpoint")?)
+        })?;
+
+        self.count = count;
+        Ok(())
     }
 
     /// Adds a batch of endpoints, and returns each daemon's CPU time per endpoint, up to the end of its work in the background.
     pub fn take(&mut self) -> anyhow::Result<Vec<(Figure, f64)>> {
         let before_s = self.cpu_s()?;
-        self.add(BATCH)?;
+        (self.count..self.count + BATCH).try_for_each(|number| self.add(number))?;
+        self.count += BATCH;
         self.settle()?;
         let after_s = self.cpu_s()?;
 
@@ -67,27 +85,17 @@ impl Endpoints {
         settle(&self.pids()?)
     }
 
-    fn add(&mut self, count: u32) -> anyhow::Result<()> {
+    fn add(&self, number: u32) -> anyhow::Result<()> {
         let own = &self.nodes[0];
-        for number in self.count..self.count + count {
-            let name = format!("c{number}");
-            // A rootless daemon cannot adopt root's namespaces.
-            if own.is_rootless {
-                own.ctl(&["run", "--detach", "--name", &name, "--net", NETWORK, "sleep", "infinity"])?;
-            } else {
-                own.run(&["ip", "netns", "add", &name])?;
-                own.ctl(&[
-                    "adopt",
-                    "--name",
-                    &name,
-                    "--net",
-                    NETWORK,
-                    &format!("--netns=/run/netns/{name}"),
-                ])?;
-            }
-        }
+        let name = format!("c{number}");
 
-        self.count += count;
+        // A rootless daemon cannot adopt root's namespaces.
+        if own.is_rootless {
+            own.ctl(&["run", "--detach", "--name", &name, "--net", NETWORK, "sleep", "infinity"])?;
+        } else {
+            own.run(&["ip", "netns", "add", &name])?;
+            own.ctl(&["adopt", "--name", &name, "--net", NETWORK, &format!("--netns=/run/netns/{name}")])?;
+        }
         Ok(())
     }
 
