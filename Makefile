@@ -218,9 +218,9 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 	$(WITH_PEERS) $(LAB) $(RELEASE)/vswitch-perf run --suite quick --out bench-out $(BENCH_ARGS)
 
 # A part that fails does not stop the others. PARTS repeats some parts, and keeps the results of the rest.
-ALL_PARTS := run impairments $(if $(LAB),,labs applications encryption lan vhost uplink nat captures internet scale)
-bench-full: ## measure all tables of docs/performance.md (70 minutes plus the build; most need root)
-	@packaging/setup test bench tunnels dpdk
+ALL_PARTS := run impairments $(if $(LAB),,labs applications encryption lan vhost uplink nat captures internet scale lifecycle)
+bench-full: ## measure all tables of docs/performance.md (75 minutes plus the build; most need root)
+	@packaging/setup test bench tunnels dpdk newer
 	$(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 	$(if $(PARTS),,rm -f bench-out/*.json bench-out/*.md bench-out/*.versions)
 	@failed=; for part in $(or $(PARTS),$(ALL_PARTS)); do \
