@@ -174,7 +174,10 @@ pub fn run(args: &Lifecycle) -> anyhow::Result<()> {
     tasks.retain(|task| args.only.is_empty() || args.only.contains(task));
 
     let mut samples = Samples::default();
-    let versions = measure_commands(&tasks, args.rounds, &programs, &mut samples)?;
+    let mut versions = Vec::new();
+    if tasks != [Task::Endpoints] {
+        versions = measure_commands(&tasks, args.rounds, &programs, &mut samples)?;
+    }
     if tasks.contains(&Task::Endpoints) {
         measure_endpoints(args, &programs, &mut samples)?;
     }
@@ -235,9 +238,7 @@ fn cases(tasks: &[Task]) -> Vec<Case> {
         }
     }
 
-    if tasks != [Task::Endpoints] {
-        cases.extend([Case::Root, Case::Rootless]);
-    }
+    cases.extend([Case::Root, Case::Rootless]);
     cases
 }
 

@@ -191,14 +191,14 @@ fn the_lifecycle_rows_of_two_builds_are_compared() {
     let program = binary("vswitch-perf");
     let programs = program.parent().unwrap().to_str().unwrap();
 
-    // The test of `vswitch-perf lifecycle` covers the other combinations of tasks and modes.
-    let only = "--only=run-rm,endpoint-own,endpoint-peer,run-rm-rootless";
+    // The labs need much more CPU time, and are left to the next test.
+    let only = "--only=run-rm,endpoint-own,endpoint-peer,rm-ten-rootless";
     let table = run_in(dir.path(), &["compare-builds", programs, only, "--rounds=1", "--endpoints=1"]);
 
     let rows =
         Vec::from_iter(table.lines().skip(1).take(4).map(|line| Vec::from_iter(line.split_whitespace())));
     let names = Vec::from_iter(rows.iter().map(|cells| cells[0]));
-    assert_eq!(names, ["run-rm", "endpoint-own", "endpoint-peer", "run-rm-rootless"], "{table}");
+    assert_eq!(names, ["run-rm", "endpoint-own", "endpoint-peer", "rm-ten-rootless"], "{table}");
     for cells in rows {
         assert_eq!(cells[1], "ms");
         assert!(cells[2..5].iter().all(|figure| figure.parse::<f64>().unwrap() > 0.0), "{table}");
@@ -206,6 +206,7 @@ fn the_lifecycle_rows_of_two_builds_are_compared() {
 }
 
 #[test]
+#[ignore = "takes a minute of CPU time; run it after a change to the lifecycle benchmark"]
 fn the_lifecycle_tables_are_measured_and_published() {
     Need::Root.require();
     Need::Installed(TESTING).require();

@@ -22,9 +22,9 @@ use crate::stop;
 const PROGRAMS: &str = "/mnt";
 
 /// The home, runtime and working directory of all commands.
-pub const HOME: &str = "/tmp/home";
+pub const HOME: &str = "/tmp/bench";
 
-const SOCKET: &str = "/tmp/home/vswitchd.sock";
+const SOCKET: &str = "/tmp/bench/vswitchd.sock";
 
 const PATH: &str = "/mnt:/usr/sbin:/usr/bin:/sbin:/bin";
 
@@ -34,7 +34,7 @@ chmod 0755 /run
 mount -t tmpfs -o mode=755 none /mnt
 mknod -m 0666 /mnt/tun c 10 200
 mount --bind /mnt/tun /dev/net/tun
-mkdir /tmp/home
+mkdir /tmp/bench
 ";
 
 /// Script that gives a machine an address and a default route, which leads nowhere.
