@@ -13,8 +13,8 @@ use crate::lab::process::{self, SHORT};
 use crate::machine::process_cpu_s;
 use crate::peers::vswitch::NETWORK;
 
-/// Number of endpoints that each sample adds. They stay, because a new endpoint could otherwise reuse an idle address.
-const BATCH: u32 = 20;
+/// Maximum number of endpoints that a sample adds. They stay, because a new endpoint could otherwise reuse an idle address.
+const BATCH_MAX: u32 = 20;
 
 /// Number of concurrent clients that fill a cluster. The daemons do some of their work only once for several changes.
 const FILLING_CLIENTS: u32 = 8;
@@ -23,6 +23,7 @@ const FILLING_CLIENTS: u32 = 8;
 pub struct Endpoints {
     nodes: [Machine; 2],
     count: u32,
+    batch: u32,
     _bridge: Cluster,
 }
 
@@ -48,12 +49,13 @@ impl Endpoints {
         })?;
         peer.ctl(&["run", "--detach", "--net", NETWORK, "sleep", "infinity"])?;
 
-        Ok(Endpoints { nodes: [own, peer], count: 0, _bridge: bridge })
+        Ok(Endpoints { nodes: [own, peer], count: 0, batch: BATCH_MAX, _bridge: bridge })
     }
 
     /// Adds so many endpoints that `samples` samples see `mean` endpoints on average.
     pub fn fill(&mut self, mean: u32, samples: u32) -> anyhow::Result<()> {
-        let count = mean.saturating_sub(samples * BATCH / 2);
+        self.batch = mean.min(BATCH_MAX);
+        let count = mean.saturating_sub(samples * self.batch / 2);
         let fill_share = |first: u32| {
             (first..count).step_by(FILLING_CLIENTS as usize).try_for_each(|number| self.add(number))
         };
@@ -71,12 +73,12 @@ impl Endpoints {
     /// Adds a batch of endpoints, and returns each daemon's CPU time per endpoint, up to the end of its work in the background.
     pub fn take(&mut self) -> anyhow::Result<Vec<(Figure, f64)>> {
         let before_s = self.cpu_s()?;
-        (self.count..self.count + BATCH).try_for_each(|number| self.add(number))?;
-        self.count += BATCH;
+        (self.count..self.count + self.batch).try_for_each(|number| self.add(number))?;
+        self.count += self.batch;
         self.settle()?;
         let after_s = self.cpu_s()?;
 
-        let each_ms = |node: usize| (after_s[node] - before_s[node]) * 1e3 / f64::from(BATCH);
+        let each_ms = |node: usize| (after_s[node] - before_s[node]) * 1e3 / f64::from(self.batch);
         Ok(vec![(Figure::Endpoint, each_ms(0)), (Figure::PeerEndpoint, each_ms(1))])
     }
 
