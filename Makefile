@@ -47,7 +47,7 @@ export PROPTEST_RNG_SEED ?= 1
 endif
 
 # Each of these targets runs the command of vswitch-perf that has its name.
-SECTION_TARGETS := $(addprefix bench-,scale labs applications fairness captures encryption nat internet lan vhost uplink)
+SECTION_TARGETS := $(addprefix bench-,scale labs applications fairness captures encryption nat internet lan vhost uplink lifecycle)
 
 .PHONY: help build demo check test test-all test-programs test-nextest test-rootless test-kernels test-arm64 test-cloud test-upgrade test-engines docker-test book reference bpf lint no-std audit bench bench-full bench-publish bench-compare bench-compare-summary bench-cluster bench-impairments $(SECTION_TARGETS) soak fuzz install uninstall deb rpm tarball clean
 .DEFAULT_GOAL := help
@@ -224,9 +224,9 @@ bench: ## benchmark vswitch against the kernel and other switches and gateways (
 BUILD_BENCH = $(CARGO) build --locked --release -p vswitch -p vswitch-perf -p vswitch-tests --bins
 
 # A part that fails does not stop the others. PARTS repeats some parts, and keeps the results of the rest.
-ALL_PARTS := run impairments $(if $(LAB),,labs applications encryption lan vhost uplink nat captures internet scale)
-bench-full: ## measure all tables of docs/performance.md (70 minutes plus the build; most need root)
-	@packaging/setup test bench tunnels dpdk
+ALL_PARTS := run impairments $(if $(LAB),,labs applications encryption lan vhost uplink nat captures internet scale lifecycle)
+bench-full: ## measure all tables of docs/performance.md (75 minutes plus the build; most need root)
+	@packaging/setup test bench tunnels dpdk newer
 	$(BUILD_BENCH)
 	$(if $(PARTS),,rm -f bench-out/*.json bench-out/*.md bench-out/*.versions)
 	@failed=; for part in $(or $(PARTS),$(ALL_PARTS)); do \
@@ -286,6 +286,7 @@ bench-internet: ## compare a cluster-wide port with wireguard-go over emulated i
 bench-lan: ## compare a network on the LAN with the kernel's macvlan driver (needs root; 2 minutes)
 bench-vhost: ## compare vhost-user ports with Open vSwitch and DPDK (needs root; 2 minutes)
 bench-uplink: ## compare the frame rate between guests on two hosts with Open vSwitch with AF_XDP (needs root; 5 minutes)
+bench-lifecycle: ## measure how long containers and labs take to start and end, beside Docker (needs root; 3 minutes)
 
 # Arguments of packaging/setup for each of these targets.
 SETUP_scale := test
@@ -299,6 +300,7 @@ SETUP_internet := test bench tunnels
 SETUP_lan := bench
 SETUP_vhost := bench dpdk
 SETUP_uplink := bench dpdk
+SETUP_lifecycle := test newer
 
 $(SECTION_TARGETS): bench-%:
 	@packaging/setup $(SETUP_$*)
