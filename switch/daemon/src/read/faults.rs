@@ -183,7 +183,8 @@ fn blocked_vxlan(daemon: &Daemon, seen: &Snapshot) -> Option<Fault> {
     }
 
     Some(FaultKind::BlockedVxlan.error(format!(
-        "VXLAN packets to or from {} are lost: open UDP port {} in the firewalls on and between the hosts; `vswitchctl doctor` shows          where they are lost",
+        "VXLAN packets to or from {} are lost: open UDP port {} in the firewalls on and between the hosts; `vswitchctl doctor` shows \
+         where they are lost",
         names(seen, nodes.into_iter()),
         daemon.config.vxlan_port
     )))

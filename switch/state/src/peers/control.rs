@@ -31,6 +31,8 @@ pub struct Answer {
     pub replicas: ReplicaStatus,
     /// Whether the node's version returns VXLAN echo requests.
     pub returns_echoes: bool,
+    /// Whether the node has no VXLAN port, because it requires encryption or cannot open the port.
+    pub lacks_vxlan: bool,
 }
 
 #[derive(Debug, Default)]

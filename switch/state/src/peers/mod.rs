@@ -30,7 +30,8 @@
 //! requests, so the VXLAN path to such a peer is `Unknown`, unless the control path is `Lost` too.
 //!
 //! A sleeping laptop's VXLAN path is `Lost` too, which is no fault. A path is [blocked](PeerTable::blocked_vxlan_paths) only if the peer
-//! answers a query and then leaves ten more requests unanswered. That verdict ends with a reply, or when the control path is `Lost`.
+//! answers a query and then leaves ten more requests unanswered. That verdict ends with a reply, when the control path is `Lost`, or when the
+//! peer says that it has no VXLAN port.
 //!
 //! # Intervals
 //! A path to a replica is probed every two seconds while there may be clients, and otherwise every 30 seconds. Across NAT, an idle name

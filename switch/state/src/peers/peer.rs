@@ -108,7 +108,7 @@ impl Peer {
     }
 
     pub(super) fn observe_answer(&mut self, now: Instant, answer: Option<Answer>) {
-        let Some(Answer { mut replicas, returns_echoes }) = answer else {
+        let Some(Answer { mut replicas, returns_echoes, lacks_vxlan }) = answer else {
             self.queries.observe(now, None);
             if self.queries.is_lost() {
                 self.vxlan.observe_running(false);
@@ -125,7 +125,7 @@ impl Peer {
             self.vxlan = VxlanProbe::default();
         }
         self.returns_echoes = returns_echoes;
-        self.vxlan.observe_running(returns_echoes && self.interest.shares_vxlan_network);
+        self.vxlan.observe_running(returns_echoes && !lacks_vxlan && self.interest.shares_vxlan_network);
 
         replicas.gone.retain(|id| self.interest.replicas.contains_key(id));
         replicas

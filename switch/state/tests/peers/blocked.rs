@@ -80,6 +80,18 @@ fn a_peer_without_echoes_or_without_vxlan_is_never_blocked() {
 }
 
 #[test]
+fn a_peer_that_has_closed_its_vxlan_port_is_not_blocked_until_it_opens_the_port_again() {
+    let mut cluster = idle_pair(client(Server, Quiet));
+    cluster.nodes[1].lacks_vxlan = true;
+    assert_never_blocked(&mut cluster, 200);
+
+    cluster.nodes[1].lacks_vxlan = false;
+    cluster.underlay.blocked.extend([(0, 1, Port::Vxlan)]);
+    run(&mut cluster, 45);
+    assert_eq!(cluster.nodes[0].daemon.table.blocked_vxlan_paths(), [id(1)]);
+}
+
+#[test]
 fn a_node_without_unencrypted_containers_reports_no_block() {
     let mut cluster = idle_pair(client(Learner, Quiet));
     cluster.underlay.blocked.extend([(0, 1, Port::Vxlan)]);

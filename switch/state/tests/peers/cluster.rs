@@ -311,6 +311,7 @@ impl Cluster {
                 Action::ProbeVxlan(node) => {
                     if self.send_vxlan(at, index(node))
                         && self.nodes[index(node)].returns_echoes
+                        && !self.nodes[index(node)].lacks_vxlan
                         && self.send_vxlan(index(node), at)
                     {
                         self.nodes[at].daemon.table.observe_vxlan_reply(now, node);
@@ -320,7 +321,11 @@ impl Cluster {
                     let callee = &self.nodes[index(node)];
                     let replicas =
                         ReplicaStatus { gone: callee.gone.clone(), unhealthy: callee.unhealthy.clone() };
-                    let answer = Answer { replicas, returns_echoes: callee.returns_echoes };
+                    let answer = Answer {
+                        replicas,
+                        returns_echoes: callee.returns_echoes,
+                        lacks_vxlan: callee.lacks_vxlan,
+                    };
                     self.nodes[at].daemon.table.observe_answer(now, node, Some(answer));
                 }
                 Action::Query { node, .. } => {

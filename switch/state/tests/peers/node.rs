@@ -63,6 +63,7 @@ pub struct Node {
     pub is_running: bool,
     /// Whether this node returns VXLAN echo requests, which versions up to 0.5.0 do not.
     pub returns_echoes: bool,
+    pub lacks_vxlan: bool,
     /// Whether the leader has a connection to this node, which a firewall lets pass.
     pub has_leader_connection: bool,
     /// The containers that have stopped, unknown to the cluster's state.

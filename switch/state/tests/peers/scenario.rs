@@ -267,6 +267,7 @@ impl Scenario {
                 is_behind_nat: matches!(machine.site, Site::Firewalled | Site::Home),
                 is_running: true,
                 returns_echoes: !machine.is_older,
+                lacks_vxlan: false,
                 has_leader_connection: false,
                 gone: BTreeSet::new(),
                 unhealthy: BTreeSet::new(),

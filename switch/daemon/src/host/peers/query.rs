@@ -22,7 +22,7 @@ type Leases = Vec<(EndpointId, MacAddr)>;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 enum Query {
-    /// Requests a [`ReplicaStatus`]. A node whose copy of the cluster's state may be out of date lists the leases that it knows.
+    /// Requests a [`Status`]. A node whose copy of the cluster's state may be out of date lists the leases that it knows.
     Replicas(Option<Leases>),
     /// Requests only [`ReplicaStatus::gone`], as version 0.5.0 does.
     Gone,
@@ -32,14 +32,26 @@ enum Query {
     Ping,
 }
 
+/// The reply to [`Query::Replicas`].
+#[derive(Debug, Default, PartialEq, Eq, Serialize, Deserialize)]
+struct Status {
+    #[serde(flatten)]
+    replicas: ReplicaStatus,
+    /// See [`Answer::lacks_vxlan`]. Version 0.6.0 does not send this.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    lacks_vxlan: bool,
+}
+
 /// Asks a node about its replicas. Returns `None` if it does not answer.
 pub(super) async fn ask(daemon: &Daemon, node: NodeId, mut leases: Option<Leases>) -> Option<Answer> {
     if let Some(leases) = &mut leases {
         leases.truncate(LEASES_MAX);
     }
 
-    if let Reply::Known(replicas) = send(daemon, node, &Query::Replicas(leases.clone())).await? {
-        return Some(Answer { replicas, returns_echoes: true });
+    if let Reply::Known(Status { replicas, lacks_vxlan }) =
+        send(daemon, node, &Query::Replicas(leases.clone())).await?
+    {
+        return Some(Answer { replicas, returns_echoes: true, lacks_vxlan });
     }
 
     let older = leases.map_or(Query::Gone, |leases| Query::GoneAmong { leases });
@@ -69,7 +81,8 @@ async fn send<T: DeserializeOwned>(daemon: &Daemon, node: NodeId, query: &Query)
 pub fn answer(daemon: &Daemon, query: &[u8]) -> Option<Vec<u8>> {
     let reply = match serde_json::from_slice(query).ok()? {
         Query::Replicas(leases) => {
-            serde_json::to_vec(&ReplicaStatus { gone: gone(daemon, leases), unhealthy: unhealthy(daemon) })
+            let replicas = ReplicaStatus { gone: gone(daemon, leases), unhealthy: unhealthy(daemon) };
+            serde_json::to_vec(&Status { replicas, lacks_vxlan: !daemon.dataplane.has_underlay() })
         }
         Query::Gone => serde_json::to_vec(&gone(daemon, None)),
         Query::GoneAmong { leases } => serde_json::to_vec(&gone(daemon, Some(leases))),
@@ -112,6 +125,17 @@ mod tests {
             serde_json::to_string(&queries).unwrap(),
             r#"["ping","gone",{"gone_among":{"leases":[]}},{"replicas":null}]"#
         );
-        assert_eq!(serde_json::to_string(&ReplicaStatus::default()).unwrap(), "{}");
+        assert_eq!(serde_json::to_string(&Status::default()).unwrap(), "{}");
+    }
+
+    #[test]
+    fn version_0_6_and_this_one_read_the_status_of_each_other() {
+        let replicas = ReplicaStatus { gone: [EndpointId([7; 32])].into(), ..ReplicaStatus::default() };
+        let new = serde_json::to_vec(&Status { replicas: replicas.clone(), lacks_vxlan: true }).unwrap();
+        assert_eq!(serde_json::from_slice::<ReplicaStatus>(&new).unwrap(), replicas);
+        assert!(serde_json::from_slice::<Status>(&new).unwrap().lacks_vxlan);
+
+        let old = serde_json::to_vec(&replicas).unwrap();
+        assert_eq!(serde_json::from_slice::<Status>(&old).unwrap(), Status { replicas, lacks_vxlan: false });
     }
 }
