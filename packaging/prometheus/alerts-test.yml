@@ -33,6 +33,8 @@ tests:
         values: 1x30
       - series: vswitch_problems{instance="a", kind="port_down", severity="error"}
         values: 1x30
+      - series: vswitch_problems{instance="b", kind="port_down", severity="error"}
+        values: 1x30
       - series: vswitch_problems{instance="a", kind="waiting", severity="warning"}
         values: 2x30
     alert_rule_test:
@@ -83,6 +85,10 @@ tests:
               { instance: a, container: web, interface: eth0, network: bridge, port: "1", severity: warning }
             exp_annotations:
               summary: interface eth0 of container web on a is down
+              description: Run 'vswitchctl port ls' on this host to see the reason.
+          - exp_labels: { instance: b, kind: port_down, severity: warning }
+            exp_annotations:
+              summary: an interface on b is down
               description: Run 'vswitchctl port ls' on this host to see the reason.
       - eval_time: 20m
         alertname: VswitchNoQuorum

@@ -33,11 +33,14 @@ groups:
           summary: "{{ $labels.instance }} drops {{ $value | humanize }} frames per second: {{ $labels.reason }}"
           description: "Run 'vswitchctl drops' on this host to see the dropped frames, the cause and the remedy."
       - alert: VswitchPortDown
-        expr: vswitch_port_up == 0
+        # Only the first 1,000 ports of a host have their own series.
+        expr: >-
+          vswitch_port_up == 0
+          or (vswitch_problems{severity="error", kind="port_down"} > 0 unless on (instance) vswitch_port_up == 0)
         for: 5m
         labels: { severity: warning }
         annotations:
-          summary: "interface {{ $labels.interface }} of container {{ $labels.container }} on {{ $labels.instance }} is down"
+          summary: "{{ if $labels.container }}interface {{ $labels.interface }} of container {{ $labels.container }}{{ else }}an interface{{ end }} on {{ $labels.instance }} is down"
           description: "Run 'vswitchctl port ls' on this host to see the reason."
       - alert: VswitchWorkerBusy
         expr: rate(vswitch_worker_cpu_seconds_total[5m]) > 0.9

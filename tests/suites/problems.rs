@@ -6,7 +6,9 @@ mod readers;
 
 use std::fs;
 
-use vswitch_proto::api::ProblemArea::{Cluster as InCluster, Devices, Encryption, Ports, Tunnels, Underlay};
+use vswitch_proto::api::ProblemArea::{
+    Cluster as InCluster, Devices, Encryption, Lan, Ports, Subnets, Tunnels, Underlay,
+};
 use vswitch_proto::api::{ClusterHealth, NodeState, Problem, Severity};
 use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::assert_says;
@@ -61,6 +63,20 @@ fn faults_of_a_host_are_reported_until_they_are_repaired() {
     free_space(&lab);
     fault.assert_repaired(&lab);
 
+    let fault = Fault::error("subnets", Subnets, "10.77.0.0/24");
+    lab.ok(&["network", "create", "--subnet=10.77.0.0/24", "office"]);
+    lab.sh("ip link add u0 up type veth peer u1; ip link set u1 up; ip address add 10.77.0.9/24 dev u0");
+    fault.assert_reported(&lab, &[PROBLEM]);
+    lab.sh("ip address flush dev u0");
+    fault.assert_repaired(&lab);
+
+    let fault = Fault::error("lan", Lan, "network lan is not connected to its LAN");
+    lab.ok(&["network", "create", "-d", "macvlan", "-o", "parent=u0", "--subnet=10.78.0.0/24", "lan"]);
+    lab.sh("ip link del u0");
+    fault.assert_reported(&lab, &[PROBLEM]);
+    lab.sh("ip link add u0 up type veth peer u1; ip link set u1 up");
+    fault.assert_repaired(&lab);
+
     let fault = Fault::error("devices", Devices, "/dev/net/tun");
     lab.sh("mount -t tmpfs tmpfs /dev/net");
     fault.assert_reported(&lab, &[PROBLEM]);
@@ -69,6 +85,22 @@ fn faults_of_a_host_are_reported_until_they_are_repaired() {
 
     assert_quiet(&lab);
     assert_eq!(gauge(&lab).len(), series);
+}
+
+#[test]
+fn doctor_names_each_container_whose_port_is_in_use() {
+    let mut lab = Lab::with(Host::new(), &[]);
+    lab.run_idle("web1", &["-p=8081:80"]);
+    lab.run_idle("web2", &["-p=8082:80"]);
+    lab.kill9();
+    let _programs = ["8081", "8082"].map(|port| lab.occupy(port));
+    lab.start();
+
+    let counts = || {
+        let report = lab.ctl(&["doctor"]).stdout;
+        ["port 8081 is in use", "port 8082 is in use"].map(|text| report.matches(text).count())
+    };
+    wait_until("each port is named once", counts, |counts| *counts == [1, 1]);
 }
 
 #[test]
@@ -95,6 +127,12 @@ fn lost_tunnels_are_reported_until_they_are_repaired() {
     filter_input(one, "");
     fault.assert_repaired(one);
     assert_quiet(two);
+
+    let fault = Fault::warning("underlay", Underlay, "an MTU of 1300 bytes");
+    one.sh("ip link set u0 mtu 1300");
+    fault.assert_reported(one, &[]);
+    one.sh("ip link set u0 mtu 1500");
+    fault.assert_repaired(one);
 
     let fault = Fault::error("encryption", Encryption, "encrypted packets to or from host1");
     filter_input(one, "udp dport 7946 drop;");
@@ -219,6 +257,11 @@ fn ordinary_events_raise_no_alert() {
 
     // A rolling upgrade.
     cluster.labs[1].term();
+    wait_until(
+        "the stopped node is down",
+        || cluster.labs[0].ok(&["node", "ls"]),
+        |nodes| nodes.contains("Down"),
+    );
     assert_alerts(&cluster.labs[0], &[]);
     cluster.labs[1].start_as(true);
     cluster.labs.iter().for_each(assert_quiet);

@@ -64,6 +64,9 @@ impl Fault {
             if self.kind == "waiting" {
                 lines.extend(info.waiting.iter().map(|wait| &wait.reason));
             }
+            if self.kind == "not_joined" {
+                lines.push(&info.cluster.reason);
+            }
             lines.iter().filter(|line| line.contains(self.text)).count() == count
         });
 

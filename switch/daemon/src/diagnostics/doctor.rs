@@ -219,23 +219,21 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
 
     let known = known_faults(daemon, underlay.down.clone()).await;
     let knows_encryption_error = known.iter().any(|fault| fault.is_error_in(ProblemArea::Encryption));
-    let (of_containers, known): (Vec<_>, Vec<_>) = known
-        .into_iter()
-        .partition(|fault| fault.kind == FaultKind::Container && fault.severity == Severity::Warning);
+    let (of_containers, known): (Vec<_>, Vec<_>) =
+        known.into_iter().partition(|fault| fault.kind == FaultKind::Container);
     let mut faults: Vec<_> = known.into_iter().map(|fault| (fault.severity, fault.message)).collect();
 
     faults.extend(daemon.blocking(recent_drops).await);
     faults.extend(mtu::too_large(daemon, host).await.into_iter().map(|line| (Severity::Warning, line)));
     faults.extend(host.docker_dns.warning().await.map(|line| (Severity::Warning, line)));
-    if !knows_encryption_error {
-        faults.extend(
-            encryption::check_result(daemon, &underlay.peers).await.map(|line| (Severity::Error, line)),
-        );
-    }
+    let silent_peers = encryption::check_result(daemon, &underlay.peers, knows_encryption_error).await;
+    faults.extend(silent_peers.map(|line| (Severity::Error, line)));
 
     let seen = daemon.snapshot();
     let refusals = daemon.allocator.recent_refusals(&seen.shared, daemon.started_at.elapsed());
-    faults.extend(refusals.into_iter().map(|line| (Severity::Error, line)));
+    faults.extend(
+        refusals.into_iter().chain(daemon.allocator.renumbered()).map(|line| (Severity::Error, line)),
+    );
     let misrouted = cluster_ports::misrouted(seen.view(), &host.namespaces).await;
     faults.extend(misrouted.into_iter().map(|line| (Severity::Warning, line)));
     faults.extend(advice(daemon, host).map(|line| (Severity::Warning, line)));

@@ -265,13 +265,16 @@ pub fn silent_since(daemon: &Daemon, begun: Instant) -> Vec<NodeId> {
     silent.map(|peer| peer.node).collect()
 }
 
-/// Returns a message that names the peers that have not answered the check that [`start_check`] began.
-pub async fn check_result(daemon: &Daemon, checked: &Peers) -> Option<String> {
+/// Returns a message that names the peers that have not answered the check that [`start_check`] began. If `has_error` is set, the
+/// peers that are known to fail are left out, because this node's error already names them.
+pub async fn check_result(daemon: &Daemon, checked: &Peers, has_error: bool) -> Option<String> {
     let deadline = Instant::now() + REPLY_TIMEOUT;
     let is_silent = |peer: &&PeerStatus| peer.answered_at.is_none_or(|at| at.elapsed() > REPLY_AGE_MAX);
     loop {
         let mut peers = status(daemon);
-        peers.retain(|peer| checked.contains(peer.node));
+        peers.retain(|peer| {
+            checked.contains(peer.node) && (!has_error || peer.state == PeerState::Established)
+        });
         if !peers.iter().any(|peer| is_silent(&peer)) || Instant::now() >= deadline {
             return unanswered(&daemon.snapshot(), peers.iter().filter(is_silent));
         }

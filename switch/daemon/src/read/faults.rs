@@ -1,8 +1,8 @@
 //! The one list of this node's current faults, which `info`, `doctor`, `GET /v1/problems` and the metrics all read.
 //!
 //! Each component keeps its own state, and [`current`] only collects it. A lasting error raises an alert, so the list leaves out past
-//! events, such as dropped frames. Otherwise one noisy container would keep the alert firing. `doctor` adds those events, the results of
-//! its probes and advice on the host's setup.
+//! events, such as dropped frames and changed addresses. Otherwise one noisy container would keep the alert firing. `doctor` adds those
+//! events, the results of its probes and advice on the host's setup.
 
 use vswitch_consensus::service::{ClusterError, Effect};
 use vswitch_proto::api::{ClusterStatus, Membership, Port, Problem, ProblemArea, Severity};
@@ -291,12 +291,18 @@ fn without_leases(seen: &Snapshot, blocked: &[Shown]) -> Vec<Fault> {
 /// Returns a warning for each blocked action that no other fault covers. `reports_address` is whether a missing cluster address is among
 /// the node's problems.
 fn of_waits(daemon: &Daemon, seen: &Snapshot, blocked: Vec<Shown>, reports_address: bool) -> Vec<Fault> {
+    // The problem of the area `Ports` names this one, and only counts the others.
+    let first_unpublished = daemon.published.problems().into_iter().next();
+
     let mut faults = Vec::new();
     for Shown { wanted, reason, .. } in blocked {
         let is_covered = match wanted {
             // These are listed as containers without a lease, as ports that are down, or as a fault of the disk.
             Wanted::Lease(..) | Wanted::Interface(..) | Wanted::Store => true,
-            Wanted::Published(id) => daemon.published.open(&id).is_some_and(|open| open.problem.is_some()),
+            Wanted::Published(id) => {
+                first_unpublished.is_some()
+                    && daemon.published.open(&id).and_then(|open| open.problem) == first_unpublished
+            }
             Wanted::Address => reports_address,
             Wanted::Membership => daemon.pending_join().is_some(),
             _ => false,
@@ -323,6 +329,5 @@ fn of_containers(daemon: &Daemon, seen: &Snapshot) -> Vec<Fault> {
     warnings.extend(daemon.allocator.shared_names(&seen.shared));
     warnings.extend(daemon.engine_lists.warnings());
 
-    let errors = daemon.allocator.renumbered().into_iter().map(|message| FaultKind::Container.error(message));
-    errors.chain(warnings.into_iter().map(|message| FaultKind::Container.warning(message))).collect()
+    warnings.into_iter().map(|message| FaultKind::Container.warning(message)).collect()
 }

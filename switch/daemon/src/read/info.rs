@@ -177,10 +177,12 @@ fn kernel_features(daemon: &Daemon) -> BTreeMap<String, bool> {
 }
 
 fn warnings(daemon: &Daemon, faults: Vec<Fault>) -> Vec<String> {
-    // Blocked actions have a section of their own, with more details.
-    let is_in_waiting_section =
-        |fault: &Fault| fault.kind == FaultKind::Waiting && fault.severity == Severity::Warning;
-    let faults = faults.into_iter().filter(|fault| !is_in_waiting_section(fault));
+    // Blocked actions and a pending join have sections of their own, with more details.
+    let has_own_section = |fault: &Fault| match fault.kind {
+        FaultKind::Waiting => fault.severity == Severity::Warning,
+        kind => kind == FaultKind::NotJoined,
+    };
+    let faults = faults.into_iter().filter(|fault| !has_own_section(fault));
 
     let mut warnings: Vec<String> = faults.map(|fault| fault.message).collect();
     if daemon.config.is_of_user {
