@@ -524,7 +524,9 @@ fn contradictions_are_refused() {
     };
     let lease = |s: &mut Shared, change: &dyn Fn(&mut Lease)| {
         let id = *s.leases.keys().next().unwrap();
-        change(Arc::make_mut(s.leases.get_mut(&id).unwrap()));
+        let mut lease = s.leases.remove(&id).unwrap();
+        change(Arc::make_mut(&mut lease));
+        s.leases.insert(lease);
     };
     let binding = |s: &mut Shared, change: &dyn Fn(&mut Binding)| {
         let id = *s.bindings.keys().next().unwrap();
