@@ -243,7 +243,7 @@ REQUIRE_BEFORE = [ -n "$(BEFORE)" ] || { echo "name the directory of the earlier
 bench-compare: ## check whether this build is slower than the programs in BEFORE=DIR (needs root; 2 minutes)
 	@$(REQUIRE_BEFORE)
 	@packaging/setup test
-	$(CARGO) build --locked --release -p vswitch -p vswitch-perf
+	$(BUILD_BENCH)
 	$(RELEASE)/vswitch-perf compare-builds "$(BEFORE)" $(BENCH_ARGS)
 
 # The partial results must not replace those of bench-full.
