@@ -34,7 +34,8 @@ fn faults_of_a_host_are_reported_until_they_are_repaired() {
 
     let fault = Fault::warning("host", Devices, "Docker Engine does not respond");
     fault.assert_reported(&lab, &[]);
-    lab.run_idle("web", &["-p=8080:80", "--restart=always", "-v=/tmp/volume:/tmp/volume"]);
+    let volume = "--mount=type=bind,source=/tmp/volume,target=/srv";
+    lab.run_idle("web", &["-p=8080:80", "--restart=always", volume]);
     lab.kill9();
     let program = lab.occupy("8080");
     lab.start_with(&[]);
@@ -128,12 +129,6 @@ fn lost_tunnels_are_reported_until_they_are_repaired() {
     fault.assert_repaired(one);
     assert_quiet(two);
 
-    let fault = Fault::warning("underlay", Underlay, "an MTU of 1300 bytes");
-    one.sh("ip link set u0 mtu 1300");
-    fault.assert_reported(one, &[]);
-    one.sh("ip link set u0 mtu 1500");
-    fault.assert_repaired(one);
-
     let fault = Fault::error("encryption", Encryption, "encrypted packets to or from host1");
     filter_input(one, "udp dport 7946 drop;");
     one.ok(&["network", "create", "-d", "overlay", "-o", "encrypted", "secret"]);
@@ -162,6 +157,15 @@ fn lost_tunnels_are_reported_until_they_are_repaired() {
     );
     assert_eq!(gauge(one)[&waiting], 0);
     one.sh("ip address add 10.8.0.1/24 dev u0");
+    fault.assert_repaired(one);
+
+    let fault = Fault::error("underlay", Underlay, "--underlay-mtu 9000 exceeds");
+    let one = &mut cluster.labs[0];
+    one.term();
+    one.start_with(&["--listen=10.8.0.1", "--node-name=host0", "--underlay-mtu=9000"]);
+    fault.assert_reported(one, &[PROBLEM]);
+    one.term();
+    one.start_with(&["--listen=10.8.0.1", "--node-name=host0"]);
     fault.assert_repaired(one);
     assert_quiet(one);
 }
