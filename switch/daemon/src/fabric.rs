@@ -279,7 +279,7 @@ impl Fabric {
     }
 
     /// Creates a port's veth pair, or takes over the existing one, and opens its TAP. The caller configures the container's end.
-    /// On failure, a newly created interface is removed again.
+    /// On failure, a newly created interface is removed again. The calling thread may be in the container's network namespace.
     ///
     /// # Errors
     /// Returns [`TapError::Taken`] if the container has an unrelated interface with this name.

@@ -3,6 +3,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 use std::os::unix::net::UnixDatagram;
 use std::path::Path;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::sync::{Arc, Mutex};
 
 use nix::errno::Errno;
@@ -30,6 +31,8 @@ pub struct Pairs {
     pub(super) ports: Mutex<BTreeMap<PortId, OpenPort>>,
     /// Lock this before `ports`.
     placement: Placement,
+    /// The interface group for the next deletion. It starts at a random value, because a crash may have left interfaces in a group.
+    next_group: AtomicU32,
 }
 
 /// A switch port that this process has attached to the fast path.
@@ -53,7 +56,12 @@ impl OpenPort {
 
 impl Pairs {
     pub(super) fn new(namespace: Arc<NetNs>) -> Pairs {
-        Pairs { placement: Placement::new(&namespace), namespace, ports: Mutex::default() }
+        Pairs {
+            placement: Placement::new(&namespace),
+            namespace,
+            ports: Mutex::default(),
+            next_group: AtomicU32::new(rand::random_range(1 << 24..1 << 30)),
+        }
     }
 
     /// Creates a port's veth pair, or takes over the existing one. Returns whether it took one over.
@@ -230,13 +238,14 @@ impl Pairs {
 
     /// Deletes the veth pairs and TAPs of these ports. This blocks for tens of milliseconds, however few they are.
     pub fn remove_links(&self, ports: &[PortId]) -> Result<(), NetlinkError> {
-        let Some(first) = ports.first() else { return Ok(()) };
+        if ports.is_empty() {
+            return Ok(());
+        }
+
         let names: Vec<String> =
             ports.iter().flat_map(|&port| [host_end_name(port), tap_name(port)]).collect();
         let names: Vec<&str> = names.iter().map(String::as_str).collect();
-
-        // Add 1, because interface group 0 is the default group.
-        netlink::delete_links(&self.namespace, &names, first.0 + 1)
+        netlink::delete_links(&self.namespace, &names, self.next_group.fetch_add(1, Ordering::Relaxed))
     }
 
     /// Records a port's endpoint in the alias of the fabric's end, which a container cannot change.
