@@ -138,6 +138,7 @@ pub const GROUPS: &[(&str, &[Route])] = &[
     ("Monitoring and diagnostics", &[
         ("getVersion", "GET /v1/version", Empty, json::<Version>(), "Show the daemon's version."),
         ("getInfo", "GET /v1/info", Empty, json::<Info>(), "Show information about the daemon and its host."),
+        ("getLimits", "GET /v1/info/limits", Empty, json::<LimitsInfo>(), "Show only the limits and their use, without reading the ports."),
         ("getStats", "GET /v1/stats", Empty, json::<Stats>(), "Show traffic and drop counters."),
         ("getMetrics", "GET /metrics", Empty, Media("text/plain"), "Show all metrics in the Prometheus text format."),
         ("listProblems", "GET /v1/problems", Empty, json::<Vec<Problem>>(), "List this node's current problems, which the metric `vswitch_problems` counts. Needs no quorum."),

@@ -12,7 +12,7 @@ use tokio::task::JoinHandle;
 use vswitch_cli::interrupt::{Stop, catch_signals, interrupted};
 use vswitch_client::Error;
 use vswitch_deploy::vm::{own_directory, removal_call, remove_with_disk};
-use vswitch_proto::api::{Container, ErrorKind, Info};
+use vswitch_proto::api::{Container, ErrorKind, LimitsInfo};
 
 use super::outcome::{Outcomes, for_each};
 use crate::client::{Call, Client};
@@ -106,9 +106,10 @@ impl Removals<'_> {
 
     /// Returns how many removals may run at once. A daemon that is short of file descriptors could fail all of them.
     async fn concurrency(&self) -> Result<usize, Failure> {
-        let limits = match self.client.fetch::<Info>(Call::get(&["info"])).await {
-            Ok(info) => info.limits,
+        let limits = match self.client.fetch::<LimitsInfo>(Call::get(&["info", "limits"])).await {
+            Ok(limits) => limits,
             Err(failure) if failure.code() == UNREACHABLE => return Err(failure),
+            // Versions up to 0.6.0 lack this route.
             Err(_) => return Ok(1),
         };
         let affordable = limits.descriptors_max.saturating_sub(limits.descriptors) / DESCRIPTORS_PER_REMOVAL;

@@ -160,6 +160,7 @@ fn router(control: Control) -> Router {
     let v1 = Router::new()
         .route("/version", get(observe::version))
         .route("/info", get(observe::info))
+        .route("/info/limits", get(observe::limits))
         .route("/networks", get(networks::list).post(networks::create))
         .route("/networks/prune", post(networks::prune))
         .route("/networks/{network}", get(networks::inspect).delete(networks::remove))

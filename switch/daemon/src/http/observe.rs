@@ -14,8 +14,8 @@ use serde::Deserialize;
 use tokio_stream::StreamExt;
 use tokio_stream::wrappers::ReceiverStream;
 use vswitch_proto::api::{
-    CAPTURE_HEADER, Diagnosis, DropList, FdbChange, FdbEntry, FdbFlush, FlowList, Flushed, Info, Migrated,
-    Port, Problem, Stats, Topology, Trace, Version,
+    CAPTURE_HEADER, Diagnosis, DropList, FdbChange, FdbEntry, FdbFlush, FlowList, Flushed, Info, LimitsInfo,
+    Migrated, Port, Problem, Stats, Topology, Trace, Version,
 };
 use vswitch_proto::command::Protocol;
 
@@ -56,6 +56,15 @@ pub async fn info(
     let mut info = info::info(&control).await;
     connection.count(&mut info.limits);
     Answer(info)
+}
+
+pub async fn limits(
+    State(control): State<Control>,
+    Extension(connection): Extension<Arc<Connection>>,
+) -> Answer<LimitsInfo> {
+    let mut limits = info::limits_info(&control);
+    connection.count(&mut limits);
+    Answer(limits)
 }
 
 pub async fn ports(State(control): State<Control>) -> Answer<Vec<Port>> {

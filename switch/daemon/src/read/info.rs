@@ -155,7 +155,7 @@ fn docker_info(daemon: &Daemon, seen: &Snapshot) -> DockerInfo {
     }
 }
 
-fn limits_info(control: &Control) -> LimitsInfo {
+pub fn limits_info(control: &Control) -> LimitsInfo {
     LimitsInfo {
         descriptors: process::descriptors(),
         descriptors_max: process::descriptors_max(),
