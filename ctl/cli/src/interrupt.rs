@@ -15,9 +15,24 @@ pub type Stop = watch::Receiver<bool>;
 
 /// Catches the signals that would otherwise kill this process in the middle of a step. A second signal exits immediately.
 pub fn catch_signals() -> Result<Stop, Failure> {
+    let mut kinds = vec![SignalKind::interrupt(), SignalKind::terminate()];
+    if !is_ignored(SignalKind::hangup()) {
+        kinds.push(SignalKind::hangup());
+    }
+    catch(&kinds)
+}
+
+/// Like [`catch_signals`], but catches only Ctrl-C, and only if the caller does not ignore it.
+pub fn catch_interrupt() -> Result<Stop, Failure> {
+    if is_ignored(SignalKind::interrupt()) {
+        return Ok(never());
+    }
+    catch(&[SignalKind::interrupt()])
+}
+
+fn catch(kinds: &[SignalKind]) -> Result<Stop, Failure> {
     let (sender, stop) = watch::channel(false);
-    let hangup = (!ignores_hangup()).then(SignalKind::hangup);
-    for kind in [SignalKind::interrupt(), SignalKind::terminate()].into_iter().chain(hangup) {
+    for &kind in kinds {
         let mut caught = signal(kind)
             .map_err(|error| Failure::new(FAILED, format_args!("cannot catch signals: {error}")))?;
         let sender = sender.clone();
@@ -32,13 +47,13 @@ pub fn catch_signals() -> Result<Stop, Failure> {
     Ok(stop)
 }
 
-/// Whether this process ignores SIGHUP, as it does under nohup(1).
-fn ignores_hangup() -> bool {
+/// Whether this process ignores a signal, such as SIGHUP under nohup(1).
+fn is_ignored(kind: SignalKind) -> bool {
     let status = fs::read_to_string("/proc/self/status").unwrap_or_default();
     let ignored = status.lines().find_map(|line| line.strip_prefix("SigIgn:"));
     let signals = ignored.and_then(|digits| u64::from_str_radix(digits.trim(), 16).ok());
-    // The lowest bit of the mask is SIGHUP.
-    signals.is_some_and(|signals| signals & 1 == 1)
+    // The lowest bit of the mask is signal 1.
+    signals.is_some_and(|signals| (signals >> (kind.as_raw_value() - 1)) & 1 == 1)
 }
 
 /// Waits until the user interrupts.

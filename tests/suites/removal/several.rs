@@ -40,6 +40,7 @@ fn several_containers_in_one_command() {
     rm_reports_in_order(&lab);
     rm_finds_a_repeated_container_only_once(&lab);
     an_interrupted_rm_finishes_what_it_has_begun(&lab);
+    other_signals_have_their_usual_effect_on_rm(&lab);
     stop_and_start_keep_their_order(&lab);
 }
 
@@ -80,9 +81,11 @@ fn an_interrupted_rm_finishes_what_it_has_begun(lab: &Lab) {
     run_all(lab, &["slow", "quick", "spared"]);
     let shim = pause_shim(lab, "slow");
     // The repeated name makes the command wait before it reaches the last container.
-    let mut command = Process::spawn(lab, &["vswitchctl", "rm", "-f", "slow", "quick", "slow", "spared"]);
+    let script = "exec env --default-signal=INT /mnt/vswitchctl rm -f slow quick slow spared";
+    let mut command = Process::spawn(lab, &["sh", "-c", script]);
     lab.wait_until_gone("quick");
     command.signal("INT");
+    command.wait_for("press Ctrl-C again");
 
     resume(lab, &shim);
     assert_eq!(command.wait(), 130);
@@ -90,6 +93,25 @@ fn an_interrupted_rm_finishes_what_it_has_begun(lab: &Lab) {
     assert_eq!(lab.names(), ["spared"]);
     assert!(lab.inspect("spared").state.running);
     lab.ok(&["rm", "-f", "spared"]);
+}
+
+fn other_signals_have_their_usual_effect_on_rm(lab: &Lab) {
+    run_all(lab, &["slow", "first", "second", "last"]);
+    let shim = pause_shim(lab, "slow");
+
+    let mut command = Process::spawn(lab, &["vswitchctl", "rm", "-f", "slow", "first"]);
+    lab.wait_until_gone("first");
+    command.signal("TERM");
+    assert_ne!(command.wait(), 0);
+
+    let script = "trap '' INT TERM; exec /mnt/vswitchctl rm -f slow second slow last";
+    let mut command = Process::spawn(lab, &["sh", "-c", script]);
+    lab.wait_until_gone("second");
+    command.signal("INT");
+    command.signal("TERM");
+    resume(lab, &shim);
+    assert_eq!(command.wait(), 3);
+    assert_eq!(lab.names(), [""; 0]);
 }
 
 fn stop_and_start_keep_their_order(lab: &Lab) {

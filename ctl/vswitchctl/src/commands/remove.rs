@@ -9,14 +9,14 @@ use std::time::Duration;
 
 use tokio::sync::RwLock;
 use tokio::task::JoinHandle;
-use vswitch_cli::interrupt::{Stop, catch_signals, interrupted};
+use vswitch_cli::interrupt::{catch_interrupt, interrupted, stopped};
 use vswitch_client::Error;
 use vswitch_deploy::vm::{own_directory, removal_call, remove_with_disk};
 use vswitch_proto::api::{Container, ErrorKind, LimitsInfo};
 
 use super::outcome::{Outcomes, for_each};
 use crate::client::{Call, Client};
-use crate::failure::{FAILED, Failure, UNREACHABLE, warn};
+use crate::failure::{FAILED, Failure, UNREACHABLE, complain, warn};
 
 /// Maximum number of concurrent removals. vswitchd runs no more changes than this for one client.
 const CONCURRENCY_MAX: usize = 16;
@@ -58,7 +58,7 @@ pub async fn containers(client: &Client, names: Vec<String>, force: bool) -> Res
     }
 
     // vswitchd cancels a request if its client exits, which could leave many containers killed but not removed.
-    let stop = catch_signals()?;
+    let stop = catch_interrupt()?;
     let mut removals = Removals {
         client,
         force,
@@ -66,7 +66,11 @@ pub async fn containers(client: &Client, names: Vec<String>, force: bool) -> Res
         outcomes: Outcomes::default(),
         connections: Arc::default(),
     };
-    let result = removals.run(names, &stop).await;
+    let result = tokio::select! {
+        biased;
+        () = stopped(stop) => removals.finish_after_interrupt().await,
+        result = removals.run(names) => result,
+    };
 
     // If the output is closed, the requests that were already sent must still finish.
     if matches!(result, Err(Failure::OutputClosed)) {
@@ -78,7 +82,7 @@ pub async fn containers(client: &Client, names: Vec<String>, force: bool) -> Res
 }
 
 impl Removals<'_> {
-    async fn run(&mut self, names: Vec<String>, stop: &Stop) -> Result<(), Failure> {
+    async fn run(&mut self, names: Vec<String>) -> Result<(), Failure> {
         let concurrency = self.concurrency().await?;
         for name in names {
             self.report_all_but(concurrency - 1).await?;
@@ -87,21 +91,25 @@ impl Removals<'_> {
                 self.report_all_but(0).await?;
                 found = self.find(&name).await;
             }
-            if *stop.borrow() {
-                break;
-            }
 
             match found {
                 Ok(found) if self.may_overlap(&found) => self.start(name, found),
                 Ok(found) => {
-                    self.outcomes.report(&name, remove_with_disk(self.client, &found, self.force).await)?
+                    self.outcomes.report(&name, remove_with_disk(self.client, &found, self.force).await)?;
                 }
                 Err(failure) => self.outcomes.note(Err(failure))?,
             }
         }
 
+        self.report_all_but(0).await
+    }
+
+    async fn finish_after_interrupt(&mut self) -> Result<(), Failure> {
+        if self.running.iter().any(|removal| !removal.task.is_finished()) {
+            complain("waiting for the removals that have begun; press Ctrl-C again to exit now");
+        }
         self.report_all_but(0).await?;
-        if *stop.borrow() { Err(interrupted()) } else { Ok(()) }
+        Err(interrupted())
     }
 
     /// Returns how many removals may run at once. A daemon that is short of file descriptors could fail all of them.
@@ -138,10 +146,12 @@ impl Removals<'_> {
 
     /// Waits for the oldest removals and reports them, until at most `count` are left.
     async fn report_all_but(&mut self, count: usize) -> Result<(), Failure> {
-        while self.running.len() > count
-            && let Some(Removal { name, task, .. }) = self.running.pop_front()
-        {
-            let result = match task.await.map_err(|error| Failure::new(FAILED, error))? {
+        while self.running.len() > count {
+            // The removal stays in the queue during the wait, which an interrupt may cancel.
+            let ended = (&mut self.running[0].task).await;
+            let Removal { name, .. } = self.running.pop_front().expect("the queue is not empty");
+
+            let result = match ended.map_err(|error| Failure::new(FAILED, error))? {
                 Ok(warnings) => {
                     warnings.iter().for_each(warn);
                     Ok(())
