@@ -85,6 +85,8 @@ pages! {
     fast_path: "docs/fast-path.md", Root;
     gateway: "docs/gateway.md", Root;
     labs: "docs/labs.md", Root;
+    labs_without_root: "docs/labs.md", PastingUser;
+    containerlab: "docs/containerlab.md", Root;
     performance: "docs/performance.md", Root;
     security: "docs/security.md", Root;
     ports: "docs/ports.md", Root;
@@ -134,6 +136,13 @@ fn add_cluster(page: &mut Page) {
     page.steps.splice(first..first, Page::read(&session).steps);
 }
 
+/// Begins the page with the command that its text gives to readers who may not use the system's daemon.
+fn add_own_daemon(page: &mut Page) {
+    let command = page.code.iter().find(|code| code.text.starts_with("vswitchd ")).unwrap();
+    let session = Page::read(&format!("    $ {}\n", command.text));
+    page.steps.splice(..0, session.steps);
+}
+
 /// Runs the steps of a page from top to bottom, and checks their output.
 pub fn follow(path: &str, reader: Reader) {
     if reader == Reader::NewerPodman && Host::with_newer_podman().is_none()
@@ -146,6 +155,9 @@ pub fn follow(path: &str, reader: Reader) {
     }
     let mut page = read(path);
     add_cluster(&mut page);
+    if path == "docs/labs.md" && reader == Reader::PastingUser {
+        add_own_daemon(&mut page);
+    }
     let is_here = |step: &&Step| match step {
         // The README has two readers: an unprivileged user for the prompt `user$`, and root for all others.
         Step::Type(typed) if path == "README.md" && (typed.host == "user") == (reader == Reader::Root) => {
