@@ -95,7 +95,7 @@ fn side_files_are_those_of_the_code() {
 fn impairment_counters_are_those_of_the_code() {
     let row = |counter: &Counter| [format!("`{}`", counter.name), text(counter.help)];
     let rows = ImpairmentStats::COUNTERS.iter().map(row);
-    check("impair.md", &[("counters", table(["JSON key", "Description"], rows))]);
+    check("impair-reference.md", &[("counters", table(["JSON key", "Description"], rows))]);
 }
 
 /// Returns the label and the JSON key under which vswitchctl shows the counter behind a metric.
