@@ -1,5 +1,5 @@
 //! A wire behaves like a plain veth pair. Each probe runs on both, and the outcomes must be equal, except for the differences that
-//! docs/wires.md lists, whose outcomes are pinned here.
+//! docs/linux.md lists, whose outcomes are pinned here.
 
 use std::os::fd::{AsFd, AsRawFd};
 use std::path::PathBuf;
@@ -37,7 +37,7 @@ struct Difference {
     /// The kinds of ports that differ.
     ports: &'static [&'static str],
     outcome: &'static str,
-    /// Words from the row of docs/wires.md that describes it.
+    /// Words from the row of docs/linux.md that describes it.
     documented: &'static str,
 }
 
@@ -174,10 +174,10 @@ fn xdp_in_kernel_behaves_as_on_a_veth_pair_without_root() {
 
 #[test]
 fn each_difference_is_documented() {
-    let page = include_str!("../../docs/wires.md");
+    let page = include_str!("../../docs/linux.md");
     for Difference { probe, documented, .. } in DIFFERENCES {
         assert!(probes::UNPRIVILEGED.iter().chain(probes::XDP).any(|(name, _)| name == probe), "{probe}");
-        assert!(page.contains(documented), "docs/wires.md does not say {documented:?}");
+        assert!(page.contains(documented), "docs/linux.md does not say {documented:?}");
     }
 }
 

@@ -10,7 +10,7 @@ use super::site::{Mode, Path, Topology};
 pub const NO_STORM_CONTROL: &str = "--storm-limit=0";
 
 struct Difference {
-    /// The three columns of the table in docs/linux.md.
+    /// The three columns of the first table in docs/linux.md.
     place: &'static str,
     behavior: &'static str,
     reason: &'static str,
@@ -288,7 +288,8 @@ fn ignore_ethtool(path: Path, _: &Flow, record: &mut Record) {
 #[test]
 fn the_manual_lists_the_same_differences() {
     let page = std::fs::read_to_string(vswitch_tests::pages::root().join("docs/linux.md")).unwrap();
-    let documented: Vec<&str> = page.lines().filter(|line| line.starts_with('|')).skip(2).collect();
+    let first_table = page.lines().skip_while(|line| !line.starts_with('|'));
+    let documented: Vec<&str> = first_table.take_while(|line| line.starts_with('|')).skip(2).collect();
 
     let row = |Difference { place, behavior, reason, .. }: &Difference| {
         format!("| {place} | {behavior} | {reason} |")
