@@ -96,10 +96,10 @@ impl<'a> Ssh<'a> {
 }
 
 /// Directory with the unpacked files of Debian's ssh server, which is not installed on the real machine.
-const SERVER: &str = "/var/cache/vswitch/openssh";
+pub const SERVER: &str = "/var/cache/vswitch/openssh";
 
 /// Script that sets up the ssh server on its machine. Its arguments are a key and an address.
-const MAKE_SERVER: &str = "
+pub const MAKE_SERVER: &str = "
 cp /tmp/openssh/usr/sbin/sshd /usr/sbin
 cp -r /tmp/openssh/usr/lib/openssh /usr/lib
 find /tmp/openssh -name 'lib*.so.*' -exec cp -a {} /usr/lib ';'

@@ -3,11 +3,13 @@
 use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
+use std::process::Command;
 
 use vswitch_tests::Host;
 use vswitch_tests::pages::machine::{Machines, Reader};
 use vswitch_tests::pages::{Page, Step, root};
 use vswitch_tests::podman::Podman;
+use vswitch_tests::ssh;
 
 mod examples;
 
@@ -23,10 +25,11 @@ const ELSEWHERE: [(&str, &str); 7] = [
 ];
 
 /// The optional programs that pages run.
-const PROGRAMS: [(&str, &str); 5] = [
+const PROGRAMS: [(&str, &str); 6] = [
     ("docs/bufferbloat.md", "/usr/bin/gnuplot"),
     ("docs/bufferbloat.md", "/usr/bin/iperf3"),
     ("docs/experiment.md", "/usr/lib/frr/ospfd"),
+    ("docs/labs-on-hosts.md", ssh::SERVER),
     ("docs/partitions.md", "/usr/bin/etcd"),
     ("docs/partitions.md", "/usr/bin/etcdctl"),
 ];
@@ -86,6 +89,7 @@ pages! {
     gateway: "docs/gateway.md", Root;
     labs: "docs/labs.md", Root;
     labs_without_root: "docs/labs.md", PastingUser;
+    labs_on_hosts: "docs/labs-on-hosts.md", Root;
     containerlab: "docs/containerlab.md", Root;
     performance: "docs/performance.md", Root;
     security: "docs/security.md", Root;
@@ -136,6 +140,38 @@ fn add_cluster(page: &mut Page) {
     page.steps.splice(first..first, Page::read(&session).steps);
 }
 
+/// If a page runs `ssh host2`, first starts an SSH server on `host2` and gives `host1` a key for it.
+fn add_ssh_server(page: &mut Page) {
+    if !page.commands().any(|typed| typed.command.starts_with("ssh host2 ")) {
+        return;
+    }
+
+    let directory = tempfile::tempdir().unwrap();
+    let key = directory.path().join("key");
+    let generated =
+        Command::new("ssh-keygen").args(["-q", "-t", "ed25519", "-N", "", "-f"]).arg(&key).status();
+    assert!(generated.unwrap().success());
+
+    let write =
+        |path: &str, content: &str| Step::Write { line: 0, path: path.into(), content: content.into() };
+    let client = "IdentityFile /tmp/key\nIdentitiesOnly yes\nUserKnownHostsFile /tmp/known\n\
+        StrictHostKeyChecking accept-new\nBatchMode yes\n";
+    let files = [
+        write("/tmp/key", &fs::read_to_string(&key).unwrap()),
+        write("/tmp/key.pub", &fs::read_to_string(key.with_extension("pub")).unwrap()),
+        write("/tmp/make-server", ssh::MAKE_SERVER),
+        write("/etc/ssh/ssh_config", client),
+    ];
+    let commands = [
+        &format!("host2$ cp -a {} /tmp/openssh", ssh::SERVER),
+        "host2$ sh -e /tmp/make-server \"$(cat /tmp/key.pub)\" 10.8.0.2",
+        "host2$ /usr/sbin/sshd -f /tmp/sshd_config",
+        "host1$ chmod 0600 /tmp/key",
+    ];
+    let session = Page::read(&format!("```console\n{}\n```\n", commands.join("\n")));
+    page.steps.splice(..0, files.into_iter().chain(session.steps));
+}
+
 /// Begins the page with the command that its text gives to readers who may not use the system's daemon.
 fn add_own_daemon(page: &mut Page) {
     let command = page.code.iter().find(|code| code.text.starts_with("vswitchd ")).unwrap();
@@ -155,6 +191,7 @@ pub fn follow(path: &str, reader: Reader) {
     }
     let mut page = read(path);
     add_cluster(&mut page);
+    add_ssh_server(&mut page);
     if path == "docs/labs.md" && reader == Reader::PastingUser {
         add_own_daemon(&mut page);
     }
