@@ -35,7 +35,9 @@ vswitchctl network create --ipv6 --subnet 10.1.0.0/16 --subnet fd00:1::/64 web\n
 vswitchctl network create --internal --label team=a web\n  \
 vswitchctl network create --subnet 10.1.0.0/16 --route 10.9.0.0/16=10.1.0.7 web\n  \
 vswitchctl network create -o vswitch.rate=100mbit -o vswitch.isolate=on guests\n  \
+vswitchctl network create -d macvlan -o parent=eth0 lan\n  \
 vswitchctl network create -d overlay web\n  \
+vswitchctl network create -d overlay -o encrypted web\n  \
 vswitchctl network create -d overlay -o vxlan.id=5000 -o vxlan.remote=192.0.2.7 web\n  \
 vswitchctl network create --wire -o com.docker.network.driver.mtu=9500 r1-r2\n  \
 vswitchctl network create --ipam-driver null lan"
