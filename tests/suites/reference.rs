@@ -17,6 +17,7 @@ use vswitch_tests::{Host, Lab, binary};
 
 mod api;
 mod command_line;
+mod released;
 mod routes;
 
 /// Environment variable that makes the tests write the generated text instead of comparing it.
@@ -114,8 +115,8 @@ fn counter_names(metric: &str) -> Option<String> {
     })
 }
 
-#[test]
-fn metrics_are_those_of_a_running_daemon() {
+/// Returns the name, type, labels and description of each metric of a running daemon, as cells of a table.
+fn exported_metrics() -> Vec<[String; 4]> {
     let lab = lab_with_cluster();
     // The Raft timings are exported only once there are enough samples.
     let after_changes = || {
@@ -135,9 +136,14 @@ fn metrics_are_those_of_a_running_daemon() {
         let labels = labels.collect::<Vec<_>>().join(", ");
         [format!("`{name}`"), kind.into(), labels, text(help)]
     };
+    exposition.split("# HELP ").skip(1).map(row).collect()
+}
+
+#[test]
+fn metrics_are_those_of_a_running_daemon() {
     // The counters that vswitchctl also shows have a table of their own.
     let (mut counters, mut others) = (Vec::new(), Vec::new());
-    for [name, kind, labels, help] in exposition.split("# HELP ").skip(1).map(row) {
+    for [name, kind, labels, help] in exported_metrics() {
         match counter_names(name.trim_matches('`')) {
             Some(names) => counters.push([name, names, help]),
             None => others.push([name, kind, labels, help]),

@@ -146,8 +146,8 @@ fn merge_string_variants(schema: &mut Value) {
     schema["description"] = paragraphs.join("\n\n").into();
 }
 
-#[test]
-fn the_openapi_document_matches_the_types() {
+/// Generates the OpenAPI document.
+pub fn document() -> Value {
     let (mut generator, mut paths) = (generator(), Value::Object(Map::new()));
     for (group, route) in GROUPS.iter().flat_map(|(group, all)| all.iter().map(move |route| (group, route))) {
         let (method, path, _) = routes::split(route.1);
@@ -166,7 +166,12 @@ fn the_openapi_document_matches_the_types() {
         },
     });
     document.sort_all_objects();
-    check_file("openapi.json", &format!("{document:#}\n"));
+    document
+}
+
+#[test]
+fn the_openapi_document_matches_the_types() {
+    check_file("openapi.json", &format!("{:#}\n", document()));
 }
 
 /// Returns the name of a body for a table cell.
