@@ -1,0 +1,115 @@
+# Runs the checks that .ci/run leaves out, because they need another build or can fail without a change to the code.
+name: Scheduled checks
+
+on:
+  schedule:
+    - cron: "17 4 * * 1"
+  workflow_dispatch:
+
+permissions:
+  contents: read
+
+env:
+  # The same version as in ci.yml and release.yml.
+  RUSTUP_TOOLCHAIN: "1.95"
+
+jobs:
+  audit:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    env:
+      # `make audit` builds the newest cargo-deny, which may need the newest Rust.
+      RUSTUP_TOOLCHAIN: stable
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - name: Install Rust
+        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+
+      - name: Check the dependencies
+        run: make audit
+
+  oldest-rust:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      # The README promises that `make test` works with this version too, so the tests are built as well.
+      - name: Build with the rust-version of Cargo.toml
+        run: |
+          version=$(sed -n 's/^rust-version *= *"\(.*\)"/\1/p' Cargo.toml)
+          rustup toolchain install "$version" --profile minimal
+          cargo "+$version" build --locked --workspace --bins --tests
+
+  tarball:
+    strategy:
+      fail-fast: false
+      matrix:
+        runner: [ubuntu-24.04, ubuntu-24.04-arm]
+    runs-on: ${{ matrix.runner }}
+    timeout-minutes: 60
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+
+      - name: Install Rust and musl
+        run: |
+          rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+          sudo apt-get update
+          sudo apt-get install -y --no-install-recommends musl-tools busybox
+
+      - name: Build the archive
+        run: make tarball
+
+      - name: Run a container with the static programs
+        run: |
+          tar -xzf target/packages/vswitch-*.tar.gz -C "$RUNNER_TEMP"
+          bin=$(echo "$RUNNER_TEMP"/vswitch-*/bin)
+          sudo "$bin/vswitchd" --detach
+          sudo "$bin/vswitchctl" network create app
+          sudo "$bin/vswitchctl" run -d --net app --name server -- sleep 600
+          sudo "$bin/vswitchctl" run --rm --net app -- busybox ping -c 3 server
+
+  upgrade:
+    name: upgrade from ${{ matrix.version }}
+    strategy:
+      fail-fast: false
+      matrix:
+        # The last three releases. `filter` selects further tests that are specific to a release.
+        include:
+          - { version: 0.4.0, commit: "eb043277" }
+          - { version: 0.5.0, commit: "fda8b159", filter: version_0_5 }
+          - { version: 0.6.0, commit: "84c8cfd1", filter: version_0_6 }
+    runs-on: ubuntu-24.04
+    timeout-minutes: 90
+    env:
+      FROM: ${{ matrix.commit }}
+      SPECIFIC_TESTS: ${{ matrix.filter }}
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+          # The earlier release is built from the history.
+          fetch-depth: 0
+
+      - name: Install Rust
+        run: rustup toolchain install "$RUSTUP_TOOLCHAIN" --profile minimal
+
+      - name: Allow unprivileged user namespaces
+        run: sudo sysctl -w kernel.apparmor_restrict_unprivileged_userns=0
+
+      # ci.yml explains the environment.
+      - name: Run make test-upgrade
+        run: |
+          for filter in previous_version:: ${SPECIFIC_TESTS:+"$SPECIFIC_TESTS"}; do
+            sudo env -i HOME=/root LANG=C.UTF-8 SUDO_UID="$(id -u)" \
+              PATH="$HOME/.cargo/bin:/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin" \
+              CARGO_HOME="$HOME/.cargo" RUSTUP_HOME="$HOME/.rustup" RUSTUP_TOOLCHAIN="$RUSTUP_TOOLCHAIN" \
+              make test-upgrade FROM="$FROM" FILTER="$filter"
+          done
