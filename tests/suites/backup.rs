@@ -8,14 +8,62 @@ use std::thread;
 
 use vswitch_tests::Lab;
 use vswitch_tests::lab::DATA_DIR;
+use vswitch_tests::pages::machine::{Machines, Reader};
 use vswitch_tests::pages::{Page, Step};
 use vswitch_tests::wait::wait_until;
 
+use crate::procedures::section;
+
+const PAGE: &str = include_str!("../../docs/backup.md");
+
 const BACKUPS: usize = 10;
+
+/// Session that creates a cluster. `host3` gets a local network, and containers in that network and in an overlay network.
+const BEFORE_BACKUP: &str = "
+    host1$ vswitchctl cluster init --advertise-addr 10.8.0.1
+    ...
+        vswitchctl cluster join --token vswitch-1-voter-0b3c... 10.8.0.1:7946
+    ...
+
+Then:
+
+    host2$ vswitchctl cluster join --token vswitch-1-voter-0b3c... 10.8.0.1:7946
+    host3$ vswitchctl cluster join --token vswitch-1-voter-0b3c... 10.8.0.1:7946
+    host1$ vswitchctl network create -d overlay --subnet 10.5.0.0/24 shared
+    host1$ vswitchctl run -d --name peer --net shared -- sleep 100000
+    host3$ vswitchctl network create --subnet 10.6.0.0/24 own
+    host3$ vswitchctl run --name job --net own -- echo done
+    host3$ vswitchctl run -d --name db --net own --restart always -- sleep 100000
+    host3$ vswitchctl run -d --name web --net shared --ip 10.5.0.30 --restart always -- sleep 100000
+    host3$ vswitchctl run -d --name manual --net shared -- sleep 100000
+    host1$ vswitchctl cluster health
+";
+
+/// Session that makes `host3` lose everything that its backup has.
+const LOSS: &str = "
+    host3$ vswitchctl rm -f job db web manual
+    host3$ vswitchctl network rm own
+";
+
+/// Session that checks the restored `host3`.
+const AFTER_RESTORE: &str = "
+    host3$ vswitchctl logs job
+    done
+    host3$ tar -tzf node.tar.gz | grep -c cluster
+    0
+
+Then:
+
+    host3$ vswitchctl run --rm --net own -- busybox ping -c 1 -W 1 db
+    host1$ vswitchctl exec peer busybox ping -c 1 -W 1 10.5.0.30
+    host3$ vswitchctl start manual
+    host3$ vswitchctl exec manual busybox ping -c 1 -W 1 peer
+    host1$ vswitchctl cluster health
+";
 
 /// Returns a machine that has the manual's script in `/tmp/backup`, adapted to the data directory of the tests.
 fn machine() -> Lab {
-    let page = Page::read(include_str!("../../docs/backup.md"));
+    let page = Page::read(PAGE);
     let script = page.steps.into_iter().find_map(|step| match step {
         Step::Write { content, .. } => Some(content),
         Step::Type(_) => None,
@@ -85,4 +133,45 @@ fn a_backup_to_a_full_disk_fails_and_keeps_the_previous_archive() {
     let output = lab.run(&["sh", "/tmp/backup", "/tmp/small/a.tar.gz"]);
     assert!(output.code != 0 && output.stderr.contains("No space left"), "{output:?}");
     assert_eq!(lab.sh("cksum /tmp/small/*"), before);
+}
+
+#[test]
+fn a_cluster_node_is_restored_with_its_containers_and_local_networks() {
+    let script = Page::read(PAGE).steps.into_iter().find(|step| matches!(step, Step::Write { .. }));
+    let parts = [
+        Page::read(BEFORE_BACKUP),
+        section(PAGE, "Back up a cluster"),
+        Page::read(LOSS),
+        section(PAGE, "Restore a cluster node"),
+        Page::read(AFTER_RESTORE),
+    ];
+    let steps: Vec<Step> = script.into_iter().chain(parts.into_iter().flat_map(|part| part.steps)).collect();
+
+    let mut machines = Machines::new(&steps, Reader::Root);
+    for step in &steps {
+        if let Err(complaint) = machines.follow(step) {
+            panic!("{complaint}\n{}", machines.logs());
+        }
+    }
+}
+
+#[test]
+fn the_only_voter_is_restored_from_its_archive_and_a_snapshot() {
+    let mut lab = machine();
+    lab.ok(&["cluster", "init", "--advertise-addr=127.0.0.1"]);
+    lab.ok(&["network", "create", "-d", "overlay", "shared"]);
+    lab.run_idle("web", &["--net=shared", "--restart=always"]);
+    let address = lab.address("web", "shared");
+    lab.ok(&["cluster", "snapshot", "save", "/tmp/snapshot"]);
+    lab.sh("sh /tmp/backup /tmp/node.tar.gz --exclude='cluster*'");
+
+    lab.ok(&["rm", "-f", "web"]);
+    assert_eq!(lab.term(), 0);
+    lab.sh(&format!("rm -r {DATA_DIR}; tar -xzf /tmp/node.tar.gz -C /tmp"));
+    lab.start();
+    lab.ok(&["cluster", "snapshot", "restore", "--advertise-addr=127.0.0.1", "/tmp/snapshot"]);
+
+    lab.run_idle("client", &["--net=shared"]);
+    lab.wait_until_reaches("client", "web");
+    assert_eq!(lab.address("web", "shared"), address);
 }

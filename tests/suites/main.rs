@@ -108,6 +108,7 @@ mod podman;
 mod port_security;
 mod previous_version;
 mod problems;
+mod procedures;
 mod public_addresses;
 mod published_ports;
 mod random_partitions;

@@ -13,7 +13,7 @@ use std::{env, fs};
 use anyhow::ensure;
 use vswitch_proto::api::ClusterLevels;
 use vswitch_proto::stored::NEWEST;
-use vswitch_tests::cluster::address;
+use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::lan::netns;
 use vswitch_tests::nat::Router;
 use vswitch_tests::netns::inside;
@@ -21,6 +21,8 @@ use vswitch_tests::pattern::{self, BLOCK, Pattern};
 use vswitch_tests::pinging::Pinging;
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 use vswitch_tests::{Cluster, Endpoint, Host, Lab, guest, rootless};
+
+use crate::upgrades::upgrade_commit_and_downgrade;
 
 /// Environment variable that names the directory of the earlier programs.
 pub const PROGRAMS: &str = "TEST_PREVIOUS_PROGRAMS";
@@ -312,6 +314,25 @@ fn a_cluster_is_upgraded_node_by_node_under_traffic() {
     guest::wait_for_boot(lab, "vm", &["the disk has <x>"]);
     site.check(&[]);
     wait_until("verify finds nothing", || lab.ctl(&["verify"]), |shown| shown.code == 0);
+}
+
+#[test]
+#[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+fn a_committed_upgrade_is_undone_with_the_snapshot() {
+    let mut cluster = Cluster::without_daemons();
+    for index in 0..2 {
+        let host = cluster.plug(index);
+        copy_previous_programs(&host);
+        replace_programs(&host, Version::Previous);
+        cluster.labs.push(daemon(host, index, &[]));
+    }
+    cluster.join_all();
+
+    upgrade_commit_and_downgrade(&mut cluster, NEWEST, |lab, version| {
+        replace_programs(lab, version);
+        assert_eq!(lab.term(), 0);
+        lab.start();
+    });
 }
 
 #[test]

@@ -3,12 +3,15 @@
 
 use anyhow::ensure;
 use vswitch_proto::api::ClusterLevels;
-use vswitch_proto::stored::OLDEST;
+use vswitch_proto::stored::{NEWEST, OLDEST};
 use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::pinging::Pinging;
 use vswitch_tests::wait::eventually;
 use vswitch_tests::{Cluster, Lab};
+
+use crate::previous_version::Version;
+use crate::procedures::{UPGRADE, arguments, commands};
 
 const THIS: &str = env!("CARGO_PKG_VERSION");
 const NEXT: &str = concat!(env!("CARGO_PKG_VERSION"), "+next");
@@ -107,4 +110,63 @@ fn a_cluster_is_upgraded_node_by_node_and_can_go_back_until_it_is_committed() {
     cluster.labs[0].ok(&["cluster", "snapshot", "save", "/tmp/saved"]);
     std::fs::copy(cluster.labs[0].path("/tmp/saved"), fourth.path("/tmp/saved")).unwrap();
     assert_says(&fourth.fails(&["cluster", "snapshot", "inspect", "/tmp/saved"], 2), &[&wrote, &reads]);
+}
+
+/// Upgrades a cluster of two nodes, commits the upgrade and downgrades again, all with the commands of `docs/upgrade.md`. `install`
+/// restarts a daemon as another version.
+pub fn upgrade_commit_and_downgrade(cluster: &mut Cluster, new_level: u8, install: fn(&mut Lab, Version)) {
+    let [save, health, progress, commit] = commands(UPGRADE, "Upgrade a cluster", "vswitchctl ");
+    let [leave, restore, join, _] = commands(UPGRADE, "Downgrade a cluster", "vswitchctl ");
+    let run = |lab: &Lab, command: &str| lab.ok(&arguments(&command.replace("FILE", "/tmp/snapshot")));
+    let containers = |cluster: &Cluster| {
+        let all = cluster.labs.iter().zip(["a", "b"]);
+        Vec::from_iter(all.map(|(lab, name)| (lab.inspect(name).state.pid, lab.address(name, "net"))))
+    };
+    cluster.start_pair();
+    let before = containers(cluster);
+    let level = levels(&cluster.labs[0]).unwrap().level;
+
+    run(&cluster.labs[0], &save);
+    for lab in &mut cluster.labs {
+        install(lab, Version::Current);
+        lab.ok_again(&arguments(&health));
+    }
+    run(&cluster.labs[0], &progress);
+    // The commit has no effect until the cluster knows that both nodes run the new version.
+    eventually("the level is raised", || {
+        let output = cluster.labs[0].ctl(&arguments(&commit));
+        ensure!(output.code == 0 && levels(&cluster.labs[0])?.level == new_level, "{output:?}");
+        Ok(())
+    });
+    change_everywhere(cluster, "later");
+
+    for lab in &cluster.labs {
+        run(lab, &leave);
+    }
+    for lab in &mut cluster.labs {
+        install(lab, Version::Previous);
+    }
+    let [first, second] = &cluster.labs[..] else { panic!("there are two") };
+    let printed = run(first, &restore);
+    let join = printed.lines().find(|line| line.trim_start().starts_with(&join));
+    run(second, join.expect("the restore prints the command to join"));
+
+    assert_eq!(levels(first).unwrap().level, level);
+    first.wait_until_reaches("a", "b");
+    assert_eq!(containers(cluster), before);
+    second.run_idle("new", &["--net=net"]);
+    first.wait_until_reaches("a", "new");
+    for lab in &cluster.labs {
+        lab.fails(&["network", "inspect", "later0"], 3);
+        lab.ok(&["network", "inspect", "later-local"]);
+        lab.ok_again(&arguments(&health));
+    }
+}
+
+#[test]
+fn a_committed_upgrade_is_undone_with_the_snapshot() {
+    upgrade_commit_and_downgrade(&mut Cluster::joined(2), NEWEST + 1, |lab, version| {
+        assert_eq!(lab.term(), 0);
+        lab.start_as(matches!(version, Version::Current));
+    });
 }
