@@ -14,6 +14,8 @@ use anyhow::ensure;
 use vswitch_proto::api::ClusterLevels;
 use vswitch_proto::stored::NEWEST;
 use vswitch_tests::cluster::{address, daemon};
+use vswitch_tests::ctl::assert_says;
+use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::lan::netns;
 use vswitch_tests::nat::Router;
 use vswitch_tests::netns::inside;
@@ -333,6 +335,44 @@ fn a_committed_upgrade_is_undone_with_the_snapshot() {
         assert_eq!(lab.term(), 0);
         lab.start();
     });
+}
+
+#[test]
+#[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+fn a_node_that_has_used_a_new_feature_is_downgraded_with_its_backup() {
+    let host = Host::new();
+    copy_previous_programs(&host);
+    replace_programs(&host, Version::Previous);
+    let mut lab = Lab::with(host, &[]);
+    lab.ok(&["cluster", "init", "--advertise-addr=127.0.0.1"]);
+    lab.ok(&["network", "create", "-d", "overlay", "net"]);
+    lab.run_idle("a", &["--net=net"]);
+    let level = lab.http("GET", "/v1/cluster/upgrade", "").parsed::<ClusterLevels>().level;
+    lab.ok(&["cluster", "snapshot", "save", "/tmp/snapshot"]);
+    assert_eq!(lab.term(), 0);
+    lab.sh("tar -czf /tmp/node.tar.gz --warning=none --exclude='cluster*' -C /tmp vswitch");
+
+    replace_programs(&lab, Version::Current);
+    lab.start();
+    let commit = || lab.ctl(&["cluster", "upgrade", "--commit"]).stdout;
+    wait_until("the level is raised", commit, |output| output.contains(&format!("at level {NEWEST}")));
+    lab.ok(&["impair", "set", "a", "--to=192.0.2.1", "--loss=100%"]);
+
+    lab.ok(&["cluster", "leave", "--force"]);
+    lab.ok(&["stop", "-t", "0", "a"]);
+    assert_eq!(lab.term(), 0);
+    replace_programs(&lab, Version::Previous);
+    // `--to` needs level 17.
+    if level < 17 {
+        assert_says(&lab.start_refused(), &["state.journal"]);
+    }
+
+    lab.sh(&format!("rm -r {DATA_DIR}; tar -xzf /tmp/node.tar.gz -C /tmp"));
+    lab.start();
+    lab.ok(&["cluster", "snapshot", "restore", "--advertise-addr=127.0.0.1", "/tmp/snapshot"]);
+    lab.ok(&["start", "a"]);
+    lab.run_idle("b", &["--net=net"]);
+    lab.wait_until_reaches("b", "a");
 }
 
 #[test]
