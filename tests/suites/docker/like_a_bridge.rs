@@ -113,7 +113,7 @@ impl Project {
         file
     }
 
-    /// Whether this is the difference that docs/docker.md describes: at equal priority, a shared network comes before other networks.
+    /// Whether this is the difference that docs/dns.md describes: at equal priority, a shared network comes before other networks.
     fn allows(&self, (container, name): &Lookup, ours: &Found, on_bridges: &Answers) -> bool {
         let network_of = |found: &Found| {
             NETWORKS

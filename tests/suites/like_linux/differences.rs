@@ -116,7 +116,7 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         place: "Published ports",
         behavior: "If nothing listens in the container, a TCP client may be [accepted and then \
-            reset](ports.md#refused-connections). Without root, a UDP client gets no error.",
+            reset](ports-reference.md#refused-connections). Without root, a UDP client gets no error.",
         reason: "A socket on the host receives the client first.",
         allowance: Allowance::Step(listen_on_published_ports),
     },
@@ -130,7 +130,7 @@ const DIFFERENCES: &[Difference] = &[
     Difference {
         place: "Gateway",
         behavior: "After a restart of vswitchd, a container must send from an unpublished UDP port before it receives there \
-            again. So must [some clients](ports.md#udp-clients-and-restarts) of published ports.",
+            again. So must [some clients](ports-reference.md#udp-clients-and-restarts) of published ports.",
         reason: "Storing each new flow would cost a write to disk.",
         allowance: Allowance::Outcomes(allowances::udp_clients_send_again),
     },

@@ -23,7 +23,7 @@ awk '$2 ~ "^/(dev|dev/(mqueue|pts|shm)|proc/sys|sys|sys/fs/cgroup|run/.*/tmp)$" 
 grep -r . /proc/sys/net /proc/sys/fs/mqueue /proc/sys/kernel/shm* /proc/sys/kernel/msg* 2>/dev/null | sed 's/:/: /'
 "#;
 
-/// Prefixes of the keys whose values intentionally differ from Docker. docs/containers.md lists them.
+/// Prefixes of the keys whose values intentionally differ from Docker. docs/docker-cli.md lists them.
 const INTENDED: &[&str] = &[
     "Cap",
     "Max core file size",

@@ -37,7 +37,7 @@ pub const DOCKER_ADDRESSES: Entry = Entry {
     name: "docker-addresses.json",
     scope: Scope::Host,
     kind: Kind::Hint,
-    contents: "The [addresses that Docker's containers had](docker.md#ip-and-mac-addresses) in single-host networks when vswitchd \
+    contents: "The [addresses that Docker's containers had](docker-plugin.md#ip-and-mac-addresses) in single-host networks when vswitchd \
         last stopped",
     if_lost: "Stopped Docker containers may get other addresses at their next start.",
 };
@@ -54,7 +54,7 @@ pub const SILENT_NODES: Entry = Entry {
     name: "silent-nodes.json",
     scope: Scope::Host,
     kind: Kind::Hint,
-    contents: "The nodes whose [replicas](ports.md#replicas) get no clients, because they did not answer",
+    contents: "The nodes whose [replicas](ports-reference.md#replicas) get no clients, because they did not answer",
     if_lost: "Replicas on a failed node get clients until the failure is detected again.",
 };
 
@@ -62,7 +62,7 @@ pub const UDP_CLIENTS: Entry = Entry {
     name: "udp-clients.json",
     scope: Scope::Host,
     kind: Kind::Hint,
-    contents: "The clients of [published UDP ports](ports.md#udp-clients-and-restarts), while vswitchd is stopped",
+    contents: "The clients of [published UDP ports](ports-reference.md#udp-clients-and-restarts), while vswitchd is stopped",
     if_lost: "Clients of published UDP ports may have to send again.",
 };
 
