@@ -446,7 +446,7 @@ impl Peer {
 
     /// Lists the flows of a peer that is a gateway of vswitch.
     pub fn flows(&self) -> anyhow::Result<Vec<Flow>> {
-        let client = Client::new(&self.dir.path().join(vswitch::SOCKET))?;
+        let client = Client::new(self.dir.path().join(vswitch::SOCKET))?;
         let list: FlowList = client.fetch(Call::get(&["flows"]))?;
         Ok(list.flows)
     }
