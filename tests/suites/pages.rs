@@ -91,7 +91,7 @@ pages! {
     labs_without_root: "docs/labs.md", PastingUser;
     labs_on_hosts: "docs/labs-on-hosts.md", Root;
     containerlab: "docs/containerlab.md", Root;
-    performance: "docs/performance.md", Root;
+    testing: "docs/testing.md", Root;
     security: "docs/security.md", Root;
     ports: "docs/ports.md", Root;
     rootless: "docs/rootless.md", User;
