@@ -160,7 +160,7 @@ def cluster_ports(first, second):
 
 
 def reports(host):
-    for name in ["getVersion", "getInfo", "getStats", "getMetrics", "listNetworks", "listPorts", "verifyState"]:
+    for name in ["getVersion", "getInfo", "getLimits", "getStats", "getMetrics", "listNetworks", "listPorts", "verifyState"]:
         assert host(name)
     for row in host("listContainers", all=True):
         host("inspectContainer", container=row["ID"])
