@@ -87,7 +87,7 @@ mod tests {
     fn each_kept_number_decodes_as_its_variant() {
         for (number, variant) in READ {
             let value = match variant {
-                "LinkInfo" => Vec::new(),
+                "LinkInfo" => encode(libc::IFLA_INFO_KIND, b"veth\0"),
                 "Stats64" => vec![0; 200],
                 _ => vec![0; 4],
             };
