@@ -194,7 +194,7 @@ impl NetNs {
         let own = NetNs { file: self.file.try_clone()?, id: self.id };
         on_thread(|| {
             // The thread may only leave a namespace that it is allowed to enter again.
-            if self.enter()? {
+            if self.enter()? || self.is_in_reach() {
                 SERIES_NAMESPACE.set(Some(own));
             }
             let output = f();
@@ -209,24 +209,33 @@ impl NetNs {
     fn run_boxed(&self, f: Box<dyn FnOnce() + Send + '_>) -> io::Result<()> {
         let Some(own) = SERIES_NAMESPACE.take() else { return on_thread(|| self.enter().map(|_| f()))? };
 
-        let entered = setns(&self.file, CloneFlags::CLONE_NEWNET);
-        if entered.is_ok() {
-            f();
-            // After a failure, the series must not continue in the wrong namespace.
-            setns(&own.file, CloneFlags::CLONE_NEWNET).expect("the thread has entered this namespace before");
-        }
+        let visited = self.visit_from(&own, f);
         SERIES_NAMESPACE.set(Some(own));
-        Ok(entered?)
+        visited
     }
 
-    /// Moves the calling thread into the namespace, and returns whether it has the permission to do so. A thread that is already
-    /// there needs none, which is the case for an unprivileged user in the host's namespace.
-    fn enter(&self) -> io::Result<bool> {
-        match setns(&self.file, CloneFlags::CLONE_NEWNET) {
-            Ok(()) => Ok(true),
-            Err(_) if NetNs::current().is_ok_and(|here| here == *self) => Ok(false),
-            Err(error) => Err(error.into()),
+    /// Runs `f` inside the namespace on the calling thread, which is in the namespace `own` before and afterward.
+    fn visit_from(&self, own: &NetNs, f: impl FnOnce()) -> io::Result<()> {
+        if self == own {
+            f();
+            return Ok(());
         }
+
+        setns(&self.file, CloneFlags::CLONE_NEWNET)?;
+        f();
+        // After a failure, the series must not continue in the wrong namespace.
+        setns(&own.file, CloneFlags::CLONE_NEWNET).expect("the thread may enter its own namespace");
+        Ok(())
+    }
+
+    /// Moves the calling thread into the namespace. Returns `false` without trying if it is already there, because an unprivileged
+    /// user may not enter the host's namespace.
+    fn enter(&self) -> io::Result<bool> {
+        if NetNs::current().is_ok_and(|here| here == *self) {
+            return Ok(false);
+        }
+        setns(&self.file, CloneFlags::CLONE_NEWNET)?;
+        Ok(true)
     }
 }
 
