@@ -418,8 +418,8 @@ fn unresponsive_nodes_are_reported_without_a_quorum() {
     here.wait_until_reaches("near", &cluster.labs[2].address("far", "net"));
     cluster.labs[1..].iter().for_each(Lab::pause);
     for (command, expected) in [
-        (&["doctor"][..], "node host2 was not checked"),
-        (&["verify"], "node host2 was not checked"),
+        (&["doctor"][..], "node host2 does not answer"),
+        (&["verify"], "node host2 does not answer"),
         (&["graph"], "incomplete: "),
         (&["trace", "near", "far"], "unknown: "),
     ] {
