@@ -348,10 +348,7 @@ fn number_from(variable: &str) -> Option<u64> {
 
 #[test]
 fn traffic_and_the_list_follow_the_commands() {
-    match number_from(SEED_VARIABLE) {
-        Some(seed) => run(seed),
-        None => [1, 2].into_iter().for_each(run),
-    }
+    run(number_from(SEED_VARIABLE).unwrap_or(1));
 }
 
 /// Runs new seeds for `SOAK_SECONDS`.

@@ -54,6 +54,16 @@ fn first_response(docker: &Docker) -> (IpAddr, BTreeSet<IpAddr>) {
 
 #[test]
 fn the_first_query_of_a_replica_includes_its_own_address() {
+    check_first_queries(8);
+}
+
+#[test]
+#[ignore = "minutes: make soak"]
+fn soak_the_first_query_of_a_replica_includes_its_own_address() {
+    check_first_queries(100);
+}
+
+fn check_first_queries(starts: u32) {
     let (hosts, _cluster) = engines(&[], 2);
     let [one, two] = &hosts[..] else { panic!("there are two") };
     one.does(&CREATE);
@@ -62,7 +72,7 @@ fn the_first_query_of_a_replica_includes_its_own_address() {
 
     thread::scope(|scope| {
         let replicas = scope.spawn(|| {
-            for start in 1..=50 {
+            for start in 1..=starts {
                 let (own, found) = first_response(two);
                 assert!(found.contains(&own), "start {start}: {own} is not in {found:?}");
             }
