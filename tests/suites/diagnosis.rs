@@ -417,9 +417,11 @@ fn unresponsive_nodes_are_reported_without_a_quorum() {
     cluster.labs[2].run_idle("far", &["--net=net"]);
     here.wait_until_reaches("near", &cluster.labs[2].address("far", "net"));
     cluster.labs[1..].iter().for_each(Lab::pause);
+
+    // While this node may still be the leader, it says only that the others were not checked.
+    wait_for(here, "doctor", &["node host2 does not answer"]);
     for (command, expected) in [
-        (&["doctor"][..], "node host2 does not answer"),
-        (&["verify"], "node host2 does not answer"),
+        (&["verify"][..], "node host2 does not answer"),
         (&["graph"], "incomplete: "),
         (&["trace", "near", "far"], "unknown: "),
     ] {
