@@ -214,16 +214,17 @@ impl Pairs {
     }
 
     /// Returns whether the container's end of a switch port's veth pair is in one of these namespaces. Returns `None` if the
-    /// veth pair does not exist.
+    /// veth pair does not exist, or if the interfaces cannot be read.
     pub fn is_in(&self, port: PortId, namespaces: &[&NetNs]) -> Option<bool> {
         let host_end = self.host_end(port)?;
         let mut is_in = None;
         self.placement.record(host_end, || {
-            let links = namespaces.iter().flat_map(|namespace| netlink::links(namespace).unwrap_or_default());
-            let links: Vec<Link> = links.collect();
+            let listed = namespaces.iter().map(|namespace| netlink::links(namespace));
+            let Ok(links) = listed.collect::<Result<Vec<Vec<Link>>, _>>() else { return false };
             let Ok(Some(end)) = netlink::link_at(&self.namespace, host_end) else { return false };
-            is_in =
-                Some(links.iter().any(|link| link.peer == Some(host_end) && end.peer == Some(link.index)));
+
+            let is_peer = |link: &Link| link.peer == Some(host_end) && end.peer == Some(link.index);
+            is_in = Some(links.iter().flatten().any(is_peer));
             is_in == Some(true) && end.has_carrier
         });
         is_in

@@ -208,8 +208,8 @@ impl Daemon {
         self.veth_ports().map(VethPorts::pairs)
     }
 
-    /// Returns whether a port's interface is in one of the given namespaces, or `None` if the interface does not exist. Blocks
-    /// briefly.
+    /// Returns whether a port's interface is in one of the given namespaces, or `None` if the interface does not exist or
+    /// cannot be read. Blocks briefly.
     pub fn is_in(&self, port: PortId, namespaces: &[&NetNs]) -> Option<bool> {
         let Some(ports) = self.veth_port(port) else {
             return self.dataplane.locate(port).map(|namespace| namespaces.contains(&&namespace));
