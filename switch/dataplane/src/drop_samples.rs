@@ -1,4 +1,4 @@
-//! Samples of recently dropped frames , kept by each worker for troubleshooting.
+//! Samples of recently dropped frames, kept by each worker for troubleshooting.
 //!
 //! A worker can drop millions of frames per second, so it records only a few for each drop reason. The control plane renews this
 //! allowance every second. Once the allowance is used up, a drop costs only one extra memory read. Samples are protected by a
@@ -132,6 +132,17 @@ impl DropSamples {
     pub(crate) fn renew(&self) {
         let all = self.workers.iter().flat_map(|worker| &worker.allowance);
         all.for_each(|allowance| allowance.store(EACH_SECOND, Relaxed));
+    }
+
+    /// Discards the samples of frames that were dropped because this host did not know the tunnel endpoint `vtep`.
+    pub(crate) fn forget_unknown_vtep(&self, vtep: IpAddr) {
+        let outdated = (DropReason::UnknownVtep, DropPlace::FromHost(vtep));
+        for worker in &self.workers {
+            let mut ring = worker.ring.lock().unwrap_or_else(PoisonError::into_inner);
+            for slot in &mut ring.samples {
+                slot.take_if(|sample| (sample.reason, sample.place) == outdated);
+            }
+        }
     }
 
     /// Returns the drop samples with sequence numbers above `after`, in order. Returns all samples if `after` is higher than any

@@ -411,6 +411,12 @@ impl Dataplane {
 
     /// Replaces the forwarding tables. Each worker uses the new tables starting with its next burst.
     pub fn publish(&self, tables: Tables) {
+        // A node's first frames can arrive before this host knows its tunnel endpoint. When the node gives up that address, their
+        // samples would look like frames from a stranger.
+        for vtep in self.tables.load().vteps.difference(&tables.vteps) {
+            self.counters.drop_samples.forget_unknown_vtep(*vtep);
+        }
+
         self.tables.store(Arc::new(tables));
     }
 
