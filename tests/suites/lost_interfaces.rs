@@ -167,23 +167,6 @@ fn an_interface_that_was_idle_is_still_watched() {
 }
 
 #[test]
-fn an_interface_is_not_reported_as_moved_while_the_daemon_lacks_descriptors() {
-    let lab = Lab::with_idle(&["a"]);
-    // The daemon checks an interface that is down once per second.
-    inside(&lab, "a", "ip link set eth0 down");
-    // At some of these limits, the daemon can open the container's namespace, but cannot list its interfaces.
-    lab.sh("daemon=$(pidof vswitchd); open=$(ls /proc/$daemon/fd | wc -l)
-            for limit in $(seq $((open + 3)) -1 $open); do
-                prlimit --pid $daemon --nofile=$limit:; sleep 1.5
-            done
-            prlimit --pid $daemon --nofile=1024:");
-
-    inside(&lab, "a", "ip link set eth0 up");
-    wait_until_up(&lab, "a", "bridge");
-    assert!(!lab.log().contains("was moved"));
-}
-
-#[test]
 fn an_interface_that_is_set_down_and_up_again_goes_on() {
     let lab = Lab::with_idle(&["victim", "beside"]);
     for _ in 0..3 {

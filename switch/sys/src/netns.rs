@@ -69,6 +69,14 @@ pub enum NetNsError {
     Create(io::Error),
 }
 
+impl NetNsError {
+    /// Returns whether the process ran out of file descriptors or memory, which says nothing about the namespace.
+    pub fn is_lack_of_resources(&self) -> bool {
+        let NetNsError::Open { source, .. } = self else { return false };
+        matches!(source.raw_os_error(), Some(libc::EMFILE | libc::ENFILE | libc::ENOMEM))
+    }
+}
+
 impl NetNs {
     /// Opens the namespace of the calling thread.
     pub fn current() -> Result<NetNs, NetNsError> {

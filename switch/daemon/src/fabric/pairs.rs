@@ -366,3 +366,24 @@ pub(super) fn tap_name(port: PortId) -> String {
 pub(super) fn port_of(name: &str) -> Option<PortId> {
     name.strip_prefix(['v', 't'])?.parse().ok().map(PortId)
 }
+
+#[cfg(test)]
+mod tests {
+    use std::fs::File;
+
+    use super::*;
+
+    #[test]
+    fn an_interface_is_not_missing_from_a_namespace_that_cannot_be_read() {
+        let here = Arc::new(NetNs::current().unwrap());
+        let pairs = Pairs::new(Arc::clone(&here));
+        // The loopback interface stands for the fabric's end of a pair.
+        let interfaces = PortInterfaces { host_end: 1, tap: 0 };
+        let open = OpenPort::new(interfaces, &LinkSettings::default(), Counts::default());
+        lock(&pairs.ports).insert(PortId(1), open);
+        assert_eq!(pairs.is_in(PortId(1), &[&here]), Some(false));
+
+        let unreadable = NetNs::from_file(File::open("/dev/null").unwrap()).unwrap();
+        assert_eq!(pairs.is_in(PortId(1), &[&unreadable]), None);
+    }
+}

@@ -121,8 +121,9 @@ impl Namespaces {
         let source = self.of(container);
         self.daemon
             .blocking(move |daemon| {
-                let outside = is_owned.then(|| docker::engine_namespace(&daemon.config).ok()).flatten();
-                // Without the container's namespace, there is nothing to compare with.
+                // Without these namespaces, there is nothing to compare with.
+                let outside = is_owned.then(|| docker::engine_namespace(&daemon.config)).transpose();
+                let Ok(outside) = outside else { return Vec::new() };
                 let Ok(inside) = source.open() else { return Vec::new() };
                 let expected: Vec<&NetNs> = outside.as_deref().into_iter().chain([&inside]).collect();
                 ports.into_iter().filter_map(|port| Some((port, !daemon.is_in(port, &expected)?))).collect()
@@ -201,8 +202,7 @@ impl NamespaceSource {
         let gone = || HostError::NoNamespace { name: self.name.clone() };
         let opened = match self.path.as_ref().ok_or_else(gone)? {
             NamespacePath::Path(path) => {
-                let found = self.sandbox.as_ref().and_then(Sandbox::open);
-                found.map_or_else(|| NetNs::open(path), Ok)
+                self.sandbox.as_ref().map_or_else(|| NetNs::open(path), Sandbox::try_open)
             }
             NamespacePath::Process(pid, started) => NetNs::of_pid(*pid).and_then(|ns| {
                 // Check the start time after opening, which proves that the namespace belongs to the right process.
@@ -230,9 +230,13 @@ impl NamespaceSource {
         blocking(move || Ok(work(&self.open()?))).await
     }
 
-    /// Returns whether any process is running in the namespace.
+    /// Returns whether any process is running in the namespace. If the daemon lacks the resources to find out, it assumes so.
     pub async fn has_process(self) -> bool {
-        self.with(has_process).await.unwrap_or(false)
+        match self.with(has_process).await {
+            Ok(has_process) => has_process,
+            Err(HostError::Namespace { error, .. }) => error.is_lack_of_resources(),
+            Err(_) => false,
+        }
     }
 
     /// Reads the interfaces in the namespace. An error gives a one-line reason.
@@ -257,16 +261,19 @@ impl NamespaceSource {
 }
 
 fn has_process(namespace: &NetNs) -> bool {
-    let mut entries = fs::read_dir("/proc").into_iter().flatten().flatten();
-    entries.any(|entry| {
-        let pid = entry.file_name().to_str().and_then(|name| name.parse().ok());
+    let Ok(entries) = fs::read_dir("/proc") else { return true };
+    let mut pids = entries.flatten().filter_map(|entry| entry.file_name().to_str()?.parse().ok());
+    pids.any(|pid| match NetNs::of_pid(pid) {
+        Ok(other) => other == *namespace,
         // A process that has exited in the meantime has no namespace.
-        pid.is_some_and(|pid| NetNs::of_pid(pid).is_ok_and(|other| other == *namespace))
+        Err(error) => error.is_lack_of_resources(),
     })
 }
 
 #[cfg(test)]
 mod tests {
+    use nix::sys::resource::{Resource, getrlimit, setrlimit};
+
     use super::*;
 
     #[test]
@@ -297,5 +304,30 @@ mod tests {
         if let Ok(empty) = NetNs::create() {
             assert!(!has_process(&empty));
         }
+    }
+
+    #[test]
+    fn a_running_container_is_not_taken_for_gone_for_lack_of_descriptors() {
+        let here = NetNs::current().unwrap();
+        let path = "/nonexistent/netns";
+        let process = sandbox::InitProcess::find(std::process::id(), None);
+        let source = NamespaceSource {
+            name: "hidden".into(),
+            path: Some(NamespacePath::Path(path.into())),
+            sandbox: Some(Sandbox { path: path.into(), process }),
+            known: None,
+            recorded: None,
+        };
+
+        let (soft, hard) = getrlimit(Resource::RLIMIT_NOFILE).unwrap();
+        setrlimit(Resource::RLIMIT_NOFILE, 64, hard).unwrap();
+        let mut taken: Vec<_> = std::iter::from_fn(|| fs::File::open("/dev/null").ok()).collect();
+        for free in 0..3 {
+            let opened = source.open().map(drop);
+            assert!(!opened.as_ref().is_err_and(HostError::is_absence), "{free} free: {opened:?}");
+            assert!(has_process(&here), "{free} free");
+            taken.pop();
+        }
+        setrlimit(Resource::RLIMIT_NOFILE, soft, hard).unwrap();
     }
 }

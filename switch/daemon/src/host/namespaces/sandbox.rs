@@ -12,7 +12,7 @@ use std::sync::Mutex;
 use vswitch_proto::id::ContainerId;
 
 use vswitch_sys::lock;
-use vswitch_sys::netns::{self, NetNs};
+use vswitch_sys::netns::{self, NetNs, NetNsError};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InitProcess {
@@ -33,11 +33,14 @@ impl InitProcess {
         })
     }
 
-    /// Opens the process's network namespace. Returns `None` if the process has exited.
-    fn namespace(&self) -> Option<NetNs> {
-        let opened = NetNs::open(&self.dir.join("ns/net")).ok()?;
+    /// Opens the process's network namespace. Returns `None` if another process has its PID by now.
+    fn namespace(&self) -> Result<Option<NetNs>, NetNsError> {
+        let opened = NetNs::open(&self.dir.join("ns/net"))?;
+
         // Check the start time after opening, which proves that the namespace belongs to the right process.
-        (netns::start_time_in(&self.dir).ok()? == self.start_ticks).then_some(opened)
+        let failed = |source| NetNsError::Open { path: self.dir.display().to_string(), source };
+        let start_ticks = netns::start_time_in(&self.dir).map_err(failed)?;
+        Ok((start_ticks == self.start_ticks).then_some(opened))
     }
 }
 
@@ -51,7 +54,19 @@ pub struct Sandbox {
 impl Sandbox {
     /// Opens the namespace. Returns `None` if it is not visible to the daemon or was destroyed with its container.
     pub fn open(&self) -> Option<NetNs> {
-        NetNs::open(Path::new(&self.path)).ok().or_else(|| self.process.as_ref()?.namespace())
+        self.try_open().ok()
+    }
+
+    /// Opens the namespace, or returns the reason why that is not possible.
+    pub fn try_open(&self) -> Result<NetNs, NetNsError> {
+        NetNs::open(Path::new(&self.path)).or_else(|error_of_path| {
+            match self.process.as_ref().map(InitProcess::namespace) {
+                Some(Ok(Some(namespace))) => Ok(namespace),
+                // The error of the path would suggest that the container has exited.
+                Some(Err(error)) if error.is_lack_of_resources() => Err(error),
+                _ => Err(error_of_path),
+            }
+        })
     }
 }
 
@@ -101,6 +116,6 @@ mod tests {
         // Look the process up through the engine's root directory, with this process acting as the engine.
         let engine = InitProcess::find(me, Some(me as i32)).unwrap();
         assert!(engine.dir.starts_with(format!("/proc/{me}/root/proc")), "{engine:?}");
-        assert_eq!(engine.namespace(), NetNs::current().ok());
+        assert_eq!(engine.namespace().unwrap(), NetNs::current().ok());
     }
 }
