@@ -61,6 +61,15 @@ Then:
     host1$ vswitchctl cluster health
 ";
 
+fn follow(steps: Vec<Step>) {
+    let mut machines = Machines::new(&steps, Reader::Root);
+    for step in &steps {
+        if let Err(complaint) = machines.follow(step) {
+            panic!("{complaint}\n{}", machines.logs());
+        }
+    }
+}
+
 /// Returns a machine that has the manual's script in `/tmp/backup`, adapted to the data directory of the tests.
 fn machine() -> Lab {
     let page = Page::read(PAGE);
@@ -145,14 +154,19 @@ fn a_cluster_node_is_restored_with_its_containers_and_local_networks() {
         section(PAGE, "Restore a cluster node"),
         Page::read(AFTER_RESTORE),
     ];
-    let steps: Vec<Step> = script.into_iter().chain(parts.into_iter().flat_map(|part| part.steps)).collect();
+    follow(script.into_iter().chain(parts.into_iter().flat_map(|part| part.steps)).collect());
+}
 
-    let mut machines = Machines::new(&steps, Reader::Root);
-    for step in &steps {
-        if let Err(complaint) = machines.follow(step) {
-            panic!("{complaint}\n{}", machines.logs());
-        }
-    }
+#[test]
+fn a_single_host_is_restored_as_the_manual_says() {
+    let parts = [
+        Page::read("\n    $ vswitchctl network create blue\n"),
+        section(PAGE, "Back up a single host"),
+        Page::read("\n    $ vswitchctl network rm blue\n"),
+        section(PAGE, "Restore a single host"),
+        Page::read("\n    $ vswitchctl network inspect blue\n"),
+    ];
+    follow(parts.into_iter().flat_map(|part| part.steps).collect());
 }
 
 #[test]
