@@ -1,5 +1,7 @@
 //! The host as a member of a network, and `vswitchctl forward`, which reaches containers without such a membership.
 
+use std::thread;
+
 use anyhow::ensure;
 use serde_json::json;
 use vswitch_tests::boot::Machine;
@@ -123,6 +125,26 @@ fn a_network_that_only_the_host_is_in_is_unused() {
     assert_eq!(lab.ok(&["network", "prune", "-f"]), "Deleted Networks:\nblue\n\n");
     let links = lab.sh("ip -o link");
     assert!(links.contains("vsw-red") && !links.contains("vsw-blue"), "{links}");
+}
+
+#[test]
+fn the_host_and_containers_leave_a_network_at_the_same_time() {
+    let members = ["host", "a", "b", "c", "d"];
+    let lab = Lab::with_idle(&members[1..]);
+    lab.ok(&["network", "create", "blue"]);
+
+    for _ in 0..5 {
+        for member in members {
+            lab.ok(&["network", "connect", "blue", member]);
+        }
+        thread::scope(|scope| {
+            for member in members {
+                let lab = &lab;
+                scope.spawn(move || lab.ok(&["network", "disconnect", "blue", member]));
+            }
+        });
+    }
+    lab.ok(&["network", "rm", "blue"]);
 }
 
 /// Socket of a second vswitchd on the same machine.

@@ -296,6 +296,7 @@ pub async fn disconnect(
     }
     let warnings = notices::of_disconnection(found, &network);
     let container = found.id;
+    let is_host = found.kind.is_host();
     let disconnected = in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let control = &turn.control;
         let before = control.state();
@@ -308,7 +309,12 @@ pub async fn disconnect(
             tracing::warn!(error = %failure.message, "the ports of a container are not published");
         }
         committed?;
-        remove_host_if_unused(control).await
+
+        // Another container's turn does not keep concurrent requests away from the host's record.
+        if is_host {
+            remove_host_if_unused(control).await?;
+        }
+        Ok(())
     })
     .await;
     settle_soon(control).await;
