@@ -129,7 +129,13 @@ fn lab_up_names_the_impairments_that_it_cannot_keep() {
     // The file's `netem` replaces the user's delay, and a new lab has only the file's.
     run(&lab, "impair set a:eth2 --delay 8ms");
     run(&lab, "kill a");
-    up(&lab, TOPOLOGY);
+    assert_says(
+        &up(&lab, TOPOLOGY),
+        &[
+            "cannot keep the impairment of a:eth2 (delay 8ms): the file has its own netem",
+            "keeping the impairment of a:eth2 (link down)",
+        ],
+    );
     assert_says(&listed(&lab), &["clab-x-a:eth2 false [] link down, delay 1ms\n"]);
     lab.ok(&["lab", "up", "--reconfigure", FILE]);
     assert_eq!(listed(&lab), "clab-x-a:eth2 false [] delay 1ms\nclab-x-a:eth2 false [10.0.0.3] delay 5ms\n");

@@ -12,6 +12,7 @@ use serde::{Deserialize, Serialize};
 use vswitch_cli::client::Call;
 use vswitch_cli::failure::{Failure, warn};
 use vswitch_cli::private_file;
+use vswitch_lab::End;
 use vswitch_lab::netem::is_of_lab;
 use vswitch_proto::api::Impaired;
 use vswitch_proto::command::{Destination, Direction, Impairment, ImpairmentRule, list_destinations};
@@ -55,7 +56,22 @@ impl Setting {
         if !is_of_lab(&self.impairment) {
             return Some(self);
         }
+        self.link_state()
+    }
+
+    /// Returns the setting without its impairment, if the link is down.
+    pub fn link_state(self) -> Option<Setting> {
         self.is_down.then(|| Setting { impairment: Impairment::default(), ..self })
+    }
+
+    /// Returns the setting without its link state, if the topology file's `netem` for `end` takes its place.
+    pub fn replaced_by(&self, end: &End) -> Option<Setting> {
+        let is_replaced = if self.to.is_empty() {
+            end.netem.is_some() && self.impairment != Impairment::default()
+        } else {
+            end.rules.iter().any(|rule| rule.to == self.to) && !self.impairment.is_partition()
+        };
+        (is_replaced && !self.is_inbound).then(|| Setting { is_down: false, ..self.clone() })
     }
 
     pub fn rule(&self) -> Option<ImpairmentRule> {

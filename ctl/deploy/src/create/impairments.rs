@@ -84,16 +84,37 @@ impl Creator {
             match self.restore_setting(container, setting).await {
                 Err(failure) if failure.code() == UNREACHABLE => return Err(failure),
                 Err(failure) => setting.report_loss(&node.name, failure),
-                Ok(()) => {
-                    if let Some(own) = setting.clone().of_user() {
-                        complain(format_args!("keeping the impairment of {}:{own}", node.name));
-                    }
-                }
+                Ok(()) => self.report_restored(&node.name, setting),
             }
         }
 
         self.restored.lock().unwrap_or_else(PoisonError::into_inner).insert(node.name.clone(), settings);
         self.kept.remove(&node.name)
+    }
+
+    /// Returns the user's impairment in a setting, if the topology file has one that takes its place.
+    fn replaced_part(&self, node: &str, setting: &Setting) -> Option<Setting> {
+        let end = self.lab.networks.get(&setting.network)?.ends.get(node)?;
+        setting.clone().of_user()?.replaced_by(end)
+    }
+
+    fn report_restored(&self, node: &str, setting: &Setting) {
+        let is_replaced = self.replaced_part(node, setting).is_some();
+        let kept = if is_replaced { setting.clone().link_state() } else { setting.clone().of_user() };
+        if let Some(kept) = kept {
+            complain(format_args!("keeping the impairment of {node}:{kept}"));
+        }
+    }
+
+    /// Names the restored impairments in these networks that give way to those of the topology file.
+    fn report_replaced(&self, node: &str, networks: &[Name]) {
+        let restored = self.restored.lock().unwrap_or_else(PoisonError::into_inner);
+        let settings = restored.get(node).into_iter().flatten();
+        for setting in settings.filter(|setting| networks.contains(&setting.network)) {
+            if let Some(replaced) = self.replaced_part(node, setting) {
+                replaced.report_loss(node, "the file has its own netem for this interface");
+            }
+        }
     }
 
     async fn restore_setting(&self, container: &str, setting: &Setting) -> Result<(), Failure> {
@@ -142,6 +163,7 @@ impl Creator {
     ) -> Result<(), Failure> {
         let container = self.name_in_daemon(node).await?;
         let status = remover.status(&node.name);
+        self.report_replaced(&node.name, networks);
 
         for network in networks {
             // Settings that impair nothing remove those of an earlier `lab up`. The user's own stay.
