@@ -169,26 +169,26 @@ fn a_removed_node_that_still_sends_is_told() {
 
 #[test]
 fn frames_that_a_node_sent_before_it_was_known_are_not_reported_after_it_has_left() {
-    let cluster = Cluster::unjoined(2);
-    let [one, two] = &cluster.labs[..] else { panic!("there are two") };
-    one.ok(&["cluster", "init"]);
+    let mut cluster = Cluster::joined(2);
+    cluster.labs.push(daemon(cluster.plug(2), 2, &[]));
+    let [one, _, three] = &cluster.labs[..] else { panic!("there are three") };
     one.ok(&["network", "create", "-d", "overlay", "net"]);
     one.run_idle("a", &["--net=net"]);
 
-    let socket = netns::inside(&two.path("/proc/1/ns/net"), || UdpSocket::bind((address(1), 0))).unwrap();
-    let probe = Probe { run_id: 7, sender: NodeId(2), is_by_device: false }.to_datagram(0);
+    let socket = netns::inside(&three.path("/proc/1/ns/net"), || UdpSocket::bind((address(2), 0))).unwrap();
+    let probe = Probe { run_id: 7, sender: NodeId(3), is_by_device: false }.to_datagram(0);
     eventually("the early probe is reported", || {
         socket.send_to(&probe, (address(0), vxlan::PORT))?;
         ensure!(one.ctl(&["doctor"]).stdout.contains("unknown_vtep"));
         Ok(())
     });
 
-    cluster.join(1);
+    cluster.join(2);
     cluster.wait_until_equal();
-    two.run_idle("b", &["--net=net"]);
-    two.wait_until_reaches("b", &one.address("a", "net"));
-    two.ok(&["rm", "-f", "b"]);
-    two.ok_again(&["cluster", "leave"]);
+    three.run_idle("b", &["--net=net"]);
+    three.wait_until_reaches("b", &one.address("a", "net"));
+    three.ok(&["rm", "-f", "b"]);
+    three.ok_again(&["cluster", "leave"]);
 
     // This change returns after the forwarding tables have been updated.
     one.run_idle("c", &["--net=net"]);
