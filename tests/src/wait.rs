@@ -9,8 +9,8 @@ use anyhow::ensure;
 pub const DEADLINE: Duration = Duration::from_secs(120);
 
 /// Shortest and longest pause between two attempts. The pause grows over time, because many attempts start a program.
-const PAUSE_MIN: Duration = Duration::from_millis(10);
-const PAUSE_MAX: Duration = Duration::from_millis(300);
+const PAUSE_MIN: Duration = Duration::from_millis(20);
+const PAUSE_MAX: Duration = Duration::from_millis(500);
 
 /// Calls `probe` until it returns `Ok`, and returns its value.
 ///
@@ -32,7 +32,7 @@ pub(crate) fn eventually_within<T>(
         match probe() {
             Ok(found) => return found,
             Err(error) if start.elapsed() > deadline => panic!("{what}: still not so: {error:#}"),
-            Err(_) => std::thread::sleep((start.elapsed() / 10).clamp(PAUSE_MIN, pause_max)),
+            Err(_) => std::thread::sleep((start.elapsed() / 4).clamp(PAUSE_MIN, pause_max)),
         }
     }
 }
