@@ -41,9 +41,10 @@ FROM ?= f2e02766
 JOBS ?= $(shell echo $$(($$(nproc) * 4)))
 
 # In CI, property tests use a fixed seed, so that a change does not fail because of an unrelated random case. Other runs use a new
-# seed each time.
+# seed each time, and more cases.
 ifdef CI
 export PROPTEST_RNG_SEED ?= 1
+test-all: export PROPTEST_CASES ?= 100
 endif
 
 # Each of these targets runs the command of vswitch-perf that has its name.
@@ -323,6 +324,7 @@ soak: ## run the combination, Linux comparison, passing faults, partition, lab, 
 	done; [ -z "$$failed" ] || { echo "these tests failed:$$failed" >&2; exit 1; }
 	first=$$(date +%s)0; PEERS_SEEDS=$$first..$$((first + 10 * $(SECONDS))) \
 	  $(CARGO) test --locked --release -p vswitch-state --features testing --test peers random
+	LEASE_SEEDS=300 $(CARGO) test --locked --release -p vswitch-state --features testing --lib allocator::
 
 # New inputs go to the target directory, to keep the committed corpus small.
 fuzz: ## fuzz each target for FUZZ_SECONDS (needs nightly Rust and cargo-fuzz)

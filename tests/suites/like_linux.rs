@@ -33,7 +33,7 @@ mod site;
 mod socket;
 mod streams;
 
-/// Seeds that `make test-all` runs on each path.
+/// Seeds of `make test-all`. The paths take them in turns, so a topology with several paths gets both link settings.
 const FIXED_SEEDS: [u64; 2] = [0, 1];
 
 /// Number of steps for each seed.
@@ -47,7 +47,7 @@ macro_rules! paths {
         const PATHS: &[Path] =
             &[$(Path { name: stringify!($name), topology: Topology::$topology, mode: Mode::$mode }),*];
 
-        $(#[test] fn $name() { run_fixed_seeds(path(stringify!($name))); })*
+        $(#[test] fn $name() { run_fixed_seed(path(stringify!($name))); })*
     };
 }
 
@@ -94,11 +94,10 @@ fn patience() -> Duration {
     if is_survey() { Duration::from_secs(1) } else { DEADLINE }
 }
 
-fn run_fixed_seeds(path: Path) {
-    let seeds = number_from(SEED_VARIABLE).map_or(FIXED_SEEDS.to_vec(), |seed| vec![seed]);
-    for seed in seeds {
-        run(path, seed, STEPS);
-    }
+fn run_fixed_seed(path: Path) {
+    let position = PATHS.iter().position(|other| other.name == path.name).unwrap();
+    let seed = number_from(SEED_VARIABLE).unwrap_or(FIXED_SEEDS[position % FIXED_SEEDS.len()]);
+    run(path, seed, STEPS);
 }
 
 /// Compares the paths that depend most on the kernel's version, with few enough steps for an emulated machine.

@@ -16,6 +16,9 @@ mod apparmor;
 mod netem;
 mod transfers;
 
+const DEBIAN_12: &str = "/var/cache/vswitch/kernels/bookworm";
+const DEBIAN_13_BACKPORTS: &str = "/var/cache/vswitch/kernels/trixie-backports";
+
 /// Runs the steps on a kernel that `packaging/setup` has downloaded. A boot is expensive, so all steps run even if one fails.
 fn run_on(kernel: &'static str, steps: &[(&str, fn())]) {
     if env::var_os("ON_STOCK_KERNEL").is_some() {
@@ -88,20 +91,19 @@ fn exec_with_child_cgroups() {
 #[test]
 fn debian_12() {
     run_on(
-        "/var/cache/vswitch/kernels/bookworm",
+        DEBIAN_12,
         &[
             ("README", follow_readme),
             ("transfers", transfers::are_lossless),
             ("wires", pass_frames_through_wires),
             ("switching without root", switch_without_root),
-            ("comparison with Linux", crate::like_linux::kernel_paths_match),
             (
                 "direct delivery",
                 direct_wires::direct_delivery_follows_the_receiver_while_the_daemon_is_paused,
             ),
             ("VRF", run_in_vrf),
             ("child cgroups", exec_with_child_cgroups),
-            ("netem and CoDel", netem::impairments_match),
+            ("netem", netem::loss_matches),
         ],
     );
 }
@@ -109,17 +111,40 @@ fn debian_12() {
 #[test]
 fn debian_13_backports_with_apparmor() {
     run_on(
-        "/var/cache/vswitch/kernels/trixie-backports",
+        DEBIAN_13_BACKPORTS,
         &[
             ("AppArmor policy", apparmor::load_policy),
             ("README", follow_readme),
+            ("confined programs as root", apparmor::confined_programs_stop_as_root),
+            ("confined programs without root", apparmor::confined_programs_stop_without_root),
+            ("forbidden signals", apparmor::forbidden_signals_are_reported),
+        ],
+    );
+}
+
+#[test]
+#[ignore = "minutes: make soak"]
+fn soak_debian_12() {
+    run_on(
+        DEBIAN_12,
+        &[
+            ("comparison with Linux", crate::like_linux::kernel_paths_match),
+            ("netem and CoDel", netem::impairments_match),
+        ],
+    );
+}
+
+#[test]
+#[ignore = "minutes: make soak"]
+fn soak_debian_13_backports_with_apparmor() {
+    run_on(
+        DEBIAN_13_BACKPORTS,
+        &[
+            ("AppArmor policy", apparmor::load_policy),
             ("transfers", transfers::are_lossless),
             ("wires", pass_frames_through_wires),
             ("switching without root", switch_without_root),
             ("comparison with Linux", crate::like_linux::kernel_paths_match),
-            ("confined programs as root", apparmor::confined_programs_stop_as_root),
-            ("confined programs without root", apparmor::confined_programs_stop_without_root),
-            ("forbidden signals", apparmor::forbidden_signals_are_reported),
         ],
     );
 }

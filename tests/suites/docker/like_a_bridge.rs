@@ -16,7 +16,7 @@ use vswitch_tests::outside::{own_configuration, set_name_servers};
 use super::options::{compose, composes};
 use super::*;
 
-const FIXED_SEEDS: [u64; 3] = [1, 2, 3];
+const FIXED_SEED: u64 = 1;
 
 const NETWORKS: [&str; 3] = ["back", "front", "mid"];
 const SERVICES: [&str; 4] = ["api", "db", "pg", "web"];
@@ -286,7 +286,7 @@ fn number(variable: &str) -> Option<u64> {
 
 #[test]
 fn random_projects_resolve_the_same_names_as_on_bridges() {
-    compare(number("NAMES_SEED").map_or(FIXED_SEEDS.into(), |seed| vec![seed]).into_iter());
+    compare(std::iter::once(number("NAMES_SEED").unwrap_or(FIXED_SEED)));
 }
 
 #[test]

@@ -16,27 +16,37 @@ mod exited;
 mod protocol;
 
 #[test]
-fn fifty_containers_start_at_once() {
+fn fifteen_containers_start_at_once() {
+    start_at_once(15);
+}
+
+#[test]
+#[ignore = "a minute: make soak"]
+fn soak_fifty_containers_start_at_once() {
+    start_at_once(50);
+}
+
+fn start_at_once(count: usize) {
     let docker = Docker::new();
     docker.does(&["network", "create", "-d", "vswitch", "net"]);
     std::thread::scope(|scope| {
-        for i in 1..=50 {
+        for i in 1..=count {
             let (docker, name) = (&docker, format!("--name=c{i}"));
             scope.spawn(move || docker.does(&["run", "-d", "--net=net", &name, "busybox", "sleep", "1000"]));
         }
     });
     let members = docker.members("net");
-    assert_eq!(members.len(), 50, "{members:?}");
+    assert_eq!(members.len(), count, "{members:?}");
     let mut addresses: Vec<&str> = members.iter().filter_map(|m| m.split(' ').nth(1)).collect();
     addresses.sort_unstable();
     addresses.dedup();
-    assert_eq!(addresses.len(), 50, "{members:?}");
-    for i in [2, 17, 50] {
+    assert_eq!(addresses.len(), count, "{members:?}");
+    for i in [2, count / 3, count] {
         docker.assert_pings("c1", &format!("c{i}"));
     }
     let names = || docker.ok(&["ps", "--format={{.Names}}"]);
     wait_until("all containers have their names", names, |names| {
-        names.lines().filter(|name| name.starts_with('c')).count() == 50
+        names.lines().filter(|name| name.starts_with('c')).count() == count
     });
     docker.sh("docker ps -aq | xargs docker rm -f >/dev/null");
     // The network is not removed, because Docker 20.10 sometimes keeps counting an endpoint after containers exit simultaneously,

@@ -62,8 +62,12 @@ const DISPLACEMENT: Measure =
     ("displacement", |all| (0..).zip(&all.numbers).map(|(at, number)| number.abs_diff(at)).sum());
 
 /// The flags of `impair set`, the same as a qdisc, the traffic, and what to compare.
-const CASES: [(&str, &str, Traffic, &[Measure]); 8] = [
-    ("--loss=40%", "netem loss 40%", STEADY, &[LOST, BURSTS]),
+type Case = (&'static str, &'static str, Traffic, &'static [Measure]);
+
+const LOSS: Case = ("--loss=40%", "netem loss 40%", STEADY, &[LOST, BURSTS]);
+
+const CASES: [Case; 8] = [
+    LOSS,
     (
         "--loss=50% --loss-burst=4",
         "netem loss gemodel 25% 25%",
@@ -120,15 +124,23 @@ fn send([from, to]: &[PathBuf; 2], traffic: Traffic) -> Arrivals {
     Arrivals { sent: traffic.count, numbers, marked: marked() - before }
 }
 
+pub fn loss_matches() {
+    compare(&[LOSS]);
+}
+
+pub fn impairments_match() {
+    compare(&CASES);
+}
+
 /// The guest's clock counts instructions, so the load of this machine changes nothing. The tolerance of a quarter is more than four
 /// standard deviations of netem's random counts.
-pub fn impairments_match() {
+fn compare(cases: &[Case]) {
     let wire = Wire::new(Lab::with_ports("rootless"));
     wire.lab.sh(VETH_PAIR);
     let ours = ["clab-x-a", "clab-x-b"].map(|node| wire.lab.netns(node));
     let theirs = ["n1", "n2"].map(|name| wire.lab.path(format!("/run/netns/{name}")));
     let mut differences = Vec::new();
-    for (flags, qdisc, traffic, measures) in CASES {
+    for &(flags, qdisc, traffic, measures) in cases {
         wire.impair(&format!("{flags} --seed=1"));
         let script = format!(
             "tc qdisc delete dev eth1 root 2>/dev/null || true; tc qdisc add dev eth1 root handle 1: {qdisc}"

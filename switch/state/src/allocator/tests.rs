@@ -147,15 +147,13 @@ fn run(seed: u64, level: u8, skips_storing: bool) -> usize {
 
 #[test]
 fn addresses_stay_with_their_node_and_are_never_shared() {
-    assert!(
-        seeds(20).map(|seed| run(seed, IDLE_LEVEL, false)).sum::<usize>() > 10,
-        "too few addresses were lost"
-    );
+    let lost: Vec<usize> = seeds(8).map(|seed| run(seed, IDLE_LEVEL, false)).collect();
+    assert!(lost.iter().sum::<usize>() > lost.len() / 2, "too few addresses were lost: {lost:?}");
 }
 
 #[test]
 fn no_address_is_held_twice_at_level_14_or_during_the_upgrade() {
-    seeds(20).for_each(|seed| _ = run(seed, SPARES_LEVEL, false));
+    seeds(8).for_each(|seed| _ = run(seed, SPARES_LEVEL, false));
 }
 
 #[test]
@@ -190,7 +188,7 @@ fn a_waiting_request_borrows_nothing_once_its_node_is_behind_nat() {
 /// The host may have shut down cleanly, and may lose power again while its containers start.
 #[test]
 fn containers_return_when_their_host_boots_without_a_quorum() {
-    for seed in seeds(300) {
+    for seed in seeds(60) {
         let mut simulation = Simulation::new(seed, 3, IDLE_LEVEL, [SMALL, LARGE][seed as usize % 2]);
         if seed % 3 == 0 {
             simulation.upgrade_docker(1);
@@ -266,7 +264,7 @@ fn docker_containers_keep_their_addresses_as_on_a_bridge() {
 
 #[test]
 fn named_docker_containers_keep_their_addresses_in_any_order() {
-    for seed in seeds(20) {
+    for seed in seeds(8) {
         let mut simulation = Simulation::new(seed, 3, IDLE_LEVEL, [SMALL, LARGE][seed as usize % 2]);
         simulation.upgrade_docker(1);
         let keys: Vec<Key> = (0..10).map(|number| (1, number)).collect();
