@@ -55,6 +55,17 @@ fn start_at_once(count: usize) {
 }
 
 #[test]
+fn the_host_is_not_listed_after_docker_has_removed_its_last_network() {
+    let docker = Docker::new();
+    docker.does(&["network", "create", "-d", "vswitch", "net"]);
+    docker.ok_again(&["network", "connect", "net", "host"]);
+    assert_ne!(docker.ok(&["ps", "-aq"]), "");
+
+    docker.does(&["network", "rm", "net"]);
+    assert_eq!(docker.ok(&["ps", "-aq"]), "");
+}
+
+#[test]
 fn what_a_lost_engine_has_left_can_be_removed() {
     let mut cluster = Cluster::with(1, &["--docker-plugin", "--docker-grace-s=600"]);
     cluster.join_all();

@@ -4,7 +4,7 @@
 //! adds the endpoint to the state, and waits until the interface exists. No other change to the container runs during that second
 //! step.
 //!
-//! The host itself is connected in `containers/host_port.rs`, but is disconnected by this module, like a container.
+//! The host itself is connected in `containers/host_endpoint.rs`, but is disconnected by this module, like a container.
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
@@ -310,7 +310,6 @@ pub async fn disconnect(
         }
         committed?;
 
-        // Another container's turn does not keep concurrent requests away from the host's record.
         if is_host {
             remove_host_if_unused(control).await?;
         }
@@ -326,15 +325,22 @@ pub fn is_of_host(state: &State, endpoint: &Endpoint) -> bool {
 }
 
 pub async fn disconnect_host(control: &Control, network: NetworkId) -> Result<(), Error> {
-    let state = control.state();
-    let Some(host) = state.host_port().filter(|host| host.attachment(&network).is_some()) else {
-        return Ok(());
+    let connected_host = || {
+        let state = control.state();
+        state.host_port().filter(|host| host.attachment(&network).is_some()).map(|host| host.id)
     };
-    commit(control, random_request_id(), Command::Disconnect { container: host.id, network }, None).await?;
+    let Some(container) = connected_host() else { return Ok(()) };
+    let _turn = control.order.turn(Subject::Container(container)).await;
+    if connected_host() != Some(container) {
+        return Ok(());
+    }
+
+    commit(control, random_request_id(), Command::Disconnect { container, network }, None).await?;
     remove_host_if_unused(control).await
 }
 
-/// Removes the host's container record once the host has left its last network.
+/// Removes the host's container record once the host has left its last network. The caller must hold the host's turn, or two
+/// requests could both try to remove the record.
 async fn remove_host_if_unused(control: &Control) -> Result<(), Error> {
     let state = control.state();
     let Some(host) = state.host_port().filter(|host| host.attachments.is_empty()) else { return Ok(()) };

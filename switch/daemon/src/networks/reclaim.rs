@@ -8,6 +8,7 @@ use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
 use crate::control::order::Subject;
+use crate::endpoints::connect::disconnect_host;
 use crate::endpoints::owned;
 use crate::shared::random_request_id;
 use vswitch_state::Container;
@@ -56,8 +57,13 @@ async fn disconnect_others(control: &Control, network: &NetworkId) -> Result<(),
     let state = control.state();
     let is_other = |c: &&Container| c.owner().is_none() && c.attachment(network).is_some();
     for container in state.containers().filter(is_other) {
-        let disconnect = Command::Disconnect { container: container.id, network: *network };
-        commit(control, random_request_id(), disconnect, None).await?;
+        if container.kind.is_host() {
+            disconnect_host(control, *network).await?;
+        } else {
+            let disconnect = Command::Disconnect { container: container.id, network: *network };
+            commit(control, random_request_id(), disconnect, None).await?;
+        }
+
         let container = container.name.as_str();
         let network = network.short();
         tracing::warn!(container, network, "disconnected a container because Docker removed its network");
