@@ -315,7 +315,7 @@ bench-impairments: ## compare impaired links with their settings and with publis
 
 # Each test runs alone and in its own process, because its name selects its version of Docker.
 SOAK = $(CARGO) test --locked --offline --release -p vswitch-tests --test quick --test suites -- --ignored
-soak: ## run the combination, Linux comparison, passing faults, partition, lab, traffic, power failure and cluster soak tests for SECONDS (600) each, and test all sizes and offloads
+soak: ## run the combination, Linux comparison, passing faults, partition, lab, traffic, power failure and cluster soak tests for SECONDS (600) each, all sizes and offloads, the long tests on stock kernels, and all cases of the property tests
 	@packaging/setup test $(if $(LAB),,docker newer)
 	$(CARGO) build --locked --release --workspace --bins
 	@listed=$$($(SOAK) --list soak_) || exit; failed=; \
@@ -324,7 +324,7 @@ soak: ## run the combination, Linux comparison, passing faults, partition, lab, 
 	done; [ -z "$$failed" ] || { echo "these tests failed:$$failed" >&2; exit 1; }
 	first=$$(date +%s)0; PEERS_SEEDS=$$first..$$((first + 10 * $(SECONDS))) \
 	  $(CARGO) test --locked --release -p vswitch-state --features testing --test peers random
-	LEASE_SEEDS=300 $(CARGO) test --locked --release -p vswitch-state --features testing --lib allocator::
+	TEST_ALL=yes LEASE_SEEDS=300 $(CARGO) test --locked --workspace --lib --test frames
 
 # New inputs go to the target directory, to keep the committed corpus small.
 fuzz: ## fuzz each target for FUZZ_SECONDS (needs nightly Rust and cargo-fuzz)

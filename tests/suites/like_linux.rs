@@ -33,7 +33,7 @@ mod site;
 mod socket;
 mod streams;
 
-/// Seeds of `make test-all`. The paths take them in turns, so a topology with several paths gets both link settings.
+/// Seeds of `make test-all`. The paths alternate between them, so a topology with several paths gets both link settings.
 const FIXED_SEEDS: [u64; 2] = [0, 1];
 
 /// Number of steps for each seed.

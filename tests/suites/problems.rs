@@ -297,8 +297,8 @@ fn health_names_the_voters_that_do_not_answer_without_a_quorum() {
 }
 
 #[test]
-#[ignore = "make test-upgrade FROM=84c8cfd1 FILTER=released_peer"]
-fn a_released_peer_answers_probes_and_lists_each_fault_once() {
+#[ignore = "make test-upgrade FROM=84c8cfd1 FILTER=version_0_6"]
+fn a_peer_with_version_0_6_answers_probes_and_lists_each_fault_once() {
     let mut cluster = Cluster::unjoined(1);
     let host = cluster.plug(1);
     copy_previous_programs(&host);
