@@ -279,7 +279,7 @@ bench-cluster: ## benchmark the cluster: commits, failover, 10,000 endpoints and
 bench-scale: ## measure real clusters of 5 and 50 nodes, and up to 5,000 endpoints (needs root; 12 minutes)
 bench-labs: ## measure a chain of routers, and pings beside bulk traffic (needs root; 5 minutes)
 bench-applications: ## measure redis and nginx on one host, through a published port and between hosts (needs root; 5 minutes)
-bench-fairness: ## measure how much a container at full load slows down others (needs root; 4 minutes)
+bench-fairness: ## measure how much a container at full load slows down others (needs root; 6 minutes)
 bench-captures: ## measure how much a packet capture reduces throughput (needs root; 2 minutes)
 bench-encryption: ## compare encrypted networks with wireguard-go, Nebula and plain VXLAN (needs root; 3 minutes)
 bench-nat: ## compare nodes behind NAT and relays with port forwarding (needs root; 3 minutes)
