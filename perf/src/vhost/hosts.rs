@@ -41,8 +41,11 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
     let start = |n: usize| {
         let (cpu, listen) = (format!("--pin-cpus={}", setup.cpus[1]), format!("--listen={}", address(n)));
         ends[n].ip(&[format!("address add {}/24 dev u{n}", address(n))])?;
-        let daemon =
+        let mut daemon =
             hosts::start(ends[n], n, dir, &setting, &[&["--workers=1", &cpu, &listen], ports].concat())?;
+
+        // taskset and chrt fail if a thread exits while they run, and miss a thread that starts.
+        daemon.process.suspend()?;
         // Unlike a card, a veth receives on its sender's CPU. A heartbeat from another CPU would move the receive processing there,
         // where it competes with the generator, and the link would drop or reorder frames.
         let mut pin = ends[n].command("taskset");
@@ -57,7 +60,10 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
         // Real hosts would not preempt each other for each frame.
         let mut batch = ends[n].command("chrt");
         batch.args(["--batch", "--all-tasks", "--pid", "0", &daemon.process.pid().to_string()]);
-        process::run(batch, SHORT).map(|_| daemon)
+        process::run(batch, SHORT)?;
+        daemon.process.resume();
+
+        anyhow::Ok(daemon)
     };
     let daemons = [start(0)?, start(1)?];
     let is_wire = matches!(switch, Switch::Wire | Switch::WireXdp);
