@@ -168,6 +168,15 @@ pub fn send_note(netns: &Path, from: IpAddr, to: IpAddr, text: &str) {
     });
 }
 
+/// Returns the source address that the kernel would choose for a packet, or `None` if it has no route or address for it.
+pub fn source_for(netns: &Path, to: IpAddr) -> Option<IpAddr> {
+    inside(netns, || {
+        let socket = UdpSocket::bind((unspecified(to), 0)).ok()?;
+        socket.connect((to, SERVER_PORT)).ok()?;
+        Some(socket.local_addr().ok()?.ip())
+    })
+}
+
 /// Asks a DNS server for the IPv4 or IPv6 addresses of a name (RFC 1035 section 4).
 pub fn resolve(netns: &Path, server: IpAddr, name: &str, is_ipv6: bool) -> anyhow::Result<BTreeSet<IpAddr>> {
     let mut query = vec![0, 1, 1, 0, 0, 1, 0, 0, 0, 0, 0, 0];

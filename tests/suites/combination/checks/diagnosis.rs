@@ -41,7 +41,11 @@ fn run(world: &World, command: &str, host: HostId, checked: &[HostId]) {
         findings.retain(|finding| !finding.message.starts_with(DropReason::UnknownVtep.name()));
         findings.retain(|finding| !is_about_blocked_dns(world, finding));
         // Waiting would hide reports of dropped frames, because they expire after a minute.
-        assert!(!findings.iter().any(is_about_drops), "`{command}` on host{host}: {findings:?}");
+        assert!(
+            !findings.iter().any(is_about_drops),
+            "`{command}` on host{host}: {findings:?}\n{}",
+            dropped_frames(world)
+        );
         ensure!(nodes.len() == checked.len() && unseen.is_empty(), "it checked {nodes:?}: {unseen:?}");
         let is_reported = |start: &String| findings.iter().any(|finding| finding.message.starts_with(start));
         ensure!(findings.len() == expected.len() && expected.iter().all(is_reported), "{findings:?}");
@@ -52,6 +56,11 @@ fn run(world: &World, command: &str, host: HostId, checked: &[HostId]) {
 
 fn is_about_drops(finding: &Finding) -> bool {
     DropReason::ALL.iter().any(|reason| finding.message.split(' ').next() == Some(reason.name()))
+}
+
+/// Lists the frames that each host has dropped, because a finding names only the reason.
+fn dropped_frames(world: &World) -> String {
+    HOSTS.map(|host| format!("drops on host{host}:\n{}", world.lab(host).ctl(&["drops"]).stdout)).concat()
 }
 
 /// Whether a finding says that a container cannot reach the DNS server on the LAN, while its link to the LAN is down or lossy.

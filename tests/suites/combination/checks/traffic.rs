@@ -3,14 +3,16 @@
 use std::net::{IpAddr, Ipv4Addr};
 
 use anyhow::{Context, ensure};
-use vswitch_tests::wait::eventually;
+use vswitch_tests::wait::{eventually, wait_until};
 
 use super::{Servers, wiretap};
 use crate::combination::hosts::{OUTSIDER, lan_address};
 use crate::combination::model::{
     Container, ContainerId, ContainerKind, Endpoint, Link, Model, NetworkId, Reach,
 };
-use crate::combination::probes::{SERVER_PORT, Server, echo_tcp, echo_udp, send_note, unspecified};
+use crate::combination::probes::{
+    SERVER_PORT, Server, echo_tcp, echo_udp, send_note, source_for, unspecified,
+};
 use crate::combination::world::World;
 
 /// Returns each container and each endpoint of another container between which packets have this fate.
@@ -80,8 +82,17 @@ fn prefix(world: &World, kind: &str) -> String {
 pub fn send_forbidden_packets(world: &World) {
     let model = &world.model;
     let send = |from: ContainerId, to: IpAddr| {
+        let netns = world.netns(from);
+        // A new container on the LAN can learn a default route before duplicate address detection ends. Until then, Linux sends
+        // from ::1, which `doctor` reports as a forged address.
+        wait_until(
+            "the sender has a source address",
+            || source_for(&netns, to),
+            |source| !source.is_some_and(|source| source.is_loopback()),
+        );
+
         let text = format!("{} {} to {to}", prefix(world, "forbidden packet"), label(model, from));
-        send_note(&world.netns(from), unspecified(to), to, &text);
+        send_note(&netns, unspecified(to), to, &text);
     };
     for (from, to) in pairs(model, Reach::Never) {
         world.interface(to).addresses.iter().for_each(|address| send(from, *address));
