@@ -256,8 +256,12 @@ impl Site {
 pub fn copy_previous_programs(host: &Host) {
     let programs = env::var_os(PROGRAMS).expect("`make test-upgrade` names the programs");
     fs::create_dir(host.path("/tmp/previous")).unwrap();
+
     for file in fs::read_dir(programs).unwrap().map(Result::unwrap) {
-        fs::copy(file.path(), host.path("/tmp/previous").join(file.file_name())).unwrap();
+        // Cargo's output directory also has subdirectories.
+        if file.path().is_file() {
+            fs::copy(file.path(), host.path("/tmp/previous").join(file.file_name())).unwrap();
+        }
     }
 }
 
