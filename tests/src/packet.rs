@@ -4,7 +4,7 @@ use std::io;
 use std::os::fd::{AsRawFd, OwnedFd};
 use std::path::Path;
 
-use anyhow::ensure;
+use anyhow::{Context, ensure};
 use nix::errno::Errno;
 use nix::net::if_::if_nametoindex;
 use nix::sys::socket::{AddressFamily, MsgFlags, SockFlag, SockType, send, setsockopt, socket, sockopt};
@@ -12,6 +12,7 @@ use vswitch_proto::id::MacAddr;
 use vswitch_proto::wire::checksum::Sum;
 use vswitch_proto::wire::vnet_hdr::{F_NEEDS_CSUM, GSO_TCPV4, GSO_TCPV6, GSO_UDP_L4};
 
+use crate::Host;
 use crate::netns::inside;
 use crate::wait::eventually;
 
@@ -109,6 +110,32 @@ pub fn frame(destination: MacAddr, source: MacAddr, ethertype: u16, payload: &[u
 /// Prepends a virtio-net header that asks for the checksum of the bytes from `start` to be stored at `start + offset`.
 pub fn with_partial_checksum(start: u8, offset: u8, frame: &[u8]) -> Vec<u8> {
     [&[1, 0, 0, 0, 0, 0, start, 0, offset, 0], frame].concat()
+}
+
+/// Returns whether the kernel moves a misplaced partial checksum to the UDP checksum field when a frame enters another network
+/// namespace. If so, UDP frames from a container's veth reach vswitch with the correct offset. The probe does not involve vswitch.
+pub fn kernel_corrects_checksum_offsets() -> bool {
+    const CSUM_OFFSET_AT: usize = 8;
+
+    let host = Host::new();
+    host.sh(
+        "ip netns add far; ip link add near up type veth peer name far netns far; ip -n far link set far up",
+    );
+    let sender = Packet::open(&host.path("/run/netns/far"), "far");
+    let receiver = Packet::open(&host.path("/proc/1/ns/net"), "near");
+    sender.expect_vnet_headers();
+    receiver.expect_vnet_headers();
+
+    let ip = [0x45, 0, 0, 35, 0, 0, 0, 0, 64, 17, 0, 0, 192, 0, 2, 1, 192, 0, 2, 2];
+    let udp = [0, 9, 0, 9, 0, 15, 0, 0];
+    let probe = frame(MacAddr([2; 6]), MacAddr([6; 6]), 0x0800, &[&ip[..], &udp, b"<probe>"].concat());
+
+    // The pair drops frames until the kernel has activated it.
+    let arrived = eventually("the probe arrives", || {
+        sender.send(&with_partial_checksum(34, 0, &probe))?;
+        receiver.drain().into_iter().find(|frame| holds(frame, b"<probe>")).context("it has not arrived")
+    });
+    arrived[CSUM_OFFSET_AT] == 6
 }
 
 /// Description of a TCP or UDP GSO frame, which the kernel has not segmented yet.

@@ -5,7 +5,7 @@ mod checksums;
 mod clients_in_kernel;
 mod crowds;
 mod datagrams;
-mod datagrams_in_kernel;
+pub mod datagrams_in_kernel;
 mod failures;
 mod flows;
 mod hosts;

@@ -3,7 +3,7 @@
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::{Host, Lab};
 
-mod in_kernel;
+pub mod in_kernel;
 
 #[test]
 fn without_the_fast_path_a_parent_is_refused_with_advice() {

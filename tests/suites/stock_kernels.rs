@@ -1,16 +1,19 @@
 //! The main features on the kernels that distributions ship. Each test boots its kernel in QEMU, and runs itself again in the guest.
 
-vswitch_needs::needs!(Root, Installed("qemu-system-x86_64"));
+vswitch_needs::needs!(Root, Installed("qemu-system-x86_64"), Installed("dnsmasq"));
 
 use std::process::Command;
 use std::{env, thread};
 
 use vswitch_needs::Need;
 use vswitch_tests::binary;
+use vswitch_tests::packet::kernel_corrects_checksum_offsets;
 use vswitch_tests::pages::machine::Reader;
 use vswitch_tests::pages::root;
 
 use crate::fast_path::in_kernel::direct_wires;
+use crate::gateway::datagrams_in_kernel;
+use crate::lan::in_kernel::security;
 
 mod apparmor;
 mod netem;
@@ -48,6 +51,14 @@ fn pass_frames_through_wires() {
 fn switch_without_root() {
     let lab = crate::fast_path::in_kernel::rootless::tcp_needs_no_worker(&[]);
     crate::fast_path::in_kernel::rootless::connect_without_transactions(&lab);
+}
+
+/// The machine's own kernel may correct a misplaced checksum before vswitch can drop the frame.
+fn drop_misplaced_checksums() {
+    assert!(!kernel_corrects_checksum_offsets(), "this step needs a kernel that leaves the offset unchanged");
+
+    security::an_offloaded_checksum_cannot_overwrite_checked_headers();
+    datagrams_in_kernel::an_offloaded_checksum_cannot_change_the_destination_of_a_flow();
 }
 
 fn run_in_vrf() {
@@ -101,6 +112,7 @@ fn debian_12() {
                 "direct delivery",
                 direct_wires::direct_delivery_follows_the_receiver_while_the_daemon_is_paused,
             ),
+            ("misplaced checksums", drop_misplaced_checksums),
             ("VRF", run_in_vrf),
             ("child cgroups", exec_with_child_cgroups),
             ("netem", netem::loss_matches),

@@ -11,7 +11,7 @@ use anyhow::ensure;
 use nix::sys::socket::{setsockopt, sockopt};
 use vswitch_proto::api::Flow;
 use vswitch_tests::outside::{OTHER_SERVER, SERVER, address};
-use vswitch_tests::packet::{Packet, holds, with_partial_checksum};
+use vswitch_tests::packet::{Packet, holds, kernel_corrects_checksum_offsets, with_partial_checksum};
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 
 use super::clients_in_kernel::add_second_way;
@@ -109,10 +109,12 @@ impl SocketPair<'_> {
 }
 
 #[test]
-fn an_offloaded_checksum_cannot_change_the_destination_of_a_flow() {
+pub fn an_offloaded_checksum_cannot_change_the_destination_of_a_flow() {
+    let dropped = if kernel_corrects_checksum_offsets() { 0 } else { 2 };
     let site = site();
     for server in SERVER {
         let pair = SocketPair::new(&site, "c", (server, 0));
+        let source = pair.exchange(100).unwrap();
         pair.wait_for("kernel");
         let socket = Packet::open(&site.lab.netns("c"), "eth0");
         pair.near.send(b"<sample>").unwrap();
@@ -125,11 +127,13 @@ fn an_offloaded_checksum_cannot_change_the_destination_of_a_flow() {
         for offset in [0, 2] {
             socket.send(&with_partial_checksum(udp_at, offset, &sample)).unwrap();
         }
-        wait_until("both packets are dropped", || site.dropped("bad_vnet_hdr"), |count| *count == before + 2);
+        let drops = || site.dropped("bad_vnet_hdr") - before;
+        wait_until("uncorrected packets are dropped", drops, |count| *count == dropped);
 
-        // A valid checksum passes, and only the two samples are counted in addition to the datagrams of 100 bytes.
+        // A valid or corrected checksum passes, and only those samples are counted in addition to the datagrams of 100 bytes.
         socket.send(&with_partial_checksum(udp_at, 6, &sample)).unwrap();
-        (0..2).for_each(|_| assert_eq!(pair.far.recv(&mut [0; 100]).unwrap(), 8));
+        let samples = 4 - dropped;
+        (0..samples).for_each(|_| assert_eq!(pair.far.recv_from(&mut [0; 100]).unwrap(), (8, source)));
         let before = pair.flow().sent_bytes;
         let sent = || {
             pair.path();
@@ -137,7 +141,7 @@ fn an_offloaded_checksum_cannot_change_the_destination_of_a_flow() {
         };
         let sent = wait_until("the kernel's counters are read", sent, |bytes| *bytes > before + 1000);
         // The sum may be lower, because the counters can lose an update while the offload is renewed.
-        assert!(sent % 100 <= 16, "{sent}");
+        assert!(sent % 100 <= 8 * samples, "{sent}");
     }
 }
 

@@ -21,7 +21,7 @@ mod engines;
 mod hosts;
 mod lease_settings;
 mod power_cut;
-mod security;
+pub mod security;
 mod servers;
 
 const RANGE: [&str; 2] = ["--subnet=10.8.0.0/24", "--ip-range=10.8.0.192/28"];

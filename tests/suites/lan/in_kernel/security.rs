@@ -6,7 +6,9 @@ use vswitch_proto::id::MacAddr;
 use vswitch_tests::cluster::{address, address_v6};
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::lan::{Lan, ROUTER, exchange, mac_of, netns};
-use vswitch_tests::packet::{ETHERTYPE, Packet, frame, holds, with_partial_checksum};
+use vswitch_tests::packet::{
+    ETHERTYPE, Packet, frame, holds, kernel_corrects_checksum_offsets, with_partial_checksum,
+};
 use vswitch_tests::wait::wait_until;
 
 use super::{RANGE, create, packet, refuses, tagged, wait_for_doctor};
@@ -146,7 +148,8 @@ fn a_container_defends_its_address_and_conflicts_are_reported() {
 }
 
 #[test]
-fn an_offloaded_checksum_cannot_overwrite_checked_headers() {
+pub fn an_offloaded_checksum_cannot_overwrite_checked_headers() {
+    let is_corrected = kernel_corrects_checksum_offsets();
     let mut lan = Lan::new();
     lan.add_host(&[]);
     let lab = lan.host(0);
@@ -156,16 +159,23 @@ fn an_offloaded_checksum_cannot_overwrite_checked_headers() {
     let (cable, socket) = (Packet::open(&netns(lan.router()), "port0"), Packet::open(&a.netns(), "eth0"));
     socket.expect_vnet_headers();
     let udp = |port, marker| packet(lab.mac("a", "lan"), [10, 8, 0, 192].into(), port, marker);
+
     // These checksums would replace the port numbers. Only older kernels also let a checksum replace an address.
+    let misplaced = udp(9, b"<misplaced>");
     for offset in [0, 2] {
-        socket.send(&with_partial_checksum(34, offset, &udp(9, b"<forbidden>"))).unwrap();
+        socket.send(&with_partial_checksum(34, offset, &misplaced)).unwrap();
+        if is_corrected {
+            assert!(cable.drain_until(b"<misplaced>").contains(&misplaced));
+        }
     }
-    wait_until("both frames are dropped", || lab.dropped("bad_vnet_hdr"), |count| *count == 2);
+    let expected = if is_corrected { 0 } else { 2 };
+    wait_until("uncorrected frames are dropped", || lab.dropped("bad_vnet_hdr"), |count| *count == expected);
+
     // The second frame is a DHCP reply, which this network allows.
     for (port, marker) in [(9, &b"<plain>"[..]), (68, b"<dhcp>")] {
         socket.send(&with_partial_checksum(34, 6, &udp(port, marker))).unwrap();
         let arrived = cable.drain_until(marker);
-        assert!(!arrived.iter().any(|frame| holds(frame, b"<forbidden>")));
+        assert!(!arrived.iter().any(|frame| holds(frame, b"<misplaced>")));
         assert!(arrived.contains(&udp(port, marker)));
     }
 }
