@@ -352,18 +352,18 @@ impl ImpairmentQueue {
 
     fn update_settings(&mut self, now: Instant) {
         let (ScheduledSettings { impairment, is_stopped }, next_change) = self.emulation.settings_at(now);
-        let before = std::mem::replace(&mut self.settings, impairment);
+        self.settings = impairment;
         self.next_change = next_change;
 
         self.line.resume(now);
-        if impairment.bits_per_s != before.bits_per_s {
-            self.line.set_rate(impairment.bits_per_s, now);
-        }
         if is_stopped {
             if self.emulation.trace.is_some() {
                 self.restart_transmission(now);
             }
+            // Keep the old rate. An outage may have no rate limit, which would end the current transmission at once.
             self.line.stop(now);
+        } else {
+            self.line.set_rate(impairment.bits_per_s, now);
         }
         self.dequeue(now);
     }

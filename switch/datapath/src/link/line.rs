@@ -60,6 +60,10 @@ impl Line {
 
     /// Changes the rate, also for the rest of the current transmission.
     pub(super) fn set_rate(&mut self, bits_per_s: u64, now: Instant) {
+        if bits_per_s == self.bits_per_s {
+            return;
+        }
+
         let left_ns = self.free_at.saturating_duration_since(now).as_nanos() as u64;
         let left = (left_ns * self.bits_per_s).saturating_sub(self.spare_nanobits);
         (self.bits_per_s, self.spare_nanobits) = (bits_per_s, 0);

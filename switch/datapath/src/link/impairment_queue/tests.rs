@@ -448,6 +448,22 @@ fn new_settings_act_on_the_frames_that_are_waiting() {
 }
 
 #[test]
+fn a_frame_takes_its_full_time_if_an_outage_without_a_rate_interrupts_it() {
+    let steps = vec![(10, settings(""), true), (10, settings("rate 1mbit"), false)];
+    let schedule = Some((steps, true));
+    let setting = Setting { impairment: settings(""), schedule, trace_ms: None, age_ms: 0 };
+    let mut link = Link::new(Impairment::default());
+    link.queue.set(setting.emulation(link.now), link.now);
+
+    // Each frame takes 8 ms, and the line works for the second half of every 20 ms.
+    link.send(4, 1_000, Duration::ZERO);
+    link.wait(100 * MS);
+
+    let times: Vec<Duration> = link.received.iter().map(|(time, _)| *time).collect();
+    assert_eq!(times, [18, 36, 54, 72].map(Duration::from_millis));
+}
+
+#[test]
 fn a_limit_replaces_the_default_queue() {
     for (words, expected) in [
         ("rate 1mbit limit 5", 5),
