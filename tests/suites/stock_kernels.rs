@@ -53,7 +53,7 @@ fn switch_without_root() {
     crate::fast_path::in_kernel::rootless::connect_without_transactions(&lab);
 }
 
-/// The machine's own kernel may correct a misplaced checksum before vswitch can drop the frame.
+/// Repeats two tests in the guest, because the host's kernel may correct the checksum offset before vswitch sees the frame.
 fn drop_misplaced_checksums() {
     assert!(!kernel_corrects_checksum_offsets(), "this step needs a kernel that leaves the offset unchanged");
 

@@ -130,7 +130,7 @@ pub fn an_offloaded_checksum_cannot_change_the_destination_of_a_flow() {
         let drops = || site.dropped("bad_vnet_hdr") - before;
         wait_until("uncorrected packets are dropped", drops, |count| *count == dropped);
 
-        // A valid or corrected checksum passes, and only those samples are counted in addition to the datagrams of 100 bytes.
+        // Samples with a valid or corrected checksum offset pass. The flow counts only those and the 100-byte datagrams.
         socket.send(&with_partial_checksum(udp_at, 6, &sample)).unwrap();
         let samples = 4 - dropped;
         (0..samples).for_each(|_| assert_eq!(pair.far.recv_from(&mut [0; 100]).unwrap(), (8, source)));

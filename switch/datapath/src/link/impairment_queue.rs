@@ -360,7 +360,7 @@ impl ImpairmentQueue {
             if self.emulation.trace.is_some() {
                 self.restart_transmission(now);
             }
-            // Keep the old rate. An outage may have no rate limit, which would end the current transmission at once.
+            // Keep the old rate. An outage might not set one, and an unlimited rate would end the current transmission at once.
             self.line.stop(now);
         } else {
             self.line.set_rate(impairment.bits_per_s, now);
