@@ -2,5 +2,6 @@
 
 mod defaults;
 mod handover;
+mod plugin_socket;
 mod service;
 mod shutdown;

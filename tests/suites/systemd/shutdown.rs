@@ -137,4 +137,6 @@ fn containers_of_rootless_docker_return_after_the_boot() {
     machine.wait_for(fetch);
     machine.sh(&as_user("systemctl --user restart docker"));
     machine.wait_for(fetch);
+    let findings = machine.sh(&as_user("vswitchctl doctor 2>&1"));
+    assert!(!findings.contains("plugin"), "{findings}");
 }

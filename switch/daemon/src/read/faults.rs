@@ -14,6 +14,7 @@ use crate::host::encryption::names;
 use crate::host::interface::docker::engine_namespace_fault;
 use crate::networks::subnets;
 use crate::shared::Daemon;
+use crate::shared::engine_lists::PluginSocket;
 use crate::shared::waits::{Shown, Wanted};
 
 /// Something that does not work on this node, or works with a limitation.
@@ -243,10 +244,38 @@ fn of_host(daemon: &Daemon, seen: &Snapshot) -> Vec<Fault> {
     }
     warnings.extend(lock(&daemon.docker_user_warning).clone());
 
-    let mut faults =
-        Vec::from_iter(engine_namespace_fault(config).map(|message| FaultKind::Host.error(message)));
+    let errors = engine_namespace_fault(config).into_iter().chain(missing_plugin_socket(daemon, seen));
+    let mut faults = Vec::from_iter(errors.map(|message| FaultKind::Host.error(message)));
     faults.extend(warnings.into_iter().map(|message| FaultKind::Host.warning(message)));
     faults
+}
+
+/// Returns an error if Docker has networks of this daemon, but no socket on which to call it.
+fn missing_plugin_socket(daemon: &Daemon, seen: &Snapshot) -> Option<String> {
+    seen.local.docker_networks().next()?;
+
+    // systemd deletes the file when its socket unit stops, although the daemon still has the socket open.
+    let is_missing = match daemon.engine_lists.plugin_socket()? {
+        PluginSocket::Absent => true,
+        PluginSocket::At(path) => matches!(path.try_exists(), Ok(false)),
+    };
+    if !is_missing {
+        return None;
+    }
+
+    let remedy = if daemon.config.docker_plugin.is_some() {
+        "restart vswitchd"
+    } else if daemon.config.is_of_user {
+        "restart vswitchd with `--rootless=docker`"
+    } else {
+        // systemd refuses to start a socket unit while its service runs.
+        "run `systemctl stop vswitchd-docker.socket vswitchd; systemctl enable --now vswitchd-docker.socket; systemctl start \
+         vswitchd`, or without systemd, restart vswitchd with `--docker-plugin`"
+    };
+    Some(format!(
+        "the Docker plugin's socket is missing, so Docker cannot start containers in its vswitch networks: {remedy}; if you no \
+         longer use Docker, remove those networks instead"
+    ))
 }
 
 fn ports_down(daemon: &Daemon, ports: &[Port]) -> Option<Fault> {

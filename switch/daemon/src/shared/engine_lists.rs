@@ -2,8 +2,9 @@
 #![forbid(unsafe_code)]
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::sync::Mutex;
+use std::path::PathBuf;
 use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Mutex, OnceLock};
 use std::time::{Duration, Instant};
 
 use vswitch_proto::api::{Error, ErrorKind};
@@ -46,11 +47,20 @@ pub enum Listed {
     No,
 }
 
+/// The socket on which this daemon serves Docker Engine.
+#[derive(Debug)]
+pub enum PluginSocket {
+    /// The plugin is not configured, and the service manager passed no socket.
+    Absent,
+    At(PathBuf),
+}
+
 /// Tracks the local networks and endpoints that are missing from Docker Engine's latest lists.
 #[derive(Debug, Default)]
 pub struct EngineLists {
     lists: Mutex<Lists>,
     is_followed: AtomicBool,
+    plugin_socket: OnceLock<PluginSocket>,
     /// Warnings about the containers in the latest lists, such as those that did not get their requested address.
     warnings: Mutex<BTreeSet<String>>,
     /// The names of the containers in the latest lists, including stopped ones.
@@ -65,6 +75,15 @@ impl EngineLists {
 
     pub fn is_followed(&self) -> bool {
         self.is_followed.load(Ordering::Relaxed)
+    }
+
+    pub fn set_plugin_socket(&self, socket: PluginSocket) {
+        _ = self.plugin_socket.set(socket);
+    }
+
+    /// Returns `None` while the daemon starts, and for a socket that has no path.
+    pub fn plugin_socket(&self) -> Option<&PluginSocket> {
+        self.plugin_socket.get()
     }
 
     /// Returns the state of the connection to Docker Engine, as shown by `info`.

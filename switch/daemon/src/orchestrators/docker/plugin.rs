@@ -19,6 +19,7 @@ use super::{Docker, inventory, server};
 use crate::host::docker_dns::DockerDns;
 use crate::host::docker_user;
 use crate::host::interface::docker::engine_namespace_fault;
+use crate::shared::engine_lists::PluginSocket;
 use crate::socket::{self, remove_socket};
 use vswitch_sys::vitals::Vitals;
 use vswitch_sys::{listeners, task};
@@ -54,6 +55,7 @@ impl Plugin {
 pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     let passed = listeners::passed_on().context("cannot take over the sockets of the service manager")?;
     let config = &docker.control.daemon.config;
+    let engine_lists = &docker.control.daemon.engine_lists;
     let wanted = config.docker_plugin.clone();
     let mut plugin = Plugin::default();
     let listener = match (passed, wanted) {
@@ -66,12 +68,21 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
             plugin.made = Some(path);
             listener
         }
-        (None, None) => return Ok(plugin),
+        (None, None) => {
+            engine_lists.set_plugin_socket(PluginSocket::Absent);
+            return Ok(plugin);
+        }
     };
     HAS_STARTED.store(true, Ordering::Relaxed);
-    let at = listener.local_addr().ok();
-    let at = at.as_ref().and_then(|address| address.as_pathname()).map(|path| path.display().to_string());
-    tracing::info!(socket = at.unwrap_or_default(), "serving the Docker engine");
+
+    let address = listener.local_addr().ok();
+    let path = address.as_ref().and_then(|address| address.as_pathname());
+    if let Some(path) = path {
+        engine_lists.set_plugin_socket(PluginSocket::At(path.into()));
+    }
+    let shown = path.map(|path| path.display().to_string());
+    tracing::info!(socket = shown.unwrap_or_default(), "serving the Docker engine");
+
     if let Some(fault) = engine_namespace_fault(config) {
         tracing::error!("{fault}");
     }
