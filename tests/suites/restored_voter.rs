@@ -218,3 +218,29 @@ fn restarts_and_a_backup_without_later_changes_are_not_reported() {
     }
     cluster.labs.iter().for_each(wait_until_healthy);
 }
+
+#[test]
+fn a_lock_out_that_the_backup_lacks_is_repeated() {
+    let mut cluster = Cluster::joined(1);
+    add_learner(&mut cluster);
+    let [server, home] = &mut cluster.labs[..] else { panic!("there are two") };
+    let old_token = server.ok(&["cluster", "token", "show", "-q", "--role=learner"]);
+    let lock_out = |server: &Lab| {
+        server.ok_again(&["cluster", "token", "rotate", "--role=learner"]);
+        server.ok(&["node", "rm", "--force", "home"]);
+    };
+    let nodes = |server: &Lab| server.ctl(&["node", "ls", "--format={{.Hostname}} {{.Status}}"]).stdout;
+
+    assert_eq!(home.term(), 0);
+    back_up(server);
+    lock_out(server);
+    restore(server);
+    home.start();
+    wait_until("the removed node is back", || nodes(server), |nodes| nodes.contains("home Ready"));
+
+    lock_out(server);
+    home.ok(&["cluster", "leave", "--force"]);
+    let join = home.ctl(&["cluster", "join", "--token", old_token.trim(), "10.8.0.1"]);
+    assert_says(&join.stderr, &["wrong or was rotated"]);
+    assert_eq!(nodes(server), "host0 Ready\n");
+}

@@ -3,5 +3,6 @@
 mod defaults;
 mod handover;
 mod plugin_socket;
+mod restore;
 mod service;
 mod shutdown;

@@ -44,6 +44,8 @@ const SYSTEMCTL: &str = r#"#!/bin/sh
 set -eu
 log=/run/vswitchd.log
 verb=$1
+# The daemon opens the plugin's socket itself.
+[ "$2" != vswitchd-docker.socket ] || shift
 [ "$2" = vswitchd ] || { echo "systemctl: these machines only have the unit vswitchd" >&2; exit 5; }
 running() { [ -e /run/vswitchd.pid ] && kill -0 "$(cat /run/vswitchd.pid)" 2>/dev/null; }
 if [ "$verb" != start ] && running; then
