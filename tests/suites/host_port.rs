@@ -67,6 +67,7 @@ fn the_host_reaches_a_network_until_it_is_disconnected() {
         lab.ok(&["port", "ls", "--format={{.container}} {{.owner}} {{.interface}}"]).lines().last(),
         Some(format!("{} host vsw-blue", name.trim()).as_str())
     );
+    assert_says(&lab.fails(&["stop", "host"], 2), &["is this host, not a container", "vswitchctl rm host"]);
     let members = lab.inspect_network("blue").containers;
     assert!(members.values().any(|member| member.owner == "host" && member.ipv4_address == "10.7.0.3/24"));
     assert!(lab.ctl(&["info"]).stderr.lines().all(|line| !line.contains("overlaps")), "with its own route");

@@ -270,3 +270,22 @@ fn nothing_of_a_container_with_settings_is_left() {
     let left = || lab.sh(&format!("ls {DATA_DIR}/containers; mount | grep -c /tmp/data || true"));
     wait_until("nothing is left", left, |left| *left == "0\n");
 }
+
+#[test]
+fn kill_says_that_a_container_will_be_restarted() {
+    let lab = Lab::new();
+    lab.sh("mkdir /tmp/volume");
+    lab.run_idle("web", &["--restart=always", "--mount=type=bind,source=/tmp/volume,target=/srv"]);
+    // Without its volume, the container keeps waiting for its restart.
+    lab.sh(&format!("mv /tmp/volume /tmp/away; kill -KILL {}", lab.inspect("web").state.pid));
+
+    // SIGKILL would cancel an attempt to start that is in progress.
+    let kill = || lab.fails(&["kill", "--signal=TERM", "web"], 4);
+    wait_until("it waits for its restart", || lab.inspect("web").state.restarting, |waits| *waits);
+    wait_until("kill names the policy", kill, |message| {
+        message.contains("restart policy will start it again")
+    });
+
+    lab.ok(&["stop", "web"]);
+    assert_says(&kill(), &["is not running; start it"]);
+}

@@ -47,6 +47,11 @@ pub fn of_container(daemon: &Daemon, container: &Container) -> Result<Option<Arc
             };
             format!("{name} is run by {by}: use {remedy} for its processes; vswitch manages only its network")
         }
+        ContainerKind::Adopted(_) if container.kind.is_host() => {
+            format!(
+                "{name} is this host, not a container; disconnect it from its networks with: vswitchctl rm host"
+            )
+        }
         ContainerKind::Adopted(_) => {
             format!(
                 "{name} is adopted: its processes belong to the program that created it; vswitch manages only its network"

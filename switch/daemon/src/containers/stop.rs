@@ -75,7 +75,16 @@ pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(),
         return check_stored(kill_and_wait(control, &id).await?, &container.name, "was killed");
     }
     wait_for_launch(control, &id).await;
-    let shim = shims::started(&control.daemon, &id.to_string())?;
+    let shim = match shims::started(&control.daemon, &id.to_string()) {
+        Err(failure) if is_restarting(&control.daemon, &id) => {
+            let message = format!(
+                "container {0} is not running, but its restart policy will start it again; prevent that with: vswitchctl stop {0}",
+                container.name
+            );
+            return Err(error(failure.kind, message));
+        }
+        found => found?,
+    };
     let state = control.state();
     let stop_signal =
         state.container(&id).and_then(Container::lab).and_then(|spec| spec.settings.stop_signal);
