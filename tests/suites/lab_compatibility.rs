@@ -116,7 +116,12 @@ fn scripts_for_containerlab_find_their_flags_files_and_namespaces() {
     assert_says(&lab.fails(&["link", "down", "a:eth2"], 4), &["several labs", "clab-x-a", "clab-y-a"]);
     assert_eq!(lab.sh("cd /tmp/y; /mnt/vswitchctl link down a:eth2"), "clab-y-a:eth2\n");
 
-    lab.ok(&["lab", "destroy", "--cleanup", "--name=y"]);
+    let destroy_by_name = || lab.ctl(&["lab", "destroy", "--cleanup", "--name=y"]);
+    let first = destroy_by_name();
+    assert_eq!((first.code, first.stderr.as_str()), (0, ""));
+    let second = destroy_by_name();
+    assert_eq!(second.code, 0);
+    assert_says(&second.stderr, &["there is no lab y", "specify its topology file"]);
     for _ in 0..2 {
         lab.ok(&["lab", "destroy", "--cleanup", "-t", FILE]);
     }

@@ -48,6 +48,11 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
             coordinator.close(&lab).await?;
             return Err(no_lab(&lab));
         }
+        if forgotten.is_empty() && file.is_none() {
+            warn(format_args!(
+                "there is no lab {lab}; to delete a directory that it left behind, specify its topology file"
+            ));
+        }
     }
     // Keep the networks that span hosts if any host is unreachable, because they are still in use there.
     let is_whole = coordinator.unreachable.is_empty();
