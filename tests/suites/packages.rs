@@ -165,8 +165,12 @@ fn an_installation_by_make() {
     assert!(host.path("/usr/local/share/doc/vswitch/manual/adr/README.md").exists());
     let daemon = start(&host, "/usr/local/lib/systemd/system");
     host.sh("vswitchctl run --rm -- busybox true");
+    let uninstall = || host.sh("/tmp/packaging/uninstall 2>&1 >/dev/null");
+    assert_eq!(uninstall(), format!("vswitchd (pid {}) is still running\n", daemon.pid()));
     end(daemon);
-    host.sh("/tmp/packaging/uninstall; rm -r /var/lib/vswitch /run/vswitch");
+    let second_output = uninstall();
+    assert_says(only_line(&second_output).unwrap(), &["not installed in /usr/local;"]);
+    host.sh("rm -r /var/lib/vswitch /run/vswitch");
 
     // A prefix stays one word in the generated files, or is refused before anything is installed.
     let refused = host.run(&["/tmp/packaging/install", "/mnt", "/tmp/staged", "/a\nb"]);
