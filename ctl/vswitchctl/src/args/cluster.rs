@@ -107,7 +107,7 @@ Templates use the keys of --format json.")]
         after_help = "Runs 'vswitchd recover' on this host; stop vswitchd first. The node keeps the networks, the addresses of its \
 containers and the certificate authority. Lost nodes that return are refused: they must leave with --force and join \
 again.\n\n\
-Example: systemctl stop vswitchd && vswitchctl cluster recover --force-new-cluster && systemctl start vswitchd"
+Example: systemctl stop vswitchd-docker.socket vswitchd && vswitchctl cluster recover --force-new-cluster && systemctl start vswitchd-docker.socket vswitchd"
     )]
     Recover(RecoverArgs),
     /// Check that all nodes have the same state
