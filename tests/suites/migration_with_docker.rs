@@ -2,17 +2,24 @@
 
 vswitch_needs::needs!(Root);
 
+use std::fs;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::AsRawFd;
 use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use nix::sys::socket::{self, AddressFamily, SockFlag, SockType, SockaddrIn, SockaddrStorage};
+use vswitch_tests::ctl::assert_says;
 use vswitch_tests::docker::Docker;
 use vswitch_tests::netns::inside;
 use vswitch_tests::outside::{Outside, SERVER, address, set_name_servers};
+use vswitch_tests::pages::{Page, root};
 use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 use vswitch_tests::{Host, Lab};
+
+mod fail2ban;
+mod kept_bridge;
+mod lost_settings;
 
 /// Time to wait for a connection that must not succeed.
 const SILENCE: Duration = Duration::from_millis(500);
@@ -25,8 +32,14 @@ struct Server {
 
 impl Server {
     fn new() -> Server {
+        Server::with_docker_settings("{}")
+    }
+
+    /// Creates a machine with this `daemon.json`.
+    fn with_docker_settings(settings: &str) -> Server {
         let outside = Outside::new();
         let host = Host::with_docker_and_ufw();
+        write_file(&host, "/etc/docker/daemon.json", settings);
         outside.plug(&host, 0);
         set_name_servers(&host, &[SERVER[0]]);
 
@@ -42,7 +55,7 @@ impl Server {
     }
 
     fn netns(&self, container: &str) -> PathBuf {
-        self.docker.path(format!("/proc/{}/ns/net", self.docker.pid(container)))
+        netns_of(&self.docker, container)
     }
 
     fn host_netns(&self) -> PathBuf {
@@ -59,6 +72,29 @@ impl Server {
     fn doctor(&self) -> String {
         self.docker.ctl(&["doctor"]).stdout
     }
+}
+
+/// Returns the text of the page from this heading to the next one of any level.
+fn section(heading: &str) -> String {
+    let page = fs::read_to_string(root().join("docs/migrate.md")).unwrap();
+    let (_, rest) = page.split_once(&format!("## {heading}\n")).expect("the page has the heading");
+    rest.split("\n#").next().unwrap().to_owned()
+}
+
+/// Returns the first inline code of a section that contains `part`.
+fn inline_code(heading: &str, part: &str) -> String {
+    let found = Page::read(&section(heading)).code.into_iter().find(|code| code.text.contains(part));
+    found.unwrap_or_else(|| panic!("`{heading}` has no code with `{part}`")).text
+}
+
+fn write_file(host: &Host, path: &str, content: &str) {
+    let path = host.path(path);
+    fs::create_dir_all(path.parent().unwrap()).unwrap();
+    fs::write(path, content).unwrap();
+}
+
+fn netns_of(docker: &Docker, container: &str) -> PathBuf {
+    docker.path(format!("/proc/{}/ns/net", docker.pid(container)))
 }
 
 fn listen(netns: &Path, port: u16) -> TcpListener {
@@ -99,7 +135,8 @@ fn doctor_and_the_log_warn_until_the_rules_of_docker_user_are_copied() {
     assert_connects(&client, new_port);
     docker.wait_for_log(&format!("iptables {WARNING} 8000/tcp"));
     let finding = format!("iptables {WARNING} 8000/tcp of container web, ");
-    wait_until("doctor names the port", || server.doctor(), |report| report.contains(&finding));
+    let report = wait_until("doctor names the port", || server.doctor(), |report| report.contains(&finding));
+    assert_says(&report, &["its outbound rules do not apply", "egress-deny"]);
 
     docker.sh("iptables -N VSWITCH-USER
         iptables -A VSWITCH-USER -p tcp --dport 8000 ! -s 192.0.2.1 -j DROP
@@ -126,7 +163,8 @@ fn doctor_and_the_log_warn_until_the_rules_of_docker_user_are_copied() {
     assert!(!server.doctor().contains(WARNING));
 }
 
-/// Checks each row of the table "Differences from the bridge", with the container `old` on a bridge and `new` on vswitch.
+/// Checks the rows of the table "Differences from the bridge", with the container `old` on a bridge and `new` on vswitch. The other rows
+/// are in [`lost_settings`] and [`kept_bridge`].
 #[test]
 fn each_difference_from_the_bridge_has_a_remedy() {
     let server = Server::new();
@@ -143,6 +181,7 @@ fn each_difference_from_the_bridge_has_a_remedy() {
     privileged_tcp_source_ports_are_replaced(&server);
     a_udp_port_sends_from_its_address(&server);
     the_host_reaches_containers_once_it_is_attached(&server);
+    the_host_cannot_route_through_a_container(&server);
 }
 
 fn published_ports_obey_ufw_and_are_not_listed(server: &Server) {
@@ -245,4 +284,21 @@ fn the_host_reaches_containers_once_it_is_attached(server: &Server) {
 
     server.docker.ok(&["network", "connect", "blue", "host"]);
     assert_connects(&host, (server.address("new"), 80).into());
+}
+
+/// An address on a container's loopback interface stands for a client of a VPN server in that container.
+fn the_host_cannot_route_through_a_container(server: &Server) {
+    let client = SocketAddr::from(([10, 13, 13, 2], 80));
+    let route_through = |container| {
+        server.docker.within(container, &["ip", "address", "add", "10.13.13.2/32", "dev", "lo"]);
+        server.docker.sh(&format!("ip route replace 10.13.13.0/24 via {}", server.address(container)));
+    };
+
+    route_through("old");
+    assert_connects(&server.host_netns(), client);
+
+    route_through("new");
+    let before = server.docker.dropped("guard_host");
+    assert_blocked(&server.host_netns(), client);
+    wait_until("the reply is dropped", || server.docker.dropped("guard_host"), |drops| *drops > before);
 }
