@@ -199,8 +199,28 @@ pub async fn health(client: &Client, args: &ProbeArgs) -> Result<u8, Failure> {
 pub async fn rotation(client: &Client, finish: bool, format: Option<&ItemFormat>) -> Result<u8, Failure> {
     let call = Call::post(&["cluster", "ca", "rotate"]).query("finish", &finish.to_string());
     let rotation: AuthorityRotation = client.fetch(call).await?;
-    print(show(format, &rotation, rotation_text)?)?;
+
+    // The response does not say whether a rotation was under way, and one can finish by itself just before this command.
+    let text = if finish && !rotation.former_is_trusted { finished_text } else { rotation_text };
+    print(show(format, &rotation, text)?)?;
     Ok(0)
+}
+
+/// Describes the result of `--finish` in words that are also true if there was no rotation to finish.
+fn finished_text(rotation: &AuthorityRotation) -> String {
+    let AuthorityRotation { generation, authority, waiting, .. } = rotation;
+    let mut rows =
+        vec![vec!["Authority:".into(), format!("{} (generation {generation})", short_id(authority))]];
+    if !waiting.is_empty() {
+        let names: Vec<&str> = waiting.iter().map(Name::as_str).collect();
+        rows.push(vec!["Nodes that must join again:".into(), names.join(", ")]);
+    }
+
+    format!(
+        "{}\nOnly this certificate authority (CA) is trusted.\n\
+         --finish replaces neither the CA nor the join tokens; 'vswitchctl cluster ca rotate' replaces both.\n",
+        layout(&rows)
+    )
 }
 
 fn rotation_text(rotation: &AuthorityRotation) -> String {
