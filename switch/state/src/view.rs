@@ -26,6 +26,8 @@ pub type ForeignRoutes = BTreeMap<ContainerId, Vec<IpNet>>;
 pub struct View<'a> {
     pub local: &'a State,
     pub shared: &'a Shared,
+    /// See [`Snapshot::suspended`].
+    pub suspended: &'a Shared,
     pub me: NodeId,
     /// Wire endpoints whose containers have set the interface down; see [`Snapshot::down_inside`].
     pub down_inside: &'a BTreeSet<EndpointId>,
@@ -41,6 +43,9 @@ pub struct Snapshot {
     pub local: Arc<State>,
     /// State of the cluster. Empty if the node is not in a cluster.
     pub shared: Arc<Shared>,
+    /// The stored state of a cluster that this node cannot use, for example because it was removed. `shared` is then empty. The
+    /// gateway still blocks these networks' subnets, because their traffic would otherwise leave unencrypted on the uplink.
+    pub suspended: Option<Arc<Shared>>,
     pub node: Option<NodeId>,
     /// Wire endpoints on this node whose interfaces were set down from inside their containers, and
     /// [parent interfaces](Network::parent_end) without a carrier. This is observed at run time and not stored.
@@ -57,6 +62,7 @@ impl Snapshot {
         View {
             local: &self.local,
             shared: &self.shared,
+            suspended: self.suspended.as_deref().unwrap_or(&EMPTY),
             me: self.node.unwrap_or(ALONE),
             down_inside: &self.down_inside,
             lans: &self.lans,
@@ -96,6 +102,7 @@ impl<'a> View<'a> {
         View {
             local,
             shared: &EMPTY,
+            suspended: &EMPTY,
             me: ALONE,
             down_inside: &NO_ENDPOINTS,
             lans: &NO_LANS,

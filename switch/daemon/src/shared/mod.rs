@@ -296,11 +296,13 @@ impl Daemon {
         let local = self.state();
         let cluster = self.cluster.in_effect();
         let node = cluster.as_ref().map(|(_, node)| *node);
+        let suspended = if cluster.is_none() { Some(self.cluster.state()) } else { None };
         let down_inside = Arc::clone(&lock(&self.down_inside));
         let lans = Arc::clone(&lock(&self.lans));
         Snapshot {
             local,
             shared: cluster.map_or_else(Arc::default, |(shared, _)| shared),
+            suspended,
             node,
             down_inside,
             lans,

@@ -43,6 +43,7 @@ pub fn outside(
     let is_same = new.me == old.me
         && new.local.shares_networks(old.local)
         && new.shared.shares_networks(old.shared)
+        && new.suspended.shares_networks(old.suspended)
         && new.shared.shares_nodes(old.shared);
     if let Some(known) = known.filter(|_| is_same) {
         return Arc::clone(known);
@@ -58,6 +59,7 @@ pub fn outside(
     // Containers in other networks reach a LAN as they would without a network on it.
     let subnets = new
         .networks()
+        .chain(new.suspended.networks())
         .filter(|network| network.uplink() != Uplink::Lan)
         .flat_map(|network| network.pools.iter().map(|pool| pool.subnet));
     let given = here.on_ports.iter().map(|(_, address)| *address);
