@@ -160,7 +160,7 @@ impl Member {
 
     /// Returns whether this node may still use the IP addresses that the cluster state allocates to it.
     ///
-    /// Returns false if this node was removed from the cluster, or if it has no leader and a peer has rejected it. In both cases,
+    /// Returns false if this node was removed from the cluster, or if it has no leader and a voter has rejected it. In both cases,
     /// the addresses may have been reassigned. A rejection because of this node's vswitchd version is ignored.
     pub(super) fn is_in_effect(&self) -> bool {
         let view = self.view();

@@ -243,7 +243,7 @@ impl ClusterHandle {
     }
 
     /// Returns the cluster state that this node should enforce, together with this node's ID. Returns `None` if the node is not
-    /// in a cluster, was removed from it, or has no leader and was rejected by a peer.
+    /// in a cluster, was removed from it, or has no leader and was rejected by a voter.
     pub fn in_effect(&self) -> Option<(Arc<Shared>, NodeId)> {
         let member = self.member().ok()?;
         member.is_in_effect().then(|| (member.state(), member.node))

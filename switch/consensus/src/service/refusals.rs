@@ -2,10 +2,11 @@
 //!
 //! Voters reject a node that runs twice, or whose data directory was copied or restored from a backup. Such a node is muted until
 //! every voter that rejected it accepts it again. Other rejections, such as the rejection of a removed node, are reported to the
-//! operator and invalidate the node's address allocations.
+//! operator and invalidate the node's address allocations. Only the rejections of voters have these effects, because a learner could
+//! otherwise switch off another node's overlay networks.
 #![forbid(unsafe_code)]
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -31,14 +32,16 @@ pub(super) struct Refusals {
 
 #[derive(Default)]
 struct Received {
-    /// Most recent rejection from a peer, with the index of the last log entry that this node had applied at that time.
+    /// Most recent rejection from a voter, with the index of the last log entry that this node had applied at that time.
     last: Option<(Refusal, u64)>,
     /// Voters that currently exclude this node from Raft, each with its most recent rejection and the time of that rejection.
     muting: BTreeMap<NodeId, (Refusal, Instant)>,
+    /// Learners whose rejection has been logged.
+    logged_learners: BTreeSet<NodeId>,
 }
 
 impl Refusals {
-    /// Returns the most recent rejection from a peer. Returns `None` if this node has applied a log entry since then, because
+    /// Returns the most recent rejection from a voter. Returns `None` if this node has applied a log entry since then, because
     /// that shows that the cluster still accepts this node.
     fn last(&self, applied: u64) -> Option<Refusal> {
         lock(&self.received)
@@ -52,6 +55,16 @@ impl Refusals {
         let is_first = lock(&self.received).last.replace((refusal, applied)).is_none();
         self.changed.notify_one();
         is_first
+    }
+
+    /// Logs a learner's first rejection. It may be the only hint for a node whose known voters have all been replaced.
+    fn log_learner(&self, learner: NodeId, refusal: &Refusal) {
+        if lock(&self.received).logged_learners.insert(learner) {
+            tracing::warn!(
+                node = learner.0,
+                "a learner rejected this node, which has no effect unless a voter does so too: {refusal}"
+            );
+        }
     }
 
     /// Records a rejection that excludes this node from Raft. Returns whether it is the first such rejection from this voter.
@@ -114,7 +127,9 @@ impl Member {
                 _ = self.group.offer(Input::Mute(true));
             }
             Refusal::Removed(_) | Refusal::Superseded | Refusal::Distrusted | Refusal::Level { .. } => {
-                if self.refusals.note(refusal.clone(), applied) {
+                if !self.is_voter(by) {
+                    self.refusals.log_learner(by, &refusal);
+                } else if self.refusals.note(refusal.clone(), applied) {
                     tracing::warn!(node = by.0, "a peer rejected this node: {refusal}");
                 }
             }

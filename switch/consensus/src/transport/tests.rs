@@ -50,7 +50,7 @@ pub(crate) struct Echo {
     received: StdMutex<Vec<(Sender, Message)>>,
     refused_duplicate: StdMutex<Vec<Refusal>>,
     refusals: StdMutex<Vec<Refusal>>,
-    removed: StdMutex<Vec<NodeId>>,
+    pub(crate) removed: StdMutex<Vec<NodeId>>,
     is_slow: AtomicBool,
 }
 

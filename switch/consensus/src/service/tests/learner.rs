@@ -4,7 +4,7 @@ use tokio::net::TcpListener;
 use vswitch_proto::peer::{Body, Entry, MemberChange, Members, MembershipChange, Message, Payload, Snapshot};
 
 use super::*;
-use crate::identity::Identity;
+use crate::identity::{Authority, Identity};
 use crate::incarnations::{Incarnation, LogPosition};
 use crate::transport::tests::Echo;
 use crate::transport::tls::Credentials;
@@ -20,6 +20,10 @@ struct Impostor {
 impl Impostor {
     async fn with_directory_of(host: &Host, others: &[Host]) -> Impostor {
         let identity = Identity::load(&host.config.dir).unwrap().unwrap();
+        Impostor::with(identity, Arc::default(), host, others).await
+    }
+
+    async fn with(identity: Identity, handler: Arc<Echo>, host: &Host, others: &[Host]) -> Impostor {
         let node = identity.node;
         let credentials = Credentials::new(Arc::new(identity), &host.config.clock).unwrap();
         let listener = TcpListener::bind(host.address()).await.unwrap();
@@ -29,7 +33,7 @@ impl Impostor {
             log_at_start: LogPosition { term: 1 << 40, last: 1 << 40 },
         };
         let (transport, running) =
-            Transport::start(listener, host.address(), credentials, incarnation, Arc::default());
+            Transport::start(listener, host.address(), credentials, incarnation, handler);
         let nodes = others.iter().map(|host| (host.node().unwrap(), host.address()));
         transport.set_addresses(nodes.collect());
         Impostor { node, transport, running }
@@ -114,5 +118,46 @@ async fn messages_with_a_learners_certificate_change_nothing() {
     impostor.running.stop().await;
     for host in &mut hosts {
         host.stop().await;
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn learner_cannot_switch_off_the_networks_of_a_node_without_a_leader() {
+    let mut hosts = cluster(2).await;
+    let token = hosts[0].token(Role::Learner).await.unwrap();
+    let mut learner = Host::new("learner").await;
+    learner.join(&join(&hosts[0], &token.token), None).await.unwrap();
+    eventually("the learner to be one", async || hosts[0].status(true).await.learners.len() == 1).await;
+    learner.stop().await;
+    hosts[1].stop().await;
+    let victim = hosts[0].member().unwrap();
+    eventually("the loss of the quorum", async || victim.view().status.leader.is_none()).await;
+
+    for refusal in [Refusal::Removed(victim.node), Refusal::Superseded, Refusal::Distrusted] {
+        let mut identity = Identity::load(&learner.config.dir).unwrap().unwrap();
+        let handler = Arc::new(Echo::default());
+        match refusal {
+            Refusal::Superseded => identity.recoveries += 1,
+            Refusal::Distrusted => {
+                let other = Authority::create(identity.cluster, (learner.config.clock)()).unwrap();
+                identity.trusted = vec![other.certificate().to_vec()];
+            }
+            _ => handler.removed.lock().unwrap().push(victim.node),
+        }
+        let impostor = Impostor::with(identity, handler, &learner, &[]).await;
+
+        let expected = match &refusal {
+            Refusal::Distrusted => "no longer trusts".into(),
+            other => other.to_string(),
+        };
+        eventually(&expected, async || {
+            let outcome = victim.call(impostor.node, Request::Progress, LONG).await;
+            outcome.is_err_and(|error| error.to_string().contains(&expected))
+        })
+        .await;
+        assert!(hosts[0].in_effect().is_some(), "{refusal}");
+        assert_eq!(hosts[0].status(true).await.membership, Membership::Member, "{refusal}");
+
+        impostor.running.stop().await;
     }
 }
