@@ -13,6 +13,7 @@ use vswitch_tests::cni::Pod;
 use vswitch_tests::ctl::{assert_says, only_line};
 use vswitch_tests::http::Request;
 use vswitch_tests::lab::DATA_DIR;
+use vswitch_tests::outside::own_configuration;
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Host, Lab};
 
@@ -608,6 +609,41 @@ fn recovery_is_for_a_stopped_voter() {
     assert_eq!(lab.ok(&["node", "ls", "--format={{.Hostname}} {{.ManagerStatus}}"]), "host0 Leader\n");
     lab.inspect_network("net");
     assert_eq!(lab.ok(&["cluster", "token", "show", "-q"]), token, "the authority is the same");
+}
+
+#[test]
+fn recovery_does_not_act_on_another_daemon_than_the_named_one() {
+    let mut cluster = Cluster::joined(1);
+    assert_eq!(cluster.labs[0].term(), 0);
+    let lab = &cluster.labs[0];
+    own_configuration(lab);
+    let configuration = format!("data-dir = \"{DATA_DIR}\"\nsocket = \"/run/one/api.sock\"");
+    lab.sh(&format!("mkdir -p /etc/vswitch; echo '{configuration}' >/etc/vswitch/vswitchd.toml"));
+    lab.sh("ln -s /run /tmp/run");
+    let kept = lab.path(DATA_DIR).join("cluster/log.before-recovery");
+    let recover = |command: &str| {
+        let output = lab.run(&["sh", "-c", &format!("{command} cluster recover --force-new-cluster")]);
+        assert_eq!(std::fs::remove_file(&kept).is_ok(), output.code == 0, "{command}: {output:?}");
+        output
+    };
+
+    for other in ["/mnt/vswitchctl -H /run/two.sock", "VSWITCH_HOST=unix:///run/two.sock /mnt/vswitchctl"] {
+        let refused = recover(other);
+        assert_eq!(refused.code, 2, "{refused:?}");
+        assert_says(only_line(&refused.stderr).unwrap(), &["/run/two.sock", "--data-dir or --config"]);
+    }
+
+    for same in [
+        "/mnt/vswitchctl",
+        "/mnt/vswitchctl -H /run/one/api.sock",
+        "/mnt/vswitchctl -H /tmp/run/one/api.sock",
+        &format!("VSWITCH_DATA_DIR={DATA_DIR} /mnt/vswitchctl -H /run/two.sock"),
+    ] {
+        assert_eq!(recover(same).code, 0, "{same}");
+    }
+    for flag in [&format!("--data-dir={DATA_DIR}"), "--config=/etc/vswitch/vswitchd.toml"] {
+        lab.ok(&["-H", "/run/two.sock", "cluster", "recover", "--force-new-cluster", flag]);
+    }
 }
 
 #[test]

@@ -85,11 +85,19 @@ pub struct RecoverArguments {
     /// Confirm that the other nodes, and any state that only they hold, are discarded
     #[arg(long)]
     pub force_new_cluster: bool,
+    /// The socket that the user has named in `vswitchctl -H`
+    #[arg(long, value_name = "PATH", hide = true)]
+    pub client_socket: Option<PathBuf>,
     #[command(flatten)]
     pub daemon: Arguments,
 }
 
 impl Arguments {
+    /// Returns whether a flag or a variable names the data directory or the configuration file.
+    pub fn selects_daemon(&self) -> bool {
+        self.config.is_some() || self.raw.data_dir.is_some()
+    }
+
     /// Selects the system configuration file if it exists and `--config` is not set.
     pub fn or_file_of_system(mut self) -> Arguments {
         // If the file's existence cannot be checked, select it, so that reading it reports the error.

@@ -3,6 +3,7 @@
 use std::ffi::OsString;
 use std::fs::File;
 use std::io::{self, BufRead, BufReader, Write};
+use std::path::{Path, PathBuf};
 use std::process::ExitCode;
 use std::sync::Arc;
 
@@ -128,7 +129,26 @@ fn recover(words: impl Iterator<Item = OsString>, commit: &str) -> ExitCode {
              --force-new-cluster",
         );
     }
-    match load(arguments.daemon).and_then(|config| cluster::recover_cluster(&config)) {
+
+    let selects_daemon = arguments.daemon.selects_daemon();
+    let config = match load(arguments.daemon) {
+        Ok(config) => config,
+        Err(error) => return fail(&format!("{error:#}")),
+    };
+    if let Some(socket) = arguments.client_socket
+        && !selects_daemon
+        && resolve_links(&socket) != resolve_links(&config.socket)
+    {
+        complain(format_args!(
+            "vswitchd: -H or VSWITCH_HOST names {}, but the default daemon uses {}; specify the daemon to recover with --data-dir or \
+             --config",
+            socket.display(),
+            config.socket.display()
+        ));
+        return ExitCode::from(2);
+    }
+
+    match cluster::recover_cluster(&config) {
         Ok(said) => {
             // Standard output may already be closed.
             let _ = writeln!(std::io::stdout(), "{said}");
@@ -136,6 +156,16 @@ fn recover(words: impl Iterator<Item = OsString>, commit: &str) -> ExitCode {
         }
         Err(error) => fail(&format!("{error:#}")),
     }
+}
+
+/// Resolves the symbolic links in the part of a path that exists. The socket of a stopped daemon does not exist.
+fn resolve_links(path: &Path) -> PathBuf {
+    for ancestor in path.ancestors() {
+        if let (Ok(resolved), Ok(rest)) = (ancestor.canonicalize(), path.strip_prefix(ancestor)) {
+            return resolved.join(rest);
+        }
+    }
+    path.into()
 }
 
 fn load(arguments: Arguments) -> anyhow::Result<Config> {

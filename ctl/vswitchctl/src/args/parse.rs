@@ -21,9 +21,13 @@ use super::pflag::fields;
 const SIGNAL_RTMIN: i32 = 34;
 const SIGNAL_MAX: i32 = 64;
 
-/// Path of the daemon's socket.
+/// The daemon's socket.
 #[derive(Debug, Clone, PartialEq, Eq)]
-pub struct Socket(pub PathBuf);
+pub struct Socket {
+    pub path: PathBuf,
+    /// Whether the user has named this socket, with `-H` or `VSWITCH_HOST`.
+    pub is_named: bool,
+}
 
 /// Returns a clap value parser for the socket addresses that [`socket_at`] accepts.
 pub fn socket() -> impl TypedValueParser<Value = Socket> {
@@ -34,8 +38,8 @@ pub fn socket() -> impl TypedValueParser<Value = Socket> {
 pub fn socket_at(text: &OsStr) -> Result<Socket, &'static str> {
     let bytes = text.as_bytes();
     match bytes.strip_prefix(b"unix://").unwrap_or(bytes) {
-        _ if text.is_empty() => Ok(Socket(vswitch_client::socket())),
-        path @ [b'/', ..] => Ok(Socket(OsStr::from_bytes(path).into())),
+        _ if text.is_empty() => Ok(Socket { path: vswitch_client::socket(), is_named: false }),
+        path @ [b'/', ..] => Ok(Socket { path: OsStr::from_bytes(path).into(), is_named: true }),
         _ if bytes.starts_with(b"unix://") => {
             Err("the path of the socket must be absolute, such as unix:///run/vswitch.sock")
         }

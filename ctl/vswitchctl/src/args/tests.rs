@@ -221,7 +221,7 @@ fn values_are_understood() {
         [("", &b"/run/vswitch/vswitchd.sock"[..]), ("unix:///a b", b"/a b"), ("/run/x.sock", b"/run/x.sock")]
     {
         let cli = parse_from(["vswitchctl", "-H", host, "ps"]).unwrap();
-        assert_eq!(cli.host.0.as_os_str().as_bytes(), path);
+        assert_eq!(cli.host.path.as_os_str().as_bytes(), path);
     }
 }
 

@@ -10,25 +10,24 @@ use std::time::Duration;
 
 use vswitch_proto::address::HostPort;
 use vswitch_proto::api::{
-    ClusterFounded, ClusterInit, ClusterJoin, ClusterJoined, ClusterToken, JoinToken, Network, Node,
-    NodeAddress, TransferLeader,
+    ClusterFounded, ClusterInit, ClusterJoin, ClusterJoined, ClusterToken, JoinToken, Node, NodeAddress,
+    TransferLeader,
 };
 use vswitch_proto::command::Role;
-use vswitch_proto::command::options::OptionValues;
 use vswitch_proto::text::decode;
 
 use invitation::{how_to_join, invitation};
 
 use super::outcome::each;
 use crate::args::{
-    CaCommand, ClusterCommand, JoinArgs, Nodes, RecoverArgs, RemoveArgs, TokenArgs, TokenCommand,
-    TokenOutputArgs,
+    CaCommand, ClusterCommand, JoinArgs, Nodes, RecoverArgs, Socket, TokenArgs, TokenCommand, TokenOutputArgs,
 };
 use crate::client::{Call, Client};
 use crate::failure::{FAILED, Failure, NOT_FOUND, print, warn};
 use crate::private_file;
 
 mod invitation;
+pub mod removal;
 pub mod report;
 mod snapshot;
 mod upgrade;
@@ -39,26 +38,18 @@ const LEADER_LOOKS_MAX: usize = 50;
 const LEADER_LOOK_INTERVAL: Duration = Duration::from_millis(100);
 const TOKEN_BYTES_MAX: usize = 4096;
 
-pub async fn execute(client: &Client, command: ClusterCommand) -> Result<u8, Failure> {
+pub async fn execute(client: &Client, command: ClusterCommand, socket: &Socket) -> Result<u8, Failure> {
     match command {
         ClusterCommand::Init(args) => init(client, args.advertise_addr).await,
         ClusterCommand::Join(args) => join(client, args).await,
-        ClusterCommand::Leave { force } => {
-            let call = Call::post(&["cluster", "leave"]).query("force", &force.to_string());
-            client.perform(call).await?;
-            print("This node has left the cluster.\n").map(|()| 0)
-        }
+        ClusterCommand::Leave { force } => leave(client, force).await,
         ClusterCommand::Status { stale, format } => report::status(client, stale, format.as_ref()).await,
         ClusterCommand::Members(args) => report::members(client, &args).await,
         ClusterCommand::Promote(Nodes { nodes }) => {
             each(client, nodes, |node| Call::post(&["nodes", node, "promote"])).await
         }
-        ClusterCommand::Demote(Nodes { nodes }) => {
-            let code = each(client, nodes, |node| Call::post(&["nodes", node, "demote"])).await?;
-            advise_rotation(client, code).await;
-            Ok(code)
-        }
-        ClusterCommand::Remove(args) => remove(client, args).await,
+        ClusterCommand::Demote(Nodes { nodes }) => removal::demote(client, nodes).await,
+        ClusterCommand::Remove(args) => removal::remove(client, args).await,
         ClusterCommand::UpdateAddr { node, address } => {
             let address = resolve(&address).await?[0];
             let call = Call::put(&["nodes", &node, "address"]).body(&NodeAddress { address });
@@ -72,31 +63,19 @@ pub async fn execute(client: &Client, command: ClusterCommand) -> Result<u8, Fai
             report::rotation(client, finish, format.as_ref()).await
         }
         ClusterCommand::Snapshot(command) => snapshot::execute(client, command).await,
-        ClusterCommand::Recover(args) => Err(recover(&args)),
+        ClusterCommand::Recover(args) => Err(recover(&args, socket)),
         ClusterCommand::Hash { no_trunc, format } => report::hash(client, no_trunc, &format).await,
     }
 }
 
-pub async fn remove(client: &Client, args: RemoveArgs) -> Result<u8, Failure> {
-    let force = args.force.to_string();
-    let code =
-        each(client, args.nodes.nodes, |node| Call::delete(&["nodes", node]).query("force", &force)).await?;
-    advise_rotation(client, code).await;
-    Ok(code)
-}
+async fn leave(client: &Client, force: bool) -> Result<u8, Failure> {
+    client.perform(Call::post(&["cluster", "leave"]).query("force", &force.to_string())).await?;
+    print("This node has left the cluster.\n")?;
 
-/// Warns that encrypted networks still depend on a former voter, if its removal or demotion ended with the exit code 0.
-async fn advise_rotation(client: &Client, code: u8) {
-    if code != 0 {
-        return;
+    if force {
+        warn("if another node still lists this one, remove it there with `vswitchctl node rm --force NAME`");
     }
-    let networks: Vec<Network> = client.fetch(Call::get(&["networks"])).await.unwrap_or_default();
-    if networks.iter().any(|network| OptionValues::parse(&network.options).encrypted) {
-        warn(
-            "a former voter may have kept the cluster's CA key, with which it can pose as any node in encrypted networks: run \
-             `vswitchctl cluster ca rotate`",
-        );
-    }
+    Ok(0)
 }
 
 async fn init(client: &Client, advertise_addr: Option<String>) -> Result<u8, Failure> {
@@ -193,7 +172,7 @@ async fn token(client: &Client, command: TokenCommand) -> Result<u8, Failure> {
 }
 
 /// Replaces this process with `vswitchd recover`. Returns only if that fails.
-fn recover(args: &RecoverArgs) -> Failure {
+fn recover(args: &RecoverArgs, socket: &Socket) -> Failure {
     let beside = std::env::current_exe().ok().map(|path| path.with_file_name("vswitchd"));
     let program = beside.filter(|path| path.exists()).unwrap_or_else(|| "vswitchd".into());
     let mut command = Command::new(&program);
@@ -203,6 +182,11 @@ fn recover(args: &RecoverArgs) -> Failure {
             command.arg(flag).arg(value);
         }
     }
+    // Only vswitchd knows which socket its configuration names.
+    if socket.is_named {
+        command.arg("--client-socket").arg(&socket.path);
+    }
+
     let error = command.exec();
     let program = program.display();
     Failure::new(FAILED, format_args!("cannot run {program}: {error}; install vswitchd on this host"))

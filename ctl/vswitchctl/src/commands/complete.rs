@@ -29,7 +29,7 @@ pub async fn complete(client: Client, words: &[OsString]) -> Result<u8, Failure>
     }
     let client = match expected.host.as_deref().map(|host| socket_at(host.as_ref())) {
         None => client,
-        Some(Ok(socket)) => Client::new(socket.0),
+        Some(Ok(socket)) => Client::new(socket.path),
         Some(Err(_)) => return Ok(0),
     };
     let mut candidates = expected.candidates;

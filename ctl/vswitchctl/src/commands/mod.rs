@@ -40,7 +40,7 @@ use crate::failure::Failure;
 /// # Errors
 /// When the command failed as a whole.
 pub async fn execute(mut cli: Cli, commit: &str) -> Result<u8, Failure> {
-    let client = Client::new(cli.host.0);
+    let client = Client::new(cli.host.path.clone());
     lab_names::resolve(&client, &mut cli.command).await?;
     match cli.command {
         Command::Network(command) => network::execute(&client, command).await,
@@ -49,7 +49,7 @@ pub async fn execute(mut cli: Cli, commit: &str) -> Result<u8, Failure> {
         Command::Ps(args) => container::ps(&client, args).await,
         Command::Inspect(args) => inspect::inspect(&client, args).await,
         Command::Vm(command) => vm::execute(&client, command).await,
-        Command::Cluster(command) => cluster::execute(&client, command).await,
+        Command::Cluster(command) => cluster::execute(&client, command, &cli.host).await,
         Command::Node(command) => node::execute(&client, command).await,
         Command::Forward(args) => forward::execute(&client, args).await,
         Command::Port(args) => port::execute(&client, args).await,

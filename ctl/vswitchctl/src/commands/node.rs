@@ -3,7 +3,7 @@
 use serde::Serialize;
 use vswitch_proto::api::{Node, NodeState};
 
-use super::cluster::{self, report};
+use super::cluster::{removal, report};
 use crate::args::{LsArgs, NodeCommand};
 use crate::client::{Call, Client};
 use crate::failure::{Failure, print};
@@ -46,7 +46,7 @@ struct NodeRow {
 pub async fn execute(client: &Client, command: NodeCommand) -> Result<u8, Failure> {
     match command {
         NodeCommand::Ls(args) => ls(client, &args).await,
-        NodeCommand::Rm(args) => cluster::remove(client, args).await,
+        NodeCommand::Rm(args) => removal::remove(client, args).await,
     }
 }
 
