@@ -89,6 +89,7 @@ mod like_linux;
 mod like_veth;
 mod link_emulation;
 mod link_merging;
+mod lockout;
 mod long_paths;
 mod lost_interfaces;
 mod metrics;
