@@ -128,6 +128,28 @@ fn a_node_is_behind_nat_only_while_its_firewall_is_closed() {
 }
 
 #[test]
+fn a_node_with_a_privacy_address_becomes_reachable_when_its_firewall_opens() {
+    let cluster = hosts(2);
+    let [server, laptop] = &cluster.labs[..] else { panic!("there are two") };
+    server.ok(&["cluster", "init", "--advertise-addr=fd08::1"]);
+    let use_temporary_addresses = "sysctl -w net.ipv6.conf.u0.use_tempaddr=2 net.ipv6.conf.u0.accept_dad=0";
+    laptop.sh(&format!("{use_temporary_addresses}; ip address add fd08::77/64 dev u0 nodad mngtmpaddr"));
+    let source = || laptop.sh("ip route get fd08::1");
+    let is_stable = |route: &str| route.contains("src fd08::2 ") || route.contains("src fd08::77 ");
+    wait_until("the temporary address is preferred", source, |route| !is_stable(route));
+
+    filter_input(laptop, "tcp dport 7946 drop;");
+    join(&cluster, 1, &["--advertise-addr=fd08::77", "[fd08::1]:7946"]);
+    let addresses = || server.ctl(&["node", "ls", "--format={{.Address}}"]).stdout;
+    assert_eq!(addresses(), "[fd08::1]:7946\nbehind NAT\n");
+
+    filter_input(laptop, "");
+    wait_until("the node is reachable", addresses, |shown| shown.contains("[fd08::77]:7946"));
+    cluster.wait_until_settled();
+    cluster.start_pair().0.wait_until_reaches("a", "b");
+}
+
+#[test]
 fn a_home_that_returns_at_once_is_not_taken_for_a_copy() {
     let mut cluster = servers(1);
     let router = Router::new(&cluster, ROUTER, 1, "");

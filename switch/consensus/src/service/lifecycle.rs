@@ -488,8 +488,8 @@ impl ClusterHandle {
         }
         let remedy = match self.state().relays() {
             Some(_) => {
-                "the node then becomes an ordinary learner, but if a router translates its address, you must also leave the cluster \
-                 and join again"
+                "the node then becomes an ordinary learner, but if a router translates its address, or it connects from another of its \
+                 IPv4 addresses, you must also leave the cluster and join again"
             }
             None => "then leave the cluster and join again",
         };

@@ -229,7 +229,7 @@ impl NatFlag {
 
 /// A voter's schedule for connecting to the nodes behind NAT.
 ///
-/// It includes only the nodes whose connections come from their own address, because only a firewall can be hiding those. The address of
+/// It includes only the nodes whose connections are not translated, because only a firewall can be hiding those. The address of
 /// any other node is private. Packets for it would leave on the voter's uplink, or reach the node through a VPN that was not meant for them.
 #[derive(Debug, Default)]
 pub struct InboundProbes(BTreeMap<(NodeId, SocketAddr), Schedule>);
@@ -255,7 +255,7 @@ impl InboundProbes {
 
         let mut due = Vec::new();
         for node in shared.nodes().filter(|node| node.info.is_behind_nat) {
-            if sources.get(&node.id) != Some(&node.info.address.ip()) {
+            if !sources.get(&node.id).is_some_and(|source| is_untranslated(*source, node.info.address.ip())) {
                 continue;
             }
 
@@ -277,5 +277,14 @@ impl InboundProbes {
         if let Some(schedule) = self.0.get_mut(&(node, address)) {
             schedule.has_succeeded = has_succeeded;
         }
+    }
+}
+
+/// Returns whether a connection from `source` can have left the node with the `advertised` address without translation.
+fn is_untranslated(source: IpAddr, advertised: IpAddr) -> bool {
+    match (source, advertised) {
+        // Hosts prefer a temporary address in the same /64 as the source (RFC 8981).
+        (IpAddr::V6(source), IpAddr::V6(advertised)) => source.segments()[..4] == advertised.segments()[..4],
+        _ => source == advertised,
     }
 }

@@ -238,7 +238,7 @@ impl Cluster {
         let mut sources = BTreeMap::new();
         for (at, host) in self.underlay.hosts.iter().enumerate() {
             if self.nodes[at].is_behind_nat && self.can_dial(at, voter) {
-                sources.insert(id(at), host.router.unwrap_or(host.ip));
+                sources.insert(id(at), host.connection_source());
             }
         }
 

@@ -17,11 +17,11 @@ use scenario::{Client, Episode, Fault, Machine, Scenario, Site};
 use underlay::{ALL_PORTS, Port, UDP_PORTS};
 
 fn replica(site: Site) -> Machine {
-    Machine { site, client: Quiet, has_replica: true, is_older: false }
+    Machine { site, client: Quiet, has_replica: true, is_older: false, has_privacy_address: false }
 }
 
 fn client(site: Site, client: Client) -> Machine {
-    Machine { site, client, has_replica: false, is_older: false }
+    Machine { site, client, has_replica: false, is_older: false, has_privacy_address: false }
 }
 
 fn scenario(machines: &[Machine], episodes: &[(&[Fault], u32)]) -> Scenario {
@@ -33,6 +33,7 @@ fn scenario(machines: &[Machine], episodes: &[(&[Fault], u32)]) -> Scenario {
         shares_port: false,
         has_port: false,
         moves_quickly: true,
+        has_ipv6: false,
         episodes: episodes.collect(),
     }
 }
@@ -59,6 +60,17 @@ fn opening_a_firewall_for_a_while_loses_no_frame() {
             &[client(Server, Busy), client(Firewalled, Busy)],
             &[(&[Fault::Firewall(1, closed)], 80)],
         ));
+    }
+}
+
+#[test]
+fn a_privacy_address_does_not_keep_a_node_behind_nat() {
+    let opened = (Firewalled, Fault::Firewall(1, &[]));
+    let blocked_for_a_while = (Learner, Fault::BlockAll(1, &[Port::Tcp]));
+    let visiting = (Home, Fault::Visit(1));
+    for (site, fault) in [opened, blocked_for_a_while, visiting] {
+        let machines = [client(Server, Busy), Machine { has_privacy_address: true, ..client(site, Busy) }];
+        rules::check(&Scenario { has_ipv6: true, ..scenario(&machines, &[(&[fault], 80)]) });
     }
 }
 

@@ -101,6 +101,9 @@ impl Run<'_> {
                 self.check_unhealthy();
             }
             self.check_move(episode, second, &lost);
+            if second >= RECOVERY_S {
+                self.check_reachable(episode);
+            }
             if is_harmless || second >= DETOUR_S && !may_lack_keys {
                 assert!(!lost.iter().any(|flow| self.must_pass(*flow)), "rule 2: {lost:?} found no path");
                 self.check_listed(second >= DETOUR_S);
@@ -135,6 +138,16 @@ impl Run<'_> {
                 "the NAT flag after a move"
             );
         }
+    }
+
+    /// Checks that a node has cleared its NAT flag, if the episode's only fault lets the voters connect to it.
+    fn check_reachable(&self, episode: &Episode) {
+        let host = match episode.faults[..] {
+            [fault @ Fault::Firewall(host, _)] if self.opens_firewall(fault) => host,
+            [Fault::Visit(host)] => host,
+            _ => return,
+        };
+        assert!(!self.cluster.nodes[host].is_behind_nat, "node {host} is reachable, but stays behind NAT");
     }
 
     fn opens_firewall(&self, fault: Fault) -> bool {
@@ -180,17 +193,18 @@ impl Run<'_> {
                 nodes[host].gone = fleet.shared.leases_of(id(host)).map(|lease| lease.endpoint).collect();
             }
             Fault::Travel(host) => {
-                underlay.hosts[host].ip = [192, 168, 1, 10 + host as u8].into();
-                underlay.hosts[host].router = Some([198, 51, 100, host as u8].into());
+                underlay.hosts[host].ip = self.scenario.address([192, 168, 1, 10 + host as u8]);
+                underlay.hosts[host].router = Some(self.scenario.address([198, 51, 100, host as u8]));
                 self.cluster.note_move(host, self.scenario.moves_quickly);
             }
             Fault::Visit(host) => {
-                underlay.hosts[host].ip = [192, 0, 2, 200 + host as u8].into();
+                underlay.hosts[host].ip = self.scenario.address([192, 0, 2, 200 + host as u8]);
                 underlay.hosts[host].router = None;
                 self.cluster.note_move(host, self.scenario.moves_quickly);
             }
             Fault::Renumber(host) => {
-                afterwards[host].ip = [192, 0, 2, (100 + 10 * self.position.0 + host) as u8].into();
+                afterwards[host].ip =
+                    self.scenario.address([192, 0, 2, (100 + 10 * self.position.0 + host) as u8]);
                 underlay.hosts[host].ip = afterwards[host].ip;
                 self.cluster.note_move(host, self.scenario.moves_quickly);
             }

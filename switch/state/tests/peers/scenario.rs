@@ -1,11 +1,12 @@
 //! Describes a cluster and its faults, draws such descriptions from a seed, and builds the cluster.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv6Addr};
 use std::time::Instant;
 
 use vswitch_proto::command::{
-    Attachment, Command, ContainerKind, CreateContainer, LabSpec, NewEndpoint, Protocol, PublishMode,
-    PublishedPort, Role, SharedChange,
+    Attachment, Command, ContainerKind, CreateContainer, LabSpec, NewEndpoint, NodeInfo, Protocol,
+    PublishMode, PublishedPort, Role, SharedChange,
 };
 use vswitch_proto::id::EndpointId;
 use vswitch_proto::stored;
@@ -16,7 +17,7 @@ use vswitch_state::testing::{Lab, pool};
 
 use crate::cluster::{Cluster, FOUNDER};
 use crate::node::{Daemon, Node, id};
-use crate::underlay::{ALL_PORTS, Host, Port, UDP_PORTS, Underlay};
+use crate::underlay::{ALL_PORTS, ENCRYPTED_PORT, Host, Port, UDP_PORTS, Underlay};
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Site {
@@ -45,6 +46,8 @@ pub struct Machine {
     pub has_replica: bool,
     /// Whether the host runs a version that returns no VXLAN echo requests.
     pub is_older: bool,
+    /// See [`Host::has_privacy_address`].
+    pub has_privacy_address: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -114,6 +117,8 @@ pub struct Scenario {
     pub has_port: bool,
     /// Whether a host gets its new address before it has noticed the loss of its leader.
     pub moves_quickly: bool,
+    /// Whether the hosts have IPv6 addresses instead of IPv4 addresses.
+    pub has_ipv6: bool,
     pub episodes: Vec<Episode>,
 }
 
@@ -180,6 +185,7 @@ impl Scenario {
                 client: random.pick(&[Client::Busy, Client::FollowsDns, Client::Quiet, Client::Quiet]),
                 has_replica: random.below(3) > 0,
                 is_older: random.below(4) == 0,
+                has_privacy_address: false,
             });
         }
 
@@ -197,19 +203,41 @@ impl Scenario {
             }
             episodes.push(Episode { faults, seconds: 1 + random.below(90) as u32 });
         }
-        Scenario {
+
+        let mut scenario = Scenario {
             machines,
             voters,
             shares_port: random.below(2) == 0,
             has_port: random.below(3) == 0,
             moves_quickly: random.below(2) == 0,
+            has_ipv6: random.below(3) == 0,
             episodes,
+        };
+        for machine in &mut scenario.machines {
+            machine.has_privacy_address = random.below(2) == 0;
         }
+        scenario
+    }
+
+    /// Returns an address in the hosts' IP version. With IPv6, each /24 of IPv4 becomes a /64.
+    pub fn address(&self, octets: [u8; 4]) -> IpAddr {
+        if !self.has_ipv6 {
+            return octets.into();
+        }
+
+        let [a, b, c, host] = octets.map(u16::from);
+        Ipv6Addr::new(0x2001, 0xdb8, a << 8 | b, c, 0, 0, 0, host).into()
     }
 
     /// Returns the state of the cluster without its containers, and attachments to the unencrypted and the encrypted network.
     fn found(&self) -> (Fleet, [Attachment; 2]) {
-        let mut fleet = Fleet::new(self.machines.len() as u8);
+        let mut fleet = Fleet::default();
+        for number in 1..=self.machines.len() as u8 {
+            let vtep = self.address([192, 0, 2, number]);
+            let info = NodeInfo { address: (vtep, ENCRYPTED_PORT).into(), vtep, ..info(number) };
+            fleet.add(info, Role::Voter).unwrap();
+        }
+
         fleet.apply(id(FOUNDER), SharedChange::RaiseLevel { level: stored::newest() }).unwrap();
         for voter in 1..self.voters {
             fleet.apply(id(FOUNDER), SharedChange::SetRole { node: id(voter), role: Role::Voter }).unwrap();
@@ -254,11 +282,13 @@ impl Scenario {
                 fleet.reserve(id(at), &format!("stopped{at}"), plain.clone()).unwrap();
             }
 
+            let router = self.address([203, 0, 113, at as u8]);
             underlay.hosts.push(Host {
-                ip: info(at as u8 + 1).vtep,
-                router: if machine.site == Site::Home { Some([203, 0, 113, at as u8].into()) } else { None },
+                ip: fleet.shared.node(id(at)).unwrap().info.vtep,
+                router: if machine.site == Site::Home { Some(router) } else { None },
                 closed: if machine.site == Site::Firewalled { ALL_PORTS } else { &[] },
                 is_up: true,
+                has_privacy_address: machine.has_privacy_address,
             });
             nodes.push(Node {
                 id: id(at),

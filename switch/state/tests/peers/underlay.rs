@@ -1,7 +1,7 @@
 //! The simulated network between the hosts: blocked ports, firewalls with connection tracking, and NAT routers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 use std::time::{Duration, Instant};
 
 pub const ENCRYPTED_PORT: u16 = 7946;
@@ -31,6 +31,21 @@ pub struct Host {
     /// The ports on which the host's firewall accepts only replies.
     pub closed: &'static [Port],
     pub is_up: bool,
+    /// Whether the host's TCP connections come from a temporary IPv6 address (RFC 8981) instead of `ip`.
+    pub has_privacy_address: bool,
+}
+
+impl Host {
+    /// Returns the source address of the host's TCP connections, as other hosts see it.
+    pub fn connection_source(&self) -> IpAddr {
+        match (self.router, self.ip) {
+            (Some(public), _) => public,
+            (None, IpAddr::V6(ip)) if self.has_privacy_address => {
+                Ipv6Addr::from_bits(ip.to_bits() ^ 0x8d3a_51c4_97e2_0000).into()
+            }
+            (None, ip) => ip,
+        }
+    }
 }
 
 #[derive(Default)]
