@@ -140,7 +140,8 @@ pub fn recover_cluster(config: &Config) -> anyhow::Result<String> {
     }
     let _lock = socket::lock_data_dir(dir).map_err(|error| match error.downcast::<socket::InUse>() {
         Ok(socket::InUse { pid, dir }) => anyhow::anyhow!(
-            "the daemon (pid {pid}) is still running on {}; stop it first (containers keep running)",
+            "the daemon (pid {pid}) is still running on {}; stop it first, together with vswitchd-docker.socket if you have that unit \
+             (containers keep running)",
             dir.display()
         ),
         Err(other) => other,
@@ -156,7 +157,7 @@ pub fn recover_cluster(config: &Config) -> anyhow::Result<String> {
     };
     let kept = dir.join("cluster/log.before-recovery");
     Ok(format!(
-        "Node {node} is now the only member of its cluster. The previous log is kept in {}.\nStart vswitchd again. Other nodes are refused if they return: run 'vswitchctl cluster leave --force' on them, then join them again.",
+        "Node {node} is now the only member of its cluster. The previous log is kept in {}.\nStart vswitchd again, after vswitchd-docker.socket if you stopped it. All other nodes, including learners, are now refused: run 'vswitchctl cluster leave --force' on them, then join them again.",
         kept.display()
     ))
 }
