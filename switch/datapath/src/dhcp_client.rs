@@ -13,6 +13,14 @@
 //!   extends its lease from the INIT-REBOOT state.
 //! - A network cannot change its subnet, so the client ignores the servers of other subnets.
 //! - Retransmissions and ARP probes are faster.
+//!
+//! # Virtual machines
+//! A guest runs its own DHCP client, usually with the same client ID, so either client can move the lease. This client must not move it
+//! back to an address that the guest has left. It therefore sends ARP probes to the guest:
+//!
+//! - Before a renewal, which some servers grant even if the lease has moved. If the guest does not answer at the leased address, the
+//!   client extends its lease from the INIT-REBOOT state, in which a server refuses an outdated address.
+//! - Before it turns down an offer. If the guest answers at the offered address, the client requests that address.
 
 use std::net::{IpAddr, Ipv4Addr};
 use std::time::{Duration, Instant};
@@ -22,7 +30,7 @@ use vswitch_proto::id::MacAddr;
 
 use crate::frame::dhcp::{DECLINE, DISCOVER, RELEASE, REQUEST};
 use packets::Request;
-pub use packets::{Lease, Received, Reply, probe};
+pub use packets::{Lease, Received, Reply, probe, probed_guest};
 
 mod packets;
 #[cfg(test)]
@@ -32,6 +40,8 @@ mod tests;
 pub const PROBES: u32 = 3;
 /// Time to wait for the reply to one probe. RFC 5227 waits for seconds, which would delay the start of every container.
 pub const PROBE_TIMEOUT: Duration = Duration::from_millis(100);
+/// Time to wait for a guest's reply to one probe. A busy guest is slow, and no user waits for the result.
+const GUEST_TIMEOUT: Duration = Duration::from_secs(1);
 /// Time to wait for a server to confirm an address. A server that does not know the client stays silent.
 const CONFIRM_TIMEOUT: Duration = Duration::from_secs(1);
 /// Number of times that an offered address is requested.
@@ -49,6 +59,8 @@ pub struct Interface {
     pub address: Option<Ipv4Addr>,
     /// Whether the client would miss unicast replies.
     pub needs_broadcast: bool,
+    /// The source address of the probes for the guest, if the interface belongs to a virtual machine.
+    pub guest_prober: Option<MacAddr>,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -56,6 +68,8 @@ enum State {
     /// INIT-REBOOT: asks any server to confirm an address.
     Rebooting(Ipv4Addr),
     Selecting,
+    /// Checks whether a guest has moved to the offered address.
+    CheckingOffer(Lease),
     Requesting {
         server: Ipv4Addr,
         address: Ipv4Addr,
@@ -63,6 +77,8 @@ enum State {
     /// Checks that no other machine has the granted address.
     Probing(Lease),
     Bound(Lease),
+    /// Checks whether a guest still uses the leased address.
+    CheckingLease(Lease),
     /// RENEWING until T2, and then REBINDING.
     Renewing(Lease),
 }
@@ -122,7 +138,7 @@ impl Client {
     /// Returns the lease, unless the client is asking for a new one or for a confirmation.
     pub fn lease(&self) -> Option<&Lease> {
         match &self.state {
-            State::Bound(lease) | State::Renewing(lease) => Some(lease),
+            State::Bound(lease) | State::CheckingLease(lease) | State::Renewing(lease) => Some(lease),
             _ => None,
         }
     }
@@ -135,6 +151,17 @@ impl Client {
     /// Returns the granted address that the client is checking for conflicts.
     pub fn probed_address(&self) -> Option<Ipv4Addr> {
         if let State::Probing(lease) = &self.state { Some(lease.address) } else { None }
+    }
+
+    /// Returns whether the client is waiting to learn that the machine `owner` has `address`.
+    pub fn awaits_claim(&self, address: Ipv4Addr, owner: MacAddr) -> bool {
+        match &self.state {
+            State::Probing(lease) => lease.address == address && owner != self.mac,
+            State::CheckingOffer(lease) | State::CheckingLease(lease) => {
+                lease.address == address && owner == self.mac
+            }
+            _ => false,
+        }
     }
 
     /// Returns whether the client needs to receive frames.
@@ -160,7 +187,7 @@ impl Client {
         let is_renamed = interface.host_name != self.interface.host_name;
         self.interface = interface;
         match &self.state {
-            State::Bound(lease) if is_renamed => self.begin(State::Renewing(lease.clone()), now),
+            State::Bound(lease) if is_renamed => self.renew(lease.clone(), now),
             State::Requesting { .. } | State::Rebooting(_) | State::Probing(_) if is_renamed => {
                 self.confirm(now);
             }
@@ -223,22 +250,26 @@ impl Client {
 
     pub fn receive(&mut self, received: &Received, now: Instant) {
         if let Received::Claim { address, owner } = *received
-            && self.probed_address() == Some(address)
-            && owner != self.mac
+            && self.awaits_claim(address, owner)
         {
-            self.decline(now);
+            match self.state.clone() {
+                State::CheckingOffer(Lease { server, .. }) => {
+                    self.enter(State::Requesting { server, address }, now);
+                }
+                State::CheckingLease(lease) => self.begin(State::Renewing(lease), now),
+                _ => self.decline(now),
+            }
         }
+
         let Some(reply) = self.reply_in(received).filter(|reply| !self.is_foreign(reply)) else { return };
         self.unanswered_since = None;
         match (&self.state, reply) {
             (State::Selecting, Reply::Offer(offer)) => {
-                let is_on_lan = |used: &Ipv4Addr| offer.subnet.is_none_or(|subnet| subnet.contains(used));
-                let used = self.interface.address.filter(|used| !self.has_insisted && is_on_lan(used));
-                self.has_insisted |= used.is_some_and(|used| used != offer.address);
-                self.enter(
-                    State::Requesting { server: offer.server, address: used.unwrap_or(offer.address) },
-                    now,
-                );
+                if self.interface.guest_prober.is_some() && self.preferred_to(offer).is_some() {
+                    self.enter(State::CheckingOffer(offer.clone()), now);
+                } else {
+                    self.answer_offer(offer, now);
+                }
             }
             (State::Requesting { server, .. }, Reply::Ack(lease)) if *server == lease.server => {
                 self.accept(lease, now);
@@ -263,7 +294,7 @@ impl Client {
         }
     }
 
-    /// Handles the timers, and returns the Ethernet frames to send.
+    /// Handles the timers, and returns the Ethernet frames to send. They are for the LAN, unless they have a [`probed_guest`].
     pub fn poll(&mut self, now: Instant) -> Vec<Vec<u8>> {
         while self.deadline <= now {
             self.time_out(now);
@@ -291,7 +322,12 @@ impl Client {
                 (self.sent, self.deadline) = (self.sent + 1, now + PROBE_TIMEOUT);
             }
             State::Probing(lease) => self.bind(lease, now),
-            State::Bound(lease) => self.begin(State::Renewing(lease), now),
+            State::CheckingOffer(lease) | State::CheckingLease(lease) if self.sent < PROBES => {
+                self.probe_guest(lease.address, now);
+            }
+            State::CheckingOffer(offer) => self.answer_offer(&offer, now),
+            State::CheckingLease(lease) => self.begin(State::Rebooting(lease.address), now),
+            State::Bound(lease) => self.renew(lease, now),
             State::Renewing(lease) => {
                 let (rebind_at, expiry) =
                     (self.leased_at + lease.rebind_after, self.leased_at + lease.expires_after);
@@ -306,6 +342,37 @@ impl Client {
                 self.send(Request { current: Some(lease.address), unicast, ..request }, pause, now);
             }
         }
+    }
+
+    /// Returns the address in use, if the client should request it instead of the offered one.
+    fn preferred_to(&self, offer: &Lease) -> Option<Ipv4Addr> {
+        let used = self.interface.address?;
+        let is_on_lan = offer.subnet.is_none_or(|subnet| subnet.contains(&used));
+        (used != offer.address && is_on_lan && !self.has_insisted).then_some(used)
+    }
+
+    fn answer_offer(&mut self, offer: &Lease, now: Instant) {
+        let preferred = self.preferred_to(offer);
+        self.has_insisted |= preferred.is_some();
+
+        let address = preferred.unwrap_or(offer.address);
+        self.enter(State::Requesting { server: offer.server, address }, now);
+    }
+
+    fn renew(&mut self, lease: Lease, now: Instant) {
+        if self.interface.guest_prober.is_some() && self.interface.address == Some(lease.address) {
+            self.enter(State::CheckingLease(lease), now);
+        } else {
+            self.begin(State::Renewing(lease), now);
+        }
+    }
+
+    fn probe_guest(&mut self, address: Ipv4Addr, now: Instant) {
+        if let Some(prober) = self.interface.guest_prober {
+            self.outbox.push(packets::guest_probe(prober, self.mac, address));
+        }
+        self.sent += 1;
+        self.deadline = now + GUEST_TIMEOUT;
     }
 
     fn wanted(&self) -> Option<Ipv4Addr> {

@@ -18,6 +18,7 @@ use vswitch_tests::{Host, Lab};
 mod af_xdp;
 mod dhcp;
 mod engines;
+mod guests;
 mod hosts;
 mod lease_settings;
 mod power_cut;

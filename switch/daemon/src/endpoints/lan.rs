@@ -4,6 +4,7 @@
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
+use std::sync::Arc;
 use std::time::Duration;
 
 use tokio::time::sleep;
@@ -219,7 +220,7 @@ async fn follow_lease(control: Control, moved: Moved) {
     }
 }
 
-/// Disconnects a container and connects it again with the new address from the DHCP server.
+/// Gives a container the new address from the DHCP server. The socket of a virtual machine stays connected.
 async fn change_address(control: &Control, moved: Moved) -> Result<(), Error> {
     let Moved { container, network, from, to: address } = moved;
     let state = control.state();
@@ -229,7 +230,31 @@ async fn change_address(control: &Control, moved: Moved) -> Result<(), Error> {
         // Without a quorum, the container could not be connected again.
         control.daemon.cluster.linearizable_read().await.map_err(cluster_failed)?;
     }
-    let disconnect = Command::Disconnect { container, network };
+
+    let interface = state.endpoint_at(&container, &network).and_then(|endpoint| endpoint.interface.as_ref());
+    let (Some(interface), Some(_)) = (interface, found.kind.sockets()) else {
+        return replace_attachment(control, found, old, address).await;
+    };
+
+    // The path of the socket contains the interface's name, so the new endpoint must have the same one.
+    let name = interface.name();
+    let named = Attachment { interface: name.parse().ok(), ..old.clone() };
+    let kept = Arc::clone(&control.host.removals.kept_sockets);
+    kept.keep(container, &name);
+    let changed = replace_attachment(control, found, &named, address).await;
+    blocking(move || drop(kept.take(container, &name))).await;
+    changed
+}
+
+/// Disconnects a container and connects it again with another address, or with the old one if that fails.
+async fn replace_attachment(
+    control: &Control,
+    found: &Container,
+    old: &Attachment,
+    address: Ipv4Addr,
+) -> Result<(), Error> {
+    let container = found.id;
+    let disconnect = Command::Disconnect { container, network: old.network };
     let subject = Some(Subject::Container(container));
     in_turn(Change::new(control), subject, move |turn| async move {
         commit(&turn.control, turn.id, disconnect, None).await

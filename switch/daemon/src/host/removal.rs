@@ -20,7 +20,7 @@ use vswitch_proto::id::PortId;
 use super::interface::InterfaceError;
 use super::interface::wire_ends::WireEnds;
 use super::namespaces::{NamespaceSource, Namespaces};
-use super::vm;
+use super::vm::{self, KeptSockets};
 use crate::shared::Daemon;
 use vswitch_dataplane::tap::Tap;
 use vswitch_dataplane::worker::{DetachError, Device};
@@ -42,6 +42,7 @@ pub struct Removals {
     wire_ends: Arc<WireEnds>,
     /// Each deletion that its change need not wait for holds a permit.
     permits: Arc<Semaphore>,
+    pub kept_sockets: Arc<KeptSockets>,
 }
 
 /// The ports to remove, all of which belong to one container.
@@ -66,16 +67,24 @@ enum Deletion {
 
 impl Removals {
     pub fn new(daemon: Arc<Daemon>, namespaces: Arc<Namespaces>, wire_ends: Arc<WireEnds>) -> Removals {
-        Removals { daemon, namespaces, wire_ends, permits: Arc::new(Semaphore::new(DELETIONS_MAX as usize)) }
+        let permits = Arc::new(Semaphore::new(DELETIONS_MAX as usize));
+        Removals { daemon, namespaces, wire_ends, permits, kept_sockets: Arc::default() }
     }
 
     /// Removes interfaces from a container. Failures are logged.
     pub async fn detach(&self, state: &State, detach: Detach) {
         let inside = state.container(&detach.container).filter(|container| container.owner().is_none());
         if let Some(sockets) = inside.and_then(|container| container.kind.sockets()) {
-            for old in &detach.interfaces {
-                vm::remove_socket(&self.daemon.config, &detach.container, &old.name, sockets);
-            }
+            let kept = Arc::clone(&self.kept_sockets);
+            let Detach { container, interfaces, .. } = detach.clone();
+            let remove_sockets = move |daemon: &Daemon| {
+                for old in &interfaces {
+                    if !kept.hold(&daemon.dataplane, container, old) {
+                        vm::remove_socket(&daemon.config, &container, &old.name, sockets);
+                    }
+                }
+            };
+            self.daemon.blocking(remove_sockets).await;
         }
 
         let old = OldPorts {

@@ -28,10 +28,13 @@ use vswitch_proto::id::ContainerId;
 use vswitch_proto::qemu::socket_name;
 
 use crate::config::Config;
+pub use kept_sockets::KeptSockets;
 use vswitch_dataplane::vm::{BACKLOG, Protocol, Socket, VmDevice};
 use vswitch_state::State;
 use vswitch_state::plan::Attach;
 use vswitch_sys::replace::ignore_absent;
+
+mod kept_sockets;
 
 fn top_directory(config: &Config) -> PathBuf {
     // Any other extension is kept, because it may be all that distinguishes the sockets of two daemons.

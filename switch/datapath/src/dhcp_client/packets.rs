@@ -284,6 +284,20 @@ pub fn probe(mac: MacAddr, address: Ipv4Addr) -> Vec<u8> {
     arp_request(mac, Ipv4Addr::UNSPECIFIED, address)
 }
 
+/// Builds an ARP probe that is addressed only to a guest.
+pub(super) fn guest_probe(prober: MacAddr, guest: MacAddr, address: Ipv4Addr) -> Vec<u8> {
+    let mut frame = probe(prober, address);
+    frame[..6].copy_from_slice(&guest.0);
+    frame
+}
+
+/// Returns the MAC address of the guest, if one of the client's frames is a probe for a guest.
+pub fn probed_guest(frame: &[u8]) -> Option<MacAddr> {
+    let destination = MacAddr(*frame.first_chunk()?);
+    let is_arp = frame.get(12..14)? == ETHERTYPE_ARP.to_be_bytes();
+    (is_arp && destination.is_unicast()).then_some(destination)
+}
+
 pub(super) fn arp_request(mac: MacAddr, sender: Ipv4Addr, target: Ipv4Addr) -> Vec<u8> {
     let ethernet = [&MacAddr::BROADCAST.0[..], &mac.0, &ETHERTYPE_ARP.to_be_bytes()].concat();
     let mut frame =

@@ -27,6 +27,9 @@ fn parse(transaction: u32, address: Ipv4Addr, file: &[u8], options: &[u8]) -> Op
 }
 
 fn describe(frame: &[u8]) -> String {
+    if probed_guest(frame) == Some(MAC) {
+        return format!("ask {}", frame[41]);
+    }
     if frame[12..14] == [8, 6] {
         return format!("{} {}", if frame[28] == 0 { "probe" } else { "announce" }, frame[41]);
     }
@@ -82,6 +85,57 @@ impl Exchange {
         assert_eq!(exchange.reply(ACK, 7), "announce 7");
         exchange
     }
+
+    /// Returns such a client for a virtual machine, at the time of its first renewal.
+    fn of_guest() -> Exchange {
+        let mut exchange = Exchange::bound();
+        exchange.client.interface.guest_prober = Some(MacAddr([0x7a; 6]));
+        assert_eq!(exchange.wait(40.0), "ask 7");
+        exchange
+    }
+
+    fn claim(&mut self, address: u8, owner: MacAddr) -> String {
+        self.client.receive(&Received::Claim { address: ip(address), owner }, self.now);
+        self.wait(0.0)
+    }
+}
+
+#[test]
+fn a_lease_is_renewed_as_usual_while_the_guest_uses_it() {
+    let mut exchange = Exchange::of_guest();
+    assert_eq!(exchange.leased(), Some(7));
+    assert_eq!(exchange.claim(7, MAC), "request from 7 unicast");
+}
+
+#[test]
+fn another_offer_is_accepted_if_the_guest_uses_it() {
+    let mut exchange = Exchange::of_guest();
+    assert_eq!(exchange.wait(3.0), "ask 7, ask 7, request 7");
+    assert_eq!(exchange.reply(NAK, 0), "discover 7");
+    assert_eq!(exchange.reply(OFFER, 9), "ask 9");
+    assert_eq!(exchange.claim(9, MAC), "request 9 server");
+
+    assert_eq!(exchange.reply(ACK, 9), "probe 9");
+    assert_eq!(exchange.claim(9, MAC), "", "the guest's own claim is no conflict");
+    exchange.wait(1.0);
+    assert_eq!(exchange.leased(), Some(9));
+}
+
+#[test]
+fn another_offer_is_turned_down_unless_the_guest_claims_it() {
+    let mut exchange = Exchange::of_guest();
+    exchange.claim(7, MAC);
+    assert_eq!(exchange.reply(NAK, 0), "discover 7");
+    assert_eq!(exchange.reply(OFFER, 9), "ask 9");
+    assert_eq!(exchange.claim(9, MacAddr(SERVER_MAC)), "");
+    assert_eq!(exchange.claim(8, MAC), "");
+    assert_eq!(exchange.wait(3.0), "ask 9, ask 9, request 7 server");
+
+    // The guest may only have been slow, so the next exchange asks it again.
+    assert_eq!(exchange.reply(ACK, 7), "announce 7");
+    assert_eq!(exchange.wait(43.0), "ask 7, ask 7, ask 7, request 7");
+    assert_eq!(exchange.reply(NAK, 0), "discover 7");
+    assert_eq!(exchange.reply(OFFER, 9), "ask 9");
 }
 
 #[test]

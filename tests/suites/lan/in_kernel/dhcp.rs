@@ -9,6 +9,7 @@ use vswitch_tests::lan::{Lan, ROUTER, exchange, mac_of, netns};
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::wait_until;
 
+use super::guests::wait_until_listed;
 use super::{RANGE, create, interfaces, pod, refuses, wait_for_doctor};
 
 #[test]
@@ -90,10 +91,12 @@ fn a_lease_is_renewed_and_its_address_is_kept_while_the_server_is_down() {
 
 #[test]
 fn a_guest_asks_the_dhcp_server_itself() {
+    const EARLY_RENEWAL: &str = "--dhcp-option=option:T1,4";
     if !guest::is_available() {
         return;
     }
     let mut lan = Lan::new();
+    lan.serve_with("10.8.0.100,10.8.0.149", &[EARLY_RENEWAL]);
     lan.add_host(&[]);
     let lab = lan.host(0);
     create(lab, &["-o", "parent=u0", "lan"]);
@@ -103,6 +106,13 @@ fn a_guest_asks_the_dhcp_server_itself() {
     guest.eventually("udhcpc -nq -s /dhcp -i eth0");
     guest.eventually(&format!("ping -c 1 -W 1 {ROUTER}"));
     lab.sh(&format!("busybox ping -c 1 -W 60 {}", lab.address("vm", "lan")));
+
+    // The guest moves to a reserved address, and QEMU stays connected.
+    let reservation = format!("--dhcp-host={},10.8.0.60", lab.mac("vm", "lan"));
+    lan.serve_with("10.8.0.100,10.8.0.149", &[EARLY_RENEWAL, &reservation]);
+    guest.eventually("ip -4 address flush dev eth0; udhcpc -nq -s /dhcp -i eth0");
+    wait_until_listed(lan.host(0), "10.8.0.60");
+    guest.eventually(&format!("ping -c 1 -W 1 {ROUTER}"));
 }
 
 /// Script that applies the network configuration of a seed with cloud-init, netplan and systemd-networkd. A veth interface has no

@@ -103,14 +103,15 @@ impl User<'_> {
         }
     }
 
-    fn interface(&self, unnamed: &Interface) -> Interface {
+    fn interface(&self, daemon: &Daemon, unnamed: &Interface) -> Interface {
         let container = self.container;
         // A Docker endpoint has a placeholder name until Docker lists its container.
         let is_named = container.owner().is_none_or(|owner| owner.workload.is_some());
         let host_name =
             container.given_hostname().unwrap_or(if is_named { container.name.as_str() } else { "" });
         let address = Some(self.address).filter(|_| container.is_live() && !self.attachment.is_down);
-        Interface { host_name: host_name.into(), address, ..*unnamed }
+        let guest_prober = container.kind.sockets().map(|_| for_probes(daemon));
+        Interface { host_name: host_name.into(), address, guest_prober, ..*unnamed }
     }
 }
 
@@ -264,7 +265,7 @@ impl Dhcp {
             });
             held.release = user.release(&self.daemon, network, *mac);
             held.kept_until.take_if(|_| held.client.address() == Some(user.address));
-            held.client.set_interface(user.interface(&unnamed), now);
+            held.client.set_interface(user.interface(&self.daemon, &unnamed), now);
             // An engine's container takes a changed address at its next start.
             let is_next = |lease: &&Lease| lease.address == user.address || belongs_to_engine(user.container);
             match held.client.lease().filter(is_next) {

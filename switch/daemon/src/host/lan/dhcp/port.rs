@@ -11,7 +11,7 @@ use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 use tokio::sync::{Notify, watch};
 use tokio::time::sleep_until;
-use vswitch_datapath::dhcp_client::{Client, Lease, Received, Reply};
+use vswitch_datapath::dhcp_client::{Client, Lease, Received, Reply, probed_guest};
 use vswitch_datapath::tables::Network;
 use vswitch_proto::id::{MacAddr, Vni};
 use vswitch_proto::security::PortSecurity;
@@ -133,8 +133,8 @@ impl Port {
         let found = match *received {
             Received::Reply { client, .. } => clients.active.get_mut(&client).map(|holder| (client, holder)),
             Received::Claim { address, owner } => {
-                let mut others = clients.active.iter_mut().map(|(mac, holder)| (*mac, holder));
-                others.find(|(mac, holder)| *mac != owner && holder.client.probed_address() == Some(address))
+                let mut all = clients.active.iter_mut().map(|(mac, holder)| (*mac, holder));
+                all.find(|(_, holder)| holder.client.awaits_claim(address, owner))
             }
         };
         let Some((mac, Holder { client, .. })) = found else { return false };
@@ -146,7 +146,15 @@ impl Port {
             }
             return false;
         }
-        let declined = if let Received::Claim { address, .. } = *received { Some(address) } else { None };
+        let declined = match *received {
+            // A guest's reply says nothing about the server.
+            Received::Claim { owner, .. } if owner == mac => {
+                client.receive(received, now);
+                return true;
+            }
+            Received::Claim { address, .. } => Some(address),
+            Received::Reply { .. } => None,
+        };
         client.receive(received, now);
         let taken = client.probed_address().filter(|address| is_taken(daemon, self.vni, mac, *address));
         if let Some(address) = taken.or(declined) {
@@ -179,20 +187,35 @@ fn watch_socket(socket: LanSocket) -> Option<AsyncFd<LanSocket>> {
     AsyncFd::with_interest(socket, Interest::READABLE).ok()
 }
 
-/// Sends frames to the LAN, and to the containers on this host that may be DHCP servers. Returns `false` if the socket fails.
+/// Sends frames to the LAN, and to the containers on this host that may be DHCP servers. A probe for a guest goes only to that guest,
+/// whose reply the switch then forwards to the LAN port. Returns `false` if the socket fails.
 pub(super) fn send(daemon: &Daemon, vni: Vni, socket: &LanSocket, frames: &[Vec<u8>]) -> bool {
     let tables = daemon.dataplane.tables();
-    let servers = tables.networks.get(&vni).filter(|network| may_have_local_server(network));
+    let network = tables.networks.get(&vni);
+
+    let mut for_lan = Vec::new();
+    for frame in frames {
+        let Some(guest) = probed_guest(frame) else {
+            for_lan.push(frame);
+            continue;
+        };
+        if let Some(port) = network.and_then(|network| network.endpoints.get(&guest)) {
+            drop(daemon.dataplane.write_uncounted(*port, frame));
+        }
+    }
+
+    let servers = network.filter(|network| may_have_local_server(network));
     for (mac, port) in
         servers.iter().flat_map(|network| &network.endpoints).filter(|(_, port)| port.lan().is_none())
     {
         let is_for_port = |frame: &&Vec<u8>| {
             (frame.starts_with(&mac.0) || frame.starts_with(&MacAddr::BROADCAST.0)) && frame[6..12] != mac.0
         };
-        frames
+        for_lan
             .iter()
+            .copied()
             .filter(is_for_port)
             .for_each(|frame| drop(daemon.dataplane.write_uncounted(*port, frame)));
     }
-    frames.iter().all(|frame| socket.send(frame).is_ok())
+    for_lan.iter().all(|frame| socket.send(frame).is_ok())
 }
