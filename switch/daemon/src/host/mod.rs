@@ -153,7 +153,11 @@ impl Host {
         let name = container.name.to_string();
         let interface = attach.interface.clone();
         if let Backend::Socket(sockets) = attach.backend {
+            let kept = Arc::clone(&self.removals.kept_sockets);
             let made = self.daemon.blocking(move |daemon| {
+                if let Some(device) = kept.take(attach.container, &attach.interface) {
+                    return give_to_workers(daemon, &attach, device);
+                }
                 let device = vm::open(&daemon.config, &attach, sockets).map_err(InterfaceError::Socket)?;
                 give_to_workers(daemon, &attach, device)
             });
