@@ -16,6 +16,7 @@ mod supervisor;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::Ipv4Addr;
 use std::path::Path;
 use std::time::Duration;
 
@@ -28,6 +29,8 @@ use vswitch_lab::vm::{self, Device};
 use vswitch_lab::{Kind, labels};
 use vswitch_proto::api::{Container, Network, Run};
 use vswitch_proto::command::Bind;
+use vswitch_proto::command::options::PARENT_OPTION;
+use vswitch_proto::id::MacAddr;
 use vswitch_proto::qemu;
 
 use crate::disk::{COPY, Disk, Settings};
@@ -159,6 +162,10 @@ async fn devices_of(client: &Client, request: &Run, is_server: bool) -> Result<V
         };
         let network = await_network(client, &wanted.network).await?;
         let has_addresses = !network.wire && network.ipam.driver != "null";
+        if has_addresses && network.enable_ipv4 {
+            warn_of_unleased_address(&network, wanted.endpoint.ipv4, mac);
+        }
+
         devices.push(Device {
             interface: interface.to_string(),
             is_server,
@@ -171,6 +178,21 @@ async fn devices_of(client: &Client, request: &Run, is_server: bool) -> Result<V
         });
     }
     Ok(devices)
+}
+
+/// Warns if an interface on a LAN gets an address that the LAN's DHCP server does not know.
+fn warn_of_unleased_address(network: &Network, requested: Option<Ipv4Addr>, mac: MacAddr) {
+    let is_leased = network.ipam.driver == "dhcp" && requested.is_none();
+    if is_leased || !network.options.contains_key(PARENT_OPTION) {
+        return;
+    }
+
+    let address = requested.map_or("the address that 'vswitchctl vm ls' shows".into(), |ip| ip.to_string());
+    warn(format_args!(
+        "in network {}, the guest asks the LAN's router for its address: reserve {address} there for the MAC address {mac}, or \
+         'vswitchctl vm ssh' will not reach the guest",
+        network.name
+    ));
 }
 
 async fn await_network(client: &Client, network: &str) -> Result<Network, Failure> {

@@ -174,3 +174,30 @@ fn a_guest_with_a_duid_keeps_a_lease_of_its_own() {
         guest.assert_reachable(&lan, &own);
     }
 }
+
+#[test]
+fn vm_run_warns_of_an_address_that_the_router_does_not_know() {
+    if !vswitch_tests::guest::is_available() {
+        return;
+    }
+    let mut lan = Lan::new();
+    lan.add_host(&[]);
+    let lab = lan.host(0);
+    lab.sh("truncate -s 1M /tmp/a.img");
+    let warnings_of = |name: &str, flags: &[&str]| {
+        let run = ["vm", "run", "--no-kvm", "-m16m", "--name", name];
+        let output = lab.ctl(&[&run, flags, &["/tmp/a.img", "--", "-S"]].concat());
+        assert_eq!(output.code, 0, "{output:?}");
+        output.stderr
+    };
+
+    create(lab, &["-o", "parent=u0", "lan"]);
+    let warnings = warnings_of("leased", &["--network=lan", "--network=bridge"]);
+    assert!(!warnings.contains("router"), "{warnings}");
+    let warnings = warnings_of("fixed", &["--network=lan", "--ip=10.8.0.53"]);
+    assert_says(&warnings, &["router", "reserve 10.8.0.53", &lab.mac("fixed", "lan").to_string()]);
+
+    create(lab, &["-o", "parent=u0.42", "--subnet=10.42.0.0/24", "--ip-range=10.42.0.192/28", "range"]);
+    let warnings = warnings_of("ranged", &["--network=range"]);
+    assert_says(&warnings, &["router", "vm ls", &lab.mac("ranged", "range").to_string()]);
+}
