@@ -254,6 +254,47 @@ fn containers_get_their_addresses_back_by_name() {
 }
 
 #[test]
+fn a_new_container_displaces_only_one_stopped_container() {
+    let (_lab, plugin) = start();
+    for (name, subnets, options) in [
+        ("local", ["10.5.0.0/24", "fd05::/64"], json!({})),
+        ("blue", ["10.6.0.0/24", "fd06::/64"], json!({"vswitch.network": "blue"})),
+    ] {
+        let mut network = Network::create(&plugin, name, subnets, &options);
+        let names = ["c0", "c1", "c2", "c3", "c4"];
+        let mut before = names.map(|name| network.start(name));
+
+        // In the second round, a displaced container also has an older address.
+        for new in ["new", "newer"] {
+            names.iter().for_each(|name| network.stop(name));
+            network.start(new);
+
+            let after = names.map(|name| network.start(name));
+            let moved = before.iter().zip(&after).filter(|(before, after)| before != after).count();
+            assert_eq!(moved, 1, "in {name}, {before:?} became {after:?}");
+            before = after;
+        }
+    }
+}
+
+#[test]
+fn a_displaced_container_takes_the_address_of_another_in_a_full_network() {
+    let (_lab, plugin) = start();
+    for (name, subnets, options) in [
+        ("local", ["10.5.0.0/29", "fd05::/64"], json!({})),
+        ("blue", ["10.6.0.0/29", "fd06::/64"], json!({"vswitch.network": "blue"})),
+    ] {
+        let mut network = Network::create(&plugin, name, subnets, &options);
+        let names = ["c0", "c1", "c2", "c3", "c4"];
+        let before = names.map(|name| network.start(name)[0].clone());
+        names.iter().for_each(|name| network.stop(name));
+
+        assert_eq!(network.start("new")[0], before[0], "{name}");
+        assert_eq!(network.start("c0")[0], before[1], "{name}");
+    }
+}
+
+#[test]
 fn a_subnet_is_chosen_by_its_size() {
     let (lab, plugin) = start();
     lab.ok(&["cluster", "init", "--advertise-addr=127.0.0.1"]);

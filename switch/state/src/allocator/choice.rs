@@ -7,6 +7,7 @@
 //! 4. The best rank wins. Within a rank, [`Choice::preference`] decides, and then the order of the available addresses.
 //! 5. If no candidate is left, a request of Docker without a quorum has a [last resort](choose_ipv4).
 
+use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
 
 use ipnet::IpNet;
@@ -84,6 +85,8 @@ struct Choice<'a> {
     network: &'a Network,
     /// The addresses that this daemon has seen with the name of the Docker container, with the latest first.
     named: Vec<EndpointId>,
+    /// The addresses that the Docker container must leave to containers with other names.
+    expected_by_others: BTreeSet<&'a EndpointId>,
     /// Whether nodes keep the addresses of stopped containers in this network, as idle addresses.
     keeps_addresses: bool,
     /// The addresses that stopped containers expect to get back.
@@ -100,6 +103,10 @@ pub(super) fn choose(
     requester: Requester<'_>,
     quorum: Quorum,
 ) -> Option<(EndpointId, Addresses)> {
+    // The cluster forgets a name when another container gets its address.
+    let available: Vec<_> = book.available(view, &request.attachment).collect();
+    book.stops.note_earlier_users(available.iter().filter_map(|own| Some((own.id, own.user?))));
+
     let best = Choice::new(book, view, request, requester, quorum).and_then(|choice| choice.best());
     if let Some((id, addresses)) = best {
         book.note_user(id, request.container_name.clone());
@@ -129,6 +136,13 @@ impl<'a> Choice<'a> {
             return None;
         }
 
+        let expected_by_others = match requester.docker_name() {
+            Some(name) if quorum == Quorum::Present && !wanted.names_address() => {
+                expected_by_others(book, view, network, name)
+            }
+            _ => BTreeSet::new(),
+        };
+
         Some(Choice {
             book,
             view,
@@ -142,6 +156,7 @@ impl<'a> Choice<'a> {
                 .flat_map(|name| book.stops.used_by(name))
                 .copied()
                 .collect(),
+            expected_by_others,
             keeps_addresses: view.shared.keeps_addresses(&network.id),
             retained: view.local.retained_in(&network.id),
             is_mac_released: quorum == Quorum::Lost && is_mac_released(view, request),
@@ -252,6 +267,7 @@ impl<'a> Choice<'a> {
     fn is_eligible(&self, candidate: &Candidate<'_>) -> bool {
         candidate.addresses.satisfies(&self.request.attachment)
             && !self.is_fixed_for_another(candidate)
+            && !self.expected_by_others.contains(&candidate.source.id)
             && !self.prefers_new_address(candidate)
             && self.is_mac_free(candidate)
     }
@@ -293,6 +309,23 @@ impl<'a> Choice<'a> {
         let ip = candidate.addresses.ips().next()?;
         Some(self.book.stops.preference(&candidate.source.id, ip))
     }
+}
+
+/// Returns the addresses that a name should leave to other names, provided that the cluster can grant an unused address instead.
+fn expected_by_others<'a>(
+    book: &'a Book,
+    view: View<'_>,
+    network: &Network,
+    name: &Name,
+) -> BTreeSet<&'a EndpointId> {
+    if !view.shared.has_unused_address(network) {
+        return BTreeSet::new();
+    }
+
+    let leases = view.shared.leases_in(&network.id).map(|lease| lease.endpoint);
+    let spares = view.shared.spares_in(&network.id).iter().map(|spare| spare.endpoint);
+    let in_network: BTreeSet<EndpointId> = leases.chain(spares).collect();
+    book.stops.expected_by_others(name, |id| in_network.contains(id))
 }
 
 /// Whether the cluster records the requested MAC address for a lease that another Docker container has borrowed since.

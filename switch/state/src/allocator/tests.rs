@@ -302,6 +302,35 @@ fn named_docker_containers_keep_their_addresses_in_any_order() {
 }
 
 #[test]
+fn a_new_docker_container_displaces_only_one_stopped_container() {
+    for restarts_daemon in [false, true] {
+        let mut simulation = Simulation::new(0, 3, IDLE_LEVEL, LARGE);
+        simulation.upgrade_docker(1);
+        let keys: Vec<Key> = (0..5).map(|number| (1, number)).collect();
+        for key in &keys {
+            simulation.create(*key, true, |_| ());
+            simulation.toggle_all(&[*key]);
+        }
+        simulation.calm_down();
+        let before: Vec<_> = keys.iter().map(|key| simulation.addresses(*key).unwrap().ipv4).collect();
+
+        simulation.toggle_all(&keys);
+        simulation.calm_down();
+        if restarts_daemon {
+            simulation.restart_daemon(1, 0);
+            simulation.calm_down();
+        }
+        simulation.create((1, 5), true, |_| ());
+        simulation.toggle_all(&[(1, 5)]);
+
+        keys.iter().for_each(|key| simulation.toggle_all(&[*key]));
+        let after: Vec<_> = keys.iter().map(|key| simulation.addresses(*key).unwrap().ipv4).collect();
+        assert_ne!(after[0], before[0]);
+        assert_eq!(after[1..], before[1..], "restart: {restarts_daemon}");
+    }
+}
+
+#[test]
 fn a_fixed_ipv6_address_can_move_to_another_named_docker_container() {
     let mut simulation = Simulation::new(0, 3, IDLE_LEVEL, LARGE);
     simulation.upgrade_docker(1);

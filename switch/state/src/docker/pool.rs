@@ -1,6 +1,6 @@
 //! Local address pools, from which the IPAM plugin allocates subnets and addresses to Docker Engine.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -219,7 +219,7 @@ impl State {
     }
 
     /// Returns the address for a new interface that asks for none: the free one that its container's `name` had last, or else the
-    /// one that [`Stops`] ranks first.
+    /// one that [`Stops`] ranks first. The addresses that other names expect back go last, unless `name` is new.
     /// Returns `None` if the interface already has an address, or only [fixed](State::is_fixed) addresses are left.
     pub fn preferred_address(
         &self,
@@ -229,10 +229,28 @@ impl State {
         stops: &Stops<IpAddr>,
     ) -> Option<IpAddr> {
         let pool = self.address_pool(subnet).filter(|pool| pool.held_by(holder).is_none())?;
+        let expected = name.map(|name| stops.expected_by_others(name, |ip| subnet.contains(ip)));
+
+        let unexpected = self.best_free_address(pool, name, stops, &expected.unwrap_or_default());
+        unexpected.or_else(|| self.best_free_address(pool, name, stops, &BTreeSet::new()))
+    }
+
+    fn best_free_address(
+        &self,
+        pool: &AddressPool,
+        name: Option<&Name>,
+        stops: &Stops<IpAddr>,
+        skipped: &BTreeSet<&IpAddr>,
+    ) -> Option<IpAddr> {
+        let subnet = &pool.subnet;
         let network = &self.network_of_pool(subnet)?.id;
         let (ledger, kept) = (self.ledgers.get(network)?, self.retained_in(network));
         let is_taken = |ip| {
-            pool.addresses.contains_key(&ip) || ledger.has(&ip) || self.is_fixed(network, ip) || kept.has(ip)
+            pool.addresses.contains_key(&ip)
+                || ledger.has(&ip)
+                || self.is_fixed(network, ip)
+                || kept.has(ip)
+                || skipped.contains(&ip)
         };
 
         let rules = pool.rules();

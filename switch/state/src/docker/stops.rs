@@ -80,6 +80,30 @@ impl<K: Ord> Stops<K> {
         self.users.truncate(USERS_MAX);
     }
 
+    /// Records the last users of addresses, as known from another source. Addresses that already have a user are skipped.
+    pub(crate) fn note_earlier_users<'a>(&mut self, earlier: impl Iterator<Item = (K, &'a Name)>) {
+        let known: BTreeSet<&K> = self.users.iter().map(|(_, key)| key).collect();
+        let unknown = earlier.filter(|(key, _)| !known.contains(key));
+        let added: Vec<_> = unknown.map(|(key, name)| (name.clone(), key)).collect();
+
+        self.users.extend(added);
+        self.users.truncate(USERS_MAX);
+    }
+
+    /// Returns the addresses that a name should leave to others: the latest address of each other name in the network, unless it is
+    /// also this name's latest. If the name took one of them, that container would take the next one, and so on.
+    ///
+    /// The result is empty for a name that is new in the network, because it may belong to a container that had another name.
+    pub(crate) fn expected_by_others(&self, name: &Name, is_in_network: impl Fn(&K) -> bool) -> BTreeSet<&K> {
+        let mut latest = BTreeMap::new();
+        for (user, key) in self.users.iter().filter(|(_, key)| is_in_network(key)) {
+            latest.entry(user).or_insert(key);
+        }
+
+        let Some(own) = latest.remove(name) else { return BTreeSet::new() };
+        latest.into_values().filter(|key| *key != own).collect()
+    }
+
     /// Lists all names with the addresses that they have had, with the latest last. [`Stops::note_user`] can replay this list.
     pub fn users(&self) -> impl Iterator<Item = &(Name, K)> {
         self.users.iter().rev()

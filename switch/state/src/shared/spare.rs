@@ -52,6 +52,12 @@ fn capacity(network: &Network) -> usize {
 }
 
 impl Shared {
+    /// Whether a network has an address that is neither leased nor idle.
+    pub(crate) fn has_unused_address(&self, network: &Network) -> bool {
+        let idle = self.spares_in(&network.id).iter().filter(|spare| spare.is_idle()).count();
+        self.leases_in(&network.id).count() + idle < capacity(network)
+    }
+
     /// Returns a network's spares, oldest first.
     pub fn spares_in(&self, network: &NetworkId) -> &[Spare] {
         self.spares.get(network).map_or(&[], |spares| spares)
