@@ -90,9 +90,7 @@ impl Privileges {
         // Without subordinate IDs, the kernel refuses setgroups(2) even to a process that stays root.
         let stays_root = self.has_single_user && account.uid == 0 && account.gid == 0;
         if (self.user.is_some() && !stays_root) || !self.groups.is_empty() {
-            become_account(&account).map_err(|error| {
-                format!("cannot switch to user {} and group {}: {error}", account.uid, account.gid)
-            })?;
+            become_account(&account).map_err(|error| self.switch_failure(&account, &error))?;
         }
         if self.capabilities != u64::MAX {
             process::keep_capabilities(self.capabilities)
@@ -106,6 +104,19 @@ impl Privileges {
             user_changes::pretend();
         }
         Ok(account)
+    }
+
+    fn switch_failure(&self, account: &Account, error: &io::Error) -> String {
+        let cause = if self.has_single_user {
+            "vswitchd runs without subordinate IDs, so containers have only root; omit --user and --group-add, or allocate \
+             subordinate IDs as the vswitchd log describes"
+                .into()
+        } else if error.raw_os_error() == Some(libc::EINVAL) {
+            "an ID is outside the range of vswitchd's subordinate IDs; choose a lower one".into()
+        } else {
+            error.to_string()
+        };
+        format!("cannot switch to user {} and group {}: {cause}", account.uid, account.gid)
     }
 }
 

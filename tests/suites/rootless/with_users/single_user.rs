@@ -45,7 +45,7 @@ fn a_requested_user_is_never_pretended() {
     for command in [&["run", "--rm", "--user=7", "id"][..], &["exec", "--user=7", "idle", "id"]] {
         let refused = lab.ctl(command);
         assert!(refused.code != 0 && refused.stdout.is_empty(), "{refused:?}");
-        assert_says(&refused.stderr, &["cannot switch to user 7"]);
+        assert_says(&refused.stderr, &["cannot switch to user 7", "without subordinate IDs", "omit --user"]);
     }
 }
 
@@ -53,6 +53,7 @@ fn a_requested_user_is_never_pretended() {
 fn user_changes_are_real_with_subordinate_ids() {
     let lab = Lab::with_ports("rootless");
     assert!(!lab.ctl(&["info"]).stderr.contains("pretended"));
+    assert_says(&lab.ctl(&["run", "--rm", "--user=2000000000", "id"]).stderr, &["outside the range"]);
     assert_eq!(lab.ok(&["run", "--rm", "python3", "-c", CHANGE_IDS]), "7 7 7\n");
 }
 
