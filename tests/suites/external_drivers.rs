@@ -376,7 +376,7 @@ fn containers_and_their_interfaces_outlive_the_daemon() {
 fn a_driver_that_fails_costs_its_own_network_only() {
     let lab = Lab::new();
     let unknown = lab.fails(&["network", "create", "-d", "kernel", "ext"], 2);
-    assert!(unknown.contains("there is no driver \"kernel\""), "{unknown}");
+    assert_says(&unknown, &["there is no driver \"kernel\"", "bridge, overlay or macvlan"]);
     with_driver(&lab, |driver| {
         lab.ok(&["network", "create", "-d", "kernel", "--subnet=10.5.0.0/24", "ext"]);
         let run = ["run", "-d", "--name=a", "--net=ext", "sleep", "1"];

@@ -52,7 +52,7 @@ pub struct Driver {
 #[derive(Debug, thiserror::Error)]
 pub enum DriverError {
     #[error(
-        "there is no driver {0:?}: use bridge or overlay, or start a plugin of that name with its socket in /run/docker/plugins"
+        "there is no driver {0:?}: use bridge, overlay or macvlan, or start a plugin of that name with its socket in /run/docker/plugins"
     )]
     Unknown(String),
     #[error("{} does not specify a Unix socket, and vswitch supports only Unix sockets", .0.display())]
