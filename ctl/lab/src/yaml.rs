@@ -10,7 +10,7 @@ use std::sync::Arc;
 use serde::de::{Deserialize, Deserializer, MapAccess, SeqAccess, Visitor};
 use serde_saphyr::budget::BudgetBreach;
 use serde_saphyr::options::{DuplicateKeyPolicy, NonFiniteFloatPolicy};
-use serde_saphyr::{Location, Spanned};
+use serde_saphyr::{Location, MessageFormatter, Spanned, UserMessageFormatter};
 use vswitch_template::{Key, Value as Data};
 
 use crate::limits::{ALIASES_MAX, DEPTH_MAX, FILE_BYTES_MAX, REPEATED_MAX, TEXT_BYTES_MAX, VALUES_MAX};
@@ -83,9 +83,23 @@ fn deserialize<T: for<'de> Deserialize<'de>>(text: &str) -> Result<T, Problem> {
 fn problem(error: &serde_saphyr::Error) -> Problem {
     let message = match exceeded_limit(error) {
         Some((limit, what)) => format!("the file has more than {limit} {what}"),
-        None => format!("invalid YAML: {}", error.to_string().lines().next().unwrap_or_default().trim()),
+        None => format!("invalid YAML: {}", describe(error.original_error())),
     };
     Problem { place: error.location().map(place), message }
+}
+
+/// Describes a parser error in one line, without its position.
+fn describe(error: &serde_saphyr::Error) -> String {
+    use serde_saphyr::Error;
+    match error {
+        Error::DuplicateMappingKey { key: Some(key), .. } => {
+            format!("the key {key:?} appears twice; remove or rename one of them")
+        }
+        Error::MultipleDocuments { .. } | Error::Budget { breach: BudgetBreach::Documents { .. }, .. } => {
+            "the file has several documents; keep only one".into()
+        }
+        _ => UserMessageFormatter.format_message(error).lines().next().unwrap_or_default().trim().into(),
+    }
 }
 
 /// If a parser error is about an exceeded limit, returns the limit and a description of what it counts.
@@ -399,6 +413,29 @@ mod tests {
         let problem = parse("a: 1\na: 2\n").unwrap_err();
         assert_eq!(problem.place.map(|place| place.line), Some(2), "{problem}");
         assert!(!problem.to_string().contains('\n'), "{problem}");
+    }
+
+    #[test]
+    fn errors_have_one_position_and_no_advice_for_programmers() {
+        for (text, expected) in [
+            ("a: 1\na: 2\n", "the key \"a\" appears twice"),
+            ("a: &x {b: 1}\nc: {<<: *x, d: 1, d: 2}\n", "the key \"d\" appears twice"),
+            ("a: 1\n---\nb: 2\n", "several documents"),
+            ("a: b\n  c: 1\n", "invalid YAML"),
+            ("a: [1\n", "invalid YAML"),
+            ("a: 'b\n", "invalid YAML"),
+            ("a:\n\tb: 1\n", "invalid YAML"),
+            ("a: *b\n", "invalid YAML"),
+            ("a: &a [*a]\n", "invalid YAML"),
+            ("a: {<<: 1}\n", "invalid YAML"),
+            ("~: 1\n", "invalid YAML"),
+            ("[a]: 1\n", "invalid YAML"),
+        ] {
+            let Problem { place, message } = parse(text).unwrap_err();
+            println!("{text:?}: {message}");
+            assert!(place.is_some() && message.contains(expected), "{text:?}: {message}");
+            assert!(["line ", "column", "Option"].iter().all(|word| !message.contains(word)), "{message}");
+        }
     }
 
     #[test]
