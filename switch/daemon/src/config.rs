@@ -23,6 +23,7 @@ mod default_file;
 mod egress;
 mod metrics;
 mod pools;
+mod toml_error;
 
 pub use cluster::ClusterStore;
 use cluster::{IpPort, RaftStore};
@@ -378,7 +379,7 @@ pub enum ConfigError {
     Read { path: PathBuf, error: std::io::Error },
     #[error("{}: {error}", path.display())]
     Text { path: PathBuf, error: NotText },
-    #[error("{}: {message}; valid keys are the long flags in vswitchd --help", path.display())]
+    #[error("{}: {message}", path.display())]
     Parse { path: PathBuf, message: String },
     #[error("workers is {0}, it must be between 1 and 64")]
     Workers(u32),
@@ -592,21 +593,10 @@ fn docker_host(url: Option<String>) -> Result<PathBuf, ConfigError> {
 fn read_file(path: &Path) -> Result<Raw, ConfigError> {
     let bytes = std::fs::read(path).map_err(|error| ConfigError::Read { path: path.into(), error })?;
     let text = decode(&bytes).map_err(|error| ConfigError::Text { path: path.into(), error })?;
-    toml::from_str(&text)
-        .map_err(|error| ConfigError::Parse { path: path.into(), message: located(&text, &error) })
-}
-
-/// Formats a TOML error with its line number and, if that line has one, its key.
-fn located(text: &str, error: &toml::de::Error) -> String {
-    let message = error.message().lines().next().unwrap_or_default();
-    let Some(span) = error.span() else { return message.into() };
-    let before = text.get(..span.start).unwrap_or_default();
-    let number = before.matches('\n').count() + 1;
-    let line = text.lines().nth(number - 1).unwrap_or_default();
-    match line.split_once('=') {
-        Some((key, _)) => format!("line {number}, {}: {message}", key.trim()),
-        None => format!("line {number}: {message}"),
-    }
+    toml::from_str(&text).map_err(|error| ConfigError::Parse {
+        path: path.into(),
+        message: toml_error::describe(&text, &error),
+    })
 }
 
 #[cfg(test)]
@@ -737,8 +727,8 @@ pub(super) mod tests {
             (&["--poll-us", "2000000"], None, "poll-us is 2000000"),
             (&["--engine", "uring", "--no-uring"], None, "engine=uring and no-uring conflict"),
             (&["--node-name", "host 1"], None, "node-name is \"host 1\": a name must start with"),
-            (&[], Some("mut = 1500"), "line 1, mut: unknown field `mut`"),
-            (&[], Some("# size\r\n\r\nmtu = \"1400\"\r\n"), "line 3, mtu: invalid type: string \"1400\""),
+            (&[], Some("mut = 1500"), "line 1, mut: unknown key; expected one of `data-dir`"),
+            (&[], Some("# size\r\n\r\nmtu = \"1400\"\r\n"), "line 3, mtu: expected a whole number"),
             (&[], Some("workers = 2\negress-deny = [\n  \"x\"]"), "line 2, egress-deny: \"x\" is neither"),
             (&[], Some("workers = 2\nmtu 1400"), "line 2: "),
         ] {
