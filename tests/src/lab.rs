@@ -11,6 +11,7 @@ use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use vswitch_proto::api::{ContainerSummary, Port, Stats};
 
 use crate::Host;
+use crate::descriptor_store::DescriptorStore;
 use crate::http;
 use crate::process::Process;
 use crate::rootless;
@@ -52,6 +53,7 @@ pub struct Lab {
     past: String,
     /// Socket that is passed to each daemon at its start.
     passed: Option<UnixListener>,
+    store: Option<DescriptorStore>,
     host: Host,
 }
 
@@ -123,6 +125,7 @@ impl Lab {
             has_own_pools: false,
             past: String::new(),
             passed: None,
+            store: None,
             host,
         }
     }
@@ -149,10 +152,15 @@ impl Lab {
     /// Starts or restarts the daemon and waits until it responds.
     pub fn start(&mut self) {
         assert!(self.daemon.is_none(), "the daemon runs already");
+        let mut environment = self.environment.clone();
+        if self.store.is_some() {
+            environment.extend(DescriptorStore::environment());
+        }
+
         let limit = self.descriptors.map(|descriptors| format!("--nofile={descriptors}:{descriptors}"));
         let mut command = match (self.missing.as_str(), &limit) {
-            ("", None) if !self.environment.is_empty() => {
-                let variables = self.environment.iter().map(String::as_str);
+            ("", None) if !environment.is_empty() => {
+                let variables = environment.iter().map(String::as_str);
                 ["env"].into_iter().chain(variables).chain(["/mnt/vswitchd"]).collect()
             }
             ("", None) if self.is_next => vec!["env", "VSWITCH_PRETEND_NEXT_VERSION=1", "/mnt/vswitchd"],
@@ -167,11 +175,13 @@ impl Lab {
             command.push(DOCKER_POOLS);
         }
         command.extend(self.arguments.iter().map(String::as_str));
-        self.daemon = Some(match &self.passed {
-            Some(socket) => {
-                let socket = socket.try_clone().expect("there are descriptors left");
-                Process::spawn_with_socket(&self.host, &command, socket.into())
-            }
+
+        let passed = match &self.passed {
+            Some(socket) => Some(socket.try_clone().expect("there are descriptors left").into()),
+            None => self.store.as_mut().and_then(|store| store.stored.take()),
+        };
+        self.daemon = Some(match passed {
+            Some(socket) => Process::spawn_with_socket(&self.host, &command, socket),
             None => Process::spawn(&self.host, &command),
         });
         eventually("the daemon answers", || {
@@ -180,6 +190,18 @@ impl Lab {
             }
             self.answers()
         });
+    }
+
+    /// Restarts the daemon with a descriptor store. From then on, [`Lab::term`] and [`Lab::start`] act like `systemctl restart`.
+    pub fn restart_with_descriptor_store(&mut self) {
+        assert_eq!(self.term(), 0);
+        self.store = Some(DescriptorStore::new(&self.host));
+        self.start();
+    }
+
+    /// Whether the last daemon has left descriptors for the next one.
+    pub fn has_stored_descriptors(&self) -> bool {
+        self.store.as_ref().is_some_and(|store| store.stored.is_some())
     }
 
     /// Sets the limit on file descriptors of daemons that are started from now on.
@@ -277,6 +299,10 @@ impl Lab {
 
     /// Terminates the daemon with SIGTERM and returns its exit code.
     pub fn term(&mut self) -> i32 {
+        if self.store.is_some() {
+            // As the unit's `ExecStop=` command does, ask the daemon to store its descriptors.
+            self.host.sh(&format!("kill -s WINCH {}", self.daemon_pid()));
+        }
         self.end("TERM")
     }
 
@@ -284,6 +310,9 @@ impl Lab {
         let mut daemon = self.daemon.take().expect("the daemon runs");
         daemon.signal(signal);
         let code = daemon.wait();
+        if let Some(store) = &mut self.store {
+            store.collect();
+        }
         self.past.push_str(&daemon.output());
         code
     }

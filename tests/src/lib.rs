@@ -11,6 +11,7 @@
 //! | [`lab`] | a machine with a daemon that can be killed and restarted |
 //! | [`boot`] | a machine that loses power and reboots |
 //! | [`systemd`] | a Debian 13 machine whose real systemd is process 1 |
+//! | [`descriptor_store`] | the store in which systemd keeps a daemon's descriptors, without systemd |
 //! | [`docker`] | a machine with a Docker engine as well |
 //! | [`docker29`] | the plugin calls of Docker Engine 29, without that engine |
 //! | [`control_group`] | the cgroup of an engine's containers |
@@ -71,6 +72,7 @@ pub mod cni;
 pub mod containerd;
 pub mod control_group;
 pub mod ctl;
+pub mod descriptor_store;
 pub mod dhcp;
 pub mod docker;
 pub mod docker29;

@@ -450,7 +450,7 @@ impl Dataplane {
         let inbox = Arc::clone(&self.workers[owner].inbound_frames);
         let cells = self.counters.add_port(port);
         let link = Arc::new(PortLink::new(device, cells, owner, self.workers.len(), inbox, &config));
-        let attached = self.attach_to_workers(port, &link, &config.impairments);
+        let attached = self.attach_to_workers(port, &link, &config);
         if attached.is_ok() {
             output.attach(port, link);
         } else {
@@ -469,15 +469,17 @@ impl Dataplane {
         &self,
         port: PortId,
         link: &Arc<PortLink>,
-        impairments: &PortImpairments,
+        config: &PortConfig,
     ) -> Result<(), AttachError> {
         for index in self.owner_last(link.worker) {
             let (is_owner, is_default_owner) = (index == link.worker, index == self.default_owner(port));
-            let (link, impairments) = (Arc::clone(link), impairments.clone());
+            let link = Arc::clone(link);
+            let impairments = config.impairments.clone();
+            let targets = config.targets.clone();
             let attach = move |worker: &mut WorkerLoop| {
                 worker.pipeline.output.attach(port, link);
                 if is_owner {
-                    return worker.own(port, impairments);
+                    return worker.own(port, impairments, targets);
                 }
                 // Close the listeners that this worker got while there was no device. The daemon passes them to the new owner.
                 if is_default_owner { worker.publish(port, Vec::new()) } else { Ok(()) }

@@ -29,6 +29,7 @@ use vswitch_sys::tcp::LocalPorts;
 
 use crate::admission::EvictionCandidates;
 use crate::context::Context;
+use crate::early_packets::{EarlyPackets, TargetPorts};
 use crate::flow::{After, ContainerSide, Flow, FlowKey, FlowPage, FlowTable};
 use crate::flow_io::{FIRST_PACKETS, GatewayCells, HELD_SYNS, Io, TIMER};
 use crate::hairpin::{Divert, HairpinTable};
@@ -101,6 +102,7 @@ pub struct Gateway {
     /// Flows of removed containers whose sockets have yet to be closed.
     closing: Vec<Flow>,
     fragments: Reassembler,
+    pub(crate) early: EarlyPackets,
     /// Allocator of host ports for the containers' flows.
     pub(crate) ports: LocalPorts,
     pub(crate) peers: PeerWorkers,
@@ -152,6 +154,7 @@ impl Gateway {
             eviction: EvictionCandidates::default(),
             closing: Vec::new(),
             fragments: Reassembler::default(),
+            early: EarlyPackets::default(),
             ports: LocalPorts::read(config.first_tunnel_port),
             peers,
             descriptor: Arc::new(io.epoll.0.try_clone()?),
@@ -484,8 +487,10 @@ impl Gateway {
         self.io.scheduler.fire_timer();
     }
 
-    /// Adopts the offloaded flows that a previous daemon process left in the kernel for the container on this switch port.
-    pub fn take_over(&mut self, cx: &Context<'_>, port: PortId) {
+    /// Adopts the offloaded flows that a previous daemon process left in the kernel for the container on this switch port. Call
+    /// this before the port's first frame is read.
+    pub fn take_over(&mut self, cx: &Context<'_>, port: PortId, targets: TargetPorts) {
+        self.early.add_port(port, targets, cx.now);
         offload::tcp::take_over(self, port, cx.now);
         self.claim_taken_over(cx, port);
         udp::take_over(self, cx, port);
@@ -516,6 +521,7 @@ impl Gateway {
         if !self.closing.is_empty() {
             self.io.scheduler.fire_timer();
         }
+        self.early.remove_port(port);
         self.eviction.remove_port(port);
         self.offload.remove_port(port);
         self.proxy.held.subtract(port, usize::MAX);

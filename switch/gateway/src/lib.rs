@@ -43,6 +43,7 @@
 //! | `flow_io`, `scheduler` | The epoll set, the timers and the other resources that all protocols share |
 //! | `tcp`, `udp`, `echo`, `icmp_errors`, `resolver` | One module per protocol, including its published ports |
 //! | `lost_addresses` | Detects that the host has lost a flow's source address |
+//! | `early_packets` | Packets that a container sends before the gateway knows its flows and published ports |
 //! | `offload` | Kernel NAT |
 //! | `hairpin`, `remote_containers` | Published ports with a client on this host, or with a container on another host |
 //!
@@ -56,6 +57,7 @@
 #![cfg_attr(not(test), deny(clippy::print_stderr, clippy::print_stdout))]
 
 pub use context::{Context, Switch};
+pub use early_packets::TargetPorts;
 pub use flow::{FlowInfo, FlowKey, FlowPage};
 pub use flow_io::GatewayCells;
 pub use gateway::{Gateway, GatewayConfig, Listener, Publication};
@@ -72,6 +74,7 @@ mod admission;
 mod container_writer;
 mod context;
 mod datagram_socket;
+mod early_packets;
 mod echo;
 mod flow;
 mod flow_io;

@@ -179,7 +179,8 @@ pub(crate) fn handle_segment(
         return open_outbound(gateway, cx, entry, tuple, addresses, packet, &segment);
     }
     // The connection is unknown: it predates a restart of the daemon, or it has timed out.
-    if let Some(refusal) = segment.refusal(payload.len()) {
+    let may_be_relayed = gateway.early.may_be_relayed(tuple.port, tuple.container.port(), cx.now);
+    if !may_be_relayed && let Some(refusal) = segment.refusal(payload.len()) {
         gateway.io.write_segment(cx, tuple.port, &addresses, &refusal);
     }
     Err(DropReason::EgressUnknown)

@@ -160,8 +160,9 @@ const DIFFERENCES: &[Difference] = &[
     },
     Difference {
         place: "Cluster-wide ports",
-        behavior: "A restart of vswitchd on the container's node can reset the connections that another node relays. After \
-            a restart on that other node, the container gets its reset only when it next sends.",
+        behavior: "A restart of vswitchd on the container's node can reset a connection that another node relays, if the \
+            container sends before its client does. After a restart on that other node, the container gets its reset only when \
+            it next sends.",
         reason: "Each of the two nodes keeps its part of the path in memory.",
         allowance: Allowance::Outcomes(allowances::relayed_connections_end),
     },

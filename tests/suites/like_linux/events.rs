@@ -65,6 +65,7 @@ fixed_seeds! {
     seed_13: 13,
     seed_903: 903,
     seed_32: 32,
+    seed_151: 151,
 }
 
 #[test]

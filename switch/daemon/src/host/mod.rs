@@ -98,7 +98,7 @@ impl Host {
             Action::Attach(attach) => {
                 let timeout = if is_first { TapConfig::TIMEOUT } else { Duration::ZERO };
                 let (endpoint, port) = (attach.endpoint, attach.port);
-                self.attach(&state, attach, !recovering, timeout).await?;
+                self.attach(&state, attach, recovering, timeout).await?;
                 self.wire_ends.watch(endpoint, port);
                 Ok(())
             }
@@ -145,7 +145,7 @@ impl Host {
         &self,
         state: &State,
         attach: Attach,
-        must_be_new: bool,
+        recovering: bool,
         timeout: Duration,
     ) -> Result<(), HostError> {
         let found = state.container(&attach.container).filter(|_| state.endpoint(&attach.endpoint).is_some());
@@ -156,15 +156,16 @@ impl Host {
             let kept = Arc::clone(&self.removals.kept_sockets);
             let made = self.daemon.blocking(move |daemon| {
                 if let Some(device) = kept.take(attach.container, &attach.interface) {
-                    return give_to_workers(daemon, &attach, device);
+                    return give_to_workers(daemon, &attach, device, recovering);
                 }
                 let device = vm::open(&daemon.config, &attach, sockets).map_err(InterfaceError::Socket)?;
-                give_to_workers(daemon, &attach, device)
+                give_to_workers(daemon, &attach, device, recovering)
             });
             return made.await.map_err(|error| HostError::Attach { name, interface, error });
         }
         let Config { tso, uso, .. } = self.daemon.config;
         let offloads = Offloads { no_tso: !tso, no_uso: !uso, no_csum: false };
+        let must_be_new = !recovering;
         let config = TapConfig { persistent: true, must_be_new, offloads, timeout, ..TapConfig::default() };
         let daemon = Arc::clone(&self.daemon);
         let (source, sandbox) = (self.namespaces.of(container), self.namespaces.sandbox(container));
@@ -176,7 +177,7 @@ impl Host {
                 }
                 Backend::Engine => create_for_engine(&daemon, &container, sandbox, &attach, config),
             };
-            Ok(tap.and_then(|tap| give_to_workers(&daemon, &attach, tap)))
+            Ok(tap.and_then(|tap| give_to_workers(&daemon, &attach, tap, recovering)))
         });
         made.await?.map_err(|error| HostError::Attach { name, interface, error })
     }
@@ -293,6 +294,7 @@ fn give_to_workers(
     daemon: &Daemon,
     attach: &Attach,
     device: impl Into<Device>,
+    recovering: bool,
 ) -> Result<(), InterfaceError> {
     let device: Device = device.into();
     let impairments = interface::impairment::prepare(daemon, &attach.link, || device.tap_interface());
@@ -301,6 +303,7 @@ fn give_to_workers(
         impairments,
         complete_checksums: attach.has_checksums,
         is_tunnel: false,
+        targets: ports::targets(daemon.snapshot().view(), attach, recovering),
     };
     if let Err(error) = daemon.dataplane.attach_with(attach.port, device, config) {
         if let Some(ports) = daemon.veth_port(attach.port) {

@@ -17,7 +17,7 @@ use std::sync::Arc;
 use nix::errno::Errno;
 use nix::sys::socket::{self, AddressFamily, Backlog, SockFlag, SockType, SockaddrStorage, sockopt};
 use vswitch_dataplane::worker::Dataplane;
-use vswitch_gateway::{Listener, Publication};
+use vswitch_gateway::{Listener, Publication, TargetPorts};
 use vswitch_proto::api::{Error, ErrorKind, ProblemArea, Severity};
 use vswitch_proto::command::{PortRange, PortRequest, Protocol, PublishMode, PublishedPort, Runtime};
 use vswitch_proto::id::{ContainerId, Name, PortId};
@@ -30,6 +30,7 @@ use crate::shared::udp_clients::{self, ContainerClients};
 use crate::shared::{Daemon, error};
 use podman::PodmanSockets;
 use process::port_user;
+use vswitch_state::plan::Attach;
 use vswitch_state::{Holder, PUBLISHED_MAX, Rejected, State, View, of_cluster};
 
 pub mod podman;
@@ -532,6 +533,20 @@ fn describe(name: &str, port: &PublishedPort, error: io::Error, known: Option<&s
         return known.to_owned();
     }
     format!("{subject}{}", reason.named(port.protocol, port.host_ip))
+}
+
+/// Returns the ports that the gateway must know before it reads the first frame of a container's interface. `recovering` is whether
+/// a previous daemon may have served the interface.
+pub fn targets(view: View<'_>, attach: &Attach, recovering: bool) -> TargetPorts {
+    let mut targets = TargetPorts::default();
+    let Some(container) = view.local.container(&attach.container) else { return targets };
+
+    for port in &container.ports {
+        if recovering && port.protocol == Protocol::Tcp && port.mode == PublishMode::Cluster {
+            targets.relayed_tcp.insert(port.container_port);
+        }
+    }
+    targets
 }
 
 /// Restores the published TCP and UDP ports that forward to the switch port `to`. This is needed because the data plane discards

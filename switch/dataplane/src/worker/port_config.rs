@@ -1,6 +1,7 @@
 //! The settings that the control plane gives a port.
 
 use vswitch_datapath::link::{Emulation, LinkSettings, RuleTable};
+use vswitch_gateway::TargetPorts;
 use vswitch_proto::command::{Destination, ImpairmentRule};
 
 /// Settings of a port.
@@ -15,6 +16,7 @@ pub struct PortConfig {
     /// Whether the device delivers frames that the kernel's VXLAN device received from other hosts. Such a device is not a port
     /// of any network.
     pub is_tunnel: bool,
+    pub targets: TargetPorts,
 }
 
 /// The impairments of a port, with their files loaded.

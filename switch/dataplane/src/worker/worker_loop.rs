@@ -8,7 +8,7 @@ use std::sync::mpsc::{Receiver, SyncSender, TryRecvError};
 use std::thread;
 use std::time::{Duration, Instant};
 
-use vswitch_gateway::Publication;
+use vswitch_gateway::{Publication, TargetPorts};
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_sys::vitals::Vitals;
@@ -156,10 +156,15 @@ impl WorkerLoop {
     }
 
     /// Becomes the owner of a port that is already attached to this worker's output.
-    pub(super) fn own(&mut self, port: PortId, impairments: PortImpairments) -> io::Result<()> {
+    pub(super) fn own(
+        &mut self,
+        port: PortId,
+        impairments: PortImpairments,
+        targets: TargetPorts,
+    ) -> io::Result<()> {
         self.impair(port, impairments);
         let (gateway, cx) = self.pipeline.gateway(Instant::now());
-        gateway.take_over(&cx, port);
+        gateway.take_over(&cx, port, targets);
         self.start_reading(port)
     }
 

@@ -116,7 +116,7 @@ impl Case<'_> {
 /// Allows for the races that Linux has too. It could otherwise set the standard by luck.
 pub fn races_at_exit(case: &Case<'_>, required: &mut [Outcome; 2]) {
     // A program that exits sends a FIN or a reset, depending on whether it has just read all data.
-    if case.state() == Some(State::Busy) && required.contains(&Outcome::Exited) {
+    if matches!(case.state(), Some(State::Busy | State::Trickling)) && required.contains(&Outcome::Exited) {
         lower_both(required, Outcome::Error);
     }
 }
@@ -138,7 +138,12 @@ pub fn relayed_connections_end(case: &Case<'_>, required: &mut [Outcome; 2]) {
         return;
     }
 
-    if case.has_restarted(case.scenario.node_of(case.flow.container)) {
+    // The client's next segment restores the path. The container sends first if it exits, or if it has unread data.
+    let is_exit = |event| matches!(event, Event::Container(container, _) if container == case.flow.container);
+    let is_restored = case.flow.sender == CLIENT
+        && !matches!(case.state(), Some(State::Blocked | State::Unread))
+        && !case.scenario.events().any(is_exit);
+    if !is_restored && case.has_restarted(case.scenario.node_of(case.flow.container)) {
         lower_both(required, Outcome::Error);
     }
     if case.lost_proxy().is_some() && case.only_listens(SERVER) {

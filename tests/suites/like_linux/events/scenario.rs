@@ -10,7 +10,7 @@ use rand::{Rng, SeedableRng};
 
 use crate::like_linux::site::{Mode, Topology};
 
-/// Number of flows that are open during the events.
+/// Number of random flows that are open during the events.
 const FLOWS: u16 = 32;
 
 /// The server's port number in the first flow. Each flow has its own.
@@ -29,6 +29,8 @@ pub struct Scenario {
     pub is_proxy_forced: bool,
     /// Whether the hosts have a stateful firewall.
     pub has_firewall: bool,
+    /// Whether a daemon passes its descriptors to the next one at SIGTERM, as it does under systemd.
+    pub has_descriptor_store: bool,
     /// The container that gives up more flows to silent peers than the gateway can hold.
     pub abandoning: Option<usize>,
     pub flows: Vec<Flow>,
@@ -65,6 +67,8 @@ pub enum Kind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum State {
     Busy,
+    /// The sender writes steadily, but so little that the receiver delays its ACKs.
+    Trickling,
     Idle,
     /// The receiver has sent a request, and waits for the reply.
     Waiting,
@@ -161,6 +165,7 @@ impl Scenario {
             mode,
             is_proxy_forced: mode == Root && random.random_ratio(1, 4),
             has_firewall: random.random_ratio(1, 4),
+            has_descriptor_store: false,
             abandoning: random.random_ratio(1, 6).then(|| random.random_range(0..2)),
             flows: Vec::new(),
             steps: Vec::new(),
@@ -178,7 +183,39 @@ impl Scenario {
         let is_reloaded =
             scenario.events().any(|event| matches!(event, Event::Host(_, HostChange::FirewallReload)));
         scenario.has_firewall |= is_reloaded;
+
+        let is_terminated = scenario.events().any(|event| matches!(event, Event::Daemon(_, Signal::Term)));
+        if is_terminated && one_of(random, &[true, false]) {
+            scenario.has_descriptor_store = true;
+            scenario.add_flows_with_waiting_frames(random);
+        }
         scenario
+    }
+
+    /// Adds the flows whose frames wait in a TAP during a restart, and which the next daemon could mistake for other flows.
+    fn add_flows_with_waiting_frames(&mut self, random: &mut StdRng) {
+        let mut kinds = Vec::new();
+        if self.nodes() == 2 {
+            kinds.extend([(Kind::Tcp(State::Trickling), Route::Relayed); 4]);
+        }
+
+        // The successors of the other flows have the ports in between.
+        let mut port = FIRST_PORT + 2 * FLOWS;
+        for container in 0..2 {
+            for &(kind, route) in &kinds {
+                let is_ipv6 = random.random();
+                self.flows.push(Flow {
+                    kind,
+                    route,
+                    container,
+                    is_ipv6,
+                    port,
+                    sender: CLIENT,
+                    is_new: false,
+                });
+                port += 1;
+            }
+        }
     }
 
     pub fn nodes(&self) -> usize {
@@ -247,6 +284,9 @@ impl Scenario {
             features.insert(format!("{:?} with sender {}", flow.kind, flow.sender));
         }
         features.extend(self.events().map(|event| match event {
+            Event::Daemon(_, Signal::Term) if self.has_descriptor_store => {
+                "Term with a descriptor store".into()
+            }
             Event::Daemon(_, signal) => format!("{signal:?}"),
             Event::Host(_, change) => format!("{change:?}"),
             Event::FullDisk(_) => "FullDisk".into(),
@@ -431,6 +471,7 @@ impl fmt::Display for Scenario {
             f,
             "seed {seed}: {topology:?}, {mode:?}, forced proxy: {is_proxy_forced}, firewall: {has_firewall}, "
         )?;
+        write!(f, "descriptor store: {}, ", self.has_descriptor_store)?;
         write!(f, "abandoning container: {abandoning:?}")?;
         self.steps.iter().try_for_each(|step| write!(f, "\n  {step:?}"))
     }

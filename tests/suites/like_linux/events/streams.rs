@@ -21,6 +21,12 @@ const MESSAGE_BYTES: usize = 10_000;
 /// Bytes that a busy sender writes in each round.
 const BUSY_BYTES: usize = 2000;
 
+/// Bytes that a trickling sender writes in each round.
+const TRICKLE_BYTES: usize = 10;
+
+/// Number of rounds after which the receiver delays its ACKs. Linux acknowledges the first segments of a connection at once.
+const TRICKLE_ROUNDS: usize = 40;
+
 /// Size of the sockets' buffers, and the limit for one read or write.
 const BUFFER_BYTES: usize = 1 << 16;
 
@@ -118,6 +124,7 @@ impl Stream {
 
         match self.state {
             State::Busy => receiver.received > 0,
+            State::Trickling => receiver.received > TRICKLE_ROUNDS * TRICKLE_BYTES,
             State::Idle => true,
             State::Waiting => sender.received == REQUEST_BYTES,
             State::HalfClosed => sender.has_read_fin,
@@ -172,8 +179,10 @@ impl Stream {
         }
 
         let (sender, receiver) = if self.sender == CLIENT { (client, server) } else { (server, client) };
-        if self.state == State::Busy && !self.are_events_over {
-            sender.goal = sender.sent + BUSY_BYTES;
+        match self.state {
+            State::Busy if !self.are_events_over => sender.goal = sender.sent + BUSY_BYTES,
+            State::Trickling if !self.are_events_over => sender.goal = sender.sent + TRICKLE_BYTES,
+            _ => {}
         }
         if receiver.has_read_fin {
             receiver.finish();

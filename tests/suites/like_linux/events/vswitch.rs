@@ -57,7 +57,10 @@ impl<'a> Daemons<'a> {
     pub fn begin(&mut self, event: Event) {
         let labs = &mut self.cluster.labs;
         match event {
-            Event::Daemon(node, Signal::Term) => assert_eq!(labs[node].term(), 0),
+            Event::Daemon(node, Signal::Term) => {
+                assert_eq!(labs[node].term(), 0);
+                assert!(labs[node].has_stored_descriptors() || !must_store(self.scenario));
+            }
             Event::Daemon(node, Signal::Kill) => labs[node].kill9(),
             Event::Daemon(node, Signal::Stop) => labs[node].pause(),
             Event::FullDisk(node) => {
@@ -225,6 +228,12 @@ impl<'a> Daemons<'a> {
     }
 }
 
+/// Whether each daemon has descriptors to pass on at SIGTERM, and is able to. A daemon may have none while a container is stopped.
+fn must_store(scenario: &Scenario) -> bool {
+    let stops_container = scenario.events().any(|event| matches!(event, Event::Container(..)));
+    scenario.has_descriptor_store && !stops_container && std::env::var_os(PROGRAMS).is_none()
+}
+
 fn start_daemon(scenario: &Scenario, node: usize, host: Host) -> Lab {
     outside::own_configuration(&host);
     outside::set_name_servers(&host, &[SERVER[0]]);
@@ -246,5 +255,13 @@ fn start_daemon(scenario: &Scenario, node: usize, host: Host) -> Lab {
 
     let mut arguments = scenario.mode.arguments().to_vec();
     arguments.push(if scenario.is_proxy_forced { "--gateway=sockets" } else { "--gateway=auto" });
-    if scenario.nodes() == 2 { cluster::daemon(host, node, &arguments) } else { Lab::with(host, &arguments) }
+    let mut lab = if scenario.nodes() == 2 {
+        cluster::daemon(host, node, &arguments)
+    } else {
+        Lab::with(host, &arguments)
+    };
+    if scenario.has_descriptor_store {
+        lab.restart_with_descriptor_store();
+    }
+    lab
 }
