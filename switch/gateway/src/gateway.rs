@@ -190,6 +190,8 @@ impl Gateway {
 
     /// Replaces the published ports of the container on `port`. Connections that were already accepted stay open.
     pub fn publish(&mut self, port: PortId, publications: Vec<Publication>) -> io::Result<()> {
+        self.early.record_publication(port);
+
         let (mut tcp, mut udp) = (Vec::new(), Vec::new());
         for Publication { listener, container_port } in publications {
             match listener {

@@ -110,6 +110,9 @@ pub(crate) fn handle_datagram(
     let key = match published.or_else(|| gateway.flows.find(&tuple).map(|(key, ..)| key)) {
         Some(key) => key,
         None if entry.port().is_none() => return Err(DropReason::EgressUnknown),
+        None if gateway.early.awaits_publication(side.port, datagram.source, cx.now) => {
+            return Err(DropReason::EgressUnknown);
+        }
         None => {
             // Check the egress rules first, so that no socket is opened for a forbidden destination.
             egress::reach(cx.tables, entry.network, remote.ip(), Service::Udp(remote.port()))?;

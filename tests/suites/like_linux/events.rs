@@ -5,7 +5,8 @@
 //!
 //! 1. A stream arrives whole, or both ends get an error. It never ends cleanly after a part, and nobody waits for a connection that is
 //!    gone.
-//! 2. Once the events are over, a new flow works, and so does an old UDP socket that keeps sending.
+//! 2. Once the events are over, a new flow works, and so does an old UDP socket that keeps sending. A published UDP port never sends
+//!    from another port.
 //! 3. A restarted daemon behaves like one that kept running.
 //! 4. What the gateway remembers expires, and abandoned flows never block live ones.
 //!

@@ -540,10 +540,15 @@ fn describe(name: &str, port: &PublishedPort, error: io::Error, known: Option<&s
 pub fn targets(view: View<'_>, attach: &Attach, recovering: bool) -> TargetPorts {
     let mut targets = TargetPorts::default();
     let Some(container) = view.local.container(&attach.container) else { return targets };
+    let target = view.port_target(container, PublishMode::Host);
+    let is_target = target.is_some_and(|(_, interface)| interface.port == attach.port);
 
     for port in &container.ports {
         if recovering && port.protocol == Protocol::Tcp && port.mode == PublishMode::Cluster {
             targets.relayed_tcp.insert(port.container_port);
+        }
+        if is_target && port.protocol == Protocol::Udp && view.is_among(&port.nodes) {
+            targets.unpublished_udp.insert(port.container_port);
         }
     }
     targets

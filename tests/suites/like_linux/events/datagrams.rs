@@ -35,6 +35,8 @@ pub struct Exchange {
     /// The number of the last request before the events were over.
     outdated: u16,
     is_possible: bool,
+    /// Whether the server has received a datagram from another port than the client's published one.
+    has_wrong_port: bool,
 }
 
 impl Exchange {
@@ -48,6 +50,7 @@ impl Exchange {
             answered: 0,
             outdated: 0,
             is_possible: true,
+            has_wrong_port: false,
         };
         exchange.proceed(site, flow);
         exchange
@@ -78,7 +81,7 @@ impl Exchange {
             self.client = None;
         }
         if self.sockets[CLIENT].is_none() {
-            let is_published = matches!(flow.kind, Kind::Udp { is_from_published_port: true, .. });
+            let is_published = flow.is_from_published_port();
             let socket = bind(client, if is_published { flow.port } else { flow.port + CLIENT_PORT_OFFSET });
             self.sockets[CLIENT] = socket.inspect(|socket| socket.connect(target).unwrap());
             self.client = None;
@@ -90,6 +93,9 @@ impl Exchange {
     }
 
     pub fn outcome(&self) -> Outcome {
+        if self.has_wrong_port {
+            return Outcome::WrongPort;
+        }
         if !self.is_possible {
             return Outcome::Exited;
         }
@@ -108,6 +114,9 @@ impl Exchange {
             let Some(socket) = &self.sockets[end] else { continue };
             let mut buffer = [0; 512];
             while let Ok((bytes, source)) = socket.recv_from(&mut buffer) {
+                // Both ends of such a flow have the same port number.
+                self.has_wrong_port |= self.flow.is_from_published_port() && source.port() != self.flow.port;
+
                 let message = &buffer[..bytes];
                 match message[2] {
                     GREETING => self.client = Some(source),

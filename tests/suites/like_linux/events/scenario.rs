@@ -195,6 +195,9 @@ impl Scenario {
     /// Adds the flows whose frames wait in a TAP during a restart, and which the next daemon could mistake for other flows.
     fn add_flows_with_waiting_frames(&mut self, random: &mut StdRng) {
         let mut kinds = Vec::new();
+        for is_busy in [false, true] {
+            kinds.push((Kind::Udp { is_busy, is_from_published_port: true }, Route::Outbound));
+        }
         if self.nodes() == 2 {
             kinds.extend([(Kind::Tcp(State::Trickling), Route::Relayed); 4]);
         }
@@ -442,7 +445,11 @@ impl Flow {
 
     pub fn has_published_port(&self) -> bool {
         matches!(self.route, Route::Published | Route::Relayed | Route::FromHost)
-            || matches!(self.kind, Kind::Udp { is_from_published_port: true, .. })
+            || self.is_from_published_port()
+    }
+
+    pub fn is_from_published_port(&self) -> bool {
+        matches!(self.kind, Kind::Udp { is_from_published_port: true, .. })
     }
 
     pub fn protocol(&self) -> &'static str {

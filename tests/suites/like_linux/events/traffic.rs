@@ -20,6 +20,8 @@ const ROUND: Duration = Duration::from_millis(25);
 pub enum Outcome {
     /// The stream ended cleanly, but too early.
     Truncated,
+    /// A datagram from a published port arrived from another port.
+    WrongPort,
     /// The program has neither its data nor an error.
     Waiting,
     /// The connection closed normally, but the last data that the program sent has not arrived.
