@@ -53,11 +53,14 @@ impl Service<'_> {
         if self.is_rootless { as_user(&script.replace("systemctl ", "systemctl --user ")) } else { script }
     }
 
-    /// Makes the start wait while the file `hold` exists, and take its program and flags from the service's directory.
+    /// Makes the start wait while the file `hold` exists, and take its program and flags from the service's directory. The file `skip`
+    /// makes systemd skip the start.
     fn install_controls(&self) {
         let directory = self.directory;
         let controls = format!(
-            "[Service]
+            "[Unit]
+             ConditionPathExists=!{directory}/skip
+             [Service]
              EnvironmentFile={directory}/flags
              ExecStartPre=/bin/sh -c 'while [ -e {directory}/hold ]; do sleep 0.05; done'
              ExecStart=
@@ -386,6 +389,21 @@ fn stops_and_failures_close_the_ports(service: &Service<'_>) {
     }
 }
 
+/// Runs the manual's remedy for a restart whose start systemd has skipped.
+fn cleaning_closes_the_ports_after_a_skipped_start(service: &Service<'_>) {
+    let remedy = "systemctl clean --what=fdstore vswitchd";
+    assert!(include_str!("../../../docs/vswitchd.md").contains(remedy));
+
+    service.sh("touch skip; systemctl restart vswitchd; systemctl stop vswitchd");
+    let waiting = service.request(1).expect("systemd still has the ports");
+    service.sh(remedy);
+    assert_eq!(read_response(waiting).unwrap_err().kind(), ErrorKind::ConnectionReset);
+    service.wait_until_closed(1);
+
+    service.sh("rm skip; systemctl start vswitchd");
+    service.wait_until_served(1);
+}
+
 /// Checks that no other process has a published socket or a TAP, even if it was started after the daemon received them.
 fn only_the_daemon_has_the_descriptors(service: &Service<'_>) {
     service.sh("systemctl restart vswitchd; vswitchctl run -d --name late -- sleep 100000");
@@ -463,6 +481,7 @@ fn follow(service: &Service<'_>) {
     containers_and_taps_change_in_the_gap(service);
     a_client_waits_for_its_interface(service);
     only_the_daemon_has_the_descriptors(service);
+    cleaning_closes_the_ports_after_a_skipped_start(service);
     stops_and_failures_close_the_ports(service);
 }
 
