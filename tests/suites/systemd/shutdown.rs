@@ -135,8 +135,17 @@ fn containers_of_rootless_docker_return_after_the_boot() {
     machine.power_off();
     machine.boot();
     machine.wait_for(fetch);
+    machine.sh(&as_user("vswitchctl run -d --init --name own -p 8081:80 -- busybox httpd -f -p 80 -h /usr"));
     machine.sh(&as_user("systemctl --user restart docker"));
     machine.wait_for(fetch);
-    let findings = machine.sh(&as_user("vswitchctl doctor 2>&1"));
+    let findings = machine.sh(&as_user("vswitchctl doctor 2>&1 || true"));
     assert!(!findings.contains("plugin"), "{findings}");
+
+    // The daemon's own container has stayed in Docker's old user namespace.
+    let remedy = "vswitchctl restart own";
+    machine.wait_for(&as_user(&format!("(vswitchctl doctor || true) | grep -F \"{remedy}\"")));
+    machine.wait_for(&format!("journalctl | grep -F '{remedy}'"));
+    assert_eq!(machine.sh(&as_user("vswitchctl inspect --format {{.State.Status}} own")), "running\n");
+    machine.sh(&as_user(remedy));
+    machine.wait_for("curl -f -m 5 -o /dev/null http://127.0.0.1:8081/bin/true");
 }

@@ -9,6 +9,11 @@ pub enum HostError {
     NoNamespace { name: String },
     #[error("{name}: cannot open its network namespace: {error}")]
     Namespace { name: String, error: NetNsError },
+    #[error(
+        "{name}: it runs in another user namespace than vswitchd, as happens when rootless Docker restarts: run `vswitchctl \
+         restart {name}`"
+    )]
+    OtherUserNamespace { name: String },
     #[error("{name}: cannot open its network namespace: the file system that holds it is not responding")]
     NoAnswer { name: String },
     #[error("{name}: cannot create {interface}: {error}")]

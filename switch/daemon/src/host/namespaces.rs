@@ -2,6 +2,7 @@
 
 use std::collections::HashMap;
 use std::fs;
+use std::io::ErrorKind;
 use std::net::IpAddr;
 use std::os::unix::fs::MetadataExt;
 use std::path::PathBuf;
@@ -17,6 +18,7 @@ use adoption::{ADOPT_TIMEOUT, identify};
 use sandbox::{InitProcesses, Sandbox};
 use vswitch_netlink::{self as netlink, Present, ResolvedRoute};
 use vswitch_state::Container;
+use vswitch_sys::features::is_in_user_namespace;
 use vswitch_sys::lock;
 use vswitch_sys::netns::{self, NetNs, NetNsError, NetNsId};
 
@@ -213,13 +215,27 @@ impl NamespaceSource {
                 }
             }),
         };
-        let opened = opened.map_err(|error| HostError::Namespace { name: self.name.clone(), error })?;
+        let opened = opened.map_err(|error| self.explain(error))?;
         let is_it = match (&self.known, &self.recorded) {
             (Some(known), _) => **known == opened,
             (None, Some(recorded)) => self.identify(&opened)? == *recorded,
             (None, None) => true,
         };
         if is_it { Ok(opened) } else { Err(gone()) }
+    }
+
+    /// Converts a failure to open the namespace. A rootless daemon may open that of each container that it runs, unless the daemon has
+    /// since started in another user namespace.
+    fn explain(&self, error: NetNsError) -> HostError {
+        let name = self.name.clone();
+        let is_own_container = matches!(self.path, Some(NamespacePath::Process(_, None)));
+        let is_denied =
+            matches!(&error, NetNsError::Open { source, .. } if source.kind() == ErrorKind::PermissionDenied);
+
+        if is_own_container && is_denied && is_in_user_namespace() {
+            return HostError::OtherUserNamespace { name };
+        }
+        HostError::Namespace { name, error }
     }
 
     /// Opens the namespace and passes it to `work`, on a thread that may block.

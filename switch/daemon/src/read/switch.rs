@@ -6,9 +6,10 @@ use vswitch_proto::api::{Error, FdbEntry, FdbKind, Port, PortCounters, Stats};
 use vswitch_proto::id::{Name, PortId, Vni};
 use vswitch_proto::text::natural_key;
 
-use super::{socket_reasons, vm};
+use super::{socket_reasons, vm, waits};
 use crate::fabric::Pairs;
 use crate::shared::port_problems;
+use crate::shared::waits::Wanted;
 use crate::shared::{Daemon, find_network};
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::tables::Location;
@@ -56,7 +57,7 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
     let reading = daemon.port_readings.of(interface.port);
     let problem = match (daemon.port_problems.text(interface.port), counters) {
         (Some(problem), _) => Some(problem.to_owned()),
-        (None, None) => Some("the interface could not be created; see the vswitchd log".to_owned()),
+        (None, None) => Some(creation_failure(daemon, Wanted::Interface(container.id, interface.port))),
         (None, Some(_)) => reading.is_down.then(|| IS_DOWN.to_owned()),
     };
     let socket_reason = socket_reasons::of_port(daemon, interface.port, network);
@@ -88,6 +89,14 @@ fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interf
             .map(|counters| with_losses(counters, reading.lost_frames + reading.oversized_frames))
             .unwrap_or_default(),
     })
+}
+
+/// Returns the problem of a port that has no interface, with the reason why the last attempt to create it failed.
+fn creation_failure(daemon: &Daemon, wanted: Wanted) -> String {
+    match waits::with_reason(&daemon.waits).find(|shown| shown.wanted == wanted) {
+        Some(attempt) => format!("the interface could not be created ({})", attempt.reason),
+        None => "the interface could not be created; see the vswitchd log".to_owned(),
+    }
 }
 
 /// Lists the forwarding entries of one network or of all networks, sorted by network and MAC address.
