@@ -94,6 +94,51 @@ fn a_relay_with_gro_does_not_hide_a_narrow_path() {
     ends[2].transfer(ends[1], false, 1 << 20);
 }
 
+#[test]
+fn running_containers_keep_ipv6_while_the_route_is_too_small_for_it() {
+    let mut cluster = Cluster::joined(2);
+    let networks = [("plain", "encrypted=false"), ("secret", "encrypted=true")];
+    let names = |network: &str| [format!("{network}0"), format!("{network}1")];
+    for (network, option) in networks {
+        cluster.labs[0].ok(&["network", "create", "-d", "overlay", "-o", option, "--ipv6", network]);
+        cluster.wait_until_equal();
+        for (lab, name) in cluster.labs.iter().zip(names(network)) {
+            Endpoint::run(lab, &name, network);
+        }
+    }
+
+    for link_mtu in [1280, 1500] {
+        // A daemon determines the MTU when it starts.
+        for lab in &mut cluster.labs {
+            lab.sh(&format!("ip link set u0 mtu {link_mtu}"));
+            assert_eq!(lab.term(), 0);
+            lab.start();
+        }
+        cluster.wait_until_settled();
+
+        for (network, _) in networks {
+            let names = names(network);
+            let [one, other] = [0, 1].map(|host| Endpoint::new(&cluster.labs[host], &names[host], network));
+            let mtu = one.lab.exec_ok(one.container, &["cat", "/sys/class/net/eth0/mtu"]);
+            assert_eq!(mtu == "1280\n", link_mtu == 1280, "{network}: {mtu}");
+
+            for is_ipv6 in [false, true] {
+                one.transfer(other, is_ipv6, 300_000);
+                // This is a single segment that fits the interface, but not the tunnel.
+                other.transfer(one, is_ipv6, 1200);
+            }
+        }
+
+        let lab = &cluster.labs[0];
+        wait_until("nothing has drifted", || lab.ctl(&["verify"]), |output| output.code == 0);
+        let new = lab.ctl(&["run", "--rm", "--net=plain", "true"]);
+        assert!(
+            if link_mtu == 1280 { new.stderr.contains("that IPv6 needs") } else { new.code == 0 },
+            "{new:?}"
+        );
+    }
+}
+
 /// Publishes the ports of a container on the second host, whose path to the first has this MTU. Checks them through the first host.
 fn check_published_ports(server_mtu: u32, path_mtu: usize) {
     let mut cluster = Cluster::without_daemons();

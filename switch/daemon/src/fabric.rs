@@ -32,6 +32,7 @@ use vswitch_gateway::Divert;
 use vswitch_gateway::host_policy::Inspector;
 use vswitch_netlink::{self as netlink, LinkConfig, LinkWatch, NetlinkError};
 use vswitch_proto::command::NetworkKind;
+use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_proto::id::{EndpointId, PortId};
 use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsError};
@@ -618,7 +619,8 @@ fn port_entry(id: PortId, open: OpenPort, tables: &Tables) -> Option<PortEntry> 
             || network.is_slow
             || is_alone
             || is_reserved
-            || leads_to_host(network),
+            || leads_to_host(network)
+            || is_too_small_for_ipv6(port),
         host_guard,
         other_end,
         has_lan: network.lan_port().is_some(),
@@ -628,6 +630,11 @@ fn port_entry(id: PortId, open: OpenPort, tables: &Tables) -> Option<PortEntry> 
 /// Returns whether a network is a wire with the host itself at one end. Workers must filter the frames on such a wire.
 fn leads_to_host(network: &Network) -> bool {
     network.kind == NetworkKind::Wire && network.host.is_some()
+}
+
+/// Returns whether a port's MTU has fallen below the minimum that its interface keeps for IPv6. Workers must split its TCP segments.
+fn is_too_small_for_ipv6(port: &Port) -> bool {
+    port.ipv6.is_some() && port.mtu < IPV6_MTU_MIN
 }
 
 /// Returns the port at the other end of a wire, or [`FAR_END`] if that end is on another host. Returns `None` if the port is not

@@ -10,7 +10,7 @@ use vswitch_proto::id::PortId;
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_sys::lock;
 
-use super::{Pairs, leads_to_host, other_end};
+use super::{Pairs, is_too_small_for_ipv6, leads_to_host, other_end};
 
 /// The path that a port's frames take to other registered endpoints.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -43,6 +43,7 @@ pub enum SlowReason {
     /// An option of the network disables the fast path.
     NetworkOption,
     WireToHost,
+    SmallMtu,
     /// The receiver is on another host, and this host does not use the kernel's VXLAN device.
     UserspaceTunnel,
     Encrypted,
@@ -75,6 +76,7 @@ impl fmt::Display for SlowReason {
             SlowReason::Isolated => "the network is isolated",
             SlowReason::NetworkOption => "a network option disables the fast path",
             SlowReason::WireToHost => "the wire ends at the host",
+            SlowReason::SmallMtu => "the MTU is too small for IPv6",
             SlowReason::UserspaceTunnel => "VXLAN is received in userspace",
             SlowReason::OtherEndIsTap => "the other end is a TAP",
             SlowReason::Encrypted => "the network is encrypted",
@@ -100,6 +102,9 @@ impl Pairs {
             (_, Some(network)) if leads_to_host(network) => PortPath::Slow(SlowReason::WireToHost),
             (_, Some(network)) if network.kind == NetworkKind::Wire => {
                 self.path_of_wire(port, network, tables, has_tunnel)
+            }
+            _ if tables.ports.get(&port).is_some_and(is_too_small_for_ipv6) => {
+                PortPath::Slow(SlowReason::SmallMtu)
             }
             _ => PortPath::Fast,
         })

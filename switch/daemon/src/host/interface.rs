@@ -189,6 +189,7 @@ fn has_pair(daemon: &Daemon, new: &NewInterface<'_>) -> bool {
 /// Updates an interface that is already configured. Only the settings that vswitchd itself has changed since then are applied,
 /// so the user's changes stay. A failure is logged, because the interface still works.
 pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
+    let attach = &Attach { mtu: mtu_for_running(link, attach), ..attach.clone() };
     let (earlier, mark) = (Mark::of(link), Mark::new(daemon, attach));
     // Do not overwrite an alias that the user has set.
     if !link.is_ours || earlier.as_ref() == Some(&mark) {
@@ -221,6 +222,13 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
     if let Err(error) = apply() {
         tracing::warn!(interface = link.name, %error, "cannot update the MTU or the default route of an interface");
     }
+}
+
+/// Returns the MTU for an interface that is already configured. Below the minimum for IPv6, the kernel would delete its IPv6 addresses
+/// and routes for good. The workers then split its TCP segments to fit the network's MTU.
+fn mtu_for_running(link: &Link, attach: &Attach) -> u32 {
+    let has_ipv6 = attach.addresses.iter().any(|address| address.addr().is_ipv6());
+    if has_ipv6 && link.mtu >= IPV6_MTU_MIN { attach.mtu.max(IPV6_MTU_MIN) } else { attach.mtu }
 }
 
 /// Returns whether this vswitchd created an interface, as opposed to another vswitchd on the same host.

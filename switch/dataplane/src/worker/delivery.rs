@@ -13,14 +13,15 @@ use vswitch_datapath::gateway;
 use vswitch_datapath::tables::Set;
 use vswitch_gateway::Gateway;
 use vswitch_proto::api::{PortCounter, TrafficCounter};
+use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_proto::id::PortId;
 use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
 
 use super::handoff::{Pushed, Stage};
 use super::output::TxContext;
 use super::port_link::PortLink;
-use super::raw_frame::RawFrame;
-use super::tunnel_output::Outbound;
+use super::raw_frame::{RawFrame, gather};
+use super::tunnel_output::{Outbound, fit_into};
 use crate::counters::PortCell;
 use crate::drop_samples::DropPlace;
 
@@ -181,8 +182,43 @@ impl<'a> Delivery<'a> {
                 let handled = entry.map(|entry| self.gateway.handle_packet(&tx.for_gateway(), &entry, frame));
                 self.gateway_cost(inbound, handled)
             }),
+            Verdict::Drop(DropReason::Oversized) => {
+                self.forward_in_segments(inbound).unwrap_or_else(|| self.drop(inbound, DropReason::Oversized))
+            }
             Verdict::Drop(reason) => self.drop(inbound, reason),
         }
+    }
+
+    /// Splits a TCP frame that is oversized only because its interface keeps the minimum MTU for IPv6, and forwards the segments.
+    /// Returns `None` for any other frame.
+    #[cold]
+    fn forward_in_segments(&mut self, inbound: &Inbound<'_>) -> Option<Cost> {
+        let Ingress::Port(id) = inbound.ingress else { return None };
+        let port = self.tx.tables.ports.get(&id)?;
+        if port.ipv6.is_none() || inbound.frame.packet_bytes() > IPV6_MTU_MIN as usize {
+            return None;
+        }
+
+        let fitted = fit_into(inbound.frame, port.mtu)?;
+        // Forwarding needs the segmenter too, so the segments are collected first.
+        let mut segments = Vec::new();
+        let completed = self.tx.output.complete(&fitted, |pieces| {
+            let mut segment = Vec::new();
+            gather(pieces, &mut segment);
+            segments.push(segment);
+        });
+        completed.ok()?;
+
+        let mut cost = Cost::default();
+        for raw in &segments {
+            let frame = Frame::parse(raw).ok()?;
+            if frame.packet_bytes() > port.mtu as usize {
+                return None;
+            }
+            cost +=
+                self.forward(&Inbound { frame: &frame, form: Form::Raw(RawFrame::Scratch(raw)), ..*inbound });
+        }
+        Some(cost)
     }
 
     /// Writes a frame to the ports that are not cut off from its sender, and counts a drop for each of the others.

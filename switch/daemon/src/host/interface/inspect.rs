@@ -5,6 +5,7 @@ use std::net::IpAddr;
 
 use ipnet::IpNet;
 use vswitch_proto::api::{Interface, Route};
+use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_proto::id::MacAddr;
 use vswitch_proto::security::PortSecurity;
 
@@ -184,8 +185,10 @@ pub fn differences(wanted: &Interface, present: &[Present]) -> Vec<Difference> {
         differences.push(Difference::Down { name: name.clone() });
     }
     // The expected MTU is 0 if the network is unknown or has no limit. A smaller MTU than expected is harmless.
-    if wanted.mtu > 0 && found.link.mtu > wanted.mtu {
-        differences.push(Difference::Mtu { name: name.clone(), found: found.link.mtu, wanted: wanted.mtu });
+    let needs_ipv6 = wanted.addresses.iter().any(|address| address.address.addr().is_ipv6());
+    let mtu_max = if needs_ipv6 { wanted.mtu.max(IPV6_MTU_MIN) } else { wanted.mtu };
+    if wanted.mtu > 0 && found.link.mtu > mtu_max {
+        differences.push(Difference::Mtu { name: name.clone(), found: found.link.mtu, wanted: mtu_max });
     }
     // If IPv6 is disabled in the container, the interface was configured without it.
     let has_ipv6 = found.addresses.iter().any(|address| matches!(address, IpNet::V6(_)));
