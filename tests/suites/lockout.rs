@@ -6,6 +6,7 @@ use vswitch_proto::api::Membership;
 use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::packet::{Packet, holds};
 use vswitch_tests::pages::Page;
 use vswitch_tests::wait::wait_until;
@@ -103,12 +104,42 @@ fn a_stolen_learner_is_locked_out() {
         warnings += &output.stderr;
     }
     assert_says(&warnings, &["can join again with its token", "cluster token rotate --role learner"]);
-    assert!(!warnings.contains("voter"), "{warnings}");
+    assert!(!warnings.contains("a former voter"), "{warnings}");
 
     assert_says(&wait_until_fenced(&cluster, 1), &["was removed"]);
     assert_says(&stolen.ctl(&["cluster", "leave", "--force"]).stderr, &["node rm --force"]);
     let refused = stolen.ctl(&["cluster", "join", "--token", &old_token, "10.8.0.1"]);
     assert_says(&refused.stderr, &["wrong or was rotated"]);
+}
+
+#[test]
+fn a_removed_node_learns_of_it_although_its_voter_was_replaced() {
+    let mut cluster = with_learner(1);
+    cluster.labs.push(daemon(cluster.plug(2), 2, &[]));
+    join_as_learner(&cluster, 2);
+    cluster.wait_until_equal();
+    assert_eq!(cluster.labs[2].term(), 0);
+
+    cluster.labs[0].ok_again(&["cluster", "promote", "host1"]);
+    let has_key = || cluster.labs[1].path(DATA_DIR).join("cluster/authority").exists();
+    wait_until("the new voter has the CA key", has_key, |has_key| *has_key);
+    cluster.labs[0].ok_again(&["cluster", "leave"]);
+    cluster.labs[1].ok_again(&["node", "rm", "--force", "host2"]);
+    cluster.labs[2].start();
+
+    let laptop = &cluster.labs[2];
+    for command in [&["doctor"][..], &["cluster", "health"], &["cluster", "status"]] {
+        let shown = wait_until(
+            "the removal is shown",
+            || laptop.ctl(command).stdout,
+            |shown| shown.contains("node host1 rejects this node"),
+        );
+        assert_says(&shown, &["was removed from the cluster", "cluster leave --force"]);
+        assert!(!shown.contains("force-new-cluster"), "{shown}");
+    }
+
+    laptop.ok(&["cluster", "leave", "--force"]);
+    laptop.ok_again(&["cluster", "join", "--token", &learner_token(&cluster.labs[1]), "10.8.0.2"]);
 }
 
 #[test]

@@ -3,10 +3,10 @@
 //! Voters reject a node that runs twice, or whose data directory was copied or restored from a backup. Such a node is muted until
 //! every voter that rejected it accepts it again. Other rejections, such as the rejection of a removed node, are reported to the
 //! operator and invalidate the node's address allocations. Only the rejections of voters have these effects, because a learner could
-//! otherwise switch off another node's overlay networks.
+//! otherwise switch off another node's overlay networks. A learner's rejection is only reported.
 #![forbid(unsafe_code)]
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeMap;
 use std::sync::Mutex;
 use std::time::Duration;
 
@@ -36,8 +36,8 @@ struct Received {
     last: Option<(Refusal, u64)>,
     /// Voters that currently exclude this node from Raft, each with its most recent rejection and the time of that rejection.
     muting: BTreeMap<NodeId, (Refusal, Instant)>,
-    /// Learners whose rejection has been logged.
-    logged_learners: BTreeSet<NodeId>,
+    /// Most recent rejection from a learner, with that learner and the index as in `last`.
+    from_learner: Option<(NodeId, Refusal, u64)>,
 }
 
 impl Refusals {
@@ -57,9 +57,8 @@ impl Refusals {
         is_first
     }
 
-    /// Logs a learner's first rejection. It may be the only hint for a node whose known voters have all been replaced.
-    fn log_learner(&self, learner: NodeId, refusal: &Refusal) {
-        if lock(&self.received).logged_learners.insert(learner) {
+    fn note_from_learner(&self, learner: NodeId, refusal: Refusal, applied: u64) {
+        if lock(&self.received).from_learner.replace((learner, refusal.clone(), applied)).is_none() {
             tracing::warn!(
                 node = learner.0,
                 "a learner rejected this node, which has no effect unless a voter does so too: {refusal}"
@@ -107,6 +106,26 @@ impl Member {
         self.refusals.last(view.status.applied)
     }
 
+    /// Describes a learner's rejection while this node has no leader. It is the only explanation if that learner has been promoted, and
+    /// has replaced the voters that this node knows.
+    pub(super) fn unconfirmed_rejection(&self) -> Option<String> {
+        let (learner, refusal, applied) = lock(&self.refusals.received).from_learner.clone()?;
+        let view = self.view();
+        if applied != view.status.applied || self.has_leader() || self.fenced().is_some() {
+            return None;
+        }
+
+        // The learner chooses part of this rejection's text, and other nodes act on certain phrases in this node's problems.
+        if matches!(refusal, Refusal::Level { .. }) {
+            return None;
+        }
+
+        let name = &view.state.node(learner)?.info.name;
+        Some(format!(
+            "node {name} rejects this node, but is not known here as a voter, so confirm the following on another node: {refusal}"
+        ))
+    }
+
     pub(super) fn note_refusal(&self, by: NodeId, refusal: Refusal) {
         let applied = self.view().status.applied;
         // A learner must not be able to close this node's port.
@@ -128,7 +147,7 @@ impl Member {
             }
             Refusal::Removed(_) | Refusal::Superseded | Refusal::Distrusted | Refusal::Level { .. } => {
                 if !self.is_voter(by) {
-                    self.refusals.log_learner(by, &refusal);
+                    self.refusals.note_from_learner(by, refusal, applied);
                 } else if self.refusals.note(refusal.clone(), applied) {
                     tracing::warn!(node = by.0, "a peer rejected this node: {refusal}");
                 }

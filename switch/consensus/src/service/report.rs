@@ -66,10 +66,12 @@ impl ClusterHandle {
         let View { state, status, failure, .. } = view;
         let identity = member.identity();
         let fenced = member.fenced();
+        let unconfirmed_rejection = member.unconfirmed_rejection();
         let reason = match (&fenced, failure, status.leader) {
             (Some(refusal), ..) => Some(refusal.to_string()),
             _ if lost_changes.is_some() => lost_changes,
             (None, Some(failure), _) => Some(failure.to_string()),
+            _ if unconfirmed_rejection.is_some() => unconfirmed_rejection,
             (None, None, None) => Some(member.no_quorum(Effect::None).to_string()),
             (None, None, Some(_)) => None,
         };
@@ -243,6 +245,8 @@ impl Member {
             "this node cannot take part: fix its problems, which are described below"
         } else if reports.values().any(|report| report.has(Cause::LostChanges)) {
             "a voter was restored from a backup: repair the cluster as described below"
+        } else if self.unconfirmed_rejection().is_some() {
+            "this node may no longer be a member, as described below"
         } else if is_clock {
             "nodes reject each other's certificates: correct the clocks as described below"
         } else if voters().filter(is_running).count() > voters().count() / 2 {
@@ -589,6 +593,7 @@ impl Member {
         };
         let mut messages = self.duplicates.problems(view.status.only_voter(), name);
         messages.extend(self.lost_changes(&view));
+        messages.extend(self.unconfirmed_rejection());
         messages.extend(lock(&self.nat_flag_problem).clone());
         messages.extend(lock(&self.start_problem).clone());
         messages.extend(view.failure.as_deref().map(String::from));
