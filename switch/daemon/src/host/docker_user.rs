@@ -113,7 +113,7 @@ fn describe(ports: &Ports) -> Option<String> {
     Some(format!(
         "the {program} chain {DOCKER_USER} can drop packets, but does not protect port {}/{} of container {container}{others}, \
          because clients of vswitch's ports pass INPUT instead: copy its inbound rules to a chain {VSWITCH_USER} that INPUT jumps to; \
-         its outbound rules do not apply to vswitch networks either, so replace them with egress-deny, as \
+         its outbound rules do not apply to vswitch networks either, so also list their destinations in egress-deny, as \
          \"Move from a Docker bridge or Swarm\" in the manual shows",
         first.number, first.protocol
     ))

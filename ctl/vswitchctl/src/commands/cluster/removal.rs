@@ -16,8 +16,8 @@ const FORMER_VOTER: &str = "a former voter may have kept the cluster's CA key, w
     `vswitchctl cluster ca rotate --finish`";
 
 const REMOVED_LEARNER: &str = "a removed node can join again with its token: if somebody else may have the machine, run \
-    `vswitchctl cluster token rotate --role learner`, and follow \
-    \"Lost or stolen machines\" in the manual's security.md";
+    `vswitchctl cluster token rotate --role learner`; if it was ever a voter, run `vswitchctl cluster ca rotate` instead, as \
+    \"Lost or stolen machines\" in the manual's security.md describes";
 
 pub async fn remove(client: &Client, args: RemoveArgs) -> Result<u8, Failure> {
     let force = args.force.to_string();
