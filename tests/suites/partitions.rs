@@ -177,7 +177,6 @@ fn a_command_changes_all_interfaces_or_none() {
         ("set a:front b:eth9 --loss 2%", 3, "no interface or network \"eth9\""),
         ("set a:front open:host --loss 2%", 4, "vswitch did not create the interface"),
         ("set a:front nobody:eth0 --to b --loss 2%", 3, "no such container"),
-        ("rm a:front b:eth9", 3, "no interface or network \"eth9\""),
         ("rm b:front b:back", 3, "b:front is not impaired"),
         ("rm", 2, "specify the interfaces"),
     ] {
@@ -200,6 +199,30 @@ fn a_command_changes_all_interfaces_or_none() {
     lab.ok(&words(remedy(&removed.stderr))[1..]);
     assert_eq!(rules(&lab), "");
     lab.ok(&words("impair rm"));
+}
+
+#[test]
+fn a_missing_target_does_not_keep_the_others_impaired() {
+    let lab = two_networks();
+
+    for (missing, message) in
+        [("gone:eth0", "no such container: gone"), ("b:eth9", "no interface or network")]
+    {
+        for to in ["", " --to a,b"] {
+            lab.ok(&words(&format!("impair set a:front b:front --loss 100%{to}")));
+            let removed = lab.ctl(&words(&format!("impair rm a:front {missing} a:back b:front{to}")));
+
+            assert_eq!((removed.code, removed.stdout.as_str()), (3, "a:front\na:back\nb:front\n"));
+            assert_says(&removed.stderr, &[message, "warning: a:back "]);
+            assert_eq!(rules(&lab), "");
+        }
+    }
+
+    // The route itself changes all targets or none.
+    lab.ok(&words("impair set a:front --loss 100%"));
+    let targets = r#"[{"container": "a", "interface": "front"}, {"container": "gone", "interface": "eth0"}]"#;
+    assert_eq!(lab.http("POST", "/v1/impairments/remove", targets).status, 404);
+    assert_eq!(rules(&lab), "a:front [] 1000000\n");
 }
 
 /// Runs a command that must succeed, and returns its warnings.

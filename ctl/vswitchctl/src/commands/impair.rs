@@ -1,5 +1,6 @@
 //! `vswitchctl impair` and `vswitchctl link`. The rows are API types, so templates use the API's field names.
 
+use std::slice::from_ref;
 use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
@@ -13,6 +14,7 @@ use vswitch_proto::command::{
 };
 
 use super::each;
+use super::outcome::Outcomes;
 use crate::args::{ImpairArgs, ImpairCommand, LinkCommand, link_parts};
 use crate::client::{Call, Client};
 use crate::failure::{FAILED, Failure, NOT_FOUND, print, warn};
@@ -115,11 +117,55 @@ async fn remove(client: &Client, links: Vec<String>, to: &[Destination]) -> Resu
 
     let links = resolve_links(client, links).await?;
     let targets = targets(client, &links, to).await?;
-    if change_all(client, &links, Call::post(&["impairments", "remove"]).body(&targets)).await? {
-        return Ok(0);
+    match change_all(client, &links, removal(&targets)).await {
+        Ok(true) => Ok(0),
+        Ok(false) => remove_with_old_routes(client, links, &targets).await,
+        Err(failure) if failure.is_not_found() && !is_unimpaired(&failure) => {
+            remove_separately(client, &targets).await
+        }
+        Err(failure) => Err(failure),
     }
+}
 
-    // These are the routes of vswitchd 0.6.0 and earlier.
+fn removal(targets: &[ImpairmentTarget]) -> Call {
+    Call::post(&["impairments", "remove"]).body(&targets)
+}
+
+/// Whether a removal has failed only because there was nothing to remove.
+fn is_unimpaired(failure: &Failure) -> bool {
+    failure.is_not_found() && failure.to_string().ends_with("see: vswitchctl impair ls")
+}
+
+/// Removes the impairment of each target by itself, so that a target that no longer exists does not keep the others impaired.
+async fn remove_separately(client: &Client, targets: &[ImpairmentTarget]) -> Result<u8, Failure> {
+    let mut outcomes = Outcomes::default();
+    for target in targets {
+        let result = match client.perform_warned(removal(from_ref(target))).await {
+            Err(failure) if is_unimpaired(&failure) => {
+                warn(failure);
+                Ok(())
+            }
+            result => result,
+        };
+        outcomes.report(&link_of(target), result)?;
+    }
+    Ok(outcomes.code())
+}
+
+/// Returns a target as `CONTAINER[:INTERFACE]`.
+fn link_of(target: &ImpairmentTarget) -> String {
+    match &target.interface {
+        Some(interface) => format!("{}:{interface}", target.container),
+        None => target.container.clone(),
+    }
+}
+
+/// Removes impairments with the routes of vswitchd 0.6.0 and earlier.
+async fn remove_with_old_routes(
+    client: &Client,
+    links: Vec<String>,
+    targets: &[ImpairmentTarget],
+) -> Result<u8, Failure> {
     each(client, links.clone(), |link| {
         let to = &targets[links.iter().position(|other| other == link).unwrap_or_default()].to;
         if to.is_empty() {
