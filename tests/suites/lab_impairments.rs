@@ -3,7 +3,7 @@
 use std::fs;
 
 use vswitch_tests::Lab;
-use vswitch_tests::ctl::assert_says;
+use vswitch_tests::ctl::{assert_says, remedy};
 use vswitch_tests::process::{Output, Process};
 use vswitch_tests::wait::wait_until;
 
@@ -146,4 +146,103 @@ fn lab_up_names_the_impairments_that_it_cannot_keep() {
     assert_says(&failed.stderr, &["cannot keep the impairment of a:eth0 to clab-x-b (loss 100%"]);
     up(&lab, TOPOLOGY);
     assert!(!listed(&lab).contains("100%"));
+}
+
+/// Node `app` exits unless it reaches `db`.
+const DEPENDENT: &str = "
+name: x
+mgmt: {ipv4-subnet: 10.7.0.0/24}
+topology:
+  nodes:
+    app: {
+      healthcheck: {test: [CMD-SHELL, 'busybox ping -c 1 -W 20 10.7.0.9 || (kill 1; false)'], interval: 1},
+      stages: {healthy: {exec: [{command: 'true'}]}}}
+    db: {mgmt-ipv4: 10.7.0.9}
+    sw: {kind: bridge}
+  links:
+    - endpoints: ['app:eth1', 'sw:p1']
+    - endpoints: ['db:eth1', 'sw:p2']
+    - endpoints: ['db:eth2', 'host:up0']
+";
+
+/// Runs commands, and then a `lab up` that removes `app` and cannot start it again. Returns its messages.
+fn fail_to_recreate(lab: &Lab, commands: &[&str]) -> String {
+    for command in commands {
+        run(lab, command);
+    }
+
+    let failed = try_up(lab, &DEPENDENT.replace("app: {", "app: {cmd: 'false', "));
+    assert_ne!(failed.code, 0);
+    assert!(!lab.names().iter().any(|name| name.starts_with("clab-x-app")));
+    failed.stderr
+}
+
+#[test]
+fn a_partition_that_keeps_a_node_from_starting_can_be_healed() {
+    let lab = Lab::new();
+    up(&lab, DEPENDENT);
+    run(&lab, "impair set app --to db --delay 2ms");
+    let delay = listed(&lab);
+    run(&lab, "impair set app --to db --loss 100%");
+    run(&lab, "kill app");
+
+    for _ in 0..2 {
+        let failed = try_up(&lab, &DEPENDENT.replace("-W 20", "-W 1"));
+        assert_ne!(failed.code, 0);
+        assert_says(&failed.stderr, &["run `vswitchctl impair rm clab-x-app:eth0 --to clab-x-db`"]);
+    }
+    assert_eq!(run(&lab, "impair rm app --to db"), "clab-x-app\n");
+    up(&lab, DEPENDENT);
+    assert_eq!(listed(&lab), delay);
+    run(&lab, "impair rm app:eth0");
+
+    // Only the other node has a rule, so nothing is kept for the absent one.
+    fail_to_recreate(&lab, &["impair set db --to app --loss 100%"]);
+    run(&lab, "impair rm db --to clab-x-app");
+    up(&lab, DEPENDENT);
+    assert_eq!(listed(&lab), "");
+}
+
+#[test]
+fn each_kept_setting_can_be_removed_while_its_node_is_absent() {
+    let lab = Lab::new();
+    up(&lab, DEPENDENT);
+    let commands = [
+        "impair set app:eth1 app:eth1/in --delay 1ms",
+        "link down app:eth1",
+        "impair set app:eth0 --to db,192.0.2.0/24 --loss 100%",
+    ];
+
+    let messages = fail_to_recreate(&lab, &commands);
+    for warning in messages.lines().filter(|line| line.contains("the next lab up restores")) {
+        for command in remedy(warning).split(" && ") {
+            run(&lab, command.strip_prefix("vswitchctl ").unwrap());
+        }
+    }
+    up(&lab, DEPENDENT);
+    assert_eq!(listed(&lab), "");
+
+    // A command removes only what it names.
+    fail_to_recreate(&lab, &commands);
+    for command in ["impair rm app:eth9", "impair rm app --to db", "link up app:eth9", "link down app:eth1"] {
+        lab.fails(&command.split(' ').collect::<Vec<_>>(), 3);
+    }
+    for command in ["impair rm app:eth1/in", "link up app:x-sw", "impair rm app --to 192.0.2.0/24,db"] {
+        run(&lab, command);
+    }
+    up(&lab, DEPENDENT);
+    assert_eq!(listed(&lab), "clab-x-app:eth1 false [] delay 1ms\n");
+
+    fail_to_recreate(&lab, &commands);
+    let removed = lab.ctl(&["impair", "rm", "app"]);
+    assert_eq!((removed.code, remedy(&removed.stderr)), (0, "vswitchctl link up clab-x-app:eth1"));
+    run(&lab, "link up app:eth1");
+    up(&lab, DEPENDENT);
+    assert_eq!(listed(&lab), "");
+
+    // The settings do not reach a new lab.
+    fail_to_recreate(&lab, &commands);
+    run(&lab, "rm -f clab-x-db");
+    assert_says(&up(&lab, DEPENDENT), &["cannot keep the impairment of app:eth1 (delay 1ms, link down)"]);
+    assert_eq!(listed(&lab), "");
 }

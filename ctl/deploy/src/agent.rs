@@ -56,6 +56,8 @@ pub struct Agent {
     parse_run: Option<RunParser>,
     /// Whether discovery leaves out the check for restarted nodes.
     pub is_quick: bool,
+    /// Whether `lab up` has defined the lab, and has not looked for its nodes since.
+    is_starting: bool,
     definition: Option<Definition>,
     creator: Option<Arc<Creator>>,
     remover: Option<Arc<Remover>>,
@@ -68,6 +70,7 @@ impl Agent {
             directory,
             parse_run,
             is_quick: false,
+            is_starting: false,
             definition: None,
             creator: None,
             remover: None,
@@ -105,6 +108,7 @@ impl Agent {
             Request::Define(definition) => {
                 let reconfigure = definition.reconfigure;
                 self.define(*definition, stop)?;
+                self.is_starting = true;
                 if reconfigure {
                     self.locked()?.kept_impairments().clear()?;
                 }
@@ -232,6 +236,11 @@ impl Agent {
             directory.records.update(&discovery.statuses)?;
             directory.records.find_lost_links(&mut discovery.statuses);
             directory.kept_impairments().update(&discovery.statuses)?;
+            // A lab whose containers were all removed starts anew, even if its links to the host are left.
+            let has_containers = discovery.statuses.iter().any(|status| status.is_own);
+            if std::mem::take(&mut self.is_starting) && !has_containers {
+                directory.kept_impairments().report(None)?;
+            }
         }
         let watcher_problem = match lab.filter(|_| !self.is_quick && self.directory.is_none()) {
             Some(lab) => {
@@ -284,7 +293,9 @@ impl Agent {
             kept.retain(|node| {
                 definition.lab.nodes.contains_key(node) || definition.remote_nodes.contains_key(node)
             })?;
-            kept.report(|node| has_nodes && definition.lab.nodes.contains_key(node))?;
+            let has_containers =
+                self.remover.iter().flat_map(|remover| remover.statuses()).any(|status| status.is_own);
+            kept.report(has_containers.then_some(&definition.lab))?;
         }
         if self.creator.is_some() && has_nodes {
             return Ok(());

@@ -2,6 +2,7 @@
 //!
 //! vswitchd forgets these settings together with the interface. They are therefore written to a file before the interface is removed,
 //! and the file is deleted once the new interface has them. If the command fails or is killed in between, the next one finds the file.
+//! Until then, the user can [remove settings](crate::absent_nodes) from it.
 
 use std::fmt::{self, Display};
 use std::fs;
@@ -12,9 +13,9 @@ use serde::{Deserialize, Serialize};
 use vswitch_cli::client::Call;
 use vswitch_cli::failure::{Failure, warn};
 use vswitch_cli::private_file;
-use vswitch_lab::End;
 use vswitch_lab::netem::is_of_lab;
-use vswitch_proto::api::Impaired;
+use vswitch_lab::{End, Lab};
+use vswitch_proto::api::{Impaired, ImpairmentTarget};
 use vswitch_proto::command::{Destination, Direction, Impairment, ImpairmentRule, list_destinations};
 use vswitch_proto::id::Name;
 
@@ -97,6 +98,29 @@ impl Setting {
         calls
     }
 
+    /// Whether the setting belongs to the interface and the direction that a command names, as in `eth0` or `NETWORK/in`.
+    fn is_at(&self, place: &str) -> bool {
+        let (name, direction) = Direction::split(place);
+        (name == self.interface || name == self.network.as_str())
+            && self.is_inbound == (direction == Direction::Inbound)
+    }
+
+    /// Returns the commands that remove this setting from a container.
+    fn removal(&self, container: &str) -> String {
+        let link = format!("{container}:{}{}", self.interface, self.suffix());
+
+        let mut commands = Vec::new();
+        if !self.to.is_empty() {
+            commands.push(format!("vswitchctl impair rm {link} --to {}", list_destinations(&self.to)));
+        } else if self.impairment != Impairment::default() {
+            commands.push(format!("vswitchctl impair rm {link}"));
+        }
+        if self.is_down {
+            commands.push(format!("vswitchctl link up {link}"));
+        }
+        commands.join(" && ")
+    }
+
     /// Tells the user that the setting ends.
     pub fn report_loss(&self, node: &str, reason: impl Display) {
         warn(format_args!("cannot keep the impairment of {node}:{self}: {reason}"));
@@ -137,7 +161,8 @@ impl KeptImpairments {
         self.directory.join(format!("{node}{SUFFIX}"))
     }
 
-    fn nodes(&self) -> Vec<String> {
+    /// Returns the nodes that have settings.
+    pub fn nodes(&self) -> Vec<String> {
         let entries = fs::read_dir(&self.directory).into_iter().flatten().flatten();
         entries
             .filter_map(|entry| Some(entry.file_name().to_str()?.strip_suffix(SUFFIX)?.to_owned()))
@@ -166,14 +191,15 @@ impl KeptImpairments {
         let mut settings = self.get(node)?;
         settings.retain(|old| !new.contains(old));
         settings.extend(new);
-        self.set(node, &settings)
+        self.set(node, settings)
     }
 
-    fn set(&self, node: &str, settings: &[Setting]) -> Result<(), Failure> {
+    fn set(&self, node: &str, mut settings: Vec<Setting>) -> Result<(), Failure> {
+        settings.retain(|setting| setting.is_down || setting.impairment != Impairment::default());
         if settings.is_empty() {
             return self.remove(node);
         }
-        private_file::write(&self.path(node), &serde_json::to_vec(settings).expect("it is plain data"))
+        private_file::write(&self.path(node), &serde_json::to_vec(&settings).expect("it is plain data"))
     }
 
     pub fn remove(&self, node: &str) -> Result<(), Failure> {
@@ -182,6 +208,51 @@ impl KeptImpairments {
             Err(error) if error.kind() != ErrorKind::NotFound => Err(failed(&path, &error)),
             _ => Ok(()),
         }
+    }
+
+    /// Does to a node's settings what `impair rm` does to those in vswitchd. Returns whether the target has selected any.
+    pub fn remove_impairments(&self, node: &str, target: &ImpairmentTarget) -> Result<bool, Failure> {
+        let to = ImpairmentRule::new(target.to.clone(), Impairment::default()).to;
+        let mut settings = self.get(node)?;
+        let mut selected: Vec<&mut Setting> = settings.iter_mut().collect();
+        if let Some(place) = &target.interface {
+            selected.retain(|setting| setting.is_at(place));
+        }
+        if !to.is_empty() {
+            selected.retain(|setting| setting.to == to);
+            // Healing a partition leaves the rule beneath it.
+            if selected.iter().any(|setting| setting.impairment.is_partition()) {
+                selected.retain(|setting| setting.impairment.is_partition());
+            }
+        }
+
+        let is_found = !selected.is_empty();
+        for setting in selected {
+            setting.impairment = Impairment::default();
+            if setting.is_down {
+                let command = setting.removal(&target.container);
+                warn(format_args!(
+                    "{node}:{} is still down; to bring it up, run `{command}`",
+                    setting.interface
+                ));
+            }
+        }
+
+        self.set(node, settings)?;
+        Ok(is_found)
+    }
+
+    /// Does to a node's settings what `link up` does to those in vswitchd. Returns whether the interface had any.
+    pub fn bring_up(&self, node: &str, interface: &str) -> Result<bool, Failure> {
+        let mut settings = self.get(node)?;
+        let mut is_found = false;
+        for setting in settings.iter_mut().filter(|setting| setting.is_at(interface)) {
+            setting.is_down = false;
+            is_found = true;
+        }
+
+        self.set(node, settings)?;
+        Ok(is_found)
     }
 
     pub fn clear(&self) -> Result<(), Failure> {
@@ -200,22 +271,26 @@ impl KeptImpairments {
             };
             let mut settings = self.get(&node)?;
             settings.retain(|setting| setting.is_link && !status.links.contains_key(&setting.network));
-            self.set(&node, &settings)?;
+            self.set(&node, settings)?;
         }
         Ok(())
     }
 
-    /// Tells the user about the settings that `lab up` has not restored. Those of the nodes that `may_return` rejects are dropped.
-    pub fn report(&self, may_return: impl Fn(&str) -> bool) -> Result<(), Failure> {
+    /// Tells the user about the settings that `lab up` has not restored. Those of the nodes that are not in `returning` are dropped.
+    pub fn report(&self, returning: Option<&Lab>) -> Result<(), Failure> {
         for node in self.nodes() {
             let settings = self.get(&node)?.into_iter().filter_map(Setting::of_user);
-            if may_return(&node) {
-                settings.for_each(|setting| {
-                    warn(format_args!("the next lab up restores the impairment of {node}:{setting}"));
-                });
-            } else {
+            let Some(defined) = returning.and_then(|lab| lab.nodes.get(&node)) else {
                 settings.for_each(|setting| setting.report_loss(&node, "the node is no longer on this host"));
                 self.remove(&node)?;
+                continue;
+            };
+
+            for setting in settings {
+                let command = setting.removal(defined.container.as_str());
+                warn(format_args!(
+                    "the next lab up restores the impairment of {node}:{setting}; to remove it, run `{command}`"
+                ));
             }
         }
         Ok(())

@@ -11,6 +11,7 @@
 //! them. Both sides import their messages from `protocol`, which imports neither side.
 #![forbid(unsafe_code)]
 
+mod absent_nodes;
 mod agent;
 mod artifacts;
 mod background;
@@ -47,13 +48,16 @@ mod up;
 pub mod vm;
 mod watch;
 
+pub use absent_nodes::AbsentNodes;
 pub use agent::serve;
 pub use discovery::NodeStatus;
 pub use down::down;
 pub use engine::{Engine, Runtime};
 pub use file::LabFile;
 pub use impairment_files::{ImpairmentFiles, upload_impairment_file};
-pub use names::{refuse_node_as_id, resolve_destinations, resolve_either_end, resolve_links, resolve_node};
+pub use names::{
+    containers, refuse_node_as_id, resolve_destinations, resolve_either_end, resolve_links, resolve_node,
+};
 pub use query::{LabRow, Selector, inspect, list, locate, restart_problems};
 pub use remote::{decode, exec as exec_over_ssh};
 pub use run::run;

@@ -7,6 +7,7 @@ use std::path::Path;
 
 use vswitch_cli::client::{ANSWER_TIMEOUT, Call, Client};
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, USAGE, complain};
+use vswitch_lab::plan::STARTING_SUFFIX;
 use vswitch_lab::{HOST, bridges, labels};
 use vswitch_proto::api::{ContainerSummary, Info, Network, Port};
 use vswitch_proto::command::{Destination, Direction};
@@ -34,7 +35,11 @@ struct Rank {
 
 /// Replaces the names of lab nodes in `NODE:INTERFACE` with the names of their containers, for an impairment. The frames that a
 /// bridge's port sends are those that the other end receives.
-pub async fn resolve_links(client: &Client, links: Vec<String>) -> Result<Vec<String>, Failure> {
+pub async fn resolve_links(
+    client: &Client,
+    all: &[ContainerSummary],
+    links: Vec<String>,
+) -> Result<Vec<String>, Failure> {
     let (names, directions): (Vec<String>, Vec<Direction>) = links
         .iter()
         .map(|link| Direction::split(link))
@@ -45,7 +50,7 @@ pub async fn resolve_links(client: &Client, links: Vec<String>) -> Result<Vec<St
         (Resolved::BridgePort { peer }, Direction::Outbound) => peer + Direction::Inbound.suffix(),
         (Resolved::BridgePort { peer }, Direction::Inbound) => peer,
     };
-    Ok(resolve_all(client, &names).await?.into_iter().zip(directions).map(name).collect())
+    Ok(resolve_all(client, all, &names).await?.into_iter().zip(directions).map(name).collect())
 }
 
 /// Replaces the names of lab nodes among the destinations of a rule with the names of their containers. Only the nodes in the lab
@@ -58,7 +63,7 @@ pub fn resolve_destinations(all: &[ContainerSummary], sender: &str, to: &[Destin
     let nodes: BTreeMap<&str, &str> = all
         .iter()
         .filter(|container| !lab.is_empty() && label(container, labels::LAB) == lab)
-        .map(|container| (label(container, labels::NODE), container.names.as_str()))
+        .map(|container| (label(container, labels::NODE), name_in_rules(container)))
         .collect();
 
     let container_of = |destination: &Destination| nodes.get(destination.to_string().as_str())?.parse().ok();
@@ -66,9 +71,13 @@ pub fn resolve_destinations(all: &[ContainerSummary], sender: &str, to: &[Destin
 }
 
 /// Like [`resolve_links`], for a change that affects both ends of a link. A bridge's port is replaced with the other end.
-pub async fn resolve_either_end(client: &Client, links: Vec<String>) -> Result<Vec<String>, Failure> {
+pub async fn resolve_either_end(
+    client: &Client,
+    all: &[ContainerSummary],
+    links: Vec<String>,
+) -> Result<Vec<String>, Failure> {
     let name = |(Resolved::Name(name) | Resolved::BridgePort { peer: name })| name;
-    Ok(resolve_all(client, &links).await?.into_iter().map(name).collect())
+    Ok(resolve_all(client, all, &links).await?.into_iter().map(name).collect())
 }
 
 /// Replaces the name of a lab node, unless one of the API's `objects` has this name. A bridge is no match for `containers`.
@@ -122,14 +131,19 @@ fn may_be_id_prefix(name: &str) -> bool {
     name.len() < 12 && name.chars().all(|c| c.is_ascii_hexdigit())
 }
 
-async fn containers(client: &Client) -> Result<Vec<ContainerSummary>, Failure> {
+/// Lists all containers, whether or not they run.
+pub async fn containers(client: &Client) -> Result<Vec<ContainerSummary>, Failure> {
     client.fetch(Call::get(&["containers"]).query("all", "true")).await
 }
 
-async fn resolve_all(client: &Client, links: &[String]) -> Result<Vec<Resolved>, Failure> {
-    let (all, mut resolved) = (containers(client).await?, Vec::new());
+async fn resolve_all(
+    client: &Client,
+    all: &[ContainerSummary],
+    links: &[String],
+) -> Result<Vec<Resolved>, Failure> {
+    let mut resolved = Vec::new();
     for link in links {
-        resolved.push(resolve(client, &all, link, true).await?);
+        resolved.push(resolve(client, all, link, true).await?);
     }
     Ok(resolved)
 }
@@ -200,7 +214,15 @@ async fn refuse_remote_node(client: &Client, name: &str, may_be_network: bool) -
     ))
 }
 
-fn label<'a>(container: &'a ContainerSummary, key: &str) -> &'a str {
+/// Returns a container's name without the suffix of a lab node that is starting, which is how rules name it.
+pub fn name_in_rules(container: &ContainerSummary) -> &str {
+    match container.names.strip_suffix(STARTING_SUFFIX) {
+        Some(name) if container.labels.contains_key(labels::NODE) => name,
+        _ => &container.names,
+    }
+}
+
+pub fn label<'a>(container: &'a ContainerSummary, key: &str) -> &'a str {
     container.labels.get(key).map_or("", String::as_str)
 }
 

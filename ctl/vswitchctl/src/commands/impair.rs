@@ -5,8 +5,8 @@ use std::time::Duration;
 
 use tokio::time::MissedTickBehavior;
 use vswitch_deploy::{
-    ImpairmentFiles, impairments, resolve_destinations, resolve_either_end, resolve_links,
-    upload_impairment_file,
+    AbsentNodes, ImpairmentFiles, containers, impairments, resolve_destinations, resolve_either_end,
+    resolve_links, upload_impairment_file,
 };
 use vswitch_proto::api::{ContainerSummary, Impaired, ImpairmentTarget, SetImpairments};
 use vswitch_proto::command::{
@@ -14,7 +14,7 @@ use vswitch_proto::command::{
 };
 
 use super::each;
-use super::outcome::Outcomes;
+use super::outcome::{Outcomes, for_each};
 use crate::args::{ImpairArgs, ImpairCommand, LinkCommand, link_parts};
 use crate::client::{Call, Client};
 use crate::failure::{FAILED, Failure, NOT_FOUND, print, warn};
@@ -64,8 +64,9 @@ async fn set(client: &Client, args: ImpairArgs) -> Result<u8, Failure> {
         upload_impairment_file(client, bytes).await?;
     }
 
-    let links = resolve_links(client, args.links).await?;
-    let request = SetImpairments { targets: targets(client, &links, &args.to).await?, impairment };
+    let all = containers(client).await?;
+    let links = resolve_links(client, &all, args.links).await?;
+    let request = SetImpairments { targets: targets(&all, &links, &args.to), impairment };
     if change_all(client, &links, Call::post(&["impairments", "set"]).body(&request)).await? {
         return Ok(0);
     }
@@ -103,8 +104,6 @@ async fn set_one_by_one(
 }
 
 async fn remove(client: &Client, links: Vec<String>, to: &[Destination]) -> Result<u8, Failure> {
-    check_interfaces(&links, to)?;
-
     // `impair rm $(impair ls -q)` must also work if the list is empty.
     if links.is_empty() {
         if client.fetch::<Vec<Impaired>>(impairments::list()).await?.is_empty() {
@@ -115,13 +114,26 @@ async fn remove(client: &Client, links: Vec<String>, to: &[Destination]) -> Resu
         ));
     }
 
-    let links = resolve_links(client, links).await?;
-    let targets = targets(client, &links, to).await?;
+    let absent = AbsentNodes::find(client).await?;
+    let links = resolve_links(client, &absent.containers, links).await?;
+    check_interfaces(links.iter().filter(|link| !absent.is_absent(link)), to)?;
+    let targets = targets(&absent.containers, &links, to);
+
+    let mut kept = Vec::new();
+    for target in &targets {
+        if absent.remove_impairments(client, target).await? {
+            kept.push(target);
+        }
+    }
+    if !kept.is_empty() {
+        return remove_separately(client, &targets, &kept).await;
+    }
+
     match change_all(client, &links, removal(&targets)).await {
         Ok(true) => Ok(0),
         Ok(false) => remove_with_old_routes(client, links, &targets).await,
         Err(failure) if failure.is_not_found() && !is_unimpaired(&failure) => {
-            remove_separately(client, &targets).await
+            remove_separately(client, &targets, &[]).await
         }
         Err(failure) => Err(failure),
     }
@@ -137,10 +149,16 @@ fn is_unimpaired(failure: &Failure) -> bool {
 }
 
 /// Removes the impairment of each target by itself, so that a target that no longer exists does not keep the others impaired.
-async fn remove_separately(client: &Client, targets: &[ImpairmentTarget]) -> Result<u8, Failure> {
+/// vswitchd need not know the targets in `kept`, whose kept settings have already been removed.
+async fn remove_separately(
+    client: &Client,
+    targets: &[ImpairmentTarget],
+    kept: &[&ImpairmentTarget],
+) -> Result<u8, Failure> {
     let mut outcomes = Outcomes::default();
     for target in targets {
         let result = match client.perform_warned(removal(from_ref(target))).await {
+            Err(failure) if failure.is_not_found() && kept.contains(&target) => Ok(()),
             Err(failure) if is_unimpaired(&failure) => {
                 warn(failure);
                 Ok(())
@@ -177,8 +195,11 @@ async fn remove_with_old_routes(
 }
 
 /// Checks that only a rule is given without an interface.
-fn check_interfaces(links: &[String], to: &[Destination]) -> Result<(), Failure> {
-    match links.iter().find(|link| link_parts(link).1.is_empty()) {
+fn check_interfaces<'a>(
+    links: impl IntoIterator<Item = &'a String>,
+    to: &[Destination],
+) -> Result<(), Failure> {
+    match links.into_iter().find(|link| link_parts(link).1.is_empty()) {
         Some(container) if to.is_empty() => Err(Failure::usage(format_args!(
             "{container} needs an interface, such as c1:eth0, or destinations with --to"
         ))),
@@ -186,23 +207,17 @@ fn check_interfaces(links: &[String], to: &[Destination]) -> Result<(), Failure>
     }
 }
 
-async fn targets(
-    client: &Client,
-    links: &[String],
-    to: &[Destination],
-) -> Result<Vec<ImpairmentTarget>, Failure> {
-    let containers = containers_for(client, to).await?;
-
+fn targets(all: &[ContainerSummary], links: &[String], to: &[Destination]) -> Vec<ImpairmentTarget> {
     let mut targets = Vec::new();
     for link in links {
         let (container, interface) = link_parts(link);
         targets.push(ImpairmentTarget {
             container: container.into(),
             interface: (!interface.is_empty()).then(|| interface.into()),
-            to: resolve_destinations(&containers, container, to),
+            to: resolve_destinations(all, container, to),
         });
     }
-    Ok(targets)
+    targets
 }
 
 /// Changes all links with one call, and prints them. Returns false if vswitchd is too old for that, but can change them one by one.
@@ -225,14 +240,6 @@ async fn change_all(client: &Client, links: &[String], call: Call) -> Result<boo
         }
         Err(failure) => Err(failure),
     }
-}
-
-/// Lists the containers if there are destinations to resolve.
-async fn containers_for(client: &Client, to: &[Destination]) -> Result<Vec<ContainerSummary>, Failure> {
-    if to.is_empty() {
-        return Ok(Vec::new());
-    }
-    client.fetch(Call::get(&["containers"]).query("all", "true")).await
 }
 
 async fn list(client: &Client, format: &ListFormat, quiet: bool) -> Result<u8, Failure> {
@@ -265,12 +272,26 @@ async fn follow(client: &Client, format: ListFormat, interval: Duration) -> Resu
 }
 
 pub async fn link(client: &Client, command: LinkCommand) -> Result<u8, Failure> {
-    let (links, up) = match command {
-        LinkCommand::Down(links) => (links, "false"),
-        LinkCommand::Up(links) => (links, "true"),
-    };
-    each(client, resolve_either_end(client, links.links).await?, |link| {
-        Call::post(&path(link, "link")).query("up", up)
+    match command {
+        LinkCommand::Down(args) => {
+            let links = resolve_either_end(client, &containers(client).await?, args.links).await?;
+            each(client, links, |link| Call::post(&path(link, "link")).query("up", "false")).await
+        }
+        LinkCommand::Up(args) => bring_up(client, args.links).await,
+    }
+}
+
+async fn bring_up(client: &Client, links: Vec<String>) -> Result<u8, Failure> {
+    let absent = AbsentNodes::find(client).await?;
+    let links = resolve_either_end(client, &absent.containers, links).await?;
+
+    for_each(links, async |link| {
+        let (container, interface) = link_parts(link);
+        let was_kept = absent.bring_up(client, container, interface).await?;
+        match client.perform_warned(Call::post(&path(link, "link")).query("up", "true")).await {
+            Err(failure) if failure.is_not_found() && was_kept => Ok(()),
+            result => result,
+        }
     })
     .await
 }
