@@ -115,6 +115,45 @@ fn a_name_of_a_lab_leads_only_into_that_lab() {
 }
 
 #[test]
+fn a_container_outside_labs_can_take_the_name_of_a_removed_node() {
+    let lab = Lab::new();
+    let up = |header: &str, nodes: &str| {
+        fs::write(lab.path(FILE), format!("{header}\ntopology: {{nodes: {{{nodes}}}}}")).unwrap();
+        lab.ok(&["lab", "up", FILE]);
+    };
+    let leads = |name: &str, to: &[&str]| {
+        assert_leads_to(&lab, "clab-x-app", name, &addresses(&lab, "clab", to));
+        assert!(lab.ok(&["verify"]).contains("No problems.\n"));
+    };
+    up("name: x", "app: {}, db: {}, cache: {}, queue: {}, web: {}");
+    up("name: x", "app: {}");
+
+    up("name: y\nprefix: ''", "web: {}");
+    lab.run_idle("db", &["--net=clab", "--network-alias=cache", "--hostname=queue"]);
+    lab.run_idle("other", &["--net=clab", "--network-alias=db"]);
+    for name in ["db", "db.clab"] {
+        leads(name, &["db"]);
+    }
+    for name in ["cache", "queue", "web"] {
+        leads(name, &[]);
+    }
+
+    lab.ok(&["rename", "db", "old"]);
+    leads("db", &[]);
+    lab.ok(&["rename", "other", "db"]);
+    leads("db", &["db"]);
+    lab.ok(&["network", "disconnect", "clab", "db"]);
+    leads("db", &[]);
+    lab.ok(&["network", "connect", "clab", "db"]);
+    up("name: x", "app: {}, db: {kind: ext-container}");
+    leads("db", &["db"]);
+
+    // A node that returns takes its name back.
+    up("name: x", "app: {}, db: {}");
+    leads("db", &["clab-x-db"]);
+}
+
+#[test]
 fn the_name_of_a_node_on_another_host_leads_to_no_other_lab() {
     let cluster = Cluster::joined(2);
     let ssh = Ssh::new(&cluster);
@@ -143,6 +182,15 @@ fn the_name_of_a_node_on_another_host_leads_to_no_other_lab() {
         let own = addresses(second, "wide", &[&format!("clab-{name}-b")]);
         assert_leads_to(first, &format!("clab-{name}-a"), "b", &own);
     }
+
+    // A container outside labs gets the name only once the node is gone, whichever host it is on.
+    second.run_idle("b", &["--net=wide"]);
+    first.run_idle("db", &["--net=wide"]);
+    assert_leads_to(first, "clab-ci-a", "db", &addresses(second, "wide", &["clab-ci-b"]));
+    second.ok(&["rm", "-f", "clab-ci-b"]);
+    assert_leads_to(first, "clab-ci-a", "b", &addresses(second, "wide", &["b"]));
+    assert_leads_to(first, "clab-ci-a", "db", &addresses(first, "wide", &["db"]));
+    assert_leads_to(first, "clab-ci-1-a", "b", &addresses(second, "wide", &["clab-ci-1-b"]));
     assert!(first.ok(&["verify"]).contains("No problems.\n"));
 }
 

@@ -332,12 +332,19 @@ pub struct LabNames {
     pub addresses: Set<IpAddr>,
     /// The lab's management networks, in lowercase. With the suffix of another network, a name resolves as usual.
     pub networks: Set<Box<str>>,
+    /// The containers outside labs that have one of the names themselves while no node has it, as pairs of name and address.
+    pub outsiders: Set<(Box<str>, IpAddr)>,
 }
 
 impl LabNames {
     /// Whether a name may lead to an address for the lab's nodes.
     pub fn allows(&self, name: &str, address: IpAddr) -> bool {
-        self.addresses.contains(&address) || !self.names.contains(name.to_ascii_lowercase().as_str())
+        if self.addresses.contains(&address) {
+            return true;
+        }
+
+        let name: Box<str> = name.to_ascii_lowercase().into();
+        !self.names.contains(&name) || self.outsiders.contains(&(name, address))
     }
 }
 

@@ -8,7 +8,7 @@ use vswitch_proto::id::{ContainerId, NetworkId, PortId};
 
 use super::super::changed_interfaces;
 use super::{Tables, View, detours, guests};
-use crate::lab_names::{changed_labs, lab_names, lab_of, nodes};
+use crate::lab_names::{changed_labs, lab_names, lab_of, lowercase, nodes};
 use crate::names::is_own_gateway;
 use crate::{Container, Network};
 use vswitch_datapath::tables::{Map, Resolver};
@@ -62,24 +62,27 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
     }
 }
 
-/// Updates the names of the labs whose nodes may have changed.
+/// Updates the names of the labs whose nodes may have changed, or that share a name with a container that has.
 pub(super) fn update_labs(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut Tables) {
-    let mut labs = changed_labs(old, new);
+    let containers = new.local.changed_containers(old.local);
+    let mut changed: Vec<&Container> =
+        containers.iter().flat_map(|c| [c.before, c.after]).flatten().collect();
     for change in new.local.changed_endpoints(old.local) {
-        let container = change.before.or(change.after).and_then(|e| new.local.container(&e.container));
-        labs.extend(container.and_then(lab_of));
-    }
-    if is_first {
-        labs.extend(new.local.containers().filter_map(lab_of));
+        changed.extend(change.before.or(change.after).and_then(|e| new.local.container(&e.container)));
     }
 
-    // A lease may belong to a node on another host.
-    let leases = new.shared.changed_leases(old.shared);
-    let overlays: BTreeSet<NetworkId> =
-        leases.iter().filter_map(|c| c.before.or(c.after)).map(|lease| lease.network).collect();
-    if !tables.labs.is_empty() {
-        let endpoints = overlays.iter().flat_map(|network| new.local.endpoints_in(network));
-        labs.extend(endpoints.filter_map(|endpoint| lab_of(new.local.container(&endpoint.container)?)));
+    let mut namesakes = Vec::new();
+    for (lab, known) in &tables.labs {
+        if changed.iter().any(|container| known.names.contains(&lowercase(container.name.as_str()))) {
+            namesakes.push(Arc::clone(lab));
+        }
+    }
+
+    let mut labs = changed_labs(old, new);
+    labs.extend(changed.into_iter().filter_map(lab_of));
+    labs.extend(namesakes.iter().map(AsRef::as_ref));
+    if is_first {
+        labs.extend(new.local.containers().filter_map(lab_of));
     }
 
     for lab in labs {
