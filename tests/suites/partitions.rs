@@ -317,6 +317,68 @@ fn wires_are_skipped_with_a_warning(lab: &Lab) {
     assert_eq!(rules(lab).matches("[192.0.2.1]").count(), 3);
 }
 
+/// r1 has a link to r2, and all three nodes are on a bridge.
+const ROUTERS: &str = "
+name: x
+topology:
+  nodes:
+    r1: {exec: [ip addr add 192.0.2.1/24 dev eth1, ip addr add 198.51.100.1/24 dev eth2]}
+    r2: {exec: [ip addr add 192.0.2.2/24 dev eth1, ip addr add 198.51.100.2/24 dev eth2]}
+    r3: {exec: [ip addr add 192.0.2.3/24 dev eth1]}
+    sw: {kind: bridge}
+  links:
+    - endpoints: ['r1:eth1', 'sw:p1']
+    - endpoints: ['r2:eth1', 'sw:p2']
+    - endpoints: ['r3:eth1', 'sw:p3']
+    - endpoints: ['r1:eth2', 'r2:eth2']
+";
+
+#[test]
+fn the_advice_for_links_and_bridges_also_stops_multicast() {
+    let lab = Lab::new();
+    std::fs::write(lab.path("/tmp/x.clab.yml"), ROUTERS).unwrap();
+    lab.ok(&words("lab up /tmp/x.clab.yml"));
+    lab.exec_ok("r2", &words("sysctl net.ipv4.icmp_echo_ignore_broadcasts=0"));
+
+    // Only r2 answers the IPv4 group, but r1 would answer its own IPv6 ping, so that one is judged by r2's address.
+    let r2_answers = |interface: &str, group: &str| {
+        let link_local =
+            lab.mac("clab-x-r2", if interface == "eth1" { "x-sw" } else { "x-r1.eth2" }).to_link_local();
+        let replies = lab.exec("r1", &["busybox", "ping", "-w1", "-I", interface, group]).stdout;
+        replies.contains(".2: seq") || replies.contains(&format!("from {link_local}"))
+    };
+    let groups = [("eth1", "224.0.0.1"), ("eth1", "ff02::1"), ("eth2", "224.0.0.1"), ("eth2", "ff02::1")];
+
+    // A rule that merely blocks some address needs no warning, but does not complete the partition.
+    let partition = "impair set r1 --to r2 --loss 100%";
+    let first = warnings(&lab, partition);
+    assert_eq!(warnings(&lab, "impair set r1:eth1 r1:eth2 --to 192.0.2.2,198.51.100.2 --loss 100%"), "");
+    for (interface, group) in groups {
+        wait_until(
+            &format!("{group} crosses {interface}"),
+            || r2_answers(interface, group),
+            |answers| *answers,
+        );
+    }
+    let second = warnings(&lab, partition);
+    assert_eq!(second.matches("multicast still crosses").count(), 2, "{second}");
+
+    lab.ok(&words("impair rm r1:eth1 r1:eth2"));
+    let commands: Vec<&str> = first.lines().map(remedy).collect();
+    assert_eq!(commands, second.lines().map(remedy).collect::<Vec<_>>());
+    for command in commands {
+        lab.ok(&words(&command.replace("ADDRESS", "192.0.2.2"))[1..]);
+    }
+    assert_eq!(warnings(&lab, partition), "");
+    for (interface, group) in groups {
+        assert!(!r2_answers(interface, group), "{group} crosses {interface}");
+    }
+
+    // Neighbor discovery and unicast still reach the other neighbor.
+    lab.assert_reaches("clab-x-r1", "192.0.2.3");
+    lab.wait_until_reaches("clab-x-r1", &format!("{}%eth1", lab.mac("clab-x-r3", "x-sw").to_link_local()));
+}
+
 #[test]
 fn the_hint_for_an_exemption_from_total_loss_works() {
     let lab = two_networks();

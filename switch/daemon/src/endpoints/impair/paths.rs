@@ -3,6 +3,7 @@
 //! A rule belongs to one link, but users think of two containers, which may share several networks.
 
 use std::collections::BTreeSet;
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use vswitch_proto::api::{Error, ErrorKind};
@@ -16,6 +17,12 @@ use vswitch_state::{Network, View};
 use super::{Selected, unknown_name};
 use crate::endpoints::link::{ENGINE_BRIDGE, Link, Links, is_engine_node};
 use crate::shared::error;
+
+/// The prefixes of all multicast groups. A rule for them spares neighbor discovery, as every rule does.
+const MULTICAST: [IpNet; 2] = [
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(224, 0, 0, 0)), 4),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xff00, 0, 0, 0, 0, 0, 0, 0)), 8),
+];
 
 /// A destination's name, and the networks that its container is connected to on any node.
 struct Peer<'a> {
@@ -191,6 +198,13 @@ fn link_advice(
             "{label} is a link to {name}; to cover it, run `vswitchctl impair set {label} {flags}`"
         );
     }
+    if impairment.is_partition() && peer.networks.contains(&network.id) {
+        let groups = list_destinations(&MULTICAST.map(Destination::Prefix));
+        return format!(
+            "{label} is on a bridge with {name}; to cover it, and the multicast to all neighbors there, run \
+             `vswitchctl impair set {label} --to ADDRESS,{groups} {flags}`"
+        );
+    }
     format!(
         "{label} is a link that may lead to {name}; to cover it, run `vswitchctl impair set {label} --to ADDRESS {flags}`"
     )
@@ -209,25 +223,42 @@ fn flags(impairment: &Impairment) -> String {
     parts.map(|part| format!("--{part}")).collect::<Vec<_>>().join(" ")
 }
 
-/// Whether a link drops all packets to a peer. Where vswitch does not know the peer's addresses, any partition counts.
+/// Returns the destinations of a link's partitions.
+fn blocked_destinations(link: &Link) -> impl Iterator<Item = &Destination> {
+    link.rules.iter().filter(|rule| rule.impairment.is_partition()).flat_map(|rule| &rule.to)
+}
+
+/// Whether one of a link's partitions is for more than multicast groups.
+fn blocks_unicast(link: &Link) -> bool {
+    blocked_destinations(link).any(|to| match to {
+        Destination::Prefix(prefix) => !MULTICAST.iter().any(|groups| groups.contains(prefix)),
+        Destination::Container(_) => true,
+    })
+}
+
+/// Whether a link drops all packets to a peer. Where vswitch does not know the peer's addresses, a partition for any address counts.
+/// If the peer is a neighbor there, the link must also drop multicast, because vswitch cannot tell whose address that is.
 fn is_blocked(view: View<'_>, link: &Link, network: &Network, peer: &Peer<'_>) -> bool {
     if link.is_down || link.impairment.is_some_and(|own| own.is_partition()) {
         return true;
     }
-
-    let partitions = link.rules.iter().filter(|rule| rule.impairment.is_partition());
-    let blocked: Vec<&Destination> = partitions.flat_map(|rule| &rule.to).collect();
-    let name = Destination::Container(peer.name.clone());
-    if blocked.is_empty() {
+    if !blocks_unicast(link) {
         return false;
-    }
-    if !has_names(network) || blocked.contains(&&name) {
-        return true;
     }
 
     let is_in_prefix = |address: &IpNet| {
-        blocked.iter().any(|to| matches!(to, Destination::Prefix(prefix) if prefix.contains(address)))
+        blocked_destinations(link)
+            .any(|to| matches!(to, Destination::Prefix(prefix) if prefix.contains(address)))
     };
+    if !has_names(network) {
+        return !peer.networks.contains(&network.id) || MULTICAST.iter().all(is_in_prefix);
+    }
+
+    let name = Destination::Container(peer.name.clone());
+    if blocked_destinations(link).any(|to| *to == name) {
+        return true;
+    }
+
     let named = [ImpairmentRule::new(vec![name], Impairment::default())];
     let mut addresses: Vec<IpNet> = addresses_by_name(view, &named).into_values().flatten().collect();
     addresses.retain(|address| network.pools.iter().any(|pool| pool.subnet.contains(address)));
@@ -260,7 +291,12 @@ fn link_warnings(
         for (link, network) in links_toward(view, sender, peer, may_be_routed) {
             if !is_blocked(view, link, network, peer) {
                 let advice = link_advice(view, sender, link, network, peer, impairment);
-                warnings.push(format!("a rule for a name does not apply on links and wires: {advice}"));
+                let problem = if impairment.is_partition() && blocks_unicast(link) {
+                    "multicast still crosses the partition"
+                } else {
+                    "a rule for a name does not apply on links and wires"
+                };
+                warnings.push(format!("{problem}: {advice}"));
             }
         }
     }
