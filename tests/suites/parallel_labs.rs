@@ -195,6 +195,33 @@ fn the_name_of_a_node_on_another_host_leads_to_no_other_lab() {
 }
 
 #[test]
+fn the_name_of_an_absent_node_is_not_the_start_of_an_id() {
+    let lab = Lab::new();
+    let container = &lab.run_idle("bystander", &[])[..6].to_owned();
+    let network = &lab.ok(&["network", "create", "own"])[..6].to_owned();
+    lab.ok(&["top", container]);
+
+    let nodes = format!("stays: {{}}, '{container}': {{}}, '{network}': {{}}");
+    let text = format!("name: x\ntopology: {{defaults: {{network-mode: none}}, nodes: {{{nodes}}}}}");
+    fs::write(lab.path(FILE), text).unwrap();
+    lab.ok(&["lab", "up", FILE]);
+    lab.ok(&["rm", "-f", &format!("clab-x-{container}"), &format!("clab-x-{network}")]);
+
+    let link = &format!("{container}:eth0");
+    for command in [
+        &["kill", container][..],
+        &["rm", container],
+        &["link", "down", link],
+        &["impair", "set", link, "--loss=100%"],
+        &["inspect", container],
+        &["inspect", network],
+    ] {
+        assert_eq!(lab.ctl(command).code, 3, "{command:?}");
+    }
+    assert!(lab.inspect(&lab.inspect("bystander").id[..7]).state.running);
+}
+
+#[test]
 fn a_lab_starts_although_its_unused_management_network_is_removed() {
     let lab = Lab::new();
     // The command does what another lab's `lab down` would do at that moment.

@@ -344,7 +344,7 @@ impl Creator {
             // Insert the label right after `run`. It lists the lab's container engines, so that later commands can find nodes
             // that are unknown to vswitchd.
             words.insert(1, format!("--label={}={}", labels::RUNTIMES, self.names_of_runtimes()));
-            if node.network_mode == NetworkMode::Management && !self.names.is_empty() {
+            if !self.names.is_empty() {
                 words.insert(1, format!("--label={}={}", labels::NAMES, self.names));
             }
             // A partition must be in place before the node's command can send anything.
@@ -493,6 +493,9 @@ impl Creator {
         }
         let mut labels = labels_of(&self.lab, node, &self.file);
         labels.insert(labels::RUNTIMES.into(), self.names_of_runtimes());
+        if node.kind.is_own() && !self.names.is_empty() {
+            labels.insert(labels::NAMES.into(), self.names.clone());
+        }
         let request = Adopt {
             name: self.current_name(&node.name).parse().expect("there is room for the mark"),
             pid: Some(pid),

@@ -5,11 +5,11 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{self, Display, Formatter};
 
 use vswitch_proto::api::ErrorKind;
-use vswitch_proto::command::HOST_NAMESPACE;
+use vswitch_proto::command::{HOST_NAMESPACE, LAB_NAMES_LABEL};
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 use vswitch_proto::text::nearest;
 
-use super::{Container, Network, Shared, State, View};
+use super::{Container, Feature, Network, Shared, State, View};
 
 /// Name that refers to the host itself in commands, unless a container has this name.
 const HOST: &str = "host";
@@ -119,7 +119,13 @@ impl State {
     fn find_by_prefix(&self, reference: &str) -> Result<&Container, LookupError> {
         // All endpoints of the same Docker container count as one match.
         let shown: BTreeMap<_, _> = self.containers().map(|c| (c.shown_id(), c)).collect();
-        match by_prefix(shown.into_values(), |container| &container.shown_id().0, reference) {
+        let matches = if self.is_name_in_lab(reference) {
+            Matches::None
+        } else {
+            by_prefix(shown.into_values(), |container| &container.shown_id().0, reference)
+        };
+
+        match matches {
             Matches::One(found) => Ok(found),
             Matches::None if reference == HOST => self.host_port().ok_or(LookupError::NoHostPort),
             Matches::None => {
@@ -131,6 +137,13 @@ impl State {
                 Err(LookupError::AmbiguousContainer { reference: printable(reference), matches })
             }
         }
+    }
+
+    /// Whether a lab has a name, such as `b` or `c1`. That name is never an ID prefix, even while its node has no container.
+    fn is_name_in_lab(&self, name: &str) -> bool {
+        let mut lists =
+            self.containers_with(Feature::LabNode).filter_map(|node| node.labels().get(LAB_NAMES_LABEL));
+        lists.any(|list| list.split(',').any(|listed| listed == name))
     }
 
     /// Whether a container reference refers to the host itself, even if the host is not connected to any network yet.
@@ -193,6 +206,9 @@ impl<'a> View<'a> {
         let names_network = self.networks().any(|network| network.name.as_str() == reference);
         let is_missing = matches!(container, Err(LookupError::NoContainer(_)));
         if is_named || !(names_network || is_missing) {
+            return container.map(Object::Container);
+        }
+        if !names_network && self.local.is_name_in_lab(reference) {
             return container.map(Object::Container);
         }
         match self.find_network_here_first(reference) {
