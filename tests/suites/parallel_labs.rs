@@ -115,6 +115,23 @@ fn a_name_of_a_lab_leads_only_into_that_lab() {
 }
 
 #[test]
+fn a_node_resolves_by_its_name_although_its_host_name_differs() {
+    let lab = Lab::new();
+    // The name `_odd` is not valid as an alias, which must not keep that node from starting.
+    let nodes = "a: {}, web_1: {}, db: {hostname: postgres}, _odd: {hostname: odd}";
+    for network in ["clab", "bridge"] {
+        let text = format!("name: x\nmgmt: {{network: {network}}}\ntopology: {{nodes: {{{nodes}}}}}");
+        fs::write(lab.path(FILE), text).unwrap();
+        lab.ok(&["lab", "up", FILE]);
+
+        for (name, node) in [("web_1", "web_1"), ("web-1", "web_1"), ("db", "db"), ("postgres", "db")] {
+            assert_leads_to(&lab, "clab-x-a", name, &addresses(&lab, network, &[&format!("clab-x-{node}")]));
+        }
+        assert_eq!(lab.exec_ok("web_1", &["hostname"]), "web-1\n");
+    }
+}
+
+#[test]
 fn a_container_outside_labs_can_take_the_name_of_a_removed_node() {
     let lab = Lab::new();
     let up = |header: &str, nodes: &str| {

@@ -12,7 +12,18 @@ use crate::topology::Lab;
 /// its events if they are too long.
 const LABEL_BYTES_MAX: usize = 2048;
 
+/// Maximum number of aliases that vswitchd accepts for an interface.
+const ALIASES_MAX: usize = 64;
+
 impl Node {
+    /// Returns the node's name if it has to be an alias in order to resolve, because the host name differs.
+    pub(crate) fn name_as_alias(&self) -> Option<Name> {
+        let name: Name = self.name.parse().ok()?;
+        let aliases = &self.extras.aliases;
+        let is_needed = self.name != self.hostname && !aliases.contains(&name);
+        (is_needed && aliases.len() < ALIASES_MAX).then_some(name)
+    }
+
     /// Returns the node's name, host name and aliases. Bridges, the host and external containers have none.
     pub fn short_names(&self) -> impl Iterator<Item = &str> {
         let aliases = self.extras.aliases.iter().map(Name::as_str);

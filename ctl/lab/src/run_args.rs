@@ -71,7 +71,11 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
             let network = lab.management.network.as_str();
             words.push(format!("--network={network}"));
             // Docker's default bridge network does not support aliases.
-            words.extend((network != "bridge").then(|| format!("--network-alias={}", node.container)));
+            if network != "bridge" {
+                words.push(format!("--network-alias={}", node.container));
+                let name = node.name_as_alias().filter(|name| *name != node.container);
+                words.extend(name.map(|name| format!("--network-alias={name}")));
+            }
             words.extend(node.extras.aliases.iter().map(|alias| format!("--network-alias={alias}")));
             words.extend(node.ipv4.map(|ip| format!("--ip={ip}")));
             words.extend(node.ipv6.map(|ip| format!("--ip6={ip}")));
@@ -120,6 +124,7 @@ pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> 
             network.extend(
                 node.extras.vm.as_ref().map(|_| format!(",mac-address={}", management_mac(lab, node))),
             );
+            network.extend(node.name_as_alias().map(|name| format!(",alias={name}")));
             network.extend(node.extras.aliases.iter().map(|alias| format!(",alias={alias}")));
             words.push(network);
         }
@@ -199,4 +204,26 @@ fn common(lab: &Lab, node: &Node, file: &str, is_joined: bool) -> Vec<String> {
     );
     words.extend(node.entrypoint.first().map(|program| format!("--entrypoint={program}")));
     words
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::topology::{Environment, read};
+
+    #[test]
+    fn an_engine_gets_the_name_as_an_alias_except_on_its_default_bridge() {
+        let environment = Environment { variable: &|_| None, directory: "/", home: "", host: "", name: None };
+        for (network, expected) in [("clab", &["clab-x-web_1", "web_1"][..]), ("bridge", &[])] {
+            let text = format!(
+                "{{name: x, mgmt: {{network: {network}}}, topology: {{nodes: {{web_1: {{image: i}}}}}}}}"
+            );
+            let (lab, _) = read(&text, &environment).unwrap();
+
+            let words = run_image(&lab, &lab.nodes["web_1"], "", None);
+            let aliases: Vec<_> =
+                words.iter().filter_map(|word| word.strip_prefix("--network-alias=")).collect();
+            assert_eq!(aliases, expected);
+        }
+    }
 }
