@@ -4,6 +4,7 @@ use std::io::ErrorKind;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, SocketAddrV6, UdpSocket};
 
 use nix::net::if_::if_nametoindex;
+use vswitch_proto::command::independent_seed;
 use vswitch_tests::ctl::{assert_says, remedy};
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::wait::{DEADLINE, wait_until};
@@ -223,6 +224,43 @@ fn a_missing_target_does_not_keep_the_others_impaired() {
     let targets = r#"[{"container": "a", "interface": "front"}, {"container": "gone", "interface": "eth0"}]"#;
     assert_eq!(lab.http("POST", "/v1/impairments/remove", targets).status, 404);
     assert_eq!(rules(&lab), "a:front [] 1000000\n");
+}
+
+#[test]
+fn repeated_targets_do_not_multiply_the_memory_of_a_request() {
+    const REPEATS: usize = 3_000;
+    let lab = two_networks();
+    let prefixes: Vec<String> = (0..1000).map(|number| format!("2001:db8:{number}::/48")).collect();
+    lab.ok(&["impair", "set", "a:front", "--to", &prefixes.join(","), "--delay=1ms"]);
+
+    let peak_kib = || {
+        let status = std::fs::read_to_string(lab.path(format!("/proc/{}/status", lab.daemon_pid()))).unwrap();
+        let mut words = status.split_whitespace().skip_while(|word| *word != "VmHWM:");
+        words.nth(1).unwrap().parse::<u64>().unwrap()
+    };
+    let before = peak_kib();
+
+    // The last target stands for two links.
+    let targets = r#"{"container": "a", "interface": "front"}, {"container": "a", "interface": "eth0/in"},
+        {"container": "a", "to": ["b"]}"#;
+    let targets = vec![targets; REPEATS].join(",");
+    let request = format!(r#"{{"targets": [{targets}], "impairment": {{"loss_ppm": 1, "seed": 42}}}}"#);
+    let answer = lab.http("POST", "/v1/impairments/set", &request);
+    assert!(answer.status < 300, "{answer:?}");
+
+    // Each setting has the seed of its last mention.
+    let listed = lab.ok(&words("impair ls --format={{.network}},{{.inbound}},{{.to}},{{.seed}}"));
+    for (index, row) in
+        ["front,false,[]", "front,true,[]", "front,false,[b]", "back,false,[b]"].iter().enumerate()
+    {
+        assert_says(&listed, &[&format!("{row},{}\n", independent_seed(42, 4 * (REPEATS - 1) + index))]);
+    }
+
+    let answer = lab.http("POST", "/v1/impairments/remove", &format!("[{targets}]"));
+    assert!(answer.status < 300, "{answer:?}");
+    assert_eq!(rules(&lab), "");
+    let growth = peak_kib() - before;
+    assert!(growth < 100_000, "the requests took {growth} KiB");
 }
 
 /// Runs a command that must succeed, and returns its warnings.

@@ -1,6 +1,7 @@
 //! Sets and removes the impairments of interfaces, and their rules for chosen destinations.
 
-use std::collections::BTreeSet;
+use std::collections::btree_map::Entry;
+use std::collections::{BTreeMap, BTreeSet};
 
 use vswitch_datapath::link::Emulation;
 use vswitch_proto::api::{Error, ErrorKind, ImpairmentTarget, SetImpairments, Warned};
@@ -16,7 +17,7 @@ use crate::control::Control;
 use crate::control::change::Change;
 use crate::shared::impairment_files::limit_warning;
 use crate::shared::{error, now_ms, random_bytes};
-use edit::{Edit, Planned, Step};
+use edit::{Edit, Plan, Step};
 
 mod edit;
 pub mod notices;
@@ -37,57 +38,79 @@ pub async fn set(
 
     let seen = control.snapshot();
     let view = seen.view();
-    let mut steps = Vec::new();
+    let mut containers = find_links(control, view, &request.targets)?;
+    let mut plan = Plan::default();
+    let mut selections = 0;
     let mut senders = Vec::new();
     let mut warnings = Vec::new();
     for target in &request.targets {
-        let links = Links::find(&control.daemon, view, &target.container)?;
+        let links = &containers[target.container.as_str()];
         let to = stored_destinations(view, target.to.clone());
         let selected = match &impairment {
-            Some(impairment) if is_for_all_links(target) => paths::to_cover(view, &links, &to, impairment)?,
-            None if is_for_all_links(target) => paths::all_with_rule(view, &links, &to),
+            Some(impairment) if is_for_all_links(target) => paths::to_cover(view, links, &to, impairment)?,
+            None if is_for_all_links(target) => paths::all_with_rule(view, links, &to),
             _ => {
-                let selected = select(view, &links, target, &to)?;
+                let selected = select(view, links, target, &to)?;
                 if impairment.is_some() {
-                    warnings.extend(paths::missed_names(view, &links, &selected));
+                    warnings.extend(paths::missed_names(view, links, &selected));
                 }
                 vec![selected]
             }
         };
-        senders.push((links, to, is_for_all_links(target)));
 
         for Selected { label, link, direction, to } in selected {
             let impairment = impairment
-                .map(|asked| Impairment { seed: independent_seed(asked.seed, steps.len()), ..asked });
+                .map(|asked| Impairment { seed: independent_seed(asked.seed, selections), ..asked });
+            selections += 1;
             let edit = if to.is_empty() {
                 Edit::Set(direction, impairment)
             } else {
                 let rule = ImpairmentRule::new(to, impairment.unwrap_or_default());
-                check_names(view, &link, &rule)?;
+                check_names(view, link, &rule)?;
                 Edit::AddRules(vec![rule])
             };
-            steps.push(Step { label, link, edit });
+            plan.add(label, link, edit)?;
         }
+        senders.push((target.container.as_str(), to, is_for_all_links(target)));
     }
 
-    let plan = edit::plan(view, &steps)?;
-    warnings.extend(step_warnings(control, &steps, &plan, loaded.as_slice()));
+    plan.check(view)?;
+    warnings.extend(step_warnings(control, &plan, loaded.as_slice()));
     if let Some(impairment) = &impairment {
-        for (mut links, to, is_for_all_links) in senders {
-            edit::preview(&plan, &mut links);
+        containers.values_mut().for_each(|links| plan.preview(links));
+        for (container, to, is_for_all_links) in without_repeats(senders) {
             if impairment.is_partition() {
-                warnings.extend(paths::open_paths(view, &links, &to, impairment));
+                warnings.extend(paths::open_paths(view, &containers[container], &to, impairment));
             }
             if is_for_all_links {
-                warnings.extend(paths::skipped_links(view, &links, &to, impairment));
+                warnings.extend(paths::skipped_links(view, &containers[container], &to, impairment));
             }
         }
     }
 
-    let mut seen_warnings = BTreeSet::new();
-    warnings.retain(|warning| seen_warnings.insert(warning.clone()));
-    edit::run(change, steps).await?;
-    Ok(Warned { warnings })
+    edit::run(change, plan).await?;
+    Ok(Warned { warnings: without_repeats(warnings) })
+}
+
+/// Returns the links of each container that the targets name.
+fn find_links<'a>(
+    control: &Control,
+    view: View<'_>,
+    targets: &'a [ImpairmentTarget],
+) -> Result<BTreeMap<&'a str, Links>, Error> {
+    let mut containers = BTreeMap::new();
+    for target in targets {
+        if let Entry::Vacant(entry) = containers.entry(target.container.as_str()) {
+            entry.insert(Links::find(&control.daemon, view, &target.container)?);
+        }
+    }
+    Ok(containers)
+}
+
+fn without_repeats<T: Ord + Clone>(mut items: Vec<T>) -> Vec<T> {
+    let mut seen = BTreeSet::new();
+    items.retain(|item| seen.insert(item.clone()));
+    items
 }
 
 /// Removes a rule from each target that has destinations, and the impairment and all rules from each other target.
@@ -99,16 +122,17 @@ pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Resul
     let seen = control.snapshot();
     let view = seen.view();
 
-    let mut steps = Vec::new();
+    let containers = find_links(control, view, &targets)?;
+    let mut plan = Plan::default();
     let mut missing = Vec::new();
     let mut warnings = Vec::new();
     for target in &targets {
-        let links = Links::find(&control.daemon, view, &target.container)?;
+        let links = &containers[target.container.as_str()];
         let to = stored_destinations(view, target.to.clone());
         let selected = if is_for_all_links(target) {
-            paths::with_rule(view, &links, &to)
+            paths::with_rule(view, links, &to)
         } else {
-            vec![select(view, &links, target, &to)?]
+            vec![select(view, links, target, &to)?]
         };
         if selected.is_empty() {
             let to = list_destinations(&to);
@@ -122,19 +146,17 @@ pub async fn remove(change: Change<'_>, targets: Vec<ImpairmentTarget>) -> Resul
                     .push(format!("{label} is still down; to bring it up, run `vswitchctl link up {label}`"));
             }
             let edit = if to.is_empty() { Edit::Remove(direction) } else { Edit::RemoveRule(to) };
-            steps.push(Step { label, link, edit });
+            missing.extend(plan.add(label, link, edit).err());
         }
     }
 
-    let (steps, unneeded) = edit::split_removals(steps);
-    missing.extend(unneeded);
-    if steps.is_empty() && !missing.is_empty() {
+    if plan.steps().is_empty() && !missing.is_empty() {
         return Err(missing.swap_remove(0));
     }
 
     warnings.extend(missing.into_iter().map(|error| error.message));
-    edit::run(change, steps).await?;
-    Ok(Warned { warnings })
+    edit::run(change, plan).await?;
+    Ok(Warned { warnings: without_repeats(warnings) })
 }
 
 /// [Adds](ImpairmentRule::add_to) rules to an interface: either all of them or none. A dry run only checks them.
@@ -169,19 +191,20 @@ pub async fn set_rules(
         loaded.extend(emulation);
     }
 
-    let steps = vec![Step { label: format!("{container}:{link_name}"), link, edit: Edit::AddRules(rules) }];
-    let plan = edit::plan(view, &steps)?;
-    let warnings = step_warnings(control, &steps, &plan, &loaded);
+    let mut plan = Plan::default();
+    plan.add(format!("{container}:{link_name}"), &link, Edit::AddRules(rules))?;
+    plan.check(view)?;
+    let warnings = step_warnings(control, &plan, &loaded);
     if !is_dry_run {
-        edit::run(change, steps).await?;
+        edit::run(change, plan).await?;
     }
     Ok(Warned { warnings })
 }
 
 /// A link that a target stands for.
-struct Selected {
+struct Selected<'a> {
     label: String,
-    link: Link,
+    link: &'a Link,
     direction: Direction,
     to: Vec<Destination>,
 }
@@ -191,12 +214,12 @@ fn is_for_all_links(target: &ImpairmentTarget) -> bool {
 }
 
 /// Finds the link that a target names.
-fn select(
+fn select<'a>(
     view: View<'_>,
-    links: &Links,
+    links: &'a Links,
     target: &ImpairmentTarget,
     to: &[Destination],
-) -> Result<Selected, Error> {
+) -> Result<Selected<'a>, Error> {
     let Some(place) = &target.interface else {
         return Err(error(ErrorKind::Invalid, "specify an interface, or the destinations of a rule"));
     };
@@ -205,7 +228,7 @@ fn select(
     }
 
     let (link_name, direction) = Direction::split(place);
-    let link = links.get(view, link_name)?.clone();
+    let link = links.get(view, link_name)?;
     Ok(Selected { label: format!("{}:{place}", target.container), link, direction, to: to.to_vec() })
 }
 
@@ -298,19 +321,20 @@ fn unknown_name(name: &Name) -> Error {
     error(ErrorKind::NotFound, message)
 }
 
-fn step_warnings(control: &Control, steps: &[Step], plan: &[Planned], loaded: &[Emulation]) -> Vec<String> {
+fn step_warnings(control: &Control, plan: &Plan, loaded: &[Emulation]) -> Vec<String> {
     let seen = control.snapshot();
     let view = seen.view();
 
     let mut all = Vec::new();
-    for (step, Planned { before, after }) in steps.iter().zip(plan) {
+    for Step { label, edits, before, after, .. } in plan.steps() {
         let mut warnings = Vec::new();
         if let Some(network) = view.network(&before.network) {
             let mtu = control.daemon.settings().mtu_of(view, network);
             warnings.extend(loaded.iter().filter_map(|emulation| limit_warning(emulation, mtu)));
         }
         let exemption = partition_warning(view, before, after);
-        let has_zeros = matches!(&step.edit, Edit::AddRules(rules) if rules.iter().any(is_removal));
+        let has_zeros =
+            edits.iter().any(|edit| matches!(edit, Edit::AddRules(rules) if rules.iter().any(is_removal)));
         let is_useless =
             has_zeros && after == before && (before.impairment.is_some() || !before.rules.is_empty());
         if is_useless {
@@ -320,14 +344,13 @@ fn step_warnings(control: &Control, steps: &[Step], plan: &[Planned], loaded: &[
         let wants_exemption = is_useless || exemption.is_some();
         warnings.extend(exemption);
         if wants_exemption && after.impairment.is_some_and(|own| own.is_partition()) {
-            let label = &step.label;
             warnings.push(format!(
                 "the interface's own loss also drops ARP and neighbor discovery, which cuts off exempt destinations too; to \
                  replace it with a rule, run `vswitchctl impair set {label} --to 0.0.0.0/0,::/0 --loss 100% && \
                  vswitchctl impair set {label} --loss 0%`"
             ));
         }
-        all.extend(warnings.iter().map(|warning| format!("{}: {warning}", step.label)));
+        all.extend(warnings.iter().map(|warning| format!("{label}: {warning}")));
     }
     all
 }

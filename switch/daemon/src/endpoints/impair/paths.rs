@@ -69,10 +69,10 @@ fn destinations_on(view: View<'_>, link: &Link, to: &[Destination]) -> Vec<Desti
     to
 }
 
-fn selected(view: View<'_>, sender: &Links, link: &Link, to: &[Destination]) -> Selected {
+fn selected<'a>(view: View<'_>, sender: &Links, link: &'a Link, to: &[Destination]) -> Selected<'a> {
     Selected {
         label: sender.label(view, link),
-        link: link.clone(),
+        link,
         direction: Direction::Outbound,
         to: destinations_on(view, link, to),
     }
@@ -83,12 +83,12 @@ fn selected(view: View<'_>, sender: &Links, link: &Link, to: &[Destination]) -> 
 ///
 /// # Errors
 /// Fails if the rule would miss one of the containers.
-pub fn to_cover(
-    view: View<'_>,
-    sender: &Links,
+pub fn to_cover<'a>(
+    view: View<'a>,
+    sender: &'a Links,
     to: &[Destination],
     impairment: &Impairment,
-) -> Result<Vec<Selected>, Error> {
+) -> Result<Vec<Selected<'a>>, Error> {
     let peers = peers(view, sender, to);
     let has_prefix = to.iter().any(|destination| matches!(destination, Destination::Prefix(_)));
 
@@ -147,10 +147,11 @@ fn not_covered(view: View<'_>, sender: &Links, peer: &Peer<'_>, impairment: &Imp
 
 /// Selects the links that have a rule with these destinations. If some of the rules are partitions, it selects only those, so that
 /// healing a partition does not remove a delay on another link.
-pub fn with_rule(view: View<'_>, sender: &Links, to: &[Destination]) -> Vec<Selected> {
-    let newest =
-        |one: &Selected| one.link.rules.iter().rfind(|rule| rule.to == one.to).map(|rule| rule.impairment);
-    let is_partition = |one: &Selected| newest(one).is_some_and(|impairment| impairment.is_partition());
+pub fn with_rule<'a>(view: View<'_>, sender: &'a Links, to: &[Destination]) -> Vec<Selected<'a>> {
+    let newest = |one: &Selected<'_>| {
+        one.link.rules.iter().rfind(|rule| rule.to == one.to).map(|rule| rule.impairment)
+    };
+    let is_partition = |one: &Selected<'_>| newest(one).is_some_and(|impairment| impairment.is_partition());
 
     let mut links = all_with_rule(view, sender, to);
     if links.iter().any(is_partition) {
@@ -160,7 +161,7 @@ pub fn with_rule(view: View<'_>, sender: &Links, to: &[Destination]) -> Vec<Sele
 }
 
 /// Selects all links that have a rule with these destinations.
-pub fn all_with_rule(view: View<'_>, sender: &Links, to: &[Destination]) -> Vec<Selected> {
+pub fn all_with_rule<'a>(view: View<'_>, sender: &'a Links, to: &[Destination]) -> Vec<Selected<'a>> {
     let links = sender.all.iter().map(|link| selected(view, sender, link, to));
     links.filter(|one| one.link.rules.iter().any(|rule| rule.to == one.to)).collect()
 }
@@ -335,7 +336,7 @@ pub fn open_paths(view: View<'_>, sender: &Links, to: &[Destination], partition:
 }
 
 /// Returns a warning for each container that a rule on a link names, but that is not in the link's network.
-pub fn missed_names(view: View<'_>, sender: &Links, one: &Selected) -> Vec<String> {
+pub fn missed_names(view: View<'_>, sender: &Links, one: &Selected<'_>) -> Vec<String> {
     let label = &one.label;
     if one.to == [Destination::Container(sender.name.clone())] {
         return vec![format!(
