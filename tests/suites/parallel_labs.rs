@@ -267,8 +267,7 @@ echo '{name: demo, topology: {nodes: {a: {}, b: {}, c: {}}}}' >demo.clab.yml
 chmod a+rwx .
 vswitchctl lab up --name $1 >/dev/null
 vswitchctl impair set a --to b --delay 50ms >/dev/null
-vswitchctl impair set a --to c --loss 100% >/dev/null
-vswitchctl impair set c --to a --loss 100% >/dev/null
+vswitchctl impair set a --to c --both-ways --loss 100% >/dev/null
 touch /tmp/$1/up
 for attempt in $(seq 1200); do [ $(ls /tmp/*/up | wc -l) -lt $2 ] || break; sleep 0.1; done
 

@@ -7,8 +7,9 @@ use nix::net::if_::if_nametoindex;
 use vswitch_proto::command::independent_seed;
 use vswitch_tests::ctl::{assert_says, remedy};
 use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::ssh::Ssh;
 use vswitch_tests::wait::{DEADLINE, wait_until};
-use vswitch_tests::{Lab, frr};
+use vswitch_tests::{Cluster, Lab, frr};
 
 with_each_interface!(multicast_and_broadcast_follow_a_partition,);
 with_rootless_wires!(multicast_and_broadcast_follow_a_partition,);
@@ -140,13 +141,11 @@ fn both_vrrp_routers_become_master_during_a_partition() {
     wait_until("the second router has started as a backup", is_backup, |down| down == "1\n");
     wait_for_masters(&["first"]);
 
-    lab.ok(&words("impair set first --to second --loss 100%"));
-    lab.ok(&words("impair set second --to first --loss 100%"));
+    lab.ok(&words("impair set first --to second --both-ways --loss 100%"));
     wait_for_masters(&["first", "second"]);
     assert_says(&lab.ok(&["drops"]), &["impair_loss"]);
 
-    lab.ok(&words("impair rm first --to second"));
-    lab.ok(&words("impair rm second --to first"));
+    lab.ok(&words("impair rm first --to second --both-ways"));
     wait_for_masters(&["first"]);
 }
 
@@ -353,6 +352,78 @@ fn wires_are_skipped_with_a_warning(lab: &Lab) {
     // An address means something on every interface.
     lab.ok(&words("impair set b --to 192.0.2.1 --loss 100%"));
     assert_eq!(rules(lab).matches("[192.0.2.1]").count(), 3);
+}
+
+#[test]
+fn both_ways_sets_one_rule_for_each_pair_and_direction() {
+    let lab = two_networks();
+    let sorted_rules = || {
+        let mut rows: Vec<String> = rules(&lab).lines().map(|row| row.replace(" 1000000", " cut")).collect();
+        rows.sort();
+        rows.join(", ")
+    };
+    let delays = "a:back [c] 0, c:back [a] 0";
+
+    let id = lab.inspect("c").id;
+    lab.ok(&words(&format!("impair set {id} --to a --both-ways --delay 1ms")));
+    assert_eq!(sorted_rules(), delays);
+    assert_eq!(lab.ok(&words("impair set c --to a,b --both-ways --loss 100%")), "c\na\nb\n");
+    for (from, to) in [("c", "a"), ("a", "c"), ("b", "c")] {
+        lab.assert_cannot_reach(from, &lab.address(to, "back"));
+    }
+    lab.assert_reaches("a", "b");
+
+    // A pair that is named twice is healed once, which leaves its delay.
+    lab.ok(&words("impair rm a c --to a,c --both-ways"));
+    lab.assert_reaches("c", "a");
+    let rest = "a:back [c] 0, b:back [c] cut, c:back [a] 0, c:back [b] cut";
+    assert_eq!(sorted_rules(), rest);
+
+    lab.run_idle("far", &[]);
+    for (line, code, message) in [
+        ("a --to b,far", 2, "a and far share no network"),
+        ("a --to b,nobody", 3, "nobody"),
+        ("a --to b,10.0.0.1", 2, "not addresses such as 10.0.0.1; name the container"),
+        ("a --to fd00::/64", 2, "not addresses"),
+        ("a:front --to b", 2, "not interfaces such as a:front; leave out the interface"),
+        ("a --to b:front", 2, "give a container's name"),
+        ("a --to a", 2, "two different containers"),
+        ("a:front", 2, "--to"),
+    ] {
+        assert_says(
+            &lab.fails(&words(&format!("impair set {line} --both-ways --loss 100%")), code),
+            &[message],
+        );
+        assert_eq!(sorted_rules(), rest, "{line}");
+    }
+
+    // The rule of the container that is left is removed, although the other one is gone.
+    lab.run_idle("gone", &["--net=back"]);
+    lab.ok(&words("impair set c --to gone --both-ways --loss 100%"));
+    lab.ok(&words("rm -f gone"));
+    assert_eq!(lab.ctl(&words("impair rm c --to b,gone --both-ways")).code, 3);
+    assert_eq!(sorted_rules(), delays);
+}
+
+#[test]
+fn both_ways_refuses_containers_on_other_hosts() {
+    let cluster = Cluster::joined(2);
+    let ssh = Ssh::new(&cluster);
+    let [first, second] = &cluster.labs[..] else { panic!("there are two") };
+    first.ok(&words("network create -d overlay wide"));
+    second.ok_again(&words("network inspect wide"));
+    let text = "{name: x, mgmt: {network: wide}, topology: {nodes: {a: {}, b: {host: host1}}}}";
+    std::fs::write(first.path("/tmp/x.clab.yml"), text).unwrap();
+    ssh.ok(&words("lab up /tmp/x.clab.yml"));
+    first.wait_until_reaches("clab-x-a", "clab-x-b");
+
+    for pair in ["a --to b", "b --to a", "a --to clab-x-b", "clab-x-b --to a"] {
+        for command in ["set --loss 100%", "rm"] {
+            let refusal = first.fails(&words(&format!("impair {command} {pair} --both-ways")), 2);
+            assert_says(&refusal, &["b is on another host", "each on its sender's host"]);
+        }
+    }
+    assert_eq!(rules(first), "");
 }
 
 /// r1 has a link to r2, and all three nodes are on a bridge.

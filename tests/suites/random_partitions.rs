@@ -1,5 +1,5 @@
 //! Random partitions, mixed with kills, restarts, `lab up` and restarts of vswitchd. After each step, the datagrams that arrive and
-//! the rows of `impair ls` must agree with a model of the commands.
+//! the rows of `impair ls` must agree with a model of the commands. One node cannot start while it is cut off from another.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, Ipv6Addr, UdpSocket};
@@ -25,6 +25,10 @@ const FILE: &str = "/tmp/x.clab.yml";
 const ALL: [&str; 5] = ["a", "b", "c", "p", "q"];
 const NODES: [&str; 3] = ["a", "b", "c"];
 
+/// The node that, for one step, starts only if it reaches [`SERVER`] in the management network.
+const CLIENT: &str = "a";
+const SERVER: &str = "b";
+
 /// The lab's management network, which has all containers.
 const FRONT: &str = "front";
 /// A second network with all containers. It is not in the topology file, so a recreated node must be connected again.
@@ -46,6 +50,10 @@ impl Path {
         let paths =
             pairs.flat_map(|(from, to)| [FRONT, BACK, BRIDGE].map(|network| Path { from, to, network }));
         paths.filter(|path| path.network != BRIDGE || is_node(path.from) && is_node(path.to))
+    }
+
+    fn reversed(self) -> Path {
+        Path { from: self.to, to: self.from, ..self }
     }
 
     /// Returns the value of `--to` for this path.
@@ -160,10 +168,16 @@ impl Scenario {
         }
     }
 
-    /// Returns the arguments of `impair` for a path, and the paths that they select. Half of the time, it uses the short form.
+    /// Returns the arguments of `impair` for a path, and the paths that they select. Half of the time, it uses the short form,
+    /// with or without `--both-ways`.
     fn select(&mut self, path: Path) -> (String, Vec<Path>) {
         if path.network != BRIDGE && self.random.random() {
             let paths = [FRONT, BACK].map(|network| Path { network, ..path });
+            if self.random.random() {
+                let both = [paths, paths.map(Path::reversed)].concat();
+                return (format!("{} --to {} --both-ways", path.from, path.to), both);
+            }
+
             // Only a node of the lab can use another node's short name.
             let to = if is_node(path.from) { path.to.into() } else { path.destination() };
             return (format!("{} --to {to}", path.from), paths.into());
@@ -183,6 +197,47 @@ impl Scenario {
         let (arguments, paths) = self.select(path);
         self.run(&format!("impair rm {arguments}"));
         self.model.partitions.retain(|path| !paths.contains(path));
+    }
+
+    /// Cuts the client off from the server, so that `lab up` cannot recreate it, and heals that while the client is absent.
+    fn strand_client(&mut self) {
+        // The failed `lab up` would also remove any other node that it has recreated.
+        self.repair(CLIENT);
+        let pair = format!("{CLIENT} --to {SERVER} --both-ways");
+        self.run(&format!("impair set {pair} --loss 100%"));
+        self.run(&format!("kill {CLIENT}"));
+        assert_ne!(self.up_with_dependent_client(1), 0);
+        assert!(!self.lab.names().contains(&container(CLIENT)));
+
+        self.run(&format!("impair rm {pair}"));
+        for network in [FRONT, BACK] {
+            let path = Path { from: CLIENT, to: SERVER, network };
+            self.model.partitions.remove(&path);
+            self.model.partitions.remove(&path.reversed());
+        }
+        for node in [CLIENT, SERVER] {
+            if self.model.down.remove(&(node, FRONT)) {
+                self.run(&format!("link up {node}:{FRONT}"));
+            }
+        }
+        assert_eq!(self.up_with_dependent_client(20), 0);
+
+        // In the other steps, the client must start in spite of partitions.
+        self.repair(CLIENT);
+    }
+
+    /// Runs `lab up` with a client that exits unless the server answers in time. Returns the exit code.
+    fn up_with_dependent_client(&self, wait_s: u32) -> i32 {
+        let test = format!("busybox ping -4 -c 1 -W {wait_s} {SERVER} || (kill 1; false)");
+        let check = format!("healthcheck: {{test: [CMD-SHELL, '{test}'], interval: 1}}");
+        let stages = "stages: {healthy: {exec: [{command: 'true'}]}}";
+        let client = format!(" {CLIENT}: {{");
+        let topology = self.model.topology().replace(&client, &format!("{client}{check}, {stages}, "));
+        fs::write(self.lab.path(FILE), topology).unwrap();
+
+        let output = self.lab.ctl(&["lab", "up", FILE]);
+        println!("{}", output.stderr);
+        output.code
     }
 
     fn toggle_link(&mut self, name: &'static str) {
@@ -335,8 +390,13 @@ impl Peer {
 fn run(seed: u64) {
     println!("{SEED_VARIABLE}={seed}");
     let mut scenario = Scenario::new(seed);
-    for _ in 0..STEPS {
-        scenario.step();
+    let stranded_at = scenario.random.random_range(0..STEPS);
+    for step in 0..STEPS {
+        if step == stranded_at {
+            scenario.strand_client();
+        } else {
+            scenario.step();
+        }
         scenario.check_list();
         scenario.check_traffic();
     }

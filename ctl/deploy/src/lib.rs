@@ -56,7 +56,8 @@ pub use engine::{Engine, Runtime};
 pub use file::LabFile;
 pub use impairment_files::{ImpairmentFiles, upload_impairment_file};
 pub use names::{
-    containers, refuse_node_as_id, resolve_destinations, resolve_either_end, resolve_links, resolve_node,
+    containers, name_in_rules, refuse_node_as_id, resolve_destinations, resolve_either_end, resolve_links,
+    resolve_node,
 };
 pub use query::{LabRow, Selector, inspect, list, locate, restart_problems};
 pub use remote::{decode, exec as exec_over_ssh};

@@ -23,7 +23,7 @@ use super::checks::{self, Baseline, Wiretap};
 use super::commands::{Command, TOKEN_FILE, WRITE_IMPAIRMENT_FILES, first_name};
 use super::guest::Card;
 use super::hosts::{self, HOSTS, HostId, Hosts, OUTSIDER};
-use super::model::{ContainerId, ContainerKind, Endpoint, Impairment, Model, Serial, ipv4};
+use super::model::{ContainerId, ContainerKind, Endpoint, Impairment, Model, NetworkId, Serial, ipv4};
 use super::rig::Rig;
 use super::script::Step;
 use super::vm::Vm;
@@ -203,7 +203,7 @@ impl World {
                 lab.sh(&format!("ip netns add {}", first_name(self.model.next_container)));
             }
             // A delay applies to both directions, and the step's own command is for the outbound one.
-            Command::Impair(.., impairment) => {
+            Command::Impair(container, network, impairment) => {
                 lab.sh(WRITE_IMPAIRMENT_FILES);
                 let line = command.line(&self.model) + "/in";
                 let words: Vec<&str> = line.split(' ').collect();
@@ -217,6 +217,7 @@ impl World {
                     lab.ctl(&["impair", "rm", outbound, RULE]);
                 }
                 partition_and_heal(lab, outbound);
+                partition_both_ways_and_heal(lab, &self.model, *container, *network);
             }
             Command::Join(_) | Command::JoinBehindNat(_) => {
                 hosts::set_nat(lab, matches!(command, Command::JoinBehindNat(_)));
@@ -402,4 +403,33 @@ fn partition_and_heal(lab: &Lab, link: &str) {
     assert!(rules.lines().any(covers_link), "{link}: {rules}");
 
     lab.ok(&["impair", "rm", container, "--to=192.0.2.0/24"]);
+}
+
+/// Sets and removes a partition between a container and each other one that its host has in a network.
+fn partition_both_ways_and_heal(lab: &Lab, model: &Model, id: ContainerId, network: NetworkId) {
+    let container = &model.containers[&id];
+    let mut peers = Vec::new();
+    for (other_id, other) in &model.containers {
+        if *other_id != id && other.host == container.host && other.link(network).is_some() {
+            peers.push(other.reference());
+        }
+    }
+
+    let network = &model.networks[&network];
+    if peers.is_empty() || network.is_wire() {
+        return;
+    }
+
+    let pairs = [container.reference(), "--to", &peers.join(","), "--both-ways"];
+    lab.ok(&[&["impair", "set", "--loss=100%"][..], &pairs].concat());
+
+    let rules =
+        lab.ok(&["impair", "ls", "--format={{if .to}}{{.container}}:{{.network}} {{.loss_ppm}}{{end}}"]);
+    let count = |sender: &str| {
+        rules.lines().filter(|row| *row == format!("{sender}:{} 1000000", network.name)).count()
+    };
+    assert_eq!(count(container.reference()), peers.len(), "{rules}");
+    assert!(peers.iter().all(|peer| count(peer) == 1), "{peers:?}: {rules}");
+
+    lab.ok(&[&["impair", "rm"][..], &pairs].concat());
 }

@@ -19,12 +19,13 @@ pub enum ImpairCommand {
 run 'vswitchctl impair rm' or set them all to zero. By default, only outgoing traffic is impaired. To impair both directions, also name the \
 interface at the other end, or append /in to the interface for its incoming traffic.\n\n\
 With --to, the settings become a rule for those destinations, beside the interface's other rules. A packet follows the most specific \
-rule, or the newest among equally specific ones. If the command fails for one interface, it changes none.\n\n\
+rule, or the newest among equally specific ones. With --both-ways, each pair of a container and a destination gets one rule for each \
+direction, so a delay counts twice in a round trip. If the command fails for one interface, it changes none.\n\n\
 Examples:\n  \
 vswitchctl impair set r1:eth0 --delay 50ms --jitter 5ms\n  \
 vswitchctl impair set r1:eth0 r2:eth0 --loss 0.5% --rate 10mbit --seed 42\n  \
 vswitchctl impair set r1:eth0 --trace lte.down --codel\n  \
-vswitchctl impair set us1 --to eu1,eu2 --loss 100%"
+vswitchctl impair set us1 --to eu1,eu2 --both-ways --loss 100%"
     )]
     Set(Box<ImpairArgs>),
     /// List impaired interfaces with their configured and measured values
@@ -51,12 +52,16 @@ vswitchctl impair set us1 --to eu1,eu2 --loss 100%"
     #[command(visible_alias = "remove")]
     Rm {
         /// Container interfaces, such as r1:eth0, or whatever 'vswitchctl impair ls -q' prints. With --to, a container alone
-        /// stands for all of its interfaces that have the rule
+        /// stands for all of its interfaces that have the rule. Without --to, a lab node that failed to start stands for all of its
+        /// interfaces
         #[arg(value_name = "CONTAINER[:INTERFACE]", value_parser = container_or_link)]
         links: Vec<String>,
         /// Remove only the newest rule with these destinations
         #[arg(long, value_name = "DESTINATION", value_delimiter = ',')]
         to: Vec<Destination>,
+        /// Remove the rules of both directions between each container and each destination
+        #[arg(long, requires = "to")]
+        both_ways: bool,
     },
 }
 
@@ -91,6 +96,9 @@ pub struct ImpairArgs {
     /// Impair only the packets to these containers, IP addresses or prefixes, separated by commas
     #[arg(long, value_name = "DESTINATION", value_delimiter = ',')]
     pub to: Vec<Destination>,
+    /// Also impair the packets from each destination back; all must be containers on this host
+    #[arg(long, requires = "to")]
+    pub both_ways: bool,
     /// Delay added to each frame, such as 50ms; at most 60s
     #[arg(long, value_name = "TIME", value_parser = time_us)]
     pub delay: Option<u64>,

@@ -20,6 +20,8 @@ use crate::client::{Call, Client};
 use crate::failure::{FAILED, Failure, NOT_FOUND, print, warn};
 use crate::listing::{ListFormat, Listing};
 
+mod both_ways;
+
 const NAME: &str = "{{.container}}:{{.interface}}{{if .inbound}}/in{{end}}";
 
 const IMPAIRMENTS: Listing = Listing {
@@ -51,7 +53,7 @@ pub async fn execute(client: &Client, command: ImpairCommand) -> Result<u8, Fail
         ImpairCommand::Set(args) => set(client, *args).await,
         ImpairCommand::Ls { format, interval: Some(interval), .. } => follow(client, format, interval).await,
         ImpairCommand::Ls { quiet, format, interval: None } => list(client, &format, quiet).await,
-        ImpairCommand::Rm { links, to } => remove(client, links, &to).await,
+        ImpairCommand::Rm { links, to, both_ways } => remove(client, links, &to, both_ways).await,
     }
 }
 
@@ -65,8 +67,8 @@ async fn set(client: &Client, args: ImpairArgs) -> Result<u8, Failure> {
     }
 
     let all = containers(client).await?;
-    let links = resolve_links(client, &all, args.links).await?;
-    let request = SetImpairments { targets: targets(&all, &links, &args.to), impairment };
+    let (links, targets) = targets(client, &all, args.links, &args.to, args.both_ways).await?;
+    let request = SetImpairments { targets, impairment };
     if change_all(client, &links, Call::post(&["impairments", "set"]).body(&request)).await? {
         return Ok(0);
     }
@@ -103,7 +105,12 @@ async fn set_one_by_one(
     each(client, links.clone(), |link| call(link, start_ms)).await
 }
 
-async fn remove(client: &Client, links: Vec<String>, to: &[Destination]) -> Result<u8, Failure> {
+async fn remove(
+    client: &Client,
+    links: Vec<String>,
+    to: &[Destination],
+    both_ways: bool,
+) -> Result<u8, Failure> {
     // `impair rm $(impair ls -q)` must also work if the list is empty.
     if links.is_empty() {
         if client.fetch::<Vec<Impaired>>(impairments::list()).await?.is_empty() {
@@ -115,9 +122,8 @@ async fn remove(client: &Client, links: Vec<String>, to: &[Destination]) -> Resu
     }
 
     let absent = AbsentNodes::find(client).await?;
-    let links = resolve_links(client, &absent.containers, links).await?;
+    let (links, targets) = targets(client, &absent.containers, links, to, both_ways).await?;
     check_interfaces(links.iter().filter(|link| !absent.is_absent(link)), to)?;
-    let targets = targets(&absent.containers, &links, to);
 
     let mut kept = Vec::new();
     for target in &targets {
@@ -207,9 +213,21 @@ fn check_interfaces<'a>(
     }
 }
 
-fn targets(all: &[ContainerSummary], links: &[String], to: &[Destination]) -> Vec<ImpairmentTarget> {
+/// Resolves a command's arguments. Returns the links to print, and the targets for vswitchd.
+async fn targets(
+    client: &Client,
+    all: &[ContainerSummary],
+    links: Vec<String>,
+    to: &[Destination],
+    both_ways: bool,
+) -> Result<(Vec<String>, Vec<ImpairmentTarget>), Failure> {
+    if both_ways {
+        return both_ways::expand(client, all, &links, to).await;
+    }
+
+    let links = resolve_links(client, all, links).await?;
     let mut targets = Vec::new();
-    for link in links {
+    for link in &links {
         let (container, interface) = link_parts(link);
         targets.push(ImpairmentTarget {
             container: container.into(),
@@ -217,7 +235,7 @@ fn targets(all: &[ContainerSummary], links: &[String], to: &[Destination]) -> Ve
             to: resolve_destinations(all, container, to),
         });
     }
-    targets
+    Ok((links, targets))
 }
 
 /// Changes all links with one call, and prints them. Returns false if vswitchd is too old for that, but can change them one by one.
