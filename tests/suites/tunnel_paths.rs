@@ -127,9 +127,14 @@ fn running_containers_keep_ipv6_while_the_route_is_too_small_for_it() {
                 // This is a single segment that fits the interface, but not the tunnel.
                 other.transfer(one, is_ipv6, 1200);
             }
+
+            // The first of these may be lost, until an ICMP error has told the sender to fragment them.
+            deliver(&one.udp(false), &other.udp(false), 1232);
+            deliver(&other.udp(false), &one.udp(false), 1900);
         }
 
         let lab = &cluster.labs[0];
+        assert_eq!(lab.dropped("oversized"), 0, "doctor would advise an MTU that removes the IPv6 addresses");
         wait_until("nothing has drifted", || lab.ctl(&["verify"]), |output| output.code == 0);
         let new = lab.ctl(&["run", "--rm", "--net=plain", "true"]);
         assert!(

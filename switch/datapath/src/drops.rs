@@ -146,8 +146,8 @@ drop_reasons! {
     TunnelTruncated = "tunnel_truncated": "Check the container for a program that sends malformed raw frames.",
     /// A VXLAN packet exceeds the path MTU between the hosts (EMSGSIZE). Tunnel endpoints do not fragment packets.
     TunnelTooBig = "tunnel_too_big":
-        "If the sending container or guest has a larger MTU than `vswitchctl port ls` shows, lower it. Otherwise, set \
-         `--underlay-mtu` to the smallest MTU between the hosts.",
+        "If the sending container or guest has a larger MTU than `vswitchctl port ls` shows, lower it, but with IPv6 not below \
+         1280. Otherwise, set `--underlay-mtu` to the smallest MTU between the hosts.",
     /// The frame must be sent over VXLAN, but this host has no tunnel endpoint address.
     UnderlayAbsent = "underlay_absent":
         "Set this node's address with `vswitchctl cluster init` or `--vtep`. `vswitchctl info` shows what is missing.",

@@ -15,13 +15,14 @@ use vswitch_gateway::Gateway;
 use vswitch_proto::api::{PortCounter, TrafficCounter};
 use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_proto::id::PortId;
+use vswitch_proto::wire::ethernet::ETHERTYPE_IPV4;
 use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
 
 use super::handoff::{Pushed, Stage};
 use super::output::TxContext;
 use super::port_link::PortLink;
 use super::raw_frame::{RawFrame, gather};
-use super::tunnel_output::{Outbound, fit_into};
+use super::tunnel_output::{Outbound, fit_into, report_too_big};
 use crate::counters::PortCell;
 use crate::drop_samples::DropPlace;
 
@@ -182,24 +183,36 @@ impl<'a> Delivery<'a> {
                 let handled = entry.map(|entry| self.gateway.handle_packet(&tx.for_gateway(), &entry, frame));
                 self.gateway_cost(inbound, handled)
             }),
-            Verdict::Drop(DropReason::Oversized) => {
-                self.forward_in_segments(inbound).unwrap_or_else(|| self.drop(inbound, DropReason::Oversized))
-            }
+            Verdict::Drop(DropReason::Oversized) => self.handle_oversized(inbound),
             Verdict::Drop(reason) => self.drop(inbound, reason),
         }
     }
 
-    /// Splits a TCP frame that is oversized only because its interface keeps the minimum MTU for IPv6, and forwards the segments.
-    /// Returns `None` for any other frame.
+    /// Drops an oversized frame, unless it is oversized only because its interface keeps the minimum MTU for IPv6. In that case, TCP is
+    /// split to fit, and the sender of any other IPv4 packet learns the port's MTU.
     #[cold]
-    fn forward_in_segments(&mut self, inbound: &Inbound<'_>) -> Option<Cost> {
-        let Ingress::Port(id) = inbound.ingress else { return None };
-        let port = self.tx.tables.ports.get(&id)?;
-        if port.ipv6.is_none() || inbound.frame.packet_bytes() > IPV6_MTU_MIN as usize {
-            return None;
+    fn handle_oversized(&mut self, inbound: &Inbound<'_>) -> Cost {
+        let frame = inbound.frame;
+        let Ingress::Port(id) = inbound.ingress else { return self.drop(inbound, DropReason::Oversized) };
+        let mtu = match self.tx.tables.ports.get(&id) {
+            Some(port) if port.ipv6.is_some() && frame.packet_bytes() <= IPV6_MTU_MIN as usize => port.mtu,
+            _ => return self.drop(inbound, DropReason::Oversized),
+        };
+
+        if let Some(cost) = self.forward_in_segments(inbound, mtu) {
+            return cost;
         }
 
-        let fitted = fit_into(inbound.frame, port.mtu)?;
+        let mut cost = self.drop(inbound, DropReason::TunnelTooBig);
+        if frame.ethernet().ethertype() == ETHERTYPE_IPV4 {
+            cost += report_too_big(self.tx.output, id, frame, mtu).unwrap_or_default();
+        }
+        cost
+    }
+
+    /// Splits a TCP frame into segments that fit `mtu`, and forwards them. Returns `None` for any other frame.
+    fn forward_in_segments(&mut self, inbound: &Inbound<'_>, mtu: u32) -> Option<Cost> {
+        let fitted = fit_into(inbound.frame, mtu)?;
         // Forwarding needs the segmenter too, so the segments are collected first.
         let mut segments = Vec::new();
         let completed = self.tx.output.complete(&fitted, |pieces| {
@@ -212,7 +225,7 @@ impl<'a> Delivery<'a> {
         let mut cost = Cost::default();
         for raw in &segments {
             let frame = Frame::parse(raw).ok()?;
-            if frame.packet_bytes() > port.mtu as usize {
+            if frame.packet_bytes() > mtu as usize {
                 return None;
             }
             cost +=
