@@ -204,6 +204,26 @@ fn a_partition_that_keeps_a_node_from_starting_can_be_healed() {
 }
 
 #[test]
+fn running_nodes_are_healed_first_and_the_advice_says_what_else_it_removes() {
+    let lab = Lab::new();
+    up(&lab, DEPENDENT);
+    let commands = [
+        "impair set app:eth0 db:eth1 --delay 1ms",
+        "impair set app --to db --delay 2ms",
+        "impair set app --to db --loss 100%",
+    ];
+
+    let messages = fail_to_recreate(&lab, &commands);
+    assert_says(&messages, &["together with the interface's rules", "once you have removed the partition"]);
+    assert_says(&lab.fails(&["impair", "rm", "app:eth1"], 3), &["clab-x-app is absent"]);
+
+    // The absent node's settings may have to wait for a running `lab up`.
+    assert_eq!(run(&lab, "impair rm app:eth0 db:eth1"), "clab-x-db:eth1\nclab-x-app:eth0\n");
+    up(&lab, DEPENDENT);
+    assert_eq!(listed(&lab), "");
+}
+
+#[test]
 fn each_kept_setting_can_be_removed_while_its_node_is_absent() {
     let lab = Lab::new();
     up(&lab, DEPENDENT);

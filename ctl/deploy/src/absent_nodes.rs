@@ -52,6 +52,11 @@ impl AbsentNodes {
         self.containers.iter().any(|container| container.names == name && container.id.is_empty())
     }
 
+    /// Whether a container or a placeholder has kept settings.
+    pub fn has_settings(&self, name: &str) -> bool {
+        self.kept.contains_key(name)
+    }
+
     /// Removes a target's impairments from the kept settings. Returns whether it had any.
     pub async fn remove_impairments(
         &self,

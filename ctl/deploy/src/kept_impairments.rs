@@ -121,6 +121,23 @@ impl Setting {
         commands.join(" && ")
     }
 
+    /// Describes what the commands of [`Setting::removal`] do, given all settings of the node.
+    fn describe_removal(&self, all: &[Setting]) -> &'static str {
+        let mut rules = all.iter().filter(|other| {
+            other.interface == self.interface && other.is_inbound == self.is_inbound && !other.to.is_empty()
+        });
+
+        if self.to.is_empty() && self.impairment != Impairment::default() && rules.clone().next().is_some() {
+            return "to remove it together with the interface's rules";
+        }
+        if !self.impairment.is_partition()
+            && rules.any(|rule| rule.to == self.to && rule.impairment.is_partition())
+        {
+            return "to remove it once you have removed the partition with the same destinations";
+        }
+        "to remove it"
+    }
+
     /// Tells the user that the setting ends.
     pub fn report_loss(&self, node: &str, reason: impl Display) {
         warn(format_args!("cannot keep the impairment of {node}:{self}: {reason}"));
@@ -279,17 +296,22 @@ impl KeptImpairments {
     /// Tells the user about the settings that `lab up` has not restored. Those of the nodes that are not in `returning` are dropped.
     pub fn report(&self, returning: Option<&Lab>) -> Result<(), Failure> {
         for node in self.nodes() {
-            let settings = self.get(&node)?.into_iter().filter_map(Setting::of_user);
+            let settings = Vec::from_iter(self.get(&node)?.into_iter().filter_map(Setting::of_user));
             let Some(defined) = returning.and_then(|lab| lab.nodes.get(&node)) else {
-                settings.for_each(|setting| setting.report_loss(&node, "the node is no longer on this host"));
+                let reason = match returning {
+                    Some(_) => "the node is no longer on this host",
+                    None => "the lab has no container left on this host",
+                };
+                settings.iter().for_each(|setting| setting.report_loss(&node, reason));
                 self.remove(&node)?;
                 continue;
             };
 
-            for setting in settings {
+            for setting in &settings {
                 let command = setting.removal(defined.container.as_str());
+                let effect = setting.describe_removal(&settings);
                 warn(format_args!(
-                    "the next lab up restores the impairment of {node}:{setting}; to remove it, run `{command}`"
+                    "the next lab up restores the impairment of {node}:{setting}; {effect}, run `{command}`"
                 ));
             }
         }

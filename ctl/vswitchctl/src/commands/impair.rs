@@ -125,21 +125,15 @@ async fn remove(
     let (links, targets) = targets(client, &absent.containers, links, to, both_ways).await?;
     check_interfaces(links.iter().filter(|link| !absent.is_absent(link)), to)?;
 
-    let mut kept = Vec::new();
-    for target in &targets {
-        if absent.remove_impairments(client, target).await? {
-            kept.push(target);
-        }
-    }
-    if !kept.is_empty() {
-        return remove_separately(client, &targets, &kept).await;
+    if targets.iter().any(|target| absent.has_settings(&target.container)) {
+        return remove_separately(client, &absent, &targets).await;
     }
 
     match change_all(client, &links, removal(&targets)).await {
         Ok(true) => Ok(0),
         Ok(false) => remove_with_old_routes(client, links, &targets).await,
         Err(failure) if failure.is_not_found() && !is_unimpaired(&failure) => {
-            remove_separately(client, &targets, &[]).await
+            remove_separately(client, &absent, &targets).await
         }
         Err(failure) => Err(failure),
     }
@@ -155,25 +149,38 @@ fn is_unimpaired(failure: &Failure) -> bool {
 }
 
 /// Removes the impairment of each target by itself, so that a target that no longer exists does not keep the others impaired.
-/// vswitchd need not know the targets in `kept`, whose kept settings have already been removed.
 async fn remove_separately(
     client: &Client,
+    absent: &AbsentNodes,
     targets: &[ImpairmentTarget],
-    kept: &[&ImpairmentTarget],
 ) -> Result<u8, Failure> {
+    // Kept settings are locked while `lab up` runs, which may be waiting for the other targets to be healed.
+    let mut ordered = Vec::from_iter(targets);
+    ordered.sort_by_key(|target| absent.has_settings(&target.container));
+
     let mut outcomes = Outcomes::default();
-    for target in targets {
-        let result = match client.perform_warned(removal(from_ref(target))).await {
-            Err(failure) if failure.is_not_found() && kept.contains(&target) => Ok(()),
-            Err(failure) if is_unimpaired(&failure) => {
-                warn(failure);
-                Ok(())
-            }
-            result => result,
-        };
-        outcomes.report(&link_of(target), result)?;
+    for target in ordered {
+        outcomes.report(&link_of(target), remove_one(client, absent, target).await)?;
     }
     Ok(outcomes.code())
+}
+
+/// Removes a target's impairment from the kept settings and from vswitchd.
+async fn remove_one(client: &Client, absent: &AbsentNodes, target: &ImpairmentTarget) -> Result<(), Failure> {
+    let was_kept = absent.remove_impairments(client, target).await?;
+
+    match client.perform_warned(removal(from_ref(target))).await {
+        Err(failure) if failure.is_not_found() && was_kept => Ok(()),
+        Err(failure) if is_unimpaired(&failure) => {
+            warn(failure);
+            Ok(())
+        }
+        Err(failure) if failure.is_not_found() && absent.is_absent(&target.container) => Err(Failure::new(
+            NOT_FOUND,
+            format_args!("{} is absent, and no such impairment is kept for it", target.container),
+        )),
+        result => result,
+    }
 }
 
 /// Returns a target as `CONTAINER[:INTERFACE]`.
