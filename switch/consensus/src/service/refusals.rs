@@ -122,7 +122,8 @@ impl Member {
 
         let name = &view.state.node(learner)?.info.name;
         Some(format!(
-            "node {name} rejects this node, but is not known here as a voter, so confirm the following on another node: {refusal}"
+            "node {name} rejects this node: {refusal}; this node knows {name} only as a learner, so first check with \
+             `vswitchctl node ls` on another node"
         ))
     }
 
