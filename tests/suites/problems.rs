@@ -13,6 +13,7 @@ use vswitch_proto::api::{ClusterHealth, NodeState, Problem, Severity};
 use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lab::DATA_DIR;
+use vswitch_tests::nat::Router;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Host, Lab};
 
@@ -210,6 +211,35 @@ fn faults_of_a_member_are_reported_until_they_are_repaired() {
     lab.ok(&["cluster", "leave", "--force"]);
     fault.assert_repaired(lab);
 
+    cluster.labs.iter().for_each(assert_quiet);
+}
+
+#[test]
+fn a_home_that_has_lost_its_server_raises_an_alert() {
+    let mut cluster = Cluster::joined(1);
+    let router = Router::new(&cluster, 10, 1, "random");
+    cluster.labs.push(Lab::with(router.add_host(10), &["--node-name=home"]));
+    wait_until("the home joins", || cluster.join_at_once(1).remove(0), |joined| joined.code == 0);
+    cluster.wait_until_settled();
+
+    let (server, home) = (&cluster.labs[0], &cluster.labs[1]);
+    home.ok_again(&["network", "create", "-d", "overlay", "-o", "encrypted", "blue"]);
+    let port = "--publish=published=80,target=80,node=host0";
+    home.ok_again(&["run", "-d", "--net=blue", port, "--", "busybox", "httpd", "-f", "-h", "/etc"]);
+    let fetch = || server.run(&["curl", "-sf", "-m", "2", "http://10.8.0.1/hostname"]);
+    wait_until("the service works", fetch, |fetched| fetched.code == 0);
+    assert_quiet(home);
+
+    let fault = Fault::error("no_quorum", InCluster, "no quorum");
+    filter_input(server, &format!("ip saddr {} drop;", address(10)));
+    fault.assert_reported(home, &[NO_QUORUM]);
+    assert_eq!(cluster.status(1).leader, None);
+    // For the server, the home is off.
+    assert_quiet(server);
+
+    filter_input(server, "");
+    fault.assert_repaired(home);
+    wait_until("the service works again", fetch, |fetched| fetched.code == 0);
     cluster.labs.iter().for_each(assert_quiet);
 }
 

@@ -102,7 +102,14 @@ fn an_idle_home_is_quiet_and_stays_reachable() {
     sleep(Duration::from_secs(3));
     router.host.sh("nft add rule ip home through meta l4proto tcp ct state new counter");
     let logs = [server.log(), home.log()];
-    assert!(bytes_per_s(&link, 45) <= IDLE_BYTES_PER_S_MAX);
+    thread::scope(|scope| {
+        let rate = scope.spawn(|| bytes_per_s(&link, 45));
+        while !rate.is_finished() {
+            assert!(cluster.status(1).leader.is_some(), "the home keeps its leader between heartbeats");
+            sleep(Duration::from_millis(500));
+        }
+        assert!(rate.join().unwrap() <= IDLE_BYTES_PER_S_MAX);
+    });
     server.ok(&["network", "create", "-d", "overlay", "blue"]);
     wait_for_network(home, "blue");
     home.ok(&["network", "create", "-d", "overlay", "green"]);

@@ -67,7 +67,12 @@ impl ClusterHandle {
         let identity = member.identity();
         let fenced = member.fenced();
         let unconfirmed_rejection = member.unconfirmed_rejection();
-        let reason = match (&fenced, failure, status.leader) {
+
+        // A learner remembers a leader that it has lost. The view may not show yet that the leader has just answered the read.
+        let has_leader = confirmed == Some(true) || member.has_leader();
+        let leader = if has_leader { status.leader } else { None };
+
+        let reason = match (&fenced, failure, leader) {
             (Some(refusal), ..) => Some(refusal.to_string()),
             _ if lost_changes.is_some() => lost_changes,
             (None, Some(failure), _) => Some(failure.to_string()),
@@ -81,8 +86,8 @@ impl ClusterHandle {
             cluster: Some(identity.cluster),
             node: Some(member.node),
             role: state.node(member.node).map(|node| node.role),
-            leader: status.leader,
-            leader_name: status.leader.and_then(|leader| Some(state.node(leader)?.info.name.clone())),
+            leader,
+            leader_name: leader.and_then(|leader| Some(state.node(leader)?.info.name.clone())),
             term: status.term,
             committed: status.committed,
             applied: status.applied,
