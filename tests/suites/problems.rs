@@ -14,6 +14,7 @@ use vswitch_tests::cluster::{address, daemon};
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::nat::Router;
+use vswitch_tests::process::Output;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Host, Lab};
 
@@ -241,6 +242,31 @@ fn a_home_that_has_lost_its_server_raises_an_alert() {
     fault.assert_repaired(home);
     wait_until("the service works again", fetch, |fetched| fetched.code == 0);
     cluster.labs.iter().for_each(assert_quiet);
+}
+
+#[test]
+fn a_closed_vxlan_port_is_a_warning_while_all_networks_are_encrypted() {
+    let cluster = Cluster::joined(2);
+    let (one, two) = (&cluster.labs[0], &cluster.labs[1]);
+    filter_input(two, "udp dport 4789 drop;");
+    let wait_for_code = |code| {
+        for command in [&["doctor"][..], &["cluster", "health"]] {
+            let is_expected = |shown: &Output| shown.code == code && shown.stdout.contains("UDP port 4789");
+            wait_until(&format!("{command:?} exits with {code}"), || one.ctl(command), is_expected);
+        }
+    };
+    // The first network may be an unencrypted one.
+    wait_for_code(1);
+
+    one.ok_again(&["network", "create", "-d", "overlay", "-o", "encrypted", "secret"]);
+    one.run_idle("a", &["--net=secret"]);
+    two.run_idle("b", &["--net=secret"]);
+    one.wait_until_reaches("a", &two.address("b", "secret"));
+    wait_for_code(0);
+    cluster.labs.iter().for_each(assert_quiet);
+
+    one.ok_again(&["network", "create", "-d", "overlay", "plain"]);
+    wait_for_code(1);
 }
 
 /// Returns the kinds of the errors that a node has at this moment.

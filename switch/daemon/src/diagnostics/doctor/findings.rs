@@ -8,6 +8,8 @@ use std::net::IpAddr;
 use nix::errno::Errno;
 use vswitch_proto::api::{Finding, Severity};
 use vswitch_proto::id::{Name, NodeId};
+use vswitch_proto::wire::encapsulation::Encapsulation;
+use vswitch_state::shared::Shared;
 
 use crate::host::underlay_probe::{Arrived, Sent, Underlay};
 
@@ -35,13 +37,21 @@ struct Path<'a> {
     arrived_by_device: Option<&'a Arrived>,
 }
 
-/// Derives findings from the probe results. Paths with the same fault are combined into one finding.
-pub fn from_probes(nodes: &[NodeProbes]) -> Vec<Finding> {
+/// Returns the severity of lost VXLAN packets. A cluster that has only encrypted networks does not depend on them.
+pub fn vxlan_severity(shared: &Shared) -> Severity {
+    let has_vxlan = shared.networks().any(|network| network.encapsulation() == Some(Encapsulation::Vxlan));
+    if shared.has_encrypted_network() && !has_vxlan { Severity::Warning } else { Severity::Error }
+}
+
+/// Derives findings from the probe results. Paths with the same fault are combined into one finding. `severity` applies to the faults
+/// that affect only VXLAN packets.
+pub fn from_probes(nodes: &[NodeProbes], severity: Severity) -> Vec<Finding> {
     let paths: Vec<Path<'_>> = nodes.iter().flat_map(|from| paths_from(from, nodes)).collect();
     let mut findings = Vec::new();
     for node in nodes {
-        let message = |message| Finding { node: Some(node.name.clone()), severity: Severity::Error, message };
-        findings.extend(local_faults(node, &paths).into_iter().map(message));
+        let finding = |severity, message| Finding { node: Some(node.name.clone()), severity, message };
+        findings.extend(duplicate_address(node).map(|message| finding(Severity::Error, message)));
+        findings.extend(local_faults(node, &paths).into_iter().map(|message| finding(severity, message)));
         findings.extend(node.underlay.silent_name_servers.iter().map(|server| Finding {
             node: Some(node.name.clone()),
             severity: Severity::Warning,
@@ -52,7 +62,7 @@ pub fn from_probes(nodes: &[NodeProbes]) -> Vec<Finding> {
             ),
         }));
     }
-    let message = |message| Finding { node: None, severity: Severity::Error, message };
+    let message = |message| Finding { node: None, severity, message };
     findings.extend([lost(&paths), lost_by_device(&paths), cut(&paths)].into_iter().flatten().map(message));
     findings
 }
@@ -73,18 +83,20 @@ fn paths_from<'a>(from: &'a NodeProbes, nodes: &'a [NodeProbes]) -> impl Iterato
     })
 }
 
+fn duplicate_address(node: &NodeProbes) -> Option<String> {
+    let mac = node.underlay.rival?;
+    Some(format!(
+        "another machine (MAC address {mac}) also uses this host's tunnel endpoint address {}: change the address of one of the two \
+         machines",
+        node.underlay.vtep?.ip()
+    ))
+}
+
 /// Returns the faults that must be fixed on the host of `node`, such as a firewall that blocks the VXLAN port.
 fn local_faults(node: &NodeProbes, paths: &[Path<'_>]) -> Vec<String> {
     let Some(vtep) = node.underlay.vtep else { return Vec::new() };
     let port = vtep.port();
     let mut faults = Vec::new();
-    if let Some(mac) = node.underlay.rival {
-        faults.push(format!(
-            "another machine (MAC address {mac}) also uses this host's tunnel endpoint address {}: change the address of one \
-             of the two machines",
-            vtep.ip()
-        ));
-    }
     let is_refused = |path: &Path<'_>| {
         path.sent.error.is_some_and(|error| [Errno::EPERM, Errno::EACCES].contains(&Errno::from_raw(error)))
     };
@@ -252,7 +264,7 @@ mod tests {
     fn only(change: impl FnOnce(&mut [NodeProbes; 3])) -> (Option<u64>, String) {
         let mut nodes = healthy();
         change(&mut nodes);
-        let mut found = from_probes(&nodes);
+        let mut found = from_probes(&nodes, Severity::Error);
         assert_eq!(found.len(), 1, "{found:?}");
         let Finding { node, message, .. } = found.remove(0);
         let number =
@@ -262,11 +274,11 @@ mod tests {
 
     #[test]
     fn a_healthy_network_has_no_finding() {
-        assert_eq!(from_probes(&healthy()), []);
-        assert_eq!(from_probes(&healthy()[..1]), [], "others do not answer");
+        assert_eq!(from_probes(&healthy(), Severity::Error), []);
+        assert_eq!(from_probes(&healthy()[..1], Severity::Error), [], "others do not answer");
         let mut without = healthy();
         without[0].underlay = Underlay { is_over: true, ..Underlay::default() };
-        assert_eq!(from_probes(&without), [], "a node without tunnels says so itself");
+        assert_eq!(from_probes(&without, Severity::Error), [], "a node without tunnels says so itself");
     }
 
     #[test]
@@ -293,10 +305,10 @@ mod tests {
         let mut nodes = healthy();
         by_device(&mut nodes);
         nodes[1].underlay.arrived.push(Arrived { is_by_device: true, packet_bytes: 128, ..arrived(1) });
-        assert_eq!(from_probes(&nodes), [], "they are short");
+        assert_eq!(from_probes(&nodes, Severity::Error), [], "they are short");
         nodes[1].underlay.arrived.pop();
         nodes[1].underlay.tells_devices = false;
-        assert_eq!(from_probes(&nodes), [], "it is of an earlier version");
+        assert_eq!(from_probes(&nodes, Severity::Error), [], "it is of an earlier version");
     }
 
     #[test]
@@ -346,7 +358,11 @@ mod tests {
         let mut mended = healthy();
         mended[0].underlay.sent[0].other_source = Some(vtep(99));
         mended[1].underlay.arrived.push(Arrived { is_by_device: true, ..arrived(1) });
-        assert_eq!(from_probes(&mended), [], "a translation on the way gives it the right address");
+        assert_eq!(
+            from_probes(&mended, Severity::Error),
+            [],
+            "a translation on the way gives it the right address"
+        );
         let mac = vswitch_proto::id::MacAddr([2, 0, 0, 0, 0, 9]);
         let (node, double) = only(|nodes| nodes[2].underlay.rival = Some(mac));
         assert!(
@@ -358,10 +374,21 @@ mod tests {
     }
 
     #[test]
+    fn a_duplicate_address_is_an_error_even_without_a_need_for_vxlan() {
+        let mut nodes = healthy();
+        nodes[0].underlay.rival = Some(vswitch_proto::id::MacAddr([2, 0, 0, 0, 0, 9]));
+        nodes[1].underlay.arrived.clear();
+
+        let found = from_probes(&nodes, Severity::Warning);
+        let severities: Vec<_> = found.iter().map(|finding| finding.severity).collect();
+        assert_eq!(severities, [Severity::Error, Severity::Warning], "{found:?}");
+    }
+
+    #[test]
     fn a_silent_name_server_is_a_warning() {
         let mut nodes = healthy();
         nodes[0].underlay.silent_name_servers = vec!["192.0.2.1:53".parse().unwrap()];
-        let found = from_probes(&nodes);
+        let found = from_probes(&nodes, Severity::Error);
         assert_eq!((found.len(), found[0].severity), (1, Severity::Warning));
         assert!(found[0].message.contains("192.0.2.1 does not answer"), "{found:?}");
     }

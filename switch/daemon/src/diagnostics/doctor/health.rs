@@ -10,7 +10,7 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::vxlan::overhead_bytes;
 use vswitch_state::shared::Shared;
 
-use super::findings::{NodeProbes, from_probes, lost_encrypted};
+use super::findings::{NodeProbes, from_probes, lost_encrypted, vxlan_severity};
 use super::{BUSY, begin, probe_cluster};
 use crate::control::Control;
 use crate::diagnostics::report::Unseen;
@@ -64,12 +64,13 @@ fn judge(mut results: Vec<NodeProbes>, shared: &Shared) -> (Vec<String>, Vec<Str
     results.iter_mut().for_each(|result| result.underlay.rival = None);
     let mut problems: Vec<String> = lost_encrypted(&results).into_iter().collect();
     let mut warnings = vxlan_faults(&results);
+    if vxlan_severity(shared) == Severity::Warning {
+        return (problems, warnings);
+    }
+
     let unencrypted =
         shared.networks().filter(|network| network.encapsulation() == Some(Encapsulation::Vxlan));
     let largest_mtu = unencrypted.map(|network| network.options.mtu.unwrap_or(u32::MAX)).max();
-    if largest_mtu.is_none() && shared.has_encrypted_network() {
-        return (problems, warnings);
-    }
     for NodeProbes { underlay, .. } in &mut results {
         let overhead = underlay.vtep.map_or(0, |vtep| overhead_bytes(vtep.ip()));
         underlay.mtu = underlay.mtu.min(largest_mtu.unwrap_or(0).saturating_add(overhead));
@@ -80,7 +81,9 @@ fn judge(mut results: Vec<NodeProbes>, shared: &Shared) -> (Vec<String>, Vec<Str
 }
 
 fn vxlan_faults(results: &[NodeProbes]) -> Vec<String> {
-    let errors = from_probes(results).into_iter().filter(|finding| finding.severity == Severity::Error);
+    let errors = from_probes(results, Severity::Error)
+        .into_iter()
+        .filter(|finding| finding.severity == Severity::Error);
     let line = |Finding { node, message, .. }| match node {
         Some(node) => format!("node {node}: {message}"),
         None => message,
