@@ -15,6 +15,7 @@ use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::nat::Router;
 use vswitch_tests::process::Output;
+use vswitch_tests::rootless::run_daemons_as_user;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Host, Lab};
 
@@ -267,6 +268,37 @@ fn a_closed_vxlan_port_is_a_warning_while_all_networks_are_encrypted() {
 
     one.ok_again(&["network", "create", "-d", "overlay", "plain"]);
     wait_for_code(1);
+}
+
+#[test]
+fn a_node_that_cannot_open_a_cluster_wide_port_says_how_to_do_without_it() {
+    let mut cluster = Cluster::unjoined(1);
+    let host = cluster.plug(1);
+    run_daemons_as_user(&host);
+    cluster.labs.push(daemon(host, 1, &[]));
+    cluster.join_all();
+
+    let (server, rootless) = (&cluster.labs[0], &cluster.labs[1]);
+    let everywhere = "published=80,target=80,mode=cluster";
+    server.ok_again(&["network", "create", "-d", "overlay", "net"]);
+    server.run_idle("web", &["--net=net", "-p", everywhere]);
+    let fault = Fault::error("ports", Ports, "not permitted to bind port 80");
+    fault.assert_reported(rootless, &[PROBLEM]);
+    assert_says(&server.ctl(&["cluster", "health"]).stdout, &["`no-cluster-ports = true`", "`node=NAME`"]);
+
+    server.ok_again(&["port", "rm", "web", "80"]);
+    server.ok_again(&["port", "add", "web", "published=80,target=80,node=host0"]);
+    fault.assert_repaired(rootless);
+    assert_quiet(rootless);
+
+    server.ok_again(&["port", "rm", "web", "80"]);
+    server.ok_again(&["port", "add", "web", everywhere]);
+    fault.assert_reported(rootless, &[PROBLEM]);
+    cluster.labs[1].term();
+    cluster.labs[1].start_with(&["--listen=10.8.0.2", "--node-name=host1", "--no-cluster-ports"]);
+    cluster.wait_until_settled();
+    fault.assert_repaired(&cluster.labs[1]);
+    cluster.labs.iter().for_each(assert_quiet);
 }
 
 /// Returns the kinds of the errors that a node has at this moment.

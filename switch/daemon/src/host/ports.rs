@@ -50,6 +50,10 @@ const UNPRIVILEGED: u16 = 1024;
 /// Text that error messages use for the process that occupies a port, if the daemon is not permitted to identify it.
 const UNKNOWN: &str = "another program on this host";
 
+/// The end of every message about a port that this node cannot open for a container on another node.
+const OPT_OUT: &str = "; if this node need not serve the port, set `no-cluster-ports = true` in its configuration, or publish the \
+    port only on other nodes with `node=NAME`";
+
 #[derive(Debug, thiserror::Error)]
 enum BindError {
     #[error(transparent)]
@@ -463,7 +467,9 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
     let mut sockets = Vec::with_capacity(ports.len());
     for port in ports {
         if is_remote && let Some(reason) = remote::blocked_reason(daemon, port) {
-            problem.get_or_insert_with(|| format!("{name} is not reachable at {}: {reason}", port.host()));
+            problem.get_or_insert_with(|| {
+                format!("{name} is not reachable at {}: {reason}{OPT_OUT}", port.host())
+            });
             continue;
         }
         let is_for_port = |bound: &BoundPort| bound.port == *port;
@@ -479,7 +485,7 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
             Err(e) if is_remote && port.host_ip.is_ipv6() && is_no_ipv6(&e) => {}
             Err(error) => {
                 let known = before.as_ref().and_then(|open| open.problem.as_deref());
-                problem.get_or_insert_with(|| describe(&name, port, error, known));
+                problem.get_or_insert_with(|| describe(&name, port, is_remote, error, known));
             }
         }
     }
@@ -522,7 +528,13 @@ fn awaits_interface(daemon: &Daemon, to: PortId) -> bool {
 }
 
 /// Describes why a container's published port could not be opened. `known` is the message from the previous attempt, if any.
-fn describe(name: &str, port: &PublishedPort, error: io::Error, known: Option<&str>) -> String {
+fn describe(
+    name: &str,
+    port: &PublishedPort,
+    is_remote: bool,
+    error: io::Error,
+    known: Option<&str>,
+) -> String {
     let reason = BindError::new(port.host(), error);
     let subject = format!("{name} is not reachable at {}: ", port.host());
     if let BindError::InUse { port, .. } = reason
@@ -532,7 +544,9 @@ fn describe(name: &str, port: &PublishedPort, error: io::Error, known: Option<&s
         // Reuse the text, to avoid scanning for the port's holder on every retry.
         return known.to_owned();
     }
-    format!("{subject}{}", reason.named(port.protocol, port.host_ip))
+
+    let opt_out = if is_remote { OPT_OUT } else { "" };
+    format!("{subject}{}{opt_out}", reason.named(port.protocol, port.host_ip))
 }
 
 /// Returns the ports that the gateway must know before it reads the first frame of a container's interface. `recovering` is whether
