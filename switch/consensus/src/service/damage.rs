@@ -25,6 +25,7 @@ use super::{ClusterHandle, Config, STEP_TIMEOUT};
 use crate::identity::{AUTHORITY, Authority, IDENTITY, Identity, IdentityError};
 use crate::lock;
 use crate::log::{OpenError, Store};
+use crate::problems::Source;
 use crate::side_file::{FileError, list};
 use crate::transport::tls::Credentials;
 use crate::transport::wire::{Applicant, Response};
@@ -99,7 +100,7 @@ impl ClusterHandle {
     /// Returns the problem and its remedy if a damaged file keeps this node out of its cluster. The cluster state is then unknown,
     /// although it looks empty.
     pub fn damage(&self) -> Option<String> {
-        lock(&self.0.damage).clone()
+        self.problems().message(Source::DamagedFile)
     }
 
     /// Records and logs a startup error that an unusable file has caused. Returns any other error.
@@ -148,7 +149,7 @@ impl ClusterHandle {
             "{cause}, so this node does not vote and its overlay networks are down: {first_step}{remedy}"
         );
         tracing::error!("{message}");
-        *lock(&self.0.damage) = Some(message);
+        self.problems().set_error(Source::DamagedFile, Some(message));
         Ok(())
     }
 
@@ -162,7 +163,7 @@ impl ClusterHandle {
         vswitch_sys::replace::ignore_absent(std::fs::rename(dir, &kept))
             .map_err(|source| IdentityError::Io { path: dir.clone(), source })?;
         tracing::info!("the damaged cluster files are kept in {}", kept.display());
-        *lock(&self.0.damage) = None;
+        self.problems().clear(Source::DamagedFile);
         Ok(())
     }
 }

@@ -16,7 +16,7 @@ use super::STEP_TIMEOUT;
 use super::error::ClusterError;
 use super::member::Member;
 use crate::identity::{Identity, PublicKey, Secret};
-use crate::lock;
+use crate::problems::Source;
 use crate::transport::LinkError;
 use crate::transport::wire::{Denied, Refusal, Request, Response};
 
@@ -66,7 +66,7 @@ impl Member {
                         cross,
                         ..Identity::clone(&before)
                     })?;
-                    *lock(&self.renewal_problem) = None;
+                    self.config.problems.clear(Source::Renewal);
                     tracing::info!("renewed this node's expired certificate");
                     return Ok(());
                 }
@@ -77,8 +77,10 @@ impl Member {
                 other => problem = Some(self.explain_failure(voter, other)),
             }
         }
-        let before = std::mem::replace(&mut *lock(&self.renewal_problem), problem.clone());
-        if let (None, Some(problem)) = (before, problem) {
+
+        let was_failing = self.config.problems.has(Source::Renewal);
+        self.config.problems.set_error(Source::Renewal, problem.clone());
+        if !was_failing && let Some(problem) = problem {
             tracing::error!("this node's certificate has expired and cannot be renewed yet: {problem}");
         }
         Ok(())

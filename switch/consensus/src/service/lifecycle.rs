@@ -37,6 +37,7 @@ use crate::identity::{
 use crate::incarnations::{Incarnation, LogPosition};
 use crate::lock;
 use crate::log::{InitialLog, OpenError, Store, create};
+use crate::problems::Source;
 use crate::side_file::{Codec, Scope, SideFile, list};
 use crate::state_machine::{StateMachine, decode};
 use crate::token::Token;
@@ -85,6 +86,10 @@ pub(super) struct RunningMember {
 impl Drop for RunningMember {
     /// Stops the group's thread. Unlike [`RunningMember::stop`], this does not wait for the thread to exit.
     fn drop(&mut self) {
+        for source in Source::OF_MEMBER {
+            self.member.config.problems.clear(source);
+        }
+
         // Break the reference cycle between the transport and its handler.
         self.member.drop_transport();
         if let Some(thread) = self.thread.take() {
@@ -183,7 +188,7 @@ impl RunningMember {
 async fn connect_when_recorded(member: Arc<Member>, error: IdentityError, connect: impl FnOnce()) {
     let problem = format!("this node cannot connect to other nodes until its disk is writable: {error}");
     tracing::error!("{problem}");
-    *lock(&member.start_problem) = Some(problem);
+    member.config.problems.set_error(Source::StartCount, Some(problem));
     let record = || {
         let (dir, count) = (member.config.dir.clone(), member.start.count);
         spawn_blocking(move || record_start(&dir, count))
@@ -192,7 +197,7 @@ async fn connect_when_recorded(member: Arc<Member>, error: IdentityError, connec
         sleep(RECORD_RETRY).await;
     }
     tracing::info!("the disk is writable again; connecting to the other nodes");
-    *lock(&member.start_problem) = None;
+    member.config.problems.clear(Source::StartCount);
     connect();
 }
 

@@ -43,10 +43,6 @@ pub(super) struct Member {
     pub(super) config: Arc<Config>,
     pub(super) node: NodeId,
     pub(super) start: NodeStart,
-    /// Reason why `start` is not on disk yet. The member has no transport until it is.
-    pub(super) start_problem: Mutex<Option<String>>,
-    /// The reason why this node cannot continue as a node behind NAT, if it needs to.
-    pub(super) nat_flag_problem: Mutex<Option<String>>,
     pub(super) group: GroupHandle,
     /// Lock that is held during multi-step membership changes.
     pub(super) management_lock: tokio::sync::Mutex<()>,
@@ -55,8 +51,6 @@ pub(super) struct Member {
     pub(super) refusals: Refusals,
     pub(super) duplicates: DuplicateNodes,
     pub(super) clocks: ClockProblems,
-    /// Reason why the last attempt to renew this node's expired certificate failed.
-    pub(super) renewal_problem: Mutex<Option<String>>,
     /// Whether this node has learned that it was removed from the cluster. Its copy of the cluster state may never show the
     /// removal, because the leader stops replicating to a removed node.
     pub(super) is_removed: AtomicBool,
@@ -111,15 +105,12 @@ impl Member {
             config,
             node: identity.node,
             start,
-            start_problem: Mutex::default(),
-            nat_flag_problem: Mutex::default(),
             group,
             management_lock: tokio::sync::Mutex::default(),
             authority_lock: tokio::sync::Mutex::default(),
             refusals: Refusals::default(),
             duplicates: DuplicateNodes::default(),
             clocks: ClockProblems::default(),
-            renewal_problem: Mutex::default(),
             is_removed: AtomicBool::new(false),
             transport,
             identity: Mutex::new(Arc::new(identity)),

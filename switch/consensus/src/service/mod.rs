@@ -45,7 +45,7 @@ use super::transport::wire::{ManagementRequest, Request, Response, RotationStatu
 use crate::key_exchange::KeyExchange;
 use crate::lock;
 use crate::observer::{Observer, Unobserved};
-use crate::problems::Problems;
+use crate::problems::{Problems, Source};
 use vswitch_state::peers::nat_flag::VxlanUse;
 use vswitch_state::shared::{Shared, SharedApplied};
 use vswitch_sys::vitals::Vitals;
@@ -213,8 +213,6 @@ pub struct ClusterHandle(Arc<Inner>);
 struct Inner {
     config: Arc<Config>,
     running: Mutex<Option<RunningMember>>,
-    /// See [`ClusterHandle::damage`].
-    damage: Mutex<Option<String>>,
     /// Lock that is held while this node joins or leaves a cluster.
     membership_lock: tokio::sync::Mutex<()>,
     revision: watch::Sender<u64>,
@@ -227,11 +225,13 @@ impl ClusterHandle {
         let handle = ClusterHandle(Arc::new(Inner {
             config: Arc::new(config),
             running: Mutex::default(),
-            damage: Mutex::default(),
             membership_lock: tokio::sync::Mutex::default(),
             revision: watch::Sender::new(0),
             nothing: Arc::new(Shared::new()),
         }));
+
+        // An earlier handle with the same configuration may have found damage that has since been repaired.
+        handle.problems().clear(Source::DamagedFile);
         handle.resume().await.or_else(|error| handle.note_damage(error))?;
         Ok(handle)
     }

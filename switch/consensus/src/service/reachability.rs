@@ -17,6 +17,7 @@ use super::ClusterHandle;
 use super::address::Mobility;
 use super::member::Member;
 use crate::lock;
+use crate::problems::Source;
 use crate::transport::wire::{Request, RequestStamp, Response};
 use crate::transport::{Handler as _, Transport};
 
@@ -55,7 +56,7 @@ pub(super) async fn run(member: Arc<Member>, transport: Arc<Transport<Member>>) 
         }
 
         flag = NatFlag::new(now());
-        *lock(&member.nat_flag_problem) = None;
+        member.config.problems.clear(Source::NatFlag);
         if has_relays {
             probe(&member, &transport, &mut probes).await;
         }
@@ -103,8 +104,7 @@ async fn update_flag(member: &Arc<Member>, transport: &Arc<Transport<Member>>, f
 fn report_obstacle(member: &Member, flag: &NatFlag, facts: &Facts) {
     let problem = if flag.is_needed() { describe_obstacle(&facts.vxlan_use, facts.address) } else { None };
 
-    let before = std::mem::replace(&mut *lock(&member.nat_flag_problem), problem.clone());
-    if before != problem
+    if member.config.problems.set_error(Source::NatFlag, problem.clone())
         && let Some(problem) = problem
     {
         tracing::warn!("{problem}");

@@ -30,6 +30,7 @@ use super::node_report::{Cause, ParsedReport};
 use super::{ClusterHandle, CommitTimes, snapshot};
 use crate::identity::SLACK_MS;
 use crate::lock;
+use crate::problems::Source;
 use crate::token::hex;
 use crate::transport::wire::{NodeReport, Progress, Request, Response};
 use crate::transport::{CallError, utc};
@@ -230,8 +231,7 @@ impl Member {
 
     /// Whether this node has its address, its port and a valid certificate.
     fn can_take_part(&self) -> bool {
-        let lacks_address =
-            self.config.problems.list().iter().any(|problem| problem.area == ProblemArea::Cluster);
+        let lacks_address = self.config.problems.has(ProblemArea::Cluster);
         !lacks_address && self.transport().is_some() && !self.has_expired()
     }
 
@@ -284,7 +284,7 @@ impl Member {
                 ))
             }
             // This node's own report has the cause, and its current address.
-            (NodeState::Down, None) if node.is_self && lock(&self.nat_flag_problem).is_some() => None,
+            (NodeState::Down, None) if node.is_self && self.config.problems.has(Source::NatFlag) => None,
             (NodeState::Down, None) if node.is_self => Some(format!(
                 "the leader gets no answer from this node at {address}: open TCP port {port} in the firewalls on and in front of \
                  this host or, if its address has changed, restart vswitchd with `--listen`"
@@ -599,8 +599,8 @@ impl Member {
         let mut messages = self.duplicates.problems(view.status.only_voter(), name);
         messages.extend(self.lost_changes(&view));
         messages.extend(self.unconfirmed_rejection());
-        messages.extend(lock(&self.nat_flag_problem).clone());
-        messages.extend(lock(&self.start_problem).clone());
+        messages.extend(self.config.problems.message(Source::NatFlag));
+        messages.extend(self.config.problems.message(Source::StartCount));
         messages.extend(view.failure.as_deref().map(String::from));
         for (node, violation) in view.violations.iter() {
             if violation.last.elapsed() < VIOLATION_SHOWN && view.state.node(*node).is_some() {
@@ -682,7 +682,9 @@ impl Member {
         let mut problems = Vec::new();
         let from = issued.issued_at_ms.saturating_sub(SLACK_MS);
         let until = issued.expires_at_ms;
-        if let Some(reason) = lock(&self.renewal_problem).as_ref().filter(|_| now_ms >= until) {
+        if now_ms >= until
+            && let Some(reason) = self.config.problems.message(Source::Renewal)
+        {
             problems.push(HealthProblem::Other(format!(
                 "this node's certificate expired at {} and cannot be renewed: {reason}; this host's clock shows {}; if that is \
                  right and the problem persists, run `vswitchctl node rm --force {}` on a voter and `vswitchctl cluster leave \

@@ -127,6 +127,20 @@ async fn refused(host: &Host, request: &ClusterJoin, part: &str) -> ClusterError
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn leaving_clears_only_the_faults_of_the_member() {
+    use crate::problems::Source;
+
+    let host = Host::new("host1").await;
+    host.ensure_cluster().await.unwrap();
+    host.problems().set_error(Source::StartCount, Some("the disk is read-only".into()));
+    host.problems().set_warning(Source::DockerUser, Some("a port is open".into()));
+    assert_eq!(host.member_problems().len(), 1);
+
+    host.leave(true).await.unwrap();
+    assert_eq!(Vec::from_iter(host.problems().all().into_keys()), [Source::DockerUser]);
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn cluster_is_created_although_the_caller_has_left() {
     let host = Host::new("host1").await;
     // Poll the future once and drop it, so that it is canceled after it has started.

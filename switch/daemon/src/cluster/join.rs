@@ -11,6 +11,7 @@ use std::path::{Path, PathBuf};
 use std::sync::Arc;
 use std::time::Duration;
 
+use vswitch_consensus::problems::Source;
 use vswitch_proto::address::HostPort;
 use vswitch_proto::api::{ClusterJoin, JoinToken};
 use vswitch_proto::text::decode;
@@ -21,7 +22,7 @@ use crate::shared::Daemon;
 use crate::shared::waits::{Pauses, Wanted};
 use vswitch_consensus::LinkError;
 use vswitch_consensus::service::ClusterError;
-use vswitch_sys::{lock, task};
+use vswitch_sys::task;
 
 const PAUSES: Pauses = Pauses { first: Duration::from_secs(1), longest: Duration::from_secs(30) };
 const TOKEN_BYTES_MAX: u64 = 4096;
@@ -67,7 +68,7 @@ async fn join(daemon: &Arc<Daemon>, store: &ClusterStore) -> Result<(), String> 
     match attempt(daemon, store).await {
         Ok(()) | Err(Setback::Cluster(ClusterError::InACluster(_))) => Ok(()),
         Err(setback) if setback.is_final() => {
-            *lock(&daemon.join_refusal) = Some(setback.to_string());
+            daemon.problems.set_error(Source::JoinRefusal, Some(setback.to_string()));
             tracing::error!("this node cannot join the cluster: {setback}");
             Ok(())
         }

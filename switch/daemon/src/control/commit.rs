@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use tokio::task::block_in_place;
 use vswitch_consensus::ProposeError;
+use vswitch_consensus::problems::Source;
 use vswitch_proto::api::Error;
 use vswitch_proto::command::{Command, Envelope};
 use vswitch_proto::id::{ContainerId, RequestId};
@@ -101,7 +102,9 @@ fn write(
 /// Records the result of a write. After a failure, the store is retried until it works again.
 fn note_store(control: &Control, failure: Option<String>) {
     let daemon = &control.daemon;
-    let was_failing = daemon.disk.set_store_failure(failure.clone());
+    let was_failing = daemon.problems.has(Source::Store);
+    daemon.problems.set_error(Source::Store, failure.clone());
+
     match failure {
         Some(cause) if !was_failing => {
             let again = |control: Control| flush(&control);

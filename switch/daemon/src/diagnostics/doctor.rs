@@ -275,12 +275,9 @@ async fn known_faults(daemon: &Arc<Daemon>, down: Vec<PortId>) -> Vec<Fault> {
         })
         .await;
 
-    // The probes and the cluster's health check are more recent than the list, and also find the cause.
+    // The underlay probe and the health check's request to the leader are more recent than the list, and also find the cause.
     known.retain(|fault| {
-        !matches!(
-            fault.kind,
-            FaultKind::BlockedVxlan | FaultKind::NoQuorum | FaultKind::Fenced | FaultKind::DamagedFile
-        )
+        !matches!(fault.kind, FaultKind::BlockedVxlan | FaultKind::NoQuorum | FaultKind::Fenced)
     });
     known
 }

@@ -99,7 +99,8 @@ pub async fn of_cluster(daemon: &Daemon) -> Health {
             let findings = problems.into_iter().map(HealthFinding::from).chain(warnings).collect();
             Health { findings, nodes: health.nodes }
         }
-        Err(ClusterError::NotInACluster) => Health::default(),
+        // A damaged file is among this node's own faults.
+        Err(ClusterError::NotInACluster | ClusterError::Damaged(_)) => Health::default(),
         Err(error) => Health {
             findings: vec![HealthFinding::new(Severity::Error, error.to_string())],
             nodes: Vec::new(),

@@ -5,11 +5,11 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use tokio::time::sleep;
+use vswitch_consensus::problems::Source;
 use vswitch_gateway::host_policy::docker_user::{DOCKER_USER, Rules, VSWITCH_USER};
 use vswitch_netlink::RuleChanges;
 use vswitch_proto::command::Protocol;
 use vswitch_proto::id::Name;
-use vswitch_sys::lock;
 
 use crate::shared::{Daemon, blocking};
 
@@ -33,7 +33,7 @@ type Ports = BTreeMap<HostPort, Name>;
 /// Updates the warning at once, so that `doctor` sees a change to the firewall that was just made.
 pub async fn refresh(daemon: &Daemon) {
     let affected = unrestricted(public_ports(daemon)).await;
-    *lock(&daemon.docker_user_warning) = describe(&affected);
+    daemon.problems.set_warning(Source::DockerUser, describe(&affected));
 }
 
 /// Keeps the warning up to date and logs it whenever another port is affected, for as long as the daemon runs.
@@ -46,7 +46,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
         let begun = Instant::now();
         let public = public_ports(&daemon);
         let affected = unrestricted(public.clone()).await;
-        *lock(&daemon.docker_user_warning) = describe(&affected);
+        daemon.problems.set_warning(Source::DockerUser, describe(&affected));
         if affected.keys().any(|port| !logged.contains(port))
             && let Some(warning) = describe(&affected)
         {

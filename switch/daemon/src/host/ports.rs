@@ -592,6 +592,6 @@ fn report(daemon: &Daemon) {
     let problems = daemon.published.problems();
     let more = problems.len().saturating_sub(1);
     let more = if more > 0 { format!(" (and {more} more containers)") } else { String::new() };
-    let message = problems.first().map(|first| (Severity::Error, format!("{first}{more}")));
+    let message = problems.first().map(|(first, _)| (Severity::Error, format!("{first}{more}")));
     daemon.problems.set(ProblemArea::Ports, message);
 }

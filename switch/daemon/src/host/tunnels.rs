@@ -124,7 +124,7 @@ impl Tunnels {
                     tracing::info!(%vtep, port = daemon.config.vxlan_port, "opened the VXLAN tunnel endpoint");
                 }
                 (self.open, self.failure, self.has_begun) = (self.wanted, None, true);
-                daemon.problems.set(ProblemArea::Tunnels, None);
+                daemon.problems.clear(ProblemArea::Tunnels);
             }
             Err(failure) => {
                 self.open = None;
@@ -199,8 +199,7 @@ impl Tunnels {
             )),
             _ => None,
         };
-        let behind_nat = lock(&daemon.nat_problem).clone().map(|message| (Severity::Error, message));
-        daemon.problems.set(ProblemArea::Underlay, behind_nat.or(problem));
+        daemon.problems.set(ProblemArea::Underlay, problem);
     }
 }
 
@@ -232,7 +231,7 @@ pub fn nat_address(daemon: &Daemon) -> Option<IpAddr> {
 fn open(vtep: Option<IpAddr>, daemon: &Daemon) -> Result<(), String> {
     let dataplane = &daemon.dataplane;
     dataplane.set_underlay(None).map_err(|error| error.to_string())?;
-    daemon.problems.set(ProblemArea::Offloads, None);
+    daemon.problems.clear(ProblemArea::Offloads);
     let kernel_receives = follow_in_kernel(vtep, daemon);
     let Some(vtep) = vtep else { return Ok(()) };
     let config = UnderlayConfig {

@@ -1,9 +1,10 @@
 //! The one list of this node's current faults, which `info`, `doctor`, `GET /v1/problems` and the metrics all read.
 //!
-//! Each component keeps its own state, and [`current`] only collects it. A lasting error raises an alert, so the list leaves out past
-//! events, such as dropped frames and changed addresses. Otherwise one noisy container would keep the alert firing. `doctor` adds those
-//! events, the results of its probes and advice on the host's setup.
+//! [`current`] collects the faults that components have [reported](vswitch_consensus::problems), and those that follow from the state of
+//! the node. A lasting error raises an alert, so the list leaves out past events, such as dropped frames and changed addresses. Otherwise
+//! one noisy container would keep the alert firing. `doctor` adds those events, the results of its probes and advice on the host's setup.
 
+use vswitch_consensus::problems::Source;
 use vswitch_consensus::service::{ClusterError, Effect};
 use vswitch_proto::api::{ClusterStatus, Membership, Port, Problem, ProblemArea, Severity};
 use vswitch_state::{Phase, Snapshot};
@@ -75,6 +76,21 @@ impl FaultKind {
         FaultKind::Container,
     ];
 
+    /// Returns the kind of a source's fault, or `None` if the list does not take that fault as it was reported.
+    fn of(source: Source) -> Option<FaultKind> {
+        match source {
+            Source::Area(area) => Some(FaultKind::Area(area)),
+            Source::TunnelsBehindNat => Some(FaultKind::Area(ProblemArea::Underlay)),
+            Source::WithheldReplicas => Some(FaultKind::WithheldReplicas),
+            Source::DockerUser => Some(FaultKind::Host),
+            Source::DamagedFile => Some(FaultKind::DamagedFile),
+            // These are among the member's problems.
+            Source::StartCount | Source::NatFlag => None,
+            // These only give the cause of an unwritable disk, a pending join or a missing quorum.
+            Source::Store | Source::JoinRefusal | Source::Renewal => None,
+        }
+    }
+
     /// Returns the value of the label `kind` in the metrics.
     pub fn name(self) -> &'static str {
         match self {
@@ -139,12 +155,17 @@ impl Fault {
 pub fn current(daemon: &Daemon, ports: &[Port], cluster: &ClusterStatus) -> Vec<Fault> {
     let seen = daemon.snapshot();
     let blocked: Vec<Shown> = waits::with_reason(&daemon.waits).collect();
-    let of_areas = daemon.problems.of_areas();
-    let reports_address = of_areas.iter().any(|problem| problem.area == ProblemArea::Cluster);
+    let reported = daemon.problems.all();
+    let reports_address = reported.contains_key(&Source::Area(ProblemArea::Cluster));
 
     let mut faults = Vec::new();
-    for Problem { area, severity, message } in daemon.cluster.member_problems().into_iter().chain(of_areas) {
+    for Problem { area, severity, message } in daemon.cluster.member_problems() {
         faults.push(Fault { kind: FaultKind::Area(area), severity, message });
+    }
+    for (source, fault) in reported {
+        if let Some(kind) = FaultKind::of(source) {
+            faults.push(Fault { kind, severity: fault.severity, message: fault.message });
+        }
     }
 
     // A node whose own tunnels do not work already names the cause.
@@ -155,8 +176,6 @@ pub fn current(daemon: &Daemon, ports: &[Port], cluster: &ClusterStatus) -> Vec<
         faults.extend(blocked_vxlan(daemon, &seen));
     }
 
-    let withheld = daemon.problems.withheld_replicas();
-    faults.extend(withheld.map(|problem| FaultKind::WithheldReplicas.warning(problem.message)));
     faults.extend(of_membership(daemon, cluster, &blocked));
     faults.extend(daemon.disk.fault().map(|message| FaultKind::UnwritableDisk.error(message)));
     faults.extend(of_host(daemon, &seen));
@@ -191,12 +210,8 @@ fn blocked_vxlan(daemon: &Daemon, seen: &Snapshot) -> Option<Fault> {
     )))
 }
 
-/// Returns the reason why this node cannot take part in its cluster.
+/// Returns the reason why this node cannot take part in its cluster, unless it is a damaged file, which is a reported fault.
 fn of_membership(daemon: &Daemon, cluster: &ClusterStatus, blocked: &[Shown]) -> Option<Fault> {
-    if let Some(message) = daemon.cluster.damage() {
-        return Some(FaultKind::DamagedFile.error(message));
-    }
-
     match cluster.membership {
         Membership::Alone => {
             let message = daemon.pending_join()?;
@@ -207,6 +222,7 @@ fn of_membership(daemon: &Daemon, cluster: &ClusterStatus, blocked: &[Shown]) ->
                 },
             ))
         }
+        Membership::Fenced if cluster.node.is_none() => None,
         Membership::Fenced => Some(FaultKind::Fenced.error(cluster.reason.clone()?)),
         Membership::Member if cluster.leader.is_some() => None,
         Membership::Member => {
@@ -242,7 +258,6 @@ fn of_host(daemon: &Daemon, seen: &Snapshot) -> Vec<Fault> {
             config.docker_host.display()
         ));
     }
-    warnings.extend(lock(&daemon.docker_user_warning).clone());
 
     let errors = engine_namespace_fault(config).into_iter().chain(missing_plugin_socket(daemon, seen));
     let mut faults = Vec::from_iter(errors.map(|message| FaultKind::Host.error(message)));
@@ -321,17 +336,14 @@ fn without_leases(seen: &Snapshot, blocked: &[Shown]) -> Vec<Fault> {
 /// the node's problems.
 fn of_waits(daemon: &Daemon, seen: &Snapshot, blocked: Vec<Shown>, reports_address: bool) -> Vec<Fault> {
     // The problem of the area `Ports` names this one, and only counts the others.
-    let first_unpublished = daemon.published.problems().into_iter().next();
+    let first_unpublished = daemon.published.problems().first().map(|(_, container)| *container);
 
     let mut faults = Vec::new();
     for Shown { wanted, reason, .. } in blocked {
         let is_covered = match wanted {
             // These are listed as containers without a lease, as ports that are down, or as a fault of the disk.
             Wanted::Lease(..) | Wanted::Interface(..) | Wanted::Store => true,
-            Wanted::Published(id) => {
-                first_unpublished.is_some()
-                    && daemon.published.open(&id).and_then(|open| open.problem) == first_unpublished
-            }
+            Wanted::Published(id) => first_unpublished == Some(id),
             Wanted::Address => reports_address,
             Wanted::Membership => daemon.pending_join().is_some(),
             _ => false,

@@ -4,13 +4,13 @@ use std::fs::File;
 use std::io::Write;
 use std::os::unix::fs::OpenOptionsExt;
 use std::path::{Path, PathBuf};
-use std::sync::Mutex;
+use std::sync::Arc;
 
 use nix::libc::O_TMPFILE;
 use nix::sys::statvfs::statvfs;
 
 use vswitch_consensus::is_unwritable;
-use vswitch_sys::lock;
+use vswitch_consensus::problems::{Problems, Source};
 
 /// Name of the local store in the data directory.
 pub const JOURNAL: &str = "state.journal";
@@ -23,18 +23,12 @@ const PLENTY_BYTES: u128 = 1 << 20;
 
 pub struct Disk {
     data_dir: PathBuf,
-    store_failure: Mutex<Option<String>>,
+    problems: Arc<Problems>,
 }
 
 impl Disk {
-    pub fn new(data_dir: &Path) -> Disk {
-        Disk { data_dir: data_dir.into(), store_failure: Mutex::default() }
-    }
-
-    /// Records why the last write to the local store has failed, or that it has succeeded. Returns whether the store had been
-    /// failing before.
-    pub fn set_store_failure(&self, failure: Option<String>) -> bool {
-        std::mem::replace(&mut *lock(&self.store_failure), failure).is_some()
+    pub fn new(data_dir: &Path, problems: Arc<Problems>) -> Disk {
+        Disk { data_dir: data_dir.into(), problems }
     }
 
     /// Returns a message that names the disk, if it is full or read-only, or if the local store cannot be written for another
@@ -49,7 +43,7 @@ impl Disk {
 
     /// Returns a message that names the disk, if the last write to the local store has failed.
     pub fn store_fault(&self) -> Option<String> {
-        lock(&self.store_failure).as_deref().map(|failure| self.message(failure))
+        self.problems.message(Source::Store).map(|failure| self.message(&failure))
     }
 
     /// Writes a temporary file, and fails if the disk is full or read-only. Blocks briefly.

@@ -32,7 +32,7 @@ use published::Published;
 use restarts::Restarts;
 use udp_clients::SavedClients;
 use unanswered::Unanswered;
-use vswitch_consensus::problems::Problems;
+use vswitch_consensus::problems::{Problems, Source};
 use vswitch_consensus::service::ClusterHandle;
 use vswitch_datapath::dhcp_client::Lease;
 use vswitch_datapath::forward::Fdb;
@@ -85,15 +85,8 @@ pub struct Daemon {
     pub cluster: ClusterHandle,
     pub started_at: Instant,
     pub problems: Arc<Problems>,
-    /// The reason why this node's tunnels carry no traffic, if the node is behind a NAT and its probes fail. See
-    /// [`nat`](crate::diagnostics::doctor::nat).
-    pub nat_problem: Mutex<Option<String>>,
     /// Advice on how to get a larger MTU in overlay networks.
     pub mtu_remedy: Mutex<String>,
-    /// The reason why the cluster of `--cluster-store` has refused this node, if it has.
-    pub join_refusal: Mutex<Option<String>>,
-    /// The latest warning about the firewall chain `DOCKER-USER`. See [`docker_user`](crate::host::docker_user).
-    pub docker_user_warning: Mutex<Option<String>>,
     pub disk: Disk,
     pub keys: Keys,
     pub peers: Peers,
@@ -148,7 +141,7 @@ impl Daemon {
             blocked_ports: BlockedPorts::load(&config.data_dir),
             saved_udp_clients: SavedClients::load(&config.data_dir),
             impairment_files: ImpairmentFiles::new(&config.data_dir),
-            disk: Disk::new(&config.data_dir),
+            disk: Disk::new(&config.data_dir, Arc::clone(cluster.problems())),
             config,
             dataplane,
             fdb,
@@ -158,10 +151,7 @@ impl Daemon {
             problems: Arc::clone(cluster.problems()),
             cluster,
             started_at: Instant::now(),
-            nat_problem: Mutex::default(),
             mtu_remedy: Mutex::default(),
-            join_refusal: Mutex::default(),
-            docker_user_warning: Mutex::default(),
             keys: Keys::default(),
             peers: Peers::new(&lost_nodes),
             allocator: Allocator::new(&state, &stored_leases),
@@ -266,7 +256,7 @@ impl Daemon {
             .cluster_store
             .as_ref()
             .filter(|_| self.cluster.node().is_none() && self.cluster.damage().is_none())?;
-        Some(match &*lock(&self.join_refusal) {
+        Some(match self.problems.message(Source::JoinRefusal) {
             Some(refusal) => format!(
                 "this node could not join the cluster of --cluster-store: {refusal}; fix this, then run `vswitchctl cluster join`, or \
                  restart vswitchd"

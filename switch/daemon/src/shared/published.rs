@@ -144,11 +144,11 @@ impl Published {
         lock(&self.sockets).open.values().find(|open| open.to == port).cloned()
     }
 
-    /// Returns the reasons why published ports could not be opened, sorted alphabetically.
-    pub fn problems(&self) -> Vec<String> {
+    /// Returns the reasons why published ports could not be opened, sorted alphabetically, each with its container.
+    pub fn problems(&self) -> Vec<(String, ContainerId)> {
         let sockets = lock(&self.sockets);
-        let mut problems: Vec<String> =
-            sockets.open.values().filter_map(|open| open.problem.clone()).collect();
+        let mut problems: Vec<_> =
+            sockets.open.iter().filter_map(|(id, open)| Some((open.problem.clone()?, *id))).collect();
         problems.sort();
         problems
     }

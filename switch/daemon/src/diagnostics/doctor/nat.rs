@@ -8,17 +8,16 @@ use std::net::IpAddr;
 use std::time::Duration;
 
 use tokio::time::sleep;
+use vswitch_consensus::problems::Source;
 use vswitch_proto::id::{Name, NodeId};
-use vswitch_sys::lock;
 
 use super::findings::NodeProbes;
 use super::{begin, probe_cluster};
 use crate::control::Control;
-use crate::control::reconcile::follow_cluster;
 use crate::diagnostics::query;
 use crate::host::tunnels::nat_address;
 use crate::host::underlay_probe::{Peers, Scope};
-use crate::shared::random_bytes;
+use crate::shared::{Daemon, random_bytes};
 
 /// Initial interval between underlay probes. The interval doubles after each failure, up to `PAUSE_MAX`.
 const PAUSE_MIN: Duration = Duration::from_secs(1);
@@ -37,7 +36,7 @@ pub async fn keep(control: Control) {
         let advertised = nat_address(daemon).filter(|advertised| *advertised != vtep);
         let Some(advertised) = advertised.filter(|_| members != verified && daemon.dataplane.has_underlay())
         else {
-            report(&control, None).await;
+            report(daemon, None);
             pause = PAUSE_MIN;
             continue;
         };
@@ -52,10 +51,10 @@ pub async fn keep(control: Control) {
         results.retain(|node| node.underlay.vtep.is_some());
         match unreachable_peer(daemon.cluster.node(), &results) {
             // Ignore the first failure, because another node may still have been opening its tunnels.
-            Some(peer) if is_repeated => report(&control, Some(message(peer, vtep, advertised))).await,
+            Some(peer) if is_repeated => report(daemon, Some(message(peer, vtep, advertised))),
             Some(_) => {}
             None if results.len() > 1 => {
-                report(&control, None).await;
+                report(daemon, None);
                 if results.len() == members.len() {
                     (verified, pause) = (members, PAUSE_MIN);
                 }
@@ -83,12 +82,10 @@ fn message(peer: &Name, vtep: IpAddr, advertised: IpAddr) -> String {
     )
 }
 
-async fn report(control: &Control, problem: Option<String>) {
-    let before = std::mem::replace(&mut *lock(&control.daemon.nat_problem), problem.clone());
-    if before != problem {
-        if let Some(problem) = problem {
-            tracing::error!("{problem}");
-        }
-        follow_cluster(control).await;
+fn report(daemon: &Daemon, problem: Option<String>) {
+    if daemon.problems.set_error(Source::TunnelsBehindNat, problem.clone())
+        && let Some(problem) = problem
+    {
+        tracing::error!("{problem}");
     }
 }
