@@ -22,6 +22,10 @@ pub const PROBLEM_CHARS_MAX: usize = 512;
 #[serde(remote = "Self")]
 pub struct Problem {
     pub area: ProblemArea,
+    /// Kind of the problem, as in the label `kind` of the metric `vswitch_problems`. Later versions may add kinds. Only
+    /// `GET /v1/problems` has this key, because nodes do not send it to each other.
+    #[serde(default, skip_serializing_if = "Option::is_none")]
+    pub kind: Option<String>,
     pub severity: Severity,
     /// Single line that states the problem and how to fix it.
     pub message: String,
@@ -66,4 +70,29 @@ pub enum Severity {
     Warning,
     /// A component does not work.
     Error,
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn only_json_carries_the_kind() {
+        let without = Problem {
+            area: ProblemArea::Devices,
+            kind: None,
+            severity: Severity::Error,
+            message: "full".into(),
+        };
+        let with = Problem { kind: Some("unwritable_disk".into()), ..without.clone() };
+
+        let record = b"\x00\x05\x01\x04full";
+        assert_eq!(postcard::to_allocvec(&with).unwrap(), record);
+        assert_eq!(postcard::from_bytes::<Problem>(record).unwrap(), without);
+
+        let released = r#"{"area":"devices","severity":"error","message":"full"}"#;
+        assert_eq!(serde_json::to_string(&without).unwrap(), released);
+        assert_eq!(serde_json::from_str::<Problem>(released).unwrap(), without);
+        assert_eq!(serde_json::from_str::<Problem>(&serde_json::to_string(&with).unwrap()).unwrap(), with);
+    }
 }

@@ -201,7 +201,7 @@ impl<C: Leveled> Leveled for Envelope<C> {
     }
 }
 
-record!(json Problem { area, severity, message });
+record!(json Problem [kind] { area, severity, message });
 
 impl Leveled for ProblemArea {
     fn level(&self) -> u8 {

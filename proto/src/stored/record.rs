@@ -14,14 +14,15 @@
 /// or change their types.
 ///
 /// `record!(json Node ...)` is for structs that also have a JSON form with field names. Such structs derive both serde traits
-/// with `#[serde(remote = "Self")]`.
+/// with `#[serde(remote = "Self")]`. In `record!(json Node [note] ...)`, the field `note` exists only in JSON. The record omits it, and
+/// decoding gives it its default value.
 ///
 /// `record!(unleveled Node ...)` omits `Leveled`. It is for structs that implement the trait by hand, and for structs that appear
 /// in no command, such as the parts of a snapshot.
 #[macro_export]
 macro_rules! record {
-    (json $type:ident { $($fields:tt)* } $($later:tt)*) => {
-        $crate::record!(@serde $type [is_text] { $($fields)* } $($later)*);
+    (json $type:ident $([$($json_only:ident),+])? { $($fields:tt)* } $($later:tt)*) => {
+        $crate::record!(@serde $type [is_text $($($json_only)+)?] { $($fields)* } $($later)*);
         $crate::record!(@level $type { $($fields)* } $($later)*);
     };
     (unleveled $type:ident { $($fields:tt)* } $($later:tt)*) => {
@@ -32,7 +33,7 @@ macro_rules! record {
         $crate::record!(@level $type { $($fields)* } $($later)*);
     };
 
-    (@serde $type:ident [$($json:ident)?]
+    (@serde $type:ident [$($json:ident $($json_only:ident)*)?]
         { $($field:ident),+ $(,)? } $($since:tt { $($new:ident),+ $(,)? })*
     ) => {
         impl $type {
@@ -89,6 +90,7 @@ macro_rules! record {
                             } else {
                                 Default::default()
                             },)+)*
+                            $($($json_only: Default::default(),)*)?
                         })
                     }
                 }

@@ -117,7 +117,7 @@ impl Problems {
     /// Returns the problems that this node reports to the others, apart from those of its member.
     pub fn list(&self) -> Vec<Problem> {
         let problem = |(source, Fault { severity, message })| {
-            Some(Problem { area: Source::area(source)?, severity, message })
+            Some(Problem { area: Source::area(source)?, kind: None, severity, message })
         };
         self.all().into_iter().filter_map(problem).collect()
     }

@@ -55,6 +55,7 @@ impl Fault {
                     problems.iter().filter(|problem| problem.message.contains(self.text)).collect();
                 found.len() == count
                     && found.iter().all(|found| (found.area, found.severity) == (self.area, self.severity))
+                    && found.iter().all(|found| found.kind.as_deref() == Some(self.kind))
             },
         );
 

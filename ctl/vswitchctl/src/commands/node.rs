@@ -130,7 +130,7 @@ mod tests {
         );
         let broken = |severity| {
             let area = ProblemArea::Tunnels;
-            let problems = vec![Problem { area, severity, message: "no tunnels".into() }];
+            let problems = vec![Problem { area, kind: None, severity, message: "no tunnels".into() }];
             row(&Node { problems, ..node(1, false, NodeState::Ready) }, &ListFormat::Table).status
         };
         assert_eq!((&broken(Severity::Error)[..], &broken(Severity::Warning)[..]), ("Degraded", "Ready"));

@@ -61,7 +61,7 @@ mod tests {
     use crate::{Failure, OpenError};
 
     fn cause(message: String) -> Option<Cause> {
-        Cause::parse(&Problem { area: ProblemArea::Cluster, severity: Severity::Error, message })
+        Cause::parse(&Problem { area: ProblemArea::Cluster, kind: None, severity: Severity::Error, message })
     }
 
     #[test]

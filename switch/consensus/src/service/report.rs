@@ -614,7 +614,8 @@ impl Member {
                 ));
             }
         }
-        let problem = |severity, message| Problem { area: ProblemArea::Cluster, severity, message };
+        let problem =
+            |severity, message| Problem { area: ProblemArea::Cluster, kind: None, severity, message };
         let mut problems: Vec<Problem> =
             messages.into_iter().map(|message| problem(Severity::Error, message)).collect();
         let update = SharedChange::UpdateNode { node: self.node, info: self.info() };

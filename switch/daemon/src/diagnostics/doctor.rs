@@ -109,7 +109,7 @@ pub async fn doctor(control: &Control, all_paths: bool) -> Result<Diagnosis, Err
 
     let mut known = health.findings;
     for node in health.nodes {
-        for Problem { area, severity, message } in node.problems {
+        for Problem { area, severity, message, .. } in node.problems {
             // Versions up to 0.6.0 leave their problems as a member out of their findings.
             let is_listed = all.complete.contains(&node.name)
                 || all.nodes.contains(&node.name) && area != ProblemArea::Cluster;

@@ -91,7 +91,7 @@ impl FaultKind {
         }
     }
 
-    /// Returns the value of the label `kind` in the metrics.
+    /// Returns the value of the label `kind` in the metrics, and of the key `kind` in the API.
     pub fn name(self) -> &'static str {
         match self {
             FaultKind::Area(ProblemArea::Tunnels) => "tunnels",
@@ -159,7 +159,7 @@ pub fn current(daemon: &Daemon, ports: &[Port], cluster: &ClusterStatus) -> Vec<
     let reports_address = reported.contains_key(&Source::Area(ProblemArea::Cluster));
 
     let mut faults = Vec::new();
-    for Problem { area, severity, message } in daemon.cluster.member_problems() {
+    for Problem { area, severity, message, .. } in daemon.cluster.member_problems() {
         faults.push(Fault { kind: FaultKind::Area(area), severity, message });
     }
     for (source, fault) in reported {
@@ -192,7 +192,12 @@ pub fn current(daemon: &Daemon, ports: &[Port], cluster: &ClusterStatus) -> Vec<
 
 /// Returns the current faults as the API lists them. Blocks briefly.
 pub fn problems(daemon: &Daemon, cluster: &ClusterStatus) -> Vec<Problem> {
-    let problem = |Fault { kind, severity, message }| Problem { area: kind.area(), severity, message };
+    let problem = |Fault { kind, severity, message }| Problem {
+        area: kind.area(),
+        kind: Some(kind.name().into()),
+        severity,
+        message,
+    };
     current(daemon, &switch::ports(daemon), cluster).into_iter().map(problem).collect()
 }
 
