@@ -128,6 +128,14 @@ fn lost_tunnels_are_reported_until_they_are_repaired() {
         all.iter().any(|one| one.message.contains("from host0 are lost"))
     });
     assert!(!one.ok(&["node", "ls"]).contains("Degraded"));
+
+    // The loss of only large packets raises no alert, but `doctor` finds it.
+    filter_input(one, "udp dport 4789 ip length > 1400 drop;");
+    fault.assert_repaired(one);
+    cluster.labs.iter().for_each(assert_quiet);
+    let is_found =
+        |shown: &Output| shown.code == 1 && shown.stdout.contains("packets of 1500 bytes are lost");
+    wait_until("doctor finds the loss of large packets", || one.ctl(&["doctor"]), is_found);
     filter_input(one, "");
     fault.assert_repaired(one);
     assert_quiet(two);
@@ -242,6 +250,30 @@ fn a_home_that_has_lost_its_server_raises_an_alert() {
     filter_input(server, "");
     fault.assert_repaired(home);
     wait_until("the service works again", fetch, |fetched| fetched.code == 0);
+    cluster.labs.iter().for_each(assert_quiet);
+}
+
+#[test]
+fn a_learner_without_a_leader_raises_an_alert_even_if_nothing_is_broken() {
+    let mut cluster = Cluster::unjoined(2);
+    cluster.labs[0].ok(&["cluster", "init"]);
+    assert_eq!(cluster.join_at_once(1)[0].code, 0);
+    cluster.wait_until_settled();
+    let fault = Fault::error("no_quorum", InCluster, "no quorum");
+
+    // The laptop is offline. A command makes it notice that before the next heartbeat is due.
+    cluster.set_cable(1, false);
+    assert_eq!(cluster.labs[1].ctl(&["cluster", "status"]).code, 5);
+    fault.assert_reported(&cluster.labs[1], &[NO_QUORUM]);
+    assert_quiet(&cluster.labs[0]);
+    cluster.set_cable(1, true);
+    cluster.wait_until_settled();
+    fault.assert_repaired(&cluster.labs[1]);
+
+    // The server is off.
+    cluster.labs[0].term();
+    fault.assert_reported(&cluster.labs[1], &[NO_QUORUM]);
+    cluster.labs[0].start();
     cluster.labs.iter().for_each(assert_quiet);
 }
 
