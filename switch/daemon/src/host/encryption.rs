@@ -19,21 +19,18 @@ use vswitch_proto::id::{Name, NodeId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::encrypted::{IDLING_LEVEL, PACKING_LEVEL};
 use vswitch_state::Snapshot;
+use vswitch_state::peers::report::{self, EncryptionMonitor};
 use vswitch_sys::lock;
 
 use super::underlay_probe::Peers;
 use crate::shared::Daemon;
 
-/// Time for which a peer may be without working keys before this is reported as a problem.
-const GRACE: Duration = Duration::from_secs(3);
 /// Maximum age of a peer's reply that [`check_result`] accepts. It exceeds the duration of a `doctor` run.
 const REPLY_AGE_MAX: Duration = Duration::from_secs(5);
 /// Time for which [`check_result`] waits for missing replies.
 const REPLY_TIMEOUT: Duration = Duration::from_millis(500);
 /// Time in system suspend after which all keys are replaced. The keyring's clock stops during suspend, so it cannot tell their age.
 const SUSPEND_MAX: Duration = Duration::from_secs(1);
-/// Maximum number of nodes that a message lists by name.
-const NAMED_MAX: usize = 3;
 
 /// Closes the UDP port for encrypted packets, and opens it at `address` if one is given. Returns whether that succeeded. Blocks
 /// briefly.
@@ -91,25 +88,22 @@ pub async fn keep(daemon: Arc<Daemon>) {
         change(&weak.upgrade()?, |keyring, now| keyring.answer(now, node, request).ok())
     });
     let mut cluster = daemon.cluster.watch();
-    let mut failing_since = BTreeMap::new();
+    let mut monitor = EncryptionMonitor::default();
     let mut ciphers = BTreeMap::new();
     let mut logged = None;
     loop {
         cluster.mark_unchanged();
         drive(&daemon, |_, _| ());
         let now = Instant::now();
-        let (mut peers, next_poll, is_open) = {
+        let (peers, next_poll, is_open) = {
             let state = lock(&daemon.keys.state);
             (state.keyring.status(now), state.keyring.next_poll(now), state.is_open.clone())
         };
         let has_timers = !peers.is_empty();
         ciphers = log_new_ciphers(&ciphers, &peers);
-        let failing = peers.iter().filter(|peer| peer.state != PeerState::Established);
-        failing_since =
-            failing.map(|peer| (peer.node, failing_since.get(&peer.node).copied().unwrap_or(now))).collect();
-        peers.retain(|peer| failing_since.get(&peer.node).is_none_or(|since| now >= *since + GRACE));
+        let found = monitor.poll(now, daemon.snapshot().view(), peers);
         let problem = match is_open {
-            Ok(_) => problem(&daemon.snapshot(), &peers),
+            Ok(_) => found.map(|found| (found.severity, found.message)),
             Err(reason) => {
                 Some((Severity::Error, format!("encrypted networks cannot reach other nodes: {reason}")))
             }
@@ -276,59 +270,14 @@ pub async fn check_result(daemon: &Daemon, checked: &Peers, has_error: bool) -> 
             checked.contains(peer.node) && (!has_error || peer.state == PeerState::Established)
         });
         if !peers.iter().any(|peer| is_silent(&peer)) || Instant::now() >= deadline {
-            return unanswered(&daemon.snapshot(), peers.iter().filter(is_silent));
+            let found = report::unanswered(daemon.snapshot().view(), peers.iter().filter(is_silent));
+            return found.map(|found| found.message);
         }
         sleep(REPLY_TIMEOUT / 10).await;
     }
 }
 
-/// Returns the most serious problem with any peer. A peer that cannot be called causes only a warning, because the fault is
-/// reported for that node too.
-fn problem(seen: &Snapshot, peers: &[PeerStatus]) -> Option<(Severity, String)> {
-    let failing = || peers.iter().filter(|peer| peer.state != PeerState::Established);
-    if let Some(message) = unanswered(seen, failing()) {
-        return Some((Severity::Error, message));
-    }
-    if let Some(reason) = failing().find_map(|peer| peer.call_error.as_ref()) {
-        let nodes = names(seen, failing().map(|peer| peer.node));
-        return Some((
-            Severity::Warning,
-            format!("cannot exchange keys for encrypted networks with {nodes}: {reason}"),
-        ));
-    }
-    let mtu = peers.iter().filter_map(|peer| peer.path_mtu).min()?;
-    let nodes = names(seen, peers.iter().filter(|peer| peer.path_mtu.is_some()).map(|peer| peer.node));
-    let message = format!(
-        "only packets of up to {mtu} bytes reach {nodes}, so encrypted networks drop larger packets other than TCP: start \
-         vswitchd on all nodes with `--underlay-mtu {mtu}`, or raise the MTU between the hosts"
-    );
-    Some((Severity::Warning, message))
-}
-
-/// Returns a message about those of the silent peers that are running, because they have exchanged keys since their last reply.
-fn unanswered<'a>(seen: &Snapshot, silent: impl Iterator<Item = &'a PeerStatus>) -> Option<String> {
-    let is_running = |peer: &&PeerStatus| peer.exchanged_at > peer.answered_at && peer.call_error.is_none();
-    let silent: Vec<_> = silent.filter(|peer| peer.address.is_some()).filter(is_running).collect();
-    let port = silent.first()?.address?.port();
-    let nodes = names(seen, silent.iter().map(|peer| peer.node));
-    let is_behind_nat = |node: NodeId| seen.shared.node(node).is_some_and(|node| node.info.is_behind_nat);
-    if seen.node.into_iter().chain(silent.iter().map(|peer| peer.node)).any(is_behind_nat) {
-        return Some(format!(
-            "encrypted packets to or from {nodes} are lost across NAT: open UDP port {port} on the nodes that are not behind NAT, and \
-             check that the routers let UDP out"
-        ));
-    }
-    Some(format!(
-        "encrypted packets to or from {nodes} are lost: open UDP port {port} in the firewalls on and between the hosts"
-    ))
-}
-
 /// Lists the names of some nodes for a message, and counts the rest.
 pub fn names(seen: &Snapshot, nodes: impl Iterator<Item = NodeId>) -> String {
-    let names: Vec<&str> =
-        nodes.filter_map(|node| seen.shared.node(node)).map(|node| node.info.name.as_str()).collect();
-    match names.split_at_checked(NAMED_MAX) {
-        Some((named, more)) if !more.is_empty() => format!("{} and {} more", named.join(", "), more.len()),
-        _ => names.join(", "),
-    }
+    report::names(&seen.shared, nodes)
 }

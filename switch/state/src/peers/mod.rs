@@ -39,12 +39,13 @@
 //! old and this node is idle. Without replicas, a VXLAN path is probed every 30 seconds while both nodes have containers in the same
 //! unencrypted network.
 //!
-//! Modules in reading order: `interest`, `vxlan`, `control`, `peer`, `nat_flag`. `tests/peers` simulates them with the real keyring.
+//! Modules in reading order: `interest`, `vxlan`, `control`, `peer`, `report`, `nat_flag`. `tests/peers` simulates them with the real keyring.
 
 mod control;
 mod interest;
 pub mod nat_flag;
 mod peer;
+pub mod report;
 mod vxlan;
 
 use std::collections::{BTreeMap, BTreeSet};
