@@ -143,6 +143,8 @@ fn lost_tunnels_are_reported_until_they_are_repaired() {
     let fault = Fault::error("encryption", Encryption, "encrypted packets to or from host1");
     filter_input(one, "udp dport 7946 drop;");
     one.ok(&["network", "create", "-d", "overlay", "-o", "encrypted", "secret"]);
+    one.ok_again(&["network", "connect", "secret", "a"]);
+    two.ok_again(&["network", "connect", "secret", "b"]);
     fault.assert_reported(one, &[PROBLEM]);
     filter_input(one, "");
     fault.assert_repaired(one);
