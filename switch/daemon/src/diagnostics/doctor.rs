@@ -218,7 +218,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     }
 
     let known = known_faults(daemon, underlay.down.clone()).await;
-    let knows_encryption_error = known.iter().any(|fault| fault.is_error_in(ProblemArea::Encryption));
+    let lists_encryption = known.iter().any(|fault| fault.kind == FaultKind::Area(ProblemArea::Encryption));
     let (of_containers, known): (Vec<_>, Vec<_>) =
         known.into_iter().partition(|fault| fault.kind == FaultKind::Container);
     let mut faults: Vec<_> = known.into_iter().map(|fault| (fault.severity, fault.message)).collect();
@@ -226,7 +226,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     faults.extend(daemon.blocking(recent_drops).await);
     faults.extend(mtu::too_large(daemon, host).await.into_iter().map(|line| (Severity::Warning, line)));
     faults.extend(host.docker_dns.warning().await.map(|line| (Severity::Warning, line)));
-    let silent_peers = encryption::check_result(daemon, &underlay.peers, knows_encryption_error).await;
+    let silent_peers = encryption::check_result(daemon, &underlay.peers, lists_encryption).await;
     faults.extend(silent_peers.map(|line| (Severity::Error, line)));
 
     let seen = daemon.snapshot();
