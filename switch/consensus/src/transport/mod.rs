@@ -366,6 +366,17 @@ impl<S: Handler> Transport<S> {
             .unwrap_or(Err(CallError::TimedOut(node)))
     }
 
+    /// Sends a request through a relay, to a node that has not answered [`Transport::call`]. Returns `None` if that fails too.
+    pub async fn call_through_relay(
+        self: &Arc<Self>,
+        node: NodeId,
+        request: Request,
+        timeout: Duration,
+    ) -> Option<Response> {
+        let relayed = Box::pin(relay::call(self, node, request));
+        tokio::time::timeout(timeout + self.patience(node), relayed).await.ok()?
+    }
+
     /// Returns the time to add to a timeout that was chosen for a LAN, when waiting for `node`.
     pub fn patience(&self, node: NodeId) -> Duration {
         lock(&self.liveness).get(&node).map_or(Duration::ZERO, |liveness| liveness.patience())

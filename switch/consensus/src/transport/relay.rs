@@ -4,7 +4,8 @@
 //! usual TLS handshake inside that stream, so only a relay that holds the CA key could read or alter it.
 //!
 //! If one of the two is behind NAT, all their traffic may be relayed. Two other nodes relay only key exchanges, which is enough for
-//! encrypted networks. Raft and the diagnostic commands then still see the fault, which also stops unencrypted networks.
+//! encrypted networks, and the check of whether a silent peer is running. Raft and the diagnostic commands then still see the fault, which
+//! also stops unencrypted networks.
 #![forbid(unsafe_code)]
 
 use std::net::SocketAddr;
