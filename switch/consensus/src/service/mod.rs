@@ -296,6 +296,15 @@ impl ClusterHandle {
         }
     }
 
+    /// Sends a query through a relay, to a node that has not answered [`ClusterHandle::observe`]. Returns `None` if that fails too.
+    pub async fn observe_through_relay(&self, node: NodeId, question: Vec<u8>) -> Option<Vec<u8>> {
+        let transport = self.member().ok()?.transport()?;
+        match transport.call_through_relay(node, Request::Observe(question), OBSERVE_TIMEOUT).await? {
+            Response::Observed(answer) => Some(answer),
+            _ => None,
+        }
+    }
+
     pub fn key_exchange(&self) -> &KeyExchange {
         &self.0.config.key_exchange
     }
