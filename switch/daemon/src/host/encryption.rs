@@ -101,7 +101,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
         };
         let has_timers = !peers.is_empty();
         ciphers = log_new_ciphers(&ciphers, &peers);
-        let found = monitor.poll(now, daemon.snapshot().view(), peers);
+        let found = monitor.poll(now, daemon.snapshot().view(), &lock(&daemon.peers.table), peers);
         let problem = match is_open {
             Ok(_) => found.map(|found| (found.severity, found.message)),
             Err(reason) => {
@@ -259,15 +259,15 @@ pub fn silent_since(daemon: &Daemon, begun: Instant) -> Vec<NodeId> {
     silent.map(|peer| peer.node).collect()
 }
 
-/// Returns a message that names the peers that have not answered the check that [`start_check`] began. If `has_error` is set, the
-/// peers that are known to fail are left out, because this node's error already names them.
-pub async fn check_result(daemon: &Daemon, checked: &Peers, has_error: bool) -> Option<String> {
+/// Returns a message that names the peers that have not answered the check that [`start_check`] began. If `has_problem` is set, the
+/// peers that are known to fail are left out, because this node already reports a problem with encryption.
+pub async fn check_result(daemon: &Daemon, checked: &Peers, has_problem: bool) -> Option<String> {
     let deadline = Instant::now() + REPLY_TIMEOUT;
     let is_silent = |peer: &&PeerStatus| peer.answered_at.is_none_or(|at| at.elapsed() > REPLY_AGE_MAX);
     loop {
         let mut peers = status(daemon);
         peers.retain(|peer| {
-            checked.contains(peer.node) && (!has_error || peer.state == PeerState::Established)
+            checked.contains(peer.node) && (!has_problem || peer.state == PeerState::Established)
         });
         if !peers.iter().any(|peer| is_silent(&peer)) || Instant::now() >= deadline {
             let found = report::unanswered(daemon.snapshot().view(), peers.iter().filter(is_silent));

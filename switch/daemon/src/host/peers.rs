@@ -116,6 +116,13 @@ impl Driver {
                     }
                 });
             }
+            Action::CheckRunning(node) => {
+                let daemon = Arc::clone(daemon);
+                task::spawn(async move {
+                    let answer = query::check_running(&daemon, node).await;
+                    lock(&daemon.peers.table).observe_running(node, answer);
+                });
+            }
             Action::PollKeyring => daemon.keys.changed.notify_one(),
         }
     }

@@ -7,12 +7,12 @@ use vswitch_proto::id::{EndpointId, MacAddr, NodeId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::Settings;
-use crate::View;
+use crate::{Network, View};
 
 /// The facts about another node that decide which of its paths are probed.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Interest {
-    /// The encapsulations of the node's containers that this node can send.
+    /// The encapsulations of the node's containers and LANs that this node can send.
     pub(super) kinds: BTreeSet<Encapsulation>,
     /// The node's replicas.
     pub(super) replicas: BTreeMap<EndpointId, (MacAddr, Encapsulation)>,
@@ -21,8 +21,8 @@ pub(super) struct Interest {
     pub(super) shares_ports: bool,
     /// Whether this node is a learner, and would stop serving some of these ports if it set its NAT flag.
     pub(super) has_vxlan_ports: bool,
-    /// Whether both nodes have containers in the same unencrypted network.
-    pub(super) shares_vxlan_network: bool,
+    /// Those of the `kinds` that something on this node [needs](super::report).
+    pub(super) needs: BTreeSet<Encapsulation>,
     pub(super) is_peer_behind_nat: bool,
     pub(super) crosses_nat: bool,
     pub(super) are_both_voters: bool,
@@ -51,12 +51,19 @@ pub(super) fn of_all(view: View<'_>, settings: Settings) -> BTreeMap<NodeId, Int
     for network in view.shared.networks() {
         let Some(kind) = network.encapsulation() else { continue };
         let has_own_endpoints = view.local.endpoints_in(&network.id).next().is_some();
-        for node in view.shared.nodes_in(&network.id) {
+        let bridge = bridging_node(view, network);
+        let needs_containers = bridge == Some(me.id) || has_own_endpoints && !network.is_isolated();
+
+        let with_containers = view.shared.nodes_in(&network.id).map(|node| (node, needs_containers));
+        let with_lan = if has_own_endpoints { bridge } else { None };
+        for (node, is_needed) in with_containers.chain(with_lan.map(|node| (node, true))) {
             let Some(interest) = all.get_mut(&node) else { continue };
             let may_use_vxlan = settings.uses_vxlan && !interest.crosses_nat;
             if kind == Encapsulation::Encrypted || may_use_vxlan {
                 interest.kinds.insert(kind);
-                interest.shares_vxlan_network |= kind == Encapsulation::Vxlan && has_own_endpoints;
+                if is_needed {
+                    interest.needs.insert(kind);
+                }
             }
         }
     }
@@ -67,9 +74,10 @@ pub(super) fn of_all(view: View<'_>, settings: Settings) -> BTreeMap<NodeId, Int
         for lease in view.cluster_ports().filter_map(|(lease, _)| lease) {
             let Some(interest) = all.get_mut(&lease.node) else { continue };
             interest.services.insert(lease.endpoint);
-            interest.has_vxlan_ports |= me.role == Role::Learner
-                && interest.kinds.contains(&Encapsulation::Vxlan)
-                && view.encapsulation_of(lease) == Some(Encapsulation::Vxlan);
+
+            let kind = view.encapsulation_of(lease).filter(|kind| interest.kinds.contains(kind));
+            interest.needs.extend(kind);
+            interest.has_vxlan_ports |= me.role == Role::Learner && kind == Some(Encapsulation::Vxlan);
         }
     }
 
@@ -84,4 +92,10 @@ pub(super) fn of_all(view: View<'_>, settings: Settings) -> BTreeMap<NodeId, Int
         }
     }
     all
+}
+
+/// Returns the node that connects an overlay network to a LAN.
+fn bridging_node(view: View<'_>, network: &Network) -> Option<NodeId> {
+    let name = network.options.parent_node.as_ref()?;
+    view.shared.nodes().find(|node| node.info.name == *name).map(|node| node.id)
 }

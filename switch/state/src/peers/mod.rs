@@ -29,23 +29,24 @@
 //! The [`Keyring`] chooses among the encrypted paths, and the table tells it how often to probe. Versions up to 0.5.0 return no VXLAN echo
 //! requests, so the VXLAN path to such a peer is `Unknown`, unless the control path is `Lost` too.
 //!
-//! A sleeping laptop's VXLAN path is `Lost` too, which is no fault. A path is [blocked](PeerTable::blocked_vxlan_paths) only if the peer
-//! answers a query and then leaves ten more requests unanswered. That verdict ends with a reply, when the control path is `Lost`, or when the
-//! peer says that it has no VXLAN port.
+//! A sleeping laptop's VXLAN path is `Lost` too, which is no fault. A path is [blocked](PeerTable::blocked_vxlan_paths) only if this node
+//! [needs](report) it, and the peer answers a [check](Action::CheckRunning) and then leaves ten more requests unanswered. That verdict ends with
+//! a reply, after two unanswered checks, or when the peer says that it has no VXLAN port. The checks decide nothing about replicas.
 //!
 //! # Intervals
 //! A path to a replica is probed every two seconds while there may be clients, and otherwise every 30 seconds. Across NAT, an idle name
 //! causes no probes, because the line may be metered. A negative verdict is checked every five seconds, or every 30 once it is ten minutes
-//! old and this node is idle. Without replicas, a VXLAN path is probed every 30 seconds while both nodes have containers in the same
-//! unencrypted network.
+//! old and this node is idle. Without replicas, a VXLAN path is probed every 30 seconds while this node needs it. A needed path
+//! that is silent is checked at once, and then every 30 seconds.
 //!
-//! Modules in reading order: `interest`, `vxlan`, `control`, `peer`, `report`, `nat_flag`. `tests/peers` simulates them with the real keyring.
+//! Modules in reading order: `interest`, `vxlan`, `control`, `running`, `peer`, `report`, `nat_flag`. `tests/peers` simulates them with the real keyring.
 
 mod control;
 mod interest;
 pub mod nat_flag;
 mod peer;
 pub mod report;
+mod running;
 mod vxlan;
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -93,6 +94,8 @@ pub enum Action {
     /// Ask the node about its replicas, and pass the result to [`PeerTable::observe_answer`]. `leases` lists the replicas that this node
     /// knows, if its copy of the cluster's state may be out of date.
     Query { node: NodeId, leases: Option<Vec<(EndpointId, MacAddr)>> },
+    /// Ask the node about its replicas, through a relay if it does not answer directly. Pass the result to [`PeerTable::observe_running`].
+    CheckRunning(NodeId),
     /// Poll the keyring, whose timers have changed.
     PollKeyring,
 }
@@ -143,6 +146,13 @@ impl PeerTable {
         let was_awaited = peer.awaits_answer();
         peer.observe_answer(now, answer);
         was_awaited
+    }
+
+    /// Takes the result of an [`Action::CheckRunning`], which is `None` if the node has not answered.
+    pub fn observe_running(&mut self, node: NodeId, answer: Option<Answer>) {
+        if let Some(peer) = self.peers.get_mut(&node) {
+            peer.observe_running(answer);
+        }
     }
 
     /// Makes the next poll probe a path, whatever its timer says.
@@ -199,7 +209,12 @@ impl PeerTable {
         outages
     }
 
-    /// Lists the running nodes that VXLAN does not reach, although they share an unencrypted network with this node's containers.
+    /// Whether something on this node [needs](report) a path.
+    fn needs(&self, node: NodeId, kind: Encapsulation) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.needs(kind))
+    }
+
+    /// Lists the running nodes that VXLAN does not reach, although this node [needs](report) those paths.
     pub fn blocked_vxlan_paths(&self) -> Vec<NodeId> {
         self.peers.iter().filter(|(_, peer)| peer.is_vxlan_blocked()).map(|(node, _)| *node).collect()
     }

@@ -8,6 +8,7 @@ use vswitch_proto::wire::encapsulation::Encapsulation::{self, Encrypted, Vxlan};
 
 use super::control::{Answer, Queries, ReplicaStatus};
 use super::interest::Interest;
+use super::running::RunningCheck;
 use super::vxlan::VxlanProbe;
 use super::{Action, Hints, Reason};
 use crate::replicas::Outages;
@@ -47,6 +48,7 @@ pub(super) struct Peer {
     /// Whether the peer is known to return VXLAN echo requests.
     returns_echoes: bool,
     queries: Queries,
+    running_check: RunningCheck,
     /// Time of the latest negative verdict.
     failed_at: Option<Instant>,
     /// Time of the latest sign that the peer may have failed or returned.
@@ -96,7 +98,7 @@ impl Peer {
         if !interest.kinds.contains(&Vxlan) {
             self.vxlan = VxlanProbe::default();
         }
-        if !interest.shares_vxlan_network {
+        if !interest.needs.contains(&Vxlan) {
             self.vxlan.observe_running(false);
         }
         self.interest = interest;
@@ -108,11 +110,8 @@ impl Peer {
     }
 
     pub(super) fn observe_answer(&mut self, now: Instant, answer: Option<Answer>) {
-        let Some(Answer { mut replicas, returns_echoes, lacks_vxlan }) = answer else {
+        let Some(Answer { mut replicas, returns_echoes, .. }) = answer else {
             self.queries.observe(now, None);
-            if self.queries.is_lost() {
-                self.vxlan.observe_running(false);
-            }
             return;
         };
 
@@ -125,7 +124,6 @@ impl Peer {
             self.vxlan = VxlanProbe::default();
         }
         self.returns_echoes = returns_echoes;
-        self.vxlan.observe_running(returns_echoes && !lacks_vxlan && self.interest.shares_vxlan_network);
 
         replicas.gone.retain(|id| self.interest.replicas.contains_key(id));
         replicas
@@ -135,6 +133,15 @@ impl Peer {
             self.failed_at = Some(now);
         }
         self.queries.observe(now, Some(replicas));
+    }
+
+    pub(super) fn observe_running(&mut self, answer: Option<Answer>) {
+        self.running_check.observe(answer.is_some());
+        if let Some(Answer { returns_echoes, lacks_vxlan, .. }) = answer {
+            self.vxlan.observe_running(returns_echoes && !lacks_vxlan && self.needs(Vxlan));
+        } else if self.running_check.is_peer_off() {
+            self.vxlan.observe_running(false);
+        }
     }
 
     pub(super) fn probe_vxlan(&mut self, now: Instant) {
@@ -192,6 +199,9 @@ impl Peer {
             actions.push(Action::ProbeVxlan(node));
         }
         self.conclude(now, Vxlan, self.vxlan_status());
+        if self.running_check.poll(now, self.needs(Vxlan) && self.vxlan.is_silent()) {
+            actions.push(Action::CheckRunning(node));
+        }
 
         // A new keyring has no evidence yet, so the earlier verdict stands.
         let encrypted = match keyring.path(now, node) {
@@ -251,7 +261,7 @@ impl Peer {
 
         let is_lost = self.path(kind) == PathStatus::Lost;
         if !self.interest.has_replicas_in(kind) {
-            let is_needed = is_lost || self.interest.has_vxlan_ports || self.interest.shares_vxlan_network;
+            let is_needed = is_lost || self.needs(Vxlan);
             return match kind {
                 Vxlan if self.is_vxlan_blocked() => Some(self.retry_interval(now, false)),
                 Vxlan if is_needed => Some(IDLE_INTERVAL),
@@ -321,6 +331,10 @@ impl Peer {
             || self.interest.has_vxlan_ports
             || is_suspected
             || self.vxlan.is_undecided()
+    }
+
+    pub(super) fn needs(&self, kind: Encapsulation) -> bool {
+        self.interest.needs.contains(&kind)
     }
 
     pub(super) fn is_vxlan_blocked(&self) -> bool {

@@ -1,4 +1,16 @@
-//! Decides what a node reports about its encrypted paths.
+//! Decides what a node reports about its encrypted paths. [`PeerTable::blocked_vxlan_paths`] does the same for VXLAN.
+//!
+//! # Rules
+//! 1. If something that the user has set up fails for lack of a path between two running nodes, one of them reports an error within a
+//!    minute. `docs/metrics.md` lists the exceptions.
+//! 2. A node reports a lost path as an error only if something on that node needs it.
+//!
+//! A node *needs* the path to another node for a network in these cases:
+//!
+//! - Both have containers in the network, and the network is not isolated.
+//! - One of them connects the network to a LAN, and the other has containers in it.
+//! - It opens a cluster-wide port of a container on the other node. The container's node does not need that path, or any laptop in a
+//!   network without UDP would raise its alert.
 
 use std::collections::BTreeMap;
 use std::time::{Duration, Instant};
@@ -6,7 +18,9 @@ use std::time::{Duration, Instant};
 use vswitch_datapath::encryption::{PeerState, PeerStatus};
 use vswitch_proto::api::Severity;
 use vswitch_proto::id::NodeId;
+use vswitch_proto::wire::encapsulation::Encapsulation;
 
+use super::PeerTable;
 use crate::{Shared, View};
 
 /// Time for which a peer may be without working keys before this is reported as a problem.
@@ -30,23 +44,33 @@ pub struct EncryptionMonitor {
 
 impl EncryptionMonitor {
     /// Returns the most serious problem with any peer. Call it after each poll of the keyring.
-    pub fn poll(&mut self, now: Instant, view: View<'_>, mut peers: Vec<PeerStatus>) -> Option<PathProblem> {
+    pub fn poll(
+        &mut self,
+        now: Instant,
+        view: View<'_>,
+        table: &PeerTable,
+        mut peers: Vec<PeerStatus>,
+    ) -> Option<PathProblem> {
         let failing = peers.iter().filter(|peer| peer.state != PeerState::Established);
         self.failing_since = failing
             .map(|peer| (peer.node, self.failing_since.get(&peer.node).copied().unwrap_or(now)))
             .collect();
 
         peers.retain(|peer| self.failing_since.get(&peer.node).is_none_or(|since| now >= *since + GRACE));
-        problem(view, &peers)
+        problem(view, table, &peers)
     }
 }
 
 /// Returns the most serious problem with any peer. A peer that cannot be called causes only a warning, because the fault is
 /// reported for that node too.
-fn problem(view: View<'_>, peers: &[PeerStatus]) -> Option<PathProblem> {
+fn problem(view: View<'_>, table: &PeerTable, peers: &[PeerStatus]) -> Option<PathProblem> {
     let failing = || peers.iter().filter(|peer| peer.state != PeerState::Established);
-    if let Some(problem) = unanswered(view, failing()) {
+    let needed = failing().filter(|peer| table.needs(peer.node, Encapsulation::Encrypted));
+    if let Some(problem) = unanswered(view, needed) {
         return Some(problem);
+    }
+    if let Some(problem) = unanswered(view, failing()) {
+        return Some(PathProblem { severity: Severity::Warning, ..problem });
     }
 
     if let Some(reason) = failing().find_map(|peer| peer.call_error.as_ref()) {

@@ -10,7 +10,7 @@ use vswitch_datapath::frame::Datagrams;
 use vswitch_proto::command::{NodeInfo, SharedChange};
 use vswitch_proto::key_exchange::KeyOffer;
 use vswitch_proto::wire::encapsulation::Encapsulation;
-use vswitch_state::peers::{Action, Answer, ReplicaStatus, nat_flag};
+use vswitch_state::peers::{Action, Answer, nat_flag};
 use vswitch_state::shared::testing::{Fleet, info};
 
 use crate::node::{Daemon, Node, id, index};
@@ -22,10 +22,12 @@ pub const FOUNDER: usize = 0;
 const RELAY_TIMEOUT: Duration = Duration::from_secs(4);
 const STEP: Duration = Duration::from_millis(50);
 
-/// A call that gets no answer.
+/// A call that gets no direct answer.
 enum Unanswered {
     Keys(KeyOffer),
     Query,
+    /// A check of whether the callee is running, with the answer that a relay delivers.
+    Check(Option<Answer>),
 }
 
 pub struct Cluster {
@@ -38,6 +40,8 @@ pub struct Cluster {
     pub leader: Option<usize>,
     /// Total size of the encrypted IP packets that each node has sent and received.
     pub bytes: Vec<usize>,
+    /// Number of calls over TCP that each node has made or was the target of, whether or not they were answered.
+    pub calls: Vec<usize>,
     /// The deadline, the caller and the callee of each unanswered call.
     timeouts: Vec<(Instant, usize, usize, Unanswered)>,
     buffer: SendBuffer,
@@ -46,6 +50,7 @@ pub struct Cluster {
 impl Cluster {
     pub fn new(now: Instant, underlay: Underlay, nodes: Vec<Node>, fleet: Fleet) -> Cluster {
         let bytes = vec![0; nodes.len()];
+        let calls = vec![0; nodes.len()];
         let mut cluster = Cluster {
             now,
             underlay,
@@ -53,6 +58,7 @@ impl Cluster {
             fleet,
             leader: Some(FOUNDER),
             bytes,
+            calls,
             timeouts: Vec::new(),
             buffer: SendBuffer::default(),
         };
@@ -127,7 +133,7 @@ impl Cluster {
         }
     }
 
-    fn can_dial(&self, from: usize, to: usize) -> bool {
+    pub fn can_dial(&self, from: usize, to: usize) -> bool {
         from == to || self.underlay.admits(from, to, Port::Tcp)
     }
 
@@ -307,6 +313,9 @@ impl Cluster {
         daemon.poll_table_at = now + daemon.table.poll_interval(now);
 
         for action in actions {
+            if let Action::Query { node, .. } | Action::CheckRunning(node) = action {
+                self.count_call(at, index(node));
+            }
             match action {
                 Action::ProbeVxlan(node) => {
                     if self.send_vxlan(at, index(node))
@@ -318,19 +327,13 @@ impl Cluster {
                     }
                 }
                 Action::Query { node, .. } if self.can_call(at, index(node), false) => {
-                    let callee = &self.nodes[index(node)];
-                    let replicas =
-                        ReplicaStatus { gone: callee.gone.clone(), unhealthy: callee.unhealthy.clone() };
-                    let answer = Answer {
-                        replicas,
-                        returns_echoes: callee.returns_echoes,
-                        lacks_vxlan: callee.lacks_vxlan,
-                    };
+                    let answer = self.nodes[index(node)].answer();
                     self.nodes[at].daemon.table.observe_answer(now, node, Some(answer));
                 }
                 Action::Query { node, .. } => {
                     self.timeouts.push((now + CALL_TIMEOUT, at, index(node), Unanswered::Query));
                 }
+                Action::CheckRunning(node) => self.check_running(at, index(node)),
                 Action::PollKeyring => self.nodes[at].daemon.poll_keyring_at = now,
             }
         }
@@ -343,6 +346,16 @@ impl Cluster {
         }
     }
 
+    fn check_running(&mut self, from: usize, to: usize) {
+        let answer = self.nodes[to].answer();
+        if self.can_call(from, to, false) {
+            self.nodes[from].daemon.table.observe_running(id(to), Some(answer));
+        } else {
+            let relayed = self.can_call(from, to, true).then_some(answer);
+            self.timeouts.push((self.now + 2 * CALL_TIMEOUT, from, to, Unanswered::Check(relayed)));
+        }
+    }
+
     fn poll_keyring(&mut self, at: usize) {
         let now = self.now;
         let daemon = &mut self.nodes[at].daemon;
@@ -351,6 +364,9 @@ impl Cluster {
         assert!(daemon.poll_keyring_at > now, "a poll leaves no work due");
 
         for action in actions {
+            if let encryption::Action::Call { node, .. } = action {
+                self.count_call(at, index(node));
+            }
             match action {
                 encryption::Action::Publish(keys) => self.nodes[at].daemon.keys = keys,
                 encryption::Action::Send { to, packet } => _ = self.send_packet(at, to, packet),
@@ -368,6 +384,11 @@ impl Cluster {
         }
     }
 
+    fn count_call(&mut self, from: usize, to: usize) {
+        self.calls[from] += 1;
+        self.calls[to] += 1;
+    }
+
     fn expire_calls(&mut self) {
         let now = self.now;
         for (_, caller, callee, call) in self.timeouts.extract_if(.., |(deadline, ..)| now >= *deadline) {
@@ -377,6 +398,7 @@ impl Cluster {
                     daemon.keyring.finish_call(now, id(callee), &request, Err("timeout".into()));
                 }
                 Unanswered::Query => _ = daemon.table.observe_answer(now, id(callee), None),
+                Unanswered::Check(answer) => daemon.table.observe_running(id(callee), answer),
             }
         }
     }

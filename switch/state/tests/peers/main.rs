@@ -3,6 +3,7 @@
 //! `PEERS_SEEDS=FIRST..END` selects the seeds of the random scenarios.
 #![allow(clippy::unwrap_used, reason = "a test may panic")]
 
+mod alerts;
 mod blocked;
 mod cluster;
 mod node;
@@ -10,6 +11,7 @@ mod rules;
 mod scenario;
 mod underlay;
 mod vxlan_use;
+mod workload;
 
 use scenario::Client::{Busy, FollowsDns, Quiet};
 use scenario::Site::{Firewalled, Home, Learner, Server};
@@ -38,19 +40,24 @@ fn scenario(machines: &[Machine], episodes: &[(&[Fault], u32)]) -> Scenario {
     }
 }
 
-#[test]
-fn random_faults_break_no_rule() {
-    let seeds = std::env::var("PEERS_SEEDS").unwrap_or_else(|_| "0..60".into());
+/// Calls `check` with each seed in `PEERS_SEEDS`, or else in `default`.
+fn check_seeds(default: &str, check: fn(u64)) {
+    let seeds = std::env::var("PEERS_SEEDS").unwrap_or_else(|_| default.into());
     let (first, end) = seeds.split_once("..").expect("PEERS_SEEDS is FIRST..END");
 
     let mut failed = Vec::new();
     for seed in first.parse().unwrap()..end.parse().unwrap() {
-        if std::panic::catch_unwind(|| rules::check(&Scenario::from_seed(seed))).is_err() {
+        if std::panic::catch_unwind(|| check(seed)).is_err() {
             eprintln!("seed {seed} has failed");
             failed.push(seed);
         }
     }
     assert_eq!(failed, [0; 0]);
+}
+
+#[test]
+fn random_faults_break_no_rule() {
+    check_seeds("0..60", |seed| rules::check(&Scenario::from_seed(seed)));
 }
 
 #[test]

@@ -5,10 +5,12 @@ use std::net::{IpAddr, SocketAddr};
 use std::time::Instant;
 
 use vswitch_datapath::encryption::{KeyTable, Keyring, Limits, Local, Member, SystemRandom};
+use vswitch_proto::api::Severity;
 use vswitch_proto::id::{ClusterId, EndpointId, NodeId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_state::peers::nat_flag::{InboundProbes, NatFlag, VxlanUse};
-use vswitch_state::peers::{Hints, PeerTable, Settings};
+use vswitch_state::peers::report::EncryptionMonitor;
+use vswitch_state::peers::{Answer, Hints, PeerTable, ReplicaStatus, Settings};
 use vswitch_state::replicas::Outages;
 use vswitch_state::{Shared, State, View, plan};
 
@@ -27,6 +29,7 @@ pub struct Daemon {
     pub keyring: Keyring,
     pub keys: KeyTable,
     pub table: PeerTable,
+    pub monitor: EncryptionMonitor,
     pub flag: NatFlag,
     pub inbound_probes: InboundProbes,
     pub probed_at: BTreeMap<NodeId, Instant>,
@@ -42,6 +45,7 @@ impl Daemon {
             keyring: Keyring::new(SystemRandom::new(), Limits::default()),
             keys: KeyTable::default(),
             table: PeerTable::new(now, lost),
+            monitor: EncryptionMonitor::default(),
             flag: NatFlag::new(now),
             inbound_probes: InboundProbes::default(),
             probed_at: BTreeMap::new(),
@@ -64,6 +68,7 @@ pub struct Node {
     /// Whether this node returns VXLAN echo requests, which versions up to 0.5.0 do not.
     pub returns_echoes: bool,
     pub lacks_vxlan: bool,
+    pub opens_remote_ports: bool,
     /// Whether the leader has a connection to this node, which a firewall lets pass.
     pub has_leader_connection: bool,
     /// The containers that have stopped, unknown to the cluster's state.
@@ -88,6 +93,28 @@ impl Node {
     pub fn vxlan_use(&self) -> VxlanUse {
         let view = View { shared: &self.shared, me: self.id, ..View::alone(&self.local) };
         VxlanUse::find(view, &self.daemon.table)
+    }
+
+    /// Returns this node's answer to a query about its replicas.
+    pub fn answer(&self) -> Answer {
+        let replicas = ReplicaStatus { gone: self.gone.clone(), unhealthy: self.unhealthy.clone() };
+        Answer { replicas, returns_echoes: self.returns_echoes, lacks_vxlan: self.lacks_vxlan }
+    }
+
+    /// Returns the paths that this node reports as errors. Call it every second.
+    pub fn errors(&mut self, now: Instant) -> Vec<(usize, Encapsulation)> {
+        let Daemon { table, keyring, monitor, .. } = &mut self.daemon;
+        let blocked = table.blocked_vxlan_paths().into_iter();
+        let mut errors = Vec::from_iter(blocked.map(|node| (index(node), Encapsulation::Vxlan)));
+
+        let view = View { shared: &self.shared, me: self.id, ..View::alone(&self.local) };
+        if self.shared.has_encrypted_network()
+            && let Some(problem) = monitor.poll(now, view, table, keyring.status(now))
+            && problem.severity == Severity::Error
+        {
+            errors.extend(problem.nodes.into_iter().map(|node| (index(node), Encapsulation::Encrypted)));
+        }
+        errors
     }
 
     /// Passes the current state to the keyring and the table. The encrypted socket follows `ip`, the address of the host.
@@ -117,7 +144,7 @@ impl Node {
         daemon.table.configure(
             now,
             view,
-            Settings { opens_remote_ports: true, uses_vxlan: !self.is_behind_nat },
+            Settings { opens_remote_ports: self.opens_remote_ports, uses_vxlan: !self.is_behind_nat },
         );
         daemon.poll_table_at = now;
     }

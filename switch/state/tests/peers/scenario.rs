@@ -123,17 +123,17 @@ pub struct Scenario {
 }
 
 /// SplitMix64.
-struct Random(u64);
+pub struct Random(pub u64);
 
 impl Random {
-    fn below(&mut self, bound: usize) -> usize {
+    pub fn below(&mut self, bound: usize) -> usize {
         self.0 = self.0.wrapping_add(0x9e37_79b9_7f4a_7c15);
         let mixed = (self.0 ^ self.0 >> 30).wrapping_mul(0xbf58_476d_1ce4_e5b9);
         let mixed = (mixed ^ mixed >> 27).wrapping_mul(0x94d0_49bb_1331_11eb);
         (mixed ^ mixed >> 31) as usize % bound
     }
 
-    fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
+    pub fn pick<T: Copy>(&mut self, choices: &[T]) -> T {
         choices[self.below(choices.len())]
     }
 
@@ -229,8 +229,8 @@ impl Scenario {
         Ipv6Addr::new(0x2001, 0xdb8, a << 8 | b, c, 0, 0, 0, host).into()
     }
 
-    /// Returns the state of the cluster without its containers, and attachments to the unencrypted and the encrypted network.
-    fn found(&self) -> (Fleet, [Attachment; 2]) {
+    /// Returns the state of the cluster without networks.
+    pub fn found(&self) -> Fleet {
         let mut fleet = Fleet::default();
         for number in 1..=self.machines.len() as u8 {
             let vtep = self.address([192, 0, 2, number]);
@@ -242,8 +242,12 @@ impl Scenario {
         for voter in 1..self.voters {
             fleet.apply(id(FOUNDER), SharedChange::SetRole { node: id(voter), role: Role::Voter }).unwrap();
         }
+        fleet
+    }
 
-        let networks = [("plain", "10.1.0.0/24", "false"), ("secret", "10.2.0.0/24", "true")].map(
+    pub fn build(&self) -> Cluster {
+        let mut fleet = self.found();
+        let [plain, encrypted] = [("plain", "10.1.0.0/24", "false"), ("secret", "10.2.0.0/24", "true")].map(
             |(name, subnet, value)| {
                 let created = fleet.create(name, |request| {
                     request.pools = vec![pool(subnet)];
@@ -252,19 +256,12 @@ impl Scenario {
                 into(created.unwrap())
             },
         );
-        (fleet, networks)
-    }
-
-    pub fn build(&self) -> Cluster {
-        let now = Instant::now();
-        let (mut fleet, [plain, encrypted]) = self.found();
         if self.has_port {
             let (endpoint, _) = fleet.reserve(id(FOUNDER), "published", plain.clone()).unwrap();
-            publish_port(&mut fleet, FOUNDER, endpoint, 8080);
+            publish_port(&mut fleet, FOUNDER, endpoint, 8080, &[]);
         }
 
-        let mut underlay = Underlay::default();
-        let mut nodes = Vec::new();
+        let mut locals = Vec::new();
         for (at, machine) in self.machines.iter().enumerate() {
             let mut attachments = vec![encrypted.clone()];
             if machine.site == Site::Server {
@@ -276,12 +273,22 @@ impl Scenario {
             let local = create_container(&mut fleet, at, attachments);
             if self.shares_port && machine.has_replica {
                 let endpoint = local.endpoints_in(&encrypted.network).next().unwrap().id;
-                publish_port(&mut fleet, at, endpoint, 8081);
+                publish_port(&mut fleet, at, endpoint, 8081, &[]);
             }
             if machine.site == Site::Learner {
                 fleet.reserve(id(at), &format!("stopped{at}"), plain.clone()).unwrap();
             }
+            locals.push(local);
+        }
+        self.start(fleet, locals)
+    }
 
+    /// Starts the nodes with their local states.
+    pub fn start(&self, fleet: Fleet, locals: Vec<State>) -> Cluster {
+        let now = Instant::now();
+        let mut underlay = Underlay::default();
+        let mut nodes = Vec::new();
+        for (at, (machine, local)) in self.machines.iter().zip(locals).enumerate() {
             let router = self.address([203, 0, 113, at as u8]);
             underlay.hosts.push(Host {
                 ip: fleet.shared.node(id(at)).unwrap().info.vtep,
@@ -298,6 +305,7 @@ impl Scenario {
                 is_running: true,
                 returns_echoes: !machine.is_older,
                 lacks_vxlan: false,
+                opens_remote_ports: true,
                 has_leader_connection: false,
                 gone: BTreeSet::new(),
                 unhealthy: BTreeSet::new(),
@@ -313,31 +321,43 @@ impl Scenario {
 /// Returns the local state of a node with one container.
 pub fn create_container(fleet: &mut Fleet, node: usize, attachments: Vec<Attachment>) -> State {
     let mut lab = Lab::new();
+    add_container(fleet, &mut lab, node, &format!("c{node}"), attachments);
+    lab.state
+}
+
+/// Creates a container with its leases, and returns its first endpoint.
+pub fn add_container(
+    fleet: &mut Fleet,
+    lab: &mut Lab,
+    node: usize,
+    name: &str,
+    attachments: Vec<Attachment>,
+) -> EndpointId {
     let container = fleet.container_id();
-    let name = format!("c{node}");
 
     let mut endpoints = Vec::new();
     for attachment in attachments {
-        let (endpoint, addresses) =
-            fleet.reserve_for(id(node), container, &name, attachment.clone()).unwrap();
+        let (endpoint, addresses) = fleet.reserve_for(id(node), container, name, attachment.clone()).unwrap();
         endpoints.push((attachment, NewEndpoint { id: endpoint, lease: Some(addresses) }));
     }
 
+    let first = endpoints[0].1.id;
     let kind = ContainerKind::Lab(LabSpec::default());
     let request =
         CreateContainer { id: container, name: name.parse().unwrap(), kind, attachments: endpoints };
     lab.apply(Command::CreateContainer(request)).unwrap();
-    lab.state
+    first
 }
 
-fn publish_port(fleet: &mut Fleet, node: usize, endpoint: EndpointId, host_port: u16) {
+/// Publishes a cluster-wide port on the nodes in `only_on`, or on all nodes if that is empty.
+pub fn publish_port(fleet: &mut Fleet, node: usize, endpoint: EndpointId, host_port: u16, only_on: &[usize]) {
     let port = PublishedPort {
         protocol: Protocol::Tcp,
         host_ip: [0, 0, 0, 0].into(),
         host_port,
         container_port: 80,
         mode: PublishMode::Cluster,
-        nodes: Vec::new(),
+        nodes: only_on.iter().map(|at| info(*at as u8 + 1).name).collect(),
     };
     fleet.apply(id(node), SharedChange::Publish { endpoint, ports: vec![port] }).unwrap();
 }

@@ -62,6 +62,19 @@ pub(super) async fn ask(daemon: &Daemon, node: NodeId, mut leases: Option<Leases
     Some(answer)
 }
 
+/// Asks a node about its replicas, to learn whether it is running. A relay tells a node that is off from one that is only cut off from
+/// this node.
+pub(super) async fn check_running(daemon: &Daemon, node: NodeId) -> Option<Answer> {
+    if let Some(answer) = ask(daemon, node, None).await {
+        return Some(answer);
+    }
+
+    let query = serde_json::to_vec(&Query::Replicas(None)).ok()?;
+    let reply = daemon.cluster.observe_through_relay(node, query).await?;
+    let Status { replicas, lacks_vxlan } = serde_json::from_slice(&reply).ok()?;
+    Some(Answer { replicas, returns_echoes: true, lacks_vxlan })
+}
+
 enum Reply<T> {
     Known(T),
     /// The node does not know the query.
