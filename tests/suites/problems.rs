@@ -2,6 +2,7 @@
 
 vswitch_needs::needs!(Root, Installed("promtool"));
 
+mod paths;
 mod readers;
 
 use std::fs;
