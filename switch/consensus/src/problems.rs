@@ -19,6 +19,8 @@ pub enum Source {
     Area(ProblemArea),
     /// This node is behind a NAT, and the probes of its tunnels fail. This fault hides that of the area `Underlay`.
     TunnelsBehindNat,
+    /// An encrypted path is lost, but nothing on this node needs it yet. A fault of the area `Encryption` hides this one.
+    UnneededPath,
     /// Some replicas get no clients.
     WithheldReplicas,
     /// A published port bypasses the firewall chain `DOCKER-USER`.
@@ -46,6 +48,7 @@ impl Source {
         match self {
             Source::Area(area) => Some(area),
             Source::TunnelsBehindNat => Some(ProblemArea::Underlay),
+            Source::UnneededPath => Some(ProblemArea::Encryption),
             // Older nodes could not decode a new area.
             Source::WithheldReplicas => Some(ProblemArea::Ports),
             Source::DockerUser | Source::Store | Source::JoinRefusal | Source::DamagedFile => None,
@@ -111,6 +114,9 @@ impl Problems {
         if let Some(fault) = faults.remove(&Source::TunnelsBehindNat) {
             faults.insert(Source::Area(ProblemArea::Underlay), fault);
         }
+        if let Some(fault) = faults.remove(&Source::UnneededPath) {
+            faults.entry(Source::Area(ProblemArea::Encryption)).or_insert(fault);
+        }
         faults
     }
 
@@ -131,7 +137,10 @@ impl Problems {
                     ProblemArea::Tunnels | ProblemArea::Underlay | ProblemArea::Encryption
                 )
         };
-        self.list().into_iter().filter(concerns).map(|problem| problem.message).collect()
+        let errors = self.list().into_iter().filter(concerns).map(|problem| problem.message);
+
+        // The container that is being connected may be the first to need this path.
+        errors.chain(self.message(Source::UnneededPath)).collect()
     }
 }
 

@@ -4,6 +4,7 @@ use vswitch_proto::api::ProblemArea::{Encryption, Underlay};
 use vswitch_proto::api::{Problem, Severity};
 use vswitch_tests::cluster::{address, join_request};
 use vswitch_tests::nat::Router;
+use vswitch_tests::process::Output;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Lab};
 
@@ -119,6 +120,25 @@ fn a_bridged_lan_needs_its_path_and_an_isolated_network_does_not() {
 }
 
 #[test]
+fn a_closed_port_between_servers_fails_the_checks_before_anything_needs_it() {
+    let cluster = servers(2);
+    let (one, two) = (&cluster.labs[0], &cluster.labs[1]);
+    filter_input(two, "udp dport 7946 drop;");
+    one.run_idle("a", &["--net=blue"]);
+
+    let lost = "encrypted packets to or from host0 are lost";
+    for check in [&["doctor"][..], &["cluster", "health"]] {
+        let names_the_port = |shown: &Output| shown.code == 1 && shown.stdout.contains("encrypted packets");
+        wait_until("the check fails", || two.ctl(check), names_the_port);
+    }
+    Fault::warning("encryption", Encryption, lost).assert_reported(two, &[]);
+
+    let started = two.ctl(&["run", "-d", "--net=blue", "sleep", "1000"]);
+    assert!(started.code == 0 && started.stderr.contains(lost), "{started:?}");
+    assert_only_error(two, lost);
+}
+
+#[test]
 fn a_laptop_without_udp_raises_the_servers_alert_only_if_the_server_needs_it() {
     let mut cluster = servers(1);
     let router = Router::new(&cluster, 10, 1, "random");
@@ -134,6 +154,9 @@ fn a_laptop_without_udp_raises_the_servers_alert_only_if_the_server_needs_it() {
     warning.assert_reported(server, &[]);
     assert_quiet(laptop);
     assert!(!server.ok(&["node", "ls"]).contains("Degraded"));
+    for check in [&["doctor"][..], &["cluster", "health"]] {
+        wait_until("the check passes", || server.ctl(check), |shown| shown.code == 0);
+    }
 
     // Their containers share a network.
     laptop.ok_again(&[&["run", "-d", "--name=web", "--net=blue"], &WEB_SERVER[..]].concat());

@@ -217,8 +217,14 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
         return Some(Facts { underlay, ..Facts::default() });
     }
 
-    let known = known_faults(daemon, underlay.down.clone()).await;
-    let lists_encryption = known.iter().any(|fault| fault.kind == FaultKind::Area(ProblemArea::Encryption));
+    let mut known = known_faults(daemon, underlay.down.clone()).await;
+    let knows_encryption_error = known.iter().any(|fault| fault.is_error_in(ProblemArea::Encryption));
+    let silent_peers = encryption::check_result(daemon, &underlay.peers, knows_encryption_error).await;
+    // A path that nothing needs yet is only a warning in the list, but fails the probe.
+    if silent_peers.is_some() && !knows_encryption_error {
+        known.retain(|fault| fault.kind != FaultKind::Area(ProblemArea::Encryption));
+    }
+
     let (of_containers, known): (Vec<_>, Vec<_>) =
         known.into_iter().partition(|fault| fault.kind == FaultKind::Container);
     let mut faults: Vec<_> = known.into_iter().map(|fault| (fault.severity, fault.message)).collect();
@@ -226,7 +232,6 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     faults.extend(daemon.blocking(recent_drops).await);
     faults.extend(mtu::too_large(daemon, host).await.into_iter().map(|line| (Severity::Warning, line)));
     faults.extend(host.docker_dns.warning().await.map(|line| (Severity::Warning, line)));
-    let silent_peers = encryption::check_result(daemon, &underlay.peers, lists_encryption).await;
     faults.extend(silent_peers.map(|line| (Severity::Error, line)));
 
     let seen = daemon.snapshot();

@@ -10,6 +10,7 @@ use std::time::{Duration, Instant};
 
 use nix::time::{ClockId, clock_gettime};
 use tokio::time::{sleep, sleep_until};
+use vswitch_consensus::problems::Source;
 use vswitch_datapath::encryption::{
     Action, CALL_TIMEOUT, Cipher, Keyring, Local, Member, PeerState, PeerStatus,
 };
@@ -102,13 +103,21 @@ pub async fn keep(daemon: Arc<Daemon>) {
         let has_timers = !peers.is_empty();
         ciphers = log_new_ciphers(&ciphers, &peers);
         let found = monitor.poll(now, daemon.snapshot().view(), &lock(&daemon.peers.table), peers);
+        let is_unneeded_path = is_open.is_ok() && found.as_ref().is_some_and(|found| found.is_unneeded_path);
         let problem = match is_open {
             Ok(_) => found.map(|found| (found.severity, found.message)),
             Err(reason) => {
                 Some((Severity::Error, format!("encrypted networks cannot reach other nodes: {reason}")))
             }
         };
-        daemon.problems.set(ProblemArea::Encryption, problem.clone());
+        if is_unneeded_path {
+            daemon.problems.set(Source::UnneededPath, problem.clone());
+            daemon.problems.clear(ProblemArea::Encryption);
+        } else {
+            daemon.problems.set(ProblemArea::Encryption, problem.clone());
+            daemon.problems.clear(Source::UnneededPath);
+        }
+
         // The reason may differ with each attempt, so only a change of the text before it is logged.
         let summary = problem.as_ref().and_then(|(_, message)| message.split(": ").next().map(String::from));
         if std::mem::replace(&mut logged, summary) != logged
@@ -253,21 +262,30 @@ pub fn start_check(daemon: &Arc<Daemon>, peers: &Peers) {
     change(daemon, |keyring, now| keyring.check_paths(now, |node| peers.contains(node)));
 }
 
+/// Returns the status of the peers whose silence makes `doctor` and `cluster health` fail.
+fn expected_to_answer(daemon: &Daemon) -> Vec<PeerStatus> {
+    let mut peers = status(daemon);
+    let table = lock(&daemon.peers.table);
+    peers.retain(|peer| !table.is_unneeded_across_nat(peer.node));
+    peers
+}
+
 /// Returns the peers that have not answered an encrypted packet since `begun`, including those without keys.
 pub fn silent_since(daemon: &Daemon, begun: Instant) -> Vec<NodeId> {
-    let silent = status(daemon).into_iter().filter(|peer| peer.answered_at.is_none_or(|at| at < begun));
+    let silent =
+        expected_to_answer(daemon).into_iter().filter(|peer| peer.answered_at.is_none_or(|at| at < begun));
     silent.map(|peer| peer.node).collect()
 }
 
-/// Returns a message that names the peers that have not answered the check that [`start_check`] began. If `has_problem` is set, the
-/// peers that are known to fail are left out, because this node already reports a problem with encryption.
-pub async fn check_result(daemon: &Daemon, checked: &Peers, has_problem: bool) -> Option<String> {
+/// Returns a message that names the peers that have not answered the check that [`start_check`] began. If `has_error` is set, the
+/// peers that are known to fail are left out, because this node's error already names them.
+pub async fn check_result(daemon: &Daemon, checked: &Peers, has_error: bool) -> Option<String> {
     let deadline = Instant::now() + REPLY_TIMEOUT;
     let is_silent = |peer: &&PeerStatus| peer.answered_at.is_none_or(|at| at.elapsed() > REPLY_AGE_MAX);
     loop {
-        let mut peers = status(daemon);
+        let mut peers = expected_to_answer(daemon);
         peers.retain(|peer| {
-            checked.contains(peer.node) && (!has_problem || peer.state == PeerState::Established)
+            checked.contains(peer.node) && (!has_error || peer.state == PeerState::Established)
         });
         if !peers.iter().any(|peer| is_silent(&peer)) || Instant::now() >= deadline {
             let found = report::unanswered(daemon.snapshot().view(), peers.iter().filter(is_silent));

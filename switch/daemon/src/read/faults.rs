@@ -81,6 +81,7 @@ impl FaultKind {
         match source {
             Source::Area(area) => Some(FaultKind::Area(area)),
             Source::TunnelsBehindNat => Some(FaultKind::Area(ProblemArea::Underlay)),
+            Source::UnneededPath => Some(FaultKind::Area(ProblemArea::Encryption)),
             Source::WithheldReplicas => Some(FaultKind::WithheldReplicas),
             Source::DockerUser => Some(FaultKind::Host),
             Source::DamagedFile => Some(FaultKind::DamagedFile),

@@ -36,8 +36,8 @@
 //! # Intervals
 //! A path to a replica is probed every two seconds while there may be clients, and otherwise every 30 seconds. Across NAT, an idle name
 //! causes no probes, because the line may be metered. A negative verdict is checked every five seconds, or every 30 once it is ten minutes
-//! old and this node is idle. Without replicas, a VXLAN path is probed every 30 seconds while this node needs it. A needed path
-//! that is silent is checked at once, and then every 30 seconds.
+//! old and this node is idle. Without replicas, a VXLAN path is probed every 30 seconds while this node needs it. If a needed
+//! path is silent, this node asks whether the peer is running, at once and then every 30 seconds.
 //!
 //! Modules in reading order: `interest`, `vxlan`, `control`, `running`, `peer`, `report`, `nat_flag`. `tests/peers` simulates them with the real keyring.
 
@@ -212,6 +212,12 @@ impl PeerTable {
     /// Whether something on this node [needs](report) a path.
     fn needs(&self, node: NodeId, kind: Encapsulation) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.needs(kind))
+    }
+
+    /// Whether the encrypted path to a node crosses NAT, and nothing on this node needs it. Its loss is no fault of the setup, because a
+    /// laptop may be in a network that blocks UDP.
+    pub fn is_unneeded_across_nat(&self, node: NodeId) -> bool {
+        self.peers.get(&node).is_some_and(|peer| peer.crosses_nat() && !peer.needs(Encapsulation::Encrypted))
     }
 
     /// Lists the running nodes that VXLAN does not reach, although this node [needs](report) those paths.

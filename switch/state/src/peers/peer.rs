@@ -337,6 +337,10 @@ impl Peer {
         self.interest.needs.contains(&kind)
     }
 
+    pub(super) fn crosses_nat(&self) -> bool {
+        self.interest.crosses_nat
+    }
+
     pub(super) fn is_vxlan_blocked(&self) -> bool {
         self.vxlan.is_blocked()
     }

@@ -34,6 +34,8 @@ pub struct PathProblem {
     pub severity: Severity,
     pub nodes: Vec<NodeId>,
     pub message: String,
+    /// Whether the problem is a lost path that nothing on this node needs yet.
+    pub is_unneeded_path: bool,
 }
 
 /// Turns the keyring's status into this node's problem with encryption.
@@ -70,14 +72,14 @@ fn problem(view: View<'_>, table: &PeerTable, peers: &[PeerStatus]) -> Option<Pa
         return Some(problem);
     }
     if let Some(problem) = unanswered(view, failing()) {
-        return Some(PathProblem { severity: Severity::Warning, ..problem });
+        return Some(PathProblem { severity: Severity::Warning, is_unneeded_path: true, ..problem });
     }
 
     if let Some(reason) = failing().find_map(|peer| peer.call_error.as_ref()) {
         let nodes: Vec<_> = failing().map(|peer| peer.node).collect();
         let names = names(view.shared, nodes.iter().copied());
         let message = format!("cannot exchange keys for encrypted networks with {names}: {reason}");
-        return Some(PathProblem { severity: Severity::Warning, nodes, message });
+        return Some(PathProblem { severity: Severity::Warning, nodes, message, is_unneeded_path: false });
     }
 
     let mtu = peers.iter().filter_map(|peer| peer.path_mtu).min()?;
@@ -87,7 +89,7 @@ fn problem(view: View<'_>, table: &PeerTable, peers: &[PeerStatus]) -> Option<Pa
         "only packets of up to {mtu} bytes reach {names}, so encrypted networks drop larger packets other than TCP: start \
          vswitchd on all nodes with `--underlay-mtu {mtu}`, or raise the MTU between the hosts"
     );
-    Some(PathProblem { severity: Severity::Warning, nodes, message })
+    Some(PathProblem { severity: Severity::Warning, nodes, message, is_unneeded_path: false })
 }
 
 /// Returns an error about those of the silent peers that are running, because they have exchanged keys since their last reply.
@@ -109,7 +111,7 @@ pub fn unanswered<'a>(view: View<'_>, silent: impl Iterator<Item = &'a PeerStatu
             "encrypted packets to or from {names} are lost: open UDP port {port} in the firewalls on and between the hosts"
         )
     };
-    Some(PathProblem { severity: Severity::Error, nodes, message })
+    Some(PathProblem { severity: Severity::Error, nodes, message, is_unneeded_path: false })
 }
 
 /// Lists the names of some nodes for a message, and counts the rest.
