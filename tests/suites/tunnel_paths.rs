@@ -126,11 +126,11 @@ fn running_containers_keep_ipv6_while_the_route_is_too_small_for_it() {
                 one.transfer(other, is_ipv6, 300_000);
                 // This is a single segment that fits the interface, but not the tunnel.
                 other.transfer(one, is_ipv6, 1200);
-            }
 
-            // The first of these may be lost, until an ICMP error has told the sender to fragment them.
-            deliver(&one.udp(false), &other.udp(false), 1232);
-            deliver(&other.udp(false), &one.udp(false), 1900);
+                // The first datagram fits the interface, and the container fragments the second.
+                deliver(&one.udp(is_ipv6), &other.udp(is_ipv6), 1232);
+                deliver(&other.udp(is_ipv6), &one.udp(is_ipv6), 1900);
+            }
         }
 
         let lab = &cluster.labs[0];

@@ -632,7 +632,7 @@ fn leads_to_host(network: &Network) -> bool {
     network.kind == NetworkKind::Wire && network.host.is_some()
 }
 
-/// Returns whether a port's MTU has fallen below the minimum that its interface keeps for IPv6. Workers must split its TCP segments.
+/// Returns whether a port's MTU has fallen below the minimum that its interface keeps for IPv6. Workers must split its packets.
 fn is_too_small_for_ipv6(port: &Port) -> bool {
     port.ipv6.is_some() && port.mtu < IPV6_MTU_MIN
 }

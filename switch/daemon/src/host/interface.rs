@@ -225,7 +225,7 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
 }
 
 /// Returns the MTU for an interface that is already configured. Below the minimum for IPv6, the kernel would delete its IPv6 addresses
-/// and routes for good. The workers then split its TCP segments to fit the network's MTU.
+/// and routes for good. The workers then split its packets to fit the network's MTU.
 fn mtu_for_running(link: &Link, attach: &Attach) -> u32 {
     let has_ipv6 = attach.addresses.iter().any(|address| address.addr().is_ipv6());
     if has_ipv6 && link.mtu >= IPV6_MTU_MIN { attach.mtu.max(IPV6_MTU_MIN) } else { attach.mtu }

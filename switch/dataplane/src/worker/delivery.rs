@@ -15,14 +15,13 @@ use vswitch_gateway::Gateway;
 use vswitch_proto::api::{PortCounter, TrafficCounter};
 use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_proto::id::PortId;
-use vswitch_proto::wire::ethernet::ETHERTYPE_IPV4;
 use vswitch_proto::wire::vnet_hdr::{self, VnetHdr};
 
 use super::handoff::{Pushed, Stage};
 use super::output::TxContext;
 use super::port_link::PortLink;
 use super::raw_frame::{RawFrame, gather};
-use super::tunnel_output::{Outbound, fit_into, report_too_big};
+use super::tunnel_output::{Outbound, fit_into};
 use crate::counters::PortCell;
 use crate::drop_samples::DropPlace;
 
@@ -188,8 +187,8 @@ impl<'a> Delivery<'a> {
         }
     }
 
-    /// Drops an oversized frame, unless it is oversized only because its interface keeps the minimum MTU for IPv6. In that case, TCP is
-    /// split to fit, and the sender of any other IPv4 packet learns the port's MTU.
+    /// Drops an oversized frame, unless it is oversized only because its interface keeps the minimum MTU for IPv6. In that case, TCP and
+    /// UDP are split to fit the port's MTU.
     #[cold]
     fn handle_oversized(&mut self, inbound: &Inbound<'_>) -> Cost {
         let frame = inbound.frame;
@@ -198,22 +197,24 @@ impl<'a> Delivery<'a> {
             Some(port) if port.ipv6.is_some() && frame.packet_bytes() <= IPV6_MTU_MIN as usize => port.mtu,
             _ => return self.drop(inbound, DropReason::Oversized),
         };
+        let Some(pieces) = self.segment_tcp(frame, mtu).or_else(|| self.fragment_udp(frame, mtu)) else {
+            return self.drop(inbound, DropReason::TunnelTooBig);
+        };
 
-        if let Some(cost) = self.forward_in_segments(inbound, mtu) {
-            return cost;
-        }
-
-        let mut cost = self.drop(inbound, DropReason::TunnelTooBig);
-        if frame.ethernet().ethertype() == ETHERTYPE_IPV4 {
-            cost += report_too_big(self.tx.output, id, frame, mtu).unwrap_or_default();
+        let mut cost = Cost::default();
+        for raw in &pieces {
+            let fitting = Frame::parse(raw).ok().filter(|piece| piece.packet_bytes() <= mtu as usize);
+            let Some(piece) = fitting else { return cost + self.drop(inbound, DropReason::TunnelTooBig) };
+            cost +=
+                self.forward(&Inbound { frame: &piece, form: Form::Raw(RawFrame::Scratch(raw)), ..*inbound });
         }
         cost
     }
 
-    /// Splits a TCP frame into segments that fit `mtu`, and forwards them. Returns `None` for any other frame.
-    fn forward_in_segments(&mut self, inbound: &Inbound<'_>, mtu: u32) -> Option<Cost> {
-        let fitted = fit_into(inbound.frame, mtu)?;
-        // Forwarding needs the segmenter too, so the segments are collected first.
+    /// Splits a TCP frame into segments that fit `mtu`. They are collected, because forwarding them needs the segmenter too.
+    fn segment_tcp(&self, frame: &Frame<'_>, mtu: u32) -> Option<Vec<Vec<u8>>> {
+        let fitted = fit_into(frame, mtu)?;
+
         let mut segments = Vec::new();
         let completed = self.tx.output.complete(&fitted, |pieces| {
             let mut segment = Vec::new();
@@ -221,17 +222,19 @@ impl<'a> Delivery<'a> {
             segments.push(segment);
         });
         completed.ok()?;
+        Some(segments)
+    }
 
-        let mut cost = Cost::default();
-        for raw in &segments {
-            let frame = Frame::parse(raw).ok()?;
-            if frame.packet_bytes() > mtu as usize {
-                return None;
-            }
-            cost +=
-                self.forward(&Inbound { frame: &frame, form: Form::Raw(RawFrame::Scratch(raw)), ..*inbound });
-        }
-        Some(cost)
+    /// Splits a UDP frame into fragments that fit `mtu`. An ICMP error would not do, because some senders never go below 1280 bytes.
+    fn fragment_udp(&self, frame: &Frame<'_>, mtu: u32) -> Option<Vec<Vec<u8>>> {
+        let mut fragments = Vec::new();
+        let mut id = self.tx.output.fragment_id.get();
+        gateway::fragments::split_udp(frame, mtu as usize, &mut id, |fragment| {
+            fragments.push([&fragment.vnet().to_bytes()[..], fragment.bytes()].concat());
+        })?;
+
+        self.tx.output.fragment_id.set(id);
+        Some(fragments)
     }
 
     /// Writes a frame to the ports that are not cut off from its sender, and counts a drop for each of the others.

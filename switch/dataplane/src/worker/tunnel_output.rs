@@ -135,7 +135,7 @@ fn mtu_min(frame: &Frame<'_>) -> u32 {
 /// Tells a container that its packet exceeds the path MTU. As with the kernel's tunnels, the ICMP error appears to come from the
 /// packet's destination, because a network need not have a gateway.
 #[cold]
-pub(super) fn report_too_big(output: &Output, port: PortId, frame: &Frame<'_>, mtu: u32) -> Option<Cost> {
+fn report_too_big(output: &Output, port: PortId, frame: &Frame<'_>, mtu: u32) -> Option<Cost> {
     let packet = Packet::parse(frame)?;
     let mut raw = [0; icmp::ROOM_BYTES];
     let mac = frame.ethernet().destination();
