@@ -236,7 +236,7 @@ impl Agent {
             directory.records.update(&discovery.statuses)?;
             directory.records.find_lost_links(&mut discovery.statuses);
             directory.kept_impairments().update(&discovery.statuses)?;
-            // A lab whose containers were all removed starts anew, even if its links to the host are left.
+            // A lab whose containers were all removed starts without its kept settings, even if its links to the host are left.
             let has_containers = discovery.statuses.iter().any(|status| status.is_own);
             if std::mem::take(&mut self.is_starting) && !has_containers {
                 directory.kept_impairments().report(None)?;

@@ -55,7 +55,7 @@ fn nodes_that_reach_only_the_leader_report_each_other() {
     assert_only_error(two, "VXLAN packets to or from host1 are lost");
     assert_quiet(leader);
 
-    // A node that nobody reaches counts as off, and a relayed path works.
+    // An unreachable node counts as off, and a relayed path works.
     leader.ok_again(&["network", "create", "-d", "overlay", "-o", "encrypted", "secret"]);
     for lab in [one, two] {
         lab.ok_again(&["network", "connect", "secret", "app"]);

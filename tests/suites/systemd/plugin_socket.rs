@@ -1,4 +1,4 @@
-//! What `doctor` says about the socket of the Docker plugin.
+//! Checks that `doctor` reports a missing socket of the Docker plugin.
 
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::systemd::Systemd;

@@ -214,7 +214,7 @@ impl PeerTable {
         self.peers.get(&node).is_some_and(|peer| peer.needs(kind))
     }
 
-    /// Whether the encrypted path to a node crosses NAT, and nothing on this node needs it. Its loss is no fault of the setup, because a
+    /// Whether the encrypted path to a node crosses NAT, and nothing on this node needs it. Losing it is not a setup error, because a
     /// laptop may be in a network that blocks UDP.
     pub fn is_unneeded_across_nat(&self, node: NodeId) -> bool {
         self.peers.get(&node).is_some_and(|peer| peer.crosses_nat() && !peer.needs(Encapsulation::Encrypted))

@@ -298,7 +298,7 @@ impl Run<'_> {
                 && !others(to).any(|other| self.cluster.can_dial(other, to))
     }
 
-    /// Whether a node is off, or nobody reaches it.
+    /// Whether a node is off, or no other node reaches it.
     fn counts_as_off(&self, node: usize) -> bool {
         let mut others = (0..self.cluster.nodes.len()).filter(|other| *other != node);
         !others.any(|other| self.cluster.can_call(other, node, false))
