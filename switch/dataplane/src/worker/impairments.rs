@@ -75,6 +75,8 @@ pub(super) struct Impairments {
     active: Vec<Key>,
     inbox: Arc<Inbox>,
     spare: Frames,
+    /// The ports whose inbound queue was removed in this round, and that still use the inbox.
+    healed: Vec<Arc<PortLink>>,
 }
 
 struct LinkQueue {
@@ -105,6 +107,7 @@ impl Impairments {
             active: Vec::new(),
             inbox,
             spare: Frames::default(),
+            healed: Vec::new(),
         })
     }
 
@@ -175,6 +178,10 @@ impl Impairments {
 
     /// Removes the impairments of a port and drops its held frames.
     pub(super) fn remove_port(&mut self, port: PortId) {
+        if let Some(inbound) = self.queues.get(&Key::own(port, Direction::Inbound)) {
+            inbound.link.uses_inbox.store(false, Ordering::Relaxed);
+        }
+
         let keys: Vec<Key> = self.queues.keys().filter(|key| key.port == port).copied().collect();
         for key in keys {
             self.remove(key);
@@ -188,9 +195,7 @@ impl Impairments {
         if let Some(deadline) = impaired.deadline {
             self.deadlines.remove(&(deadline, key));
         }
-        if key.direction == Direction::Inbound {
-            impaired.link.uses_inbox.store(false, Ordering::Relaxed);
-        } else {
+        if key.direction == Direction::Outbound {
             self.behind_since.remove(&key.port);
         }
         impaired.queue.discard(&mut self.memory);
@@ -212,13 +217,28 @@ impl Impairments {
 
         let inbox = Arc::clone(&self.inbox);
         let mut spare = std::mem::take(&mut self.spare);
-        inbox.drain(&mut spare, |port, raw| {
-            match self.hold(Key::own(port, Direction::Inbound), raw, Instant::now()) {
-                Some(Ok(())) => {}
-                outcome => pass(port, raw, outcome.unwrap_or(Ok(()))),
-            }
-        });
+        inbox.drain(&mut spare, |port, raw| self.hold_inbound(port, raw, &mut pass));
         self.spare = spare;
+    }
+
+    /// Stops using the inbox for the ports whose inbound queue [`Impairments::release`] has removed. See
+    /// [`Impairments::take_inbound`] for `pass`.
+    pub(super) fn finish_inbound(&mut self, mut pass: impl FnMut(PortId, &[u8], Result<(), DropReason>)) {
+        while let Some(link) = self.healed.pop() {
+            link.inbox.finish(&link.uses_inbox, |port, raw| self.hold_inbound(port, raw, &mut pass));
+        }
+    }
+
+    fn hold_inbound(
+        &mut self,
+        port: PortId,
+        raw: &[u8],
+        mut pass: impl FnMut(PortId, &[u8], Result<(), DropReason>),
+    ) {
+        match self.hold(Key::own(port, Direction::Inbound), raw, Instant::now()) {
+            Some(Ok(())) => {}
+            outcome => pass(port, raw, outcome.unwrap_or(Ok(()))),
+        }
     }
 
     /// Adds a frame to a queue. Returns `None` if there is no such queue. `now` must not be older than the frame.
@@ -340,6 +360,10 @@ impl Impairments {
         }
         if deadline.is_some() || *impaired.queue.impairment() != Impairment::default() {
             return;
+        }
+
+        if key.direction == Direction::Inbound {
+            self.healed.push(Arc::clone(&impaired.link));
         }
 
         let is_own_outbound = key == Key::own(key.port, Direction::Outbound);

@@ -31,6 +31,25 @@ pub(super) struct Frames {
     entries: Vec<(PortId, usize)>,
 }
 
+/// The result of [`Inbox::push`].
+pub(super) enum Pushed {
+    Queued,
+    Full,
+    /// The port has no inbound impairment, so the caller must write the frame itself.
+    NotNeeded,
+}
+
+impl Frames {
+    fn drain(&mut self, mut each: impl FnMut(PortId, &[u8])) {
+        let mut start = 0;
+        for (to, length) in self.entries.drain(..) {
+            each(to, &self.bytes[start..start + length]);
+            start += length;
+        }
+        self.bytes.clear();
+    }
+}
+
 impl Inbox {
     pub(super) fn new(wake: Wake) -> Inbox {
         Inbox {
@@ -59,13 +78,22 @@ impl Inbox {
         Some(port)
     }
 
-    /// Adds a frame that is gathered from `pieces`. Returns false if the inbox is full.
-    pub(super) fn push(&self, to: PortId, pieces: &[IoSlice<'_>]) -> bool {
+    /// Adds a frame that is gathered from `pieces`, if its port's flag `uses_inbox` is set.
+    pub(super) fn push(&self, to: PortId, uses_inbox: &AtomicBool, pieces: &[IoSlice<'_>]) -> Pushed {
+        if !uses_inbox.load(Ordering::Acquire) {
+            return Pushed::NotNeeded;
+        }
+
         let length = pieces.iter().map(|piece| piece.len()).sum();
         let mut frames = lock(&self.frames);
-        if frames.bytes.len() + length > BYTES_MAX {
-            return false;
+        // `finish` may have cleared the flag while this thread waited for the lock.
+        if !uses_inbox.load(Ordering::Relaxed) {
+            return Pushed::NotNeeded;
         }
+        if frames.bytes.len() + length > BYTES_MAX {
+            return Pushed::Full;
+        }
+
         pieces.iter().for_each(|piece| frames.bytes.extend_from_slice(piece));
         frames.entries.push((to, length));
         drop(frames);
@@ -73,21 +101,24 @@ impl Inbox {
             // The counter of an eventfd cannot overflow in practice.
             let _ = self.wake.write(1);
         }
-        true
+        Pushed::Queued
     }
 
     /// Calls `each` for the frames that have arrived. They are swapped with `spare`, so that senders do not wait meanwhile.
-    pub(super) fn drain(&self, spare: &mut Frames, mut each: impl FnMut(PortId, &[u8])) {
+    pub(super) fn drain(&self, spare: &mut Frames, each: impl FnMut(PortId, &[u8])) {
         if !self.has_frames.swap(false, Ordering::AcqRel) {
             return;
         }
         std::mem::swap(spare, &mut *lock(&self.frames));
-        let mut start = 0;
-        for (to, length) in spare.entries.drain(..) {
-            each(to, &spare.bytes[start..start + length]);
-            start += length;
-        }
-        spare.bytes.clear();
+        spare.drain(each);
+    }
+
+    /// Calls `each` for the frames that have arrived, and then clears a port's flag `uses_inbox`. Senders wait meanwhile, so that
+    /// the first frame that they write themselves does not overtake the last one in the inbox.
+    pub(super) fn finish(&self, uses_inbox: &AtomicBool, each: impl FnMut(PortId, &[u8])) {
+        let mut frames = lock(&self.frames);
+        frames.drain(each);
+        uses_inbox.store(false, Ordering::Release);
     }
 
     #[inline]

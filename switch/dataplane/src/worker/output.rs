@@ -22,6 +22,7 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::wire::{vnet_hdr, vxlan};
 
 use super::device::Device;
+use super::inbound_frames::Pushed;
 use super::port_link::PortLink;
 use super::raw_frame::{RawFrame, beginning, frame_bytes, gather};
 use crate::counters::{Counters, PortCell, WorkerCells};
@@ -250,11 +251,13 @@ impl Output {
 
     /// Writes a packet to a port, or passes it to the port's inbound impairment.
     fn write_packet(&self, to: PortId, link: &PortLink, pieces: &[IoSlice<'_>], whole: FramePrefix<'_>) {
-        if !link.uses_inbox.load(Ordering::Relaxed) {
-            self.count_written(to, link, link.send(pieces, None), whole);
-        } else if !link.inbox.push(to, pieces) {
-            link.inbox_drops.fetch_add(1, Ordering::Relaxed);
-            self.not_sent(to, Some(link), DropReason::ImpairQueue, whole);
+        match link.inbox.push(to, &link.uses_inbox, pieces) {
+            Pushed::NotNeeded => self.count_written(to, link, link.send(pieces, None), whole),
+            Pushed::Queued => {}
+            Pushed::Full => {
+                link.inbox_drops.fetch_add(1, Ordering::Relaxed);
+                self.not_sent(to, Some(link), DropReason::ImpairQueue, whole);
+            }
         }
     }
 

@@ -304,6 +304,8 @@ impl Pipeline {
         self.impairments
             .release(now, self.round, |queue, link, raw, outcome| links.pass(queue, link, raw, outcome));
         links.flush();
+        self.impairments
+            .finish_inbound(|port, raw, outcome| _ = self.output.emit_impaired(port, raw, outcome));
         self.end_burst(now);
         self.impairments.schedule()
     }

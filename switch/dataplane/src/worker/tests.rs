@@ -54,6 +54,7 @@ macro_rules! with_each_engine {
 // These modules must be declared after the macro that they use.
 mod gateway;
 mod trace;
+mod wires;
 
 with_each_engine!(
     tcp_arrives_whole_and_in_large_frames,
