@@ -146,7 +146,10 @@ impl Output {
         let frame = FramePrefix::from(raw.frame());
         let complete = |link| self.write_completed(to, link, &[IoSlice::new(raw.bytes())], frame);
         match self.admit(to, bytes, frame) {
-            Some(link) if link.needs_packets() => return complete(link),
+            Some(link) if !link.accepts_unchanged(raw) => {
+                link.device.finish_writes(raw);
+                return complete(link);
+            }
             Some(link) if link.holds_acks() => {
                 link.device.finish_writes(raw);
                 self.count_written(to, link, link.send(&[IoSlice::new(raw.bytes())], None), frame);

@@ -15,7 +15,7 @@ use super::handoff::Handoff;
 use super::inbound_frames::Inbox;
 use super::meter::Meter;
 use super::port_config::PortConfig;
-use super::raw_frame::beginning;
+use super::raw_frame::{RawFrame, beginning};
 use crate::counters::PortCells;
 
 /// A port's device and counters, shared by all workers.
@@ -196,6 +196,15 @@ impl PortLink {
             return false;
         }
         if self.complete_checksums { self.splits_in_kernel.load(Ordering::Relaxed) } else { were_split }
+    }
+
+    /// Whether a frame can be written to the port as it was read.
+    #[inline]
+    pub(super) fn accepts_unchanged(&self, raw: RawFrame<'_>) -> bool {
+        if self.uses_inbox.load(Ordering::Relaxed) {
+            return false;
+        }
+        !self.complete_checksums || raw.has_empty_header()
     }
 
     /// Whether frames for the port must be single packets with complete checksums.

@@ -25,6 +25,13 @@ impl<'a> RawFrame<'a> {
         }
     }
 
+    /// Whether the virtio-net header asks for nothing, so that the frame is a single packet with complete checksums.
+    #[inline]
+    pub(super) fn has_empty_header(self) -> bool {
+        // The last two bytes, `num_buffers`, are not part of the request, and a TAP does not always write them.
+        self.bytes().starts_with(&[0; vnet_hdr::HEADER_BYTES - 2])
+    }
+
     /// Returns the frame without its virtio-net header.
     pub(super) fn frame(self) -> &'a [u8] {
         self.bytes().get(vnet_hdr::HEADER_BYTES..).unwrap_or_default()
