@@ -531,12 +531,19 @@ impl Filled<'_> {
         unsafe { slice::from_raw_parts(self.ring.memory.buffer(self.index), self.bytes) }
     }
 
-    /// Submits the ring's queued writes if one of them is for `target`. An error recurs in the next [`Ring::enter`].
+    /// Submits the ring's queued writes. An error recurs in the next [`Ring::enter`].
+    pub fn submit_writes(&self) {
+        if !self.ring.is_submitted() {
+            let _ = self.ring.submit();
+        }
+    }
+
+    /// Like [`Filled::submit_writes`], but only if one of the writes is for `target`.
     #[inline]
     pub fn submit_writes_to(&self, target: &SharedFd) {
         let has_writes = self.ring.pending.borrow().iter().any(|write| write.fd == target.as_raw_fd());
         if has_writes {
-            let _ = self.ring.submit();
+            self.submit_writes();
         }
     }
 

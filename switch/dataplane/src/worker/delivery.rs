@@ -201,6 +201,11 @@ impl<'a> Delivery<'a> {
             return self.drop(inbound, DropReason::TunnelTooBig);
         };
 
+        // The pieces are written at once, and must not overtake the sender's earlier frames.
+        if let Form::Raw(RawFrame::RingBuffer(filled)) = inbound.form {
+            filled.submit_writes();
+        }
+
         let mut cost = Cost::default();
         for raw in &pieces {
             let fitting = Frame::parse(raw).ok().filter(|piece| piece.packet_bytes() <= mtu as usize);

@@ -64,7 +64,9 @@ with_each_engine!(
     ports_come_and_go_while_traffic_flows,
     removed_interface_is_found,
     a_flow_stays_in_order,
+    datagrams_that_are_split_for_a_small_mtu_stay_in_order,
     acks_are_held_for_a_busy_tap_but_not_on_a_wire,
+    streams_beside_a_udp_flood_get_every_ack,
     a_port_that_never_stops_sending_can_be_detached,
     a_worker_goes_on_after_its_buffers_were_all_in_use,
     ports_with_much_to_send_take_turns,
@@ -377,6 +379,20 @@ fn removed_interface_is_found(engine: EngineKind) {
 }
 
 fn a_flow_stays_in_order(engine: EngineKind) {
+    check_order_of_a_flow(engine, tables(&[1, 2]), &[4]);
+}
+
+fn datagrams_that_are_split_for_a_small_mtu_stay_in_order(engine: EngineKind) {
+    let mut tables = tables(&[1, 2]);
+    let port = tables.ports.get_mut(&PortId(1)).unwrap();
+    port.mtu = 1000;
+    port.ipv6 = Some("fd00::2".parse().unwrap());
+
+    check_order_of_a_flow(engine, tables, &[4, 4, 4, 4, 1100]);
+}
+
+/// Sends numbered datagrams that have these lengths in turn, and checks their order.
+fn check_order_of_a_flow(engine: EngineKind, tables: Tables, lengths: &[usize]) {
     const DATAGRAMS: u32 = 20_000;
     // Small enough to fit in a socket's receive buffer.
     const WINDOW: u32 = 100;
@@ -391,7 +407,11 @@ fn a_flow_stays_in_order(engine: EngineKind) {
     sender.send(&[0]).unwrap();
     assert_eq!(receiver.recv(&mut [0; 4]).unwrap(), 1);
     for first in (0..DATAGRAMS).step_by(WINDOW as usize) {
-        (first..first + WINDOW).for_each(|n| assert_eq!(sender.send(&n.to_ne_bytes()).unwrap(), 4));
+        for (n, &length) in (first..first + WINDOW).zip(lengths.iter().cycle()) {
+            let mut datagram = n.to_ne_bytes().to_vec();
+            datagram.resize(length, 0);
+            assert_eq!(sender.send(&datagram).unwrap(), length);
+        }
         for n in first..first + WINDOW {
             let mut bytes = [0; 4];
             receiver.recv(&mut bytes).unwrap();
@@ -402,7 +422,7 @@ fn a_flow_stays_in_order(engine: EngineKind) {
 
 fn a_port_that_never_stops_sending_can_be_detached(engine: EngineKind) {
     let rig = Rig::new(engine, 2);
-    rig.dataplane.publish(tables(&[1, 2]));
+    rig.dataplane.publish(tables);
     let (a, b) = (rig.host(1, TapConfig::default()), rig.host(2, TapConfig::default()));
     let sender = a.run(|| UdpSocket::bind((ip(1), 0)).unwrap()).unwrap();
     let flowing = AtomicBool::new(true);

@@ -12,6 +12,10 @@
 //! Gateway replies and frames from tunnels are not in ring buffers, so they are written immediately. They belong to different
 //! flows than the queued frames, so no flow is reordered.
 //!
+//! A wire must keep all frames in order, so no immediate write may overtake a queued one. Before the worker completes or splits a
+//! frame from a ring buffer, or passes it to an inbound impairment, it submits the queued writes. An outbound impairment takes all
+//! of a port's frames, and is set only by a command, before which all writes are completed.
+//!
 //! # Limits
 //! All TAPs of a worker share [`BUFFERS`] buffers, each large enough for the longest frame. The kernel is given only as many
 //! buffers as it needs, so that a stream of large frames stays in the CPU cache (see [`vswitch_sys::ring`]). A read that finds no
