@@ -3,7 +3,7 @@
 
 use vswitch_datapath::budget::{Cost, QUANTUM};
 use vswitch_datapath::frame;
-use vswitch_datapath::held_acks::Segment;
+use vswitch_datapath::held_acks::{Release, Segment};
 use vswitch_datapath::tables::{Location, Network};
 use vswitch_proto::command::NetworkKind;
 use vswitch_proto::id::PortId;
@@ -58,8 +58,11 @@ impl AckPacing {
             return false;
         }
 
-        let is_holding = link
-            .with_acks(queue, |held, _| held.note_large(segment, || link.device.has_unread_frames(queue)));
+        // Tunnels forward a run more slowly, so a keystroke would wait behind it for milliseconds.
+        let release = if network.overlay.is_some() { Release::Singly } else { Release::InRuns };
+        let is_holding = link.with_acks(queue, |held, _| {
+            held.note_large(segment, release, || link.device.has_unread_frames(queue));
+        });
         if is_holding && !self.ports.contains(&port) {
             self.ports.push(port);
         }

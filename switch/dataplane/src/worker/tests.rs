@@ -261,6 +261,43 @@ fn acks_are_held_for_a_busy_tap_but_not_on_a_wire(engine: EngineKind) {
     }
 }
 
+fn streams_beside_a_udp_flood_get_every_ack(engine: EngineKind) {
+    let rig = Rig::new(engine, 1);
+    rig.dataplane.publish(tables(&[1, 2]));
+    let [a, b] = [1, 2].map(|port| rig.host(port, TapConfig::default()));
+    let link = Arc::clone(rig.dataplane.output.lock().unwrap().get(PortId(1)).unwrap());
+    let flood = a.run(|| UdpSocket::bind((ip(1), 0)).unwrap()).unwrap();
+    assert!(reaches(&a, &b, ip(2)));
+
+    eventually("no ACK was held", || {
+        thread::scope(|scope| {
+            let streams = [(); 4].map(|()| scope.spawn(|| transfer(&a, &b, ip(2), 100)));
+            let mut has_held = false;
+            while !streams.iter().all(std::thread::ScopedJoinHandle::is_finished) {
+                // The flood and the streams get ahead while the worker pauses.
+                let pause =
+                    scope.spawn(|| rig.dataplane.command(0, |_| thread::sleep(Duration::from_millis(2))));
+                for _ in 0..500 {
+                    let _ = flood.send_to(&[0; 64], (ip(2), 9));
+                }
+                pause.join().unwrap().unwrap();
+                has_held |= link.holds_acks();
+            }
+            has_held
+        })
+    });
+
+    eventually("an ACK did not arrive", || tcp_counter(&a, "InSegs") == tcp_counter(&b, "OutSegs"));
+}
+
+/// Returns one of the kernel's TCP counters for a namespace.
+fn tcp_counter(ns: &NetNs, name: &str) -> u64 {
+    let snmp = ns.run(|| std::fs::read_to_string("/proc/thread-self/net/snmp").unwrap()).unwrap();
+    let mut lines = snmp.lines().filter(|line| line.starts_with("Tcp:"));
+    let column = lines.next().unwrap().split(' ').position(|title| title == name).unwrap();
+    lines.next().unwrap().split(' ').nth(column).unwrap().parse().unwrap()
+}
+
 fn tcp_arrives_whole_without_offloads_too(engine: EngineKind) {
     let rig = Rig::new(engine, 1);
     rig.dataplane.publish(tables(&[1, 2]));
@@ -397,7 +434,7 @@ fn check_order_of_a_flow(engine: EngineKind, tables: Tables, lengths: &[usize]) 
     // Small enough to fit in a socket's receive buffer.
     const WINDOW: u32 = 100;
     let rig = Rig::new(engine, 2);
-    rig.dataplane.publish(tables(&[1, 2]));
+    rig.dataplane.publish(tables);
     let (a, b) = (rig.host(1, TapConfig::default()), rig.host(2, TapConfig::default()));
     let sender = a.run(|| UdpSocket::bind((ip(1), 0)).unwrap()).unwrap();
     let receiver = b.run(|| UdpSocket::bind((ip(2), 0)).unwrap()).unwrap();
@@ -422,7 +459,7 @@ fn check_order_of_a_flow(engine: EngineKind, tables: Tables, lengths: &[usize]) 
 
 fn a_port_that_never_stops_sending_can_be_detached(engine: EngineKind) {
     let rig = Rig::new(engine, 2);
-    rig.dataplane.publish(tables);
+    rig.dataplane.publish(tables(&[1, 2]));
     let (a, b) = (rig.host(1, TapConfig::default()), rig.host(2, TapConfig::default()));
     let sender = a.run(|| UdpSocket::bind((ip(1), 0)).unwrap()).unwrap();
     let flowing = AtomicBool::new(true);
