@@ -3,7 +3,7 @@
 
 /// Maximum amount of CPU cache, in bytes, that the read buffers provided to the kernel should occupy. A ring always provides its
 /// minimum number of buffers, even if they exceed this limit.
-const CACHE_BYTES: usize = 256 << 10;
+const CACHE_BYTES: usize = 1 << 20;
 
 /// Number of reads after which the ring reevaluates how many read buffers to provide to the kernel.
 pub(super) const WINDOW_READS: usize = 256;

@@ -295,9 +295,9 @@ fn the_kernel_has_as_many_buffers_as_are_needed() {
 fn long_reads_stay_in_the_cache() {
     let after = |bytes| (0..WINDOW_READS).fold(Demand::UNKNOWN, |demand, _| demand.with_read(bytes));
     let long = after(1 << 16);
-    assert!(!long.exceeds_cache(TARGET_MIN) && long.exceeds_cache(TARGET_MIN * 2));
+    assert!(!long.exceeds_cache(16) && long.exceeds_cache(32));
     let next = long.next_window();
-    assert!(next.exceeds_cache(TARGET_MIN * 2), "how long they are stays known");
+    assert!(next.exceeds_cache(32), "how long they are stays known");
     assert_eq!((long.peak, next.peak), (WINDOW_READS, 0));
     assert!(!after(1500).exceeds_cache(128) && !Demand::UNKNOWN.exceeds_cache(128));
 }
