@@ -71,6 +71,8 @@ pub enum PeerKind {
     VswitchBigTcp,
     /// vswitch in rootless mode
     VswitchRootless,
+    /// vswitch-rootless with `--ports tap`
+    VswitchRootlessTap,
     /// Open vSwitch with its userspace datapath (netdev), TAPs and TSO
     OvsTso,
     /// vswitch overlay network between two hosts, over a link that carries GSO frames
@@ -194,6 +196,7 @@ impl PeerKind {
         matches!(
             self,
             PeerKind::VswitchRootless
+                | PeerKind::VswitchRootlessTap
                 | PeerKind::VswitchVxlanRootless
                 | PeerKind::VswitchVxlanSegRootless
                 | PeerKind::VswitchEncryptedRootless
@@ -482,7 +485,7 @@ impl Peer {
 fn start(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow::Result<Parts> {
     let wire = setting.wire;
     match kind {
-        PeerKind::Vswitch => vswitch::set_up(lab, dir, setting, &TAP, &[]),
+        PeerKind::Vswitch | PeerKind::VswitchRootlessTap => vswitch::set_up(lab, dir, setting, &TAP, &[]),
         PeerKind::VswitchRootless => vswitch::set_up(lab, dir, setting, &[], &[]),
         PeerKind::VswitchEpoll => {
             vswitch::set_up(lab, dir, setting, &[&TAP[..], &["--engine", "epoll"]].concat(), &[])

@@ -37,6 +37,7 @@ const TABLES: [Contents; 5] = [
             (PeerKind::VswitchVeth, "vswitch"),
             (PeerKind::VswitchRootless, "vswitch rootless"),
             (PeerKind::Vswitch, "vswitch TAP"),
+            (PeerKind::VswitchRootlessTap, "vswitch rootless TAP"),
             (PeerKind::Bridge, "Linux bridge"),
             (PeerKind::Macvlan, "macvlan"),
             (PeerKind::OvsTso, "Open vSwitch"),

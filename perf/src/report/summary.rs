@@ -6,9 +6,10 @@ use super::number;
 use super::table::Table;
 use crate::metric::Metric;
 use crate::peers::PeerKind::{
-    self, Aardvark, Bridge, KernelNat, KernelVxlan, KernelVxlanSeg, PastaLarge, PastaVxlan,
-    VswitchGatewayConntrack, VswitchGatewayKernel, VswitchGatewayRootless, VswitchRootless, VswitchVeth,
-    VswitchVxlanRootless, VswitchVxlanSegRootless, VswitchVxlanVeth, VswitchVxlanVethSeg,
+    self, Aardvark, Bridge, KernelNat, KernelVxlan, KernelVxlanSeg, OvsTso, PastaLarge, PastaVxlan, Vswitch,
+    VswitchGatewayConntrack, VswitchGatewayKernel, VswitchGatewayRootless, VswitchRootless,
+    VswitchRootlessTap, VswitchVeth, VswitchVxlanRootless, VswitchVxlanSegRootless, VswitchVxlanVeth,
+    VswitchVxlanVethSeg,
 };
 use crate::results::Results;
 
@@ -33,6 +34,7 @@ const LOWER_IS_BETTER: &str = "(lower is better)";
 use Source::{RootRun, Run, Saved};
 
 const ONE_HOST: [PeerKind; 2] = [VswitchVeth, VswitchRootless];
+const TAPS: [PeerKind; 2] = [Vswitch, VswitchRootlessTap];
 const TWO_HOSTS: [PeerKind; 2] = [VswitchVxlanVeth, VswitchVxlanRootless];
 const SEGMENTED: [PeerKind; 2] = [VswitchVxlanVethSeg, VswitchVxlanSegRootless];
 const GATEWAY: [PeerKind; 2] = [VswitchGatewayKernel, VswitchGatewayRootless];
@@ -62,7 +64,7 @@ const REMOTE_GUESTS_TAP: Source = Saved(
 );
 
 /// The title, the baseline's title and the source of each row.
-const ROWS: [(&str, &str, Source); 26] = [
+const ROWS: [(&str, &str, Source); 27] = [
     ("TCP through five routers, 1 stream", "veth pairs", of_labs("chain", "TCP, 1 stream vs. veth pairs")),
     (
         "Round trip through five routers (lower is better)",
@@ -71,6 +73,7 @@ const ROWS: [(&str, &str, Source); 26] = [
     ),
     ("TCP on one host, 1 stream", "Linux bridge", Run(Metric::TcpOne, ONE_HOST, Bridge)),
     ("TCP on one host, 4 streams", "Linux bridge", Run(Metric::TcpFour, ONE_HOST, Bridge)),
+    ("TCP on one host, 4 streams, `--ports tap`", "Open vSwitch, TAP", Run(Metric::TcpFour, TAPS, OvsTso)),
     (
         "Ping beside 4 streams (lower is better)",
         "Linux bridge",
@@ -234,6 +237,7 @@ fn cells(line: &str) -> Vec<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::results::tests::results;
 
     const LAN: &str = "| Ratio | Median (spread) |\n| TCP throughput vs. macvlan | 0.60 (0.50-0.70) |\n";
 
@@ -254,6 +258,12 @@ mod tests {
     fn markdown(saved: &[(&str, &str)], published: &str) -> [String; 2] {
         let saved = saved.iter().map(|(name, text)| (*name, (*text).to_owned())).collect();
         tables(None, &saved, published).map(|table| table.to_markdown())
+    }
+
+    /// Returns the rows of the whole table for a main run.
+    fn rows_of(run: &Results) -> Vec<String> {
+        let [all, _] = tables(Some(run), &BTreeMap::new(), "");
+        all.to_markdown().lines().skip(2).map(String::from).collect()
     }
 
     /// Returns the Root column of a table.
@@ -277,6 +287,22 @@ mod tests {
     fn the_readme_shows_root_guests_with_both_kinds_of_ports() {
         let [_, readme] = markdown(&[("lan", LAN), ("chain", &chain("1.10")), ("uplink", UPLINK)], "");
         assert_eq!(root_ratios(&readme), ["0.90", "1.10", "0.49", "1.30"]);
+    }
+
+    #[test]
+    fn four_streams_on_taps_are_compared_with_open_vswitch() {
+        let run = results(&[
+            (Metric::TcpFour, Vswitch, None, &[15.0]),
+            (Metric::TcpFour, VswitchRootlessTap, None, &[12.0]),
+            (Metric::TcpFour, OvsTso, None, &[10.0]),
+        ]);
+
+        assert_eq!(
+            rows_of(&run),
+            [
+                "| TCP on one host, 4 streams, `--ports tap` | Open vSwitch, TAP | 1.50 (1.50-1.50) | 1.20 (1.20-1.20) |"
+            ]
+        );
     }
 
     #[test]
