@@ -72,7 +72,12 @@ impl Version {
 
         eprintln!("{step}");
         stop::check()?;
-        let taken = self.record.taking.take(|samples| measurement.take(peer, samples));
+        let taken = self.record.taking.take(|samples| {
+            if measurement.needs_new_peer() {
+                return measurement.take(&mut Peer::set_up(kind, &self.setting)?, samples);
+            }
+            measurement.take(peer, samples)
+        });
         self.record.note(taken, step)
     }
 }

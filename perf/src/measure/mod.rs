@@ -64,6 +64,14 @@ impl Measurement {
         }
     }
 
+    /// Whether each sample needs a new instance of the peer.
+    ///
+    /// pasta keeps a socket for each of the client's ports for minutes. Those sockets would slow down its later samples, or use up its
+    /// file descriptors.
+    pub fn needs_new_peer(self) -> bool {
+        self == Measurement::Passage(Passage::Lookups)
+    }
+
     pub fn take(self, peer: &mut Peer, samples: &mut Samples) -> anyhow::Result<()> {
         peer.warm()?;
         match self {

@@ -44,12 +44,13 @@ pub enum Passage {
     Answers,
     Datagrams,
     Names,
+    Lookups,
     Flows,
 }
 
 impl Passage {
     /// All gateway measurements, in order. Idle flows come first, before the gateway has allocated memory for anything else.
-    pub const ALL: [Passage; 16] = [
+    pub const ALL: [Passage; 17] = [
         Passage::Flows,
         Passage::Up { streams: 1 },
         Passage::Up { streams: 4 },
@@ -66,6 +67,7 @@ impl Passage {
         Passage::Answers,
         Passage::Datagrams,
         Passage::Names,
+        Passage::Lookups,
     ];
 
     pub fn title(self) -> String {
@@ -87,13 +89,14 @@ impl Passage {
             Passage::Answers => String::from("gateway: answers"),
             Passage::Datagrams => String::from("gateway: datagrams"),
             Passage::Names => String::from("gateway: names"),
+            Passage::Lookups => String::from("gateway: names, a socket for each query"),
             Passage::Flows => String::from("gateway: idle flows"),
         }
     }
 
     pub fn concerns(self, kind: PeerKind) -> bool {
         match self {
-            _ if kind == PeerKind::Aardvark => self == Passage::Names,
+            _ if kind == PeerKind::Aardvark => matches!(self, Passage::Names | Passage::Lookups),
             Passage::Published { .. } | Passage::Requests { is_published: true, .. } => kind.leads_in(),
             // The other gateways have lower file descriptor limits, or run in the kernel.
             Passage::Flows => kind.is_gateway() && kind.is_ours(),
@@ -157,6 +160,10 @@ impl Passage {
                 samples.add(peer.kind, Metric::Names, visited.per_s);
                 let visited: Visited = visit(&peer.a, "new-names", outside::resolver(peer.kind), 1)?;
                 samples.add(peer.kind, Metric::NewNames, visited.per_s);
+            }
+            Passage::Lookups => {
+                let visited: Visited = visit(&peer.a, "lookups", outside::resolver(peer.kind), 1)?;
+                samples.add(peer.kind, Metric::Lookups, visited.per_s);
             }
             Passage::Flows => flows(peer, samples)?,
         }

@@ -2,13 +2,14 @@
 
 use std::io::{ErrorKind, IoSlice, Read, Write};
 use std::net::{Ipv4Addr, SocketAddr, SocketAddrV4, TcpStream, UdpSocket};
-use std::os::fd::AsRawFd;
+use std::os::fd::{AsFd, AsRawFd};
 use std::sync::{Arc, OnceLock};
 use std::thread;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context, bail, ensure};
 use nix::errno::Errno;
+use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::socket::{MsgFlags, MultiHeaders, SockaddrIn, sendmmsg};
 use serde::{Deserialize, Serialize};
 
@@ -27,6 +28,9 @@ const BATCH: usize = 64;
 
 /// Maximum number of outstanding DNS queries.
 const WINDOW: u16 = 16;
+
+/// Time after which a DNS query counts as lost.
+const QUERY_TIMEOUT: Duration = Duration::from_millis(200);
 
 /// Number of distinct DNS names to query.
 const NAMES: u64 = 100;
@@ -47,6 +51,8 @@ pub enum Kind {
     Names,
     /// Sends DNS queries for names that were never asked before.
     NewNames,
+    /// Like `new-names`, but opens a socket for each query, as C libraries do.
+    Lookups,
 }
 
 #[derive(Debug, Clone, clap::Args)]
@@ -81,6 +87,10 @@ pub fn run(args: &Visit) -> anyhow::Result<()> {
         Kind::Idle => idle(args),
         Kind::Datagrams => super::report(&datagrams(args.to, Duration::from_secs_f64(args.seconds))?),
         Kind::Names | Kind::NewNames => super::report(&names(args, serve::NAMES, WINDOW)?),
+        Kind::Lookups => {
+            let server = SocketAddrV4::new(args.to, serve::NAMES);
+            super::report(&lookups(server, Duration::from_secs_f64(args.seconds))?)
+        }
     }
 }
 
@@ -185,12 +195,12 @@ pub fn datagrams(to: Ipv4Addr, duration: Duration) -> anyhow::Result<Blasted> {
 fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect((args.to, port))?;
-    socket.set_read_timeout(Some(Duration::from_millis(200)))?;
+    socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
     let start = start_of_sample(args, &socket)?;
     let duration = Duration::from_secs_f64(args.seconds);
     let mut sent = [Instant::now(); WINDOW as usize];
     let is_new = args.kind == Kind::NewNames;
-    let mut next = if is_new { u64::from(std::process::id()) << 32 } else { 0 };
+    let mut next = if is_new { first_new_name() } else { 0 };
     let mut ask = |slot: u16, sent: &mut [Instant]| -> anyhow::Result<()> {
         next = if is_new { next + 1 } else { (next + 1) % NAMES };
         sent[usize::from(slot)] = Instant::now();
@@ -203,11 +213,8 @@ fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
     while start.get().is_none_or(|start| start.elapsed() < duration) {
         match socket.recv(&mut response) {
             Ok(bytes) => {
-                let slot = u16::from_be_bytes([response[0], response[1]]);
-                ensure!(
-                    bytes > 12 && slot < window && response[3] & 0xf == 0,
-                    "received an invalid DNS response or a DNS error"
-                );
+                let slot = response_id(&response[..bytes])?;
+                ensure!(slot < window, "received a DNS response with an unknown ID");
                 if start.get().is_some() {
                     trips_us.push(sent[usize::from(slot)].elapsed().as_secs_f64() * 1e6);
                 }
@@ -240,9 +247,116 @@ fn start_of_sample(args: &Visit, socket: &UdpSocket) -> anyhow::Result<Arc<OnceL
     Ok(start)
 }
 
+/// A DNS query that has a socket of its own.
+struct Lookup {
+    socket: UdpSocket,
+    began: Instant,
+}
+
+impl Lookup {
+    fn start(server: SocketAddrV4, name: u64) -> anyhow::Result<Lookup> {
+        let began = Instant::now();
+        let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
+        socket.connect(server)?;
+        socket.send(&query(name as u16, name)).context("cannot send a DNS query")?;
+        Ok(Lookup { socket, began })
+    }
+
+    /// Receives the response, and returns the duration of the lookup in microseconds.
+    fn finish(&self) -> anyhow::Result<f64> {
+        let mut response = [0; 512];
+        let bytes = self.socket.recv(&mut response)?;
+        response_id(&response[..bytes])?;
+        Ok(self.began.elapsed().as_secs_f64() * 1e6)
+    }
+}
+
+/// Measures DNS queries for new names, with a new socket for each query and [`WINDOW`] queries outstanding.
+fn lookups(server: SocketAddrV4, duration: Duration) -> anyhow::Result<Visited> {
+    let start = Instant::now();
+    let mut name = first_new_name();
+    let mut outstanding = Vec::new();
+    let mut trips_us = Vec::new();
+
+    while start.elapsed() < duration {
+        while outstanding.len() < usize::from(WINDOW) {
+            outstanding.push(Lookup::start(server, name)?);
+            name += 1;
+        }
+
+        let are_ready = wait_for_responses(&outstanding)?;
+        for (lookup, is_ready) in std::mem::take(&mut outstanding).into_iter().zip(are_ready) {
+            if is_ready {
+                trips_us.push(lookup.finish().with_context(|| format!("a DNS query to {server} failed"))?);
+            } else if lookup.began.elapsed() < QUERY_TIMEOUT {
+                outstanding.push(lookup);
+            }
+        }
+    }
+    summary(trips_us, start.elapsed())
+}
+
+/// Waits for at most [`QUERY_TIMEOUT`], and returns for each lookup whether its socket has a response or an error.
+fn wait_for_responses(lookups: &[Lookup]) -> anyhow::Result<Vec<bool>> {
+    let mut sockets =
+        Vec::from_iter(lookups.iter().map(|lookup| PollFd::new(lookup.socket.as_fd(), PollFlags::POLLIN)));
+    poll(&mut sockets, PollTimeout::try_from(QUERY_TIMEOUT)?)?;
+    Ok(sockets.iter().map(|socket| socket.any() == Some(true)).collect())
+}
+
+/// Returns the first of a range of name numbers that no other process uses.
+fn first_new_name() -> u64 {
+    u64::from(std::process::id()) << 32
+}
+
+/// Returns the ID of a DNS response, unless the response reports an error.
+fn response_id(response: &[u8]) -> anyhow::Result<u16> {
+    ensure!(response.len() > 12 && response[3] & 0xf == 0, "received an invalid DNS response or a DNS error");
+    Ok(u16::from_be_bytes([response[0], response[1]]))
+}
+
 /// Builds a DNS query for the A records of `nNUMBER.example`.
 fn query(id: u16, number: u64) -> Vec<u8> {
     let label = format!("n{number}");
     let name = [&[label.len() as u8], label.as_bytes(), b"\x07example\0"].concat();
     [&id.to_be_bytes()[..], &[1, 0, 0, 1, 0, 0, 0, 0, 0, 0], &name, &[0, 1, 0, 1]].concat()
+}
+
+#[cfg(test)]
+mod tests {
+    use std::collections::HashSet;
+
+    use super::*;
+
+    #[test]
+    fn lookups_ask_for_new_names_from_new_sockets_until_the_server_reports_an_error() {
+        const QUERIES: usize = 200;
+        const SERVFAIL: u8 = 2;
+        let server = UdpSocket::bind((Ipv4Addr::LOCALHOST, 0)).unwrap();
+        server.set_read_timeout(Some(Duration::from_secs(60))).unwrap();
+        let address = SocketAddrV4::new(Ipv4Addr::LOCALHOST, server.local_addr().unwrap().port());
+        let client = thread::spawn(move || lookups(address, Duration::from_secs(60)));
+
+        let mut names = HashSet::new();
+        let mut ports = HashSet::new();
+        let mut message = [0; 512];
+        for _ in 0..QUERIES {
+            let (bytes, from) = server.recv_from(&mut message).unwrap();
+            names.insert(message[12..bytes].to_vec());
+            ports.insert(from.port());
+            server.send_to(&message[..bytes], from).unwrap();
+        }
+        assert_eq!(names.len(), QUERIES);
+        // The kernel picks the ports at random, so a few of them repeat.
+        assert!(ports.len() > QUERIES / 2, "{ports:?}");
+
+        server.set_read_timeout(Some(QUERY_TIMEOUT)).unwrap();
+        while !client.is_finished() {
+            let Ok((bytes, from)) = server.recv_from(&mut message) else { continue };
+            message[3] = SERVFAIL;
+            server.send_to(&message[..bytes], from).unwrap();
+        }
+        let error = format!("{:#}", client.join().unwrap().unwrap_err());
+        assert!(error.ends_with("a DNS error"), "{error}");
+    }
 }

@@ -98,7 +98,7 @@ const TABLES: [Contents; 5] = [
             (PeerKind::PastaLarge, "pasta"),
             (PeerKind::Slirp, "slirp4netns"),
         ],
-        &[Metric::Names, Metric::NewNames],
+        &[Metric::Names, Metric::NewNames, Metric::Lookups],
     ),
     (
         "containers",

@@ -64,7 +64,7 @@ const REMOTE_GUESTS_TAP: Source = Saved(
 );
 
 /// The title, the baseline's title and the source of each row.
-const ROWS: [(&str, &str, Source); 27] = [
+const ROWS: [(&str, &str, Source); 30] = [
     ("TCP through five routers, 1 stream", "veth pairs", of_labs("chain", "TCP, 1 stream vs. veth pairs")),
     (
         "Round trip through five routers (lower is better)",
@@ -127,8 +127,19 @@ const ROWS: [(&str, &str, Source); 27] = [
     ),
     ("TCP upload, 1 stream", "pasta", Run(Metric::UpOne, GATEWAY, PastaLarge)),
     ("TCP download, 1 stream", "pasta", Run(Metric::DownOne, GATEWAY, PastaLarge)),
-    ("DNS queries for cached names", "aardvark-dns", Run(Metric::Names, GATEWAY, Aardvark)),
-    ("DNS queries for new names", "aardvark-dns", Run(Metric::NewNames, GATEWAY, Aardvark)),
+    ("DNS queries for cached names, one socket", "aardvark-dns", Run(Metric::Names, GATEWAY, Aardvark)),
+    ("DNS queries for new names, one socket", "aardvark-dns", Run(Metric::NewNames, GATEWAY, Aardvark)),
+    (
+        "DNS queries for new names, a socket for each query",
+        "aardvark-dns",
+        Run(Metric::Lookups, GATEWAY, Aardvark),
+    ),
+    ("DNS queries for new names, one socket", "pasta", Run(Metric::NewNames, GATEWAY, PastaLarge)),
+    (
+        "DNS queries for new names, a socket for each query",
+        "pasta",
+        Run(Metric::Lookups, GATEWAY, PastaLarge),
+    ),
     ("64-byte frames between guests, 1,000 flows", "Open vSwitch, DPDK", GUESTS),
     ("Mixed frames between guests on two hosts, 1,000 flows", "Open vSwitch, AF_XDP", REMOTE_GUESTS),
     (
@@ -301,6 +312,24 @@ mod tests {
             rows_of(&run),
             [
                 "| TCP on one host, 4 streams, `--ports tap` | Open vSwitch, TAP | 1.50 (1.50-1.50) | 1.20 (1.20-1.20) |"
+            ]
+        );
+    }
+
+    #[test]
+    fn new_names_have_a_row_for_each_kind_of_client() {
+        let run = results(&[
+            (Metric::NewNames, VswitchGatewayRootless, None, &[5.0]),
+            (Metric::NewNames, PastaLarge, None, &[10.0]),
+            (Metric::Lookups, VswitchGatewayRootless, None, &[3.0]),
+            (Metric::Lookups, PastaLarge, None, &[2.0]),
+        ]);
+
+        assert_eq!(
+            rows_of(&run),
+            [
+                "| DNS queries for new names, one socket | pasta | not measured | 0.50 (0.50-0.50) |",
+                "| DNS queries for new names, a socket for each query | pasta | not measured | 1.50 (1.50-1.50) |",
             ]
         );
     }
