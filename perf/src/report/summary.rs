@@ -62,9 +62,13 @@ const REMOTE_GUESTS_TAP: Source = Saved(
     "uplink",
     [Ok(("VXLAN with `--ports tap` vs. Open vSwitch with VXLAN", "Mix, 1,000 flows")), Err(NOT_MEASURED)],
 );
+const WIRE: Source = Saved(
+    "uplink",
+    [Ok(("Wire to an interface vs. Open vSwitch without a tunnel", "Mix, 1,000 flows")), Err(NEEDS_ROOT)],
+);
 
 /// The title, the baseline's title and the source of each row.
-const ROWS: [(&str, &str, Source); 30] = [
+const ROWS: [(&str, &str, Source); 31] = [
     ("TCP through five routers, 1 stream", "veth pairs", of_labs("chain", "TCP, 1 stream vs. veth pairs")),
     (
         "Round trip through five routers (lower is better)",
@@ -147,6 +151,7 @@ const ROWS: [(&str, &str, Source); 30] = [
         "Open vSwitch, AF_XDP",
         REMOTE_GUESTS_TAP,
     ),
+    ("Mixed frames from a guest over a wire to an interface, 1,000 flows", "Open vSwitch, AF_XDP", WIRE),
 ];
 
 /// The titles and baselines of the rows that the README always has.
@@ -298,6 +303,16 @@ mod tests {
     fn the_readme_shows_root_guests_with_both_kinds_of_ports() {
         let [_, readme] = markdown(&[("lan", LAN), ("chain", &chain("1.10")), ("uplink", UPLINK)], "");
         assert_eq!(root_ratios(&readme), ["0.90", "1.10", "0.49", "1.30"]);
+    }
+
+    #[test]
+    fn a_wire_to_an_interface_can_be_the_weakest_row() {
+        let uplink = format!("{UPLINK}| Wire to an interface vs. Open vSwitch without a tunnel | 0.43 |\n");
+        let [_, readme] = markdown(&[("chain", &chain("1.10")), ("uplink", &uplink)], "");
+        assert!(
+            readme.ends_with("interface, 1,000 flows | Open vSwitch, AF_XDP | 0.43 | needs root |\n"),
+            "{readme}"
+        );
     }
 
     #[test]
