@@ -38,21 +38,34 @@ const TEARDOWN_MAX: Duration = Duration::from_secs(10);
 
 #[derive(Debug, Clone, clap::Args)]
 pub struct Lifecycle {
-    /// Measurements to take [default: all]
+    /// Measurements to take [default: run,containers,lab]
     #[arg(long, value_delimiter = ',')]
     only: Vec<Task>,
     /// Number of rounds
     #[arg(long, default_value_t = ROUNDS, value_parser = clap::value_parser!(u32).range(1..=100))]
     rounds: u32,
-    /// Number of endpoints among which one more is added
-    #[arg(long, value_name = "N", default_value_t = ENDPOINTS, value_parser = clap::value_parser!(u32).range(1..=5000))]
-    endpoints: u32,
+    /// Measure the CPU time for one more endpoint among this many [default with `--only endpoints`: 1000]
+    #[arg(long, value_name = "N", value_parser = clap::value_parser!(u32).range(1..=5000))]
+    endpoints: Option<u32>,
     /// Directory in which the complete tables are stored for `publish`
     #[arg(long, default_value = "bench-out")]
     out: PathBuf,
     /// Directory that contains vswitchd, vswitchctl and vswitch-shim [default: the directory of vswitch-perf]
     #[arg(long)]
     bin_dir: Option<PathBuf>,
+}
+
+impl Lifecycle {
+    /// Returns the selected tasks. The endpoints must be asked for, because the published figures come from [`crate::scale`].
+    fn tasks(&self) -> Vec<Task> {
+        let mut tasks = Task::value_variants().to_vec();
+        if !self.only.is_empty() {
+            tasks.retain(|task| self.only.contains(task));
+        } else if self.endpoints.is_none() {
+            tasks.retain(|task| *task != Task::Endpoints);
+        }
+        tasks
+    }
 }
 
 /// A sequence of commands that yields one or more [`Figure`]s.
@@ -170,8 +183,8 @@ impl Samples {
 pub fn run(args: &Lifecycle) -> anyhow::Result<()> {
     let programs = Programs::find(args.bin_dir.as_deref())?;
     machine::check_harness()?;
-    let mut tasks = Task::value_variants().to_vec();
-    tasks.retain(|task| args.only.is_empty() || args.only.contains(task));
+    let tasks = args.tasks();
+    let endpoints = args.endpoints.unwrap_or(ENDPOINTS);
 
     let mut samples = Samples::default();
     let mut versions = Vec::new();
@@ -179,12 +192,20 @@ pub fn run(args: &Lifecycle) -> anyhow::Result<()> {
         versions = measure_commands(&tasks, args.rounds, &programs, &mut samples)?;
     }
     if tasks.contains(&Task::Endpoints) {
-        measure_endpoints(args, &programs, &mut samples)?;
+        measure_endpoints(endpoints, args.rounds, &programs, &mut samples)?;
     }
 
     let tables = [
-        ("lifecycle-containers", containers_table(&samples, args.endpoints)),
-        ("lifecycle-labs", labs_table(&samples, args.endpoints)),
+        ("lifecycle-containers", containers_table(&samples, endpoints)),
+        (
+            "lifecycle-labs",
+            runners_table(
+                "Labs",
+                &[Figure::LabUp, Figure::LabDown, Figure::DaemonStart],
+                &samples,
+                endpoints,
+            ),
+        ),
     ];
     for (name, table) in tables.iter().filter(|(_, table)| !table.is_empty()) {
         println!("{}", table.to_markdown());
@@ -192,6 +213,12 @@ pub fn run(args: &Lifecycle) -> anyhow::Result<()> {
             publish::save_markdown(&table.to_markdown(), &args.out, name)?;
             publish::save_versions(versions.iter().cloned(), &args.out, name)?;
         }
+    }
+
+    if tasks.contains(&Task::Endpoints) {
+        let table =
+            runners_table("Endpoints", &[Figure::Endpoint, Figure::PeerEndpoint], &samples, endpoints);
+        println!("{}", table.to_markdown());
     }
     Ok(())
 }
@@ -242,10 +269,15 @@ fn cases(tasks: &[Task]) -> Vec<Case> {
     cases
 }
 
-fn measure_endpoints(args: &Lifecycle, programs: &Programs, samples: &mut Samples) -> anyhow::Result<()> {
-    let mut clusters = fill_clusters([(programs, false), (programs, true)], args.endpoints, args.rounds)?;
+fn measure_endpoints(
+    endpoints: u32,
+    rounds: u32,
+    programs: &Programs,
+    samples: &mut Samples,
+) -> anyhow::Result<()> {
+    let mut clusters = fill_clusters([(programs, false), (programs, true)], endpoints, rounds)?;
 
-    for round in 0..args.rounds {
+    for round in 0..rounds {
         for at in run::order(2, round as usize) {
             samples.add([Case::Root, Case::Rootless][at], clusters[at].take()?);
         }
@@ -294,11 +326,10 @@ fn containers_table(samples: &Samples, endpoints: u32) -> Table {
     table
 }
 
-fn labs_table(samples: &Samples, endpoints: u32) -> Table {
-    let mut table = Table::new(["Labs and endpoints", "Root", "Rootless"]);
-    for figure in
-        [Figure::LabUp, Figure::LabDown, Figure::DaemonStart, Figure::Endpoint, Figure::PeerEndpoint]
-    {
+/// Builds a table of figures that only the built-in runner has.
+fn runners_table(title: &str, figures: &[Figure], samples: &Samples, endpoints: u32) -> Table {
+    let mut table = Table::new([title, "Root", "Rootless"]);
+    for &figure in figures {
         let medians = [Case::Root, Case::Rootless].map(|case| samples.median(figure, case));
         table.push_measured(format!("{}, ms", figure.title(endpoints)), medians);
     }

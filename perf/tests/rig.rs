@@ -220,8 +220,9 @@ fn the_lifecycle_tables_are_measured_and_published() {
 
     let after = fs::read_to_string(&page).unwrap();
     let tables = Vec::from_iter(printed.trim_end().split("\n\n"));
-    assert_eq!(Vec::from_iter(tables.iter().map(|table| table.lines().count())), [8, 7], "{printed}");
-    assert!(tables.iter().all(|table| after.contains(table)), "{after}");
+    assert_eq!(Vec::from_iter(tables.iter().map(|table| table.lines().count())), [8, 5, 4], "{printed}");
+    assert!(tables[..2].iter().all(|table| after.contains(table)), "{after}");
+    assert!(!after.contains("one more endpoint among"), "only `scale` publishes this cost: {after}");
     assert!(printed.lines().all(|row| !row.contains(", ms |") || !row.contains(" - ")), "{printed}");
 
     let summary =
