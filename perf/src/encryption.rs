@@ -22,7 +22,7 @@ use crate::{run, stop};
 
 /// The links between the hosts, each with the suffix of its results file and its column title.
 const LINKS: [(Wire, &str, &str); 3] = [
-    (Wire::PassesGso, "gso", "Link passes GSO"),
+    (Wire::PassesGso, "gso", "Unsegmented"),
     (Wire::MustSegment, "segmented", "Segmented"),
     (Wire::Lossy, "loss", "Segmented, 1% loss"),
 ];

@@ -230,7 +230,8 @@ fn highest_faithful_rate(are_faithful: [bool; RATES_MBIT.len()]) -> String {
     if exceptions.is_empty() {
         return format!("{} Mbit/s", RATES_MBIT[highest]);
     }
-    format!("{} Mbit/s, but not {}", RATES_MBIT[highest], exceptions.join(" or "))
+    let verb = if exceptions.len() == 1 { "was" } else { "were" };
+    format!("{} Mbit/s ({} Mbit/s {verb} not faithful)", RATES_MBIT[highest], exceptions.join(" and "))
 }
 
 #[cfg(test)]
@@ -241,7 +242,8 @@ mod tests {
     fn the_highest_faithful_rate_names_lower_rates_that_are_not_faithful() {
         let of = |marks: &[u8; 7]| highest_faithful_rate(marks.map(|mark| mark == b'y'));
         assert_eq!(of(b"yyyy---"), "1500 Mbit/s");
-        assert_eq!(of(b"-y-y---"), "1500 Mbit/s, but not 100 or 1000");
+        assert_eq!(of(b"-y-y---"), "1500 Mbit/s (100 and 1000 Mbit/s were not faithful)");
+        assert_eq!(of(b"-yyy---"), "1500 Mbit/s (100 Mbit/s was not faithful)");
         assert_eq!(of(b"-------"), "none");
     }
 

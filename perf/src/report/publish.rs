@@ -289,7 +289,7 @@ fn mark(name: &str) -> String {
 const END: &str = "<!-- end -->";
 
 /// Returns the text between the markers of a table.
-fn published<'a>(text: &'a str, name: &str) -> &'a str {
+pub(super) fn published<'a>(text: &'a str, name: &str) -> &'a str {
     let table = text.split_once(&mark(name)).and_then(|(_, rest)| rest.split_once(END));
     table.map_or("", |(table, _)| table.trim())
 }

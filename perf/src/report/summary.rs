@@ -109,12 +109,12 @@ const ROWS: [(&str, &str, Source); 31] = [
         of_labs("applications-published", "nginx without keep-alive vs. pasta"),
     ),
     (
-        "TCP between hosts, 1 stream, link passes GSO",
+        "TCP between hosts, 1 stream, unsegmented 64 KiB packets",
         "Linux VXLAN",
         Run(Metric::TcpOne, TWO_HOSTS, KernelVxlan),
     ),
     (
-        "TCP between hosts, 1 stream, link passes GSO",
+        "TCP between hosts, 1 stream, unsegmented 64 KiB packets",
         "VXLAN in pasta",
         Run(Metric::TcpOne, TWO_HOSTS, PastaVxlan),
     ),
@@ -253,6 +253,7 @@ fn cells(line: &str) -> Vec<&str> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::report::publish::published;
     use crate::results::tests::results;
 
     const LAN: &str = "| Ratio | Median (spread) |\n| TCP throughput vs. macvlan | 0.60 (0.50-0.70) |\n";
@@ -347,6 +348,15 @@ mod tests {
                 "| DNS queries for new names, a socket for each query | pasta | not measured | 1.50 (1.50-1.50) |",
             ]
         );
+    }
+
+    #[test]
+    fn every_published_row_has_a_current_title() {
+        for page in [include_str!("../../../docs/performance.md"), include_str!("../../../README.md")] {
+            let published = published(page, "summary");
+            let [all, _] = markdown(&[], published);
+            assert_eq!(all.trim(), published);
+        }
     }
 
     #[test]
