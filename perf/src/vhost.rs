@@ -27,7 +27,7 @@ use crate::report::table::Table;
 use crate::report::{number, publish};
 use crate::results::Suite;
 use crate::run;
-use crate::stats::Summary;
+use crate::stats::{PUBLISHED_ROUNDS, Summary};
 use switches::{GUESTS, Rig, Setup, Switch};
 
 mod hosts;
@@ -41,6 +41,8 @@ const FRAMES: u16 = 500;
 pub struct Comparison {
     name: &'static str,
     cases: &'static [Case],
+    /// Default number of rounds.
+    rounds: u32,
     /// The ratios to report: a switch, its baseline, and the minimum ratio for 64 bytes, for 1500 bytes and for the mix.
     ratios: &'static [(Switch, Switch, [f64; 3])],
 }
@@ -48,6 +50,8 @@ pub struct Comparison {
 pub const ONE_HOST: Comparison = Comparison {
     name: "vhost",
     cases: &[Case::Small, Case::SmallFlows, Case::Large, Case::LargeFlows, Case::Latency],
+    // The speed of a virtual CPU often changes between two turns, so the ratios of the rounds vary more than in other benchmarks.
+    rounds: 3 * PUBLISHED_ROUNDS,
     ratios: &[
         (Switch::Vswitch, Switch::Ovs, [0.95, 0.9, 0.0]),
         (Switch::Vswitch, Switch::Dpdk, [0.5, 0.6, 0.0]),
@@ -57,6 +61,7 @@ pub const ONE_HOST: Comparison = Comparison {
 pub const TWO_HOSTS: Comparison = Comparison {
     name: "uplink",
     cases: &[Case::SmallFlows, Case::LargeFlows, Case::Mix, Case::MixFewFlows, Case::Latency],
+    rounds: PUBLISHED_ROUNDS,
     ratios: &[
         (Switch::Vxlan, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
         (Switch::VxlanTap, Switch::OvsVxlan, [1.0, 1.0, 0.7]),
@@ -80,9 +85,9 @@ pub struct Vhost {
     /// Measurements to take [default: all]
     #[arg(long, value_delimiter = ',')]
     only: Vec<Case>,
-    /// Number of samples per result
-    #[arg(long, default_value_t = crate::stats::PUBLISHED_ROUNDS, value_parser = clap::value_parser!(u32).range(1..=100))]
-    rounds: u32,
+    /// Number of samples per result [default: 27 on one host, 9 between two]
+    #[arg(long, value_parser = clap::value_parser!(u32).range(1..=100))]
+    rounds: Option<u32>,
     /// Duration of each sample, in milliseconds
     #[arg(long, value_name = "MS", default_value_t = 200, value_parser = clap::value_parser!(u64).range(50..=60_000))]
     milliseconds: u64,
@@ -195,8 +200,10 @@ pub fn run(comparison: &Comparison, args: &Vhost) -> anyhow::Result<()> {
         eprintln!("setting up {}", switch.title());
         rigs.push(Rig::start(switch, &setup).with_context(|| format!("cannot set up {}", switch.title()))?);
     }
+    let rounds = args.rounds.unwrap_or(comparison.rounds);
     let rates = measure(
         args,
+        rounds,
         &selected(&args.only, comparison.cases.iter().copied()),
         &mut rigs,
         &mut record.taking,
@@ -217,9 +224,15 @@ fn selected<T: Clone>(named: &[T], defaults: impl IntoIterator<Item = T>) -> Vec
     if named.is_empty() { defaults.into_iter().collect() } else { named.to_vec() }
 }
 
-fn measure(args: &Vhost, cases: &[Case], rigs: &mut [Rig], taking: &mut Taking) -> anyhow::Result<Rates> {
+fn measure(
+    args: &Vhost,
+    rounds: u32,
+    cases: &[Case],
+    rigs: &mut [Rig],
+    taking: &mut Taking,
+) -> anyhow::Result<Rates> {
     let mut rates = Rates::new();
-    for round in 1..=args.rounds {
+    for round in 1..=rounds {
         for &case in cases {
             let frames = [case.frames(0), case.frames(1)];
             let mut taken = BTreeMap::new();
@@ -234,7 +247,7 @@ fn measure(args: &Vhost, cases: &[Case], rigs: &mut [Rig], taking: &mut Taking) 
                 Ok(())
             };
             if args.no_wait { take() } else { taking.take(|_| take()) }?;
-            eprint!("round {round} of {}, {}:", args.rounds, case.title());
+            eprint!("round {round} of {rounds}, {}:", case.title());
             for (switch, rate) in taken {
                 let (value, unit) = case.result(rate);
                 eprint!("  {} {} {unit}", switch.title(), number::short(value));
@@ -249,7 +262,9 @@ fn measure(args: &Vhost, cases: &[Case], rigs: &mut [Rig], taking: &mut Taking) 
 /// Builds the table of frame rate ratios, and returns it with the goals that were missed.
 fn ratios(comparison: &Comparison, rates: &Rates) -> (Table, MissedGoals) {
     let cases = || comparison.cases.iter().copied().filter(|case| *case != Case::Latency);
-    let mut table = Table::new(["Frame rate ratio"].into_iter().chain(cases().map(Case::title)));
+    let rounds = rates.values().map(Vec::len).max().unwrap_or(0);
+    let heading = format!("Frame rate ratio, median of {rounds}");
+    let mut table = Table::new([heading].into_iter().chain(cases().map(|case| case.title().to_owned())));
     let mut missed = MissedGoals::default();
     for &(ours, baseline, goals) in comparison.ratios {
         let title = format!("{} vs. {}", ours.title(), baseline.title());
@@ -309,6 +324,7 @@ mod tests {
         ]);
         let (table, missed) = ratios(&ONE_HOST, &rates);
         assert!(table.to_markdown().ends_with("| 0.8 (0.8-2.0) | - | - | - |\n") && missed.0.len() == 1);
+        assert!(table.to_markdown().starts_with("| Frame rate ratio, median of 3 | "));
         assert!(medians(&ONE_HOST, &rates).to_markdown().ends_with("driver | - | - | - | - | 0.500 |\n"));
         rates.insert((Case::Small, Switch::Vswitch), vec![10e6, 5e6, 6e6]);
         assert!(ratios(&ONE_HOST, &rates).1.0.is_empty());
