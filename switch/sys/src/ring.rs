@@ -564,7 +564,8 @@ impl Filled<'_> {
             return ring.write_now(target.as_raw_fd(), self.index, self.bytes).map(Some);
         }
         if ring.pending.borrow().len() == ENTRIES as usize {
-            ignore_transient(ring.submit_pending())?;
+            // `submit_writes_to` cannot see writes in the submission queue, so none may stay there.
+            ring.submit()?;
         }
         if ring.pending.borrow().len() == ENTRIES as usize {
             return Err(full());

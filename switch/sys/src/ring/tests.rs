@@ -188,6 +188,28 @@ fn requests_can_be_cancelled() {
 }
 
 #[test]
+fn a_write_can_be_submitted_behind_any_number_of_writes_to_others() {
+    let Some(ring) = ring() else { return };
+    let (from, mut source) = pipe_in();
+    let (mut sink, to) = pipe_out();
+    let (_other_sink, other) = pipe_out();
+    ring.read(&from, 1).unwrap();
+    source.write_all(b"a").unwrap();
+    let Completion::Read { result: Ok(filled), .. } = next(&ring) else { panic!("it is a read") };
+
+    for later_writes in [0, ENTRIES - 1, ENTRIES, 2 * ENTRIES] {
+        filled.write(&to, 2).unwrap();
+        for _ in 0..later_writes {
+            filled.write(&other, 3).unwrap();
+        }
+
+        filled.submit_writes_to(&to);
+        assert_eq!(sink.read(&mut [0; 2]).ok(), Some(1), "with {later_writes} later writes");
+        ring.submit().unwrap();
+    }
+}
+
+#[test]
 fn writes_stay_in_order_whatever_their_number() {
     let Some(ring) = ring() else { return };
     let (here, there) = sockets();
