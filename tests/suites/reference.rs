@@ -17,6 +17,7 @@ use vswitch_tests::{Host, Lab, binary};
 
 mod api;
 mod command_line;
+mod later_daemon;
 mod released;
 mod routes;
 

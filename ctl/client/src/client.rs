@@ -14,6 +14,7 @@ use vswitch_proto::api::{self, Exec, Warned};
 
 use crate::call::{ANSWER_TIMEOUT, Call};
 use crate::capture::Capture;
+use crate::decode::decode;
 use crate::error::Error;
 use crate::stream::{Logs, Stream};
 
@@ -211,11 +212,6 @@ async fn within<T>(limit: Duration, work: impl Future<Output = Result<T, Error>>
     tokio::time::timeout(limit, work).await.unwrap_or(Err(Error::Timeout(limit)))
 }
 
-pub(crate) fn decode<T: DeserializeOwned>(answer: &[u8]) -> Result<T, Error> {
-    serde_json::from_slice(answer)
-        .map_err(|_| Error::Foreign("a response that does not match the API".into()))
-}
-
 async fn refused(response: Response<Incoming>) -> Error {
     let status = response.status();
     match within(ANSWER_TIMEOUT, read_body(response.into_body())).await {
@@ -225,7 +221,7 @@ async fn refused(response: Response<Incoming>) -> Error {
 }
 
 fn refusal(status: StatusCode, body: &[u8]) -> Error {
-    match serde_json::from_slice::<api::Error>(body) {
+    match decode::<api::Error>(body) {
         Ok(error) => Error::Refused(error),
         Err(_) => Error::Foreign(format!("HTTP status {}", status.as_u16())),
     }

@@ -9,7 +9,8 @@ use hyper::body::Incoming;
 use vswitch_proto::api::Event;
 
 use crate::call::Call;
-use crate::client::{Client, decode};
+use crate::client::Client;
+use crate::decode::decode;
 use crate::error::Error;
 
 /// Maximum size of an event, in bytes.

@@ -17,12 +17,16 @@
 //! If the connection breaks before the response is complete, the request is sent once more. This is safe: requests that
 //! change something carry an `Idempotency-Key`, so the daemon applies them only once. Responses are not trusted: their
 //! size is limited, and a response that does not come from vswitchd is reported as a distinct error.
+//!
+//! Responses of a later daemon are accepted. Unknown keys are skipped, and the comment of each enum says whether it can gain values,
+//! and what they are decoded as. To send a response's data back without losing such keys, fetch it as a [`serde_json::Value`].
 #![forbid(unsafe_code)]
 
 pub mod blocking;
 mod call;
 mod capture;
 mod client;
+mod decode;
 mod error;
 mod events;
 mod lost_socket;

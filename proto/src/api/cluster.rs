@@ -127,6 +127,9 @@ pub struct AuthorityRotation {
     pub former_is_trusted: bool,
 }
 
+/// Whether a node belongs to a cluster.
+///
+/// This set is closed: later versions add no values, because a client could not tell whether such a node is a member.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -162,6 +165,9 @@ pub struct ClusterStatus {
     pub certificate_expires_at_ms: Option<u64>,
 }
 
+/// Whether a node responds.
+///
+/// Later versions may add states. Treat any other state as `unknown`, as `vswitch-client` does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]

@@ -82,6 +82,8 @@ pub struct Version {
 }
 
 /// Container or network that matches a reference. Containers take precedence over networks, and names over ID prefixes.
+///
+/// This set is closed: later versions add no types, because a client could not show them as a container or a network.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -119,6 +121,8 @@ pub struct Error {
 }
 
 /// Kind of error, which determines the HTTP status and the exit code of `vswitchctl`.
+///
+/// Later versions may add kinds. Treat an unknown kind as `failed`, as `vswitch-client` does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -232,6 +236,9 @@ pub struct FdbEntry {
     pub age_s: Option<u64>,
 }
 
+/// Origin of an entry in the forwarding database.
+///
+/// This set is closed: later versions add no values, because each existing value would name a wrong origin.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]

@@ -34,6 +34,8 @@ pub struct Problem {
 /// Component of the node that a problem concerns. A component may have several problems.
 ///
 /// Problems are sent to other nodes, so adding a component requires a new protocol level.
+///
+/// Treat an unknown component as `devices`, as `vswitch-client` does.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]
@@ -62,6 +64,9 @@ pub enum ProblemArea {
     Lan,
 }
 
+/// How serious a problem is.
+///
+/// Later versions may add severities. Treat an unknown one as `error`, as `vswitch-client` does, so that no fault is overlooked.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "snake_case")]

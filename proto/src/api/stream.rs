@@ -19,6 +19,9 @@ const HEADER_BYTES: usize = 5;
 /// Highest valid frame type.
 const TYPE_MAX: u8 = 9;
 
+/// A frame of an attached stream.
+///
+/// This set is closed: a later daemon sends a new type only to a client that asks for it, because skipping a frame could lose output.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Frame {
     /// Input for the process.

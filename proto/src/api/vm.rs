@@ -62,6 +62,8 @@ pub struct EndpointSocket {
 }
 
 /// State of the connection between the switch and a virtual machine.
+///
+/// This set is closed: later versions add no values, because a client could not tell whether such a connection carries frames.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]

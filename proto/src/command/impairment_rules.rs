@@ -19,6 +19,8 @@ pub const RULES_MAX: usize = 64;
 const DESTINATIONS_MAX: usize = 1024;
 
 /// An IP prefix, or all addresses of the container with a name.
+///
+/// This set is closed: later versions add no forms, because `lab up` sends the destinations that it has read back to the daemon.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(try_from = "String", into = "String")]
 pub enum Destination {

@@ -189,6 +189,9 @@ pub struct NodeStart {
     pub nonce: [u8; 16],
 }
 
+/// Whether a node votes.
+///
+/// This set is closed: later versions add no values, because a client could not tell whether the quorum needs such a node.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, PartialOrd, Ord, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "lowercase")]

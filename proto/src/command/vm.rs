@@ -28,6 +28,8 @@ pub struct Sockets {
 }
 
 /// Protocol that carries the frames of a virtual machine.
+///
+/// This set is closed: later versions add no values, because a client would give QEMU the options of another protocol.
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[cfg_attr(feature = "schema", derive(schemars::JsonSchema))]
 #[serde(rename_all = "kebab-case")]
