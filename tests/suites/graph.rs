@@ -6,7 +6,7 @@ use anyhow::ensure;
 use vswitch_tests::ctl::assert_says;
 use vswitch_tests::process::Process;
 use vswitch_tests::wait::eventually;
-use vswitch_tests::{Cluster, Lab};
+use vswitch_tests::{Cluster, Host, Lab};
 
 #[test]
 fn a_picture_has_the_containers_of_this_host() {
@@ -52,6 +52,40 @@ fn a_watched_picture_follows_changes() {
     has(&lab, "b", true);
     watching.signal("INT");
     watching.wait();
+}
+
+#[test]
+fn the_list_and_the_picture_show_encryption() {
+    let lab = Lab::with(Host::new(), &["--listen=127.0.0.1"]);
+    lab.ok(&["cluster", "init"]);
+    lab.ok(&[
+        "network",
+        "create",
+        "-d=overlay",
+        "-o=encrypted",
+        "--ipv6",
+        "--subnet=10.100.200.0/24",
+        "secret",
+    ]);
+    lab.ok(&["network", "create", "-d=overlay", "-o=encrypted=1", "--wire", "wire"]);
+    lab.ok(&["network", "create", "-d=overlay", "-o=encrypted=false", "clear"]);
+    lab.ok(&["network", "create", "-d=overlay", "plain"]);
+
+    let table = lab.ok(&["network", "ls"]);
+    let last: Vec<&str> = table.lines().filter_map(|line| line.split_whitespace().last()).collect();
+    assert_eq!(last, ["ENCRYPTED", "-", "no", "-", "-", "no", "yes", "yes"], "{table}");
+    assert_eq!(
+        lab.ok(&["network", "ls", "--format={{.Name}}={{.Encrypted}}"]),
+        "bridge=false\nclear=false\nhost=false\nnone=false\nplain=false\nsecret=true\nwire=true\n"
+    );
+
+    // In SVG, the word must be in the visible text, and not only in the tooltip of a truncated one.
+    for (format, label) in [("svg", "\">encrypted "), ("dot", "\\nencrypted "), ("mermaid", "<br>encrypted ")]
+    {
+        let picture = lab.ok(&["graph", "--format", format]);
+        assert_eq!(picture.matches(label).count(), 2, "{picture}");
+        assert_says(&picture, &[&format!("{label}10.100.200.0/24"), &format!("{label}overlay")]);
+    }
 }
 
 #[test]

@@ -33,6 +33,9 @@ pub struct TopologyNetwork {
     /// The host interface that connects the network to a LAN.
     #[serde(default, skip_serializing_if = "Option::is_none")]
     pub parent: Option<String>,
+    /// Whether the network's traffic between hosts is encrypted. Versions before 1.0 do not report it.
+    #[serde(default)]
+    pub encrypted: bool,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq, Serialize, Deserialize)]

@@ -8,7 +8,7 @@ use clap::{Args, ValueEnum};
 #[derive(Debug, Args)]
 #[command(
     after_help = "Each host is drawn as a box that contains its running containers. Networks are lines that connect containers, \
-and lines between hosts are tunnels. Published ports are shown next to their container.\n\n\
+and lines between hosts are tunnels. Encrypted networks are labeled as such. Published ports are shown next to their container.\n\n\
 Examples:\n  \
 vswitchctl graph -o network.svg\n  \
 vswitchctl graph --format mermaid\n  \

@@ -20,7 +20,8 @@ pub enum NetworkCommand {
     /// List networks
     #[command(
         visible_alias = "list",
-        after_help = "Template fields: .ID .Name .Driver .Scope .IPv4 .IPv6 .Internal .Labels .CreatedAt\n\n\
+        after_help = "ENCRYPTED shows whether vswitch encrypts a network's traffic between hosts. It is - for a local network.\n\n\
+Template fields: .ID .Name .Driver .Scope .IPv4 .IPv6 .Internal .Labels .CreatedAt .Encrypted\n\n\
 Example: vswitchctl network ls --filter type=custom --format 'table {{.Name}}\\t{{.Driver}}'"
     )]
     Ls(NetworkLsArgs),

@@ -164,11 +164,13 @@ fn add_host(diagram: &mut Diagram, places: &mut Places, host: &TopologyHost, at:
 }
 
 fn describe(network: &TopologyNetwork) -> Network {
+    // This comes first, because the SVG format truncates a long text.
+    let encrypted = network.encrypted.then(|| "encrypted".to_owned());
     let subnets = network.subnets.iter().map(ToString::to_string);
     let driver =
         Some(network.driver.clone()).filter(|driver| driver != "bridge" && *driver != *network.name.as_str());
     let parent = network.parent.as_ref().map(|parent| format!("on {parent}"));
-    let facts: Vec<String> = subnets.chain(driver).chain(parent).collect();
+    let facts: Vec<String> = encrypted.into_iter().chain(subnets).chain(driver).chain(parent).collect();
     Network { name: network.name.to_string(), detail: facts.join(" ") }
 }
 

@@ -8,6 +8,7 @@ use vswitch_proto::api::{
     Connect, Container, Created, Disconnect, Interface, Interfaces, Network, NetworkCreate,
 };
 use vswitch_proto::command::ROUTE_OPTION;
+use vswitch_proto::command::options::OptionValues;
 use vswitch_proto::text::natural_key;
 use vswitch_template::Lookup;
 
@@ -30,8 +31,9 @@ const LISTING: Listing = Listing {
         ("NAME", "{{.Name}}"),
         ("DRIVER", "{{.Driver}}"),
         ("SCOPE", "{{.Scope}}"),
+        ("ENCRYPTED", r#"{{if eq .Scope "local"}}-{{else if eq .Encrypted "true"}}yes{{else}}no{{end}}"#),
     ],
-    fields: "ID Name Driver Scope IPv4 IPv6 Internal Labels CreatedAt",
+    fields: "ID Name Driver Scope IPv4 IPv6 Internal Labels CreatedAt Encrypted",
     headings: &[("ID", "NETWORK ID")],
     quiet: "{{.ID}}",
 };
@@ -42,6 +44,7 @@ const LISTING: Listing = Listing {
 struct NetworkRow {
     created_at: String,
     driver: String,
+    encrypted: String,
     #[serde(rename = "ID")]
     id: String,
     #[serde(rename = "IPv4")]
@@ -85,9 +88,13 @@ async fn ls(client: &Client, args: NetworkLsArgs) -> Result<u8, Failure> {
 }
 
 fn row(network: Network, no_trunc: bool, zone: &TimeZone) -> NetworkRow {
+    // A third-party driver may have its own option with this name.
+    let is_encrypted = network.driver == "overlay" && OptionValues::parse(&network.options).encrypted;
+
     NetworkRow {
         created_at: network.created.parse().map(|time| as_docker(time, zone)).unwrap_or(network.created),
         driver: network.driver,
+        encrypted: is_encrypted.to_string(),
         id: if no_trunc { network.id } else { short_id(&network.id) },
         ipv4: network.enable_ipv4.to_string(),
         ipv6: network.enable_ipv6.to_string(),

@@ -32,6 +32,7 @@ const COLUMN_HEIGHT_MAX: i32 = 900;
 const HOST_LETTERS_MAX: i32 = 32;
 const NAME_LETTERS_MAX: i32 = 26;
 const LABEL_LETTERS_MAX: i32 = 24;
+const DETAIL_LETTERS_MAX: i32 = 34;
 const PORT_LETTERS_MAX: i32 = 24;
 
 /// Maximum number of lines for a node's published ports.
@@ -326,7 +327,7 @@ impl Widths {
         let hosts = widest(Style::Host, HOST_LETTERS_MAX, &mut diagram.hosts.iter().map(|host| &host.name));
         let heading = |network: &super::Network| {
             let name = Style::Network(0).width(columns(&network.name).min(NAME_LETTERS_MAX));
-            name + 16 + Style::Detail.width(columns(&network.detail).min(LABEL_LETTERS_MAX))
+            name + 16 + Style::Detail.width(columns(&network.detail).min(DETAIL_LETTERS_MAX))
         };
         let headings = diagram.networks.iter().map(heading).max().unwrap_or(0);
         let node = (8 + name + 12 + label + 8).max(hosts - ports).max(headings - ports);

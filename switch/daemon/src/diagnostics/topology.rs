@@ -103,6 +103,7 @@ fn describe(network: &Network) -> TopologyNetwork {
         subnets: network.pools.iter().map(|pool| pool.subnet).collect(),
         remotes: network.options.static_vteps.clone(),
         parent: network.options.parent.as_ref().filter(|_| network.has_parent()).map(ToString::to_string),
+        encrypted: network.options.encrypted,
     }
 }
 
