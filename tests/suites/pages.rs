@@ -4,7 +4,9 @@ use std::collections::HashMap;
 use std::fs;
 use std::path::{Path, PathBuf};
 use std::process::Command;
+use std::sync::LazyLock;
 
+use regex_lite::Regex;
 use vswitch_tests::Host;
 use vswitch_tests::pages::machine::{Machines, Reader};
 use vswitch_tests::pages::{Page, Step, root};
@@ -20,7 +22,7 @@ const ELSEWHERE: [(&str, &str); 7] = [
     ("qemu-system-x86_64 ", "it needs a disk image; the suite `vms` boots guests with the same options"),
     ("dpdk-testpmd ", "the benchmark runs it"),
     ("make ", "CI runs `make lint` and `make test`; `packaging/install` changes the machine that it runs on"),
-    ("apt install ", "it installs what `make deb` has built"),
+    ("apt install ", "the suite `systemd` runs it"),
     (PERF, "it measures for minutes; `arguments_in_sentences_are_understood` reads its arguments"),
 ];
 
@@ -32,6 +34,16 @@ const PROGRAMS: [(&str, &str); 6] = [
     ("docs/labs-on-hosts.md", ssh::SERVER),
     ("docs/partitions.md", "/usr/bin/etcd"),
     ("docs/partitions.md", "/usr/bin/etcdctl"),
+];
+
+/// Pages that the README links, but that its reader cannot follow on the same two hosts, each with what it needs.
+const ON_OTHER_MACHINES: [(&str, &str); 6] = [
+    ("docs/cluster.md", "three hosts that are in no cluster"),
+    ("docs/home.md", "a machine behind NAT"),
+    ("docs/lan.md", "a LAN with a DHCP server"),
+    ("docs/migrate.md", "a third machine as the client"),
+    ("docs/podman.md", "Podman"),
+    ("docs/rootless.md", "a daemon of its own"),
 ];
 
 /// Path of the benchmark program, as written in the pages.
@@ -52,6 +64,11 @@ macro_rules! pages {
             fn $test() {
                 follow($path, Reader::$reader);
             })*
+
+            #[test]
+            fn readme_and_its_links_with_docker() {
+                super::follow_readme_and_its_links();
+            }
 
             #[test]
             fn arguments_in_sentences_are_understood() {
@@ -195,21 +212,80 @@ pub fn follow(path: &str, reader: Reader) {
     if path == "docs/labs.md" && reader == Reader::PastingUser {
         add_own_daemon(&mut page);
     }
-    let is_here = |step: &&Step| match step {
-        // The README has two readers: an unprivileged user for the prompt `user$`, and root for all others.
-        Step::Type(typed) if path == "README.md" && (typed.host == "user") == (reader == Reader::Root) => {
-            false
-        }
-        Step::Type(typed) => !ELSEWHERE.iter().any(|(command, _)| typed.command.starts_with(command)),
-        Step::Write { .. } => true,
-    };
-    let steps: Vec<&Step> = page.steps.iter().filter(is_here).collect();
-    let mut machines = Machines::new(steps.iter().copied(), reader);
-    let wrong: Vec<String> = steps.iter().filter_map(|step| machines.follow(step).err()).collect();
-    assert!(wrong.is_empty(), "{path}:\n{}\n{}", wrong.join("\n"), machines.logs());
+    if path == "docs/vswitchd.md" {
+        // The package starts the daemon before the reader writes its configuration.
+        page.steps.splice(..0, Page::read("    $ systemctl start vswitchd\n").steps);
+    }
+
+    page.steps.retain(|step| is_followed(path, step, reader));
+    follow_in_turn(&[(path.into(), page)], reader);
 }
 
-/// The machines that follow the README have no Docker, so its Compose file must be the one that docs/docker.md runs.
+/// Returns whether this reader performs a step on the test machines.
+fn is_followed(path: &str, step: &Step, reader: Reader) -> bool {
+    let Step::Type(typed) = step else { return true };
+
+    // The README has two readers: an unprivileged user for the prompt `user$`, and root for all others.
+    if path == "README.md" && (typed.host == "user") != (reader == Reader::PastingUser) {
+        return false;
+    }
+
+    !ELSEWHERE.iter().any(|(command, _)| typed.command.starts_with(command))
+}
+
+/// Runs the steps of several pages on the same machines, and stops after the first page that fails.
+fn follow_in_turn(pages: &[(String, Page)], reader: Reader) {
+    let mut machines = Machines::new(pages.iter().flat_map(|(_, page)| &page.steps), reader);
+    for (path, page) in pages {
+        let wrong: Vec<String> = page.steps.iter().filter_map(|step| machines.follow(step).err()).collect();
+        assert!(wrong.is_empty(), "{path}:\n{}\n{}", wrong.join("\n"), machines.logs());
+    }
+}
+
+/// Follows the README and then the pages that it links, in that order and with the same daemons, so that no page may leave
+/// anything behind that breaks a later one.
+fn follow_readme_and_its_links() {
+    let mut paths = vec!["README.md".to_owned()];
+    for link in read("README.md").links {
+        let path = link.text.split('#').next().unwrap().to_owned();
+        let is_elsewhere = ON_OTHER_MACHINES.iter().any(|(page, _)| *page == path);
+        if FOLLOWED.contains(&path.as_str()) && !is_elsewhere && !paths.contains(&path) {
+            paths.push(path);
+        }
+    }
+    assert!(paths.iter().any(|path| path == "docs/quick-start.md"), "{paths:?}");
+
+    let mut pages = Vec::new();
+    for path in paths {
+        let mut page = read(&path);
+        page.steps.retain(|step| is_followed(&path, step, Reader::Docker));
+        if path != "README.md" {
+            page.steps.retain(|step| !forms_cluster(step));
+        }
+        page.steps.iter_mut().for_each(move_to_host1);
+        pages.push((path, page));
+    }
+    follow_in_turn(&pages, Reader::Docker);
+}
+
+fn forms_cluster(step: &Step) -> bool {
+    let Step::Type(typed) = step else { return false };
+    typed.command.contains("cluster init") || typed.command.contains("cluster join")
+}
+
+/// Moves a command for a single host to `host1`. Its output may then have other addresses, because earlier pages have used some.
+fn move_to_host1(step: &mut Step) {
+    static ADDRESS: LazyLock<Regex> = LazyLock::new(|| Regex::new(r"\b10(\.\d+){3}|02:42:\S+").unwrap());
+
+    if let Step::Type(typed) = step
+        && typed.host.is_empty()
+    {
+        typed.host = "host1".into();
+        typed.prints = typed.prints.as_ref().map(|prints| ADDRESS.replace_all(prints, "...").into_owned());
+    }
+}
+
+/// The README does not run its Compose file, so that file must be the one that docs/docker.md runs.
 #[test]
 fn the_readmes_compose_file_is_tested() {
     let readme = include_str!("../../README.md");

@@ -1,7 +1,7 @@
 //! The service from the package's installation to its removal.
 
 use vswitch_tests::ctl::assert_says;
-use vswitch_tests::pages::{Page, Typed};
+use vswitch_tests::pages::Page;
 use vswitch_tests::systemd::{PACKAGE, Systemd};
 
 const README: &str = include_str!("../../../README.md");
@@ -13,15 +13,12 @@ const LEFT: &str = r"
     { ps -eo comm; ip -o link; cat /etc/group /proc/mounts; } | grep '^vswitch\|: vsw\| /run/vswitch' || true
     tc qdisc show | grep clsact || true";
 
-/// Runs the README's commands for a single host, using the prebuilt package. Returns the output of the last command.
+/// Runs the README's first example with the prebuilt package, and leaves its web server running. Returns the output of the last
+/// command.
 fn follow_readme(machine: &Systemd) -> String {
     let mut output = String::new();
     let page = Page::read(README);
-    let is_here = |typed: &&Typed| typed.host.is_empty() && !typed.command.starts_with("make ");
-    // The README shows the example before the installation.
-    let (install, example): (Vec<_>, Vec<_>) =
-        page.commands().filter(is_here).partition(|typed| typed.command.starts_with("apt "));
-    for typed in install.into_iter().chain(example) {
+    for typed in page.commands().take_while(|typed| !typed.command.starts_with("vswitchctl rm ")) {
         if let Some(path) = typed.command.strip_prefix("apt install ") {
             machine.sh(&format!("cd /tmp; install -D -m 644 {PACKAGE} {}", path.replace('*', "0.3.0_amd64")));
         }
