@@ -111,15 +111,32 @@ fn a_thousand_event_streams_end_no_container() {
     assert_eq!((waits.wait(), waits.output().as_str()), (0, "137\n"));
 }
 
-#[test]
-fn a_small_lab_needs_few_descriptors() {
+/// Runs two containers on a daemon with `limit` file descriptors, of which at most `kept_max` may stay open.
+///
+/// The rest is for requests and background checks, which open a few each for a moment, and overlap by chance.
+fn run_small_lab(limit: u32, kept_max: usize, flags: &[&str]) {
     // Each worker has its own descriptors, and the default number of workers depends on the machine.
-    let lab = Lab::with_descriptors(64, &["--workers", "1"]);
+    let lab = Lab::with_descriptors(limit, &[&["--workers=1"], flags].concat());
     lab.run_idle("a", &[]);
     lab.run_idle("b", &[]);
     lab.assert_reaches("a", "b");
     assert_eq!(other(&lab, "exec a echo hello"), "hello\n");
+
+    // A descriptor that the daemon has inherited may have a number above the limit, where it takes no room.
+    let directory = lab.path(format!("/proc/{}/fd", lab.daemon_pid()));
+    let open = || (0..limit).filter(|number| directory.join(number.to_string()).is_symlink()).count();
+    wait_until(&format!("at most {kept_max} descriptors stay open"), open, |count| *count <= kept_max);
     lab.ok(&["rm", "-f", "a", "b"]);
+
+    let log = lab.log();
+    assert!(!log.contains("Too many open files"), "{log}");
+}
+
+#[test]
+fn a_small_lab_needs_few_descriptors() {
+    // Half of the descriptors that stay open serve the fast path and NAT in the kernel.
+    run_small_lab(80, 60, &[]);
+    run_small_lab(64, 32, &["--ports=tap", "--gateway=sockets"]);
 }
 
 #[test]
