@@ -138,7 +138,12 @@ fn compare(path: Path, seed: u64, steps: usize) {
         assert!(!expected.has_timed_out, "step {number} fails on Linux itself: {step}\n{expected:?}");
 
         if let Some(difference) = expected.first_difference(&actual) {
-            let report = format!("{}, seed {seed}, step {number}: {difference}\n{step}", path.name);
+            let orders = format!(
+                "  messages that arrived next on Linux: {:?}, on vswitch: {:?}",
+                expected.order_from_difference(&actual, &step.flow),
+                actual.order_from_difference(&expected, &step.flow)
+            );
+            let report = format!("{}, seed {seed}, step {number}: {difference}\n{orders}\n{step}", path.name);
             assert!(is_survey(), "{report}\ndrops: {:?}", vswitch.drops());
             println!("{report}");
             differing_steps += 1;

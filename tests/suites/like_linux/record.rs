@@ -3,6 +3,8 @@
 use std::fmt::{self, Debug};
 use std::io::{self, ErrorKind};
 
+use super::scenario::Flow;
+
 #[derive(Debug, Default)]
 pub struct Record {
     /// Exit codes, socket errors and other results, in the order in which they occurred.
@@ -38,6 +40,19 @@ impl Record {
         let result = result.map_err(|error| (error.kind(), error.raw_os_error()));
         self.has_timed_out |= matches!(result, Err((ErrorKind::WouldBlock | ErrorKind::TimedOut, _)));
         self.outcomes.push(format!("{what}: {result:?}"));
+    }
+
+    /// Returns the positions in their bursts of the messages that arrived next, from the first arrival that differs from `other`'s.
+    /// This shows which side has left the order of sending.
+    pub fn order_from_difference(&self, other: &Record, flow: &Flow) -> Vec<Option<usize>> {
+        let equal = self.arrivals.iter().zip(&other.arrivals).take_while(|(own, other)| own == other).count();
+
+        let mut positions = Vec::new();
+        for arrival in self.arrivals.iter().skip(equal).take(16) {
+            let messages = flow.bursts.get(arrival.burst).map_or(&[][..], |burst| &burst.messages);
+            positions.push(messages.iter().position(|message| message.payload == arrival.payload.0));
+        }
+        positions
     }
 
     /// Describes the first way in which the record from vswitch differs from this record from Linux.
