@@ -40,15 +40,21 @@ const DOCKER_PLUGIN: &str = "/run/docker/plugins/vswitch.sock";
 /// Maximum busy-polling time: one second. A larger value is probably in the wrong unit.
 const POLL_US_MAX: u32 = 1_000_000;
 
+/// Says where the manual is, in the help and in the man page.
+pub const MANUAL: &str = "The manual is in /usr/share/doc/vswitch/manual. Without a package, look in /usr/local or ~/.local instead of /usr.";
+
+/// The notes at the end of the help, which the man page has in its description.
+pub const NOTES: &str = "Flags take precedence over VSWITCH_* variables, which take precedence over the configuration file.\n\
+    Stop vswitchd with SIGTERM. Containers keep running, and vswitchd reconnects to them when it starts again.\n\
+    To recover a cluster that has permanently lost its quorum, see vswitchd recover --help.";
+
 #[derive(Debug, Parser)]
 #[command(
     name = "vswitchd",
     version,
     about = "Userspace virtual switch for containers and virtual machines: the daemon",
     long_about = "vswitchd gives each container an interface, learns MAC addresses and forwards Ethernet frames per network. Use vswitchctl to control it.",
-    after_help = "Flags take precedence over VSWITCH_* variables, which take precedence over the configuration file.\n\
-                  Stop vswitchd with SIGTERM. Containers keep running, and vswitchd reconnects to them when it starts again.\n\
-                  To recover a cluster that has permanently lost its quorum, see vswitchd recover --help."
+    after_help = format!("{NOTES}\n\n{MANUAL}")
 )]
 pub struct Arguments {
     /// TOML file whose keys are the names of these flags [default: /etc/vswitch/vswitchd.toml; rootless:

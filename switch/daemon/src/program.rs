@@ -184,11 +184,20 @@ fn load(arguments: Arguments) -> anyhow::Result<Config> {
 }
 
 fn print_manual() -> ExitCode {
-    let page = clap_mangen::Man::new(Arguments::command()).section("8");
-    match page.render(&mut std::io::stdout()) {
+    match write_man_page(&mut io::stdout()) {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => fail(&format!("cannot print the manual page: {error}")),
     }
+}
+
+fn write_man_page(output: &mut impl Write) -> io::Result<()> {
+    // clap_mangen would put the footer of the help into a section EXTRA.
+    let command = Arguments::command().after_help(None);
+    let about = command.get_long_about().map(ToString::to_string).unwrap_or_default();
+    let command = command.long_about(format!("{about}\n\n{}", config::NOTES));
+    clap_mangen::Man::new(command).section("8").render(output)?;
+
+    writeln!(output, "{}{}", include_str!("vswitchd.8.in"), config::MANUAL)
 }
 
 fn print_default_file() -> ExitCode {

@@ -48,13 +48,16 @@ use std::path::PathBuf;
 use clap::{CommandFactory, FromArgMatches, Parser, Subcommand, ValueEnum};
 use vswitch_proto::port_syntax as ports;
 
+/// Says where the manual is, in the help and in the man pages.
+pub const MANUAL: &str = "The manual is in /usr/share/doc/vswitch/manual. Without a package, look in /usr/local or ~/.local instead of /usr.";
+
 /// Manage vswitch containers and networks. Commands and flags follow Docker's where Docker has an equivalent.
 #[derive(Debug, Parser)]
 #[command(
     name = "vswitchctl",
     version,
     propagate_version = false,
-    after_help = "You can refer to a network or container by name, ID or unique ID prefix. Results are printed to standard \
+    after_help = format!("You can refer to a network or container by name, ID or unique ID prefix. Results are printed to standard \
 output, and errors and warnings to standard error.\n\n\
 Exit codes:\n  \
 0  success\n  \
@@ -65,10 +68,11 @@ Exit codes:\n  \
 5  the cluster has no quorum\n  \
 6  the daemon is unreachable\n\n\
 The commands run, exec and attach exit with the exit code of the process in the container.\n\n\
+{MANUAL}\n\n\
 Examples:\n  \
 vswitchctl network create web\n  \
 vswitchctl run -itd --name c1 --network web sh\n  \
-vswitchctl run --rm --network web -- ping -c 3 c1"
+vswitchctl run --rm --network web -- ping -c 3 c1")
 )]
 pub struct Cli {
     /// Daemon socket to connect to [default: your rootless daemon if it is running, otherwise unix:///run/vswitch/vswitchd.sock]

@@ -1,16 +1,13 @@
-//! Versions, completions and man pages.
+//! Versions and completions.
 
-use std::path::Path;
-
-use clap::CommandFactory;
 use serde::Serialize;
 use vswitch_proto::api::Version;
 use vswitch_proto::stored::Levels;
 
-use crate::args::{Cli, Shell, VersionArgs};
+use crate::args::{Shell, VersionArgs};
 use crate::client::{Call, Client};
 use crate::completion;
-use crate::failure::{FAILED, Failure, print};
+use crate::failure::{Failure, print};
 use crate::listing::show;
 
 /// Shown for a field that an older daemon does not report.
@@ -101,14 +98,6 @@ pub fn completion(shell: Shell) -> Result<u8, Failure> {
         Shell::Bash => completion::BASH,
         Shell::Zsh => completion::ZSH,
         Shell::Fish => completion::FISH,
-    })?;
-    Ok(0)
-}
-
-/// Writes `vswitchctl.1`, and a page for each subcommand, such as `vswitchctl-network-ls.1`.
-pub fn man(directory: &Path) -> Result<u8, Failure> {
-    clap_mangen::generate_to(Cli::command(), directory).map_err(|e| {
-        Failure::new(FAILED, format_args!("cannot write man pages to {}: {e}", directory.display()))
     })?;
     Ok(0)
 }

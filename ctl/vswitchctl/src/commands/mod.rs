@@ -17,6 +17,7 @@ mod inspect;
 mod lab;
 mod lab_names;
 mod local;
+mod man;
 mod network;
 mod node;
 mod outcome;
@@ -73,7 +74,7 @@ pub async fn execute(mut cli: Cli, commit: &str) -> Result<u8, Failure> {
         Command::Complete { words } => complete::complete(client, &words).await,
         Command::Completion { shell } => local::completion(shell),
         Command::Version(args) => local::version(&client, args, commit).await,
-        Command::Man { out } => local::man(&out),
+        Command::Man { out } => man::man(&out),
     }
 }
 
