@@ -1,20 +1,24 @@
-//! Backups that the script of docs/backup.md makes while vswitchd runs.
+//! Backups that `vswitch-backup` makes while vswitchd runs, and the procedures of docs/backup.md.
 
 vswitch_needs::needs!(Root);
 
-use std::fs;
+use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
-use vswitch_tests::Lab;
+use vswitch_tests::ctl::{assert_says, only_line};
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::pages::machine::{Machines, Reader};
-use vswitch_tests::pages::{Page, Step};
+use vswitch_tests::pages::{Page, Step, root};
+use vswitch_tests::process::Output;
 use vswitch_tests::wait::wait_until;
+use vswitch_tests::{Lab, binary};
 
 use crate::procedures::section;
 
 const PAGE: &str = include_str!("../../docs/backup.md");
+
+const SCRIPT: &str = "/tmp/installed/usr/local/bin/vswitch-backup";
 
 const BACKUPS: usize = 10;
 
@@ -61,8 +65,8 @@ Then:
     host1$ vswitchctl cluster health
 ";
 
-fn follow(steps: Vec<Step>) {
-    let mut machines = Machines::new(&steps, Reader::Root);
+fn follow(steps: Vec<Step>, reader: Reader) {
+    let mut machines = Machines::new(&steps, reader);
     for step in &steps {
         if let Err(complaint) = machines.follow(step) {
             panic!("{complaint}\n{}", machines.logs());
@@ -70,17 +74,18 @@ fn follow(steps: Vec<Step>) {
     }
 }
 
-/// Returns a machine that has the manual's script in `/tmp/backup`, adapted to the data directory of the tests.
+/// Returns a machine on which vswitch is installed below `/tmp/installed`.
 fn machine() -> Lab {
-    let page = Page::read(PAGE);
-    let script = page.steps.into_iter().find_map(|step| match step {
-        Step::Write { content, .. } => Some(content),
-        Step::Type(_) => None,
-    });
-
     let lab = Lab::new();
-    fs::write(lab.path("/tmp/backup"), script.unwrap().replace("/var/lib", "/tmp")).unwrap();
+    let mut install = Command::new(root().join("packaging/install"));
+    install.arg(binary("vswitchd").parent().unwrap()).arg(lab.path("/tmp/installed"));
+    Output::of(install, b"").succeeded("packaging/install");
     lab
+}
+
+/// Runs the installed script for the data directory of the tests.
+fn back_up(lab: &Lab, arguments: &[&str]) -> Output {
+    lab.run(&[&["env", &format!("VSWITCH_DATA_DIR={DATA_DIR}"), SCRIPT], arguments].concat())
 }
 
 /// Creates the networks `net0`, `net1` and so on, and counts them. Each gets a container that is removed again.
@@ -105,11 +110,11 @@ fn backups_that_are_made_during_changes_can_be_restored() {
 
     let backups = thread::scope(|scope| {
         scope.spawn(|| make_changes(&lab, &created, &is_over));
-        let back_up = |index: usize| {
+        let next_backup = |index: usize| {
             let networks = wait_until("changes are made", || created.load(Ordering::Relaxed), |n| *n > index);
-            (networks, lab.run(&["sh", "/tmp/backup", &format!("/tmp/{index}.tar.gz")]))
+            (networks, back_up(&lab, &[&format!("/tmp/{index}.tar.gz")]))
         };
-        let backups: Vec<_> = (0..BACKUPS).map(back_up).collect();
+        let backups: Vec<_> = (0..BACKUPS).map(next_backup).collect();
         is_over.store(true, Ordering::Relaxed);
         backups
     });
@@ -132,21 +137,43 @@ fn backups_that_are_made_during_changes_can_be_restored() {
 #[test]
 fn a_backup_to_a_full_disk_fails_and_keeps_the_previous_archive() {
     let lab = machine();
-    lab.sh(
-        "mkdir /tmp/small; mount -t tmpfs -o size=64k none /tmp/small; sh /tmp/backup /tmp/small/a.tar.gz",
-    );
+    lab.sh("mkdir /tmp/small; mount -t tmpfs -o size=64k none /tmp/small");
+    back_up(&lab, &["/tmp/small/a.tar.gz"]).succeeded("the first backup");
     assert_eq!(lab.sh("stat -c %a /tmp/small/a.tar.gz"), "600\n");
     let before = lab.sh("cksum /tmp/small/*");
 
     lab.ok(&["run", "--name=noisy", "sh", "-c", "head -c 200000 /dev/urandom | base64"]);
-    let output = lab.run(&["sh", "/tmp/backup", "/tmp/small/a.tar.gz"]);
+    let output = back_up(&lab, &["/tmp/small/a.tar.gz"]);
     assert!(output.code != 0 && output.stderr.contains("No space left"), "{output:?}");
     assert_eq!(lab.sh("cksum /tmp/small/*"), before);
 }
 
 #[test]
+fn a_user_backs_up_a_rootless_daemon() {
+    let session = "
+    $ vswitchd --detach --log-level error >vswitchd.pid
+    $ vswitch-backup at-12:00.tar.gz
+    $ tar -tz <at-12:00.tar.gz | tail -n 1
+    vswitch/state.journal
+";
+    follow(Page::read(session).steps, Reader::User);
+}
+
+#[test]
+fn a_missing_argument_or_data_directory_is_explained() {
+    let lab = machine();
+    let refused = back_up(&lab, &[]);
+    assert_eq!(refused.code, 2);
+    assert_says(only_line(&refused.stderr).unwrap(), &["usage: vswitch-backup ARCHIVE"]);
+
+    let refused = lab.run(&["env", "VSWITCH_DATA_DIR=/tmp/other", SCRIPT, "/tmp/a.tar.gz"]);
+    assert_eq!(refused.code, 1);
+    assert_says(only_line(&refused.stderr).unwrap(), &["/tmp/other/state.journal", "set VSWITCH_DATA_DIR"]);
+    assert!(!lab.path("/tmp/a.tar.gz").exists());
+}
+
+#[test]
 fn a_cluster_node_is_restored_with_its_containers_and_local_networks() {
-    let script = Page::read(PAGE).steps.into_iter().find(|step| matches!(step, Step::Write { .. }));
     let parts = [
         Page::read(BEFORE_BACKUP),
         section(PAGE, "Back up a cluster"),
@@ -154,7 +181,7 @@ fn a_cluster_node_is_restored_with_its_containers_and_local_networks() {
         section(PAGE, "Restore a cluster node"),
         Page::read(AFTER_RESTORE),
     ];
-    follow(script.into_iter().chain(parts.into_iter().flat_map(|part| part.steps)).collect());
+    follow(parts.into_iter().flat_map(|part| part.steps).collect(), Reader::Root);
 }
 
 #[test]
@@ -166,7 +193,7 @@ fn a_single_host_is_restored_as_the_manual_says() {
         section(PAGE, "Restore a single host"),
         Page::read("\n    $ vswitchctl network inspect blue\n"),
     ];
-    follow(parts.into_iter().flat_map(|part| part.steps).collect());
+    follow(parts.into_iter().flat_map(|part| part.steps).collect(), Reader::Root);
 }
 
 #[test]
@@ -177,7 +204,7 @@ fn the_only_voter_is_restored_from_its_archive_and_a_snapshot() {
     lab.run_idle("web", &["--net=shared", "--restart=always"]);
     let address = lab.address("web", "shared");
     lab.ok(&["cluster", "snapshot", "save", "/tmp/snapshot"]);
-    lab.sh("sh /tmp/backup /tmp/node.tar.gz --exclude='cluster*'");
+    back_up(&lab, &["/tmp/node.tar.gz", "--exclude=cluster*"]).succeeded("the backup");
 
     lab.ok(&["rm", "-f", "web"]);
     assert_eq!(lab.term(), 0);

@@ -9,9 +9,12 @@ use std::process::Command;
 use std::thread;
 
 use vswitch_tests::ctl::{assert_says, only_line};
+use vswitch_tests::pages::root;
 use vswitch_tests::process::{Output, Process};
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Host, binary};
+
+mod contents;
 
 const PACKAGING: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../packaging");
 
@@ -158,13 +161,16 @@ fn an_installation_by_make() {
     clear(&host);
     connect(&host);
     let mut copy = Command::new("cp");
-    copy.args(["-r", PACKAGING, &format!("{PACKAGING}/../docs")]).arg(host.path("/tmp"));
+    copy.current_dir(root())
+        .args(["-r", "packaging", "docs", "CHANGELOG.md", "SECURITY.md"])
+        .arg(host.path("/tmp"));
     assert_eq!(Output::of(copy, b"").code, 0);
     // Install twice, to simulate an upgrade.
     host.sh("/tmp/packaging/install /mnt; /tmp/packaging/install /mnt");
     assert!(host.path("/usr/local/share/doc/vswitch/manual/adr/README.md").exists());
     let daemon = start(&host, "/usr/local/lib/systemd/system");
     host.sh("vswitchctl run --rm -- busybox true");
+    host.sh("/usr/local/bin/vswitch-backup /tmp/a.tar.gz; tar -tzf /tmp/a.tar.gz vswitch/state.journal");
     let uninstall = || host.sh("/tmp/packaging/uninstall 2>&1 >/dev/null");
     assert_eq!(uninstall(), format!("vswitchd (pid {}) is still running\n", daemon.pid()));
     end(daemon);

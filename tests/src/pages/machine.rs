@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::printed::Values;
-use super::{EXPOSURE_WARNING, Step, Typed};
+use super::{EXPOSURE_WARNING, Step, Typed, root};
 use crate::ctl::NO_QUORUM;
 use crate::docker::{Docker, IMAGE_FILES, is_late};
 use crate::internet::{Conditions, InternetLink};
@@ -249,6 +249,8 @@ impl PageMachine {
         }
         let installed = host.run_with_input(&["sh", "-ec", INSTALL], SYSTEMCTL.as_bytes());
         assert_eq!(installed.code, 0, "{installed:?}");
+        fs::copy(root().join("packaging/vswitch-backup"), host.path("/usr/local/bin/vswitch-backup"))
+            .expect("the machine has its own files");
         let mut prefix = vec!["env".to_owned(), "HOME=/root".to_owned()];
         let place = match reader {
             Reader::Docker | Reader::DockerOnLan => {

@@ -30,7 +30,9 @@ fn the_host_keeps_its_address_when_networking_is_turned_off_and_on() {
     let host = Host::with_services();
     host.sh(START_UDEV);
     let mut copy = Command::new("cp");
-    copy.current_dir(REPOSITORY).args(["-r", "packaging", "docs"]).arg(host.path("/tmp"));
+    copy.current_dir(REPOSITORY)
+        .args(["-r", "packaging", "docs", "CHANGELOG.md", "SECURITY.md"])
+        .arg(host.path("/tmp"));
     Output::of(copy, b"").succeeded("cp");
     host.sh("/tmp/packaging/install /mnt");
 

@@ -3,7 +3,7 @@
 use std::fs;
 
 use vswitch_tests::lab::DATA_DIR;
-use vswitch_tests::pages::{Step, root};
+use vswitch_tests::pages::root;
 use vswitch_tests::process::Process;
 use vswitch_tests::systemd::{ROUTER, Systemd};
 use vswitch_tests::wait::wait_until;
@@ -23,7 +23,7 @@ fn page() -> String {
     fs::read_to_string(root().join("docs/backup.md")).unwrap()
 }
 
-/// Boots a machine on which Docker's containers outlive Docker, and which has the page's backup script.
+/// Boots a machine on which Docker's containers outlive Docker.
 fn docker_host() -> Systemd {
     let machine = Systemd::boot_new();
     machine.install_package();
@@ -31,18 +31,12 @@ fn docker_host() -> Systemd {
     machine.write("/etc/docker/daemon.json", r#"{"live-restore": true}"#);
     machine.sh("systemctl reload docker");
     machine.wait_for("docker info | grep 'Live Restore Enabled: true'");
-
-    for step in section(&page(), "Back up a single host").steps {
-        if let Step::Write { path, content, .. } = step {
-            machine.write(&path, &content);
-        }
-    }
     machine
 }
 
 /// Runs a command as a person does, who is too slow to type the next one before Docker calls the plugin.
 fn type_command(machine: &Systemd, command: &str) {
-    machine.sh(&format!("cd /root; PATH=/usr/local/sbin:$PATH; {command}"));
+    machine.sh(&format!("cd /root; {command}"));
     if command.starts_with("systemctl stop ") && command.ends_with(" vswitchd") {
         machine.wait_for(DOCKER_HAS_CALLED);
     }
