@@ -19,6 +19,7 @@ jobs:
     timeout-minutes: 90
     env:
       MAINTAINER: ${{ vars.MAINTAINER }}
+      HOMEPAGE: ${{ vars.HOMEPAGE || format('{0}/{1}', github.server_url, github.repository) }}
       VSWITCH_BUILD_COMMIT: ${{ github.sha }}
     steps:
       - uses: actions/checkout@v5
@@ -57,8 +58,10 @@ jobs:
       - name: Attach the packages to a draft release
         env:
           GH_TOKEN: ${{ github.token }}
+          # A release candidate has a tag such as v1.0.0-rc.1.
+          IS_PRERELEASE: ${{ contains(github.ref_name, '-') }}
         run: |
           packaging/release checksums packages
           packaging/release notes "$GITHUB_REF_NAME" >notes.md
           gh release create "$GITHUB_REF_NAME" --draft --verify-tag --title "vswitch ${GITHUB_REF_NAME#v}" \
-            --notes-file notes.md packages/*
+            --prerelease="$IS_PRERELEASE" --notes-file notes.md packages/*

@@ -67,14 +67,25 @@ jobs:
       - name: Build the archive
         run: make tarball
 
-      - name: Run a container with the static programs
+      - name: Install the archive
         run: |
           tar -xzf target/packages/vswitch-*.tar.gz -C "$RUNNER_TEMP"
-          bin=$(echo "$RUNNER_TEMP"/vswitch-*/bin)
-          sudo "$bin/vswitchd" --detach
-          sudo "$bin/vswitchctl" network create app
-          sudo "$bin/vswitchctl" run -d --net app --name server -- sleep 600
-          sudo "$bin/vswitchctl" run --rm --net app -- busybox ping -c 3 server
+          sudo "$RUNNER_TEMP"/vswitch-*/install
+          sudo systemctl enable --now vswitchd
+
+      - name: Run the README's first example
+        run: |
+          sudo vswitchctl network create app
+          sudo vswitchctl run -d --net app --name web -p 127.0.0.1:8080:80 -- \
+            sh -c 'echo hello >/tmp/index.html; exec busybox httpd -f -p 80 -h /tmp'
+          sudo vswitchctl run --rm --net app -- busybox ping -c 3 web
+          busybox wget -qO- http://127.0.0.1:8080/ | grep -x hello
+
+      - name: Uninstall the archive
+        run: |
+          sudo vswitchctl rm -f web
+          sudo "$RUNNER_TEMP"/vswitch-*/uninstall
+          test ! -e /usr/local/bin/vswitchd
 
   upgrade:
     name: upgrade from ${{ matrix.version }}
