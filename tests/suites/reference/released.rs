@@ -156,7 +156,8 @@ fn present_names() -> Names {
     names
 }
 
-/// Returns the text that the list must have in this version, or the listed names that are gone. Only a release adds names.
+/// Returns the text that the list must have in this version, or the listed names that are gone. Only a release adds names, and
+/// a release candidate does not.
 fn updated_list(list: &str, present: &Names, version: &str) -> Result<String, Vec<String>> {
     let gone: Vec<String> = list.lines().filter(|name| !present.contains(*name)).map(String::from).collect();
     if !gone.is_empty() {
@@ -187,10 +188,12 @@ fn no_released_name_is_gone() {
 #[test]
 fn the_list_grows_only_with_a_release_and_never_shrinks() {
     let present = Names::from(["command a".into(), "command b".into()]);
-    assert_eq!(updated_list("command b\n", &present, "0.7.0-dev").unwrap(), "command b\n");
+    for version in ["0.7.0-dev", "1.0.0-rc.1", "1.0.0-rc.1.dev"] {
+        assert_eq!(updated_list("command b\n", &present, version).unwrap(), "command b\n");
+    }
     assert_eq!(updated_list("command b\n", &present, "0.7.0").unwrap(), "command a\ncommand b\n");
 
-    for version in ["0.7.0-dev", "0.7.0"] {
+    for version in ["0.7.0-dev", "0.7.0", "1.0.0-rc.1"] {
         assert_eq!(updated_list("command b\ncommand c\n", &present, version).unwrap_err(), ["command c"]);
     }
 }
