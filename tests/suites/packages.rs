@@ -58,6 +58,7 @@ fn make_packages(host: &Host) {
     command.arg("deb").arg(programs).arg(host.path("/tmp/packages")).env("COMPRESSION", "none");
     let made = Output::of(command, b"");
     assert_eq!(made.code, 0, "{made:?}");
+    assert_says(&host.sh("dpkg-deb --field /tmp/packages/vswitch_*.deb Depends"), &["libc6 (>= 2."]);
     host.sh("cd /tmp/packages
              mv vswitch_*.deb new.deb
              dpkg-deb --raw-extract new.deb old
