@@ -1,5 +1,6 @@
 //! A simulated disk for the tests of the log and for the cluster simulator. On demand, it loses unsynced data, tears writes, fails,
-//! or is full. The simulator also uses the checks for copied data directories from here.
+//! or is full. The simulator also uses the checks for copied data directories from here, and a fuzz target uses the parsers of
+//! the cluster port.
 
 use std::io::{Error, ErrorKind, Result};
 use std::ops::Range;
@@ -10,6 +11,7 @@ use rand::rngs::StdRng;
 
 use crate::Storage;
 pub use crate::incarnations::{Incarnation, Incarnations};
+pub use crate::transport::{frame, wire};
 
 #[derive(Debug, Default)]
 struct Content {

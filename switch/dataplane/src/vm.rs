@@ -36,12 +36,16 @@ use vswitch_sys::lock;
 use vswitch_sys::ring::SharedFd;
 
 use capture::Captures;
-use close_reason::CloseReason;
 use ring::Ring;
-use stream::{StreamReader, StreamWriter};
 
-pub(crate) use burst::Burst;
 pub use capture::Capture;
+// These types are public only for the fuzz target `stream_socket`.
+#[doc(hidden)]
+pub use {
+    burst::Burst,
+    close_reason::CloseReason,
+    stream::{StreamReader, StreamWriter},
+};
 
 mod burst;
 mod capture;
@@ -109,7 +113,7 @@ pub struct Status {
 
 /// The reason why a frame was not sent to a guest.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum SendError {
+pub enum SendError {
     Disconnected,
     Full,
     /// The guest does not accept the frame's partial checksum or segmentation offload.

@@ -14,7 +14,7 @@ const SLOT_BYTES: usize = BUFFER_BYTES + 1;
 
 /// Frames from one device, each with a virtio-net header.
 #[derive(Debug)]
-pub(crate) struct Burst {
+pub struct Burst {
     buffer: Box<[u8]>,
     /// The start and end of each frame in `buffer`.
     frames: [(usize, usize); Burst::FRAMES_MAX],
@@ -45,7 +45,7 @@ impl Burst {
     pub(crate) const FRAMES_MAX: usize = 64;
 
     #[inline]
-    pub(crate) fn clear(&mut self) {
+    pub fn clear(&mut self) {
         (self.count, self.next, self.cost) = (0, self.first, Cost::default());
     }
 
@@ -73,7 +73,7 @@ impl Burst {
     }
 
     #[inline]
-    pub(crate) fn frames(&self) -> impl ExactSizeIterator<Item = &[u8]> {
+    pub fn frames(&self) -> impl ExactSizeIterator<Item = &[u8]> {
         self.frames[..self.count].iter().map(|&(start, end)| &self.buffer[start..end])
     }
 }

@@ -9,7 +9,7 @@ use vswitch_sys::vhost::{MapError, RingError};
 
 /// The reason why a connection was closed or could not be made. Users see its message.
 #[derive(Debug, thiserror::Error)]
-pub(super) enum CloseReason {
+pub enum CloseReason {
     #[error("the guest closed the connection")]
     HungUp,
     #[error("the link was taken down")]

@@ -26,7 +26,7 @@ const FRAME_BYTES_MIN: usize = 60;
 const BUFFER_BYTES: usize = 256 << 10;
 
 #[derive(Debug)]
-pub(super) struct StreamReader {
+pub struct StreamReader {
     socket: Arc<UnixStream>,
     buffer: Box<[u8]>,
     /// The range of `buffer` that has been received but not yet passed on.
@@ -37,7 +37,7 @@ pub(super) struct StreamReader {
 }
 
 impl StreamReader {
-    pub(super) fn new(socket: Arc<UnixStream>) -> StreamReader {
+    pub fn new(socket: Arc<UnixStream>) -> StreamReader {
         StreamReader {
             socket,
             buffer: vec![0; BUFFER_BYTES].into(),
@@ -48,7 +48,7 @@ impl StreamReader {
     }
 
     /// Copies complete frames into `burst`, with at most one system call.
-    pub(super) fn receive(&mut self, burst: &mut Burst) -> Result<Readiness, CloseReason> {
+    pub fn receive(&mut self, burst: &mut Burst) -> Result<Readiness, CloseReason> {
         if self.next_frame()?.is_none() {
             if self.start > 0 {
                 self.buffer.copy_within(self.start..self.end, 0);
@@ -84,7 +84,7 @@ impl StreamReader {
 }
 
 #[derive(Debug)]
-pub(super) struct StreamWriter {
+pub struct StreamWriter {
     socket: Arc<UnixStream>,
     /// The bytes that the socket has not accepted yet. A frame is queued either completely or not at all.
     queue: VecDeque<u8>,
@@ -93,12 +93,12 @@ pub(super) struct StreamWriter {
 }
 
 impl StreamWriter {
-    pub(super) fn new(socket: Arc<UnixStream>) -> StreamWriter {
+    pub fn new(socket: Arc<UnixStream>) -> StreamWriter {
         StreamWriter { socket, queue: VecDeque::with_capacity(BUFFER_BYTES), is_blocked: false }
     }
 
     /// Queues a frame, which consists of `start` and `rest`.
-    pub(super) fn send(
+    pub fn send(
         &mut self,
         header: &[u8; HEADER_BYTES],
         start: &[u8],
@@ -124,7 +124,7 @@ impl StreamWriter {
     }
 
     /// Writes as much of the queue as the socket accepts. If bytes remain, `epoll` reports when the socket has room again.
-    pub(super) fn flush(&mut self, epoll: &Epoll) -> Result<(), CloseReason> {
+    pub fn flush(&mut self, epoll: &Epoll) -> Result<(), CloseReason> {
         let flags = MsgFlags::MSG_DONTWAIT | MsgFlags::MSG_NOSIGNAL;
         while !self.queue.is_empty() {
             match send(self.socket.as_raw_fd(), self.queue.as_slices().0, flags) {
