@@ -119,7 +119,11 @@ targets!(
     encrypted,
     encrypted_paths,
     vhost_user,
-    virtqueue
+    virtqueue,
+    cluster_port,
+    guest_dhcp,
+    stream_socket,
+    icmp_and_fragments
 );
 
 /// Checks new mutations in every run, and gives each fuzz function an equal share of the time.

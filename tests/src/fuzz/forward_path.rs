@@ -34,6 +34,8 @@ use vswitch_proto::security::PortSecurity;
 use vswitch_proto::wire::ethernet::{ETHERTYPE_ARP, ETHERTYPE_IPV4, ETHERTYPE_IPV6, Ethernet};
 use vswitch_proto::wire::vnet_hdr::{HEADER_BYTES, VnetHdr};
 
+use super::script::Script;
+
 const PORTS: u8 = 8;
 const MTU: u32 = 1500;
 const GATEWAY_IPV4: Ipv4Addr = Ipv4Addr::new(172, 17, 0, 1);
@@ -48,26 +50,6 @@ pub fn forward_path(data: &[u8]) {
     let mut world = ForwardWorld::new();
     let mut script = Script(data);
     while world.step(&mut script).is_some() {}
-}
-
-struct Script<'a>(&'a [u8]);
-
-impl<'a> Script<'a> {
-    fn byte(&mut self) -> Option<u8> {
-        let (first, rest) = self.0.split_first()?;
-        self.0 = rest;
-        Some(*first)
-    }
-
-    fn u16(&mut self) -> Option<u16> {
-        Some(u16::from_le_bytes([self.byte()?, self.byte()?]))
-    }
-
-    fn bytes(&mut self, length: usize) -> &'a [u8] {
-        let (bytes, rest) = self.0.split_at(length.min(self.0.len()));
-        self.0 = rest;
-        bytes
-    }
 }
 
 fn vni(port: u8) -> Vni {
