@@ -261,7 +261,7 @@ bench-compare-summary: ## compare all rows of the benchmark summary with the pro
 	$(COMPARE_RUN) --only "TCP, 1" --out $(COMPARED)/two-hosts \
 	  --peers vswitch-vxlan-veth,vswitch-vxlan-rootless,vswitch-vxlan-veth-seg,vswitch-vxlan-seg-rootless
 	$(COMPARE_RUN) --only "TCP, 1" --only "small frames" --peers vswitch-lan,vswitch-encrypted-rootless --out $(COMPARED)/lan-and-encrypted
-	$(COMPARE_RUN) --only "TCP, 1" --only "TCP, 4" --peers vswitch-veth,vswitch-rootless --out $(COMPARED)/one-host
+	$(COMPARE_RUN) --only "TCP, 1" --only "TCP, 4" --peers vswitch-veth,vswitch-rootless,vswitch-rootless-tap --out $(COMPARED)/one-host
 	$(RELEASE)/vswitch-perf labs --groups chain --only tcp1,ping $(COMPARE_DAEMONS) --out $(COMPARED)/chain
 	$(RELEASE)/vswitch-perf labs --groups bridge --only ping-tcp4 $(COMPARE_DAEMONS) --out $(COMPARED)/bridge
 	$(WITH_PEERS) $(RELEASE)/vswitch-perf applications --groups one-host,two-hosts --only redis1 $(COMPARE_DAEMONS) --out $(COMPARED)/redis
@@ -285,7 +285,7 @@ bench-encryption: ## compare encrypted networks with wireguard-go, Nebula and pl
 bench-nat: ## compare nodes behind NAT and relays with port forwarding (needs root; 3 minutes)
 bench-internet: ## compare a cluster-wide port with wireguard-go over emulated internet links (needs root; 5 minutes)
 bench-lan: ## compare a network on the LAN with the kernel's macvlan driver (needs root; 2 minutes)
-bench-vhost: ## compare vhost-user ports with Open vSwitch and DPDK (needs root; 2 minutes)
+bench-vhost: ## compare vhost-user ports with Open vSwitch and DPDK (needs root; 4 minutes)
 bench-uplink: ## compare the frame rate between guests on two hosts with Open vSwitch with AF_XDP (needs root; 5 minutes)
 bench-lifecycle: ## measure how long containers and labs take to start and end, beside Docker (needs root; 3 minutes)
 
