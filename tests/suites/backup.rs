@@ -173,6 +173,40 @@ fn a_missing_argument_or_data_directory_is_explained() {
 }
 
 #[test]
+fn a_linked_data_directory_is_saved_with_its_contents() {
+    let lab = machine();
+    lab.ok(&["run", "--name=job", "echo", "done"]);
+    lab.sh(&format!("ln -s {DATA_DIR} /tmp/link; mkdir /tmp/restored"));
+
+    lab.sh(&format!(
+        "VSWITCH_DATA_DIR=/tmp/link {SCRIPT} /tmp/a.tar.gz; tar -xzf /tmp/a.tar.gz -C /tmp/restored"
+    ));
+    assert_eq!(lab.sh("test ! -L /tmp/restored/link; ls /tmp/restored/link"), lab.sh("ls /tmp/link/"));
+}
+
+#[test]
+fn a_backup_that_would_be_useless_is_refused() {
+    let lab = machine();
+    lab.sh("touch /tmp/a.tar.gz.new; chmod 644 /tmp/a.tar.gz.new; ln -s a.tar.gz /tmp/link");
+    back_up(&lab, &["/tmp/a.tar.gz"]).succeeded("the first backup");
+    assert_eq!(lab.sh("stat -c %a /tmp/a.tar.gz"), "600\n");
+    let before = lab.sh("cksum /tmp/a.tar.gz*");
+
+    lab.sh("mkdir -p /tmp/config/vswitch; echo 'data-dir = \"/srv\"' >/tmp/config/vswitch/vswitchd.toml");
+    let as_user = ["setpriv", "--reuid=65534", "env", "XDG_CONFIG_HOME=/tmp/config", SCRIPT, "/tmp/a.tar.gz"];
+    for (refused, reason) in [
+        (back_up(&lab, &["/tmp/a.tar.gz", "--exclude=state*"]), "exclude"),
+        (back_up(&lab, &["/tmp/link"]), "not a regular file"),
+        (back_up(&lab, &["/tmp/config"]), "not a regular file"),
+        (lab.run(&as_user), "vswitchd.toml sets a data directory"),
+    ] {
+        assert_eq!(refused.code, 1, "{refused:?}");
+        assert_says(only_line(&refused.stderr).unwrap(), &[reason]);
+    }
+    assert_eq!(lab.sh("cksum /tmp/a.tar.gz*"), before);
+}
+
+#[test]
 fn a_cluster_node_is_restored_with_its_containers_and_local_networks() {
     let parts = [
         Page::read(BEFORE_BACKUP),
