@@ -3,6 +3,7 @@
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::Range;
 
+use nix::sched::sched_getcpu;
 use vswitch_needs::Need;
 use vswitch_tests::cluster::{self, address, address_v6};
 use vswitch_tests::lan::netns;
@@ -152,6 +153,16 @@ impl Site {
             containers.push(container);
         }
 
+        // These are the interfaces behind the containers' qdiscs.
+        for (number, &index) in topology.container_hosts().iter().enumerate() {
+            match topology {
+                Topology::Lan => continue,
+                Topology::Wire => hosts[index]
+                    .sh(&format!("ip netns exec c{number} sh -c '{}'", receive_on_this_cpu("eth0"))),
+                _ => hosts[index].sh(&receive_on_this_cpu(&format!("v{number}"))),
+            };
+        }
+
         if topology.has_nat() {
             add_linux_nat(&hosts[0], containers[0].addresses);
         }
@@ -278,9 +289,20 @@ fn plug_hosts(cluster: &Cluster, topology: Topology, link: Link) -> Vec<Host> {
         set_neighbor_patience(&netns(host), PATIENT_NEIGHBOR_S);
         if link.has_network_cards {
             cluster.imitate_network_card(index, host);
+            host.sh(&receive_on_this_cpu("u0"));
         }
     }
     hosts
+}
+
+/// Returns a command that makes the kernel process the packets from these interfaces on the calling thread's CPU (RPS).
+///
+/// The kernel's timers run on any CPU. If one sends a packet, such as a router solicitation, that CPU also empties the qdisc or the
+/// card's ring. The scenario's packets would then wait in its backlog, and later ones would overtake them.
+fn receive_on_this_cpu(interfaces: &str) -> String {
+    let cpu = sched_getcpu().unwrap();
+    let mask = format!("{:x}{}", 1_u32 << (cpu % 32), ",00000000".repeat(cpu / 32));
+    format!("for file in /sys/class/net/{interfaces}/queues/rx-*/rps_cpus; do echo {mask} >$file; done")
 }
 
 fn add_addresses(container: &End) {
