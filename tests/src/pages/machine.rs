@@ -16,7 +16,7 @@ use std::time::{Duration, Instant};
 use anyhow::{Context, ensure};
 
 use super::printed::Values;
-use super::{EXPOSURE_WARNING, Step, Typed, root};
+use super::{EXPOSURE_WARNING, Step, Typed};
 use crate::ctl::NO_QUORUM;
 use crate::docker::{Docker, IMAGE_FILES, is_late};
 use crate::internet::{Conditions, InternetLink};
@@ -25,6 +25,11 @@ use crate::nat::Router;
 use crate::rootless::{User, remove_subordinate_ids};
 use crate::wait::{DEADLINE, eventually};
 use crate::{Cluster, Host, Lab};
+
+/// The backup script. It is compiled in, because a virtual machine that runs the tests does not have the repository.
+const BACKUP_SCRIPT: &str = include_str!("../../../packaging/vswitch-backup");
+
+const INSTALL_BACKUP: &str = "cat >/usr/local/bin/vswitch-backup; chmod 755 /usr/local/bin/vswitch-backup";
 
 /// Script that installs the programs of this build where `packaging/install` puts them, and adds the host names.
 const INSTALL: &str = r#"
@@ -249,8 +254,8 @@ impl PageMachine {
         }
         let installed = host.run_with_input(&["sh", "-ec", INSTALL], SYSTEMCTL.as_bytes());
         assert_eq!(installed.code, 0, "{installed:?}");
-        fs::copy(root().join("packaging/vswitch-backup"), host.path("/usr/local/bin/vswitch-backup"))
-            .expect("the machine has its own files");
+        let installed = host.run_with_input(&["sh", "-ec", INSTALL_BACKUP], BACKUP_SCRIPT.as_bytes());
+        assert_eq!(installed.code, 0, "{installed:?}");
         let mut prefix = vec!["env".to_owned(), "HOME=/root".to_owned()];
         let place = match reader {
             Reader::Docker | Reader::DockerOnLan => {
