@@ -35,7 +35,7 @@ const RUNS_MAX: usize = 64;
 /// Number of packets after which a script ends.
 const SCRIPT_PACKETS_MAX: usize = 256;
 
-/// Runs a script. Reassembly must agree with a naive model, including its limits. Each packet also passes the checks in [`icmp`].
+/// Runs a script. Reassembly must agree with a naive model, including its limits. Each packet also passes the checks in `icmp`.
 pub fn icmp_and_fragments(data: &[u8]) {
     let mut world =
         World { reassembler: Reassembler::default(), model: Vec::new(), now: Instant::now(), packets: 0 };

@@ -27,7 +27,7 @@ const ROUTER: Ipv4Addr = Ipv4Addr::new(10, 0, 0, 3);
 /// Passes a frame to the gateway. A reply must be well-formed, fit the client's limit, match the request, and lease no other address
 /// than the port's.
 ///
-/// The first four bytes are the [`Settings`]. The fifth selects the fields that are not [repaired]. The frame follows, with its
+/// The first four bytes are the `Settings`. The fifth selects the fields that are not `repaired`. The frame follows, with its
 /// virtio-net header.
 pub fn guest_dhcp(data: &[u8]) {
     let Some((&[flags, name_bytes, domain_bytes, routes, keep], raw)) = data.split_first_chunk() else {

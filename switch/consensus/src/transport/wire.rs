@@ -88,7 +88,7 @@ pub struct NodeIntroduction {
     pub level: u8,
     pub address: SocketAddr,
     pub incarnation: Incarnation,
-    /// Proof that the sender is a voter, or empty for a learner; see [`voter_proof`](crate::voter_proof).
+    /// Proof that the sender is a voter, or empty for a learner; see `voter_proof`.
     pub proof: Vec<u8>,
 }
 
@@ -423,7 +423,7 @@ pub struct Joined {
     pub recoveries: u32,
     pub node: NodeId,
     pub issued: Issued,
-    /// Certificate of the CA that issued the node's certificate; see [`Identity`](crate::identity::Identity).
+    /// Certificate of the CA that issued the node's certificate; see `identity::Identity`.
     pub authority: Vec<u8>,
     /// Certificate of the current CA, cross-signed by the previous CA. It is empty if there was no previous CA.
     pub cross: Vec<u8>,
