@@ -13,7 +13,7 @@ mod self_tests;
 mod source;
 
 /// Maximum number of lines in a file before its tests. This is a guideline, so raise it for a longer file that has a single job.
-const FILE_LINES_MAX: usize = 1000;
+const FILE_LINES_MAX: usize = 1100;
 
 /// Crates without access to clocks, sockets and files. Their dependencies ensure most of this; the rest is
 /// checked here.
