@@ -91,11 +91,13 @@ pub fn read<'a>(frame: &Frame<'a>) -> Inner<'a> {
         Some((ETHERTYPE_IPV6, _)) => true,
         _ => return Inner::Other,
     };
+
     let Some(headers) = Headers::parse(bytes) else { return Inner::Opaque };
     let ip_bytes = headers.transport_at - headers.network_at;
     let is_plain = if is_ipv6 { ip_bytes == IPV6_HEADER_BYTES } else { ip_bytes == IPV4_HEADER_BYTES_MIN };
     let ip = &bytes[headers.network_at..];
     let is_fragment = !is_ipv6 && (ip[6] & 0xbf != 0 || ip[7] != 0);
+
     match headers.protocol {
         PROTOCOL_TCP if is_plain && !is_fragment => {
             read_tcp(bytes, &headers).map_or(Inner::Opaque, Inner::Tcp)
@@ -112,11 +114,13 @@ fn read_tcp<'a>(bytes: &'a [u8], headers: &Headers) -> Option<TunneledSegment<'a
     let packet = ip.get(..headers.packet_bytes(bytes))?;
     let transport = packet.get(headers.transport_at - headers.network_at..)?;
     let tcp_bytes = tcp_header_bytes(transport)?;
+
     let pseudo = Sum::pseudo_header(headers.addresses(bytes), PROTOCOL_TCP, transport.len());
     let is_complete = pseudo.bytes(transport).is_intact();
     let is_partial =
         !is_complete && transport[TCP_CHECKSUM_AT.into()..][..2] == pseudo.folded().to_be_bytes();
     let is_intact = headers.is_ipv6 || Sum::default().bytes(&ip[..IPV4_HEADER_BYTES_MIN]).is_intact();
+
     (is_intact && (is_complete || is_partial)).then_some(TunneledSegment {
         headers: &bytes[..headers.transport_at + tcp_bytes],
         network_at: headers.network_at,
@@ -330,6 +334,7 @@ impl Group {
         self.append(segment, payload_at);
         let flags_at = self.transport_at + TCP_FLAGS_AT;
         self.frame_headers_mut()[flags_at] |= segment.flags() & (TCP_FIN | TCP_PSH);
+
         let is_full = self.count == SEGMENTS_MAX
             || self.packet_bytes() + usize::from(self.pieces[0].bytes) > PACKET_BYTES_MAX;
         segment.ends_group() || segment.payload_bytes < self.pieces[0].bytes.into() || is_full
@@ -400,6 +405,7 @@ impl Group {
         if self.is_ipv6 {
             return own[..4] == other[..4] && own[6..8] == other[6..8];
         }
+
         const DONT_FRAGMENT: u8 = 0x40;
         let first = u16::from_be_bytes([own[4], own[5]]);
         let identification = u16::from_be_bytes([other[4], other[5]]);
@@ -432,12 +438,14 @@ impl Group {
         let addresses_at = self.addresses_at();
         let transport_bytes = network_at + packet_bytes - transport_at;
         let gso_size = self.pieces[0].bytes;
+
         let headers = self.frame_headers_mut();
         let hdr_len = headers.len() as u16;
         let sum = Sum::pseudo_header(&headers[addresses_at..transport_at], PROTOCOL_TCP, transport_bytes);
         let checksum_at = transport_at + usize::from(TCP_CHECKSUM_AT);
         headers[checksum_at..][..2].copy_from_slice(&sum.folded().to_be_bytes());
         let ecn = headers[transport_at + TCP_FLAGS_AT] & TCP_CWR != 0;
+
         let ip = &mut headers[network_at..transport_at];
         if is_ipv6 {
             ip[4..6].copy_from_slice(&(transport_bytes as u16).to_be_bytes());
@@ -447,6 +455,7 @@ impl Group {
             let checksum = Sum::default().bytes(ip).checksum();
             ip[10..12].copy_from_slice(&checksum.to_be_bytes());
         }
+
         VnetHdr {
             flags: F_NEEDS_CSUM,
             gso_type: if is_ipv6 { GSO_TCPV6 } else { GSO_TCPV4 },

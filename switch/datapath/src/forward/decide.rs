@@ -59,6 +59,7 @@ pub fn decide<'t>(
         rewrite: None,
     };
     let drop = |entry, reason| Decision { entry, verdict: Verdict::Drop(reason), ..decision };
+
     let entry = match EntryPoint::find(tables, ingress) {
         Ok(entry) => entry,
         Err(reason) => return drop(None, reason),
@@ -66,6 +67,7 @@ pub fn decide<'t>(
     if is_forwarded(tables, &entry, frame) {
         return drop(Some(entry), DropReason::GuardUnleased);
     }
+
     if entry.network.kind == NetworkKind::Wire {
         let verdict = match wire::other_end(tables, &entry) {
             // The checksum could overwrite the VLAN tag that the parent interface inserts.
@@ -79,12 +81,14 @@ pub fn decide<'t>(
         };
         return Decision { entry: Some(entry), verdict, ..decision };
     }
+
     if let Err(reason) = check_entry(tables, &entry, frame) {
         let carried = Some(reason).filter(|reason| *reason == DropReason::BadSource);
         return carried
             .and_then(|_| carry(tables, entry, frame))
             .unwrap_or_else(|| drop(Some(entry), reason));
     }
+
     let checked = match entry.network.lan {
         None => guard::check(&entry, frame.ethernet()),
         Some(_) => guard::check_on_lan(&tables.outside, &entry, frame),
@@ -101,6 +105,7 @@ pub fn decide<'t>(
             return Decision { entry: Some(entry), verdict, charge, ..decision };
         }
     };
+
     let verdict = find_receiver(tables, fdb, frame, &entry, now);
     // A frame addressed to the gateway is sent into a tunnel only if it is a reply to a client that connected through another
     // node.
@@ -110,6 +115,7 @@ pub fn decide<'t>(
         Verdict::Flood | Verdict::Neighbor(_) => Some(Budget::Storm),
         Verdict::Gateway => Some(Budget::Gateway),
     };
+
     let learn = (source == Source::Unknown).then(|| frame.ethernet().source());
     Decision { entry: Some(entry), verdict, learn, charge, is_carried, rewrite: None }
 }
@@ -148,17 +154,21 @@ fn check_entry(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Re
             return Err(DropReason::InnerVlan);
         }
     }
+
     if !guard::checksum::is_harmless(frame) {
         return Err(DropReason::BadVnetHdr);
     }
+
     let source = frame.ethernet().source();
     if !source.is_unicast() || network.gateway.is_some_and(|gateway| gateway.mac == source) {
         return Err(DropReason::BadSource);
     }
+
     let destination = frame.ethernet().destination();
     if is_link_local(destination) && !passes_bridge(network, destination) {
         return Err(DropReason::LinkLocal);
     }
+
     match entry.side {
         Side::Port(_, port) if frame.packet_bytes() > port.mtu as usize => Err(DropReason::Oversized),
         _ => Ok(()),
@@ -180,6 +190,7 @@ fn find_receiver(
 ) -> Verdict {
     let network = entry.network;
     let destination = frame.ethernet().destination();
+
     if is_for_gateway(network, frame) {
         let leaves = network.gateway.is_some_and(|gateway| gateway::is_transit(&gateway, frame));
         if !leaves || guest::is_request(tables, entry, frame) {
@@ -190,21 +201,25 @@ fn find_receiver(
             None => Verdict::Nat,
         };
     }
+
     if destination.is_multicast() && guest::is_request(tables, entry, frame) {
         return Verdict::Gateway;
     }
     if network.is_isolated && !entry.is_host() {
         return isolated(tables, frame, entry);
     }
+
     if destination.is_multicast() {
         return answer(frame, entry).unwrap_or_else(|| flood(tables, frame, entry));
     }
+
     let location = network.location(destination).or_else(|| {
         // If the destination MAC address equals the source, the destination is at the ingress, even if the address is not learned
         // yet.
         let is_own = destination == frame.ethernet().source();
         if is_own { Some(entry.location()) } else { fdb.look_up(entry.vni, destination, now) }
     });
+
     // Unknown unicast goes only to the LAN, and is never flooded from there: it may be the host's traffic for other machines.
     match location.or_else(|| network.lan.as_ref()?.location) {
         Some(Location::Port(to)) if entry.port() == Some(to) => Verdict::Drop(DropReason::Hairpin),
@@ -230,6 +245,7 @@ fn isolated(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdi
     if is_for_all && answer(frame, entry) == Some(Verdict::Gateway) {
         return Verdict::Gateway;
     }
+
     match network.host.filter(|_| entry.port().is_some()) {
         Some(host) if is_for_all && host_filter::admits(tables, network, frame) => {
             match flood::cut_off(tables, frame, Some(*entry)) {
@@ -292,6 +308,7 @@ fn answer(frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Option<Verdict> {
     {
         return Some(for_switch(Verdict::Gateway, entry));
     }
+
     network.overlay.as_ref().filter(|_| entry.port().is_some() && entry.port() != network.lan_port())?;
     neighbor::owner(network, target, frame.ethernet().source()).map(Verdict::Neighbor)
 }

@@ -160,17 +160,20 @@ impl Fdb {
         if self.config.age.is_zero() {
             return;
         }
+
         let key = key(vni, mac);
         let now = self.ticks(now);
         let known = self.entries.find(key).map(|value| self.entry(value));
         if known.is_some_and(|entry| entry.confirms(location, now)) {
             return;
         }
+
         let needs_room = known.is_none_or(|entry| entry.location != location);
         let waits = match known {
             Some(entry) if !needs_room => self.is_half_aged(entry, now),
             _ => !self.is_full(location),
         };
+
         match self.entries.try_lock() {
             Some(mut writing) => self.note(&mut writing, key, location, now),
             None if waits => self.note(&mut self.entries.lock(), key, location, now),
@@ -188,10 +191,12 @@ impl Fdb {
             Some(old) => entry.seen = now.max(old.seen),
             None => {}
         }
+
         let Some(value) = self.value(entry) else {
             self.set_full(location, true);
             return writing.stats.refused += 1;
         };
+
         if old.is_none_or(|old| old.location != location) {
             let admitted = match old {
                 Some(old) => writing.admit_move(old.location, location, &self.config),
@@ -202,6 +207,7 @@ impl Fdb {
                 return;
             }
         }
+
         writing.set(key, value);
     }
 
@@ -250,6 +256,7 @@ impl Fdb {
         if !mac.is_unicast() {
             return Err(StaticError::NotUnicast(mac));
         }
+
         let mut writing = self.entries.lock();
         let key = key(vni, mac);
         let replaced = writing.get(key).map(|value| self.entry(value));
@@ -262,6 +269,7 @@ impl Fdb {
                 writing.release(learned);
             }
         }
+
         let value = self.value(FdbEntry { location: Location::Port(port), seen: STATIC });
         writing.set(key, value.expect("a port needs no number"));
         Ok(())
@@ -280,6 +288,7 @@ impl Fdb {
     /// Removes expired entries and returns their number. The control plane calls this every second.
     pub fn sweep(&self, now: Instant) -> usize {
         self.flows.sweep(now);
+
         let now = self.ticks(now);
         let mut next = Some(0);
         let mut aged = 0;
@@ -340,11 +349,13 @@ impl Fdb {
             let (vni, mac) = address(key);
             self.row_of(vni, mac, self.entry(value), now)
         };
+
         let mut rows: Vec<FdbRow> = Vec::new();
         self.entries.retain(|_, key, value| {
             rows.extend(row(key, value));
             true
         });
+
         rows.retain(|row| vni.is_none_or(|vni| row.vni == vni));
         // An address that moved during the scan may appear twice. Keep its newest entry.
         rows.sort_unstable_by_key(|row| (row.vni, row.mac, row.age));

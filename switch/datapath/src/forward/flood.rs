@@ -22,6 +22,7 @@ pub fn ports<'t>(
     let host = entry.and_then(|entry| Some((entry.network, entry.network.host?)));
     let refused =
         host.filter(|(network, _)| !host_filter::admits(tables, network, frame)).map(|(_, port)| port);
+
     entry.into_iter().flat_map(move |entry| {
         let members = entry.network.ports.iter().copied().filter(move |&to| refused != Some(to));
         members.filter(move |&to| entry.port() != Some(to) && tables.is_member(entry.vni, to))

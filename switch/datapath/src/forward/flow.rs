@@ -154,6 +154,7 @@ impl Fdb {
         if table.get(&key, now).is_some_and(|flow| !flow.is_over(now)) {
             return None;
         }
+
         table.close(&key);
         table.others.remove(&key);
         *table.claims.entry(key).or_default() += 1;
@@ -216,6 +217,7 @@ impl FlowPacket {
     fn parse(vni: Vni, frame: &Frame<'_>, is_answer: bool) -> Option<FlowPacket> {
         let packet = Packet::parse(frame)?;
         let quote = Quote::parse(&packet);
+
         // The packet quoted in an ICMP error traveled in the opposite direction to the error.
         let (protocol, [source, destination], transport, client_is_source) = match quote {
             Some(quote) => {
@@ -226,15 +228,18 @@ impl FlowPacket {
         if !matches!(protocol, PROTOCOL_TCP | PROTOCOL_UDP) {
             return None;
         }
+
         let layout = Layout::of(&packet, quote.as_ref(), is_answer)?;
         let (client, container) =
             if client_is_source { (source, destination) } else { (destination, source) };
         let key = |part| FlowKey { vni, protocol, container, client, part };
         let (fragment, is_error) = (packet.fragment, quote.is_some());
+
         if let Some(Fragment { id, offset: 1.., .. }) = fragment {
             let key = key(FlowKeyPart::Packet(id));
             return Some(FlowPacket { key, flags: 0, client_port: None, layout, fragment, is_error });
         }
+
         let ports = transport.first_chunk::<4>()?;
         let port_at = |at: usize| u16::from_be_bytes([ports[at], ports[at + 1]]);
         let client_at = if client_is_source { 0 } else { 2 };
@@ -333,10 +338,12 @@ impl Origin {
             IpAddr::V4(ip) => ip.to_bits(),
             IpAddr::V6(ip) => ip.to_bits() as u32,
         };
+
         let (ip, port) = (self.client.ip(), self.client.port());
         let hosts = (self.vtep.map_or(0, low_bits).wrapping_mul(FACTOR) ^ low_bits(ip)).wrapping_mul(FACTOR);
         let seed = (hosts ^ u32::from(port)).wrapping_mul(PORTS_TRIED);
         let hash = move |index| (seed.wrapping_add(index).wrapping_mul(FACTOR) >> 16) as u16;
+
         let others =
             (1..PORTS_TRIED).map(move |index| UNPRIVILEGED + hash(index) % (u16::MAX - UNPRIVILEGED));
         (address == ip || port >= UNPRIVILEGED).then_some(port).into_iter().chain(others)
@@ -364,6 +371,7 @@ impl FlowTable {
         {
             return Some((port, flow));
         }
+
         let (port, _) = places.find(|(port, flow)| {
             flow.is_none_or(|flow| flow.origin == origin || flow.is_over(now))
                 && !self.claims.contains_key(&key.with_client_port(*port))
@@ -380,10 +388,12 @@ impl FlowTable {
         now: Instant,
     ) -> Result<Option<ClientRewrite>, DropReason> {
         let Some(port) = packet.client_port else { return Ok(packet.rewrite_to(address, None)) };
+
         let origin = Origin { vtep: Some(vtep), client: SocketAddr::new(packet.key.client, port) };
         let key = FlowKey { client: address, ..packet.key };
         let placed = self.place(key, origin, packet.flags & SYN != 0, now);
         let (seen, flow) = placed.ok_or(DropReason::EgressFlows)?;
+
         if !packet.is_error {
             self.note(key.with_client_port(seen), flow, packet.flags, false, now);
         }
@@ -396,9 +406,11 @@ impl FlowTable {
         if packet.client_port.is_none() {
             return rewrite;
         }
+
         if !packet.is_error {
             self.note(packet.key, flow, packet.flags, true, now);
         }
+
         if let Some(Fragment { id, .. }) = packet.fragment {
             let key = FlowKey { part: FlowKeyPart::Packet(id), ..packet.key };
             self.others.insert(key, FlowEntry::new(flow.origin, now));
@@ -411,11 +423,13 @@ impl FlowTable {
         flow.used_at = now;
         flow.has_fin[usize::from(is_answer)] |= flags & FIN != 0;
         flow.is_reset |= flags & RST != 0;
+
         let is_open = key.protocol == PROTOCOL_TCP && !flow.is_ending();
         if let Some(known) = self.open.get_mut(&key).filter(|known| is_open && known.origin == flow.origin) {
             *known = flow;
             return;
         }
+
         self.close(&key);
         if flow.origin.vtep.is_none() {
             self.local.insert(key, flow);

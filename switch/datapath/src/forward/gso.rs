@@ -52,9 +52,11 @@ pub fn is_signed(frame: &Frame<'_>) -> bool {
     const NO_OPERATION: u8 = 1;
     const MD5: u8 = 19;
     const AUTHENTICATION: u8 = 29;
+
     let headers = Headers::parse(frame.bytes()).filter(|headers| headers.protocol == PROTOCOL_TCP);
     let tcp = headers.map_or(&[][..], |headers| &frame.bytes()[headers.transport_at..]);
     let mut options = tcp_header_bytes(tcp).map_or(&[][..], |bytes| &tcp[TCP_HEADER_BYTES_MIN..bytes]);
+
     loop {
         options = match options {
             [MD5 | AUTHENTICATION, ..] => return true,
@@ -94,6 +96,7 @@ impl Segmenter {
         if frame.vnet().is_gso() {
             return self.cut(&vxlan, frame, send);
         }
+
         let bytes = frame.bytes();
         let headers = Headers::parse(bytes);
         // Drop truncated packets, because the receiver might mistake the next datagram for the missing part.
@@ -103,21 +106,25 @@ impl Segmenter {
         if vxlan.len() + bytes.len() > SEND_BYTES_MAX {
             return Err(DropReason::TunnelTooBig);
         }
+
         if !frame.vnet().needs_csum() {
             send(&Datagrams::one(&[IoSlice::new(&vxlan), IoSlice::new(bytes)]));
             return Ok(());
         }
+
         // `Frame::parse` has verified that the checksum field is inside the frame.
         let start = usize::from(frame.vnet().csum_start);
         // Completing the checksum must not modify headers that port security has checked.
         if start < headers.map_or(HEADER_BYTES, |headers| headers.transport_at) {
             return Err(DropReason::BadVnetHdr);
         }
+
         let at = start + usize::from(frame.vnet().csum_offset);
         // The checksum field already holds the sum of the pseudo-header.
         let sum = Sum::default().bytes(&bytes[start..]);
         let is_udp = frame.vnet().csum_offset == UDP_CHECKSUM_AT;
         let checksum = if is_udp { sum.checksum_not_zero() } else { sum.checksum() }.to_be_bytes();
+
         let pieces = [&vxlan[..], &bytes[..at], &checksum, &bytes[at + 2..]];
         send(&Datagrams::one(&pieces.map(IoSlice::new)));
         Ok(())
@@ -136,9 +143,11 @@ impl Segmenter {
         if datagram_bytes > SEND_BYTES_MAX {
             return Err(DropReason::TunnelTooBig);
         }
+
         // A frame without payload is one segment.
         let count = payload.len().div_ceil(segment_bytes).max(1);
         let at_once = (SEND_BYTES_MAX / datagram_bytes).min(DATAGRAMS_MAX);
+
         let mut first = 0;
         while first < count {
             let group = first..count.min(first + at_once);
@@ -148,11 +157,13 @@ impl Segmenter {
                     SegmentPosition { index, is_last: index + 1 == count, offset: index * segment_bytes };
                 template.write(header, position, payload);
             }
+
             let mut slices = [IoSlice::new(&[]); 2 * DATAGRAMS_MAX];
             for (index, (pair, header)) in group.clone().zip(slices.chunks_mut(2).zip(self.slab.iter())) {
                 pair[0] = IoSlice::new(&header[..template.bytes]);
                 pair[1] = IoSlice::new(piece(payload, segment_bytes, index));
             }
+
             send(&Datagrams::pairs(&slices[..2 * group.len()]));
             first = group.end;
         }
@@ -213,11 +224,13 @@ impl Template {
             GSO_UDP_L4 => (false, UDP_HEADER_BYTES),
             _ => return None,
         };
+
         let frame_headers = bytes.get(..headers.transport_at + transport_bytes)?;
         let mut header = [0; HEADER_BYTES_MAX];
         header[..vxlan.len()].copy_from_slice(vxlan);
         let copy = header[vxlan.len()..].get_mut(..frame_headers.len())?;
         copy.copy_from_slice(frame_headers);
+
         let (ip, transport) =
             copy[headers.network_at..].split_at_mut(headers.transport_at - headers.network_at);
         let ipv4 = (!headers.is_ipv6).then(|| {
@@ -231,9 +244,11 @@ impl Template {
             transport[TCP_CHECKSUM_AT.into()..][..2].fill(0);
             (sequence, std::mem::take(&mut transport[TCP_FLAGS_AT]))
         });
+
         // These bytes hold TCP's sequence number, or UDP's length and checksum.
         transport[4..8].fill(0);
         let transport_sum = pseudo_header_sum(frame, &headers, is_tcp)?.bytes(transport);
+
         Some(Template {
             header,
             bytes: vxlan.len() + frame_headers.len(),
@@ -251,6 +266,7 @@ impl Template {
     fn write(&self, slot: &mut [u8; HEADER_BYTES_MAX], position: SegmentPosition, payload: &[u8]) {
         slot[..self.bytes].copy_from_slice(&self.header[..self.bytes]);
         let mut put = |at: usize, value: u16| slot[at..at + 2].copy_from_slice(&value.to_be_bytes());
+
         // The casts are safe, because a datagram has at most `SEND_BYTES_MAX` bytes.
         let packet_bytes = (self.bytes - self.network_at + payload.len()) as u16;
         let transport_bytes = (self.bytes - self.transport_at + payload.len()) as u16;
@@ -262,6 +278,7 @@ impl Template {
         } else {
             put(self.network_at + 4, packet_bytes - IPV6_HEADER_BYTES as u16);
         }
+
         let sum = self.transport_sum.number(transport_bytes).bytes(payload);
         let Some((first, mut flags)) = self.tcp else {
             put(self.transport_at + 4, transport_bytes);
@@ -271,12 +288,14 @@ impl Template {
             );
             return;
         };
+
         if position.index > 0 {
             flags &= !TCP_CWR;
         }
         if !position.is_last {
             flags &= !(TCP_FIN | TCP_PSH);
         }
+
         let sequence = first.wrapping_add(position.offset as u32);
         let (high, low) = ((sequence >> 16) as u16, sequence as u16);
         put(self.transport_at + 4, high);

@@ -173,6 +173,7 @@ fn check_claims(
         Side::Port(_, port) if port.mac == frame.source() => Some(location),
         _ => network.location(frame.source()),
     };
+
     let is_port = entry.port().is_some();
     let lan = network.lan.as_ref();
     // The tunnel from the host with the parent interface also carries the frames of that host's containers.
@@ -183,10 +184,12 @@ fn check_claims(
         Some(_) => Source::Registered,
         None => Source::Unknown,
     };
+
     let is_open = network.security == PortSecurity::Off;
     if is_open && lan.is_none() {
         return Ok(source);
     }
+
     let (mac, is_host) = (frame.source(), entry.is_host());
     let sender = Sender { network, outside, mac, location, is_port, is_host, is_lan, is_open };
     match registered {
@@ -198,6 +201,7 @@ fn check_claims(
         }
         _ => {}
     }
+
     let (ethertype, packet) = layers::untagged(frame).ok_or(DropReason::GuardHeaders)?;
     match ethertype {
         ETHERTYPE_ARP => sender.check_arp(packet, frame)?,
@@ -235,12 +239,14 @@ impl Sender<'_> {
         if let Some(owner) = self.network.neighbors.get(&ip) {
             return Some(*owner);
         }
+
         let gateway = self.network.gateway.as_ref();
         if let Some(gateway) = gateway
             && (gateway.ipv4.map(IpAddr::V4) == Some(ip) || gateway.ipv6.map(IpAddr::V6) == Some(ip))
         {
             return Some(gateway.mac);
         }
+
         let IpAddr::V6(ip) = ip else { return None };
         let mac = link_local_mac(ip)?;
         let is_gateway = gateway.is_some_and(|gateway| gateway.mac == mac);
@@ -263,11 +269,13 @@ impl Sender<'_> {
         {
             return Err(DropReason::GuardLan);
         }
+
         // Machines on the LAN may route packets from any source, but their claims to an address are always checked.
         let is_exempt = if self.is_lan { reason == DropReason::GuardIp } else { self.is_open };
         if is_exempt {
             return Ok(());
         }
+
         match self.owner(ip) {
             Some(owner) if owner == self.mac || self.is_here(owner) => Ok(()),
             Some(_) if self.is_lan => Err(DropReason::AddressConflict),
@@ -325,6 +333,7 @@ impl Sender<'_> {
         let &[a, b, c, d, e, f, s0, s1, s2, s3, _, _, _, _, _, _, t0, t1, t2, t3] = addresses;
         let sender = Ipv4Addr::new(s0, s1, s2, s3);
         let target = Ipv4Addr::new(t0, t1, t2, t3);
+
         self.may_have_mac(MacAddr([a, b, c, d, e, f]), REASON)?;
         self.may_have_ip(sender.into(), REASON)?;
         if sender.is_unspecified() { self.check_probe(target.into(), frame, REASON) } else { Ok(()) }
@@ -333,11 +342,13 @@ impl Sender<'_> {
     fn check_ipv4(&self, packet: &[u8]) -> Result<(), DropReason> {
         // Receivers drop packets with a truncated header, so they need no check.
         let Some(header) = packet.first_chunk::<20>() else { return Ok(()) };
+
         let is_first_fragment = u16::from_be_bytes([header[6], header[7]]) & 0x1fff == 0;
         if header[9] == PROTOCOL_UDP && is_first_fragment {
             let datagram = packet.get(usize::from(header[0] & 0x0f) * 4..);
             self.check_udp(datagram.unwrap_or_default(), DHCPV4_CLIENT_PORT)?;
         }
+
         let source = Ipv4Addr::new(header[12], header[13], header[14], header[15]);
         self.may_have_ip(source.into(), DropReason::GuardIp)
     }
@@ -385,12 +396,14 @@ impl Sender<'_> {
         if is_fragment {
             return Err(REASON.into());
         }
+
         self.may_have_ip(source.into(), REASON)?;
         let target = message.get(8..24).and_then(|bytes| bytes.first_chunk::<16>());
         let target = target.map(|bytes| IpAddr::from(*bytes));
         if let (NEIGHBOR_ADVERTISEMENT, Some(target)) = (kind, target) {
             self.may_have_ip(target, REASON)?;
         }
+
         let (options_at, option) = match kind {
             ROUTER_SOLICITATION => (8, layers::SOURCE_LINK_LAYER),
             ROUTER_ADVERTISEMENT => (16, layers::SOURCE_LINK_LAYER),
@@ -399,6 +412,7 @@ impl Sender<'_> {
             // The option in a redirect legitimately holds another host's link-layer address.
             _ => return Ok(()),
         };
+
         let mut options = layers::Options(message.get(options_at..).unwrap_or_default());
         for (kind, mac) in options.by_ref().take(OPTIONS_MAX) {
             if kind == option {
@@ -408,6 +422,7 @@ impl Sender<'_> {
         if options.next().is_some() {
             return Err(REASON.into());
         }
+
         match (kind, target) {
             (NEIGHBOR_SOLICITATION, Some(target)) if source.is_unspecified() => {
                 self.check_probe(target, frame, REASON)

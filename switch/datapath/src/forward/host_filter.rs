@@ -45,6 +45,7 @@ pub(super) fn admits(tables: &Tables, network: &Network, frame: &Frame<'_>) -> b
     let host = network.host.and_then(|id| tables.ports.get(&id));
     let Some(port) = host else { return false };
     let own = &Own { port, network, on_ports: &tables.outside.on_ports };
+
     let packet = frame.ethernet().payload();
     let parsed = match frame.ethernet().ethertype() {
         ETHERTYPE_ARP => return is_about(own, packet),
@@ -53,6 +54,7 @@ pub(super) fn admits(tables: &Tables, network: &Network, frame: &Frame<'_>) -> b
         _ => None,
     };
     let Some((source, transport)) = parsed else { return false };
+
     let is_inside = |ip| is_inside(own, frame.ethernet().source(), ip);
     is_inside(source) && transport.is_open(tables) && transport.stays(is_inside)
 }
@@ -63,12 +65,14 @@ pub(super) fn is_own(tables: &Tables, network: &Network, frame: &Frame<'_>) -> b
     let host = network.host.and_then(|id| tables.ports.get(&id));
     let Some(port) = host else { return false };
     let own = Own { port, network, on_ports: &tables.outside.on_ports };
+
     let packet = frame.ethernet().payload();
     let source = match frame.ethernet().ethertype() {
         ETHERTYPE_IPV4 => packet.get(12..).and_then(|ip| ip.first_chunk::<4>()).map(|ip| IpAddr::from(*ip)),
         ETHERTYPE_IPV6 => packet.get(8..).and_then(|ip| ip.first_chunk::<16>()).map(|ip| IpAddr::from(*ip)),
         _ => None,
     };
+
     // Routers do not forward packets from link-local addresses.
     let is_local = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     source.is_none_or(|ip| ip.is_unspecified() || is_local(ip) || own.has(ip))
@@ -111,6 +115,7 @@ fn is_inside(own: &Own<'_>, sender: MacAddr, ip: IpAddr) -> bool {
         let is_own = matches!(ip, IpAddr::V6(ip) if link_local_mac(ip) == Some(sender));
         return is_own || ip.is_unspecified() || network.neighbors.contains_key(&ip);
     }
+
     let is_local = ip.is_unspecified() || matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
     is_local || own.subnets().any(|subnet| subnet.contains(&ip)) || network.is_router_for(sender, ip)
 }
@@ -169,12 +174,14 @@ fn ipv4<'a>(own: &Own<'_>, packet: &'a [u8]) -> Option<(IpAddr, TransportPart<'a
     let (header, message) = packet.split_first_chunk::<IPV4_HEADER_BYTES_MIN>()?;
     let [from, to] =
         [12, 16].map(|at| Ipv4Addr::new(header[at], header[at + 1], header[at + 2], header[at + 3]));
+
     let is_for_all = || {
         let is_of_subnet = || own.subnets().any(|subnet| subnet.broadcast() == IpAddr::V4(to));
         to.is_broadcast() || to.is_multicast() || is_of_subnet()
     };
     // 0x45 means IPv4 without options.
     let is_for_host = header[0] == 0x45 && (own.has(to.into()) || is_for_all());
+
     let offset = u16::from_be_bytes([header[6], header[7]]) & 0x1fff;
     let transport = match offset {
         0 => TransportPart::Message { protocol: header[9], message },
@@ -187,8 +194,10 @@ fn ipv6<'a>(own: &Own<'_>, packet: &'a [u8]) -> Option<(IpAddr, TransportPart<'a
     let (header, rest) = packet.split_first_chunk::<IPV6_HEADER_BYTES>()?;
     let from = Ipv6Addr::from(*header[8..].first_chunk::<16>()?);
     let to = Ipv6Addr::from(*header[24..].first_chunk::<16>()?);
+
     // Neighbors also send replies to the host's link-local address.
     let is_for_host = own.has(to.into()) || to.is_multicast() || link_local_mac(to) == Some(own.port.mac);
+
     let transport = match (header[6], rest.split_first_chunk::<FRAGMENT_HEADER_BYTES>()) {
         (FRAGMENT, Some((&[_, _, high, low, ..], _))) if u16::from_be_bytes([high, low]) & !7 != 0 => {
             TransportPart::LaterFragment

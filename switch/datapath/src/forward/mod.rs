@@ -128,6 +128,7 @@ impl Forwarder {
         if let (Some(mac), Some(entry)) = (decision.learn, &decision.entry) {
             self.fdb.learn(entry.vni, mac, entry.location(), now);
         }
+
         if let (true, Some(entry)) = (decision.is_carried, &decision.entry) {
             let verdict = decision.verdict;
             let visible_as = |client| match verdict {
@@ -139,6 +140,7 @@ impl Forwarder {
                 Err(reason) => decision.verdict = Verdict::Drop(reason),
             }
         }
+
         if decision.charge.is_some() {
             self.storm.lock().unwrap_or_else(PoisonError::into_inner).charge(tables, decision, now);
         }
@@ -150,6 +152,7 @@ impl Forwarder {
         if !self.fdb.is_large() {
             return;
         }
+
         let addresses = frames.filter_map(|(port, raw)| {
             let (port, network) = tables.port(port)?;
             let (destination, source) = frame::addresses(raw)?;

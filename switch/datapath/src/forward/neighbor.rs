@@ -31,10 +31,12 @@ pub(super) fn owner(network: &Network, target: IpAddr, asker: MacAddr) -> Option
 pub fn answer(frame: &Frame<'_>, mac: MacAddr, reply: &mut [u8; REPLY_BYTES_MAX]) -> Option<usize> {
     let (header, bytes) = reply.split_first_chunk_mut::<{ vnet_hdr::HEADER_BYTES }>()?;
     *header = VnetHdr::default().to_bytes();
+
     let is_partial = frame.vnet().needs_csum();
     if is_partial && usize::from(frame.vnet().csum_offset) != ICMPV6_CHECKSUM_AT {
         return None;
     }
+
     let length = neighbor::answer(frame.ethernet(), mac, !is_partial, bytes.first_chunk_mut()?)?;
     Some(vnet_hdr::HEADER_BYTES + length)
 }

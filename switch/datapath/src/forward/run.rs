@@ -40,6 +40,7 @@ impl<'t> Run<'t> {
         else {
             return None;
         };
+
         // Frames to and from the host, and all frames on a LAN, are subject to further checks of their contents.
         let is_filtered = entry.is_host() || entry.network.host == Some(to) || entry.network.lan.is_some();
         let addresses = *frame.bytes().first_chunk()?;

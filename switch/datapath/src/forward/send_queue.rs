@@ -100,6 +100,7 @@ impl SendQueue {
         let offset = self.bytes.len();
         pieces.iter().for_each(|piece| self.bytes.extend_from_slice(piece));
         let bytes_each = self.bytes.len() - offset;
+
         let of_flow = &mut self.of_flow[slot(way.vtep, flow.into(), FLOW_SLOTS)];
         let of_kind =
             &mut self.of_kind[slot(way.vtep, u64::from(way.lane) << 32 | bytes_each as u64, GROUP_SLOTS)];
@@ -115,6 +116,7 @@ impl SendQueue {
             *of_flow = *of_kind;
             return Added::ToGroup;
         }
+
         *of_kind = self.first + self.groups.len() as u32;
         *of_flow = *of_kind;
         self.groups.push(Group { way, bytes_each, count: 1, offsets: [offset as u32; DATAGRAMS_MAX] });
@@ -130,9 +132,11 @@ impl SendQueue {
             }
             send(group.way, &Datagrams::singles(&slices[..group.count]));
         }
+
         self.first += self.groups.len() as u32;
         self.bytes.clear();
         self.groups.clear();
+
         if self.first > u32::MAX / 2 {
             self.first = 1;
             self.of_flow.fill(0);

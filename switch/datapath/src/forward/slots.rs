@@ -115,6 +115,7 @@ impl<B> Slots<B> {
             }
             std::hint::spin_loop();
         }
+
         self.lock().get(key)
     }
 
@@ -128,6 +129,7 @@ impl<B> Slots<B> {
             *place = self.hash(key) as usize & level.mask();
             count += 1;
         }
+
         let versions = places[..count].iter().map(|&at| level.slots[at].version.load(Ordering::Relaxed));
         std::hint::black_box(versions.fold(0, |all, version| all ^ version));
     }
@@ -158,6 +160,7 @@ impl<B> Slots<B> {
     pub(super) fn retain(&self, mut keep: impl FnMut(&mut B, SlotKey, SlotValue) -> bool) -> usize {
         let order = || (self.moves.load(Ordering::Relaxed), self.level.load(Ordering::Relaxed));
         let mut gone = 0;
+
         for _ in 0..PASSES {
             let mut next = Some(0);
             let mut left = None;
@@ -170,10 +173,12 @@ impl<B> Slots<B> {
                 gone += before - writing.guarded.len;
                 left = Some(order());
             }
+
             if is_whole {
                 return gone;
             }
         }
+
         gone + self.lock().retain(keep)
     }
 
@@ -260,9 +265,11 @@ impl<'a, B> SlotsGuard<'a, B> {
     fn remove_at(&mut self, mut hole: usize) {
         let level = self.slots.current();
         let behind = |from: usize, at: usize| at.wrapping_sub(from) & level.mask();
+
         let moves = self.slots.moves.load(Ordering::Relaxed);
         self.slots.moves.store(moves + 1, Ordering::Relaxed);
         fence(Ordering::Release);
+
         let mut at = hole;
         loop {
             at = (at + 1) & level.mask();
@@ -273,6 +280,7 @@ impl<'a, B> SlotsGuard<'a, B> {
                 hole = at;
             }
         }
+
         level.slots[hole].write(FREE, [0; 2]);
         self.slots.moves.store(moves + 2, Ordering::Release);
         self.guarded.len -= 1;
@@ -368,13 +376,16 @@ impl Slot {
 
     fn write(&self, key: SlotKey, value: SlotValue) {
         debug_assert!(value[0] >> VALUE_BITS == 0 && key[1] >> (u64::BITS - VALUE_BITS) == 0, "it fits");
+
         let version = self.version.load(Ordering::Relaxed);
         self.version.store(version + 1, Ordering::Relaxed);
         fence(Ordering::Release);
+
         let words = [key[0], key[1] << VALUE_BITS | value[0], value[1]];
         for (word, new) in self.words.iter().zip(words) {
             word.store(new, Ordering::Relaxed);
         }
+
         self.version.store(version + 2, Ordering::Release);
     }
 }

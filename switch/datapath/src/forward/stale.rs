@@ -38,6 +38,7 @@ impl Stale {
     pub fn between(old: &Tables, new: &Tables) -> Stale {
         let has_lost_node = !old.vteps.is_subset(&new.vteps);
         let mut stale = Stale { has_lost_node, ..Stale::default() };
+
         let has_other_nodes = old.vteps != new.vteps;
         for (vni, before) in &old.networks {
             match new.networks.get(vni) {
@@ -58,6 +59,7 @@ impl Stale {
         };
         let gone = &served(old, before) - &served(new, after);
         self.vteps.extend(gone.into_iter().map(|vtep| (vni, vtep)));
+
         for mac in registered(before).filter(|mac| !after.registers(*mac)) {
             self.remember((vni, mac), before.location(mac));
         }
@@ -89,17 +91,20 @@ impl Stale {
     /// Returns whether a learned entry should be removed. An entry is kept if it is valid again in the current `tables`.
     fn holds(&self, tables: &Tables, row: &FdbRow) -> bool {
         let Some(network) = tables.networks.get(&row.vni) else { return self.networks.contains(&row.vni) };
+
         let is_behind_gone = match row.location {
             Location::Vtep(vtep) => {
                 self.vteps.contains(&(row.vni, vtep)) && !is_served(tables, network, vtep)
             }
             Location::Port(_) => false,
         };
+
         let is_of_endpoint = match self.addresses.get(&(row.vni, row.mac)) {
             Some(None) => network.registers(row.mac),
             Some(location) => *location == Some(row.location),
             None => false,
         };
+
         is_behind_gone || is_of_endpoint
     }
 }

@@ -113,11 +113,13 @@ impl Buckets {
         if self.full_at.len() >= self.tidy_at {
             self.delete_useless(tables, now);
         }
+
         let full_at = self.full_at.entry(from).or_insert(now);
         let begin = (*full_at).max(now);
         if begin - now > debt_max {
             return false;
         }
+
         *full_at = begin + interval;
         true
     }

@@ -110,6 +110,7 @@ pub fn trace<'t>(
         (Verdict::Gateway, Some(entry)) => ask_gateway(tables, &entry, frame),
         (Verdict::Nat, Some(entry)) => leave(tables, &entry, frame).unwrap_or_else(Outcome::Dropped),
     };
+
     let found = decision.entry.and_then(|entry| find(fdb, &decision, &entry, frame, now));
     Trace { decision, found, outcome }
 }
@@ -137,10 +138,12 @@ fn find(
         ),
         _ => true,
     };
+
     let destination = frame.ethernet().destination();
     if !was_looked_for {
         return None;
     }
+
     if entry.network.kind == NetworkKind::Wire {
         return Some(Found::OtherEnd);
     }
@@ -153,6 +156,7 @@ fn find(
     if let Some(location) = entry.network.location(destination) {
         return Some(Found::Registered(location));
     }
+
     Some(match fdb.row(entry.vni, destination, now) {
         Some(row) => row.age.map_or(Found::Static(row.location), |age| Found::Learned(row.location, age)),
         None => Found::Nowhere,
@@ -175,6 +179,7 @@ fn is_resolved(tables: &Tables, entry: &EntryPoint<'_>, packet: &Packet<'_>) -> 
     let Some(datagram) = Datagram::parse(packet).filter(|datagram| datagram.destination == dns::PORT) else {
         return false;
     };
+
     let is_own = gateway.has(packet.destination);
     let server = if is_own { Server::Gateway } else { Server::Elsewhere };
     let query =
@@ -196,10 +201,12 @@ fn leave(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Result<O
     if packet.fragment.is_some() {
         return Ok(Outcome::Collected);
     }
+
     let is_for_host = entry.network.gateway.is_some_and(|gateway| gateway.has(packet.destination));
     if packet.hops <= 1 && !is_for_host {
         return Err(DropReason::EgressExpired);
     }
+
     let service = match packet.protocol {
         PROTOCOL_TCP => {
             let segment = Segment::parse(packet.transport).filter(|_| packet.is_intact());
@@ -224,6 +231,7 @@ fn leave(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Result<O
         PROTOCOL_ICMP | PROTOCOL_ICMPV6 if is_echo_request(&packet) => Service::Echo,
         _ => return Err(DropReason::EgressInvalid),
     };
+
     if service == Service::Echo && is_for_host {
         return Ok(Outcome::Answered);
     }
@@ -262,6 +270,7 @@ pub fn first_packet(ends: &Envelope, source_port: u16, service: Service) -> Vec<
             (PROTOCOL_ICMPV6, echo_request(128, source_port, sum))
         }
     };
+
     let mut raw = vec![0; ends.transport_at()];
     ends.write(&mut raw, protocol, HOPS, message.len());
     raw.extend(message);
@@ -275,6 +284,7 @@ pub fn closer_look(entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Option<&'static
     if entry.network.kind == NetworkKind::Wire {
         return None;
     }
+
     let ethernet = frame.ethernet();
     let packet = frame.ethernet().payload();
     let source = Headers::parse(frame.bytes()).map(|headers| headers.ends(frame.bytes())[0]);
@@ -283,6 +293,7 @@ pub fn closer_look(entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Option<&'static
         port.ipv6.unwrap_or(Ipv6Addr::UNSPECIFIED).into(),
     ];
     let is_own = source.is_some_and(|ip| own.contains(&ip));
+
     match ethernet.ethertype() {
         _ if frame.is_tagged() => Some("the frame has a VLAN tag"),
         _ if ethernet.source() != port.mac => Some("the source MAC address is not the port's own"),
@@ -365,6 +376,7 @@ fn connection_request(ends: &Envelope, source_port: u16, port: u16) -> Vec<u8> {
     header[12] = (TCP_HEADER_BYTES_MIN as u8 / 4) << 4;
     header[13] = SYN;
     header[14..16].copy_from_slice(&u16::MAX.to_be_bytes());
+
     let sum = ends.pseudo_header(PROTOCOL_TCP, header.len()).bytes(&header);
     header[16..18].copy_from_slice(&sum.checksum().to_be_bytes());
     header.to_vec()

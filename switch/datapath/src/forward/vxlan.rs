@@ -58,6 +58,7 @@ pub(super) fn uncut_tcp(vnet: VnetHdr, headers: &[u8], payload_bytes: usize, mtu
     // As in `Frame::packet_bytes`, only the second VLAN tag counts against the MTU.
     let second_tag_bytes = (network_at - HEADER_BYTES).saturating_sub(VLAN_TAG_BYTES);
     let header_bytes = headers.len() - network_at + second_tag_bytes;
+
     let gso_type = if ethertype == ETHERTYPE_IPV6 { GSO_TCPV6 } else { GSO_TCPV4 };
     let flags_at = usize::from(vnet.csum_start) + TCP_FLAGS_AT;
     match u16::try_from(mtu.saturating_sub(header_bytes)) {
@@ -90,9 +91,11 @@ pub fn uncut(message: &[u8], segment_bytes: usize) -> Option<(Vni, Frame<'_>, Vn
     if message.get(segment_bytes..).is_some_and(begins_with_header) {
         return None;
     }
+
     let (vni, frame) = decapsulate(message).ok()?;
     let vnet = partial_checksum(frame.bytes())?;
     let headers = Headers::parse(frame.bytes())?;
+
     let is_whole = headers.packet_bytes(frame.bytes()) == frame.bytes().len() - headers.network_at;
     let header_bytes = headers.transport_at + UDP_HEADER_BYTES;
     let is_udp = headers.protocol == PROTOCOL_UDP && message.len() > segment_bytes;
@@ -112,9 +115,11 @@ fn partial_checksum(frame: &[u8]) -> Option<VnetHdr> {
         PROTOCOL_UDP => UDP_CHECKSUM_AT,
         _ => return None,
     };
+
     let end = headers.network_at + headers.packet_bytes(frame);
     let transport = frame.get(headers.transport_at..end)?;
     let field = transport.get(csum_offset.into()..)?.first_chunk::<2>()?;
+
     let sum = Sum::pseudo_header(headers.addresses(frame), headers.protocol, transport.len());
     let is_partial = *field == sum.folded().to_be_bytes();
     let csum_start = headers.transport_at as u16;

@@ -28,6 +28,7 @@ pub(super) fn other_end(tables: &Tables, entry: &EntryPoint<'_>) -> Verdict {
     let here = || network.ports.iter().copied().find(is_other).map(Verdict::Port);
     let there: Option<IpAddr> =
         network.overlay.as_ref().and_then(|overlay| overlay.flood_vteps.first().copied());
+
     let found = match entry.side {
         Side::Port(..) => here().or(there.map(Verdict::Tunnel)),
         Side::Tunnel(vtep) if there == Some(vtep) => here(),

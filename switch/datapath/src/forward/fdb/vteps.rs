@@ -33,10 +33,12 @@ impl Vteps {
         if let Some(&number) = numbers.get(&vtep) {
             return Some(number);
         }
+
         let at = numbers.len();
         if at == VTEPS_MAX {
             return None;
         }
+
         let chunk = self.addresses[at / CHUNK].get_or_init(|| Box::new([const { OnceLock::new() }; CHUNK]));
         chunk[at % CHUNK].get_or_init(|| vtep);
         numbers.insert(vtep, at as u32);

@@ -35,6 +35,7 @@ impl Layout {
             |rest: &[u8]| u16::try_from(ethernet::HEADER_BYTES + packet.bytes.len() - rest.len()).ok();
         let ports_at = offset(quote.map_or(packet.transport, |quote| quote.transport))?;
         let is_later_fragment = matches!(packet.fragment, Some(Fragment { offset: 1.., .. }));
+
         Some(Layout {
             is_answer,
             is_error: quote.is_some(),
@@ -60,11 +61,13 @@ impl ClientRewrite {
         let Layout { is_answer, is_error, protocol, transport_at, port_at } = self.layout;
         let in_header =
             self.address.map_or(0, |ip| replace_address(frame, ethernet::HEADER_BYTES, !is_answer, ip));
+
         let Some(transport_at) = transport_at.map(usize::from) else { return };
         let in_port = self.port.map_or(0, |port| replace(frame, port_at.into(), &port.to_be_bytes()));
         let in_quote = self.address.filter(|_| is_error);
         let in_quote =
             in_quote.map_or(0, |ip| replace_address(frame, transport_at + ICMP_QUOTE_AT, is_answer, ip));
+
         let (checksum_at, change) = match protocol {
             PROTOCOL_TCP => (TCP_CHECKSUM_AT, sum([in_header, in_port])),
             PROTOCOL_UDP => (UDP_CHECKSUM_AT, sum([in_header, in_port])),
@@ -72,6 +75,7 @@ impl ClientRewrite {
             PROTOCOL_ICMP => (ICMP_CHECKSUM_AT, in_port),
             _ => (ICMP_CHECKSUM_AT, sum([in_header, in_port, in_quote])),
         };
+
         update(frame, transport_at + usize::from(checksum_at), |old| match !sum([!old, change]) {
             _ if has_partial_checksum => sum([old, in_header]),
             // In UDP, 0 means that there is no checksum.

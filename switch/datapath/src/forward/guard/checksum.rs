@@ -29,6 +29,7 @@ fn follows_checked_fields(frame: &Frame<'_>) -> bool {
     let vnet = frame.vnet();
     let Some((ethertype, packet)) = layers::untagged(frame.ethernet()) else { return false };
     let network_at = frame.bytes().len() - packet.len();
+
     let (protocol, header_bytes) = match (ethertype, packet.first_chunk::<IPV4_HEADER_BYTES_MIN>()) {
         (ETHERTYPE_ARP, _) | (ETHERTYPE_IPV4, None) => return false,
         (ETHERTYPE_IPV4, Some(header)) => {
@@ -42,6 +43,7 @@ fn follows_checked_fields(frame: &Frame<'_>) -> bool {
         },
         _ => return usize::from(vnet.csum_start) >= network_at,
     };
+
     let field_at = usize::from(vnet.csum_start) + usize::from(vnet.csum_offset);
     match (protocol, field_at.checked_sub(network_at + header_bytes)) {
         (ICMP | ICMPV6, offset) => offset == Some(2),

@@ -30,6 +30,7 @@ pub(super) fn untagged<'a>(frame: &Ethernet<'a>) -> Option<(u16, &'a [u8])> {
         if !matches!(ethertype, ETHERTYPE_VLAN | ETHERTYPE_QINQ) {
             return Some((ethertype, payload));
         }
+
         // If the VLAN tag is truncated, the frame has no payload to check.
         let Some((&[_, _, high, low], rest)) = payload.split_first_chunk() else { return Some((0, &[])) };
         ethertype = u16::from_be_bytes([high, low]);
@@ -85,10 +86,12 @@ fn upper(packet: &[u8], first: u8) -> Upper<'_> {
             }
             return Upper::Message { protocol: next, message, is_fragment };
         }
+
         let Some(&[following, length, offset, more]) = packet.get(at..).and_then(|rest| rest.first_chunk())
         else {
             return Upper::Hidden;
         };
+
         at += match next {
             FRAGMENT if u16::from_be_bytes([offset, more]) & !7 != 0 => return Upper::LaterFragment,
             FRAGMENT => 8,

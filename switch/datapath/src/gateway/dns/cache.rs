@@ -64,6 +64,7 @@ impl Cache {
         if let Some((key, entry)) = self.old.remove_entry(key) {
             self.insert(key, entry);
         }
+
         let entry = self.young.get(key).filter(|entry| entry.expires > now)?;
         let age = now.saturating_duration_since(entry.at).as_secs() as u32;
         let mut response = entry.response.to_vec();
@@ -80,10 +81,12 @@ impl Cache {
         if key.question.has_options() || response.len() > RESPONSE_BYTES_MAX {
             return;
         }
+
         let Some((seconds, ttls)) = lifetime(&key.question, response).filter(|(seconds, _)| *seconds > 0)
         else {
             return;
         };
+
         let expires = now + Duration::from_secs(seconds.min(AGE_MAX).into());
         self.insert(key, CachedResponse { response: response.into(), ttls: ttls.into(), at: now, expires });
     }
@@ -113,12 +116,15 @@ fn lifetime(question: &Question, response: &[u8]) -> Option<(u32, Vec<u16>)> {
     if is_truncated(response) || is_failure(response) {
         return None;
     }
+
     let count = |at: usize| Some(u16::from_be_bytes([*response.get(at)?, *response.get(at + 1)?]));
     let answers = count(6)?;
     let authorities = count(8)?;
     let others = count(10)?;
+
     let mut parser = Parser::from_ref(response);
     parser.advance(question.end()).ok()?;
+
     let mut seconds = u32::MAX;
     let mut ttls = Vec::new();
     let mut says = false;
@@ -132,6 +138,7 @@ fn lifetime(question: &Question, response: &[u8]) -> Option<(u32, Vec<u16>)> {
         parser.advance(4).ok()?;
         let data_bytes = usize::from(parser.parse_u16_be().ok()?);
         let data = parser.peek(data_bytes).ok()?;
+
         let is_answer = index < answers.into();
         if rtype == OPT {
             // EDNS options are specific to one client, so a response with options is not cached.
@@ -145,8 +152,10 @@ fn lifetime(question: &Question, response: &[u8]) -> Option<(u32, Vec<u16>)> {
             seconds = seconds.min(u32::from_be_bytes(*data.last_chunk()?));
             says = true;
         }
+
         parser.advance(data_bytes).ok()?;
     }
+
     says.then_some((seconds, ttls))
 }
 

@@ -108,6 +108,7 @@ impl Lookup {
         if let (true, Some(first)) = (servers.rotates, draw.checked_rem(asked.len())) {
             asked.rotate_left(first);
         }
+
         Lookup { servers: asked, epoch: servers.epoch, began: now, transfer: None, is_repeated: false }
     }
 
@@ -121,12 +122,14 @@ impl Lookup {
             self.fail(server, now);
             return self.next(now);
         }
+
         if let Some((server, response)) = self.response(now) {
             return LookupAction::Take(server, response.to_vec());
         }
         if age >= TIME_MAX || !self.is_open() {
             return LookupAction::GiveUp;
         }
+
         let mut until = TIME_MAX;
         let mut head_start = Duration::ZERO;
         for server in &mut self.servers {
@@ -136,17 +139,20 @@ impl Lookup {
                 State::Answered(_) => break,
                 State::Failed | State::Unreachable => continue,
             }
+
             let due = server.asked_at.map_or(head_start, |asked_at| asked_at + ROUND);
             if due <= age {
                 server.asked_at = Some(age);
                 return LookupAction::Ask(server.address);
             }
+
             let times = [due, server.timeout].into_iter().filter(|time| *time > age);
             until = times.fold(until, Duration::min);
             if !server.was_silent {
                 head_start += HEAD_START;
             }
         }
+
         LookupAction::Wait(self.began + until)
     }
 
@@ -256,6 +262,7 @@ impl Silent {
             (self.epoch, self.until) = (lookup.epoch, HashMap::new());
         }
         self.until.retain(|_, until| *until > now);
+
         let age = now.saturating_duration_since(lookup.began);
         for server in &lookup.servers {
             let is_over = age >= if server.was_silent { TIME_MAX } else { server.timeout };

@@ -146,6 +146,7 @@ impl<'a> Scope<'a> {
             // A query to a server other than the gateway needs outbound access in the network that it was sent in.
             Server::Elsewhere => !entry.network.egress.is_off,
         };
+
         Scope {
             names: networks(tables, entry).map(|network| &network.names).collect(),
             server,
@@ -228,6 +229,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
     let message = Message::from_octets(query.message).ok()?;
     let header = message.header();
     let question = message.sole_question().ok()?;
+
     let is_query = !header.qr() && header.opcode() == Opcode::QUERY;
     // Reject a compressed name, which could only point into the header.
     let name = question.qname().as_flat_slice()?;
@@ -235,10 +237,12 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
     if !is_query || !is_plain {
         return None;
     }
+
     let mut name = text(question.qname())?;
     name.make_ascii_lowercase();
     let is_internet = question.qclass() == Class::IN;
     let found = if is_internet { look_up(scope, &name) } else { Err(Missing::Foreign) };
+
     let is_ours = match found {
         Ok(Resolved::Alias(_)) => [Rtype::A, Rtype::AAAA, Rtype::ANY].contains(&question.qtype()),
         Ok(_) => true,
@@ -250,6 +254,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
     if scope.has_way_out && !(is_ours && scope.may_answer(header, question.qtype(), &name)) {
         return Some(Answer::Foreign { is_alias: matches!(found, Ok(Resolved::Alias(_))) });
     }
+
     let edns = message.opt();
     let opt_bytes = if edns.is_some() { OPT_BYTES } else { 0 };
     let accepted = edns.as_ref().map_or(0, OptRecord::udp_payload_size);
@@ -263,6 +268,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
         MessageBuilder::from_target(buffer).ok()?.start_answer(&message, Rcode::NOERROR).ok()?;
     response.set_push_limit(bytes_max - opt_bytes);
     response.header_mut().set_ra(scope.has_way_out);
+
     let is_other_version = edns.as_ref().is_some_and(|edns| edns.version() != 0);
     if !is_other_version {
         response.header_mut().set_aa(found != Err(Missing::Foreign));
@@ -278,6 +284,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
             Err(Missing::Foreign) => response.header_mut().set_rcode(scope.refusal(&name)),
         }
     }
+
     let mut response = response.additional();
     response.clear_push_limit();
     if edns.is_some() {
@@ -290,6 +297,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
         });
         push.ok()?;
     }
+
     Some(Answer::Response(response.finish().into_target()))
 }
 
@@ -328,6 +336,7 @@ fn push_addresses(
     let count = addresses.iter().filter(is_requested).count();
     let ttl = if count > 1 { Ttl::from_secs(REPLICA_TTL_S) } else { TTL };
     let skipped = first.checked_rem(count as u64).unwrap_or(0) as usize;
+
     for ip in addresses.iter().filter(is_requested).cycle().skip(skipped).take(count) {
         let pushed = match ip {
             IpAddr::V4(ip) => response.push((question.qname(), ttl, A::new(*ip))),
@@ -373,6 +382,7 @@ fn look_up<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
             |container| Ok(Resolved::Container(container)),
         );
     }
+
     let is_of_host = HOST_NAMES.contains(&name);
     let mut is_ours = false;
     for names in networks {
@@ -380,6 +390,7 @@ fn look_up<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
         if let Some(addresses) = alias.and_then(|addresses| scope.visible(name, addresses)) {
             return Ok(if is_of_host { Resolved::Addresses(addresses) } else { Resolved::Alias(addresses) });
         }
+
         let mut suffixes = [&names.network].into_iter().chain(&names.docker);
         let below_network = suffixes.find_map(|network| below(name, network));
         is_ours |= below_network.is_some();

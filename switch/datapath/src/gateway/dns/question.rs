@@ -61,16 +61,19 @@ impl Question {
         if query.len() > super::EDNS_BYTES_MAX {
             return None;
         }
+
         let mut message: Box<[u8]> = query.into();
         let header = message.first_chunk_mut::<HEADER_BYTES>()?;
         let id = [header[0], header[1]];
         header[..2].fill(0);
+
         let [_, _, flags @ .., 0, 1, 0, 0, 0, 0, 0, records] = header else { return None };
         if flags[0] & (IS_RESPONSE | OPCODE) != 0 || *records > 1 {
             return None;
         }
         flags.iter_mut().zip(CLIENT_FLAGS).for_each(|(flag, allowed)| *flag &= allowed);
         let has_edns = *records == 1;
+
         let name_bytes = name_bytes(&message[HEADER_BYTES..])?;
         let (question, rest) = message.split_at_mut_checked(HEADER_BYTES + name_bytes + KIND_BYTES)?;
         if has_edns {
@@ -78,6 +81,7 @@ impl Question {
         } else if !rest.is_empty() {
             return None;
         }
+
         let name = &mut question[HEADER_BYTES..HEADER_BYTES + name_bytes];
         let asker = Asker { id, name: (&*name).into(), is_alias: false };
         // Lowercasing leaves the label length bytes intact, because their values are lower than those of ASCII letters.
@@ -160,9 +164,11 @@ impl Asker {
             response = question.empty_response(Code::NO_ERROR);
             response[2] |= IS_TRUNCATED;
         }
+
         if self.is_alias && is_denial(&response) {
             response[3] = response[3] & !CODE | Code::NO_ERROR.0;
         }
+
         response[..2].copy_from_slice(&self.id);
         response[question.name()].copy_from_slice(&self.name);
         response

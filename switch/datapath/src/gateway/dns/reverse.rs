@@ -13,6 +13,7 @@ pub fn address(name: &str) -> Option<IpAddr> {
         let [a, b, c, d] = ip.octets();
         return Some(Ipv4Addr::new(d, c, b, a).into());
     }
+
     let digits = name.strip_suffix(IPV6_SUFFIX)?;
     let mut bits: u128 = 0;
     let mut count = 0;
@@ -24,6 +25,7 @@ pub fn address(name: &str) -> Option<IpAddr> {
         bits |= digit << (4 * place);
         count = place + 1;
     }
+
     (count == 32).then(|| Ipv6Addr::from(bits).into())
 }
 
