@@ -33,6 +33,19 @@ pub struct Decision<'t> {
     pub rewrite: Option<flow::ClientRewrite>,
 }
 
+impl<'t> Decision<'t> {
+    /// Returns a decision that has no side effects.
+    #[inline]
+    fn new(entry: Option<EntryPoint<'t>>, verdict: Verdict) -> Decision<'t> {
+        Decision { entry, verdict, learn: None, charge: None, is_carried: false, rewrite: None }
+    }
+
+    #[inline]
+    fn dropped(entry: EntryPoint<'t>, reason: DropReason) -> Decision<'t> {
+        Decision::new(Some(entry), Verdict::Drop(reason))
+    }
+}
+
 /// Selects one of the rate limits that apply per port or tunnel endpoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Budget {
@@ -50,63 +63,42 @@ pub fn decide<'t>(
     ingress: Ingress,
     now: Instant,
 ) -> Decision<'t> {
-    let decision = Decision {
-        entry: None,
-        verdict: Verdict::Drop(DropReason::UnknownPort),
-        learn: None,
-        charge: None,
-        is_carried: false,
-        rewrite: None,
-    };
-    let drop = |entry, reason| Decision { entry, verdict: Verdict::Drop(reason), ..decision };
-
     let entry = match EntryPoint::find(tables, ingress) {
         Ok(entry) => entry,
-        Err(reason) => return drop(None, reason),
+        Err(reason) => return Decision::new(None, Verdict::Drop(reason)),
     };
-    if is_forwarded(tables, &entry, frame) {
-        return drop(Some(entry), DropReason::GuardUnleased);
+
+    if is_routed_by_host(tables, &entry, frame) {
+        return Decision::dropped(entry, DropReason::GuardUnleased);
     }
 
+    // A wire is a point-to-point network, which has no port security, address lookup or learning.
     if entry.network.kind == NetworkKind::Wire {
-        let verdict = match wire::other_end(tables, &entry) {
-            // The checksum could overwrite the VLAN tag that the parent interface inserts.
-            Verdict::Port(to)
-                if guard::checksum::starts_in_header(frame) && entry.network.lan_port() == Some(to) =>
-            {
-                Verdict::Drop(DropReason::BadVnetHdr)
-            }
-            Verdict::Port(to) => give(tables, entry.network, frame, to),
-            other => other,
-        };
-        return Decision { entry: Some(entry), verdict, ..decision };
+        return Decision::new(Some(entry), cross_wire(tables, &entry, frame));
     }
 
     if let Err(reason) = check_entry(tables, &entry, frame) {
-        let carried = Some(reason).filter(|reason| *reason == DropReason::BadSource);
-        return carried
-            .and_then(|_| carry(tables, entry, frame))
-            .unwrap_or_else(|| drop(Some(entry), reason));
+        // The gateway's MAC address is a bad source, except in the packets that another node relays for its clients.
+        if reason == DropReason::BadSource
+            && let Some(carried) = carry_from_client(tables, entry, frame)
+        {
+            return carried;
+        }
+        return Decision::dropped(entry, reason);
     }
 
-    let checked = match entry.network.lan {
+    let port_security = match entry.network.lan {
         None => guard::check(&entry, frame.ethernet()),
         Some(_) => guard::check_on_lan(&tables.outside, &entry, frame),
     };
-    let source = match checked {
+    let source = match port_security {
         Ok(source) => source,
-        Err(Refusal::Drop(reason)) => return drop(Some(entry), reason),
-        Err(Refusal::Defend(owner)) => {
-            let Some(defender) = defender(&entry, owner) else {
-                return drop(Some(entry), DropReason::Isolated);
-            };
-            let verdict = Verdict::Neighbor(defender);
-            let charge = Some(Budget::Storm);
-            return Decision { entry: Some(entry), verdict, charge, ..decision };
-        }
+        Err(Refusal::Drop(reason)) => return Decision::dropped(entry, reason),
+        Err(Refusal::Defend(owner)) => return defend_address(entry, owner),
     };
 
     let verdict = find_receiver(tables, fdb, frame, &entry, now);
+
     // A frame addressed to the gateway is sent into a tunnel only if it is a reply to a client that connected through another
     // node.
     let is_carried = matches!(verdict, Verdict::Tunnel(_)) && is_for_gateway(entry.network, frame);
@@ -115,34 +107,60 @@ pub fn decide<'t>(
         Verdict::Flood | Verdict::Neighbor(_) => Some(Budget::Storm),
         Verdict::Gateway => Some(Budget::Gateway),
     };
+    let learn = match source {
+        Source::Unknown => Some(frame.ethernet().source()),
+        Source::Registered | Source::Lan => None,
+    };
 
-    let learn = (source == Source::Unknown).then(|| frame.ethernet().source());
     Decision { entry: Some(entry), verdict, learn, charge, is_carried, rewrite: None }
+}
+
+/// Returns the verdict for a frame that enters one end of a wire.
+#[inline]
+fn cross_wire(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Verdict {
+    let verdict = wire::other_end(tables, entry);
+    let Verdict::Port(to) = verdict else { return verdict };
+
+    // The checksum could overwrite the VLAN tag that the parent interface inserts.
+    if guard::checksum::starts_in_header(frame) && entry.network.lan_port() == Some(to) {
+        return Verdict::Drop(DropReason::BadVnetHdr);
+    }
+
+    deliver_to_port(tables, entry.network, frame, to)
 }
 
 /// Decides how to deliver a packet that another node's gateway relays from a client of a published port to a local container.
 /// Returns `None` for any other frame.
 #[cold]
-fn carry<'t>(tables: &'t Tables, entry: EntryPoint<'t>, frame: &Frame<'_>) -> Option<Decision<'t>> {
+fn carry_from_client<'t>(
+    tables: &'t Tables,
+    entry: EntryPoint<'t>,
+    frame: &Frame<'_>,
+) -> Option<Decision<'t>> {
     let Side::Tunnel(vtep) = entry.side else { return None };
     let ethernet = frame.ethernet();
-    let is_gateway = entry.network.gateway.is_some_and(|gateway| gateway.mac == ethernet.source());
     let to = *entry.network.endpoints.get(&ethernet.destination())?;
-    let is_carried = is_gateway && tables.vteps.contains(&vtep) && flow::is_of_flow(frame);
-    let verdict = give(tables, entry.network, frame, to);
-    let decision =
-        Decision { entry: Some(entry), verdict, learn: None, charge: None, is_carried, rewrite: None };
-    is_carried.then_some(Decision { is_carried: matches!(verdict, Verdict::Port(_)), ..decision })
+
+    let is_from_gateway = entry.network.gateway.is_some_and(|gateway| gateway.mac == ethernet.source());
+    let is_relayed = is_from_gateway && tables.vteps.contains(&vtep) && flow::is_of_flow(frame);
+    if !is_relayed {
+        return None;
+    }
+
+    let verdict = deliver_to_port(tables, entry.network, frame, to);
+    let is_carried = matches!(verdict, Verdict::Port(_));
+    Some(Decision { is_carried, ..Decision::new(Some(entry), verdict) })
 }
 
 /// Returns whether the host is routing another machine's packet into a network that has no IP addresses. In networks with IP
 /// addresses, [`guard`] checks this instead.
 #[inline]
-fn is_forwarded(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> bool {
+fn is_routed_by_host(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> bool {
     let network = entry.network;
     !network.kind.has_addresses() && entry.is_host() && !host_filter::is_own(tables, network, frame)
 }
 
+/// Applies the checks that precede port security, and that hold even if port security is off.
 #[inline]
 fn check_entry(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Result<(), DropReason> {
     let network = entry.network;
@@ -180,6 +198,7 @@ fn is_for_gateway(network: &Network, frame: &Frame<'_>) -> bool {
     network.gateway.is_some_and(|gateway| gateway.mac == frame.ethernet().destination())
 }
 
+/// Returns the verdict for a frame that has passed all checks of its sender, based on its destination.
 #[inline]
 fn find_receiver(
     tables: &Tables,
@@ -192,12 +211,12 @@ fn find_receiver(
     let destination = frame.ethernet().destination();
 
     if is_for_gateway(network, frame) {
-        let leaves = network.gateway.is_some_and(|gateway| gateway::is_transit(&gateway, frame));
-        if !leaves || guest::is_request(tables, entry, frame) {
+        let is_transit = network.gateway.is_some_and(|gateway| gateway::is_transit(&gateway, frame));
+        if !is_transit || guest::is_request(tables, entry, frame) {
             return for_switch(Verdict::Gateway, entry);
         }
         return match &network.overlay {
-            Some(overlay) => leave(tables, overlay, fdb, frame, entry, now),
+            Some(overlay) => route_out(tables, overlay, fdb, frame, entry, now),
             None => Verdict::Nat,
         };
     }
@@ -210,20 +229,23 @@ fn find_receiver(
     }
 
     if destination.is_multicast() {
-        return answer(frame, entry).unwrap_or_else(|| flood(tables, frame, entry));
+        return answer_solicitation(frame, entry).unwrap_or_else(|| flood(tables, frame, entry));
     }
 
-    let location = network.location(destination).or_else(|| {
+    let location = match network.location(destination) {
+        Some(registered) => Some(registered),
         // If the destination MAC address equals the source, the destination is at the ingress, even if the address is not learned
         // yet.
-        let is_own = destination == frame.ethernet().source();
-        if is_own { Some(entry.location()) } else { fdb.look_up(entry.vni, destination, now) }
-    });
+        None if destination == frame.ethernet().source() => Some(entry.location()),
+        None => fdb.look_up(entry.vni, destination, now),
+    };
 
     // Unknown unicast goes only to the LAN, and is never flooded from there: it may be the host's traffic for other machines.
     match location.or_else(|| network.lan.as_ref()?.location) {
         Some(Location::Port(to)) if entry.port() == Some(to) => Verdict::Drop(DropReason::Hairpin),
-        Some(Location::Port(to)) if tables.is_member(entry.vni, to) => give(tables, network, frame, to),
+        Some(Location::Port(to)) if tables.is_member(entry.vni, to) => {
+            deliver_to_port(tables, network, frame, to)
+        }
         Some(Location::Vtep(_)) if entry.port().is_none() => Verdict::Drop(DropReason::SplitHorizon),
         Some(Location::Vtep(to)) if tables.accepts(network, to) => {
             if may_cross(tables, network, frame, to) {
@@ -242,22 +264,35 @@ fn isolated(tables: &Tables, frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Verdi
     let network = entry.network;
     let destination = frame.ethernet().destination();
     let is_for_all = destination.is_multicast();
-    if is_for_all && answer(frame, entry) == Some(Verdict::Gateway) {
+    if is_for_all && answer_solicitation(frame, entry) == Some(Verdict::Gateway) {
         return Verdict::Gateway;
     }
 
-    match network.host.filter(|_| entry.port().is_some()) {
-        Some(host) if is_for_all && host_filter::admits(tables, network, frame) => {
-            match flood::cut_off(tables, frame, Some(*entry)) {
-                Some(cut_off) if cut_off.contains(&host) => Verdict::Drop(DropReason::ImpairLoss),
-                _ => Verdict::Port(host),
-            }
-        }
-        Some(host) if network.location(destination) == Some(Location::Port(host)) => {
-            give(tables, network, frame, host)
-        }
-        _ => Verdict::Drop(DropReason::Isolated),
+    let (Some(host), Side::Port(..)) = (network.host, entry.side) else {
+        return Verdict::Drop(DropReason::Isolated);
+    };
+
+    if is_for_all && host_filter::admits(tables, network, frame) {
+        return match flood::cut_off(tables, frame, Some(*entry)) {
+            Some(cut_off) if cut_off.contains(&host) => Verdict::Drop(DropReason::ImpairLoss),
+            _ => Verdict::Port(host),
+        };
     }
+
+    if network.location(destination) == Some(Location::Port(host)) {
+        return deliver_to_port(tables, network, frame, host);
+    }
+
+    Verdict::Drop(DropReason::Isolated)
+}
+
+/// Decides how to answer a duplicate address probe for an IP address that is registered to `owner`.
+#[inline]
+fn defend_address(entry: EntryPoint<'_>, owner: MacAddr) -> Decision<'_> {
+    let Some(defender) = defender(&entry, owner) else {
+        return Decision::dropped(entry, DropReason::Isolated);
+    };
+    Decision { charge: Some(Budget::Storm), ..Decision::new(Some(entry), Verdict::Neighbor(defender)) }
 }
 
 /// Returns the MAC address to put in the reply to a duplicate address probe. An isolated network replies with the gateway's MAC
@@ -269,8 +304,9 @@ fn defender(entry: &EntryPoint<'_>, owner: MacAddr) -> Option<MacAddr> {
     if is_hidden { network.gateway.map(|gateway| gateway.mac) } else { Some(owner) }
 }
 
+/// Returns the verdict that sends a frame to a port. A frame to the host's own port is dropped if the host filter rejects it.
 #[inline]
-fn give(tables: &Tables, network: &Network, frame: &Frame<'_>, to: PortId) -> Verdict {
+fn deliver_to_port(tables: &Tables, network: &Network, frame: &Frame<'_>, to: PortId) -> Verdict {
     if network.host == Some(to) && !host_filter::admits(tables, network, frame) {
         return Verdict::Drop(DropReason::GuardHost);
     }
@@ -280,7 +316,7 @@ fn give(tables: &Tables, network: &Network, frame: &Frame<'_>, to: PortId) -> Ve
 /// Returns the verdict for a packet that is routed out of an overlay network. If the packet is a reply to a client that connected
 /// to a published port on another node, it is tunneled to that node. Other packets from local containers go to this host's NAT
 /// gateway.
-fn leave(
+fn route_out(
     tables: &Tables,
     overlay: &Overlay,
     fdb: &Fdb,
@@ -300,7 +336,7 @@ fn leave(
 
 /// Returns the verdict for an ARP request or neighbor solicitation that the switch can answer itself, or `None` for any other
 /// frame.
-fn answer(frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Option<Verdict> {
+fn answer_solicitation(frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Option<Verdict> {
     let network = entry.network;
     let target = solicited(frame.ethernet())?;
     if let Some(gateway) = &network.gateway
@@ -309,7 +345,11 @@ fn answer(frame: &Frame<'_>, entry: &EntryPoint<'_>) -> Option<Verdict> {
         return Some(for_switch(Verdict::Gateway, entry));
     }
 
-    network.overlay.as_ref().filter(|_| entry.port().is_some() && entry.port() != network.lan_port())?;
+    let is_from_local_endpoint = entry.port().is_some() && entry.port() != network.lan_port();
+    if network.overlay.is_none() || !is_from_local_endpoint {
+        return None;
+    }
+
     neighbor::owner(network, target, frame.ethernet().source()).map(Verdict::Neighbor)
 }
 

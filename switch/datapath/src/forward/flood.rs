@@ -19,9 +19,14 @@ pub fn ports<'t>(
     frame: &Frame<'_>,
     entry: Option<EntryPoint<'t>>,
 ) -> impl Iterator<Item = PortId> + use<'t> {
-    let host = entry.and_then(|entry| Some((entry.network, entry.network.host?)));
-    let refused =
-        host.filter(|(network, _)| !host_filter::admits(tables, network, frame)).map(|(_, port)| port);
+    let refused = if let Some(entry) = entry
+        && let Some(host) = entry.network.host
+        && !host_filter::admits(tables, entry.network, frame)
+    {
+        Some(host)
+    } else {
+        None
+    };
 
     entry.into_iter().flat_map(move |entry| {
         let members = entry.network.ports.iter().copied().filter(move |&to| refused != Some(to));

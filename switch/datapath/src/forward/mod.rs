@@ -129,7 +129,9 @@ impl Forwarder {
             self.fdb.learn(entry.vni, mac, entry.location(), now);
         }
 
-        if let (true, Some(entry)) = (decision.is_carried, &decision.entry) {
+        if decision.is_carried
+            && let Some(entry) = &decision.entry
+        {
             let verdict = decision.verdict;
             let visible_as = |client| match verdict {
                 Verdict::Port(to) => visible_address(client, to, tables).unwrap_or(client),
@@ -156,10 +158,11 @@ impl Forwarder {
         let addresses = frames.filter_map(|(port, raw)| {
             let (port, network) = tables.port(port)?;
             let (destination, source) = frame::addresses(raw)?;
-            let destination =
-                Some(destination).filter(|mac| mac.is_unicast() && network.location(*mac).is_none());
-            let source = Some(source).filter(|mac| !network.registers(*mac));
-            Some([destination, source].into_iter().flatten().map(|mac| (port.vni, mac)))
+
+            let is_looked_up = destination.is_unicast() && network.location(destination).is_none();
+            let may_be_learned = !network.registers(source);
+            let macs = [is_looked_up.then_some(destination), may_be_learned.then_some(source)];
+            Some(macs.into_iter().flatten().map(|mac| (port.vni, mac)))
         });
         self.fdb.touch(addresses.flatten());
     }

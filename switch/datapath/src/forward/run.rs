@@ -42,18 +42,24 @@ impl<'t> Run<'t> {
         };
 
         // Frames to and from the host, and all frames on a LAN, are subject to further checks of their contents.
-        let is_filtered = entry.is_host() || entry.network.host == Some(to) || entry.network.lan.is_some();
+        if entry.is_host() || entry.network.host == Some(to) || entry.network.lan.is_some() {
+            return None;
+        }
+
         let addresses = *frame.bytes().first_chunk()?;
-        (!is_filtered).then_some(Run { to, entry, addresses, mtu: port.mtu as usize })
+        Some(Run { to, entry, addresses, mtu: port.mtu as usize })
     }
 
     /// Returns true only if a later frame from the same port would get the same decision.
     #[inline]
     pub fn includes(&self, frame: &Frame<'_>) -> bool {
-        self.entry.network.kind == NetworkKind::Wire
-            || frame.bytes().first_chunk() == Some(&self.addresses)
-                && frame.packet_bytes() <= self.mtu
-                && guard::checksum::is_harmless(frame)
-                && guard::check(&self.entry, frame.ethernet()) == Ok(Source::Registered)
+        if self.entry.network.kind == NetworkKind::Wire {
+            return true;
+        }
+
+        frame.bytes().first_chunk() == Some(&self.addresses)
+            && frame.packet_bytes() <= self.mtu
+            && guard::checksum::is_harmless(frame)
+            && guard::check(&self.entry, frame.ethernet()) == Ok(Source::Registered)
     }
 }

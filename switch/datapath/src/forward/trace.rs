@@ -138,12 +138,11 @@ fn find(
         ),
         _ => true,
     };
-
-    let destination = frame.ethernet().destination();
     if !was_looked_for {
         return None;
     }
 
+    let destination = frame.ethernet().destination();
     if entry.network.kind == NetworkKind::Wire {
         return Some(Found::OtherEnd);
     }
@@ -157,10 +156,11 @@ fn find(
         return Some(Found::Registered(location));
     }
 
-    Some(match fdb.row(entry.vni, destination, now) {
-        Some(row) => row.age.map_or(Found::Static(row.location), |age| Found::Learned(row.location, age)),
-        None => Found::Nowhere,
-    })
+    let Some(row) = fdb.row(entry.vni, destination, now) else { return Some(Found::Nowhere) };
+    match row.age {
+        Some(age) => Some(Found::Learned(row.location, age)),
+        None => Some(Found::Static(row.location)),
+    }
 }
 
 /// Determines whether the gateway would reply to a frame addressed to it.
@@ -173,12 +173,15 @@ fn ask_gateway(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Ou
 
 /// Returns whether a packet is a DNS query that the gateway answers itself or forwards to upstream servers.
 fn is_resolved(tables: &Tables, entry: &EntryPoint<'_>, packet: &Packet<'_>) -> bool {
-    let Some(gateway) = entry.network.gateway.filter(|_| packet.segment_bytes.is_none()) else {
+    let Some(gateway) = entry.network.gateway else { return false };
+    if packet.segment_bytes.is_some() {
         return false;
-    };
-    let Some(datagram) = Datagram::parse(packet).filter(|datagram| datagram.destination == dns::PORT) else {
+    }
+
+    let Some(datagram) = Datagram::parse(packet) else { return false };
+    if datagram.destination != dns::PORT {
         return false;
-    };
+    }
 
     let is_own = gateway.has(packet.destination);
     let server = if is_own { Server::Gateway } else { Server::Elsewhere };
@@ -209,8 +212,11 @@ fn leave(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Result<O
 
     let service = match packet.protocol {
         PROTOCOL_TCP => {
-            let segment = Segment::parse(packet.transport).filter(|_| packet.is_intact());
-            let (segment, _) = segment.ok_or(DropReason::EgressInvalid)?;
+            let (segment, _) = Segment::parse(packet.transport).ok_or(DropReason::EgressInvalid)?;
+            if !packet.is_intact() {
+                return Err(DropReason::EgressInvalid);
+            }
+
             let begins = segment.flags & (SYN | ACK | RST) == SYN;
             let port = u16::from_be_bytes([packet.transport[2], packet.transport[3]]);
             match entry.port() {
@@ -286,6 +292,13 @@ pub fn closer_look(entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Option<&'static
     }
 
     let ethernet = frame.ethernet();
+    if frame.is_tagged() {
+        return Some("the frame has a VLAN tag");
+    }
+    if ethernet.source() != port.mac {
+        return Some("the source MAC address is not the port's own");
+    }
+
     let packet = frame.ethernet().payload();
     let source = Headers::parse(frame.bytes()).map(|headers| headers.ends(frame.bytes())[0]);
     let own: [IpAddr; 2] = [
@@ -295,8 +308,6 @@ pub fn closer_look(entry: &EntryPoint<'_>, frame: &Frame<'_>) -> Option<&'static
     let is_own = source.is_some_and(|ip| own.contains(&ip));
 
     match ethernet.ethertype() {
-        _ if frame.is_tagged() => Some("the frame has a VLAN tag"),
-        _ if ethernet.source() != port.mac => Some("the source MAC address is not the port's own"),
         ETHERTYPE_ARP => Some("the frame is ARP"),
         ETHERTYPE_IPV4 | ETHERTYPE_IPV6 if !is_own => Some("the source IP address is not the port's own"),
         ETHERTYPE_IPV4 => closer_look_at_ipv4(packet),

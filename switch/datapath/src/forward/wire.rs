@@ -17,22 +17,33 @@ use crate::tables::{EntryPoint, Ingress, Side, Tables};
 /// apply the filter for frames to the host (`host_filter.rs`).
 pub fn wire_verdict(tables: &Tables, port: PortId) -> Option<Verdict> {
     let entry = EntryPoint::find(tables, Ingress::Port(port)).ok()?;
-    (entry.network.kind == NetworkKind::Wire).then(|| other_end(tables, &entry))
+    if entry.network.kind != NetworkKind::Wire {
+        return None;
+    }
+
+    Some(other_end(tables, &entry))
 }
 
 /// Returns the verdict for a frame in a wire. The caller must apply the host filter if the receiver is the host.
 #[inline]
 pub(super) fn other_end(tables: &Tables, entry: &EntryPoint<'_>) -> Verdict {
     let network = entry.network;
-    let is_other = |port: &PortId| entry.port() != Some(*port) && tables.is_member(entry.vni, *port);
-    let here = || network.ports.iter().copied().find(is_other).map(Verdict::Port);
-    let there: Option<IpAddr> =
+    let remote_end: Option<IpAddr> =
         network.overlay.as_ref().and_then(|overlay| overlay.flood_vteps.first().copied());
+    if let Side::Tunnel(vtep) = entry.side
+        && remote_end != Some(vtep)
+    {
+        return Verdict::Drop(DropReason::UnknownVtep);
+    }
 
-    let found = match entry.side {
-        Side::Port(..) => here().or(there.map(Verdict::Tunnel)),
-        Side::Tunnel(vtep) if there == Some(vtep) => here(),
-        Side::Tunnel(_) => Some(Verdict::Drop(DropReason::UnknownVtep)),
-    };
-    found.unwrap_or(Verdict::Drop(DropReason::NoReceiver))
+    for &port in &network.ports {
+        if entry.port() != Some(port) && tables.is_member(entry.vni, port) {
+            return Verdict::Port(port);
+        }
+    }
+
+    match (entry.side, remote_end) {
+        (Side::Port(..), Some(vtep)) => Verdict::Tunnel(vtep),
+        _ => Verdict::Drop(DropReason::NoReceiver),
+    }
 }
