@@ -130,9 +130,15 @@ fn is_from_port(port: &Port, frame: &Ethernet<'_>) -> bool {
             let (Some(packet), Some(own)) = (frame.payload().first_chunk::<44>(), port.ipv6) else {
                 return false;
             };
-            let is_for_client = || packet[42..44] == DHCPV6_CLIENT_PORT.to_be_bytes();
-            packet[8..24] == own.octets()
-                && (packet[6] == PROTOCOL_TCP || packet[6] == PROTOCOL_UDP && !is_for_client())
+            if packet[8..24] != own.octets() {
+                return false;
+            }
+
+            match packet[6] {
+                PROTOCOL_TCP => true,
+                PROTOCOL_UDP => packet[42..44] != DHCPV6_CLIENT_PORT.to_be_bytes(),
+                _ => false,
+            }
         }
         _ => false,
     }
@@ -143,9 +149,11 @@ fn is_from_port(port: &Port, frame: &Ethernet<'_>) -> bool {
 #[inline]
 fn is_from_remote(network: &Network, vtep: IpAddr, frame: &Ethernet<'_>) -> bool {
     let Some(overlay) = &network.overlay else { return false };
-    let Some(source) = plain_ipv4_source(frame).filter(|_| frame.ethertype() == ETHERTYPE_IPV4) else {
+    if frame.ethertype() != ETHERTYPE_IPV4 {
         return false;
-    };
+    }
+
+    let Some(source) = plain_ipv4_source(frame) else { return false };
     overlay.remotes.get(&frame.source()) == Some(&vtep)
         && network.neighbors.get(&source.into()) == Some(&frame.source())
 }
@@ -154,10 +162,16 @@ fn is_from_remote(network: &Network, vtep: IpAddr, frame: &Ethernet<'_>) -> bool
 #[inline]
 fn plain_ipv4_source(frame: &Ethernet<'_>) -> Option<Ipv4Addr> {
     let packet = frame.payload().first_chunk::<24>()?;
+    if packet[0] != 0x45 {
+        return None;
+    }
+
     // Without IP options, the UDP destination port is at a fixed offset.
-    let is_for_client = || packet[22..24] == DHCPV4_CLIENT_PORT.to_be_bytes();
-    let is_plain = packet[0] == 0x45 && (packet[9] != PROTOCOL_UDP || !is_for_client());
-    is_plain.then(|| Ipv4Addr::new(packet[12], packet[13], packet[14], packet[15]))
+    if packet[9] == PROTOCOL_UDP && packet[22..24] == DHCPV4_CLIENT_PORT.to_be_bytes() {
+        return None;
+    }
+
+    Some(Ipv4Addr::new(packet[12], packet[13], packet[14], packet[15]))
 }
 
 #[inline(never)]
@@ -179,10 +193,12 @@ fn check_claims(
     // The tunnel from the host with the parent interface also carries the frames of that host's containers.
     let is_lan =
         lan.is_some_and(|lan| lan.location == Some(location)) && (is_port || registered != Some(location));
-    let source = match registered {
-        _ if is_lan => Source::Lan,
-        Some(_) => Source::Registered,
-        None => Source::Unknown,
+    let source = if is_lan {
+        Source::Lan
+    } else if registered.is_some() {
+        Source::Registered
+    } else {
+        Source::Unknown
     };
 
     let is_open = network.security == PortSecurity::Off;
@@ -190,7 +206,8 @@ fn check_claims(
         return Ok(source);
     }
 
-    let (mac, is_host) = (frame.source(), entry.is_host());
+    let mac = frame.source();
+    let is_host = entry.is_host();
     let sender = Sender { network, outside, mac, location, is_port, is_host, is_lan, is_open };
     match registered {
         Some(at) if at != location && (is_lan || !is_open) => return Err(DropReason::GuardMac.into()),
@@ -231,7 +248,7 @@ struct Sender<'t> {
 impl Sender<'_> {
     /// Returns whether the sender is restricted to registered addresses.
     fn is_confined(&self) -> bool {
-        self.is_host || self.is_port && !self.is_lan && self.network.security == PortSecurity::Strict
+        self.is_host || (self.is_port && !self.is_lan && self.network.security == PortSecurity::Strict)
     }
 
     /// Returns the MAC address of the endpoint or gateway that owns an IP address.
@@ -260,12 +277,9 @@ impl Sender<'_> {
 
     fn may_have_ip(&self, ip: IpAddr, reason: DropReason) -> Result<(), DropReason> {
         if !self.is_lan
-            && self
-                .network
-                .lan
-                .as_ref()
-                .zip(self.outside)
-                .is_some_and(|(lan, outside)| lan.reserves(outside, ip))
+            && let Some(lan) = &self.network.lan
+            && let Some(outside) = self.outside
+            && lan.reserves(outside, ip)
         {
             return Err(DropReason::GuardLan);
         }
@@ -316,12 +330,16 @@ impl Sender<'_> {
     /// Checks a duplicate address probe (ARP or neighbor discovery) for the IP address `target`. Probes from tunnels and LANs are
     /// forwarded, so that the endpoint that has the address replies itself.
     fn check_probe(&self, target: IpAddr, frame: &Ethernet<'_>, reason: DropReason) -> Result<(), Refusal> {
-        let owner = self.network.neighbors.get(&target).copied();
-        match owner.filter(|owner| self.is_port && !self.is_lan && !self.is_open && !self.is_here(*owner)) {
-            None => Ok(()),
-            Some(owner) if solicited(frame) == Some(target) => Err(Refusal::Defend(owner)),
-            Some(_) => Err(reason.into()),
+        if !self.is_port || self.is_lan || self.is_open {
+            return Ok(());
         }
+
+        let Some(&owner) = self.network.neighbors.get(&target) else { return Ok(()) };
+        if self.is_here(owner) {
+            return Ok(());
+        }
+
+        if solicited(frame) == Some(target) { Err(Refusal::Defend(owner)) } else { Err(reason.into()) }
     }
 
     /// Checks an ARP packet (RFC 826). Like receiving hosts, this ignores the hardware type.
@@ -400,7 +418,9 @@ impl Sender<'_> {
         self.may_have_ip(source.into(), REASON)?;
         let target = message.get(8..24).and_then(|bytes| bytes.first_chunk::<16>());
         let target = target.map(|bytes| IpAddr::from(*bytes));
-        if let (NEIGHBOR_ADVERTISEMENT, Some(target)) = (kind, target) {
+        if kind == NEIGHBOR_ADVERTISEMENT
+            && let Some(target) = target
+        {
             self.may_have_ip(target, REASON)?;
         }
 

@@ -74,8 +74,12 @@ pub(super) fn is_own(tables: &Tables, network: &Network, frame: &Frame<'_>) -> b
     };
 
     // Routers do not forward packets from link-local addresses.
-    let is_local = |ip| matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
-    source.is_none_or(|ip| ip.is_unspecified() || is_local(ip) || own.has(ip))
+    source.is_none_or(|ip| ip.is_unspecified() || is_ipv6_link_local(ip) || own.has(ip))
+}
+
+#[inline]
+fn is_ipv6_link_local(ip: IpAddr) -> bool {
+    matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local())
 }
 
 /// The host's own port in a network, with the data needed to find the port's IP addresses.
@@ -104,6 +108,14 @@ impl Own<'_> {
     fn subnets(&self) -> impl Iterator<Item = IpNet> {
         self.network.names.subnets.iter().copied().chain(self.given())
     }
+
+    /// Returns whether `ip` is a multicast address, the limited broadcast address or the broadcast address of a subnet.
+    #[inline]
+    fn is_for_all(&self, ip: Ipv4Addr) -> bool {
+        ip.is_broadcast()
+            || ip.is_multicast()
+            || self.subnets().any(|subnet| subnet.broadcast() == IpAddr::V4(ip))
+    }
 }
 
 /// Returns whether the host's reply to a packet would stay inside this network. `sender` and `ip` are the packet's source MAC
@@ -116,7 +128,7 @@ fn is_inside(own: &Own<'_>, sender: MacAddr, ip: IpAddr) -> bool {
         return is_own || ip.is_unspecified() || network.neighbors.contains_key(&ip);
     }
 
-    let is_local = ip.is_unspecified() || matches!(ip, IpAddr::V6(ip) if ip.is_unicast_link_local());
+    let is_local = ip.is_unspecified() || is_ipv6_link_local(ip);
     is_local || own.subnets().any(|subnet| subnet.contains(&ip)) || network.is_router_for(sender, ip)
 }
 
@@ -175,19 +187,18 @@ fn ipv4<'a>(own: &Own<'_>, packet: &'a [u8]) -> Option<(IpAddr, TransportPart<'a
     let [from, to] =
         [12, 16].map(|at| Ipv4Addr::new(header[at], header[at + 1], header[at + 2], header[at + 3]));
 
-    let is_for_all = || {
-        let is_of_subnet = || own.subnets().any(|subnet| subnet.broadcast() == IpAddr::V4(to));
-        to.is_broadcast() || to.is_multicast() || is_of_subnet()
-    };
     // 0x45 means IPv4 without options.
-    let is_for_host = header[0] == 0x45 && (own.has(to.into()) || is_for_all());
+    let is_for_host = header[0] == 0x45 && (own.has(to.into()) || own.is_for_all(to));
+    if !is_for_host {
+        return None;
+    }
 
     let offset = u16::from_be_bytes([header[6], header[7]]) & 0x1fff;
     let transport = match offset {
         0 => TransportPart::Message { protocol: header[9], message },
         _ => TransportPart::LaterFragment,
     };
-    is_for_host.then_some((from.into(), transport))
+    Some((from.into(), transport))
 }
 
 fn ipv6<'a>(own: &Own<'_>, packet: &'a [u8]) -> Option<(IpAddr, TransportPart<'a>)> {
@@ -197,6 +208,9 @@ fn ipv6<'a>(own: &Own<'_>, packet: &'a [u8]) -> Option<(IpAddr, TransportPart<'a
 
     // Neighbors also send replies to the host's link-local address.
     let is_for_host = own.has(to.into()) || to.is_multicast() || link_local_mac(to) == Some(own.port.mac);
+    if !is_for_host {
+        return None;
+    }
 
     let transport = match (header[6], rest.split_first_chunk::<FRAGMENT_HEADER_BYTES>()) {
         (FRAGMENT, Some((&[_, _, high, low, ..], _))) if u16::from_be_bytes([high, low]) & !7 != 0 => {
@@ -205,5 +219,5 @@ fn ipv6<'a>(own: &Own<'_>, packet: &'a [u8]) -> Option<(IpAddr, TransportPart<'a
         (FRAGMENT, Some((&[protocol, ..], message))) => TransportPart::Message { protocol, message },
         (protocol, _) => TransportPart::Message { protocol, message: rest },
     };
-    is_for_host.then_some((from.into(), transport))
+    Some((from.into(), transport))
 }

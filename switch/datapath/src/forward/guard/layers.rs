@@ -120,7 +120,12 @@ impl Iterator for Options<'_> {
     fn next(&mut self) -> Option<(u8, MacAddr)> {
         let &[kind, length, a, b, c, d, e, f] = self.0.first_chunk()?;
         // A length of zero makes the whole message invalid.
-        self.0 = self.0.get(usize::from(length) * 8..).filter(|_| length != 0).unwrap_or_default();
-        (length != 0).then_some((kind, MacAddr([a, b, c, d, e, f])))
+        if length == 0 {
+            self.0 = &[];
+            return None;
+        }
+
+        self.0 = self.0.get(usize::from(length) * 8..).unwrap_or_default();
+        Some((kind, MacAddr([a, b, c, d, e, f])))
     }
 }
