@@ -120,8 +120,11 @@ fn read_tcp<'a>(bytes: &'a [u8], headers: &Headers) -> Option<TunneledSegment<'a
     let is_partial =
         !is_complete && transport[TCP_CHECKSUM_AT.into()..][..2] == pseudo.folded().to_be_bytes();
     let is_intact = headers.is_ipv6 || Sum::default().bytes(&ip[..IPV4_HEADER_BYTES_MIN]).is_intact();
+    if !is_intact || !(is_complete || is_partial) {
+        return None;
+    }
 
-    (is_intact && (is_complete || is_partial)).then_some(TunneledSegment {
+    Some(TunneledSegment {
         headers: &bytes[..headers.transport_at + tcp_bytes],
         network_at: headers.network_at,
         transport_at: headers.transport_at,
@@ -312,12 +315,17 @@ impl Group {
         segment: &TunneledSegment<'_>,
         payload_at: usize,
     ) {
-        (self.origin, self.port) = (origin, port);
+        self.origin = origin;
+        self.port = port;
+
         self.header_bytes = segment.headers.len();
         self.headers[vnet_hdr::HEADER_BYTES..][..self.header_bytes].copy_from_slice(segment.headers);
-        (self.network_at, self.transport_at) = (segment.network_at, segment.transport_at);
+        self.network_at = segment.network_at;
+        self.transport_at = segment.transport_at;
         self.is_ipv6 = segment.is_ipv6;
-        (self.count, self.payload_bytes) = (0, 0);
+
+        self.count = 0;
+        self.payload_bytes = 0;
         self.append(segment, payload_at);
     }
 

@@ -194,7 +194,8 @@ impl Fdb {
 
         let Some(value) = self.value(entry) else {
             self.set_full(location, true);
-            return writing.stats.refused += 1;
+            writing.stats.refused += 1;
+            return;
         };
 
         if old.is_none_or(|old| old.location != location) {
@@ -236,8 +237,13 @@ impl Fdb {
     }
 
     fn row_of(&self, vni: Vni, mac: MacAddr, entry: FdbEntry, now: u64) -> Option<FdbRow> {
-        let age = (!entry.is_static()).then(|| Duration::from_nanos(now.saturating_sub(entry.seen)));
-        self.is_current(entry, now).then_some(FdbRow { vni, mac, location: entry.location, age })
+        if !self.is_current(entry, now) {
+            return None;
+        }
+
+        let age =
+            if entry.is_static() { None } else { Some(Duration::from_nanos(now.saturating_sub(entry.seen))) };
+        Some(FdbRow { vni, mac, location: entry.location, age })
     }
 
     /// Returns whether the table is large enough for prefetching with [`Fdb::touch`] to pay off.
@@ -309,9 +315,7 @@ impl Fdb {
 
     /// Removes the learned entries of one network or of all networks, and returns their number.
     pub fn flush(&self, vni: Option<Vni>) -> usize {
-        let is_affected =
-            |key, entry: FdbEntry| !entry.is_static() && vni.is_none_or(|vni| address(key).0 == vni);
-        self.remove_where(is_affected)
+        self.remove_where(|key, entry| !entry.is_static() && vni.is_none_or(|vni| address(key).0 == vni))
     }
 
     /// Removes all learned and static entries of a port, and returns their number.
@@ -345,14 +349,10 @@ impl Fdb {
     /// Lists the unexpired entries of one network or of all networks, sorted by network and address.
     pub fn rows(&self, vni: Option<Vni>, now: Instant) -> Vec<FdbRow> {
         let now = self.ticks(now);
-        let row = |key, value| {
-            let (vni, mac) = address(key);
-            self.row_of(vni, mac, self.entry(value), now)
-        };
-
         let mut rows: Vec<FdbRow> = Vec::new();
         self.entries.retain(|_, key, value| {
-            rows.extend(row(key, value));
+            let (vni, mac) = address(key);
+            rows.extend(self.row_of(vni, mac, self.entry(value), now));
             true
         });
 
@@ -399,8 +399,12 @@ impl Fdb {
 impl Counts {
     fn admit_new(&mut self, location: Location, config: &FdbConfig) -> bool {
         let admitted = self.learned_len < config.capacity && self.hold(location, config);
-        self.learned_len += usize::from(admitted);
-        *(if admitted { &mut self.stats.learned } else { &mut self.stats.refused }) += 1;
+        if admitted {
+            self.learned_len += 1;
+            self.stats.learned += 1;
+        } else {
+            self.stats.refused += 1;
+        }
         admitted
     }
 
@@ -408,8 +412,10 @@ impl Counts {
         let admitted = self.hold(to, config);
         if admitted {
             self.let_go(from);
+            self.stats.moved += 1;
+        } else {
+            self.stats.refused += 1;
         }
-        *(if admitted { &mut self.stats.moved } else { &mut self.stats.refused }) += 1;
         admitted
     }
 

@@ -233,7 +233,8 @@ impl FlowPacket {
         let (client, container) =
             if client_is_source { (source, destination) } else { (destination, source) };
         let key = |part| FlowKey { vni, protocol, container, client, part };
-        let (fragment, is_error) = (packet.fragment, quote.is_some());
+        let fragment = packet.fragment;
+        let is_error = quote.is_some();
 
         if let Some(Fragment { id, offset: 1.., .. }) = fragment {
             let key = key(FlowKeyPart::Packet(id));
@@ -245,15 +246,22 @@ impl FlowPacket {
         let client_at = if client_is_source { 0 } else { 2 };
         let client_port = port_at(client_at);
         let key = key(FlowKeyPart::Ports { container: port_at(2 - client_at), client: client_port });
-        let flags = transport.get(13).copied().filter(|_| packet.protocol == PROTOCOL_TCP).unwrap_or(0);
+        let flags = if packet.protocol == PROTOCOL_TCP { transport.get(13).copied().unwrap_or(0) } else { 0 };
         Some(FlowPacket { key, flags, client_port: Some(client_port), layout, fragment, is_error })
     }
 
     /// Returns the rewrite that gives the client this address and port in the packet, or `None` if no change is needed.
     fn rewrite_to(&self, address: IpAddr, port: Option<u16>) -> Option<ClientRewrite> {
-        let address = Some(address).filter(|address| *address != self.key.client);
-        let port = port.filter(|port| self.client_port.is_some_and(|present| present != *port));
-        (address.is_some() || port.is_some()).then_some(ClientRewrite { address, port, layout: self.layout })
+        let address = if address == self.key.client { None } else { Some(address) };
+        let port = match (self.client_port, port) {
+            (Some(present), Some(wanted)) if present != wanted => Some(wanted),
+            _ => None,
+        };
+        if address.is_none() && port.is_none() {
+            return None;
+        }
+
+        Some(ClientRewrite { address, port, layout: self.layout })
     }
 }
 
@@ -282,16 +290,20 @@ impl Flows {
         visible_as: impl FnOnce(IpAddr) -> IpAddr,
         now: Instant,
     ) -> Result<Option<ClientRewrite>, DropReason> {
-        let packet = FlowPacket::parse(entry.vni, frame, entry.port().is_some());
+        let is_answer = entry.port().is_some();
+        let Some(packet) = FlowPacket::parse(entry.vni, frame, is_answer) else { return Ok(None) };
+
         // Replies to a container in the same network bypass the gateway, so they need no tracking.
-        let packet = packet.filter(|packet| !entry.network.neighbors.contains_key(&packet.key.client));
-        match (packet, entry.side) {
-            (None, _) => Ok(None),
-            (Some(packet), Side::Tunnel(vtep)) => {
+        if entry.network.neighbors.contains_key(&packet.key.client) {
+            return Ok(None);
+        }
+
+        match entry.side {
+            Side::Tunnel(vtep) => {
                 let address = visible_as(packet.key.client);
                 self.lock().follow_client(&packet, vtep, address, now)
             }
-            (Some(packet), Side::Port(..)) => Ok(self.lock().follow_answer(&packet, now)),
+            Side::Port(..) => Ok(self.lock().follow_answer(&packet, now)),
         }
     }
 
@@ -301,19 +313,26 @@ impl Flows {
         let is_due = table.swept_at.is_none_or(|at| now.saturating_duration_since(at) >= SWEEP_PAUSE);
         if is_due {
             table.swept_at = Some(now);
-            table.retain(|_, flow| now.saturating_duration_since(flow.used_at) < IDLE_MAX);
+            table.retain(|_, flow| flow.was_used_within(IDLE_MAX, now));
         }
     }
 
     pub(super) fn forget_stale(&self, tables: &Tables) {
-        let is_node = |flow: &FlowEntry| flow.origin.vtep.is_some_and(|vtep| tables.vteps.contains(&vtep));
-        self.lock().retain(|key, flow| tables.networks.contains_key(&key.vni) && is_node(flow));
+        self.lock().retain(|key, flow| {
+            tables.networks.contains_key(&key.vni)
+                && flow.origin.vtep.is_some_and(|vtep| tables.vteps.contains(&vtep))
+        });
     }
 }
 
 impl FlowEntry {
     fn new(origin: Origin, now: Instant) -> FlowEntry {
         FlowEntry { origin, used_at: now, has_fin: [false; 2], is_reset: false }
+    }
+
+    #[inline]
+    fn was_used_within(&self, time: Duration, now: Instant) -> bool {
+        now.saturating_duration_since(self.used_at) < time
     }
 
     /// Returns whether the connection was reset, or closed in at least one direction.
@@ -323,7 +342,7 @@ impl FlowEntry {
 
     /// Returns whether the TCP connection has finished, so that another flow may reuse its source port.
     fn is_over(&self, now: Instant) -> bool {
-        self.is_reset || self.has_fin == [true; 2] && now.saturating_duration_since(self.used_at) >= LINGER
+        self.is_reset || (self.has_fin == [true; 2] && !self.was_used_within(LINGER, now))
     }
 }
 
@@ -334,49 +353,64 @@ impl Origin {
     fn ports(self, address: IpAddr) -> impl Iterator<Item = u16> + Clone {
         /// Multiplier for Fibonacci hashing.
         const FACTOR: u32 = 0x9e37_79b9;
-        let low_bits = |ip| match ip {
-            IpAddr::V4(ip) => ip.to_bits(),
-            IpAddr::V6(ip) => ip.to_bits() as u32,
-        };
 
-        let (ip, port) = (self.client.ip(), self.client.port());
+        let ip = self.client.ip();
+        let port = self.client.port();
         let hosts = (self.vtep.map_or(0, low_bits).wrapping_mul(FACTOR) ^ low_bits(ip)).wrapping_mul(FACTOR);
         let seed = (hosts ^ u32::from(port)).wrapping_mul(PORTS_TRIED);
         let hash = move |index| (seed.wrapping_add(index).wrapping_mul(FACTOR) >> 16) as u16;
 
         let others =
             (1..PORTS_TRIED).map(move |index| UNPRIVILEGED + hash(index) % (u16::MAX - UNPRIVILEGED));
-        (address == ip || port >= UNPRIVILEGED).then_some(port).into_iter().chain(others)
+        let may_keep_port = address == ip || port >= UNPRIVILEGED;
+        may_keep_port.then_some(port).into_iter().chain(others)
+    }
+}
+
+#[inline]
+fn low_bits(ip: IpAddr) -> u32 {
+    match ip {
+        IpAddr::V4(ip) => ip.to_bits(),
+        IpAddr::V6(ip) => ip.to_bits() as u32,
     }
 }
 
 impl FlowTable {
     /// Returns the flow with this key, unless it has been idle for too long.
     fn get(&self, key: &FlowKey, now: Instant) -> Option<FlowEntry> {
-        let is_used = |flow: &FlowEntry, time| now.saturating_duration_since(flow.used_at) < time;
-        let open = self.open.get(key).copied().filter(|flow| is_used(flow, IDLE_MAX));
-        let recent = [&self.others, &self.local].into_iter().filter_map(|flows| flows.peek(key));
-        open.into_iter().chain(recent.filter(|flow| is_used(flow, OTHERS_TIME))).next()
+        if let Some(flow) = self.open.get(key)
+            && flow.was_used_within(IDLE_MAX, now)
+        {
+            return Some(*flow);
+        }
+
+        let mut recent = [&self.others, &self.local].into_iter().filter_map(|flows| flows.peek(key));
+        recent.find(|flow| flow.was_used_within(OTHERS_TIME, now))
     }
 
     /// Finds or creates the flow for a packet from a client of a published port. Returns the TCP or UDP source port that the
     /// container sees, and the flow. Returns `None` if no source port is free.
     fn place(&self, key: FlowKey, origin: Origin, is_syn: bool, now: Instant) -> Option<(u16, FlowEntry)> {
-        let mut places =
-            origin.ports(key.client).map(|port| (port, self.get(&key.with_client_port(port), now)));
-        let known =
-            places.clone().find_map(|(port, flow)| Some((port, flow.filter(|flow| flow.origin == origin)?)));
+        let mut ports = origin.ports(key.client);
+        let known = ports.clone().find_map(|port| match self.get(&key.with_client_port(port), now) {
+            Some(flow) if flow.origin == origin => Some((port, flow)),
+            _ => None,
+        });
         if let Some((port, flow)) = known
             && !(is_syn && flow.is_ending())
         {
             return Some((port, flow));
         }
 
-        let (port, _) = places.find(|(port, flow)| {
-            flow.is_none_or(|flow| flow.origin == origin || flow.is_over(now))
-                && !self.claims.contains_key(&key.with_client_port(*port))
-        })?;
+        let port = ports.find(|port| self.is_free_for(origin, &key.with_client_port(*port), now))?;
         Some((port, FlowEntry::new(origin, now)))
+    }
+
+    /// Returns whether a new flow from `origin` may use the addresses and ports in `key`.
+    #[inline]
+    fn is_free_for(&self, origin: Origin, key: &FlowKey, now: Instant) -> bool {
+        let is_taken = self.get(key, now).is_some_and(|flow| flow.origin != origin && !flow.is_over(now));
+        !is_taken && !self.claims.contains_key(key)
     }
 
     /// Tracks a packet from a client that the container sees under `address`.
@@ -425,7 +459,10 @@ impl FlowTable {
         flow.is_reset |= flags & RST != 0;
 
         let is_open = key.protocol == PROTOCOL_TCP && !flow.is_ending();
-        if let Some(known) = self.open.get_mut(&key).filter(|known| is_open && known.origin == flow.origin) {
+        if is_open
+            && let Some(known) = self.open.get_mut(&key)
+            && known.origin == flow.origin
+        {
             *known = flow;
             return;
         }
@@ -433,7 +470,11 @@ impl FlowTable {
         self.close(&key);
         if flow.origin.vtep.is_none() {
             self.local.insert(key, flow);
-        } else if !(is_open && self.open(key, flow)) {
+            return;
+        }
+
+        let is_tracked_as_open = is_open && self.open(key, flow);
+        if !is_tracked_as_open {
             self.others.insert(key, flow);
         }
     }

@@ -53,10 +53,15 @@ pub fn is_signed(frame: &Frame<'_>) -> bool {
     const MD5: u8 = 19;
     const AUTHENTICATION: u8 = 29;
 
-    let headers = Headers::parse(frame.bytes()).filter(|headers| headers.protocol == PROTOCOL_TCP);
-    let tcp = headers.map_or(&[][..], |headers| &frame.bytes()[headers.transport_at..]);
-    let mut options = tcp_header_bytes(tcp).map_or(&[][..], |bytes| &tcp[TCP_HEADER_BYTES_MIN..bytes]);
+    let Some(headers) = Headers::parse(frame.bytes()) else { return false };
+    if headers.protocol != PROTOCOL_TCP {
+        return false;
+    }
 
+    let tcp = &frame.bytes()[headers.transport_at..];
+    let Some(header_bytes) = tcp_header_bytes(tcp) else { return false };
+
+    let mut options = &tcp[TCP_HEADER_BYTES_MIN..header_bytes];
     loop {
         options = match options {
             [MD5 | AUTHENTICATION, ..] => return true,
@@ -233,17 +238,21 @@ impl Template {
 
         let (ip, transport) =
             copy[headers.network_at..].split_at_mut(headers.transport_at - headers.network_at);
-        let ipv4 = (!headers.is_ipv6).then(|| {
+        let ipv4 = if headers.is_ipv6 {
+            None
+        } else {
             let identification = u16::from_be_bytes([ip[4], ip[5]]);
             ip[2..6].fill(0);
             ip[10..12].fill(0);
-            (identification, Sum::default().bytes(ip))
-        });
-        let tcp = is_tcp.then(|| {
+            Some((identification, Sum::default().bytes(ip)))
+        };
+        let tcp = if is_tcp {
             let sequence = u32::from_be_bytes([transport[4], transport[5], transport[6], transport[7]]);
             transport[TCP_CHECKSUM_AT.into()..][..2].fill(0);
-            (sequence, std::mem::take(&mut transport[TCP_FLAGS_AT]))
-        });
+            Some((sequence, std::mem::take(&mut transport[TCP_FLAGS_AT])))
+        } else {
+            None
+        };
 
         // These bytes hold TCP's sequence number, or UDP's length and checksum.
         transport[4..8].fill(0);
@@ -297,7 +306,8 @@ impl Template {
         }
 
         let sequence = first.wrapping_add(position.offset as u32);
-        let (high, low) = ((sequence >> 16) as u16, sequence as u16);
+        let high = (sequence >> 16) as u16;
+        let low = sequence as u16;
         put(self.transport_at + 4, high);
         put(self.transport_at + 6, low);
         put(

@@ -46,6 +46,17 @@ struct Group {
     offsets: [u32; DATAGRAMS_MAX],
 }
 
+impl Group {
+    /// Returns whether a packet with this way and length can be sent in the same call as the group.
+    #[inline]
+    fn takes(&self, way: Way, bytes: usize) -> bool {
+        self.way == way
+            && self.bytes_each == bytes
+            && self.count < DATAGRAMS_MAX
+            && (self.count + 1) * bytes <= SEND_BYTES_MAX
+    }
+}
+
 #[derive(Debug)]
 pub struct SendQueue {
     bytes: Vec<u8>,
@@ -104,13 +115,12 @@ impl SendQueue {
         let of_flow = &mut self.of_flow[slot(way.vtep, flow.into(), FLOW_SLOTS)];
         let of_kind =
             &mut self.of_kind[slot(way.vtep, u64::from(way.lane) << 32 | bytes_each as u64, GROUP_SLOTS)];
-        let fits = |group: &&mut Group| {
-            (group.way, group.bytes_each) == (way, bytes_each)
-                && group.count < DATAGRAMS_MAX
-                && (group.count + 1) * bytes_each <= SEND_BYTES_MAX
-        };
-        let index = of_kind.checked_sub(self.first).filter(|_| *of_kind >= *of_flow);
-        if let Some(group) = index.and_then(|index| self.groups.get_mut(index as usize)).filter(fits) {
+
+        if *of_kind >= *of_flow
+            && let Some(index) = of_kind.checked_sub(self.first)
+            && let Some(group) = self.groups.get_mut(index as usize)
+            && group.takes(way, bytes_each)
+        {
             group.offsets[group.count] = offset as u32;
             group.count += 1;
             *of_flow = *of_kind;

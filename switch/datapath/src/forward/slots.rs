@@ -264,7 +264,6 @@ impl<'a, B> SlotsGuard<'a, B> {
 
     fn remove_at(&mut self, mut hole: usize) {
         let level = self.slots.current();
-        let behind = |from: usize, at: usize| at.wrapping_sub(from) & level.mask();
 
         let moves = self.slots.moves.load(Ordering::Relaxed);
         self.slots.moves.store(moves + 1, Ordering::Relaxed);
@@ -275,7 +274,7 @@ impl<'a, B> SlotsGuard<'a, B> {
             at = (at + 1) & level.mask();
             let Some((key, value)) = level.slots[at].peek() else { break };
             // Shift the entry back only if it does not end up before the slot that its hash selects.
-            if behind(self.slots.hash(key) as usize, at) >= behind(hole, at) {
+            if level.distance(self.slots.hash(key) as usize, at) >= level.distance(hole, at) {
                 level.slots[hole].write(key, value);
                 hole = at;
             }
@@ -312,6 +311,12 @@ impl Level {
 
     fn mask(&self) -> usize {
         self.slots.len() - 1
+    }
+
+    /// Returns the number of probing steps from one slot to another, which may wrap around the end of the table.
+    #[inline]
+    fn distance(&self, from: usize, to: usize) -> usize {
+        to.wrapping_sub(from) & self.mask()
     }
 
     /// Looks up a key without taking the lock.
@@ -361,12 +366,13 @@ impl Slot {
         let entry = self.entry();
         fence(Ordering::Acquire);
         let is_whole = before.is_multiple_of(2) && self.version.load(Ordering::Relaxed) == before;
-        is_whole.then_some(entry).ok_or(BeingWritten)
+        if is_whole { Ok(entry) } else { Err(BeingWritten) }
     }
 
     /// Returns the slot's entry, or `None` if the slot is free. The caller must hold the lock.
     fn peek(&self) -> Option<(SlotKey, SlotValue)> {
-        Some(self.entry()).filter(|(key, _)| *key != FREE)
+        let (key, value) = self.entry();
+        if key == FREE { None } else { Some((key, value)) }
     }
 
     fn entry(&self) -> (SlotKey, SlotValue) {

@@ -53,11 +53,7 @@ impl Stale {
     }
 
     fn compare(&mut self, vni: Vni, old: &Tables, before: &Network, new: &Tables, after: &Network) {
-        let served = |tables: &Tables, network: &Network| -> HashSet<IpAddr> {
-            let vteps = network.overlay.iter().flat_map(|overlay| &overlay.flood_vteps).copied();
-            vteps.filter(|vtep| tables.accepts(network, *vtep)).collect()
-        };
-        let gone = &served(old, before) - &served(new, after);
+        let gone = &served_vteps(old, before) - &served_vteps(new, after);
         self.vteps.extend(gone.into_iter().map(|vtep| (vni, vtep)));
 
         for mac in registered(before).filter(|mac| !after.registers(*mac)) {
@@ -118,6 +114,12 @@ impl Fdb {
         }
         if stale.is_empty() { 0 } else { self.remove_rows(|row| stale.holds(tables, row)) }
     }
+}
+
+/// Returns the tunnel endpoints that a network floods to and accepts packets from.
+fn served_vteps(tables: &Tables, network: &Network) -> HashSet<IpAddr> {
+    let vteps = network.overlay.iter().flat_map(|overlay| &overlay.flood_vteps).copied();
+    vteps.filter(|vtep| tables.accepts(network, *vtep)).collect()
 }
 
 fn is_served(tables: &Tables, network: &Network, vtep: IpAddr) -> bool {

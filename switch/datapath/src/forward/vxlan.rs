@@ -99,8 +99,12 @@ pub fn uncut(message: &[u8], segment_bytes: usize) -> Option<(Vni, Frame<'_>, Vn
     let is_whole = headers.packet_bytes(frame.bytes()) == frame.bytes().len() - headers.network_at;
     let header_bytes = headers.transport_at + UDP_HEADER_BYTES;
     let is_udp = headers.protocol == PROTOCOL_UDP && message.len() > segment_bytes;
+    if !is_whole || !is_udp || frame.bytes().len() <= header_bytes {
+        return None;
+    }
+
     let vnet = VnetHdr { gso_type: GSO_UDP_L4, gso_size, hdr_len: header_bytes as u16, ..vnet };
-    (is_whole && is_udp && frame.bytes().len() > header_bytes).then_some((vni, frame, vnet))
+    Some((vni, frame, vnet))
 }
 
 /// Returns whether the bytes start with a VXLAN header with any VNI. Senders set the reserved bits to zero (RFC 7348 section 5).
@@ -121,9 +125,12 @@ fn partial_checksum(frame: &[u8]) -> Option<VnetHdr> {
     let field = transport.get(csum_offset.into()..)?.first_chunk::<2>()?;
 
     let sum = Sum::pseudo_header(headers.addresses(frame), headers.protocol, transport.len());
-    let is_partial = *field == sum.folded().to_be_bytes();
+    if *field != sum.folded().to_be_bytes() {
+        return None;
+    }
+
     let csum_start = headers.transport_at as u16;
-    is_partial.then(|| VnetHdr { flags: F_NEEDS_CSUM, csum_start, csum_offset, ..VnetHdr::default() })
+    Some(VnetHdr { flags: F_NEEDS_CSUM, csum_start, csum_offset, ..VnetHdr::default() })
 }
 
 /// Hashes a frame's flow, using its IP addresses, protocol and ports. Fragments are hashed without ports, because only the first
@@ -140,8 +147,11 @@ pub fn flow_hash(frame: &[u8]) -> u32 {
         Some(headers) => {
             hasher.write_u8(headers.protocol);
             hasher.write(headers.addresses(frame));
-            let ports = frame.get(headers.transport_at..headers.transport_at + 4);
-            hasher.write(ports.filter(|_| has_ports(&headers, frame)).unwrap_or_default());
+            let ports = match frame.get(headers.transport_at..headers.transport_at + 4) {
+                Some(ports) if has_ports(&headers, frame) => ports,
+                _ => &[],
+            };
+            hasher.write(ports);
         }
         None => hasher.write(frame.get(..HEADER_BYTES).unwrap_or(frame)),
     }

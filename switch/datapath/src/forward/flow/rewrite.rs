@@ -34,13 +34,14 @@ impl Layout {
         let offset =
             |rest: &[u8]| u16::try_from(ethernet::HEADER_BYTES + packet.bytes.len() - rest.len()).ok();
         let ports_at = offset(quote.map_or(packet.transport, |quote| quote.transport))?;
+        let transport_at = offset(packet.transport)?;
         let is_later_fragment = matches!(packet.fragment, Some(Fragment { offset: 1.., .. }));
 
         Some(Layout {
             is_answer,
             is_error: quote.is_some(),
             protocol: packet.protocol,
-            transport_at: Some(offset(packet.transport)?).filter(|_| !is_later_fragment),
+            transport_at: if is_later_fragment { None } else { Some(transport_at) },
             port_at: ports_at.checked_add(if is_answer == quote.is_some() { 0 } else { 2 })?,
         })
     }
@@ -64,9 +65,10 @@ impl ClientRewrite {
 
         let Some(transport_at) = transport_at.map(usize::from) else { return };
         let in_port = self.port.map_or(0, |port| replace(frame, port_at.into(), &port.to_be_bytes()));
-        let in_quote = self.address.filter(|_| is_error);
-        let in_quote =
-            in_quote.map_or(0, |ip| replace_address(frame, transport_at + ICMP_QUOTE_AT, is_answer, ip));
+        let in_quote = match self.address {
+            Some(ip) if is_error => replace_address(frame, transport_at + ICMP_QUOTE_AT, is_answer, ip),
+            _ => 0,
+        };
 
         let (checksum_at, change) = match protocol {
             PROTOCOL_TCP => (TCP_CHECKSUM_AT, sum([in_header, in_port])),
@@ -76,12 +78,18 @@ impl ClientRewrite {
             _ => (ICMP_CHECKSUM_AT, sum([in_header, in_port, in_quote])),
         };
 
-        update(frame, transport_at + usize::from(checksum_at), |old| match !sum([!old, change]) {
-            _ if has_partial_checksum => sum([old, in_header]),
+        update(frame, transport_at + usize::from(checksum_at), |old| {
+            if has_partial_checksum {
+                return sum([old, in_header]);
+            }
+
             // In UDP, 0 means that there is no checksum.
-            _ if protocol == PROTOCOL_UDP && old == 0 => 0,
-            0 if protocol == PROTOCOL_UDP => 0xffff,
-            checksum => checksum,
+            if protocol == PROTOCOL_UDP && old == 0 {
+                return 0;
+            }
+
+            let checksum = !sum([!old, change]);
+            if protocol == PROTOCOL_UDP && checksum == 0 { 0xffff } else { checksum }
         });
     }
 }
