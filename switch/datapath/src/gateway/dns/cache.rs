@@ -82,10 +82,10 @@ impl Cache {
             return;
         }
 
-        let Some((seconds, ttls)) = lifetime(&key.question, response).filter(|(seconds, _)| *seconds > 0)
-        else {
+        let Some((seconds, ttls)) = lifetime(&key.question, response) else { return };
+        if seconds == 0 {
             return;
-        };
+        }
 
         let expires = now + Duration::from_secs(seconds.min(AGE_MAX).into());
         self.insert(key, CachedResponse { response: response.into(), ttls: ttls.into(), at: now, expires });
@@ -127,7 +127,7 @@ fn lifetime(question: &Question, response: &[u8]) -> Option<(u32, Vec<u16>)> {
 
     let mut seconds = u32::MAX;
     let mut ttls = Vec::new();
-    let mut says = false;
+    let mut is_final = false;
     for index in 0..u32::from(answers) + u32::from(authorities) + u32::from(others) {
         ParsedName::skip(&mut parser).ok()?;
         let rtype = parser.parse_u16_be().ok()?;
@@ -142,21 +142,23 @@ fn lifetime(question: &Question, response: &[u8]) -> Option<(u32, Vec<u16>)> {
         let is_answer = index < answers.into();
         if rtype == OPT {
             // EDNS options are specific to one client, so a response with options is not cached.
-            (data_bytes == 0).then_some(())?;
+            if data_bytes != 0 {
+                return None;
+            }
         } else {
             ttls.push(u16::try_from(ttl_at).ok()?);
             seconds = seconds.min(ttl);
-            says |= is_answer && [rtype, ANY].contains(&question.rtype());
+            is_final |= is_answer && [rtype, ANY].contains(&question.rtype());
         }
         if rtype == SOA && !is_answer {
             seconds = seconds.min(u32::from_be_bytes(*data.last_chunk()?));
-            says = true;
+            is_final = true;
         }
 
         parser.advance(data_bytes).ok()?;
     }
 
-    says.then_some((seconds, ttls))
+    if is_final { Some((seconds, ttls)) } else { None }
 }
 
 #[cfg(test)]

@@ -84,6 +84,15 @@ struct AskedServer {
     state: State,
 }
 
+impl AskedServer {
+    fn new(address: SocketAddr, servers: &Servers, silent: &Silent, now: Instant) -> AskedServer {
+        let was_silent = silent.has(address, servers.epoch, now);
+        let timeout = if was_silent { SILENT_TIMEOUT } else { TIME_MAX };
+        let timeout = timeout.min(servers.timeout);
+        AskedServer { address, timeout, was_silent, asked_at: None, state: State::Open }
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 enum State {
     /// The server may still respond.
@@ -98,14 +107,12 @@ enum State {
 impl Lookup {
     /// Starts a lookup with the given servers. `draw` is a random number that selects the first server if they rotate.
     pub fn new(servers: &Servers, silent: &Silent, draw: usize, now: Instant) -> Lookup {
-        let asked = |address: &SocketAddr| {
-            let was_silent = silent.has(*address, servers.epoch, now);
-            let timeout = if was_silent { SILENT_TIMEOUT } else { TIME_MAX };
-            let timeout = timeout.min(servers.timeout);
-            AskedServer { address: *address, timeout, was_silent, asked_at: None, state: State::Open }
-        };
-        let mut asked: Vec<AskedServer> = servers.addresses.iter().take(SERVERS_MAX).map(asked).collect();
-        if let (true, Some(first)) = (servers.rotates, draw.checked_rem(asked.len())) {
+        let addresses = servers.addresses.iter().take(SERVERS_MAX);
+        let mut asked: Vec<AskedServer> =
+            addresses.map(|address| AskedServer::new(*address, servers, silent, now)).collect();
+        if servers.rotates
+            && let Some(first) = draw.checked_rem(asked.len())
+        {
             asked.rotate_left(first);
         }
 
@@ -194,8 +201,9 @@ impl Lookup {
     }
 
     fn set(&mut self, server: SocketAddr, state: State) {
-        let is_it = |asked: &&mut AskedServer| asked.address == server && asked.state == State::Open;
-        if let Some(asked) = self.servers.iter_mut().find(is_it) {
+        let open =
+            self.servers.iter_mut().find(|asked| asked.address == server && asked.state == State::Open);
+        if let Some(asked) = open {
             asked.state = state;
         }
     }
@@ -207,7 +215,9 @@ impl Lookup {
 
     /// Records that the query is being repeated over TCP to the DNS server `server`, and restarts the lookup's timeout.
     pub fn transfer(&mut self, server: SocketAddr, now: Instant) {
-        (self.transfer, self.began) = (Some(server), now);
+        self.transfer = Some(server);
+        self.began = now;
+
         let asked = self.servers.iter_mut().filter(|asked| asked.address == server);
         asked.for_each(|asked| asked.state = State::Open);
     }
@@ -239,7 +249,8 @@ impl Lookup {
     pub fn listens_until(&self, answered: SocketAddr, now: Instant) -> Option<Instant> {
         let mut earlier = self.servers.iter().take_while(|asked| asked.address != answered);
         let until = self.began + TIME_MAX;
-        earlier.any(|asked| asked.state == State::Open && until > now).then_some(until)
+        let is_pending = earlier.any(|asked| asked.state == State::Open);
+        if is_pending && until > now { Some(until) } else { None }
     }
 }
 
@@ -259,16 +270,17 @@ impl Silent {
     /// Records which servers responded in a lookup and which timed out.
     pub fn note(&mut self, lookup: &Lookup, now: Instant) {
         if self.epoch != lookup.epoch {
-            (self.epoch, self.until) = (lookup.epoch, HashMap::new());
+            self.epoch = lookup.epoch;
+            self.until = HashMap::new();
         }
         self.until.retain(|_, until| *until > now);
 
         let age = now.saturating_duration_since(lookup.began);
         for server in &lookup.servers {
-            let is_over = age >= if server.was_silent { TIME_MAX } else { server.timeout };
+            let timeout = if server.was_silent { TIME_MAX } else { server.timeout };
             match server.state {
                 State::Answered(_) | State::Failed => _ = self.until.remove(&server.address),
-                State::Open if is_over => _ = self.until.insert(server.address, now + SILENCE),
+                State::Open if age >= timeout => _ = self.until.insert(server.address, now + SILENCE),
                 State::Open | State::Unreachable => {}
             }
         }

@@ -138,13 +138,15 @@ impl<'a> Scope<'a> {
     /// Builds the scope for a query that the container at `entry` sends to `server`.
     pub fn new(tables: &'a Tables, entry: &EntryPoint<'a>, server: Server) -> Scope<'a> {
         let resolver = resolver(tables, entry);
-        let is_host = entry.is_host();
-        let has_way_out = match server {
+        let has_way_out = if entry.is_host() {
             // The query comes from the host's own resolver, so forwarding it to the host's DNS servers would create a loop.
-            _ if is_host => false,
-            Server::Gateway => way_out(tables, entry).is_some(),
-            // A query to a server other than the gateway needs outbound access in the network that it was sent in.
-            Server::Elsewhere => !entry.network.egress.is_off,
+            false
+        } else {
+            match server {
+                Server::Gateway => way_out(tables, entry).is_some(),
+                // A query to a server other than the gateway needs outbound access in the network that it was sent in.
+                Server::Elsewhere => !entry.network.egress.is_off,
+            }
         };
 
         Scope {
@@ -161,7 +163,7 @@ impl<'a> Scope<'a> {
     fn visible(&self, name: &str, addresses: &'a [IpAddr]) -> Option<Cow<'a, [IpAddr]>> {
         let Some(lab) = self.lab else { return Some(addresses.into()) };
         let allowed: Vec<IpAddr> = addresses.iter().copied().filter(|ip| lab.allows(name, *ip)).collect();
-        (!allowed.is_empty()).then_some(allowed.into())
+        if allowed.is_empty() { None } else { Some(allowed.into()) }
     }
 
     /// Returns whether the gateway itself answers queries for container aliases that contain a dot. If not, such a query is left
@@ -328,16 +330,12 @@ fn push_addresses(
     addresses: &[IpAddr],
     first: u64,
 ) -> bool {
-    let is_requested = |ip: &&IpAddr| match question.qtype() {
-        Rtype::A => ip.is_ipv4(),
-        Rtype::AAAA => ip.is_ipv6(),
-        kind => kind == Rtype::ANY,
-    };
-    let count = addresses.iter().filter(is_requested).count();
+    let requested = addresses.iter().filter(|ip| is_requested(question.qtype(), ip));
+    let count = requested.clone().count();
     let ttl = if count > 1 { Ttl::from_secs(REPLICA_TTL_S) } else { TTL };
     let skipped = first.checked_rem(count as u64).unwrap_or(0) as usize;
 
-    for ip in addresses.iter().filter(is_requested).cycle().skip(skipped).take(count) {
+    for ip in requested.cycle().skip(skipped).take(count) {
         let pushed = match ip {
             IpAddr::V4(ip) => response.push((question.qname(), ttl, A::new(*ip))),
             IpAddr::V6(ip) => response.push((question.qname(), ttl, Aaaa::new(*ip))),
@@ -349,9 +347,21 @@ fn push_addresses(
     true
 }
 
+/// Returns whether a query for the record type `kind` asks for addresses of the family of `ip`.
+#[inline]
+fn is_requested(kind: Rtype, ip: &IpAddr) -> bool {
+    match kind {
+        Rtype::A => ip.is_ipv4(),
+        Rtype::AAAA => ip.is_ipv6(),
+        _ => kind == Rtype::ANY,
+    }
+}
+
 /// Adds a PTR record with a container's name, if the query asks for one and the name is a valid DNS name.
 fn push_name(response: &mut Response, question: &AskedQuestion<'_>, name: &str) {
-    if let (Rtype::PTR, Ok(name)) = (question.qtype(), Name::<Vec<u8>>::from_str(name)) {
+    if question.qtype() == Rtype::PTR
+        && let Ok(name) = Name::<Vec<u8>>::from_str(name)
+    {
         // If the record does not fit, it is omitted, as with addresses.
         let _ = response.push((question.qname(), TTL, Ptr::new(name)));
     }
@@ -371,23 +381,17 @@ fn text(name: &ParsedName<&[u8]>) -> Option<String> {
 
 /// Looks up a name, which must be lowercase.
 fn look_up<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
-    let networks = &scope.names;
-    let absent_if = |is_ours: bool| Err(if is_ours { Missing::Absent } else { Missing::Foreign });
     if let Some(address) = reverse::address(name) {
-        let container = networks.iter().find_map(|names| names.containers.get(&address));
-        let mut subnets =
-            networks.iter().filter(|names| !names.has_other_machines).flat_map(|names| &names.subnets);
-        return container.map_or_else(
-            || absent_if(subnets.any(|subnet| subnet.contains(&address))),
-            |container| Ok(Resolved::Container(container)),
-        );
+        return look_up_address(scope, address);
     }
 
     let is_of_host = HOST_NAMES.contains(&name);
     let mut is_ours = false;
-    for names in networks {
-        let alias = names.aliases.get(name).filter(|_| is_of_host || scope.means_aliases());
-        if let Some(addresses) = alias.and_then(|addresses| scope.visible(name, addresses)) {
+    for names in &scope.names {
+        if (is_of_host || scope.means_aliases())
+            && let Some(addresses) = names.aliases.get(name)
+            && let Some(addresses) = scope.visible(name, addresses)
+        {
             return Ok(if is_of_host { Resolved::Addresses(addresses) } else { Resolved::Alias(addresses) });
         }
 
@@ -405,7 +409,21 @@ fn look_up<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
             return Ok(Resolved::Addresses(addresses));
         }
     }
-    absent_if(is_ours)
+
+    Err(if is_ours { Missing::Absent } else { Missing::Foreign })
+}
+
+/// Looks up the name of the container that has an address.
+#[inline]
+fn look_up_address<'a>(scope: &Scope<'a>, address: IpAddr) -> Result<Resolved<'a>, Missing> {
+    if let Some(container) = scope.names.iter().find_map(|names| names.containers.get(&address)) {
+        return Ok(Resolved::Container(container));
+    }
+
+    let mut subnets =
+        scope.names.iter().filter(|names| !names.has_other_machines).flat_map(|names| &names.subnets);
+    let is_ours = subnets.any(|subnet| subnet.contains(&address));
+    Err(if is_ours { Missing::Absent } else { Missing::Foreign })
 }
 
 /// Strips the suffix `.network` from a name, or returns `None` if the name has a different suffix.

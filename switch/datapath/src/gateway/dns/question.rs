@@ -178,11 +178,12 @@ impl Asker {
 /// Returns whether a response is a failure, so that the next server should be tried. As in C libraries, this includes an empty
 /// response from a server that is neither authoritative nor recursive (`send_dg` in glibc).
 pub fn is_failure(response: &[u8]) -> bool {
-    let is_empty = || response.get(6..8) == Some(&[0, 0]) && response.get(10..12) == Some(&[0, 0]);
-    let says = |at: usize, flag: u8| response.get(at).is_some_and(|flags| flags & flag != 0);
     match Code::of(response) {
         Code::NO_ERROR => {
-            is_empty() && !says(2, IS_AUTHORITATIVE | IS_TRUNCATED) && !says(3, RECURSION_AVAILABLE)
+            let is_empty = response.get(6..8) == Some(&[0, 0]) && response.get(10..12) == Some(&[0, 0]);
+            is_empty
+                && !has_flag(response, 2, IS_AUTHORITATIVE | IS_TRUNCATED)
+                && !has_flag(response, 3, RECURSION_AVAILABLE)
         }
         code => code != Code::NO_SUCH_NAME,
     }
@@ -193,7 +194,13 @@ fn is_denial(response: &[u8]) -> bool {
 }
 
 pub fn is_truncated(response: &[u8]) -> bool {
-    response.get(2).is_some_and(|flags| flags & IS_TRUNCATED != 0)
+    has_flag(response, 2, IS_TRUNCATED)
+}
+
+/// Returns whether any flag in `mask` is set in the header byte at the offset `at`.
+#[inline]
+fn has_flag(message: &[u8], at: usize, mask: u8) -> bool {
+    message.get(at).is_some_and(|flags| flags & mask != 0)
 }
 
 /// Returns the length of the uncompressed DNS name at the start of `from`.
@@ -216,7 +223,9 @@ fn limit_response(record: &mut [u8]) -> Option<()> {
     let [0, 0, 41, size @ .., _, _, _, _, high, low] = fixed else { return None };
     let asked = usize::from(u16::from_be_bytes(*size));
     *size = (asked.clamp(PLAIN_BYTES_MAX, EDNS_BYTES_MAX) as u16).to_be_bytes();
-    (options.len() == usize::from(u16::from_be_bytes([*high, *low]))).then_some(())
+
+    let options_bytes = usize::from(u16::from_be_bytes([*high, *low]));
+    if options.len() == options_bytes { Some(()) } else { None }
 }
 
 #[cfg(test)]
