@@ -291,6 +291,7 @@ impl Dataplane {
         if let Some(kind) = config.engine {
             return Dataplane::start_with(&config, kind);
         }
+
         Dataplane::start_with(&config, EngineKind::Uring).or_else(|why| {
             tracing::info!("using the epoll I/O engine: {why}");
             let mut dataplane = Dataplane::start_with(&config, EngineKind::Epoll)?;
@@ -327,9 +328,11 @@ impl Dataplane {
             first_tunnel_port: SOURCE_PORTS.start,
         };
         let gateways = Gateway::for_workers(&shared, &wakes)?;
+
         let gateway_cells = gateways.iter().map(|gateway| Arc::clone(gateway.counters())).collect();
         // The extra set of counters belongs to the control plane.
         let counters = Arc::new(Counters::new(count + 1, gateway_cells));
+
         let keys = Arc::default();
         let mut dataplane = Dataplane {
             tables: Arc::default(),
@@ -343,11 +346,13 @@ impl Dataplane {
             tunnels: Mutex::default(),
             name_servers: shared.name_servers,
         };
+
         let forwarder = Forwarder::new(Arc::clone(&config.fdb), config.forward);
         for ((engine, wake), gateway) in engines.into_iter().zip(gateways) {
             let worker = dataplane.start_worker(config, engine, wake, gateway, forwarder.clone())?;
             dataplane.workers.push(worker);
         }
+
         Ok(dataplane)
     }
 
@@ -362,12 +367,14 @@ impl Dataplane {
         let index = self.workers.len();
         // A capacity of one is enough, because `output` stays locked until the command completes or times out.
         let (commands, inbox) = mpsc::sync_channel(1);
+
         let tables = Cache::new(Arc::clone(&self.tables));
         let output = Output::new(index, Arc::clone(&self.counters), Arc::clone(&self.keys));
         let on_port_death = Arc::clone(&config.on_port_death);
         let inbound_frames = Arc::new(Inbox::new(Arc::clone(&wake)));
         let impairments = Impairments::new(config.workers.get(), Arc::clone(&inbound_frames))?;
         gateway.add_timer(impairments.timer())?;
+
         let pipeline =
             Pipeline::new(output, gateway, impairments, tables, forwarder, config.coalesce, on_port_death);
         let worker_loop = WorkerLoop {
@@ -383,6 +390,7 @@ impl Dataplane {
             vitals: config.vitals.clone(),
             is_stopped: false,
         };
+
         let (started, start) = mpsc::sync_channel(1);
         let builder = thread::Builder::new().name(format!("vswitch-worker-{index}"));
         let vitals = config.vitals.clone();
@@ -392,6 +400,7 @@ impl Dataplane {
             Some(&cpu) => pinned(cpu, spawn)?,
             None => spawn()?,
         };
+
         start.recv().unwrap_or_else(|_| Err(io::Error::other("a data plane worker has exited")))?;
         Ok(Worker { commands: Some(commands), wake, inbound_frames, thread: Some(thread) })
     }
@@ -441,15 +450,18 @@ impl Dataplane {
         if output.get(port).is_some() {
             return Err(AttachError::Attached(port));
         }
+
         let device = device.into();
         let owner = if matches!(device, Device::Vm(_) | Device::Xdp(_)) {
             self.least_busy(&output)
         } else {
             self.owner(&output, port)
         };
+
         let inbox = Arc::clone(&self.workers[owner].inbound_frames);
         let cells = self.counters.add_port(port);
         let link = Arc::new(PortLink::new(device, cells, owner, self.workers.len(), inbox, &config));
+
         let attached = self.attach_to_workers(port, &link, &config);
         if attached.is_ok() {
             output.attach(port, link);
@@ -486,10 +498,12 @@ impl Dataplane {
             };
             self.command(index, attach)?.map_err(|source| AttachError::Poll { port, source })?;
         }
+
         for queue in link.queues.iter().filter(|queue| queue.worker != link.worker) {
             let started = self.command(queue.worker, move |worker| worker.start_reading(port))?;
             started.map_err(|source| AttachError::Poll { port, source })?;
         }
+
         Ok(())
     }
 
@@ -524,6 +538,7 @@ impl Dataplane {
         let mut output = self.output.lock().unwrap_or_else(PoisonError::into_inner);
         let Some(link) = output.detach(port) else { return Ok(None) };
         self.counters.remove_port(port);
+
         let mut result = Ok(());
         for index in self.owner_last(link.worker).rev() {
             let done = self.command(index, move |worker| worker.detach(port));
@@ -531,6 +546,7 @@ impl Dataplane {
             result = result.and(done.map_err(DetachError::from).and_then(|done| done.map_err(held)));
         }
         result?;
+
         Ok(Arc::into_inner(link).map(|link| link.device))
     }
 
@@ -642,12 +658,14 @@ impl Dataplane {
         let mut tunnels = self.tunnels.lock().unwrap_or_else(PoisonError::into_inner);
         let current = &mut tunnels.underlays[encapsulation as usize];
         let before = std::mem::replace(current, underlay.map(Arc::new));
+
         let set = self.give_underlay(encapsulation, current.clone());
         if set.is_err() {
             *current = None;
             // The call has already failed, so ignore errors during cleanup.
             let _ = self.give_underlay(encapsulation, None);
         }
+
         // No worker reads the old underlay anymore, so its overflow count is final.
         tunnels.rx_overflows += before.map_or(0, |before| before.overflows());
         set
@@ -777,10 +795,12 @@ impl Dataplane {
                 (port, PollFd::new(link.device.source(port, 0).1.as_fd(), PollFlags::empty()))
             })
             .unzip();
+
         if let Err(error) = poll(&mut polled, PollTimeout::ZERO) {
             tracing::warn!(%error, "cannot check for deleted interfaces");
             return Vec::new();
         }
+
         let is_dead =
             |polled: &PollFd<'_>| polled.revents().is_some_and(|events| events.contains(PollFlags::POLLERR));
         ports.into_iter().zip(&polled).filter(|(_, polled)| is_dead(polled)).map(|(port, _)| port).collect()
@@ -928,6 +948,7 @@ impl Dataplane {
         let (done, answer) = mpsc::sync_channel(1);
         // The reply fails only if this function has timed out.
         let command: Command = Box::new(move |worker| _ = done.try_send(command(worker)));
+
         let worker = &self.workers[index];
         let commands = worker.commands.as_ref().ok_or(WorkerError::Ended(index))?;
         commands.try_send(command).map_err(|e| match e {
@@ -935,6 +956,7 @@ impl Dataplane {
             mpsc::TrySendError::Disconnected(_) => WorkerError::Ended(index),
         })?;
         worker.wake.write(1).map_err(|_| WorkerError::Ended(index))?;
+
         answer.recv_timeout(COMMAND_TIMEOUT).map_err(|e| match e {
             RecvTimeoutError::Timeout => WorkerError::Silent(index),
             RecvTimeoutError::Disconnected => WorkerError::Ended(index),
@@ -954,10 +976,12 @@ fn unless_gone(changed: io::Result<()>) -> io::Result<()> {
 fn pinned<T>(cpu: usize, start: impl FnOnce() -> io::Result<T>) -> io::Result<T> {
     let this_thread = Pid::from_raw(0);
     let before = sched_getaffinity(this_thread)?;
+
     let mut only = CpuSet::new();
     only.set(cpu)
         .and_then(|()| sched_setaffinity(this_thread, &only))
         .map_err(|e| io::Error::other(format!("cannot pin a worker to CPU {cpu}: {e}")))?;
+
     let started = start();
     sched_setaffinity(this_thread, &before)?;
     started
@@ -971,6 +995,7 @@ impl Drop for Dataplane {
                 tracing::error!("cannot wake a data plane worker for shutdown: {e}");
             }
         }
+
         for worker in &mut self.workers {
             // Any panic was already reported when it happened.
             let _ = worker.thread.take().map(JoinHandle::join);

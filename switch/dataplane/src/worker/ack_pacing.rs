@@ -50,6 +50,7 @@ impl AckPacing {
         if network.kind == NetworkKind::Wire {
             return false;
         }
+
         let Some(queue) = link.queue_of(tx.output.thread) else { return false };
         let Some(segment) = Segment::parse(raw.frame()) else { return false };
 
@@ -78,6 +79,7 @@ impl AckPacing {
             else {
                 return false;
             };
+
             let has_unread_frames = link.device.has_unread_frames(queue);
             link.with_acks(queue, |held, write| match link.is_impaired() {
                 true => held.stop(write),

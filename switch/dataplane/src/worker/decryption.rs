@@ -18,14 +18,17 @@ pub(super) fn decrypt(batch: &mut Batch, output: &Output, underlay: &Underlay) -
     let keys = output.keys.load();
     let now = Instant::now();
     let mut cost = Cost::default();
+
     batch.decrypt(|source, ecn, message, segment_bytes| {
         cost += Cost::READ + Cost::cipher(message.len());
+
         let reject = |rejected| {
             let reason = DropReason::from(rejected);
             cost += Cost::READ;
             output.cells().dropped(None, reason);
             output.sample_drop(reason, DropPlace::FromHost(source.ip()), FramePrefix::default());
         };
+
         // Errors are ignored: a peer repeats its echo request, and a relayed packet may be lost like any other.
         let send = |to, packets: &[u8], bytes_each| {
             let mut slices = [IoSlice::new(&[]); DATAGRAMS_MAX];
@@ -36,6 +39,7 @@ pub(super) fn decrypt(batch: &mut Batch, output: &Output, underlay: &Underlay) -
             let packets = Datagrams::singles(&slices[..packets.len().div_ceil(bytes_each)]);
             underlay.send_to(to, output.thread as u32, ecn, &packets);
         };
+
         keys.decrypt(now, source, message, segment_bytes, reject, send)
     });
     cost

@@ -82,6 +82,7 @@ impl<'a> Delivery<'a> {
         let (Ok(frame), ingress) = (Frame::parse(raw.bytes()), Ingress::Port(port)) else {
             return Cost::default();
         };
+
         let entry = EntryPoint::find(self.tx.tables, ingress).ok();
         let decision =
             Decision { entry, verdict, learn: None, charge: None, is_carried: false, rewrite: None };
@@ -97,8 +98,10 @@ impl<'a> Delivery<'a> {
         let all = *frames;
         let Some((&first, later)) = all.split_first() else { return Cost::default() };
         *frames = later;
+
         let (raw, ingress) = (RawFrame::Scratch(first), Ingress::Port(port));
         let Ok(frame) = Frame::parse(first) else { return self.forward_raw(port, cell, raw) };
+
         let decision = self.decide(&frame, ingress);
         let cost = match Run::start(&frame, &decision) {
             Some(run) => {
@@ -114,6 +117,7 @@ impl<'a> Delivery<'a> {
                 &Inbound { frame: &frame, ingress, cell: Some(cell), form: Form::Raw(raw) },
             ),
         };
+
         cell.add(PortCounter::RxOutputs, cost.outputs);
         cost
     }
@@ -145,6 +149,7 @@ impl<'a> Delivery<'a> {
         if let Some(rewrite) = rewrite {
             return self.execute_rewritten(decision, inbound, rewrite);
         }
+
         let frame = inbound.frame;
         let tx = self.tx;
         match verdict {
@@ -197,6 +202,7 @@ impl<'a> Delivery<'a> {
             Some(port) if port.ipv6.is_some() && frame.packet_bytes() <= IPV6_MTU_MIN as usize => port.mtu,
             _ => return self.drop(inbound, DropReason::Oversized),
         };
+
         let Some(pieces) = self.segment_tcp(frame, mtu).or_else(|| self.fragment_udp(frame, mtu)) else {
             return self.drop(inbound, DropReason::TunnelTooBig);
         };
@@ -273,12 +279,14 @@ impl<'a> Delivery<'a> {
             (Form::Bare(vnet), Verdict::Port(to)) => vnet(self.mtu_of(to)),
             _ => *inbound.frame.vnet(),
         };
+
         let buffer = std::mem::take(&mut self.reply);
         let raw = &mut buffer[..vnet_hdr::HEADER_BYTES + inbound.frame.bytes().len()];
         let (header, bytes) = raw.split_at_mut(vnet_hdr::HEADER_BYTES);
         header.copy_from_slice(&vnet.to_bytes());
         bytes.copy_from_slice(inbound.frame.bytes());
         rewrite.apply(bytes, vnet.needs_csum());
+
         let cost = match Frame::parse(raw) {
             Ok(frame) => {
                 let copy = Inbound { frame: &frame, form: Form::Raw(RawFrame::Scratch(raw)), ..*inbound };
@@ -286,6 +294,7 @@ impl<'a> Delivery<'a> {
             }
             Err(error) => self.drop(inbound, error.into()),
         };
+
         self.reply = buffer;
         cost
     }

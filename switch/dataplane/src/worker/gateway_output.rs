@@ -33,13 +33,16 @@ impl Switch for Output {
             };
             return self.emit_through(port, pieces, queue);
         }
+
         let Some(Tunnel { vni, vtep, encapsulation }) = cx.tables.remote_endpoint(port) else {
             self.cells().dropped(None, DropReason::UnknownPort);
             return Cost::default();
         };
+
         let buffer = &mut *self.buffer.borrow_mut();
         gather(pieces, buffer);
         let Ok(frame) = Frame::parse(buffer) else { return Cost::default() };
+
         let outbound = Outbound { vni, encapsulation, frame: &frame, sender: None };
         TxContext { tables: cx.tables, output: self, now: cx.now }
             .encapsulate(outbound, std::iter::once(vtep))

@@ -358,6 +358,7 @@ impl Impairments {
                 self.deadlines.insert((deadline, key));
             }
         }
+
         if deadline.is_some() || *impaired.queue.impairment() != Impairment::default() {
             return;
         }
@@ -378,6 +379,7 @@ impl Impairments {
         if std::mem::replace(&mut self.set_for, first) == first {
             return;
         }
+
         // Setting a valid time cannot fail. A zero duration would disarm the timer.
         let _ = match first.map(|at| at.saturating_duration_since(Instant::now())) {
             Some(rest) => {

@@ -97,6 +97,7 @@ impl Inbox {
         pieces.iter().for_each(|piece| frames.bytes.extend_from_slice(piece));
         frames.entries.push((to, length));
         drop(frames);
+
         if !self.has_frames.swap(true, Ordering::AcqRel) {
             // The counter of an eventfd cannot overflow in practice.
             let _ = self.wake.write(1);

@@ -45,6 +45,7 @@ impl Meter {
         let burst_bits = burst_bits.max(bits_per_s / BURST_PARTS);
         let ahead_max_ns = u128::from(burst_bits) * u128::from(NS_PER_S) / u128::from(bits_per_s.max(1));
         self.ahead_max_ns.store(u64::try_from(ahead_max_ns).unwrap_or(u64::MAX), Ordering::Relaxed);
+
         // The new rate begins with a full burst.
         self.schedule_ns.store(0, Ordering::Relaxed);
         self.bits_per_s.store(bits_per_s.min(CLOSED - 1), Ordering::Relaxed);
@@ -72,6 +73,7 @@ impl Meter {
         if bits_per_s == CLOSED {
             return false;
         }
+
         let ahead_max_ns = self.ahead_max_ns.load(Ordering::Relaxed);
         let cost_ns = (8 * bytes).saturating_mul(NS_PER_S) / bits_per_s;
         let next = |schedule_ns: u64| {

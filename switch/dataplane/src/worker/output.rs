@@ -240,6 +240,7 @@ impl Output {
     ) -> Cost {
         let buffer = &mut *self.buffer.borrow_mut();
         gather(pieces, buffer);
+
         let mut segments = 0;
         let write = |pieces: &[IoSlice<'_>]| {
             segments += 1;
@@ -249,6 +250,7 @@ impl Output {
             // The frame is malformed, so the kernel could not complete it either. Write it unchanged.
             self.write_packet(to, link, &[IoSlice::new(buffer)], whole);
         }
+
         Cost::written(buffer.len()) + Cost::segmented(segments)
     }
 
@@ -368,6 +370,7 @@ impl TxContext<'_> {
         if let Some(probe) = probe {
             output.counters.probes.record(ReceivedProbe { probe, from, frame_bytes: frame.len() });
         }
+
         let reason = match probe {
             Some(_) if self.tables.vteps.contains(&from) => return,
             Some(_) => DropReason::UnknownVtep,

@@ -139,6 +139,7 @@ impl Pipeline {
                 gateway.serve(&cx, round)
             }
         };
+
         if readiness == Readiness::Ready {
             self.pacing.note_busy_input();
         }
@@ -150,6 +151,7 @@ impl Pipeline {
     fn receive(&mut self, encapsulation: Encapsulation, index: usize) -> Readiness {
         let Some(underlay) = self.output.underlay(encapsulation) else { return Readiness::Drained };
         let Some(receiver) = underlay.receivers().get(index) else { return Readiness::Drained };
+
         let admissions = &mut self.admissions[encapsulation as usize];
         if admissions.len() <= index {
             // An underlay has only a few receiving sockets, so this allocation is small and rare.
@@ -159,6 +161,7 @@ impl Pipeline {
         if admission.is_in_debt(self.round) {
             return Readiness::Ready;
         }
+
         match receiver.receive(&mut self.batch, admission.messages()) {
             Ok(()) => {}
             Err(e) if e.kind() == std::io::ErrorKind::WouldBlock => return Readiness::Drained,
@@ -169,15 +172,18 @@ impl Pipeline {
                 return Readiness::Ready;
             }
         }
+
         let is_full = self.batch.is_full();
         // Reading the fill level cannot fail on an open socket.
         let fill = is_full.then(|| receiver.fill().unwrap_or_default());
+
         let cost = match encapsulation {
             Encapsulation::Vxlan => Cost::default(),
             Encapsulation::Encrypted => decryption::decrypt(&mut self.batch, &self.output, underlay),
         };
         admission.weigh(self.batch.messages(), self.batch.buffer(), fill);
         tunnel::take_marks(&mut self.batch, encapsulation);
+
         let now = Instant::now();
         let input = TunnelInput {
             delivery: Delivery {
@@ -194,11 +200,13 @@ impl Pipeline {
             cost,
         };
         let cost = input.forward_all(|message, bytes| admission.admits(message, bytes));
+
         if admission.charge(cost, self.batch.len(), self.round) {
             self.output.cells().tunnel.add(TunnelCounter::RxDeferred, 1);
         }
         // Replies from containers on other hosts may still be waiting in the NAT gateway's send batch.
         self.end_burst(now);
+
         // A partial batch means that the socket is empty. Later datagrams will trigger a new event.
         Readiness::Drained.or_ready_if(is_full)
     }
@@ -223,12 +231,14 @@ impl Pipeline {
             self.serve_vms();
         }
         self.serve_handoffs();
+
         let mut has_more = !self.impairments.are_none() && self.release() == Readiness::Ready;
         if self.gateway.end_reading() {
             let round = self.round;
             let (gateway, cx) = self.gateway(Instant::now());
             has_more |= gateway.serve_ready(&cx, round) == Readiness::Ready;
         }
+
         self.output.send_queued();
         self.pacing.end_round(&self.output);
         self.output.flush(Device::flush);
@@ -267,6 +277,7 @@ impl Pipeline {
             }
             now = Instant::now();
         }
+
         self.vms = VmInputs { active, burst: Some(burst), has_other_input, had_frames };
     }
 
@@ -287,6 +298,7 @@ impl Pipeline {
     /// Forwards the held frames of impaired ports that are due.
     fn release(&mut self) -> Readiness {
         self.impairments.take_inbound(|port, raw, outcome| _ = self.output.emit_impaired(port, raw, outcome));
+
         let now = Instant::now();
         let delivery = Delivery {
             tx: TxContext { tables: self.tables.load(), output: &self.output, now },
@@ -304,6 +316,7 @@ impl Pipeline {
         self.impairments
             .release(now, self.round, |queue, link, raw, outcome| links.pass(queue, link, raw, outcome));
         links.flush();
+
         self.impairments
             .finish_inbound(|port, raw, outcome| _ = self.output.emit_impaired(port, raw, outcome));
         self.end_burst(now);

@@ -82,17 +82,20 @@ impl PortInput<'_> {
     /// Forwards frames from a virtual machine and returns their processing cost.
     pub(super) fn forward_burst(&mut self, burst: &Burst) -> Cost {
         self.delivery.forwarder.prefetch(self.delivery.tx.tables, burst.frames().map(|raw| (self.port, raw)));
+
         let network = self.delivery.tx.tables.port(self.port);
         let small_mtu = network.and_then(|(port, network)| {
             // A wire within this host carries frames of any size.
             let is_local_wire = network.kind == NetworkKind::Wire && network.ports.len() == 2;
             (network.overlay.is_some() && port.mtu < DEFAULT_MTU && !is_local_wire).then_some(port.mtu)
         });
+
         let all_fit =
             || small_mtu.is_none_or(|mtu| burst.frames().all(|raw| split_to_fit(raw, mtu).is_none()));
         if !self.link.handoff.takes_all() && self.link.accepts_all() && all_fit() {
             return self.forward_unrestricted(burst);
         }
+
         let mut cost = Cost::default();
         for raw in burst.frames() {
             cost += match small_mtu.and_then(|mtu| split_to_fit(raw, mtu)) {
@@ -113,6 +116,7 @@ impl PortInput<'_> {
             bytes += frame_bytes(raw.len());
             cost += Cost::READ;
         }
+
         let mut rest = &frames[..burst.frames().len()];
         self.delivery.tx.output.cells().received(self.cell, rest.len() as u64, bytes);
         while !rest.is_empty() {
@@ -127,6 +131,7 @@ impl PortInput<'_> {
         if !self.admit(raw) {
             return cost;
         }
+
         let mut segments = std::mem::take(self.scratch);
         let mut segment_bytes = None;
         segments.clear();
@@ -135,10 +140,12 @@ impl PortInput<'_> {
             pieces.iter().for_each(|piece| segments.extend_from_slice(piece));
             segment_bytes.get_or_insert(segments.len());
         });
+
         for segment in segments.chunks(segment_bytes.unwrap_or(1)) {
             cost += self.impair_or_deliver(RawFrame::Scratch(segment));
         }
         *self.scratch = segments;
+
         if let Err(reason) = completed {
             self.delivery.refuse(self.port, self.cell, reason, raw);
         }
@@ -236,6 +243,7 @@ impl PortInput<'_> {
             self.delivery.tx.take_probe(vtep, RawFrame::Scratch(self.scratch).frame());
             return Cost::READ;
         };
+
         let frame = match Frame::parse(self.scratch) {
             Ok(frame) => frame,
             Err(error) => {
@@ -243,12 +251,14 @@ impl PortInput<'_> {
                 return Cost::READ;
             }
         };
+
         let datagrams = frame.segments();
         cells.tunnel.add(TunnelCounter::RxDatagrams, datagrams as u64);
         cells.tunnel.add(TunnelCounter::RxBytes, (frame.bytes().len() + datagrams * HEADER_BYTES) as u64);
         if datagrams > 1 {
             cells.tunnel.add(TunnelCounter::CoalescedFrames, 1);
         }
+
         let ingress = Ingress::Tunnel(Tunnel::vxlan(vni, vtep));
         let form = Form::Raw(RawFrame::Scratch(self.scratch));
         Cost::READ + self.delivery.forward(&Inbound { frame: &frame, ingress, cell: None, form })

@@ -70,6 +70,7 @@ impl PortLink {
         // The kernel picks the same queue for both directions of a connection. In this order, one worker usually reads both.
         let mut readers: Vec<usize> = (worker..).take(device.queues()).map(|index| index % workers).collect();
         readers.sort_unstable();
+
         let link = PortLink {
             queues: readers.into_iter().map(|worker| Queue { worker, acks: QueueAcks::default() }).collect(),
             device,
@@ -87,6 +88,7 @@ impl PortLink {
             complete_checksums: config.complete_checksums,
             splits_in_kernel: AtomicBool::default(),
         };
+
         link.set(&config.link);
         if let Device::Vm(vm) = &link.device {
             vm.set_carrier(!config.link.is_down);

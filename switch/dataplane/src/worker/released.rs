@@ -93,6 +93,7 @@ impl ReleasedInput<'_> {
         if !self.delivery.tx.output.get(to).is_some_and(|receiver| receiver.accepts_merged(was_split)) {
             return false;
         }
+
         let Some(segment) = tcp_segment(frame).filter(TunneledSegment::begins_group) else { return false };
         let payload = &frame.bytes()[segment.header_bytes()..];
         if payload.len() < TCP_SEGMENT_BYTES_MIN {

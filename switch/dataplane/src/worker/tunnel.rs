@@ -55,6 +55,7 @@ pub(super) fn take_marks(batch: &mut Batch, encapsulation: Encapsulation) {
     // Marked packets are rare.
     let is_marked = |message: &Message| matches!(message.ecn, Ecn::Ce | Ecn::Ect1);
     let next = |batch: &Batch, from| batch.messages().enumerate().skip(from).find(|(_, m)| is_marked(m));
+
     let mut marked = next(batch, 0);
     while let Some((index, message)) = marked {
         let bytes = &mut batch.buffer_mut()[message.range.clone()];
@@ -84,11 +85,13 @@ impl TunnelInput<'_> {
             let cells = self.delivery.tx.output.cells();
             cells.tunnel.add(TunnelCounter::RxDatagrams, datagrams as u64);
             cells.tunnel.add(TunnelCounter::RxBytes, bytes.len() as u64);
+
             if !admits(&message, bytes) {
                 self.cost += Cost::READ;
                 self.spare(&message, &mut admits);
                 continue;
             }
+
             self.cost += Cost::received(datagrams, bytes.len());
             match gso_candidate(&message, self.encapsulation).and_then(|each| vxlan::uncut(bytes, each)) {
                 Some((_, frame, _)) if message.ecn.refuses(frame.bytes()) => self.refuse_marked(),
@@ -99,6 +102,7 @@ impl TunnelInput<'_> {
                 None => message.datagrams().for_each(|range| self.datagram(&message, range)),
             }
         }
+
         self.end_all();
         self.write_pending();
         self.cost
@@ -114,6 +118,7 @@ impl TunnelInput<'_> {
             (bytes.get(4..7), bytes.get(14..20))
         };
         let first = message.datagrams().next().map(|range| sender(&range));
+
         let mut dropped = 0;
         for range in message.datagrams() {
             let is_others = Some(sender(&range)) != first;
@@ -125,6 +130,7 @@ impl TunnelInput<'_> {
                 dropped += 1;
             }
         }
+
         self.delivery.tx.output.cells().drops.add(DropReason::TunnelShare, dropped);
     }
 
@@ -174,9 +180,11 @@ impl TunnelInput<'_> {
             Fit::Breaks(group) => self.end(group),
             Fit::New => {}
         }
+
         if !segment.begins_group() {
             return self.forward(tunnel, frame, &|mtu| segment.vnet(mtu));
         }
+
         let decision = self.delivery.decide(frame, Ingress::Tunnel(tunnel));
         match decision.verdict {
             Verdict::Port(to) if decision.rewrite.is_none() => {
@@ -213,9 +221,11 @@ impl TunnelInput<'_> {
             self.cost += self.delivery.execute(decision, &inbound);
             return;
         };
+
         if self.pending.to != to || self.pending.frames.len() == DATAGRAMS_MAX {
             self.write_pending();
         }
+
         let start = frame.bytes().as_ptr().addr() - self.batch.buffer().as_ptr().addr();
         self.pending.to = to;
         self.pending
@@ -228,6 +238,7 @@ impl TunnelInput<'_> {
         if frames.is_empty() {
             return;
         }
+
         let buffer = self.batch.buffer();
         let pieces =
             frames.iter().map(|(header, range)| [IoSlice::new(header), IoSlice::new(&buffer[range.clone()])]);
@@ -246,11 +257,13 @@ impl TunnelInput<'_> {
         self.write_pending();
         let group = self.coalescer.end(index);
         group.finish();
+
         let mut pieces = [IoSlice::new(&[]); 1 + SEGMENTS_MAX];
         pieces[0] = IoSlice::new(group.headers());
         for (piece, payload) in pieces[1..].iter_mut().zip(group.payload(self.batch.buffer())) {
             *piece = IoSlice::new(payload);
         }
+
         if group.segments() > 1 {
             let cells = self.delivery.tx.output.cells();
             cells.tunnel.add(TunnelCounter::CoalescedFrames, 1);

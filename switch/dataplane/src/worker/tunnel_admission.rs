@@ -107,14 +107,17 @@ impl TunnelAdmission {
             (self.parts, self.backlog) = (1, 0);
             return;
         };
+
         if self.key_batches == 0 {
             self.key = RandomState::new();
             (self.origins, self.senders, self.key_batches) =
                 (CountMinSketch::default(), CountMinSketch::default(), KEY_BATCHES);
         }
         self.key_batches -= 1;
+
         self.origins.decay();
         self.senders.decay();
+
         let mut units = 0;
         let mut kept_bytes = 0;
         for message in messages {
@@ -128,11 +131,13 @@ impl TunnelAdmission {
             units += weight;
             kept_bytes += bytes.len() as u64 + MESSAGE_BYTES;
         }
+
         let bytes = u64::from(fill.bytes);
         let of = u64::from(fill.of);
         // Both factors are below 2^32, so the product cannot overflow.
         let backlog = bytes * units / kept_bytes.max(1);
         let allowed = if self.senders.are_several() { BACKLOG_SHARED } else { BACKLOG };
+
         self.parts = match () {
             () if backlog <= allowed && 4 * bytes <= 3 * of => 1,
             () if backlog >= self.backlog => (2 * self.parts).min(PARTS_MAX),
@@ -140,6 +145,7 @@ impl TunnelAdmission {
         };
         self.backlog = backlog;
         self.spares = 8 * bytes <= 7 * of;
+
         self.origins.set_level(self.parts);
         self.senders.set_level(self.parts);
     }
@@ -278,6 +284,7 @@ impl SketchRow {
         let arrived = self.arrivals[slot].max(1);
         let share = u128::from(self.level.min(arrived)) * u128::from(WHOLE) / u128::from(arrived);
         *credit += weight * share as u64;
+
         let is_passed_on = *credit >= weight * WHOLE;
         if is_passed_on {
             *credit -= weight * WHOLE;

@@ -46,6 +46,7 @@ impl TxContext<'_> {
             to.for_each(|vtep| self.output.not_tunneled(vtep, DropReason::UnderlayAbsent, outbound.frame));
             return Cost::default();
         }
+
         match outbound.encapsulation {
             Encapsulation::Vxlan => self.send_fitting(outbound, to),
             Encapsulation::Encrypted => {
@@ -65,12 +66,14 @@ impl TxContext<'_> {
                 return Cost::default();
             }
         };
+
         let fitted = fit_into(frame, mtu);
         if fitted.is_none()
             && let Some(cost) = self.send_fragments(outbound, vtep, mtu)
         {
             return cost;
         }
+
         let Some(fitted) = fitted.or_else(|| fit_into(frame, mtu_min(frame))) else {
             output.not_tunneled(vtep, DropReason::TunnelTooBig, frame);
             return sender.and_then(|port| report_too_big(output, port, frame, mtu)).unwrap_or_default();
@@ -87,6 +90,7 @@ impl TxContext<'_> {
         if ethernet.source() != gateway.mac && ethernet.destination() != gateway.mac {
             return None;
         }
+
         let mut id = self.output.fragment_id.get();
         let mut cost = Cost::default();
         fragments::split_udp(outbound.frame, mtu as usize, &mut id, |frame| {
@@ -104,6 +108,7 @@ impl TxContext<'_> {
         let lane = (output.thread * LANES + flow as usize % LANES) as u32;
         // Only IP has flows that are known to be independent, so all other frames keep their order.
         let flow = if Headers::parse(frame.bytes()).is_some() { flow } else { 0 };
+
         let mut cost = Cost::default();
         let sent = output.segmenter.borrow_mut().encapsulate(vni, frame, |datagrams| {
             for vtep in to.clone() {
@@ -111,6 +116,7 @@ impl TxContext<'_> {
                 cost += output.send_or_queue(self.now, way, flow, datagrams);
             }
         });
+
         if let Err(reason) = sent {
             to.for_each(|vtep| output.not_tunneled(vtep, reason, frame));
         }

@@ -28,6 +28,7 @@ impl Output {
         if if count == 1 { queue.is_full(bytes) } else { queue.has_flow(way.vtep, flow) } {
             queue.drain(|way, datagrams| self.send(now, way, datagrams));
         }
+
         let cipher =
             if way.encapsulation == Encapsulation::Encrypted { Cost::cipher(bytes) } else { Cost::default() };
         if count > 1 {
@@ -53,10 +54,12 @@ impl Output {
         let Some(underlay) = self.underlay(way.encapsulation) else {
             return self.count_lost(vtep, DropReason::UnderlayAbsent, datagrams.count());
         };
+
         let sent = match way.encapsulation {
             Encapsulation::Encrypted => return self.encrypt(now, underlay, way, datagrams),
             Encapsulation::Vxlan => underlay.send(vtep, lane, ecn, datagrams),
         };
+
         let lost = datagrams.count() - sent.datagrams;
         self.count_sent(vtep, sent, datagrams, lost);
     }
@@ -75,6 +78,7 @@ impl Output {
                 left -= frames;
             })
         });
+
         if let Err(error) = encrypted {
             self.count_lost(way.vtep, error.into(), left);
         }
@@ -99,6 +103,7 @@ impl Output {
             How::Refused => tunnel.add(TunnelCounter::RefusedSends, 1),
             How::AtOnce | How::OneByOne => {}
         }
+
         let bytes = datagrams.bytes().min(sent.datagrams * datagrams.bytes_each());
         tunnel.add(TunnelCounter::TxDatagrams, sent.datagrams as u64);
         tunnel.add(TunnelCounter::TxBytes, bytes as u64);

@@ -61,11 +61,13 @@ impl WorkerLoop {
         let is_preferred = !features::is_in_user_namespace() && schedule::add_niceness(NICENESS).is_ok();
         // If this is not permitted, the worker keeps the default time slice.
         let _ = schedule::set_slice(if is_preferred { LONG_SLICE } else { SLICE });
+
         let polled = Arc::clone(self.pipeline.gateway.descriptor());
         let start = self
             .engine
             .start()
             .and_then(|()| self.engine.start_reading(Source::Polled(Polled::Gateway), &polled));
+
         let has_started = start.is_ok();
         // If nobody is waiting for the result, the command channel is closed too, and the worker will exit.
         let _ = started.try_send(start);
@@ -99,23 +101,27 @@ impl WorkerLoop {
         if self.follow_commands()?.is_break() {
             return Ok(());
         }
+
         let mut sleeps_after = None;
         loop {
             let polls = sleeps_after.is_some_and(|then| Instant::now() < then);
             let Pipeline { gateway, vms, pacing, impairments, .. } = &self.pipeline;
             let is_idle = vms.are_idle() && pacing.is_idle() && impairments.are_idle();
             let may_sleep = !polls && !gateway.has_delayed_acks() && is_idle;
+
             let round = self.engine.run_round(&mut self.pipeline, may_sleep)?;
             self.pipeline.vms.has_other_input = round.has_moved;
             if round.is_woken && self.follow_commands()?.is_break() {
                 return Ok(());
             }
+
             let Pipeline { vms, pacing, .. } = &self.pipeline;
             let was_empty_poll = if vms.are_idle() { polls } else { !vms.had_frames };
             if was_empty_poll && !round.has_moved && pacing.is_idle() {
                 // Yield, because the thread that sends the next frame may be waiting for this CPU.
                 thread::yield_now();
             }
+
             if !self.poll.is_zero() && (round.has_moved || !polls) {
                 sleeps_after = Some(Instant::now() + self.poll);
             }
@@ -128,6 +134,7 @@ impl WorkerLoop {
         let round = self.pipeline.round();
         let (gateway, cx) = self.pipeline.gateway(Instant::now());
         gateway.serve_queued(&cx, round);
+
         loop {
             self.pipeline.output.send_queued();
             self.pipeline.output.flush(Device::flush);
@@ -200,6 +207,7 @@ impl WorkerLoop {
             // The kernel or the io_uring instance still holds the descriptor.
             tracing::warn!(?port, "cannot release the device; it stays open until vswitchd exits: {e}");
         }
+
         self.pipeline.gateway.remove_port(port);
         self.pipeline.impairments.remove_port(port);
         self.pipeline.output.detach(port);
@@ -219,6 +227,7 @@ impl WorkerLoop {
         for index in (0..before).skip(self.index).step_by(self.workers) {
             self.engine.stop_reading(source(index), &mut self.pipeline)?;
         }
+
         self.pipeline.output.set_underlay(encapsulation, underlay.clone());
         let receivers = underlay.iter().flat_map(|underlay| underlay.receivers().iter().enumerate());
         for (index, receiver) in receivers.skip(self.index).step_by(self.workers) {

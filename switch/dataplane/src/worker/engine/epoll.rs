@@ -89,12 +89,14 @@ impl EpollEngine {
             Err(e) => return Err(e),
             Ok(()) => self.queue_events(pipeline),
         };
+
         let has_moved = !self.ready.is_empty();
         pipeline.begin_round();
         self.serve_ready(pipeline);
         if let Some(input) = pipeline.end_round() {
             self.make_ready(Source::Polled(input));
         }
+
         Ok(RoundResult { is_woken, has_moved })
     }
 
@@ -109,12 +111,14 @@ impl EpollEngine {
                 let _ = self.wake.read();
                 continue;
             }
+
             match Source::of(event.token()) {
                 Source::Port(port) if event.is_error() => self.report_dead(port, pipeline),
                 // If a socket has an error, the next receive call returns it.
                 source => self.make_ready(source),
             }
         }
+
         self.events = events;
         is_woken
     }
@@ -165,6 +169,7 @@ impl EpollEngine {
                 }),
                 Source::Polled(input) => pipeline.serve(input),
             };
+
             if readiness == Readiness::Ready {
                 self.ready.push_back(source);
             } else if let Some(reading) = self.sources.get_mut(&source) {
@@ -183,8 +188,10 @@ impl EpollEngine {
         if account.is_in_debt(round) {
             return Some(Readiness::Ready);
         }
+
         let now = Instant::now();
         let mut input = pipeline.input(port, now)?;
+
         let mut burst = Some(Readiness::Ready);
         for _ in 0..self.burst_frames {
             match nix::unistd::read(&**fd, &mut self.buffer) {
@@ -202,6 +209,7 @@ impl EpollEngine {
             }
             break;
         }
+
         pipeline.end_burst(now);
         burst
     }

@@ -136,21 +136,25 @@ impl UringEngine {
         self.write_single(pipeline);
         pipeline.begin_round();
         self.defer_indebted();
+
         let mut round = RoundResult::default();
         if !self.sources.idle.is_empty() && self.ring.has_unfinished_writes() {
             // Complete the writes first to free their buffers. Otherwise the restarted reads would find no buffer.
             self.ring.enter(false)?;
             round.add(self.complete(pipeline)?);
         }
+
         self.renew(pipeline.round())?;
         let is_idle = self.sources.ready.is_empty() && self.sources.idle.is_empty();
         self.ring.enter(may_sleep && is_idle && !round.has_moved)?;
         round.add(self.complete(pipeline)?);
+
         round.has_moved |= !self.sources.ready.is_empty();
         self.serve_ready(pipeline);
         if let Some(input) = pipeline.end_round() {
             self.sources.make_ready(input);
         }
+
         Ok(round)
     }
 
@@ -174,8 +178,10 @@ impl UringEngine {
     fn renew(&mut self, round: u64) -> io::Result<()> {
         self.ring.provide_at_least(self.sources.idle.len());
         let mut left = self.ring.provided_buffers();
+
         let Sources { idle, own, ports, .. } = &mut self.sources;
         idle.sort_unstable();
+
         let mut result = Ok(());
         idle.retain_mut(|ended| {
             if let Source::Port(port) = ended.source
@@ -188,6 +194,7 @@ impl UringEngine {
                 ended.frames = 0;
                 return true;
             }
+
             match own.get(&ended.source).map(|fd| request(&self.ring, ended.source, fd)) {
                 None | Some(Ok(())) => {
                     left -= 1;
@@ -211,6 +218,7 @@ impl UringEngine {
         let now = Instant::now();
         let mut round = RoundResult::default();
         let mut rearmed = Ok(());
+
         let mut handle = |pipeline: &mut Pipeline, completion| match completion {
             Completion::Read { key, result, more } => {
                 round.has_moved = true;
@@ -282,6 +290,7 @@ impl UringEngine {
             if self.sources.forget_ended(source) {
                 return Ok(());
             }
+
             match source {
                 Source::Port(port) => self.ring.cancel_read(port.0)?,
                 Source::Polled(input) => self.ring.cancel_poll(input.key())?,
@@ -301,6 +310,7 @@ impl UringEngine {
                 self.complete(pipeline)?;
                 continue;
             }
+
             match self.ring.release_descriptors() {
                 Err(e) if e.kind() == io::ErrorKind::WouldBlock => {}
                 done => return done,
@@ -371,6 +381,7 @@ impl Sources {
         if !self.own.contains_key(&source) {
             return;
         }
+
         match error.as_ref().map(io::Error::raw_os_error) {
             Some(Some(libc::ENOBUFS)) => self.shortages += 1,
             None | Some(Some(libc::ECANCELED | libc::EAGAIN | libc::EINTR | libc::ENOMEM)) => {}
@@ -389,6 +400,7 @@ impl Sources {
         if !self.own.contains_key(&source) {
             return;
         }
+
         self.make_ready(input);
         if !more {
             self.queue_restart(source);
@@ -414,6 +426,7 @@ impl Sources {
         let Some(mut input) = pipeline.input(port, now) else { return };
         let cost = input.forward_from_tap(RawFrame::RingBuffer(filled));
         ring.add_read_cost(cost.beyond_plain().saturating_sub(filled.bytes().len()));
+
         if let Some(reading) = self.ports.get_mut(&port) {
             reading.frames = reading.frames.saturating_add(1);
             if reading.account.charge(cost, round) {
