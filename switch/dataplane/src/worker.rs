@@ -292,24 +292,29 @@ impl Dataplane {
             return Dataplane::start_with(&config, kind);
         }
 
-        Dataplane::start_with(&config, EngineKind::Uring).or_else(|why| {
-            tracing::info!("using the epoll I/O engine: {why}");
-            let mut dataplane = Dataplane::start_with(&config, EngineKind::Epoll)?;
-            dataplane.why_not_uring = Some(why.to_string());
-            Ok(dataplane)
-        })
+        let why = match Dataplane::start_with(&config, EngineKind::Uring) {
+            Ok(dataplane) => return Ok(dataplane),
+            Err(why) => why,
+        };
+
+        tracing::info!("using the epoll I/O engine: {why}");
+        let mut dataplane = Dataplane::start_with(&config, EngineKind::Epoll)?;
+        dataplane.why_not_uring = Some(why.to_string());
+        Ok(dataplane)
     }
 
     fn start_with(config: &DataplaneConfig, kind: EngineKind) -> Result<Dataplane, EngineError> {
-        let new = |_| {
+        let mut engines = Vec::new();
+        for _ in 0..config.workers.get() {
             let wake = wake::new_wake()?;
             let engine = Engine::new(kind, config.burst_frames.get(), Arc::clone(&wake))?;
             if config.engine.is_none() && engine.waits_as_iowait() {
                 return Err(EngineError::CountsAsIowait);
             }
-            Ok((engine, wake))
-        };
-        Dataplane::with_engines(config, kind, (0..config.workers.get()).map(new).collect::<Result<_, _>>()?)
+            engines.push((engine, wake));
+        }
+
+        Dataplane::with_engines(config, kind, engines)
     }
 
     /// Starts one worker for each engine.
@@ -484,10 +489,12 @@ impl Dataplane {
         config: &PortConfig,
     ) -> Result<(), AttachError> {
         for index in self.owner_last(link.worker) {
-            let (is_owner, is_default_owner) = (index == link.worker, index == self.default_owner(port));
+            let is_owner = index == link.worker;
+            let is_default_owner = index == self.default_owner(port);
             let link = Arc::clone(link);
             let impairments = config.impairments.clone();
             let targets = config.targets.clone();
+
             let attach = move |worker: &mut WorkerLoop| {
                 worker.pipeline.output.attach(port, link);
                 if is_owner {
@@ -541,9 +548,11 @@ impl Dataplane {
 
         let mut result = Ok(());
         for index in self.owner_last(link.worker).rev() {
-            let done = self.command(index, move |worker| worker.detach(port));
-            let held = |source| DetachError::Held { port, source };
-            result = result.and(done.map_err(DetachError::from).and_then(|done| done.map_err(held)));
+            let detached = match self.command(index, move |worker| worker.detach(port)) {
+                Ok(released) => released.map_err(|source| DetachError::Held { port, source }),
+                Err(error) => Err(DetachError::from(error)),
+            };
+            result = result.and(detached);
         }
         result?;
 
@@ -579,7 +588,8 @@ impl Dataplane {
     /// Sets the carrier state of a port's device. Does nothing if the port has no device.
     pub fn set_carrier(&self, port: PortId, has_carrier: bool) -> Result<(), SetLinkError> {
         let links = self.output.lock().unwrap_or_else(PoisonError::into_inner);
-        let set = links.get(port).map_or(Ok(()), |link| link.device.set_carrier(has_carrier));
+        let Some(link) = links.get(port) else { return Ok(()) };
+        let set = link.device.set_carrier(has_carrier);
         unless_gone(set).map_err(|source| SetLinkError::Device { port, source })
     }
 
@@ -801,8 +811,6 @@ impl Dataplane {
             return Vec::new();
         }
 
-        let is_dead =
-            |polled: &PollFd<'_>| polled.revents().is_some_and(|events| events.contains(PollFlags::POLLERR));
         ports.into_iter().zip(&polled).filter(|(_, polled)| is_dead(polled)).map(|(port, _)| port).collect()
     }
 
@@ -928,10 +936,7 @@ impl Dataplane {
 
     /// Returns the worker with the fewest virtual machines and AF_XDP devices.
     fn least_busy(&self, output: &Output) -> usize {
-        let guests =
-            || output.links().filter(|(_, link)| matches!(link.device, Device::Vm(_) | Device::Xdp(_)));
-        let count = |worker: &usize| guests().filter(|(_, link)| link.worker == *worker).count();
-        (0..self.workers.len()).min_by_key(count).unwrap_or(0)
+        (0..self.workers.len()).min_by_key(|&worker| guest_count(output, worker)).unwrap_or(0)
     }
 
     fn owner_last(&self, owner: usize) -> impl DoubleEndedIterator<Item = usize> + use<> {
@@ -962,6 +967,17 @@ impl Dataplane {
             RecvTimeoutError::Disconnected => WorkerError::Ended(index),
         })
     }
+}
+
+/// Whether poll(2) has reported that a device was removed.
+fn is_dead(polled: &PollFd<'_>) -> bool {
+    polled.revents().is_some_and(|events| events.contains(PollFlags::POLLERR))
+}
+
+/// Returns the number of virtual machines and AF_XDP devices that a worker owns.
+fn guest_count(output: &Output, worker: usize) -> usize {
+    let owned = output.links().filter(|(_, link)| link.worker == worker);
+    owned.filter(|(_, link)| matches!(link.device, Device::Vm(_) | Device::Xdp(_))).count()
 }
 
 /// Ignores the error for a removed device, which is detected and reported elsewhere.

@@ -175,7 +175,7 @@ impl Pipeline {
 
         let is_full = self.batch.is_full();
         // Reading the fill level cannot fail on an open socket.
-        let fill = is_full.then(|| receiver.fill().unwrap_or_default());
+        let fill = if is_full { Some(receiver.fill().unwrap_or_default()) } else { None };
 
         let cost = match encapsulation {
             Encapsulation::Vxlan => Cost::default(),
@@ -232,7 +232,10 @@ impl Pipeline {
         }
         self.serve_handoffs();
 
-        let mut has_more = !self.impairments.are_none() && self.release() == Readiness::Ready;
+        let mut has_more = false;
+        if !self.impairments.are_none() {
+            has_more = self.release() == Readiness::Ready;
+        }
         if self.gateway.end_reading() {
             let round = self.round;
             let (gateway, cx) = self.gateway(Instant::now());
@@ -242,7 +245,7 @@ impl Pipeline {
         self.output.send_queued();
         self.pacing.end_round(&self.output);
         self.output.flush(Device::flush);
-        has_more.then_some(Polled::Gateway)
+        if has_more { Some(Polled::Gateway) } else { None }
     }
 
     /// Gives the active virtual machines one burst each, in turn, until all of them are empty or have used up their budget for this round.

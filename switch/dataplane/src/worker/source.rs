@@ -43,8 +43,9 @@ impl Polled {
         if let Some(port) = key.checked_sub(FIRST_VM_KEY) {
             return Polled::Vm(PortId(port));
         }
+        let Some(number) = (key as usize).checked_sub(1) else { return Polled::Gateway };
+
         let kinds = Encapsulation::ALL.len();
-        let receiver = |number: usize| Polled::Receiver(Encapsulation::ALL[number % kinds], number / kinds);
-        (key as usize).checked_sub(1).map_or(Polled::Gateway, receiver)
+        Polled::Receiver(Encapsulation::ALL[number % kinds], number / kinds)
     }
 }

@@ -200,10 +200,14 @@ impl WorkerLoop {
 
     pub(super) fn detach(&mut self, port: PortId) -> io::Result<()> {
         let source = self.pipeline.output.get(port).map(|link| link.device.source(port, 0).0);
-        let mut stopped =
-            source.map_or(Ok(()), |source| self.engine.stop_reading(source, &mut self.pipeline));
-        stopped = stopped.and(self.engine.settle(&mut self.pipeline));
-        if let Err(e) = &stopped {
+        let stopped = match source {
+            Some(source) => self.engine.stop_reading(source, &mut self.pipeline),
+            None => Ok(()),
+        };
+        let settled = self.engine.settle(&mut self.pipeline);
+
+        let released = stopped.and(settled);
+        if let Err(e) = &released {
             // The kernel or the io_uring instance still holds the descriptor.
             tracing::warn!(?port, "cannot release the device; it stays open until vswitchd exits: {e}");
         }
@@ -211,7 +215,7 @@ impl WorkerLoop {
         self.pipeline.gateway.remove_port(port);
         self.pipeline.impairments.remove_port(port);
         self.pipeline.output.detach(port);
-        stopped
+        released
     }
 
     /// Replaces an underlay. Worker `i` of `n` reads the receiving sockets `i`, `i + n`, and so on. Packets still queued in the old

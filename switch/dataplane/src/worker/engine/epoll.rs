@@ -201,13 +201,17 @@ impl EpollEngine {
                         input.defer();
                         break;
                     }
-                    continue;
                 }
-                Err(Errno::EINTR) => continue,
-                Err(Errno::EAGAIN) => burst = Some(Readiness::Drained),
-                Err(_) => burst = None,
+                Err(Errno::EINTR) => {}
+                Err(Errno::EAGAIN) => {
+                    burst = Some(Readiness::Drained);
+                    break;
+                }
+                Err(_) => {
+                    burst = None;
+                    break;
+                }
             }
-            break;
         }
 
         pipeline.end_burst(now);

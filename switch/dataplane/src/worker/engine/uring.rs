@@ -255,7 +255,9 @@ impl UringEngine {
         if shortages > 0 && !ring.raise_target() {
             pipeline.output.cells().traffic.add(TrafficCounter::BufferShortages, shortages.into());
         }
-        rearmed.map(|()| round)
+
+        rearmed?;
+        Ok(round)
     }
 
     /// Gives each polled input that is ready its turn.
