@@ -32,10 +32,9 @@ pub(super) fn decrypt(batch: &mut Batch, output: &Output, underlay: &Underlay) -
         // Errors are ignored: a peer repeats its echo request, and a relayed packet may be lost like any other.
         let send = |to, packets: &[u8], bytes_each| {
             let mut slices = [IoSlice::new(&[]); DATAGRAMS_MAX];
-            slices
-                .iter_mut()
-                .zip(packets.chunks(bytes_each))
-                .for_each(|(slice, packet)| *slice = IoSlice::new(packet));
+            for (slice, packet) in slices.iter_mut().zip(packets.chunks(bytes_each)) {
+                *slice = IoSlice::new(packet);
+            }
             let packets = Datagrams::singles(&slices[..packets.len().div_ceil(bytes_each)]);
             underlay.send_to(to, output.thread as u32, ecn, &packets);
         };

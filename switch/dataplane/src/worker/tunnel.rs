@@ -53,26 +53,39 @@ impl Default for Pending {
 /// Copies ECN marks from the outer headers in a batch to the inner packets.
 pub(super) fn take_marks(batch: &mut Batch, encapsulation: Encapsulation) {
     // Marked packets are rare.
-    let is_marked = |message: &Message| matches!(message.ecn, Ecn::Ce | Ecn::Ect1);
-    let next = |batch: &Batch, from| batch.messages().enumerate().skip(from).find(|(_, m)| is_marked(m));
-
-    let mut marked = next(batch, 0);
+    let mut marked = next_marked(batch, 0);
     while let Some((index, message)) = marked {
         let bytes = &mut batch.buffer_mut()[message.range.clone()];
         let is_one =
             gso_candidate(&message, encapsulation).is_some_and(|each| vxlan::uncut(bytes, each).is_some());
-        let each = message.segment_bytes.filter(|_| !is_one).unwrap_or(bytes.len()).max(1);
-        for datagram in bytes.chunks_mut(each) {
+        let each = match message.segment_bytes {
+            Some(segment_bytes) if !is_one => segment_bytes,
+            _ => bytes.len(),
+        };
+
+        for datagram in bytes.chunks_mut(each.max(1)) {
             message.ecn.leave_tunnel(datagram.get_mut(HEADER_BYTES..).unwrap_or_default());
         }
-        marked = next(batch, index + 1);
+        marked = next_marked(batch, index + 1);
     }
+}
+
+/// Returns the first message with an ECN mark at or after the index `from`, and its index.
+#[inline]
+fn next_marked(batch: &Batch, from: usize) -> Option<(usize, Message)> {
+    batch.messages().enumerate().skip(from).find(|(_, message)| matches!(message.ecn, Ecn::Ce | Ecn::Ect1))
 }
 
 /// Returns the segment size of a message that may be a single GSO frame from a kernel VXLAN device on the same machine. Encrypted
 /// packets are always segmented by their sender.
 fn gso_candidate(message: &Message, encapsulation: Encapsulation) -> Option<usize> {
-    message.segment_bytes.filter(|_| encapsulation.may_use_kernel())
+    if encapsulation.may_use_kernel() { message.segment_bytes } else { None }
+}
+
+/// Identifies the sender of a datagram by the VNI and the source MAC address of the inner frame.
+#[inline]
+fn sender(datagram: &[u8]) -> (Option<&[u8]>, Option<&[u8]>) {
+    (datagram.get(4..7), datagram.get(14..20))
 }
 
 impl TunnelInput<'_> {
@@ -112,18 +125,15 @@ impl TunnelInput<'_> {
     /// message can contain datagrams from several containers. Datagrams from a different container than the first are checked
     /// individually, and are forwarded if `admits` accepts them.
     fn spare(&mut self, message: &Message, admits: &mut impl FnMut(&Message, &[u8]) -> bool) {
-        let sender = |range: &Range<usize>| {
-            let bytes = &self.batch.buffer()[range.clone()];
-            // A sender is identified by the VNI and the source MAC address of the inner frame.
-            (bytes.get(4..7), bytes.get(14..20))
-        };
-        let first = message.datagrams().next().map(|range| sender(&range));
+        let buffer = self.batch.buffer();
+        let first = message.datagrams().next().map(|range| sender(&buffer[range]));
 
         let mut dropped = 0;
         for range in message.datagrams() {
-            let is_others = Some(sender(&range)) != first;
+            let bytes = &buffer[range.clone()];
+            let is_others = Some(sender(bytes)) != first;
             let single = Message { range: range.clone(), segment_bytes: None, ..message.clone() };
-            if is_others && admits(&single, &self.batch.buffer()[range.clone()]) {
+            if is_others && admits(&single, bytes) {
                 self.cost += Cost::received(1, range.len());
                 self.datagram(message, range);
             } else {
@@ -234,11 +244,12 @@ impl TunnelInput<'_> {
     }
 
     fn write_pending(&mut self) {
-        let (Pending { to, frames }, output) = (&mut *self.pending, self.delivery.tx.output);
+        let Pending { to, frames } = &mut *self.pending;
         if frames.is_empty() {
             return;
         }
 
+        let output = self.delivery.tx.output;
         let buffer = self.batch.buffer();
         let pieces =
             frames.iter().map(|(header, range)| [IoSlice::new(header), IoSlice::new(&buffer[range.clone()])]);

@@ -104,14 +104,16 @@ impl TunnelAdmission {
         fill: Option<Fill>,
     ) {
         let Some(fill) = fill else {
-            (self.parts, self.backlog) = (1, 0);
+            self.parts = 1;
+            self.backlog = 0;
             return;
         };
 
         if self.key_batches == 0 {
             self.key = RandomState::new();
-            (self.origins, self.senders, self.key_batches) =
-                (CountMinSketch::default(), CountMinSketch::default(), KEY_BATCHES);
+            self.origins = CountMinSketch::default();
+            self.senders = CountMinSketch::default();
+            self.key_batches = KEY_BATCHES;
         }
         self.key_batches -= 1;
 
@@ -138,10 +140,12 @@ impl TunnelAdmission {
         let backlog = bytes * units / kept_bytes.max(1);
         let allowed = if self.senders.are_several() { BACKLOG_SHARED } else { BACKLOG };
 
-        self.parts = match () {
-            () if backlog <= allowed && 4 * bytes <= 3 * of => 1,
-            () if backlog >= self.backlog => (2 * self.parts).min(PARTS_MAX),
-            () => self.parts.max(2),
+        self.parts = if backlog <= allowed && 4 * bytes <= 3 * of {
+            1
+        } else if backlog >= self.backlog {
+            (2 * self.parts).min(PARTS_MAX)
+        } else {
+            self.parts.max(2)
         };
         self.backlog = backlog;
         self.spares = 8 * bytes <= 7 * of;

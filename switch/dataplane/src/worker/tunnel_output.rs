@@ -76,7 +76,8 @@ impl TxContext<'_> {
 
         let Some(fitted) = fitted.or_else(|| fit_into(frame, mtu_min(frame))) else {
             output.not_tunneled(vtep, DropReason::TunnelTooBig, frame);
-            return sender.and_then(|port| report_too_big(output, port, frame, mtu)).unwrap_or_default();
+            let Some(port) = sender else { return Cost::default() };
+            return report_too_big(output, port, frame, mtu).unwrap_or_default();
         };
         self.send_fitting(Outbound { frame: &fitted, ..outbound }, std::iter::once(vtep))
     }
@@ -102,8 +103,11 @@ impl TxContext<'_> {
 
     /// Sends a frame whose packets fit the paths to the given tunnel endpoints.
     fn send_fitting(&self, outbound: Outbound<'_>, to: impl Iterator<Item = IpAddr> + Clone) -> Cost {
-        let (Outbound { vni, encapsulation, frame, .. }, output) = (outbound, self.output);
-        let (flow, inner) = (flow_hash(frame.bytes()), Ecn::inside(frame.bytes()));
+        let Outbound { vni, encapsulation, frame, .. } = outbound;
+        let output = self.output;
+
+        let flow = flow_hash(frame.bytes());
+        let inner = Ecn::inside(frame.bytes());
         // Each worker has its own lanes, and so its own sockets. Encryption has enough lanes for four workers.
         let lane = (output.thread * LANES + flow as usize % LANES) as u32;
         // Only IP has flows that are known to be independent, so all other frames keep their order.
@@ -126,8 +130,13 @@ impl TxContext<'_> {
 
 /// Like [`Frame::fit_into`], but never splits a signed TCP segment, because the receiver would reject every piece.
 pub(super) fn fit_into<'a>(frame: &Frame<'a>, mtu: u32) -> Option<Frame<'a>> {
-    let is_split = |fitted: &Frame<'_>| fitted.vnet().is_gso() && !frame.vnet().is_gso();
-    frame.fit_into(mtu as usize).filter(|fitted| !(is_split(fitted) && is_signed(frame)))
+    let fitted = frame.fit_into(mtu as usize)?;
+
+    let is_split = fitted.vnet().is_gso() && !frame.vnet().is_gso();
+    if is_split && is_signed(frame) {
+        return None;
+    }
+    Some(fitted)
 }
 
 /// Returns the smallest path MTU that the sender of a frame accepts. Packets up to this size are sent whatever the measured MTU is,

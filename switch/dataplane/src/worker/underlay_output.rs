@@ -25,7 +25,8 @@ impl Output {
         let count = datagrams.count();
         let bytes = datagrams.bytes();
         let queue = &mut *self.queue.borrow_mut();
-        if if count == 1 { queue.is_full(bytes) } else { queue.has_flow(way.vtep, flow) } {
+        let must_drain = if count == 1 { queue.is_full(bytes) } else { queue.has_flow(way.vtep, flow) };
+        if must_drain {
             queue.drain(|way, datagrams| self.send(now, way, datagrams));
         }
 
