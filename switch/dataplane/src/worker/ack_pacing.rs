@@ -74,16 +74,16 @@ impl AckPacing {
     pub(super) fn end_round(&mut self, output: &Output) {
         let other_cost = std::mem::take(&mut self.other_cost);
         self.ports.retain(|port| {
-            let Some((link, queue)) =
-                output.get(*port).and_then(|link| Some((link, link.queue_of(output.thread)?)))
-            else {
-                return false;
-            };
+            let Some(link) = output.get(*port) else { return false };
+            let Some(queue) = link.queue_of(output.thread) else { return false };
 
             let has_unread_frames = link.device.has_unread_frames(queue);
-            link.with_acks(queue, |held, write| match link.is_impaired() {
-                true => held.stop(write),
-                false => held.end_round(has_unread_frames, other_cost, write),
+            link.with_acks(queue, |held, write| {
+                if link.is_impaired() {
+                    held.stop(write);
+                } else {
+                    held.end_round(has_unread_frames, other_cost, write);
+                }
             })
         });
     }

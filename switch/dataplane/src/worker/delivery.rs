@@ -79,15 +79,15 @@ impl<'a> Delivery<'a> {
         raw: RawFrame<'_>,
         verdict: Verdict,
     ) -> Cost {
-        let (Ok(frame), ingress) = (Frame::parse(raw.bytes()), Ingress::Port(port)) else {
-            return Cost::default();
-        };
+        let Ok(frame) = Frame::parse(raw.bytes()) else { return Cost::default() };
 
+        let ingress = Ingress::Port(port);
         let entry = EntryPoint::find(self.tx.tables, ingress).ok();
         let decision =
             Decision { entry, verdict, learn: None, charge: None, is_carried: false, rewrite: None };
-        let cost = self
-            .execute(&decision, &Inbound { frame: &frame, ingress, cell: Some(cell), form: Form::Raw(raw) });
+        let inbound = Inbound { frame: &frame, ingress, cell: Some(cell), form: Form::Raw(raw) };
+
+        let cost = self.execute(&decision, &inbound);
         cell.add(PortCounter::RxOutputs, cost.outputs);
         cost
     }
@@ -99,7 +99,8 @@ impl<'a> Delivery<'a> {
         let Some((&first, later)) = all.split_first() else { return Cost::default() };
         *frames = later;
 
-        let (raw, ingress) = (RawFrame::Scratch(first), Ingress::Port(port));
+        let raw = RawFrame::Scratch(first);
+        let ingress = Ingress::Port(port);
         let Ok(frame) = Frame::parse(first) else { return self.forward_raw(port, cell, raw) };
 
         let decision = self.decide(&frame, ingress);
@@ -171,25 +172,43 @@ impl<'a> Delivery<'a> {
                 let answer = length.map(|length| &reply[..length]);
                 self.answer(entry, answer).unwrap_or_else(|| self.drop(inbound, DropReason::BadNeighbor))
             }
-            Verdict::Gateway => {
-                let length =
-                    entry.and_then(|entry| gateway::answer_port(tx.tables, &entry, frame, self.reply));
-                let answer = length.map(|length| &self.reply[..length]);
-                let cost = self.answer(entry, answer).or_else(|| self.hand_to_owner(inbound, verdict));
-                let cost = cost.unwrap_or_else(|| {
-                    let handled =
-                        entry.map(|entry| self.gateway.handle_query(&tx.for_gateway(), &entry, frame));
-                    self.gateway_cost(inbound, handled)
-                });
-                Cost::REQUEST + cost
-            }
-            Verdict::Nat => self.hand_to_owner(inbound, verdict).unwrap_or_else(|| {
-                let handled = entry.map(|entry| self.gateway.handle_packet(&tx.for_gateway(), &entry, frame));
-                self.gateway_cost(inbound, handled)
-            }),
+            Verdict::Gateway => Cost::REQUEST + self.pass_to_gateway(inbound, entry),
+            Verdict::Nat => self.pass_to_nat(inbound, entry),
             Verdict::Drop(DropReason::Oversized) => self.handle_oversized(inbound),
             Verdict::Drop(reason) => self.drop(inbound, reason),
         }
+    }
+
+    /// Handles a request to the gateway. One that cannot be answered at once goes to the NAT gateway of the port's owner.
+    #[inline]
+    fn pass_to_gateway(&mut self, inbound: &Inbound<'_>, entry: Option<EntryPoint<'_>>) -> Cost {
+        let frame = inbound.frame;
+        let tx = self.tx;
+
+        let length = entry.and_then(|entry| gateway::answer_port(tx.tables, &entry, frame, self.reply));
+        let answer = length.map(|length| &self.reply[..length]);
+        if let Some(cost) = self.answer(entry, answer) {
+            return cost;
+        }
+
+        if let Some(cost) = self.hand_to_owner(inbound, Verdict::Gateway) {
+            return cost;
+        }
+
+        let handled = entry.map(|entry| self.gateway.handle_query(&tx.for_gateway(), &entry, frame));
+        self.gateway_cost(inbound, handled)
+    }
+
+    /// Passes a packet to the NAT gateway. If it came from a port, that is the NAT gateway of the port's owner.
+    #[inline]
+    fn pass_to_nat(&mut self, inbound: &Inbound<'_>, entry: Option<EntryPoint<'_>>) -> Cost {
+        if let Some(cost) = self.hand_to_owner(inbound, Verdict::Nat) {
+            return cost;
+        }
+
+        let tx = self.tx;
+        let handled = entry.map(|entry| self.gateway.handle_packet(&tx.for_gateway(), &entry, inbound.frame));
+        self.gateway_cost(inbound, handled)
     }
 
     /// Drops an oversized frame, unless it is oversized only because its interface keeps the minimum MTU for IPv6. In that case, TCP and
@@ -214,8 +233,10 @@ impl<'a> Delivery<'a> {
 
         let mut cost = Cost::default();
         for raw in &pieces {
-            let fitting = Frame::parse(raw).ok().filter(|piece| piece.packet_bytes() <= mtu as usize);
-            let Some(piece) = fitting else { return cost + self.drop(inbound, DropReason::TunnelTooBig) };
+            let piece = match Frame::parse(raw) {
+                Ok(piece) if piece.packet_bytes() <= mtu as usize => piece,
+                _ => return cost + self.drop(inbound, DropReason::TunnelTooBig),
+            };
             cost +=
                 self.forward(&Inbound { frame: &piece, form: Form::Raw(RawFrame::Scratch(raw)), ..*inbound });
         }
@@ -369,10 +390,15 @@ impl<'a> Delivery<'a> {
         entry: Option<EntryPoint<'_>>,
         to: impl Iterator<Item = IpAddr> + Clone,
     ) -> Cost {
-        entry.map_or_else(Cost::default, |entry| {
-            let (vni, encapsulation, sender) = (entry.vni, entry.network.encapsulation, entry.port());
-            self.tx.encapsulate(Outbound { vni, encapsulation, frame, sender }, to)
-        })
+        let Some(entry) = entry else { return Cost::default() };
+
+        let outbound = Outbound {
+            vni: entry.vni,
+            encapsulation: entry.network.encapsulation,
+            frame,
+            sender: entry.port(),
+        };
+        self.tx.encapsulate(outbound, to)
     }
 
     fn drop(&self, inbound: &Inbound<'_>, reason: DropReason) -> Cost {

@@ -26,9 +26,8 @@ impl Switch for Output {
         if cx.tables.role(port) != Some(Role::Remote) {
             // The rest of a TCP connection then arrives in this worker's queue, and needs no handoff. Other flows are left in their
             // queue, because a move could reorder them. The gateway's TCP puts segments back in order.
-            let is_tcp = || Segment::parse(beginning(pieces)).is_some();
             let queue = match self.get(port) {
-                Some(link) if link.queues.len() > 1 && is_tcp() => link.queue_of(self.thread),
+                Some(link) if link.queues.len() > 1 && is_tcp(pieces) => link.queue_of(self.thread),
                 _ => None,
             };
             return self.emit_through(port, pieces, queue);
@@ -60,4 +59,9 @@ impl Switch for Output {
     fn has_unread_frames(&self, port: PortId) -> bool {
         self.get(port).is_some_and(|link| link.has_unread_frames())
     }
+}
+
+#[inline]
+fn is_tcp(pieces: &[IoSlice<'_>]) -> bool {
+    Segment::parse(beginning(pieces)).is_some()
 }

@@ -96,6 +96,7 @@ impl Handoff {
             return None;
         };
         buffer.resize(length, 0);
-        waiting.bytes.read_exact(buffer).ok().map(|()| stage)
+        waiting.bytes.read_exact(buffer).ok()?;
+        Some(stage)
     }
 }

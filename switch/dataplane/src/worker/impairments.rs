@@ -237,7 +237,8 @@ impl Impairments {
     ) {
         match self.hold(Key::own(port, Direction::Inbound), raw, Instant::now()) {
             Some(Ok(())) => {}
-            outcome => pass(port, raw, outcome.unwrap_or(Ok(()))),
+            Some(Err(reason)) => pass(port, raw, Err(reason)),
+            None => pass(port, raw, Ok(())),
         }
     }
 
@@ -367,11 +368,15 @@ impl Impairments {
             self.healed.push(Arc::clone(&impaired.link));
         }
 
-        let is_own_outbound = key == Key::own(key.port, Direction::Outbound);
-        if !is_own_outbound || !self.rules.contains_key(&key.port) && impaired.link.handoff.stop_taking_all()
-        {
-            self.remove(key);
+        if key == Key::own(key.port, Direction::Outbound) {
+            if self.rules.contains_key(&key.port) {
+                return;
+            }
+            if !impaired.link.handoff.stop_taking_all() {
+                return;
+            }
         }
+        self.remove(key);
     }
 
     fn set_timer(&mut self) {

@@ -33,8 +33,12 @@ pub(super) struct Meter {
 impl Meter {
     /// Creates a meter. `None` or a rate of 0 means no limit.
     pub(super) fn new(limit: Option<Rate>) -> Meter {
-        let (bits_per_s, ahead_max_ns, schedule_ns) = Default::default();
-        let meter = Meter { bits_per_s, ahead_max_ns, began: Instant::now(), schedule_ns };
+        let meter = Meter {
+            bits_per_s: AtomicU64::new(0),
+            ahead_max_ns: AtomicU64::new(0),
+            began: Instant::now(),
+            schedule_ns: AtomicU64::new(0),
+        };
         meter.set(limit);
         meter
     }
@@ -78,7 +82,10 @@ impl Meter {
         let cost_ns = (8 * bytes).saturating_mul(NS_PER_S) / bits_per_s;
         let next = |schedule_ns: u64| {
             let begin_ns = schedule_ns.max(now_ns);
-            (begin_ns - now_ns <= ahead_max_ns).then(|| begin_ns.saturating_add(cost_ns))
+            if begin_ns - now_ns > ahead_max_ns {
+                return None;
+            }
+            Some(begin_ns.saturating_add(cost_ns))
         };
         self.schedule_ns.fetch_update(Ordering::Relaxed, Ordering::Relaxed, next).is_ok()
     }

@@ -179,7 +179,10 @@ impl Output {
         to: PortId,
         frames: impl Iterator<Item = [IoSlice<'f>; PIECES]> + Clone,
     ) -> (usize, Cost) {
-        let (mut sent, mut cost, mut bytes) = (0, Cost::default(), 0);
+        let mut sent = 0;
+        let mut cost = Cost::default();
+        let mut bytes = 0;
+
         if let Some(link) = self.links.get(&to)
             && let Device::Vm(vm) = &link.device
             && link.to_container.is_unlimited()
@@ -246,7 +249,11 @@ impl Output {
             segments += 1;
             self.write_packet(to, link, pieces, whole);
         };
-        if !Frame::parse(buffer).is_ok_and(|frame| self.complete(&frame, write).is_ok()) {
+        let is_completed = match Frame::parse(buffer) {
+            Ok(frame) => self.complete(&frame, write).is_ok(),
+            Err(_) => false,
+        };
+        if !is_completed {
             // The frame is malformed, so the kernel could not complete it either. Write it unchanged.
             self.write_packet(to, link, &[IoSlice::new(buffer)], whole);
         }

@@ -83,16 +83,8 @@ impl PortInput<'_> {
     pub(super) fn forward_burst(&mut self, burst: &Burst) -> Cost {
         self.delivery.forwarder.prefetch(self.delivery.tx.tables, burst.frames().map(|raw| (self.port, raw)));
 
-        let network = self.delivery.tx.tables.port(self.port);
-        let small_mtu = network.and_then(|(port, network)| {
-            // A wire within this host carries frames of any size.
-            let is_local_wire = network.kind == NetworkKind::Wire && network.ports.len() == 2;
-            (network.overlay.is_some() && port.mtu < DEFAULT_MTU && !is_local_wire).then_some(port.mtu)
-        });
-
-        let all_fit =
-            || small_mtu.is_none_or(|mtu| burst.frames().all(|raw| split_to_fit(raw, mtu).is_none()));
-        if !self.link.handoff.takes_all() && self.link.accepts_all() && all_fit() {
+        let small_mtu = self.small_mtu();
+        if !self.link.handoff.takes_all() && self.link.accepts_all() && all_fit(burst, small_mtu) {
             return self.forward_unrestricted(burst);
         }
 
@@ -106,11 +98,26 @@ impl PortInput<'_> {
         cost
     }
 
+    /// Returns the port's MTU if an overlay network makes it smaller than Ethernet's default.
+    #[inline]
+    fn small_mtu(&self) -> Option<u32> {
+        let (port, network) = self.delivery.tx.tables.port(self.port)?;
+
+        // A wire within this host carries frames of any size.
+        let is_local_wire = network.kind == NetworkKind::Wire && network.ports.len() == 2;
+        if network.overlay.is_some() && port.mtu < DEFAULT_MTU && !is_local_wire {
+            Some(port.mtu)
+        } else {
+            None
+        }
+    }
+
     /// Forwards a burst from a port that has no rate limit or impairment. Consecutive frames with the same decision are written
     /// together.
     fn forward_unrestricted(&mut self, burst: &Burst) -> Cost {
         let mut frames: [&[u8]; Burst::FRAMES_MAX] = [&[]; Burst::FRAMES_MAX];
-        let (mut cost, mut bytes) = (Cost::default(), 0);
+        let mut cost = Cost::default();
+        let mut bytes = 0;
         for (slot, raw) in frames.iter_mut().zip(burst.frames()) {
             *slot = raw;
             bytes += frame_bytes(raw.len());
@@ -270,13 +277,25 @@ impl PortInput<'_> {
     }
 }
 
+/// Whether no frame of a burst must be [split](split_to_fit).
+#[inline]
+fn all_fit(burst: &Burst, small_mtu: Option<u32>) -> bool {
+    let Some(mtu) = small_mtu else { return true };
+    burst.frames().all(|raw| split_to_fit(raw, mtu).is_none())
+}
+
 /// Returns a guest's TCP frame, marked for segmentation, if its packets exceed `mtu` but not Ethernet's default MTU. Most emulated
 /// cards cannot tell their guest about the smaller MTU of an overlay network.
 #[inline]
 fn split_to_fit(raw: &[u8], mtu: u32) -> Option<Frame<'_>> {
-    let too_long = mtu as usize + 1..=DEFAULT_MTU as usize;
     if raw.len() <= vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES + mtu as usize {
         return None;
     }
-    fit_into(&Frame::parse(raw).ok().filter(|frame| too_long.contains(&frame.packet_bytes()))?, mtu)
+
+    let frame = Frame::parse(raw).ok()?;
+    let too_long = mtu as usize + 1..=DEFAULT_MTU as usize;
+    if !too_long.contains(&frame.packet_bytes()) {
+        return None;
+    }
+    fit_into(&frame, mtu)
 }

@@ -94,7 +94,10 @@ impl ReleasedInput<'_> {
             return false;
         }
 
-        let Some(segment) = tcp_segment(frame).filter(TunneledSegment::begins_group) else { return false };
+        let Some(segment) = tcp_segment(frame) else { return false };
+        if !segment.begins_group() {
+            return false;
+        }
         let payload = &frame.bytes()[segment.header_bytes()..];
         if payload.len() < TCP_SEGMENT_BYTES_MIN {
             return false;
