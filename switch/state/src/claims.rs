@@ -52,6 +52,7 @@ fn claims_for(
     };
     let mut claims: Vec<SharedChange> =
         kept.chunks(RELEASED_MAX).map(vacate).chain(released.chunks(RELEASED_MAX).map(release)).collect();
+
     let is_gone = |binding: &&Binding| {
         let docker = view.local.docker_network(&binding.docker);
         docker.is_none_or(|docker| docker.network != binding.network)
@@ -60,10 +61,13 @@ fn claims_for(
         view.shared.bindings_of(view.me).filter(is_gone).map(|binding| binding.docker).collect();
     let unbindings = gone.chunks(RELEASED_MAX);
     claims.extend(unbindings.map(|docker| SharedChange::Unbind { docker: docker.to_vec() }));
+
     claims.extend(unleased.iter().filter_map(|endpoint| reservation(view, endpoint)));
+
     // Leases that have ports come first, so that a port which moves to another network is withdrawn before it is published there.
     let (serving, others): (Vec<&Lease>, Vec<&Lease>) = free.partition(|lease| lease.service.is_some());
     claims.extend(serving.into_iter().chain(others).flat_map(|lease| corrections(view, lease)));
+
     claims.extend(view.local.docker_networks().filter_map(|docker| binding(view, docker)));
     claims
 }
@@ -104,6 +108,7 @@ fn request(view: View<'_>, endpoint: &Endpoint) -> Option<Reserve> {
         aliases: container.shared_aliases(&endpoint.network),
         ..Attachment::to(endpoint.network, Scope::Cluster)
     };
+
     let container_name = container.name.clone();
     let is_fixed = is_fixed(view, container, endpoint);
     Some(Reserve { endpoint: endpoint.id, container: container.id, container_name, attachment, is_fixed })
@@ -136,6 +141,7 @@ pub fn replacement(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
     let endpoint = view.unleased_endpoints().find(|endpoint| endpoint.id == *id)?;
     let wanted = view.local.container(&endpoint.container)?.attachment(&endpoint.network)?;
     let old = request(view, endpoint)?;
+
     let is_lost = matches!(
         view.shared.foresee(view.me, &reservation(view, endpoint)?),
         Err(Rejected::AddressInUse { .. } | Rejected::SpareAddress { .. })
@@ -213,6 +219,7 @@ pub fn unrecorded(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
             }
         }
     };
+
     let is_recorded = view.shared.lease(id).is_some_and(|lease| {
         lease.addresses.satisfies(&request.attachment)
             && (lease.container, &lease.container_name, &lease.aliases, Some(lease.addresses.mac))
@@ -223,6 +230,7 @@ pub fn unrecorded(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
                     request.attachment.mac,
                 )
     });
+
     let is_usable = is_borrowed(view, &request) || view.shared.needs_no_spares(&request.attachment.network);
     (!is_recorded && is_usable).then_some(request)
 }
@@ -231,11 +239,13 @@ pub fn unrecorded(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
 /// hostname, or belongs to a runtime that names it only after the address is leased.
 fn description(view: View<'_>, lease: &Lease, container: &Container) -> Option<SharedChange> {
     let id = container.owner().map_or(Some(container.id), |owner| owner.workload)?;
+
     // Containers that swapped leases without a quorum would each wait for the other's lease to change. To break the cycle, the
     // lease first gets an ID that no container has.
     let placeholder = ContainerId(lease.endpoint.0);
     let has_other = id != lease.container && view.shared.lease_at((id, view.me), &lease.network).is_some();
     let id = if has_other && lease.container != placeholder { placeholder } else { id };
+
     let aliases = container.shared_aliases(&lease.network);
     let is_same = (lease.container, &lease.container_name, &lease.aliases) == (id, &container.name, &aliases);
     (!is_same).then(|| SharedChange::Describe {
@@ -256,6 +266,7 @@ fn publication(view: View<'_>, lease: &Lease, container: &Container) -> Option<S
     if !ports.is_empty() && !is_target() {
         ports.clear();
     }
+
     let known = lease.service.as_ref().map_or(&[][..], |service| &service.ports);
     (ports != known).then_some(SharedChange::Publish { endpoint: lease.endpoint, ports })
 }
@@ -264,6 +275,7 @@ fn publication(view: View<'_>, lease: &Lease, container: &Container) -> Option<S
 pub fn refused_publication(view: View<'_>, container: &Container) -> Option<Rejected> {
     let (target, _) = view.port_target(container, PublishMode::Cluster)?;
     let claim = publication(view, view.shared.lease(&target.id)?, container)?;
+
     // The container's previous lease conflicts only until the ports have moved.
     let is_moving = view
         .shared

@@ -120,6 +120,7 @@ impl Container {
             // The host is always reconnected, because a reboot replaces its network namespace.
             return true;
         }
+
         let policy = self.lab().map_or(RestartPolicy::No, |spec| spec.settings.restart);
         // A manual stop does not count as a failure.
         let code = if self.stopped_by_hand { 0 } else { *code };
@@ -197,6 +198,7 @@ impl State {
             return Err(Rejected::TooManyContainers);
         }
         self.check_kind(&request.kind)?;
+
         let mut container = Container {
             id: request.id,
             name: request.name.clone(),
@@ -210,11 +212,13 @@ impl State {
             stopped_by_hand: false,
             ports: Vec::new(),
         };
+
         self.check_shared_network(&container, request)?;
         for (attachment, _) in &request.attachments {
             self.check_attachment(&container, attachment)?;
             container.attachments.push(attachment.clone());
         }
+
         let endpoints: Vec<NewEndpoint> = request.attachments.iter().map(|(_, new)| *new).collect();
         let allocation = self.allocate(&container, &container.attachments, &endpoints)?;
         self.insert_container(container, allocation);
@@ -237,18 +241,21 @@ impl State {
         if endpoints.len() != needed {
             return Err(Rejected::EndpointIds { container: container.name, needed, given: endpoints.len() });
         }
+
         let is_gone = |a: &&Attachment| a.scope == Scope::Local && self.network(&a.network).is_none();
         if let Some(gone) = container.attachments.iter().find(is_gone) {
             return Err(self.network_gone(&container.name, &gone.network));
         }
         self.check_adopted_once(&container.kind, Some(id))?;
         self.check_ports(&container, ports)?;
+
         let was_live = container.is_live();
         let allocation = if container.is_live() {
             Allocation::default()
         } else {
             self.allocate(&container, &container.attachments, endpoints)?
         };
+
         container.phase = Phase::Running;
         container.started_at_ms = Some(at_ms);
         container.finished_at_ms = None;
@@ -257,6 +264,7 @@ impl State {
             Start::Asked => (container.restarts, container.stopped_by_hand) = (0, false),
             Start::Again => container.restarts = container.restarts.saturating_add(1),
         }
+
         self.insert_container(container, allocation);
         if !was_live {
             self.forget_container(id);
@@ -274,8 +282,10 @@ impl State {
         if !container.is_live() {
             return Err(Rejected::NotRunning(container.name));
         }
+
         self.remember_addresses(id);
         self.release_all(id);
+
         container.phase = phase;
         container.finished_at_ms = Some(at_ms);
         container.ports = Vec::new();
@@ -302,6 +312,7 @@ impl State {
         let ContainerKind::Adopted(spec) = &mut container.kind else {
             return Err(Rejected::NotAdopted(container.name));
         };
+
         spec.namespace.clone_from(namespace);
         self.insert_container(container, Allocation::default());
         Ok(Applied::ContainerChanged { container: *id })
@@ -315,6 +326,7 @@ impl State {
         if let Some(holder) = self.namesake(name) {
             return Err(Rejected::ContainerNameTaken { name: name.clone(), holder: holder.id });
         }
+
         let renamed = Container { name: name.clone(), ..container.clone() };
         self.insert_container(renamed, Allocation::default());
         Ok(Applied::ContainerChanged { container: *id })
@@ -333,6 +345,7 @@ impl State {
         if spec.auto_remove && restart != RestartPolicy::No {
             return Err(Rejected::RestartOfAutoRemoved(container.name));
         }
+
         (spec.settings.restart, spec.settings.limits) = (restart, limits);
         self.insert_container(container, Allocation::default());
         Ok(Applied::ContainerChanged { container: *id })
@@ -366,6 +379,7 @@ impl State {
         change: impl FnOnce(&mut Attachment),
     ) -> Result<Applied, Rejected> {
         let mut container = self.container(id).ok_or(Rejected::UnknownContainer(*id))?.clone();
+
         let known = self.network(network);
         let name = || known.map_or_else(|| network.short(), |network| network.name.to_string());
         let attachment = container.attachments.iter_mut().find(|attachment| attachment.network == *network);
@@ -375,6 +389,7 @@ impl State {
         if attachment.is_bare || known.is_some_and(|network| !network.has_own_interfaces()) {
             return Err(Rejected::NoOwnInterface { container: container.name, network: name() });
         }
+
         change(attachment);
         self.insert_container(container, Allocation::default());
         Ok(Applied::ContainerChanged { container: *id })
@@ -402,6 +417,7 @@ impl State {
         if container.phase == Phase::Running {
             return Err(Rejected::ContainerRunning(container.name.clone()));
         }
+
         self.keep_rules(id, None);
         self.release_all(id);
         self.containers.remove(id);
@@ -419,11 +435,13 @@ impl State {
         if container.lab().is_some_and(|spec| spec.network_of.is_some()) {
             return Err(Rejected::SharesNetwork(container.name));
         }
+
         self.check_attachment(&container, attachment)?;
         let network = attachment.network;
         if self.network(&network).is_some_and(|n| n.driver == Driver::Host) {
             return Err(Rejected::HostMode(container.name));
         }
+
         let live = container.is_live();
         container.attachments.push(attachment.clone());
         let allocation = if live {
@@ -431,6 +449,7 @@ impl State {
         } else {
             Allocation::default()
         };
+
         self.insert_container(container, allocation);
         Ok(Applied::Connected { container: *id, network, endpoint: live.then_some(endpoint.id) })
     }
@@ -445,10 +464,12 @@ impl State {
         if known.is_some_and(|n| n.driver == Driver::Host) {
             return Err(Rejected::HostMode(container.name));
         }
+
         let endpoint = self.endpoint_at(id, network).map(|e| e.id);
         if let Some(endpoint) = endpoint {
             self.release(&endpoint);
         }
+
         self.keep_rules(id, Some(network));
         container.attachments.remove(at);
         self.insert_container(container, Allocation::default());
@@ -523,6 +544,7 @@ impl State {
             }
             Scope::Cluster => None,
         };
+
         let name = || container.name.clone();
         if container.attachment(&wanted.network).is_some() {
             let network = network.map_or_else(|| short_name(&wanted.network), |n| n.name.clone());
@@ -531,6 +553,7 @@ impl State {
         if container.attachments.len() >= INTERFACES_MAX {
             return Err(Rejected::TooManyInterfaces(name()));
         }
+
         let asked = wanted.interface.as_ref().filter(|_| !wanted.is_bare);
         let mut others = container.attachments.iter().filter(|other| !other.is_bare);
         if let Some(interface) =
@@ -538,9 +561,11 @@ impl State {
         {
             return Err(Rejected::InterfaceNameTaken { container: name(), interface: interface.clone() });
         }
+
         if wanted.aliases.len() > ALIASES_MAX {
             return Err(Rejected::TooManyAliases(name()));
         }
+
         let others = container.attachments.iter().filter_map(|a| self.network(&a.network));
         let mut exclusive = others.chain(network).filter(|n| n.driver != Driver::Bridge);
         if let (Some(alone), false) = (exclusive.next(), container.attachments.is_empty()) {
@@ -548,11 +573,13 @@ impl State {
             let driver = alone.driver;
             return Err(Rejected::Exclusive { container: name(), network, driver });
         }
+
         let is_foreign = |network: &Network| network.driver != Driver::None && !network.has_own_interfaces();
         if container.kind.sockets().is_some() && (wanted.is_bare || network.is_some_and(is_foreign)) {
             let network = network.map_or_else(|| short_name(&wanted.network), |n| n.name.clone());
             return Err(Rejected::NoSocket { container: name(), network });
         }
+
         let Some(network) = network else { return Ok(()) };
         if network.driver == Driver::Host && !container.is_lab() {
             return Err(Rejected::AdoptedOnHost(name()));
@@ -566,6 +593,7 @@ impl State {
         if network.kind != NetworkKind::Wire {
             return Ok(());
         }
+
         let ends = self.containers().filter(|container| container.attachment(&network.id).is_some());
         let ends: Vec<Holder> =
             ends.map(|container| Holder { container: container.name.clone(), node: None }).collect();

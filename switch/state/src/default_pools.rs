@@ -54,6 +54,7 @@ pub fn choose(pools: &[DefaultPool], ipv6: bool, taken: &[IpNet], routes: &[IpNe
             first_free(pool, taken.iter().chain(avoided).copied())
         })
     };
+
     let subnet = free(&|_, _| true)
         .or_else(|| free(&|pool, route| route.prefix_len() >= pool.prefix_len))
         .or_else(|| free(&|_, _| false))?;
@@ -95,10 +96,12 @@ fn first_free(pool: DefaultPool, unavailable: impl Iterator<Item = IpNet>) -> Op
     let bits = u32::from(base.max_prefix_len() - prefix_len);
     let first = number(base.network());
     let last = number(base.broadcast());
+
     let same_family = unavailable.filter(|other| is_ipv6(*other) == is_ipv6(base));
     let mut ranges: Vec<(u128, u128)> =
         same_family.map(|other| (number(other.network()), number(other.broadcast()))).collect();
     ranges.sort_unstable();
+
     // Count in whole subnets rather than addresses, to avoid overflow at the end of the address space.
     let mut unit = first >> bits;
     for (start, end) in ranges {
@@ -110,6 +113,7 @@ fn first_free(pool: DefaultPool, unavailable: impl Iterator<Item = IpNet>) -> Op
     if unit > last >> bits {
         return None;
     }
+
     let start = unit << bits;
     let address = match base {
         IpNet::V4(_) => IpAddr::V4(Ipv4Addr::from(u32::try_from(start).ok()?)),

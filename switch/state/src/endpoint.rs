@@ -93,6 +93,7 @@ impl Interfaces {
             let interface = interface.clone();
             return Err(Rejected::InterfaceNameTaken { container, interface });
         }
+
         let is_named = asked.is_some() || wanted.is_bare;
         let is_left = |name: String| !self.names.contains(&name) && !self.asked.contains(&name);
         let is_free = |n: &u8| !self.numbers.contains(n) && (is_named || is_left(default_name(*n)));
@@ -127,8 +128,10 @@ impl State {
         if self.endpoints.len() + attachments.len() > ENDPOINTS_MAX {
             return Err(Rejected::TooManyEndpoints);
         }
+
         let mut interfaces = Interfaces::of(container);
         self.endpoints_of(&container.id).filter_map(|e| e.interface.as_ref()).for_each(|i| interfaces.add(i));
+
         let mut drawn = BTreeSet::new();
         let mut port = self.next_port;
         let mut allocated = Vec::with_capacity(attachments.len());
@@ -136,6 +139,7 @@ impl State {
             if self.endpoints.contains_key(&new.id) || !drawn.insert(new.id) {
                 return Err(Rejected::IdTaken(new.id.to_string()));
             }
+
             let grant = self.grant(container, attachment, new)?;
             let mut endpoint = Endpoint {
                 id: new.id,
@@ -143,6 +147,7 @@ impl State {
                 container: container.id,
                 interface: None,
             };
+
             if let Some(Grant { addresses: Addresses { mac, ipv4, ipv6 }, .. }) = grant {
                 let interface = Interface {
                     port: PortId(port),
@@ -158,6 +163,7 @@ impl State {
                 let next = port.checked_add(1).filter(|next| *next <= PortId::FIRST_REMOTE);
                 port = next.ok_or(Rejected::PortsExhausted)?;
             }
+
             allocated.push((endpoint, grant));
         }
         Ok(Allocation(allocated))
@@ -180,6 +186,7 @@ impl State {
             }
             return Ok(Some(Grant::given(lease)));
         }
+
         let network = self.network(&id).ok_or(Rejected::UnknownNetwork(id))?;
         if new.lease.is_some() {
             return Err(Rejected::LeaseUnwanted { network: network.name.clone() });
@@ -187,6 +194,7 @@ impl State {
         if network.driver != Driver::Bridge {
             return Ok(None);
         }
+
         let ledger = self.ledgers.get(&id).expect("every local network has a ledger");
         let (downwards, is_reserved) = self.avoid_docker(network);
         let kept = self.retained_in(&id);
@@ -195,6 +203,7 @@ impl State {
             is_reserved: &is_reserved,
             is_kept: &|ip| kept.has(ip) || self.is_fixed(&id, ip),
         };
+
         let again = self.with_previous_addresses(&container.id, attachment);
         ledger.grant(network, &container.id, &again, search, &who).map(Some)
     }
@@ -229,6 +238,7 @@ impl State {
                 Some(grant) => ledger.insert_granted(&endpoint, grant),
                 None => ledger.insert(&endpoint),
             }
+
             if let Some(interface) = &endpoint.interface {
                 self.next_port = interface.port.0 + 1;
             }
@@ -256,14 +266,17 @@ impl State {
     pub(super) fn renumber(&mut self, id: &EndpointId, addresses: Addresses) -> Result<Applied, Rejected> {
         let old = self.endpoint(id).filter(|endpoint| self.network(&endpoint.network).is_none());
         let old = old.ok_or(Rejected::UnknownLease(*id))?;
+
         let Addresses { mac, ipv4, ipv6 } = addresses;
         let interface = old.interface.clone().map(|interface| Interface { mac, ipv4, ipv6, ..interface });
         let (network, container) = (old.network, old.container);
         let new = Arc::new(Endpoint { id: *id, network, container, interface });
+
         let mut ledger = Ledger::clone(self.ledgers.get(&network).expect("an endpoint is in a ledger"));
         ledger.remove(old);
         ledger.check_free(&short_name(&network), &addresses, &|endpoint| self.holder(endpoint))?;
         ledger.insert(&new);
+
         self.ledgers.insert(network, Arc::new(ledger));
         self.endpoints.insert(*id, new);
         Ok(Applied::ContainerChanged { container })

@@ -136,6 +136,7 @@ pub fn addresses_by_name<'a>(
             add(name, interface.granted());
         }
     }
+
     for lease in view.shared.leases() {
         if lease.node != view.me && names.contains_key(lease.container_name.as_str()) {
             add(&lease.container_name, lease.addresses);
@@ -199,15 +200,18 @@ pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<Container
             names.extend(before.into_iter().chain(after));
         }
     }
+
     for change in new.local.changed_endpoints(old.local) {
         let container =
             change.after.or(change.before).and_then(|endpoint| new.local.container(&endpoint.container));
         names.extend(container.map(name_in_rules));
     }
+
     for change in new.shared.changed_leases(old.shared) {
         names
             .extend(change.before.into_iter().chain(change.after).map(|lease| lease.container_name.as_str()));
     }
+
     if names.is_empty() {
         return Vec::new();
     }

@@ -58,6 +58,7 @@ pub(super) fn pools(
         let is_plain = request.pools.is_empty() && !request.ipv6;
         return if is_plain { Ok(Vec::new()) } else { Err(Rejected::WithoutAddresses) };
     }
+
     // vswitch neither chooses nor routes the subnet of a LAN, so it may overlap with other networks.
     let taken = if request.options.contains_key(LAN_OPTION) { &[] } else { taken };
     let mut ipv4 = None;
@@ -71,6 +72,7 @@ pub(super) fn pools(
         if slot.is_some() {
             return Err(Rejected::TooManySubnets { ipv6: is_ipv6 });
         }
+
         check_subnet(asked.subnet)?;
         if let Some((other, network)) = taken.iter().find(|(other, _)| overlap(*other, asked.subnet)) {
             let network = network.clone();
@@ -79,8 +81,10 @@ pub(super) fn pools(
         if let Some(route) = request.occupied.iter().find(|route| overlap(**route, asked.subnet)) {
             return Err(Rejected::SubnetRouted { subnet: asked.subnet, route: *route });
         }
+
         *slot = Some(asked_pool(asked)?);
     }
+
     let unavailable = || taken.iter().map(|(other, _)| *other).chain(request.occupied.iter().copied());
     let is_free = |subnet: &IpNet| !unavailable().any(|other| overlap(other, *subnet));
     let ipv4 = match (ipv4, request.driver) {
@@ -91,6 +95,7 @@ pub(super) fn pools(
         (None, _) => default_ipv4().find(is_free).map(plain_pool),
     };
     let ipv4 = ipv4.ok_or(Rejected::NoFreePool { ipv6: false })?;
+
     if ipv6.is_none() && request.ipv6 {
         let free = unique_local(&request.id).find(is_free).ok_or(Rejected::NoFreePool { ipv6: true })?;
         ipv6 = Some(plain_pool(free));
@@ -142,6 +147,7 @@ pub(super) fn check_subnet(subnet: IpNet) -> Result<(), Rejected> {
     if subnet.trunc() != subnet {
         return Err(Rejected::SubnetHostBits { subnet, meant: subnet.trunc() });
     }
+
     let lengths = match subnet {
         IpNet::V4(_) => 8..=30,
         IpNet::V6(_) => 16..=126,
@@ -149,6 +155,7 @@ pub(super) fn check_subnet(subnet: IpNet) -> Result<(), Rejected> {
     if !lengths.contains(&subnet.prefix_len()) {
         return Err(Rejected::SubnetLength(subnet));
     }
+
     match reserved(subnet) {
         Some((reserved, what)) => Err(Rejected::SubnetReserved { subnet, reserved, what }),
         None => Ok(()),
@@ -168,10 +175,12 @@ fn asked_pool(asked: &PoolRequest) -> Result<Pool, Rejected> {
         pool.check_host("gateway", gateway)?;
         pool.gateway = gateway;
     }
+
     if let Some(range) = asked.ip_range {
         check_range(range, asked.subnet)?;
         pool.ip_range = Some(range);
     }
+
     if asked.aux_addresses.len() > AUX_ADDRESSES_MAX {
         return Err(Rejected::TooManyAuxAddresses(asked.subnet));
     }
@@ -197,6 +206,7 @@ impl Pool {
         if !self.subnet.contains(&address) {
             return Err(Rejected::OutsideSubnet { role: role.into(), address, subnet: self.subnet });
         }
+
         let what = match self.subnet {
             IpNet::V4(net) if address == net.network() => NotAHost::Network,
             IpNet::V4(net) if address == net.broadcast() => NotAHost::Broadcast,

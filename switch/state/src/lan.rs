@@ -73,6 +73,7 @@ impl View<'_> {
         };
         let lease = find(interface.mac, own).or_else(|| find(OFFER_MAC, pool.subnet.network()))?;
         let mut leased = lease.settings.routes.clone()?;
+
         // A route into another network's subnet would divert its traffic to the LAN, even if that network is encrypted.
         let private = || self.networks().filter(|other| !other.has_parent()).flat_map(|other| &other.pools);
         leased
@@ -92,6 +93,7 @@ impl View<'_> {
             } else {
                 gateway.is_unspecified() || routes.iter().any(leads_there)
             };
+
             if is_reachable && !taken.contains(&destination) {
                 taken.push(destination);
                 routes.push(Route { destination, gateway, metric: None });

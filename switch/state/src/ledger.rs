@@ -141,6 +141,7 @@ impl<M: Member> Ledger<M> {
         if network.kind == NetworkKind::Wire && self.by_key.len() >= network.wire_capacity() {
             return Err(wire_taken(network, self.members().map(who)));
         }
+
         let mut ipv4 = None;
         let mut ipv6 = None;
         let mut next = Cursors::default();
@@ -159,6 +160,7 @@ impl<M: Member> Ledger<M> {
                 }
             }
         }
+
         let derived = ipv4.map(MacAddr::from_ipv4).or(ipv6.map(MacAddr::from_ipv6));
         let mac = wanted.mac.or(derived).unwrap_or_else(|| self.plain_mac(network, container));
         let addresses = Addresses { mac, ipv4, ipv6 };
@@ -169,6 +171,7 @@ impl<M: Member> Ledger<M> {
                 holder: "the gateway".into(),
             });
         }
+
         self.check_free(&network.name, &addresses, who)?;
         Ok(Grant { addresses, next })
     }
@@ -189,6 +192,7 @@ impl<M: Member> Ledger<M> {
         let is_taken = |address| {
             self.by_address.contains_key(&address) || mac_taken(address) || (search.is_reserved)(address)
         };
+
         let exhausted = || Rejected::PoolExhausted { range: pool.range(), network: network.name.clone() };
         let find = |is_taken: &dyn Fn(IpAddr) -> bool| {
             if search.downwards {
@@ -234,6 +238,7 @@ impl<M: Member> Ledger<M> {
                 });
             }
         }
+
         match self.by_mac.get(&addresses.mac) {
             Some(holder) => Err(Rejected::MacInUse {
                 mac: addresses.mac,
@@ -277,6 +282,7 @@ impl<M: Member> Ledger<M> {
         if self.by_key.contains_key(&member.key()) {
             return Some("a container is in the same network twice");
         }
+
         let addresses = member.addresses()?;
         if self.by_mac.contains_key(&addresses.mac) {
             return Some("duplicate MAC address in a network");

@@ -219,6 +219,7 @@ impl State {
         if let Some(outcome) = self.requests.get(&envelope.request_id) {
             return outcome.cloned().map_err(Clone::clone);
         }
+
         self.level = self.level.max(envelope.level());
         let outcome = self.apply_command(&envelope.command, envelope.at_ms);
         self.requests.put(envelope.request_id, outcome.clone());

@@ -87,6 +87,7 @@ impl Book {
             let overlays = container.attachments.iter().filter(|wanted| wanted.scope == Scope::Cluster);
             overlays.filter_map(|wanted| Some(local.endpoint_at(&container.id, &wanted.network)?.id))
         });
+
         let used = attached.chain(reservations_at_startup.iter().map(|reservation| reservation.endpoint));
         let used = used.map(|id| (id, Entry { origin: Origin::Inherited, ..Entry::default() }));
         let entries = stored.iter().map(|id| (*id, Entry::default())).chain(used).collect();
@@ -240,10 +241,12 @@ impl Book {
             if !is_needed || entry.origin == Origin::Inherited && unrecorded(view, id).is_none() {
                 entry.origin = Origin::Recorded;
             }
+
             is_needed
                 || spares.contains(id)
                 || view.shared.lease(id).is_some_and(|lease| lease.node == view.me)
         });
+
         self.stops.retain(|id| self.entries.contains_key(id));
         self.findings.tidy(view.local);
     }

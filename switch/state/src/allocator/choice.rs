@@ -183,6 +183,7 @@ impl<'a> Choice<'a> {
             && has_only_fixed_ipv6(self.view.local, &source.network, source.addresses);
         let random = if is_own { random_ipv6(self.network, &self.request.endpoint) } else { None };
         let new_ipv6 = random.filter(|_| self.quorum == Quorum::Lost);
+
         Candidate {
             source,
             addresses: Addresses { mac, ipv6: new_ipv6.or(addresses.ipv6), ..addresses },

@@ -58,6 +58,7 @@ pub async fn request(
 ) -> Result<Reservation, Error> {
     let Request { network, mac, name, is_ipv6, until, .. } = request;
     let wanted = request.wanted.or_else(|| replacement_for_fixed_ipv6(node, request));
+
     let find = || {
         let local = node.recorded().local;
         let found = local.reservations().find(|old| old.network == network.id && old.addresses.mac == mac)?;
@@ -66,6 +67,7 @@ pub async fn request(
     if let Some((used, true)) = find() {
         remove_interrupted(node, plugin, network.id, used.addresses.ips().next()).await;
     }
+
     let mut attachment = Attachment { mac: Some(mac), ..Attachment::to(network.id, Scope::Cluster) };
     let _replacing;
     if let Some((before, has_endpoint)) = find() {
@@ -76,6 +78,7 @@ pub async fn request(
             );
             return Err(error(ErrorKind::Conflict, message));
         }
+
         let seen = node.allocator().anticipate(|| node.recorded());
         // If the lease was lost, another endpoint may have its addresses by now.
         if is_leased(&seen, &before) {
@@ -89,25 +92,30 @@ pub async fn request(
             // Keep the address of the other IP version.
             (attachment.ipv4, attachment.ipv6) = (before.addresses.ipv4, before.addresses.ipv6);
         }
+
         // No other container may get the IPv4 address while it has no reservation.
         node.allocator().book().replaced.insert(before.endpoint, mac);
         _replacing = Replacing(node.allocator(), before.endpoint);
         plugin.commit(DockerChange::Unreserve { endpoint: before.endpoint }).await?;
         level14::release_replaced(node, &before, until).await;
     }
+
     match wanted {
         Some(IpAddr::V4(ip)) => attachment.ipv4 = Some(ip),
         Some(IpAddr::V6(ip)) => attachment.ipv6 = Some(ip),
         None => {}
     }
+
     // Without a quorum, the request might otherwise get an IPv6 address that an interrupted start still has.
     if wanted.is_some() {
         remove_interrupted(node, plugin, network.id, wanted).await;
     }
+
     let mut reserved = reserve(node, plugin, attachment.clone(), name, until).await;
     if reserved.is_err() && wanted.is_none() && remove_interrupted(node, plugin, network.id, None).await {
         reserved = reserve(node, plugin, attachment, name, until).await;
     }
+
     match &reserved {
         Ok(_) if node.has_leader() => node.allocator().book().findings.forget_refusal(network.id, wanted),
         Err(failure) if failure.kind == ErrorKind::NoQuorum => {
@@ -145,20 +153,24 @@ async fn reserve(
 ) -> Result<Reservation, Error> {
     let (endpoint, network, begun) = (node.new_id(), attachment.network, node.now());
     let container_name = plugin.prepare(endpoint, &mut attachment).await?;
+
     let has_joint_stop = node.allocator().book().stops.has_joint_stop(|_| true);
     if has_joint_stop && !attachment.names_address() {
         let existing = plugin.containers().await;
         node.allocator().book().stops.mark_removed(existing.as_ref());
     }
+
     // A LAN takes longer than the cluster. The quorum may also just have been lost, and it takes a while to be sure.
     let until = until + (node.now() - begun) + LEADERLESS_TIMEOUT;
     let (container, is_fixed) = (ContainerId(endpoint.0), attachment.names_address());
     let request = Reserve { endpoint, container, container_name, attachment: attachment.shared(), is_fixed };
     let (held, addresses) =
         in_time(node, until, obtain(node, request, None, Requester::Docker { name })).await?;
+
     if let Some(name) = name {
         note_name(node, held.endpoint, name);
     }
+
     let reservation = Reservation { endpoint: held.endpoint, network, addresses };
     plugin.commit(DockerChange::Reserve(reservation)).await.map(|()| reservation)
 }
@@ -173,6 +185,7 @@ async fn remove_interrupted(
 ) -> bool {
     let (local, mut has_removed) = (node.recorded().local, false);
     let at_startup = node.allocator().book().reservations_at_startup.clone();
+
     for old in at_startup {
         let is_wanted =
             old.network == network && wanted.is_none_or(|ip| old.addresses.ips().any(|own| own == ip));

@@ -36,6 +36,7 @@ impl Findings {
             wanted.map_or("a new address".into(), |ip| ip.to_string()),
             network.name
         );
+
         self.refusals.retain(|(request, ..)| wanted.is_none() || *request != (network.id, wanted));
         self.refusals.insert(0, ((network.id, wanted), now, finding.clone()));
         self.refusals.truncate(REFUSALS_MAX);
@@ -58,6 +59,7 @@ impl Allocator {
              its programs and its runtime know the new address",
             container.name
         );
+
         self.book().findings.renumbered.insert(old.port, finding.clone());
         finding
     }
@@ -85,6 +87,7 @@ impl Allocator {
                 other.node != own.node && !other.aliases.iter().any(|alias| own.aliases.contains(alias))
             });
             let other = shared.node(others.find(|other| other.container_name == own.container_name)?.node)?;
+
             Some(format!(
                 "{} started without a quorum, and node {} has a container of the same name in network {}, so DNS returns both \
                  addresses: rename one of them if that is not intended",
@@ -93,6 +96,7 @@ impl Allocator {
                 shared.network(&own.network)?.name
             ))
         };
+
         let book = self.book();
         shared
             .leases()

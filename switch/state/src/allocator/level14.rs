@@ -18,6 +18,7 @@ const RECALL_TIMEOUT: Duration = Duration::from_secs(3);
 pub(super) async fn recall(node: &impl Node, request: &Reserve) -> Result<(), Error> {
     let (wanted, until, mut asked) = (&request.attachment, node.now() + RECALL_TIMEOUT, None);
     let ips: Vec<_> = wanted.ipv4.map(Into::into).into_iter().chain(wanted.ipv6.map(Into::into)).collect();
+
     while let shared = node.recorded().shared
         && shared.level() < IDLE_LEVEL
         && node.now() < until

@@ -128,6 +128,7 @@ fn without_addresses(node: &impl Node, request: &Reserve) -> Option<Leased> {
     let change = SharedChange::Reserve(Reserve { endpoint: node.new_id(), ..request.clone() });
     let seen = allocator.anticipate(|| node.recorded());
     let me = seen.node.filter(|_| seen.shared.needs_no_spares(&request.attachment.network))?;
+
     let SharedApplied::Reserved { endpoint, addresses } = seen.shared.foresee(me, &change).ok()? else {
         return None;
     };
@@ -148,6 +149,7 @@ async fn reuse_or_reserve(
             ..request.clone()
         };
         swap(proposed, Some((held, addresses)));
+
         let is_granted = node.propose(SharedChange::Occupy(occupy)).await?.is_ok();
         if let Some(reused) = swap(proposed, None).filter(|_| is_granted)
             && keep_if_free(node, request, &reused.0, addresses).await?
@@ -188,6 +190,7 @@ async fn keep_if_free(
 /// happens even if there are none, because a reconciliation may just have ended the conflicting one.
 async fn reserve_once(node: &impl Node, request: &Reserve) -> Result<Addresses, Error> {
     level14::recall(node, request).await?;
+
     let mut answer = node.propose(SharedChange::Reserve(request.clone())).await?;
     if answer.as_ref().is_err_and(|refusal| refusal.kind() == ErrorKind::Conflict) {
         for claim in find_claims(node) {
@@ -199,6 +202,7 @@ async fn reserve_once(node: &impl Node, request: &Reserve) -> Result<Addresses, 
         }
         answer = node.propose(SharedChange::Reserve(request.clone())).await?;
     }
+
     match answer {
         Ok(SharedApplied::Reserved { addresses, .. }) => Ok(addresses),
         Ok(_) => Err(error(ErrorKind::Failed, "the cluster gave an unexpected answer")),

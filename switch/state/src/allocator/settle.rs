@@ -32,6 +32,7 @@ pub async fn reconcile(node: &impl Node) -> Duration {
         && node.has_leader()
         && settle(node).await.is_ok()
         && add_spares(node).await == Ok(true);
+
     store_missing(node).await;
     with_book(node, Book::tidy);
     if is_done { IDLE_INTERVAL } else { RETRY }
@@ -55,6 +56,7 @@ async fn settle(node: &impl Node) -> Result<(), Error> {
         release(node, unwanted, Release::IfUnused).await?;
         node.allocator().book().no_spares_until = node.now() + SPARE_PAUSE;
     }
+
     for claim in find_claims(node).into_iter().filter(|claim| !node.is_retrying(claim)) {
         if let Some(reason) = propose(node, &claim).await? {
             node.refused(claim, &reason);
@@ -101,12 +103,14 @@ async fn propose(node: &impl Node, claim: &SharedChange) -> Result<Option<String
         SharedChange::Vacate { .. } => node.catch_up().await?,
         _ => {}
     }
+
     // A claim that is certain to be rejected would still add a log entry, which would cause another reconciliation.
     let seen = node.recorded();
     let refusal = match seen.node.and_then(|me| seen.shared.foresee(me, claim).err()) {
         None => node.propose(claim.clone()).await?.err(),
         foreseen => foreseen,
     };
+
     let effect = match claim {
         SharedChange::Reserve(_) | SharedChange::Occupy(_) => {
             "the container has no interface in its overlay network"
@@ -128,6 +132,7 @@ async fn renumber_if_lost(node: &impl Node, id: &EndpointId) -> Result<bool, Err
     if !has_wrong_lease(seen.view(), id) && replacement(seen.view(), id).is_none() {
         return Ok(false);
     }
+
     // Only the current state proves the loss.
     node.catch_up().await?;
     let seen = node.recorded();
@@ -135,6 +140,7 @@ async fn renumber_if_lost(node: &impl Node, id: &EndpointId) -> Result<bool, Err
         // Start over. Another endpoint of this node may be waiting for the lease's addresses.
         return release(node, vec![*id], Release::Always).await.map(|()| false);
     }
+
     let Some((request, old)) = replacement(seen.view(), id).zip(seen.local.endpoint(id)) else {
         return Ok(false);
     };
@@ -244,9 +250,11 @@ async fn add_spares(node: &impl Node) -> Result<bool, Error> {
     if node.now() < allocator.book().no_spares_until {
         return Ok(false);
     }
+
     let Some(me) = seen.node.filter(|me| seen.shared.voters().any(|voter| voter.id != *me)) else {
         return Ok(true);
     };
+
     for network in seen.shared.networks_of(me) {
         let hold = |_| allocator.hold(&mut allocator.book(), node.new_id());
         let held: Vec<_> = (0..seen.shared.missing_spares(&network, me)).map(hold).collect();

@@ -159,10 +159,12 @@ impl State {
         if self.docker.networks.len() >= NETWORKS_MAX {
             return Err(Rejected::TooManyNetworks);
         }
+
         if let Some(request) = local {
             let of_docker = self.docker.networks.clone();
             self.add_local_network(request, at_ms, |other: &Network| of_docker.contains_key(&other.id))?;
         }
+
         self.docker_mut().networks.insert(network.id, network.clone());
         Ok(Applied::NetworkCreated { network: network.network })
     }
@@ -172,15 +174,18 @@ impl State {
         if let Some((user, _)) = self.docker_endpoints().find(|(_, network)| *network == id) {
             return Err(Rejected::DockerNetworkInUse(user.name.clone()));
         }
+
         let pools = self.network(id).map_or(&[][..], |network| &network.pools);
         let subnets: Vec<IpNet> = pools.iter().map(|pool| pool.subnet).collect();
         if network.scope == Scope::Local {
             self.delete_network(id)?;
         }
+
         self.docker_mut().networks.remove(id);
         if self.docker_networks().all(|other| other.network != network.network) {
             self.docker_mut().fixed.retain(|(of, _)| *of != network.network);
         }
+
         self.drop_released_pools(&subnets);
         Ok(Applied::NetworkRemoved { network: network.network })
     }
@@ -192,6 +197,7 @@ impl State {
         if self.networks().any(|n| n.name == *name && n.id != *id) {
             return Err(Rejected::NetworkNameTaken(name.clone()));
         }
+
         let network = self.networks.get_mut(id).expect("a network of Docker that is local exists");
         Arc::make_mut(network).name = name.clone();
         Ok(Applied::DockerChanged)

@@ -95,9 +95,11 @@ impl AddressPool {
                 None => self.check_has_none(holder).map(|()| address),
             };
         }
+
         if let Some(held) = self.held_by(holder) {
             return self.repeat_allocation(held, holder, is_taken);
         }
+
         let (rules, cursor) = match holder {
             // The gateway gets the first free address of the whole subnet, ignoring the IP range.
             AddressHolder::Gateway => (Pool { ip_range: None, ..rules }, None),
@@ -158,12 +160,14 @@ impl State {
                 found.ok_or(Rejected::NoFreePool { ipv6 })?
             }
         };
+
         if let Some(range) = ip_range {
             ipam::check_range(range, subnet)?;
         }
         if !self.docker.pools.contains_key(&subnet) && self.docker.pools.len() >= POOLS_MAX {
             return Err(Rejected::TooManyPools);
         }
+
         let new = AddressPool { subnet, ip_range, uses: 0, addresses: BTreeMap::new(), cursor: None };
         let pool = self.docker_mut().pools.entry(subnet).or_insert_with(|| Arc::new(new));
         let pool = Arc::make_mut(pool);
@@ -278,9 +282,11 @@ impl State {
         if pool.addresses.len() >= ADDRESSES_MAX {
             return Err(Rejected::TooManyEndpoints);
         }
+
         // Lab containers get their addresses from the network's ledger, not from the pool, so skip those addresses.
         let ledger = self.network_of_pool(subnet).and_then(|network| self.ledgers.get(&network.id));
         let given = pool.choose(address, holder, |ip| ledger.is_some_and(|ledger| ledger.has(&ip)))?;
+
         let pool = self.docker_mut().pools.get_mut(subnet).expect("it was just found");
         let pool = Arc::make_mut(pool);
         pool.addresses.insert(given, holder);
