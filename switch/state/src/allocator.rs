@@ -164,7 +164,7 @@ impl Allocator {
 fn with_book<T>(node: &impl Node, work: impl FnOnce(&mut Book, View<'_>) -> T) -> Option<T> {
     let mut book = node.allocator().book();
     let seen = node.recorded();
-    seen.node.map(|_| work(&mut book, seen.view()))
+    if seen.node.is_some() { Some(work(&mut book, seen.view())) } else { None }
 }
 
 /// Whether the node has had no leader for [`LEADERLESS_TIMEOUT`]. The time counts from the first call that found none.

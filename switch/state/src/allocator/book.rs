@@ -101,7 +101,9 @@ impl Book {
     }
 
     pub fn let_go(&mut self, id: &EndpointId) {
-        self.entries.entry(*id).and_modify(|entry| entry.is_held = false);
+        if let Some(entry) = self.entries.get_mut(id) {
+            entry.is_held = false;
+        }
     }
 
     pub fn held(&self) -> HashSet<EndpointId> {
@@ -238,7 +240,7 @@ impl Book {
         self.entries.retain(|id, entry| {
             let is_needed = entry.is_held || view.local.uses_lease(id);
             // A borrowed lease may look recorded only because this node has yet to learn that it was vacated.
-            if !is_needed || entry.origin == Origin::Inherited && unrecorded(view, id).is_none() {
+            if !is_needed || (entry.origin == Origin::Inherited && unrecorded(view, id).is_none()) {
                 entry.origin = Origin::Recorded;
             }
 

@@ -5,7 +5,7 @@
 //!    [MAC address](Choice::mac).
 //! 3. Candidates that the request may not get are dropped ([`Choice::is_eligible`]).
 //! 4. The best rank wins. Within a rank, [`Choice::preference`] decides, and then the order of the available addresses.
-//! 5. If no candidate is left, a request of Docker without a quorum has a [last resort](choose_ipv4).
+//! 5. If step 1 fails or no candidate is left, a request of Docker without a quorum has a [last resort](choose_ipv4).
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -70,7 +70,8 @@ struct Candidate<'a> {
     addresses: Addresses,
     /// Whether the MAC address in `addresses` replaces the one that came with the IP addresses.
     has_new_mac: bool,
-    /// Whether a Docker container with the same name had these addresses, with `--ip6` but no `--ip`.
+    /// Whether a Docker container with the same name had these addresses, with `--ip6` but no `--ip`, in a range that
+    /// allows [`random_ipv6`].
     had_fixed_ipv6: bool,
     rank: Rank,
 }
@@ -107,8 +108,9 @@ pub(super) fn choose(
     let available: Vec<_> = book.available(view, &request.attachment).collect();
     book.stops.note_earlier_users(available.iter().filter_map(|own| Some((own.id, own.user?))));
 
-    let best = Choice::new(book, view, request, requester, quorum).and_then(|choice| choice.best());
-    if let Some((id, addresses)) = best {
+    if let Some(choice) = Choice::new(book, view, request, requester, quorum)
+        && let Some((id, addresses)) = choice.best()
+    {
         book.note_user(id, request.container_name.clone());
         return Some((id, addresses));
     }
@@ -136,12 +138,14 @@ impl<'a> Choice<'a> {
             return None;
         }
 
-        let expected_by_others = match requester.docker_name() {
-            Some(name) if quorum == Quorum::Present && !wanted.names_address() => {
-                expected_by_others(book, view, network, name)
+        let mut named = Vec::new();
+        let mut expected = BTreeSet::new();
+        if let Some(name) = requester.docker_name() {
+            named.extend(book.stops.used_by(name));
+            if quorum == Quorum::Present && !wanted.names_address() {
+                expected = expected_by_others(book, view, network, name);
             }
-            _ => BTreeSet::new(),
-        };
+        }
 
         Some(Choice {
             book,
@@ -150,13 +154,8 @@ impl<'a> Choice<'a> {
             requester,
             quorum,
             network,
-            named: requester
-                .docker_name()
-                .iter()
-                .flat_map(|name| book.stops.used_by(name))
-                .copied()
-                .collect(),
-            expected_by_others,
+            named,
+            expected_by_others: expected,
             keeps_addresses: view.shared.keeps_addresses(&network.id),
             retained: view.local.retained_in(&network.id),
             is_mac_released: quorum == Quorum::Lost && is_mac_released(view, request),
@@ -173,24 +172,29 @@ impl<'a> Choice<'a> {
     }
 
     fn candidate(&self, source: Address<'a>) -> Candidate<'a> {
-        let addresses = self.view.shared.combine(self.view.me, source.addresses, self.request);
+        // A request that names the IPv4 address may pair it with another IPv6 address.
+        let mut addresses = self.view.shared.combine(self.view.me, source.addresses, self.request);
         let rank = self.rank(&source, addresses);
+
         let mac = self.mac(addresses);
+        let has_new_mac = mac != addresses.mac;
+        addresses.mac = mac;
 
-        // Such a container gets its IPv4 address back. Only its next request says whether it still wants the IPv6 address. With a
-        // quorum, that address stays in the lease, because the node would lose it if a proposal without it took effect late.
-        let is_own = matches!(rank, Rank::Named(_))
-            && has_only_fixed_ipv6(self.view.local, &source.network, source.addresses);
-        let random = if is_own { random_ipv6(self.network, &self.request.endpoint) } else { None };
-        let new_ipv6 = random.filter(|_| self.quorum == Quorum::Lost);
-
-        Candidate {
-            source,
-            addresses: Addresses { mac, ipv6: new_ipv6.or(addresses.ipv6), ..addresses },
-            has_new_mac: mac != addresses.mac,
-            had_fixed_ipv6: random.is_some(),
-            rank,
+        // A Docker container that had `--ip6` but no `--ip` gets its IPv4 address back. Only its next request says whether it still
+        // wants the IPv6 address. With a quorum, that address stays in the lease, because the node would lose it if a proposal
+        // without it took effect late.
+        let mut had_fixed_ipv6 = false;
+        if matches!(rank, Rank::Named(_))
+            && has_only_fixed_ipv6(self.view.local, &source.network, source.addresses)
+            && let Some(random) = random_ipv6(self.network, &self.request.endpoint)
+        {
+            had_fixed_ipv6 = true;
+            if self.quorum == Quorum::Lost {
+                addresses.ipv6 = Some(random);
+            }
         }
+
+        Candidate { source, addresses, has_new_mac, had_fixed_ipv6, rank }
     }
 
     fn rank(&self, source: &Address<'a>, addresses: Addresses) -> Rank {
@@ -200,11 +204,11 @@ impl<'a> Choice<'a> {
         }
 
         let is_retained = addresses.ips().any(|ip| self.retained.has(ip));
-        if let Some(age) = self.age_for_name(source).filter(|_| !is_retained) {
+        if !is_retained && let Some(age) = self.age_for_name(source) {
             return Rank::Named(age);
         }
 
-        // Without a known name, an address that a Docker container has released probably belongs to the container that asks.
+        // Docker may send a new name or none, so an address that any Docker container has released may belong to the one that asks.
         if self.requester.is_docker() && self.book.stops.contains(&source.id) {
             return Rank::Own;
         }
@@ -233,7 +237,10 @@ impl<'a> Choice<'a> {
         }
 
         // The cluster's record outlives the daemon.
-        (source.user == Some(name)).then_some(self.named.len())
+        if source.user == Some(name) {
+            return Some(self.named.len());
+        }
+        None
     }
 
     /// Returns the name of the container that had an address last.
@@ -258,11 +265,13 @@ impl<'a> Choice<'a> {
             return requested;
         }
 
-        match addresses.ipv4 {
-            // The previous container may have chosen its MAC address, which the next one must not inherit.
-            Some(ip) if self.keeps_addresses => MacAddr::from_ipv4(ip),
-            _ => addresses.mac,
+        // The previous container may have chosen its MAC address, which the next one must not inherit.
+        if self.keeps_addresses
+            && let Some(ip) = addresses.ipv4
+        {
+            return MacAddr::from_ipv4(ip);
         }
+        addresses.mac
     }
 
     fn is_eligible(&self, candidate: &Candidate<'_>) -> bool {
@@ -284,10 +293,10 @@ impl<'a> Choice<'a> {
 
     /// While the cluster can grant a new address, spares are saved for an outage, and stopped containers keep their addresses.
     fn prefers_new_address(&self, candidate: &Candidate<'_>) -> bool {
-        match self.quorum {
-            Quorum::Present => !self.keeps_addresses || candidate.rank > Rank::Idle,
-            Quorum::Lost => false,
+        if self.quorum == Quorum::Lost {
+            return false;
         }
+        !self.keeps_addresses || matches!(candidate.rank, Rank::Unused | Rank::OfAnother)
     }
 
     /// No two endpoints of a network may have the same MAC address.
@@ -303,7 +312,7 @@ impl<'a> Choice<'a> {
 
     /// Orders the addresses that a Docker container may have had before, with the most likely first.
     fn preference(&self, candidate: &Candidate<'_>) -> Option<Preference> {
-        if !self.requester.is_docker() || candidate.rank > Rank::Idle {
+        if !self.requester.is_docker() || matches!(candidate.rank, Rank::Unused | Rank::OfAnother) {
             return None;
         }
 

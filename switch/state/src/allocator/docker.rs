@@ -59,18 +59,15 @@ pub async fn request(
     let Request { network, mac, name, is_ipv6, until, .. } = request;
     let wanted = request.wanted.or_else(|| replacement_for_fixed_ipv6(node, request));
 
-    let find = || {
-        let local = node.recorded().local;
-        let found = local.reservations().find(|old| old.network == network.id && old.addresses.mac == mac)?;
-        Some((*found, local.endpoint(&found.endpoint).is_some()))
-    };
-    if let Some((used, true)) = find() {
+    if let Some((used, has_endpoint)) = find_reservation(node, network.id, mac)
+        && has_endpoint
+    {
         remove_interrupted(node, plugin, network.id, used.addresses.ips().next()).await;
     }
 
     let mut attachment = Attachment { mac: Some(mac), ..Attachment::to(network.id, Scope::Cluster) };
     let _replacing;
-    if let Some((before, has_endpoint)) = find() {
+    if let Some((before, has_endpoint)) = find_reservation(node, network.id, mac) {
         if has_endpoint {
             let message = format!(
                 "MAC address {mac} is already in use in network {}; choose another one",
@@ -82,15 +79,14 @@ pub async fn request(
         let seen = node.allocator().anticipate(|| node.recorded());
         // If the lease was lost, another endpoint may have its addresses by now.
         if is_leased(&seen, &before) {
-            if before
-                .addresses
-                .ips()
-                .any(|ip| ip.is_ipv6() == is_ipv6 && wanted.is_none_or(|wanted| wanted == ip))
-            {
+            let mut same_version = before.addresses.ips().filter(|ip| ip.is_ipv6() == is_ipv6);
+            if same_version.any(|ip| wanted.is_none_or(|wanted| wanted == ip)) {
                 return Ok(before);
             }
+
             // Keep the address of the other IP version.
-            (attachment.ipv4, attachment.ipv6) = (before.addresses.ipv4, before.addresses.ipv6);
+            attachment.ipv4 = before.addresses.ipv4;
+            attachment.ipv6 = before.addresses.ipv6;
         }
 
         // No other container may get the IPv4 address while it has no reservation.
@@ -127,6 +123,13 @@ pub async fn request(
     reserved
 }
 
+/// Returns the reservation with a MAC address, and whether an endpoint uses it.
+fn find_reservation(node: &impl Node, network: NetworkId, mac: MacAddr) -> Option<(Reservation, bool)> {
+    let local = node.recorded().local;
+    let found = local.reservations().find(|old| old.network == network && old.addresses.mac == mac)?;
+    Some((*found, local.endpoint(&found.endpoint).is_some()))
+}
+
 /// Returns another IPv6 address for a container that got its previous lease by name, but no longer has `--ip6`. The user may have
 /// moved that flag to another container.
 fn replacement_for_fixed_ipv6(node: &impl Node, request: Request<'_>) -> Option<IpAddr> {
@@ -151,7 +154,9 @@ async fn reserve(
     name: Option<&Name>,
     until: Duration,
 ) -> Result<Reservation, Error> {
-    let (endpoint, network, begun) = (node.new_id(), attachment.network, node.now());
+    let endpoint = node.new_id();
+    let network = attachment.network;
+    let begun = node.now();
     let container_name = plugin.prepare(endpoint, &mut attachment).await?;
 
     let has_joint_stop = node.allocator().book().stops.has_joint_stop(|_| true);
@@ -162,7 +167,8 @@ async fn reserve(
 
     // A LAN takes longer than the cluster. The quorum may also just have been lost, and it takes a while to be sure.
     let until = until + (node.now() - begun) + LEADERLESS_TIMEOUT;
-    let (container, is_fixed) = (ContainerId(endpoint.0), attachment.names_address());
+    let container = ContainerId(endpoint.0);
+    let is_fixed = attachment.names_address();
     let request = Reserve { endpoint, container, container_name, attachment: attachment.shared(), is_fixed };
     let (held, addresses) =
         in_time(node, until, obtain(node, request, None, Requester::Docker { name })).await?;
@@ -172,7 +178,8 @@ async fn reserve(
     }
 
     let reservation = Reservation { endpoint: held.endpoint, network, addresses };
-    plugin.commit(DockerChange::Reserve(reservation)).await.map(|()| reservation)
+    plugin.commit(DockerChange::Reserve(reservation)).await?;
+    Ok(reservation)
 }
 
 /// Frees the addresses of starts that a power cut has interrupted: the `wanted` one, or else all. Docker has no record of those starts,
@@ -183,9 +190,10 @@ async fn remove_interrupted(
     network: NetworkId,
     wanted: Option<IpAddr>,
 ) -> bool {
-    let (local, mut has_removed) = (node.recorded().local, false);
+    let local = node.recorded().local;
     let at_startup = node.allocator().book().reservations_at_startup.clone();
 
+    let mut has_removed = false;
     for old in at_startup {
         let is_wanted =
             old.network == network && wanted.is_none_or(|ip| old.addresses.ips().any(|own| own == ip));

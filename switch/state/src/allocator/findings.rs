@@ -52,8 +52,8 @@ impl Findings {
 impl Allocator {
     /// Returns the finding that a container has new addresses, and keeps it until the container stops.
     pub fn note_renumbered(&self, container: &Container, old: &Interface, new: Addresses) -> String {
-        let [had, has] = [old.granted(), new]
-            .map(|all| all.ips().map(|ip| ip.to_string()).collect::<Vec<_>>().join(" and "));
+        let had = list_ips(old.granted());
+        let has = list_ips(new);
         let finding = format!(
             "container {}: another container took {had} while this node was cut off, so it now has {has}; restart it, so that \
              its programs and its runtime know the new address",
@@ -81,28 +81,34 @@ impl Allocator {
     /// Describes the containers that started without a quorum and have the name of a container on another node. Containers with a
     /// common alias are replicas of one service, to which Compose gives the same name on each host.
     pub fn shared_names(&self, shared: &Shared) -> Vec<String> {
-        let describe = |id: &EndpointId| {
-            let own = shared.lease(id)?;
-            let mut others = shared.leases_in(&own.network).filter(|other| {
-                other.node != own.node && !other.aliases.iter().any(|alias| own.aliases.contains(alias))
-            });
-            let other = shared.node(others.find(|other| other.container_name == own.container_name)?.node)?;
-
-            Some(format!(
-                "{} started without a quorum, and node {} has a container of the same name in network {}, so DNS returns both \
-                 addresses: rename one of them if that is not intended",
-                own.container_name,
-                other.info.name,
-                shared.network(&own.network)?.name
-            ))
-        };
-
         let book = self.book();
         shared
             .leases()
             .map(|lease| &lease.endpoint)
             .filter(|id| book.is_borrowed(id))
-            .filter_map(describe)
+            .filter_map(|id| describe_shared_name(shared, id))
             .collect()
     }
+}
+
+fn list_ips(addresses: Addresses) -> String {
+    addresses.ips().map(|ip| ip.to_string()).collect::<Vec<_>>().join(" and ")
+}
+
+/// Returns a finding if a lease has the name of a container on another node, and no alias in common with it.
+fn describe_shared_name(shared: &Shared, id: &EndpointId) -> Option<String> {
+    let own = shared.lease(id)?;
+    let namesake = shared.leases_in(&own.network).find(|other| {
+        other.node != own.node
+            && !other.aliases.iter().any(|alias| own.aliases.contains(alias))
+            && other.container_name == own.container_name
+    })?;
+
+    Some(format!(
+        "{} started without a quorum, and node {} has a container of the same name in network {}, so DNS returns both \
+         addresses: rename one of them if that is not intended",
+        own.container_name,
+        shared.node(namesake.node)?.info.name,
+        shared.network(&own.network)?.name
+    ))
 }

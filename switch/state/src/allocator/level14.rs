@@ -16,16 +16,19 @@ const RECALL_TIMEOUT: Duration = Duration::from_secs(3);
 
 /// Asks for the spares that a request names, and waits briefly until their nodes have released them.
 pub(super) async fn recall(node: &impl Node, request: &Reserve) -> Result<(), Error> {
-    let (wanted, until, mut asked) = (&request.attachment, node.now() + RECALL_TIMEOUT, None);
+    let wanted = &request.attachment;
+    let until = node.now() + RECALL_TIMEOUT;
     let ips: Vec<_> = wanted.ipv4.map(Into::into).into_iter().chain(wanted.ipv6.map(Into::into)).collect();
 
+    let mut asked = None;
     while let shared = node.recorded().shared
         && shared.level() < IDLE_LEVEL
         && node.now() < until
         && let Some(endpoint) =
             shared.spare_with(&wanted.network, &ips, wanted.mac).map(|spare| spare.endpoint)
     {
-        if asked.replace(endpoint) != Some(endpoint) {
+        if asked != Some(endpoint) {
+            asked = Some(endpoint);
             _ = node.propose(SharedChange::RecallSpare { network: wanted.network, endpoint }).await?;
         }
         node.sleep(POLL_INTERVAL).await;

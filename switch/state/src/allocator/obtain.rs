@@ -83,7 +83,10 @@ async fn lease_or_borrow(
     let mut taken = Vec::new();
     while node.is_taken_on_lan(&request.attachment, borrowed.1).await {
         taken.push(borrowed);
-        borrowed = borrow().filter(|_| taken.len() < PROBED_MAX).ok_or_else(no_free_address)?;
+        borrowed = match borrow() {
+            Some(next) if taken.len() < PROBED_MAX => next,
+            _ => return Err(no_free_address()),
+        };
     }
     Ok(borrowed)
 }
@@ -127,7 +130,10 @@ fn without_addresses(node: &impl Node, request: &Reserve) -> Option<Leased> {
     let allocator = node.allocator();
     let change = SharedChange::Reserve(Reserve { endpoint: node.new_id(), ..request.clone() });
     let seen = allocator.anticipate(|| node.recorded());
-    let me = seen.node.filter(|_| seen.shared.needs_no_spares(&request.attachment.network))?;
+    let me = seen.node?;
+    if !seen.shared.needs_no_spares(&request.attachment.network) {
+        return None;
+    }
 
     let SharedApplied::Reserved { endpoint, addresses } = seen.shared.foresee(me, &change).ok()? else {
         return None;
@@ -151,7 +157,8 @@ async fn reuse_or_reserve(
         swap(proposed, Some((held, addresses)));
 
         let is_granted = node.propose(SharedChange::Occupy(occupy)).await?.is_ok();
-        if let Some(reused) = swap(proposed, None).filter(|_| is_granted)
+        if let Some(reused) = swap(proposed, None)
+            && is_granted
             && keep_if_free(node, request, &reused.0, addresses).await?
         {
             return Ok(reused);

@@ -11,9 +11,9 @@ use vswitch_proto::id::EndpointId;
 
 use super::book::{Book, Release, Stage};
 use super::{Node, error, in_time, is_cut_off, level14, obtain, with_book};
-use crate::View;
 use crate::claims::{self, has_wrong_lease, replacement};
 use crate::shared::SPARES_LEVEL;
+use crate::{Rejected, View};
 
 const RETRY: Duration = Duration::from_secs(1);
 
@@ -40,7 +40,9 @@ pub async fn reconcile(node: &impl Node) -> Duration {
 
 /// Adds the node's new spares to its file.
 pub async fn store_missing(node: &impl Node) {
-    _ = node.store(Vec::new()).await.inspect_err(|error| node.warn(&error.message));
+    if let Err(error) = node.store(Vec::new()).await {
+        node.warn(&error.message);
+    }
 }
 
 /// Records the node's claims, but gives up after a short time. [`reconcile`] completes any remaining work.
@@ -52,7 +54,9 @@ pub async fn settle_soon(node: &impl Node) {
 
 async fn settle(node: &impl Node) -> Result<(), Error> {
     let _turn = node.allocator().turn.lock().await;
-    if let Some(unwanted) = with_book(node, unwanted_spares).filter(|ids| !ids.is_empty()) {
+    if let Some(unwanted) = with_book(node, unwanted_spares)
+        && !unwanted.is_empty()
+    {
         release(node, unwanted, Release::IfUnused).await?;
         node.allocator().book().no_spares_until = node.now() + SPARE_PAUSE;
     }
@@ -68,14 +72,20 @@ async fn settle(node: &impl Node) -> Result<(), Error> {
 /// Proposes a rejected claim again if it is still needed, and returns the reason if that fails.
 pub async fn retry(node: &impl Node, refused: &SharedChange) -> Result<(), String> {
     let Some(claim) = claims::again(node.recorded().view(), refused) else { return Ok(()) };
-    propose(node, &claim).await.map_err(|error| error.message)?.map_or(Ok(()), Err)
+    match propose(node, &claim).await {
+        Ok(None) => Ok(()),
+        Ok(Some(reason)) => Err(reason),
+        Err(error) => Err(error.message),
+    }
 }
 
 pub(super) fn find_claims(node: &impl Node) -> Vec<SharedChange> {
-    let (held, before, seen) = {
-        let book = node.allocator().book();
-        (book.held(), Arc::clone(&book.unsettled), node.recorded())
-    };
+    let book = node.allocator().book();
+    let held = book.held();
+    let before = Arc::clone(&book.unsettled);
+    let seen = node.recorded();
+    drop(book);
+
     if seen.node.is_none() {
         return Vec::new();
     }
@@ -90,7 +100,8 @@ pub(super) fn find_claims(node: &impl Node) -> Vec<SharedChange> {
 async fn propose(node: &impl Node, claim: &SharedChange) -> Result<Option<String>, Error> {
     match claim {
         SharedChange::Release { endpoints } => {
-            return release(node, endpoints.clone(), Release::IfUnused).await.map(|()| None);
+            release(node, endpoints.clone(), Release::IfUnused).await?;
+            return Ok(None);
         }
         SharedChange::Reserve(request) => match renumber_if_lost(node, &request.endpoint).await {
             Ok(true) => return Ok(None),
@@ -106,11 +117,20 @@ async fn propose(node: &impl Node, claim: &SharedChange) -> Result<Option<String
 
     // A claim that is certain to be rejected would still add a log entry, which would cause another reconciliation.
     let seen = node.recorded();
-    let refusal = match seen.node.and_then(|me| seen.shared.foresee(me, claim).err()) {
-        None => node.propose(claim.clone()).await?.err(),
-        foreseen => foreseen,
-    };
+    if let Some(me) = seen.node
+        && let Err(refusal) = seen.shared.foresee(me, claim)
+    {
+        return Ok(Some(describe_refusal(claim, &refusal)));
+    }
 
+    match node.propose(claim.clone()).await? {
+        Ok(_) => Ok(None),
+        Err(refusal) => Ok(Some(describe_refusal(claim, &refusal))),
+    }
+}
+
+/// Describes the effect of a rejected claim, followed by the cluster's reason.
+fn describe_refusal(claim: &SharedChange, refusal: &Rejected) -> String {
     let effect = match claim {
         SharedChange::Reserve(_) | SharedChange::Occupy(_) => {
             "the container has no interface in its overlay network"
@@ -123,7 +143,7 @@ async fn propose(node: &impl Node, claim: &SharedChange) -> Result<Option<String
         SharedChange::Describe { .. } => "cannot send a container's DNS names to other nodes",
         _ => "cannot update the address leases yet",
     };
-    Ok(refusal.map(|refusal| format!("{effect}: {refusal}")))
+    format!("{effect}: {refusal}")
 }
 
 /// Replaces an endpoint's addresses if they are lost and the user did not choose them. Returns whether it did.
@@ -138,14 +158,15 @@ async fn renumber_if_lost(node: &impl Node, id: &EndpointId) -> Result<bool, Err
     let seen = node.recorded();
     if has_wrong_lease(seen.view(), id) {
         // Start over. Another endpoint of this node may be waiting for the lease's addresses.
-        return release(node, vec![*id], Release::Always).await.map(|()| false);
+        release(node, vec![*id], Release::Always).await?;
+        return Ok(false);
     }
 
-    let Some((request, old)) = replacement(seen.view(), id).zip(seen.local.endpoint(id)) else {
-        return Ok(false);
-    };
+    let Some(request) = replacement(seen.view(), id) else { return Ok(false) };
+    let Some(old) = seen.local.endpoint(id) else { return Ok(false) };
     let (_, addresses) = obtain::reserve(node, &request).await?;
-    node.renumber(old.clone(), addresses).await.map(|()| true)
+    node.renumber(old.clone(), addresses).await?;
+    Ok(true)
 }
 
 /// Releases the leases or spares among `ids` that `which` selects.
@@ -251,13 +272,15 @@ async fn add_spares(node: &impl Node) -> Result<bool, Error> {
         return Ok(false);
     }
 
-    let Some(me) = seen.node.filter(|me| seen.shared.voters().any(|voter| voter.id != *me)) else {
+    let Some(me) = seen.node else { return Ok(true) };
+    if seen.shared.voters().all(|voter| voter.id == me) {
         return Ok(true);
-    };
+    }
 
     for network in seen.shared.networks_of(me) {
-        let hold = |_| allocator.hold(&mut allocator.book(), node.new_id());
-        let held: Vec<_> = (0..seen.shared.missing_spares(&network, me)).map(hold).collect();
+        let missing = seen.shared.missing_spares(&network, me);
+        let held: Vec<_> =
+            (0..missing).map(|_| allocator.hold(&mut allocator.book(), node.new_id())).collect();
         let endpoints = held.iter().map(|held| held.endpoint).collect();
         if !held.is_empty() && node.propose(SharedChange::AddSpares { network, endpoints }).await?.is_err() {
             return Ok(false);
