@@ -42,25 +42,11 @@ fn claims_for(
 ) -> Vec<SharedChange> {
     let free = leases.iter().copied().filter(|lease| !held.contains(&lease.endpoint));
     let stale = free.clone().filter(|lease| !view.local.uses_lease(&lease.endpoint));
-    let (kept, released): (Vec<&Lease>, Vec<&Lease>) =
-        stale.partition(|lease| view.shared.keeps_addresses(&lease.network));
-    let vacate = |leases: &[&Lease]| SharedChange::Vacate {
-        leases: leases.iter().map(|lease| (lease.endpoint, lease.generation)).collect(),
-    };
-    let release = |leases: &[&Lease]| SharedChange::Release {
-        endpoints: leases.iter().map(|lease| lease.endpoint).collect(),
-    };
-    let mut claims: Vec<SharedChange> =
-        kept.chunks(RELEASED_MAX).map(vacate).chain(released.chunks(RELEASED_MAX).map(release)).collect();
+    let mut claims = end_leases(view, stale);
 
-    let is_gone = |binding: &&Binding| {
-        let docker = view.local.docker_network(&binding.docker);
-        docker.is_none_or(|docker| docker.network != binding.network)
-    };
-    let gone: Vec<NetworkId> =
-        view.shared.bindings_of(view.me).filter(is_gone).map(|binding| binding.docker).collect();
-    let unbindings = gone.chunks(RELEASED_MAX);
-    claims.extend(unbindings.map(|docker| SharedChange::Unbind { docker: docker.to_vec() }));
+    let gone = view.shared.bindings_of(view.me).filter(|binding| is_gone(view, binding));
+    let gone: Vec<NetworkId> = gone.map(|binding| binding.docker).collect();
+    claims.extend(gone.chunks(RELEASED_MAX).map(|docker| SharedChange::Unbind { docker: docker.to_vec() }));
 
     claims.extend(unleased.iter().filter_map(|endpoint| reservation(view, endpoint)));
 
@@ -70,6 +56,28 @@ fn claims_for(
 
     claims.extend(view.local.docker_networks().filter_map(|docker| binding(view, docker)));
     claims
+}
+
+/// Returns the changes that end stale leases. They are vacated in networks that keep idle addresses, and released in others.
+fn end_leases<'a>(view: View<'_>, stale: impl Iterator<Item = &'a Lease>) -> Vec<SharedChange> {
+    let (kept, released): (Vec<&Lease>, Vec<&Lease>) =
+        stale.partition(|lease| view.shared.keeps_addresses(&lease.network));
+
+    let mut claims = Vec::new();
+    for chunk in kept.chunks(RELEASED_MAX) {
+        let leases = chunk.iter().map(|lease| (lease.endpoint, lease.generation)).collect();
+        claims.push(SharedChange::Vacate { leases });
+    }
+    for chunk in released.chunks(RELEASED_MAX) {
+        let endpoints = chunk.iter().map(|lease| lease.endpoint).collect();
+        claims.push(SharedChange::Release { endpoints });
+    }
+    claims
+}
+
+/// Whether a binding's Docker network no longer exists, or uses another network.
+fn is_gone(view: View<'_>, binding: &Binding) -> bool {
+    view.local.docker_network(&binding.docker).is_none_or(|docker| docker.network != binding.network)
 }
 
 /// Returns the changes that make one of this node's leases agree with its endpoint and container.
@@ -116,12 +124,12 @@ fn request(view: View<'_>, endpoint: &Endpoint) -> Option<Reserve> {
 
 /// Whether the user or a DHCP server chose one of an endpoint's addresses, in a network whose leases record that.
 fn is_fixed(view: View<'_>, container: &Container, endpoint: &Endpoint) -> bool {
-    let (network, mut addresses) =
-        (&endpoint.network, endpoint.interface.iter().flat_map(Interface::addresses));
+    let network = &endpoint.network;
     let is_chosen = if container.owner().is_none() {
         container.attachment(network).is_some_and(Attachment::names_address)
     } else {
         // Docker names the addresses of every endpoint.
+        let mut addresses = endpoint.interface.iter().flat_map(Interface::addresses);
         addresses.any(|ip| view.local.is_fixed(network, ip))
             || view.network(network).is_some_and(|n| n.options.dhcp)
     };
@@ -130,10 +138,10 @@ fn is_fixed(view: View<'_>, container: &Container, endpoint: &Endpoint) -> bool 
 
 /// Whether the lease or spare with an endpoint's ID has other addresses, because a [`replacement`] did not reach the endpoint.
 pub fn has_wrong_lease(view: View<'_>, id: &EndpointId) -> bool {
-    view.local.endpoint(id).and_then(|endpoint| request(view, endpoint)).is_some_and(|request| {
-        view.shared.addresses_of(view.me, &request.attachment.network, id).is_some()
-            && !can_occupy(view, &request)
-    })
+    let Some(endpoint) = view.local.endpoint(id) else { return false };
+    let Some(request) = request(view, endpoint) else { return false };
+    view.shared.addresses_of(view.me, &request.attachment.network, id).is_some()
+        && !can_occupy(view, &request)
 }
 
 /// Returns a request for new addresses, if an endpoint has lost its own to another container and did not ask for them.
@@ -147,8 +155,12 @@ pub fn replacement(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
         Err(Rejected::AddressInUse { .. } | Rejected::SpareAddress { .. })
     );
     let may_change = view.shared.keeps_addresses(&endpoint.network) && !old.is_fixed && !wanted.is_bare;
+    if !is_lost || !may_change {
+        return None;
+    }
+
     let attachment = Attachment { ipv4: None, ipv6: None, mac: wanted.mac, ..old.attachment };
-    (is_lost && may_change).then_some(Reserve { attachment, ..old })
+    Some(Reserve { attachment, ..old })
 }
 
 /// Returns a change that corrects whether a lease is fixed. The lease may have changed hands without a quorum, or may date from a
@@ -159,41 +171,53 @@ fn fixed_mark(
     container: &Container,
     endpoint: &Endpoint,
 ) -> Option<SharedChange> {
-    let is_wrong = is_fixed(view, container, endpoint) != lease.is_fixed && view.granted(endpoint).is_some();
-    let request = is_wrong.then(|| request(view, endpoint))??;
+    if is_fixed(view, container, endpoint) == lease.is_fixed || view.granted(endpoint).is_none() {
+        return None;
+    }
+
+    let request = request(view, endpoint)?;
     Some(SharedChange::Occupy(Reserve { container: lease.container, ..request }))
 }
 
 /// Returns the change that gives an endpoint its lease. An endpoint that was created without a quorum already has its addresses.
 fn reservation(view: View<'_>, endpoint: &Endpoint) -> Option<SharedChange> {
     let request = request(view, endpoint)?;
-    Some(if can_occupy(view, &request) {
-        SharedChange::Occupy(request)
-    } else {
-        // A bare endpoint cannot get another address, so it may take its own back once that is idle.
-        let is_bare = view.local.container(&endpoint.container)?.attachment(&endpoint.network)?.is_bare;
-        let is_fixed = request.is_fixed || is_bare && view.shared.keeps_addresses(&endpoint.network);
-        SharedChange::Reserve(Reserve { is_fixed, ..request })
-    })
+    if can_occupy(view, &request) {
+        return Some(SharedChange::Occupy(request));
+    }
+
+    // A bare endpoint cannot get another address, so it may take its own back once that is idle.
+    let is_bare = view.local.container(&endpoint.container)?.attachment(&endpoint.network)?.is_bare;
+    let is_fixed = request.is_fixed || (is_bare && view.shared.keeps_addresses(&endpoint.network));
+    Some(SharedChange::Reserve(Reserve { is_fixed, ..request }))
 }
 
 /// Whether an endpoint gets its lease by occupying it. Two that have swapped their fixed IPv6 addresses would wait for each other.
 fn can_occupy(view: View<'_>, own: &Reserve) -> bool {
-    let is_swapped = |other: &Endpoint| {
-        let holds_address = view
-            .shared
-            .lease(&other.id)
-            .is_some_and(|lease| lease.addresses.ipv6.is_some_and(|ip| own.attachment.ipv6 == Some(ip)));
-        other.id != own.endpoint && holds_address && request(view, other).is_some_and(|other| other.is_fixed)
-    };
-    is_borrowed(view, own) && !(own.is_fixed && view.unleased_endpoints().any(is_swapped))
+    if !is_borrowed(view, own) {
+        return false;
+    }
+
+    let is_swapped =
+        own.is_fixed && view.unleased_endpoints().any(|other| holds_wanted_ipv6(view, other, own));
+    !is_swapped
+}
+
+/// Whether another endpoint with fixed addresses has the lease with the IPv6 address that `own` asks for.
+fn holds_wanted_ipv6(view: View<'_>, other: &Endpoint, own: &Reserve) -> bool {
+    let Some(wanted) = own.attachment.ipv6 else { return false };
+    other.id != own.endpoint
+        && view.shared.lease(&other.id).is_some_and(|lease| lease.addresses.ipv6 == Some(wanted))
+        && request(view, other).is_some_and(|other| other.is_fixed)
 }
 
 fn is_borrowed(view: View<'_>, request: &Reserve) -> bool {
     let wanted = &request.attachment;
-    let own = view.shared.addresses_of(view.me, &wanted.network, &request.endpoint);
-    own.map(|own| view.shared.combine(view.me, own, request))
-        .is_some_and(|own| (own.ipv4, own.ipv6) == (wanted.ipv4, wanted.ipv6))
+    let Some(own) = view.shared.addresses_of(view.me, &wanted.network, &request.endpoint) else {
+        return false;
+    };
+    let combined = view.shared.combine(view.me, own, request);
+    combined.ipv4 == wanted.ipv4 && combined.ipv6 == wanted.ipv6
 }
 
 /// Describes the use of a lease or spare by a local endpoint or Docker reservation, if the cluster has not recorded it yet.
@@ -202,43 +226,49 @@ pub fn unrecorded(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
         Some(endpoint) => {
             let workload =
                 view.local.container(&endpoint.container)?.owner().and_then(|owner| owner.workload);
-            request(view, endpoint)
-                .map(|request| Reserve { container: workload.unwrap_or(request.container), ..request })?
+            let request = request(view, endpoint)?;
+            Reserve { container: workload.unwrap_or(request.container), ..request }
         }
-        None => {
-            let &Reservation { network, addresses: Addresses { mac, ipv4, ipv6 }, .. } =
-                view.local.reservation(id)?;
-            let attachment =
-                Attachment { ipv4, ipv6, mac: Some(mac), ..Attachment::to(network, Scope::Cluster) };
-            Reserve {
-                endpoint: *id,
-                container: ContainerId(id.0),
-                container_name: id.short().parse().ok()?,
-                attachment,
-                is_fixed: ipv6.is_some_and(|ip| view.local.is_fixed(&network, ip.into())),
-            }
-        }
+        None => request_without_endpoint(view, id)?,
     };
 
-    let is_recorded = view.shared.lease(id).is_some_and(|lease| {
-        lease.addresses.satisfies(&request.attachment)
-            && (lease.container, &lease.container_name, &lease.aliases, Some(lease.addresses.mac))
-                == (
-                    request.container,
-                    &request.container_name,
-                    &request.attachment.aliases,
-                    request.attachment.mac,
-                )
-    });
+    if view.shared.lease(id).is_some_and(|lease| records(lease, &request)) {
+        return None;
+    }
 
     let is_usable = is_borrowed(view, &request) || view.shared.needs_no_spares(&request.attachment.network);
-    (!is_recorded && is_usable).then_some(request)
+    is_usable.then_some(request)
+}
+
+/// Returns the request for a Docker reservation that has no endpoint. Its ID stands in for the container's ID and name.
+fn request_without_endpoint(view: View<'_>, id: &EndpointId) -> Option<Reserve> {
+    let &Reservation { network, addresses: Addresses { mac, ipv4, ipv6 }, .. } =
+        view.local.reservation(id)?;
+    Some(Reserve {
+        endpoint: *id,
+        container: ContainerId(id.0),
+        container_name: id.short().parse().ok()?,
+        attachment: Attachment { ipv4, ipv6, mac: Some(mac), ..Attachment::to(network, Scope::Cluster) },
+        is_fixed: ipv6.is_some_and(|ip| view.local.is_fixed(&network, ip.into())),
+    })
+}
+
+/// Whether a lease has the addresses, the container and the names of a request.
+fn records(lease: &Lease, request: &Reserve) -> bool {
+    lease.addresses.satisfies(&request.attachment)
+        && lease.container == request.container
+        && lease.container_name == request.container_name
+        && lease.aliases == request.attachment.aliases
+        && Some(lease.addresses.mac) == request.attachment.mac
 }
 
 /// Returns a change that updates the names in a lease, if they are out of date. This happens when a container is renamed, has a
 /// hostname, or belongs to a runtime that names it only after the address is leased.
 fn description(view: View<'_>, lease: &Lease, container: &Container) -> Option<SharedChange> {
-    let id = container.owner().map_or(Some(container.id), |owner| owner.workload)?;
+    let id = match container.owner() {
+        Some(owner) => owner.workload?,
+        None => container.id,
+    };
 
     // Containers that swapped leases without a quorum would each wait for the other's lease to change. To break the cycle, the
     // lease first gets an ID that no container has.
@@ -247,8 +277,11 @@ fn description(view: View<'_>, lease: &Lease, container: &Container) -> Option<S
     let id = if has_other && lease.container != placeholder { placeholder } else { id };
 
     let aliases = container.shared_aliases(&lease.network);
-    let is_same = (lease.container, &lease.container_name, &lease.aliases) == (id, &container.name, &aliases);
-    (!is_same).then(|| SharedChange::Describe {
+    if lease.container == id && lease.container_name == container.name && lease.aliases == aliases {
+        return None;
+    }
+
+    Some(SharedChange::Describe {
         endpoint: lease.endpoint,
         container: id,
         container_name: container.name.clone(),
@@ -259,16 +292,20 @@ fn description(view: View<'_>, lease: &Lease, container: &Container) -> Option<S
 /// Returns a change that updates a lease's cluster-wide published ports, if they differ from the container's.
 fn publication(view: View<'_>, lease: &Lease, container: &Container) -> Option<SharedChange> {
     let mut ports = of_cluster(&container.ports);
-    let is_target = || {
-        view.port_target(container, PublishMode::Cluster)
-            .is_some_and(|(target, _)| target.id == lease.endpoint)
-    };
-    if !ports.is_empty() && !is_target() {
+    if !ports.is_empty() && !is_port_target(view, lease, container) {
         ports.clear();
     }
 
     let known = lease.service.as_ref().map_or(&[][..], |service| &service.ports);
-    (ports != known).then_some(SharedChange::Publish { endpoint: lease.endpoint, ports })
+    if ports == known {
+        return None;
+    }
+    Some(SharedChange::Publish { endpoint: lease.endpoint, ports })
+}
+
+/// Whether a container's cluster-wide published ports lead to this lease.
+fn is_port_target(view: View<'_>, lease: &Lease, container: &Container) -> bool {
+    view.port_target(container, PublishMode::Cluster).is_some_and(|(target, _)| target.id == lease.endpoint)
 }
 
 /// Returns the reason why the cluster refuses a container's cluster-wide published ports, if it does.
@@ -281,24 +318,39 @@ pub fn refused_publication(view: View<'_>, container: &Container) -> Option<Reje
         .shared
         .services()
         .any(|(lease, _)| lease.container == container.id && lease.endpoint != target.id);
-    view.shared.foresee(view.me, &claim).err().filter(|_| !is_moving)
+    if is_moving {
+        return None;
+    }
+
+    view.shared.foresee(view.me, &claim).err()
 }
 
 /// Returns a change that tells the cluster whether this node's end of a wire is up or down. Returns `None` if the lease already
 /// records the current link state, or if its network is not a wire.
 fn link(view: View<'_>, lease: &Lease, container: &Container) -> Option<SharedChange> {
-    view.shared.network(&lease.network).filter(|network| network.kind == NetworkKind::Wire)?;
+    if view.shared.network(&lease.network)?.kind != NetworkKind::Wire {
+        return None;
+    }
+
     let is_down = container.attachment(&lease.network)?.is_down || view.down_inside.contains(&lease.endpoint);
-    (is_down != lease.is_down).then_some(SharedChange::SetLink { endpoint: lease.endpoint, is_down })
+    if is_down == lease.is_down {
+        return None;
+    }
+    Some(SharedChange::SetLink { endpoint: lease.endpoint, is_down })
 }
 
 /// Returns a change that records in the cluster state that a Docker network uses an overlay network. Returns `None` if that is
 /// already recorded. The record (a binding) prevents the overlay network from being removed.
 fn binding(view: View<'_>, docker: &DockerNetwork) -> Option<SharedChange> {
-    view.shared.network(&docker.network).filter(|_| docker.scope == Scope::Cluster)?;
+    if docker.scope != Scope::Cluster || view.shared.network(&docker.network).is_none() {
+        return None;
+    }
+
     let known = view.shared.binding(docker.id, view.me);
-    let is_known = known.is_some_and(|binding| binding.network == docker.network);
-    (!is_known).then_some(SharedChange::Bind { network: docker.network, docker: docker.id, name: None })
+    if known.is_some_and(|binding| binding.network == docker.network) {
+        return None;
+    }
+    Some(SharedChange::Bind { network: docker.network, docker: docker.id, name: None })
 }
 
 #[cfg(test)]
