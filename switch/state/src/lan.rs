@@ -9,7 +9,7 @@ use vswitch_proto::api::Route;
 use vswitch_proto::command::options::LAN_OPTION;
 use vswitch_proto::id::{MacAddr, Vni};
 
-use crate::{Interface, Network, View};
+use crate::{Interface, Network, Pool, View};
 
 /// Value of [`LAN_OPTION`] in a network whose default routes come from the DHCP leases. With any other value, they lead to the
 /// network's gateway.
@@ -66,35 +66,26 @@ impl View<'_> {
     /// Returns the routes in an interface's DHCP lease, or in the network's first offer if the interface has a fixed address. On-link
     /// routes come first. Routes that the kernel would refuse, or that the network's own settings replace, are omitted.
     pub(crate) fn leased_routes(self, network: &Network, interface: &Interface) -> Option<Vec<Route>> {
-        let (pool, own) =
-            (network.pool(false).filter(|_| network.options.dhcp)?, IpAddr::V4(interface.ipv4?));
-        let find = |mac, address: IpAddr| {
-            self.lans.leases.get(&lease_key(network, mac)).filter(|lease| lease.address == address)
-        };
-        let lease = find(interface.mac, own).or_else(|| find(OFFER_MAC, pool.subnet.network()))?;
+        if !network.options.dhcp {
+            return None;
+        }
+
+        let pool = network.pool(false)?;
+        let own = IpAddr::V4(interface.ipv4?);
+        let lease = find_lease(self.lans, network, interface.mac, own)
+            .or_else(|| find_lease(self.lans, network, OFFER_MAC, pool.subnet.network()))?;
         let mut leased = lease.settings.routes.clone()?;
 
         // A route into another network's subnet would divert its traffic to the LAN, even if that network is encrypted.
-        let private = || self.networks().filter(|other| !other.has_parent()).flat_map(|other| &other.pools);
-        leased
-            .retain(|(destination, _)| !private().any(|pool| pool.subnet.contains(&IpNet::V4(*destination))));
+        leased.retain(|(destination, _)| !is_in_private_subnet(self, IpNet::V4(*destination)));
         leased.sort_by_key(|(_, next_hop)| !next_hop.is_unspecified());
 
-        let mut taken: Vec<IpNet> =
-            network.routes().iter().map(|route| route.destination).chain([pool.subnet]).collect();
-        taken.extend((!network.has_leased_router()).then(IpNet::default));
-        let mut routes: Vec<Route> = Vec::new();
+        let mut taken = configured_destinations(network, pool);
+        let mut routes = Vec::new();
         for (destination, next_hop) in leased {
-            let (destination, gateway) = (IpNet::V4(destination), IpAddr::V4(next_hop));
-            let leads_there =
-                |route: &Route| route.gateway.is_unspecified() && route.destination.contains(&gateway);
-            let is_reachable = if pool.subnet.contains(&gateway) {
-                gateway != own && pool.check_host("gateway", gateway).is_ok()
-            } else {
-                gateway.is_unspecified() || routes.iter().any(leads_there)
-            };
-
-            if is_reachable && !taken.contains(&destination) {
+            let destination = IpNet::V4(destination);
+            let gateway = IpAddr::V4(next_hop);
+            if is_reachable(gateway, own, pool, &routes) && !taken.contains(&destination) {
                 taken.push(destination);
                 routes.push(Route { destination, gateway, metric: None });
             }
@@ -104,11 +95,51 @@ impl View<'_> {
 
     /// Returns the next hop for an IPv4 default route through an interface.
     pub fn ipv4_router(self, network: &Network, interface: &Interface) -> Option<IpAddr> {
-        match self.leased_routes(network, interface).filter(|_| network.has_leased_router()) {
-            Some(routes) => routes.into_iter().find(is_default_gateway).map(|route| route.gateway),
-            None => network.ipv4_gateway().map(IpAddr::V4),
+        if network.has_leased_router()
+            && let Some(routes) = self.leased_routes(network, interface)
+        {
+            return routes.into_iter().find(is_default_gateway).map(|route| route.gateway);
         }
+        network.ipv4_gateway().map(IpAddr::V4)
     }
+}
+
+/// Returns the last lease of a MAC address, if it is for this IP address.
+fn find_lease<'a>(
+    lans: &'a LanFacts,
+    network: &Network,
+    mac: MacAddr,
+    address: IpAddr,
+) -> Option<&'a DhcpLease> {
+    lans.leases.get(&lease_key(network, mac)).filter(|lease| lease.address == address)
+}
+
+/// Whether a destination lies within the subnet of a network that has no parent interface.
+fn is_in_private_subnet(view: View<'_>, destination: IpNet) -> bool {
+    let private = view.networks().filter(|network| !network.has_parent());
+    private.flat_map(|network| &network.pools).any(|pool| pool.subnet.contains(&destination))
+}
+
+/// Returns the destinations whose routes come from a network's own settings.
+fn configured_destinations(network: &Network, pool: &Pool) -> Vec<IpNet> {
+    let mut destinations: Vec<IpNet> =
+        network.routes().iter().map(|route| route.destination).chain([pool.subnet]).collect();
+    if !network.has_leased_router() {
+        let default_route = IpNet::default();
+        destinations.push(default_route);
+    }
+    destinations
+}
+
+/// Whether the kernel accepts a next hop on an interface that has the address `own` and these routes. An unspecified next hop
+/// marks an on-link route.
+fn is_reachable(gateway: IpAddr, own: IpAddr, pool: &Pool, routes: &[Route]) -> bool {
+    if pool.subnet.contains(&gateway) {
+        return gateway != own && pool.check_host("gateway", gateway).is_ok();
+    }
+
+    gateway.is_unspecified()
+        || routes.iter().any(|route| route.gateway.is_unspecified() && route.destination.contains(&gateway))
 }
 
 /// Returns whether a route is a default route with a next hop.
