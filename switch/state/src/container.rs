@@ -150,8 +150,10 @@ impl Container {
     /// Returns the DNS aliases that the container automatically has in all of its networks. Its hostname is an alias if it was
     /// set explicitly. Its name is an alias if it contains dots and the container is not a pod.
     pub fn implicit_aliases(&self) -> impl Iterator<Item = Name> {
-        let dotted = Some(&self.name).filter(|name| name.as_str().contains('.') && !self.is_pod());
-        dotted.cloned().into_iter().chain(self.given_hostname().and_then(|name| name.parse().ok()))
+        let is_name_an_alias = self.name.as_str().contains('.') && !self.is_pod();
+        let name = if is_name_an_alias { Some(self.name.clone()) } else { None };
+        let hostname = self.given_hostname().and_then(|hostname| hostname.parse().ok());
+        name.into_iter().chain(hostname)
     }
 
     /// Returns the aliases to store in the container's address lease for a network. They include the implicit aliases, which
@@ -188,7 +190,9 @@ impl State {
         request: &CreateContainer,
         at_ms: u64,
     ) -> Result<Applied, Rejected> {
-        if let Some(holder) = self.namesake(&request.name).filter(|_| request.kind.has_unique_name()) {
+        if request.kind.has_unique_name()
+            && let Some(holder) = self.namesake(&request.name)
+        {
             return Err(Rejected::ContainerNameTaken { name: request.name.clone(), holder: holder.id });
         }
         if self.containers.contains_key(&request.id) {
@@ -242,15 +246,16 @@ impl State {
             return Err(Rejected::EndpointIds { container: container.name, needed, given: endpoints.len() });
         }
 
-        let is_gone = |a: &&Attachment| a.scope == Scope::Local && self.network(&a.network).is_none();
-        if let Some(gone) = container.attachments.iter().find(is_gone) {
-            return Err(self.network_gone(&container.name, &gone.network));
+        for attachment in &container.attachments {
+            if attachment.scope == Scope::Local && self.network(&attachment.network).is_none() {
+                return Err(self.network_gone(&container.name, &attachment.network));
+            }
         }
         self.check_adopted_once(&container.kind, Some(id))?;
         self.check_ports(&container, ports)?;
 
         let was_live = container.is_live();
-        let allocation = if container.is_live() {
+        let allocation = if was_live {
             Allocation::default()
         } else {
             self.allocate(&container, &container.attachments, endpoints)?
@@ -261,7 +266,10 @@ impl State {
         container.finished_at_ms = None;
         container.ports = ports.to_vec();
         match start {
-            Start::Asked => (container.restarts, container.stopped_by_hand) = (0, false),
+            Start::Asked => {
+                container.restarts = 0;
+                container.stopped_by_hand = false;
+            }
             Start::Again => container.restarts = container.restarts.saturating_add(1),
         }
 
@@ -346,26 +354,31 @@ impl State {
             return Err(Rejected::RestartOfAutoRemoved(container.name));
         }
 
-        (spec.settings.restart, spec.settings.limits) = (restart, limits);
+        spec.settings.restart = restart;
+        spec.settings.limits = limits;
         self.insert_container(container, Allocation::default());
         Ok(Applied::ContainerChanged { container: *id })
     }
 
     pub fn check_limited(&self, id: &ContainerId) -> Result<(), Rejected> {
         let container = self.own_container(id)?;
-        let has_interface = |attachment: &Attachment| {
-            let network = self.network(&attachment.network);
-            !attachment.is_bare && network.is_none_or(Network::has_own_interfaces)
-        };
-        let is_possible = container.attachments.iter().any(has_interface);
-        if is_possible { Ok(()) } else { Err(Rejected::NothingToLimit(container.name.clone())) }
+        if !container.attachments.iter().any(|attachment| self.has_own_interface(attachment)) {
+            return Err(Rejected::NothingToLimit(container.name.clone()));
+        }
+        Ok(())
+    }
+
+    /// Whether vswitch itself creates the interface for an attachment.
+    fn has_own_interface(&self, attachment: &Attachment) -> bool {
+        !attachment.is_bare && self.network(&attachment.network).is_none_or(Network::has_own_interfaces)
     }
 
     pub(super) fn limit_traffic(&mut self, id: &ContainerId, rate: Rate) -> Result<Applied, Rejected> {
         self.check_limited(id)?;
         let mut container = self.own_container(id)?.clone();
         for attachment in &mut container.attachments {
-            (attachment.ingress, attachment.egress) = (Some(rate), Some(rate));
+            attachment.ingress = Some(rate);
+            attachment.egress = Some(rate);
         }
         self.insert_container(container, Allocation::default());
         Ok(Applied::ContainerChanged { container: *id })
@@ -488,15 +501,11 @@ impl State {
 
     /// Returns the container with this ID. Fails if it does not exist or if a container runtime owns it.
     pub(super) fn own_container(&self, id: &ContainerId) -> Result<&Container, Rejected> {
-        match self.container(id) {
-            None => Err(Rejected::UnknownContainer(*id)),
-            Some(container) => match container.owner() {
-                Some(owner) => {
-                    Err(Rejected::Owned { container: container.name.clone(), by: owner.orchestrator })
-                }
-                None => Ok(container),
-            },
+        let container = self.container(id).ok_or(Rejected::UnknownContainer(*id))?;
+        if let Some(owner) = container.owner() {
+            return Err(Rejected::Owned { container: container.name.clone(), by: owner.orchestrator });
         }
+        Ok(container)
     }
 
     /// Inserts or replaces a container, together with the endpoints allocated for it.
@@ -521,13 +530,13 @@ impl State {
     /// interfaces in it.
     fn check_adopted_once(&self, kind: &ContainerKind, except: Option<&ContainerId>) -> Result<(), Rejected> {
         let ContainerKind::Adopted(wanted) = kind else { return Ok(()) };
-        let same = |c: &&Container| {
-            matches!(&c.kind, ContainerKind::Adopted(a) if a.source == wanted.source)
-                && c.is_live()
-                && Some(&c.id) != except
-        };
-        let holder = self.containers.candidates(&wanted.source).find(same);
-        holder.map_or(Ok(()), |holder| Err(Rejected::AlreadyAdopted(holder.name.clone())))
+        for other in self.containers.candidates(&wanted.source) {
+            let is_same = matches!(&other.kind, ContainerKind::Adopted(spec) if spec.source == wanted.source);
+            if is_same && other.is_live() && Some(&other.id) != except {
+                return Err(Rejected::AlreadyAdopted(other.name.clone()));
+            }
+        }
+        Ok(())
     }
 
     /// Checks that an attachment can be added to the container's existing attachments.
@@ -554,10 +563,10 @@ impl State {
             return Err(Rejected::TooManyInterfaces(name()));
         }
 
-        let asked = wanted.interface.as_ref().filter(|_| !wanted.is_bare);
         let mut others = container.attachments.iter().filter(|other| !other.is_bare);
-        if let Some(interface) =
-            asked.filter(|name| others.any(|other| other.interface.as_ref() == Some(name)))
+        if !wanted.is_bare
+            && let Some(interface) = &wanted.interface
+            && others.any(|other| other.interface.as_ref() == Some(interface))
         {
             return Err(Rejected::InterfaceNameTaken { container: name(), interface: interface.clone() });
         }
@@ -567,15 +576,16 @@ impl State {
         }
 
         let others = container.attachments.iter().filter_map(|a| self.network(&a.network));
-        let mut exclusive = others.chain(network).filter(|n| n.driver != Driver::Bridge);
-        if let (Some(alone), false) = (exclusive.next(), container.attachments.is_empty()) {
+        if !container.attachments.is_empty()
+            && let Some(alone) = others.chain(network).find(|n| n.driver != Driver::Bridge)
+        {
             let network = alone.name.clone();
             let driver = alone.driver;
             return Err(Rejected::Exclusive { container: name(), network, driver });
         }
 
-        let is_foreign = |network: &Network| network.driver != Driver::None && !network.has_own_interfaces();
-        if container.kind.sockets().is_some() && (wanted.is_bare || network.is_some_and(is_foreign)) {
+        let is_foreign = network.is_some_and(|n| n.driver != Driver::None && !n.has_own_interfaces());
+        if container.kind.sockets().is_some() && (wanted.is_bare || is_foreign) {
             let network = network.map_or_else(|| short_name(&wanted.network), |n| n.name.clone());
             return Err(Rejected::NoSocket { container: name(), network });
         }
@@ -603,10 +613,9 @@ impl State {
 
 /// Whether `text` is a valid hostname (RFC 1123 section 2.1) of at most 63 bytes, the length of a DNS label.
 fn is_hostname(text: &str) -> bool {
-    let edge = |b: Option<&u8>| b.is_some_and(u8::is_ascii_alphanumeric);
     let bytes = text.as_bytes();
-    edge(bytes.first())
-        && edge(bytes.last())
+    bytes.first().is_some_and(u8::is_ascii_alphanumeric)
+        && bytes.last().is_some_and(u8::is_ascii_alphanumeric)
         && bytes.len() <= 63
         && bytes.iter().all(|b| b.is_ascii_alphanumeric() || matches!(b, b'-' | b'.' | b'_'))
 }

@@ -101,7 +101,9 @@ impl Containers {
         let old = before.as_deref().map(hashes).unwrap_or_default();
         if old != new {
             self.forget(id, old);
-            new.into_iter().flatten().for_each(|hash| _ = self.by_hash.insert((hash, id), ()));
+            for hash in new.into_iter().flatten() {
+                self.by_hash.insert((hash, id), ());
+            }
         }
         before
     }
@@ -116,7 +118,9 @@ impl Containers {
     }
 
     fn forget(&mut self, id: ContainerId, hashes: [Option<u64>; 2]) {
-        hashes.into_iter().flatten().for_each(|hash| _ = self.by_hash.remove(&(hash, id)));
+        for hash in hashes.into_iter().flatten() {
+            self.by_hash.remove(&(hash, id));
+        }
     }
 
     /// Returns the containers that have a feature, sorted by ID.

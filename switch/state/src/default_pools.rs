@@ -47,17 +47,18 @@ fn docker_pools() -> Vec<DefaultPool> {
 
 /// Chooses an IPv4 or IPv6 subnet. `taken` lists the subnets of other networks, and `routes` lists the host's routes.
 pub fn choose(pools: &[DefaultPool], ipv6: bool, taken: &[IpNet], routes: &[IpNet]) -> Option<Choice> {
-    let free = |advice: &dyn Fn(&DefaultPool, &IpNet) -> bool| {
+    let first_avoiding = |is_avoided: &dyn Fn(&DefaultPool, &IpNet) -> bool| {
         let pools = pools.iter().filter(|pool| is_ipv6(pool.base) == ipv6);
         pools.copied().find_map(|pool| {
-            let avoided = routes.iter().filter(|route| advice(&pool, route));
+            let avoided = routes.iter().filter(|route| is_avoided(&pool, route));
             first_free(pool, taken.iter().chain(avoided).copied())
         })
     };
 
-    let subnet = free(&|_, _| true)
-        .or_else(|| free(&|pool, route| route.prefix_len() >= pool.prefix_len))
-        .or_else(|| free(&|_, _| false))?;
+    // Avoid every route, then only those that are no larger than a subnet, and then none.
+    let subnet = first_avoiding(&|_, _| true)
+        .or_else(|| first_avoiding(&|pool, route| route.prefix_len() >= pool.prefix_len))
+        .or_else(|| first_avoiding(&|_, _| false))?;
     Some(Choice { subnet, route: overlapping(&[subnet], routes).map(|(_, route)| route) })
 }
 

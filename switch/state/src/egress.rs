@@ -16,7 +16,8 @@ impl Network {
     pub fn egress(&self) -> Egress {
         // Stored options may not have been normalized by `normalize_options`.
         let canonical = |list: &[IpNet]| list.iter().copied().map(address::canonical).collect::<Vec<_>>();
-        let (allow, deny) = (canonical(&self.options.egress_allow), canonical(&self.options.egress_deny));
+        let allow = canonical(&self.options.egress_allow);
+        let deny = canonical(&self.options.egress_deny);
         Egress::new(self.internal || !self.options.egress, self.options.egress_loopback, &allow, &deny)
     }
 }
@@ -55,14 +56,13 @@ pub fn check_no_leading_zeros(text: &str) -> Result<(), ParsePrefixError> {
 /// Converts an IPv4-mapped IPv6 address or prefix to IPv4 notation. Returns `None` for any other text.
 fn plain(text: &str) -> Option<String> {
     let text = text.trim();
-    match text.parse::<IpNet>() {
-        Ok(prefix) => {
-            Some(address::canonical(prefix)).filter(|plain| *plain != prefix).map(|ip| ip.to_string())
-        }
-        Err(_) => {
-            address::ip(text).ok().filter(|ip| ip.is_ipv4() && text.contains(':')).map(|ip| ip.to_string())
-        }
+    if let Ok(prefix) = text.parse::<IpNet>() {
+        let plain = address::canonical(prefix);
+        return if plain == prefix { None } else { Some(plain.to_string()) };
     }
+
+    let ip = address::ip(text).ok()?;
+    if ip.is_ipv4() && text.contains(':') { Some(ip.to_string()) } else { None }
 }
 
 #[cfg(test)]

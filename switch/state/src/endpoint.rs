@@ -87,17 +87,24 @@ impl Interfaces {
 
     /// Returns the lowest free number for a new interface. Unless a name was requested, the name `ethN` must be free too.
     fn number(&self, container: &Name, wanted: &Attachment) -> Result<u8, Rejected> {
-        let asked = wanted.interface.as_ref().filter(|_| !wanted.is_bare);
-        if let Some(interface) = asked.filter(|name| self.names.contains(name.as_str())) {
+        if !wanted.is_bare
+            && let Some(interface) = &wanted.interface
+            && self.names.contains(interface.as_str())
+        {
             let container = container.clone();
             let interface = interface.clone();
             return Err(Rejected::InterfaceNameTaken { container, interface });
         }
 
-        let is_named = asked.is_some() || wanted.is_bare;
-        let is_left = |name: String| !self.names.contains(&name) && !self.asked.contains(&name);
-        let is_free = |n: &u8| !self.numbers.contains(n) && (is_named || is_left(default_name(*n)));
-        (0..=u8::MAX).find(is_free).ok_or_else(|| Rejected::TooManyInterfaces(container.clone()))
+        let is_named = wanted.interface.is_some() || wanted.is_bare;
+        (0..=u8::MAX)
+            .find(|n| !self.numbers.contains(n) && (is_named || self.is_name_free(&default_name(*n))))
+            .ok_or_else(|| Rejected::TooManyInterfaces(container.clone()))
+    }
+
+    /// Whether no interface has this name, and no attachment asks for it.
+    fn is_name_free(&self, name: &str) -> bool {
+        !self.names.contains(name) && !self.asked.contains(name)
     }
 }
 
@@ -130,7 +137,9 @@ impl State {
         }
 
         let mut interfaces = Interfaces::of(container);
-        self.endpoints_of(&container.id).filter_map(|e| e.interface.as_ref()).for_each(|i| interfaces.add(i));
+        for interface in self.endpoints_of(&container.id).filter_map(|e| e.interface.as_ref()) {
+            interfaces.add(interface);
+        }
 
         let mut drawn = BTreeSet::new();
         let mut port = self.next_port;
@@ -160,8 +169,11 @@ impl State {
                 };
                 interfaces.add(&interface);
                 endpoint.interface = Some(interface);
-                let next = port.checked_add(1).filter(|next| *next <= PortId::FIRST_REMOTE);
-                port = next.ok_or(Rejected::PortsExhausted)?;
+
+                if port >= PortId::FIRST_REMOTE {
+                    return Err(Rejected::PortsExhausted);
+                }
+                port += 1;
             }
 
             allocated.push((endpoint, grant));
@@ -179,8 +191,9 @@ impl State {
         let id = attachment.network;
         let who = |endpoint: &Endpoint| self.holder(endpoint);
         if attachment.scope == Scope::Cluster {
-            let missing = || Rejected::LeaseMissing { container: container.name.clone(), network: id };
-            let lease = new.lease.ok_or_else(missing)?;
+            let Some(lease) = new.lease else {
+                return Err(Rejected::LeaseMissing { container: container.name.clone(), network: id });
+            };
             if let Some(ledger) = self.ledgers.get(&id) {
                 ledger.check_free(&short_name(&id), &lease, &who)?;
             }
@@ -211,10 +224,14 @@ impl State {
     /// Returns how to avoid the addresses that Docker assigns in a network: whether to search downward, and which addresses to skip.
     fn avoid_docker(&self, network: &Network) -> (bool, impl Fn(IpAddr) -> bool) {
         let is_dockers = self.belongs_to_docker(&network.id);
-        let subnets = network.pools.iter().filter(|_| is_dockers).map(|pool| &pool.subnet);
-        let pools: Vec<_> = subnets.filter_map(|subnet| self.address_pool(subnet)).collect();
+        let mut pools = Vec::new();
+        if is_dockers {
+            pools.extend(network.pools.iter().filter_map(|pool| self.address_pool(&pool.subnet)));
+        }
+
         // Docker's built-in IPAM driver allocates upward without informing vswitch.
-        (is_dockers && pools.is_empty(), move |ip| pools.iter().any(|pool| pool.addresses.contains_key(&ip)))
+        let downwards = is_dockers && pools.is_empty();
+        (downwards, move |ip| pools.iter().any(|pool| pool.addresses.contains_key(&ip)))
     }
 
     /// Returns the first free IPv4 or IPv6 address of a local network, skipping those for which `is_taken` returns true.
@@ -224,7 +241,8 @@ impl State {
         is_ipv6: bool,
         is_taken: impl Fn(IpAddr) -> bool,
     ) -> Option<IpAddr> {
-        let (pool, used) = (network.pool(is_ipv6)?, self.addresses_in(&network.id));
+        let pool = network.pool(is_ipv6)?;
+        let used = self.addresses_in(&network.id);
         let (downwards, is_reserved) = self.avoid_docker(network);
         let is_taken = |ip| used.contains(&ip) || is_reserved(ip) || is_taken(ip);
         if downwards { pool.previous_free(None, is_taken) } else { pool.next_free(None, is_taken) }
@@ -264,12 +282,15 @@ impl State {
     }
 
     pub(super) fn renumber(&mut self, id: &EndpointId, addresses: Addresses) -> Result<Applied, Rejected> {
-        let old = self.endpoint(id).filter(|endpoint| self.network(&endpoint.network).is_none());
-        let old = old.ok_or(Rejected::UnknownLease(*id))?;
+        let old = self.endpoint(id).ok_or(Rejected::UnknownLease(*id))?;
+        if self.network(&old.network).is_some() {
+            return Err(Rejected::UnknownLease(*id));
+        }
 
         let Addresses { mac, ipv4, ipv6 } = addresses;
         let interface = old.interface.clone().map(|interface| Interface { mac, ipv4, ipv6, ..interface });
-        let (network, container) = (old.network, old.container);
+        let network = old.network;
+        let container = old.container;
         let new = Arc::new(Endpoint { id: *id, network, container, interface });
 
         let mut ledger = Ledger::clone(self.ledgers.get(&network).expect("an endpoint is in a ledger"));
@@ -284,7 +305,9 @@ impl State {
 
     pub(super) fn release_all(&mut self, container: &ContainerId) {
         let ids: Vec<EndpointId> = self.endpoints_of(container).map(|e| e.id).collect();
-        ids.iter().for_each(|id| self.release(id));
+        for id in &ids {
+            self.release(id);
+        }
     }
 
     /// Returns the addresses that the endpoints of a network have, and the fixed addresses that stopped containers will need.

@@ -62,7 +62,10 @@ impl State {
 
     /// Keeps the rules of a container that is about to leave one network, or all of them.
     pub(super) fn keep_rules(&mut self, id: &ContainerId, only: Option<&NetworkId>) {
-        let Some(container) = self.container(id).filter(|container| has_runtime(container)) else { return };
+        let Some(container) = self.container(id) else { return };
+        if !has_runtime(container) {
+            return;
+        }
 
         let mut leaving = Vec::new();
         for attachment in &container.attachments {
@@ -122,27 +125,29 @@ pub fn addresses_by_name<'a>(
         return found;
     }
 
-    let mut add = |name: &'a Name, addresses: Addresses| {
-        if addresses.ips().next().is_some() {
-            let all = addresses.ips().chain([addresses.mac.to_link_local().into()]);
-            found.entry(name).or_default().extend(all.map(IpNet::from));
-        }
-    };
     for container in view.local.containers() {
         let Some(name) = names.get(name_in_rules(container)) else { continue };
         for interface in
             view.local.endpoints_of(&container.id).filter_map(|endpoint| endpoint.interface.as_ref())
         {
-            add(name, interface.granted());
+            add_addresses(&mut found, name, interface.granted());
         }
     }
 
     for lease in view.shared.leases() {
         if lease.node != view.me && names.contains_key(lease.container_name.as_str()) {
-            add(&lease.container_name, lease.addresses);
+            add_addresses(&mut found, &lease.container_name, lease.addresses);
         }
     }
     found
+}
+
+/// Adds an interface's addresses and its link-local address to a name, unless the interface has no IP address.
+fn add_addresses<'a>(found: &mut BTreeMap<&'a Name, BTreeSet<IpNet>>, name: &'a Name, addresses: Addresses) {
+    if addresses.ips().next().is_some() {
+        let all = addresses.ips().chain([addresses.mac.to_link_local().into()]);
+        found.entry(name).or_default().extend(all.map(IpNet::from));
+    }
 }
 
 /// Returns the rules with the addresses that their destinations currently stand for.
@@ -195,7 +200,8 @@ pub fn partition_exceptions(
 pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<ContainerId> {
     let mut names = BTreeSet::new();
     for change in new.local.changed_containers(old.local) {
-        let [before, after] = [change.before, change.after].map(|container| container.map(name_in_rules));
+        let before = change.before.map(name_in_rules);
+        let after = change.after.map(name_in_rules);
         if before != after {
             names.extend(before.into_iter().chain(after));
         }
@@ -216,13 +222,15 @@ pub(crate) fn affected_containers(old: View<'_>, new: View<'_>) -> Vec<Container
         return Vec::new();
     }
 
-    let is_affected = |container: &&Container| {
-        let rules = container.attachments.iter().flat_map(|attachment| &attachment.impairment_rules);
-        rules.flat_map(ImpairmentRule::names).any(|name| names.contains(name.as_str()))
-    };
     new.local
         .containers_with(Feature::ImpairmentRules)
-        .filter(is_affected)
+        .filter(|container| has_rule_for(container, &names))
         .map(|container| container.id)
         .collect()
+}
+
+/// Whether one of a container's rules has one of the names as a destination.
+fn has_rule_for(container: &Container, names: &BTreeSet<&str>) -> bool {
+    let rules = container.attachments.iter().flat_map(|attachment| &attachment.impairment_rules);
+    rules.flat_map(ImpairmentRule::names).any(|name| names.contains(name.as_str()))
 }

@@ -74,14 +74,7 @@ pub(super) fn pools(
         }
 
         check_subnet(asked.subnet)?;
-        if let Some((other, network)) = taken.iter().find(|(other, _)| overlap(*other, asked.subnet)) {
-            let network = network.clone();
-            return Err(Rejected::SubnetOverlap { subnet: asked.subnet, other: *other, network });
-        }
-        if let Some(route) = request.occupied.iter().find(|route| overlap(**route, asked.subnet)) {
-            return Err(Rejected::SubnetRouted { subnet: asked.subnet, route: *route });
-        }
-
+        check_no_overlap(asked.subnet, taken, &request.occupied)?;
         *slot = Some(asked_pool(asked)?);
     }
 
@@ -101,6 +94,17 @@ pub(super) fn pools(
         ipv6 = Some(plain_pool(free));
     }
     Ok([Some(ipv4), ipv6].into_iter().flatten().collect())
+}
+
+/// Checks that a requested subnet overlaps with no other network, and then that it overlaps with no `occupied` prefix.
+fn check_no_overlap(subnet: IpNet, taken: &[(IpNet, Name)], occupied: &[IpNet]) -> Result<(), Rejected> {
+    if let Some((other, network)) = taken.iter().find(|(other, _)| overlap(*other, subnet)) {
+        return Err(Rejected::SubnetOverlap { subnet, other: *other, network: network.clone() });
+    }
+    if let Some(route) = occupied.iter().find(|route| overlap(**route, subnet)) {
+        return Err(Rejected::SubnetRouted { subnet, route: *route });
+    }
+    Ok(())
 }
 
 pub(super) fn default_ipv4() -> impl Iterator<Item = IpNet> {
@@ -281,13 +285,11 @@ impl Pool {
         candidates: impl Iterator<Item = u128>,
         is_taken: impl Fn(IpAddr) -> bool,
     ) -> Option<IpAddr> {
-        let is_free = |address: &IpAddr| {
+        candidates.map(|n| address(self.subnet, n)).find(|address| {
             *address != self.gateway
                 && !self.aux_addresses.values().any(|aux| aux == address)
                 && !is_taken(*address)
-        };
-        let mut addresses = candidates.map(|n| address(self.subnet, n));
-        addresses.find(is_free)
+        })
     }
 }
 

@@ -23,7 +23,10 @@ pub(crate) fn lab_of(container: &Container) -> Option<&str> {
     let labels = container.labels();
     let lab = labels.get(LAB_LABEL)?;
     let is_external = labels.get(LAB_KIND_LABEL).is_some_and(|kind| kind == LAB_EXTERNAL_KIND);
-    (labels.contains_key(LAB_NODE_LABEL) && !is_external).then_some(lab.as_str())
+    if is_external || !labels.contains_key(LAB_NODE_LABEL) {
+        return None;
+    }
+    Some(lab.as_str())
 }
 
 /// Returns the labs in which a node was added, changed or removed. A changed lease counts, because it may belong to a node on another

@@ -80,6 +80,11 @@ impl Search<'_> {
     /// Search settings for a network in which no other program allocates addresses.
     pub(super) const ALONE: Search<'static> =
         Search { downwards: false, is_reserved: &|_| false, is_kept: &|_| false };
+
+    /// Returns the first address from `cursor` on, in the direction of the search, for which `is_taken` is false.
+    fn find(self, pool: &Pool, cursor: Option<IpAddr>, is_taken: &dyn Fn(IpAddr) -> bool) -> Option<IpAddr> {
+        if self.downwards { pool.previous_free(cursor, is_taken) } else { pool.next_free(cursor, is_taken) }
+    }
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -146,17 +151,28 @@ impl<M: Member> Ledger<M> {
         let mut ipv6 = None;
         let mut next = Cursors::default();
         for pool in &network.pools {
-            match pool.is_ipv6() {
-                false if wanted.ipv4.is_some() => ipv4 = wanted.ipv4,
-                true if wanted.ipv6.is_some() => ipv6 = wanted.ipv6,
-                is_ipv6 => {
-                    let chosen = self.choose(network, pool, search, wanted.mac.is_none() && !is_ipv6)?;
-                    let following =
-                        if search.downwards { ipam::predecessor(chosen) } else { ipam::successor(chosen) };
-                    match chosen {
-                        IpAddr::V4(ip) => (ipv4, next.ipv4) = (Some(ip), following),
-                        IpAddr::V6(ip) => (ipv6, next.ipv6) = (Some(ip), following),
-                    }
+            let is_ipv6 = pool.is_ipv6();
+            if !is_ipv6 && wanted.ipv4.is_some() {
+                ipv4 = wanted.ipv4;
+                continue;
+            }
+            if is_ipv6 && wanted.ipv6.is_some() {
+                ipv6 = wanted.ipv6;
+                continue;
+            }
+
+            let avoid_mac = wanted.mac.is_none() && !is_ipv6;
+            let chosen = self.choose(network, pool, search, avoid_mac)?;
+            let following =
+                if search.downwards { ipam::predecessor(chosen) } else { ipam::successor(chosen) };
+            match chosen {
+                IpAddr::V4(ip) => {
+                    ipv4 = Some(ip);
+                    next.ipv4 = following;
+                }
+                IpAddr::V6(ip) => {
+                    ipv6 = Some(ip);
+                    next.ipv6 = following;
                 }
             }
         }
@@ -185,24 +201,21 @@ impl<M: Member> Ledger<M> {
         avoid_mac: bool,
     ) -> Result<IpAddr, Rejected> {
         let cursor = if pool.is_ipv6() { self.cursors.ipv6 } else { self.cursors.ipv4 };
-        let mac_taken = |address| match address {
-            IpAddr::V4(ip) => avoid_mac && self.by_mac.contains_key(&MacAddr::from_ipv4(ip)),
-            IpAddr::V6(_) => false,
-        };
         let is_taken = |address| {
-            self.by_address.contains_key(&address) || mac_taken(address) || (search.is_reserved)(address)
+            self.has(&address) || (avoid_mac && self.has_mac_of(address)) || (search.is_reserved)(address)
         };
 
-        let exhausted = || Rejected::PoolExhausted { range: pool.range(), network: network.name.clone() };
-        let find = |is_taken: &dyn Fn(IpAddr) -> bool| {
-            if search.downwards {
-                pool.previous_free(cursor, is_taken)
-            } else {
-                pool.next_free(cursor, is_taken)
-            }
-        };
-        let free = find(&|address| is_taken(address) || (search.is_kept)(address));
-        free.or_else(|| find(&is_taken)).ok_or_else(exhausted)
+        let not_kept = search.find(pool, cursor, &|address| is_taken(address) || (search.is_kept)(address));
+        let free = not_kept.or_else(|| search.find(pool, cursor, &is_taken));
+        free.ok_or_else(|| Rejected::PoolExhausted { range: pool.range(), network: network.name.clone() })
+    }
+
+    /// Whether a member has the MAC address that is derived from an IPv4 address.
+    fn has_mac_of(&self, address: IpAddr) -> bool {
+        match address {
+            IpAddr::V4(ip) => self.by_mac.contains_key(&MacAddr::from_ipv4(ip)),
+            IpAddr::V6(_) => false,
+        }
     }
 
     /// Chooses a MAC address for an endpoint without an IP address. It is derived from the network and container IDs, so it stays
@@ -287,7 +300,9 @@ impl<M: Member> Ledger<M> {
         if self.by_mac.contains_key(&addresses.mac) {
             return Some("duplicate MAC address in a network");
         }
-        let twice = addresses.ips().any(|ip| self.by_address.contains_key(&ip));
-        twice.then_some("duplicate IP address in a network")
+        if addresses.ips().any(|ip| self.by_address.contains_key(&ip)) {
+            return Some("duplicate IP address in a network");
+        }
+        None
     }
 }

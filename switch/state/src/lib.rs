@@ -345,7 +345,7 @@ impl State {
         network: &NetworkId,
         containers: Option<&BTreeSet<ContainerId>>,
     ) -> impl Iterator<Item = &Endpoint> {
-        let all = containers.is_none().then(|| self.endpoints_in(network));
+        let all = if containers.is_none() { Some(self.endpoints_in(network)) } else { None };
         let some =
             containers.into_iter().flatten().filter_map(|container| self.endpoint_at(container, network));
         all.into_iter().flatten().chain(some)

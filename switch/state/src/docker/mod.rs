@@ -209,8 +209,10 @@ impl State {
         network: &NetworkId,
         attachment: &Attachment,
     ) -> Result<(), Rejected> {
-        let found = self.docker_network(network).filter(|found| found.network == attachment.network);
-        found.map(|_| ()).ok_or(Rejected::UnknownNetwork(*network))
+        match self.docker_network(network) {
+            Some(found) if found.network == attachment.network => Ok(()),
+            _ => Err(Rejected::UnknownNetwork(*network)),
+        }
     }
 
     fn keep(&mut self, reservation: &Reservation) -> Result<Applied, Rejected> {
@@ -232,15 +234,13 @@ impl Container {
 
 impl Docker {
     pub(super) fn contradiction(&self, state: &State) -> Option<&'static str> {
-        let mut networks = self.networks.iter();
-        let unpaired = |(id, network): (&NetworkId, &DockerNetwork)| {
-            *id != network.id
-                || (network.scope == Scope::Local)
-                    != (network.network == *id && state.network(&network.network).is_some())
-        };
-        if networks.any(unpaired) {
-            return Some("a Docker network has no underlying network");
+        for (id, network) in &self.networks {
+            let is_paired = network.network == *id && state.network(&network.network).is_some();
+            if *id != network.id || (network.scope == Scope::Local) != is_paired {
+                return Some("a Docker network has no underlying network");
+            }
         }
+
         if !self.pools.iter().all(|(subnet, pool)| *subnet == pool.subnet && pool.is_sound()) {
             return Some("an address pool has invalid addresses");
         }
@@ -261,19 +261,22 @@ impl<'a> View<'a> {
     /// Returns the Docker networks that may have names which Docker does not know. These are the shared networks, and those with
     /// containers that are not Docker's.
     pub fn docker_networks_with_others(&self) -> BTreeSet<NetworkId> {
-        let state = self.local;
-        let is_of_docker =
-            |id| state.container(id).is_some_and(|container| container.docker_network().is_some());
-        let is_mixed =
-            |network| state.endpoints_in(network).any(|endpoint| !is_of_docker(&endpoint.container));
-
-        state
+        self.local
             .docker_networks()
-            .filter(|docker| docker.scope == Scope::Cluster || is_mixed(&docker.network))
+            .filter(|docker| {
+                docker.scope == Scope::Cluster || has_other_containers(self.local, &docker.network)
+            })
             .filter(|docker| {
                 self.network(&docker.network).is_some_and(|network| network.kind.has_addresses())
             })
             .map(|docker| docker.id)
             .collect()
     }
+}
+
+/// Whether a network has an endpoint that Docker does not own.
+fn has_other_containers(state: &State, network: &NetworkId) -> bool {
+    state
+        .endpoints_in(network)
+        .any(|endpoint| state.container(&endpoint.container).and_then(Container::docker_network).is_none())
 }

@@ -33,9 +33,10 @@ impl AddressPool {
     /// request gets the same address. Auxiliary addresses are never returned, because the pool does not record who requested
     /// them.
     fn held_by(&self, holder: AddressHolder) -> Option<IpAddr> {
-        let held =
-            self.addresses.iter().find(|(_, held)| **held == holder && holder != AddressHolder::Nobody);
-        held.map(|(address, _)| *address)
+        if holder == AddressHolder::Nobody {
+            return None;
+        }
+        self.addresses.iter().find(|(_, held)| **held == holder).map(|(address, _)| *address)
     }
 
     /// Checks that this pool has not yet allocated an address to the interface `holder`. Each interface gets only one address, so
@@ -129,36 +130,12 @@ impl State {
         seed: &[u8; 32],
         occupied: &[IpNet],
     ) -> Result<Applied, Rejected> {
-        let pools = || self.docker.pools.keys();
         let subnet = match subnet {
             Some(subnet) => {
-                ipam::check_subnet(subnet)?;
-                let other = pools().find(|other| **other != subnet && overlap(**other, subnet));
-                if let Some(other) = other {
-                    return Err(Rejected::PoolOverlap { subnet, other: *other });
-                }
-                match self.address_pool(&subnet) {
-                    Some(pool) if pool.ip_range != ip_range => {
-                        let range = pool.ip_range.unwrap_or(subnet);
-                        return Err(Rejected::PoolRange { subnet, range });
-                    }
-                    Some(_) => {}
-                    None => self.check_no_network_has(subnet)?,
-                }
+                self.check_requested_pool(subnet, ip_range)?;
                 subnet
             }
-            None => {
-                let networks = self.networks().flat_map(|n| n.pools.iter().map(|pool| pool.subnet));
-                let taken: Vec<IpNet> =
-                    networks.chain(pools().copied()).chain(occupied.iter().copied()).collect();
-                let is_free = |subnet: &IpNet| !taken.iter().any(|other| overlap(*other, *subnet));
-                let found = if ipv6 {
-                    ipam::unique_local(&NetworkId(*seed)).find(is_free)
-                } else {
-                    ipam::default_ipv4().find(is_free)
-                };
-                found.ok_or(Rejected::NoFreePool { ipv6 })?
-            }
+            None => self.free_pool_subnet(ipv6, seed, occupied).ok_or(Rejected::NoFreePool { ipv6 })?,
         };
 
         if let Some(range) = ip_range {
@@ -173,6 +150,38 @@ impl State {
         let pool = Arc::make_mut(pool);
         pool.uses = pool.uses.saturating_add(1);
         Ok(Applied::PoolGiven { subnet })
+    }
+
+    /// Checks that a requested subnet is valid, and either is new or repeats an existing pool with the same range.
+    fn check_requested_pool(&self, subnet: IpNet, ip_range: Option<IpNet>) -> Result<(), Rejected> {
+        ipam::check_subnet(subnet)?;
+
+        let other = self.docker.pools.keys().find(|other| **other != subnet && overlap(**other, subnet));
+        if let Some(other) = other {
+            return Err(Rejected::PoolOverlap { subnet, other: *other });
+        }
+
+        match self.address_pool(&subnet) {
+            Some(pool) if pool.ip_range != ip_range => {
+                Err(Rejected::PoolRange { subnet, range: pool.ip_range.unwrap_or(subnet) })
+            }
+            Some(_) => Ok(()),
+            None => self.check_no_network_has(subnet),
+        }
+    }
+
+    /// Returns the first default subnet that overlaps with no network, no pool and no `occupied` prefix.
+    fn free_pool_subnet(&self, ipv6: bool, seed: &[u8; 32], occupied: &[IpNet]) -> Option<IpNet> {
+        let networks = self.networks().flat_map(|n| n.pools.iter().map(|pool| pool.subnet));
+        let pools = self.docker.pools.keys().copied();
+        let taken: Vec<IpNet> = networks.chain(pools).chain(occupied.iter().copied()).collect();
+
+        let is_free = |subnet: &IpNet| !taken.iter().any(|other| overlap(*other, *subnet));
+        if ipv6 {
+            ipam::unique_local(&NetworkId(*seed)).find(is_free)
+        } else {
+            ipam::default_ipv4().find(is_free)
+        }
     }
 
     /// Releases one use of a pool. Releasing a pool that does not exist is not an error.
@@ -232,9 +241,12 @@ impl State {
         name: Option<&Name>,
         stops: &Stops<IpAddr>,
     ) -> Option<IpAddr> {
-        let pool = self.address_pool(subnet).filter(|pool| pool.held_by(holder).is_none())?;
-        let expected = name.map(|name| stops.expected_by_others(name, |ip| subnet.contains(ip)));
+        let pool = self.address_pool(subnet)?;
+        if pool.held_by(holder).is_some() {
+            return None;
+        }
 
+        let expected = name.map(|name| stops.expected_by_others(name, |ip| subnet.contains(ip)));
         let unexpected = self.best_free_address(pool, name, stops, &expected.unwrap_or_default());
         unexpected.or_else(|| self.best_free_address(pool, name, stops, &BTreeSet::new()))
     }
@@ -248,7 +260,8 @@ impl State {
     ) -> Option<IpAddr> {
         let subnet = &pool.subnet;
         let network = &self.network_of_pool(subnet)?.id;
-        let (ledger, kept) = (self.ledgers.get(network)?, self.retained_in(network));
+        let ledger = self.ledgers.get(network)?;
+        let kept = self.retained_in(network);
         let is_taken = |ip| {
             pool.addresses.contains_key(&ip)
                 || ledger.has(&ip)
@@ -262,9 +275,10 @@ impl State {
         let is_available = |ip: &IpAddr| {
             subnet.contains(ip) && !is_taken(*ip) && rules.next_free(Some(*ip), is_taken) == Some(*ip)
         };
-        let own = name.and_then(|name| stops.used_by(name).copied().find(is_available));
-        if own.is_some() {
-            return own;
+        if let Some(name) = name
+            && let Some(own) = stops.used_by(name).copied().find(is_available)
+        {
+            return Some(own);
         }
 
         let released = stops.keys().copied().filter(is_available);

@@ -123,8 +123,10 @@ impl<K: Ord> Stops<K> {
     /// Records which containers will not start again, given all containers that Docker has. Without that list, none counts as removed.
     pub fn mark_removed(&mut self, existing: Option<&BTreeSet<ContainerId>>) {
         for stop in self.released.values_mut() {
-            stop.is_removed =
-                stop.container.zip(existing).is_some_and(|(id, existing)| !existing.contains(&id));
+            stop.is_removed = match (stop.container, existing) {
+                (Some(id), Some(existing)) => !existing.contains(&id),
+                _ => false,
+            };
         }
     }
 
