@@ -101,12 +101,14 @@ impl State {
         if reference == HOST_NAMESPACE {
             return Some(self.host_port().ok_or(LookupError::NoHostPort));
         }
+
         let name = reference.strip_prefix('/').unwrap_or(reference);
         let is = |id: ContainerId| self.containers().find(|c| *c.shown_id() == id);
         let by_id = reference.parse().ok().and_then(|id| self.container(&id).or_else(|| is(id)));
         if let Some(found) = by_id.or_else(|| self.namesake(&name.parse().ok()?)) {
             return Some(Ok(found));
         }
+
         // Containers of other runtimes need not have unique names, so there may be several matches.
         let named = || self.containers().filter(|c| c.name.as_str() == name);
         let ids: BTreeSet<&ContainerId> = named().map(Container::shown_id).collect();
@@ -205,12 +207,14 @@ impl<'a> View<'a> {
         let is_named = self.local.find_named(reference).is_some() || reference == HOST && container.is_ok();
         let names_network = self.networks().any(|network| network.name.as_str() == reference);
         let is_missing = matches!(container, Err(LookupError::NoContainer(_)));
+
         if is_named || !(names_network || is_missing) {
             return container.map(Object::Container);
         }
         if !names_network && self.local.is_name_in_lab(reference) {
             return container.map(Object::Container);
         }
+
         match self.find_network_here_first(reference) {
             Err(LookupError::NoNetwork(_)) => {
                 let containers = self.local.containers().map(|container| &container.name);
@@ -268,6 +272,7 @@ impl<'a> View<'a> {
             }
             found => found,
         };
+
         let is_attached = |network: &Network| attachments.iter().any(|a| a.network == network.id);
         // Also search the container's removed networks by name, because an unrelated network may have taken that name.
         let mut gone = attachments.iter().map(|a| a.network).filter(|id| self.network(id).is_none());
@@ -292,6 +297,7 @@ fn find_network<'a>(
     if let Some(found) = networks.clone().find(|n| n.name.as_str() == reference) {
         return Ok(found);
     }
+
     match by_prefix(networks.clone(), |network| &network.id.0, reference) {
         Matches::One(found) => Ok(found),
         Matches::None => {

@@ -104,6 +104,7 @@ impl State {
     pub(super) fn with_previous_addresses(&self, container: &ContainerId, wanted: &Attachment) -> Attachment {
         let mut again = wanted.clone();
         let Some(had) = self.remembered_addresses(container, &wanted.network) else { return again };
+
         let fits = had.satisfies(wanted) && wanted.mac.is_none_or(|mac| had.mac == mac);
         let ledger = self.ledgers.get(&wanted.network);
         if fits && ledger.is_none_or(|ledger| ledger.is_free(&had)) {
@@ -132,6 +133,7 @@ impl State {
         if self.memory.names.is_empty() {
             return;
         }
+
         let used = self.attached_networks();
         if self.memory.names.keys().any(|network| !used.contains(network)) {
             self.memory_mut().names.retain(|network, _| used.contains(network));

@@ -79,6 +79,7 @@ impl Network {
         if let Some(driver) = request.driver.as_ref().filter(|driver| !self.has_driver(driver)) {
             return Err(mismatch(Difference::Driver(driver.clone())));
         }
+
         for (is_asked, difference) in [
             (request.internal && !self.internal, Difference::Internal),
             (request.ipv6 && !self.ipv6, Difference::Ipv6),
@@ -88,11 +89,13 @@ impl Network {
                 return Err(mismatch(difference));
             }
         }
+
         for asked in &request.pools {
             let Some(pool) = self.pools.iter().find(|pool| pool.subnet == asked.subnet) else {
                 let has = self.pools.iter().map(|pool| pool.subnet).collect();
                 return Err(mismatch(Difference::Subnet { has, asked: asked.subnet }));
             };
+
             let range = pool.ip_range.unwrap_or(pool.subnet);
             if let Some(asked) = asked.gateway.filter(|gateway| *gateway != pool.gateway) {
                 return Err(mismatch(Difference::Gateway { has: pool.gateway, asked }));
@@ -104,6 +107,7 @@ impl Network {
                 return Err(mismatch(Difference::AuxAddresses));
             }
         }
+
         self.check_has_options(request.options.iter(), mtu)
     }
 
@@ -123,6 +127,7 @@ impl Network {
             let mut text = self.options.text().clone();
             text.insert(option.clone(), value.clone());
             let with = Network { options: text.into(), ..self.clone() };
+
             let is_own = self.external_driver().is_none() && !is_reserved(option);
             if is_own {
                 let mark = self.has_parent().then(|| (LAN_OPTION.into(), String::new()));
@@ -130,6 +135,7 @@ impl Network {
                 options::check(&single, self.driver, self.kind, self.ipv6, newest())
                     .map_err(|rejected| mismatch(Difference::Invalid(rejected)))?;
             }
+
             if !is_own || effective(&with, mtu) != effective(self, mtu) {
                 return Err(mismatch(Difference::Option { option: option.clone(), asked: value.clone() }));
             }

@@ -76,6 +76,7 @@ impl<'a> HostsFiles<'a> {
         let Some(container) = self.view.local.container(container) else { return LOCALHOST.into() };
         let mut text = own_lines(self.view, container);
         text.push_str(LOCALHOST);
+
         for extra in container.lab().map_or(&[][..], |spec| &spec.settings.extra_hosts) {
             // An entry without an address refers to the host. Without a gateway, `with_host_address` adds the entry.
             let Some(address) = extra.address.or_else(|| host_through_gateway(self.view, container)) else {
@@ -83,6 +84,7 @@ impl<'a> HostsFiles<'a> {
             };
             writeln!(text, "{address}\t{}", extra.name).expect("a String takes what it is given");
         }
+
         for attachment in &container.attachments {
             text.push_str(&self.lines_for(&attachment.network, container));
         }
@@ -222,12 +224,14 @@ pub fn asks_directly(view: View<'_>, container: &Container) -> bool {
     if servers.is_empty() {
         return false;
     }
+
     let is_default = |id| view.network(id).is_some_and(|network| network.builtin);
     let is_inside = |server: &IpAddr| {
         networks_of(view, container).any(|network| {
             network.pools.iter().any(|pool| pool.subnet.contains(server)) && !is_own_gateway(network, *server)
         })
     };
+
     let is_elsewhere = container.attachments.iter().all(|attachment| is_default(&attachment.network));
     is_elsewhere || servers.iter().any(is_inside)
 }
@@ -260,6 +264,7 @@ fn network_lines(
     let Some(network) = view.network(id).filter(|network| network.kind.has_addresses()) else {
         return String::new();
     };
+
     let lab = lab.map(|lab| lab_names(view, lab)).unwrap_or_default();
     write_lines(network, members(view, id, viewer, only), &lab)
 }
@@ -308,6 +313,7 @@ impl<'a> NetworkMember<'a> {
         let names = [self.name].into_iter().chain(self.aliases).filter(is_listed).map(Name::to_string);
         let name = self.name;
         let addresses = self.addresses;
+
         let bare =
             self.aliases.iter().chain(self.has_bare_name.then_some(name)).filter(is_listed).map(Name::as_str);
         let full_aliases =
@@ -332,6 +338,7 @@ fn members<'a>(
         let unserved = unserved.flat_map(|lease| replicas::names(lease)).collect();
         let served = view.leases_named(id, &unserved).filter(|lease| view.can_serve(lease));
         let served: BTreeSet<_> = served.flat_map(replicas::names).collect();
+
         let member = |lease: &'a super::shared::Lease| NetworkMember {
             id: &lease.container,
             name: &lease.container_name,
@@ -347,6 +354,7 @@ fn members<'a>(
         };
         return leases.into_iter().map(member).collect();
     }
+
     let shown = |c: &Container| c.phase == Phase::Running || viewer.is_some_and(|v| v.id == c.id);
     let member = |(endpoint, interface): (&'a super::Endpoint, &'a super::Interface)| {
         let container = view.local.container(&endpoint.container).filter(|c| shown(c))?;
@@ -363,6 +371,7 @@ fn members<'a>(
 
 fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>, lab: &LabNames) -> String {
     members.sort_by_key(|member| (member.addresses.ipv4, member.addresses.ipv6));
+
     let mut text = String::new();
     for member in &members {
         for address in member.addresses.ips() {
@@ -378,6 +387,7 @@ fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>, lab: &Lab
             }
         }
     }
+
     for member in &members {
         for address in member.addresses.ips() {
             push_line(&mut text, address, member.id.short());

@@ -212,6 +212,7 @@ impl Network {
                 return Err(Rejected::AddressReserved { address, network: self.name.clone(), what });
             }
         }
+
         match wanted.mac {
             Some(mac) if !mac.is_unicast() => Err(Rejected::MacNotUnicast(mac)),
             _ => Ok(()),
@@ -234,6 +235,7 @@ impl Network {
         if !self.kind.has_addresses() {
             return has_interfaces && self.pools.is_empty() && !self.ipv6;
         }
+
         let ipv4_first = self.pools.first().is_some_and(|pool| !pool.is_ipv6());
         let shaped = ipv4_first && self.pools.iter().skip(1).all(Pool::is_ipv6) && self.pools.len() <= 2;
         self.pools.iter().all(Pool::is_sound) && (shaped || !has_interfaces)
@@ -281,6 +283,7 @@ impl State {
         let old = self.network(&id).ok_or(Rejected::UnknownNetwork(id))?;
         let others = subnets(self.networks().filter(|other| other.id != id));
         let moved = Network { pools: ipam::pools(request, &others, &[])?, ..old.clone() };
+
         let is_in_the_way = |container: &&Container| {
             let attachment = container.attachment(&id);
             attachment.is_some_and(|wanted| container.is_live() || moved.check_wanted(wanted).is_err())
@@ -291,6 +294,7 @@ impl State {
         if !holders.is_empty() {
             return Err(in_use(old, holders));
         }
+
         self.forget_addresses(|(network, _)| *network == id);
         self.networks.insert(id, Arc::new(moved));
         self.ledgers.insert(id, Arc::default());
@@ -313,6 +317,7 @@ impl State {
         if self.networks.len() >= NETWORKS_MAX {
             return Err(Rejected::TooManyNetworks);
         }
+
         let pools = match request.driver {
             Driver::Bridge => {
                 options::check(&request.options, request.driver, request.kind, request.ipv6, self.level)?;
@@ -324,9 +329,11 @@ impl State {
             }
             Driver::Overlay => return Err(Rejected::DriverElsewhere(request.driver)),
         };
+
         let vni = self.next_vni();
         let network = Network::new(request, vni, pools, at_ms);
         network.check_routes()?;
+
         self.next_vni = vni.get() + 1;
         self.networks.insert(network.id, Arc::new(network));
         self.ledgers.insert(request.id, Arc::default());
@@ -341,6 +348,7 @@ impl State {
         if self.belongs_to_docker(id) {
             return Err(Rejected::NetworkOfDocker(network.name.clone()));
         }
+
         self.delete_network(id)
     }
 
@@ -350,6 +358,7 @@ impl State {
         if !holders.is_empty() {
             return Err(in_use(network, holders));
         }
+
         self.remember_network(id);
         self.networks.remove(id);
         self.ledgers.remove(id);
@@ -364,6 +373,7 @@ impl State {
         if let Some(existing) = self.networks().find(is_single).filter(|_| !is_config) {
             return Err(Rejected::OneInstance { driver: request.driver, existing: existing.name.clone() });
         }
+
         let plain = request.pools.is_empty()
             && (request.options.is_empty() || is_config)
             && !request.internal

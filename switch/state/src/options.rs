@@ -60,6 +60,7 @@ pub(super) fn check(
         // The third-party driver validates its own options.
         return Ok(());
     }
+
     let mut values = OptionValues::default();
     let mut needs_addresses = None;
     for (name, value) in text {
@@ -68,6 +69,7 @@ pub(super) fn check(
             .filter(|option| option.exists_among(text))
             .ok_or_else(|| Rejected::UnknownOption { option: name.clone(), driver })?;
         option.check(value, ipv6, &mut values).map_err(|mistake| invalid(name, value, mistake))?;
+
         if option.with_parent == WithParent::Never && text.contains_key(LAN_OPTION) {
             let (option, value) = (name.clone(), value.clone());
             return Err(Rejected::InvalidOption { option, value, mistake: Mistake::WithParent });
@@ -75,10 +77,12 @@ pub(super) fn check(
         if let Some(prefix) = values.egress_allow.iter().copied().find(is_never_reached) {
             return Err(invalid(name, value, Mistake::Unreachable(prefix)));
         }
+
         if !kind.has_addresses() && !option.also_in.contains(&kind) {
             needs_addresses.get_or_insert(name);
         }
     }
+
     if values.encrypted && !values.static_vteps.is_empty() {
         let name = options::VXLAN_REMOTE_OPTION;
         let mistake = Mistake::EncryptedWithRemotes;

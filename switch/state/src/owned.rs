@@ -82,6 +82,7 @@ impl State {
         let (container, owner) = self.owned(id)?;
         let mut container = container.clone();
         let mut owner = owner.clone();
+
         change(&mut container, &mut owner);
         container.kind = ContainerKind::Owned(owner);
         self.restore_rules(&mut container);
@@ -99,6 +100,7 @@ impl State {
         if aliases.len() > ALIASES_MAX {
             return Err(Rejected::TooManyAliases(name.clone()));
         }
+
         self.change_owned(endpoint, |container, owner| {
             owner.workload = Some(*workload);
             container.name = name.clone();

@@ -249,11 +249,14 @@ pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action>
             attaches.push(attach(old, new, endpoint, interface, settings));
         }
     }
+
     let either = changed.iter().filter_map(|(before, after)| before.or(*after));
     let changed_containers: BTreeSet<ContainerId> = either.map(|(endpoint, _)| endpoint.container).collect();
     attaches.sort_by_key(|attach| (attach.container, attach.port));
+
     let (mut actions, publications) = ports::changes(old, new, &changed_containers);
     let (leaves, joins) = external::changes(old, new);
+
     for (container, interfaces) in removed {
         let is_abandoned = is_abandoned(old, new, &container);
         actions.push(Action::Detach(Detach { container, interfaces, is_abandoned }));
@@ -318,6 +321,7 @@ pub fn attach_again(
 ) -> Option<Attach> {
     let endpoint = view.local.endpoint(endpoint)?;
     let interface = view.interface(endpoint).filter(|interface| interface.port == port)?;
+
     let mut attach = attach(view, view, endpoint, interface, settings);
     let routes = routes(view, &endpoint.container).into_iter();
     attach.gateways =
@@ -342,6 +346,7 @@ fn changed_interfaces<'a>(
         let networks = new.local.overlays();
         ids.extend(networks.flat_map(|network| new.local.endpoints_in(network)).map(|e| e.id));
     }
+
     let connected = |view: View<'a>, id| {
         let endpoint = view.local.endpoint(id)?;
         Some((endpoint, view.interface(endpoint)?))
@@ -370,6 +375,7 @@ fn attach(
     let network = new.network(&endpoint.network).expect("the network of an interface in effect exists");
     let interface = &new.local.used_interface(endpoint, interface);
     let name = interface.name();
+
     let had_interfaces = old.interfaces_of(&endpoint.container).next().is_some();
     let gateways = if had_interfaces {
         Vec::new()
@@ -377,6 +383,7 @@ fn attach(
         let routes = routes(new, &endpoint.container).into_iter();
         routes.filter(|route| route.interface == name).map(|route| route.gateway).collect()
     };
+
     Attach {
         backend: Backend::of(new, &endpoint.container),
         container: endpoint.container,
@@ -408,6 +415,7 @@ pub fn static_routes(view: View<'_>, network: &Network, interface: &Interface) -
     let has = |ipv6: bool| interface.addresses().any(|own| own.is_ipv6() == ipv6);
     let is_for_it =
         |route: &Route| has(route.gateway.is_ipv6()) && interface.addresses().all(|own| own != route.gateway);
+
     let leased = view
         .leased_routes(network, interface)
         .into_iter()
@@ -427,6 +435,7 @@ pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
     if Backend::of(view, container) == Backend::Host {
         return Vec::new();
     }
+
     let mut ipv4 = None;
     let mut ipv6 = None;
     for (endpoint, interface) in view.interfaces_of(container) {
@@ -436,12 +445,14 @@ pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
             // A third-party driver names its gateway when the container joins.
             Uplink::Driver | Uplink::None => continue,
         }
+
         let via = |gateway| DefaultRoute { interface: interface.name(), gateway };
         ipv4 = ipv4.or_else(|| view.ipv4_router(network, interface).map(via));
         if !view.local.is_ipv6_unused(endpoint) {
             ipv6 = ipv6.or_else(|| network.ipv6_gateway().map(|ip| via(ip.into())));
         }
     }
+
     ipv4.into_iter().chain(ipv6).collect()
 }
 
@@ -452,6 +463,7 @@ fn set_routes(old: View<'_>, new: View<'_>, container: ContainerId) -> Option<Ac
     if !has_interface(old) || !has_interface(new) || Backend::of(new, &container) == Backend::Host {
         return None;
     }
+
     let routes_now = routes(new, &container);
     let differs = routes(old, &container) != routes_now || replaced(old, new, &container);
     differs.then_some(Action::SetRoutes { container, routes: routes_now })
@@ -479,16 +491,19 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
     if !old.outages.withholds_same(new.outages) {
         networks.extend(new.local.overlays());
     }
+
     let containers = new.local.changed_containers(old.local);
     for container in containers.iter().flat_map(|c| [c.before, c.after]).flatten() {
         touched.insert(container.id);
         networks.extend(container.attachments.iter().map(|a| a.network));
     }
+
     // A lab's names also depend on those of its nodes that are not in the network.
     for lab in changed_labs(old, new) {
         let attachments = lab_names::nodes(new, lab).flat_map(|node| &node.attachments);
         networks.extend(attachments.map(|attachment| attachment.network));
     }
+
     let mut before = HostsFiles::new(old);
     let mut after = HostsFiles::new(new);
     let mut readers: BTreeSet<ContainerId> = BTreeSet::new();
@@ -503,16 +518,19 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
         let only = (was_unlisted && is_unlisted).then(|| &*asking_directly);
         let members =
             new.local.endpoints_among(&network, only).filter_map(|e| new.local.container(&e.container));
+
         let mut others: BTreeMap<Option<&str>, Vec<ContainerId>> = BTreeMap::new();
         for container in members.filter(is_reader) {
             others.entry(lab_of(container)).or_default().push(container.id);
         }
+
         for (lab, others) in others {
             if was_unlisted != is_unlisted || before.lines(&network, lab) != after.lines(&network, lab) {
                 readers.extend(others);
             }
         }
     }
+
     let mut actions = Vec::new();
     for container in touched.union(&readers).copied().filter(|id| has_file(new, id)) {
         let content = after.file(&container);
@@ -524,6 +542,7 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
             actions.push(Action::WriteHosts { container, content, name_server });
         }
     }
+
     actions
 }
 

@@ -68,6 +68,7 @@ impl Left {
 pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
     let mut moves = Moves::default();
     let is_here = |vni: &Vni| known.networks.contains_key(vni);
+
     for (before, after) in changed_interfaces(old, new) {
         // The lease of a local container is not announced, because it may still fail its ARP probe.
         if let Some((endpoint, interface)) = after
@@ -76,6 +77,7 @@ pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
         {
             moves.on_lan.extend(interface.addresses().map(|ip| Announcement { vni, ip, mac: interface.mac }));
         }
+
         for (view, connected, to) in [(old, before, &mut moves.gone), (new, after, &mut moves.come)] {
             let Some((endpoint, interface)) = connected else { continue };
             let network = view.network(&endpoint.network).filter(|n| n.driver == Driver::Bridge);
@@ -83,9 +85,11 @@ pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
             to.extend(interface.addresses().map(|ip| Announcement { vni, ip, mac: interface.mac }));
         }
     }
+
     if old.me != new.me {
         return moves;
     }
+
     for change in new.shared.changed_leases(old.shared) {
         if let Some(lease) = change.after.filter(|lease| change.before.is_none() && lease.node != new.me)
             && let Some(network) =
@@ -94,6 +98,7 @@ pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
             let (vni, mac) = (network.vni, lease.addresses.mac);
             moves.on_lan.extend(lease.addresses.ips().map(|ip| Announcement { vni, ip, mac }));
         }
+
         for (view, lease, to) in [(old, change.before, &mut moves.gone), (new, change.after, &mut moves.come)]
         {
             let Some(lease) = lease else { continue };
@@ -103,5 +108,6 @@ pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
             to.extend(lease.addresses.ips().map(|ip| Announcement { vni, ip, mac }));
         }
     }
+
     moves
 }

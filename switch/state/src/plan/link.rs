@@ -49,11 +49,13 @@ fn is_cut(view: View<'_>, network: &Network, container: &ContainerId) -> bool {
     if network.has_parent() {
         return view.down_inside.contains(&network.parent_end());
     }
+
     let is_down = |end: &Endpoint| {
         let attachment =
             view.local.container(&end.container).and_then(|container| container.attachment(&network.id));
         attachment.is_some_and(|attachment| attachment.is_down) || view.down_inside.contains(&end.id)
     };
+
     let here = view.interfaces_in(&network.id).map(|(endpoint, _)| endpoint);
     let here = here.filter(|end| end.container != *container).map(is_down);
     let there = view.shared.leases_in(&network.id).filter(|lease| lease.node != view.me);
@@ -77,14 +79,17 @@ fn touched(old: View<'_>, new: View<'_>) -> BTreeSet<ContainerId> {
     let changed = new.local.changed_containers(old.local);
     let changed: Vec<&Container> =
         changed.iter().flat_map(|change| [change.before, change.after]).flatten().collect();
+
     let leases = new.shared.changed_leases(old.shared);
     let leases = leases.iter().flat_map(|change| [change.before, change.after]).flatten();
     let attachments = changed.iter().flat_map(|container| &container.attachments);
     let mut networks: BTreeSet<NetworkId> =
         attachments.map(|attachment| attachment.network).chain(leases.map(|lease| lease.network)).collect();
+
     let flipped = old.down_inside.symmetric_difference(new.down_inside);
     // An end that is not an endpoint is a parent interface, which has the ID of its network.
     networks.extend(flipped.map(|id| new.local.endpoint(id).map_or(NetworkId(id.0), |end| end.network)));
+
     let is_wire = |id: &&NetworkId| new.network(id).is_some_and(|network| network.kind == NetworkKind::Wire);
     let ends = networks.iter().filter(is_wire).flat_map(|network| new.local.endpoints_in(network));
     changed

@@ -48,14 +48,17 @@ pub fn outside(
     if let Some(known) = known.filter(|_| is_same) {
         return Arc::clone(known);
     }
+
     // The private address of a node behind NAT may belong to another machine here.
     let others = new.shared.nodes().filter(|node| node.id != new.me && !node.info.is_behind_nat);
     let nodes = others.flat_map(|node| [node.info.vtep, node.info.address.ip()]);
     let static_vteps = new.networks().flat_map(|network| network.options.static_vteps.clone());
+
     let mut own_ports = here.own_ports.clone();
     own_ports.extend(new.shared.nodes().map(|node| node.info.address.port()));
     own_ports.sort_unstable();
     own_ports.dedup();
+
     // Containers in other networks reach a LAN as they would without a network on it.
     let subnets = new
         .networks()
@@ -63,6 +66,7 @@ pub fn outside(
         .filter(|network| network.uplink() != Uplink::Lan)
         .flat_map(|network| network.pools.iter().map(|pool| pool.subnet));
     let given = here.on_ports.iter().map(|(_, address)| *address);
+
     let outside = Outside {
         subnets: subnets.chain(given).collect(),
         deny: here.deny.iter().copied().collect(),
@@ -75,6 +79,7 @@ pub fn outside(
         ipv6: here.ipv6,
         ipv6_routers: here.ipv6_routers.clone(),
     };
+
     match known.filter(|known| ***known == outside) {
         Some(known) => Arc::clone(known),
         None => Arc::new(outside),

@@ -19,18 +19,22 @@ pub(super) fn changes(
     let changed = new.local.changed_containers(old.local);
     let changed = changed.iter().filter_map(|change| change.after.or(change.before));
     let containers: BTreeSet<ContainerId> = changed.map(|c| c.id).chain(rewired.iter().copied()).collect();
+
     let leases = new.shared.changed_leases(old.shared);
     let either = leases.iter().flat_map(|change| [change.before, change.after]).flatten();
     let served = either.filter(|lease| lease.service.is_some()).map(|lease| lease.container);
     let mut containers: BTreeSet<ContainerId> = containers.into_iter().chain(served).collect();
+
     let is_renamed = old.node_name() != new.node_name();
     if is_renamed {
         containers.extend(new.local.containers().filter(|c| !c.ports.is_empty()).map(|c| c.id));
     }
+
     // The ports of a container that cannot serve depend on its replicas.
     let is_affected = |lease: &Lease| is_renamed || !old.can_serve(lease) || !new.can_serve(lease);
     containers
         .extend(far_services(new).filter(|(lease, _)| is_affected(lease)).map(|(lease, _)| lease.container));
+
     let mut releases = Vec::new();
     let mut publications = Vec::new();
     for container in containers {
@@ -53,11 +57,13 @@ fn far_publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
     // A node that is not a member has no tunnels.
     view.shared.node(view.me)?;
     let (lease, service) = far_services(view).find(|(lease, _)| lease.container == *id)?;
+
     let mut ports = meant_for_me(view, &service.ports);
     if !view.can_serve(lease) {
         let served = view.served_ports();
         ports.retain(|port| !served.contains(&(port.protocol, port.host())));
     }
+
     (!ports.is_empty()).then(|| Action::Publish {
         container: *id,
         endpoint: lease.endpoint,
@@ -75,6 +81,7 @@ pub(super) fn publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
     if view.local.container(id).is_none() {
         return far_publication(view, id);
     }
+
     let container = view.local.container(id).filter(|container| !container.ports.is_empty())?;
     let (endpoint, interface) = view.port_target(container, PublishMode::Host)?;
     let ports = meant_for_me(view, &container.ports);

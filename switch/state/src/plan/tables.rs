@@ -48,11 +48,13 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         tunnel_mtu: settings.tunnel_mtu(new, Encapsulation::Vxlan),
         outside: Arc::clone(&known.outside),
     };
+
     let is_first = known.networks.is_empty();
     let (members, rebuilt) = (changed_members(old, new), networks_to_rebuild(old, new, is_first));
     let mut changed: BTreeSet<NetworkId> = members.keys().chain(&rebuilt).copied().collect();
     changed.extend(new.local.changed_networks(old.local));
     changed.extend(new.shared.changed_networks(old.shared));
+
     // Remove all outdated entries first, because another network may get the same VNI or port.
     let mut outdated = Vec::new();
     for id in changed {
@@ -61,6 +63,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         let known = before.and_then(|network| tables.networks.remove(&network.vni));
         let network = new.network(&id).filter(|network| has_table(new, network));
         let containers = members.get(&id).filter(|_| before == network && !rebuilt.contains(&id));
+
         let kept = match (known, before, containers) {
             (Some(known), Some(network), Some(containers)) => {
                 let mut table = Arc::unwrap_or_clone(known);
@@ -77,9 +80,11 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         };
         outdated.extend(network.map(|network| (network, kept)));
     }
+
     let is_new_overlay =
         |(network, kept): &(&Network, Option<_>)| network.driver == Driver::Overlay && kept.is_none();
     let docker = if outdated.iter().any(is_new_overlay) { docker_names(new) } else { BTreeSet::new() };
+
     for (network, kept) in outdated {
         let mtu = settings.mtu_of(new, network);
         let empty = || Some((without_members(new, network, mtu, &docker, &mut tables.ports)?, None));
@@ -89,6 +94,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
             tables.networks.insert(network.vni, Arc::new(table));
         }
     }
+
     resolvers::update(old, new, is_first, &mut tables);
     resolvers::update_labs(old, new, is_first, &mut tables);
     partitions::update(old, new, is_first, &mut tables.partitions);
@@ -159,11 +165,13 @@ fn without_members(
         }
         Driver::Bridge | Driver::Overlay | Driver::None | Driver::Host => None,
     };
+
     let gateway = gateway_mac(network).map(|mac| tables::Gateway {
         mac,
         ipv4: network.ipv4_gateway(),
         ipv6: network.ipv6_gateway(),
     });
+
     let mut table = tables::Network {
         gateway,
         overlay,
@@ -179,6 +187,7 @@ fn without_members(
         routes: network.routes().iter().map(|route| (route.destination, route.gateway)).collect(),
         ..tables::Network::default()
     };
+
     add_lan(view, network, mtu, &mut table, ports);
     Some(table)
 }
@@ -194,6 +203,7 @@ fn add_lan(
     let location = view.lan_location(network);
     let is_learning = network.is_learning_lan();
     table.lan = network.has_parent().then(|| Lan { location, routers: gateways(network), is_learning });
+
     let Some(port) = view.lan_port(network) else { return };
     table.ports.push(port);
     let (vni, mac) = (network.vni, MacAddr::ZERO);

@@ -18,6 +18,7 @@ pub(super) fn set(view: View<'_>, group: &[&Container], detours: &mut Map<PortId
     let members =
         endpoints.filter_map(|endpoint| Some((view.member(endpoint)?, view.network(&endpoint.network)?)));
     let members: Vec<(&Interface, &Network)> = members.collect();
+
     for container in group {
         let defaults = routes(view, &container.id);
         for (_, interface) in view.interfaces_of(&container.id) {
@@ -28,6 +29,7 @@ pub(super) fn set(view: View<'_>, group: &[&Container], detours: &mut Map<PortId
                 .flat_map(|(member, network)| reached(view, member, network, member.port == interface.port));
             let prefixes: Prefixes =
                 elsewhere.chain(foreign_routes(view, container)).chain(of_networks).collect();
+
             if prefixes.is_empty() {
                 detours.remove(&interface.port);
             } else {
@@ -54,6 +56,7 @@ fn reached(view: View<'_>, interface: &Interface, network: &Network, is_own: boo
     let mut routes = static_routes(view, network, interface);
     routes.retain(|route| !is_own || network.pools.iter().all(|pool| pool.gateway != route.gateway));
     let mut prefixes: Vec<IpNet> = routes.iter().map(|route| route.destination).collect();
+
     if !is_own {
         prefixes.extend(network.pools.iter().map(|pool| pool.subnet));
         // The LAN's router may advertise any IPv6 prefix.

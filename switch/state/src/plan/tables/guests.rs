@@ -14,6 +14,7 @@ pub(super) fn set(view: View<'_>, container: &Container, guests: &mut Map<PortId
     if container.kind.sockets().is_none() {
         return;
     }
+
     let routes = routes(view, &container.id);
     for (_, interface) in view.interfaces_of(&container.id) {
         let name = interface.name();

@@ -22,11 +22,13 @@ use crate::{Network, View, replicas};
 pub(super) fn changed_members(old: View<'_>, new: View<'_>) -> BTreeMap<NetworkId, BTreeSet<ContainerId>> {
     let mut members = BTreeMap::<NetworkId, BTreeSet<ContainerId>>::new();
     let mut add = |network, container| _ = members.entry(network).or_default().insert(container);
+
     for container in
         new.local.changed_containers(old.local).iter().flat_map(|c| [c.before, c.after]).flatten()
     {
         container.attachments.iter().for_each(|attachment| add(attachment.network, container.id));
     }
+
     let (endpoints, leases) = (new.local.changed_endpoints(old.local), new.shared.changed_leases(old.shared));
     let endpoints = endpoints.iter().filter_map(|c| c.before.or(c.after)).map(|endpoint| endpoint.id);
     let leases = leases.iter().filter_map(|c| c.before.or(c.after)).map(|lease| lease.endpoint);
@@ -40,6 +42,7 @@ pub(super) fn changed_members(old: View<'_>, new: View<'_>) -> BTreeMap<NetworkI
             names.entry(lease.network).or_default().extend(replicas::names(lease));
         }
     }
+
     // A replica that cannot serve has its names only while no other replica can.
     names.retain(|id, _| new.network(id).is_some_and(|network| has_table(new, network)));
     for (network, names) in names {
@@ -68,6 +71,7 @@ pub(super) fn remove_members(
             table.endpoints.remove(&lease.addresses.mac);
         }
     }
+
     for interface in
         view.local.endpoints_among(&network.id, Some(containers)).filter_map(|e| view.interface(e))
     {
@@ -77,12 +81,14 @@ pub(super) fn remove_members(
         ports.remove(&interface.port);
     }
     table.ports.retain(|port| ports.contains_key(port));
+
     let gateways = gateways(network);
     for host in HOST_NAMES {
         if table.names.aliases.get(host).is_some_and(|addresses| **addresses == gateways) {
             table.names.aliases.remove(host);
         }
     }
+
     for member in resolvable(view, &network.id, Some(containers)) {
         remove_names(&mut table.names, &member);
     }
@@ -99,9 +105,11 @@ pub(super) fn add_members(
 ) {
     let port =
         |role, Addresses { mac, ipv4, ipv6 }| tables::Port { role, vni: network.vni, mac, mtu, ipv4, ipv6 };
+
     for lease in view.shared.leases_among(&network.id, containers) {
         let (mac, remote_port) = (lease.addresses.mac, lease.service.as_ref().map(Service::port));
         table.neighbors.extend(lease.addresses.ips().map(|ip| (ip, mac)));
+
         let Some(node) = view.shared.node(lease.node).filter(|node| node.id != view.me) else { continue };
         if let Some(overlay) = &mut table.overlay {
             overlay.remotes.extend(node.known_vtep().map(|vtep| (mac, vtep)));
@@ -112,6 +120,7 @@ pub(super) fn add_members(
             table.endpoints.insert(mac, lan);
         }
     }
+
     for endpoint in view.local.endpoints_among(&network.id, containers) {
         let Some(interface) = view.interface(endpoint) else { continue };
         let role = match Backend::of(view, &endpoint.container) {
@@ -121,12 +130,14 @@ pub(super) fn add_members(
         if role == Role::Host {
             table.host = Some(interface.port);
         }
+
         table.ports.push(interface.port);
         table.endpoints.insert(interface.mac, interface.port);
         table.neighbors.extend(interface.addresses().map(|ip| (ip, interface.mac)));
         ports.insert(interface.port, port(role, view.local.used_interface(endpoint, interface).granted()));
     }
     table.ports.sort();
+
     if let Some(overlay) = &mut table.overlay {
         let mut vteps: BTreeSet<_> = overlay.static_vteps.iter().copied().collect();
         vteps.extend(overlay.remotes.values());
@@ -135,9 +146,11 @@ pub(super) fn add_members(
         }
         overlay.flood_vteps = vteps.into_iter().collect();
     }
+
     for member in resolvable(view, &network.id, containers) {
         add_names(&mut table.names, network, &member);
     }
+
     // Only vswitch's gateway stands for the host, and a container may use the host's names as aliases.
     for host in HOST_NAMES.into_iter().filter(|_| !has_other_router(network)) {
         if table.names.aliases.get(host).is_none() {
@@ -150,6 +163,7 @@ fn add_names(names: &mut Names, network: &Network, member: &Resolvable<'_>) {
     if member.addresses.ips().next().is_none() {
         return;
     }
+
     for (known, found) in [(&mut names.addresses, &member.names), (&mut names.aliases, &member.full_aliases)]
     {
         for name in found.iter().map(|name| name.to_ascii_lowercase()) {
@@ -161,6 +175,7 @@ fn add_names(names: &mut Names, network: &Network, member: &Resolvable<'_>) {
             known.insert(name.into(), of_name.into());
         }
     }
+
     let name = format!("{}.{}", member.name, network.name);
     member.addresses.ips().for_each(|ip| names.containers.insert(ip, name.as_str().into()));
 }

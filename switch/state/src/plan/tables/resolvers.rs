@@ -26,6 +26,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
         }
         touched.extend(before.or(after).map(|(endpoint, _)| endpoint.container));
     }
+
     let changed = new.local.changed_containers(old.local);
     touched.extend(changed.iter().flat_map(|c| [c.before, c.after]).flatten().map(|c| c.id));
     if is_first || !std::ptr::eq(old.lans, new.lans) {
@@ -35,11 +36,13 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
         touched.extend(old.foreign_routes.keys().chain(new.foreign_routes.keys()));
     }
     touched.extend(old.dns_proxies.symmetric_difference(new.dns_proxies));
+
     let with_others = new.docker_networks_with_others();
     for docker in old.docker_networks_with_others().symmetric_difference(&with_others) {
         let members = new.local.docker_endpoints().filter(|(_, network)| *network == docker);
         touched.extend(members.map(|(container, _)| container.id));
     }
+
     let either = touched.iter().flat_map(|id| [old, new].map(|view| view.local.container(id)));
     let sandboxes: BTreeSet<&str> = either.flatten().filter_map(sandbox).collect();
     let alone = touched.iter().filter_map(|id| new.local.container(id)).filter(|c| sandbox(c).is_none());
@@ -48,6 +51,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
         guests::set(new, container, guests);
         detours::set(new, &[container], detours);
     }
+
     // A Docker container is stored as one entry per network, so group the entries by network namespace.
     let mut groups: BTreeMap<&str, Vec<&Container>> = BTreeMap::new();
     let all = (!sandboxes.is_empty()).then(|| new.local.containers()).into_iter().flatten();
@@ -56,6 +60,7 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
             groups.entry(sandbox).or_default().push(container);
         }
     }
+
     for group in groups.values() {
         set(new, group, &with_others, resolvers);
         detours::set(new, group, detours);
@@ -110,16 +115,19 @@ fn set(
     let interfaces = interfaces
         .filter_map(|(endpoint, interface)| Some((interface.port, view.network(&endpoint.network)?)));
     let interfaces: Vec<(PortId, &Network)> = interfaces.collect();
+
     let dns = group.iter().find_map(|container| container.lab()).map(|spec| &spec.settings.dns);
     let needs_proxy =
         group.iter().filter_map(|container| container.docker_network()).any(|id| with_others.contains(id));
     let has_proxy = group.iter().any(|container| view.dns_proxies.contains(&container.id));
     let intercepts_aliases = needs_proxy && !has_proxy;
+
     // Exclude the gateway's own addresses, so that it never forwards queries to itself.
     let is_gateway = |server| interfaces.iter().any(|(_, network)| is_own_gateway(network, server));
     let servers = dns.map_or(&[][..], |dns| &dns.servers).iter().copied();
     let servers: Vec<IpAddr> = servers.filter(|server| !is_gateway(*server)).collect();
     let lab = group.iter().find_map(|container| lab_of(container));
+
     for (port, network) in &interfaces {
         let others =
             interfaces.iter().map(|(_, other)| other.vni).filter(|vni| *vni != network.vni).collect();
@@ -131,6 +139,7 @@ fn set(
             intercepts_aliases,
             lab: lab.map(Into::into),
         };
+
         if resolver == Resolver::default() {
             resolvers.remove(port);
         } else {
