@@ -10,7 +10,6 @@ use vswitch_proto::id::{MacAddr, Name, NetworkId, PortId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
 
 use super::{Settings, Tables, View};
-use crate::shared::Node;
 use crate::{Network, Uplink, gateway_mac};
 use members::{add_members, changed_members, remove_members};
 use vswitch_datapath::tables::{self, Lan, Map, Names, Overlay, Role};
@@ -33,7 +32,7 @@ pub fn tables(view: View<'_>, settings: &Settings) -> Tables {
 /// visited.
 pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Settings) -> Tables {
     let peers = || new.shared.nodes().filter(|node| node.id != new.me);
-    let takes_marks = |node: &&Node| node.info.levels.newest >= MARKS_LEVEL;
+    let marking_peers = peers().filter(|node| node.info.levels.newest >= MARKS_LEVEL);
     let mut tables = Tables {
         networks: known.networks.clone(),
         ports: known.ports.clone(),
@@ -44,13 +43,23 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
         partitions: known.partitions.clone(),
         ready_replicas: new.ready_ports().collect(),
         vteps: peers().map(|node| node.info.vtep).collect(),
-        marked_vteps: peers().filter(takes_marks).map(|node| node.info.vtep).collect(),
+        marked_vteps: marking_peers.map(|node| node.info.vtep).collect(),
         tunnel_mtu: settings.tunnel_mtu(new, Encapsulation::Vxlan),
         outside: Arc::clone(&known.outside),
     };
 
     let is_first = known.networks.is_empty();
-    let (members, rebuilt) = (changed_members(old, new), networks_to_rebuild(old, new, is_first));
+    update_networks(old, new, is_first, settings, &mut tables);
+    resolvers::update(old, new, is_first, &mut tables);
+    resolvers::update_labs(old, new, is_first, &mut tables);
+    partitions::update(old, new, is_first, &mut tables.partitions);
+    tables
+}
+
+/// Updates the tables and ports of the networks that differ between the views, or of all networks if there are no tables yet.
+fn update_networks(old: View<'_>, new: View<'_>, is_first: bool, settings: &Settings, tables: &mut Tables) {
+    let members = changed_members(old, new);
+    let rebuilt = networks_to_rebuild(old, new, is_first);
     let mut changed: BTreeSet<NetworkId> = members.keys().chain(&rebuilt).copied().collect();
     changed.extend(new.local.changed_networks(old.local));
     changed.extend(new.shared.changed_networks(old.shared));
@@ -60,45 +69,52 @@ pub(super) fn update(old: View<'_>, new: View<'_>, known: &Tables, settings: &Se
     for id in changed {
         let before =
             old.network(&id).filter(|network| matches!(network.driver, Driver::Bridge | Driver::Overlay));
-        let known = before.and_then(|network| tables.networks.remove(&network.vni));
-        let network = new.network(&id).filter(|network| has_table(new, network));
-        let containers = members.get(&id).filter(|_| before == network && !rebuilt.contains(&id));
+        let after = new.network(&id).filter(|network| has_table(new, network));
 
-        let kept = match (known, before, containers) {
-            (Some(known), Some(network), Some(containers)) => {
-                let mut table = Arc::unwrap_or_clone(known);
+        let mut kept = None;
+        if let Some(network) = before
+            && let Some(old_table) = tables.networks.remove(&network.vni)
+        {
+            // A table is kept only if nothing but its members has changed.
+            if let Some(containers) = members.get(&id)
+                && before == after
+                && !rebuilt.contains(&id)
+            {
+                let mut table = Arc::unwrap_or_clone(old_table);
                 remove_members(old, network, containers, &mut table, &mut tables.ports);
-                Some((table, Some(containers)))
+                kept = Some((table, containers));
+            } else {
+                for port in all_ports(&old_table) {
+                    tables.ports.remove(port);
+                }
             }
-            (known, ..) => {
-                known
-                    .iter()
-                    .flat_map(|table| all_ports(table))
-                    .for_each(|port| _ = tables.ports.remove(port));
-                None
-            }
-        };
-        outdated.extend(network.map(|network| (network, kept)));
+        }
+
+        if let Some(network) = after {
+            outdated.push((network, kept));
+        }
     }
 
-    let is_new_overlay =
-        |(network, kept): &(&Network, Option<_>)| network.driver == Driver::Overlay && kept.is_none();
-    let docker = if outdated.iter().any(is_new_overlay) { docker_names(new) } else { BTreeSet::new() };
+    let has_new_overlay =
+        outdated.iter().any(|(network, kept)| network.driver == Driver::Overlay && kept.is_none());
+    let docker = if has_new_overlay { docker_names(new) } else { BTreeSet::new() };
 
+    // A table that was kept gets its changed members back, and a new table gets all members.
     for (network, kept) in outdated {
         let mtu = settings.mtu_of(new, network);
-        let empty = || Some((without_members(new, network, mtu, &docker, &mut tables.ports)?, None));
-        let Some((mut table, containers)) = kept.or_else(empty) else { continue };
+        let (mut table, containers) = match kept {
+            Some((table, containers)) => (table, Some(containers)),
+            None => match without_members(new, network, mtu, &docker, &mut tables.ports) {
+                Some(table) => (table, None),
+                None => continue,
+            },
+        };
+
         add_members(new, network, containers, mtu, &mut table, &mut tables.ports);
         if table.overlay.is_none() || all_ports(&table).next().is_some() {
             tables.networks.insert(network.vni, Arc::new(table));
         }
     }
-
-    resolvers::update(old, new, is_first, &mut tables);
-    resolvers::update_labs(old, new, is_first, &mut tables);
-    partitions::update(old, new, is_first, &mut tables.partitions);
-    tables
 }
 
 /// Returns a network's local ports and the ports that represent containers on other hosts.
@@ -202,12 +218,15 @@ fn add_lan(
 ) {
     let location = view.lan_location(network);
     let is_learning = network.is_learning_lan();
-    table.lan = network.has_parent().then(|| Lan { location, routers: gateways(network), is_learning });
+    if network.has_parent() {
+        table.lan = Some(Lan { location, routers: gateways(network), is_learning });
+    }
 
     let Some(port) = view.lan_port(network) else { return };
     table.ports.push(port);
-    let (vni, mac) = (network.vni, MacAddr::ZERO);
-    ports.insert(port, tables::Port { role: Role::Lan, vni, mac, mtu, ipv4: None, ipv6: None });
+    let vni = network.vni;
+    let entry = tables::Port { role: Role::Lan, vni, mac: MacAddr::ZERO, mtu, ipv4: None, ipv6: None };
+    ports.insert(port, entry);
 }
 
 fn names(network: &Network, docker: &BTreeSet<(NetworkId, &Name)>) -> Names {

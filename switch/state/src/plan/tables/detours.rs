@@ -62,7 +62,9 @@ fn reached(view: View<'_>, interface: &Interface, network: &Network, is_own: boo
         // The LAN's router may advertise any IPv6 prefix.
         let is_advertised =
             network.uplink() == Uplink::Lan && network.kind.has_addresses() && network.pool(true).is_none();
-        prefixes.extend(is_advertised.then(|| everything(true)));
+        if is_advertised {
+            prefixes.push(everything(true));
+        }
     }
     prefixes
 }

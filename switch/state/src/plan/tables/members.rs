@@ -29,7 +29,8 @@ pub(super) fn changed_members(old: View<'_>, new: View<'_>) -> BTreeMap<NetworkI
         container.attachments.iter().for_each(|attachment| add(attachment.network, container.id));
     }
 
-    let (endpoints, leases) = (new.local.changed_endpoints(old.local), new.shared.changed_leases(old.shared));
+    let endpoints = new.local.changed_endpoints(old.local);
+    let leases = new.shared.changed_leases(old.shared);
     let endpoints = endpoints.iter().filter_map(|c| c.before.or(c.after)).map(|endpoint| endpoint.id);
     let leases = leases.iter().filter_map(|c| c.before.or(c.after)).map(|lease| lease.endpoint);
     let mut names = BTreeMap::<NetworkId, BTreeSet<&Name>>::new();
@@ -107,14 +108,18 @@ pub(super) fn add_members(
         |role, Addresses { mac, ipv4, ipv6 }| tables::Port { role, vni: network.vni, mac, mtu, ipv4, ipv6 };
 
     for lease in view.shared.leases_among(&network.id, containers) {
-        let (mac, remote_port) = (lease.addresses.mac, lease.service.as_ref().map(Service::port));
+        let mac = lease.addresses.mac;
         table.neighbors.extend(lease.addresses.ips().map(|ip| (ip, mac)));
 
         let Some(node) = view.shared.node(lease.node).filter(|node| node.id != view.me) else { continue };
         if let Some(overlay) = &mut table.overlay {
-            overlay.remotes.extend(node.known_vtep().map(|vtep| (mac, vtep)));
-            overlay.remote_ports.extend(remote_port.map(|id| (mac, id)));
-            ports.extend(remote_port.map(|id| (id, port(Role::Remote, lease.used_addresses()))));
+            if let Some(vtep) = node.known_vtep() {
+                overlay.remotes.insert(mac, vtep);
+            }
+            if let Some(remote_port) = lease.service.as_ref().map(Service::port) {
+                overlay.remote_ports.insert(mac, remote_port);
+                ports.insert(remote_port, port(Role::Remote, lease.used_addresses()));
+            }
         } else if let Some(lan) = table.lan_port() {
             // Without tunnels, the containers of other nodes are on the LAN.
             table.endpoints.insert(mac, lan);
@@ -152,9 +157,11 @@ pub(super) fn add_members(
     }
 
     // Only vswitch's gateway stands for the host, and a container may use the host's names as aliases.
-    for host in HOST_NAMES.into_iter().filter(|_| !has_other_router(network)) {
-        if table.names.aliases.get(host).is_none() {
-            table.names.aliases.insert(host.into(), gateways(network).into());
+    if !has_other_router(network) {
+        for host in HOST_NAMES {
+            if table.names.aliases.get(host).is_none() {
+                table.names.aliases.insert(host.into(), gateways(network).into());
+            }
         }
     }
 }

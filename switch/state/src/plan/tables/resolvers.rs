@@ -54,10 +54,13 @@ pub(super) fn update(old: View<'_>, new: View<'_>, is_first: bool, tables: &mut 
 
     // A Docker container is stored as one entry per network, so group the entries by network namespace.
     let mut groups: BTreeMap<&str, Vec<&Container>> = BTreeMap::new();
-    let all = (!sandboxes.is_empty()).then(|| new.local.containers()).into_iter().flatten();
-    for container in all {
-        if let Some(sandbox) = sandbox(container).filter(|sandbox| sandboxes.contains(sandbox)) {
-            groups.entry(sandbox).or_default().push(container);
+    if !sandboxes.is_empty() {
+        for container in new.local.containers() {
+            if let Some(sandbox) = sandbox(container)
+                && sandboxes.contains(sandbox)
+            {
+                groups.entry(sandbox).or_default().push(container);
+            }
         }
     }
 
@@ -123,9 +126,8 @@ fn set(
     let intercepts_aliases = needs_proxy && !has_proxy;
 
     // Exclude the gateway's own addresses, so that it never forwards queries to itself.
-    let is_gateway = |server| interfaces.iter().any(|(_, network)| is_own_gateway(network, server));
-    let servers = dns.map_or(&[][..], |dns| &dns.servers).iter().copied();
-    let servers: Vec<IpAddr> = servers.filter(|server| !is_gateway(*server)).collect();
+    let mut servers: Vec<IpAddr> = dns.map(|dns| dns.servers.clone()).unwrap_or_default();
+    servers.retain(|server| !interfaces.iter().any(|(_, network)| is_own_gateway(network, *server)));
     let lab = group.iter().find_map(|container| lab_of(container));
 
     for (port, network) in &interfaces {
