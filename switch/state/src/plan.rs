@@ -44,6 +44,7 @@ use vswitch_proto::id::{ContainerId, EndpointId, MacAddr, NetworkId, PortId};
 use crate::lab_names::{self, changed_labs, lab_of};
 use crate::lan::is_default_gateway;
 use crate::names::{self, HostsFiles, name_server};
+use crate::sharded::Change;
 use crate::{Container, Endpoint, Feature, Interface, Network, Uplink, View};
 use vswitch_datapath::link::LinkSettings;
 use vswitch_datapath::tables::Tables;
@@ -76,15 +77,24 @@ impl Settings {
     pub fn mtu_of(&self, view: View<'_>, network: &Network) -> u32 {
         let mtu = self.configured_mtu(view, network);
         // All nodes of an overlay need the same MTU, and the kernel removes the IPv6 addresses of an interface with too small a one.
-        let parent = view.lans.parent_mtus.get(&network.vni).filter(|_| network.encapsulation().is_none());
-        let least = if network.ipv6 { IPV6_MTU_MIN } else { MTU_MIN };
-        parent.map_or(mtu, |parent| mtu.min(least.max(*parent)))
+        if network.encapsulation().is_none()
+            && let Some(parent_mtu) = view.lans.parent_mtus.get(&network.vni)
+        {
+            let least = if network.ipv6 { IPV6_MTU_MIN } else { MTU_MIN };
+            return mtu.min(least.max(*parent_mtu));
+        }
+        mtu
     }
 
     /// Returns the MTU in bytes that a network has unless its parent interface has a smaller one.
     pub fn configured_mtu(&self, view: View<'_>, network: &Network) -> u32 {
-        let tunnel_mtu = || network.encapsulation().map(|encapsulation| self.tunnel_mtu(view, encapsulation));
-        network.options.mtu.or_else(tunnel_mtu).unwrap_or(self.mtu)
+        if let Some(mtu) = network.options.mtu {
+            return mtu;
+        }
+        match network.encapsulation() {
+            Some(encapsulation) => self.tunnel_mtu(view, encapsulation),
+            None => self.mtu,
+        }
     }
 
     /// Returns the size in bytes of the largest IP packet that fits into one of this node's tunnels.
@@ -235,40 +245,63 @@ pub fn diff(old: View<'_>, new: View<'_>, known: &Tables, settings: &Settings) -
     }
 }
 
+/// Returns the actions that take the host from `old` to `new`, in the [order](self#order) in which they must be executed.
 pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action> {
     let changed = changed_interfaces(old, new);
-    let mut removed: BTreeMap<ContainerId, Vec<OldInterface>> = BTreeMap::new();
-    let mut attaches = Vec::new();
-    for (before, after) in &changed {
-        if let Some((endpoint, interface)) = before {
-            let interface =
-                OldInterface { endpoint: endpoint.id, port: interface.port, name: interface.name() };
-            removed.entry(endpoint.container).or_default().push(interface);
-        }
-        if let Some((endpoint, interface)) = after {
-            attaches.push(attach(old, new, endpoint, interface, settings));
-        }
-    }
+    let interfaces = changed.iter().filter_map(|(before, after)| before.or(*after));
+    let rewired: BTreeSet<ContainerId> = interfaces.map(|(endpoint, _)| endpoint.container).collect();
 
-    let either = changed.iter().filter_map(|(before, after)| before.or(*after));
-    let changed_containers: BTreeSet<ContainerId> = either.map(|(endpoint, _)| endpoint.container).collect();
-    attaches.sort_by_key(|attach| (attach.container, attach.port));
-
-    let (mut actions, publications) = ports::changes(old, new, &changed_containers);
+    let (unpublications, publications) = ports::changes(old, new, &rewired);
     let (leaves, joins) = external::changes(old, new);
 
-    for (container, interfaces) in removed {
-        let is_abandoned = is_abandoned(old, new, &container);
-        actions.push(Action::Detach(Detach { container, interfaces, is_abandoned }));
-    }
+    let mut actions = unpublications;
+    actions.extend(detach_actions(old, new, &changed));
     actions.extend(leaves);
-    actions.extend(attaches.into_iter().map(Action::Attach).chain(joins));
+
+    actions.extend(attach_actions(old, new, &changed, settings));
+    actions.extend(joins);
+
     actions.extend(link::changes(old, new));
-    actions.extend(changed_containers.iter().filter_map(|container| set_routes(old, new, *container)));
-    actions.extend(write_hosts(old, new, changed_containers));
+    actions.extend(rewired.iter().filter_map(|container| set_routes(old, new, *container)));
+    actions.extend(write_hosts(old, new, rewired));
+
     actions.extend(publications);
     actions.extend(external::releases(old, new));
     actions
+}
+
+/// Returns one action for each container whose interfaces were removed or replaced, sorted by container ID.
+fn detach_actions(
+    old: View<'_>,
+    new: View<'_>,
+    changed: &[InterfaceChange<'_>],
+) -> impl Iterator<Item = Action> {
+    let mut removed: BTreeMap<ContainerId, Vec<OldInterface>> = BTreeMap::new();
+    for (endpoint, interface) in changed.iter().filter_map(|(before, _)| *before) {
+        let interface = OldInterface { endpoint: endpoint.id, port: interface.port, name: interface.name() };
+        removed.entry(endpoint.container).or_default().push(interface);
+    }
+
+    removed.into_iter().map(move |(container, interfaces)| {
+        let is_abandoned = is_abandoned(old, new, &container);
+        Action::Detach(Detach { container, interfaces, is_abandoned })
+    })
+}
+
+/// Returns one action for each interface that was added or replaced, sorted by container ID and port.
+fn attach_actions(
+    old: View<'_>,
+    new: View<'_>,
+    changed: &[InterfaceChange<'_>],
+    settings: &Settings,
+) -> impl Iterator<Item = Action> {
+    let mut attaches = Vec::new();
+    for (endpoint, interface) in changed.iter().filter_map(|(_, after)| *after) {
+        attaches.push(attach(old, new, endpoint, interface, settings));
+    }
+
+    attaches.sort_by_key(|attach| (attach.container, attach.port));
+    attaches.into_iter().map(Action::Attach)
 }
 
 /// Rebuilds a failed action from the current state, for a retry. Returns `None` if the action is no longer needed.
@@ -280,21 +313,24 @@ pub fn again(view: View<'_>, failed: &Action, settings: &Settings) -> Option<Act
         Action::Detach(detach) => {
             let mut detach = detach.clone();
             detach.interfaces.retain(|old| {
-                let current =
-                    view.local.endpoint(&old.endpoint).and_then(|endpoint| view.interface(endpoint));
-                current.is_none_or(|current| current.port != old.port)
+                connected(view, &old.endpoint).is_none_or(|(_, current)| current.port != old.port)
             });
-            (!detach.interfaces.is_empty()).then_some(Action::Detach(detach))
+            if detach.interfaces.is_empty() { None } else { Some(Action::Detach(detach)) }
         }
         Action::SetRoutes { container, .. } => {
-            let has_interface = view.interfaces_of(container).next().is_some();
-            let routes = || routes(view, container);
-            has_interface.then(|| Action::SetRoutes { container: *container, routes: routes() })
+            if !has_interfaces(view, container) {
+                return None;
+            }
+            Some(Action::SetRoutes { container: *container, routes: routes(view, container) })
         }
-        Action::WriteHosts { container, .. } => has_file(view, container).then(|| {
+        Action::WriteHosts { container, .. } => {
+            if !has_file(view, container) {
+                return None;
+            }
             let content = HostsFiles::new(view).file(container);
-            Action::WriteHosts { container: *container, content, name_server: name_server(view, container) }
-        }),
+            let name_server = name_server(view, container);
+            Some(Action::WriteHosts { container: *container, content, name_server })
+        }
         Action::SetLink { container, port, .. } => link::again(view, container, *port),
         Action::Publish { container, .. } => ports::publication(view, container),
         Action::Join(join) => {
@@ -302,12 +338,16 @@ pub fn again(view: View<'_>, failed: &Action, settings: &Settings) -> Option<Act
             external::external(view, endpoint).map(Action::Join)
         }
         Action::Release { network, addresses, .. } => {
-            let is_free = |ip: &IpAddr| !external::is_assigned(view, &network.id, ip);
-            addresses.iter().all(is_free).then(|| failed.clone())
+            let is_reassigned = addresses.iter().any(|ip| external::is_assigned(view, &network.id, ip));
+            if is_reassigned { None } else { Some(failed.clone()) }
         }
-        Action::Leave(leave) => view.local.endpoint(&leave.endpoint).is_none().then(|| failed.clone()),
+        Action::Leave(leave) => {
+            let has_endpoint = view.local.endpoint(&leave.endpoint).is_some();
+            if has_endpoint { None } else { Some(failed.clone()) }
+        }
         Action::Unpublish { container } => {
-            ports::publication(view, container).is_none().then(|| failed.clone())
+            let is_published = ports::publication(view, container).is_some();
+            if is_published { None } else { Some(failed.clone()) }
         }
     }
 }
@@ -319,26 +359,38 @@ pub fn attach_again(
     port: PortId,
     settings: &Settings,
 ) -> Option<Attach> {
-    let endpoint = view.local.endpoint(endpoint)?;
-    let interface = view.interface(endpoint).filter(|interface| interface.port == port)?;
+    let (endpoint, interface) = connected(view, endpoint)?;
+    if interface.port != port {
+        return None;
+    }
 
     let mut attach = attach(view, view, endpoint, interface, settings);
-    let routes = routes(view, &endpoint.container).into_iter();
-    attach.gateways =
-        routes.filter(|route| route.interface == attach.interface).map(|route| route.gateway).collect();
+    attach.gateways = default_gateways(view, &endpoint.container, &attach.interface);
     Some(attach)
 }
 
 type Connected<'a> = (&'a Endpoint, &'a Interface);
 
+/// An endpoint's interface before and after a change.
+type InterfaceChange<'a> = (Option<Connected<'a>>, Option<Connected<'a>>);
+
+/// Returns an endpoint and its [interface](View::interface), if it has one.
+fn connected<'a>(view: View<'a>, id: &EndpointId) -> Option<Connected<'a>> {
+    let endpoint = view.local.endpoint(id)?;
+    Some((endpoint, view.interface(endpoint)?))
+}
+
+fn has_interfaces(view: View<'_>, container: &ContainerId) -> bool {
+    view.interfaces_of(container).next().is_some()
+}
+
 /// Returns the interfaces that were added, removed or replaced, sorted by endpoint ID.
-fn changed_interfaces<'a>(
-    old: View<'a>,
-    new: View<'a>,
-) -> Vec<(Option<Connected<'a>>, Option<Connected<'a>>)> {
+fn changed_interfaces<'a>(old: View<'a>, new: View<'a>) -> Vec<InterfaceChange<'a>> {
     let mut ids: BTreeSet<EndpointId> = BTreeSet::new();
     let changed = new.local.changed_endpoints(old.local);
     ids.extend(changed.iter().flat_map(|c| [c.before, c.after]).flatten().map(|e| e.id));
+
+    // An interface in a cluster network also depends on its lease, and on whether that lease belongs to this node.
     if old.me == new.me {
         let leases = new.shared.changed_leases(old.shared);
         ids.extend(leases.iter().flat_map(|c| [c.before, c.after]).flatten().map(|lease| lease.endpoint));
@@ -347,10 +399,6 @@ fn changed_interfaces<'a>(
         ids.extend(networks.flat_map(|network| new.local.endpoints_in(network)).map(|e| e.id));
     }
 
-    let connected = |view: View<'a>, id| {
-        let endpoint = view.local.endpoint(id)?;
-        Some((endpoint, view.interface(endpoint)?))
-    };
     let both = ids.iter().map(|id| (connected(old, id), connected(new, id)));
     both.filter(|(before, after)| before != after).collect()
 }
@@ -358,11 +406,12 @@ fn changed_interfaces<'a>(
 /// Returns whether a container's network namespace has ended with it. vswitchd creates a new one for each run of its own containers,
 /// but another container may share it. Any other container's namespace belongs to someone else, who may go on using it.
 fn is_abandoned(old: View<'_>, new: View<'_>, id: &ContainerId) -> bool {
-    let is_user = |container: &Container| {
-        container.id == *id || container.lab().is_some_and(|spec| spec.network_of == Some(*id))
-    };
     old.local.container(id).is_some_and(Container::is_lab)
-        && !new.local.containers().any(|container| container.is_live() && is_user(container))
+        && !new.local.containers().any(|container| container.is_live() && uses_namespace_of(container, id))
+}
+
+fn uses_namespace_of(container: &Container, owner: &ContainerId) -> bool {
+    container.id == *owner || container.lab().is_some_and(|spec| spec.network_of == Some(*owner))
 }
 
 fn attach(
@@ -376,13 +425,13 @@ fn attach(
     let interface = &new.local.used_interface(endpoint, interface);
     let name = interface.name();
 
-    let had_interfaces = old.interfaces_of(&endpoint.container).next().is_some();
-    let gateways = if had_interfaces {
+    // A container that already had interfaces gets its default routes from `set_routes`.
+    let gateways = if has_interfaces(old, &endpoint.container) {
         Vec::new()
     } else {
-        let routes = routes(new, &endpoint.container).into_iter();
-        routes.filter(|route| route.interface == name).map(|route| route.gateway).collect()
+        default_gateways(new, &endpoint.container, &name)
     };
+    let is_fast_and_local = network.encapsulation().is_none() && !network.is_slow();
 
     Attach {
         backend: Backend::of(new, &endpoint.container),
@@ -393,7 +442,7 @@ fn attach(
         mtu: settings.mtu_of(new, network),
         encapsulation: network.encapsulation(),
         has_big_tcp: network.options.big_tcp,
-        fast_local_network: (network.encapsulation().is_none() && !network.is_slow()).then_some(network.kind),
+        fast_local_network: if is_fast_and_local { Some(network.kind) } else { None },
         has_checksums: network.options.checksums || !network.has_checksum_offload(),
         has_checksum_offload: network.has_checksum_offload(),
         addresses: interface.addresses().map(|address| with_prefix(network, address)).collect(),
@@ -404,6 +453,12 @@ fn attach(
     }
 }
 
+/// Returns the gateways of those default routes of a container that use the named interface.
+fn default_gateways(view: View<'_>, container: &ContainerId, interface: &str) -> Vec<IpAddr> {
+    let routes = routes(view, container).into_iter();
+    routes.filter(|route| route.interface == interface).map(|route| route.gateway).collect()
+}
+
 /// Base metric of a network's static routes. It is higher than the metric of a directly connected subnet. Each route adds its
 /// interface number to it, so the first interface's routes take precedence.
 const ROUTE_METRIC: u32 = 512;
@@ -411,18 +466,18 @@ const ROUTE_METRIC: u32 = 512;
 /// Returns the static routes of the network and of the DHCP lease for an interface. A route is omitted if its next hop is the
 /// interface's own address, or if the interface has no address of that IP version.
 pub fn static_routes(view: View<'_>, network: &Network, interface: &Interface) -> Vec<Route> {
-    let metric = Some(ROUTE_METRIC + u32::from(interface.number));
-    let has = |ipv6: bool| interface.addresses().any(|own| own.is_ipv6() == ipv6);
-    let is_for_it =
-        |route: &Route| has(route.gateway.is_ipv6()) && interface.addresses().all(|own| own != route.gateway);
+    let configured = network.routes().into_iter().filter(|route| can_use_route(interface, route));
+    let leased = view.leased_routes(network, interface).into_iter().flatten();
+    let leased = leased.filter(|route| !is_default_gateway(route));
 
-    let leased = view
-        .leased_routes(network, interface)
-        .into_iter()
-        .flatten()
-        .filter(|route| !is_default_gateway(route));
-    let routes = network.routes().into_iter().filter(is_for_it).chain(leased);
-    routes.map(|route| Route { metric, ..route }).collect()
+    let metric = Some(ROUTE_METRIC + u32::from(interface.number));
+    configured.chain(leased).map(|route| Route { metric, ..route }).collect()
+}
+
+/// Whether an interface has an address of the route's IP version, and is not itself the next hop.
+fn can_use_route(interface: &Interface, route: &Route) -> bool {
+    interface.addresses().any(|own| own.is_ipv6() == route.gateway.is_ipv6())
+        && interface.addresses().all(|own| own != route.gateway)
 }
 
 fn with_prefix(network: &Network, address: IpAddr) -> IpNet {
@@ -446,10 +501,16 @@ pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
             Uplink::Driver | Uplink::None => continue,
         }
 
-        let via = |gateway| DefaultRoute { interface: interface.name(), gateway };
-        ipv4 = ipv4.or_else(|| view.ipv4_router(network, interface).map(via));
-        if !view.local.is_ipv6_unused(endpoint) {
-            ipv6 = ipv6.or_else(|| network.ipv6_gateway().map(|ip| via(ip.into())));
+        if ipv4.is_none()
+            && let Some(gateway) = view.ipv4_router(network, interface)
+        {
+            ipv4 = Some(DefaultRoute { interface: interface.name(), gateway });
+        }
+        if ipv6.is_none()
+            && !view.local.is_ipv6_unused(endpoint)
+            && let Some(gateway) = network.ipv6_gateway()
+        {
+            ipv6 = Some(DefaultRoute { interface: interface.name(), gateway: gateway.into() });
         }
     }
 
@@ -459,14 +520,18 @@ pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
 /// Returns an action that corrects a container's default routes, if attaching and detaching interfaces would leave them wrong.
 /// This applies only to a container that has interfaces both before and after the change.
 fn set_routes(old: View<'_>, new: View<'_>, container: ContainerId) -> Option<Action> {
-    let has_interface = |view: View<'_>| view.interfaces_of(&container).next().is_some();
-    if !has_interface(old) || !has_interface(new) || Backend::of(new, &container) == Backend::Host {
+    if !has_interfaces(old, &container) || !has_interfaces(new, &container) {
+        return None;
+    }
+    if Backend::of(new, &container) == Backend::Host {
         return None;
     }
 
     let routes_now = routes(new, &container);
-    let differs = routes(old, &container) != routes_now || replaced(old, new, &container);
-    differs.then_some(Action::SetRoutes { container, routes: routes_now })
+    if routes(old, &container) == routes_now && !replaced(old, new, &container) {
+        return None;
+    }
+    Some(Action::SetRoutes { container, routes: routes_now })
 }
 
 /// Whether one of the container's interfaces was replaced by a new interface with the same name. The old interface's routes are
@@ -483,50 +548,27 @@ fn replaced(old: View<'_>, new: View<'_>, container: &ContainerId) -> bool {
 /// `touched` lists the containers whose interfaces changed. For these, and for containers whose own state changed, the whole file
 /// is compared. Any other container's file is rewritten only if the entries for one of its networks changed.
 fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>) -> Vec<Action> {
-    let mut networks: BTreeSet<NetworkId> = BTreeSet::new();
-    let endpoints = new.local.changed_endpoints(old.local);
-    networks.extend(endpoints.iter().flat_map(|c| [c.before, c.after]).flatten().map(|e| e.network));
-    let leases = new.shared.changed_leases(old.shared);
-    networks.extend(leases.iter().flat_map(|c| [c.before, c.after]).flatten().map(|lease| lease.network));
-    if !old.outages.withholds_same(new.outages) {
-        networks.extend(new.local.overlays());
-    }
-
     let containers = new.local.changed_containers(old.local);
-    for container in containers.iter().flat_map(|c| [c.before, c.after]).flatten() {
-        touched.insert(container.id);
-        networks.extend(container.attachments.iter().map(|a| a.network));
-    }
-
-    // A lab's names also depend on those of its nodes that are not in the network.
-    for lab in changed_labs(old, new) {
-        let attachments = lab_names::nodes(new, lab).flat_map(|node| &node.attachments);
-        networks.extend(attachments.map(|attachment| attachment.network));
-    }
+    touched.extend(containers.iter().flat_map(|c| [c.before, c.after]).flatten().map(|c| c.id));
 
     let mut before = HostsFiles::new(old);
     let mut after = HostsFiles::new(new);
-    let mut readers: BTreeSet<ContainerId> = BTreeSet::new();
     let asking_directly = LazyCell::new(|| {
         let candidates = new.local.containers_with(Feature::NameServers);
         candidates.filter(|c| names::asks_directly(new, c)).map(|c| c.id).collect::<BTreeSet<_>>()
     });
-    let has_names = |id: &NetworkId| new.network(id).is_none_or(|network| network.kind.has_addresses());
-    for network in networks.into_iter().filter(has_names) {
-        let [was_unlisted, is_unlisted] = [old, new].map(|view| names::is_unlisted(view, &network));
-        let is_reader = |c: &&Container| c.is_lab() && c.is_live() && !touched.contains(&c.id);
-        let only = (was_unlisted && is_unlisted).then(|| &*asking_directly);
-        let members =
-            new.local.endpoints_among(&network, only).filter_map(|e| new.local.container(&e.container));
 
-        let mut others: BTreeMap<Option<&str>, Vec<ContainerId>> = BTreeMap::new();
-        for container in members.filter(is_reader) {
-            others.entry(lab_of(container)).or_default().push(container.id);
-        }
+    // Find the other containers whose files list a network whose entries have changed.
+    let mut readers: BTreeSet<ContainerId> = BTreeSet::new();
+    for network in networks_to_compare(old, new, &containers) {
+        let was_unlisted = names::is_unlisted(old, &network);
+        let is_unlisted = names::is_unlisted(new, &network);
 
-        for (lab, others) in others {
+        // A large network is still listed for the containers that do not use the gateway's DNS server.
+        let only = if was_unlisted && is_unlisted { Some(&*asking_directly) } else { None };
+        for (lab, members) in untouched_members_by_lab(new, &network, only, &touched) {
             if was_unlisted != is_unlisted || before.lines(&network, lab) != after.lines(&network, lab) {
-                readers.extend(others);
+                readers.extend(members);
             }
         }
     }
@@ -535,15 +577,62 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
     for container in touched.union(&readers).copied().filter(|id| has_file(new, id)) {
         let content = after.file(&container);
         let name_server = name_server(new, &container);
-        let known = !readers.contains(&container) && has_file(old, &container);
-        let mut is_same =
-            || before.file(&container) == content && names::name_server(old, &container) == name_server;
-        if !known || !is_same() {
+        let is_unchanged = !readers.contains(&container)
+            && has_file(old, &container)
+            && before.file(&container) == content
+            && names::name_server(old, &container) == name_server;
+        if !is_unchanged {
             actions.push(Action::WriteHosts { container, content, name_server });
         }
     }
-
     actions
+}
+
+/// Returns the networks whose entries in hosts files may differ between the views. `containers` lists the changed containers.
+fn networks_to_compare(
+    old: View<'_>,
+    new: View<'_>,
+    containers: &[Change<'_, Container>],
+) -> BTreeSet<NetworkId> {
+    let mut networks: BTreeSet<NetworkId> = BTreeSet::new();
+    let endpoints = new.local.changed_endpoints(old.local);
+    networks.extend(endpoints.iter().flat_map(|c| [c.before, c.after]).flatten().map(|e| e.network));
+    for container in containers.iter().flat_map(|c| [c.before, c.after]).flatten() {
+        networks.extend(container.attachments.iter().map(|a| a.network));
+    }
+
+    let leases = new.shared.changed_leases(old.shared);
+    networks.extend(leases.iter().flat_map(|c| [c.before, c.after]).flatten().map(|lease| lease.network));
+    if !old.outages.withholds_same(new.outages) {
+        networks.extend(new.local.overlays());
+    }
+
+    // A lab's names also depend on those of its nodes that are not in the network.
+    for lab in changed_labs(old, new) {
+        let attachments = lab_names::nodes(new, lab).flat_map(|node| &node.attachments);
+        networks.extend(attachments.map(|attachment| attachment.network));
+    }
+
+    networks.retain(|id| new.network(id).is_none_or(|network| network.kind.has_addresses()));
+    networks
+}
+
+/// Groups by lab the members of a network that have a hosts file and are not in `touched`. With `only`, the result is limited to
+/// those containers.
+fn untouched_members_by_lab<'a>(
+    view: View<'a>,
+    network: &NetworkId,
+    only: Option<&BTreeSet<ContainerId>>,
+    touched: &BTreeSet<ContainerId>,
+) -> BTreeMap<Option<&'a str>, Vec<ContainerId>> {
+    let mut members: BTreeMap<Option<&str>, Vec<ContainerId>> = BTreeMap::new();
+    for endpoint in view.local.endpoints_among(network, only) {
+        let Some(container) = view.local.container(&endpoint.container) else { continue };
+        if container.is_lab() && container.is_live() && !touched.contains(&container.id) {
+            members.entry(lab_of(container)).or_default().push(container.id);
+        }
+    }
+    members
 }
 
 fn has_file(view: View<'_>, id: &ContainerId) -> bool {

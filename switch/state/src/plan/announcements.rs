@@ -11,7 +11,8 @@ use std::net::IpAddr;
 use vswitch_proto::command::Driver;
 use vswitch_proto::id::{MacAddr, Vni};
 
-use super::{Tables, View, changed_interfaces};
+use super::{Connected, Tables, View, changed_interfaces};
+use crate::shared::Lease;
 
 /// Maximum number of released addresses to remember. When the limit is exceeded, all of them are discarded.
 const LEFT_MAX: usize = 65_536;
@@ -67,23 +68,18 @@ impl Left {
 /// Collects the IP addresses that were added or removed, in networks that already had a forwarding table on this node.
 pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
     let mut moves = Moves::default();
-    let is_here = |vni: &Vni| known.networks.contains_key(vni);
-
     for (before, after) in changed_interfaces(old, new) {
         // The lease of a local container is not announced, because it may still fail its ARP probe.
         if let Some((endpoint, interface)) = after
-            && let Some(vni) =
-                new.network(&endpoint.network).filter(|n| n.has_parent()).map(|n| n.vni).filter(is_here)
+            && let Some(network) = new.network(&endpoint.network)
+            && network.has_parent()
+            && known.networks.contains_key(&network.vni)
         {
-            moves.on_lan.extend(interface.addresses().map(|ip| Announcement { vni, ip, mac: interface.mac }));
+            moves.on_lan.extend(announcements(network.vni, interface.mac, interface.addresses()));
         }
 
-        for (view, connected, to) in [(old, before, &mut moves.gone), (new, after, &mut moves.come)] {
-            let Some((endpoint, interface)) = connected else { continue };
-            let network = view.network(&endpoint.network).filter(|n| n.driver == Driver::Bridge);
-            let Some(vni) = network.map(|n| n.vni).filter(is_here) else { continue };
-            to.extend(interface.addresses().map(|ip| Announcement { vni, ip, mac: interface.mac }));
-        }
+        add_bridge_interface(old, known, before, &mut moves.gone);
+        add_bridge_interface(new, known, after, &mut moves.come);
     }
 
     if old.me != new.me {
@@ -91,23 +87,49 @@ pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
     }
 
     for change in new.shared.changed_leases(old.shared) {
-        if let Some(lease) = change.after.filter(|lease| change.before.is_none() && lease.node != new.me)
-            && let Some(network) =
-                new.shared.network(&lease.network).filter(|n| n.options.parent_node.is_some())
+        if change.before.is_none()
+            && let Some(lease) = change.after
+            && lease.node != new.me
+            && let Some(network) = new.shared.network(&lease.network)
+            && network.options.parent_node.is_some()
         {
-            let (vni, mac) = (network.vni, lease.addresses.mac);
-            moves.on_lan.extend(lease.addresses.ips().map(|ip| Announcement { vni, ip, mac }));
+            moves.on_lan.extend(announcements(network.vni, lease.addresses.mac, lease.addresses.ips()));
         }
 
-        for (view, lease, to) in [(old, change.before, &mut moves.gone), (new, change.after, &mut moves.come)]
-        {
-            let Some(lease) = lease else { continue };
-            let network = view.shared.network(&lease.network);
-            let Some(vni) = network.map(|n| n.vni).filter(is_here) else { continue };
-            let mac = lease.addresses.mac;
-            to.extend(lease.addresses.ips().map(|ip| Announcement { vni, ip, mac }));
-        }
+        add_lease(old, known, change.before, &mut moves.gone);
+        add_lease(new, known, change.after, &mut moves.come);
     }
 
     moves
+}
+
+/// Adds the addresses of an interface to `list`, if its network is a bridge network with a table in `known`.
+fn add_bridge_interface(
+    view: View<'_>,
+    known: &Tables,
+    connected: Option<Connected<'_>>,
+    list: &mut Vec<Announcement>,
+) {
+    let Some((endpoint, interface)) = connected else { return };
+    let Some(network) = view.network(&endpoint.network) else { return };
+    if network.driver == Driver::Bridge && known.networks.contains_key(&network.vni) {
+        list.extend(announcements(network.vni, interface.mac, interface.addresses()));
+    }
+}
+
+/// Adds the addresses of a lease to `list`, if its network has a table in `known`.
+fn add_lease(view: View<'_>, known: &Tables, lease: Option<&Lease>, list: &mut Vec<Announcement>) {
+    let Some(lease) = lease else { return };
+    let Some(network) = view.shared.network(&lease.network) else { return };
+    if known.networks.contains_key(&network.vni) {
+        list.extend(announcements(network.vni, lease.addresses.mac, lease.addresses.ips()));
+    }
+}
+
+fn announcements(
+    vni: Vni,
+    mac: MacAddr,
+    ips: impl Iterator<Item = IpAddr>,
+) -> impl Iterator<Item = Announcement> {
+    ips.map(move |ip| Announcement { vni, ip, mac })
 }

@@ -27,7 +27,7 @@ pub struct External {
 /// Returns the actions that notify third-party drivers about containers that have exited since `old`. Startup recovery uses this
 /// for containers that exited while the daemon was down.
 pub fn ends(old: View<'_>, new: View<'_>) -> Vec<Action> {
-    let mut ends = changes(old, new).0;
+    let (mut ends, _joins) = changes(old, new);
     ends.extend(releases(old, new));
     ends
 }
@@ -53,29 +53,30 @@ pub(super) fn releases(old: View<'_>, new: View<'_>) -> Vec<Action> {
     for change in new.local.changed_containers(old.local) {
         let Some(before) = change.before else { continue };
         for attachment in &before.attachments {
-            let network = old.local.network(&attachment.network);
+            let Some(network) = old.local.network(&attachment.network) else { continue };
             let is_kept = change.after.is_some_and(|after| after.attachment(&attachment.network).is_some());
-            if let Some(network) = network.filter(|n| !is_kept && n.options.external_ipam.is_some()) {
-                let addresses = [attachment.ipv4.map(IpAddr::V4), attachment.ipv6.map(IpAddr::V6)];
-                let container = before.id;
-                let network = Box::new(network.clone());
-                releases.push(Action::Release {
-                    container,
-                    network,
-                    addresses: addresses.into_iter().flatten().collect(),
-                });
+            if is_kept || network.options.external_ipam.is_none() {
+                continue;
             }
+
+            releases.push(Action::Release {
+                container: before.id,
+                network: Box::new(network.clone()),
+                addresses: addresses_of(attachment).collect(),
+            });
         }
     }
     releases
 }
 
 pub(super) fn is_assigned(view: View<'_>, network: &NetworkId, address: &IpAddr) -> bool {
-    let has_it = |attachment: &Attachment| {
-        let addresses = [attachment.ipv4.map(IpAddr::V4), attachment.ipv6.map(IpAddr::V6)];
-        attachment.network == *network && addresses.contains(&Some(*address))
-    };
-    view.local.containers().any(|container| container.attachments.iter().any(has_it))
+    let mut attachments = view.local.containers().flat_map(|container| &container.attachments);
+    attachments
+        .any(|attachment| attachment.network == *network && addresses_of(attachment).any(|ip| ip == *address))
+}
+
+fn addresses_of(attachment: &Attachment) -> impl Iterator<Item = IpAddr> {
+    [attachment.ipv4.map(IpAddr::V4), attachment.ipv6.map(IpAddr::V6)].into_iter().flatten()
 }
 
 pub(super) fn external(view: View<'_>, endpoint: &Endpoint) -> Option<External> {

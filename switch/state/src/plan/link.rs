@@ -11,11 +11,16 @@ use vswitch_datapath::link::{LinkSettings, Rates};
 
 /// Returns the rate limits of an attachment. Its own limits take precedence over the network's.
 pub fn rates(network: &Network, attachment: Option<&Attachment>) -> Rates {
-    let limit = |own: Option<Rate>| own.or_else(|| network.options.rate).filter(|rate| rate.bits_per_s > 0);
     Rates {
-        to_container: limit(attachment.and_then(|attachment| attachment.ingress)),
-        from_container: limit(attachment.and_then(|attachment| attachment.egress)),
+        to_container: rate_limit(network, attachment.and_then(|attachment| attachment.ingress)),
+        from_container: rate_limit(network, attachment.and_then(|attachment| attachment.egress)),
     }
+}
+
+/// Returns the limit for one direction of a link. A rate of zero means no limit.
+fn rate_limit(network: &Network, own: Option<Rate>) -> Option<Rate> {
+    let rate = own.or_else(|| network.options.rate)?;
+    if rate.bits_per_s > 0 { Some(rate) } else { None }
 }
 
 /// Returns the settings of the link between a container and a network.
@@ -50,16 +55,20 @@ fn is_cut(view: View<'_>, network: &Network, container: &ContainerId) -> bool {
         return view.down_inside.contains(&network.parent_end());
     }
 
-    let is_down = |end: &Endpoint| {
-        let attachment =
-            view.local.container(&end.container).and_then(|container| container.attachment(&network.id));
-        attachment.is_some_and(|attachment| attachment.is_down) || view.down_inside.contains(&end.id)
-    };
+    let mut local_ends = view.interfaces_in(&network.id).map(|(endpoint, _)| endpoint);
+    if let Some(other_end) = local_ends.find(|end| end.container != *container) {
+        return is_end_down(view, network, other_end);
+    }
 
-    let here = view.interfaces_in(&network.id).map(|(endpoint, _)| endpoint);
-    let here = here.filter(|end| end.container != *container).map(is_down);
-    let there = view.shared.leases_in(&network.id).filter(|lease| lease.node != view.me);
-    here.chain(there.map(|lease| lease.is_down)).next().unwrap_or(true)
+    let remote_end = view.shared.leases_in(&network.id).find(|lease| lease.node != view.me);
+    remote_end.is_none_or(|lease| lease.is_down)
+}
+
+/// Whether the link of a wire's local end is down, or its container has set the interface down.
+fn is_end_down(view: View<'_>, network: &Network, end: &Endpoint) -> bool {
+    let attachment =
+        view.local.container(&end.container).and_then(|container| container.attachment(&network.id));
+    attachment.is_some_and(|attachment| attachment.is_down) || view.down_inside.contains(&end.id)
 }
 
 /// Returns the switch port and link settings of each of a container's interfaces.
@@ -90,8 +99,8 @@ fn touched(old: View<'_>, new: View<'_>) -> BTreeSet<ContainerId> {
     // An end that is not an endpoint is a parent interface, which has the ID of its network.
     networks.extend(flipped.map(|id| new.local.endpoint(id).map_or(NetworkId(id.0), |end| end.network)));
 
-    let is_wire = |id: &&NetworkId| new.network(id).is_some_and(|network| network.kind == NetworkKind::Wire);
-    let ends = networks.iter().filter(is_wire).flat_map(|network| new.local.endpoints_in(network));
+    networks.retain(|id| new.network(id).is_some_and(|network| network.kind == NetworkKind::Wire));
+    let ends = networks.iter().flat_map(|wire| new.local.endpoints_in(wire));
     changed
         .iter()
         .map(|container| container.id)
@@ -105,11 +114,13 @@ pub(super) fn changes(old: View<'_>, new: View<'_>) -> Vec<Action> {
     let mut actions = Vec::new();
     for container in touched(old, new) {
         let before: Vec<(PortId, LinkSettings)> = of_container(old, &container).collect();
-        let is_other = |(port, link): &(PortId, LinkSettings)| {
-            before.iter().any(|(known, before)| known == port && before != link)
-        };
-        let now = of_container(new, &container).filter(is_other);
-        actions.extend(now.map(|(port, link)| Action::SetLink { container, port, link }));
+        for (port, link) in of_container(new, &container) {
+            let has_changed =
+                before.iter().any(|(old_port, old_link)| *old_port == port && *old_link != link);
+            if has_changed {
+                actions.push(Action::SetLink { container, port, link });
+            }
+        }
     }
     actions
 }

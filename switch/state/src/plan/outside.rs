@@ -45,7 +45,7 @@ pub fn outside(
         && new.shared.shares_networks(old.shared)
         && new.suspended.shares_networks(old.suspended)
         && new.shared.shares_nodes(old.shared);
-    if let Some(known) = known.filter(|_| is_same) {
+    if is_same && let Some(known) = known {
         return Arc::clone(known);
     }
 
@@ -80,9 +80,9 @@ pub fn outside(
         ipv6_routers: here.ipv6_routers.clone(),
     };
 
-    match known.filter(|known| ***known == outside) {
-        Some(known) => Arc::clone(known),
-        None => Arc::new(outside),
+    match known {
+        Some(known) if **known == outside => Arc::clone(known),
+        _ => Arc::new(outside),
     }
 }
 

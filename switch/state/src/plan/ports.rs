@@ -16,14 +16,31 @@ pub(super) fn changes(
     new: View<'_>,
     rewired: &BTreeSet<ContainerId>,
 ) -> (Vec<Action>, Vec<Action>) {
+    let mut unpublications = Vec::new();
+    let mut publications = Vec::new();
+    for container in affected_containers(old, new, rewired) {
+        match (publication(old, &container), publication(new, &container)) {
+            (Some(_), None) => unpublications.push(Action::Unpublish { container }),
+            (before, Some(after)) if before.as_ref() != Some(&after) => publications.push(after),
+            _ => {}
+        }
+    }
+    (unpublications, publications)
+}
+
+/// Returns the containers, on any node, whose published ports may have changed. `rewired` lists those whose interfaces changed.
+fn affected_containers(
+    old: View<'_>,
+    new: View<'_>,
+    rewired: &BTreeSet<ContainerId>,
+) -> BTreeSet<ContainerId> {
+    let mut containers = rewired.clone();
     let changed = new.local.changed_containers(old.local);
-    let changed = changed.iter().filter_map(|change| change.after.or(change.before));
-    let containers: BTreeSet<ContainerId> = changed.map(|c| c.id).chain(rewired.iter().copied()).collect();
+    containers.extend(changed.iter().filter_map(|change| change.after.or(change.before)).map(|c| c.id));
 
     let leases = new.shared.changed_leases(old.shared);
-    let either = leases.iter().flat_map(|change| [change.before, change.after]).flatten();
-    let served = either.filter(|lease| lease.service.is_some()).map(|lease| lease.container);
-    let mut containers: BTreeSet<ContainerId> = containers.into_iter().chain(served).collect();
+    let leases = leases.iter().flat_map(|change| [change.before, change.after]).flatten();
+    containers.extend(leases.filter(|lease| lease.service.is_some()).map(|lease| lease.container));
 
     let is_renamed = old.node_name() != new.node_name();
     if is_renamed {
@@ -31,20 +48,12 @@ pub(super) fn changes(
     }
 
     // The ports of a container that cannot serve depend on its replicas.
-    let is_affected = |lease: &Lease| is_renamed || !old.can_serve(lease) || !new.can_serve(lease);
-    containers
-        .extend(far_services(new).filter(|(lease, _)| is_affected(lease)).map(|(lease, _)| lease.container));
-
-    let mut releases = Vec::new();
-    let mut publications = Vec::new();
-    for container in containers {
-        match (publication(old, &container), publication(new, &container)) {
-            (Some(_), None) => releases.push(Action::Unpublish { container }),
-            (before, Some(after)) if before.as_ref() != Some(&after) => publications.push(after),
-            _ => {}
+    for (lease, _) in far_services(new) {
+        if is_renamed || !old.can_serve(lease) || !new.can_serve(lease) {
+            containers.insert(lease.container);
         }
     }
-    (releases, publications)
+    containers
 }
 
 fn far_services(view: View<'_>) -> impl Iterator<Item = (&Lease, &Service)> {
@@ -64,12 +73,10 @@ fn far_publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
         ports.retain(|port| !served.contains(&(port.protocol, port.host())));
     }
 
-    (!ports.is_empty()).then(|| Action::Publish {
-        container: *id,
-        endpoint: lease.endpoint,
-        port: service.port(),
-        ports,
-    })
+    if ports.is_empty() {
+        return None;
+    }
+    Some(Action::Publish { container: *id, endpoint: lease.endpoint, port: service.port(), ports })
 }
 
 fn meant_for_me(view: View<'_>, ports: &[PublishedPort]) -> Vec<PublishedPort> {
@@ -78,19 +85,17 @@ fn meant_for_me(view: View<'_>, ports: &[PublishedPort]) -> Vec<PublishedPort> {
 
 /// Returns the action that opens a container's published ports, if it has such ports and a suitable interface.
 pub(super) fn publication(view: View<'_>, id: &ContainerId) -> Option<Action> {
-    if view.local.container(id).is_none() {
-        return far_publication(view, id);
+    let Some(container) = view.local.container(id) else { return far_publication(view, id) };
+    if container.ports.is_empty() {
+        return None;
     }
 
-    let container = view.local.container(id).filter(|container| !container.ports.is_empty())?;
     let (endpoint, interface) = view.port_target(container, PublishMode::Host)?;
     let ports = meant_for_me(view, &container.ports);
-    (!ports.is_empty()).then_some(Action::Publish {
-        container: *id,
-        endpoint: endpoint.id,
-        port: interface.port,
-        ports,
-    })
+    if ports.is_empty() {
+        return None;
+    }
+    Some(Action::Publish { container: *id, endpoint: endpoint.id, port: interface.port, ports })
 }
 
 #[cfg(test)]
