@@ -190,9 +190,9 @@ impl NatFlag {
 
     fn poll_while_clear(&mut self, now: Instant, shared: &Shared, facts: &Facts) -> Option<Action> {
         let uses_vxlan = facts.vxlan_use != VxlanUse::Unused;
-        if !facts.may_set || uses_vxlan {
+        if (!facts.may_set || uses_vxlan) && self.cleared_for.is_some() {
             // A move says nothing about the time when this obstacle ends.
-            self.cleared_for = self.cleared_for.and(Some(facts.address));
+            self.cleared_for = Some(facts.address);
         }
         if !facts.may_set {
             self.failures = 0;

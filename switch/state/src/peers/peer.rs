@@ -299,12 +299,8 @@ impl Peer {
                 Some(BUSY_INTERVAL)
             } else if self.queries.replicas != ReplicaStatus::default() {
                 // Unlike probes on a lost path, these queries cross the peer's line.
-                Some(
-                    self.retry_interval(
-                        now,
-                        is_recent(now, self.active_at) && !self.interest.is_peer_behind_nat,
-                    ),
-                )
+                let is_urgent = is_recent(now, self.active_at) && !self.interest.is_peer_behind_nat;
+                Some(self.retry_interval(now, is_urgent))
             } else if self.interest.shares_ports && !self.interest.crosses_nat {
                 Some(IDLE_INTERVAL)
             } else {

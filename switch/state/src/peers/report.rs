@@ -94,8 +94,7 @@ fn problem(view: View<'_>, table: &PeerTable, peers: &[PeerStatus]) -> Option<Pa
 
 /// Returns an error about those of the silent peers that are running, because they have exchanged keys since their last reply.
 pub fn unanswered<'a>(view: View<'_>, silent: impl Iterator<Item = &'a PeerStatus>) -> Option<PathProblem> {
-    let is_running = |peer: &&PeerStatus| peer.exchanged_at > peer.answered_at && peer.call_error.is_none();
-    let silent: Vec<_> = silent.filter(|peer| peer.address.is_some()).filter(is_running).collect();
+    let silent: Vec<_> = silent.filter(|peer| peer.address.is_some() && is_running(peer)).collect();
     let port = silent.first()?.address?.port();
     let nodes: Vec<_> = silent.iter().map(|peer| peer.node).collect();
     let names = names(view.shared, nodes.iter().copied());
@@ -112,6 +111,11 @@ pub fn unanswered<'a>(view: View<'_>, silent: impl Iterator<Item = &'a PeerStatu
         )
     };
     Some(PathProblem { severity: Severity::Error, nodes, message, is_unneeded_path: false })
+}
+
+/// Whether a peer has exchanged keys since its last reply, and can still be called.
+fn is_running(peer: &PeerStatus) -> bool {
+    peer.exchanged_at > peer.answered_at && peer.call_error.is_none()
 }
 
 /// Lists the names of some nodes for a message, and counts the rest.
