@@ -87,8 +87,12 @@ impl LookupError {
 
 impl State {
     pub fn find_network(&self, reference: &str) -> Result<&Network, LookupError> {
-        let by_id = reference.parse().ok().and_then(|id: NetworkId| self.network(&id));
-        by_id.map_or_else(|| find_network(self.networks(), reference), Ok)
+        if let Ok(id) = reference.parse::<NetworkId>()
+            && let Some(network) = self.network(&id)
+        {
+            return Ok(network);
+        }
+        find_network(self.networks(), reference)
     }
 
     /// Finds a container by reference. A name may have a leading slash, as in the output of `inspect`.
@@ -102,20 +106,32 @@ impl State {
             return Some(self.host_port().ok_or(LookupError::NoHostPort));
         }
 
+        if let Ok(id) = reference.parse::<ContainerId>()
+            && let Some(found) = self.find_by_id(&id)
+        {
+            return Some(Ok(found));
+        }
+
         let name = reference.strip_prefix('/').unwrap_or(reference);
-        let is = |id: ContainerId| self.containers().find(|c| *c.shown_id() == id);
-        let by_id = reference.parse().ok().and_then(|id| self.container(&id).or_else(|| is(id)));
-        if let Some(found) = by_id.or_else(|| self.namesake(&name.parse().ok()?)) {
+        if let Ok(name) = name.parse::<Name>()
+            && let Some(found) = self.namesake(&name)
+        {
             return Some(Ok(found));
         }
 
         // Containers of other runtimes need not have unique names, so there may be several matches.
         let named = || self.containers().filter(|c| c.name.as_str() == name);
+        let found = named().next()?;
         let ids: BTreeSet<&ContainerId> = named().map(Container::shown_id).collect();
-        named().next().map(|found| match ids.len() {
-            1 => Ok(found),
-            matches => Err(LookupError::SharedName { reference: printable(reference), matches }),
-        })
+        match ids.len() {
+            1 => Some(Ok(found)),
+            matches => Some(Err(LookupError::SharedName { reference: printable(reference), matches })),
+        }
+    }
+
+    /// Finds a container by the ID under which it is stored, or else by the ID that users see.
+    fn find_by_id(&self, id: &ContainerId) -> Option<&Container> {
+        self.container(id).or_else(|| self.containers().find(|container| container.shown_id() == id))
     }
 
     fn find_by_prefix(&self, reference: &str) -> Result<&Container, LookupError> {
@@ -177,8 +193,12 @@ impl State {
 
 impl Shared {
     pub fn find_network(&self, reference: &str) -> Result<&Network, LookupError> {
-        let by_id = reference.parse().ok().and_then(|id: NetworkId| self.network(&id));
-        by_id.map_or_else(|| find_network(self.networks(), reference), Ok)
+        if let Ok(id) = reference.parse::<NetworkId>()
+            && let Some(network) = self.network(&id)
+        {
+            return Ok(network);
+        }
+        find_network(self.networks(), reference)
     }
 }
 
@@ -241,12 +261,14 @@ impl<'a> View<'a> {
     pub fn find_network(&self, reference: &str) -> Result<&'a Network, LookupError> {
         let found = self.find_network_here_first(reference)?;
         let shared = self.shared.networks().find(|network| network.name.as_str() == reference);
-        match shared.filter(|shared| shared.id != found.id && found.name == shared.name) {
-            Some(shared) if !found.builtin => Err(LookupError::TwoNetworks {
-                reference: reference.into(),
-                here: found.id.short(),
-                shared: shared.id.short(),
-            }),
+        match shared {
+            Some(shared) if shared.id != found.id && shared.name == found.name && !found.builtin => {
+                Err(LookupError::TwoNetworks {
+                    reference: reference.into(),
+                    here: found.id.short(),
+                    shared: shared.id.short(),
+                })
+            }
             _ => Ok(found),
         }
     }
@@ -254,8 +276,12 @@ impl<'a> View<'a> {
     /// Finds a local or cluster network, preferring the local network if both have the name. Plugins need this, because their
     /// container runtimes do not know about the cluster.
     pub fn find_network_here_first(&self, reference: &str) -> Result<&'a Network, LookupError> {
-        let by_id = reference.parse().ok().and_then(|id: NetworkId| self.network(&id));
-        by_id.map_or_else(|| find_network(self.networks(), reference), Ok)
+        if let Ok(id) = reference.parse::<NetworkId>()
+            && let Some(network) = self.network(&id)
+        {
+            return Ok(network);
+        }
+        find_network(self.networks(), reference)
     }
 
     /// Finds an attached network like [`State::find_attached`], but also searches the cluster's networks.
@@ -273,13 +299,12 @@ impl<'a> View<'a> {
             found => found,
         };
 
-        let is_attached = |network: &Network| attachments.iter().any(|a| a.network == network.id);
         // Also search the container's removed networks by name, because an unrelated network may have taken that name.
         let mut gone = attachments.iter().map(|a| a.network).filter(|id| self.network(id).is_none());
         let is_called =
             |id: &NetworkId| self.local.remembered_name(id).is_some_and(|name| name.as_str() == reference);
         match found {
-            Ok(network) if is_attached(network) => Ok(network.id),
+            Ok(network) if attachments.iter().any(|a| a.network == network.id) => Ok(network.id),
             Ok(network) => Ok(gone.find(is_called).unwrap_or(network.id)),
             Err(error @ LookupError::NoNetwork(_)) => {
                 let by_prefix = |id: &NetworkId| has_prefix(&id.0, reference);

@@ -14,7 +14,7 @@ use vswitch_proto::command::{Addresses, Attachment};
 use vswitch_proto::id::{ContainerId, MacAddr, Name, NetworkId};
 
 use super::impairment_rules::KeptRules;
-use super::{Applied, Container, ENDPOINTS_MAX, Rejected, State};
+use super::{Applied, ENDPOINTS_MAX, Rejected, State};
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub(super) struct Memory {
@@ -74,8 +74,10 @@ impl State {
 
     /// Remembers the name of a local network that is being removed, if exited containers are still attached to it.
     pub(super) fn remember_network(&mut self, network: &NetworkId) {
-        let name = self.network(network).map(|network| network.name.clone());
-        if let Some(name) = name.filter(|_| self.is_attached_to(network)) {
+        if let Some(removed) = self.network(network)
+            && self.is_attached_to(network)
+        {
+            let name = removed.name.clone();
             self.memory_mut().names.insert(*network, name);
         }
         self.forget_addresses(|(of, _)| of == network);
@@ -84,7 +86,9 @@ impl State {
     pub(super) fn remember_addresses(&mut self, container: &ContainerId) {
         let had: Vec<_> = self.endpoints_of(container).map(|e| (e.network, e.interface.clone())).collect();
         for (network, interface) in had {
-            if let Some(interface) = interface.filter(|_| self.memory.kept.len() < ENDPOINTS_MAX) {
+            if let Some(interface) = interface
+                && self.memory.kept.len() < ENDPOINTS_MAX
+            {
                 self.memory_mut().kept.insert((network, *container), interface.granted());
             }
         }
@@ -108,7 +112,9 @@ impl State {
         let fits = had.satisfies(wanted) && wanted.mac.is_none_or(|mac| had.mac == mac);
         let ledger = self.ledgers.get(&wanted.network);
         if fits && ledger.is_none_or(|ledger| ledger.is_free(&had)) {
-            (again.ipv4, again.ipv6, again.mac) = (had.ipv4, had.ipv6, Some(had.mac));
+            again.ipv4 = had.ipv4;
+            again.ipv6 = had.ipv6;
+            again.mac = Some(had.mac);
         }
         again
     }
@@ -151,12 +157,15 @@ impl State {
 
 impl Memory {
     pub(super) fn contradiction(&self, state: &State) -> Option<&'static str> {
-        let has_ended = |(network, container): &(NetworkId, ContainerId)| {
-            let container = state.container(container).filter(|container| !container.is_live());
-            container.is_some_and(|container: &Container| container.attachment(network).is_some())
-        };
-        (!self.kept.keys().all(has_ended))
-            .then_some("addresses are remembered for a container that has not exited")
+        for (network, id) in self.kept.keys() {
+            let has_ended = state
+                .container(id)
+                .is_some_and(|container| !container.is_live() && container.attachment(network).is_some());
+            if !has_ended {
+                return Some("addresses are remembered for a container that has not exited");
+            }
+        }
+        None
     }
 }
 

@@ -4,6 +4,7 @@
 //! existing network lacks is rejected, because silently ignoring it would suggest that it is in effect. Settings are compared by
 //! meaning, so explicitly requesting a default value is not a difference.
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 
 use ipnet::IpNet;
@@ -76,18 +77,20 @@ impl Network {
     /// Checks that this network has every setting in `request`. `mtu` is the MTU of the network's interfaces.
     pub fn check_matches(&self, request: &NetworkCreate, mtu: u32) -> Result<(), Mismatch> {
         let mismatch = |difference| Mismatch { name: self.name.clone(), difference };
-        if let Some(driver) = request.driver.as_ref().filter(|driver| !self.has_driver(driver)) {
+        if let Some(driver) = &request.driver
+            && !self.has_driver(driver)
+        {
             return Err(mismatch(Difference::Driver(driver.clone())));
         }
 
-        for (is_asked, difference) in [
-            (request.internal && !self.internal, Difference::Internal),
-            (request.ipv6 && !self.ipv6, Difference::Ipv6),
-            (request.wire && self.kind != NetworkKind::Wire, Difference::Wire),
-        ] {
-            if is_asked {
-                return Err(mismatch(difference));
-            }
+        if request.internal && !self.internal {
+            return Err(mismatch(Difference::Internal));
+        }
+        if request.ipv6 && !self.ipv6 {
+            return Err(mismatch(Difference::Ipv6));
+        }
+        if request.wire && self.kind != NetworkKind::Wire {
+            return Err(mismatch(Difference::Wire));
         }
 
         for asked in &request.pools {
@@ -97,10 +100,14 @@ impl Network {
             };
 
             let range = pool.ip_range.unwrap_or(pool.subnet);
-            if let Some(asked) = asked.gateway.filter(|gateway| *gateway != pool.gateway) {
+            if let Some(asked) = asked.gateway
+                && asked != pool.gateway
+            {
                 return Err(mismatch(Difference::Gateway { has: pool.gateway, asked }));
             }
-            if let Some(asked) = asked.ip_range.filter(|asked| asked.trunc() != range.trunc()) {
+            if let Some(asked) = asked.ip_range
+                && asked.trunc() != range.trunc()
+            {
                 return Err(mismatch(Difference::Range { has: range, asked }));
             }
             if asked.aux_addresses.values().any(|asked| !pool.aux_addresses.values().any(|ip| ip == asked)) {
@@ -121,17 +128,21 @@ impl Network {
         mtu: u32,
     ) -> Result<(), Mismatch> {
         let mismatch = |difference| Mismatch { name: self.name.clone(), difference };
-        for (option, value) in
-            asked.filter(|(option, value)| self.options.text().get(*option) != Some(*value))
-        {
+        for (option, value) in asked {
+            if self.options.text().get(option) == Some(value) {
+                continue;
+            }
+
             let mut text = self.options.text().clone();
             text.insert(option.clone(), value.clone());
             let with = Network { options: text.into(), ..self.clone() };
 
             let is_own = self.external_driver().is_none() && !is_reserved(option);
             if is_own {
-                let mark = self.has_parent().then(|| (LAN_OPTION.into(), String::new()));
-                let single = [(option.clone(), value.clone())].into_iter().chain(mark).collect();
+                let mut single = BTreeMap::from([(option.clone(), value.clone())]);
+                if self.has_parent() {
+                    single.insert(LAN_OPTION.into(), String::new());
+                }
                 options::check(&single, self.driver, self.kind, self.ipv6, newest())
                     .map_err(|rejected| mismatch(Difference::Invalid(rejected)))?;
             }

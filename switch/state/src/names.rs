@@ -109,7 +109,8 @@ fn host_through_gateway(view: View<'_>, container: &Container) -> Option<IpAddr>
     if view.local.is_on_host_network(container) {
         return Some(Ipv4Addr::LOCALHOST.into());
     }
-    name_server(view, &container.id).filter(|_| direct_networks(view, container).is_empty())
+    let gateway = name_server(view, &container.id)?;
+    if direct_networks(view, container).is_empty() { Some(gateway) } else { None }
 }
 
 /// Returns the LANs and third-party networks through which a container reaches external hosts. The result is empty if a vswitch
@@ -137,7 +138,11 @@ fn networks_of<'a>(view: View<'a>, container: &Container) -> impl Iterator<Item 
 /// such a network, or else its main address, which the network's router may lead to.
 fn direct_host_address(view: View<'_>, container: &Container, here: &Surroundings) -> Option<IpAddr> {
     let networks = direct_networks(view, container);
-    let main = here.ipv4.map(IpAddr::V4).filter(|ip| !ip.is_loopback() && !networks.is_empty());
+    if networks.is_empty() {
+        return None;
+    }
+
+    let main = here.ipv4.map(IpAddr::V4).filter(|ip| !ip.is_loopback());
     let own = || main.into_iter().chain(here.host.iter().map(ipnet::IpNet::addr));
     let mut pools = networks.iter().flat_map(|network| &network.pools);
     pools.find_map(|pool| own().find(|ip| pool.subnet.contains(ip))).or(main)
@@ -164,12 +169,11 @@ pub fn unreachable_host_name<'c>(
     container: &'c Container,
     here: &Surroundings,
 ) -> Option<&'c str> {
-    let is_reached = || {
-        view.local.is_on_host_network(container)
-            || networks_of(view, container).any(|network| network.uplink() == Uplink::Gateway)
-            || direct_host_address(view, container, here).is_some()
-    };
-    names_of_host(container).next().filter(|_| !is_reached())
+    let name = names_of_host(container).next()?;
+    let is_reached = view.local.is_on_host_network(container)
+        || networks_of(view, container).any(|network| network.uplink() == Uplink::Gateway)
+        || direct_host_address(view, container, here).is_some();
+    if is_reached { None } else { Some(name) }
 }
 
 /// Returns the hosts file for a container in the `host` network. As in Docker, the result starts with `host`, the contents of the
@@ -225,15 +229,18 @@ pub fn asks_directly(view: View<'_>, container: &Container) -> bool {
         return false;
     }
 
-    let is_default = |id| view.network(id).is_some_and(|network| network.builtin);
-    let is_inside = |server: &IpAddr| {
-        networks_of(view, container).any(|network| {
-            network.pools.iter().any(|pool| pool.subnet.contains(server)) && !is_own_gateway(network, *server)
-        })
-    };
+    let has_only_default_networks = container
+        .attachments
+        .iter()
+        .all(|attachment| view.network(&attachment.network).is_some_and(|network| network.builtin));
+    has_only_default_networks || servers.iter().any(|server| is_inside_networks(view, container, *server))
+}
 
-    let is_elsewhere = container.attachments.iter().all(|attachment| is_default(&attachment.network));
-    is_elsewhere || servers.iter().any(is_inside)
+/// Whether an address is in a subnet of one of the container's networks, and is not the switch's gateway there.
+fn is_inside_networks(view: View<'_>, container: &Container, address: IpAddr) -> bool {
+    networks_of(view, container).any(|network| {
+        network.pools.iter().any(|pool| pool.subnet.contains(&address)) && !is_own_gateway(network, address)
+    })
 }
 
 fn own_lines(view: View<'_>, container: &Container) -> String {
@@ -332,41 +339,73 @@ fn members<'a>(
     viewer: Option<&Container>,
     only: Option<&BTreeSet<ContainerId>>,
 ) -> Vec<NetworkMember<'a>> {
-    if view.local.network(id).is_none() {
-        let leases: Vec<_> = view.shared.leases_among(id, only).collect();
-        let unserved = leases.iter().filter(|lease| !view.can_serve(lease));
-        let unserved = unserved.flat_map(|lease| replicas::names(lease)).collect();
-        let served = view.leases_named(id, &unserved).filter(|lease| view.can_serve(lease));
-        let served: BTreeSet<_> = served.flat_map(replicas::names).collect();
+    if view.local.network(id).is_some() {
+        local_members(view, id, viewer, only)
+    } else {
+        cluster_members(view, id, only)
+    }
+}
 
-        let member = |lease: &'a super::shared::Lease| NetworkMember {
+fn local_members<'a>(
+    view: View<'a>,
+    network: &NetworkId,
+    viewer: Option<&Container>,
+    only: Option<&BTreeSet<ContainerId>>,
+) -> Vec<NetworkMember<'a>> {
+    let mut members = Vec::new();
+    for endpoint in view.local.endpoints_among(network, only) {
+        let Some(interface) = view.member(endpoint) else { continue };
+        let Some(container) = view.local.container(&endpoint.container) else { continue };
+        let is_viewer = viewer.is_some_and(|viewer| viewer.id == container.id);
+        if container.phase != Phase::Running && !is_viewer {
+            continue;
+        }
+
+        let name = &container.name;
+        let aliases = container.attachment(network).map_or(&[][..], |a| &a.aliases);
+        members.push(NetworkMember {
+            id: container.shown_id(),
+            name,
+            has_bare_name: !has_dots(name.as_str()) || !container.is_pod() || aliases.contains(name),
+            aliases,
+            withheld: Vec::new(),
+            hostname: container.given_hostname(),
+            addresses: view.local.used_interface(endpoint, interface).granted(),
+        });
+    }
+    members
+}
+
+fn cluster_members<'a>(
+    view: View<'a>,
+    network: &NetworkId,
+    only: Option<&BTreeSet<ContainerId>>,
+) -> Vec<NetworkMember<'a>> {
+    let leases: Vec<_> = view.shared.leases_among(network, only).collect();
+    let unserved = leases.iter().filter(|lease| !view.can_serve(lease));
+    let unserved = unserved.flat_map(|lease| replicas::names(lease)).collect();
+    let served = view.leases_named(network, &unserved).filter(|lease| view.can_serve(lease));
+    let served: BTreeSet<_> = served.flat_map(replicas::names).collect();
+
+    let mut members = Vec::with_capacity(leases.len());
+    for lease in leases {
+        let name = &lease.container_name;
+        let withheld = if view.can_serve(lease) {
+            Vec::new()
+        } else {
+            replicas::names(lease).filter(|name| served.contains(name)).collect()
+        };
+        members.push(NetworkMember {
             id: &lease.container,
-            name: &lease.container_name,
-            has_bare_name: !has_dots(lease.container_name.as_str())
-                || lease.aliases.contains(&lease.container_name),
+            name,
+            has_bare_name: !has_dots(name.as_str()) || lease.aliases.contains(name),
             aliases: &lease.aliases,
-            withheld: match view.can_serve(lease) {
-                true => Vec::new(),
-                false => replicas::names(lease).filter(|name| served.contains(name)).collect(),
-            },
+            withheld,
             hostname: None,
             addresses: lease.used_addresses(),
-        };
-        return leases.into_iter().map(member).collect();
+        });
     }
-
-    let shown = |c: &Container| c.phase == Phase::Running || viewer.is_some_and(|v| v.id == c.id);
-    let member = |(endpoint, interface): (&'a super::Endpoint, &'a super::Interface)| {
-        let container = view.local.container(&endpoint.container).filter(|c| shown(c))?;
-        let aliases = container.attachment(id).map_or(&[][..], |a| &a.aliases);
-        let id = container.shown_id();
-        let name = &container.name;
-        let hostname = container.given_hostname();
-        let has_bare_name = !has_dots(name.as_str()) || !container.is_pod() || aliases.contains(name);
-        let addresses = view.local.used_interface(endpoint, interface).granted();
-        Some(NetworkMember { id, name, has_bare_name, aliases, withheld: Vec::new(), hostname, addresses })
-    };
-    view.local.endpoints_among(id, only).filter_map(|e| member((e, view.member(e)?))).collect()
+    members
 }
 
 fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>, lab: &LabNames) -> String {
@@ -391,8 +430,9 @@ fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>, lab: &Lab
     for member in &members {
         for address in member.addresses.ips() {
             push_line(&mut text, address, member.id.short());
-            if let Some(hostname) =
-                member.hostname.filter(|name| !member.has(name) && lab.allows(name, address))
+            if let Some(hostname) = member.hostname
+                && !member.has(hostname)
+                && lab.allows(hostname, address)
             {
                 push_line(&mut text, address, hostname);
             }

@@ -16,7 +16,7 @@ use super::ipam::{self, Pool};
 use super::ledger::WIRE_ENDS;
 use super::options::{self, Options};
 use super::rejected::{Holder, driver_name};
-use super::{Applied, Container, NETWORKS_MAX, Rejected, State};
+use super::{Applied, NETWORKS_MAX, Rejected, State};
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Network {
@@ -153,7 +153,7 @@ impl Network {
     pub fn encapsulation(&self) -> Option<Encapsulation> {
         // If every node has a parent interface, the LAN carries the frames, and tunnels would form a loop with it.
         let uses_lan = self.has_parent() && self.options.parent_node.is_none();
-        (self.driver == Driver::Overlay && !uses_lan).then(|| self.options.encapsulation())
+        if self.driver == Driver::Overlay && !uses_lan { Some(self.options.encapsulation()) } else { None }
     }
 
     pub fn has_own_interfaces(&self) -> bool {
@@ -205,8 +205,9 @@ impl Network {
         let asked = [wanted.ipv4.map(IpAddr::V4), wanted.ipv6.map(IpAddr::V6)];
         for address in asked.into_iter().flatten() {
             let ipv6 = address.is_ipv6();
-            let no_subnet = || Rejected::NoSubnetFor { network: self.name.clone(), ipv6 };
-            let pool = self.pool(ipv6).ok_or_else(no_subnet)?;
+            let Some(pool) = self.pool(ipv6) else {
+                return Err(Rejected::NoSubnetFor { network: self.name.clone(), ipv6 });
+            };
             pool.check_host("address", address)?;
             if let Some(what) = pool.reserved_as(address) {
                 return Err(Rejected::AddressReserved { address, network: self.name.clone(), what });
@@ -219,14 +220,16 @@ impl Network {
         }
     }
 
-    pub(super) fn fits(&self, mut addresses: impl Iterator<Item = IpAddr>) -> bool {
-        let mut ipv4 = false;
-        let in_pool = |ip: IpAddr| {
-            ipv4 |= ip.is_ipv4();
-            let pool = self.pool(ip.is_ipv6());
-            pool.is_some_and(|pool| pool.subnet.contains(&ip) && pool.reserved_as(ip).is_none())
-        };
-        addresses.all(in_pool) && ipv4 == self.kind.has_addresses()
+    pub(super) fn fits(&self, addresses: impl Iterator<Item = IpAddr>) -> bool {
+        let mut has_ipv4 = false;
+        for ip in addresses {
+            let Some(pool) = self.pool(ip.is_ipv6()) else { return false };
+            if !pool.subnet.contains(&ip) || pool.reserved_as(ip).is_some() {
+                return false;
+            }
+            has_ipv4 |= ip.is_ipv4();
+        }
+        has_ipv4 == self.kind.has_addresses()
     }
 
     /// Whether the network's subnets are valid for its driver and kind.
@@ -284,13 +287,13 @@ impl State {
         let others = subnets(self.networks().filter(|other| other.id != id));
         let moved = Network { pools: ipam::pools(request, &others, &[])?, ..old.clone() };
 
-        let is_in_the_way = |container: &&Container| {
-            let attachment = container.attachment(&id);
-            attachment.is_some_and(|wanted| container.is_live() || moved.check_wanted(wanted).is_err())
-        };
-        let holders = self.containers().filter(is_in_the_way);
-        let holders: Vec<Holder> =
-            holders.map(|c| Holder { container: c.name.clone(), node: None }).collect();
+        let mut holders = Vec::new();
+        for container in self.containers() {
+            let Some(wanted) = container.attachment(&id) else { continue };
+            if container.is_live() || moved.check_wanted(wanted).is_err() {
+                holders.push(Holder { container: container.name.clone(), node: None });
+            }
+        }
         if !holders.is_empty() {
             return Err(in_use(old, holders));
         }
@@ -369,8 +372,10 @@ impl State {
     /// networks also use the `null` driver, but any number of them may exist.
     fn check_single(&self, request: &CreateNetwork) -> Result<(), Rejected> {
         let is_config = request.options.contains_key(CONFIG_ONLY_OPTION);
-        let is_single = |n: &&Network| n.driver == request.driver && !n.is_config_only();
-        if let Some(existing) = self.networks().find(is_single).filter(|_| !is_config) {
+        if !is_config
+            && let Some(existing) =
+                self.networks().find(|n| n.driver == request.driver && !n.is_config_only())
+        {
             return Err(Rejected::OneInstance { driver: request.driver, existing: existing.name.clone() });
         }
 

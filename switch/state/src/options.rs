@@ -64,15 +64,19 @@ pub(super) fn check(
     let mut values = OptionValues::default();
     let mut needs_addresses = None;
     for (name, value) in text {
-        let option = NetworkOption::named(name)
-            .filter(|option| option.supports(driver) && option.level <= level.max(UNCONDITIONAL_LEVEL))
-            .filter(|option| option.exists_among(text))
-            .ok_or_else(|| Rejected::UnknownOption { option: name.clone(), driver })?;
+        let known = NetworkOption::named(name).filter(|option| {
+            option.supports(driver)
+                && option.level <= level.max(UNCONDITIONAL_LEVEL)
+                && option.exists_among(text)
+        });
+        let Some(option) = known else {
+            return Err(Rejected::UnknownOption { option: name.clone(), driver });
+        };
         option.check(value, ipv6, &mut values).map_err(|mistake| invalid(name, value, mistake))?;
 
         if option.with_parent == WithParent::Never && text.contains_key(LAN_OPTION) {
-            let (option, value) = (name.clone(), value.clone());
-            return Err(Rejected::InvalidOption { option, value, mistake: Mistake::WithParent });
+            let mistake = Mistake::WithParent;
+            return Err(Rejected::InvalidOption { option: name.clone(), value: value.clone(), mistake });
         }
         if let Some(prefix) = values.egress_allow.iter().copied().find(is_never_reached) {
             return Err(invalid(name, value, Mistake::Unreachable(prefix)));
@@ -88,7 +92,10 @@ pub(super) fn check(
         let mistake = Mistake::EncryptedWithRemotes;
         return Err(Rejected::InvalidOption { option: name.into(), value: text[name].clone(), mistake });
     }
-    needs_addresses.map_or(Ok(()), |name| Err(Rejected::NeedsAddresses(name.clone())))
+    if let Some(name) = needs_addresses {
+        return Err(Rejected::NeedsAddresses(name.clone()));
+    }
+    Ok(())
 }
 
 /// Returns the error for an invalid value. Errors are part of the replicated state, so the options listed here must keep their

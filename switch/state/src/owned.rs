@@ -110,8 +110,12 @@ impl State {
 }
 
 pub(super) fn contradiction(state: &State) -> Option<&'static str> {
-    let sound =
-        |(container, _): (&Container, &Owner)| container.attachments.len() == 1 && container.is_live();
-    (!state.owned_endpoints().all(sound))
-        .then_some("an endpoint of a container runtime has exited or does not have exactly one network")
+    for (container, _) in state.owned_endpoints() {
+        if container.attachments.len() != 1 || !container.is_live() {
+            return Some(
+                "an endpoint of a container runtime has exited or does not have exactly one network",
+            );
+        }
+    }
+    None
 }
