@@ -46,6 +46,7 @@ fn request_of(port: &PublishedPort, requests: &[PortRequest]) -> Option<usize> {
             && request.host_ip.is_none_or(|ip| ip == port.host_ip)
             && request.host_ports.is_none_or(|range| (range.first..=range.last).contains(&port.host_port))
     };
+
     let fitting = requests.iter().enumerate().filter(|(_, request)| fits(request));
     fitting.min_by_key(|(_, request)| (width(request), request.host_ip.is_none())).map(|(at, _)| at)
 }
@@ -69,6 +70,7 @@ impl Container {
         for named in named {
             self.find_named(named, &requests)?.into_iter().for_each(|at| gone[at] = true);
         }
+
         let is_left = |port: &&PublishedPort| request_of(port, &requests).is_some_and(|at| !gone[at]);
         let ports = self.ports.iter().filter(is_left).cloned().collect();
         let left = requests.iter().zip(&gone).filter(|(_, is_gone)| !**is_gone);
@@ -92,11 +94,13 @@ impl Container {
                     && (named.host_ip.is_none() || one_address(named) == one_address(&requests[at]));
             published.any(is_published) || is_asked
         };
+
         let number = named.container_port;
         let with = |fits: &dyn Fn(usize, &PortRequest) -> bool| -> Vec<usize> {
             let same = requests.iter().enumerate().filter(|(_, request)| request.protocol == named.protocol);
             same.filter(|(at, request)| fits(*at, request)).map(|(at, _)| at).collect()
         };
+
         let found = match named.host_ports {
             Some(range) => {
                 with(&|at, request| (number == 0 || request.container_port == number) && is_at(at, range))
@@ -116,6 +120,7 @@ impl Container {
                 }
             }
         };
+
         if found.is_empty() {
             let port = match named.host_ports {
                 Some(host) if number == 0 => format!("{host}/{}", named.protocol),
@@ -152,6 +157,7 @@ impl State {
         if ports.len() > PUBLISHED_MAX {
             return Err(Rejected::TooManyPorts(container.name.clone()));
         }
+
         for wanted in ports {
             if let Some(holder) = self.port_holder(&container.id, wanted) {
                 let holder = Holder { container: holder.name.clone(), node: None };
@@ -176,6 +182,7 @@ impl State {
             return Err(Rejected::TooManyPorts(container.name));
         }
         self.check_ports(&container, ports)?;
+
         match &mut container.kind {
             // `requests` already includes the exposed ports, so `publish_all` is turned off.
             ContainerKind::Lab(spec) => {
@@ -185,6 +192,7 @@ impl State {
             ContainerKind::Vm(spec) => spec.publish = requests.to_vec(),
             ContainerKind::Owned(_) => {}
         }
+
         container.ports = ports.to_vec();
         self.insert_container(container, Allocation::default());
         Ok(Applied::ContainerChanged { container: *id })
@@ -197,6 +205,7 @@ impl State {
             return Err(Rejected::NotRunning(container.name.clone()));
         }
         self.check_ports(container, ports)?;
+
         let published = Container { ports: ports.to_vec(), ..container.clone() };
         self.insert_container(published, Allocation::default());
         Ok(Applied::ContainerChanged { container: *id })

@@ -88,6 +88,7 @@ impl<A: Clone, const GENERATION: usize> Requests<A, GENERATION> {
         if self.current.len() < GENERATION {
             return;
         }
+
         let current = std::mem::take(&mut self.current);
         self.full.push_back(current.iter().map(|(id, outcome)| (*id, outcome.clone())).collect());
         if self.full.len() > FULL_MAX {
@@ -125,10 +126,12 @@ impl<A: Clone, const GENERATION: usize> TryFrom<ReadRequests<A>> for Requests<A,
         {
             return Err("invalid request history");
         }
+
         let remembered = current.len() + full.len() * GENERATION;
         if count < remembered as u64 {
             return Err("the request history has more entries than its request count");
         }
+
         let mut requests = Requests { count, ..Requests::new() };
         for (id, outcome) in current {
             requests.current.insert(id, outcome);

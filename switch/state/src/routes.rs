@@ -14,6 +14,7 @@ impl Network {
         else {
             return Ok(());
         };
+
         let routes = if self.is_isolated() { Err(RouteMistake::Isolated) } else { routes(value) };
         let checked =
             routes.and_then(|routes| routes.into_iter().try_for_each(|route| self.check_route(route)));
@@ -24,6 +25,7 @@ impl Network {
         if let Some(pool) = self.pools.iter().find(|pool| overlap(pool.subnet, prefix)) {
             return Err(RouteMistake::OwnSubnet { prefix, subnet: pool.subnet });
         }
+
         let is_host = |pool: &Pool| pool.check_host("gateway", gateway).is_ok();
         let is_reachable = prefix.addr().is_ipv4() == gateway.is_ipv4() && self.pools.iter().any(is_host);
         if is_reachable { Ok(()) } else { Err(RouteMistake::Gateway(gateway)) }

@@ -192,6 +192,7 @@ impl<K: ShardKey, V: Clone> Sharded<K, V> {
         self.get(key)?;
         let removed = self.part_mut(key).remove(key);
         self.len -= 1;
+
         if self.part_of(key)?.is_empty() {
             let part = key.part();
             let group = Arc::make_mut(self.groups.get_mut(&part.group())?);
@@ -278,6 +279,7 @@ fn unshared<'a, K: Ord, T>(
     let [mut olds, mut news] = [old, new].map(|map| map.map(BTreeMap::iter).unwrap_or_default());
     let (mut old, mut new) = (olds.next(), news.next());
     let mut found = Vec::new();
+
     loop {
         let (key, before, after) = match (old, new) {
             (Some((a, before)), Some((b, after))) if a == b => (a, Some(before), Some(after)),
@@ -286,12 +288,14 @@ fn unshared<'a, K: Ord, T>(
             (_, Some((b, after))) => (b, None, Some(after)),
             (None, None) => return found,
         };
+
         if before.is_some() {
             old = olds.next();
         }
         if after.is_some() {
             new = news.next();
         }
+
         if !super::same(before, after) {
             found.push((key, Change { before: before.map(Arc::as_ref), after: after.map(Arc::as_ref) }));
         }

@@ -80,6 +80,7 @@ impl<'a> Sections<'a> {
         if *magic != kind.magic() {
             return Err(SnapshotError::Foreign);
         }
+
         let levels = Levels::own();
         match rest.split_first() {
             Some((&level, _)) if level > levels.newest => Err(SnapshotError::Newer(level)),
@@ -131,6 +132,7 @@ impl State {
         let docker = sections.next()?;
         let memory = sections.next()?;
         sections.end()?;
+
         Ok(State { level, ..rebuild(read, docker, memory)? })
     }
 
@@ -156,15 +158,18 @@ fn rebuild(read: ReadState, docker: Docker, memory: Memory) -> Result<State, Sna
         requests: read.requests,
         ..State::default()
     };
+
     for container in read.containers {
         if state.containers.insert(container).is_some() {
             return Err(SnapshotError::Inconsistent("duplicate container"));
         }
     }
+
     for endpoint in read.endpoints {
         if scope_of(&state, &endpoint) == Some(Scope::Cluster) && !ledgers.contains_key(&endpoint.network) {
             ledgers.insert(endpoint.network, Arc::default());
         }
+
         let endpoint = Arc::new(endpoint);
         enter(&mut ledgers, &endpoint.network, &endpoint)?;
         if state.endpoints.insert(endpoint.id, endpoint).is_some() {
@@ -172,6 +177,7 @@ fn rebuild(read: ReadState, docker: Docker, memory: Memory) -> Result<State, Sna
         }
     }
     state.ledgers = ledgers;
+
     check_networks(state.networks(), |driver| driver != Driver::Overlay)?;
     check_endpoints(&state)?;
     check_containers(&state)?;
@@ -181,6 +187,7 @@ fn rebuild(read: ReadState, docker: Docker, memory: Memory) -> Result<State, Sna
     if let Some(what) = memory.contradiction(&state) {
         return Err(SnapshotError::Inconsistent(what));
     }
+
     state.docker = Arc::new(docker);
     state.memory = Arc::new(memory);
     Ok(state)
@@ -198,6 +205,7 @@ pub(super) fn rebuild_networks<M: Member>(
         if !cursors.is_sound() {
             return Err(SnapshotError::Inconsistent("an allocation cursor has the wrong IP version"));
         }
+
         ledgers.insert(network.id, Arc::new(Ledger::with_cursors(cursors)));
         if networks.insert(network.id, Arc::new(network)).is_some() {
             return Err(SnapshotError::Inconsistent("duplicate network"));
@@ -238,6 +246,7 @@ pub(super) fn check_networks<'a>(
         if !network.is_sound() || !belongs(network.driver) {
             return Err(SnapshotError::Inconsistent("a network has invalid subnets or an invalid driver"));
         }
+
         let overlay = network.driver == Driver::Overlay;
         if overlay != (network.vni.get() >= vswitch_proto::id::Vni::FIRST_OVERLAY) {
             return Err(SnapshotError::Inconsistent("a VNI is outside the range for its kind of network"));
@@ -246,6 +255,7 @@ pub(super) fn check_networks<'a>(
             return Err(SnapshotError::Inconsistent("two networks have the same name or VNI"));
         }
     }
+
     if names.len() > NETWORKS_MAX {
         return Err(SnapshotError::Inconsistent("too many networks"));
     }
@@ -275,6 +285,7 @@ fn check_endpoints(state: &State) -> Result<(), SnapshotError> {
             }
             continue;
         };
+
         if !ports.insert(interface.port) || interface.port.0 >= state.next_port {
             return Err(SnapshotError::Inconsistent("duplicate or unallocated port id"));
         }
@@ -293,28 +304,35 @@ fn check_containers(state: &State) -> Result<(), SnapshotError> {
         if container.kind.has_unique_name() && !names.insert(&container.name) {
             return Err(SnapshotError::Inconsistent("two containers have the same name"));
         }
+
         let networks: BTreeSet<NetworkId> = container.attachments.iter().map(|a| a.network).collect();
         if networks.len() != container.attachments.len() {
             return Err(SnapshotError::Inconsistent("a container is in the same network twice"));
         }
+
         if !container.ports.is_empty() && !container.is_live() {
             return Err(SnapshotError::Inconsistent("an exited container has published ports"));
         }
+
         let of_cluster = |a: &&Attachment| a.scope == Scope::Cluster;
         if container.attachments.iter().filter(of_cluster).any(|a| state.network(&a.network).is_some()) {
             return Err(SnapshotError::Inconsistent("a network is both local and cluster-wide"));
         }
+
         let held = state.endpoints_of(&container.id).count();
         if held != if container.is_live() { networks.len() } else { 0 } {
             return Err(SnapshotError::Inconsistent("a container's endpoints do not match its attachments"));
         }
+
         let interfaces = || state.endpoints_of(&container.id).filter_map(|e| e.interface.as_ref());
         let numbers: BTreeSet<u8> = interfaces().map(|interface| interface.number).collect();
         if numbers.len() != interfaces().count() {
             return Err(SnapshotError::Inconsistent("duplicate interface number in a container"));
         }
+
         endpoints += held;
     }
+
     if endpoints != state.endpoints.len() {
         return Err(SnapshotError::Inconsistent("an endpoint refers to a missing container"));
     }

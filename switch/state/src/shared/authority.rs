@@ -69,6 +69,7 @@ impl Shared {
             Some(before) => before.current.clone(),
             None => Vec::new(),
         };
+
         let generation = self.authority_generation() + 1;
         let current = certificate.to_vec();
         let cross = cross.to_vec();
@@ -76,6 +77,7 @@ impl Shared {
         if !authorities.is_sound() {
             return Err(Rejected::InvalidAuthority);
         }
+
         self.authorities = Some(Arc::new(authorities));
         Ok(SharedApplied::AuthorityRotated { generation })
     }
@@ -85,6 +87,7 @@ impl Shared {
         if generation > self.authority_generation() {
             return Err(Rejected::InvalidAuthority);
         }
+
         if generation > before.authority {
             let node = super::Node { authority: generation, ..before.clone() };
             self.nodes.insert(id, Arc::new(node));

@@ -52,11 +52,13 @@ impl Shared {
         let Binding { docker, node, .. } = binding;
         self.network(&binding.network).ok_or(Rejected::UnknownNetwork(binding.network))?;
         self.check_docker_id(&docker, node)?;
+
         match self.binding(docker, node) {
             Some(before) => binding.name = binding.name.or_else(|| before.name.clone()),
             None if self.bindings.len() >= BINDINGS_MAX => return Err(Rejected::TooManyBindings),
             None => {}
         }
+
         self.bindings.insert((docker, node), Arc::new(binding));
         Ok(SharedApplied::Bound { docker })
     }
@@ -77,6 +79,7 @@ impl Shared {
         let mut bindings =
             self.bindings().filter(|binding| binding.network == network.id && Some(binding.node) != except);
         let Some(first) = bindings.next() else { return Ok(()) };
+
         let node = self.node(first.node).expect("a binding is a member's");
         Err(Rejected::NetworkBound {
             network: network.name.clone(),

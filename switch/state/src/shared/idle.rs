@@ -77,9 +77,11 @@ impl Shared {
         let before = self.leases.len();
         let room = LEASES_MAX.saturating_sub(self.spares.values().map(|spares| spares.len()).sum());
         let mut added = BTreeMap::<NetworkId, Vec<Spare>>::new();
+
         for &(endpoint, generation) in leases {
             let own = self.leases.get(&endpoint).filter(|l| (l.node, l.generation) == (node, generation));
             let Some(lease) = own.map(Arc::clone) else { continue };
+
             self.take_back(&endpoint);
             if self.keeps_addresses(&lease.network) && before - self.leases.len() <= room {
                 added.entry(lease.network).or_default().push(Spare {
@@ -89,6 +91,7 @@ impl Shared {
                 });
             }
         }
+
         for (network, added) in added {
             let mut spares = [self.spares_in(&network), &added].concat();
             let own = spares.iter().rev().filter(|spare| spare.node == node && spare.is_idle());
@@ -96,6 +99,7 @@ impl Shared {
             spares.retain(|spare| !oldest.contains(&spare.endpoint));
             self.set_spares(&network, spares);
         }
+
         SharedApplied::Released { released: before - self.leases.len() }
     }
 
@@ -109,6 +113,7 @@ impl Shared {
         let (wanted, spares) = (&request.attachment, self.spares_in(&network.id).iter());
         let spares: BTreeMap<IpAddr, &Spare> =
             spares.flat_map(|spare| spare.addresses.ips().map(move |ip| (ip, spare))).collect();
+
         let ledger = self.ledgers.get(&network.id).expect("every network has a ledger");
         let taking_up_to = |limit: Option<Priority>| {
             let is_reserved = |ip| spares.get(&ip).map(|spare| spare.priority()) > limit;
@@ -116,10 +121,12 @@ impl Shared {
             let search = Search { is_reserved: &is_reserved, is_kept: &is_kept, ..Search::ALONE };
             ledger.grant(network, &request.container, wanted, search, &|lease| self.holder(lease))
         };
+
         if self.level < IDLE_LEVEL {
             let grant = taking_up_to(None)?;
             return self.check_not_spare(network, &grant.addresses).map(|()| grant);
         }
+
         // A container that merely had an address before has less right to it than the container that had it last.
         let named = [wanted.ipv4.map(IpAddr::V4), wanted.ipv6.map(IpAddr::V6)];
         for spare in named.iter().flatten().filter_map(|ip| spares.get(ip)) {
@@ -127,6 +134,7 @@ impl Shared {
                 self.check_not_spare(network, &spare.addresses)?;
             }
         }
+
         taking_up_to(Some(Priority::Unused))
             .or_else(|_| taking_up_to(Some(Priority::Idle)))
             .or_else(|_| taking_up_to(Some(Priority::Fixed)))

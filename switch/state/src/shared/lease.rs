@@ -65,11 +65,13 @@ impl Shared {
         if self.leases.len() >= LEASES_MAX {
             return Err(Rejected::TooManyLeases);
         }
+
         let network = self.check_wanted(attachment)?;
         if attachment.aliases.len() > ALIASES_MAX {
             return Err(Rejected::TooManyAliases(container_name.clone()));
         }
         self.check_unleased(network, (*container, from), None)?;
+
         let grant = self.grant(from, network, request)?;
         let lease = Arc::new(Lease {
             endpoint: *endpoint,
@@ -85,6 +87,7 @@ impl Shared {
             is_fixed: *is_fixed,
             generation: self.next_generation(&network.id),
         });
+
         self.take_spares(&lease);
         self.ledger_mut(&lease.network).insert_granted(&lease, &grant);
         self.leases.insert(lease);
@@ -100,6 +103,7 @@ impl Shared {
         if let Some(foreign) = found.find(|lease| lease.node != from) {
             return Err(Rejected::LeaseOfAnother(self.holder(foreign)));
         }
+
         let before = self.leases.len();
         endpoints.iter().for_each(|endpoint| self.take_back(endpoint));
         self.remove_spares(|spare| spare.node == from && endpoints.contains(&spare.endpoint));
@@ -120,6 +124,7 @@ impl Shared {
         }
         let network = self.network(&lease.network).expect("a lease's network exists");
         self.check_unleased(network, (container, from), Some(endpoint))?;
+
         self.amend(from, endpoint, |lease| {
             (lease.container, lease.container_name, lease.aliases) =
                 (container, name.clone(), aliases.to_vec());
@@ -157,6 +162,7 @@ impl Shared {
         } else {
             self.lease_at((container, node), &network.id)
         };
+
         match found.filter(|lease| Some(&lease.endpoint) != except) {
             Some(lease) => {
                 let holder = self.holder(lease);

@@ -32,6 +32,7 @@ impl Shared {
             nodes.truncate(NAMED_MAX);
             return Err(Rejected::LevelUnread { level, nodes, more });
         }
+
         self.level = self.level.max(level);
         Ok(SharedApplied::LevelRaised { level: self.level })
     }

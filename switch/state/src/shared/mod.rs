@@ -169,6 +169,7 @@ impl Shared {
         if let Some(outcome) = self.requests.get(&envelope.request_id) {
             return outcome.cloned().map_err(Clone::clone);
         }
+
         let outcome = if self.requests.may_be_forgotten(envelope.command.asked_at) {
             Err(Rejected::TooLate)
         } else {

@@ -42,8 +42,10 @@ impl Shared {
         if self.networks.len() >= NETWORKS_MAX {
             return Err(Rejected::TooManyNetworks);
         }
+
         options::check(&request.options, request.driver, request.kind, request.ipv6, self.level)?;
         let pools = ipam::pools(request, &subnets(self.networks()), &self.routed())?;
+
         let OptionValues { vni: asked, parent_node, .. } = OptionValues::parse(&request.options);
         // Otherwise any node could connect its containers to an interface of another node.
         if let Some(node) =
@@ -52,10 +54,12 @@ impl Shared {
             let (option, value) = (PARENT_NODE_OPTION.into(), node.to_string());
             return Err(Rejected::InvalidOption { option, value, mistake: Mistake::OtherNode });
         }
+
         let vni = self.free_vni(asked)?;
         let network = Network::new(request, vni, pools, at_ms);
         network.check_routes()?;
         network.options.static_vteps.iter().try_for_each(|remote| self.check_family(*remote))?;
+
         if asked.is_none() {
             self.next_vni = vni.get() + 1;
         }
@@ -78,6 +82,7 @@ impl Shared {
             ipam::check_subnet(subnet)?;
             return Ok(subnet);
         }
+
         let taken = self.networks().flat_map(|n| n.pools.iter().map(|pool| pool.subnet));
         let unavailable: Vec<IpNet> = taken.chain(occupied.iter().copied()).collect();
         let free = ipam::free_overlay(ipv6, network, &unavailable, &self.routed());
@@ -107,6 +112,7 @@ impl Shared {
         if network.builtin {
             return Err(Rejected::Builtin(network.name.clone()));
         }
+
         let leases = self.leases_in(id).filter(|lease| Some(lease.node) != except);
         let holders: Vec<Holder> = leases.map(|lease| self.holder(lease)).collect();
         if !holders.is_empty() {
@@ -125,6 +131,7 @@ impl Shared {
                 None => Ok(vni),
             };
         }
+
         let start = self.next_vni.clamp(Vni::FIRST_OVERLAY, Vni::MAX + 1);
         let mut candidates = (start..=Vni::MAX).chain(Vni::FIRST_OVERLAY..start).filter_map(Vni::new);
         Ok(candidates.find(|vni| !taken.contains_key(vni)).expect("fewer networks than overlay VNIs"))

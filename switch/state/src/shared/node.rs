@@ -107,11 +107,13 @@ impl Shared {
             return Err(Rejected::TooManyNodes);
         }
         self.check_info(info, None)?;
+
         let id = NodeId(self.last_node.checked_add(1).ok_or(Rejected::NodeIdsExhausted)?);
         let (role, wanted) =
             if self.nodes.is_empty() { (Role::Voter, Role::Voter) } else { (Role::Learner, role) };
         let authority = self.authority_generation();
         let node = Node { id, info: bounded(info), role, wanted, joined_at_ms: at_ms, authority };
+
         self.last_node = id.0;
         self.nodes.insert(id, Arc::new(node));
         Ok(SharedApplied::NodeAdded { node: id })
@@ -123,6 +125,7 @@ impl Shared {
         if info.is_behind_nat && node.role == Role::Voter {
             return Err(Rejected::BehindNat(info.name.clone()));
         }
+
         let wanted = if info.is_behind_nat { Role::Learner } else { node.wanted };
         let node = Node { info: bounded(info), wanted, ..node.clone() };
         self.nodes.insert(id, Arc::new(node));
@@ -141,6 +144,7 @@ impl Shared {
             Role::Learner => self.check_not_last(node)?,
             Role::Voter => {}
         }
+
         let node = Node { role, wanted: role, ..node.clone() };
         self.nodes.insert(id, Arc::new(node));
         Ok(SharedApplied::RoleSet { node: id, role })
@@ -148,6 +152,7 @@ impl Shared {
 
     pub(super) fn remove_node(&mut self, id: NodeId) -> Result<SharedApplied, Rejected> {
         self.check_not_last(self.member(id)?)?;
+
         let leases: Vec<EndpointId> = self.leases_of(id).map(|lease| lease.endpoint).collect();
         leases.iter().for_each(|endpoint| self.take_back(endpoint));
         self.remove_spares(|spare| spare.node == id);
@@ -169,19 +174,23 @@ impl Shared {
     /// member.
     fn check_info(&self, info: &NodeInfo, of: Option<NodeId>) -> Result<(), Rejected> {
         self.check_levels(info)?;
+
         let NodeInfo { name, address, vtep, version, .. } = info;
         let ip = address.ip();
         if address.port() == 0 || ip.is_unspecified() || ip.is_multicast() {
             return Err(Rejected::InvalidNodeAddress(*address));
         }
+
         // A node learns that it is behind NAT only after it has joined.
         let is_derived = || of.is_some_and(|id| *info == info.clone().behind_nat(id));
         if !is_vtep(vtep) || info.is_behind_nat && !is_derived() {
             return Err(Rejected::InvalidVtep(*vtep));
         }
+
         if version.len() > VERSION_BYTES_MAX {
             return Err(Rejected::InvalidVersion(version.chars().take(VERSION_BYTES_MAX).collect()));
         }
+
         for other in self.nodes().filter(|other| Some(other.id) != of) {
             let holder = || other.info.name.clone();
             if other.info.name == *name {

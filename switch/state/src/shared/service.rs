@@ -47,6 +47,7 @@ impl Shared {
         if ports.len() > PUBLISHED_MAX {
             return Err(Rejected::TooManyPorts(lease.container_name.clone()));
         }
+
         for (other, service) in self.services().filter(|(other, _)| other.endpoint != *endpoint) {
             let is_taken = |wanted: &&PublishedPort| {
                 service
@@ -58,6 +59,7 @@ impl Shared {
                 return Err(Rejected::PortPublished { port: taken.host_port, holder: self.holder(other) });
             }
         }
+
         let number = match &lease.service {
             Some(service) => service.number,
             None if self.next_service >= PortId::FIRST_REMOTE => return Err(Rejected::PortsExhausted),
@@ -65,6 +67,7 @@ impl Shared {
         };
         let service = (!ports.is_empty()).then(|| Service { number, ports: ports.to_vec() });
         let lease = Arc::new(Lease { service, ..lease.clone() });
+
         if lease.service.is_some() {
             self.next_service = self.next_service.max(number + 1);
         }

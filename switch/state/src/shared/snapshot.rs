@@ -40,6 +40,7 @@ impl Shared {
         if self.level < SPARES_LEVEL {
             return snapshot::write(Kind::Shared, self.level, &sections);
         }
+
         let spares: Vec<(&NetworkId, &Vec<Spare>)> =
             self.spares.iter().map(|(id, spares)| (id, &**spares)).collect();
         snapshot::write(Kind::Shared, self.level, &(sections, spares))
@@ -52,6 +53,7 @@ impl Shared {
         let bindings = sections.next()?;
         let spares = if level < SPARES_LEVEL { Vec::new() } else { sections.next()? };
         sections.end()?;
+
         let mut shared = Shared { level, ..rebuild(read, bindings)? };
         add_spares(&mut shared, spares)?;
         Ok(shared)
@@ -66,6 +68,7 @@ impl Shared {
 fn rebuild(read: ReadShared, bindings: Vec<Binding>) -> Result<Shared, SnapshotError> {
     let (networks, mut ledgers) = snapshot::rebuild_networks(read.networks)?;
     snapshot::check_networks(networks.values().map(Arc::as_ref), |driver| driver == Driver::Overlay)?;
+
     let mut shared = Shared {
         networks,
         last_node: read.last_node,
@@ -76,6 +79,7 @@ fn rebuild(read: ReadShared, bindings: Vec<Binding>) -> Result<Shared, SnapshotE
         requests: read.requests,
         ..Shared::new()
     };
+
     for node in read.nodes {
         if shared.nodes.insert(node.id, Arc::new(node)).is_some() {
             return Err(SnapshotError::Inconsistent("duplicate node"));
@@ -85,6 +89,7 @@ fn rebuild(read: ReadShared, bindings: Vec<Binding>) -> Result<Shared, SnapshotE
         return Err(SnapshotError::Inconsistent("invalid certificate authority"));
     }
     check_nodes(&shared)?;
+
     for lease in read.leases {
         let fits = shared.network(&lease.network).is_some_and(|network| network.fits(lease.addresses.ips()));
         if !fits || shared.node(lease.node).is_none() {
@@ -93,6 +98,7 @@ fn rebuild(read: ReadShared, bindings: Vec<Binding>) -> Result<Shared, SnapshotE
         if lease.service.as_ref().is_some_and(|service| service.number >= shared.next_service) {
             return Err(SnapshotError::Inconsistent("a service number was never allocated"));
         }
+
         let lease = Arc::new(lease);
         snapshot::enter(&mut ledgers, &lease.network, &lease)?;
         if lease.service.is_some() {
@@ -106,6 +112,7 @@ fn rebuild(read: ReadShared, bindings: Vec<Binding>) -> Result<Shared, SnapshotE
         return Err(SnapshotError::Inconsistent("too many leases"));
     }
     shared.ledgers = ledgers;
+
     add_bindings(&mut shared, bindings)?;
     Ok(shared)
 }
@@ -138,6 +145,7 @@ fn add_bindings(shared: &mut Shared, bindings: Vec<Binding>) -> Result<(), Snaps
     if bindings.len() > BINDINGS_MAX {
         return Err(SnapshotError::Inconsistent("too many Docker networks"));
     }
+
     for binding in bindings {
         if shared.network(&binding.network).is_none() || shared.node(binding.node).is_none() {
             return Err(SnapshotError::Inconsistent("a Docker network refers to a missing network or node"));
@@ -163,6 +171,7 @@ fn check_nodes(shared: &Shared) -> Result<(), SnapshotError> {
                 "a node refers to a certificate authority that does not exist yet",
             ));
         }
+
         let info = &node.info;
         if !names.insert(&info.name)
             || !(info.is_behind_nat || addresses.insert(info.address))
@@ -172,6 +181,7 @@ fn check_nodes(shared: &Shared) -> Result<(), SnapshotError> {
         }
         families.insert(info.vtep.is_ipv6());
     }
+
     if families.len() > 1 {
         return Err(SnapshotError::Inconsistent("tunnel endpoints mix IPv4 and IPv6"));
     }

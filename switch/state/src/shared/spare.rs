@@ -88,6 +88,7 @@ impl Shared {
         // On a LAN, an address must be checked against other machines when it is assigned.
         let is_suitable =
             network.kind == NetworkKind::Addressed && !network.has_parent() && capacity >= CAPACITY_MIN;
+
         let unused = spares.iter().filter(|spare| !spare.is_idle());
         let own = unused.clone().filter(|spare| spare.node == node).count();
         let room =
@@ -102,6 +103,7 @@ impl Shared {
         for spare in self.spares_in(&network.id).iter().filter(|spare| !spare.is_idle()) {
             *unused.entry(spare.node).or_default() += 1;
         }
+
         let room =
             (capacity(network) / 2).saturating_sub(self.used_in(network) - unused.values().sum::<usize>());
         let share = (room.min(SPARES_MAX) / unused.len().max(1)).clamp(1, SPARES_PER_NODE);
@@ -119,6 +121,7 @@ impl Shared {
     pub(crate) fn spares_to_keep(&self, network: &NetworkId) -> usize {
         let is_roomy = |network: &&Network| self.used_in(network) <= capacity(network) / 4 * 3;
         let Some(network) = self.network(network).filter(is_roomy) else { return 0 };
+
         let (unused, share) = self.share_of_spares(network);
         let without = unused.into_iter().find(|(_, count)| *count == 0);
         let is_short = without.is_some_and(|(node, _)| self.room_for_spares(network, node) == 0);
@@ -134,11 +137,13 @@ impl Shared {
         let network = self.network(id).ok_or(Rejected::UnknownNetwork(*id))?;
         let ledger = self.ledgers.get(id).expect("every network has a ledger");
         let mut spares = self.spares_in(id).to_vec();
+
         for &endpoint in endpoints.iter().take(self.room_for_spares(network, node)) {
             let mut all = self.spares.values().flat_map(|spares| spares.iter()).chain(&spares);
             if self.leases.contains_key(&endpoint) || all.any(|spare| spare.endpoint == endpoint) {
                 return Err(Rejected::IdTaken(endpoint.to_string()));
             }
+
             let is_taken =
                 |ip| ledger.has(&ip) || spares.iter().any(|spare| spare.addresses.ips().any(|own| own == ip));
             let (mut ipv4, mut ipv6) = (None, None);
@@ -154,11 +159,13 @@ impl Shared {
                     }
                 }
             }
+
             let mac = ipv4.map(MacAddr::from_ipv4).or(ipv6.map(MacAddr::from_ipv6));
             let addresses =
                 mac.map(|mac| Addresses { mac, ipv4, ipv6 }).filter(|addresses| ledger.is_free(addresses));
             spares.extend(addresses.map(|addresses| Spare::new(endpoint, node, addresses)));
         }
+
         self.set_spares(id, spares);
         Ok(SharedApplied::SparesChanged)
     }
@@ -219,11 +226,13 @@ impl Shared {
             self.addresses_of(node, &network.id, &endpoint).ok_or(Rejected::UnknownLease(endpoint))?;
         let addresses =
             Addresses { mac: attachment.mac.unwrap_or(before.mac), ..self.combine(node, before, request) };
+
         let keeps_addresses = self.keeps_addresses(&network.id);
         // The lease may have been lost, and reserved again with other addresses.
         if keeps_addresses && !addresses.satisfies(attachment) {
             return Err(Rejected::UnknownLease(endpoint));
         }
+
         if let Some(ip) = addresses.ipv6.filter(|_| addresses.ipv6 != before.ipv6)
             && let Some(other) = self.leases_in(&network.id).find(|lease| lease.addresses.ipv6 == Some(ip))
         {
@@ -233,6 +242,7 @@ impl Shared {
                 holder: self.holder(other),
             });
         }
+
         let old = self.lease(&endpoint);
         if attachment.aliases.len() > ALIASES_MAX {
             return Err(Rejected::TooManyAliases(container_name.clone()));
@@ -244,6 +254,7 @@ impl Shared {
         if addresses.mac != before.mac || keeps_addresses && old.is_none() {
             self.check_mac_free(network, addresses.mac)?;
         }
+
         let lease = Lease {
             endpoint,
             network: network.id,
@@ -258,6 +269,7 @@ impl Shared {
             is_fixed,
             generation: self.next_generation(&network.id),
         };
+
         self.take_back(&endpoint);
         self.take_spares(&lease);
         self.put_back(Arc::new(lease));
@@ -273,6 +285,7 @@ impl Shared {
                 holder: "the gateway".into(),
             });
         }
+
         let addresses = Addresses { mac, ipv4: None, ipv6: None };
         let ledger = self.ledgers.get(&network.id).expect("every network has a ledger");
         ledger.check_free(&network.name, &addresses, &|lease| self.holder(lease))?;
@@ -295,6 +308,7 @@ impl Shared {
         is_used: impl Fn(&EndpointId) -> bool,
     ) -> Shared {
         let mut shared = self.clone();
+
         // A container may have only one lease in a network, so first assign each lease that changes hands to a placeholder ID.
         for request in occupied {
             if self.lease(&request.endpoint).is_some_and(|lease| lease.container != request.container) {
@@ -302,6 +316,7 @@ impl Shared {
                     .occupy(node, &Reserve { container: ContainerId(request.endpoint.0), ..request.clone() });
             }
         }
+
         // Containers may have swapped their IPv6 addresses, so such leases are released and reserved again.
         let is_mixed = |Reserve { endpoint, attachment, .. }: &&Reserve| {
             self.keeps_addresses(&attachment.network)
@@ -311,6 +326,7 @@ impl Shared {
         };
         let mixed: Vec<_> = occupied.iter().filter(is_mixed).map(|request| request.endpoint).collect();
         _ = shared.release(node, &mixed);
+
         for request in occupied {
             let is_replaced = |lease: &&Lease| {
                 let is_same = lease.container == request.container
@@ -322,6 +338,7 @@ impl Shared {
             let replaced = self.leases_in(&request.attachment.network).filter(is_replaced);
             shared
                 .vacate(node, &replaced.map(|lease| (lease.endpoint, lease.generation)).collect::<Vec<_>>());
+
             // After a failure, the endpoint has no lease and therefore no interface.
             let may_reserve =
                 mixed.contains(&request.endpoint) || shared.needs_no_spares(&request.attachment.network);
