@@ -32,11 +32,13 @@ impl<M: StateMachine> AppliedState<M> {
             Unreadable::Newer(found) => store.newer(found),
             Unreadable::Damaged => store.corrupt(),
         };
+
         for entry in &recovered.entries {
             if let Payload::Command(bytes) = &entry.payload {
                 decode::<M::Command>(bytes).map_err(unreadable)?;
             }
         }
+
         let state = match &recovered.snapshot {
             Some(snapshot) => {
                 AppliedState::restore(snapshot, M::from_bytes(&snapshot.machine).map_err(unreadable)?)
@@ -93,6 +95,7 @@ impl<M: StateMachine> AppliedState<M> {
         let command: M::Command = decode(command)?;
         let machine = Arc::make_mut(&mut self.machine);
         let outcome = machine.apply(&command);
+
         // A newer vswitchd raised the protocol level, and this node was downgraded afterward. The node must not apply entries at
         // a protocol level that it does not support.
         if machine.level() > stored::newest() {

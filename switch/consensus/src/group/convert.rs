@@ -64,6 +64,7 @@ pub(super) fn change_to_raft(change: &MembershipChange) -> ConfChangeV2 {
         single.set_change_type(kind);
         single
     };
+
     let mut raft = ConfChangeV2::default();
     raft.set_changes(change.0.iter().map(single).collect::<Vec<_>>().into());
     // The leader leaves a joint configuration explicitly; see `membership`.
@@ -164,6 +165,7 @@ pub(super) fn to_raft(message: Message) -> RaftMessage {
             MessageType::MsgReadIndexResp
         }
     };
+
     raft.set_msg_type(kind);
     raft
 }
@@ -177,6 +179,7 @@ pub(super) fn from_raft(raft: RaftMessage) -> Option<Message> {
     let context = || raft.context.to_vec();
     let data = || raft.entries.first().map_or(Vec::new(), |entry| entry.data.to_vec());
     let kind = raft.get_msg_type();
+
     let body = match kind {
         MessageType::MsgAppend => Body::Append {
             index: raft.index,
@@ -224,5 +227,6 @@ pub(super) fn from_raft(raft: RaftMessage) -> Option<Message> {
         | MessageType::MsgCheckQuorum
         | MessageType::MsgTransferLeader => return None,
     };
+
     Some(Message { from: NodeId(raft.from), to: NodeId(raft.to), term: raft.term, body })
 }

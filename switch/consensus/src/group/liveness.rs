@@ -54,6 +54,7 @@ impl<M: StateMachine> Group<M> {
     pub(super) fn is_reachable(&self, node: NodeId) -> bool {
         let now = self.timers.now();
         let Some(silent) = self.peers.silent_ticks(node, now) else { return node == self.node };
+
         let timeouts = |count| self.timers.timeouts(count * self.stretch(node));
         if !self.is_quiet_with(node) {
             return silent <= timeouts(SILENT_TIMEOUTS);
@@ -69,6 +70,7 @@ impl<M: StateMachine> Group<M> {
         if !asks || !self.is_quiet_with(to) {
             return true;
         }
+
         let idle = if self.lags(to) { 0 } else { IDLE_TIMEOUTS };
         let is_admitted = !is_heartbeat || self.is_probe_due(to, idle);
         if is_admitted {

@@ -100,6 +100,7 @@ impl Storage for LogCache {
         if low <= self.base.0 {
             return Err(Error::Store(StorageError::Compacted));
         }
+
         let limit = max_size.into().unwrap_or(u64::MAX);
         let mut size = 0;
         let range = (low - self.first()) as usize..(high - self.first()) as usize;

@@ -51,6 +51,7 @@ impl<M: StateMachine> Group<M> {
         if !self.witnesses.is_empty() {
             return Err(NotProposed::LostChanges);
         }
+
         let is_starting = self.timers.now() < self.timers.timeouts(LEARNER_WAIT_TIMEOUTS);
         let has_answered =
             |learner: &NodeId| self.peers.acknowledged(*learner).is_some_and(|log| log.last > 0);
@@ -69,6 +70,7 @@ impl<M: StateMachine> Group<M> {
         else {
             return Ok(());
         };
+
         if !self.is_witness && !contradicts_log(&message.body, raft) {
             return Ok(());
         }
@@ -76,8 +78,10 @@ impl<M: StateMachine> Group<M> {
         if !self.is_witness && message.term + 1 < self.commit_known_in_term {
             return Err(Dropped::FormerLeader);
         }
+
         self.is_witness = true;
         raft.forget_leader(message.term);
+
         let commit = raft.committed();
         let rejected = AppendRejected { hint: commit, log_term: raft.term_at(commit), request_snapshot: 0 };
         let body = Body::AppendAnswer { index: commit, commit, rejected: Some(rejected) };
@@ -101,6 +105,7 @@ fn contradicts_log(body: &Body, raft: &RaftNode) -> bool {
         let known = raft.known_term(index).map(|known| known != term);
         index <= commit && known.unwrap_or_else(|| raft.known_term(commit).is_some_and(|last| term > last))
     };
+
     match body {
         Body::Append { index, log_term, entries, .. } => {
             // A restored voter may repeat a term, so entries with equal terms can differ too. That also counts beyond the commit

@@ -65,11 +65,13 @@ impl<M: StateMachine> Group<M> {
         if !self.raft.as_ref().is_some_and(RaftNode::is_leader) {
             return Err(NotChanged::NotLeader { leader: self.leader() });
         }
+
         let target = target(self.state.members(), self.node, changes)?;
         let reachable = target.voters.iter().filter(|id| self.is_reachable(**id)).count();
         if reachable <= target.voters.len() / 2 {
             return Err(NotChanged::BreaksQuorum { reachable, voters: target.voters.len() });
         }
+
         let can_change = self.may_change() && !self.state.members().is_joint();
         if can_change && self.propose_change(MembershipChange(changes.to_vec())) {
             Ok(())
@@ -102,6 +104,7 @@ impl<M: StateMachine> Group<M> {
         self.output.members_changed |= members.is_some();
         self.state.change_members(index, members);
         self.peers.retain(self.state.members());
+
         if raft.is_leader() && !self.state.members().all_voters().any(|id| id == self.node) {
             // A previous leader proposed to demote or remove this node. Step down explicitly, because the `raft` crate would keep
             // this node as the leader and expect to find it among the members.
@@ -123,6 +126,7 @@ impl<M: StateMachine> Group<M> {
     pub(super) fn refuses_vote(&mut self, message: &Message) -> bool {
         let Body::Vote { pre, commit, .. } = message.body else { return false };
         let Some(raft) = &self.raft else { return false };
+
         let is_refused = commit < self.state.members_index();
         if is_refused && pre {
             let commit = raft.committed();
@@ -140,6 +144,7 @@ fn target(now: &Members, leader: NodeId, changes: &[MemberChange]) -> Result<Mem
     if changes.is_empty() {
         return Err(NotChanged::Nothing);
     }
+
     let mut voters = now.voters.clone();
     let mut learners = now.learners.clone();
     let mut named = Vec::new();
@@ -152,6 +157,7 @@ fn target(now: &Members, leader: NodeId, changes: &[MemberChange]) -> Result<Mem
             return Err(NotChanged::NamedTwice(id));
         }
         named.push(id);
+
         let votes = now.voters.contains(&id);
         let learns = now.learners.contains(&id);
         voters.retain(|voter| *voter != id);
@@ -169,6 +175,7 @@ fn target(now: &Members, leader: NodeId, changes: &[MemberChange]) -> Result<Mem
             MemberChange::Remove(_) => {}
         }
     }
+
     if voters.len() > VOTERS_MAX {
         return Err(NotChanged::TooManyVoters);
     }

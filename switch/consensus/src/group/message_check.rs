@@ -135,6 +135,7 @@ pub(super) fn claims(message: &Message, raft: &RaftNode) -> Result<(), InvalidMe
     if message.from.0 == 0 || message.from == message.to {
         return Err(InvalidMessage::Sender);
     }
+
     match &message.body {
         Body::Append { index, log_term, entries, .. } => follows(message.term, *index, *log_term, entries),
         Body::Heartbeat { commit, .. } if *commit > last => Err(InvalidMessage::Lacking),
@@ -157,6 +158,7 @@ fn follows(term: u64, index: u64, log_term: u64, entries: &[Entry]) -> Result<()
     if (index == 0) != (log_term == 0) {
         return Err(InvalidMessage::Gap);
     }
+
     let mut index = index;
     let mut last_term = log_term;
     for entry in entries {
@@ -165,6 +167,7 @@ fn follows(term: u64, index: u64, log_term: u64, entries: &[Entry]) -> Result<()
         }
         (index, last_term) = (entry.index, entry.term);
     }
+
     if last_term > term { Err(InvalidMessage::Future) } else { Ok(()) }
 }
 

@@ -166,6 +166,7 @@ impl<M: StateMachine> Group<M> {
         let state = AppliedState::recover(&recovered, &store)?;
         let node = recovered.node;
         let raft = RaftNode::start(log, recovered, state.index(), state.members(), &settings);
+
         let mut group = Group {
             node,
             settings,
@@ -185,6 +186,7 @@ impl<M: StateMachine> Group<M> {
             is_witness: false,
             commit_known_in_term: 0,
         };
+
         // Apply committed entries first, in particular before this node can vote.
         while group.has_ready() {
             if let Some(failure) = group.ready(|_| {}).failure {
@@ -222,12 +224,14 @@ impl<M: StateMachine> Group<M> {
         // Drop the old handle first: it is unusable and holds the file lock.
         self.raft = None;
         let (log, recovered) = self.store.open()?;
+
         // Keep the applied state, even if the commit index on disk is older.
         let (index, term) = self.state.last();
         if recovered.term_at(index) != Some(term) {
             self.state = AppliedState::recover(&recovered, &self.store)?;
             (self.output.advanced, self.output.members_changed) = (true, true);
         }
+
         let raft = RaftNode::start(log, recovered, self.state.index(), self.state.members(), &self.settings);
         self.raft = Some(raft.ok_or_else(|| self.store.corrupt())?);
         Ok(())
@@ -278,6 +282,7 @@ impl<M: StateMachine> Group<M> {
         if is_down {
             return;
         }
+
         self.catch_panic(|group| {
             group.probe_leader();
             let stretch = group.election_stretch();
@@ -285,8 +290,10 @@ impl<M: StateMachine> Group<M> {
             if raft.is_leader() || (timers.may_stand() && !group.is_muted && !group.is_witness) {
                 raft.tick(timers, stretch);
             }
+
             raft.tick_commit();
             raft.retry_snapshots(timers.now(), timers.timeouts(SNAPSHOT_TIMEOUTS));
+
             group
                 .output
                 .reads
@@ -302,6 +309,7 @@ impl<M: StateMachine> Group<M> {
         if self.missing_bytes.is_some() {
             self.timers.delay_reopening();
         }
+
         if self.raft.is_none()
             && (self.missing_bytes.is_none() || self.is_only_voter())
             && let Err(error) = self.reopen()
@@ -323,16 +331,19 @@ impl<M: StateMachine> Group<M> {
         if message.to != self.node {
             return Err(Dropped::Misdirected { to: message.to, here: self.node });
         }
+
         let Some(raft) = &self.raft else { return Err(Dropped::Down) };
         let is_member = self.state.members().all().any(|id| id == sender.node);
         if is_member && sender.node != self.node && lost_entries::is_from_witness(&message, raft) {
             self.add_witness(sender.node);
             return Err(Dropped::LostEntries);
         }
+
         message_check::claims(&message, raft)?;
         if self.is_muted {
             return Err(Dropped::Muted);
         }
+
         let now = self.timers.now();
         let term = raft.term();
         let role = SenderRole::of(sender, self.state.members());
@@ -344,11 +355,14 @@ impl<M: StateMachine> Group<M> {
         {
             return Err(Dropped::Ahead { node: sender.node, terms: ahead });
         }
+
         self.check_leader(&message)?;
+
         // Record acknowledgments only from the current term. This node may have had a different role in another term.
         if is_member && message.term == term {
             self.peers.note_acknowledged(&message);
         }
+
         match &message.body {
             Body::Append { entries, .. } => message_check::commands::<M>(entries)?,
             Body::Snapshot(snapshot) => {
@@ -356,10 +370,12 @@ impl<M: StateMachine> Group<M> {
             }
             _ => {}
         }
+
         // A node sends these requests even if it receives nothing, so they do not show that it can be reached.
         if is_member && !matches!(message.body, Body::Vote { .. } | Body::ReadIndex { .. }) {
             self.peers.note_heard(sender.node, now);
         }
+
         if !self.refuses_vote(&message) {
             let candidate_term = matches!(message.body, Body::Vote { .. }).then_some(message.term);
             let committed = self.raft.as_ref().map(RaftNode::committed);
@@ -379,25 +395,30 @@ impl<M: StateMachine> Group<M> {
         if !raft.is_leader() {
             return Err(NotProposed::NotLeader { leader: raft.leader() });
         }
+
         let request = M::request(command);
         if let Some(outcome) = self.state.machine().outcome(&request) {
             self.output.applied.push((request, outcome));
             return Ok(());
         }
+
         let uncommitted = raft.uncommitted_bytes();
         let is_transferring = raft.is_transferring();
         self.drop_stale_proposals();
         if self.proposals.contains(&request) {
             return Ok(());
         }
+
         if M::assigns_addresses(command) {
             self.check_may_assign_addresses()?;
         }
+
         let needed = command.level();
         let allowed = self.state.machine().allowed_level();
         if needed > allowed {
             return Err(NotProposed::Level { needed, allowed });
         }
+
         let bytes = encode(command);
         if bytes.len() > COMMAND_BYTES_MAX {
             return Err(NotProposed::TooLarge(bytes.len()));
@@ -405,6 +426,7 @@ impl<M: StateMachine> Group<M> {
         if is_transferring || !self.proposals.has_room(bytes.len(), uncommitted) {
             return Err(NotProposed::Busy);
         }
+
         self.proposals.add(request, bytes);
         Ok(())
     }
@@ -413,6 +435,7 @@ impl<M: StateMachine> Group<M> {
         if !self.proposals.has_queued() {
             return;
         }
+
         let (requests, commands) = self.proposals.take_queue();
         let mut is_taken = false;
         self.with_raft(|raft| is_taken = raft.propose(commands.into_iter()));

@@ -67,6 +67,7 @@ impl RaftNode {
         (hard.term, hard.vote, hard.commit) = (current.term, current.vote, current.commit);
         let initial = RaftState::new(hard, members_to_raft(members));
         let entries = recovered.entries.into_iter().map(entry_to_raft).collect();
+
         let config = Config {
             id: recovered.node.0,
             election_tick: settings.election_ticks,
@@ -83,6 +84,7 @@ impl RaftNode {
             max_uncommitted_size: UNCOMMITTED_BYTES_MAX as u64,
             ..Config::default()
         };
+
         let storage = LogCache::new(initial, recovered.base, entries);
         let logger = Logger::root(slog::Discard, slog::o!());
         let started = catch_unwind(AssertUnwindSafe(|| RawNode::new(&config, storage, &logger)));
@@ -165,6 +167,7 @@ impl RaftNode {
         let timeout = timers.election_timeout((raft.term, raft.state, raft.leader_id));
         raft.set_randomized_election_timeout(timeout);
         self.raw.tick();
+
         if !self.is_leader() && self.raw.raft.election_elapsed == 0 {
             timers.redraw_election_timeout();
         }
@@ -301,6 +304,7 @@ impl RaftNode {
         if snapshot.is_none() && entries.is_empty() && !self.must_persist() {
             return Ok(0);
         }
+
         let own_entries: Vec<_> = entries.iter().map(entry_from_raft).collect();
         let written = if let Some(snapshot) = snapshot {
             let base = (snapshot.index, snapshot.term);
@@ -312,6 +316,7 @@ impl RaftNode {
             let hard = Some(self.current).filter(|current| *current != self.persisted);
             self.log.persist(&LogUpdate { hard, entries: own_entries.into() }, level)?
         };
+
         self.persisted = self.current;
         self.raw.mut_store().append(entries.into_iter().map(without_protobuf).collect());
         Ok(written)
@@ -339,6 +344,7 @@ impl RaftNode {
         if !is_due || self.current == self.persisted {
             return Ok(0);
         }
+
         let written =
             self.log.persist(&LogUpdate { hard: Some(self.current), entries: Cow::default() }, level)?;
         self.persisted = self.current;
@@ -354,6 +360,7 @@ impl RaftNode {
         let base = (base, cache.term_at(base));
         let checkpoint =
             Checkpoint { hard, snapshot: Some(Cow::Borrowed(snapshot)), base, entries: entries.into() };
+
         self.log.restart(&checkpoint, level)?;
         self.persisted = self.current;
         self.raw.mut_store().compact(base.0);

@@ -78,6 +78,7 @@ impl Reads {
         if !self.can_start() {
             return None;
         }
+
         let (number, context) = self.question();
         let tokens = std::mem::take(&mut self.new);
         self.asked.push(Round { tokens, numbers: vec![number], since_tick: now, asked_tick: now });
@@ -104,6 +105,7 @@ impl Reads {
         if context.len() != 24 || !own.eq(context[..16].iter().copied()) {
             return;
         }
+
         if let Some(at) = self.asked.iter().position(|round| round.numbers.contains(&number)) {
             self.answered.push((index, self.asked.swap_remove(at)));
         }

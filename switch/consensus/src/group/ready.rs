@@ -47,6 +47,7 @@ impl<M: StateMachine> Group<M> {
         self.drop_stale_proposals();
         self.append_proposals();
         self.catch_panic(Group::start_reads);
+
         if self.raft.as_ref().is_some_and(RaftNode::has_ready) {
             match catch_unwind(AssertUnwindSafe(|| self.turn(&mut send))) {
                 Ok(Ok(())) => {}
@@ -55,14 +56,17 @@ impl<M: StateMachine> Group<M> {
             }
         }
         self.outbox.drain(..).for_each(&mut send);
+
         self.catch_panic(|group| {
             group.leave_joint_membership();
             group.offer_snapshot();
             group.drop_stale_proposals();
         });
+
         if let Err(failure) = self.persist_commit(false).and_then(|()| self.compact_when_due()) {
             self.fail(failure);
         }
+
         self.output.reads.extend(self.reads.take_done(self.state.index()));
         std::mem::take(&mut self.output)
     }
@@ -70,33 +74,42 @@ impl<M: StateMachine> Group<M> {
     fn turn(&mut self, send: &mut impl FnMut(Message)) -> Result<(), Failure> {
         let Some(raft) = self.raft.as_mut() else { return Ok(()) };
         let mut ready = raft.ready();
+
         // 1
         if raft.is_term_persisted() {
             self.dispatch(ready.take_messages(), send);
         }
+
         // 2
         let snapshot = (!ready.snapshot().is_empty()).then(|| snapshot_from_raft(ready.snapshot()));
         if let Some(snapshot) = &snapshot {
             self.restore(snapshot)?;
         }
+
         // 3
         for state in ready.take_read_states() {
             self.reads.answer(&state.request_ctx, state.index);
         }
+
         // 4
         self.apply(ready.take_committed_entries())?;
+
         // 5, 6
         self.persist(snapshot.as_ref(), ready.take_entries())?;
+
         // 7
         self.dispatch(ready.take_messages(), send);
         self.dispatch(ready.take_persisted_messages(), send);
+
         // 8
         let Some(raft) = self.raft.as_mut() else { return Ok(()) };
         let mut light = raft.advance(ready);
+
         // 9
         self.persist(None, Vec::new())?;
         self.dispatch(light.take_messages(), send);
         self.apply(light.take_committed_entries())?;
+
         // 10
         if let Some(raft) = self.raft.as_mut() {
             raft.advance_apply();
@@ -195,6 +208,7 @@ impl<M: StateMachine> Group<M> {
         let Some(raft) = self.raft.as_mut() else { return Ok(()) };
         let snapshot = self.state.snapshot();
         let compacted = raft.compact(&snapshot, policy.trailing, self.state.level());
+
         // A snapshot needs new space, whereas entries usually fit into preallocated space. On a full disk, skip this snapshot, or
         // it would fail every later change too, including those that free space.
         if compacted.as_ref().err().is_none_or(is_unwritable) {
