@@ -34,11 +34,11 @@ impl Authorities {
     }
 
     pub(super) fn is_sound(&self) -> bool {
-        let fits = |certificate: &[u8]| certificate.len() <= CERTIFICATE_BYTES_MAX;
+        let certificates = [&self.current, &self.cross, &self.former];
         self.generation > 0
             && !self.current.is_empty()
             && self.current != self.former
-            && [&self.current, &self.cross, &self.former].into_iter().all(|certificate| fits(certificate))
+            && certificates.iter().all(|certificate| certificate.len() <= CERTIFICATE_BYTES_MAX)
     }
 }
 
@@ -96,8 +96,11 @@ impl Shared {
     }
 
     pub(super) fn drop_authority(&mut self, generation: u64) -> Result<SharedApplied, Rejected> {
-        let authorities = self.authorities.as_mut().filter(|a| a.generation == generation);
-        let authorities = authorities.filter(|a| !a.former.is_empty()).ok_or(Rejected::NoFormerAuthority)?;
+        let Some(authorities) = &mut self.authorities else { return Err(Rejected::NoFormerAuthority) };
+        if authorities.generation != generation || authorities.former.is_empty() {
+            return Err(Rejected::NoFormerAuthority);
+        }
+
         Arc::make_mut(authorities).former.clear();
         Ok(SharedApplied::AuthorityDropped { generation })
     }

@@ -37,13 +37,14 @@ impl Shared {
 
     /// Checks that no other node has a Docker network with this ID. The check applies only below protocol level `COPIED_HOSTS`.
     fn check_docker_id(&self, docker: &NetworkId, node: NodeId) -> Result<(), Rejected> {
-        let first = self.bindings.first_from(&(*docker, NodeId(0))).filter(|first| first.docker == *docker);
-        match first {
-            Some(other) if self.level() < COPIED_HOSTS && other.node != node => {
-                Err(Rejected::IdTaken(docker.to_string()))
-            }
-            _ => Ok(()),
+        if self.level() < COPIED_HOSTS
+            && let Some(first) = self.bindings.first_from(&(*docker, NodeId(0)))
+            && first.docker == *docker
+            && first.node != node
+        {
+            return Err(Rejected::IdTaken(docker.to_string()));
         }
+        Ok(())
     }
 
     /// Records that a Docker network on a node uses an overlay network, or updates that record. If `binding` has no Docker
@@ -64,15 +65,22 @@ impl Shared {
     }
 
     pub(super) fn unbind(&mut self, from: NodeId, docker: &[NetworkId]) -> Result<SharedApplied, Rejected> {
-        docker.iter().try_for_each(|id| self.check_docker_id(id, from))?;
+        for id in docker {
+            self.check_docker_id(id, from)?;
+        }
+
         let before = self.bindings.len();
-        docker.iter().for_each(|id| _ = self.bindings.remove(&(*id, from)));
+        for id in docker {
+            self.bindings.remove(&(*id, from));
+        }
         Ok(SharedApplied::Unbound { unbound: before - self.bindings.len() })
     }
 
     pub(super) fn unbind_all(&mut self, node: NodeId) {
         let bound: Vec<NetworkId> = self.bindings_of(node).map(|binding| binding.docker).collect();
-        bound.iter().for_each(|id| _ = self.bindings.remove(&(*id, node)));
+        for id in bound {
+            self.bindings.remove(&(id, node));
+        }
     }
 
     pub(super) fn check_unbound(&self, network: &Network, except: Option<NodeId>) -> Result<(), Rejected> {

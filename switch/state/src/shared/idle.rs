@@ -56,17 +56,20 @@ impl Shared {
         let wanted = &request.attachment;
         let is_mixed =
             wanted.ipv4 == own.ipv4 && wanted.ipv6 != own.ipv6 && self.keeps_addresses(&wanted.network);
-        let is_available = |ip: &Ipv6Addr| {
-            self.node_with(&wanted.network, *ip).is_none_or(|other| other == node && request.is_fixed)
-        };
-        Addresses { ipv6: wanted.ipv6.filter(|ip| is_mixed && is_available(ip)).or(own.ipv6), ..own }
+        if is_mixed
+            && let Some(ip) = wanted.ipv6
+            && self.node_with(&wanted.network, ip).is_none_or(|other| other == node && request.is_fixed)
+        {
+            return Addresses { ipv6: Some(ip), ..own };
+        }
+        own
     }
 
     /// Returns the node that has an IPv6 address in one of its leases or spares.
     pub(crate) fn node_with(&self, network: &NetworkId, ip: Ipv6Addr) -> Option<NodeId> {
         let leases = self.leases_in(network).map(|lease| (lease.node, lease.addresses));
         let spares = self.spares_in(network).iter().map(|spare| (spare.node, spare.addresses));
-        leases.chain(spares).find_map(|(node, addresses)| (addresses.ipv6 == Some(ip)).then_some(node))
+        leases.chain(spares).find(|(_, addresses)| addresses.ipv6 == Some(ip)).map(|(node, _)| node)
     }
 
     pub(super) fn next_generation(&self, network: &NetworkId) -> u64 {
@@ -79,8 +82,11 @@ impl Shared {
         let mut added = BTreeMap::<NetworkId, Vec<Spare>>::new();
 
         for &(endpoint, generation) in leases {
-            let own = self.leases.get(&endpoint).filter(|l| (l.node, l.generation) == (node, generation));
-            let Some(lease) = own.map(Arc::clone) else { continue };
+            let Some(lease) = self.leases.get(&endpoint) else { continue };
+            if lease.node != node || lease.generation != generation {
+                continue;
+            }
+            let lease = Arc::clone(lease);
 
             self.take_back(&endpoint);
             if self.keeps_addresses(&lease.network) && before - self.leases.len() <= room {
@@ -110,7 +116,8 @@ impl Shared {
         network: &Network,
         request: &Reserve,
     ) -> Result<Grant, Rejected> {
-        let (wanted, spares) = (&request.attachment, self.spares_in(&network.id).iter());
+        let wanted = &request.attachment;
+        let spares = self.spares_in(&network.id).iter();
         let spares: BTreeMap<IpAddr, &Spare> =
             spares.flat_map(|spare| spare.addresses.ips().map(move |ip| (ip, spare))).collect();
 
@@ -124,13 +131,15 @@ impl Shared {
 
         if self.level < IDLE_LEVEL {
             let grant = taking_up_to(None)?;
-            return self.check_not_spare(network, &grant.addresses).map(|()| grant);
+            self.check_not_spare(network, &grant.addresses)?;
+            return Ok(grant);
         }
 
         // A container that merely had an address before has less right to it than the container that had it last.
         let named = [wanted.ipv4.map(IpAddr::V4), wanted.ipv6.map(IpAddr::V6)];
         for spare in named.iter().flatten().filter_map(|ip| spares.get(ip)) {
-            if !request.is_fixed && (spare.is_fixed || spare.is_idle() && spare.node != node) {
+            let is_idle_elsewhere = spare.is_idle() && spare.node != node;
+            if !request.is_fixed && (spare.is_fixed || is_idle_elsewhere) {
                 self.check_not_spare(network, &spare.addresses)?;
             }
         }

@@ -105,7 +105,9 @@ impl Shared {
         }
 
         let before = self.leases.len();
-        endpoints.iter().for_each(|endpoint| self.take_back(endpoint));
+        for endpoint in endpoints {
+            self.take_back(endpoint);
+        }
         self.remove_spares(|spare| spare.node == from && endpoints.contains(&spare.endpoint));
         Ok(SharedApplied::Released { released: before - self.leases.len() })
     }
@@ -126,8 +128,9 @@ impl Shared {
         self.check_unleased(network, (container, from), Some(endpoint))?;
 
         self.amend(from, endpoint, |lease| {
-            (lease.container, lease.container_name, lease.aliases) =
-                (container, name.clone(), aliases.to_vec());
+            lease.container = container;
+            lease.container_name = name.clone();
+            lease.aliases = aliases.to_vec();
         })
     }
 
@@ -163,13 +166,13 @@ impl Shared {
             self.lease_at((container, node), &network.id)
         };
 
-        match found.filter(|lease| Some(&lease.endpoint) != except) {
-            Some(lease) => {
-                let holder = self.holder(lease);
-                Err(Rejected::AlreadyLeased { holder, network: network.name.clone() })
-            }
-            None => Ok(()),
+        if let Some(lease) = found
+            && Some(&lease.endpoint) != except
+        {
+            let holder = self.holder(lease);
+            return Err(Rejected::AlreadyLeased { holder, network: network.name.clone() });
         }
+        Ok(())
     }
 
     pub(super) fn take_back(&mut self, endpoint: &EndpointId) {

@@ -48,17 +48,20 @@ impl Shared {
 
         let OptionValues { vni: asked, parent_node, .. } = OptionValues::parse(&request.options);
         // Otherwise any node could connect its containers to an interface of another node.
-        if let Some(node) =
-            parent_node.filter(|name| self.node(from).is_none_or(|node| node.info.name != *name))
+        if let Some(name) = parent_node
+            && self.node(from).is_none_or(|node| node.info.name != name)
         {
-            let (option, value) = (PARENT_NODE_OPTION.into(), node.to_string());
+            let option = PARENT_NODE_OPTION.into();
+            let value = name.to_string();
             return Err(Rejected::InvalidOption { option, value, mistake: Mistake::OtherNode });
         }
 
         let vni = self.free_vni(asked)?;
         let network = Network::new(request, vni, pools, at_ms);
         network.check_routes()?;
-        network.options.static_vteps.iter().try_for_each(|remote| self.check_family(*remote))?;
+        for remote in &network.options.static_vteps {
+            self.check_family(*remote)?;
+        }
 
         if asked.is_none() {
             self.next_vni = vni.get() + 1;

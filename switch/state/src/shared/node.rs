@@ -37,12 +37,14 @@ impl Node {
 
     /// Returns the node's tunnel endpoint, unless it is unknown.
     pub fn known_vtep(&self) -> Option<IpAddr> {
-        Some(self.info.vtep).filter(|vtep| self.info.is_behind_nat || *vtep != self.placeholder())
+        let is_known = self.info.is_behind_nat || self.info.vtep != self.placeholder();
+        if is_known { Some(self.info.vtep) } else { None }
     }
 
     /// Returns the node's cluster address, unless it is unknown.
     pub fn known_address(&self) -> Option<SocketAddr> {
-        Some(self.info.address).filter(|address| address.ip() != self.placeholder())
+        let is_known = self.info.address.ip() != self.placeholder();
+        if is_known { Some(self.info.address) } else { None }
     }
 }
 
@@ -77,9 +79,13 @@ impl Shared {
     /// Returns the nodes that relay between any two others: the voters and, if those are few, the oldest learners that are not behind
     /// NAT. Returns `None` below [`RELAYING_LEVEL`].
     pub fn relays(&self) -> Option<Vec<NodeId>> {
+        if self.level < RELAYING_LEVEL {
+            return None;
+        }
+
+        let missing = RELAYS_MIN.saturating_sub(self.voters().count());
         let learners = self.nodes().filter(|node| node.role == Role::Learner && !node.info.is_behind_nat);
-        let all = self.voters().chain(learners.take(RELAYS_MIN.saturating_sub(self.voters().count())));
-        (self.level >= RELAYING_LEVEL).then(|| all.map(|node| node.id).collect())
+        Some(self.voters().chain(learners.take(missing)).map(|node| node.id).collect())
     }
 
     /// Returns the learners to promote once they have caught up, in promotion order. Empty if the cluster has the maximum number
@@ -90,10 +96,12 @@ impl Shared {
     }
 
     pub fn membership(&self, id: NodeId) -> Membership {
-        match self.nodes.contains_key(&id) {
-            true => Membership::Member,
-            false if (1..=self.last_node).contains(&id.0) => Membership::Removed,
-            false => Membership::Unknown,
+        if self.nodes.contains_key(&id) {
+            Membership::Member
+        } else if (1..=self.last_node).contains(&id.0) {
+            Membership::Removed
+        } else {
+            Membership::Unknown
         }
     }
 
@@ -154,7 +162,9 @@ impl Shared {
         self.check_not_last(self.member(id)?)?;
 
         let leases: Vec<EndpointId> = self.leases_of(id).map(|lease| lease.endpoint).collect();
-        leases.iter().for_each(|endpoint| self.take_back(endpoint));
+        for endpoint in &leases {
+            self.take_back(endpoint);
+        }
         self.remove_spares(|spare| spare.node == id);
         self.unbind_all(id);
         self.nodes.remove(&id);
@@ -182,8 +192,9 @@ impl Shared {
         }
 
         // A node learns that it is behind NAT only after it has joined.
-        let is_derived = || of.is_some_and(|id| *info == info.clone().behind_nat(id));
-        if !is_vtep(vtep) || info.is_behind_nat && !is_derived() {
+        let is_wrongly_behind_nat =
+            info.is_behind_nat && of.is_none_or(|id| *info != info.clone().behind_nat(id));
+        if !is_vtep(vtep) || is_wrongly_behind_nat {
             return Err(Rejected::InvalidVtep(*vtep));
         }
 
@@ -211,9 +222,9 @@ impl Shared {
 
     /// Checks that a static tunnel endpoint uses the same IP version as the nodes' tunnel endpoints.
     pub(super) fn check_family(&self, remote: IpAddr) -> Result<(), Rejected> {
-        match self.nodes().find(|node| node.info.vtep.is_ipv6() != remote.is_ipv6()) {
-            Some(_) => Err(Rejected::VtepFamily { vtep: remote }),
-            None => Ok(()),
+        if self.nodes().any(|node| node.info.vtep.is_ipv6() != remote.is_ipv6()) {
+            return Err(Rejected::VtepFamily { vtep: remote });
         }
+        Ok(())
     }
 }

@@ -49,14 +49,17 @@ impl Shared {
         }
 
         for (other, service) in self.services().filter(|(other, _)| other.endpoint != *endpoint) {
-            let is_taken = |wanted: &&PublishedPort| {
-                service
+            for wanted in ports {
+                let is_taken = service
                     .ports
                     .iter()
-                    .any(|port| port.overlaps(wanted) && !serve_together(lease, other, port, wanted))
-            };
-            if let Some(taken) = ports.iter().find(is_taken) {
-                return Err(Rejected::PortPublished { port: taken.host_port, holder: self.holder(other) });
+                    .any(|port| port.overlaps(wanted) && !serve_together(lease, other, port, wanted));
+                if is_taken {
+                    return Err(Rejected::PortPublished {
+                        port: wanted.host_port,
+                        holder: self.holder(other),
+                    });
+                }
             }
         }
 
@@ -65,7 +68,7 @@ impl Shared {
             None if self.next_service >= PortId::FIRST_REMOTE => return Err(Rejected::PortsExhausted),
             None => self.next_service,
         };
-        let service = (!ports.is_empty()).then(|| Service { number, ports: ports.to_vec() });
+        let service = if ports.is_empty() { None } else { Some(Service { number, ports: ports.to_vec() }) };
         let lease = Arc::new(Lease { service, ..lease.clone() });
 
         if lease.service.is_some() {

@@ -120,25 +120,23 @@ fn rebuild(read: ReadShared, bindings: Vec<Binding>) -> Result<Shared, SnapshotE
 fn add_spares(shared: &mut Shared, all: Vec<(NetworkId, Vec<Spare>)>) -> Result<(), SnapshotError> {
     for (id, spares) in all {
         let mut ips = BTreeSet::new();
-        let is_valid = |spare: &Spare| {
-            shared.network(&id).is_some_and(|network| network.fits(spare.addresses.ips()))
-                && shared.node(spare.node).is_some()
-                && shared
-                    .ledgers
-                    .get(&id)
-                    .is_some_and(|ledger| spare.addresses.ips().all(|ip| !ledger.has(&ip)))
-                && spare.addresses.ips().all(|ip| ips.insert(ip))
-        };
-        if spares.is_empty()
-            || !spares.iter().all(is_valid)
-            || shared.spares.insert(id, Arc::new(spares)).is_some()
-        {
+        let are_valid = spares.iter().all(|spare| {
+            is_valid_spare(shared, &id, spare) && spare.addresses.ips().all(|ip| ips.insert(ip))
+        });
+        if spares.is_empty() || !are_valid || shared.spares.insert(id, Arc::new(spares)).is_some() {
             return Err(SnapshotError::Inconsistent(
                 "a spare address is in use, or does not match its network or node",
             ));
         }
     }
     Ok(())
+}
+
+/// Whether a spare belongs to a member, and its IP addresses fit its network and are not leased.
+fn is_valid_spare(shared: &Shared, id: &NetworkId, spare: &Spare) -> bool {
+    shared.network(id).is_some_and(|network| network.fits(spare.addresses.ips()))
+        && shared.node(spare.node).is_some()
+        && shared.ledgers.get(id).is_some_and(|ledger| spare.addresses.ips().all(|ip| !ledger.has(&ip)))
 }
 
 fn add_bindings(shared: &mut Shared, bindings: Vec<Binding>) -> Result<(), SnapshotError> {

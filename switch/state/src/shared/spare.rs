@@ -84,17 +84,20 @@ impl Shared {
 
     /// Returns how many more spares a node may get in a network. At least half of the network's addresses stay free.
     fn room_for_spares(&self, network: &Network, node: NodeId) -> usize {
-        let (spares, capacity) = (self.spares_in(&network.id), capacity(network));
+        let capacity = capacity(network);
         // On a LAN, an address must be checked against other machines when it is assigned.
         let is_suitable =
             network.kind == NetworkKind::Addressed && !network.has_parent() && capacity >= CAPACITY_MIN;
+        if !is_suitable || self.level < SPARES_LEVEL {
+            return 0;
+        }
 
-        let unused = spares.iter().filter(|spare| !spare.is_idle());
+        let unused = self.spares_in(&network.id).iter().filter(|spare| !spare.is_idle());
         let own = unused.clone().filter(|spare| spare.node == node).count();
-        let room =
-            [(SPARES_PER_NODE, own), (SPARES_MAX, unused.count()), (capacity / 2, self.used_in(network))];
-        let room = room.map(|(limit, used)| limit.saturating_sub(used)).into_iter().min();
-        room.filter(|_| is_suitable && self.level >= SPARES_LEVEL).unwrap_or(0)
+        let node_room = SPARES_PER_NODE.saturating_sub(own);
+        let network_room = SPARES_MAX.saturating_sub(unused.count());
+        let address_room = (capacity / 2).saturating_sub(self.used_in(network));
+        node_room.min(network_room).min(address_room)
     }
 
     /// Counts the unused spares of each node that has leases or spares in a network. Also returns how many each can have at once.
@@ -119,8 +122,11 @@ impl Shared {
 
     /// Returns how many unused spares a node may keep: none in a crowded network, and only its share while another node gets none.
     pub(crate) fn spares_to_keep(&self, network: &NetworkId) -> usize {
-        let is_roomy = |network: &&Network| self.used_in(network) <= capacity(network) / 4 * 3;
-        let Some(network) = self.network(network).filter(is_roomy) else { return 0 };
+        let Some(network) = self.network(network) else { return 0 };
+        let is_crowded = self.used_in(network) > capacity(network) / 4 * 3;
+        if is_crowded {
+            return 0;
+        }
 
         let (unused, share) = self.share_of_spares(network);
         let without = unused.into_iter().find(|(_, count)| *count == 0);
@@ -146,7 +152,8 @@ impl Shared {
 
             let is_taken =
                 |ip| ledger.has(&ip) || spares.iter().any(|spare| spare.addresses.ips().any(|own| own == ip));
-            let (mut ipv4, mut ipv6) = (None, None);
+            let mut ipv4 = None;
+            let mut ipv6 = None;
             for pool in &network.pools {
                 match pool.previous_free(None, is_taken) {
                     Some(IpAddr::V4(ip)) => ipv4 = Some(ip),
@@ -160,10 +167,11 @@ impl Shared {
                 }
             }
 
-            let mac = ipv4.map(MacAddr::from_ipv4).or(ipv6.map(MacAddr::from_ipv6));
-            let addresses =
-                mac.map(|mac| Addresses { mac, ipv4, ipv6 }).filter(|addresses| ledger.is_free(addresses));
-            spares.extend(addresses.map(|addresses| Spare::new(endpoint, node, addresses)));
+            let Some(mac) = ipv4.map(MacAddr::from_ipv4).or(ipv6.map(MacAddr::from_ipv6)) else { continue };
+            let addresses = Addresses { mac, ipv4, ipv6 };
+            if ledger.is_free(&addresses) {
+                spares.push(Spare::new(endpoint, node, addresses));
+            }
         }
 
         self.set_spares(id, spares);
@@ -199,11 +207,11 @@ impl Shared {
     }
 
     pub(super) fn set_spares(&mut self, network: &NetworkId, spares: Vec<Spare>) {
-        _ = if spares.is_empty() {
-            self.spares.remove(network)
+        if spares.is_empty() {
+            self.spares.remove(network);
         } else {
-            self.spares.insert(*network, Arc::new(spares))
-        };
+            self.spares.insert(*network, Arc::new(spares));
+        }
     }
 
     /// Returns the addresses of a node's lease or spare.
@@ -213,10 +221,16 @@ impl Shared {
         network: &NetworkId,
         endpoint: &EndpointId,
     ) -> Option<Addresses> {
-        let lease = self.lease(endpoint).filter(|lease| (lease.node, lease.network) == (node, *network));
+        if let Some(lease) = self.lease(endpoint)
+            && lease.node == node
+            && lease.network == *network
+        {
+            return Some(lease.addresses);
+        }
+
         let spare =
-            || self.spares_in(network).iter().find(|spare| (spare.node, spare.endpoint) == (node, *endpoint));
-        lease.map(|lease| lease.addresses).or_else(|| Some(spare()?.addresses))
+            self.spares_in(network).iter().find(|spare| spare.node == node && spare.endpoint == *endpoint)?;
+        Some(spare.addresses)
     }
 
     pub(super) fn occupy(&mut self, node: NodeId, request: &Reserve) -> Result<SharedApplied, Rejected> {
@@ -233,7 +247,8 @@ impl Shared {
             return Err(Rejected::UnknownLease(endpoint));
         }
 
-        if let Some(ip) = addresses.ipv6.filter(|_| addresses.ipv6 != before.ipv6)
+        if addresses.ipv6 != before.ipv6
+            && let Some(ip) = addresses.ipv6
             && let Some(other) = self.leases_in(&network.id).find(|lease| lease.addresses.ipv6 == Some(ip))
         {
             return Err(Rejected::AddressInUse {
@@ -251,7 +266,7 @@ impl Shared {
             return Err(Rejected::TooManyLeases);
         }
         self.check_unleased(network, (container, node), Some(&endpoint))?;
-        if addresses.mac != before.mac || keeps_addresses && old.is_none() {
+        if addresses.mac != before.mac || (keeps_addresses && old.is_none()) {
             self.check_mac_free(network, addresses.mac)?;
         }
 
@@ -318,26 +333,17 @@ impl Shared {
         }
 
         // Containers may have swapped their IPv6 addresses, so such leases are released and reserved again.
-        let is_mixed = |Reserve { endpoint, attachment, .. }: &&Reserve| {
-            self.keeps_addresses(&attachment.network)
-                && self
-                    .addresses_of(node, &attachment.network, endpoint)
-                    .is_some_and(|own| own.ipv6 != attachment.ipv6)
-        };
-        let mixed: Vec<_> = occupied.iter().filter(is_mixed).map(|request| request.endpoint).collect();
+        let mixed = occupied.iter().filter(|request| self.changes_ipv6(node, request));
+        let mixed: Vec<_> = mixed.map(|request| request.endpoint).collect();
         _ = shared.release(node, &mixed);
 
         for request in occupied {
-            let is_replaced = |lease: &&Lease| {
-                let is_same = lease.container == request.container
-                    || lease.container_name == request.container_name
-                    || Some(lease.addresses.mac) == request.attachment.mac
-                    || lease.addresses.ipv6.is_some_and(|ip| request.attachment.ipv6 == Some(ip));
-                is_same && lease.node == node && !is_used(&lease.endpoint)
-            };
-            let replaced = self.leases_in(&request.attachment.network).filter(is_replaced);
-            shared
-                .vacate(node, &replaced.map(|lease| (lease.endpoint, lease.generation)).collect::<Vec<_>>());
+            let replaced: Vec<_> = self
+                .leases_in(&request.attachment.network)
+                .filter(|lease| lease.node == node && replaces(request, lease) && !is_used(&lease.endpoint))
+                .map(|lease| (lease.endpoint, lease.generation))
+                .collect();
+            shared.vacate(node, &replaced);
 
             // After a failure, the endpoint has no lease and therefore no interface.
             let may_reserve =
@@ -348,4 +354,21 @@ impl Shared {
         }
         shared
     }
+
+    /// Whether a request changes the IPv6 address of a node's lease or spare, in a network whose addresses stay with their nodes.
+    fn changes_ipv6(&self, node: NodeId, request: &Reserve) -> bool {
+        let wanted = &request.attachment;
+        self.keeps_addresses(&wanted.network)
+            && self
+                .addresses_of(node, &wanted.network, &request.endpoint)
+                .is_some_and(|own| own.ipv6 != wanted.ipv6)
+    }
+}
+
+/// Whether a request is for the container, the container name, the MAC address or the IPv6 address of a lease.
+fn replaces(request: &Reserve, lease: &Lease) -> bool {
+    lease.container == request.container
+        || lease.container_name == request.container_name
+        || Some(lease.addresses.mac) == request.attachment.mac
+        || lease.addresses.ipv6.is_some_and(|ip| request.attachment.ipv6 == Some(ip))
 }
