@@ -38,17 +38,39 @@ fn one_address(request: &PortRequest) -> Option<IpAddr> {
     request.host_ip.filter(|ip| !ip.is_unspecified())
 }
 
+/// Whether a published port can be the result of a request.
+fn matches_request(port: &PublishedPort, request: &PortRequest) -> bool {
+    (request.container(), request.mode, &request.nodes) == (port.container(), port.mode, &port.nodes)
+        && request.host_ip.is_none_or(|ip| ip == port.host_ip)
+        && request.host_ports.is_none_or(|range| is_in_range(port.host_port, range))
+}
+
+fn is_in_range(port: u16, range: PortRange) -> bool {
+    (range.first..=range.last).contains(&port)
+}
+
+/// Returns a key that sorts specific requests first: those with fewer host ports, and then those with a host address.
+fn specificity(request: &PortRequest) -> (u16, bool) {
+    let width = request.host_ports.map_or(u16::MAX, |range| range.last - range.first);
+    (width, request.host_ip.is_none())
+}
+
 /// Returns the index of the most specific request that matches a published port.
 fn request_of(port: &PublishedPort, requests: &[PortRequest]) -> Option<usize> {
-    let width = |request: &PortRequest| request.host_ports.map_or(u16::MAX, |range| range.last - range.first);
-    let fits = |request: &PortRequest| {
-        (request.container(), request.mode, &request.nodes) == (port.container(), port.mode, &port.nodes)
-            && request.host_ip.is_none_or(|ip| ip == port.host_ip)
-            && request.host_ports.is_none_or(|range| (range.first..=range.last).contains(&port.host_port))
-    };
+    let matching = requests.iter().enumerate().filter(|(_, request)| matches_request(port, request));
+    matching.min_by_key(|(_, request)| specificity(request)).map(|(at, _)| at)
+}
 
-    let fitting = requests.iter().enumerate().filter(|(_, request)| fits(request));
-    fitting.min_by_key(|(_, request)| (width(request), request.host_ip.is_none())).map(|(at, _)| at)
+/// Whether a request asks for a single host port within `range`, at the host address of `named` if that has one.
+fn asks_for_port(request: &PortRequest, named: &PortRequest, range: PortRange) -> bool {
+    request.host_ports.is_some_and(|asked| asked.first == asked.last && is_in_range(asked.first, range))
+        && (named.host_ip.is_none() || one_address(named) == one_address(request))
+}
+
+/// Whether two ports overlap, unless both are cluster-wide and may therefore be shared.
+fn conflicts(port: &PublishedPort, wanted: &PublishedPort) -> bool {
+    let is_shared = port.mode == PublishMode::Cluster && wanted.mode == PublishMode::Cluster;
+    port.overlaps(wanted) && !is_shared
 }
 
 impl Container {
@@ -68,7 +90,9 @@ impl Container {
         let requests = self.port_requests();
         let mut gone = vec![false; requests.len()];
         for named in named {
-            self.find_named(named, &requests)?.into_iter().for_each(|at| gone[at] = true);
+            for at in self.find_named(named, &requests)? {
+                gone[at] = true;
+            }
         }
 
         let is_left = |port: &&PublishedPort| request_of(port, &requests).is_some_and(|at| !gone[at]);
@@ -84,15 +108,11 @@ impl Container {
         requests: &[PortRequest],
     ) -> Result<Vec<usize>, NotUnpublished> {
         let is_at = |at: usize, range: PortRange| {
-            let is_in = |port: u16| (range.first..=range.last).contains(&port);
-            let is_published = |port: &PublishedPort| {
-                is_in(port.host_port) && named.host_ip.is_none_or(|ip| ip == port.host_ip)
-            };
             let mut published = self.ports.iter().filter(|port| request_of(port, requests) == Some(at));
-            let is_asked =
-                requests[at].host_ports.is_some_and(|asked| asked.first == asked.last && is_in(asked.first))
-                    && (named.host_ip.is_none() || one_address(named) == one_address(&requests[at]));
-            published.any(is_published) || is_asked
+            let is_published = published.any(|port| {
+                is_in_range(port.host_port, range) && named.host_ip.is_none_or(|ip| ip == port.host_ip)
+            });
+            is_published || asks_for_port(&requests[at], named, range)
         };
 
         let number = named.container_port;
@@ -147,10 +167,8 @@ impl<'a> View<'a> {
 
 impl State {
     pub fn port_holder(&self, container: &ContainerId, wanted: &PublishedPort) -> Option<&Container> {
-        let is_shared =
-            |port: &PublishedPort| [port.mode, wanted.mode] == [PublishMode::Cluster, PublishMode::Cluster];
-        let needs = |port: &PublishedPort| port.overlaps(wanted) && !is_shared(port);
-        self.containers().find(|other| other.id != *container && other.ports.iter().any(needs))
+        self.containers()
+            .find(|other| other.id != *container && other.ports.iter().any(|port| conflicts(port, wanted)))
     }
 
     pub(super) fn check_ports(&self, container: &Container, ports: &[PublishedPort]) -> Result<(), Rejected> {
@@ -186,7 +204,8 @@ impl State {
         match &mut container.kind {
             // `requests` already includes the exposed ports, so `publish_all` is turned off.
             ContainerKind::Lab(spec) => {
-                (spec.settings.publish, spec.settings.publish_all) = (requests.to_vec(), false);
+                spec.settings.publish = requests.to_vec();
+                spec.settings.publish_all = false;
             }
             ContainerKind::Adopted(spec) => spec.publish = requests.to_vec(),
             ContainerKind::Vm(spec) => spec.publish = requests.to_vec(),

@@ -528,14 +528,19 @@ fn unsupported_option(name: &str, driver: Driver) -> String {
 }
 
 fn option_advice(name: &str, mistake: &Mistake) -> String {
-    match NetworkOption::named(name).filter(|_| *mistake == Mistake::Malformed) {
-        Some(option) => format!("give a value such as '{}'", option.values.join("' or '")),
-        None => mistake.to_string(),
+    if *mistake == Mistake::Malformed
+        && let Some(option) = NetworkOption::named(name)
+    {
+        return format!("give a value such as '{}'", option.values.join("' or '"));
     }
+    mistake.to_string()
 }
 
 fn rate_mistake(value: &str) -> String {
-    value.parse::<Rate>().map_or_else(|mistake| mistake.to_string(), |_| String::new())
+    match value.parse::<Rate>() {
+        Ok(_) => String::new(),
+        Err(mistake) => mistake.to_string(),
+    }
 }
 
 fn family(ipv6: bool) -> &'static str {

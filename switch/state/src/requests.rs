@@ -67,15 +67,16 @@ impl<A, const GENERATION: usize> Requests<A, GENERATION> {
 
 impl<A: Clone, const GENERATION: usize> Requests<A, GENERATION> {
     pub(super) fn get(&self, id: &RequestId) -> Option<Result<&A, &Rejected>> {
-        // Search the newest generation first, because most retries come soon after the first attempt.
-        let full = || {
-            self.full.iter().rev().find_map(|generation| {
-                let at = generation.binary_search_by_key(id, |(id, _)| *id).ok()?;
-                Some(&generation[at].1)
-            })
-        };
-        let found = self.current.get(id).or_else(full)?;
+        let found = self.current.get(id).or_else(|| self.find_in_full(id))?;
         Some(found.as_ref().map_err(|rejected| &**rejected))
+    }
+
+    fn find_in_full(&self, id: &RequestId) -> Option<&Outcome<A>> {
+        // Search the newest generation first, because most retries come soon after the first attempt.
+        self.full.iter().rev().find_map(|generation| {
+            let at = generation.binary_search_by_key(id, |(id, _)| *id).ok()?;
+            Some(&generation[at].1)
+        })
     }
 
     pub(super) fn contains(&self, id: &RequestId) -> bool {
@@ -112,17 +113,19 @@ struct ReadRequests<A> {
     count: u64,
 }
 
+fn has_ascending_ids<A>(generation: &Generation<A>) -> bool {
+    generation.is_sorted_by(|(a, _), (b, _)| a < b)
+}
+
 impl<A: Clone, const GENERATION: usize> TryFrom<ReadRequests<A>> for Requests<A, GENERATION> {
     type Error = &'static str;
 
     fn try_from(read: ReadRequests<A>) -> Result<Self, &'static str> {
         let ReadRequests { current, full, count } = read;
-        let rises = |pairs: &[(RequestId, Outcome<A>)]| pairs.is_sorted_by(|(a, _), (b, _)| a < b);
-        let is_full = |pairs: &Vec<(RequestId, Outcome<A>)>| pairs.len() == GENERATION && rises(pairs);
         if current.len() >= GENERATION
-            || !rises(&current)
+            || !has_ascending_ids(&current)
             || full.len() > FULL_MAX
-            || !full.iter().all(is_full)
+            || !full.iter().all(|generation| generation.len() == GENERATION && has_ascending_ids(generation))
         {
             return Err("invalid request history");
         }

@@ -10,15 +10,20 @@ use super::{Network, Pool, Rejected};
 
 impl Network {
     pub(super) fn check_routes(&self) -> Result<(), Rejected> {
-        let Some(value) = self.options.text().get(ROUTE_OPTION).filter(|_| self.external_driver().is_none())
-        else {
+        let Some(value) = self.options.text().get(ROUTE_OPTION) else { return Ok(()) };
+        if self.external_driver().is_some() {
             return Ok(());
-        };
+        }
 
-        let routes = if self.is_isolated() { Err(RouteMistake::Isolated) } else { routes(value) };
-        let checked =
-            routes.and_then(|routes| routes.into_iter().try_for_each(|route| self.check_route(route)));
-        checked.map_err(|mistake| Rejected::InvalidRoute { value: value.clone(), mistake })
+        let invalid = |mistake| Rejected::InvalidRoute { value: value.clone(), mistake };
+        if self.is_isolated() {
+            return Err(invalid(RouteMistake::Isolated));
+        }
+
+        for route in routes(value).map_err(invalid)? {
+            self.check_route(route).map_err(invalid)?;
+        }
+        Ok(())
     }
 
     fn check_route(&self, (prefix, gateway): (IpNet, IpAddr)) -> Result<(), RouteMistake> {

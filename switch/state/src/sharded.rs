@@ -277,7 +277,8 @@ fn unshared<'a, K: Ord, T>(
     new: Option<&'a BTreeMap<K, Arc<T>>>,
 ) -> Vec<(&'a K, Change<'a, T>)> {
     let [mut olds, mut news] = [old, new].map(|map| map.map(BTreeMap::iter).unwrap_or_default());
-    let (mut old, mut new) = (olds.next(), news.next());
+    let mut old = olds.next();
+    let mut new = news.next();
     let mut found = Vec::new();
 
     loop {

@@ -224,16 +224,16 @@ pub(super) fn enter<M: Member>(
 where
     Ledger<M>: Clone,
 {
-    let ledger = ledgers.get_mut(network);
-    let ledger =
-        Arc::make_mut(ledger.ok_or(SnapshotError::Inconsistent("an endpoint refers to a missing network"))?);
-    match ledger.contradiction(member) {
-        Some(what) => Err(SnapshotError::Inconsistent(what)),
-        None => {
-            ledger.insert(member);
-            Ok(())
-        }
+    let Some(ledger) = ledgers.get_mut(network) else {
+        return Err(SnapshotError::Inconsistent("an endpoint refers to a missing network"));
+    };
+    let ledger = Arc::make_mut(ledger);
+    if let Some(what) = ledger.contradiction(member) {
+        return Err(SnapshotError::Inconsistent(what));
     }
+
+    ledger.insert(member);
+    Ok(())
 }
 
 pub(super) fn check_networks<'a>(
@@ -314,13 +314,14 @@ fn check_containers(state: &State) -> Result<(), SnapshotError> {
             return Err(SnapshotError::Inconsistent("an exited container has published ports"));
         }
 
-        let of_cluster = |a: &&Attachment| a.scope == Scope::Cluster;
-        if container.attachments.iter().filter(of_cluster).any(|a| state.network(&a.network).is_some()) {
+        let mut of_cluster = container.attachments.iter().filter(|a| a.scope == Scope::Cluster);
+        if of_cluster.any(|a| state.network(&a.network).is_some()) {
             return Err(SnapshotError::Inconsistent("a network is both local and cluster-wide"));
         }
 
         let held = state.endpoints_of(&container.id).count();
-        if held != if container.is_live() { networks.len() } else { 0 } {
+        let expected = if container.is_live() { networks.len() } else { 0 };
+        if held != expected {
             return Err(SnapshotError::Inconsistent("a container's endpoints do not match its attachments"));
         }
 

@@ -151,7 +151,11 @@ impl<'a> View<'a> {
     /// Returns where this node sends a network's frames for the LAN. Returns `None` if the network has no parent interface, or
     /// names a node that is not in the cluster.
     pub fn lan_location(self, network: &Network) -> Option<Location> {
-        let here = network.has_parent().then_some(Location::Port(PortId::of_lan(network.vni)))?;
+        if !network.has_parent() {
+            return None;
+        }
+
+        let here = Location::Port(PortId::of_lan(network.vni));
         let Some(name) = &network.options.parent_node else { return Some(here) };
         let node = self.shared.nodes().find(|node| node.info.name == *name)?;
         Some(if node.id == self.me { here } else { Location::Vtep(node.known_vtep()?) })
@@ -160,7 +164,7 @@ impl<'a> View<'a> {
     /// Returns the port that connects a network to a LAN, if that port is on this node.
     pub fn lan_port(self, network: &Network) -> Option<PortId> {
         let port = PortId::of_lan(network.vni);
-        (self.lan_location(network) == Some(Location::Port(port))).then_some(port)
+        if self.lan_location(network) == Some(Location::Port(port)) { Some(port) } else { None }
     }
 
     /// Whether a network is a wire with both ends connected.
@@ -175,8 +179,9 @@ impl<'a> View<'a> {
     /// Returns the endpoint's interface if vswitch itself creates it. Returns `None` if the endpoint is in a cluster network and
     /// lacks its address lease.
     pub fn interface(&self, endpoint: &'a Endpoint) -> Option<&'a Interface> {
-        let is_external = || self.network(&endpoint.network).is_some_and(|n| n.uplink() == Uplink::Driver);
-        self.member(endpoint).filter(|_| !is_external())
+        let interface = self.member(endpoint)?;
+        let is_external = self.network(&endpoint.network).is_some_and(|n| n.uplink() == Uplink::Driver);
+        if is_external { None } else { Some(interface) }
     }
 
     /// Returns the endpoint's interface if vswitch or a third-party driver creates it. Returns `None` if the endpoint is in a
@@ -191,14 +196,12 @@ impl<'a> View<'a> {
         let interface = endpoint.interface.as_ref()?;
         let in_effect =
             self.local.network(&endpoint.network).is_some() || self.is_leased(endpoint, interface);
-        in_effect.then_some(interface)
+        if in_effect { Some(interface) } else { None }
     }
 
     fn is_leased(&self, endpoint: &Endpoint, interface: &Interface) -> bool {
-        let fits = |lease: &Lease| {
-            (lease.node, lease.network, lease.addresses) == (self.me, endpoint.network, interface.granted())
-        };
-        self.shared.lease(&endpoint.id).is_some_and(fits)
+        let Some(lease) = self.shared.lease(&endpoint.id) else { return false };
+        lease.node == self.me && lease.network == endpoint.network && lease.addresses == interface.granted()
     }
 
     /// Returns the interfaces that vswitch creates for a container, sorted by interface number. An interface in a cluster network
