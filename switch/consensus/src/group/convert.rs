@@ -53,20 +53,21 @@ pub(super) fn without_protobuf(mut raft: RaftEntry) -> RaftEntry {
     raft
 }
 
-pub(super) fn change_to_raft(change: &MembershipChange) -> ConfChangeV2 {
-    let single = |change: &MemberChange| {
-        let (kind, id) = match *change {
-            MemberChange::AddLearner(id) | MemberChange::Demote(id) => (ConfChangeType::AddLearnerNode, id),
-            MemberChange::AddVoter(id) => (ConfChangeType::AddNode, id),
-            MemberChange::Remove(id) => (ConfChangeType::RemoveNode, id),
-        };
-        let mut single = ConfChangeSingle { node_id: id.0, ..ConfChangeSingle::default() };
-        single.set_change_type(kind);
-        single
+fn member_change_to_raft(change: &MemberChange) -> ConfChangeSingle {
+    let (kind, id) = match *change {
+        MemberChange::AddLearner(id) | MemberChange::Demote(id) => (ConfChangeType::AddLearnerNode, id),
+        MemberChange::AddVoter(id) => (ConfChangeType::AddNode, id),
+        MemberChange::Remove(id) => (ConfChangeType::RemoveNode, id),
     };
 
+    let mut single = ConfChangeSingle { node_id: id.0, ..ConfChangeSingle::default() };
+    single.set_change_type(kind);
+    single
+}
+
+pub(super) fn change_to_raft(change: &MembershipChange) -> ConfChangeV2 {
     let mut raft = ConfChangeV2::default();
-    raft.set_changes(change.0.iter().map(single).collect::<Vec<_>>().into());
+    raft.set_changes(change.0.iter().map(member_change_to_raft).collect::<Vec<_>>().into());
     // The leader leaves a joint configuration explicitly; see `membership`.
     let joint = change.0.len() > 1;
     raft.set_transition(if joint { ConfChangeTransition::Explicit } else { ConfChangeTransition::Auto });
@@ -83,24 +84,26 @@ pub(super) fn members_to_raft(members: &Members) -> ConfState {
     raft
 }
 
+fn sorted_ids(raft: &[u64]) -> Vec<NodeId> {
+    let mut ids: Vec<NodeId> = raft.iter().copied().map(NodeId).collect();
+    ids.sort_unstable();
+    ids
+}
+
 pub(super) fn members_from_raft(raft: &ConfState) -> Members {
-    let ids = |raft: &[u64]| {
-        let mut ids: Vec<NodeId> = raft.iter().copied().map(NodeId).collect();
-        ids.sort_unstable();
-        ids
-    };
     Members {
-        voters: ids(&raft.voters),
-        learners: ids(&raft.learners),
-        outgoing: ids(&raft.voters_outgoing),
-        learners_next: ids(&raft.learners_next),
+        voters: sorted_ids(&raft.voters),
+        learners: sorted_ids(&raft.learners),
+        outgoing: sorted_ids(&raft.voters_outgoing),
+        learners_next: sorted_ids(&raft.learners_next),
     }
 }
 
 pub(super) fn snapshot_to_raft(snapshot: Snapshot) -> RaftSnapshot {
     let mut raft = RaftSnapshot::default();
     let meta = raft.mut_metadata();
-    (meta.index, meta.term) = (snapshot.index, snapshot.term);
+    meta.index = snapshot.index;
+    meta.term = snapshot.term;
     meta.set_conf_state(members_to_raft(&snapshot.members));
     raft.data = snapshot.machine.into();
     raft
@@ -117,29 +120,37 @@ pub(super) fn to_raft(message: Message) -> RaftMessage {
         RaftMessage { from: message.from.0, to: message.to.0, term: message.term, ..RaftMessage::default() };
     let kind = match message.body {
         Body::Append { index, log_term, commit, entries } => {
-            (raft.index, raft.log_term, raft.commit) = (index, log_term, commit);
+            raft.index = index;
+            raft.log_term = log_term;
+            raft.commit = commit;
             raft.set_entries(entries.into_iter().map(entry_to_raft).collect::<Vec<_>>().into());
             MessageType::MsgAppend
         }
         Body::AppendAnswer { index, commit, rejected } => {
-            (raft.index, raft.commit) = (index, commit);
+            raft.index = index;
+            raft.commit = commit;
             if let Some(AppendRejected { hint, log_term, request_snapshot }) = rejected {
                 raft.reject = true;
-                (raft.reject_hint, raft.log_term) = (hint, log_term);
+                raft.reject_hint = hint;
+                raft.log_term = log_term;
                 raft.request_snapshot = request_snapshot;
             }
             MessageType::MsgAppendResponse
         }
         Body::Vote { pre, index, log_term, commit, commit_term, transfer } => {
-            (raft.index, raft.log_term) = (index, log_term);
-            (raft.commit, raft.commit_term) = (commit, commit_term);
+            raft.index = index;
+            raft.log_term = log_term;
+            raft.commit = commit;
+            raft.commit_term = commit_term;
             if transfer {
                 raft.context = TRANSFER.into();
             }
             if pre { MessageType::MsgRequestPreVote } else { MessageType::MsgRequestVote }
         }
         Body::VoteAnswer { pre, rejected, commit, commit_term } => {
-            (raft.reject, raft.commit, raft.commit_term) = (rejected, commit, commit_term);
+            raft.reject = rejected;
+            raft.commit = commit;
+            raft.commit_term = commit_term;
             if pre { MessageType::MsgRequestPreVoteResponse } else { MessageType::MsgRequestVoteResponse }
         }
         Body::Snapshot(snapshot) => {
@@ -147,11 +158,13 @@ pub(super) fn to_raft(message: Message) -> RaftMessage {
             MessageType::MsgSnapshot
         }
         Body::Heartbeat { commit, context } => {
-            (raft.commit, raft.context) = (commit, context.into());
+            raft.commit = commit;
+            raft.context = context.into();
             MessageType::MsgHeartbeat
         }
         Body::HeartbeatAnswer { commit, context } => {
-            (raft.commit, raft.context) = (commit, context.into());
+            raft.commit = commit;
+            raft.context = context.into();
             MessageType::MsgHeartbeatResponse
         }
         Body::TimeoutNow => MessageType::MsgTimeoutNow,

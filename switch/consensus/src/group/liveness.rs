@@ -30,7 +30,10 @@ impl<M: StateMachine> Group<M> {
     pub fn probe(&mut self) {
         let quiet: Vec<NodeId> = self.members().all().filter(|id| self.is_quiet_with(*id)).collect();
         for node in quiet {
-            self.peers.expect(node, self.timers.now()).attempts.take_if(|(_, count)| *count > 1);
+            let unanswered = self.peers.expect(node, self.timers.now());
+            if unanswered.attempts.is_some_and(|(_, count)| count > 1) {
+                unanswered.attempts = None;
+            }
         }
     }
 
@@ -65,19 +68,21 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns whether to send a message, and records it if it needs an answer. Only heartbeats to learners are held back.
     pub(super) fn admit(&mut self, message: &Message) -> bool {
-        let (to, is_heartbeat) = (message.to, matches!(message.body, Body::Heartbeat { .. }));
+        let to = message.to;
+        let is_heartbeat = matches!(message.body, Body::Heartbeat { .. });
         let asks = is_heartbeat || matches!(message.body, Body::Append { .. } | Body::ReadIndex { .. });
         if !asks || !self.is_quiet_with(to) {
             return true;
         }
 
         let idle = if self.lags(to) { 0 } else { IDLE_TIMEOUTS };
-        let is_admitted = !is_heartbeat || self.is_probe_due(to, idle);
-        if is_admitted {
-            let is_repetition = !matches!(message.body, Body::Append { .. });
-            self.peers.note_asked(to, self.timers.now(), is_repetition);
+        if is_heartbeat && !self.is_probe_due(to, idle) {
+            return false;
         }
-        is_admitted
+
+        let is_repetition = !matches!(message.body, Body::Append { .. });
+        self.peers.note_asked(to, self.timers.now(), is_repetition);
+        true
     }
 
     /// Returns whether a learner is missing entries, or does not know that they are committed.
@@ -90,21 +95,22 @@ impl<M: StateMachine> Group<M> {
     /// Returns whether `node` has been silent for `idle` election timeouts, or else whether to repeat an unanswered message.
     fn is_probe_due(&self, node: NodeId, idle: u64) -> bool {
         let now = self.timers.now();
-        match self.peers.unanswered(node).map(|open| open.attempts) {
-            None => {
-                self.peers.silent_ticks(node, now).is_none_or(|ticks| ticks >= self.timers.timeouts(idle))
-            }
-            Some(None) => true,
-            Some(Some((at, count))) => {
-                now - at >= self.timers.timeouts(2u64.saturating_pow(count - 1).min(IDLE_TIMEOUTS))
-            }
-        }
+        let Some(unanswered) = self.peers.unanswered(node) else {
+            let silent = self.peers.silent_ticks(node, now);
+            return silent.is_none_or(|ticks| ticks >= self.timers.timeouts(idle));
+        };
+        let Some((at, count)) = unanswered.attempts else { return true };
+
+        let backoff = 2u64.saturating_pow(count - 1).min(IDLE_TIMEOUTS);
+        now - at >= self.timers.timeouts(backoff)
     }
 
     /// On a learner, sends a ReadIndex request if a message from the leader is overdue. Only a leader with a quorum answers it.
     pub(super) fn probe_leader(&mut self) {
-        let leader = self.leader().filter(|id| self.role() == RaftRole::Follower && self.is_quiet_with(*id));
-        if leader.is_some_and(|id| self.is_probe_due(id, IDLE_TIMEOUTS + ANSWER_TIMEOUTS))
+        let Some(leader) = self.leader() else { return };
+        if self.role() == RaftRole::Follower
+            && self.is_quiet_with(leader)
+            && self.is_probe_due(leader, IDLE_TIMEOUTS + ANSWER_TIMEOUTS)
             && let Some(raft) = &mut self.raft
         {
             raft.read_index(self.reads.question().1);
@@ -119,7 +125,9 @@ impl<M: StateMachine> Group<M> {
 
     /// Returns the factor for the election timeout. A follower depends on its leader, and other nodes on the nearest majority.
     pub(super) fn election_stretch(&self) -> u64 {
-        if let Some(leader) = self.leader().filter(|leader| *leader != self.node) {
+        if let Some(leader) = self.leader()
+            && leader != self.node
+        {
             return self.stretch(leader);
         }
         let mut factors: Vec<u64> = self.members().voters.iter().map(|id| self.stretch(*id)).collect();

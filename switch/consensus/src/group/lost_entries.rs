@@ -65,11 +65,14 @@ impl<M: StateMachine> Group<M> {
     pub(super) fn check_leader(&mut self, message: &Message) -> Result<(), Dropped> {
         let is_from_leader =
             matches!(message.body, Body::Append { .. } | Body::Heartbeat { .. } | Body::Snapshot(_));
-        // The leader of an earlier term may lack entries that were committed later.
-        let Some(raft) = self.raft.as_mut().filter(|raft| is_from_leader && message.term >= raft.term())
-        else {
+        if !is_from_leader {
             return Ok(());
-        };
+        }
+        let Some(raft) = self.raft.as_mut() else { return Ok(()) };
+        // The leader of an earlier term may lack entries that were committed later.
+        if message.term < raft.term() {
+            return Ok(());
+        }
 
         if !self.is_witness && !contradicts_log(&message.body, raft) {
             return Ok(());
@@ -99,24 +102,31 @@ pub(super) fn is_from_witness(message: &Message, raft: &RaftNode) -> bool {
 
 /// Returns whether a leader's message describes a log that differs from this node's in a way that Raft rules out.
 fn contradicts_log(body: &Body, raft: &RaftNode) -> bool {
-    let commit = raft.committed();
-    let differs = |index: u64, term: u64| {
-        // Terms never decrease along a log, so the term at the commit index is an upper limit for compacted entries.
-        let known = raft.known_term(index).map(|known| known != term);
-        index <= commit && known.unwrap_or_else(|| raft.known_term(commit).is_some_and(|last| term > last))
-    };
-
     match body {
         Body::Append { index, log_term, entries, .. } => {
             // A restored voter may repeat a term, so entries with equal terms can differ too. That also counts beyond the commit
             // index, which may lag behind: Raft would take the two entries for the same, and apply this node's.
-            differs(*index, *log_term)
+            contradicts_committed(raft, *index, *log_term)
                 || entries.iter().any(|entry| {
-                    differs(entry.index, entry.term)
+                    contradicts_committed(raft, entry.index, entry.term)
                         || raft.entry(entry.index).is_some_and(|own| own.term == entry.term && own != *entry)
                 })
         }
-        Body::Snapshot(snapshot) => differs(snapshot.index, snapshot.term),
+        Body::Snapshot(snapshot) => contradicts_committed(raft, snapshot.index, snapshot.term),
         _ => false,
+    }
+}
+
+/// Returns whether this node has committed an entry at `index` that cannot have the term `term`.
+fn contradicts_committed(raft: &RaftNode, index: u64, term: u64) -> bool {
+    let commit = raft.committed();
+    if index > commit {
+        return false;
+    }
+
+    match raft.known_term(index) {
+        Some(known) => known != term,
+        // Terms never decrease along a log, so the term at the commit index is an upper limit for compacted entries.
+        None => raft.known_term(commit).is_some_and(|last| term > last),
     }
 }

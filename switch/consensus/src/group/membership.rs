@@ -83,13 +83,20 @@ impl<M: StateMachine> Group<M> {
     /// Returns whether this node may propose a membership change. It must be the leader, no other change may be pending, and a
     /// quorum must know that the previous change is committed (rule 2 in the module documentation).
     fn may_change(&self) -> bool {
-        let Some(raft) = self.raft.as_ref().filter(|raft| raft.is_leader()) else { return false };
-        let knows = |id: NodeId| {
-            let own = (id == self.node).then(|| raft.committed());
-            let confirmed = own.or_else(|| Some(raft.progress(id)?.committed_index)).unwrap_or(0);
-            confirmed >= self.state.members_index()
-        };
-        !raft.has_pending_change() && self.state.members().is_quorum(knows)
+        let Some(raft) = &self.raft else { return false };
+        if !raft.is_leader() || raft.has_pending_change() {
+            return false;
+        }
+
+        self.state.members().is_quorum(|id| self.commit_index_of(id, raft) >= self.state.members_index())
+    }
+
+    /// Returns a member's commit index as far as this node, the leader, knows it.
+    fn commit_index_of(&self, member: NodeId, raft: &RaftNode) -> u64 {
+        if member == self.node {
+            return raft.committed();
+        }
+        raft.progress(member).map_or(0, |progress| progress.committed_index)
     }
 
     fn propose_change(&mut self, change: MembershipChange) -> bool {

@@ -165,7 +165,8 @@ fn follows(term: u64, index: u64, log_term: u64, entries: &[Entry]) -> Result<()
         if index.checked_add(1) != Some(entry.index) || entry.term < last_term.max(1) {
             return Err(InvalidMessage::Gap);
         }
-        (index, last_term) = (entry.index, entry.term);
+        index = entry.index;
+        last_term = entry.term;
     }
 
     if last_term > term { Err(InvalidMessage::Future) } else { Ok(()) }

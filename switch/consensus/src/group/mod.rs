@@ -229,7 +229,8 @@ impl<M: StateMachine> Group<M> {
         let (index, term) = self.state.last();
         if recovered.term_at(index) != Some(term) {
             self.state = AppliedState::recover(&recovered, &self.store)?;
-            (self.output.advanced, self.output.members_changed) = (true, true);
+            self.output.advanced = true;
+            self.output.members_changed = true;
         }
 
         let raft = RaftNode::start(log, recovered, self.state.index(), self.state.members(), &self.settings);
@@ -294,10 +295,8 @@ impl<M: StateMachine> Group<M> {
             raft.tick_commit();
             raft.retry_snapshots(timers.now(), timers.timeouts(SNAPSHOT_TIMEOUTS));
 
-            group
-                .output
-                .reads
-                .extend(group.reads.take_overdue(timers.now(), timers.timeouts(READ_TIMEOUTS * stretch)));
+            let overdue = group.reads.take_overdue(timers.now(), timers.timeouts(READ_TIMEOUTS * stretch));
+            group.output.reads.extend(overdue);
             for context in group.reads.repeat(timers.now(), 2 * group.settings.heartbeat_ticks as u64) {
                 raft.read_index(context);
             }
@@ -305,9 +304,12 @@ impl<M: StateMachine> Group<M> {
     }
 
     fn retry_disk(&mut self) {
-        self.missing_bytes.take_if(|bytes| self.store.has_room(*bytes));
-        if self.missing_bytes.is_some() {
-            self.timers.delay_reopening();
+        if let Some(bytes) = self.missing_bytes {
+            if self.store.has_room(bytes) {
+                self.missing_bytes = None;
+            } else {
+                self.timers.delay_reopening();
+            }
         }
 
         if self.raft.is_none()
@@ -376,15 +378,16 @@ impl<M: StateMachine> Group<M> {
             self.peers.note_heard(sender.node, now);
         }
 
-        if !self.refuses_vote(&message) {
-            let candidate_term = matches!(message.body, Body::Vote { .. }).then_some(message.term);
-            let committed = self.raft.as_ref().map(RaftNode::committed);
-            self.with_raft(|raft| raft.step(message));
-            if let Some(term) = candidate_term
-                && self.raft.as_ref().map(RaftNode::committed) > committed
-            {
-                self.commit_known_in_term = term;
-            }
+        if self.refuses_vote(&message) {
+            return Ok(());
+        }
+
+        let is_vote_request = matches!(message.body, Body::Vote { .. });
+        let sender_term = message.term;
+        let committed = self.raft.as_ref().map(RaftNode::committed);
+        self.with_raft(|raft| raft.step(message));
+        if is_vote_request && self.raft.as_ref().map(RaftNode::committed) > committed {
+            self.commit_known_in_term = sender_term;
         }
         Ok(())
     }
@@ -440,13 +443,18 @@ impl<M: StateMachine> Group<M> {
         let mut is_taken = false;
         self.with_raft(|raft| is_taken = raft.propose(commands.into_iter()));
         if !is_taken {
-            requests.iter().for_each(|request| _ = self.proposals.remove(request));
+            for request in &requests {
+                self.proposals.remove(request);
+            }
             self.output.lost.extend(requests);
         }
     }
 
     fn drop_stale_proposals(&mut self) {
-        let term = self.raft.as_ref().filter(|raft| raft.is_leader()).map_or(0, RaftNode::term);
+        let term = match &self.raft {
+            Some(raft) if raft.is_leader() => raft.term(),
+            _ => 0,
+        };
         self.output.lost.extend(self.proposals.enter_term(term));
     }
 
@@ -489,7 +497,8 @@ impl<M: StateMachine> Group<M> {
     /// Mutes or unmutes this node. A muted node does not vote, acknowledge entries or act as leader. A node is muted when other
     /// nodes detect it as a duplicate, or when its log is missing entries that it had acknowledged.
     pub fn set_muted(&mut self, is_muted: bool) {
-        if std::mem::replace(&mut self.is_muted, is_muted) != is_muted && is_muted {
+        let was_muted = std::mem::replace(&mut self.is_muted, is_muted);
+        if is_muted && !was_muted {
             self.with_raft(RaftNode::step_down);
         }
     }

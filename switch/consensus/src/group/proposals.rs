@@ -56,7 +56,12 @@ impl Proposals {
 
     /// Records the current Raft term. If the term changed, abandons all pending proposals and returns their request IDs.
     pub(super) fn enter_term(&mut self, term: u64) -> BTreeSet<RequestId> {
-        if std::mem::replace(&mut self.term, term) == term { BTreeSet::new() } else { self.give_up() }
+        if term == self.term {
+            return BTreeSet::new();
+        }
+
+        self.term = term;
+        self.give_up()
     }
 
     pub(super) fn give_up(&mut self) -> BTreeSet<RequestId> {

@@ -63,8 +63,12 @@ impl RaftNode {
     ) -> Option<RaftNode> {
         let persisted = recovered.hard;
         let current = HardState { commit: persisted.commit.max(applied), ..persisted };
-        let mut hard = RaftHardState::default();
-        (hard.term, hard.vote, hard.commit) = (current.term, current.vote, current.commit);
+        let hard = RaftHardState {
+            term: current.term,
+            vote: current.vote,
+            commit: current.commit,
+            ..RaftHardState::default()
+        };
         let initial = RaftState::new(hard, members_to_raft(members));
         let entries = recovered.entries.into_iter().map(entry_to_raft).collect();
 
@@ -114,7 +118,7 @@ impl RaftNode {
 
     pub(super) fn leader(&self) -> Option<NodeId> {
         let leader = self.raw.raft.leader_id;
-        (leader != 0).then_some(NodeId(leader))
+        if leader == 0 { None } else { Some(NodeId(leader)) }
     }
 
     pub(super) fn term(&self) -> u64 {
@@ -150,14 +154,16 @@ impl RaftNode {
     /// Returns the entry at `index`, if it is on disk and was not compacted.
     pub(super) fn entry(&self, index: u64) -> Option<Entry> {
         let cache = self.raw.store();
-        let is_stored =
-            (self.first_index()..=self.raw.raft.raft_log.persisted.min(cache.last())).contains(&index);
-        is_stored.then(|| cache.after(index - 1).next().map(entry_from_raft))?
+        let last_stored = self.raw.raft.raft_log.persisted.min(cache.last());
+        if !(self.first_index()..=last_stored).contains(&index) {
+            return None;
+        }
+        cache.after(index - 1).next().map(entry_from_raft)
     }
 
     /// Returns the replication progress of another member. Only the leader tracks progress.
     pub(super) fn progress(&self, node: NodeId) -> Option<&Progress> {
-        self.raw.raft.prs().get(node.0).filter(|_| self.is_leader())
+        if self.is_leader() { self.raw.raft.prs().get(node.0) } else { None }
     }
 
     /// Advances the election and heartbeat timers by one tick. The election timer runs `stretch` times slower.
@@ -308,12 +314,13 @@ impl RaftNode {
         let own_entries: Vec<_> = entries.iter().map(entry_from_raft).collect();
         let written = if let Some(snapshot) = snapshot {
             let base = (snapshot.index, snapshot.term);
-            let (hard, snapshot) = (self.current, Some(Cow::Borrowed(snapshot)));
+            let hard = self.current;
+            let snapshot = Some(Cow::Borrowed(snapshot));
             self.log.restart(&Checkpoint { hard, snapshot, base, entries: own_entries.into() }, level)?;
             self.raw.mut_store().reset(base);
             0
         } else {
-            let hard = Some(self.current).filter(|current| *current != self.persisted);
+            let hard = if self.current == self.persisted { None } else { Some(self.current) };
             self.log.persist(&LogUpdate { hard, entries: own_entries.into() }, level)?
         };
 

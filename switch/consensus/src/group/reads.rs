@@ -88,15 +88,16 @@ impl Reads {
     /// Creates a new ReadIndex request for each batch of reads that has had no response for at least `interval` ticks. Returns
     /// the context bytes that identify each new request.
     pub(super) fn repeat(&mut self, now: u64, interval: u64) -> Vec<Vec<u8>> {
-        let due: Vec<usize> =
-            (0..self.asked.len()).filter(|at| now - self.asked[*at].asked_tick >= interval).collect();
-        let ask = |at: usize| {
-            let (number, context) = self.question();
-            self.asked[at].numbers.push(number);
-            self.asked[at].asked_tick = now;
-            context
-        };
-        due.into_iter().map(ask).collect()
+        let mut contexts = Vec::new();
+        for at in 0..self.asked.len() {
+            if now - self.asked[at].asked_tick >= interval {
+                let (number, context) = self.question();
+                self.asked[at].numbers.push(number);
+                self.asked[at].asked_tick = now;
+                contexts.push(context);
+            }
+        }
+        contexts
     }
 
     pub(super) fn answer(&mut self, context: &[u8], index: u64) {

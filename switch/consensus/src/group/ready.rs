@@ -81,7 +81,8 @@ impl<M: StateMachine> Group<M> {
         }
 
         // 2
-        let snapshot = (!ready.snapshot().is_empty()).then(|| snapshot_from_raft(ready.snapshot()));
+        let snapshot =
+            if ready.snapshot().is_empty() { None } else { Some(snapshot_from_raft(ready.snapshot())) };
         if let Some(snapshot) = &snapshot {
             self.restore(snapshot)?;
         }
@@ -133,7 +134,8 @@ impl<M: StateMachine> Group<M> {
             _ => M::from_bytes(&snapshot.machine).map_err(Failure::Entry)?,
         };
         self.state = AppliedState::restore(snapshot, machine);
-        (self.output.advanced, self.output.members_changed) = (true, true);
+        self.output.advanced = true;
+        self.output.members_changed = true;
         Ok(())
     }
 

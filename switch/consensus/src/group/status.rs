@@ -39,7 +39,8 @@ impl Status {
     /// Returns the group's voter, if there is exactly one.
     pub fn only_voter(&self) -> Option<NodeId> {
         let mut voters = self.members.all_voters();
-        voters.next().filter(|_| voters.next().is_none())
+        let first = voters.next()?;
+        if voters.next().is_none() { Some(first) } else { None }
     }
 }
 
