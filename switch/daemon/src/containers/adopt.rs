@@ -36,6 +36,7 @@ pub async fn adopt(mut change: Change<'_>, request: api::Adopt) -> Result<Create
     let control = change.control;
     let api::Adopt { name, pid, netns, mut networks, labels, publish, id: container, runtime } = request;
     let Adoptable { source, identity, namespace } = adoption::open(pid, netns).await?;
+
     if networks.is_empty() {
         networks.push(RunNetwork { network: "bridge".into(), ..RunNetwork::default() });
     }
@@ -44,10 +45,12 @@ pub async fn adopt(mut change: Change<'_>, request: api::Adopt) -> Result<Create
             wanted.network = here_first(control, std::mem::take(&mut wanted.network));
         }
     }
+
     let container = container.unwrap_or_else(|| ContainerId(random_bytes()));
     let routes = networks.iter_mut().map(|network| take_routes(&mut network.endpoint));
     let routes = routes.collect::<Result<Vec<_>, _>>()?;
     let attachments = attachments(&mut change, container, &name, None, networks).await?;
+
     let kind = ContainerKind::Adopted(AdoptSpec {
         source,
         namespace: identity,
@@ -57,6 +60,7 @@ pub async fn adopt(mut change: Change<'_>, request: api::Adopt) -> Result<Create
     });
     let adoption =
         Adoption { id: container, name, kind, namespace: Some(namespace), attachments, routes, publish };
+
     let subject = Some(Subject::Container(container));
     in_turn(change, subject, move |turn| async move { add(&turn, adoption).await }).await
 }
@@ -69,21 +73,25 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
     if control.state().container(&container).is_some() {
         return Err(rejected(&Rejected::IdTaken(container.to_string())));
     }
+
     note_networks(control, &attachments).await?;
     // Podman passes the ports to each of the container's networks, so another network may still publish them.
     if runtime != Some(Runtime::Podman) {
         check_not_on_lan(control.snapshot().view(), &publish, &attachments)?;
     }
+
     let mut warnings = discarded(control, &publish, &attachments);
     let publisher = Publisher { container, name: name.clone(), runtime };
     let reserved = reserve_for(control, publisher, publish.clone(), &attachments).await?;
     publish_in_cluster(turn, &container, &attachments, &reserved.ports()).await?;
+
     for (attachment, routes) in attachments.iter().zip(routes) {
         keep_routes(control, container, attachment.interface.as_ref(), routes).await?;
     }
     if let Some(namespace) = namespace {
         control.host.namespaces.remember(container, namespace);
     }
+
     let endpoint = |attachment: Attachment| {
         let endpoint = turn.endpoint(&attachment.network);
         (attachment, endpoint)
@@ -95,11 +103,13 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
         kind,
         attachments: attachments.into_iter().map(endpoint).collect(),
     };
+
     let undo = Command::RemoveContainer { container };
     if let Err(failure) = commit(control, turn.id, Command::CreateContainer(create), Some(undo)).await {
         clean_up(control, &container);
         return Err(failure);
     }
+
     let start = start_command(control, Some(turn), &container, command::Start::Asked, reserved.ports());
     if let Err(failure) = commit(control, random_request_id(), start, None).await {
         // A commit that timed out while configuring the host has still marked the container as running, so record an exit first.
@@ -108,6 +118,7 @@ pub async fn add(turn: &Turn, adoption: Adoption) -> Result<Created, Error> {
         purge(control, &container).await;
         return Err(failure);
     }
+
     if is_podmans {
         publish_while_run(control, container);
     }

@@ -26,6 +26,7 @@ pub async fn connect_host(
     let seen = control.snapshot();
     let found = find_network(seen.view(), &network.to_string())?;
     check_kind(found)?;
+
     match (found.kind.has_addresses(), &endpoint.interface) {
         (true, Some(_)) => {
             let message = "the host's interface is named after the network: omit --interface";
@@ -39,22 +40,27 @@ pub async fn connect_host(
         }
         _ => {}
     }
+
     let known = seen.local.host_port();
     if known.is_some_and(|host| host.attachment(&network).is_some()) {
         let message = format!("the host is already connected to network {}", found.name);
         return Err(error(ErrorKind::Conflict, message));
     }
+
     let asked = endpoint.interface.clone();
     let (namespace, interface) = choose_name(found.name.to_string(), asked).await?;
     overlaps::check_host_routes(found).await?;
+
     let (container, name) = match known {
         Some(host) => (host.id, host.name.clone()),
         // Concurrent first requests derive the same ID, so one waits for the other.
         None => (id_of(&namespace.identity), free_name(&seen.local, &control.daemon.config.node_name)),
     };
+
     let endpoint = EndpointConfig { interface: Some(interface), ..endpoint };
     let wanted = RunNetwork { network: network.to_string(), endpoint };
     let mut attachments = attachments(&mut change, container, &name, None, vec![wanted]).await?;
+
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let mut warnings = if turn.control.state().container(&container).is_some() {
             attach(&turn, container, attachments.remove(0)).await?.warnings
@@ -77,6 +83,7 @@ pub async fn connect_host(
             };
             add(&turn, adoption).await?.warnings
         };
+
         warnings.extend(exposure(&turn.control, &container, &network));
         Ok(Warned { warnings })
     })

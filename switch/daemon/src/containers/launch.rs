@@ -59,6 +59,7 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
     let seen = control.snapshot();
     let container = seen.local.container(id).expect("the command that creates it was applied");
     let ContainerKind::Lab(spec) = &container.kind else { return Ok(()) };
+
     let mut launch = Launch {
         id: *id,
         dir: control.daemon.container_dir(id),
@@ -74,6 +75,7 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
     if let Some(owner) = spec.network_of {
         share_network(control, &mut launch, &owner)?;
     }
+
     let hosts = hosts_file(seen.view(), id);
     let hosts = names::with_host_address(seen.view(), container, &hosts, &control.daemon.host_addresses());
     let way = if launch.host_network || names::is_elsewhere(seen.view(), container) {
@@ -83,6 +85,7 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
     } else {
         ResolverWay::Gateway(names::name_server(seen.view(), id))
     };
+
     let copy = container.clone();
     let prepared = control.daemon.blocking(move |daemon| {
         let config = &daemon.config;
@@ -98,15 +101,18 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
         } else {
             resolv_conf
         };
+
         launch.spec = with_current_paths(launch.spec);
         add_socket_volume(config, &mut launch)?;
         prepare(config, launch, &hosts, &resolv_conf, way, copy.restarts > 0)
     });
     let launch = prepared.await.map_err(|reason| error(ErrorKind::Failed, reason))?;
+
     let permit = timeout(CREATION_WAIT, CREATIONS.acquire()).await;
     let launched = timeout(LAUNCH_TIMEOUT, vswitch_runtime::create(&launch));
     let shim = launched.await.map_err(|_| no_answer("the container was not created", LAUNCH_TIMEOUT))?;
     let shim = shim.map_err(|e| not_launched(&e))?;
+
     let scope = scope_of(container, &launch, &shim);
     watch(shim);
     systemd::start_scope(&control.daemon.config, &scope).await;
@@ -186,6 +192,7 @@ fn prepare(
     if !limits.is_empty() {
         launch.cgroup = Some(cgroup::create(&launch.id, &limits).map_err(|e| e.to_string())?);
     }
+
     let resolv_conf = files::resolv_conf(host_resolv_conf, way, &launch.spec.settings.dns);
     let write = if is_restart { files::prepare_restart } else { files::prepare };
     let linked = files::link_hosts(&launch.dir, hosts_directory(&config.socket).as_deref());

@@ -128,6 +128,7 @@ pub async fn start(mut change: Change<'_>, reference: &str, reason: Reason) -> R
     let seen = control.snapshot();
     let found = find_container(seen.view(), reference)?;
     let container = found.id;
+
     if found.attachments.iter().any(|a| a.scope == Scope::Cluster) {
         // Concurrent starts, such as a manual and an automatic one, would otherwise compete for the container's addresses.
         change.lock(Subject::Start(container)).await;
@@ -138,6 +139,7 @@ pub async fn start(mut change: Change<'_>, reference: &str, reason: Reason) -> R
             return Ok(Warned::default());
         }
     }
+
     let seen = control.snapshot();
     let found = find_container(seen.view(), &container.to_string())?;
     let needed = found
@@ -152,6 +154,7 @@ pub async fn start(mut change: Change<'_>, reference: &str, reason: Reason) -> R
         let before = seen.local.remembered_addresses(&found.id, &wanted.network);
         change.lease(found.id, &found.name, wanted, before).await?;
     }
+
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         handle(&turn.control, container, Event::Start(&turn, reason)).await?;
         Ok(Warned { warnings: turn.warnings() })
@@ -246,6 +249,7 @@ async fn relaunch(
     let launching = Launching::new(&control.daemon, *id);
     prerequisites::check(control, container, reason != Reason::ByHand).await?;
     let reserved = reserve(turn, container).await?;
+
     let hold = control.jobs.hold(*id);
     let start = if reason == Reason::ByPolicy { Start::Again } else { Start::Asked };
     let (_, jobs) =
@@ -253,18 +257,21 @@ async fn relaunch(
     if reason == Reason::ByHand {
         control.daemon.restarts.reset(id);
     }
+
     let set_up = set_up(control, id, &launching, hold, jobs).await;
     let shim = control.daemon.shim(id);
     let started = match &shim {
         Some(shim) if set_up.is_ok() => start_process(shim).await,
         _ => set_up.and(Err(shim_exited())),
     };
+
     let Err(failure) = started else {
         // If the container has already exited, that exit is handled later and can schedule a new restart.
         cancel_restart(control, id);
         wake_dependents(control, id);
         return Ok(());
     };
+
     let exit = match shim {
         Some(shim) => end_process(&shim, &failure).await,
         None => Exit { exit_code: NOT_LAUNCHED, error: failure.message.clone() },
@@ -288,12 +295,14 @@ async fn readopt(turn: &Turn, container: &Container) -> Result<(), Error> {
             overlaps::check_host_routes(network).await?;
         }
     }
+
     let reopened = control.host.namespaces.reopen(container).await;
     let (namespace, identity) = reopened.map_err(|e| error(ErrorKind::Conflict, e.to_string()))?;
     let reserved = reserve_again(control, &id).await?;
     let note = Command::NoteNamespace { container: id, namespace: identity };
     commit(control, random_request_id(), note, None).await?;
     control.host.namespaces.remember(id, namespace);
+
     let start = start_command(control, Some(turn), &id, Start::Asked, reserved.ports());
     if container.kind.is_host() {
         // Do not roll back on failure. If one interface's name is in use, only that interface is retried, and the host keeps the
@@ -303,6 +312,7 @@ async fn readopt(turn: &Turn, container: &Container) -> Result<(), Error> {
             tracing::warn!(error = %failure.message, "cannot create one of the host's interfaces; will retry");
         });
     }
+
     let undo = Command::ContainerExited { container: id, exit_code: 0, error: GONE.into() };
     commit(control, turn.id, start, Some(undo)).await.map(|_| ())
 }
@@ -361,12 +371,14 @@ pub async fn record_exit(control: &Control, id: &ContainerId, exit: Exit) {
         record(control, Command::ContainerExited { container: *id, exit_code, error }).await;
         // A concurrent check may have reopened and cached the container's namespace, so discard it again.
         control.host.forget_namespace(id);
+
         let state = control.state();
         let is_auto_removed = state.container(id).is_some_and(Container::goes_with_its_end);
         if is_auto_removed && !control.daemon.restarts.is_kept(id) {
             purge(control, id).await;
         }
     }
+
     restart_if_wanted(control, id);
     // Do this last, since tasks that wait for the exit watch the shim.
     control.daemon.forget_shim(id);
@@ -385,6 +397,7 @@ async fn delete(control: &Control, found: &Container, request: RequestId) -> Res
         }
         _ => {}
     }
+
     if found.phase != Phase::Running {
         mark_for_removal(control, &container);
     }
@@ -394,6 +407,7 @@ async fn delete(control: &Control, found: &Container, request: RequestId) -> Res
         }
         return Err(failure);
     }
+
     clean_up(control, &container);
     Ok(())
 }
@@ -523,6 +537,7 @@ async fn attempt_restart(control: Control, id: ContainerId, reason: Reason) -> R
     if !is_wanted() {
         return Ok(());
     }
+
     // At shutdown, systemd stops the containers before the daemon. It would not stop a container that was restarted after that.
     if systemd::is_shutting_down(&control.daemon.config).await {
         return Err("the host is shutting down".into());

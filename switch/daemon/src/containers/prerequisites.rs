@@ -32,6 +32,7 @@ pub async fn check(control: &Control, container: &Container, is_automatic: bool)
     if !is_automatic {
         return Ok(());
     }
+
     let spec = spec.clone();
     let checking =
         tokio::time::timeout(CHECK_TIMEOUT, blocking(move || missing_directory(&with_current_paths(spec))));
@@ -79,6 +80,7 @@ pub fn network_owner(control: &Control, owner: &ContainerId) -> Result<(Containe
         );
         return Err(error(ErrorKind::NotFound, message));
     };
+
     let shim = control.daemon.shim(&owner.id).filter(|_| owner.phase == Phase::Running);
     let Some(shim) = shim else {
         let message =
@@ -97,6 +99,7 @@ fn missing_directory(spec: &LabSpec) -> Option<String> {
         if let Some(point) = awaited_mount(resolved) {
             return Some(format!("{path} is on {}, which is not mounted yet", point.display()));
         }
+
         // An unreadable directory is reported by the start itself.
         let is_missing = matches!(resolved.try_exists(), Ok(false)) && !(may_be_made && is_volatile(resolved));
         is_missing.then(|| {

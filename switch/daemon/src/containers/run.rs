@@ -50,10 +50,12 @@ pub async fn run(
     check(&request)?;
     settings::spell_alike(&mut request.settings);
     settings::check(&request, &control.daemon.config.data_dir)?;
+
     let sockets = match request.sockets.take() {
         Some(wanted) => Some(vm::resolve(&control.daemon.config, wanted, geteuid().as_raw()).await?),
         None => None,
     };
+
     let seen = control.snapshot();
     let network_of = request.network_container.as_deref();
     let network_of =
@@ -64,14 +66,17 @@ pub async fn run(
         true => bridge(),
         false => request.networks.clone(),
     };
+
     let is_random = request.name.is_none();
     let name = request.name.clone().unwrap_or_else(|| free_name(control));
     let container = ContainerId(random_bytes());
     let attachments =
         attachments(&mut change, container, &name, request.hostname.as_deref(), networks).await?;
+
     if check_host_network(control, &attachments, &request)? && request.hostname.is_none() {
         request.hostname = hostname_of_the_host();
     }
+
     let start = request.start;
     let spec = spec_from(request, network_of, sockets);
     let new = NewContainer { id: container, name, is_random, spec, attachments, start, size };
@@ -96,12 +101,14 @@ async fn create(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     let start = new.start;
     let size = new.size;
     note_networks(control, &new.attachments).await?;
+
     let launching = Launching::new(&control.daemon, container);
     let hold = control.jobs.hold(container);
     let wanted = new.spec.settings.port_requests();
     check_not_on_lan(control.snapshot().view(), &wanted, &new.attachments)?;
     let mut warnings = discarded(control, &wanted, &new.attachments);
     warnings.extend(vswitch_runtime::user_changes_warning(&new.spec));
+
     let reserved = match start {
         true => {
             let publisher = Publisher { container, name: new.name.clone(), runtime: None };
@@ -112,16 +119,19 @@ async fn create(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     if let Some(reserved) = &reserved {
         publish_in_cluster(turn, &container, &new.attachments, &reserved.ports()).await?;
     }
+
     let jobs = add_to_state(turn, new).await?;
     if let Err(failure) = set_up(control, &container, &launching, hold, jobs).await {
         discard(control, &container).await;
         return Err(failure);
     }
     warnings.extend(unreachable_host(control, &container));
+
     if let (Some((rows, columns)), Some(shim)) = (size, control.daemon.shim(&container)) {
         // Ignore a failed resize, since clients set the terminal size again.
         let _ = shim.resize(rows, columns).await;
     }
+
     if let Some(reserved) = reserved
         && let Err(failure) = start_created(control, &container, random_request_id(), reserved).await
     {
@@ -130,6 +140,7 @@ async fn create(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
         }
         return Err(failure);
     }
+
     warnings.extend(turn.warnings());
     Ok(Created { id: container.to_string(), warnings })
 }
@@ -153,12 +164,14 @@ async fn add_to_state(turn: &Turn, new: NewContainer) -> Result<Begun, Error> {
         kind: ContainerKind::Lab(new.spec),
         attachments: new.attachments.into_iter().map(endpoint).collect(),
     };
+
     let mut id = turn.id;
     for _ in 0..NAME_ATTEMPTS {
         let refused = match propose(control, id, Command::CreateContainer(create.clone())).await {
             Ok((_, begun)) => return Ok(begun),
             Err(refused) => refused,
         };
+
         let is_taken = || control.state().containers().any(|container| container.name == create.name);
         if !new.is_random || refused.kind != ErrorKind::Conflict || !is_taken() {
             return Err(refused);
@@ -209,6 +222,7 @@ fn check(request: &api::Run) -> Result<(), Error> {
             "the command, environment variables and working directory cannot contain a NUL byte".into(),
         );
     }
+
     if let Some(variable) = request.env.iter().find(|v| v.find('=').is_none_or(|at| at == 0)) {
         return invalid(format!("{variable:?} is not an environment variable; write it as KEY=VALUE"));
     }
@@ -217,12 +231,14 @@ fn check(request: &api::Run) -> Result<(), Error> {
             "{hostname:?} is not a host name; use at most 63 characters from letters, digits, '.', '_' and '-'"
         ));
     }
+
     if request.networks.iter().any(|network| !network.endpoint.routes.is_empty()) {
         return invalid(
             "routes can be specified only for adopted containers: add them inside the container instead"
                 .into(),
         );
     }
+
     if let Some(dir) = request.workdir.as_deref().filter(|dir| !Path::new(dir).is_absolute()) {
         return invalid(format!("the working directory {dir:?} is not absolute; it must begin with /"));
     }

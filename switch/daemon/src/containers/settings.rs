@@ -37,12 +37,14 @@ pub(super) fn check(request: &Run, data_dir: &Path) -> Result<(), Error> {
     if request.network_container.is_some() {
         check_shared_network(request)?;
     }
+
     check_texts(settings)?;
     check_mounts(settings, data_dir)?;
     check_privileges(settings)?;
     check_resolver(settings)?;
     check_ports(settings)?;
     check_limits(&settings.limits)?;
+
     let is_signal = |number: &i32| (1..=64).contains(number);
     match settings.stop_signal.filter(|number| !is_signal(number)) {
         Some(number) => refuse(format!("{number} is not a valid stop signal; use a number from 1 to 64")),
@@ -69,6 +71,7 @@ fn check_shared_network(request: &Run) -> Result<(), Error> {
             return refuse(format!("conflicting options: {what} and the network of another container"));
         }
     }
+
     if !settings.publish.is_empty() || settings.publish_all {
         return refuse("conflicting options: port publishing and the container type network mode");
     }
@@ -82,10 +85,12 @@ pub(super) fn check_ports(settings: &Settings) -> Result<(), Error> {
     if settings.publish.len() + settings.expose.len() > RUN_PORTS_MAX {
         return refuse(format!("a container can publish and expose at most {RUN_PORTS_MAX} ports"));
     }
+
     let exposed = settings.expose.iter().map(|exposed| exposed.port);
     if settings.publish.iter().map(|request| request.container_port).chain(exposed).any(|port| port == 0) {
         return refuse("invalid containerPort: 0");
     }
+
     for request in &settings.publish {
         let is_one_port = request.host_ports.is_some_and(|range| range.first == range.last);
         if request.mode == PublishMode::Cluster && (!is_one_port || request.host_ip.is_some()) {
@@ -110,6 +115,7 @@ fn check_texts(settings: &Settings) -> Result<(), Error> {
     if texts.any(|text| text.contains('\0')) || more.any(|text| text.contains('\0')) {
         return refuse("an entrypoint, user, group or sysctl cannot contain a NUL byte");
     }
+
     let is_domain = |name: &str| {
         name.len() <= 64 && name.split('.').all(|label| !label.is_empty() && label.bytes().all(is_name_byte))
     };
@@ -130,6 +136,7 @@ fn check_mounts(settings: &Settings, data_dir: &Path) -> Result<(), Error> {
     if targets().count() > MOUNTS_MAX {
         return refuse(format!("a container can have at most {MOUNTS_MAX} volumes"));
     }
+
     let mut seen = std::collections::BTreeSet::new();
     for target in targets() {
         let path = Path::new(target);
@@ -147,9 +154,11 @@ fn check_mounts(settings: &Settings, data_dir: &Path) -> Result<(), Error> {
             return refuse(format!("duplicate mount point: {target}"));
         }
     }
+
     for bind in &settings.binds {
         check_source(bind, data_dir)?;
     }
+
     for tmpfs in &settings.tmpfs {
         if let Err(option) = vswitch_runtime::tmpfs_options(&tmpfs.options) {
             return refuse(format!("invalid tmpfs option {option:?} for {}", tmpfs.target));
@@ -188,12 +197,14 @@ fn check_privileges(settings: &Settings) -> Result<(), Error> {
             ));
         }
     }
+
     if let Some(name) = settings.cap_add.iter().find(|name| !vswitch_runtime::can_grant(name)) {
         return refuse(format!(
             "cannot add the capability {name}, which vswitchd itself lacks: under systemd, add \
              CapabilityBoundingSet=CAP_{name} with `systemctl edit vswitchd`, and restart vswitchd"
         ));
     }
+
     for limit in &settings.ulimits {
         let unbounded = |value: i64| if value < 0 { u64::MAX } else { value as u64 };
         if !vswitch_runtime::is_resource(&limit.name) {
@@ -206,6 +217,7 @@ fn check_privileges(settings: &Settings) -> Result<(), Error> {
             ));
         }
     }
+
     settings.sysctls.keys().try_for_each(|name| vswitch_runtime::check_sysctl(name)).or_else(refuse)
 }
 
@@ -217,12 +229,14 @@ fn check_resolver(settings: &Settings) -> Result<(), Error> {
             "--add-host, --dns, --dns-search and --dns-option each accept at most {LIST_MAX} values"
         ));
     }
+
     let is_word =
         |text: &str| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control());
     let is_separator = |c: char| c.is_ascii_punctuation() && !matches!(c, '.' | '-' | '_');
     if let Some(domain) = dns.search.iter().find(|domain| domain.contains(is_separator)) {
         return refuse(format!("{domain:?} is not a valid domain; give --dns-search once for each domain"));
     }
+
     let mut words =
         settings.extra_hosts.iter().map(|extra| &extra.name).chain(&dns.search).chain(&dns.options);
     match words.find(|word| !is_word(word)) {

@@ -74,6 +74,7 @@ pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(),
     if signal == nix::libc::SIGKILL && control.daemon.launches.end(&id) {
         return check_stored(kill_and_wait(control, &id).await?, &container.name, "was killed");
     }
+
     wait_for_launch(control, &id).await;
     let shim = match shims::started(&control.daemon, &id.to_string()) {
         Err(failure) if is_restarting(&control.daemon, &id) => {
@@ -85,12 +86,14 @@ pub async fn kill(control: &Control, reference: &str, signal: i32) -> Result<(),
         }
         found => found?,
     };
+
     let state = control.state();
     let stop_signal =
         state.container(&id).and_then(Container::lab).and_then(|spec| spec.settings.stop_signal);
     // As in Docker, any other signal leaves the restart policy in force.
     let is_stop = signal == nix::libc::SIGKILL || stop_signal.is_none_or(|stop| stop == signal);
     let durability = if is_stop { stop_by_hand(control, &id).await? } else { Durability::Stored };
+
     shim.signal(signal).await.map_err(|e| error(ErrorKind::Failed, e.to_string()))?;
     check_stored(durability, &container.name, "received the signal")
 }
@@ -116,12 +119,14 @@ async fn stop_and_wait(
     let (signal, own_timeout) = stop_settings(&spec.settings);
     let timeout = timeout.unwrap_or(own_timeout);
     let id = container.id;
+
     // If the container is still starting, wait until its command runs. Cancel a start that takes too long.
     let began = Instant::now();
     if tokio::time::timeout(timeout, wait_for_launch(control, &id)).await.is_err() {
         control.daemon.launches.end(&id);
         wait_for_launch(control, &id).await;
     }
+
     let timeout = timeout.saturating_sub(began.elapsed());
     let Some(shim) = control.daemon.shim(&id) else { return Ok(()) };
     stop_process(&shim, signal, timeout).await?;
@@ -159,9 +164,11 @@ pub async fn stop_containers_without_scope(config: &Config) {
     if !systemd::is_shutting_down(config).await {
         return;
     }
+
     let group_of = |process: &str| fs::read(format!("/proc/{process}/cgroup")).ok();
     let mut stopping = JoinSet::new();
     let mut longest = Duration::ZERO;
+
     for entry in fs::read_dir(config.data_dir.join("containers")).into_iter().flatten().flatten() {
         let Found::Running(shim) = reconnect(&entry.path()).await else { continue };
         let Ok(launch) = files::read_config(&entry.path()) else { continue };
@@ -171,6 +178,7 @@ pub async fn stop_containers_without_scope(config: &Config) {
             stopping.spawn(task::boxed(async move { stop_process(&shim, signal, timeout).await }));
         }
     }
+
     systemd::extend_stop_timeout(longest);
     stopping.join_all().await;
 }
@@ -202,6 +210,7 @@ pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
             (None, None) => find_container(View::alone(&state), reference)?,
         };
         id = container.id;
+
         let restarts = container.restarts;
         let exit = match (&container.phase, shims::of_container(daemon, container)?) {
             (_, Some(shim)) => wait_for_exit(control, &id, &shim).await,
@@ -210,12 +219,14 @@ pub async fn wait(control: &Control, reference: &str) -> Result<Exit, Error> {
             (Phase::Running, None) if revision.changed().await.is_ok() => continue,
             (_, None) => return Err(shims::not_running(container)),
         };
+
         let waits = is_restarting(daemon, &id);
         // Read the restart count after `waits`. A restart that has just stopped being pending is then included in the count.
         let has_restarted = control.state().container(&id).is_some_and(|c| c.restarts > restarts);
         if !waits && !has_restarted {
             return Ok(exit);
         }
+
         last = Some(exit);
         if waits && revision.changed().await.is_err() {
             return Err(shims::not_running(container));
@@ -275,17 +286,20 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed:
     let found = find_container(seen.view(), reference)?;
     let container = found.id;
     let is_killed = force && control.daemon.shim(&container).is_some();
+
     if force {
         check_removal(control, found, unclaimed).await?;
         // A process may take a long time to exit. Wait before `in_turn`, so that other changes to the container are not blocked.
         // If the stop is not stored, the removal fails too.
         let _ = kill_and_wait(control, &container).await?;
     }
+
     let removed = in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         handle(&turn.control, container, Event::Remove { request: turn.id, force }).await
     })
     .await;
     settle_soon(control).await;
+
     removed.map_err(|mut failure| {
         if is_killed && control.state().container(&container).is_some() {
             failure.message =
@@ -293,6 +307,7 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool, unclaimed:
         }
         failure
     })?;
+
     crate::host::ports::time_wait::free_ports(found).await;
     Ok(())
 }

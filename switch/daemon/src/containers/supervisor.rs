@@ -30,6 +30,7 @@ pub fn devices_variable(daemon: &Daemon, view: View<'_>, container: &Container) 
             has_dhcp6: network.pools.iter().any(|pool| pool.gateway.is_ipv6()),
         })
     });
+
     let json = serde_json::to_string(&Vec::from_iter(devices)).expect("devices are plain data");
     Some(format!("{}={json}", qemu::DEVICES_VARIABLE))
 }
@@ -39,6 +40,7 @@ pub fn with_current_paths(mut spec: LabSpec) -> LabSpec {
     if spec.sockets.is_none() || !qemu::is_supervisor(&spec.command) {
         return spec;
     }
+
     let binds = &mut spec.settings.binds;
     let bind = |source: &Path, target: &str, read_only| Bind {
         source: from_bytes(source.as_os_str().as_encoded_bytes()),
@@ -46,11 +48,13 @@ pub fn with_current_paths(mut spec: LabSpec) -> LabSpec {
         read_only,
         create_source: false,
     };
+
     if let Some(program) = find_vswitchctl(&spec.command[0]) {
         binds.retain(|bind| bind.source != spec.command[0]);
         binds.push(bind(&program, PROGRAM, true));
         spec.command[0] = PROGRAM.into();
     }
+
     let disk = spec.labels.get(qemu::DIRECTORY_LABEL).map(|directory| path_in(directory).join(qemu::DISK));
     if let Some(disk) = disk.filter(|disk| disk.exists()) {
         // The container may still have volumes for an earlier QEMU, or for the image and the seed of a disk in the old format.
@@ -59,6 +63,7 @@ pub fn with_current_paths(mut spec: LabSpec) -> LabSpec {
             ![DISK_IN_CONTAINER, SEED_IN_CONTAINER].contains(&&*bind.target) && !is_gone(bind)
         });
         binds.push(bind(&disk, DISK_IN_CONTAINER, false));
+
         // QEMU must neither change the image, which other disks share, nor put a link in place of the file that `ssh` writes.
         for (name, read_only) in [("image", true), ("known_hosts", false)] {
             let (source, target) = (disk.join(name), format!("{DISK_IN_CONTAINER}/{name}"));
@@ -68,6 +73,7 @@ pub fn with_current_paths(mut spec: LabSpec) -> LabSpec {
             }
         }
     }
+
     spec
 }
 

@@ -45,6 +45,7 @@ pub async fn update(change: Change<'_>, reference: &str, request: api::Update) -
         let Some(rate) = request.rate else {
             return update_process(control, turn.id, container, request).await;
         };
+
         control.state().check_limited(&container).map_err(|refused| rejected(&refused))?;
         if request.restart.is_some() || !request.limits.is_empty() {
             update_process(control, random_request_id(), container, request).await?;
@@ -68,10 +69,12 @@ async fn update_process(
         // The state machine rejects the update command for other kinds of container.
         _ => &default.settings,
     };
+
     let old = settings.limits;
     let restart = request.restart.unwrap_or(settings.restart);
     let limits = merged(&old, &request.limits);
     check_limits(&limits)?;
+
     if limits != old
         && let Some(shim) = control.daemon.shim(&container)
     {
@@ -80,6 +83,7 @@ async fn update_process(
         let refused = |message| error(ErrorKind::Failed, format!("cannot limit {}: {message}", found.name));
         limited.map_err(refused)?;
     }
+
     if request.restart.is_some() {
         cancel_restart(control, &container);
     }

@@ -17,9 +17,11 @@ use crate::shared::{blocking, error, random_bytes};
 pub async fn add_vm(mut change: Change<'_>, request: AddVm, client: u32) -> Result<Created, Error> {
     let AddVm { name, sockets, labels, mut networks, publish } = request;
     let sockets = resolve(&change.control.daemon.config, sockets, client).await?;
+
     let mut ports = Settings { publish, ..Settings::default() };
     settings::spell_alike(&mut ports);
     settings::check_ports(&ports)?;
+
     if networks.iter().any(|network| !network.endpoint.routes.is_empty()) {
         let message =
             "routes can be specified only for adopted containers: use the network option vswitch.route";
@@ -28,6 +30,7 @@ pub async fn add_vm(mut change: Change<'_>, request: AddVm, client: u32) -> Resu
     if networks.is_empty() {
         networks.push(RunNetwork { network: "bridge".into(), ..RunNetwork::default() });
     }
+
     let id = ContainerId(random_bytes());
     let attachments = attachments(&mut change, id, &name, None, networks).await?;
     let publish = ports.port_requests();

@@ -111,12 +111,14 @@ impl Control {
     {
         let change = Change::new(self);
         let Some(id) = id else { return make(change).await };
+
         let once = self.order.turn(Subject::Request(id)).await;
         let state = self.state();
         let other = || {
             let message = "this Idempotency-Key was already used for a different request: use a new key";
             error(ErrorKind::Conflict, message)
         };
+
         match state.outcome(&id) {
             None => make(Change { id, locks: vec![once], ..change }).await,
             Some(Ok(applied)) => T::again(applied).ok_or_else(other),
@@ -134,6 +136,7 @@ impl Control {
             // If the cluster does not reply, the lookup below fails.
             _ = tokio::time::timeout(CATCH_UP_TIMEOUT, cluster.linearizable_read()).await;
         }
+
         let found = find_network(self.snapshot().view(), reference).map(|network| network.id);
         found.map_err(|failure| match cluster.damage().filter(|_| !is_known) {
             Some(damage) => Error { message: format!("{}; {damage}", failure.message), ..failure },
@@ -167,6 +170,7 @@ async fn run_and_settle<T: Send + 'static>(
     let has_leases = !change.endpoints.is_empty();
     let container = if let Some(Subject::Container(id)) = subject { Some(id) } else { None };
     let made = in_task(change, subject, make).await;
+
     // A new lease does not include the container's implicit aliases, such as its hostname. Add them before responding, so that
     // they resolve immediately.
     let has_implicit_aliases = || {
@@ -192,6 +196,7 @@ async fn in_task<T: Send + 'static>(
         in_progress.push(Arc::clone(permits).acquire_owned().await.map_err(|_| stopping())?);
     }
     drop(waiting);
+
     let turn = Turn { control: control.clone(), id, endpoints };
     let work = task::boxed(async move {
         // These guards are held until the change has finished, and are then dropped in reverse order.
@@ -200,9 +205,11 @@ async fn in_task<T: Send + 'static>(
             Some(subject) => Some(turn.control.order.turn(subject).await),
             None => None,
         };
+
         let _acquired = (held, assigned, chosen);
         make(turn).await
     });
+
     task::run(work).await.unwrap_or_else(|ended| Err(if ended.is_panic() { panicked() } else { stopping() }))
 }
 
@@ -270,6 +277,7 @@ impl<'a> Change<'a> {
             attachment: wanted.clone().shared(),
             is_fixed: wanted.names_address(),
         };
+
         let (held, addresses) = allocator::obtain(
             self.control,
             request,
@@ -277,6 +285,7 @@ impl<'a> Change<'a> {
             allocator::Requester::KnownContainer,
         )
         .await?;
+
         self.endpoints.insert(wanted.network, NewEndpoint { id: held.endpoint, lease: Some(addresses) });
         self.held.push(held);
         Ok(())

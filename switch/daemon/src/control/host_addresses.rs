@@ -31,6 +31,7 @@ pub async fn refresh(daemon: &Arc<Daemon>) -> bool {
         netlink::addresses(&here)
     })
     .await;
+
     let before = daemon.host_addresses();
     let now = match found {
         Ok(found) => host_addresses(found, daemon),
@@ -43,6 +44,7 @@ pub async fn refresh(daemon: &Arc<Daemon>) -> bool {
             host_addresses(Addresses { local: all.collect(), ..Addresses::default() }, daemon)
         }
     };
+
     let has_changed = now != *before;
     if has_changed {
         daemon.set_host_addresses(now);
@@ -82,6 +84,7 @@ fn without_address(daemon: &Daemon) -> Option<String> {
     let message = missing_address(daemon).map(|address| {
         format!("this host does not have its cluster address {address} yet; if the address has changed, start vswitchd with --listen")
     });
+
     let has_peers = daemon.cluster.state().nodes().nth(1).is_some();
     let problem = message.clone().filter(|_| has_peers).map(|message| (Severity::Error, message));
     daemon.problems.set(ProblemArea::Cluster, problem);

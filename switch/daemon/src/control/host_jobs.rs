@@ -122,6 +122,7 @@ impl Begun {
         let is_link = matches!(action, Action::SetLink { .. });
         let mut job = HostJob::Act { action, recovering, is_retry: false, waiter: None };
         let id = (container, job.part());
+
         // Also wait for updates to other containers' hosts files and link settings, so that they are in effect when the response
         // is sent. Skip containers whose job queue is stuck or paused.
         let is_for_all = is_link || job.part() == Part::Names;
@@ -132,6 +133,7 @@ impl Begun {
             let list = if is_own { &mut self.own } else { &mut self.others };
             list.push(answer);
         }
+
         jobs.push(id, job);
     }
 
@@ -205,6 +207,7 @@ impl HostWorker {
         };
         // The semaphore is never closed.
         let permit = permits.acquire().await.ok();
+
         let mut acting = std::pin::pin!(self.act(jobs, container, job));
         if tokio::time::timeout(SLOW, &mut acting).await.is_err() {
             drop(permit);
@@ -223,6 +226,7 @@ impl HostWorker {
                     Some(reason) => self.note(jobs, &action, recovering, reason, waiter.as_ref()),
                     None => cancel_retries(&self.daemon, &action),
                 }
+
                 if let Some(waiter) = waiter {
                     // The change may have stopped waiting.
                     let _ = waiter.reply.send(reason.filter(|_| waiter.is_own));
@@ -254,11 +258,13 @@ impl HostWorker {
         let Some(container) = seen.local.container(id) else { return };
         let interfaces: Vec<_> = seen.view().interfaces_of(id).collect();
         let ports = interfaces.iter().map(|(_, interface)| interface.port).collect();
+
         for (port, is_moved) in self.host.namespaces.find_moved(container, ports).await {
             let Some((endpoint, interface)) = interfaces.iter().find(|(_, interface)| interface.port == port)
             else {
                 continue;
             };
+
             let is_back = !is_moved && self.daemon.port_problems.is_moved(port);
             if is_back
                 && container.owner().is_none()
@@ -268,6 +274,7 @@ impl HostWorker {
             {
                 tracing::warn!(%error, "cannot reconfigure an interface that was moved back into its container");
             }
+
             let found = is_moved.then_some(Problem::Moved);
             port_problems::report(&self.daemon, container, &interface.name(), port, found);
         }
@@ -283,11 +290,13 @@ impl HostWorker {
             drop(waiter.map(|waiter| waiter.reply.send(Some(reason))));
             return;
         }
+
         let port = attach.port;
         let interface = attach.interface.clone();
         self.host.removals.remove_port(port).await;
         let action = Action::Attach(attach);
         let reason = self.host.execute(&action, false, true).await.err().map(|error| error.to_string());
+
         match reason.clone() {
             None => port_problems::report(&self.daemon, container, &interface, port, None),
             Some(reason) => {
@@ -295,6 +304,7 @@ impl HostWorker {
                 self.note(jobs, &action, false, &reason, waiter.as_ref());
             }
         }
+
         if let Some(waiter) = waiter {
             // The change may have stopped waiting.
             let _ = waiter.reply.send(reason);
@@ -313,6 +323,7 @@ impl HostWorker {
         let again = move |(worker, jobs, action): (HostWorker, Jobs<HostJob>, Action)| async move {
             worker.act_again(&jobs, &action, recovering).await
         };
+
         let is_answer = waiter.is_some_and(|waiter| waiter.is_own && !waiter.reply.is_closed());
         for wanted in targets(action) {
             let context = (self.clone(), jobs.clone(), action.clone());
@@ -333,6 +344,7 @@ impl HostWorker {
             let settings = self.daemon.settings();
             let action = plan::again(core.followed.snapshot.view(), failed, &settings);
             let Some(action) = action else { return Ok(()) };
+
             let waiter = Some(Waiter { reply, is_own: true });
             let container = container_of(&action);
             let job = HostJob::Act { action, recovering, is_retry: true, waiter };
@@ -340,6 +352,7 @@ impl HostWorker {
                 |other: &HostJob| matches!(other, HostJob::Act { action, .. } if covers(action, failed));
             jobs.push_once((container, job.part()), job, is_same);
         }
+
         // No reply means that a newer job has the same target. That job reports its own failure.
         answer.await.unwrap_or_default().map_or(Ok(()), Err)
     }

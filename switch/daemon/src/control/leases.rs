@@ -35,6 +35,7 @@ pub async fn keep(control: Control) {
         cluster.mark_unchanged();
         local.mark_unchanged();
         let pause = allocator::reconcile(&control).await;
+
         tokio::select! {
             changed = cluster.changed() => if changed.is_err() { return },
             changed = local.changed() => if changed.is_err() { return },
@@ -108,6 +109,7 @@ impl Node for Control {
             let write = |ids: &_| lease_file::write(&control.daemon.config.data_dir, ids);
             allocator::store(&control, &mut lock(&control.daemon.stored_leases), &released, write)
         });
+
         let failed =
             |error| format!("cannot store the addresses that this node may assign without a quorum: {error}");
         stored.await.map_err(|error| cluster_failed(ClusterError::StoreFailed(failed(error))))
@@ -119,10 +121,12 @@ impl Node for Control {
         else {
             return false;
         };
+
         let ipv4 = addresses.ipv4.filter(|_| wanted.ipv4.is_none());
         let ipv6 = addresses.ipv6.filter(|_| wanted.ipv6.is_none());
         let mut chosen = ipv4.map(IpAddr::V4).into_iter().chain(ipv6.map(IpAddr::V6));
         let is_known = chosen.any(|ip| self.daemon.dataplane.tables().outside.is_node_or_router(ip));
+
         let Some(ip) = ipv4.filter(|_| !is_known) else { return is_known };
         self.host.lans.probe(network.vni, addresses.mac, ip).await.is_some()
     }
@@ -141,6 +145,7 @@ async fn renumber(control: Control, old: Endpoint, addresses: Addresses) -> Resu
     else {
         return Ok(());
     };
+
     if container.owner().is_some() {
         // Docker's interface stays in its container without a lease. Once deleted, it is recreated with the new addresses.
         let daemon = Arc::clone(&control.daemon);
@@ -152,6 +157,7 @@ async fn renumber(control: Control, old: Endpoint, addresses: Addresses) -> Resu
         });
         deleted.await.map_err(failed)?.map_err(failed)?;
     }
+
     commit(&control, random_request_id(), Command::Renumber { endpoint, addresses }, None).await?;
     control.warn(&control.allocator().note_renumbered(container, &lost, addresses));
     Ok(())

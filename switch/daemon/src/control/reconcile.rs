@@ -51,10 +51,12 @@ impl Followed {
 /// call on, every change is applied to the host too.
 pub async fn follow_from_nothing(control: &Control) {
     control.daemon.blocking(|daemon| _ = lan::read_parents(daemon, daemon.snapshot().view())).await;
+
     let mut core = control.core.lock().await;
     core.followed.snapshot = Snapshot::default();
     core.followed.tables = Arc::default();
     core.is_following = true;
+
     let begun = bring_host(control, &mut core.followed, control.snapshot(), &BTreeSet::new(), true).await;
     // Do not wait for the jobs. The job queues report any failures.
     drop(begun);
@@ -107,6 +109,7 @@ pub(super) async fn bring_host(
     let daemon = &control.daemon;
     followed.tunnels.follow(&new, daemon).await;
     let settings = followed.tunnels.settings(&daemon.config);
+
     let before = Arc::clone(&followed.tables);
     let nothing = Tables::default();
     let has_new_settings =
@@ -121,16 +124,19 @@ pub(super) async fn bring_host(
             HostJob::UpdateMtu.push_check(&control.jobs, container.id);
         }
     }
+
     let old = std::mem::replace(&mut followed.snapshot, new.clone());
     let here = daemon.host_addresses();
     let known = Arc::ptr_eq(&here, &followed.host_addresses).then_some(&before.outside);
     plan.tables.outside = plan::outside(old.view(), new.view(), known, &here);
     followed.host_addresses = here;
+
     let stale = Stale::between(&before, &plan.tables);
     daemon.dataplane.publish(plan.tables);
     followed.tables = daemon.dataplane.tables();
     daemon.fdb.forget_stale(&stale, &followed.tables);
     followed.stale[0].extend(stale);
+
     if daemon.fabric.as_ref().is_ok_and(Fabric::request_follow) {
         // This may block until running eBPF programs have finished.
         let daemon = Arc::clone(daemon);
@@ -140,6 +146,7 @@ pub(super) async fn bring_host(
             }
         });
     }
+
     if matches!(daemon.rootless_fabric, Some(Ok(_)))
         && followed.tables.changed_ports(&before).is_none_or(|ports| !ports.is_empty())
     {
@@ -149,9 +156,11 @@ pub(super) async fn bring_host(
             daemon.rootless_fabric.iter().flatten().for_each(|fabric| _ = fabric.follow(&daemon.dataplane));
         });
     }
+
     if !Arc::ptr_eq(&old.shared, &new.shared) {
         daemon.feed.publish(now_ms(), feed::shared_events(&old.shared, &new.shared));
     }
+
     let mut begun = Begun::default();
     for action in plan.actions {
         // A new action replaces any pending retry for the same target.
@@ -159,6 +168,7 @@ pub(super) async fn bring_host(
         let is_own = changed.contains(&container_of(&action));
         begun.push(&control.jobs, action, is_own, recovering);
     }
+
     if recovering {
         followed.left.inherit(&followed.tables);
     }
@@ -197,14 +207,17 @@ fn announce(control: &Control, tables: &Tables, announcements: &[Announcement], 
             );
             continue;
         }
+
         let owner = network.endpoints.get(mac);
         let others = network.ports.iter().filter(|port| owner != Some(*port) && port.lan().is_none());
         copies.extend(others.map(|port| (*port, *ip, *mac)));
     }
+
     copies.extend(on_lan.iter().filter_map(|&Announcement { vni, ip, mac }| {
         let network = tables.networks.get(&vni)?;
         (!network.lan.as_ref()?.reserves(&tables.outside, ip)).then_some((network.lan_port()?, ip, mac))
     }));
+
     if !copies.is_empty() {
         let daemon = Arc::clone(&control.daemon);
         task::spawn_blocking(move || {

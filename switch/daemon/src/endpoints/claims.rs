@@ -55,6 +55,7 @@ async fn check_engine(control: &Control, container: &Container) -> Result<(), Er
     let name = &container.name;
     let not_known = || not_listed_yet(&format!("container {name}"));
     let starting = control.ask_orchestrators(endpoints.clone()).await.ok_or_else(not_known)?;
+
     let lists = &control.daemon.engine_lists;
     let now = Instant::now();
     for endpoint in endpoints {
@@ -92,6 +93,7 @@ pub async fn check_disconnection(
     if !is_theirs || !is_run(control, container, spec).await {
         return Ok(());
     }
+
     let name = &container.name;
     let message = match spec.runtime {
         Some(Runtime::Podman) => {

@@ -24,6 +24,7 @@ pub fn check(
         );
         error(ErrorKind::Invalid, message)
     })?;
+
     let check_other = |holder: Holder, network: NetworkId, aliases: &[Name], ports: &[PublishedPort]| {
         let is_replica = network == own.network
             && (!knows_aliases || aliases.iter().any(|alias| own.aliases.contains(alias)));
@@ -32,9 +33,11 @@ pub fn check(
             port.mode == PublishMode::Cluster
                 && same.any(|request| !is_replica || request.container_port != port.container_port)
         };
+
         let Some(port) = ports.iter().find(is_taken).map(|port| port.host_port) else { return Ok(()) };
         Err(error(ErrorKind::Conflict, Rejected::PortPublished { port, holder }.to_string()))
     };
+
     for (lease, service) in view.shared.services().filter(|(lease, _)| lease.node != view.me) {
         let node = view.shared.node(lease.node).map(|node| node.info.name.clone());
         check_other(
@@ -44,6 +47,7 @@ pub fn check(
             &service.ports,
         )?;
     }
+
     // For this node, the cluster's state may still list containers that have stopped.
     for other in view.local.containers().filter(|other| !other.ports.is_empty()) {
         let Some((target, _)) = view.port_target(other, PublishMode::Cluster) else { continue };

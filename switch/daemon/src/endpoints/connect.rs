@@ -48,8 +48,10 @@ pub async fn connect(
     if matches!(runtime, Ok(Some(_))) {
         network = here_first(control, network);
     }
+
     let routes = take_routes(&mut endpoint)?;
     let mut attachment = attachment(&mut change, &network, endpoint).await?;
+
     let seen = control.snapshot();
     let found = find_container(seen.view(), &reference)?;
     // A second connection to the same network is rejected below.
@@ -57,6 +59,7 @@ pub async fn connect(
         let host_name = found.given_hostname().unwrap_or(found.name.as_str());
         lan::assign(&mut change, &found.name, host_name, &mut attachment).await?;
     }
+
     if attachment.scope == Scope::Cluster {
         seen.shared.check_wanted(&attachment).map_err(|e| rejected(&e))?;
         let has_one = seen.local.endpoint_at(&found.id, &attachment.network).is_some();
@@ -65,6 +68,7 @@ pub async fn connect(
             change.lease(found.id, &found.name, &attachment, None).await?;
         }
     }
+
     let container = found.id;
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let interface = attachment.interface.clone();
@@ -117,6 +121,7 @@ async fn attachment(
         );
         return Err(error(ErrorKind::Invalid, message));
     }
+
     let scope = if local.is_some() { Scope::Local } else { Scope::Cluster };
     let EndpointConfig { ipv4, ipv6, mut mac, aliases, interface, ingress, egress, is_bare, origin, .. } =
         wanted;
@@ -125,6 +130,7 @@ async fn attachment(
             format!("the field origin has {} bytes, but the limit is {ORIGIN_BYTES_MAX}", origin.len());
         return Err(error(ErrorKind::Invalid, message));
     }
+
     let mut ipv4 = ipv4.filter(|ip| *ip != Ipv4Addr::UNSPECIFIED);
     let mut ipv6 = ipv6.filter(|ip| *ip != Ipv6Addr::UNSPECIFIED);
     if let Some(allocator) = local.and_then(Allocator::of) {
@@ -134,10 +140,12 @@ async fn attachment(
         } else {
             None
         };
+
         let wanted = ipv4.map(IpAddr::V4);
         if let IpAddr::V4(ip) = change.assign(&allocator, wanted, false, told).await.map_err(failed)? {
             ipv4 = Some(ip);
         }
+
         let wanted = ipv6.map(IpAddr::V6);
         if allocator.has(true)
             && let IpAddr::V6(ip) = change.assign(&allocator, wanted, true, told).await.map_err(failed)?
@@ -145,6 +153,7 @@ async fn attachment(
             ipv6 = Some(ip);
         }
     }
+
     let asked = Attachment::to(network, scope);
     Ok(Attachment { ipv4, ipv6, mac, aliases, interface, ingress, egress, is_bare, origin, ..asked })
 }
@@ -176,6 +185,7 @@ fn check_subnets(
     let network_of =
         |attachment: &Attachment| view.network(&attachment.network).filter(|_| !attachment.is_bare);
     let subnets = |network: &Network| network.pools.iter().map(|pool| pool.subnet).collect::<Vec<_>>();
+
     let Some(network) = network_of(new) else { return Ok(()) };
     for other in others.iter().filter_map(network_of).filter(|other| other.id != network.id) {
         if let Some((subnet, other_subnet)) = overlapping(&subnets(network), &subnets(other)) {
@@ -209,6 +219,7 @@ pub async fn keep_routes(
         interfaces.all(|interface| interface.name() != name.as_str())
     };
     let Some(interface) = interface.filter(is_new).cloned() else { return Ok(()) };
+
     let dir = control.daemon.container_dir(&id);
     let kept = blocking(move || routes::keep(&dir, interface.as_str(), &routes)).await;
     kept.map_err(|failure| {
@@ -229,10 +240,12 @@ pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment)
     if let Some(found) = control.state().container(&container) {
         check_subnets(control.snapshot().view(), &found.name, &found.attachments, &attachment)?;
     }
+
     note_networks(control, std::slice::from_ref(&attachment)).await?;
     let undo = Command::Disconnect { container, network };
     let endpoint = turn.endpoint(&network);
     commit(control, turn.id, Command::Connect { container, attachment, endpoint }, Some(undo)).await?;
+
     let mut warnings = turn.warnings();
     if let Err(failure) = follow_networks(control, &container).await {
         warnings.push(format!("the ports of the container are not published: {}", failure.message));
@@ -294,6 +307,7 @@ pub async fn disconnect(
     if unclaimed {
         check_disconnection(control, found, &network).await?;
     }
+
     let warnings = notices::of_disconnection(found, &network);
     let container = found.id;
     let is_host = found.kind.is_host();
@@ -302,6 +316,7 @@ pub async fn disconnect(
         let before = control.state();
         let interface =
             before.endpoint_at(&container, &network).and_then(|endpoint| endpoint.interface.as_ref());
+
         let committed = commit(control, turn.id, Command::Disconnect { container, network }, None).await;
         forget_routes(control, container, interface.and_then(|interface| interface.asked_name.as_ref()))
             .await;
@@ -316,6 +331,7 @@ pub async fn disconnect(
         Ok(())
     })
     .await;
+
     settle_soon(control).await;
     disconnected.map(|()| Warned { warnings })
 }
@@ -346,10 +362,12 @@ async fn remove_host_if_unused(control: &Control) -> Result<(), Error> {
     let Some(host) = state.host_port().filter(|host| host.attachments.is_empty()) else { return Ok(()) };
     let container = host.id;
     control.host.forget_namespace(&container);
+
     if host.is_live() {
         let exited = Command::ContainerExited { container, exit_code: 0, error: String::new() };
         commit(control, random_request_id(), exited, None).await?;
     }
+
     commit(control, random_request_id(), Command::RemoveContainer { container }, None).await?;
     control.host.forget_namespace(&container);
     if let Err(error) = files::remove(&control.daemon.container_dir(&container)) {

@@ -43,6 +43,7 @@ pub async fn set(
     let mut selections = 0;
     let mut senders = Vec::new();
     let mut warnings = Vec::new();
+
     for target in &request.targets {
         let links = &containers[target.container.as_str()];
         let to = stored_destinations(view, target.to.clone());
@@ -62,6 +63,7 @@ pub async fn set(
             let impairment = impairment
                 .map(|asked| Impairment { seed: independent_seed(asked.seed, selections), ..asked });
             selections += 1;
+
             let edit = if to.is_empty() {
                 Edit::Set(direction, impairment)
             } else {
@@ -71,6 +73,7 @@ pub async fn set(
             };
             plan.add(label, link, edit)?;
         }
+
         senders.push((target.container.as_str(), to, is_for_all_links(target)));
     }
 
@@ -332,6 +335,7 @@ fn step_warnings(control: &Control, plan: &Plan, loaded: &[Emulation]) -> Vec<St
             let mtu = control.daemon.settings().mtu_of(view, network);
             warnings.extend(loaded.iter().filter_map(|emulation| limit_warning(emulation, mtu)));
         }
+
         let exemption = partition_warning(view, before, after);
         let has_zeros =
             edits.iter().any(|edit| matches!(edit, Edit::AddRules(rules) if rules.iter().any(is_removal)));
@@ -350,6 +354,7 @@ fn step_warnings(control: &Control, plan: &Plan, loaded: &[Emulation]) -> Vec<St
                  vswitchctl impair set {label} --loss 0%`"
             ));
         }
+
         all.extend(warnings.iter().map(|warning| format!("{label}: {warning}")));
     }
     all

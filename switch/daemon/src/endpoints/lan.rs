@@ -49,13 +49,16 @@ pub async fn assign(
     else {
         return Ok(());
     };
+
     let lans = &control.host.lans;
     lans.update().await;
+
     if let Some(mac) = attachment.mac {
         check_mac_unused(control, network, mac, name)?;
         check_mac(control, network, mac).await?;
     }
     let mac = *attachment.mac.get_or_insert_with(|| mac::from_name(&control.daemon, network, name));
+
     match attachment.ipv6 {
         Some(ip) => check_not_node(control, ip.into())?,
         None if attachment.scope == Scope::Local && network.pool(true).is_some() => {
@@ -63,6 +66,7 @@ pub async fn assign(
         }
         None => {}
     }
+
     match attachment.ipv4 {
         _ if !network.kind.has_addresses() => {}
         Some(ip) if is_leased(control, network, mac, ip) => attachment.uses_dhcp = true,
@@ -101,11 +105,13 @@ fn check_mac_unused(control: &Control, network: &Network, mac: MacAddr, name: &N
     if state.containers().any(|own| own.name == *name && !own.is_live()) {
         return Ok(());
     }
+
     let used = state
         .endpoints_in(&network.id)
         .find(|other| other.interface.as_ref().is_some_and(|held| held.mac == mac));
     let holder = used.and_then(|endpoint| state.container(&endpoint.container));
     let Some(holder) = holder.filter(|holder| holder.name != *name) else { return Ok(()) };
+
     let holder = format!("container {}", holder.name);
     Err(crate::shared::rejected(&vswitch_state::Rejected::MacInUse {
         mac,
@@ -126,6 +132,7 @@ async fn check_mac(control: &Control, network: &Network, mac: MacAddr) -> Result
             |ip: &Ipv4Addr| network.ipv4_gateway() == Some(*ip) || tables.outside.is_node((*ip).into());
         ip.parse().ok().filter(|ip| owner.parse().ok() == Some(mac) && is_reserved(ip))
     });
+
     let message = |ip| {
         format!("{mac} is the MAC address of {ip}, which is the router or a node: choose another address")
     };
@@ -136,6 +143,7 @@ async fn check_mac(control: &Control, network: &Network, mac: MacAddr) -> Result
 async fn choose_ipv4(change: &mut Change<'_>, network: &Network, mac: MacAddr) -> Result<Ipv4Addr, Error> {
     let lans = &change.control.host.lans;
     let tables = change.control.daemon.dataplane.tables();
+
     let mut answered = BTreeSet::new();
     while answered.len() < PROBED_MAX {
         let Some(chosen) =
@@ -144,6 +152,7 @@ async fn choose_ipv4(change: &mut Change<'_>, network: &Network, mac: MacAddr) -
             break;
         };
         let IpAddr::V4(ip) = chosen.address else { break };
+
         if lans.probe(network.vni, mac, ip).await.is_none() {
             change.chosen.push(chosen);
             return Ok(ip);
@@ -191,6 +200,7 @@ pub async fn keep(control: Control) {
     loop {
         local.mark_unchanged();
         cluster.mark_unchanged();
+
         let has_lans = control.snapshot().view().networks().any(Network::has_parent);
         if has_lans || had_lans {
             control.host.lans.update().await;
@@ -199,6 +209,7 @@ pub async fn keep(control: Control) {
             }
         }
         had_lans = has_lans || control.daemon.fabric.as_ref().is_ok_and(Fabric::has_lans);
+
         // Without notifications, a change of a parent is noticed at the next periodic check.
         links = if has_lans { links.or_else(|| netlink::path_changes(|_| true).ok()) } else { None };
         let link_change = async { links.as_mut()?.next().await };
@@ -260,6 +271,7 @@ async fn replace_attachment(
         commit(&turn.control, turn.id, disconnect, None).await
     })
     .await?;
+
     let changed = reconnect(control, found, Attachment { ipv4: Some(address), ..old.clone() }).await;
     if changed.is_err() {
         reconnect(control, found, old.clone()).await?;

@@ -155,6 +155,7 @@ impl Links {
             }
             (None, _) => {}
         }
+
         if let Some(link) = self.all.iter().find(|link| link.is_in(view, link_name)) {
             return Ok(link);
         }
@@ -171,6 +172,7 @@ impl Links {
         } else {
             "specify the network, since the container is not running".into()
         };
+
         let message = format!("container {name} has no interface or network {link_name:?}: {has}");
         Err(error(ErrorKind::NotFound, message))
     }

@@ -64,12 +64,14 @@ pub fn check(control: &Control, last: &mut LastChecked) {
         // A problem that is already known is not reported again.
         port_died(control, port);
     }
+
     if control.daemon.veth_ports().is_some() {
         let daemon = Arc::clone(&control.daemon);
         task::spawn_blocking(move || {
             daemon.veth_ports().into_iter().for_each(|ports| ports.repair(&daemon.dataplane));
         });
     }
+
     let seen = control.snapshot();
     let settings = control.daemon.settings();
     let problems = control.daemon.port_problems.all();
@@ -77,12 +79,14 @@ pub fn check(control: &Control, last: &mut LastChecked) {
         true => BTreeMap::new(),
         false => seen.local.endpoints().filter_map(|e| Some((e.interface.as_ref()?.port, e))).collect(),
     };
+
     for (port, problem) in problems {
         let endpoint = known.get(&port).filter(|endpoint| seen.view().interface(endpoint).is_some());
         let Some(endpoint) = endpoint else {
             control.daemon.port_problems.clear(port);
             continue;
         };
+
         if problem == Problem::Moved {
             HostJob::FindInterfaces.push_check(&control.jobs, endpoint.container);
         } else if let Some(attach) = plan::attach_again(seen.view(), &endpoint.id, port, &settings) {
@@ -91,6 +95,7 @@ pub fn check(control: &Control, last: &mut LastChecked) {
             control.jobs.push_once(id, HostJob::Renew { attach, waiter: None }, is_same);
         }
     }
+
     for container in next_to_check(control, last) {
         HostJob::FindInterfaces.push_check(&control.jobs, container);
     }
@@ -102,12 +107,14 @@ fn next_to_check(control: &Control, last: &mut LastChecked) -> Vec<ContainerId> 
     let has_interfaces =
         |c: &&Container| c.phase == Phase::Running && !c.attachments.is_empty() && c.kind.sockets().is_none();
     let all: BTreeSet<ContainerId> = state.containers().filter(has_interfaces).map(|c| c.id).collect();
+
     let in_place = control.daemon.pairs().map(Pairs::in_place).unwrap_or_default();
     let may_have_moved = |endpoint: &&Endpoint| {
         endpoint.interface.as_ref().is_some_and(|interface| !in_place.contains(&interface.port))
     };
     let candidates = state.endpoints().filter(may_have_moved).map(|endpoint| endpoint.container);
     let candidates: BTreeSet<ContainerId> = candidates.filter(|id| all.contains(id)).collect();
+
     let after = candidates.iter().filter(|id| last.is_none_or(|last| **id > last));
     let before = candidates.iter().filter(|id| last.is_some_and(|last| **id <= last));
     // Check fewer containers while other jobs run. Each check blocks threads on the kernel's RTNL lock, and on a busy host these

@@ -21,6 +21,7 @@ pub async fn migrate(control: &Control, container: Option<&str>) -> Result<Migra
     let only = container.map(|reference| find_container(seen.view(), reference)).transpose()?.map(|c| c.id);
     let daemon = &control.daemon;
     let settings = control.daemon.settings();
+
     let mut migrated = Migrated::default();
     let mut replaced = Vec::new();
     for endpoint in seen.local.endpoints().filter(|e| only.is_none_or(|only| only == e.container)) {
@@ -29,6 +30,7 @@ pub async fn migrate(control: &Control, container: Option<&str>) -> Result<Migra
         if container.kind.sockets().is_some() {
             continue;
         }
+
         let is_made = daemon.dataplane.port_counters(interface.port).is_some();
         let Some(attach) = plan::attach_again(seen.view(), &endpoint.id, interface.port, &settings) else {
             continue;
@@ -38,6 +40,7 @@ pub async fn migrate(control: &Control, container: Option<&str>) -> Result<Migra
         if !is_made || daemon.veth_port(interface.port).is_some() == wants_veth {
             continue;
         }
+
         if container.owner().is_some() {
             // Skip Docker's containers, since Docker configures their interfaces.
             migrated.left.push(container.name.clone());
@@ -47,12 +50,14 @@ pub async fn migrate(control: &Control, container: Option<&str>) -> Result<Migra
             replaced.push((container.name.clone(), done));
         }
     }
+
     for (name, done) in replaced {
         if let Ok(Some(reason)) = done.await {
             return Err(error(ErrorKind::Failed, reason));
         }
         migrated.containers.push(name);
     }
+
     for names in [&mut migrated.containers, &mut migrated.left] {
         names.sort();
         names.dedup();

@@ -19,6 +19,7 @@ pub async fn remove(control: &Control, endpoint: ContainerId, id: RequestId) -> 
     let state = control.state();
     let interface =
         state.container(&endpoint).and_then(Container::owner).map(|owner| owner.interface.clone());
+
     let removed = commit(control, id, OwnedChange::Remove { endpoint }, None).await;
     if let Some(interface) = interface.filter(|_| !was_attached)
         && control.state().container(&endpoint).is_none()

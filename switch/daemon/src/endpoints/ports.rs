@@ -32,11 +32,13 @@ use vswitch_sys::task;
 pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortRequest>) -> Result<Warned, Error> {
     let control = change.control;
     let container = find_container(control.snapshot().view(), reference)?.id;
+
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         let control = &turn.control;
         let state = control.state();
         let found = find_container(View::alone(&state), &container.to_string())?;
         check_publisher(found, &wanted)?;
+
         let mut requests = found.port_requests();
         let mut new: Vec<PortRequest> = Vec::with_capacity(wanted.len());
         for request in wanted {
@@ -50,22 +52,27 @@ pub async fn publish(change: Change<'_>, reference: &str, wanted: Vec<PortReques
             }
         }
         requests.extend(new.iter().cloned());
+
         check_not_on_lan(control.snapshot().view(), &new, &found.attachments)?;
         let warnings = discarded(control, &new, &found.attachments);
+
         if found.phase != Phase::Running {
             let change = Command::ChangePorts { container, requests, ports: Vec::new() };
             return commit(control, turn.id, change, None).await.map(|_| Warned { warnings });
         }
+
         let runtime = found.kind.runtime();
         if runtime.is_some() {
             super::cluster_ports::check(control.snapshot().view(), &found.attachments, true, &new)?;
         }
+
         let publisher = Publisher { container, name: found.name.clone(), runtime };
         let reserved = reserve_for(control, publisher, new, &found.attachments).await?;
         let ports = [found.ports.clone(), reserved.ports()].concat();
         if of_cluster(&ports) != of_cluster(&found.ports) {
             publish_in_cluster(&turn, &container, &found.attachments, &ports).await?;
         }
+
         let change = Command::ChangePorts { container, requests, ports };
         commit(control, turn.id, change, None).await?;
         if runtime.is_some() && found.port_requests().is_empty() {
@@ -84,16 +91,19 @@ pub async fn unpublish(change: Change<'_>, reference: &str, named: Vec<PortReque
         let state = turn.control.state();
         let found = find_container(View::alone(&state), &container.to_string())?;
         check_publisher(found, &named)?;
+
         let left = found.without_ports(&named).map_err(|refused| {
             let is_unknown = matches!(refused, NotUnpublished::NotPublished { .. });
             let kind = if is_unknown { ErrorKind::NotFound } else { ErrorKind::Invalid };
             error(kind, refused.to_string())
         });
         let Unpublished { requests, ports } = left?;
+
         let change = Command::ChangePorts { container, requests, ports };
         commit(&turn.control, turn.id, change, None).await.map(|_| ())
     })
     .await;
+
     settle_soon(control).await;
     closed
 }
@@ -163,6 +173,7 @@ pub fn publish_while_run(control: &Control, id: ContainerId) {
     // A recreated container gets its own task, so remember which instance this task serves.
     let made_at = move |control: &Control| control.state().container(&id).map(|found| found.created_at_ms);
     let made = made_at(&control);
+
     task::spawn(async move {
         while let Some(process) = podman::wait_for_start(&control.daemon, &id).await {
             let Ok(process) = watch(process).map(Arc::new) else { return };
@@ -171,8 +182,10 @@ pub fn publish_while_run(control: &Control, id: ContainerId) {
                 move |control: &Control| made_at(control) != made || process.is_ended()
             };
             publish_soon(&control, id, is_over);
+
             // This can fail only if the async runtime is shutting down with the daemon.
             let _ended = process.0.readable().await;
+
             let _ordered = control.order.turn(Subject::Container(id)).await;
             if made_at(&control) != made {
                 return;
@@ -222,6 +235,7 @@ async fn publish_now(
                 .into(),
         );
     }
+
     follow_networks(control, &id).await.map_err(|failure| failure.message)
 }
 
@@ -269,6 +283,7 @@ pub async fn publish_in_cluster(
     if ports.is_empty() {
         return Ok(());
     }
+
     let seen = control.snapshot();
     let view = seen.view();
     let target =
@@ -281,6 +296,7 @@ pub async fn publish_in_cluster(
             mode=cluster";
         return Err(error(ErrorKind::Invalid, message));
     };
+
     let present = seen.local.endpoint_at(container, &network).map(|endpoint| endpoint.id);
     let endpoint = present.unwrap_or_else(|| turn.endpoint(&network).id);
     // Other nodes get the ports of a container that starts without a quorum when its lease is recorded.
@@ -290,6 +306,7 @@ pub async fn publish_in_cluster(
     {
         return Ok(());
     }
+
     // A container that restarts without a quorum has the lease in which its ports are still published.
     if seen
         .shared
@@ -299,6 +316,7 @@ pub async fn publish_in_cluster(
     {
         return Ok(());
     }
+
     let publish = SharedChange::Publish { endpoint, ports };
     let proposed = control.daemon.cluster.propose(publish, random_request_id()).await;
     // If the ports end up unpublished on this node, the cluster's reservation of them is released later.
@@ -313,12 +331,14 @@ pub async fn follow_networks(control: &Control, id: &ContainerId) -> Result<(), 
     let seen = control.snapshot();
     let running = seen.local.container(id).filter(|container| container.phase == Phase::Running);
     let Some(container) = running else { return Ok(()) };
+
     let is_reached = has_external_network(seen.view(), &container.attachments);
     let has_ports = !container.ports.is_empty();
     let asks = !container.port_requests().is_empty();
     if !asks || is_reached == has_ports {
         return Ok(());
     }
+
     let reserved = if is_reached { Some(reserve_again(control, id).await?) } else { None };
     let ports = reserved.as_ref().map(Reserved::ports).unwrap_or_default();
     if is_reached && ports.is_empty() {
@@ -338,6 +358,7 @@ pub fn check_not_on_lan(
     let Some(lan) = lan.filter(|_| !wanted.is_empty() && !has_external_network(view, attachments)) else {
         return Ok(());
     };
+
     let message = format!(
         "ports cannot be published in network {}, because the container has its own address on the LAN: omit them, and connect to \
          that address",
@@ -353,6 +374,7 @@ pub fn discarded(control: &Control, wanted: &[PortRequest], attachments: &[Attac
     if wanted.is_empty() || has_external_network(seen.view(), attachments) {
         return Vec::new();
     }
+
     let mut networks = attachments.iter().filter_map(|attachment| seen.view().network(&attachment.network));
     let reason = networks.find_map(|network| match network.uplink() {
         Uplink::Lan | Uplink::Driver => Some(format!(
@@ -365,6 +387,7 @@ pub fn discarded(control: &Control, wanted: &[PortRequest], attachments: &[Attac
         }
         Uplink::Gateway | Uplink::None => None,
     });
+
     let closed =
         "Published ports are not reachable: none of the container's networks has external connectivity";
     vec![reason.unwrap_or_else(|| closed.into())]
