@@ -114,14 +114,10 @@ impl Control {
 
         let once = self.order.turn(Subject::Request(id)).await;
         let state = self.state();
-        let other = || {
-            let message = "this Idempotency-Key was already used for a different request: use a new key";
-            error(ErrorKind::Conflict, message)
-        };
 
         match state.outcome(&id) {
             None => make(Change { id, locks: vec![once], ..change }).await,
-            Some(Ok(applied)) => T::again(applied).ok_or_else(other),
+            Some(Ok(applied)) => T::again(applied).ok_or_else(key_reused),
             Some(Err(reason)) => Err(rejected(reason)),
         }
     }
@@ -138,9 +134,11 @@ impl Control {
         }
 
         let found = find_network(self.snapshot().view(), reference).map(|network| network.id);
-        found.map_err(|failure| match cluster.damage().filter(|_| !is_known) {
-            Some(damage) => Error { message: format!("{}; {damage}", failure.message), ..failure },
-            None => failure,
+        found.map_err(|failure| {
+            if !is_known && let Some(damage) = cluster.damage() {
+                return Error { message: format!("{}; {damage}", failure.message), ..failure };
+            }
+            failure
         })
     }
 }
@@ -168,19 +166,19 @@ async fn run_and_settle<T: Send + 'static>(
 ) -> Result<T, Error> {
     let control = change.control;
     let has_leases = !change.endpoints.is_empty();
-    let container = if let Some(Subject::Container(id)) = subject { Some(id) } else { None };
     let made = in_task(change, subject, make).await;
 
     // A new lease does not include the container's implicit aliases, such as its hostname. Add them before responding, so that
     // they resolve immediately.
-    let has_implicit_aliases = || {
-        let state = control.state();
-        container.and_then(|id| state.container(&id)).is_some_and(|c| c.implicit_aliases().next().is_some())
-    };
-    if has_leases && (made.is_err() || has_implicit_aliases()) {
+    if has_leases && (made.is_err() || has_implicit_aliases(control, subject)) {
         settle_soon(control).await;
     }
     made
+}
+
+fn has_implicit_aliases(control: &Control, subject: Option<Subject>) -> bool {
+    let Some(Subject::Container(id)) = subject else { return false };
+    control.state().container(&id).is_some_and(|container| container.implicit_aliases().next().is_some())
 }
 
 /// Runs a change in its own task, which continues if the client disconnects.
@@ -211,6 +209,11 @@ async fn in_task<T: Send + 'static>(
     });
 
     task::run(work).await.unwrap_or_else(|ended| Err(if ended.is_panic() { panicked() } else { stopping() }))
+}
+
+fn key_reused() -> Error {
+    let message = "this Idempotency-Key was already used for a different request: use a new key";
+    error(ErrorKind::Conflict, message)
 }
 
 fn panicked() -> Error {
@@ -267,8 +270,6 @@ impl<'a> Change<'a> {
         wanted: &Attachment,
         before: Option<Addresses>,
     ) -> Result<(), Error> {
-        let fits =
-            |before: &Addresses| before.satisfies(wanted) && wanted.mac.is_none_or(|mac| before.mac == mac);
         let endpoint = EndpointId(random_bytes());
         let request = Reserve {
             endpoint,
@@ -278,18 +279,19 @@ impl<'a> Change<'a> {
             is_fixed: wanted.names_address(),
         };
 
-        let (held, addresses) = allocator::obtain(
-            self.control,
-            request,
-            before.filter(fits),
-            allocator::Requester::KnownContainer,
-        )
-        .await?;
+        let before = before.filter(|before| matches_request(before, wanted));
+        let (held, addresses) =
+            allocator::obtain(self.control, request, before, allocator::Requester::KnownContainer).await?;
 
         self.endpoints.insert(wanted.network, NewEndpoint { id: held.endpoint, lease: Some(addresses) });
         self.held.push(held);
         Ok(())
     }
+}
+
+/// Returns whether these addresses include each IP address and the MAC address that `wanted` asks for.
+fn matches_request(addresses: &Addresses, wanted: &Attachment) -> bool {
+    addresses.satisfies(wanted) && wanted.mac.is_none_or(|mac| addresses.mac == mac)
 }
 
 impl Turn {

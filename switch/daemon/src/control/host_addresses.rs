@@ -58,7 +58,7 @@ pub fn missing_address(daemon: &Daemon) -> Option<IpAddr> {
     let own = daemon.cluster.own_address()?.listen.ip();
     let here = daemon.host_addresses();
     let is_there = own.is_unspecified() || here.host.iter().any(|prefix| prefix.contains(&own));
-    (!is_there).then_some(own)
+    if is_there { None } else { Some(own) }
 }
 
 /// Checks that the host has this node's cluster address, before a client creates or joins a cluster.
@@ -86,7 +86,10 @@ fn without_address(daemon: &Daemon) -> Option<String> {
     });
 
     let has_peers = daemon.cluster.state().nodes().nth(1).is_some();
-    let problem = message.clone().filter(|_| has_peers).map(|message| (Severity::Error, message));
+    let problem = match &message {
+        Some(message) if has_peers => Some((Severity::Error, message.clone())),
+        _ => None,
+    };
     daemon.problems.set(ProblemArea::Cluster, problem);
     message
 }
@@ -143,10 +146,8 @@ pub async fn keep(control: Control) {
 
 /// Lets the gateway end the connections from any address that the host had `before` and has lost.
 async fn check_connections(daemon: &Arc<Daemon>, before: &Surroundings) {
-    // Link-local addresses come and go with the interfaces of other container runtimes.
-    let is_link_local =
-        |prefix: &IpNet| matches!(prefix.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local());
     let now = daemon.host_addresses();
+    // Link-local addresses come and go with the interfaces of other container runtimes.
     if before.host.iter().all(|prefix| now.host.contains(prefix) || is_link_local(prefix)) {
         return;
     }
@@ -154,4 +155,8 @@ async fn check_connections(daemon: &Arc<Daemon>, before: &Surroundings) {
     if let Err(error) = daemon.blocking(|daemon| daemon.dataplane.check_host_addresses()).await {
         tracing::warn!(%error, "cannot check the open connections after an address change");
     }
+}
+
+fn is_link_local(prefix: &IpNet) -> bool {
+    matches!(prefix.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local())
 }

@@ -97,7 +97,6 @@ impl Job for HostJob {
     fn supersedes(&self, earlier: &HostJob) -> bool {
         match (self, earlier) {
             (HostJob::Act { action, .. }, HostJob::Act { action: earlier, .. }) => {
-                let detaches = |action: &Action| matches!(action, Action::Detach(_) | Action::Leave(_));
                 covers(action, earlier) && (detaches(action) || !detaches(earlier))
             }
             (HostJob::Renew { .. }, _) => false,
@@ -127,7 +126,7 @@ impl Begun {
         // is sent. Skip containers whose job queue is stuck or paused.
         let is_for_all = is_link || job.part() == Part::Names;
         let is_awaited = is_own || (is_for_all && !jobs.is_stuck(id, OTHERS_TIMEOUT));
-        if let (HostJob::Act { waiter, .. }, true) = (&mut job, is_awaited) {
+        if is_awaited && let HostJob::Act { waiter, .. } = &mut job {
             let (reply, answer) = oneshot::channel();
             *waiter = Some(Waiter { reply, is_own: is_own && !may_fail });
             let list = if is_own { &mut self.own } else { &mut self.others };
@@ -154,8 +153,10 @@ impl Begun {
             };
 
             // No reply means that a job of a later change superseded this job.
-            if let Ok(Some(reason)) = reply {
-                outcome = outcome.and(Err(error(ErrorKind::Failed, reason)));
+            if let Ok(Some(reason)) = reply
+                && outcome.is_ok()
+            {
+                outcome = Err(error(ErrorKind::Failed, reason));
             }
         }
 
@@ -228,8 +229,9 @@ impl HostWorker {
                 }
 
                 if let Some(waiter) = waiter {
+                    let failure = if waiter.is_own { reason } else { None };
                     // The change may have stopped waiting.
-                    let _ = waiter.reply.send(reason.filter(|_| waiter.is_own));
+                    let _ = waiter.reply.send(failure);
                 }
             }
             // Without the cluster state, every overlay interface looks orphaned.
@@ -275,7 +277,7 @@ impl HostWorker {
                 tracing::warn!(%error, "cannot reconfigure an interface that was moved back into its container");
             }
 
-            let found = is_moved.then_some(Problem::Moved);
+            let found = if is_moved { Some(Problem::Moved) } else { None };
             port_problems::report(&self.daemon, container, &interface.name(), port, found);
         }
     }
@@ -287,7 +289,9 @@ impl HostWorker {
         if !self.host.namespaces.can_recreate_interface(container).await {
             // Report the failure to the waiting change, but do not retry. If the container has exited, it is removed soon anyway.
             let reason = format!("{}: its network namespace cannot be opened", container.name);
-            drop(waiter.map(|waiter| waiter.reply.send(Some(reason))));
+            if let Some(waiter) = waiter {
+                let _ = waiter.reply.send(Some(reason));
+            }
             return;
         }
 
@@ -354,7 +358,10 @@ impl HostWorker {
         }
 
         // No reply means that a newer job has the same target. That job reports its own failure.
-        answer.await.unwrap_or_default().map_or(Ok(()), Err)
+        match answer.await {
+            Ok(Some(reason)) => Err(reason),
+            Ok(None) | Err(_) => Ok(()),
+        }
     }
 }
 
@@ -377,6 +384,10 @@ pub fn cancel_retries(daemon: &Daemon, action: &Action) {
     for wanted in targets(action) {
         daemon.waits.remove(&wanted);
     }
+}
+
+fn detaches(action: &Action) -> bool {
+    matches!(action, Action::Detach(_) | Action::Leave(_))
 }
 
 /// Returns whether `action` modifies everything that `other` modifies.

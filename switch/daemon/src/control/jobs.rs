@@ -150,7 +150,7 @@ impl<W: Job> Jobs<W> {
         let mut lanes = lock(&self.inner.lanes);
         let lane = lanes.get_mut(&id)?;
         let work = if lane.held == 0 { lane.waiting.pop_front() } else { None };
-        lane.since = work.as_ref().map(|_| Instant::now());
+        lane.since = if work.is_some() { Some(Instant::now()) } else { None };
         if lane.is_idle() {
             lanes.remove(&id);
         }

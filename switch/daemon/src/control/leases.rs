@@ -30,7 +30,9 @@ const REFUSED: Pauses = Pauses { first: Duration::from_secs(1), longest: Duratio
 
 /// Reconciles the leases after every change, for as long as the daemon runs.
 pub async fn keep(control: Control) {
-    let (mut cluster, mut local) = (control.daemon.cluster.watch(), control.daemon.revisions());
+    let mut cluster = control.daemon.cluster.watch();
+    let mut local = control.daemon.revisions();
+
     loop {
         cluster.mark_unchanged();
         local.mark_unchanged();
@@ -110,9 +112,11 @@ impl Node for Control {
             allocator::store(&control, &mut lock(&control.daemon.stored_leases), &released, write)
         });
 
-        let failed =
-            |error| format!("cannot store the addresses that this node may assign without a quorum: {error}");
-        stored.await.map_err(|error| cluster_failed(ClusterError::StoreFailed(failed(error))))
+        stored.await.map_err(|error| {
+            let message =
+                format!("cannot store the addresses that this node may assign without a quorum: {error}");
+            cluster_failed(ClusterError::StoreFailed(message))
+        })
     }
 
     async fn is_taken_on_lan(&self, wanted: &Attachment, addresses: Addresses) -> bool {
@@ -122,12 +126,14 @@ impl Node for Control {
             return false;
         };
 
-        let ipv4 = addresses.ipv4.filter(|_| wanted.ipv4.is_none());
-        let ipv6 = addresses.ipv6.filter(|_| wanted.ipv6.is_none());
+        let ipv4 = if wanted.ipv4.is_none() { addresses.ipv4 } else { None };
+        let ipv6 = if wanted.ipv6.is_none() { addresses.ipv6 } else { None };
         let mut chosen = ipv4.map(IpAddr::V4).into_iter().chain(ipv6.map(IpAddr::V6));
-        let is_known = chosen.any(|ip| self.daemon.dataplane.tables().outside.is_node_or_router(ip));
+        if chosen.any(|ip| self.daemon.dataplane.tables().outside.is_node_or_router(ip)) {
+            return true;
+        }
 
-        let Some(ip) = ipv4.filter(|_| !is_known) else { return is_known };
+        let Some(ip) = ipv4 else { return false };
         self.host.lans.probe(network.vni, addresses.mac, ip).await.is_some()
     }
 
@@ -139,12 +145,15 @@ impl Node for Control {
 
 async fn renumber(control: Control, old: Endpoint, addresses: Addresses) -> Result<(), Error> {
     let _ordered = control.order.turn(Subject::Container(old.container)).await;
-    let (state, endpoint) = (control.state(), old.id);
+    let state = control.state();
+    let endpoint = old.id;
+
     let is_unchanged = state.endpoint(&endpoint).is_some_and(|now| now.interface == old.interface);
-    let Some((lost, container)) = old.interface.filter(|_| is_unchanged).zip(state.container(&old.container))
-    else {
+    if !is_unchanged {
         return Ok(());
-    };
+    }
+    let Some(lost) = old.interface else { return Ok(()) };
+    let Some(container) = state.container(&old.container) else { return Ok(()) };
 
     if container.owner().is_some() {
         // Docker's interface stays in its container without a lease. Once deleted, it is recreated with the new addresses.

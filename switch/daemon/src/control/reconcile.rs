@@ -127,7 +127,7 @@ pub(super) async fn bring_host(
 
     let old = std::mem::replace(&mut followed.snapshot, new.clone());
     let here = daemon.host_addresses();
-    let known = Arc::ptr_eq(&here, &followed.host_addresses).then_some(&before.outside);
+    let known = if Arc::ptr_eq(&here, &followed.host_addresses) { Some(&before.outside) } else { None };
     plan.tables.outside = plan::outside(old.view(), new.view(), known, &here);
     followed.host_addresses = here;
 
@@ -153,7 +153,9 @@ pub(super) async fn bring_host(
         let daemon = Arc::clone(daemon);
         // The periodic repair retries and reports a failure.
         task::spawn_blocking(move || {
-            daemon.rootless_fabric.iter().flatten().for_each(|fabric| _ = fabric.follow(&daemon.dataplane));
+            if let Some(Ok(fabric)) = &daemon.rootless_fabric {
+                _ = fabric.follow(&daemon.dataplane);
+            }
         });
     }
 
@@ -213,10 +215,15 @@ fn announce(control: &Control, tables: &Tables, announcements: &[Announcement], 
         copies.extend(others.map(|port| (*port, *ip, *mac)));
     }
 
-    copies.extend(on_lan.iter().filter_map(|&Announcement { vni, ip, mac }| {
-        let network = tables.networks.get(&vni)?;
-        (!network.lan.as_ref()?.reserves(&tables.outside, ip)).then_some((network.lan_port()?, ip, mac))
-    }));
+    for &Announcement { vni, ip, mac } in on_lan {
+        if let Some(network) = tables.networks.get(&vni)
+            && let Some(lan) = &network.lan
+            && !lan.reserves(&tables.outside, ip)
+            && let Some(port) = network.lan_port()
+        {
+            copies.push((port, ip, mac));
+        }
+    }
 
     if !copies.is_empty() {
         let daemon = Arc::clone(&control.daemon);
