@@ -28,14 +28,11 @@ pub fn check(
     let check_other = |holder: Holder, network: NetworkId, aliases: &[Name], ports: &[PublishedPort]| {
         let is_replica = network == own.network
             && (!knows_aliases || aliases.iter().any(|alias| own.aliases.contains(alias)));
-        let is_taken = |port: &&PublishedPort| {
-            let mut same = wanted.iter().filter(|request| needs(request, port));
-            port.mode == PublishMode::Cluster
-                && same.any(|request| !is_replica || request.container_port != port.container_port)
-        };
-
-        let Some(port) = ports.iter().find(is_taken).map(|port| port.host_port) else { return Ok(()) };
-        Err(error(ErrorKind::Conflict, Rejected::PortPublished { port, holder }.to_string()))
+        if let Some(taken) = ports.iter().find(|port| conflicts(wanted, port, is_replica)) {
+            let refusal = Rejected::PortPublished { port: taken.host_port, holder };
+            return Err(error(ErrorKind::Conflict, refusal.to_string()));
+        }
+        Ok(())
     };
 
     for (lease, service) in view.shared.services().filter(|(lease, _)| lease.node != view.me) {
@@ -55,6 +52,16 @@ pub fn check(
         check_other(holder, target.network, &other.shared_aliases(&target.network), &other.ports)?;
     }
     Ok(())
+}
+
+/// Returns whether a request needs another container's cluster-wide port. Replicas may share it for the same container port.
+fn conflicts(wanted: &[PortRequest], port: &PublishedPort, is_replica: bool) -> bool {
+    if port.mode != PublishMode::Cluster {
+        return false;
+    }
+
+    let mut same = wanted.iter().filter(|request| needs(request, port));
+    same.any(|request| !is_replica || request.container_port != port.container_port)
 }
 
 /// Returns whether a cluster-wide request needs the host port of a published port.

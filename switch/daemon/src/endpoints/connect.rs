@@ -8,6 +8,7 @@
 
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
+use ipnet::IpNet;
 use vswitch_proto::api::{self, EndpointConfig, Error, ErrorKind, Route, RunNetwork, Warned};
 use vswitch_proto::command::{Attachment, Command, Scope};
 use vswitch_proto::id::{ContainerId, InterfaceName, MacAddr, Name, NetworkId};
@@ -111,15 +112,15 @@ async fn attachment(
     let network = change.control.find_network(reference).await?;
     let state = change.control.state();
     let local = state.network(&network);
-    local.map_or(Ok(()), check_connection)?;
-    if let Some(network) = local.filter(|network| !network.has_own_interfaces())
-        && (wanted.ingress.is_some() || wanted.egress.is_some())
-    {
-        let message = format!(
-            "cannot limit traffic in network {}, because vswitch does not create its interfaces",
-            network.name
-        );
-        return Err(error(ErrorKind::Invalid, message));
+    if let Some(network) = local {
+        check_connection(network)?;
+        if !network.has_own_interfaces() && (wanted.ingress.is_some() || wanted.egress.is_some()) {
+            let message = format!(
+                "cannot limit traffic in network {}, because vswitch does not create its interfaces",
+                network.name
+            );
+            return Err(error(ErrorKind::Invalid, message));
+        }
     }
 
     let scope = if local.is_some() { Scope::Local } else { Scope::Cluster };
@@ -182,12 +183,14 @@ fn check_subnets(
     others: &[Attachment],
     new: &Attachment,
 ) -> Result<(), Error> {
-    let network_of =
-        |attachment: &Attachment| view.network(&attachment.network).filter(|_| !attachment.is_bare);
-    let subnets = |network: &Network| network.pools.iter().map(|pool| pool.subnet).collect::<Vec<_>>();
+    if new.is_bare {
+        return Ok(());
+    }
+    let Some(network) = view.network(&new.network) else { return Ok(()) };
 
-    let Some(network) = network_of(new) else { return Ok(()) };
-    for other in others.iter().filter_map(network_of).filter(|other| other.id != network.id) {
+    let others =
+        others.iter().filter(|other| !other.is_bare).filter_map(|other| view.network(&other.network));
+    for other in others.filter(|other| other.id != network.id) {
         if let Some((subnet, other_subnet)) = overlapping(&subnets(network), &subnets(other)) {
             let message = format!(
                 "{container} cannot be in both network {} ({other_subnet}) and network {} ({subnet}), because their subnets \
@@ -198,6 +201,10 @@ fn check_subnets(
         }
     }
     Ok(())
+}
+
+fn subnets(network: &Network) -> Vec<IpNet> {
+    network.pools.iter().map(|pool| pool.subnet).collect()
 }
 
 fn random_mac() -> MacAddr {
@@ -213,18 +220,22 @@ pub async fn keep_routes(
     interface: Option<&InterfaceName>,
     routes: Vec<Route>,
 ) -> Result<(), Error> {
-    let is_new = |name: &&InterfaceName| {
-        let state = control.state();
-        let mut interfaces = state.endpoints_of(&id).filter_map(|endpoint| endpoint.interface.as_ref());
-        interfaces.all(|interface| interface.name() != name.as_str())
-    };
-    let Some(interface) = interface.filter(is_new).cloned() else { return Ok(()) };
+    let Some(interface) = interface.cloned() else { return Ok(()) };
+    if has_interface(control, &id, &interface) {
+        return Ok(());
+    }
 
     let dir = control.daemon.container_dir(&id);
     let kept = blocking(move || routes::keep(&dir, interface.as_str(), &routes)).await;
     kept.map_err(|failure| {
         error(ErrorKind::Failed, format!("cannot save the routes of a container: {failure}"))
     })
+}
+
+fn has_interface(control: &Control, id: &ContainerId, name: &InterfaceName) -> bool {
+    let state = control.state();
+    let mut interfaces = state.endpoints_of(id).filter_map(|endpoint| endpoint.interface.as_ref());
+    interfaces.any(|interface| interface.name() == name.as_str())
 }
 
 async fn forget_routes(control: &Control, id: ContainerId, interface: Option<&InterfaceName>) {
@@ -341,18 +352,20 @@ pub fn is_of_host(state: &State, endpoint: &Endpoint) -> bool {
 }
 
 pub async fn disconnect_host(control: &Control, network: NetworkId) -> Result<(), Error> {
-    let connected_host = || {
-        let state = control.state();
-        state.host_port().filter(|host| host.attachment(&network).is_some()).map(|host| host.id)
-    };
-    let Some(container) = connected_host() else { return Ok(()) };
+    let Some(container) = connected_host(control, &network) else { return Ok(()) };
     let _turn = control.order.turn(Subject::Container(container)).await;
-    if connected_host() != Some(container) {
+    if connected_host(control, &network) != Some(container) {
         return Ok(());
     }
 
     commit(control, random_request_id(), Command::Disconnect { container, network }, None).await?;
     remove_host_if_unused(control).await
+}
+
+/// Returns the ID of the host's container record, if the host is connected to `network`.
+fn connected_host(control: &Control, network: &NetworkId) -> Option<ContainerId> {
+    let state = control.state();
+    state.host_port().filter(|host| host.attachment(network).is_some()).map(|host| host.id)
 }
 
 /// Removes the host's container record once the host has left its last network. The caller must hold the host's turn, or two

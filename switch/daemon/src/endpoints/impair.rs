@@ -291,13 +291,11 @@ fn check_names(view: View<'_>, link: &Link, rule: &ImpairmentRule) -> Result<(),
 
 /// Checks that vswitch knows the addresses at which an interface reaches a container, or will know them once that container starts.
 fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
-    let has_addresses = |id: &NetworkId| view.network(id).is_some_and(|network| !network.pools.is_empty());
-
     // A container that one of the interface's rules already names may be stopped on another host.
     if link.rules.iter().flat_map(ImpairmentRule::names).any(|known| known == name) {
         return Ok(());
     }
-    if !has_addresses(&link.network) {
+    if !has_addresses(view, &link.network) {
         let message = format!("vswitch does not know the addresses of {name} on this link; {ADVICE}");
         return Err(error(ErrorKind::Invalid, message));
     }
@@ -312,10 +310,14 @@ fn check_name(view: View<'_>, link: &Link, name: &Name) -> Result<(), Error> {
     let local = local.flat_map(|container| &container.attachments).map(|attachment| &attachment.network);
     let leased =
         view.shared.leases().filter(|lease| lease.container_name == *name).map(|lease| &lease.network);
-    if !local.chain(leased).any(has_addresses) {
+    if !local.chain(leased).any(|network| has_addresses(view, network)) {
         return Err(unknown_name(name));
     }
     Ok(())
+}
+
+fn has_addresses(view: View<'_>, id: &NetworkId) -> bool {
+    view.network(id).is_some_and(|network| !network.pools.is_empty())
 }
 
 fn unknown_name(name: &Name) -> Error {

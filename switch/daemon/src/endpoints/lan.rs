@@ -78,7 +78,8 @@ pub async fn assign(
                     format!("{name} gets no address in network {}: {reason}", network.name),
                 )
             })?;
-            (attachment.ipv4, attachment.uses_dhcp) = (Some(ip), true);
+            attachment.ipv4 = Some(ip);
+            attachment.uses_dhcp = true;
         }
         None if attachment.scope == Scope::Local => {
             attachment.ipv4 = Some(choose_ipv4(change, network, mac).await?);
@@ -124,19 +125,20 @@ fn check_mac_unused(control: &Control, network: &Network, mac: MacAddr, name: &N
 async fn check_mac(control: &Control, network: &Network, mac: MacAddr) -> Result<(), Error> {
     let cache = blocking(|| std::fs::read_to_string("/proc/thread-self/net/arp").unwrap_or_default()).await;
     let tables = control.daemon.dataplane.tables();
-    let owner = cache.lines().find_map(|line| {
-        let &[ip, _, _, owner, ..] = line.split_whitespace().collect::<Vec<_>>().as_slice() else {
-            return None;
-        };
-        let is_reserved =
-            |ip: &Ipv4Addr| network.ipv4_gateway() == Some(*ip) || tables.outside.is_node((*ip).into());
-        ip.parse().ok().filter(|ip| owner.parse().ok() == Some(mac) && is_reserved(ip))
-    });
 
-    let message = |ip| {
-        format!("{mac} is the MAC address of {ip}, which is the router or a node: choose another address")
-    };
-    owner.map_or(Ok(()), |ip| Err(error(ErrorKind::Conflict, message(ip))))
+    for line in cache.lines() {
+        let &[ip, _, _, owner, ..] = line.split_whitespace().collect::<Vec<_>>().as_slice() else { continue };
+        let Ok(ip) = ip.parse::<Ipv4Addr>() else { continue };
+
+        let is_router_or_node = network.ipv4_gateway() == Some(ip) || tables.outside.is_node(ip.into());
+        if is_router_or_node && owner.parse().ok() == Some(mac) {
+            let message = format!(
+                "{mac} is the MAC address of {ip}, which is the router or a node: choose another address"
+            );
+            return Err(error(ErrorKind::Conflict, message));
+        }
+    }
+    Ok(())
 }
 
 /// Chooses an IPv4 address in a local network's range that no machine on the LAN has.
@@ -174,9 +176,11 @@ fn choose_ipv6(change: &mut Change<'_>, network: &Network) -> Result<Ipv6Addr, E
 }
 
 fn check_not_node(control: &Control, ip: IpAddr) -> Result<(), Error> {
-    let message = || format!("{ip} is an address of this host or of another node: choose another address");
-    let is_node = control.daemon.dataplane.tables().outside.is_node(ip);
-    if is_node { Err(error(ErrorKind::Conflict, message())) } else { Ok(()) }
+    if control.daemon.dataplane.tables().outside.is_node(ip) {
+        let message = format!("{ip} is an address of this host or of another node: choose another address");
+        return Err(error(ErrorKind::Conflict, message));
+    }
+    Ok(())
 }
 
 /// Checks that no machine on the LAN has an address that the user or a container engine has chosen.
@@ -224,7 +228,8 @@ pub async fn keep(control: Control) {
 }
 
 async fn follow_lease(control: Control, moved: Moved) {
-    let (container, from, to) = (moved.container.short(), moved.from, moved.to);
+    let container = moved.container.short();
+    let Moved { from, to, .. } = moved;
     match change_address(&control, moved).await {
         Ok(()) => tracing::info!(container, "the DHCP server changed the address from {from} to {to}"),
         Err(error) => tracing::warn!(container, "cannot change the address to {to}: {}", error.message),
@@ -280,10 +285,12 @@ async fn replace_attachment(
 }
 
 async fn reconnect(control: &Control, container: &Container, attachment: Attachment) -> Result<(), Error> {
-    let (mut change, id) = (Change::new(control), container.id);
+    let mut change = Change::new(control);
+    let id = container.id;
     if attachment.scope == Scope::Cluster && container.is_live() {
         change.lease(id, &container.name, &attachment, None).await?;
     }
+
     let connect = move |turn| async move { attach(&turn, id, attachment).await.map(drop) };
     in_turn(change, Some(Subject::Container(id)), connect).await
 }

@@ -180,13 +180,12 @@ impl Links {
     /// Returns a name for which [`Links::get`] returns this link: that of its interface if possible, or else that of its network.
     pub fn link_name(&self, view: View<'_>, link: &Link) -> String {
         let network = link.network_name(view).map(ToString::to_string).unwrap_or_default();
-        let leads_to_it = |name: &String| {
-            !name.is_empty() && self.get(view, name).is_ok_and(|found| found.network == link.network)
-        };
-        [link.interface.clone(), network]
-            .into_iter()
-            .find(leads_to_it)
-            .unwrap_or_else(|| link.network.short())
+        for name in [link.interface.clone(), network] {
+            if !name.is_empty() && self.get(view, &name).is_ok_and(|found| found.network == link.network) {
+                return name;
+            }
+        }
+        link.network.short()
     }
 
     /// Returns a link as `CONTAINER:INTERFACE`.
@@ -211,14 +210,18 @@ fn find_id(daemon: &Daemon, view: View<'_>, reference: &str) -> Result<Container
         return Ok(*container.shown_id());
     }
 
-    let is_meant = |id: &ContainerId| {
-        daemon.engine_lists.name(id).is_some_and(|name| name.as_str() == reference)
-            || reference.starts_with(&id.short()) && id.to_string().starts_with(reference)
-    };
-    match view.local.kept_rules().iter().map(|kept| kept.container).find(is_meant) {
-        Some(id) => Ok(id),
-        None => found.map(|container| *container.shown_id()),
+    for kept in view.local.kept_rules() {
+        if refers_to(daemon, reference, &kept.container) {
+            return Ok(kept.container);
+        }
     }
+    found.map(|container| *container.shown_id())
+}
+
+/// Whether `reference` is a container's name in its engine, or a prefix of its ID that includes the short ID.
+fn refers_to(daemon: &Daemon, reference: &str, id: &ContainerId) -> bool {
+    daemon.engine_lists.name(id).is_some_and(|name| name.as_str() == reference)
+        || reference.starts_with(&id.short()) && id.to_string().starts_with(reference)
 }
 
 /// Returns a container's records in the state. A Docker container has one for each endpoint. The newest come first, because an

@@ -68,16 +68,19 @@ pub fn check(control: &Control, last: &mut LastChecked) {
     if control.daemon.veth_ports().is_some() {
         let daemon = Arc::clone(&control.daemon);
         task::spawn_blocking(move || {
-            daemon.veth_ports().into_iter().for_each(|ports| ports.repair(&daemon.dataplane));
+            if let Some(ports) = daemon.veth_ports() {
+                ports.repair(&daemon.dataplane);
+            }
         });
     }
 
     let seen = control.snapshot();
     let settings = control.daemon.settings();
     let problems = control.daemon.port_problems.all();
-    let known: BTreeMap<PortId, _> = match problems.is_empty() {
-        true => BTreeMap::new(),
-        false => seen.local.endpoints().filter_map(|e| Some((e.interface.as_ref()?.port, e))).collect(),
+    let known: BTreeMap<PortId, _> = if problems.is_empty() {
+        BTreeMap::new()
+    } else {
+        seen.local.endpoints().filter_map(|e| Some((e.interface.as_ref()?.port, e))).collect()
     };
 
     for (port, problem) in problems {
@@ -104,15 +107,10 @@ pub fn check(control: &Control, last: &mut LastChecked) {
 /// Returns the next batch of containers whose interfaces should be checked, rotating through all that need it.
 fn next_to_check(control: &Control, last: &mut LastChecked) -> Vec<ContainerId> {
     let state = control.state();
-    let has_interfaces =
-        |c: &&Container| c.phase == Phase::Running && !c.attachments.is_empty() && c.kind.sockets().is_none();
-    let all: BTreeSet<ContainerId> = state.containers().filter(has_interfaces).map(|c| c.id).collect();
+    let all: BTreeSet<ContainerId> = state.containers().filter(|c| has_interfaces(c)).map(|c| c.id).collect();
 
     let in_place = control.daemon.pairs().map(Pairs::in_place).unwrap_or_default();
-    let may_have_moved = |endpoint: &&Endpoint| {
-        endpoint.interface.as_ref().is_some_and(|interface| !in_place.contains(&interface.port))
-    };
-    let candidates = state.endpoints().filter(may_have_moved).map(|endpoint| endpoint.container);
+    let candidates = state.endpoints().filter(|e| may_have_moved(e, &in_place)).map(|e| e.container);
     let candidates: BTreeSet<ContainerId> = candidates.filter(|id| all.contains(id)).collect();
 
     let after = candidates.iter().filter(|id| last.is_none_or(|last| **id > last));
@@ -123,4 +121,15 @@ fn next_to_check(control: &Control, last: &mut LastChecked) -> Vec<ContainerId> 
     let next: Vec<ContainerId> = after.chain(before).take(room).copied().collect();
     *last = next.last().copied().or(*last);
     next
+}
+
+/// Returns whether a container is running and has interfaces in a network namespace, rather than sockets.
+fn has_interfaces(container: &Container) -> bool {
+    container.phase == Phase::Running
+        && !container.attachments.is_empty()
+        && container.kind.sockets().is_none()
+}
+
+fn may_have_moved(endpoint: &Endpoint, in_place: &BTreeSet<PortId>) -> bool {
+    endpoint.interface.as_ref().is_some_and(|interface| !in_place.contains(&interface.port))
 }

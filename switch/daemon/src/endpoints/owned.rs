@@ -21,7 +21,8 @@ pub async fn remove(control: &Control, endpoint: ContainerId, id: RequestId) -> 
         state.container(&endpoint).and_then(Container::owner).map(|owner| owner.interface.clone());
 
     let removed = commit(control, id, OwnedChange::Remove { endpoint }, None).await;
-    if let Some(interface) = interface.filter(|_| !was_attached)
+    if !was_attached
+        && let Some(interface) = interface
         && control.state().container(&endpoint).is_none()
     {
         orphans::remove_kept(&control.daemon, interface).await;

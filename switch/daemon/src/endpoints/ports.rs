@@ -158,12 +158,15 @@ pub async fn reserve_for(
 
 pub async fn reserve_again(control: &Control, id: &ContainerId) -> Result<Reserved, Error> {
     let state = control.state();
-    let container = state.container(id);
-    let requests = container.map(Container::port_requests).unwrap_or_default();
-    let name = container.map_or_else(|| id.short().parse().expect("digits make a name"), |c| c.name.clone());
-    let attachments = container.map_or(&[][..], |container| &container.attachments);
-    let runtime = container.and_then(|container| container.kind.runtime());
-    reserve_for(control, Publisher { container: *id, name, runtime }, requests, attachments).await
+    let Some(container) = state.container(id) else {
+        let name = id.short().parse().expect("digits make a name");
+        let publisher = Publisher { container: *id, name, runtime: None };
+        return reserve_for(control, publisher, Vec::new(), &[]).await;
+    };
+
+    let publisher =
+        Publisher { container: *id, name: container.name.clone(), runtime: container.kind.runtime() };
+    reserve_for(control, publisher, container.port_requests(), &container.attachments).await
 }
 
 /// Spawns a task that publishes a Podman container's ports each time the container starts. The task unpublishes the ports when
@@ -171,15 +174,14 @@ pub async fn reserve_again(control: &Control, id: &ContainerId) -> Result<Reserv
 pub fn publish_while_run(control: &Control, id: ContainerId) {
     let control = control.clone();
     // A recreated container gets its own task, so remember which instance this task serves.
-    let made_at = move |control: &Control| control.state().container(&id).map(|found| found.created_at_ms);
-    let made = made_at(&control);
+    let made = created_at_ms(&control, &id);
 
     task::spawn(async move {
         while let Some(process) = podman::wait_for_start(&control.daemon, &id).await {
             let Ok(process) = watch(process).map(Arc::new) else { return };
             let is_over = {
                 let process = Arc::clone(&process);
-                move |control: &Control| made_at(control) != made || process.is_ended()
+                move |control: &Control| created_at_ms(control, &id) != made || process.is_ended()
             };
             publish_soon(&control, id, is_over);
 
@@ -187,13 +189,17 @@ pub fn publish_while_run(control: &Control, id: ContainerId) {
             let _ended = process.0.readable().await;
 
             let _ordered = control.order.turn(Subject::Container(id)).await;
-            if made_at(&control) != made {
+            if created_at_ms(&control, &id) != made {
                 return;
             }
             control.daemon.waits.remove(&Wanted::Published(id));
             record(&control, Command::Publish { container: id, ports: Vec::new() }).await;
         }
     });
+}
+
+fn created_at_ms(control: &Control, id: &ContainerId) -> Option<u64> {
+    control.state().container(id).map(|found| found.created_at_ms)
 }
 
 /// Spawns a task that publishes a container's ports. The task retries until this node knows the container's networks and the host
@@ -225,8 +231,8 @@ async fn publish_now(
 ) -> Result<(), String> {
     let _ordered = control.order.turn(Subject::Container(id)).await;
     let state = control.state();
-    let Some(container) = state.container(&id).filter(|_| !is_over(control)) else { return Ok(()) };
-    if container.port_requests().is_empty() {
+    let Some(container) = state.container(&id) else { return Ok(()) };
+    if is_over(control) || container.port_requests().is_empty() {
         return Ok(());
     }
     if !knows_networks(control, container) {
@@ -308,12 +314,8 @@ pub async fn publish_in_cluster(
     }
 
     // A container that restarts without a quorum has the lease in which its ports are still published.
-    if seen
-        .shared
-        .lease(&endpoint)
-        .and_then(|lease| lease.service.as_ref())
-        .is_some_and(|service| service.ports == ports)
-    {
+    let service = seen.shared.lease(&endpoint).and_then(|lease| lease.service.as_ref());
+    if service.is_some_and(|service| service.ports == ports) {
         return Ok(());
     }
 
@@ -355,9 +357,10 @@ pub fn check_not_on_lan(
 ) -> Result<(), Error> {
     let mut networks = attachments.iter().filter_map(|attachment| view.network(&attachment.network));
     let lan = networks.find(|network| network.uplink() == Uplink::Lan && network.kind.has_addresses());
-    let Some(lan) = lan.filter(|_| !wanted.is_empty() && !has_external_network(view, attachments)) else {
+    let Some(lan) = lan else { return Ok(()) };
+    if wanted.is_empty() || has_external_network(view, attachments) {
         return Ok(());
-    };
+    }
 
     let message = format!(
         "ports cannot be published in network {}, because the container has its own address on the LAN: omit them, and connect to \

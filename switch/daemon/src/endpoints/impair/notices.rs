@@ -54,9 +54,10 @@ pub fn of_rename(daemon: &Daemon, view: View<'_>, container: &Container, new: &N
 
 /// Names the rules that end if a container is disconnected from a network.
 pub fn of_disconnection(container: &Container, network: &NetworkId) -> Vec<String> {
-    let Some(attachment) = container.attachment(network).filter(|_| !has_runtime(container)) else {
+    if has_runtime(container) {
         return Vec::new();
-    };
+    }
+    let Some(attachment) = container.attachment(network) else { return Vec::new() };
 
     let mut warnings = Vec::new();
     for rule in &attachment.impairment_rules {

@@ -96,13 +96,12 @@ pub fn to_cover<'a>(
     let mut covered = BTreeSet::new();
     for (link, network) in usable(view, sender) {
         let mut is_wanted = has_prefix || link.rules.iter().any(|rule| rule.to == to);
-        for peer in peers.iter().filter(|_| has_names(network)) {
-            // A container that a rule already names may be stopped, and so be in no network.
-            let is_awaited = peer.networks.is_empty()
-                && link.rules.iter().any(|rule| rule.names().any(|name| name == peer.name));
-            if is_awaited || peer.networks.contains(&network.id) {
-                covered.insert(peer.name);
-                is_wanted = true;
+        if has_names(network) {
+            for peer in &peers {
+                if is_awaited(link, peer) || peer.networks.contains(&network.id) {
+                    covered.insert(peer.name);
+                    is_wanted = true;
+                }
             }
         }
         if is_wanted {
@@ -121,6 +120,11 @@ pub fn to_cover<'a>(
         return Err(error(ErrorKind::Invalid, message));
     }
     Ok(links)
+}
+
+/// Whether a peer is in no network, but one of the link's rules already names it. Such a container may be stopped.
+fn is_awaited(link: &Link, peer: &Peer<'_>) -> bool {
+    peer.networks.is_empty() && link.rules.iter().any(|rule| rule.names().any(|name| name == peer.name))
 }
 
 fn not_covered(view: View<'_>, sender: &Links, peer: &Peer<'_>, impairment: &Impairment) -> Error {
@@ -148,16 +152,17 @@ fn not_covered(view: View<'_>, sender: &Links, peer: &Peer<'_>, impairment: &Imp
 /// Selects the links that have a rule with these destinations. If some of the rules are partitions, it selects only those, so that
 /// healing a partition does not remove a delay on another link.
 pub fn with_rule<'a>(view: View<'_>, sender: &'a Links, to: &[Destination]) -> Vec<Selected<'a>> {
-    let newest = |one: &Selected<'_>| {
-        one.link.rules.iter().rfind(|rule| rule.to == one.to).map(|rule| rule.impairment)
-    };
-    let is_partition = |one: &Selected<'_>| newest(one).is_some_and(|impairment| impairment.is_partition());
-
     let mut links = all_with_rule(view, sender, to);
     if links.iter().any(is_partition) {
         links.retain(is_partition);
     }
     links
+}
+
+/// Whether the link's newest rule with the selected destinations is a partition.
+fn is_partition(one: &Selected<'_>) -> bool {
+    let newest = one.link.rules.iter().rfind(|rule| rule.to == one.to);
+    newest.is_some_and(|rule| rule.impairment.is_partition())
 }
 
 /// Selects all links that have a rule with these destinations.
@@ -237,6 +242,11 @@ fn blocks_unicast(link: &Link) -> bool {
     })
 }
 
+/// Whether one of a link's partitions is for a prefix that contains `address`.
+fn blocks_by_prefix(link: &Link, address: &IpNet) -> bool {
+    blocked_destinations(link).any(|to| matches!(to, Destination::Prefix(prefix) if prefix.contains(address)))
+}
+
 /// Whether a link drops all packets to a peer. Where vswitch does not know the peer's addresses, a partition for any address counts.
 /// If the peer is a neighbor there, the link must also drop multicast, because vswitch cannot tell whose address that is.
 fn is_blocked(view: View<'_>, link: &Link, network: &Network, peer: &Peer<'_>) -> bool {
@@ -247,12 +257,9 @@ fn is_blocked(view: View<'_>, link: &Link, network: &Network, peer: &Peer<'_>) -
         return false;
     }
 
-    let is_in_prefix = |address: &IpNet| {
-        blocked_destinations(link)
-            .any(|to| matches!(to, Destination::Prefix(prefix) if prefix.contains(address)))
-    };
     if !has_names(network) {
-        return !peer.networks.contains(&network.id) || MULTICAST.iter().all(is_in_prefix);
+        return !peer.networks.contains(&network.id)
+            || MULTICAST.iter().all(|groups| blocks_by_prefix(link, groups));
     }
 
     let name = Destination::Container(peer.name.clone());
@@ -263,7 +270,7 @@ fn is_blocked(view: View<'_>, link: &Link, network: &Network, peer: &Peer<'_>) -
     let named = [ImpairmentRule::new(vec![name], Impairment::default())];
     let mut addresses: Vec<IpNet> = addresses_by_name(view, &named).into_values().flatten().collect();
     addresses.retain(|address| network.pools.iter().any(|pool| pool.subnet.contains(address)));
-    !addresses.is_empty() && addresses.iter().all(is_in_prefix)
+    !addresses.is_empty() && addresses.iter().all(|address| blocks_by_prefix(link, address))
 }
 
 /// Returns a warning for each interface that a rule without an interface has skipped.
