@@ -130,7 +130,11 @@ fn check_kind(network: &Network) -> Result<(), Error> {
 fn exposure(control: &Control, container: &ContainerId, network: &NetworkId) -> Option<String> {
     let seen = control.snapshot();
     let network = seen.view().network(network)?;
-    let endpoint = seen.local.endpoint_at(container, &network.id).filter(|_| network.kind.has_addresses())?;
+    if !network.kind.has_addresses() {
+        return None;
+    }
+
+    let endpoint = seen.local.endpoint_at(container, &network.id)?;
     let addresses: Vec<String> = endpoint.interface.as_ref()?.addresses().map(|ip| ip.to_string()).collect();
     Some(format!(
         "containers in network {} can reach this host at {}, including every service that listens on all addresses; the \

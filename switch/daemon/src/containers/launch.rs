@@ -137,7 +137,7 @@ fn add_socket_volume(config: &Config, launch: &mut Launch) -> Result<(), String>
 /// Describes the systemd scope of a container whose command has not started yet.
 fn scope_of(container: &Container, launch: &Launch, shim: &Shim) -> Scope {
     // A container with resource limits stays in the cgroup that enforces them. Its shim still stops it.
-    let init = launch.cgroup.is_none().then(|| shim.init_pid());
+    let init = if launch.cgroup.is_none() { Some(shim.init_pid()) } else { None };
     Scope {
         // Include the PID, since the scope of the previous run may still exist.
         name: format!("vswitch-{}-{}.scope", container.id.short(), shim.pid()),
@@ -170,13 +170,20 @@ pub async fn forget_shim(control: &Control, id: &ContainerId) {
 /// Returns the directory beside the API socket that holds the containers' hosts files, unless it could disappear while they run.
 /// Old files in /tmp are deleted periodically, and a user's runtime directory is removed at logout unless the user lingers.
 fn hosts_directory(socket: &Path) -> Option<PathBuf> {
-    let lingers = || {
-        std::env::var_os("USER").is_some_and(|user| Path::new("/var/lib/systemd/linger").join(user).is_file())
-    };
-    let lasts = socket.starts_with("/run") && (!socket.starts_with("/run/user") || lingers());
+    if !socket.starts_with("/run") {
+        return None;
+    }
+    if socket.starts_with("/run/user") && !user_lingers() {
+        return None;
+    }
+
     let mut directory = socket.as_os_str().to_owned();
     directory.push(".hosts");
-    lasts.then(|| directory.into())
+    Some(directory.into())
+}
+
+fn user_lingers() -> bool {
+    std::env::var_os("USER").is_some_and(|user| Path::new("/var/lib/systemd/linger").join(user).is_file())
 }
 
 /// Writes the container's files, and creates its cgroup if it has resource limits.
@@ -197,7 +204,8 @@ fn prepare(
     let write = if is_restart { files::prepare_restart } else { files::prepare };
     let linked = files::link_hosts(&launch.dir, hosts_directory(&config.socket).as_deref());
     let written = linked.and_then(|()| write(&launch, hosts, &resolv_conf));
-    written.map_err(|e| format!("cannot write {}: {e}", launch.dir.display())).map(|()| launch)
+    written.map_err(|e| format!("cannot write {}: {e}", launch.dir.display()))?;
+    Ok(launch)
 }
 
 /// Instructs the waiting init process to execute the container's command.
@@ -215,8 +223,10 @@ pub async fn end_process(shim: &Shim, failure: &Error) -> Exit {
         let _ = shim.signal(nix::libc::SIGKILL).await;
         shim.wait().await
     };
-    let left = || Exit { exit_code: KILLED, error: failure.message.clone() };
-    tokio::time::timeout(END_TIMEOUT, ending).await.unwrap_or_else(|_| left())
+    match tokio::time::timeout(END_TIMEOUT, ending).await {
+        Ok(exit) => exit,
+        Err(_) => Exit { exit_code: KILLED, error: failure.message.clone() },
+    }
 }
 
 /// Returns the error for a step that timed out, which is usually caused by an unresponsive file system.

@@ -245,7 +245,8 @@ async fn relaunch(
     reason: Reason,
     was_pending: bool,
 ) -> Result<(), Error> {
-    let (control, id) = (&turn.control, &container.id);
+    let control = &turn.control;
+    let id = &container.id;
     let launching = Launching::new(&control.daemon, *id);
     prerequisites::check(control, container, reason != Reason::ByHand).await?;
     let reserved = reserve(turn, container).await?;
@@ -260,9 +261,10 @@ async fn relaunch(
 
     let set_up = set_up(control, id, &launching, hold, jobs).await;
     let shim = control.daemon.shim(id);
-    let started = match &shim {
-        Some(shim) if set_up.is_ok() => start_process(shim).await,
-        _ => set_up.and(Err(shim_exited())),
+    let started = match (set_up, &shim) {
+        (Ok(()), Some(shim)) => start_process(shim).await,
+        (Ok(()), None) => Err(shim_exited()),
+        (Err(failure), _) => Err(failure),
     };
 
     let Err(failure) = started else {
@@ -529,12 +531,7 @@ fn schedule(control: &Control, id: ContainerId, run_time: Duration, reason: Reas
 
 /// Attempts an automatic restart. An error gives the reason why it must be retried.
 async fn attempt_restart(control: Control, id: ContainerId, reason: Reason) -> Result<(), String> {
-    let wants = match reason {
-        Reason::AfterBoot => Container::wants_restart_after_boot,
-        Reason::ByHand | Reason::ByPolicy => Container::wants_restart,
-    };
-    let is_wanted = || control.state().container(&id).is_some_and(wants);
-    if !is_wanted() {
+    if !is_restart_wanted(&control, &id, reason) {
         return Ok(());
     }
 
@@ -545,8 +542,18 @@ async fn attempt_restart(control: Control, id: ContainerId, reason: Reason) -> R
     prerequisites::check_disk(&control, &id).await?;
 
     match start(Change::new(&control), &id.to_string(), reason).await {
-        Err(failure) if is_wanted() => Err(failure.message),
+        Err(failure) if is_restart_wanted(&control, &id, reason) => Err(failure.message),
         _ => Ok(()),
+    }
+}
+
+fn is_restart_wanted(control: &Control, id: &ContainerId, reason: Reason) -> bool {
+    let state = control.state();
+    let Some(container) = state.container(id) else { return false };
+
+    match reason {
+        Reason::AfterBoot => container.wants_restart_after_boot(),
+        Reason::ByHand | Reason::ByPolicy => container.wants_restart(),
     }
 }
 
@@ -562,10 +569,12 @@ pub fn cancel_restart(control: &Control, id: &ContainerId) {
 /// Retries the pending restarts of the containers that share the network of `owner`, without further delay.
 fn wake_dependents(control: &Control, owner: &ContainerId) {
     let state = control.state();
-    let is_dependent =
-        |container: &Container| container.lab().is_some_and(|spec| spec.network_of == Some(*owner));
     control.daemon.waits.retry_now(|wanted| match wanted {
-        Wanted::Start(id) => state.container(id).is_some_and(is_dependent),
+        Wanted::Start(id) => state.container(id).is_some_and(|other| shares_network_of(other, owner)),
         _ => false,
     });
+}
+
+fn shares_network_of(container: &Container, owner: &ContainerId) -> bool {
+    container.lab().is_some_and(|spec| spec.network_of == Some(*owner))
 }

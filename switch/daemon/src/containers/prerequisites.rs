@@ -81,31 +81,38 @@ pub fn network_owner(control: &Control, owner: &ContainerId) -> Result<(Containe
         return Err(error(ErrorKind::NotFound, message));
     };
 
-    let shim = control.daemon.shim(&owner.id).filter(|_| owner.phase == Phase::Running);
-    let Some(shim) = shim else {
-        let message =
-            format!("cannot join the network of {0}, which is not running: start {0} first", owner.name);
-        return Err(error(ErrorKind::Conflict, message));
-    };
-    Ok((owner.clone(), shim))
+    if owner.phase == Phase::Running
+        && let Some(shim) = control.daemon.shim(&owner.id)
+    {
+        return Ok((owner.clone(), shim));
+    }
+
+    let message =
+        format!("cannot join the network of {0}, which is not running: start {0} first", owner.name);
+    Err(error(ErrorKind::Conflict, message))
 }
 
 /// Returns a message if the container's root directory or one of its volumes is missing.
 fn missing_directory(spec: &LabSpec) -> Option<String> {
     let binds = spec.settings.binds.iter().map(|bind| (&bind.source, bind.create_source));
-    let mut all = spec.rootfs.iter().map(|root| (root, false)).chain(binds);
-    all.find_map(|(path, may_be_made)| {
+    let all = spec.rootfs.iter().map(|root| (root, false)).chain(binds);
+
+    for (path, may_be_made) in all {
         let resolved = &path_in(path);
         if let Some(point) = awaited_mount(resolved) {
             return Some(format!("{path} is on {}, which is not mounted yet", point.display()));
         }
 
         // An unreadable directory is reported by the start itself.
-        let is_missing = matches!(resolved.try_exists(), Ok(false)) && !(may_be_made && is_volatile(resolved));
-        is_missing.then(|| {
-            format!("{path} does not exist: mount its disk, or start the container manually to create the directory")
-        })
-    })
+        let is_missing =
+            matches!(resolved.try_exists(), Ok(false)) && !(may_be_made && is_volatile(resolved));
+        if is_missing {
+            return Some(format!(
+                "{path} does not exist: mount its disk, or start the container manually to create the directory"
+            ));
+        }
+    }
+    None
 }
 
 /// Returns whether a missing directory was on a tmpfs, which a reboot clears.

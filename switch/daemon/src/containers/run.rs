@@ -57,14 +57,16 @@ pub async fn run(
     };
 
     let seen = control.snapshot();
-    let network_of = request.network_container.as_deref();
-    let network_of =
-        network_of.map(|of| find_container(seen.view(), of).map(|owner| owner.id)).transpose()?;
-    let bridge = || vec![RunNetwork { network: "bridge".into(), ..RunNetwork::default() }];
-    let networks = match request.networks.is_empty() {
-        _ if network_of.is_some() => Vec::new(),
-        true => bridge(),
-        false => request.networks.clone(),
+    let network_of = match &request.network_container {
+        Some(reference) => Some(find_container(seen.view(), reference)?.id),
+        None => None,
+    };
+    let networks = if network_of.is_some() {
+        Vec::new()
+    } else if request.networks.is_empty() {
+        vec![RunNetwork { network: "bridge".into(), ..RunNetwork::default() }]
+    } else {
+        request.networks.clone()
     };
 
     let is_random = request.name.is_none();
@@ -109,12 +111,11 @@ async fn create(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
     let mut warnings = discarded(control, &wanted, &new.attachments);
     warnings.extend(vswitch_runtime::user_changes_warning(&new.spec));
 
-    let reserved = match start {
-        true => {
-            let publisher = Publisher { container, name: new.name.clone(), runtime: None };
-            Some(reserve_for(control, publisher, wanted, &new.attachments).await?)
-        }
-        false => None,
+    let reserved = if start {
+        let publisher = Publisher { container, name: new.name.clone(), runtime: None };
+        Some(reserve_for(control, publisher, wanted, &new.attachments).await?)
+    } else {
+        None
     };
     if let Some(reserved) = &reserved {
         publish_in_cluster(turn, &container, &new.attachments, &reserved.ports()).await?;
@@ -172,14 +173,17 @@ async fn add_to_state(turn: &Turn, new: NewContainer) -> Result<Begun, Error> {
             Err(refused) => refused,
         };
 
-        let is_taken = || control.state().containers().any(|container| container.name == create.name);
-        if !new.is_random || refused.kind != ErrorKind::Conflict || !is_taken() {
+        if !new.is_random || refused.kind != ErrorKind::Conflict || !is_taken(control, &create.name) {
             return Err(refused);
         }
         create.name = free_name(control);
         id = random_request_id();
     }
     Err(error(ErrorKind::Conflict, "cannot find an unused random name: specify one with --name"))
+}
+
+fn is_taken(control: &Control, name: &Name) -> bool {
+    control.state().containers().any(|container| container.name == *name)
 }
 
 fn free_name(control: &Control) -> Name {
@@ -199,19 +203,18 @@ fn check_host_network(
     let state = control.state();
     let mut networks = attachments.iter().filter_map(|a| state.network(&a.network));
     let is_host = networks.any(|network| network.driver == Driver::Host);
-    match request.settings.sysctls.keys().next() {
-        Some(name) if is_host => {
-            let message = format!("sysctl '{name}' is not allowed in the network namespace of the host");
-            Err(error(ErrorKind::Invalid, message))
-        }
-        _ => Ok(is_host),
+
+    if is_host && let Some(name) = request.settings.sysctls.keys().next() {
+        let message = format!("sysctl '{name}' is not allowed in the network namespace of the host");
+        return Err(error(ErrorKind::Invalid, message));
     }
+    Ok(is_host)
 }
 
 /// Returns the host's name. As in Docker, a container on the host network inherits it.
 fn hostname_of_the_host() -> Option<String> {
     let name = nix::unistd::gethostname().ok()?.into_string().ok()?;
-    Some(name).filter(|name| is_hostname(name))
+    if is_hostname(&name) { Some(name) } else { None }
 }
 
 fn check(request: &api::Run) -> Result<(), Error> {
@@ -242,13 +245,13 @@ fn check(request: &api::Run) -> Result<(), Error> {
     if let Some(dir) = request.workdir.as_deref().filter(|dir| !Path::new(dir).is_absolute()) {
         return invalid(format!("the working directory {dir:?} is not absolute; it must begin with /"));
     }
-    match request.rootfs.as_deref().map(Path::new) {
-        Some(dir) if !dir.is_absolute() => {
-            invalid(format!("the rootfs {dir:?} is not absolute; it must begin with /"))
-        }
-        // Leave it to the shim to check that the rootfs is a directory, because accessing its file system may block.
-        _ => Ok(()),
+    // Leave it to the shim to check that the rootfs is a directory, because accessing its file system may block.
+    if let Some(dir) = request.rootfs.as_deref().map(Path::new)
+        && !dir.is_absolute()
+    {
+        return invalid(format!("the rootfs {dir:?} is not absolute; it must begin with /"));
     }
+    Ok(())
 }
 
 /// Returns whether `name` is a valid host name (RFC 1123 section 2.1) of at most 63 bytes, and thus a single word in /etc/hosts.

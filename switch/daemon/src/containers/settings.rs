@@ -45,11 +45,12 @@ pub(super) fn check(request: &Run, data_dir: &Path) -> Result<(), Error> {
     check_ports(settings)?;
     check_limits(&settings.limits)?;
 
-    let is_signal = |number: &i32| (1..=64).contains(number);
-    match settings.stop_signal.filter(|number| !is_signal(number)) {
-        Some(number) => refuse(format!("{number} is not a valid stop signal; use a number from 1 to 64")),
-        None => Ok(()),
+    if let Some(number) = settings.stop_signal
+        && !(1..=64).contains(&number)
+    {
+        return refuse(format!("{number} is not a valid stop signal; use a number from 1 to 64"));
     }
+    Ok(())
 }
 
 /// Validates the settings of a container that shares another container's network.
@@ -116,15 +117,18 @@ fn check_texts(settings: &Settings) -> Result<(), Error> {
         return refuse("an entrypoint, user, group or sysctl cannot contain a NUL byte");
     }
 
-    let is_domain = |name: &str| {
-        name.len() <= 64 && name.split('.').all(|label| !label.is_empty() && label.bytes().all(is_name_byte))
-    };
-    match settings.domainname.as_deref().filter(|name| !is_domain(name)) {
-        Some(name) => refuse(format!(
+    if let Some(name) = &settings.domainname
+        && !is_domain(name)
+    {
+        return refuse(format!(
             "{name:?} is not a domain name; use at most 64 characters from letters, digits, '.', '_' and '-'"
-        )),
-        None => Ok(()),
+        ));
     }
+    Ok(())
+}
+
+fn is_domain(name: &str) -> bool {
+    name.len() <= 64 && name.split('.').all(|label| !label.is_empty() && label.bytes().all(is_name_byte))
 }
 
 fn is_name_byte(byte: u8) -> bool {
@@ -185,12 +189,9 @@ fn check_source(bind: &Bind, data_dir: &Path) -> Result<(), Error> {
 }
 
 fn check_privileges(settings: &Settings) -> Result<(), Error> {
-    for (name, flag) in settings
-        .cap_add
-        .iter()
-        .map(|name| (name, "CapAdd"))
-        .chain(settings.cap_drop.iter().map(|name| (name, "CapDrop")))
-    {
+    let added = settings.cap_add.iter().map(|name| (name, "CapAdd"));
+    let dropped = settings.cap_drop.iter().map(|name| (name, "CapDrop"));
+    for (name, flag) in added.chain(dropped) {
         if vswitch_runtime::capability_name(name).as_ref() != Some(name) {
             return refuse(format!(
                 "invalid {flag}: unknown capability: {name:?}; use a name such as NET_ADMIN"
@@ -206,11 +207,10 @@ fn check_privileges(settings: &Settings) -> Result<(), Error> {
     }
 
     for limit in &settings.ulimits {
-        let unbounded = |value: i64| if value < 0 { u64::MAX } else { value as u64 };
         if !vswitch_runtime::is_resource(&limit.name) {
             return refuse(format!("invalid ulimit type: {}", limit.name));
         }
-        if unbounded(limit.soft) > unbounded(limit.hard) {
+        if ulimit_value(limit.soft) > ulimit_value(limit.hard) {
             return refuse(format!(
                 "ulimit soft limit must be less than or equal to hard limit: {} > {}",
                 limit.soft, limit.hard
@@ -219,6 +219,11 @@ fn check_privileges(settings: &Settings) -> Result<(), Error> {
     }
 
     settings.sysctls.keys().try_for_each(|name| vswitch_runtime::check_sysctl(name)).or_else(refuse)
+}
+
+/// Converts a ulimit for comparison. A negative value means unlimited.
+fn ulimit_value(value: i64) -> u64 {
+    if value < 0 { u64::MAX } else { value as u64 }
 }
 
 fn check_resolver(settings: &Settings) -> Result<(), Error> {
@@ -230,9 +235,6 @@ fn check_resolver(settings: &Settings) -> Result<(), Error> {
         ));
     }
 
-    let is_word =
-        |text: &str| !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control());
-    let is_separator = |c: char| c.is_ascii_punctuation() && !matches!(c, '.' | '-' | '_');
     if let Some(domain) = dns.search.iter().find(|domain| domain.contains(is_separator)) {
         return refuse(format!("{domain:?} is not a valid domain; give --dns-search once for each domain"));
     }
@@ -245,6 +247,14 @@ fn check_resolver(settings: &Settings) -> Result<(), Error> {
         )),
         None => Ok(()),
     }
+}
+
+fn is_word(text: &str) -> bool {
+    !text.is_empty() && !text.contains(|c: char| c.is_whitespace() || c.is_control())
+}
+
+fn is_separator(c: char) -> bool {
+    c.is_ascii_punctuation() && !matches!(c, '.' | '-' | '_')
 }
 
 pub(super) fn check_limits(limits: &Limits) -> Result<(), Error> {

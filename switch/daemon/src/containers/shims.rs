@@ -28,8 +28,10 @@ pub fn present(daemon: &Daemon, reference: &str) -> Result<Arc<Shim>, Error> {
 pub fn started(daemon: &Daemon, reference: &str) -> Result<Arc<Shim>, Error> {
     let seen = daemon.snapshot();
     let container = find_container(seen.view(), reference)?;
-    let shim = of_container(daemon, container)?;
-    if container.phase == Phase::Running { shim } else { None }.ok_or_else(|| not_running(container))
+    match of_container(daemon, container)? {
+        Some(shim) if container.phase == Phase::Running => Ok(shim),
+        _ => Err(not_running(container)),
+    }
 }
 
 /// Returns the shim of a container that vswitchd runs, if it currently has one.

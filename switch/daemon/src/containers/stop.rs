@@ -42,7 +42,10 @@ async fn stop_by_hand(control: &Control, id: &ContainerId) -> Result<Durability,
             cancel_restart(control, &container);
             // Repeated requests must not pile up while the disk is not writable.
             if control.state().container(&container).is_some_and(|found| found.stopped_by_hand) {
-                return Ok(flush(control).await.map_or_else(Durability::Deferred, |()| Durability::Stored));
+                return match flush(control).await {
+                    Ok(()) => Ok(Durability::Stored),
+                    Err(cause) => Ok(Durability::Deferred(cause)),
+                };
             }
 
             let (durability, begun) =
@@ -165,14 +168,13 @@ pub async fn stop_containers_without_scope(config: &Config) {
         return;
     }
 
-    let group_of = |process: &str| fs::read(format!("/proc/{process}/cgroup")).ok();
     let mut stopping = JoinSet::new();
     let mut longest = Duration::ZERO;
 
     for entry in fs::read_dir(config.data_dir.join("containers")).into_iter().flatten().flatten() {
         let Found::Running(shim) = reconnect(&entry.path()).await else { continue };
         let Ok(launch) = files::read_config(&entry.path()) else { continue };
-        if group_of(&shim.pid().to_string()) == group_of("self") {
+        if cgroup_of(&shim.pid().to_string()) == cgroup_of("self") {
             let (signal, timeout) = stop_settings(&launch.spec.settings);
             longest = longest.max(timeout);
             stopping.spawn(task::boxed(async move { stop_process(&shim, signal, timeout).await }));
@@ -181,6 +183,10 @@ pub async fn stop_containers_without_scope(config: &Config) {
 
     systemd::extend_stop_timeout(longest);
     stopping.join_all().await;
+}
+
+fn cgroup_of(process: &str) -> Option<Vec<u8>> {
+    fs::read(format!("/proc/{process}/cgroup")).ok()
 }
 
 /// Kills a container's process or cancels its start, and waits until the exit is recorded in the state.

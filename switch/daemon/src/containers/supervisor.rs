@@ -42,39 +42,46 @@ pub fn with_current_paths(mut spec: LabSpec) -> LabSpec {
     }
 
     let binds = &mut spec.settings.binds;
-    let bind = |source: &Path, target: &str, read_only| Bind {
-        source: from_bytes(source.as_os_str().as_encoded_bytes()),
-        target: target.into(),
-        read_only,
-        create_source: false,
-    };
-
     if let Some(program) = find_vswitchctl(&spec.command[0]) {
         binds.retain(|bind| bind.source != spec.command[0]);
-        binds.push(bind(&program, PROGRAM, true));
+        binds.push(new_bind(&program, PROGRAM, true));
         spec.command[0] = PROGRAM.into();
     }
 
     let disk = spec.labels.get(qemu::DIRECTORY_LABEL).map(|directory| path_in(directory).join(qemu::DISK));
     if let Some(disk) = disk.filter(|disk| disk.exists()) {
         // The container may still have volumes for an earlier QEMU, or for the image and the seed of a disk in the old format.
-        let is_gone = |bind: &Bind| bind.read_only && !bind.create_source && !path_in(&bind.source).exists();
         binds.retain(|bind| {
             ![DISK_IN_CONTAINER, SEED_IN_CONTAINER].contains(&&*bind.target) && !is_gone(bind)
         });
-        binds.push(bind(&disk, DISK_IN_CONTAINER, false));
+        binds.push(new_bind(&disk, DISK_IN_CONTAINER, false));
 
         // QEMU must neither change the image, which other disks share, nor put a link in place of the file that `ssh` writes.
         for (name, read_only) in [("image", true), ("known_hosts", false)] {
-            let (source, target) = (disk.join(name), format!("{DISK_IN_CONTAINER}/{name}"));
+            let source = disk.join(name);
+            let target = format!("{DISK_IN_CONTAINER}/{name}");
             binds.retain(|bind| bind.target != target);
             if source.symlink_metadata().is_ok_and(|found| found.is_file()) {
-                binds.push(bind(&source, &target, read_only));
+                binds.push(new_bind(&source, &target, read_only));
             }
         }
     }
 
     spec
+}
+
+fn new_bind(source: &Path, target: &str, read_only: bool) -> Bind {
+    Bind {
+        source: from_bytes(source.as_os_str().as_encoded_bytes()),
+        target: target.into(),
+        read_only,
+        create_source: false,
+    }
+}
+
+/// Returns whether the source of a read-only volume no longer exists and will not be created. May block.
+fn is_gone(bind: &Bind) -> bool {
+    bind.read_only && !bind.create_source && !path_in(&bind.source).exists()
 }
 
 /// Finds the vswitchctl that was installed with this daemon, or else the one that `created` the container, or else one in the PATH.
