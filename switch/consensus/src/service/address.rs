@@ -137,6 +137,7 @@ impl Member {
         let (Some(transport), Some(before)) = (self.transport(), config.own_address()) else {
             return Err(ClusterError::NotInACluster);
         };
+
         // The old listener is closed first, because both may need the same port.
         if let Some(closed) = transport.stop_accepting() {
             _ = closed.await;
@@ -149,6 +150,7 @@ impl Member {
                 return Err(error);
             }
         }
+
         *lock(&config.host_info.address) = Some(address);
         // New connections announce the new address.
         transport.reconnect();
@@ -161,6 +163,7 @@ impl Member {
         if self.transport().and_then(|transport| transport.stop_accepting()).is_none() {
             return;
         }
+
         tracing::info!("this node was removed from the cluster and has closed its cluster port");
         if let Err(error) = ADDRESS.remove(&self.config.dir) {
             tracing::warn!("cannot delete the stored address of this node: {error}");

@@ -214,18 +214,22 @@ impl Member {
         if !self.is_leader() || self.group.read().await.is_err() {
             return Err(self.not_leader());
         }
+
         let authority = self.present_authority().ok_or(Response::Busy)?;
         let secret = authority.token(applicant.role, self.state().token_epoch(applicant.role)).secret;
         if !has_token(&secret, &applicant) {
             return Err(Response::Denied(Denied::Token));
         }
+
         // The new node could get the ID of a node that joined after a restored backup, and would be mistaken for it.
         let view = self.view();
         if view.status.witnesses.iter().any(|node| view.state.membership(*node) == Membership::Unknown) {
             return Err(self.not_proposed(Proposed::Refused(NotProposed::LostChanges)));
         }
+
         self.remove_unfinished_join(&applicant).await;
         let role = self.remove_former_node(&applicant).await?;
+
         let stamp = self.new_stamp(applicant.proposal());
         let Applicant { public_key, info, .. } = applicant;
         let change = SharedChange::AddNode { info, role };
@@ -236,10 +240,12 @@ impl Member {
         if self.check_node(node).is_err() {
             return Err(Response::Denied(Denied::NotAMember(node)));
         }
+
         // The CA may have been rotated in the meantime. A retried request then gets a certificate from the new CA.
         let authority = self.present_authority().ok_or(Response::Busy)?;
         let issued = authority.sign(node, &public_key, (self.config.clock)());
         let issued = issued.map_err(|_| Response::Denied(Denied::Certificate))?;
+
         let identity = self.identity();
         let state = self.state();
         let authorities = state.authorities().ok_or(Response::Busy)?;
@@ -289,8 +295,10 @@ impl Member {
         if status.role != RaftRole::Leader {
             return None;
         }
+
         // An idle learner that has vanished is shown as down the next time.
         _ = self.group.offer(Input::Probe);
+
         let tick_ms = self.config.tick.as_millis() as u64;
         let own = NodeProgress {
             node: self.node,
@@ -306,6 +314,7 @@ impl Member {
             silent_ms: peer.silent_ticks.map(|ticks| ticks * tick_ms),
             is_reachable: peer.is_reachable,
         });
+
         Some(Progress {
             leader: self.node,
             term: status.term,

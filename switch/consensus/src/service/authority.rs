@@ -45,6 +45,7 @@ impl Member {
             self.commit_stamped(stamp, self.prepare_rotation().await?).await?;
             tracing::info!("rotated the cluster's certificate authority");
         }
+
         let deadline = Instant::now() + STEP_TIMEOUT;
         _ = self.wait_for(deadline, |view| waiting_for_reachable(view, self.node) == 0).await;
         self.rotation()
@@ -71,6 +72,7 @@ impl Member {
         let voters = self.view().status.members.voters.clone();
         let mut without: Vec<NodeId> = voters.iter().copied().filter(|voter| *voter != self.node).collect();
         let deadline = Instant::now() + STEP_TIMEOUT;
+
         loop {
             let mut left = Vec::new();
             for voter in without {
@@ -80,6 +82,7 @@ impl Member {
                 }
             }
             without = left;
+
             let have = voters.len() - without.len();
             if have > voters.len() / 2 {
                 return Ok(());

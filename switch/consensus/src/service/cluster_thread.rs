@@ -129,6 +129,7 @@ impl GroupHandle {
             failure: None,
             violations: Arc::default(),
         };
+
         let (publish_leader, leader) = watch::channel(view.status.leader);
         let (publish, published) = watch::channel(view.clone());
         let cluster_thread = ClusterThread {
@@ -143,6 +144,7 @@ impl GroupHandle {
             publish_leader,
             is_published: true,
         };
+
         let run = move || vitals.run("the cluster thread", || cluster_thread.run(&received, tick));
         let thread = std::thread::Builder::new().name("cluster".into()).spawn(run)?;
         Ok((GroupHandle { inputs, view: published, leader }, thread))
@@ -230,12 +232,14 @@ impl ClusterThread {
             let late_ticks = if self.group.is_resting() { RESTING_TICKS - 1 } else { 0 };
             let wake_at = next_tick + tick * late_ticks;
             let received = inputs.recv_timeout(wake_at.saturating_duration_since(Instant::now()));
+
             for _ in 0..late_ticks {
                 if Instant::now() >= next_tick + tick {
                     self.group.tick();
                     next_tick += tick;
                 }
             }
+
             match received {
                 Ok(input) => {
                     stop |= !self.take(input);
@@ -250,6 +254,7 @@ impl ClusterThread {
                 self.group.close();
                 return;
             }
+
             let now = Instant::now();
             let ticks = now >= next_tick;
             if ticks {
@@ -259,6 +264,7 @@ impl ClusterThread {
                 // out.
                 next_tick = (next_tick + tick).max(now);
             }
+
             while self.group.has_ready() {
                 self.turn();
             }
@@ -323,6 +329,7 @@ impl ClusterThread {
             );
             Violations { message, count: 0, last }
         });
+
         *violation = Violations { message, count: violation.count + 1, last };
         self.is_published = false;
     }
@@ -334,11 +341,13 @@ impl ClusterThread {
             self.sync_times.add(begun.elapsed());
         }
         self.is_published = false;
+
         let Output { applied, lost, reads, failure, advanced, .. } = output;
         if advanced || !applied.is_empty() {
             // Publish before responding, so that the caller sees its change in the view.
             self.publish();
         }
+
         for (request, outcome) in applied {
             let Some(proposal) = self.proposals.remove(&request) else { continue };
             self.view.commit_times.add(proposal.since.elapsed());
@@ -346,17 +355,20 @@ impl ClusterThread {
                 _ = answer.send(Proposed::Applied(outcome.clone()));
             }
         }
+
         for request in lost {
             let Some(proposal) = self.proposals.remove(&request) else { continue };
             for answer in proposal.answers {
                 _ = answer.send(Proposed::Lost);
             }
         }
+
         for (token, outcome) in reads {
             if let Some(answer) = self.reads.remove(&token) {
                 _ = answer.send(outcome);
             }
         }
+
         if let Some(failure) = failure {
             let text: Arc<str> = failure.to_string().into();
             // A full disk fails in different ways as long as it is full.
@@ -372,9 +384,11 @@ impl ClusterThread {
         if !self.group.is_failing() && self.view.failure.take().is_some() {
             tracing::info!("cluster replication works again on this node");
         }
+
         self.view.state = self.group.machine().clone();
         self.group.forget_witnesses(|node| self.view.state.membership(node) == Membership::Removed);
         self.view.status = Arc::new(self.group.status());
+
         let leader = self.view.status.leader;
         self.publish.send_replace(self.view.clone());
         self.publish_leader.send_if_modified(|before| std::mem::replace(before, leader) != leader);

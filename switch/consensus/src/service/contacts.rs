@@ -48,6 +48,7 @@ impl Contacts {
             seeds.extend(request.addresses.iter().copied().filter(is_unlisted).map(HostPort::from));
         }
         seeds.truncate(SEEDS_MAX);
+
         let leader = joined.nodes.first().filter(|(_, listed)| *listed != address);
         let alternates = leader.map(|(node, _)| (*node, address)).into_iter().collect();
         Contacts { seeds, alternates }
@@ -71,6 +72,7 @@ pub(super) async fn run(
     revision: watch::Sender<u64>,
 ) {
     let seeds = [&member.config.hints[..], &contacts.seeds].concat();
+
     let store = async {
         let mut retry = Retry::default();
         loop {
@@ -82,6 +84,7 @@ pub(super) async fn run(
             if alternates == contacts.alternates && !retry.is_due() {
                 continue;
             }
+
             for (node, address) in
                 alternates.iter().filter(|(node, at)| contacts.alternates.get(node) != Some(at))
             {
@@ -91,16 +94,19 @@ pub(super) async fn run(
                 contacts.alternates = alternates;
                 revision.send_modify(|revision| *revision += 1);
             }
+
             let saved = CONTACTS.save(&member.config.dir, &(member.identity().cluster, contacts.clone()));
             retry.note("the addresses of other nodes", saved);
         }
     };
+
     let search = async {
         loop {
             let found = resolve(&seeds).await;
             transport.book().set_seeds(found);
             sleep(LOOKUP_INTERVAL).await;
             transport.dial_failed.notified().await;
+
             // Behind NAT, a node needs every relay, and the leader may know an alternate address.
             if member.config.mobility().is_behind_nat
                 && let Some(Response::NodeAddresses(known)) =
@@ -110,6 +116,7 @@ pub(super) async fn run(
             }
         }
     };
+
     tokio::join!(store, search);
 }
 

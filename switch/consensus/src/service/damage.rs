@@ -117,6 +117,7 @@ impl ClusterHandle {
             Identity(IdentityError::Newer { .. }) => "upgrade vswitchd, or else ",
             _ => "",
         };
+
         let cause = match error {
             Identity(IdentityError::Io { path, source }) | Open(OpenError::Io { path, source }) => {
                 format!("{} cannot be read ({source})", path.display())
@@ -131,6 +132,7 @@ impl ClusterHandle {
             Snapshot(_) => format!("{} is damaged", config.dir.join(LOG).display()),
             other => return Err(other),
         };
+
         // Only voters have the CA key. A learner's host must not be given the voter token.
         let rejoin = if config.dir.join(AUTHORITY).exists() {
             "run `vswitchctl cluster join --token TOKEN ADDRESS` with a voter token and another node's address (after \
@@ -145,6 +147,7 @@ impl ClusterHandle {
                 "{rejoin}; if there is no other node, restore a snapshot or leave the cluster with --force"
             ),
         };
+
         let message = format!(
             "{cause}, so this node does not vote and its overlay networks are down: {first_step}{remedy}"
         );
@@ -158,6 +161,7 @@ impl ClusterHandle {
         if self.damage().is_none() {
             return Ok(());
         }
+
         let Config { dir, clock, .. } = &*self.0.config;
         let kept = dir.with_extension(format!("damaged-{}", clock()));
         vswitch_sys::replace::ignore_absent(std::fs::rename(dir, &kept))
@@ -177,6 +181,7 @@ impl Member {
         {
             return Ok(applicant.role);
         }
+
         let _management_lock = self.management_lock.lock().await;
         let state = self.state();
         let former = state.nodes().find(|node| node.info.name == applicant.info.name && node.id != self.node);
@@ -185,6 +190,7 @@ impl Member {
         let Some(former) = former.filter(|_| !state.is_settled(&applicant.proposal())) else {
             return Ok(applicant.role);
         };
+
         // The daemon may have restarted a moment ago. The second check gives a new leader time to hear from the node.
         self.wait_for(Instant::now() + STEP_TIMEOUT, |view| !is_heard(view, former.id)).await;
         if !self.answers(former.id).await {

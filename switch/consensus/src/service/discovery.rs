@@ -41,13 +41,16 @@ pub(super) async fn run(member: Arc<Member>) {
     let mut looks = interval(DISCOVERY_INTERVAL.min(member.config.tick * 10));
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut kept = ADDRESSES_FILE.load_hint(&member.config.dir).unwrap_or_default();
+
     // Skip the first tick: the other nodes will contact a newly started node shortly.
     looks.tick().await;
     let (mut complete_at, mut not_before) = (Instant::now(), Instant::now());
+
     loop {
         looks.tick().await;
         member.save_addresses(&mut kept);
         member.expire_refusals();
+
         if !member.misses_nodes() {
             (complete_at, not_before) = (Instant::now(), Instant::now());
         } else if Instant::now() >= not_before || !member.is_learner() || member.view().status.is_muted {
@@ -67,10 +70,12 @@ impl Member {
         let Some(transport) = self.transport().filter(|_| self.is_leader() && !info.is_behind_nat) else {
             return;
         };
+
         let is_at = async |node, address| match node == self.node {
             true => self.config.address() == address,
             false => transport.probe(node, address).await,
         };
+
         let state = self.state();
         let holder = state.nodes().filter(|node| node.id != id && !node.info.is_behind_nat).find(|node| {
             let NodeInfo { address, vtep, .. } = node.info;
@@ -80,6 +85,7 @@ impl Member {
         if !is_at(id, info.address).await || is_at(holder.id, holder.info.address).await {
             return;
         }
+
         let vtep = holder.placeholder();
         let unknown =
             NodeInfo { address: (vtep, holder.info.address.port()).into(), vtep, ..holder.info.clone() };
@@ -124,6 +130,7 @@ impl Member {
             }
             transport.book().set_hints(hints);
         }
+
         let by_state = view.state.voters().map(|node| node.id);
         let voters: BTreeSet<NodeId> = view.status.members.all_voters().chain(by_state).collect();
         let mut asked = JoinSet::new();
@@ -131,6 +138,7 @@ impl Member {
             let member = self.clone();
             asked.spawn(async move { member.call(voter, Request::NodeAddresses, CALL_TIMEOUT).await });
         }
+
         while let Some(answer) = asked.join_next().await {
             // Ignore voters that are unreachable or run an older version.
             if let Ok(Ok(Response::NodeAddresses(node_addresses))) = answer {

@@ -63,6 +63,7 @@ impl DuplicateNodes {
         let refused = lock(&self.0);
         let recent =
             refused.iter().filter(|(node, (_, _, last))| last.elapsed() <= SHOWN && Some(**node) != omitted);
+
         let message = |(node, (at, refusal, _)): (&NodeId, &(SocketAddr, Refusal, Instant))| match refusal {
             Refusal::Duplicate { at: other, .. } => format!(
                 "node {0} was started twice, from copies of one data directory: the instance at {at} is rejected because \

@@ -49,6 +49,7 @@ impl Member {
         let Some(transport) = self.transport() else { return Ok(()) };
         let voters: Vec<NodeId> =
             self.state().voters().map(|node| node.id).filter(|id| *id != self.node).collect();
+
         let mut problem = None;
         for voter in voters {
             let Some(outcome) = transport.call_for_renewal(voter, Request::Renew { public_key }).await else {
@@ -103,6 +104,7 @@ impl Member {
             Ok(Response::Denied(denied)) => return denied.to_string(),
             Ok(_) => return "the voters have no quorum".into(),
         };
+
         self.note_refusal(voter, refusal.clone());
         refusal.to_string()
     }

@@ -113,11 +113,13 @@ impl RunningMember {
         let failed = |source| ClusterError::Listen { address: listen, source };
         let listener = transport::listen(listen).map_err(failed)?;
         let bound = listener.local_addr().map_err(failed)?;
+
         let config = Arc::new(Config { listen: Some(bound), ..Config::clone(config) });
         let credentials = Credentials::new(Arc::new(identity.clone()), &config.clock)?;
         // A damaged key has been reported already, but stays in place on a read-only disk.
         let authority =
             Authority::load(&config.dir).ok().flatten().filter(|authority| authority.is_of(identity.cluster));
+
         let (group, log_at_start) = open_group(&config, &identity).await?;
         let incarnation =
             Incarnation { starts: next_start(&config.dir)?, nonce: rand::random(), log_at_start };
@@ -133,13 +135,16 @@ impl RunningMember {
         };
         let (group, thread) = GroupHandle::start(group, config.tick, config.vitals.clone(), send)
             .map_err(ClusterError::Thread)?;
+
         let start = NodeStart { count: incarnation.starts, nonce: incarnation.nonce };
         let member = Arc::new(Member::new(config.clone(), identity, authority, start, group, slot.clone()));
         let (transport, going) = Transport::new(config.address(), credentials, incarnation, member.clone());
         let contacts = CONTACTS.load_for(&config.dir, member.identity().cluster).unwrap_or_default();
         contacts.alternates.iter().for_each(|(node, address)| transport.confirm(*node, *address));
+
         let keep_contacts = contacts::run(member.clone(), transport.clone(), contacts, revision.clone());
         let watch_reachability = reachability::run(member.clone(), transport.clone());
+
         let connecting = member.clone();
         let connect = move || {
             transport.accept(listener, connecting.config.address());
@@ -152,6 +157,7 @@ impl RunningMember {
             Ok(()) => connect(),
             Err(error) => _ = tasks.spawn(task::boxed(connect_when_recorded(member.clone(), error, connect))),
         }
+
         let vitals = || config.vitals.clone();
         tasks.spawn(
             vitals().watch("a cluster task", reconcile_members::publish_changes(member.clone(), revision)),
@@ -189,6 +195,7 @@ async fn connect_when_recorded(member: Arc<Member>, error: IdentityError, connec
     let problem = format!("this node cannot connect to other nodes until its disk is writable: {error}");
     tracing::error!("{problem}");
     member.config.problems.set_error(Source::StartCount, Some(problem));
+
     let record = || {
         let (dir, count) = (member.config.dir.clone(), member.start.count);
         spawn_blocking(move || record_start(&dir, count))
@@ -196,6 +203,7 @@ async fn connect_when_recorded(member: Arc<Member>, error: IdentityError, connec
     while !matches!(record().await, Ok(Ok(()))) {
         sleep(RECORD_RETRY).await;
     }
+
     tracing::info!("the disk is writable again; connecting to the other nodes");
     member.config.problems.clear(Source::StartCount);
     connect();
@@ -212,6 +220,7 @@ async fn open_group(
         snapshot_policy: config.snapshot_policy,
         ..Settings::new(rand::random())
     };
+
     let opening = path.clone();
     let open = move || match Group::open(Store::at(&opening), settings) {
         Ok(group) => {
@@ -227,6 +236,7 @@ async fn open_group(
     if group.node() != identity.node {
         return Err(IdentityError::Damaged(path).into());
     }
+
     for witness in WITNESSES.load_for(&config.dir, identity.cluster).unwrap_or_default() {
         group.add_witness(witness);
     }
@@ -309,6 +319,7 @@ impl ClusterHandle {
         if chosen.or(self.own_address()).is_none() {
             return Err(ClusterError::NotListening);
         }
+
         let Ok(member) = self.member() else {
             drop(membership_lock);
             let state = match self.damage() {
@@ -319,15 +330,18 @@ impl ClusterHandle {
             };
             return self.create_cluster(state, newest(), chosen).await;
         };
+
         let identity = member.identity();
         if member.state().nodes().any(|node| node.id != member.node) {
             return Err(ClusterError::InACluster(identity.cluster));
         }
+
         let token = self.token(Role::Voter).await?.token;
         if let Some(chosen) = chosen.filter(|chosen| Some(*chosen) != self.own_address()) {
             member.move_to(chosen).await?;
             member.update_info().await?;
         }
+
         let address = self.0.config.address();
         Ok(ClusterFounded {
             cluster: identity.cluster,
@@ -393,16 +407,19 @@ impl ClusterHandle {
         if let Ok(member) = self.member() {
             return Err(ClusterError::InACluster(member.identity().cluster));
         }
+
         // A node with damaged files may still know its address.
         let chosen = chosen.or(*lock(&config.host_info.address));
         let now_ms = (config.clock)();
         let cluster = ClusterId(rand::random());
         let authority = Authority::create(cluster, now_ms)?;
         let info = config.info_at(chosen.map_or(config.address(), OwnAddress::advertised));
+
         let node = snapshot::reduce(&mut state, None, &info, authority.certificate(), now_ms)
             .map_err(SnapshotFileError::Misfit)?;
         let raise = SharedChange::RaiseLevel { level };
         snapshot::apply(&mut state, node, raise, now_ms).map_err(SnapshotFileError::Misfit)?;
+
         let (key, public_key) = new_key()?;
         let issued = authority.sign(node, &public_key, now_ms)?;
         let certificate = authority.certificate().to_vec();
@@ -417,6 +434,7 @@ impl ClusterHandle {
         task::block_in_place(|| create(&config.dir.join(LOG), node, InitialLog::founder(&state)))?;
         authority.save(&config.dir)?;
         self.enter(identity, chosen).await?;
+
         let member = self.member()?;
         let deadline = Instant::now() + config.timeout;
         if member.wait_for(deadline, |view| view.status.leader == Some(node)).await.is_none() {
@@ -465,12 +483,14 @@ impl ClusterHandle {
         let token: Token = request.token.0.parse()?;
         let own = chosen.or(self.own_address()).ok_or(ClusterError::NotListening)?;
         self.check_may_join(&token, request.discard)?;
+
         // Check first that the port is free, so that the cluster does not admit a node that cannot listen. Skip the check if this
         // node is already listening on that port.
         let held = self.member().ok().and_then(|member| member.config.own_address());
         if held.is_none_or(|held| held.listen.port() != own.listen.port()) {
             drop(address::listen(own.listen)?);
         }
+
         let info = config.info_at(own.advertised());
         let (joined, reached_at, join_attempt) = self.request_admission(request, &token, &info).await?;
         check_joined(&joined, &token)?;
@@ -483,14 +503,17 @@ impl ClusterHandle {
         make_private_dir(&config.dir)?;
         task::block_in_place(|| create(&config.dir.join(LOG), node, InitialLog::Joiner))?;
         CONTACTS.save(&config.dir, &(cluster, contacts))?;
+
         self.enter(identity, config.listen.is_none().then_some(own)).await?;
         if let Err(error) = self.wait_for_state(&nodes).await {
             return Err(self.withdraw(&nodes, error).await?);
         }
+
         if !self.is_behind_nat() {
             let role = self.state().node(node).map_or(token.role, |own| own.wanted);
             return Ok(ClusterJoined { cluster, node, role, warnings: self.warn_of_alternates().await });
         }
+
         let remedy = match self.state().relays() {
             Some(_) => {
                 "the node then becomes an ordinary learner, but if a router translates its address, or it connects from another of its \
@@ -514,6 +537,7 @@ impl ClusterHandle {
                 transport.try_advertised(node).await;
             }
         }
+
         let state = self.state();
         let warning = |(node, alternate)| {
             let NodeInfo { name, address, vtep, .. } = &state.node(node)?.info;
@@ -554,10 +578,12 @@ impl ClusterHandle {
         let Ok(member) = self.member() else { return Ok(()) };
         let identity = member.identity();
         let state = member.state();
+
         if digest(&identity.authority) == token.authority || state.nodes().any(|node| node.id != member.node)
         {
             return Err(ClusterError::InACluster(identity.cluster));
         }
+
         let networks: Vec<_> = state.networks().map(|network| network.name.clone()).collect();
         if networks.is_empty() || discard { Ok(()) } else { Err(ClusterError::HasNetworks(networks)) }
     }
@@ -569,6 +595,7 @@ impl ClusterHandle {
         {
             return Ok(join_attempt);
         }
+
         let (key, public_key) = new_key()?;
         let request = match self.damage() {
             Some(_) => Applicant::rejoin_request(&public_key),
@@ -586,10 +613,12 @@ impl ClusterHandle {
         if let Some(transport) = member.transport() {
             transport.set_addresses(nodes.iter().copied().collect());
         }
+
         let mut deadline = Instant::now() + STATE_TIMEOUT;
         let here = |view: &super::cluster_thread::View| {
             view.state.node(member.node).is_some_and(|node| node.info.is_behind_nat == self.is_behind_nat())
         };
+
         // A user who advertises another address expects a one-to-one NAT or port forwarding to work.
         let may_fall_back = self.own_address().is_some_and(|own| own.advertise.is_none());
         // Only a call from the leader counts, because another node may be behind the same router. A stalled or busy leader looks
@@ -609,12 +638,14 @@ impl ClusterHandle {
             transport.set_behind_nat(true);
             deadline = Instant::now() + STATE_TIMEOUT;
         }
+
         if member.wait_for(deadline, here).await.is_some() {
             return Ok(());
         }
         if member.view().status.leader.is_none() && !self.is_behind_nat() {
             return Err(ClusterError::NotReached(self.0.config.address()));
         }
+
         let arrived = member
             .wait_for(deadline + TRANSFER_TIMEOUT, |view| here(view) || view.status.leader.is_none())
             .await;
@@ -629,6 +660,7 @@ impl ClusterHandle {
         error: ClusterError,
     ) -> Result<ClusterError, ClusterError> {
         let member = self.member()?;
+
         let mut has_answered = false;
         for (node, _) in nodes {
             let request = Request::Manage(ManagementRequest::Remove { node: member.node, force: true });
@@ -638,6 +670,7 @@ impl ClusterHandle {
                 break;
             }
         }
+
         self.remove_member().await?;
         Ok(match error {
             // The connection fails in both directions, so this node's firewall is not the cause.
@@ -654,6 +687,7 @@ impl ClusterHandle {
             Err(ClusterError::Damaged(_)) if force => return self.remove_member().await,
             member => member?,
         };
+
         let is_last = member.state().nodes().all(|node| node.id == member.node);
         if !force && !is_last && member.fenced().is_none() {
             let leave = ManagementRequest::Remove { node: member.node, force: true };
@@ -679,6 +713,7 @@ impl Member {
                 && node.info.start.count == 0
                 && is_overdue
         });
+
         // A repeated request finds the node that the first attempt has added.
         if let Some(node) = unfinished.filter(|_| !state.is_settled(&applicant.proposal())) {
             let _management_lock = self.management_lock.lock().await;
@@ -703,14 +738,17 @@ async fn find_calling_leader(
             sleep(if leader.is_some() { Duration::ZERO } else { JOIN_RETRY }).await;
             continue;
         };
+
         let Ok(Response::Progress(progress)) = member.call(node, Request::Progress, CALL_TIMEOUT).await
         else {
             leader = None;
             continue;
         };
+
         if std::mem::replace(&mut group_size, progress.nodes.len()) < group_size {
             *deadline = (*deadline).max(Instant::now() + STATE_TIMEOUT - CALLBACK_TIMEOUT);
         }
+
         if progress.nodes.iter().any(|listed| listed.node == member.node) {
             return leader;
         }
@@ -750,6 +788,7 @@ async fn ask_to_join(
     let mut failed = 0;
     let mut last = None;
     let mut redirected_by = None;
+
     loop {
         let Some(address) = queue.pop_front() else {
             if failed >= addresses.len() {
@@ -758,6 +797,7 @@ async fn ask_to_join(
             (failed, queue) = (0, addresses.iter().copied().collect());
             continue;
         };
+
         let applicant = Applicant {
             request: join_attempt.request,
             role: token.role,
@@ -785,6 +825,7 @@ async fn ask_to_join(
                 continue;
             }
         }
+
         if Instant::now() >= deadline {
             return Err(ClusterError::NobodyLeads { address });
         }
@@ -822,25 +863,30 @@ pub fn recover(config: &Config) -> Result<NodeId, ClusterError> {
     let mut identity = Identity::load(dir)?.ok_or(ClusterError::NotInACluster)?;
     let path = dir.join(LOG);
     let mut state = replay_log(&Store::at(&path))?;
+
     let known = state.node(identity.node).map(|node| node.info.clone());
     let info = match (config.listen, known) {
         (Some(_), _) => config.info(),
         (None, Some(known)) => known,
         (None, None) => return Err(ClusterError::Fenced(Refusal::Removed(identity.node))),
     };
+
     let authority = own_authority(dir, &state)?;
     let now_ms = (config.clock)();
     let reduced = snapshot::reduce(&mut state, Some(identity.node), &info, authority.certificate(), now_ms);
     reduced.map_err(SnapshotFileError::Misfit)?;
+
     authority.save(dir)?;
     address::follow_configuration(config, identity.cluster)?;
 
     let recovered = dir.join("log.recovered");
     remove(&recovered)?;
     create(&recovered, identity.node, InitialLog::founder(&state))?;
+
     // Incrementing the recovery count locks out the other nodes.
     identity.recoveries += 1;
     identity.save(dir)?;
+
     let io = |source| IdentityError::Io { path: path.clone(), source };
     let kept = dir.join("log.before-recovery");
     remove(&kept)?;
@@ -871,6 +917,7 @@ pub(super) fn replay_log(store: &Store) -> Result<Shared, ClusterError> {
         }
         None => (Shared::new(), 0),
     };
+
     for entry in recovered.entries.iter().filter(|entry| entry.index > applied) {
         if let Payload::Command(bytes) = &entry.payload {
             let envelope = decode(bytes).map_err(|_| store.corrupt())?;

@@ -40,12 +40,14 @@ pub(super) async fn run(member: Arc<Member>) {
             changed = views.changed() => if changed.is_err() { return },
             () = retry.due() => {}
         }
+
         let view = member.view();
         if view.status.witnesses != stored || retry.is_due() {
             stored.clone_from(&view.status.witnesses);
             let saved = WITNESSES.save(dir, &(cluster, stored.clone()));
             retry.note("the list of nodes with later changes", saved);
         }
+
         let problem = member.lost_changes(&view);
         if let Some(problem) = problem.as_ref().filter(|_| problem != logged) {
             tracing::error!("{problem}");
@@ -73,6 +75,7 @@ impl Member {
                  node, and {REPAIR}"
             ));
         }
+
         let witness = *view.status.witnesses.first()?;
         let (node, otherwise) = match view.state.node(witness) {
             Some(node) => {
@@ -98,6 +101,7 @@ impl Member {
         if self.is_witness(&view) {
             return true;
         }
+
         let Some(voter) = view.status.only_voter().filter(|voter| *voter != self.node) else { return false };
         match self.call(voter, Request::NodeReport, CALL_TIMEOUT).await {
             Ok(Response::NodeReport(report)) => ParsedReport::new(report).has(Cause::LostChanges),

@@ -28,12 +28,14 @@ pub(super) async fn run(member: Arc<Member>) {
     maintenance.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut not_before = Instant::now();
     let mut is_known = false;
+
     loop {
         maintenance.tick().await;
         if !is_known && member.state().node(member.node).is_some_and(|node| node.info.start == member.start) {
             tracing::info!(start = member.start.count, "the cluster has recorded this start of the node");
             is_known = true;
         }
+
         if Instant::now() < not_before {
             continue;
         }
@@ -59,6 +61,7 @@ impl Member {
         let state = &view.state;
         let Some(role) = state.node(self.node).map(|node| node.role) else { return Ok(()) };
         let Some(authorities) = state.authorities() else { return Ok(()) };
+
         match (role, self.present_authority()) {
             (Role::Learner, _) if self.authority().is_some() || Authority::is_stored(&self.config.dir) => {
                 Authority::forget(&self.config.dir)?;
@@ -72,6 +75,7 @@ impl Member {
                     Some(next) => Some(next),
                     None => self.ask_for_authority(&view).await?,
                 };
+
                 if let Some(authority) = found {
                     authority.save(&self.config.dir)?;
                     Authority::forget_next(&self.config.dir)?;
@@ -103,6 +107,7 @@ impl Member {
         let state = self.state();
         let Some(authorities) = state.authorities() else { return Ok(()) };
         let before = self.identity();
+
         let trusted: Vec<Vec<u8>> = authorities.trusted().map(<[u8]>::to_vec).collect();
         let cross = match before.authority == authorities.current {
             true => authorities.cross.clone(),
@@ -111,6 +116,7 @@ impl Member {
         if (&trusted, &cross) == (&before.trusted, &before.cross) {
             return Ok(());
         }
+
         let has_dropped_one = before.trusted.iter().any(|certificate| !trusted.contains(certificate));
         self.adopt_identity(Identity { trusted, cross, ..Identity::clone(&before) })?;
         if let Some(transport) = self.transport().filter(|_| has_dropped_one) {
@@ -133,6 +139,7 @@ impl Member {
         if !is_former && (from_ms..before.issued.renew_at_ms()).contains(&now_ms) {
             return Ok(());
         }
+
         let (key, public_key) = identity::new_key()?;
         // Other nodes reject a certificate that is expired or not yet valid. A voter with such a certificate cannot reach the
         // leader, so it signs its new certificate itself.
@@ -145,6 +152,7 @@ impl Member {
         } else {
             None
         };
+
         // Any other response is a temporary failure. Unless the certificate has expired, at least a week remains for retries.
         let Some(Response::Renewed { issued, authority }) = response else {
             return if self.has_expired() { self.replace_expired(key, public_key).await } else { Ok(()) };
@@ -153,6 +161,7 @@ impl Member {
         else {
             return Ok(());
         };
+
         let trusted = authorities.trusted().map(<[u8]>::to_vec).collect();
         let cross = authorities.cross.clone();
         self.adopt_identity(Identity { issued, key, authority, cross, trusted, ..Identity::clone(&before) })?;
@@ -194,16 +203,19 @@ impl Member {
     pub(super) async fn update_info(&self) -> Result<(), ClusterError> {
         let view = self.view();
         let Some(known) = view.state.node(self.node) else { return Ok(()) };
+
         let mut info = self.info();
         if self.namesake(&view.state).is_some() {
             // Another node has the new name. Keep the old name and update the other fields.
             info.name.clone_from(&known.info.name);
         }
+
         let has_leader = self.has_leader() && view.status.role != RaftRole::Down;
         // Without a transport, this node's start count is not on disk, so it must not enter the cluster state.
         if known.info == info || !has_leader || self.transport().is_none() {
             return Ok(());
         }
+
         self.free_address(self.node, &info).await;
         let update = |info| self.propose_if_possible(SharedChange::UpdateNode { node: self.node, info });
         match update(info.clone()).await {

@@ -30,10 +30,12 @@ impl Member {
         if !self.is_leader() || self.group.read().await.is_err() {
             return self.not_leader();
         }
+
         let leaves = matches!(manage, ManagementRequest::Remove { node, .. } if node == caller);
         if !leaves && !self.is_voter(caller) {
             return Response::Denied(Denied::VotersOnly);
         }
+
         let _management_lock = self.management_lock.lock().await;
         let outcome = match manage {
             ManagementRequest::Promote(node) => self.promote(node).await,
@@ -70,6 +72,7 @@ impl Member {
         if member.role != Role::Voter && view.state.voters().count() >= VOTERS_MAX {
             return Err(Response::Denied(Denied::TooManyVoters));
         }
+
         let deadline = Instant::now() + STEP_TIMEOUT;
         let caught_up = |view: &View| {
             let peers = &view.status.peers;
@@ -79,6 +82,7 @@ impl Member {
         if self.wait_for(deadline, caught_up).await.is_none() {
             return Err(Response::Denied(Denied::NotCaughtUp(node)));
         }
+
         self.commit_change(SharedChange::SetRole { node, role: Role::Voter }).await?;
         self.change_until(MemberChange::AddVoter(node), |voters, _| voters.contains(&node)).await
     }
@@ -89,10 +93,12 @@ impl Member {
         if !view.status.members.voters.contains(&node) {
             return Err(Response::Denied(Denied::NotAVoter(node)));
         }
+
         self.prepare_to_lose(node).await?;
         if node == self.node {
             return self.step_aside().await;
         }
+
         self.commit_change(SharedChange::SetRole { node, role: Role::Learner }).await?;
         self.change_until(MemberChange::Demote(node), |voters, _| !voters.contains(&node)).await
     }
@@ -103,19 +109,23 @@ impl Member {
         if !force && (node == self.node || self.answers(node).await) {
             return Err(Response::Denied(Denied::Reachable(node)));
         }
+
         let leases = view.state.leases_of(node).count() as u64;
         if !force && leases > 0 {
             return Err(Response::Denied(Denied::HasLeases { node, leases }));
         }
+
         if member.role == Role::Voter {
             self.prepare_to_lose(node).await?;
         }
         if node == self.node {
             return self.step_aside().await;
         }
+
         if view.status.members.all().any(|member| member == node) {
             self.change_until(MemberChange::Remove(node), |_, all| !all.contains(&node)).await?;
         }
+
         self.commit_change(SharedChange::RemoveNode { node }).await?;
         tracing::info!(node = node.0, "the node was removed");
         Ok(Response::Done)
@@ -137,6 +147,7 @@ impl Member {
         {
             return Err(Response::Denied(Denied::NotAVoter(to)));
         }
+
         let successor = |view: &View| {
             let Status { members, peers, .. } = &*view.status;
             let fits = |peer: &&PeerStatus| {
@@ -150,6 +161,7 @@ impl Member {
             return Err(Response::Denied(Denied::NoSuccessor));
         }
         let Some(successor) = successor(&self.view()) else { return Err(Response::Unsettled) };
+
         _ = self.group.offer(Input::Transfer(successor));
         let deadline = Instant::now() + STEP_TIMEOUT;
         let moved = |leader: Option<NodeId>| leader.is_some_and(|leader| leader != self.node);
@@ -202,6 +214,7 @@ impl Member {
                 // The reconciliation task or an earlier attempt has already made the change.
                 Err(_) => {}
             }
+
             let soon = (Instant::now() + self.config.tick * 5).min(deadline);
             let met = self.wait_for(soon, |view| {
                 let members = &view.status.members;
@@ -226,6 +239,7 @@ impl Member {
         if is_only_source && self.present_authority().is_none() {
             return Err(Response::Unsettled);
         }
+
         let count = |view: &View| {
             let voters = view.status.members.voters.iter().filter(|voter| **voter != node);
             let answers = |voter: &NodeId| *voter == self.node || is_reachable(view, *voter);
@@ -235,6 +249,7 @@ impl Member {
             let (reachable, voters) = count(view);
             reachable > voters / 2
         };
+
         if self.becomes_true(holds).await {
             return Ok(());
         }

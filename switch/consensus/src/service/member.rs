@@ -195,6 +195,7 @@ impl Member {
         if needed > allowed {
             return Err(NotProposed::Level { needed, allowed }.into());
         }
+
         let deadline = Instant::now() + self.config.timeout;
         // Record the request before waiting, because the client may disconnect.
         let at = self.open_requests.asked_at(request, self.state().requests());
@@ -202,6 +203,7 @@ impl Member {
         if !outcome.as_ref().is_err_and(ClusterError::is_open) {
             self.open_requests.remove(request);
         }
+
         let outcome = outcome?;
         // On a follower, wait for the leader's next message to deliver the change.
         _ = self.wait_for(deadline, |view| view.state.is_settled(&request)).await;
@@ -237,9 +239,11 @@ impl Member {
                 Proposed::Lost => Attempt::Open,
             };
         }
+
         if self.view().status.leader.is_none() {
             return Attempt::NotDone;
         }
+
         let request = Request::Propose { stamp, change: Box::new(change.clone()) };
         match self.ask_leader(request, CALL_TIMEOUT).await {
             Some(Response::Proposed(outcome)) => Attempt::Settled(Ok(outcome)),
@@ -276,6 +280,7 @@ impl Member {
         let was_due = is_due(&self.state(), &manage);
         let mut is_repeated = false;
         let mut was_led = false;
+
         loop {
             let is_led = self.view().status.leader.is_some();
             match self.until(deadline, self.try_manage(&manage)).await.flatten() {
@@ -294,6 +299,7 @@ impl Member {
                         led_at = Instant::now();
                     }
                     was_led |= is_led;
+
                     let effect = match manage {
                         ManagementRequest::ShowToken(_) => Effect::None,
                         _ if was_led => Effect::Open,
@@ -395,6 +401,7 @@ impl Member {
         if let Some(failure) = view.failure {
             return ClusterError::StoreFailed(failure.to_string());
         }
+
         let voters = view.status.members.voters.len();
         ClusterError::NoQuorum { voters, needed: voters / 2 + 1, leader: view.status.leader, effect }
     }

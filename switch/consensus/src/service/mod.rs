@@ -283,11 +283,13 @@ impl ClusterHandle {
         let member = self.member().map_err(|error| Unobserved::Silent(error.to_string()))?;
         let deadline = Instant::now() + OBSERVE_TIMEOUT;
         let mut answer = member.call(node, Request::Observe(question.clone()), OBSERVE_TIMEOUT).await;
+
         // Retry once, because a healthy node also closes its connections when it becomes a voter or its CA changes.
         if matches!(answer, Err(CallError::Broken(_))) {
             let left = deadline.saturating_duration_since(Instant::now());
             answer = member.call(node, Request::Observe(question), left).await;
         }
+
         match answer {
             Ok(Response::Observed(answer)) if !answer.is_empty() => Ok(answer),
             Ok(Response::Observed(_)) | Err(CallError::Older(_)) => Err(Unobserved::Older(node)),
@@ -443,6 +445,7 @@ impl ClusterHandle {
         else {
             return Err(ClusterError::Unexpected);
         };
+
         let state = member.state();
         let name = |id: NodeId| state.node(id).map(|node| node.info.name.clone());
         let waiting = waiting.into_iter().filter_map(name).collect();

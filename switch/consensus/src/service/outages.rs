@@ -35,6 +35,7 @@ pub(super) async fn run(member: Arc<Member>) {
     let mut checks = interval(member.config.tick * CHECK_TICKS);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     checks.tick().await;
+
     loop {
         checks.tick().await;
         let view = member.view();
@@ -42,12 +43,15 @@ pub(super) async fn run(member: Arc<Member>) {
         if view.failure.is_some() {
             continue;
         }
+
         let leader = view.status.leader.filter(|id| *id == member.node || is_reachable(&view, *id));
         check_peers(&view, leader, &mut peers);
+
         if let Some(node) = leader.filter(|_| leader != last_leader).and_then(|id| view.state.node(id)) {
             tracing::info!(term = view.status.term, "node {} is the cluster's leader", node.info.name);
             last_leader = leader;
         }
+
         match (quorum.record(leader.is_some()), leader) {
             (false, _) => {}
             (true, Some(_)) => tracing::info!("this node has a quorum again"),
@@ -60,6 +64,7 @@ fn check_peers(view: &View, leader: Option<NodeId>, peers: &mut BTreeMap<NodeId,
     let status = &view.status;
     let is_voter = |id| status.members.voters.contains(&id);
     let mut before = std::mem::take(peers);
+
     for peer in &status.peers {
         // Followers do not talk to each other, so their silence means nothing. During an election, all voters do.
         let is_expected = match leader {
@@ -69,6 +74,7 @@ fn check_peers(view: &View, leader: Option<NodeId>, peers: &mut BTreeMap<NodeId,
         let Some(node) = view.state.node(peer.node).filter(|_| is_expected || peer.is_reachable) else {
             continue;
         };
+
         let mut failures = before.remove(&peer.node).unwrap_or_default();
         match (failures.record(peer.is_reachable), peer.is_reachable) {
             (false, _) => {}

@@ -28,6 +28,7 @@ pub(super) async fn publish_changes(member: Arc<Member>, revision: watch::Sender
     loop {
         let state = views.borrow_and_update().state.clone();
         let is_in_effect = member.is_in_effect();
+
         if !last.as_ref().is_some_and(|(last, _)| last.shares_nodes(&state) && last.level() == state.level())
         {
             note_nodes(&member, &state);
@@ -36,6 +37,7 @@ pub(super) async fn publish_changes(member: Arc<Member>, revision: watch::Sender
             revision.send_modify(|revision| *revision += 1);
         }
         last = Some((state, is_in_effect));
+
         tokio::select! {
             changed = views.changed() => if changed.is_err() {
                 return;
@@ -51,18 +53,22 @@ pub(super) fn note_nodes(member: &Member, state: &Shared) {
     if state.nodes().next().is_none() {
         return;
     }
+
     if state.membership(member.node) == Membership::Removed {
         member.note_removal();
     }
+
     let others = state.nodes().filter(|node| node.id != member.node);
     let (hidden, reachable): (Vec<_>, Vec<_>) = others.clone().partition(|node| node.info.is_behind_nat);
     transport.book().set_behind_nat(hidden.iter().map(|node| (node.id, node.info.address)).collect());
     let addresses =
         reachable.iter().map(|node| (node.id, node.known_address().unwrap_or(AddressBook::UNKNOWN)));
     transport.set_addresses(addresses.collect());
+
     transport.book().designated_relays = state.relays();
     let is_listed_behind_nat = state.node(member.node).is_some_and(|own| own.info.is_behind_nat);
     transport.set_behind_nat(member.config.mobility().is_behind_nat || is_listed_behind_nat);
+
     transport.learn_starts(others.map(|node| (node.id, node.info.start)));
     transport.forget(|node| state.membership(node) == Membership::Removed);
 }
@@ -72,6 +78,7 @@ pub(super) async fn run(member: Arc<Member>) {
     let mut looks = interval(member.config.tick * LOOK_TICKS);
     looks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut nodes: Option<Arc<Shared>> = None;
+
     loop {
         tokio::select! {
             _ = looks.tick(), if member.is_leader() => {}
@@ -86,15 +93,18 @@ pub(super) async fn run(member: Arc<Member>) {
                 }
             }
         }
+
         if !member.is_leader() {
             continue;
         }
+
         // Skip this check if an administrative request is changing the membership.
         let Ok(_management_lock) = member.management_lock.try_lock() else { continue };
         if let Some(generation) = member.may_drop_authority() {
             // Errors are ignored here and below, because the next check retries.
             _ = member.commit_change(SharedChange::DropAuthority { generation }).await;
         }
+
         match next_step(&member.view(), member.node) {
             Some(Step::Group(change)) => {
                 _ = member.group.change(vec![change]).await;
@@ -126,24 +136,29 @@ fn next_step(view: &View, own: NodeId) -> Option<Step> {
     if members.is_joint() {
         return None;
     }
+
     if let Some(gone) = members.all().find(|id| *id != own && state.node(*id).is_none()) {
         return Some(Step::Group(MemberChange::Remove(gone)));
     }
+
     let new = state.nodes().find(|node| !members.all().any(|id| id == node.id));
     if let Some(node) = new {
         return Some(Step::Group(MemberChange::AddLearner(node.id)));
     }
+
     let demoted =
         |id: &&NodeId| **id != own && state.node(**id).is_some_and(|node| node.role == Role::Learner);
     if let Some(id) = members.voters.iter().find(demoted) {
         return Some(Step::Group(MemberChange::Demote(*id)));
     }
+
     let mut promoted = state.voters().filter(|node| members.learners.contains(&node.id));
     if members.voters.len() < VOTERS_MAX
         && let Some(node) = promoted.find(|node| caught_up(node.id))
     {
         return Some(Step::Group(MemberChange::AddVoter(node.id)));
     }
+
     let ready = state.promotable().find(|node| members.learners.contains(&node.id) && caught_up(node.id));
     ready.map(|node| Step::Promote(node.id))
 }

@@ -133,6 +133,7 @@ impl Member {
         if refusal == Refusal::Removed(self.node) && self.is_voter(by) {
             self.note_removal();
         }
+
         match refusal {
             // A learner must not be able to prevent this node from voting.
             Refusal::Duplicate { .. } if !self.is_voter(by) => {}

@@ -81,6 +81,7 @@ impl ClusterHandle {
             (None, None, None) => Some(member.no_quorum(Effect::None).to_string()),
             (None, None, Some(_)) => None,
         };
+
         ClusterStatus {
             membership: if fenced.is_some() { Membership::Fenced } else { Membership::Member },
             reason,
@@ -106,6 +107,7 @@ impl ClusterHandle {
 
     pub async fn levels(&self) -> Result<ClusterLevels, ClusterError> {
         let state = self.member()?.read().await?;
+
         let node = |node: &vswitch_state::shared::Node| NodeLevels {
             id: node.id,
             name: node.info.name.clone(),
@@ -114,6 +116,7 @@ impl ClusterHandle {
             newest: node.info.levels.newest,
         };
         let nodes: Vec<NodeLevels> = state.nodes().map(node).collect();
+
         let newest = nodes.iter().map(|node| node.newest);
         let level = state.level();
         Ok(ClusterLevels {
@@ -131,8 +134,10 @@ impl ClusterHandle {
         let begin = Instant::now();
         member.read_within(READ_TIMEOUT).await?;
         let timeout = CALL_TIMEOUT.saturating_sub(begin.elapsed());
+
         let view = member.view();
         let at_least = view.status.applied;
+
         let mut asked = tokio::task::JoinSet::new();
         for node in view.state.nodes() {
             let member = member.clone();
@@ -147,6 +152,7 @@ impl ClusterHandle {
                 NodeHash { node: id, name, applied, digest, error }
             });
         }
+
         let mut nodes = asked.join_all().await;
         nodes.sort_by_key(|node| node.node);
         let first = nodes.first().and_then(|node| node.digest.clone());
@@ -174,6 +180,7 @@ impl ClusterHandle {
         {
             return Err(error);
         }
+
         let view = member.view();
         let cluster = member.identity().cluster;
         let now_ms = (member.config.clock)();
@@ -206,10 +213,12 @@ impl Member {
         if let Some(progress) = self.progress() {
             return Some(progress);
         }
+
         let begin = Instant::now();
         if let Some(Response::Progress(progress)) = self.ask_leader(Request::Progress, CALL_TIMEOUT).await {
             return Some(progress);
         }
+
         // There may be a leader that this node does not know, because the leader cannot reach this node.
         let timeout = REPORT_TIMEOUT.min(CALL_TIMEOUT.saturating_sub(begin.elapsed()));
         let mut asked = JoinSet::new();
@@ -301,6 +310,7 @@ impl Member {
         let View { state, .. } = self.view();
         let mut leases = std::collections::BTreeMap::<NodeId, u64>::new();
         state.leases().for_each(|lease| *leases.entry(lease.node).or_default() += 1);
+
         let node = |node: &vswitch_state::shared::Node| {
             let known =
                 progress.and_then(|progress| progress.nodes.iter().find(|known| known.node == node.id));
@@ -310,6 +320,7 @@ impl Member {
                 Some(_) => NodeState::Down,
             };
             let lag = |progress: &Progress| Some(progress.last.saturating_sub(known?.matched));
+
             Node {
                 id: node.id,
                 name: node.info.name.clone(),
@@ -411,6 +422,7 @@ impl ClusterHandle {
             // Query again: no leader reached this node at first, but one has done so during the linearizable read.
             progress = member.ask_progress().await;
         }
+
         let view = member.view();
         let has_leader = progress.is_some();
         let (mut nodes, reports) = member.nodes_with_reports(progress).await;
@@ -422,6 +434,7 @@ impl ClusterHandle {
         let is_ready =
             |id: &&NodeId| nodes.iter().any(|node| node.id == **id && node.state == NodeState::Ready);
         let reachable_voters = view.status.members.voters.iter().filter(is_ready).count() as u64;
+
         let identity = member.identity();
         let transport = member.transport();
         let counters = transport.as_ref().map(|transport| transport.counters());
@@ -532,6 +545,7 @@ fn problems(member: &Member, view: &View) -> Vec<String> {
             names.join(", ")
         ));
     }
+
     let now_ms = (member.config.clock)();
     let expires = member.identity().issued.expires_at_ms;
     if (now_ms..now_ms + EXPIRY_WARNING_MS).contains(&expires) {
@@ -539,6 +553,7 @@ fn problems(member: &Member, view: &View) -> Vec<String> {
             "this node's certificate expires soon: check its clock and its connection to the leader".into(),
         );
     }
+
     if view.sync_times.median().is_some_and(|median| median > SLOW_SYNC) {
         problems.push("this node's disk is slow, which delays changes to the cluster".into());
     }
@@ -596,12 +611,14 @@ impl Member {
         let name = |node: NodeId| {
             view.state.node(node).map_or(node.0.to_string(), |node| node.info.name.to_string())
         };
+
         let mut messages = self.duplicates.problems(view.status.only_voter(), name);
         messages.extend(self.lost_changes(&view));
         messages.extend(self.unconfirmed_rejection());
         messages.extend(self.config.problems.message(Source::NatFlag));
         messages.extend(self.config.problems.message(Source::StartCount));
         messages.extend(view.failure.as_deref().map(String::from));
+
         for (node, violation) in view.violations.iter() {
             if violation.last.elapsed() < VIOLATION_SHOWN && view.state.node(*node).is_some() {
                 messages.push(format!(
@@ -614,16 +631,19 @@ impl Member {
                 ));
             }
         }
+
         let problem =
             |severity, message| Problem { area: ProblemArea::Cluster, kind: None, severity, message };
         let mut problems: Vec<Problem> =
             messages.into_iter().map(|message| problem(Severity::Error, message)).collect();
+
         let update = SharedChange::UpdateNode { node: self.node, info: self.info() };
         if let Err(taken @ (Rejected::NodeAddressTaken { .. } | Rejected::VtepTaken { .. })) =
             view.state.foresee(self.node, &update)
         {
             problems.push(problem(Severity::Error, taken.to_string()));
         }
+
         if let Some(other) = self.namesake(&view.state) {
             let message = format!(
                 "this node keeps the name {} in the cluster, because node {} is already named {}: change the --node-name or \
@@ -644,11 +664,13 @@ impl Member {
     ) -> (Vec<Node>, BTreeMap<NodeId, ParsedReport>) {
         let mut nodes = self.list(progress.as_ref());
         let mut reports = BTreeMap::from([(self.node, ParsedReport::new(self.report()))]);
+
         let is_asked =
             |node: &&Node| self.transport().is_some_and(|transport| transport.ask_for_frame(node.id));
         if nodes.iter().filter(|node| node.state == NodeState::Down).filter(is_asked).count() > 0 {
             sleep(FRAME_WAIT).await;
         }
+
         let mut asked = JoinSet::new();
         let may_answer = |node: &Node| {
             node.state == NodeState::Ready
@@ -660,12 +682,14 @@ impl Member {
             let id = node.id;
             asked.spawn(async move { (id, member.call(id, Request::NodeReport, REPORT_TIMEOUT).await) });
         }
+
         for (id, answer) in asked.join_all().await {
             // Nodes that are busy or run an older version are listed without a report.
             if let Ok(Response::NodeReport(told)) = answer {
                 reports.insert(id, ParsedReport::new(told));
             }
         }
+
         for node in &mut nodes {
             node.problems
                 .extend(reports.get(&node.id).into_iter().flat_map(|report| report.problems.clone()));
@@ -680,6 +704,7 @@ impl Member {
         let name = |id: &NodeId| state.node(*id).map_or(id.0.to_string(), |node| node.info.name.to_string());
         let now_ms = (self.config.clock)();
         let issued = self.identity().issued.clone();
+
         let mut problems = Vec::new();
         let from = issued.issued_at_ms.saturating_sub(SLACK_MS);
         let until = issued.expires_at_ms;
@@ -703,6 +728,7 @@ impl Member {
                 utc(until / 1000)
             )));
         }
+
         for (node, reason) in self.clocks.recent() {
             let message =
                 format!("node {}{reason}; this host's clock shows {}", name(&node), utc(now_ms / 1000));
@@ -711,6 +737,7 @@ impl Member {
                 None => HealthProblem::Other(message),
             });
         }
+
         for (node, reports) in reports {
             if reports.at_ms.abs_diff(now_ms) > SKEW_MS {
                 problems.push(HealthProblem::Other(format!(

@@ -72,20 +72,24 @@ pub(super) fn read(bytes: &[u8]) -> Result<SnapshotFile, SnapshotFileError> {
     if bytes.len() > SNAPSHOT_BYTES_MAX {
         return Err(SnapshotFileError::TooLarge);
     }
+
     let rest = bytes.strip_prefix(MAGIC).ok_or(SnapshotFileError::Foreign)?;
     let rest = match rest.split_first() {
         Some((&VERSION, rest)) => rest,
         Some((&found @ 1.., _)) => return Err(SnapshotFileError::OtherFormat(found)),
         _ => return Err(SnapshotFileError::Damaged),
     };
+
     let (digest, body) = rest.split_first_chunk::<32>().ok_or(SnapshotFileError::Damaged)?;
     if Sha256::digest(body)[..] != *digest {
         return Err(SnapshotFileError::Damaged);
     }
+
     let (header, state): (SnapshotHeader, Vec<u8>) = match postcard::take_from_bytes(body) {
         Ok((parts, [])) => parts,
         _ => return Err(SnapshotFileError::Damaged),
     };
+
     match Shared::from_bytes(&state) {
         Ok(state) => Ok(SnapshotFile { header, state }),
         Err(SnapshotError::Newer(level)) => Err(SnapshotFileError::Newer { level, writer: header.version }),
@@ -120,12 +124,14 @@ pub(super) fn reduce(
 ) -> Result<NodeId, Rejected> {
     let own = reduce_nodes(state, node, info, at_ms)?;
     let before = state.authorities().cloned();
+
     let mut apply = |change| apply(state, own, change, at_ms);
     if before.as_ref().is_none_or(|before| before.current != authority) {
         let generation = before.as_ref().map_or(0, |before| before.generation);
         if before.as_ref().is_some_and(|before| !before.former.is_empty()) {
             apply(SharedChange::DropAuthority { generation })?;
         }
+
         let certificate = authority.to_vec();
         apply(SharedChange::RotateAuthority { certificate, cross: Vec::new() })?;
         apply(SharedChange::TakeAuthority { generation: generation + 1 })?;
@@ -161,17 +167,20 @@ fn reduce_nodes(
         .and_then(|own| state.node(own))
         .map(|own| own.info.clone())
         .filter(|own| own.is_behind_nat);
+
     let mut apply = |from: NodeId, change: SharedChange| apply(state, from, change, at_ms);
     let Some(own) = node.or(named).or(voters.first().copied()) else {
         apply(NodeId(1), SharedChange::AddNode { info: info.clone(), role: Role::Voter })?;
         return Ok(NodeId(1));
     };
+
     // The last voter cannot be removed, and the voter limit may prevent a promotion. So keep one voter until this node is
     // promoted.
     let last = voters.first().copied().filter(|_| !voters.contains(&own));
     for node in all.into_iter().filter(|node| *node != own && Some(*node) != last) {
         apply(own, SharedChange::RemoveNode { node })?;
     }
+
     if let Some(old) = behind_nat {
         // Such a node cannot be promoted. Until the last step, it gets an address that no other node has.
         let info = NodeInfo { is_behind_nat: false, address: (old.vtep, old.address.port()).into(), ..old };
@@ -181,6 +190,7 @@ fn reduce_nodes(
         apply(own, SharedChange::SetRole { node: own, role: Role::Voter })?;
         apply(own, SharedChange::RemoveNode { node: last })?;
     }
+
     apply(own, SharedChange::UpdateNode { node: own, info: info.clone() })?;
     Ok(own)
 }
