@@ -74,8 +74,10 @@ impl Handler for Member {
             (Caller::Joiner(_), Request::Join(join)) => {
                 let Join { request, role, secret: shown, public_key, info } = *join;
                 let applicant = Applicant { request, role, public_key, info };
-                let admitted = self.admit_joiner(applicant, |secret, _| secret.is(&shown)).await;
-                admitted.map_or_else(|refused| refused, |(joined, _)| Response::Joined(Box::new(joined)))
+                match self.admit_joiner(applicant, |secret, _| secret.is(&shown)).await {
+                    Ok((joined, _)) => Response::Joined(Box::new(joined)),
+                    Err(refused) => refused,
+                }
             }
             (Caller::Joiner(channel), Request::ProveJoin { applicant, proof }) => {
                 let is_proved = |secret: &TokenSecret, applicant: &Applicant| {
@@ -198,9 +200,15 @@ impl Member {
     }
 
     pub(super) fn not_leader(&self) -> Response {
-        let leader = self.view().status.leader.filter(|leader| *leader != self.node);
-        let address = |node| Some((node, self.transport()?.address(node)?));
-        Response::NotLeader { leader: leader.and_then(address) }
+        let leader = self.view().status.leader;
+        if let Some(leader) = leader
+            && leader != self.node
+            && let Some(transport) = self.transport()
+            && let Some(address) = transport.address(leader)
+        {
+            return Response::NotLeader { leader: Some((leader, address)) };
+        }
+        Response::NotLeader { leader: None }
     }
 
     /// Adds a joining host to the cluster if `has_token` confirms that it has the current join token. Returns the join response

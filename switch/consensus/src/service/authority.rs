@@ -120,7 +120,7 @@ impl Member {
         let authorities = former(&state)?;
         let all_moved_on = state.behind_authority().next().is_none();
         let is_over = (self.config.clock)() > authorities.rotated_at_ms.saturating_add(TRUST_FORMER_MS);
-        (all_moved_on || is_over).then_some(authorities.generation)
+        if all_moved_on || is_over { Some(authorities.generation) } else { None }
     }
 
     pub(super) async fn store_next_authority(&self, from: NodeId, key: &AuthorityKey) -> Response {
@@ -145,8 +145,12 @@ impl Member {
         if self.read().await.is_err() {
             return Response::Busy;
         }
-        match self.present_authority() {
-            _ if !self.is_voter(node) => Response::Denied(Denied::VotersOnly),
+
+        let authority = self.present_authority();
+        if !self.is_voter(node) {
+            return Response::Denied(Denied::VotersOnly);
+        }
+        match authority {
             Some(authority) => Response::Authority(authority.key()),
             None => Response::Denied(Denied::NoAuthority),
         }

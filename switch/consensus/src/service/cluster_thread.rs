@@ -285,8 +285,11 @@ impl ClusterThread {
             }
             Input::Propose(envelope, answer) => match self.group.propose(&envelope) {
                 Ok(()) => {
-                    let new = || Proposal { since: Instant::now(), answers: Vec::new() };
-                    self.proposals.entry(envelope.request_id).or_insert_with(new).answers.push(answer);
+                    let proposal = self
+                        .proposals
+                        .entry(envelope.request_id)
+                        .or_insert_with(|| Proposal { since: Instant::now(), answers: Vec::new() });
+                    proposal.answers.push(answer);
                 }
                 // Send errors are ignored here and below, because the caller may have stopped waiting.
                 Err(error) => _ = answer.send(Proposed::Refused(error)),

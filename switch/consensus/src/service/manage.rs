@@ -74,12 +74,7 @@ impl Member {
         }
 
         let deadline = Instant::now() + STEP_TIMEOUT;
-        let caught_up = |view: &View| {
-            let peers = &view.status.peers;
-            let last = view.status.last;
-            peers.iter().any(|peer| peer.node == node && has_caught_up(peer, last))
-        };
-        if self.wait_for(deadline, caught_up).await.is_none() {
+        if self.wait_for(deadline, |view| is_caught_up(view, node)).await.is_none() {
             return Err(Response::Denied(Denied::NotCaughtUp(node)));
         }
 
@@ -89,7 +84,9 @@ impl Member {
 
     async fn demote(&self, node: NodeId) -> Result<Response, Response> {
         let view = self.view();
-        view.state.node(node).ok_or(Response::Denied(Denied::NotAMember(node)))?;
+        if view.state.node(node).is_none() {
+            return Err(Response::Denied(Denied::NotAMember(node)));
+        }
         if !view.status.members.voters.contains(&node) {
             return Err(Response::Denied(Denied::NotAVoter(node)));
         }
@@ -148,24 +145,15 @@ impl Member {
             return Err(Response::Denied(Denied::NotAVoter(to)));
         }
 
-        let successor = |view: &View| {
-            let Status { members, peers, .. } = &*view.status;
-            let fits = |peer: &&PeerStatus| {
-                members.voters.contains(&peer.node)
-                    && to.is_none_or(|to| to == peer.node)
-                    && peer.is_reachable
-            };
-            peers.iter().filter(fits).max_by_key(|peer| peer.matched).map(|peer| peer.node)
-        };
-        if !self.becomes_true(|view| successor(view).is_some()).await {
+        if !self.becomes_true(|view| choose_successor(view, to).is_some()).await {
             return Err(Response::Denied(Denied::NoSuccessor));
         }
-        let Some(successor) = successor(&self.view()) else { return Err(Response::Unsettled) };
+        let Some(successor) = choose_successor(&self.view(), to) else { return Err(Response::Unsettled) };
 
         _ = self.group.offer(Input::Transfer(successor));
         let deadline = Instant::now() + STEP_TIMEOUT;
-        let moved = |leader: Option<NodeId>| leader.is_some_and(|leader| leader != self.node);
-        match self.wait_for(deadline, |view| moved(view.status.leader)).await {
+        let has_moved = |view: &View| view.status.leader.is_some_and(|leader| leader != self.node);
+        match self.wait_for(deadline, has_moved).await {
             Some(_) => Ok(Response::Done),
             None => Err(Response::Unsettled),
         }
@@ -240,23 +228,25 @@ impl Member {
             return Err(Response::Unsettled);
         }
 
-        let count = |view: &View| {
-            let voters = view.status.members.voters.iter().filter(|voter| **voter != node);
-            let answers = |voter: &NodeId| *voter == self.node || is_reachable(view, *voter);
-            voters.fold((0, 0), |(reachable, all), voter| (reachable + usize::from(answers(voter)), all + 1))
-        };
-        let holds = |view: &View| {
-            let (reachable, voters) = count(view);
+        let has_majority = |view: &View| {
+            let (reachable, voters) = self.count_voters_without(view, node);
             reachable > voters / 2
         };
 
-        if self.becomes_true(holds).await {
+        if self.becomes_true(has_majority).await {
             return Ok(());
         }
-        match count(&self.view()) {
+        match self.count_voters_without(&self.view(), node) {
             (_, 0) => Err(Response::Denied(Denied::NoSuccessor)),
             (reachable, voters) => Err(breaks_quorum(reachable, voters)),
         }
+    }
+
+    /// Returns the number of reachable voters and the number of all voters, both without `node`.
+    fn count_voters_without(&self, view: &View, node: NodeId) -> (usize, usize) {
+        let remaining = view.status.members.voters.iter().copied().filter(|voter| *voter != node);
+        let reachable = remaining.clone().filter(|voter| *voter == self.node || is_reachable(view, *voter));
+        (reachable.count(), remaining.count())
     }
 
     /// Returns whether `node` is running now. An idle learner counts as reachable for a while after it has vanished.
@@ -275,6 +265,17 @@ impl Member {
     }
 }
 
+/// Returns the reachable voter, other than this node, with the most log entries. If `to` is given, no other node is considered.
+fn choose_successor(view: &View, to: Option<NodeId>) -> Option<NodeId> {
+    let Status { members, peers, .. } = &*view.status;
+    peers
+        .iter()
+        .filter(|peer| peer.is_reachable && members.voters.contains(&peer.node))
+        .filter(|peer| to.is_none_or(|to| to == peer.node))
+        .max_by_key(|peer| peer.matched)
+        .map(|peer| peer.node)
+}
+
 pub(super) fn breaks_quorum(reachable: usize, voters: usize) -> Response {
     Response::Denied(Denied::BreaksQuorum { reachable: reachable as u64, voters: voters as u64 })
 }
@@ -290,6 +291,10 @@ pub(super) fn is_heard(view: &View, node: NodeId) -> bool {
     silent_ticks.is_some_and(|ticks| ticks <= HEARING_TICKS.into())
 }
 
-pub(super) fn has_caught_up(peer: &PeerStatus, last: u64) -> bool {
+pub(super) fn is_caught_up(view: &View, node: NodeId) -> bool {
+    view.status.peers.iter().any(|peer| peer.node == node && has_caught_up(peer, view.status.last))
+}
+
+fn has_caught_up(peer: &PeerStatus, last: u64) -> bool {
     peer.is_reachable && peer.is_replicating && peer.matched + LAG_MAX >= last
 }

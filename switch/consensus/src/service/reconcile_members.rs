@@ -14,7 +14,7 @@ use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{MemberChange, VOTERS_MAX};
 
 use super::cluster_thread::View;
-use super::manage::has_caught_up;
+use super::manage::is_caught_up;
 use super::member::Member;
 use crate::transport::address_book::AddressBook;
 use vswitch_state::shared::{Membership, Shared};
@@ -29,11 +29,15 @@ pub(super) async fn publish_changes(member: Arc<Member>, revision: watch::Sender
         let state = views.borrow_and_update().state.clone();
         let is_in_effect = member.is_in_effect();
 
-        if !last.as_ref().is_some_and(|(last, _)| last.shares_nodes(&state) && last.level() == state.level())
-        {
+        let has_same_nodes_and_level =
+            last.as_ref().is_some_and(|(last, _)| last.shares_nodes(&state) && last.level() == state.level());
+        if !has_same_nodes_and_level {
             note_nodes(&member, &state);
         }
-        if !last.as_ref().is_some_and(|(last, was)| Arc::ptr_eq(last, &state) && *was == is_in_effect) {
+
+        let is_unchanged =
+            last.as_ref().is_some_and(|(last, was)| Arc::ptr_eq(last, &state) && *was == is_in_effect);
+        if !is_unchanged {
             revision.send_modify(|revision| *revision += 1);
         }
         last = Some((state, is_in_effect));
@@ -131,8 +135,6 @@ enum Step {
 fn next_step(view: &View, own: NodeId) -> Option<Step> {
     let View { state, status, .. } = view;
     let members = &status.members;
-    let caught_up =
-        |id: NodeId| status.peers.iter().any(|peer| peer.node == id && has_caught_up(peer, status.last));
     if members.is_joint() {
         return None;
     }
@@ -146,19 +148,19 @@ fn next_step(view: &View, own: NodeId) -> Option<Step> {
         return Some(Step::Group(MemberChange::AddLearner(node.id)));
     }
 
-    let demoted =
-        |id: &&NodeId| **id != own && state.node(**id).is_some_and(|node| node.role == Role::Learner);
-    if let Some(id) = members.voters.iter().find(demoted) {
-        return Some(Step::Group(MemberChange::Demote(*id)));
+    let is_demoted = |id| id != own && state.node(id).is_some_and(|node| node.role == Role::Learner);
+    if let Some(id) = members.voters.iter().copied().find(|id| is_demoted(*id)) {
+        return Some(Step::Group(MemberChange::Demote(id)));
     }
 
     let mut promoted = state.voters().filter(|node| members.learners.contains(&node.id));
     if members.voters.len() < VOTERS_MAX
-        && let Some(node) = promoted.find(|node| caught_up(node.id))
+        && let Some(node) = promoted.find(|node| is_caught_up(view, node.id))
     {
         return Some(Step::Group(MemberChange::AddVoter(node.id)));
     }
 
-    let ready = state.promotable().find(|node| members.learners.contains(&node.id) && caught_up(node.id));
+    let ready =
+        state.promotable().find(|node| members.learners.contains(&node.id) && is_caught_up(view, node.id));
     ready.map(|node| Step::Promote(node.id))
 }
