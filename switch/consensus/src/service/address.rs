@@ -58,7 +58,9 @@ impl ClusterHandle {
     /// Returns whether one of the nodes with these addresses accepts a new connection.
     pub async fn can_reach_any(&self, addresses: &[SocketAddr]) -> bool {
         let Ok(member) = self.member() else { return false };
-        let (Some(transport), state) = (member.transport(), member.state()) else { return false };
+        let Some(transport) = member.transport() else { return false };
+        let state = member.state();
+
         for &address in addresses {
             let node =
                 state.nodes().map(|node| node.id).find(|node| transport.address(*node) == Some(address));
@@ -142,8 +144,11 @@ impl Member {
         if let Some(closed) = transport.stop_accepting() {
             _ = closed.await;
         }
-        let stored = |listener| write(&config.dir, self.identity().cluster, Some(address)).map(|()| listener);
-        match listen(address.listen).and_then(stored) {
+        let opened = listen(address.listen).and_then(|listener| {
+            write(&config.dir, self.identity().cluster, Some(address))?;
+            Ok(listener)
+        });
+        match opened {
             Ok(listener) => transport.accept(listener, address.advertised()),
             Err(error) => {
                 transport.accept(listen(before.listen)?, before.advertised());

@@ -49,8 +49,12 @@ impl Contacts {
         }
         seeds.truncate(SEEDS_MAX);
 
-        let leader = joined.nodes.first().filter(|(_, listed)| *listed != address);
-        let alternates = leader.map(|(node, _)| (*node, address)).into_iter().collect();
+        let mut alternates = BTreeMap::new();
+        if let Some(&(leader, listed)) = joined.nodes.first()
+            && listed != address
+        {
+            alternates.insert(leader, address);
+        }
         Contacts { seeds, alternates }
     }
 }

@@ -52,17 +52,19 @@ pub(super) fn load_checked(config: &Config) -> Result<Option<Identity>, ClusterE
 
     let start = next_start(dir)?;
     let state = logged_state(config)?;
+    let is_sole_node = state.nodes().count() == 1;
     if let Err(error) = check_authority(dir, identity.cluster) {
         // A sole node would run until its certificate expires, although `cluster init` can repair it now without any loss.
-        if state.nodes().count() == 1 {
+        if is_sole_node {
             return Err(error.into());
         }
         AUTHORITY.entry.set_aside(dir, &error);
     }
 
-    let Some(node) = state.node(identity.node).filter(|_| state.nodes().nth(1).is_some()) else {
+    if is_sole_node {
         return Ok(Some(identity));
-    };
+    }
+    let Some(node) = state.node(identity.node) else { return Ok(Some(identity)) };
     if start <= node.info.start.count {
         return Err(FileError::Damaged(dir.join(STARTS)).into());
     }
@@ -185,11 +187,14 @@ impl Member {
         let _management_lock = self.management_lock.lock().await;
         let state = self.state();
         let former = state.nodes().find(|node| node.info.name == applicant.info.name && node.id != self.node);
-        let former = former.filter(|node| node.info.address.ip() == applicant.info.address.ip());
-        // A repeated request finds the node that the first attempt has added.
-        let Some(former) = former.filter(|_| !state.is_settled(&applicant.proposal())) else {
+        let Some(former) = former else { return Ok(applicant.role) };
+        if former.info.address.ip() != applicant.info.address.ip() {
             return Ok(applicant.role);
-        };
+        }
+        // A repeated request finds the node that the first attempt has added.
+        if state.is_settled(&applicant.proposal()) {
+            return Ok(applicant.role);
+        }
 
         // The daemon may have restarted a moment ago. The second check gives a new leader time to hear from the node.
         self.wait_for(Instant::now() + STEP_TIMEOUT, |view| !is_heard(view, former.id)).await;

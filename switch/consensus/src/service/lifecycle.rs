@@ -196,11 +196,13 @@ async fn connect_when_recorded(member: Arc<Member>, error: IdentityError, connec
     tracing::error!("{problem}");
     member.config.problems.set_error(Source::StartCount, Some(problem));
 
-    let record = || {
-        let (dir, count) = (member.config.dir.clone(), member.start.count);
-        spawn_blocking(move || record_start(&dir, count))
-    };
-    while !matches!(record().await, Ok(Ok(()))) {
+    loop {
+        let dir = member.config.dir.clone();
+        let count = member.start.count;
+        let recorded = spawn_blocking(move || record_start(&dir, count)).await;
+        if matches!(recorded, Ok(Ok(()))) {
+            break;
+        }
         sleep(RECORD_RETRY).await;
     }
 
@@ -259,10 +261,12 @@ impl ClusterHandle {
                 self.catch_up().await
             }
             // Files may be left over from a failed attempt to create or join a cluster.
-            None => remove_files(&config.dir).or_else(|error| {
-                tracing::warn!("cannot remove the files of a former cluster membership: {error}");
+            None => {
+                if let Err(error) = remove_files(&config.dir) {
+                    tracing::warn!("cannot remove the files of a former cluster membership: {error}");
+                }
                 Ok(())
-            }),
+            }
         }
     }
 
@@ -337,7 +341,9 @@ impl ClusterHandle {
         }
 
         let token = self.token(Role::Voter).await?.token;
-        if let Some(chosen) = chosen.filter(|chosen| Some(*chosen) != self.own_address()) {
+        if let Some(chosen) = chosen
+            && self.own_address() != Some(chosen)
+        {
             member.move_to(chosen).await?;
             member.update_info().await?;
         }
@@ -440,7 +446,9 @@ impl ClusterHandle {
         if member.wait_for(deadline, |view| view.status.leader == Some(node)).await.is_none() {
             return Err(member.no_quorum(Effect::Open));
         }
-        let (address, token) = (config.address(), JoinToken(token));
+
+        let address = config.address();
+        let token = JoinToken(token);
         Ok(ClusterFounded { cluster, node, address, token, warnings: Vec::new() })
     }
 
@@ -504,7 +512,8 @@ impl ClusterHandle {
         task::block_in_place(|| create(&config.dir.join(LOG), node, InitialLog::Joiner))?;
         CONTACTS.save(&config.dir, &(cluster, contacts))?;
 
-        self.enter(identity, config.listen.is_none().then_some(own)).await?;
+        let stored_address = if config.listen.is_none() { Some(own) } else { None };
+        self.enter(identity, stored_address).await?;
         if let Err(error) = self.wait_for_state(&nodes).await {
             return Err(self.withdraw(&nodes, error).await?);
         }
@@ -539,14 +548,18 @@ impl ClusterHandle {
         }
 
         let state = self.state();
-        let warning = |(node, alternate)| {
-            let NodeInfo { name, address, vtep, .. } = &state.node(node)?.info;
-            (*vtep == address.ip()).then(|| format!(
-                "node {name} answers at {alternate} but not at its own address {address}, so only encrypted networks reach it; for \
-                 other overlay networks, restart its vswitchd with `--listen {address} --advertise {alternate}`"
-            ))
-        };
-        self.alternate_addresses().into_iter().filter_map(warning).collect()
+        let mut warnings = Vec::new();
+        for (node, alternate) in self.alternate_addresses() {
+            let Some(node) = state.node(node) else { continue };
+            let NodeInfo { name, address, vtep, .. } = &node.info;
+            if *vtep == address.ip() {
+                warnings.push(format!(
+                    "node {name} answers at {alternate} but not at its own address {address}, so only encrypted networks reach it; for \
+                     other overlay networks, restart its vswitchd with `--listen {address} --advertise {alternate}`"
+                ));
+            }
+        }
+        warnings
     }
 
     /// Returns the leader's response, the address at which the leader answered, and the request.
@@ -649,7 +662,10 @@ impl ClusterHandle {
         let arrived = member
             .wait_for(deadline + TRANSFER_TIMEOUT, |view| here(view) || view.status.leader.is_none())
             .await;
-        arrived.filter(here).map(drop).ok_or(ClusterError::JoinInterrupted)
+        match arrived {
+            Some(view) if here(&view) => Ok(()),
+            _ => Err(ClusterError::JoinInterrupted),
+        }
     }
 
     /// Undoes a join that failed with `error`, and returns the error to report. If the request does not reach the leader, the next
@@ -705,7 +721,8 @@ impl Member {
     /// Removes an entry with the applicant's name that an earlier join has left behind, because it failed and could not tell the
     /// leader. Such a node has never recorded a start, holds no addresses and is unreachable.
     pub(super) async fn remove_unfinished_join(&self, applicant: &Applicant) {
-        let (state, now_ms) = (self.state(), (self.config.clock)());
+        let state = self.state();
+        let now_ms = (self.config.clock)();
         let unfinished = state.nodes().find(|node| {
             let is_overdue = Duration::from_millis(now_ms.saturating_sub(node.joined_at_ms)) >= STATE_TIMEOUT;
             node.info.name == applicant.info.name
@@ -715,7 +732,9 @@ impl Member {
         });
 
         // A repeated request finds the node that the first attempt has added.
-        if let Some(node) = unfinished.filter(|_| !state.is_settled(&applicant.proposal())) {
+        if let Some(node) = unfinished
+            && !state.is_settled(&applicant.proposal())
+        {
             let _management_lock = self.management_lock.lock().await;
             // If the node stays, the applicant is told that the name is taken.
             _ = self.remove(node.id, false).await;
@@ -730,7 +749,8 @@ async fn find_calling_leader(
     nodes: &[(NodeId, SocketAddr)],
     deadline: &mut Instant,
 ) -> Option<(NodeId, SocketAddr)> {
-    let (mut leader, mut group_size) = (None, 0);
+    let mut leader = None;
+    let mut group_size = 0;
     while Instant::now() < *deadline && member.view().status.leader.is_none() {
         let Some((node, _)) = leader else {
             // This change has no effect.
@@ -745,9 +765,10 @@ async fn find_calling_leader(
             continue;
         };
 
-        if std::mem::replace(&mut group_size, progress.nodes.len()) < group_size {
+        if progress.nodes.len() > group_size {
             *deadline = (*deadline).max(Instant::now() + STATE_TIMEOUT - CALLBACK_TIMEOUT);
         }
+        group_size = progress.nodes.len();
 
         if progress.nodes.iter().any(|listed| listed.node == member.node) {
             return leader;
@@ -768,7 +789,7 @@ async fn propose_info(
     let info = NodeInfo { start: NodeStart::default(), ..info };
     for &(node, address) in nodes {
         if let Some(is_recorded) = reachability::propose_info(member, node, info.clone()).await {
-            return is_recorded.then_some((node, address));
+            return if is_recorded { Some((node, address)) } else { None };
         }
     }
     None
@@ -794,7 +815,8 @@ async fn ask_to_join(
             if failed >= addresses.len() {
                 return Err(last.unwrap_or(ClusterError::NoAddress));
             }
-            (failed, queue) = (0, addresses.iter().copied().collect());
+            failed = 0;
+            queue = addresses.iter().copied().collect();
             continue;
         };
 
@@ -899,14 +921,13 @@ pub fn recover(config: &Config) -> Result<NodeId, ClusterError> {
 
 /// Loads the cluster's current CA from disk, or the previous CA if this node has only that key.
 fn own_authority(dir: &Path, state: &Shared) -> Result<Authority, ClusterError> {
-    let signs = |authority: &Authority| {
-        state.authorities().is_some_and(|authorities| authorities.current == authority.certificate())
-    };
-    match (Authority::load(dir)?, Authority::load_next(dir).ok().flatten().filter(signs)) {
-        (_, Some(next)) => Ok(next),
-        (Some(authority), None) => Ok(authority),
-        (None, None) => Err(ClusterError::NoAuthority),
+    let stored = Authority::load(dir)?;
+    if let Ok(Some(next)) = Authority::load_next(dir)
+        && state.authorities().is_some_and(|authorities| authorities.current == next.certificate())
+    {
+        return Ok(next);
     }
+    stored.ok_or(ClusterError::NoAuthority)
 }
 
 pub(super) fn replay_log(store: &Store) -> Result<Shared, ClusterError> {

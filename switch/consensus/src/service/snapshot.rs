@@ -125,19 +125,21 @@ pub(super) fn reduce(
     let own = reduce_nodes(state, node, info, at_ms)?;
     let before = state.authorities().cloned();
 
-    let mut apply = |change| apply(state, own, change, at_ms);
-    if before.as_ref().is_none_or(|before| before.current != authority) {
-        let generation = before.as_ref().map_or(0, |before| before.generation);
-        if before.as_ref().is_some_and(|before| !before.former.is_empty()) {
-            apply(SharedChange::DropAuthority { generation })?;
-        }
+    if before.as_ref().is_some_and(|before| before.current == authority) {
+        return Ok(own);
+    }
 
-        let certificate = authority.to_vec();
-        apply(SharedChange::RotateAuthority { certificate, cross: Vec::new() })?;
-        apply(SharedChange::TakeAuthority { generation: generation + 1 })?;
-        if before.is_some() {
-            apply(SharedChange::DropAuthority { generation: generation + 1 })?;
-        }
+    let mut apply = |change| apply(state, own, change, at_ms);
+    let generation = before.as_ref().map_or(0, |before| before.generation);
+    if before.as_ref().is_some_and(|before| !before.former.is_empty()) {
+        apply(SharedChange::DropAuthority { generation })?;
+    }
+
+    let certificate = authority.to_vec();
+    apply(SharedChange::RotateAuthority { certificate, cross: Vec::new() })?;
+    apply(SharedChange::TakeAuthority { generation: generation + 1 })?;
+    if before.is_some() {
+        apply(SharedChange::DropAuthority { generation: generation + 1 })?;
     }
     Ok(own)
 }
@@ -176,7 +178,7 @@ fn reduce_nodes(
 
     // The last voter cannot be removed, and the voter limit may prevent a promotion. So keep one voter until this node is
     // promoted.
-    let last = voters.first().copied().filter(|_| !voters.contains(&own));
+    let last = if voters.contains(&own) { None } else { voters.first().copied() };
     for node in all.into_iter().filter(|node| *node != own && Some(*node) != last) {
         apply(own, SharedChange::RemoveNode { node })?;
     }
