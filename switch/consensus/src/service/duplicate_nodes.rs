@@ -64,20 +64,21 @@ impl DuplicateNodes {
         let recent =
             refused.iter().filter(|(node, (_, _, last))| last.elapsed() <= SHOWN && Some(**node) != omitted);
 
-        let message = |(node, (at, refusal, _)): (&NodeId, &(SocketAddr, Refusal, Instant))| match refusal {
-            Refusal::Duplicate { at: other, .. } => format!(
-                "node {0} was started twice, from copies of one data directory: the instance at {at} is rejected because \
-                 the instance at {other} was running first; stop the copy by running `vswitchctl cluster leave --force` on \
-                 it, then join it as a new node",
-                name(*node)
-            ),
-            _ => format!(
-                "node {0} at {at} is rejected: its data directory is a copy or was restored from a backup, and is missing \
-                 changes that the node acknowledged; run `vswitchctl node rm --force {0}`, then run `vswitchctl cluster \
-                 leave --force` on that node and join it again",
-                name(*node)
-            ),
-        };
-        recent.map(message).collect()
+        recent.map(|(node, (at, refusal, _))| describe_rejection(&name(*node), *at, refusal)).collect()
+    }
+}
+
+fn describe_rejection(name: &str, at: SocketAddr, refusal: &Refusal) -> String {
+    match refusal {
+        Refusal::Duplicate { at: other, .. } => format!(
+            "node {name} was started twice, from copies of one data directory: the instance at {at} is rejected because \
+             the instance at {other} was running first; stop the copy by running `vswitchctl cluster leave --force` on \
+             it, then join it as a new node"
+        ),
+        _ => format!(
+            "node {name} at {at} is rejected: its data directory is a copy or was restored from a backup, and is missing \
+             changes that the node acknowledged; run `vswitchctl node rm --force {name}`, then run `vswitchctl cluster \
+             leave --force` on that node and join it again"
+        ),
     }
 }

@@ -49,7 +49,9 @@ pub(super) async fn run(member: Arc<Member>) {
         }
 
         let problem = member.lost_changes(&view);
-        if let Some(problem) = problem.as_ref().filter(|_| problem != logged) {
+        if problem != logged
+            && let Some(problem) = &problem
+        {
             tracing::error!("{problem}");
         }
         logged = problem;

@@ -30,7 +30,10 @@ impl Failures {
 }
 
 pub(super) async fn run(member: Arc<Member>) {
-    let (mut last_leader, mut quorum, mut peers) = (None, Failures::default(), BTreeMap::new());
+    let mut last_leader = None;
+    let mut quorum = Failures::default();
+    let mut peers = BTreeMap::new();
+
     // An interval stays in step with those of the other tasks, so that an idle daemon wakes up once for all of them.
     let mut checks = interval(member.config.tick * CHECK_TICKS);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
@@ -47,15 +50,19 @@ pub(super) async fn run(member: Arc<Member>) {
         let leader = view.status.leader.filter(|id| *id == member.node || is_reachable(&view, *id));
         check_peers(&view, leader, &mut peers);
 
-        if let Some(node) = leader.filter(|_| leader != last_leader).and_then(|id| view.state.node(id)) {
+        if leader != last_leader
+            && let Some(id) = leader
+            && let Some(node) = view.state.node(id)
+        {
             tracing::info!(term = view.status.term, "node {} is the cluster's leader", node.info.name);
             last_leader = leader;
         }
 
-        match (quorum.record(leader.is_some()), leader) {
-            (false, _) => {}
-            (true, Some(_)) => tracing::info!("this node has a quorum again"),
-            (true, None) => tracing::warn!("this node has no quorum: see `vswitchctl cluster health`"),
+        let has_changed = quorum.record(leader.is_some());
+        if has_changed && leader.is_some() {
+            tracing::info!("this node has a quorum again");
+        } else if has_changed {
+            tracing::warn!("this node has no quorum: see `vswitchctl cluster health`");
         }
     }
 }
@@ -71,17 +78,17 @@ fn check_peers(view: &View, leader: Option<NodeId>, peers: &mut BTreeMap<NodeId,
             Some(leader) => leader == status.node,
             None => is_voter(status.node) && is_voter(peer.node),
         };
-        let Some(node) = view.state.node(peer.node).filter(|_| is_expected || peer.is_reachable) else {
+        if !is_expected && !peer.is_reachable {
             continue;
-        };
+        }
+        let Some(node) = view.state.node(peer.node) else { continue };
 
         let mut failures = before.remove(&peer.node).unwrap_or_default();
-        match (failures.record(peer.is_reachable), peer.is_reachable) {
-            (false, _) => {}
-            (true, true) => tracing::info!("node {} is reachable again", node.info.name),
-            (true, false) => {
-                tracing::warn!(address = %node.info.address, "node {} is unreachable", node.info.name);
-            }
+        let has_changed = failures.record(peer.is_reachable);
+        if has_changed && peer.is_reachable {
+            tracing::info!("node {} is reachable again", node.info.name);
+        } else if has_changed {
+            tracing::warn!(address = %node.info.address, "node {} is unreachable", node.info.name);
         }
         peers.insert(peer.node, failures);
     }

@@ -73,13 +73,18 @@ impl ClusterHandle {
         let has_leader = confirmed == Some(true) || member.has_leader();
         let leader = if has_leader { status.leader } else { None };
 
-        let reason = match (&fenced, failure, leader) {
-            (Some(refusal), ..) => Some(refusal.to_string()),
-            _ if lost_changes.is_some() => lost_changes,
-            (None, Some(failure), _) => Some(failure.to_string()),
-            _ if unconfirmed_rejection.is_some() => unconfirmed_rejection,
-            (None, None, None) => Some(member.no_quorum(Effect::None).to_string()),
-            (None, None, Some(_)) => None,
+        let reason = if let Some(refusal) = &fenced {
+            Some(refusal.to_string())
+        } else if lost_changes.is_some() {
+            lost_changes
+        } else if let Some(failure) = failure {
+            Some(failure.to_string())
+        } else if unconfirmed_rejection.is_some() {
+            unconfirmed_rejection
+        } else if leader.is_none() {
+            Some(member.no_quorum(Effect::None).to_string())
+        } else {
+            None
         };
 
         ClusterStatus {
@@ -277,19 +282,25 @@ impl Member {
     fn unreachable(&self, node: &Node, has_report: bool, has_leader: bool) -> Option<String> {
         let Node { name, address, .. } = node;
         let port = address.port();
-        match (node.state, self.connects_from(node.id).filter(|_| !has_report)) {
+        let source = if has_report { None } else { self.connects_from(node.id) };
+
+        match (node.state, source) {
             (NodeState::Ready, _) | (NodeState::Unknown, None) => None,
             _ if node.is_behind_nat => Some(format!(
                 "node {name} does not answer: it is behind NAT, so check that it is running and can connect to the TCP port of the \
                  leader"
             )),
             (_, Some(source)) => {
-                let moved = (source != address.ip())
-                    .then(|| format!("if its address has changed, restart its vswitchd with `--listen {source}`; otherwise "));
+                let moved = if source == address.ip() {
+                    String::new()
+                } else {
+                    format!(
+                        "if its address has changed, restart its vswitchd with `--listen {source}`; otherwise "
+                    )
+                };
                 Some(format!(
-                    "node {name} does not answer at {address}, although it is running and connects from {source}: {}open TCP port \
-                     {port} in the firewalls on and in front of that host",
-                    moved.unwrap_or_default()
+                    "node {name} does not answer at {address}, although it is running and connects from {source}: {moved}open TCP port \
+                     {port} in the firewalls on and in front of that host"
                 ))
             }
             // This node's own report has the cause, and its current address.
@@ -309,7 +320,9 @@ impl Member {
     fn list(&self, progress: Option<&Progress>) -> Vec<Node> {
         let View { state, .. } = self.view();
         let mut leases = std::collections::BTreeMap::<NodeId, u64>::new();
-        state.leases().for_each(|lease| *leases.entry(lease.node).or_default() += 1);
+        for lease in state.leases() {
+            *leases.entry(lease.node).or_default() += 1;
+        }
 
         let node = |node: &vswitch_state::shared::Node| {
             let known =
@@ -319,7 +332,10 @@ impl Member {
                 Some(known) if known.is_reachable => NodeState::Ready,
                 Some(_) => NodeState::Down,
             };
-            let lag = |progress: &Progress| Some(progress.last.saturating_sub(known?.matched));
+            let lag = match (progress, known) {
+                (Some(progress), Some(known)) => Some(progress.last.saturating_sub(known.matched)),
+                _ => None,
+            };
 
             Node {
                 id: node.id,
@@ -334,7 +350,7 @@ impl Member {
                 is_self: node.id == self.node,
                 state,
                 silent_ms: known.and_then(|known| known.silent_ms),
-                lag: progress.and_then(lag),
+                lag,
                 version: node.info.version.clone(),
                 joined_at_ms: node.joined_at_ms,
                 leases: leases.get(&node.id).copied().unwrap_or(0),
@@ -431,9 +447,8 @@ impl ClusterHandle {
         }
 
         let voters = view.status.members.voters.len() as u64;
-        let is_ready =
-            |id: &&NodeId| nodes.iter().any(|node| node.id == **id && node.state == NodeState::Ready);
-        let reachable_voters = view.status.members.voters.iter().filter(is_ready).count() as u64;
+        let reachable_voters =
+            view.status.members.voters.iter().filter(|id| is_ready(&nodes, **id)).count() as u64;
 
         let identity = member.identity();
         let transport = member.transport();
@@ -475,6 +490,18 @@ impl ClusterHandle {
         health.warnings.extend(upgrade_left(&view.state));
         health.problems = found.iter().map(|problem| problem.message().to_owned()).collect();
         Ok((health, found))
+    }
+}
+
+fn is_ready(nodes: &[Node], id: NodeId) -> bool {
+    nodes.iter().any(|node| node.id == id && node.state == NodeState::Ready)
+}
+
+/// Returns the name of a node, or its ID if the cluster state does not list it.
+fn name_or_id(state: &Shared, id: NodeId) -> String {
+    match state.node(id) {
+        Some(node) => node.info.name.to_string(),
+        None => id.0.to_string(),
     }
 }
 
@@ -562,7 +589,11 @@ fn problems(member: &Member, view: &View) -> Vec<String> {
 
 /// Returns a warning if a node responds but is far behind the leader.
 fn catching_up(node: &Node) -> Option<String> {
-    let lag = node.lag.filter(|lag| node.state == NodeState::Ready && *lag > LAG_MAX)?;
+    let lag = node.lag?;
+    if node.state != NodeState::Ready || lag <= LAG_MAX {
+        return None;
+    }
+
     Some(format!(
         "node {} is catching up with {lag} changes: if this takes long, check its network connection and its disk",
         node.name
@@ -586,12 +617,14 @@ fn other_versions(own: &str, nodes: &[Node]) -> Vec<String> {
 fn upgrade_left(state: &Shared) -> Option<String> {
     let level = state.level();
     let common = state.nodes().map(|node| node.info.levels.newest).min()?;
-    (common > level).then(|| {
-        format!(
-            "every node supports protocol level {common}, but the cluster is at level {level}: run `vswitchctl cluster \
-             upgrade --commit` once you are sure that no node will be downgraded"
-        )
-    })
+    if common <= level {
+        return None;
+    }
+
+    Some(format!(
+        "every node supports protocol level {common}, but the cluster is at level {level}: run `vswitchctl cluster \
+         upgrade --commit` once you are sure that no node will be downgraded"
+    ))
 }
 
 impl Member {
@@ -608,11 +641,8 @@ impl Member {
 
     pub(super) fn node_problems(&self) -> Vec<Problem> {
         let view = self.view();
-        let name = |node: NodeId| {
-            view.state.node(node).map_or(node.0.to_string(), |node| node.info.name.to_string())
-        };
-
-        let mut messages = self.duplicates.problems(view.status.only_voter(), name);
+        let mut messages =
+            self.duplicates.problems(view.status.only_voter(), |node| name_or_id(&view.state, node));
         messages.extend(self.lost_changes(&view));
         messages.extend(self.unconfirmed_rejection());
         messages.extend(self.config.problems.message(Source::NatFlag));
@@ -625,7 +655,7 @@ impl Member {
                     "node {0}, a learner, sent {1} messages that only a voter may send (most recently {2}); they were \
                      rejected, but its certificate may be compromised: inspect that host, or run `vswitchctl node rm \
                      --force {0}`",
-                    name(*node),
+                    name_or_id(&view.state, *node),
                     violation.count,
                     violation.message
                 ));
@@ -648,7 +678,7 @@ impl Member {
             let message = format!(
                 "this node keeps the name {} in the cluster, because node {} is already named {}: change the --node-name or \
                  hostname of one of them",
-                name(self.node),
+                name_or_id(&view.state, self.node),
                 other.id.0,
                 other.info.name
             );
@@ -665,19 +695,20 @@ impl Member {
         let mut nodes = self.list(progress.as_ref());
         let mut reports = BTreeMap::from([(self.node, ParsedReport::new(self.report()))]);
 
-        let is_asked =
-            |node: &&Node| self.transport().is_some_and(|transport| transport.ask_for_frame(node.id));
-        if nodes.iter().filter(|node| node.state == NodeState::Down).filter(is_asked).count() > 0 {
+        let mut expects_frame = false;
+        for node in &nodes {
+            if node.state == NodeState::Down
+                && let Some(transport) = self.transport()
+            {
+                expects_frame |= transport.ask_for_frame(node.id);
+            }
+        }
+        if expects_frame {
             sleep(FRAME_WAIT).await;
         }
 
         let mut asked = JoinSet::new();
-        let may_answer = |node: &Node| {
-            node.state == NodeState::Ready
-                || (node.state == NodeState::Unknown && node.role == Role::Voter)
-                || self.connects_from(node.id).is_some()
-        };
-        for node in nodes.iter().filter(|node| !node.is_self && may_answer(node)) {
+        for node in nodes.iter().filter(|node| !node.is_self && self.may_answer(node)) {
             let member = self.clone();
             let id = node.id;
             asked.spawn(async move { (id, member.call(id, Request::NodeReport, REPORT_TIMEOUT).await) });
@@ -691,17 +722,24 @@ impl Member {
         }
 
         for node in &mut nodes {
-            node.problems
-                .extend(reports.get(&node.id).into_iter().flat_map(|report| report.problems.clone()));
+            if let Some(report) = reports.get(&node.id) {
+                node.problems.extend_from_slice(&report.problems);
+            }
         }
         (nodes, reports)
+    }
+
+    /// Returns whether `node` may be running, so that it is worth asking for its report.
+    fn may_answer(&self, node: &Node) -> bool {
+        node.state == NodeState::Ready
+            || (node.state == NodeState::Unknown && node.role == Role::Voter)
+            || self.connects_from(node.id).is_some()
     }
 
     /// Returns a message for each clock problem: a clock that is outside a certificate's validity period, or another node's clock
     /// that differs too much from this host's clock.
     fn clock_problems(&self, reports: &BTreeMap<NodeId, ParsedReport>) -> Vec<HealthProblem> {
         let state = self.state();
-        let name = |id: &NodeId| state.node(*id).map_or(id.0.to_string(), |node| node.info.name.to_string());
         let now_ms = (self.config.clock)();
         let issued = self.identity().issued.clone();
 
@@ -717,7 +755,7 @@ impl Member {
                  --force` on this node, then join it again",
                 utc(until / 1000),
                 utc(now_ms / 1000),
-                name(&self.node)
+                name_or_id(&state, self.node)
             )));
         } else if !(from..until).contains(&now_ms) {
             problems.push(HealthProblem::Other(format!(
@@ -730,8 +768,8 @@ impl Member {
         }
 
         for (node, reason) in self.clocks.recent() {
-            let message =
-                format!("node {}{reason}; this host's clock shows {}", name(&node), utc(now_ms / 1000));
+            let name = name_or_id(&state, node);
+            let message = format!("node {name}{reason}; this host's clock shows {}", utc(now_ms / 1000));
             problems.push(match state.node(node) {
                 Some(node) => HealthProblem::Unreachable { node: node.info.name.clone(), message },
                 None => HealthProblem::Other(message),
@@ -743,7 +781,7 @@ impl Member {
                 problems.push(HealthProblem::Other(format!(
                     "the clock of node {} shows {}, but this host's clock shows {}: correct the wrong clock; certificates \
                      tolerate a difference of at most one day",
-                    name(node),
+                    name_or_id(&state, *node),
                     utc(reports.at_ms / 1000),
                     utc(now_ms / 1000)
                 )));
