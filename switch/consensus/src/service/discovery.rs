@@ -22,8 +22,8 @@ use vswitch_state::shared::Node;
 
 use super::member::Member;
 use crate::side_file::{Codec, SideFile, list};
-use crate::transport::Handler as _;
 use crate::transport::wire::{Request, Response};
+use crate::transport::{Handler as _, Transport};
 
 pub(super) const ADDRESSES_FILE: SideFile<NodeAddresses> =
     SideFile { entry: list::WHEREABOUTS, codec: Codec::POSTCARD };
@@ -44,7 +44,8 @@ pub(super) async fn run(member: Arc<Member>) {
 
     // Skip the first tick: the other nodes will contact a newly started node shortly.
     looks.tick().await;
-    let (mut complete_at, mut not_before) = (Instant::now(), Instant::now());
+    let mut complete_at = Instant::now();
+    let mut not_before = Instant::now();
 
     loop {
         looks.tick().await;
@@ -52,7 +53,8 @@ pub(super) async fn run(member: Arc<Member>) {
         member.expire_refusals();
 
         if !member.misses_nodes() {
-            (complete_at, not_before) = (Instant::now(), Instant::now());
+            complete_at = Instant::now();
+            not_before = Instant::now();
         } else if Instant::now() >= not_before || !member.is_learner() || member.view().status.is_muted {
             not_before = Instant::now() + (complete_at.elapsed() / 2).min(LEARNER_PAUSE_MAX);
             if let Some(transport) = member.transport() {
@@ -67,14 +69,10 @@ impl Member {
     /// Prepares for node `id` to move to the address in `info`, if the cluster state lists that address for another node. The leader
     /// checks which of the two answers there, and gives the other node a placeholder until that node reports its new address.
     pub(super) async fn free_address(&self, id: NodeId, info: &NodeInfo) {
-        let Some(transport) = self.transport().filter(|_| self.is_leader() && !info.is_behind_nat) else {
+        let Some(transport) = self.transport() else { return };
+        if !self.is_leader() || info.is_behind_nat {
             return;
-        };
-
-        let is_at = async |node, address| match node == self.node {
-            true => self.config.address() == address,
-            false => transport.probe(node, address).await,
-        };
+        }
 
         let state = self.state();
         let holder = state.nodes().filter(|node| node.id != id && !node.info.is_behind_nat).find(|node| {
@@ -82,7 +80,9 @@ impl Member {
             address == info.address || (address.ip() == info.address.ip() && vtep == info.vtep)
         });
         let Some(holder) = holder else { return };
-        if !is_at(id, info.address).await || is_at(holder.id, holder.info.address).await {
+        if !self.answers_at(&transport, id, info.address).await
+            || self.answers_at(&transport, holder.id, holder.info.address).await
+        {
             return;
         }
 
@@ -94,6 +94,14 @@ impl Member {
         {
             tracing::info!(address = %info.address, "node {} has taken the address of node {}", info.name, holder.info.name);
         }
+    }
+
+    /// Returns whether `node`, which may be this node, answers at `address`.
+    async fn answers_at(&self, transport: &Transport<Member>, node: NodeId, address: SocketAddr) -> bool {
+        if node == self.node {
+            return self.config.address() == address;
+        }
+        transport.probe(node, address).await
     }
 
     /// Saves the addresses of the other nodes to disk, if they changed and the cluster has a leader.

@@ -73,7 +73,9 @@ impl Member {
                 }
                 // Prefer the reason from a voter that could be reached.
                 Err(error @ (LinkError::Connect { .. } | LinkError::Silent(_))) => {
-                    problem = problem.or_else(|| Some(error.to_string()));
+                    if problem.is_none() {
+                        problem = Some(error.to_string());
+                    }
                 }
                 other => problem = Some(self.explain_failure(voter, other)),
             }

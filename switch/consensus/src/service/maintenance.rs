@@ -109,17 +109,18 @@ impl Member {
         let before = self.identity();
 
         let trusted: Vec<Vec<u8>> = authorities.trusted().map(<[u8]>::to_vec).collect();
-        let cross = match before.authority == authorities.current {
-            true => authorities.cross.clone(),
-            false => before.cross.clone(),
+        let cross = if before.authority == authorities.current {
+            authorities.cross.clone()
+        } else {
+            before.cross.clone()
         };
-        if (&trusted, &cross) == (&before.trusted, &before.cross) {
+        if trusted == before.trusted && cross == before.cross {
             return Ok(());
         }
 
         let has_dropped_one = before.trusted.iter().any(|certificate| !trusted.contains(certificate));
         self.adopt_identity(Identity { trusted, cross, ..Identity::clone(&before) })?;
-        if let Some(transport) = self.transport().filter(|_| has_dropped_one) {
+        if has_dropped_one && let Some(transport) = self.transport() {
             tracing::info!("stopped trusting the cluster's previous certificate authority");
             transport.reconnect();
             self.config.key_exchange.count_dropped_authority();
@@ -157,10 +158,10 @@ impl Member {
         let Some(Response::Renewed { issued, authority }) = response else {
             return if self.has_expired() { self.replace_expired(key, public_key).await } else { Ok(()) };
         };
-        let Some(authorities) = state.authorities().filter(|authorities| authorities.current == authority)
-        else {
+        let Some(authorities) = state.authorities() else { return Ok(()) };
+        if authorities.current != authority {
             return Ok(());
-        };
+        }
 
         let trusted = authorities.trusted().map(<[u8]>::to_vec).collect();
         let cross = authorities.cross.clone();

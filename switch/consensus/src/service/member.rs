@@ -157,8 +157,14 @@ impl Member {
         let view = self.view();
         let is_removed = view.state.membership(self.node) == Membership::Removed
             || self.is_removed.load(Ordering::Relaxed);
-        let keeps_leases = || self.fenced().is_none_or(|refusal| matches!(refusal, Refusal::Level { .. }));
-        !is_removed && (view.status.leader.is_some() || keeps_leases())
+        if is_removed {
+            return false;
+        }
+
+        if view.status.leader.is_some() {
+            return true;
+        }
+        matches!(self.fenced(), None | Some(Refusal::Level { .. }))
     }
 
     pub(super) fn is_leader(&self) -> bool {
@@ -334,7 +340,9 @@ impl Member {
     /// Makes a learner check its leader and dial the voters now, which it otherwise does rarely.
     fn look_for_leader(&self) {
         let status = self.view().status;
-        if let Some(transport) = self.transport().filter(|_| status.members.learners.contains(&self.node)) {
+        if status.members.learners.contains(&self.node)
+            && let Some(transport) = self.transport()
+        {
             transport.hurry(|node| status.members.voters.contains(&node));
             _ = self.group.offer(Input::Probe);
         }
@@ -343,16 +351,18 @@ impl Member {
     /// Returns whether this node is the leader or can reach it.
     pub(super) fn has_leader(&self) -> bool {
         let view = self.view();
+        let Some(leader) = view.status.leader else { return false };
+
         // A learner holds no elections, so it still names a leader that has stopped responding.
-        let is_lost = |leader| view.status.peers.iter().any(|peer| peer.node == leader && !peer.is_reachable);
-        view.status.leader.is_some_and(|leader| !is_lost(leader))
+        let is_lost = view.status.peers.iter().any(|peer| peer.node == leader && !peer.is_reachable);
+        !is_lost
     }
 
     /// Returns the time by which the slowest link to a voter extends deadlines.
     fn patience(&self) -> Duration {
-        let (transport, status) = (self.transport(), self.view().status);
-        let of_voter = |voter| Some(transport.as_ref()?.patience(voter));
-        status.members.all_voters().filter_map(of_voter).max().unwrap_or_default()
+        let Some(transport) = self.transport() else { return Duration::ZERO };
+        let status = self.view().status;
+        status.members.all_voters().map(|voter| transport.patience(voter)).max().unwrap_or_default()
     }
 
     /// Runs `work` until the extended deadline. Returns `None` on timeout.

@@ -246,7 +246,10 @@ impl ClusterHandle {
     /// in a cluster, was removed from it, or has no leader and was rejected by a voter.
     pub fn in_effect(&self) -> Option<(Arc<Shared>, NodeId)> {
         let member = self.member().ok()?;
-        member.is_in_effect().then(|| (member.state(), member.node))
+        if !member.is_in_effect() {
+            return None;
+        }
+        Some((member.state(), member.node))
     }
 
     /// Returns whether this node is the leader or has recently heard from it. A node outside a cluster needs none, so the result is
@@ -447,8 +450,8 @@ impl ClusterHandle {
         };
 
         let state = member.state();
-        let name = |id: NodeId| state.node(id).map(|node| node.info.name.clone());
-        let waiting = waiting.into_iter().filter_map(name).collect();
+        let waiting =
+            waiting.into_iter().filter_map(|id| state.node(id)).map(|node| node.info.name.clone()).collect();
         Ok(AuthorityRotation { generation, authority: hex(&digest), waiting, former_is_trusted })
     }
 
@@ -482,7 +485,13 @@ impl ClusterHandle {
 
     fn member(&self) -> Result<Arc<Member>, ClusterError> {
         let running = lock(&self.0.running);
-        let member = running.as_ref().map(|running| running.member.clone());
-        member.ok_or_else(|| self.damage().map_or(ClusterError::NotInACluster, ClusterError::Damaged))
+        if let Some(running) = running.as_ref() {
+            return Ok(running.member.clone());
+        }
+
+        match self.damage() {
+            Some(message) => Err(ClusterError::Damaged(message)),
+            None => Err(ClusterError::NotInACluster),
+        }
     }
 }

@@ -44,11 +44,10 @@ impl Refusals {
     /// Returns the most recent rejection from a voter. Returns `None` if this node has applied a log entry since then, because
     /// that shows that the cluster still accepts this node.
     fn last(&self, applied: u64) -> Option<Refusal> {
-        lock(&self.received)
-            .last
-            .as_ref()
-            .filter(|(_, at)| *at == applied)
-            .map(|(refusal, _)| refusal.clone())
+        match &lock(&self.received).last {
+            Some((refusal, at)) if *at == applied => Some(refusal.clone()),
+            _ => None,
+        }
     }
 
     fn note(&self, refusal: Refusal, applied: u64) -> bool {
