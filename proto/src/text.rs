@@ -95,7 +95,8 @@ pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) ->
 fn wrong_letters(typed: &[char], meant: &[char]) -> usize {
     let is_same = |t: usize, m: usize| typed[t].eq_ignore_ascii_case(&meant[m]);
     // The previous two rows of the distance table.
-    let (mut last, mut before): (Vec<usize>, Vec<usize>) = ((0..=meant.len()).collect(), Vec::new());
+    let mut last: Vec<usize> = (0..=meant.len()).collect();
+    let mut before: Vec<usize> = Vec::new();
     for t in 0..typed.len() {
         let mut row = Vec::with_capacity(last.len());
         row.push(t + 1);

@@ -114,7 +114,8 @@ impl Schedule {
         let mut words = line.split_whitespace().peekable();
         let word = words.next().unwrap_or_default();
         let time = time_us(word).map_err(|reason| format!("invalid time {}: {reason}", quoted(word)))?;
-        let (time, last) = (Duration::from_micros(time), self.steps.last());
+        let time = Duration::from_micros(time);
+        let last = self.steps.last();
         if self.period.is_some() {
             return Err("no line may follow 'repeat'".into());
         } else if time > TIME_MAX || last.is_some_and(|(last, _)| time < *last + STEP_MIN) {

@@ -73,7 +73,8 @@ impl Sum {
 /// The sum of the whole words may wrap, but subtracting the upper halves from it leaves the exact sum of the lower halves. Nothing
 /// is widened to 64 bits inside the loop, so each vector of words costs only one shift and two additions.
 fn sum_halves(words: &[[u8; WORD_BYTES]]) -> u64 {
-    let (mut whole, mut upper) = (0u32, 0u32);
+    let mut whole = 0u32;
+    let mut upper = 0u32;
     for word in words {
         let word = u32::from_le_bytes(*word);
         whole = whole.wrapping_add(word);

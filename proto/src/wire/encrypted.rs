@@ -116,7 +116,8 @@ impl Header {
         if usize::from(position[0]) >= Lane::COUNT {
             return Err(HeaderError::Lane);
         }
-        let (lane, more) = (Lane(position[0]), position[1]);
+        let lane = Lane(position[0]);
+        let more = position[1];
         if more > 0
             && (lane == Lane::CONTROL
                 || !(packet.len() - OVERHEAD_BYTES).is_multiple_of(usize::from(more) + 1))

@@ -176,7 +176,8 @@ pub fn routes(value: &str) -> Result<Vec<(IpNet, IpAddr)>, RouteMistake> {
         let not_a_route = || RouteMistake::NotARoute(text.into());
         let (prefix, gateway) = text.split_once('=').ok_or_else(not_a_route)?;
         let prefix: IpNet = prefix.trim().parse().map_err(|_| not_a_route())?;
-        let (prefix, meant) = (address::canonical(prefix), address::canonical(prefix.trunc()));
+        let meant = address::canonical(prefix.trunc());
+        let prefix = address::canonical(prefix);
         let gateway = address::ip(gateway.trim()).map_err(|_| not_a_route())?;
         if prefix != meant {
             return Err(RouteMistake::HostBits { prefix, meant });
