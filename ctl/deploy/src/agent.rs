@@ -185,7 +185,8 @@ impl Agent {
         if is_elsewhere && own.files().exists() {
             lab.copies = Some(Copies { from: directory, to: own.files().display().to_string() });
         }
-        let (records, vms) = (own.records.clone(), Vms::new(own.vms(), owner, ssh_keys));
+        let records = own.records.clone();
+        let vms = Vms::new(own.vms(), owner, ssh_keys);
         check(&lab, |node| vms.has_disk(node))?;
         let lock = own.lock.try_clone();
         let lock = lock.map_err(|error| {

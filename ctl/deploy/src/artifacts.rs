@@ -82,7 +82,8 @@ pub async fn write(
     let mut addresses: BTreeMap<_, _> = statuses.iter().map(of_node).collect();
     let directory = path(&lab.name, directory);
     create(&directory).map_err(|error| failed("create", &directory, &error))?;
-    let (config, mut entries) = (directory.join("ssh-config"), String::new());
+    let config = directory.join("ssh-config");
+    let mut entries = String::new();
     for node in lab.nodes.values().filter(|node| node.extras.vm.is_some() && node.host.is_none()) {
         let Some(found) = addresses.get_mut(&node.name).filter(|found| !found.ipv4.is_empty()) else {
             continue;

@@ -167,7 +167,8 @@ fn only_one_in(directory: &Path) -> Result<PathBuf, Failure> {
 
 /// Reads the variables in the nodes' `env-files`. A later file overrides an earlier one.
 pub fn read_env_files(lab: &mut Lab) -> Result<(), Failure> {
-    let (mut bytes, mut reported) = (0, BTreeSet::new());
+    let mut bytes = 0;
+    let mut reported = BTreeSet::new();
     for Node { name, extras, .. } in lab.nodes.values_mut() {
         for path in &extras.env_paths {
             check_path(name, path)?;

@@ -242,7 +242,8 @@ fn peer(
     network: &str,
     port: &str,
 ) -> Result<String, Failure> {
-    let (lab, file) = (label(member, labels::LAB), label(member, labels::FILE));
+    let lab = label(member, labels::LAB);
+    let file = label(member, labels::FILE);
     let bridge = &network[lab.len() + 1..];
     let failed = |reason: String| Failure::new(NOT_FOUND, format_args!("{bridge}:{port} {reason}"));
     let peers = artifacts::peers(lab, file, bridge).ok_or_else(|| {

@@ -68,7 +68,8 @@ impl Claimant {
 
     /// Returns the lab that `--name` selects. That is the lab that has nodes, or else the only lab that has disks.
     pub fn of_name(state: &Hosts<HostState>, here: &LocalHost) -> Claimant {
-        let (mut of_nodes, mut of_disks) = (BTreeSet::new(), BTreeSet::new());
+        let mut of_nodes = BTreeSet::new();
+        let mut of_disks = BTreeSet::new();
         for (host, state) in state {
             let prefix = here.label(host.as_ref(), "");
             let nodes = state.statuses.iter().filter(|status| status.is_own);
@@ -131,7 +132,8 @@ impl Claimant {
         let (own, kept): (Vec<_>, Vec<_>) =
             state.disks().partition(|disk| self.claim(prefix, state, disk) == Claim::Own);
         for disk in kept {
-            let (place, disk) = (message_prefix(host), disk.describe());
+            let place = message_prefix(host);
+            let disk = disk.describe();
             warn(format_args!("{place}{disk}, so it is kept; to delete it, use 'vswitchctl vm disk rm'"));
         }
         own.into_iter().map(|disk| disk.directory.clone()).collect()
@@ -170,12 +172,14 @@ impl Claimant {
         deletes_disks: bool,
     ) -> Result<(), Failure> {
         for (host, state) in state {
-            let (prefix, place) = (here.label(host.as_ref(), ""), message_prefix(host.as_ref()));
+            let prefix = here.label(host.as_ref(), "");
+            let place = message_prefix(host.as_ref());
             let is_needed = |disk: &&DiskStatus| {
                 lab.nodes.get(&disk.node).is_some_and(|node| node.kind == Kind::Vm && node.host == *host)
             };
             for disk in state.disks().filter(is_needed) {
-                let (node, description) = (&disk.node, disk.describe());
+                let node = &disk.node;
+                let description = disk.describe();
                 match self.claim(&prefix, state, disk) {
                     Claim::Own => {}
                     Claim::Unproven if !deletes_disks && disk.owner.is_none() => {

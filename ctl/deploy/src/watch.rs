@@ -114,7 +114,8 @@ impl Watcher {
     /// Checks the lab at once and after each event about one of its nodes, until the event stream ends.
     async fn follow_events(&mut self) -> Result<Next, Failure> {
         let mut events = self.client.events(None, None).await?;
-        let (mut due, mut pause) = (Some(Instant::now()), QUIET);
+        let mut due = Some(Instant::now());
+        let mut pause = QUIET;
         let mut failures = 0_u32;
         while self.is_current() {
             match timeout(QUIET, events.next()).await {
@@ -150,7 +151,8 @@ impl Watcher {
         let engines = runtimes(lab, self.definition.runtime.unwrap_or_else(default_runtime));
         let mut discovery = Discovery::of(&self.client, Some(&lab.name), first, engines).await?;
         discovery.inspect_builtin(&self.client).await?;
-        let (found, statuses) = (discovery.found(), discovery.statuses);
+        let found = discovery.found();
+        let statuses = discovery.statuses;
         // The ID of a process that has exited will be reused, so a link to its namespace must not remain.
         Records::of(&self.here.labs, &lab.name).unlink(|_, target| !target.exists());
         if !statuses.iter().any(|status| status.file == self.definition.file) {

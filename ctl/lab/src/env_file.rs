@@ -30,7 +30,8 @@ pub struct EnvFile {
 pub fn parse(text: &str) -> Result<EnvFile, Problem> {
     let text = text.replace("\r\n", "\n");
     let mut file = EnvFile { place: Place { line: 1, column: 1 }, ..EnvFile::default() };
-    let (mut rest, mut counted) = (text.as_str(), 0);
+    let mut rest = text.as_str();
+    let mut counted = 0;
     loop {
         rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == BYTE_ORDER_MARK);
         let start = text.len() - rest.len();
@@ -101,7 +102,8 @@ impl EnvFile {
         let mut value = String::new();
         while let Some(at) = text.find(['\\', '$']) {
             value.push_str(&text[..at]);
-            let (is_escape, after) = (text[at..].starts_with('\\'), &text[at + 1..]);
+            let is_escape = text[at..].starts_with('\\');
+            let after = &text[at + 1..];
             let (replacement, length) = match after.chars().next() {
                 _ if !is_escape => self.variable(after),
                 Some('$') => ("$", 1),

@@ -337,7 +337,9 @@ fn read_settings(
 ) -> Result<(Impairment, NetemFiles), Problem> {
     let mut netem = Impairment::default();
     let mut files = NetemFiles::default();
-    let (mut codel, mut target_us, mut interval_us) = (None, None, None);
+    let mut codel = None;
+    let mut target_us = None;
+    let mut interval_us = None;
     let placeholder = Some(FileDigest([0; 32]));
     for Entry { place, key, value } in entries {
         let text = value.into_text(&format!("{key} of netem"))?;

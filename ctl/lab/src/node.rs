@@ -392,7 +392,8 @@ fn binds(texts: &[Text], node: &str, places: &Places<'_>) -> Result<Vec<Bind>, P
             [source, target, options] => (source, target, options),
             _ => ("", "", ""),
         };
-        let (source, target) = (places.fill(source, node), places.fill(target, node));
+        let source = places.fill(source, node);
+        let target = places.fill(target, node);
         if source.is_empty() || !target.starts_with('/') {
             let message = format!(
                 "the bind '{text}' is not SOURCE:TARGET or SOURCE:TARGET:ro, with an absolute TARGET"

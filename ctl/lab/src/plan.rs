@@ -141,7 +141,8 @@ fn is_starting(lab: &Lab, found: &Hosts<Found>) -> bool {
 
 /// Describes what [`up`] does to the lab's existing nodes and why, one line for each node.
 pub fn explain(lab: &Lab, found: &Hosts<Found>) -> Vec<String> {
-    let (mut lines, is_starting) = (Vec::new(), is_starting(lab, found));
+    let mut lines = Vec::new();
+    let is_starting = is_starting(lab, found);
     for (host, found) in found {
         let part = lab.part(host.as_ref());
         for (name, there) in found.nodes.iter().filter(|(_, there)| !there.is_external) {
@@ -235,7 +236,8 @@ struct Round {
 
 /// Adds the steps that start or change one node. A node that keeps running is changed in the first round.
 fn add_to_rounds(rounds: &mut [Round], lab: &Lab, node: &Node, found: &Found, change: &Change) {
-    let (name, startup) = (|| node.name.clone(), &node.startup);
+    let name = || node.name.clone();
+    let startup = &node.startup;
     let is_new = matches!(change, Change::Create(_));
     let round = &mut rounds[if is_new { startup.create_round } else { 0 }];
     match change {

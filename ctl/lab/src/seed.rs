@@ -76,7 +76,8 @@ fn use_mac_as_client_id(network: &mut Value) {
 /// Returns the public SSH key on a line, without its comment. Returns `None` for any other line, such as one of a private key.
 pub fn public_key(line: &str) -> Option<String> {
     let mut words = line.split_ascii_whitespace();
-    let (kind, key) = (words.next()?, words.next()?);
+    let kind = words.next()?;
+    let key = words.next()?;
     let is_key = ["ssh-", "ecdsa-", "sk-"].iter().any(|prefix| kind.starts_with(prefix))
         && !kind.contains("-cert-")
         && kind.chars().chain(key.chars()).all(|c| c.is_ascii_graphic());

@@ -207,7 +207,8 @@ struct Constraint {
 fn constraints(nodes: &BTreeMap<String, Node>) -> Result<Vec<Constraint>, Problem> {
     let mut all = Vec::new();
     for node in nodes.values() {
-        let (create, exec) = (Action::Create(node.name.clone()), Action::Exec(node.name.clone()));
+        let create = Action::Create(node.name.clone());
+        let exec = Action::Exec(node.name.clone());
         all.push(Constraint {
             earlier: create.clone(),
             later: exec.clone(),

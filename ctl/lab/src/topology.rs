@@ -242,12 +242,14 @@ impl Management {
         let network = address(given("network"), "network name")?;
         // `Ipv4Net` alone would accept leading zeros.
         address::<Prefix>(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?;
-        let (mut gateways, mut ranges) = (Vec::new(), Vec::new());
+        let mut gateways = Vec::new();
+        let mut ranges = Vec::new();
         for (family, default) in [("ipv4", IPV4), ("ipv6", IPV6)] {
             let subnet = given(&format!("{family}-subnet")).map(|subnet| subnet.text.as_str());
             let subnet =
                 subnet.or(has_default_subnets.then_some(default)).and_then(|text| text.parse::<IpNet>().ok());
-            let (gateway, range) = (given(&format!("{family}-gw")), given(&format!("{family}-range")));
+            let gateway = given(&format!("{family}-gw"));
+            let range = given(&format!("{family}-range"));
             let check = |Text { place, text }: &Text, inner: IpNet| match subnet {
                 Some(subnet) if subnet.contains(&inner) => Ok(inner),
                 _ => Err(Problem::at(*place, format!("{text} is not in the {family}-subnet of mgmt"))),

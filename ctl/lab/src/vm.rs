@@ -154,7 +154,8 @@ impl Vm {
     /// drive, or with cloud-init's `ds=` setting.
     pub fn needs_seed(&self, options: &[String]) -> bool {
         let may_be_seed = |pair: &[String]| {
-            let (option, value) = (&pair[0], &pair[1]);
+            let option = &pair[0];
+            let value = &pair[1];
             let is_drive = option.starts_with('-') && DRIVES.contains(&option.trim_start_matches('-'));
             is_drive && !value.contains("if=pflash") || value.split([' ', ',', '=']).any(|word| word == "ds")
         };
@@ -170,7 +171,8 @@ impl Vm {
         devices: &BTreeMap<usize, Device>,
         options: &[String],
     ) -> (Vec<String>, Vec<String>) {
-        let (model, has_rx_offload) = (self.model(), self.nic != VIRTIO_NO_RX_OFFLOAD);
+        let model = self.model();
+        let has_rx_offload = self.nic != VIRTIO_NO_RX_OFFLOAD;
         // A guest that has a driver for virtio network devices also has one for virtio disks.
         let bus = if model == VIRTIO { "virtio" } else { "ide" };
         // By default, QEMU would pause the guest when the host's disk is full.

@@ -277,7 +277,8 @@ fn range(first: IpAddr, last: IpAddr) -> Result<IpNet, String> {
         IpAddr::V4(ip) => (u128::from(u32::from(ip)), 32),
         IpAddr::V6(ip) => (u128::from(ip), 128),
     };
-    let ((low, width), (high, _)) = (bits(first), bits(last));
+    let (low, width) = bits(first);
+    let (high, _) = bits(last);
     let prefixes =
         (0..=width).rev().filter_map(|length| IpNet::new(first, length).ok()).map(|net| net.trunc());
     let fits = |net: &IpNet| {

@@ -34,7 +34,8 @@ pub(crate) fn to_integer(value: &Value) -> Option<i64> {
 /// floating-point numbers, and `idiv` and `rem` always use integers.
 pub(crate) fn arithmetic(function: &'static str, a: &Value, b: &Value) -> Result<Value, Problem> {
     let number = |value: &Value| to_number(value).ok_or(Problem::WrongKind { function, of: value.kind() });
-    let (a, b) = (number(a)?, number(b)?);
+    let a = number(a)?;
+    let b = number(b)?;
     let are_integers = a.integer().is_some() && b.integer().is_some();
     let integers = to_integer(&a).zip(to_integer(&b));
     let result = match (function, integers.filter(|_| are_integers)) {
@@ -151,7 +152,8 @@ pub(crate) fn list(values: &[Value], budget: &mut Budget) -> Result<Value, Probl
             _ => true,
         }
     }
-    let (list, mut room) = (values.iter().cloned().collect(), BYTES_MAX);
+    let list = values.iter().cloned().collect();
+    let mut room = BYTES_MAX;
     if !fits(&list, DEPTH_MAX, &mut room) {
         return Err(Problem::ListTooLarge);
     }

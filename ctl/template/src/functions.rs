@@ -243,7 +243,8 @@ fn of_text(function: Function, of: &str, rest: &[Value], budget: &mut Budget) ->
             budget.spend(kept.len()).map(|()| Value::from(kept))
         }
         (Function::Pad, [prefix, suffix]) => {
-            let (prefix, suffix) = (count(prefix)?, count(suffix)?);
+            let prefix = count(prefix)?;
+            let suffix = count(suffix)?;
             budget.build(|out| text::pad(out, of, prefix, suffix)).map(Value::from)
         }
         (Function::Split, [separator]) => {

@@ -216,7 +216,8 @@ fn key_order(a: &Value, b: &Value) -> Ordering {
         Value::Number(_) => 3,
         _ => 4,
     };
-    let (a, b) = (a.typed(), b.typed());
+    let a = a.typed();
+    let b = b.typed();
     let decimal = |key: &Value| key.decimal_value().unwrap_or(f64::from(key.is_truthy()));
     let order = (rank(a), a.text(), a.integer()).cmp(&(rank(b), b.text(), b.integer()));
     order.then_with(|| decimal(a).partial_cmp(&decimal(b)).unwrap_or(Ordering::Equal))

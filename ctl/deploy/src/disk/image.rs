@@ -139,7 +139,8 @@ impl Image {
 
     /// Copies the image to a single new file.
     pub(super) async fn copy(&mut self, target: &Path) -> io::Result<()> {
-        let (path, copy) = (&self.origin.path, File::create_new(target)?);
+        let path = &self.origin.path;
+        let copy = File::create_new(target)?;
         if !self.is_single_file {
             self.qmp
                 .export("disk", target, "qcow2", progress("copying", path))
@@ -155,10 +156,12 @@ impl Image {
 
     /// Creates an empty overlay for the copy in a directory, and finds out which firmware boots it.
     pub(super) async fn create_overlay(&mut self, directory: &Path, bytes: u64) -> io::Result<()> {
-        let (overlay, head) = (directory.join(OVERLAY), directory.join("head"));
+        let overlay = directory.join(OVERLAY);
+        let head = directory.join("head");
         File::create_new(&overlay)?;
         let file = json!({"driver": "file", "filename": overlay.display().to_string()});
-        let (size, format) = (bytes.next_multiple_of(512), &self.origin.format);
+        let size = bytes.next_multiple_of(512);
+        let format = &self.origin.format;
         let options = json!({"driver": "qcow2", "file": file, "size": size, "backing-file": COPY, "backing-fmt": format});
         self.qmp
             .job("blockdev-create", json!({"options": options}), |_, _| {})
@@ -207,8 +210,12 @@ async fn read_chunks(
     skips_zeros: bool,
     mut consume: impl FnMut(&[u8], u64) -> io::Result<()>,
 ) -> io::Result<u64> {
-    let (mut file, mut chunk, mut progress) = (File::open(path)?, vec![0; CHUNK_BYTES], progress(verb, path));
-    let (total, zeros, mut offset) = (file.seek(SeekFrom::End(0))?, vec![0; CHUNK_BYTES], 0);
+    let mut file = File::open(path)?;
+    let mut chunk = vec![0; CHUNK_BYTES];
+    let mut progress = progress(verb, path);
+    let total = file.seek(SeekFrom::End(0))?;
+    let zeros = vec![0; CHUNK_BYTES];
+    let mut offset = 0;
     while offset < total {
         if skips_zeros {
             match rustix::fs::seek(&file, rustix::fs::SeekFrom::Data(offset)) {

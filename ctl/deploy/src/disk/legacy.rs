@@ -23,7 +23,8 @@ pub fn overlays(disk: &Disk) -> impl Iterator<Item = PathBuf> {
 pub fn overlay_for(disk: &Disk, image: &str) -> Result<Option<PathBuf>, DiskError> {
     let mut renamed = Vec::new();
     for overlay in overlays(disk) {
-        let (backing, record) = (Header::read(&overlay)?.backing, overlay.with_extension("version"));
+        let backing = Header::read(&overlay)?.backing;
+        let record = overlay.with_extension("version");
         let version = fs::read_to_string(&record).map_err(at(&record))?;
         let checked = check_image(image, &version);
         if backing == normalize(image) {
@@ -41,7 +42,8 @@ pub fn overlay_for(disk: &Disk, image: &str) -> Result<Option<PathBuf>, DiskErro
 /// the overlay's own format as that of the backing file.
 pub(super) fn point_to_copy(overlay: &Path, format: &str) -> io::Result<()> {
     const FORMAT_EXTENSION: u32 = 0xe279_2aca;
-    let (file, mut header) = (File::options().read(true).write(true).open(overlay)?, vec![0; 512]);
+    let file = File::options().read(true).write(true).open(overlay)?;
+    let mut header = vec![0; 512];
     file.read_exact_at(&mut header, 0)?;
     let (b"QFI\xfb\0\0\0\x03", &[0, 0, 0, length @ 104..=255]) = (&header[..8], &header[100..104]) else {
         return Err(io::Error::other("it is not a qcow2 file of version 3"));

@@ -190,7 +190,8 @@ impl Disk {
     /// Grows the overlay to its configured size, and points an overlay of the old format to the copy of its image. The guest must
     /// not be running.
     pub async fn update_overlay(&self, qemu: &str) -> Result<(), DiskError> {
-        let (Description { image, settings, .. }, overlay) = (self.read()?, self.file(OVERLAY));
+        let Description { image, settings, .. } = self.read()?;
+        let overlay = self.file(OVERLAY);
         let header = Header::read(&overlay)?;
         let size = settings.vm.disk_bytes.unwrap_or_default().next_multiple_of(512).max(header.bytes);
         if size == header.bytes && header.backing == COPY {
@@ -272,7 +273,8 @@ impl Store {
         base: Base<'_>,
     ) -> Result<Draft, DiskError> {
         let draft = Draft { path: disk.0.join(DRAFT), store: self };
-        let (path, copy) = (&draft.path, draft.path.join(COPY));
+        let path = &draft.path;
+        let copy = draft.path.join(COPY);
         // A command that was killed may have left one.
         let _ = fs::remove_dir_all(path);
         create_directory(path)?;

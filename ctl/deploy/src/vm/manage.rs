@@ -159,13 +159,15 @@ async fn all_disks(client: &Client) -> Result<Vec<Disk>, Failure> {
 }
 
 pub async fn disks(client: &Client) -> Result<Vec<DiskRow>, Failure> {
-    let (disks, all) = (all_disks(client).await?, containers(client).await?);
+    let disks = all_disks(client).await?;
+    let all = containers(client).await?;
     let size = |bytes: u64| match bytes as f64 / f64::from(1 << 20) {
         mebibytes @ ..1024.0 => format!("{mebibytes:.1}MiB"),
         mebibytes => format!("{:.1}GiB", mebibytes / 1024.0),
     };
     let row = |disk: &Disk| {
-        let (overlay, vm) = (disk.overlays().into_iter().next()?, user_of(&all, disk));
+        let overlay = disk.overlays().into_iter().next()?;
+        let vm = user_of(&all, disk);
         let stored = || disk.read().map_or("-".into(), |found| found.settings.name);
         Some(DiskRow {
             name: vm.map_or_else(stored, |vm| vm.names.clone()),

@@ -102,7 +102,8 @@ impl Vms {
         let digests: Vec<String> =
             of_node.filter_map(|other| Some(other.read().ok()?.image.digest)).collect();
         image.match_digest(&digests).await?;
-        let (path, current) = (&settings.vm.disk, disk.exists().then(|| disk.read()).transpose()?);
+        let path = &settings.vm.disk;
+        let current = disk.exists().then(|| disk.read()).transpose()?;
         let aside = |digest: &str| Disk(self.parent.join(format!("old-{node}-{digest:.16}")));
         let has_old_format = matches!(legacy::overlay_for(disk, path), Ok(Some(_)));
         match current.as_ref().filter(|_| !has_old_format) {
@@ -184,7 +185,8 @@ impl Vms {
         if status.kind != Kind::Vm.as_str() || status.name.ends_with(STARTING_SUFFIX) {
             return Ok(());
         }
-        let (old, own) = (find(client, &status.container_id).await?, self.directory(&status.node));
+        let old = find(client, &status.container_id).await?;
+        let own = self.directory(&status.node);
         let is_own = |path: &&String| {
             own == Path::new(path)
                 || fs::canonicalize(path).is_ok_and(|path| own.canonicalize().is_ok_and(|own| own == path))
@@ -251,6 +253,7 @@ async fn open_image(disk: &Disk, vm: &Vm, options: &[String]) -> Result<Option<I
 
 /// Returns whether an image has the path that it had `before`, except that its folder may have been renamed.
 fn is_same_place(before: &str, now: &str) -> bool {
-    let (before, now) = (Path::new(before), Path::new(now));
+    let before = Path::new(before);
+    let now = Path::new(now);
     before == now || before.file_name() == now.file_name() && !before.parent().is_some_and(Path::exists)
 }

@@ -165,7 +165,8 @@ async fn address_of(client: &Client, vm: &Container) -> Result<(String, IpAddr),
 
 /// Fails when the virtual machine stops or the time is up.
 async fn watch(client: &Client, id: &str, timeout_s: u32) -> Result<u8, Failure> {
-    let (start, mut is_announced) = (Instant::now(), false);
+    let start = Instant::now();
+    let mut is_announced = false;
     loop {
         sleep(POLL).await;
         let vm: Container = client.fetch(Call::get(&["containers", id])).await?;
@@ -209,7 +210,8 @@ fn options(vm: &Container, directory: &str) -> Vec<String> {
 
 /// Returns an entry for `ssh_config` that matches a guest's name and `alias`.
 pub async fn ssh_config(client: &Client, name: &str, alias: Option<&str>) -> Result<String, Failure> {
-    let (vm, own) = (find(client, name).await?, own_program()?);
+    let vm = find(client, name).await?;
+    let own = own_program()?;
     let name = name_of(&vm);
     // The bare name keeps working when vswitchctl moves.
     let is_in_path = in_path("vswitchctl")

@@ -45,7 +45,9 @@ pub async fn run(
     unique: &str,
 ) -> Result<Created, Failure> {
     let info: Info = client.fetch(Call::get(&["info"])).await?;
-    let (parent, stop, given) = (parent_directory(client, &info)?, catch_signals()?, Disk(source.into()));
+    let parent = parent_directory(client, &info)?;
+    let stop = catch_signals()?;
+    let given = Disk(source.into());
     let stored =
         (given.0.is_dir() && given.exists()).then(|| given.read()).transpose()?.map(|found| found.settings);
     let mut settings =
@@ -61,7 +63,8 @@ pub async fn run(
     let reused = stored.filter(|_| parent.canonicalize().ok().as_deref() == given.0.parent());
     let disk = if reused.is_some() { given } else { Disk(parent.join(unique)) };
     name_interfaces(client, &mut request, &disk).await?;
-    let (lock, marker) = (disk::lock(&disk.0).await?, disk.0.join(AUTO_REMOVE));
+    let lock = disk::lock(&disk.0).await?;
+    let marker = disk.0.join(AUTO_REMOVE);
     if reused.is_some() {
         check_unused(client, &disk).await?;
         disk.check_size(changes.disk_bytes)?;

@@ -49,12 +49,15 @@ pub fn svg(diagram: &Diagram) -> String {
     add_line!(out, "<rect class=\"ground\" width=\"100%\" height=\"100%\" rx=\"10\"/>");
     cards.iter().for_each(|card| write_block(&mut out, card));
     for wire in wires {
-        let ((x1, y1), (x2, y2), color) = (wire.from, wire.to, colors[wire.network]);
+        let (x1, y1) = wire.from;
+        let (x2, y2) = wire.to;
+        let color = colors[wire.network];
         add_line!(out, "<path class=\"wire n{color}\" d=\"M{x1} {y1}L{x2} {y2}\"/>");
     }
     blocks.iter().for_each(|block| write_block(&mut out, block));
     for dot in dots {
-        let ((x, y), color) = (dot.at, colors[dot.network]);
+        let (x, y) = dot.at;
+        let color = colors[dot.network];
         add_line!(out, "<circle class=\"dot n{color}\" cx=\"{x}\" cy=\"{y}\" r=\"4\"/>");
     }
     texts.iter().for_each(|text| write_text(&mut out, text, &colors));
