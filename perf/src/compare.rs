@@ -69,7 +69,8 @@ pub fn judge(better: Better, old: &Summary, new: &Summary) -> Judgement {
     if old.count < 2 || new.count < 2 {
         return Judgement::Unjudged;
     }
-    let ((old_low, old_high), (new_low, new_high)) = (old.spread(), new.spread());
+    let (old_low, old_high) = old.spread();
+    let (new_low, new_high) = new.spread();
     let noticeable = (new.median - old.median).abs() >= NOTICEABLE * old.median.abs();
     let higher = new_low > old_high && noticeable;
     let lower = new_high < old_low && noticeable;

@@ -314,7 +314,8 @@ fn many(count: u32) -> anyhow::Result<Table> {
         format!("    n{n}: {{network-mode: none, exec: {exec}}}\n")
     };
     let link = |n: u32| format!("    - endpoints: ['n{n}:right', 'n{}:left']\n", (n + 1) % count);
-    let (nodes, links): (String, String) = ((0..count).map(node).collect(), (0..count).map(link).collect());
+    let nodes: String = (0..count).map(node).collect();
+    let links: String = (0..count).map(link).collect();
     std::fs::write(
         lab.path("/tmp/ring.clab.yml"),
         format!("name: ring\ntopology:\n  nodes:\n{nodes}  links:\n{links}"),

@@ -140,7 +140,8 @@ impl Tunnel {
         self.internet.link.set(conditions, conditions);
         let (client, home) = self.internet.connect(&self.listener);
         let (mut sender, mut receiver) = if is_upload { (client, home) } else { (home, client) };
-        let (start, duration) = (Instant::now(), Duration::from_secs(link.seconds));
+        let start = Instant::now();
+        let duration = Duration::from_secs(link.seconds);
         // The sender ends with the reset that closing the receiver causes.
         let sending = thread::spawn(move || while sender.write_all(&[0; 1 << 16]).is_ok() {});
         let bytes = receive_until(&mut receiver, start + duration)?;
@@ -153,7 +154,8 @@ impl Tunnel {
 }
 
 fn receive_until(receiver: &mut TcpStream, end: Instant) -> anyhow::Result<usize> {
-    let (mut buffer, mut bytes) = (vec![0; 1 << 20], 0);
+    let mut buffer = vec![0; 1 << 20];
+    let mut bytes = 0;
     while Instant::now() < end {
         bytes += receiver.read(&mut buffer)?;
     }

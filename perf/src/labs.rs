@@ -133,7 +133,8 @@ impl Case {
     }
 
     fn ratio(&self, figure: Figure, baseline: &Case) -> Option<String> {
-        let (ours, theirs) = (self.samples.get(&figure)?, baseline.samples.get(&figure)?);
+        let ours = self.samples.get(&figure)?;
+        let theirs = baseline.samples.get(&figure)?;
         let ratios = ours.iter().filter_map(|(round, ours)| Some(ours / theirs.get(round)?));
         Some(number::ratio(&Summary::of(&Vec::from_iter(ratios.filter(|ratio| ratio.is_finite())))?))
     }

@@ -65,7 +65,8 @@ pub fn run(args: &ScaleArgs) -> anyhow::Result<()> {
 
 fn measure_nodes(count: usize, idle: Duration) -> anyhow::Result<Vec<String>> {
     eprintln!("{count} nodes: joining");
-    let (mut cluster, servers) = (Cluster::without_daemons(), count - 1);
+    let mut cluster = Cluster::without_daemons();
+    let servers = count - 1;
     for index in 0..servers {
         cluster.labs.push(daemon(cluster.plug_among(index, count), index, &[]));
     }
@@ -135,20 +136,23 @@ fn bytes_during(host: &Host, counters: &str, work: impl FnOnce()) -> anyhow::Res
 
 fn measure_endpoints(counts: &[u32]) -> anyhow::Result<Table> {
     let cluster = Cluster::joined(2);
-    let (host, peer) = (&cluster.labs[0], &cluster.labs[1]);
+    let host = &cluster.labs[0];
+    let peer = &cluster.labs[1];
     host.ok_again(&["network", "create", "-d", "overlay", "--subnet=10.99.0.0/16", "net"]);
     cluster.wait_until_equal();
     peer.run_idle("peer", &["--net=net"]);
     let add = |numbers: std::ops::Range<u32>| {
         for number in numbers {
             host.sh(&format!("ip netns add n{number}"));
-            let (name, netns) = (format!("--name=c{number}"), format!("--netns=/run/netns/n{number}"));
+            let name = format!("--name=c{number}");
+            let netns = format!("--netns=/run/netns/n{number}");
             host.ok_again(&["adopt", &name, "--net=net", &netns]);
         }
     };
     let of = |lab: &Lab| cpu_s_in(&lab.sh(&format!("cat /proc/{}/stat", lab.daemon_pid())));
     let cpu_s = || anyhow::Ok([of(host)?, of(peer)?]);
-    let (mut table, mut added) = (Table::new(["Endpoints", "CPU time for one more, ms", "On a peer, ms"]), 0);
+    let mut table = Table::new(["Endpoints", "CPU time for one more, ms", "On a peer, ms"]);
+    let mut added = 0;
     for &count in counts {
         eprintln!("{count} endpoints");
         add(added..count);

@@ -159,7 +159,8 @@ impl Case {
 
     /// Builds the UDP frames that one of the two guests sends to the other.
     pub fn frames(self, from: usize) -> Vec<Vec<u8>> {
-        let ((gateway, source), (container, destination)) = (GUESTS[from], GUESTS[1 - from]);
+        let (gateway, source) = GUESTS[from];
+        let (container, destination) = GUESTS[1 - from];
         let ends = Envelope { gateway, container, source: source.into(), destination: destination.into() };
         let frame = |n: u16| {
             let flow = match self {

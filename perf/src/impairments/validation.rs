@@ -297,7 +297,8 @@ pub(super) fn stream_bytes_per_s(
     receiver.set_read_timeout(Some(Duration::from_secs(30)))?;
     let mut buffer = vec![0; 1 << 18];
     let mut receive = |time: Duration| {
-        let (start, mut bytes) = (Instant::now(), 0);
+        let start = Instant::now();
+        let mut bytes = 0;
         while start.elapsed() < time {
             bytes += receiver.read(&mut buffer)?;
         }

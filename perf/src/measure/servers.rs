@@ -50,7 +50,8 @@ impl Ends<'_> {
 
 /// Returns the rate of GET requests per second. redis-benchmark has no time limit, so `duration` is only approximate.
 pub fn redis(peer: &Peer, clients: u32, duration: Duration) -> anyhow::Result<f64> {
-    let (ends, dir) = (Ends::of(peer), tempfile::tempdir()?);
+    let ends = Ends::of(peer);
+    let dir = tempfile::tempdir()?;
     let mut server = ends.server.command(need_program("redis-server", "redis-server")?);
     server.args(["--save", "", "--protected-mode", "no", "--dir"]).arg(dir.path());
     let _server = ends.start("redis-server", server, REDIS_PORT, dir.path())?;
@@ -69,7 +70,8 @@ pub fn redis(peer: &Peer, clients: u32, duration: Duration) -> anyhow::Result<f6
 
 /// Returns the rate of requests for a static page per second. wrk needs `duration` rounded up to whole seconds.
 pub fn nginx(peer: &Peer, keeps_alive: bool, duration: Duration) -> anyhow::Result<f64> {
-    let (ends, dir) = (Ends::of(peer), tempfile::tempdir()?);
+    let ends = Ends::of(peer);
+    let dir = tempfile::tempdir()?;
     let temporary = ["client_body", "proxy", "fastcgi", "uwsgi", "scgi"]
         .map(|kind| format!("{kind}_temp_path .;"))
         .concat();

@@ -45,7 +45,8 @@ pub struct Path<'a> {
 impl<'a> Path<'a> {
     /// Returns the path from the peer's station `a` to its station `b`.
     pub fn of(peer: &'a Peer) -> Path<'a> {
-        let (client, server) = (&peer.a.netns, &peer.b.netns);
+        let client = &peer.a.netns;
+        let server = &peer.b.netns;
         Path { client, server, to: peer.b.ip.into(), is_reversed: false, congestion: None }
     }
 
@@ -59,7 +60,8 @@ impl<'a> Path<'a> {
         let received = &AtomicU64::new(0);
         thread::scope(|scope| {
             for [mut sender, mut receiver] in streams.iter().map(<[TcpStream; 2]>::each_ref) {
-                let (data, mut buffer) = (vec![1; BLOCK_BYTES], vec![0; BLOCK_BYTES]);
+                let data = vec![1; BLOCK_BYTES];
+                let mut buffer = vec![0; BLOCK_BYTES];
                 scope.spawn(move || while sender.write_all(&data).is_ok() {});
                 scope.spawn(move || {
                     while let Ok(bytes @ 1..) = receiver.read(&mut buffer) {
@@ -109,9 +111,11 @@ fn count_during<T>(
     during: impl FnOnce() -> anyhow::Result<T>,
 ) -> anyhow::Result<(Transfer, T)> {
     stop::sleep(WARM_UP)?;
-    let (start, before) = (Instant::now(), received.load(Ordering::Relaxed));
+    let start = Instant::now();
+    let before = received.load(Ordering::Relaxed);
     let result = during()?;
-    let (elapsed, after) = (start.elapsed(), received.load(Ordering::Relaxed));
+    let elapsed = start.elapsed();
+    let after = received.load(Ordering::Relaxed);
     ensure!(after > 0, "no data arrived");
     let gbit = (after - before) as f64 * 8e-9;
     Ok((Transfer { gbit, gbit_per_s: gbit / elapsed.as_secs_f64() }, result))

@@ -25,7 +25,8 @@ const FORWARD: &str =
 pub(super) fn set_up(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow::Result<Parts> {
     let is_forwarded = kind == PeerKind::VswitchForwarded;
     let homes = if kind == PeerKind::VswitchRelayed { 2 } else { 1 };
-    let (router, server) = (&lab.namespaces[4], if homes == 2 { &lab.namespaces[5] } else { host(lab, 1) });
+    let router = &lab.namespaces[4];
+    let server = if homes == 2 { &lab.namespaces[5] } else { host(lab, 1) };
     router.enter(|| Ok(set_sysctl("net/ipv4/ip_forward", "1")?))?;
     let mut nft = router.command(need_program("nft", "nftables")?);
     nft.args(["--file", "-"]);
@@ -38,7 +39,8 @@ pub(super) fn set_up(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Settin
 
     let mut daemons = Vec::new();
     for index in 0..homes {
-        let (home, inside) = (host(lab, index), format!("home{index}"));
+        let home = host(lab, index);
+        let inside = format!("home{index}");
         wire::add_veth(router, &inside, home)?;
         wire::configure(router, &inside, &format!("192.168.{index}.1"), setting.wire)?;
         wire::configure(home, wire::INTERFACE, &format!("192.168.{index}.2"), setting.wire)?;

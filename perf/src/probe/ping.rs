@@ -140,7 +140,8 @@ pub fn paced(to: Ipv4Addr, duration: Duration) -> anyhow::Result<Paced> {
     setsockopt(&echo.socket, sockopt::ReceiveTimestampns, &true)?;
     // Late replies to an earlier call must not count.
     echo.identifier = rand::random();
-    let (mut pending, mut trips_ms) = (HashMap::new(), Vec::new());
+    let mut pending = HashMap::new();
+    let mut trips_ms = Vec::new();
     let end = Instant::now() + duration;
     loop {
         let is_sending = Instant::now() < end;
@@ -217,7 +218,8 @@ impl Echo {
 
     /// Returns the sequence number and the arrival time of the next reply that is waiting in the socket.
     fn receive_stamped(&self) -> anyhow::Result<Option<(u16, Duration)>> {
-        let (mut packet, mut control) = ([0; 2048], nix::cmsg_space!(TimeSpec));
+        let mut packet = [0; 2048];
+        let mut control = nix::cmsg_space!(TimeSpec);
         loop {
             let mut buffers = [IoSliceMut::new(&mut packet)];
             let flags = MsgFlags::MSG_DONTWAIT;

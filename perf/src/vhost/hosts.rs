@@ -39,7 +39,8 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
     let setting = Setting { is_rootless, ..setting.context("this switch needs --before")?.clone() };
     let ports: &[&str] = if switch == Switch::VxlanTap { &TAP } else { &[] };
     let start = |n: usize| {
-        let (cpu, listen) = (format!("--pin-cpus={}", setup.cpus[1]), format!("--listen={}", address(n)));
+        let cpu = format!("--pin-cpus={}", setup.cpus[1]);
+        let listen = format!("--listen={}", address(n));
         ends[n].ip(&[format!("address add {}/24 dev u{n}", address(n))])?;
         let mut daemon =
             hosts::start(ends[n], n, dir, &setting, &[&["--workers=1", &cpu, &listen], ports].concat())?;
@@ -104,7 +105,9 @@ pub fn configure_ovs(ovs: &Ovs<'_>, host: &Netns, has_tunnel: bool) -> anyhow::R
         ovs.vsctl(&[&["add-br", name, "--", "set", "bridge", name, "datapath_type=netdev"], more].concat())
     };
     for (n, other) in [(0, 1), (1, 0)] {
-        let (bridge, outer, cable) = (format!("b{n}"), format!("phy{n}"), format!("u{n}"));
+        let bridge = format!("b{n}");
+        let outer = format!("phy{n}");
+        let cable = format!("u{n}");
         let uplink = if has_tunnel { format!("vx{n}") } else { cable.clone() };
         add_bridge(&bridge, &[])?;
         ovs.add_port(&bridge, &format!("port{n}"), "type=dpdkvhostuser")?;

@@ -187,7 +187,8 @@ pub fn add_guests(daemons: [&Daemon; 2], has_addresses: bool) -> anyhow::Result<
 pub fn add_guest_sockets(daemons: [&Daemon; 2], has_addresses: bool) -> anyhow::Result<Vec<PathBuf>> {
     let mut paths = Vec::new();
     for ((name, (mac, ip)), daemon) in ["a", "b"].into_iter().zip(GUESTS).zip(daemons) {
-        let (mac, ip) = (format!("--mac-address={mac}"), format!("--ip={ip}"));
+        let mac = format!("--mac-address={mac}");
+        let ip = format!("--ip={ip}");
         let add = ["vm", "add", "--name", name, "--net", NETWORK, &mac, &ip];
         daemon.control().ctl(&add[..add.len() - usize::from(!has_addresses)])?;
         let options = daemon.control().ctl(&["vm", "options", "--format", "dpdk", name])?;

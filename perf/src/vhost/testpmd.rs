@@ -159,7 +159,8 @@ fn flows<'f>(frames: impl IntoIterator<Item = &'f [u8]>) -> BTreeMap<Option<&'f 
 /// Checks that a pcap file contains exactly these frames, and that each flow has kept its order. The frames have circulated, so a flow
 /// may start with any of them.
 fn compare(sent: &[Vec<u8>], file: &[u8]) -> anyhow::Result<()> {
-    let (mut rest, mut received) = (file.get(FILE_HEADER_BYTES..).unwrap_or_default(), Vec::new());
+    let mut rest = file.get(FILE_HEADER_BYTES..).unwrap_or_default();
+    let mut received = Vec::new();
     while let Some((&[.., a, b, c, d], records)) = rest.split_first_chunk::<FRAME_HEADER_BYTES>() {
         let frame;
         (frame, rest) = records.split_at(records.len().min(u32::from_ne_bytes([a, b, c, d]) as usize));
