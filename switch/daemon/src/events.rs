@@ -32,7 +32,8 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
     cluster.mark_changed();
     let mut due = tokio::time::Instant::now();
     let mut is_due = false;
-    let (mut last_checked, mut namespace_check) = (None, None);
+    let mut last_checked = None;
+    let mut namespace_check = None;
     loop {
         tokio::select! {
             _ = ticks.tick() => {

@@ -171,7 +171,8 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     let (vitals, mut failures) = vitals();
     let fdb = Arc::new(Fdb::new(fdb_config(&config)));
     take_over_fabric(&config, replica.state()).await;
-    let (fabric, rootless) = (open_fabric(&config)?, open_rootless_fabric(&config)?);
+    let fabric = open_fabric(&config)?;
+    let rootless = open_rootless_fabric(&config)?;
     let (divert, nat) = fabric.as_ref().ok().map(|fabric| (fabric.divert(), fabric.nat())).unzip();
     let divert = divert.or_else(|| rootless.iter().flatten().map(RootlessFabric::divert).next());
     let dataplane = start_dataplane(&config, Arc::clone(&fdb), divert, nat, events.clone(), vitals.clone())?;

@@ -123,7 +123,8 @@ pub async fn follow(control: Control) {
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     loop {
         checks.tick().await;
-        let (mobility, here) = (daemon.cluster.mobility(), daemon.host_addresses());
+        let mobility = daemon.cluster.mobility();
+        let here = daemon.host_addresses();
         let may_move =
             mobility.is_behind_nat || mobility.has_moved || host_addresses::missing_address(daemon).is_some();
         let own =

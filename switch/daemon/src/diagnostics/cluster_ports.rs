@@ -40,7 +40,8 @@ pub async fn warnings(daemon: &Arc<Daemon>, reference: &str) -> Vec<String> {
         if ports.is_empty() || !daemon.cluster.has_leader() {
             continue;
         }
-        let (daemon, container) = (Arc::clone(daemon), container.name.clone());
+        let daemon = Arc::clone(daemon);
+        let container = container.name.clone();
         asked.spawn(async move {
             let question = Query::ClusterPorts { ports: ports.into_iter().collect(), is_named };
             let reason = query::ask::<Option<String>>(&daemon, node, &question).await.ok()??;

@@ -82,7 +82,8 @@ pub async fn ask_each<T: DeserializeOwned + Send + 'static>(
     limit: Duration,
 ) -> Vec<(NodeId, Name, Result<T, Unobserved>)> {
     let ask_one = |(node, name)| {
-        let (daemon, question) = (Arc::clone(daemon), question(node));
+        let daemon = Arc::clone(daemon);
+        let question = question(node);
         (node, name, async move { ask(&daemon, node, &question).await })
     };
     let asked: Vec<_> = nodes.into_iter().map(ask_one).collect();

@@ -161,7 +161,8 @@ impl Fabric {
     ) -> Result<(), FabricError> {
         let here = NetNs::current()?;
         let WantedLan { vni, mode, parent, .. } = *wanted;
-        let (port, index) = (PortId::of_lan(vni), parent.map(|parent| parent.index));
+        let port = PortId::of_lan(vni);
+        let index = parent.map(|parent| parent.index);
         if lans.entry(port).or_default().parent != index {
             self.leave_parent(port, lans)?;
             if index.is_some_and(|index| unreadable.contains(&index)) {
@@ -199,7 +200,8 @@ impl Fabric {
         here: &NetNs,
         dataplane: &Dataplane,
     ) -> Result<u32, FabricError> {
-        let (name, index) = (host_end_name(port), FIRST_INDEX + port.0);
+        let name = host_end_name(port);
+        let index = FIRST_INDEX + port.0;
         if let Some(host_end) = self.host_peer(&name, index, here)? {
             return Ok(host_end);
         }

@@ -49,7 +49,8 @@ pub(super) struct OpenPort {
 
 impl OpenPort {
     pub(super) fn new(interfaces: PortInterfaces, settings: &LinkSettings, before: Counts) -> OpenPort {
-        let (slow_because, is_slow_one_way) = (SlowReason::of_link(settings), settings.is_slow_one_way());
+        let slow_because = SlowReason::of_link(settings);
+        let is_slow_one_way = settings.is_slow_one_way();
         OpenPort { interfaces, slow_because, is_slow_one_way, before }
     }
 }

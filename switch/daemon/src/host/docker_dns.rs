@@ -78,7 +78,8 @@ impl DockerDns {
     /// Starts and stops proxies. Returns the time of the next attempt, if a proxy could not start.
     pub async fn update(self: &Arc<Self>) -> Option<Instant> {
         self.with_clients(|dns, clients| {
-            let (seen, now) = (dns.daemon.snapshot(), Instant::now());
+            let seen = dns.daemon.snapshot();
+            let now = Instant::now();
             let wanted = if dns.daemon.config.dns_proxy { wanted(seen.view()) } else { BTreeMap::new() };
             clients.retain(|path, _| wanted.contains_key(path.as_str()));
             let attempts = wanted.into_iter().filter_map(|(path, endpoints)| {
@@ -156,7 +157,8 @@ impl DockerDns {
     pub async fn ambiguous_names(self: &Arc<Self>) -> Vec<String> {
         self.with_clients(|dns, clients| {
             let directory = Arc::clone(&dns.directory.borrow());
-            let (state, tables) = (dns.daemon.state(), dns.daemon.dataplane.tables());
+            let state = dns.daemon.state();
+            let tables = dns.daemon.dataplane.tables();
             let mut found = BTreeMap::new();
             for Client { resolver, .. } in clients.values() {
                 let Some(container) = state.container(&resolver.first_endpoint()) else { continue };

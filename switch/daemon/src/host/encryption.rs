@@ -153,7 +153,8 @@ fn change<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T
 /// so that older keys never replace newer ones.
 fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T) -> T {
     let mut state = lock(&daemon.keys.state);
-    let (seen, now) = (daemon.snapshot(), Instant::now());
+    let seen = daemon.snapshot();
+    let now = Instant::now();
     let local = if state.is_open == Ok(true) { local(daemon, &seen) } else { None };
     let members = seen.shared.nodes().map(|node| Member {
         node: node.id,

@@ -190,7 +190,8 @@ fn has_pair(daemon: &Daemon, new: &NewInterface<'_>) -> bool {
 /// so the user's changes stay. A failure is logged, because the interface still works.
 pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
     let attach = &Attach { mtu: mtu_for_running(link, attach), ..attach.clone() };
-    let (earlier, mark) = (Mark::of(link), Mark::new(daemon, attach));
+    let earlier = Mark::of(link);
+    let mark = Mark::new(daemon, attach);
     // Do not overwrite an alias that the user has set.
     if !link.is_ours || earlier.as_ref() == Some(&mark) {
         return;
@@ -205,7 +206,8 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
             ports.pairs().set_mtu(attach.port, mtu.max(attach.mtu));
         }
         if applied.mtu != attach.mtu && !attach.addresses.is_empty() {
-            let (mac, tx_queue_frames) = (link.mac.unwrap_or(attach.mac), link.tx_queue_frames);
+            let mac = link.mac.unwrap_or(attach.mac);
+            let tx_queue_frames = link.tx_queue_frames;
             netlink::prepare(
                 ns,
                 &link.name,

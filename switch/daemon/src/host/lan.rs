@@ -180,8 +180,10 @@ impl Lans {
         let connected = view.networks().filter(|network| !faults.contains_key(&network.vni));
         all.extend(connected.flat_map(|network| self.dhcp.faults(view, network)));
         all.extend(view.networks().filter(matters).filter_map(|network| {
-            let (lowered, parent) = (view.lans.parent_mtus.get(&network.vni)?, network.options.parent.as_ref()?);
-            let (name, mtu) = (&network.name, self.daemon.settings().configured_mtu(view, network));
+            let lowered = view.lans.parent_mtus.get(&network.vni)?;
+            let parent = network.options.parent.as_ref()?;
+            let name = &network.name;
+            let mtu = self.daemon.settings().configured_mtu(view, network);
             let message = format!(
                 "network {name} has an MTU of {mtu}, but {parent} has only {lowered}, so larger packets are dropped: raise the MTU \
                  of {parent}, or recreate the network with -o {MTU_OPTION}={lowered}"

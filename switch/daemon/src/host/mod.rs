@@ -97,7 +97,8 @@ impl Host {
         match action.clone() {
             Action::Attach(attach) => {
                 let timeout = if is_first { TapConfig::TIMEOUT } else { Duration::ZERO };
-                let (endpoint, port) = (attach.endpoint, attach.port);
+                let endpoint = attach.endpoint;
+                let port = attach.port;
                 self.attach(&state, attach, recovering, timeout).await?;
                 self.wire_ends.watch(endpoint, port);
                 Ok(())
@@ -168,7 +169,8 @@ impl Host {
         let must_be_new = !recovering;
         let config = TapConfig { persistent: true, must_be_new, offloads, timeout, ..TapConfig::default() };
         let daemon = Arc::clone(&self.daemon);
-        let (source, sandbox) = (self.namespaces.of(container), self.namespaces.sandbox(container));
+        let source = self.namespaces.of(container);
+        let sandbox = self.namespaces.sandbox(container);
         let container = container.clone();
         let made = blocking(move || {
             let tap = match attach.backend {
@@ -202,7 +204,8 @@ impl Host {
             name: Some(interface.name()),
             mac: interface.mac,
         });
-        let (daemon, interfaces) = (Arc::clone(&self.daemon), interfaces.collect::<Vec<_>>());
+        let daemon = Arc::clone(&self.daemon);
+        let interfaces = interfaces.collect::<Vec<_>>();
         let set = source.with(move |ns| interface::routes::set_defaults(&daemon, ns, &interfaces, routes));
         set.await?.map_err(|error| HostError::Routes { name, reason: error.to_string() })
     }
@@ -264,7 +267,8 @@ impl Host {
 
     /// Applies the daemon's current settings to the interfaces of a running container; see [`interface::update`].
     pub async fn update_interfaces(&self, id: &ContainerId) {
-        let (seen, settings) = (self.daemon.snapshot(), self.daemon.settings());
+        let seen = self.daemon.snapshot();
+        let settings = self.daemon.settings();
         let Some(container) = seen.local.container(id) else { return };
         let attach = |(endpoint, interface): (&Endpoint, &Interface)| {
             plan::attach_again(seen.view(), &endpoint.id, interface.port, &settings)

@@ -44,7 +44,8 @@ struct Bridge {
 pub async fn keep(daemon: Arc<Daemon>, namespaces: Arc<Namespaces>) {
     let mut revisions = daemon.revisions();
     let mut proxies: BTreeMap<ContainerId, (Client, Option<Proxy>)> = BTreeMap::new();
-    let (mut known, mut changed_at) = (BTreeMap::new(), Instant::now());
+    let mut known = BTreeMap::new();
+    let mut changed_at = Instant::now();
     loop {
         let seen = daemon.snapshot();
         let wanted = blocking(move || clients(seen.view())).await;
@@ -165,7 +166,8 @@ async fn resolve(daemon: Arc<Daemon>, container: ContainerId, query: Query<'_>) 
 
 /// Answers a query as the container's gateways would, unless it is for another server.
 fn answer(daemon: &Daemon, container: &ContainerId, query: Query<'_>) -> Option<Vec<u8>> {
-    let (state, tables) = (daemon.state(), daemon.dataplane.tables());
+    let state = daemon.state();
+    let tables = daemon.dataplane.tables();
     let port = state.endpoints_of(container).find_map(|endpoint| endpoint.interface.as_ref())?.port;
     let entry = EntryPoint::find(&tables, Ingress::Port(port)).ok()?;
     let scope = dns::Scope { has_way_out: true, ..dns::Scope::new(&tables, &entry, Server::Gateway) };

@@ -231,7 +231,8 @@ fn check_nodes(view: View<'_>, request: &PortRequest) -> Result<(), Error> {
         );
         return Err(error(ErrorKind::NotFound, message));
     }
-    let (needed, level) = (PublishedPort::NODES_LEVEL, view.shared.level());
+    let needed = PublishedPort::NODES_LEVEL;
+    let level = view.shared.level();
     if level < needed {
         let message = format!(
             "node= needs protocol level {needed}, but the cluster is at level {level}: see `vswitchctl cluster upgrade`"
@@ -416,7 +417,8 @@ pub async fn publish(
 
 /// Returns a warning if a container has a cluster-wide port that the cluster could not reserve, for lack of a quorum.
 pub fn unchecked_warning(daemon: &Daemon, id: &ContainerId) -> Option<String> {
-    let (seen, recorded) = (daemon.snapshot(), daemon.recorded_snapshot());
+    let seen = daemon.snapshot();
+    let recorded = daemon.recorded_snapshot();
     let container = seen.local.container(id)?;
     let (target, _) = seen.view().port_target(container, PublishMode::Cluster)?;
     // A node that is cut off may borrow a lease before it notices that its leader is gone.

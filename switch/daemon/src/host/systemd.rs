@@ -147,7 +147,8 @@ fn scope_arguments(scope: &Scope, own_unit: &OwnUnit) -> Encoder {
 async fn wait_for_job(systemd: &mut Connection, unit: &str) -> io::Result<()> {
     loop {
         let mut job = systemd.signal("JobRemoved").await?;
-        let (_id, _path) = (job.u32()?, job.string()?);
+        let _id = job.u32()?;
+        let _path = job.string()?;
         if job.string()? == unit {
             return match job.string()?.as_str() {
                 "done" => Ok(()),

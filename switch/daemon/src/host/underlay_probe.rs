@@ -183,7 +183,8 @@ impl ProbeRuns {
             }
             runs.insert(run_id, Underlay { scope, ..Underlay::default() });
         }
-        let (runs, daemon) = (Arc::clone(self), Arc::clone(daemon));
+        let runs = Arc::clone(self);
+        let daemon = Arc::clone(daemon);
         let begun = Instant::now();
         encryption::start_check(&daemon, &peers);
         tokio::spawn(async move {

@@ -180,7 +180,8 @@ pub async fn remove(
     uri: Uri,
     headers: HeaderMap,
 ) -> Done {
-    let (Forced { force }, Unclaimed { unclaimed }) = (query(&uri)?, query(&uri)?);
+    let Forced { force } = query(&uri)?;
+    let Unclaimed { unclaimed } = query(&uri)?;
     control
         .once(request_id(&headers)?, |change| containers::remove(change, &reference, force, unclaimed))
         .await?;

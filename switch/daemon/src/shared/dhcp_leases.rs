@@ -103,7 +103,9 @@ impl DhcpLeases {
 
     /// Returns the settings in an interface's lease, or else in the newest lease on its LAN.
     pub fn settings(&self, network: &Network, mac: MacAddr) -> LeaseSettings {
-        let (stored, prefix, own) = (lock(&self.stored), lease_prefix(network), lease_key(network, mac));
+        let stored = lock(&self.stored);
+        let prefix = lease_prefix(network);
+        let own = lease_key(network, mac);
         let is_current =
             |ip: Ipv4Addr| network.pools.iter().any(|pool| pool.subnet.contains(&IpAddr::V4(ip)));
         let on_lan =

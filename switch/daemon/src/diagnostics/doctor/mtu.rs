@@ -13,7 +13,8 @@ const TIMEOUT: Duration = Duration::from_millis(500);
 
 /// Describes each interface that has lost oversized frames, and whose MTU still exceeds that of its port.
 pub async fn too_large(daemon: &Daemon, host: &Host) -> Vec<String> {
-    let (seen, deadline) = (daemon.snapshot(), Instant::now() + TIMEOUT);
+    let seen = daemon.snapshot();
+    let deadline = Instant::now() + TIMEOUT;
     let mut lines = Vec::new();
     for endpoint in seen.local.endpoints() {
         let Some(port) = endpoint.interface.as_ref().map(|interface| interface.port) else { continue };

@@ -87,7 +87,8 @@ impl Proxy {
     /// Starts a proxy. Blocks briefly, and must be called inside the Tokio runtime.
     pub fn start(namespace: &NetNs, servers: Servers, resolve: Resolve) -> io::Result<Proxy> {
         let (redirect, udp, tcp, namespace) = namespace.run(|| {
-            let (udp, tcp) = (bind_udp(LOCAL)?, std::net::TcpListener::bind(LOCAL)?);
+            let udp = bind_udp(LOCAL)?;
+            let tcp = std::net::TcpListener::bind(LOCAL)?;
             tcp.set_nonblocking(true)?;
             let [to_udp, to_tcp] =
                 [udp.local_addr()?, tcp.local_addr()?].map(|at| SocketAddrV4::new(*LOCAL.ip(), at.port()));
@@ -196,7 +197,8 @@ impl Server {
         let mut upstream = self.open_udp(None).await?;
         let engine = SocketAddr::from((self.servers.engine, dns::PORT));
         let fallback = self.servers.fallback.map(|ip| SocketAddr::from((ip, dns::PORT)));
-        let (mut query, mut response) = ([0; dns::EDNS_BYTES_MAX], vec![0; u16::MAX.into()]);
+        let mut query = [0; dns::EDNS_BYTES_MAX];
+        let mut response = vec![0; u16::MAX.into()];
         loop {
             tokio::select! {
                 // Responses come first, because those of all clients share one socket buffer.

@@ -77,8 +77,10 @@ impl Resolver {
             }
         }
         let directory = Arc::clone(&self.directory.borrow());
-        let (state, tables) = (self.daemon.state(), self.daemon.dataplane.tables());
-        let (list, name) = (self.search_list(&directory, &state, &tables), dns::query_name(query.message)?);
+        let state = self.daemon.state();
+        let tables = self.daemon.dataplane.tables();
+        let list = self.search_list(&directory, &state, &tables);
+        let name = dns::query_name(query.message)?;
         let record;
         let mut unconfirmed = None;
         let names = match dns::reverse_address(&name.to_ascii_lowercase()) {

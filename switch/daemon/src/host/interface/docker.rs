@@ -106,7 +106,9 @@ fn create_or_take_over(
     config: TapConfig,
 ) -> Result<Tap, InterfaceError> {
     let owner = endpoint.owner().expect("only endpoints with an owner have the engine as their backend");
-    let (port, name, link) = (attach.port, &owner.interface, &link_config(daemon, attach));
+    let port = attach.port;
+    let name = &owner.interface;
+    let link = &link_config(daemon, attach);
     let settings = &attach.link;
     let wants_veth = daemon.makes_veth_for(attach, false);
     let config = TapConfig { queues: super::queues(daemon, attach, wants_veth), ..config };
@@ -141,7 +143,8 @@ fn create_or_take_over(
         // Check again, since the engine may have moved the interface back in the meantime.
         if !is_outside()? {
             let inside = as_in_container(daemon.snapshot().view(), endpoint, owner, attach, &links);
-            let (name, config) = (&inside.interface, TapConfig { must_be_new: true, ..config });
+            let name = &inside.interface;
+            let config = TapConfig { must_be_new: true, ..config };
             let again = NewInterface { namespace, name, config, ..new };
             let tap = create(daemon, attach.endpoint, &again, || {
                 // Docker disables IPv6 in a container that starts without it, and enables it on each interface that needs it.

@@ -137,8 +137,8 @@ fn find_by_mark<'a>(links: &'a [Link], wanted: &Wanted) -> Option<&'a Link> {
         Some(mark) if mark.endpoint == wanted.endpoint.short() => Some((true, true, true)),
         Some(_) => None,
         None => {
-            let (has_mac, has_name) =
-                (link.mac == Some(wanted.mac), wanted.name.as_ref() == Some(&link.name));
+            let has_mac = link.mac == Some(wanted.mac);
+            let has_name = wanted.name.as_ref() == Some(&link.name);
             (has_mac || has_name).then_some((false, has_mac, has_name))
         }
     };

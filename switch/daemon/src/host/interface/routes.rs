@@ -26,7 +26,8 @@ pub fn set_defaults(
     mut routes: Vec<DefaultRoute>,
 ) -> std::result::Result<(), NetlinkError> {
     let links = netlink::links(ns)?;
-    let (mut by_present_name, mut marks) = (Vec::new(), Vec::new());
+    let mut by_present_name = Vec::new();
+    let mut marks = Vec::new();
     for wanted in interfaces {
         let Some(link) = identity::find(daemon, &links, wanted) else { continue };
         let own = routes.extract_if(.., |route| wanted.name.as_ref() == Some(&route.interface));

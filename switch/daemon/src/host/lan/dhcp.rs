@@ -184,7 +184,8 @@ impl Dhcp {
 
     /// Starts a client, and keeps it for `GRACE` even without an attachment.
     pub fn keep(&self, network: &Network, mac: MacAddr, host_name: &str) {
-        let (port, now) = (self.port(network.vni), Instant::now());
+        let port = self.port(network.vni);
+        let now = Instant::now();
         let new = || {
             let mut client =
                 Client::new(mac, self.daemon.dhcp_leases.address(network, mac), rand::random(), now);
@@ -254,7 +255,9 @@ impl Dhcp {
 
     /// Starts, updates and stops the clients of a network, so that they match its attachments. This blocks briefly.
     pub(super) fn follow(&self, view: View<'_>, network: &Network) {
-        let (port, users, now) = (self.port(network.vni), users(view, network), Instant::now());
+        let port = self.port(network.vni);
+        let users = users(view, network);
+        let now = Instant::now();
         let unnamed = self.interface(network);
         let mut clients = lock(&port.clients);
         for (mac, user) in &users {
@@ -300,7 +303,8 @@ impl Dhcp {
 
     /// Returns the containers that the caller must reconnect with a new address. An engine's containers cannot be reconnected.
     pub fn take_moved(&self, view: View<'_>) -> Vec<Moved> {
-        let (mut moved, now) = (Vec::new(), Instant::now());
+        let mut moved = Vec::new();
+        let now = Instant::now();
         for network in view.networks() {
             let Some(port) = lock(&self.ports).get(&network.vni).cloned() else { continue };
             let mut clients = lock(&port.clients);

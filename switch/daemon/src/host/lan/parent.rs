@@ -102,7 +102,8 @@ impl Parent {
                 }
                 (None, None) => return Err(ParentError::Missing(name.into())),
             };
-        let (name, index) = (interface.link.name.clone(), interface.link.index);
+        let name = interface.link.name.clone();
+        let index = interface.link.index;
         let Some(mac) = interface.link.mac else { return Err(ParentError::NotEthernet(name)) };
         if interface.link.is_ours && interface.link.is_port() || name.starts_with("vswitch") {
             return Err(ParentError::Ours(name));

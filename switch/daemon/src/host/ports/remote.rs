@@ -19,7 +19,8 @@ pub fn block_used(daemon: &Daemon, ports: &[PublishedPort]) {
     let already_open = daemon.published.cluster_ports();
     let mut sockets = BTreeMap::new();
     for port in ports {
-        let (protocol, number) = (port.protocol, port.host_port);
+        let protocol = port.protocol;
+        let number = port.host_port;
         if already_open.contains(&(protocol, number))
             || daemon.blocked_ports.holder(protocol, number).is_some()
         {

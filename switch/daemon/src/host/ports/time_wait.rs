@@ -68,7 +68,8 @@ fn is_finished(socket: &TcpSocket) -> bool {
 }
 
 fn is_at(socket: &TcpSocket, address: &SocketAddr) -> bool {
-    let (own, other) = (socket.local.ip(), address.ip());
+    let own = socket.local.ip();
+    let other = address.ip();
     socket.local.port() == address.port()
         && (own == other
             || own.is_unspecified()

@@ -114,8 +114,9 @@ impl Connection {
     async fn receive(&mut self) -> io::Result<Message> {
         let mut header = Decoder { bytes: vec![0; FIXED_HEADER_BYTES], at: 4 };
         self.stream.read_exact(&mut header.bytes).await?;
-        let (body_bytes, _serial, field_bytes) =
-            (header.u32()? as usize, header.u32()?, header.u32()? as usize);
+        let body_bytes = header.u32()? as usize;
+        let _serial = header.u32()?;
+        let field_bytes = header.u32()? as usize;
         if header.bytes[0] != BYTE_ORDER || body_bytes.max(field_bytes) > MESSAGE_BYTES_MAX {
             return Err(malformed());
         }

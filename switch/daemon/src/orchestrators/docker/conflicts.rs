@@ -72,7 +72,8 @@ async fn take_forgotten(docker: &Docker, ends: &[&Container]) {
     for &end in ends {
         let listed = lists.listed_endpoint(&end.id, Instant::now());
         let is_starting = starting.contains(&end.id);
-        let (docker, end) = (docker.clone(), end.clone());
+        let docker = docker.clone();
+        let end = end.clone();
         checks.spawn(async move {
             let control = &docker.control;
             let is_unlisted = listed == Listed::No && !is_away && !is_starting;

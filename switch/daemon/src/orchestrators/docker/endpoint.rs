@@ -59,7 +59,8 @@ pub async fn create(
 
     let endpoint = container_of(&request.endpoint);
     let mut change = Change::new(control);
-    let (mut wanted, mut chosen_mac) = (None, None);
+    let mut wanted = None;
+    let mut chosen_mac = None;
     // Docker may repeat the call, so the endpoint may already exist.
     if endpoint_in(control, &request.network, &request.endpoint)?.is_none() {
         // `remove_orphaned` has its own timeout, so extend the deadline by the time that it takes.
@@ -69,7 +70,8 @@ pub async fn create(
         wanted = Some(new_attachment(&mut change, &request, &mut chosen_mac).await?);
     }
     in_turn(change, Some(Subject::Container(endpoint)), move |turn| async move {
-        let (control, _chosen_mac) = (&turn.control, chosen_mac);
+        let control = &turn.control;
+        let _chosen_mac = chosen_mac;
         let is_new = endpoint_in(control, &request.network, &request.endpoint)?.is_none();
         if is_new {
             let new =
@@ -103,7 +105,9 @@ pub(super) fn endpoint_in(
     let found = state.container(&container_of(endpoint));
     match found.and_then(Container::docker_network) {
         Some(held) if held != network => {
-            let (endpoint, ours, theirs) = (endpoint.short(), held.short(), network.short());
+            let endpoint = endpoint.short();
+            let ours = held.short();
+            let theirs = network.short();
             Err(conflict(format!("endpoint {endpoint} belongs to network {ours}, not to {theirs}")))
         }
         _ => Ok(found.and_then(Container::owner).cloned()),

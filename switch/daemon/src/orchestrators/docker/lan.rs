@@ -129,7 +129,8 @@ pub(super) fn ignored_addresses(seen: &Snapshot, inventory: &EngineInventory) ->
 /// network that one of the container's routes overlaps. On-link routes do not count, because other routes may depend on them.
 pub(super) fn blocks_other_network(control: &Control, network: &Network, route: &StaticRoute) -> bool {
     let is_leased = network.routes().iter().all(|given| given.destination != route.destination);
-    let (seen, here) = (control.snapshot(), control.daemon.host_addresses());
+    let seen = control.snapshot();
+    let here = control.daemon.host_addresses();
     let subnets = seen.view().networks().flat_map(|other| &other.pools).map(|pool| pool.subnet);
     let is_other = |prefix: &IpNet| network.pools.iter().all(|pool| !pool.subnet.contains(prefix));
     let mut others = subnets.chain(here.host.iter().copied()).filter(is_other);

@@ -40,7 +40,8 @@ impl Liveness {
         let port =
             state.endpoints_of(&endpoint.id).find_map(|endpoint| Some(endpoint.interface.as_ref()?.port));
         let Some(port) = port.filter(|_| has_joined) else { return Liveness::Idle };
-        let (daemon, namespaces) = (&control.daemon, &control.host.namespaces);
+        let daemon = &control.daemon;
+        let namespaces = &control.host.namespaces;
         let is_with_engine = move |daemon: &Daemon| {
             let Ok(engine) = engine_namespace(&daemon.config) else { return Some(false) };
             // A port that is not attached to the switch may still have its veth pair.

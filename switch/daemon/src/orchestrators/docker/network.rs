@@ -61,7 +61,8 @@ pub async fn create(
         // The overlay network was created for this call, so no other node uses it.
         let remove = ask(docker, SharedChange::RemoveNetwork { network }, until).await;
         if let Err(error) = remove {
-            let (network, reason) = (network.short(), error.message);
+            let network = network.short();
+            let reason = error.message;
             tracing::warn!(network, "cannot remove the overlay network of a failed Docker network: {reason}");
         }
     } else {
@@ -111,7 +112,8 @@ async fn create_here(
     request: docker::CreateNetwork,
     kind: NetworkKind,
 ) -> Result<Answer, Error> {
-    let (change, planned) = (Change::new(&docker.control), Arc::clone(&docker.planned));
+    let change = Change::new(&docker.control);
+    let planned = Arc::clone(&docker.planned);
     in_turn(change, Some(Subject::Network(request.network)), move |turn| async move {
         let control = &turn.control;
         let seen = control.snapshot();
@@ -191,7 +193,8 @@ fn local(
 fn of_cluster(seen: &Snapshot, planned: &Planned, request: &docker::CreateNetwork) -> Option<Name> {
     let is = |network: &&Network, subnet| network.pools.iter().any(|pool| pool.subnet == subnet);
     request.ipv4.iter().chain(&request.ipv6).find_map(|data| {
-        let (subnet, is_ours) = (data.pool?, data.address_space == ADDRESS_SPACE);
+        let subnet = data.pool?;
+        let is_ours = data.address_space == ADDRESS_SPACE;
         if let Some(pool) = seen.local.address_pool(&subnet) {
             // The pool's other user is a Docker network for which it stands for the overlay network.
             return bound_network(seen, subnet)

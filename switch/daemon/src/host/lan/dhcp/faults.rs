@@ -17,8 +17,8 @@ const REPORTED: Duration = Duration::from_secs(600);
 /// Returns the error for a network whose own server does not answer.
 pub(super) fn unanswered(network: &Network, clients: &Clients) -> DhcpError {
     let Some(offer) = &clients.foreign_offer else { return DhcpError::Silent };
-    let (subnet, name) =
-        (network.pool(false).map(|pool| pool.subnet.to_string()).unwrap_or_default(), &network.name);
+    let subnet = network.pool(false).map(|pool| pool.subnet.to_string()).unwrap_or_default();
+    let name = &network.name;
     DhcpError::OtherSubnet(format!(
         "only the DHCP server {} answered, and its offer {} is outside the subnet {subnet} of network {name}; check the LAN's own \
          server, or if the LAN has moved to another subnet, disconnect the containers, remove the network, create it again without \
@@ -30,7 +30,9 @@ pub(super) fn unanswered(network: &Network, clients: &Clients) -> DhcpError {
 impl Dhcp {
     pub(in crate::host::lan) fn faults(&self, view: View<'_>, network: &Network) -> Vec<(Severity, String)> {
         let Some(port) = lock(&self.ports).get(&network.vni).cloned() else { return Vec::new() };
-        let (users, clients, name) = (users(view, network), lock(&port.clients), &network.name);
+        let users = users(view, network);
+        let clients = lock(&port.clients);
+        let name = &network.name;
         let mut errors = Vec::new();
         let is_silent = clients.active.values().any(|held| held.client.is_server_silent(Instant::now()));
         if is_silent || clients.failed_at.is_some_and(|at| at.elapsed() < REPORTED) {

@@ -117,7 +117,8 @@ impl Port {
 
     /// Returns the frames to send, the time of the next call, and whether any client awaits a frame.
     fn poll(&self) -> (Vec<Vec<u8>>, Instant, bool) {
-        let (now, mut clients) = (Instant::now(), lock(&self.clients));
+        let now = Instant::now();
+        let mut clients = lock(&self.clients);
         let frames = clients.active.values_mut().flat_map(|holder| holder.client.poll(now)).collect();
         let mut all = clients.active.values().map(|holder| &holder.client);
         (
@@ -129,7 +130,8 @@ impl Port {
 
     /// Passes a frame to the client that it concerns. Returns `false` if there is none.
     fn receive(&self, daemon: &Daemon, received: &Received) -> bool {
-        let (now, clients) = (Instant::now(), &mut *lock(&self.clients));
+        let now = Instant::now();
+        let clients = &mut *lock(&self.clients);
         let found = match *received {
             Received::Reply { client, .. } => clients.active.get_mut(&client).map(|holder| (client, holder)),
             Received::Claim { address, owner } => {
@@ -168,7 +170,8 @@ impl Port {
 
 /// Returns whether an address belongs to the router, a node or another container, which need not answer ARP probes.
 pub(super) fn is_taken(daemon: &Daemon, vni: Vni, mac: MacAddr, address: Ipv4Addr) -> bool {
-    let (seen, tables) = (daemon.snapshot(), daemon.dataplane.tables());
+    let seen = daemon.snapshot();
+    let tables = daemon.dataplane.tables();
     let is_used = |network: &Network| {
         network.neighbors.get(&address.into()).is_some_and(|owner| *owner != mac)
             || network.lan.as_ref().is_some_and(|lan| lan.reserves(&tables.outside, address.into()))
