@@ -144,8 +144,8 @@ impl Identity {
             [&self.issued.certificate, &self.authority].map(|der| CertificateDer::from(&der[..]));
         let time = UnixTime::since_unix_epoch(Duration::from_millis(self.issued.issued_at_ms));
         let verify = || {
-            let (roots, usage) =
-                ([webpki::anchor_from_trusted_cert(&authority)?], webpki::KeyUsage::client_auth());
+            let roots = [webpki::anchor_from_trusted_cert(&authority)?];
+            let usage = webpki::KeyUsage::client_auth();
             let own = webpki::EndEntityCert::try_from(&own)?;
             own.verify_for_usage(&[webpki::ring::ED25519], &roots, &[], time, usage, None, None).map(drop)
         };
@@ -262,7 +262,8 @@ impl Authority {
 
     /// Returns whether this CA belongs to `cluster`, and its key matches its certificate.
     pub fn is_of(&self, cluster: ClusterId) -> bool {
-        let (trusted, node) = (std::slice::from_ref(&self.certificate), NodeId(1));
+        let trusted = std::slice::from_ref(&self.certificate);
+        let node = NodeId(1);
         self.prove_voter(node).is_ok_and(|proof| is_voter(trusted, cluster, node, &proof))
     }
 

@@ -203,7 +203,8 @@ impl Client {
     /// Declines the address that is being probed, because another machine has it.
     pub fn decline(&mut self, now: Instant) {
         let State::Probing(Lease { address, server, .. }) = self.state else { return };
-        let (requested, server) = (Some(address), Some(server));
+        let requested = Some(address);
+        let server = Some(server);
         let decline =
             Request { kind: DECLINE, transaction: self.transaction, requested, server, ..Request::default() };
         self.outbox.push(decline.frame(self.mac));
@@ -214,7 +215,9 @@ impl Client {
     /// Returns the frame that gives the lease back, if there is a lease.
     pub fn release(self) -> Option<Vec<u8>> {
         let lease = self.lease()?;
-        let (current, server, unicast) = (Some(lease.address), Some(lease.server), Some(lease));
+        let current = Some(lease.address);
+        let server = Some(lease.server);
+        let unicast = Some(lease);
         let transaction = self.transaction.wrapping_add(1);
         Some(
             Request { kind: RELEASE, transaction, current, server, unicast, ..Request::default() }
@@ -329,8 +332,8 @@ impl Client {
             State::CheckingLease(lease) => self.begin(State::Rebooting(lease.address), now),
             State::Bound(lease) => self.renew(lease, now),
             State::Renewing(lease) => {
-                let (rebind_at, expiry) =
-                    (self.leased_at + lease.rebind_after, self.leased_at + lease.expires_after);
+                let rebind_at = self.leased_at + lease.rebind_after;
+                let expiry = self.leased_at + lease.expires_after;
                 if now >= expiry
                     || self.interface.address != Some(lease.address)
                     || self.interface.needs_broadcast
@@ -386,7 +389,8 @@ impl Client {
 
     fn send(&mut self, request: Request<'_>, pause: Duration, now: Instant) {
         let Interface { host_name, needs_broadcast, .. } = &self.interface;
-        let (transaction, elapsed) = (self.transaction, now.saturating_duration_since(self.began));
+        let transaction = self.transaction;
+        let elapsed = now.saturating_duration_since(self.began);
         let request =
             Request { transaction, elapsed, host_name, needs_broadcast: *needs_broadcast, ..request };
         self.outbox.push(request.frame(self.mac));

@@ -74,7 +74,8 @@ impl Segment {
     pub fn parse(frame: &[u8]) -> Option<Segment> {
         let headers =
             Headers::parse(frame).filter(|h| h.protocol == PROTOCOL_TCP && !h.is_fragment(frame))?;
-        let (tcp, addresses) = (&frame[headers.transport_at..], headers.addresses(frame));
+        let tcp = &frame[headers.transport_at..];
+        let addresses = headers.addresses(frame);
         let header_bytes = headers.transport_at - headers.network_at + tcp_header_bytes(tcp)?;
         let (source, destination) = addresses.split_at(addresses.len() / 2);
         let hash = |end: (&[u8], &[u8])| FixedState::default().hash_one(end) as u32;

@@ -372,7 +372,8 @@ impl Batch {
     ) {
         self.messages.clear();
         for (slot, message) in self.received[..self.count].iter().enumerate() {
-            let (mut at, end) = (slot * SLOT_BYTES, slot * SLOT_BYTES + message.bytes);
+            let mut at = slot * SLOT_BYTES;
+            let end = slot * SLOT_BYTES + message.bytes;
             let ecn = Ecn::of(message.traffic_class);
             while let Some(Plaintext { vtep, bytes, segment_bytes, rest }) =
                 decrypt(message.source, ecn, &mut self.buffer[self.start..][at..end], message.segment_bytes)

@@ -78,7 +78,8 @@ impl XdpLink {
     /// Checks an interface in the calling thread's network namespace, without changing it.
     pub fn new(name: &str, index: u32, mtu: u32) -> Result<XdpLink, XdpError> {
         let queues = ethtool::receive_queues(name).map_err(|error| failed(name, error))?;
-        let (name, mtu) = (name.to_owned(), mtu as usize);
+        let name = name.to_owned();
+        let mtu = mtu as usize;
         if mtu > MTU_MAX {
             return Err(XdpError::Mtu { name, mtu });
         }

@@ -164,7 +164,8 @@ impl HeldSyns {
     pub fn open() -> Result<HeldSyns, Unsupported> {
         let queue = RecordQueue::create("vswitch_held", SYN_QUEUE_BYTES)?;
         let load = |hold| load_filter("filter_listener", "vswitch_hold", &queue, Some(hold));
-        let (all, local) = (load(Hold::All)?, load(Hold::Local)?);
+        let all = load(Hold::All)?;
+        let local = load(Hold::Local)?;
         let local_and_sealed = load(Hold::LocalAndTagged)?;
         Ok(HeldSyns { queue, all, local, local_and_sealed })
     }

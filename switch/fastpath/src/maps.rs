@@ -109,7 +109,8 @@ impl Maps {
     /// Reuses the maps left by the previous daemon, given their IDs. The maps of ports, of NAT, of LANs, of tunnels and of the host form
     /// one group each. If any map of a group is missing or has a different layout, the whole group is recreated.
     pub(crate) fn take_over(ids: &[u32]) -> io::Result<(Maps, TakenOver)> {
-        let (left_of_ports, left_of_connections) = (open(ids, PORT_MAPS)?, open(ids, NAT_MAPS)?);
+        let left_of_ports = open(ids, PORT_MAPS)?;
+        let left_of_connections = open(ids, NAT_MAPS)?;
         let taken_over =
             TakenOver { ports: left_of_ports.is_some(), connections: left_of_connections.is_some() };
         let [links, macs, ports, counts, remote, replies, diverted] =

@@ -213,8 +213,8 @@ impl Rules {
             let (frames, bytes) = self.socket.read_counter(TABLE, &name).unwrap_or_default();
             (frames, bytes + frames * ethernet::HEADER_BYTES as u64)
         };
-        let ((sent_frames, sent_bytes), (received_frames, received_bytes)) =
-            (read(sent(port)), read(received(port)));
+        let (sent_frames, sent_bytes) = read(sent(port));
+        let (received_frames, received_bytes) = read(received(port));
         Counts { sent_frames, sent_bytes, received_frames, received_bytes }
     }
 }

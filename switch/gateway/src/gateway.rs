@@ -192,7 +192,8 @@ impl Gateway {
     pub fn publish(&mut self, port: PortId, publications: Vec<Publication>) -> io::Result<()> {
         self.early.record_publication(port);
 
-        let (mut tcp, mut udp) = (Vec::new(), Vec::new());
+        let mut tcp = Vec::new();
+        let mut udp = Vec::new();
         for Publication { listener, container_port } in publications {
             match listener {
                 Listener::Tcp(socket) => tcp.push((container_port, socket)),
@@ -411,7 +412,8 @@ impl Gateway {
     /// # Errors
     /// Fails if a flow limit is reached or the sockets cannot be polled.
     pub(crate) fn add(&mut self, flow: Flow) -> Result<FlowKey, DropReason> {
-        let (port, is_counted) = (flow.tuple().port, flow.is_counted());
+        let port = flow.tuple().port;
+        let is_counted = flow.is_counted();
         self.admit(port)?;
         let key = self.flows.insert(flow, &self.io.epoll).map_err(|_| DropReason::EgressUnreachable)?;
         self.io.scheduler.add_flow(key, port);

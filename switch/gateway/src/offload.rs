@@ -108,7 +108,8 @@ impl Offload {
 
     /// Schedules the flows that must be checked because the tables or the host's configuration have changed.
     pub fn schedule_checks(&mut self, flows: &FlowTable, scheduler: &mut FlowScheduler, cx: &Context<'_>) {
-        let (nat, epoch) = (self.nat().cloned(), self.epoch());
+        let nat = self.nat().cloned();
+        let epoch = self.epoch();
         let is_host_changed = std::mem::replace(&mut self.checked_epoch, epoch) != epoch;
         // Drain the queue, which may hold packets that were accepted by the previous firewall rules.
         self.has_queued_packets |= is_host_changed;
@@ -428,7 +429,8 @@ impl KernelNat {
         buffer: &mut [u8],
     ) -> io::Result<()> {
         let Connection { gateway_mac: gateway, container_mac: container, host, remote, .. } = *connection;
-        let (source, destination) = (host.ip(), remote.ip());
+        let source = host.ip();
+        let destination = remote.ip();
         let ends = Envelope { gateway, container, source, destination };
         let at = ends.transport_at();
         let buffer = buffer.get_mut(..at + transport.len()).ok_or(ErrorKind::InvalidInput)?;

@@ -708,7 +708,8 @@ impl ProxiedConnection {
         cx: &Context<'_>,
     ) {
         let Some(socket) = self.socket.as_ref() else { return self.machine.drain(Drained::End) };
-        let (at, offset) = (self.addresses.payload_at(&segment), offset as usize);
+        let at = self.addresses.payload_at(&segment);
+        let offset = offset as usize;
         match self.received.peek(socket, offset, &mut io.buffer[at..at + bytes], &mut proxy.scratch) {
             Ok(0) => self.machine.drain(Drained::End),
             Ok(copied) => {

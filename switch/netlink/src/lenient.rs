@@ -77,7 +77,8 @@ impl<S: AsyncSocket> AsyncSocket for Lenient<S> {
 fn repair_datagram(mut rest: &[u8]) -> Vec<u8> {
     let mut repaired = Vec::with_capacity(rest.len());
     while let Some(header @ &[a, b, c, d, e, f, ..]) = rest.first_chunk::<HEADER_BYTES>() {
-        let (length, kind) = (u32::from_ne_bytes([a, b, c, d]) as usize, u16::from_ne_bytes([e, f]));
+        let length = u32::from_ne_bytes([a, b, c, d]) as usize;
+        let kind = u16::from_ne_bytes([e, f]);
         let Some(body) = rest.get(HEADER_BYTES..length) else {
             repaired.extend(error(header, -libc::EMSGSIZE));
             break;

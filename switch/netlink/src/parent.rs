@@ -39,7 +39,8 @@ pub fn parent(ns: &NetNs, name: &str) -> Result<Option<Parent>, NetlinkError> {
             found => found.map_err(request(|| format!("looking up {name}")))?,
         };
         let Some(message) = found.into_iter().next() else { return Ok(None) };
-        let (index, flags) = (message.header.index, message.header.flags);
+        let index = message.header.index;
+        let flags = message.header.flags;
         let master = attribute!(message, LinkAttribute::Controller).copied();
         let assigned =
             list(handle.address().get().set_link_index_filter(index).execute(), "addresses").await?;

@@ -38,7 +38,8 @@ pub fn lost_frames(ns: &NetNs, name: &str) -> Result<u64, NetlinkError> {
 
 fn reading(message: LinkMessage) -> Option<LinkReading> {
     let counters = attribute!(message, LinkAttribute::Stats64)?;
-    let (lost_frames, refused_frames) = (counters.tx_dropped, counters.rx_dropped);
+    let lost_frames = counters.tx_dropped;
+    let refused_frames = counters.rx_dropped;
     let has_carrier = message.header.flags.contains(LinkFlags::LowerUp);
     let link = link_of(message);
     link.is_port().then_some(LinkReading { link, lost_frames, refused_frames, has_carrier })

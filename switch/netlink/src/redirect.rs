@@ -54,7 +54,9 @@ impl Redirect {
             for (server, (protocol, target)) in
                 servers.iter().flat_map(|ip| [(ip, (UDP, udp)), (ip, (TCP, tcp))])
             {
-                let (server, protocol, port) = (server.octets(), [protocol], port.to_be_bytes());
+                let server = server.octets();
+                let protocol = [protocol];
+                let port = port.to_be_bytes();
                 let own = target.ip().octets();
                 let is_request = [
                     [Load(DESTINATION), Equal(&server)],

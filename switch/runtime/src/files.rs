@@ -216,8 +216,8 @@ fn overwrite_durably(path: &Path, json: &[u8]) -> bool {
 pub fn link_hosts(dir: &Path, shared: Option<&Path>) -> io::Result<()> {
     DirBuilder::new().mode(0o700).recursive(true).create(dir)?;
     let Some(shared) = shared else { return set_link(&dir.join("hosts"), None) };
-    let (link, target) =
-        (dir.join("hosts"), std::path::absolute(shared)?.join(dir.file_name().unwrap_or_default()));
+    let link = dir.join("hosts");
+    let target = std::path::absolute(shared)?.join(dir.file_name().unwrap_or_default());
     let is_in_memory = |path| statfs(path).is_ok_and(|found| found.filesystem_type() == TMPFS_MAGIC);
     let _adding = lock(&HOSTS_DIRECTORY);
     let is_usable = shared.parent().is_some_and(is_in_memory)
@@ -358,7 +358,8 @@ pub(super) fn read_exit(dir: &Path) -> io::Result<Option<Exit>> {
 }
 
 pub(super) fn write_status(dir: &Path, status: &Status) -> io::Result<()> {
-    let (path, json) = (dir.join("shim.json"), serde_json::to_vec(status)?);
+    let path = dir.join("shim.json");
+    let json = serde_json::to_vec(status)?;
     // While a shim runs, `exit.json` exists only after `prepare_restart`. A host shutdown must be recorded durably.
     let may_reuse = dir.join("exit.json").exists() && !status.stopped_by_host;
     if may_reuse && overwrite(&path, &json) {

@@ -379,7 +379,8 @@ impl Program {
     fn info(&self, maps: &mut [u32]) -> io::Result<bpf_prog_info> {
         // SAFETY: the structure consists of integers. Its only pointer is to `maps`, whose length it also holds.
         unsafe {
-            let (nr_map_ids, map_ids) = (maps.len() as u32, maps.as_mut_ptr() as u64);
+            let nr_map_ids = maps.len() as u32;
+            let map_ids = maps.as_mut_ptr() as u64;
             let info = bpf_prog_info { nr_map_ids, map_ids, ..std::mem::zeroed() };
             read_info(self, info, offset_of!(bpf_prog_info, name))
         }

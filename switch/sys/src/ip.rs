@@ -61,7 +61,8 @@ impl PacketSender {
     /// # Errors
     /// Returns the same errors as [`PacketSender::send`]. Also fails if `from` is not an address of this host.
     pub fn send_from(&self, packet: &[u8], from: IpAddr, to: IpAddr) -> io::Result<()> {
-        let (socket, to) = (self.socket(to)?.as_raw_fd(), SockaddrStorage::from(SocketAddr::new(to, 0)));
+        let socket = self.socket(to)?.as_raw_fd();
+        let to = SockaddrStorage::from(SocketAddr::new(to, 0));
         let send = |source| sendmsg(socket, &[IoSlice::new(packet)], &[source], MsgFlags::empty(), Some(&to));
         let (ipv4, ipv6);
         send(match from {

@@ -227,7 +227,8 @@ impl Socket {
             .map(|kind| message([kind, REQUEST], &[0, 0, 0, NFNL_SUBSYS_NFTABLES]));
         send(&self.0, &[&begin[..], &transaction.messages, &end].concat(), SendFlags::empty())?;
         // The kernel runs the batch during `send`, and replies once for each change that failed.
-        let (mut reply, mut result) = ([0; 64], Ok(()));
+        let mut reply = [0; 64];
+        let mut result = Ok(());
         loop {
             match recv(&self.0, &mut reply, RecvFlags::DONTWAIT) {
                 Ok((length, _)) => result = result.and(netlink::payload(&reply[..length]).map(drop)),

@@ -66,7 +66,9 @@ impl XdpSocket {
     pub fn receive(&self, mut each: impl FnMut(&[u8]) -> bool) {
         let Queue { rings, memory } = &mut *lock(&self.queue);
         let Some(ring) = &mut rings.rx_ring else { return };
-        let (mut packets, mut count, mut wants_more) = (StackSlab::<1>::new(), 0, true);
+        let mut packets = StackSlab::<1>::new();
+        let mut count = 0;
+        let mut wants_more = true;
         // SAFETY: the ring refers to `memory`, and each packet is freed before the next one is taken.
         while wants_more && unsafe { ring.recv(memory, &mut packets) } == 1 {
             let packet = packets.pop_back().expect("one packet was received");

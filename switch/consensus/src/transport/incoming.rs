@@ -416,7 +416,8 @@ async fn node_connection<S: Handler>(
 ) -> Result<(), ConnectionFailure> {
     let (reader, writer) = tokio::io::split(stream);
     let (sender, answers) = mpsc::channel(QUEUE_MAX);
-    let (liveness, levels) = (transport.liveness(peer.sender.node), peer.version.levels);
+    let liveness = transport.liveness(peer.sender.node);
+    let levels = peer.version.levels;
     let heard_at = Mutex::new(Instant::now());
     let ask_for_ping = || _ = sender.try_send(ServerFrame::Alive);
     tokio::select! {

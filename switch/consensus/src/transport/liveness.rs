@@ -182,7 +182,8 @@ pub(super) async fn watch_client(
     ask_for_ping: impl Fn(),
 ) {
     let idle = if is_quiet(levels) { IDLE_PING_INTERVAL } else { Duration::ZERO };
-    let (mut checks, mut asked_at) = (liveness.checks.subscribe(), None);
+    let mut checks = liveness.checks.subscribe();
+    let mut asked_at = None;
     loop {
         let heard = *lock(heard_at);
         asked_at = asked_at.filter(|at| *at > heard);

@@ -54,8 +54,8 @@ pub(super) async fn race<S: Handler>(
 ) -> Option<Result<Link, LinkError>> {
     let mut attempts = JoinSet::new();
     for (rank, address) in addresses.into_iter().enumerate() {
-        let (credentials, introduction) =
-            (transport.credentials(), purpose(Box::new(transport.introduction())));
+        let credentials = transport.credentials();
+        let introduction = purpose(Box::new(transport.introduction()));
         attempts.spawn(async move {
             (rank, dial::connect_to_node(address, node, &credentials, introduction).await)
         });

@@ -290,7 +290,8 @@ impl<S: Handler> Transport<S> {
 
     /// Accepts connections on `listener`, which other nodes reach at `advertised`. It replaces the previous listener.
     pub fn accept(self: &Arc<Self>, listener: TcpListener, advertised: SocketAddr) {
-        let ((stop, stopped), (closing, closed)) = (oneshot::channel(), oneshot::channel());
+        let (stop, stopped) = oneshot::channel();
+        let (closing, closed) = oneshot::channel();
         *lock(&self.advertised) = advertised;
         *lock(&self.accepting) = Some(Accepting { stop, closed });
         let transport = self.clone();
@@ -322,7 +323,8 @@ impl<S: Handler> Transport<S> {
 
     /// Queues a snapshot, unless one is still on its way. Raft repeats a snapshot every few seconds until it is acknowledged.
     fn send_snapshot(self: &Arc<Self>, message: &Message) {
-        let (liveness, queue) = (self.liveness(message.to), self.peer(message.to).bulk);
+        let liveness = self.liveness(message.to);
+        let queue = self.peer(message.to).bulk;
         if liveness.is_receiving_snapshot.swap(true, Ordering::Relaxed) {
             return;
         }
@@ -347,7 +349,8 @@ impl<S: Handler> Transport<S> {
         if self.addresses(node).is_empty() && !self.book().is_behind_nat(node) {
             return Err(CallError::Unknown(node));
         }
-        let (liveness, deadline) = (self.liveness(node), Instant::now() + timeout);
+        let liveness = self.liveness(node);
+        let deadline = Instant::now() + timeout;
         if !request.is_periodic() {
             liveness.hurry();
         }
@@ -405,8 +408,8 @@ impl<S: Handler> Transport<S> {
         node: NodeId,
         request: Request,
     ) -> Option<Result<Response, LinkError>> {
-        let (credentials, introduction) =
-            (self.credentials(), Introduction::Node(Box::new(self.introduction())));
+        let credentials = self.credentials();
+        let introduction = Introduction::Node(Box::new(self.introduction()));
         let mut last = None;
         for address in self.addresses(node).into_iter().chain(self.guesses(node)) {
             last = Some(

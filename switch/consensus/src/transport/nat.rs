@@ -95,10 +95,13 @@ async fn stand_by<S: Handler>(
     let link = locate::connect(transport, node, Introduction::Standby).await;
     let link = link.inspect_err(|error| outage.note_failure(transport, error, false)).ok()?;
     outage.note_success(transport);
-    let (mut stream, address): (Socket, _) = (Box::new(link.stream), link.address);
+    let mut stream: Socket = Box::new(link.stream);
+    let address = link.address;
     lock(&transport.standby.dialed).insert(node, Some(address));
-    let (liveness, interval) = (transport.liveness(node), ping_interval(link.levels));
-    let (mut breaks, mut renewals) = (liveness.breaks.subscribe(), transport.renewals.subscribe());
+    let liveness = transport.liveness(node);
+    let interval = ping_interval(link.levels);
+    let mut breaks = liveness.breaks.subscribe();
+    let mut renewals = transport.renewals.subscribe();
     let answer_pings = async {
         while frame::read(&mut stream, 1, interval + liveness.silence_timeout()).await.ok()? == PING {
             transport.handler.check_node(node).ok().filter(|()| is_wanted(transport, node))?;

@@ -51,7 +51,9 @@ pub(super) async fn run<S: Handler>(
     mut items: mpsc::Receiver<OutgoingItem>,
 ) {
     let mut backoff = BACKOFF_MIN;
-    let (liveness, mut outage, mut reason) = (transport.liveness(node), Outage::default(), String::new());
+    let liveness = transport.liveness(node);
+    let mut outage = Outage::default();
+    let mut reason = String::new();
     while let Some(first) = items.recv().await {
         if outage.is_pausing(&liveness) {
             drop_item(&transport, node, first, &reason);
@@ -182,8 +184,8 @@ async fn serve_connection<S: Handler>(
     let waiting = PendingCalls::default();
     let (reader, writer) = tokio::io::split(stream);
     let encoder = Encoder { node, levels, waiting: &waiting, next_call: 0 };
-    let (liveness, pings) =
-        (transport.liveness(node), watch::Sender::new(Pings::new(levels, Instant::now())));
+    let liveness = transport.liveness(node);
+    let pings = watch::Sender::new(Pings::new(levels, Instant::now()));
     let measure = |sample| {
         let (before, after) = liveness.measure(sample);
         if before.as_millis() / ROUND_TRIP_STEP_MS != after.as_millis() / ROUND_TRIP_STEP_MS {
@@ -247,7 +249,8 @@ async fn write(
     items: &mut mpsc::Receiver<OutgoingItem>,
 ) -> ConnectionEnd {
     let mut writer = BufWriter::new(writer);
-    let (mut checks, mut changes) = (liveness.checks.subscribe(), pings.subscribe());
+    let mut checks = liveness.checks.subscribe();
+    let mut changes = pings.subscribe();
     let waiting = encoder.waiting;
     let has_calls = || !lock(waiting).is_empty();
     let mut used = Instant::now();

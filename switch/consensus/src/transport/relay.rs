@@ -92,7 +92,8 @@ pub(super) async fn first_success<T, E>(
     main: impl Future<Output = Result<T, E>>,
     fallback: impl Future<Output = Option<T>>,
 ) -> Result<T, E> {
-    let (mut main, mut fallback) = (pin!(main), pin!(fallback));
+    let mut main = pin!(main);
+    let mut fallback = pin!(fallback);
     tokio::select! {
         biased;
         done = &mut main => match done {
@@ -114,7 +115,8 @@ pub(super) async fn call<S: Handler>(
 ) -> Option<Response> {
     let liveness = transport.liveness(node);
     if lock(&liveness.relay.unused).as_ref().is_none_or(Unused::is_stale) {
-        let ((done, ended), connecting) = (oneshot::channel::<()>(), transport.clone());
+        let (done, ended) = oneshot::channel::<()>();
+        let connecting = transport.clone();
         transport.spawn(async move {
             let renewals = connecting.renewals.subscribe();
             if let Some(link) = connect(&connecting, node).await {
@@ -184,7 +186,8 @@ pub(super) async fn open<S: Handler>(
     }
     relays.retain(|(relay, _)| *relay != node);
     relays.shuffle(&mut rand::rng());
-    let (mut attempts, mut delay) = (JoinSet::new(), Duration::ZERO);
+    let mut attempts = JoinSet::new();
+    let mut delay = Duration::ZERO;
     for (relay, address) in relays.into_iter().take(VOTERS_MAX) {
         let credentials = transport.credentials();
         let introduction = Introduction::Relay { from: Box::new(transport.introduction()), to: node };
@@ -260,8 +263,8 @@ pub(super) async fn serve<S: Handler>(
     let callee =
         timeout(SILENCE_TIMEOUT, reach(transport, to)).await.ok().flatten().ok_or(FrameError::Silent)?;
     nat::send(&mut caller, nat::OPEN).await?;
-    let ((from_caller, to_caller), (from_callee, to_callee)) =
-        (tokio::io::split(caller), tokio::io::split(callee));
+    let (from_caller, to_caller) = tokio::io::split(caller);
+    let (from_callee, to_callee) = tokio::io::split(callee);
     tokio::select! {
         _ = renewals.changed() => Ok(()),
         ended = age => ended,

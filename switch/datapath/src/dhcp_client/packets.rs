@@ -188,7 +188,8 @@ fn parse_routes(mut bytes: &[u8]) -> Option<Vec<(Ipv4Net, Ipv4Addr)>> {
 
 /// Returns the search list (RFC 3397), preceded by the domain name unless that is in the list. Invalid names are dropped.
 fn parse_domains(name: &[u8], search: &[u8]) -> Vec<String> {
-    let (mut domains, mut at) = (Vec::new(), 0);
+    let mut domains = Vec::new();
+    let mut at = 0;
     while let Some((domain, end)) = read_name(search, at) {
         domains.push(domain);
         at = end;
@@ -206,7 +207,8 @@ fn parse_domains(name: &[u8], search: &[u8]) -> Vec<String> {
 
 /// Reads the compressed name at an offset (RFC 1035 section 4.1.4). Returns it with the offset of the next name.
 fn read_name(bytes: &[u8], mut at: usize) -> Option<(String, usize)> {
-    let (mut labels, mut end) = (Vec::new(), None);
+    let mut labels = Vec::new();
+    let mut end = None;
     // Pointers may form a loop.
     for _ in 0..NAME_BYTES_MAX {
         match *bytes.get(at..)? {

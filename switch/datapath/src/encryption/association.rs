@@ -291,7 +291,8 @@ impl Association {
         bytes_each: usize,
         frame_bytes: usize,
     ) -> Option<()> {
-        let (bytes, SendingLane { counter, credit }) = (packets.len() as u64, &self.lanes[lane.index()].0);
+        let bytes = packets.len() as u64;
+        let SendingLane { counter, credit } = &self.lanes[lane.index()].0;
         if now >= self.expires_at {
             return None;
         }

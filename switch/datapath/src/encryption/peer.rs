@@ -352,7 +352,8 @@ impl Peer {
 
         let last_reply =
             |is_probe| self.associations().map(|each| each.last_reply(is_probe)).max().unwrap_or(0);
-        let (answered, answered_probe) = (last_reply(false), last_reply(true));
+        let answered = last_reply(false);
+        let answered_probe = last_reply(true);
         self.path.is_in_use |= self.activity.sent.large_packets.take();
         if let Some(target) = self.reach.working_target()
             && let Some(current) = self.probed_association().cloned()
@@ -400,7 +401,9 @@ impl Peer {
 
     /// Passes the received echo packets to `reach`. Returns the requests that are due.
     fn find_path(&mut self, now: Instant, ways: Ways<'_>) -> Vec<(Target, u64)> {
-        let (before, mut replies, mut source) = (self.reach.working_target(), Vec::new(), None);
+        let before = self.reach.working_target();
+        let mut replies = Vec::new();
+        let mut source = None;
         for entry in &self.entries {
             let echoes = std::mem::take(&mut *entry.association.echoes());
             self.is_older = echoes.is_peer_older.unwrap_or(self.is_older);

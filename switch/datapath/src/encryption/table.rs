@@ -283,7 +283,8 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
     /// Handles the next *run*: consecutive packets with the same key and lane. A message is normally a single run. Breaks
     /// if the run needs a [`Plaintext`] of its own.
     fn next_run(&mut self, table: &KeyTable) -> ControlFlow<()> {
-        let ((end, first), receiver) = (self.peek(), self.receiver());
+        let (end, first) = self.peek();
+        let receiver = self.receiver();
         if let Some(receiver) = receiver.filter(|receiver| first.is_some() && Some(*receiver) != table.node) {
             self.relay(table, receiver);
             return ControlFlow::Continue(());
@@ -302,7 +303,8 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
         if self.accepted.is_some_and(|before| before != kind) {
             return ControlFlow::Break(());
         }
-        let (mut counters, mut count) = ([0; RUN_PACKETS_MAX], 0);
+        let mut counters = [0; RUN_PACKETS_MAX];
+        let mut count = 0;
         let mut decrypted = self.written..self.written;
         while let (end, Some(header)) = self.peek()
             && (header.index, header.lane) == (first.index, first.lane)
@@ -418,7 +420,8 @@ impl Route<'_> {
 
     /// Returns the number of these VXLAN packets that [`Route::encrypt`] puts into each encrypted packet.
     pub fn packed(&self, datagrams: &Datagrams<'_>) -> usize {
-        let (count, each) = (datagrams.count(), datagrams.bytes_each().max(1));
+        let count = datagrams.count();
+        let each = datagrams.bytes_each().max(1);
         let room = PACKED_BYTES_MAX.min(self.inner_mtu().unwrap_or(u32::MAX) as usize);
         if self.may_pack && datagrams.bytes() == count * each {
             (room / each).clamp(1, count.max(1))
@@ -436,7 +439,8 @@ impl Route<'_> {
         buffer: &mut SendBuffer,
         mut send: impl FnMut(&Datagrams<'_>),
     ) -> Result<(), SendError> {
-        let (packed, frame_bytes) = (self.packed(datagrams), datagrams.bytes_each());
+        let packed = self.packed(datagrams);
+        let frame_bytes = datagrams.bytes_each();
         let bytes_each = packed * frame_bytes + OVERHEAD_BYTES;
         let at_once = (SEND_BYTES_MAX / bytes_each).min(DATAGRAMS_MAX);
         if at_once == 0 {

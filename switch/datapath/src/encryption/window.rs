@@ -27,7 +27,8 @@ impl ReplayWindow {
         } else if self.highest - counter >= WINDOW_PACKETS {
             return false;
         }
-        let (word, bit) = (&mut self.seen[(counter / 64 % WORDS) as usize], 1 << (counter % 64));
+        let word = &mut self.seen[(counter / 64 % WORDS) as usize];
+        let bit = 1 << (counter % 64);
         let is_new = *word & bit == 0;
         *word |= bit;
         is_new

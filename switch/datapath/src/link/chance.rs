@@ -42,7 +42,8 @@ impl Chance {
     /// Decides whether the frame is lost. Bursts follow the Gilbert model: a burst ends after each of its frames with the same
     /// probability, and begins as often as the loss rate requires.
     pub(super) fn is_lost(self, settings: &Impairment, was_last_lost: bool) -> bool {
-        let (loss, burst) = (u64::from(settings.loss_ppm), u64::from(settings.loss_burst_milliframes));
+        let loss = u64::from(settings.loss_ppm);
+        let burst = u64::from(settings.loss_burst_milliframes);
         if burst == 0 || loss == 0 || loss == MILLION {
             self.draw(0, MILLION) < loss
         } else if was_last_lost {

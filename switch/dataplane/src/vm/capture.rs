@@ -72,7 +72,8 @@ impl Captures {
     pub(super) fn record(&self, is_from_guest: bool, pieces: &[IoSlice<'_>]) {
         let Some((header, start)) = pieces[0].split_at_checked(HEADER_BYTES) else { return };
         let at_ns = SystemTime::now().duration_since(UNIX_EPOCH).unwrap_or_default().as_nanos() as u64;
-        let (at, direction) = (at_ns.to_ne_bytes(), [u8::from(is_from_guest)]);
+        let at = at_ns.to_ne_bytes();
+        let direction = [u8::from(is_from_guest)];
         let first = [&at[..], &direction, &header[..VNET_BYTES], start].map(IoSlice::new);
         let mut record = [IoSlice::new(&[]); PIECES_MAX];
         record.iter_mut().zip(first.iter().chain(&pieces[1..])).for_each(|(to, piece)| *to = *piece);

@@ -92,7 +92,8 @@ impl Control {
             let mut status = lock(&self.shared.status);
             let Status { connections, violations, last_violation, last_close, .. } =
                 std::mem::take(&mut *status);
-            let (state, connections) = (State::Connected, connections + 1);
+            let state = State::Connected;
+            let connections = connections + 1;
             *status =
                 Status { state, connections, violations, last_violation, last_close, ..Status::default() };
         }
@@ -154,7 +155,8 @@ impl Control {
         // Otherwise, a worker's read would discard out-of-band data and close any file descriptors that came with it.
         setsockopt(&**stream, sockopt::OobInline, &true)?;
         self.shared.epoll.add(&**stream, readable())?;
-        let (writer, reader) = (StreamWriter::new(Arc::clone(stream)), StreamReader::new(Arc::clone(stream)));
+        let writer = StreamWriter::new(Arc::clone(stream));
+        let reader = StreamReader::new(Arc::clone(stream));
         lock(&self.shared.to_guest).channel = Channel::Stream(writer);
         lock(&self.shared.from_guest).channel = Channel::Stream(reader);
         lock(&self.shared.status).state = State::Running;

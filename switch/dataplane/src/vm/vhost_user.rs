@@ -144,7 +144,8 @@ impl<'a> Connection<'a> {
 
     /// Gives the workers each ring that is configured to run, and updates the status.
     fn start_rings(&self) -> Result<(), CloseReason> {
-        let (to_guest, from_guest) = (self.ring(TO_GUEST)?, self.ring(FROM_GUEST)?);
+        let to_guest = self.ring(TO_GUEST)?;
+        let from_guest = self.ring(FROM_GUEST)?;
         let state =
             if to_guest.is_some() && from_guest.is_some() { State::Running } else { State::Connected };
         lock(&self.shared.to_guest).channel = to_guest.map_or(Channel::Closed, Channel::Ring);

@@ -132,7 +132,8 @@ fn read_once(socket: &OwnedFd) -> io::Result<Ruleset> {
     let sets = dump(socket, GET_SETS, &[0; HEADER_BYTES])?;
     let set_flags = sets.iter().map(|set| (name_in(set, SET_NAME), flags_of_set(set))).collect();
     for message in dump(socket, GET_RULES, &[0; HEADER_BYTES])? {
-        let (chain, rule) = (name_in(&message, CHAIN), Attributes::of_message(&message));
+        let chain = name_in(&message, CHAIN);
+        let rule = Attributes::of_message(&message);
         let mut decoder = Decoder {
             socket,
             set_flags: &set_flags,
@@ -174,7 +175,8 @@ fn base_chain(message: &[u8]) -> Option<BaseChain> {
     const POSTROUTING: u32 = 4;
     const INGRESS: u32 = 5;
     const CONNTRACK_PRIORITY: i32 = -200;
-    let (name, chain) = (name_in(message, NAME), Attributes::of_message(message));
+    let name = name_in(message, NAME);
+    let chain = Attributes::of_message(message);
     let hook = chain.nested(HOOK).number(1).filter(|hook| *hook != FORWARD)?;
     let priority = chain.nested(HOOK).number(2)? as i32;
     Some(BaseChain {
@@ -308,7 +310,9 @@ impl Decoder<'_> {
     }
 
     fn mask(&mut self, data: Attributes<'_>) {
-        let (destination, mask, xor) = (data.number(2), data.value(4), data.value(5));
+        let destination = data.number(2);
+        let mask = data.value(4);
+        let xor = data.value(5);
         self.loaded = match (self.take(data.number(1)), destination, mask, xor) {
             (Some((field, earlier)), Some(register), Some(mask), Some(0)) => {
                 Loaded::Field { field, register, mask: earlier & mask }

@@ -317,7 +317,8 @@ impl<'a> Walk<'a> {
                 NETDEV => "netdev",
                 _ => "inet",
             };
-            let (table, name) = (chain.table.escape_debug(), chain.name.escape_debug());
+            let table = chain.table.escape_debug();
+            let name = chain.name.escape_debug();
             let rule = format!("{family} {table} {name} handle {}", rule.handle);
             obstacle(SocketReason::Firewall, format!("nftables rule {rule} uses {}", used.escape_debug()))
         });

@@ -564,7 +564,8 @@ impl OffloadedConnection {
             kernel.send_empty(&connection, self.ip_fields, expected, 0, RST, &mut io.buffer);
             // The peer ignores this reset if its last ACK is out of date, so also send a keepalive probe. When the peer responds
             // to the probe, the host finds no matching connection and sends a reset with the correct sequence number.
-            let (seq, ack) = (expected.wrapping_sub(1), sent[0].acknowledged);
+            let seq = expected.wrapping_sub(1);
+            let ack = sent[0].acknowledged;
             kernel.send_empty(&connection, self.ip_fields, seq, ack, ACK, &mut io.buffer);
         }
     }

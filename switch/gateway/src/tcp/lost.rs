@@ -31,7 +31,8 @@ pub struct ContainerSocket {
 impl ContainerSocket {
     /// Whether the socket's connection may pass through the gateway of this switch port.
     fn may_use_gateway(&self, port: &Port, network: &Network) -> bool {
-        let (local, remote) = (self.local.ip(), self.remote.ip());
+        let local = self.local.ip();
+        let remote = self.remote.ip();
         if !is_in_network(network, local) || port.has(remote) {
             return false;
         }

@@ -60,7 +60,8 @@ impl ReceiveQueue {
         scratch: &mut [u8],
     ) -> io::Result<usize> {
         let Some(offset) = offset.checked_sub(self.socket_offset()) else {
-            let (start, mut copied) = (self.in_memory.start + offset, 0);
+            let start = self.in_memory.start + offset;
+            let mut copied = 0;
             let bytes = buffer.len().min(self.in_memory.end - start);
             while copied < bytes {
                 let mut chunk =
@@ -108,8 +109,10 @@ impl ReceiveQueue {
 
     /// Removes data that was peeked from the front of the queue, and returns the number of bytes of memory that this frees.
     pub(super) fn discard(&mut self, socket: &TcpStream, bytes: usize) -> usize {
-        let (before, in_memory) = (self.memory_bytes(), bytes.min(self.socket_offset()));
-        let (start, end) = (self.in_memory.start + in_memory, self.in_memory.end);
+        let before = self.memory_bytes();
+        let in_memory = bytes.min(self.socket_offset());
+        let start = self.in_memory.start + in_memory;
+        let end = self.in_memory.end;
         if start == end {
             (self.chunks, self.in_memory) = (VecDeque::new(), 0..0);
         } else {

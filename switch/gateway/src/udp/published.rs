@@ -78,7 +78,8 @@ pub(super) fn admit(
     socket: usize,
     message: &Received,
 ) -> Option<(SocketAddr, IpAddr)> {
-    let (port, address) = (mapping.port, message.source);
+    let port = mapping.port;
+    let address = message.source;
     if address.port() == 0 || cx.tables.outside.is_tunnel_port(address.port()) {
         // A reply to this port would reach a tunnel endpoint.
         return None;

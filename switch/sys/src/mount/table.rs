@@ -22,9 +22,10 @@ fn parse(table: &[u8]) -> Vec<PathBuf> {
     let lines = table.split(|byte| *byte == b'\n');
     let point = |line: &[u8]| {
         let mut fields = line.split(u8::is_ascii_whitespace).filter(|field| !field.is_empty());
-        let device = fields.next().filter(|device| !device.starts_with(b"#"));
-        let (_, point, _, options) =
-            (device?, fields.next()?, fields.next()?, fields.next().unwrap_or_default());
+        let _device = fields.next().filter(|device| !device.starts_with(b"#"))?;
+        let point = fields.next()?;
+        let _filesystem = fields.next()?;
+        let options = fields.next().unwrap_or_default();
         let is_on_demand = options.split(|byte| *byte == b',').any(|option| option == b"noauto");
         // Swap entries have no mount point.
         let is_mounted = point.starts_with(b"/") && !is_on_demand;

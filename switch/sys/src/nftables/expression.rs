@@ -180,7 +180,8 @@ impl Expression<'_> {
             ),
             Expression::Duplicate => ("dup", vec![register(NFTA_DUP_SREG_DEV)]),
             Expression::DestinationNatTo(target) => {
-                let (address, port) = (target.ip().octets(), target.port().to_be_bytes());
+                let address = target.ip().octets();
+                let port = target.port().to_be_bytes();
                 let load_port = [number(NFTA_IMMEDIATE_DREG, NFT_REG_2), data(NFTA_IMMEDIATE_DATA, &port)];
                 let nat = [
                     number(NFTA_NAT_TYPE, NFT_NAT_DNAT),

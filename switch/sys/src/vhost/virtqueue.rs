@@ -86,7 +86,8 @@ impl Descriptor {
         let at = at.cast::<Unaligned>();
         // SAFETY: guaranteed by the caller. Volatile reads keep the compiler from reading a field again after it was checked.
         let (address, rest) = unsafe { (at.read_volatile().0, at.add(1).read_volatile().0) };
-        let (address, rest) = (u64::from_le(address), u64::from_le(rest));
+        let address = u64::from_le(address);
+        let rest = u64::from_le(rest);
         Descriptor { address, bytes: rest as u32, flags: (rest >> 32) as u16, next: (rest >> 48) as u16 }
     }
 }
@@ -275,7 +276,8 @@ impl Virtqueue {
             if chains > 0 && (!merges || position == self.known && self.refresh()? <= chains) {
                 return Ok(false);
             }
-            let (head, before) = (self.head(position), bytes);
+            let head = self.head(position);
+            let before = bytes;
             self.walk(head, WRITE, &mut budget, &mut |at, room| {
                 // SAFETY: `walk` passes `room` bytes of guest memory.
                 bytes -= unsafe { source.copy_to(at, room) };
@@ -304,7 +306,8 @@ impl Virtqueue {
     /// Returns the processed chains to the guest. Returns whether the guest wants an interrupt for them.
     #[inline]
     pub fn publish(&mut self) -> bool {
-        let (old, new) = (std::mem::replace(&mut self.published, self.next), self.next);
+        let old = std::mem::replace(&mut self.published, self.next);
+        let new = self.next;
         if old == new {
             return false;
         }
@@ -351,7 +354,9 @@ impl Virtqueue {
         let locate = |address| {
             self.largest.locate(address).or_else(|| self.memory.locate(address)).ok_or(RingError::Buffer)
         };
-        let (mut table, mut count, mut index) = (self.descriptors, usize::from(self.size), usize::from(head));
+        let mut table = self.descriptors;
+        let mut count = usize::from(self.size);
+        let mut index = usize::from(head);
         let mut is_indirect = false;
         loop {
             *budget = budget.checked_sub(1).ok_or(RingError::Chain)?;
@@ -360,7 +365,8 @@ impl Virtqueue {
             }
             // SAFETY: `table` points to `count` descriptors in guest memory.
             let descriptor = unsafe { Descriptor::read(table.add(DESCRIPTOR_BYTES * index)) };
-            let (mut address, mut bytes) = (descriptor.address, descriptor.bytes as usize);
+            let mut address = descriptor.address;
+            let mut bytes = descriptor.bytes as usize;
             if descriptor.flags & INDIRECT != 0 {
                 if std::mem::replace(&mut is_indirect, true) {
                     return Err(RingError::Indirect);

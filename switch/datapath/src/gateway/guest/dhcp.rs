@@ -21,9 +21,13 @@ const PACKET_BYTES_DEFAULT: usize = 576;
 
 /// Writes the reply to a DHCP message, and returns its length. Returns `None` if there is no reply.
 pub(super) fn answer(client: &Client<'_>, request: &[u8], reply: &mut [u8]) -> Option<usize> {
-    let (address, server) = (client.port.ipv4?, client.gateway.ipv4?);
+    let address = client.port.ipv4?;
+    let server = client.gateway.ipv4?;
     let (header, options) = request.split_first_chunk::<HEADER_BYTES>()?;
-    let (transaction, flags, relay, mac) = (&header[4..8], &header[10..12], &header[24..28], &header[28..34]);
+    let transaction = &header[4..8];
+    let flags = &header[10..12];
+    let relay = &header[24..28];
+    let mac = &header[28..34];
     let is_valid = header.starts_with(&BOOT_REQUEST) && header.ends_with(&MAGIC_COOKIE);
     let is_for_other_server = find(options, SERVER_ID).is_some_and(|id| id != server.octets());
     if !is_valid || is_for_other_server || relay != [0; 4] || mac != client.port.mac.0 {
@@ -127,7 +131,8 @@ impl Writer {
         };
 
         // Start over, to leave room for the option that announces the fields.
-        let (mut left, mut overload) = (routes.peekable(), 0);
+        let mut left = routes.peekable();
+        let mut overload = 0;
         self.message.length = start + write_routes(&mut area[..room], &mut left);
         for (bit, field) in OVERLOAD_FIELDS {
             let length = write_routes(&mut self.message.bytes[field.start..field.end - 1], &mut left);
@@ -150,7 +155,8 @@ fn write_routes(area: &mut [u8], routes: &mut Peekable<impl Iterator<Item = Rout
     area.fill(0);
     let mut length = 0;
     while let [code, size, rest @ ..] = &mut area[length..] {
-        let (mut value, room) = (Message::new(), rest.len().min(u8::MAX.into()));
+        let mut value = Message::new();
+        let room = rest.len().min(u8::MAX.into());
         while let Some((prefix, router)) =
             routes.next_if(|(prefix, _)| value.length + 5 + significant(prefix) <= room)
         {

@@ -123,7 +123,8 @@ fn associations(message: &mut Message, options: &[u8], address: Ipv6Addr, is_ren
 /// guest's name (RFC 4704).
 fn names(message: &mut Message, client: &Client<'_>, fqdn_flags: Option<u8>) -> Option<()> {
     option(message, DNS_SERVERS, &[&client.gateway.ipv6?.octets()])?;
-    let (host, domain) = (&*client.guest.host_name, &*client.network.names.network);
+    let host = &*client.guest.host_name;
+    let domain = &*client.network.names.network;
     let is_dns_name = |name: &str| name.split('.').all(|label| (1..=LABEL_BYTES_MAX).contains(&label.len()));
     let put_name = |message: &mut Message, parts: &[&str]| {
         let mut labels = parts.iter().flat_map(|part| part.split('.')).chain([""]);

@@ -90,7 +90,8 @@ impl Congestion {
         if self.epoch.is_none() {
             self.plateau = self.plateau.max(self.window);
         }
-        let (window, plateau) = (self.window, self.plateau);
+        let window = self.window;
+        let plateau = self.plateau;
         let new = || Epoch { start: now, plateau_after: ((plateau - window) / C).cbrt(), reno: window };
         let epoch = self.epoch.get_or_insert_with(new);
         let seconds = (now.saturating_duration_since(epoch.start) + round_trip.smoothed()).as_secs_f64();

@@ -109,7 +109,8 @@ impl Download {
     /// Processes the acknowledgment number and the window of an acceptable segment.
     pub(super) fn take(&mut self, segment: &Segment, units: u32, now: Instant) {
         let ack = segment.ack;
-        let (edge_before, was_outstanding) = (self.edge, self.is_outstanding());
+        let edge_before = self.edge;
+        let was_outstanding = self.is_outstanding();
         self.timer.packet_received();
         let (seq, acknowledged) = self.updated_by;
         if segment.seq.is_after(seq) || segment.seq == seq && !acknowledged.is_after(ack) {
@@ -136,7 +137,8 @@ impl Download {
 
     /// Processes a segment that acknowledges new data or has SACK blocks.
     fn acknowledge(&mut self, segment: &Segment, now: Instant) {
-        let (ack, outstanding) = (segment.ack, self.segments(self.sent.since(self.unacknowledged)));
+        let ack = segment.ack;
+        let outstanding = self.segments(self.sent.since(self.unacknowledged));
         let delivery =
             self.scoreboard.acknowledge(ack, segment.sack.as_slice(), self.timer.round_trip.min(), now);
         if let Some(round_trip) = delivery.round_trip {
@@ -238,7 +240,8 @@ impl Download {
         if self.is_at_end() || self.is_new() && !self.is_readable {
             return None;
         }
-        let (next, mss) = (self.next(), u32::from(self.mss));
+        let next = self.next();
+        let mss = u32::from(self.mss);
         let room = self.room().min(COPY_BYTES_MAX);
         // While data is in flight, wait until the window fits a full segment (RFC 9293 section 3.8.6.2.1).
         if room == 0 || room < mss && next != self.unacknowledged {
@@ -291,7 +294,8 @@ impl Download {
 
     /// Records that a segment was sent. `units` is its length in sequence space, where SYN and FIN each count as one.
     pub(super) fn advance(&mut self, units: u32, now: Instant) {
-        let (start, in_flight) = (self.next(), self.segments(self.scoreboard.in_flight));
+        let start = self.next();
+        let in_flight = self.segments(self.scoreboard.in_flight);
         self.congestion.sent(self.segments(units), in_flight, &self.timer.round_trip, now);
         if !self.is_new() {
             self.duplicate_sacks.retransmitted(start, units);

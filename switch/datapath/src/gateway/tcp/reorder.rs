@@ -76,7 +76,8 @@ impl ReorderQueue {
             return false;
         }
         self.arrivals += 1;
-        let (arrival, is_full) = (self.arrivals, self.segments.len() == SEGMENTS_MAX);
+        let arrival = self.arrivals;
+        let is_full = self.segments.len() == SEGMENTS_MAX;
         let end = segment.seq + segment.units(payload.len());
         let index = self.segments.partition_point(|queued| queued.segment.seq.since(expected) <= offset);
         match index.checked_sub(1).map(|index| &mut self.segments[index]) {

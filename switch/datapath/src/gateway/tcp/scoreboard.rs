@@ -80,7 +80,8 @@ impl Scoreboard {
             let after = self.split(end);
             self.spans.drain(index..after);
         }
-        let (latest, is_crowded) = (self.transmissions, self.spans.len() >= self.spans_max() / 2);
+        let latest = self.transmissions;
+        let is_crowded = self.spans.len() >= self.spans_max() / 2;
         let continues = |span: &&mut Span| {
             let is_latest = span.transmission == latest && now < span.sent_at + MERGE_TIME;
             span.status == Status::InFlight
@@ -91,7 +92,8 @@ impl Scoreboard {
             previous.end = end;
         } else {
             self.transmissions += 1;
-            let (status, transmission) = (Status::InFlight, self.transmissions);
+            let status = Status::InFlight;
+            let transmission = self.transmissions;
             self.spans
                 .insert(index, Span { start, end, status, sent_at: now, transmission, is_retransmitted });
         }

@@ -68,7 +68,9 @@ fn conntrack(revision: Option<u32>, info: &[u8]) -> Option<Vec<Step>> {
     const STATE_ALIAS: u16 = 1 << 13;
     revision.filter(|revision| matches!(revision, 2 | 3))?;
     let number = |at: usize| info.get(at..)?.first_chunk().map(|bytes| u16::from_ne_bytes(*bytes));
-    let (matched, inverted, states) = (number(146)?, number(148)?, number(150)?);
+    let matched = number(146)?;
+    let inverted = number(148)?;
+    let states = number(150)?;
     let state = (matched & STATE != 0).then(|| any_state(states.into(), inverted & STATE != 0));
     let others = (matched & !(STATE | STATE_ALIAS) != 0).then_some(Step::PerFlow);
     (matched & EXPIRES == 0).then(|| state.into_iter().chain(others).collect())

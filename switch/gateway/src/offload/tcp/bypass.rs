@@ -142,7 +142,8 @@ impl OffloadedConnection {
             return After::End;
         }
         let policy = kernel.policy();
-        let (generation, may_drop) = (policy.firewall_generation, policy.for_tcp(remote).may_drop);
+        let generation = policy.firewall_generation;
+        let may_drop = policy.for_tcp(remote).may_drop;
         // A new interface also counts as a change, because firewall rules can match on the interface.
         let is_changed = self.bypass.firewall_generation.replace(generation) != Some(generation)
             || self.translation.connection().uplink != uplink;
