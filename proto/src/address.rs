@@ -172,6 +172,7 @@ impl FromStr for HostPort {
         if text.parse::<Ipv6Addr>().is_ok() {
             return Ok(HostPort { host: text.into(), port: NODE_PORT });
         }
+
         let (host, port) = match text.strip_prefix('[') {
             Some(rest) => {
                 let (host, port) = rest.split_once(']').ok_or(ParseHostPortError::Malformed)?;
@@ -186,6 +187,7 @@ impl FromStr for HostPort {
                 (host, port)
             }
         };
+
         let port = match port.strip_prefix(':') {
             None if port.is_empty() => NODE_PORT,
             Some(digits) if !digits.is_empty() && digits.bytes().all(|byte| byte.is_ascii_digit()) => {
@@ -193,6 +195,7 @@ impl FromStr for HostPort {
             }
             _ => return Err(ParseHostPortError::Malformed),
         };
+
         Ok(HostPort { host: host.into(), port })
     }
 }

@@ -46,6 +46,7 @@ pub fn cluster_ports(text: &str) -> Result<Vec<PortRequest>, String> {
             parsed.map_err(|reason| invalid(&format!("{reason}; write it like \"8080:80 53:53/udp\"")))?;
         check_port_count(requests.len() + parsed.0.len(), RUN_PORTS_MAX)
             .map_err(|reason| invalid(&reason))?;
+
         for request in parsed.0 {
             if request.mode != PublishMode::Cluster || request.host_ip.is_some() {
                 return Err(invalid("it publishes on all nodes; for one host or address, use --publish"));
@@ -58,9 +59,11 @@ pub fn cluster_ports(text: &str) -> Result<Vec<PortRequest>, String> {
             if requests.iter().any(|other| request.has_host_ports_of(other)) {
                 return Err(invalid("the host port is given twice; choose another one"));
             }
+
             requests.push(request);
         }
     }
+
     Ok(requests)
 }
 
@@ -75,6 +78,7 @@ fn long_form(text: &str, default_mode: PublishMode) -> Result<Published, String>
     let mut published = "";
     let mut target = "";
     let mut protocol = "tcp";
+
     for field in text.split(',') {
         let (key, value) = field
             .split_once('=')
@@ -103,13 +107,16 @@ fn long_form(text: &str, default_mode: PublishMode) -> Result<Published, String>
             }
         }
     }
+
     let ip = if ip.is_empty() { String::new() } else { format!("{ip}:") };
     let mode = mode.unwrap_or(if nodes.is_empty() { default_mode } else { PublishMode::Cluster });
     let mut published = short_form(&format!("{ip}{published}:{target}/{protocol}"), mode)?;
+
     for request in &mut published.0 {
         request.nodes = nodes.iter().cloned().collect();
         check_nodes(request)?;
     }
+
     Ok(published)
 }
 
@@ -139,6 +146,7 @@ fn short_form(text: &str, mode: PublishMode) -> Result<Published, String> {
     if target.is_empty() {
         return Err(format!("no port specified: {text}<empty>"));
     }
+
     let protocol = self::protocol(protocol)?;
     let host_ip = if ip.is_empty() { None } else { Some(host_address(ip)?) };
     let targets = range(target).ok_or_else(|| format!("invalid containerPort: {target}"))?;
@@ -146,6 +154,7 @@ fn short_form(text: &str, mode: PublishMode) -> Result<Published, String> {
         "" => None,
         _ => Some(range(published).ok_or_else(|| format!("invalid hostPort: {published}"))?),
     };
+
     // Host port 0 means any free port.
     let host = host.filter(|range| range.last > 0);
     let is_single = targets.first == targets.last;
@@ -154,6 +163,7 @@ fn short_form(text: &str, mode: PublishMode) -> Result<Published, String> {
     {
         return Err(format!("invalid ranges specified for container and host Ports: {target} and {host}"));
     }
+
     let request = |container_port| {
         let host_ports = host.map(|host| match is_single {
             true => host,

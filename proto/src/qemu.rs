@@ -137,10 +137,12 @@ impl Nic<'_> {
         if !self.is_virtio() {
             return Vec::new();
         }
+
         // This is also the largest MTU that a guest can set, so it is omitted where it would only rule out jumbo frames.
         let needs_mtu = !self.is_wire || self.mtu != DEFAULT_MTU;
         let mut all = Vec::from_iter(needs_mtu.then_some(("host_mtu", Value::Unsigned(self.mtu))));
         all.extend([("speed", Value::Signed(SPEED_MBIT)), ("duplex", Value::Text("full"))]);
+
         if self.protocol == SocketProtocol::VhostUser {
             // QEMU would confirm a guest's request to turn offloads off, but vhost-user cannot pass the request to the switch.
             all.push(("ctrl_guest_offloads", Value::Off));
@@ -149,6 +151,7 @@ impl Nic<'_> {
             }
             all.extend(must_avoid_msix.then_some(("vectors", Value::Unsigned(0))));
         }
+
         all
     }
 
@@ -182,15 +185,18 @@ impl Qemu {
         // QEMU reads two commas in a value as one literal comma.
         let path = nic.socket.replace(',', ",,");
         let reconnect = if self.version >= (9, 2) { ",reconnect-ms=100" } else { ",reconnect=1" };
+
         let mut device = format!("{model},netdev={id},mac={mac}");
         let properties = nic.properties(self.must_avoid_msix());
         device.extend(properties.iter().map(|(name, value)| format!(",{name}={value}")));
+
         if nic.protocol == SocketProtocol::Stream {
             let server = if nic.is_server { "on" } else { "off" };
             let reconnect = if !nic.is_server && self.reconnects_streams() { reconnect } else { "" };
             let netdev = format!("stream,id={id},server={server},addr.type=unix,addr.path={path}{reconnect}");
             return vec!["-netdev".into(), netdev, "-device".into(), device];
         }
+
         let role = if nic.is_server { ",server=on,wait=off" } else { reconnect };
         vec![
             "-chardev".into(),

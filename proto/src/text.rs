@@ -21,6 +21,7 @@ pub fn from_bytes(bytes: &[u8]) -> String {
     let raw = |text: &mut String, bytes: &[u8]| {
         text.extend(bytes.iter().filter_map(|byte| char::from_u32(BYTE_ZERO + u32::from(*byte))));
     };
+
     for chunk in bytes.utf8_chunks() {
         for c in chunk.valid().chars() {
             match byte_of(c) {
@@ -31,6 +32,7 @@ pub fn from_bytes(bytes: &[u8]) -> String {
         }
         raw(&mut text, chunk.invalid());
     }
+
     text
 }
 
@@ -94,6 +96,7 @@ pub fn nearest<'a>(word: &str, candidates: impl IntoIterator<Item = &'a str>) ->
 /// adjacent letters.
 fn wrong_letters(typed: &[char], meant: &[char]) -> usize {
     let is_same = |t: usize, m: usize| typed[t].eq_ignore_ascii_case(&meant[m]);
+
     // The previous two rows of the distance table.
     let mut last: Vec<usize> = (0..=meant.len()).collect();
     let mut before: Vec<usize> = Vec::new();
@@ -108,8 +111,10 @@ fn wrong_letters(typed: &[char], meant: &[char]) -> usize {
             }
             row.push(least);
         }
+
         before = core::mem::replace(&mut last, row);
     }
+
     last[meant.len()]
 }
 

@@ -128,15 +128,18 @@ impl Decoder {
         if kind > TYPE_MAX {
             return Err(StreamError::UnknownType(kind));
         }
+
         let length = u32::from_be_bytes([a, b, c, d]);
         let bytes_max = if self.awaits_request { REQUEST_BYTES_MAX } else { PAYLOAD_BYTES_MAX };
         if length as usize > bytes_max {
             return Err(StreamError::TooLong(length));
         }
+
         let Some(payload) = body.get(..length as usize) else {
             return Ok(None);
         };
         let frame = decode(kind, payload)?;
+
         self.taken += HEADER_BYTES + length as usize;
         self.awaits_request = false;
         Ok(Some(frame))

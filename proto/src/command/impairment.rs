@@ -235,6 +235,7 @@ impl Impairment {
                 return Err(ImpairmentError::Share { what, ppm });
             }
         }
+
         // Bursts are at least one frame apart, so short bursts cannot add up to a high loss.
         let least = (u64::from(loss_ppm) * 1_000).div_ceil(u64::from(MILLION - loss_ppm).max(1));
         let least = if loss_ppm == MILLION { 0 } else { least }.max(1_000);
@@ -242,10 +243,12 @@ impl Impairment {
         if burst > 0 && (u64::from(burst) < least || !BURST_MILLIFRAMES.contains(&burst)) {
             return Err(ImpairmentError::Burst { loss_ppm, least });
         }
+
         let codel = [self.codel_target_us, self.codel_interval_us];
         if codel != [0, 0] && codel.iter().any(|time| !(1..=DELAY_US_MAX).contains(time)) {
             return Err(ImpairmentError::CodelTimes);
         }
+
         let has_line = bits_per_s > 0 || self.trace.is_some();
         match bits_per_s {
             1.. if !BITS_PER_S.contains(&bits_per_s) => Err(ImpairmentError::Rate(bits_per_s)),
@@ -293,6 +296,7 @@ impl fmt::Display for Impairment {
         let burst = self.loss_burst_milliframes;
         let [loss, corruption, duplicate, reorder] =
             self.shares().map(|(what, ppm)| (ppm > 0).then(|| format!("{what} {}", Percent(ppm))));
+
         let parts = [
             (delay_us > 0).then(|| format!("delay {}{jitter}", Time(delay_us))),
             self.jitter_reorders.then(|| "jitter-reorders".into()),
@@ -311,6 +315,7 @@ impl fmt::Display for Impairment {
             self.schedule.map(|digest| format!("schedule {}", digest.short())),
             self.uses_seed().then(|| format!("seed {seed}")),
         ];
+
         f.write_str(&parts.into_iter().flatten().collect::<Vec<String>>().join(", "))
     }
 }

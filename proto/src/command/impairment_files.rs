@@ -115,6 +115,7 @@ impl Schedule {
         let word = words.next().unwrap_or_default();
         let time = time_us(word).map_err(|reason| format!("invalid time {}: {reason}", quoted(word)))?;
         let time = Duration::from_micros(time);
+
         let last = self.steps.last();
         if self.period.is_some() {
             return Err("no line may follow 'repeat'".into());
@@ -130,6 +131,7 @@ impl Schedule {
         } else if self.steps.len() == STEPS_MAX {
             return Err(format!("a schedule may have at most {STEPS_MAX} changes"));
         }
+
         let mut settings = last.map_or((*initial).into(), |(_, settings)| *settings);
         while let Some(key) = words.next() {
             let value = words.next().unwrap_or_default();
@@ -138,6 +140,7 @@ impl Schedule {
             settings.set(key, value).map_err(invalid)?;
         }
         settings.impairment.check().map_err(|mistake| mistake.to_string())?;
+
         self.steps.push((time, settings));
         Ok(())
     }
@@ -183,10 +186,12 @@ impl Trace {
             if let Some(last) = times_ms.last().filter(|last| **last > time) {
                 return Err(format!("{time} comes after {last}, but timestamps must not decrease"));
             }
+
             times_ms.push(time);
             Ok(())
         })?;
         times_ms.shrink_to_fit();
+
         match (Trace { times_ms }) {
             trace if trace.times_ms.last().is_none_or(|last| *last == 0) => Err(FileError::EmptyTrace),
             trace if trace.bits_per_s() > *BITS_PER_S.end() => Err(FileError::FastTrace),

@@ -49,6 +49,7 @@ impl FromStr for Rate {
     fn from_str(text: &str) -> Result<Rate, RateError> {
         let digits = text.bytes().take_while(|byte| byte.is_ascii_digit() || *byte == b'.').count();
         let (number, unit) = text.split_at(digits);
+
         let is_unit = |known: &str| unit.eq_ignore_ascii_case(known);
         let factor = match UNITS.iter().find(|(known, _)| is_unit(known)) {
             Some((_, factor)) => *factor,
@@ -58,6 +59,7 @@ impl FromStr for Rate {
             }
             None => return Err(RateError::NotARate),
         };
+
         match scaled(number, factor).ok_or(RateError::NotARate)? {
             0 if number.contains(|digit| ('1'..='9').contains(&digit)) => Err(RateError::TooLow),
             1..BITS_PER_S_MIN => Err(RateError::TooLow),

@@ -113,9 +113,11 @@ impl Header {
         if [p0, p1, p2, p3] != PREFIX && relayed_to(packet).is_none() {
             return Err(HeaderError::Version);
         }
+
         if usize::from(position[0]) >= Lane::COUNT {
             return Err(HeaderError::Lane);
         }
+
         let lane = Lane(position[0]);
         let more = position[1];
         if more > 0
@@ -124,6 +126,7 @@ impl Header {
         {
             return Err(HeaderError::Packing);
         }
+
         Ok(Header {
             index: KeyIndex(u32::from_be_bytes([i0, i1, i2, i3])),
             lane,

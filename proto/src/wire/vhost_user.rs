@@ -118,6 +118,7 @@ impl Request {
                 file_offset: u64_at(4 * index + 4)?,
             })
         };
+
         Ok(match header.code {
             1 => Request::GetFeatures,
             2 => Request::SetFeatures(u64_at(0)?),

@@ -79,10 +79,12 @@ impl VnetHdr {
         if segments && !self.needs_csum() {
             return Err(VnetError::GsoWithoutChecksum);
         }
+
         let csum_end = usize::from(self.csum_start) + usize::from(self.csum_offset) + 2;
         if self.needs_csum() && csum_end > frame_bytes {
             return Err(VnetError::Checksum);
         }
+
         Ok(())
     }
 

@@ -179,6 +179,7 @@ pub fn routes(value: &str) -> Result<Vec<(IpNet, IpAddr)>, RouteMistake> {
         let meant = address::canonical(prefix.trunc());
         let prefix = address::canonical(prefix);
         let gateway = address::ip(gateway.trim()).map_err(|_| not_a_route())?;
+
         if prefix != meant {
             return Err(RouteMistake::HostBits { prefix, meant });
         }
@@ -188,14 +189,17 @@ pub fn routes(value: &str) -> Result<Vec<(IpNet, IpAddr)>, RouteMistake> {
         if let Some((reserved, what)) = address::reserved(prefix) {
             return Err(RouteMistake::Reserved { prefix, reserved, what });
         }
+
         if routes.iter().any(|(other, _)| *other == prefix) {
             return Err(RouteMistake::Twice(prefix));
         }
         if routes.len() == ROUTES_MAX {
             return Err(RouteMistake::TooMany);
         }
+
         routes.push((prefix, gateway));
     }
+
     Ok(routes)
 }
 
