@@ -192,6 +192,7 @@ impl Comparison<'_> {
             let Some(estimate) = Estimate::of(rounds) else { continue };
             let judgement = self.judge(rounds);
             let shown = if unit == TIME_UNIT { f64::recip } else { std::convert::identity };
+
             let interval = estimate.interval().map(|(low, high)| (shown(low), shown(high)));
             table.push([
                 name,

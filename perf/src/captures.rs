@@ -56,6 +56,7 @@ pub fn run(args: &Captures) -> anyhow::Result<()> {
     for lab in &labs {
         ["a", "b"].into_iter().for_each(|name| _ = Endpoint::run(lab, name, NETWORK));
     }
+
     let mut samples = KINDS.map(|_| Throughputs::default());
     let duration = Duration::from_secs_f64(args.seconds);
     for round in 0..args.repeats {
@@ -71,6 +72,7 @@ pub fn run(args: &Captures) -> anyhow::Result<()> {
             }
         }
     }
+
     let mut table = Table::new(["Switch", "Relative throughput during a capture"]);
     let mut missed = MissedGoals::default();
     for ((name, _), samples) in KINDS.iter().zip(&samples) {
@@ -80,6 +82,7 @@ pub fn run(args: &Captures) -> anyhow::Result<()> {
         missed.check(name, ratio.median, Better::Higher, GOAL);
         table.push([(*name).into(), number::ratio(&ratio)]);
     }
+
     missed.warn();
     publish::save(&table, &args.out, "captures")
 }

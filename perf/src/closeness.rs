@@ -91,12 +91,14 @@ impl Taking {
             let mut taken = Samples::default();
             take(&mut taken)?;
             let after = self.look();
+
             if !self.is_apart(before) && self.is_apart(after) && retakes < RETAKES {
                 retakes += 1;
                 self.retaken += 1;
                 eprintln!("the hypervisor moved the CPUs to cores that share no cache; repeating the sample");
                 continue;
             }
+
             self.kept_ns.push(before.max(after));
             self.samples.append(taken);
             return Ok(());
@@ -145,6 +147,7 @@ fn farthest(cpus: &[usize]) -> Option<f64> {
 fn pass_ns(one: usize, other: usize) -> Option<f64> {
     let line = AtomicU32::new(0);
     let deadline = Instant::now() + TIMEOUT;
+
     thread::scope(|scope| {
         scope.spawn(|| {
             if bind(other).is_ok() {
@@ -156,6 +159,7 @@ fn pass_ns(one: usize, other: usize) -> Option<f64> {
             line.store(END, Ordering::Release);
             fastest
         });
+
         let fastest = fastest.join().expect("the thread does not panic")?;
         Some(fastest.as_secs_f64() * 1e9 / f64::from(PASSES * 2))
     })

@@ -99,8 +99,10 @@ pub fn run(comparison: &Comparison, args: &Encryption) -> anyhow::Result<bool> {
         is_complete &= record.is_complete();
         links.push(record.results);
     }
+
     let (ratios, missed) = ratios(comparison, &links);
     missed.warn();
+
     let tables = [
         ratios,
         medians(comparison, &links, Metric::TcpOne, "Throughput, Gbit/s"),
@@ -108,6 +110,7 @@ pub fn run(comparison: &Comparison, args: &Encryption) -> anyhow::Result<bool> {
     ];
     let text = tables.map(|table| table.to_markdown()).join("\n");
     print!("{text}");
+
     publish::save_versions(links[0].versions(), &args.out, comparison.name)?;
     publish::save_markdown(&text, &args.out, comparison.name)?;
     Ok(is_complete)
@@ -122,20 +125,24 @@ fn measure(
 ) -> anyhow::Result<()> {
     let kinds: Vec<PeerKind> = comparison.tunnels.iter().map(|(kind, _)| *kind).collect();
     let mut peers = run::set_up(&kinds, setting, args.congestion.as_deref(), record)?;
+
     for round in 0..args.rounds {
         for at in run::order(peers.len(), round as usize) {
             let peer = &mut peers[at];
             let step = format!("round {} of {}, {}", round + 1, args.rounds, peer.kind);
             eprintln!("{step}");
             stop::check()?;
+
             let taken = record.taking.take(|samples| {
                 peer.warm()?;
                 tcp::measure(peer, 1, Duration::from_secs(args.seconds.into()), samples)
             });
             record.note(taken, &step)?;
         }
+
         record.save()?;
     }
+
     Ok(())
 }
 

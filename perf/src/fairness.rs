@@ -84,8 +84,10 @@ impl Share {
         let p99 = ratio(Some(self.p99_us), regular.map(|regular| regular.p99_us));
         let throughput = ratio(Some(self.gbit_s), regular.map(|regular| regular.gbit_s));
         let call = ratio(call_p99(self), regular.and_then(call_p99));
+
         let is_slow = [p99, call].into_iter().flatten().any(|ratio| ratio > 3.0);
         let is_within = regular.is_none() || !is_slow && throughput >= Some(0.5) && self.lost == 0;
+
         let number = |number: Option<f64>, decimals: usize| {
             number.map_or_else(String::new, |number| format!("{number:.decimals$}"))
         };
@@ -146,6 +148,7 @@ fn measure_all(
 ) -> anyhow::Result<bool> {
     println!("{title}: round trips and throughput of other containers during each attack");
     let mut table = Table::new(HEAD);
+
     let parties = Parties::of(attackers.0, attackers.1);
     let beside = |attack: Option<Attack>| {
         let start = |attack| Attacker::start(attack, &parties, &attackers.0.netns(), &attackers.1.netns());
@@ -153,9 +156,11 @@ fn measure_all(
         thread::sleep(WARM_UP);
         measure(args, others)
     };
+
     table.push(beside(None)?.row("none", None).0);
     let regular = beside(Some(Attack::Tcp))?;
     table.push(regular.row("regular TCP", None).0);
+
     let mut is_fair = true;
     for attack in Attack::ALL {
         let name = format!("{attack:?}");
@@ -165,6 +170,7 @@ fn measure_all(
             is_fair &= is_within;
         }
     }
+
     println!("{}", table.to_terminal());
     Ok(is_fair)
 }
@@ -174,11 +180,13 @@ fn measure_clients(args: &Fairness, lab: &Lab, others: (Endpoint<'_>, Endpoint<'
     println!("Container traffic and API latency while one API client is at full load");
     lab.ok(&["run", "-d", "--name", "loud", "--net", "none", "yes"]);
     let mut table = Table::new(HEAD);
+
     let beside = |kind: &str, threads| -> anyhow::Result<Share> {
         let _attack = ClientAttack::start(lab, kind, "loud", threads);
         thread::sleep(WARM_UP);
         Ok(Share { calls: Some(Calls::measure(args, lab)?), ..measure(args, others)? })
     };
+
     let mut is_fair = true;
     for kind in KINDS.into_iter().filter(|kind| args.is_wanted(kind)) {
         let regular = beside(kind, ONE)?;
@@ -187,6 +195,7 @@ fn measure_clients(args: &Fairness, lab: &Lab, others: (Endpoint<'_>, Endpoint<'
         table.push(row);
         is_fair &= is_within;
     }
+
     println!("{}", table.to_terminal());
     Ok(is_fair)
 }
@@ -242,6 +251,7 @@ fn round_trips(
     client.connect(server.local_addr()?)?;
     client.set_read_timeout(Some(TIMEOUT))?;
     server.set_read_timeout(Some(TIMEOUT))?;
+
     let done = AtomicBool::new(false);
     thread::scope(|scope| {
         scope.spawn(|| {
@@ -253,6 +263,7 @@ fn round_trips(
                 }
             }
         });
+
         let measured = ask(&client, duration);
         done.store(true, Ordering::Relaxed);
         measured
@@ -264,10 +275,12 @@ fn ask(client: &UdpSocket, duration: Duration) -> anyhow::Result<(Vec<f64>, usiz
     let mut lost = 0;
     let begin = Instant::now();
     let mut buffer = [0; 64];
+
     for number in 0_u64.. {
         if begin.elapsed() > duration {
             break;
         }
+
         let asked = Instant::now();
         client.send(&number.to_be_bytes())?;
         loop {
@@ -285,8 +298,10 @@ fn ask(client: &UdpSocket, duration: Duration) -> anyhow::Result<(Vec<f64>, usiz
                 Err(e) => return Err(e.into()),
             }
         }
+
         thread::sleep(PAUSE);
     }
+
     Ok((round_trips, lost))
 }
 
@@ -294,9 +309,11 @@ fn ask(client: &UdpSocket, duration: Duration) -> anyhow::Result<(Vec<f64>, usiz
 pub fn stream((from, to): (Endpoint<'_>, Endpoint<'_>), duration: Duration) -> anyhow::Result<f64> {
     let (mut sender, mut receiver) = from.connect(to, to.ip(false));
     receiver.set_read_timeout(Some(duration))?;
+
     thread::scope(|scope| {
         // The sender stops when the receiver closes the connection.
         scope.spawn(move || while sender.write(&[7; 1 << 16]).is_ok() {});
+
         let mut buffer = vec![0; 1 << 18];
         let mut received = 0;
         let begin = Instant::now();
@@ -307,6 +324,7 @@ pub fn stream((from, to): (Endpoint<'_>, Endpoint<'_>), duration: Duration) -> a
                 Err(e) => return Err(e.into()),
             };
         }
+
         let gbit_s = received as f64 * 8e-9 / begin.elapsed().as_secs_f64();
         drop(receiver);
         Ok(gbit_s)

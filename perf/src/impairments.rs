@@ -158,6 +158,7 @@ impl Link {
         } else {
             self.lab.ctl(&["impair", "rm", "end1:eth1"]);
         }
+
         // Send a few pings so that each end learns the other's MAC address. Some may be lost.
         self.round_trips_ms(5, "0.05").map(drop)
     }
@@ -183,10 +184,12 @@ impl Link {
             }
             Asked::RateMbit(mbit) => {
                 self.set(Some(asked))?;
+
                 // Send at 1.5 times the rate limit.
                 let sent =
                     Sending { bytes: 1400, per_s: f64::from(mbit) * 1.5e6 / (1442.0 * 8.0), seconds: 2.0 };
                 let arrived = self.send(sent)?;
+
                 let first = arrived.first().context("no packets arrived")?;
                 let last = arrived.last();
                 let seconds = last.context("no packets arrived")?.duration_since(*first).as_secs_f64();
@@ -210,6 +213,7 @@ impl Link {
         let from = open(0)?;
         let to = open(1)?;
         to.set_read_timeout(Some(Duration::from_millis(500)))?;
+
         thread::scope(|scope| {
             let receiver = scope.spawn(|| {
                 let mut arrived = Vec::new();
@@ -218,6 +222,7 @@ impl Link {
                 }
                 arrived
             });
+
             let start = Instant::now();
             let data = vec![0; sending.bytes];
             for n in 0..sending.count() {
@@ -226,6 +231,7 @@ impl Link {
                 // A packet that does not fit in the send queue counts as lost.
                 let _ = from.send_to(&data, ("192.0.2.2", 7007));
             }
+
             receiver.join().map_err(|_| anyhow::anyhow!("the receiver thread panicked"))
         })
     }
@@ -281,6 +287,7 @@ fn compare(args: &Impairments) -> anyhow::Result<()> {
     } else {
         eprintln!("skipping wirefilter: run `packaging/setup bench`, or install the vde2 package");
     }
+
     let mut samples = vec![vec![Vec::new(); links.len()]; ASKED.len()];
     for round in 0..args.rounds as usize {
         eprintln!("round {} of {}", round + 1, args.rounds);
@@ -290,14 +297,17 @@ fn compare(args: &Impairments) -> anyhow::Result<()> {
             }
         }
     }
+
     let mut table =
         Table::new(["Setting".to_owned()].into_iter().chain(links.iter().map(|link| link.name.into())));
     for (asked, samples) in ASKED.iter().zip(&samples) {
         table.push([asked.title()].into_iter().chain(samples.iter().map(|samples| shown(samples))));
     }
     drop(links);
+
     publish::save(&table, &args.out, "impairments")?;
     publish::save(&many(args.links)?, &args.out, "impaired-links")?;
+
     let of_vswitch = ASKED.iter().zip(samples.iter().map(|of_links| &of_links[0]));
     let missed = of_vswitch.filter(|(asked, achieved)| !asked.is_met(achieved));
     let missed: Vec<String> = missed.map(|(asked, _)| asked.title()).collect();
@@ -320,11 +330,13 @@ fn many(count: u32) -> anyhow::Result<Table> {
         lab.path("/tmp/ring.clab.yml"),
         format!("name: ring\ntopology:\n  nodes:\n{nodes}  links:\n{links}"),
     )?;
+
     let start = Instant::now();
     lab.ok(&["lab", "up", "/tmp/ring.clab.yml"]);
     let took = start.elapsed();
     eprintln!("{count} nodes with {count} links are up after {:.1} s", took.as_secs_f64());
     ensure!(took <= NODE_START_MAX * count, "lab up exceeded its time limit");
+
     let name = |n: u32| format!("clab-ring-n{n}");
     let namespaces: Vec<String> = (0..count).map(|n| lab.inspect(&name(n)).state.pid.to_string()).collect();
     let script = format!(
@@ -333,6 +345,7 @@ fn many(count: u32) -> anyhow::Result<Table> {
          n=$((n + 1)); done; wait; cat /tmp/ping.*",
         namespaces.join(" ")
     );
+
     let mut table = Table::new([
         format!("Ping on {count} links"),
         "Median".into(),
@@ -343,12 +356,14 @@ fn many(count: u32) -> anyhow::Result<Table> {
         for n in (0..count).filter(|_| delay.is_some()) {
             lab.ok(&["impair", "set", &format!("{}:right", name(n)), delay.unwrap_or_default()]);
         }
+
         let mut times = times_ms(&lab.sh(&script));
         times.sort_by(f64::total_cmp);
         let at = |q: f64| quantile(&times, q).map_or_else(String::new, |ms| format!("{ms:.2} ms"));
         let lost = (count * 50) as usize - times.len();
         table.push([delay.map_or("no delay", |_| "delay 10 ms").into(), at(0.5), at(0.99), lost.to_string()]);
     }
+
     Ok(table)
 }
 

@@ -85,13 +85,16 @@ struct Tunnel {
 pub fn run(args: &InternetArgs) -> anyhow::Result<()> {
     let mut tunnels = vec![set_up_wireguard()?];
     tunnels.extend(SWITCHES.map(|(_, is_rootless, missing)| set_up_vswitch(is_rootless, missing)));
+
     let head = ["Link", "Direction", "wireguard-go, Mbit/s"];
     let mut table = Table::new(head.into_iter().chain(SWITCHES.map(|(title, ..)| title)));
     let mut missed = MissedGoals::default();
+
     for link in links() {
         for (direction, is_upload) in [("Upload", true), ("Download", false)] {
             let rounds = (0..args.rounds).map(|round| measure(&tunnels, &link, is_upload, round));
             let rounds: Vec<Vec<f64>> = rounds.collect::<anyhow::Result<_>>()?;
+
             let summary = |value: &dyn Fn(&Vec<f64>) -> f64| {
                 Summary::of(&Vec::from_iter(rounds.iter().map(value))).context("there are no samples")
             };
@@ -107,9 +110,11 @@ pub fn run(args: &InternetArgs) -> anyhow::Result<()> {
                 );
                 row.push(number::ratio(&ratio));
             }
+
             table.push(row);
         }
     }
+
     missed.warn();
     publish::save(&table, &args.out, "internet")
 }
@@ -138,14 +143,17 @@ impl Tunnel {
         // Let the packets of the previous sample leave the link.
         thread::sleep(Duration::from_millis(700));
         self.internet.link.set(conditions, conditions);
+
         let (client, home) = self.internet.connect(&self.listener);
         let (mut sender, mut receiver) = if is_upload { (client, home) } else { (home, client) };
+
         let start = Instant::now();
         let duration = Duration::from_secs(link.seconds);
         // The sender ends with the reset that closing the receiver causes.
         let sending = thread::spawn(move || while sender.write_all(&[0; 1 << 16]).is_ok() {});
         let bytes = receive_until(&mut receiver, start + duration)?;
         let megabits_per_s = bytes as f64 * 8e-6 / start.elapsed().as_secs_f64();
+
         vswitch_sys::tcp::reset_on_close(&receiver)?;
         drop(receiver);
         sending.join().ok().context("the sender failed")?;
@@ -173,6 +181,7 @@ fn set_up_vswitch(is_rootless: bool, missing: &str) -> Tunnel {
 fn set_up_wireguard() -> anyhow::Result<Tunnel> {
     let program = need_program("wireguard-go", "wireguard-go")?.display().to_string();
     let (internet, server, home) = Internet::new(links()[0].conditions);
+
     let mut processes = Vec::new();
     // The server learns the home's endpoint from its packets.
     let to_server =
@@ -183,11 +192,13 @@ fn set_up_wireguard() -> anyhow::Result<Tunnel> {
         wireguard::set_keys(eventually("wireguard-go listens", control), index, peer)?;
         host.sh(&format!("ip address add 10.9.0.{}/24 dev wg0; ip link set wg0 up", index + 1));
     }
+
     home.sh(&format!("ip route add {} dev wg0", address(CLIENT)));
     server.sh(&format!(
         "echo 1 >/proc/sys/net/ipv4/ip_forward
          nft 'table ip ports {{ chain in {{ type nat hook prerouting priority -100; tcp dport {PORT} dnat to 10.9.0.2:80; }}; }}'"
     ));
+
     let listener = listen(&netns(&home));
     Ok(Tunnel { listener, _wireguard: processes.into_iter().zip([server, home]).collect(), internet })
 }

@@ -175,10 +175,12 @@ fn run_group(plan: &Plan, args: &Options, taking: &mut Taking) -> anyhow::Result
     if loads.is_empty() || daemons.is_empty() {
         return Ok(true);
     }
+
     let has_ipv6 = loads.contains(&Load::Tcp4Ipv6);
     let setting_of = |dir| run::setting(dir).map(|setting| Setting { has_ipv6, ..setting });
     let setting = setting_of(args.bin_dir.as_deref())?;
     let previous = args.previous.as_deref().map(|dir| setting_of(Some(dir))).transpose()?;
+
     let mut cases = Vec::new();
     for &(kind, title) in plan.baselines {
         cases.push(Case::set_up(kind, title.into(), &setting)?);
@@ -193,16 +195,20 @@ fn run_group(plan: &Plan, args: &Options, taking: &mut Taking) -> anyhow::Result
             cases.push(Case::set_up(*kind, format!("{title}{suffix}"), setting)?);
         }
     }
+
     let is_complete = measure(&mut cases, &loads, args, taking)?;
     println!("{}", table(plan, &cases).to_markdown());
+
     let current = cases.len() - if previous.is_some() { daemons.len() } else { 0 };
     let (current, previous) = cases.split_at(current);
     if !previous.is_empty() {
         println!("{}", changes(&current[current.len() - previous.len()..], previous).to_markdown());
     }
+
     if args.only.is_empty() && args.daemons.is_empty() {
         publish::save_markdown(&table(plan, current).to_markdown(), &args.out, plan.name)?;
     }
+
     Ok(is_complete)
 }
 
@@ -219,6 +225,7 @@ fn measure(cases: &mut [Case], loads: &[Load], args: &Options, taking: &mut Taki
                     Ok(())
                 });
                 is_complete &= succeeded(taken, &step)?.is_some();
+
                 for (figure, value) in figures.into_iter().filter(|(_, value)| value.is_finite()) {
                     eprintln!("{step}: {}: {}", figure.title(), number::short(value));
                     case.samples.entry(figure).or_default().insert(round, value);
@@ -226,6 +233,7 @@ fn measure(cases: &mut [Case], loads: &[Load], args: &Options, taking: &mut Taki
             }
         }
     }
+
     Ok(is_complete)
 }
 

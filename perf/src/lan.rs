@@ -49,16 +49,20 @@ pub struct Lan {
 pub fn run(args: &Lan) -> anyhow::Result<bool> {
     let mut record = Record::begin(Suite::Quick, args.out.join("lan.json"))?;
     let mut peers = run::set_up(&PEERS, &run::setting(args.bin_dir.as_deref())?, None, &mut record)?;
+
     for round in 0..args.rounds {
         for at in run::order(peers.len(), round as usize) {
             let step = format!("round {} of {}, {}", round + 1, args.rounds, peers[at].kind);
             eprintln!("{step}");
             stop::check()?;
+
             let taken = record.taking.take(|samples| measure(&mut peers[at], samples));
             record.note(taken, &step)?;
         }
+
         record.save()?;
     }
+
     let text = ratios(&record.results).to_markdown();
     print!("{text}");
     publish::save_markdown(&text, &args.out, "lan")?;

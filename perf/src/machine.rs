@@ -147,10 +147,12 @@ pub fn describe(look_for: Duration) -> anyhow::Result<Machine> {
     let before = CpuTime::now()?;
     thread::sleep(look_for);
     let busy_before_percent = CpuTime::now()?.since(&before).busy_percent();
+
     let cpuinfo = read("/proc/cpuinfo")?;
     let model = cpuinfo.lines().find_map(|line| line.strip_prefix("model name")?.split_once(": "));
     let release = read("/etc/os-release").unwrap_or_default();
     let pretty = release.lines().find_map(|line| line.strip_prefix("PRETTY_NAME="));
+
     Ok(Machine {
         cpu: model.map_or("unknown CPU", |(_, name)| name.trim()).to_owned(),
         cores: thread::available_parallelism()?.get(),

@@ -264,9 +264,11 @@ fn compare(before: &Path, after: &Path, strict: bool) -> anyhow::Result<bool> {
     if before.machine.cpu != after.machine.cpu || before.machine.kernel != after.machine.kernel {
         eprintln!("warning: the two runs come from different machines or kernels");
     }
+
     let rows = compare::compare(&before, &after);
     anyhow::ensure!(!rows.is_empty(), "the two runs have no metrics in common");
     print!("{}", compare::table(&rows).to_terminal());
+
     let count = |judgement| rows.iter().filter(|row| row.judgement == judgement).count();
     let better = count(compare::Judgement::Better);
     let worse = count(compare::Judgement::Worse);
@@ -276,6 +278,7 @@ fn compare(before: &Path, after: &Path, strict: bool) -> anyhow::Result<bool> {
             "warning: an unclear result may hide a loss; `vswitch-perf compare-builds` is more precise"
         );
     }
+
     Ok(!strict || worse == 0)
 }
 

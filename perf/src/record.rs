@@ -35,6 +35,7 @@ impl Record {
                 machine.busy_before_percent
             );
         }
+
         let results = Results {
             format: FORMAT,
             version: env!("CARGO_PKG_VERSION").to_owned(),

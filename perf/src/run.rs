@@ -106,6 +106,7 @@ impl Chosen {
                 titles().collect::<Vec<String>>().join("; ")
             );
         }
+
         let is_chosen =
             |title: &str| args.only.is_empty() || args.only.iter().any(|name| is_named(title, name));
         Ok(Chosen {
@@ -211,6 +212,7 @@ pub fn set_up(
     if let Some(name) = congestion {
         name.clone_into(&mut record.results.machine.congestion_control);
     }
+
     let mut peers = Vec::new();
     for &kind in kinds {
         eprintln!("setting up {kind}");
@@ -219,6 +221,7 @@ pub fn set_up(
             congestion.iter().try_for_each(|name| peer.set_congestion_control(name))?;
             Ok(peer)
         });
+
         match set_up {
             Ok(peer) => {
                 info.version.clone_from(&peer.version);
@@ -234,8 +237,10 @@ pub fn set_up(
                 info.skipped = Some(reason);
             }
         }
+
         record.results.peers.push(info);
     }
+
     Ok(peers)
 }
 
@@ -259,6 +264,7 @@ fn rounds(args: &Run, measurements: &[Measurement], versions: &mut [Version]) ->
     let rounds = kinds.iter().flat_map(|kind| measurements.iter().map(|m| repeats(args, *kind, *m)));
     let last = rounds.max().unwrap_or(0);
     let time_limit = Duration::from_secs(args.minutes * 60);
+
     for round in 0..last {
         let begun = Instant::now();
         for measurement in measurements {
@@ -276,6 +282,7 @@ fn rounds(args: &Run, measurements: &[Measurement], versions: &mut [Version]) ->
             }
             save(versions)?;
         }
+
         if round + 1 < last && started.elapsed() + begun.elapsed() > time_limit {
             eprintln!(
                 "stopping after {} of {last} rounds to stay within {} minutes",
@@ -285,6 +292,7 @@ fn rounds(args: &Run, measurements: &[Measurement], versions: &mut [Version]) ->
             break;
         }
     }
+
     Ok(())
 }
 

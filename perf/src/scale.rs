@@ -48,6 +48,7 @@ pub fn run(args: &ScaleArgs) -> anyhow::Result<()> {
         endpoints.is_sorted_by(|a, b| a + BATCH <= *b),
         "--endpoints must rise by at least {BATCH} each time"
     );
+
     if !nodes.is_empty() {
         let head =
             ["Nodes", "Joining at once, s", "Idle home, GB a month", "`cluster health`, MB", "`doctor`, MB"];
@@ -57,9 +58,11 @@ pub fn run(args: &ScaleArgs) -> anyhow::Result<()> {
         }
         publish::save(&table, &args.out, "scale-nodes")?;
     }
+
     if !endpoints.is_empty() {
         publish::save(&measure_endpoints(endpoints)?, &args.out, "scale-endpoints")?;
     }
+
     Ok(())
 }
 
@@ -70,9 +73,11 @@ fn measure_nodes(count: usize, idle: Duration) -> anyhow::Result<Vec<String>> {
     for index in 0..servers {
         cluster.labs.push(daemon(cluster.plug_among(index, count), index, &[]));
     }
+
     cluster.labs[..VOTERS].iter_mut().for_each(Lab::restart_with_slow_disk);
     cluster.labs[0].ok(&["cluster", "init"]);
     (1..VOTERS).for_each(|index| cluster.join(index));
+
     let begun = Instant::now();
     for joined in cluster.join_at_once(VOTERS) {
         ensure!(
@@ -81,10 +86,12 @@ fn measure_nodes(count: usize, idle: Duration) -> anyhow::Result<Vec<String>> {
         );
     }
     let joining = begun.elapsed();
+
     let router = Router::on(cluster.plug_among(servers, count), 1, "");
     cluster.labs.push(Lab::with(router.add_host(10), &["--node-name=home"]));
     cluster.join_at_once(servers);
     cluster.wait_until_settled();
+
     let first = &cluster.labs[0];
     first.ok_again(&[
         "network",
@@ -97,6 +104,7 @@ fn measure_nodes(count: usize, idle: Duration) -> anyhow::Result<Vec<String>> {
         "blue",
     ]);
     cluster.wait_until_equal();
+
     for (index, lab) in cluster.labs.iter().enumerate() {
         lab.ok_again(&["run", "-d", &format!("--name=c{index}"), "--net=blue", "sleep", "100000"]);
     }
@@ -105,6 +113,7 @@ fn measure_nodes(count: usize, idle: Duration) -> anyhow::Result<Vec<String>> {
     eprintln!("{count} nodes: idling");
     sleep(SETTLING);
     let at_home = bytes_during(&router.host, "u0/statistics/?x_bytes", || sleep(idle))?;
+
     let megabytes = |command: &[&str]| {
         let run = || _ = wait_until("the check passes", || first.ctl(command), |shown| shown.code == 0);
         // The first run opens the connections.
@@ -112,6 +121,7 @@ fn measure_nodes(count: usize, idle: Duration) -> anyhow::Result<Vec<String>> {
         bytes_during(cluster.fabric(), "port*/statistics/rx_bytes", run)
             .map(|bytes| format!("{:.2}", bytes / 1e6))
     };
+
     Ok(vec![
         count.to_string(),
         format!("{:.1}", joining.as_secs_f64()),
@@ -141,6 +151,7 @@ fn measure_endpoints(counts: &[u32]) -> anyhow::Result<Table> {
     host.ok_again(&["network", "create", "-d", "overlay", "--subnet=10.99.0.0/16", "net"]);
     cluster.wait_until_equal();
     peer.run_idle("peer", &["--net=net"]);
+
     let add = |numbers: std::ops::Range<u32>| {
         for number in numbers {
             host.sh(&format!("ip netns add n{number}"));
@@ -149,14 +160,17 @@ fn measure_endpoints(counts: &[u32]) -> anyhow::Result<Table> {
             host.ok_again(&["adopt", &name, "--net=net", &netns]);
         }
     };
+
     let of = |lab: &Lab| cpu_s_in(&lab.sh(&format!("cat /proc/{}/stat", lab.daemon_pid())));
     let cpu_s = || anyhow::Ok([of(host)?, of(peer)?]);
+
     let mut table = Table::new(["Endpoints", "CPU time for one more, ms", "On a peer, ms"]);
     let mut added = 0;
     for &count in counts {
         eprintln!("{count} endpoints");
         add(added..count);
         added = count + BATCH;
+
         let before = cpu_s()?;
         add(count..added);
         let each =
@@ -165,5 +179,6 @@ fn measure_endpoints(counts: &[u32]) -> anyhow::Result<Table> {
             [count.to_string()].into_iter().chain(each.map(|ms| format!("{ms:.1}"))).collect::<Vec<_>>(),
         );
     }
+
     Ok(table)
 }

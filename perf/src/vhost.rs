@@ -168,16 +168,19 @@ impl Case {
                 Case::MixFewFlows => n % 50,
                 Case::Small | Case::Large | Case::Latency => 0,
             };
+
             let mixed = [64, 594, 64, 64, 594, 64, 1500, 64, 594, 64, 64, 594][usize::from(n) % 12];
             let mut raw = vec![n as u8; vnet_hdr::HEADER_BYTES + [64, 1500, mixed][self.sizes()]];
             let transport_bytes = raw.len() - ends.transport_at();
             ends.write(&mut raw, PROTOCOL_UDP, HOPS, transport_bytes);
+
             let (header, payload) = raw[ends.transport_at()..].split_at_mut(UDP_HEADER_BYTES);
             header.copy_from_slice(
                 &Ports { source: 10_000 + flow, destination: 10_000 }.header(&ends, payload),
             );
             raw.split_off(vnet_hdr::HEADER_BYTES)
         };
+
         let count = if self == Case::Latency { u16::from(from == 0) } else { FRAMES };
         (0..count).map(frame).collect()
     }
@@ -193,6 +196,7 @@ pub fn run(comparison: &Comparison, args: &Vhost) -> anyhow::Result<()> {
     let before = args.before.as_deref().map(|dir| run::setting(Some(dir))).transpose()?;
     let setup = Setup { setting, before, dpdk: Dpdk::find(&args.dpdk_root)?, cpus };
     let mut record = Record::begin(Suite::Quick, args.out.join(format!("{}.json", comparison.name)))?;
+
     let mut switches =
         BTreeSet::from_iter(comparison.ratios.iter().flat_map(|(ours, baseline, _)| [*ours, *baseline]));
     switches.retain(|switch| setup.before.is_some() || !switch.is_before());
@@ -201,6 +205,7 @@ pub fn run(comparison: &Comparison, args: &Vhost) -> anyhow::Result<()> {
         eprintln!("setting up {}", switch.title());
         rigs.push(Rig::start(switch, &setup).with_context(|| format!("cannot set up {}", switch.title()))?);
     }
+
     let rounds = args.rounds.unwrap_or(comparison.rounds);
     let rates = measure(
         args,
@@ -248,6 +253,7 @@ fn measure(
                 Ok(())
             };
             if args.no_wait { take() } else { taking.take(|_| take()) }?;
+
             eprint!("round {round} of {rounds}, {}:", case.title());
             for (switch, rate) in taken {
                 let (value, unit) = case.result(rate);
@@ -257,6 +263,7 @@ fn measure(
             eprintln!();
         }
     }
+
     Ok(rates)
 }
 
@@ -267,6 +274,7 @@ fn ratios(comparison: &Comparison, rates: &Rates) -> (Table, MissedGoals) {
     let heading = format!("Frame rate ratio, median of {rounds}");
     let mut table = Table::new([heading].into_iter().chain(cases().map(|case| case.title().to_owned())));
     let mut missed = MissedGoals::default();
+
     for &(ours, baseline, goals) in comparison.ratios {
         let title = format!("{} vs. {}", ours.title(), baseline.title());
         let cell = |case: Case| {
@@ -280,8 +288,10 @@ fn ratios(comparison: &Comparison, rates: &Rates) -> (Table, MissedGoals) {
             );
             Some(number::ratio(&ratio))
         };
+
         table.push_measured(title.clone(), cases().map(cell));
     }
+
     (table, missed)
 }
 

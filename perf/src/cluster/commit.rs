@@ -26,21 +26,27 @@ pub fn measure(suite: Suite, dir: &Path, samples: &mut Samples) -> anyhow::Resul
         Suite::Quick => 5,
         Suite::Full => 15,
     };
+
     eprintln!("commits: three nodes");
     let mut members = Members::start(dir)?;
     members.reserve(CLIENTS, Until::Made(WARM_UP))?;
+
     for round in 1..=rounds {
         eprintln!("commits: round {round} of {rounds}");
         samples.add(PeerKind::Vswitch, Metric::Sync, median(disk::syncs(members.dir())?));
+
         let leader = members.leader()?;
         let follower = leader + 1 + round % 2;
         one_client(members.at(leader), [Metric::LeaderMedian, Metric::LeaderP99], samples)?;
         one_client(members.at(follower), [Metric::FollowerMedian, Metric::FollowerP99], samples)?;
+
         reads(members.at(follower), samples)?;
         moves(&mut members, follower, samples)?;
         many(&mut members, samples)?;
+
         members.release()?;
     }
+
     Ok(())
 }
 

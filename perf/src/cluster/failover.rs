@@ -18,13 +18,16 @@ pub fn measure(suite: Suite, dir: &Path, samples: &mut Samples) -> anyhow::Resul
         Suite::Quick => 7,
         Suite::Full => 30,
     };
+
     eprintln!("failover: three nodes");
     let mut members = Members::start(dir)?;
     members.reserve(3, Until::Made(ENDPOINTS))?;
+
     for kill in 1..=kills {
         eprintln!("failover: killing the leader ({kill} of {kills})");
         let leader = members.leader()?;
         let old = members.kill(leader)?;
+
         // Alternate between the other two nodes, since either may become the leader.
         match members.at(leader + 1 + kill % 2).ask(&Order::Recover { old })? {
             Answer::Recovered { leader_us, write_us } => {
@@ -33,8 +36,10 @@ pub fn measure(suite: Suite, dir: &Path, samples: &mut Samples) -> anyhow::Resul
             }
             other => bail!("{other:?} is not a response to Recover"),
         }
+
         members.start_again(leader)?;
         members.at(leader).done(&Order::AwaitCount(ENDPOINTS + kill))?;
     }
+
     Ok(())
 }

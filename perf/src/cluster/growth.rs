@@ -17,6 +17,7 @@ pub fn measure(suite: Suite, samples: &mut Samples) -> anyhow::Result<()> {
         Suite::Quick => &[10, 50, 200, 1024],
         Suite::Full => &[10, 25, 50, 100, 200, 1024],
     };
+
     eprintln!("growth: simulated hosts");
     for hosts in sizes {
         stop::check()?;
@@ -30,6 +31,7 @@ pub fn measure(suite: Suite, samples: &mut Samples) -> anyhow::Result<()> {
             snapshot_bytes,
             ..
         } = grow(*hosts, ENDPOINTS_EACH.min(ENDPOINTS_MAX / hosts))?;
+
         let mut add = |metric, value: f64| {
             samples.add_at(Key { metric, peer: PeerKind::Vswitch, at: Some(*hosts as u64) }, value);
         };
@@ -40,5 +42,6 @@ pub fn measure(suite: Suite, samples: &mut Samples) -> anyhow::Result<()> {
         add(Metric::IdleBytes, idle_bytes_per_second as f64 / 1024.0);
         add(Metric::StateBytes, snapshot_bytes as f64 / 1024.0);
     }
+
     Ok(())
 }

@@ -147,6 +147,7 @@ impl Worker {
             builtin: false,
             kind: Default::default(),
         };
+
         self.handle.propose(SharedChange::CreateNetwork(network), request()).await?;
         Ok(Answer::Done)
     }
@@ -166,6 +167,7 @@ impl Worker {
                 Until::Made(_) => None,
                 Until::Ms(ms) => Some(begun + Duration::from_millis(ms)),
             };
+
             running.spawn(async move {
                 let mut made = Vec::new();
                 while made.len() < count && end.is_none_or(|end| Instant::now() < end) {
@@ -176,6 +178,7 @@ impl Worker {
                 anyhow::Ok(made)
             });
         }
+
         let mut took = Took::default();
         while let Some(made) = running.join_next().await {
             for (held, took_us) in made?? {
@@ -184,6 +187,7 @@ impl Worker {
             }
         }
         took.all_us = micros(begun);
+
         Ok(Answer::Took(took))
     }
 
@@ -238,15 +242,18 @@ impl Worker {
                 tokio::time::sleep(Duration::from_millis(1)).await;
             }
         };
+
         let network = self.network().await?;
         let written = async {
             let held = make(&self.handle, change(network, ContainerId(rand::random()))).await?;
             anyhow::Ok((held, micros(begun)))
         };
+
         let both = async { tokio::join!(led, written) };
         let (leader_us, written) =
             timeout(TIMEOUT, both).await.context("no new leader was elected in time")?;
         let (held, write_us) = written?;
+
         self.made.push(held);
         Ok(Answer::Recovered { leader_us, write_us })
     }

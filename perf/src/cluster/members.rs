@@ -43,10 +43,12 @@ impl Member {
         let mut command = Command::new("/proc/self/exe");
         command.arg("member").arg("--dir").arg(dir.join(format!("node{number}")));
         command.args(["--name", &format!("node{number}"), "--listen", &at.to_string()]);
+
         let spawned = command.stdin(Stdio::piped()).stdout(Stdio::piped()).spawn();
         let mut child = spawned.context("cannot start a member")?;
         let orders = child.stdin.take().context("the member process has no stdin")?;
         let stdout = child.stdout.take().context("the member process has no stdout")?;
+
         let (sender, answers) = channel();
         std::thread::spawn(move || {
             for line in BufReader::new(stdout).lines().map_while(Result::ok) {
@@ -55,6 +57,7 @@ impl Member {
                 }
             }
         });
+
         Ok(Member { number, at, child, orders, answers })
     }
 
@@ -138,6 +141,7 @@ impl Members {
             member.answer()?;
             members.push(member);
         }
+
         let mut members = Members { dir, members };
         let Answer::Founded { at, token } = members.members[0].ask(&Order::Found)? else {
             bail!("the first node did not create a cluster")
@@ -145,9 +149,11 @@ impl Members {
         for member in &mut members.members[1..] {
             member.done(&Order::Join { at, token: token.clone() })?;
         }
+
         members.until("all nodes to become voters", |members| {
             Ok(members.members[0].look()?.voters == NODES && members.members[2].look()?.voters == NODES)
         })?;
+
         members.members[0].done(&Order::CreateNetwork)?;
         Ok(members)
     }
@@ -198,12 +204,14 @@ impl Members {
             };
             member.tell(&Order::Reserve { clients: share(at, clients), until })?;
         }
+
         let mut all = Took::default();
         for member in &mut self.members {
             let took = member.took()?;
             all.all_us = all.all_us.max(took.all_us);
             all.each_us.extend(took.each_us);
         }
+
         Ok(all)
     }
 

@@ -24,12 +24,14 @@ pub fn measure(suite: Suite, dir: &Path, samples: &mut Samples) -> anyhow::Resul
         Suite::Quick => 3,
         Suite::Full => 9,
     };
+
     eprintln!("scale: three nodes");
     let mut members = Members::start(dir)?;
     for _ in 0..WARM_UPS {
         members.reserve(CLIENTS, Until::Made(WARM_UP))?;
         members.release()?;
     }
+
     let before = rss_kib(&mut members)?;
     eprintln!("scale: creating 10,000 endpoints");
     samples.add(
@@ -38,9 +40,11 @@ pub fn measure(suite: Suite, dir: &Path, samples: &mut Samples) -> anyhow::Resul
         rate(&members.reserve(CLIENTS, Until::Made(ENDPOINTS))?),
     );
     members.each().try_for_each(|member| member.done(&Order::AwaitCount(ENDPOINTS)))?;
+
     for (before_kib, after_kib) in before.into_iter().zip(rss_kib(&mut members)?) {
         samples.add(PeerKind::Vswitch, Metric::LeaseMemory, (after_kib - before_kib) / ENDPOINTS as f64);
     }
+
     for repeat in 0..repeats {
         eprintln!("scale: restart and snapshot {} of {repeats}", repeat + 1);
         let leader = members.leader()?;
@@ -48,6 +52,7 @@ pub fn measure(suite: Suite, dir: &Path, samples: &mut Samples) -> anyhow::Resul
         snapshot(&mut members, leader, samples)?;
         one_client(members.at(leader), [Metric::FullMedian, Metric::FullP99], samples)?;
     }
+
     Ok(())
 }
 

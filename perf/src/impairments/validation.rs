@@ -121,6 +121,7 @@ impl Wires {
         } else {
             Lab::with_ports("rootless")
         };
+
         let node = |end: u8| {
             let exec: Vec<String> =
                 (0..count).map(|n| format!("ip address add 10.0.{n}.{end}/24 dev eth{n}")).collect();
@@ -134,6 +135,7 @@ impl Wires {
             node(2),
             links.join(", ")
         );
+
         fs::write(lab.path("/tmp/v.clab.yml"), text)?;
         lab.ok(&["lab", "up", "/tmp/v.clab.yml"]);
         eprintln!("without an impairment, the path of the wires is: {}", lab.port("clab-v-a").path);
@@ -168,6 +170,7 @@ impl Wires {
                 self.lab.exec_ok("clab-v-b", &["nft", &rules]);
             }
         }
+
         let window = |&(wire, flow): &(usize, &Flow)| {
             Ok(bytes_per_s(&self.ends, wire, flow.algorithm, FLOW_TIMES)? * flow.round_trip_s()
                 / SEGMENT_BYTES)
@@ -183,12 +186,15 @@ impl Wires {
         let trace: String =
             (0..1000 * TRACE.len()).map(|ms| format!("{}\n", ms + 1).repeat(TRACE[ms / 1000])).collect();
         fs::write(self.lab.path("/tmp/trace"), trace)?;
+
         let sender = inside(&self.ends[0], || UdpSocket::bind("0.0.0.0:0"))?;
         let receiver = inside(&self.ends[1], || UdpSocket::bind("0.0.0.0:7"))?;
         receiver.set_read_timeout(Some(Duration::from_secs(1)))?;
+
         self.impair(0, &["--trace=/tmp/trace"]);
         let set_at = UNIX_EPOCH + Duration::from_millis(self.impaired()?.impairment.set_at_ms);
         let second = || SystemTime::now().duration_since(set_at).unwrap_or_default().as_secs() as usize;
+
         // The first second is incomplete, so it is measured when the trace repeats.
         let mut frames = [0; TRACE.len() + 1];
         thread::scope(|scope| {
@@ -202,6 +208,7 @@ impl Wires {
                 frames.get_mut(second()).into_iter().for_each(|frames| *frames += 1);
             }
         });
+
         let ratios = (1..=TRACE.len())
             .map(|second| f64::from(frames[second]) / (1000 * TRACE[second % TRACE.len()]) as f64);
         Ok(ratios.fold(
@@ -295,6 +302,7 @@ pub(super) fn stream_bytes_per_s(
     [warm_up, time]: [Duration; 2],
 ) -> anyhow::Result<f64> {
     receiver.set_read_timeout(Some(Duration::from_secs(30)))?;
+
     let mut buffer = vec![0; 1 << 18];
     let mut receive = |time: Duration| {
         let start = Instant::now();
@@ -304,11 +312,13 @@ pub(super) fn stream_bytes_per_s(
         }
         anyhow::Ok(bytes as f64 / start.elapsed().as_secs_f64())
     };
+
     thread::scope(|scope| {
         scope.spawn(|| {
             let block = vec![0; 1 << 18];
             while (&sender).write_all(&block).is_ok() {}
         });
+
         let measured = receive(warm_up).and_then(|_| receive(time));
         sender.shutdown(Shutdown::Both)?;
         measured
@@ -323,9 +333,11 @@ pub fn run(rounds: usize, out: &Path) -> anyhow::Result<()> {
     let wires = Wires::new(FLOWS.len() * rounds)?;
     eprintln!("measuring rates");
     let at_gigabit = rates::run(&wires.lab, &wires.ends, rounds, out)?;
+
     eprintln!("measuring a trace");
     let trace = (0..rounds).map(|_| wires.worst_second_of_trace()).collect::<anyhow::Result<Vec<f64>>>()?;
     let pantheon = wires.pantheon_rows(rounds)?;
+
     eprintln!("measuring TCP's windows");
     let mut table = Table::new(["Case", "Predicted", "Measured to predicted"]);
     for (flow, windows) in FLOWS.iter().zip(wires.windows(rounds)?.chunks(rounds)) {
@@ -335,6 +347,7 @@ pub fn run(rounds: usize, out: &Path) -> anyhow::Result<()> {
     table.push(["Trace, worst second".into(), "12 to 60 Mbit/s".into(), shown(&trace)]);
     pantheon.into_iter().for_each(|row| table.push(row));
     publish::save(&table, out, "validation")?;
+
     ensure!(
         (median(&trace)? - 1.0).abs() <= 0.02,
         "the delivered bytes differ from the trace by more than 2%"

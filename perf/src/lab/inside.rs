@@ -74,6 +74,7 @@ fn make_own_run() -> anyhow::Result<()> {
     unshare(CloneFlags::CLONE_NEWNS)?;
     // Let unmounts on the host propagate into this namespace.
     mount(none, "/", none, MsFlags::MS_REC | MsFlags::MS_SLAVE, none)?;
+
     let mut directories = Vec::new();
     for entry in fs::read_dir(RUN)? {
         let path = entry?.path();
@@ -81,11 +82,13 @@ fn make_own_run() -> anyhow::Result<()> {
             directories.push((Tree::of_all(&path)?, path));
         }
     }
+
     mount_new("tmpfs", Path::new(RUN), MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "mode=755")?;
     for (directory, path) in directories {
         fs::create_dir(&path)?;
         directory.attach(&path)?;
     }
+
     Ok(())
 }
 
@@ -94,6 +97,7 @@ fn make_own_run() -> anyhow::Result<()> {
 pub fn hold(count: usize) -> anyhow::Result<()> {
     let (_, hard) = getrlimit(Resource::RLIMIT_NOFILE)?;
     setrlimit(Resource::RLIMIT_NOFILE, hard, hard)?;
+
     let mut held = Vec::with_capacity(count);
     for _ in 0..count {
         unshare(CloneFlags::CLONE_NEWNET).context("cannot create a network namespace")?;
@@ -102,10 +106,12 @@ pub fn hold(count: usize) -> anyhow::Result<()> {
         super::set_sysctl("net/ipv6/conf/default/disable_ipv6", "1")?;
         held.push(File::open("/proc/thread-self/ns/net")?);
     }
+
     let fds: Vec<String> = held.iter().map(|file| file.as_raw_fd().to_string()).collect();
     let mut stdout = std::io::stdout();
     writeln!(stdout, "held {}", fds.join(" "))?;
     stdout.flush()?;
+
     // Nothing is ever written to stdin, so this returns when the parent exits.
     std::io::stdin().read_to_end(&mut Vec::new())?;
     Ok(())

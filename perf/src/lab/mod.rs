@@ -101,6 +101,7 @@ impl Lab {
         // Creating a namespace takes well under 20 ms, but longer on a busy machine.
         let timeout = process::SHORT + Duration::from_millis(50) * count as u32;
         let mut holder = Process::start("the namespace holder", command, dir)?;
+
         let report = holder.wait_for_line("held ", timeout)?;
         let fds: Vec<&str> = report.split_whitespace().skip(1).collect();
         if fds.len() != count {
@@ -108,6 +109,7 @@ impl Lab {
         }
         let path = |fd: &str| Netns(PathBuf::from(format!("/proc/{}/fd/{fd}", holder.pid())));
         let namespaces = fds.into_iter().map(path).collect();
+
         let path = dir.join(format!("lab-{}.lock", holder.pid()));
         let lock = Flock::lock(File::create(&path)?, FlockArg::LockExclusive).map_err(|(_, error)| error)?;
         Ok(Lab { lock: (path, lock), _holder: holder, namespaces })

@@ -183,12 +183,14 @@ pub fn run_with_input(mut command: Command, input: &str, timeout: Duration) -> a
     let mut stderr = tempfile::tempfile()?;
     stdin.write_all(input.as_bytes())?;
     stdin.seek(SeekFrom::Start(0))?;
+
     command.stdin(stdin).stdout(stdout.try_clone()?).stderr(stderr.try_clone()?);
     let mut child = command.spawn().with_context(|| format!("cannot start {name}"))?;
     let waited = wait(&mut child, &name, Instant::now() + timeout);
     if waited.is_err() {
         end(&mut child);
     }
+
     let status = waited?;
     let output = rewound(&mut stdout)?;
     if !status.success() {
@@ -197,6 +199,7 @@ pub fn run_with_input(mut command: Command, input: &str, timeout: Duration) -> a
         let said = if said.trim().is_empty() { &output } else { &said };
         bail!("`{name}` failed ({status}): {}", last_line(said));
     }
+
     Ok(output)
 }
 

@@ -123,9 +123,11 @@ fn connect(kind: PeerKind, setting: &Setting, samples: &mut Samples) -> anyhow::
     const SECOND: &str = "second";
     let mut bench = Bench::new(2, setting, interfaces_of(kind))?;
     bench.grow_to(2)?;
+
     let control = bench.daemon.control().clone();
     control.ctl(&["network", "create", "--subnet", "10.98.0.0/16", SECOND])?;
     control.ctl(&["network", "connect", SECOND, "c1"])?;
+
     let other = Station::of_interface(&bench.lab.namespaces[1], "eth1")?;
     let from = &bench.lab.namespaces[0];
     for _ in 0..CONNECT_REPEATS {
@@ -133,16 +135,20 @@ fn connect(kind: PeerKind, setting: &Setting, samples: &mut Samples) -> anyhow::
         command.args(["ping", "--first", "--to", &other.ip.to_string()]);
         command.args(["--seconds", &CONNECT_TIMEOUT.as_secs_f64().to_string()]);
         let pings = Process::start("the ping probe", command, bench._dir.path())?;
+
         let start_s = monotonic_s()?;
         control.ctl(&["network", "connect", SECOND, "c0"])?;
+
         let text = pings.finish(CONNECT_TIMEOUT + SHORT)?;
         let first: FirstAnswer =
             serde_json::from_str(&text).context("cannot parse the report of the ping probe")?;
         // Reject a reply that arrived through the first network's gateway.
         ensure!(first.at_s > start_s, "{} replied before the network was connected", other.ip);
+
         samples.add(kind, Metric::Connect, (first.at_s - start_s) * 1e3);
         control.ctl(&["network", "disconnect", SECOND, "c0"])?;
     }
+
     Ok(())
 }
 
@@ -150,22 +156,27 @@ fn ports(kind: PeerKind, setting: &Setting, samples: &mut Samples) -> anyhow::Re
     let mut bench = Bench::new(PORTS, setting, interfaces_of(kind))?;
     let before_kib = bench.rss_kib()?;
     let before_kernel_kib = kernel_memory_kib()?;
+
     for count in (PORTS_STEP..=PORTS).step_by(PORTS_STEP) {
         let start_s = monotonic_s()?;
         bench.grow_to(count)?;
         let elapsed_ms = (monotonic_s()? - start_s) * 1e3;
+
         let mut add =
             |metric, value| samples.add_at(Key { metric, peer: kind, at: Some(count as u64) }, value);
         add(Metric::PortCreate, elapsed_ms / PORTS_STEP as f64);
+
         let switch_kib = bench.rss_kib()? - before_kib;
         let kernel_kib = kernel_memory_kib()? - before_kernel_kib;
         add(Metric::PortMemory, switch_kib / count as f64);
         add(Metric::PortMemoryAll, (switch_kib + kernel_kib) / count as f64);
     }
+
     let before_s = bench.cpu_s()?;
     stop::sleep(IDLE)?;
     let idle_percent = (bench.cpu_s()? - before_s) / IDLE.as_secs_f64() * 100.0;
     samples.add_at(Key { metric: Metric::PortsIdle, peer: kind, at: Some(PORTS as u64) }, idle_percent);
+
     let first = bench.station(0)?;
     let last = bench.station(PORTS - 1)?;
     first.reach(&last, CONNECT_TIMEOUT).context("the first and the last port cannot reach each other")
@@ -195,6 +206,7 @@ fn in_rounds(
         failure.get_or_insert(error);
         Ok(())
     };
+
     let mut left = Vec::new();
     for stage in stages {
         match stage {
@@ -202,6 +214,7 @@ fn in_rounds(
             Err(error) => note(error)?,
         }
     }
+
     for _ in 0..RATE_REPEATS {
         for stage in std::mem::take(&mut left) {
             match taking.take(|samples| measure(&stage, samples)) {
@@ -210,6 +223,7 @@ fn in_rounds(
             }
         }
     }
+
     failure.map_or(Ok(()), Err)
 }
 

@@ -111,6 +111,7 @@ impl Load {
         let to = peer.b.ip;
         let pings = |from: &Netns| from.enter(|| ping::paced(to, duration));
         let own_pings = || pings(path.client);
+
         Ok(match self {
             Load::Tcp1 => vec![(Figure::Tcp1, path.throughput(1, duration)?)],
             Load::Tcp4 => vec![(Figure::Tcp4, path.throughput(4, duration)?)],

@@ -115,6 +115,7 @@ impl Passage {
                     (true, 1) => (Metric::DownOne, Some(Metric::DownOneCpu)),
                     (true, _) => (Metric::DownFour, None),
                 };
+
                 let (transfer, used) = tcp::transfer(peer, path, streams, SAMPLE)?;
                 samples.add(peer.kind, rate, transfer.gbit_per_s);
                 if let Some(cpu) = cpu {
@@ -131,6 +132,7 @@ impl Passage {
                     is_reversed,
                     congestion: None,
                 };
+
                 let metric = match (is_reversed, streams) {
                     (false, 1) => Metric::PublishedOne,
                     (false, _) => Metric::PublishedFour,
@@ -150,6 +152,7 @@ impl Passage {
                 let Blasted { seconds, .. } = visit(&peer.a, "datagrams", peer.b.ip, 1)?;
                 thread::sleep(DRAIN);
                 let after = peer.b.received()?;
+
                 // A gateway may send many UDP packets as one GSO frame, which has only one set of headers.
                 let headers = (after.frames - before.frames) * HEADER_BYTES;
                 let received = (after.bytes - before.bytes - headers) / PAYLOAD_BYTES as u64;
@@ -167,6 +170,7 @@ impl Passage {
             }
             Passage::Flows => flows(peer, samples)?,
         }
+
         Ok(())
     }
 }

@@ -53,6 +53,7 @@ pub fn send_to_any(from: &Station, to: &[Station], load: &Load) -> anyhow::Resul
     let received = || to.iter().map(Station::received_frames).sum::<anyhow::Result<u64>>();
     let first = to.first().context("no receiving station was given")?;
     let before = received()?;
+
     let mut command = from.netns.rig();
     command.args(["blast", "--interface", crate::peers::INTERFACE]);
     let (source, destination) = from.mac.zip(first.mac).context("the interface has no MAC address")?;
@@ -61,9 +62,11 @@ pub fn send_to_any(from: &Station, to: &[Station], load: &Load) -> anyhow::Resul
     if let Some(rate) = load.frames_per_s {
         command.args(["--rate", &rate.to_string()]);
     }
+
     let text = process::run(command, Duration::from_secs_f64(load.seconds) + SHORT)?;
     let Blasted { offered, seconds } =
         serde_json::from_str(&text).context("cannot parse the report of the generator")?;
+
     // On a busy machine, the switch may be stalled for longer than the generator runs.
     let deadline = Instant::now() + SHORT;
     loop {

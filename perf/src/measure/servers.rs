@@ -55,6 +55,7 @@ pub fn redis(peer: &Peer, clients: u32, duration: Duration) -> anyhow::Result<f6
     let mut server = ends.server.command(need_program("redis-server", "redis-server")?);
     server.args(["--save", "", "--protected-mode", "no", "--dir"]).arg(dir.path());
     let _server = ends.start("redis-server", server, REDIS_PORT, dir.path())?;
+
     let program = need_program("redis-benchmark", "redis-tools")?;
     let benchmark = |test: &str, requests: u128| {
         let mut client = ends.client.command(&program);
@@ -62,6 +63,7 @@ pub fn redis(peer: &Peer, clients: u32, duration: Duration) -> anyhow::Result<f6
         client.args(["-c", &clients.to_string(), "-n", &requests.to_string()]);
         process::run(client, duration + SHORT)
     };
+
     // This warms the path up, and stores the key.
     benchmark("set", 500)?;
     let requests_per_ms = if clients == 1 { 15 } else { 50 };
@@ -81,18 +83,22 @@ pub fn nginx(peer: &Peer, keeps_alive: bool, duration: Duration) -> anyhow::Resu
     );
     fs::write(dir.path().join("nginx.conf"), configuration)?;
     fs::write(dir.path().join("page"), [b'x'; PAGE_BYTES])?;
+
     let mut server = ends.server.command(need_program("nginx", "nginx")?);
     server.args(["-e", "stderr", "-c", "nginx.conf", "-p"]).arg(dir.path());
     let _server = ends.start("nginx", server, NGINX_PORT, dir.path())?;
+
     let mut client = ends.client.command(need_program("wrk", "wrk")?);
     client.args(["-t", "1", "-d", &duration.as_secs_f64().ceil().to_string()]);
     client.args(if keeps_alive { &["-c", "32"][..] } else { &["-c", "8", "-H", "Connection: close"] });
     client.arg(format!("http://{}:{NGINX_PORT}/page", ends.to));
+
     let report = process::run(client, duration + SHORT)?;
     if let Some(line) = report.lines().find(|line| line.contains("Socket errors") || line.contains("Non-2xx"))
     {
         bail!("some requests failed: {}", line.trim());
     }
+
     if !keeps_alive {
         wait_for_cleanup(peer);
     }

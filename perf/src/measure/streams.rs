@@ -69,6 +69,7 @@ impl<'a> Path<'a> {
                     }
                 });
             }
+
             let measured = count_during(received, during);
             // This ends the threads. It fails only for a connection that is already closed.
             streams.iter().flatten().for_each(|socket| drop(socket.shutdown(Shutdown::Both)));
@@ -82,11 +83,13 @@ impl<'a> Path<'a> {
             if self.to.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
         let listener = self.server.enter(|| Ok(TcpListener::bind((any, PORT))?))?;
         setsockopt(&listener, sockopt::ReceiveTimeout, &TimeVal::seconds(SHORT.as_secs() as i64))?;
+
         let connect = || {
             let client = TcpStream::connect_timeout(&(self.to, PORT).into(), SHORT)
                 .with_context(|| format!("cannot connect to {}", self.to))?;
             let (server, _) = listener.accept().context("the connection did not reach the server")?;
             let ends = if self.is_reversed { [server, client] } else { [client, server] };
+
             for socket in &ends {
                 // Unsent data would otherwise disturb the next sample.
                 vswitch_sys::tcp::reset_on_close(socket)?;
@@ -97,6 +100,7 @@ impl<'a> Path<'a> {
             }
             anyhow::Ok(ends)
         };
+
         self.client.enter(|| (0..count).map(|_| connect()).collect())
     }
 

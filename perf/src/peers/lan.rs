@@ -18,6 +18,7 @@ pub(super) fn set_up(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Settin
         format!("address add 10.99.0.3/24 dev {INTERFACE}"),
     ])?;
     configure(lab, 1, MTU)?;
+
     let mut parts =
         Parts { version: Some(machine::kernel_release()?), switch: Vec::new(), helpers: Vec::new() };
     if kind == PeerKind::MacvlanLan {
@@ -34,8 +35,10 @@ pub(super) fn set_up(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Settin
         daemon.control().connect(lab, 0, "a", setting, &[])?;
         (parts.version, parts.switch) = (version(&host, setting)?, vec![daemon.process]);
     }
+
     if matches!(kind, PeerKind::VswitchLanHost | PeerKind::LanHost) {
         lab.namespaces[0] = host;
     }
+
     Ok(parts)
 }

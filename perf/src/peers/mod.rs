@@ -251,6 +251,7 @@ impl PeerKind {
             || self.has_router();
         let is_lab =
             PeerKind::VethChain as u8 <= self as u8 && self as u8 <= PeerKind::VswitchNeighborRootless as u8;
+
         !is_variant && !is_lab && !is_encrypted && !self.is_lan()
     }
 
@@ -391,6 +392,7 @@ impl Peer {
                 netns.enter(|| Ok(set_sysctl("net/ipv6/conf/all/disable_ipv6", "0")?))?;
             }
         }
+
         let parts = start(kind, &mut lab, dir.path(), setting)?;
         let a = Station::of(container(&lab, 0))?;
         let b = Station::of(container(&lab, 1))?;
@@ -398,6 +400,7 @@ impl Peer {
         if kind.is_gateway() {
             helpers.extend([outside::serve(&a, dir.path())?, outside::serve(&b, dir.path())?]);
         }
+
         let peer = Peer { kind, version, a, b, switch, _helpers: helpers, lab, dir };
         peer.connect(TIMEOUT).context("the containers cannot reach each other")?;
         if !kind.is_gateway() {

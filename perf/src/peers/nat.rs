@@ -27,13 +27,16 @@ pub(super) fn set_up(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Settin
     let homes = if kind == PeerKind::VswitchRelayed { 2 } else { 1 };
     let router = &lab.namespaces[4];
     let server = if homes == 2 { &lab.namespaces[5] } else { host(lab, 1) };
+
     router.enter(|| Ok(set_sysctl("net/ipv4/ip_forward", "1")?))?;
     let mut nft = router.command(need_program("nft", "nftables")?);
     nft.args(["--file", "-"]);
     process::run_with_input(nft, &[MASQUERADE, if is_forwarded { FORWARD } else { "" }].concat(), SHORT)?;
+
     wire::add_veth(router, "outside", server)?;
     wire::configure(router, "outside", ROUTER, setting.wire)?;
     wire::configure(server, wire::INTERFACE, SERVER, setting.wire)?;
+
     let founder = hosts::start(server, homes, dir, setting, &TAP)?;
     founder.control().ctl(&["cluster", "init", "--advertise-addr", SERVER])?;
 
@@ -45,6 +48,7 @@ pub(super) fn set_up(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Settin
         wire::configure(router, &inside, &format!("192.168.{index}.1"), setting.wire)?;
         wire::configure(home, wire::INTERFACE, &format!("192.168.{index}.2"), setting.wire)?;
         home.ip(&[format!("route add default via 192.168.{index}.1")])?;
+
         let daemon = hosts::start(home, index, dir, setting, &TAP)?;
         hosts::join(
             &daemon,
@@ -54,12 +58,14 @@ pub(super) fn set_up(kind: PeerKind, lab: &mut Lab, dir: &Path, setting: &Settin
         )?;
         daemons.push(daemon);
     }
+
     let nodes = founder.control().ctl(&["node", "ls"])?;
     let expected = if is_forwarded { 0 } else { homes };
     ensure!(
         nodes.matches("behind NAT").count() == expected,
         "{expected} nodes should be behind NAT:\n{nodes}"
     );
+
     daemons.push(founder);
     hosts::connect(lab, setting, daemons, &["-o", "encrypted"])
 }

@@ -18,18 +18,21 @@ pub(super) fn set_up(lab: &mut Lab, dir: &Path, wire: Wire) -> anyhow::Result<Pa
     let cert_program = need_program("nebula-cert", "nebula")?;
     wire::lay(lab, wire)?;
     use_hosts_as_containers(lab);
+
     let nebula_cert = |args: &[&str]| {
         let mut command = host(lab, 0).command(&cert_program);
         command.current_dir(dir).args(args);
         process::run(command, SHORT)
     };
     nebula_cert(&["ca", "-name", "bench"])?;
+
     let mut switch = Vec::new();
     for index in 0..2 {
         let name = format!("host{index}");
         nebula_cert(&["sign", "-name", &name, "-ip", &address(index)])?;
         let file = format!("{name}.yml");
         fs::write(dir.join(&file), configuration(index, &name).to_string())?;
+
         let mut command = host(lab, index).command(&program);
         command.current_dir(dir).args(["-config", &file]);
         let mut process = Process::start("nebula", command, dir)?;
@@ -39,6 +42,7 @@ pub(super) fn set_up(lab: &mut Lab, dir: &Path, wire: Wire) -> anyhow::Result<Pa
         })?;
         switch.push(process);
     }
+
     let version = host(lab, 0).version(&program)?.map(|line| line.replace("Version:", "Nebula"));
     Ok(Parts { version, switch, helpers: Vec::new() })
 }

@@ -126,10 +126,12 @@ fn lay_wire(lab: &Lab) -> anyhow::Result<()> {
         format!("route add default via {}", server_address()),
         String::from("link set dev lo up"),
     ])?;
+
     server.ip(&[
         format!("address add {}/24 dev {INTERFACE}", server_address()),
         format!("link set dev {INTERFACE} mtu {MTU} up"),
     ])?;
+
     [host, container(lab, 0), server].into_iter().try_for_each(tune)
 }
 
@@ -206,6 +208,7 @@ fn kernel_gateway(lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow::Resul
     let a = Station::of(container(lab, 0))?;
     let b = Station::of(container(lab, 1))?;
     let _servers = [serve(&a, dir)?, serve(&b, dir)?];
+
     let published = format!(":{}", serve::REQUESTS);
     process::wait_until("connections to be offloaded", TIMEOUT, || {
         visit(&a.netns, b.ip, TIMEOUT)?;
@@ -216,6 +219,7 @@ fn kernel_gateway(lab: &mut Lab, dir: &Path, setting: &Setting) -> anyhow::Resul
         });
         Ok(are_carried.then_some(()))
     })?;
+
     Ok(parts)
 }
 
@@ -264,6 +268,7 @@ fn pasta(lab: &Lab, dir: &Path, mtu: usize) -> anyhow::Result<Parts> {
     let program = need_program("pasta", "passt")?;
     // With the default send buffers, pasta's uploads stall at a fraction of its speed.
     host(lab, 0).enter(|| Ok(set_sysctl("net/ipv4/tcp_wmem", "4096 16777216 16777216")?))?;
+
     let mut command = with_names(lab, dir, &program)?;
     command.args(PASTA_OPTIONS);
     command.args([
@@ -280,6 +285,7 @@ fn pasta(lab: &Lab, dir: &Path, mtu: usize) -> anyhow::Result<Parts> {
     let ports = PUBLISHED.map(|port| port.to_string()).join(",");
     command.args(["--tcp-ports", &ports, "--udp-ports", "none"]);
     command.arg("--netns").arg(netns(dir));
+
     let mut process = Process::start("pasta", command, dir)?;
     wait_for_interface(container(lab, 0), &mut process)?;
     Ok(Parts { version: pasta_version(lab, &program)?, switch: vec![process], helpers: Vec::new() })

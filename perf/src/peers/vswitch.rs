@@ -52,6 +52,7 @@ impl Daemon {
         command.arg("--data-dir").arg(dir.join("data")).arg("--socket").arg(&control.socket);
         // Ignore the system's configuration file.
         command.args(["--config", "/dev/null"]);
+
         let mut process = Process::start("vswitchd", command, dir)?;
         process::wait_until("vswitchd to respond", TIMEOUT, || {
             process.check_running()?;
@@ -60,6 +61,7 @@ impl Daemon {
             }
             Ok(control.ctl(&["version"]).ok())
         })?;
+
         Ok(Daemon { process, control })
     }
 

@@ -44,16 +44,19 @@ fn start(lab: &Lab, index: usize, program: &Path, dir: &Path) -> anyhow::Result<
     let mut command = host.command_with_own_run(program);
     command.args(["--foreground", &name]);
     let mut process = Process::start("wireguard-go", command, dir)?;
+
     let path = format!("/proc/{}/root/run/wireguard/{name}.sock", process.pid());
     let socket = process::wait_until("the control socket of wireguard-go", TIMEOUT, || {
         process.check_running()?;
         Ok(UnixStream::connect(&path).ok())
     })?;
+
     // A version without offloads is several times slower, so a comparison with it would be misleading.
     if host.ip_json(&["-details", "link", "show", &name])?[0]["linkinfo"]["info_data"]["vnet_hdr"] != true {
         let program = program.display();
         bail!(Unavailable(format!("{program} does not use TUN offloads: install 0.0.20231211 or later")));
     }
+
     set_keys(socket, index, &format!("endpoint={}:{PORT}\n", wire::address(1 - index)))?;
     host.ip(&[format!("link set dev {name} name {INTERFACE}")])?;
     configure(lab, index, MTU)?;

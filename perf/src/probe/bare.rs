@@ -30,6 +30,7 @@ pub fn run(args: &Bare) -> anyhow::Result<()> {
         epoll.add(tap, EpollEvent::new(EpollFlags::EPOLLIN, number as u64))?;
     }
     println!("ready");
+
     let mut events = [EpollEvent::empty(); 2];
     let mut buffer = vec![0; BUFFER_BYTES];
     loop {
@@ -37,6 +38,7 @@ pub fn run(args: &Bare) -> anyhow::Result<()> {
             Err(Errno::EINTR) => 0,
             other => other?,
         };
+
         for event in &events[..count] {
             let from = event.data() as usize;
             forward(&taps[from], &taps[1 - from], &mut buffer)?;

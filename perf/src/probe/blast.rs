@@ -112,6 +112,7 @@ fn renumber(frame: &mut [u8], index: u64, args: &Blast) {
 fn send(socket: &OwnedFd, frames: &mut [Vec<u8>], args: &Blast) -> anyhow::Result<Blasted> {
     let batch = args.rate.map_or(BATCH, |rate| ((rate * BATCH_INTERVAL_S) as usize).clamp(1, BATCH));
     let mut headers: MultiHeaders<()> = MultiHeaders::preallocate(BATCH, None);
+
     let mut offered = 0_u64;
     let start = Instant::now();
     let duration = Duration::from_secs_f64(args.seconds);
@@ -122,10 +123,12 @@ fn send(socket: &OwnedFd, frames: &mut [Vec<u8>], args: &Blast) -> anyhow::Resul
                 thread::yield_now();
             }
         }
+
         let at = (offered % frames.len() as u64) as usize;
         let end = frames.len().min(at + batch);
         let window = &mut frames[at..end];
         (offered..).zip(window.iter_mut()).for_each(|(index, frame)| renumber(frame, index, args));
+
         let slices: Vec<[IoSlice<'_>; 1]> = window.iter().map(|frame| [IoSlice::new(frame)]).collect();
         let sent =
             match sendmmsg(socket.as_raw_fd(), &mut headers, &slices, [None; BATCH], [], MsgFlags::empty()) {
@@ -138,6 +141,7 @@ fn send(socket: &OwnedFd, frames: &mut [Vec<u8>], args: &Blast) -> anyhow::Resul
             };
         offered += sent as u64;
     }
+
     Ok(Blasted { offered, seconds: start.elapsed().as_secs_f64() })
 }
 

@@ -103,6 +103,7 @@ fn measure(echo: &mut Echo, args: &Ping) -> anyhow::Result<Pinged> {
             echo.round_trip()?;
         }
     }
+
     let end = Instant::now() + Duration::from_secs_f64(args.seconds);
     let pace = Duration::from_millis(args.every_ms);
     let mut next = Instant::now();
@@ -116,6 +117,7 @@ fn measure(echo: &mut Echo, args: &Ping) -> anyhow::Result<Pinged> {
         }
         thread::sleep(next.saturating_duration_since(Instant::now()));
     }
+
     let mean_us = trips_us.iter().sum::<f64>() / trips_us.len() as f64;
     trips_us.sort_by(f64::total_cmp);
     let (Some(p50_us), Some(p99_us)) = (quantile(&trips_us, 0.5), quantile(&trips_us, 0.99)) else {
@@ -140,6 +142,7 @@ pub fn paced(to: Ipv4Addr, duration: Duration) -> anyhow::Result<Paced> {
     setsockopt(&echo.socket, sockopt::ReceiveTimestampns, &true)?;
     // Late replies to an earlier call must not count.
     echo.identifier = rand::random();
+
     let mut pending = HashMap::new();
     let mut trips_ms = Vec::new();
     let end = Instant::now() + duration;
@@ -152,6 +155,7 @@ pub fn paced(to: Ipv4Addr, duration: Duration) -> anyhow::Result<Paced> {
         } else if pending.is_empty() || end.elapsed() > LOST_AFTER * 2 {
             break;
         }
+
         thread::sleep(PACE);
         while let Some((sequence, arrived)) = echo.receive_stamped()? {
             trips_ms.extend(
@@ -159,6 +163,7 @@ pub fn paced(to: Ipv4Addr, duration: Duration) -> anyhow::Result<Paced> {
             );
         }
     }
+
     trips_ms.sort_by(f64::total_cmp);
     let lost_percent = 100.0 * pending.len() as f64 / (pending.len() + trips_ms.len()) as f64;
     Ok(Paced { p50_ms: quantile(&trips_ms, 0.5).unwrap_or(f64::NAN), lost_percent })
@@ -228,6 +233,7 @@ impl Echo {
                     Err(Errno::EAGAIN) => return Ok(None),
                     other => other.context("cannot receive ICMP")?,
                 };
+
             let Some(ControlMessageOwned::ScmTimestampns(arrived)) = message.cmsgs()?.next() else {
                 bail!("a reply has no timestamp");
             };

@@ -51,6 +51,7 @@ fn answer(listener: &TcpListener) -> anyhow::Result<()> {
     let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
     let watch = |fd: RawFd| EpollEvent::new(EpollFlags::EPOLLIN, fd as u64);
     epoll.add(listener, watch(listener.as_raw_fd()))?;
+
     let mut streams: HashMap<RawFd, TcpStream> = HashMap::new();
     let mut events = [EpollEvent::empty(); 256];
     loop {
@@ -58,6 +59,7 @@ fn answer(listener: &TcpListener) -> anyhow::Result<()> {
             Err(Errno::EINTR) => 0,
             other => other?,
         };
+
         for event in &events[..count] {
             let fd = event.data() as RawFd;
             if fd != listener.as_raw_fd() {
@@ -66,6 +68,7 @@ fn answer(listener: &TcpListener) -> anyhow::Result<()> {
                 }
                 continue;
             }
+
             match listener.accept() {
                 Ok((stream, _)) => {
                     stream.set_nonblocking(true)?;

@@ -172,6 +172,7 @@ pub fn datagrams(to: Ipv4Addr, duration: Duration) -> anyhow::Result<Blasted> {
     let to = SockaddrIn::from(SocketAddrV4::new(to, serve::SINK));
     let mut headers = MultiHeaders::preallocate(BATCH, None);
     let slices = [[IoSlice::new(&[0; PAYLOAD_BYTES])]; BATCH];
+
     let start = Instant::now();
     let mut offered = 0;
     while start.elapsed() < duration {
@@ -188,6 +189,7 @@ pub fn datagrams(to: Ipv4Addr, duration: Duration) -> anyhow::Result<Blasted> {
             Err(error) => return Err(error).context("cannot send UDP packets"),
         };
     }
+
     Ok(Blasted { offered, seconds: start.elapsed().as_secs_f64() })
 }
 
@@ -196,8 +198,10 @@ fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
     let socket = UdpSocket::bind((Ipv4Addr::UNSPECIFIED, 0))?;
     socket.connect((args.to, port))?;
     socket.set_read_timeout(Some(QUERY_TIMEOUT))?;
+
     let start = start_of_sample(args, &socket)?;
     let duration = Duration::from_secs_f64(args.seconds);
+
     let mut sent = [Instant::now(); WINDOW as usize];
     let is_new = args.kind == Kind::NewNames;
     let mut next = if is_new { first_new_name() } else { 0 };
@@ -208,6 +212,7 @@ fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
         Ok(())
     };
     (0..window).try_for_each(|slot| ask(slot, &mut sent))?;
+
     let mut trips_us = Vec::new();
     let mut response = [0; 512];
     while start.get().is_none_or(|start| start.elapsed() < duration) {
@@ -227,6 +232,7 @@ fn names(args: &Visit, port: u16, window: u16) -> anyhow::Result<Visited> {
             Err(error) => bail!("{} does not respond to DNS queries: {error}", args.to),
         }
     }
+
     summary(trips_us, start.wait().elapsed())
 }
 

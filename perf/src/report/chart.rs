@@ -49,12 +49,14 @@ fn one_bar(bar: &Bar, top: f64, scale: f64) -> String {
     let to = LABEL_WIDTH + high * scale;
     let colour = if bar.highlighted { HIGHLIGHT } else { OTHER };
     let length = bar.summary.median * scale;
+
     let mut svg = format!(
         "<text x=\"{:.1}\" y=\"{baseline:.1}\" text-anchor=\"end\">{}</text>\n\
          <rect x=\"{LABEL_WIDTH}\" y=\"{top:.1}\" width=\"{length:.1}\" height=\"{BAR_HEIGHT}\" fill=\"{colour}\"/>\n",
         LABEL_WIDTH - 8.0,
         escape(&bar.label),
     );
+
     if bar.summary.count > 1 {
         let above = middle - 4.0;
         let below = middle + 4.0;
@@ -63,6 +65,7 @@ fn one_bar(bar: &Bar, top: f64, scale: f64) -> String {
              stroke=\"{INK}\" fill=\"none\"/>\n"
         );
     }
+
     let figure_at = LABEL_WIDTH + length.max(high * scale) + 8.0;
     svg + &format!(
         "<text x=\"{figure_at:.1}\" y=\"{baseline:.1}\">{}</text>\n",
@@ -90,6 +93,7 @@ pub fn lines(title: &str, unit: &str, axis: &str, lines: &[Line]) -> String {
 
     let mut svg = head(title, unit, TITLE_HEIGHT + PLOT_HEIGHT + AXIS_HEIGHT);
     svg += &grid(top, y);
+
     let mut sizes: Vec<u64> = points().map(|&(size, _)| size).collect();
     sizes.sort_unstable();
     sizes.dedup();
@@ -103,6 +107,7 @@ pub fn lines(title: &str, unit: &str, axis: &str, lines: &[Line]) -> String {
         axis_at + 20.0,
         escape(axis)
     );
+
     for line in lines {
         svg += &one_line(line, x, y);
     }
@@ -134,6 +139,7 @@ fn one_line(line: &Line, x: impl Fn(u64) -> f64, y: impl Fn(f64) -> f64) -> Stri
         path.join(" "),
         escape(&line.label)
     );
+
     for (size, summary) in &line.points {
         let (low, high) = summary.spread();
         svg += &format!(
@@ -145,6 +151,7 @@ fn one_line(line: &Line, x: impl Fn(u64) -> f64, y: impl Fn(f64) -> f64) -> Stri
             y(summary.median)
         );
     }
+
     svg
 }
 

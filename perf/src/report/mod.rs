@@ -74,9 +74,11 @@ fn facts(results: &Results) -> Vec<String> {
             machine.busy_before_percent, machine.stolen_percent
         ),
     ];
+
     if !machine.congestion_control.is_empty() {
         facts.push(format!("TCP congestion control: {}", machine.congestion_control));
     }
+
     let Apart { near_ns, far_ns, retaken, kept } = machine.apart;
     if near_ns > 0.0 {
         facts.push(format!(
@@ -84,6 +86,7 @@ fn facts(results: &Results) -> Vec<String> {
              because it rose during the sample, and {kept} were kept although it was high"
         ));
     }
+
     for info in &results.peers {
         let what = match (&info.skipped, &info.version) {
             (Some(reason), _) => format!("skipped: {reason}"),
@@ -92,6 +95,7 @@ fn facts(results: &Results) -> Vec<String> {
         };
         facts.push(format!("{}: {what}", info.peer));
     }
+
     facts
 }
 

@@ -333,12 +333,14 @@ fn table(results: &Results, (_, columns, metrics): Contents) -> Table {
     };
     let has_figures = |&&(peer, _): &&(PeerKind, &str)| metrics.iter().any(|&m| find(m, peer).is_some());
     let columns: Vec<_> = columns.iter().filter(has_figures).collect();
+
     let mut table = Table::new(["Measurement"].into_iter().chain(columns.iter().map(|(_, title)| *title)));
     for &metric in metrics {
         let cells: Vec<_> = columns.iter().map(|(peer, _)| find(metric, *peer)).collect();
         if cells.iter().all(Option::is_none) {
             continue;
         }
+
         let spec = metric.spec();
         let size = spec.axis.zip(results.sizes(metric).last().copied());
         let size = size.map_or(String::new(), |(axis, size)| format!(" ({size} {axis})"));
@@ -347,6 +349,7 @@ fn table(results: &Results, (_, columns, metrics): Contents) -> Table {
             cells.iter().map(|cell| cell.map_or(String::from("-"), |cell| number::with_spread(&cell)));
         table.push([title].into_iter().chain(cells));
     }
+
     table
 }
 

@@ -228,6 +228,7 @@ fn fill(
             saved.get(name).and_then(|text| cell(text, titles)).map(str::to_owned).ok_or(NOT_MEASURED)
         }),
     };
+
     let has_result = ratios.iter().any(Result::is_ok);
     let [root, rootless] = ratios.map(|ratio| ratio.unwrap_or_else(str::to_owned));
     has_result.then(|| [title.into(), baseline.into(), root, rootless])

@@ -33,11 +33,13 @@ fn lay_cable(ends: [&Netns; 2]) -> anyhow::Result<()> {
 pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> anyhow::Result<Started> {
     let ends = [&lab.namespaces[0], &lab.namespaces[1]];
     lay_cable(ends)?;
+
     let setting = if switch.is_before() { setup.before.as_ref() } else { Some(&setup.setting) };
     let is_rootless =
         matches!(switch, Switch::VxlanRootless | Switch::VxlanRootlessBefore | Switch::EncryptedRootless);
     let setting = Setting { is_rootless, ..setting.context("this switch needs --before")?.clone() };
     let ports: &[&str] = if switch == Switch::VxlanTap { &TAP } else { &[] };
+
     let start = |n: usize| {
         let cpu = format!("--pin-cpus={}", setup.cpus[1]);
         let listen = format!("--listen={}", address(n));
@@ -67,6 +69,7 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
         anyhow::Ok(daemon)
     };
     let daemons = [start(0)?, start(1)?];
+
     let is_wire = matches!(switch, Switch::Wire | Switch::WireXdp);
     if is_wire {
         let xdp =
@@ -91,6 +94,7 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
         hosts::join(&daemons[1], &daemons[0], &address(0), &[])?;
         hosts::create_network(&daemons, &[&encrypted, "--opt=com.docker.network.driver.mtu=1500"])?;
     }
+
     let options = add_guests(daemons.each_ref(), !is_wire)?;
     let version = vswitch::version(ends[0], &setting)?;
     Ok(Started { processes: daemons.map(|daemon| daemon.process).into(), database: None, version, options })
@@ -100,15 +104,18 @@ pub fn start_vswitch(switch: Switch, lab: &Lab, dir: &Path, setup: &Setup) -> an
 pub fn configure_ovs(ovs: &Ovs<'_>, host: &Netns, has_tunnel: bool) -> anyhow::Result<()> {
     const AF_XDP: &str = "type=afxdp options:xdp-mode=native mtu_request=1600";
     lay_cable([host, host])?;
+
     let mac = |n: usize| format!("02:00:00:00:02:0{n}");
     let add_bridge = |name: &str, more: &[&str]| {
         ovs.vsctl(&[&["add-br", name, "--", "set", "bridge", name, "datapath_type=netdev"], more].concat())
     };
+
     for (n, other) in [(0, 1), (1, 0)] {
         let bridge = format!("b{n}");
         let outer = format!("phy{n}");
         let cable = format!("u{n}");
         let uplink = if has_tunnel { format!("vx{n}") } else { cable.clone() };
+
         add_bridge(&bridge, &[])?;
         ovs.add_port(&bridge, &format!("port{n}"), "type=dpdkvhostuser")?;
         if has_tunnel {
@@ -125,6 +132,7 @@ pub fn configure_ovs(ovs: &Ovs<'_>, host: &Netns, has_tunnel: bool) -> anyhow::R
             ovs.add_port(&bridge, &uplink, AF_XDP)?;
         }
     }
+
     // Static entries keep the bridges from flooding, and from learning the two hosts' addresses from each other.
     ovs.appctl("tnl/neigh/aging 3600")?;
     for (n, other) in [(0, 1), (1, 0)] {
@@ -137,5 +145,6 @@ pub fn configure_ovs(ovs: &Ovs<'_>, host: &Netns, has_tunnel: bool) -> anyhow::R
             ovs.appctl(&format!("fdb/add phy{n} phy{n} 0 {}", mac(n)))?;
         }
     }
+
     Ok(())
 }

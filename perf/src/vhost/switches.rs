@@ -139,13 +139,16 @@ impl Rig {
             Switch::Dpdk => start_dpdk(host, dir.path(), setup),
             _ => hosts::start_vswitch(switch, &lab, dir.path(), setup),
         }?;
+
         let generator = Generator::start(host, dir.path(), setup, options)?;
         let mut rig =
             Rig { switch, version, generator, processes, _database: database, _lab: lab, _dir: dir };
+
         let frames = [0, 1].map(|from| Case::Small.frames(from));
         if (1..ATTEMPTS_MAX).all(|_| rig.circulate(&frames, Duration::ZERO).is_err()) {
             rig.circulate(&frames, Duration::ZERO)?;
         }
+
         Ok(rig)
     }
 
@@ -201,6 +204,7 @@ pub fn add_guest_sockets(daemons: [&Daemon; 2], has_addresses: bool) -> anyhow::
 fn start_ovs(switch: Switch, host: &Netns, dir: &Path, setup: &Setup) -> anyhow::Result<Started> {
     let ovs = Ovs::new(host, dir)?;
     let database = ovs.start_database()?;
+
     let has_huge_pages = machine::free_huge_pages_mib()? >= OVS_MEMORY_MIB;
     let memory = if has_huge_pages { "--in-memory --iova-mode=va" } else { "--no-huge --legacy-mem" };
     let extra = setup.dpdk.options(&[])?.join(" ");
@@ -210,10 +214,12 @@ fn start_ovs(switch: Switch, host: &Netns, dir: &Path, setup: &Setup) -> anyhow:
         format!("pmd-cpu-mask={:x}{}", 1 << (setup.cpus[1] % 4), "0".repeat(setup.cpus[1] / 4)),
         "per-port-memory=true".to_owned(),
     ];
+
     ovs.vsctl(&["--no-wait", "init"])?;
     for setting in settings {
         ovs.vsctl(&["--no-wait", "set", "Open_vSwitch", ".", &format!("other_config:{setting}")])?;
     }
+
     let words = setup.dpdk.command(OVS_PROGRAM, dir);
     let command = |args: &[&str]| {
         let mut command = ovs.command(Path::new(&words[0]));
@@ -222,18 +228,21 @@ fn start_ovs(switch: Switch, host: &Netns, dir: &Path, setup: &Setup) -> anyhow:
     };
     let version = process::run(command(&["--version"]), SHORT)?.lines().collect::<Vec<_>>().join(", ");
     let version = format!("{version}, {} huge pages", if has_huge_pages { "with" } else { "without" });
+
     let control = format!("--unixctl={}/control", dir.display());
     let mut command = command(&[&ovs.socket(), "--disable-system", "--disable-system-route", &control]);
     command
         .env("LIBXDP_OBJECT_PATH", setup.dpdk.libraries("usr/lib").join("bpf"))
         .env("LIBXDP_SKIP_DISPATCHER", "1");
     let mut process = Process::start("ovs-vswitchd", command, dir)?;
+
     ovs.add_bridge(&mut process)?;
     if switch == Switch::Ovs {
         (0..2).try_for_each(|n| ovs.add_port("br0", &format!("port{n}"), "type=dpdkvhostuser"))?;
     } else {
         hosts::configure_ovs(&ovs, host, switch == Switch::OvsVxlan)?;
     }
+
     let options = virtio_options(sockets(dir), ",packed_vq=1");
     Ok(Started { processes: vec![process], database: Some(database), version: Some(version), options })
 }

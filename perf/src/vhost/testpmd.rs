@@ -167,6 +167,7 @@ fn compare(sent: &[Vec<u8>], file: &[u8]) -> anyhow::Result<()> {
         received.push(frame);
     }
     ensure!(received.len() == sent.len(), "{} frames were sent, but {} arrived", sent.len(), received.len());
+
     let received = flows(received);
     for (flow, sent) in flows(sent.iter().map(Vec::as_slice)) {
         let arrived = received.get(&flow).filter(|arrived| arrived.len() == sent.len());
@@ -174,6 +175,7 @@ fn compare(sent: &[Vec<u8>], file: &[u8]) -> anyhow::Result<()> {
             |arrived: &Vec<&[u8]>| sent.repeat(2).windows(sent.len()).any(|frames| frames == arrived);
         ensure!(arrived.is_some_and(is_rotation), "the frames of a flow were damaged or reordered");
     }
+
     Ok(())
 }
 
