@@ -92,15 +92,18 @@ impl Delivery {
         let direct = maps.load("deliver_directly", "vswitch_direct", &Settings::default())?;
         let watch_wire_end = maps.load("watch_wire_end", "vswitch_end", &Settings::default());
         let watch_wire_end = watch_wire_end.map_err(|error| error.to_string());
+
         let notifications = fabric.run(open_rtnetlink)??;
         set_filter(&notifications, Some(&filter))?;
         bind(notifications.as_raw_fd(), &NetlinkAddr::new(0, LINK_GROUP)).map_err(io::Error::from)?;
+
         let relay = Table::open(fabric);
         let mut delivery =
             Delivery { maps, notifications, relay, wire_ends: BTreeSet::new(), watch_wire_end };
         if let Err(error) = delivery.restore_relay() {
             delivery.relay = Err(error);
         }
+
         delivery.maps.set_flag(RELAY_FLAG, delivery.relay.is_ok())?;
         delivery.maps.set_direct(Some(&direct))?;
         Ok(delivery)
@@ -140,6 +143,7 @@ impl Delivery {
         let Some(table) = self.relay.as_ref().ok().filter(|_| !self.wire_ends.contains(&port)) else {
             return Ok(());
         };
+
         let name = || {
             fabric.run(|| if_indextoname(host_end).ok()?.into_string().ok().filter(|name| !name.is_empty()))
         };
@@ -150,6 +154,7 @@ impl Delivery {
         {
             return Err(error);
         }
+
         self.wire_ends.insert(port);
         Ok(())
     }

@@ -91,6 +91,7 @@ pub(crate) fn attach(program: &Program, interface: u32, place: Place) -> io::Res
         Err(error) if matches!(error.raw_os_error(), Some(EEXIST | EINVAL)) => {}
         done => drop(done?),
     }
+
     let options = [
         encode(PROGRAM, &program.as_fd().as_raw_fd().to_ne_bytes()),
         encode(PROGRAM_NAME, NAME),
@@ -123,9 +124,11 @@ pub(crate) fn detach(interface: u32, place: Place) -> io::Result<()> {
         Err(error) if matches!(error.raw_os_error(), Some(ENOENT | EINVAL | ENODEV)) => return Ok(()),
         done => drop(done?),
     }
+
     if !filters(interface, INGRESS)?.is_empty() || !filters(interface, EGRESS)?.is_empty() {
         return Ok(());
     }
+
     let discipline = [CLSACT_HANDLE, CLSACT, 0];
     let removal = message(DELETE_DISCIPLINE, interface, discipline, &encode(KIND, b"clsact\0"));
     match request(&open()?, &removal) {

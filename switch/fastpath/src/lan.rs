@@ -77,6 +77,7 @@ impl FastPath {
             parent_mac: link.parent.map_or(MacAddr::ZERO, |parent| parent.mac).0,
             vlan: link.parent.and_then(|parent| parent.vlan).unwrap_or(0),
         };
+
         let [ingress, egress] = Place::on_parent(link.handle);
         let wanted = [
             Some(("to_parent", "vswitch_to_lan", link.pair, Place::ONLY)),
@@ -85,6 +86,7 @@ impl FastPath {
                 .filter(|_| lan.vlan == 0)
                 .map(|parent| ("from_host", "vswitch_host", parent.index, egress)),
         ];
+
         let load = |(function, name, interface, place)| {
             let program = self.maps.load(function, name, &Settings { lan, ..Settings::default() });
             Ok((program.map_err(io::Error::other)?, interface, place))
@@ -99,6 +101,7 @@ impl FastPath {
             self.maps.remove_lan_member(&key)?;
             self.lan_members.remove(&key);
         }
+
         for key in &wanted - &self.lan_members {
             if self.lan_members.len() >= LAN_MEMBERS_MAX as usize {
                 let message =
@@ -108,6 +111,7 @@ impl FastPath {
             self.maps.add_lan_member(&key)?;
             self.lan_members.insert(key);
         }
+
         Ok(())
     }
 }

@@ -323,8 +323,10 @@ impl FastPath {
         let left = found.map(|id| Program::open(id)?.maps()).transpose()?.unwrap_or_default();
         let (maps, taken_over) = Maps::take_over(&left)?;
         let maps = Arc::new(maps);
+
         // The connections with diverted replies closed when the previous daemon exited.
         maps.forget_replies().and_then(|()| maps.set_diverted(0))?;
+
         let load = |function, name| maps.load(function, name, &Settings::default());
         // If the kernel rejects the larger program with NAT, the fast path still works within networks.
         let (from_container, translates) = match load("from_container", "vswitch_out") {
@@ -332,10 +334,12 @@ impl FastPath {
             Err(error) => (load("from_container_without_nat", "vswitch_out")?, Err(Arc::new(error))),
         };
         let from_worker = load("from_worker", "vswitch_in")?;
+
         let delivery = Delivery::start(&fabric, Arc::clone(&maps))?;
         fabric
             .run(|| filter::attach(&from_container, LOOPBACK, Place::ONLY))?
             .map_err(Unsupported::Attach)?;
+
         let ports = maps.read_ports()?;
         let remote = maps.read_remote()?;
         let lan_members = maps.read_lan_members()?;
@@ -358,6 +362,7 @@ impl FastPath {
             translated: BTreeSet::new(),
             nat_programs: None,
         };
+
         let keys: Vec<_> = fast.ports.values().filter_map(AttachedPort::key).collect();
         fast.endpoints = keys.into_iter().filter_map(|key| Some((key, fast.owner(key)?))).collect();
         fast.complete_changes()?;
@@ -385,6 +390,7 @@ impl FastPath {
         if self.ports.get(&id).is_some_and(|port| port.interfaces != interfaces) {
             self.remove_ports(&[id])?;
         }
+
         if !self.ports.contains_key(&id) {
             let port = AttachedPort { slot: self.free_slot()?, interfaces, entry: None };
             self.maps.write_port(port.value(id))?;
@@ -392,9 +398,11 @@ impl FastPath {
             self.maps.link(interfaces.tap, port.slot)?;
             self.ports.insert(id, port);
         }
+
         self.delivery.add_port(self.ports[&id].slot, interfaces.host_end)?;
         // A previous daemon may have configured the port as the end of a wire.
         self.add_relay(id, self.ports[&id].entry)?;
+
         let programs = [
             (interfaces.host_end, &self.from_container, Postponed::Container),
             (interfaces.tap, &self.from_worker, Postponed::Switch),
@@ -410,6 +418,7 @@ impl FastPath {
                 Ok(())
             })
         })?;
+
         if attached.is_err() {
             self.remove_ports(&[id])?;
         }
@@ -468,10 +477,12 @@ impl FastPath {
         for (id, _, entry) in self.ports().collect::<Vec<_>>() {
             self.add_relay(id, entry)?;
         }
+
         let ports = ids.iter().filter_map(|id| self.ports.get(id)).map(|port| port.interfaces);
         let of_ports =
             ports.flat_map(|port| [(port.host_end, &self.from_container), (port.tap, &self.from_worker)]);
         let wanted: Vec<_> = [(LOOPBACK, &self.from_container)].into_iter().chain(of_ports).collect();
+
         self.fabric.run(|| {
             for (interface, program) in wanted {
                 // Skip interfaces that no longer exist. They are recreated together with their port.
@@ -521,6 +532,7 @@ impl FastPath {
             self.maps.unlink(interfaces.host_end)?;
             self.maps.unlink(interfaces.tap)?;
         }
+
         self.change(&changes, !changes.is_empty())?;
         for (id, _) in &changes {
             if let Some(port) = self.ports.remove(id) {
@@ -529,6 +541,7 @@ impl FastPath {
                 self.maps.clear_counts(port.slot)?;
             }
         }
+
         Ok(())
     }
 
@@ -559,6 +572,7 @@ impl FastPath {
     /// index `host_end` on the host.
     pub fn enable_nat(&mut self, host_end: u32) -> Result<(), EnableNatError> {
         self.translates.clone()?;
+
         if self.nat_programs.as_ref().is_none_or(|nat_programs| nat_programs.host_end != host_end) {
             let settings = Settings { nat_link: host_end, ..Settings::default() };
             let load = |function, name| self.maps.load(function, name, &settings).map_err(Arc::new);
@@ -572,6 +586,7 @@ impl FastPath {
                 self.nat.set_uplink(uplink, Uplink::Awaited);
             }
         }
+
         let Some(nat_programs) = &self.nat_programs else { return Ok(()) };
         let keep = |program: &Program, interface, place| match filter::attached(interface, place)? {
             Some(id) if program.id()? == id => Ok(()),
@@ -579,6 +594,7 @@ impl FastPath {
         };
         self.fabric.run(|| keep(&nat_programs.to_container, NAT_LINK, Place::ONLY))??;
         keep(&nat_programs.to_uplink, host_end, Place::ONLY)?;
+
         for uplink in self.nat.uplinks() {
             match keep(&nat_programs.from_uplink, uplink, place_in_uplinks(self.fabric.id().inode)) {
                 Ok(()) => self.nat.set_uplink(uplink, Uplink::Ready),
@@ -587,6 +603,7 @@ impl FastPath {
                 Err(_) => self.nat.miss_uplink(uplink),
             }
         }
+
         self.nat.set_open(true);
         Ok(())
     }
@@ -638,10 +655,12 @@ impl FastPath {
         if features::kernel_version() < (6, 0) {
             return Err(AttachTunnelError::Kernel);
         }
+
         let settings = Settings::of_tunnel(device, local, taps);
         self.maps.set_source(&settings.local_vtep)?;
         let program = self.maps.load("from_tunnel", "vswitch_tunnel", &settings)?;
         let probes = self.maps.load("send_probe", "vswitch_probe", &settings)?;
+
         let postponed = &mut self.postponed;
         Ok(self.fabric.run(|| {
             taps.first().map_or(Ok(()), |tap| filter::attach(&probes, *tap, Place::ONLY))?;
@@ -668,6 +687,7 @@ impl FastPath {
             .filter(|(key, value)| wanted.get(*key) != Some(value))
             .map(|(key, _)| *key)
             .collect();
+
         for key in &stale {
             self.maps.remove_remote(key)?;
             self.remote.remove(key);
@@ -675,12 +695,14 @@ impl FastPath {
         if !stale.is_empty() {
             self.maps.wait_for_programs()?;
         }
+
         for (key, value) in wanted {
             if !self.remote.contains_key(&key) {
                 self.maps.add_remote(&key, &value)?;
                 self.remote.insert(key, value);
             }
         }
+
         Ok(())
     }
 
@@ -759,6 +781,7 @@ impl FastPath {
             let before = *port;
             port.entry = *entry;
             keys.extend([before.key(), port.key()].into_iter().flatten());
+
             let old = before.value(*id);
             let new = port.value(*id);
             let loses_answers =
@@ -771,6 +794,7 @@ impl FastPath {
                 must_wait = true;
             }
         }
+
         for key in &keys {
             let published = self.endpoints.get(key).copied();
             if published.is_some() && published != self.owner(*key) {
@@ -779,9 +803,11 @@ impl FastPath {
                 must_wait = true;
             }
         }
+
         if must_wait {
             self.maps.wait_for_programs()?;
         }
+
         for (id, _) in changes {
             let Some(value) = self.ports.get(id).map(|port| port.value(*id)) else { continue };
             // An eBPF program may see a partly written entry. So first write the entry with `network` set to 0, which keeps the
@@ -789,12 +815,14 @@ impl FastPath {
             self.maps.write_port(PortValue { network: 0, ..value })?;
             self.maps.write_port(value)?;
         }
+
         for key in keys {
             if let Some(owner) = self.owner(key).filter(|_| !self.endpoints.contains_key(&key)) {
                 self.maps.add_endpoint(&key, owner)?;
                 self.endpoints.insert(key, owner);
             }
         }
+
         Ok(())
     }
 

@@ -113,6 +113,7 @@ impl Maps {
         let left_of_connections = open(ids, NAT_MAPS)?;
         let taken_over =
             TakenOver { ports: left_of_ports.is_some(), connections: left_of_connections.is_some() };
+
         let [links, macs, ports, counts, remote, replies, diverted] =
             left_of_ports.map_or_else(|| create(PORT_MAPS), Ok)?;
         let [flows, nat] = left_of_connections.map_or_else(|| create(NAT_MAPS), Ok)?;
@@ -121,6 +122,7 @@ impl Maps {
         let [host] = open(ids, HOST_MAPS)?.map_or_else(|| create(HOST_MAPS), Ok)?;
         let grace = Map::create("vswitch_grace", program::object()?.shape("grace_period")?, Some(&links))?;
         let [flags, direct, wire_ends, last_queued] = create(DELIVERY_MAPS)?;
+
         let maps = Maps {
             links,
             macs,
@@ -343,6 +345,7 @@ impl Maps {
             let slot = self.links.look_up(&key)?.unwrap_or_default();
             let value = self.ports.look_up(&slot)?.and_then(|bytes| PortValue::read_from_bytes(&bytes).ok());
             let Some(value) = value else { continue };
+
             let entry = Vni::new(value.vni).map(|vni| {
                 let ipv4 = Some(Ipv4Addr::from(value.ipv4)).filter(|ip| !ip.is_unspecified());
                 let ipv6 = Some(Ipv6Addr::from(value.ipv6)).filter(|ip| !ip.is_unspecified());
@@ -360,9 +363,11 @@ impl Maps {
                     has_lan: value.lan != 0,
                 }
             });
+
             let interfaces = PortInterfaces { host_end: value.host_end, tap: value.tap };
             ports.insert(PortId(value.port), AttachedPort { slot: value.slot.into(), interfaces, entry });
         }
+
         Ok(ports)
     }
 }

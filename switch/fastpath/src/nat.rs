@@ -243,6 +243,7 @@ impl Nat {
         let mut slots = Slots::default();
         let mut uplinks = BTreeMap::new();
         let mut datagrams = Datagrams::default();
+
         for (ends, slot) in maps.read_flows()? {
             let Some(is_used) = is_used.get_mut(slot as usize) else { continue };
             let value = maps.read_nat(slot)?;
@@ -257,6 +258,7 @@ impl Nat {
                 slots.left.entry(connection.port).or_default().push((slot, connection));
             }
         }
+
         let unused = is_used.iter().zip(0..).filter(|(is_used, _)| !**is_used);
         slots.free = unused.map(|(_, slot)| slot).collect();
         Ok(Nat(Arc::new(Shared {
@@ -500,6 +502,7 @@ impl Translation {
             reset_at: sent.reset_at.unwrap_or(0).to_be_bytes(),
             finished_at: sent.finished_at.unwrap_or(0),
         });
+
         let words = before.as_bytes().chunks(WORD_BYTES).zip(received.as_bytes().chunks(WORD_BYTES));
         let maps = &self.nat.0.maps;
         for (at, (old, new)) in (offset_of!(NatValue, received)..).step_by(WORD_BYTES).zip(words) {
@@ -508,6 +511,7 @@ impl Translation {
                 maps.write_nat_part(self.slot, value, at..at + WORD_BYTES)?;
             }
         }
+
         Ok(())
     }
 

@@ -121,12 +121,14 @@ impl Rules {
             transaction.flush_set(RECEIVERS).flush_set(RECEIVED);
             HashMap::new()
         });
+
         let removed =
             known.iter().filter(|(key, old)| wanted.get(*key) != Some(old)).map(|(key, _)| (key, None));
         let added = wanted
             .iter()
             .filter(|(key, new)| known.get(*key) != Some(new))
             .map(|(key, new)| (key, Some(new)));
+
         for (number, (key, receiver)) in (1..).zip(removed.chain(added)) {
             let key = key.as_bytes();
             match receiver {
@@ -136,10 +138,12 @@ impl Rules {
                     .add_element(RECEIVED, key, Value::Counter(&received(port)))
                     .add_element(RECEIVERS, key, Value::Interface(host_end)),
             };
+
             if number % RECEIVERS_AT_ONCE == 0 {
                 self.socket.commit(&std::mem::replace(&mut transaction, Transaction::new(TABLE)))?;
             }
         }
+
         self.socket.commit(&transaction)
     }
 
@@ -157,11 +161,13 @@ impl Rules {
             transaction.create_chain(ingress_chain(chain, interface)).flush_chain(chain);
             transaction.insert_rule(chain, &[Expression::Immediate(target), Expression::Duplicate]);
         }
+
         if let Some(entry) = port.fast_entry() {
             let sent = sent(id);
             transaction.create_counter(&sent);
             let to_receiver = delivery(&sent);
             let to_worker = [Expression::Immediate(&targets[0]), Expression::Duplicate, Expression::Drop];
+
             let mut insert = |start: &[Expression<'_>], target| {
                 let end: &[Expression<'_>] = match target {
                     Target::Receiver => &to_receiver,
@@ -169,6 +175,7 @@ impl Rules {
                 };
                 transaction.insert_rule(&chains[0], &[start, end].concat());
             };
+
             match entry.other_end {
                 Some(_) => insert(
                     &[Expression::Key(wire_key(entry.port.vni.get(), id).as_bytes())],
@@ -177,6 +184,7 @@ impl Rules {
                 None => conditions::for_each(&entry.port, insert),
             }
         }
+
         self.socket.commit(&transaction)
     }
 

@@ -85,6 +85,7 @@ pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>], Ta
     let vni = port.vni.get().to_ne_bytes();
     let own_ipv4 = port.ipv4.map_or([0; 4], |ip| ip.octets());
     let own_ipv6 = port.ipv6.map_or([0; 16], |ip| ip.octets());
+
     let ipv4 = vec![
         Load(IPV4_VERSION_AND_LENGTH),
         Equal(&[0x45]),
@@ -97,6 +98,7 @@ pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>], Ta
         let start = [Load(IPV6_NEXT_HEADER), Equal(next_header)];
         [&start[..], &[Load(ETHERTYPE), Equal(IPV6), Load(IPV6_SOURCE), Equal(&own_ipv6)]].concat()
     };
+
     let none_of = |field, values: [&'static [u8]; 5]| [&[Load(field)][..], &values.map(NotEqual)].concat();
     let not_to_port = |at, number| vec![Load(network(at + 2, 2)), NotEqual(number)];
     let not_diverted = |at| vec![Key(&vni), KeyField(network(at, 4)), NotIn(diverted::SET)];
@@ -107,6 +109,7 @@ pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>], Ta
         ToBigEndian,
         Greater(&IP_PACKET_BYTES_MAX),
     ];
+
     let fragment = ipv6(&[FRAGMENT]);
     let rare = [
         vec![none_of(ETHERTYPE, INSPECTED_ETHERTYPES)],
@@ -121,6 +124,7 @@ pub(super) fn for_each(port: &Port, mut insert: impl FnMut(&[Expression<'_>], Ta
         vec![ipv6(&[ICMPV6]), none_of(network(IPV6_PAYLOAD_AT, 1), NEIGHBOR_DISCOVERY)],
         vec![ipv6(&[HOP_BY_HOP]), is_big_tcp, not_diverted(IPV6_PAYLOAD_AT + JUMBO_HEADER_BYTES)],
     ];
+
     let common = [
         vec![ipv6(&[PROTOCOL_UDP]), not_to_port(IPV6_PAYLOAD_AT, &DHCPV6_CLIENT_PORT)],
         vec![
