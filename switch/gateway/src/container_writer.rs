@@ -71,8 +71,10 @@ impl ContainerWriter<'_> {
             let pieces = [&buffer[..self.envelope.transport_at()], header, payload];
             return self.cx.write(self.port, &pieces.map(IoSlice::new));
         }
+
         let id = *self.next_id;
         *self.next_id = id.wrapping_add(1);
+
         let mut cost = Cost::default();
         for (fragment, range) in fragments::parts(&self.envelope, bytes, self.mtu, id) {
             let length =
@@ -83,6 +85,7 @@ impl ContainerWriter<'_> {
             let pieces = [&buffer[..length], first, payload];
             cost += self.cx.write(self.port, &pieces.map(IoSlice::new));
         }
+
         cost
     }
 

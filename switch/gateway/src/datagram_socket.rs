@@ -169,6 +169,7 @@ impl DatagramSocket {
             // IPv4 and IPv6 have separate options, so a dual-stack socket cannot use the cached values.
             (self.hops, self.may_fragment) = (0, None);
         }
+
         if hops != self.hops && udp::set_hops(&self.fd, is_ipv6, hops).is_ok() {
             self.hops = hops;
         }
@@ -195,6 +196,7 @@ impl DatagramSocket {
             }
             to => to,
         };
+
         let send = |payload: &[u8], segment_bytes| {
             let slices = [IoSlice::new(payload)];
             match from {
@@ -202,9 +204,11 @@ impl DatagramSocket {
                 None => udp::send(&self.fd, to, &slices, segment_bytes),
             }
         };
+
         let Some(each) = segment_bytes.filter(|each| payload.len() > usize::from(*each)) else {
             return send(payload, None);
         };
+
         let each = usize::from(each);
         let at_once = (SEND_BYTES_MAX / each).clamp(1, DATAGRAMS_MAX);
         for group in payload.chunks(at_once * each) {
@@ -219,6 +223,7 @@ impl DatagramSocket {
                 sent?;
             }
         }
+
         Ok(())
     }
 

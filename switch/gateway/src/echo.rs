@@ -212,9 +212,11 @@ impl EchoMapping {
     ) -> Result<(), DropReason> {
         io.cost += Cost::sent(1, packet.transport.len());
         self.socket.adopt_ip_options(packet);
+
         // The kernel computes the checksum, except for raw IPv4 sockets.
         let header = request.header(self.id, self.kind == EchoSocketKind::Raw && !self.socket.is_ipv6());
         let message = [IoSlice::new(&header), IoSlice::new(request.data)];
+
         let mut is_repeated = false;
         loop {
             let Err(error) = self.socket.send_message(&message) else {
@@ -222,11 +224,13 @@ impl EchoMapping {
                 self.usage.send(packet.transport.len(), cx.now);
                 return Ok(());
             };
+
             let failures = self.read_errors(io, cx);
             if let Some(mtu) = failures.mtu {
                 io.report(cx, self.tuple.port, packet, None, Problem::TooBig { mtu });
                 return Err(DropReason::EgressTooBig);
             }
+
             // The error may belong to an earlier request, so retry once.
             if is_repeated || !failures.any() {
                 return Err(refusal(&error));
@@ -248,6 +252,7 @@ impl EchoMapping {
         if let Err(error) = receive_buffer.fill(&self.socket) {
             return error.kind() != io::ErrorKind::WouldBlock;
         }
+
         let (Some(envelope), Some(port)) = (self.envelope(cx), cx.tables.ports.get(&self.tuple.port)) else {
             return false;
         };
@@ -255,13 +260,16 @@ impl EchoMapping {
             let (received, bytes) = receive_buffer.message(index);
             io.cost += Cost::received(1, received.bytes);
             let Some((header, data)) = self.read(&envelope, bytes) else { continue };
+
             let mtu = port.mtu as usize;
             let next_id = &mut io.next_id;
             let mut writer = ContainerWriter { cx, port: self.tuple.port, mtu, envelope, next_id };
             io.cost += writer.write_message(self.tuple.protocol, &header, data);
+
             io.count_received(1, received.bytes);
             self.usage.receive(received.bytes, cx.now);
         }
+
         receive_buffer.is_full()
     }
 
@@ -288,6 +296,7 @@ impl EchoMapping {
             else {
                 return;
             };
+
             // The quoted type, code and sequence number already match the container's request. Only the identifier must be
             // restored.
             let Some(mut header) = message.first_chunk::<HEADER_BYTES>().copied() else { return };
@@ -295,6 +304,7 @@ impl EchoMapping {
                 return;
             }
             header[4..6].copy_from_slice(&self.tuple.container.port().to_be_bytes());
+
             let mut memory = [0; 128];
             let packet = Packet::recall(&answer, self.tuple.protocol, &header, &mut memory);
             let reporter = if report.reporter == self.host { answer.source } else { report.reporter };

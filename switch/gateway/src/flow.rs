@@ -163,6 +163,7 @@ impl Flow {
                 added => added,
             }
         };
+
         let stream = EpollFlags::EPOLLIN | EpollFlags::EPOLLOUT | EpollFlags::EPOLLRDHUP;
         match self {
             Flow::Proxied(flow) => flow.socket.as_ref().map_or(Ok(()), |socket| add(socket.as_fd(), stream)),

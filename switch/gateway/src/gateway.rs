@@ -134,6 +134,7 @@ impl Gateway {
     ) -> io::Result<Gateway> {
         let descriptors = limits::descriptors() / (DESCRIPTORS_PART * peers.count() as u64);
         let flows_max = FLOWS_MAX.min(usize::try_from(descriptors).unwrap_or(usize::MAX));
+
         let io = Io {
             epoll: Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?,
             scheduler: FlowScheduler::new()?,
@@ -148,6 +149,7 @@ impl Gateway {
             fdb: Arc::clone(&config.fdb),
         };
         io.poll(&io.scheduler.timer, TIMER)?;
+
         Ok(Gateway {
             flows: FlowTable::new(flows_max),
             mappings: Mappings::default(),
@@ -257,6 +259,7 @@ impl Gateway {
             },
             _ => Err(DropReason::EgressInvalid),
         };
+
         if let Err(reason) = handled {
             if reason.refuses_flow() {
                 self.io.count(GatewayCounter::RefusedFlows, 1);
@@ -265,6 +268,7 @@ impl Gateway {
                 self.io.report(cx, side.port, packet, None, problem);
             }
         }
+
         handled
     }
 
@@ -337,15 +341,18 @@ impl Gateway {
             resolver::stream::answer_all(self, cx);
             self.io.scheduler.charge(port, self.io.cost, round);
         }
+
         while let Some(fallback) = self.offload.kernel.as_mut().and_then(|kernel| kernel.fallbacks.pop()) {
             if let Err(reason) = tcp::restart_proxied(self, cx, fallback) {
                 cx.switch.count_drop(None, reason);
             }
         }
+
         self.io.scheduler.set_timer(cx.now);
         for flow in self.closing.drain(self.closing.len().saturating_sub(CLOSED_AT_ONCE)..) {
             flow.close(&mut self.io, &mut self.offload);
         }
+
         Readiness::Drained.or_ready_if(self.io.scheduler.has_ready() || !self.closing.is_empty())
     }
 
@@ -362,11 +369,13 @@ impl Gateway {
                 data => self.io.scheduler.schedule(KeyData::from_ffi(data).into(), event.events()),
             }
         }
+
         while let Some(key) = self.io.scheduler.next_expired(cx.now) {
             if self.expire_flow(key, cx) == After::End {
                 self.retire(key);
             }
         }
+
         count == EVENTS_MAX
     }
 
@@ -448,6 +457,7 @@ impl Gateway {
             io.counters.0.take(GatewayCounter::PresentFlows, 1);
         }
         io.scheduler.remove_flow(key);
+
         match &mut flow {
             Flow::Proxied(flow) => {
                 flow.unregister(io, proxy);
@@ -461,9 +471,11 @@ impl Gateway {
             Flow::Lookup(flow) => flow.unregister(key, resolver),
             Flow::Stream(flow) => flow.unregister(key, resolver),
         }
+
         if flow.last_use().is_some() {
             self.mappings.remove(flow.tuple().port);
         }
+
         Some(flow)
     }
 
@@ -482,12 +494,14 @@ impl Gateway {
             | Flow::Listen(_)
             | Flow::Stream(_) => false,
         };
+
         for key in self.flows.keys_where(occupies) {
             if let Some(Flow::Lookup(lookup)) = self.unregister(key) {
                 // Restart the DNS lookup from another port, because its clients are still waiting for a response.
                 resolver::repeat(self, cx, *lookup);
             }
         }
+
         self.io.scheduler.fire_timer();
     }
 
@@ -522,9 +536,11 @@ impl Gateway {
             }
             self.closing.extend(connection);
         }
+
         if !self.closing.is_empty() {
             self.io.scheduler.fire_timer();
         }
+
         self.early.remove_port(port);
         self.eviction.remove_port(port);
         self.offload.remove_port(port);

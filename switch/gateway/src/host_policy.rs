@@ -66,6 +66,7 @@ impl Inspector {
         let [mut tcp, mut udp] = self.firewall.clone();
         let has_ipsec = self.routes.as_ref().is_some_and(Routes::has_policies);
         let mut has_port_rules = false;
+
         for is_ipv6 in [false, true] {
             let rules = routing::rules(is_ipv6);
             has_port_rules |= rules.iter().flatten().any(|rule| rule.matches_ports);
@@ -76,10 +77,12 @@ impl Inspector {
                     Some(obstacle(SocketReason::Rule, format!("cannot read the ip rules: {error}")))
                 }
             };
+
             for assessment in [&mut tcp, &mut udp].map(|both| &mut both[usize::from(is_ipv6)]) {
                 assessment.obstacle = obstacle.clone().or(assessment.obstacle.take());
             }
         }
+
         let is_filtered = |uplink: &u32| has_foreign_filter(*uplink).unwrap_or(true);
         let filtered_uplinks = uplinks.iter().copied().filter(is_filtered).collect();
         HostPolicy { tcp, udp, firewall_generation: self.generation, has_port_rules, filtered_uplinks }

@@ -81,15 +81,18 @@ pub(crate) fn handle_error(
         return Err(DropReason::GatewayLimit);
     }
     gateway.io.cost += Cost::REQUEST;
+
     let ends = if protocol == PROTOCOL_TCP {
         handle_tcp_error(gateway, &tuple, error.problem)
     } else {
         udp::external_addresses(gateway, cx, entry.network, &tuple).map(Some).ok_or(DropReason::EgressUnknown)
     };
+
     // The gateway's own packets, such as late DNS responses, belong to no flow.
     let is_for_gateway = entry.network.gateway.is_some_and(|gateway| gateway.has(seen.ip()));
     let ends = ends.map_err(|reason| if is_for_gateway { DropReason::GatewayUnhandled } else { reason })?;
     let Some([host, remote]) = ends else { return Ok(()) };
+
     // The recipient lowers its path MTU for all traffic to this host. If the recipient is a cluster node, that would also affect
     // the tunnels.
     if let Problem::TooBig { mtu } = error.problem
@@ -97,6 +100,7 @@ pub(crate) fn handle_error(
     {
         return Err(DropReason::EgressInvalid);
     }
+
     let mut buffer = [0; icmp::ROOM_BYTES];
     let packet = error.translate(host, remote, &mut buffer).ok_or(DropReason::EgressInvalid)?;
     if gateway.io.send_raw(packet, host.ip(), remote.ip()) { Ok(()) } else { Err(DropReason::EgressInvalid) }
@@ -112,6 +116,7 @@ fn handle_tcp_error(
     let Some((key, flow)) = gateway.flows.find(tuple) else {
         return probe::handle_error(gateway, tuple);
     };
+
     match (flow, problem) {
         (Flow::Offloaded(flow), _) => {
             let ends = flow.external_addresses();
@@ -131,6 +136,7 @@ fn handle_tcp_error(
         }
         _ => return Err(DropReason::EgressUnknown),
     }
+
     Ok(None)
 }
 

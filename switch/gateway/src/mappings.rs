@@ -197,10 +197,12 @@ impl Gateway {
             self.remove(key);
             self.io.count(GatewayCounter::DisplacedFlows, 1);
         }
+
         let key = self.add(flow)?;
         let flows = &self.flows;
         self.mappings.add(tuple.port, key, |key| flows.get(key).and_then(Flow::last_use));
         self.io.scheduler.wake_at(key, cx.now + TIMEOUT_QUERIES);
+
         // Charge for opening a socket and possibly closing another.
         self.io.cost += Cost::REQUEST;
         Ok(key)

@@ -113,6 +113,7 @@ impl Offload {
         let is_host_changed = std::mem::replace(&mut self.checked_epoch, epoch) != epoch;
         // Drain the queue, which may hold packets that were accepted by the previous firewall rules.
         self.has_queued_packets |= is_host_changed;
+
         let mut are_changed: Map<PortId, bool> = Map::default();
         for (key, flow) in flows.iter() {
             let is_due = match (flow, &self.kernel) {
@@ -136,10 +137,12 @@ impl Offload {
                 (Flow::Listen(_), _) => true,
                 _ => false,
             };
+
             if is_due {
                 scheduler.schedule(key, EpollFlags::empty());
             }
         }
+
         // Drop the cached rules of ports without flows, because their next flow may start under different rules.
         self.checked.retain(|port, _| are_changed.contains_key(port));
     }
@@ -206,6 +209,7 @@ impl KernelNat {
             let first_packets =
                 first_packets.inspect_err(|error| tracing::info!(%error, "cannot offload published ports"));
             let first_packets = first_packets.ok();
+
             let filters = match &first_packets {
                 Some(packets) => Filters {
                     of_containers: packets.of_containers().try_clone()?,
@@ -215,12 +219,15 @@ impl KernelNat {
             };
             Ok((sender, UplinkRoutes::open()?, Reservations::open(filters)?, first_packets))
         });
+
         let opened = opened.inspect_err(|error| tracing::info!(%error, "cannot offload NAT to the kernel"));
         let (sender, routes, reservations, mut first_packets) = opened.ok()?;
+
         if let Some(Err(error)) = first_packets.as_ref().map(|queue| io.poll(queue, FIRST_PACKETS)) {
             tracing::info!(%error, "cannot offload published ports");
             first_packets = None;
         }
+
         Some(KernelNat {
             epoch: nat.epoch(),
             policy: nat.policy(),
@@ -340,10 +347,12 @@ impl KernelNat {
         let UplinkRoute { uplink, mtu, .. } = self.route(PROTOCOL_TCP, [host, remote], now)?;
         // The route may come from the cache, but the MSS is agreed only once and must not be too large.
         let mtu = reservation.path_mtu().map_or(mtu, |current| current.min(mtu));
+
         // Without the `first_packets` queue, the worker cannot receive the packets that must go through the firewall.
         if self.first_packets.is_none() {
             return Err(SocketReason::Unavailable);
         }
+
         let connection = Connection {
             port: tuple.port,
             container: tuple.container,
@@ -432,13 +441,16 @@ impl KernelNat {
         let source = host.ip();
         let destination = remote.ip();
         let ends = Envelope { gateway, container, source, destination };
+
         let at = ends.transport_at();
         let buffer = buffer.get_mut(..at + transport.len()).ok_or(ErrorKind::InvalidInput)?;
         let segment = &mut buffer[at..];
         segment.copy_from_slice(transport);
         segment[..2].copy_from_slice(&connection.host.port().to_be_bytes());
+
         limit_mss(segment, mss(connection.mtu, destination.is_ipv6()));
         write_checksum(segment, ends.pseudo_header(PROTOCOL_TCP, transport.len()));
+
         ends.write(buffer, PROTOCOL_TCP, fields.hops, transport.len());
         let packet = &mut buffer[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..];
         if destination.is_ipv6() {
@@ -446,6 +458,7 @@ impl KernelNat {
         } else {
             packet[1] = fields.first_word[1];
         }
+
         self.sender.send_from(packet, source, destination)
     }
 
@@ -485,8 +498,10 @@ fn limit_mss(segment: &mut [u8], mss: u16) {
     const END: u8 = 0;
     const NO_OPERATION: u8 = 1;
     const LARGEST_SEGMENT: u8 = 2;
+
     let options_end = usize::from(segment[12] >> 4) * 4;
     let Some(mut options) = segment.get_mut(TCP_HEADER_BYTES_MIN..options_end) else { return };
+
     while let [kind, rest @ ..] = options {
         let length = match (*kind, rest.first()) {
             (END, _) => return,

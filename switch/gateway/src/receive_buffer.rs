@@ -58,6 +58,7 @@ impl ReceiveBuffer {
         if begin.segment_bytes.is_some() || begin.bytes == 0 {
             return 1;
         }
+
         let mut length = 1;
         let mut bytes = begin.bytes;
         for message in &self.received[first + 1..self.count] {
@@ -66,11 +67,13 @@ impl ReceiveBuffer {
             if !is_alike || !(1..=begin.bytes).contains(&message.bytes) || bytes > RUN_BYTES_MAX {
                 break;
             }
+
             length += 1;
             if message.bytes < begin.bytes {
                 break;
             }
         }
+
         length
     }
 }

@@ -142,10 +142,12 @@ impl Gateway {
             }
             count += 1;
         }
+
         if count == 0 {
             return;
         }
         self.end_burst(cx);
+
         // Arm the timer if work remains. The next round may sleep, and no other event would wake it.
         if self.has_work() && self.serve_ready(cx, round) == Readiness::Ready {
             self.io.scheduler.fire_timer();

@@ -168,15 +168,18 @@ impl FlowScheduler {
                 passed_over += 1;
                 continue;
             }
+
             let first = queue.flows.pop_front();
             if !queue.flows.is_empty() {
                 self.containers.push_back(port);
             }
+
             if let Some((key, flow)) = first.and_then(|key| Some((key, self.flows.get_mut(key)?))) {
                 flow.is_ready = false;
                 return Some((key, std::mem::replace(&mut flow.events, EpollFlags::empty())));
             }
         }
+
         None
     }
 

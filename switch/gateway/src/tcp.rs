@@ -134,6 +134,7 @@ pub(crate) fn handle_segment(
         container: SocketAddr::new(packet.source, port_at(0)),
         remote: Some(SocketAddr::new(packet.destination, port_at(2))),
     };
+
     if segment.flags & (SYN | ACK | RST) == SYN {
         gateway.io.handshakes.record_syn(tuple, cx.now);
     }
@@ -143,6 +144,7 @@ pub(crate) fn handle_segment(
     {
         probe::record_refusal(gateway, listener);
     }
+
     if let Some((key, flow)) = gateway.flows.find(&tuple) {
         let io = &mut gateway.io;
         let parts = packet.segment_bytes.map_or(1, |bytes| payload.len().div_ceil(bytes.into()));
@@ -156,6 +158,7 @@ pub(crate) fn handle_segment(
             // No other kind of flow can match a packet with valid addresses.
             _ => return Err(DropReason::EgressInvalid),
         };
+
         match outcome {
             Outcome::Flow(After::Keep) => return Ok(()),
             Outcome::Flow(After::End) => {
@@ -169,15 +172,18 @@ pub(crate) fn handle_segment(
             }
         }
     }
+
     if probe::handle_response(gateway, cx, tuple, &segment) {
         return Ok(());
     }
+
     let addresses = entry.network.gateway.and_then(|gateway| tuple.tcp_addresses(gateway.mac, side.mac));
     let addresses = addresses.ok_or(DropReason::EgressInvalid)?;
     // Only local containers may open connections. A container on another host uses that host's gateway.
     if segment.flags & (SYN | ACK | RST) == SYN && entry.port().is_some() {
         return open_outbound(gateway, cx, entry, tuple, addresses, packet, &segment);
     }
+
     // The connection is unknown: it predates a restart of the daemon, or it has timed out.
     let may_be_relayed = gateway.early.may_be_relayed(tuple.port, tuple.container.port(), cx.now);
     if !may_be_relayed && let Some(refusal) = segment.refusal(payload.len()) {
@@ -205,6 +211,7 @@ fn open_outbound(
     } else {
         reach(cx.tables, entry.network, ip, Service::Tcp(port))?
     };
+
     gateway.admit_handshake(tuple.port, cx.now)?;
     // If `reach` changed the destination, the container is connecting to the host through the gateway's address.
     let begun = match ip == addresses.envelope.source {
@@ -253,6 +260,7 @@ fn connect(
     } else {
         gateway.ports.connect(to, from).map(|socket| (socket, None))
     };
+
     let (socket, hairpin) = match connected {
         Ok(connected) => connected,
         Err(e) => {
@@ -263,11 +271,13 @@ fn connect(
             return Ok(());
         }
     };
+
     ending::begin_stream(&socket);
     let machine = Machine::from_container(syn, initial_seq(&tuple, cx.now), mss_of(&tuple, cx), cx.now);
     let can_peek_from = gateway.proxy.can_peek_from[usize::from(ip.is_ipv6())];
     let mut flow = ProxiedConnection::new(tuple, addresses, socket, can_peek_from, machine, reason, cx.now);
     (flow.is_opening, flow.hairpin) = (true, hairpin);
+
     let key = gateway.add(Flow::Proxied(Box::new(flow)))?;
     gateway.io.handshakes.begin(tuple, key, cx.now);
     Ok(())
@@ -300,6 +310,7 @@ fn open_inbound(
             return Err(reason);
         }
     };
+
     let mut machine = Machine::to_container(initial_seq(&tuple, cx.now), mss_of(&tuple, cx), cx.now);
     if cx.tables.role(tuple.port) == Some(Role::Remote) {
         machine.enable_keepalive();
@@ -308,6 +319,7 @@ fn open_inbound(
     let mut flow =
         ProxiedConnection::new(tuple, ends.addresses, socket, can_peek_from, machine, reason, cx.now);
     (flow.hairpin, flow.listener, flow.waiting) = (hairpin, Some(listener), Some(client));
+
     let key = gateway.add(Flow::Proxied(Box::new(flow)))?;
     gateway.flows.keep_claim(tuple, claim);
     gateway.io.scheduler.schedule(key, EpollFlags::empty());
@@ -445,10 +457,12 @@ impl ProxiedConnection {
         let before = self.reorder.bytes();
         let waits = may_wait && self.reorder.keep(segment, payload, parts, self.machine.position().0, cx.now);
         proxy.held.add(self.tuple.port, self.reorder.bytes().saturating_sub(before));
+
         if waits {
             self.set_timer(key, io);
             return Outcome::Flow(After::Keep);
         }
+
         let mut outcome = self.handle_in_order(segment, payload, parts, key, io, proxy, cx);
         let mut before = self.reorder.bytes();
         while let Outcome::Flow(After::Keep) = outcome
@@ -459,6 +473,7 @@ impl ProxiedConnection {
             outcome =
                 self.handle_in_order(&queued.segment, &queued.payload, queued.parts, key, io, proxy, cx);
         }
+
         outcome
     }
 
@@ -478,12 +493,15 @@ impl ProxiedConnection {
             Taken::Refused(refusal) => io.write_segment(cx, self.tuple.port, &self.addresses, &refusal),
             Taken::Renewed => return Outcome::Renewed,
         }
+
         if self.waiting.is_some() && !self.machine.is_opening() && !self.machine.is_closed() {
             self.waiting = None;
         }
+
         if self.machine.is_urgent() {
             return Outcome::Flow(self.proceed(key, io, proxy, cx));
         }
+
         // Delay the ACK only for GSO frames. A single segment is probably a request, and its sender may be waiting for the ACK.
         if parts > 1 && self.machine.may_delay_ack() {
             io.scheduler.delay_ack(key);
@@ -503,6 +521,7 @@ impl ProxiedConnection {
                 // Data over the buffer limit is not acknowledged, so the container will retransmit it.
                 let accepted = if held + rest.len() > HELD_BYTES_MAX { taken } else { data.len() };
                 let rest = &rest[..accepted - taken];
+
                 proxy.held.add(self.tuple.port, rest.len());
                 self.held.extend_from_slice(rest);
                 self.sent_bytes += accepted as u64;
@@ -547,13 +566,16 @@ impl ProxiedConnection {
                 }
             }
         }
+
         let is_final = events.intersects(EpollFlags::EPOLLRDHUP | EpollFlags::EPOLLHUP);
         if is_final || is_broken || events.contains(EpollFlags::EPOLLIN) {
             self.machine.note_readable(is_final, is_broken);
         }
+
         if events.contains(EpollFlags::EPOLLOUT) && !self.held.is_empty() {
             self.flush(io, proxy, cx.now);
         }
+
         self.proceed(key, io, proxy, cx)
     }
 
@@ -623,13 +645,16 @@ impl ProxiedConnection {
             self.pass_on(Failure::Timeout, io, replicas);
             return After::End;
         }
+
         if self.await_address(key, io, cx) == After::End {
             return After::End;
         }
+
         self.machine.expire(cx.now);
         if self.reorder.expire(cx.now) {
             self.machine.report_gap();
         }
+
         // Send from the scheduler, so that the work is charged to the container's budget.
         io.scheduler.schedule(key, EpollFlags::empty());
         After::Keep
@@ -647,6 +672,7 @@ impl ProxiedConnection {
     /// Executes the state machine's pending actions, up to one burst.
     fn proceed(&mut self, key: FlowKey, io: &mut Io, proxy: &mut TcpProxy, cx: &Context<'_>) -> After {
         self.update_handshake(io);
+
         let mut copies = 0;
         while copies < BURST {
             match self.machine.next(cx.now) {
@@ -686,6 +712,7 @@ impl ProxiedConnection {
                 }
             }
         }
+
         self.set_timer(key, io);
         io.scheduler.schedule(key, EpollFlags::empty());
         After::Keep
@@ -710,17 +737,20 @@ impl ProxiedConnection {
         let Some(socket) = self.socket.as_ref() else { return self.machine.drain(Drained::End) };
         let at = self.addresses.payload_at(&segment);
         let offset = offset as usize;
+
         match self.received.peek(socket, offset, &mut io.buffer[at..at + bytes], &mut proxy.scratch) {
             Ok(0) => self.machine.drain(Drained::End),
             Ok(copied) => {
                 // A short read does not prove that the queue is drained, because reads also stop at urgent data (tcp(7)).
                 let is_all = copied < bytes && self.received.len(socket) <= offset + copied;
                 self.machine.copied(&mut segment, copied, is_all, cx.now);
+
                 self.addresses.write(&segment, copied, self.machine.mss(), &mut io.buffer);
                 io.cost += Cost::written(copied);
                 io.cost += cx.write(self.tuple.port, &[IoSlice::new(&io.buffer[..at + copied])]);
                 self.received_bytes += copied as u64;
                 io.count(GatewayCounter::ReceivedBytes, copied as u64);
+
                 if self.machine.is_long_path() {
                     let room = IN_FLIGHT_BYTES_MAX.saturating_sub(proxy.held.get(self.tuple.port));
                     proxy

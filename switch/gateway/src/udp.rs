@@ -105,6 +105,7 @@ pub(crate) fn handle_datagram(
     let container = SocketAddr::new(packet.source, datagram.source);
     let tuple = FlowTuple { port: side.port, protocol: PROTOCOL_UDP, container, remote: None };
     let remote = SocketAddr::new(packet.destination, datagram.destination);
+
     // Replies to the clients of a published port are sent from the published socket.
     let published = published::find(gateway, side.port, datagram.source, remote);
     let key = match published.or_else(|| gateway.flows.find(&tuple).map(|(key, ..)| key)) {
@@ -120,14 +121,17 @@ pub(crate) fn handle_datagram(
             gateway.add_mapping(cx, Flow::Udp(Box::new(mapping)))?
         }
     };
+
     let Some(Flow::Udp(mapping)) = gateway.flows.get_mut(key) else { return Err(DropReason::EgressUnknown) };
     // A container on another host may only answer clients. Its other datagrams belong to that host's gateway.
     if entry.port().is_none() && mapping.published.as_mut().and_then(|clients| clients.find(remote)).is_none()
     {
         return Err(DropReason::EgressUnknown);
     }
+
     let route = mapping.route(cx, entry.network, remote)?;
     mapping.register_use_of_host(&gateway.io.hairpins, cx, &route);
+
     let &Packet { hops, may_fragment, segment_bytes, .. } = packet;
     let bytes = datagram.payload.len();
     let each = segment_bytes.map_or(usize::MAX, usize::from);
@@ -136,6 +140,7 @@ pub(crate) fn handle_datagram(
     if segment_bytes.is_none() && gateway.send_batch.join(&batch_key, datagram.payload) {
         return Ok(());
     }
+
     flush(gateway, cx);
     let Some(Flow::Udp(mapping)) = gateway.flows.get_mut(key) else { return Err(DropReason::EgressUnknown) };
     mapping.sockets[route.socket].adopt_ip_options(packet);
@@ -143,6 +148,7 @@ pub(crate) fn handle_datagram(
         gateway.send_batch.begin(batch_key, datagram.payload);
         return Ok(());
     }
+
     let io = &mut gateway.io;
     mapping.transmit(io, cx, &route, datagram.payload, segment_bytes).map_err(|refused| {
         if let Some(mtu) = refused.mtu {
@@ -150,6 +156,7 @@ pub(crate) fn handle_datagram(
         }
         refused.reason
     })?;
+
     mapping.record_sent(container, &route, bytes.div_ceil(each), &gateway.offload, cx.now);
     Ok(())
 }
@@ -166,6 +173,7 @@ pub(crate) fn external_addresses(
     let published = published::find(gateway, tuple.port, tuple.container.port(), seen);
     let key = published.or_else(|| Some(gateway.flows.find(&FlowTuple { remote: None, ..*tuple })?.0))?;
     let Flow::Udp(mapping) = gateway.flows.get_mut(key)? else { return None };
+
     let (from, to, socket) = match mapping.published.as_mut().and_then(|clients| clients.find(seen)) {
         Some(client) => (mapping.source_for_client(cx, client), client.address, client.socket),
         None => {
@@ -175,6 +183,7 @@ pub(crate) fn external_addresses(
             (egress::source_for(ip), to, mapping.sockets.iter().position(|socket| socket.reaches(ip))?)
         }
     };
+
     let own = from.or_else(|| own_address(to).ok())?;
     Some([SocketAddr::new(own.to_canonical(), mapping.sockets[socket].port()), to])
 }
@@ -257,10 +266,12 @@ impl UdpMapping {
                 self.usage.send(payload.len(), cx.now);
                 return Ok(());
             };
+
             let failures = self.read_errors(route.socket, io, cx);
             if failures.mtu.is_some() {
                 return Err(Refused { reason: DropReason::EgressTooBig, mtu: failures.mtu });
             }
+
             // The error may belong to an earlier datagram to another destination, so retry once.
             if failures.any() && !is_repeated {
                 is_repeated = true;
@@ -293,19 +304,23 @@ impl UdpMapping {
         if let Some(route) = self.route.filter(|route| route.seen == seen && cx.now < route.until) {
             return Ok(route);
         }
+
         let until = cx.now + ROUTE_TIME;
         if let Some(client) = self.published.as_mut().and_then(|clients| clients.find(seen)) {
             let from = self.source_for_client(cx, client);
             let Client { address: to, socket, .. } = client;
             return Ok(*self.route.insert(CachedRoute { seen, from, to, socket, until }));
         }
+
         let ip = egress::reach(cx.tables, network, seen.ip(), Service::Udp(seen.port()))?;
         if ip != seen.ip() {
             self.host = Some((ip, seen.ip()));
         }
+
         let to = SocketAddr::new(ip, seen.port());
         self.peers.add(peer(cx, to));
         self.usage.record_peer_port(seen.port());
+
         let socket = self.sockets.iter().position(|socket| socket.reaches(ip));
         let socket = socket.ok_or(DropReason::EgressUnreachable)?;
         Ok(*self.route.insert(CachedRoute { seen, from: egress::source_for(ip), to, socket, until }))
@@ -374,8 +389,10 @@ impl UdpMapping {
         if let Err(error) = receive_buffer.fill(&self.sockets[socket]) {
             return error.kind() != io::ErrorKind::WouldBlock;
         }
+
         let Some((port, network)) = cx.tables.port(self.tuple.port) else { return false };
         let Some(gateway) = network.gateway else { return false };
+
         let mut next = 0;
         while next < receive_buffer.len() {
             let first = next;
@@ -384,11 +401,13 @@ impl UdpMapping {
             let bytes: usize = (first..next).map(|index| receive_buffer.message(index).1.len()).sum();
             let each = message.segment_bytes.unwrap_or(message.bytes).max(1);
             io.cost += Cost::received(bytes.div_ceil(each), bytes);
+
             let Some((remote, container)) = self.admit(&io.hairpins, &io.fdb, cx, socket, &message) else {
                 (first..next).for_each(|_| cx.switch.count_drop(None, DropReason::EgressUnknown));
                 continue;
             };
             self.offloaded.receive(&message, bytes.div_ceil(each), cx.now, epoch);
+
             let mac = if self.published.is_some() { port.mac } else { self.mac };
             let source = remote.ip();
             let destination = container;
@@ -397,6 +416,7 @@ impl UdpMapping {
             let mtu = port.mtu as usize;
             let next_id = &mut io.next_id;
             let mut writer = ContainerWriter { cx, port: self.tuple.port, mtu, envelope, next_id };
+
             io.cost += if bytes > each {
                 let mut pieces = [IoSlice::new(&[]); PIECES_MAX];
                 for (piece, index) in pieces.iter_mut().zip(first..next) {
@@ -406,9 +426,11 @@ impl UdpMapping {
             } else {
                 writer.write_datagram(ports, payload)
             };
+
             io.count_received(bytes.div_ceil(each).max(1), bytes);
             self.usage.receive(bytes, cx.now);
         }
+
         receive_buffer.is_full()
     }
 
@@ -416,6 +438,7 @@ impl UdpMapping {
     fn read_errors(&self, socket: usize, io: &mut Io, cx: &Context<'_>) -> Failures {
         self.sockets[socket].read_errors(|failure, payload| {
             let (Some(problem), Some(report)) = (relayed(failure), failure.report) else { return };
+
             let reporter = self.seen(SocketAddr::new(report.reporter, 0)).ip();
             let remote = self.seen(failure.destination);
             let mut container = self.tuple.container;
@@ -426,6 +449,7 @@ impl UdpMapping {
                 let Some(seen) = seen.filter(|seen| seen.client == remote.ip()) else { return };
                 container.set_ip(seen.container);
             }
+
             let sent = SentDatagram { container, remote, payload };
             self.report(io, cx, &sent, Some(reporter), problem);
         })
@@ -443,6 +467,7 @@ impl UdpMapping {
         let &SentDatagram { container, remote, payload } = sent;
         let Some((port, network)) = cx.tables.port(self.tuple.port) else { return };
         let Some(gateway) = network.gateway else { return };
+
         let mac = if self.published.is_some() { port.mac } else { self.mac };
         let answer = Envelope {
             gateway: gateway.mac,
@@ -450,6 +475,7 @@ impl UdpMapping {
             source: remote.ip(),
             destination: container.ip(),
         };
+
         let mut datagram = [0; UDP_HEADER_BYTES + QUOTED_BYTES];
         let mut memory = [0; 1024];
         let (header, rest) = datagram.split_at_mut(UDP_HEADER_BYTES);
@@ -457,6 +483,7 @@ impl UdpMapping {
         header.copy_from_slice(&ports.header(&answer, payload));
         rest[..payload.len()].copy_from_slice(payload);
         let datagram = &datagram[..UDP_HEADER_BYTES + payload.len()];
+
         let packet = Packet::recall(&answer, PROTOCOL_UDP, datagram, &mut memory);
         io.report(cx, self.tuple.port, &packet, reporter, problem);
     }
@@ -495,6 +522,7 @@ impl UdpMapping {
                 left |= EpollFlags::EPOLLIN;
             }
         }
+
         if left.is_empty() {
             // The sockets are drained, so offloaded datagrams cannot overtake queued ones.
             self.try_offload(key, io, offload, cx);

@@ -95,6 +95,7 @@ fn name_in(message: &[u8], kind: u16) -> Name {
 /// Reads the ruleset of the calling thread's network namespace.
 pub(super) fn read() -> io::Result<Ruleset> {
     const ATTEMPTS: usize = 5;
+
     let generation = |socket: &OwnedFd| {
         let reply = ask(socket, [GET_GENERATION, REQUEST], &[0; HEADER_BYTES])?;
         io::Result::Ok(Attributes::of_message(&reply).number(1))
@@ -108,6 +109,7 @@ pub(super) fn read() -> io::Result<Ruleset> {
         }
         opened => opened?,
     };
+
     // Retry if the ruleset changes during the read. A mix of two versions might accept packets that both versions drop.
     for _ in 0..ATTEMPTS {
         let ruleset = read_once(&socket);
@@ -116,6 +118,7 @@ pub(super) fn read() -> io::Result<Ruleset> {
             return ruleset;
         }
     }
+
     Err(io::Error::other("the nftables ruleset kept changing while it was being read"))
 }
 
@@ -124,13 +127,16 @@ fn read_once(socket: &OwnedFd) -> io::Result<Ruleset> {
     const HANDLE: u16 = 3;
     const EXPRESSIONS: u16 = 4;
     const SET_NAME: u16 = 2;
+
     let chains = dump(socket, GET_CHAINS, &[0; HEADER_BYTES])?;
     let mut ruleset = Ruleset {
         hooks: chains.iter().filter_map(|chain| base_chain(chain)).collect(),
         ..Ruleset::default()
     };
+
     let sets = dump(socket, GET_SETS, &[0; HEADER_BYTES])?;
     let set_flags = sets.iter().map(|set| (name_in(set, SET_NAME), flags_of_set(set))).collect();
+
     for message in dump(socket, GET_RULES, &[0; HEADER_BYTES])? {
         let chain = name_in(&message, CHAIN);
         let rule = Attributes::of_message(&message);
@@ -145,10 +151,12 @@ fn read_once(socket: &OwnedFd) -> io::Result<Ruleset> {
         for expression in rule.list(EXPRESSIONS) {
             decoder.expression(&expression.text(1), expression.nested(2))?;
         }
+
         let handle = rule.bytes(HANDLE).first_chunk().map_or(0, |bytes| u64::from_be_bytes(*bytes));
         let steps = decoder.steps;
         ruleset.chains.entry(chain).or_default().push(Rule { handle, steps });
     }
+
     Ok(ruleset)
 }
 
@@ -175,10 +183,12 @@ fn base_chain(message: &[u8]) -> Option<BaseChain> {
     const POSTROUTING: u32 = 4;
     const INGRESS: u32 = 5;
     const CONNTRACK_PRIORITY: i32 = -200;
+
     let name = name_in(message, NAME);
     let chain = Attributes::of_message(message);
     let hook = chain.nested(HOOK).number(1).filter(|hook| *hook != FORWARD)?;
     let priority = chain.nested(HOOK).number(2)? as i32;
+
     Some(BaseChain {
         is_nat: chain.text(TYPE) == "nat",
         is_outbound: matches!(hook, OUTPUT | POSTROUTING),
@@ -264,6 +274,7 @@ impl Decoder<'_> {
     fn load(&mut self, name: &str, data: Attributes<'_>) {
         const NETWORK_HEADER: u32 = 1;
         const TRANSPORT_HEADER: u32 = 2;
+
         let place = (data.number(3).unwrap_or(0), data.number(4).unwrap_or(0));
         let field = match (name, data.number(2).unwrap_or(u32::MAX), place) {
             ("meta", 15, _) => Ok(Some(Field::Family)),
@@ -280,6 +291,7 @@ impl Decoder<'_> {
             ("payload", TRANSPORT_HEADER, (4.., _)) | ("payload", 3.., _) => Err("packet content"),
             _ => Ok(None),
         };
+
         self.loaded = match (field, self.loaded, data.number(1)) {
             (Ok(Some(field)), Loaded::Nothing, Some(register)) => {
                 Loaded::Field { field, register, mask: u32::MAX }
@@ -287,6 +299,7 @@ impl Decoder<'_> {
             // Consecutive loads form a concatenated key, which the analysis cannot evaluate.
             _ => Loaded::Other,
         };
+
         self.steps.extend((name == "ct").then_some(Step::Conntrack));
         let varying = if field == Ok(Some(Field::TcpFlags)) { Some(TCP_FLAGS) } else { field.err() };
         self.steps.extend(varying.map(|name| Step::PerPacket(name.into())));
@@ -336,12 +349,14 @@ impl Decoder<'_> {
     /// Decodes a lookup in a set, a map or a verdict map.
     fn look_up(&mut self, data: Attributes<'_>) -> io::Result<()> {
         const VERDICT_REGISTER: u32 = 0;
+
         let set = Name { name: data.text(1), ..self.chain.clone() };
         let flags = self.set_flags.get(&set).copied().unwrap_or(TIMEOUT_OR_DYNAMIC);
         if flags & TIMEOUT_OR_DYNAMIC != 0 {
             // The kernel does not announce elements that expire or that a rule adds.
             self.steps.push(Step::PerPacket(format!("the dynamic set {}", set.name)));
         }
+
         let key = self.take(data.number(2)).filter(|_| flags & (INTERVAL | TIMEOUT_OR_DYNAMIC) == 0);
         let step = match (data.number(3), key) {
             (Some(VERDICT_REGISTER), key) => {
@@ -361,6 +376,7 @@ impl Decoder<'_> {
             }
             _ => Step::PerFlow,
         };
+
         // A catch-all element has no key, so a step that compares against known keys would miss it.
         self.push_match(match step {
             Step::Test { values, .. } if values.contains(&NO_KEY) => Step::PerFlow,

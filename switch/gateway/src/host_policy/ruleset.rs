@@ -165,11 +165,13 @@ impl Ruleset {
                     reaches_drop: false,
                     found: &mut found,
                 };
+
                 let reaches_policy = walk.chain(&base.name);
                 let may_drop = walk.reaches_drop || reaches_policy && base.has_drop_policy;
                 found.may_drop |= is_established && may_drop;
             }
         }
+
         found
     }
 
@@ -229,6 +231,7 @@ impl<'a> Walk<'a> {
                         return Exits { to_next_rule: true, to_caller: false };
                     }
                     may_miss |= results.is_empty() || results.contains(&false);
+
                     // A match that applies only to handshake segments is fine, since those segments go through the firewall.
                     let matches_later = LATER_SEGMENTS.into_iter().any(|flags| matches(flags.into()));
                     if *field == Field::TcpFlags && matches_later && results.contains(&false) {
@@ -266,16 +269,19 @@ impl<'a> Walk<'a> {
                     possible.map(|(_, verdict)| verdict).collect()
                 }
             };
+
             // A per-packet match is harmless for new flows, because the first packet always goes through the firewall.
             if let Some(name) = per_packet.filter(|_| self.is_established) {
                 self.refuse(chain, rule, name);
             }
+
             let exits: Vec<Exits> = verdicts.into_iter().map(|verdict| self.verdict(verdict)).collect();
             return Exits {
                 to_next_rule: may_miss || exits.iter().any(|exits| exits.to_next_rule),
                 to_caller: exits.iter().any(|exits| exits.to_caller),
             };
         }
+
         Exits { to_next_rule: true, to_caller: false }
     }
 

@@ -123,6 +123,7 @@ pub(crate) fn open_outbound(
     if let Some(obstacle) = &kernel.policy().for_tcp(remote).obstacle {
         return Err(obstacle.reason);
     }
+
     let own = cx.tables.ports.get(&tuple.port).ok_or(SocketReason::NotReady)?;
     // The eBPF programs deliver replies only to the port's own MAC address, so they cannot serve a nested container, for example.
     if own.mac != addresses.envelope.container {
@@ -132,19 +133,23 @@ pub(crate) fn open_outbound(
     if !own.has(tuple.container.ip()) {
         return Err(SocketReason::Ip);
     }
+
     if let Some(reason) = kernel.proxied.find(remote, cx.now) {
         return Err(reason);
     }
+
     // Preserve the container's source port if possible. With another port, the remote peer might still have state from another
     // container's connection.
     let port = Some(tuple.container.port()).filter(|port| gateway.ports.is_for_connections(*port));
     let (reservation, translation) =
         kernel.translate(&tuple, &addresses, remote, port.unwrap_or_default(), syn.seq, cx.now)?;
+
     let connection = *translation.connection();
     let flow = OffloadedConnection::new(tuple, addresses, translation, reservation, cx.now);
     let mut flow =
         OffloadedConnection { syn: *syn, is_opening: true, ip_fields: IpFields::of(packet), ..flow };
     flow.begin_handshake(kernel);
+
     let sent = kernel.send(&connection, flow.ip_fields, packet.transport, &mut gateway.io.buffer);
     gateway.io.cost += Cost::written(packet.transport.len());
     if let Err(error) = sent {
@@ -158,12 +163,14 @@ pub(crate) fn open_outbound(
             _ => Err(SocketReason::NotReady),
         };
     }
+
     kernel.expect_packets(&flow.reservation, tuple);
     // The caller has already checked the flow limit.
     let key = gateway.add(Flow::Offloaded(Box::new(flow))).map_err(not_ready)?;
     gateway.io.count(GatewayCounter::TranslatedFlows, 1);
     gateway.io.handshakes.begin(tuple, key, cx.now);
     gateway.io.scheduler.wake_about(key, cx.now + FIRST_CHECK);
+
     Ok(())
 }
 
@@ -277,6 +284,7 @@ impl OffloadedConnection {
             }
             self.forget_refusal();
         }
+
         let connection = *self.translation.connection();
         let header = &packet.transport[..packet.transport.len() - payload.len()];
         let part_bytes = packet.segment_bytes.map_or(payload.len(), usize::from).max(1);
@@ -285,14 +293,17 @@ impl OffloadedConnection {
             io.report(cx, self.tuple.port, packet, None, Problem::TooBig { mtu: connection.mtu });
             return Outcome::Flow(After::Keep);
         }
+
         self.ip_fields = IpFields::of(packet);
         self.require_entry(kernel, cx.now);
+
         if self.bypass.is_probing() && segment.flags == ACK && payload.is_empty() {
             let mut probe = header.to_vec();
             probe[4..8].copy_from_slice(&segment.seq.0.wrapping_sub(1).to_be_bytes());
             // Ignore errors, because the probe may be repeated.
             let _ = kernel.send(&connection, self.ip_fields, &probe, &mut io.buffer);
         }
+
         let parts = payload.len().div_ceil(part_bytes).max(1);
         for index in 0..parts {
             let offset = index * part_bytes;
@@ -301,12 +312,14 @@ impl OffloadedConnection {
             if index + 1 < parts {
                 part[13] &= !(FIN | PSH);
             }
+
             // If the send fails, the container will retransmit the segment.
             if kernel.send(&connection, self.ip_fields, &part, &mut io.buffer).is_ok() && !is_first {
                 self.record_passed(Direction::Outbound, kernel, cx.now);
             }
             io.cost += Cost::written(part.len());
         }
+
         Outcome::Flow(After::Keep)
     }
 
@@ -349,18 +362,22 @@ impl OffloadedConnection {
         let state = State::of(&sent);
         let are_missed = state == State::Connecting && self.misses_answers();
         self.count(sent, io, kernel, cx.now);
+
         if are_missed || self.is_killed(state) || !self.is_allowed(kernel, cx) {
             self.abort(are_missed, io, kernel, cx);
             return After::End;
         }
+
         self.closed_at = self.closed_at.or(Some(cx.now)).filter(|_| state == State::Closed);
         let idle = cx.now.saturating_duration_since(self.active_at);
         let age = cx.now.saturating_duration_since(self.opened_at);
         let is_probed = self.probe_after_reset(state, &sent, io, cx);
+
         if state == State::Connecting && !self.is_published() && self.is_given_up(age) {
             io.report_syn(cx, self.tuple.port, &self.addresses, self.syn.seq, Problem::HostUnreachable);
             return After::End;
         }
+
         // Retransmission intervals double. So if packets continued for some time after the close, extend the linger period by
         // that time.
         let busy = self.active_at.saturating_duration_since(self.closed_at.unwrap_or(self.active_at));
@@ -373,6 +390,7 @@ impl OffloadedConnection {
         if idle >= idle_max {
             return After::End;
         }
+
         // The container may keep sending after a reset that the remote peer has not accepted.
         let is_over = state == State::Closed && busy.is_zero();
         if is_over {
@@ -381,6 +399,7 @@ impl OffloadedConnection {
             self.abort(false, io, kernel, cx);
             return After::End;
         }
+
         let pause = match state {
             _ if is_probed => FIRST_CHECK,
             State::Closed => idle_max.min(CHECK_INTERVAL_MAX),
@@ -390,10 +409,12 @@ impl OffloadedConnection {
         if let Some(at) = self.bypass.next_probe_at().filter(|at| *at > cx.now) {
             io.scheduler.wake_about(key, at);
         }
+
         if !self.is_polled && !is_over && age >= POLLED_FROM {
             let event = EpollEvent::new(EpollFlags::EPOLLERR | EpollFlags::EPOLLET, key.data().as_ffi());
             self.is_polled = io.epoll.add(self.reservation.socket.stream(), event).is_ok();
         }
+
         After::Keep
     }
 
@@ -445,6 +466,7 @@ impl OffloadedConnection {
         if are_missed && !self.is_published() {
             kernel.proxied.add(self.translation.connection().remote, SocketReason::HostNat, cx.now);
         }
+
         if State::of(&self.sent) == State::Connecting {
             if self.is_published() {
                 return;
@@ -552,6 +574,7 @@ impl OffloadedConnection {
         if is_over {
             self.delete_entry(kernel);
         }
+
         // Errors cannot be handled here.
         let _ = self.translation.remove();
         // Reuse only outbound sockets. An inbound socket would stay bound to the published port, which may have been unpublished.
@@ -559,6 +582,7 @@ impl OffloadedConnection {
             return kernel.reservations.release(self.reservation);
         }
         drop(self.reservation);
+
         let expected = sent[1].acknowledged;
         if !is_over && expected != 0 {
             kernel.send_empty(&connection, self.ip_fields, expected, 0, RST, &mut io.buffer);
@@ -584,6 +608,7 @@ pub(crate) fn take_over(gateway: &mut Gateway, port: PortId, now: Instant) {
     if !left.is_empty() {
         gateway.offload.open(&gateway.io);
     }
+
     for translation in left {
         let Connection { container, remote, host, container_mac, gateway_mac, is_published, .. } =
             *translation.connection();
@@ -596,16 +621,19 @@ pub(crate) fn take_over(gateway: &mut Gateway, port: PortId, now: Instant) {
             let _ = translation.remove();
             continue;
         };
+
         let tuple = FlowTuple { port, protocol: PROTOCOL_TCP, container, remote: Some(remote) };
         let Some(addresses) = tuple.tcp_addresses(gateway_mac, container_mac) else { continue };
         let sent = translation.sent().unwrap_or_default();
         if let Some(kernel) = &mut gateway.offload.kernel {
             kernel.expect_packets(&reservation, tuple);
         }
+
         let bypass = Bypass::inherited(translation.is_offloaded().unwrap_or(true));
         let flow = OffloadedConnection::new(tuple, addresses, translation, reservation, now);
         let is_opening = is_published && State::of(&sent) == State::Connecting;
         let flow = OffloadedConnection { sent, is_opening, bypass, ..flow };
+
         // The flow limit was checked above.
         if let Ok(key) = gateway.add(Flow::Offloaded(Box::new(flow))) {
             if is_opening && let Some(kernel) = &mut gateway.offload.kernel {

@@ -72,11 +72,13 @@ pub(crate) fn begin(
     if asking >= LOOKUPS_PER_PORT_MAX {
         return Err(DropReason::EgressFlows);
     }
+
     let servers = &name.1.servers;
     let attempts =
         dns::Lookup::new(servers, &gateway.resolver.silent, rand::random_range(0..=u16::MAX).into(), cx.now);
     let socket = open(&servers.addresses).map_err(|_| DropReason::EgressUnreachable)?;
     let container = socket.local_addr().map_err(|_| DropReason::EgressUnreachable)?;
+
     // Use the same address for both ends, so that the tuple cannot collide with any other flow.
     let tuple = FlowTuple { port: name.0, protocol: PROTOCOL_UDP, container, remote: Some(container) };
     let lookup = Lookup {
@@ -90,10 +92,12 @@ pub(crate) fn begin(
         failure: None,
         answered_by: None,
     };
+
     let key = gateway.add(Flow::Lookup(Box::new(lookup)))?;
     gateway.resolver.asking.add(name.0, 1);
     gateway.resolver.lookups.insert(name, key);
     gateway.io.count(GatewayCounter::ForwardedQueries, 1);
+
     if let Some(Flow::Lookup(lookup)) = gateway.flows.get_mut(key)
         && lookup.advance(key, &mut gateway.io, &mut gateway.resolver, cx) == After::End
     {
@@ -196,6 +200,7 @@ impl Lookup {
         if let Some(answered) = self.answered_by {
             return self.listen(answered, key, io, resolver, cx);
         }
+
         loop {
             match self.attempts.next(cx.now) {
                 LookupAction::Ask(server) => self.ask(server, io, cx),
@@ -327,6 +332,7 @@ impl Transfer {
         if !write_queued(&self.stream, &mut self.query)? {
             return Ok(None);
         }
+
         loop {
             match self.stream.read(buffer) {
                 Ok(0) => return Err(io::ErrorKind::UnexpectedEof.into()),
@@ -334,6 +340,7 @@ impl Transfer {
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => return Ok(None),
                 Err(error) => return Err(error),
             }
+
             if let Some(message) = message(&self.response) {
                 self.is_complete = true;
                 return Ok(Some(message.to_vec()));

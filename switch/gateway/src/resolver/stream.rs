@@ -70,6 +70,7 @@ pub(crate) fn connect(gateway: &mut Gateway, cx: &Context<'_>, port: PortId) -> 
     if gateway.resolver.streams.counts.get(port) >= STREAMS_MAX {
         return Err(io::ErrorKind::QuotaExceeded.into());
     }
+
     let (theirs, ours) = gateway.resolver.streams.connect()?;
     let peer = theirs.local_addr()?;
     // No container has a loopback address, so this tuple cannot collide with any other flow.
@@ -83,6 +84,7 @@ pub(crate) fn connect(gateway: &mut Gateway, cx: &Context<'_>, port: PortId) -> 
         used_at: cx.now,
         is_ended: false,
     };
+
     let key = gateway.add(Flow::Stream(Box::new(stream))).map_err(|_| io::ErrorKind::QuotaExceeded)?;
     gateway.resolver.streams.answered.insert(key, Default::default());
     gateway.resolver.streams.counts.add(port, 1);
@@ -125,9 +127,11 @@ impl StreamTable {
         };
         let listener = self.listener.insert(listener);
         listener.set_nonblocking(true)?;
+
         // On the loopback interface, the handshake is complete when `connect` returns.
         let theirs = tcp::connect(listener.local_addr()?, None)?;
         let own = theirs.local_addr()?;
+
         loop {
             let (ours, from) = tcp::accept(listener)?;
             // Close connections from any other program that has found the port.
@@ -186,6 +190,7 @@ impl Stream {
                 self.used_at = now;
                 continue;
             }
+
             match self.socket.read(&mut io.buffer) {
                 Ok(0) => {
                     self.is_ended = true;
@@ -196,6 +201,7 @@ impl Stream {
                 Err(error) => return Err(error),
             }
         }
+
         Ok(())
     }
 }

@@ -20,6 +20,7 @@ pub(crate) fn has_responded(socket: &TcpStream, check: &PeerCheck, now: Instant)
             if tcp::is_acknowledged(socket)? {
                 return Ok(true);
             }
+
             // Any packet since the check began also counts, because the peer may have acknowledged only earlier data so far.
             let waited = now.saturating_duration_since(check.since);
             Ok(waited > TOLERANCE && tcp::silence(socket)? + TOLERANCE < waited)

@@ -125,17 +125,21 @@ pub(crate) fn publish(
         }
     }
     replaced.into_iter().for_each(|key| gateway.remove(key));
+
     if !sockets.is_empty() {
         gateway.listeners.open_prober(&mut gateway.io);
     }
+
     for (container_port, listener) in sockets {
         let container = SocketAddr::new(Ipv4Addr::UNSPECIFIED.into(), container_port);
         // The listener's address distinguishes it from other listeners for the same container port.
         let listens_at = listener.local_addr()?;
         let tuple = FlowTuple { port, protocol: PROTOCOL_TCP, container, remote: Some(listens_at) };
+
         listener.set_nonblocking(true)?;
         // Accepted sockets inherit these options.
         tcp::prepare(&listener)?;
+
         let now = Instant::now();
         let probing = ProbeState::new(tcp::cookie(&listener)?, served.contains(&tuple), now);
         let flow = PublishedTcpPort {
@@ -146,6 +150,7 @@ pub(crate) fn publish(
             probing,
             filter: None,
         };
+
         let key = gateway.add(Flow::Listen(Box::new(flow)));
         let key = key.map_err(|_| io::Error::other("the container has too many flows"))?;
         if let Some(Flow::Listen(flow)) = gateway.flows.get_mut(key) {
@@ -157,6 +162,7 @@ pub(crate) fn publish(
             gateway.io.scheduler.schedule(key, EpollFlags::empty());
         }
     }
+
     gateway.io.scheduler.fire_timer();
     Ok(())
 }
@@ -193,6 +199,7 @@ impl PublishedTcpPort {
         if self.filter.replace(wanted) == Some(wanted) {
             return;
         }
+
         let program = match wanted {
             Filter::Nothing => None,
             Filter::Marked => {
@@ -201,6 +208,7 @@ impl PublishedTcpPort {
             }
             Filter::Holding(hold) => listeners.prober.as_ref().map(|prober| prober.held.filter(hold)),
         };
+
         if tcp::set_filter(&self.listener, program).is_err() {
             // Without a filter, the socket serves all clients.
             let _ = tcp::set_filter(&self.listener, None);
@@ -249,6 +257,7 @@ impl PublishedTcpPort {
                         // Remove the filter that the accepted socket inherited from the listener.
                         let _ = tcp::set_filter(&socket, None);
                     }
+
                     self.probing.record_accepted(client);
                     self.admit(
                         key,
@@ -268,6 +277,7 @@ impl PublishedTcpPort {
                 }
             }
         }
+
         io.scheduler.schedule(key, EpollFlags::empty());
         false
     }
@@ -305,12 +315,14 @@ impl PublishedTcpPort {
     ) -> Option<InboundAddresses> {
         let (port, network) = cx.tables.port(self.tuple.port)?;
         let gateway = network.gateway?;
+
         let local = io.hairpins.client(cx, client, host);
         let local = local.and_then(|local| Some((local, local.addresses_for(self.tuple.port, cx.tables)?)));
         let (source_port, seen, is_direct) = match local {
             Some((local, (seen, answers))) => (local.address.port(), seen, answers == ReplyPath::Direct),
             None => (client.port(), ClientAddresses::new(client.ip(), self.tuple.port, cx.tables)?, false),
         };
+
         let envelope = Envelope {
             gateway: gateway.mac,
             container: port.mac,
@@ -318,6 +330,7 @@ impl PublishedTcpPort {
             destination: seen.container,
         };
         let addresses = TcpAddresses { envelope, source_port, destination_port: self.tuple.container.port() };
+
         let gateway = if seen.container.is_ipv4() {
             gateway.ipv4.map(IpAddr::V4)
         } else {
@@ -358,6 +371,7 @@ impl InboundAddresses {
                 Some(_) if self.use_gateway_address() => continue,
                 Some(_) => break,
             }
+
             gateway.listeners.remove_probe(&tuple);
             match gateway.claim_client(cx, &tuple) {
                 Ok(claim) => {
@@ -371,6 +385,7 @@ impl InboundAddresses {
                 Err(_) => self.next_port(),
             }
         }
+
         Err(DropReason::EgressFlows)
     }
 

@@ -70,13 +70,16 @@ impl ReceiveQueue {
             }
             return Ok(copied);
         };
+
         if offset > 0 && !self.can_peek_from {
             return tcp::peek_behind(socket, offset, buffer, scratch);
         }
+
         if self.peeks_from.unwrap_or(0) != offset {
             tcp::peek_from(socket, offset as u32)?;
             self.peeks_from = Some(offset);
         }
+
         let copied = socket.peek(buffer)?;
         self.peeks_from = self.peeks_from.map(|at| at + copied);
         Ok(copied)
@@ -94,6 +97,7 @@ impl ReceiveQueue {
                 }
                 self.chunks.push_back(vec![0; CHUNK_BYTES].into());
             }
+
             let bytes = (end - self.socket_offset()).min(CHUNK_BYTES - at % CHUNK_BYTES);
             // The data is queued, so the read cannot fail.
             let Ok(moved @ 1..) =
@@ -101,9 +105,11 @@ impl ReceiveQueue {
             else {
                 break;
             };
+
             self.in_memory.end += moved;
             self.peeks_from = self.peeks_from.map(|at| at.saturating_sub(moved));
         }
+
         self.memory_bytes() - before
     }
 
@@ -119,6 +125,7 @@ impl ReceiveQueue {
             self.chunks.drain(..start / CHUNK_BYTES);
             self.in_memory = start % CHUNK_BYTES..end - start + start % CHUNK_BYTES;
         }
+
         let mut left = bytes - in_memory;
         self.peeks_from = self.peeks_from.map(|at| at.saturating_sub(left));
         // Loop because each call stops at urgent data.
@@ -127,6 +134,7 @@ impl ReceiveQueue {
         {
             left -= removed;
         }
+
         before - self.memory_bytes()
     }
 }

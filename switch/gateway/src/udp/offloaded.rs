@@ -197,6 +197,7 @@ impl OffloadedFlows {
             if self.candidates.len() == CANDIDATES_MAX {
                 self.candidates.retain(|candidate| !candidate.is_old(now));
             }
+
             if self.candidates.len() < CANDIDATES_MAX {
                 let route = *route;
                 let candidate = Candidate { container, route, count, since: now, epoch, received_at: None };
@@ -279,6 +280,7 @@ impl UdpMapping {
             // Retry later. The external interface may have its eBPF program by then.
             return self.offloaded.postpone(candidate, cx.now + BUSY_WITHIN);
         };
+
         self.offloaded.open.push(OffloadedFlow {
             candidate,
             translation,
@@ -306,17 +308,20 @@ impl UdpMapping {
         let kernel = offload.open(io).ok_or(SocketReason::NotReady)?;
         let (port, network) = cx.tables.port(self.tuple.port).ok_or(SocketReason::NotReady)?;
         let gateway = network.gateway.ok_or(SocketReason::NotReady)?;
+
         let remote = route.to;
         kernel.check(cx, self.tuple.port, remote)?;
         // The eBPF programs deliver datagrams only to the port's own MAC address.
         if self.published.is_none() && port.mac != self.mac {
             return Err(SocketReason::Mac);
         }
+
         let own = route.from.map_or_else(|| own_address(remote), Ok).map_err(not_ready)?;
         let host = SocketAddr::new(own, self.sockets[route.socket].port());
         if kernel.is_taken(PROTOCOL_UDP, [host, remote], cx.now) {
             return Err(SocketReason::HostNat);
         }
+
         let is_published = self.published.is_some();
         let UplinkRoute { uplink, mtu, .. } = kernel.route(PROTOCOL_UDP, [host, remote], cx.now)?;
         let connection = Connection {
@@ -362,12 +367,14 @@ impl UdpMapping {
             let count = sent[at].packets.saturating_sub(before[at].packets);
             (count as usize, sent[at].bytes.saturating_sub(before[at].bytes) as usize)
         };
+
         let (count, bytes) = new(SENT);
         if count > 0 {
             self.usage.send(bytes, now);
             io.count_sent(count, bytes);
             flow.active_at[SENT] = now;
         }
+
         let (count, bytes) = new(RECEIVED);
         if count > 0 {
             self.usage.receive(bytes, now);
@@ -388,16 +395,19 @@ impl UdpMapping {
         {
             return CheckResult::Stop;
         }
+
         if idle < silence && silence >= SILENCE_MAX {
             // The peer has gone silent. A port-based rule on the host may route the socket's datagrams differently than the
             // offloaded datagrams.
             return CheckResult::BackOff;
         }
+
         if !flow.is_complete {
             if flow.sent[RECEIVED].packets == 0 {
                 let is_overdue = silence >= FIRST_DATAGRAM_TIMEOUT;
                 return if is_overdue { CheckResult::BackOff } else { CheckResult::Keep };
             }
+
             // Wait until the container's port is drained, so that offloaded datagrams do not overtake queued frames.
             if !cx.switch.has_unread_frames(self.tuple.port) {
                 if flow.translation.complete().is_err() {
@@ -406,6 +416,7 @@ impl UdpMapping {
                 flow.is_complete = true;
             }
         }
+
         let turns =
             [SENT, RECEIVED].map(|at| flow.samples[at].has_passed(flow.sent[at].has_sent_keepalive, cx.now));
         if flow.samples.iter().any(|samples| samples.is_lost(cx.now)) {
@@ -414,6 +425,7 @@ impl UdpMapping {
         if turns == [false; 2] && cx.now.saturating_duration_since(flow.renewed_at) < OFFLOAD_LIFETIME / 3 {
             return CheckResult::Keep;
         }
+
         flow.renewed_at = cx.now;
         // Look up the route again, because its MTU can change without notification. A different interface may need a different
         // source address.
@@ -452,6 +464,7 @@ pub(crate) fn take_over(gateway: &mut Gateway, cx: &Context<'_>, port: PortId) {
         let Connection { container, remote, host, container_mac, is_published, .. } =
             *translation.connection();
         let _ = translation.remove();
+
         let tuple = FlowTuple { port, protocol: PROTOCOL_UDP, container, remote: None };
         if !is_published && gateway.flows.find(&tuple).is_none() {
             // If this fails, the container's next datagram opens a new socket.
@@ -459,6 +472,7 @@ pub(crate) fn take_over(gateway: &mut Gateway, cx: &Context<'_>, port: PortId) {
             let mapping = UdpMapping::new(tuple, container_mac, vec![socket], cx.now);
             let _ = gateway.add_mapping(cx, Flow::Udp(Box::new(mapping)));
         }
+
         if let Some((_, Flow::Udp(mapping))) = gateway.flows.find(&tuple) {
             mapping.peers.add(peer(cx, remote));
             mapping.usage.record_peer_port(remote.port());

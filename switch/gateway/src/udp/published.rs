@@ -84,6 +84,7 @@ pub(super) fn admit(
         // A reply to this port would reach a tunnel endpoint.
         return None;
     }
+
     let client = Client { address, local: message.local, socket };
     // Hide the client's real address if the server's replies to it would bypass the NAT gateway. Such replies would have to
     // be diverted, and fragments cannot be distinguished from other traffic between the two containers.
@@ -102,9 +103,11 @@ pub(super) fn admit(
             )
         }
     };
+
     let Some(vni) = shared_network(cx, port) else {
         return Some((clients.admit(client, visible_as), container));
     };
+
     // The container may already see the same address and port for a client that connects through another node.
     let mut seen = match visible_as {
         VisibleAs::Address(seen) => seen,
@@ -147,6 +150,7 @@ pub(crate) fn publish(
     for (container_port, socket) in listeners {
         sockets.entry(container_port).or_default().push(DatagramSocket::published(socket)?);
     }
+
     let addresses =
         |sockets: &[DatagramSocket]| sockets.iter().map(DatagramSocket::local_address).collect::<Vec<_>>();
     let kept = gateway.flows.iter().filter_map(|(_, flow)| match flow {
@@ -159,6 +163,7 @@ pub(crate) fn publish(
     });
     let kept: BTreeSet<u16> = kept.collect();
     sockets.retain(|container_port, _| !kept.contains(container_port));
+
     // Remove the old published mappings. Also remove outbound mappings of newly published ports, which send from the published
     // socket instead.
     let is_replaced = |flow: &Flow| match flow {
@@ -170,6 +175,7 @@ pub(crate) fn publish(
         _ => false,
     };
     gateway.flows.keys_where(is_replaced).into_iter().for_each(|key| gateway.remove(key));
+
     for (container_port, sockets) in sockets {
         let tuple = tuple(port, container_port);
         let mut mapping = UdpMapping::new(tuple, MacAddr([0; 6]), sockets, Instant::now());

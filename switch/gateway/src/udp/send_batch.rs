@@ -67,6 +67,7 @@ pub(crate) fn flush(gateway: &mut Gateway, cx: &Context<'_>) {
         let BatchKey { container, route, .. } = &batch_key;
         mapping.record_sent(*container, route, send_batch.count, offload, cx.now);
     }
+
     if let Err(refused) = sent {
         (0..send_batch.count).for_each(|_| cx.switch.count_drop(Some(mapping.tuple.port), refused.reason));
         let problem = refused.mtu.map(|mtu| Problem::TooBig { mtu }).or_else(|| Problem::of(refused.reason));

@@ -141,12 +141,14 @@ impl OffloadedConnection {
         if self.follow_route(kernel, cx) == After::End {
             return After::End;
         }
+
         let policy = kernel.policy();
         let generation = policy.firewall_generation;
         let may_drop = policy.for_tcp(remote).may_drop;
         // A new interface also counts as a change, because firewall rules can match on the interface.
         let is_changed = self.bypass.firewall_generation.replace(generation) != Some(generation)
             || self.translation.connection().uplink != uplink;
+
         let is_due = match self.bypass.entry {
             Entry::UpdatedAt(at) => cx.now >= at + TRACK_EVERY,
             _ => cx.now >= self.opened_at + TRACK_EVERY,
@@ -154,6 +156,7 @@ impl OffloadedConnection {
         if is_changed || is_due || self.bypass.obstacle.is_some() {
             self.update_entry(kernel, cx.now);
         }
+
         match self.bypass.entry {
             Entry::Taken => return After::End,
             Entry::Missing if is_changed => self.verify_as_new(generation),
@@ -161,6 +164,7 @@ impl OffloadedConnection {
             _ if is_changed => self.bypass.is_unverified = [false; 2],
             _ => {}
         }
+
         self.apply_bypass();
         self.probe(io, cx);
         After::Keep
@@ -176,6 +180,7 @@ impl OffloadedConnection {
             return if is_replaced { After::End } else { After::Keep };
         }
         self.bypass.address_missing_since = None;
+
         let route = kernel.find_route(PROTOCOL_TCP, [host, remote], cx.now);
         self.bypass.obstacle = match route.map(|route| (route, kernel.obstacle(PROTOCOL_TCP, remote, route)))
         {
@@ -187,6 +192,7 @@ impl OffloadedConnection {
             Ok((route, Some(SocketReason::NotReady))) if route.uplink == uplink => self.bypass.obstacle,
             Ok((_, obstacle)) => obstacle,
         };
+
         if let Ok(route) = route {
             if self.bypass.obstacle.is_some() {
                 self.apply_bypass();
@@ -196,6 +202,7 @@ impl OffloadedConnection {
             // After an error, the next check tries again.
             let _ = self.translation.set_route(route.uplink, mtu);
         }
+
         After::Keep
     }
 
@@ -215,16 +222,19 @@ impl OffloadedConnection {
         let policy = kernel.policy();
         let Assessment { is_stateful, has_nat, .. } = *policy.for_tcp(remote);
         let generation = policy.firewall_generation;
+
         // A retransmitted SYN must not count as established.
         if self.translation.sent().is_ok_and(|[_, remote]| remote.packets == 0) {
             return;
         }
+
         let tracking = if is_stateful { Some(&mut kernel.tracking) } else { kernel.tracking(now) };
         let Some(tracking) = tracking else { return };
         // With a stateful firewall, creating a conntrack entry would bypass the rules for new connections, so only an inherited
         // entry is recreated. Otherwise, an entry is needed only if the host has NAT rules.
         let may_create = if is_stateful { self.bypass.entry == Entry::Inherited } else { has_nat };
         let updated = tracking.establish(client_and_server(&connection), TRACKED_FOR, may_create);
+
         self.bypass.entry = match updated.map_err(|error| error.kind()) {
             Ok(()) => Entry::UpdatedAt(now),
             Err(ErrorKind::AlreadyExists) => Entry::Taken,

@@ -72,6 +72,7 @@ impl ClientSyn<'_> {
                 (address(8)?.into(), address(24)?.into(), header[7], rest)
             }
         };
+
         let (segment, _) = Segment::parse(transport)?;
         let port = |at: usize| u16::from_be_bytes([transport[at], transport[at + 1]]);
         let client = SocketAddr::new(source, port(0));
@@ -215,9 +216,11 @@ impl ClientChoice {
             return SocketReason::Host;
         }
         let Some(kernel) = &mut offload.kernel else { return SocketReason::NotReady };
+
         let fallback = self.fallback.filter(|(fallback, _)| *fallback == client).map(|(_, reason)| reason);
         let mut reason = kernel.check(cx, port, client).err().or(fallback);
         reason = reason.or(kernel.policy().for_tcp(client).obstacle.as_ref().map(|obstacle| obstacle.reason));
+
         if self.cookie.is_some()
             && let Ok(host) = accepted.local_addr()
         {
@@ -226,6 +229,7 @@ impl ClientChoice {
             let route = kernel.route(PROTOCOL_TCP, [host, client], cx.now);
             reason = reason.or(route.err());
         }
+
         reason.unwrap_or(SocketReason::NotReady)
     }
 }
@@ -236,8 +240,10 @@ pub(crate) fn serve(gateway: &mut Gateway, cx: &Context<'_>, round: u64) -> bool
         let Some(kernel) = &mut gateway.offload.kernel else { return false };
         let received = kernel.receive();
         let Some(received) = received else { return false };
+
         let (Received::First(FirstPacket { socket, .. }) | Received::Segment { socket, .. }) = &received;
         let served = kernel.served.get(socket).copied();
+
         gateway.io.cost = Cost::REQUEST;
         match received {
             Received::First(mut first) => {
@@ -253,10 +259,12 @@ pub(crate) fn serve(gateway: &mut Gateway, cx: &Context<'_>, round: u64) -> bool
                 }
             }
         }
+
         if let Some(served) = served {
             gateway.io.scheduler.charge(served.tuple.port, gateway.io.cost, round);
         }
     }
+
     true
 }
 
@@ -300,11 +308,13 @@ fn open_inbound(
     let syn = ClientSyn::parse(packet).ok_or(SocketReason::NotReady)?;
     let FlowTuple { port: id, container, .. } = served.tuple;
     let (port, network) = cx.tables.port(id).ok_or(SocketReason::NotReady)?;
+
     let seen = ClientAddresses::new(syn.client.ip(), id, cx.tables);
     let seen = seen.filter(|seen| seen.client == syn.client.ip()).ok_or(SocketReason::StandIn)?;
     // The SYN's source address could be spoofed, so it must not open a path from the container to a forbidden address.
     let is_reached = reach(cx.tables, network, seen.client, Service::Tcp(syn.client.port()));
     is_reached.map_err(|_| SocketReason::Forbidden)?;
+
     let container = SocketAddr::new(seen.container, container.port());
     let tuple = FlowTuple { port: id, protocol: PROTOCOL_TCP, container, remote: Some(syn.client) };
     if served.listener.is_none() && !is_published(gateway, served, syn.host) {
@@ -317,6 +327,7 @@ fn open_inbound(
         }
         return Err(SocketReason::NotReady);
     }
+
     match gateway.flows.find(&tuple) {
         Some((key, Flow::Offloaded(flow))) if flow.serves(&syn) => {
             let kernel = gateway.offload.kernel.as_mut().ok_or(SocketReason::NotReady)?;
@@ -329,14 +340,17 @@ fn open_inbound(
         Some(_) => return Err(SocketReason::StandIn),
         None => {}
     }
+
     // If the client uses this source port for a connection through another node, the proxy assigns it a different port.
     let claim = gateway.claim_client(cx, &tuple).map_err(|_| SocketReason::StandIn)?;
     gateway.admit(id).map_err(not_ready)?;
     let kernel = gateway.offload.for_clients(&gateway.io, id, syn.client).ok_or(SocketReason::NotReady)?;
     let addresses = network.gateway.and_then(|gateway| tuple.tcp_addresses(gateway.mac, port.mac));
     let addresses = addresses.ok_or(SocketReason::NotReady)?;
+
     let flow = translate(kernel, cx, tuple, addresses, interface, &syn)?;
     flow.send_to_container(syn.transport, syn.hops, &mut gateway.io, cx);
+
     // The flow limit was checked above.
     let key = gateway.add(Flow::Offloaded(Box::new(flow))).map_err(not_ready)?;
     gateway.flows.keep_claim(tuple, claim);
@@ -420,6 +434,7 @@ impl OffloadedConnection {
             if self.delete_entry(kernel) {
                 return;
             }
+
             self.count(sent, io, kernel, cx.now);
             self.end_handshake(io, kernel);
             self.restart();
@@ -431,6 +446,7 @@ impl OffloadedConnection {
         } else {
             self.forget_refusal();
         }
+
         self.send_to_container(syn.transport, syn.hops, io, cx);
     }
 

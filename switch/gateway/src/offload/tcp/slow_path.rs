@@ -25,12 +25,14 @@ impl OffloadedConnection {
     ) {
         let Connection { host, remote, mtu, .. } = *self.translation.connection();
         let Some((segment, payload)) = Segment::parse(transport) else { return };
+
         // No socket has verified the checksum. After GRO, or from a virtual interface, the checksum covers only the
         // pseudo-header.
         let sum = pseudo_header(remote.ip(), host.ip(), PROTOCOL_TCP, transport.len());
         let is_intact = transport[16..18] == sum.folded().to_be_bytes() || sum.bytes(transport).is_intact();
         // The segment may belong to a previous connection that used this socket.
         let has_ports = transport[..4] == *[remote, host].map(|end| end.port().to_be_bytes()).as_flattened();
+
         let Ok([container, before]) = self.translation.sent() else { return };
         let is_first = segment.flags & (SYN | ACK | RST) == SYN;
         let fits = self.addresses.envelope.transport_at() + transport.len() <= io.buffer.len();
@@ -42,13 +44,16 @@ impl OffloadedConnection {
         {
             return;
         }
+
         // If this fails, the connection is closed at its next check.
         let after = add(before, &segment, payload.len(), container.finished_at);
         let _ = self.translation.update_received(before, after);
         self.record_passed(Direction::Inbound, kernel, cx.now);
+
         if payload.is_empty() {
             return self.send_to_container(transport, HOPS, io, cx);
         }
+
         let port_mtu = cx.tables.ports.get(&self.tuple.port).map_or(mtu, |port| port.mtu);
         let segment_bytes = mss(port_mtu, remote.is_ipv6());
         let length = self.addresses.write_forwarded(transport, segment_bytes, &mut io.buffer);

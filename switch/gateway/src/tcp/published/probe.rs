@@ -254,16 +254,19 @@ fn begin_probe(
     if !offloads && port.probing.has_server && !cx.tables.outside.is_host(client.ip()) {
         return None;
     }
+
     // The listener's filter or timer may need an update.
     if !offloads || port.probing.probes_until.is_none() {
         gateway.io.scheduler.schedule(listener, EpollFlags::empty());
     }
+
     if !offloads && port.has_replica(&gateway.listeners) {
         return None;
     }
     if gateway.listeners.replicas.prefers_other(port.listens_at, port.tuple.port, None, cx.tables) {
         return None;
     }
+
     let probes = &mut gateway.listeners.prober.as_mut()?.probes;
     if probes.len() >= PROBES_MAX {
         probes.retain(|_, probe| cx.now < probe.expires_at);
@@ -273,12 +276,14 @@ fn begin_probe(
         port.probing.has_server = true;
         return None;
     }
+
     port.probing.record_probe(cx.now);
     let mut ends = port.addresses_for(client, || Some(host), &gateway.io, cx)?;
     // The client has retransmitted its SYN, so the container does not answer.
     if offloads && gateway.listeners.remove_probe(&ends.tuple()).is_some() {
         return None;
     }
+
     let reserved = ends.reserve(gateway, cx).ok()?;
     let tuple = reserved.tuple;
     let probe = Probe {
@@ -291,6 +296,7 @@ fn begin_probe(
         is_repeated: false,
         reserved,
     };
+
     gateway.listeners.send_probe(&mut gateway.io, cx, tuple, probe);
     Some(())
 }
@@ -305,6 +311,7 @@ pub(crate) fn handle_response(
     if !answer.has(ACK) {
         return false;
     }
+
     let Some(mut probe) = gateway.listeners.remove_probe(&tuple) else { return false };
     let is_for_probe = answer.ack == probe.seq + 1;
     if is_for_probe && answer.has(RST) {
@@ -313,6 +320,7 @@ pub(crate) fn handle_response(
         }
         return true;
     }
+
     if let Some(reset) = answer.refusal(0) {
         gateway.io.write_segment(cx, tuple.port, &probe.addresses, &reset);
     }
@@ -321,6 +329,7 @@ pub(crate) fn handle_response(
         gateway.listeners.send_probe(&mut gateway.io, cx, tuple, Probe { is_repeated: true, ..probe });
         return true;
     }
+
     if probe.offloads {
         // The connection reserves its addresses itself.
         drop(probe.reserved);
@@ -329,6 +338,7 @@ pub(crate) fn handle_response(
         }
         return true;
     }
+
     let client = ClientSyn::parse(&probe.syn.packet).map(|syn| syn.client);
     if let Some(Flow::Listen(port)) = gateway.flows.get_mut(probe.listener) {
         port.probing.has_server = true;
@@ -338,6 +348,7 @@ pub(crate) fn handle_response(
         port.renew_filter(&gateway.listeners, &gateway.offload, cx.now);
         gateway.io.scheduler.schedule(probe.listener, EpollFlags::empty());
     }
+
     gateway.io.release_syn(&mut probe.syn.packet);
     true
 }
