@@ -56,6 +56,7 @@ impl RuleChanges {
             }
             guard.clear_ready();
         }
+
         Ok(())
     }
 }

@@ -46,6 +46,7 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
     visit(ns, async |handle| {
         let mut found = Addresses::default();
         let assigned = list(handle.address().get().execute(), "addresses").await?;
+
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             let routes = list_routes(&handle, family).await?;
             for route in routes.iter().filter(|route| route.header.table == RT_TABLE_LOCAL) {
@@ -55,8 +56,10 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
                     _ => {}
                 }
             }
+
             let defaults = routes.iter().filter(|route| route.header.destination_prefix_length == 0);
             found.ipv6_routers.extend(defaults.flat_map(next_hops).filter(IpAddr::is_ipv6));
+
             let way_out = default_interface(&routes);
             let of_family = assigned.iter().filter(|address| address.header.family == family);
             let best = of_family.filter_map(|address| rank(address, way_out)).min();
@@ -66,6 +69,7 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
                 None => {}
             }
         }
+
         let on_port = |address: &AddressMessage| {
             // Check the interface type too. An interface that another program created keeps the vswitch alias after it returns
             // from a container.
@@ -74,6 +78,7 @@ pub fn addresses(ns: &NetNs) -> Result<Addresses, NetlinkError> {
             Some((link.mac?, address_of(address)?))
         };
         found.on_ports = assigned.iter().filter_map(on_port).collect();
+
         found.local.sort_unstable();
         found.broadcast.sort_unstable();
         found.on_ports.sort_unstable();
@@ -110,6 +115,7 @@ pub fn interfaces(ns: &NetNs) -> Result<Vec<Interface>, NetlinkError> {
         for family in [AddressFamily::Inet, AddressFamily::Inet6] {
             usual.extend(default_interface(&list_routes(&handle, family).await?));
         }
+
         let interface = |link: &Link| Interface {
             index: link.index,
             is_ethernet: link.mac.is_some(),
@@ -139,6 +145,7 @@ pub fn stable_addresses(ns: &NetNs) -> Result<Vec<StableAddress>, NetlinkError> 
         let links = list(get_links(&handle).execute(), "interfaces").await?;
         let links: Vec<_> = links.into_iter().map(|link| (is_physical(&link), link_of(link))).collect();
         let assigned = list(handle.address().get().execute(), "addresses").await?;
+
         let stable = |address: &AddressMessage| {
             let ((_, index, is_deprecated, is_secondary), ip) = rank(address, None)?;
             let (is_physical, link) = links.iter().find(|(_, link)| link.index == index && link.up)?;
@@ -154,6 +161,7 @@ pub fn stable_addresses(ns: &NetNs) -> Result<Vec<StableAddress>, NetlinkError> 
                 is_ours: link.is_ours,
             })
         };
+
         Ok(assigned.iter().filter_map(stable).collect())
     })
 }
@@ -232,6 +240,7 @@ fn changes_way(message: &RouteNetlinkMessage, known: &mut HashSet<(u32, Option<I
         IpAddr::V4(ip) => ip.is_link_local() || ip.is_multicast(),
         IpAddr::V6(ip) => ip.is_unicast_link_local() || ip.is_multicast(),
     };
+
     match message {
         RouteNetlinkMessage::NewAddress(message) => is_wide(message) && known.insert(address(message)),
         RouteNetlinkMessage::DelAddress(message) => {

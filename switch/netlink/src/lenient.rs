@@ -83,6 +83,7 @@ fn repair_datagram(mut rest: &[u8]) -> Vec<u8> {
             repaired.extend(error(header, -libc::EMSGSIZE));
             break;
         };
+
         match body.first_chunk().map(|code| i32::from_ne_bytes(*code)) {
             // rtnetlink would take a failed dump for a complete one.
             Some(code @ ..0) if kind == NLMSG_DONE => repaired.extend(error(header, code)),
@@ -91,8 +92,10 @@ fn repair_datagram(mut rest: &[u8]) -> Vec<u8> {
             }
             _ => repaired.extend(decodable(header, kind, body)),
         }
+
         rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
     }
+
     repaired
 }
 
@@ -121,6 +124,7 @@ fn repair(header: &[u8], kind: u16, body: &[u8]) -> Option<Vec<u8>> {
         libc::RTM_NEWQDISC => 20,
         _ => return None,
     })?;
+
     let build = |kept: &[u8]| message(header, kind, &[fixed, kept].concat());
     let mut kept = Vec::new();
     for (number, value) in attributes(rest) {
@@ -139,10 +143,12 @@ fn repair(header: &[u8], kind: u16, body: &[u8]) -> Option<Vec<u8>> {
             (libc::RTM_NEWROUTE, libc::RTA_MULTIPATH) => plain_next_hops(value)?,
             _ => continue,
         };
+
         if fits(&value) {
             kept.extend(encode(number, &value));
         }
     }
+
     Some(build(&kept)).filter(|message| decodes(message))
 }
 

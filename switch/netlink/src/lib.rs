@@ -199,16 +199,19 @@ pub fn configure(ns: &NetNs, name: &str, config: &LinkConfig) -> Result<(), Netl
             ipv6::set_up(name, config.addresses.iter().any(|address| matches!(address, IpNet::V6(_))));
         }
         set_link(&handle, &link, config, LinkUnspec::new_with_index(link.index).up()).await?;
+
         let mut ipv6 = true;
         for &address in &config.addresses {
             let added = unless_ipv6_off(address.addr(), add_address(&handle, &link, address).await);
             ipv6 &= added.map_err(request(|| format!("adding {address} to {name}")))?;
         }
+
         let found = if config.gateways.is_empty() { Vec::new() } else { list_all_routes(&handle).await? };
         for &gateway in config.gateways.iter().filter(|gateway| gateway.is_ipv4() || ipv6) {
             let replaced = replace_default_route(&handle, &found, &link, gateway, config.route_metric).await;
             replaced.map_err(request(|| format!("setting the default route via {gateway} on {name}")))?;
         }
+
         if !ipv6 {
             tracing::warn!(interface = name, "IPv6 is disabled on this interface; configuring only IPv4");
         } else if !link.up {
@@ -251,9 +254,11 @@ pub fn take_qdisc(ns: &NetNs, link: &Link) -> Result<(), NetlinkError> {
             let without = without_qdisc(&handle, link).await;
             without.map_err(request(|| format!("removing the qdisc from {}", link.name)))?;
         }
+
         if link.attached_queues.is_none() || link.tx_queue_frames != PREPARED_QUEUE_FRAMES {
             return Ok(());
         }
+
         let length = LinkAttribute::TxQueueLen(TX_QUEUE_FRAMES);
         let set =
             handle.link().set(LinkUnspec::new_with_index(link.index).append_extra_attribute(length).build());
@@ -319,6 +324,7 @@ pub fn set_default_routes(ns: &NetNs, routes: &[(String, IpAddr)]) -> Result<(),
         for (name, gateway) in routes {
             route_by_default(&handle, &found, &existing(&handle, name).await?, *gateway).await?;
         }
+
         let is_wanted =
             |route: &RouteMessage| routes.iter().any(|(_, wanted)| gateway_of(route) == Some(*wanted));
         let found = list_all_routes(&handle).await?;
@@ -331,6 +337,7 @@ pub fn set_default_routes(ns: &NetNs, routes: &[(String, IpAddr)]) -> Result<(),
                 done => done.map_err(request(|| "removing a default route".into()))?,
             }
         }
+
         Ok(())
     })
 }
@@ -451,6 +458,7 @@ async fn set_link(
         let without = without_qdisc(handle, link).await;
         without.map_err(request(|| format!("removing the qdisc from {}", link.name)))?;
     }
+
     if link.mac != Some(config.mac) {
         message = message.address(config.mac.0.to_vec());
     }
@@ -466,8 +474,10 @@ async fn set_link(
     if link.gso_bytes != config.gso_bytes && config.gso_bytes <= GSO_BYTES {
         message = message.append_extra_attribute(LinkAttribute::GsoMaxSize(config.gso_bytes));
     }
+
     let set = handle.link().set(message.build()).execute().await;
     set.map_err(request(|| format!("setting up {} (MAC {}, MTU {})", link.name, config.mac, config.mtu)))?;
+
     if link.gso_bytes != config.gso_bytes && config.gso_bytes > GSO_BYTES {
         set_big_frames(handle, link.index, &link.name, config.gso_bytes).await;
     }
@@ -495,8 +505,10 @@ async fn without_qdisc(handle: &Handle, link: &Link) -> Result<(), rtnetlink::Er
     let mut message = TcMessage::with_index(link.index as i32);
     message.header.parent = TcHandle::ROOT;
     message.attributes.push(TcAttribute::Kind(NOQUEUE.into()));
+
     let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(message));
     request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE | NLM_F_REPLACE;
+
     let mut answers = handle.clone().request(request)?;
     while let Some(answer) = answers.next().await {
         match answer.payload {
@@ -506,6 +518,7 @@ async fn without_qdisc(handle: &Handle, link: &Link) -> Result<(), rtnetlink::Er
             _ => {}
         }
     }
+
     Ok(())
 }
 
@@ -572,6 +585,7 @@ fn link_of(message: LinkMessage) -> Link {
         has_carrier: message.header.flags.contains(LinkFlags::LowerUp),
         ..Link::default()
     };
+
     let mut is_veth = false;
     let mut lower = None;
     let ethernet = message.header.link_layer_type == LinkLayerType::Ether;
@@ -606,6 +620,7 @@ fn link_of(message: LinkMessage) -> Link {
             _ => {}
         }
     }
+
     link.peer = lower.filter(|_| is_veth);
     link
 }

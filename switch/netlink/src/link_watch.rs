@@ -155,10 +155,12 @@ fn state_in(message: &[u8; MESSAGE_BYTES], index: u32) -> io::Result<Option<Link
     if i32::from(kind) == libc::NLMSG_ERROR {
         return Err(io::Error::from_raw_os_error(i32::from_ne_bytes(words[4]).wrapping_neg()));
     }
+
     // A bridge sends the same types of messages about its ports, with its own address family.
     if i32::from(message[16]) != libc::AF_UNSPEC || index_in(message) != index {
         return Ok(None);
     }
+
     match kind {
         libc::RTM_NEWLINK => {
             let is_up = i32::from_ne_bytes(words[6]) & libc::IFF_UP != 0;

@@ -39,14 +39,17 @@ pub fn parent(ns: &NetNs, name: &str) -> Result<Option<Parent>, NetlinkError> {
             found => found.map_err(request(|| format!("looking up {name}")))?,
         };
         let Some(message) = found.into_iter().next() else { return Ok(None) };
+
         let index = message.header.index;
         let flags = message.header.flags;
         let master = attribute!(message, LinkAttribute::Controller).copied();
+
         let assigned =
             list(handle.address().get().set_link_index_filter(index).execute(), "addresses").await?;
         let addresses = assigned.iter().filter(|address| address.header.scope != AddressScope::Link);
         let routes = list_routes(&handle, AddressFamily::Inet).await?;
         let defaults = routes.iter().filter(|route| route.header.destination_prefix_length == 0);
+
         Ok(Some(Parent {
             link: link_of(message),
             has_carrier: flags.contains(LinkFlags::LowerUp),

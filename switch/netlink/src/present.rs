@@ -35,6 +35,7 @@ pub fn present(ns: &NetNs) -> Result<Vec<Present>, NetlinkError> {
         let assigned = list(handle.address().get().execute(), "addresses").await?;
         let routes = list_all_routes(&handle).await?;
         let neighbors = list(handle.neighbours().get().execute(), "neighbors").await?;
+
         let neighbors_on = |index| neighbors.iter().filter(move |known| known.header.ifindex == index);
         let of = |link: Link| Present {
             addresses: assigned

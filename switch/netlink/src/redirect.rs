@@ -65,6 +65,7 @@ impl Redirect {
                     [Load(PROTOCOL), Equal(&protocol)],
                     [Load(DESTINATION_PORT), Equal(&port)],
                 ];
+
                 rules.insert_rule(
                     NAT.name,
                     &[is_request.as_flattened(), &[DestinationNatTo(target)]].concat(),
@@ -77,6 +78,7 @@ impl Redirect {
             }
             rules
         };
+
         let owner = Socket::open()?;
         // A kernel may be built without zones.
         owner.commit(&rules(true)).or_else(|_| owner.commit(&rules(false)))?;

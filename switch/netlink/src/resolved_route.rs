@@ -36,12 +36,15 @@ pub fn resolve_route(ns: &NetNs, to: IpAddr) -> Result<Option<ResolvedRoute>, Ne
         };
         let Some(route) = routes.first() else { return Ok(None) };
         let Some(index) = interface_of(route) else { return Ok(None) };
+
         let next_hop = gateway_of(route).unwrap_or(to);
         let source = attribute!(route, RouteAttribute::PrefSource).and_then(ip_in);
         let Some(link) = find_at(&handle, index).await? else { return Ok(None) };
+
         let neighbors = list(handle.neighbours().get().execute(), "neighbors").await?;
         let neighbor = neighbors.iter().filter(|known| known.header.ifindex == index);
         let neighbor = neighbor.filter_map(known).find(|(ip, _)| *ip == next_hop).map(|(_, mac)| mac);
+
         Ok(Some(ResolvedRoute { link, next_hop, source, neighbor }))
     })
 }
@@ -64,10 +67,12 @@ pub fn route_mtu(ns: &NetNs, from: IpAddr, to: &[IpAddr]) -> Result<Option<Route
             let Ok(query) = route_to(to.into()).source_prefix(from, IpNet::from(from).prefix_len()) else {
                 continue;
             };
+
             let routes = match collect(handle.route().get(query.build()).execute()).await {
                 Err(e) if is_unreachable(errno(&e)) => continue,
                 found => found.map_err(request(|| format!("looking up the route to {to}")))?,
             };
+
             let Some(route) = routes.iter().find(|route| route.header.kind == RouteType::Unicast) else {
                 continue;
             };
@@ -87,6 +92,7 @@ pub fn route_mtu(ns: &NetNs, from: IpAddr, to: &[IpAddr]) -> Result<Option<Route
                 interface: link.name,
             });
         }
+
         Ok(mtus.into_iter().min_by_key(|route| route.mtu))
     })
 }

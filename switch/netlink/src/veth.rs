@@ -52,13 +52,16 @@ pub fn add_veth(
         if !has_offloads {
             end = end.append_extra_attribute(LinkAttribute::GsoMaxSegs(1));
         }
+
         let peer = InfoData::Veth(InfoVeth::Peer(end.build()));
         let pair = LinkVeth::new(host.name, far_name).mtu(config.mtu).index(host.index).set_info_data(peer);
         // The default of one queue per CPU would only waste memory.
         let pair = pair.append_extra_attribute(LinkAttribute::NumTxQueues(1));
         let pair = pair.append_extra_attribute(LinkAttribute::NumRxQueues(1));
+
         let made = handle.link().add(pair.up().build()).execute().await;
         made.map_err(request(|| format!("creating the interface {far_name}")))?;
+
         // Otherwise the kernel would segment the large frames that are transmitted on the host end.
         if config.gso_bytes > crate::GSO_BYTES {
             crate::set_big_frames(&handle, host.index, host.name, config.gso_bytes).await;
@@ -86,9 +89,11 @@ pub fn add_nat_link(
         let pair = LinkVeth::new(name, far_name).index(index).set_info_data(peer);
         handle.link().add(pair.up().build()).execute().await.map_err(request(what))
     })?;
+
     let far_index = link(ns, name)?.and_then(|link| link.peer);
     let far_index = far_index.ok_or_else(|| NetlinkError::NoLink(name.into()))?;
     let far_end = link_at(far, far_index)?.ok_or_else(|| NetlinkError::NoLink(far_name.into()))?;
+
     visit(far, async |handle| {
         ipv6::set_up(&far_end.name, false);
         let up = LinkUnspec::new_with_index(far_index).up().build();
@@ -137,6 +142,7 @@ async fn ask_number(handle: &Handle, far: &NetNs) -> Result<Option<i32>, rtnetli
     question.attributes.push(NsidAttribute::Fd(far.as_fd().as_raw_fd() as u32));
     let mut asked = NetlinkMessage::from(RouteNetlinkMessage::GetNsId(question));
     asked.header.flags = NLM_F_REQUEST;
+
     let mut answers = handle.clone().request(asked)?;
     while let Some(answer) = answers.next().await {
         match answer.payload {
@@ -147,6 +153,7 @@ async fn ask_number(handle: &Handle, far: &NetNs) -> Result<Option<i32>, rtnetli
             _ => {}
         }
     }
+
     Ok(None)
 }
 
@@ -201,10 +208,12 @@ pub fn delete_links(ns: &NetNs, names: &[&str], group: u32) -> Result<(), Netlin
             let set = unless_gone(handle.link().set(grouped).execute().await);
             has_any |= set.map_err(request(|| format!("removing {name}")))?;
         }
+
         // The kernel searches all interfaces of the namespace for the group.
         if !has_any {
             return Ok(());
         }
+
         let mut all = handle.link().del(0);
         all.message_mut().attributes.push(LinkAttribute::Group(group));
         let removed = unless_gone(all.execute().await);
