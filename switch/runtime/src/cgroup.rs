@@ -49,6 +49,7 @@ fn create_below(root: &Path, name: &str, limits: &Limits) -> Result<PathBuf, Cgr
     let parent = root.join(PARENT);
     let group = parent.join(name);
     let controllers = controllers(limits);
+
     let mut attempt = 0;
     loop {
         attempt += 1;
@@ -63,6 +64,7 @@ fn create_below(root: &Path, name: &str, limits: &Limits) -> Result<PathBuf, Cgr
             Ok(()) => break,
         }
     }
+
     write_limits(&group, limits)?;
     Ok(group)
 }
@@ -91,6 +93,7 @@ fn delegate(directory: &Path, controllers: &[&'static str]) -> Result<(), Cgroup
     let has = |text: &str, name: &str| text.split_whitespace().any(|word| word == name);
     let available = words("cgroup.controllers");
     let enabled = words("cgroup.subtree_control");
+
     for controller in controllers {
         if !has(&available, controller) {
             return Err(CgroupError::NoController { controller, root: directory.into() });
@@ -104,6 +107,7 @@ fn delegate(directory: &Path, controllers: &[&'static str]) -> Result<(), Cgroup
             })?;
         }
     }
+
     Ok(())
 }
 
@@ -130,16 +134,19 @@ fn write_limits(group: &Path, limits: &Limits) -> Result<(), CgroupError> {
             None if known => "max".into(),
             None => continue,
         };
+
         // This file does not exist if the kernel has no swap support.
         if !known && file == "memory.swap.max" {
             continue;
         }
+
         fs::write(&path, content).map_err(|source| CgroupError::Step {
             step: "set a limit on",
             path,
             source,
         })?;
     }
+
     Ok(())
 }
 

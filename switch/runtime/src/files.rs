@@ -128,6 +128,7 @@ fn with_dns(base: &str, requested: &Dns) -> String {
     if requested.is_empty() {
         return base.into();
     }
+
     let of_base = |keyword: &str| -> Vec<String> {
         let words = base.lines().filter_map(|line| line.trim_start().strip_prefix(keyword));
         words.filter(|rest| rest.starts_with([' ', '\t'])).map(|rest| rest.trim().to_owned()).collect()
@@ -136,16 +137,19 @@ fn with_dns(base: &str, requested: &Dns) -> String {
         if requested.is_empty() { of_base(keyword) } else { requested }
     };
     let joined = |words: &[String]| if words.is_empty() { Vec::new() } else { vec![words.join(" ")] };
+
     let mut text = String::new();
     let search =
         if requested.search == ["."] { Vec::new() } else { either(joined(&requested.search), "search") };
     let servers = either(requested.servers.iter().map(ToString::to_string).collect(), "nameserver");
     let options = either(joined(&requested.options), "options");
+
     for (keyword, values) in [("search", search), ("nameserver", servers), ("options", options)] {
         for value in values {
             text.push_str(&format!("{keyword} {value}\n"));
         }
     }
+
     text
 }
 

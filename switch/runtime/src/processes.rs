@@ -75,11 +75,13 @@ fn row(pid: i32, clock: &Clock, names: &HashMap<u32, String>) -> Option<Vec<Stri
     let directory = Path::new("/proc").join(pid.to_string());
     let stat = Stat::parse(&text::read(directory.join("stat")).ok()?)?;
     let status = text::read(directory.join("status")).ok()?;
+
     // The effective UID is the second of the four values.
     let uid: u32 =
         status.lines().find_map(|l| l.strip_prefix("Uid:"))?.split_whitespace().nth(1)?.parse().ok()?;
     let command = command_line(&fs::read(directory.join("cmdline")).ok()?, &stat.name);
     let user = names.get(&uid).cloned().unwrap_or_else(|| uid.to_string());
+
     Some(vec![
         user,
         pid.to_string(),

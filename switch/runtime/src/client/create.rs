@@ -49,17 +49,20 @@ pub async fn create_with(shim: &ShimExecutable, launch: &Launch) -> Result<Shim,
         Ok(_) | Err(ShimError::Refused { .. } | ShimError::Protocol) => return Err(LaunchError::Running),
         Err(error) => return Err(LaunchError::Unknown(error)),
     }
+
     let spawned = |source| LaunchError::Spawn { exe: shim.path().into(), source };
     let mut command = Command::new(shim.path_for_child());
     command.arg0("vswitch-shim").arg(&launch.dir).env_clear();
     command.args(limits::inherited_descriptors().map(|limit| limit.to_string()));
     command.stdin(Stdio::null()).stdout(Stdio::piped()).stderr(Stdio::null());
     let mut child = command.spawn().map_err(spawned)?;
+
     let mut output = child.stdout.take().expect("it is piped").take(REPORT_BYTES_MAX);
     let mut report = Vec::new();
     output.read_to_end(&mut report).await.map_err(spawned)?;
     // The spawned process exits as soon as it has forked the shim.
     child.wait().await.map_err(spawned)?;
+
     match serde_json::from_slice(&report) {
         Ok(Report::Ready(status)) => Ok(Shim::new(&launch.dir, status)),
         Ok(Report::Failed(line)) => Err(LaunchError::Refused { line }),

@@ -139,6 +139,7 @@ impl Shim {
                 Ok(Answer::Exited(exit)) => return exit,
                 answered => matches!(answered, Err(ShimError::NotRunning)),
             };
+
             // Check liveness before reading exit.json. Otherwise a shim that exits normally between the two steps would appear to
             // have crashed.
             let is_dead = is_refused && self.liveness() == Liveness::Dead;
@@ -147,6 +148,7 @@ impl Shim {
                 Ok(None) if is_dead && end_orphan(dir).is_ok() => return self.crashed(),
                 _ => {}
             }
+
             // An exiting process closes its socket shortly before it is reported as dead.
             tokio::time::sleep(pause).await;
             pause = RETRY_MAX.min(pause * 2);

@@ -66,12 +66,14 @@ async fn send_entries(dir: &Path, options: LogOptions, sender: &mpsc::Sender<Fra
     let mut growth = if options.follow { follow(dir).await.map_err(io::Error::other)? } else { None };
     let opened = dir.to_owned();
     let mut reading = blocking(move || Reading::open(&opened, options)).await?;
+
     let mut ended = false;
     loop {
         reading = match send_new(reading, sender).await? {
             Some(reading) => reading,
             None => return Ok(()),
         };
+
         if ended || reading.is_past {
             return Ok(());
         }
@@ -91,6 +93,7 @@ async fn send_new(mut reading: Reading, sender: &mpsc::Sender<Frame>) -> io::Res
         })
         .await?;
         reading = returned;
+
         if frames.is_empty() {
             return Ok(Some(reading));
         }
@@ -201,6 +204,7 @@ impl Reading {
                 }
             }
         }
+
         Ok(frames)
     }
 
@@ -215,10 +219,12 @@ impl Reading {
             Item::Gap(gap) => return [Some(noted(gap)), None],
             Item::Entry(entry) => entry,
         };
+
         let start = self.start.take();
         if self.since.as_ref().is_some_and(|since| entry.time < *since) {
             return [None, None];
         }
+
         self.is_past = self.until.as_ref().is_some_and(|until| entry.time > *until);
         [start.map(noted), (!self.is_past).then(|| self.printer.print(&entry))]
     }

@@ -70,6 +70,7 @@ fn group_lines(text: &str) -> impl Iterator<Item = (&str, u32, &str)> {
 fn resolve(user: &str, further: &[String], passwd: &str, group: &str) -> Result<Account, AccountError> {
     let (user, wanted_group) = user.split_once(':').map_or((user, None), |(user, group)| (user, Some(group)));
     let user = if user.is_empty() { "0" } else { user };
+
     let number = numeric(user)?;
     let line = passwd_lines(passwd).find(|line| line.name == user || number == Some(line.uid));
     let mut account = match (&line, number) {
@@ -79,6 +80,7 @@ fn resolve(user: &str, further: &[String], passwd: &str, group: &str) -> Result<
         (None, Some(uid)) => Account { uid, gid: 0, groups: Vec::new(), home: "/".into() },
         (None, None) => return Err(AccountError::NoUser(user.into())),
     };
+
     match wanted_group.filter(|group| !group.is_empty()) {
         Some(wanted) => account.gid = group_id(wanted, group)?,
         None => {
@@ -89,12 +91,14 @@ fn resolve(user: &str, further: &[String], passwd: &str, group: &str) -> Result<
             account.groups.extend(of.map(|(_, gid, _)| gid));
         }
     }
+
     for wanted in further {
         let gid = group_id(wanted, group)?;
         if !account.groups.contains(&gid) {
             account.groups.push(gid);
         }
     }
+
     Ok(account)
 }
 

@@ -33,21 +33,26 @@ pub(crate) fn run_init(launch: &Launch, has_builder: bool, stdio: [OwnedFd; 3], 
         if let Some(warning) = user_changes::user_changes_warning(&launch.spec) {
             report(channel, &Note::Warning(warning), None);
         }
+
         if let Some(group) = &launch.cgroup {
             cgroup::enter(group).map_err(cannot("enter the cgroup"))?;
         }
         namespaces::create(launch).map_err(cannot("create the namespaces"))?;
+
         if has_builder {
             report(channel, &Note::Ready, None);
             enter_built_mounts(channel).map_err(cannot("enter the mount namespace"))?;
         } else {
             build_mounts(launch, None, channel)?;
         }
+
         if !launch.host_network && launch.network_of.is_none() {
             sysctls::apply_defaults();
         }
+
         let terminal = open_terminal(&program, None, channel)?;
         wait_for_start(channel);
+
         namespaces::isolate_cgroups();
         sysctls::apply(&launch.spec.settings.sysctls).map_err(setup_failed)?;
         Err(become_program(program, terminal))

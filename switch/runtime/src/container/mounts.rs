@@ -151,9 +151,11 @@ pub(super) fn build(
     if has_own_sys {
         protect_sys(users.is_some()).step("make /sys read-only")?;
     }
+
     populate_dev(sources.devices, launch, warn)?;
     mount_own_files(sources.own_files, warn);
     volumes.attach()?;
+
     if launch.spec.settings.read_only {
         close_root(launch.spec.rootfs.is_some())?;
     }
@@ -260,6 +262,7 @@ fn enter(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
     if root_check::overlaps(root, hidden).step("check the location of the root directory")? {
         return Err(MountError::ShowsData(root.into()));
     }
+
     mount::enter_root(root).step("enter the root directory")?;
     for (path, mode) in
         [("/proc", 0o755), ("/sys", 0o755), ("/dev", 0o755), ("/etc", 0o755), ("/tmp", 0o1777)]
@@ -271,6 +274,7 @@ fn enter(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
             _ => {}
         }
     }
+
     Ok(())
 }
 
@@ -278,9 +282,11 @@ fn hide(directories: &[PathBuf], warn: &mut dyn FnMut(String)) -> Result<(), Mou
     let private = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
     let places =
         root_check::all_appearances(directories).step("find the mounts of the daemon's data directory")?;
+
     // If overlayfs is unavailable, the container sees the host's version of a file in /etc once the host replaces that file.
     let _ = cover_etc();
     mount_temporary_directories(warn)?;
+
     // Paths under /tmp or /run are already hidden by the new tmpfs mounts.
     for place in places.iter().filter(|path| path.exists()) {
         let flags = private | MsFlags::MS_NOEXEC | MsFlags::MS_RDONLY;
@@ -290,6 +296,7 @@ fn hide(directories: &[PathBuf], warn: &mut dyn FnMut(String)) -> Result<(), Mou
         };
         hidden.step("hide the daemon's data")?;
     }
+
     Ok(())
 }
 
@@ -346,12 +353,14 @@ fn populate_dev(
     for directory in ["mqueue", "net", "pts", "shm"] {
         fs::create_dir(dev.join(directory)).step("create the directories in /dev")?;
     }
+
     for (name, tree) in devices {
         let path = dev.join(name);
         if let Err(error) = make_file(&path).and_then(|()| tree.attach(&path)) {
             warn(format!("cannot provide the device {}: {error}", path.display()));
         }
     }
+
     let flags = MsFlags::MS_NOSUID | MsFlags::MS_NOEXEC;
     let options = "newinstance,ptmxmode=0666,mode=0620";
     let pts = dev.join("pts");
@@ -359,12 +368,15 @@ fn populate_dev(
     mount::mount_new("devpts", &pts, flags, &format!("{options},gid=5"))
         .or_else(|_| mount::mount_new("devpts", &pts, flags, options))
         .step("mount /dev/pts")?;
+
     let shm = dev.join("shm");
     let size = launch.spec.settings.shm_bytes.map(|bytes| format!(",size={bytes}")).unwrap_or_default();
     mount::mount_new("tmpfs", &shm, flags | MsFlags::MS_NODEV, &format!("mode=1777{size}"))
         .step("mount /dev/shm")?;
+
     // Ignore failure, because the kernel may not support POSIX message queues.
     let _ = mount::mount_new("mqueue", &dev.join("mqueue"), flags | MsFlags::MS_NODEV, "");
+
     for (link, target) in [
         ("ptmx", "pts/ptmx"),
         ("fd", "/proc/self/fd"),
@@ -378,5 +390,6 @@ fn populate_dev(
         // The container's terminal is the first pseudoterminal in its new /dev/pts.
         symlink("pts/0", "/dev/console").step("create the symbolic links in /dev")?;
     }
+
     Ok(())
 }

@@ -64,6 +64,7 @@ pub(super) fn create(launch: &Launch) -> io::Result<()> {
             process::loopback_up()?;
         }
     }
+
     if let Some(domain) = &launch.spec.settings.domainname {
         process::set_domain_name(domain)?;
     }

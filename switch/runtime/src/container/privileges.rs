@@ -84,14 +84,17 @@ impl Privileges {
         for limit in &self.ulimits {
             set_limit(limit).map_err(|error| format!("cannot set the ulimit {}: {error}", limit.name))?;
         }
+
         if self.capabilities != u64::MAX {
             drop_others(self.capabilities).map_err(|error| format!("cannot drop capabilities: {error}"))?;
         }
+
         // Without subordinate IDs, the kernel refuses setgroups(2) even to a process that stays root.
         let stays_root = self.has_single_user && account.uid == 0 && account.gid == 0;
         if (self.user.is_some() && !stays_root) || !self.groups.is_empty() {
             become_account(&account).map_err(|error| self.switch_failure(&account, &error))?;
         }
+
         if self.capabilities != u64::MAX {
             process::keep_capabilities(self.capabilities)
                 .map_err(|error| format!("cannot drop capabilities: {error}"))?;
@@ -99,10 +102,12 @@ impl Privileges {
         if self.no_new_privileges {
             prctl::set_no_new_privs().map_err(|error| format!("cannot set no-new-privileges: {error}"))?;
         }
+
         // A container that was given a user relies on real user changes.
         if self.has_single_user && self.user.is_none() {
             user_changes::pretend();
         }
+
         Ok(account)
     }
 

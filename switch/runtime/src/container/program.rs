@@ -73,12 +73,14 @@ impl Program {
             init: spec.settings.init,
             remedy: NO_IMAGE,
         };
+
         program.environment.set("PATH", PATH);
         program.environment.set("HOSTNAME", hostname);
         program.environment.set("HOME", "/root");
         if spec.tty {
             program.environment.set("TERM", "xterm");
         }
+
         program.set_all(&spec.env);
         program
     }
@@ -87,16 +89,19 @@ impl Program {
     pub(crate) fn of_exec(exec: &Exec, spec: &LabSpec, hostname: &str) -> Program {
         let mut program = Program::of_container(spec, hostname);
         program.arguments.clone_from(&exec.command);
+
         if exec.tty && program.environment.get("TERM").is_none() {
             program.environment.set("TERM", "xterm");
         }
         program.set_all(&exec.env);
+
         if let Some(workdir) = &exec.workdir {
             program.workdir.clone_from(workdir);
         }
         if let Some(user) = &exec.user {
             program.privileges.user = Some(user.into());
         }
+
         (program.tty, program.init) = (exec.tty, false);
         program.remedy = "check the container's PATH";
         program
@@ -114,6 +119,7 @@ impl Program {
         // Restore `RLIMIT_NOFILE` before the requested ulimits are applied. A failure is harmless, because programs also work
         // with the shim's limit.
         let _ = limits::restore_descriptors();
+
         match self.privileges.assume() {
             Ok(account) if self.privileges.user.is_some() && !self.has_home => {
                 self.environment.set("HOME", &account.home);
@@ -121,6 +127,7 @@ impl Program {
             Ok(_) => {}
             Err(error) => return failed(NOT_EXECUTABLE, &error),
         }
+
         if self.init
             && let Err(error) = reaper::fork_program(self.tty)
         {
@@ -129,6 +136,7 @@ impl Program {
                 &format!("cannot fork the command from the init process: {error}"),
             );
         }
+
         self.execute()
     }
 
@@ -136,12 +144,14 @@ impl Program {
         let Some(name) = self.arguments.first() else {
             return failed(NOT_FOUND, "no command given: specify a program to run");
         };
+
         let environment = self.environment.variables.iter().map(|(name, value)| format!("{name}={value}"));
         let (Some(arguments), Some(environment)) =
             (c_strings(self.arguments.iter().cloned()), c_strings(environment))
         else {
             return failed(NOT_EXECUTABLE, "the command or its environment contains a NUL byte");
         };
+
         if let Err(error) = chdir(to_bytes(&self.workdir).as_slice()) {
             return failed(
                 NOT_EXECUTABLE,
@@ -150,6 +160,7 @@ impl Program {
         }
         umask(Mode::from_bits_truncate(0o022));
         process::reset_signals();
+
         let path = to_bytes(self.environment.get("PATH").unwrap_or(PATH));
         match process::exec(&to_bytes(name), &arguments, &environment, &path) {
             nix::Error::ENOENT | nix::Error::ENOTDIR => {

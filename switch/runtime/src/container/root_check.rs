@@ -43,6 +43,7 @@ fn appearances(directory: &Path, mounts: &[Mounted]) -> Vec<PathBuf> {
     let inside =
         mounts.iter().map(|mount| mount.point.as_path()).filter(|point| point.starts_with(directory));
     let parts = once(directory).chain(inside).filter_map(|part| place_of(part, mounts));
+
     let mut found = vec![directory.to_owned()];
     for (device, place) in parts {
         for mount in mounts.iter().filter(|mount| mount.device == device) {
@@ -51,6 +52,7 @@ fn appearances(directory: &Path, mounts: &[Mounted]) -> Vec<PathBuf> {
                 Err(_) if mount.root.starts_with(&place) => (mount.point.clone(), mount.root.clone()),
                 Err(_) => continue,
             };
+
             // Another mount may hide this path.
             let is_visible = place_of(&point, mounts) == Some((device, shown));
             if is_visible && !found.iter().any(|known| point.starts_with(known)) {
@@ -58,6 +60,7 @@ fn appearances(directory: &Path, mounts: &[Mounted]) -> Vec<PathBuf> {
             }
         }
     }
+
     found
 }
 

@@ -41,6 +41,7 @@ impl StandIns {
         if ancestors.any(|path| REPLACED_LATER.iter().any(|directory| path.starts_with(directory))) {
             return Ok(());
         }
+
         match make_point(path, is_dir) {
             Err(error)
                 if matches!(error.kind(), ErrorKind::ReadOnlyFilesystem | ErrorKind::PermissionDenied) =>
@@ -64,12 +65,14 @@ fn replace(directory: &Path, warn: &mut dyn FnMut(String)) -> io::Result<()> {
     let entries = if is_closed { Vec::new() } else { entries(directory, warn)? };
     let original = directory.metadata()?;
     let mode = if is_closed { 0o755 } else { original.mode() & 0o7777 };
+
     // A mount on top of the root would have no effect, so a new root is assembled elsewhere.
     let is_root = directory.parent().is_none();
     let place = if is_root { Path::new("/tmp") } else { directory };
     mount::mount_new("tmpfs", place, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, &format!("mode={mode:o}"))?;
     // This fails if the owner does not exist in a rootless daemon's user namespace.
     let _ = chown(place, Some(original.uid()), Some(original.gid()));
+
     for (name, entry) in entries {
         let path = place.join(name);
         match entry {
@@ -78,6 +81,7 @@ fn replace(directory: &Path, warn: &mut dyn FnMut(String)) -> io::Result<()> {
             Entry::File(tree) => File::create_new(&path).and_then(|_| tree.attach(&path))?,
         }
     }
+
     if is_root { mount::enter_root(place) } else { Ok(()) }
 }
 
@@ -92,10 +96,12 @@ fn entries(directory: &Path, warn: &mut dyn FnMut(String)) -> io::Result<Vec<(Pa
             _ if kind.is_dir() => Tree::of_all(&path).map(Entry::Directory),
             _ => Tree::of_all(&path).map(Entry::File),
         });
+
         match entry {
             Ok(entry) => entries.push((found.file_name().into(), entry)),
             Err(error) => warn(format!("the host's {} is not visible: {error}", path.display())),
         }
     }
+
     Ok(entries)
 }

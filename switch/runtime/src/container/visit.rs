@@ -24,6 +24,7 @@ pub fn visit_network(pid: i32, resolv_conf: Option<&Path>, warn: fn(String)) -> 
     if NetNs::current().is_ok_and(|here| here == network) {
         return Ok(());
     }
+
     // Enter the container's user namespace only if necessary. Root must stay outside, where the namespace's owner cannot trace it.
     match setns(&network, CloneFlags::CLONE_NEWNET) {
         Err(Errno::EPERM) => {
@@ -32,15 +33,18 @@ pub fn visit_network(pid: i32, resolv_conf: Option<&Path>, warn: fn(String)) -> 
         }
         entered => entered?,
     }
+
     unshare(CloneFlags::CLONE_NEWNS)?;
     // The host's new mounts still appear here, but the mounts below must not appear on the host.
     mount(None::<&str>, "/", None::<&str>, MsFlags::MS_REC | MsFlags::MS_SLAVE, None::<&str>)?;
+
     if let Err(error) = replace_sys() {
         warn(format!("/sys shows the host's network interfaces: {error}"));
     }
     if let Some(resolv_conf) = resolv_conf {
         host_resolver::replace(resolv_conf, warn);
     }
+
     if user_changes::has_single_user() {
         user_changes::pretend();
     }

@@ -50,6 +50,7 @@ pub fn tmpfs_options(options: &str) -> Result<(MsFlags, String), String> {
             return Err(option.into());
         }
     }
+
     Ok((flags, data.join(",")))
 }
 
@@ -94,11 +95,13 @@ impl Volumes {
         for bind in &settings.binds {
             let cannot = |source| VolumeError::Take { path: bind.source.clone(), source };
             let source = &path_in(&bind.source);
+
             // Check the nearest existing ancestor before creating any directory in it.
             let existing = source.ancestors().find(|path| path.exists()).unwrap_or(Path::new("/"));
             if root_check::lies_in(existing, hidden).map_err(cannot)? {
                 return Err(VolumeError::ShowsData(bind.source.clone()));
             }
+
             if bind.create_source && !source.exists() {
                 fs::create_dir_all(source).map_err(cannot)?;
             }
@@ -106,6 +109,7 @@ impl Volumes {
             let tree = Tree::of_all(source).map_err(cannot)?;
             pending.push(Pending::Bind { bind: bind.clone(), tree, is_dir });
         }
+
         pending.extend(settings.tmpfs.iter().cloned().map(Pending::Tmpfs));
         pending.sort_by_key(|volume| depth(volume.target()));
         Ok(Volumes(pending))

@@ -73,6 +73,7 @@ impl Reader {
         // Open the returned reader first, so that it sees every entry that is counted.
         let mut reader = Reader::open(dir)?;
         let mut counting = Reader::open(dir)?;
+
         let mut skip = Skip::default();
         let mut open_end = false;
         while let Some(item) = counting.next_item()? {
@@ -82,6 +83,7 @@ impl Reader {
                 open_end = !entry.ends_line();
             }
         }
+
         let all = skip.lines + u64::from(open_end);
         skip.lines = all.saturating_sub(lines as u64);
         // Suppress a gap at the start of the log if it precedes the requested lines.
@@ -89,6 +91,7 @@ impl Reader {
         if skip.lines == 0 {
             skip.entries = 0;
         }
+
         reader.skipped = skip;
         Ok(reader)
     }
@@ -120,6 +123,7 @@ impl Reader {
                     Some(_) => continue,
                 }
             };
+
             let limit = LINE_BYTES_MAX - self.partial.len() as u64;
             let read = io::Read::take(&mut *file, limit).read_until(b'\n', &mut self.partial)?;
             if self.partial.ends_with(b"\n") || self.partial.len() as u64 == LINE_BYTES_MAX {
@@ -155,11 +159,13 @@ impl Reader {
             // The current file is still the newest, or `log` is briefly missing during a rotation.
             _ => return Ok(false),
         }
+
         // The writer may have appended to this file between the last read and the rotation.
         let at = io::Seek::stream_position(&mut &*file)?;
         if file.metadata()?.len() > at {
             return Ok(true);
         }
+
         let after = self.position.unwrap_or_default().file;
         for attempt in 0..SEARCHES_MAX {
             match next_file(&self.dir, after)? {
@@ -173,6 +179,7 @@ impl Reader {
                 None => {}
             }
         }
+
         Ok(false)
     }
 }

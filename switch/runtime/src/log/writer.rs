@@ -52,6 +52,7 @@ impl Writer {
     pub(crate) fn append(&mut self, stream: Stream, bytes: &[u8], now: SystemTime) {
         let time = rfc3339(now);
         let lines = bytes.split_inclusive(|byte| *byte == b'\n');
+
         let mut json = Vec::new();
         let mut unwritten = Amount::default();
         for piece in lines.flat_map(|line| line.chunks(ENTRY_BYTES_MAX)) {
@@ -61,9 +62,11 @@ impl Writer {
                 self.append_batch(&time, &json, unwritten);
                 (json, unwritten) = (Vec::new(), Amount::default());
             }
+
             json.extend(encoded);
             unwritten.add(&entry);
         }
+
         self.append_batch(&time, &json, unwritten);
     }
 
@@ -77,6 +80,7 @@ impl Writer {
             added.add(&note);
         }
         json.extend(entries);
+
         match self.write(&json) {
             Ok(()) => {
                 self.bytes_lost = 0;
@@ -142,6 +146,7 @@ fn measure(path: &Path) -> io::Result<(Header, Amount)> {
     let mut header = Header::default();
     let mut held = Amount::default();
     let Some(file) = open_existing(path)? else { return Ok((header, held)) };
+
     let mut file = BufReader::new(file);
     let mut line = Vec::new();
     loop {
@@ -149,6 +154,7 @@ fn measure(path: &Path) -> io::Result<(Header, Amount)> {
         if io::Read::take(&mut file, LINE_BYTES_MAX).read_until(b'\n', &mut line)? == 0 {
             return Ok((header, held));
         }
+
         match (Entry::decode(&line), serde_json::from_slice(&line)) {
             (Some(entry), _) => held.add(&entry),
             (None, Ok(read)) => header = read,

@@ -58,10 +58,12 @@ impl EventLoop {
                     Source::Signals => {}
                 }
             }
+
             self.read_signals()?;
             if let Some(ended) = exit::reap(&mut self.shim)? {
                 break ended;
             }
+
             let now = Instant::now();
             if self.kill_at.take_if(|at| *at <= now).is_some() {
                 self.signal_init(libc::SIGKILL);
@@ -69,6 +71,7 @@ impl EventLoop {
             output::drop_late_clients(&mut self.shim, now);
             self.shim.clients.retain(|_, client| !client.is_done(now));
         };
+
         exit::conclude(&mut self.shim, &ended);
         // Close the listener first, so that connections in its backlog are refused.
         drop(self.listener);
@@ -78,6 +81,7 @@ impl EventLoop {
     fn wait(&mut self) -> io::Result<Vec<(Source, PollFlags)>> {
         let now = Instant::now();
         let held = output::held_tasks(&mut self.shim.clients, &mut self.budget, now);
+
         let mut sources = vec![Source::Signals];
         let mut fds = vec![PollFd::new(self.signals.as_fd(), PollFlags::POLLIN)];
         self.accept_at = self.accept_at.filter(|at| now < *at);
@@ -85,6 +89,7 @@ impl EventLoop {
             sources.push(Source::Listener);
             fds.push(PollFd::new(self.listener.as_fd(), PollFlags::POLLIN));
         }
+
         let Supervisor { tasks, clients, .. } = &self.shim;
         for (id, task) in tasks {
             for (end, fd, flags) in task.interest(!held.contains(id)) {
@@ -92,12 +97,14 @@ impl EventLoop {
                 fds.push(PollFd::new(fd, flags));
             }
         }
+
         for (id, client) in clients {
             let task = self.shim.task_of(*id).and_then(|task| tasks.get(&task));
             let (fd, flags) = client.interest(task.is_none_or(Task::takes_input));
             sources.push(Source::Client(*id));
             fds.push(PollFd::new(fd, flags));
         }
+
         let has_timer = !held.is_empty()
             || self.accept_at.is_some()
             || self.kill_at.is_some()
@@ -107,10 +114,12 @@ impl EventLoop {
         } else {
             PollTimeout::NONE
         };
+
         match poll(&mut fds, timeout) {
             Ok(_) | Err(nix::Error::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
+
         let flags = fds.iter().map(|fd| fd.revents().unwrap_or(PollFlags::empty()));
         Ok(sources.into_iter().zip(flags).filter(|(_, flags)| !flags.is_empty()).collect())
     }
@@ -145,6 +154,7 @@ impl EventLoop {
             if flags.contains(PollFlags::POLLIN) {
                 is_usable &= client.receive().is_ok();
             }
+
             let input_ended = client.input_ended();
             let at_end = !flags.contains(PollFlags::POLLIN) || input_ended;
             requests::handle_frames(&mut self.shim, id);
@@ -152,6 +162,7 @@ impl EventLoop {
                 // The client has shut down only its sending side, and still receives output.
                 requests::close_input(&mut self.shim, id);
             }
+
             if !is_usable || (is_closed && at_end) {
                 return self.shim.remove_client(id);
             }

@@ -34,9 +34,11 @@ pub(super) fn reap(shim: &mut Supervisor) -> io::Result<Option<Exit>> {
             Ok(_) | Err(nix::Error::EINTR) => continue,
             Err(error) => return Err(error.into()),
         };
+
         let Some(id) = shim.tasks.iter().find(|(_, task)| task.pid == pid).map(|(id, _)| *id) else {
             continue;
         };
+
         let exit = end_task(shim, id, code);
         if id == INIT {
             ended = Some(exit);
@@ -65,6 +67,7 @@ fn end_task(shim: &mut Supervisor, id: u64, exit_code: i32) -> Exit {
 pub(super) fn conclude(shim: &mut Supervisor, exit: &Exit) {
     // Remove the cgroup before any client can restart the container.
     cgroup::remove(&shim.launch.id);
+
     if !exit.error.is_empty() {
         shim.log_line(&exit.error);
     }
@@ -74,6 +77,7 @@ pub(super) fn conclude(shim: &mut Supervisor, exit: &Exit) {
     if let Err(error) = fs::remove_file(files::socket_path()) {
         print_error(format_args!("cannot remove shim.sock: {error}"));
     }
+
     let now = Instant::now();
     for client in shim.clients.values_mut() {
         match client.role {
@@ -104,6 +108,7 @@ pub(super) fn linger(mut clients: BTreeMap<u64, Client>, signals: &SignalFd) -> 
         if clients.is_empty() {
             return Ok(());
         }
+
         let mut fds = vec![PollFd::new(signals.as_fd(), PollFlags::POLLIN)];
         fds.extend(clients.values().map(|client| PollFd::new(client.interest(false).0, PollFlags::POLLOUT)));
         let timeout = if clients.values().any(Client::has_deadline) {
@@ -111,10 +116,12 @@ pub(super) fn linger(mut clients: BTreeMap<u64, Client>, signals: &SignalFd) -> 
         } else {
             PollTimeout::NONE
         };
+
         match poll(&mut fds, timeout) {
             Ok(_) | Err(nix::Error::EINTR) => {}
             Err(error) => return Err(error.into()),
         }
+
         while let Some(signal) = signals.read_signal()? {
             if is_stop_request(&signal) {
                 return Ok(());

@@ -102,6 +102,7 @@ pub fn main(dir: &Path, inherited: Option<u64>) -> ExitCode {
     // errors are ignored.
     let _ = prctl::set_name(c"vswitch-shim");
     limits::raise_descriptors(inherited);
+
     match process::fork() {
         Ok(Some(_)) => return ExitCode::SUCCESS,
         Ok(None) => {}
@@ -109,6 +110,7 @@ pub fn main(dir: &Path, inherited: Option<u64>) -> ExitCode {
             return fail(&mut io::stdout(), &SetupError::Step { step: "fork the shim", source });
         }
     }
+
     match detach(dir) {
         Err(error) => fail(&mut io::stdout(), &error),
         Ok(report) => supervise(dir, report),
@@ -120,6 +122,7 @@ fn supervise(dir: &Path, mut report: File) -> ExitCode {
         Ok(event_loop) => event_loop,
         Err(error) => return fail(&mut report, &error),
     };
+
     let ready = Report::Ready(event_loop.shim.status.clone());
     if write_report(&mut report, &ready).is_err() {
         // The launcher has exited, so no daemon knows about this container.
@@ -127,6 +130,7 @@ fn supervise(dir: &Path, mut report: File) -> ExitCode {
         return ExitCode::FAILURE;
     }
     drop(report);
+
     match event_loop.run() {
         Ok(()) => ExitCode::SUCCESS,
         Err(error) => {
@@ -179,6 +183,7 @@ fn set_up(dir: &Path, report: &File) -> Result<EventLoop, SetupError> {
     let signals = watch_signals().step("watch for signals")?;
     let listener = listen(dir).step("listen on shim.sock")?;
     listener.set_nonblocking(true).step("listen on shim.sock")?;
+
     match fork_init(&launch, &mut log, report) {
         Ok((init, status)) => {
             Ok(EventLoop::new(Supervisor::new(launch, status, log, init), listener, signals))
@@ -223,10 +228,12 @@ fn fork_init(launch: &Launch, log: &mut log::Writer, report: &File) -> Result<(T
         Forked::Shim(task) => *task,
         Forked::Child { stdio, channel } => init::run_init(launch, users.is_some(), stdio, channel),
     };
+
     let mut ready = wait_until_ready(&mut task, log, report);
     if users.is_some() {
         ready = ready.and_then(|()| build_mounts(&mut task, launch, log, report));
     }
+
     match ready.and_then(|()| status_of(&task, launch)) {
         Ok(status) => Ok((task, status)),
         Err(error) => {
@@ -263,6 +270,7 @@ fn wait_until_ready(task: &mut Task, log: &mut log::Writer, report: &File) -> Re
         if !wait_for_note(task, report).step("wait for the container's init process")? {
             return Err(SetupError::Abandoned);
         }
+
         match task.next_note().step("receive from the container's init process")? {
             Some(Note::Ready) => {
                 return task.do_not_wait_for_notes().step("receive from the container's init process");
@@ -306,6 +314,7 @@ fn status_of(task: &Task, launch: &Launch) -> Result<Status, SetupError> {
         started: false,
         stopped_by_host: false,
     };
+
     files::write_status(&launch.dir, &status).step("write shim.json")?;
     files::reserve_exit(&launch.dir);
     Ok(status)

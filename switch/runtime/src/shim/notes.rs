@@ -26,6 +26,7 @@ pub(super) fn take(shim: &mut Supervisor, id: u64) -> bool {
             print_error(format_args!("invalid message from a process of this container: {error}"));
         }
     }
+
     true
 }
 

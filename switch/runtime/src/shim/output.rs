@@ -30,12 +30,14 @@ pub(super) fn deliver(shim: &mut Supervisor, id: u64, stream: Stream, bytes: Vec
     if id == INIT {
         shim.log.append(stream, &bytes, SystemTime::now());
     }
+
     let frame: Rc<[u8]> = match stream {
         Stream::Stdout => Frame::Stdout(bytes),
         Stream::Stderr => Frame::Stderr(bytes),
     }
     .to_bytes()
     .into();
+
     for (client_id, client) in &mut shim.clients {
         match client.role {
             Role::Attached { .. } if id == INIT => client.send_bytes(Rc::clone(&frame)),
@@ -68,11 +70,13 @@ pub(super) fn held_tasks(
             _ => {}
         }
     }
+
     // Do not charge the background clients' budget while the foreground client is already blocking the output.
     let further_is_full = further_is_full && !held.contains(&INIT);
     if budget.holds(now, further_is_full) {
         held.insert(INIT);
     }
+
     held
 }
 

@@ -38,6 +38,7 @@ fn on_frame(shim: &mut Supervisor, id: u64, frame: Frame) {
             _ => shim.refuse(id, "unexpected frame on the connection to the shim"),
         };
     };
+
     match frame {
         Frame::Stdin(data) if takes_stdin => task.type_in(&data),
         Frame::Stdin(_) => {}
@@ -69,6 +70,7 @@ fn on_request(shim: &mut Supervisor, id: u64, json: &[u8]) {
         Ok(request) => request,
         Err(error) => return shim.refuse(id, &format!("invalid shim request: {error}")),
     };
+
     let answer = match request {
         Request::Exec(request) => return exec(shim, id, &request, None),
         Request::ExecIn { exec: request, rows, columns } => {
@@ -94,6 +96,7 @@ fn on_request(shim: &mut Supervisor, id: u64, json: &[u8]) {
             Answer::Done
         }
     };
+
     shim.conclude_client(id, &answer);
 }
 
@@ -168,6 +171,7 @@ fn exec(shim: &mut Supervisor, id: u64, request: &Exec, size: Option<(u16, u16)>
         }
         .map_err(|error| format!("cannot run a command in the container: {error}"))
     });
+
     let Some(client) = shim.clients.get_mut(&id) else { return };
     match result {
         Err(line) => client.conclude(&Answer::Refused(line)),
@@ -184,6 +188,7 @@ fn check_exec(shim: &Supervisor) -> Result<(), String> {
     let left = shim.tasks.values().filter(|task| task.is_left).count();
     // Execs that have exited still count while their clients are receiving output.
     let ended = shim.clients.values().filter(|client| client.is_receiving_the_rest()).count();
+
     if !shim.status.started {
         return Err("the container has not been started".into());
     }
@@ -198,6 +203,7 @@ fn check_exec(shim: &Supervisor) -> Result<(), String> {
             "{left} exec commands are still running in the container without a client: stop one"
         ));
     }
+
     Ok(())
 }
 

@@ -98,6 +98,7 @@ impl Task {
             size: None,
             pending_signals: BTreeSet::new(),
         };
+
         let mut stdio = [null()?, null()?, null()?];
         if !tty {
             if stdin {
@@ -111,6 +112,7 @@ impl Task {
                 *output = Some(nonblocking(read)?);
             }
         }
+
         match fork()? {
             None => Ok(Forked::Child { stdio, channel: theirs }),
             Some(pid) => {
@@ -234,6 +236,7 @@ impl Task {
     /// Writes as much queued input as possible without blocking.
     pub(super) fn write_input(&mut self) {
         let Input::Open(file) = &mut self.input else { return };
+
         while !self.queue.is_empty() {
             match file.write(self.queue.as_slices().0) {
                 Ok(length) => drop(self.queue.drain(..length)),
@@ -246,6 +249,7 @@ impl Task {
                 }
             }
         }
+
         if self.close_when_written {
             self.input = Input::Closed;
         }
@@ -257,6 +261,7 @@ impl Task {
             Stream::Stdout => &mut self.stdout,
             Stream::Stderr => &mut self.stderr,
         };
+
         let mut buffer = vec![0; READ_BYTES];
         loop {
             match end.as_mut()?.read(&mut buffer) {
