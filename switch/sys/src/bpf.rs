@@ -331,10 +331,12 @@ impl Program {
                 attributes.__bindgen_anon_3.log_size = log.len() as u32;
                 attributes.__bindgen_anon_3.log_buf = log.as_mut_ptr() as u64;
             }
+
             // SAFETY: the command returns a new descriptor. The instructions, license and log outlive the call. The license is
             // NUL-terminated, and the other two lengths are passed explicitly.
             unsafe { bpf_open(BPF_PROG_LOAD, &mut attributes) }
         };
+
         // The verifier log slows down loading, so request it only to explain a failure.
         load(&mut []).map(|fd| Program { fd }).map_err(|source| {
             let mut log = vec![0; LOG_BYTES];

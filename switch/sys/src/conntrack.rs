@@ -106,6 +106,7 @@ impl Tracking {
         const ESTABLISHED: u8 = 3;
         /// Value and mask that set IP_CT_TCP_FLAG_BE_LIBERAL, which disables TCP window checks.
         const LIBERAL: [u8; 2] = [8, 8];
+
         // Set the TCP state and the flags for both directions (`CTA_PROTOINFO_TCP_*`).
         let tcp = [encode(1, &[ESTABLISHED]), encode(4, &LIBERAL), encode(5, &LIBERAL)].concat();
         let entry = [
@@ -115,6 +116,7 @@ impl Tracking {
             encode(STATUS, &CONFIRMED_BOTH_WAYS.to_be_bytes()),
             encode(PROTOCOL_STATE | NESTED, &encode(1 | NESTED, &tcp)),
         ];
+
         self.ask([ENTRY, REQUEST | ACKNOWLEDGE | flags], original[0].is_ipv4(), &entry.concat()).map(drop)
     }
 

@@ -42,6 +42,7 @@ fn pass_only_answers(socket: impl AsFd, is_ipv6: bool) -> io::Result<()> {
     const ICMPV6_FILTER: libc::c_int = 1;
     const ECHO_REPLY: usize = 0;
     const ECHO_REPLY_V6: usize = 129;
+
     // Each set bit blocks one ICMP type.
     let mut blocked = [u32::MAX; 8];
     let (level, name, passing, bytes) = if is_ipv6 {
@@ -50,6 +51,7 @@ fn pass_only_answers(socket: impl AsFd, is_ipv6: bool) -> io::Result<()> {
         (libc::SOL_RAW, ICMP_FILTER, ECHO_REPLY, size_of::<u32>())
     };
     blocked[passing / 32] &= !(1 << (passing % 32));
+
     // SAFETY: the kernel reads `bytes` bytes from the array, which is at least that large and outlives the call.
     let result = unsafe {
         let fd = socket.as_fd().as_raw_fd();

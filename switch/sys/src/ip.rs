@@ -64,6 +64,7 @@ impl PacketSender {
         let socket = self.socket(to)?.as_raw_fd();
         let to = SockaddrStorage::from(SocketAddr::new(to, 0));
         let send = |source| sendmsg(socket, &[IoSlice::new(packet)], &[source], MsgFlags::empty(), Some(&to));
+
         let (ipv4, ipv6);
         send(match from {
             IpAddr::V4(ip) => {
@@ -115,9 +116,11 @@ impl Route {
         const TABLE: u16 = 15;
         const ENCAPSULATION: u16 = 22;
         const ADVERTISED_MSS: u16 = 8;
+
         let (header, attributes) = message.split_first_chunk::<ROUTE_HEADER_BYTES>()?;
         let number = |kind| Some(u32::from_ne_bytes(*attribute(attributes, kind)?.first_chunk()?));
         let metrics = attribute(attributes, METRICS).unwrap_or_default();
+
         let special_feature = if number(INTERFACE).is_none() {
             Some("several next hops")
         } else if attribute(attributes, ENCAPSULATION).is_some() {
@@ -125,6 +128,7 @@ impl Route {
         } else {
             attribute(metrics, ADVERTISED_MSS).map(|_| "advmss")
         };
+
         let route =
             Route { interface: number(INTERFACE).unwrap_or(0), table: number(TABLE)?, special_feature };
         (header[7] == UNICAST).then_some(route)
@@ -157,12 +161,14 @@ impl Routes {
         const DESTINATION_PORT: u16 = 29;
         /// RTM_F_LOOKUP_TABLE and RTM_F_FIB_MATCH, which request the actual table ID and all next hops of the route.
         const FLAGS: u32 = 0x1000 | 0x2000;
+
         let (family, bits) = if to.is_ipv4() { (libc::AF_INET, 32) } else { (libc::AF_INET6, 128) };
         let mut question = vec![family as u8, bits, bits];
         question.resize(ROUTE_HEADER_BYTES - size_of_val(&FLAGS), 0);
         question.extend(FLAGS.to_ne_bytes());
         question.extend(encode(DESTINATION, &octets(to.ip())));
         question.extend(encode(SOURCE, &octets(from.ip())));
+
         if let Some(protocol) = protocol {
             question.extend(encode(PROTOCOL, &[protocol]));
             question.extend(encode(SOURCE_PORT, &from.port().to_be_bytes()));
@@ -171,6 +177,7 @@ impl Routes {
             // Without a protocol, the kernel would assume UDP.
             question.extend(encode(PROTOCOL, &[libc::IPPROTO_ICMP as u8]));
         }
+
         let answer = ask(&self.routes, [GET_ROUTE, REQUEST], &question)?;
         Ok(Route::parse(&answer).ok_or(io::ErrorKind::NetworkUnreachable)?)
     }

@@ -27,7 +27,9 @@ pub fn message([kind, flags]: [u16; 2], request: &[u8]) -> Vec<u8> {
 pub fn dump(socket: &OwnedFd, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u8>>> {
     const DONE: u16 = 3;
     const DUMP: u16 = 0x300;
+
     send(socket, &message([kind, REQUEST | DUMP], request), SendFlags::empty())?;
+
     let mut messages = Vec::new();
     // The kernel sends at most 32 KiB at a time.
     let mut buffer = vec![0; 1 << 16];
@@ -41,6 +43,7 @@ pub fn dump(socket: &OwnedFd, kind: u16, request: &[u8]) -> io::Result<Vec<Vec<u
                 let code = body.first_chunk().map_or(0, |code| i32::from_ne_bytes(*code));
                 return if code < 0 { Err(io::Error::from_raw_os_error(-code)) } else { Ok(messages) };
             }
+
             messages.push(body.to_vec());
             rest = rest.get(length.next_multiple_of(4)..).unwrap_or_default();
         }

@@ -164,6 +164,7 @@ impl Transaction {
             number(NFTA_HOOK_PRIORITY, chain.priority as u32),
             device,
         ];
+
         let attributes = [
             text(NFTA_CHAIN_NAME, chain.name),
             nested(NFTA_CHAIN_HOOK, &hook),
@@ -223,9 +224,11 @@ impl Socket {
         if transaction.messages.is_empty() {
             return Ok(());
         }
+
         let [begin, end] = [NFNL_MSG_BATCH_BEGIN, NFNL_MSG_BATCH_END]
             .map(|kind| message([kind, REQUEST], &[0, 0, 0, NFNL_SUBSYS_NFTABLES]));
         send(&self.0, &[&begin[..], &transaction.messages, &end].concat(), SendFlags::empty())?;
+
         // The kernel runs the batch during `send`, and replies once for each change that failed.
         let mut reply = [0; 64];
         let mut result = Ok(());

@@ -102,6 +102,7 @@ impl PacketSocket {
             (BPF_RET, 0, 0, 0),
         ]
         .map(|(code, k, jt, jf)| libc::sock_filter { code: code as u16, jt, jf, k });
+
         let program = libc::sock_fprog { len: filter.len() as u16, filter: filter.as_mut_ptr() };
         set(&self.0, libc::SOL_SOCKET, libc::SO_ATTACH_FILTER, &program)
     }
@@ -134,6 +135,7 @@ impl PacketSocket {
         let mut control = cmsg_space!(TimeSpec, [u8; AUXILIARY_BYTES]);
         let received =
             recvmsg::<LinkAddr>(self.0.as_raw_fd(), &mut room, Some(&mut control), MsgFlags::MSG_TRUNC)?;
+
         let mut at = Duration::ZERO;
         let mut vlan_tag = None;
         for message in received.cmsgs().ok().into_iter().flatten() {
@@ -145,6 +147,7 @@ impl PacketSocket {
                 _ => {}
             }
         }
+
         let is_outgoing = received.address.is_some_and(|from| from.pkttype() == libc::PACKET_OUTGOING);
         Ok(ReceivedFrame { bytes: received.bytes, at, is_outgoing, vlan_tag })
     }

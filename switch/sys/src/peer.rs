@@ -45,12 +45,14 @@ pub fn inner_namespaces(socket: impl AsFd) -> io::Result<Vec<PidNsId>> {
         // The peer has no PID in the caller's namespace.
         return Ok(Vec::new());
     }
+
     let handle = match getsockopt(&socket, sockopt::PeerPidfd) {
         Ok(handle) => Some(ProcessHandle::from(handle)),
         // Kernels before Linux 6.5 have no SO_PEERPIDFD.
         Err(Errno::ENOPROTOOPT) => None,
         Err(error) => return Err(error.into()),
     };
+
     let found = inner_namespaces_of(pid)?;
     // If the peer is still alive now, its PID cannot have been reused during the lookup.
     match handle.map(|handle| handle.liveness()) {
@@ -65,9 +67,11 @@ fn inner_namespaces_of(pid: i32) -> io::Result<Vec<PidNsId>> {
     if !is_inner(pid)? {
         return Ok(Vec::new());
     }
+
     let here = PidNsId::of(std::process::id() as i32)?;
     let mut namespace = File::open(format!("/proc/{pid}/ns/pid"))?;
     let mut found = Vec::new();
+
     loop {
         let id = PidNsId::from(&namespace.metadata()?);
         if id == here {

@@ -164,6 +164,7 @@ impl Ring {
             unfinished_writes: Cell::new(0),
             breaker: Breaker::new(),
         };
+
         // SAFETY: the memory is page-aligned, is large enough for this many entries, and is unmapped only after the ring is
         // dropped.
         unsafe {
@@ -174,6 +175,7 @@ impl Ring {
                 0,
             )
         }?;
+
         ring.provide_target();
         Ok(ring)
     }
@@ -222,12 +224,14 @@ impl Ring {
         entry.set_addr(self.memory.buffer(index) as u64);
         entry.set_len(self.memory.buffer_bytes() as u32);
         entry.set_bid(index);
+
         let tail = tail.wrapping_add(1);
         self.tail.set(tail);
         // SAFETY: the first entry is zero-initialized. Its tail field is aligned, and both this code and the kernel access it
         // only atomically.
         let shared = unsafe { AtomicU16::from_ptr(BufRingEntry::tail(self.memory.entries()).cast_mut()) };
         shared.store(tail, Ordering::Release);
+
         self.provided.set(self.provided.get() + 1);
     }
 
@@ -458,6 +462,7 @@ impl Ring {
         let key = user_data as u32;
         let result =
             usize::try_from(entry.result()).map_err(|_| io::Error::from_raw_os_error(-entry.result()));
+
         Some(match user_data & KIND {
             READ => {
                 let result = result.and_then(|bytes| self.filled(&entry, bytes));
@@ -563,6 +568,7 @@ impl Filled<'_> {
             }
             return ring.write_now(target.as_raw_fd(), self.index, self.bytes).map(Some);
         }
+
         if ring.pending.borrow().len() == ENTRIES as usize {
             // `submit_writes_to` cannot see writes in the submission queue, so none may stay there.
             ring.submit()?;
@@ -570,10 +576,12 @@ impl Filled<'_> {
         if ring.pending.borrow().len() == ENTRIES as usize {
             return Err(full());
         }
+
         let fd = ring.hold(target);
         let index = self.index;
         let bytes = self.bytes as u32;
         ring.pending.borrow_mut().push(Pending { fd, key, index, bytes });
+
         let uses = &ring.uses[usize::from(index)];
         uses.set(uses.get() + 1);
         ring.unfinished_writes.set(ring.unfinished_writes.get() + 1);

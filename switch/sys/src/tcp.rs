@@ -32,6 +32,7 @@ fn connect_from(to: SocketAddr, from: Option<SocketAddr>) -> io::Result<TcpStrea
     let flags = SocketFlags::NONBLOCK | SocketFlags::CLOEXEC;
     let socket = rustix::net::socket_with(family, SocketType::STREAM, flags, None)?;
     prepare(&socket)?;
+
     // SO_REUSEADDR allows binding to a port that is in TIME-WAIT. Set it before the bind if the caller chose the port. Otherwise,
     // set it after the bind, so that the kernel avoids such ports.
     let names_port = from.is_some_and(|from| from.port() != 0);
@@ -46,6 +47,7 @@ fn connect_from(to: SocketAddr, from: Option<SocketAddr>) -> io::Result<TcpStrea
         // net/ipv4/inet_connection_sock.c).
         sockopt::set_socket_reuseaddr(&socket, true)?;
     }
+
     match rustix::net::connect(&socket, &to) {
         Ok(()) | Err(Errno::INPROGRESS) => Ok(socket.into()),
         Err(e) => Err(e.into()),
@@ -100,6 +102,7 @@ pub fn silence(socket: impl AsFd) -> io::Result<Duration> {
     // array of `u32`. The first two words hold single-byte fields.
     const LAST_DATA_RECEIVED: usize = 2 + 11;
     const LAST_ACK_RECEIVED: usize = 2 + 12;
+
     let mut info = [0u32; LAST_ACK_RECEIVED + 1];
     let mut bytes = size_of_val(&info) as libc::socklen_t;
     // SAFETY: the kernel writes at most `bytes` bytes to the array, which has that size and outlives the call.
@@ -115,6 +118,7 @@ pub fn silence(socket: impl AsFd) -> io::Result<Duration> {
     if result < 0 {
         return Err(io::Error::last_os_error());
     }
+
     Ok(Duration::from_millis(info[LAST_DATA_RECEIVED].min(info[LAST_ACK_RECEIVED]).into()))
 }
 
@@ -180,19 +184,23 @@ pub fn peek_behind(
     if count >= PIECES_MAX {
         return Err(Errno::INVAL.into());
     }
+
     for (index, piece) in pieces[..count].iter_mut().enumerate() {
         let bytes = scratch.len().min(offset - index * scratch.len());
         *piece = libc::iovec { iov_base: scratch.as_mut_ptr().cast(), iov_len: bytes };
     }
     pieces[count] = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+
     // SAFETY: the structure consists of integers and pointers, so all zeros is a valid value.
     let mut header: libc::msghdr = unsafe { mem::zeroed() };
     header.msg_iov = pieces.as_mut_ptr();
     header.msg_iovlen = (count + 1) as _;
+
     let flags = libc::MSG_PEEK | libc::MSG_DONTWAIT;
     // SAFETY: the header points to `count + 1` iovecs whose memory is borrowed for the call. The iovecs may overlap, because only
     // the kernel writes to them, one after another.
     let read = unsafe { libc::recvmsg(socket.as_fd().as_raw_fd(), &raw mut header, flags) };
+
     match usize::try_from(read) {
         Err(_) => Err(io::Error::last_os_error()),
         Ok(read) if read > offset => Ok(read - offset),

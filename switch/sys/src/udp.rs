@@ -65,6 +65,7 @@ impl SocketName {
     fn new(address: SocketAddr) -> (SocketName, libc::socklen_t) {
         let mut name = SocketName::zeroed();
         let port = address.port().to_be();
+
         let bytes = match address {
             SocketAddr::V4(address) => {
                 name.v4 = libc::sockaddr_in {
@@ -86,6 +87,7 @@ impl SocketName {
                 size_of::<libc::sockaddr_in6>()
             }
         };
+
         (name, bytes as libc::socklen_t)
     }
 
@@ -171,6 +173,7 @@ pub fn memory(socket: impl AsFd) -> io::Result<SocketMemory> {
     const RECEIVED: usize = 0;
     const BUFFER: usize = 1;
     const DROPS: usize = 8;
+
     let mut values = [0u32; DROPS + 1];
     let mut bytes = size_of_val(&values) as libc::socklen_t;
     // SAFETY: the kernel writes at most `bytes` bytes to the array, which has that size and outlives the call.
@@ -186,6 +189,7 @@ pub fn memory(socket: impl AsFd) -> io::Result<SocketMemory> {
     if result < 0 {
         return Err(io::Error::last_os_error());
     }
+
     Ok(SocketMemory {
         received_bytes: values[RECEIVED],
         buffer_bytes: values[BUFFER],
@@ -258,6 +262,7 @@ fn send_with(
         header.msg_name = ptr::from_mut(name).cast();
         header.msg_namelen = *bytes;
     }
+
     // `IoSlice` is documented to be ABI-compatible with `iovec` on Unix.
     header.msg_iov = slices.as_ptr().cast_mut().cast();
     header.msg_iovlen = slices.len() as _;
@@ -265,6 +270,7 @@ fn send_with(
         header.msg_control = controls.room().0;
         header.msg_controllen = controls.used() as _;
     }
+
     // SAFETY: the header points to an address, to iovecs over borrowed bytes and to control messages, each with its correct
     // length. All of them outlive the call, which only reads them.
     let result = unsafe { libc::sendmsg(socket.as_fd().as_raw_fd(), &raw const header, SEND_FLAGS) };
@@ -286,12 +292,14 @@ pub fn send_each<'a>(
 ) -> io::Result<usize> {
     let (mut name, name_bytes) = SocketName::new(to);
     let mut messages = [libc::mmsghdr { msg_hdr: no_header(), msg_len: 0 }; MESSAGES_MAX];
+
     let mut controls = Controls::<FOR_DATAGRAM>::new();
     if traffic_class != 0 {
         controls.traffic_class(traffic_class, to.is_ipv6());
     }
     let room = controls.room().0;
     let room_bytes = controls.used();
+
     let mut count = 0;
     for (message, slices) in messages.iter_mut().zip(datagrams) {
         if room_bytes > 0 {
@@ -303,6 +311,7 @@ pub fn send_each<'a>(
         message.msg_hdr.msg_iovlen = slices.len() as _;
         count += 1;
     }
+
     // SAFETY: the first `count` headers point to a shared address, to iovecs over borrowed bytes and to a shared control buffer,
     // each with its correct length. All of them outlive the call, which writes only `msg_len`.
     let sent =
@@ -323,6 +332,7 @@ pub fn receive(
     let mut controls = [Controls::<FOR_DATAGRAM>::new(); RECEIVED_MAX];
     let mut slices = [libc::iovec { iov_base: ptr::null_mut(), iov_len: 0 }; RECEIVED_MAX];
     let mut messages = [libc::mmsghdr { msg_hdr: no_header(), msg_len: 0 }; RECEIVED_MAX];
+
     let slots = buffer.chunks_exact_mut(slot_bytes.max(1)).take(received.len());
     let mut count = 0;
     for (((slot, slice), (name, control)), message) in
@@ -337,6 +347,7 @@ pub fn receive(
         (message.msg_hdr.msg_control, message.msg_hdr.msg_controllen) = (room, room_bytes as _);
         count += 1;
     }
+
     let flags = libc::MSG_DONTWAIT as _;
     // SAFETY: each of the first `count` headers points to its own address, buffer slot and control buffer, each with its correct
     // length. All of them outlive the call, and nothing else borrows them.
@@ -346,6 +357,7 @@ pub fn receive(
     if got < 0 {
         return Err(io::Error::last_os_error());
     }
+
     let got = got as usize;
     for (i, place) in received.iter_mut().enumerate().take(got) {
         let bytes = (messages[i].msg_len as usize).min(slot_bytes);
@@ -364,5 +376,6 @@ pub fn receive(
             }
         }
     }
+
     Ok(got)
 }

@@ -25,6 +25,7 @@ impl UserNs {
     /// The caller must be single-threaded, because a short-lived child creates the namespace.
     pub fn create() -> io::Result<UserNs> {
         let (mut ours, mut theirs) = UnixStream::pair()?;
+
         let Some(child) = fork()? else {
             drop(ours);
             let errno = unshare(CloneFlags::CLONE_NEWUSER).map_or_else(|errno| errno as i32, |()| 0);
@@ -32,6 +33,7 @@ impl UserNs {
             let _ = theirs.write_all(&errno.to_ne_bytes()).and_then(|()| theirs.read(&mut [0]));
             exit_now(0)
         };
+
         drop(theirs);
         let mut errno = [0; size_of::<i32>()];
         let created = ours.read_exact(&mut errno).and_then(|()| match i32::from_ne_bytes(errno) {
@@ -41,6 +43,7 @@ impl UserNs {
             )),
             errno => Err(io::Error::from_raw_os_error(errno)),
         });
+
         drop(ours);
         waitpid(child, None)?;
         created

@@ -45,6 +45,7 @@ impl XdpSocket {
         let frame_count = if can_send { 2 * BUFFERS } else { BUFFERS };
         let layout = UmemCfgBuilder { frame_count, ..UmemCfgBuilder::default() };
         let mut memory = Umem::map(layout.build().map_err(io::Error::other)?)?;
+
         // The kernel may return a buffer before it frees the buffer's previous entry, so the rings need spare entries.
         let size = 2 * BUFFERS;
         let sizes =
@@ -53,8 +54,10 @@ impl XdpSocket {
         let mut builder = XdpSocketBuilder::new().map_err(cause)?;
         let (mut rings, flags) =
             builder.build_wakable_rings(&memory, sizes.build().map_err(io::Error::other)?).map_err(cause)?;
+
         // SAFETY: the ring and the memory belong to the same socket, and are dropped together.
         unsafe { rings.fill_ring.enqueue(&mut memory, BUFFERS as usize, false) }?;
+
         let socket = builder.bind(NicIndex::new(interface), queue, flags).map_err(cause)?;
         let socket = XdpSocket { socket, queue: Mutex::new(Queue { rings, memory }) };
         // Without zero-copy mode, frames count toward the send buffer until the card has sent them.
@@ -88,6 +91,7 @@ impl XdpSocket {
         let Queue { rings, memory } = &mut *lock(&self.queue);
         let ring = rings.tx_ring.as_mut().ok_or(Errno::EAGAIN)?;
         rings.completion_ring.dequeue(memory, BUFFERS as usize);
+
         // SAFETY: the packet is queued or freed before this function returns.
         let mut packet = unsafe { memory.alloc() }.ok_or(Errno::EAGAIN)?;
         let mut pieces = std::iter::once(start).chain(rest.iter().map(|piece| &**piece));
@@ -95,10 +99,12 @@ impl XdpSocket {
             memory.free_packet(packet);
             return Err(Errno::EMSGSIZE);
         }
+
         let mut packets = StackSlab::<1>::new();
         packets.push_front(packet);
         // SAFETY: the packet is in `memory`, which belongs to the ring's socket. Without a wakeup, the call cannot fail.
         let _ = unsafe { ring.send(&mut packets, false) };
+
         let Some(unsent) = packets.pop_back() else { return Ok(()) };
         memory.free_packet(unsent);
         Err(Errno::EAGAIN)

@@ -73,6 +73,7 @@ impl RecordQueue {
             if at == self.written.position().load(Ordering::Acquire) {
                 return None;
             }
+
             let offset = self.page_bytes + (at & (self.bytes - 1));
             // SAFETY: records are 8-byte aligned, and `offset` is within the first of the two consecutive mappings of the data
             // area.
@@ -82,6 +83,7 @@ impl RecordQueue {
             if header & IS_BUSY != 0 {
                 return None;
             }
+
             let length = ((header & !IS_DISCARDED) as usize).min(self.bytes - HEADER_BYTES);
             let record = (header & IS_DISCARDED == 0).then(|| {
                 let mut record = vec![0; length];
@@ -92,6 +94,7 @@ impl RecordQueue {
                 };
                 record
             });
+
             self.next = at.wrapping_add((HEADER_BYTES + length).next_multiple_of(8));
             if record.is_some() {
                 return record;

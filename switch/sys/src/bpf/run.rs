@@ -22,6 +22,7 @@ impl Program {
             ..Default::default()
         };
         context.length_to_ingress[MARK] = input.mark;
+
         let mut changed = vec![0; frame.len() + ADDED_BYTES_MAX];
         let mut attributes = no_attributes();
         attributes.test.prog_fd = number(self);
@@ -33,9 +34,11 @@ impl Program {
         (attributes.test.ctx_in, attributes.test.ctx_out) = [&raw mut context as u64; 2].into();
         (attributes.test.ctx_size_in, attributes.test.ctx_size_out) =
             [size_of::<TestContext>() as u32; 2].into();
+
         // SAFETY: the kernel copies the frame and the context first. It then overwrites the context and writes the frame to a
         // separate buffer. All buffers have the given lengths and outlive the call. The results in the union are integers.
         let test = unsafe { bpf(BPF_PROG_TEST_RUN, &mut attributes).map(|_| attributes.test) }?;
+
         changed.truncate(test.data_size_out as usize);
         Ok(TestOutput {
             result: test.retval,

@@ -141,6 +141,7 @@ impl Expression<'_> {
         let lookup = |set: Set, last| {
             ("lookup", vec![text(NFTA_LOOKUP_SET, set.name), number(NFTA_LOOKUP_SREG, NFT_REG_2), last])
         };
+
         let (name, attributes) = match *self {
             Expression::Immediate(value) => {
                 ("immediate", vec![register(NFTA_IMMEDIATE_DREG), data(NFTA_IMMEDIATE_DATA, value)])
@@ -201,6 +202,7 @@ impl Expression<'_> {
                 ("ct", vec![number(NFTA_CT_KEY, NFT_CT_ZONE), direction, register(NFTA_CT_SREG)])
             }
         };
+
         element(name, &attributes)
     }
 }

@@ -68,6 +68,7 @@ impl Transaction {
                 vec![(NFTA_SET_FLAGS, NFT_SET_OBJECT), (NFTA_SET_OBJ_TYPE, NFT_OBJECT_COUNTER)]
             }
         };
+
         // The kernel requires an ID, but rules can use the name instead.
         let keys = [(NFTA_SET_ID, 0), (NFTA_SET_KEY_TYPE, TYPE_INTEGER), (NFTA_SET_KEY_LEN, set.key_bytes)];
         let numbers = keys.into_iter().chain(values).flat_map(|(kind, value)| number(kind, value)).collect();

@@ -37,6 +37,7 @@ pub fn fork() -> io::Result<Option<Pid>> {
 pub fn fork_after(enter: impl FnOnce() -> io::Result<()>) -> io::Result<Option<Pid>> {
     prctl::set_child_subreaper(true)?;
     let (mut ours, mut theirs) = UnixStream::pair()?;
+
     let Some(intermediate) = fork()? else {
         drop(ours);
         let pid_or_errno = match enter().and_then(|()| fork()) {
@@ -48,12 +49,15 @@ pub fn fork_after(enter: impl FnOnce() -> io::Result<()>) -> io::Result<Option<P
         };
         exit_now(theirs.write_all(&pid_or_errno.to_ne_bytes()).is_err().into())
     };
+
     drop(theirs);
     waitpid(intermediate, None)?;
+
     // If the intermediate process was killed, no answer comes, although the child keeps the socket open.
     ours.set_nonblocking(true)?;
     let mut answer = [0; size_of::<i32>()];
     ours.read_exact(&mut answer)?;
+
     match i32::from_ne_bytes(answer) {
         errno @ ..0 => Err(io::Error::from_raw_os_error(-errno)),
         pid => ours.write_all(&[0]).map(|()| Some(Pid::from_raw(pid))),
@@ -104,11 +108,13 @@ fn disconnect_all_but(kept: &OwnedFd) -> io::Result<()> {
         if [kept.as_raw_fd(), unread.as_raw_fd()].contains(&fd) {
             continue;
         }
+
         // SAFETY: F_GETFD takes no pointers and changes nothing.
         if unsafe { libc::fcntl(fd, libc::F_GETFD) } < 0 {
             // This descriptor belonged to the directory listing and is already closed.
             continue;
         }
+
         // SAFETY: the descriptor stays open and keeps its owner, as `only_these` documents. No other thread exists that could
         // close it concurrently.
         if unsafe { libc::dup3(unread.as_raw_fd(), fd, libc::O_CLOEXEC) } >= 0 {
@@ -121,6 +127,7 @@ fn disconnect_all_but(kept: &OwnedFd) -> io::Result<()> {
             error => return Err(error.into()),
         }
     }
+
     Ok(())
 }
 

@@ -43,11 +43,13 @@ fn forward_until_end(child: Pid) -> io::Result<i32> {
         if let Some(code) = reap(child)? {
             return Ok(code);
         }
+
         let number = match signals.read_signal() {
             Ok(Some(signal)) => signal.ssi_signo as i32,
             Ok(None) | Err(nix::Error::EINTR) => continue,
             Err(error) => return Err(error.into()),
         };
+
         // Do not forward SIGCHLD, which reports a child's exit, or SIGTTIN and SIGTTOU, which concern the supervisor's own use of
         // the terminal.
         if ![Signal::SIGCHLD, Signal::SIGTTIN, Signal::SIGTTOU].iter().any(|own| *own as i32 == number) {

@@ -102,6 +102,7 @@ pub fn next_failure(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Failure>
     let mut name = SocketName::zeroed();
     let mut controls = Controls::<FOR_FAILURE>::new();
     let mut slice = libc::iovec { iov_base: buffer.as_mut_ptr().cast(), iov_len: buffer.len() };
+
     let mut header = no_header();
     header.msg_name = (&raw mut name).cast();
     header.msg_namelen = size_of::<SocketName>() as libc::socklen_t;
@@ -109,6 +110,7 @@ pub fn next_failure(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Failure>
     header.msg_iovlen = 1;
     let (room, room_bytes) = controls.room();
     (header.msg_control, header.msg_controllen) = (room, room_bytes as _);
+
     let flags = libc::MSG_ERRQUEUE | libc::MSG_DONTWAIT;
     // SAFETY: the header points to an address, an iovec over the buffer and a control buffer, each with its correct length. All
     // of them outlive the call, and nothing else borrows them.
@@ -116,11 +118,13 @@ pub fn next_failure(socket: impl AsFd, buffer: &mut [u8]) -> io::Result<Failure>
     if bytes < 0 {
         return Err(io::Error::last_os_error());
     }
+
     let mut found = controls.read(header.msg_controllen).filter(|(level, kind, _)| {
         matches!((*level, *kind), (libc::SOL_IP, libc::IP_RECVERR) | (libc::SOL_IPV6, libc::IPV6_RECVERR))
     });
     let failure = found.next().and_then(|(_, _, data)| read_failure(data));
     let (errno, report, info) = failure.ok_or_else(|| io::Error::from(io::ErrorKind::InvalidData))?;
+
     let bytes = (bytes as usize).min(buffer.len());
     Ok(Failure { destination: name.address(), errno, report, info, bytes })
 }
@@ -130,6 +134,7 @@ fn read_failure(data: &[u8]) -> Option<(i32, Option<IcmpReport>, u32)> {
     const ERROR_BYTES: usize = size_of::<libc::sock_extended_err>();
     let (error, reporter) = data.split_first_chunk::<ERROR_BYTES>()?;
     let number = |at: usize| u32::from_ne_bytes([error[at], error[at + 1], error[at + 2], error[at + 3]]);
+
     let family = i32::from(u16::from_ne_bytes(*reporter.first_chunk()?));
     // The IP address is at different offsets in `sockaddr_in` and `sockaddr_in6`.
     let reporter: IpAddr = if family == libc::AF_INET6 {
@@ -139,6 +144,7 @@ fn read_failure(data: &[u8]) -> Option<(i32, Option<IcmpReport>, u32)> {
         Ipv4Addr::from(*reporter.get(mem::offset_of!(libc::sockaddr_in, sin_addr)..)?.first_chunk::<4>()?)
             .into()
     };
+
     let is_icmp = matches!(error[4], libc::SO_EE_ORIGIN_ICMP | libc::SO_EE_ORIGIN_ICMP6);
     let report =
         is_icmp.then(|| IcmpReport { kind: error[5], code: error[6], reporter: reporter.to_canonical() });

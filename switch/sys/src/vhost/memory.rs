@@ -109,27 +109,32 @@ impl GuestMemory {
         let SharedRegion { file, file_offset, guest_address, bytes } = region;
         // Only files in memory have seals. A page fault in any other file could wait for a disk or a FUSE server.
         fcntl(&file, FcntlArg::F_GET_SEALS).map_err(|_| MapError::NotInMemory)?;
+
         let file = File::from(file);
         let metadata = file.metadata()?;
         let is_in_file = file_offset.checked_add(bytes).is_some_and(|end| end <= metadata.len());
         if !is_in_file || bytes == 0 || guest_address.checked_add(bytes).is_none() {
             return Err(MapError::Bounds);
         }
+
         // In hugetlbfs, the block size is the size of a huge page, and mappings must be aligned to it.
         let page_bytes = metadata.blksize() as usize;
         let skipped = file_offset as usize % page_bytes;
         let length = (skipped + bytes as usize).next_multiple_of(page_bytes);
         let offset = (file_offset - skipped as u64) as libc::off_t;
+
         // SAFETY: a new mapping overlaps no other memory.
         let start =
             unsafe { libc::mmap(null_mut(), length, READ_WRITE, libc::MAP_SHARED, file.as_raw_fd(), offset) };
         if start == libc::MAP_FAILED {
             return Err(io::Error::last_os_error().into());
         }
+
         for advice in [libc::MADV_DONTDUMP, libc::MADV_DONTFORK] {
             // SAFETY: the advice only keeps the new mapping out of core dumps and child processes.
             unsafe { libc::madvise(start, length, advice) };
         }
+
         let addresses = start as usize..start as usize + length;
         lock(&MAPPINGS).push(Mapping { addresses, page_bytes, is_lost: Arc::clone(&self.is_lost) });
         self.regions.push(Region { guest_address, bytes, start: start.cast::<u8>().wrapping_add(skipped) });
@@ -167,6 +172,7 @@ extern "C" fn replace_lost_pages(_: i32, info: *mut libc::siginfo_t, _: *mut c_v
         && let Some(mapping) = lock(&MAPPINGS).iter().find(|mapping| mapping.addresses.contains(&address))
     {
         mapping.is_lost.store(true, Ordering::Release);
+
         let page = address - (address - mapping.addresses.start) % mapping.page_bytes;
         let flags = libc::MAP_FIXED | libc::MAP_PRIVATE | libc::MAP_ANONYMOUS | libc::MAP_NORESERVE;
         // Only one page is replaced, because strict overcommit accounting could refuse the whole mapping.
@@ -177,6 +183,7 @@ extern "C" fn replace_lost_pages(_: i32, info: *mut libc::siginfo_t, _: *mut c_v
             return;
         }
     }
+
     // A fault elsewhere is repeated when the handler returns, and then has its usual effect.
     if let (true, Some(Ok(previous))) = (code > 0, PREVIOUS.get()) {
         // SAFETY: this action was installed before.

@@ -47,6 +47,7 @@ impl Notifier {
     pub fn notify(&self) -> io::Result<()> {
         let timer =
             TIMER.with(|timer| timer.get_or_init(Timer::new).as_ref().map(|t| t.0).map_err(|e| *e))?;
+
         IS_WRITING.set(true);
         compiler_fence(Ordering::SeqCst);
         if RUNNING.replace(Some(timer)).is_none() {
@@ -56,6 +57,7 @@ impl Notifier {
         let written = nix::unistd::write(&self.0, &1u64.to_ne_bytes());
         compiler_fence(Ordering::SeqCst);
         IS_WRITING.set(false);
+
         match written {
             // If the counter is full, a notification is already pending.
             Ok(_) | Err(Errno::EAGAIN) => Ok(()),
@@ -83,14 +85,17 @@ impl Timer {
             let mut action: libc::sigaction = std::mem::zeroed();
             action.sa_sigaction = stop_unless_writing as *const () as usize;
             Errno::result(libc::sigaction(signal, &action, null_mut()))?;
+
             libc::sigaddset(&mut action.sa_mask, signal);
             libc::pthread_sigmask(libc::SIG_UNBLOCK, &action.sa_mask, null_mut());
+
             let mut event: libc::sigevent = std::mem::zeroed();
             event.sigev_notify = libc::SIGEV_THREAD_ID;
             event.sigev_signo = signal;
             event.sigev_notify_thread_id = libc::gettid();
             Errno::result(libc::timer_create(libc::CLOCK_MONOTONIC, &mut event, &mut timer))?;
         }
+
         Ok(Timer(timer))
     }
 }

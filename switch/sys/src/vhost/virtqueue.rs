@@ -124,6 +124,7 @@ impl Virtqueue {
             Some((at, room)) if room >= bytes && (at as usize).is_multiple_of(alignment) => Ok(at),
             _ => Err(RingError::Layout),
         };
+
         let count = usize::from(size);
         let mut queue = Virtqueue {
             largest: *memory.regions.first().filter(|_| size.is_power_of_two()).ok_or(RingError::Layout)?,
@@ -138,6 +139,7 @@ impl Virtqueue {
             prefetched: 0,
             memory,
         };
+
         let position = u16::from_le(queue.used_word(1).load(Relaxed));
         (queue.next, queue.known, queue.published) = (position, position, position);
         Ok(queue)
@@ -192,8 +194,10 @@ impl Virtqueue {
         if self.next == self.known {
             return Ok(None);
         }
+
         self.prefetch(0);
         let head = self.head(self.next);
+
         let mut copied = 0;
         let mut copy = |at: *mut u8, bytes: usize| {
             let skipped = skip.min(bytes);
@@ -204,6 +208,7 @@ impl Virtqueue {
             copied += count;
             true
         };
+
         match self.single_buffer(head, 0) {
             Some((at, bytes)) => _ = copy(at, bytes),
             None => {
@@ -212,6 +217,7 @@ impl Virtqueue {
                 *descriptors += DESCRIPTORS_MAX - budget;
             }
         }
+
         // Later reads must use the copy.
         compiler_fence(SeqCst);
         self.mark_used(self.next, head, 0);
@@ -233,14 +239,17 @@ impl Virtqueue {
         if self.next == self.known && self.refresh()? == 0 {
             return Ok(false);
         }
+
         self.prefetch(WRITE);
         header[10..].copy_from_slice(&1u16.to_le_bytes());
         let bytes = header_bytes + start.len() + rest.iter().map(|piece| piece.len()).sum::<usize>();
+
         let head = self.head(self.next);
         let single = self.single_buffer(head, WRITE).filter(|(_, room)| *room >= bytes);
         let Some((at, _)) = single.filter(|_| header_bytes == HEADER_BYTES) else {
             return self.put_scattered(&mut header[..header_bytes], start, rest, bytes, merges);
         };
+
         // SAFETY: `at` points to at least `bytes` bytes of guest memory, which is the length of the header and all pieces.
         unsafe {
             // In DPDK's buffers, the header is in a separate cache line, which stays with the guest if it is not written.
@@ -254,6 +263,7 @@ impl Virtqueue {
                 to = to.add(piece.len());
             }
         }
+
         self.mark_used(self.next, head, bytes as u32);
         self.next = self.next.wrapping_add(1);
         Ok(true)
@@ -271,11 +281,13 @@ impl Virtqueue {
         let mut source = Pieces::new([&*header, start].into_iter().chain(rest.iter().map(|piece| &**piece)));
         let mut budget = DESCRIPTORS_MAX.min(SPARE_DESCRIPTORS + bytes / BUFFER_BYTES_MIN);
         let mut chains = 0;
+
         while bytes > 0 {
             let position = self.next.wrapping_add(chains);
             if chains > 0 && (!merges || position == self.known && self.refresh()? <= chains) {
                 return Ok(false);
             }
+
             let head = self.head(position);
             let before = bytes;
             self.walk(head, WRITE, &mut budget, &mut |at, room| {
@@ -286,9 +298,11 @@ impl Virtqueue {
             if bytes > 0 && before - bytes < header.len() {
                 return Err(RingError::ShortBuffer);
             }
+
             self.mark_used(position, head, (before - bytes) as u32);
             chains += 1;
         }
+
         drop(source);
         if let (2.., Some(count)) = (chains, header.get_mut(10..HEADER_BYTES)) {
             count.copy_from_slice(&chains.to_le_bytes());
@@ -299,6 +313,7 @@ impl Virtqueue {
                 !source.current.is_empty()
             })?;
         }
+
         self.next = self.next.wrapping_add(chains);
         Ok(true)
     }
@@ -354,6 +369,7 @@ impl Virtqueue {
         let locate = |address| {
             self.largest.locate(address).or_else(|| self.memory.locate(address)).ok_or(RingError::Buffer)
         };
+
         let mut table = self.descriptors;
         let mut count = usize::from(self.size);
         let mut index = usize::from(head);
@@ -363,10 +379,12 @@ impl Virtqueue {
             if index >= count {
                 return Err(RingError::Descriptor);
             }
+
             // SAFETY: `table` points to `count` descriptors in guest memory.
             let descriptor = unsafe { Descriptor::read(table.add(DESCRIPTOR_BYTES * index)) };
             let mut address = descriptor.address;
             let mut bytes = descriptor.bytes as usize;
+
             if descriptor.flags & INDIRECT != 0 {
                 if std::mem::replace(&mut is_indirect, true) {
                     return Err(RingError::Indirect);
@@ -375,9 +393,11 @@ impl Virtqueue {
                 (table, count, index) = (at, bytes.min(room) / DESCRIPTOR_BYTES, 0);
                 continue;
             }
+
             if descriptor.flags & WRITE != direction {
                 return Err(RingError::Direction);
             }
+
             // A buffer may span adjacent regions.
             while bytes > 0 {
                 let (at, room) = locate(address)?;
@@ -387,6 +407,7 @@ impl Virtqueue {
                 }
                 (address, bytes) = (address + part as u64, bytes - part);
             }
+
             if descriptor.flags & NEXT == 0 {
                 return Ok(());
             }
