@@ -120,6 +120,7 @@ impl Client {
                 format!("unix://{path}: {error}; is this the socket of a vswitchd of this version? (see -H)"),
             ),
         };
+
         Failure::new(code, message)
     }
 

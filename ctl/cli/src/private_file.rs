@@ -31,9 +31,11 @@ pub fn put(path: &Path, bytes: &[u8], mode: u32, kept: Option<Permissions>) -> i
         return Err(io::Error::other("it exists and is not a regular file"));
     }
     let Some(name) = path.file_name() else { return Err(io::Error::other("the path has no file name")) };
+
     let mut draft = name.to_owned();
     draft.push(format!(".{:016x}", rand::random::<u64>()));
     let draft = path.with_file_name(draft);
+
     let written = (|| {
         let mut file = OpenOptions::new().write(true).create_new(true).mode(mode).open(&draft)?;
         if let Some(kept) = kept {
@@ -43,6 +45,7 @@ pub fn put(path: &Path, bytes: &[u8], mode: u32, kept: Option<Permissions>) -> i
         file.sync_all()?;
         std::fs::rename(&draft, path)
     })();
+
     if written.is_err() {
         // The first error is the one to report.
         let _ = std::fs::remove_file(&draft);
