@@ -38,6 +38,7 @@ impl Call {
             uri.push('/');
             encode(segment, &mut uri);
         }
+
         let key = (method != Method::GET).then(|| format!("{:032x}", rand::random::<u128>()));
         Call {
             method,

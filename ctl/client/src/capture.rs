@@ -44,10 +44,12 @@ impl Capture {
                 }
                 end += length;
             }
+
             if end > 0 {
                 let rest = self.received.split_off(end);
                 return Ok(Some(std::mem::replace(&mut self.received, rest)));
             }
+
             let Some(received) = self.body.frame().await else { return Ok(None) };
             if let Ok(bytes) = received.map_err(|_| Error::Closed)?.into_data() {
                 self.received.extend_from_slice(&bytes);

@@ -147,11 +147,13 @@ impl Client {
     /// Sends a request and returns as soon as the response headers have arrived.
     async fn send(&self, call: &Call, upgrade: Option<&str>) -> Result<Response<Incoming>, Error> {
         call.check()?;
+
         let stream = UnixStream::connect(&self.socket).await.map_err(Error::Connect)?;
         let handshake = hyper::client::conn::http1::handshake(TokioIo::new(stream)).await;
         let (mut sender, connection) = handshake.map_err(broken)?;
         // Connection errors can be ignored here, because the sender and the body also report them.
         tokio::spawn(async { drop(connection.with_upgrades().await) });
+
         let mut request = Request::builder()
             .method(call.method.clone())
             .uri(&call.uri)
@@ -166,6 +168,7 @@ impl Client {
         if let Some(protocol) = upgrade {
             request = request.header(header::CONNECTION, "Upgrade").header(header::UPGRADE, protocol);
         }
+
         let request =
             request.body(Full::new(call.body.clone())).expect("paths and header values are encoded");
         sender.send_request(request).await.map_err(broken)

@@ -101,6 +101,7 @@ struct Decoder {
 impl Decoder {
     fn push(&mut self, bytes: &[u8]) -> Result<Vec<String>, Error> {
         let too_long = || Error::Foreign("an event of more than 1 MiB".into());
+
         let mut events = Vec::new();
         for &byte in bytes {
             if byte != b'\n' {
@@ -110,6 +111,7 @@ impl Decoder {
                 }
                 continue;
             }
+
             let line = std::mem::take(&mut self.line);
             let line = String::from_utf8_lossy(line.strip_suffix(b"\r").unwrap_or(&line));
             if line.is_empty() {
@@ -120,11 +122,13 @@ impl Decoder {
                 if data.len() + text.len() > EVENT_BYTES_MAX {
                     return Err(too_long());
                 }
+
                 let newline = if data.is_empty() { "" } else { "\n" };
                 data.push_str(newline);
                 data.push_str(text);
             }
         }
+
         Ok(events)
     }
 }

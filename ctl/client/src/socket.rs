@@ -39,6 +39,7 @@ fn is_of(user: u32, socket: &Path) -> bool {
     let mut links = 0;
     // The path components that remain to be resolved, in reverse order.
     let mut ahead = parts(socket);
+
     while let Some(part) = ahead.pop() {
         match part.as_bytes() {
             b"." => continue,
@@ -48,9 +49,11 @@ fn is_of(user: u32, socket: &Path) -> bool {
             }
             _ => place.push(part),
         }
+
         if !trusted.contains(&owner(&place)) {
             return false;
         }
+
         if let Ok(target) = fs::read_link(&place) {
             links += 1;
             if links > LINKS_MAX {
@@ -60,6 +63,7 @@ fn is_of(user: u32, socket: &Path) -> bool {
             ahead.extend(parts(&target));
         }
     }
+
     place.is_absolute() && owner(&place) == Some(user)
 }
 
