@@ -180,14 +180,17 @@ impl Agent {
         let Definition {
             mut lab, file, shared_file, directory, runtime, ssh_keys, names, reconfigure, ..
         } = definition;
+
         let own = self.locked()?;
         let is_elsewhere = !file.starts_with('/');
         if is_elsewhere && own.files().exists() {
             lab.copies = Some(Copies { from: directory, to: own.files().display().to_string() });
         }
+
         let records = own.records.clone();
         let vms = Vms::new(own.vms(), owner, ssh_keys);
         check(&lab, |node| vms.has_disk(node))?;
+
         let lock = own.lock.try_clone();
         let lock = lock.map_err(|error| {
             Failure::new(
@@ -195,6 +198,7 @@ impl Agent {
                 format_args!("cannot duplicate the file descriptor of the lab's lock: {error}"),
             )
         })?;
+
         let runtime = runtime.unwrap_or_else(default_runtime);
         let parse_run = self.parse_run.expect("commands that create nodes pass a parser");
         let creator = Creator::new(
@@ -226,6 +230,7 @@ impl Agent {
             _ => (installed(), true),
         };
         let mut discovery = Discovery::of(&self.client, lab, first, wanted).await?;
+
         // A node whose start was interrupted may be known only to its engine.
         if !is_all && !discovery.statuses.iter().any(|status| status.is_own) {
             discovery = Discovery::of(&self.client, lab, first, installed()).await?;
@@ -233,6 +238,7 @@ impl Agent {
         if !self.is_quick {
             discovery.inspect_builtin(&self.client).await?;
         }
+
         if let Some(directory) = &self.directory {
             directory.records.update(&discovery.statuses)?;
             directory.records.find_lost_links(&mut discovery.statuses);
@@ -243,6 +249,7 @@ impl Agent {
                 directory.kept_impairments().report(None)?;
             }
         }
+
         let watcher_problem = match lab.filter(|_| !self.is_quick && self.directory.is_none()) {
             Some(lab) => {
                 let labs = labs(&self.client.fetch(Call::get(&["info"])).await?);
@@ -250,6 +257,7 @@ impl Agent {
             }
             None => None,
         };
+
         let disks = self.directory.as_ref().map(|directory| nodes::disks(&directory.vms()));
         let state = HostState {
             found: discovery.found(),
@@ -258,6 +266,7 @@ impl Agent {
             has_disks: disks.as_ref().is_some_and(|disks| !disks.is_empty()),
             disks,
         };
+
         self.remover = Some(Arc::new(Remover::of(self.client.clone(), discovery)));
         Ok(state)
     }
@@ -298,9 +307,11 @@ impl Agent {
                 self.remover.iter().flat_map(|remover| remover.statuses()).any(|status| status.is_own);
             kept.report(has_containers.then_some(&definition.lab))?;
         }
+
         if self.creator.is_some() && has_nodes {
             return Ok(());
         }
+
         let engines = if directory.files().exists() { installed() } else { Vec::new() };
         if Discovery::of(&self.client, Some(lab), "", engines).await?.statuses.is_empty() {
             // There are no such files if the lab never came up.
@@ -335,6 +346,7 @@ fn listen(mut input: File, silence_max: Duration) -> DuplexStream {
             && sender.blocking_send(chunk[..read].to_vec()).is_ok()
         {}
     });
+
     let (mut writer, reader) = tokio::io::duplex(CHUNK_BYTES);
     tokio::spawn(async move {
         while let Ok(Some(chunk)) = timeout(silence_max, chunks.recv()).await
@@ -349,9 +361,11 @@ fn listen(mut input: File, silence_max: Duration) -> DuplexStream {
 pub async fn serve(client: Client, parse_run: RunParser) -> Result<u8, Failure> {
     let info: Info = client.fetch(Call::get(&["info"])).await?;
     print(line(&Response::Hello(Hello::of(&info))))?;
+
     let input = std::io::stdin().as_fd().try_clone_to_owned().map(File::from);
     let input =
         input.map_err(|error| Failure::new(FAILED, format_args!("cannot read standard input: {error}")))?;
+
     let (stopper, stop) = watch::channel(false);
     let (sender, mut requests) = mpsc::channel(1);
     tokio::spawn(async move {
@@ -363,10 +377,12 @@ pub async fn serve(client: Client, parse_run: RunParser) -> Result<u8, Failure> 
                 Request::Upload(size) => IMPAIRMENT_FILE_BYTES_MAX.min(*size),
                 _ => 0,
             };
+
             let mut bytes = vec![0; size];
             if input.read_exact(&mut bytes).await.is_err() {
                 break;
             }
+
             // `Stop` sets the stop flag, and every other request clears it. Requests after an interrupt roll back changes, so
             // they must not be aborted.
             stopper.send_replace(matches!(request, Request::Stop));
@@ -374,17 +390,20 @@ pub async fn serve(client: Client, parse_run: RunParser) -> Result<u8, Failure> 
                 break;
             }
         }
+
         stopper.send_replace(true);
         drop(sender);
         // Keep the channel open until the end, so that running steps notice the interrupt.
         stopper.closed().await;
     });
+
     let mut agent = Agent::new(client, None, Some(parse_run));
     let mut lab = None;
     while let Some((request, bytes)) = requests.recv().await {
         if let Request::Lock(name) = &request {
             lab = Some(name.clone());
         }
+
         let answer = match agent.answer(request, bytes, &stop).await {
             Ok(answer) => answer,
             Err(failure) => Response::Failed { code: failure.code(), message: failure.to_string() },
@@ -394,6 +413,7 @@ pub async fn serve(client: Client, parse_run: RunParser) -> Result<u8, Failure> 
             break;
         }
     }
+
     if let Some(lab) = lab {
         agent.end(&lab).await?;
     }

@@ -80,14 +80,17 @@ pub async fn write(
         )
     };
     let mut addresses: BTreeMap<_, _> = statuses.iter().map(of_node).collect();
+
     let directory = path(&lab.name, directory);
     create(&directory).map_err(|error| failed("create", &directory, &error))?;
+
     let config = directory.join("ssh-config");
     let mut entries = String::new();
     for node in lab.nodes.values().filter(|node| node.extras.vm.is_some() && node.host.is_none()) {
         let Some(found) = addresses.get_mut(&node.name).filter(|found| !found.ipv4.is_empty()) else {
             continue;
         };
+
         // Ansible connects to the address.
         match crate::vm::ssh_config(client, node.container.as_str(), Some(&found.ipv4)).await {
             Ok(entry) => entries += &entry,
@@ -98,6 +101,7 @@ pub async fn write(
     if !entries.is_empty() {
         private_file::write_public(&config, entries.as_bytes())?;
     }
+
     for (name, text) in [
         ("ansible-inventory.yml", export::ansible_inventory(lab, &addresses)),
         (TOPOLOGY_DATA, export::topology_data(lab, &addresses, &directory.display().to_string())),

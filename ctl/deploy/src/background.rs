@@ -40,6 +40,7 @@ pub fn spawn_watcher(client: &Client, directory: &Directory, definition: &Defini
 pub fn detach() {
     // This fails only for the leader of a process group, which a spawned watcher is not.
     let _ = nix::unistd::setsid();
+
     let is_inherited = |entry: fs::DirEntry| {
         let text = fs::read_to_string(entry.path()).ok()?;
         let flags =

@@ -111,6 +111,7 @@ async fn exec_builtin(client: &Client, container: &str, command: &[String]) -> R
     let request = Exec { command: command.to_vec(), ..Exec::default() };
     let (mut stream, _) =
         client.exec(container, &request, None).await.map_err(|failure| failure.to_string())?;
+
     let mut output = Vec::new();
     loop {
         match stream.reader.next().await.map_err(|error| error.to_string())? {

@@ -59,6 +59,7 @@ impl Coordinator {
                 (host, connected)
             });
         }
+
         let mut remotes = Vec::new();
         while let Some(done) = connecting.join_next().await {
             match done.expect("it does not panic") {
@@ -66,6 +67,7 @@ impl Coordinator {
                 (host, Err(failure)) => drop(unreachable.insert(host, failure)),
             }
         }
+
         // If a host is reachable under several names, prefer the name in the topology file.
         remotes.sort_by(|(one, host, _), (two, other, _)| (one, host).cmp(&(two, other)));
         let mut coordinator = Coordinator { connections, named, unreachable, aliases: BTreeMap::new() };
@@ -80,6 +82,7 @@ impl Coordinator {
                 }
             }
         }
+
         coordinator
     }
 
@@ -111,6 +114,7 @@ impl Coordinator {
                 }
                 None => {}
             }
+
             let Some(Connection::Remote(remote)) = self.connections.get(&Some(host.clone())) else {
                 continue;
             };
@@ -182,6 +186,7 @@ impl Coordinator {
                 (host, connection, answer)
             });
         }
+
         let mut answers = Hosts::new();
         while let Some(done) = asked.join_next().await {
             let (host, connection, answer) = done.expect("it does not panic");
@@ -210,6 +215,7 @@ impl Coordinator {
         let discover = || Request::Discover { lab: lab.cloned(), first: here.name.clone() };
         let request = |host: &Option<HostName>| (host.clone(), (discover(), Vec::new()));
         let requests = self.connections.keys().map(request).collect();
+
         let mut all = Hosts::new();
         for (host, answer) in self.try_ask(requests, stop).await {
             let mut state = match (answer, &host) {
@@ -222,10 +228,12 @@ impl Coordinator {
                 }
                 (Err(failure), None) => return Err(failure),
             };
+
             for status in &mut state.statuses {
                 status.host = host.as_ref().map_or(here.name.as_str(), HostName::as_str).into();
                 status.is_own = !status.file.is_empty();
             }
+
             // Another host may have an unrelated lab with the same name, started either there or from a third host.
             let is_foreign = |status: &NodeStatus| {
                 status.is_own
@@ -242,6 +250,7 @@ impl Coordinator {
                     state.statuses.clear();
                 }
             }
+
             all.insert(host, state);
         }
         Ok(all)
@@ -336,6 +345,7 @@ pub fn check(
                 && status.file != own
                 && (loses_disk || !status.file.strip_prefix(&prefix).is_some_and(is_gone))
         };
+
         let Some(NodeStatus { file: other, .. }) = statuses.iter().find(is_other) else { continue };
         let place = message_prefix(host.as_ref());
         let message = format!(

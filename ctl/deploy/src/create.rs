@@ -138,6 +138,7 @@ impl Creator {
                     self.vms.shut_down(&self.client, status).await?;
                     self.keep_for_new_node(status)?;
                 }
+
                 remover.step(&step).await?;
                 return self.vms.roll_back(name);
             }
@@ -151,6 +152,7 @@ impl Creator {
                 return remover.step(&step).await;
             }
         };
+
         done.map_err(|failure| about(&format!("node {name}"), &failure))
     }
 
@@ -194,12 +196,14 @@ impl Creator {
             // and needs complete checksums.
             (CHECKSUM_OFFLOAD_LABEL.into(), "off".into()),
         ];
+
         // The receiving host coalesces TCP segments from the tunnel, which leaves their checksums incomplete. Have the switch
         // complete them.
         let checksums = network.is_overlay.then(|| (CHECKSUMS_OPTION.into(), "on".into()));
         let encrypted = network.is_encrypted.then(|| (ENCRYPTED_OPTION.into(), "true".into()));
         let parent = network.parent.as_ref().map(|parent| ("parent".into(), parent.to_string()));
         let mtu = network.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string()));
+
         let request = NetworkCreate {
             driver: network
                 .is_overlay
@@ -212,6 +216,7 @@ impl Creator {
             labels: own.into_iter().chain(file).collect(),
             ..NetworkCreate::named(name.clone())
         };
+
         let created: Result<Created, Failure> =
             self.client.fetch(Call::post(&["networks"]).body(&request)).await;
         created.map(drop).map_err(|failure| about(&format!("link {name}"), &failure))
@@ -224,6 +229,7 @@ impl Creator {
         if nodes().any(|node| node.image.is_none()) {
             self.add_builtin_management().await?;
         }
+
         let runtimes: BTreeSet<Runtime> = nodes().filter_map(|node| runtime_of(node, self.runtime)).collect();
         for runtime in runtimes {
             let engine = Engine::new(runtime).until(self.stop.clone());
@@ -233,6 +239,7 @@ impl Creator {
             if is_there().await {
                 continue;
             }
+
             let mut words =
                 vec!["network".into(), "create".into(), format!("--label={}=", labels::MANAGEMENT)];
             words.extend(subnets(management));
@@ -250,6 +257,7 @@ impl Creator {
                 (None, _) => {}
             }
             words.push(name.into());
+
             let created = self.call(&engine, &words).await;
             // Another lab may have created the network in the meantime.
             if created.is_err() && !is_there().await {
@@ -321,12 +329,14 @@ impl Creator {
             self.link(node).await?;
             return self.restore_kept(node).await;
         }
+
         let first_start = *self.first_start.get_or_init(Instant::now);
         if let Startup { delay_s: delay_s @ 1.., is_dependent, .. } = node.startup {
             complain(format_args!("delaying node {} by {delay_s} s", node.name));
             let begin = if is_dependent { Instant::now() } else { first_start };
             self.interruptible(sleep_until(begin + Duration::from_secs(delay_s.into()))).await?;
         }
+
         self.started().insert(node.name.clone(), None);
         self.start(node).await?;
         self.started().insert(node.name.clone(), Some(Instant::now()));
@@ -338,6 +348,7 @@ impl Creator {
             NetworkMode::Container(other) => (Some(other), true),
             mode => (None, *mode == NetworkMode::Host),
         };
+
         if node.image.is_none() {
             let joined = joined.map(|other| self.current_name(other));
             let mut words = run_builtin(&self.lab, node, &self.file, joined.as_deref());
@@ -347,28 +358,34 @@ impl Creator {
             if !self.names.is_empty() {
                 words.insert(1, format!("--label={}={}", labels::NAMES, self.names));
             }
+
             // A partition must be in place before the node's command can send anything.
             let has_kept = !self.kept.get(&node.name)?.is_empty();
             let mut request = Run { start: !has_kept, ..(self.parse_run)(words)? };
             if let Some(vm) = &node.extras.vm {
                 self.interruptible(self.vms.prepare(&self.client, node, vm, &mut request)).await??;
             }
+
             let created = self.create_builtin(node, &request).await?;
             for warning in &created.warnings {
                 self.warn_once(warning.replace(&self.current_name(&node.name), node.container.as_str()));
             }
+
             if has_kept {
                 self.restore_kept(node).await?;
                 let call = Call::post(&["containers", &created.id, "start"]);
                 self.client.perform(call.timeout(node_timeout(request.networks.len()))).await?;
             }
+
             self.record_run(node, &created.id).await?;
             return self.run_stage(node, Moment::BeforeLinks).await;
         }
+
         let engine = self.engine(node);
         let of_lab = |other: &String| self.lab.nodes.get(other).map(|node| node.container.as_str());
         let joined = joined.map(|other| of_lab(other).unwrap_or(other));
         let mut words = run_image(&self.lab, node, &self.file, joined);
+
         let env_file = self.records.env_file(&node.container);
         // An engine's file cannot hold a line break. Do not use the command's environment instead: a name could be `PATH`.
         let variables = node.extras.env_files.iter().map(|(name, value)| format!("{name}={value}"));
@@ -379,14 +396,17 @@ impl Creator {
             vswitch_cli::private_file::write(&env_file, (plain.join("\n") + "\n").as_bytes())?;
             words.insert(1, format!("--env-file={}", env_file.display()));
         }
+
         let id = self.call(&engine, &words).await;
         // Most nodes have no such file.
         let _ = std::fs::remove_file(env_file);
         let id = id?;
+
         self.run_stage(node, Moment::BeforeLinks).await?;
         if is_joined && self.lab.links_of(&node.name).is_empty() {
             return self.restore_kept(node).await;
         }
+
         if let Some(pid @ 1..) = engine.inspect(&[&id]).await?.first().map(|container| container.state.pid) {
             let adopted = self.adopt(node, &engine, pid, &id).await;
             if adopted.is_ok() || !engine.has_ended(&id).await {
@@ -394,6 +414,7 @@ impl Creator {
                 return self.restore_kept(node).await;
             }
         }
+
         if node.startup.exit_round.is_some() {
             return Ok(());
         }
@@ -438,16 +459,19 @@ impl Creator {
             self.record_run(node, &status.container_id).await?;
             return self.run_stage(node, Moment::BeforeLinks).await;
         }
+
         self.keep_for_new_namespace(status)?;
         if let Some(id) = &status.adopted {
             self.client.perform(Call::delete(&["containers", id]).query("force", "true")).await?;
         }
+
         self.started().insert(node.name.clone(), None);
         let engine = self.engine(node);
         let pid = engine.inspect(&[&status.container_id]).await?.pop().unwrap_or_default().state.pid;
         if pid == 0 {
             return Err(Failure::new(NOT_FOUND, "it exited while it was being restored"));
         }
+
         self.run_stage(node, Moment::BeforeLinks).await?;
         self.adopt(node, &engine, pid, &status.container_id).await?;
         self.restore_kept(node).await
@@ -487,15 +511,18 @@ impl Creator {
             );
             return Err(Failure::new(FAILED, message));
         }
+
         let mut networks = self.links(node);
         if networks.is_empty() {
             networks.push(RunNetwork { network: "none".into(), ..RunNetwork::default() });
         }
+
         let mut labels = labels_of(&self.lab, node, &self.file);
         labels.insert(labels::RUNTIMES.into(), self.names_of_runtimes());
         if node.kind.is_own() && !self.names.is_empty() {
             labels.insert(labels::NAMES.into(), self.names.clone());
         }
+
         let request = Adopt {
             name: self.current_name(&node.name).parse().expect("there is room for the mark"),
             pid: Some(pid),
@@ -506,6 +533,7 @@ impl Creator {
             id: None,
             runtime: None,
         };
+
         let call = Call::post(&["containers", "adopt"]).timeout(node_timeout(request.networks.len()));
         let created: Created = self.client.fetch(call.body(&request)).await?;
         created.warnings.iter().for_each(warn);
@@ -531,10 +559,12 @@ impl Creator {
         let id = status.id_in_daemon().expect("only nodes that vswitchd knows can have links");
         let interfaces: Vec<_> =
             networks.iter().map(|name| &self.lab.networks[name].ends[&node.name].interface).collect();
+
         let commands = commands_for(node, &interfaces);
         if !commands.is_empty() {
             self.mark_starting(node, id).await?;
         }
+
         // A node without links is on the network `none`, which cannot be combined with other networks.
         if status.links.is_empty() {
             let found: api::Container = self.client.fetch(Call::get(&["containers", id])).await?;
@@ -543,10 +573,12 @@ impl Creator {
                 self.client.perform(Call::post(&["networks", "none", "disconnect"]).body(&request)).await?;
             }
         }
+
         let mut links = self.links(node);
         links.retain(|link| networks.iter().any(|name| name.as_str() == link.network));
         self.connect(links, id).await?;
         self.restore_kept(node).await?;
+
         if commands.is_empty() {
             return Ok(());
         }
@@ -583,6 +615,7 @@ impl Creator {
         if all.iter().any(is_here) {
             return Ok(External::Builtin);
         }
+
         for engine in Runtime::ALL.map(Engine::new) {
             let found = engine.inspect(&[&node.name]).await.unwrap_or_default();
             let runs = |container: &Inspected| {
@@ -592,6 +625,7 @@ impl Creator {
                 return Ok(External::Of(engine, container.state.pid, container.id));
             }
         }
+
         Err(Failure::new(FAILED, "no container with this name is running in vswitch, Docker or Podman"))
     }
 
@@ -645,6 +679,7 @@ impl Creator {
         complain(format_args!("waiting for node {} to be healthy", node.name));
         let container = self.container(node).await?;
         self.run_stage(node, Moment::BeforeHealthy).await?;
+
         loop {
             match container.is_healthy(node.extras.healthcheck.as_ref()).await? {
                 Some(false) => container.check_running().await?,
@@ -698,9 +733,11 @@ impl Creator {
         else {
             return Ok(());
         };
+
         if !is_idle {
             sleep_until(start + STARTUP).await;
         }
+
         let container = self.container(node).await?;
         if node.extras.vm.is_some() {
             self.interruptible(crate::vm::await_qemu(&container, node.container.as_str())).await??;

@@ -202,6 +202,7 @@ impl Drop for Directory {
 pub async fn wait_for(name: &str, what: &str, limit: Duration) -> Result<File, Failure> {
     let failed = |error| Failure::new(FAILED, format_args!("cannot lock {what}: {error}"));
     let address = SocketAddr::from_abstract_name(name).map_err(failed)?;
+
     let start = Instant::now();
     let mut is_announced = false;
     loop {

@@ -128,15 +128,18 @@ impl Discovery {
         let is_selected = |found: &BTreeMap<String, String>| {
             found.get(labels::LAB).is_some_and(|name| lab.is_none_or(|lab| lab == name))
         };
+
         let all: Vec<ContainerSummary> =
             client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
         let ports: Vec<Port> = client.fetch(Call::get(&["ports"])).await?;
         let networks: Vec<Network> = client.fetch(Call::get(&["networks"])).await?;
         let networks: Vec<Network> =
             networks.into_iter().filter(|network| is_selected(&network.labels)).collect();
+
         let containers = all.iter().map(|container| &container.labels).filter(|labels| is_selected(labels));
         let named = runtimes(networks.iter().map(|network| &network.labels).chain(containers));
         let asked: BTreeSet<Runtime> = named.iter().copied().chain(wanted).collect();
+
         let summary = |network: &Network| {
             Some((network.name.parse().ok()?, network.labels.get(labels::NETWORK)?.clone()))
         };
@@ -146,6 +149,7 @@ impl Discovery {
             file.is_none_or(|file| file.strip_prefix(first).is_some_and(|file| file.starts_with(':')))
         };
         let networks: BTreeMap<Name, String> = networks.iter().filter(is_own).filter_map(summary).collect();
+
         let mut statuses: BTreeMap<(String, String), NodeStatus> = BTreeMap::new();
         let mut ports_of = BTreeMap::<String, Vec<&Port>>::new();
         ports.iter().for_each(|port| ports_of.entry(port.container_id.to_string()).or_default().push(port));
@@ -156,6 +160,7 @@ impl Discovery {
                 statuses.insert((status.lab_name.clone(), status.node.clone()), status);
             }
         }
+
         let mut engines = Vec::new();
         for engine in asked.into_iter().map(Engine::new) {
             let containers = match engine.containers(lab).await {
@@ -169,6 +174,7 @@ impl Discovery {
                     continue;
                 }
             };
+
             for container in containers {
                 let is_joined = container.is_joined();
                 let status = NodeStatus::of_engine(engine.runtime, container);
@@ -178,6 +184,7 @@ impl Discovery {
             }
             engines.push(engine);
         }
+
         let mut statuses: Vec<NodeStatus> = statuses.into_values().collect();
         statuses.extend(external_nodes(lab.unwrap_or_default(), &ports, &networks, &statuses));
         add_impairments(&mut statuses, client.fetch(crate::impairments::list()).await?);
@@ -192,16 +199,19 @@ impl Discovery {
         if !self.statuses.iter().any(is_builtin) {
             return Ok(());
         }
+
         let labs = labs(&client.fetch(Call::get(&["info"])).await?)?;
         for status in &mut self.statuses {
             if !is_builtin(status) {
                 continue;
             }
+
             let container: Container =
                 match client.fetch(Call::get(&["containers", &status.container_id])).await {
                     Err(failure) if failure.is_not_found() => continue,
                     found => found?,
                 };
+
             let management = container
                 .network_settings
                 .networks
@@ -211,6 +221,7 @@ impl Discovery {
                 management.map_or([0; 2], |found| [found.ip_prefix_len, found.global_ipv6_prefix_len]);
             status.run = run_of(&container);
             status.namespace = format!("/proc/{}/ns/net", container.state.pid);
+
             // The lab's name comes from a label, so it is checked before it becomes part of a path.
             let Ok(lab) = status.lab_name.parse() else { continue };
             if container.state.running && Records::of(&labs, &lab).has_restarted(status) {
@@ -308,9 +319,11 @@ impl NodeStatus {
         let is_deleted =
             |port: &&Port| port.interface_problem().is_some_and(InterfaceProblem::will_be_recreated);
         let address = |ip: Option<String>| ip.unwrap_or_default();
+
         let management = own().find(|port| !is_link(port));
         let is_adopted = container.kind == "adopted";
         let is_external = container.labels.get(labels::KIND).is_some_and(|kind| kind == EXTERNAL);
+
         NodeStatus {
             links: own().filter(is_link).filter_map(link).collect(),
             macs: own().map(|port| (port.network.clone(), port.mac)).collect(),
@@ -337,6 +350,7 @@ impl NodeStatus {
         // vswitchd does not know about a container that shares another network namespace and has no links.
         let is_unknown = is_joined && known.adopted.is_none();
         let is_restarted = self.is_running() && !is_same && !is_unknown;
+
         NodeStatus {
             is_ready: known.is_ready || is_unknown || known.adopted.is_none() && self.state == "exited",
             state: if is_restarted { RESTARTED.into() } else { self.state },
@@ -355,6 +369,7 @@ impl NodeStatus {
         let first = |address: fn(&super::engine::InspectedEndpoint) -> &String| {
             endpoints.values().map(address).find(|address| !address.is_empty()).cloned().unwrap_or_default()
         };
+
         NodeStatus {
             owner_of_network,
             name: container.name.trim_start_matches('/').into(),
@@ -384,16 +399,19 @@ fn external_nodes(
     let mut found: BTreeMap<String, NodeStatus> = BTreeMap::new();
     let ids: BTreeSet<&String> =
         statuses.iter().flat_map(|status| status.adopted.iter().chain([&status.container_id])).collect();
+
     for port in ports.iter().filter(|port| networks.contains_key(&port.network)) {
         let id = port.container_id.to_string();
         if ids.contains(&id) {
             continue;
         }
         let Ok(interface) = port.interface.parse() else { continue };
+
         let is_host = port.owner == Kind::Host.as_str();
         let name = if is_host { HOST.into() } else { port.container.to_string() };
         // A node of the lab may have the same name.
         let is_taken = !is_host && name == HOST || statuses.iter().any(|status| status.node == name);
+
         let status = found.entry(id.clone()).or_insert_with(|| NodeStatus {
             lab_name: lab.into(),
             node: if is_taken { id.clone() } else { name.clone() },
@@ -406,5 +424,6 @@ fn external_nodes(
         });
         status.links.insert(port.network.clone(), interface);
     }
+
     found.into_values().collect()
 }

@@ -26,21 +26,26 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
     let directory = Directory::lock(&client, &here.info, &lab).await?;
     // Read the lab again, because another command may have changed it while this one waited for the lock.
     let SelectedLab { file, hosts, claimant, .. } = SelectedLab::of(&here, selector)?;
+
     let agent = Agent::new(client.clone(), Some(directory), None);
     let mut coordinator = Coordinator::connect(agent, &here.hello, BTreeSet::new(), hosts, &never()).await;
     let forgotten = if force { std::mem::take(&mut coordinator.unreachable) } else { BTreeMap::new() };
     forgotten.values().for_each(warn);
+
     let lock = |host: &HostName| (Some(host.clone()), (Request::Lock(lab.clone()), Vec::new()));
     let locks = coordinator.others().map(lock).collect();
     coordinator.ask(locks, &never()).await?;
+
     let state = coordinator.discover(Some(&lab), &here.hello, &never()).await?;
     if let Some(file) = &file {
         check(&state, &lab, &here, file, true)?;
     }
+
     // The nodes of a lab that was started from this host have the absolute path of its file.
     let mut files = state.get(&None).into_iter().flat_map(|state| &state.statuses).map(|status| &status.file);
     let file = file.or_else(|| files.find(|file| file.starts_with('/')).cloned());
     let deletions = claimant.unwrap_or_else(|| Claimant::of_name(&state, &here)).deletions(&state, &here);
+
     let is_empty = |state: &HostState| state.found.nodes.is_empty() && state.found.networks.is_empty();
     if state.values().all(is_empty) && deletions.is_empty() && coordinator.unreachable.is_empty() {
         set_hosts(&here.labs, &lab, &[].into())?;
@@ -54,6 +59,7 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
             ));
         }
     }
+
     // Keep the networks that span hosts if any host is unreachable, because they are still in use there.
     let is_whole = coordinator.unreachable.is_empty();
     let plan = |(host, state): (&Option<HostName>, &HostState)| {
@@ -64,14 +70,17 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
         Ok(()) => coordinator.ask(deletions, &never()).await,
         failed => failed,
     };
+
     let mut left = coordinator.occupied(&state, hosts_of(&here.labs, &lab));
     left.retain(|host| {
         coordinator.unreachable.contains_key(host) || removed.is_err() && !forgotten.contains_key(host)
     });
     set_hosts(&here.labs, &lab, &left)?;
+
     let unreachable = std::mem::take(&mut coordinator.unreachable);
     let closed = coordinator.close(&lab).await;
     removed.and(closed)?;
+
     let mut unreachable = unreachable.into_values();
     if let Some(last) = unreachable.next_back() {
         unreachable.for_each(complain);
@@ -80,6 +89,7 @@ pub async fn down(client: Client, selector: &Selector, force: bool, cleanup: boo
             format_args!("{last}; run lab down again later to remove the nodes on that host"),
         ));
     }
+
     if cleanup && let Some(file) = file {
         artifacts::remove(&client, &lab, &file).await?;
     }

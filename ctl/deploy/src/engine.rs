@@ -189,6 +189,7 @@ impl Engine {
         // Use a separate process group, so that ctrl-c reaches only this process, which then kills the command.
         command.args(words).stdin(stdin.map_or_else(Stdio::null, Stdio::from)).process_group(0);
         let output = tokio::process::Command::from(command).kill_on_drop(true).output();
+
         let stop = self.stop.clone();
         let stopped = async move {
             match stop {
@@ -200,9 +201,11 @@ impl Engine {
             output = output => output.map_err(|error| cannot_run(program, &error))?,
             () = stopped => return Err(interrupted()),
         };
+
         if output.status.success() {
             return Ok(String::from_utf8_lossy(&output.stdout).trim().to_owned());
         }
+
         let errors = String::from_utf8_lossy(&output.stderr);
         let is_reason =
             |line: &&str| !line.is_empty() && !line.starts_with("See '") && !line.starts_with("Run '");
@@ -211,6 +214,7 @@ impl Engine {
         let reason =
             reason.strip_prefix(program).map_or(reason, |reason| reason.trim_start_matches([':', ' ']));
         let reason = reason.strip_prefix("Error: ").unwrap_or(reason);
+
         let verb = words.first().unwrap_or(&"");
         // The shared management network can disappear before `run` uses it, if another lab is removed at the same time.
         let has_no_network = *verb == "run"

@@ -50,6 +50,7 @@ impl LabFile {
     /// Reads the lab, and returns it with warnings about ignored settings. `here` is this host's name in the cluster.
     pub fn read(&self, here: &str) -> Result<(Lab, Vec<Problem>), Failure> {
         let text = read_text(&self.path)?;
+
         let variable = |name: &str| std::env::var(name).ok();
         let directory = self.directory();
         let home = std::env::var("HOME").unwrap_or_default();
@@ -60,6 +61,7 @@ impl LabFile {
             host: here,
             name: self.name.as_ref(),
         };
+
         let lab = if is_template(&text) {
             template::read(&text, &self.variables()?, &environment)
         } else {
@@ -81,6 +83,7 @@ impl LabFile {
             });
             paths.sort();
         }
+
         let mut variables = Variables::default();
         for path in paths {
             variables.add(&read_text(&path)?).map_err(|problem| invalid(&path, problem))?;
@@ -148,6 +151,7 @@ fn only_one_in(directory: &Path) -> Result<PathBuf, Failure> {
         }
     }
     found.sort();
+
     match &found[..] {
         [name] => Ok(directory.join(name)),
         [] => {
@@ -177,12 +181,14 @@ pub fn read_env_files(lab: &mut Lab) -> Result<(), Failure> {
             if reported.insert(path.clone()) {
                 file.warnings.iter().for_each(|warning| warn(format_args!("{path}: {warning}")));
             }
+
             bytes += text.len().max(file.value_bytes);
             if bytes > SETTINGS_BYTES_MAX {
                 return Err(Failure::usage(format_args!(
                     "the env-files of all nodes have more than {SETTINGS_BYTES_MAX} bytes"
                 )));
             }
+
             extras.env_files.extend(file.variables);
         }
     }
@@ -217,6 +223,7 @@ pub fn check(lab: &Lab, has_disk: impl Fn(&str) -> bool) -> Result<(), Failure> 
                 node.name
             ));
         }
+
         let binds = node
             .binds
             .iter()
@@ -242,11 +249,13 @@ fn check_mount_point(lab: &Lab, node: &Node, bind: &Bind) -> Result<(), Failure>
             Path::new(&lab.source(&outer.source)).join(target.strip_prefix(&outer.target).unwrap_or(target))
         },
     );
+
     let existing = path.ancestors().find_map(|path| path.canonicalize().ok()).unwrap_or_default();
     let is_below = |top: &&str| target.starts_with(top) || existing.starts_with(top);
     let is_in = |directories: &[&str]| outer.is_none() && directories.iter().any(is_below);
     let is_missing = path.try_exists().is_ok_and(|exists| !exists);
     let is_file = Path::new(&lab.source(&bind.source)).metadata().is_ok_and(|source| !source.is_dir());
+
     let reason = if is_in(&["/tmp", "/run", "/dev"]) {
         // The node has its own, writable version of these directories.
         return Ok(());
@@ -261,6 +270,7 @@ fn check_mount_point(lab: &Lab, node: &Node, bind: &Bind) -> Result<(), Failure>
     } else {
         return Ok(());
     };
+
     Err(Failure::usage(format_args!(
         "node {} cannot mount {} at {}: {reason}; choose another path in the node",
         node.name, bind.source, bind.target

@@ -44,6 +44,7 @@ impl ImpairmentFiles {
     ) -> Result<(), Failure> {
         let invalid =
             |path: &Path, mistake: FileError| Failure::usage(format_args!("{}: {mistake}", path.display()));
+
         if let Some(path) = trace {
             let digest = *impairment.trace.insert(self.read(&path)?);
             if !self.checked_traces.contains(&digest) {
@@ -51,6 +52,7 @@ impl ImpairmentFiles {
                 self.checked_traces.push(digest);
             }
         }
+
         if let Some(path) = schedule {
             let digest = *impairment.schedule.insert(self.read(&path)?);
             let initial = Impairment { seed: 0, ..*impairment };

@@ -91,6 +91,7 @@ pub async fn resolve_node(client: &Client, objects: &str, name: &mut String) -> 
         Err(failure) if !matches!(failure.code(), NOT_FOUND | USAGE) => return Ok(()),
         _ => {}
     }
+
     match resolve(client, &containers(client).await?, name, objects != "containers").await? {
         Resolved::Name(found) => *name = found,
         Resolved::BridgePort { peer } => {
@@ -157,6 +158,7 @@ async fn resolve(
 ) -> Result<Resolved, Failure> {
     let (name, interface) = link.rsplit_once(':').map_or((link, None), |(name, port)| (name, Some(port)));
     let directory = std::env::current_dir().unwrap_or_default();
+
     // The candidates by their full names, each with a container of its lab.
     let mut found = BTreeMap::new();
     for container in all {
@@ -165,6 +167,7 @@ async fn resolve(
         let is_bridge = |network: &&String| {
             network.strip_prefix(&prefix).is_some_and(|bridge| bridge == name || *network == name)
         };
+
         let rank = Rank { is_exact: container.names == name, is_here, is_container: true };
         if rank.is_exact || container.labels.get(labels::NODE).is_some_and(|node| node == name) {
             found.insert(&container.names, (rank, container));
@@ -175,6 +178,7 @@ async fn resolve(
                 .or_insert((Rank { is_exact: false, is_here, is_container: false }, container));
         }
     }
+
     let best = found.values().map(|(rank, _)| *rank).max();
     found.retain(|_, (rank, _)| Some(*rank) == best);
     if found.len() > 1 {
@@ -182,6 +186,7 @@ async fn resolve(
         let message = format!("several labs have a node {name}; specify one of: {}", names.join(", "));
         return Err(Failure::new(CONFLICT, message));
     }
+
     Ok(match (found.pop_first(), interface) {
         (None, _) => {
             refuse_remote_node(client, name, with_bridges && interface.is_none()).await?;
@@ -246,6 +251,7 @@ fn peer(
     let file = label(member, labels::FILE);
     let bridge = &network[lab.len() + 1..];
     let failed = |reason: String| Failure::new(NOT_FOUND, format_args!("{bridge}:{port} {reason}"));
+
     let peers = artifacts::peers(lab, file, bridge).ok_or_else(|| {
         failed(format!(
             "is known only from clab-{lab} beside {file}; name the node's end of the link instead"
@@ -255,6 +261,7 @@ fn peer(
         let ports: Vec<&str> = peers.keys().map(String::as_str).collect();
         return Err(failed(format!("does not exist; the bridge has the ports {}", ports.join(", "))));
     };
+
     // A node may be able to write the file, so it must not lead to a container outside the bridge.
     let is_peer = |found: &ContainerSummary| {
         found.names == *container && found.networks.iter().any(|name| name == network)

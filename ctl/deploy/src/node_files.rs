@@ -42,6 +42,7 @@ async fn remove_in_container(client: &Client, directory: &Path) -> Result<(), Fa
     if is_forwarded(client, &client.fetch(Call::get(&["info"])).await?) {
         return Ok(());
     }
+
     let mut request = Run {
         command: vec!["rm".into(), "-rf".into(), format!("{PARENT}/{name}")],
         networks: vec![RunNetwork { network: "none".into(), ..RunNetwork::default() }],
@@ -52,6 +53,7 @@ async fn remove_in_container(client: &Client, directory: &Path) -> Result<(), Fa
     let bind =
         Bind { source: format!("{parent}/"), target: PARENT.into(), read_only: false, create_source: false };
     request.settings.binds.push(bind);
+
     let created: Created = client.fetch(Call::post(&["containers"]).body(&request)).await?;
     match client.perform(Call::post(&["containers", &created.id, "wait"]).timeout(None)).await {
         Err(failure) if failure.is_not_found() => Ok(()),

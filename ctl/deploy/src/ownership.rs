@@ -80,6 +80,7 @@ impl Claimant {
                 None => Some(None),
             }));
         }
+
         match (of_nodes.first(), &Vec::from_iter(of_disks)[..]) {
             (Some(file), _) | (None, [Some(file)]) => Claimant::of_label(file),
             (None, [None]) => Claimant { owns_unrecorded: true, ..Claimant::default() },
@@ -96,11 +97,13 @@ impl Claimant {
             let mut moved = of_node().flat_map(|other| &other.moved_images);
             moved.any(|moved| Path::new(moved).file_name() == Path::new(image).file_name())
         });
+
         let is_user = |status: &NodeStatus| {
             is_vm(status) && status.node == disk.node && status.file.strip_prefix(prefix) == Some(&self.file)
         };
         // Unrelated labs often share an image that is stored elsewhere.
         let is_in_folder = |image: &String| Path::new(image).starts_with(folder_of(&self.file));
+
         let owner = match &disk.owner {
             _ if !disk.has_data => return Claim::Own,
             Some(owner) => owner,
@@ -110,6 +113,7 @@ impl Claimant {
             None => return Claim::Foreign,
         };
         let Some(file) = owner.file.strip_prefix(prefix) else { return Claim::Foreign };
+
         let is_recorded = |ids: &[String]| ids.iter().any(|id| owner.ids.contains(id));
         let is_own = if file == self.file {
             // A new folder at the same path can be a fresh checkout of the lab. It then still has the node.
@@ -118,6 +122,7 @@ impl Claimant {
             // If the old path has one of the IDs too, this file is only a hard link.
             is_recorded(&self.ids) && !is_recorded(&file_ids(file))
         };
+
         if is_own {
             Claim::Own
         } else if is_gone(file) && (has_image || has_moved_image || state.statuses.iter().any(is_user)) {
@@ -157,6 +162,7 @@ impl Claimant {
                 ));
                 None
             };
+
             requests.extend(request.map(|request| (host.clone(), (request, Vec::new()))));
         }
         requests
@@ -177,6 +183,7 @@ impl Claimant {
             let is_needed = |disk: &&DiskStatus| {
                 lab.nodes.get(&disk.node).is_some_and(|node| node.kind == Kind::Vm && node.host == *host)
             };
+
             for disk in state.disks().filter(is_needed) {
                 let node = &disk.node;
                 let description = disk.describe();

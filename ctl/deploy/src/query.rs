@@ -72,10 +72,12 @@ impl SelectedLab {
         if let Some(file) = &self.file {
             check(&state, &self.name, here, file, false)?;
         }
+
         for (host, state) in state.iter().filter(|_| !is_quick) {
             let place = message_prefix(host.as_ref());
             state.watcher_problem.iter().for_each(|problem| warn(format_args!("{place}{problem}")));
         }
+
         let mut statuses: Vec<NodeStatus> = state.into_values().flat_map(|state| state.statuses).collect();
         statuses.sort_by_cached_key(|status| (!status.is_own, natural_key(&status.node)));
         match coordinator.unreachable.into_values().next() {
@@ -101,9 +103,11 @@ pub async fn list(client: &Client) -> Result<Vec<LabRow>, Failure> {
     let here = LocalHost::of(client).await?;
     let elsewhere: BTreeMap<Name, BTreeSet<HostName>> = hosts_of_all(&here.labs).into_iter().collect();
     let hosts: BTreeSet<HostName> = elsewhere.values().flatten().cloned().collect();
+
     let mut coordinator = Coordinator::for_queries(client, &here.hello, hosts, false).await;
     let state = coordinator.discover(None, &here.hello, &never()).await?;
     coordinator.unreachable.values().for_each(warn);
+
     let mut labs: BTreeMap<String, LabRow> = BTreeMap::new();
     for (host, state) in state {
         let own = here.label(host.as_ref(), "");
@@ -116,6 +120,7 @@ pub async fn list(client: &Client) -> Result<Vec<LabRow>, Failure> {
             (row.name, row.file) = (status.lab_name.clone(), file.into());
         }
     }
+
     let mut labs: Vec<LabRow> = labs.into_values().collect();
     labs.sort_by_cached_key(|lab| natural_key(&lab.name));
     Ok(labs)
@@ -129,17 +134,20 @@ pub async fn locate(
 ) -> Result<(Name, NodeStatus, Option<HostName>), Failure> {
     let here = LocalHost::of(client).await?;
     let lab = SelectedLab::of(&here, selector)?;
+
     let is_node = |status: &NodeStatus| status.node == node;
     let mut statuses = lab.statuses(client, &here, BTreeSet::new(), true).await;
     if !lab.hosts.is_empty() && !statuses.as_ref().is_ok_and(|statuses| statuses.iter().any(is_node)) {
         statuses = lab.statuses(client, &here, lab.hosts.clone(), true).await;
     }
     let statuses = statuses?;
+
     let Some(status) = statuses.iter().find(|status| is_node(status)) else {
         let nodes: Vec<&str> = statuses.iter().map(|status| status.node.as_str()).collect();
         let message = format!("lab {} has no node {node}; its nodes are {}", lab.name, nodes.join(", "));
         return Err(Failure::new(NOT_FOUND, message));
     };
+
     let host = lab.hosts.into_iter().find(|host| host.as_str() == status.host);
     Ok((lab.name, status.clone(), host))
 }

@@ -82,12 +82,14 @@ impl Records {
                 .filter(is_running)
                 .any(|node| name_of(node) == name && target == Path::new(&node.namespace))
         });
+
         for container in self.containers().filter(|name| !nodes().any(|status| name_of(status) == name)) {
             // A record that remains is harmless, because it names the container's ID.
             let _ = fs::remove_file(self.directory.join(&container));
         }
         // This fails, as intended, if any records remain.
         let _ = fs::remove_dir(&self.directory);
+
         for status in nodes().filter(is_running) {
             if self.run(status).is_none() {
                 self.set(name_of(status), &status.run)?;
@@ -119,6 +121,7 @@ impl Records {
                 new.insert(key, *first);
             }
         }
+
         if new.is_empty() {
             // Labs without links have no such file.
             let _ = fs::remove_file(path);

@@ -71,6 +71,7 @@ pub fn exec(
     let node = encode(node.as_bytes());
     let mut there = vec!["vswitchctl", "lab", "exec", "--encoded", "--name", lab.as_str(), &node, "--"];
     there.extend(command.iter().map(String::as_str));
+
     let words = words(host, &[if is_terminal { "-t" } else { "-T" }], &there)?;
     let status = Command::new(&words[0]).args(&words[1..]).status().map_err(|error| no_ssh(&error))?;
     match status.code() {
@@ -134,6 +135,7 @@ impl Remote {
         command.args(["-c", SHIELD, "sh"]).args(words);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut child = command.spawn().map_err(|error| no_ssh(&error))?;
+
         let piped = "it was piped";
         let errors = child.stderr.take().expect(piped);
         let last_line = Arc::new(Mutex::new(String::new()));
@@ -143,6 +145,7 @@ impl Remote {
         let output = BufReader::new(child.stdout.take().expect(piped));
         let hello = Hello::default();
         let mut remote = Remote { host, child, requests, sending, output, last_line, errors, hello };
+
         let host = remote.host.clone();
         let hello = async {
             let answer = remote.receive();
@@ -150,11 +153,13 @@ impl Remote {
             if let Ok(answer) = timeout(SILENCE, &mut answer).await {
                 return answer;
             }
+
             complain(format_args!("host {host} has not responded yet; {}", advice(&host)));
             let timed_out =
                 || Failure::new(UNREACHABLE, format_args!("host {host} does not respond; {}", advice(&host)));
             timeout(SILENCE_MAX, answer).await.unwrap_or_else(|_| Err(timed_out()))
         };
+
         match hello.await? {
             Response::Hello(hello) if hello.version == VERSION => remote.hello = hello,
             _ => return Err(other_version(&host)),
@@ -169,6 +174,7 @@ impl Remote {
         let send = |bytes| drop(requests.send(bytes));
         send(line(request));
         send(bytes);
+
         let answer = {
             let answer = self.receive();
             tokio::pin!(answer);
@@ -183,6 +189,7 @@ impl Remote {
                 }
             }
         };
+
         let Some(answer) = answer else {
             self.sending.abort();
             return Err(interrupted());
@@ -225,6 +232,7 @@ impl Remote {
         let _ = timeout(SILENCE, &mut self.errors).await;
         let last_line = self.last_line.lock().unwrap_or_else(PoisonError::into_inner).clone();
         let last_line = if last_line.is_empty() { String::new() } else { format!(": {last_line}") };
+
         match code {
             Some(SSH_FAILED) => Failure::new(
                 UNREACHABLE,

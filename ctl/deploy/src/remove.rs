@@ -109,6 +109,7 @@ impl Remover {
         if !status.is_own {
             return self.disconnect(status, |_| true).await;
         }
+
         if let Some(id) = status.id_in_daemon() {
             let call = Call::delete(&["containers", id]).query("force", "true");
             self.perform(call.timeout(crate::node_timeout(status.links.len()))).await?;
@@ -116,6 +117,7 @@ impl Remover {
         if status.kind == Kind::Vm.as_str() {
             crate::vm::remove_relays(&self.client, &status.container_id).await?;
         }
+
         let Some(runtime) = status.runtime else { return Ok(()) };
         // Podman refuses to remove a container while others share its network namespace, so remove the others first. Concurrent
         // removal steps may have already removed them.
@@ -124,11 +126,13 @@ impl Remover {
         };
         let all = self.statuses.values().filter(shares).chain([status]);
         let containers: Vec<&str> = all.map(|one| one.container_id.as_str()).collect();
+
         let words: &[&str] = match runtime {
             Runtime::Docker => &["rm", "--force", "--volumes"],
             // Without `--time=0`, Podman would wait for the process to exit by itself.
             Runtime::Podman => &["rm", "--force", "--volumes", "--ignore", "--time=0"],
         };
+
         let engine = Engine::new(runtime);
         for container in containers {
             let call = [words, &[container]].concat();
@@ -148,6 +152,7 @@ impl Remover {
         let networks: Vec<Network> = self.client.fetch(Call::get(&["networks"])).await?;
         let containers: Vec<ContainerSummary> =
             self.client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
+
         for network in networks.iter().filter(|network| network.labels.contains_key(labels::MANAGEMENT)) {
             if !containers.iter().any(|container| container.networks.contains(&network.name)) {
                 match self.perform(Call::delete(&["networks", &network.name])).await {
@@ -157,6 +162,7 @@ impl Remover {
                 }
             }
         }
+
         for engine in &self.engines {
             let label = format!("--filter=label={}", labels::MANAGEMENT);
             let found = engine.call(&["network", "ls", "--quiet", &label], None).await?;
@@ -164,6 +170,7 @@ impl Remover {
                 if !is_unused(engine, network).await? {
                     continue;
                 }
+
                 let removed = engine.call(&["network", "rm", network], None).await;
                 // Another lab may have started to use the network, or may have already removed it.
                 if removed.is_err()

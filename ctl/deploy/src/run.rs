@@ -35,6 +35,7 @@ pub async fn run(
     if status.kind != Kind::Linux.as_str() {
         return Err(refused(CONFLICT, &format!("is of kind {}, not linux; use lab exec", status.kind)));
     }
+
     let (id, pid, resolv_conf) = network_owner(client, &status).await?;
     if pid == 0 {
         return Err(refused(CONFLICT, "is not running; run vswitchctl lab up"));
@@ -42,6 +43,7 @@ pub async fn run(
     if !is_of_container(pid, &id) {
         return Err(refused(FAILED, "is not among the processes visible here; run this where vswitchd runs"));
     }
+
     visit_network(pid.cast_signed(), resolv_conf.as_deref(), warn).map_err(|error| match error.kind() {
         // Under a rootless `lab run`, this process is root in one node's user namespace, which has no power over the others.
         ErrorKind::PermissionDenied if nix::unistd::geteuid().is_root() => refused(
@@ -53,6 +55,7 @@ pub async fn run(
         }
         _ => Failure::new(FAILED, format_args!("cannot enter the network of node {node}: {error}")),
     })?;
+
     let error = Command::new(path_in(&command[0])).args(command[1..].iter().map(|word| path_in(word))).exec();
     Err(match error.kind() {
         ErrorKind::NotFound => Failure::new(

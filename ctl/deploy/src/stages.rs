@@ -18,6 +18,7 @@ where
     let mut steps = stage.into_iter();
     let mut running = JoinSet::new();
     let mut result = Ok(());
+
     loop {
         if *stop.borrow() {
             result = Err(interrupted());
@@ -28,6 +29,7 @@ where
         {
             running.spawn(step(next));
         }
+
         let Some(ended) = running.join_next().await else { return result };
         result = result.and(ended.unwrap_or_else(|error| Err(Failure::new(FAILED, error))));
     }

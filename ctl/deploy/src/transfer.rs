@@ -73,6 +73,7 @@ impl Archive {
         if self.entries.len() == COPIED_MAX {
             return Err(format!("there are more than {COPIED_MAX} files"));
         }
+
         let mut entry = |kind| {
             let mode = found.permissions().mode() & 0o7777;
             self.entries.push(Entry { path: from_bytes(target), kind, mode });
@@ -119,10 +120,13 @@ pub fn write(root: &Path, record: &Path, Archive { entries, bytes }: &Archive) -
     let failed = |path: &Path, error: &dyn std::fmt::Display| {
         Failure::new(FAILED, format_args!("cannot write {}: {error}", path.display()))
     };
+
     fs::create_dir_all(root).map_err(|error| failed(root, &error))?;
     let top: OwnedFd = File::open(root).map_err(|error| failed(root, &error))?.into();
+
     let known = fs::read(record).ok().and_then(|json| serde_json::from_slice(&json).ok());
     let mut known: Record = known.unwrap_or_default();
+
     let mut rest = &bytes[..];
     let mut put_all = || {
         for entry in entries {
@@ -132,6 +136,7 @@ pub fn write(root: &Path, record: &Path, Archive { entries, bytes }: &Archive) -
                 _ => Some(&[][..]),
             };
             let data = data.ok_or_else(|| failed(&path, &"the received data is truncated"))?;
+
             let came = sum(entry.mode, data);
             // Remove the digest first, so that an interrupted write is repeated next time.
             let before = known.remove(&entry.path);
@@ -146,6 +151,7 @@ pub fn write(root: &Path, record: &Path, Archive { entries, bytes }: &Archive) -
                 known.extend(before.map(|before| (entry.path.clone(), before)));
             }
         }
+
         // Set the mode of read-only directories last, after their contents have been written.
         for entry in entries.iter().rev().filter(|entry| is_closed(entry)) {
             let path = path_of(entry);
@@ -154,6 +160,7 @@ pub fn write(root: &Path, record: &Path, Archive { entries, bytes }: &Archive) -
         }
         Ok(())
     };
+
     let done = put_all();
     let json = serde_json::to_vec(&known).expect("it is plain data");
     done.and(private_file::write(record, &json))
@@ -201,6 +208,7 @@ fn put(
 ) -> io::Result<bool> {
     let (parent, name) = find(top, path)?;
     let came = sum(*mode, data);
+
     match kind {
         Kind::Directory => {
             let is_same = before == Some(&came) && mode & 0o700 == 0o700;
@@ -223,6 +231,7 @@ fn put(
             if is_file && before == Some(&came) {
                 return Ok(true);
             }
+
             let mut file = None;
             if is_file {
                 let now = open(&parent, name, OFlag::O_RDONLY).and_then(|file| sum_of(&file)).ok();
@@ -234,6 +243,7 @@ fn put(
                 }
                 file = open(&parent, name, OFlag::O_WRONLY).ok();
             }
+
             let mut file = match file {
                 Some(file) => file,
                 None => {
@@ -241,6 +251,7 @@ fn put(
                     open(&parent, name, OFlag::O_WRONLY | OFlag::O_CREAT | OFlag::O_EXCL)?
                 }
             };
+
             file.set_len(0)?;
             file.write_all(data)?;
             file.set_permissions(Permissions::from_mode(*mode))?;

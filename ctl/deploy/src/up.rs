@@ -56,20 +56,24 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     let (directory, mut lab, mut warnings) = lock(&client, &file, &here).await?;
     warnings.extend(lab.limit_netem_to(here.info.protocol_level));
     file.report(&warnings, args.strict)?;
+
     read_env_files(&mut lab)?;
     read_startup_configs(&mut lab)?;
     let impairment_files = ImpairmentFiles::of_lab(&mut lab, &file.directory())?;
     lab.draw_seeds(rand::random);
     artifacts::create_bound_directories(&lab, &file.directory())?;
+
     let stop = catch_signals()?;
     let known = hosts_of(&here.labs, &lab.name);
     let agent = Agent::new(client.clone(), Some(directory), Some(args.parse_run));
     let mut coordinator = Coordinator::connect(agent, &here.hello, lab.hosts(), known, &stop).await;
+
     if coordinator.requires_encryption(&here.hello) {
         lab.encrypt();
     }
     lab.fit_mtus(&coordinator.tunnel_mtus(&here.hello)).iter().for_each(warn);
     lab.netem_pitfalls().iter().for_each(warn);
+
     let claimant = Claimant::of_file(&file.shown(), &lab);
     let up = Up {
         here,
@@ -82,19 +86,23 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
         stop,
     };
     let result = up.deploy(&mut coordinator).await;
+
     let state = coordinator.discover(Some(&up.lab.name), &up.here.hello, &never()).await;
     if let Ok(state) = &state {
         // An unreachable host may still have its part of the lab.
         let hosts = coordinator.occupied(state, hosts_of(&up.here.labs, &up.lab.name));
         set_hosts(&up.here.labs, &up.lab.name, &hosts)?;
     }
+
     let closed = coordinator.close(&up.lab.name).await;
     result.and(closed)?;
+
     let mut statuses: Vec<NodeStatus> = state?.into_values().flat_map(|state| state.statuses).collect();
     if statuses.is_empty() {
         return Err(no_lab(&up.lab.name));
     }
     statuses.sort_by_cached_key(|status| (!status.is_own, vswitch_proto::text::natural_key(&status.node)));
+
     artifacts::write(&client, &up.lab, &up.file.directory(), &statuses).await.unwrap_or_else(warn);
     login_hint(&up.lab).iter().for_each(complain);
     Ok(statuses)
@@ -148,6 +156,7 @@ impl Up {
         set_hosts(&self.here.labs, &self.lab.name, &hosts)?;
         self.prepare(coordinator).await?;
         self.upload_impairment_files(coordinator).await?;
+
         if self.reconfigure {
             let state = self.discover(coordinator).await?;
             let plans =
@@ -157,11 +166,13 @@ impl Up {
             coordinator.ask(self.claimant.deletions(&state, &self.here), &never()).await?;
             coordinator.remove(&plans.collect()).await?;
         }
+
         let result = self.apply(coordinator).await;
         // Retry once on a conflict or a missing object. The cause may be a concurrent command for another lab, or an operation
         // still in progress from a killed command.
         let is_transient = matches!(&result, Err(failure) if matches!(failure.code(), CONFLICT | NOT_FOUND));
         if is_transient { self.apply(coordinator).await } else { result }?;
+
         let nodes = self.lab.nodes.values().filter(|node| node.kind == Kind::Linux);
         let nodes = nodes.filter(|node| node.host.as_ref().is_none_or(|host| !older.contains(host)));
         let watches = nodes.map(|node| (node.host.clone(), (Request::Watch, Vec::new()))).collect();
@@ -233,6 +244,7 @@ impl Up {
     async fn prepare(&self, coordinator: &mut Coordinator) -> Result<(), Failure> {
         let lab = &self.lab;
         let directory = self.file.directory();
+
         let mut copies = Hosts::new();
         for host in lab.hosts() {
             let sources = lab.copied(&host, &directory);
@@ -240,13 +252,16 @@ impl Up {
                 let copied = node.binds.iter().filter(|bind| sources.contains(bind.source.as_str()));
                 copied.into_iter().try_for_each(|bind| check_path(&node.name, &bind.source))?;
             }
+
             let Archive { entries, bytes } = transfer::read(&sources)?;
             if !entries.is_empty() {
                 copies.insert(Some(host), (Request::Copy(entries), bytes));
             }
         }
+
         let has_vms = lab.nodes.values().any(|node| node.kind == Kind::Vm);
         let ssh_keys = if has_vms { crate::vm::user_keys().await } else { Vec::new() };
+
         let others = || coordinator.others().cloned().map(Some).collect::<Vec<Option<HostName>>>();
         let lock = |host| (host, (Request::Lock(lab.name.clone()), Vec::new()));
         let define = |host: Option<HostName>| {
@@ -264,6 +279,7 @@ impl Up {
             };
             (host, (Request::Define(Box::new(definition)), Vec::new()))
         };
+
         let locks = others().into_iter().map(lock).collect();
         let definitions = others().into_iter().chain([None]).map(define).collect();
         coordinator.ask(locks, &self.stop).await?;
@@ -271,6 +287,7 @@ impl Up {
             // Check for another lab with the same name first, because the copies would overwrite its files.
             self.discover(coordinator).await?;
         }
+
         for requests in [copies, definitions] {
             coordinator.ask(requests, &self.stop).await?;
         }
@@ -293,6 +310,7 @@ impl Up {
         let state = self.discover(coordinator).await?;
         self.claimant.check(&self.lab, &state, &self.here, false)?;
         coordinator.ask(self.claimant.updates(&state, &self.here), &self.stop).await?;
+
         let mut found = found(&state);
         // If the topology file has moved, the nodes are recreated with its new path.
         for (host, there) in &mut found {
@@ -304,12 +322,15 @@ impl Up {
                     .and_modify(|node| node.settings += ",the path of the file:");
             }
         }
+
         plan::explain(&self.lab, &found).iter().for_each(complain);
         let plans = plan::up(&self.lab, &found);
+
         let mut started = Hosts::new();
         let Err(failure) = coordinator.run_steps(&plans, &mut started, &self.stop).await else {
             return self.restart_schedules(coordinator, &plans).await;
         };
+
         // Steps that were started but did not finish may also have created something.
         let undone = async {
             coordinator.discover(Some(&self.lab.name), &self.here.hello, &never()).await?;

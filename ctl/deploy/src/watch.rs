@@ -45,11 +45,13 @@ const LOG_BYTES_MAX: u64 = 1 << 20;
 /// Runs as the watcher of the lab that is defined on standard input.
 pub async fn watch(client: Client, parse_run: RunParser) -> Result<u8, Failure> {
     detach();
+
     let definition: Definition = serde_json::from_reader(io::stdin().lock())
         .map_err(|_| Failure::usage("lab watch is only for internal use by lab up"))?;
     let here = LocalHost::of(&client).await.inspect_err(report_exit)?;
     let file = here.labs.join(definition.lab.name.as_str()).join(WATCHER);
     let mut watcher = Watcher { client, here, definition, file, parse_run, skipped: BTreeSet::new() };
+
     let mut reached = Instant::now();
     while watcher.is_current() {
         match watcher.follow_events().await {
@@ -117,6 +119,7 @@ impl Watcher {
         let mut due = Some(Instant::now());
         let mut pause = QUIET;
         let mut failures = 0_u32;
+
         while self.is_current() {
             match timeout(QUIET, events.next()).await {
                 Ok(Ok(Some(event))) if self.concerns_node(&event) => {
@@ -125,6 +128,7 @@ impl Watcher {
                 Ok(Ok(None) | Err(_)) => return Ok(Next::CheckAgain),
                 Ok(Ok(Some(_))) | Err(_) => {}
             }
+
             if due.is_some_and(|due| due <= Instant::now()) {
                 let checked = self.check().await;
                 failures = if checked.is_ok() { 0 } else { failures.saturating_add(1) };
@@ -133,6 +137,7 @@ impl Watcher {
                     self.log("checking the nodes");
                     warn(format_args!("cannot check or restore the nodes; will retry: {failure}"));
                 }
+
                 due = match checked.unwrap_or(Next::CheckAgain) {
                     Next::WaitForEvent => None,
                     Next::CheckAgain => Some(Instant::now() + pause),
@@ -153,11 +158,13 @@ impl Watcher {
         discovery.inspect_builtin(&self.client).await?;
         let found = discovery.found();
         let statuses = discovery.statuses;
+
         // The ID of a process that has exited will be reused, so a link to its namespace must not remain.
         Records::of(&self.here.labs, &lab.name).unlink(|_, target| !target.exists());
         if !statuses.iter().any(|status| status.file == self.definition.file) {
             return Ok(Next::Exit);
         }
+
         if plan::restore(lab, &found).iter().all(Vec::is_empty) {
             for NodeStatus { node, .. } in
                 statuses.iter().filter(|status| status.state == RESTARTED && status.is_ready)
@@ -169,6 +176,7 @@ impl Watcher {
                     ));
                 }
             }
+
             let is_stopped = |status: &NodeStatus| {
                 lab.nodes.get(&status.node).is_some_and(|node| node.startup.exit_round.is_none())
                     && status.runtime.is_some()
@@ -176,6 +184,7 @@ impl Watcher {
             };
             return Ok(if statuses.iter().any(is_stopped) { Next::CheckAgain } else { Next::WaitForEvent });
         }
+
         self.restore(first).await
     }
 
@@ -185,9 +194,11 @@ impl Watcher {
         if !self.is_current() {
             return Ok(Next::Exit);
         }
+
         let mut agent = Agent::new(self.client.clone(), Some(directory), Some(self.parse_run));
         agent.define(self.definition.clone(), &never())?;
         let state = agent.discover(Some(&lab.name), first).await?;
+
         // A node that fails or hangs must not keep the other nodes from being restored.
         let mut failed = BTreeSet::new();
         for step in plan::restore(lab, &state.found).into_iter().flatten() {
@@ -197,6 +208,7 @@ impl Watcher {
             if failed.contains(&node) {
                 continue;
             }
+
             if matches!(step, Step::Restore(_)) {
                 self.log(&format!("restoring node {node}"));
             }

@@ -66,6 +66,7 @@ impl Creator {
                 );
             }
         }
+
         self.kept.add(name, kept)
     }
 

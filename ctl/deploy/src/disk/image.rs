@@ -63,11 +63,13 @@ impl Image {
                 "specify a regular file",
             ));
         }
+
         let failed = |reason| DiskError::Image(path.into(), reason);
         let mut qmp = Qmp::start(qemu, path.as_ref(), "readonly=on").await.map_err(failed)?;
         let nodes = qmp.call("query-named-block-nodes", json!({})).await.map_err(failed)?;
         let nodes = || nodes.as_array().into_iter().flatten();
         let top = nodes().find(|node| node["node-name"] == "disk").unwrap_or(&Value::Null);
+
         let mut head = Vec::new();
         File::open(path).and_then(|file| file.take(512).read_to_end(&mut head)).map_err(at(path))?;
         if let Some((kind, remedy)) =
@@ -75,6 +77,7 @@ impl Image {
         {
             return Err(DiskError::NotAnImage(path.into(), kind, remedy));
         }
+
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let is_local = |node: &&Value| ["file", "host_device", "host_cdrom"].contains(&&*text(&node["drv"]));
         let files: Vec<String> = nodes().filter(is_local).map(|node| text(&node["file"])).collect();
@@ -85,11 +88,13 @@ impl Image {
             // The local files do not identify what a server holds, so this copy is never shared.
             origin.digest = format!("{:x}", Sha256::digest(format!("{:?}", SystemTime::now())));
         }
+
         let bytes = top["image"]["virtual-size"].as_u64().unwrap_or_default();
         // QEMU visits every cluster when it merges several files, even if they are empty.
         if !is_single_file && bytes > *DISK_BYTES.end() {
             return Err(DiskError::TooLarge(path.into()));
         }
+
         Ok(Image { origin, bytes, files, is_single_file, qmp })
     }
 
@@ -159,6 +164,7 @@ impl Image {
         let overlay = directory.join(OVERLAY);
         let head = directory.join("head");
         File::create_new(&overlay)?;
+
         let file = json!({"driver": "file", "filename": overlay.display().to_string()});
         let size = bytes.next_multiple_of(512);
         let format = &self.origin.format;
@@ -167,6 +173,7 @@ impl Image {
             .job("blockdev-create", json!({"options": options}), |_, _| {})
             .await
             .map_err(io::Error::other)?;
+
         let size = HEAD_BYTES.min(self.bytes);
         if size > 0 {
             let node = json!({"driver": "raw", "node-name": "head", "file": "disk", "size": size, "read-only": true});
@@ -215,6 +222,7 @@ async fn read_chunks(
     let mut progress = progress(verb, path);
     let total = file.seek(SeekFrom::End(0))?;
     let zeros = vec![0; CHUNK_BYTES];
+
     let mut offset = 0;
     while offset < total {
         if skips_zeros {
@@ -225,11 +233,13 @@ async fn read_chunks(
                 Err(_) => {}
             }
         }
+
         let chunk = &mut chunk[..(total - offset).min(CHUNK_BYTES as u64) as usize];
         file.read_exact_at(chunk, offset)?;
         if !skips_zeros || !zeros.starts_with(chunk) {
             consume(chunk, offset)?;
         }
+
         progress(offset, total);
         offset += CHUNK_BYTES as u64;
         tokio::task::yield_now().await;

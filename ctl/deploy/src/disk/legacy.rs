@@ -26,6 +26,7 @@ pub fn overlay_for(disk: &Disk, image: &str) -> Result<Option<PathBuf>, DiskErro
         let backing = Header::read(&overlay)?.backing;
         let record = overlay.with_extension("version");
         let version = fs::read_to_string(&record).map_err(at(&record))?;
+
         let checked = check_image(image, &version);
         if backing == normalize(image) {
             return checked.map(|()| Some(overlay));
@@ -35,6 +36,7 @@ pub fn overlay_for(disk: &Disk, image: &str) -> Result<Option<PathBuf>, DiskErro
             renamed.push(overlay);
         }
     }
+
     Ok(renamed.pop().filter(|_| renamed.is_empty()))
 }
 
@@ -42,22 +44,26 @@ pub fn overlay_for(disk: &Disk, image: &str) -> Result<Option<PathBuf>, DiskErro
 /// the overlay's own format as that of the backing file.
 pub(super) fn point_to_copy(overlay: &Path, format: &str) -> io::Result<()> {
     const FORMAT_EXTENSION: u32 = 0xe279_2aca;
+
     let file = File::options().read(true).write(true).open(overlay)?;
     let mut header = vec![0; 512];
     file.read_exact_at(&mut header, 0)?;
     let (b"QFI\xfb\0\0\0\x03", &[0, 0, 0, length @ 104..=255]) = (&header[..8], &header[100..104]) else {
         return Err(io::Error::other("it is not a qcow2 file of version 3"));
     };
+
     // The other extensions are optional once their autoclear bits are zero.
     header.truncate(length.into());
     header[88..96].fill(0);
     header.extend([FORMAT_EXTENSION, format.len() as u32].map(u32::to_be_bytes).concat());
     header.extend(format.bytes());
+
     // An extension is padded to eight bytes, and eight more zeros end the list.
     let name_at = header.len().next_multiple_of(8) + 8;
     header.resize(name_at, 0);
     header.extend(COPY.bytes());
     header[8..20].copy_from_slice(&[0, name_at as u32, COPY.len() as u32].map(u32::to_be_bytes).concat());
+
     file.write_all_at(&header, 0).and_then(|()| file.sync_all())
 }
 
@@ -83,6 +89,7 @@ pub fn check_image(image: &str, version: &str) -> Result<(), DiskError> {
 pub fn settings(disk: &Disk, command: &[String]) -> Option<Settings> {
     let words: Vec<&str> = command.iter().map(String::as_str).collect();
     let value = |option: &str| words.iter().skip_while(|word| **word != option).nth(1);
+
     // The network devices come next, and then the user's options, the seed and the accelerators.
     let start = words.iter().position(|word| *word == "memory-backend=vswitch-memory")? + 1;
     let card = words.iter().rposition(|word| word.contains(",netdev=vswitch"));
@@ -92,12 +99,14 @@ pub fn settings(disk: &Disk, command: &[String]) -> Option<Settings> {
         [options @ .., "-drive", seed] if seed.contains(SEED_IN_CONTAINER) => (options, true),
         options => (options, false),
     };
+
     let nic = match card.map(|card| words[card]) {
         Some(card) if card.contains("guest_csum=off") => VIRTIO_NO_RX_OFFLOAD,
         Some(card) => card.split(',').next()?,
         None if value("-drive")?.contains("if=ide") => "e1000",
         None => VIRTIO,
     };
+
     let seed = |name| fs::read_to_string(disk.0.join("seed").join(name)).ok().filter(|_| has_seed);
     let meta: Value = serde_json::from_str(&seed(META_DATA).unwrap_or_default()).unwrap_or_default();
     let vm = Vm {
@@ -109,6 +118,7 @@ pub fn settings(disk: &Disk, command: &[String]) -> Option<Settings> {
         user_data: seed("user-data"),
         ..Vm::default()
     };
+
     let keys = serde_json::from_value(meta["public-keys"].clone()).unwrap_or_default();
     Some(Settings {
         vm,

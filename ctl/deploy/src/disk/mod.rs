@@ -197,12 +197,15 @@ impl Disk {
         if size == header.bytes && header.backing == COPY {
             return Ok(());
         }
+
         if self.is_in_use() {
             return Err(DiskError::InUse(self.0.clone()));
         }
+
         if header.backing != COPY {
             legacy::point_to_copy(&overlay, &image.format).map_err(at(&overlay))?;
         }
+
         let updated = async {
             let mut qmp = Qmp::start(qemu, &overlay, "format=qcow2").await?;
             qmp.call("block_resize", json!({"node-name": "disk", "size": size})).await?;
@@ -275,9 +278,11 @@ impl Store {
         let draft = Draft { path: disk.0.join(DRAFT), store: self };
         let path = &draft.path;
         let copy = draft.path.join(COPY);
+
         // A command that was killed may have left one.
         let _ = fs::remove_dir_all(path);
         create_directory(path)?;
+
         let source = image.origin.path.clone();
         let failed = |error| DiskError::Copy(source.clone(), disk.0.clone(), error);
         let mut others = draft.store.disks.iter().zip(&draft.store.origins);
@@ -290,6 +295,7 @@ impl Store {
                 .and_then(|()| fs::set_permissions(&copy, Permissions::from_mode(0o400)))
                 .map_err(failed)?;
         }
+
         if let Base::Overlay(old) = base {
             // With a link, the guest can keep running.
             fs::hard_link(old, path.join(OVERLAY)).map_err(at(old))?;
@@ -301,13 +307,16 @@ impl Store {
             let bytes = settings.vm.disk_bytes.unwrap_or_default().max(image.bytes);
             image.create_overlay(path, bytes).await.map_err(failed)?;
         }
+
         if let Base::CopyOf(other) = base {
             image.origin.firmware = other.copy_firmware(path)?.unwrap_or(image.origin.firmware);
         }
         File::options().append(true).create(true).open(path.join(KNOWN_HOSTS)).map_err(failed)?;
+
         let image = image.close().await?;
         write(&path.join(ORIGIN), json!(image).to_string().as_bytes())?;
         Description { format: FORMAT, image, settings }.write(path)?;
+
         for file in [copy, path.join(OVERLAY), path.clone()] {
             tokio::fs::File::open(file).await.map_err(failed)?.sync_all().await.map_err(failed)?;
         }

@@ -37,10 +37,12 @@ impl Qmp {
     pub async fn start(program: &str, file: &Path, options: &str) -> Result<Qmp, String> {
         let file = file.display().to_string().replace(',', ",,");
         let drive = format!("file={file},{options},node-name=disk,if=none");
+
         let mut watchdog = Command::new("/bin/sh");
         watchdog.args(["-c", WATCHDOG]).process_group(0);
         watchdog.stdin(Stdio::piped()).stdout(Stdio::null()).stderr(Stdio::null());
         let watchdog = watchdog.spawn().map_err(|error| format!("cannot run /bin/sh: {error}"))?;
+
         let mut command = Command::new(program);
         command.process_group(watchdog.id().expect("it has not been waited for").cast_signed());
         command.args([
@@ -56,6 +58,7 @@ impl Qmp {
         ]);
         command.stdin(Stdio::piped()).stdout(Stdio::piped()).stderr(Stdio::piped()).kill_on_drop(true);
         let mut qemu = command.spawn().map_err(|error| error.to_string())?;
+
         let input = qemu.stdin.take().expect("it was piped");
         let output = BufReader::new(qemu.stdout.take().expect("it was piped")).lines();
         let mut qmp = Qmp { qemu, watchdog, input, output };
@@ -68,6 +71,7 @@ impl Qmp {
         let line = format!("{}\n", json!({"execute": command, "arguments": arguments}));
         // If QEMU has exited, its message says more than this error.
         let _ = self.input.write_all(line.as_bytes()).await;
+
         while let Ok(Some(text)) =
             timeout(TIMEOUT, self.output.next_line()).await.map_err(|_| "QEMU does not respond")?
         {
@@ -79,6 +83,7 @@ impl Qmp {
                 return Err(error.into());
             }
         }
+
         let mut message = String::new();
         if let Some(errors) = self.qemu.stderr.take() {
             // An unreadable message is reported as a missing one.

@@ -58,6 +58,7 @@ pub async fn own_key(directory: &Path) -> Vec<String> {
 fn read(path: &Path) -> Vec<String> {
     let skip = |problem: &dyn Display| warn(format_args!("skipping an SSH key: {problem}"));
     let shown = path.display();
+
     // Reading a pipe would block.
     if !path.is_file() {
         skip(&format_args!("{shown} is not a regular file; replace or remove it"));
@@ -66,11 +67,13 @@ fn read(path: &Path) -> Vec<String> {
     let Ok(bytes) = private_file::read(path, FILE_BYTES_MAX).inspect_err(|failure| skip(failure)) else {
         return Vec::new();
     };
+
     // The comment of a key may be in any code page.
     let text = decode(&bytes).unwrap_or_else(|_| String::from_utf8_lossy(&bytes).into_owned());
     // Concatenated files have a byte-order mark on a later line.
     let lines = text.lines().map(|line| line.trim_start_matches('\u{feff}').trim());
     let lines: Vec<&str> = lines.filter(|line| !line.is_empty() && !line.starts_with('#')).collect();
+
     let is_certificate = |line: &str| line.split(' ').next().is_some_and(|kind| kind.contains("-cert-"));
     if lines.is_empty() || lines.iter().any(|line| public_key(line).is_none() && !is_certificate(line)) {
         skip(&format_args!(
@@ -78,5 +81,6 @@ fn read(path: &Path) -> Vec<String> {
              'ssh-keygen -i'"
         ));
     }
+
     lines.into_iter().filter_map(public_key).collect()
 }

@@ -65,13 +65,16 @@ pub async fn update(client: &Client, vm: &api::Container, changes: &Changes) -> 
         );
         return if *changes == Changes::default() { Ok(()) } else { Err(Failure::new(FAILED, message)) };
     };
+
     let is_current = |stored: Settings| stored.name == name && next_qemu(&stored.qemu) == stored.qemu;
     if *changes == Changes::default() && disk.read().is_ok_and(|found| is_current(found.settings)) {
         return Ok(());
     }
+
     let _locks = lock(client, &disk).await?;
     // `lab up` may have replaced the virtual machine in the meantime.
     client.fetch_bytes(Call::get(&["containers", &vm.id])).await?;
+
     if !disk.exists() {
         tokio::select! {
             biased;
@@ -79,6 +82,7 @@ pub async fn update(client: &Client, vm: &api::Container, changes: &Changes) -> 
             taken = take_over(client, vm, &disk) => taken?,
         }
     }
+
     disk.check_size(changes.disk_bytes)?;
     let before = disk.read()?.settings;
     let mut settings = Settings { name: name.into(), qemu: next_qemu(&before.qemu), ..before };
@@ -161,6 +165,7 @@ async fn all_disks(client: &Client) -> Result<Vec<Disk>, Failure> {
 pub async fn disks(client: &Client) -> Result<Vec<DiskRow>, Failure> {
     let disks = all_disks(client).await?;
     let all = containers(client).await?;
+
     let size = |bytes: u64| match bytes as f64 / f64::from(1 << 20) {
         mebibytes @ ..1024.0 => format!("{mebibytes:.1}MiB"),
         mebibytes => format!("{:.1}GiB", mebibytes / 1024.0),
@@ -181,6 +186,7 @@ pub async fn disks(client: &Client) -> Result<Vec<DiskRow>, Failure> {
             directory: disk.0.display().to_string(),
         })
     };
+
     Ok(disks.iter().filter_map(row).collect())
 }
 

@@ -68,11 +68,13 @@ async fn add_qemu(
     settings.hostname = request.hostname.clone().unwrap_or_default();
     settings.keys.splice(..0, keys::own_key(&disk.0).await);
     disk.configure(settings.clone())?;
+
     let Settings { vm, options, hostname, .. } = &settings;
     let qemu = probe_qemu(&settings.qemu).await?;
     let devices = devices_of(client, request, vm.sockets(qemu).connect).await?;
     // vswitchd replaces this at each start, unless it is an older version.
     request.env.push(format!("{}={}", qemu::DEVICES_VARIABLE, serde_json::json!(devices)));
+
     vm.options(hostname, qemu, &vm::by_position(devices), options).1.iter().for_each(warn);
     if !vm.needs_seed(options) {
         warn(format_args!(
@@ -80,10 +82,12 @@ async fn add_qemu(
              add --user-data or startup-config, with a file that has the line #cloud-config"
         ));
     }
+
     let binds = &mut request.settings.binds;
     binds.push(bind(disk.0.join(qemu::DISK), qemu::DISK_IN_CONTAINER, false));
     binds.push(bind(disk.file(COPY), &format!("{}/{COPY}", qemu::DISK_IN_CONTAINER), true));
     expose(&settings.qemu, binds);
+
     request.labels.insert(labels::VM_DIRECTORY.into(), disk.0.display().to_string());
     request.labels.insert(labels::VM_IMAGE.into(), normalize(&vm.disk));
     // QEMU puts the temporary files of `-snapshot` there.

@@ -60,6 +60,7 @@ impl Vms {
             // An interrupted removal may have left the owner of an earlier disk.
             let _ = fs::remove_file(disk.0.join(OWNER));
         }
+
         let mut settings = Settings {
             name: node.container.to_string(),
             vm: vm.clone(),
@@ -69,6 +70,7 @@ impl Vms {
             ..Settings::default()
         };
         check_vvfat(&settings).await?;
+
         legacy::unlink(&disk)?;
         if let Some(image) = open_image(&disk, vm, &node.cmd).await? {
             self.choose_disk(&node.name, &disk, image, &settings).await?;
@@ -80,11 +82,13 @@ impl Vms {
                 node.name, vm.disk
             ));
         }
+
         if Owner::of(&disk).is_none() {
             self.owner.record(&disk)?;
         }
         disk.check_size(vm.disk_bytes)
             .unwrap_or_else(|error| warn(format_args!("node {}: {error}", node.name)));
+
         add_qemu(client, &disk, settings, request).await
     }
 
@@ -102,6 +106,7 @@ impl Vms {
         let digests: Vec<String> =
             of_node.filter_map(|other| Some(other.read().ok()?.image.digest)).collect();
         image.match_digest(&digests).await?;
+
         let path = &settings.vm.disk;
         let current = disk.exists().then(|| disk.read()).transpose()?;
         let aside = |digest: &str| Disk(self.parent.join(format!("old-{node}-{digest:.16}")));
@@ -116,6 +121,7 @@ impl Vms {
             }
             _ => {}
         }
+
         // The image may have been updated in place since the disk was created.
         let had_path = |old: &Disk| {
             old.read()
@@ -126,6 +132,7 @@ impl Vms {
             .map(Disk)
             .find(|old| !same_content.exists() && had_path(old))
             .unwrap_or(same_content);
+
         let mut kept = None;
         let draft = if earlier.exists() && !has_old_format {
             None
@@ -138,6 +145,7 @@ impl Vms {
                     .await?,
             )
         };
+
         if let Some(current) = current {
             let mut target = aside(&current.image.digest);
             while target.exists() {
@@ -152,6 +160,7 @@ impl Vms {
                 kept.display()
             ));
         }
+
         if draft.is_none() {
             // This disk is not new, so a rollback must not delete it.
             self.created().remove(node);
@@ -185,6 +194,7 @@ impl Vms {
         if status.kind != Kind::Vm.as_str() || status.name.ends_with(STARTING_SUFFIX) {
             return Ok(());
         }
+
         let old = find(client, &status.container_id).await?;
         let own = self.directory(&status.node);
         let is_own = |path: &&String| {
@@ -198,6 +208,7 @@ impl Vms {
             );
             return Err(Failure::usage(message));
         }
+
         let disk = Disk(own);
         if !disk.exists() {
             legacy::overlay_for(&disk, &vm.disk)?;

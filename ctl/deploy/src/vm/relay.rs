@@ -66,6 +66,7 @@ pub async fn relay(address: IpAddr) -> Result<u8, Failure> {
     let serve = async {
         let listener = TcpListener::bind((Ipv4Addr::LOCALHOST, PORT)).await?;
         let (mut closed, mut ready) = timeout(CONTROL_TIMEOUT, listener.accept()).await??.0.into_split();
+
         let pass = async {
             let mut guest = connect(address).await;
             ready.write_u8(1).await?;
@@ -75,11 +76,13 @@ pub async fn relay(address: IpAddr) -> Result<u8, Failure> {
             // Exiting now could discard data that `ssh` has not read yet.
             std::future::pending().await
         };
+
         tokio::select! {
             failed = pass => failed,
             _ = closed.read_u8() => io::Result::Ok(0),
         }
     };
+
     serve.await.map_err(|error| Failure::new(FAILED, error))
 }
 

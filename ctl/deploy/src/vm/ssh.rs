@@ -65,9 +65,11 @@ pub struct Login {
 /// Logs in to a guest, and returns the exit code of `ssh`.
 pub async fn ssh(client: &Client, login: Login) -> Result<u8, Failure> {
     let vm = find(client, &login.vm).await?;
+
     let no_ssh =
         |error| Failure::new(FAILED, format_args!("cannot run ssh: {error}; install the OpenSSH client"));
     Command::new("ssh").arg("-V").output().await.map_err(no_ssh)?;
+
     let timeout_s = login.timeout_s;
     with_relay(client, &vm, timeout_s, async |relay| {
         let status = command(client, &vm, relay, login)?.status().await.map_err(no_ssh)?;
@@ -101,6 +103,7 @@ async fn with_relay(
     check_running(vm)?;
     let (network, address) = address_of(client, vm).await?;
     let relay = relay::start(client, &vm.id, &network, address).await?;
+
     let session = async {
         let mut control = client.forward(&relay, relay::PORT).await;
         for _ in 0..RELAY_ATTEMPTS_MAX {
@@ -111,6 +114,7 @@ async fn with_relay(
             control = client.forward(&relay, relay::PORT).await;
         }
         let mut control = control?;
+
         tokio::select! {
             ready = control.read_u8() => ready.map_err(|_| {
                 Failure::new(FAILED, "the connection ended because vswitchd stopped or the virtual machine was removed")
@@ -119,6 +123,7 @@ async fn with_relay(
         };
         connect(&relay).await
     };
+
     let result = session.await;
     relay::remove(client, &relay).await;
     result
@@ -145,6 +150,7 @@ fn check_running(vm: &Container) -> Result<(), Failure> {
 async fn address_of(client: &Client, vm: &Container) -> Result<(String, IpAddr), Failure> {
     let mut endpoints: Vec<_> = vm.network_settings.networks.iter().collect();
     endpoints.sort_by_cached_key(|(_, endpoint)| natural_key(&endpoint.interface_name));
+
     let mut problem = "has no address in any network".to_owned();
     for (name, endpoint) in endpoints {
         let Ok(address) = endpoint.ip_address.parse().or(endpoint.global_ipv6_address.parse()) else {
@@ -157,6 +163,7 @@ async fn address_of(client: &Client, vm: &Container) -> Result<(String, IpAddr),
         }
         problem = format!("is in the network {name}, which isolates its endpoints");
     }
+
     let name = name_of(vm);
     Err(Failure::usage(format_args!(
         "{name} {problem}, so SSH cannot reach it; open its serial console on its host with: vswitchctl attach {name}"
@@ -171,6 +178,7 @@ async fn watch(client: &Client, id: &str, timeout_s: u32) -> Result<u8, Failure>
         sleep(POLL).await;
         let vm: Container = client.fetch(Call::get(&["containers", id])).await?;
         check_running(&vm)?;
+
         let name = name_of(&vm);
         if start.elapsed().as_secs() >= timeout_s.into() {
             let message = format!(
@@ -178,6 +186,7 @@ async fn watch(client: &Client, id: &str, timeout_s: u32) -> Result<u8, Failure>
             );
             return Err(Failure::new(FAILED, message));
         }
+
         if !is_announced && start.elapsed() >= NOTICE {
             complain(format_args!("waiting for {name} to accept SSH connections"));
             is_announced = true;
@@ -193,14 +202,17 @@ fn options(vm: &Container, directory: &str) -> Vec<String> {
         options.push("UserKnownHostsFile /dev/null".into());
         return options;
     };
+
     let stored = Disk(path.into()).read().map(|found| found.settings);
     let disk = if stored.is_ok() { vswitch_proto::qemu::DISK } else { "." };
     options.push(format!("UserKnownHostsFile \"{directory}/{disk}/{KNOWN_HOSTS}\""));
     options.push(format!("IdentityFile \"{directory}/{OWN_KEY}\""));
+
     // Naming one key turns off the default keys.
     let exists = |name: &&str| ssh_directory().is_some_and(|directory| directory.join(name).exists());
     let defaults = ["id_ed25519", "id_ecdsa", "id_rsa"].into_iter().filter(exists);
     options.extend(defaults.map(|name| format!("IdentityFile ~/.ssh/{name}")));
+
     // An agent's keys would be tried first, and a server allows only six attempts. A guest without a seed may need them.
     if stored.map_or(path.join("seed").exists(), |stored| stored.vm.needs_seed(&stored.options)) {
         options.push("IdentitiesOnly yes".into());
@@ -213,6 +225,7 @@ pub async fn ssh_config(client: &Client, name: &str, alias: Option<&str>) -> Res
     let vm = find(client, name).await?;
     let own = own_program()?;
     let name = name_of(&vm);
+
     // The bare name keeps working when vswitchctl moves.
     let is_in_path = in_path("vswitchctl")
         .is_some_and(|path| Path::new(&path).canonicalize().is_ok_and(|path| path == Path::new(&own)));
@@ -220,12 +233,14 @@ pub async fn ssh_config(client: &Client, name: &str, alias: Option<&str>) -> Res
     let proxy =
         shlex::try_join([if is_in_path { "vswitchctl" } else { &own }, "-H", &socket, "vm", "proxy", name]);
     let proxy = proxy.map_err(Failure::usage)?.replace('%', "%%");
+
     let directory = vm.config.labels.get(labels::VM_DIRECTORY).cloned().unwrap_or_default();
     if directory.contains("${") || directory.contains(char::is_control) || proxy.contains(char::is_control) {
         return Err(Failure::usage(format_args!(
             "an SSH configuration cannot express the paths of {name}; use 'vswitchctl vm ssh'"
         )));
     }
+
     let options =
         options(&vm, &directory.replace('\\', "\\\\").replace('"', "\\\"").replace('%', "%%")).join("\n  ");
     let alias = alias.map(|alias| format!(" {alias}")).unwrap_or_default();

@@ -47,6 +47,7 @@ pub async fn run(
     let info: Info = client.fetch(Call::get(&["info"])).await?;
     let parent = parent_directory(client, &info)?;
     let stop = catch_signals()?;
+
     let given = Disk(source.into());
     let stored =
         (given.0.is_dir() && given.exists()).then(|| given.read()).transpose()?.map(|found| found.settings);
@@ -54,15 +55,18 @@ pub async fn run(
         Settings { keys: user_keys().await, qemu: find_qemu()?, ..stored.clone().unwrap_or_default() };
     changes.apply(&mut settings);
     check_vvfat(&settings).await?;
+
     let random = || format!("vm-{unique:.6}").parse().expect("it is a name");
     settings.name =
         request.name.get_or_insert_with(|| settings.name.parse().unwrap_or_else(|_| random())).to_string();
     // Host names cannot contain underscores (RFC 1123 section 2.1).
     request.hostname = Some(settings.name.replace('_', "-"));
+
     // Any other disk is copied, because it may belong to a lab, another daemon or a backup.
     let reused = stored.filter(|_| parent.canonicalize().ok().as_deref() == given.0.parent());
     let disk = if reused.is_some() { given } else { Disk(parent.join(unique)) };
     name_interfaces(client, &mut request, &disk).await?;
+
     let lock = disk::lock(&disk.0).await?;
     let marker = disk.0.join(AUTO_REMOVE);
     if reused.is_some() {
@@ -72,6 +76,7 @@ pub async fn run(
             fs::remove_file(&marker).map_err(|error| failed(&marker, &error))?;
         }
     }
+
     let started = async {
         let prepared = async {
             if reused.is_none() {
@@ -86,16 +91,19 @@ pub async fn run(
             () = stopped(stop.clone()) => return Err(interrupted()),
             prepared = prepared => prepared?,
         }
+
         let created = client.fetch(Call::post(&["containers"]).body(&request)).await?;
         check_started(client, created, stop).await
     }
     .await;
+
     if started.is_ok() && request.auto_remove {
         fs::write(&marker, "").unwrap_or_else(|error| warn(failed(&marker, &error)));
     }
     let is_unwanted = started.is_err() && reused.is_none();
     reused.filter(|_| started.is_err()).map_or(Ok(()), |before| disk.configure(before)).unwrap_or_else(warn);
     drop(lock);
+
     match &started {
         Ok(created) if request.auto_remove => spawn_cleanup(client, &created.id).unwrap_or_else(warn),
         _ if is_unwanted => remove_directories(client, Some(&disk.0)).await.unwrap_or_else(warn),
@@ -134,9 +142,11 @@ async fn create_disk(root: &Path, disk: &Disk, source: &str, settings: &mut Sett
             )));
         }
     };
+
     let mut image = Image::open(&settings.qemu, &settings.vm.disk, &settings.options).await?;
     disk::check_size(settings.vm.disk_bytes, image.bytes)?;
     settings.vm.disk_bytes.get_or_insert(DISK_BYTES.max(image.bytes));
+
     let store = Store::for_image(root, &mut image).await?;
     let base = if other.0.is_dir() { Base::CopyOf(&other) } else { Base::Blank };
     Ok(store.draft(disk, image, settings.clone(), base).await?.commit()?)
@@ -181,6 +191,7 @@ async fn check_started(client: &Client, created: Created, stop: Stop) -> Result<
         started = await_qemu(&container, &created.id) => started,
         () = stopped(stop) => Err(interrupted()),
     };
+
     match started {
         Ok(()) => Ok(created),
         Err(failure) if failure.is_not_found() => {
@@ -230,12 +241,14 @@ pub async fn remove_with_disk(
     force: bool,
 ) -> Result<(), Failure> {
     client.perform_warned(removal_call(container, force)).await?;
+
     if let Some(directory) = own_directory(container) {
         let existed = directory.exists();
         // Any container can have the label.
         if is_supervisor(&container.config.cmd) {
             remove_directories(client, Some(directory)).await.unwrap_or_else(warn);
         }
+
         if directory.try_exists().unwrap_or(true) {
             warn(format_args!(
                 "the disk in {} was kept; its owner can delete it with 'vswitchctl vm disk rm'",
@@ -265,6 +278,7 @@ async fn remove_directories(client: &Client, removed: Option<&Path>) -> Result<(
         if !is_unwanted() {
             continue;
         }
+
         // `run` holds the lock until the container exists.
         let lock = if is_removed { Some(disk::lock(&disk.0).await?) } else { disk::try_lock(&disk.0)? };
         if lock.is_some() && is_unwanted() && user_of(&containers(client).await?, &disk).is_none() {
@@ -292,6 +306,7 @@ fn spawn_cleanup(client: &Client, id: &str) -> Result<(), Failure> {
 /// Runs in the background until vswitchd has removed a virtual machine that was started with `--rm`, and then deletes its directory.
 pub async fn cleanup(client: &Client, id: &str) -> Result<u8, Failure> {
     detach();
+
     let mut reached = Instant::now();
     loop {
         match client.fetch::<api::Container>(Call::get(&["containers", id])).await {
@@ -307,5 +322,6 @@ pub async fn cleanup(client: &Client, id: &str) -> Result<u8, Failure> {
         }
         sleep(POLL).await;
     }
+
     remove_directories(client, None).await.map(|()| 0)
 }

@@ -75,16 +75,19 @@ async fn prepare(disk: &Disk) -> Result<(String, Vec<String>), Failure> {
     let description = disk.read()?;
     let Settings { hostname, vm, options, keys, qemu, .. } = &description.settings;
     let program = if Path::new(qemu).exists() { qemu.clone() } else { find_qemu()? };
+
     let devices = serde_json::from_str(&std::env::var(DEVICES_VARIABLE).unwrap_or_default());
     let devices =
         by_position(devices.map_err(|error| Failure::usage(format_args!("{DEVICES_VARIABLE}: {error}")))?);
     let (mut words, _) = vm.options(hostname, probe_qemu(&program).await?, &devices, options);
+
     disk.update_overlay(&program).await?;
     if vm.needs_seed(options) {
         // The guest's identity depends on the first path of its image, and must survive a rename.
         let vm = Vm { disk: description.image.path.clone(), ..vm.clone() };
         write_seed(&Seed::new(&vm, hostname, &devices, keys), disk)?;
     }
+
     let flash = format!("-drive if=pflash,format=raw,file={DISK_IN_CONTAINER}");
     let firmware = match description.firmware() {
         Firmware::Bios => String::new(),
@@ -111,6 +114,7 @@ fn write_seed(seed: &Seed, disk: &Disk) -> Result<(), Failure> {
 pub async fn supervise(image: Option<(String, String)>, mut stored: Vec<String>) -> Result<u8, Failure> {
     let failed = |error| Failure::new(FAILED, format_args!("cannot run QEMU: {error}"));
     let stop = unix::signal(SignalKind::terminate()).map_err(failed)?;
+
     let disk = Disk(Path::new(DISK_IN_CONTAINER).with_file_name(""));
     let (program, options) = &match image.filter(|_| !disk.exists()) {
         Some((image, version)) => {
@@ -124,10 +128,12 @@ pub async fn supervise(image: Option<(String, String)>, mut stored: Vec<String>)
         }
         None => prepare(&disk).await?,
     };
+
     // These files exist only if /run is a volume.
     let _ = [MONITOR, STARTED].map(fs::remove_file);
     let listener = UnixListener::bind(MONITOR).map_err(failed)?;
     let mut qemu = Command::new(program).args(options).spawn().map_err(failed)?;
+
     let status = tokio::select! {
         status = qemu.wait() => status.map_err(failed)?,
         Ok(()) = monitor_until_kvm_fails(listener, stop) => {
@@ -135,6 +141,7 @@ pub async fn supervise(image: Option<(String, String)>, mut stored: Vec<String>)
             return Err(kvm_failure());
         }
     };
+
     if has_aborted_under_kvm(status, options) {
         return Err(kvm_failure());
     }
@@ -149,6 +156,7 @@ async fn monitor_until_kvm_fails(listener: UnixListener, mut stop: unix::Signal)
     let mut send = async |command: &str| commands.write_all(&line(&json!({"execute": command}))).await;
     send("qmp_capabilities").await?;
     send("query-status").await?;
+
     let mut pause = None;
     loop {
         tokio::select! {
