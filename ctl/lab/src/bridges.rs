@@ -27,6 +27,7 @@ pub fn replace(
     places: &Places<'_>,
 ) -> Result<(), Problem> {
     let is_bridge = |name: &String| nodes.get(name).is_some_and(|node| node.kind == Kind::Bridge);
+
     let mut neighbors = BTreeSet::new();
     let mut replaced = BTreeMap::new();
     for Link { ends, .. } in &*links {
@@ -42,11 +43,13 @@ pub fn replace(
             }
         }
     }
+
     for end in links.iter_mut().flat_map(|link| &mut link.ends) {
         let Some(node) = replaced.get_mut(&end.node) else { continue };
         end.interface = interface_of(&end.interface);
         node.exec.push(ip_link(&["set", "dev", &end.interface, "master", DEVICE]));
     }
+
     nodes.extend(replaced);
     Ok(())
 }

@@ -58,6 +58,7 @@ impl Change {
                 if is_same { Change::Keep } else { Change::Create("its links changed".into()) }
             }
         };
+
         if !matches!(change, Change::Create(_))
             && let NetworkMode::Container(owner) = &node.network_mode
             && let Some(owner) = lab.nodes.get(owner)
@@ -65,6 +66,7 @@ impl Change {
         {
             return Change::Create(format!("it shares the network of {}", owner.name));
         }
+
         change
     }
 
@@ -72,12 +74,14 @@ impl Change {
         let is_as_created = there.digest == lab.digest(node);
         let settings = lab.setting_digests(node);
         let (old, new) = link_changes(lab, node, there, found);
+
         // A link that disappeared although the file did not change may have been configured by a script that only a start runs.
         let lost = new.iter().find(|name| is_as_created && has_network(lab, found, name));
         let lost = lost.or_else(|| {
             there.lost_links.iter().find(|name| there.links.contains_key(*name) && !old.contains(name))
         });
         let is_unlinked = there.is_restarted && node.image.is_some();
+
         Change::Create(if !there.is_running {
             "it is not running".into()
         } else if !(there.is_ready || is_unlinked) {
@@ -150,6 +154,7 @@ pub fn impairment_changes(lab: &Lab, node: &Node, found: &Found, change: &Change
     if *change == Change::Keep && found.nodes.get(&node.name).is_none_or(|there| !there.is_running) {
         return Vec::new();
     }
+
     let differs = |(name, end): &(&Name, &End)| {
         let is_new = match change {
             Change::Create(_) => true,
@@ -161,6 +166,7 @@ pub fn impairment_changes(lab: &Lab, node: &Node, found: &Found, change: &Change
         let rules = there.and_then(|there| there.rules.get(*name)).map_or(&[][..], Vec::as_slice);
         !netem::is_current(end.netem.as_ref(), impairment) || !netem::are_rules_current(&end.rules, rules)
     };
+
     lab.links_of(&node.name).into_iter().filter(differs).map(|(name, _)| name.clone()).collect()
 }
 
@@ -182,6 +188,7 @@ pub fn commands_for<'a>(node: &'a Node, interfaces: &[&InterfaceName]) -> Vec<(&
             !word[..at].ends_with(is_in_name) && !word[at + interface.len()..].starts_with(is_in_name)
         })
     };
+
     let select = |command: &'a Vec<String>| {
         let is_named = command.iter().any(|word| interfaces.iter().any(|name| names(word, name.as_str())));
         let object = command.iter().skip(1).find(|word| !word.starts_with('-'));
@@ -189,6 +196,7 @@ pub fn commands_for<'a>(node: &'a Node, interfaces: &[&InterfaceName]) -> Vec<(&
             command[0] == "ip" && object.is_some_and(|object| "route".starts_with(object.as_str()));
         (is_named || is_route).then_some((&command[..], !is_named))
     };
+
     let selected: Vec<_> = node.exec.iter().filter_map(select).collect();
     if selected.iter().all(|(_, is_route)| *is_route) { Vec::new() } else { selected }
 }

@@ -32,11 +32,13 @@ pub fn parse(text: &str) -> Result<EnvFile, Problem> {
     let mut file = EnvFile { place: Place { line: 1, column: 1 }, ..EnvFile::default() };
     let mut rest = text.as_str();
     let mut counted = 0;
+
     loop {
         rest = rest.trim_start_matches(|c: char| c.is_whitespace() || c == BYTE_ORDER_MARK);
         let start = text.len() - rest.len();
         file.place.line += text[counted..start].matches(LINE_ENDS).count() as u64;
         counted = start;
+
         rest = match rest.chars().next() {
             None => return Ok(file),
             Some('#') => split_line(rest).1,
@@ -52,6 +54,7 @@ impl EnvFile {
         if name.contains(':') {
             self.warn("the colon is part of the name; to end the name there, put a space after it");
         }
+
         let (value, rest) = match rest.chars().next() {
             Some(quote @ ('"' | '\'')) => self.quoted(rest, quote)?,
             _ => self.unquoted(rest)?,
@@ -62,6 +65,7 @@ impl EnvFile {
                 "a variable contains a NUL character; save the file as UTF-8",
             ));
         }
+
         self.value_bytes += value.len();
         self.variables.insert(name.into(), value);
         Ok(rest)
@@ -90,6 +94,7 @@ impl EnvFile {
             }
             end = closing_quote(inside, quote, &[]);
         }
+
         let unclosed =
             || Problem::at(self.place, format!("the value starts with {quote}, but does not end with it"));
         let end = end.ok_or_else(unclosed)?;
@@ -102,6 +107,7 @@ impl EnvFile {
         let mut value = String::new();
         while let Some(at) = text.find(['\\', '$']) {
             value.push_str(&text[..at]);
+
             let is_escape = text[at..].starts_with('\\');
             let after = &text[at + 1..];
             let (replacement, length) = match after.chars().next() {
@@ -116,8 +122,10 @@ impl EnvFile {
                     ("\\", 0)
                 }
             };
+
             value.push_str(replacement);
             text = &after[length..];
+
             if self.value_bytes + value.len() > FILE_BYTES_MAX {
                 let message =
                     format!("after expanding variables, the values have more than {FILE_BYTES_MAX} bytes");
@@ -132,12 +140,14 @@ impl EnvFile {
         let name = after.trim_start_matches(['{', '(']);
         let is_part = |c: char| c.is_ascii_uppercase() || c.is_ascii_digit() || c == '_';
         let (name, rest) = name.split_at(name.find(|c| !is_part(c)).unwrap_or(name.len()));
+
         let length = match &after[..after.len() - name.len() - rest.len()] {
             _ if name.is_empty() => return ("$", 0),
             "" => Some(name.len()),
             "{" if rest.starts_with('}') => Some(name.len() + 2),
             _ => None,
         };
+
         match length.filter(|_| self.variables.contains_key(name)) {
             Some(length) => (&self.variables[name], length),
             None => {

@@ -45,10 +45,12 @@ pub fn ansible_inventory(lab: &Lab, addresses: &BTreeMap<String, Addresses>) -> 
         let address = addresses.get(&node.name).map(|found| &found.ipv4);
         let address =
             address.filter(|address| !address.is_empty() && label("ansible-no-host-var") != Some("true"));
+
         let mut host = format!("        {}:\n", yaml_string(container_name(node)));
         host.extend(address.map(|address| format!("          ansible_host: {address}\n")));
         let ssh = addresses.get(&node.name).and_then(|found| found.ssh_arguments.as_deref());
         host.extend(ssh.map(|text| format!("          ansible_ssh_common_args: {}\n", yaml_string(text))));
+
         for group in label("ansible-group")
             .filter(|group| *group != node.kind.as_str())
             .into_iter()
@@ -57,6 +59,7 @@ pub fn ansible_inventory(lab: &Lab, addresses: &BTreeMap<String, Addresses>) -> 
             groups.entry(group).or_default().push_str(&host);
         }
     }
+
     let groups: String = groups
         .iter()
         .map(|(name, hosts)| format!("    {}:\n      hosts:\n{hosts}", yaml_string(name)))
@@ -86,6 +89,7 @@ pub fn topology_data(lab: &Lab, addresses: &BTreeMap<String, Addresses>, directo
         });
         (node.name.clone(), data)
     };
+
     let link = |ends: &Vec<crate::links::Endpoint>| {
         let peers = if ends.len() == 2 { ["z", "a"] } else { ["dummy"; 2] };
         let ends = ends.iter().zip(["a", "z"]).zip(peers).map(|((end, side), peer)| {
@@ -94,6 +98,7 @@ pub fn topology_data(lab: &Lab, addresses: &BTreeMap<String, Addresses>, directo
         });
         json!({"endpoints": ends.collect::<Map<String, Value>>()})
     };
+
     let management = &lab.management;
     let management = json!({"network": management.network, "ipv4-subnet": management.ipv4, "ipv6-subnet": management.ipv6});
     let data = json!({

@@ -73,12 +73,14 @@ impl Extras {
         for server in settings.list("dns.servers") {
             address::<IpAddr>(Some(server), "address of a DNS server")?;
         }
+
         let aliases =
             settings.list("aliases").iter().filter_map(|alias| address(Some(alias), "alias").transpose());
         let flags = FLAGS.iter().flat_map(|(key, flag)| {
             let values = settings.text(key).into_iter().chain(settings.list(key));
             values.map(move |value| format!("--{flag}={}", value.text))
         });
+
         Ok(Extras {
             flags: flags.collect(),
             vm: None,
@@ -97,6 +99,7 @@ impl Healthcheck {
         let Some((Text { place, text: form }, rest)) = settings.list("healthcheck.test").split_first() else {
             return Ok(None);
         };
+
         let words: Vec<String> = rest.iter().map(|word| word.text.clone()).collect();
         let bad = || {
             Problem::at(*place, "the test of a healthcheck must be CMD or CMD-SHELL, followed by a command")
@@ -107,6 +110,7 @@ impl Healthcheck {
             "CMD-SHELL" => (words.join(" "), vec!["sh".into(), "-c".into(), words.join(" ")]),
             _ => return Err(bad()),
         };
+
         let number = |key: &str| address::<u32>(settings.text(&format!("healthcheck.{key}")), "whole number");
         let mut flags = vec![format!("--health-cmd={line}")];
         for (key, unit) in [("start-period", "s"), ("interval", "s"), ("timeout", "s"), ("retries", "")] {
@@ -114,6 +118,7 @@ impl Healthcheck {
                 number(key)?.filter(|value| *value > 0).map(|value| format!("--health-{key}={value}{unit}")),
             );
         }
+
         Ok(Some(Healthcheck {
             command,
             timeout_s: number("timeout")?.filter(|value| *value > 0).unwrap_or(30),

@@ -116,6 +116,7 @@ impl Lab {
         let nodes = self.nodes.iter().filter(|(_, node)| node.host.as_ref() == host);
         let networks =
             self.networks.iter().filter(|(_, network)| network.is_overlay || network.host.as_ref() == host);
+
         let own = |(name, network): (&Name, &Network)| {
             let mut network = network.clone();
             // The host's version may not know the settings of another host's impairment.
@@ -128,6 +129,7 @@ impl Lab {
                 .for_each(|(_, end)| *end = end.unimpaired());
             (name.clone(), network)
         };
+
         Lab {
             name: self.name.clone(),
             management: self.management.clone(),
@@ -153,6 +155,7 @@ impl Lab {
             let Some(&least) = nodes.filter_map(|node| tunnel_mtus.get(&node.host)).min() else { continue };
             let added = if network.is_encrypted { Encapsulation::Encrypted.added_bytes() } else { 0 };
             let limit = least.saturating_sub(added);
+
             match network.mtu {
                 Some(mtu) if mtu > limit => too_large.entry((mtu, limit)).or_default().push(name.as_str()),
                 // Without an explicit MTU, vswitchd would derive one from this host alone, which is too large.
@@ -162,6 +165,7 @@ impl Lab {
                 _ => {}
             }
         }
+
         let warning = |((mtu, limit), names): ((u32, u32), Vec<&str>)| {
             let others =
                 if names.len() > 1 { format!(" and {} more", names.len() - 1) } else { String::new() };
@@ -210,6 +214,7 @@ impl Lab {
             ];
             keys.into_iter().find(|(_, is_used)| *is_used).map(|(key, _)| format!("{key} for node {name}"))
         };
+
         let Management { gateways, ranges, bridge, .. } = &self.management;
         if !gateways.is_empty() || !ranges.is_empty() || bridge.is_some() {
             return Some("a gateway, range or bridge in mgmt".into());

@@ -59,6 +59,7 @@ pub fn mistaken_file(head: &[u8]) -> Option<(&'static str, &'static str)> {
     {
         return Some((kind, "unpack it first"));
     }
+
     let is_text = head.iter().all(|byte| (b' '..0xff).contains(byte) || byte.is_ascii_whitespace());
     let kind = match head.trim_ascii_start().first() {
         _ if !is_text || has_boot_sector(head) => return None,

@@ -139,6 +139,7 @@ impl Level {
             let of = format!("{name} of {what}");
             let known = keys.iter().find(|(known, _)| *known == name);
             let key = format!("{prefix}{name}");
+
             match known.map(|(_, shape)| shape) {
                 Some(Shape::Text) => {
                     let text = Text { place: value.place, text: value.into_text(&of)? };

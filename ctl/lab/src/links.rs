@@ -178,6 +178,7 @@ pub fn networks(
         let network = Network { host: node.host.clone(), ..Network::new(false) };
         networks.insert(named(format!("{lab}-{}", node.name), node.place)?, network);
     }
+
     let mut taken = BTreeSet::new();
     for Link { place, mtu, ends } in links {
         for Endpoint { place, node, interface, .. } in ends.iter().filter(|end| !end.is_lan(nodes)) {
@@ -186,10 +187,12 @@ pub fn networks(
                 return Err(Problem::at(*place, format!("{node}:{interface} is used in two links")));
             }
         }
+
         if let Some(lan) = ends.iter().position(|end| end.is_lan(nodes)) {
             add_to_lan(&mut networks, lab, nodes, &ends[lan], ends.get(lan ^ 1), mtu)?;
             continue;
         }
+
         let (bridges, mut ends): (Vec<_>, Vec<_>) =
             ends.iter().partition(|end| nodes[&end.node].kind == Kind::Bridge);
         ends.sort_by_key(|end| &end.node);
@@ -198,6 +201,7 @@ pub fn networks(
             ([bridge], _) => format!("{lab}-{}", bridge.node),
             (_, [first, ..]) => format!("{lab}-{}.{}", first.node, first.interface),
         };
+
         let ends = ends.iter().map(|end| end.end(lab)).collect::<Result<Vec<_>, _>>()?;
         let name = named(name, place)?;
         let is_wire = ends.len() == 2;
@@ -207,6 +211,7 @@ pub fn networks(
                 format!("the network name {name} is already used by another link or bridge"),
             ));
         }
+
         let network = networks.entry(name).or_insert_with(|| Network::new(is_wire));
         // A bridge uses the smallest MTU of its links, because a larger frame could not cross it.
         network.mtu = [network.mtu, mtu].into_iter().flatten().min();
@@ -217,11 +222,13 @@ pub fn networks(
             }
         }
     }
+
     if networks.len() > NETWORKS_MAX {
         let message =
             format!("the lab has {} links and bridges; the limit is {NETWORKS_MAX}", networks.len());
         return Err(Problem::of_file(message));
     }
+
     networks.values_mut().for_each(|network| network.settle(nodes));
     Ok(networks)
 }
@@ -237,11 +244,13 @@ fn add_to_lan(
 ) -> Result<(), Problem> {
     let no = |reason: &str| Err(Problem::at(lan.place, format!("{MACVLAN}:{} {reason}", lan.interface)));
     let Some(other) = other.filter(|end| !end.is_lan(nodes)) else { return no("must be linked to a node") };
+
     let parent = Some(lan.end(lab)?.1.interface);
     let name = named(format!("{lab}-{MACVLAN}.{}", lan.interface), lan.place)?;
     let network =
         networks.entry(name).or_insert_with(|| Network { parent: parent.clone(), ..Network::new(false) });
     network.mtu = [network.mtu, mtu].into_iter().flatten().min();
+
     let (node, end) = other.end(lab)?;
     if lan.netem.is_some() {
         no("cannot be impaired; set netem on the node's end of the link")
@@ -286,6 +295,7 @@ fn check(nodes: &BTreeMap<String, Node>, name: &str, interface: &str, place: Pla
             _ => no(format!("there is no node '{name}', but a link refers to it")),
         };
     };
+
     match &node.network_mode {
         _ if node.kind == Kind::Host && node.host.is_some() => no(format!(
             "{name} is a remote host; links can only connect to the host where the lab is started"
@@ -323,6 +333,7 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
     let mut ends = Vec::new();
     let entries = yaml.into_map("a link")?;
     let mut impairments = None;
+
     let mut kind = "veth".to_owned();
     if let Some(Entry { value: Yaml { place, value: Value::Text(text) }, .. }) =
         entries.iter().find(|entry| entry.key == "type")
@@ -335,6 +346,7 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
             ));
         }
     }
+
     for Entry { place, key, value } in entries {
         match key.as_str() {
             "endpoints" => {
@@ -366,15 +378,18 @@ pub fn link(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Link, Problem> {
             _ => warnings.push(unknown(place, &key, "a link", KEYS.iter().copied())),
         }
     }
+
     let (count, wanted) = if kind == "dummy" { (1, "one endpoint") } else { (2, "two endpoints") };
     if ends.len() != count {
         return Err(Problem::at(place, format!("a link must have {wanted}, not {}", ends.len())));
     }
+
     if let Some(yaml) = impairments {
         for (end, netem) in ends.iter_mut().zip(netem::of_link(yaml, count, warnings)?) {
             end.netem = end.netem.take().or(netem);
         }
     }
+
     Ok(Link { place, mtu, ends })
 }
 
@@ -391,6 +406,7 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
     let mut interface = String::new();
     let mut mac = None;
     let mut netem = None;
+
     if let Value::Text(text) = &yaml.value {
         let parts = text.split_once(':').unwrap_or((text, ""));
         (node, interface) = (parts.0.into(), parts.1.into());
@@ -412,6 +428,7 @@ fn endpoint(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<Endpoint, Problem
             }
         }
     }
+
     if node.is_empty() || interface.is_empty() {
         return Err(Problem::at(place, "a link endpoint must be written as NODE:INTERFACE, such as r1:eth1"));
     }

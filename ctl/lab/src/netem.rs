@@ -107,6 +107,7 @@ impl Lab {
                 ("trace", netem.trace.is_some()),
             ];
             ignored.extend(keys.into_iter().filter_map(|(key, is_used)| is_used.then_some((key, 16))));
+
             let Impairment {
                 delay_us, jitter_us, loss_ppm, corruption_ppm, bits_per_s, limit_frames, ..
             } = netem;
@@ -121,6 +122,7 @@ impl Lab {
             };
             (end.netem, end.netem_files) = (kept.check().is_ok().then_some(kept), BTreeMap::new());
         }
+
         let remedy = "upgrade every node, and run 'vswitchctl cluster upgrade --commit'";
         let warning = |(key, level)| {
             format!("the key '{key}' in netem is ignored below protocol level {level}; {remedy}")
@@ -341,6 +343,7 @@ fn read_settings(
     let mut target_us = None;
     let mut interval_us = None;
     let placeholder = Some(FileDigest([0; 32]));
+
     for Entry { place, key, value } in entries {
         let text = value.into_text(&format!("{key} of netem"))?;
         let bad = |reason: &str| Problem::at(place, format!("invalid {key} '{text}' in netem: {reason}"));
@@ -368,6 +371,7 @@ fn read_settings(
             _ => warnings.push(unknown(place, &key, "netem", Impairment::KEYS.into_iter().chain(KEYS))),
         }
     }
+
     if codel.unwrap_or(target_us.or(interval_us).is_some()) {
         netem.use_codel(target_us, interval_us);
     }

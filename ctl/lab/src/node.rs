@@ -209,6 +209,7 @@ impl Node {
         };
         let fits = |name: &Name| name.as_str().len() <= CONTAINER_BYTES_MAX;
         let container = container.parse().ok().filter(fits).ok_or_else(bad)?;
+
         let kind = settings.text("kind").map_or(Ok(Kind::Linux), |Text { place, text }| {
             text.parse().map_err(|reason: String| Problem::at(*place, reason))
         })?;
@@ -216,6 +217,7 @@ impl Node {
         if kind == Kind::ExtContainer {
             container_name(name, place)?;
         }
+
         // Split the command into arguments before expanding variables, so that a path with spaces or quotes stays one argument.
         let command = |text: &Text| {
             words_of(text).map(|words| words.iter().map(|word| places.fill(word, name)).collect())
@@ -224,6 +226,7 @@ impl Node {
         let absolute = |path: &str| places.absolute(&places.fill(path, name));
         let vm = (kind == Kind::Vm).then(|| Vm::new(settings, place, absolute)).transpose()?;
         let limit = |key: &str| if vm.is_some() { String::new() } else { str(key) };
+
         Ok(Node {
             name: name.into(),
             place,
@@ -369,6 +372,7 @@ fn ports(texts: &[Text]) -> Result<Vec<String>, Problem> {
         let (first, last) = word.split_once('-')?;
         Some(usize::from(last.parse::<u16>().ok()?.checked_sub(first.parse().ok()?)?) + 1)
     };
+
     let mut count = 0;
     for Text { place, text } in texts {
         count += text.split([':', '/', '=', ',']).filter_map(range_length).max().unwrap_or(1);
@@ -379,6 +383,7 @@ fn ports(texts: &[Text]) -> Result<Vec<String>, Problem> {
             ));
         }
     }
+
     Ok(texts.iter().map(|port| port.text.clone()).collect())
 }
 
@@ -392,6 +397,7 @@ fn binds(texts: &[Text], node: &str, places: &Places<'_>) -> Result<Vec<Bind>, P
             [source, target, options] => (source, target, options),
             _ => ("", "", ""),
         };
+
         let source = places.fill(source, node);
         let target = places.fill(target, node);
         if source.is_empty() || !target.starts_with('/') {
@@ -400,6 +406,7 @@ fn binds(texts: &[Text], node: &str, places: &Places<'_>) -> Result<Vec<Bind>, P
             );
             return Err(Problem::at(*place, message));
         }
+
         let source = places.absolute(&source);
         if let Some(path) = [&source, &target].into_iter().find(|path| path.contains(':')) {
             let message = format!(
@@ -407,8 +414,10 @@ fn binds(texts: &[Text], node: &str, places: &Places<'_>) -> Result<Vec<Bind>, P
             );
             return Err(Problem::at(*place, message));
         }
+
         binds.push(Bind { source, target, options: options.into() });
     }
+
     let mut targets = BTreeSet::new();
     binds.reverse();
     binds.retain(|bind| targets.insert(bind.target.clone()));

@@ -163,20 +163,24 @@ pub fn up(lab: &Lab, found: &Hosts<Found>) -> Hosts<Plan> {
     let is_starting = is_starting(lab, found);
     let last_round = |Node { startup, .. }: &Node| startup.exec_round.max(startup.healthy_round.unwrap_or(0));
     let last_round = lab.nodes.values().map(last_round).max().unwrap_or(0);
+
     let plan = |host: &Option<HostName>, found: &Found| {
         let shared = |step: &Step| match step {
             Step::AddNetwork(name) => lab.networks.get(name).is_some_and(|network| network.is_overlay),
             Step::RemoveNetwork(name) => found.is_overlay(name),
             _ => false,
         };
+
         let nodes = lab.part(host.as_ref());
         if host.is_some() && nodes.nodes.is_empty() {
             return down(found, false);
         }
+
         let mut plan = for_host(&nodes, found, is_starting, last_round);
         plan.iter_mut().for_each(|stage| stage.retain(|step| host.is_none() || !shared(step)));
         plan
     };
+
     found.iter().map(|(host, found)| (host.clone(), plan(host, found))).collect()
 }
 
@@ -188,10 +192,12 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool, last_round: usize) -> P
     let keeps = |node: &Node| !matches!(changes[&node.name], Change::Create(_));
     let new: Vec<&Node> = lab.nodes.values().filter(|node| !keeps(node)).collect();
     let restored = || lab.nodes.values().filter(|node| changes[&node.name] == Change::Restore);
+
     let disconnect = |(&name, change): (&&String, &Change)| match change {
         Change::Relink { old, .. } if !old.is_empty() => Some(Step::Disconnect(name.clone(), old.clone())),
         _ => None,
     };
+
     let own = || new.iter().copied().filter(|node| node.kind.is_own());
     let goes = |name: &String, there: &FoundNode| match lab.nodes.get(name) {
         Some(node) => !keeps(node),
@@ -201,9 +207,11 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool, last_round: usize) -> P
     };
     let gone = found.nodes.iter().filter(|(name, there)| goes(name, there)).map(|(name, _)| name);
     let gone: Vec<Step> = gone.cloned().map(Step::RemoveNode).collect();
+
     let needs_management = own().any(|node| node.network_mode == NetworkMode::Management);
     // Try to recreate the management network after removing nodes, because the file may have changed its subnet or MTU.
     let leaves_management = needs_management && !gone.is_empty();
+
     let old_networks = found.networks.keys().filter(|name| !is_there(name)).cloned().map(Step::RemoveNetwork);
     let networks = lab.networks.keys().filter(|name| !is_there(name)).cloned().map(Step::AddNetwork);
     let mut plan = vec![
@@ -212,11 +220,13 @@ fn for_host(lab: &Lab, found: &Found, is_starting: bool, last_round: usize) -> P
         old_networks.chain(leaves_management.then_some(Step::RemoveManagement)).collect(),
         needs_management.then_some(Step::AddManagement).into_iter().chain(networks).collect(),
     ];
+
     let mut rounds = vec![Round::default(); last_round + 1];
     lab.nodes.values().for_each(|node| add_to_rounds(&mut rounds, lab, node, found, &changes[&node.name]));
     for Round { waits, addressed, nodes, joined, impairments, commands } in rounds {
         plan.extend([waits, addressed, nodes, joined, impairments, commands]);
     }
+
     plan.push(steps(own().chain(restored()), Step::Finish));
     plan
 }
@@ -239,6 +249,7 @@ fn add_to_rounds(rounds: &mut [Round], lab: &Lab, node: &Node, found: &Found, ch
     let name = || node.name.clone();
     let startup = &node.startup;
     let is_new = matches!(change, Change::Create(_));
+
     let round = &mut rounds[if is_new { startup.create_round } else { 0 }];
     match change {
         Change::Create(_) if node.kind == Kind::Host && lab.links_of(&node.name).is_empty() => {}
@@ -251,8 +262,10 @@ fn add_to_rounds(rounds: &mut [Round], lab: &Lab, node: &Node, found: &Found, ch
         Change::Relink { new, .. } if !new.is_empty() => round.nodes.push(Step::Connect(name(), new.clone())),
         Change::Relink { .. } | Change::Keep => {}
     }
+
     let networks = impairment_changes(lab, node, found, change);
     round.impairments.extend((!networks.is_empty()).then(|| Step::Impair(name(), networks)));
+
     if is_new || *change == Change::Restore {
         let has_commands = !node.exec.is_empty() || node.commands_at(Moment::BeforeExec).next().is_some();
         rounds[startup.exec_round].commands.extend(has_commands.then(|| Step::Exec(name())));

@@ -28,6 +28,7 @@ pub fn labels(lab: &Lab, node: &Node, file: &str) -> BTreeMap<String, String> {
         (labels::SETTINGS, lab.setting_digests(node)),
     ];
     let own = own.into_iter().map(|(key, value)| (key.to_owned(), value));
+
     // Container engines split `--label=KEY=VALUE` at the first '='. Split the same way here, so that a user's key that contains
     // '=' cannot override one of the lab's own labels.
     let given = node.labels.iter().map(|(key, value)| match key.split_once('=') {
@@ -60,12 +61,14 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
     words.extend(["--tty".into(), "--pull=never".into()]);
     words.extend(node.extras.healthcheck.iter().flat_map(|check| check.flags.clone()));
     words.extend(node.extras.flags.iter().cloned());
+
     if node.is_privileged {
         words.push("--privileged".into());
     } else {
         words.extend(node.capabilities.iter().map(|name| format!("--cap-add={name}")));
         words.extend(node.devices.iter().map(|device| format!("--device={device}")));
     }
+
     match &node.network_mode {
         NetworkMode::Management => {
             let network = lab.management.network.as_str();
@@ -86,11 +89,13 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
             words.push(format!("--network=container:{}", joined.unwrap_or(other)));
         }
     }
+
     const IPV6_OFF: &str = "net.ipv6.conf.all.disable_ipv6";
     let has_own_network = matches!(node.network_mode, NetworkMode::Management | NetworkMode::None);
     if has_own_network && !node.sysctls.contains_key(IPV6_OFF) {
         words.push(format!("--sysctl={IPV6_OFF}=0"));
     }
+
     // Enable IP forwarding, which containerlab files expect: their containers inherit it from the host, where Docker enables it.
     // Skip this if the file configures forwarding itself. The global sysctl overwrites the per-interface ones, and container
     // engines apply sysctls in any order.
@@ -100,6 +105,7 @@ pub fn run_image(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> Ve
     if has_own_network && !node.sysctls.keys().any(is_about_forwarding) {
         words.push("--sysctl=net.ipv4.ip_forward=1".into());
     }
+
     words.push(node.image.clone().unwrap_or_default());
     // `--entrypoint` takes only the first word, so the remaining words go before the command.
     words.extend(node.entrypoint.iter().skip(1).cloned());
@@ -115,6 +121,7 @@ pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> 
     words.splice(1..1, node.extras.env_files.iter().map(|(name, value)| format!("--env={name}={value}")));
     words.push(format!("--name={}{STARTING_SUFFIX}", node.container));
     words.extend(node.rootfs.as_ref().map(|rootfs| format!("--rootfs={rootfs}")));
+
     let links = lab.links_of(&node.name);
     match &node.network_mode {
         NetworkMode::Management => {
@@ -135,10 +142,12 @@ pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> 
             words.push(format!("--network=container:{}", joined.unwrap_or(other)));
         }
     }
+
     for (network, end) in links {
         let interface = quoted(&format!("interface={}", end.interface));
         words.push(format!("--network=name={network},{interface},mac-address={}", end.mac));
     }
+
     if node.extras.vm.is_some() {
         return words;
     }
@@ -183,11 +192,13 @@ fn quoted(setting: &str) -> String {
 /// Returns the `run` arguments that Docker, Podman and vswitchctl have in common.
 fn common(lab: &Lab, node: &Node, file: &str, is_joined: bool) -> Vec<String> {
     let mut words: Vec<String> = vec!["run".into(), "--detach".into()];
+
     if !is_joined {
         words.push(format!("--hostname={}", node.hostname));
         words.extend(node.extras.dns.iter().cloned());
         words.extend(node.ports.iter().map(|port| format!("--publish={port}")));
     }
+
     let pair = |flag: &str, (key, value): (&String, &String)| format!("--{flag}={key}={value}");
     words.extend(labels(lab, node, file).iter().map(|label| pair("label", label)));
     words.extend(node.env.iter().map(|variable| pair("env", variable)));
@@ -197,6 +208,7 @@ fn common(lab: &Lab, node: &Node, file: &str, is_joined: bool) -> Vec<String> {
         let colon = if options.is_empty() { "" } else { ":" };
         format!("--volume={}:{target}{colon}{options}", lab.source(source))
     }));
+
     let given =
         [("user", &node.user), ("memory", &node.memory), ("cpus", &node.cpu), ("restart", &node.restart)];
     words.extend(

@@ -27,6 +27,7 @@ impl Seed {
             Some((_, device)) if !hostname.contains('.') => format!("{hostname}.{}", device.network),
             _ => hostname.into(),
         };
+
         let ethernet = |(number, device): (&usize, &Device)| {
             let name = format!("eth{number}");
             let settings = json!({
@@ -44,13 +45,16 @@ impl Seed {
             true => json!({"config": "disabled"}),
             false => json!({"version": 2, "ethernets": ethernets}),
         };
+
         let user_data = vm.user_data.clone().unwrap_or_else(|| "#cloud-config\n{}\n".into());
         // The keys and the links are left out, so that changing them does not run the user data again.
         let instance_id =
             digest(json!([full_name, network, user_data, normalize(&vm.disk)]).to_string().as_bytes());
         let instance_id = format!("vswitch-{instance_id}");
+
         // Settings that were added later must stay out of the instance ID, or every existing guest would count as a new one.
         use_mac_as_client_id(&mut network);
+
         let meta_data = json!({"instance-id": instance_id, "local-hostname": full_name, "public-keys": keys});
         // root is the only user that all images have. The user data can override the vendor data.
         let vendor_data = "#cloud-config\ndisable_root: false\nprefer_fqdn_over_hostname: false\n";

@@ -66,6 +66,7 @@ impl Stages {
                     warnings.push(unknown(place, &key, "a stage", ["wait-for", "exec"].into_iter()));
                     continue;
                 }
+
                 for element in value.into_list(&key)? {
                     let place = element.place;
                     if key == "wait-for" {
@@ -215,6 +216,7 @@ fn constraints(nodes: &BTreeMap<String, Node>) -> Result<Vec<Constraint>, Proble
             rounds: 0,
             stage: String::new(),
         });
+
         if let NetworkMode::Container(owner) = &node.network_mode
             && nodes.contains_key(owner)
         {
@@ -225,6 +227,7 @@ fn constraints(nodes: &BTreeMap<String, Node>) -> Result<Vec<Constraint>, Proble
                 stage: String::new(),
             });
         }
+
         for Text { place, text } in &node.startup.wait_for {
             let [own, stage, name] = text.splitn(3, ' ').collect::<Vec<_>>()[..] else { continue };
             let refuse = |reason: &str| {
@@ -237,6 +240,7 @@ fn constraints(nodes: &BTreeMap<String, Node>) -> Result<Vec<Constraint>, Proble
             if stage == "healthy" && other.image.is_none() && other.extras.healthcheck.is_none() {
                 return refuse("has no healthcheck");
             }
+
             let is_early = stage.starts_with("create");
             // A node is created together with its links. Nodes that only need each other to exist start in the same round.
             let holds_creation = own == "create" || own == "create-links" && stage != "create";
@@ -262,12 +266,14 @@ pub fn schedule(nodes: &mut BTreeMap<String, Node>) -> Result<(), Problem> {
     let first =
         |node: &Node| (Action::Create(node.name.clone()), delays.range(..node.startup.delay_s).count());
     let mut rounds: BTreeMap<Action, usize> = nodes.values().map(first).collect();
+
     let mut unmet: BTreeMap<&Action, usize> = BTreeMap::new();
     let mut following: BTreeMap<&Action, Vec<&Constraint>> = BTreeMap::new();
     for constraint in &constraints {
         *unmet.entry(&constraint.later).or_default() += 1;
         following.entry(&constraint.earlier).or_default().push(constraint);
     }
+
     // Kahn's algorithm visits each action after all those that it depends on.
     let mut ready: Vec<&Action> =
         following.keys().copied().filter(|action| !unmet.contains_key(action)).collect();
@@ -280,6 +286,7 @@ pub fn schedule(nodes: &mut BTreeMap<String, Node>) -> Result<(), Problem> {
             ready.extend((*count == 0).then_some(later));
         }
     }
+
     if let Some((Action::Create(name) | Action::Exec(name), _)) =
         unmet.into_iter().find(|(_, count)| *count > 0)
     {
@@ -288,6 +295,7 @@ pub fn schedule(nodes: &mut BTreeMap<String, Node>) -> Result<(), Problem> {
             format!("{name} can never start, because wait-for forms a cycle"),
         ));
     }
+
     for Constraint { earlier: Action::Create(name) | Action::Exec(name), later, stage, .. } in &constraints {
         let startup = &mut nodes.get_mut(name).expect("constraints are between nodes").startup;
         let needed = match stage.as_str() {
@@ -297,6 +305,7 @@ pub fn schedule(nodes: &mut BTreeMap<String, Node>) -> Result<(), Problem> {
         };
         *needed = needed.iter().copied().chain([rounds[later]]).min();
     }
+
     let end = rounds.values().max().map_or(0, |last| last + 1);
     for (name, node) in nodes {
         let has_commands =
@@ -306,6 +315,7 @@ pub fn schedule(nodes: &mut BTreeMap<String, Node>) -> Result<(), Problem> {
             (startup.healthy_round, startup.is_health_optional) =
                 (Some(startup.exit_round.unwrap_or(end)), true);
         }
+
         startup.is_dependent =
             startup.wait_for.iter().any(|dependency| dependency.text.starts_with("create "));
         startup.create_round = rounds[&Action::Create(name.clone())];

@@ -52,13 +52,16 @@ impl Variables {
             };
             Problem::at(place, format!("Go template: {problem}{advice}"))
         };
+
         let data = if self.is_empty() { Value::Null } else { Value::map(self.0.clone()) };
         let rendered = render_topology(text, &data).map_err(locate)?;
+
         if rendered.len() > FILE_BYTES_MAX {
             return Err(Problem::of_file(format!(
                 "the Go template produces more than {FILE_BYTES_MAX} bytes"
             )));
         }
+
         let lacks_value = |line: &&str| line.contains(NO_VALUE) && !line.starts_with('#');
         if let Some(line) = rendered.lines().map(str::trim).find(lacks_value) {
             return Err(Problem::of_file(format!(
@@ -66,6 +69,7 @@ impl Variables {
                  {{{{ as {{{{\"{{{{\"}}}}"
             )));
         }
+
         Ok(rendered)
     }
 }

@@ -77,6 +77,7 @@ impl Lab {
             settings.extend(extras);
         }
         settings.insert("mgmt".into(), serde_json::json!(self.management));
+
         let entry = |(field, value): (&String, &serde_json::Value)| {
             let key = KEYS_OF_FIELDS
                 .iter()
@@ -133,10 +134,12 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
         let message = format!("the variable {name} is not set, so ${{{name}}} is not expanded");
         warnings.push(Problem::of_file(message));
     }
+
     let file = File::read(parse(&expanded.text)?, &mut warnings)?;
     let Text { place, text: name } = &file.name;
     let bad = |_| Problem::at(*place, "a lab name may only contain letters, digits, '_', '.' and '-'");
     let name: Name = environment.name.cloned().map_or_else(|| name.parse().map_err(bad), Ok)?;
+
     let long_name = format!("clab-{name}");
     let before = match file.prefix.as_deref() {
         None => format!("{long_name}-"),
@@ -146,16 +149,19 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
     };
     let Environment { directory, home, host, .. } = *environment;
     let places = Places { before: &before, long_name: &long_name, directory, home, host };
+
     let mut nodes = file.topology.nodes(&places)?;
     for (used, _) in nodes.values().filter_map(|node| node.extras.vm.as_ref()?.startup_config.as_ref()) {
         warnings.retain(|warning| warning.place != Some(*used));
     }
+
     let links = file.topology.links.into_iter().map(|yaml| link(yaml, &mut warnings));
     let mut links = links.collect::<Result<Vec<Link>, Problem>>()?;
     if !nodes.contains_key(HOST) && links.iter().any(Link::has_host) {
         nodes.insert(HOST.into(), Node::host(&places)?);
     }
     bridges::replace(&mut nodes, &mut links, &places)?;
+
     let endpoints = links.iter().map(|link| link.ends.clone()).collect();
     let networks = networks(&name, &nodes, links)?;
     let mut lab = Lab { name, management: file.management, nodes, networks, links: endpoints, copies: None };
@@ -182,6 +188,7 @@ impl File {
         let mut is_encrypted = false;
         let mut topology = None;
         let mut management = Management::read(Vec::new(), warnings)?;
+
         for Entry { place, key, value } in yaml.into_map("the file")? {
             match key.as_str() {
                 "name" => name = Some(Text { place: value.place, text: value.into_text("the lab's name")? }),
@@ -197,6 +204,7 @@ impl File {
                 _ => warnings.push(unknown(place, &key, "the file", KEYS.iter().copied())),
             }
         }
+
         let missing = |key: &str| Problem::of_file(format!("the file has no '{key}' key, which is required"));
         let name = name.ok_or_else(|| missing("name"))?;
         Ok(File {
@@ -236,18 +244,21 @@ impl Management {
                 warnings.push(unknown(place, &key, "mgmt", MANAGEMENT_KEYS.iter().copied()));
             }
         }
+
         let has_default_subnets = !texts.contains_key("ipv4-subnet") && !texts.contains_key("ipv6-subnet");
         // With 'auto', vswitchd or the container engine chooses the subnet.
         let given = |key: &str| texts.get(key).filter(|text| text.text != "auto");
         let network = address(given("network"), "network name")?;
         // `Ipv4Net` alone would accept leading zeros.
         address::<Prefix>(given("ipv4-subnet"), "IPv4 subnet, such as 172.20.20.0/24")?;
+
         let mut gateways = Vec::new();
         let mut ranges = Vec::new();
         for (family, default) in [("ipv4", IPV4), ("ipv6", IPV6)] {
             let subnet = given(&format!("{family}-subnet")).map(|subnet| subnet.text.as_str());
             let subnet =
                 subnet.or(has_default_subnets.then_some(default)).and_then(|text| text.parse::<IpNet>().ok());
+
             let gateway = given(&format!("{family}-gw"));
             let range = given(&format!("{family}-range"));
             let check = |Text { place, text }: &Text, inner: IpNet| match subnet {
@@ -261,6 +272,7 @@ impl Management {
                 ranges.push(check(text, range)?);
             }
         }
+
         Ok(Management {
             gateways,
             ranges,
@@ -292,6 +304,7 @@ impl Topology {
         let mut nodes = BTreeMap::new();
         let mut defaults = Level::default();
         let mut links = Vec::new();
+
         for Entry { place, key, value } in yaml.into_map("topology")? {
             match key.as_str() {
                 "defaults" => defaults = Level::read(value, "defaults", warnings)?,
@@ -302,10 +315,12 @@ impl Topology {
                 _ => warnings.push(unknown(place, &key, "topology", TOPOLOGY_KEYS.iter().copied())),
             }
         }
+
         if nodes.is_empty() || nodes.len() > NODES_MAX {
             let message = format!("the lab has {} nodes; it must have 1 to {NODES_MAX}", nodes.len());
             return Err(Problem::of_file(message));
         }
+
         let settings = |levels: BTreeMap<String, (Place, Level)>| {
             levels.into_iter().map(|(name, (_, level))| (name, level)).collect()
         };
@@ -324,6 +339,7 @@ impl Topology {
             let kind_in = |group: &str| self.groups.get(group).map_or("", |group| group.str("kind"));
             let kind =
                 first(&[own.str("kind"), kind_in(own.str("group")), self.defaults.str("kind"), "linux"]);
+
             let in_other_case = || {
                 self.kinds.iter().find(|(name, _)| name.eq_ignore_ascii_case(&kind)).map(|(_, level)| level)
             };
@@ -331,6 +347,7 @@ impl Topology {
             let group = first(&[own.str("group"), of_kind.str("group"), self.defaults.str("group")]);
             let of_group = self.groups.get(&group).unwrap_or(&none);
             size.add([&self.defaults, of_kind, of_group, own], *place)?;
+
             let mut defaults = self.defaults.clone();
             let mut specific = of_kind.clone().under(of_group).under(own);
             let is_vm = kind.eq_ignore_ascii_case(Kind::Vm.as_str());
@@ -346,9 +363,11 @@ impl Topology {
                 // These defaults are meant for the lab's containers.
                 foreign.iter().chain(&["cmd"]).for_each(|key| _ = defaults.remove(key));
             }
+
             let settings = defaults.under(&specific);
             nodes.insert(name.clone(), Node::new(name, *place, &settings, places)?);
         }
+
         for node in nodes.values() {
             if node.kind == Kind::Vm
                 && matches!(node.network_mode, NetworkMode::Host | NetworkMode::Container(_))
@@ -358,6 +377,7 @@ impl Topology {
                     format!("{} is a virtual machine and cannot share a network", node.name),
                 ));
             }
+
             if let NetworkMode::Container(other) = &node.network_mode
                 && let Some(other) = nodes.get(other)
                 && (other.kind != Kind::Linux || matches!(other.network_mode, NetworkMode::Container(_)))
@@ -368,6 +388,7 @@ impl Topology {
                 );
                 return Err(Problem::at(node.place, message));
             }
+
             if let NetworkMode::Container(other) = &node.network_mode
                 && nodes.get(other).is_some_and(|other| other.host != node.host)
             {
@@ -376,6 +397,7 @@ impl Topology {
                 return Err(Problem::at(node.place, message));
             }
         }
+
         startup::schedule(&mut nodes)?;
         Ok(nodes)
     }

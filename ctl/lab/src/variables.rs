@@ -52,10 +52,12 @@ impl Expansion<'_> {
             let message = format!("a variable has more than {DEFAULTS_MAX} nested defaults");
             return Err(Problem::of_file(message));
         }
+
         let braces = matching_braces(whole);
         let mut text = whole;
         let mut out = String::with_capacity(text.len());
         let mut line = LastLine::default();
+
         while let Some((before, after)) = text.split_once('$') {
             out.push_str(before);
             let start = whole.len() - after.len();
@@ -76,12 +78,14 @@ impl Expansion<'_> {
                     &after[name.len()..]
                 }
             };
+
             if out.len() > FILE_BYTES_MAX {
                 let message =
                     format!("after expanding variables, the file has more than {FILE_BYTES_MAX} bytes");
                 return Err(Problem::of_file(message));
             }
         }
+
         out.push_str(text);
         Ok(out)
     }
@@ -92,11 +96,13 @@ impl Expansion<'_> {
         if name.is_empty() {
             return Ok(None);
         }
+
         let value = self.lookup(name);
         let operator = &inside[name.len()..];
         let (counts_empty, operator) =
             operator.strip_prefix(':').map_or((true, operator), |operator| (false, operator));
         let set = value.filter(|value| counts_empty || !value.is_empty());
+
         match operator.chars().next() {
             None if counts_empty => {
                 let is_new = set.is_none() && !is_comment && self.reported.insert(name.into());

@@ -95,6 +95,7 @@ impl Vm {
             let Some(Text { place, text }) = text else { return Ok(default) };
             parse(text).ok_or_else(|| Problem::at(*place, format!("'{text}' is not {expected}")))
         }
+
         let missing =
             || Problem::at(place, "a node of kind vm needs the key 'disk', with the path of its disk image");
         let Text { place, text } = settings.text("disk").ok_or_else(missing)?;
@@ -102,6 +103,7 @@ impl Vm {
         if disk.contains(':') {
             return Err(Problem::at(*place, format!("the path {disk} contains a colon; rename it")));
         }
+
         let startup_config = settings.text("startup-config");
         // As in containerlab, a value with several lines is the configuration itself.
         let is_inline = |config: &&Text| config.text.contains('\n');
@@ -178,11 +180,13 @@ impl Vm {
         // By default, QEMU would pause the guest when the host's disk is full.
         let drive =
             format!("file={DISK_IN_CONTAINER}/{OVERLAY},format=qcow2,if={bus},discard=unmap,werror=report");
+
         let fixed = "-cpu max -display none -monitor none -nic none -chardev stdio,id=console,signal=off -serial chardev:console";
         let mut words: Vec<String> = fixed.split(' ').map(String::from).collect();
         words.extend(["-qmp".into(), format!("unix:{MONITOR}")]);
         words.extend(["-smp".into(), self.cpus.to_string(), "-drive".into(), drive]);
         words.extend(qemu::shared_memory(self.memory_bytes));
+
         let mut warnings = Vec::new();
         let protocol = self.sockets(qemu).protocol;
         for number in 0..devices.last_key_value().map_or(0, |(last, _)| last + 1) {
@@ -197,6 +201,7 @@ impl Vm {
             words.extend(qemu.nic(number, &nic));
             warnings.extend(nic.mtu_warning(&format!("{name}:{interface}")));
         }
+
         words.extend(options.iter().cloned());
         if self.needs_seed(options) {
             // The seed comes last, so that the other devices have the same PCI addresses with and without it.
@@ -205,6 +210,7 @@ impl Vm {
                 format!("driver=vvfat,dir={SEED_IN_CONTAINER},label=CIDATA,if=virtio,read-only=on"),
             ]);
         }
+
         // QEMU uses the first accelerator that works, so one in `options` takes precedence.
         let accelerators: &[&str] = if self.is_emulated { &["tcg"] } else { &["kvm", "tcg"] };
         words.extend(accelerators.iter().flat_map(|name| ["-accel", name]).map(String::from));

@@ -261,6 +261,7 @@ fn scalar<'a, K>(tree: &'a Spanned<Tree<K>>, text: &'a str) -> Result<(Data, &'a
         let before = text.get(..start.unwrap_or(0)).unwrap_or_default().trim_end();
         ["!!str", "|-", ">-"].iter().any(|mark| before.ends_with(mark))
     };
+
     match &tree.value {
         Tree::Null => Ok((Data::Null, source)),
         Tree::Text(value) if value != source || is_marked_as_text() => {
