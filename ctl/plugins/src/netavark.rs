@@ -139,18 +139,21 @@ fn create(input: &[u8]) -> Result<Value, String> {
     let mut reply: Value = decode(input)?;
     let podman: PodmanNetwork = value("the network", reply.clone())?;
     check_supported(&podman)?;
+
     let routes = routes(&podman)?;
     let has_driver = podman.options.iter().flatten().any(|(option, _)| option == DRIVER_OPTION);
     let wanted = network_request(podman)?;
     if !wanted.pools.is_empty() {
         check_gateways(&routes, wanted.pools.iter().map(|pool| pool.subnet))?;
     }
+
     let switch = Switch::at(None).map_err(told)?;
     let made = switch.network(&wanted, true).map_err(told)?;
     // If no driver was specified, accept an existing network with any driver.
     let driver = wanted.driver.clone().filter(|_| has_driver);
     switch.compare(&NetworkCreate { driver, ..wanted }).map_err(told)?;
     check_gateways(&routes, made.ipam.config.iter().filter_map(|config| config.subnet.parse().ok()))?;
+
     let asked = reply["subnets"].as_array().cloned().unwrap_or_default();
     let subnet = |config: &IpamConfig| {
         let mut subnet = json!({ "subnet": config.subnet });
@@ -165,11 +168,13 @@ fn create(input: &[u8]) -> Result<Value, String> {
         subnet
     };
     reply["subnets"] = made.ipam.config.iter().map(subnet).collect();
+
     reply["internal"] = made.internal.into();
     reply["ipv6_enabled"] = made.enable_ipv6.into();
     if let Some(encrypted) = made.options.get(ENCRYPTED_OPTION) {
         reply["options"][ENCRYPTED_OPTION] = encrypted.as_str().into();
     }
+
     // Turn off Podman's IPAM and DNS. The daemon allocates addresses across all hosts, and its gateway serves DNS.
     reply["ipam_options"] = json!({ "driver": "none" });
     reply["dns_enabled"] = false.into();
@@ -198,6 +203,7 @@ fn check_supported(podman: &PodmanNetwork) -> Result<(), String> {
             "the gateway forwards queries to the host's DNS servers",
         ),
     ];
+
     match unsupported.into_iter().find(|(is_given, ..)| *is_given) {
         Some((_, flag, reason)) => Err(format!("{flag} has no effect with vswitch: {reason}; leave it out")),
         None => Ok(()),
@@ -236,10 +242,12 @@ fn network_request(podman: PodmanNetwork) -> Result<NetworkCreate, String> {
     if let Some(mtu) = options.remove(mtu) {
         options.insert(own_mtu.into(), mtu);
     }
+
     let subnets = podman.subnets.iter().flatten();
     let pools = subnets.map(pool).collect::<Result<Vec<_>, _>>()?;
     // As with Podman's bridge driver, an IPv6 subnet implies `--ipv6`.
     let ipv6 = podman.ipv6_enabled || pools.iter().any(|pool| pool.subnet.addr().is_ipv6());
+
     Ok(NetworkCreate {
         // As with Docker, a network given with `vswitch.network` defaults to the overlay driver.
         driver: driver.or_else(|| is_bound.then(|| "overlay".into())),
@@ -279,6 +287,7 @@ fn range(first: IpAddr, last: IpAddr) -> Result<IpNet, String> {
     };
     let (low, width) = bits(first);
     let (high, _) = bits(last);
+
     let prefixes =
         (0..=width).rev().filter_map(|length| IpNet::new(first, length).ok()).map(|net| net.trunc());
     let fits = |net: &IpNet| {
@@ -309,10 +318,12 @@ fn set_up(input: &[u8], netns: &str) -> Result<Value, String> {
         },
         publish: ports(request.port_mappings.as_deref().unwrap_or_default())?,
     };
+
     let cluster_ports = cluster_ports(&request.network_options)?;
     if cluster_ports.iter().any(|port| wanted.publish.iter().any(|other| port.has_host_ports_of(other))) {
         return Err(PUBLISHED_TWICE.into());
     }
+
     let switch = Switch::at(None).map_err(told)?;
     let Given { interface, name_server } = attach(&switch, wanted, request.network)?;
     if let Err(refusal) = switch.change_ports(Call::post, &container, cluster_ports) {
@@ -320,6 +331,7 @@ fn set_up(input: &[u8], netns: &str) -> Result<Value, String> {
         let _ = switch.detach(&container, |other| other.name == interface.name);
         return Err(told(refusal));
     }
+
     let Interface { name, mac, addresses, .. } = interface;
     let subnets: Vec<Value> =
         addresses.iter().map(|a| json!({ "ipnet": a.address, "gateway": a.gateway })).collect();
@@ -338,6 +350,7 @@ fn attach(switch: &Switch, wanted: Wanted, network: PodmanNetwork) -> Result<Giv
     let encrypted = network.options.iter().flatten().filter(|(option, _)| *option == ENCRYPTED_OPTION);
     let options = encrypted.map(|(option, value)| (option.clone(), value.clone())).collect();
     let required = NetworkCreate { options, ..NetworkCreate::named(name.clone()) };
+
     let attach = || {
         // The vswitch network may have been removed, and created again without encryption.
         if !required.options.is_empty() {
@@ -345,16 +358,19 @@ fn attach(switch: &Switch, wanted: Wanted, network: PodmanNetwork) -> Result<Giv
         }
         switch.attach(wanted.clone())
     };
+
     let failure = match attach() {
         Err(failure) if switch.has_network(&name).is_ok_and(|has| !has) => failure,
         given => return given.map_err(told),
     };
+
     let has = |option: &str| network.options.as_ref().is_some_and(|options| options.contains_key(option));
     if has(NETWORK_OPTION) && !has(DRIVER_OPTION) {
         // The vswitch network cannot be recreated, because the Podman network does not record which driver it had.
         let remedy = "recreate it with podman network create, or with vswitchctl network create";
         return Err(format!("{}: {remedy} {name}", told(failure)));
     }
+
     switch.network(&network_request(network)?, true).map_err(told)?;
     attach().map_err(told)
 }
@@ -381,9 +397,11 @@ fn settings(options: &Options) -> Result<EndpointConfig, String> {
         let rate = value.parse::<Rate>().map_err(|error| format!("invalid {option} {value:?}: {error}"))?;
         (config.ingress, config.egress) = (Some(rate), Some(rate));
     }
+
     for ip in options.static_ips.iter().flatten().filter(|ip| !ip.is_unspecified()) {
         request_address(&mut config.ipv4, &mut config.ipv6, *ip)?;
     }
+
     let mac = options.static_mac.as_deref().filter(|mac| !mac.is_empty());
     config.mac = mac.map(|mac| mac.parse().map_err(|error| format!("{mac}: {error}"))).transpose()?;
     // Podman's aliases include the short container ID and the host name. Skip aliases that are not valid names.
@@ -398,6 +416,7 @@ fn ports(mappings: &[NetavarkPort]) -> Result<Vec<PortRequest>, String> {
             "" => None,
             ip => Some(address::ip(ip).map_err(|_| format!("{ip} is not an IP address"))?),
         };
+
         let protocols = if mapping.protocol.is_empty() { "tcp" } else { &mapping.protocol };
         for protocol in protocols.split(',') {
             let protocol = match protocol {
@@ -428,12 +447,14 @@ fn tear_down(input: &[u8]) -> Result<(), String> {
     let name = &request.network_options.interface_name;
     let switch = Switch::at(None).map_err(told)?;
     let container = container_id(&request.container_id);
+
     // The container may stay in other networks. Ignore errors, because the ports are missing after a failed setup.
     let _ = switch.change_ports(
         Call::delete,
         &container,
         cluster_ports(&request.network_options).unwrap_or_default(),
     );
+
     match switch.detach(&container, |interface| interface.name == *name) {
         // An unreachable daemon is not an error. When it restarts, it removes containers whose network namespace no longer
         // exists.

@@ -178,16 +178,19 @@ impl Switch {
         if !may_create {
             return self.client.fetch(Call::get(&["networks", wanted.name.as_str()]));
         }
+
         let find = || self.find_network(&wanted.name);
         match find() {
             Err(error) if error.is_not_found() => {}
             found => return found,
         }
+
         let refused = match self.client.fetch::<Created>(Call::post(&["networks"]).body(wanted)) {
             // A concurrent call, on this node or another, may have created the network first.
             Err(refused) if has_kind(&refused, ErrorKind::Conflict) => Some(refused),
             created => created.map(|_| None)?,
         };
+
         for _ in 0..ARRIVAL_LOOKS {
             match find() {
                 Err(error) if error.is_not_found() => thread::sleep(ARRIVAL_PAUSE),
@@ -214,9 +217,11 @@ impl Switch {
                 .flat_map(|found| found.interfaces);
             Ok(interfaces.any(|interface| interface.network_id.to_string() == network.id))
         };
+
         if is_connected()? {
             return Ok(());
         }
+
         let request = Connect { container: HOST_NAMESPACE.into(), endpoint: EndpointConfig::default() };
         let call = Call::post(&["networks", &network.id, "connect"]).body(&request);
         match self.client.perform(call).map(drop) {
@@ -237,6 +242,7 @@ impl Switch {
             // Rootless Podman publishes ports itself, with its rootlessport helper.
             wanted.publish.clear();
         }
+
         let wanted = &wanted;
         let is_it = |interface: &Interface| interface.name == wanted.interface.as_str();
         let given = self.place(wanted).and_then(|()| {
@@ -247,6 +253,7 @@ impl Switch {
             let name_server = interface.name_server.or(name_server);
             Ok(Given { interface, name_server })
         });
+
         if given.as_ref().is_err_and(|error| !matches!(error, Error::Refused(_))) {
             // Ignore cleanup errors, so that the original failure is reported.
             let _ = self.detach(&wanted.container, is_it);
@@ -307,6 +314,7 @@ impl Switch {
                 return Err(Error::Refused(refused));
             }
         }
+
         let request = Connect { container, endpoint: wanted.endpoint() };
         let call = Call::post(&["networks", wanted.network.as_str(), "connect"]).body(&request);
         self.client.perform(call).map(drop)

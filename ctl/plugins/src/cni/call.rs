@@ -58,6 +58,7 @@ impl Call {
                 "CNI_CONTAINERID is {container:?}, which is not a valid container ID"
             )));
         }
+
         let netns = required("CNI_NETNS", matches!(step, Step::Add | Step::Check))?;
         let interface = required("CNI_IFNAME", is_about_one)?;
         let interface = if interface.is_empty() {
@@ -66,11 +67,13 @@ impl Call {
             let parsed = interface.parse::<InterfaceName>();
             Some(parsed.map_err(|error| invalid(format!("CNI_IFNAME is {interface:?}: {error}")))?)
         };
+
         // Some arguments are meant for other plugins, and need not be UTF-8.
         let arguments = env::var_os("CNI_ARGS").unwrap_or_default();
         let arguments = arguments.to_string_lossy();
         let pairs = arguments.split(';').filter_map(|pair| pair.split_once('='));
         let arguments = pairs.map(|(key, value)| (key.into(), value.into())).collect();
+
         Ok(Call { step, container, netns, interface, arguments, config: config.into() })
     }
 

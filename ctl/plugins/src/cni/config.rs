@@ -135,9 +135,11 @@ impl Config {
                 ipam.retain(|key, _| KEPT_FOR_REMOVAL.contains(&key.as_str()));
             }
         }
+
         let mut keys = Keys { place: "", left: object };
         let kind: String = keys.take("type")?.unwrap_or_default();
         let name: String = keys.take("name")?.unwrap_or_default();
+
         let ipam = keys.take::<Map<String, Value>>("ipam")?.unwrap_or_default();
         let mut ipam = Keys { place: "ipam.", left: ipam };
         let allocator: String = ipam.take("type")?.unwrap_or_default();
@@ -148,6 +150,7 @@ impl Config {
             ours if is_ours(ours) => Addresses::Own,
             _ => Addresses::Delegated(allocator),
         };
+
         let runtime = keys.take::<Map<String, Value>>("runtimeConfig")?.unwrap_or_default();
         let mut runtime = Keys { place: "runtimeConfig.", left: runtime };
         let mut settings = RuntimeConfig::parse(&mut runtime, &name)?;
@@ -157,12 +160,14 @@ impl Config {
             // `capabilities`. This check is skipped if another plugin is involved, because the keys may be meant for that plugin.
             runtime.end()?;
         }
+
         let previous = keys.take("prevResult")?;
         // Some runtimes write an empty list as null.
         let is_null = ATTACHMENT_LISTS.iter().any(|key| keys.left.get(*key).is_some_and(Value::is_null));
         let valid = keys.take("cni.dev/valid-attachments")?.or(is_null.then(Vec::new));
         let valid = valid.or(keys.take("cni.dev/attachments")?);
         let dns = keys.take("dns")?;
+
         let is_bare = addresses == Addresses::Allocator;
         let own = if is_bare { &mut ipam } else { &mut keys };
         let (network, may_create, absent) = match network(own, &name) {
@@ -174,9 +179,11 @@ impl Config {
         };
         let socket = own.take("socket")?;
         let has_host = !is_bare && own.take("host")?.unwrap_or(false);
+
         if !is_removal {
             check_others(&addresses, keys, ipam)?;
         }
+
         Ok(Config {
             version,
             name,
@@ -224,6 +231,7 @@ fn network(keys: &mut Keys, name: &str) -> Result<(NetworkCreate, bool, Vec<&'st
         name.parse().map_err(|error| Failure::config(message(error)))
     };
     let mut create = NetworkCreate::named(network.map_or_else(from_name, Ok)?);
+
     create.driver = keys.take("driver")?;
     let internal = keys.take("internal")?;
     let ipv6 = keys.take("ipv6")?;
@@ -233,6 +241,7 @@ fn network(keys: &mut Keys, name: &str) -> Result<(NetworkCreate, bool, Vec<&'st
     if let Some(mtu) = keys.take::<u32>("mtu")? {
         create.options.insert(MTU_OPTION.into(), mtu.to_string());
     }
+
     let gateway = keys.take("gateway")?;
     let ip_range = keys.take("ipRange")?.map(|Prefix(range)| range);
     match keys.take("subnet")? {
@@ -247,10 +256,12 @@ fn network(keys: &mut Keys, name: &str) -> Result<(NetworkCreate, bool, Vec<&'st
         }
         None => {}
     }
+
     if let Some(Prefix(subnet)) = keys.take("subnet6")? {
         create.ipv6 = true;
         create.pools.push(Pool { subnet, gateway: None, ip_range: None, aux_addresses: BTreeMap::new() });
     }
+
     let is_refused = [("internal", internal == Some(false)), ("ipv6", ipv6 == Some(false) && !create.ipv6)];
     let absent = is_refused.into_iter().filter(|(_, is_refused)| *is_refused).map(|(key, _)| key).collect();
     Ok((create, keys.take("create")?.unwrap_or(true), absent))
@@ -299,6 +310,7 @@ impl RuntimeConfig {
         for text in keys.take::<Vec<String>>("ips")?.unwrap_or_default() {
             config.add_address("runtimeConfig.ips", &text)?;
         }
+
         let aliases = match keys.take("aliases")? {
             None => Vec::new(),
             Some(Aliases::OfAll(aliases)) => aliases,
@@ -308,6 +320,7 @@ impl RuntimeConfig {
             let invalid = |error| Failure::config(format!("runtimeConfig.aliases has {alias:?}: {error}"));
             config.aliases.push(alias.parse().map_err(invalid)?);
         }
+
         let limits = keys.take::<Bandwidth>("bandwidth")?.unwrap_or_default();
         let rate = |bits_per_s, burst_bits| {
             let burst_bits = if PLACEHOLDER_BURSTS.contains(&burst_bits) { 0 } else { burst_bits };
@@ -358,6 +371,7 @@ impl RuntimeConfig {
 fn port_request(mapping: &PortMapping) -> Result<Option<PortRequest>, Failure> {
     let PortMapping { host_port, container_port, protocol, host_ip } = mapping;
     let invalid = |what: &str| Failure::config(format!("runtimeConfig.portMappings has {what}"));
+
     let protocol = match protocol.to_ascii_lowercase().as_str() {
         "" | "tcp" => Protocol::Tcp,
         "udp" => Protocol::Udp,
@@ -370,6 +384,7 @@ fn port_request(mapping: &PortMapping) -> Result<Option<PortRequest>, Failure> {
                 .map_err(|_| invalid(&format!("the hostIP {ip:?}, which is not an IP address")))?,
         ),
     };
+
     let host_ports = (*host_port > 0).then_some(PortRange::one(*host_port));
     let request = PortRequest {
         container_port: *container_port,

@@ -56,20 +56,24 @@ pub(super) fn delegate(plugin: &str, call: &Call, command: &str) -> Result<Vec<u
         .stdout(Stdio::piped())
         .spawn()
         .map_err(|error| failed(error.to_string()))?;
+
     if let Some(mut input) = child.stdin.take() {
         // Ignore write errors. If the plugin stops reading early, its exit status reports the problem.
         let _ = input.write_all(&call.config);
     }
+
     let answer = child.stdout.take().map_or(Ok(Vec::new()), input::read);
     if answer.is_err() {
         // Kill the plugin, because it may never stop writing.
         let _ = child.kill();
     }
+
     let status = child.wait().map_err(|error| failed(error.to_string()))?;
     let answer = answer.map_err(|error| failed(format!("cannot read its output: {error}")))?;
     if status.success() {
         return Ok(answer);
     }
+
     match decode::<Refusal>(&answer) {
         Ok(Refusal { code, msg, details }) => {
             let details = if details.is_empty() { details } else { format!("; {details}") };
@@ -95,6 +99,7 @@ pub(super) fn allocate(plugin: &str, call: &Call) -> Result<Allocated, Failure> 
             }
             None => Ok(allocated),
         });
+
     if checked.is_err() {
         // Ignore cleanup errors, so that the original failure is reported.
         let _ = delegate(plugin, call, "DEL");

@@ -52,10 +52,12 @@ fn answer(config: &[u8]) -> (Version, Result<Option<Value>, Failure>) {
         Ok(step) => step,
         Err(failure) => return (Version::NEWEST, Err(failure)),
     };
+
     let (version, object) = match version::of(config, step) {
         Ok(found) => found,
         Err(failure) => return (Version::NEWEST, Err(failure)),
     };
+
     let done = Call::read(step, config).and_then(|call| {
         let mut config = Config::parse(version, step, object)?;
         if step == Step::Add {

@@ -11,18 +11,21 @@ use crate::switch::Given;
 pub(super) fn added(config: &Config, netns: &str, given: &Given) -> Value {
     let mut result = Value::Object(config.previous.clone().unwrap_or_default());
     result["cniVersion"] = config.version.text().into();
+
     let Interface { name, mac, mtu, addresses, gateways, routes, .. } = &given.interface;
     let mut interface = json!({ "name": name, "mac": mac, "sandbox": netns });
     if config.version >= Version::V1_1 {
         interface["mtu"] = (*mtu).into();
     }
     let place = append(&mut result, "interfaces", interface);
+
     for address in addresses {
         let mut ip = ip(address);
         ip["interface"] = place.into();
         append(&mut result, "ips", ip);
     }
     label_families(config.version, &mut result);
+
     for gateway in gateways {
         let everything = if gateway.is_ipv4() { "0.0.0.0/0" } else { "::/0" };
         append(&mut result, "routes", json!({ "dst": everything, "gw": gateway }));
@@ -30,6 +33,7 @@ pub(super) fn added(config: &Config, netns: &str, given: &Given) -> Value {
     for route in routes {
         append(&mut result, "routes", json!({ "dst": route.destination, "gw": route.gateway }));
     }
+
     if result.get("dns").is_none_or(|dns| *dns == json!({})) {
         result["dns"] = dns(config, given);
     }

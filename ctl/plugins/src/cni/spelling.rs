@@ -42,10 +42,12 @@ fn normalize(object: &mut Map<String, Value>) {
             object.insert(key, value);
             continue;
         };
+
         let is_absent = value.is_null() && !ATTACHMENT_LISTS.contains(&known);
         if is_absent || (key != known && object.contains_key(known)) {
             continue;
         }
+
         match &mut value {
             Value::Object(inner) if !MAPS.contains(&known) => normalize(inner),
             Value::Array(list) => list.iter_mut().filter_map(Value::as_object_mut).for_each(normalize),

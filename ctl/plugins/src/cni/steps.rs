@@ -36,6 +36,7 @@ fn add(switch: &Switch, call: &Call, mut config: Config) -> Result<Value, Failur
         let message = format!("CNI_NETNS is {}, which does not exist", call.netns);
         return Err(Failure::new(Failure::NO_CONTAINER, message));
     }
+
     // Copy the requested settings before the IPAM result is merged into them. An existing network only has to match what the user
     // configured.
     let asked = config.network.clone();
@@ -46,9 +47,11 @@ fn add(switch: &Switch, call: &Call, mut config: Config) -> Result<Value, Failur
         }
         Addresses::Own | Addresses::Allocator => Ok(()),
     };
+
     let given = merged.and_then(|()| attach(switch, call, &config, &asked));
     // Ignore cleanup errors, so that the original failure is reported.
     let given = given.inspect_err(|_| _ = pass_on(call, &config, "DEL"))?;
+
     match config.addresses {
         Addresses::Allocator => Ok(reply::allocated(&config, &given)),
         Addresses::Own | Addresses::Delegated(_) => Ok(reply::added(&config, &call.netns, &given)),
@@ -84,6 +87,7 @@ fn attach(switch: &Switch, call: &Call, config: &Config, asked: &NetworkCreate) 
         let reason = info.as_ref().and_then(pending_join);
         reason.map_or_else(|| error.into(), |reason| Failure::new(Failure::TRY_AGAIN, reason))
     })?;
+
     switch.compare(asked)?;
     for (key, is_set) in [("internal", made.internal), ("ipv6", made.enable_ipv6)] {
         if is_set && config.absent.contains(&key) {
@@ -93,15 +97,18 @@ fn attach(switch: &Switch, call: &Call, config: &Config, asked: &NetworkCreate) 
             )));
         }
     }
+
     if config.has_host {
         switch.connect_host(&made)?;
     }
+
     let is_bare = config.addresses == Addresses::Allocator;
     let runtime = &config.runtime;
     let mut labels = BTreeMap::from([(CONTAINER_LABEL.to_owned(), call.container.clone())]);
     if let Some(namespace) = call.arguments.get("K8S_POD_NAMESPACE") {
         labels.insert("io.kubernetes.pod.namespace".into(), namespace.clone());
     }
+
     let wanted = Wanted {
         runtime: call.runtime(),
         container: call.id(),
@@ -170,6 +177,7 @@ fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
             call.netns
         )));
     }
+
     let is_it = is_it(call, config);
     let Some(interface) = found.interfaces.iter().find(|interface| is_it(interface)) else {
         return Err(wrong(format!("vswitch has no interface {} for the container", call.interface_name())));
@@ -185,9 +193,11 @@ fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
             _ => problem.clone(),
         }));
     }
+
     if config.addresses != Addresses::Allocator && mac.is_none() {
         return Err(wrong(format!("prevResult has no interface {} with a MAC address", interface.name)));
     }
+
     let ips = previous.get("ips").and_then(Value::as_array);
     let told: Vec<&str> = ips.into_iter().flatten().filter_map(|ip| ip["address"].as_str()).collect();
     for address in &interface.addresses {
@@ -199,6 +209,7 @@ fn check(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> {
             )));
         }
     }
+
     pass_on(call, config, "CHECK")
 }
 
@@ -217,6 +228,7 @@ fn collect_invalid(switch: &Switch, config: &Config, valid: &[ValidAttachment]) 
         let mut valid = valid.iter().filter(|valid| valid.interface == interface.name);
         valid.any(|valid| container_id(&valid.container).to_string() == container)
     };
+
     let mut outcome = Ok(());
     // Skip Podman's containers. Podman does not use GC, and its networks may have the same names.
     for container in switch.containers()?.iter().filter(|container| container.kind == Runtime::Cni.name()) {
@@ -245,6 +257,7 @@ fn status(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> 
         let message = format!("{error}; containers have no connectivity until you start vswitchd");
         Failure::new(Failure::LIMITED, message)
     })?;
+
     let is_shared = || match switch.network(&config.network, false) {
         Ok(network) => network.scope == "global",
         Err(_) => config.network.driver.as_deref() == Some("overlay"),
@@ -252,6 +265,7 @@ fn status(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> 
     if let Some(reason) = pending_join(&info).filter(|_| is_shared()) {
         return Err(Failure::new(Failure::NOT_AVAILABLE, reason));
     }
+
     let cluster = &info.cluster;
     // In a network that exists, containers can start from spare addresses.
     let is_missing = || is_shared() && switch.network(&config.network, false).is_err();
@@ -262,5 +276,6 @@ fn status(switch: &Switch, call: &Call, config: &Config) -> Result<(), Failure> 
         );
         return Err(Failure::new(Failure::NOT_AVAILABLE, message));
     }
+
     pass_on(call, config, "STATUS")
 }
