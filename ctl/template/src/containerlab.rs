@@ -36,6 +36,7 @@ pub(crate) fn arithmetic(function: &'static str, a: &Value, b: &Value) -> Result
     let number = |value: &Value| to_number(value).ok_or(Problem::WrongKind { function, of: value.kind() });
     let a = number(a)?;
     let b = number(b)?;
+
     let are_integers = a.integer().is_some() && b.integer().is_some();
     let integers = to_integer(&a).zip(to_integer(&b));
     let result = match (function, integers.filter(|_| are_integers)) {
@@ -82,10 +83,12 @@ pub(crate) fn host_address(number: i64, prefix: &str) -> Result<Value, Problem> 
     };
     let (address, host_bits) =
         parse().ok_or_else(|| Problem::NotAPrefix(text::truncate(prefix, SPELLING_BYTES_MAX).into()))?;
+
     let last = u128::MAX.checked_shr(128 - host_bits).unwrap_or(0);
     let distance = u128::from(number.unsigned_abs());
     let host = if number < 0 { last.checked_sub(distance - 1) } else { Some(distance) };
     let host = host.filter(|host| *host <= last).ok_or_else(|| Problem::NoElement(number.to_string()))?;
+
     Ok(Value::from(match address {
         IpAddr::V4(ip) => Ipv4Addr::from_bits(ip.to_bits() & !(last as u32) | host as u32).to_string(),
         IpAddr::V6(ip) => Ipv6Addr::from_bits(ip.to_bits() & !last | host).to_string(),
@@ -152,6 +155,7 @@ pub(crate) fn list(values: &[Value], budget: &mut Budget) -> Result<Value, Probl
             _ => true,
         }
     }
+
     let list = values.iter().cloned().collect();
     let mut room = BYTES_MAX;
     if !fits(&list, DEPTH_MAX, &mut room) {

@@ -104,12 +104,14 @@ impl<'a> Eval<'a> {
                     self.print(&value, over.at)?;
                     return Ok(Flow::Next);
                 }
+
                 if self.mode == Mode::Topology
                     && matches!(value, Value::Null | Value::Unset)
                     && otherwise.is_empty()
                 {
                     return fail(over.at, Problem::UndefinedRange(describe(over)));
                 }
+
                 let items = Items::of(over.at, value)?;
                 if items.len() == 0 {
                     return self.scope(otherwise, dot, outer);
@@ -140,6 +142,7 @@ impl<'a> Eval<'a> {
         let outer = self.variables.len();
         for position in 0..items.len() {
             self.step(at)?;
+
             let (key, item) = items.get(position);
             if let Some(Loop { key: key_name, value, assigns }) = variables {
                 let key = key_name.as_deref().map(|name| (name, key));
@@ -147,6 +150,7 @@ impl<'a> Eval<'a> {
                     self.set(name, content, *assigns, at)?;
                 }
             }
+
             if self.scope(body, &item, outer)? == Flow::Break {
                 break;
             }
@@ -163,11 +167,13 @@ impl<'a> Eval<'a> {
         if self.calls >= CALLS_MAX {
             return fail(at, Problem::TooManyCalls);
         }
+
         self.step(at)?;
         self.calls += 1;
         let variables = take(&mut self.variables);
         let root = replace(&mut self.root, value.clone());
         self.nodes(nodes, &value)?;
+
         self.root = root;
         self.variables = variables;
         self.calls -= 1;
@@ -214,6 +220,7 @@ impl<'a> Eval<'a> {
                     Base::Variable(name) => self.variable(name, expr.at)?.cloned().unwrap_or(Value::Null),
                     Base::Value(expr) => self.expr(expr, dot)?,
                 };
+
                 let value = follow(start, fields, self.mode, &mut self.budget)
                     .map_err(|problem| Located { at: expr.at, problem })?;
                 self.method(fields.last(), value, arguments, dot, expr.at)
@@ -234,6 +241,7 @@ impl<'a> Eval<'a> {
                 if self.mode == Mode::Headings && function.keeps_headings() {
                     return Ok(values.into_iter().next().unwrap_or(Value::Unset));
                 }
+
                 let dialect =
                     if self.mode == Mode::Topology { Dialect::Containerlab } else { Dialect::Docker };
                 call(dialect, *function, &values, &mut self.budget)
@@ -258,10 +266,12 @@ impl<'a> Eval<'a> {
             (value, []) => return Ok(value),
             (_, _) => return fail(at, Problem::NotAFunction(format!(".{}", name()))),
         };
+
         let key = self.expr(argument, dot)?;
         let Some(key) = key.text() else {
             return fail(at, Problem::MethodArguments(name()));
         };
+
         self.spend_on_search(key, 1 + entries.len(), at)?;
         if self.mode == Mode::Headings {
             return Ok(Value::from(label_heading(key)));

@@ -63,6 +63,7 @@ impl Expressions {
     ) -> Result<Expr, Located> {
         let head = self.head(rest)?;
         let first = rest.first().map(|(_, token)| token.to_string());
+
         let mut operands = Vec::new();
         while let Some((_, token)) = rest.first() {
             if matches!(token, Token::Pipe | Token::Close) {
@@ -73,6 +74,7 @@ impl Expressions {
                 return fail(at, Problem::TooDeep);
             }
         }
+
         let is_call = piped.is_some() || operands.len() > 1;
         operands.extend(piped);
         match head {
@@ -108,6 +110,7 @@ impl Expressions {
             }
             _ => return Ok(Head::Other),
         };
+
         *rest = after;
         Ok(head)
     }
@@ -116,6 +119,7 @@ impl Expressions {
         let [(at, token), after @ ..] = *rest else { return fail(0, Problem::Empty) };
         let at = *at;
         *rest = after;
+
         let kind = match token {
             Token::Literal(value) => Kind::Literal(value.clone()),
             Token::Field(fields) => return Ok(Expr::path(at, Base::Dot, fields.clone(), Vec::new())),

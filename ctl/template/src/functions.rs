@@ -127,13 +127,16 @@ pub(crate) fn call(
             _ => 0,
         })?;
     }
+
     if let (Function::Index, [value, keys @ ..]) = (function, arguments) {
         return index(dialect, value, keys, budget);
     }
+
     let has_key = arguments.iter().any(|argument| matches!(argument, Value::Key(_)));
     if !has_key || function == Function::Printf {
         return apply(function, arguments, budget);
     }
+
     let typed: Vec<Value> = arguments.iter().map(Value::typed).cloned().collect();
     let written = |argument: &Value| match argument {
         Value::Key(key) => Value::String(key.text.clone()),
@@ -228,6 +231,7 @@ fn of_text(function: Function, of: &str, rest: &[Value], budget: &mut Budget) ->
         Some(number) => usize::try_from(number).map_err(|_| Problem::NoElement(number.to_string())),
         None => Err(wrong(value)),
     };
+
     match (function, rest) {
         (Function::Lower | Function::Upper | Function::Title, []) => {
             // In the other case, a character outside ASCII can be up to three times as long.
@@ -327,16 +331,19 @@ fn slice(value: &Value, bounds: &[Value], budget: &mut Budget) -> Result<Value, 
         Value::List(items) => items.len(),
         other => return Err(Problem::WrongKind { function: "slice", of: other.kind() }),
     };
+
     let mut positions = [0, length, length];
     for (position, bound) in positions.iter_mut().zip(bounds) {
         let number = bound.integer().ok_or(Problem::WrongKind { function: "slice", of: bound.kind() })?;
         let inside = usize::try_from(number).ok().filter(|n| *n <= length);
         *position = inside.ok_or_else(|| Problem::NoElement(number.to_string()))?;
     }
+
     let [start, end, capacity] = positions;
     if start > end || end > capacity {
         return Err(Problem::NoElement(start.max(end).to_string()));
     }
+
     match value {
         Value::List(items) => {
             budget.spend_on_list(end - start).map(|()| items[start..end].iter().cloned().collect())

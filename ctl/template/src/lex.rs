@@ -59,6 +59,7 @@ pub(crate) fn pieces(source: &str) -> Result<Vec<Piece>, Located> {
     let mut pieces = Vec::new();
     let mut at = 0;
     let mut trim_start = false;
+
     loop {
         let open = source[at..].find("{{").map(|offset| at + offset);
         let mut text = &source[at..open.unwrap_or(source.len())];
@@ -69,12 +70,14 @@ pub(crate) fn pieces(source: &str) -> Result<Vec<Piece>, Located> {
             pieces.push(Piece::Text(text.into()));
             return Ok(pieces);
         };
+
         let mut lexer = Lexer { source, at: open + 2 };
         if lexer.rest().starts_with('-') && lexer.rest()[1..].starts_with(is_space) {
             lexer.at += 1;
             text = text.trim_end_matches(is_space);
         }
         pieces.push(Piece::Text(text.into()));
+
         if lexer.is_comment() {
             lexer.comment(open, &mut trim_start)?;
         } else {
@@ -125,6 +128,7 @@ impl<'a> Lexer<'a> {
         let mut tokens: Vec<(usize, Token)> = Vec::new();
         loop {
             let spaced = self.skip_space();
+
             let at = self.at;
             if self.take("}}") {
                 *trim = false;
@@ -134,9 +138,11 @@ impl<'a> Lexer<'a> {
                 *trim = true;
                 return Ok(tokens);
             }
+
             let Some(next) = self.rest().chars().next() else {
                 return fail(open, Problem::Unclosed);
             };
+
             let chained = !spaced && next == '.' && matches!(tokens.last(), Some((_, Token::Close)));
             let token = if chained { Token::Chain(self.fields()?) } else { self.token(next)? };
             if token == Token::Chain(Vec::new()) {
@@ -151,6 +157,7 @@ impl<'a> Lexer<'a> {
         if self.take(":=") {
             return Ok(Token::Define);
         }
+
         let single = match next {
             '(' => Some(Token::Open),
             ')' => Some(Token::Close),
@@ -163,6 +170,7 @@ impl<'a> Lexer<'a> {
             self.at += 1;
             return Ok(token);
         }
+
         let second = self.rest()[next.len_utf8()..].chars().next();
         let starts_number = second.is_some_and(|c| c.is_ascii_digit());
         match next {
@@ -230,6 +238,7 @@ impl<'a> Lexer<'a> {
     fn quoted(&mut self) -> Result<Token, Located> {
         let open = self.at;
         self.at += 1;
+
         let mut text = Vec::new();
         loop {
             let Some(c) = self.rest().chars().next() else {
@@ -242,6 +251,7 @@ impl<'a> Lexer<'a> {
                 c => text.extend_from_slice(c.encode_utf8(&mut [0; 4]).as_bytes()),
             }
         }
+
         Ok(Token::Literal(Value::from(&*String::from_utf8_lossy(&text))))
     }
 
@@ -249,6 +259,7 @@ impl<'a> Lexer<'a> {
     fn character(&mut self) -> Result<Token, Located> {
         let open = self.at;
         self.at += 1;
+
         let mut text = Vec::new();
         match self.rest().chars().next() {
             Some('\\') => {
@@ -261,6 +272,7 @@ impl<'a> Lexer<'a> {
             }
             _ => {}
         }
+
         let number = match (std::str::from_utf8(&text).ok().and_then(|text| text.chars().next()), &text[..]) {
             (Some(c), _) => u32::from(c),
             (None, [byte]) => u32::from(*byte),
@@ -280,6 +292,7 @@ impl<'a> Lexer<'a> {
             return fail(open, Problem::UnclosedString);
         };
         self.at += c.len_utf8();
+
         let digits = match c {
             'x' => 2,
             'u' => 4,
@@ -288,6 +301,7 @@ impl<'a> Lexer<'a> {
             _ => 0,
         };
         let unknown = || Located { at, problem: Problem::UnknownEscape(c) };
+
         if digits > 0 {
             let start = if c.is_ascii_digit() { self.at - 1 } else { self.at };
             let radix = if c.is_ascii_digit() { 8 } else { 16 };
@@ -302,6 +316,7 @@ impl<'a> Lexer<'a> {
             }
             return Ok(());
         }
+
         text.push(match c {
             'a' => 7,
             'b' => 8,
@@ -351,17 +366,20 @@ fn number(text: &str) -> Result<Value, Problem> {
         Some(unsigned) => (true, unsigned),
         None => (false, digits.strip_prefix('+').unwrap_or(&digits)),
     };
+
     let lower = unsigned.to_ascii_lowercase();
     let prefixed = [("0x", 16), ("0o", 8), ("0b", 2)]
         .into_iter()
         .find_map(|(prefix, radix)| Some((lower.strip_prefix(prefix)?, radix)));
     let is_octal = lower.len() > 1 && lower.starts_with('0') && lower.bytes().all(|b| b.is_ascii_digit());
     let (digits, radix) = prefixed.unwrap_or((&lower, if is_octal { 8 } else { 10 }));
+
     if !digits.is_empty() && digits.chars().all(|c| c.is_digit(radix)) {
         let value = i128::from_str_radix(digits, radix).map_err(|_| Problem::NumberTooLarge)?;
         let value = if negative { -value } else { value };
         return i64::try_from(value).map(Value::from).map_err(|_| Problem::NumberTooLarge);
     }
+
     let is_decimal =
         unsigned.bytes().all(|b| b.is_ascii_digit() || matches!(b, b'.' | b'e' | b'E' | b'+' | b'-'));
     match unsigned.parse::<f64>() {

@@ -56,6 +56,7 @@ impl Parser {
         if depth > DEPTH_MAX {
             return fail(opened, Problem::TooDeep);
         }
+
         let mut nodes = Vec::new();
         while let Some(piece) = self.pieces.next() {
             let (at, tokens) = match piece {
@@ -69,6 +70,7 @@ impl Parser {
                 }
                 Piece::Action { at, tokens } => (at, tokens),
             };
+
             let (keyword, rest) = match tokens.split_first() {
                 Some(((_, Token::Word(word)), rest)) => (word.as_str(), rest),
                 Some((_, rest)) => ("", rest),
@@ -84,6 +86,7 @@ impl Parser {
                 _ => nodes.push(self.node(at, keyword, &tokens, depth)?),
             }
         }
+
         Ok((nodes, Ending::Source))
     }
 
@@ -136,6 +139,7 @@ impl Parser {
     fn range(&mut self, at: usize, tokens: &Tokens, depth: usize) -> Result<Node, Located> {
         let (variables, tokens) = loop_variables(tokens);
         let over = self.expressions.whole(at, tokens)?;
+
         let outer = self.expressions.variables.len();
         for name in variables.iter().flat_map(|v| v.key.iter().chain([&v.value])) {
             if variables.as_ref().is_some_and(|v| v.assigns) {
@@ -144,11 +148,13 @@ impl Parser {
                 self.expressions.variables.push(name.clone());
             }
         }
+
         self.loops += 1;
         let body = self.scope(at, depth);
         self.loops -= 1;
         let (body, ending) = body?;
         self.expressions.variables.truncate(outer);
+
         let otherwise = self.otherwise(at, ending, depth, None)?;
         Ok(Node::Range { variables, over, body, otherwise })
     }
@@ -175,6 +181,7 @@ impl Parser {
             Ending::End(_) => return Ok(Vec::new()),
             Ending::Else(at, rest) => (at, rest),
         };
+
         if let Some(((_, Token::Word(word)), rest)) = rest.split_first() {
             let inner = match (word.as_str(), branching) {
                 ("if", Some(_)) => Some(Branching::If),
@@ -188,6 +195,7 @@ impl Parser {
                 return Ok(vec![self.branching(at, rest, depth + 1, inner)?]);
             }
         }
+
         nothing_more(&rest)?;
         match self.scope(at, depth)? {
             (nodes, Ending::End(_)) => Ok(nodes),

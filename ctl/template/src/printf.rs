@@ -91,6 +91,7 @@ impl Printer<'_> {
             }
             self.rest = &self.rest[1..];
         }
+
         let mut good = self.argument_index();
         match self.number() {
             Ok(Some(width)) if width < 0 => {
@@ -100,6 +101,7 @@ impl Printer<'_> {
             Ok(width) => spec.width = width.and_then(|w| usize::try_from(w).ok()),
             Err(()) => self.out.write_str("%!(BADWIDTH)")?,
         }
+
         if let Some(after) = self.rest.strip_prefix('.') {
             self.rest = after;
             good &= self.argument_index();
@@ -109,11 +111,13 @@ impl Printer<'_> {
                 Err(()) => self.out.write_str("%!(BADPREC)")?,
             }
         }
+
         good &= self.argument_index();
         let Some(verb) = self.rest.chars().next() else {
             return self.out.write_str("%!(NOVERB)");
         };
         self.rest = &self.rest[verb.len_utf8()..];
+
         if verb == '%' {
             return self.out.write_char('%');
         }
@@ -154,6 +158,7 @@ impl Printer<'_> {
                 number.and_then(|n| i64::try_from(n).ok()).filter(|n| (-WIDTH_MAX..=WIDTH_MAX).contains(n));
             return number.map(Some).ok_or(());
         }
+
         let end = self.rest.find(|c: char| !c.is_ascii_digit()).unwrap_or(self.rest.len());
         let (digits, after) = self.rest.split_at(end);
         self.rest = after;
@@ -251,9 +256,11 @@ fn number(out: &mut dyn Write, value: &Value, verb: char, spec: &Spec) -> fmt::R
         (None, None) => None,
     };
     let Some(text) = text else { return bad(out, value, verb, spec) };
+
     let write = |out: &mut dyn Write, text: &str| {
         if value.integer().is_some() { out.write_str(text) } else { write_digits(out, text) }
     };
+
     // The precision of an integer is its number of digits, and replaces the padding with zeros.
     let has_digit_count = spec.precision.is_some() && value.integer().is_some();
     if spec.zero && !spec.minus && !has_digit_count && verb != 'c' && verb != 'q' {
@@ -262,6 +269,7 @@ fn number(out: &mut dyn Write, value: &Value, verb: char, spec: &Spec) -> fmt::R
         text::repeat(out, b'0', spec.width.unwrap_or(0).saturating_sub(text.len()))?;
         return write(out, digits);
     }
+
     padded(out, spec, b' ', |out| write(out, &text))
 }
 
@@ -283,6 +291,7 @@ fn integer(number: i128, verb: char, spec: &Spec) -> Option<String> {
         'U' => return Some(format!("U+{size:04X}")),
         _ => return None,
     };
+
     let zeros = spec.precision.unwrap_or(0).saturating_sub(digits.len());
     Some(format!("{}{prefix}{}{digits}", sign(number < 0, spec), "0".repeat(zeros)))
 }

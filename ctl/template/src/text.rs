@@ -10,6 +10,7 @@ use crate::value::Value;
 pub(crate) fn title(text: &str) -> String {
     let mut before = ' ';
     let mut out = String::with_capacity(text.len());
+
     for c in text.chars() {
         let begins = if before.is_ascii() {
             !(before.is_ascii_alphanumeric() || before == '_')
@@ -23,6 +24,7 @@ pub(crate) fn title(text: &str) -> String {
         }
         before = c;
     }
+
     out
 }
 
