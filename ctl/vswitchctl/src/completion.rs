@@ -266,6 +266,7 @@ impl<'a> TypedWords<'a> {
         if let Some(flag) = self.pending {
             return self.value_of(flag, "", word);
         }
+
         if word.starts_with('-') && !self.is_over {
             let assigned = word.strip_prefix("--").and_then(|long| long.split_once('='));
             return match assigned.and_then(|(name, value)| Some((self.long(name)?, value))) {
@@ -273,6 +274,7 @@ impl<'a> TypedWords<'a> {
                 None => Expected { candidates: self.flags(word), ..Expected::default() },
             };
         }
+
         let expected =
             self.positional().map(|argument| self.value_of(argument, "", word)).unwrap_or_default();
         let may_be_command = self.positionals == 0 && !self.is_over;
@@ -301,6 +303,7 @@ impl<'a> TypedWords<'a> {
         let named =
             names.iter().flat_map(|name| name.split('|')).filter_map(|name| by_name(name, self.phase()));
         let mut sources: Vec<Source> = by_type(argument).into_iter().chain(named).collect();
+
         let mut begin = 0;
         if let [Source::Keys(keys)] = sources[..]
             && let Some((key, _)) = value.split_once('=')
@@ -309,10 +312,12 @@ impl<'a> TypedWords<'a> {
             sources = known.and_then(|(_, values)| *values).into_iter().collect();
             begin = key.len() + 1;
         }
+
         // Lab nodes need a special case, because they have the same value name as cluster nodes.
         if argument.get_id() == "lab_node" {
             sources = vec![Source::LabNodes];
         }
+
         // `run --network` also accepts `container:NAME`.
         if argument.get_id() == "networks" && !argument.is_positional() {
             match value.strip_prefix("container:") {
@@ -323,6 +328,7 @@ impl<'a> TypedWords<'a> {
                 None => sources.push(Source::Words(&["container:"])),
             }
         }
+
         let possible = argument.get_possible_values().into_iter().filter(|v| v.get_name().starts_with(value));
         Expected {
             candidates: possible

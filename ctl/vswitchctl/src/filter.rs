@@ -120,6 +120,7 @@ impl FromStr for ContainerFilter {
             "is-task" => return refused(&name, "there is no swarm"),
             _ => {}
         }
+
         let key = parse_key(&name)?;
         match key {
             ContainerKey::Status => {
@@ -135,6 +136,7 @@ impl FromStr for ContainerFilter {
             }
             _ => {}
         }
+
         let is_pattern = matches!(key, ContainerKey::Name | ContainerKey::Id);
         let pattern = if is_pattern { pattern(value)? } else { None };
         Ok(Condition { key, value: value.into(), pattern })

@@ -31,6 +31,7 @@ pub fn read(flag: &str, path: &Path) -> Result<Vec<String>, Failure> {
 
 fn parse(bytes: &[u8]) -> Result<Vec<String>, String> {
     let text = decode(bytes).map_err(|error| error.to_string())?;
+
     let mut found = Vec::new();
     for (at, line) in text.split('\n').enumerate() {
         let number = at + 1;
@@ -39,6 +40,7 @@ fn parse(bytes: &[u8]) -> Result<Vec<String>, String> {
         if line.is_empty() || line.starts_with('#') {
             continue;
         }
+
         let key = line.split_once('=').map_or(line, |(key, _)| key);
         if key.is_empty() {
             return Err(format!("no variable name on line {number}: '{line}'"));
@@ -46,6 +48,7 @@ fn parse(bytes: &[u8]) -> Result<Vec<String>, String> {
         if key.contains([' ', '\t']) {
             return Err(format!("line {number}: variable '{key}' contains whitespaces"));
         }
+
         found.push(line.into());
     }
     Ok(found)

@@ -49,6 +49,7 @@ fn run(cli: Cli, commit: &str) -> u8 {
             return FAILED;
         }
     };
+
     match runtime.block_on(commands::execute(cli, commit)) {
         Ok(code) => code,
         Err(Failure::OutputClosed) => 0,

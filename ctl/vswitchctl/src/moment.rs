@@ -75,11 +75,13 @@ fn date(text: &str) -> Option<Moment> {
     if let Some(text) = text.strip_suffix('Z') {
         return TimeZone::UTC.to_timestamp(civil(text)?).ok().map(Moment::At);
     }
+
     // An offset such as +09:00 or -03:30.
     let (rest, offset) = text.split_at_checked(text.len().saturating_sub(6))?;
     let [sign @ (b'+' | b'-'), h1, h2, b':', m1, m2] = offset.as_bytes() else {
         return civil(text).map(Moment::Local);
     };
+
     let number = |tens: &u8, ones: &u8| {
         let digit = |byte: &u8| char::from(*byte).to_digit(10);
         Some(digit(tens)? as i32 * 10 + digit(ones)? as i32)
@@ -96,6 +98,7 @@ fn duration(text: &str) -> Option<SignedDuration> {
         b'+' => (1.0, &text[1..]),
         _ => (1.0, text),
     };
+
     let mut rest = amounts;
     let mut sum_s = 0.0;
     while !rest.is_empty() {
@@ -114,6 +117,7 @@ fn duration(text: &str) -> Option<SignedDuration> {
         sum_s += number.parse::<f64>().ok()? * unit_s;
         rest = after;
     }
+
     (!amounts.is_empty() && sum_s < DURATION_MAX_S).then(|| SignedDuration::from_secs_f64(sign * sum_s))
 }
 

@@ -33,12 +33,14 @@ pub fn assemble(requested: &Requested<'_>) -> Result<Vec<Pool>, String> {
         }
         pools.push(Pool { subnet: *subnet, gateway: None, ip_range: None, aux_addresses: BTreeMap::new() });
     }
+
     for gateway in requested.gateways {
         let pool = containing(&mut pools, *gateway, "--gateway", gateway)?;
         if let Some(first) = pool.gateway.replace(*gateway) {
             return Err(multiple("gateways", first, gateway, pool.subnet));
         }
     }
+
     for range in requested.ip_ranges {
         let pool = containing(&mut pools, range.network(), "--ip-range", range)?;
         if !pool.subnet.contains(range) {
@@ -48,12 +50,14 @@ pub fn assemble(requested: &Requested<'_>) -> Result<Vec<Pool>, String> {
             return Err(multiple("ip-ranges", first, range, pool.subnet));
         }
     }
+
     for (name, address) in requested.aux_addresses {
         let pool = containing(&mut pools, *address, "--aux-address", address)?;
         if pool.aux_addresses.insert(name.clone(), *address).is_some() {
             return Err(format!("--aux-address {name} is given twice; each address needs a unique name"));
         }
     }
+
     Ok(pools)
 }
 

@@ -34,6 +34,7 @@ pub fn join(ip: &str, port: &str) -> String {
 pub fn displayed(ports: &[ListedPort]) -> String {
     let mut sorted: Vec<&ListedPort> = ports.iter().collect();
     sorted.sort_by_key(|port| (port.private_port, &port.ip, port.public_port, &port.protocol));
+
     // The most recent group for each address and protocol, ordered by first port.
     let mut latest: Vec<Group<'_>> = Vec::new();
     let mut shown = Vec::new();
@@ -45,6 +46,7 @@ pub fn displayed(ports: &[ListedPort]) -> String {
             mapped.push(format!("{}->{port}/{protocol}", join(ip, &public.to_string())));
             continue;
         }
+
         let new = Group { ip, protocol, first: port, last: port };
         match latest.iter_mut().find(|group| (group.ip, group.protocol) == (ip, protocol)) {
             Some(group) if u32::from(port) == u32::from(group.last) + 1 => group.last = port,
@@ -52,6 +54,7 @@ pub fn displayed(ports: &[ListedPort]) -> String {
             None => latest.push(new),
         }
     }
+
     shown.extend(latest.iter().map(Group::text));
     shown.extend(mapped);
     shown.join(", ")

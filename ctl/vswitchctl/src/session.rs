@@ -97,6 +97,7 @@ impl Session {
         terminal::check_tty(options.stdin, options.tty)?;
         let cannot = |e: io::Error| Failure::new(FAILED, format_args!("cannot catch signals: {e}"));
         let is_raw = options.stdin && options.tty;
+
         let mut caught = Vec::new();
         if is_raw || !matches!(options.signals_to, SignalsTo::ThisProcess) {
             for (name, kind) in [
@@ -108,6 +109,7 @@ impl Session {
                 caught.push((name, kind.as_raw_value(), signal(kind).map_err(cannot)?));
             }
         }
+
         let resized = signal(SignalKind::window_change()).map_err(cannot)?;
         let raw = if is_raw { Some(RawMode::enter()?) } else { None };
         Ok(Session { options, raw, resized, signals: Signals(caught) })
@@ -130,6 +132,7 @@ impl Session {
             signals_seen: 0,
             client,
         };
+
         // Dropped at the end of this function, before any message is printed.
         let _raw = raw;
         tokio::select! {
@@ -170,6 +173,7 @@ async fn receive(mut reader: FrameReader) -> Result<End, Failure> {
             Ok(None) | Err(Error::Closed) => break End::Closed,
             Err(error) => Err(Failure::new(FAILED, error)),
         };
+
         match shown {
             Ok(Shown::Exit(code)) => break End::Exit(code),
             Ok(block) => output.push(block).await?,
@@ -180,6 +184,7 @@ async fn receive(mut reader: FrameReader) -> Result<End, Failure> {
             }
         }
     };
+
     output.finish().await?;
     Ok(end)
 }
@@ -204,6 +209,7 @@ impl Sending<'_> {
         if follows_size {
             self.send(&terminal::resize_frames(self.options.redraw)).await;
         }
+
         loop {
             tokio::select! {
                 block = next_input(&mut self.input) => {
@@ -230,6 +236,7 @@ impl Sending<'_> {
             self.send(&[Frame::Stdin(held), Frame::StdinClosed]).await;
             return false;
         }
+
         let (passed, detached) = match &mut self.watcher {
             Some(watcher) => {
                 let typed = watcher.push(&block);
@@ -256,6 +263,7 @@ impl Sending<'_> {
                 format_args!("vswitchctl was interrupted by SIG{name}; the container continues to run"),
             ));
         };
+
         match self.client.perform(call).await {
             Err(failure) if failure.code() == UNREACHABLE => Err(failure),
             Err(failure) if self.has_ended(&failure) => Ok(()),

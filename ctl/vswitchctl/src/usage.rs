@@ -71,6 +71,7 @@ fn suggestion(error: &clap::Error, command: &Command) -> Option<String> {
         Some(ContextValue::String(text)) => Some(text.as_str()),
         _ => None,
     };
+
     match error.kind() {
         ErrorKind::InvalidSubcommand => {
             let commands = command.get_subcommands().filter(|command| !command.is_hide_set());

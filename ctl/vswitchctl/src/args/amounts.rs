@@ -12,16 +12,19 @@ pub fn bytes(text: &str) -> Result<u64, String> {
     let lower = text.to_ascii_lowercase();
     let unit = lower.trim_start_matches(|c: char| c.is_ascii_digit() || c == '.');
     let number = &lower[..lower.len() - unit.len()];
+
     let unit = unit.strip_prefix(' ').unwrap_or(unit);
     let unit = unit.strip_suffix('b').unwrap_or(unit);
     let unit = unit.strip_suffix('i').filter(|unit| !unit.is_empty()).unwrap_or(unit);
     let power = ["", "k", "m", "g", "t", "p"].iter().position(|known| *known == unit).ok_or_else(bad)?;
     let factor = 1_u64 << (10 * power);
+
     let (whole, fraction) = number.split_once('.').unwrap_or((number, "0"));
     let whole: u64 = whole.parse().map_err(|_| bad())?;
     if fraction.is_empty() || fraction.len() > 15 || !fraction.bytes().all(|b| b.is_ascii_digit()) {
         return Err(bad());
     }
+
     let parts: u128 = fraction.parse().map_err(|_| bad())?;
     let part = u128::from(factor) * parts / 10_u128.pow(fraction.len() as u32);
     whole.checked_mul(factor).and_then(|bytes| bytes.checked_add(part as u64)).ok_or_else(bad)
@@ -76,6 +79,7 @@ pub fn restart(text: &str) -> Result<RestartPolicy, String> {
             );
         }
     };
+
     match retries {
         // Docker treats an empty count or 0 as if no count had been given.
         Some("" | "0") => Ok(policy),

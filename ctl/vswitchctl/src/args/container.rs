@@ -67,6 +67,7 @@ impl NetworkArgs {
     pub fn shared_with(&self) -> Result<Option<String>, &'static str> {
         let names = || self.networks.iter().map(|wanted| wanted.0.network.as_str());
         let Some(container) = names().find_map(|name| name.strip_prefix(SHARED)) else { return Ok(None) };
+
         if container.is_empty() {
             return Err("--network container:NAME requires the name of a container");
         }
@@ -78,6 +79,7 @@ impl NetworkArgs {
         if self.rate.is_some() {
             return Err("conflicting options: --network container:NAME cannot be combined with --rate");
         }
+
         let first = self.first();
         if first.mac.is_some() {
             return Err("conflicting options: mac-address and the network mode");
@@ -88,6 +90,7 @@ impl NetworkArgs {
                 "conflicting options: --network container:NAME cannot be combined with an address or alias",
             );
         }
+
         Ok(Some(container.into()))
     }
 
@@ -114,6 +117,7 @@ impl NetworkArgs {
         if networks.is_empty() && (flags != EndpointConfig::default() || self.rate.is_some()) {
             networks.push(RunNetwork { network: "bridge".into(), ..RunNetwork::default() });
         }
+
         if let Some(RunNetwork { endpoint, .. }) = networks.first_mut() {
             for (flag, is_given_twice) in [
                 ("--ip", flags.ipv4.is_some() && endpoint.ipv4.is_some()),
@@ -128,12 +132,14 @@ impl NetworkArgs {
                     ));
                 }
             }
+
             endpoint.ipv4 = flags.ipv4.or(endpoint.ipv4);
             endpoint.ipv6 = flags.ipv6.or(endpoint.ipv6);
             endpoint.mac = flags.mac.or(endpoint.mac);
             endpoint.aliases.extend(flags.aliases);
             endpoint.interface = flags.interface.or(endpoint.interface.take());
         }
+
         for RunNetwork { endpoint, .. } in &mut networks {
             if let Some(rate) = self.rate.filter(|_| endpoint.ingress.is_none()) {
                 parse::limit(endpoint, rate);

@@ -76,6 +76,7 @@ impl FromStr for Forwarded {
         if text.contains('/') {
             return Err("only TCP can be forwarded; write LOCAL:PORT without a protocol".into());
         }
+
         let number = |text: &str| {
             let is_plain = text.bytes().all(|byte| byte.is_ascii_digit());
             text.parse::<u16>().ok().filter(|_| is_plain)
@@ -85,6 +86,7 @@ impl FromStr for Forwarded {
             Some((local, port)) => number(local).zip(number(port)).map(|(local, port)| (Some(local), port)),
             None => number(text).map(|port| (None, port)),
         };
+
         match parsed {
             Some((local, port @ 1..)) => Ok(Forwarded { local, port }),
             _ => Err("expected PORT, LOCAL:PORT or :PORT, with port numbers up to 65535".into()),

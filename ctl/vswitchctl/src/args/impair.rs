@@ -159,6 +159,7 @@ impl ImpairArgs {
             || self.loss.or(self.corruption).or(self.duplicate).or(self.reorder).is_some()
             || self.rate.is_some()
             || self.schedule.as_ref().or(self.trace.as_ref()).is_some();
+
         let mut impairment = Impairment {
             delay_us: self.delay.unwrap_or_default(),
             jitter_us: self.jitter.unwrap_or_default(),
@@ -173,6 +174,7 @@ impl ImpairArgs {
             limit_frames: self.limit.unwrap_or_default(),
             ..Impairment::default()
         };
+
         if let Some(size) = self.queue {
             impairment.set_queue(size);
         }

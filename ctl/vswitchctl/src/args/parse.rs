@@ -228,6 +228,7 @@ impl FromStr for NetworkAttachment {
         if !text.contains('=') {
             return named(text, EndpointConfig::default());
         }
+
         let mut network = String::new();
         let mut endpoint = EndpointConfig::default();
         for field in fields(text)? {
@@ -250,6 +251,7 @@ impl FromStr for NetworkAttachment {
                 }
             }
         }
+
         named(&network, endpoint)
     }
 }

@@ -78,6 +78,7 @@ pub fn flatten<T: Clone>(occurrences: &[Strings<T>]) -> Vec<T> {
 /// Splits a line of CSV.
 pub fn fields(line: &str) -> Result<Vec<String>, &'static str> {
     const QUOTE: &str = "a quoted value must end with '\"', followed by a comma or nothing";
+
     let mut fields = Vec::new();
     let mut rest = line;
     loop {
@@ -93,6 +94,7 @@ pub fn fields(line: &str) -> Result<Vec<String>, &'static str> {
             }
             continue;
         };
+
         let (field, after) = quoted_field(quoted).ok_or(QUOTE)?;
         fields.push(field);
         match after.strip_prefix(',') {

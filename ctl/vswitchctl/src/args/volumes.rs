@@ -25,6 +25,7 @@ pub fn volume(text: &str) -> Result<Bind, String> {
         [source, target, options] => (source, target, options),
         _ => return Err("expected HOST:CONTAINER or HOST:CONTAINER:ro".into()),
     };
+
     let mut bind = Bind { source: host_path(source)?, target: container_path(target)?, ..Bind::default() };
     bind.create_source = true;
     for option in options.split(',').filter(|option| !option.is_empty()) {
@@ -57,11 +58,13 @@ pub fn mount(text: &str) -> Result<Mount, String> {
     let mut target = None;
     let mut read_only = false;
     let mut options = Vec::new();
+
     for field in pflag::fields(text)? {
         let (key, value) = field.split_once('=').map_or((&*field, None), |(key, value)| (key, Some(value)));
         let key = key.to_ascii_lowercase();
         let wanted = || value.ok_or_else(|| format!("invalid field '{field}' must be a key=value pair"));
         let invalid = |value: &str| format!("invalid value for {key}: {value}");
+
         match key.as_str() {
             "type" => kind = wanted()?.to_ascii_lowercase(),
             "source" | "src" => source = Some(wanted()?.to_owned()),
@@ -89,6 +92,7 @@ pub fn mount(text: &str) -> Result<Mount, String> {
             _ => return Err(format!("unexpected key '{key}' in '{field}'")),
         }
     }
+
     let target = container_path(&target.ok_or("target is required")?)?;
     match (&*kind, source) {
         ("bind", Some(source)) if options.is_empty() => {
@@ -111,8 +115,10 @@ fn host_path(text: &str) -> Result<String, String> {
     if !text.starts_with(['/', '.']) {
         return Err(NO_NAMED_VOLUMES.into());
     }
+
     let path = OsString::from_vec(to_bytes(text));
     let absolute = std::path::absolute(path).map_err(|error| error.to_string())?;
+
     // Like Docker, resolve `..` without following symbolic links.
     let mut parts: Vec<_> = Vec::new();
     for part in absolute.components() {
@@ -122,6 +128,7 @@ fn host_path(text: &str) -> Result<String, String> {
             _ => {}
         }
     }
+
     let path = parts.iter().fold(Path::new("/").to_owned(), |path, part| path.join(part));
     Ok(from_bytes(path.as_os_str().as_bytes()))
 }

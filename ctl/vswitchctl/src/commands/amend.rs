@@ -35,6 +35,7 @@ pub async fn update(client: &Client, args: UpdateArgs) -> Result<u8, Failure> {
     if args.restart.is_none() && limits.is_empty() && args.rate.is_none() && args.disk_size.is_none() {
         return Err(Failure::usage("you must provide one or more flags when using this command"));
     }
+
     for_each(args.references.containers, async |name| {
         let mut request = Update { restart: args.restart, limits, rate: args.rate };
         let found: Container = client.fetch(Call::get(&["containers", name])).await?;
@@ -45,6 +46,7 @@ pub async fn update(client: &Client, args: UpdateArgs) -> Result<u8, Failure> {
                 "{name} has no disk; --disk-size is for the virtual machines that vswitch runs"
             )));
         }
+
         client.perform_warned(Call::post(&["containers", name, "update"]).body(&request)).await
     })
     .await

@@ -23,6 +23,7 @@ pub async fn execute(client: &Client, args: CaptureArgs) -> Result<u8, Failure> 
         let remedy = "save it with -w FILE, or pipe it to a program: | wireshark -k -i -";
         return Err(Failure::usage(format_args!("cannot write a binary capture to a terminal; {remedy}")));
     }
+
     let mut call = Call::get(&["capture"]);
     let milliseconds = args.duration.map(|seconds| seconds.saturating_mul(1000));
     for (key, value) in [
@@ -35,11 +36,13 @@ pub async fn execute(client: &Client, args: CaptureArgs) -> Result<u8, Failure> 
             call = call.query(key, &value);
         }
     }
+
     let mut capture = client.capture(call).await?;
     let mut output = CaptureOutput::open(args.write.as_deref())?;
     // Install the signal handlers only after opening the output. Opening a named pipe blocks until it has a reader, and ctrl-c
     // must be able to interrupt that.
     let stop = catch_signals()?;
+
     let number = capture.number().map(String::from);
     let mut tally = Tally::default();
     let copied = tokio::select! {
@@ -47,6 +50,7 @@ pub async fn execute(client: &Client, args: CaptureArgs) -> Result<u8, Failure> 
         () = end(client, number, stop) => Ok(()),
         () = reader_is_gone(), if args.write.is_none() => Err(Failure::OutputClosed),
     };
+
     let written = copied.and(output.finish().await);
     if !matches!(written, Err(Failure::OutputClosed)) {
         tally.tell();

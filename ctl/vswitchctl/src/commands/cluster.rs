@@ -93,12 +93,14 @@ async fn join(client: &Client, args: JoinArgs) -> Result<u8, Failure> {
     for address in &args.addresses {
         addresses.extend(resolve(address).await?);
     }
+
     let has_name = args.addresses.iter().any(|address| address.as_ip().is_none());
     let names = if has_name { args.addresses } else { Vec::new() };
     let request =
         ClusterJoin { addresses, names, token, discard: args.discard, advertise_addr: args.advertise_addr };
     let call = Call::post(&["cluster", "join"]).body(&request).timeout(Some(JOIN_TIMEOUT));
     let joined: ClusterJoined = client.fetch(call).await?;
+
     let and = match joined.role {
         Role::Voter => "; it votes once it has caught up",
         Role::Learner => ", a learner",

@@ -27,11 +27,13 @@ pub async fn complete(client: Client, words: &[OsString]) -> Result<u8, Failure>
         print("files\n")?;
         return Ok(0);
     }
+
     let client = match expected.host.as_deref().map(|host| socket_at(host.as_ref())) {
         None => client,
         Some(Ok(socket)) => Client::new(socket.path),
         Some(Err(_)) => return Ok(0),
     };
+
     let mut candidates = expected.candidates;
     for source in expected.sources {
         let found = values(&client, source).await;
@@ -39,6 +41,7 @@ pub async fn complete(client: Client, words: &[OsString]) -> Result<u8, Failure>
         candidates
             .extend(begun.map(|found| Candidate { word: expected.before.clone() + &found.word, ..found }));
     }
+
     print(format!("words\n{}", candidates.iter().map(line).collect::<String>()))?;
     Ok(0)
 }

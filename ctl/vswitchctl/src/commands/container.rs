@@ -77,15 +77,18 @@ pub async fn start(client: &Client, references: References) -> Result<u8, Failur
 pub async fn ps(client: &Client, args: PsArgs) -> Result<u8, Failure> {
     LISTING.check(&args.format, &ContainerRow::default())?;
     let named = named(client, &args.filters).await?;
+
     // As in Docker, `--last` takes precedence over `--latest`.
     let last = if args.latest && args.last == -1 { 1 } else { usize::try_from(args.last).unwrap_or(0) };
     let all = args.all || last > 0 || asks_for_status(&args.filters);
     let call = Call::get(&["containers"]).query("all", &all.to_string());
     let mut containers: Vec<ContainerSummary> = client.fetch(call).await?;
+
     containers.retain(|container| container_matches(container, &args.filters, &named));
     // Newest first.
     containers.sort_by_key(|container| std::cmp::Reverse(container.created_at.parse::<Timestamp>().ok()));
     containers.truncate(if last > 0 { last } else { usize::MAX });
+
     let now = now();
     let rows: Vec<ContainerRow> = containers.into_iter().map(|c| row(c, args.no_trunc, &now)).collect();
     print(LISTING.print(&args.format, args.quiet, &rows)?)?;
@@ -195,6 +198,7 @@ pub async fn adopt(client: &Client, args: AdoptArgs) -> Result<u8, Failure> {
         Err(e) => return Err(Failure::usage(format_args!("--netns: {e}"))),
     };
     let netns = netns.map(|path| path.into_os_string().into_string()).transpose();
+
     let request = Adopt {
         name: args.name,
         pid: args.pid,
@@ -205,6 +209,7 @@ pub async fn adopt(client: &Client, args: AdoptArgs) -> Result<u8, Failure> {
         id: None,
         runtime: None,
     };
+
     let created: Created = client.fetch(Call::post(&["containers", "adopt"]).body(&request)).await?;
     print_created(&created)
 }

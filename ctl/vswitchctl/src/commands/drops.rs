@@ -44,9 +44,11 @@ pub async fn execute(client: &Client, args: DropsArgs) -> Result<u8, Failure> {
     let mut last = 0;
     let mut told = Told::default();
     let mut is_first = true;
+
     loop {
         let list: DropList = client.fetch(Call::get(&["drops"]).query("after", &last.to_string())).await?;
         last = list.drops.last().map_or(last, |drop| drop.number);
+
         let text = match &args.format {
             ListFormat::Table if !args.follow => table(&list, &zone),
             ListFormat::Table => lines(&list, &zone, &mut told),
@@ -56,6 +58,7 @@ pub async fn execute(client: &Client, args: DropsArgs) -> Result<u8, Failure> {
         let is_repeated = !is_first && matches!(args.format, ListFormat::TableOf(_));
         print(if is_repeated { text.split_once('\n').map_or("", |(_, rows)| rows) } else { text.as_str() })?;
         is_first = false;
+
         if !args.follow {
             return Ok(0);
         }
@@ -87,18 +90,21 @@ fn lines(list: &DropList, zone: &TimeZone, told: &mut Told) -> String {
             text += &explanation(total);
         }
     }
+
     for total in &list.reasons {
         let DropTotal { reason, frames, .. } = total;
         let before = told.totals.insert(reason.clone(), *frames);
         if told.noted.contains(reason) || before.is_none_or(|before| *frames <= before) {
             continue;
         }
+
         if told.explained.insert(reason.clone()) {
             text += &explanation(total);
         } else {
             text += &format!("{reason}, {frames} dropped so far\n");
         }
     }
+
     text
 }
 

@@ -33,6 +33,7 @@ pub async fn execute(client: &Client, args: ForwardArgs) -> Result<u8, Failure> 
             "{container} is a virtual machine: publish its port with vswitchctl port add"
         )));
     }
+
     let mut listeners = Vec::new();
     for forwarded in ports {
         for local in flatten(&addresses) {
@@ -42,6 +43,7 @@ pub async fn execute(client: &Client, args: ForwardArgs) -> Result<u8, Failure> 
     if listeners.is_empty() {
         return Err(Failure::usage("--address is empty; omit it, or specify an address of this host"));
     }
+
     for (listener, port) in listeners {
         let place = listener.local_addr().map_err(|error| Failure::new(FAILED, error))?;
         print(format!("Forwarding from {place} -> {port}\n"))?;
@@ -64,6 +66,7 @@ async fn listen(local: Local, forwarded: Forwarded) -> Result<Vec<TcpListener>, 
             }
             None => bind(ip, forwarded).await,
         };
+
         match bound {
             Ok(listener) => listeners.push(listener),
             // Fail if any address is in use: clients that connect to localhost could reach the other service.
@@ -75,6 +78,7 @@ async fn listen(local: Local, forwarded: Forwarded) -> Result<Vec<TcpListener>, 
             }
         }
     }
+
     match failed {
         Some((place, error)) if listeners.is_empty() => Err(refused(place, forwarded.port, &error)),
         _ => Ok(listeners),

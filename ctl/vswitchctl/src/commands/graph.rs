@@ -69,6 +69,7 @@ async fn watch(
             Ok(Err(error)) => return Err(client.failure(error)),
             Err(_) => {}
         }
+
         let picture = match draw(client, args).await {
             // Ignore an unreachable daemon. It also ends the event stream, which the next iteration handles.
             Err(failure) if failure.code() == UNREACHABLE => continue,
@@ -98,22 +99,26 @@ fn diagram(topology: &Topology) -> Diagram {
         topology.hosts.iter().flat_map(used).map(|interface| interface.network).collect();
     let mut diagram = Diagram::default();
     let mut places = Places::new();
+
     let mut networks: Vec<&TopologyNetwork> = topology.networks.iter().collect();
     networks.sort_by_cached_key(|network| natural_key(network.name.as_str()));
     for network in &networks {
         places.insert((None, network.id), diagram.networks.len());
         diagram.networks.push(describe(network));
     }
+
     for (host, at) in topology.hosts.iter().zip(0..) {
         let shown = add_host(&mut diagram, &mut places, host, at);
         diagram.hosts.push(shown);
     }
+
     // A cluster-wide network without containers exists on every host, but is drawn only on the first.
     let empty = networks.iter().filter(|network| !members.contains(&network.id));
     let empty: Vec<usize> = empty.map(|network| places[&(None, network.id)]).collect();
     if let Some(first) = diagram.hosts.first_mut() {
         first.networks.extend(empty);
     }
+
     let mut remotes: BTreeMap<IpAddr, Vec<usize>> = BTreeMap::new();
     for network in networks {
         let place = places[&(None, network.id)];
@@ -140,20 +145,24 @@ fn add_host(diagram: &mut Diagram, places: &mut Places, host: &TopologyHost, at:
     };
     let mut networks: Vec<&TopologyNetwork> = host.networks.iter().filter(is_shown).collect();
     networks.sort_by_cached_key(|network| natural_key(network.name.as_str()));
+
     let first = diagram.networks.len();
     for network in networks {
         places.insert((Some(at), network.id), diagram.networks.len());
         diagram.networks.push(describe(network));
     }
+
     let place = |id: NetworkId| places.get(&(Some(at), id)).or_else(|| places.get(&(None, id))).copied();
     let mut containers: Vec<&TopologyContainer> = host.containers.iter().collect();
     containers.sort_by_cached_key(|container| natural_key(container.name.as_str()));
+
     let unlisted = match host.unlisted {
         0 => None,
         unlisted => Some(format!("{unlisted} more containers")),
     };
     let problems: Vec<String> =
         host.problem.iter().map(|problem| format!("incomplete: {problem}")).chain(unlisted).collect();
+
     Host {
         name: host.name.to_string(),
         detail: host.vtep.map(|vtep| vtep.to_string()).unwrap_or_default(),
@@ -186,6 +195,7 @@ fn node(container: &TopologyContainer, place: impl Fn(NetworkId) -> Option<usize
         // A network that was just created may be missing from the topology.
         Some(Edge { network: place(interface.network)?, label, detail: detail.trim().into() })
     };
+
     let shared = container.network_of.as_ref();
     Node {
         name: if container.is_host { "the host itself".into() } else { container.name.to_string() },
@@ -226,6 +236,7 @@ fn published(ports: &[ListedPort]) -> Vec<String> {
     let mut places: Vec<PortMapping<'_>> = ports.iter().filter_map(PortMapping::of).collect();
     places.sort_unstable();
     places.dedup();
+
     let range = |first: u16, more: u16| match more {
         0 => first.to_string(),
         more => format!("{first}-{}", first + more),
@@ -241,6 +252,7 @@ fn published(ports: &[ListedPort]) -> Vec<String> {
         let protocol = if *protocol == "tcp" { String::new() } else { format!("/{protocol}") };
         format!("{address}{}→{}{protocol}", range(*public, more), range(*private, more))
     };
+
     places.chunk_by(PortMapping::is_followed_by).map(text).collect()
 }
 

@@ -77,6 +77,7 @@ pub async fn run(client: &Client, args: VmRunArgs) -> Result<u8, Failure> {
         options: args.options,
         user_data: args.user_data.as_deref().map(vm::read_user_data).transpose()?,
     };
+
     let mut networks = args.network.attachments().map_err(Failure::usage)?;
     let is_shared = args.network.shared_with().map_err(Failure::usage)?.is_some();
     if is_shared || networks.iter().any(|wanted| wanted.network == "host") {
@@ -92,6 +93,7 @@ pub async fn run(client: &Client, args: VmRunArgs) -> Result<u8, Failure> {
     if networks.is_empty() {
         networks.push(RunNetwork { network: "bridge".into(), ..RunNetwork::default() });
     }
+
     let unique = format!("{:016x}", rand::random::<u64>());
     let request = Run {
         name: args.name,
@@ -136,10 +138,12 @@ pub async fn ssh(client: &Client, args: VmSshArgs) -> Result<u8, Failure> {
 
 pub async fn list(client: &Client, quiet: bool, format: &ListFormat) -> Result<u8, Failure> {
     LISTING.check(format, &VmRow::default())?;
+
     let mut all: Vec<ContainerSummary> =
         client.fetch(Call::get(&["containers"]).query("all", "true")).await?;
     all.retain(|container| vm::is_vm(&container.kind, &container.labels));
     all.sort_by_cached_key(|container| natural_key(&container.names));
+
     let mut rows = Vec::new();
     for listed in all {
         let found: Container = match client.fetch(Call::get(&["containers", &listed.id])).await {
@@ -149,6 +153,7 @@ pub async fn list(client: &Client, quiet: bool, format: &ListFormat) -> Result<u
         if listed.state != "running" && found.state.exit_code == i32::from(KVM_FAILED) {
             warn(format_args!("{}: {}", listed.names, vm::kvm_failure()));
         }
+
         let endpoints = listed.networks.iter().filter_map(|name| found.network_settings.networks.get(name));
         let addresses = endpoints.flat_map(|endpoint| [&endpoint.ip_address, &endpoint.global_ipv6_address]);
         let addresses: Vec<&str> =
@@ -164,6 +169,7 @@ pub async fn list(client: &Client, quiet: bool, format: &ListFormat) -> Result<u
             status: listed.status,
         });
     }
+
     if !quiet && vm::disks(client).await.is_ok_and(|disks| disks.iter().any(|disk| disk.status != "attached"))
     {
         warn("some disks have no virtual machine; see vswitchctl vm disk ls");

@@ -40,6 +40,7 @@ impl Lines {
 fn for_people(info: &Info) -> String {
     let mut lines = Lines::default();
     lines.0.push_str(&format!("Client:\n Version: {}\n\nServer:\n", env!("CARGO_PKG_VERSION")));
+
     lines.add(1, "Containers", info.containers);
     lines.add(2, "Running", info.containers_running);
     lines.add(2, "Created", info.containers_created);
@@ -50,15 +51,18 @@ fn for_people(info: &Info) -> String {
     }
     lines.add(1, "Ports", format_args!("{} ({} down)", info.ports, info.ports_down));
     waiting(&mut lines, info);
+
     lines.add(1, "Server Version", &info.server_version);
     data_plane(&mut lines, info);
     cluster(&mut lines, &info.cluster);
     docker(&mut lines, &info.docker);
     limits(&mut lines, &info.limits);
+
     let features = info.kernel_features.iter();
     let features =
         features.map(|(name, is_there)| format!("{name} {}", if *is_there { "yes" } else { "no" }));
     lines.add(1, "Kernel Features", features.collect::<Vec<_>>().join(", "));
+
     lines.add(1, "Kernel Version", &info.kernel_version);
     lines.add(1, "CPUs", info.ncpu);
     lines.add(1, "Name", &info.name);
@@ -95,6 +99,7 @@ fn data_plane(lines: &mut Lines, info: &Info) {
     if !plane.gateway.is_empty() {
         lines.add(2, "Gateway", format_args!("{} ({})", plane.gateway, plane.gateway_reason));
     }
+
     lines.add(2, "Workers", plane.workers);
     lines.add(2, "MTU", plane.mtu);
     lines.add(2, "Underlay MTU", plane.underlay_mtu);
@@ -103,6 +108,7 @@ fn data_plane(lines: &mut Lines, info: &Info) {
     let receiver = if plane.tunnels == "kernel" { "the kernel" } else { plane.tunnels.as_str() };
     lines.add_text(2, "VXLAN Received By", receiver);
     lines.add_text(2, "Offloads", &plane.offloads.join(" "));
+
     match plane.storm_limit {
         0 => lines.add(2, "Storm Limit", "none"),
         limit => lines.add(2, "Storm Limit", format_args!("{limit} frames/s")),

@@ -66,10 +66,12 @@ fn show(format: &ItemFormat, results: Vec<Result<Value, Failure>>) -> Result<u8,
             Err(failure) => failures.push(failure),
         }
     }
+
     print(match format {
         ItemFormat::Json => pretty(&found.into_iter().collect()),
         ItemFormat::Template(template) => crate::listing::lines(template, &found)?,
     })?;
+
     let mut outcomes = Outcomes::default();
     failures.into_iter().try_for_each(|failure| outcomes.note(Err(failure)))?;
     Ok(outcomes.code())

@@ -62,12 +62,14 @@ pub async fn version(client: &Client, args: VersionArgs, commit: &str) -> Result
         }
         Err(failure) => (None, Some(failure)),
     };
+
     let own = ClientVersion {
         version: env!("CARGO_PKG_VERSION"),
         api_version: "v1",
         git_commit: commit.into(),
         protocol_levels: range((Levels::own().oldest, Levels::own().newest)),
     };
+
     let versions = Versions { client: own, server };
     print(show(args.format.as_ref(), &versions, for_people)?)?;
     failure.map_or(Ok(0), Err)

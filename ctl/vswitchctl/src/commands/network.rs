@@ -111,6 +111,7 @@ async fn create(client: &Client, args: NetworkCreateArgs) -> Result<u8, Failure>
         let message = "'default' is reserved as an alias for the bridge network; choose another name";
         return Err(Failure::new(CONFLICT, message));
     }
+
     let nets = |given| flatten(given).into_iter().map(|Subnet(net)| net).collect::<Vec<_>>();
     let requested = Requested {
         subnets: &nets(&args.subnets),
@@ -118,14 +119,17 @@ async fn create(client: &Client, args: NetworkCreateArgs) -> Result<u8, Failure>
         ip_ranges: &nets(&args.ip_ranges),
         aux_addresses: &args.aux_addresses,
     };
+
     check_scope(args.scope.as_deref(), &args.driver)?;
     let global = args.driver == "macvlan" && matches!(args.scope.as_deref(), Some("global" | "swarm"));
+
     let mut options: BTreeMap<String, String> = args.options.into_iter().collect();
     if !args.routes.is_empty() {
         let routes = options.get(ROUTE_OPTION).into_iter().chain(&args.routes);
         let routes = routes.map(String::as_str).collect::<Vec<_>>().join(",");
         options.insert(ROUTE_OPTION.into(), routes);
     }
+
     let request = NetworkCreate {
         attachable: args.attachable,
         config_only: args.config_only,
@@ -142,6 +146,7 @@ async fn create(client: &Client, args: NetworkCreateArgs) -> Result<u8, Failure>
         options,
         labels: args.labels.into_iter().collect(),
     };
+
     let created: Created = client.fetch(Call::post(&["networks"]).body(&request)).await?;
     print_created(&created)
 }
@@ -191,10 +196,12 @@ async fn print_host(client: &Client, network: &str) -> Result<(), Failure> {
     if connected.kind != "host" {
         return Ok(());
     }
+
     let network: Network = client.fetch(Call::get(&["networks", network])).await?;
     let found: Interfaces = client.fetch(Call::get(&["containers", "host", "interfaces"])).await?;
     let is_it = |interface: &&Interface| interface.network_id.to_string() == network.id;
     let Some(interface) = found.interfaces.iter().find(is_it) else { return Ok(()) };
+
     let addresses: Vec<String> =
         interface.addresses.iter().map(|address| address.address.addr().to_string()).collect();
     let name = &interface.name;
@@ -202,6 +209,7 @@ async fn print_host(client: &Client, network: &str) -> Result<(), Failure> {
     if addresses.is_empty() {
         return print(format!("The host has the interface {name}. Set its addresses with: ip addr add\n"));
     }
+
     let mut text = format!("The host has the address {} on {name}.\n", addresses.join(" and "));
     if let Some(server) = interface.name_server {
         text += &format!(

@@ -29,13 +29,16 @@ pub async fn published(client: &Client, reference: &str, port: Option<ContainerP
             places.extend(bindings.iter().flatten().map(|binding| (from, binding)));
         }
     }
+
     if let Some(port) = port.filter(|_| places.is_empty()) {
         let message = format_args!("no public port '{port}' published for {reference}");
         return Err(Failure::new(NOT_FOUND, message));
     }
+
     places.sort_by_key(|(from, PortBinding { host_ip, host_port, .. })| {
         (*from, host_ip.clone(), host_port.parse::<u16>().ok())
     });
+
     let line = |(from, binding): &(ContainerPort, &PortBinding)| {
         let place = join(&binding.host_ip, &binding.host_port);
         let nodes: Vec<&str> = binding.nodes.iter().map(Name::as_str).collect();

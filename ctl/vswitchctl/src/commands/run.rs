@@ -38,19 +38,23 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<u8, Failure> {
     if !args.detach {
         terminal::check_tty(args.interactive, args.tty)?;
     }
+
     let detach = args.detach;
     let detach_keys = args.detach_keys.clone();
     let sig_proxy = args.sig_proxy;
     let rm = args.rm;
+
     let cidfile = IdFile::wanted(&args)?;
     let request = Run { start: detach, ..request(client, args).await? };
     let created = make(client, &request).await?;
     if let Some(cidfile) = cidfile {
         cidfile.write(&created.id)?;
     }
+
     if detach {
         return print_created(&created);
     }
+
     created.warnings.iter().for_each(warn);
     let id = created.id;
     let (session, stream) = match start_attached(client, &id, detach_keys, sig_proxy, &request).await {
@@ -64,6 +68,7 @@ pub async fn run(client: &Client, args: RunArgs) -> Result<u8, Failure> {
             return Err(failure);
         }
     };
+
     let end = session.run(stream, client).await?;
     let detached = end == End::Detached;
     let code = finish(client, &id, end).await?;
@@ -106,12 +111,14 @@ pub fn unresolved_request(args: RunArgs) -> Result<Run, Failure> {
     let settings = args.settings.settings();
     check_port_count(settings.publish.len() + settings.expose.len(), RUN_PORTS_MAX)
         .map_err(Failure::usage)?;
+
     let shared_with = args.network.shared_with().map_err(Failure::usage)?;
     let networks = if shared_with.is_some() {
         Vec::new()
     } else {
         args.network.attachments().map_err(Failure::usage)?
     };
+
     let mut labels: BTreeMap<String, String> = BTreeMap::new();
     for path in &args.settings.label_files {
         let lines = key_files::read("label-file", path)?;
@@ -121,6 +128,7 @@ pub fn unresolved_request(args: RunArgs) -> Result<Run, Failure> {
         }));
     }
     labels.extend(args.labels);
+
     Ok(Run {
         networks,
         network_container: shared_with,
@@ -287,6 +295,7 @@ pub async fn attach(client: &Client, args: AttachArgs) -> Result<u8, Failure> {
             format_args!("cannot attach to {}, which is not running; start it first", args.container),
         ));
     }
+
     let options = Options {
         stdin: container.config.open_stdin && !args.no_stdin,
         tty: container.config.tty,
@@ -299,6 +308,7 @@ pub async fn attach(client: &Client, args: AttachArgs) -> Result<u8, Failure> {
         redraw: true,
     };
     terminal::check_tty(options.stdin, options.tty)?;
+
     // The daemon waits for a slow client if it is interactive, and disconnects it otherwise.
     let is_interactive = options.stdin && options.tty;
     let stream = client.attach(&container.id, is_interactive).await?;
@@ -309,6 +319,7 @@ pub async fn attach(client: &Client, args: AttachArgs) -> Result<u8, Failure> {
 pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
     let stdin = args.interactive && !args.detach;
     terminal::check_tty(stdin, args.tty)?;
+
     let request = Exec {
         command: args.command,
         env: all_environment(&args.env_files, args.env)?,
@@ -317,11 +328,13 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
         workdir: args.workdir.filter(|directory| !directory.is_empty()),
         user: args.user.filter(|user| !user.is_empty()),
     };
+
     let size = terminal::size().filter(|_| request.tty);
     let (stream, number) = client.exec(&args.container, &request, size).await?;
     if args.detach {
         return leave_running(stream).await;
     }
+
     let options = Options {
         stdin,
         tty: args.tty,
@@ -332,6 +345,7 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
         },
         redraw: false,
     };
+
     match Session::new(options)?.run(stream, client).await? {
         End::Closed => Err(Failure::new(
             FAILED,
@@ -350,6 +364,7 @@ pub async fn exec(client: &Client, args: ExecArgs) -> Result<u8, Failure> {
 async fn leave_running(mut stream: Stream) -> Result<u8, Failure> {
     // Sending fails if the command has already exited. The frames read below report that case.
     let _ = stream.writer.send(&[Frame::Detach]).await;
+
     let outcome = async {
         let mut last_error = Vec::new();
         while let Ok(Some(frame)) = stream.reader.next().await {
@@ -366,6 +381,7 @@ async fn leave_running(mut stream: Stream) -> Result<u8, Failure> {
         }
         Ok(0)
     };
+
     tokio::time::timeout(DETACH_TIMEOUT, outcome).await.unwrap_or(Ok(0))
 }
 

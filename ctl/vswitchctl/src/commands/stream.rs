@@ -24,6 +24,7 @@ pub async fn logs(client: &Client, args: LogsArgs) -> Result<u8, Failure> {
     if let Some(lines) = args.tail.0 {
         call = call.query("tail", &lines.to_string());
     }
+
     let now = now();
     for (key, moment) in [("since_ns", args.since.0), ("until_ns", args.until.0)] {
         // As in Docker, 0 means no limit.
@@ -31,6 +32,7 @@ pub async fn logs(client: &Client, args: LogsArgs) -> Result<u8, Failure> {
             call = call.query(key, &time_ns.to_string());
         }
     }
+
     let mut logs = client.logs(call).await?;
     loop {
         let frame = match logs.next().await {
@@ -53,6 +55,7 @@ pub async fn events(client: &Client, args: EventsArgs) -> Result<u8, Failure> {
     let begun = now();
     let [since_ms, until_ms] =
         [args.since.0, args.until.0].map(|time| time.map(|time| time.epoch_ms(&begun)));
+
     let mut events = client.events(since_ms, until_ms).await?;
     loop {
         while let Some(event) = events.next().await.map_err(|error| client.failure(error))? {
@@ -60,10 +63,12 @@ pub async fn events(client: &Client, args: EventsArgs) -> Result<u8, Failure> {
                 print(line(&event, args.format.as_ref(), begun.time_zone())?)?;
             }
         }
+
         // The daemon closes the stream when the `--until` time is reached.
         if until_ms.is_some_and(|until_ms| at_ms(until_ms) <= now().timestamp()) {
             return Ok(0);
         }
+
         complain("lost the connection to the daemon; reconnecting");
         events.resume().await.map_err(|error| client.failure(error))?;
     }
@@ -110,6 +115,7 @@ fn row(event: &Event) -> EventRow<'_> {
     let Event { seq, at_ms, kind, action, id, name, attributes } = event;
     let name_too = Some(("name", name.as_str())).filter(|_| !name.is_empty());
     let all = attributes.iter().map(|(key, value)| (key.as_str(), value.as_str())).chain(name_too);
+
     EventRow {
         seq: *seq,
         at_ms: *at_ms,

@@ -81,6 +81,7 @@ pub async fn ports(client: &Client, command: PortCommand) -> Result<u8, Failure>
             if let Some(container) = container {
                 call = call.query("container", &container);
             }
+
             let Migrated { containers, left } = client.fetch(call).await?;
             print(containers.iter().map(|name| format!("{name}\n")).collect::<String>())?;
             for name in left {
@@ -165,15 +166,18 @@ fn tables(report: &Report, reasons: &[DropTotal], all: bool) -> String {
         row(&[&"Forwarding table:", &format!("{} of {} entries", stats.fdb_entries, stats.fdb_capacity)]),
         row(&[&"Memory:", &format!("{} KiB", stats.rss_kib)]),
     ]);
+
     let traffic = (TrafficStats::COUNTERS, &stats.traffic.values()[..]);
     let tunnel = (TunnelStats::COUNTERS, &stats.tunnel.values()[..]);
     let gateway = (GatewayStats::COUNTERS, &stats.gateway.values()[..]);
     let totals = by_label(["TOTAL", "FRAMES", "BYTES"], traffic, all);
     let tunnels = by_label(["TUNNELS", "DATAGRAMS", "BYTES"], tunnel, all);
     let gateways = by_label(["GATEWAYS", "NUMBER", "BYTES"], gateway, all);
+
     let mut drops = vec![row(&[&"DROPPED BECAUSE", &"FRAMES", &"MEANING"])];
     let counted = reasons.iter().filter(|reason| all || reason.frames > 0);
     drops.extend(counted.map(|reason| row(&[&reason.reason, &reason.frames, &reason.cause])));
+
     let mut headings = row(&[&"PORT", &"CONTAINER", &"NETWORK"]);
     headings.extend(PortCounters::COUNTERS.iter().map(|counter| counter.label.to_uppercase()));
     let mut by_port = vec![headings];
@@ -185,6 +189,7 @@ fn tables(report: &Report, reasons: &[DropTotal], all: bool) -> String {
     if !all {
         without_empty_columns(&mut by_port);
     }
+
     // Omit empty tables.
     let tables = [totals, tunnels, gateways, drops, by_port].into_iter().filter(|table| table.len() > 1);
     std::iter::once(facts).chain(tables.map(|table| layout(&table))).collect::<Vec<String>>().join("\n")
@@ -216,6 +221,7 @@ fn by_label(headings: [&str; 3], (counters, values): (&[Counter], &[u64]), all: 
             }
         }
     }
+
     rows.retain(|row| all || !matches!((row[1].as_str(), row[2].as_str()), ("0" | "-", "0" | "-")));
     rows
 }

@@ -36,6 +36,7 @@ fn table(trace: &Trace) -> String {
     if nodes.len() < 2 {
         rows.iter_mut().for_each(|row| drop(row.remove(0)));
     }
+
     let mut text = layout(&rows);
     if let Some(TraceDrop { cause, remedy, .. }) = &trace.drop {
         text.push_str(&format!("\n{cause}\n{remedy}\n"));

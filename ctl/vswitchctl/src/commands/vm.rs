@@ -66,6 +66,7 @@ async fn add(client: &Client, args: VmAddArgs) -> Result<u8, Failure> {
             "a virtual machine cannot share a container's network: name a network instead",
         ));
     }
+
     let protocol = if args.stream { SocketProtocol::Stream } else { SocketProtocol::VhostUser };
     let request = AddVm {
         name: args.name,
@@ -74,6 +75,7 @@ async fn add(client: &Client, args: VmAddArgs) -> Result<u8, Failure> {
         networks: resolve_default(client, args.network.attachments().map_err(Failure::usage)?).await?,
         publish: super::switch::port_requests(args.publish)?,
     };
+
     let created: Created = client.fetch(Call::post(&["vms"]).body(&request)).await?;
     print_created(&created)
 }
@@ -87,6 +89,7 @@ async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
         }
         devices.extend(own);
     }
+
     devices.iter().try_for_each(|device| check_path(&device.socket.path, args.format))?;
     let has_stream = devices.iter().any(|device| device.socket.protocol == SocketProtocol::Stream);
     print(match args.format {
@@ -106,6 +109,7 @@ async fn options(client: &Client, args: VmOptionsArgs) -> Result<u8, Failure> {
 async fn devices_of(client: &Client, vm: &str) -> Result<Vec<Device>, Failure> {
     let found: Container = client.fetch(Call::get(&["containers", vm])).await?;
     let listed: Interfaces = client.fetch(Call::get(&["containers", &found.id, "interfaces"])).await?;
+
     let mut devices = Vec::new();
     for interface in listed.interfaces {
         let settings =
@@ -115,6 +119,7 @@ async fn devices_of(client: &Client, vm: &str) -> Result<Vec<Device>, Failure> {
             client.fetch(Call::get(&["networks", &interface.network_id.to_string()])).await?;
         devices.push(Device { socket, interface, is_wire: network.wire });
     }
+
     if devices.is_empty() {
         let remedy = match found.kind.as_str() {
             "vm" => "connect it with 'vswitchctl network connect'",
@@ -157,15 +162,18 @@ fn for_qemu(devices: &[Device], args: &VmOptionsArgs) -> Result<Vec<String>, Fai
     if args.memory < 1 << 20 {
         return Err(Failure::usage("--memory is less than one megabyte: add a unit, as in 512m"));
     }
+
     let qemu = find_qemu(args)
         .ok_or_else(|| Failure::usage("cannot find QEMU: specify its version with --qemu-version"))?;
     if qemu.version < (7, 2) {
         warn("these options are meant for QEMU 7.2 or later, and this QEMU may reject them");
     }
+
     let mut words = qemu::shared_memory(args.memory);
     if args.kvm {
         words.extend(["-accel".into(), "kvm".into()]);
     }
+
     for (index, device) in devices.iter().enumerate() {
         let nic @ Nic { model, .. } = device.nic(args);
         if nic.protocol == SocketProtocol::VhostUser && !nic.is_virtio() {
@@ -177,6 +185,7 @@ fn for_qemu(devices: &[Device], args: &VmOptionsArgs) -> Result<Vec<String>, Fai
         nic.mtu_warning(&device.interface.name).iter().for_each(warn);
         words.extend(qemu.nic(index, &nic));
     }
+
     let is_stream_client =
         |Device { socket, .. }: &Device| socket.protocol == SocketProtocol::Stream && !socket.connect;
     if !qemu.reconnects_streams() && devices.iter().any(is_stream_client) {
@@ -222,6 +231,7 @@ fn for_libvirt(devices: &[Device], args: &VmOptionsArgs) -> String {
              <model type='virtio'/>\n    <driver rx_queue_size='1024'/>\n    <alias name='ua-vswitch{index}'/>\n  </interface>\n"
         )
     });
+
     // The MTU is an override too, because a domain does not start if a vhost-user interface has an <mtu> element.
     let must_avoid_msix = find_qemu(args).is_some_and(Qemu::must_avoid_msix);
     let overrides = devices.iter().enumerate().map(|(index, device)| {
@@ -231,6 +241,7 @@ fn for_libvirt(devices: &[Device], args: &VmOptionsArgs) -> String {
             properties.collect::<String>()
         )
     });
+
     format!(
         "<memoryBacking>\n  <source type='memfd'/>\n  <access mode='shared'/>\n</memoryBacking>\n<devices>\n{}</devices>\n\
          <qemu:override xmlns:qemu='http://libvirt.org/schemas/domain/qemu/1.0'>\n{}</qemu:override>\n",

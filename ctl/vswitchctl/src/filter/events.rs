@@ -33,6 +33,7 @@ impl FromStr for EventFilter {
             "daemon" => return refused(&name, "all events come from one daemon; use -H to select it"),
             _ => {}
         }
+
         let key = parse_key(&name)?;
         // Also accept event types that only Docker has, because scripts may use them.
         let is_dockers = ["daemon", "image", "plugin", "service", "volume"].contains(&value);
@@ -41,6 +42,7 @@ impl FromStr for EventFilter {
             EventKey::Type if !is_dockers => one_of(&name, value, &["container", "network", "node"])?,
             _ => {}
         }
+
         Ok(Condition { key, value: value.into(), pattern: None })
     }
 }

@@ -12,15 +12,18 @@ pub fn dot(diagram: &Diagram) -> String {
          edge [fontname=\"sans-serif\", fontsize=10]\n",
     );
     let spanning = diagram.spanning();
+
     for (host, at) in diagram.hosts.iter().zip(0..) {
         let label = Label(&[&host.name, &host.detail, &host.problem]);
         add_line!(out, "  subgraph cluster_h{at} {{\n    label={label}");
+
         for network in host.all_networks() {
             let shown = &diagram.networks[network];
             let shape = shape(shown);
             let label = Label(&[&shown.name, &shown.detail]);
             add_line!(out, "    h{at}n{network} [shape={shape}, style=solid, label={label}]");
         }
+
         for (node, number) in host.nodes.iter().zip(0..) {
             let ports = node.ports.join(", ");
             let label = Label(&[&node.name, &node.detail, &ports]);
@@ -33,6 +36,7 @@ pub fn dot(diagram: &Diagram) -> String {
         }
         out.push_str("  }\n");
     }
+
     for (network, _) in spanning.iter().enumerate().filter(|(_, is_spanning)| **is_spanning) {
         let shown = &diagram.networks[network];
         let shape = shape(shown);
@@ -42,6 +46,7 @@ pub fn dot(diagram: &Diagram) -> String {
             add_line!(out, "  h{at}n{network} -- n{network} [style=bold]");
         }
     }
+
     out.push_str("}\n");
     out
 }

@@ -191,6 +191,7 @@ impl<'a> Column<'a> {
             let (top, bottom) = spans.entry(network).or_insert((height, height));
             (*top, *bottom) = ((*top).min(height), (*bottom).max(height));
         }
+
         let mut spans: Vec<(Option<i32>, i32, usize)> = spans
             .into_iter()
             .map(|(network, (top, bottom))| (Some(top).filter(|_| !rises(network)), bottom, network))
@@ -198,6 +199,7 @@ impl<'a> Column<'a> {
         // Assign lanes first to the lines that enter the column from above. Sort them by their lower end, so that they do not
         // cross each other's connections.
         spans.sort_unstable_by_key(|(top, bottom, network)| (top.is_some(), *bottom, *network));
+
         let mut ends: Vec<i32> = Vec::new();
         for (top, bottom, network) in spans {
             let from = top.unwrap_or(i32::MIN);
@@ -260,6 +262,7 @@ fn sections<'a>(diagram: &Diagram, host: &'a Host, spanning: &[bool]) -> Vec<(Op
     let mut networks = host.all_networks();
     networks.retain(|network| !diagram.networks[*network].name.is_empty());
     networks.sort_by_key(|network| !spanning[*network]);
+
     let places: BTreeMap<usize, usize> =
         networks.iter().enumerate().map(|(place, network)| (*network, place)).collect();
     let mut members: Vec<Vec<&Node>> = vec![Vec::new(); networks.len() + 1];
@@ -267,6 +270,7 @@ fn sections<'a>(diagram: &Diagram, host: &'a Host, spanning: &[bool]) -> Vec<(Op
         let first = node.edges.iter().filter_map(|edge| places.get(&edge.network)).min();
         members[first.copied().unwrap_or(networks.len())].push(node);
     }
+
     let headings = networks.into_iter().map(Some).chain([None]);
     let section = |(network, nodes): (Option<usize>, Vec<&'a Node>)| {
         let heading = network.map(|network| Row::Heading { network, is_repeated: false });
@@ -282,6 +286,7 @@ fn split<'a>(rows: &[(Option<usize>, Row<'a>)]) -> Vec<Column<'a>> {
     let columns_max = (height / COLUMN_HEIGHT_MAX + 1) as usize;
     // A column may begin with a repeated heading.
     let height_max = height / columns_max as i32 + HEADING;
+
     let mut columns = vec![Column::default()];
     for (section, row) in rows {
         let is_heading = matches!(row, Row::Heading { .. });
@@ -291,6 +296,7 @@ fn split<'a>(rows: &[(Option<usize>, Row<'a>)]) -> Vec<Column<'a>> {
         if filled + needed > height_max && columns.len() < columns_max {
             columns.push(Column::default());
         }
+
         let column = columns.last_mut().expect("there is one from the beginning");
         if let (true, false, Some(network)) = (column.rows.is_empty(), is_heading, *section) {
             column.push(Row::Heading { network, is_repeated: true });
@@ -318,18 +324,21 @@ impl Widths {
         let widest = |style: Style, letters_max: i32, texts: &mut dyn Iterator<Item = &String>| {
             style.width(texts.map(|text| columns(text)).max().unwrap_or(0).min(letters_max))
         };
+
         let name = widest(Style::Node, NAME_LETTERS_MAX, &mut nodes().map(|node| &node.name));
         let mut labels =
             nodes().flat_map(|node| node.edges.iter().map(|edge| &edge.label).chain([&node.detail]));
         let label = widest(Style::Label, LABEL_LETTERS_MAX, &mut labels);
         let ports = widest(Style::Port, PORT_LETTERS_MAX, &mut nodes().flat_map(|node| &node.ports));
         let ports = if ports == 0 { 0 } else { ports + 18 };
+
         let hosts = widest(Style::Host, HOST_LETTERS_MAX, &mut diagram.hosts.iter().map(|host| &host.name));
         let heading = |network: &super::Network| {
             let name = Style::Network(0).width(columns(&network.name).min(NAME_LETTERS_MAX));
             name + 16 + Style::Detail.width(columns(&network.detail).min(DETAIL_LETTERS_MAX))
         };
         let headings = diagram.networks.iter().map(heading).max().unwrap_or(0);
+
         let node = (8 + name + 12 + label + 8).max(hosts - ports).max(headings - ports);
         let strands = cards.iter().flat_map(|card| &card.columns).flat_map(|column| column.strands.values());
         let lanes = strands.map(|strand| strand.lane + 1).max().unwrap_or(0);
@@ -344,6 +353,7 @@ impl Widths {
 /// Splits the cards into rows, keeping their order, so that the picture comes close to the preferred aspect ratio.
 fn arrange(cards: &[Card<'_>], widths: Widths) -> Vec<Range<usize>> {
     let places = |row: &Range<usize>| cards[row.clone()].iter().map(|card| card.columns.len()).sum::<usize>();
+
     let rows = |columns_max: usize| {
         let mut rows: Vec<Range<usize>> = Vec::new();
         for (at, card) in cards.iter().enumerate() {
@@ -354,6 +364,7 @@ fn arrange(cards: &[Card<'_>], widths: Widths) -> Vec<Range<usize>> {
         }
         rows
     };
+
     // The cost of a layout is its deviation from the preferred aspect ratio plus a penalty for empty space.
     let misfit = |rows: &[Range<usize>]| {
         let widest = rows.iter().map(places).max().unwrap_or(1);
@@ -363,6 +374,7 @@ fn arrange(cards: &[Card<'_>], widths: Widths) -> Vec<Range<usize>> {
         let height: i32 = rows.iter().map(|row| height(row) + 2 * CARD_GAP).sum();
         (f64::from(width) / f64::from(height.max(1)) / ASPECT).ln().abs() + 2.0 * (1.0 - used)
     };
+
     let widest = cards.iter().map(|card| card.columns.len()).max().unwrap_or(1);
     // Layouts with more columns than this would be too wide for any screen.
     let arrangements = (widest..=widest + 12).map(rows);
@@ -386,12 +398,14 @@ impl Painter<'_> {
             networks.retain(|network| spanning[*network]);
             networks
         };
+
         // If a network appears in several rows of hosts, a vertical line on the left connects the rows.
         let mut in_rows: BTreeMap<usize, usize> = BTreeMap::new();
         rows.iter().flat_map(networks_of).for_each(|network| *in_rows.entry(network).or_default() += 1);
         in_rows.retain(|_, rows| *rows > 1);
         let trunks: BTreeMap<usize, i32> =
             in_rows.into_keys().zip(0..).map(|(network, place)| (network, MARGIN + place * BUS)).collect();
+
         let left = MARGIN + trunks.len() as i32 * BUS + if trunks.is_empty() { 0 } else { BUS };
         let mut top = MARGIN;
         let mut right = left;
@@ -401,12 +415,14 @@ impl Painter<'_> {
             let heights: BTreeMap<usize, i32> =
                 buses.iter().zip(0..).map(|(network, place)| (*network, top + place * BUS)).collect();
             top += if buses.is_empty() { 0 } else { buses.len() as i32 * BUS + BUS };
+
             let mut x = left;
             let mut ends = BTreeMap::new();
             for card in &cards[row.clone()] {
                 self.draw_card(card, (x, top), &heights, &mut ends);
                 x += card.columns.len() as i32 * self.widths.column() + CARD_GAP;
             }
+
             for (network, height) in heights {
                 if let Some(trunk) = trunks.get(&network) {
                     branches.entry(network).or_default().push(height);
@@ -414,14 +430,17 @@ impl Painter<'_> {
                 }
                 self.draw_bus(network, height, ends.remove(&network).unwrap_or_default());
             }
+
             right = right.max(x - CARD_GAP);
             top += cards[row.clone()].iter().map(Card::height).max().unwrap_or(0) + CARD_GAP;
         }
+
         for (network, heights) in branches {
             let (x, [first, between @ .., last]) = (trunks[&network], &heights[..]) else { continue };
             self.wire(network, (x, *first), (x, *last));
             between.iter().for_each(|height| self.dot(network, (x, *height)));
         }
+
         self.picture.size = (right + MARGIN, top - CARD_GAP + MARGIN);
     }
 
@@ -445,6 +464,7 @@ impl Painter<'_> {
         let Card { host, columns, buses } = card;
         let size = (columns.len() as i32 * self.widths.column(), card.height());
         self.picture.cards.push(Block { style: Style::Host, at: (x, y), size });
+
         let text_x = x + PADDING + self.widths.wires;
         let width = self.widths.node + self.widths.ports;
         self.text(Style::Host, (text_x, y + 24), &host.name, width, "");
@@ -454,6 +474,7 @@ impl Painter<'_> {
             base += 16;
             self.text(style, (text_x, base), line, width, "");
         }
+
         let mut heights = above.clone();
         heights.extend(buses.iter().zip(0..).map(|(network, place)| (*network, base + 12 + place * BUS)));
         let mut own_ends = BTreeMap::new();
@@ -461,6 +482,7 @@ impl Painter<'_> {
             let at = (x + n * self.widths.column(), y + card.head());
             self.draw_column(column, at, &heights, &mut own_ends);
         }
+
         for (network, mut places) in own_ends {
             match buses.contains(&network) {
                 true => self.draw_bus(network, heights[&network], places),
@@ -478,6 +500,7 @@ impl Painter<'_> {
     ) {
         let content = x + PADDING + self.widths.wires;
         let lane = |network: &usize| content - 10 - column.strands[network].lane * LANE;
+
         for (network, strand) in &column.strands {
             let x = lane(network);
             let top = strand.top.map_or_else(|| above[network], |top| y + top);
@@ -486,11 +509,13 @@ impl Painter<'_> {
                 ends.entry(*network).or_default().push(x);
             }
         }
+
         for (network, height) in column.joints() {
             let at = (lane(&network), y + height);
             self.wire(network, at, (content, y + height));
             self.dot(network, at);
         }
+
         for (top, row) in &column.rows {
             match row {
                 Row::Heading { network, is_repeated } => {
@@ -516,6 +541,7 @@ impl Painter<'_> {
         let base = |line: usize| line_middle(y, line) + 4;
         self.picture.blocks.push(Block { style: Style::Node, at: (x, y), size: (width, node_height(node)) });
         self.text(Style::Node, (x + 8, base(0)), &node.name, name, "");
+
         let label_x = x + 8 + name + 12;
         let label_width = width - name - 28;
         for (line, edge) in node.edges.iter().enumerate() {
@@ -524,12 +550,14 @@ impl Painter<'_> {
         if node.edges.is_empty() {
             self.text(Style::Label, (label_x, base(0)), &node.detail, label_width, "");
         }
+
         for (line, port) in node.ports.iter().take(PORTS_MAX).enumerate() {
             let left_out = node.ports.len() - PORTS_MAX.min(node.ports.len());
             let more = format!("{} more", left_out + 1);
             let is_last = line + 1 == PORTS_MAX && left_out > 0;
             let (text, title) =
                 if is_last { (&more, node.ports[line..].join(", ")) } else { (port, String::new()) };
+
             let text_width = Style::Port.width(columns(text)).min(ports - 18);
             let at = (x + width + 6, line_middle(y, line) - 8);
             self.picture.blocks.push(Block { style: Style::Port, at, size: (text_width + 12, 16) });

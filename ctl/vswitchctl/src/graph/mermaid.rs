@@ -10,11 +10,13 @@ pub fn mermaid(diagram: &Diagram) -> String {
     let mut out = String::from("flowchart LR\n");
     let spanning = diagram.spanning();
     let mut edges = String::new();
+
     for (host, at) in diagram.hosts.iter().zip(0..) {
         // A subgraph title only has space for one line.
         let texts = [&*host.name, &host.detail, &host.problem];
         let title = texts.into_iter().filter(|text| !text.is_empty()).collect::<Vec<&str>>().join(", ");
         add_line!(out, "  subgraph h{at}[{}]", QuotedText(&[&title]));
+
         for network in host.all_networks() {
             let shown = &diagram.networks[network];
             add_line!(out, "    h{at}n{network}([{}])", QuotedText(&[&shown.name, &shown.detail]));
@@ -22,6 +24,7 @@ pub fn mermaid(diagram: &Diagram) -> String {
                 add_line!(edges, "  h{at}n{network} === n{network}");
             }
         }
+
         for (node, number) in host.nodes.iter().zip(0..) {
             let label = QuotedText(&[&node.name, &node.detail, &node.ports.join(", ")]);
             add_line!(out, "    h{at}c{number}[{label}]");
@@ -36,10 +39,12 @@ pub fn mermaid(diagram: &Diagram) -> String {
         }
         out.push_str("  end\n");
     }
+
     for (network, _) in spanning.iter().enumerate().filter(|(_, is_spanning)| **is_spanning) {
         let label = QuotedText(&[&diagram.networks[network].name]);
         add_line!(out, "  n{network}([{label}])");
     }
+
     out + &edges
 }
 

@@ -38,6 +38,7 @@ const GROUNDS: [(&str, &str, &str, &str); 11] = [
 pub fn svg(diagram: &Diagram) -> String {
     let Picture { size: (width, height), cards, wires, blocks, dots, texts } = lay_out(diagram);
     let colors = colors(&diagram.networks);
+
     let mut out = String::new();
     add_line!(
         out,
@@ -46,6 +47,7 @@ pub fn svg(diagram: &Diagram) -> String {
         summary(diagram)
     );
     write_style(&mut out);
+
     add_line!(out, "<rect class=\"ground\" width=\"100%\" height=\"100%\" rx=\"10\"/>");
     cards.iter().for_each(|card| write_block(&mut out, card));
     for wire in wires {
@@ -54,12 +56,14 @@ pub fn svg(diagram: &Diagram) -> String {
         let color = colors[wire.network];
         add_line!(out, "<path class=\"wire n{color}\" d=\"M{x1} {y1}L{x2} {y2}\"/>");
     }
+
     blocks.iter().for_each(|block| write_block(&mut out, block));
     for dot in dots {
         let (x, y) = dot.at;
         let color = colors[dot.network];
         add_line!(out, "<circle class=\"dot n{color}\" cx=\"{x}\" cy=\"{y}\" r=\"4\"/>");
     }
+
     texts.iter().for_each(|text| write_text(&mut out, text, &colors));
     out.push_str("</svg>\n");
     out
@@ -82,15 +86,18 @@ fn colors(networks: &[Network]) -> Vec<usize> {
         if let Some(color) = known.get(&network.name) {
             return *color;
         }
+
         let hash = network.name.bytes().fold(0usize, |hash, byte| (hash * 31 + usize::from(byte)) % 65_521);
         let wanted = (0..COLORS.len()).map(|next| (hash + next) % COLORS.len());
         let color = wanted.min_by_key(|color| uses[*color]).unwrap_or(0);
+
         uses[color] += 1;
         if !network.name.is_empty() {
             known.insert(network.name.clone(), color);
         }
         color
     };
+
     networks.iter().map(color).collect()
 }
 
@@ -101,6 +108,7 @@ fn write_style(out: &mut String) {
             rules.push_str(&format!("{class}{{{property}:{color}}}"));
         }
     }
+
     for (number, (light, dark)) in COLORS.into_iter().enumerate() {
         for (rules, color) in rules.iter_mut().zip([light, dark]) {
             let both =
@@ -108,6 +116,7 @@ fn write_style(out: &mut String) {
             rules.push_str(&both);
         }
     }
+
     let [light, dark] = rules;
     add_line!(
         out,
@@ -139,6 +148,7 @@ fn write_text(out: &mut String, text: &Text, colors: &[usize]) {
         Style::Network(network) => format!("network n{}", colors[*network]),
         Style::Node | Style::Port => "name".into(),
     };
+
     let size = style.font_size();
     let text = Escaped(text, write_xml);
     let title = match title.as_str() {

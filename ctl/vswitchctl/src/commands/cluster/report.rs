@@ -76,6 +76,7 @@ pub async fn status(client: &Client, stale: bool, format: Option<&ItemFormat>) -
     let status: ClusterStatus =
         client.fetch(Call::get(&["cluster"]).query("stale", &stale.to_string())).await?;
     print(show(format, &status, |status| status_text(status, &now()))?)?;
+
     match (status.membership, status.confirmed) {
         (Membership::Member, Some(false)) => {
             let reason = status.reason.unwrap_or_else(|| "no quorum: the other nodes do not respond".into());
@@ -102,6 +103,7 @@ fn status_text(status: &ClusterStatus, now: &Zoned) -> String {
     if status.membership == Membership::Alone {
         return layout(&rows);
     }
+
     let number = |node: Option<NodeId>| node.map_or("-".into(), |node| node.0.to_string());
     let leader = match (status.leader, &status.leader_name) {
         (Some(node), Some(name)) => format!("{} ({name})", node.0),
@@ -112,6 +114,7 @@ fn status_text(status: &ClusterStatus, now: &Zoned) -> String {
         Some(false) => "no",
         None => "not requested",
     };
+
     rows.extend([
         row("Cluster:", status.cluster.map_or("-".into(), |cluster| cluster.to_string())),
         row("Node:", number(status.node)),
@@ -232,6 +235,7 @@ fn rotation_text(rotation: &AuthorityRotation) -> String {
         (false, true) => "no longer trusted".into(),
         (false, false) => format!("no longer trusted; these nodes must join again: {}", names.join(", ")),
     };
+
     let facts = layout(&[
         vec!["Authority:".into(), format!("{} (generation {generation})", short_id(authority))],
         vec!["Former authority:".into(), former],
@@ -253,6 +257,7 @@ fn health_text(health: &ClusterHealth, now: &Zoned) -> String {
     } else {
         format!("{} (reachability is unknown without a leader)", health.voters)
     };
+
     let mut rows = vec![
         row("Quorum:", if health.has_quorum { "yes" } else { "no" }.into()),
         row("Voters:", voters),
@@ -269,6 +274,7 @@ fn health_text(health: &ClusterHealth, now: &Zoned) -> String {
         row("Messages dropped:", health.messages_dropped.to_string()),
         row("Connections refused:", health.connections_refused.to_string()),
     ]);
+
     let nodes = MEMBERS
         .print(&ListFormat::Table, false, &health.nodes)
         .expect("the templates of the program fit its rows");
@@ -284,6 +290,7 @@ fn health_text(health: &ClusterHealth, now: &Zoned) -> String {
             warnings.iter().fold("Warnings:\n".into(), |text, warning| format!("{text}  - {warning}\n"))
         }
     };
+
     format!("{}\n{nodes}\n{problems}{warnings}", layout(&rows))
 }
 

@@ -26,6 +26,7 @@ fn text(levels: &ClusterLevels) -> String {
         };
         vec![node.id.0.to_string(), node.name.to_string(), node.version.clone(), reads]
     }));
+
     let next = if possible > level {
         format!(
             "Every node supports level {possible}. When you are sure that no node will be downgraded, run:\n\n    \
@@ -38,6 +39,7 @@ fn text(levels: &ClusterLevels) -> String {
     } else {
         "No node supports a higher level, so there is nothing to commit.\n".into()
     };
+
     format!("The cluster is at level {level}.\n\n{}\n{next}", layout(&rows))
 }
 

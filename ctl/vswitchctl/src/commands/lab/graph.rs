@@ -39,6 +39,7 @@ fn diagram(lab: &Lab) -> Diagram {
         name: bridges.get(name.as_str()).map(|bridge| bridge.name.clone()).unwrap_or_default(),
         detail: String::new(),
     };
+
     let edges = |node: &Node| {
         let links = lab.links_of(&node.name).into_iter();
         let edge = |(network, end): (&Name, &vswitch_lab::End)| Edge {
@@ -48,6 +49,7 @@ fn diagram(lab: &Lab) -> Diagram {
         };
         links.map(edge).collect()
     };
+
     let node = |node: &Node| graph::Node {
         name: node.name.clone(),
         detail: match &node.network_mode {
@@ -57,6 +59,7 @@ fn diagram(lab: &Lab) -> Diagram {
         ports: node.ports.iter().map(|port| shown(port)).collect(),
         edges: edges(node),
     };
+
     let mut hosts: BTreeMap<Option<&HostName>, Host> = BTreeMap::new();
     for of_lab in lab.nodes.values() {
         let name = of_lab.host.as_ref().map_or_else(|| lab.name.to_string(), HostName::to_string);
@@ -72,6 +75,7 @@ fn diagram(lab: &Lab) -> Diagram {
             host.nodes.push(node(of_lab));
         }
     }
+
     hosts.retain(|_, host| !host.nodes.is_empty() || !host.networks.is_empty());
     Diagram { hosts: hosts.into_values().collect(), networks: lab.networks.keys().map(network).collect() }
 }

@@ -137,12 +137,15 @@ async fn exec(client: &Client, args: LabExecArgs) -> Result<u8, Failure> {
             })?;
         }
     }
+
     let selector = Selector { file: args.topology, vars: Vec::new(), name: args.name };
     let (lab, status, host) = vswitch_deploy::locate(client, &selector, &args.node).await?;
     let is_terminal = std::io::stdin().is_terminal() && std::io::stdout().is_terminal();
+
     if let Some(host) = host {
         return vswitch_deploy::exec_over_ssh(&host, &lab, &args.node, &args.command, is_terminal);
     }
+
     if status.kind == Kind::Vm.as_str() {
         // Quote the words, so that the guest's shell passes them on unchanged, as `exec` does in a container.
         let command = args.command.iter().map(|word| format!("'{}'", word.replace('\'', "'\\''"))).collect();
@@ -151,10 +154,12 @@ async fn exec(client: &Client, args: LabExecArgs) -> Result<u8, Failure> {
             Login { vm: status.container_id, user: "root".into(), options, command, timeout_s: TIMEOUT_S };
         return vswitch_deploy::vm::ssh(client, login).await;
     }
+
     let flags = if is_terminal { "-it" } else { "-i" };
     if let Some(runtime) = status.runtime {
         return vswitch_deploy::Engine::new(runtime).exec(flags, &status.name, &args.command);
     }
+
     let words = ["vswitchctl", "exec", flags, &status.container_id, "--"].into_iter().map(String::from);
     match parse_from(words.chain(args.command)).map(|cli| cli.command) {
         Ok(Command::Verb(Verb::Exec(args))) => run::exec(client, args).await,
