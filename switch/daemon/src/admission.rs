@@ -156,6 +156,7 @@ impl Gate {
                 Ok((stream, _)) => {
                     // Let an evicted connection close its file descriptor before more connections are accepted.
                     tokio::task::yield_now().await;
+
                     // Connections without credentials all count as one client.
                     let peer = stream.peer_cred().ok();
                     let pid = peer.and_then(|peer| peer.pid()).unwrap_or(0);
@@ -188,11 +189,13 @@ impl Gate {
             changes: Arc::new(Semaphore::new(CHANGES_OF_CLIENT_MAX)),
         });
         let client = client.clone();
+
         let permit = loop {
             let refused = match self.permit(&client, Class::Connection) {
                 Ok(permit) => break permit,
                 Err(refused) => refused,
             };
+
             let is_own = |permit: &Permits| Arc::ptr_eq(permit[0].semaphore(), &client.permits[0]);
             let may_go = |permit: &Permits| matches!(refused, Refusal::All { .. }) || is_own(permit);
             let oldest = table.yielding.iter().find(|(_, (permit, _))| may_go(permit)).map(|(at, _)| *at);
@@ -200,9 +203,11 @@ impl Gate {
                 table.refusals += 1;
                 return Err(refused);
             };
+
             evicted.notify_one();
             table.evictions += 1;
         };
+
         table.accepted += 1;
         let kept = Mutex::new(vec![permit]);
         let gate = Arc::clone(self);

@@ -446,6 +446,7 @@ impl Config {
     ) -> Result<Config, ConfigError> {
         let usual = user_paths.and_then(|user_paths| user_paths.config.clone()).filter(|path| path.exists());
         let file = arguments.config.or(usual).as_deref().map(read_file).transpose()?.unwrap_or_default();
+
         let usual = user_paths.map(|UserPaths { data_dir, socket, docker_host, .. }| Raw {
             data_dir: data_dir.clone(),
             socket: socket.clone(),
@@ -453,12 +454,15 @@ impl Config {
             docker_host: docker_host.as_ref().map(|path| format!("unix://{}", path.display())),
             ..Raw::default()
         });
+
         let raw = arguments.raw.over(file).over(usual.unwrap_or_default());
         if user_paths.is_some() && (raw.socket.is_none() || raw.data_dir.is_none()) {
             return Err(ConfigError::NoSession);
         }
+
         let mut config =
             Config { is_of_user: user_paths.is_some(), ..Config::check(raw, host_name, processors)? };
+
         // Paths must be absolute: container processes have another working directory, and their mounts are compared with these
         // paths. Entering Docker's mount namespace also changes the daemon's own working directory.
         let token_file = config.cluster_store.as_mut().and_then(|store| store.token_file.as_mut());
@@ -467,6 +471,7 @@ impl Config {
             *path = std::path::absolute(&*path)
                 .map_err(|error| ConfigError::Read { path: path.clone(), error })?;
         }
+
         Ok(config)
     }
 
@@ -475,6 +480,7 @@ impl Config {
         let node_name = name.parse().map_err(|_| ConfigError::NodeName { name: name.into() })?;
         let cluster_store = cluster::check(&raw)?;
         let bip = pools::bip(&raw)?;
+
         let config = Config {
             commit: "unknown",
             is_detached: false,
@@ -526,6 +532,7 @@ impl Config {
             log_format: raw.log_format.unwrap_or(LogFormat::Text),
             log_level: raw.log_level.unwrap_or(LogLevel::Info),
         };
+
         if !(1..=64).contains(&config.workers) {
             return Err(ConfigError::Workers(config.workers));
         }
@@ -539,6 +546,7 @@ impl Config {
         if config.data_dir.as_os_str().is_empty() || config.socket.as_os_str().is_empty() {
             return Err(ConfigError::EmptyPath);
         }
+
         Ok(config)
     }
 

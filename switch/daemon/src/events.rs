@@ -27,13 +27,16 @@ pub async fn run(control: Control, docker: Docker, mut queue: mpsc::Receiver<Con
     ticks.set_missed_tick_behavior(MissedTickBehavior::Delay);
     let mut advertisements = tokio::time::interval(ADVERTISEMENT_INTERVAL);
     advertisements.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     let mut cluster = control.daemon.cluster.watch();
     // Apply any changes that occurred since recovery read the cluster state.
     cluster.mark_changed();
+
     let mut due = tokio::time::Instant::now();
     let mut is_due = false;
     let mut last_checked = None;
     let mut namespace_check = None;
+
     loop {
         tokio::select! {
             _ = ticks.tick() => {

@@ -220,6 +220,7 @@ impl Fabric {
     pub fn open(data_dir: &Path, translates: bool) -> Result<Fabric, FabricError> {
         let pin = pin::path(data_dir);
         let pin_failed = |error| FabricError::Pin { path: pin.clone(), error };
+
         let found = NetNs::open(&pin).ok();
         let is_new = found.is_none();
         let namespace = match found {
@@ -231,6 +232,7 @@ impl Fabric {
             }
         };
         netlink::mark(&namespace)?;
+
         let namespace = Arc::new(namespace);
         let mut fast = FastPath::open(Arc::clone(&namespace))?;
         if let Some(error) = fast.relay_error() {
@@ -240,6 +242,7 @@ impl Fabric {
                  available in this kernel: {error}; if you run such programs, use --ports tap"
             );
         }
+
         if is_new {
             if let Some(lost) = pin::lost(&pin) {
                 nat::remove_programs_of(lost);
@@ -250,9 +253,11 @@ impl Fabric {
             // reject their outbound packets.
             nat::remove(&namespace, &mut fast);
         }
+
         let has_nat = netlink::link(&namespace, nat::FABRIC_END)?.is_some();
         let before = fast.totals().unwrap_or_default();
         let tunnels_before = fast.tunnel_counts().unwrap_or_default();
+
         Ok(Fabric {
             lans: Mutex::new(lan::find(&namespace)?),
             replaces_maps: !is_new && fast.ports().next().is_none(),
@@ -299,22 +304,26 @@ impl Fabric {
             dataplane.tables().port(new.port).is_some_and(|(_, network)| network.kind == NetworkKind::Wire);
         let queue_frames = if is_wire { netlink::TX_QUEUE_FRAMES } else { SLOW_QUEUE_FRAMES };
         let (tap, interfaces) = self.pairs.open_tap(new, queue_frames)?;
+
         let mut fast = self.fast();
         fast.attach_port(new.port, interfaces)?;
         let before = fast.counts(new.port).ok().flatten().unwrap_or_default();
         let open = OpenPort::new(interfaces, new.settings, before);
         fast.nat().set_kept(new.port, keeps_connections(new.settings));
         lock(&self.pairs.ports).insert(new.port, open);
+
         // Read the forwarding tables only after inserting the port, so that no table update is missed.
         let tables = dataplane.tables();
         if !Arc::ptr_eq(&lock(&self.followed), &tables) {
             // The pending `follow` would skip this port if its entry changes back meanwhile, so let it update all ports.
             *lock(&self.followed) = Arc::default();
         }
+
         // Also update the other end of a wire, which was on the slow path while this end was missing.
         let changed = [Some(new.port), other_end(&tables, new.port)].into_iter().flatten();
         let known = |port| Some((port, entry(&fast, port, *lock(&self.pairs.ports).get(&port)?, &tables)?));
         let entries: Vec<_> = changed.filter_map(known).collect();
+
         // `follow` reports a failure, which concerns only networks with a parent interface.
         _ = fast.set_lan_members(lan::members(&tables));
         set_ports(&mut fast, &entries, &tables)?;
@@ -409,6 +418,7 @@ impl Fabric {
     fn follow_with(&self, also: Option<PortId>, dataplane: &Dataplane) {
         let mut fast = self.fast();
         self.is_follow_pending.store(false, Ordering::SeqCst);
+
         let tables = dataplane.tables();
         let before = std::mem::replace(&mut *lock(&self.followed), Arc::clone(&tables));
         let is_same = Arc::ptr_eq(&before, &tables);
@@ -420,9 +430,11 @@ impl Fabric {
             }
             None => lock(&self.pairs.ports).clone(),
         };
+
         let entries =
             ports.into_iter().filter_map(|(port, open)| Some((port, entry(&fast, port, open, &tables)?)));
         let entries: Vec<(PortId, PortEntry)> = entries.collect();
+
         if let Err(error) = fast.set_lan_members(lan::members(&tables)) {
             tracing::warn!(%error, "some containers will not receive frames from their LAN");
         }
@@ -431,18 +443,22 @@ impl Fabric {
             // The next call updates all ports.
             *lock(&self.followed) = Arc::default();
         }
+
         let device = *lock(&self.device);
         let far = device.map(|device| fast.set_remote_endpoints(&tunnel::far_endpoints(&tables), device));
         if let Some(Err(error)) = far {
             tracing::warn!(%error, "cannot update the fast path's remote endpoints");
         }
+
         if !is_same {
             fast.set_translated(self.translated(&tables));
         }
+
         // Containers that exited while no daemon was running may be detected only after startup.
         if let Err(error) = fast.remove_left(|port| tables.ports.contains_key(&port)) {
             tracing::warn!(%error, "cannot remove the kernel NAT entries of removed containers");
         }
+
         drop(fast);
         self.update_nat(dataplane);
     }
@@ -523,11 +539,13 @@ impl Fabric {
         // An earlier call may still be blocked by a change in progress.
         let Ok(mut mended) = self.mended.try_lock() else { return };
         let Mended::Until(last, age_s) = *mended else { return };
+
         let mut restored = Ok(());
         if NetNs::open(&self.pin).ok().as_ref() != Some(&*self.pairs.namespace) {
             tracing::warn!(path = %self.pin.display(), "the fast path's network namespace was unmounted; mounting it again");
             restored = pin::mount(&self.pairs.namespace, &self.pin);
         }
+
         *mended = Mended::Until(last, age_s + 1);
         if age_s + 1 == MENDED_EVERY_S {
             let after = last.map_or(Bound::Unbounded, Bound::Excluded);
@@ -539,9 +557,11 @@ impl Fabric {
             *mended = Mended::Until(next.last().copied().filter(|_| next.len() == MENDED_AT_ONCE), 0);
             restored = restored.and_then(|()| self.fast().repair(&next));
         }
+
         if let Err(error) = restored {
             tracing::warn!(%error, "cannot repair the fast path");
         }
+
         self.repair_nat();
     }
 
@@ -605,14 +625,17 @@ fn port_entry(id: PortId, open: OpenPort, tables: &Tables) -> Option<PortEntry> 
         _ if open.is_slow_one_way => ONLY_ANSWERS,
         _ => 0,
     };
+
     let other_end = other_end(tables, id);
     let is_alone = network.kind == NetworkKind::Wire && other_end.is_none();
     // A wire to another host carries VLAN-tagged frames too, so the limit is the tunnel's MTU.
     let mtu = if other_end == Some(FAR_END) { tables.tunnel_mtu } else { port.mtu };
+
     // The eBPF programs would accept the port's registered address without further checks.
     let mut addresses = port.ipv4.map(Into::into).into_iter().chain(port.ipv6.map(Into::into));
     let is_reserved =
         network.lan.as_ref().is_some_and(|lan| addresses.any(|ip| lan.reserves(&tables.outside, ip)));
+
     Some(PortEntry {
         port: Port { mtu, ..*port },
         is_slow: open.slow_because.is_some()

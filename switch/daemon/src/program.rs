@@ -45,8 +45,10 @@ fn version(commit: &str) -> &'static str {
 fn run(commit: &'static str) -> ExitCode {
     // This comes first, because ports that stayed in systemd's store after a failed start would accept clients and never answer.
     let received = handover::receive();
+
     // A log that reaches RLIMIT_FSIZE must not kill the daemon. Blocking a valid signal cannot fail.
     let _ = SigSet::from(Signal::SIGXFSZ).thread_block();
+
     let arguments = match config::parse::<Arguments>(std::env::args_os(), version(commit)) {
         Ok(arguments) => arguments,
         Err(error) if error.use_stderr() => {
@@ -57,6 +59,7 @@ fn run(commit: &'static str) -> ExitCode {
         }
         Err(help) => help.exit(),
     };
+
     let is_detached = arguments.detach;
     if is_detached {
         match detach() {
@@ -65,6 +68,7 @@ fn run(commit: &'static str) -> ExitCode {
             Err(error) => return fail(&format!("cannot run in the background: {error}")),
         }
     }
+
     let shim = ShimExecutable::locate();
     let served = load(arguments).and_then(|config| {
         shim?.select();
@@ -75,6 +79,7 @@ fn run(commit: &'static str) -> ExitCode {
         serve::run(Config { commit, is_detached, ..config })
     });
     handover::close_unclaimed();
+
     let Err(error) = served else { return ExitCode::SUCCESS };
     let reason = format!("{error:#}");
     let code = fail(&reason);
@@ -135,6 +140,7 @@ fn recover(words: impl Iterator<Item = OsString>, commit: &str) -> ExitCode {
         Ok(config) => config,
         Err(error) => return fail(&format!("{error:#}")),
     };
+
     if let Some(socket) = arguments.client_socket
         && !selects_daemon
         && resolve_links(&socket) != resolve_links(&config.socket)

@@ -69,6 +69,7 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
             made.map_err(|error| anyhow::anyhow!("cannot create the network {name}: {}", error.message))?;
         }
     }
+
     let before = control.snapshot();
     find_shims(control).await;
     finish_adoptions(control).await;
@@ -76,34 +77,42 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
     vm::remove_orphans(&control.daemon.config, &control.state());
     orphans::remove_from_host(&control.daemon, &control.state()).await;
     remove_exited(control).await;
+
     if let Some(host) = control.state().host_port().map(|host| host.id) {
         // A reboot gives the host a new network namespace, so the host's own switch port must be reconnected.
         notify(control, host, Event::NamespaceLost).await;
     }
+
     // At this point, containers that exited in the last reboot are marked as exited, and none has been restarted yet.
     if let Err(error) = move_bridge(control).await
         && let Some(warning) = subnets::unmet_bip(&control.daemon.config, &control.snapshot())
     {
         tracing::warn!(reason = %error.message, "{warning}");
     }
+
     check_namespaces(control);
     leave_to_podman(control).await;
+
     // Read the link state of the wire endpoints. After a timeout, the rest are read when the daemon starts monitoring them.
     let _ = tokio::time::timeout(QUIET, control.host.wire_ends.read_all()).await;
     // The clients of established connections must keep the addresses under which the containers know them.
     let routes = crate::host::foreign_routes::read_all(&control.daemon, &control.host.namespaces);
     let _ = tokio::time::timeout(QUIET, routes).await;
+
     follow_from_nothing(control).await;
     control.host.lans.update().await;
+
     // Notify third-party network drivers of the containers that exited while the daemon was down.
     for action in ends(before.view(), control.snapshot().view()) {
         Begun::default().push(&control.jobs, action, false, false);
     }
+
     // Queue the cleanup of orphaned interfaces last. It may block on an interface that another process holds open, and must not
     // delay the setup of valid interfaces.
     for container in control.state().containers().filter(|c| c.is_live() && c.owner().is_none()) {
         control.jobs.push((container.id, Part::Interfaces), HostJob::Clean);
     }
+
     let replaces_maps = control.daemon.fabric.as_ref().is_ok_and(Fabric::replaces_maps);
     control.jobs.settle(if replaces_maps { TAKE_OVER } else { STUCK }).await;
     let daemon = Arc::clone(&control.daemon);
@@ -111,9 +120,11 @@ pub async fn recover(control: &Control) -> anyhow::Result<()> {
         daemon.veth_ports().into_iter().for_each(|ports| ports.finish_take_over(&daemon.dataplane));
     })
     .await;
+
     docker::reclaim_after_reboot(control).await;
     task::spawn(release_inherited(control.clone()));
     publish_missing(control);
+
     let starts = control.state().containers().map(|c| finish_start(control.clone(), c.id)).collect();
     join_or_detach(starts).await;
     Ok(())
@@ -150,6 +161,7 @@ pub async fn open_namespaces(config: &Config, state: &State) -> Vec<Option<NetNs
         };
         paths.extend(path);
     }
+
     let opening = blocking(move || paths.iter().map(|path| NetNs::open(path).ok()).collect());
     // A timeout means that a file system hangs, so the namespaces are reported as unknown.
     tokio::time::timeout(QUIET, opening).await.unwrap_or_else(|_| vec![None])
@@ -173,6 +185,7 @@ async fn find_shims(control: &Control) {
     let state = control.state();
     let permits = Arc::new(Semaphore::new(ASKED_AT_ONCE));
     let mut asked = JoinSet::new();
+
     for container in state.containers().filter(|c| c.is_lab() && c.is_live()) {
         let control = control.clone();
         let id = container.id;
@@ -186,6 +199,7 @@ async fn find_shims(control: &Control) {
             control.daemon.wait_for(wanted, &reason, Pauses::USUAL, control.clone(), again);
         }));
     }
+
     join_or_detach(asked).await;
 }
 
@@ -205,8 +219,10 @@ async fn join_or_detach(mut asked: JoinSet<()>) {
 async fn finish_start(control: Control, id: ContainerId) {
     let is_running = control.state().container(&id).is_some_and(|c| c.phase == Phase::Running);
     let Some(shim) = control.daemon.shim(&id).filter(|shim| is_running && !shim.started()) else { return };
+
     // The command expects its interfaces, but must not wait forever for one that hangs.
     _ = tokio::time::timeout(TAKE_OVER, control.jobs.settle(TAKE_OVER)).await;
+
     let start = move |(control, shim): (Control, Arc<Shim>)| async move {
         let _ordered = control.order.turn(Subject::Container(id)).await;
         if !control.daemon.shim(&id).is_some_and(|current| Arc::ptr_eq(&current, &shim)) {
@@ -215,6 +231,7 @@ async fn finish_start(control: Control, id: ContainerId) {
         // The previous daemon's request may have arrived after all. The shim runs the command only once.
         shim.start().await.map_err(|error| format!("cannot start the container's command: {error}"))
     };
+
     let context = (control.clone(), shim);
     if let Err(reason) = start(context.clone()).await {
         control.daemon.wait_for(Wanted::Process(id), &reason, Pauses::USUAL, context, start);
@@ -248,6 +265,7 @@ async fn find_shim(control: &Control, id: ContainerId) -> Result<(), String> {
             ));
         }
     };
+
     record_exit(control, &id, exit).await;
     if vswitch_runtime::ran_before_boot(&dir) {
         restart_after_boot(control, &id);
@@ -285,10 +303,12 @@ fn remove_unknown(control: &Control) -> anyhow::Result<()> {
         tracing::warn!(%error, "cannot create {}", dir.display());
         return Ok(());
     }
+
     for entry in std::fs::read_dir(&dir)? {
         let entry = entry?;
         let id = entry.file_name().to_str().and_then(|name| name.parse::<ContainerId>().ok());
         let Some(id) = id else { continue };
+
         if control.state().container(&id).is_none() {
             let control = control.clone();
             task::spawn(async move {
@@ -300,6 +320,7 @@ fn remove_unknown(control: &Control) -> anyhow::Result<()> {
             });
         }
     }
+
     Ok(())
 }
 

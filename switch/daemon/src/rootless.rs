@@ -153,19 +153,23 @@ impl Rootless {
         if !self.makes_namespace() {
             return Ok(None);
         }
+
         let device = fs::OpenOptions::new().read(true).write(true).open(TUN);
         if let Err(error) = device {
             let is_there = error.kind() == ErrorKind::PermissionDenied;
             let remedy = if is_there { "chmod 0666 /dev/net/tun" } else { "modprobe tun" };
             bail!("cannot create interfaces because {TUN} cannot be opened (as root, run {remedy}): {error}");
         }
+
         if self == Rootless::Docker {
             return wait_for_engine().map(Some);
         }
+
         match vswitch_runtime::running_shims(&data_dir.join("containers")).next() {
             Some(shim) => join(shim).context("cannot enter the user namespace of the running containers")?,
             None => make()?,
         }
+
         // Mounts on the host still propagate into this namespace, but the containers' mounts do not propagate out.
         let none: Option<&str> = None;
         let slave = unshare(CloneFlags::CLONE_NEWNS)
@@ -200,12 +204,14 @@ fn join_engine() -> anyhow::Result<UserEngine> {
             file.display()
         )
     })?;
+
     let join = || -> anyhow::Result<UserEngine> {
         let root = fs::File::open("/")?.into();
         let [user, mounts] = ["user", "mnt"].map(|kind| fs::File::open(format!("/proc/{engine}/ns/{kind}")));
         let mounts = mounts?;
         let own = NetNs::of_pid(engine)?;
         let environment = fs::read(format!("/proc/{engine}/environ"))?;
+
         setns(user?, CloneFlags::CLONE_NEWUSER)?;
         setns(mounts, CloneFlags::CLONE_NEWNS)?;
 
@@ -215,6 +221,7 @@ fn join_engine() -> anyhow::Result<UserEngine> {
             Ok(None) => (own, Some("it does not belong to Docker's user namespace".into())),
             Err(error) => (own, Some(error.to_string())),
         };
+
         let fault = reason.map(|reason| {
             format!(
                 "cannot use the network namespace of rootless Docker ({reason}), so its containers cannot start in vswitch \
@@ -223,6 +230,7 @@ fn join_engine() -> anyhow::Result<UserEngine> {
         });
         Ok(UserEngine { network: Arc::new(network), fault, root })
     };
+
     join().with_context(|| format!("cannot enter the namespaces of Docker (pid {engine})"))
 }
 
@@ -253,11 +261,13 @@ fn make() -> anyhow::Result<()> {
         .stderr(Stdio::piped())
         .spawn()
         .context("cannot start a process")?;
+
     if let Err(error) = unshare(CloneFlags::CLONE_NEWUSER) {
         drop(mapper.stdin.take());
         let _ = mapper.wait();
         bail!("{}", why_not(error));
     }
+
     if let Err(reason) = mapped(mapper) {
         let _ =
             writeln!(std::io::stderr(), "vswitchd: user changes in containers are only pretended: {reason}");
@@ -314,12 +324,14 @@ pub fn map_ids(process: &str) -> anyhow::Result<()> {
     if std::io::stdin().read(&mut [0])? == 0 {
         return Ok(());
     }
+
     let uid = getuid();
     let name = User::from_uid(uid).ok().flatten().map(|user| user.name).unwrap_or_default();
     let files = ["/etc/subuid", "/etc/subgid"].map(|file| text::read(file).unwrap_or_default());
     let [uids, gids] = [&[][..], &["-g"]].map(|option| listed(option, &name));
     let [uid_file, gid_file] = files.each_ref().map(|text| ranges(text, &name, uid));
     let maps = [uids.unwrap_or(uid_file), gids.unwrap_or(gid_file)];
+
     if maps.iter().any(Vec::is_empty) {
         let first = files.iter().map(|text| first_free(text)).max().unwrap_or(FIRST_ID);
         let range = format!("{first}-{}", first + IDS - 1);
@@ -327,6 +339,7 @@ pub fn map_ids(process: &str) -> anyhow::Result<()> {
             "this user has no subordinate IDs; as root, run usermod --add-subuids {range} --add-subgids {range} {name}"
         );
     }
+
     let own = [uid.as_raw(), getgid().as_raw()];
     let programs = [("newuidmap", "/etc/subuid"), ("newgidmap", "/etc/subgid")];
     for (((program, file), ranges), own) in programs.into_iter().zip(maps).zip(own) {

@@ -62,6 +62,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
     limits::raise_descriptors(None);
     let lock = socket::lock_data_dir(&config.data_dir)?;
     let replica = Replica::open(&config.data_dir.join(disk::JOURNAL))?;
+
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .worker_threads(2)
         .thread_name("vswitch-control")
@@ -69,6 +70,7 @@ pub fn run(config: Config) -> anyhow::Result<()> {
         .enable_all()
         .build()
         .context("cannot start the control threads")?;
+
     let served = runtime.block_on(serve_until_signal(config, replica));
     // The daemon may have failed without a signal, or started another idle thread since the signal.
     schedule::stop_using_idle_time();
@@ -123,13 +125,16 @@ pub fn start_log(config: &Config) {
         LogLevel::Debug => tracing::Level::DEBUG,
         LogLevel::Trace => tracing::Level::TRACE,
     };
+
     // netlink_packet_route warns about every attribute of a newer kernel that it does not know.
     let levels =
         Targets::new().with_default(level).with_target("netlink_packet_route", tracing::Level::ERROR);
+
     // The subscriber would report a failed write with `eprintln!`, which panics on a full disk.
     let lines = tracing_subscriber::fmt::layer().log_internal_errors(false);
     let lines = lines.with_writer(std::io::stderr).with_target(false);
     let log = tracing_subscriber::registry().with(levels);
+
     match config.log_format {
         LogFormat::Text if journal::is_standard_error() => {
             log.with(lines.with_ansi(false).without_time().with_writer(journal::Lines)).init();
@@ -144,8 +149,10 @@ async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<
     let mut terminate = signal(SignalKind::terminate()).context("cannot wait for SIGTERM")?;
     let mut interrupt = signal(SignalKind::interrupt()).context("cannot wait for SIGINT")?;
     successor::await_request().context("cannot wait for SIGWINCH")?;
+
     // Check for another daemon on this socket before starting anything that could disturb it.
     socket::refuse_served(&config.socket).await?;
+
     let (stop, stopping) = watch::channel(false);
     let mut serving = task::spawn(serve(config.clone(), replica, stopping));
     tokio::select! {
@@ -153,10 +160,12 @@ async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<
         _ = terminate.recv() => {}
         _ = interrupt.recv() => {}
     }
+
     schedule::stop_using_idle_time();
     stop_containers_without_scope(&config).await;
     tracing::info!("stopping; containers keep running");
     stop.send_replace(true);
+
     match tokio::time::timeout(STOP_TIMEOUT, &mut serving).await {
         Ok(served) => served.context("the control task failed")?,
         Err(_) => {
@@ -169,12 +178,14 @@ async fn serve_until_signal(config: Config, replica: Replica) -> anyhow::Result<
 async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<bool>) -> anyhow::Result<()> {
     let (events, queue) = mpsc::channel(QUEUE_MAX);
     let (vitals, mut failures) = vitals();
+
     let fdb = Arc::new(Fdb::new(fdb_config(&config)));
     take_over_fabric(&config, replica.state()).await;
     let fabric = open_fabric(&config)?;
     let rootless = open_rootless_fabric(&config)?;
     let (divert, nat) = fabric.as_ref().ok().map(|fabric| (fabric.divert(), fabric.nat())).unzip();
     let divert = divert.or_else(|| rootless.iter().flatten().map(RootlessFabric::divert).next());
+
     let dataplane = start_dataplane(&config, Arc::clone(&fdb), divert, nat, events.clone(), vitals.clone())?;
     let cluster = cluster::start(&config, vitals.clone()).await?;
     let state = Arc::clone(replica.state());
@@ -187,6 +198,7 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
     host_addresses::refresh(&daemon).await;
     host_addresses::await_address(&daemon);
     let mut keepers = start_early_keepers(&daemon, &vitals).await;
+
     let control = Control::new(replica, Arc::clone(&daemon), events);
     tokio::select! {
         recovered = recover(&control) => recovered?,
@@ -196,14 +208,17 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
             return Ok(());
         }
     }
+
     control.open();
     docker::readiness::read_at_startup(&daemon).await;
     // Start answering other nodes' queries only after recovery, because all ports are down until then.
     responder::answer_nodes(&control);
     restart_all(&control);
+
     let serving = http::serve(listener, control.clone());
     let server = tokio::spawn(vitals.clone().watch("the API server", serving));
     serve_metrics(&mut keepers, metrics, &control, &vitals);
+
     let docker = Docker::new(control.clone());
     let plugin = docker::start(docker.clone(), &vitals).await?;
     announce_ready(&control.daemon.config);
@@ -216,21 +231,25 @@ async fn serve(config: Config, replica: Replica, mut stopping: watch::Receiver<b
         _ = stopping.wait_for(|stop| *stop) => Ok(()),
         Some(failure) = failures.recv() => Err(anyhow!("{failure}; containers keep running, start vswitchd again")),
     };
+
     let _ = sd_notify::notify(&[sd_notify::NotifyState::Stopping]);
     server.abort();
     // The control loop keeps running during this call, because pending requests may depend on it.
     if tokio::time::timeout(STOP_TIMEOUT, control.finish()).await.is_err() {
         tracing::warn!("some requests are unfinished; they will be completed at the next start");
     }
+
     looping.abort();
     keepers.abort_all();
     allocator::store_missing(&control).await;
     daemon.blocking(crate::host::ports::save_udp_clients).await;
+
     plugin.stop();
     daemon.blocking(move |_| docker.save_addresses()).await;
     if tokio::time::timeout(RETIREMENT, cluster.shut_down()).await.is_err() {
         tracing::warn!("timed out notifying the other nodes of the shutdown; they will detect it");
     }
+
     control.host.removals.finish().await;
     daemon.veth_ports().into_iter().for_each(VethPorts::close);
     if outcome.is_ok() {
@@ -284,6 +303,7 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
         let renaming = cluster::follow_host_name(control.daemon.cluster.clone());
         keepers.spawn(vitals.clone().watch("the task that tracks this host's name", renaming));
     }
+
     let namespaces = Arc::clone(&control.host.namespaces);
     keepers.spawn(lost_connections::reset_all(Arc::clone(&control.daemon), namespaces));
     let moving = cluster::address::follow(control.clone());
@@ -298,11 +318,13 @@ fn start_keepers(keepers: &mut JoinSet<()>, control: &Control, vitals: &Vitals) 
     keepers.spawn(vitals.clone().watch("the task that checks the paths to other nodes", peers));
     let lans = crate::endpoints::lan::keep(control.clone());
     keepers.spawn(vitals.clone().watch("the task that keeps networks connected to their LANs", lans));
+
     if control.daemon.config.dns_proxy {
         let proxies =
             crate::host::podman_dns::keep(Arc::clone(&control.daemon), Arc::clone(&control.host.namespaces));
         keepers.spawn(vitals.clone().watch("the task that starts DNS proxies for Podman", proxies));
     }
+
     let routes =
         crate::host::foreign_routes::keep(Arc::clone(&control.daemon), Arc::clone(&control.host.namespaces));
     keepers.spawn(vitals.clone().watch("the task that reads the routes of containers", routes));
@@ -350,6 +372,7 @@ fn open_fabric(config: &Config) -> anyhow::Result<Result<Fabric, String>> {
     if !config.may_have_veth() && !Fabric::exists(&config.data_dir) {
         return Ok(Err(NO_OFFLOADS.into()));
     }
+
     match Fabric::open(&config.data_dir, config.gateway == Gateway::Auto) {
         Err(error) if config.ports == Ports::Veth => Err(error).context(NO_VETH),
         Err(error) => {
@@ -401,6 +424,7 @@ fn start_dataplane(
 ) -> anyhow::Result<Dataplane> {
     let limit = config.storm_limit.and_then(NonZeroU32::new);
     let storm = limit.map(|limit| StormLimit { frames_per_s: limit, burst: limit });
+
     let config = DataplaneConfig {
         workers: NonZeroUsize::new(config.workers as usize).context("at least one worker is required")?,
         engine: match config.engine {
@@ -422,5 +446,6 @@ fn start_dataplane(
         }),
         vitals,
     };
+
     Dataplane::start(config).context("cannot start the workers")
 }

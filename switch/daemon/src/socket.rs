@@ -30,6 +30,7 @@ pub fn lock_data_dir(dir: &Path) -> anyhow::Result<Flock<File>> {
         .mode(0o700)
         .create(dir)
         .with_context(|| format!("cannot create the data directory {}", dir.display()))?;
+
     let path = dir.join("lock");
     let file = OpenOptions::new()
         .create(true)
@@ -42,6 +43,7 @@ pub fn lock_data_dir(dir: &Path) -> anyhow::Result<Flock<File>> {
             _ => Err(error),
         })
         .with_context(|| format!("cannot open {}", path.display()))?;
+
     match Flock::lock(file, FlockArg::LockExclusiveNonblock) {
         Ok(lock) => {
             // Overwrite before truncating, so that the file keeps its block on a full disk.
@@ -86,6 +88,7 @@ pub async fn listen(path: &Path, group: Option<&str>) -> anyhow::Result<UnixList
     if let Some(parent) = path.parent().filter(|parent| !parent.as_os_str().is_empty()) {
         std::fs::create_dir_all(parent).with_context(|| format!("cannot create {}", parent.display()))?;
     }
+
     refuse_served(path).await?;
     if path.exists() {
         // An empty file, such as one from mktemp(1), holds nothing that could be lost.
@@ -95,11 +98,13 @@ pub async fn listen(path: &Path, group: Option<&str>) -> anyhow::Result<UnixList
         std::fs::remove_file(path)
             .with_context(|| format!("cannot replace the stale socket {}", path.display()))?;
     }
+
     // No other user may connect in the moment between bind and chmod.
     let before = umask(Mode::from_bits_truncate(0o177));
     let bound = UnixListener::bind(path);
     umask(before);
     let listener = bound.with_context(|| format!("cannot listen on {}", path.display()))?;
+
     chown(path, None, gid).with_context(|| format!("cannot change the group of {}", path.display()))?;
     // In rootless mode, grant no group access by default, because the user's primary group may have other members.
     let mode = if group.is_none() && is_in_user_namespace() { 0o600 } else { 0o660 };

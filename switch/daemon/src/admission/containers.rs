@@ -31,6 +31,7 @@ pub fn refuse_container_client(control: &Control, client: &UnixStream) -> Result
     if namespaces.is_empty() {
         return Ok(());
     }
+
     let state = control.state();
     let is_around = |pid: i32| PidNsId::of(pid).is_ok_and(|namespace| namespaces.contains(&namespace));
     let shims = control.daemon.shims().clone();
@@ -42,6 +43,7 @@ pub fn refuse_container_client(control: &Control, client: &UnixStream) -> Result
         let message = "vswitchd does not know yet which container this process is in; try again";
         return Err(error(ErrorKind::Failed, message));
     };
+
     let socket = client.local_addr().ok();
     let socket = socket.as_ref().and_then(|address| address.as_pathname());
     let container = state.container(id);
@@ -49,6 +51,7 @@ pub fn refuse_container_client(control: &Control, client: &UnixStream) -> Result
     if socket.is_some_and(|socket| shows(binds.unwrap_or_default(), socket)) {
         return Ok(());
     }
+
     let name = container.map_or_else(|| id.short(), |container| container.name.to_string());
     let socket = socket.unwrap_or(&control.daemon.config.socket).display();
     let message = format!(

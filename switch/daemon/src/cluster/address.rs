@@ -45,6 +45,7 @@ pub async fn for_new_cluster(
 pub async fn specified(daemon: &Arc<Daemon>, requested: Option<&str>) -> Result<Option<OwnAddress>, Error> {
     let Some(requested) = requested else { return require_address(daemon).await.map(|()| None) };
     let address = resolve(requested).await?;
+
     if let Some(listen) = daemon.config.listen {
         let (flag, configured) =
             daemon.config.advertise.map_or(("--listen", listen), |other| ("--advertise", other));
@@ -56,10 +57,12 @@ pub async fn specified(daemon: &Arc<Daemon>, requested: Option<&str>) -> Result<
         }
         return require_address(daemon).await.map(|()| None);
     }
+
     host_addresses::refresh(daemon).await;
     if daemon.host_addresses().host.iter().any(|prefix| prefix.contains(&address.ip())) {
         return Ok(Some(local(address)));
     }
+
     let any: IpAddr =
         if address.is_ipv4() { Ipv4Addr::UNSPECIFIED.into() } else { Ipv6Addr::UNSPECIFIED.into() };
     Ok(Some(OwnAddress { listen: SocketAddr::new(any, address.port()), advertise: Some(address) }))
@@ -87,12 +90,14 @@ pub async fn by_route(nodes: &[SocketAddr]) -> Result<Vec<(OwnAddress, Vec<Socke
         let Some(ip) = route.and_then(|route| stable_source(route.source?, &route.link.name, &stable)) else {
             continue;
         };
+
         let own = local(SocketAddr::new(ip, NODE_PORT));
         match groups.iter_mut().find(|(other, _)| *other == own) {
             Some((_, group)) => group.push(node),
             None => groups.push((own, vec![node])),
         }
     }
+
     match nodes.first() {
         Some(node) if groups.is_empty() => Err(error(
             ErrorKind::Failed,
@@ -121,8 +126,10 @@ pub async fn follow(control: Control) {
     let mut checked = None;
     let mut checks = interval(FOLLOW_INTERVAL);
     checks.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         checks.tick().await;
+
         let mobility = daemon.cluster.mobility();
         let here = daemon.host_addresses();
         let may_move =
@@ -130,6 +137,7 @@ pub async fn follow(control: Control) {
         let own =
             daemon.cluster.own_address().filter(|_| mobility.is_automatic && daemon.config.listen.is_none());
         let Some(own) = own.filter(|_| may_move && checked.as_ref() != Some(&here)) else { continue };
+
         let mut others = daemon.cluster.peer_addresses();
         others.truncate(LISTED_MAX);
         let routes = by_route(&others).await.unwrap_or_default();
@@ -137,6 +145,7 @@ pub async fn follow(control: Control) {
             checked = Some(here);
             continue;
         }
+
         // While a VPN is down, packets for the other nodes take the default route. Using its source address would send VXLAN to
         // the internet, so a route counts only if a node answers on it.
         let mut working = None;
@@ -147,6 +156,7 @@ pub async fn follow(control: Control) {
             }
         }
         let Some(address) = working else { continue };
+
         tracing::info!("this host has moved from {} to {}", own.listen.ip(), address.ip());
         if let Err(error) = daemon.cluster.move_to(local(address)).await {
             tracing::warn!("cannot move this node to {address}: {error}");
@@ -182,6 +192,7 @@ async fn resolve(requested: &str) -> Result<SocketAddr, Error> {
         ))
     };
     let parsed: HostPort = requested.parse().map_err(|_| unusable("is malformed"))?;
+
     if let Some(address) = parsed.as_ip() {
         let is_unusable = match address.ip() {
             IpAddr::V4(ip) => ip.is_unspecified() || ip.is_multicast() || ip.is_broadcast(),
@@ -189,11 +200,13 @@ async fn resolve(requested: &str) -> Result<SocketAddr, Error> {
         };
         return if is_unusable { Err(unusable("is not a routable unicast address")) } else { Ok(address) };
     }
+
     let addresses = query(netlink::stable_addresses).await?;
     let of_interface: Vec<_> = addresses.iter().filter(|address| address.interface == parsed.host).collect();
     if of_interface.is_empty() {
         return Err(unusable("is not an interface that is up and has a suitable address"));
     }
+
     let ip = only_address(&of_interface, &format!("interface {}", parsed.host))?;
     Ok(SocketAddr::new(ip, parsed.port))
 }
@@ -223,6 +236,7 @@ fn only_address(addresses: &[&StableAddress], owner: &str) -> Result<IpAddr, Err
     let has_ipv4 = |name: &str| addresses.iter().any(|other| other.interface == name && other.ip.is_ipv4());
     let preferred: Vec<_> =
         addresses.iter().filter(|address| address.ip.is_ipv4() || !has_ipv4(&address.interface)).collect();
+
     match preferred.as_slice() {
         [only] => Ok(only.ip),
         [] => Err(invalid(format!(

@@ -65,6 +65,7 @@ async fn join(daemon: &Arc<Daemon>, store: &ClusterStore) -> Result<(), String> 
     if let Some(address) = daemon.config.listen.and_then(|_| missing_address(daemon)) {
         return Err(Setback::NoAddress(address).to_string());
     }
+
     match attempt(daemon, store).await {
         Ok(()) | Err(Setback::Cluster(ClusterError::InACluster(_))) => Ok(()),
         Err(setback) if setback.is_final() => {

@@ -69,10 +69,12 @@ pub(crate) async fn restore(
         ),
         chosen => (chosen?, None),
     };
+
     let founded = daemon.cluster.restore(snapshot, chosen).await.map_err(cluster_failed)?;
     if chosen.is_some() {
         address::record_choice(daemon, advertise_addr.is_none());
     }
+
     Ok(ClusterFounded {
         warnings: unreachable.or(address::nat_warning(daemon)).into_iter().collect(),
         ..founded
@@ -93,6 +95,7 @@ pub(crate) async fn join(
         let chosen = address::specified(daemon, request.advertise_addr.as_deref()).await?;
         return Ok(daemon.cluster.join(request, chosen).await);
     }
+
     // A host name can resolve to both IPv4 and IPv6 addresses. This node must use the IP version on which the cluster responds.
     let mut outcome = Err(ClusterError::NoAddress);
     for (chosen, addresses) in address::by_route(&request.addresses).await? {
@@ -101,6 +104,7 @@ pub(crate) async fn join(
             break;
         }
     }
+
     if outcome.is_ok() {
         address::record_choice(daemon, true);
     }
@@ -138,6 +142,7 @@ pub fn recover_cluster(config: &Config) -> anyhow::Result<String> {
     if !dir.is_dir() {
         bail!("there is no data directory {}; specify it with --data-dir", dir.display());
     }
+
     let _lock = socket::lock_data_dir(dir).map_err(|error| match error.downcast::<socket::InUse>() {
         Ok(socket::InUse { pid, dir }) => anyhow::anyhow!(
             "the daemon (pid {pid}) is still running on {}; stop it first, together with vswitchd-docker.socket if you have that unit \
@@ -146,6 +151,7 @@ pub fn recover_cluster(config: &Config) -> anyhow::Result<String> {
         ),
         Err(other) => other,
     })?;
+
     let node = match service::recover(&settings(config)) {
         Err(ClusterError::NotInACluster) => {
             bail!(
@@ -155,6 +161,7 @@ pub fn recover_cluster(config: &Config) -> anyhow::Result<String> {
         }
         recovered => recovered?.0,
     };
+
     let kept = dir.join("cluster/log.before-recovery");
     Ok(format!(
         "Node {node} is now the only member of its cluster. The previous log is kept in {}.\nStart vswitchd again, after vswitchd-docker.socket if you stopped it. All other nodes, including learners, are now refused: run 'vswitchctl cluster leave --force' on them, then join them again.",
@@ -188,6 +195,7 @@ pub async fn leave(cluster: &ClusterHandle, force: bool) -> Result<(), Error> {
 fn check_unused(cluster: &ClusterHandle) -> Result<(), Error> {
     let Some(node) = cluster.node() else { return Ok(()) };
     let state = cluster.state();
+
     let containers: BTreeSet<&str> =
         state.leases_of(node).map(|lease| lease.container_name.as_str()).collect();
     if !containers.is_empty() {
@@ -197,6 +205,7 @@ fn check_unused(cluster: &ClusterHandle) -> Result<(), Error> {
             list(containers)
         )));
     }
+
     let is_last = state.nodes().all(|other| other.id == node);
     if is_last && state.networks().next().is_some() {
         let networks = list(state.networks().map(|network| network.name.as_str()));
@@ -205,6 +214,7 @@ fn check_unused(cluster: &ClusterHandle) -> Result<(), Error> {
              first, or leave with --force"
         )));
     }
+
     Ok(())
 }
 

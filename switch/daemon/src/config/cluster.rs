@@ -94,6 +94,7 @@ pub(super) fn check(raw: &Raw) -> Result<Option<ClusterStore>, Mistake> {
     {
         return Err(Mistake::Everywhere(listen));
     }
+
     let ips = [
         ("listen", raw.listen.map(|listen| listen.0.ip()).filter(|ip| !ip.is_unspecified())),
         ("advertise", raw.advertise.map(|advertise| advertise.0.ip())),
@@ -104,6 +105,7 @@ pub(super) fn check(raw: &Raw) -> Result<Option<ClusterStore>, Mistake> {
             return Err(Mistake::NotOneHost { key, ip });
         }
     }
+
     if raw.vxlan_port == Some(0) {
         return Err(Mistake::VxlanPort);
     }
@@ -113,6 +115,7 @@ pub(super) fn check(raw: &Raw) -> Result<Option<ClusterStore>, Mistake> {
     if raw.advertise.is_some() && raw.listen.is_none() {
         return Err(Mistake::NotListening);
     }
+
     match (&raw.cluster_store, &raw.join_token_file) {
         (Some(RaftStore(nodes)), token_file) => {
             Ok(Some(ClusterStore { nodes: nodes.clone(), token_file: token_file.clone() }))

@@ -34,8 +34,10 @@ impl FromStr for AddressPool {
                 _ => return Err(format!("{field:?} is neither base=PREFIX nor size=LENGTH")),
             }
         }
+
         let how = || format!("{text:?} is not an address pool; write it as base=10.10.0.0/16,size=24");
         let (base, size) = base.zip(size).ok_or_else(how)?;
+
         let sizes = match base {
             IpNet::V4(_) => 8..=30,
             IpNet::V6(_) => 16..=126,
@@ -46,6 +48,7 @@ impl FromStr for AddressPool {
         if !sizes.contains(&size) || size < base.prefix_len() {
             return Err(format!("the size {size} is not a valid prefix length for subnets of {base}"));
         }
+
         Ok(AddressPool { base, size })
     }
 }

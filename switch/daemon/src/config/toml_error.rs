@@ -16,6 +16,7 @@ pub(super) fn describe(text: &str, error: &toml::de::Error) -> String {
 
 fn reword(message: &str) -> String {
     let (found, expected) = message.rsplit_once(", expected ").unwrap_or((message, ""));
+
     if found.starts_with("unknown field") {
         return format!("unknown key; expected {expected} (the long flags in vswitchd --help)");
     }
@@ -25,10 +26,12 @@ fn reword(message: &str) -> String {
     if found.starts_with("invalid type") || found.starts_with("invalid value") {
         return format!("expected {}", describe_type(expected));
     }
+
     // The toml crate says this about a setting with named values, if the value is not a string.
     if found.starts_with("wanted ") {
         return "expected one of the values in vswitchd --help, in quotes".into();
     }
+
     message.lines().next().unwrap_or_default().into()
 }
 

@@ -123,15 +123,18 @@ pub async fn begin(
         end: Arc::default(),
     };
     let number = register(&recorder.end);
+
     let mut head = Vec::new();
     pcapng::section(&mut head);
     // The channel is still empty, so this does not block.
     let _ = recorder.chunks.send(head).await;
+
     let control = control.clone();
     let Some(reference) = of else {
         tokio::spawn(record_drops(control, recorder, limits.duration));
         return Ok((number, blocks));
     };
+
     let scope = find(&control.snapshot(), reference)?;
     let mut interfaces = Interfaces::new(control.clone(), scope, recorder.clone());
     if let Err(refused) = interfaces.follow().await {
@@ -140,10 +143,12 @@ pub async fn begin(
         interfaces.end().await;
         return Err(refused);
     }
+
     if interfaces.open.is_empty() {
         let message = format!("{reference} has no active vswitch interface: start a container first");
         return Err(error(ErrorKind::Conflict, message));
     }
+
     tokio::spawn(async move {
         let mut revisions = control.daemon.revisions();
         let following = async {
@@ -153,9 +158,11 @@ pub async fn begin(
                 }
             }
         };
+
         until_end(&recorder, limits.duration, following).await;
         interfaces.end().await;
     });
+
     Ok((number, blocks))
 }
 
@@ -200,6 +207,7 @@ async fn until_end(recorder: &Recorder, duration: Option<Duration>, work: impl F
 /// Looks up `reference` as `CONTAINER:INTERFACE`, as a container, and then as a network.
 fn find(seen: &Snapshot, reference: &str) -> Result<Scope, Error> {
     let view = seen.view();
+
     // The network `host` has no interfaces.
     if view.local.means_host(reference) {
         return find_container(view, reference).map(|host| Scope::Container(*host.shown_id()));
@@ -207,6 +215,7 @@ fn find(seen: &Snapshot, reference: &str) -> Result<Scope, Error> {
     if let Some((container, link)) = reference.rsplit_once(':') {
         return find_link(seen, container, link).map(|(container, network)| Scope::Link(container, network));
     }
+
     match view.find_object(reference) {
         Ok(Object::Container(container)) => Ok(Scope::Container(*container.shown_id())),
         // `find_network` rejects a name that two networks share.
@@ -241,6 +250,7 @@ impl Interfaces {
         let present = present(seen.view(), self.scope);
         self.open.retain(|port, _| present.iter().any(|(_, interface)| interface.port == *port));
         while self.readers.try_join_next().is_some() {}
+
         let mut blocks = Vec::new();
         let mut opened = Vec::new();
         let mut result = Ok(());
@@ -248,6 +258,7 @@ impl Interfaces {
             if self.open.contains_key(&interface.port) {
                 continue;
             }
+
             let Ok(permit) = PERMITS.try_acquire() else {
                 let message = format!(
                     "at most {INTERFACES_MAX} interfaces can be captured at once: capture a single container, or stop another \
@@ -256,6 +267,7 @@ impl Interfaces {
                 result = Err(error(ErrorKind::Busy, message));
                 break;
             };
+
             let socket = match Source::open(&self.control, container, interface).await {
                 Ok(socket) => socket,
                 // Continue with the other interfaces.
@@ -264,15 +276,18 @@ impl Interfaces {
                     continue;
                 }
             };
+
             let name = format!("{} of {}", interface.name(), container.name);
             pcapng::interface(&mut blocks, &name, self.recorder.frame_bytes_max);
             opened.push((interface.port, socket, permit));
         }
+
         // Send all interface blocks in one chunk, before any frame: the client is not reading yet, and the channel holds only a
         // few chunks.
         if !blocks.is_empty() && self.recorder.chunks.send(blocks).await.is_err() {
             return Ok(());
         }
+
         let reader = READER.as_ref().map_or_else(Handle::current, |reader| reader.handle().clone());
         for (port, socket, permit) in opened {
             let (keep, end) = oneshot::channel();
@@ -280,6 +295,7 @@ impl Interfaces {
             self.readers.spawn_on(read(socket, permit, self.count, self.recorder.clone(), end), &reader);
             self.count += 1;
         }
+
         result
     }
 
@@ -297,6 +313,7 @@ fn present(view: View<'_>, scope: Scope) -> Vec<(&Container, &Interface)> {
         Scope::Container(_) => true,
     });
     let interfaces = networks.flat_map(|network| view.interfaces_in(&network.id));
+
     let of = interfaces.filter_map(|(endpoint, interface)| {
         let container = view.local.container(&endpoint.container)?;
         let is_wanted = match scope {
@@ -306,6 +323,7 @@ fn present(view: View<'_>, scope: Scope) -> Vec<(&Container, &Interface)> {
         };
         (is_wanted && container.is_live()).then_some((container, interface))
     });
+
     // One end of a wire sees both directions, in order.
     let is_wire = |id| view.network(id).is_some_and(|network| network.kind == NetworkKind::Wire);
     of.take(if matches!(&scope, Scope::Network(id) if is_wire(id)) { 1 } else { usize::MAX }).collect()
@@ -380,9 +398,11 @@ async fn read(
     mut end: oneshot::Receiver<()>,
 ) {
     let Ok(socket) = watch(socket) else { return };
+
     let mut buffer = vec![0; VNET_BYTES + recorder.frame_bytes_max as usize];
     let mut is_open = true;
     let mut lost = 0;
+
     while is_open {
         // While the client is slow, leave frames in the socket, so that this task can still stop when the endpoint is removed.
         let next = async { Some((socket.readable().await.ok()?, recorder.chunks.reserve().await.ok()?)) };
@@ -392,6 +412,7 @@ async fn read(
             next = next => next,
         };
         let Some((mut ready, queue)) = next else { return };
+
         let mut chunk = Vec::new();
         while is_open && chunk.len() < CHUNK_BYTES {
             let Some(received) = next_frame(socket.get_ref(), &mut buffer) else {
@@ -400,16 +421,19 @@ async fn read(
             };
             is_open = recorder.record(interface, received, &mut buffer, &mut chunk);
         }
+
         // Report losses as they occur, because a client that disconnects never receives the final block.
         let more = u64::from(socket.get_ref().take_losses());
         lost += more;
         if more > 0 {
             pcapng::statistics(&mut chunk, interface, nanoseconds(SystemTime::now()), lost);
         }
+
         if !chunk.is_empty() {
             queue.send(chunk);
         }
     }
+
     // Include the frames that were queued before the capture stopped. Their timestamps cannot identify them: the kernel enables
     // timestamps only some time after the socket is opened, and stamps earlier frames when they are read.
     is_open &= socket.get_ref().stop();
@@ -418,6 +442,7 @@ async fn read(
         is_open = recorder.record(interface, received, &mut buffer, &mut block);
     }
     lost += u64::from(socket.get_ref().take_losses());
+
     // Close the socket first: it keeps the container's namespace alive, and the client may be slow.
     drop((socket, permit));
     pcapng::statistics(&mut block, interface, nanoseconds(SystemTime::now()), lost);
@@ -449,6 +474,7 @@ impl Recorder {
         if !self.takes_another() {
             return false;
         }
+
         let stored = received.bytes.min(buffer.len());
         let Some((header, frame)) = buffer[..stored].split_first_chunk_mut::<VNET_BYTES>() else {
             return true;
@@ -456,6 +482,7 @@ impl Recorder {
         if stored == received.bytes {
             complete_checksum(header, frame);
         }
+
         let direction = if received.is_outgoing { Direction::Outbound } else { Direction::Inbound };
         let tagged = received.vlan_tag.and_then(|tag| with_tag(frame, tag, self.frame_bytes_max as usize));
         let tag_bytes = received.vlan_tag.map_or(0, |tag| tag.len());
@@ -467,6 +494,7 @@ impl Recorder {
             direction: Some(direction),
             comment: "",
         };
+
         pcapng::frame(chunk, &captured);
         true
     }
@@ -508,10 +536,12 @@ fn complete_checksum(header: &[u8; VNET_BYTES], frame: &mut [u8]) {
 /// Captures the first bytes of each dropped frame, with the drop reason as a comment, until the capture stops.
 async fn record_drops(control: Control, recorder: Recorder, duration: Option<Duration>) {
     let mut last = control.daemon.dataplane.drops_after(0).last().map_or(0, |note| note.number);
+
     let mut head = Vec::new();
     pcapng::interface(&mut head, "dropped frames", recorder.frame_bytes_max);
     // The channel still has free capacity, so this does not block.
     let _ = recorder.chunks.send(head).await;
+
     let following = async {
         // Reserve channel capacity before reading the drops, so that none are lost when the capture stops.
         while let Ok(queue) = recorder.chunks.reserve().await {
@@ -520,6 +550,7 @@ async fn record_drops(control: Control, recorder: Recorder, duration: Option<Dur
         }
     };
     until_end(&recorder, duration, following).await;
+
     if let Ok(queue) = recorder.chunks.reserve().await {
         send_drops(&control, &recorder, &mut last, queue);
     }

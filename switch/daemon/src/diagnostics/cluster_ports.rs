@@ -29,6 +29,7 @@ pub async fn warnings(daemon: &Arc<Daemon>, reference: &str) -> Vec<String> {
     let seen = daemon.snapshot();
     let Ok(container) = find_container(seen.view(), reference) else { return Vec::new() };
     let ports = of_cluster(&container.ports);
+
     let mut asked = JoinSet::new();
     for (node, name) in query::others(daemon) {
         let is_named = ports.iter().any(|port| port.nodes.contains(&name));
@@ -40,6 +41,7 @@ pub async fn warnings(daemon: &Arc<Daemon>, reference: &str) -> Vec<String> {
         if ports.is_empty() || !daemon.cluster.has_leader() {
             continue;
         }
+
         let daemon = Arc::clone(daemon);
         let container = container.name.clone();
         asked.spawn(async move {
@@ -51,6 +53,7 @@ pub async fn warnings(daemon: &Arc<Daemon>, reference: &str) -> Vec<String> {
             ))
         });
     }
+
     let mut warnings: Vec<String> = asked.join_all().await.into_iter().flatten().collect();
     warnings.sort();
     warnings.extend(missing_node(seen.view(), container));
@@ -65,6 +68,7 @@ pub async fn misrouted(view: View<'_>, namespaces: &Namespaces) -> Vec<String> {
     let with_namespace = publishers(view)
         .filter(|(container, _)| container.kind.sockets().is_none() && !container.has_unknown_routes());
     let with_namespace: Vec<_> = with_namespace.collect();
+
     let mut lines = Vec::new();
     for (container, port) in with_namespace {
         let Some((_, interface)) = view.port_target(container, PublishMode::Cluster) else { continue };
@@ -73,6 +77,7 @@ pub async fn misrouted(view: View<'_>, namespaces: &Namespaces) -> Vec<String> {
         if plan::routes(view, &container.id).first().is_none_or(|route| route.interface != own) {
             continue;
         }
+
         let route = timeout_at(deadline, namespaces.of(container).resolve_route(CLIENT)).await;
         let Ok(Ok(route)) = route else { continue };
         if route.is_none_or(|route| route.link.name != own && route.link.mac != Some(interface.mac)) {
@@ -83,5 +88,6 @@ pub async fn misrouted(view: View<'_>, namespaces: &Namespaces) -> Vec<String> {
             ));
         }
     }
+
     lines
 }

@@ -149,6 +149,7 @@ async fn probe_cluster(
     let own = (control.daemon.cluster.node(), control.daemon.cluster.name());
     let deadline = Instant::now() + RESULTS_TIMEOUT;
     let shared = daemon.cluster.state();
+
     // Nodes behind NAT send no VXLAN probes, so they are no partners for the others.
     let (homes, servers): (Vec<_>, Vec<_>) = (nodes.iter().map(|(node, _)| *node))
         .partition(|node| shared.node(*node).is_some_and(|node| node.info.is_behind_nat));
@@ -157,8 +158,10 @@ async fn probe_cluster(
         let partners = [&homes, &servers].into_iter().flat_map(|nodes| group_of(nodes, node));
         Peers(is_sampled.then(|| partners.copied().chain(own.0).collect()))
     };
+
     let begin = |node| Query::StartProbe { run_id, scope, peers: peers(node) };
     let begun = query::ask_each::<bool>(daemon, nodes, begin, BEGIN_TIMEOUT).await;
+
     let mut all = Report::default();
     let mut results = Vec::new();
     let mut others = Vec::new();
@@ -169,12 +172,14 @@ async fn probe_cluster(
             Err(reason) => add_answer(&mut all, &name, Err(reason)),
         }
     }
+
     let question = Query::Facts { run_id };
     let answers = loop {
         let others = query::ask_all::<Facts>(daemon, others.clone(), &question, ANSWER_TIMEOUT);
         let (here, mut answers) = tokio::join!(facts(daemon, &control.host, run_id), others);
         let node = own.0.unwrap_or(NodeId(0));
         answers.push((node, own.1.clone(), Ok(here.unwrap_or_default())));
+
         let is_over = answers.iter().all(|(.., told)| told.as_ref().is_ok_and(|told| told.underlay.is_over));
         // Poll again only if the next response would arrive before the deadline.
         if is_over || Instant::now() + PAUSE + ANSWER_TIMEOUT > deadline {
@@ -182,6 +187,7 @@ async fn probe_cluster(
         }
         sleep(PAUSE).await;
     };
+
     for (node, name, answer) in answers {
         match answer {
             Ok(Facts { own, is_complete, underlay }) if underlay.is_over => {
@@ -193,6 +199,7 @@ async fn probe_cluster(
             Err(reason) => add_answer(&mut all, &name, Err(reason)),
         }
     }
+
     (all, results)
 }
 
@@ -257,6 +264,7 @@ pub async fn facts(daemon: &Arc<Daemon>, host: &Arc<Host>, run_id: u64) -> Optio
     faults.extend(of_containers.into_iter().map(|fault| (fault.severity, fault.message)));
     faults.extend(host.docker_dns.ambiguous_names().await.into_iter().map(|line| (Severity::Warning, line)));
     faults.truncate(FINDINGS_MAX);
+
     let name = daemon.cluster.name();
     let finding = |(severity, message)| Finding { node: Some(name.clone()), severity, message };
     let findings = faults.into_iter().map(finding).collect();
@@ -321,12 +329,14 @@ fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
     let locations = Locations(seen.view());
     let tables = daemon.dataplane.tables();
     let now = SystemTime::now();
+
     let is_reported = |note: &DropSample| {
         let is_recent = now.duration_since(note.at).unwrap_or_default() < RECENT;
         // A node that has just joined may send frames before this node learns about it.
         let is_known = matches!(note.place, DropPlace::FromHost(vtep) if tables.vteps.contains(&vtep));
         is_recent && REPORTED.contains(&note.reason) && !(is_known && note.reason == DropReason::UnknownVtep)
     };
+
     let line = |note: DropSample| {
         let reason = note.reason;
         // Only the frame itself identifies a machine on the LAN.
@@ -341,6 +351,7 @@ fn recent_drops(daemon: &Daemon) -> Vec<(Severity, String)> {
         );
         (severity(reason), line)
     };
+
     let mut lines: Vec<(Severity, String)> =
         daemon.dataplane.drops_after(0).into_iter().filter(is_reported).map(line).collect();
     lines.sort();

@@ -85,6 +85,7 @@ fn container(view: View<'_>, container: &Container) -> TopologyContainer {
             ipv6: interface.and_then(|interface| interface.ipv6),
         })
     });
+
     let owner = container.lab().and_then(|spec| view.local.container(&spec.network_of?));
     TopologyContainer {
         name: container.name.clone(),
@@ -118,6 +119,7 @@ fn from_leases(view: View<'_>, node: &Node, problem: String) -> TopologyHost {
             ipv6: lease.addresses.ipv6,
         });
     }
+
     let container = |((name, _), interfaces): ((&Name, ContainerId), _)| TopologyContainer {
         name: name.clone(),
         is_host: false,
@@ -125,6 +127,7 @@ fn from_leases(view: View<'_>, node: &Node, problem: String) -> TopologyHost {
         interfaces,
         ports: Vec::new(),
     };
+
     TopologyHost {
         name: node.info.name.clone(),
         vtep: Some(node.info.vtep),

@@ -53,6 +53,7 @@ pub async fn trace(control: &Control, from: &str, question: Question) -> Result<
     let container = find_container(view, from)?;
     let tables = daemon.dataplane.tables();
     let mut steps = Steps::new(daemon, view, &tables);
+
     let sources = sources(view, container);
     if sources.is_empty() {
         let message = format!(
@@ -61,6 +62,7 @@ pub async fn trace(control: &Control, from: &str, question: Question) -> Result<
         );
         return Err(error(ErrorKind::Conflict, message));
     }
+
     let ended = match question {
         Question::Frame(bytes) => {
             let raw = [&[0; vnet_hdr::HEADER_BYTES][..], &bytes].concat();
@@ -77,11 +79,13 @@ pub async fn trace(control: &Control, from: &str, question: Question) -> Result<
             send(control, &sources, &mut steps, to, service).await?
         }
     };
+
     let onward = steps.onward.take();
     let mut trace = steps.end(ended);
     if let Some(onward) = onward {
         follow_to_node(daemon, view, onward, &mut trace).await;
     }
+
     make_printable(&mut trace);
     Ok(trace)
 }
@@ -150,12 +154,14 @@ fn address(view: View<'_>, from: &Container, sources: &[Source<'_>], to: &str) -
     if let Ok(address) = vswitch_proto::address::ip(to) {
         return Ok(address);
     }
+
     let has_ipv4 = sources.iter().any(|(_, interface)| interface.ipv4.is_some());
     let best = |addresses: &mut dyn Iterator<Item = IpAddr>| {
         let mut addresses: Vec<IpAddr> = addresses.collect();
         addresses.sort_by_key(|address| address.is_ipv4() != has_ipv4);
         addresses.first().copied()
     };
+
     let own = sources.iter().flat_map(|(record, _)| &record.attachments).map(|attachment| attachment.network);
     for network in own {
         let members = resolvable(view, &network, None);
@@ -165,14 +171,17 @@ fn address(view: View<'_>, from: &Container, sources: &[Source<'_>], to: &str) -
             return Ok(address);
         }
     }
+
     if let Some(lease) = view.shared.leases().find(|lease| lease.container_name.as_str() == to) {
         return best(&mut lease.addresses.ips()).ok_or_else(|| without_address(to));
     }
+
     let other = view.local.find_container(to).map_err(lookup_failed)?;
     if other.id == from.id {
         let (_, interface) = sources[0];
         return best(&mut interface.addresses()).ok_or_else(|| without_address(to));
     }
+
     let mut addresses =
         self::sources(view, other).into_iter().flat_map(|(_, interface)| interface.addresses());
     best(&mut addresses).ok_or_else(|| without_address(to))
@@ -212,6 +221,7 @@ async fn send(
     if record.kind.sockets().is_some() {
         return send_from_vm(control, sources, steps, to, service).await;
     }
+
     let route = control
         .host
         .namespaces
@@ -223,6 +233,7 @@ async fn send(
         steps.note("route", format!("{} has no route to {to}", record.name));
         return Ok(Some(no_route(to)));
     };
+
     // Also match by MAC address, because a container engine may have renamed the interface.
     let is_link = |interface: &Interface| interface.name() == link.name || Some(interface.mac) == link.mac;
     let Some((_, interface)) = sources.iter().find(|(_, interface)| is_link(interface)) else {
@@ -231,8 +242,10 @@ async fn send(
         steps.note("route", format!("{to} through {}, which {place}", link.name));
         return Ok(None);
     };
+
     let hop = if next_hop == to { String::new() } else { format!(", next hop {next_hop}") };
     steps.note("route", format!("{to} through {}{hop}", link.name));
+
     let known = steps.neighbor(interface.port, next_hop);
     // On a LAN or in a network without IP addresses, the container first broadcasts a request for the next hop's MAC address.
     let asked = steps.has_unknown_addresses(interface.port).then_some(MacAddr::BROADCAST);
@@ -246,10 +259,12 @@ async fn send(
             format!("the container's neighbor entry for {next_hop} ({receiver}) is outdated"),
         );
     }
+
     let own = if to.is_ipv4() { interface.ipv4.map(IpAddr::V4) } else { interface.ipv6.map(IpAddr::V6) };
     let Some(source) = source.or(own).filter(|source| source.is_ipv4() == to.is_ipv4()) else {
         return Ok(Some(no_route(to)));
     };
+
     let ends =
         Envelope { gateway: link.mac.unwrap_or(interface.mac), container: receiver, source, destination: to };
     let raw = first_packet(&ends, SOURCE_PORT, service);
@@ -267,6 +282,7 @@ async fn send_from_vm(
 ) -> Result<Option<TraceDrop>, Error> {
     let (vm, _) = sources[0];
     let described = interfaces(control.snapshot().view(), vm, 0, &control.daemon.settings()).interfaces;
+
     let route = |(_, interface): &Source<'_>| {
         let known = described.iter().find(|known| known.name == interface.name())?;
         let own =
@@ -278,19 +294,23 @@ async fn send_from_vm(
             matching.map(|(prefix, hop)| (prefix.prefix_len(), hop)).chain(defaults.map(|hop| (0, *hop)));
         all.max().map(|(length, next_hop)| (length, Reverse(interface.port), next_hop, own.addr(), known))
     };
+
     let best = sources.iter().filter_map(route).max_by_key(|(length, port, ..)| (*length, *port));
     let Some((_, Reverse(port), next_hop, source, interface)) = best else {
         steps.note("route", format!("DHCP gives {} no route to {to}", vm.name));
         return Ok(Some(no_route(to)));
     };
+
     let hop = if next_hop == to { String::new() } else { format!(", next hop {next_hop}") };
     steps.note("route", format!("{to} through {}{hop}, if the guest uses DHCP", interface.name));
+
     // On a LAN, the guest first broadcasts a request for the next hop's MAC address.
     let asked = steps.has_unknown_addresses(port).then_some(MacAddr::BROADCAST);
     let Some(receiver) = steps.neighbor(port, next_hop).or(asked) else {
         steps.note("neighbour", format!("no endpoint in the network has address {next_hop}"));
         return Ok(Some(no_neighbor(next_hop)));
     };
+
     let ends = Envelope { gateway: interface.mac, container: receiver, source, destination: to };
     follow(steps, &control.host, port, &first_packet(&ends, SOURCE_PORT, service)).await
 }

@@ -124,6 +124,7 @@ async fn compare_states(daemon: &Daemon) -> Option<String> {
             Err(ClusterError::NotInACluster) => return None,
             Err(error) => return Some(error.to_string()),
         }
+
         // Some nodes have already applied later changes. Compare again once the others have caught up.
         sleep(PAUSE).await;
     }
@@ -221,6 +222,7 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
     if found == wanted {
         return Vec::new();
     }
+
     let vnis: HashSet<_> = found.networks.keys().chain(wanted.networks.keys()).collect();
     let differs = |vni: &&_| found.networks.get(*vni) != wanted.networks.get(*vni);
     let networks = vnis.into_iter().filter(differs).map(|vni| {
@@ -232,6 +234,7 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
     });
     let mut parts: Vec<String> = networks.collect();
     parts.sort();
+
     for (name, differs) in [
         ("ports", found.ports != wanted.ports),
         ("the containers' routes", found.detours != wanted.detours),
@@ -244,6 +247,7 @@ fn outdated_tables(view: View<'_>, found: &Tables, wanted: &Tables) -> Vec<Strin
     ] {
         parts.extend(differs.then(|| name.into()));
     }
+
     let outdated = |part| format!("the workers have outdated tables for {part}: {RESTART}");
     parts.into_iter().map(outdated).collect()
 }
@@ -259,10 +263,12 @@ fn outdated_programs(daemon: &Daemon, seen: &Snapshot, wanted: &Tables) -> Vec<S
         Some(VethPorts::Rules(fabric)) => Ok((fabric.find_outdated(wanted), true)),
         None => Ok((Vec::new(), true)),
     };
+
     let (ports, knows_far) = match compare() {
         Ok(compared) => compared,
         Err(error) => return vec![format!("cannot read the fast path's tables: {error}: {RESTART}")],
     };
+
     let locations = Locations(seen.view());
     let ports = ports.into_iter().map(|port| locations.interface(port));
     let far = (!knows_far).then(|| "endpoints on other hosts".into());
@@ -278,6 +284,7 @@ fn missing_names(daemon: &Daemon, seen: &Snapshot, deadline: Instant) -> (Vec<St
     let running = seen.local.containers().filter(|c| c.is_lab() && c.phase == Phase::Running);
     // Containers on the host network have a copy of the host's file.
     let running = running.filter(|container| !seen.local.is_on_host_network(container));
+
     let mut unread = 0;
     let missing = running.filter_map(|container| {
         if Instant::now() >= deadline {
@@ -302,13 +309,16 @@ fn missing_lines(wanted: &str, written: &str, path: &Path) -> Option<(String, Op
     let present: HashSet<String> = written.lines().map(words).collect();
     let missing: Vec<String> = wanted.lines().map(words).filter(|line| !present.contains(line)).collect();
     let first = missing.first()?;
+
     let told = match missing.len() - 1 {
         0 => format!("`{first}`"),
         more => format!("`{first}` and {more} more"),
     };
+
     let path = path.display().to_string();
     let lines = &missing[..missing.len().min(LINES_MAX)];
     let is_safe = is_word(&path) && lines.iter().all(|line| is_plain(line));
+
     // An editor may have left the last line without a newline.
     let end = if written.is_empty() || written.ends_with('\n') { "" } else { "'' " };
     let lines: String = lines.iter().map(|line| format!("'{line}' ")).collect();
@@ -325,9 +335,11 @@ fn expected_containers(daemon: &Daemon, seen: &Snapshot, tables: &Tables) -> Vec
     } else {
         "nsenter".into()
     };
+
     let expected = |container: &Container| {
         let pid = shims::pid(daemon, &container.id);
         let described = interfaces(view, container, pid, &settings);
+
         let is_in_effect = |wanted: &Interface| {
             view.interfaces_of(&container.id).any(|(endpoint, _)| endpoint.id == wanted.endpoint_id)
         };
@@ -338,11 +350,13 @@ fn expected_containers(daemon: &Daemon, seen: &Snapshot, tables: &Tables) -> Vec
         };
         let wanted: Vec<_> =
             described.interfaces.into_iter().filter(is_in_effect).map(with_network).collect();
+
         let is_there =
             !wanted.is_empty() && !described.sandbox.is_empty() && container.kind.sockets().is_none();
         let enter = is_word(&described.sandbox).then(|| format!("{enter} --net={}", described.sandbox));
         is_there.then(|| ExpectedContainer { container: container.clone(), enter, wanted })
     };
+
     // Skip containers that are still starting: their interfaces appear in the state before they are created.
     let is_started = |container: &&Container| {
         container.phase == Phase::Running && !daemon.launches.is_in_progress(&container.id)
@@ -360,6 +374,7 @@ async fn check_interfaces(
     let mut left = containers.into_iter();
     let mut running = JoinSet::new();
     let mut found = Vec::new();
+
     loop {
         for expected in left.by_ref().take(AT_ONCE - running.len()) {
             let host = Arc::clone(host);
@@ -368,12 +383,14 @@ async fn check_interfaces(
                 compare(&expected, present)
             });
         }
+
         match timeout_at(deadline, running.join_next()).await {
             Ok(Some(differences)) => found.extend(differences.into_iter().flatten()),
             Ok(None) => break,
             Err(_) => return (sorted(found), running.len() + left.len()),
         }
     }
+
     (sorted(found), 0)
 }
 
@@ -389,6 +406,7 @@ fn compare(expected: &ExpectedContainer, present: Result<Vec<Present>, String>) 
         Ok(present) => present,
         Err(reason) => return vec![format!("{reason}: {}", restart(&expected.container))],
     };
+
     let mut found = Vec::new();
     for (wanted, network) in &expected.wanted {
         let wanted = adapted(&expected.container, wanted, &present);
@@ -398,6 +416,7 @@ fn compare(expected: &ExpectedContainer, present: Result<Vec<Present>, String>) 
         let network = network.as_deref();
         found.extend(neighbors.filter_map(|known| outdated_neighbor(&wanted.name, known, network?)));
     }
+
     let told = |difference: &Difference| {
         // Backticks mark commands in the output, so a name chosen by the container must not contain any.
         let shown = difference.to_string().replace('`', "'");

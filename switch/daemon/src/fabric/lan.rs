@@ -127,12 +127,14 @@ impl Fabric {
                 }
             }
         }
+
         // A network keeps a parent that could not be read. Without its programs, the host would be exposed to a wire's device.
         let unreadable: Vec<u32> = wanted
             .iter()
             .filter(|lan| lan.is_unreadable)
             .filter_map(|lan| lans.get(&PortId::of_lan(lan.vni))?.parent)
             .collect();
+
         wanted
             .iter()
             .filter(|lan| !lan.is_unreadable)
@@ -162,6 +164,7 @@ impl Fabric {
         let here = NetNs::current()?;
         let WantedLan { vni, mode, parent, .. } = *wanted;
         let port = PortId::of_lan(vni);
+
         let index = parent.map(|parent| parent.index);
         if lans.entry(port).or_default().parent != index {
             self.leave_parent(port, lans)?;
@@ -169,10 +172,12 @@ impl Fabric {
                 return Err(FabricError::ParentUnreadable);
             }
         }
+
         let pair = self.require_lan_pair(port, &here, dataplane)?;
         let link = LanLink { vni, mode, pair, parent, handle: self.handle(port) };
         let is_owned = lans.values().any(|other| other.parent == index && other.owns_promiscuous);
         let lan = lans.entry(port).or_default();
+
         let lacks_flag = index.is_some() && !wanted.is_promiscuous;
         if lacks_flag || lan.programs.as_ref().is_none_or(|(loaded, _)| *loaded != link) {
             (lan.parent, lan.owns_promiscuous) = (index, is_owned || lacks_flag);
@@ -183,10 +188,12 @@ impl Fabric {
             }
             lan.programs = Some((link, self.fast().load_lan(&link)?));
         }
+
         lan.programs.iter().try_for_each(|(_, programs)| programs.attach())?;
         if let Some(index) = index.filter(|_| lacks_flag) {
             netlink::set_promiscuous(&here, index, true)?;
         }
+
         if wanted.uses_xdp {
             return lan.keep_xdp(port, wanted.xdp.as_ref(), dataplane);
         }
@@ -222,6 +229,7 @@ impl Fabric {
             route_metric: netlink::ROUTE_METRIC,
         };
         netlink::prepare(&self.pairs.namespace, &name, &link)?;
+
         let config = TapConfig { persistent: true, ..TapConfig::default() };
         let settings = &LinkSettings::default();
         let new = NewInterface {
@@ -233,6 +241,7 @@ impl Fabric {
             wants_veth: true,
             config,
         };
+
         let opened = self.open_tap(&new, dataplane).and_then(|tap| Ok(dataplane.attach(port, tap)?));
         // Withdraw the port after a failure, so that the next call tries again.
         opened.inspect_err(|_| drop(self.withdraw(&[port])))

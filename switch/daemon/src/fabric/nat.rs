@@ -72,14 +72,17 @@ impl Fabric {
         let mut is_needed = lock(&self.needs_nat);
         let is_wanted = dataplane.tables().networks.values().any(|network| self.translates(network));
         let was_needed = std::mem::replace(&mut *is_needed, is_wanted);
+
         if is_wanted && !self.has_nat() {
             self.restore_nat();
         }
+
         if (is_wanted || was_needed)
             && let Err(error) = dataplane.check_flows()
         {
             tracing::warn!(%error, "cannot check the open outbound connections");
         }
+
         if was_needed && !is_wanted {
             self.close_nat();
         }
@@ -126,10 +129,12 @@ impl Fabric {
         if lock(&self.nat_failure).as_ref().is_some_and(|nat_failure| nat_failure.is_final) {
             return;
         }
+
         let nat_failure = self.open_nat().err().map(|error| SetupFailure {
             reason: error.to_string(),
             is_final: matches!(error, FabricError::EnableNat(EnableNatError::Load(_))),
         });
+
         let before = std::mem::replace(&mut *lock(&self.nat_failure), nat_failure.clone());
         if let Some(SetupFailure { reason, is_final }) =
             nat_failure.filter(|found| before.as_ref() != Some(found))
@@ -145,11 +150,13 @@ impl Fabric {
         let here = NetNs::current()?;
         let mut fast = self.fast();
         let host_end = self.require_pair(&here)?;
+
         let nat = fast.nat();
         let leaves_bridges = netlink::rules_apply_to_bridges();
         let has_changed = self.leaves_bridges.load(Ordering::Relaxed) != leaves_bridges;
         if has_changed || !nat.is_open() || nat.lacks_uplink() {
             let found = netlink::interfaces(&here)?;
+
             // Exclude interfaces on which the eBPF programs cannot match packets to connections. On bridges, the host's own NAT
             // may rewrite addresses. On interfaces that allow packets above 64 KiB, IPv6 packets have an extra header.
             let is_left = |interface: &Interface| {
@@ -161,11 +168,14 @@ impl Fabric {
                 is_usual: interface.is_usual,
             });
             nat.choose_uplinks(&chosen.collect::<Vec<_>>());
+
             found.iter().filter(|found| is_left(found)).try_for_each(|left| fast.leave_uplink(left.index))?;
             self.leaves_bridges.store(leaves_bridges, Ordering::Relaxed);
+
             // Check the interfaces for other programs' tc filters before any connection is offloaded to them.
             self.publish_policy(&nat, !nat.is_open());
         }
+
         fast.enable_nat(host_end)?;
         Ok(fast.recycle()?)
     }

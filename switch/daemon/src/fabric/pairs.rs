@@ -134,6 +134,7 @@ impl Pairs {
             }
             return Ok(true);
         }
+
         let Some(link) = netlink::link(new.namespace, new.name)? else { return Ok(false) };
         match self.far_end(new.namespace, &link)? {
             Some(end) if !must_be_new && !self.is_open(&end) => {
@@ -301,6 +302,7 @@ impl Pairs {
         if ports.is_empty() {
             return ports;
         }
+
         let dead = self.namespace.run(|| {
             // Binding one socket to each name is several times cheaper than if_nametoindex(3), which opens a socket for each.
             let Ok(socket) = UnixDatagram::unbound() else { return Vec::new() };
@@ -308,6 +310,7 @@ impl Pairs {
             ports.into_iter().filter(|port| bind(*port) == Err(Errno::ENODEV)).collect()
         });
         let dead = dead.unwrap_or_default();
+
         // Ignore ports that were detached in the meantime.
         let ports = lock(&self.ports);
         dead.into_iter().filter(|port| ports.contains_key(port)).collect()

@@ -22,6 +22,7 @@ const NAME_BYTES_MAX: usize = 240;
 /// Returns the file on which the fast path namespace of a data directory is bind-mounted. Each directory has its own file.
 pub(super) fn path(data_dir: &Path) -> PathBuf {
     let data_dir = data_dir.canonicalize().unwrap_or_else(|_| data_dir.into());
+
     let mut name = Vec::new();
     for &byte in data_dir.as_os_str().as_bytes() {
         match byte {
@@ -30,11 +31,13 @@ pub(super) fn path(data_dir: &Path) -> PathBuf {
             other => name.push(other),
         }
     }
+
     if name.len() > NAME_BYTES_MAX {
         // This cannot collide with an encoded path, which always starts with a dash.
         let found = fs::metadata(&data_dir).map_or((0, 0), |found| (found.dev(), found.ino()));
         name = format!(".{:x}.{:x}", found.0, found.1).into();
     }
+
     Path::new(DIRECTORY).join(OsString::from_vec([b"vswitchd", &name[..], b".netns"].concat()))
 }
 
@@ -101,6 +104,7 @@ impl Earlier {
         };
         let is_certain = containers.iter().all(Option::is_some);
         let ours = self.found.iter().position(|(_, fabric)| is_joined(fabric));
+
         let mut moved = Vec::new();
         for (at, (file, fabric)) in self.found.iter().enumerate() {
             let is_own_file = *file == self.own;
@@ -108,6 +112,7 @@ impl Earlier {
             if is_ours == is_own_file {
                 continue;
             }
+
             let has_interfaces =
                 || netlink::links(fabric).map_or(true, |all| all.iter().any(|link| link.peer.is_some()));
             if is_ours {
@@ -117,6 +122,7 @@ impl Earlier {
             }
             NetNs::unpin(file)?;
         }
+
         for (file, fabric) in moved {
             tracing::info!(file = %file.display(), "moving the fast path's network namespace from its legacy location");
             fabric.pin(&file)?;

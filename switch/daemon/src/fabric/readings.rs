@@ -29,6 +29,7 @@ impl Pairs {
             .partition(|reading| reading.link.is_tap);
         let ends: BTreeMap<PortId, &LinkReading> =
             ends.iter().filter_map(|end| Some((port_of(&end.link.name)?, end))).collect();
+
         let reading = |tap: &LinkReading| {
             let port = port_of(&tap.link.name)?;
             let end = ends.get(&port)?;
@@ -45,6 +46,7 @@ impl Pairs {
                 },
             ))
         };
+
         taps.iter().filter_map(reading).collect()
     }
 }

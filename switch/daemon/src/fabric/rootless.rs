@@ -87,6 +87,7 @@ impl RootlessFabric {
             None if may_create => create_namespace()?,
             None => return Ok(None),
         };
+
         let rules = Rules::open(&namespace).map_err(FabricError::NoRules)?;
         // Existing ports need their daemon in any case, and `repair` retries the mount.
         if let Err(error) = mount(&namespace, &pin)
@@ -94,6 +95,7 @@ impl RootlessFabric {
         {
             return Err(FabricError::Pin { path: pin, error });
         }
+
         let state = State {
             rules,
             written: BTreeMap::new(),
@@ -110,17 +112,20 @@ impl RootlessFabric {
         if new.config.must_be_new || self.pairs.pair(new.port).is_none() {
             self.finish_take_over(dataplane)?;
         }
+
         let is_kept = self.pairs.create(new)?;
         let open = || {
             let (tap, interfaces) = self.pairs.open_tap(new, netlink::TX_QUEUE_FRAMES)?;
             let mut state = self.state();
             let open = OpenPort::new(interfaces, new.settings, state.rules.counts(new.port));
             lock(&self.pairs.ports).insert(new.port, open);
+
             state.written.remove(&new.port);
             state.detached.remove(&new.port);
             self.write_rules(&mut state, dataplane)?;
             Ok(tap)
         };
+
         // Report the original error, not a cleanup failure.
         open().inspect_err(|_| _ = self.detach(&[new.port], is_kept, dataplane))
     }
@@ -205,12 +210,14 @@ impl RootlessFabric {
         if state.is_taking_over {
             return Ok(());
         }
+
         let wanted = self.wanted(&dataplane.tables());
         let mut result = state.rules.set_receivers(&wanted);
         for (id, port) in wanted {
             if state.written.get(&id) == Some(&port) {
                 continue;
             }
+
             match state.rules.set(id, [&host_end_name(id), &tap_name(id)], port) {
                 Ok(()) => {}
                 // The container has exited or deleted its interface.
@@ -225,6 +232,7 @@ impl RootlessFabric {
             }
             state.written.insert(id, port);
         }
+
         result
     }
 
@@ -305,12 +313,14 @@ impl RootlessFabric {
         {
             tracing::debug!(%error, path = %self.pin.display(), "cannot mount the fast path's network namespace");
         }
+
         // Other programs remove whole tables, so one port stands for all.
         let sample = state.written.keys().find(|port| self.pairs.pair(**port).is_some());
         if sample.is_some_and(|port| !state.rules.has(*port)) {
             state.written.clear();
             state.rules.forget_receivers();
         }
+
         if let Err(error) = self.take_over(&mut state, dataplane) {
             tracing::warn!(%error, "cannot update the nftables rules of the fast path");
         }

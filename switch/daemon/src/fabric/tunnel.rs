@@ -61,6 +61,7 @@ impl Fabric {
         let disabled =
             self.pairs.namespace.run(|| ethtool::disable_feature(device, "tx-udp-segmentation"))?;
         disabled.map_err(FabricError::UdpSegmentation)?;
+
         let mut taps = Vec::new();
         for worker in 0..workers {
             let name = format!("worker{worker}");
@@ -76,10 +77,12 @@ impl Fabric {
                 route_metric: 0,
             };
             netlink::configure(&self.pairs.namespace, &name, &link)?;
+
             taps.push(self.pairs.index_of(&name)?);
             let config = PortConfig { is_tunnel: true, ..PortConfig::default() };
             dataplane.attach_with(PortId(PortId::FIRST_TUNNEL + worker), tap, config)?;
         }
+
         let device = self.pairs.index_of(device)?;
         self.fast().attach_tunnel(device, local, &taps)?;
         *lock(&self.device) = Some(device);
@@ -154,6 +157,7 @@ pub(super) fn far_endpoints(tables: &Tables) -> Vec<((Vni, RemoteName), RemoteEn
             all.extend(ends.map(|(name, end)| ((vni, name), end)));
             continue;
         }
+
         let addresses = addresses(network);
         let is_far =
             |mac: &MacAddr, vtep| tables.accepts(network, vtep) && !network.endpoints.contains_key(mac);
@@ -163,6 +167,7 @@ pub(super) fn far_endpoints(tables: &Tables) -> Vec<((Vni, RemoteName), RemoteEn
             ((vni, RemoteName::Mac(*mac)), RemoteEndpoint { vtep, ipv4, ipv6 })
         }));
     }
+
     all
 }
 

@@ -82,6 +82,7 @@ impl DockerDns {
             let now = Instant::now();
             let wanted = if dns.daemon.config.dns_proxy { wanted(seen.view()) } else { BTreeMap::new() };
             clients.retain(|path, _| wanted.contains_key(path.as_str()));
+
             let attempts = wanted.into_iter().filter_map(|(path, endpoints)| {
                 let client = clients.entry(path.into()).or_insert_with(|| Client {
                     resolver: Arc::new(Resolver::new(Arc::clone(&dns.daemon), dns.directory.subscribe())),
@@ -90,6 +91,7 @@ impl DockerDns {
                     status: Status::NoNamespace,
                 });
                 client.resolver.set_endpoints(endpoints);
+
                 if !matches!(client.status, Status::Running(_)) && client.next_attempt <= now {
                     client.status = dns.start(path, &client.resolver);
                     let pause = match &client.status {
@@ -101,6 +103,7 @@ impl DockerDns {
                     };
                     client.next_attempt = now + pause.clamp(Duration::from_millis(1), CHECK_INTERVAL);
                 }
+
                 (!matches!(client.status, Status::Running(_))).then_some(client.next_attempt)
             });
             let next_attempt = attempts.min();
@@ -140,11 +143,13 @@ impl DockerDns {
                 Status::Failed(error) => Some((&state.container(&client.resolver.first_endpoint())?.name, error)),
                 Status::NoNamespace | Status::Running(_) => None,
             });
+
             let (name, error) = failed.next()?;
             let others = match failed.count() {
                 0 => String::new(),
                 more => format!(" and {more} more"),
             };
+
             Some(format!(
                 "Docker container {name}{others} may not resolve names on other hosts, because vswitchd cannot redirect DNS \
                  queries there: {error}; this needs nftables and Linux 5.12, or else give the network's gateway to --dns"
@@ -159,12 +164,14 @@ impl DockerDns {
             let directory = Arc::clone(&dns.directory.borrow());
             let state = dns.daemon.state();
             let tables = dns.daemon.dataplane.tables();
+
             let mut found = BTreeMap::new();
             for Client { resolver, .. } in clients.values() {
                 let Some(container) = state.container(&resolver.first_endpoint()) else { continue };
                 let ambiguities = resolver.search_list(&directory, &state, &tables).ambiguities();
                 found.extend(ambiguities.into_iter().map(|ambiguity| (ambiguity, &container.name)));
             }
+
             let line = |(Ambiguity { name, chosen, hidden }, container)| {
                 format!(
                     "the name {name} means different containers in networks {chosen} and {hidden}, and Docker container \

@@ -77,13 +77,16 @@ impl Shim {
         let namespace_of = |process: &Path| fs::metadata(process.join("ns/net")).ok().map(id);
         // If Docker has a private mount namespace, the path is valid only for the shim.
         let visible = NetNs::open(sandbox).ok().map(|namespace| namespace.id());
+
         fs::read_dir("/proc").ok()?.flatten().find_map(|process| {
             let namespace = namespace_of(&process.path())
                 .filter(|own| *own != engine && visible.is_none_or(|visible| visible == *own))?;
+
             let status = fs::read(process.path().join("status")).ok()?;
             let status = String::from_utf8_lossy(&status);
             let parent = status.lines().find_map(|line| line.strip_prefix("PPid:"))?;
             let shim = Shim(Path::new("/proc").join(parent.trim()));
+
             // An untrusted process could name any file as its hosts file.
             let is_shim = is_trusted(&shim.0)
                 && namespace_of(&shim.0)? == engine
@@ -104,13 +107,16 @@ impl Shim {
         let bundle = fs::read_link(self.0.join("cwd"))?;
         let spec: Value =
             serde_json::from_str(&read(&self.open(&bundle.join("config.json"), OFlag::O_RDONLY)?)?)?;
+
         let generated = Path::new(bundle.file_name().unwrap_or_default()).join("hosts");
         let mounts = spec["mounts"].as_array().into_iter().flatten();
         let mut sources = mounts.filter_map(|mount| mount["source"].as_str()).map(Path::new);
         let Some(path) = sources.find(|source| source.ends_with(&generated)) else { return Ok(()) };
+
         let hostname = read(&self.open(&path.with_file_name("hostname"), OFlag::O_RDONLY)?)?;
         let hostname = spec["hostname"].as_str().unwrap_or(hostname.trim());
         let names = own_names(hostname, spec["linux"]["sysctl"]["kernel.domainname"].as_str());
+
         // The file is mounted into the container, so it cannot be replaced.
         let file = self.open(path, OFlag::O_RDWR)?;
         let old = read(&file)?;

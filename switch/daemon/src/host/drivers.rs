@@ -105,10 +105,12 @@ impl Driver {
         if name.is_empty() || name.contains(['/', '\0']) {
             return Err(unknown());
         }
+
         let sockets = [format!("{SOCKETS}/{name}.sock"), format!("{SOCKETS}/{name}/{name}.sock")];
         if let Some(socket) = sockets.map(PathBuf::from).into_iter().find(|path| path.exists()) {
             return Ok(Driver { name: name.into(), socket });
         }
+
         for directory in SPECIFICATIONS.map(Path::new) {
             for file in ["spec", "json"].map(|kind| directory.join(format!("{name}.{kind}"))) {
                 let text = match std::fs::read(&file) {
@@ -120,6 +122,7 @@ impl Driver {
                 return Ok(Driver { name: name.into(), socket });
             }
         }
+
         Err(unknown())
     }
 
@@ -167,6 +170,7 @@ impl Driver {
             socket: socket.clone(),
             reason,
         })?;
+
         let reason =
             ["Err", "Error"].iter().find_map(|key| answer[*key].as_str().filter(|text| !text.is_empty()));
         match reason {
@@ -185,14 +189,17 @@ impl Driver {
             handshake(TokioIo::new(stream)).await.map_err(|error| error.to_string())?;
         // This task exits once the response is complete.
         task::spawn(async move { _ = connection.await });
+
         let body = Full::new(Bytes::from(request.to_string()));
         let request = Request::post(format!("/{call}"))
             .header(HOST, "plugin")
             .header("Accept", "application/vnd.docker.plugins.v1.2+json")
             .body(body)
             .map_err(|error| error.to_string())?;
+
         let response = sender.send_request(request).await.map_err(|error| error.to_string())?;
         let is_done = response.status().is_success();
+
         let body = Limited::new(response.into_body(), ANSWER_BYTES_MAX).collect().await;
         let body = body.map_err(|error| error.to_string())?.to_bytes();
         Ok((is_done, normalized(serde_json::from_slice(&body).unwrap_or_default())))

@@ -42,6 +42,7 @@ pub fn open_port(address: Option<SocketAddr>, daemon: &Daemon) -> bool {
             .set_underlay_of(Encapsulation::Encrypted, underlay)
             .map_err(|error| error.to_string())
     };
+
     let is_open = set(None).and_then(|()| {
         let Some(address) = address else { return Ok(false) };
         let config = UnderlayConfig {
@@ -53,16 +54,19 @@ pub fn open_port(address: Option<SocketAddr>, daemon: &Daemon) -> bool {
             gso: daemon.config.udp_gso,
             gro: daemon.config.udp_gro,
         };
+
         let underlay = Underlay::open(config).map_err(|error| match error {
             UnderlayError::InUse { vtep, port } => format!(
                 "UDP port {port} on {vtep} is in use; stop the program that uses it, or choose another port with `--listen`"
             ),
             other => other.to_string(),
         })?;
+
         set(Some(underlay))?;
         tracing::info!(%address, "opened the port for encrypted networks");
         Ok(true)
     });
+
     let has_succeeded = is_open.is_ok();
     lock(&daemon.keys.state).is_open = is_open;
     daemon.keys.changed.notify_one();
@@ -88,13 +92,16 @@ pub async fn keep(daemon: Arc<Daemon>) {
     daemon.cluster.key_exchange().answer_by(move |node, request| {
         change(&weak.upgrade()?, |keyring, now| keyring.answer(now, node, request).ok())
     });
+
     let mut cluster = daemon.cluster.watch();
     let mut monitor = EncryptionMonitor::default();
     let mut ciphers = BTreeMap::new();
     let mut logged = None;
+
     loop {
         cluster.mark_unchanged();
         drive(&daemon, |_, _| ());
+
         let now = Instant::now();
         let (peers, next_poll, is_open) = {
             let state = lock(&daemon.keys.state);
@@ -102,6 +109,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
         };
         let has_timers = !peers.is_empty();
         ciphers = log_new_ciphers(&ciphers, &peers);
+
         let found = monitor.poll(now, daemon.snapshot().view(), &lock(&daemon.peers.table), peers);
         let is_unneeded_path = is_open.is_ok() && found.as_ref().is_some_and(|found| found.is_unneeded_path);
         let problem = match is_open {
@@ -110,6 +118,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
                 Some((Severity::Error, format!("encrypted networks cannot reach other nodes: {reason}")))
             }
         };
+
         if is_unneeded_path {
             daemon.problems.set(Source::UnneededPath, problem.clone());
             daemon.problems.clear(ProblemArea::Encryption);
@@ -125,6 +134,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
         {
             tracing::warn!("{message}");
         }
+
         tokio::select! {
             changed = cluster.changed() => if changed.is_err() { return },
             () = daemon.keys.changed.notified() => {}
@@ -155,6 +165,7 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
     let mut state = lock(&daemon.keys.state);
     let seen = daemon.snapshot();
     let now = Instant::now();
+
     let local = if state.is_open == Ok(true) { local(daemon, &seen) } else { None };
     let members = seen.shared.nodes().map(|node| Member {
         node: node.id,
@@ -167,6 +178,7 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
         state.keyring.pace_first_calls();
     }
     state.keyring.configure(now, local, members);
+
     let alternates = daemon.cluster.alternate_addresses();
     for node in seen.shared.nodes() {
         // A node with a `--vtep` of its own receives its tunnels elsewhere than its TCP connections.
@@ -175,15 +187,18 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
         };
         state.keyring.redirect(now, node.id, alternates.get(&node.id).copied().filter(applies));
     }
+
     state.keyring.allow_packing(seen.shared.level() >= PACKING_LEVEL);
     state.keyring.allow_idling(seen.shared.level() >= IDLING_LEVEL);
     state.keyring.set_relays(seen.shared.relays());
+
     let dropped = daemon.cluster.key_exchange().dropped_authorities();
     let suspended = time_suspended();
     if state.dropped_authorities != dropped || suspended > state.suspended + SUSPEND_MAX {
         (state.dropped_authorities, state.suspended) = (dropped, suspended);
         state.keyring.drop_all(now);
     }
+
     let result = work(&mut state.keyring, now);
     state.keyring.poll(now).into_iter().for_each(|action| execute(daemon, action));
     result

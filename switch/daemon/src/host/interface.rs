@@ -77,6 +77,7 @@ pub fn create(
     if matches!(used, Some(Use::Endpoint(other)) if other != endpoint) && !has_pair(daemon, new) {
         return Err(TapError::Taken(new.name.into()).into());
     }
+
     if new.config.must_be_new
         && let Some(left) = present.take()
         && left.is_tap
@@ -85,6 +86,7 @@ pub fn create(
         // If a process is still attached to the old TAP, its name stays in use.
         remove_tap(new.namespace, new.name, Duration::ZERO);
     }
+
     let veth = veth_ports_for(daemon, new, present.as_ref());
     let tap = match veth {
         Some(ports) => ports.attach(new, &daemon.dataplane)?,
@@ -93,8 +95,10 @@ pub fn create(
             open_tap(new.namespace, new.name, config)?
         }
     };
+
     let signed = veth.map_or(Ok(()), |ports| ports.pairs().sign(new.port, endpoint));
     let Err(error) = signed.and_then(|()| set_up()) else { return Ok(tap) };
+
     // Report the original error, not a cleanup failure.
     match veth {
         Some(ports) => drop(ports.detach(new.port, &daemon.dataplane)),
@@ -132,18 +136,21 @@ fn create_or_take_over(
     config: TapConfig,
 ) -> Result<Tap, InterfaceError> {
     remove_foreign_pair(daemon, attach, &[namespace])?;
+
     let links = if config.must_be_new { Vec::new() } else { netlink::links(namespace)? };
     let found = if config.must_be_new { None } else { identity::find(daemon, &links, &Wanted::of(attach)) };
     let name = found.map_or(&attach.interface, |link| &link.name);
     if found.is_some_and(|link| is_foreign(daemon, attach, link)) {
         return Err(TapError::Taken(name.clone()).into());
     }
+
     let link = link_config(daemon, attach);
     let Attach { port, link: ref settings, .. } = *attach;
     let wants_veth = daemon.makes_veth_for(attach, namespace.is_nested());
     let config = TapConfig { queues: queues(daemon, attach, wants_veth), ..config };
     let new = NewInterface { port, namespace, name, link: &link, settings, wants_veth, config };
     let was_moved = found.is_none() && has_pair(daemon, &new);
+
     create(daemon, attach.endpoint, &new, || {
         if was_moved {
             return Ok(());
@@ -196,15 +203,18 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
     if !link.is_ours || earlier.as_ref() == Some(&mark) {
         return;
     }
+
     // Without a record, assume that the MTU is the user's choice unless it is too large.
     let assumed = || Applied { mtu: link.mtu.max(attach.mtu), gateways: attach.gateways.clone() };
     let applied = earlier.and_then(|earlier| earlier.applied).unwrap_or_else(assumed);
+
     let apply = || {
         // In a network without IP addresses, the MTU is the container's choice, which bonding requires.
         let mtu = if attach.addresses.is_empty() { link.mtu } else { attach.mtu };
         if let Some(ports) = daemon.veth_port(attach.port).filter(|_| applied.mtu != attach.mtu) {
             ports.pairs().set_mtu(attach.port, mtu.max(attach.mtu));
         }
+
         if applied.mtu != attach.mtu && !attach.addresses.is_empty() {
             let mac = link.mac.unwrap_or(attach.mac);
             let tx_queue_frames = link.tx_queue_frames;
@@ -214,6 +224,7 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
                 &LinkConfig { mac, tx_queue_frames, ..link_config(daemon, attach) },
             )?;
         }
+
         // The daemon may have crashed before it moved a default route here. A container engine moves routes by itself.
         let gateways = attach.gateways.iter().filter(|_| attach.backend != Backend::Engine);
         for gateway in gateways.filter(|gateway| !applied.gateways.contains(gateway)) {
@@ -221,6 +232,7 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
         }
         mark.write(ns, &link.name)
     };
+
     if let Err(error) = apply() {
         tracing::warn!(interface = link.name, %error, "cannot update the MTU or the default route of an interface");
     }
@@ -279,10 +291,12 @@ pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Resul
     if attach.backend == Backend::Host {
         netlink::ignore_routers(ns, name)?;
     }
+
     // Workers fill in the checksums of the frames that they forward. On the fast path, the sender must do so.
     if !attach.has_checksum_offload && daemon.veth_port(attach.port).is_some() {
         netlink::set_checksum_offload(ns, name, false)?;
     }
+
     let link = link_config(daemon, attach);
     // The gateway may be reachable only through an on-link route.
     if attach.routes.iter().any(|route| route.gateway.is_unspecified()) {
@@ -290,6 +304,7 @@ pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Resul
         netlink::add_routes(ns, name, &routes::of_network(attach))?;
     }
     netlink::configure(ns, name, &link)?;
+
     let is_on_lan =
         daemon.dataplane.tables().port(attach.port).is_some_and(|(_, network)| network.lan.is_some());
     if is_on_lan
@@ -298,6 +313,7 @@ pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Resul
     {
         netlink::accept_routers(ns, name)?;
     }
+
     let kept = routes::kept(&daemon.container_dir(&attach.container), &attach.interface);
     netlink::add_routes(ns, name, &[routes::of_network(attach), kept].concat())?;
     Mark::new(daemon, attach).write(ns, name)

@@ -96,6 +96,7 @@ impl Lans {
         let seen = daemon.snapshot();
         let view = seen.view();
         self.dhcp.remove_networks(view);
+
         let mut now = Known::default();
         let mut wanted = Vec::new();
         for (network, parent) in read_parents(daemon, view) {
@@ -105,6 +106,7 @@ impl Lans {
                 (_, Err(error)) => Some(error.clone()),
             };
             now.faults.extend(fault.map(|fault| (network.vni, fault.to_string())));
+
             wanted.push(WantedLan {
                 vni: network.vni,
                 mode: mode(network),
@@ -116,6 +118,7 @@ impl Lans {
                 xdp: parent.ok().and_then(|parent| parent.xdp.ok()?),
             });
         }
+
         let mut down: BTreeSet<Vni> = now.faults.keys().copied().collect();
         for (network, error) in
             daemon.fabric.iter().flat_map(|fabric| fabric.set_lans(&wanted, &daemon.dataplane))
@@ -126,11 +129,13 @@ impl Lans {
             }
             now.faults.entry(network).or_insert_with(|| error.to_string());
         }
+
         let wires = view.networks().filter(|network| network.kind == NetworkKind::Wire);
         now.down_ends = wires.filter(|wire| down.contains(&wire.vni)).map(Network::parent_end).collect();
         for end in known.down_ends.symmetric_difference(&now.down_ends) {
             daemon.set_down_inside(*end, now.down_ends.contains(end));
         }
+
         for network in view.networks().filter(|network| network.has_parent()) {
             if network.options.dhcp && view.lan_port(network).is_some() {
                 daemon.dhcp_leases.create();
@@ -141,6 +146,7 @@ impl Lans {
                 self.dhcp.confirm(network.vni);
             }
         }
+
         self.report(&daemon.snapshot(), &now.faults, daemon.dhcp_leases.save().err());
         *known = now;
     }
@@ -167,6 +173,7 @@ impl Lans {
                 view.local.network(&network.id).is_none() && network.options.parent_node.is_none();
             network.has_parent() && (!is_everywhere || view.local.endpoints_in(&network.id).next().is_some())
         };
+
         let describe = |network: &Network| {
             let lost_node =
                 network.options.parent_node.as_ref().filter(|_| view.lan_location(network).is_none());
@@ -175,10 +182,12 @@ impl Lans {
             let fault = faults.get(&network.vni).cloned().or(lost_node)?;
             Some(format!("network {} is not connected to its LAN: {fault}", network.name))
         };
+
         let disconnected = view.networks().filter(matters).filter_map(describe);
         let mut all: Vec<_> = disconnected.map(|message| (Severity::Error, message)).collect();
         let connected = view.networks().filter(|network| !faults.contains_key(&network.vni));
         all.extend(connected.flat_map(|network| self.dhcp.faults(view, network)));
+
         all.extend(view.networks().filter(matters).filter_map(|network| {
             let lowered = view.lans.parent_mtus.get(&network.vni)?;
             let parent = network.options.parent.as_ref()?;
@@ -191,13 +200,16 @@ impl Lans {
             Some((Severity::Warning, message))
         }));
         all.extend(unsaved.map(|error| (Severity::Warning, format!("cannot save the DHCP leases: {error}"))));
+
         all.sort_by_key(|(severity, _)| *severity != Severity::Error);
         let severity = all.first().map_or(Severity::Error, |(severity, _)| *severity);
         let mut all: Vec<String> = all.into_iter().map(|(_, message)| message).collect();
+
         if all.len() > NAMED_MAX {
             let more = all.drain(NAMED_MAX..).count();
             all.push(format!("and {more} more"));
         }
+
         let message = (!all.is_empty()).then(|| all.join("; "));
         let problem = message.clone().map(|message| (severity, message));
         if self.daemon.problems.set(ProblemArea::Lan, problem) {

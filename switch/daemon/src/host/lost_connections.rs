@@ -58,6 +58,7 @@ pub async fn reset_all(daemon: Arc<Daemon>, namespaces: Arc<Namespaces>) {
         let Some(interface) = endpoint.interface.as_ref().filter(|interface| !interface.is_bare) else {
             continue;
         };
+
         let search = Search {
             daemon: Arc::clone(&daemon),
             namespaces: Arc::clone(&namespaces),

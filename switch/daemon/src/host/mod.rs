@@ -78,6 +78,7 @@ impl Host {
         let removals = Removals::new(Arc::clone(&daemon), Arc::clone(&namespaces), Arc::clone(&wire_ends));
         let lans = Arc::new(lan::Lans::new(Arc::clone(&daemon)));
         let docker_dns = Arc::new(DockerDns::new(Arc::clone(&daemon), Arc::clone(&namespaces)));
+
         Host {
             daemon,
             namespaces,
@@ -153,6 +154,7 @@ impl Host {
         let Some(container) = found else { return Ok(()) };
         let name = container.name.to_string();
         let interface = attach.interface.clone();
+
         if let Backend::Socket(sockets) = attach.backend {
             let kept = Arc::clone(&self.removals.kept_sockets);
             let made = self.daemon.blocking(move |daemon| {
@@ -164,14 +166,17 @@ impl Host {
             });
             return made.await.map_err(|error| HostError::Attach { name, interface, error });
         }
+
         let Config { tso, uso, .. } = self.daemon.config;
         let offloads = Offloads { no_tso: !tso, no_uso: !uso, no_csum: false };
         let must_be_new = !recovering;
         let config = TapConfig { persistent: true, must_be_new, offloads, timeout, ..TapConfig::default() };
+
         let daemon = Arc::clone(&self.daemon);
         let source = self.namespaces.of(container);
         let sandbox = self.namespaces.sandbox(container);
         let container = container.clone();
+
         let made = blocking(move || {
             let tap = match attach.backend {
                 Backend::Namespace | Backend::Host | Backend::Socket(_) => {
@@ -195,8 +200,10 @@ impl Host {
         let has_routes =
             |container: &&Container| !container.kind.is_host() && container.kind.sockets().is_none();
         let Some(container) = found.filter(has_routes) else { return Ok(()) };
+
         let source = self.namespaces.of(container);
         let name = container.name.to_string();
+
         let seen = self.daemon.snapshot();
         let interfaces = seen.view().interfaces_of(&container.id).map(|(endpoint, interface)| Wanted {
             endpoint: endpoint.id,
@@ -204,6 +211,7 @@ impl Host {
             name: Some(interface.name()),
             mac: interface.mac,
         });
+
         let daemon = Arc::clone(&self.daemon);
         let interfaces = interfaces.collect::<Vec<_>>();
         let set = source.with(move |ns| interface::routes::set_defaults(&daemon, ns, &interfaces, routes));
@@ -218,14 +226,17 @@ impl Host {
         name_server: Option<IpAddr>,
     ) -> Result<(), HostError> {
         let Some(container) = state.container(id) else { return Ok(()) };
+
         let dir = self.daemon.container_dir(id);
         let held_open = || lock(&self.held_open);
         let timeout = if held_open().contains(id) { Duration::ZERO } else { files::HOSTS_TIMEOUT };
+
         let is_on_host = state.is_on_host_network(container);
         let seen = self.daemon.snapshot();
         let is_elsewhere = names::is_elsewhere(seen.view(), container);
         let hosts = names::with_host_address(seen.view(), container, &hosts, &self.daemon.host_addresses());
         let special = (is_on_host || is_elsewhere).then(|| (Arc::clone(&self.daemon), container.clone()));
+
         let write = move || {
             let (hosts, name_server) = match special {
                 Some((daemon, container)) if is_on_host => {
@@ -236,9 +247,11 @@ impl Host {
                 Some((daemon, container)) => (hosts, name_servers::direct_server(&daemon, &container)),
                 None => (hosts, name_server),
             };
+
             files::write_name_server(&dir, name_server, timeout)?;
             files::write_hosts(&dir, &hosts, timeout)
         };
+
         let written = blocking(write).await;
         match written {
             Ok(Written::UnderReaders) => {
@@ -247,6 +260,7 @@ impl Host {
             }
             Ok(Written::Atomically) | Err(_) => held_open().remove(id),
         };
+
         written.map(|_| ()).map_err(|error| HostError::Hosts { name: container.name.to_string(), error })
     }
 
@@ -270,10 +284,12 @@ impl Host {
         let seen = self.daemon.snapshot();
         let settings = self.daemon.settings();
         let Some(container) = seen.local.container(id) else { return };
+
         let attach = |(endpoint, interface): (&Endpoint, &Interface)| {
             plan::attach_again(seen.view(), &endpoint.id, interface.port, &settings)
         };
         let attaches: Vec<Attach> = seen.view().interfaces_of(id).filter_map(attach).collect();
+
         let daemon = Arc::clone(&self.daemon);
         let update = move |ns: &NetNs| {
             let links = netlink::links(ns).unwrap_or_default();
@@ -283,6 +299,7 @@ impl Host {
                 }
             }
         };
+
         // A container without a namespace has no interfaces to update.
         let _ = self.namespaces.of(container).with(update).await;
     }
@@ -309,6 +326,7 @@ fn give_to_workers(
         is_tunnel: false,
         targets: ports::targets(daemon.snapshot().view(), attach, recovering),
     };
+
     if let Err(error) = daemon.dataplane.attach_with(attach.port, device, config) {
         if let Some(ports) = daemon.veth_port(attach.port) {
             // Report the original error, not a cleanup failure.
@@ -316,6 +334,7 @@ fn give_to_workers(
         }
         return Err(error.into());
     }
+
     interface::impairment::update_splitting(daemon, attach.port, &attach.link);
     ports::publish_again(daemon, attach.port);
     Ok(())

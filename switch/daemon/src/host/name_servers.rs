@@ -67,6 +67,7 @@ async fn publish(daemon: &Arc<Daemon>, mut epochs: watch::Receiver<u64>) {
         let epoch = *epochs.borrow_and_update();
         let servers = daemon.blocking(move |daemon| parse(&read_resolv_conf(&daemon.config))).await;
         let servers = Servers { epoch, ..servers };
+
         if known != servers {
             if known.addresses != servers.addresses {
                 let servers = &servers.addresses;
@@ -75,6 +76,7 @@ async fn publish(daemon: &Arc<Daemon>, mut epochs: watch::Receiver<u64>) {
             daemon.dataplane.set_name_servers(servers.clone());
             known = servers;
         }
+
         if tokio::time::timeout(INTERVAL, epochs.changed()).await.is_ok() {
             tokio::time::sleep(PAUSE).await;
         }
@@ -206,6 +208,7 @@ async fn fault_of(server: SocketAddr, namespace: Option<NamespaceSource>) -> Opt
     if socket.connect(server).await.is_err() {
         return Some(Fault::Silent);
     }
+
     let id = random_bytes();
     let mut tries = 1;
     // Disable recursion, since the server may be unable to reach other servers. A response to an earlier attempt also counts.
@@ -215,6 +218,7 @@ async fn fault_of(server: SocketAddr, namespace: Option<NamespaceSource>) -> Opt
         }
         tries += 1;
     }
+
     let mut fault = None;
     for question in QUESTIONS {
         // A timeout here is not a fault: the server is still resolving the query.
@@ -266,16 +270,20 @@ pub fn read_resolv_conf_for_namespace(daemon: &Daemon, container: &Container) ->
         SocketAddr::V4(server) => !server.ip().is_loopback(),
         SocketAddr::V6(server) => !server.ip().to_canonical().is_loopback() && server.scope_id() == 0,
     };
+
     let own = read_resolv_conf(config);
     let seen = daemon.snapshot();
+
     let leased = leases(daemon, container).map(|lease| lease.dns_servers).find(|servers| !servers.is_empty());
     if let Some(servers) = leased {
         let settings = own.lines().filter(|line| listed(line).is_empty()).map(|line| format!("{line}\n"));
         return servers.iter().map(|server| format!("nameserver {server}\n")).chain(settings).collect();
     }
+
     let upstream = UPSTREAM_FILES.iter().map(|path| read_host_file(config, path));
     let usable =
         std::iter::once(own.clone()).chain(upstream).find(|text| listed(text).iter().any(is_reachable));
+
     let router = container.attachments.iter().find_map(|attachment| {
         let network =
             seen.view().network(&attachment.network).filter(|network| network.uplink() == Uplink::Lan)?;
@@ -285,6 +293,7 @@ pub fn read_resolv_conf_for_namespace(daemon: &Daemon, container: &Container) ->
         };
         routes.into_iter().find_map(|(destination, router)| (destination.prefix_len() == 0).then_some(router))
     });
+
     let text = usable.or(router.map(|router| format!("nameserver {router}\n{own}"))).unwrap_or_else(|| {
         format!("# The host has no DNS server that this container can reach. Set one with --dns.\n{own}")
     });

@@ -86,12 +86,14 @@ impl Namespaces {
             }),
             ContainerKind::Vm(_) => None,
         };
+
         let known = lock(&self.adopted).get(&container.id).cloned();
         let recorded = match &container.kind {
             ContainerKind::Adopted(spec) => Some(spec.namespace.clone()),
             ContainerKind::Owned(_) | ContainerKind::Lab(_) | ContainerKind::Vm(_) => None,
         };
         let sandbox = self.sandbox(container);
+
         NamespaceSource { name: container.name.to_string(), path, sandbox, known, recorded }
     }
 
@@ -216,11 +218,13 @@ impl NamespaceSource {
             }),
         };
         let opened = opened.map_err(|error| self.explain(error))?;
+
         let is_it = match (&self.known, &self.recorded) {
             (Some(known), _) => **known == opened,
             (None, Some(recorded)) => self.identify(&opened)? == *recorded,
             (None, None) => true,
         };
+
         if is_it { Ok(opened) } else { Err(gone()) }
     }
 

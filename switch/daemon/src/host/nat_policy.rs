@@ -39,6 +39,7 @@ pub async fn follow(daemon: Arc<Daemon>, nat: Nat) {
         needs_inspection: Notify::new(),
         needs_check: Notify::new(),
     };
+
     let routes = async {
         if let Err(error) = watcher.watch_routes().await {
             tracing::warn!(
@@ -46,6 +47,7 @@ pub async fn follow(daemon: Arc<Daemon>, nat: Nat) {
             );
         }
     };
+
     let firewall = async {
         if let Err(error) = watcher.watch_firewall().await {
             tracing::debug!("cannot watch the host's firewall, so it is polled: {error}");
@@ -55,6 +57,7 @@ pub async fn follow(daemon: Arc<Daemon>, nat: Nat) {
             }
         }
     };
+
     tokio::join!(biased; routes, firewall, watcher.inspect_host(), watcher.check_flows());
 }
 

@@ -46,16 +46,19 @@ pub async fn keep(daemon: Arc<Daemon>, namespaces: Arc<Namespaces>) {
     let mut proxies: BTreeMap<ContainerId, (Client, Option<Proxy>)> = BTreeMap::new();
     let mut known = BTreeMap::new();
     let mut changed_at = Instant::now();
+
     loop {
         let seen = daemon.snapshot();
         let wanted = blocking(move || clients(seen.view())).await;
         if wanted != known {
             (known, changed_at) = (wanted, Instant::now());
         }
+
         proxies.retain(|id, (client, _)| match known.get(id) {
             Some((_, None)) => changed_at.elapsed() < REWRITE_TIME,
             wanted => wanted == Some(client),
         });
+
         for (id, client) in &known {
             let ((_, Some(servers)), false) = (client, proxies.contains_key(id)) else { continue };
             let started = start(&daemon, &namespaces, *id, servers.clone()).await;
@@ -69,6 +72,7 @@ pub async fn keep(daemon: Arc<Daemon>, namespaces: Arc<Namespaces>) {
             }
             proxies.insert(*id, (client.clone(), started.ok()));
         }
+
         let pause = (changed_at.elapsed() / PAUSE_DIVISOR).clamp(Duration::from_millis(1), PAUSE_MAX);
         _ = tokio::time::timeout(if known.is_empty() { Duration::MAX } else { pause }, revisions.changed())
             .await;
@@ -108,6 +112,7 @@ fn servers(view: View<'_>, container: &ContainerId, bridges: &[Bridge]) -> Serve
     });
     let all: Vec<_> =
         bridges.iter().map(|bridge| (bridge.server, bridge.is_internal)).chain(gateways).collect();
+
     // aardvark-dns denies all external names to a container whose bridges are all internal.
     let external =
         all.iter().position(|(_, is_internal)| !is_internal).filter(|index| *index >= bridges.len());

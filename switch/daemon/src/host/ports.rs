@@ -169,6 +169,7 @@ pub async fn reserve(
             let mut sockets: Vec<BoundPort> = Vec::new();
             let mut elsewhere: Vec<PublishedPort> = Vec::new();
             let seen = daemon.snapshot();
+
             for request in &requests {
                 check_nodes(seen.view(), request)?;
                 if let Some(range) = request.host_ports.filter(|_| !seen.view().is_among(&request.nodes)) {
@@ -181,6 +182,7 @@ pub async fn reserve(
                     }
                     continue;
                 }
+
                 let own = sockets.iter().map(|bound| &bound.port).chain(claim.published());
                 let host_ip = request.host_ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into());
                 let found = find(request, &claim).map_err(|error| match error {
@@ -189,10 +191,12 @@ pub async fn reserve(
                     error => error,
                 });
                 sockets.extend(found.map_err(|e| error(e.kind(), e.to_string()))?);
+
                 if sockets.len() > PUBLISHED_MAX {
                     return Err(error(ErrorKind::Invalid, Rejected::TooManyPorts(name).to_string()));
                 }
             }
+
             if kept.is_some_and(|kept| kept.process.is_none()) {
                 sockets.clear();
                 elsewhere.clear();
@@ -225,12 +229,14 @@ fn own_conflict<'a>(
 fn check_nodes(view: View<'_>, request: &PortRequest) -> Result<(), Error> {
     port_syntax::check_nodes(request).map_err(|message| error(ErrorKind::Invalid, message))?;
     let Some(first) = request.nodes.first() else { return Ok(()) };
+
     if !view.shared.nodes().any(|node| request.nodes.contains(&node.info.name)) {
         let message = format!(
             "cannot publish a port on node {first}, which is not in the cluster: see `vswitchctl node ls`"
         );
         return Err(error(ErrorKind::NotFound, message));
     }
+
     let needed = PublishedPort::NODES_LEVEL;
     let level = view.shared.level();
     if level < needed {
@@ -239,6 +245,7 @@ fn check_nodes(view: View<'_>, request: &PortRequest) -> Result<(), Error> {
         );
         return Err(error(ErrorKind::Conflict, message));
     }
+
     Ok(())
 }
 
@@ -257,6 +264,7 @@ fn find(request: &PortRequest, claim: &Claim<'_>) -> Result<Vec<BoundPort>, Bind
         });
         return found.unwrap_or(Err(BindError::NoneFree));
     };
+
     let mut outcome = Err(BindError::RangeInUse(range));
     for host_port in range.first..=range.last {
         outcome = bind(request, host_port, claim);
@@ -264,6 +272,7 @@ fn find(request: &PortRequest, claim: &Claim<'_>) -> Result<Vec<BoundPort>, Bind
             return outcome;
         }
     }
+
     if range.first == range.last { outcome } else { Err(BindError::RangeInUse(range)) }
 }
 
@@ -272,6 +281,7 @@ fn find(request: &PortRequest, claim: &Claim<'_>) -> Result<Vec<BoundPort>, Bind
 fn bind(request: &PortRequest, mut host_port: u16, claim: &Claim<'_>) -> Result<Vec<BoundPort>, BindError> {
     let addresses = request.host_ip.as_ref().map_or(&WILDCARDS[..], std::slice::from_ref);
     let mut sockets = Vec::new();
+
     for &host_ip in addresses {
         let mut port = request.published_at(host_ip, host_port);
         if host_port != 0 {
@@ -281,15 +291,18 @@ fn bind(request: &PortRequest, mut host_port: u16, claim: &Claim<'_>) -> Result<
         if claim.has(&port) {
             return Err(BindError::InUse { port: host_port, process: None });
         }
+
         let socket = match open(claim.daemon, &port, claim.kept) {
             Err(e) if request.host_ip.is_none() && host_ip.is_ipv6() && is_no_ipv6(&e) => continue,
             opened => opened.map_err(|e| BindError::new(port.host(), e))?,
         };
         let bound = address_of(&socket).map_err(|e| BindError::new(port.host(), e))?;
         (host_port, port.host_port) = (bound.port(), bound.port());
+
         claim.check_others(&port)?;
         sockets.push(BoundPort { port, socket: Arc::new(socket) });
     }
+
     Ok(sockets)
 }
 
@@ -308,12 +321,14 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
     if let Some(socket) = kept.and_then(|kept| kept.socket(port)) {
         return Ok(socket);
     }
+
     // The replicas of a cluster-wide port need separate sockets, and can bind them next to the inherited ones.
     if port.mode == PublishMode::Host
         && let Some(socket) = handover::duplicate_socket(port)?
     {
         return Ok(socket);
     }
+
     let family = if port.host_ip.is_ipv4() { AddressFamily::Inet } else { AddressFamily::Inet6 };
     let kind = match port.protocol {
         Protocol::Tcp => SockType::Stream,
@@ -321,6 +336,7 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
     };
     let socket: OwnedFd =
         socket::socket(family, kind, SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK, None)?;
+
     if port.host_ip.is_ipv6() {
         socket::setsockopt(&socket, sockopt::Ipv6V6Only, &true)?;
     }
@@ -332,6 +348,7 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
         // Allow binding while old connections on the port are still closing.
         socket::setsockopt(&socket, sockopt::ReuseAddr, &true)?;
     }
+
     let bind = || socket::bind(socket.as_raw_fd(), &SockaddrStorage::from(port.host()));
     bind().or_else(|errno| match errno {
         Errno::EADDRINUSE => {
@@ -342,6 +359,7 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
         }
         errno => Err(errno),
     })?;
+
     Ok(match port.protocol {
         Protocol::Tcp => {
             // Drop incoming packets for now. Otherwise the kernel would complete handshakes before a worker can check that the
@@ -349,6 +367,7 @@ fn open(daemon: &Daemon, port: &PublishedPort, kept: Option<&PodmanSockets>) -> 
             if !vswitch_sys::features::is_in_user_namespace() {
                 let _ = vswitch_sys::tcp::drop_all_packets(&socket);
             }
+
             // A listening socket takes its share of the clients of its replicas, and would lose them if it was only a reservation.
             let has_replica = || daemon.published.has_socket_like(port) || handover::has_socket(port);
             if !spare::is_shareable(port) || !has_replica() {
@@ -377,6 +396,7 @@ fn hand_over(dataplane: &Dataplane, to: PortId, sockets: &[BoundPort]) -> Result
         }
         Ok(Publication { listener, container_port: bound.port.container_port })
     };
+
     // Podman may use one dual-stack socket for two of the ports.
     let mut known = BTreeSet::new();
     let name =
@@ -385,6 +405,7 @@ fn hand_over(dataplane: &Dataplane, to: PortId, sockets: &[BoundPort]) -> Result
     let publications: io::Result<Vec<Publication>> = different.map(publication).collect();
     let publications =
         publications.map_err(|error| format!("cannot publish the container's ports: {error}"))?;
+
     dataplane.publish_ports(to, publications).map_err(|error| error.to_string())
 }
 
@@ -401,6 +422,7 @@ pub async fn publish(
     if to.is_remote() && !daemon.config.opens_remote_ports {
         return Ok(());
     }
+
     let problem = daemon.blocking(move |daemon| {
         let open = open_all(daemon, container, to, &ports);
         let problem = open.problem.clone();
@@ -409,6 +431,7 @@ pub async fn publish(
             // Ignore errors here: an unresponsive worker is reported on its next use.
             let _ = daemon.dataplane.restore_udp_clients(to, clients);
         }
+
         report(daemon);
         problem
     });
@@ -421,13 +444,16 @@ pub fn unchecked_warning(daemon: &Daemon, id: &ContainerId) -> Option<String> {
     let recorded = daemon.recorded_snapshot();
     let container = seen.local.container(id)?;
     let (target, _) = seen.view().port_target(container, PublishMode::Cluster)?;
+
     // A node that is cut off may borrow a lease before it notices that its leader is gone.
     if daemon.cluster.has_leader() && !daemon.allocator.is_borrowed(&target.id) {
         return None;
     }
+
     let reserved = recorded.shared.lease(&target.id).and_then(|lease| lease.service.as_ref());
     let is_reserved = |port: &PublishedPort| reserved.is_some_and(|service| service.ports.contains(port));
     let port = of_cluster(&container.ports).into_iter().find(|port| !is_reserved(port))?;
+
     Some(format!(
         "{}: cannot check whether port {}/{} is free on the other nodes, because there is no quorum: run `vswitchctl doctor` when \
          the quorum has returned",
@@ -453,18 +479,22 @@ pub async fn unpublish(daemon: &Arc<Daemon>, container: ContainerId) {
 fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[PublishedPort]) -> Open {
     let before = daemon.published.open(&container);
     let seen = daemon.snapshot();
+
     let far = || seen.shared.services().find(|(lease, _)| lease.container == container);
     let found = seen.local.container(&container);
     let name = found.map(|container| &container.name);
     let name = name.or_else(|| Some(&far()?.0.container_name)).map(Name::to_string).unwrap_or_default();
     let kept = kept(&container, found.and_then(|container| container.kind.runtime()));
+
     let mut known = daemon.published.take_reserved(&container);
     let own = before.as_ref().map_or(&[][..], |open| &open.sockets);
     known.extend_from_slice(own);
+
     let is_remote = to.is_remote();
     if is_remote {
         remote::block_used(daemon, ports);
     }
+
     let mut problem = None;
     let mut sockets = Vec::with_capacity(ports.len());
     for port in ports {
@@ -474,6 +504,7 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
             });
             continue;
         }
+
         let is_for_port = |bound: &BoundPort| bound.port == *port;
         let unused = if own.iter().any(is_for_port) { None } else { take_unused(daemon, container, port) };
         let bound = match unused.or_else(|| known.iter().find(|bound| is_for_port(bound)).cloned()) {
@@ -481,6 +512,7 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
             None => open(daemon, port, kept.as_ref())
                 .map(|socket| BoundPort { port: port.clone(), socket: Arc::new(socket) }),
         };
+
         match bound {
             Ok(bound) => sockets.push(bound),
             // The container's node supports IPv6, but this node does not.
@@ -491,6 +523,7 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
             }
         }
     }
+
     let mut is_given = false;
     if let Some(before) = before {
         let ports =
@@ -501,6 +534,7 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
             let _ = daemon.dataplane.publish_ports(before.to, Vec::new());
         }
     }
+
     if !is_given && awaits_interface(daemon, to) {
         // The problem makes the job run again.
         problem.get_or_insert_with(|| format!("{name} is not reachable until its interface is attached"));
@@ -511,6 +545,7 @@ fn open_all(daemon: &Daemon, container: ContainerId, to: PortId, ports: &[Publis
             problem.get_or_insert_with(|| format!("{name}: {reason}"));
         }
     }
+
     Open { to, sockets, is_given, problem }
 }
 

@@ -114,6 +114,7 @@ impl Removals {
         for (port, _) in &old.ports {
             self.wire_ends.forget(*port).await;
         }
+
         let is_abandoned = old.is_abandoned;
         let deletions = self.daemon.blocking(move |daemon| withdraw(daemon, &old)).await;
 
@@ -127,6 +128,7 @@ impl Removals {
                 self.daemon.blocking(move |daemon| deletion.run(daemon)).await;
                 continue;
             };
+
             let daemon = Arc::clone(&self.daemon);
             running.push(task::spawn_blocking(move || {
                 deletion.run(&daemon);
@@ -171,6 +173,7 @@ fn withdraw(daemon: &Daemon, old: &OldPorts) -> Vec<Deletion> {
             taps.extend(detached.ok().flatten());
             continue;
         }
+
         let released = match detached {
             Ok(Some(Device::Tap(tap))) if !old.is_kept => {
                 let marked = tap.delete_on_close();
@@ -194,6 +197,7 @@ fn withdraw(daemon: &Daemon, old: &OldPorts) -> Vec<Deletion> {
             return deletions;
         }
     }
+
     if !old.is_kept {
         deletions.push(Deletion::Pairs(pairs, taps));
     } else if let Err(error) = pairs.iter().try_for_each(|port| veth.pairs().remove_tap(*port)) {

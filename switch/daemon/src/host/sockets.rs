@@ -53,6 +53,7 @@ pub async fn connect(
 ) -> Result<tokio::net::TcpStream, Error> {
     let name = container.name.clone();
     let conflict = |reason: String| error(ErrorKind::Conflict, reason);
+
     let connected = namespaces.of(container).with(move |ns| {
         let local = [IpAddr::V4(Ipv4Addr::LOCALHOST), IpAddr::V6(Ipv6Addr::LOCALHOST)];
         let connect = || {
@@ -67,12 +68,14 @@ pub async fn connect(
             }
             Err(first)
         };
+
         let connected = ns.run(connect).map_err(|reason| conflict(reason.to_string()))?;
         connected.map_err(|reason| {
             let reason = reason.map(|reason| format!(": {reason}")).unwrap_or_default();
             conflict(format!("container {name} has no service on TCP port {port}{reason}"))
         })
     });
+
     let stream = connected.await.map_err(|reason| conflict(reason.to_string()))??;
     let usable = stream.set_nonblocking(true).and_then(|()| tokio::net::TcpStream::from_std(stream));
     usable.map_err(|reason| error(ErrorKind::Failed, reason.to_string()))

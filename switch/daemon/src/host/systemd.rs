@@ -117,6 +117,7 @@ fn scope_arguments(scope: &Scope, own_unit: &OwnUnit) -> Encoder {
     arguments.string(&scope.name);
     // `After=` is meant for shutdown only: the scope must not wait while the daemon's unit starts or stops.
     arguments.string("ignore-dependencies");
+
     arguments.structs(|properties| {
         properties.entry("Description", "s").string(&scope.description);
         properties.entry("PIDs", "au").array(|pids| scope.pids.iter().for_each(|pid| pids.u32(*pid as u32)));
@@ -128,6 +129,7 @@ fn scope_arguments(scope: &Scope, own_unit: &OwnUnit) -> Encoder {
         // This also keeps the scope running when one of its processes runs out of memory.
         properties.entry("Delegate", "b").u32(1);
         properties.entry("CollectMode", "s").string("inactive-or-failed");
+
         if let Some(policy) = &own_unit.device_policy {
             properties.entry("DevicePolicy", "s").string(policy);
             properties.entry("DeviceAllow", "a(ss)").structs(|devices| {
@@ -138,6 +140,7 @@ fn scope_arguments(scope: &Scope, own_unit: &OwnUnit) -> Encoder {
             });
         }
     });
+
     // No auxiliary units.
     arguments.structs(|_| {});
     arguments

@@ -118,6 +118,7 @@ impl Tunnels {
     async fn reopen(&mut self, daemon: &Arc<Daemon>) {
         self.required_encryption = daemon.requires_encryption();
         let wanted = self.wanted.filter(|_| !self.required_encryption);
+
         match daemon.blocking(move |daemon| open(wanted, daemon)).await {
             Ok(()) => {
                 if let Some(vtep) = wanted {
@@ -132,6 +133,7 @@ impl Tunnels {
                 if self.failure.as_ref() != Some(&failure) {
                     tracing::error!("no tunnels to other nodes, retrying: {failure}");
                 }
+
                 let message = format!("no tunnels to other nodes: {failure}");
                 daemon.problems.set(ProblemArea::Tunnels, Some((Severity::Error, message)));
                 self.failure = Some(failure);
@@ -146,8 +148,10 @@ impl Tunnels {
         let Some(vtep) = self.open.filter(|vtep| !vtep.is_loopback() && self.ticks >= CHECK_TICKS) else {
             return;
         };
+
         self.ticks = 0;
         self.mtu.retry();
+
         let is_broken = |daemon: &Daemon| {
             daemon.fabric.as_ref().is_ok_and(|fabric| fabric.is_tunnel_broken(&daemon.dataplane))
         };
@@ -155,6 +159,7 @@ impl Tunnels {
             tracing::warn!("the VXLAN device was removed; recreating it");
             self.has_begun = false;
         }
+
         // A failed lookup does not mean that the address was removed.
         let gone = matches!(interface_mtu(vtep).await, Ok(None));
         let reason = describe_move(vtep, daemon).unwrap_or_else(|| {
@@ -173,6 +178,7 @@ impl Tunnels {
         let mtu = configured.or(measured).unwrap_or(UNDERLAY_MTU);
         let added_bytes = self.encrypted.map_or(0, |_| Encapsulation::Encrypted.added_bytes());
         let mtu_min = UNDERLAY_MTU_MIN + added_bytes;
+
         let problem = match (self.wanted.filter(IpAddr::is_loopback), other, measured) {
             (Some(vtep), Some(other), _) => Some((
                 Severity::Error,
@@ -199,6 +205,7 @@ impl Tunnels {
             )),
             _ => None,
         };
+
         daemon.problems.set(ProblemArea::Underlay, problem);
     }
 }
@@ -232,8 +239,10 @@ fn open(vtep: Option<IpAddr>, daemon: &Daemon) -> Result<(), String> {
     let dataplane = &daemon.dataplane;
     dataplane.set_underlay(None).map_err(|error| error.to_string())?;
     daemon.problems.clear(ProblemArea::Offloads);
+
     let kernel_receives = follow_in_kernel(vtep, daemon);
     let Some(vtep) = vtep else { return Ok(()) };
+
     let config = UnderlayConfig {
         vtep,
         port: daemon.config.vxlan_port,
@@ -242,6 +251,7 @@ fn open(vtep: Option<IpAddr>, daemon: &Daemon) -> Result<(), String> {
         gso: daemon.config.udp_gso,
         gro: daemon.config.udp_gro,
     };
+
     let underlay = Underlay::open(config).map_err(|error| error.to_string())?;
     report_offloads(&config, &underlay, daemon);
     dataplane.set_underlay(Some(underlay)).map_err(|error| error.to_string())
@@ -254,6 +264,7 @@ fn follow_in_kernel(vtep: Option<IpAddr>, daemon: &Daemon) -> bool {
     if let Err(error) = fabric.close_taps(&daemon.dataplane) {
         tracing::warn!(%error, "cannot remove the TAPs that receive frames from other hosts");
     }
+
     let has_offloads = config.udp_gso && config.udp_gro && config.coalesce;
     // The device would bind the port on all loopback addresses, which other daemons on the same host may be using.
     let local = vtep.filter(|vtep| !vtep.is_loopback() && daemon.makes_veth() && has_offloads);
@@ -263,6 +274,7 @@ fn follow_in_kernel(vtep: Option<IpAddr>, daemon: &Daemon) -> bool {
         }
         return false;
     };
+
     let opened = fabric.open_tunnel((local, config.vxlan_port).into(), &daemon.dataplane, config.workers);
     if let Err(error) = &opened {
         tracing::warn!("frames between hosts are not forwarded in the kernel: {error}");

@@ -175,6 +175,7 @@ impl ProbeRuns {
             if runs.contains_key(&run_id) {
                 return true;
             }
+
             // Single rounds are cheap, and a monitoring system may request one from every node at the same time.
             let running =
                 runs.values().filter(|result| !result.is_over && result.scope != Scope::OneRound).count();
@@ -183,16 +184,19 @@ impl ProbeRuns {
             }
             runs.insert(run_id, Underlay { scope, ..Underlay::default() });
         }
+
         let runs = Arc::clone(self);
         let daemon = Arc::clone(daemon);
         let begun = Instant::now();
         encryption::start_check(&daemon, &peers);
+
         tokio::spawn(async move {
             let (mut found, faulty, faulty_for_containers) = tokio::join!(
                 run(&daemon, run_id, scope, &peers),
                 async { if scope.is_all() { name_servers::faulty(&daemon).await } else { Vec::new() } },
                 name_servers::faulty_for_containers(name_servers)
             );
+
             let (silent, useless): (Vec<_>, Vec<_>) =
                 faulty.into_iter().partition(|(_, fault)| *fault == Fault::Silent);
             found.silent_name_servers = silent.into_iter().map(|(server, _)| server).collect();
@@ -200,10 +204,12 @@ impl ProbeRuns {
             found.silent_encrypted = encryption::silent_since(&daemon, begun);
             found.silent_encrypted.retain(|node| peers.contains(*node));
             (found.is_over, found.scope, found.peers, found.down) = (true, scope, peers, down);
+
             lock(&runs.0).insert(run_id, found);
             sleep(KEPT).await;
             lock(&runs.0).remove(&run_id);
         });
+
         true
     }
 
@@ -217,6 +223,7 @@ impl ProbeRuns {
 async fn run(daemon: &Arc<Daemon>, run_id: u64, scope: Scope, peers: &Peers) -> Underlay {
     let seen = daemon.snapshot();
     let me = seen.node.and_then(|node| seen.shared.node(node));
+
     // Behind a NAT, the local address differs from the address that the other nodes know.
     let Some((me, local)) = me.zip(daemon.dataplane.underlay_address()) else {
         // A node without VXLAN must still wait for the replies to its encrypted probes.
@@ -225,6 +232,7 @@ async fn run(daemon: &Arc<Daemon>, run_id: u64, scope: Scope, peers: &Peers) -> 
         }
         return Underlay::default();
     };
+
     let others = seen
         .shared
         .nodes()
@@ -232,6 +240,7 @@ async fn run(daemon: &Arc<Daemon>, run_id: u64, scope: Scope, peers: &Peers) -> 
     let others: Vec<(NodeId, IpAddr)> = others.map(|node| (node.id, node.info.vtep)).collect();
     let count = others.len();
     let mtu = daemon.settings().underlay_mtu;
+
     let asking = async {
         let IpAddr::V4(local) = local else { return None };
         if local.is_loopback() || !scope.is_all() {
@@ -240,19 +249,23 @@ async fn run(daemon: &Arc<Daemon>, run_id: u64, scope: Scope, peers: &Peers) -> 
             try_capture(move || capture::rival(local, PAUSE * 4)).await
         }
     };
+
     let watching = async {
         if scope == Scope::OneRound {
             return None;
         }
+
         sleep(PAUSE * 2).await;
         let is_lacking =
             arrived(daemon, run_id).iter().filter(|arrived| !arrived.is_by_device).count() < count;
         let watch = move || capture::senders(local, run_id, PAUSE * (ROUNDS - 2));
         if is_lacking { try_capture(watch).await } else { None }
     };
+
     let probe = Probe { run_id, sender: me.id, is_by_device: false };
     let (sent, rival, seen) =
         tokio::join!(send_all(daemon, probe, scope, local, mtu, others), asking, watching);
+
     Underlay {
         vtep: Some((me.info.vtep, daemon.config.vxlan_port).into()),
         mtu,
@@ -284,8 +297,10 @@ async fn send_all(
 ) -> Vec<Sent> {
     let lengths: Vec<u32> = PACKET_BYTES.into_iter().filter(|bytes| *bytes < mtu).chain([mtu]).collect();
     let ends = [PACKET_BYTES[0], mtu];
+
     let unsent = |(to, vtep)| Sent { to, vtep, error: Some(0), other_source: None, is_by_device: false };
     let mut all: Vec<Sent> = others.into_iter().map(unsent).collect();
+
     let (rounds, pause) =
         if scope == Scope::OneRound { (ROUNDS - 1..ROUNDS, ARRIVAL_TIME) } else { (0..ROUNDS, PAUSE) };
     for round in rounds {
@@ -294,6 +309,7 @@ async fn send_all(
             let error = send(daemon, probe, sent.vtep, lengths, round);
             // Keep the error only if sending has failed in every round.
             sent.error = sent.error.and(error);
+
             // The VXLAN device can send only with the IP version of its own address.
             let is_sent =
                 sent.vtep.is_ipv6() == local.is_ipv6() && send_by_device(daemon, probe, sent.vtep, round);
@@ -301,6 +317,7 @@ async fn send_all(
         }
         sleep(pause).await;
     }
+
     if !daemon.fabric.as_ref().is_ok_and(Fabric::has_tunnel) {
         return all;
     }

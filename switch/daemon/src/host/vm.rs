@@ -87,6 +87,7 @@ pub fn open(config: &Config, attach: &Attach, sockets: Sockets) -> io::Result<Vm
             path.display()
         ))
     })?;
+
     prepare_directory(config, &attach.container, sockets)?;
     let socket = if sockets.connect {
         Socket::Dial { path, owner: Some(sockets.owner) }
@@ -100,6 +101,7 @@ pub fn open(config: &Config, attach: &Attach, sockets: Sockets) -> io::Result<Vm
         socket::listen(&listener, Backlog::new(BACKLOG)?)?;
         Socket::Listen(UnixListener::from(listener))
     };
+
     let protocol = match sockets.protocol {
         SocketProtocol::VhostUser => Protocol::VhostUser,
         SocketProtocol::Stream => Protocol::Stream,

@@ -33,6 +33,7 @@ pub async fn events(
         }
     };
     let Times { since_ms, until_ms } = query(&uri)?;
+
     let feed = &control.daemon.feed;
     let events = match since_ms.filter(|_| after.is_none()) {
         Some(since_ms) => feed.since(since_ms),
@@ -42,6 +43,7 @@ pub async fn events(
         Some(until_ms) => events.until(until_ms, now_ms()),
         None => events,
     };
+
     let events = events.map(|event| {
         let data = serde_json::to_string(&event).expect("an event has only string keys");
         Ok(Event::default().id(event.seq.to_string()).event(&event.kind).data(data))

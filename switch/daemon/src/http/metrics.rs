@@ -43,6 +43,7 @@ pub async fn get(State(control): State<Control>) -> impl IntoResponse {
 /// Fails if the address cannot be bound for another reason, for example because the port is in use.
 pub async fn listen(daemon: &Arc<Daemon>) -> anyhow::Result<Option<mpsc::Receiver<TcpListener>>> {
     let Some(address) = daemon.config.metrics_listen else { return Ok(None) };
+
     let (listeners, next) = mpsc::channel(1);
     match TcpListener::bind(address).await {
         Err(error) if error.kind() == ErrorKind::AddrNotAvailable => {
@@ -60,6 +61,7 @@ pub async fn listen(daemon: &Arc<Daemon>) -> anyhow::Result<Option<mpsc::Receive
             _ = listeners.send(listener.with_context(remedy)?).await;
         }
     }
+
     Ok(Some(next))
 }
 
@@ -77,8 +79,10 @@ fn reason(address: SocketAddr, error: &std::io::Error) -> String {
 /// Waits for the listener, and then serves only `GET /metrics` until the task is dropped.
 pub async fn serve(mut listeners: mpsc::Receiver<TcpListener>, control: Control) {
     let Some(listener) = listeners.recv().await else { return };
+
     let router = Router::new().route("/metrics", routing::get(get)).with_state(control);
     let router = TowerToHyperService::new(router.fallback(failure::unknown_path));
+
     let permits = Arc::new(Semaphore::new(CONNECTIONS_MAX));
     loop {
         let permit = Arc::clone(&permits).acquire_owned().await;
@@ -86,6 +90,7 @@ pub async fn serve(mut listeners: mpsc::Receiver<TcpListener>, control: Control)
             tokio::time::sleep(PAUSE).await;
             continue;
         };
+
         let connection = http().serve_connection(TokioIo::new(stream), router.clone());
         task::spawn(async move {
             let _permit = permit;

@@ -113,6 +113,7 @@ fn class_of<B>(request: &Request<B>) -> Option<Class> {
     let mut segments = request.uri().path().split('/').skip(2);
     let path = [segments.next(), segments.next(), segments.next()].map(Option::unwrap_or_default);
     let is_deeper = segments.next().is_some();
+
     match path {
         ["events" | "capture", "", ""] => return Some(Class::Stream),
         // Sending a signal to an exec process is a short request, not a stream.
@@ -123,6 +124,7 @@ fn class_of<B>(request: &Request<B>) -> Option<Class> {
         ["cluster", "snapshot", _] => return Some(Class::Snapshot),
         _ => {}
     }
+
     let headers = request.headers();
     let length = headers.get(CONTENT_LENGTH).and_then(|length| length.to_str().ok()?.parse::<u64>().ok());
     let is_large = match length {

@@ -55,12 +55,14 @@ pub async fn pass_connection(upgraded: Upgraded, mut connection: TcpStream) {
         tracing::error!("cannot relay an upgraded HTTP connection: it is not a Unix socket connection");
         return;
     };
+
     let mut client = parts.io.into_inner();
     let probe = Probe(client.as_fd().try_clone_to_owned());
     let passed = async {
         connection.write_all(&parts.read_buf).await?;
         copy_bidirectional(&mut client, &mut connection).await
     };
+
     // An error means that one side has closed, which the other side will notice.
     tokio::select! {
         _ = passed => {}
@@ -78,10 +80,12 @@ async fn pass(client: impl AsyncRead + AsyncWrite + AsFd, first: Bytes, shim: &m
     let probe = Probe(client.as_fd().try_clone_to_owned());
     let (mut from_client, mut to_client) = tokio::io::split(client);
     let (mut from_shim, mut to_shim) = shim.split();
+
     let end = tokio::select! {
         end = output(&mut from_shim, &mut to_client) => end,
         () = input(&mut from_client, first, &mut to_shim, &probe) => End::ClientGone,
     };
+
     if end == End::ShimClosed {
         // This fails only if the client has already disconnected.
         let _ = to_client.shutdown().await;
@@ -93,6 +97,7 @@ async fn pass(client: impl AsyncRead + AsyncWrite + AsFd, first: Bytes, shim: &m
             }
         }
     }
+
     end
 }
 
@@ -116,6 +121,7 @@ async fn output(shim: &mut ReadHalf<'_>, client: &mut (impl AsyncWrite + Unpin))
 async fn input(client: &mut (impl AsyncRead + Unpin), first: Bytes, shim: &mut WriteHalf<'_>, probe: &Probe) {
     let mut buffer = vec![0; BUFFER_BYTES];
     let mut takes_more = forward(shim, &first, probe).await;
+
     loop {
         match client.read(&mut buffer).await {
             Err(_) => return,
@@ -129,6 +135,7 @@ async fn input(client: &mut (impl AsyncRead + Unpin), first: Bytes, shim: &mut W
             return;
         }
     }
+
     // An error means that the shim has closed its socket. The output relay detects that too.
     let _ = shim.shutdown().await;
     probe.gone().await;

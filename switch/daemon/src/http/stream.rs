@@ -58,12 +58,15 @@ pub async fn exec(
     if exec.command.is_empty() {
         return Err(invalid("the command to execute is missing"));
     }
+
     let shim = shims::started(&control.daemon, &reference)?;
     let (stream, number) = shim.exec(&exec, size).await.map_err(refused)?;
+
     let mut head = Request::new(Body::empty());
     if let Some(upgrade) = upgrade {
         head.extensions_mut().insert(upgrade);
     }
+
     let mut response = switch_to(connection, stream, number.map(|number| (shim, number)), head);
     if let Some(number) = number {
         response.headers_mut().insert(EXEC_HEADER, HeaderValue::from(number));
@@ -85,6 +88,7 @@ pub async fn forward(
 ) -> Result<Response, Failure> {
     wants_stream(request.headers())?;
     let Forward { port } = query(request.uri())?;
+
     let seen = control.snapshot();
     let container = find_container(seen.view(), &reference)?;
     if container.kind.is_host() {
@@ -99,6 +103,7 @@ pub async fn forward(
     if container.phase != Phase::Running {
         return Err(shims::not_running(container).into());
     }
+
     let addresses =
         seen.view().interfaces_of(&container.id).flat_map(|(_, interface)| interface.addresses()).collect();
     let connected = sockets::connect(&control.host.namespaces, container, addresses, port).await?;

@@ -36,9 +36,11 @@ fn only(request: NetworkCreate) -> Result<NetworkCreate, Error> {
              that is created from it",
         ));
     }
+
     let kept = NetworkCreate { config_only: false, ..request.clone() };
     let text = serde_json::to_string(&kept)
         .map_err(|e| invalid(format!("cannot encode the network configuration: {e}")))?;
+
     Ok(NetworkCreate {
         driver: Some("null".into()),
         pools: Vec::new(),
@@ -57,6 +59,7 @@ fn from(request: NetworkCreate, name: &str, state: &State) -> Result<NetworkCrea
     let configuration = network.configuration().ok_or_else(|| {
         invalid(format!("{name} is not a configuration network; create one with --config-only"))
     })?;
+
     let plain =
         request.pools.is_empty() && !request.ipv6 && request.options.is_empty() && request.labels.is_empty();
     if !plain {
@@ -64,11 +67,13 @@ fn from(request: NetworkCreate, name: &str, state: &State) -> Result<NetworkCrea
             "subnets, options and labels come from the configuration {name}; omit them"
         )));
     }
+
     let is_local = request.driver.as_deref() != Some("overlay");
     let mut options = configuration.options;
     if is_local {
         options.insert(CONFIG_FROM_OPTION.into(), name.into());
     }
+
     let made = NetworkCreate {
         pools: configuration.pools,
         ipv6: configuration.ipv6,

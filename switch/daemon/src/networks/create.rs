@@ -41,6 +41,7 @@ async fn create_checked(change: Change<'_>, mut request: NetworkCreate) -> Resul
     let control = change.control;
     let kind = kind(&request)?;
     let has_allocator = request.ipam_driver.is_some() && kind.has_addresses();
+
     if request.driver.as_deref() == Some("overlay") {
         if has_allocator {
             let message = "the cluster assigns the addresses of overlay networks: omit --ipam-driver, or use --ipam-driver \
@@ -49,6 +50,7 @@ async fn create_checked(change: Change<'_>, mut request: NetworkCreate) -> Resul
         }
         return overlay::create(control, request, change.id).await;
     }
+
     // A third-party driver may be slow, so it must not block other changes. The subnets are checked again after it has responded.
     let is_own = !has_allocator && request.driver.as_deref().is_none_or(|name| driver(name).is_some());
     in_turn(change, is_own.then_some(Subject::Subnets), move |turn| async move {
@@ -78,10 +80,12 @@ async fn create_with_allocator(
             "with --ipam-driver, a network can have only one subnet per address family and no --aux-address";
         return Err(error(ErrorKind::Invalid, message));
     }
+
     let begun = Allocator::begin(name, &mut request).await;
     let (allocator, pools) = begun.map_err(|failure| error(ErrorKind::Failed, failure.to_string()))?;
     let kept = serde_json::to_string(&allocator).expect("it is plain data");
     request.options.insert(EXTERNAL_IPAM_OPTION.into(), kept);
+
     let created = create_local(turn, request, NetworkKind::Addressed, pools).await;
     if created.is_err() {
         allocator.end().await;
@@ -108,6 +112,7 @@ async fn create_local(
         }
         None => (Driver::Bridge, Some(find_driver(&name)?)),
     };
+
     let is_config = request.options.contains_key(CONFIG_ONLY_OPTION);
     if matches!(driver, Driver::None | Driver::Host) && !is_config {
         let name = request.driver.unwrap_or_default();
@@ -116,9 +121,11 @@ async fn create_local(
         );
         return Err(error(ErrorKind::Conflict, message));
     }
+
     if control.snapshot().shared.networks().any(|network| network.name == request.name) {
         return Err(rejected(&Rejected::NetworkNameTaken(request.name)));
     }
+
     let asked: Vec<PoolRequest> = request.pools.into_iter().map(pool).chain(given).collect();
     let mut command = CreateNetwork {
         id: NetworkId(random_bytes()),
@@ -136,6 +143,7 @@ async fn create_local(
     if external.is_some() {
         command.options.insert(EXTERNAL_DRIVER_OPTION.into(), name);
     }
+
     let mut id = turn.id;
     for _ in 0..CHOICES {
         command.pools.clone_from(&asked);
@@ -146,8 +154,10 @@ async fn create_local(
             _ => Vec::new(),
         };
         warnings.extend(ignored_option(&command));
+
         let undo = Command::RemoveNetwork { network: command.id };
         let made = commit(control, id, Command::CreateNetwork(command.clone()), Some(undo)).await;
+
         // Docker may have created a network on the chosen subnet in the meantime. If so, choose again.
         let is_chosen = command.pools.len() > asked.len();
         if let (Ok(_), Some(external)) = (&made, &external) {
@@ -158,6 +168,7 @@ async fn create_local(
         }
         id = random_request_id();
     }
+
     Err(error(
         ErrorKind::Conflict,
         "every automatically chosen subnet was taken by another network in the meantime: specify one with --subnet",
@@ -230,6 +241,7 @@ async fn put_builtin(control: &Control, id: NetworkId, name: &str, driver: Drive
         builtin: true,
         kind: NetworkKind::Addressed,
     };
+
     if driver == Driver::Bridge {
         let config = &control.daemon.config;
         command.pools.extend(subnets::bridge_pool(config));
@@ -237,6 +249,7 @@ async fn put_builtin(control: &Control, id: NetworkId, name: &str, driver: Drive
             tracing::warn!(network = name, "{warning}");
         }
     }
+
     commit(control, random_request_id(), Command::CreateNetwork(command), None).await.map(|_| ())
 }
 

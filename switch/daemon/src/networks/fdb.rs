@@ -17,18 +17,21 @@ pub fn add(daemon: &Daemon, change: &FdbChange) -> Result<(), Error> {
         let message = format!("network {} is a wire, which has no forwarding table", network.name);
         return Err(error(ErrorKind::Invalid, message));
     }
+
     let Some(reference) = &change.container else {
         return Err(error(
             ErrorKind::Invalid,
             "a container is required: specify which container receives frames for this address",
         ));
     };
+
     let container = find_container(view, reference)?;
     let endpoint = view.local.endpoint_at(&container.id, &network.id);
     let Some(interface) = endpoint.and_then(|endpoint| view.interface(endpoint)) else {
         let message = format!("container {} is not connected to network {}", container.name, network.name);
         return Err(error(ErrorKind::Conflict, message));
     };
+
     if let Some(owner) = owner(view, network, change.mac) {
         let message = format!("{} is the registered address of container {owner}", change.mac);
         return Err(error(ErrorKind::Conflict, message));
@@ -38,6 +41,7 @@ pub fn add(daemon: &Daemon, change: &FdbChange) -> Result<(), Error> {
             "a network with a parent interface accepts static entries only with vswitch.port-security=off";
         return Err(error(ErrorKind::Conflict, message));
     }
+
     daemon.fdb.add_static(network.vni, change.mac, interface.port).map_err(static_refused)
 }
 
@@ -52,9 +56,11 @@ pub fn remove(daemon: &Daemon, change: &FdbChange) -> Result<(), Error> {
         );
         return Err(error(ErrorKind::Conflict, message));
     }
+
     if daemon.fdb.remove(network.vni, change.mac) {
         return Ok(());
     }
+
     let message =
         format!("network {} has no entry for {}; see: vswitchctl fdb show", network.name, change.mac);
     Err(error(ErrorKind::NotFound, message))

@@ -51,6 +51,7 @@ pub async fn complete(control: &Control, request: &mut NetworkCreate) -> Result<
     if request.global && !is_macvlan {
         return Err(invalid("only a macvlan network can be given the global scope"));
     }
+
     let is_own =
         is_macvlan || is_bridged || request.driver.as_deref().is_none_or(|driver| driver == "bridge");
     let Some(name) = request.options.get(PARENT_OPTION).filter(|_| is_own) else {
@@ -59,11 +60,13 @@ pub async fn complete(control: &Control, request: &mut NetworkCreate) -> Result<
     };
     let name: InterfaceName =
         name.parse().map_err(|reason| invalid(format!("invalid parent {name:?}: {reason}")))?;
+
     if request.ipam_driver.take_if(|driver| driver == DHCP).is_some() {
         request.options.insert(DHCP_OPTION.into(), "on".into());
     }
     let kind = kind(request)?;
     check_settings(request, kind, is_bridged)?;
+
     request.options.insert(LAN_OPTION.into(), String::new());
     if is_bridged {
         request
@@ -71,20 +74,24 @@ pub async fn complete(control: &Control, request: &mut NetworkCreate) -> Result<
             .entry(PARENT_NODE_OPTION.into())
             .or_insert_with(|| control.daemon.cluster.name().to_string());
     }
+
     // A repeated request must not be told that its parent is in use.
     if control.snapshot().view().networks().any(|network| network.name == request.name) {
         return Err(rejected(&Rejected::NetworkNameTaken(request.name.clone())));
     }
+
     let uses_xdp = OptionValues::parse(&request.options).af_xdp;
     let wanted = name.clone();
     let parent = control.daemon.blocking(move |daemon| find_parent(daemon, &wanted, kind, uses_xdp)).await;
     let parent = parent.map_err(|reason| error(ErrorKind::Conflict, reason.to_string()))?;
+
     let offer = if kind.has_addresses() { complete_pools(request, &parent, is_bridged).await? } else { None };
     for pool in request.pools.iter().filter(|_| offer.is_some()) {
         if let IpAddr::V4(subnet) = pool.subnet.network() {
             control.daemon.remember_lease(&name, OFFER_MAC, subnet, offer.as_ref());
         }
     }
+
     let parent_mtu = parent.interface.link.mtu;
     let lan_mtu = offer.and_then(|offer| offer.mtu).map_or(parent_mtu, |mtu| parent_mtu.min(mtu.into()));
     match OptionValues::parse(&request.options).mtu {
@@ -98,11 +105,13 @@ pub async fn complete(control: &Control, request: &mut NetworkCreate) -> Result<
         }
         _ => {}
     }
+
     if let Some(link) = parent.xdp.map_err(|reason| error(ErrorKind::Conflict, reason.to_string()))? {
         blocking(move || link.probe())
             .await
             .map_err(|reason| error(ErrorKind::Conflict, reason.to_string()))?;
     }
+
     if request.global {
         request
             .options
@@ -166,6 +175,7 @@ async fn complete_pools(
     if !has_subnet {
         request.options.entry(DHCP_OPTION.into()).or_insert_with(|| "on".into());
     }
+
     let uses_dhcp = OptionValues::parse(&request.options).dhcp;
     if is_bridged && uses_dhcp {
         return Err(invalid(
@@ -173,6 +183,7 @@ async fn complete_pools(
              server's range, or use -d macvlan --scope swarm",
         ));
     }
+
     // The host's addresses and routes are not those of a VLAN for which it has no interface.
     let host_router = parent.interface.router.filter(|_| parent.link.vlan.is_none());
     let limit = if has_subnet || host_router.is_some() { OFFER_TIMEOUT } else { 2 * OFFER_TIMEOUT };
@@ -181,9 +192,11 @@ async fn complete_pools(
     } else {
         None
     };
+
     let is_requested =
         |offer: &Lease| request.pools.iter().any(|pool| pool.subnet.contains(&IpAddr::V4(offer.address)));
     let offer = offer.filter(|offer| !has_subnet || is_requested(offer));
+
     // The host's router comes first, because port security protects only the network's gateway from being impersonated.
     let default_route =
         offer.iter().flat_map(Lease::routes).find(|(destination, _)| destination.prefix_len() == 0);
@@ -195,6 +208,7 @@ async fn complete_pools(
             offer.classless_routes.is_empty() && offered_router.is_some_and(|offered| offered != *router)
         })
     };
+
     if !has_subnet {
         let leads_there =
             |router: IpAddr| parent.interface.addresses.iter().find(|own| own.contains(&router)).copied();
@@ -212,6 +226,7 @@ async fn complete_pools(
             aux_addresses: Default::default(),
         });
     }
+
     for pool in &mut request.pools {
         let fixed =
             pool.gateway.or(host_router.filter(|router| pool.subnet.contains(router) && overrides(router)));
@@ -221,6 +236,7 @@ async fn complete_pools(
         pool.gateway =
             pool.gateway.or(routers.into_iter().flatten().find(|router| pool.subnet.contains(router)));
     }
+
     // Without an IPv6 subnet, containers configure their IPv6 addresses from the router's advertisements.
     request.ipv6 &= !request.pools.iter().all(is_ipv4);
     Ok(offer)

@@ -64,6 +64,7 @@ async fn change(control: &Control, before: &Snapshot) -> Option<()> {
         if !is_same {
             return Some(());
         }
+
         tokio::select! {
             changed = cluster.changed() => changed.ok()?,
             changed = local.changed() => changed.ok()?,
@@ -78,12 +79,14 @@ pub async fn check(daemon: &Daemon) -> Option<String> {
     // If the routes cannot be read, keep the previous result.
     let routes = subnets::read_routes().await.ok()?;
     daemon.cluster.set_prefixes(reported(&routes));
+
     let here = daemon.host_addresses();
     let own: Vec<IpAddr> =
         here.ipv4.map(IpAddr::from).into_iter().chain(here.ipv6.map(IpAddr::from)).collect();
     let seen = daemon.snapshot();
     let overlaps = overlaps(seen.view().networks(), &routes, &own);
     let problem = describe(&overlaps, || subnets::free_bip(&daemon.config, &seen, &routes));
+
     if daemon.problems.set(ProblemArea::Subnets, problem.clone())
         && let Some((_, message)) = &problem
     {
@@ -131,6 +134,7 @@ pub async fn check_host_routes(network: &Network) -> Result<(), Error> {
 /// may cover every possible subnet.
 fn describe(overlaps: &[Overlap], free_bip: impl FnOnce() -> Option<IpNet>) -> Option<(Severity, String)> {
     let first = overlaps.first()?;
+
     let named: Vec<String> = overlaps
         .iter()
         .take(NAMED_MAX)
@@ -142,6 +146,7 @@ fn describe(overlaps: &[Overlap], free_bip: impl FnOnce() -> Option<IpNet>) -> O
         0 => String::new(),
         more => format!(", and {more} more"),
     };
+
     let (severity, what) = match first.is_lan {
         true => (Severity::Error, "containers on this host cannot reach the host's LAN"),
         false => {
@@ -179,6 +184,7 @@ fn reported(routes: &[IpNet]) -> Vec<IpNet> {
         }
         _ => None,
     });
+
     let mut prefixes = Ipv4Net::aggregate(&within.collect());
     // If the list must be truncated, keep the larger prefixes.
     prefixes.sort_by_key(Ipv4Net::prefix_len);

@@ -32,6 +32,7 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
     if let Some(reason) = control.daemon.pending_join() {
         return Err(error(ErrorKind::NoQuorum, reason));
     }
+
     if control.daemon.config.cluster_store.is_none() {
         // An invalid request must not leave a new cluster behind.
         if cluster.state().nodes().next().is_none() {
@@ -41,17 +42,20 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
         }
         cluster.ensure_cluster().await.map_err(cluster_failed)?;
     }
+
     check_can_encrypt(&cluster.state(), &request)?;
     let unanswered = &control.daemon.unanswered;
     let (asked, mut warnings) = match unanswered.take(&request, &cluster.state()) {
         Some(before) => (before, Vec::new()),
         None => plan(control, request, id).await?,
     };
+
     let in_progress = unanswered.begin(asked.clone());
     let made = cluster.propose(SharedChange::CreateNetwork(asked.command), asked.id).await;
     if !made.as_ref().is_err_and(ClusterError::is_open) {
         in_progress.end();
     }
+
     match made.map_err(cluster_failed)? {
         SharedApplied::NetworkCreated { network } => {
             warnings.extend(unreachable_remotes(control, &network));
@@ -97,12 +101,14 @@ async fn plan(
         builtin: false,
         kind,
     };
+
     let mut warnings = Vec::new();
     if !kind.has_addresses() {
         store_mtu(control, &mut command);
     } else if !command.options.contains_key(LAN_OPTION) {
         warnings = subnets::complete_overlay(&mut command, &control.snapshot()).await?;
     }
+
     Ok((Asked { request, id, command }, warnings))
 }
 
@@ -170,6 +176,7 @@ pub async fn remove(control: &Control, network: NetworkId, force: bool, id: Requ
 async fn reclaim(control: &Control, network: NetworkId) -> Result<(), Error> {
     let state = control.state();
     let here: Vec<_> = state.docker_networks().filter(|docker| docker.network == network).collect();
+
     let now = Instant::now();
     for docker in &here {
         match control.daemon.engine_lists.listed(&docker.id, now) {
@@ -178,12 +185,14 @@ async fn reclaim(control: &Control, network: NetworkId) -> Result<(), Error> {
             Listed::No => {}
         }
     }
+
     for docker in here {
         adjust(control, DockerChange::RemoveNetwork { network: docker.id }).await?;
     }
     for left in state.reservations().filter(|left| left.network == network) {
         adjust(control, DockerChange::Unreserve { endpoint: left.endpoint }).await?;
     }
+
     settle_soon(control).await;
     Ok(())
 }

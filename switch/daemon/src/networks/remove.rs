@@ -33,6 +33,7 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool) -> Result<
         // Ignore a missing reply. Docker's networks then remain unknown, which causes an error below.
         _ = control.ask_orchestrators(Vec::new()).await;
     }
+
     let seen = control.snapshot();
     let found = seen.view().network(&network);
     if found.is_some_and(|network| network.driver == Driver::Overlay) {
@@ -40,6 +41,7 @@ pub async fn remove(change: Change<'_>, reference: &str, force: bool) -> Result<
     } else {
         remove_local(change, network, force).await?;
     }
+
     if found.is_some_and(Network::has_parent) {
         control.host.lans.update().await;
     }
@@ -58,6 +60,7 @@ async fn remove_local(change: Change<'_>, network: NetworkId, force: bool) -> Re
                 Listed::No => return remove_with_endpoints(control, &network, turn.id).await,
             }
         }
+
         if let Some(found) = state.network(&network) {
             check_removal(found, &state)?;
             // Do not notify the driver if the network still has containers, since the removal will be rejected.
@@ -65,6 +68,7 @@ async fn remove_local(change: Change<'_>, network: NetworkId, force: bool) -> Re
                 remove_there(found, force).await?;
             }
         }
+
         commit(control, turn.id, Command::RemoveNetwork { network }, None).await?;
         return_to_host(&state, &network).await;
         Ok(())
@@ -88,6 +92,7 @@ async fn remove_there(network: &Network, force: bool) -> Result<(), Error> {
         Ok(driver) => driver.delete_network(network).await,
         Err(failure) => Err(failure),
     };
+
     match told {
         Err(failure) if !force => {
             let message = format!("{failure}; or use -f to remove the network from vswitch only");
@@ -142,12 +147,14 @@ async fn prune_overlays(
                 .all(|lease| own == Some((lease.container, Some(lease.node))))
             && !seen.local.docker_networks().any(|docker| docker.network == network.id)
     };
+
     let mut names = Vec::new();
     for network in seen.shared.networks().filter(is_unused) {
         if seen.shared.leases_in(&network.id).next().is_some() {
             disconnect_host(control, network.id).await?;
             settle_soon(control).await;
         }
+
         let remove = SharedChange::RemoveNetwork { network: network.id };
         match control.daemon.cluster.propose(remove, random_request_id()).await {
             Ok(_) => names.push(network.name.clone()),
@@ -156,6 +163,7 @@ async fn prune_overlays(
             Err(other) => return Err(cluster_failed(other)),
         }
     }
+
     Ok(names)
 }
 
@@ -172,10 +180,12 @@ async fn prune_local(
             && !kept.contains(&network.id)
             && state.endpoints_in(&network.id).all(|endpoint| is_of_host(&state, endpoint))
     };
+
     let mut names = Vec::new();
     for network in state.networks().filter(is_unused) {
         disconnect_host(control, network.id).await?;
         commit(control, random_request_id(), Command::RemoveNetwork { network: network.id }, None).await?;
+
         // Third-party drivers may be slow, so notify them in the background.
         let before = Arc::clone(&state);
         let removed = network.clone();
@@ -185,5 +195,6 @@ async fn prune_local(
         });
         names.push(network.name.clone());
     }
+
     Ok(names)
 }

@@ -36,6 +36,7 @@ pub async fn complete(
 ) -> Result<Vec<String>, Error> {
     let routes = routes().await;
     check(&create.pools, seen.shared.networks())?;
+
     let taken: Vec<IpNet> = subnets(seen.local.networks().chain(seen.shared.networks())).collect();
     for ipv6 in [false, true] {
         let is_asked = create.pools.iter().any(|pool| matches!(pool.subnet, IpNet::V6(_)) == ipv6);
@@ -45,10 +46,12 @@ pub async fn complete(
         if is_asked || (ipv6 && !(create.ipv6 && has_pools)) {
             continue;
         }
+
         let choice = default_pools::choose(&pools, ipv6, &taken, &routes);
         let Choice { subnet, .. } = choice.ok_or_else(|| rejected(&Rejected::NoFreePool { ipv6 }))?;
         create.pools.push(plain(subnet));
     }
+
     add_unique_local(create, &taken, &routes)?;
     Ok(occupy(create, taken, routes))
 }
@@ -68,6 +71,7 @@ fn add_unique_local(create: &mut CreateNetwork, taken: &[IpNet], routes: &[IpNet
 pub async fn complete_overlay(create: &mut CreateNetwork, seen: &Snapshot) -> Result<Vec<String>, Error> {
     let mut routes = routes().await;
     check(&create.pools, seen.local.networks())?;
+
     let taken: Vec<IpNet> = subnets(seen.local.networks()).collect();
     if create.pools.iter().all(|pool| matches!(pool.subnet, IpNet::V6(_))) {
         let has_free = |routes: &[IpNet]| {
@@ -81,6 +85,7 @@ pub async fn complete_overlay(create: &mut CreateNetwork, seen: &Snapshot) -> Re
             routes.retain(advice);
         }
     }
+
     let all: Vec<IpNet> = subnets(seen.local.networks().chain(seen.shared.networks())).collect();
     add_unique_local(create, &all, &routes)?;
     Ok(occupy(create, taken, routes))
@@ -140,6 +145,7 @@ pub fn unmet_bip(config: &Config, seen: &Snapshot) -> Option<String> {
     let bip = config.bip?;
     let bridge = bridge_to_move(config, &seen.local)?;
     let has = bridge.pools.iter().map(|pool| pool.subnet.to_string()).collect::<Vec<_>>().join(", ");
+
     let mut others = seen.view().networks().filter(|other| other.id != bridge.id);
     let overlaps = |other: &&Network| {
         default_pools::overlapping(&[bip.trunc()], &subnets([*other].into_iter()).collect::<Vec<_>>())
@@ -154,6 +160,7 @@ pub fn unmet_bip(config: &Config, seen: &Snapshot) -> Option<String> {
                 .into()
         }
     };
+
     Some(format!(
         "--bip {bip} has no effect yet, and network {} still uses {has}: {remedy}, and restart vswitchd",
         bridge.name

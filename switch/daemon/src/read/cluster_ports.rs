@@ -33,10 +33,12 @@ pub fn unpublished(view: View<'_>) -> Vec<String> {
         } else {
             claims::refused_publication(view, container)?.to_string()
         };
+
         Some(format!(
             "{name}: its cluster-wide port {port} is not published on the other nodes, because {reason}"
         ))
     };
+
     let missing = view.local.containers().filter_map(|container| missing_node(view, container));
     publishers(view).filter_map(describe).chain(missing).collect()
 }

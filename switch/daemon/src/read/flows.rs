@@ -17,12 +17,14 @@ pub fn flows(daemon: &Daemon, container: Option<&str>) -> Result<FlowList, Error
     let seen = daemon.snapshot();
     let view = seen.view();
     let only = container.map(|reference| find_container(view, reference)).transpose()?;
+
     let mut owners: HashMap<PortId, FlowOwner<'_>> = HashMap::new();
     for (lease, service) in view.shared.services().filter(|_| only.is_none()) {
         if let Some(network) = view.network(&lease.network) {
             owners.insert(service.port(), (&lease.container_name, lease.container, network));
         }
     }
+
     for network in view.networks() {
         for (endpoint, interface) in view.interfaces_in(&network.id) {
             let container = view.local.container(&endpoint.container);
@@ -33,12 +35,14 @@ pub fn flows(daemon: &Daemon, container: Option<&str>) -> Result<FlowList, Error
             }
         }
     }
+
     let found = daemon.dataplane.flows().map_err(|e| error(ErrorKind::Failed, e.to_string()))?;
     let mut owned: Vec<(FlowOwner<'_>, FlowInfo)> =
         found.into_iter().filter_map(|info| Some((*owners.get(&info.port)?, info))).collect();
     owned.sort_by_cached_key(|((container, id, _), info)| {
         (*container, protocol(info.protocol), *id, info.container, info.remote, info.host)
     });
+
     let more = owned.len().saturating_sub(FLOWS_LISTED_MAX) as u64;
     // Truncate the list first, because looking up why a flow is not offloaded is slow.
     owned.truncate(FLOWS_LISTED_MAX);

@@ -90,6 +90,7 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
     if impairment.is_some() || *is_down {
         rows.push(row(impairment.unwrap_or_default(), stats.outbound));
     }
+
     let addresses = impairment_rules::addresses_by_name(seen.view(), rules);
     for rule in rules {
         let mut row = row(rule.impairment, stats.rules.get(&RuleId::of(rule)).copied().unwrap_or_default());
@@ -105,6 +106,7 @@ fn describe(daemon: &Daemon, seen: &Snapshot, links: &Links, link: &Link) -> Opt
         }
         rows.push(Impaired { to: rule.to.clone(), ..row });
     }
+
     if let Some(impairment) = inbound_impairment {
         rows.push(Impaired { inbound: true, ..row(*impairment, stats.inbound) });
     }

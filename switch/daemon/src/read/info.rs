@@ -67,6 +67,7 @@ pub async fn info(control: &Control) -> Info {
         waiting: Vec::new(),
         warnings: warnings(daemon, faults),
     };
+
     (info.waiting_count, info.waiting) = waits::listed(daemon, &seen.local);
     info.warnings.extend(daemon.blocking(|daemon| vm::ports_advice(daemon, daemon.snapshot().view())).await);
     info
@@ -79,6 +80,7 @@ fn data_plane_info(daemon: &Daemon, seen: &Snapshot, stats: &Stats, routes: Vec<
     let here = daemon.host_addresses();
     let addresses = [here.ipv4.map(IpAddr::V4), here.ipv6.map(IpAddr::V6)];
     let (gateway, gateway_reason) = gateway(daemon, routes);
+
     DataPlaneInfo {
         engine: daemon.dataplane.engine().to_string(),
         engine_reason: engine_reason(daemon),

@@ -21,6 +21,7 @@ pub fn interfaces(view: View<'_>, container: &Container, pid: u32, settings: &Se
     if let Some(owner) = container.owner() {
         routes.retain(|route| has_default_route(view, container, owner, route.gateway.is_ipv6()));
     }
+
     let connected = view.local.endpoints_of(&container.id).filter_map(|e| Some((e, e.interface.as_ref()?)));
     let describe = |(endpoint, interface): (&Endpoint, &vswitch_state::Interface)| {
         let interface = &view.local.used_interface(endpoint, interface);
@@ -29,6 +30,7 @@ pub fn interfaces(view: View<'_>, container: &Container, pid: u32, settings: &Se
         let leads = |route: &&plan::DefaultRoute| !interface.is_bare && route.interface == name;
         let attachment = container.attachment(&endpoint.network);
         let static_routes = network.iter().flat_map(|network| plan::static_routes(view, network, interface));
+
         Interface {
             network: network.map(|network| network.name.clone()),
             network_id: endpoint.network,
@@ -46,6 +48,7 @@ pub fn interfaces(view: View<'_>, container: &Container, pid: u32, settings: &Se
             name,
         }
     };
+
     Interfaces {
         running: container.phase == Phase::Running,
         sandbox: match &container.kind {

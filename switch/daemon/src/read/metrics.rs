@@ -133,9 +133,11 @@ fn named(table: &str, counter: &Counter) -> (String, Kind) {
 fn text(sample: &Sample) -> String {
     let Sample { stats, ports, workers, .. } = sample;
     let mut out = Exposition::default();
+
     out.family("vswitch_build_info", Kind::Gauge, "Version and I/O engine of vswitchd, as labels.");
     let labels = [("version", env!("CARGO_PKG_VERSION")), ("engine", &stats.engine)];
     out.sample("vswitch_build_info", &labels, 1);
+
     for (table, counters, values) in [
         ("traffic", TrafficStats::COUNTERS, &stats.traffic.values()[..]),
         ("tunnel", TunnelStats::COUNTERS, &stats.tunnel.values()),
@@ -146,24 +148,29 @@ fn text(sample: &Sample) -> String {
             out.single(&name, kind, counter.help, value);
         }
     }
+
     let name = "vswitch_dropped_frames_total";
     out.family(name, Kind::Counter, "Dropped frames by reason. See vswitchctl drops.");
     for reason in DropReason::ALL {
         let frames = stats.drops.get(reason.name()).copied().unwrap_or(0);
         out.sample(name, &[("reason", reason.name())], frames);
     }
+
     let name = "vswitch_worker_cpu_seconds_total";
     out.family(name, Kind::Counter, "CPU time of each worker. A rate of 1 means that it is fully busy.");
     for (number, seconds) in workers.iter().enumerate() {
         out.sample(name, &[("worker", &number.to_string())], seconds);
     }
+
     write_gauges(&mut out, sample);
     write_faults(&mut out, &sample.faults);
+
     let EncryptedPeers { peers, established } = sample.encryption;
     let help = "Other nodes with which this node needs keys for encrypted networks.";
     out.single("vswitch_encryption_peers", Kind::Gauge, help, peers);
     let help = "Other nodes with which encrypted packets pass in both directions.";
     out.single("vswitch_encryption_established_peers", Kind::Gauge, help, established);
+
     if let Some(times) = &sample.commit_times {
         write_commit_times(&mut out, times);
     }
@@ -198,6 +205,7 @@ fn write_gauges(out: &mut Exposition, sample: &Sample) {
     ] {
         out.single(&format!("vswitch_{name}"), Kind::Gauge, help, value);
     }
+
     if let Some(seconds) = sample.sync_s {
         let help = "Median time that this node takes to sync the Raft log to disk.";
         out.single("vswitch_raft_sync_seconds", Kind::Gauge, help, seconds);
@@ -254,14 +262,17 @@ fn write_ports(out: &mut Exposition, ports: &[Port]) {
             out.sample(name, &labels, value(port));
         }
     };
+
     for (at, counter) in PortCounters::COUNTERS.iter().enumerate() {
         let (name, kind) = named("port", counter);
         write(&name, kind, counter.help, &|port| port.counters.values()[at]);
     }
+
     let help = "1 if the port's interface is working, otherwise 0.";
     write("vswitch_port_up", Kind::Gauge, help, &|port| port.up.into());
     let help = "1 if the port's link has a carrier, otherwise 0. The port of a virtual machine has none until its guest is connected.";
     write("vswitch_port_carrier", Kind::Gauge, help, &|port| (!port.link_down).into());
+
     let help = "Number of ports omitted from the per-port metrics because there are too many.";
     out.single("vswitch_unlisted_ports", Kind::Gauge, help, ports.len() - shown.len());
 }

@@ -43,13 +43,16 @@ fn present(view: View<'_>, container: &Container) -> BTreeMap<ContainerPort, Vec
     {
         return ports;
     }
+
     if let Some(spec) = container.lab() {
         ports.extend(exposed_ports(&spec.settings).into_iter().map(|port| (port, Vec::new())));
     }
+
     let others = view.local.endpoints_of_workload(container).filter(|other| other.id != container.id);
     for port in std::iter::once(container).chain(others).flat_map(|record| &record.ports) {
         ports.entry(port.container()).or_default().push(port.clone());
     }
+
     ports.values_mut().for_each(|published| published.sort_unstable());
     ports
 }

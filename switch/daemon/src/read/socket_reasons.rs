@@ -21,9 +21,11 @@ pub fn of_host(policy: &HostPolicy, routes: Vec<String>) -> (&'static str, Strin
             found.push(obstacle.description.clone());
         }
     }
+
     let filtered = policy.filtered_uplinks.iter().filter_map(|index| interface_name(*index));
     found
         .extend(filtered.map(|name| format!("{name} has another program's ingress tc filter")).chain(routes));
+
     match (&policy.tcp[0].obstacle, found.join("; ")) {
         (Some(_), found) => ("sockets", found),
         (None, found) if found.is_empty() => {
@@ -51,6 +53,7 @@ pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<Socke
     if !uses_gateway(daemon, port, network) {
         return None;
     }
+
     let Some(fabric) = daemon.fabric_of(port) else {
         return Some(match &daemon.fabric {
             _ if tables.guests.contains_key(&port) => SocketReason::Vm,
@@ -59,10 +62,12 @@ pub fn of_port(daemon: &Daemon, port: PortId, network: &Network) -> Option<Socke
             Err(_) => SocketReason::Unavailable,
         });
     };
+
     if fabric.has_translated(port) {
         let policy = fabric.nat().policy();
         return policy.tcp[0].obstacle.as_ref().map(|obstacle| obstacle.reason);
     }
+
     Some(match network.is_translated() {
         _ if network.options.big_tcp => SocketReason::BigTcp,
         Some(false) => SocketReason::NetworkOption,

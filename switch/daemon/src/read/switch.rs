@@ -25,6 +25,7 @@ const IS_DOWN: &str =
 pub fn ports(daemon: &Daemon) -> Vec<Port> {
     let seen = daemon.snapshot();
     read_interfaces(daemon, seen.view());
+
     // Workers do not notice a deleted veth interface, and the next periodic check may be a second away.
     let dead: Vec<PortId> = daemon.pairs().into_iter().flat_map(Pairs::find_dead).collect();
     let port = |(endpoint, interface): (&Endpoint, &Interface)| {
@@ -35,6 +36,7 @@ pub fn ports(daemon: &Daemon) -> Vec<Port> {
         }
         Some(port)
     };
+
     let mut ports: Vec<Port> = connected(seen.view()).filter_map(port).collect();
     ports.sort_by_key(|port| port.id);
     ports
@@ -43,28 +45,33 @@ pub fn ports(daemon: &Daemon) -> Vec<Port> {
 fn port(daemon: &Daemon, view: View<'_>, endpoint: &Endpoint, interface: &Interface) -> Option<Port> {
     let network = view.network(&endpoint.network)?;
     let container = view.local.container(&endpoint.container)?;
+
     let counters =
         daemon.dataplane.port_counters(interface.port).map(|slow| match daemon.veth_port(interface.port) {
             Some(ports) => with_fast(slow, ports.counts(interface.port)),
             None => slow,
         });
+
     let path = daemon.veth_ports().and_then(|ports| ports.path(interface.port, &daemon.dataplane.tables()));
     let gateway = match daemon.fabric_of(interface.port) {
         _ if !socket_reasons::uses_gateway(daemon, interface.port, network) => "none",
         Some(fabric) if fabric.has_translated(interface.port) => "kernel",
         _ => "socket",
     };
+
     let reading = daemon.port_readings.of(interface.port);
     let problem = match (daemon.port_problems.text(interface.port), counters) {
         (Some(problem), _) => Some(problem.to_owned()),
         (None, None) => Some(creation_failure(daemon, Wanted::Interface(container.id, interface.port))),
         (None, Some(_)) => reading.is_down.then(|| IS_DOWN.to_owned()),
     };
+
     let socket_reason = socket_reasons::of_port(daemon, interface.port, network);
     let unpublished = || daemon.published.leading_to(interface.port).and_then(|open| open.problem);
     let sockets = container.kind.sockets();
     let device = sockets.map_or("tap", |sockets| sockets.protocol.name());
     let is_unplugged = sockets.is_some() && !vm::is_running(daemon, interface.port);
+
     Some(Port {
         id: interface.port,
         network: network.name.clone(),
@@ -104,8 +111,10 @@ pub fn fdb_entries(daemon: &Daemon, network: Option<&str>) -> Result<Vec<FdbEntr
     let seen = daemon.snapshot();
     let view = seen.view();
     let only = network.map(|reference| find_network(view, reference)).transpose()?.map(|n| n.vni);
+
     let networks = view.networks().filter(|network| only.is_none_or(|vni| vni == network.vni));
     let mut entries: Vec<FdbEntry> = networks.flat_map(|network| registered(view, network)).collect();
+
     let name_of = |vni: Vni| view.networks().find(|n| n.vni == vni).map(|n| n.name.clone());
     for row in daemon.fdb.rows(only, Instant::now()) {
         let Some(network) = name_of(row.vni) else { continue };
@@ -123,6 +132,7 @@ pub fn fdb_entries(daemon: &Daemon, network: Option<&str>) -> Result<Vec<FdbEntr
             age_s: row.age.map(|age| age.as_secs()),
         });
     }
+
     entries.sort_by_cached_key(|entry| (natural_key(entry.network.as_str()), entry.mac));
     Ok(entries)
 }
@@ -131,11 +141,13 @@ pub fn fdb_entries(daemon: &Daemon, network: Option<&str>) -> Result<Vec<FdbEntr
 pub fn stats(daemon: &Daemon) -> Stats {
     let seen = daemon.snapshot();
     read_interfaces(daemon, seen.view());
+
     let state = &seen.local;
     let connected = connected(seen.view()).count();
     let totals = daemon.dataplane.totals();
     let fdb = &daemon.fdb;
     let learning = fdb.stats();
+
     let mut traffic = totals.traffic;
     let mut tunnel = totals.tunnel;
     if let Some(ports) = daemon.veth_ports() {
@@ -145,6 +157,7 @@ pub fn stats(daemon: &Daemon) -> Stats {
         traffic.tx_frames += fast.received_frames;
         traffic.tx_bytes += fast.received_bytes;
     }
+
     if let Ok(fabric) = &daemon.fabric {
         let fast = fabric.tunnel_counts();
         tunnel.tx_datagrams += fast.sent_frames;
@@ -152,6 +165,7 @@ pub fn stats(daemon: &Daemon) -> Stats {
         tunnel.rx_datagrams += fast.received_frames;
         tunnel.rx_bytes += fast.received_bytes;
     }
+
     Stats {
         uptime_s: daemon.started_at.elapsed().as_secs(),
         workers: daemon.config.workers,
@@ -216,6 +230,7 @@ fn registered<'a>(view: View<'a>, network: &'a Network) -> Vec<FdbEntry> {
         kind: FdbKind::Endpoint,
         age_s: None,
     };
+
     let here = view.interfaces_in(&network.id).map(|(endpoint, interface)| {
         let container = view.local.container(&endpoint.container).map(|c| c.name.clone());
         entry(interface.mac, Some(interface.port), None, container)
@@ -224,6 +239,7 @@ fn registered<'a>(view: View<'a>, network: &'a Network) -> Vec<FdbEntry> {
         let vtep = view.shared.node(lease.node).map(|node| node.info.vtep);
         entry(lease.addresses.mac, None, vtep, Some(lease.container_name.clone()))
     });
+
     here.chain(elsewhere).collect()
 }
 

@@ -29,6 +29,7 @@ pub fn network(view: View<'_>, settings: &Settings, network: &Network) -> api::N
     if let Some(configuration) = configuration {
         return config_only(network, configuration);
     }
+
     api::Network {
         name: network.name.to_string(),
         id: network.id.to_string(),
@@ -244,6 +245,7 @@ pub fn container(view: View<'_>, container: &Container, pid: u32, dir: &Path) ->
     };
     let words: Vec<String> = container.lab().map(|spec| spec.words().cloned().collect()).unwrap_or_default();
     let mut words = words.into_iter();
+
     api::Container {
         id: container.shown_id().to_string(),
         name: format!("/{}", container.name),
@@ -337,6 +339,7 @@ fn host_config(view: View<'_>, container: &Container) -> api::HostConfig {
         port_bindings: ports::requested(&container.port_requests()),
         ..api::HostSettings::default()
     };
+
     match &container.kind {
         ContainerKind::Lab(spec) => api::HostConfig {
             network_mode: spec.network_of.map_or(network_mode, |owner| format!("container:{owner}")),
@@ -374,6 +377,7 @@ fn network_settings(view: View<'_>, container: &Container, pid: u32) -> api::Net
             let interface = endpoint
                 .and_then(|endpoint| Some(view.local.used_interface(endpoint, view.granted(endpoint)?)));
             let settings = endpoint_settings(view, network, endpoint, interface.as_ref());
+
             let rate = rates(network, Some(attachment)).to_string();
             let options =
                 Some(rate).filter(|rate| !rate.is_empty()).map(|rate| (RATE_OPTION.to_owned(), rate));
@@ -382,6 +386,7 @@ fn network_settings(view: View<'_>, container: &Container, pid: u32) -> api::Net
             Some((network.name.to_string(), asked(settings, container, attachment)))
         })
         .collect();
+
     let bridge = networks.get("bridge").cloned().unwrap_or_default();
     let sandbox_key = sandbox(container, pid);
     api::NetworkSettings {
@@ -424,11 +429,13 @@ fn asked(
         .filter(|alias| !unused_ipv6::is_mark(alias))
         .map(ToString::to_string)
         .collect();
+
     let text = |address: Option<String>| address.unwrap_or_default();
     let ipam_config = api::EndpointIpamConfig {
         ipv4_address: text(attachment.ipv4.map(|ip| ip.to_string())),
         ipv6_address: text(attachment.ipv6.map(|ip| ip.to_string())),
     };
+
     let short = container.shown_id().to_string().chars().take(12).collect();
     let names = [container.name.to_string()].into_iter().chain(aliases.clone()).chain([short]);
     api::EndpointSettings {
@@ -448,6 +455,7 @@ fn endpoint_settings(
     let text = |gateway: Option<IpAddr>| gateway.map(|gateway| gateway.to_string()).unwrap_or_default();
     let ipv4 = interface.and_then(|w| w.ipv4);
     let ipv6 = interface.and_then(|w| w.ipv6);
+
     api::EndpointSettings {
         network_id: network.id.to_string(),
         endpoint_id: endpoint.map(|e| e.id.to_string()).unwrap_or_default(),

@@ -67,9 +67,11 @@ pub fn mistakes(daemon: &Daemon, view: View<'_>) -> Vec<String> {
     let all = view.local.containers().flat_map(|container| endpoints(view, container));
     let describe = |VmEndpoint { container, network, interface, sockets }| {
         let status = daemon.dataplane.vm_status(interface.port)?;
+
         // QEMU also passes memory that it has mapped privately. The rings in such memory look empty forever.
         let counters = daemon.dataplane.port_counters(interface.port)?;
         let is_silent = counters.rx_frames == 0 && counters.tx_frames == 0 && counters.tx_dropped > 0;
+
         let (mistake, remedy) = if status.lacks_shared_memory {
             ("QEMU does not share the guest's memory, so no frames pass".into(), "use")
         } else if let Some(reason) = failure(&status).filter(|_| status.last_close == status.last_violation) {
@@ -90,12 +92,14 @@ pub fn mistakes(daemon: &Daemon, view: View<'_>) -> Vec<String> {
         } else {
             return None;
         };
+
         let name = &container.name;
         Some(format!(
             "{} of {name}: {mistake}: {remedy} the output of `vswitchctl vm options {name}`",
             interface.name()
         ))
     };
+
     all.filter_map(describe).collect()
 }
 

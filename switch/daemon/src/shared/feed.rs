@@ -164,9 +164,11 @@ impl Stream for Reader {
                 }
                 Some(None) => {}
             }
+
             if self.end.as_mut().is_some_and(|end| end.is_due.as_mut().poll(cx).is_ready()) {
                 return Poll::Ready(None);
             }
+
             match Pin::new(&mut self.changes).poll_next(cx) {
                 Poll::Ready(Some(_)) => {}
                 Poll::Ready(None) => return Poll::Ready(None),
@@ -285,9 +287,11 @@ pub fn shared_events(old: &Shared, new: &Shared) -> Vec<NewEvent> {
         name: node.info.name.to_string(),
         attributes: BTreeMap::new(),
     };
+
     let mut events: Vec<NewEvent> =
         old.networks().filter(|n| new.network(&n.id).is_none()).map(|n| network(n, "destroy")).collect();
     events.extend(new.networks().filter(|n| old.network(&n.id).is_none()).map(|n| network(n, "create")));
+
     if !new.shares_nodes(old) {
         events.extend(old.nodes().filter(|n| new.node(n.id).is_none()).map(|n| node(n, "remove")));
         events.extend(new.nodes().filter_map(|n| match old.node(n.id) {

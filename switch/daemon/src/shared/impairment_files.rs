@@ -56,6 +56,7 @@ impl ImpairmentFiles {
                 format!("the SHA-256 digest of the file is {}, not {digest}", digest_of(bytes)),
             ));
         }
+
         let _writing = lock(&self.writing);
         let write = || {
             fs::create_dir_all(&self.directory)?;
@@ -75,6 +76,7 @@ impl ImpairmentFiles {
         let impairments = impairments.chain(state.impairment_rules().map(|rule| rule.impairment));
         let used: BTreeSet<FileDigest> =
             impairments.flat_map(|link| [link.schedule, link.trace]).flatten().collect();
+
         for entry in fs::read_dir(&self.directory)? {
             let entry = entry?;
             // A crash can leave a file that was still being written.

@@ -136,6 +136,7 @@ impl Daemon {
         let stored_leases = lease_file::load(&config.data_dir);
         let lost_nodes = silent_nodes::load(&config.data_dir);
         let lans = LanFacts { leases: dhcp_leases.all(), ..LanFacts::default() };
+
         Daemon {
             dhcp_leases,
             blocked_ports: BlockedPorts::load(&config.data_dir),
@@ -289,6 +290,7 @@ impl Daemon {
         let suspended = if cluster.is_none() { Some(self.cluster.state()) } else { None };
         let down_inside = Arc::clone(&lock(&self.down_inside));
         let lans = Arc::clone(&lock(&self.lans));
+
         Snapshot {
             local,
             shared: cluster.map_or_else(Arc::default, |(shared, _)| shared),

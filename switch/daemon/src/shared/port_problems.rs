@@ -50,9 +50,11 @@ pub fn report(daemon: &Daemon, container: &Container, interface: &str, port: Por
         }
         return;
     };
+
     if !daemon.port_problems.set(port, problem) {
         return;
     }
+
     let text = problem.text();
     tracing::warn!(container = name, interface, "{text}");
     let event = feed::NewEvent {

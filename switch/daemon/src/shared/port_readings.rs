@@ -51,10 +51,12 @@ impl PortReadings {
         self.read_by(Instant::now(), ports, |first| {
             let mut found = daemon.pairs().map(Pairs::read_ports).unwrap_or_default();
             found.retain(|(port, _)| ports.contains_key(port));
+
             let all = ports.range(first..).chain(ports.range(..first)).map(|(port, mac)| (*port, *mac));
             let taps = all.filter(|(port, _)| daemon.veth_port(*port).is_none());
             let taps: Vec<(PortId, MacAddr)> = taps.take(READ_AT_ONCE).collect();
             let next = taps.last().map_or(PortId(0), |(port, _)| PortId(port.0 + 1));
+
             found.extend(taps.into_iter().filter_map(|(port, mac)| {
                 let readings = netlink::link_readings(&daemon.dataplane.locate(port)?).ok()?;
                 let tap = readings.iter().find(|tap| tap.link.is_tap && tap.link.mac == Some(mac))?;
@@ -67,6 +69,7 @@ impl PortReadings {
                     },
                 ))
             }));
+
             (found, next)
         });
     }
@@ -85,15 +88,18 @@ impl PortReadings {
         if known.read_at.is_some_and(|read_at| now.saturating_duration_since(read_at) < SHARED) {
             return;
         }
+
         let (found, next) = read_batch(known.next);
         known.read_at = Some(now);
         known.next = next;
+
         for (port, reading) in found {
             let before = known.ports.insert(port, reading).unwrap_or_default().oversized_frames;
             if reading.oversized_frames < before {
                 known.oversized_earlier += before;
             }
         }
+
         let gone: Vec<PortId> =
             known.ports.keys().filter(|port| !ports.contains_key(port)).copied().collect();
         for port in gone {

@@ -238,6 +238,7 @@ pub async fn keep(daemon: Arc<Daemon>) {
                 daemon.finish(&attempt, result);
             });
         }
+
         if is_crowded {
             tokio::time::sleep(BETWEEN).await;
         } else {

@@ -47,6 +47,7 @@ pub fn vxlan_severity(shared: &Shared) -> Severity {
 /// that affect only VXLAN packets.
 pub fn from_probes(nodes: &[NodeProbes], severity: Severity) -> Vec<Finding> {
     let paths: Vec<Path<'_>> = nodes.iter().flat_map(|from| paths_from(from, nodes)).collect();
+
     let mut findings = Vec::new();
     for node in nodes {
         let finding = |severity, message| Finding { node: Some(node.name.clone()), severity, message };
@@ -62,6 +63,7 @@ pub fn from_probes(nodes: &[NodeProbes], severity: Severity) -> Vec<Finding> {
             ),
         }));
     }
+
     let message = |message| Finding { node: None, severity, message };
     findings.extend([lost(&paths), lost_by_device(&paths), cut(&paths)].into_iter().flatten().map(message));
     findings
@@ -97,6 +99,7 @@ fn local_faults(node: &NodeProbes, paths: &[Path<'_>]) -> Vec<String> {
     let Some(vtep) = node.underlay.vtep else { return Vec::new() };
     let port = vtep.port();
     let mut faults = Vec::new();
+
     let is_refused = |path: &Path<'_>| {
         path.sent.error.is_some_and(|error| [Errno::EPERM, Errno::EACCES].contains(&Errno::from_raw(error)))
     };
@@ -111,6 +114,7 @@ fn local_faults(node: &NodeProbes, paths: &[Path<'_>]) -> Vec<String> {
              `ufw allow {port}/udp`; `nft list ruleset` shows the rules"
         ));
     }
+
     for path in from_here.iter().filter(|path| path.sent.error.is_some() && !is_refused(path)) {
         faults.push(format!(
             "cannot send to {}, the tunnel endpoint of node {}: fix the route (see `ip route get {0}`), or start vswitchd on \
@@ -118,6 +122,7 @@ fn local_faults(node: &NodeProbes, paths: &[Path<'_>]) -> Vec<String> {
             path.sent.vtep, path.to.name
         ));
     }
+
     let sources: BTreeSet<IpAddr> =
         from_here.iter().filter_map(|path| other_source(path, vtep.ip())).collect();
     faults.extend(sources.into_iter().map(|source| {
@@ -127,6 +132,7 @@ fn local_faults(node: &NodeProbes, paths: &[Path<'_>]) -> Vec<String> {
             vtep.ip()
         )
     }));
+
     faults
 }
 
@@ -179,6 +185,7 @@ fn cut(paths: &[Path<'_>]) -> Option<String> {
     let cut: Vec<&Path<'_>> = paths.iter().filter(is_cut).collect();
     let bytes = cut.iter().filter_map(|path| longest(path)).min()?;
     let mtu = cut.iter().map(|path| path.from.underlay.mtu).max()?;
+
     let shorter = if bytes < UNDERLAY_MTU_MIN {
         String::new()
     } else {
@@ -187,6 +194,7 @@ fn cut(paths: &[Path<'_>]) -> Option<String> {
             "start vswitchd on all nodes with `--underlay-mtu {bytes}` and then restart the Docker containers, or "
         )
     };
+
     Some(format!(
         "packets of {mtu} bytes are lost {}, but packets of {bytes} bytes arrive: {shorter}raise the MTU between the hosts",
         named(&cut)

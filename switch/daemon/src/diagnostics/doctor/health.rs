@@ -21,15 +21,18 @@ use crate::shared::random_bytes;
 pub async fn check_tunnels(control: &Control, health: &mut ClusterHealth, all_paths: bool) {
     let others = health.nodes.iter().filter(|node| !node.is_self && node.state == NodeState::Ready);
     let mut others: Vec<(NodeId, Name)> = others.map(|node| (node.id, node.name.clone())).collect();
+
     for scope in [Scope::OneRound, Scope::Tunnels] {
         if !health.has_quorum || others.is_empty() {
             return;
         }
+
         let run_id = u64::from_be_bytes(random_bytes());
         if !begin(&control.daemon, &control.host, run_id, scope, Peers::default()).await {
             health.problems.push(format!("the tunnels were not checked: {BUSY}"));
             return;
         }
+
         let (all, mut results) = probe_cluster(control, run_id, scope, others.clone(), all_paths).await;
         for unseen in all.unseen {
             match unseen {
@@ -40,9 +43,11 @@ pub async fn check_tunnels(control: &Control, health: &mut ClusterHealth, all_pa
                 Unseen::Other(line) => health.warnings.push(line),
             }
         }
+
         others.retain(|(id, _)| results.iter().any(|result| result.node == *id));
         results
             .retain(|result| !health.nodes.iter().any(|node| node.id == result.node && explains_loss(node)));
+
         let (problems, warnings) = judge(results, &control.daemon.cluster.state());
         if scope == Scope::Tunnels || (problems.is_empty() && warnings.is_empty()) {
             health.problems.extend(problems);

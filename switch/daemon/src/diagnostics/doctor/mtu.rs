@@ -21,12 +21,14 @@ pub async fn too_large(daemon: &Daemon, host: &Host) -> Vec<String> {
         let reading = daemon.port_readings.of(port);
         let container = seen.local.container(&endpoint.container).filter(|_| reading.oversized_frames > 0);
         let Some(container) = container else { continue };
+
         let Some(host_end) = daemon.pairs().and_then(|pairs| pairs.host_end(port)) else {
             continue;
         };
         let Ok(Ok(present)) = timeout_at(deadline, host.namespaces.of(container).interfaces()).await else {
             continue;
         };
+
         let links = present.into_iter().map(|present| present.link);
         lines.extend(links.filter(|link| link.peer == Some(host_end) && link.mtu > reading.mtu).map(|link| {
             format!(
@@ -36,5 +38,6 @@ pub async fn too_large(daemon: &Daemon, host: &Host) -> Vec<String> {
             )
         }));
     }
+
     lines
 }

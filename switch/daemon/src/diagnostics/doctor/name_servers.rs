@@ -80,6 +80,7 @@ fn is_link_local(address: &IpAddr) -> bool {
 pub fn to_be_asked(daemon: &Daemon, namespaces: &Namespaces, seen: &Snapshot) -> ContainerServers {
     let is_running = |c: &&Container| c.phase == Phase::Running && !daemon.launches.is_in_progress(&c.id);
     let subnets: Vec<IpNet> = seen.view().networks().flat_map(|n| &n.pools).map(|pool| pool.subnet).collect();
+
     let mut all = Vec::new();
     for container in seen.local.containers().filter(is_running) {
         let Some(servers) = Servers::of(daemon, seen.view(), container) else { continue };
@@ -90,10 +91,12 @@ pub fn to_be_asked(daemon: &Daemon, namespaces: &Namespaces, seen: &Snapshot) ->
             is_given: given.contains(&address),
             is_in_network: subnets.iter().any(|subnet| subnet.contains(&address)),
         };
+
         let namespace = || Some(namespaces.of(container));
         all.extend(servers.by_itself.into_iter().map(|ip| (server(ip), namespace())));
         all.extend(servers.by_gateway.into_iter().map(|ip| (server(ip), None)));
     }
+
     all
 }
 
@@ -111,6 +114,7 @@ pub fn faulty(servers: &[(ContainerServer, Fault)]) -> Vec<String> {
             ));
         }
     }
+
     lines.extend(given.into_iter().map(|((address, fault), containers)| {
         let more = containers.len() - 1;
         let others = if more > 0 { format!(" and {more} more") } else { String::new() };
@@ -120,6 +124,7 @@ pub fn faulty(servers: &[(ContainerServer, Fault)]) -> Vec<String> {
             remedy(fault)
         )
     }));
+
     lines
 }
 

@@ -29,8 +29,10 @@ pub async fn keep(control: Control) {
     let Some(vtep) = daemon.config.vtep else { return std::future::pending().await };
     let mut verified = Vec::new();
     let mut pause = PAUSE_MIN;
+
     loop {
         sleep(pause).await;
+
         let members: Vec<_> =
             daemon.snapshot().shared.nodes().map(|node| (node.id, node.info.vtep)).collect();
         let advertised = nat_address(daemon).filter(|advertised| *advertised != vtep);
@@ -40,15 +42,19 @@ pub async fn keep(control: Control) {
             pause = PAUSE_MIN;
             continue;
         };
+
         let is_repeated = pause > PAUSE_MIN;
         pause = (pause * 2).min(PAUSE_MAX);
+
         let run_id = u64::from_be_bytes(random_bytes());
         if !begin(daemon, &control.host, run_id, Scope::Tunnels, Peers::default()).await {
             continue;
         }
+
         let (_, mut results) =
             probe_cluster(&control, run_id, Scope::Tunnels, query::others(daemon), false).await;
         results.retain(|node| node.underlay.vtep.is_some());
+
         match unreachable_peer(daemon.cluster.node(), &results) {
             // Ignore the first failure, because another node may still have been opening its tunnels.
             Some(peer) if is_repeated => report(daemon, Some(message(peer, vtep, advertised))),

@@ -92,6 +92,7 @@ impl<'a> Steps<'a> {
         let way = trace::trace(self.tables, &self.daemon.fdb, frame, ingress, Instant::now());
         self.note("packet", Summary(frame.bytes()).to_string());
         self.note("ingress", self.entrance(ingress, way.decision.entry.as_ref()));
+
         // A wire with only one end has no carrier either, but report that drop as a missing receiver, which is the root cause.
         if let Ingress::Port(port) = ingress
             && way.outcome != Outcome::Dropped(DropReason::NoReceiver)
@@ -99,6 +100,7 @@ impl<'a> Steps<'a> {
         {
             return Some(self.end_dropped(reason, frame));
         }
+
         if let Some(entry) = &way.decision.entry {
             use DropReason::{LinkLocal, Oversized, UnknownVtep};
             // These drops happen before the source address is checked.
@@ -111,6 +113,7 @@ impl<'a> Steps<'a> {
                 (None, ..) => "registered",
             };
             self.note("source", format!("{} is {source}", frame.ethernet().source()));
+
             if let Some(found) = way.found {
                 self.note("destination", self.found(found, entry, frame.ethernet().destination()));
             }
@@ -121,6 +124,7 @@ impl<'a> Steps<'a> {
                 self.note("path", self.path(port, entry, frame, &way));
             }
         }
+
         if let (Outcome::Tunneled(vtep), Some(entry)) = (&way.outcome, &way.decision.entry) {
             let refusal = self.daemon.dataplane.tunnel_refusal(entry.network.encapsulation, *vtep);
             if let Some(reason) = refusal.or_else(|| trace::tunnel_refusal(frame)) {
@@ -128,6 +132,7 @@ impl<'a> Steps<'a> {
             }
             self.onward = Some(Onward { vtep: *vtep, vni: entry.vni, frame: frame.bytes().to_vec() });
         }
+
         self.warn(&way);
         if let Outcome::Delivered(to) = way.outcome
             && self.link(to).is_some_and(|link| link.is_down)
@@ -135,11 +140,13 @@ impl<'a> Steps<'a> {
             self.note("link", format!("the link of {} is down", self.locations.interface(to)));
             return Some(self.end_dropped(DropReason::LinkDown, frame));
         }
+
         if let Outcome::Delivered(to) = way.outcome
             && let Some(impairment) = self.link(to).and_then(|link| link.inbound_impairment)
         {
             self.note_impairment("impaired toward the receiver", impairment);
         }
+
         if let Outcome::Delivered(to) = way.outcome
             && self.note_disconnected(to)
         {
@@ -150,6 +157,7 @@ impl<'a> Steps<'a> {
         {
             return Some(self.end_dropped(DropReason::TapGone, frame));
         }
+
         let (verdict, reason) = self.verdict(&way.outcome);
         self.note("verdict", verdict);
         reason.map(|reason| self.dropped(reason, frame))
@@ -216,10 +224,12 @@ impl<'a> Steps<'a> {
         if container.kind.sockets().is_some() {
             return true;
         }
+
         let described = interfaces(self.view, container, 0, &self.daemon.settings()).interfaces;
         // Skip bare interfaces, which another program configures.
         let is_wanted = |wanted: &&Interface| wanted.endpoint_id == endpoint.id && !wanted.is_bare;
         let Some(wanted) = described.iter().find(is_wanted) else { return true };
+
         let present = match host.namespaces.of(container).interfaces().await {
             Ok(present) => present,
             Err(reason) => {
@@ -227,12 +237,14 @@ impl<'a> Steps<'a> {
                 return true;
             }
         };
+
         let wanted = with_mtu_limit(self.view, wanted.clone());
         let found = differences(&adapted(container, &wanted, &present), &present);
         if !found.is_empty() {
             let told: Vec<String> = found.iter().map(Difference::to_string).collect();
             self.note("receiver", format!("{}: {}", container.name, told.join("; ")));
         }
+
         !found.iter().any(|found| matches!(found, Difference::NoInterface { .. } | Difference::Down { .. }))
     }
 
@@ -295,11 +307,13 @@ impl<'a> Steps<'a> {
                 "has a TAP interface"
             }
         };
+
         match own(port) {
             None => return slow(&format!("the sender {}", device(port))),
             Some(PortPath::Slow(reason)) => return slow(&reason.to_string()),
             Some(PortPath::Fast) => {}
         }
+
         let receiver = match (way.found, &way.outcome) {
             (Some(Found::Registered(_) | Found::OtherEnd), Outcome::Delivered(to)) => match own(*to) {
                 Some(path) => path,
@@ -324,6 +338,7 @@ impl<'a> Steps<'a> {
         if let PortPath::Slow(reason) = receiver {
             return slow(&reason.to_string());
         }
+
         let reason = closer_look(entry, frame);
         match reason.or_else(|| self.closer_look_for_host(entry, frame, &way.outcome)) {
             Some(reason) => slow(reason),
@@ -350,11 +365,13 @@ impl<'a> Steps<'a> {
             Some(Budget::Gateway) => self.may_drop.push(DropReason::GatewayLimit),
             None => {}
         }
+
         let sender = way.decision.entry.and_then(|entry| entry.port());
         let receiver = if let Outcome::Delivered(to) = way.outcome { Some(to) } else { None };
         if [sender, receiver].into_iter().flatten().any(|port| self.is_limited(port)) {
             self.may_drop.push(DropReason::RateLimit);
         }
+
         self.may_drop.push(match way.outcome {
             Outcome::Delivered(_) | Outcome::Flooded { .. } | Outcome::Answered => DropReason::TapFull,
             Outcome::Tunneled(_) => DropReason::UnderlayFull,
@@ -372,6 +389,7 @@ impl<'a> Steps<'a> {
     fn verdict(&self, outcome: &Outcome) -> (String, Option<DropReason>) {
         let network = self.onward.as_ref().and_then(|onward| self.tables.networks.get(&onward.vni));
         let is_encrypted = network.is_some_and(|network| network.encapsulation == Encapsulation::Encrypted);
+
         let told = match outcome {
             Outcome::Tunneled(vtep) if is_encrypted => {
                 let node = self.view.shared.nodes().find(|node| node.info.vtep == *vtep);
@@ -402,10 +420,12 @@ impl<'a> Steps<'a> {
             Service::Udp(port) => (Protocol::Udp, port),
             Service::Echo => return format!("the gateway forwards the ping from this host to {to}"),
         };
+
         let at = std::net::SocketAddr::new(to, port);
         if !self.tables.outside.is_host(to) {
             return format!("the gateway forwards the packet from this host to {at}");
         }
+
         let wanted = PublishedPort {
             protocol,
             host_ip: to,

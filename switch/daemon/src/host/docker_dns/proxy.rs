@@ -90,12 +90,14 @@ impl Proxy {
             let udp = bind_udp(LOCAL)?;
             let tcp = std::net::TcpListener::bind(LOCAL)?;
             tcp.set_nonblocking(true)?;
+
             let [to_udp, to_tcp] =
                 [udp.local_addr()?, tcp.local_addr()?].map(|at| SocketAddrV4::new(*LOCAL.ip(), at.port()));
             let redirect = Redirect::new(&servers.redirected, dns::PORT, to_udp, to_tcp)?;
             // The caller's handle would keep Docker's mount of the namespace busy.
             io::Result::Ok((redirect, udp, tcp, NetNs::current().map_err(io::Error::other)?))
         })??;
+
         let server = Server { namespace: Arc::new(namespace), servers, resolve };
         let mut tasks = JoinSet::new();
         tasks.spawn(task::boxed(server.clone().serve_udp(UdpSocket::from_std(udp)?)));
@@ -140,12 +142,14 @@ impl Server {
         } else {
             SocketAddrV4::new(Ipv4Addr::UNSPECIFIED, 0)
         };
+
         let open = move || {
             if let Some((protocol, port)) = client {
                 act_as_owner(protocol, port);
             }
             open(source)
         };
+
         let socket = blocking(move || namespace.run(open)?).await?;
         setsockopt(&socket, sockopt::Ipv4Ttl, &Redirect::EXEMPT_TTL.into())?;
         Ok(socket)
@@ -199,6 +203,7 @@ impl Server {
         let fallback = self.servers.fallback.map(|ip| SocketAddr::from((ip, dns::PORT)));
         let mut query = [0; dns::EDNS_BYTES_MAX];
         let mut response = vec![0; u16::MAX.into()];
+
         loop {
             tokio::select! {
                 // Responses come first, because those of all clients share one socket buffer.
@@ -208,6 +213,7 @@ impl Server {
                     let response = &mut response[..length];
                     let index = pending.iter().position(|query| response.starts_with(&query.id));
                     let Some(index) = index.filter(|_| server == engine || Some(server) == fallback) else { continue };
+
                     if let Some(next) = self.servers.after(response).filter(|_| server == engine) {
                         let Pending { id, query, .. } = &pending[index];
                         upstream.send_to(&[id, &query[2..]].concat(), (next, dns::PORT)).await?;
@@ -222,6 +228,7 @@ impl Server {
                     if client.port() == upstream.local_addr()?.port() {
                         continue;
                     }
+
                     let message = &query[..length];
                     let query = Query { transport: Transport::Udp, source_port: client.port(), message };
                     if let Some(response) = self.answer(query).await {
@@ -248,10 +255,12 @@ impl Server {
             if connections.len() >= CONNECTIONS_MAX {
                 connections.join_next().await;
             }
+
             let Ok((mut client, _)) = listener.accept().await else {
                 sleep(ERROR_PAUSE).await;
                 continue;
             };
+
             _ = client.set_nodelay(true);
             let server = self.clone();
             connections.spawn(task::boxed(async move {
@@ -289,6 +298,7 @@ impl Server {
 /// query then also allows us to pass it on.
 fn act_as_owner(protocol: &str, port: u16) {
     static IS_DUMPABLE: LazyLock<bool> = LazyLock::new(|| prctl::get_dumpable() == Ok(true));
+
     let port = format!(":{port:04X}");
     let owner = ["", "6"].into_iter().find_map(|family| {
         let sockets = fs::read_to_string(format!("/proc/thread-self/net/{protocol}{family}")).ok()?;
@@ -301,6 +311,7 @@ fn act_as_owner(protocol: &str, port: u16) {
             _ => None,
         })
     });
+
     if let Some(uid) = owner {
         // The change of user clears this flag for the whole process.
         let is_dumpable = *IS_DUMPABLE;

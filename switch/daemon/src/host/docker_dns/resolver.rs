@@ -76,10 +76,12 @@ impl Resolver {
                 self.has_timed_out.store(true, Ordering::Relaxed);
             }
         }
+
         let directory = Arc::clone(&self.directory.borrow());
         let state = self.daemon.state();
         let tables = self.daemon.dataplane.tables();
         let list = self.search_list(&directory, &state, &tables);
+
         let name = dns::query_name(query.message)?;
         let record;
         let mut unconfirmed = None;
@@ -106,6 +108,7 @@ impl Resolver {
                 vec![&record]
             }
         };
+
         let scope = Scope {
             names,
             server: Server::Gateway,
@@ -114,6 +117,7 @@ impl Resolver {
             intercepts_aliases: false,
             lab: None,
         };
+
         match dns::answer(&scope, query)? {
             Answer::Response(message) => Some(Response { message, unconfirmed }),
             Answer::Foreign { .. } => None,

@@ -131,12 +131,14 @@ impl Directory {
         let all = described.and_then(|member| self.endpoints.get(&member.container)).into_iter().flatten();
         let foreign = all.filter(|id| endpoints.iter().all(|endpoint| endpoint.id != **id));
         let foreign = foreign.map(|&id| Endpoint { id, has_others: false });
+
         let searched = |Endpoint { id, has_others }| {
             let member = self.members.get(&id);
             let local = member.and_then(|member| self.names.get(&member.network));
             Searched { directory: self, endpoint: id, member, local, records: records(&id), has_others }
         };
         let mut networks: Vec<_> = endpoints.iter().copied().chain(foreign).map(searched).collect();
+
         networks.sort_by_key(|network| {
             let gateways = network.member.map(|member| member.gateways);
             (Reverse((network.priority(), network.has_others, gateways)), network.name())
@@ -195,6 +197,7 @@ impl<'a> SearchList<'a> {
                 let has_name =
                     |other: &&Searched<'_>| other.local(name).is_some() || !other.owners(name).is_empty();
                 let Some(chosen) = self.0[..index].iter().find(has_name) else { continue };
+
                 // A service that is in both networks is not ambiguous, even if it has more replicas on other hosts.
                 let differs = match (chosen.local(name), hidden.local(name)) {
                     (None, None) => chosen.owners(name).is_disjoint(&hidden.owners(name)),
@@ -205,6 +208,7 @@ impl<'a> SearchList<'a> {
                 }
             }
         }
+
         found
     }
 }

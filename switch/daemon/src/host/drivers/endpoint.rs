@@ -22,6 +22,7 @@ pub async fn join(
 ) -> Result<(), HostError> {
     let found = state.container(&wanted.container).filter(|_| state.endpoint(&wanted.endpoint).is_some());
     let Some(container) = found else { return Ok(()) };
+
     let network = state.network(&wanted.network).cloned();
     let source = namespaces.of(container);
     let sandbox = source.path();
@@ -30,6 +31,7 @@ pub async fn join(
         interface: wanted.interface.clone(),
         reason,
     };
+
     let target = wanted.clone();
     let passthrough = Passthrough::of(&daemon.config);
     let (namespace, is_there, before) = blocking(move || {
@@ -42,6 +44,7 @@ pub async fn join(
     if is_there {
         return Ok(());
     }
+
     let driver = Driver::find(&wanted.driver).map_err(|error| failed(error.to_string()))?;
     let mut created = create(&driver, &wanted, &sandbox).await;
     if let (Err(DriverError::Refused { .. }), Some(network)) = (&created, &network) {
@@ -52,6 +55,7 @@ pub async fn join(
         created = create(&driver, &wanted, &sandbox).await;
     }
     let joined = created.map_err(|error| failed(error.to_string()))?;
+
     let target = wanted.clone();
     let passthrough = Passthrough::of(&daemon.config);
     let moved = blocking(move || {
@@ -63,6 +67,7 @@ pub async fn join(
         let _ = delete(&driver, &wanted).await;
         return Err(failed(format!("the driver {}: {reason}", wanted.driver)));
     }
+
     Ok(())
 }
 
@@ -81,6 +86,7 @@ pub async fn leave(
             format!("cannot return an interface of the driver {} to the host: {reason}", left.driver);
         HostError::External { reason }
     })?;
+
     if let Some(container) = state.container(&left.container).filter(|_| !is_passthrough) {
         let source = namespaces.of(container);
         let interface = left.interface.clone();
@@ -96,10 +102,12 @@ pub async fn leave(
         })
         .await;
     }
+
     let deleted = match Driver::find(&left.driver) {
         Ok(driver) => delete(&driver, &left).await,
         Err(error) => Err(error),
     };
+
     match deleted {
         Err(error) if error.is_absence() => Err(HostError::External { reason: error.to_string() }),
         Err(error) => {
@@ -143,12 +151,14 @@ async fn create(driver: &Driver, wanted: &External, sandbox: &str) -> Result<Joi
         "AddressIPv6": address(true).unwrap_or_default(),
         "MacAddress": wanted.mac,
     });
+
     let network = wanted.network;
     let endpoint = wanted.endpoint;
     let request = json!({
         "NetworkID": network, "EndpointID": endpoint, "Interface": interface, "Options": {},
     });
     driver.call("NetworkDriver.CreateEndpoint", &request).await?;
+
     let request =
         json!({ "NetworkID": network, "EndpointID": endpoint, "SandboxKey": sandbox, "Options": {} });
     let joined = driver.call("NetworkDriver.Join", &request).await.and_then(|answer| {
@@ -158,6 +168,7 @@ async fn create(driver: &Driver, wanted: &External, sandbox: &str) -> Result<Joi
             reason: format!("its response is invalid: {error}"),
         })
     });
+
     if joined.is_err() {
         // Report the original error, not a cleanup failure.
         let _ = driver.call("NetworkDriver.DeleteEndpoint", &ids(wanted)).await;
@@ -190,10 +201,12 @@ fn move_in(
     if source.is_empty() {
         return Err("its response does not name an interface".into());
     }
+
     let host = NetNs::current().map_err(|error| error.to_string())?;
     let links = netlink::links(&host).map_err(|error| error.to_string())?;
     let link = links.iter().find(|link| link.name == *source);
     let link = link.ok_or_else(|| format!("its interface {source} does not exist on this host"))?;
+
     let take_out = || match passthrough {
         Some(passthrough) => drop(passthrough.return_to_host(&wanted.endpoint)),
         None => drop(netlink::delete_link(namespace, &wanted.interface)),
@@ -203,10 +216,12 @@ fn move_in(
             format!("cannot record the host interface {source} before moving it into the container: {error}")
         })?;
     }
+
     if let Err(error) = netlink::move_link(&host, source, namespace, &wanted.interface) {
         passthrough.iter().for_each(|passthrough| drop(passthrough.return_to_host(&wanted.endpoint)));
         return Err(error.to_string());
     }
+
     let gateways = [&joined.gateway, &joined.gateway_ipv6].into_iter().filter_map(|text| text.parse().ok());
     let config = LinkConfig {
         mac: wanted.mac,
@@ -217,6 +232,7 @@ fn move_in(
         gateways: gateways.filter(|_| wanted.is_way_out).collect(),
         route_metric: 2 * netlink::ROUTE_METRIC,
     };
+
     let routes = joined.static_routes.iter().flatten().map(route).collect::<Result<Vec<_>, _>>()?;
     let configured = netlink::configure(namespace, &wanted.interface, &config)
         .and_then(|()| netlink::add_routes(namespace, &wanted.interface, &routes))

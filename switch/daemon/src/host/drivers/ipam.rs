@@ -49,8 +49,10 @@ impl Allocator {
     ) -> Result<(Allocator, Vec<PoolRequest>), DriverError> {
         let driver = Driver::find(name)?;
         driver.activate("IpamDriver").await?;
+
         let spaces = driver.call("IpamDriver.GetDefaultAddressSpaces", &json!({})).await?;
         let space = spaces["LocalDefaultAddressSpace"].as_str().unwrap_or_default();
+
         let mut allocator = Allocator { driver: name.into(), pools: Vec::new() };
         let mut pools = Vec::new();
         for ipv6 in [false, true] {
@@ -58,6 +60,7 @@ impl Allocator {
             if ipv6 && asked.is_none() && !request.ipv6 {
                 continue;
             }
+
             let text = |net: Option<IpNet>| net.map(|net| net.to_string()).unwrap_or_default();
             let wanted = json!({
                 "AddressSpace": space,
@@ -66,6 +69,7 @@ impl Allocator {
                 "Options": request.ipam_options,
                 "V6": ipv6,
             });
+
             let gateway = asked.and_then(|pool| pool.gateway);
             match allocator.add_pool(&driver, &wanted, gateway).await {
                 Ok(pool) => pools.push(pool),
@@ -75,6 +79,7 @@ impl Allocator {
                 }
             }
         }
+
         request.pools.clear();
         Ok((allocator, pools))
     }
@@ -91,11 +96,13 @@ impl Allocator {
         let subnet = subnet
             .ok_or_else(|| driver.refusal(call, format!("its response has no subnet: {given}")))?
             .trunc();
+
         self.pools.push(DriverPool {
             subnet,
             id: given["PoolID"].as_str().unwrap_or_default().into(),
             gateway: None,
         });
+
         // As in Docker, a gateway given by the user takes precedence over the driver's.
         let told = given["Data"][GATEWAY.1].as_str().and_then(address).filter(|_| gateway.is_none());
         let gateway = match told {
@@ -109,6 +116,7 @@ impl Allocator {
                 gateway
             }
         };
+
         Ok(PoolRequest { subnet, gateway: Some(gateway), ip_range: None, aux_addresses: Default::default() })
     }
 

@@ -74,6 +74,7 @@ impl Passthrough {
         else {
             return Ok(false);
         };
+
         let file = self.0.join(moved.file_name());
         if let Ok(container) = NetNs::open(&file) {
             let host = NetNs::current().map_err(|error| error.to_string())?;
@@ -84,6 +85,7 @@ impl Passthrough {
                 returned.map_err(|error| error.to_string())?;
             }
         }
+
         NetNs::unpin(&file).map_err(|error| error.to_string())?;
         Ok(true)
     }

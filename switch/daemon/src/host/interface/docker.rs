@@ -113,11 +113,13 @@ fn create_or_take_over(
     let wants_veth = daemon.makes_veth_for(attach, false);
     let config = TapConfig { queues: super::queues(daemon, attach, wants_veth), ..config };
     let new = NewInterface { port, namespace: host, name, link, settings, wants_veth, config };
+
     let inside = sandbox.as_ref().and_then(Sandbox::open);
     // If the container's namespace cannot be opened yet, the pair may be in it.
     if let Some(inside) = &inside {
         remove_foreign_pair(daemon, attach, &[host, inside])?;
     }
+
     let is_outside = || netlink::link(host, name).map(|link| link.is_some_and(|link| link.is_port()));
     // After `Leave`, the engine moves the interface back out of the container, but may not have done so yet.
     if let Some(sandbox) = sandbox
@@ -129,6 +131,7 @@ fn create_or_take_over(
         let links = netlink::links(namespace)?;
         let found = identity::find(daemon, &links, &Wanted::of(attach));
         let name = found.map_or(name, |link| &link.name);
+
         let kept =
             NewInterface { namespace, name, config: TapConfig { must_be_new: false, ..config }, ..new };
         if found.is_some() || has_pair(daemon, &kept) {
@@ -140,6 +143,7 @@ fn create_or_take_over(
                 unfinished.map_or(Ok(()), |link| netlink::take_qdisc(namespace, link))
             });
         }
+
         // Check again, since the engine may have moved the interface back in the meantime.
         if !is_outside()? {
             let inside = as_in_container(daemon.snapshot().view(), endpoint, owner, attach, &links);
@@ -153,10 +157,12 @@ fn create_or_take_over(
                 }
                 set_up(daemon, namespace, name, &inside)
             })?;
+
             tracing::info!(interface = name, mac = %attach.mac, "recreated an interface that was missing from its container");
             return Ok(tap);
         }
     }
+
     remove_foreign_pair(daemon, attach, &[host])?;
     create(daemon, attach.endpoint, &new, || {
         let is_short = config.queues > 1 && !wants_veth;
@@ -199,6 +205,7 @@ pub async fn remove_qdisc_when_moved(daemon: Arc<Daemon>, port: PortId, mac: Mac
         // A veth interface has no qdisc.
         return;
     }
+
     let Ok(outside) = engine_namespace(&daemon.config) else { return };
     let begun = Instant::now();
     while begun.elapsed() < MOVE_TIMEOUT {

@@ -40,9 +40,11 @@ pub async fn choose_name(
                 service without root, use: vswitchctl forward CONTAINER PORT";
             return Err(error(ErrorKind::Conflict, message));
         }
+
         let failed = |reason: String| error(ErrorKind::Failed, reason);
         let links = netlink::links(&found.namespace).map_err(|reason| failed(reason.to_string()))?;
         let is_taken = |name: &str| links.iter().any(|link| link.name == name);
+
         if let Some(name) = asked {
             if is_taken(name.as_str()) {
                 let message =
@@ -51,6 +53,7 @@ pub async fn choose_name(
             }
             return Ok((found, name));
         }
+
         let name = free_name(&network, is_taken);
         let name = name.ok_or_else(|| {
             failed(format!(

@@ -139,17 +139,20 @@ pub async fn check(
                 if container.owner().is_none() {
                     wanted.name.clone_from(&interface.name);
                 }
+
                 if let Some((name, mac)) = changed_mac
                     && name == interface.name
                     && view.network(&interface.network_id).is_some_and(allows_other_macs)
                 {
                     wanted.mac = mac;
                 }
+
                 differences(&wanted, present).iter().map(Difference::to_string).collect()
             }
             Err(reason) => vec![reason.clone()],
         };
     }
+
     interfaces
 }
 
@@ -176,6 +179,7 @@ pub fn differences(wanted: &Interface, present: &[Present]) -> Vec<Difference> {
     let Some(found) = present.iter().find(|present| present.link.name == *name) else {
         return vec![Difference::NoInterface { name: name.clone() }];
     };
+
     let mut differences = Vec::new();
     // In a network without IP addresses, the container may choose its MAC address, for example for a bond.
     if !wanted.addresses.is_empty() && found.link.mac != Some(wanted.mac) {
@@ -184,27 +188,33 @@ pub fn differences(wanted: &Interface, present: &[Present]) -> Vec<Difference> {
     if !found.link.up {
         differences.push(Difference::Down { name: name.clone() });
     }
+
     // The expected MTU is 0 if the network is unknown or has no limit. A smaller MTU than expected is harmless.
     let needs_ipv6 = wanted.addresses.iter().any(|address| address.address.addr().is_ipv6());
     let mtu_max = if needs_ipv6 { wanted.mtu.max(IPV6_MTU_MIN) } else { wanted.mtu };
     if wanted.mtu > 0 && found.link.mtu > mtu_max {
         differences.push(Difference::Mtu { name: name.clone(), found: found.link.mtu, wanted: mtu_max });
     }
+
     // If IPv6 is disabled in the container, the interface was configured without it.
     let has_ipv6 = found.addresses.iter().any(|address| matches!(address, IpNet::V6(_)));
     let is_possible = |ip: IpAddr| ip.is_ipv4() || has_ipv6;
+
     let addresses = wanted.addresses.iter().map(|address| address.address);
     let lacking =
         addresses.filter(|address| is_possible(address.addr()) && !found.addresses.contains(address));
     differences.extend(lacking.map(|address| Difference::NoAddress { name: name.clone(), address }));
+
     let gateways = wanted.gateways.iter().filter(|gateway| is_possible(**gateway));
     let lacking = gateways.filter(|gateway| !found.gateways.contains(gateway));
     differences
         .extend(lacking.map(|gateway| Difference::NoGateway { name: name.clone(), gateway: *gateway }));
+
     let routes = wanted.routes.iter().filter(|route| is_possible(route.gateway));
     // Compare only the destination: a container runtime may have requested a different next hop.
     let lacking = routes.filter(|route| !found.routes.iter().any(|r| r.destination == route.destination));
     differences.extend(lacking.map(|route| Difference::NoRoute { name: name.clone(), route: *route }));
+
     differences
 }
 

@@ -27,6 +27,7 @@ pub async fn remove_from_container(daemon: &Arc<Daemon>, namespaces: &Namespaces
     let is_container =
         |c: &&Container| c.owner().is_none() && !c.kind.is_host() && !state.is_on_host_network(c);
     let Some(container) = state.container(container).filter(is_container) else { return };
+
     let name = container.name.clone();
     let daemon = Arc::clone(daemon);
     // A container without a namespace has no interfaces to remove.
@@ -50,12 +51,14 @@ pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
     // An interface that version 0.2.0 created can be recognized only by its name or its MAC address.
     let is_of_host =
         move |link: &Link| of_host.iter().any(|(name, mac)| *name == link.name || Some(*mac) == link.mac);
+
     let ports = state
         .endpoints()
         .filter_map(|endpoint| Some((endpoint.interface.as_ref()?.port, endpoint.id)))
         .collect();
     let in_use = state.endpoints().filter(|endpoint| endpoint.interface.is_some());
     let in_use: BTreeSet<EndpointId> = in_use.map(|endpoint| endpoint.id).collect();
+
     daemon
         .blocking(move |daemon| {
             if let Some(Err(error)) =
@@ -63,9 +66,11 @@ pub async fn remove_from_host(daemon: &Arc<Daemon>, state: &State) {
             {
                 tracing::warn!(%error, "cannot identify an interface that an earlier vswitchd created");
             }
+
             Passthrough::of(&daemon.config).return_unused(|endpoint| in_use.contains(endpoint));
             let is_known = |link: &Link| owned.contains(&link.name) || is_of_host(link);
             docker::remove_unknown(daemon, is_known);
+
             let removed = daemon.veth_ports().map(|veth| veth.remove_unknown(ports, &daemon.dataplane));
             if let Some(Err(error)) = removed {
                 tracing::warn!(%error, "cannot remove interfaces orphaned by a crash");

@@ -28,11 +28,13 @@ pub fn set_defaults(
     let links = netlink::links(ns)?;
     let mut by_present_name = Vec::new();
     let mut marks = Vec::new();
+
     for wanted in interfaces {
         let Some(link) = identity::find(daemon, &links, wanted) else { continue };
         let own = routes.extract_if(.., |route| wanted.name.as_ref() == Some(&route.interface));
         let gateways: Vec<_> = own.map(|route| route.gateway).collect();
         by_present_name.extend(gateways.iter().map(|gateway| (link.name.clone(), *gateway)));
+
         if let Some(mut mark) = Mark::of(link)
             && let Some(applied) = mark.applied.as_mut().filter(|applied| applied.gateways != gateways)
         {
@@ -40,6 +42,7 @@ pub fn set_defaults(
             marks.push((mark, &link.name));
         }
     }
+
     by_present_name.extend(routes.into_iter().map(|route| (route.interface, route.gateway)));
     netlink::set_default_routes(ns, &by_present_name)?;
     marks.into_iter().try_for_each(|(mark, name)| mark.write(ns, name))

@@ -91,6 +91,7 @@ impl WireEnds {
                 let direct = fabric.and_then(|fabric| fabric.watch_wire_end(port, &watch, link.index));
                 Some((watch, direct, ns.id()))
             };
+
             if let Some((mut watch, _direct, namespace)) = self.with_interface(id, open).await {
                 let report = async {
                     let mut port_mtu = None;
@@ -105,6 +106,7 @@ impl WireEnds {
                     () = self.wait_until_abandoned(id, namespace) => {}
                 }
             }
+
             // Do not treat a missing interface as down: it may have been moved to another namespace and be in use there.
             self.daemon.set_down_inside(id, false);
             tokio::time::sleep(SEARCH_PAUSE).await;
@@ -120,6 +122,7 @@ impl WireEnds {
             let Some(network) = network.filter(|network| may_raise_mtu(network)) else { return };
             self.daemon.settings().mtu_of(seen.view(), network)
         };
+
         let mtu = mtu.max(network_mtu);
         if port_mtu.replace(mtu).unwrap_or(network_mtu) != mtu {
             let daemon = Arc::clone(&self.daemon);
@@ -140,6 +143,7 @@ impl WireEnds {
     async fn wait_until_abandoned(&self, id: EndpointId, namespace: NetNsId) {
         loop {
             tokio::time::sleep(SEARCH_PAUSE).await;
+
             let state = self.daemon.state();
             let Some(container) = state.endpoint(&id).and_then(|end| state.container(&end.container)) else {
                 return;
@@ -147,11 +151,13 @@ impl WireEnds {
             if matches!(container.kind, ContainerKind::Lab(_) | ContainerKind::Adopted(_)) {
                 break;
             }
+
             let source = self.namespaces.of(container);
             if !visit_in_turn(move || source.open().is_ok_and(|ns| ns.id() == namespace)).await {
                 return;
             }
         }
+
         // The daemon detaches these containers when they exit or their namespace path disappears.
         std::future::pending::<()>().await;
     }

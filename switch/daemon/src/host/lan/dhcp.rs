@@ -150,6 +150,7 @@ impl Dhcp {
         let port = self.port(network.vni);
         let mut progress = port.progress.subscribe();
         self.keep(network, mac, host_name);
+
         let is_unanswered =
             || lock(&port.clients).active.get(&mac).is_some_and(|held| held.client.is_unanswered());
         let leased = async {
@@ -165,10 +166,12 @@ impl Dhcp {
             sleep(PREVIOUS_TIMEOUT).await;
             has_fallback && is_unanswered()
         };
+
         let lease = tokio::select! {
             lease = timeout(TIMEOUT, leased) => lease,
             true = unanswered => return Err(DhcpError::Silent),
         };
+
         let Ok(lease) = lease else {
             let is_silent = is_unanswered();
             self.give_up(&port, mac, is_silent).await;
@@ -178,6 +181,7 @@ impl Dhcp {
                 DhcpError::Refused
             });
         };
+
         self.daemon.remember_lease(parent(network), mac, lease.address, Some(&lease));
         Ok(lease.address)
     }
@@ -240,6 +244,7 @@ impl Dhcp {
             !view.networks().any(|network| network.vni == *vni && network.options.dhcp)
         };
         let gone: Vec<_> = lock(&self.ports).extract_if(is_gone).collect();
+
         for (_, port) in gone {
             let mut clients = lock(&port.clients);
             clients.is_removed = true;
@@ -248,6 +253,7 @@ impl Dhcp {
                 .into_values()
                 .filter(|held| held.release == Release::AtOnce);
             drop(clients);
+
             port.wake.notify_one();
             release(&self.daemon, &port, own.map(|held| held.client));
         }
@@ -260,6 +266,7 @@ impl Dhcp {
         let now = Instant::now();
         let unnamed = self.interface(network);
         let mut clients = lock(&port.clients);
+
         for (mac, user) in &users {
             clients.stopped.retain(|stopped| stopped.mac() != *mac);
             let held = clients.active.entry(*mac).or_insert_with(|| {
@@ -269,6 +276,7 @@ impl Dhcp {
             held.release = user.release(&self.daemon, network, *mac);
             held.kept_until.take_if(|_| held.client.address() == Some(user.address));
             held.client.set_interface(user.interface(&self.daemon, &unnamed), now);
+
             // An engine's container takes a changed address at its next start.
             let is_next = |lease: &&Lease| lease.address == user.address || belongs_to_engine(user.container);
             match held.client.lease().filter(is_next) {
@@ -281,6 +289,7 @@ impl Dhcp {
                 None => {}
             }
         }
+
         let is_unused = |mac: &MacAddr, held: &mut Holder| {
             !users.contains_key(mac) && held.kept_until.is_none_or(|until| until <= now)
         };
@@ -292,11 +301,14 @@ impl Dhcp {
                 Release::Never => {}
             }
         }
+
         let surplus = clients.stopped.len().saturating_sub(STOPPED_MAX);
         released.extend(clients.stopped.drain(..surplus));
+
         if clients.active.values().any(|held| held.client.deadline() <= now) {
             port.wake.notify_one();
         }
+
         drop(clients);
         release(&self.daemon, &port, released);
     }
@@ -308,11 +320,13 @@ impl Dhcp {
         for network in view.networks() {
             let Some(port) = lock(&self.ports).get(&network.vni).cloned() else { continue };
             let mut clients = lock(&port.clients);
+
             for (mac, User { container, address: from, .. }) in users(view, network) {
                 let Some(held) = clients.active.get_mut(&mac).filter(|_| !belongs_to_engine(container))
                 else {
                     continue;
                 };
+
                 let lease = held.client.lease().filter(|lease| lease.address != from);
                 if let Some(lease) = lease.filter(|_| held.kept_until.is_none_or(|until| until <= now)) {
                     moved.push(Moved {
@@ -325,6 +339,7 @@ impl Dhcp {
                 }
             }
         }
+
         moved
     }
 }
@@ -336,9 +351,11 @@ fn release(daemon: &Daemon, port: &Port, clients: impl IntoIterator<Item = Clien
     if clients.is_empty() {
         return;
     }
+
     let Some(socket) = LanSocket::at_port(daemon, port.vni) else { return };
     // A probe from the client's own MAC address would make the LAN's switch divert the traffic of a container that has moved.
     let clients = socket.unclaimed(for_probes(daemon), clients).unwrap_or_default();
+
     let seen = daemon.snapshot();
     let is_unused = |client: &Client| {
         let networks = seen.shared.networks().filter(|network| network.vni == port.vni);
@@ -346,6 +363,7 @@ fn release(daemon: &Daemon, port: &Port, clients: impl IntoIterator<Item = Clien
         !leases.any(|lease| lease.addresses.mac == client.mac() && Some(lease.node) != seen.node)
             && !lock(&port.clients).active.contains_key(&client.mac())
     };
+
     let frames: Vec<Vec<u8>> = clients.into_iter().filter(is_unused).filter_map(Client::release).collect();
     port::send(daemon, port.vni, &socket, &frames);
 }

@@ -88,6 +88,7 @@ impl Parent {
         let here = NetNs::current().map_err(|error| unreadable(error.to_string()))?;
         let look_up =
             |name: &str| netlink::parent(&here, name).map_err(|error| unreadable(error.to_string()));
+
         let tagged = name.rsplit_once('.').and_then(|(base, vlan)| Some((base, vlan.parse::<u16>().ok()?)));
         let (interface, vlan) =
             match (look_up(name)?, tagged.filter(|(base, vlan)| !base.is_empty() && VLANS.contains(vlan))) {
@@ -102,6 +103,7 @@ impl Parent {
                 }
                 (None, None) => return Err(ParentError::Missing(name.into())),
             };
+
         let name = interface.link.name.clone();
         let index = interface.link.index;
         let Some(mac) = interface.link.mac else { return Err(ParentError::NotEthernet(name)) };
@@ -114,6 +116,7 @@ impl Parent {
         {
             return Err(ParentError::Wireless(name));
         }
+
         let master = interface.master.map_or(Ok(None), |master| netlink::link_at(&here, master));
         if let Some(master) = master.map_err(|error| unreadable(error.to_string()))? {
             return Err(ParentError::Member { name, master: master.name });
@@ -121,10 +124,12 @@ impl Parent {
         if has_ingress_qdisc(index).map_err(|error| unreadable(error.to_string()))? {
             return Err(ParentError::IngressQdisc(name));
         }
+
         let is_exclusive = kind == NetworkKind::Wire && vlan.is_none();
         if let Some(&address) = interface.addresses.first().filter(|_| is_exclusive) {
             return Err(ParentError::HasAddress { name, address });
         }
+
         let files = match std::fs::read_dir(Path::new("/sys/class/net").join(&name)) {
             Err(error) if is_exclusive && error.kind() != ErrorKind::NotFound => {
                 return Err(unreadable(error.to_string()));
@@ -136,9 +141,11 @@ impl Parent {
         if let Some(upper) = uppers.next().filter(|_| is_exclusive) {
             return Err(ParentError::HasUpper { name, upper });
         }
+
         if let Some(vlan) = vlan.filter(|_| uses_xdp) {
             return Err(ParentError::XdpOnVlan(format!("{name}.{vlan}")));
         }
+
         let xdp = uses_xdp.then(|| XdpLink::new(&name, index, interface.link.mtu)).transpose();
         Ok(Parent { interface, link: ParentLink { index, mac, vlan }, is_exclusive, xdp })
     }

@@ -121,14 +121,17 @@ pub fn ask_for_offer(parent: ParentLink, expected: &[IpNet], limit: Duration) ->
         ..LanSocket::open(&NetNs::current().map_err(io::Error::other)?, parent.index, parent.index)?
     };
     socket.socket.set_promiscuous(parent.index)?;
+
     // The host's own MAC address would disturb the host's lease. A fixed substitute makes the server reserve only one address.
     let mut mac = parent.mac;
     mac.0[0] = (mac.0[0] ^ 0x40) | 0x02;
     let start = Instant::now();
     let mut client = Client::new(mac, None, rand::random(), start);
+
     let is_expected = |offer: &Lease| {
         expected.is_empty() || expected.iter().any(|subnet| subnet.contains(&IpAddr::V4(offer.address)))
     };
+
     let mut first = None;
     while start.elapsed() < limit {
         client.poll(Instant::now()).iter().try_for_each(|frame| socket.send(frame))?;
@@ -139,5 +142,6 @@ pub fn ask_for_offer(parent: ParentLink, expected: &[IpNet], limit: Duration) ->
         }
         first = first.or(offer);
     }
+
     Ok(first)
 }

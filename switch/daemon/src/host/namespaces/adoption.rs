@@ -40,6 +40,7 @@ pub async fn open(pid: Option<u32>, path: Option<String>) -> Result<Adoptable, E
             return Err(invalid("specify either a pid or a netns to adopt, but not both".into()));
         }
     }
+
     let opening = blocking(move || {
         let (source, namespace) = match pid {
             Some(pid) => process_source(pid),
@@ -51,6 +52,7 @@ pub async fn open(pid: Option<u32>, path: Option<String>) -> Result<Adoptable, E
         error(ErrorKind::Failed, "cannot adopt: the file system that holds the namespace is not responding")
     };
     let found: Adoptable = tokio::time::timeout(ADOPT_TIMEOUT, opening).await.map_err(late)??;
+
     let host = NetNs::current().map_err(|e| error(ErrorKind::Failed, e.to_string()))?;
     if found.namespace.id() == host.id() {
         return Err(invalid(not_adopted(&shown(&found.source))));

@@ -42,5 +42,6 @@ pub fn without_interface(daemon: &Daemon, view: View<'_>) -> impl Iterator<Item 
             }
         }
     }
+
     missing.into_iter()
 }

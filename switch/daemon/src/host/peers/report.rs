@@ -42,6 +42,7 @@ pub fn warning(daemon: &Daemon, seen: &Snapshot, withheld: &BTreeSet<(Reason, No
             daemon.peers.unready(&container.id) == Some(reason) && view.shares_port(container)
         });
         let Some(first) = avoided.next() else { continue };
+
         parts.push(match avoided.count() {
             0 => format!("the shared ports of container {}, because {of_one}", first.name),
             more => {

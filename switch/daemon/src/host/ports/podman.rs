@@ -105,6 +105,7 @@ impl PodmanSockets {
     pub fn of(container: &ContainerId) -> PodmanSockets {
         let entries = fs::read_dir("/proc").into_iter().flatten().flatten();
         let processes: Vec<Process> = entries.filter_map(|entry| Process::read(entry.path())).collect();
+
         let id = container.to_string();
         // The conmon from before a restart may still be running.
         let conmons =
@@ -114,12 +115,14 @@ impl PodmanSockets {
             let is_child = processes.iter().any(|other| (other.pid, other.parent) == (first, conmon.pid));
             is_child.then_some((conmon.pid, first))
         });
+
         let keepers = processes.iter().filter(|process| match running {
             Some((conmon, _)) => process.pid == conmon,
             None => process.name == "podman" && is_trusted(&process.directory),
         });
         // A process that has just exited has no sockets.
         let sockets = keepers.flat_map(|process| sockets_of(process).unwrap_or_default()).collect();
+
         PodmanSockets { process: running.map(|(_, first)| first), sockets }
     }
 
@@ -135,10 +138,12 @@ impl PodmanSockets {
                 }
             })
         };
+
         let all = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port.host_port);
         let for_both =
             || at(all).filter(|socket| port.host_ip == Ipv4Addr::UNSPECIFIED && is_for_both(socket));
         let socket = duplicate(at(port.host()).or_else(for_both)?).ok()?;
+
         if let Listener::Tcp(listener) = &socket {
             listen(listener, Backlog::MAXALLOWABLE).ok()?;
         }

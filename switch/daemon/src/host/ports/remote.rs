@@ -26,12 +26,14 @@ pub fn block_used(daemon: &Daemon, ports: &[PublishedPort]) {
         {
             continue;
         }
+
         if let Some(holder) =
             find_holder(daemon, port, sockets.entry(protocol).or_insert_with(|| listeners(protocol)))
         {
             daemon.blocked_ports.block(protocol, number, holder);
         }
     }
+
     if let Err(error) = daemon.blocked_ports.save() {
         tracing::warn!(%error, "cannot store the list of blocked ports; will retry");
     }
@@ -101,15 +103,18 @@ pub fn retry(daemon: &Daemon, protocol: Protocol, number: u16) -> Result<(), Err
         );
         return Err(error(ErrorKind::NotFound, message));
     };
+
     if let Some(holder) = find_holder(daemon, &cluster_port(protocol, number), &listeners(protocol)) {
         let message = format!("port {number}/{protocol} is still in use by {holder}: stop it first");
         return Err(error(ErrorKind::Conflict, message));
     }
+
     daemon.blocked_ports.unblock(protocol, number);
     if let Err(failure) = daemon.blocked_ports.save() {
         daemon.blocked_ports.block(protocol, number, before);
         return Err(error(ErrorKind::Failed, format!("cannot store the list of blocked ports: {failure}")));
     }
+
     daemon.waits.retry_now(|wanted| matches!(wanted, Wanted::Published(_)));
     Ok(())
 }

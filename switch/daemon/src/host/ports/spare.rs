@@ -27,11 +27,13 @@ pub(super) fn set_open(daemon: &Daemon, container: ContainerId, open: Option<Ope
     released.retain(|old| {
         is_shareable(&old.port) && kept.iter().all(|new| !Arc::ptr_eq(&new.socket, &old.socket))
     });
+
     daemon.published.set_open(container, open);
     let is_served = |spare: &BoundPort| daemon.published.has_socket_like(&spare.port);
     let before = spares.len();
     spares.retain(is_served);
     released.retain(is_served);
+
     if spares.len() != before || !released.is_empty() {
         spares.extend(released);
         hand_over(daemon, &spares);

@@ -28,6 +28,7 @@ pub async fn free_ports(container: &Container) {
         Some(SocketAddr::new(request.host_ip.unwrap_or(Ipv6Addr::UNSPECIFIED.into()), ports.first))
     };
     let mut left: Vec<SocketAddr> = container.port_requests().into_iter().filter_map(address).collect();
+
     let deadline = Instant::now() + TIMEOUT;
     while !left.is_empty() && Instant::now() < deadline {
         tokio::time::sleep(POLL_INTERVAL).await;

@@ -63,6 +63,7 @@ impl Connection {
         arguments: Encoder,
     ) -> io::Result<io::Result<Decoder>> {
         self.serial += 1;
+
         let mut message = Encoder(vec![BYTE_ORDER, METHOD_CALL, 0, VERSION]);
         message.u32(arguments.0.len() as u32);
         message.u32(self.serial);
@@ -74,6 +75,7 @@ impl Connection {
         });
         message.align(8);
         message.0.extend(arguments.0);
+
         self.stream.write_all(&message.0).await?;
         loop {
             let mut reply = self.receive().await?;
@@ -114,15 +116,18 @@ impl Connection {
     async fn receive(&mut self) -> io::Result<Message> {
         let mut header = Decoder { bytes: vec![0; FIXED_HEADER_BYTES], at: 4 };
         self.stream.read_exact(&mut header.bytes).await?;
+
         let body_bytes = header.u32()? as usize;
         let _serial = header.u32()?;
         let field_bytes = header.u32()? as usize;
         if header.bytes[0] != BYTE_ORDER || body_bytes.max(field_bytes) > MESSAGE_BYTES_MAX {
             return Err(malformed());
         }
+
         let mut bytes = header.bytes;
         bytes.resize(FIXED_HEADER_BYTES + field_bytes.next_multiple_of(8) + body_bytes, 0);
         self.stream.read_exact(&mut bytes[FIXED_HEADER_BYTES..]).await?;
+
         let kind = bytes[1];
         let mut decoder = Decoder { bytes, at: FIXED_HEADER_BYTES - 4 };
         let mut member = String::new();
@@ -137,6 +142,7 @@ impl Connection {
             }
             Ok(())
         })?;
+
         decoder.align(8);
         Ok(Message { kind, member, body: decoder })
     }

@@ -69,10 +69,12 @@ impl UnderlayMtu {
         if self.ends.as_ref().is_some_and(|(known, _)| *known != vtep) {
             *self = UnderlayMtu::default();
         }
+
         // A loopback address cannot reach other hosts, so the interface that the tunnels will use is not known yet.
         if self.of_routes.is_some() || vtep.is_loopback() {
             return;
         }
+
         let nodes = now
             .shared
             .nodes()
@@ -80,10 +82,12 @@ impl UnderlayMtu {
             .map(|node| alternates.get(&node.id).map_or(node.info.vtep, SocketAddr::ip));
         let others = now.shared.networks().flat_map(|network| network.options.static_vteps.iter().copied());
         let peers: Vec<IpAddr> = nodes.chain(others).collect();
+
         let before = self.ends.replace((vtep, peers.clone()));
         if before == self.ends && self.get().is_some() && !is_retry {
             return;
         }
+
         match blocking(move || look_up(vtep, &peers)).await {
             Ok((of_routes, of_interface)) => {
                 (self.of_routes, self.of_interface) = (of_routes, of_interface.or(self.of_interface));

@@ -52,6 +52,7 @@ pub fn rival(own: Ipv4Addr, limit: Duration) -> io::Result<Option<MacAddr>> {
     let (socket, mac, present) = open(own.into(), ETHERTYPE_ARP)?;
     // Ignore replies from this host's other interfaces.
     let is_here = |other: MacAddr| present.iter().any(|found| found.link.mac == Some(other));
+
     let end = Instant::now() + limit;
     while Instant::now() < end {
         socket.send(&question(own, mac))?;
@@ -63,6 +64,7 @@ pub fn rival(own: Ipv4Addr, limit: Duration) -> io::Result<Option<MacAddr>> {
             }
         }
     }
+
     Ok(None)
 }
 
@@ -100,6 +102,7 @@ fn next(socket: &PacketSocket, deadline: Instant) -> io::Result<Option<Vec<u8>>>
         if left.is_zero() {
             return Ok(None);
         }
+
         match socket.receive(&mut raw) {
             Ok(received) => {
                 let frame = raw[..received.bytes.min(FRAME_BYTES)].get(VNET_BYTES..).unwrap_or_default();

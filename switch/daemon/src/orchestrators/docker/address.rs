@@ -87,6 +87,7 @@ pub(super) fn check_request(request: &docker::RequestPool) -> Result<(), Error> 
             request.address_space
         )));
     }
+
     for prefix in [request.pool, request.sub_pool].into_iter().flatten() {
         if matches!(prefix, IpNet::V6(_)) != request.v6 {
             let family = if request.v6 { "IPv6" } else { "IPv4" };
@@ -96,6 +97,7 @@ pub(super) fn check_request(request: &docker::RequestPool) -> Result<(), Error> 
     if request.sub_pool.is_some() && request.pool != request.subnet() {
         return Err(invalid("--ip-range needs a specific --subnet, not only its size"));
     }
+
     let is_unknown = |key: &&String| key.starts_with(OPTIONS) && *key != NETWORK_OPTION;
     match request.options.keys().find(is_unknown) {
         Some(key) => Err(invalid(format!("there is no --ipam-opt {key}; the only one is {NETWORK_OPTION}"))),
@@ -125,6 +127,7 @@ pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Re
             (None, Some(size)) => Some(subnets::local_of_size(config, &seen, request.v6, size, &occupied)?),
             (None, None) => subnets::for_engine(config, &seen, request.v6, &occupied)?,
         };
+
         occupied.extend(seen.shared.networks().flat_map(|n| &n.pools).map(|pool| pool.subnet));
         // An existing pool can be reused. If its network is orphaned, it is removed once the new network has been validated.
         let new_subnet = request.subnet().filter(|subnet| seen.local.address_pool(subnet).is_none());
@@ -135,6 +138,7 @@ pub async fn request_pool(control: &Control, request: docker::RequestPool) -> Re
             occupied,
             seed: random_bytes(),
         };
+
         take_subnets_from_forgotten(control, new_subnet.as_slice(), &request).await?;
         match propose(control, turn.id, request).await?.0 {
             Applied::PoolGiven { subnet } => {
@@ -157,23 +161,28 @@ pub async fn take_subnets_from_forgotten(
     let overlaps = |pool: &vswitch_state::Pool| wanted.iter().any(|other| overlap(*other, pool.subnet));
     let state = control.state();
     let now = std::time::Instant::now();
+
     let conflicting: Vec<NetworkId> = state
         .networks()
         .filter(|network| state.belongs_to_docker(&network.id) && network.pools.iter().any(overlaps))
         .map(|network| network.id)
         .collect();
+
     let is_forgotten = |network| control.daemon.engine_lists.is_forgotten(network, now);
     if conflicting.is_empty() || !conflicting.iter().all(is_forgotten) {
         return Ok(());
     }
+
     for network in &conflicting {
         if is_in_use(control, Orphan::Network(*network)).await {
             return Ok(());
         }
     }
+
     // Applying the change to an empty state reveals errors in the change itself.
     let dry_run = Envelope { request_id: random_request_id(), at_ms: 0, command: change.clone().into() };
     State::new().apply(&dry_run).map_err(|refusal| rejected(&refusal))?;
+
     for network in conflicting {
         remove_with_endpoints(control, &network, random_request_id()).await?;
         report_reclaimed(&control.daemon.feed, "network", network.to_string());
@@ -243,6 +252,7 @@ pub async fn request_address(
             Some(mac) => AddressHolder::Interface(mac),
             None => AddressHolder::Nobody,
         };
+
         // A new pool may be meant for the overlay network with this subnet, so it gets the same gateway.
         let seen = turn.control.snapshot();
         let is_new_gateway =
@@ -252,12 +262,14 @@ pub async fn request_address(
             .networks()
             .flat_map(|network| &network.pools)
             .find_map(|pool| (is_new_gateway && pool.subnet == subnet).then_some(pool.gateway));
+
         let network =
             seen.local.network_of_pool(&subnet).filter(|_| matches!(holder, AddressHolder::Interface(_)));
         let name = request.options.container_name();
         let address = request.address.or(gateway).or_else(|| {
             network.and(seen.local.preferred_address(&subnet, holder, name.as_ref(), &lock(&stops)))
         });
+
         let ask = DockerChange::RequestAddress { subnet, address, holder };
         match propose(&turn.control, turn.id, ask).await?.0 {
             Applied::AddressGiven { address } => {

@@ -60,6 +60,7 @@ pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer,
                 }
                 pool => pool,
             };
+
             match pool {
                 PoolId::Local(subnet) => address::request_address(docker, subnet, request).await,
                 pool => leased::request_address(docker, pool, &request, until).await,
@@ -75,6 +76,7 @@ pub async fn call(docker: &Docker, call: Call, until: Instant) -> Result<Answer,
                 PoolId::Local(subnet) if !is_local(subnet) => shared_pools::source(&seen, subnet),
                 pool => pool,
             };
+
             match pool {
                 PoolId::Local(subnet) if is_local(subnet) || !shared_pools::may_be_shared(&seen, subnet) => {
                     address::release_address(control, subnet, request.address).await

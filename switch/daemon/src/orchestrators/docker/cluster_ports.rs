@@ -61,11 +61,13 @@ async fn try_publish(
     wanted: Vec<PortRequest>,
 ) -> Result<(), Error> {
     let _ordered = control.order.turn(Subject::Container(endpoint)).await;
+
     let seen = control.snapshot();
     let publishes = |container: &Container| !of_cluster(&container.ports).is_empty();
     let found =
         seen.local.container(&endpoint).filter(|held| held.phase == Phase::Running && !publishes(held));
     let Some(held) = found else { return Ok(()) };
+
     // Other nodes relay to only one interface of a container.
     if siblings(&seen.local, held).any(publishes) {
         return Err(conflict(format!(
@@ -76,6 +78,7 @@ async fn try_publish(
         return Err(conflict(port_syntax::PUBLISHED_TWICE));
     }
     cluster_ports::check(seen.view(), &held.attachments, true, &wanted)?;
+
     // Even the first client should appear under its own address.
     foreign_routes::read(&control.daemon, &control.host.namespaces, held).await;
     let publisher = Publisher { container: endpoint, name: held.name.clone(), runtime: None };

@@ -24,6 +24,7 @@ const TIMEOUT: Duration = Duration::from_secs(5);
 pub async fn remove_orphaned(docker: &Docker, request: &CreateEndpoint) {
     let seen = docker.control.snapshot();
     let Some((_, network)) = seen.view().docker_network(&request.network) else { return };
+
     let is_full_wire = seen.view().is_full_wire(network);
     // The vswitch IPAM driver never assigns an address that is in use.
     let has_other_ipam = has_other_ipam(&seen.local, network);
@@ -32,6 +33,7 @@ pub async fn remove_orphaned(docker: &Docker, request: &CreateEndpoint) {
     let is_requested = |held: &Interface| {
         request.interface.mac == Some(held.mac) || held.addresses().any(|ip| fixed == Some(ip))
     };
+
     let mut conflicting = Vec::new();
     for endpoint in seen.local.endpoints_in(&network.id) {
         // Docker may repeat the call while the first one is creating the endpoint.
@@ -39,6 +41,7 @@ pub async fn remove_orphaned(docker: &Docker, request: &CreateEndpoint) {
             |other: &&Container| other.docker_network().is_some() && other.id.0 != request.endpoint.0;
         let holder = seen.local.container(&endpoint.container).filter(is_other);
         let Some((holder, held)) = holder.zip(endpoint.interface.as_ref()) else { continue };
+
         if has_other_ipam && held.addresses().any(|ip| assigned.contains(&Some(ip))) {
             // Docker reassigns an address only after it has deleted the endpoint, but a third-party IPAM driver might not wait.
             if Liveness::of(&docker.control, holder).await != Liveness::Running {
@@ -48,6 +51,7 @@ pub async fn remove_orphaned(docker: &Docker, request: &CreateEndpoint) {
             conflicting.push(holder);
         }
     }
+
     if !conflicting.is_empty() {
         // An orphaned endpoint that is not found in time stays, and the new endpoint is rejected.
         _ = timeout(TIMEOUT, take_forgotten(docker, &conflicting)).await;
@@ -67,6 +71,7 @@ async fn take_forgotten(docker: &Docker, ends: &[&Container]) {
         true => Vec::new(),
         false => ask_engine(docker, ends.iter().map(|end| end.id).collect()).await,
     };
+
     // Check the endpoints concurrently, because `has_exited` may wait until the timeout.
     let mut checks = JoinSet::new();
     for &end in ends {
@@ -84,5 +89,6 @@ async fn take_forgotten(docker: &Docker, ends: &[&Container]) {
             }
         });
     }
+
     checks.join_all().await;
 }

@@ -82,6 +82,7 @@ async fn replace_ports(
 ) -> Result<(), Error> {
     let state = control.state();
     let Some(held) = state.container(&endpoint) else { return Ok(()) };
+
     let seen = control.snapshot();
     let network = held.attachments.first().and_then(|attachment| seen.view().network(&attachment.network));
     // Do not refuse the ports: Docker joins networks in random order, and may be about to move them to another network.
@@ -90,11 +91,13 @@ async fn replace_ports(
         tracing::info!(network = %lan.name, "ports are not published while a container's default route uses the LAN");
         return Ok(());
     }
+
     let siblings: Vec<&Container> = siblings(&state, held).collect();
     let elsewhere: Vec<PublishedPort> = siblings.iter().flat_map(|sibling| host_ports(sibling)).collect();
     let families = Families::of(options, &elsewhere);
     let requests = options.ports.iter().map(request).collect::<Result<Vec<_>, _>>()?;
     let requests: Vec<_> = requests.into_iter().filter_map(|request| families.limit(request)).collect();
+
     let has_ipv6 = blocking(has_ipv6).await;
     let is_dual_stack = network.is_some_and(|network| network.pool(true).is_some());
     if is_answered(&requests, &host_ports(held), has_ipv6) {
@@ -105,16 +108,19 @@ async fn replace_ports(
         }
         return Ok(());
     }
+
     release(control, endpoint).await?;
     if requests.is_empty() {
         return Ok(());
     }
+
     let taken = families.taken_from(&siblings);
     for (sibling, _, left) in &taken {
         let ports = left.clone();
         commit(control, random_request_id(), OwnedChange::Publish { endpoint: *sibling, ports }, None)
             .await?;
     }
+
     let before = [elsewhere, host_ports(held)].concat();
     let done = match reserve_for(control, held, &requests, &before).await {
         Ok(reserved) => {
@@ -128,6 +134,7 @@ async fn replace_ports(
         Err(refusal) if is_dual_stack => Err(explain_bridge_conflict(refusal)),
         Err(refusal) => Err(refusal),
     };
+
     if done.is_err() {
         for (endpoint, ports, _) in taken {
             record(control, OwnedChange::Publish { endpoint, ports }).await;
@@ -192,6 +199,7 @@ async fn reserve_for(
     {
         return Ok(reserved);
     }
+
     let reserve = || reserve(&control.daemon, publisher(), requests.to_vec());
     match reserve().await {
         Err(refusal) if refusal.kind == ErrorKind::Conflict => {
@@ -218,6 +226,7 @@ fn request(binding: &PortBinding) -> Result<PortRequest, Error> {
             )));
         }
     };
+
     let last = host_port_end.max(host_port);
     Ok(PortRequest {
         container_port: port,

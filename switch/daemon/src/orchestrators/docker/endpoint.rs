@@ -69,9 +69,11 @@ pub async fn create(
         lease_without_addresses(&mut change, &request, until + begun.elapsed()).await?;
         wanted = Some(new_attachment(&mut change, &request, &mut chosen_mac).await?);
     }
+
     in_turn(change, Some(Subject::Container(endpoint)), move |turn| async move {
         let control = &turn.control;
         let _chosen_mac = chosen_mac;
+
         let is_new = endpoint_in(control, &request.network, &request.endpoint)?.is_none();
         if is_new {
             let new =
@@ -79,12 +81,14 @@ pub async fn create(
             let undo = OwnedChange::Remove { endpoint };
             commit(control, turn.id, OwnedChange::Add(new), Some(undo.into())).await?;
         }
+
         if let Err(refusal) = check_attached(control, &endpoint).await {
             if is_new {
                 record(control, OwnedChange::Remove { endpoint }).await;
             }
             return Err(refusal);
         }
+
         let interface = missing_addresses(control, &request.interface, &endpoint);
         let interface = interface.ok_or_else(|| unknown_network(&request.network))?;
         Ok(Answer::EndpointCreated(EndpointCreated { interface }))
@@ -209,6 +213,7 @@ fn new_endpoint(
         (Scope::Cluster, leased @ NewEndpoint { lease: Some(_), .. }) => leased,
         (Scope::Cluster, _) => reserved_endpoint(&turn.control, &attachment)?,
     };
+
     let id = container_of(&request.endpoint);
     let owner = Owner {
         orchestrator: Orchestrator::Docker { network: request.network },
@@ -231,10 +236,12 @@ fn reserved_endpoint(control: &Control, wanted: &Attachment) -> Result<NewEndpoi
             && wanted.ipv6.is_none_or(|ip| addresses.ipv6 == Some(ip))
             && wanted.mac.is_none_or(|mac| addresses.mac == mac)
     };
+
     let seen = control.snapshot();
     control.daemon.check_cluster_files()?;
     let is_loading = seen.node.is_none() && control.daemon.cluster.node().is_some();
     seen.shared.network(&wanted.network).ok_or_else(if is_loading { late } else { gone })?;
+
     let mut reserved = seen.local.reservations().filter(|r| r.network == wanted.network);
     let found = reserved.find(|reservation| fits(&reservation.addresses) && is_leased(&seen, reservation));
     let message = "the container's address is not reserved in the cluster; start the container again";
@@ -296,12 +303,14 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
     if !Path::new(&sandbox).is_absolute() || sandbox.len() > PATH_BYTES_MAX || sandbox.contains('\0') {
         return Err(invalid("the sandbox key is not the path of a network namespace"));
     }
+
     let container = container_of(&endpoint);
     in_turn(Change::new(control), Some(Subject::Container(container)), move |turn| async move {
         let control = &turn.control;
         let found = endpoint_in(control, &network, &endpoint)?;
         let joined = found.ok_or_else(|| unknown_endpoint(&endpoint))?.sandbox.as_ref() == Some(&sandbox);
         check_attached(control, &container).await?;
+
         let seen = control.snapshot();
         let (docker, network) =
             seen.view().docker_network(&network).ok_or_else(|| unknown_network(&network))?;
@@ -311,9 +320,11 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
             .next()
             .map(|(endpoint, interface)| seen.local.used_interface(endpoint, interface));
         let interface = interface.as_ref();
+
         let mut static_routes =
             interface.map(|interface| static_routes(&seen, network, interface, &sandbox)).unwrap_or_default();
         static_routes.retain(|route| !super::lan::blocks_other_network(control, network, route));
+
         if !joined {
             let join = OwnedChange::Join { endpoint: container, sandbox };
             commit(control, turn.id, join, None).await?;
@@ -322,6 +333,7 @@ pub async fn join(control: &Control, request: docker::Join) -> Result<Answer, Er
         if let Some(interface) = interface {
             task::spawn(remove_qdisc_when_moved(Arc::clone(&control.daemon), interface.port, interface.mac));
         }
+
         let internal = docker.internal || network.internal;
         let has_ipv6 = interface.is_some_and(|interface| interface.ipv6.is_some());
         let router = interface.and_then(|interface| seen.view().ipv4_router(network, interface));
@@ -349,6 +361,7 @@ fn static_routes(
     let networks = beside.flat_map(|(container, _)| &container.attachments).map(|a| a.network);
     let pools = networks.filter_map(|id| seen.view().network(&id)).flat_map(|network| &network.pools);
     let mut subnets: Vec<IpNet> = pools.map(|pool| pool.subnet).collect();
+
     let beside = seen.local.owned_endpoints().filter(|(_, owner)| is_there(owner));
     for (endpoint, other) in beside.flat_map(|(container, _)| seen.view().interfaces_of(&container.id)) {
         if let Some(network) = seen.view().network(&endpoint.network).filter(|_| other.port != interface.port)
@@ -358,6 +371,7 @@ fn static_routes(
             );
         }
     }
+
     let routes = plan::static_routes(seen.view(), network, interface).into_iter();
     let route = |Route { destination, gateway, .. }| StaticRoute {
         destination,

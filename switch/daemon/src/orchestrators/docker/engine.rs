@@ -205,6 +205,7 @@ impl EngineClient {
                     heard.send_replace(Signal::Changed);
                 }
             }
+
             tokio::select! {
                 () = tokio::time::sleep(RETRY) => {}
                 () = calls.notified() => {}
@@ -227,12 +228,14 @@ impl EngineClient {
                 }
             }
         }
+
         for container in self.json::<Vec<ListedContainer>>(CONTAINERS).await? {
             let Ok(id) = container.id.parse::<ContainerId>() else { continue };
             let mut unready = container.unready();
             let names = container.names.unwrap_or_default();
             let name: Option<Name> = names.iter().find_map(|name| name.trim_start_matches('/').parse().ok());
             inventory.containers.insert(id, name.clone());
+
             let listed = container.network_settings.unwrap_or_default();
             for (network, _) in listed.networks.iter().flatten() {
                 let names = inventory.container_names.entry(network.to_lowercase()).or_default();
@@ -273,9 +276,11 @@ impl EngineClient {
             if let Some(reason) = unready {
                 inventory.unready.extend(networks.keys().map(|endpoint| (*endpoint, reason)));
             }
+
             inventory.endpoints.extend(networks);
             inventory.services.extend(labels.into_service().map(|service| (id, service)));
         }
+
         Ok(inventory)
     }
 
@@ -373,6 +378,7 @@ async fn follow(
     heard: &watch::Sender<Signal>,
 ) -> Result<(), EngineError> {
     heard.send_replace(Signal::Changed);
+
     let mut buffer: Vec<u8> = Vec::new();
     loop {
         let Ok(frame) = timeout(interval, events.frame()).await else {
@@ -381,6 +387,7 @@ async fn follow(
         };
         let Some(frame) = frame else { return Ok(()) };
         let Ok(chunk) = frame?.into_data() else { continue };
+
         buffer.extend_from_slice(&chunk);
         let whole = buffer.iter().rposition(|byte| *byte == b'\n').map_or(0, |at| at + 1);
         let lines: Vec<u8> = buffer.drain(..whole).collect();
@@ -388,6 +395,7 @@ async fn follow(
             let reason = format!("a Docker event is larger than {EVENT_BYTES_MAX} bytes");
             return Err(EngineError::Foreign { path: EVENTS.into(), reason });
         }
+
         if lines.split(|byte| *byte == b'\n').any(matters) {
             tokio::time::sleep(GATHERING).await;
             heard.send_replace(Signal::Changed);
@@ -597,6 +605,7 @@ impl Settings {
             let (target, alias) = link.split_once(':').unwrap_or((link, link));
             Some((alias.rsplit('/').next()?.to_owned(), target.trim_start_matches('/').to_lowercase()))
         };
+
         let member = |(network, attached): (&String, &Attached)| {
             let names = attached.dns_names.iter().chain(&attached.aliases).flatten();
             let aliases = names.filter(|alias| name.as_ref().is_none_or(|name| name.as_str() != *alias));
@@ -611,6 +620,7 @@ impl Settings {
             };
             Some((attached.endpoint.parse().ok()?, member))
         };
+
         self.networks.iter().flatten().filter_map(member).collect()
     }
 
@@ -624,10 +634,12 @@ impl Settings {
                 |alias: &Name| Some(alias) != name.as_ref() && *alias.as_str() != container.short();
             let aliases =
                 names.map(|names| names.iter().filter_map(|n| n.parse().ok()).filter(is_alias).collect());
+
             let addresses = [&attached.ipv4, &attached.ipv6].into_iter().filter_map(|ip| ip.parse().ok());
             let addresses = addresses.collect();
             let requested = |key| attached.requested[key].as_str()?.parse().ok();
             let fixed = ["IPv4Address", "IPv6Address"].into_iter().filter_map(requested).collect();
+
             let endpoint = attached.endpoint.parse().ok()?;
             let option = attached.options.unwrap_or_default().remove(PUBLISH_OPTION).unwrap_or_default();
             // An endpoint with an invalid option was refused, unless it belongs to another driver.

@@ -54,8 +54,10 @@ pub async fn keep(docker: Docker) {
     let interval = (grace / 4).clamp(Duration::from_secs(1), INTERVAL_MAX);
     let engine = EngineClient::new(config.docker_host.clone());
     docker.control.daemon.engine_lists.follow();
+
     let (signal, mut hints) = watch::channel(Signal::Changed);
     let watching = engine.watch(interval, &signal, &docker.calls);
+
     let mut known = Known::default();
     let mut is_away = false;
     let following = async {
@@ -73,6 +75,7 @@ pub async fn keep(docker: Docker) {
                     known.missing = Missing::default();
                     docker.control.daemon.peers.set_unready(BTreeMap::new());
                     docker.control.daemon.engine_lists.unset(error.is_absence(), Instant::now());
+
                     // Do not warn on a host that does not use Docker.
                     let is_missed =
                         !error.is_absence() || docker.control.state().docker_networks().next().is_some();
@@ -84,6 +87,7 @@ pub async fn keep(docker: Docker) {
             }
         }
     };
+
     tokio::join!(watching, following);
 }
 
@@ -91,6 +95,7 @@ pub async fn keep(docker: Docker) {
 /// containers are still starting.
 pub async fn ask_engine(docker: &Docker, endpoints: Vec<ContainerId>) -> Vec<ContainerId> {
     take_census_once(docker).await;
+
     let daemon = &docker.control.daemon;
     let lists = &daemon.engine_lists;
     let now = Instant::now();
@@ -99,6 +104,7 @@ pub async fn ask_engine(docker: &Docker, endpoints: Vec<ContainerId>) -> Vec<Con
     if missing.is_empty() || lists.is_away() {
         return Vec::new();
     }
+
     let engine = EngineClient::new(daemon.config.docker_host.clone());
     match listed_by_networks(&engine, &docker.control.state(), &missing).await {
         Ok(listed) => listed.into_iter().map(|endpoint| super::container_of(&endpoint)).collect(),
@@ -120,6 +126,7 @@ async fn take_census_once(docker: &Docker) {
     if !is_due || state.docker_networks().next().is_none() {
         return;
     }
+
     let engine = EngineClient::new(daemon.config.docker_host.clone());
     match engine.inventory(|_| false).await {
         // Docker is back, so wake the background task to take a full inventory.
@@ -156,21 +163,26 @@ async fn follow(
         let is_unknown = !known.members.contains_key(endpoint) && !known.unanswered.has_failed(endpoint);
         is_new || is_unknown || known.unanswered.is_due(endpoint)
     };
+
     // Read the state first, so that a network created in the meantime is not considered missing.
     let state = docker.control.state();
     let mut inventory = engine.inventory(nameless).await?;
+
     super::readiness::publish(&docker.control.daemon, &inventory);
     known.members.append(&mut inventory.inspected);
     known.members.retain(|endpoint, _| inventory.endpoints.contains_key(endpoint));
     docker.control.host.docker_dns.set_directory(directory(&known.members, &inventory));
+
     let mut warnings = missing_aliases(&state, &inventory, &known.members);
     warnings.extend(ignored_addresses(&docker.control.snapshot(), &inventory));
     docker.control.daemon.engine_lists.set_warnings(warnings);
+
     let due = known.missing.due(&orphans::missing(&state, &inventory), grace, Instant::now());
     docker.control.daemon.engine_lists.set(known.missing.unlisted());
     for endpoint in known.unanswered.follow(&inventory) {
         tracing::warn!(endpoint = endpoint.short(), "cannot fetch a container's aliases from Docker Engine");
     }
+
     let starting = listed_by_networks(engine, &state, &due).await?;
     for orphan in due {
         let is_starting = matches!(orphan, Orphan::Endpoint(id) if starting.contains(&EndpointId(id.0)));
@@ -178,10 +190,12 @@ async fn follow(
             take_away(docker, orphan).await;
         }
     }
+
     find_processes(docker, engine, &inventory).await;
     // Record the names last, since these calls may block. `name_bindings` waits for the cluster.
     name(docker, &inventory).await;
     known.containers.follow(&docker.control, &state, &inventory).await;
+
     for (id, endpoint) in
         inventory.endpoints.iter().filter(|(_, endpoint)| !endpoint.cluster_ports.is_empty())
     {
@@ -192,6 +206,7 @@ async fn follow(
         )
         .await;
     }
+
     known.has_listed = true;
     name_bindings(docker, &inventory).await;
     Ok(())
@@ -223,6 +238,7 @@ async fn find_processes(docker: &Docker, engine: &EngineClient, inventory: &Engi
     let state = docker.control.state();
     let found = &docker.control.host.namespaces.init_processes;
     found.retain(|endpoint| state.container(endpoint).is_some_and(|c| c.phase == Phase::Running));
+
     let joined = state.owned_endpoints().filter_map(|(endpoint, owner)| {
         Some((endpoint.id, found.sandbox(&endpoint.id, owner.sandbox.clone()?)))
     });
@@ -231,6 +247,7 @@ async fn find_processes(docker: &Docker, engine: &EngineClient, inventory: &Engi
         let hidden = joined.into_iter().filter(|(_, sandbox)| sandbox.open().is_none());
         hidden.map(|(endpoint, _)| endpoint).take(VISITED_AT_ONCE).collect::<Vec<_>>()
     });
+
     for endpoint in hidden.await {
         let Some(listed) = inventory.endpoints.get(&EndpointId(endpoint.0)) else { continue };
         match engine.first_process(&listed.container).await {
@@ -267,6 +284,7 @@ async fn listed_by_networks(
 async fn name(docker: &Docker, inventory: &EngineInventory) {
     let state = docker.control.state();
     let cluster = docker.control.snapshot().shared;
+
     for (id, network) in &inventory.networks {
         let Some(name) = network.name.clone().filter(|_| state.belongs_to_docker(id)) else { continue };
         let is_taken = state.networks().chain(cluster.networks()).any(|n| n.name == name);
@@ -274,6 +292,7 @@ async fn name(docker: &Docker, inventory: &EngineInventory) {
             note(docker, DockerChange::NameNetwork { network: *id, name }).await;
         }
     }
+
     for (id, endpoint) in &inventory.endpoints {
         // An address may have been requested at a protocol level that did not record this.
         for own in state.endpoints_of(&super::container_of(id)) {
@@ -284,6 +303,7 @@ async fn name(docker: &Docker, inventory: &EngineInventory) {
                 _ = note_fixed(&docker.control, own.network, *address, true).await;
             }
         }
+
         let Some(change) = description(&state, id, endpoint) else { continue };
         let told = endpoint.aliases.as_ref().map_or(0, Vec::len);
         // This is logged only once, since the next inventory finds nothing to change.
@@ -327,6 +347,7 @@ async fn name_bindings(docker: &Docker, inventory: &EngineInventory) {
         if name.is_none() || name == binding.name {
             continue;
         }
+
         let change = SharedChange::Bind { network: binding.network, docker: binding.docker, name };
         if let Err(error) = docker.control.daemon.cluster.propose(change, random_request_id()).await {
             tracing::debug!(%error, "cannot send a Docker network's name to the cluster yet");

@@ -35,10 +35,12 @@ pub async fn reclaim_after_reboot(control: &Control) {
     if !leases.has_rebooted() {
         return;
     }
+
     let seen = control.snapshot();
     let uses_dhcp =
         |network| seen.view().docker_network(network).is_some_and(|(_, network)| network.options.dhcp);
     let endpoints: Vec<_> = seen.local.docker_endpoints().filter(|(_, network)| uses_dhcp(network)).collect();
+
     let mut stale = Vec::new();
     for (endpoint, _) in endpoints {
         let has_joined = endpoint.owner().is_some_and(|owner| owner.sandbox.is_some());
@@ -46,9 +48,11 @@ pub async fn reclaim_after_reboot(control: &Control) {
             stale.push(endpoint.id);
         }
     }
+
     if let Err(error) = reclaim(control, stale).await {
         tracing::warn!("cannot remove a Docker endpoint from before the reboot: {}", error.message);
     }
+
     leases.record_boot();
     control.host.lans.update().await;
 }
@@ -81,9 +85,11 @@ pub(super) fn prepare_attachment(
         network.ok_or_else(|| {
             invalid(format!("{IP_OPTION} is only for networks with --ipam-driver null and DHCP: use --ip"))
         })?;
+
         let address = text
             .parse()
             .map_err(|_| invalid(format!("invalid {IP_OPTION} {text:?}: give an IPv4 address")))?;
+
         let has_address = |other: &&Container| {
             other.attachment(&attachment.network).is_some_and(|other| other.ipv4 == Some(address))
         };
@@ -93,8 +99,10 @@ pub(super) fn prepare_attachment(
                 other.name
             )));
         }
+
         attachment.ipv4 = Some(address);
     }
+
     let identity = fixed.or(request.options.get(EXPOSED_PORTS_OPTION)).map_or("", String::as_str);
     let chosen = network
         .filter(|_| attachment.mac.is_none())
@@ -148,6 +156,7 @@ pub(super) async fn complete_network(
     if !options.contains_key(PARENT_OPTION) {
         return Ok(kind);
     }
+
     let uses_dhcp = options.get(DHCP_OPTION).is_some_and(|value| value == "on");
     if uses_dhcp && kind.has_addresses() {
         return Err(invalid(format!(
@@ -155,6 +164,7 @@ pub(super) async fn complete_network(
         )));
     }
     let kind = if uses_dhcp && kind == NetworkKind::Unaddressed { NetworkKind::Addressed } else { kind };
+
     let pool = |data: &IpamData| {
         let gateway = data.gateway.map(|gateway| gateway.addr());
         Some(Pool { subnet: data.pool?, gateway, ip_range: None, aux_addresses: Default::default() })
@@ -168,6 +178,7 @@ pub(super) async fn complete_network(
         ..NetworkCreate::named(request.network.short().parse().expect("hexadecimal digits make a name"))
     };
     complete(control, &mut create).await?;
+
     request.options.generic = create.options;
     if uses_dhcp {
         let data = |pool: Pool| IpamData {

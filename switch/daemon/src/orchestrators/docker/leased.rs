@@ -97,12 +97,14 @@ fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]
             "network {name} has no addresses: use --ipam-driver null instead of vswitch"
         )));
     }
+
     let Some(pool) = network.pool(request.v6) else {
         return Err(invalid(format!(
             "network {name} has no IPv6 subnet; omit --ipv6, or recreate the overlay network with --ipv6"
         )));
     };
     let subnet = pool.subnet;
+
     let has_other_size = request.size().is_some_and(|size| size != subnet.prefix_len());
     if has_other_size || request.subnet().is_some_and(|asked| asked != subnet) {
         return Err(differs(name, "subnet", subnet));
@@ -110,6 +112,7 @@ fn check_pool(network: &Network, request: &docker::RequestPool, routes: &[IpNet]
     if request.sub_pool.is_some() && request.sub_pool != pool.ip_range {
         return Err(differs(name, "ip-range", pool.ip_range.unwrap_or(subnet)));
     }
+
     match routes.iter().find(|route| overlap(**route, subnet)) {
         Some(route) if request.subnet().is_none() => Err(conflict(format!(
             "the subnet {subnet} of network {name} overlaps with the route {route} of this host; add --subnet {subnet} to use \
@@ -191,6 +194,7 @@ fn find_pool(docker: &Docker, pool: PoolId) -> Result<(Name, IpNet), Error> {
         PoolId::Cluster { network, subnet } => return Ok((network, subnet)),
         PoolId::Former { network, ipv6 } => (network, ipv6),
     };
+
     let seen = docker.control.snapshot();
     let network = seen.shared.network(&id);
     match network.and_then(|network| Some((network.name.clone(), network.pool(ipv6)?.subnet))) {
@@ -212,6 +216,7 @@ pub async fn request_address(
     until: Instant,
 ) -> Result<Answer, Error> {
     let (name, subnet) = find_pool(docker, pool)?;
+
     let seen = docker.control.snapshot();
     let network = shared_network(&seen, &name);
     let found = network.and_then(|n| Some((n, n.pools.iter().find(|pool| pool.subnet == subnet)?)));
@@ -221,6 +226,7 @@ pub async fn request_address(
         }
         return planned_address(&docker.planned, &name, subnet, request);
     };
+
     let gateway = pool.gateway;
     let address = match request.options.mac {
         _ if request.options.is_gateway() && request.address.is_none_or(|asked| asked == gateway) => gateway,
@@ -246,6 +252,7 @@ pub async fn request_address(
             })?
         }
     };
+
     Ok(given(address, subnet))
 }
 
@@ -335,11 +342,13 @@ pub async fn release_address(
         PoolId::Cluster { network, .. } => shared_network(&seen, &network).map(|n| n.id),
         PoolId::Former { network, .. } => Some(network),
     };
+
     let is_it = |reservation: &&Reservation| {
         let other = reservation.network;
         network.map_or_else(|| seen.shared.network(&other).is_none(), |network| network == other)
             && reservation.addresses.ips().any(|ip| Some(ip) == address)
     };
+
     // A renumbered endpoint keeps its reservation, so two may have the address. Docker usually deletes the endpoint first.
     let found = seen.local.reservations().filter(is_it).map(|found| found.endpoint);
     if let Some(endpoint) = found.min_by_key(|id| seen.local.endpoint(id).is_some()) {

@@ -40,6 +40,7 @@ impl Liveness {
         let port =
             state.endpoints_of(&endpoint.id).find_map(|endpoint| Some(endpoint.interface.as_ref()?.port));
         let Some(port) = port.filter(|_| has_joined) else { return Liveness::Idle };
+
         let daemon = &control.daemon;
         let namespaces = &control.host.namespaces;
         let is_with_engine = move |daemon: &Daemon| {
@@ -47,6 +48,7 @@ impl Liveness {
             // A port that is not attached to the switch may still have its veth pair.
             daemon.is_in(port, &[&engine]).or_else(|| daemon.pairs()?.pair(port).map(|_| false))
         };
+
         let since_join = Duration::from_millis(now_ms().saturating_sub(endpoint.started_at_ms.unwrap_or(0)));
         match (namespaces.of(endpoint).with(|_| ()).await, daemon.blocking(is_with_engine).await) {
             (Err(error), Some(true)) if error.is_absence() && since_join > MOVE_TIMEOUT => Liveness::Exited,

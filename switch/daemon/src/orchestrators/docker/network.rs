@@ -38,8 +38,10 @@ pub async fn create(
         return Err(invalid(format!("the option {option} is reserved for vswitchd; omit it")));
     }
     check_prefix_options(&request.options.generic).map_err(invalid)?;
+
     normalize_options(&mut request.options.generic);
     let mut kind = take_kind(&mut request)?;
+
     let bound = request.options.generic.get(NETWORK_OPTION).map(|name| parse_name(name)).transpose()?;
     let made = match &bound {
         Some(name) if kind.has_addresses() => create_overlay(docker, name, &request, until).await?,
@@ -52,11 +54,14 @@ pub async fn create(
             None
         }
     };
+
     let done = create_here(docker, request, kind).await;
     let Some(name) = bound else { return done };
+
     if done.is_ok() {
         docker.planned.forget_network(&name);
     }
+
     if let (Err(_), Some(network)) = (&done, made) {
         // The overlay network was created for this call, so no other node uses it.
         let remove = ask(docker, SharedChange::RemoveNetwork { network }, until).await;
@@ -120,12 +125,14 @@ async fn create_here(
         if seen.local.docker_network(&request.network).is_some() {
             return Ok(Answer::NOTHING);
         }
+
         if let Some(name) = request.options.generic.get(NETWORK_OPTION) {
             let bound = bind(&seen, control.daemon.settings(), name, &request, kind)?;
             let add = DockerChange::AddNetwork { network: bound, local: None };
             commit(control, turn.id, add, None).await?;
             return Ok(Answer::NOTHING);
         }
+
         let network = local(&seen, &planned, request, kind)?;
         let subnets: Vec<IpNet> = network.pools.iter().map(|pool| pool.subnet).collect();
         let undo = DockerChange::RemoveNetwork { network: network.id };
@@ -136,6 +143,7 @@ async fn create_here(
             internal: network.internal,
         };
         let add = DockerChange::AddNetwork { network: record, local: Some(network) };
+
         take_subnets_from_forgotten(control, &subnets, &add).await?;
         commit(control, turn.id, add, Some(undo.into())).await?;
         Ok(Answer::NOTHING)
@@ -160,17 +168,20 @@ fn local(
             "the option {option} needs a network that hosts share: add{ipam} -o {NETWORK_OPTION}=NAME"
         )));
     }
+
     if !kind.has_addresses() {
         // The `null` IPAM driver returns a pool that covers all addresses.
         request.ipv4.clear();
     } else if request.ipv4.is_empty() {
         return Err(invalid("a vswitch network needs an IPv4 subnet; omit --ipv4=false"));
     }
+
     if let Some(name) = of_cluster(seen, planned, &request) {
         return Err(invalid(format!(
             "the requested addresses belong to the overlay network {name}; add -o {NETWORK_OPTION}={name}, or choose another --subnet"
         )));
     }
+
     let ipv6 = !request.ipv6.is_empty();
     let data = request.ipv4.into_iter().chain(request.ipv6);
     let pools = data.map(|data| pool(seen, data)).collect::<Result<_, _>>()?;
@@ -242,6 +253,7 @@ fn check_kind<'a>(
              overlay {flag} {name}"
         )));
     };
+
     match (network.kind, kind) {
         (NetworkKind::Addressed, _) => Err(invalid(format!(
             "network {name} has addresses: add --ipam-driver vswitch instead of --ipam-driver null"
@@ -269,12 +281,14 @@ fn check_pools<'a>(
             "network {name} is shared by all hosts, so vswitch must assign its addresses: add --ipam-driver vswitch"
         )));
     }
+
     let network = network.ok_or_else(|| {
         invalid(format!("there is no network {name} in the cluster: omit any --ipam-opt, give at most one IPv4 and one IPv6 subnet, and try again"))
     })?;
     for data in request.ipv4.iter().chain(&request.ipv6) {
         check_pool(seen, network, data)?;
     }
+
     // Containers in a dual-stack overlay network lease both IPv4 and IPv6 addresses, and all hosts respond for both.
     if let Some(pool) = network.pool(true).filter(|_| request.ipv6.is_empty()) {
         return Err(invalid(format!(
@@ -290,12 +304,14 @@ fn check_pool(seen: &Snapshot, network: &Network, data: &IpamData) -> Result<(),
     let name = &network.name;
     let pool = network.pool(data.pool.is_some_and(|subnet| subnet.addr().is_ipv6()));
     let pool = pool.ok_or_else(|| invalid(format!("network {name} has no IPv6 subnet: omit --ipv6")))?;
+
     if data.pool != Some(pool.subnet) {
         return Err(differs(name, "subnet", pool.subnet));
     }
     if data.gateway.is_some_and(|gateway| gateway.addr() != pool.gateway) {
         return Err(differs(name, "gateway", pool.gateway));
     }
+
     // If the IPAM driver was told the network, it has checked the rest.
     let Some(local) = seen.local.address_pool(&pool.subnet) else { return Ok(()) };
     if local.ip_range.is_some() && local.ip_range != pool.ip_range {
@@ -307,6 +323,7 @@ fn check_pool(seen: &Snapshot, network: &Network, data: &IpamData) -> Result<(),
             "network {name} was created without the auxiliary address {address}: omit it"
         )));
     }
+
     match seen.local.network_of_pool(&pool.subnet) {
         Some(other) => Err(invalid(format!(
             "the local network {} has the same subnet as {name}: remove it first",

@@ -132,11 +132,13 @@ pub fn missing(state: &State, inventory: &EngineInventory) -> BTreeSet<Orphan> {
             missing.insert(Orphan::Pool(pool.subnet));
             continue;
         }
+
         let interfaces = pool.addresses.iter().filter(|(_, h)| matches!(h, AddressHolder::Interface(_)));
         let unused =
             interfaces.map(|(address, _)| *address).filter(|ip| !in_use.contains(ip) && !held.contains(ip));
         missing.extend(unused.map(|address| Orphan::Address(pool.subnet, address)));
     }
+
     missing
 }
 

@@ -64,9 +64,11 @@ impl Planned {
                 format!("Docker rejected every subnet offered for network {name}; specify one with --subnet");
             return Err(error(ErrorKind::Conflict, message));
         }
+
         let others = plans.iter().filter(|((other, _), _)| other != name).map(|(_, plan)| plan.subnet);
         let avoided: Vec<IpNet> = others.chain(passed.iter().copied()).collect();
         let subnet = choose(&avoided)?;
+
         if plans.len() >= PLANS_MAX {
             forget_oldest(&mut plans, name);
         }
@@ -107,9 +109,11 @@ impl Planned {
                 aux_addresses: aux.collect(),
             })
         };
+
         let ipv4 = request.ipv4.iter().map(|data| (false, data));
         let ipv6 = request.ipv6.iter().map(|data| (true, data));
         let pools: Vec<api::Pool> = ipv4.chain(ipv6).map(pool).collect::<Option<_>>()?;
+
         let options = request.options.generic.iter().filter(|(key, _)| *key != NETWORK_OPTION);
         (!request.ipv4.is_empty()).then(|| NetworkCreate {
             driver: Some("overlay".into()),

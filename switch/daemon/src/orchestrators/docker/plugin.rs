@@ -57,6 +57,7 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     let config = &docker.control.daemon.config;
     let engine_lists = &docker.control.daemon.engine_lists;
     let wanted = config.docker_plugin.clone();
+
     let mut plugin = Plugin::default();
     let listener = match (passed, wanted) {
         (Some(passed), _) => {
@@ -86,6 +87,7 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     if let Some(fault) = engine_namespace_fault(config) {
         tracing::error!("{fault}");
     }
+
     let inventory =
         vitals.clone().watch("the task that watches Docker Engine", inventory::keep(docker.clone()));
     plugin.tasks.push(tokio::spawn(inventory));
@@ -95,6 +97,7 @@ pub async fn start(docker: Docker, vitals: &Vitals) -> anyhow::Result<Plugin> {
     plugin.tasks.push(tokio::spawn(vitals.clone().watch("the task that checks DOCKER-USER", firewall)));
     let server = vitals.clone().watch("the Docker plugin server", server::serve(listener, docker));
     plugin.tasks.push(tokio::spawn(server));
+
     Ok(plugin)
 }
 
@@ -105,12 +108,15 @@ pub fn refuse_waiting_calls(reason: &str) {
     if HAS_STARTED.load(Ordering::Relaxed) {
         return;
     }
+
     let Ok(Some(passed)) = listeners::passed_on() else { return };
     let Ok(runtime) = tokio::runtime::Builder::new_current_thread().enable_all().build() else { return };
+
     let message = format!("vswitchd cannot start: {reason}");
     let refusing = async {
         passed.set_nonblocking(true)?;
         let listener = UnixListener::from_std(passed)?;
+
         let mut refusals = JoinSet::new();
         while let Ok(accepted) = timeout(NEXT_CALL_TIMEOUT, listener.accept()).await {
             refusals.spawn(task::boxed(server::refuse(accepted?.0, message.clone())));
@@ -118,6 +124,7 @@ pub fn refuse_waiting_calls(reason: &str) {
         refusals.join_all().await;
         std::io::Result::Ok(())
     };
+
     // Ignore errors: the startup error has been reported and is the one that matters.
     let _ = runtime.block_on(async { timeout(REFUSALS_TIMEOUT, refusing).await });
 }

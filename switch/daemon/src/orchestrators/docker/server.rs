@@ -79,9 +79,11 @@ pub enum Refused {
 pub async fn serve(listener: UnixListener, docker: Docker) {
     let gate = Gate::new(Bounds::of_plugin(process::descriptors_max()));
     let mut connections = JoinSet::new();
+
     loop {
         let (stream, admitted) = gate.accept(&listener).await;
         while connections.try_join_next().is_some() {}
+
         match admitted {
             Ok(connection) => match refuse_container_client(&docker.control, &stream) {
                 Ok(()) => {
@@ -106,6 +108,7 @@ async fn serve_connection(stream: UnixStream, connection: Arc<Connection>, docke
     if has_sent(&stream).await {
         connection.allow_eviction();
     }
+
     let of_requests = Arc::clone(&connection);
     let service = service_fn(move |request: Request<Incoming>| {
         let docker = docker.clone();
@@ -116,11 +119,13 @@ async fn serve_connection(stream: UnixStream, connection: Arc<Connection>, docke
             if let Err(refused) = connection.begin(class).await {
                 return Ok::<_, Infallible>(refused_unread(&refused.to_string()));
             }
+
             let response = answer(&docker, request).await;
             connection.end();
             Ok(response.map(Body::new))
         }
     });
+
     let served = http1::Builder::new().max_buf_size(64 << 10).serve_connection(TokioIo::new(stream), service);
     tokio::select! {
         served = served => {
@@ -158,6 +163,7 @@ fn refused_unread(message: &str) -> Response<Body> {
 
 async fn answer(docker: &Docker, request: Request<Incoming>) -> Response<Full<Bytes>> {
     docker.calls.notify_waiters();
+
     let path = request.uri().path().to_owned();
     let asked = timeout(RECEIVE_TIMEOUT, receive(request, &path)).await;
     let answer = match asked {
@@ -170,6 +176,7 @@ async fn answer(docker: &Docker, request: Request<Incoming>) -> Response<Full<By
         Ok(Err(message)) => Err(message),
         Err(_) => Err(late(&path, RECEIVE_TIMEOUT)),
     };
+
     match answer {
         Ok(body) => response(StatusCode::OK, body),
         Err(message) => {
@@ -231,6 +238,7 @@ fn parse(path: &str, body: &[u8]) -> Result<Dispatch, Refused> {
         }
         return Ok(Dispatch::Fixed(answer));
     }
+
     let call = match path {
         "/NetworkDriver.CreateNetwork" => Call::CreateNetwork(read(path, body)?),
         "/NetworkDriver.DeleteNetwork" => Call::DeleteNetwork(read(path, body)?),

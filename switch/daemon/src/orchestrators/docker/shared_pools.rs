@@ -50,6 +50,7 @@ pub async fn create_overlay(
     if !pools.is_empty() && search_shared(docker, name, until).await?.is_some() {
         return Ok(None);
     }
+
     for pool in &pools {
         let request = docker::RequestPool {
             address_space: ADDRESS_SPACE.into(),
@@ -60,6 +61,7 @@ pub async fn create_overlay(
         };
         docker.planned.plan(name, &request, |_| Ok(pool.subnet))?;
     }
+
     let created = make_network(docker, name, request, until).await;
     pools.iter().for_each(|pool| docker.planned.forget(name, &pool.subnet));
     created

@@ -83,6 +83,7 @@ impl<A: Clone> WaitList<A> {
         let earlier = self.waits.remove(&wanted);
         let pause = earlier.as_ref().map_or(pauses.first, |earlier| pauses.after(earlier.pause));
         let is_new = earlier.as_ref().is_none_or(|earlier| earlier.reason != reason);
+
         let wait = Wait {
             again,
             pauses,

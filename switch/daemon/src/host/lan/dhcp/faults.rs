@@ -33,11 +33,13 @@ impl Dhcp {
         let users = users(view, network);
         let clients = lock(&port.clients);
         let name = &network.name;
+
         let mut errors = Vec::new();
         let is_silent = clients.active.values().any(|held| held.client.is_server_silent(Instant::now()));
         if is_silent || clients.failed_at.is_some_and(|at| at.elapsed() < REPORTED) {
             errors.push(format!("network {name}: {}", unanswered(network, &clients)));
         }
+
         let leases =
             users.iter().filter_map(|(mac, user)| Some((user, clients.active.get(mac)?.client.lease()?)));
         for (User { container, address, .. }, lease) in
@@ -61,6 +63,7 @@ impl Dhcp {
                  server's range"
             ));
         }
+
         let docker: Vec<(&MacAddr, &User<'_>)> =
             users.iter().filter(|(_, user)| user.container.owner().is_some()).collect();
         if let Some([(_, one), (_, other)]) =
@@ -72,6 +75,7 @@ impl Dhcp {
                 one.container.name, other.container.name
             ));
         }
+
         let errors = errors.into_iter().map(|message| (Severity::Error, message));
         errors.chain(warnings.into_iter().map(|message| (Severity::Warning, message))).collect()
     }

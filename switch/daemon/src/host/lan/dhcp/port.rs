@@ -83,6 +83,7 @@ impl Port {
         while !lock(&self.clients).is_removed {
             let (frames, deadline, is_listening) = self.poll();
             self.progress.send_replace(());
+
             if socket.is_none() && !frames.is_empty() {
                 let vni = self.vni;
                 socket = daemon
@@ -90,12 +91,14 @@ impl Port {
                     .await
                     .and_then(watch_socket);
             }
+
             // A frame that cannot be sent counts as lost. The port may have been recreated, so the socket is opened again.
             let is_working =
                 socket.as_ref().is_some_and(|open| send(&daemon, self.vni, open.get_ref(), &frames));
             if let Some(unused) = socket.take_if(|_| !is_listening || !is_working) {
                 task::spawn(blocking(move || drop(unused)));
             }
+
             // Most frames concern no client, and the LAN may be full of them.
             let relevant = async {
                 let socket = socket.as_ref()?;
@@ -112,6 +115,7 @@ impl Port {
                 () = sleep_until(deadline.into()) => {}
             }
         }
+
         blocking(move || drop(socket)).await;
     }
 
@@ -132,6 +136,7 @@ impl Port {
     fn receive(&self, daemon: &Daemon, received: &Received) -> bool {
         let now = Instant::now();
         let clients = &mut *lock(&self.clients);
+
         let found = match *received {
             Received::Reply { client, .. } => clients.active.get_mut(&client).map(|holder| (client, holder)),
             Received::Claim { address, owner } => {
@@ -140,6 +145,7 @@ impl Port {
             }
         };
         let Some((mac, Holder { client, .. })) = found else { return false };
+
         if let Received::Reply { reply, .. } = received
             && client.is_foreign(reply)
         {
@@ -148,6 +154,7 @@ impl Port {
             }
             return false;
         }
+
         let declined = match *received {
             // A guest's reply says nothing about the server.
             Received::Claim { owner, .. } if owner == mac => {
@@ -157,12 +164,14 @@ impl Port {
             Received::Claim { address, .. } => Some(address),
             Received::Reply { .. } => None,
         };
+
         client.receive(received, now);
         let taken = client.probed_address().filter(|address| is_taken(daemon, self.vni, mac, *address));
         if let Some(address) = taken.or(declined) {
             client.decline(now);
             clients.declined = Some((address, now));
         }
+
         (clients.failed_at, clients.foreign_offer) = (None, None);
         true
     }
