@@ -172,15 +172,18 @@ impl Journal {
         if length < header.end {
             return Err(ReadError::Truncated);
         }
+
         let size = usize::try_from(header.end - header.start).map_err(|_| ReadError::Corrupt)?;
         let mut bytes = vec![0; size];
         storage.read(header.start, &mut bytes)?;
+
         let mut records = Vec::new();
         let mut at = 0;
         while let Some(content) = next_record(&bytes, at)? {
             records.push(content.to_vec());
             at += content.len() + FRAME_BYTES;
         }
+
         let next = header.start + at as u64;
         Ok((Journal { storage: Box::new(storage), header, next }, records))
     }
@@ -232,11 +235,13 @@ impl Journal {
         let fits_before = ROOM + bytes.len() as u64 <= self.header.start;
         let start = if fits_before { ROOM } else { self.header.end };
         let end = start + bytes.len() as u64;
+
         self.storage.write(start, &bytes)?;
         self.storage.sync()?;
         (self.header.start, self.header.end) = (start, end);
         self.write_header()?;
         self.next = start + record.len() as u64;
+
         if fits_before {
             // The file is unused beyond `end`, so a failed truncation only wastes space.
             _ = self.storage.resize(end);
@@ -282,12 +287,14 @@ type FoundHeader = (u8, String, Option<JournalHeader>);
 fn read_header(storage: &impl Storage, length: u64) -> std::result::Result<FoundHeader, ReadError> {
     let mut magic = vec![0; MAGIC.len().min(length as usize)];
     storage.read(0, &mut magic)?;
+
     let mut copies = [[0; SECTOR]; HEADERS.len()];
     if length >= ROOM {
         for (copy, at) in copies.iter_mut().zip(HEADERS) {
             storage.read(at, copy)?;
         }
     }
+
     let whole = copies.iter().filter_map(|copy| {
         let (found, content) = copy.strip_prefix(MAGIC)?.split_first_chunk::<SUM_BYTES>()?;
         (*found == checksum(content)).then_some(content)
@@ -297,6 +304,7 @@ fn read_header(storage: &impl Storage, length: u64) -> std::result::Result<Found
         let header = postcard::take_from_bytes::<JournalHeader>(content).ok().map(|(header, _)| header);
         Some((level, writer, header.filter(|header| ROOM <= header.start && header.start <= header.end)))
     });
+
     let newest = decoded.max_by_key(|(_, _, header)| header.as_ref().map(|header| header.sequence));
     match newest {
         Some(found) => Ok(found),

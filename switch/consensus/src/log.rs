@@ -219,10 +219,12 @@ impl Log {
         let corrupt = || OpenError::Corrupt(path.into());
         let last = records.last().ok_or_else(corrupt)?;
         let updates = &records[1..];
+
         let Checkpoint { hard, snapshot, base, entries } = decode(&records[0], path)?;
         let snapshot = snapshot.map(Cow::into_owned);
         let entries = entries.into_owned();
         let mut recovered = Recovered { node: journal.node(), hard, snapshot, base, entries, bytes: 0 };
+
         for record in updates {
             let LogUpdate { hard, entries } = decode(record, path)?;
             recovered.hard = hard.unwrap_or(recovered.hard);
@@ -233,6 +235,7 @@ impl Log {
                 recovered.entries.extend(entries.into_owned());
             }
         }
+
         if !recovered.is_consistent() {
             return Err(corrupt());
         }
@@ -283,6 +286,7 @@ impl Recovered {
             term = entry.term;
             in_order
         });
+
         let last = base_index + self.entries.len() as u64;
         let (index, members_are_sound) = match &self.snapshot {
             Some(snapshot) => (snapshot.index, snapshot.members.is_sound()),

@@ -90,6 +90,7 @@ impl Replica {
             Ok(()) | Err(OpenError::Exists(_)) => {}
             Err(error) => return Err(error),
         }
+
         match Replica::with(Store::at(path), LIMITS) {
             Err(cause @ OpenError::Unwritable { .. }) => {
                 let settings = Settings { snapshot_policy: LIMITS, ..Settings::new(1) };
@@ -142,11 +143,13 @@ impl Replica {
         if let Some(outcome) = self.outcome(envelope) {
             return Ok(outcome?);
         }
+
         let needed = envelope.level();
         let allowed = self.level;
         if needed > allowed {
             return Err(ProposeError::Level(NotProposed::Level { needed, allowed }));
         }
+
         match self.group.propose(envelope) {
             Ok(()) => {}
             Err(NotProposed::TooLarge(bytes)) => return Err(ProposeError::TooLarge(bytes)),
@@ -161,6 +164,7 @@ impl Replica {
                 return Err(ProposeError::NotStored(Failure::Panicked));
             }
         }
+
         let failure = self.run();
         if failure.is_none() {
             self.logged_failure = None;

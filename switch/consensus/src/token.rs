@@ -83,11 +83,13 @@ impl FromStr for Token {
         if next()? != PREFIX {
             return Err(TokenError::Malformed);
         }
+
         match next()?.parse() {
             Ok(VERSION) => {}
             Ok(version) => return Err(TokenError::Version(version)),
             Err(_) => return Err(TokenError::Malformed),
         }
+
         let role = match next()? {
             "voter" => Role::Voter,
             "learner" => Role::Learner,
@@ -95,6 +97,7 @@ impl FromStr for Token {
         };
         let authority = parse_hex(next()?).ok_or(TokenError::Malformed)?;
         let secret = TokenSecret(parse_hex(next()?).ok_or(TokenError::Malformed)?);
+
         if parts.next().is_some() {
             Err(TokenError::Malformed)
         } else {

@@ -218,10 +218,12 @@ pub async fn join(
     if peer.levels.newest < PROVED_JOINS {
         return Err(LinkError::AsksForToken { address, levels: peer.levels });
     }
+
     let channel = channel(stream.get_ref().1)
         .map_err(|error| LinkError::Tls { address, source: std::io::Error::other(error) })?;
     let proof = token.secret.prove(Side::Joiner, &channel, &applicant);
     let request = Request::ProveJoin { applicant: Box::new(applicant), proof };
+
     match call_once(&mut stream, address, request).await? {
         Response::Admitted { mut joined, proof }
             if token.secret.is_proved(Side::Cluster, &proof, &channel, &*joined) =>
@@ -251,6 +253,7 @@ async fn connect(
             Err(_) => return Err(LinkError::Silent(address)),
         },
     };
+
     // Connecting took one round trip, and the rest takes two.
     let limit = HANDSHAKE_TIMEOUT + 2 * begun.elapsed();
     let connecting = async {
@@ -278,12 +281,14 @@ async fn introduce<T: AsyncRead + AsyncWrite + Unpin>(
         },
         source => LinkError::Broken { address, source },
     };
+
     let ours = Hello::own();
     frame::write(stream, &ours.encode()).await.map_err(broken)?;
     frame::write(stream, &encode(introduction)).await.map_err(broken)?;
     frame::flush(stream).await.map_err(broken)?;
     let theirs = frame::read(stream, HELLO_BYTES_MAX, SILENCE_TIMEOUT).await.map_err(broken)?;
     let theirs = Hello::decode(&theirs).ok_or(LinkError::NotVswitch(address))?;
+
     let level = match introduction {
         Introduction::Node(card) | Introduction::Standby(card) | Introduction::Relay { from: card, .. } => {
             Some(card.level)
@@ -294,6 +299,7 @@ async fn introduce<T: AsyncRead + AsyncWrite + Unpin>(
     if !is_read || !theirs.levels.overlap(ours.levels) {
         return Err(LinkError::Version { address, ours, theirs, level });
     }
+
     let peer = |incarnation| PeerInfo { levels: theirs.levels, incarnation };
     let verdict = frame::read(stream, JOIN_BYTES_MAX, SILENCE_TIMEOUT).await.map_err(broken)?;
     match decode(&verdict) {
@@ -308,6 +314,7 @@ fn tls_failure(address: SocketAddr, source: std::io::Error) -> LinkError {
     let Some(InvalidCertificate(error)) = rustls_error(&source) else {
         return LinkError::Tls { address, source };
     };
+
     let when = match error {
         CertificateError::UnknownIssuer
         | CertificateError::BadSignature

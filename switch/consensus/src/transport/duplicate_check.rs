@@ -61,6 +61,7 @@ pub(super) async fn check_connecting<S: Handler>(
     if judge(transport, node, &incarnation, from) == Ok(Recognition::Known) {
         return Ok(());
     }
+
     let mut asked = JoinSet::new();
     for address in addresses {
         let credentials = transport.credentials();
@@ -69,6 +70,7 @@ pub(super) async fn check_connecting<S: Handler>(
             Some((address, timeout(PROBE_TIMEOUT, probe).await.ok()?.ok()?.incarnation))
         });
     }
+
     let mut answers_itself = false;
     while let Some(found) = asked.join_next().await {
         match found {
@@ -78,10 +80,12 @@ pub(super) async fn check_connecting<S: Handler>(
             Ok(None) | Err(_) => {}
         }
     }
+
     // Check again, because another incarnation may have been accepted in the meantime.
     if judge(transport, node, &incarnation, from)? == Recognition::Known {
         return Ok(());
     }
+
     let mut incarnations = lock(&transport.incarnations);
     if !answers_itself && incarnations.has_other_connection(node, incarnation.nonce) {
         drop(incarnations);

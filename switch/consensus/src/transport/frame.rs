@@ -61,11 +61,13 @@ pub async fn read_with_progress<R: AsyncRead + Unpin>(
         if first == 0 {
             return Err(FrameError::Closed);
         }
+
         let header = async {
             reader.read_exact(&mut header[first..]).await?;
             Ok(u32::from_be_bytes(header))
         };
         let header = within_stall(header).await?;
+
         let more = header & MORE != 0;
         let length = (header & !MORE) as usize;
         if length > CHUNK_BYTES_MAX || message.len() + length > bytes_max {
@@ -74,6 +76,7 @@ pub async fn read_with_progress<R: AsyncRead + Unpin>(
         if more && length == 0 {
             return Err(FrameError::Empty);
         }
+
         let mut filled = message.len();
         message.resize(filled + length, 0);
         while filled < message.len() {
@@ -85,6 +88,7 @@ pub async fn read_with_progress<R: AsyncRead + Unpin>(
                 progress();
             }
         }
+
         if !more {
             return Ok(message);
         }

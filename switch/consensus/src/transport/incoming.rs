@@ -136,6 +136,7 @@ async fn connection<S: Handler>(
     // Subscribe before reading the credentials, so that no change is missed.
     let renewals = transport.renewals.subscribe();
     let introduced = timeout(HANDSHAKE_TIMEOUT, introduce(&transport, socket));
+
     let outcome = match introduced.await.unwrap_or(Err(ConnectionFailure::Frame(FrameError::Silent))) {
         Ok((stream, Identified { caller: Caller::Node(node), service: Some(service), .. }, version)) => {
             drop(slot);
@@ -169,6 +170,7 @@ async fn connection<S: Handler>(
         },
         Err(failed) => Err(failed),
     };
+
     match outcome {
         Ok(()) => {}
         Err(ConnectionFailure::Frame(error)) => tracing::debug!(%from, "incoming connection closed: {error}"),
@@ -219,23 +221,27 @@ async fn introduce<S: Handler>(
         handshake.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == tls::RENEWAL));
     let config = if is_renewal { credentials.renewal_server } else { credentials.server };
     let mut stream = handshake.into_stream(config).await.map_err(refused)?;
+
     let theirs = frame::read(&mut stream, HELLO_BYTES_MAX, HANDSHAKE_TIMEOUT).await?;
     let theirs = Hello::decode(&theirs).ok_or(ConnectionFailure::Malformed)?;
     let ours = Hello::own();
     frame::write(&mut stream, &ours.encode()).await?;
     frame::flush(&mut stream).await?;
+
     if !theirs.levels.overlap(ours.levels) {
         close(stream).await;
         return Err(ConnectionFailure::Refused(format!(
             "the peer runs {theirs}, but this node runs {ours}: upgrade the older node"
         )));
     }
+
     let introduction = frame::read(&mut stream, HELLO_BYTES_MAX, HANDSHAKE_TIMEOUT).await?;
     let introduction = decode(&introduction).ok_or(ConnectionFailure::Malformed)?;
     let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
     let node = certificate.and_then(|der| node_of(der, credentials.identity.cluster));
     let channel =
         tls::channel(stream.get_ref().1).map_err(|error| ConnectionFailure::Refused(error.to_string()))?;
+
     let level = transport.handler.level();
     let judged = if !theirs.levels.include(level) {
         Err(below_level(&theirs, level))
@@ -245,6 +251,7 @@ async fn introduce<S: Handler>(
     } else {
         judge(transport, &credentials.identity, node, channel, introduction).await
     };
+
     let verdict = match &judged {
         Ok(Identified { incarnation: Some(_), .. }) => Verdict::WelcomeBy(transport.incarnation),
         Ok(_) => Verdict::Welcome,
@@ -252,6 +259,7 @@ async fn introduce<S: Handler>(
     };
     frame::write(&mut stream, &encode(&verdict)).await?;
     frame::flush(&mut stream).await?;
+
     match judged {
         Ok(introduced) => Ok((stream, introduced, theirs)),
         Err(refusal) => {
@@ -294,6 +302,7 @@ async fn judge<S: Handler>(
             });
         }
     };
+
     let NodeIntroduction { cluster, recoveries, address, incarnation, proof, .. } = *card;
     let node = node.ok_or(Refusal::NoCertificate)?;
     if cluster != identity.cluster {
@@ -303,6 +312,7 @@ async fn judge<S: Handler>(
         return Err(Refusal::Superseded);
     }
     transport.handler.check_node(node)?;
+
     // The node may have restarted or moved, so that its other connections are dead.
     let liveness = transport.liveness(node);
     liveness.check();
@@ -310,6 +320,7 @@ async fn judge<S: Handler>(
         transport.handler.refused_duplicate(node, address, &refusal);
         return Err(refusal);
     }
+
     transport.book().announce(node, address);
     liveness.hurry();
     let has_key = voter_proof::is_voter(&identity.trusted, cluster, node, &proof);
@@ -356,11 +367,13 @@ async fn single_call<S: Handler>(
     let Some(ClientFrame::Call { id, request }) = decode(&bytes) else {
         return Err(ConnectionFailure::Malformed);
     };
+
     let response = match (caller, &request) {
         (Caller::Joiner(_), Request::Join(_) | Request::ProveJoin { .. })
         | (Caller::Renewer { .. }, Request::Renew { .. }) => transport.handler.answer(caller, request).await,
         _ => Response::Denied(Denied::NoCertificate),
     };
+
     if let Response::Denied(denied) = &response {
         match caller {
             // A rejected node repeats its request for as long as it runs.
@@ -372,6 +385,7 @@ async fn single_call<S: Handler>(
         }
         sleep(JOIN_DELAY).await;
     }
+
     frame::write(&mut stream, &encode(&ServerFrame::Answer { id, response })).await?;
     frame::flush(&mut stream).await?;
     close(stream).await;
@@ -420,6 +434,7 @@ async fn node_connection<S: Handler>(
     let levels = peer.version.levels;
     let heard_at = Mutex::new(Instant::now());
     let ask_for_ping = || _ = sender.try_send(ServerFrame::Alive);
+
     tokio::select! {
         biased;
         // Close the connection, so that the peer reconnects with its current certificate. This comes first, because the peer may
@@ -443,6 +458,7 @@ async fn read<S: Handler>(
     let levels = peer.version.levels;
     let liveness = transport.liveness(node);
     let mut replied_at = Instant::now();
+
     // A ping may be queued behind much data, so the data itself gets a keepalive every second.
     let mut heard = |is_ping: bool| {
         *lock(heard_at) = Instant::now();
@@ -451,6 +467,7 @@ async fn read<S: Handler>(
             replied_at = Instant::now();
         }
     };
+
     loop {
         let bytes =
             frame::read_with_progress(&mut reader, FRAME_BYTES_MAX, QUIET_TIMEOUT, || heard(false)).await?;
@@ -459,9 +476,11 @@ async fn read<S: Handler>(
             // The writer closes the connection after sending the rejection.
             return std::future::pending().await;
         }
+
         transport.counters.received.fetch_add(1, Ordering::Relaxed);
         lock(&transport.last_frames).insert(node, (peer.source, Instant::now()));
         liveness.note_heard();
+
         let frame = decode(&bytes).ok_or(ConnectionFailure::Malformed)?;
         heard(matches!(frame, ClientFrame::Alive));
         match frame {
@@ -501,6 +520,7 @@ async fn write(
     let mut writer = BufWriter::new(writer);
     let mut beats = interval(ALIVE_INTERVAL);
     beats.set_missed_tick_behavior(MissedTickBehavior::Delay);
+
     loop {
         let mut next = tokio::select! {
             up = answers.recv() => up,
@@ -509,6 +529,7 @@ async fn write(
         if next.is_none() {
             return Ok(());
         }
+
         // All queued frames are flushed together.
         while let Some(up) = next {
             frame::write(&mut writer, &encode(&up)).await?;

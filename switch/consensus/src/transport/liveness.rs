@@ -184,6 +184,7 @@ pub(super) async fn watch_client(
     let idle = if is_quiet(levels) { IDLE_PING_INTERVAL } else { Duration::ZERO };
     let mut checks = liveness.checks.subscribe();
     let mut asked_at = None;
+
     loop {
         let heard = *lock(heard_at);
         asked_at = asked_at.filter(|at| *at > heard);
@@ -192,6 +193,7 @@ pub(super) async fn watch_client(
         if deadline <= Instant::now() {
             return;
         }
+
         tokio::select! {
             () = sleep_until(deadline) => {}
             _ = checks.changed() => {

@@ -32,11 +32,13 @@ pub(super) async fn connect<S: Handler>(
             outcome = guessed;
         }
     }
+
     let link = outcome.unwrap_or_else(|| {
         let source =
             std::io::Error::new(std::io::ErrorKind::AddrNotAvailable, "the node's address is not known yet");
         Err(LinkError::Connect { address: transport.advertised(), source })
     })?;
+
     transport.confirm(node, link.address);
     if transport.book().alternates().contains_key(&node) {
         let prober = Arc::clone(transport);
@@ -60,6 +62,7 @@ pub(super) async fn race<S: Handler>(
             (rank, dial::connect_to_node(address, node, &credentials, introduction).await)
         });
     }
+
     let mut errors = Vec::new();
     while let Some(attempt) = attempts.join_next().await {
         match attempt {
@@ -68,6 +71,7 @@ pub(super) async fn race<S: Handler>(
             Err(_) => {}
         }
     }
+
     let best =
         errors.into_iter().min_by_key(|(rank, error)| (!matches!(error, LinkError::Refused { .. }), *rank));
     best.map(|(_, error)| Err(error))

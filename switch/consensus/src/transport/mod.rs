@@ -349,19 +349,23 @@ impl<S: Handler> Transport<S> {
         if self.addresses(node).is_empty() && !self.book().is_behind_nat(node) {
             return Err(CallError::Unknown(node));
         }
+
         let liveness = self.liveness(node);
         let deadline = Instant::now() + timeout;
         if !request.is_periodic() {
             liveness.hurry();
         }
+
         let needs_relay = matches!(request, Request::ExchangeKeys(_))
             && liveness.has_failed.load(Ordering::Relaxed)
             && !self.is_behind_nat()
             && !self.book().is_behind_nat(node);
         let relayed = needs_relay.then(|| Box::pin(relay::call(self, node, request.clone())));
+
         let (sender, answer) = oneshot::channel();
         let item = OutgoingItem::Call { request, answer: sender };
         self.peer(node).stream.try_send(item).map_err(|_| CallError::Full(node))?;
+
         let direct = async { answer.await.unwrap_or(Err(CallError::Stopped)) };
         let answered = relay::first_success(direct, async { relayed?.await });
         timeout_at_moving(|| deadline + liveness.patience(), answered)

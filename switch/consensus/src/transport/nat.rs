@@ -78,6 +78,7 @@ async fn keep<S: Handler>(transport: Arc<Transport<S>>, node: NodeId) {
                 return;
             }
         }
+
         if stand_by(&transport, node, &mut outage).await.is_none() {
             lock(&transport.standby.dialed).insert(node, None);
             sleep(BACKOFF_MAX / 2).await;
@@ -95,9 +96,11 @@ async fn stand_by<S: Handler>(
     let link = locate::connect(transport, node, Introduction::Standby).await;
     let link = link.inspect_err(|error| outage.note_failure(transport, error, false)).ok()?;
     outage.note_success(transport);
+
     let mut stream: Socket = Box::new(link.stream);
     let address = link.address;
     lock(&transport.standby.dialed).insert(node, Some(address));
+
     let liveness = transport.liveness(node);
     let interval = ping_interval(link.levels);
     let mut breaks = liveness.breaks.subscribe();
@@ -109,12 +112,14 @@ async fn stand_by<S: Handler>(
         }
         Some(())
     };
+
     // This side cannot test the connection, so it is replaced if this node has moved or its router may have restarted.
     tokio::select! {
         taken = answer_pings => taken?,
         _ = breaks.changed() => return None,
         _ = renewals.changed() => return None,
     }
+
     incoming::accept(transport, stream, address);
     Some(())
 }
@@ -134,6 +139,7 @@ pub(super) async fn hold<S: Handler>(
     let (sender, mut taker) = oneshot::channel();
     lock(&transport.standby.waiting).insert(node, (sender, from.ip().to_canonical()));
     transport.standby.arrived.notify_waiters();
+
     while transport.handler.check_node(node).is_ok() {
         tokio::select! {
             _ = renewals.changed() => break,
@@ -219,6 +225,7 @@ pub(super) async fn connect<S: Handler>(
         };
         return relay::unless_direct(transport, node, is_expected, direct).await;
     }
+
     match relay::open(transport, node).await {
         Ok(stream) => relay::handshake(transport, node, stream).await,
         // The private address probably belongs to another machine, so a failure there is not worth reporting.

@@ -54,25 +54,30 @@ pub(super) async fn run<S: Handler>(
     let liveness = transport.liveness(node);
     let mut outage = Outage::default();
     let mut reason = String::new();
+
     while let Some(first) = items.recv().await {
         if outage.is_pausing(&liveness) {
             drop_item(&transport, node, first, &reason);
             continue;
         }
+
         // Subscribe before reading the credentials, so that no change is missed.
         let renewals = transport.renewals.subscribe();
         let link = connect(&transport, node).await;
         liveness.has_failed.store(link.is_err(), Ordering::Relaxed);
+
         match link {
             Ok(link) => {
                 transport.handler.connected(node);
                 outage.note_success(&transport);
                 std::mem::take(&mut *lock(&liveness.relay.outage));
+
                 let connected = Instant::now();
                 let end = serve_connection(&transport, node, link, first, renewals, &mut items).await;
                 if matches!(end, ConnectionEnd::Forgotten) {
                     return;
                 }
+
                 if connected.elapsed() > BACKOFF_MAX {
                     backoff = BACKOFF_MIN;
                 }
@@ -87,12 +92,14 @@ pub(super) async fn run<S: Handler>(
                 tracing::debug!(node = node.0, "cannot connect to a node: {error}");
                 reason = error.to_string();
                 outage.note_failure(&transport, &error, transport.is_behind_nat());
+
                 transport.handler.not_connected(node, &error);
                 match error {
                     LinkError::Refused { refusal, .. } => transport.handler.refused(node, refusal),
                     LinkError::Distrusted(_) => transport.handler.refused(node, Refusal::Distrusted),
                     _ => {}
                 }
+
                 drop_item(&transport, node, first, &reason);
                 while let Ok(item) = items.try_recv() {
                     drop_item(&transport, node, item, &reason);
@@ -192,6 +199,7 @@ async fn serve_connection<S: Handler>(
             transport.handler.measured(node, after);
         }
     };
+
     let end = tokio::select! {
         end = read(reader, &waiting, (&liveness, &pings), measure) => end,
         () = watch_server(&liveness, &pings) => ConnectionEnd::Broken(FrameError::Silent),
@@ -200,6 +208,7 @@ async fn serve_connection<S: Handler>(
         () = relay::wait_until_needless(transport, node, is_relayed) => ConnectionEnd::Renewed,
         end = write(writer, encoder, (&liveness, &pings), first, items) => end,
     };
+
     let error = || match &end {
         ConnectionEnd::Refused(refusal) => CallError::Unreachable { node, reason: refusal.to_string() },
         _ => CallError::Broken(node),
@@ -223,8 +232,10 @@ async fn read(
             Ok(bytes) => bytes,
             Err(error) => return ConnectionEnd::Broken(error),
         };
+
         heard();
         liveness.note_heard();
+
         match decode(&bytes) {
             Some(ServerFrame::Alive) => pings.send_modify(|pings| pings.is_wanted = true),
             Some(ServerFrame::Pong) => pings.send_modify(|pings| {
@@ -255,6 +266,7 @@ async fn write(
     let has_calls = || !lock(waiting).is_empty();
     let mut used = Instant::now();
     let mut next = Some(first);
+
     loop {
         let is_busy = next.is_some() || has_calls();
         let is_due = pings.borrow().next(is_busy) <= Instant::now();
@@ -266,6 +278,7 @@ async fn write(
             } else if next.is_some() {
                 pings.send_if_modified(|pings| !std::mem::replace(&mut pings.is_wanted, true));
             }
+
             // All queued frames are flushed together.
             while let Some(item) = next.take().or_else(|| items.try_recv().ok()) {
                 let Some(bytes) = encoder.prepare(item) else { continue };
@@ -277,6 +290,7 @@ async fn write(
         if let Err(error) = written.await {
             return ConnectionEnd::Broken(error);
         }
+
         let is_busy = has_calls();
         let next_ping = changes.borrow_and_update().next(is_busy);
         tokio::select! {

@@ -127,9 +127,11 @@ pub(super) async fn call<S: Handler>(
         });
         _ = timeout(CALL_WAIT, ended).await;
     }
+
     let Unused { mut link, mut renewals, .. } =
         lock(&liveness.relay.unused).take().filter(|unused| !unused.is_stale())?;
     check_answering(transport, node, link.incarnation, link.address).ok()?;
+
     tokio::select! {
         biased;
         _ = renewals.changed() => None,
@@ -186,6 +188,7 @@ pub(super) async fn open<S: Handler>(
     }
     relays.retain(|(relay, _)| *relay != node);
     relays.shuffle(&mut rand::rng());
+
     let mut attempts = JoinSet::new();
     let mut delay = Duration::ZERO;
     for (relay, address) in relays.into_iter().take(VOTERS_MAX) {
@@ -200,6 +203,7 @@ pub(super) async fn open<S: Handler>(
         });
         delay += HEAD_START + transport.patience(relay);
     }
+
     let mut outcome = Err(LinkError::NoRelay);
     while outcome.is_err()
         && let Some(attempt) = attempts.join_next().await
@@ -255,14 +259,17 @@ pub(super) async fn serve<S: Handler>(
     let is_member = is_behind_nat || transport.address(to).is_some();
     let liveness = is_member.then(|| transport.liveness(to)).ok_or(FrameError::Closed)?;
     let permit = liveness.relay.new_streams.try_acquire().map_err(|_| FrameError::Closed)?;
+
     let age = async {
         sleep(UNAUTHENTICATED_MAX).await;
         drop(permit);
         std::future::pending().await
     };
+
     let callee =
         timeout(SILENCE_TIMEOUT, reach(transport, to)).await.ok().flatten().ok_or(FrameError::Silent)?;
     nat::send(&mut caller, nat::OPEN).await?;
+
     let (from_caller, to_caller) = tokio::io::split(caller);
     let (from_callee, to_callee) = tokio::io::split(callee);
     tokio::select! {

@@ -60,6 +60,7 @@ fn credentials(identity: Arc<Identity>, clock: &Clock) -> Result<Credentials, Er
         roots.add(CertificateDer::from(trusted.clone()))?;
     }
     let roots = Arc::new(roots);
+
     // The chain includes the CA certificate, which a joining host checks against its token. It also includes the cross-signed CA
     // certificate, for nodes that know only the previous CA.
     let chain = [&identity.issued.certificate, &identity.authority, &identity.cross];
