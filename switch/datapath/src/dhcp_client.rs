@@ -266,6 +266,7 @@ impl Client {
 
         let Some(reply) = self.reply_in(received).filter(|reply| !self.is_foreign(reply)) else { return };
         self.unanswered_since = None;
+
         match (&self.state, reply) {
             (State::Selecting, Reply::Offer(offer)) => {
                 if self.interface.guest_prober.is_some() && self.preferred_to(offer).is_some() {
@@ -308,6 +309,7 @@ impl Client {
     fn time_out(&mut self, now: Instant) {
         let request = Request { kind: REQUEST, ..Request::default() };
         let pause = backoff(self.sent + 1) + self.jitter();
+
         match self.state.clone() {
             State::Rebooting(address) if self.sent == 0 => {
                 self.send(Request { requested: Some(address), ..request }, CONFIRM_TIMEOUT, now);
@@ -340,6 +342,7 @@ impl Client {
                 {
                     return self.begin(State::Rebooting(lease.address), now);
                 }
+
                 let unicast = Some(&lease).filter(|_| now < rebind_at);
                 let pause = pause.min(if now < rebind_at { rebind_at } else { expiry } - now);
                 self.send(Request { current: Some(lease.address), unicast, ..request }, pause, now);

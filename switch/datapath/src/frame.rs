@@ -131,6 +131,7 @@ impl<'a> Frame<'a> {
         if self.packet_bytes + tag_bytes <= mtu {
             return Some(*self);
         }
+
         let headers = Headers::parse(self.bytes).filter(|headers| headers.protocol == PROTOCOL_TCP)?;
         let is_whole = |packet: packet::Packet<'_>| {
             packet.fragment.is_none() && headers.network_at + packet.bytes.len() == self.bytes.len()
@@ -138,11 +139,13 @@ impl<'a> Frame<'a> {
         if !self.vnet.is_gso() && !packet::Packet::parse(self).is_some_and(is_whole) {
             return None;
         }
+
         let payload_at =
             headers.transport_at + headers::tcp_header_bytes(&self.bytes[headers.transport_at..])?;
         let segment_bytes = (ethernet::HEADER_BYTES + mtu).checked_sub(payload_at)?;
         let gso_size =
             u16::try_from(segment_bytes).ok().filter(|_| segment_bytes * SEGMENTS_MAX >= self.bytes.len())?;
+
         let gso_type = if headers.is_ipv6 { vnet_hdr::GSO_TCPV6 } else { vnet_hdr::GSO_TCPV4 };
         Some(Frame {
             vnet: VnetHdr { gso_type, gso_size, ..self.vnet },
@@ -194,6 +197,7 @@ fn segments(vnet: &VnetHdr, frame: &[u8]) -> Option<(usize, usize, usize)> {
     if usize::from(vnet.csum_start) != transport_at {
         return None;
     }
+
     let packet = &frame[network_at..];
     let transport = &frame[transport_at..];
     let ip_bytes = transport_at - network_at;
@@ -213,6 +217,7 @@ fn segments(vnet: &VnetHdr, frame: &[u8]) -> Option<(usize, usize, usize)> {
     if vnet.csum_offset != csum_offset {
         return None;
     }
+
     let second_tag_bytes = (network_at - ethernet::HEADER_BYTES).saturating_sub(VLAN_TAG_BYTES);
     Some((packet.len(), repeated_bytes, second_tag_bytes))
 }

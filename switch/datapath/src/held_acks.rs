@@ -143,11 +143,13 @@ impl HeldAcks {
         if !self.connections.contains(&connection) {
             return false;
         }
+
         if !is_pure_ack || pieces.iter().map(|piece| piece.len()).sum::<usize>() > ACK_BYTES_MAX {
             self.acks.iter().filter(|ack| ack.connection == connection).for_each(|ack| write(ack.bytes()));
             self.acks.retain(|ack| ack.connection != connection);
             return false;
         }
+
         self.release_oldest(usize::from(self.acks.len() == ACKS_MAX), write);
         let mut ack = Ack { connection, number: ack_number, length: 0, bytes: [0; ACK_BYTES_MAX] };
         for piece in pieces {

@@ -88,6 +88,7 @@ impl Tables {
         if (self.tunnel_mtu, &self.vteps, &self.outside) != (old.tunnel_mtu, &old.vteps, &old.outside) {
             return None;
         }
+
         let mut ports = Vec::new();
         for (tables, other) in [(old, self), (self, old)] {
             for (vni, network) in &tables.networks {
@@ -102,6 +103,7 @@ impl Tables {
                 }
             }
         }
+
         ports.sort_unstable();
         ports.dedup();
         Some(ports)

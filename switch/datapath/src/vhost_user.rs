@@ -149,6 +149,7 @@ impl Session {
         if descriptors != request.descriptors() {
             return Err(SessionError::Descriptors { expected: request.descriptors(), found: descriptors });
         }
+
         match *request {
             Request::GetFeatures => return Ok(Some(OFFERED.to_ne_bytes())),
             Request::GetProtocolFeatures => return Ok(Some(OFFERED_PROTOCOL.to_ne_bytes())),
@@ -194,6 +195,7 @@ impl Session {
         if !is_started || !is_enabled {
             return Ok(None);
         }
+
         let valid_size = u16::try_from(size).ok().filter(|size| size.is_power_of_two());
         let translate = |address: u64| {
             let in_region = |region: &Region| {

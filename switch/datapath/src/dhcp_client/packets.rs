@@ -110,6 +110,7 @@ impl Received {
             let address = ipv4(ethernet.payload().get(14..)?)?;
             return Some(Received::Claim { address, owner: ethernet.source() });
         }
+
         let packet = Packet::parse(frame)?;
         let is_udp = packet.protocol == PROTOCOL_UDP && packet.source.is_ipv4() && packet.fragment.is_none();
         let datagram = Datagram::parse(&packet).filter(|udp| is_udp && udp.destination == CLIENT_PORT)?;
@@ -117,6 +118,7 @@ impl Received {
         if !header.starts_with(&BOOT_REPLY) || !header.ends_with(&MAGIC_COOKIE) {
             return None;
         }
+
         // Options may continue in the fields `file` and `sname`, and their values may be split (RFC 3396).
         let overload = find(rest, OVERLOAD).and_then(<[u8]>::first).copied().unwrap_or(0);
         let [file, sname] =
@@ -126,6 +128,7 @@ impl Received {
             let parts = areas.into_iter().flat_map(options).filter(|(code, _)| *code == wanted);
             parts.flat_map(|(_, value)| value).copied().collect()
         };
+
         let lease = || parse_lease(ipv4(&header[16..])?, ethernet.source(), option);
         let reply = match *option(MESSAGE_TYPE).first()? {
             OFFER => Reply::Offer(lease()?),
@@ -133,6 +136,7 @@ impl Received {
             NAK => Reply::Nak { server: ipv4(&option(SERVER_ID)), source: packet.source },
             _ => return None,
         };
+
         let client = MacAddr(*header[28..].first_chunk()?);
         Some(Received::Reply { client, transaction: u32::from_be_bytes(*header[4..].first_chunk()?), reply })
     }
@@ -151,11 +155,13 @@ fn parse_lease(address: Ipv4Addr, server_mac: MacAddr, option: impl Fn(u8) -> Ve
     let subnet = ipv4(&option(SUBNET_MASK)).and_then(|mask| Ipv4Net::with_netmask(address, mask).ok());
     let subnet = subnet.filter(|subnet| (1..=30).contains(&subnet.prefix_len())).map(|subnet| subnet.trunc());
     let is_host = |ip: &Ipv4Addr| subnet.is_none_or(|net| net.network() < *ip && *ip < net.broadcast());
+
     let seconds = |code| option(code).first_chunk().map(|bytes| u32::from_be_bytes(*bytes));
     let expiry = seconds(LEASE_TIME).unwrap_or(LEASE_DEFAULT_S).max(2 * RENEWAL_MIN_S);
     let rebind = seconds(REBINDING_TIME).filter(|time| (RENEWAL_MIN_S..expiry).contains(time));
     let rebind = rebind.unwrap_or(expiry - expiry / 8);
     let renew = seconds(RENEWAL_TIME).filter(|time| (RENEWAL_MIN_S..=rebind).contains(time));
+
     let mtu = option(INTERFACE_MTU).first_chunk().map(|bytes| u16::from_be_bytes(*bytes));
     Some(Lease {
         address: Some(address).filter(is_unicast).filter(is_host)?,
@@ -194,9 +200,11 @@ fn parse_domains(name: &[u8], search: &[u8]) -> Vec<String> {
         domains.push(domain);
         at = end;
     }
+
     // Some servers put several names into the option, or end it with a null byte.
     let names = String::from_utf8_lossy(name);
     let names = names.trim_end_matches('\0').split(' ').map(|name| name.trim_end_matches('.').to_owned());
+
     let is_label = |label: &str| {
         (1..=LABEL_BYTES_MAX).contains(&label.len())
             && label.chars().all(|c| c.is_ascii_alphanumeric() || "-_".contains(c))
@@ -252,11 +260,13 @@ impl Request<'_> {
         let mut message =
             [&BOOT_REQUEST[..], &[0], &transaction, &seconds, &flags, &current.octets()].concat();
         message.extend([&[0; 12][..], &mac.0, &[0; 202], &MAGIC_COOKIE].concat());
+
         let mut option = |code: u8, value: &[u8]| {
             if !value.is_empty() {
                 message.extend([&[code, value.len() as u8], value].concat());
             }
         };
+
         option(MESSAGE_TYPE, &[self.kind]);
         option(CLIENT_ID, &[&[1][..], &mac.0].concat());
         self.requested.iter().for_each(|address| option(REQUESTED_ADDRESS, &address.octets()));
@@ -267,6 +277,7 @@ impl Request<'_> {
             option(PARAMETER_LIST, &PARAMETERS);
             option(MAXIMUM_SIZE, &MTU_MIN.to_be_bytes());
         }
+
         message.push(END);
         message.resize(message.len().max(MESSAGE_BYTES_MIN), 0);
 

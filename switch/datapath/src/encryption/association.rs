@@ -145,10 +145,12 @@ impl Exchange {
         let secret =
             agree_ephemeral(private_key, &public_key, |shared| Salt::new(HKDF_SHA256, SALT).extract(shared))
                 .map_err(|_| ExchangeError::InvalidKey)?;
+
         let (cipher, algorithm) = match ours.has_aes && theirs.has_aes {
             true => (Cipher::Aes256Gcm, &AES_256_GCM),
             false => (Cipher::ChaCha20Poly1305, &CHACHA20_POLY1305),
         };
+
         let own_half = [&local.node.0.to_be_bytes()[..], &ours.transcript()].concat();
         let peer_half = [&peer.0.to_be_bytes()[..], &theirs.transcript()].concat();
         let (caller, responder, sending, receiving) = match role {
@@ -159,6 +161,7 @@ impl Exchange {
             let info = [&local.cluster.0[..], &caller, &responder, sender.as_bytes()];
             LessSafeKey::new(secret.expand(&info, algorithm).expect("HKDF can produce 32 bytes").into())
         };
+
         Ok(Association {
             role,
             cipher,
@@ -296,6 +299,7 @@ impl Association {
         if now >= self.expires_at {
             return None;
         }
+
         if credit.fetch_update(Relaxed, Relaxed, |credit| credit.checked_sub(bytes)).is_err() {
             let taken = bytes + self.credit_bytes;
             if self.sent_bytes.0.fetch_add(taken, Relaxed) + taken > self.bytes_max {
@@ -303,6 +307,7 @@ impl Association {
             }
             credit.fetch_add(taken - bytes, Relaxed);
         }
+
         let packets = packets.chunks_mut(bytes_each);
         // The byte limit keeps every counter far below 2^48.
         let first = counter.fetch_add(packets.len() as u64, Relaxed);
@@ -344,6 +349,7 @@ impl Association {
             .enumerate()
             .fold(0, |new, (at, &counter)| new | u64::from(window.accept(counter)) << at);
         drop(window);
+
         if new != 0 {
             self.has_received.set();
             if lane != Lane::CONTROL {

@@ -250,16 +250,19 @@ impl Keyring {
                 .into_iter()
                 .collect();
         };
+
         self.poll_peers(now, &local, |to, packet| actions.push(Action::Send { to, packet }));
         if std::mem::take(&mut self.has_changed) {
             // The table comes first, so that the workers can decrypt the replies to the packets.
             actions.insert(0, Action::Publish(self.table()));
         }
+
         let mut due: Vec<NodeId> =
             self.calls_due().filter(|(_, due)| now >= *due).map(|(node, _)| node).collect();
         // Unreachable nodes must not keep the others waiting.
         due.sort_by_key(|node| (self.peers[node].failed_calls, !self.peers[node].is_needed()));
         due.truncate(self.free_calls());
+
         for node in due {
             let exchange = self.begin(&local, Role::Caller);
             let peer = self.peers.get_mut(&node).expect("only peers are called");
@@ -411,6 +414,7 @@ impl Keyring {
         let mut table = KeyTable::new(self.local.map(|local| local.node), self.may_pack);
         table.may_relay_all = self.designated.is_some();
         let is_behind_nat = self.local.is_some_and(|local| local.is_behind_nat);
+
         for (&node, peer) in &self.peers {
             let sender = Sender { node, vtep: peer.vtep, crosses_nat: is_behind_nat || peer.is_behind_nat };
             let target = peer.reach.target().filter(|target| target.crosses_nat || sender.crosses_nat);

@@ -144,6 +144,7 @@ impl Path {
         let has_new_answer = answered > self.answered;
         let has_passed = self.step.is_some() && answered_probe > self.step_after;
         self.answered = answered.max(self.answered);
+
         if let Some(step) = self.step
             && (has_passed || has_new_answer && answered > self.step_after)
         {
@@ -153,6 +154,7 @@ impl Path {
                 Step::Confirm { .. } => CONFIRM_LOSSES,
                 Step::Verify | Step::Search { .. } => LOSSES_MAX,
             };
+
             self.is_routine &= has_passed == (step == Step::Verify);
             if has_passed || self.losses == losses_max {
                 let next = self.conclude(now, step, has_passed);
@@ -160,9 +162,11 @@ impl Path {
             }
             (self.timer, self.checked_at) = (Backoff::starting_at(now), now);
         }
+
         if now < self.due(pace) {
             return None;
         }
+
         if self.step.is_none() {
             (self.is_routine, self.is_in_use) = (true, false);
         }
@@ -172,6 +176,7 @@ impl Path {
         } else {
             self.timer.postpone(now);
         }
+
         self.sequence += 1;
         Some(Attempt { sequence: self.sequence, probe_bytes: self.probe_bytes(step) })
     }
@@ -204,12 +209,14 @@ impl Path {
             (Step::Confirm { .. }, true) => return None,
             (Step::Confirm { found }, false) => (found, found),
         };
+
         if low < high {
             return Some(Step::Search { low, high });
         }
         if low < self.mtu && matches!(step, Step::Search { .. }) {
             return Some(Step::Confirm { found: low });
         }
+
         (self.mtu, self.raise_at) = (low, now + RAISE_INTERVAL);
         None
     }

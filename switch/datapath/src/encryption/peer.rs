@@ -220,6 +220,7 @@ impl Peer {
             let lowest = (0..ASSOCIATIONS_MAX).min_by_key(|&at| rank(&self.entries[at]));
             self.entries.remove(lowest.expect("the range is not empty"));
         }
+
         if association.role == Role::Caller {
             self.call_timer.postpone_at_least(now, CONFIRM_TIMEOUT);
         }
@@ -228,6 +229,7 @@ impl Peer {
             used_at: now,
             timer: Backoff::starting_at(now),
         });
+
         (self.failed_calls, self.call_error) = (0, None);
         self.exchanges += 1;
         (self.exchanged_at, self.checked_at) = (Some(now), None);
@@ -275,6 +277,7 @@ impl Peer {
                 self.entries[at].used_at = now;
             }
         }
+
         match self.entries.iter().rfind(|entry| entry.association.is_confirmed()) {
             Some(newest) if self.is_current(newest) => {}
             Some(newest) => {
@@ -300,6 +303,7 @@ impl Peer {
         self.entries.retain(|entry| now < entry.association.expires_at);
         self.observe(now);
         self.remove_unused(now, ways.is_sparse);
+
         if !ways.is_sparse && self.current.is_some() {
             self.dense_at = Some(now);
         }
@@ -411,9 +415,11 @@ impl Peer {
             source = echoes.source.or(source);
         }
         self.source = source.or(self.source);
+
         if let Some(newest) = self.entries.last() {
             self.reach.update(now, ways, self.echo_pace, newest.association.address, source);
         }
+
         let requests = self.reach.poll(now, self.echo_pace, &replies);
         if self.reach.working_target().is_some_and(|target| Some(target) != before) {
             self.path.check(now);
@@ -499,6 +505,7 @@ impl Peer {
             (_, Some(_)) if !is_silent => PeerState::Established,
             _ => PeerState::NoAnswer,
         };
+
         PeerStatus {
             node,
             state,

@@ -205,6 +205,7 @@ impl KeyTable {
             reject,
             send,
         };
+
         while decryption.next_run(self).is_continue() && decryption.read < length {}
         let Decryption { accepted, written: bytes, read: rest, .. } = decryption;
         accepted.map(|(vtep, each)| Plaintext {
@@ -289,6 +290,7 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
             self.relay(table, receiver);
             return ControlFlow::Continue(());
         }
+
         let found =
             first.ok_or(Rejected::NotAuthentic).and_then(|first| Ok((first, self.find(table, first)?)));
         let (first, (association, sender)) = match found {
@@ -299,10 +301,12 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
                 return ControlFlow::Continue(());
             }
         };
+
         let kind = (sender.vtep, self.frame_bytes(first, end));
         if self.accepted.is_some_and(|before| before != kind) {
             return ControlFlow::Break(());
         }
+
         let mut counters = [0; RUN_PACKETS_MAX];
         let mut count = 0;
         let mut decrypted = self.written..self.written;
@@ -323,6 +327,7 @@ impl<Reject: FnMut(Rejected), Output: FnMut(Target, &[u8], usize)> Decryption<'_
         if count == 0 {
             return ControlFlow::Continue(());
         }
+
         let new = association.accept(first.lane, &counters[..count]);
         let step = self.bytes_each - OVERHEAD_BYTES;
         for (position, start) in decrypted.clone().step_by(step).enumerate() {
@@ -446,9 +451,11 @@ impl Route<'_> {
         if at_once == 0 {
             return Err(SendError::TooBig);
         }
+
         if bytes_each > PAYLOAD_BYTES_MIN {
             self.sent.large_packets.set();
         }
+
         let mut remaining = datagrams.each();
         while remaining.len() > 0 {
             let mut end = 0;
@@ -461,11 +468,13 @@ impl Route<'_> {
                 }
                 end = at + TAG_BYTES;
             }
+
             let packets = &mut buffer.0[..end];
             self.association
                 .encrypt(self.now, Lane::of_flow(flow), packets, bytes_each, frame_bytes)
                 .ok_or(SendError::NoKey)?;
             packets.chunks_mut(bytes_each).for_each(|packet| self.target.mark(packet));
+
             let mut slices = [IoSlice::new(&[]); DATAGRAMS_MAX];
             slices
                 .iter_mut()

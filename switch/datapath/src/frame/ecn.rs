@@ -55,16 +55,19 @@ impl Ecn {
             (_, Ecn::NotEct | Ecn::Ce) | (Ecn::NotEct | Ecn::Ect0, _) | (Ecn::Ect1, Ecn::Ect1) => return,
             (marked @ (Ecn::Ce | Ecn::Ect1), _) => marked as u8,
         };
+
         let Some((ethertype, at)) = ip_header(frame) else { return };
         if ethertype != ETHERTYPE_IPV4 {
             frame[at + 1] = frame[at + 1] & !0x30 | field << 4;
             return;
         }
+
         let word = |frame: &[u8], at: usize| u16::from_be_bytes([frame[at], frame[at + 1]]);
         let checksum_at = at + 10;
         if frame.len() < checksum_at + 2 {
             return;
         }
+
         let before = word(frame, at);
         let checksum = word(frame, checksum_at);
         frame[at + 1] = frame[at + 1] & !3 | field;

@@ -122,6 +122,7 @@ fn ipv6_headers(packet: &[u8]) -> Option<(u8, usize, bool)> {
     if header[0] >> 4 != 6 {
         return None;
     }
+
     let mut next = header[6];
     let mut at = IPV6_HEADER_BYTES;
     let mut is_routed = false;

@@ -56,6 +56,7 @@ impl<'a> Packet<'a> {
         let bytes = packet.get(..headers.packet_bytes(frame.bytes())).filter(|_| !frame.vnet().is_gso());
         // In a GSO packet, the length field may be zero or the length of one segment.
         let bytes = bytes.or_else(|| frame.vnet().is_gso().then_some(packet))?;
+
         let mut transport = bytes.get(headers.transport_at - headers.network_at..)?;
         let mut protocol = headers.protocol;
         let mut fragment = None;
@@ -65,6 +66,7 @@ impl<'a> Packet<'a> {
             let header = bytes.first_chunk::<IPV6_HEADER_BYTES>()?;
             let address = |at: usize| Some(Ipv6Addr::from(*header.get(at..)?.first_chunk::<16>()?));
             (source, destination, hops) = (address(8)?.into(), address(24)?.into(), header[7]);
+
             if protocol == PROTOCOL_FRAGMENT {
                 // RFC 8200 section 4.5.
                 let (extension, rest) = transport.split_first_chunk::<8>()?;
@@ -80,8 +82,10 @@ impl<'a> Packet<'a> {
             if !is_intact || has_source_route(&bytes[IPV4_HEADER_BYTES_MIN..options_end]) {
                 return None;
             }
+
             let address = |at: usize| Some(Ipv4Addr::from(*header.get(at..)?.first_chunk::<4>()?));
             (source, destination, hops) = (address(12)?.into(), address(16)?.into(), header[8]);
+
             let place = u16::from_be_bytes([header[6], header[7]]);
             let offset = usize::from(place & 0x1fff) * 8;
             let more = place & 0x2000 != 0;
@@ -91,6 +95,7 @@ impl<'a> Packet<'a> {
                 fragment = Some(Fragment { id, offset, more });
             }
         }
+
         Some(Packet {
             mac: frame.ethernet().source(),
             source,
@@ -130,6 +135,7 @@ impl<'a> Packet<'a> {
             Envelope { gateway: container, container: gateway, source: destination, destination: source };
         let transport_at = ends.transport_at();
         ends.write(room, protocol, hops, transport_bytes);
+
         let room = &room[..transport_at + transport_bytes];
         Packet {
             mac: container,
@@ -165,6 +171,7 @@ fn has_source_route(mut options: &[u8]) -> bool {
     const NO_OPERATION: u8 = 1;
     const LOOSE: u8 = 131;
     const STRICT: u8 = 137;
+
     loop {
         options = match options {
             [] | [END, ..] => return false,
@@ -227,6 +234,7 @@ impl Envelope {
         ethernet[6..12].copy_from_slice(&self.gateway.0);
         let (header, ip) = ethernet.split_at_mut(ethernet::HEADER_BYTES);
         ip.fill(0);
+
         match (self.source, self.destination) {
             (IpAddr::V4(source), IpAddr::V4(destination)) => {
                 header[12..].copy_from_slice(&ethernet::ETHERTYPE_IPV4.to_be_bytes());
@@ -246,6 +254,7 @@ impl Envelope {
                     IpAddr::V4(ip) => ip.to_ipv6_mapped().octets(),
                     IpAddr::V6(ip) => ip.octets(),
                 };
+
                 header[12..].copy_from_slice(&ethernet::ETHERTYPE_IPV6.to_be_bytes());
                 ip[0] = 0x60;
                 ip[4..6].copy_from_slice(&(transport_bytes as u16).to_be_bytes());

@@ -37,6 +37,7 @@ fn packet(f: &mut Formatter<'_>, frame: &[u8], headers: &Headers) -> fmt::Result
     let [from, to] = headers.ends(frame);
     let message = frame.get(headers.transport_at..).unwrap_or_default();
     let port = |at: usize| Some(u16::from_be_bytes([*message.get(at)?, *message.get(at + 1)?]));
+
     let name = match headers.protocol {
         _ if headers.is_fragment(frame) => return write!(f, "fragment from {from} to {to}"),
         PROTOCOL_TCP => "TCP",
@@ -44,12 +45,14 @@ fn packet(f: &mut Formatter<'_>, frame: &[u8], headers: &Headers) -> fmt::Result
         PROTOCOL_ICMP | PROTOCOL_ICMPV6 => return icmp(f, message, from, to),
         other => return write!(f, "IP protocol {other} from {from} to {to}"),
     };
+
     let (Some(source), Some(destination)) = (port(0), port(2)) else {
         return write!(f, "{name} from {from} to {to}");
     };
     let from = at(from, source);
     let to = at(to, destination);
     write!(f, "{name} from {from} to {to}")?;
+
     match message.get(13).filter(|_| headers.protocol == PROTOCOL_TCP) {
         Some(flags) => write!(f, "{}", Flags(*flags)),
         None => Ok(()),

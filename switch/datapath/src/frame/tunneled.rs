@@ -50,6 +50,7 @@ pub fn restore(raw: &[u8], restored: &mut Vec<u8>) -> Option<(Option<Vni>, IpAdd
     if prefix[..2] != ETHERTYPE.to_be_bytes() {
         return None;
     }
+
     let word = |at: usize| {
         prefix[ORIGIN_AT - ETHERTYPE_AT + at..].first_chunk().map(|word| u32::from_ne_bytes(*word))
     };
@@ -57,6 +58,7 @@ pub fn restore(raw: &[u8], restored: &mut Vec<u8>) -> Option<(Option<Vni>, IpAdd
         0 => IpAddr::V4(Ipv4Addr::from(word(4)?)),
         _ => IpAddr::V6(Ipv6Addr::from(*prefix[ORIGIN_AT - ETHERTYPE_AT + 4..].first_chunk::<16>()?)),
     };
+
     let (addresses, packet) = inner.split_at_checked(ETHERTYPE_AT)?;
     restored.clear();
     restored.extend(without_prefix(*vnet));

@@ -72,6 +72,7 @@ pub fn reach(
     if egress.is_off {
         return Err(DropReason::EgressOff);
     }
+
     let is_gateway = network.gateway.is_some_and(|gateway| gateway.has(destination));
     let address = if is_gateway {
         let address = outside.stand_in(destination, egress.loopback)?;
@@ -87,6 +88,7 @@ pub fn reach(
         }
         destination
     };
+
     outside.check_rules(egress, destination, service)?;
     match &egress.allow {
         Some(allow) if !allow.contains(destination) && !allow.contains(address) => {
@@ -185,9 +187,11 @@ fn embedded(ip: Ipv6Addr) -> [Option<Ipv4Addr>; 4] {
         Some(Ipv4Addr::from(places.map(|place| octets[place]))).filter(|ip| ip.octets()[0] != 0)
     };
     const LAST: [usize; 4] = [12, 13, 14, 15];
+
     // ISATAP (RFC 5214 section 6.1) embeds the address in the interface ID, under any prefix.
     let isatap = matches!(octets[8..12], [0 | 2, 0, 0x5e, 0xfe]);
     let isatap = if isatap { at(LAST) } else { None };
+
     match ip.segments() {
         // NAT64 (RFC 6052 section 2.1).
         [0x64, 0xff9b, 0, 0, 0, 0, ..] => [at(LAST), None, None, None],

@@ -93,15 +93,18 @@ impl Reassembler {
             }
             Some(fragment) => fragment,
         };
+
         let &Packet { source, destination, protocol, .. } = packet;
         let key = PacketKey { port, source, destination, protocol, id: fragment.id };
         let slot = self.slot(key, now);
         let ends =
             Envelope { gateway: packet.mac, container: packet.mac, source: destination, destination: source };
+
         let incomplete = &mut self.packets[slot];
         if incomplete.key != Some(key) {
             incomplete.begin(key, packet.mac, now);
         }
+
         let payload_at = ends.transport_at();
         if incomplete.is_void || !incomplete.add(payload_at, fragment, packet.transport) {
             incomplete.is_void = true;
@@ -110,6 +113,7 @@ impl Reassembler {
         if fragment.offset == 0 {
             incomplete.hops = packet.hops;
         }
+
         let is_whole = |total: &usize| matches!(&incomplete.runs[..], [run] if *run == (0..*total));
         let Some(total_bytes) = incomplete.total_bytes.filter(is_whole) else { return Ok(None) };
         incomplete.key = None;
@@ -125,9 +129,11 @@ impl Reassembler {
                 packet.key = None;
             }
         }
+
         if let Some(known) = packets.iter().position(|packet| packet.key == Some(key)) {
             return known;
         }
+
         let is_own = |packet: &Incomplete| packet.key.is_some_and(|other| other.port == key.port);
         let oldest = |of: &dyn Fn(&Incomplete) -> bool| {
             let candidates = packets.iter().enumerate().filter(|(_, packet)| of(packet));
@@ -138,6 +144,7 @@ impl Reassembler {
         {
             return own;
         }
+
         if let Some(unused) = packets.iter().position(|packet| packet.key.is_none()) {
             return unused;
         }
@@ -146,6 +153,7 @@ impl Reassembler {
         {
             return oldest;
         }
+
         packets.push(Incomplete {
             key: None,
             began: now,
@@ -183,6 +191,7 @@ impl Incomplete {
         if payload.is_empty() || end > bytes_max || fragment.more && !payload.len().is_multiple_of(8) {
             return false;
         }
+
         let end_known = self.runs.last().map_or(0, |run| run.end);
         match (self.total_bytes, fragment.more) {
             (Some(total), true) if end > total => return false,
@@ -191,6 +200,7 @@ impl Incomplete {
             (None, false) => self.total_bytes = Some(end),
             _ => {}
         }
+
         // Find the first range that ends at or after the start of this fragment.
         let first = self.runs.partition_point(|run| run.end < start);
         let overlapped = self.runs[first..].iter().find(|run| run.start < end && start < run.end);
@@ -198,6 +208,7 @@ impl Incomplete {
             let is_inside = run.start <= start && end <= run.end;
             return is_inside && self.bytes[payload_at + start..payload_at + end] == *payload;
         }
+
         let mut merged = start..end;
         let mut next = first;
         if let Some(run) = self.runs.get(next).filter(|run| run.end == start) {
@@ -207,6 +218,7 @@ impl Incomplete {
             (merged.end, next) = (run.end, next + 1);
         }
         self.runs.splice(first..next, [merged]);
+
         if self.bytes.len() < payload_at + end {
             self.bytes.resize(payload_at + end, 0);
         }
@@ -243,6 +255,7 @@ pub fn split_udp(
     let packet = Packet::parse(frame).filter(|packet| packet.protocol == PROTOCOL_UDP)?;
     let Packet { mac, source, destination, .. } = packet;
     let ends = Envelope { gateway: mac, container: frame.ethernet().destination(), source, destination };
+
     let mut raw = [0; HEADERS_MAX + FRAGMENT_BYTES_MAX];
     let mut split = |whole: Fragment, header: &[u8], payload: &[u8]| {
         for (part, range) in parts(&ends, header.len() + payload.len(), mtu.min(FRAGMENT_BYTES_MAX), whole.id)
@@ -260,10 +273,12 @@ pub fn split_udp(
             Frame::parse(&raw[..end]).iter().for_each(&mut emit);
         }
     };
+
     if let Some(fragment) = packet.fragment {
         let is_valid = fragment.offset + packet.transport.len() <= usize::from(u16::MAX);
         return is_valid.then(|| split(fragment, &[], packet.transport));
     }
+
     let datagram = Datagram::parse(&packet)?;
     let ports = Ports { source: datagram.source, destination: datagram.destination };
     for payload in datagram.payload.chunks(packet.segment_bytes.map_or(usize::MAX, usize::from).max(1)) {
@@ -291,11 +306,13 @@ pub fn write_headers(
         extension[4..8].copy_from_slice(&fragment.id.to_be_bytes());
         return payload_at + EXTENSION_BYTES;
     }
+
     ends.write(room, protocol, HOPS, payload_bytes);
     let ip = &mut room[vnet_hdr::HEADER_BYTES + ethernet::HEADER_BYTES..payload_at];
     ip[4..6].copy_from_slice(&(fragment.id as u16).to_be_bytes());
     let place = u16::from(fragment.more) << 13 | (fragment.offset / 8) as u16;
     ip[6..8].copy_from_slice(&place.to_be_bytes());
+
     ip[10..12].fill(0);
     let checksum = Sum::default().bytes(ip).checksum();
     ip[10..12].copy_from_slice(&checksum.to_be_bytes());

@@ -120,6 +120,7 @@ fn parse<'t, 'f>(
     if packet.mac != client.port.mac || packet.fragment.is_some() || packet.segment_bytes.is_some() {
         return None;
     }
+
     let &[kind, _, high, low] = packet.transport.first_chunk()?;
     let is_dhcp = |port| u16::from_be_bytes([high, low]) == port && !client.network.servers.dhcp;
     let request = match (packet.protocol, packet.destination) {
@@ -187,6 +188,7 @@ impl<'t> Client<'t> {
                 prefix: subnet.network(),
             }),
         });
+
         // The unicast MAC address keeps the advertisement from hosts that are bridged behind the guest (RFC 6085).
         emit_icmpv6(&self.link_local_gateway(), self.port.mac, ALL_NODES, NDISC_HOP_LIMIT, &message, reply)
     }

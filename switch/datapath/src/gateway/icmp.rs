@@ -148,6 +148,7 @@ fn may_be_answered(packet: &Packet<'_>) -> bool {
         }
         _ => false,
     };
+
     let is_first = packet.fragment.is_none_or(|fragment| fragment.offset == 0);
     let is_query = match (packet.protocol, packet.transport.first()) {
         // Echo and the other query types of RFC 792 and RFC 950.
@@ -156,6 +157,7 @@ fn may_be_answered(packet: &Packet<'_>) -> bool {
         (PROTOCOL_ICMPV6, kind) => matches!(kind, Some(128..=136 | 138..)),
         _ => true,
     };
+
     has_one_end_each && is_first && is_query
 }
 

@@ -94,6 +94,7 @@ pub fn is_transit(gateway: &Gateway, frame: &Frame<'_>) -> bool {
     let (_, destination) = addresses.split_at(addresses.len() / 2);
     let is_own = gateway.ipv4.is_some_and(|ip| ip.octets() == destination)
         || gateway.ipv6.is_some_and(|ip| ip.octets() == destination);
+
     let port = || frame.bytes().get(headers.transport_at + 2..headers.transport_at + 4);
     let is_question = match headers.protocol {
         PROTOCOL_TCP => false,
@@ -107,6 +108,7 @@ pub fn is_transit(gateway: &Gateway, frame: &Frame<'_>) -> bool {
     };
     // Fragments need reassembly, which the NAT gateway performs.
     let is_question = is_question && !headers.is_fragment(frame.bytes());
+
     // IPv6 multicast is neighbor discovery, and link-local addresses are never routed.
     let is_local = matches!(destination, [0xff, ..] | [0xfe, 0x80..=0xbf, ..]) && headers.is_ipv6;
     !(is_own && is_question || is_local)
@@ -128,6 +130,7 @@ fn answer_arp(gateway: &Gateway, frame: &Frame<'_>, reply: &mut [u8]) -> Option<
     if target_protocol_addr != ip || !source_hardware_addr.is_unicast() {
         return None;
     }
+
     let answer = ArpRepr::EthernetIpv4 {
         operation: ArpOperation::Reply,
         source_hardware_addr: hardware(gateway.mac),
@@ -179,6 +182,7 @@ fn echo_ipv4(
         payload_len: echo.buffer_len(),
         hop_limit: ECHO_HOP_LIMIT,
     };
+
     let bytes = header.buffer_len() + echo.buffer_len();
     let to = frame.ethernet().source();
     let (payload, total) = begin(reply, gateway.mac, to, EthernetProtocol::Ipv4, bytes)?;
@@ -196,11 +200,13 @@ fn answer_ipv6(gateway: &Gateway, frame: &Frame<'_>, reply: &mut [u8]) -> Option
     if header.src_addr == ip || header.src_addr.is_multicast() || !is_icmp {
         return None;
     }
+
     let payload_at = ethernet::HEADER_BYTES + header.buffer_len();
     let mut verify = ChecksumCapabilities::default();
     verify.icmpv6 = checksum_to_verify(frame, payload_at, ICMP_CHECKSUM_AT)?;
     let message = Icmpv6Packet::new_checked(packet.payload()).ok()?;
     let request = Icmpv6Repr::parse(&header.src_addr, &header.dst_addr, &message, &verify).ok()?;
+
     match request {
         Icmpv6Repr::EchoRequest { ident, seq_no, data } => {
             let is_for_us = frame.ethernet().destination() == gateway.mac && header.dst_addr == ip;

@@ -81,10 +81,12 @@ impl Ports {
         let bytes = UDP_HEADER_BYTES + payload_bytes;
         let end = transport_at + UDP_HEADER_BYTES;
         ends.write(room, PROTOCOL_UDP, HOPS, bytes);
+
         let mut header = self.unsummed(bytes);
         let partial = ends.pseudo_header(PROTOCOL_UDP, bytes).folded();
         header[UDP_CHECKSUM_AT.into()..].copy_from_slice(&partial.to_be_bytes());
         room[transport_at..end].copy_from_slice(&header);
+
         let vnet = VnetHdr {
             flags: F_NEEDS_CSUM,
             gso_type: if segment_bytes.is_some() { GSO_UDP_L4 } else { vnet_hdr::GSO_NONE },

@@ -37,6 +37,7 @@ impl Codel {
         if now < *self.first_above_time.get_or_insert(now + interval) {
             return false;
         }
+
         let last_drop = match self.drop_next {
             Some(next) if self.is_dropping && now < next => return false,
             Some(next) if self.is_dropping => {
@@ -51,6 +52,7 @@ impl Codel {
                 now
             }
         };
+
         self.drop_next = Some(last_drop + interval.div_f64(f64::from(self.count).sqrt()));
         true
     }

@@ -229,12 +229,14 @@ impl ImpairmentQueue {
             self.restart_transmission(now);
         }
         self.update_settings(now);
+
         let longest = Duration::from_micros(self.settings.delay_us + self.settings.jitter_us);
         let shorten =
             |frame: Held| Held { release_at: frame.release_at.min(frame.since + longest).max(now), ..frame };
         self.delayed = std::mem::take(&mut self.delayed).into_iter().map(shorten).collect();
         self.last_release = self.delayed.iter().map(|frame| frame.release_at).max().unwrap_or(now);
         self.advance(now);
+
         while let Some(last) = self.queue.pop_back() {
             self.queue_bytes -= last.bytes();
             if self.has_room(last.bytes()) {
@@ -284,6 +286,7 @@ impl ImpairmentQueue {
             self.stats.overflowed += 1;
             return Err(DropReason::ImpairQueue);
         };
+
         self.stats.corrupted += u64::from(chance.corrupt(&self.settings, self.store.get(&slot)));
         // A frame that joins a queue would have waited anyway.
         let is_read_late = self.queue.is_empty() && self.behind_since.is_some_and(|since| now > since + LATE);
@@ -300,6 +303,7 @@ impl ImpairmentQueue {
         self.entered += 1;
         self.queue_bytes += frame.bytes();
         self.queue.push_back(frame);
+
         self.dequeue(now);
         self.advance(now);
         Ok(())
@@ -394,6 +398,7 @@ impl ImpairmentQueue {
                 }
                 self.stats.codel_marked += 1;
             }
+
             self.transmit(frame, now);
         }
     }
@@ -430,10 +435,12 @@ impl ImpairmentQueue {
         if self.due.is_empty() {
             self.advance(now);
         }
+
         let (frame, outcome) = self.due.pop_front()?;
         if outcome.is_ok() {
             self.count_released(&frame, now);
         }
+
         let passed = pass(self.store.get(&frame.slot), outcome);
         self.store.remove(frame.slot, memory);
         if self.store.is_empty() {

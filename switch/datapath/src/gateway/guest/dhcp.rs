@@ -28,11 +28,13 @@ pub(super) fn answer(client: &Client<'_>, request: &[u8], reply: &mut [u8]) -> O
     let flags = &header[10..12];
     let relay = &header[24..28];
     let mac = &header[28..34];
+
     let is_valid = header.starts_with(&BOOT_REQUEST) && header.ends_with(&MAGIC_COOKIE);
     let is_for_other_server = find(options, SERVER_ID).is_some_and(|id| id != server.octets());
     if !is_valid || is_for_other_server || relay != [0; 4] || mac != client.port.mac.0 {
         return None;
     }
+
     let none = Ipv4Addr::UNSPECIFIED;
     let current = Ipv4Addr::from(*header[12..].first_chunk::<4>()?);
     // A client that renews its lease has no option for the requested address (RFC 2131 section 4.3.2).
@@ -58,6 +60,7 @@ pub(super) fn answer(client: &Client<'_>, request: &[u8], reply: &mut [u8]) -> O
     if kind != NAK {
         writer.settings(client, address, server)?;
     }
+
     let mut message = writer.message;
     message.put(&[&[END]])?;
     message.length = message.length.max(MESSAGE_BYTES_MIN);
@@ -99,6 +102,7 @@ impl Writer {
     fn settings(&mut self, client: &Client<'_>, address: Ipv4Addr, gateway: Ipv4Addr) -> Option<()> {
         let IpNet::V4(subnet) = client.subnet(address.into())? else { return None };
         let default_route = client.guest.has_default_ipv4.then_some((Ipv4Net::default(), gateway));
+
         self.option(SUBNET_MASK, &subnet.netmask().octets());
         if default_route.is_some() {
             self.option(ROUTER, &gateway.octets());
@@ -107,6 +111,7 @@ impl Writer {
         self.option(INTERFACE_MTU, &u16::try_from(client.port.mtu).unwrap_or(u16::MAX).to_be_bytes());
         self.option(HOST_NAME, client.guest.host_name.as_bytes());
         self.option(DOMAIN_NAME, client.network.names.network.as_bytes());
+
         let routes = client.network.routes.iter().filter_map(|route| match *route {
             (IpNet::V4(prefix), IpAddr::V4(router)) if router != address => Some((prefix, router)),
             _ => None,
@@ -152,6 +157,7 @@ type Route = (Ipv4Net, Ipv4Addr);
 /// clients that parse the options separately.
 fn write_routes(area: &mut [u8], routes: &mut Peekable<impl Iterator<Item = Route>>) -> usize {
     let significant = |prefix: &Ipv4Net| usize::from(prefix.prefix_len().div_ceil(8));
+
     area.fill(0);
     let mut length = 0;
     while let [code, size, rest @ ..] = &mut area[length..] {
@@ -169,6 +175,7 @@ fn write_routes(area: &mut [u8], routes: &mut Peekable<impl Iterator<Item = Rout
         if value.length == 0 {
             break;
         }
+
         (*code, *size) = (CLASSLESS_ROUTES, value.length as u8);
         rest[..value.length].copy_from_slice(&value.bytes[..value.length]);
         length += 2 + value.length;

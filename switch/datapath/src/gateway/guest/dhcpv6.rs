@@ -57,6 +57,7 @@ pub(super) fn answer(client: &Client<'_>, from: IpAddr, request: &[u8], reply: &
     let [a, b, c, d, e, f] = client.gateway.mac.0;
     // A DUID that consists of an Ethernet address (RFC 8415 section 11.4).
     let server_id = [0, 3, 0, 1, a, b, c, d, e, f];
+
     // RFC 8415 section 16.
     let is_valid = match kind {
         SOLICIT | CONFIRM | REBIND => find(CLIENT_ID).is_some() && find(SERVER_ID).is_none(),
@@ -75,12 +76,14 @@ pub(super) fn answer(client: &Client<'_>, from: IpAddr, request: &[u8], reply: &
     if let Some(id) = find(CLIENT_ID) {
         option(&mut message, CLIENT_ID, &[id])?;
     }
+
     if is_offer {
         // The highest preference makes the client accept at once, instead of waiting for other servers.
         option(&mut message, PREFERENCE, &[&[u8::MAX]])?;
     } else if kind == SOLICIT {
         option(&mut message, RAPID_COMMIT, &[])?;
     }
+
     match kind {
         RELEASE | DECLINE => status(&mut message, SUCCESS)?,
         CONFIRM => {
@@ -95,6 +98,7 @@ pub(super) fn answer(client: &Client<'_>, from: IpAddr, request: &[u8], reply: &
             names(&mut message, client, find(CLIENT_FQDN).and_then(|value| value.first().copied()))?;
         }
     }
+
     client.send(client.link_local().into(), from, PORTS, &message, reply)
 }
 
@@ -108,6 +112,7 @@ fn associations(message: &mut Message, options: &[u8], address: Ipv6Addr, is_ren
                 message.put(&[id, &[0; 8]])?;
                 return status(message, if code == IA_NA { NO_ADDRESSES } else { NO_PREFIXES });
             };
+
             let [renew, rebind, lifetime] = [LEASE_S / 2, LEASE_S * 4 / 5, LEASE_S].map(u32::to_be_bytes);
             message.put(&[id, &renew, &rebind])?;
             option(message, IA_ADDRESS, &[&address.octets(), &lifetime, &lifetime])?;
@@ -123,6 +128,7 @@ fn associations(message: &mut Message, options: &[u8], address: Ipv6Addr, is_ren
 /// guest's name (RFC 4704).
 fn names(message: &mut Message, client: &Client<'_>, fqdn_flags: Option<u8>) -> Option<()> {
     option(message, DNS_SERVERS, &[&client.gateway.ipv6?.octets()])?;
+
     let host = &*client.guest.host_name;
     let domain = &*client.network.names.network;
     let is_dns_name = |name: &str| name.split('.').all(|label| (1..=LABEL_BYTES_MAX).contains(&label.len()));
@@ -130,6 +136,7 @@ fn names(message: &mut Message, client: &Client<'_>, fqdn_flags: Option<u8>) -> 
         let mut labels = parts.iter().flat_map(|part| part.split('.')).chain([""]);
         labels.try_for_each(|label| message.put(&[&[label.len() as u8], label.as_bytes()]))
     };
+
     if is_dns_name(domain) {
         nested(message, DOMAIN_LIST, |message| put_name(message, &[domain]))?;
     }

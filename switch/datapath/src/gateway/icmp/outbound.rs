@@ -49,6 +49,7 @@ impl<'a> Quote<'a> {
         if error.protocol != icmp || !is_error(header[0], is_ipv6) || !is_whole {
             return None;
         }
+
         let (protocol, [source, destination], transport) = if is_ipv6 { ipv6(quoted) } else { ipv4(quoted) }?;
         let &[a, b, c, d, ..] = transport.first_chunk::<QUOTED_BYTES_MIN>()?;
         let is_valid = matches!(protocol, PROTOCOL_TCP | PROTOCOL_UDP) && source == error.destination;
@@ -100,12 +101,14 @@ impl<'a> ContainerError<'a> {
     pub fn parse(packet: &Packet<'a>) -> Option<ContainerError<'a>> {
         let quote = Quote::parse(packet)?;
         let is_ipv6 = packet.source.is_ipv6();
+
         // Only the ICMPv6 checksum includes a pseudo-header.
         let is_intact = if is_ipv6 {
             packet.is_intact()
         } else {
             packet.has_partial_checksum || Sum::default().bytes(packet.transport).is_intact()
         };
+
         let &[kind, code, _, _, a, b, c, d] = packet.transport.first_chunk()?;
         let problem = match (is_ipv6, kind, code) {
             (false, 3, 4) => Problem::TooBig { mtu: u32::from_be_bytes([0, 0, c, d]).max(MTU_MIN.0) },
@@ -132,11 +135,13 @@ impl<'a> ContainerError<'a> {
             Problem::TooBig { .. } => return None,
             _ => Problem::PortUnreachable,
         };
+
         let mut transport = [0; QUOTED_BYTES_MAX];
         let transport = &mut transport[..self.quote.transport.len().min(QUOTED_BYTES_MAX)];
         transport.copy_from_slice(&self.quote.transport[..transport.len()]);
         transport[..2].copy_from_slice(&remote.port().to_be_bytes());
         transport[2..4].copy_from_slice(&host.port().to_be_bytes());
+
         let reply =
             Envelope { gateway: NO_MAC, container: NO_MAC, source: host.ip(), destination: remote.ip() };
         let mut memory = [0; ROOM_BYTES];

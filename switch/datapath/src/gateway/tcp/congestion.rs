@@ -81,12 +81,14 @@ impl Congestion {
             self.epoch = None;
             return;
         }
+
         if self.is_in_slow_start() {
             // Once a queue builds up, grow at a quarter of the speed, as HyStart++ does (RFC 9406), so that less data is lost.
             let is_cautious = self.window >= HYSTART_WINDOW_MIN && round_trip.is_growing();
             self.window = (self.window + delivered / if is_cautious { 4.0 } else { 1.0 }).min(self.threshold);
             return;
         }
+
         if self.epoch.is_none() {
             self.plateau = self.plateau.max(self.window);
         }
@@ -94,6 +96,7 @@ impl Congestion {
         let plateau = self.plateau;
         let new = || Epoch { start: now, plateau_after: ((plateau - window) / C).cbrt(), reno: window };
         let epoch = self.epoch.get_or_insert_with(new);
+
         let seconds = (now.saturating_duration_since(epoch.start) + round_trip.smoothed()).as_secs_f64();
         let target = (plateau + C * (seconds - epoch.plateau_after).powi(3)).clamp(window, 1.5 * window);
         let share = (delivered / window).min(1.0);

@@ -112,6 +112,7 @@ impl Download {
         let edge_before = self.edge;
         let was_outstanding = self.is_outstanding();
         self.timer.packet_received();
+
         let (seq, acknowledged) = self.updated_by;
         if segment.seq.is_after(seq) || segment.seq == seq && !acknowledged.is_after(ack) {
             let scale = if segment.has(SYN) { 0 } else { self.scale };
@@ -120,6 +121,7 @@ impl Download {
             self.edge = ack + window;
             self.updated_by = (segment.seq, ack);
         }
+
         if ack.is_after(self.unacknowledged) || !segment.sack.as_slice().is_empty() {
             self.acknowledge(segment, now);
         } else if units == 0 && ack == self.unacknowledged && ack != self.sent && self.edge == edge_before {
@@ -129,6 +131,7 @@ impl Download {
                 self.repeat();
             }
         }
+
         if !was_outstanding && self.edge.is_after(edge_before) {
             // The window has opened, so stop any zero window probes.
             self.timer.reset();
@@ -141,15 +144,18 @@ impl Download {
         let outstanding = self.segments(self.sent.since(self.unacknowledged));
         let delivery =
             self.scoreboard.acknowledge(ack, segment.sack.as_slice(), self.timer.round_trip.min(), now);
+
         if let Some(round_trip) = delivery.round_trip {
             self.timer.measure(round_trip);
         }
         if let Some(congestion) = self.duplicate_sacks.take(segment, self.sent) {
             (self.congestion, self.recovery) = (congestion, None);
         }
+
         if self.recovery.is_none() || self.congestion.is_in_slow_start() {
             self.congestion.grow(self.segments(delivery.bytes), outstanding, &self.timer.round_trip, now);
         }
+
         if ack.is_after(self.unacknowledged) {
             (self.unacknowledged, self.duplicates) = (ack, 0);
             self.recovery = self.recovery.filter(|recovery| recovery.is_after(ack));
@@ -158,6 +164,7 @@ impl Download {
                 self.timer.start(now);
             }
         }
+
         self.detect_losses(now);
     }
 
@@ -194,6 +201,7 @@ impl Download {
         if self.scoreboard.deadline.is_some_and(|deadline| deadline <= now) {
             self.detect_losses(now);
         }
+
         if !self.timer.expire(now) {
             return;
         }
@@ -201,6 +209,7 @@ impl Download {
             self.owes_probe = true;
             return;
         }
+
         // A lost SYN says little about the path's capacity, so it does not reduce the congestion window.
         if !self.base.is_after(self.unacknowledged) {
             self.start_recovery();
@@ -240,6 +249,7 @@ impl Download {
         if self.is_at_end() || self.is_new() && !self.is_readable {
             return None;
         }
+
         let next = self.next();
         let mss = u32::from(self.mss);
         let room = self.room().min(COPY_BYTES_MAX);
@@ -247,10 +257,12 @@ impl Download {
         if room == 0 || room < mss && next != self.unacknowledged {
             return None;
         }
+
         let paced =
             self.congestion.pace(self.segments(self.scoreboard.in_flight), &self.timer.round_trip, now);
         self.paced_until = paced.err();
         let room = room.min(paced.ok()?.saturating_mul(mss));
+
         // Round down to full segments, so that only the last segment of the data is short.
         let bytes = if room > mss { room - room % mss } else { room };
         let lost = self.scoreboard.first_lost.map_or(u32::MAX, |(_, end)| end.since(next));

@@ -70,22 +70,26 @@ impl DuplicateSacks {
     /// before that recovery (RFC 3708).
     pub(super) fn take(&mut self, segment: &Segment, sent: Seq) -> Option<Congestion> {
         self.round_end = self.round_end.filter(|end| end.is_after(segment.ack));
+
         let (&(start, end), others) = segment.sack.as_slice().split_first()?;
         let is_inside =
             |(outer_start, outer_end): &(Seq, Seq)| !outer_start.is_after(start) && !end.is_after(*outer_end);
         if end.is_after(segment.ack) && !others.first().is_some_and(is_inside) {
             return None;
         }
+
         if self.round_end.is_none() {
             (self.widenings, self.recoveries_left) = (self.widenings.saturating_add(1), RECOVERIES);
             self.round_end = Some(sent);
         }
+
         let undo = self.undo.as_mut().filter(|undo| !undo.first.is_after(start))?;
         if !undo.ranges.iter().any(is_inside) {
             // The network has duplicated the data, so its reports prove nothing.
             self.undo = None;
             return None;
         }
+
         undo.needed_bytes = undo.needed_bytes.saturating_sub(end.since(start));
         self.undo.take_if(|undo| undo.needed_bytes == 0).map(|undo| undo.congestion)
     }

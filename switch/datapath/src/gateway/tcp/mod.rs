@@ -263,9 +263,11 @@ impl Machine {
             }
             return segment.refusal(payload_bytes).map_or(NOTHING, Taken::Refused);
         }
+
         if segment.has(RST) {
             return if is_answer { self.end(false, true) } else { NOTHING };
         }
+
         if segment.has(SYN) {
             self.active_at = now;
             self.upload = Upload::new(segment.seq + 1, segment.scale.is_some());
@@ -298,6 +300,7 @@ impl Machine {
         let units = segment.units(payload_bytes);
         let expected = self.upload.next;
         let edge = self.upload.edge.or_later(expected);
+
         // Detect a keepalive probe (RFC 9293 section 3.8.4), a window probe, or a retransmission of the last byte. Each triggers
         // a check that the remote peer is alive. The check is skipped if the socket is full, because a peer that has closed its
         // window is alive.
@@ -306,12 +309,14 @@ impl Machine {
         if is_probe {
             self.peer_liveness.probe(now);
         }
+
         if expected.is_after(segment.seq + units) || segment.seq.is_after(edge) {
             if !segment.has(RST) && !is_probe {
                 self.challenge(units > 0, now);
             }
             return NOTHING;
         }
+
         if segment.has(RST) {
             if segment.seq == expected {
                 if self.has_all() && self.state == TcpState::Established {
@@ -324,6 +329,7 @@ impl Machine {
             self.challenge(false, now);
             return NOTHING;
         }
+
         if segment.has(SYN) {
             if self.state == TcpState::SynReceived && segment.seq + 1 == expected {
                 self.download.repeat();
@@ -332,6 +338,7 @@ impl Machine {
             }
             return NOTHING;
         }
+
         if !segment.has(ACK) {
             return NOTHING;
         }
@@ -345,11 +352,13 @@ impl Machine {
             self.challenge(false, now);
             return NOTHING;
         }
+
         // The answer to a keepalive probe does not postpone the idle timeout.
         if units > 0 || !self.keepalive.as_ref().is_some_and(|keepalive| keepalive.is_probing(self.active_at))
         {
             self.active_at = now;
         }
+
         self.download.take(segment, units, now);
         let owed = self.upload.owes_ack;
         let new = self.upload.admit(segment, payload_bytes, parts);
@@ -493,6 +502,7 @@ impl Machine {
         if let Some(bytes) = self.download.discard() {
             return Action::Discard(bytes);
         }
+
         if self.upload.has_ended && !self.upload.is_held && !self.is_shut {
             self.is_shut = true;
             return Action::Shut;
@@ -505,25 +515,30 @@ impl Machine {
             };
             return if self.is_fin_acknowledged { Action::End { aborts: false } } else { Action::Close };
         }
+
         if let Some((offset, bytes)) = self.download.next_copy(now) {
             let segment = self.upload.acknowledge(self.download.next(), 0);
             return Action::Copy { segment, offset, bytes };
         }
+
         if self.is_broken && !self.download.is_outstanding() {
             // Data that does not fit in the container's window is dropped, as it would be on a direct connection that is reset.
             self.end(true, true);
             return self.next(now);
         }
+
         if self.download.owes_fin() {
             let fin = self.upload.acknowledge(self.download.next(), FIN);
             self.fin_sent(now);
             return Action::Write(fin);
         }
+
         if std::mem::take(&mut self.download.owes_probe) {
             // Use a sequence number that the container has already acknowledged, so that it replies with its current window.
             let seq = Seq(self.download.unacknowledged.0.wrapping_sub(1));
             return Action::Write(self.upload.acknowledge(seq, 0));
         }
+
         self.download.wait(now);
         if let Some(check) = self.peer_liveness.next(now) {
             return Action::CheckPeer(check);
@@ -552,11 +567,13 @@ impl Machine {
         } else {
             segment.flags |= PSH;
         }
+
         self.upload.ack_sent();
         self.download.advance(bytes as u32, now);
         if !is_all {
             return;
         }
+
         segment.flags |= PSH;
         if !self.is_final && !self.is_broken {
             self.download.is_readable = false;
@@ -624,6 +641,7 @@ impl Machine {
                     self.keepalive = Some(Keepalive { probed_at: Some(now) });
                     self.download.owes_probe = true;
                 }
+
                 let timeouts_max =
                     if self.state == TcpState::Established { TIMEOUTS_MAX } else { SYN_TIMEOUTS_MAX };
                 if self.download.timer.timeouts > timeouts_max

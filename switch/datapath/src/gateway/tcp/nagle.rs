@@ -64,6 +64,7 @@ impl NagleDetector {
     pub(super) fn send(&mut self, is_small: bool, now: Instant) -> bool {
         self.was_idle |= now.saturating_duration_since(self.at) >= IDLE;
         self.at = now;
+
         if !is_small {
             if self.habit != WriteHabit::SendsOn && self.last == SmallPiece::Withheld {
                 // The ACK for this data also acknowledges the last byte of the previous write, whose ACK was withheld.
@@ -71,6 +72,7 @@ impl NagleDetector {
             }
             return self.habit == WriteHabit::SendsOn;
         }
+
         let was_idle = std::mem::take(&mut self.was_idle);
         match self.last {
             SmallPiece::Withheld => self.habit = WriteHabit::SendsOn,
@@ -78,6 +80,7 @@ impl NagleDetector {
             SmallPiece::None | SmallPiece::Acknowledged | SmallPiece::Confirmed => {}
         }
         self.is_several = self.last != SmallPiece::None;
+
         let withholds = match self.habit {
             WriteHabit::Unknown(requests) => !self.is_several && (requests >= REQUESTS || was_idle),
             WriteHabit::SendsOn => true,

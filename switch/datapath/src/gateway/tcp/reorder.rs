@@ -75,6 +75,7 @@ impl ReorderQueue {
         if !has_content || !is_in_window || self.bytes + payload.len() + SEGMENT_BYTES > BYTES_MAX {
             return false;
         }
+
         self.arrivals += 1;
         let arrival = self.arrivals;
         let is_full = self.segments.len() == SEGMENTS_MAX;
@@ -102,6 +103,7 @@ impl ReorderQueue {
                 self.bytes += payload.len() + SEGMENT_BYTES;
             }
         }
+
         let since = *self.since.get_or_insert(now);
         self.is_reported |= now.saturating_duration_since(since) >= TIMEOUT;
         !self.is_reported
@@ -126,6 +128,7 @@ impl ReorderQueue {
         if !self.is_reported {
             return blocks;
         }
+
         let range = |queued: &QueuedSegment| (queued.segment.seq, queued.end(), queued.arrival);
         let mut ranges: Vec<(Seq, Seq, u64)> = self.segments.iter().map(range).collect();
         ranges.dedup_by(|(start, end, arrival), merged| {
@@ -135,6 +138,7 @@ impl ReorderQueue {
             }
             touches
         });
+
         // A range whose gap has just been filled is about to be acknowledged in full.
         ranges.retain(|(start, ..)| start.is_after(expected));
         ranges.sort_unstable_by_key(|(.., arrival)| Reverse(*arrival));

@@ -80,6 +80,7 @@ impl Scoreboard {
             let after = self.split(end);
             self.spans.drain(index..after);
         }
+
         let latest = self.transmissions;
         let is_crowded = self.spans.len() >= self.spans_max() / 2;
         let continues = |span: &&mut Span| {
@@ -97,6 +98,7 @@ impl Scoreboard {
             self.spans
                 .insert(index, Span { start, end, status, sent_at: now, transmission, is_retransmitted });
         }
+
         self.summarize();
     }
 
@@ -110,6 +112,7 @@ impl Scoreboard {
     ) -> Delivery {
         let mut delivery = Delivery::default();
         let Some(first) = self.spans.first().map(|span| span.start) else { return delivery };
+
         let mut is_ambiguous = false;
         let outstanding = self.outstanding();
         for (number, (start, end)) in [(first, ack)].iter().chain(blocks).enumerate() {
@@ -117,6 +120,7 @@ impl Scoreboard {
             if !is_valid || number > 0 && self.spans.len() >= self.spans_max() {
                 continue;
             }
+
             let range = self.split(*start)..self.split(*end);
             for span in self.spans[range].iter_mut().filter(|span| span.status != Status::Sacked) {
                 delivery.bytes += span.bytes();
@@ -132,6 +136,7 @@ impl Scoreboard {
                 span.status = Status::Sacked;
             }
         }
+
         let acknowledged = self.split(ack);
         self.spans.drain(..acknowledged);
         if self.spans.capacity() > 4 * self.spans.len() + SPANS_MIN {
@@ -157,6 +162,7 @@ impl Scoreboard {
                 }
             }
         }
+
         self.summarize();
         has_lost
     }

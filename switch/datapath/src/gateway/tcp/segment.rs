@@ -121,6 +121,7 @@ impl Segment {
             window: u16::from_be_bytes([header[14], header[15]]),
             ..Segment::default()
         };
+
         while let Ok((rest, option)) = TcpOption::parse(options) {
             options = rest;
             match option {
@@ -246,10 +247,12 @@ impl TcpAddresses {
         let transport_at = self.envelope.transport_at();
         let transport_bytes = header_bytes + payload_bytes;
         self.envelope.write(room, PROTOCOL_TCP, HOPS, transport_bytes);
+
         let header = &mut room[transport_at..transport_at + header_bytes];
         let checksum = self.envelope.pseudo_header(PROTOCOL_TCP, transport_bytes).folded();
         let checksum_at = usize::from(TCP_CHECKSUM_AT);
         header[checksum_at..checksum_at + 2].copy_from_slice(&checksum.to_be_bytes());
+
         let csum_start = transport_at - vnet_hdr::HEADER_BYTES;
         let are_several = payload_bytes > usize::from(mss);
         let vnet = VnetHdr {

@@ -88,11 +88,13 @@ impl Upload {
             self.report_gap(parts);
             return 0..0;
         }
+
         self.owes_ack = true;
         let fin = segment.seq + payload_bytes as u32;
         if segment.has(FIN) && self.fin.is_none() && !self.next.is_after(fin) {
             self.fin = Some(fin);
         }
+
         let end = self.fin.filter(|fin| self.edge.is_after(*fin)).unwrap_or(self.edge);
         let known = (self.next.since(segment.seq) as usize).min(payload_bytes);
         let room = end.since(self.next) as usize;
