@@ -37,11 +37,13 @@ impl ProbeLog {
                 sources.remove(&any);
             }
         }
+
         let log = sources.entry(received.from).or_default();
         if let Some(known) = log.iter_mut().find(|known| known.probe == received.probe) {
             known.frame_bytes = known.frame_bytes.max(received.frame_bytes);
             return;
         }
+
         if log.len() == PER_SOURCE_MAX {
             log.pop_front();
         }

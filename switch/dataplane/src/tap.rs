@@ -329,6 +329,7 @@ fn attach_all(
     if !(is_multi_queue && wants_several) {
         return Ok((Arc::clone(&first), vec![first]));
     }
+
     let setup = |source| TapError::Setup { name: name.into(), source };
     let own_user = nix::unistd::geteuid().as_raw();
     tun::set_owner(&first, OWNER).or_else(|_| tun::set_owner(&first, own_user)).map_err(setup)?;
@@ -349,10 +350,12 @@ fn attach(
         .custom_flags(libc::O_NONBLOCK)
         .open(DEVICE)
         .map_err(TapError::Device)?;
+
     let supported = tun::features(&file).map_err(TapError::Device)?;
     if supported as libc::c_int & FLAGS != FLAGS {
         return Err(TapError::Unsupported);
     }
+
     let flags = if config.is_down { FLAGS | libc::IFF_NO_CARRIER } else { FLAGS };
     let flags = if is_multi_queue { flags | libc::IFF_MULTI_QUEUE } else { flags };
     let Err(source) = set_iff_when_released(file.as_fd(), wire_name, flags, config.timeout) else {

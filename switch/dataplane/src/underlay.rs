@@ -159,12 +159,14 @@ impl Underlay {
         if config.receivers > 0 {
             refuse_shared_port(&config)?;
         }
+
         let mut ports = SOURCE_PORTS;
         let receivers = (0..config.receivers).map(|_| open_receiver(&config));
         let (receivers, coalescing): (Vec<Receiver>, Vec<bool>) =
             receivers.collect::<Result<Vec<_>, _>>()?.into_iter().unzip();
         let senders: Box<[OwnedFd]> =
             (0..config.sockets.get()).map(|_| open_sender(&config, &mut ports)).collect::<Result<_, _>>()?;
+
         Ok(Underlay {
             has_gso: config.gso && senders.iter().all(udp::can_segment),
             has_gro: coalescing.iter().all(|&coalesces| coalesces),
@@ -225,9 +227,11 @@ impl Underlay {
             let datagrams = if result.is_ok() { count } else { 0 };
             Sent { datagrams, error: result.err(), how }
         };
+
         if count == 1 {
             return all_or_none(udp::send_as(socket, ecn as u8, to, datagrams.slices(), None), How::OneByOne);
         }
+
         let mut how = How::OneByOne;
         if self.may_segment(pause) {
             // A datagram is at most 65,507 bytes, so the cast is safe.
@@ -238,6 +242,7 @@ impl Underlay {
             }
             how = How::Refused;
         }
+
         let (datagrams, error) = send_one_by_one(socket, ecn, to, datagrams);
         if how == How::Refused && error.is_none() {
             pause.store(PAUSE_SENDS, Ordering::Relaxed);

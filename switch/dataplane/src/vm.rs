@@ -207,6 +207,7 @@ impl VmDevice {
         if let Socket::Listen(listener) = &socket {
             listener.set_nonblocking(true)?;
         }
+
         let event = || EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK);
         let shared = Arc::new(Shared {
             from_guest: Mutex::default(),
@@ -222,6 +223,7 @@ impl VmDevice {
         });
         shared.epoll.add(&shared.wake_worker, readable())?;
         let descriptor = Arc::new(shared.epoll.0.try_clone()?);
+
         let (is_running, stopped) = mpsc::channel();
         let for_thread = Arc::clone(&shared);
         thread::Builder::new().name("vswitch-vm".into()).spawn(move || {
@@ -267,6 +269,7 @@ impl VmDevice {
             burst.clear();
             return Readiness::Drained;
         };
+
         if !self.shared.has_seen_mac.load(Relaxed) {
             self.check_source(burst);
         }

@@ -163,6 +163,7 @@ impl XdpDevice {
         link.keep_tags()?;
         let redirect = link.attach()?;
         let sockets = link.bind_all()?;
+
         let finish = || -> io::Result<XdpDevice> {
             let epoll = Epoll::new(EpollCreateFlags::EPOLL_CLOEXEC)?;
             let wake_worker = EventFd::from_flags(EfdFlags::EFD_CLOEXEC | EfdFlags::EFD_NONBLOCK)?;
@@ -171,6 +172,7 @@ impl XdpDevice {
                 epoll.add(socket, readable())?;
                 redirect.set_socket(queue, socket)?;
             }
+
             Ok(XdpDevice {
                 link: link.clone(),
                 _redirect: redirect,
@@ -223,11 +225,13 @@ impl XdpDevice {
         if header[0] & F_NEEDS_CSUM != 0 || header[1] != GSO_NONE {
             return Err(Errno::EOPNOTSUPP);
         }
+
         let bytes = start.len() + rest.iter().map(|piece| piece.len()).sum::<usize>();
         // The kernel passes frames of any length to the driver.
         if !(ethernet::HEADER_BYTES..=self.link.mtu + OVERHEAD_BYTES).contains(&bytes) {
             return Err(Errno::EMSGSIZE);
         }
+
         let sent = self.sockets[0].send(start, rest);
         // The buffers may be full of frames that were queued while the interface was down. Only a flush frees them.
         if sent == Err(Errno::EAGAIN) && self.claim_flush() {

@@ -54,6 +54,7 @@ pub(super) fn run(shared: Arc<Shared>, protocol: Protocol, socket: Socket) {
             Ok(None) => continue,
             Err(reason) => reason,
         };
+
         control.record(&reason);
         match reason {
             CloseReason::Blocked => control.pause(BLOCKED_PAUSE),
@@ -97,10 +98,12 @@ impl Control {
             *status =
                 Status { state, connections, violations, last_violation, last_close, ..Status::default() };
         }
+
         let Err(reason) = match protocol {
             Protocol::VhostUser => self.serve_vhost_user(stream),
             Protocol::Stream => self.serve_stream(stream),
         };
+
         // The channels are freed after their locks are released.
         let _from_guest = std::mem::take(&mut *lock(&self.shared.from_guest));
         let _to_guest = std::mem::take(&mut *lock(&self.shared.to_guest));
@@ -124,12 +127,14 @@ impl Control {
         let process = ProcessHandle::open_any(pid_of(&stream)).map(|found| found.map(ProcessHandle::into_fd));
         drop(stream);
         self.record(&CloseReason::LinkDown);
+
         let mut has_exited = matches!(process, Ok(None));
         // A process in another PID namespace cannot be watched.
         let process = process.ok().flatten();
         while !has_exited && !self.shared.has_carrier.load(Relaxed) && !self.shared.is_removed.load(Relaxed) {
             has_exited = self.wait(process.as_ref().map(AsFd::as_fd), None);
         }
+
         if let Some(listener) = listener {
             drop(placeholder.map(|_| listener.accept()));
             // This cannot fail for a socket that already listens.
@@ -185,9 +190,11 @@ impl Control {
             status.violations += 1;
             status.last_violation.clone_from(&text);
         }
+
         let is_repeated = std::mem::replace(&mut status.last_close, text) == status.last_close;
         let is_first = status.violations == 1;
         drop(status);
+
         // A guest that keeps reconnecting must not fill the log.
         if reason.is_violation() && is_first {
             tracing::warn!(socket = ?self.socket, "disconnected a virtual machine: {reason}");
@@ -241,10 +248,12 @@ fn dial(path: &Path, owner: Option<u32>) -> Result<Option<UnixStream>, CloseReas
         Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(None),
         opened => opened.map_err(CloseReason::Connect)?,
     };
+
     let metadata = file.metadata()?;
     if !metadata.file_type().is_socket() || owner.is_some_and(|owner| owner != metadata.uid()) {
         return Err(CloseReason::ForeignSocket);
     }
+
     let address = UnixAddr::new(format!("/proc/thread-self/fd/{}", file.as_raw_fd()).as_str())?;
     let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
     let socket = socket(AddressFamily::Unix, SockType::Stream, flags, None)?;

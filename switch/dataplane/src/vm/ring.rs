@@ -54,9 +54,11 @@ impl Ring {
         if available == 0 {
             return Ok(Readiness::Drained);
         }
+
         if std::mem::take(&mut self.wants_kicks) {
             self.queue.set_kicks(false);
         }
+
         let mut descriptors = 0;
         while descriptors < BURST_DESCRIPTORS_MAX
             && let Some(slot) = burst.slot()
@@ -64,6 +66,7 @@ impl Ring {
         {
             burst.push(bytes);
         }
+
         burst.cost = Cost::descriptors(descriptors);
         self.publish()?;
         Ok(Readiness::Ready)
@@ -80,11 +83,13 @@ impl Ring {
                 .take(header_bytes, &mut slot[HEADER_BYTES..], descriptors)?
                 .map(|bytes| HEADER_BYTES + bytes));
         }
+
         let missing = HEADER_BYTES - header_bytes;
         let Some(bytes) = self.queue.take(0, &mut slot[missing..], descriptors)? else { return Ok(None) };
         if missing > 0 {
             slot.copy_within(missing..HEADER_BYTES, 0);
         }
+
         // Only a device may claim that a checksum has been verified.
         slot[0] &= F_NEEDS_CSUM;
         slot[OFFLOAD_BYTES..HEADER_BYTES].fill(0);

@@ -62,6 +62,7 @@ impl StreamReader {
                 Err(error) => return Err(error.into()),
             }
         }
+
         while burst.slot().is_some()
             && let Some(frame) = self.next_frame()?
         {
@@ -108,6 +109,7 @@ impl StreamWriter {
         if header[0] & F_NEEDS_CSUM != 0 || header[1] != GSO_NONE {
             return Ok(Err(SendError::Offload));
         }
+
         let bytes = FRAME_BYTES_MIN.max(start.len() + rest.iter().map(|piece| piece.len()).sum::<usize>());
         if self.queue.len() > BUFFER_BYTES / 2 && !self.is_blocked {
             self.flush(epoll)?;
@@ -116,6 +118,7 @@ impl StreamWriter {
         if end > BUFFER_BYTES {
             return Ok(Err(SendError::Full));
         }
+
         self.queue.extend(&(bytes as u32).to_be_bytes());
         self.queue.extend(start);
         rest.iter().for_each(|piece| self.queue.extend(&**piece));
@@ -133,6 +136,7 @@ impl StreamWriter {
                 Err(errno) => return Err(errno.into()),
             }
         }
+
         let is_blocked = !self.queue.is_empty();
         if std::mem::replace(&mut self.is_blocked, is_blocked) != is_blocked {
             let mut events = readable().events();

@@ -48,11 +48,13 @@ impl<'a> Connection<'a> {
             received => received?,
         };
         self.message.truncate(start + bytes);
+
         if self.descriptors.len() > REGIONS_MAX {
             return Err(
                 SessionError::Descriptors { expected: REGIONS_MAX, found: self.descriptors.len() }.into()
             );
         }
+
         match self.header()? {
             Some(header) if self.message.len() == HEADER_BYTES + header.body_bytes => self.handle(header),
             _ => Ok(()),
@@ -67,6 +69,7 @@ impl<'a> Connection<'a> {
     fn handle(&mut self, header: Header) -> Result<(), CloseReason> {
         let request = Request::parse(&header, &std::mem::take(&mut self.message)[HEADER_BYTES..])?;
         let descriptors = std::mem::take(&mut self.descriptors);
+
         let affects_rings = Session::affects_rings(&request);
         if affects_rings {
             self.stop_rings();
@@ -76,6 +79,7 @@ impl<'a> Connection<'a> {
         if affects_rings {
             self.start_rings()?;
         }
+
         let Some(body) = reply.or(header.needs_reply.then_some([0; 8])) else { return Ok(()) };
         // The kernel queues a message this short either completely or not at all.
         match send(
@@ -148,12 +152,14 @@ impl<'a> Connection<'a> {
         let from_guest = self.ring(FROM_GUEST)?;
         let state =
             if to_guest.is_some() && from_guest.is_some() { State::Running } else { State::Connected };
+
         lock(&self.shared.to_guest).channel = to_guest.map_or(Channel::Closed, Channel::Ring);
         if let Some(ring) = from_guest {
             lock(&self.shared.from_guest).channel = Channel::Ring(ring);
             // The guest may have sent frames while kicks were disabled.
             wake(&self.shared.wake_worker);
         }
+
         let mut status = lock(&self.shared.status);
         status.state = state;
         status.lacks_shared_memory = self.session.lacks_shared_memory();
