@@ -17,12 +17,15 @@
 //! contains the complete new set.
 //!
 //! # Published ports
-//! A container's published ports forward to the interface that [`View::port_target`] chooses. They are closed before and opened
-//! after all other actions, so a port never forwards to an interface that does not exist.
+//! A container's published ports forward to the interface that [`View::port_target`] chooses. They are closed before interfaces
+//! are detached, and opened after interfaces are attached. If a port only moves to another interface, its socket stays open, and
+//! [`Action::Publish`] changes its target.
 //!
 //! # Hosts files
-//! Only lab containers have a hosts file. It is written when the container starts, and when its contents or the container's DNS
-//! server change. A network's lines are the same for all of its members (see [`names`]), so they are formatted and compared once
+//! Only lab containers, which are those that vswitchd runs itself, have a hosts file. It is written when the container starts, and when its
+//! contents or the container's DNS server change.
+//!
+//! A network's lines are the same for all of its members (see [`names`]), so they are formatted and compared once
 //! per network instead of once per container. The members of a [large network](names::LISTED_MAX) are not listed, so a change in
 //! such a network does not rewrite the files of other members.
 //!
@@ -237,6 +240,7 @@ pub struct DefaultRoute {
 /// Plans the actions and tables that take the host from `old` to `new`.
 ///
 /// `known` must be the tables that were planned for `old` with the same settings. Pass `Tables::default()` to rebuild all tables.
+/// The exception is `Tables::outside`, which is copied from `known`, and which the caller updates with [`outside()`].
 pub fn diff(old: View<'_>, new: View<'_>, known: &Tables, settings: &Settings) -> Plan {
     Plan {
         actions: actions(old, new, settings),

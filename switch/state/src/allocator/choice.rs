@@ -5,7 +5,9 @@
 //!    [MAC address](Choice::mac).
 //! 3. Candidates that the request may not get are dropped ([`Choice::is_eligible`]).
 //! 4. The best rank wins. Within a rank, [`Choice::preference`] decides, and then the order of the available addresses.
-//! 5. If step 1 fails or no candidate is left, a request of Docker without a quorum has a [last resort](choose_ipv4).
+//! 5. If step 1 fails or no candidate is left, a request of Docker without a quorum has a [last resort](choose_last_resort).
+//!
+//! The [parent module](super) defines the terms *lease*, *spare*, *fixed* and *borrow*.
 
 use std::collections::BTreeSet;
 use std::net::Ipv6Addr;
@@ -97,6 +99,9 @@ struct Choice<'a> {
 }
 
 /// Chooses the best of the node's unused addresses for a request. The caller must hold it.
+///
+/// Returns `None` if the request is invalid or no address suits it. With a quorum, the caller then asks the cluster, which grants a
+/// new address or gives the reason why it cannot.
 pub(super) fn choose(
     book: &mut Book,
     view: View<'_>,
@@ -116,7 +121,7 @@ pub(super) fn choose(
     }
 
     if requester.is_docker() && quorum == Quorum::Lost {
-        return choose_ipv4(book, view, request);
+        return choose_last_resort(book, view, request);
     }
     None
 }
@@ -180,9 +185,10 @@ impl<'a> Choice<'a> {
         let has_new_mac = mac != addresses.mac;
         addresses.mac = mac;
 
-        // A Docker container that had `--ip6` but no `--ip` gets its IPv4 address back. Only its next request says whether it still
-        // wants the IPv6 address. With a quorum, that address stays in the lease, because the node would lose it if a proposal
-        // without it took effect late.
+        // A Docker container that had `--ip6` but no `--ip` gets its IPv4 address back, although the IPv6 address that comes with it is
+        // fixed. Docker asks for the two addresses one after the other, so the node does not know yet whether the container still
+        // wants that IPv6 address. Without a quorum, a random one takes its place. With a quorum, it stays in the lease, because the
+        // node would lose it if the cluster applied a delayed proposal that omits it.
         let mut had_fixed_ipv6 = false;
         if matches!(rank, Rank::Named(_))
             && has_only_fixed_ipv6(self.view.local, &source.network, source.addresses)
@@ -278,7 +284,7 @@ impl<'a> Choice<'a> {
         candidate.addresses.satisfies(&self.request.attachment)
             && !self.is_fixed_for_another(candidate)
             && !self.expected_by_others.contains(&candidate.source.id)
-            && !self.prefers_new_address(candidate)
+            && !self.must_ask_cluster_instead(candidate)
             && self.is_mac_free(candidate)
     }
 
@@ -291,8 +297,9 @@ impl<'a> Choice<'a> {
             || candidate.addresses.ips().any(|ip| self.view.local.is_fixed(&self.network.id, ip))
     }
 
-    /// While the cluster can grant a new address, spares are saved for an outage, and stopped containers keep their addresses.
-    fn prefers_new_address(&self, candidate: &Candidate<'_>) -> bool {
+    /// While the cluster can grant a new address, the node saves its `Unused` addresses for an outage, and leaves those `OfAnother` to
+    /// their stopped containers. In a network that keeps no addresses, every request then goes to the cluster.
+    fn must_ask_cluster_instead(&self, candidate: &Candidate<'_>) -> bool {
         if self.quorum == Quorum::Lost {
             return false;
         }
@@ -302,7 +309,8 @@ impl<'a> Choice<'a> {
     /// No two endpoints of a network may have the same MAC address.
     fn is_mac_free(&self, candidate: &Candidate<'_>) -> bool {
         // A lease reserves its MAC address. A spare does so only in a network without idle addresses.
-        let reserves_its_mac = candidate.source.spare.is_none() || !self.keeps_addresses;
+        let is_lease = candidate.source.spare.is_none();
+        let reserves_its_mac = is_lease || !self.keeps_addresses;
         if reserves_its_mac && !candidate.has_new_mac {
             return true;
         }
@@ -348,9 +356,9 @@ fn is_mac_released(view: View<'_>, request: &Reserve) -> bool {
         .any(|reservation| reservation.addresses.mac != mac)
 }
 
-/// Chooses the IPv4 address of a Docker container that has `--ip6` but no `--ip`. Docker's first request does not say whether it
-/// is for that container, so the address comes with a random IPv6 address.
-fn choose_ipv4(book: &Book, view: View<'_>, request: &Reserve) -> Option<(EndpointId, Addresses)> {
+/// Chooses the IPv4 address of a stopped Docker container that had `--ip6` but no `--ip`. Docker's first request does not say whether
+/// it is for that container, so the address comes with a random IPv6 address instead of the fixed one.
+fn choose_last_resort(book: &Book, view: View<'_>, request: &Reserve) -> Option<(EndpointId, Addresses)> {
     let wanted = &request.attachment;
     let network = &wanted.network;
     if wanted.names_address() || !view.shared.keeps_addresses(network) {

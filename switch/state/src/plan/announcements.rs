@@ -69,7 +69,6 @@ impl Left {
 pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
     let mut moves = Moves::default();
     for (before, after) in changed_interfaces(old, new) {
-        // The lease of a local container is not announced, because it may still fail its ARP probe.
         if let Some((endpoint, interface)) = after
             && let Some(network) = new.network(&endpoint.network)
             && network.has_parent()
@@ -87,6 +86,7 @@ pub(super) fn moves(old: View<'_>, new: View<'_>, known: &Tables) -> Moves {
     }
 
     for change in new.shared.changed_leases(old.shared) {
+        // A local container is announced when it gets its interface, because its lease may still fail the ARP probe.
         if change.before.is_none()
             && let Some(lease) = change.after
             && lease.node != new.me

@@ -65,7 +65,7 @@ fn update_networks(old: View<'_>, new: View<'_>, is_first: bool, settings: &Sett
     changed.extend(new.shared.changed_networks(old.shared));
 
     // Remove all outdated entries first, because another network may get the same VNI or port.
-    let mut outdated = Vec::new();
+    let mut to_build = Vec::new();
     for id in changed {
         let before =
             old.network(&id).filter(|network| matches!(network.driver, Driver::Bridge | Driver::Overlay));
@@ -91,16 +91,16 @@ fn update_networks(old: View<'_>, new: View<'_>, is_first: bool, settings: &Sett
         }
 
         if let Some(network) = after {
-            outdated.push((network, kept));
+            to_build.push((network, kept));
         }
     }
 
     let has_new_overlay =
-        outdated.iter().any(|(network, kept)| network.driver == Driver::Overlay && kept.is_none());
+        to_build.iter().any(|(network, kept)| network.driver == Driver::Overlay && kept.is_none());
     let docker = if has_new_overlay { docker_names(new) } else { BTreeSet::new() };
 
     // A table that was kept gets its changed members back, and a new table gets all members.
-    for (network, kept) in outdated {
+    for (network, kept) in to_build {
         let mtu = settings.mtu_of(new, network);
         let (mut table, containers) = match kept {
             Some((table, containers)) => (table, Some(containers)),
@@ -111,6 +111,8 @@ fn update_networks(old: View<'_>, new: View<'_>, is_first: bool, settings: &Sett
         };
 
         add_members(new, network, containers, mtu, &mut table, &mut tables.ports);
+
+        // An overlay network without ports on this node has nothing to forward.
         if table.overlay.is_none() || all_ports(&table).next().is_some() {
             tables.networks.insert(network.vni, Arc::new(table));
         }
