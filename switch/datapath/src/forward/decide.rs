@@ -142,7 +142,7 @@ fn carry_from_client<'t>(
     let to = *entry.network.endpoints.get(&ethernet.destination())?;
 
     let is_from_gateway = entry.network.gateway.is_some_and(|gateway| gateway.mac == ethernet.source());
-    let is_relayed = is_from_gateway && tables.vteps.contains(&vtep) && flow::is_of_flow(frame);
+    let is_relayed = is_from_gateway && tables.vteps.contains(&vtep) && flow::has_relayed_protocol(frame);
     if !is_relayed {
         return None;
     }
@@ -240,7 +240,8 @@ fn find_receiver(
         None => fdb.look_up(entry.vni, destination, now),
     };
 
-    // Unknown unicast goes only to the LAN, and is never flooded from there: it may be the host's traffic for other machines.
+    // In a network with a LAN, an unknown destination is assumed to be on the LAN. Such a frame from the LAN itself is therefore
+    // dropped instead of flooded: it may be the host's traffic for other machines.
     match location.or_else(|| network.lan.as_ref()?.location) {
         Some(Location::Port(to)) if entry.port() == Some(to) => Verdict::Drop(DropReason::Hairpin),
         Some(Location::Port(to)) if tables.is_member(entry.vni, to) => {
@@ -325,6 +326,7 @@ fn route_out(
     now: Instant,
 ) -> Verdict {
     if entry.port().is_none() {
+        // From a tunnel, the gateway accepts only the replies of remote containers whose published ports this host serves.
         let is_answer = overlay.remote_ports.contains_key(&frame.ethernet().source());
         return if is_answer { Verdict::Nat } else { Verdict::Drop(DropReason::GatewayUnhandled) };
     }

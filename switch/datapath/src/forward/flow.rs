@@ -179,7 +179,7 @@ impl Fdb {
 }
 
 /// Returns whether a packet uses one of the protocols that nodes relay for their clients: TCP, UDP, or ICMP (for errors).
-pub(super) fn is_of_flow(frame: &Frame<'_>) -> bool {
+pub(super) fn has_relayed_protocol(frame: &Frame<'_>) -> bool {
     let protocol = Packet::parse(frame).map(|packet| packet.protocol);
     matches!(protocol, Some(PROTOCOL_TCP | PROTOCOL_UDP | PROTOCOL_ICMP | PROTOCOL_ICMPV6))
 }
