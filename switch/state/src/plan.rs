@@ -538,13 +538,13 @@ fn set_routes(old: View<'_>, new: View<'_>, container: ContainerId) -> Option<Ac
     Some(Action::SetRoutes { container, routes: routes_now })
 }
 
-/// Whether one of the container's interfaces was replaced by a new interface with the same name. The old interface's routes are
-/// lost in that case.
+/// Whether one of the container's interfaces was replaced by a new interface with the same name, which belongs to another endpoint or
+/// has other addresses. The old interface's routes are lost in that case.
 fn replaced(old: View<'_>, new: View<'_>, container: &ContainerId) -> bool {
-    let before: BTreeMap<String, EndpointId> =
-        old.interfaces_of(container).map(|(endpoint, interface)| (interface.name(), endpoint.id)).collect();
+    let before: BTreeMap<String, &Endpoint> =
+        old.interfaces_of(container).map(|(endpoint, interface)| (interface.name(), endpoint)).collect();
     new.interfaces_of(container)
-        .any(|(endpoint, interface)| before.get(&interface.name()).is_some_and(|id| *id != endpoint.id))
+        .any(|(endpoint, interface)| before.get(&interface.name()).is_some_and(|old| *old != endpoint))
 }
 
 /// Returns the actions that rewrite changed hosts files.

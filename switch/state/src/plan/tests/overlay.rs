@@ -3,7 +3,7 @@
 use std::sync::Arc;
 
 use proptest::prelude::*;
-use vswitch_proto::command::{NetworkKind, NodeInfo, SharedChange};
+use vswitch_proto::command::{Addresses, Command, NetworkKind, NodeInfo, SharedChange};
 use vswitch_proto::id::NodeId;
 
 use super::*;
@@ -77,6 +77,25 @@ fn without_its_lease_an_endpoint_has_no_interface() {
     let as_another = View { me: NodeId(3), ..leased.view() };
     assert_eq!(kinds(&actions(leased.view(), as_another, &SETTINGS)), ["detach", "hosts"], "a new id");
     assert_eq!(kinds(&actions(as_another, leased.view(), &SETTINGS)), ["attach", "hosts"]);
+}
+
+#[test]
+fn a_container_that_is_renumbered_in_one_step_keeps_its_default_route() {
+    let mut node = ClusterNode::new();
+    let blue = node.fleet.create("blue", |_| ()).unwrap();
+    let c = node.run("c", vec![into(blue)]);
+    let endpoint = node.lab.state.endpoint_at(&c, &blue).unwrap().id;
+    let before = node.clone();
+
+    let ip = "10.0.0.9".parse().unwrap();
+    let addresses = Addresses { mac: MacAddr::from_ipv4(ip), ipv4: Some(ip), ipv6: None };
+    node.fleet.release(ME, endpoint).unwrap();
+    node.lab.apply(Command::Renumber { endpoint, addresses }).unwrap();
+    assert!(node.reconcile());
+
+    let mut host = fresh(before.view());
+    host.carry_out(&actions(before.view(), node.view(), &SETTINGS));
+    assert_eq!(host, fresh(node.view()));
 }
 
 #[test]
