@@ -700,3 +700,23 @@ fn the_api_tells_what_makes_no_sense_and_finishes_what_it_began() {
     });
     assert_eq!(nodes(lab).unwrap().len(), 1);
 }
+
+#[test]
+fn a_node_id_takes_precedence_over_a_name_that_is_a_number() {
+    let mut cluster = Cluster::without_daemons();
+    for (index, name) in ["2", "7"].into_iter().enumerate() {
+        let listen = format!("--listen={}:7946", address(index));
+        let lab = Lab::with(cluster.plug(index), &[&listen, &format!("--node-name={name}")]);
+        cluster.labs.push(lab);
+    }
+    cluster.join_all();
+
+    let lab = &cluster.labs[0];
+    let listed = || lab.ok(&["node", "ls", "--format={{.ID}} {{.Hostname}}"]);
+    assert_eq!(listed(), "1 2\n2 7\n");
+
+    assert_says(&lab.fails(&["cluster", "promote", "7"], 4), &["already a voter"]);
+
+    lab.ok_again(&["node", "rm", "--force", "2"]);
+    wait_until("the node with the ID 2 is gone", listed, |nodes| nodes == "1 2\n");
+}

@@ -475,11 +475,16 @@ impl ClusterHandle {
         }
     }
 
+    /// Finds a node by its ID or its name. As in Docker, the ID takes precedence, so a node whose name is a number cannot hide another.
     fn find(&self, node: &str) -> Result<NodeId, ClusterError> {
         let state = self.member()?.state();
-        let number = node.parse().ok().map(NodeId);
-        let mut nodes = state.nodes();
-        let found = nodes.find(|found| found.info.name.as_str() == node || Some(found.id) == number);
+        if let Ok(id) = node.parse().map(NodeId)
+            && state.node(id).is_some()
+        {
+            return Ok(id);
+        }
+
+        let found = state.nodes().find(|found| found.info.name.as_str() == node);
         found.map(|found| found.id).ok_or_else(|| ClusterError::NoSuchNode(node.into()))
     }
 
