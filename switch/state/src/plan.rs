@@ -22,8 +22,8 @@
 //! [`Action::Publish`] changes its target.
 //!
 //! # Hosts files
-//! Only lab containers, which are those that vswitchd runs itself, have a hosts file. It is written when the container starts, and when its
-//! contents or the container's DNS server change.
+//! Only lab containers, which are those that vswitchd runs itself, have a hosts file. It is written when the container starts, and
+//! when its contents or the container's DNS server change.
 //!
 //! A network's lines are the same for all of its members (see [`names`]), so they are formatted and compared once
 //! per network instead of once per container. The members of a [large network](names::LISTED_MAX) are not listed, so a change in
