@@ -25,7 +25,9 @@ pub(super) fn check(packet: &Packet<'_>) {
         && !matches!(packet.transport[0], 4 | 12)
         && (packet.has_partial_checksum
             || transport_checksum(packet.source, packet.destination, packet.protocol, packet.transport) == 0);
-    assert_eq!(error.map(|error| error.quote), quote.filter(|_| is_relayed));
+    let expected = if is_relayed { quote } else { None };
+    assert_eq!(error.map(|error| error.quote), expected);
+
     if let Some(error) = error {
         check_translation(&error, false);
         check_translation(&error, true);
