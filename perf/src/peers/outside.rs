@@ -266,8 +266,11 @@ fn aardvark(lab: &Lab, dir: &Path) -> anyhow::Result<Parts> {
 
 fn pasta(lab: &Lab, dir: &Path, mtu: usize) -> anyhow::Result<Parts> {
     let program = need_program("pasta", "passt")?;
-    // With the default send buffers, pasta's uploads stall at a fraction of its speed.
-    host(lab, 0).enter(|| Ok(set_sysctl("net/ipv4/tcp_wmem", "4096 16777216 16777216")?))?;
+    // With smaller send buffers, pasta's uploads stall. Its downloads do so if the receive buffers start small.
+    host(lab, 0).enter(|| {
+        set_sysctl("net/ipv4/tcp_wmem", "4096 134217728 134217728")?;
+        Ok(set_sysctl("net/ipv4/tcp_rmem", "4096 16777216 16777216")?)
+    })?;
 
     let mut command = with_names(lab, dir, &program)?;
     command.args(PASTA_OPTIONS);
