@@ -206,7 +206,16 @@ pub fn publish(run: &Path, document: &Path, readme: Option<&Path>, scope: Scope)
     };
     tables.insert("machine", description);
 
-    let [summary, headlines] = summary::tables(results.as_ref(), &tables, published(&old_text, "summary"))
+    let old_summary = published(&old_text, "summary");
+    if scope == Scope::Full {
+        for (title, baseline) in summary::kept_rows(results.as_ref(), &tables, old_summary) {
+            eprintln!(
+                "warning: the run has no ratio to {baseline} for the row \"{title}\", which keeps its old figures"
+            );
+        }
+    }
+
+    let [summary, headlines] = summary::tables(results.as_ref(), &tables, old_summary)
         .map(|table| (!table.is_empty()).then(|| table.to_markdown()));
     tables.extend(summary.map(|summary| ("summary", summary)));
     let text = put(document, tables.iter())?;

@@ -188,6 +188,17 @@ pub fn tables(results: Option<&Results>, saved: &BTreeMap<&str, String>, publish
     })
 }
 
+/// Returns the title and baseline of each row that [`tables`] takes from the `published` table.
+pub fn kept_rows(
+    results: Option<&Results>,
+    saved: &BTreeMap<&str, String>,
+    published: &str,
+) -> Vec<(&'static str, &'static str)> {
+    let without_results = ROWS.into_iter().filter(|row| fill(*row, results, saved).is_none());
+    let titles = without_results.map(|(title, baseline, _)| (title, baseline));
+    titles.filter(|(title, baseline)| published_row(published, title, baseline).is_some()).collect()
+}
+
 /// Selects the [`HEADLINES`], and the weakest other row with root and without. The weakest rows come with their variants, which
 /// have a longer title.
 fn readme_rows(rows: &[Row]) -> Vec<&Row> {
@@ -365,5 +376,20 @@ mod tests {
         let [published, _] = markdown(&[("lan", LAN), ("chain", &chain("1.10"))], "");
         let [all, _] = markdown(&[("chain", &chain("2.00"))], &published);
         assert_eq!(root_ratios(&all), ["0.90", "2.00", "0.60 (0.50-0.70)"]);
+    }
+
+    #[test]
+    fn a_row_whose_baseline_stalled_is_named_as_kept() {
+        let run = |pasta: &[f64]| {
+            results(&[
+                (Metric::DownOne, VswitchGatewayRootless, None, &[20.0, 20.0]),
+                (Metric::DownOne, PastaLarge, None, pasta),
+            ])
+        };
+        let published = rows_of(&run(&[10.0, 10.0])).join("\n");
+        let kept = |pasta| kept_rows(Some(&run(pasta)), &BTreeMap::new(), &published);
+
+        assert_eq!(kept(&[18.0, 19.0]), []);
+        assert_eq!(kept(&[18.0, 0.0]), [("TCP download, 1 stream", "pasta")]);
     }
 }
