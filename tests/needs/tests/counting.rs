@@ -71,3 +71,26 @@ fn a_retry_names_a_flaky_test_and_does_not_excuse_a_failing_one() {
         assert_eq!(output.status.success(), summary.ends_with("0 failed"), "{text}");
     }
 }
+
+#[test]
+fn a_retry_does_not_excuse_a_pass_that_ended_early() {
+    let script = r#"
+        dir=$(mktemp -d); trap 'rm -rf "$dir"' EXIT
+        ../pass "$dir" examples bash -c "mkdir $dir/mark && { $1; }; $2" "$0" >/dev/null
+        ../pass "$dir" --retry; ../pass "$dir""#;
+    let timeout = "echo 'TIMEOUT [ 1.0s] (2/8) suites slow'";
+    let interrupted =
+        format!("{timeout}; echo 'Summary [ 2.0s] 2/8 tests run: 1 passed, 1 timed out'; exit 100");
+    let killed = format!("{timeout}; kill -KILL $$");
+    let crashed = "echo 'test slow ... FAILED'; echo 'test result: FAILED. 0 passed; 1 failed'; exit 101";
+
+    for (runner, first_run, retry, summary) in [
+        ("nextest", interrupted.as_str(), "exit 0", "2 passed, 6 failed"),
+        ("nextest", killed.as_str(), "exit 0", "0 passed, 1 failed"),
+        ("cargo", crashed, "echo 'test slow ... ok'; exit 101", "0 passed, 1 failed"),
+    ] {
+        let output = Command::new("bash").args(["-c", script, runner, first_run, retry]).output().unwrap();
+        let text = String::from_utf8(output.stdout).unwrap();
+        assert!(text.contains(summary) && !output.status.success(), "{first_run}: {text}");
+    }
+}
