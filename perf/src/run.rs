@@ -252,7 +252,7 @@ fn repeats(args: &Run, kind: PeerKind, measurement: Measurement) -> u32 {
     };
     match measurement {
         _ if !measurement.concerns(kind) => 0,
-        // Measure only once, because the daemon reuses this memory instead of returning it to the system.
+        // Measure only once, because the result does not depend on the speed of the machine.
         Measurement::Passage(Passage::Flows) => 1,
         _ => args.repeats.unwrap_or(by_suite),
     }

@@ -67,9 +67,9 @@ impl Measurement {
     /// Whether each sample needs a new instance of the peer.
     ///
     /// pasta keeps a socket for each of the client's ports for minutes. Those sockets would slow down its later samples, or use up its
-    /// file descriptors.
+    /// file descriptors. vswitch reuses the memory of closed flows, so a repeated sample of idle flows would show no growth.
     pub fn needs_new_peer(self) -> bool {
-        self == Measurement::Passage(Passage::Lookups)
+        matches!(self, Measurement::Passage(Passage::Lookups | Passage::Flows))
     }
 
     pub fn take(self, peer: &mut Peer, samples: &mut Samples) -> anyhow::Result<()> {

@@ -49,7 +49,7 @@ pub enum Passage {
 }
 
 impl Passage {
-    /// All gateway measurements, in order. Idle flows come first, before the gateway has allocated memory for anything else.
+    /// All gateway measurements, in order.
     pub const ALL: [Passage; 17] = [
         Passage::Flows,
         Passage::Up { streams: 1 },
