@@ -89,7 +89,9 @@ fn a_retry_does_not_excuse_a_pass_that_ended_early() {
         ("nextest", killed.as_str(), "exit 0", "0 passed, 1 failed"),
         ("cargo", crashed, "echo 'test slow ... ok'; exit 101", "0 passed, 1 failed"),
     ] {
-        let output = Command::new("bash").args(["-c", script, runner, first_run, retry]).output().unwrap();
+        let mut command = Command::new("bash");
+        command.args(["-c", script, runner, first_run, retry]);
+        let output = command.env_remove("TEST_MAY_LACK").output().unwrap();
         let text = String::from_utf8(output.stdout).unwrap();
         assert!(text.contains(summary) && !output.status.success(), "{first_run}: {text}");
     }
