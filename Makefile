@@ -35,7 +35,7 @@ WITH_PEERS := PATH="/var/cache/vswitch/tunnels/usr/bin:/var/cache/vswitch/gatewa
 FUZZ_SECONDS ?= 60
 SECONDS ?= 600
 # Tag or commit from which `make test-upgrade` upgrades. FROM_PROGRAMS names a directory with its programs, if they are already built.
-FROM ?= 362dc4c1
+FROM ?= 0b0ef00a
 
 # Number of concurrent light tests in `make test-all`. It exceeds the number of CPUs, because many tests mostly wait for other programs.
 JOBS ?= $(shell echo $$(($$(nproc) * 4)))

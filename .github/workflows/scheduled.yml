@@ -94,9 +94,9 @@ jobs:
       matrix:
         # The last three releases. `filter` selects further tests that are specific to a release.
         include:
-          - { version: 0.5.0, commit: "fda8b159", filter: version_0_5 }
           - { version: 0.6.0, commit: "84c8cfd1", filter: version_0_6 }
           - { version: 0.7.0, commit: "362dc4c1" }
+          - { version: 1.0.0-rc.1, commit: "0b0ef00a" }
     runs-on: ubuntu-24.04
     timeout-minutes: 90
     env:
