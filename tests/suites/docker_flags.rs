@@ -65,5 +65,5 @@ fn an_unknown_flag_is_neither_accepted_nor_refused() {
     assert!(is_accepted("run", "--no-such-flag").is_err());
     assert!(is_refused("run", "--no-such-flag", "--no-such-flag", &row).is_err());
     assert!(is_refused("run", "--detach", "--detach", &row).is_err());
-    assert!(is_accepted("run", "--privileged").is_err());
+    assert!(is_accepted("run", "--oom-kill-disable").is_err());
 }

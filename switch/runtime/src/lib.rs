@@ -26,8 +26,9 @@
 //! | Handling the exit of a container's process | `shim/exit.rs` |
 //! | Output delivery and backpressure | `shim/output.rs` |
 //! | Requests to a shim | `shim/requests.rs` |
-//! | Namespaces, and the user namespace of a rootless container | `container/namespaces.rs` |
-//! | Mounts and the view of the host's files | `container/mounts.rs` |
+//! | Namespaces, and which containers get a user namespace | `container/namespaces.rs` |
+//! | Mounts, and the order in which they are locked | `container/mounts.rs` |
+//! | The default view of the host's files | `container/system_root.rs`, `container/etc.rs` |
 //! | Users, capabilities and resource limits | `container/privileges.rs` |
 //! | Running a program of the host in a container's network, for `vswitchctl lab run` | `container/visit.rs` |
 //!
@@ -62,15 +63,14 @@
 //!
 //! # What a container sees of the host
 //!
-//! A container without its own root file system sees the host's files read-only, with empty /tmp and /run directories. The empty
-//! /run hides the sockets of the host's services. A container with its own root file system sees only that directory, which is
-//! writable unless the container is configured as read-only.
+//! By default, a container sees the host's system directories and the public files in /etc, all read-only. [`Root`] lists the
+//! alternatives. Unless the root is a directory, /tmp and /run start empty, which hides the sockets of the host's services.
 //!
 //! Every container has its own /proc, /sys, /dev, /etc/hosts, /etc/hostname and /etc/resolv.conf. If the kernel refuses to mount
 //! a new /proc or /sys, as it does in some nested containers, the container sees the daemon's instead.
 //!
-//! This isolation prevents experiments from damaging the host by accident. It is not a sandbox: if the daemon runs as root,
-//! root in a container can undo it.
+//! A container's capabilities apply only within its own user namespace, or else are limited to Docker's. There is no seccomp filter,
+//! so this isolation is not meant for hostile code.
 //!
 //! # Running under systemd
 //!
@@ -99,6 +99,7 @@ pub use client::log_stream::{LogOptions, logs};
 pub use client::reconnect::{Found, ran_before_boot, reconnect, running_shims, was_stopped_at_shutdown};
 pub use client::rpc::ShimError;
 pub use container::privileges::{can_grant, capability_name, is_resource};
+pub use container::root::Root;
 pub use container::sysctls::check as check_sysctl;
 pub use container::user_changes::{has_single_user, user_changes_warning};
 pub use container::visit::visit_network;

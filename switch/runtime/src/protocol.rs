@@ -85,7 +85,11 @@ pub(super) const SIZES: u32 = 2;
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "snake_case")]
 pub(super) enum Report {
-    Ready(Status),
+    Ready {
+        status: Status,
+        /// A warning for the client that has asked for the container.
+        warning: Option<String>,
+    },
     Failed(String),
     /// The requested root directory cannot be used.
     NoRoot(String),

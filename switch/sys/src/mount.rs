@@ -14,7 +14,7 @@ use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, mount, umount2};
 use nix::sys::statvfs::statvfs;
-use nix::unistd::{chdir, pivot_root};
+use nix::unistd::{chdir, chroot, pivot_root};
 use rustix::fs::CWD;
 use rustix::mount::{
     FsMountFlags, FsOpenFlags, MountAttrFlags, MoveMountFlags, OpenTreeFlags, fsconfig_create, fsmount,
@@ -119,15 +119,37 @@ pub fn make_read_only(point: &Path) -> io::Result<()> {
     }
 }
 
-/// Makes `root` the root of this mount namespace and unmounts everything else (pivot_root(2)).
+/// Makes the directory `root` the root of this mount namespace. See [`pivot`].
 pub fn enter_root(root: &Path) -> io::Result<()> {
     let bind = MsFlags::MS_BIND | MsFlags::MS_REC;
     mount(Some(root), root, None::<&str>, bind, None::<&str>)?;
+    pivot(root)
+}
+
+/// Makes the mount at `root` the root of this mount namespace, and unmounts everything else (pivot_root(2)).
+///
+/// Docker's seccomp filter forbids that call, and it fails on an initramfs. The new root then only covers the old one.
+pub fn pivot(root: &Path) -> io::Result<()> {
     chdir(root)?;
-    // `pivot_root` stacks the old root on top of the new root, so unmounting "." removes the old root.
-    pivot_root(".", ".")?;
-    umount2(".", MntFlags::MNT_DETACH)?;
+    if pivot_root(".", ".").is_ok() {
+        // `pivot_root` stacks the old root on top of the new root, so unmounting "." removes the old root.
+        umount2(".", MntFlags::MNT_DETACH)?;
+    } else {
+        detach_proc_and_sys();
+        mount(Some("."), "/", None::<&str>, MsFlags::MS_MOVE, None::<&str>)?;
+        chroot(".")?;
+    }
     Ok(chdir("/")?)
+}
+
+/// Removes all mounts at /proc and /sys that are not locked, with their submounts.
+///
+/// Covering them is not enough. The kernel lets a user namespace mount a new proc or sysfs as long as its mount namespace has one
+/// without masks. And programs such as `ip vrf exec` would try to use the cgroups that /proc/mounts still lists.
+pub fn detach_proc_and_sys() {
+    for point in ["/sys", "/proc"] {
+        while umount2(point, MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok() {}
+    }
 }
 
 /// Remounts every mount at or under `top` read-only. This is the fallback for kernels before Linux 5.12.

@@ -12,7 +12,7 @@ use crate::text;
 pub use credentials::{
     capability, clock_ticks_per_s, drop_from_bounding_set, keep_capabilities, set_domain_name,
 };
-pub use fork::{exit_now, fork, fork_after, only_these};
+pub use fork::{exit_now, fork, fork_after, only_these, run_in_child};
 pub use loopback::{interface_up, loopback_up};
 pub use message::{receive_message, send_message};
 pub use signals::{reset_signals, send_signal};

@@ -74,8 +74,11 @@ impl UserNs {
 }
 
 /// Converts the ID map of a user namespace to the map of a nested one that keeps every ID.
+///
+/// The initial user namespace's highest ID is left out, because programs recognize that namespace by its complete map.
 fn identity_map(map: &str) -> String {
     let range = |line: &str| match line.split_whitespace().collect::<Vec<_>>()[..] {
+        ["0", _, "4294967295"] => Some("0 0 4294967294\n".into()),
         [first, _, count] => Some(format!("{first} {first} {count}\n")),
         _ => None,
     };
@@ -90,5 +93,6 @@ mod tests {
     fn a_nested_map_keeps_every_range() {
         let map = "         0       1000          1\n         1     100000      65536\n";
         assert_eq!(identity_map(map), "0 0 1\n1 1 65536\n");
+        assert_eq!(identity_map("         0          0 4294967295\n"), "0 0 4294967294\n");
     }
 }

@@ -158,7 +158,7 @@ container running.\n\n\
 Examples:\n  \
 vswitchctl run -itd --name container1 sh\n  \
 vswitchctl run --rm --network web -- ping -c 3 container1\n  \
-vswitchctl run -d --name web --user nobody -p 8080:80 -- busybox httpd -f -p 80 -h /tmp\n  \
+vswitchctl run -d --name web -p 8080:80 -- busybox httpd -f -p 80 -h /tmp\n  \
 vswitchctl run -d --network web --ip 10.1.0.7 --rootfs /srv/alpine -- httpd -f -h /tmp\n  \
 vswitchctl run -d --name job --volume ./data:/data --memory 256m --restart always -- /data/job.sh"
 )]
@@ -192,7 +192,7 @@ pub struct RunArgs {
     /// Set a label on the container
     #[arg(short, long = "label", value_name = "KEY=VALUE", value_parser = parse::label)]
     pub labels: Vec<(String, String)>,
-    /// Host directory to use as the root filesystem [default: the host's filesystem, read-only]
+    /// Host directory to use as the root filesystem; / shows all of the host's files, read-only [default: the host's system directories]
     #[arg(long, value_name = "DIR")]
     pub rootfs: Option<PathBuf>,
     #[command(flatten)]

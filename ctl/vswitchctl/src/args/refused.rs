@@ -50,7 +50,7 @@ impl Refused {
 /// Commands that create a container and take the flags of `docker run`.
 const NEW_CONTAINER: &[&str] = &["run", "create"];
 
-const NO_IMAGES: &str = "there are no images; containers use the host's filesystem or --rootfs";
+const NO_IMAGES: &str = "there are no images; containers use the host's programs or --rootfs";
 const NO_LINKS: &str = "use container names or --network-alias instead";
 const NO_LINK_LOCAL: &str = "an interface has one address per IP version; use --ip or --ip6";
 const NO_BLOCK_IO: &str = "block I/O cannot be limited";
@@ -60,7 +60,8 @@ const NO_MEMORY: &str = "use --memory to limit memory usage";
 const NO_OOM: &str = "the OOM killer cannot be configured";
 const NO_HEALTH: &str = "run health checks with 'vswitchctl exec' instead";
 const NO_NAMESPACES: &str = "this namespace cannot be configured";
-const NO_PRIVILEGED: &str = "containers get all capabilities of vswitchd unless you use --cap-drop";
+const NO_PRIVILEGED: &str =
+    "a command gets the capabilities of its container; use 'vswitchctl run --privileged'";
 const NO_WINDOWS: &str = "it applies only to Windows";
 
 /// Refused resource limits, shared by `run`, `create` and `update`.
@@ -117,7 +118,6 @@ const RUN: &[Refused] = &[
     neutral("oom-score-adj", &["0"], NO_OOM),
     value("pid", NO_NAMESPACES),
     value("platform", NO_IMAGES),
-    boolean("privileged", NO_PRIVILEGED),
     neutral("pull", &["missing", "never"], NO_IMAGES),
     boolean("no-healthcheck", NO_HEALTH),
     boolean("quiet", NO_IMAGES).short('q'),
@@ -245,7 +245,7 @@ mod tests {
         for (line, message) in [
             ("vswitchctl run -itdq nginx", format!("--quiet is not supported: {NO_IMAGES}")),
             ("vswitchctl run -c5 --nope", format!("--cpu-shares is not supported: {NO_CPU}")),
-            ("vswitchctl run --privileged sh", format!("--privileged is not supported: {NO_PRIVILEGED}")),
+            ("vswitchctl exec --privileged c sh", format!("--privileged is not supported: {NO_PRIVILEGED}")),
             ("vswitchctl run --pid host sh", format!("--pid is not supported: {NO_NAMESPACES}")),
             ("vswitchctl network connect --link a:b n c", format!("--link is not supported: {NO_LINKS}")),
         ] {
@@ -256,7 +256,7 @@ mod tests {
     #[test]
     fn values_that_change_nothing_are_accepted() {
         for line in [
-            "vswitchctl run --privileged=false --pull never --memory-swappiness -1 sh",
+            "vswitchctl run --oom-kill-disable=false --pull never --memory-swappiness -1 sh",
             "vswitchctl run --disable-content-trust --platform= sh",
         ] {
             assert!(parse_from(line.split(' ')).is_ok(), "{line}");

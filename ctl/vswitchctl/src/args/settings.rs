@@ -19,7 +19,7 @@ pub struct SettingsArgs {
     /// Add a custom host-to-IP mapping to /etc/hosts
     #[arg(long = "add-host", value_name = "NAME:IP", value_parser = extra_host)]
     extra_hosts: Vec<ExtraHost>,
-    /// Add a Linux capability, such as NET_ADMIN. Unlike in Docker, containers have all of the daemon's capabilities by default
+    /// Add a Linux capability, such as SYS_TIME. By default, a container has all capabilities, but only over its own namespaces
     #[arg(long, value_name = "CAPABILITY", value_parser = capability)]
     cap_add: Vec<String>,
     /// Drop a Linux capability; ALL drops all of them
@@ -73,6 +73,9 @@ pub struct SettingsArgs {
     /// Maximum number of processes; -1 for unlimited
     #[arg(long, value_name = "NUMBER", value_parser = amounts::pids, allow_hyphen_values = true)]
     pids_limit: Option<u32>,
+    /// Give the container all of the daemon's capabilities, like --cap-add ALL. As root, it can then change the host
+    #[arg(long)]
+    privileged: bool,
     /// Publish a container's port to the host. Without HOSTPORT, a free port is chosen. PROTOCOL is tcp or udp
     #[arg(short = 'p', long = "publish", value_name = "[[IP:]HOSTPORT:]PORT[/PROTOCOL]")]
     published: Vec<Published>,
@@ -138,7 +141,7 @@ impl SettingsArgs {
             shm_bytes: self.shm_size.filter(|size| *size > 0),
             sysctls: self.sysctls.iter().cloned().collect(),
             ulimits: self.ulimits.clone(),
-            cap_add: self.cap_add.clone(),
+            cap_add: self.cap_add.iter().cloned().chain(self.privileged.then(|| "ALL".into())).collect(),
             cap_drop: self.cap_drop.clone(),
             extra_hosts: self.extra_hosts.clone(),
             dns: Dns {

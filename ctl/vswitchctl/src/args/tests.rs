@@ -122,7 +122,7 @@ fn the_management_command_has_the_same_verbs() {
     ] {
         assert!(parse(&format!("vswitchctl {line}")).is_ok(), "{line}");
     }
-    let refused = parse("vswitchctl container run --privileged sh").unwrap_err();
+    let refused = parse("vswitchctl container exec --privileged c sh").unwrap_err();
     assert!(refused.to_string().contains("--privileged is not supported"), "{refused}");
 }
 

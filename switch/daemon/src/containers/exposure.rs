@@ -1,8 +1,9 @@
 //! Warns about containers that could serve the host's files to other machines.
 //!
-//! A command that is harmless in an image, such as `httpd -f`, serves the host's root directory in a container without a rootfs.
+//! A command that is harmless in an image, such as `httpd -f`, serves the host's root directory in a container with `--rootfs /`.
 
 use vswitch_proto::command::{LabSpec, PortRequest};
+use vswitch_runtime::Root;
 use vswitch_state::{Container, View};
 
 use crate::endpoints::ports::has_external_network;
@@ -16,7 +17,7 @@ pub fn warning(daemon: &Daemon, reference: &str) -> Option<String> {
     let spec = container.lab()?;
 
     // The ports of a virtual machine lead to its guest, which does not see the host's files.
-    if spec.rootfs.is_some() || spec.sockets.is_some() || !runs_as_root(spec) {
+    if Root::of(spec) != Root::Host || spec.sockets.is_some() || !runs_as_root(spec) {
         return None;
     }
 
@@ -26,8 +27,8 @@ pub fn warning(daemon: &Daemon, reference: &str) -> Option<String> {
     }
 
     Some(format!(
-        "other machines can reach container {}, which runs as root on the host's files and could expose them: run it with --user or \
-         --rootfs",
+        "other machines can reach container {}, which runs as root on the host's files and could expose them: run it with --user, or \
+         replace --rootfs / with volumes",
         container.name
     ))
 }

@@ -120,6 +120,11 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
     Ok(())
 }
 
+/// Returns the warning with which a container was launched, as long as its shim is running.
+pub fn launch_warning(control: &Control, id: &ContainerId) -> Option<String> {
+    control.daemon.shim(id)?.warning()
+}
+
 /// Gives a container that runs a virtual machine the directory of its sockets as a volume.
 fn add_socket_volume(config: &Config, launch: &mut Launch) -> Result<(), String> {
     let Some(sockets) = launch.spec.sockets else { return Ok(()) };

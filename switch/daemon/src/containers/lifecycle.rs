@@ -20,7 +20,7 @@ use vswitch_proto::api::{Error, ErrorKind, Exit, Warned};
 use vswitch_proto::command::{self, Command, ContainerKind, PublishedPort, Scope, Start};
 use vswitch_proto::id::{ContainerId, EndpointId, RequestId};
 
-use super::launch::{KILLED, NOT_LAUNCHED, end_process, forget_shim, launch, start_process};
+use super::launch::{KILLED, NOT_LAUNCHED, end_process, forget_shim, launch, launch_warning, start_process};
 use super::prerequisites;
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
@@ -157,7 +157,10 @@ pub async fn start(mut change: Change<'_>, reference: &str, reason: Reason) -> R
 
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
         handle(&turn.control, container, Event::Start(&turn, reason)).await?;
-        Ok(Warned { warnings: turn.warnings() })
+
+        let mut warnings = turn.warnings();
+        warnings.extend(launch_warning(&turn.control, &container));
+        Ok(Warned { warnings })
     })
     .await
 }

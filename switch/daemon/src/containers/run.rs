@@ -7,7 +7,7 @@ use vswitch_proto::api::{self, Created, Error, ErrorKind, RunNetwork};
 use vswitch_proto::command::{Attachment, Command, ContainerKind, CreateContainer, Driver, LabSpec, Sockets};
 use vswitch_proto::id::{ContainerId, Name};
 
-use super::launch::forget_shim;
+use super::launch::{forget_shim, launch_warning};
 use super::lifecycle::{purge, set_up, start_created};
 use super::names::random_name;
 use super::{settings, vm};
@@ -127,6 +127,7 @@ async fn create(turn: &Turn, new: NewContainer) -> Result<Created, Error> {
         return Err(failure);
     }
     warnings.extend(unreachable_host(control, &container));
+    warnings.extend(launch_warning(control, &container));
 
     if let (Some((rows, columns)), Some(shim)) = (size, control.daemon.shim(&container)) {
         // Ignore a failed resize, since clients set the terminal size again.

@@ -64,7 +64,7 @@ pub async fn create_with(shim: &ShimExecutable, launch: &Launch) -> Result<Shim,
     child.wait().await.map_err(spawned)?;
 
     match serde_json::from_slice(&report) {
-        Ok(Report::Ready(status)) => Ok(Shim::new(&launch.dir, status)),
+        Ok(Report::Ready { status, warning }) => Ok(Shim::new(&launch.dir, status).with_warning(warning)),
         Ok(Report::Failed(line)) => Err(LaunchError::Refused { line }),
         Ok(Report::NoRoot(line)) => Err(LaunchError::NoRoot { line }),
         Err(_) => Err(LaunchError::Silent(launch.dir.join("shim.err"))),

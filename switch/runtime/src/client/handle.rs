@@ -2,7 +2,7 @@
 
 use std::io;
 use std::path::{Path, PathBuf};
-use std::sync::Arc;
+use std::sync::{Arc, OnceLock};
 use std::time::Duration;
 
 use nix::sys::signal::{Signal, kill};
@@ -35,6 +35,7 @@ struct Inner {
     /// Pidfd of the shim. It is `None` if the kernel has no pidfd support (before Linux 5.3) or no file descriptor was available.
     process: Option<ProcessHandle>,
     exit: OnceCell<Exit>,
+    warning: OnceLock<String>,
 }
 
 impl Shim {
@@ -48,7 +49,25 @@ impl Shim {
     }
 
     pub(super) fn with(dir: &Path, status: Status, process: Option<ProcessHandle>) -> Shim {
-        Shim(Arc::new(Inner { dir: dir.into(), status, process, exit: OnceCell::new() }))
+        Shim(Arc::new(Inner {
+            dir: dir.into(),
+            status,
+            process,
+            exit: OnceCell::new(),
+            warning: OnceLock::new(),
+        }))
+    }
+
+    pub(super) fn with_warning(self, warning: Option<String>) -> Shim {
+        if let Some(warning) = warning {
+            self.0.warning.get_or_init(|| warning);
+        }
+        self
+    }
+
+    /// Returns the warning that the shim reported when it created the container.
+    pub fn warning(&self) -> Option<String> {
+        self.0.warning.get().cloned()
     }
 
     /// Checks whether the shim process is alive. If the shim is dead, the container has exited. A shim may briefly outlive its

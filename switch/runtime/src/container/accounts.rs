@@ -32,6 +32,12 @@ pub(super) fn find(user: Option<&str>, further: &[String]) -> Result<Account, Ac
     resolve(user.unwrap_or("0"), further, &read("/etc/passwd"), &read("/etc/group"))
 }
 
+/// Returns a `shadow(5)` file for the accounts under the current root directory, in which no account has a valid password.
+pub(super) fn shadow_without_passwords() -> String {
+    let passwd = read("/etc/passwd");
+    passwd_lines(&passwd).flat_map(|line| [line.name, ":*:::::::\n"]).collect()
+}
+
 /// Reads a file as text. Returns an empty string if the file is missing, too large or not a regular file.
 fn read(path: &str) -> String {
     let path = Path::new(path);

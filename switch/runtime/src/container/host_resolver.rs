@@ -14,7 +14,6 @@ use std::os::fd::{AsFd, OwnedFd};
 use std::path::{Path, PathBuf};
 
 use nix::errno::Errno;
-use nix::mount::MsFlags;
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 use nix::sys::prctl;
 use nix::sys::wait::{WaitStatus, waitpid};
@@ -23,6 +22,8 @@ use vswitch_sys::dnotify::Dnotify;
 use vswitch_sys::liveness::ProcessHandle;
 use vswitch_sys::mount::{self, Tree};
 use vswitch_sys::process;
+
+use super::mount_point::mount_tmpfs;
 
 const RESOLV_CONF: &str = "/etc/resolv.conf";
 
@@ -73,7 +74,7 @@ fn resolv_conf_mount_point() -> io::Result<PathBuf> {
 }
 
 fn cover_service(directory: &Path) -> io::Result<()> {
-    mount::mount_new("tmpfs", directory, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, "mode=755")
+    mount_tmpfs(directory, 0o755)
 }
 
 /// Starts the watcher as an orphan in its own session, so that the caller neither waits for it nor shares signals with it.

@@ -1,5 +1,5 @@
 //! Setup that a forked process performs before `execve`. It applies to the container's init process and to exec
-//! processes. The mount builder of a rootless container starts in the same way, but executes nothing.
+//! processes. The mount builder starts in the same way, but executes nothing.
 //!
 //! Apart from its standard streams, the process has one file descriptor: the channel to the shim. It reports its progress with
 //! [`Note`]s, and a successful `execve` closes the channel. If the shim dies, the channel closes and the process exits.
@@ -26,9 +26,14 @@ use vswitch_sys::{process, pty};
 const LINE_CHARS_MAX: usize = 1000;
 
 /// Sets up the calling process as PID 1 of a container and executes its program. `stdio` are pipes or /dev/null, and are replaced
-/// if the container has a terminal. If `has_builder` is set, the mounts come from [`run_mount_builder`].
-pub(crate) fn run_init(launch: &Launch, has_builder: bool, stdio: [OwnedFd; 3], channel: OwnedFd) -> ! {
-    let program = Program::of_container(&launch.spec, &launch.hostname);
+/// if the container has a terminal. With a user namespace, the mounts come from [`run_mount_builder`].
+pub(crate) fn run_init(
+    launch: &Launch,
+    program: Program,
+    has_user_namespace: bool,
+    stdio: [OwnedFd; 3],
+    channel: OwnedFd,
+) -> ! {
     run(stdio, channel, |channel| {
         if let Some(warning) = user_changes::user_changes_warning(&launch.spec) {
             report(channel, &Note::Warning(warning), None);
@@ -39,7 +44,7 @@ pub(crate) fn run_init(launch: &Launch, has_builder: bool, stdio: [OwnedFd; 3], 
         }
         namespaces::create(launch).map_err(cannot("create the namespaces"))?;
 
-        if has_builder {
+        if has_user_namespace {
             report(channel, &Note::Ready, None);
             enter_built_mounts(channel).map_err(cannot("enter the mount namespace"))?;
         } else {
@@ -55,11 +60,11 @@ pub(crate) fn run_init(launch: &Launch, has_builder: bool, stdio: [OwnedFd; 3], 
 
         namespaces::isolate_cgroups();
         sysctls::apply(&launch.spec.settings.sysctls).map_err(setup_failed)?;
-        Err(become_program(program, terminal))
+        Err(become_program(program, has_user_namespace, terminal))
     })
 }
 
-/// Builds the mounts of the rootless container whose init process is `init_pid`, and then waits to be killed.
+/// Builds the mounts of the container whose init process is `init_pid`, and then waits to be killed.
 pub(crate) fn run_mount_builder(launch: &Launch, init_pid: i32, stdio: [OwnedFd; 3], channel: OwnedFd) -> ! {
     run(stdio, channel, |channel| {
         let users =
@@ -98,9 +103,10 @@ pub(crate) fn run_exec(
 ) -> ! {
     run(stdio, channel, |channel| {
         cgroup::enter_that_of(init_pid).map_err(cannot("enter the container's cgroup"))?;
-        namespaces::join(init_pid).map_err(cannot("join the namespaces of the container"))?;
+        let has_user_namespace =
+            namespaces::join(init_pid).map_err(cannot("join the namespaces of the container"))?;
         let terminal = open_terminal(&program, size, channel)?;
-        Err(become_program(program, terminal))
+        Err(become_program(program, has_user_namespace, terminal))
     })
 }
 
@@ -146,13 +152,13 @@ fn wait_for_start(channel: &OwnedFd) {
     }
 }
 
-fn become_program(program: Program, terminal: Option<OwnedFd>) -> Exit {
+fn become_program(program: Program, has_user_namespace: bool, terminal: Option<OwnedFd>) -> Exit {
     let control = terminal.map_or(Ok(()), |terminal| {
         pty::take_control(&terminal)?;
         process::terminal_as_stdio(&terminal)
     });
     match control {
-        Ok(()) => program.run(),
+        Ok(()) => program.run(has_user_namespace),
         Err(error) => cannot("use the terminal")(error),
     }
 }

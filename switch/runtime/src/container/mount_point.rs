@@ -5,6 +5,14 @@ use std::io;
 use std::os::unix::fs::PermissionsExt;
 use std::path::Path;
 
+use nix::mount::MsFlags;
+use vswitch_sys::mount;
+
+/// Mounts an empty tmpfs whose top directory has the permissions `mode`.
+pub(super) fn mount_tmpfs(target: &Path, mode: u32) -> io::Result<()> {
+    mount::mount_new("tmpfs", target, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, &format!("mode={mode:o}"))
+}
+
 pub(super) fn make_point(target: &Path, is_dir: bool) -> io::Result<()> {
     if is_dir {
         return make_directory(target);

@@ -1,34 +1,50 @@
 //! Setup of a container's mount namespace.
 //!
-//! This code runs in the init process, or in the [mount builder](super::namespaces) of a rootless container. It first clones all
-//! required host mounts as detached mounts ([`Sources`]). It then makes the root read-only or replaces it, and finally attaches the
-//! mounts. With this order, no step needs a file that an earlier step has hidden. The failure of a non-essential step is passed to
-//! `warn`. Any other failure is an error.
+//! This code runs in the [mount builder](super::namespaces) of a container with a user namespace, and otherwise in the init process. It
+//! first clones all required host mounts as detached mounts ([`Sources`]). It then makes the root read-only or replaces it, and finally
+//! attaches the mounts. With this order, no step needs a file that an earlier step has hidden. The failure of a non-essential step is
+//! passed to `warn`. Any other failure is an error.
 //!
-//! A rootless container cannot undo the mounts that hide the host's files or make them read-only. It may change the later ones.
+//! A container with a user namespace cannot undo the mounts that were made before the [`Lock`]. It may change the later ones.
 
 use std::ffi::CStr;
-use std::fs::{self, Permissions};
+use std::fs::{self, File, Permissions};
 use std::io;
 use std::os::unix::fs::{PermissionsExt, symlink};
 use std::path::{Path, PathBuf};
 
-use nix::mount::{MntFlags, MsFlags, umount2};
+use nix::fcntl::{OFlag, openat};
+use nix::mount::MsFlags;
 use nix::sched::{CloneFlags, unshare};
-use nix::unistd::chdir;
+use nix::sys::stat::Mode;
+use nix::unistd::{chdir, write};
 
-use super::mount_point::make_file;
-use super::root_check;
-use super::volumes::{VolumeError, Volumes, path_in};
+use super::etc::{self, OWN_FILES};
+use super::mount_point::{make_file, mount_tmpfs};
+use super::root::Root;
+use super::volumes::{VolumeError, Volumes};
+use super::{privileges, root_check, system_root};
 use crate::launch::Launch;
 use vswitch_sys::features::is_in_user_namespace;
 use vswitch_sys::mount::{self, Tree};
 use vswitch_sys::userns::UserNs;
 
 const DEVICES: [&str; 7] = ["null", "zero", "full", "random", "urandom", "tty", "net/tun"];
-const OWN_FILES: [&str; 3] = ["hosts", "hostname", "resolv.conf"];
 /// Entries in /proc that can modify the host. They are mounted read-only, as in Docker.
 const PROC_READ_ONLY: [&str; 5] = ["bus", "fs", "irq", "sys", "sysrq-trigger"];
+/// Entries in /proc that show root the host's memory, keys or hardware. They are masked, as in Docker.
+const PROC_MASKED: [&str; 9] = [
+    "/proc/acpi",
+    "/proc/asound",
+    "/proc/kcore",
+    "/proc/keys",
+    "/proc/latency_stats",
+    "/proc/sched_debug",
+    "/proc/scsi",
+    "/proc/timer_list",
+    "/proc/timer_stats",
+];
+const SYS_MASKED: [&str; 2] = ["/sys/firmware", "/sys/devices/virtual/powercap"];
 
 #[derive(Debug, thiserror::Error)]
 pub(super) enum MountError {
@@ -101,6 +117,41 @@ impl Fresh {
     }
 }
 
+/// The point at which the mount builder enters the container's user namespace, and thereby locks the mounts made so far.
+///
+/// A rootless container has as few locked mounts as possible, because a directory with locked submounts cannot be the source of a bind
+/// mount or an overlay.
+#[derive(Clone, Copy)]
+enum Lock<'a> {
+    /// The container has no user namespace.
+    Never,
+    AfterRoot(&'a UserNs),
+    /// A rootless container could reach the host by removing or changing its /proc, /sys or /dev.
+    AfterSystem(&'a UserNs),
+    /// The container's root is the real root, for whom a writable /proc or /sys is enough to change the host.
+    Last(&'a UserNs),
+}
+
+impl<'a> Lock<'a> {
+    fn choose(users: Option<&'a UserNs>, is_real_root: bool, root: &Root, sources: &Sources) -> Lock<'a> {
+        let Some(users) = users else { return Lock::Never };
+        if is_real_root {
+            return Lock::Last(users);
+        }
+
+        let covers_host_mounts = match root {
+            Root::System => false,
+            Root::Host => true,
+            // A directory that was prepared for chroot(8) has the host's /proc, /sys and /dev mounted in it.
+            Root::Directory(directory) => has_submounts(directory).unwrap_or(true),
+        };
+        if covers_host_mounts || !sources.proc.is_own() || !sources.sys.is_own() {
+            return Lock::AfterSystem(users);
+        }
+        Lock::AfterRoot(users)
+    }
+}
+
 /// Creates the container's mount namespace. The working directory must be the container's directory, and becomes the root. If `users`
 /// is given, the process also enters that user namespace.
 pub(super) fn build(
@@ -110,68 +161,101 @@ pub(super) fn build(
 ) -> Result<(), MountError> {
     unshare(CloneFlags::CLONE_NEWNS).step("create a mount namespace")?;
     mount::make_all_private().step("make the mounts private")?;
-    let sources = take_sources(launch)?;
-    let volumes = Volumes::take(&launch.spec.settings, &sources.hidden)?;
-    let must_lock_system_mounts = users.is_some() && system_mounts_protect_host(launch, &sources);
 
-    match &launch.spec.rootfs {
-        None => {
-            mount::make_all_read_only().step("make the host's files read-only")?;
-            hide(&sources.hidden, warn)?;
-            volumes.make_missing_points(warn)?.seal().step("make the new mount points read-only")?;
-            detach_host_sys();
-        }
-        Some(root) => enter(&path_in(root), &sources.hidden)?,
+    let settings = &launch.spec.settings;
+    let root = Root::of(&launch.spec);
+    let is_real_root = !is_in_user_namespace();
+    let sources = take_sources(launch)?;
+    let lock = Lock::choose(users, is_real_root, &root, &sources);
+    let volumes = take_volumes(launch, &root, &sources.hidden)?;
+
+    enter_root(&root, &volumes, &sources.hidden, warn)?;
+    // In a user namespace, these mounts are locked, and the kernel needs them to allow new ones.
+    if is_real_root {
+        mount::detach_proc_and_sys();
     }
-    // The container's directory is hidden now, but /proc/1/cwd would still lead there.
-    chdir("/").step("enter the root directory")?;
+    if let Lock::AfterRoot(users) = lock {
+        lock_mounts(users)?;
+    }
 
     let has_own_proc = sources.proc.is_own();
     let has_own_sys = sources.sys.is_own();
-    match users {
-        None => mount_system(sources.proc, sources.sys, warn)?,
-        Some(users) if must_lock_system_mounts => {
-            mount_system(sources.proc, sources.sys, warn)?;
-            lock_mounts(users)?;
-            // Only the user namespace that mounted a tmpfs can resize it, so cover the locked ones with the container's own.
-            mount_dev()?;
-            if launch.spec.rootfs.is_none() {
-                mount_temporary_directories(warn)?;
-            }
-        }
-        Some(users) => {
-            lock_mounts(users)?;
-            mount_system(sources.proc, sources.sys, warn)?;
-        }
+    mount_system(sources.proc, sources.sys, warn)?;
+    if let Lock::AfterSystem(users) = lock {
+        lock_mounts(users)?;
+        // Only the user namespace that mounted a tmpfs can resize it, so cover the locked ones with the container's own.
+        mount_dev()?;
+    }
+    if root == Root::System || (root == Root::Host && matches!(lock, Lock::AfterSystem(_))) {
+        mount_temporary_directories(warn)?;
     }
 
+    // This descriptor stays writable when /proc/sys becomes read-only.
+    let sysctls = File::open("/proc/sys");
     if has_own_proc {
         protect_proc(launch.host_network, warn);
     }
     if has_own_sys {
-        protect_sys(users.is_some()).step("make /sys read-only")?;
+        protect_sys(users.is_some() && !is_real_root).step("make /sys read-only")?;
     }
-
     populate_dev(sources.devices, launch, warn)?;
+
+    let is_masked = is_real_root && !privileges::is_privileged(settings);
+    if is_masked {
+        mask_all(&PROC_MASKED)?;
+    }
     mount_own_files(sources.own_files, warn);
     volumes.attach()?;
+    close_root(&root, settings.read_only)?;
 
-    if launch.spec.settings.read_only {
-        close_root(launch.spec.rootfs.is_some())?;
+    if let Lock::Last(users) = lock {
+        lock_mounts(users)?;
+        sysctls.and_then(forbid_cgroup_namespaces).step("forbid new cgroup namespaces")?;
+    }
+    // With a locked mount in /sys, the kernel would refuse the new sysfs of `ip netns exec`.
+    if is_masked {
+        mask_all(&SYS_MASKED)?;
     }
     Ok(())
 }
 
-/// Returns whether a container could gain access to the host by removing or changing its /proc, /sys or /dev. Those mounts are
-/// locked only in that case, because a directory with locked submounts cannot be the source of a bind mount or an overlay.
-fn system_mounts_protect_host(launch: &Launch, sources: &Sources) -> bool {
-    let Some(root) = &launch.spec.rootfs else { return true };
-    if !sources.proc.is_own() || !sources.sys.is_own() {
-        return true;
+fn take_volumes(launch: &Launch, root: &Root, hidden: &[PathBuf]) -> Result<Volumes, VolumeError> {
+    let command = match root {
+        Root::System => system_root::command_volume(&launch.spec, hidden),
+        Root::Host | Root::Directory(_) => None,
+    };
+    Volumes::take(&launch.spec.settings, command.as_ref(), hidden)
+}
+
+/// Switches to the container's root file system, in which the `hidden` directories do not appear.
+fn enter_root(
+    root: &Root,
+    volumes: &Volumes,
+    hidden: &[PathBuf],
+    warn: &mut dyn FnMut(String),
+) -> Result<(), MountError> {
+    let places =
+        root_check::all_appearances(hidden).step("find the mounts of the daemon's data directory")?;
+    let hide_data = || places.iter().try_for_each(|place| mask(place)).step("hide the daemon's data");
+
+    match root {
+        Root::System => {
+            hide_data()?;
+            system_root::enter().step("show the host's system directories")?;
+        }
+        Root::Host => {
+            mount::make_all_read_only().step("make the host's files read-only")?;
+            // If overlayfs is unavailable, the container sees the host's version of a file in /etc once the host replaces that file.
+            let _ = etc::cover_with_overlay();
+            mount_temporary_directories(warn)?;
+            hide_data()?;
+        }
+        Root::Directory(directory) => return enter_directory(directory, hidden),
     }
 
-    // A directory that was prepared for chroot(8) has the host's /proc, /sys and /dev mounted in it.
-    has_submounts(&path_in(root)).unwrap_or(true)
+    volumes.make_missing_points(warn)?.seal().step("make the new mount points read-only")?;
+    // The container's directory is hidden now, but /proc/1/cwd would still lead there.
+    chdir("/").step("enter the root directory")
 }
 
 fn has_submounts(directory: &Path) -> io::Result<bool> {
@@ -185,15 +269,13 @@ fn lock_mounts(users: &UserNs) -> Result<(), MountError> {
     unshare(CloneFlags::CLONE_NEWNS).step("lock the mounts")
 }
 
-/// Removes the host's /sys with its submounts. If it were only covered, /proc/mounts would still list the host's cgroups, and programs
-/// such as `ip vrf exec` would try to use them. /proc and /dev are only covered, because each unmount waits for an RCU grace period.
-fn detach_host_sys() {
-    // In a user namespace, this mount is locked, and the kernel needs it to allow a new sysfs.
-    if is_in_user_namespace() {
-        return;
-    }
-
-    while umount2("/sys", MntFlags::MNT_DETACH | MntFlags::UMOUNT_NOFOLLOW).is_ok() {}
+/// Keeps the caller's user namespace from mounting cgroups, in which the real root could create and change the host's cgroups.
+/// `sysctls` is a writable /proc/sys.
+fn forbid_cgroup_namespaces(sysctls: File) -> io::Result<()> {
+    let flags = OFlag::O_WRONLY | OFlag::O_CLOEXEC;
+    let limit = openat(sysctls, "user/max_cgroup_namespaces", flags, Mode::empty())?;
+    write(limit, b"0")?;
+    Ok(())
 }
 
 /// Mounts /proc, /sys and an empty /dev.
@@ -209,9 +291,8 @@ fn mount_dev() -> Result<(), MountError> {
 
 /// Mounts an empty /tmp and /run.
 fn mount_temporary_directories(warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
-    let private = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    mount::mount_new("tmpfs", Path::new("/tmp"), private, "mode=1777").step("mount /tmp")?;
-    if let Err(error) = mount::mount_new("tmpfs", Path::new("/run"), private, "mode=755") {
+    mount_tmpfs(Path::new("/tmp"), 0o1777).step("mount /tmp")?;
+    if let Err(error) = mount_tmpfs(Path::new("/run"), 0o755) {
         warn(format!("the host's /run stays visible: {error}"));
     }
     Ok(())
@@ -228,12 +309,18 @@ fn protect_sys(is_rootless: bool) -> io::Result<()> {
     mount::make_read_only(sys)
 }
 
-/// Makes the container's root file system read-only, except for volumes. Without a rootfs, only /tmp and /run need to change,
-/// because the host's files are already read-only.
-fn close_root(has_rootfs: bool) -> Result<(), MountError> {
-    let points = if has_rootfs { &["/"][..] } else { &["/tmp", "/run"] };
-    let mut closed = points.iter().map(|point| mount::make_read_only(Path::new(point)));
-    closed.try_for_each(|result| result).step("make the root read-only")
+/// Makes the top directory of the default root read-only. With `is_read_only`, only volumes and /dev stay writable.
+fn close_root(root: &Root, is_read_only: bool) -> Result<(), MountError> {
+    let points: &[&str] = match (root, is_read_only) {
+        (Root::System, true) => &["/", "/tmp", "/run"],
+        (Root::System, false) | (Root::Directory(_), true) => &["/"],
+        (Root::Host, true) => &["/tmp", "/run"],
+        (Root::Host | Root::Directory(_), false) => &[],
+    };
+    points
+        .iter()
+        .try_for_each(|point| mount::make_read_only(Path::new(point)))
+        .step("make the root read-only")
 }
 
 fn take_sources(launch: &Launch) -> Result<Sources, MountError> {
@@ -254,7 +341,7 @@ fn take_sources(launch: &Launch) -> Result<Sources, MountError> {
     })
 }
 
-fn enter(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
+fn enter_directory(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
     if !root.is_dir() {
         return Err(MountError::NotADirectory(root.into()));
     }
@@ -278,43 +365,22 @@ fn enter(root: &Path, hidden: &[PathBuf]) -> Result<(), MountError> {
     Ok(())
 }
 
-fn hide(directories: &[PathBuf], warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
-    let private = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    let places =
-        root_check::all_appearances(directories).step("find the mounts of the daemon's data directory")?;
-
-    // If overlayfs is unavailable, the container sees the host's version of a file in /etc once the host replaces that file.
-    let _ = cover_etc();
-    mount_temporary_directories(warn)?;
-
-    // Paths under /tmp or /run are already hidden by the new tmpfs mounts.
-    for place in places.iter().filter(|path| path.exists()) {
-        let flags = private | MsFlags::MS_NOEXEC | MsFlags::MS_RDONLY;
-        let hidden = match place.is_dir() {
-            true => mount::mount_new("tmpfs", place, flags, "mode=755,size=4k"),
-            false => Tree::of(Path::new("/dev/null")).and_then(|nothing| nothing.attach(place)),
-        };
-        hidden.step("hide the daemon's data")?;
-    }
-
-    Ok(())
+fn mask_all(paths: &[&str]) -> Result<(), MountError> {
+    paths
+        .iter()
+        .try_for_each(|path| mask(Path::new(path)))
+        .step("mask the host's information in /proc and /sys")
 }
 
-/// Mounts a read-only overlay of /etc over /etc, to protect the container's bind mounts in that directory. The kernel detaches a
-/// bind mount when the file under it is replaced in any mount namespace, and many programs replace /etc/resolv.conf. Files in the
-/// overlay are never replaced. The overlay also provides mount points for files that the host lacks, for example before its
-/// network is configured.
-fn cover_etc() -> io::Result<()> {
-    let private = MsFlags::MS_NOSUID | MsFlags::MS_NODEV;
-    // Use a temporary tmpfs as the lowest overlay layer. It is unmounted again below.
-    let place = Path::new("/tmp");
-    mount::mount_new("tmpfs", place, private, "mode=755,size=4k")?;
-    let made = OWN_FILES.iter().try_for_each(|name| make_file(&place.join(name)));
-    let covered = made.and_then(|()| {
-        mount::mount_new("overlay", Path::new("/etc"), private | MsFlags::MS_RDONLY, "lowerdir=/etc:/tmp")
-    });
-    umount2(place, MntFlags::MNT_DETACH)?;
-    covered
+/// Covers a file or directory with an empty, read-only one, if it exists.
+fn mask(path: &Path) -> io::Result<()> {
+    let Ok(found) = path.metadata() else { return Ok(()) };
+    if !found.is_dir() {
+        return Tree::of(Path::new("/dev/null"))?.attach_read_only(path);
+    }
+
+    let flags = MsFlags::MS_NOSUID | MsFlags::MS_NODEV | MsFlags::MS_NOEXEC | MsFlags::MS_RDONLY;
+    mount::mount_new("tmpfs", path, flags, "mode=755,size=4k")
 }
 
 fn mount_own_files(files: Vec<(&str, Tree)>, warn: &mut dyn FnMut(String)) {
@@ -356,7 +422,8 @@ fn populate_dev(
 
     for (name, tree) in devices {
         let path = dev.join(name);
-        if let Err(error) = make_file(&path).and_then(|()| tree.attach(&path)) {
+        // A device on a read-only mount can be written to, but its owner and mode cannot be changed.
+        if let Err(error) = make_file(&path).and_then(|()| tree.attach_read_only(&path)) {
             warn(format!("cannot provide the device {}: {error}", path.display()));
         }
     }

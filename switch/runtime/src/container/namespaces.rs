@@ -1,9 +1,9 @@
 //! Creating and joining a container's namespaces.
 //!
-//! A rootless daemon's user namespace owns the fabric, and a veth interface exposes the ID of its peer's namespace. With
-//! capabilities in that user namespace, a container could change the other containers' ports. Each rootless container therefore
-//! has a nested user namespace with the same IDs, which owns only the container's own namespaces. Containers that share a network
-//! namespace share the user namespace too.
+//! A veth interface exposes the ID of its peer's namespace, the fabric. With capabilities in the daemon's user namespace, a container
+//! could change the other containers' ports, and under root the host too. A container therefore has a nested user namespace with the
+//! same IDs, which owns only the container's own namespaces. Containers that share a network namespace share the user namespace too.
+//! [`user_namespace`] lists the exceptions.
 //!
 //! Such a container could still undo mounts that were made in its user namespace. A short-lived *mount builder* therefore makes them
 //! in the daemon's user namespace, and then copies them to the container's. The kernel locks the mounts of such a copy, so that they
@@ -18,32 +18,84 @@ use std::io;
 use nix::sched::{CloneFlags, setns, unshare};
 use nix::sys::prctl;
 use nix::unistd::{Pid, sethostname};
+use vswitch_proto::command::LabSpec;
 
+use super::privileges;
 use crate::launch::Launch;
 use vswitch_sys::features::is_in_user_namespace;
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::userns::UserNs;
 use vswitch_sys::{process, text};
 
-/// Returns the user namespace for a new container, or `None` if the container stays in the daemon's.
-pub(crate) fn user_namespace(launch: &Launch) -> io::Result<Option<UserNs>> {
+/// The user namespace of a new container.
+pub(crate) enum Users {
+    Nested(UserNs),
+    Daemons,
+    /// The container of a root daemon stays in the daemon's user namespace, because creating one failed with this error.
+    Unavailable(io::Error),
+}
+
+impl Users {
+    pub(crate) fn nested(&self) -> Option<&UserNs> {
+        match self {
+            Users::Nested(users) => Some(users),
+            Users::Daemons | Users::Unavailable(_) => None,
+        }
+    }
+
+    /// Returns a warning if the container cannot configure its network for lack of a user namespace.
+    pub(crate) fn warning(&self, spec: &LabSpec) -> Option<String> {
+        let Users::Unavailable(error) = self else { return None };
+        if spec.sockets.is_some() || !privileges::loses_net_admin(&spec.settings) {
+            return None;
+        }
+
+        Some(format!(
+            "the container has only Docker's default capabilities, because its user namespace cannot be created ({error}); \
+             if it must configure its network, use --cap-add NET_ADMIN"
+        ))
+    }
+}
+
+/// Creates or finds the user namespace for a new container.
+pub(crate) fn user_namespace(launch: &Launch) -> io::Result<Users> {
+    let is_real_root = !is_in_user_namespace();
+    if is_real_root && privileges::needs_host_capability(&launch.spec.settings) {
+        return Ok(Users::Daemons);
+    }
     if let Some(owner) = &launch.network_of {
-        return UserNs::owner_of(owner.open("pid")?);
+        return Ok(UserNs::owner_of(owner.open("pid")?)?.map_or(Users::Daemons, Users::Nested));
     }
-    // If the daemon controls its host's network, as root in LXC does, a container with `--network host` must control it too.
-    let controls_host = || launch.host_network && NetNs::current().is_ok_and(|host| host.is_in_reach());
-    if !is_in_user_namespace() || controls_host() {
-        return Ok(None);
+
+    // If the daemon controls its host's network, as root in LXC does too, capabilities such as `NET_RAW` must apply to that network.
+    if launch.host_network && (is_real_root || NetNs::current().is_ok_and(|host| host.is_in_reach())) {
+        return Ok(Users::Daemons);
     }
-    UserNs::create().map(Some)
+
+    match UserNs::create() {
+        Err(error) if is_real_root => Ok(Users::Unavailable(error)),
+        created => created.map(Users::Nested),
+    }
 }
 
 /// Forks the first process of a new PID namespace, which `users` owns. Returns `None` in the child.
-pub(crate) fn fork_init(users: Option<&UserNs>) -> io::Result<Option<Pid>> {
+///
+/// If the container shares another's network, the child starts in it, because it may be unable to open that namespace later.
+pub(crate) fn fork_init(launch: &Launch, users: Option<&UserNs>) -> io::Result<Option<Pid>> {
+    let network = match &launch.network_of {
+        Some(owner) => Some(NetNs::from_file(owner.open("net")?)?),
+        None => None,
+    };
+
     process::fork_after(|| {
+        if let Some(network) = &network {
+            enter_network(network)?;
+        }
         if let Some(users) = users {
             // Init sees the host's files until it has its mounts. Other containers in this user namespace must not use that.
-            prctl::set_dumpable(false)?;
+            if privileges::can_trace_any_process() {
+                prctl::set_dumpable(false)?;
+            }
             users.enter()?;
         }
         Ok(unshare(CloneFlags::CLONE_NEWPID)?)
@@ -53,16 +105,11 @@ pub(crate) fn fork_init(users: Option<&UserNs>) -> io::Result<Option<Pid>> {
 /// Moves the init process into the container's network, UTS and IPC namespaces.
 pub(super) fn create(launch: &Launch) -> io::Result<()> {
     let own = CloneFlags::CLONE_NEWUTS | CloneFlags::CLONE_NEWIPC;
-    match &launch.network_of {
-        Some(owner) => {
-            enter_network(&NetNs::from_file(owner.open("net")?)?)?;
-            unshare(own)?;
-        }
-        None if launch.host_network => unshare(own)?,
-        None => {
-            unshare(own | CloneFlags::CLONE_NEWNET)?;
-            process::loopback_up()?;
-        }
+    if launch.host_network || launch.network_of.is_some() {
+        unshare(own)?;
+    } else {
+        unshare(own | CloneFlags::CLONE_NEWNET)?;
+        process::loopback_up()?;
     }
 
     if let Some(domain) = &launch.spec.settings.domainname {
@@ -71,7 +118,8 @@ pub(super) fn create(launch: &Launch) -> io::Result<()> {
     Ok(sethostname(OsStr::new(&launch.hostname))?)
 }
 
-/// Gives a root daemon's container its own cgroup namespace, as Docker does. The init process must be in its final cgroup.
+/// Gives a container in the real root's user namespace its own cgroup namespace, as Docker does. The init process must be in its final
+/// cgroup.
 ///
 /// Programs such as `ip vrf exec` mount cgroup2 if they find no such mount. In the host's cgroup namespace, that would reset the
 /// host's mount options, such as `nsdelegate`. A container that has the host's cgroups as a volume needs the host's paths instead.
@@ -109,8 +157,8 @@ pub(super) fn join_as_builder(init_pid: i32) -> io::Result<UserNs> {
     open(init_pid, "pid").and_then(UserNs::owner_of)?.ok_or_else(|| io::ErrorKind::NotFound.into())
 }
 
-/// Moves the child of [`fork_exec`] into the container's remaining namespaces.
-pub(super) fn join(init_pid: i32) -> io::Result<()> {
+/// Moves the child of [`fork_exec`] into the container's remaining namespaces. Returns whether those include a user namespace.
+pub(super) fn join(init_pid: i32) -> io::Result<bool> {
     // The init process can leave its user namespace, but not its PID namespace.
     let users = UserNs::owner_of(open(init_pid, "pid")?)?;
     if !is_in_user_namespace()
@@ -123,7 +171,7 @@ pub(super) fn join(init_pid: i32) -> io::Result<()> {
         setns(namespace?, CloneFlags::empty())?;
     }
     // The user namespace comes last, because the container can then trace this process and use its root directory.
-    users.map_or(Ok(()), |users| users.enter())
+    users.map_or(Ok(false), |users| users.enter().map(|()| true))
 }
 
 /// Opens a namespace of a process, by its name in /proc/PID/ns.

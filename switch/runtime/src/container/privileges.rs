@@ -1,12 +1,12 @@
 //! Privileges of a container's processes: user and groups, capabilities and resource limits.
 //!
-//! By default, a process has every capability that the daemon has, which is more than Docker's default set. `--cap-drop` and
-//! `--cap-add` modify the set as they do in Docker.
+//! In its own user namespace, a process has every capability by default. In the daemon's user namespace, where capabilities apply to
+//! the host, it has [Docker's](DOCKER_CAPABILITIES). `--cap-drop` and `--cap-add` modify the set as they do in Docker.
 
 use std::io;
 
 use nix::sys::prctl;
-use nix::sys::resource::{Resource, setrlimit};
+use nix::sys::resource::{Resource, getrlimit, setrlimit};
 use nix::sys::signal::Signal;
 use nix::unistd::{Gid, Uid, fchown, setgroups, setresgid, setresuid};
 use vswitch_proto::command::{Settings, Ulimit};
@@ -33,6 +33,61 @@ const RESOURCES: [(&str, Resource); 15] = [
     ("stack", Resource::RLIMIT_STACK),
 ];
 
+/// Docker's default capabilities without `MKNOD`, because no device cgroup keeps a container from opening the host's disks.
+const DOCKER_CAPABILITIES: [&str; 13] = [
+    "AUDIT_WRITE",
+    "CHOWN",
+    "DAC_OVERRIDE",
+    "FOWNER",
+    "FSETID",
+    "KILL",
+    "NET_BIND_SERVICE",
+    "NET_RAW",
+    "SETFCAP",
+    "SETGID",
+    "SETPCAP",
+    "SETUID",
+    "SYS_CHROOT",
+];
+
+/// Further capabilities that do what containers need them for within a user namespace.
+const NAMESPACED_CAPABILITIES: [&str; 3] = ["NET_ADMIN", "SYS_ADMIN", "SYS_PTRACE"];
+
+/// Returns whether a container asks for all capabilities, as with `--privileged`.
+pub(super) fn is_privileged(settings: &Settings) -> bool {
+    has_all(&settings.cap_add)
+}
+
+/// Returns whether a container asks for a capability that has no effect in a user namespace, such as `SYS_TIME`.
+pub(super) fn needs_host_capability(settings: &Settings) -> bool {
+    let mut added = settings.cap_add.iter().map(String::as_str);
+    added.any(|name| !DOCKER_CAPABILITIES.contains(&name) && !NAMESPACED_CAPABILITIES.contains(&name))
+}
+
+/// Returns whether a container has `NET_ADMIN` only if it gets a user namespace.
+pub(super) fn loses_net_admin(settings: &Settings) -> bool {
+    let privileges = Privileges::of(settings);
+    let lost = privileges.capabilities(true) & !privileges.capabilities(false);
+    lost & mask_of(&["NET_ADMIN"]) != 0
+}
+
+/// Returns whether the daemon can open the namespaces of a process that is not dumpable (`PR_SET_DUMPABLE(2const)`). Inside Docker,
+/// it usually cannot. Call this in the daemon's user namespace.
+pub(super) fn can_trace_any_process() -> bool {
+    can_grant("SYS_PTRACE")
+}
+
+/// Raises the calling process's resource limits to at least a container's, so that its children can set them. A process in a user
+/// namespace cannot raise a hard limit, and the namespace as a whole keeps the limits of its creator.
+pub(crate) fn raise_limits(ulimits: &[Ulimit]) {
+    for limit in ulimits {
+        let Some(resource) = resource(&limit.name) else { continue };
+        let Ok((soft, hard)) = getrlimit(resource) else { continue };
+        // The container reports the error when it sets the limit itself.
+        let _ = setrlimit(resource, soft.max(limit.soft as u64), hard.max(limit.hard as u64));
+    }
+}
+
 /// Normalizes a capability name to its stored form: uppercase, without `CAP_`. Returns `None` for an unknown capability.
 pub fn capability_name(text: &str) -> Option<String> {
     let upper = text.to_ascii_uppercase();
@@ -50,7 +105,11 @@ pub fn can_grant(name: &str) -> bool {
 }
 
 pub fn is_resource(name: &str) -> bool {
-    RESOURCES.iter().any(|(known, _)| *known == name)
+    resource(name).is_some()
+}
+
+fn resource(name: &str) -> Option<Resource> {
+    RESOURCES.iter().find(|(known, _)| *known == name).map(|(_, resource)| *resource)
 }
 
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -58,8 +117,8 @@ pub(super) struct Privileges {
     pub(super) user: Option<String>,
     groups: Vec<String>,
     ulimits: Vec<Ulimit>,
-    /// Bit mask of the capabilities to keep.
-    capabilities: u64,
+    cap_add: Vec<String>,
+    cap_drop: Vec<String>,
     no_new_privileges: bool,
     /// Whether no other user than root exists. This is read early, because a container can cover its /proc.
     has_single_user: bool,
@@ -71,22 +130,24 @@ impl Privileges {
             user: settings.user.clone(),
             groups: settings.groups.clone(),
             ulimits: settings.ulimits.clone(),
-            capabilities: capabilities(&settings.cap_add, &settings.cap_drop),
+            cap_add: settings.cap_add.clone(),
+            cap_drop: settings.cap_drop.clone(),
             no_new_privileges: settings.no_new_privileges,
             has_single_user: user_changes::has_single_user(),
         }
     }
 
     /// Irreversibly applies the privileges to the calling process. Returns the new account, or a one-line error message.
-    pub(super) fn assume(&self) -> Result<Account, String> {
+    pub(super) fn assume(&self, has_user_namespace: bool) -> Result<Account, String> {
+        let capabilities = self.capabilities(has_user_namespace);
         let account =
             accounts::find(self.user.as_deref(), &self.groups).map_err(|error| error.to_string())?;
         for limit in &self.ulimits {
             set_limit(limit).map_err(|error| format!("cannot set the ulimit {}: {error}", limit.name))?;
         }
 
-        if self.capabilities != u64::MAX {
-            drop_others(self.capabilities).map_err(|error| format!("cannot drop capabilities: {error}"))?;
+        if capabilities != u64::MAX {
+            drop_others(capabilities).map_err(|error| format!("cannot drop capabilities: {error}"))?;
         }
 
         // Without subordinate IDs, the kernel refuses setgroups(2) even to a process that stays root.
@@ -95,8 +156,8 @@ impl Privileges {
             become_account(&account).map_err(|error| self.switch_failure(&account, &error))?;
         }
 
-        if self.capabilities != u64::MAX {
-            process::keep_capabilities(self.capabilities)
+        if capabilities != u64::MAX {
+            process::keep_capabilities(capabilities)
                 .map_err(|error| format!("cannot drop capabilities: {error}"))?;
         }
         if self.no_new_privileges {
@@ -109,6 +170,20 @@ impl Privileges {
         }
 
         Ok(account)
+    }
+
+    /// Computes the mask of capabilities to keep, by Docker's rules.
+    fn capabilities(&self, has_user_namespace: bool) -> u64 {
+        let default = if has_user_namespace { u64::MAX } else { mask_of(&DOCKER_CAPABILITIES) };
+        let added = mask_of(&self.cap_add);
+        let dropped = mask_of(&self.cap_drop);
+
+        match (has_all(&self.cap_add), has_all(&self.cap_drop)) {
+            (true, true) => u64::MAX,
+            (false, true) => added,
+            (true, false) => !dropped,
+            (false, false) => (default & !dropped) | added,
+        }
     }
 
     fn switch_failure(&self, account: &Account, error: &io::Error) -> String {
@@ -125,21 +200,13 @@ impl Privileges {
     }
 }
 
-/// Computes the mask of capabilities to keep. It follows Docker's rules, but starts from the full set.
-fn capabilities(add: &[String], drop: &[String]) -> u64 {
-    let has_all = |names: &[String]| names.iter().any(|name| name == "ALL");
-    let mask = |names: &[String]| {
-        names
-            .iter()
-            .filter_map(|name| process::capability(name))
-            .fold(0, |mask, capability| mask | capability)
-    };
-    match (has_all(add), has_all(drop)) {
-        (true, true) => u64::MAX,
-        (false, true) => mask(add),
-        (true, false) => !mask(drop),
-        (false, false) => !mask(drop) | mask(add),
-    }
+fn has_all(names: &[String]) -> bool {
+    names.iter().any(|name| name == "ALL")
+}
+
+fn mask_of(names: &[impl AsRef<str>]) -> u64 {
+    let capabilities = names.iter().filter_map(|name| process::capability(name.as_ref()));
+    capabilities.fold(0, |mask, capability| mask | capability)
 }
 
 fn drop_others(kept: u64) -> io::Result<()> {
@@ -152,11 +219,9 @@ fn drop_others(kept: u64) -> io::Result<()> {
 }
 
 fn set_limit(limit: &Ulimit) -> io::Result<()> {
-    let Some((_, resource)) = RESOURCES.iter().find(|(name, _)| *name == limit.name) else {
-        return Err(io::ErrorKind::InvalidInput.into());
-    };
+    let resource = resource(&limit.name).ok_or(io::ErrorKind::InvalidInput)?;
     // The cast turns -1 into `RLIM_INFINITY`.
-    Ok(setrlimit(*resource, limit.soft as u64, limit.hard as u64)?)
+    Ok(setrlimit(resource, limit.soft as u64, limit.hard as u64)?)
 }
 
 fn become_account(account: &Account) -> io::Result<()> {
@@ -194,9 +259,30 @@ fn own_standard_streams(uid: Uid) {
 mod tests {
     use super::*;
 
+    fn settings(add: &[&str], drop: &[&str]) -> Settings {
+        let owned = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect();
+        Settings { cap_add: owned(add), cap_drop: owned(drop), ..Settings::default() }
+    }
+
     fn mask(add: &[&str], drop: &[&str]) -> u64 {
-        let owned = |names: &[&str]| names.iter().map(|&name| name.to_owned()).collect::<Vec<_>>();
-        capabilities(&owned(add), &owned(drop))
+        Privileges::of(&settings(add, drop)).capabilities(true)
+    }
+
+    #[test]
+    fn the_daemons_user_namespace_starts_from_dockers_capabilities() {
+        let docker = 0xa004_25fb;
+        let on_host = |add, drop| Privileges::of(&settings(add, drop)).capabilities(false);
+        assert_eq!(on_host(&[], &[]), docker);
+        assert_eq!(on_host(&["NET_ADMIN"], &["NET_RAW"]), (docker | 1 << 12) & !(1 << 13));
+        assert_eq!(on_host(&["ALL"], &[]), u64::MAX);
+    }
+
+    #[test]
+    fn only_capabilities_that_a_user_namespace_lacks_need_the_hosts() {
+        for name in ["ALL", "MKNOD", "SYS_TIME", "IPC_LOCK", "BPF"] {
+            assert!(needs_host_capability(&settings(&["NET_ADMIN", name], &[])), "{name}");
+        }
+        assert!(!needs_host_capability(&settings(&["NET_ADMIN", "SYS_ADMIN", "SYS_PTRACE", "KILL"], &[])));
     }
 
     #[test]

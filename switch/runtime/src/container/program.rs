@@ -10,7 +10,8 @@ use vswitch_proto::command::LabSpec;
 use vswitch_proto::text::to_bytes;
 
 use super::privileges::Privileges;
-use super::reaper;
+use super::reaper::Reaper;
+use super::root::Root;
 use crate::protocol::{NOT_EXECUTABLE, NOT_FOUND};
 use vswitch_sys::{limits, process};
 
@@ -19,6 +20,10 @@ const PATH: &str = "/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin:/sbin:/bin
 /// Hint that is shown when a new container's command does not exist, because the user may have passed an image name.
 const NO_IMAGE: &str =
     "run does not take an image: its first argument is a program on this host or in --rootfs";
+
+/// Hint that is shown when a path does not exist in a container with the default root file system.
+const NO_HOST_FILES: &str =
+    "a container sees only the host's system directories, so add others with -v DIR:DIR:ro or --rootfs /";
 
 /// Environment variables in insertion order, without duplicate names.
 #[derive(Debug, Default, PartialEq, Eq)]
@@ -52,14 +57,15 @@ pub(crate) struct Program {
     privileges: Privileges,
     /// Whether HOME was set explicitly. Otherwise it is set to the account's home directory.
     has_home: bool,
-    /// Whether a [`reaper`] runs as PID 1, with the program as its child.
-    init: bool,
+    /// The process that runs as PID 1, with the program as its child.
+    reaper: Option<Reaper>,
     /// Hint to show if the program does not exist.
     remedy: &'static str,
+    root: Root,
 }
 
 impl Program {
-    /// Returns the container's main program, which defaults to `sh`.
+    /// Returns the container's main program, which defaults to `sh`. Call this in the shim.
     pub(crate) fn of_container(spec: &LabSpec, hostname: &str) -> Program {
         let words: Vec<String> = spec.words().cloned().collect();
         let arguments = if words.is_empty() { vec!["sh".into()] } else { words };
@@ -70,8 +76,9 @@ impl Program {
             tty: spec.tty,
             privileges: Privileges::of(&spec.settings),
             has_home: false,
-            init: spec.settings.init,
+            reaper: spec.settings.init.then(Reaper::new),
             remedy: NO_IMAGE,
+            root: Root::of(spec),
         };
 
         program.environment.set("PATH", PATH);
@@ -102,7 +109,8 @@ impl Program {
             program.privileges.user = Some(user.into());
         }
 
-        (program.tty, program.init) = (exec.tty, false);
+        program.tty = exec.tty;
+        program.reaper = None;
         program.remedy = "check the container's PATH";
         program
     }
@@ -115,12 +123,12 @@ impl Program {
     }
 
     /// Applies the program's user and privileges, then executes the program. Returns only on error.
-    pub(super) fn run(mut self) -> Exit {
+    pub(super) fn run(mut self, has_user_namespace: bool) -> Exit {
         // Restore `RLIMIT_NOFILE` before the requested ulimits are applied. A failure is harmless, because programs also work
         // with the shim's limit.
         let _ = limits::restore_descriptors();
 
-        match self.privileges.assume() {
+        match self.privileges.assume(has_user_namespace) {
             Ok(account) if self.privileges.user.is_some() && !self.has_home => {
                 self.environment.set("HOME", &account.home);
             }
@@ -128,8 +136,8 @@ impl Program {
             Err(error) => return failed(NOT_EXECUTABLE, &error),
         }
 
-        if self.init
-            && let Err(error) = reaper::fork_program(self.tty)
+        if let Some(reaper) = &self.reaper
+            && let Err(error) = reaper.fork_program(self.tty)
         {
             return failed(
                 NOT_EXECUTABLE,
@@ -153,10 +161,9 @@ impl Program {
         };
 
         if let Err(error) = chdir(to_bytes(&self.workdir).as_slice()) {
-            return failed(
-                NOT_EXECUTABLE,
-                &format!("cannot enter the working directory {}: {error}", self.workdir),
-            );
+            let line = format!("cannot enter the working directory {}: {error}", self.workdir);
+            let line = if error == nix::Error::ENOENT { self.with_files_hint(line) } else { line };
+            return failed(NOT_EXECUTABLE, &line);
         }
         umask(Mode::from_bits_truncate(0o022));
         process::reset_signals();
@@ -164,7 +171,8 @@ impl Program {
         let path = to_bytes(self.environment.get("PATH").unwrap_or(PATH));
         match process::exec(&to_bytes(name), &arguments, &environment, &path) {
             nix::Error::ENOENT | nix::Error::ENOTDIR => {
-                failed(NOT_FOUND, &format!("{name}: no such program in the container; {}", self.remedy))
+                let line = format!("{name}: no such program in the container; {}", self.remedy);
+                failed(NOT_FOUND, &self.with_files_hint(line))
             }
             nix::Error::EACCES => {
                 failed(NOT_EXECUTABLE, &format!("{name}: not executable: permission denied"))
@@ -175,6 +183,11 @@ impl Program {
             ),
             error => failed(NOT_EXECUTABLE, &format!("{name}: not executable: {error}")),
         }
+    }
+
+    /// Extends the message about a missing path, which may exist on the host.
+    fn with_files_hint(&self, line: String) -> String {
+        if self.root == Root::System { format!("{line}; {NO_HOST_FILES}") } else { line }
     }
 }
 

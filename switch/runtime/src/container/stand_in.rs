@@ -8,11 +8,10 @@ use std::io::{self, ErrorKind};
 use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
-use nix::mount::MsFlags;
 use nix::unistd::{AccessFlags, access};
 use vswitch_sys::mount::{self, Tree};
 
-use super::mount_point::make_point;
+use super::mount_point::{make_point, mount_tmpfs};
 
 /// Directories that the container replaces with its own file systems later.
 const REPLACED_LATER: [&str; 3] = ["/dev", "/proc", "/sys"];
@@ -60,8 +59,8 @@ impl StandIns {
 }
 
 fn replace(directory: &Path, warn: &mut dyn FnMut(String)) -> io::Result<()> {
-    // A directory that this user cannot enter, such as /root, gets an empty stand-in that everyone can read.
-    let is_closed = access(directory, AccessFlags::X_OK).is_err();
+    // A directory that this user cannot read, such as /root, gets an empty stand-in that everyone can read.
+    let is_closed = access(directory, AccessFlags::R_OK | AccessFlags::X_OK).is_err();
     let entries = if is_closed { Vec::new() } else { entries(directory, warn)? };
     let original = directory.metadata()?;
     let mode = if is_closed { 0o755 } else { original.mode() & 0o7777 };
@@ -69,7 +68,7 @@ fn replace(directory: &Path, warn: &mut dyn FnMut(String)) -> io::Result<()> {
     // A mount on top of the root would have no effect, so a new root is assembled elsewhere.
     let is_root = directory.parent().is_none();
     let place = if is_root { Path::new("/tmp") } else { directory };
-    mount::mount_new("tmpfs", place, MsFlags::MS_NOSUID | MsFlags::MS_NODEV, &format!("mode={mode:o}"))?;
+    mount_tmpfs(place, mode)?;
     // This fails if the owner does not exist in a rootless daemon's user namespace.
     let _ = chown(place, Some(original.uid()), Some(original.gid()));
 

@@ -90,9 +90,14 @@ pub(super) struct Volumes(Vec<Pending>);
 
 impl Volumes {
     /// Opens the volume sources while the host's files are still visible. Fails if a source is inside a `hidden` directory.
-    pub(super) fn take(settings: &Settings, hidden: &[PathBuf]) -> Result<Volumes, VolumeError> {
+    /// `command` is an additional volume for the container's command.
+    pub(super) fn take(
+        settings: &Settings,
+        command: Option<&Bind>,
+        hidden: &[PathBuf],
+    ) -> Result<Volumes, VolumeError> {
         let mut pending = Vec::new();
-        for bind in &settings.binds {
+        for bind in settings.binds.iter().chain(command) {
             let cannot = |source| VolumeError::Take { path: bind.source.clone(), source };
             let source = &path_in(&bind.source);
 
@@ -183,7 +188,7 @@ mod tests {
         let tmpfs = |target: &str| TmpfsMount { target: target.into(), options: String::new() };
         let settings =
             Settings { tmpfs: vec![tmpfs("/a/b/c"), tmpfs("/a//b/"), tmpfs("/")], ..Settings::default() };
-        let volumes = Volumes::take(&settings, &[]).unwrap_or_else(|error| panic!("{error}"));
+        let volumes = Volumes::take(&settings, None, &[]).unwrap_or_else(|error| panic!("{error}"));
         let order: Vec<&str> = volumes.0.iter().map(Pending::target).collect();
         assert_eq!(order, ["/", "/a//b/", "/a/b/c"]);
     }

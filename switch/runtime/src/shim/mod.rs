@@ -51,7 +51,8 @@ use nix::sys::stat::{Mode, umask};
 use nix::unistd::{chdir, setsid};
 use vswitch_proto::api::Exit;
 
-use crate::container::{init, namespaces};
+use crate::container::program::Program;
+use crate::container::{init, namespaces, privileges};
 use crate::files;
 use crate::launch::Launch;
 use crate::log::{self, Stream};
@@ -60,6 +61,7 @@ use event_loop::EventLoop;
 use supervisor::Supervisor;
 use task::{Forked, Task};
 use vswitch_sys::netns::boot_id;
+use vswitch_sys::userns::UserNs;
 use vswitch_sys::{limits, process};
 
 /// Signal that requests a shim to stop its container. It is intended for senders that signal an entire cgroup, such as systemd.
@@ -118,12 +120,12 @@ pub fn main(dir: &Path, inherited: Option<u64>) -> ExitCode {
 }
 
 fn supervise(dir: &Path, mut report: File) -> ExitCode {
-    let event_loop = match set_up(dir, &report) {
-        Ok(event_loop) => event_loop,
+    let (event_loop, warning) = match set_up(dir, &report) {
+        Ok(created) => created,
         Err(error) => return fail(&mut report, &error),
     };
 
-    let ready = Report::Ready(event_loop.shim.status.clone());
+    let ready = Report::Ready { status: event_loop.shim.status.clone(), warning };
     if write_report(&mut report, &ready).is_err() {
         // The launcher has exited, so no daemon knows about this container.
         exit::abandon(&event_loop.shim);
@@ -176,17 +178,23 @@ fn detach(dir: &Path) -> Result<File, SetupError> {
     process::only_these(stdio, report).map(File::from).step("close inherited file descriptors")
 }
 
-/// Creates the container up to the point where init waits to be started. On error, nothing is left behind.
-fn set_up(dir: &Path, report: &File) -> Result<EventLoop, SetupError> {
+/// Creates the container up to the point where init waits to be started. Also returns a warning for the client. On error,
+/// nothing is left behind.
+fn set_up(dir: &Path, report: &File) -> Result<(EventLoop, Option<String>), SetupError> {
     let launch = files::read_config(dir).step("read config.json")?;
     let mut log = log::Writer::open(dir, launch.spec.settings.log).step("open the log")?;
     let signals = watch_signals().step("watch for signals")?;
+
+    privileges::raise_limits(&launch.spec.settings.ulimits);
+    let users = namespaces::user_namespace(&launch).step("set up the container's user namespace")?;
+    let warning = users.warning(&launch.spec);
+
     let listener = listen(dir).step("listen on shim.sock")?;
     listener.set_nonblocking(true).step("listen on shim.sock")?;
 
-    match fork_init(&launch, &mut log, report) {
+    match fork_init(&launch, users.nested(), &mut log, report) {
         Ok((init, status)) => {
-            Ok(EventLoop::new(Supervisor::new(launch, status, log, init), listener, signals))
+            Ok((EventLoop::new(Supervisor::new(launch, status, log, init), listener, signals), warning))
         }
         Err(error) => {
             // If this fails, the file is removed later with the container's directory.
@@ -219,14 +227,18 @@ fn watch_signals() -> io::Result<SignalFd> {
     Ok(SignalFd::with_flags(&watched, SfdFlags::SFD_CLOEXEC | SfdFlags::SFD_NONBLOCK)?)
 }
 
-fn fork_init(launch: &Launch, log: &mut log::Writer, report: &File) -> Result<(Task, Status), SetupError> {
-    let users = namespaces::user_namespace(launch).step("set up the container's user namespace")?;
-    let forked =
-        Task::fork(launch.spec.tty, launch.spec.open_stdin, || namespaces::fork_init(users.as_ref()))
-            .step("fork the container's init process")?;
+fn fork_init(
+    launch: &Launch,
+    users: Option<&UserNs>,
+    log: &mut log::Writer,
+    report: &File,
+) -> Result<(Task, Status), SetupError> {
+    let program = Program::of_container(&launch.spec, &launch.hostname);
+    let forked = Task::fork(launch.spec.tty, launch.spec.open_stdin, || namespaces::fork_init(launch, users))
+        .step("fork the container's init process")?;
     let mut task = match forked {
         Forked::Shim(task) => *task,
-        Forked::Child { stdio, channel } => init::run_init(launch, users.is_some(), stdio, channel),
+        Forked::Child { stdio, channel } => init::run_init(launch, program, users.is_some(), stdio, channel),
     };
 
     let mut ready = wait_until_ready(&mut task, log, report);
@@ -243,7 +255,7 @@ fn fork_init(launch: &Launch, log: &mut log::Writer, report: &File) -> Result<(T
     }
 }
 
-/// Runs the mount builder of a rootless container, and waits until init has entered its mount namespace.
+/// Runs the mount builder, and waits until init has entered its mount namespace.
 fn build_mounts(
     init: &mut Task,
     launch: &Launch,

@@ -184,7 +184,7 @@ impl Task {
         self.channel.is_none() && self.failure.is_none()
     }
 
-    /// Passes a mount namespace to the init process of a rootless container.
+    /// Passes a mount namespace to the init process of a container with a user namespace.
     pub(super) fn send_mounts(&self, mounts: File) -> io::Result<()> {
         process::send_message(self.channel().ok_or(io::ErrorKind::BrokenPipe)?, &[0], Some(&mounts.into()))
     }

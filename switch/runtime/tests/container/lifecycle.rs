@@ -43,7 +43,8 @@ async fn a_command_that_cannot_be_run_says_why_in_one_line() {
             &["no-such-program"][..],
             127,
             "no-such-program: no such program in the container; run does not take an image: its first argument is a program \
-             on this host or in --rootfs",
+             on this host or in --rootfs; a container sees only the host's system directories, so add others with -v DIR:DIR:ro or \
+             --rootfs /",
         ),
         (&["/etc/hostname"], 126, "/etc/hostname: not executable: permission denied"),
     ] {

@@ -121,7 +121,7 @@ async fn containers_run_on_a_host_with_an_odd_etc() {
     let (code, out, err) = finish(&shim).await;
     assert_eq!(
         (code, out.as_str()),
-        (0, "127.0.0.1\tlocalhost\n# none\nhostname\nhosts\nresolv.conf\n"),
+        (0, "127.0.0.1\tlocalhost\n# none\nhostname\nhosts\nresolv.conf\nshadow\n"),
         "{err}"
     );
     let log = fs::read_to_string(lab.dir().join("log")).unwrap();

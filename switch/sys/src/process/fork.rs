@@ -10,7 +10,7 @@ use nix::errno::Errno;
 use nix::fcntl::OFlag;
 use nix::sched::{CloneFlags, unshare};
 use nix::sys::prctl;
-use nix::sys::wait::waitpid;
+use nix::sys::wait::{WaitStatus, waitpid};
 use nix::unistd::{ForkResult, Pid, dup2_stderr, dup2_stdin, dup2_stdout, pipe2};
 use rustix::io::{FdFlags, fcntl_setfd};
 
@@ -61,6 +61,19 @@ pub fn fork_after(enter: impl FnOnce() -> io::Result<()>) -> io::Result<Option<P
     match i32::from_ne_bytes(answer) {
         errno @ ..0 => Err(io::Error::from_raw_os_error(-errno)),
         pid => ours.write_all(&[0]).map(|()| Some(Pid::from_raw(pid))),
+    }
+}
+
+/// Runs `action` in a child process, so that the caller keeps its credentials. Only the error number of a failure is returned.
+pub fn run_in_child(action: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    let Some(child) = fork()? else {
+        exit_now(action().map_or_else(|error| error.raw_os_error().unwrap_or(libc::EINVAL), |()| 0))
+    };
+
+    match waitpid(child, None)? {
+        WaitStatus::Exited(_, 0) => Ok(()),
+        WaitStatus::Exited(_, errno) => Err(io::Error::from_raw_os_error(errno)),
+        _ => Err(io::ErrorKind::Interrupted.into()),
     }
 }
 
