@@ -231,7 +231,7 @@ pub fn check(lab: &Lab, has_disk: impl Fn(&str) -> bool) -> Result<(), Failure> 
             .map(|bind| lab.source(&bind.source));
         let disk = node.extras.vm.as_ref().filter(|_| !has_disk(&node.name)).map(|vm| vm.disk.clone());
         binds.chain(node.rootfs.clone()).chain(disk).try_for_each(|path| check_path(&node.name, &path))?;
-        if node.kind.is_own() && node.image.is_none() && node.rootfs.is_none() {
+        if node.kind.is_own() && node.image.is_none() && (node.rootfs.is_none() || node.has_host_root()) {
             node.binds.iter().try_for_each(|bind| check_mount_point(lab, node, bind))?;
         }
     }

@@ -18,7 +18,7 @@ pub const VERSION: u32 = 1;
 
 /// Revision of the protocol, which counts the additions to [`VERSION`]. It lets labs keep working while their hosts are being
 /// upgraded.
-pub const REVISION: u32 = RULES_REVISION;
+pub const REVISION: u32 = PRIVILEGES_REVISION;
 /// A host with an earlier revision than this is sent only the requests and steps of revision 0.
 pub const WATCHERS_REVISION: u32 = 2;
 /// First revision in which virtual machines have a cloud-init seed, a lasting disk and a choice of KVM.
@@ -29,6 +29,8 @@ pub const SIZES_REVISION: u32 = 4;
 pub const EMULATION_REVISION: u32 = 5;
 /// First revision with the impairments of protocol level 17, and with [`Request::RestartSchedules`].
 pub const RULES_REVISION: u32 = 6;
+/// First revision in which nodes without an image obey `privileged`, `cap-add` and `rootfs: /`.
+pub const PRIVILEGES_REVISION: u32 = 7;
 
 /// A request to an agent. The serialized names are part of the protocol and must not change.
 #[derive(Debug, Serialize, Deserialize)]

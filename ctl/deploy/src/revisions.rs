@@ -7,19 +7,21 @@ use vswitch_proto::stored::Leveled;
 
 use crate::coordinator::Coordinator;
 use crate::protocol::{
-    EMULATION_REVISION, Hello, RULES_REVISION, SEEDS_REVISION, SIZES_REVISION, WATCHERS_REVISION,
+    EMULATION_REVISION, Hello, PRIVILEGES_REVISION, RULES_REVISION, SEEDS_REVISION, SIZES_REVISION,
+    WATCHERS_REVISION,
 };
 
 /// Names a setting in a host's part of a lab that needs a certain revision of the protocol.
 type FindSetting = fn(&Lab, &HostName) -> Option<String>;
 
 /// The revisions that added settings, each with the function that finds them.
-const SETTINGS: [(u32, FindSetting); 5] = [
+const SETTINGS: [(u32, FindSetting); 6] = [
     (WATCHERS_REVISION, |lab, host| lab.part(Some(host)).newer_setting()),
     (SEEDS_REVISION, seed_or_emulation),
     (SIZES_REVISION, disk_size_or_limit),
     (EMULATION_REVISION, link_emulation),
     (RULES_REVISION, queue_or_rules),
+    (PRIVILEGES_REVISION, privileges_or_host_root),
 ];
 
 /// Fails if a host would ignore or could not apply one of the lab's settings.
@@ -59,4 +61,12 @@ fn queue_or_rules(lab: &Lab, host: &HostName) -> Option<String> {
     let mut ends = lab.ends_on(Some(host));
     let is_used = ends.any(|end| !end.rules.is_empty() || end.impairments().any(Impairment::has_queue));
     is_used.then(|| "netem's queue or rules".into())
+}
+
+fn privileges_or_host_root(lab: &Lab, host: &HostName) -> Option<String> {
+    let mut nodes = lab.nodes.values().filter(|node| node.host.as_ref() == Some(host));
+    let node = nodes.find(|node| {
+        node.extras.has_host_privileges || !node.builtin_capabilities().is_empty() || node.has_host_root()
+    })?;
+    Some(format!("privileged, cap-add or 'rootfs: /' for node {}", node.name))
 }

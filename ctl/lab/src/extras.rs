@@ -32,6 +32,9 @@ pub struct Extras {
     pub flags: Vec<String>,
     #[serde(default)]
     pub vm: Option<Vm>,
+    /// Whether a node without an image has an explicit `privileged: true`. The key's default applies only to nodes with images.
+    #[serde(default, skip_serializing_if = "std::ops::Not::not")]
+    pub has_host_privileges: bool,
 }
 
 /// The keys whose values are passed to a flag of `run` unchanged.
@@ -84,6 +87,7 @@ impl Extras {
         Ok(Extras {
             flags: flags.collect(),
             vm: None,
+            has_host_privileges: false,
             dns,
             aliases: aliases.collect::<Result<_, _>>()?,
             healthcheck: Healthcheck::new(settings)?,

@@ -98,7 +98,7 @@ pub struct Node {
     pub kind: Kind,
     /// Name of the container.
     pub container: Name,
-    /// The Docker or Podman image. A node without an image uses `rootfs`, or else the host's filesystem.
+    /// The Docker or Podman image. A node without an image uses `rootfs`, or else the host's system directories.
     pub image: Option<String>,
     pub pull: Pull,
     pub rootfs: Option<String>,
@@ -184,6 +184,19 @@ impl Places<'_> {
 pub const HOST: &str = "host";
 
 impl Node {
+    /// Returns the capabilities that `vswitchctl run` adds to a node without an image.
+    pub fn builtin_capabilities(&self) -> &[String] {
+        if self.is_privileged || self.kind != Kind::Linux || self.image.is_some() {
+            return &[];
+        }
+        &self.capabilities
+    }
+
+    /// Returns whether the node sees all of the host's files, because of `rootfs: /`.
+    pub fn has_host_root(&self) -> bool {
+        self.rootfs.as_deref() == Some("/")
+    }
+
     /// Creates the implicit node that represents the host.
     ///
     /// # Errors
@@ -227,6 +240,10 @@ impl Node {
         let vm = (kind == Kind::Vm).then(|| Vm::new(settings, place, absolute)).transpose()?;
         let limit = |key: &str| if vm.is_some() { String::new() } else { str(key) };
 
+        let privileged = settings.text("privileged").map(|text| boolean("privileged", text)).transpose()?;
+        let has_host_privileges =
+            privileged == Some(true) && kind == Kind::Linux && settings.text("image").is_none();
+
         Ok(Node {
             name: name.into(),
             place,
@@ -238,9 +255,7 @@ impl Node {
             pull: pull(settings.text("image-pull-policy"))?,
             rootfs: settings.text("rootfs").map(|rootfs| absolute(&rootfs.text)),
             runtime: runtime(settings.text("runtime"))?,
-            is_privileged: settings
-                .text("privileged")
-                .map_or(Ok(true), |text| boolean("privileged", text))?,
+            is_privileged: privileged.unwrap_or(true),
             capabilities: settings.list("cap-add").iter().map(|name| name.text.clone()).collect(),
             devices: settings.list("devices").iter().map(|device| device.text.clone()).collect(),
             cmd: split("cmd")?,
@@ -259,7 +274,7 @@ impl Node {
             sysctls: settings.map("sysctls"),
             ports: ports(settings.list("ports"))?,
             binds: binds(settings.list("binds"), name, places)?,
-            extras: Extras { vm, ..Extras::new(settings, absolute, command)? },
+            extras: Extras { vm, has_host_privileges, ..Extras::new(settings, absolute, command)? },
             startup: Startup::new(settings)?,
             exec: settings.list("exec").iter().map(command).collect::<Result<_, _>>()?,
         })

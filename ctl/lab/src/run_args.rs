@@ -121,6 +121,8 @@ pub fn run_builtin(lab: &Lab, node: &Node, file: &str, joined: Option<&str>) -> 
     words.splice(1..1, node.extras.env_files.iter().map(|(name, value)| format!("--env={name}={value}")));
     words.push(format!("--name={}{STARTING_SUFFIX}", node.container));
     words.extend(node.rootfs.as_ref().map(|rootfs| format!("--rootfs={rootfs}")));
+    words.extend(node.extras.has_host_privileges.then(|| "--privileged".into()));
+    words.extend(node.builtin_capabilities().iter().map(|name| format!("--cap-add={name}")));
 
     let links = lab.links_of(&node.name);
     match &node.network_mode {

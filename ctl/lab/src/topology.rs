@@ -92,12 +92,13 @@ impl Lab {
 }
 
 /// The fields of a [`Node`] whose keys in a topology file have other names.
-const KEYS_OF_FIELDS: [(&str, &str); 9] = [
+const KEYS_OF_FIELDS: [(&str, &str); 10] = [
     ("vm", "virtual hardware or startup-config"),
     ("flags", "container options"),
     ("container", "prefix"),
     ("pull", "image-pull-policy"),
     ("is_privileged", "privileged"),
+    ("has_host_privileges", "host privileges"),
     ("capabilities", "cap-add"),
     ("restart", "restart-policy"),
     ("ipv4", "mgmt-ipv4"),
@@ -155,6 +156,8 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
         warnings.retain(|warning| warning.place != Some(*used));
     }
 
+    warnings.extend(nodes.values().filter_map(ignored_capabilities));
+
     let links = file.topology.links.into_iter().map(|yaml| link(yaml, &mut warnings));
     let mut links = links.collect::<Result<Vec<Link>, Problem>>()?;
     if !nodes.contains_key(HOST) && links.iter().any(Link::has_host) {
@@ -169,6 +172,18 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
         lab.encrypt();
     }
     Ok((lab, warnings))
+}
+
+/// Returns a warning if a node without an image has `cap-add`, but does not say whether it is privileged.
+fn ignored_capabilities(node: &Node) -> Option<Problem> {
+    let is_builtin = node.kind == Kind::Linux && node.image.is_none();
+    let is_unspecified = node.is_privileged && !node.extras.has_host_privileges;
+    if !is_builtin || !is_unspecified || node.capabilities.is_empty() {
+        return None;
+    }
+
+    let message = format!("cap-add of node {} has no effect without 'privileged: false'", node.name);
+    Some(Problem::at(node.place, message))
 }
 
 struct File {
