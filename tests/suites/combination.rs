@@ -23,7 +23,7 @@
 //! After each round, every acknowledged change must be present, no address may be held twice, and interfaces that no command touched
 //! must be unchanged. Exactly the right pairs must reach each other with packets of the full MTU, names and published ports must work,
 //! and nothing from an encrypted network may be visible between the hosts. `verify` and `doctor` must report nothing.
-//! A rootless container must have no power over the fabric. While a host is down, the others must avoid its replicas.
+//! A container must have no power over the fabric. While a host is down, the others must avoid its replicas.
 //!
 //! To add a feature, record it in the model, add a [`commands::Command`], give it a weight in [`script`], and check its promises
 //! in [`checks`]. The compiler lists the other places. `docs/testing.md` explains how to replay a seed.

@@ -232,7 +232,7 @@ fn a_container_cannot_command_its_daemon_by_whatever_path() {
     let lab = Lab::new();
     lab.sh("mkdir /run/links && ln /run/vswitch/vswitchd.sock /run/links/hard");
     lab.sh("mount --bind /run /opt && mount --bind /tmp /media && mount --bind /tmp/vswitch/lock /usr/lib/os-release");
-    lab.run_idle("box", &[]);
+    lab.run_idle("box", &["--rootfs=/", "--privileged"]);
     let ps = |container: &str, command: &[&str], socket: &str| {
         let client = ["/mnt/vswitchctl", "-H", &format!("unix://{socket}"), "ps", "-q"];
         lab.exec(container, &[command, &client].concat())
@@ -240,7 +240,7 @@ fn a_container_cannot_command_its_daemon_by_whatever_path() {
     let nested = ["unshare", "-pf", "--kill-child"];
     let mut paths =
         vec![(&[][..], "/opt/vswitch/vswitchd.sock"), (&[], "/opt/links/hard"), (&nested, "/opt/links/hard")];
-    // Only a container of the machine's root can undo its mounts.
+    // Only a privileged container of the machine's root can undo its mounts.
     if vswitch_needs::Need::Root.is_met() {
         paths.push((&["sh", "-c", "umount /run && exec \"$@\"", "sh"], "/run/vswitch/vswitchd.sock"));
     } else {
@@ -257,9 +257,9 @@ fn a_container_cannot_command_its_daemon_by_whatever_path() {
     assert_eq!(lab.exec_ok("box", &["sh", "-c", "ls -A /media/vswitch; cat /usr/lib/os-release"]), "");
     // A container may use the socket if the user mounts it explicitly.
     let socket = "/run/vswitch/vswitchd.sock";
-    lab.run_idle("operator", &["-v", &format!("{socket}:{socket}")]);
+    lab.run_idle("operator", &["-v/mnt:/mnt:ro", "-v", &format!("{socket}:{socket}")]);
     assert_eq!(ps("operator", &[], socket).stdout.lines().count(), 2);
-    lab.run_idle("keeper", &["-v", "/run/links:/run/links"]);
+    lab.run_idle("keeper", &["-v/mnt:/mnt:ro", "-v", "/run/links:/run/links"]);
     assert_eq!(ps("keeper", &[], "/run/links/hard").code, 1, "a volume beside the socket");
 }
 

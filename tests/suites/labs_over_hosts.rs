@@ -234,6 +234,11 @@ fn assert_older_host_runs_what_it_supports(first: &Host, ssh: &Ssh<'_>) {
         refused.code == 4 && refused.stderr.contains("not support startup-delay for node b"),
         "{refused:?}"
     );
+
+    for key in ["privileged: true", "privileged: false, cap-add: [IPC_LOCK]", "rootfs: /"] {
+        write(first, &SLOW.replace("b: {", &format!("b: {{{key}, ")));
+        assert_says(&ssh.ctl(&["lab", "up", FILE]).stderr, &["older vswitchctl", "'rootfs: /' for node b"]);
+    }
     write(first, SLOW);
 }
 

@@ -43,6 +43,7 @@ mod cni;
 mod combination;
 mod commands;
 mod completion;
+mod confinement;
 mod containers;
 mod copied_nodes;
 mod daemon;

@@ -426,6 +426,34 @@ fn rootless_containers_keep_running_and_are_isolated_once_they_restart() {
 
 #[test]
 #[ignore = "make test-upgrade builds the earlier programs and runs this test"]
+fn roots_containers_keep_running_and_are_confined_once_they_restart() {
+    let host = Host::new();
+    copy_previous_programs(&host);
+    host.sh("mount --bind /tmp/previous /mnt");
+    let mut lab = Lab::with(host, &[]);
+    let nodes = "{a: {}, b: {privileged: true}, c: {privileged: false, cap-add: [NET_ADMIN]}}";
+    lab.sh(&format!("echo '{{name: t, prefix: \"\", topology: {{nodes: {nodes}}}}}' >/tmp/t.clab.yml"));
+    lab.ok(&["lab", "up", "/tmp/t.clab.yml"]);
+    let pids = |lab: &Lab| ["a", "b", "c"].map(|name| lab.inspect(name).state.pid);
+    let before = pids(&lab);
+
+    lab.sh("umount --lazy /mnt");
+    assert_eq!(lab.term(), 0);
+    lab.start();
+    assert_eq!(pids(&lab), before);
+    lab.exec_ok("a", &["test", "-d", "/home"]);
+
+    lab.ctl(&["lab", "up", "/tmp/t.clab.yml"]).succeeded("lab up");
+    let after = pids(&lab);
+    assert_eq!([0, 1, 2].map(|node| after[node] == before[node]), [true, false, true]);
+
+    lab.ok(&["restart", "-t", "0", "a"]);
+    lab.exec_ok("a", &["test", "!", "-e", "/home"]);
+    rootless::assert_fabric_is_refused(&lab, "a");
+}
+
+#[test]
+#[ignore = "make test-upgrade builds the earlier programs and runs this test"]
 fn a_topology_file_with_newer_netem_keys_works_before_the_level_is_raised() {
     let host = Host::new();
     copy_previous_programs(&host);

@@ -11,6 +11,7 @@ use vswitch_tests::packet::kernel_corrects_checksum_offsets;
 use vswitch_tests::pages::machine::Reader;
 use vswitch_tests::pages::root;
 
+use crate::confinement::powers;
 use crate::fast_path::in_kernel::direct_wires;
 use crate::gateway::datagrams_in_kernel;
 use crate::lan::in_kernel::security;
@@ -65,10 +66,10 @@ fn run_in_vrf() {
     let lab = vswitch_tests::Lab::new();
     lab.sh("mkdir /tmp/cgroup; mount -t cgroup2 -o nsdelegate none /tmp/cgroup; umount /tmp/cgroup");
     let script = "ip link add v up type vrf table 5; ip vrf exec v ip vrf identify";
-    assert_eq!(lab.ok(&["run", "--rm", "sh", "-ec", script]), "v\n");
+    assert_eq!(lab.ok(&["run", "--rm", "--privileged", "sh", "-ec", script]), "v\n");
 
     // A container with a limit has its own cgroup, in which `ip` creates more.
-    lab.run_idle("limited", &["--pids-limit=100"]);
+    lab.run_idle("limited", &["--privileged", "--pids-limit=100"]);
     assert_eq!(lab.exec_ok("limited", &["sh", "-ec", script]), "v\n");
     lab.ok(&["rm", "-f", "limited"]);
     lab.sh("grep nsdelegate /proc/mounts");
@@ -84,7 +85,7 @@ echo moved; exec sleep 100000";
 
 fn exec_with_child_cgroups() {
     let lab = vswitch_tests::Lab::new();
-    lab.ok(&["run", "-d", "--name=nested", "-m200m", "sh", "-ec", MOVE_TO_CHILD_CGROUP]);
+    lab.ok(&["run", "-d", "--name=nested", "--privileged", "-m200m", "sh", "-ec", MOVE_TO_CHILD_CGROUP]);
     vswitch_tests::wait::wait_until("init has moved", || lab.ok(&["logs", "nested"]), |log| log == "moved\n");
     let cgroup_of_exec = || lab.exec_ok("nested", &["cat", "/proc/self/cgroup"]);
     let before = cgroup_of_exec();
@@ -113,6 +114,10 @@ fn debian_12() {
                 direct_wires::direct_delivery_follows_the_receiver_while_the_daemon_is_paused,
             ),
             ("misplaced checksums", drop_misplaced_checksums),
+            ("no power over the host", powers::a_container_cannot_change_the_host),
+            ("power over the own network", powers::a_container_controls_its_own_network),
+            ("resource limits", powers::a_container_gets_limits_above_the_daemons),
+            ("XDP", powers::only_a_privileged_container_loads_an_xdp_program),
             ("VRF", run_in_vrf),
             ("child cgroups", exec_with_child_cgroups),
             ("netem", netem::loss_matches),

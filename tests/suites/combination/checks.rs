@@ -51,7 +51,7 @@ pub fn everything(world: &World) {
     eventually("acknowledged impairments are present", || state::impairments(world));
     eventually("interfaces are unchanged", || interfaces::are_unchanged(world));
     interfaces::addresses_are_unique(world);
-    interfaces::rootless_fabrics_are_refused(world);
+    interfaces::fabrics_are_refused(world);
 
     let servers = start_servers(world);
     let outside = Server::start(&netns(&world.outsider), OUTSIDER);

@@ -73,9 +73,11 @@ fn compare_with_docker(machine: &Systemd, flags: &str) {
 }
 
 fn log_in_with_ssh(machine: &Systemd) {
-    machine
-        .sh("ssh-keygen -q -t ed25519 -N '' -f /srv/key; install -D /srv/key.pub /root/.ssh/authorized_keys
-                vswitchctl run -d --name sshd -p 2222:22 --tmpfs /run/sshd:mode=755 -- /usr/sbin/sshd -D -e");
+    machine.sh(
+        "ssh-keygen -q -t ed25519 -N '' -f /srv/key; install -D /srv/key.pub /root/.ssh/authorized_keys
+                vswitchctl run -d --name sshd -p 2222:22 --tmpfs /run/sshd:mode=755 -v /etc/ssh:/etc/ssh:ro \\
+                    -v /root/.ssh:/root/.ssh:ro -- /usr/sbin/sshd -D -e",
+    );
     let login = "ssh -tt -i /srv/key -o StrictHostKeyChecking=no -p 2222 127.0.0.1 tty";
     assert_says(&machine.wait_for(login), &["/dev/pts/"]);
 }
@@ -106,7 +108,7 @@ fn a_container_has_the_defaults_of_a_docker_container() {
     // The container's scope has the same device policy as the service. No driver uses major number 60, so without a policy the
     // error would be different.
     let open_device = "sh -c 'mknod /dev/other c 60 0 && : </dev/other'";
-    for run in ["docker run --rm busybox", "vswitchctl run --rm --"] {
+    for run in ["docker run --rm busybox", "vswitchctl run --rm --privileged --"] {
         let output = machine.run(&format!("{run} {open_device}"));
         assert!(output.stderr.contains("not permitted"), "{run}: {output:?}");
     }

@@ -74,14 +74,15 @@ pub fn addresses_are_unique(world: &World) {
     }
 }
 
-/// Checks that no rootless container with a veth interface has power over the namespace at its other end.
-pub fn rootless_fabrics_are_refused(world: &World) {
+/// Checks that no container with a veth interface has power over the namespace at its other end.
+pub fn fabrics_are_refused(world: &World) {
     let model = &world.model;
     for (id, container) in model.running().filter(|(_, container)| container.has_process()) {
         let owner = &model.containers[&namespace_owner(model, id).unwrap_or(id)];
         let mut kinds = model.networks_of(owner).map(|network| network.kind);
         let has_veth = kinds.any(|kind| matches!(kind, NetworkKind::LocalWire | NetworkKind::Bridge));
-        if model.hosts.variants[container.host].is_rootless && has_veth {
+        let variant = model.hosts.variants[container.host];
+        if has_veth && (variant.is_rootless || variant.has_veth) {
             assert_fabric_is_refused(world.lab(container.host), &container.name);
         }
     }

@@ -109,6 +109,13 @@ fn containers_of_a_users_docker_are_in_networks_of_the_cluster() {
         Ok(())
     });
 
+    // RootlessKit replaces the files in /etc with links into another mount.
+    let use_etc = "awk 'BEGIN { print 1 }'; id -un; head -n 1 /etc/ssl/certs/ca-certificates.crt";
+    for root in [&[][..], &["--rootfs=/"]] {
+        let output = user.ok(&[&["run", "--rm", "--user=nobody"], root, &["sh", "-ec", use_etc]].concat());
+        assert_eq!(output, "1\nnobody\n-----BEGIN CERTIFICATE-----\n");
+    }
+
     // Labs can use images from this Docker Engine.
     let file = user.home("own.clab.yml");
     fs::write(host.path(&file), LAB).unwrap();

@@ -68,6 +68,14 @@ grep -lx vswitchd /proc/[0-9]*/comm 2>/tmp/errors
 ls /sys/class/net
 "#;
 
+/// Script that removes every mount that it can, and then prints the given paths that it can read.
+const UNCOVER_DEFAULT_ROOT: &str = r#"
+exec 2>/dev/null
+mount -o remount,bind,rw /usr && echo "made the host's files writable"
+for point in $(cut -d ' ' -f 5 /proc/self/mountinfo | sort -r); do umount -l "$point"; umount -l "$point"; done
+for path in "$@" /proc/1 /sys/class; do [ ! -r "$path" ] || echo "found $path"; done
+"#;
+
 #[test]
 fn a_container_cannot_uncover_the_daemon_or_the_host() {
     let host = Host::new();
@@ -77,13 +85,21 @@ fn a_container_cannot_uncover_the_daemon_or_the_host() {
     let _daemon = user.starts_daemon("", &["--data-dir=/var/lib/vswitch"]);
     let paths = ["/var/lib/vswitch/containers", "/run/user/1717/vswitch/vswitchd.sock", "/tmp/own"];
     let script = [&["sh", "-c", UNCOVER, "sh"][..], &paths].concat();
-    assert_eq!(user.ok(&[&["run", "--rm", "--init", "--"][..], &script].concat()), "eth0\nlo\n");
-    let new_points = ["run", "--rm", "--tmpfs=/new", "--tmpfs=/var/lib/new", "--tmpfs=/var/new", "--"];
+    assert_eq!(
+        user.ok(&[&["run", "--rm", "--rootfs=/", "--init", "--"][..], &script].concat()),
+        "eth0\nlo\n"
+    );
+    let new_points =
+        ["run", "--rm", "--rootfs=/", "--tmpfs=/new", "--tmpfs=/var/lib/new", "--tmpfs=/var/new", "--"];
     assert_eq!(user.ok(&[&new_points[..], &script].concat()), "eth0\nlo\n");
-    user.ok(&["run", "-d", "--name=idle", "sleep", "100000"]);
+    user.ok(&["run", "-d", "--name=idle", "--rootfs=/", "sleep", "100000"]);
     assert_eq!(user.ok(&[&["exec", "idle"][..], &script].concat()), "eth0\nlo\n");
-    let sidecar = ["run", "--rm", "--net=container:idle", "--"];
+    let sidecar = ["run", "--rm", "--rootfs=/", "--net=container:idle", "--"];
     assert_eq!(user.ok(&[&sidecar[..], &script].concat()), "eth0\nlo\n");
+
+    // With the default root, the host's mounts are not even below the container's own.
+    let script = [&["sh", "-c", UNCOVER_DEFAULT_ROOT, "sh", "/etc/shadow-", "/home"][..], &paths].concat();
+    assert_eq!(user.ok(&[&["run", "--rm", "--"][..], &script].concat()), "");
     assert!(paths.iter().all(|path| host.path(path).exists()));
 }
 
