@@ -69,7 +69,7 @@ impl Layers {
             others.insert(LOCAL_ETC.into());
         }
 
-        for path in &others {
+        for (index, path) in others.iter().enumerate() {
             let target = &below(root, path);
             let Ok(found) = path.metadata() else { continue };
             // A mount in a private directory is out of reach.
@@ -80,7 +80,10 @@ impl Layers {
             if found.is_dir() {
                 show_public(&[path, &self.empty], target)?;
             } else if found.is_file() && is_public(&found) && !self.replaces(path) {
-                Tree::of(path)?.attach_read_only(target)?;
+                // A bind mount would stay readable if the host made the file private.
+                let copy = &self.top.with_file_name(index.to_string());
+                copy_entry(path, copy)?;
+                Tree::of(copy)?.attach_read_only(target)?;
             }
         }
 

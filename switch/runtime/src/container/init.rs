@@ -4,14 +4,17 @@
 //! Apart from its standard streams, the process has one file descriptor: the channel to the shim. It reports its progress with
 //! [`Note`]s, and a successful `execve` closes the channel. If the shim dies, the channel closes and the process exits.
 
+use std::fs::File;
 use std::io;
 use std::os::fd::OwnedFd;
+use std::os::unix::fs::MetadataExt;
+use std::path::Path;
 
 use nix::sched::{CloneFlags, setns};
 use nix::sys::prctl;
 use nix::sys::signal::Signal;
-use nix::sys::stat::{Mode, umask};
-use nix::unistd::setsid;
+use nix::sys::stat::{Mode, fstat, umask};
+use nix::unistd::{chdir, chroot, dup2_stdin, setsid};
 use vswitch_proto::api::Exit;
 
 use super::program::Program;
@@ -45,6 +48,7 @@ pub(crate) fn run_init(
         namespaces::create(launch).map_err(cannot("create the namespaces"))?;
 
         if has_user_namespace {
+            leave_host_files().map_err(cannot("leave the host's files"))?;
             report(channel, &Note::Ready, None);
             enter_built_mounts(channel).map_err(cannot("enter the mount namespace"))?;
         } else {
@@ -84,6 +88,13 @@ fn build_mounts(launch: &Launch, users: Option<&UserNs>, channel: &OwnedFd) -> R
         exit_code: if error.is_root() { NO_ROOT } else { NOT_EXECUTABLE },
         error: error.to_string(),
     })
+}
+
+/// Changes the root to a directory in which nothing can be created. Otherwise, a mount point below /proc/1/root or /proc/1/cwd would
+/// lead the mount builder to the host's files.
+fn leave_host_files() -> io::Result<()> {
+    chroot("/proc/self/fdinfo")?;
+    Ok(chdir("/")?)
 }
 
 /// Enters the mount namespace that the shim sends, which also changes the working directory to its root.
@@ -153,14 +164,35 @@ fn wait_for_start(channel: &OwnedFd) {
 }
 
 fn become_program(program: Program, has_user_namespace: bool, terminal: Option<OwnedFd>) -> Exit {
-    let control = terminal.map_or(Ok(()), |terminal| {
-        pty::take_control(&terminal)?;
-        process::terminal_as_stdio(&terminal)
-    });
-    match control {
+    let streams = match terminal {
+        Some(terminal) => use_terminal(&terminal).map_err(cannot("use the terminal")),
+        None => reopen_null_input().map_err(cannot("open /dev/null")),
+    };
+    match streams {
         Ok(()) => program.run(has_user_namespace),
-        Err(error) => cannot("use the terminal")(error),
+        Err(exit) => exit,
     }
+}
+
+fn use_terminal(terminal: &OwnedFd) -> io::Result<()> {
+    pty::take_control(terminal)?;
+    process::terminal_as_stdio(terminal)
+}
+
+/// Replaces the host's /dev/null as standard input with the container's, whose mount is read-only. Otherwise, `chown app /dev/stdin`
+/// would change the host's device.
+fn reopen_null_input() -> io::Result<()> {
+    let input = fstat(io::stdin())?;
+    if input.st_mode & libc::S_IFMT != libc::S_IFCHR {
+        return Ok(());
+    }
+
+    // The container may have removed or replaced its device. A pipe without a writer also reads as empty.
+    let null = Path::new("/dev/null");
+    if null.metadata().is_ok_and(|found| found.rdev() == input.st_rdev) {
+        return Ok(dup2_stdin(File::options().read(true).write(true).open(null)?)?);
+    }
+    Ok(dup2_stdin(io::pipe()?.0)?)
 }
 
 /// Sends a status message to the shim. Errors are ignored, because this process exits anyway if the shim has died.

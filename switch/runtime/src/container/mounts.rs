@@ -20,9 +20,9 @@ use nix::sys::stat::Mode;
 use nix::unistd::{chdir, write};
 
 use super::etc::{self, OWN_FILES};
-use super::mount_point::{make_file, mount_tmpfs};
+use super::mount_point::{make_file, make_point, mount_tmpfs};
 use super::root::Root;
-use super::volumes::{VolumeError, Volumes};
+use super::volumes::{VolumeError, Volumes, path_in};
 use super::{privileges, root_check, system_root};
 use crate::launch::Launch;
 use vswitch_sys::features::is_in_user_namespace;
@@ -167,9 +167,17 @@ pub(super) fn build(
     let is_real_root = !is_in_user_namespace();
     let sources = take_sources(launch)?;
     let lock = Lock::choose(users, is_real_root, &root, &sources);
-    let volumes = take_volumes(launch, &root, &sources.hidden)?;
+    let command = match root {
+        Root::System => system_root::command_volume(&launch.spec, &sources.hidden),
+        Root::Host | Root::Directory(_) => None,
+    };
+    let mut volumes = Volumes::take(settings, command.as_ref(), &sources.hidden)?;
 
     enter_root(&root, &volumes, &sources.hidden, warn)?;
+    // The user has not asked for this volume, so not even a rootless container may make it writable.
+    if let Some(command) = &command {
+        volumes.split_off(&command.target).attach()?;
+    }
     // In a user namespace, these mounts are locked, and the kernel needs them to allow new ones.
     if is_real_root {
         mount::detach_proc_and_sys();
@@ -187,7 +195,8 @@ pub(super) fn build(
         mount_dev()?;
     }
     if root == Root::System || (root == Root::Host && matches!(lock, Lock::AfterSystem(_))) {
-        mount_temporary_directories(warn)?;
+        let command = command.map(|command| path_in(&command.target));
+        mount_temporary_directories(command.as_deref(), warn)?;
     }
 
     // This descriptor stays writable when /proc/sys becomes read-only.
@@ -219,14 +228,6 @@ pub(super) fn build(
     Ok(())
 }
 
-fn take_volumes(launch: &Launch, root: &Root, hidden: &[PathBuf]) -> Result<Volumes, VolumeError> {
-    let command = match root {
-        Root::System => system_root::command_volume(&launch.spec, hidden),
-        Root::Host | Root::Directory(_) => None,
-    };
-    Volumes::take(&launch.spec.settings, command.as_ref(), hidden)
-}
-
 /// Switches to the container's root file system, in which the `hidden` directories do not appear.
 fn enter_root(
     root: &Root,
@@ -247,7 +248,7 @@ fn enter_root(
             mount::make_all_read_only().step("make the host's files read-only")?;
             // If overlayfs is unavailable, the container sees the host's version of a file in /etc once the host replaces that file.
             let _ = etc::cover_with_overlay();
-            mount_temporary_directories(warn)?;
+            mount_temporary_directories(None, warn)?;
             hide_data()?;
         }
         Root::Directory(directory) => return enter_directory(directory, hidden),
@@ -289,11 +290,22 @@ fn mount_dev() -> Result<(), MountError> {
     mount::mount_new("tmpfs", Path::new("/dev"), MsFlags::MS_NOSUID, "mode=755,size=64k").step("mount /dev")
 }
 
-/// Mounts an empty /tmp and /run.
-fn mount_temporary_directories(warn: &mut dyn FnMut(String)) -> Result<(), MountError> {
+/// Mounts an empty /tmp and /run. The mount of the container's `command` stays visible, even if it is in one of them.
+fn mount_temporary_directories(
+    command: Option<&Path>,
+    warn: &mut dyn FnMut(String),
+) -> Result<(), MountError> {
+    let kept = command.map(Tree::of).transpose().step("mount the command")?;
+
     mount_tmpfs(Path::new("/tmp"), 0o1777).step("mount /tmp")?;
     if let Err(error) = mount_tmpfs(Path::new("/run"), 0o755) {
         warn(format!("the host's /run stays visible: {error}"));
+    }
+
+    if let (Some(path), Some(tree)) = (command, kept)
+        && !path.exists()
+    {
+        make_point(path, false).and_then(|()| tree.attach(path)).step("mount the command")?;
     }
     Ok(())
 }

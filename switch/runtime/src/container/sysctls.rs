@@ -2,7 +2,11 @@
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::io::ErrorKind;
 use std::path::{Path, PathBuf};
+
+/// The kernel hides a few sysctls in a user namespace.
+const MISSING_HINT: &str = "; check its name, or add --privileged if vswitchd runs as root";
 
 /// Checks that `name` is a sysctl that can be set per container. Returns a one-line error message if it is not.
 pub fn check(name: &str) -> Result<(), String> {
@@ -42,8 +46,9 @@ pub(super) fn apply_defaults() {
 /// failure.
 pub(super) fn apply(sysctls: &BTreeMap<String, String>) -> Result<(), String> {
     for (name, value) in sysctls {
-        fs::write(path(name), value)
-            .map_err(|error| format!("cannot set sysctl {name} to {value:?}: {error}"))?;
+        let Err(error) = fs::write(path(name), value) else { continue };
+        let hint = if error.kind() == ErrorKind::NotFound { MISSING_HINT } else { "" };
+        return Err(format!("cannot set sysctl {name} to {value:?}: {error}{hint}"));
     }
     Ok(())
 }

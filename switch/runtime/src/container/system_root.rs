@@ -1,6 +1,6 @@
 //! The default root file system: a tmpfs with read-only bind mounts of the host's system directories.
 //!
-//! The host's other directories are absent instead of empty, so that a command such as `rsync --delete /home/ TARGET` fails instead of
+//! The host's other directories are absent instead of empty, so that a command such as `rsync --delete /srv/ TARGET` fails instead of
 //! emptying its target.
 
 use std::fs::{self, Permissions};

@@ -133,6 +133,11 @@ impl Volumes {
         Ok(stand_ins)
     }
 
+    /// Removes the volume at `target`, so that it can be mounted before the others.
+    pub(super) fn split_off(&mut self, target: &str) -> Volumes {
+        Volumes(self.0.extract_if(.., |volume| volume.target() == target).collect())
+    }
+
     /// Mounts the volumes. The process must already have switched to the container's root.
     pub(super) fn attach(self) -> Result<(), VolumeError> {
         for volume in self.0 {
