@@ -11,10 +11,9 @@ use vswitch_proto::api::{Problem, ProblemArea, Stats};
 use vswitch_proto::id::MacAddr;
 use vswitch_sys::netns::NetNs;
 use vswitch_tests::cluster::{PORT, address, join_request};
-use vswitch_tests::ctl::{assert_says, without_warning};
+use vswitch_tests::ctl::assert_says;
 use vswitch_tests::lan::netns;
 use vswitch_tests::netns::inside;
-use vswitch_tests::pages::EXPOSURE_WARNING;
 use vswitch_tests::wait::{DEADLINE, wait_until};
 use vswitch_tests::{Cluster, Host, Lab};
 
@@ -41,7 +40,7 @@ fn serve(lab: &Lab, name: &str, port: &str) -> String {
     let run = lab
         .ctl_with_quorum(&[&run[..], &["--", "busybox", "httpd", "-f", "-p", "80", "-h", "/etc"]].concat());
     assert_eq!(run.code, 0, "{run:?}");
-    without_warning(&run.stderr, EXPOSURE_WARNING)
+    run.stderr
 }
 
 /// Returns the servers that answer 40 connections to a node. An empty name stands for a failure.

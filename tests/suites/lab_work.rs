@@ -149,19 +149,24 @@ const USE_NEW_POINTS: &str = "
 cat /etc/new.conf /bin/new /root/.new /shared/inner
 echo result >/shared/file; cat /var/lib/new/deep/file /run/new/file /second/file
 for directory in / /etc /var/lib /var/lib/new /usr/bin /root; do if touch $directory/made 2>/dev/null; then exit 1; fi; done
-touch /tmp/made /run/made; test -L /bin; test -d /var/lib/dpkg; test ! -e /tmp/own
+touch /tmp/made /run/made; test -L /bin; test ! -e /tmp/own
 grep -q localhost /etc/hosts; cat /etc/hostname; ls /sys/class/net
 ";
 
 fn missing_mount_points_are_created(lab: &Lab) {
-    write(lab, &format!("a: {{binds: [{NEW_POINTS}]}}"), "");
+    let nodes = format!("a: {{binds: [{NEW_POINTS}]}}, b: {{rootfs: /, binds: [{NEW_POINTS}]}}");
+    write(lab, &nodes, "");
     lab.sh("cd /tmp/own; mkdir -m 777 results; echo note >note");
     let listing = || lab.sh("ls -A / /etc /var/lib /usr/bin /root");
     let before = listing();
     lab.ok(&["lab", "check", FILE]);
     lab.ok(&["lab", "up", FILE]);
-    let printed = lab.exec_ok("a", &["sh", "-ec", USE_NEW_POINTS]);
-    assert_eq!(printed, format!("{}{}a\neth0\nlo\n", "note\n".repeat(4), "result\n".repeat(3)));
+
+    for node in ["a", "b"] {
+        let printed = lab.exec_ok(node, &["sh", "-ec", USE_NEW_POINTS]);
+        assert_eq!(printed, format!("{}{}{node}\neth0\nlo\n", "note\n".repeat(4), "result\n".repeat(3)));
+    }
+    lab.exec_ok("b", &["test", "-d", "/var/lib/dpkg"]);
     assert_eq!(lab.sh("cat /tmp/own/results/file"), "result\n");
     assert_eq!(listing(), before);
 }

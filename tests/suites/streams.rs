@@ -335,7 +335,7 @@ fn clients_of_logs_that_do_not_read_cost_little_and_hold_nobody_up() {
 fn a_root_directory_that_shows_the_data_is_refused() {
     let lab = Lab::new();
     lab.sh("mkdir -p /tmp/vswitch/inside /tmp/bound; ln -s /tmp/vswitch /tmp/link; mount --bind /tmp/vswitch/inside /tmp/bound");
-    for root in ["/tmp/vswitch", "/tmp/vswitch/inside", "/tmp/link", "/tmp/bound", "/tmp", "/"] {
+    for root in ["/tmp/vswitch", "/tmp/vswitch/inside", "/tmp/link", "/tmp/bound", "/tmp", "/usr/.."] {
         let names = lab.sh(&format!("ls {root}"));
         let refused = lab.ctl(&["run", "-d", "--rootfs", root, "--name=c", "--", "true"]);
         assert!(

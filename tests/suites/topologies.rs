@@ -5,7 +5,6 @@ use std::path::Path;
 
 use vswitch_tests::ctl::without_warning;
 use vswitch_tests::endpoint::Endpoint;
-use vswitch_tests::pages::EXPOSURE_WARNING;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Lab, frr, pattern};
 
@@ -26,7 +25,7 @@ fn up(lab: &Lab, path: &str) -> String {
     let up = lab.ctl(&["lab", "up", "--strict", &format!("/tmp/{path}")]);
 
     // A node may publish a port, and a busy machine may make a command slow.
-    let stderr = without_warning(&up.stderr, EXPOSURE_WARNING);
+    let stderr = &up.stderr;
     let stderr = without_warning(&stderr, "waiting for a command in node");
     assert_eq!((up.code, stderr.as_str()), (0, ""), "{up:?}");
     up.stdout

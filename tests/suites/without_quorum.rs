@@ -5,9 +5,8 @@ use std::collections::BTreeSet;
 use serde_json::json;
 use vswitch_tests::boot::Machine;
 use vswitch_tests::cni::Pod;
-use vswitch_tests::ctl::{assert_says, without_warning};
+use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
-use vswitch_tests::pages::EXPOSURE_WARNING;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Lab};
 
@@ -111,7 +110,7 @@ fn a_cluster_wide_port_that_cannot_be_checked_causes_a_warning() {
         let run =
             lab.ctl_with_quorum(&["run", "-d", "--name", name, network, "-p", &port, "sleep", "100000"]);
         assert_eq!(run.code, 0, "{run:?}");
-        without_warning(&run.stderr, EXPOSURE_WARNING)
+        run.stderr
     };
     let warning_of = |command: &[&str]| {
         let done = alone.ctl(command);

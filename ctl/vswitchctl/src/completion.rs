@@ -415,7 +415,7 @@ mod tests {
         assert_eq!(words("network c"), ["create", "connect"]);
         assert_eq!(words("logs --s"), ["--since"]);
         assert_eq!(words("completion "), ["bash", "zsh", "fish"]);
-        assert!(words("run --privi").is_empty(), "refused flags are not offered");
+        assert!(words("run --oom-kill").is_empty(), "refused flags are not offered");
         assert!(words("port l").contains(&"ls".into()) && !after("port w").1.is_empty());
         assert!(words("-").contains(&"-H".into()));
         let host =

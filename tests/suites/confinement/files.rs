@@ -14,25 +14,25 @@ use super::{assert_each_way_prints, lab_up, run};
 
 /// Script that creates a file named `marker` in many places. Only the one in /etc/public is meant for containers.
 pub const MAKE_MARKERS: &str = r#"
-for directory in /root /home/lab /srv /opt /var/lib/app /etc/public /etc/private /etc/closed /usr/local/etc; do
+for directory in /root /users/lab /srv /opt /var/lib/app /etc/public /etc/private /etc/closed /usr/local/etc; do
     mkdir -p $directory; echo secret >$directory/marker
 done
 echo public >/etc/public/marker
 chmod 600 /etc/private/marker /usr/local/etc/marker
 chmod 700 /etc/closed
-chown -R 1717 /home/lab
+chown -R 1717 /users/lab
 "#;
 
 /// Script that prints the markers that it can read.
 pub const READ_MARKERS: &str = r#"
-for directory in /root /home/lab /srv /opt /var/lib/app /etc/public /etc/private /etc/closed /usr/local/etc; do
+for directory in /root /users/lab /srv /opt /var/lib/app /etc/public /etc/private /etc/closed /usr/local/etc; do
     for root in "" /proc/1/root /proc/1/cwd /..; do cat $root$directory/marker 2>/dev/null || true; done
 done | sort -u
 "#;
 
 const CONNECT: &str = r#"
 import socket
-for path in "/var/lib/app/socket", "/home/lab/socket":
+for path in "/var/lib/app/socket", "/users/lab/socket":
     print(socket.socket(socket.AF_UNIX).connect_ex(path))
 "#;
 
@@ -43,7 +43,7 @@ fn host_with_markers() -> Host {
 }
 
 fn private_files_and_sockets_are_out_of_reach(host: Host) {
-    let _listeners = ["/var/lib/app/socket", "/home/lab/socket"].map(|path| {
+    let _listeners = ["/var/lib/app/socket", "/users/lab/socket"].map(|path| {
         let listener = UnixListener::bind(host.path(path)).unwrap();
         fs::set_permissions(host.path(path), Permissions::from_mode(0o600)).unwrap();
         chown(host.path(path), Some(1717), None).unwrap();
@@ -81,7 +81,7 @@ fn a_web_server_does_not_serve_the_hosts_files() {
 
     let fetch = |path: &str| lab.run(&["busybox", "wget", "-qO-", &format!("http://127.0.0.1:8080{path}")]);
     wait_until("the server answers", || fetch("/etc/public/marker"), |page| page.stdout == "public\n");
-    for path in ["/root/marker", "/home/lab/marker", "/etc/private/marker"] {
+    for path in ["/root/marker", "/users/lab/marker", "/etc/private/marker"] {
         assert_says(&fetch(path).stderr, &["404"]);
     }
 }
@@ -126,6 +126,10 @@ fn mounts_in_etc_show_only_their_public_files() {
     let read = "cat /etc/file /etc/public/key 2>/dev/null || true";
     assert_eq!(run(&lab, &[], read), "mounted\n");
     assert_eq!(run(&lab, &["--rootfs=/"], read), "mounted\nsecret\n");
+
+    lab.run_idle("c", &[]);
+    lab.sh("chmod 600 /etc/file; echo secret >/etc/file");
+    assert_eq!(lab.exec_ok("c", &["cat", "/etc/file"]), "mounted\n");
 }
 
 #[test]
@@ -166,23 +170,42 @@ fn a_data_directory_among_the_system_directories_is_hidden() {
 #[test]
 fn a_command_elsewhere_is_shown_alone_unless_it_is_a_link() {
     let lab = Lab::with(host_with_markers(), &[]);
-    lab.sh("printf '#!/bin/sh\\nls /home/lab; touch $0 2>/dev/null || echo read-only' >/home/lab/tool
-            chmod +x /home/lab/tool; ln -s tool /home/lab/link; mkdir /tmp/empty");
-    assert_eq!(lab.ok(&["run", "--rm", "/home/lab/tool"]), "tool\nread-only\n");
-    assert_eq!(lab.ok(&["run", "--rm", "--entrypoint=/home/lab/tool"]), "tool\nread-only\n");
+    lab.sh("printf '#!/bin/sh\\nls /users/lab; touch $0 2>/dev/null || echo read-only' >/users/lab/tool
+            chmod +x /users/lab/tool; ln -s tool /users/lab/link; mkdir /tmp/empty");
+    assert_eq!(lab.ok(&["run", "--rm", "/users/lab/tool"]), "tool\nread-only\n");
+    assert_eq!(lab.ok(&["run", "--rm", "--entrypoint=/users/lab/tool"]), "tool\nread-only\n");
 
     let remedies = ["no such program", "-v DIR:DIR:ro", "--rootfs /"];
-    assert_says(&lab.fails(&["run", "--rm", "/home/lab/link"], 127), &remedies);
-    assert_says(&lab.fails(&["run", "--rm", "-v/tmp/empty:/home/lab", "/home/lab/tool"], 127), &remedies);
-    assert_says(&lab.ok(&["run", "--rm", "-v/home/lab:/home/lab:ro", "/home/lab/link"]), &["marker"]);
+    assert_says(&lab.fails(&["run", "--rm", "/users/lab/link"], 127), &remedies);
+    assert_says(&lab.fails(&["run", "--rm", "-v/tmp/empty:/users/lab", "/users/lab/tool"], 127), &remedies);
+    assert_says(&lab.ok(&["run", "--rm", "-v/users/lab:/users/lab:ro", "/users/lab/link"]), &["marker"]);
     assert_eq!(lab.sh("ls -A /tmp/empty"), "");
+}
+
+#[test]
+fn a_container_cannot_make_its_command_writable() {
+    for is_rootless in [false, true] {
+        let host = Host::new();
+        host.sh("mount -t tmpfs none /opt
+                 printf '#!/bin/sh\nmount -o remount,bind,rw $0; echo >>$0 || echo refused' | tee /opt/tool >/tmp/tool
+                 chmod 777 /opt/tool /tmp/tool");
+        if is_rootless {
+            rootless::run_daemons_as_user(&host);
+        }
+        let lab = Lab::with(host, &[]);
+
+        for command in ["/opt/tool", "/tmp/tool"] {
+            let output = lab.ctl(&["run", "--rm", command]);
+            assert_eq!(output.stdout, "refused\n", "{command}, rootless: {is_rootless}: {output:?}");
+        }
+    }
 }
 
 #[test]
 fn a_missing_program_or_directory_names_the_remedies() {
     let lab = Lab::with(host_with_markers(), &[]);
     let remedies = ["-v DIR:DIR:ro", "--rootfs /"];
-    assert_says(&lab.fails(&["run", "--rm", "-w/home/lab", "true"], 126), &remedies);
+    assert_says(&lab.fails(&["run", "--rm", "-w/users/lab", "true"], 126), &remedies);
 
     lab.sh("printf '#!/bin/sh\\nsleep 100000' >/opt/server; chmod +x /opt/server");
     lab.ok(&["run", "-d", "--name=server", "--restart=always", "/opt/server"]);

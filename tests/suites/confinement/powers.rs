@@ -21,6 +21,7 @@ pub const CHANGE_HOST: &str = r#"
 attempt() { if (eval "$1") >/dev/null 2>&1; then echo "allowed: $1"; fi; }
 mkdir -p /tmp/point
 attempt 'chmod 666 /dev/full'
+attempt 'chmod 666 /proc/self/fd/0'
 attempt 'mount -o remount,rw /usr'
 attempt 'mount -o remount,bind,rw /usr'
 attempt 'mount -o remount,bind,rw /sys'

@@ -34,6 +34,12 @@ const INTENDED: &[&str] = &[
     "/etc/mtab",
     "mount /sys/fs/cgroup",
     "/proc/sys/net/ipv6/conf/eth0/accept_ra",
+    // The kernel hides these in a user namespace.
+    "/proc/sys/net/core/xfrm_",
+    "/proc/sys/net/ipv6/route/gc_",
+    "/proc/sys/net/ipv6/route/min_adv_mss",
+    "/proc/sys/net/ipv6/route/mtu_expires",
+    "/proc/sys/net/ipv6/route/skip_notify_on_dev_down",
     // This value is random for each namespace.
     "/proc/sys/net/ipv4/tcp_fastopen_key",
 ];

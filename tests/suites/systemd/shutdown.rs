@@ -20,7 +20,7 @@ fn run_server(name: &str, signal: &str, flags: &str) -> String {
     format!(
         "vswitchctl network create net-{name}
          vswitchctl run -d --name {name} --net net-{name} --stop-timeout 100 --stop-signal {signal} {flags} \
-           -v /srv/{name}:/mnt -- sh /srv/server {signal} {name}
+           -v /srv/{name}:/mnt -v /srv/server:/srv/server:ro -- sh /srv/server {signal} {name}
          until [ -s /srv/{name}/notes ]; do sleep 0.1; done"
     )
 }
