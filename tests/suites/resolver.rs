@@ -1,11 +1,12 @@
 //! The resolver at a network's gateway, queried with datagrams from containers.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::{IpAddr, SocketAddr, UdpSocket};
+use std::io::{Read, Write};
+use std::net::{IpAddr, SocketAddr, TcpStream, UdpSocket};
 use std::time::Duration;
 
 use anyhow::{Context, ensure};
-use vswitch_tests::wait::{eventually, wait_until};
+use vswitch_tests::wait::{DEADLINE, eventually, wait_until};
 use vswitch_tests::{Cluster, Lab, netns};
 
 const A: u16 = 1;
@@ -45,14 +46,7 @@ impl Asker {
     /// Sends a query with the next ID, and repeats it if a datagram is lost.
     fn ask(&mut self, name: &str, kind: u16) -> Answer {
         self.next = self.next.wrapping_add(1);
-        let mut query = self.next.to_be_bytes().to_vec();
-        query.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
-        for label in name.split('.') {
-            query.push(label.len() as u8);
-            query.extend(label.as_bytes());
-        }
-        query.push(0);
-        query.extend([kind.to_be_bytes(), [0, 1]].concat());
+        let query = query(self.next, name, kind);
         eventually(&format!("an answer to {name}"), || {
             self.socket.send(&query)?;
             let mut reply = [0; 2048];
@@ -80,6 +74,18 @@ impl Asker {
         }
         Ok(labels.join("."))
     }
+}
+
+fn query(id: u16, name: &str, kind: u16) -> Vec<u8> {
+    let mut query = id.to_be_bytes().to_vec();
+    query.extend([1, 0, 0, 1, 0, 0, 0, 0, 0, 0]);
+    for label in name.split('.') {
+        query.push(label.len() as u8);
+        query.extend(label.as_bytes());
+    }
+    query.push(0);
+    query.extend([kind.to_be_bytes(), [0, 1]].concat());
+    query
 }
 
 /// Parses the records of a response, whose names must be pointers of two bytes.
@@ -202,4 +208,68 @@ fn addresses_have_names_while_somebody_has_them() {
         || asker.name(four).err(),
         |code| *code == Some(NO_SUCH_NAME),
     );
+}
+
+/// Returns messages that the gateway cannot serve, each with the expected response code.
+fn unsupported_messages() -> Vec<(Vec<u8>, u8)> {
+    const SOA: u16 = 6;
+    const IXFR: u16 = 251;
+    const AXFR: u16 = 252;
+    const FORMERR: u8 = 1;
+    const NOTIMP: u8 = 4;
+    const REFUSED: u8 = 5;
+
+    let with = |mut message: Vec<u8>, at: usize, byte: u8, record: &[u8]| {
+        message[at] = byte;
+        message.extend(record);
+        message
+    };
+    let tsig = [&b"\x03key\0\0\xfa\0\xff\0\0\0\0\0\x1d\x0bhmac-sha256\0"[..], &[0; 16]].concat();
+    let soa = [&b"\xc0\x0c\0\x06\0\x01\0\0\0\0\0\x16"[..], &[0; 22]].concat();
+    vec![
+        (with(query(1, "www.example.test", A), 11, 1, &tsig), REFUSED),
+        (with(query(2, "c", A), 11, 1, &tsig), REFUSED),
+        (query(3, "example.test", AXFR), REFUSED),
+        (with(query(4, "example.test", IXFR), 9, 1, &soa), REFUSED),
+        // An UPDATE and a NOTIFY.
+        (with(query(5, "example.test", SOA), 2, 5 << 3, &[]), NOTIMP),
+        (with(query(6, "example.test", SOA), 2, 4 << 3, &[]), NOTIMP),
+        (with(query(7, "example.test", A), 5, 2, &[]), FORMERR),
+    ]
+}
+
+#[test]
+fn signed_queries_transfers_and_updates_get_an_error_and_responses_get_nothing() {
+    let lab = Lab::new();
+    for (network, internal, gateway) in [("open", false, "10.3.0.1"), ("closed", true, "10.4.0.1")] {
+        let subnet = format!("--subnet={}/24", gateway.replace(".0.1", ".0.0"));
+        lab.ok(&["network", "create", &format!("--internal={internal}"), &subnet, network]);
+        lab.run_idle("c", &["--net", network]);
+        let socket = Asker::new(&lab, "c", gateway).socket;
+        socket.set_read_timeout(Some(DEADLINE)).unwrap();
+
+        for (message, code) in unsupported_messages() {
+            let check = |reply: &[u8]| {
+                assert_eq!(
+                    (&reply[..2], reply[2] & 0x80, reply[3]),
+                    (&message[..2], 0x80, code),
+                    "{network}"
+                );
+            };
+            let mut reply = [0; 512];
+            socket.send(&message).unwrap();
+            let bytes = socket.recv(&mut reply).unwrap();
+            check(&reply[..bytes]);
+
+            // An answer to this response would arrive in place of the next reply.
+            socket.send(&reply[..bytes]).unwrap();
+
+            let mut stream = netns::inside(&lab.netns("c"), || TcpStream::connect((gateway, 53))).unwrap();
+            stream.set_read_timeout(Some(DEADLINE)).unwrap();
+            stream.write_all(&[&(message.len() as u16).to_be_bytes(), &message[..]].concat()).unwrap();
+            stream.read_exact(&mut reply[..2 + bytes]).unwrap();
+            check(&reply[2..]);
+        }
+        lab.ok(&["rm", "-f", "c"]);
+    }
 }

@@ -89,8 +89,33 @@ pub(crate) fn handle_query(
     answer(gateway, cx, entry, side.port, reply_to, server, query)
 }
 
-/// Answers a query, or starts an upstream lookup for it. Returns `None` if the gateway does not handle the query.
+/// Resolves a query, or else refuses it if it is addressed to the gateway. Returns `None` if the message gets no response.
 fn answer(
+    gateway: &mut Gateway,
+    cx: &Context<'_>,
+    entry: &EntryPoint<'_>,
+    port: PortId,
+    reply_to: ResponsePath,
+    server: Server,
+    query: dns::Query<'_>,
+) -> Option<Result<(), DropReason>> {
+    if server == Server::Elsewhere {
+        return resolve(gateway, cx, entry, port, reply_to, server, query);
+    }
+
+    if !dns::is_unsupported(query.message)
+        && let Some(handled) = resolve(gateway, cx, entry, port, reply_to, server, query)
+    {
+        return Some(handled);
+    }
+
+    let refusal = dns::refusal(query.message)?;
+    reply_to.send(&mut gateway.io, &mut gateway.resolver, cx, port, &refusal);
+    Some(Ok(()))
+}
+
+/// Answers a query, or starts an upstream lookup for it. Returns `None` if the gateway does not handle the query.
+fn resolve(
     gateway: &mut Gateway,
     cx: &Context<'_>,
     entry: &EntryPoint<'_>,

@@ -190,7 +190,7 @@ fn is_resolved(tables: &Tables, entry: &EntryPoint<'_>, packet: &Packet<'_>) -> 
     match dns::answer(&Scope::new(tables, entry, server), query) {
         Some(dns::Answer::Response(_)) => true,
         Some(dns::Answer::Foreign { .. }) => is_own,
-        None => false,
+        None => is_own && dns::refusal(datagram.payload).is_some(),
     }
 }
 

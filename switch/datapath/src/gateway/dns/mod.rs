@@ -58,11 +58,13 @@ use crate::tables::{EntryPoint, LabNames, Names, Network, Resolver, Tables};
 pub use cache::{Cache, QuestionKey};
 pub use lookup::{Lookup, LookupAction, Servers, Silent};
 pub use question::{Asker, Question, is_failure, is_truncated};
+pub use refusal::{is_unsupported, refusal};
 pub use reverse::address as reverse_address;
 
 mod cache;
 mod lookup;
 mod question;
+mod refusal;
 mod reverse;
 
 pub const PORT: u16 = 53;
@@ -226,7 +228,7 @@ enum Missing {
     Foreign,
 }
 
-/// Resolves a query, or returns `None` if the message must be ignored.
+/// Resolves a query, or returns `None` if the message is not a valid query.
 pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
     let message = Message::from_octets(query.message).ok()?;
     let header = message.header();

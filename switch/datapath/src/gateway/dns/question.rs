@@ -8,14 +8,15 @@ use super::{EDNS_BYTES_MAX, HEADER_BYTES, PLAIN_BYTES_MAX, Transport};
 const NAME_BYTES_MAX: usize = 255;
 const LABEL_BYTES_MAX: u8 = 63;
 /// Length of the type and class fields that follow the name.
-const KIND_BYTES: usize = 4;
+pub(super) const KIND_BYTES: usize = 4;
 
 /// Masks for the header flags that are copied from the client: RD in the first byte, and AD and CD in the second.
 const CLIENT_FLAGS: [u8; 2] = [0x01, 0x30];
-const IS_RESPONSE: u8 = 0x80;
-const OPCODE: u8 = 0x78;
+pub(super) const IS_RESPONSE: u8 = 0x80;
+pub(super) const OPCODE: u8 = 0x78;
 const IS_AUTHORITATIVE: u8 = 0x04;
 const IS_TRUNCATED: u8 = 0x02;
+pub(super) const RECURSION_DESIRED: u8 = 0x01;
 const RECURSION_AVAILABLE: u8 = 0x80;
 const CHECKING_DISABLED: u8 = 0x10;
 const CODE: u8 = 0x0f;
@@ -46,8 +47,11 @@ pub(super) struct Code(pub(super) u8);
 
 impl Code {
     pub(super) const NO_ERROR: Code = Code(0);
+    pub(super) const FORMAT_ERROR: Code = Code(1);
     pub(super) const SERVER_FAILURE: Code = Code(2);
     pub(super) const NO_SUCH_NAME: Code = Code(3);
+    pub(super) const NOT_IMPLEMENTED: Code = Code(4);
+    pub(super) const REFUSED: Code = Code(5);
 
     pub(super) fn of(response: &[u8]) -> Code {
         Code(response.get(3).map_or(Code::SERVER_FAILURE.0, |flags| flags & CODE))
@@ -204,7 +208,7 @@ fn has_flag(message: &[u8], at: usize, mask: u8) -> bool {
 }
 
 /// Returns the length of the uncompressed DNS name at the start of `from`.
-fn name_bytes(from: &[u8]) -> Option<usize> {
+pub(super) fn name_bytes(from: &[u8]) -> Option<usize> {
     let mut at = 0;
     loop {
         match *from.get(at)? {
