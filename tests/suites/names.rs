@@ -9,6 +9,7 @@ use std::thread;
 use anyhow::ensure;
 use serde_json::json;
 use vswitch_tests::cni::Pod;
+use vswitch_tests::ctl::assert_says;
 use vswitch_tests::wait::{eventually, wait_until};
 use vswitch_tests::{Cluster, Host, Lab};
 
@@ -197,4 +198,33 @@ fn a_container_in_the_hosts_network_has_the_hosts_file() {
     lab.ok(&["restart", "-t0", "d"]);
     assert!(lab.exec_ok("d", &["cat", "/etc/hosts"]).starts_with(file));
     wait_until("nothing differs", || lab.ctl(&["verify"]), |verified| verified.code == 0);
+}
+
+#[test]
+fn a_command_finds_its_names_as_soon_as_it_starts() {
+    let mut lab = Lab::new();
+    // The start of a command is recorded after the fact, and a slow disk makes that late.
+    lab.restart_with_slow_disk();
+    lab.ok(&["network", "create", "--subnet=10.3.0.0/24", "net"]);
+    let server = "while :; do busybox nc -l -p 80 -e getent hosts 10.3.0.9; done";
+    lab.ok(&["run", "-d", "--name=server", "--net=net", "--", "sh", "-c", server]);
+
+    let flags = ["--name=client", "--net=net", "--ip=10.3.0.9", "--network-alias=me", "--"];
+    for (command, expected) in [
+        (&["busybox", "nslookup", "-type=a", "me."][..], "10.3.0.9"),
+        (&["busybox", "nslookup", "10.3.0.9"], "client.net"),
+        (&["busybox", "nc", "server", "80"], "client"),
+    ] {
+        let listening = || lab.exec_ok("server", &["ss", "-ltn"]);
+        wait_until("the server listens", listening, |sockets| sockets.contains(":80 "));
+        assert_says(&lab.ok(&[&["run", "--rm"], &flags[..], command].concat()), &[expected]);
+        lab.wait_until_gone("client");
+    }
+
+    // A container has no names before its start, or after a start that failed.
+    lab.ok(&[&["create"], &flags[..], &["/etc/hosts"]].concat());
+    assert_eq!(resolves(&lab, "server", "me"), [false; 2]);
+    assert_ne!(lab.ctl(&["start", "client"]).code, 0);
+    assert_eq!(resolves(&lab, "server", "me"), [false; 2]);
+    assert!(lab.inspect("client").state.started_at.starts_with("0001"));
 }

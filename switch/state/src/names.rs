@@ -95,7 +95,7 @@ impl<'a> HostsFiles<'a> {
         let lab = lab_of(viewer);
         if is_unlisted(self.view, network) && !asks_directly(self.view, viewer) {
             Cow::Owned(network_lines(self.view, network, None, Some(viewer), Some(&[viewer.id].into())))
-        } else if viewer.phase == Phase::Running || self.view.local.network(network).is_none() {
+        } else if has_names(self.view, viewer) || self.view.local.network(network).is_none() {
             Cow::Borrowed(self.lines(network, lab))
         } else {
             Cow::Owned(network_lines(self.view, network, lab, Some(viewer), None))
@@ -331,7 +331,7 @@ impl<'a> NetworkMember<'a> {
 }
 
 /// Returns the containers whose names resolve in a network. In a cluster network, these are the containers with an address lease.
-/// In a local network, they are the running containers. `viewer` is included even if it is not running, because a container's own
+/// In a local network, they are the running and starting containers. `viewer` is included even if it is not running, because a container's own
 /// name must resolve before it starts.
 fn members<'a>(
     view: View<'a>,
@@ -346,6 +346,11 @@ fn members<'a>(
     }
 }
 
+/// Whether a container's names resolve in its local networks.
+fn has_names(view: View<'_>, container: &Container) -> bool {
+    container.phase == Phase::Running || view.starting.contains(&container.id)
+}
+
 fn local_members<'a>(
     view: View<'a>,
     network: &NetworkId,
@@ -357,7 +362,7 @@ fn local_members<'a>(
         let Some(interface) = view.member(endpoint) else { continue };
         let Some(container) = view.local.container(&endpoint.container) else { continue };
         let is_viewer = viewer.is_some_and(|viewer| viewer.id == container.id);
-        if container.phase != Phase::Running && !is_viewer {
+        if !has_names(view, container) && !is_viewer {
             continue;
         }
 

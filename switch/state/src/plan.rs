@@ -601,7 +601,8 @@ fn networks_to_compare(
     let mut networks: BTreeSet<NetworkId> = BTreeSet::new();
     let endpoints = new.local.changed_endpoints(old.local);
     networks.extend(endpoints.iter().flat_map(|c| [c.before, c.after]).flatten().map(|e| e.network));
-    for container in containers.iter().flat_map(|c| [c.before, c.after]).flatten() {
+    let containers = containers.iter().flat_map(|c| [c.before, c.after]).flatten();
+    for container in containers.chain(new.changed_starting(old)) {
         networks.extend(container.attachments.iter().map(|a| a.network));
     }
 

@@ -35,6 +35,7 @@ pub struct View<'a> {
     pub outages: &'a Outages,
     pub foreign_routes: &'a ForeignRoutes,
     pub dns_proxies: &'a BTreeSet<ContainerId>,
+    pub starting: &'a BTreeSet<ContainerId>,
 }
 
 /// The local and shared states at one point in time.
@@ -55,6 +56,8 @@ pub struct Snapshot {
     pub foreign_routes: Arc<ForeignRoutes>,
     /// One endpoint of each Docker container that has a running DNS proxy. This is observed at run time and not stored.
     pub dns_proxies: Arc<BTreeSet<ContainerId>>,
+    /// The created containers whose commands are about to start. Their names already resolve. This is not stored.
+    pub starting: Arc<BTreeSet<ContainerId>>,
 }
 
 impl Snapshot {
@@ -69,6 +72,7 @@ impl Snapshot {
             outages: &self.outages,
             foreign_routes: &self.foreign_routes,
             dns_proxies: &self.dns_proxies,
+            starting: &self.starting,
         }
     }
 
@@ -109,6 +113,7 @@ impl<'a> View<'a> {
             outages: &NO_OUTAGES,
             foreign_routes: &NO_ROUTES,
             dns_proxies: &NO_CONTAINERS,
+            starting: &NO_CONTAINERS,
         }
     }
 
@@ -119,6 +124,11 @@ impl<'a> View<'a> {
 
     pub fn network(&self, id: &NetworkId) -> Option<&'a Network> {
         self.local.network(id).or_else(|| self.shared.network(id))
+    }
+
+    /// Returns the containers that are [starting](Snapshot::starting) in only one of the two views.
+    pub(crate) fn changed_starting(self, old: View<'a>) -> impl Iterator<Item = &'a Container> + use<'a> {
+        self.starting.symmetric_difference(old.starting).filter_map(move |id| self.local.container(id))
     }
 
     /// Whether a container's published ports can forward to it through this attachment. Other nodes

@@ -28,6 +28,7 @@ use crate::control::commit::{Durability, commit, propose, propose_or_defer, reco
 use crate::control::host_jobs::{Begun, HostJob};
 use crate::control::jobs::Hold;
 use crate::control::order::Subject;
+use crate::control::reconcile;
 use crate::endpoints::claims::run_elsewhere;
 use crate::endpoints::owned;
 use crate::endpoints::ports::{publish_in_cluster, reserve_again};
@@ -221,7 +222,23 @@ pub async fn start_created(
     request: RequestId,
     reserved: Reserved,
 ) -> Result<(), Error> {
+    control.daemon.set_starting(*id, true);
+    let started = start_with_names(control, id, request, reserved).await;
+    control.daemon.set_starting(*id, false);
+    started
+}
+
+async fn start_with_names(
+    control: &Control,
+    id: &ContainerId,
+    request: RequestId,
+    reserved: Reserved,
+) -> Result<(), Error> {
     let shim = control.daemon.shim(id).ok_or_else(shim_exited)?;
+
+    // The command, or a server that it connects to, may look up the container at once. This does not write the log, so the command
+    // need not wait for the disk, and a command that cannot start is never recorded as running.
+    reconcile::follow(control).await.done().await?;
     if let Err(failure) = start_process(&shim).await {
         record_exit(control, id, end_process(&shim, &failure).await).await;
         cancel_restart(control, id);

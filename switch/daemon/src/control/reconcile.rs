@@ -69,9 +69,13 @@ pub async fn is_following(control: &Control) -> bool {
 
 /// Applies a change in the cluster state, or in this node's membership, to the host.
 pub async fn follow_cluster(control: &Control) {
+    drop(follow(control).await);
+}
+
+/// Starts applying to the host whatever has changed without a command.
+pub async fn follow(control: &Control) -> Begun {
     let mut core = control.core.lock().await;
-    let begun = bring_host(control, &mut core.followed, control.snapshot(), &BTreeSet::new(), false).await;
-    drop(begun);
+    bring_host(control, &mut core.followed, control.snapshot(), &BTreeSet::new(), false).await
 }
 
 /// Runs the periodic checks of the host. Call this once a second. It waits only for the `Core` lock.

@@ -113,6 +113,7 @@ pub struct Daemon {
     outages: ArcSwap<Outages>,
     foreign_routes: Mutex<Arc<ForeignRoutes>>,
     dns_proxies: ArcSwap<BTreeSet<ContainerId>>,
+    starting: Mutex<Arc<BTreeSet<ContainerId>>>,
     state: ArcSwap<State>,
     /// Counter that is incremented on every change, to wake tasks that wait for one.
     revision: watch::Sender<u64>,
@@ -171,6 +172,7 @@ impl Daemon {
             outages: ArcSwap::from_pointee(Outages::of_nodes(&lost_nodes)),
             foreign_routes: Mutex::default(),
             dns_proxies: ArcSwap::default(),
+            starting: Mutex::default(),
             state: ArcSwap::new(state),
             revision: watch::Sender::new(0),
             shims: Mutex::default(),
@@ -301,6 +303,17 @@ impl Daemon {
             outages: self.outages.load_full(),
             foreign_routes: Arc::clone(&lock(&self.foreign_routes)),
             dns_proxies: self.dns_proxies.load_full(),
+            starting: Arc::clone(&lock(&self.starting)),
+        }
+    }
+
+    /// Adds a container to [`Snapshot::starting`], or removes it. The host follows at the next change.
+    pub fn set_starting(&self, id: ContainerId, is_starting: bool) {
+        let mut starting = lock(&self.starting);
+        if is_starting {
+            Arc::make_mut(&mut starting).insert(id);
+        } else {
+            Arc::make_mut(&mut starting).remove(&id);
         }
     }
 

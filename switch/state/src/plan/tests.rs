@@ -506,6 +506,27 @@ fn a_change_in_a_large_network_writes_no_files_of_other_members() {
 }
 
 #[test]
+fn a_starting_container_has_the_names_of_a_running_one() {
+    let mut lab = Lab::new();
+    let bridge = lab.named("bridge");
+    let neighbor = lab.run("neighbor", vec![to(bridge)]).unwrap();
+    let c = lab.container("c", ContainerKind::Lab(LabSpec::default()), vec![to(bridge)]).unwrap();
+    let state = lab.state.clone();
+    let created = View::alone(&state);
+    let starting = View { starting: &[c].into(), ..created };
+    lab.start(c).unwrap();
+    let running = View::alone(&lab.state);
+
+    let plan = diff(created, starting, &tables(created, &SETTINGS), &SETTINGS);
+    assert_eq!(plan.tables, tables(running, &SETTINGS));
+    let [Action::WriteHosts { container, content, .. }] = &plan.actions[..] else { panic!("{plan:?}") };
+    assert_eq!((*container, content), (neighbor, &names::hosts_file(running, &neighbor)));
+
+    let next = diff(starting, running, &plan.tables, &SETTINGS);
+    assert_eq!((next.actions, next.tables), (Vec::new(), plan.tables));
+}
+
+#[test]
 fn a_change_affects_only_the_ports_of_its_networks() {
     let mut lab = Lab::new();
     let wires: Vec<NetworkId> =

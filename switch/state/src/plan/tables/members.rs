@@ -23,9 +23,9 @@ pub(super) fn changed_members(old: View<'_>, new: View<'_>) -> BTreeMap<NetworkI
     let mut members = BTreeMap::<NetworkId, BTreeSet<ContainerId>>::new();
     let mut add = |network, container| _ = members.entry(network).or_default().insert(container);
 
-    for container in
-        new.local.changed_containers(old.local).iter().flat_map(|c| [c.before, c.after]).flatten()
-    {
+    let containers = new.local.changed_containers(old.local);
+    let containers = containers.iter().flat_map(|c| [c.before, c.after]).flatten();
+    for container in containers.chain(new.changed_starting(old)) {
         container.attachments.iter().for_each(|attachment| add(attachment.network, container.id));
     }
 
