@@ -126,14 +126,14 @@ impl Story {
             lab.assert_reaches(name, other);
             lab.assert_reaches(name, &format!("{other}.bridge"));
         }
-        let names = self.bridge_lines();
+        let names = format!("{BRIDGE_NAMES}{}", short_ids(&[("172.17.0.3", &self.ids[1])]));
         assert_hosts(lab, "container1", &hosts("172.17.0.2", &self.ids[0], &names));
-        assert_hosts(lab, "container2", &hosts("172.17.0.3", &self.ids[1], &names));
+        assert_hosts(lab, "container2", &hosts("172.17.0.3", &self.ids[1], &self.bridge_lines()));
     }
 
+    /// Returns container2's lines for the default network. Its own ID is in the file's first line instead.
     fn bridge_lines(&self) -> String {
-        let ids = [("172.17.0.2", &self.ids[0]), ("172.17.0.3", &self.ids[1])];
-        format!("{BRIDGE_NAMES}{}", short_ids(&ids))
+        format!("{BRIDGE_NAMES}{}", short_ids(&[("172.17.0.2", &self.ids[0])]))
     }
 
     fn an_isolated_network(&mut self) {
@@ -182,9 +182,9 @@ impl Story {
             172.18.0.3\tcontainer2\n\
             172.18.0.3\tcontainer2.isolated_nw\n";
         let ids = [("172.18.0.2", &self.ids[2]), ("172.18.0.3", &self.ids[1])];
-        let names = format!("{names}{}", short_ids(&ids));
-        let expected = hosts("172.17.0.3", &self.ids[1], &format!("{}{names}", self.bridge_lines()));
-        assert_hosts(&self.lab, "container2", &expected);
+        let both = format!("{}{names}{}", self.bridge_lines(), short_ids(&ids));
+        assert_hosts(&self.lab, "container2", &hosts("172.17.0.3", &self.ids[1], &both));
+        let names = format!("{names}{}", short_ids(&ids[1..]));
         assert_hosts(&self.lab, "container3", &hosts("172.18.0.2", &self.ids[2], &names));
         self.lab.assert_reaches("container2", "container3");
         self.lab.assert_reaches("container2", "container1");

@@ -312,7 +312,7 @@ fn a_replica_that_stops_without_a_quorum_loses_its_name_on_other_nodes() {
     let addresses = [one.address("one", "net"), two.address("two", "net")];
     let wait_for_site = |expected: &[String]| {
         // An idle learner checks nothing, so the container also sends a frame to the other node.
-        let script = "busybox ping -c1 bystander >/dev/null; grep -w 'site$' /etc/hosts | cut -f1";
+        let script = "busybox ping -c1 bystander >/dev/null; getent ahostsv4 site | awk '/STREAM/ { print $1 }' | sort";
         let listed = || one.ctl(&["exec", "one", "sh", "-c", script]).stdout;
         wait_until(&format!("the name leads to {expected:?}"), listed, |listed| listed.lines().eq(expected));
     };
@@ -343,7 +343,8 @@ fn a_failed_node_stays_out_of_dns_when_the_daemon_restarts() {
     let mut cluster = cluster(2);
     cluster.labs[0].run_idle("one", &["--net=net", "--network-alias=site"]);
     cluster.labs[1].run_idle("two", &["--net=net", "--network-alias=site"]);
-    let listed = |lab: &Lab| lab.ok(&["exec", "one", "grep", "-cw", "site$", "/etc/hosts"]);
+    let listed =
+        |lab: &Lab| lab.ctl(&["exec", "one", "sh", "-c", "getent ahostsv4 site | grep -c STREAM"]).stdout;
     wait_until("the name has both replicas", || listed(&cluster.labs[0]), |count| count == "2\n");
     cluster.set_cable(1, false);
     wait_until("the name has one replica", || listed(&cluster.labs[0]), |count| count == "1\n");

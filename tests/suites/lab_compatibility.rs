@@ -214,7 +214,10 @@ fn nodes_wait_for_each_other_and_have_their_names_and_variables() {
         );
         assert!(start.elapsed() >= Duration::from_millis(1600));
     }
-    assert_says(&lab.exec_ok("clab-x-app", &["cat", "/etc/resolv.conf"]), &["search lab.example", "ndots:2"]);
+    assert_says(
+        &lab.exec_ok("clab-x-app", &["cat", "/etc/resolv.conf"]),
+        &["search containers.vswitch.internal lab.example", "ndots:2"],
+    );
     lab.assert_reaches("clab-x-app", "store.example");
     assert_eq!(lab.exec_ok("clab-x-app", &["printenv", "KEY"]), "c\nd\nfile\n");
 }

@@ -90,10 +90,13 @@ const LOCALHOST: &str = "127.0.0.1\tlocalhost\n::1\tlocalhost ip6-localhost ip6-
 fn check_others(rest: &str) -> anyhow::Result<()> {
     ensure!(rest.ends_with('\n'), "the last line is cut");
     let lines: Vec<_> = rest.trim_end_matches('\n').lines().collect();
-    ensure!(lines.len() % 3 == 0, "a container lacks one of its names");
-    let (pairs, ids) = lines.split_at(lines.len() / 3 * 2);
-    for (pair, id) in pairs.chunks(2).zip(ids) {
+    // The reader's own short id is in the first line.
+    ensure!(lines.len() % 3 == 2, "a container lacks one of its names");
+    let (pairs, ids) = lines.split_at(lines.len().div_ceil(3) * 2);
+    for pair in pairs.chunks(2) {
         ensure!(pair[1] == format!("{}.bridge", pair[0]), "{pair:?} is not a pair of names");
+    }
+    for (pair, id) in pairs.chunks(2).skip(1).zip(ids) {
         let [name, id] = [pair[0], id].map(|line| line.split_once('\t').unwrap_or_default());
         ensure!(name.0 == id.0 && is_short_id(id.1), "{id:?} is not the short id of {name:?}");
     }
@@ -227,4 +230,17 @@ fn a_command_finds_its_names_as_soon_as_it_starts() {
     assert_ne!(lab.ctl(&["start", "client"]).code, 0);
     assert_eq!(resolves(&lab, "server", "me"), [false; 2]);
     assert!(lab.inspect("client").state.started_at.starts_with("0001"));
+}
+
+#[test]
+fn a_container_with_its_own_servers_asks_a_gateway_while_it_is_in_another_network() {
+    let lab = Lab::new();
+    lab.ok(&["network", "create", "net"]);
+    lab.run_idle("c", &["--dns=192.0.2.53", "--dns=192.0.2.54"]);
+    let servers = || lab.exec_ok("c", &["awk", "/^nameserver/ { print $2 }", "/etc/resolv.conf"]);
+
+    lab.ok(&["network", "connect", "net", "c"]);
+    assert_eq!(servers(), "172.17.0.1\n");
+    lab.ok(&["network", "disconnect", "net", "c"]);
+    assert_eq!(servers(), "192.0.2.53\n192.0.2.54\n");
 }

@@ -39,7 +39,8 @@ fn in_nslookup(output: &str) -> BTreeSet<IpAddr> {
     output.lines().filter_map(|line| line.strip_prefix("Address:")?.trim().parse().ok()).collect()
 }
 
-/// Waits until a name leads to exactly these addresses, both in a container's hosts file and in its DNS.
+/// Waits until a name leads to exactly these addresses, both in a container's hosts file and in its DNS. The file
+/// leaves a name of several containers to the DNS.
 fn assert_leads_to(lab: &Lab, container: &str, name: &str, expected: &BTreeSet<IpAddr>) {
     let look = || {
         let file = lab.exec_ok(container, &["cat", "/etc/hosts"]);
@@ -47,7 +48,9 @@ fn assert_leads_to(lab: &Lab, container: &str, name: &str, expected: &BTreeSet<I
         [in_hosts_file(&file, name), in_nslookup(&answer.stdout)]
     };
     let what = format!("in {container}, {name} leads to {expected:?}");
-    wait_until(&what, look, |found| found.iter().all(|found| found == expected));
+    let is_shared = expected.iter().filter(|address| address.is_ipv4()).count() > 1;
+    let listed = if is_shared { BTreeSet::new() } else { expected.clone() };
+    wait_until(&what, look, |[in_file, in_dns]| *in_file == listed && in_dns == expected);
 }
 
 #[test]

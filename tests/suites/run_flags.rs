@@ -51,7 +51,7 @@ fn names_and_resolver() {
     let flags =
         &["--dns=192.0.2.53", "--dns", "2001:db8::53", "--dns-search=a.example", "--dns-option=ndots:1"];
     assert_eq!(
-        shows(&lab, flags, "cat /etc/resolv.conf"),
+        shows(&lab, flags, "tail -n +2 /etc/resolv.conf"),
         "search a.example\nnameserver 192.0.2.53\nnameserver 2001:db8::53\noptions ndots:1\n"
     );
     // --add-host entries are preserved when other names are added and removed.

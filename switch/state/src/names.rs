@@ -7,22 +7,30 @@
 //! on any node. A name that several containers share leads only to the [replicas] that can serve. The file of a lab node
 //! omits the entries that would lead a name of its lab to another container.
 //!
+//! glibc merges all lines with the same name, in any case, whereas Docker takes a name from one source. The sections therefore omit:
+//!
+//! 1. The names of the other lines: the container's hostname, the localhost names and those from `--add-host`. Each further
+//!    network's section ends with a line for the hostname instead.
+//! 2. A name that an earlier network has, in the order in which the gateway searches. Only the container's own name is repeated.
+//! 3. A name that several containers share, if the container asks a gateway, which rotates their addresses.
+//!
 //! A pod's dotted name could shadow a real DNS name, so it is listed only with the network's name appended. All other names were
 //! chosen by someone who controls the daemon.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt::{Display, Write as _};
 use std::net::{IpAddr, Ipv4Addr};
+use std::rc::Rc;
 
-use vswitch_datapath::tables::LabNames;
 use vswitch_proto::command::Addresses;
 use vswitch_proto::id::{ContainerId, Name, NetworkId};
 
-use super::docker::unused_ipv6;
 use super::lab_names::{lab_names, lab_of};
 use super::plan::Surroundings;
 use super::{Container, Network, Phase, Uplink, View, replicas};
+use listing::{Entry, Listing};
+
+mod listing;
 
 const LOCALHOST: &str = "\
 127.0.0.1\tlocalhost
@@ -56,51 +64,142 @@ pub fn hosts_file(view: View<'_>, container: &ContainerId) -> String {
 /// Generates the hosts files of many containers, formatting each network's lines only once.
 pub struct HostsFiles<'a> {
     view: View<'a>,
-    /// The lines of each network, for the nodes of each lab and for all other containers.
-    lines: BTreeMap<(NetworkId, Option<&'a str>), String>,
+    /// The listing of each network, for the nodes of each lab and for all other containers.
+    listings: BTreeMap<(NetworkId, Option<&'a str>), Rc<Listing>>,
+}
+
+/// The part of one container's hosts file for one of its networks.
+struct Section<'a> {
+    network: &'a Network,
+    listing: Rc<Listing>,
+    /// Whether the container asks a gateway that resolves this network's names.
+    is_served: bool,
+    /// Whether the listing has only the container itself, and leaves the other members to the gateway.
+    is_partial: bool,
+}
+
+impl Section<'_> {
+    /// Whether an entry is left to the gateway, because its name has or may have other containers too.
+    fn leaves_to_gateway(&self, entry: &Entry, viewer: &Container) -> bool {
+        if !self.is_partial {
+            return self.is_served && entry.is_shared;
+        }
+
+        entry.name != viewer.name.as_str() && entry.name != format!("{}.{}", viewer.name, self.network.name)
+    }
+
+    /// Whether this section keeps `entry`, which is in a network that is searched later, out of the file.
+    fn hides(&self, entry: &Entry, viewer: &Container) -> bool {
+        let is_own_name = entry.container == viewer.id && entry.name == viewer.name.as_str();
+        self.listing.named(&entry.name).any(|first| !is_own_name || self.leaves_to_gateway(first, viewer))
+    }
 }
 
 impl<'a> HostsFiles<'a> {
     pub fn new(view: View<'a>) -> HostsFiles<'a> {
-        HostsFiles { view, lines: BTreeMap::new() }
+        HostsFiles { view, listings: BTreeMap::new() }
     }
 
-    /// Returns the /etc/hosts lines for all running containers in a network, as the nodes of `lab` see them.
-    pub(crate) fn lines(&mut self, network: &NetworkId, lab: Option<&'a str>) -> &str {
+    /// Returns the names of all running containers in a network, as the nodes of `lab` see them.
+    pub(crate) fn listing(&mut self, network: &NetworkId, lab: Option<&'a str>) -> Rc<Listing> {
         let view = self.view;
-        self.lines.entry((*network, lab)).or_insert_with(|| network_lines(view, network, lab, None, None))
+        let new = || Rc::new(network_listing(view, network, lab, None, None));
+        Rc::clone(self.listings.entry((*network, lab)).or_insert_with(new))
     }
 
     /// Returns the complete hosts file of a container.
     pub fn file(&mut self, container: &ContainerId) -> String {
-        let Some(container) = self.view.local.container(container) else { return LOCALHOST.into() };
-        let mut text = own_lines(self.view, container);
+        let view = self.view;
+        let Some(container) = view.local.container(container) else { return LOCALHOST.into() };
+        let hostnames = own_names(view, container);
+        let mut own_lines = own_lines(view, container, &hostnames.join(" "));
+
+        let mut text = if own_lines.is_empty() {
+            format!("{OWN_ADDRESS_WITHOUT_NETWORK}\t{}\n", hostnames.join(" "))
+        } else {
+            own_lines.remove(0).1
+        };
         text.push_str(LOCALHOST);
 
-        for extra in container.lab().map_or(&[][..], |spec| &spec.settings.extra_hosts) {
+        let extra_hosts = container.lab().map_or(&[][..], |spec| &spec.settings.extra_hosts);
+        for extra in extra_hosts {
             // An entry without an address refers to the host. Without a gateway, `with_host_address` adds the entry.
-            let Some(address) = extra.address.or_else(|| host_through_gateway(self.view, container)) else {
-                continue;
-            };
-            writeln!(text, "{address}\t{}", extra.name).expect("a String takes what it is given");
+            if let Some(address) = extra.address.or_else(|| host_through_gateway(view, container)) {
+                push_line(&mut text, address, &extra.name);
+            }
         }
 
+        let mut reserved: Vec<&str> = hostnames.iter().map(String::as_str).collect();
+        reserved.extend(LOCALHOST.lines().flat_map(|line| line.split_whitespace().skip(1)));
+        reserved.extend(extra_hosts.iter().map(|extra| extra.name.as_str()));
+
+        let sections = self.sections(container);
         for attachment in &container.attachments {
-            text.push_str(&self.lines_for(&attachment.network, container));
+            let Some(rank) = sections.iter().position(|section| section.network.id == attachment.network)
+            else {
+                continue;
+            };
+
+            let section = &sections[rank];
+            for entry in section.listing.entries() {
+                let is_omitted = reserved.iter().any(|name| name.eq_ignore_ascii_case(&entry.name))
+                    || section.leaves_to_gateway(entry, container)
+                    || sections[..rank].iter().any(|earlier| earlier.hides(entry, container));
+                if !is_omitted {
+                    text.push_str(&entry.line);
+                }
+            }
+
+            let own = own_lines.iter().filter(|(network, _)| *network == attachment.network);
+            text.extend(own.map(|(_, lines)| lines.as_str()));
         }
         text
     }
 
-    fn lines_for(&mut self, network: &NetworkId, viewer: &'a Container) -> Cow<'_, str> {
-        let lab = lab_of(viewer);
-        if is_unlisted(self.view, network) && !asks_directly(self.view, viewer) {
-            Cow::Owned(network_lines(self.view, network, None, Some(viewer), Some(&[viewer.id].into())))
-        } else if has_names(self.view, viewer) || self.view.local.network(network).is_none() {
-            Cow::Borrowed(self.lines(network, lab))
-        } else {
-            Cow::Owned(network_lines(self.view, network, lab, Some(viewer), None))
+    /// Returns the sections of a container's file in the order in which its gateway searches the networks: the gateway's own
+    /// network, and then the others by interface number.
+    fn sections(&mut self, viewer: &'a Container) -> Vec<Section<'a>> {
+        let view = self.view;
+        let gateway_network = name_server_network(view, &viewer.id).map(|network| network.id);
+        let asks_directly = asks_directly(view, viewer);
+
+        let mut networks: Vec<&Network> = networks_with_addresses(view, viewer).collect();
+        networks.sort_by_key(|network| {
+            let position = view.local.endpoints_of(&viewer.id).position(|own| own.network == network.id);
+            (Some(network.id) != gateway_network, position.unwrap_or(usize::MAX))
+        });
+
+        let mut sections = Vec::new();
+        let mut has_large_network = false;
+        for network in networks {
+            let id = network.id;
+            let is_served = gateway_network.is_some() && !asks_directly && network.uplink() != Uplink::Driver;
+            // A large network may have any name, so the gateway must also choose between it and the later networks.
+            let is_large = !asks_directly && is_unlisted(view, &id);
+            let is_partial = is_large || (has_large_network && is_served);
+            has_large_network |= is_large;
+
+            let listing = if is_partial {
+                Rc::new(network_listing(view, &id, None, Some(viewer), Some(&[viewer.id].into())))
+            } else if has_names(view, viewer) || view.local.network(&id).is_none() {
+                self.listing(&id, lab_of(viewer))
+            } else {
+                Rc::new(network_listing(view, &id, lab_of(viewer), Some(viewer), None))
+            };
+            sections.push(Section { network, listing, is_served, is_partial });
         }
+        sections
     }
+}
+
+/// Returns those of a container's requested networks that have IP addresses.
+fn networks_with_addresses<'a>(
+    view: View<'a>,
+    container: &'a Container,
+) -> impl Iterator<Item = &'a Network> {
+    let networks =
+        container.attachments.iter().filter_map(move |attachment| view.network(&attachment.network));
+    networks.filter(|network| network.kind.has_addresses())
 }
 
 /// Returns the address of `host-gateway` as far as the state determines it. Returns `None` if the container has no gateway, or
@@ -191,12 +290,17 @@ pub fn after_host_file(host: &str, own: &str, container: &Container) -> String {
 /// Returns a container's DNS server: the gateway of its default route, or otherwise of its first network. Any of these gateways
 /// resolves names in all of the container's networks.
 pub fn name_server(view: View<'_>, container: &ContainerId) -> Option<IpAddr> {
+    name_server_network(view, container).and_then(name_server_of)
+}
+
+/// Returns the network of a container's [DNS server](name_server).
+fn name_server_network<'a>(view: View<'a>, container: &ContainerId) -> Option<&'a Network> {
     let networks =
         || view.interfaces_of(container).filter_map(|(endpoint, _)| view.network(&endpoint.network));
     networks()
         .filter(|network| network.uplink() == Uplink::Gateway)
         .chain(networks())
-        .find_map(name_server_of)
+        .find(|network| name_server_of(network).is_some())
 }
 
 /// Returns the gateway address that containers in a network can use as their DNS server.
@@ -243,37 +347,49 @@ fn is_inside_networks(view: View<'_>, container: &Container, address: IpAddr) ->
     })
 }
 
-fn own_lines(view: View<'_>, container: &Container) -> String {
-    let hostname = own_names(container);
-    let mut members = view.local.endpoints_of(&container.id).filter_map(|endpoint| view.member(endpoint));
-    match members.find(|interface| interface.addresses().next().is_some()) {
-        Some(interface) => interface.addresses().map(|address| format!("{address}\t{hostname}\n")).collect(),
-        None => format!("{OWN_ADDRESS_WITHOUT_NETWORK}\t{hostname}\n"),
+/// Returns the lines that give a container's addresses these `names`, for each network in which it has an address.
+fn own_lines(view: View<'_>, container: &Container, names: &str) -> Vec<(NetworkId, String)> {
+    let mut all = Vec::new();
+    for endpoint in view.local.endpoints_of(&container.id) {
+        let Some(interface) = view.member(endpoint) else { continue };
+        let mut lines = String::new();
+        interface.addresses().for_each(|address| push_line(&mut lines, address, names));
+        if !lines.is_empty() {
+            all.push((endpoint.network, lines));
+        }
     }
+    all
 }
 
-/// Returns the container's hostname, preceded by its fully qualified name if the container has a domain.
-fn own_names(container: &Container) -> String {
+/// Returns the forms of a container's hostname: with its domain if it has one, as it is, and only its first label.
+fn own_names(view: View<'_>, container: &Container) -> Vec<String> {
     let hostname = container.hostname();
-    match container.lab().and_then(|spec| spec.settings.domainname.as_ref()) {
-        Some(domain) => format!("{hostname}.{domain} {hostname}"),
-        None => hostname,
+    let domain = container.lab().and_then(|spec| spec.settings.domainname.as_ref());
+    let mut names: Vec<String> = domain.map(|domain| format!("{hostname}.{domain}")).into_iter().collect();
+    names.push(hostname.clone());
+
+    // In the host's network, the short name is probably the host's own, and is in the host's file.
+    if let Some((label, _)) = hostname.split_once('.')
+        && !view.local.is_on_host_network(container)
+    {
+        names.push(label.to_owned());
     }
+    names
 }
 
-fn network_lines(
+fn network_listing(
     view: View<'_>,
     id: &NetworkId,
     lab: Option<&str>,
     viewer: Option<&Container>,
     only: Option<&BTreeSet<ContainerId>>,
-) -> String {
+) -> Listing {
     let Some(network) = view.network(id).filter(|network| network.kind.has_addresses()) else {
-        return String::new();
+        return Listing::default();
     };
 
     let lab = lab.map(|lab| lab_names(view, lab)).unwrap_or_default();
-    write_lines(network, members(view, id, viewer, only), &lab)
+    Listing::new(network, members(view, id, viewer, only), &lab)
 }
 
 /// Names and addresses under which a container can be resolved in a network.
@@ -310,11 +426,6 @@ struct NetworkMember<'a> {
 }
 
 impl<'a> NetworkMember<'a> {
-    /// Whether `name` is the container's name or one of its aliases.
-    fn has(&self, name: &str) -> bool {
-        [self.name].into_iter().chain(self.aliases).any(|own| own.as_str() == name)
-    }
-
     fn resolvable(self) -> Resolvable<'a> {
         let is_listed = |name: &&Name| !self.withheld.contains(name);
         let names = [self.name].into_iter().chain(self.aliases).filter(is_listed).map(Name::to_string);
@@ -413,39 +524,6 @@ fn cluster_members<'a>(
     members
 }
 
-fn write_lines(network: &Network, mut members: Vec<NetworkMember<'_>>, lab: &LabNames) -> String {
-    members.sort_by_key(|member| (member.addresses.ipv4, member.addresses.ipv6));
-
-    let mut text = String::new();
-    for member in &members {
-        for address in member.addresses.ips() {
-            let aliases =
-                member.aliases.iter().filter(|alias| *alias != member.name && !unused_ipv6::is_mark(alias));
-            let is_listed =
-                |name: &&Name| !member.withheld.contains(name) && lab.allows(name.as_str(), address);
-            for name in [member.name].into_iter().chain(aliases).filter(is_listed) {
-                if member.has_bare_name || name != member.name {
-                    push_line(&mut text, address, name);
-                }
-                push_line(&mut text, address, format_args!("{name}.{}", network.name));
-            }
-        }
-    }
-
-    for member in &members {
-        for address in member.addresses.ips() {
-            push_line(&mut text, address, member.id.short());
-            if let Some(hostname) = member.hostname
-                && !member.has(hostname)
-                && lab.allows(hostname, address)
-            {
-                push_line(&mut text, address, hostname);
-            }
-        }
-    }
-    text
-}
-
 fn push_line(text: &mut String, address: IpAddr, name: impl Display) {
     writeln!(text, "{address}\t{name}").expect("a String takes what it is given");
 }
@@ -491,7 +569,6 @@ ff02::2 ip6-allrouters
 172.17.0.2      container1.bridge
 172.17.0.3      container2
 172.17.0.3      container2.bridge
-172.17.0.2      f2870c98fd50
 172.17.0.3      bda12f892278
 ";
     const CONTAINER2_ON_BOTH: &str = "\
@@ -507,7 +584,6 @@ ff02::2 ip6-allrouters
 172.17.0.3      container2
 172.17.0.3      container2.bridge
 172.17.0.2      f2870c98fd50
-172.17.0.3      bda12f892278
 172.20.0.1      container3
 172.20.0.1      container3.isolated_nw
 172.20.0.2      container2
@@ -544,7 +620,7 @@ ff02::2 ip6-allrouters
         );
         assert!(
             hosts_file(View::alone(&lab.state), &c3)
-                .ends_with("\tcontainer2.isolated_nw\n172.20.0.1\t777344ef4943\n172.20.0.2\tbda12f892278\n")
+                .ends_with("\tcontainer2.isolated_nw\n172.20.0.2\tbda12f892278\n")
         );
 
         lab.exit(c1).unwrap();
@@ -587,7 +663,7 @@ ff02::2 ip6-allrouters
         assert!(text.starts_with("10.0.0.2\twww\nfd00:6::2\twww\n127.0.0.1\tlocalhost\n"), "{text}");
         let names = "10.0.0.2\tweb\n10.0.0.2\tweb.six\n10.0.0.2\tfront\n10.0.0.2\tfront.six\n\
             fd00:6::2\tweb\nfd00:6::2\tweb.six\nfd00:6::2\tfront\nfd00:6::2\tfront.six\n";
-        let ids = format!("10.0.0.2\t{0}\n10.0.0.2\twww\nfd00:6::2\t{0}\nfd00:6::2\twww\n", c.short());
+        let ids = format!("10.0.0.2\t{0}\nfd00:6::2\t{0}\n", c.short());
         assert!(text.ends_with(&format!("{names}{ids}")), "{text}");
     }
 
@@ -635,6 +711,56 @@ ff02::2 ip6-allrouters
             ),
             "{text}"
         );
+    }
+
+    /// Returns the addresses on all lines of a container's file that have a name, as glibc does.
+    fn merged(view: View<'_>, container: ContainerId, name: &str) -> Vec<String> {
+        let file = hosts_file(view, &container);
+        let lines = file.lines().filter_map(|line| line.split_once('\t'));
+        let has_name = |names: &str| names.split(' ').any(|other| other.eq_ignore_ascii_case(name));
+        lines.filter(|(_, names)| has_name(names)).map(|(address, _)| address.to_owned()).collect()
+    }
+
+    fn aliased(network: NetworkId, alias: &str) -> Attachment {
+        Attachment { aliases: vec![alias.parse().unwrap()], ..to(network) }
+    }
+
+    #[test]
+    fn a_shared_name_is_listed_only_for_containers_that_ask_no_gateway() {
+        let mut lab = Lab::new();
+        let first = lab.subnet("first", "10.1.0.0/24").unwrap();
+        let second = lab.subnet("second", "10.2.0.0/24").unwrap();
+        let site = lab.run("site", vec![to(first), to(second)]).unwrap();
+        lab.run("replica", vec![aliased(first, "Site")]).unwrap();
+
+        let mut spec = LabSpec::default();
+        spec.settings.dns.servers = vec!["10.1.0.53".parse().unwrap()];
+        let direct = lab.container("direct", ContainerKind::Lab(spec), vec![to(first), to(second)]).unwrap();
+
+        let view = View::alone(&lab.state);
+        assert_eq!(merged(view, site, "site"), [""; 0]);
+        assert_eq!(merged(view, site, "site.second"), ["10.2.0.2"]);
+        assert_eq!(merged(view, direct, "site"), ["10.1.0.2", "10.1.0.3"]);
+    }
+
+    #[test]
+    fn a_large_network_leaves_aliases_and_later_networks_to_the_gateway() {
+        let mut lab = Lab::new();
+        let large = lab.subnet("large", "10.1.0.0/24").unwrap();
+        let small = lab.subnet("small", "10.2.0.0/24").unwrap();
+        let viewer = lab.run("viewer", vec![aliased(large, "site"), to(small)]).unwrap();
+        lab.run("db", vec![to(small)]).unwrap();
+        assert_eq!(merged(View::alone(&lab.state), viewer, "db"), ["10.2.0.3"]);
+
+        for n in 0..LISTED_MAX {
+            let alias = if n == 0 { "db" } else { "site" };
+            lab.run(&format!("c{n}"), vec![aliased(large, alias)]).unwrap();
+        }
+        let view = View::alone(&lab.state);
+        assert_eq!(merged(view, viewer, "viewer"), ["10.1.0.2", "10.2.0.2"]);
+        for name in ["site", "site.large", "db"] {
+            assert_eq!(merged(view, viewer, name), [""; 0], "{name}");
+        }
     }
 
     #[test]

@@ -25,7 +25,7 @@
 //! Only lab containers, which are those that vswitchd runs itself, have a hosts file. It is written when the container starts, and
 //! when its contents or the container's DNS server change.
 //!
-//! A network's lines are the same for all of its members (see [`names`]), so they are formatted and compared once
+//! All members of a network choose their lines from the same listing (see [`names`]), which is formatted and compared once
 //! per network instead of once per container. The members of a [large network](names::LISTED_MAX) are not listed, so a change in
 //! such a network does not rewrite the files of other members.
 //!
@@ -571,7 +571,7 @@ fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>)
         // A large network is still listed for the containers that do not use the gateway's DNS server.
         let only = if was_unlisted && is_unlisted { Some(&*asking_directly) } else { None };
         for (lab, members) in untouched_members_by_lab(new, &network, only, &touched) {
-            if was_unlisted != is_unlisted || before.lines(&network, lab) != after.lines(&network, lab) {
+            if was_unlisted != is_unlisted || before.listing(&network, lab) != after.listing(&network, lab) {
                 readers.extend(members);
             }
         }

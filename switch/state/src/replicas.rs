@@ -229,9 +229,11 @@ mod tests {
             assert_eq!(resolve("site"), expected);
             assert_eq!(resolve("far"), [far_ip], "a name without another replica stays");
             let file = hosts_file(view, &client);
+            let listed: Vec<_> = file.lines().filter_map(|line| line.strip_suffix("\tsite")).collect();
             assert_eq!(
-                file.lines().filter_map(|line| line.strip_suffix("\tsite")).collect::<Vec<_>>(),
-                expected
+                listed,
+                if expected.len() == 1 { expected } else { &[] },
+                "the gateway rotates several"
             );
             let is_written =
                 |a: &Action| matches!(a, Action::WriteHosts { container, .. } if *container == client);

@@ -292,7 +292,11 @@ mod tests {
         let blue = fleet.create("blue", |r| r.ipv6 = true).unwrap();
         let lease = fleet.reserve(ME, "c", into(blue)).unwrap();
         let local = lab.endpoint_id();
-        let c = create(&mut lab, "c", vec![(to(bridge), local), (into(blue), leased(lease))]).unwrap();
+        let c = fleet.shared.lease(&lease.0).unwrap().container;
+        let kind = ContainerKind::Lab(LabSpec::default());
+        let attachments = vec![(to(bridge), local), (into(blue), leased(lease))];
+        let request = CreateContainer { id: c, name: "c".parse().unwrap(), kind, attachments };
+        lab.apply(Command::CreateContainer(request)).unwrap();
         lab.start(c).unwrap();
         let interface = lab.interface(c, blue);
         assert_eq!((interface.granted(), interface.name()), (lease.1, "eth1".into()));

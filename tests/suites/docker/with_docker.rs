@@ -33,6 +33,8 @@ mod inputs;
 mod labs;
 #[path = "like_a_bridge.rs"]
 mod like_a_bridge;
+#[path = "lookups.rs"]
+mod lookups;
 #[path = "names.rs"]
 mod names;
 #[path = "options.rs"]

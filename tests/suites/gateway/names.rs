@@ -3,8 +3,9 @@
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr};
 
+use vswitch_tests::c_library::{self, CLibrary};
 use vswitch_tests::name_server::NameServer;
-use vswitch_tests::outside::{OTHER_SERVER, PAGE, SERVER, address, set_name_servers};
+use vswitch_tests::outside::{OTHER_SERVER, PAGE, SERVER, address, set_name_servers, set_resolv_conf};
 use vswitch_tests::wait::wait_until;
 
 use super::site::{GATEWAY, Site};
@@ -122,13 +123,35 @@ fn a_container_may_have_name_servers_of_its_own() {
     site.run("c", &["--net=net", &dns, "--dns-search=corp.example", "--dns-option=ndots:2"]);
     site.run("d", &["--net=net"]);
     let settings = site.lab.exec_ok("c", &["cat", "/etc/resolv.conf"]);
-    for line in ["search corp.example", "options ndots:2"] {
+    for line in ["search containers.vswitch.internal corp.example", "options ndots:2"] {
         assert!(settings.lines().any(|own| own == line), "{settings}");
     }
     assert_eq!(resolve(&site, "c", "ahostsv4", "page"), [SERVER[0]].into());
     assert_eq!(default.asked("page.corp.example"), []);
     // Container names still resolve.
     assert_eq!(resolve(&site, "c", "ahostsv4", "d"), [site.address("d", SERVER[0])].into());
+}
+
+#[test]
+fn a_search_domain_does_not_hide_replicas() {
+    let site = Site::with(&[]);
+    let upstream = NameServer::start(&site.outside, SERVER[0]);
+    for name in ["db.corp.example", "page.corp.example"] {
+        upstream.add(name, &SERVER[..1]);
+    }
+    set_resolv_conf(&site.lab, format!("nameserver {}\nsearch corp.example\n", SERVER[0]));
+    c_library::install(&site.lab);
+    site.lab.ok(&["network", "create", "--subnet=10.4.0.0/24", "four"]);
+    for name in ["one", "two"] {
+        site.run(name, &["--net=four", "--network-alias=db", c_library::VOLUME]);
+    }
+
+    for library in [CLibrary::Glibc, CLibrary::Musl] {
+        let found = library.in_container(&site.lab, "one", &["db", "page", "db.corp.example"]);
+        assert_eq!(found["db"].split(' ').collect::<BTreeSet<_>>(), ["10.4.0.2", "10.4.0.3"].into());
+        assert_eq!([&found["page"], &found["db.corp.example"]], [&SERVER[0].to_string(); 2], "{library:?}");
+    }
+    assert_eq!(upstream.asked("page.containers.vswitch.internal"), []);
 }
 
 #[test]

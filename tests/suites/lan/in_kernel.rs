@@ -21,6 +21,7 @@ mod engines;
 mod guests;
 mod hosts;
 mod lease_settings;
+mod names;
 mod power_cut;
 pub mod security;
 mod servers;

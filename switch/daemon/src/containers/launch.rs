@@ -19,13 +19,12 @@ use super::prerequisites::network_owner;
 use super::supervisor::{devices_variable, with_current_paths};
 use crate::config::Config;
 use crate::control::Control;
-use crate::host::name_servers::{
-    read_hosts, read_resolv_conf, read_resolv_conf_for_namespace, with_leased_domains,
-};
+use crate::host::name_servers::read_hosts;
+use crate::host::resolv_conf;
 use crate::host::systemd::{self, Scope};
 use crate::host::vm;
 use crate::shared::error;
-use vswitch_runtime::files::{self, ResolverWay};
+use vswitch_runtime::files;
 use vswitch_runtime::{Launch, LaunchError, Shim, ShimError, cgroup, stop_settings};
 use vswitch_state::Container;
 use vswitch_state::names::{self, hosts_file};
@@ -78,33 +77,21 @@ pub async fn launch(control: &Control, id: &ContainerId, watch: impl FnOnce(Shim
 
     let hosts = hosts_file(seen.view(), id);
     let hosts = names::with_host_address(seen.view(), container, &hosts, &control.daemon.host_addresses());
-    let way = if launch.host_network || names::is_elsewhere(seen.view(), container) {
-        ResolverWay::Host
-    } else if names::asks_directly(seen.view(), container) {
-        ResolverWay::Given
-    } else {
-        ResolverWay::Gateway(names::name_server(seen.view(), id))
-    };
+    let way = resolv_conf::way(seen.view(), container);
 
     let copy = container.clone();
     let prepared = control.daemon.blocking(move |daemon| {
         let config = &daemon.config;
         let (hosts, resolv_conf) = if launch.host_network {
-            (names::after_host_file(&read_hosts(config), &hosts, &copy), read_resolv_conf(config))
-        } else if way == ResolverWay::Host && launch.spec.settings.dns.servers.is_empty() {
-            (hosts, read_resolv_conf_for_namespace(daemon, &copy))
+            let hosts = names::after_host_file(&read_hosts(config), &hosts, &copy);
+            (hosts, resolv_conf::on_host_network(daemon, &copy))
         } else {
-            (hosts, read_resolv_conf(config))
-        };
-        let resolv_conf = if way == ResolverWay::Host {
-            with_leased_domains(daemon, &copy, resolv_conf)
-        } else {
-            resolv_conf
+            (hosts, resolv_conf::generate(daemon, &copy, way))
         };
 
         launch.spec = with_current_paths(launch.spec);
         add_socket_volume(config, &mut launch)?;
-        prepare(config, launch, &hosts, &resolv_conf, way, copy.restarts > 0)
+        prepare(config, launch, &hosts, &resolv_conf, copy.restarts > 0)
     });
     let launch = prepared.await.map_err(|reason| error(ErrorKind::Failed, reason))?;
 
@@ -196,8 +183,7 @@ fn prepare(
     config: &Config,
     mut launch: Launch,
     hosts: &str,
-    host_resolv_conf: &str,
-    way: ResolverWay,
+    resolv_conf: &str,
     is_restart: bool,
 ) -> Result<Launch, String> {
     let limits = launch.spec.settings.limits;
@@ -205,10 +191,9 @@ fn prepare(
         launch.cgroup = Some(cgroup::create(&launch.id, &limits).map_err(|e| e.to_string())?);
     }
 
-    let resolv_conf = files::resolv_conf(host_resolv_conf, way, &launch.spec.settings.dns);
     let write = if is_restart { files::prepare_restart } else { files::prepare };
     let linked = files::link_hosts(&launch.dir, hosts_directory(&config.socket).as_deref());
-    let written = linked.and_then(|()| write(&launch, hosts, &resolv_conf));
+    let written = linked.and_then(|()| write(&launch, hosts, resolv_conf));
     written.map_err(|e| format!("cannot write {}: {e}", launch.dir.display()))?;
     Ok(launch)
 }

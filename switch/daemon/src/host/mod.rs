@@ -23,7 +23,7 @@ use underlay_probe::ProbeRuns;
 use vswitch_dataplane::tap::{Offloads, TapConfig};
 use vswitch_dataplane::worker::{Device, PortConfig};
 use vswitch_netlink as netlink;
-use vswitch_runtime::files::{self, Written};
+use vswitch_runtime::files::{self, ResolverWay, Written};
 use vswitch_state::names;
 use vswitch_state::plan::{self, Action, Attach, Backend, DefaultRoute};
 use vswitch_state::{Container, Endpoint, Interface, State};
@@ -48,6 +48,7 @@ pub mod peers;
 pub mod podman_dns;
 pub mod ports;
 mod removal;
+pub mod resolv_conf;
 pub mod sockets;
 pub mod successor;
 pub mod systemd;
@@ -233,22 +234,21 @@ impl Host {
 
         let is_on_host = state.is_on_host_network(container);
         let seen = self.daemon.snapshot();
-        let is_elsewhere = names::is_elsewhere(seen.view(), container);
         let hosts = names::with_host_address(seen.view(), container, &hosts, &self.daemon.host_addresses());
-        let special = (is_on_host || is_elsewhere).then(|| (Arc::clone(&self.daemon), container.clone()));
+        let way = match resolv_conf::way(seen.view(), container) {
+            ResolverWay::Gateway(_) => ResolverWay::Gateway(name_server),
+            direct => direct,
+        };
 
+        let daemon = Arc::clone(&self.daemon);
+        let copy = container.clone();
         let write = move || {
-            let (hosts, name_server) = match special {
-                Some((daemon, container)) if is_on_host => {
-                    let of_host = name_servers::read_hosts(&daemon.config);
-                    (names::after_host_file(&of_host, &hosts, &container), name_server)
-                }
-                // A container that has left its last vswitch network has no gateway to use as its DNS server.
-                Some((daemon, container)) => (hosts, name_servers::direct_server(&daemon, &container)),
-                None => (hosts, name_server),
-            };
+            if is_on_host {
+                let of_host = name_servers::read_hosts(&daemon.config);
+                return files::write_hosts(&dir, &names::after_host_file(&of_host, &hosts, &copy), timeout);
+            }
 
-            files::write_name_server(&dir, name_server, timeout)?;
+            resolv_conf::update(&daemon, &copy, way, timeout)?;
             files::write_hosts(&dir, &hosts, timeout)
         };
 

@@ -321,12 +321,6 @@ pub fn with_leased_domains(daemon: &Daemon, container: &Container, text: String)
     format!("search {}\n{}", domains.join(" "), others.flat_map(|line| [line, "\n"]).collect::<String>())
 }
 
-/// Returns the first DNS server for a container without a gateway: the first `--dns` server, or else one of the host's.
-pub fn direct_server(daemon: &Daemon, container: &Container) -> Option<IpAddr> {
-    let given = container.lab().and_then(|spec| spec.settings.dns.servers.first().copied());
-    given.or_else(|| listed(&read_resolv_conf_for_namespace(daemon, container)).first().map(SocketAddr::ip))
-}
-
 /// Parses the DNS servers and options in a `resolv.conf(5)`. If no server is listed, localhost is used.
 fn parse(text: &str) -> Servers {
     let mut servers = Servers::from(listed(text));

@@ -57,9 +57,19 @@ fn hosts_file(world: &World, id: ContainerId) -> anyhow::Result<()> {
         let lines = text.lines().filter(|line| line.split_whitespace().any(|word| word == name));
         let found: BTreeSet<IpAddr> =
             lines.filter_map(|line| line.split_whitespace().next()?.parse().ok()).collect();
-        let expected: BTreeSet<IpAddr> =
-            visible(world, id, name).into_iter().map(|(_, address)| address).collect();
-        ensure!(found == expected, "{name} has {found:?} instead of {expected:?} in\n{text}");
+        let visible = visible(world, id, name);
+
+        // Another container's name comes from only one network. The model does not know the order of the interfaces.
+        let addresses = |only: Option<&str>| -> BTreeSet<IpAddr> {
+            let chosen = visible.iter().filter(|(network, _)| only.is_none_or(|only| only == *network));
+            chosen.map(|(_, address)| *address).collect()
+        };
+        let is_right = if *name == container.name || visible.is_empty() {
+            found == addresses(None)
+        } else {
+            visible.iter().any(|(network, _)| found == addresses(Some(network)))
+        };
+        ensure!(is_right, "{name} has {found:?}, and its container {visible:?}, in\n{text}");
     }
     Ok(())
 }

@@ -72,6 +72,10 @@ pub const PORT: u16 = 53;
 /// DNS names for this host, which resolve to the gateway's addresses. The `internal` domain does not exist in public DNS.
 pub const HOST_NAMES: [&str; 2] = ["host.vswitch.internal", "host.docker.internal"];
 
+/// The domain under which a container finds every name of its networks. It comes first in the container's search list, so that
+/// other search domains cannot hide these names. Queries for it are never forwarded.
+pub const SEARCH_DOMAIN: &str = "containers.vswitch.internal";
+
 /// The record types that a DNS server requests in order to find and validate a zone.
 const ZONE_TYPES: [Rtype; 4] = [Rtype::SOA, Rtype::NS, Rtype::DS, Rtype::DNSKEY];
 
@@ -252,7 +256,7 @@ pub fn answer(scope: &Scope<'_>, query: Query<'_>) -> Option<Answer> {
         Ok(_) => true,
         // An unknown name under a network's domain is forwarded, because the network's name may also be a real top-level domain.
         // Reverse lookups in subnets that only vswitch uses are never forwarded.
-        Err(Missing::Absent) => reverse::address(&name).is_some(),
+        Err(Missing::Absent) => reverse::address(&name).is_some() || below(&name, SEARCH_DOMAIN).is_some(),
         Err(Missing::Foreign) => false,
     };
     if scope.has_way_out && !(is_ours && scope.may_answer(header, question.qtype(), &name)) {
@@ -387,6 +391,15 @@ fn look_up<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
         return look_up_address(scope, address);
     }
 
+    let Some(short) = below(name, SEARCH_DOMAIN) else { return look_up_name(scope, name) };
+    match look_up_name(scope, short) {
+        Ok(Resolved::Addresses(addresses) | Resolved::Alias(addresses)) => Ok(Resolved::Addresses(addresses)),
+        Ok(Resolved::Container(_)) | Err(_) => Err(Missing::Absent),
+    }
+}
+
+/// Looks up the addresses of a lowercase name in the first network that has it.
+fn look_up_name<'a>(scope: &Scope<'a>, name: &str) -> Result<Resolved<'a>, Missing> {
     let is_of_host = HOST_NAMES.contains(&name);
     let mut is_ours = false;
     for names in &scope.names {

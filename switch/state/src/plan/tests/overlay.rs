@@ -34,8 +34,7 @@ fn a_lease_becomes_an_interface() {
     assert_eq!(attach.gateways, ["10.0.0.1".parse::<IpAddr>().unwrap()]);
     let lines = "10.0.0.2\tremote\n10.0.0.2\tremote.blue\n10.0.0.3\tc\n10.0.0.3\tc.blue\n";
     assert!(content.contains(lines), "{content}");
-    assert!(content.ends_with(&format!("\n10.0.0.3\t{}\n", c.short())), "{content}");
-    assert!(content.starts_with("10.0.0.3\t"), "{content}");
+    assert!(content.starts_with(&format!("10.0.0.3\t{}\n", c.short())), "{content}");
 
     let before = node.clone();
     let (moved, _) = node.fleet.reserve(NodeId(3), "another", into(blue)).unwrap();
