@@ -554,6 +554,7 @@ fn replaced(old: View<'_>, new: View<'_>, container: &ContainerId) -> bool {
 fn write_hosts(old: View<'_>, new: View<'_>, mut touched: BTreeSet<ContainerId>) -> Vec<Action> {
     let containers = new.local.changed_containers(old.local);
     touched.extend(containers.iter().flat_map(|c| [c.before, c.after]).flatten().map(|c| c.id));
+    touched.extend(new.changed_starting(old).map(|c| c.id));
 
     let mut before = HostsFiles::new(old);
     let mut after = HostsFiles::new(new);
