@@ -442,8 +442,8 @@ impl<'a> NetworkMember<'a> {
 }
 
 /// Returns the containers whose names resolve in a network. In a cluster network, these are the containers with an address lease.
-/// In a local network, they are the running and starting containers. `viewer` is included even if it is not running, because a container's own
-/// name must resolve before it starts.
+/// In a local network, they are the running and starting containers. `viewer` is included even if it is not running, because a
+/// container's own name must resolve before it starts.
 fn members<'a>(
     view: View<'a>,
     id: &NetworkId,
