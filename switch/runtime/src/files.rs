@@ -46,7 +46,7 @@ const RESOLV_CONF_BYTES_MAX: u64 = 64 << 10;
 
 /// Marker comment on the first line of a container's `resolv.conf`. While it is present, vswitch updates the `nameserver` line
 /// below it when the container's networks change.
-const KEPT: &str = "# The next line follows the container's networks for as long as this one is here.\n";
+pub const KEPT: &str = "# The next line follows the container's networks for as long as this one is here.\n";
 
 const NAME_SERVER: &str = "nameserver ";
 

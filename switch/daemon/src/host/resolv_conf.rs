@@ -65,9 +65,7 @@ pub fn update(
     let path = dir.join("resolv.conf");
     let current = files::read_resolv_conf(&dir)?;
 
-    // Without any settings, the file for a gateway has only its first line.
-    let first_line = files::resolv_conf("", ResolverWay::Gateway(None), &Dns::default());
-    let names_gateway = current.starts_with(first_line.as_bytes());
+    let names_gateway = current.starts_with(files::KEPT.as_bytes());
     let is_other_kind = match way {
         ResolverWay::Gateway(_) => current.starts_with(DIRECT.as_bytes()),
         ResolverWay::Host | ResolverWay::Given => names_gateway,
