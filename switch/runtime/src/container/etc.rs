@@ -16,7 +16,9 @@ use std::os::unix::fs::{MetadataExt, chown, symlink};
 use std::path::{Path, PathBuf};
 
 use nix::mount::{MntFlags, MsFlags, umount2};
-use nix::unistd::{Gid, Uid, setfsgid, setfsuid, setgroups};
+use nix::sys::prctl;
+use nix::sys::signal::Signal;
+use nix::unistd::{Gid, Uid, getgroups, setfsgid, setfsuid, setgroups};
 use vswitch_sys::features::is_in_user_namespace;
 use vswitch_sys::mount::{self, Tree};
 use vswitch_sys::process;
@@ -123,7 +125,7 @@ fn show_public(layers: &[&Path; 2], target: &Path) -> io::Result<()> {
     // In an ordinary user's namespace, the host's directories have an unmapped owner, so private files are unreadable anyway.
     let foreign = layers.iter().find(|layer| has_unmapped_owner(layer));
 
-    let mounted = process::run_in_child(|| {
+    let mounted = keeping_credentials(|| {
         if !read_as_nobody() && foreign.is_none() {
             return Err(io::ErrorKind::PermissionDenied.into());
         }
@@ -145,6 +147,27 @@ fn show_public(layers: &[&Path; 2], target: &Path) -> io::Result<()> {
 /// Returns whether a directory's owner does not exist in this user namespace. The kernel shows such an owner as `nobody`.
 fn has_unmapped_owner(directory: &Path) -> bool {
     directory.metadata().is_ok_and(|found| found.uid() == NOBODY) && is_in_user_namespace()
+}
+
+/// Runs `action`, which may change the groups and the file system IDs, without a lasting effect on the calling process.
+fn keeping_credentials(action: impl FnOnce() -> io::Result<()>) -> io::Result<()> {
+    // A user namespace cannot restore groups that it does not map. Elsewhere, a child process would only delay the start.
+    if is_in_user_namespace() {
+        return process::run_in_child(action);
+    }
+
+    let groups = getgroups()?;
+    let result = action();
+
+    setfsuid(Uid::effective());
+    setfsgid(Gid::effective());
+    if getgroups()? != groups {
+        setgroups(&groups)?;
+    }
+    // Changing an ID clears these two settings.
+    prctl::set_pdeathsig(Signal::SIGKILL)?;
+    prctl::set_dumpable(true)?;
+    result
 }
 
 /// Makes the calling process access files as `nobody`. Returns false if its user namespace has no such user.

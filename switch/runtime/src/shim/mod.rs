@@ -270,8 +270,11 @@ fn build_mounts(
         };
     let mounts = wait_until_ready(&mut builder, log, report)
         .and_then(|()| namespaces::open(builder.pid.as_raw(), "mnt").step("open the mount namespace"));
+    let sent =
+        mounts.and_then(|mounts| init.send_mounts(mounts).step("send to the container's init process"));
     builder.kill();
-    init.send_mounts(mounts?).step("send to the container's init process")?;
+    sent?;
+
     wait_until_ready(init, log, report)
 }
 
