@@ -162,6 +162,7 @@ impl<'a> HostsFiles<'a> {
         let view = self.view;
         let gateway_network = name_server_network(view, &viewer.id).map(|network| network.id);
         let asks_directly = asks_directly(view, viewer);
+        let asks_gateway = gateway_network.is_some() && !asks_directly && !has_own_resolv_conf(viewer);
 
         let mut networks: Vec<&Network> = networks_with_addresses(view, viewer).collect();
         networks.sort_by_key(|network| {
@@ -173,7 +174,7 @@ impl<'a> HostsFiles<'a> {
         let mut has_large_network = false;
         for network in networks {
             let id = network.id;
-            let is_served = gateway_network.is_some() && !asks_directly && network.uplink() != Uplink::Driver;
+            let is_served = asks_gateway && network.uplink() != Uplink::Driver;
             // A large network may have any name, so the gateway must also choose between it and the later networks.
             let is_large = !asks_directly && is_unlisted(view, &id);
             let is_partial = is_large || (has_large_network && is_served);
@@ -190,6 +191,12 @@ impl<'a> HostsFiles<'a> {
         }
         sections
     }
+}
+
+/// Returns whether a volume replaces the `resolv.conf` that names the container's gateway.
+fn has_own_resolv_conf(container: &Container) -> bool {
+    let binds = container.lab().map_or(&[][..], |spec| &spec.settings.binds);
+    binds.iter().any(|bind| bind.target == "/etc/resolv.conf")
 }
 
 /// Returns those of a container's requested networks that have IP addresses.

@@ -152,6 +152,12 @@ fn a_search_domain_does_not_hide_replicas() {
         assert_eq!([&found["page"], &found["db.corp.example"]], [&SERVER[0].to_string(); 2], "{library:?}");
     }
     assert_eq!(upstream.asked("page.containers.vswitch.internal"), []);
+
+    // This container does not query the gateway.
+    site.lab.sh(&format!("printf 'nameserver {}\\nsearch corp.example\\n' >/tmp/own.conf", SERVER[0]));
+    site.run("own", &["--net=four", "-v/tmp/own.conf:/etc/resolv.conf:ro", c_library::VOLUME]);
+    let found = CLibrary::Glibc.in_container(&site.lab, "own", &["db"]);
+    assert!(found["db"].starts_with("10.4.0."), "{found:?}");
 }
 
 #[test]
