@@ -144,6 +144,56 @@ fn running_containers_keep_ipv6_while_the_route_is_too_small_for_it() {
     }
 }
 
+#[test]
+fn downloads_work_if_only_the_receiver_has_a_small_route() {
+    let mut cluster = Cluster::joined(2);
+    cluster.labs[0].ok(&["network", "create", "-d", "overlay", "-o", "encrypted=false", "--ipv6", "net"]);
+    cluster.wait_until_equal();
+    for (host, name) in [(0, "near"), (0, "beside"), (1, "far")] {
+        Endpoint::run(&cluster.labs[host], name, "net");
+    }
+
+    let netns = cluster.labs[0].netns("near");
+    let ip = |arguments: &str| {
+        let run = || std::process::Command::new("ip").args(arguments.split(' ')).output();
+        let output = inside(&netns, run).unwrap();
+        assert!(output.status.success(), "{output:?}");
+        String::from_utf8(output.stdout).unwrap()
+    };
+    let routes = || ip("-4 route") + &ip("-6 route");
+    ip("route add 192.0.2.0/24 dev eth0 mtu 1000");
+    let before = routes();
+
+    // The link drops larger packets in both directions, but only the first host knows that.
+    let mut set_link_mtu = |mtu: u32| {
+        cluster.fabric().sh(&format!("ip link set port0 mtu {mtu}"));
+        cluster.imitate_network_card(0, &cluster.labs[0]);
+        cluster.labs[0].sh(&format!("ip link set u0 mtu {mtu}"));
+        assert_eq!(cluster.labs[0].term(), 0);
+        cluster.labs[0].start();
+        cluster.wait_until_settled();
+    };
+    set_link_mtu(1300);
+    wait_until("the routes have the MTU", routes, |routes| routes.contains("mtu 1250"));
+    set_link_mtu(1280);
+    let limited = wait_until("the routes follow the MTU", routes, |routes| routes.contains("advmss 1170"));
+    assert_eq!(limited.replace(" mtu 1230", "").replace(" advmss 1170", ""), before);
+
+    let [near, beside] = ["near", "beside"].map(|name| Endpoint::new(&cluster.labs[0], name, "net"));
+    let far = Endpoint::new(&cluster.labs[1], "far", "net");
+    for is_ipv6 in [false, true] {
+        far.transfer(near, is_ipv6, 300_000);
+    }
+
+    // This ping fits the interface, but not the network.
+    near.lab.exec_ok("near", &["busybox", "ping", "-c1", "-s1240", &beside.ip(false).to_string()]);
+
+    cluster.labs[0].sh("ip link set u0 mtu 1500");
+    assert_eq!(cluster.labs[0].term(), 0);
+    cluster.labs[0].start();
+    wait_until("the routes are as before", routes, |routes| *routes == before);
+}
+
 /// Publishes the ports of a container on the second host, whose path to the first has this MTU. Checks them through the first host.
 fn check_published_ports(server_mtu: u32, path_mtu: usize) {
     let mut cluster = Cluster::without_daemons();

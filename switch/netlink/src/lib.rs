@@ -62,6 +62,7 @@ mod readings;
 mod redirect;
 mod request_socket;
 mod resolved_route;
+mod route_limits;
 mod veth;
 mod vxlan;
 
@@ -79,6 +80,7 @@ pub use present::{Present, present};
 pub use readings::{LinkReading, link_readings, lost_frames};
 pub use redirect::Redirect;
 pub use resolved_route::{ResolvedRoute, RouteMtu, resolve_route, route_mtu};
+pub use route_limits::limit_routes;
 pub use veth::{
     HostEnd, add_nat_link, add_veth, delete_links, disable_ipv6, is_joined, is_marked, leads_to, mark,
     peer_of, rename_link, set_checksum_offload, set_mtu, set_up,

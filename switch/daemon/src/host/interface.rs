@@ -196,7 +196,6 @@ fn has_pair(daemon: &Daemon, new: &NewInterface<'_>) -> bool {
 /// Updates an interface that is already configured. Only the settings that vswitchd itself has changed since then are applied,
 /// so the user's changes stay. A failure is logged, because the interface still works.
 pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
-    let attach = &Attach { mtu: mtu_for_running(link, attach), ..attach.clone() };
     let earlier = Mark::of(link);
     let mark = Mark::new(daemon, attach);
     // Do not overwrite an alias that the user has set.
@@ -208,9 +207,10 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
     let assumed = || Applied { mtu: link.mtu.max(attach.mtu), gateways: attach.gateways.clone() };
     let applied = earlier.and_then(|earlier| earlier.applied).unwrap_or_else(assumed);
 
+    let running = Attach { mtu: mtu_for_running(link, attach), ..attach.clone() };
     let apply = || {
         // In a network without IP addresses, the MTU is the container's choice, which bonding requires.
-        let mtu = if attach.addresses.is_empty() { link.mtu } else { attach.mtu };
+        let mtu = if attach.addresses.is_empty() { link.mtu } else { running.mtu };
         if let Some(ports) = daemon.veth_port(attach.port).filter(|_| applied.mtu != attach.mtu) {
             ports.pairs().set_mtu(attach.port, mtu.max(attach.mtu));
         }
@@ -221,7 +221,7 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
             netlink::prepare(
                 ns,
                 &link.name,
-                &LinkConfig { mac, tx_queue_frames, ..link_config(daemon, attach) },
+                &LinkConfig { mac, tx_queue_frames, ..link_config(daemon, &running) },
             )?;
         }
 
@@ -229,6 +229,10 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
         let gateways = attach.gateways.iter().filter(|_| attach.backend != Backend::Engine);
         for gateway in gateways.filter(|gateway| !applied.gateways.contains(gateway)) {
             netlink::set_default_route(ns, link, *gateway)?;
+        }
+
+        if keeps_ipv6(link, attach) {
+            routes::follow_mtu(ns, link, applied.mtu, attach.mtu)?;
         }
         mark.write(ns, &link.name)
     };
@@ -239,10 +243,14 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
 }
 
 /// Returns the MTU for an interface that is already configured. Below the minimum for IPv6, the kernel would delete its IPv6 addresses
-/// and routes for good. The workers then split its packets to fit the network's MTU.
+/// and routes for good. Its [routes](routes::follow_mtu) then carry the network's MTU.
 fn mtu_for_running(link: &Link, attach: &Attach) -> u32 {
-    let has_ipv6 = attach.addresses.iter().any(|address| address.addr().is_ipv6());
-    if has_ipv6 && link.mtu >= IPV6_MTU_MIN { attach.mtu.max(IPV6_MTU_MIN) } else { attach.mtu }
+    if keeps_ipv6(link, attach) { attach.mtu.max(IPV6_MTU_MIN) } else { attach.mtu }
+}
+
+/// Returns whether an interface has IPv6 addresses, which a small MTU must not delete.
+fn keeps_ipv6(link: &Link, attach: &Attach) -> bool {
+    link.mtu >= IPV6_MTU_MIN && attach.addresses.iter().any(|address| address.addr().is_ipv6())
 }
 
 /// Returns whether this vswitchd created an interface, as opposed to another vswitchd on the same host.

@@ -34,6 +34,7 @@ pub struct Mark {
 /// The settings that vswitchd last gave an interface and may have to change later. The user may have overridden them since.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Applied {
+    /// The network's MTU. If that is too small for IPv6, only the interface's routes have it.
     pub mtu: u32,
     /// Next hops of the default routes.
     pub gateways: Vec<IpAddr>,

@@ -9,8 +9,9 @@ use std::io::{ErrorKind, Result};
 use std::os::unix::fs::DirBuilderExt;
 use std::path::{Path, PathBuf};
 
-use vswitch_netlink::{self as netlink, NetlinkError};
+use vswitch_netlink::{self as netlink, Link, NetlinkError};
 use vswitch_proto::api::Route;
+use vswitch_proto::command::options::IPV6_MTU_MIN;
 use vswitch_state::plan::{Attach, DefaultRoute};
 use vswitch_sys::netns::NetNs;
 use vswitch_sys::replace;
@@ -28,12 +29,16 @@ pub fn set_defaults(
     let links = netlink::links(ns)?;
     let mut by_present_name = Vec::new();
     let mut marks = Vec::new();
+    let mut mtus = Vec::new();
 
     for wanted in interfaces {
         let Some(link) = identity::find(daemon, &links, wanted) else { continue };
         let own = routes.extract_if(.., |route| wanted.name.as_ref() == Some(&route.interface));
         let gateways: Vec<_> = own.map(|route| route.gateway).collect();
         by_present_name.extend(gateways.iter().map(|gateway| (link.name.clone(), *gateway)));
+
+        let applied_mtu = Mark::of(link).and_then(|mark| mark.applied).map(|applied| applied.mtu);
+        mtus.extend(applied_mtu.filter(|mtu| *mtu < link.mtu).map(|mtu| (link, mtu)));
 
         if let Some(mut mark) = Mark::of(link)
             && let Some(applied) = mark.applied.as_mut().filter(|applied| applied.gateways != gateways)
@@ -45,7 +50,26 @@ pub fn set_defaults(
 
     by_present_name.extend(routes.into_iter().map(|route| (route.interface, route.gateway)));
     netlink::set_default_routes(ns, &by_present_name)?;
+    for (link, mtu) in mtus {
+        follow_mtu(ns, link, mtu, mtu)?;
+    }
     marks.into_iter().try_for_each(|(mark, name)| mark.write(ns, name))
+}
+
+/// Puts the network's MTU on the routes of an interface that stays above it to keep IPv6, and removes it when the MTU has returned. The
+/// container would otherwise ask its peers for TCP segments that the tunnels cannot carry.
+pub fn follow_mtu(
+    ns: &NetNs,
+    link: &Link,
+    old_mtu: u32,
+    new_mtu: u32,
+) -> std::result::Result<(), NetlinkError> {
+    let old_limit = Some(old_mtu).filter(|mtu| *mtu < IPV6_MTU_MIN);
+    let new_limit = Some(new_mtu).filter(|mtu| *mtu < IPV6_MTU_MIN);
+    if old_limit.is_none() && new_limit.is_none() {
+        return Ok(());
+    }
+    netlink::limit_routes(ns, link, old_limit, new_limit)
 }
 
 fn file(container_dir: &Path, interface: &str) -> PathBuf {
