@@ -226,7 +226,7 @@ fn only_authentic_packets_arrive(ports: &str) {
 }
 
 /// Sets a flag when it is dropped, which also happens if the test fails.
-struct SetOnDrop<'a>(&'a AtomicBool);
+pub struct SetOnDrop<'a>(pub &'a AtomicBool);
 
 impl Drop for SetOnDrop<'_> {
     fn drop(&mut self) {

@@ -16,6 +16,7 @@ mod losses;
 mod names;
 mod policy;
 mod published;
+mod reconnection;
 mod refusals_in_kernel;
 mod renumbering;
 mod requests;

@@ -19,7 +19,8 @@
 //! # Published ports
 //! A container's published ports forward to the interface that [`View::port_target`] chooses. They are closed before interfaces
 //! are detached, and opened after interfaces are attached. If a port only moves to another interface, its socket stays open, and
-//! [`Action::Publish`] changes its target.
+//! [`Action::Publish`] changes its target. If the old interface is gone, the port moves before the default route does, or its datagrams
+//! would leave from another source port in between.
 //!
 //! # Hosts files
 //! Only lab containers, which are those that vswitchd runs itself, have a hosts file. It is written when the container starts, and
@@ -258,6 +259,12 @@ pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action>
     let (unpublications, publications) = ports::changes(old, new, &rewired);
     let (leaves, joins) = external::changes(old, new);
 
+    let lost = changed.iter().filter_map(|(before, _)| *before);
+    let detached: BTreeSet<ContainerId> = lost.map(|(endpoint, _)| endpoint.container).collect();
+    let is_moved =
+        |action: &Action| matches!(action, Action::Publish { container, .. } if detached.contains(container));
+    let (moved, publications): (Vec<Action>, Vec<Action>) = publications.into_iter().partition(is_moved);
+
     let mut actions = unpublications;
     actions.extend(detach_actions(old, new, &changed));
     actions.extend(leaves);
@@ -266,6 +273,7 @@ pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action>
     actions.extend(joins);
 
     actions.extend(link::changes(old, new));
+    actions.extend(moved);
     actions.extend(rewired.iter().filter_map(|container| set_routes(old, new, *container)));
     actions.extend(write_hosts(old, new, rewired));
 

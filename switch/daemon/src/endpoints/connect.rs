@@ -16,7 +16,7 @@ use vswitch_proto::id::{ContainerId, InterfaceName, MacAddr, Name, NetworkId};
 use super::claims::check_disconnection;
 use super::impair::notices;
 use super::lan;
-use super::ports::follow_networks;
+use super::ports::{follow_networks, publish_ahead};
 use crate::control::Control;
 use crate::control::change::{Change, Turn, in_turn};
 use crate::control::commit::commit;
@@ -255,10 +255,19 @@ pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment)
     note_networks(control, std::slice::from_ref(&attachment)).await?;
     let undo = Command::Disconnect { container, network };
     let endpoint = turn.endpoint(&network);
-    commit(control, turn.id, Command::Connect { container, attachment, endpoint }, Some(undo)).await?;
+    let reserved = publish_ahead(control, &container, &attachment).await;
+    let connect = Command::Connect { container, attachment, endpoint };
+    let connected = commit(control, turn.id, connect, Some(undo)).await;
+
+    // This withdraws the ports again if the connection has failed.
+    let published = match reserved {
+        Ok(_) => follow_networks(control, &container).await,
+        Err(failure) => Err(failure),
+    };
+    connected?;
 
     let mut warnings = turn.warnings();
-    if let Err(failure) = follow_networks(control, &container).await {
+    if let Err(failure) = published {
         warnings.push(format!("the ports of the container are not published: {}", failure.message));
     }
     warnings.extend(unchecked_warning(&control.daemon, &container));

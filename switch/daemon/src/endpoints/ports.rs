@@ -164,9 +164,11 @@ pub async fn reserve_again(control: &Control, id: &ContainerId) -> Result<Reserv
         return reserve_for(control, publisher, Vec::new(), &[]).await;
     };
 
-    let publisher =
-        Publisher { container: *id, name: container.name.clone(), runtime: container.kind.runtime() };
-    reserve_for(control, publisher, container.port_requests(), &container.attachments).await
+    reserve_for(control, publisher(container), container.port_requests(), &container.attachments).await
+}
+
+fn publisher(container: &Container) -> Publisher {
+    Publisher { container: container.id, name: container.name.clone(), runtime: container.kind.runtime() }
 }
 
 /// Spawns a task that publishes a Podman container's ports each time the container starts. The task unpublishes the ports when
@@ -347,6 +349,33 @@ pub async fn follow_networks(control: &Control, id: &ContainerId) -> Result<(), 
         return Ok(());
     }
     commit(control, random_request_id(), Command::Publish { container: *id, ports }, None).await.map(|_| ())
+}
+
+/// Publishes a running container's ports before the connection `new` makes it reachable from outside. Datagrams from a published UDP port
+/// then wait for its socket, instead of leaving from another port. Keep the result until the connection is committed.
+///
+/// # Errors
+/// Fails if a port is in use or not permitted. The container then has no published ports.
+pub async fn publish_ahead(
+    control: &Control,
+    id: &ContainerId,
+    new: &Attachment,
+) -> Result<Option<Reserved>, Error> {
+    let seen = control.snapshot();
+    let running = seen.local.container(id).filter(|container| container.phase == Phase::Running);
+    let Some(container) = running else { return Ok(None) };
+
+    let lacks_ports = container.ports.is_empty() && !container.port_requests().is_empty();
+    if !lacks_ports || !seen.view().carries_ports(new, PublishMode::Host) {
+        return Ok(None);
+    }
+
+    let reserved = reserve(&control.daemon, publisher(container), container.port_requests()).await?;
+    if !reserved.ports().is_empty() {
+        let publish = Command::Publish { container: *id, ports: reserved.ports() };
+        commit(control, random_request_id(), publish, None).await?;
+    }
+    Ok(Some(reserved))
 }
 
 /// Refuses published ports if a container is on a LAN and has no other network with external connectivity.
