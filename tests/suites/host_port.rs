@@ -115,17 +115,23 @@ fn networks_that_the_host_cannot_join_say_why() {
 }
 
 #[test]
-fn a_network_that_only_the_host_is_in_is_unused() {
+fn prune_keeps_the_networks_that_the_host_is_in() {
     let lab = Lab::new();
-    for network in ["blue", "red"] {
-        lab.ok(&["network", "create", network]);
+    for (network, driver) in [("blue", "overlay"), ("red", "bridge")] {
+        lab.ok(&["network", "create", "-d", driver, network]);
         lab.ok(&["network", "connect", network, "host"]);
+        assert!(lab.fails(&["network", "rm", network], 4).contains("in use"));
     }
-    lab.run_idle("web", &["--net=red"]);
-    assert!(lab.fails(&["network", "rm", "blue"], 4).contains("in use"));
-    assert_eq!(lab.ok(&["network", "prune", "-f"]), "Deleted Networks:\nblue\n\n");
-    let links = lab.sh("ip -o link");
-    assert!(links.contains("vsw-red") && !links.contains("vsw-blue"), "{links}");
+
+    for noun in ["network", "system"] {
+        assert_eq!(lab.ok(&[noun, "prune", "-f"]), "");
+    }
+    assert_says(&lab.sh("ip -o link"), &["vsw-blue", "vsw-red"]);
+
+    for network in ["blue", "red"] {
+        lab.ok(&["network", "disconnect", network, "host"]);
+    }
+    assert_eq!(lab.ok(&["network", "prune", "-f"]), "Deleted Networks:\nblue\nred\n\n");
 }
 
 #[test]

@@ -12,7 +12,7 @@ use crate::control::Control;
 use crate::host::Host;
 use crate::host::peers;
 use crate::host::ports::remote;
-use crate::networks::vm_networks;
+use crate::networks::needed_networks;
 use crate::shared::Daemon;
 
 /// Registers the handler for queries from other nodes.
@@ -39,7 +39,7 @@ async fn answer(daemon: &Arc<Daemon>, host: &Arc<Host>, from: NodeId, question: 
         Query::Verify => to_vec(&verify::node(daemon, host, verify::CHECK_TIMEOUT).await),
         Query::VmNetworks => {
             let state = daemon.state();
-            to_vec(&vm_networks(&state).iter().chain(state.overlays()).collect::<Vec<_>>())
+            to_vec(&needed_networks(&state).iter().chain(state.overlays()).collect::<Vec<_>>())
         }
         Query::ClusterPorts { ports, is_named } => {
             to_vec(&daemon.blocking(move |daemon| remote::refusal(daemon, &ports, is_named)).await)

@@ -31,7 +31,7 @@ use crate::shared::{
 };
 use vswitch_runtime::files;
 use vswitch_state::default_pools::overlapping;
-use vswitch_state::{Endpoint, LookupError, Network, State, View};
+use vswitch_state::{LookupError, Network, View};
 
 /// Maximum length of `origin`, the client's own name for a network, in bytes.
 const ORIGIN_BYTES_MAX: usize = 255;
@@ -354,10 +354,6 @@ pub async fn disconnect(
 
     settle_soon(control).await;
     disconnected.map(|()| Warned { warnings })
-}
-
-pub fn is_of_host(state: &State, endpoint: &Endpoint) -> bool {
-    state.container(&endpoint.container).is_some_and(|container| container.kind.is_host())
 }
 
 pub async fn disconnect_host(control: &Control, network: NetworkId) -> Result<(), Error> {

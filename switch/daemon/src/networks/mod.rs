@@ -15,7 +15,7 @@ use vswitch_proto::api::{self, Error, ErrorKind, NetworkCreate};
 use vswitch_proto::command::{NetworkKind, PoolRequest};
 
 pub use create::create;
-pub use remove::{prune, remove, vm_networks};
+pub use remove::{needed_networks, prune, remove};
 
 use crate::shared::error;
 

@@ -14,9 +14,7 @@ use super::reclaim::remove_with_endpoints;
 use crate::control::Control;
 use crate::control::change::{Change, in_turn};
 use crate::control::commit::commit;
-use crate::control::leases::settle_soon;
 use crate::control::order::Subject;
-use crate::endpoints::connect::{disconnect_host, is_of_host};
 use crate::host::drivers;
 use crate::host::drivers::ipam::Allocator;
 use crate::shared::engine_lists::{Listed, not_listed_yet};
@@ -106,14 +104,14 @@ async fn remove_there(network: &Network, force: bool) -> Result<(), Error> {
     }
 }
 
-/// Removes every network that no container uses and that the filter matches, except for the default ones and those in `kept`.
+/// Removes every network that neither a container nor the host uses and that the filter matches, except for the default ones and those in `kept`.
 pub async fn prune(
     change: Change<'_>,
     filter: NetworkPrune,
     mut kept: BTreeSet<NetworkId>,
 ) -> Result<Pruned, Error> {
     let control = change.control;
-    kept.extend(vm_networks(&control.state()));
+    kept.extend(needed_networks(&control.state()));
     // Prune the overlay networks first, so that nothing is removed if the cluster does not respond.
     let mut networks = prune_overlays(control, &filter, &kept).await?;
     in_turn(change, Some(Subject::Subnets), move |turn| async move {
@@ -123,10 +121,11 @@ pub async fn prune(
     .await
 }
 
-/// Returns the networks of this host's virtual machines. A stopped one has no endpoints, but needs its networks to start.
-pub fn vm_networks(state: &State) -> BTreeSet<NetworkId> {
-    let vms = state.containers().filter(|container| container.kind.sockets().is_some());
-    vms.flat_map(|vm| &vm.attachments).map(|attachment| attachment.network).collect()
+/// Returns the networks of this host's virtual machines, and those that the host itself is attached to. A stopped virtual machine has no
+/// endpoints, and neither has a host that waits for its addresses after a reboot.
+pub fn needed_networks(state: &State) -> BTreeSet<NetworkId> {
+    let users = state.containers().filter(|user| user.kind.sockets().is_some() || user.kind.is_host());
+    users.flat_map(|user| &user.attachments).map(|attachment| attachment.network).collect()
 }
 
 /// Removes unused overlay networks. A network that this node's Docker Engine uses is kept, even if it has no containers.
@@ -136,25 +135,15 @@ async fn prune_overlays(
     kept: &BTreeSet<NetworkId>,
 ) -> Result<Vec<Name>, Error> {
     let seen = control.snapshot();
-    // The host's own connection does not count as a use of the network.
-    let own = seen.local.host_port().map(|host| (host.id, seen.node));
     let is_unused = |network: &&Network| {
         may_prune(network, filter)
             && !kept.contains(&network.id)
-            && seen
-                .shared
-                .leases_in(&network.id)
-                .all(|lease| own == Some((lease.container, Some(lease.node))))
+            && seen.shared.leases_in(&network.id).next().is_none()
             && !seen.local.docker_networks().any(|docker| docker.network == network.id)
     };
 
     let mut names = Vec::new();
     for network in seen.shared.networks().filter(is_unused) {
-        if seen.shared.leases_in(&network.id).next().is_some() {
-            disconnect_host(control, network.id).await?;
-            settle_soon(control).await;
-        }
-
         let remove = SharedChange::RemoveNetwork { network: network.id };
         match control.daemon.cluster.propose(remove, random_request_id()).await {
             Ok(_) => names.push(network.name.clone()),
@@ -178,12 +167,11 @@ async fn prune_local(
             && may_prune(network, filter)
             && !state.belongs_to_docker(&network.id)
             && !kept.contains(&network.id)
-            && state.endpoints_in(&network.id).all(|endpoint| is_of_host(&state, endpoint))
+            && state.endpoints_in(&network.id).next().is_none()
     };
 
     let mut names = Vec::new();
     for network in state.networks().filter(is_unused) {
-        disconnect_host(control, network.id).await?;
         commit(control, random_request_id(), Command::RemoveNetwork { network: network.id }, None).await?;
 
         // Third-party drivers may be slow, so notify them in the background.
