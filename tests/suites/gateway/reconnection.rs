@@ -77,7 +77,10 @@ fn datagrams_do_not_wait_for_a_port_that_cannot_be_published() {
 
     let take_port = || Ok(inside(&site.netns(), || UdpSocket::bind((Ipv4Addr::UNSPECIFIED, PUBLISHED)))?);
     let _holder = eventually("the port is released", take_port);
-    assert_says(&site.lab.ctl(&["network", "connect", "net", "vpn"]).stderr, &["are not published", "in use"]);
+    assert_says(
+        &site.lab.ctl(&["network", "connect", "net", "vpn"]).stderr,
+        &["are not published", "in use"],
+    );
 
     socket.send_to(b"only", peer.local_addr().unwrap()).unwrap();
     let (_, from) = peer.recv_from(&mut [0; 16]).expect("the first datagram arrives");
