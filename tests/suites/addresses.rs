@@ -50,7 +50,7 @@ fn requests_take_addresses_from_a_host_that_is_cut_off() {
     cluster.set_cable(1, true);
     wait_for_finding(learner, "container plain: another container took 10.5.0.2", true);
     wait_for_finding(learner, "10.5.0.3 is already in use", true);
-    assert!(!learner.ok(&["exec", "fixed", "ip", "address"]).contains("10.5.0.3"));
+    learner.assert_cannot_reach("fixed", "10.5.0.5");
     ["plain", "web", "new"].iter().for_each(|name| voter.wait_until_reaches("taker2", name));
     wait_until("the port is published", || voter.sh("ss -ltn"), |sockets| sockets.contains(":8080"));
     voter.ok(&["rm", "-f", "taker3"]);

@@ -63,7 +63,8 @@ fn tables(change: impl FnOnce(&mut Network, &mut Guest)) -> Tables {
         network.endpoints.insert(mac, id);
         network.neighbors.extend([(ipv4(n).into(), mac), (ipv6(n).into(), mac)]);
     }
-    let mut guest = Guest { host_name: "r1".into(), has_default_ipv4: true, has_default_ipv6: true };
+    let mut guest =
+        Guest { host_name: "r1".into(), has_default_ipv4: true, has_default_ipv6: true, ..Guest::default() };
     change(&mut network, &mut guest);
     tables.networks.insert(VNI, Arc::new(network));
     tables.guests.insert(PortId(VM.into()), Arc::new(guest));

@@ -307,9 +307,9 @@ fn a_removed_node_that_returns_is_fenced() {
         ensure!(reason.contains("removed from the cluster"), "{reason}");
         Ok(())
     });
-    // The removed node's container can no longer use the address, since its interface was removed.
-    let links = || cluster.labs[2].exec_ok("c2", &["ls", "/sys/class/net"]);
-    wait_until("the interface is removed", links, |links| links.trim() == "lo");
+    // The removed node's container can no longer use the address, since its interface has no port.
+    wait_until("the port is removed", || cluster.labs[2].ports().iter().any(|port| port.up), |is_up| !is_up);
+    cluster.labs[2].assert_cannot_reach("c2", &addresses[1]);
     let pinging = Pinging::start(&cluster.labs[1], "c1", &addresses[2]);
     pinging.wait_for_more(10);
     assert_eq!(pinging.losses(), 0);

@@ -86,6 +86,7 @@ mod labs;
 mod labs_over_hosts;
 mod lan;
 mod leases;
+mod leaving;
 mod like_linux;
 mod like_veth;
 mod link_emulation;

@@ -18,6 +18,7 @@ use vswitch_tests::{Host, Lab};
 mod across_hosts;
 mod advice;
 pub mod batches;
+mod leaving;
 mod reconnection;
 mod with_users;
 

@@ -350,7 +350,7 @@ impl LabNames {
     }
 }
 
-/// The settings that the gateway hands out on one port of a virtual machine, in addition to those of the port and its network.
+/// The settings of one port of a virtual machine, most of which the gateway hands out in addition to those of the port and its network.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
 pub struct Guest {
     pub host_name: Box<str>,
@@ -358,6 +358,8 @@ pub struct Guest {
     pub has_default_ipv4: bool,
     /// Whether the virtual machine's IPv6 default route uses this port.
     pub has_default_ipv6: bool,
+    /// The subnets of the virtual machine's encrypted networks, except this port's. It may not send to them through a LAN.
+    pub encrypted_subnets: Prefixes,
 }
 
 /// The local ports that a sender's partitions cut off, for each IP version.

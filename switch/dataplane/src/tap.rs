@@ -225,6 +225,18 @@ impl Tap {
         Ok(nix::unistd::read(&*self.queues[0], buffer)?)
     }
 
+    /// Discards the frames that wait in the device, up to `frames_max` in each queue.
+    pub fn discard_frames(&self, frames_max: u32) {
+        let mut header = [0; vnet_hdr::HEADER_BYTES];
+        for queue in &self.queues {
+            for _ in 0..frames_max {
+                if nix::unistd::read(&**queue, &mut header).is_err() {
+                    break;
+                }
+            }
+        }
+    }
+
     /// Writes one frame with its virtio-net header and returns the total length.
     ///
     /// # Errors

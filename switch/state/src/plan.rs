@@ -8,8 +8,9 @@
 //! new owner before the old owner has released it.
 //!
 //! # Cluster networks
-//! An endpoint in a cluster network has an interface only while its lease is valid (see [`View`]). Gaining a lease attaches the
-//! interface and losing it detaches the interface, without any change to the node's local state.
+//! An endpoint in a cluster network has a switch port only while its lease is valid (see [`View`]). Gaining a lease attaches the
+//! interface and losing it detaches the interface, without any change to the node's local state. The detached interface stays in its
+//! container as a [dead interface](View::dead_interface), until the lease returns or the endpoint is removed.
 //!
 //! # Default routes
 //! For each IP version, a container's default route uses its first interface (the lowest `ethN`) on a network that is not
@@ -212,6 +213,8 @@ pub struct Attach {
     /// Static routes, excluding default gateways. The gateway of an on-link route is 0.0.0.0.
     pub routes: Vec<Route>,
     pub link: LinkSettings,
+    /// Whether the container has the interface already, as a [dead interface](View::dead_interface).
+    pub is_revived: bool,
 }
 
 /// All interfaces that a container loses in one change. They are removed together, because the kernel takes about as long to delete
@@ -222,14 +225,17 @@ pub struct Detach {
     pub interfaces: Vec<OldInterface>,
     /// Whether no container will use the interfaces' network namespace again. If so, nothing needs to wait for their deletion.
     pub is_abandoned: bool,
+    /// Whether the interfaces lose only their ports, and stay in the container as [dead interfaces](View::dead_interface).
+    pub is_kept: bool,
 }
 
-/// An interface to remove.
+/// An interface to detach. It may be dead already.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct OldInterface {
     pub endpoint: EndpointId,
     pub port: PortId,
     pub name: String,
+    pub mac: MacAddr,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -252,7 +258,8 @@ pub fn diff(old: View<'_>, new: View<'_>, known: &Tables, settings: &Settings) -
 
 /// Returns the actions that take the host from `old` to `new`, in the [order](self#order) in which they must be executed.
 pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action> {
-    let changed = changed_interfaces(old, new);
+    let affected = affected_endpoints(old, new);
+    let changed = changes_among(old, new, &affected);
     let interfaces = changed.iter().filter_map(|(before, after)| before.or(*after));
     let rewired: BTreeSet<ContainerId> = interfaces.map(|(endpoint, _)| endpoint.container).collect();
 
@@ -266,7 +273,7 @@ pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action>
     let (moved, publications): (Vec<Action>, Vec<Action>) = publications.into_iter().partition(is_moved);
 
     let mut actions = unpublications;
-    actions.extend(detach_actions(old, new, &changed));
+    actions.extend(detach_actions(old, new, &affected));
     actions.extend(leaves);
 
     actions.extend(attach_actions(old, new, &changed, settings));
@@ -282,21 +289,37 @@ pub fn actions(old: View<'_>, new: View<'_>, settings: &Settings) -> Vec<Action>
     actions
 }
 
-/// Returns one action for each container whose interfaces were removed or replaced, sorted by container ID.
+/// Returns the actions that detach interfaces, sorted by container ID. A container has at most one for the interfaces that are deleted,
+/// and one for those that stay.
 fn detach_actions(
     old: View<'_>,
     new: View<'_>,
-    changed: &[InterfaceChange<'_>],
+    affected: &BTreeSet<EndpointId>,
 ) -> impl Iterator<Item = Action> {
-    let mut removed: BTreeMap<ContainerId, Vec<OldInterface>> = BTreeMap::new();
-    for (endpoint, interface) in changed.iter().filter_map(|(before, _)| *before) {
-        let interface = OldInterface { endpoint: endpoint.id, port: interface.port, name: interface.name() };
-        removed.entry(endpoint.container).or_default().push(interface);
+    let mut groups: BTreeMap<(ContainerId, bool), Vec<OldInterface>> = BTreeMap::new();
+    let mut add = |(endpoint, interface): Connected<'_>, is_kept: bool| {
+        let Interface { port, mac, .. } = *interface;
+        let interface = OldInterface { endpoint: endpoint.id, port, name: interface.name(), mac };
+        groups.entry((endpoint.container, is_kept)).or_default().push(interface);
+    };
+
+    for id in affected {
+        let stays = stays(old, new, id);
+        match (connected(old, id), dead(old, id)) {
+            (Some(before), _) if Some(before) != connected(new, id) => add(before, stays),
+            (None, Some(before)) if !stays => add(before, false),
+            _ => {}
+        }
+
+        // A previous daemon has left this dead interface.
+        if let Some(after) = dead(new, id).filter(|_| !stays) {
+            add(after, true);
+        }
     }
 
-    removed.into_iter().map(move |(container, interfaces)| {
-        let is_abandoned = is_abandoned(old, new, &container);
-        Action::Detach(Detach { container, interfaces, is_abandoned })
+    groups.into_iter().map(move |((container, is_kept), interfaces)| {
+        let is_abandoned = !is_kept && is_abandoned(old, new, &container);
+        Action::Detach(Detach { container, interfaces, is_abandoned, is_kept })
     })
 }
 
@@ -309,7 +332,8 @@ fn attach_actions(
 ) -> impl Iterator<Item = Action> {
     let mut attaches = Vec::new();
     for (endpoint, interface) in changed.iter().filter_map(|(_, after)| *after) {
-        attaches.push(attach(old, new, endpoint, interface, settings));
+        let is_revived = stays(old, new, &endpoint.id);
+        attaches.push(Attach { is_revived, ..attach(old, new, endpoint, interface, settings) });
     }
 
     attaches.sort_by_key(|attach| (attach.container, attach.port));
@@ -320,7 +344,8 @@ fn attach_actions(
 pub fn again(view: View<'_>, failed: &Action, settings: &Settings) -> Option<Action> {
     match failed {
         Action::Attach(attach) => {
-            attach_again(view, &attach.endpoint, attach.port, settings).map(Action::Attach)
+            let again = attach_again(view, &attach.endpoint, attach.port, settings)?;
+            Some(Action::Attach(Attach { is_revived: attach.is_revived, ..again }))
         }
         Action::Detach(detach) => {
             let mut detach = detach.clone();
@@ -396,8 +421,44 @@ fn has_interfaces(view: View<'_>, container: &ContainerId) -> bool {
     view.interfaces_of(container).next().is_some()
 }
 
-/// Returns the interfaces that were added, removed or replaced, sorted by endpoint ID.
+/// Returns an endpoint and its [dead interface](View::dead_interface), if it has one.
+fn dead<'a>(view: View<'a>, id: &EndpointId) -> Option<Connected<'a>> {
+    let endpoint = view.local.endpoint(id)?;
+    Some((endpoint, view.dead_interface(endpoint)?))
+}
+
+/// Whether a container may have default routes that an earlier action has set. A container engine moves its routes by itself.
+fn has_routes(view: View<'_>, container: &ContainerId) -> bool {
+    let has_dead =
+        || view.local.endpoints_of(container).any(|endpoint| view.dead_interface(endpoint).is_some());
+    has_interfaces(view, container) || (Backend::of(view, container) == Backend::Namespace && has_dead())
+}
+
+/// Whether an endpoint's interface stays in its container during a change, whether or not it has a port.
+fn stays(old: View<'_>, new: View<'_>, id: &EndpointId) -> bool {
+    let Some((_, before)) = connected(old, id).or_else(|| dead(old, id)) else { return false };
+    let Some((endpoint, after)) = connected(new, id).or_else(|| dead(new, id)) else { return false };
+
+    let is_socket = matches!(Backend::of(new, &endpoint.container), Backend::Socket(_));
+    before.port == after.port && !is_socket
+}
+
+/// Returns the interfaces that gained or lost their port or were replaced, sorted by endpoint ID.
 fn changed_interfaces<'a>(old: View<'a>, new: View<'a>) -> Vec<InterfaceChange<'a>> {
+    changes_among(old, new, &affected_endpoints(old, new))
+}
+
+fn changes_among<'a>(
+    old: View<'a>,
+    new: View<'a>,
+    affected: &BTreeSet<EndpointId>,
+) -> Vec<InterfaceChange<'a>> {
+    let both = affected.iter().map(|id| (connected(old, id), connected(new, id)));
+    both.filter(|(before, after)| before != after).collect()
+}
+
+/// Returns the endpoints whose interfaces may have changed.
+fn affected_endpoints(old: View<'_>, new: View<'_>) -> BTreeSet<EndpointId> {
     let mut ids: BTreeSet<EndpointId> = BTreeSet::new();
     let changed = new.local.changed_endpoints(old.local);
     ids.extend(changed.iter().flat_map(|c| [c.before, c.after]).flatten().map(|e| e.id));
@@ -410,9 +471,7 @@ fn changed_interfaces<'a>(old: View<'a>, new: View<'a>) -> Vec<InterfaceChange<'
         let networks = new.local.overlays();
         ids.extend(networks.flat_map(|network| new.local.endpoints_in(network)).map(|e| e.id));
     }
-
-    let both = ids.iter().map(|id| (connected(old, id), connected(new, id)));
-    both.filter(|(before, after)| before != after).collect()
+    ids
 }
 
 /// Returns whether a container's network namespace has ended with it. vswitchd creates a new one for each run of its own containers,
@@ -438,7 +497,7 @@ fn attach(
     let name = interface.name();
 
     // A container that already had interfaces gets its default routes from `set_routes`.
-    let gateways = if has_interfaces(old, &endpoint.container) {
+    let gateways = if has_routes(old, &endpoint.container) {
         Vec::new()
     } else {
         default_gateways(new, &endpoint.container, &name)
@@ -462,6 +521,7 @@ fn attach(
         gateways,
         routes: static_routes(new, network, interface),
         link: link_settings(new, network, &endpoint.container),
+        is_revived: false,
     }
 }
 
@@ -532,15 +592,17 @@ pub fn routes(view: View<'_>, container: &ContainerId) -> Vec<DefaultRoute> {
 /// Returns an action that corrects a container's default routes, if attaching and detaching interfaces would leave them wrong.
 /// This applies only to a container that has interfaces both before and after the change.
 fn set_routes(old: View<'_>, new: View<'_>, container: ContainerId) -> Option<Action> {
-    if !has_interfaces(old, &container) || !has_interfaces(new, &container) {
+    if !has_routes(old, &container) || !has_interfaces(new, &container) {
         return None;
     }
-    if Backend::of(new, &container) == Backend::Host {
+    if matches!(Backend::of(new, &container), Backend::Host | Backend::Engine) {
         return None;
     }
 
+    // A dead interface may have kept a default route, which no view lists.
     let routes_now = routes(new, &container);
-    if routes(old, &container) == routes_now && !replaced(old, new, &container) {
+    let is_known = has_interfaces(old, &container);
+    if is_known && routes(old, &container) == routes_now && !replaced(old, new, &container) {
         return None;
     }
     Some(Action::SetRoutes { container, routes: routes_now })

@@ -1,8 +1,8 @@
 //! A node's combined view of its local state and the cluster's shared state.
 //!
 //! An endpoint in a cluster network is *active* only while [`Shared`] has a lease with the same ID for this node. The lease is
-//! missing if the node was removed or the lease was released manually. The endpoint then has no interface, so it cannot use an
-//! address that may have been reallocated.
+//! missing if the node was removed or the lease was released manually. The endpoint then has no switch port, so it cannot use an
+//! address that may have been reallocated. Its interface stays in the container as a [dead interface](View::dead_interface).
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -207,6 +207,18 @@ impl<'a> View<'a> {
         let in_effect =
             self.local.network(&endpoint.network).is_some() || self.is_leased(endpoint, interface);
         if in_effect { Some(interface) } else { None }
+    }
+
+    /// Returns the interface of an endpoint that lacks its address lease. Such an interface has no switch port, but stays in its
+    /// container, so that the container's packets for the network cannot follow another route. A virtual machine's socket does not stay.
+    pub fn dead_interface(self, endpoint: &'a Endpoint) -> Option<&'a Interface> {
+        let interface = endpoint.interface.as_ref()?;
+        if interface.is_bare || !self.is_unleased(endpoint) {
+            return None;
+        }
+
+        let container = self.local.container(&endpoint.container)?;
+        if container.kind.sockets().is_some() { None } else { Some(interface) }
     }
 
     fn is_leased(&self, endpoint: &Endpoint, interface: &Interface) -> bool {

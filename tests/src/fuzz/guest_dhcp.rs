@@ -91,6 +91,7 @@ impl Settings {
             host_name: "h".repeat(name_bytes.into()).into(),
             has_default_ipv4: flags & 1 == 0,
             has_default_ipv6: flags & 1 == 0,
+            ..Guest::default()
         };
         let mut domain = "network.".repeat(32);
         domain.truncate(domain_bytes.into());

@@ -234,8 +234,6 @@ impl HostWorker {
                     let _ = waiter.reply.send(failure);
                 }
             }
-            // Without the cluster state, every overlay interface looks orphaned.
-            HostJob::Clean if self.daemon.cluster.damage().is_some() => {}
             HostJob::Clean => {
                 orphans::remove_from_container(&self.daemon, &self.host.namespaces, &container).await;
             }

@@ -17,7 +17,7 @@ use vswitch_sys::{lock, task};
 use super::Control;
 use super::commit::commit;
 use super::order::Subject;
-use crate::host::interface::identity;
+use crate::host::interface::{dead, identity};
 use crate::shared::waits::{Pauses, Wanted};
 use crate::shared::{blocking, cluster_failed, error, lease_file, random_bytes, random_request_id};
 pub use vswitch_state::allocator::settle_soon;
@@ -155,16 +155,14 @@ async fn renumber(control: Control, old: Endpoint, addresses: Addresses) -> Resu
     let Some(lost) = old.interface else { return Ok(()) };
     let Some(container) = state.container(&old.container) else { return Ok(()) };
 
-    if container.owner().is_some() {
-        // Docker's interface stays in its container without a lease. Once deleted, it is recreated with the new addresses.
-        let daemon = Arc::clone(&control.daemon);
-        let wanted = identity::Wanted { endpoint, port: lost.port, name: None, mac: lost.mac };
-        let deleted = control.host.namespaces.of(container).with(move |namespace| {
-            let links = vswitch_netlink::links(namespace)?;
-            let found = identity::find(&daemon, &links, &wanted);
-            found.map(|link| vswitch_netlink::delete_link(namespace, &link.name)).transpose()
-        });
-        deleted.await.map_err(failed)?.map_err(failed)?;
+    // The dead interface gets its new addresses in place. Deleting it would send its traffic to the default route for a moment.
+    let daemon = Arc::clone(&control.daemon);
+    let name = if container.owner().is_none() { Some(lost.name()) } else { None };
+    let wanted = identity::Wanted { endpoint, port: lost.port, name, mac: lost.mac };
+    if container.kind.sockets().is_none() {
+        let source = control.host.namespaces.of(container);
+        let prepared = source.with(move |namespace| dead::prepare_renumbering(&daemon, namespace, &wanted));
+        prepared.await.map_err(failed)?.map_err(failed)?;
     }
 
     commit(&control, random_request_id(), Command::Renumber { endpoint, addresses }, None).await?;

@@ -31,7 +31,7 @@ use crate::shared::{
 };
 use vswitch_runtime::files;
 use vswitch_state::default_pools::overlapping;
-use vswitch_state::{LookupError, Network, View};
+use vswitch_state::{Container, Interface, LookupError, Network, View};
 
 /// Maximum length of `origin`, the client's own name for a network, in bytes.
 const ORIGIN_BYTES_MAX: usize = 255;
@@ -203,6 +203,28 @@ fn check_subnets(
     Ok(())
 }
 
+/// Checks that a container's new network does not overlap with one of its dead interfaces, which would keep the subnet's traffic.
+fn check_dead_interfaces(view: View<'_>, container: &Container, new: &Attachment) -> Result<(), Error> {
+    let Some(network) = view.network(&new.network).filter(|_| !new.is_bare) else { return Ok(()) };
+
+    for endpoint in view.local.endpoints_of(&container.id).filter(|other| other.network != network.id) {
+        let mut addresses = view.dead_interface(endpoint).into_iter().flat_map(Interface::addresses);
+        let Some(ip) = addresses.find(|ip| network.pools.iter().any(|pool| pool.subnet.contains(ip))) else {
+            continue;
+        };
+
+        let name = if container.kind.is_host() { "host" } else { container.name.as_str() };
+        let message = format!(
+            "{name} still has the address {ip} from a former cluster's network, which overlaps with network {}: first run \
+             `vswitchctl network disconnect {} {name}`",
+            network.name,
+            endpoint.network.short()
+        );
+        return Err(error(ErrorKind::Conflict, message));
+    }
+    Ok(())
+}
+
 fn subnets(network: &Network) -> Vec<IpNet> {
     network.pools.iter().map(|pool| pool.subnet).collect()
 }
@@ -250,6 +272,7 @@ pub async fn attach(turn: &Turn, container: ContainerId, attachment: Attachment)
     let network = attachment.network;
     if let Some(found) = control.state().container(&container) {
         check_subnets(control.snapshot().view(), &found.name, &found.attachments, &attachment)?;
+        check_dead_interfaces(control.snapshot().view(), found, &attachment)?;
     }
 
     note_networks(control, std::slice::from_ref(&attachment)).await?;

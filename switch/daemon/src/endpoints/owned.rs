@@ -12,8 +12,8 @@ use crate::shared::feed::{self, Feed};
 use crate::shared::{now_ms, random_request_id};
 use vswitch_state::Container;
 
-/// Removes a Docker endpoint and its interface. This includes an interface that is already detached from the switch, which
-/// happens while the cluster's lease of the endpoint's address is not in effect.
+/// Removes a Docker endpoint and its interface. This includes a dead interface whose TAP this daemon has not opened, because
+/// Docker had already moved it out of its container.
 pub async fn remove(control: &Control, endpoint: ContainerId, id: RequestId) -> Result<(), Error> {
     let was_attached = is_attached(control, &endpoint).await;
     let state = control.state();

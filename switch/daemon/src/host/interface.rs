@@ -9,7 +9,7 @@ use crate::shared::Daemon;
 use identity::{Applied, Mark, Use, Wanted};
 use vswitch_datapath::forward::gso;
 use vswitch_datapath::link::LinkSettings;
-use vswitch_dataplane::tap::{QUEUES_MAX, Tap, TapConfig, TapError};
+use vswitch_dataplane::tap::{Offloads, QUEUES_MAX, Tap, TapConfig, TapError};
 use vswitch_dataplane::worker::{AttachError, DetachError, SetLinkError};
 use vswitch_netlink::{self as netlink, Link, LinkConfig, NetlinkError};
 use vswitch_proto::command::NetworkKind;
@@ -20,6 +20,7 @@ use vswitch_state::plan::{Attach, Backend};
 use vswitch_sys::lock;
 use vswitch_sys::netns::{NetNs, NetNsError};
 
+pub mod dead;
 pub mod docker;
 pub mod host_endpoint;
 pub mod identity;
@@ -90,10 +91,13 @@ pub fn create(
     let veth = veth_ports_for(daemon, new, present.as_ref());
     let tap = match veth {
         Some(ports) => ports.attach(new, &daemon.dataplane)?,
-        None => {
-            let config = TapConfig { is_down: new.settings.is_down, ..new.config };
-            open_tap(new.namespace, new.name, config)?
-        }
+        None => match dead::take_tap(daemon, new.port, !new.settings.is_down) {
+            Some(tap) => tap,
+            None => {
+                let config = TapConfig { is_down: new.settings.is_down, ..new.config };
+                open_tap(new.namespace, new.name, config)?
+            }
+        },
     };
 
     let signed = veth.map_or(Ok(()), |ports| ports.pairs().sign(new.port, endpoint));
@@ -105,6 +109,11 @@ pub fn create(
         None => drop(tap.delete()),
     }
     Err(error.into())
+}
+
+/// Returns the offloads that the daemon's configuration disables on TAPs.
+pub fn offloads(daemon: &Daemon) -> Offloads {
+    Offloads { no_tso: !daemon.config.tso, no_uso: !daemon.config.uso, no_csum: false }
 }
 
 /// Returns the number of queues for a port's TAP. A wire keeps all frames in order, and the kernel forwards the bulk of a veth
@@ -157,8 +166,11 @@ fn create_or_take_over(
         }
         // An interface that cannot be taken over is replaced, so read it again.
         let present = if found.is_some() { netlink::link(namespace, name)? } else { None };
-        match present.filter(|present| identity::is_configured(present, attach.port)) {
-            Some(present) => update(daemon, namespace, &present, attach),
+        match present {
+            Some(present) if identity::is_configured(&present, attach.port) => {
+                update(daemon, namespace, &present, attach);
+            }
+            Some(present) => dead::finish(daemon, namespace, &present, attach)?,
             None => set_up(daemon, namespace, name, attach)?,
         }
         Ok(())
@@ -295,7 +307,7 @@ fn veth_ports_for<'a>(
 
 /// Configures an interface, including its network's routes and the routes that a container runtime requested.
 pub fn set_up(daemon: &Daemon, ns: &NetNs, name: &str, attach: &Attach) -> Result<(), NetlinkError> {
-    Mark::unfinished(daemon, attach).write(ns, name)?;
+    Mark::unfinished(daemon, attach.endpoint, attach.port).write(ns, name)?;
     if attach.backend == Backend::Host {
         netlink::ignore_routers(ns, name)?;
     }

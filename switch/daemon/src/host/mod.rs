@@ -8,7 +8,6 @@ use std::time::Duration;
 
 use vswitch_proto::id::ContainerId;
 
-use crate::config::Config;
 use crate::shared::{Daemon, blocking};
 use docker_dns::DockerDns;
 use drivers::ipam::Allocator;
@@ -20,7 +19,7 @@ use interface::{InterfaceError, create_in_container, set_up};
 use namespaces::Namespaces;
 use removal::Removals;
 use underlay_probe::ProbeRuns;
-use vswitch_dataplane::tap::{Offloads, TapConfig};
+use vswitch_dataplane::tap::TapConfig;
 use vswitch_dataplane::worker::{Device, PortConfig};
 use vswitch_netlink as netlink;
 use vswitch_runtime::files::{self, ResolverWay, Written};
@@ -168,9 +167,8 @@ impl Host {
             return made.await.map_err(|error| HostError::Attach { name, interface, error });
         }
 
-        let Config { tso, uso, .. } = self.daemon.config;
-        let offloads = Offloads { no_tso: !tso, no_uso: !uso, no_csum: false };
-        let must_be_new = !recovering;
+        let offloads = interface::offloads(&self.daemon);
+        let must_be_new = !recovering && !attach.is_revived;
         let config = TapConfig { persistent: true, must_be_new, offloads, timeout, ..TapConfig::default() };
 
         let daemon = Arc::clone(&self.daemon);

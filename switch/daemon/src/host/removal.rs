@@ -5,6 +5,9 @@
 //! 2. The interfaces are *deleted*, which takes the kernel tens of milliseconds. A change waits for this step too, unless the
 //!    interfaces' network namespace is [abandoned](Detach::is_abandoned).
 //!
+//! An interface whose endpoint has lost its lease is only withdrawn, and stays as a [dead interface](dead). Both steps also accept an
+//! interface that is dead already.
+//!
 //! A deletion that continues in the background cannot affect a newer interface. The names and indexes in the fabric derive from the
 //! port number, which is never used again, and a container that starts again gets a new namespace.
 //!
@@ -17,16 +20,18 @@ use std::time::Duration;
 use tokio::sync::Semaphore;
 use vswitch_proto::id::PortId;
 
-use super::interface::InterfaceError;
+use super::interface::identity::Wanted;
 use super::interface::wire_ends::WireEnds;
+use super::interface::{InterfaceError, dead};
 use super::namespaces::{NamespaceSource, Namespaces};
 use super::vm::{self, KeptSockets};
 use crate::shared::Daemon;
 use vswitch_dataplane::tap::Tap;
 use vswitch_dataplane::worker::{DetachError, Device};
 use vswitch_netlink as netlink;
-use vswitch_state::plan::Detach;
+use vswitch_state::plan::{Detach, OldInterface};
 use vswitch_state::{Container, State};
+use vswitch_sys::netns::NetNs;
 use vswitch_sys::task;
 
 /// Maximum number of deletions that run on threads of their own. Further ones hold up their changes, which slows the clients down.
@@ -52,7 +57,7 @@ struct OldPorts {
     ports: Vec<(PortId, Option<String>)>,
     /// The interfaces' namespace. It is needed only to delete a TAP that the workers fail to release.
     namespace: Option<NamespaceSource>,
-    /// Whether the interfaces stay in the container; see [`is_kept`].
+    /// See [`Detach::is_kept`].
     is_kept: bool,
     is_abandoned: bool,
 }
@@ -88,12 +93,38 @@ impl Removals {
         }
 
         let old = OldPorts {
-            is_kept: is_kept(state, &detach),
+            is_kept: detach.is_kept,
             is_abandoned: detach.is_abandoned,
             namespace: inside.map(|container| self.namespaces.of(container)),
-            ports: detach.interfaces.into_iter().map(|old| (old.port, Some(old.name))).collect(),
+            ports: detach.interfaces.iter().map(|old| (old.port, Some(old.name.clone()))).collect(),
         };
         self.remove(old).await;
+
+        if let Some(container) = state.container(&detach.container).filter(|_| detach.is_kept) {
+            self.reopen_taps(container, detach.interfaces).await;
+        }
+    }
+
+    /// Opens the TAPs of the dead interfaces that a previous daemon left.
+    async fn reopen_taps(&self, container: &Container, mut interfaces: Vec<OldInterface>) {
+        interfaces.retain(|old| !self.daemon.dead_taps.has(old.port));
+        if interfaces.is_empty() {
+            return;
+        }
+
+        let daemon = Arc::clone(&self.daemon);
+        let is_named = container.owner().is_none();
+        let reopen = move |ns: &NetNs| {
+            for OldInterface { endpoint, port, name, mac } in interfaces {
+                let wanted = Wanted { endpoint, port, name: is_named.then_some(name), mac };
+                if let Err(error) = dead::reopen(&daemon, ns, &wanted) {
+                    tracing::warn!(%port, %error, "cannot restore the carrier of an interface that has no lease");
+                }
+            }
+        };
+
+        // A container without a namespace has no interfaces.
+        let _ = self.namespaces.of(container).with(reopen).await;
     }
 
     /// Removes one port and waits until its interface is deleted, so that it can be created again.
@@ -164,23 +195,34 @@ fn withdraw(daemon: &Daemon, old: &OldPorts) -> Vec<Deletion> {
     let mut pairs = Vec::new();
     let mut taps = Vec::new();
     for (port, name) in &old.ports {
-        let detached = daemon.dataplane.detach(*port);
+        let detached = match daemon.dataplane.detach(*port) {
+            Ok(None) => Ok(daemon.dead_taps.take(*port).map(Device::Tap)),
+            detached => detached,
+        };
         // Do this after detaching, or a worker could learn new entries from the port's frames.
         daemon.fdb.forget_port(*port);
 
-        if daemon.veth_port(*port).is_some() {
+        let has_dead_pair = || {
+            matches!(detached, Ok(None)) && daemon.pairs().is_some_and(|pairs| pairs.pair(*port).is_some())
+        };
+        if daemon.veth_port(*port).is_some() || has_dead_pair() {
             pairs.push(*port);
             taps.extend(detached.ok().flatten());
             continue;
         }
 
         let released = match detached {
-            Ok(Some(Device::Tap(tap))) if !old.is_kept => {
+            Ok(Some(Device::Tap(tap))) if old.is_kept => {
+                daemon.dead_taps.keep(*port, tap);
+                Ok(())
+            }
+            Ok(Some(Device::Tap(tap))) => {
                 let marked = tap.delete_on_close();
                 deletions.push(Deletion::Tap(tap));
                 marked.map_err(InterfaceError::from)
             }
             Ok(_) => Ok(()),
+            Err(error) if old.is_kept => Err(error.into()),
             Err(error) => delete_held(old.namespace.as_ref().zip(name.as_deref()), *port, error),
         };
         if let Err(error) = released {
@@ -222,13 +264,4 @@ fn delete_held(
 
 fn report(port: PortId, error: &InterfaceError) {
     tracing::warn!(%error, %port, "cannot remove an interface; vswitchd will remove it at its next start");
-}
-
-/// Returns whether an interface must stay in its container when its switch port is detached. This applies to Docker endpoints
-/// that still exist, because Docker cannot replace a container's interface. The interface carries no traffic until the cluster's
-/// lease of its address is in effect again. The state stores each Docker endpoint as a container with one interface.
-fn is_kept(state: &State, detach: &Detach) -> bool {
-    let owner = state.container(&detach.container).and_then(Container::owner);
-    owner.is_some_and(|owner| owner.sandbox.is_some())
-        && detach.interfaces.iter().any(|old| state.endpoint(&old.endpoint).is_some())
 }

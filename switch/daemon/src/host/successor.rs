@@ -66,6 +66,7 @@ fn stop_and_send(daemon: &Daemon) -> anyhow::Result<()> {
 
     let sockets: Vec<_> = sockets.iter().map(|(purpose, socket)| (*purpose, socket.as_fd())).collect();
     let mut taps = daemon.dataplane.persistent_taps();
+    taps.extend(daemon.dead_taps.descriptors());
     taps.extend(handover::take_taps());
     handover::send(&sockets, &taps)
 }

@@ -315,7 +315,7 @@ fn ports_down(daemon: &Daemon, ports: &[Port]) -> Option<Fault> {
     )))
 }
 
-/// Returns a fault for each running container that lacks an interface in an overlay network.
+/// Returns a fault for each running container that is cut off from an overlay network.
 fn without_leases(seen: &Snapshot, blocked: &[Shown]) -> Vec<Fault> {
     let mut faults = Vec::new();
     for endpoint in seen.view().unleased_endpoints() {
@@ -326,10 +326,10 @@ fn without_leases(seen: &Snapshot, blocked: &[Shown]) -> Vec<Fault> {
         let reason = match (refused, seen.node) {
             (Some(refused), _) => refused.reason.as_str(),
             (None, Some(_)) => {
-                "the container has no interface in its overlay network until the cluster grants its address"
+                "the container is cut off from its overlay network until the cluster grants its address"
             }
             (None, None) => {
-                "the container has no interface in its overlay network, because this node is not a cluster member"
+                "the container is cut off from its overlay network, because this node is not a cluster member"
             }
         };
         let remedy = "if this persists, disconnect the container from that network, and connect it again for a new address";

@@ -18,6 +18,7 @@ use vswitch_proto::wire::encapsulation::Encapsulation;
 use crate::config::{Config, Ports};
 use crate::fabric::{Fabric, Pairs, RootlessFabric, VethPorts};
 use blocked_ports::BlockedPorts;
+use dead_taps::DeadTaps;
 use dhcp_leases::DhcpLeases;
 use disk::Disk;
 use engine_lists::EngineLists;
@@ -48,6 +49,7 @@ use vswitch_sys::{lock, task};
 use waits::Waits;
 
 pub mod blocked_ports;
+pub mod dead_taps;
 pub mod dhcp_leases;
 pub mod disk;
 pub mod engine_lists;
@@ -94,6 +96,7 @@ pub struct Daemon {
     /// The IDs that may be in the [`lease_file`]. The lock is held while the file is written.
     pub stored_leases: Mutex<BTreeSet<EndpointId>>,
     pub dhcp_leases: DhcpLeases,
+    pub dead_taps: DeadTaps,
     pub port_problems: PortProblems,
     pub published: Arc<Published>,
     pub blocked_ports: BlockedPorts,
@@ -140,6 +143,7 @@ impl Daemon {
 
         Daemon {
             dhcp_leases,
+            dead_taps: DeadTaps::default(),
             blocked_ports: BlockedPorts::load(&config.data_dir),
             saved_udp_clients: SavedClients::load(&config.data_dir),
             impairment_files: ImpairmentFiles::new(&config.data_dir),

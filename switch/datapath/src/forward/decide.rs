@@ -14,6 +14,7 @@ use super::{flood, flow, host_filter, neighbor, wire};
 use crate::drops::DropReason;
 use crate::frame::Frame;
 use crate::gateway::{self, guest};
+use crate::link;
 use crate::tables::{EntryPoint, Ingress, Location, Network, Overlay, Side, Tables};
 
 /// The verdict for a frame, and the side effects that [`Forwarder::record`](super::Forwarder::record) must apply.
@@ -89,6 +90,7 @@ pub fn decide<'t>(
 
     let port_security = match entry.network.lan {
         None => guard::check(&entry, frame.ethernet()),
+        Some(_) if bypasses_encryption(tables, &entry, frame) => Err(DropReason::EgressIsolated.into()),
         Some(_) => guard::check_on_lan(&tables.outside, &entry, frame),
     };
     let source = match port_security {
@@ -389,6 +391,14 @@ fn passes_bridge(network: &Network, destination: MacAddr) -> bool {
 
 /// The Bridge Group Address, used by spanning tree (IEEE 802.1Q table 8-1).
 const SPANNING_TREE: MacAddr = MacAddr([0x01, 0x80, 0xc2, 0, 0, 0]);
+
+/// Returns whether a virtual machine sends to one of its encrypted networks through another card. It does so when that network's card has
+/// lost its link, and the packet would cross the LAN unencrypted.
+fn bypasses_encryption(tables: &Tables, entry: &EntryPoint<'_>, frame: &Frame<'_>) -> bool {
+    let Some(guest) = entry.port().and_then(|port| tables.guests.get(&port)) else { return false };
+    let subnets = &guest.encrypted_subnets;
+    !subnets.is_empty() && link::destination(frame.bytes()).is_some_and(|ip| subnets.contains(ip))
+}
 
 /// Returns whether an address is in the reserved range 01:80:c2:00:00:00 to 01:80:c2:00:00:0f (IEEE 802.1Q table 8-1).
 fn is_link_local(mac: MacAddr) -> bool {

@@ -133,7 +133,7 @@ async fn propose(node: &impl Node, claim: &SharedChange) -> Result<Option<String
 fn describe_refusal(claim: &SharedChange, refusal: &Rejected) -> String {
     let effect = match claim {
         SharedChange::Reserve(_) | SharedChange::Occupy(_) => {
-            "the container has no interface in its overlay network"
+            "the container is cut off from its overlay network"
         }
         SharedChange::Bind { docker, .. } => {
             &format!("other nodes may remove the overlay network used by Docker network {}", docker.short())

@@ -19,6 +19,8 @@ const SETTINGS: Settings = Settings { mtu: 1500, underlay_mtu: 1600 };
 #[derive(Debug, Default, PartialEq, Eq)]
 struct Host {
     interfaces: BTreeMap<(ContainerId, String), HostInterface>,
+    /// The ports that dead interfaces had. Their default routes are not modeled.
+    dead: BTreeSet<PortId>,
     routes: BTreeMap<ContainerId, BTreeSet<(String, IpAddr)>>,
     files: BTreeMap<ContainerId, String>,
     published: BTreeMap<ContainerId, (PortId, Vec<PublishedPort>)>,
@@ -79,11 +81,17 @@ impl Host {
         }
     }
 
-    fn detach(&mut self, Detach { container, interfaces, .. }: &Detach) {
-        for OldInterface { endpoint, port, name } in interfaces {
-            let was =
-                self.interfaces.remove(&(*container, name.clone())).expect("the interface to detach exists");
-            assert_eq!((was.endpoint, was.port), (*endpoint, *port));
+    fn detach(&mut self, Detach { container, interfaces, is_kept, .. }: &Detach) {
+        for OldInterface { endpoint, port, name, .. } in interfaces {
+            let was_dead = if *is_kept { !self.dead.insert(*port) } else { self.dead.remove(port) };
+            assert!(!(was_dead && *is_kept), "a dead interface is detached again");
+
+            let key = (*container, name.clone());
+            if self.interfaces.get(&key).is_none_or(|was| was.port != *port) {
+                assert!(was_dead || *is_kept, "the interface to delete exists");
+                continue;
+            }
+            assert_eq!(self.interfaces.remove(&key).unwrap().endpoint, *endpoint);
             if let Some(routes) = self.routes.get_mut(container) {
                 routes.retain(|(via, _)| via != name);
             }
@@ -93,6 +101,7 @@ impl Host {
     fn attach(&mut self, attach: &Attach) {
         let Attach { container, endpoint, port, interface, mac, mtu, addresses, gateways, link, .. } =
             attach.clone();
+        assert_eq!(self.dead.remove(&port), attach.is_revived);
         let routes = self.routes.entry(container).or_default();
         routes.extend(gateways.into_iter().map(|gateway| (interface.clone(), gateway)));
         let new = HostInterface { endpoint, port, mac, mtu, addresses, link };

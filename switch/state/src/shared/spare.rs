@@ -345,7 +345,7 @@ impl Shared {
                 .collect();
             shared.vacate(node, &replaced);
 
-            // After a failure, the endpoint has no lease and therefore no interface.
+            // After a failure, the endpoint has no lease and therefore no port.
             let may_reserve =
                 mixed.contains(&request.endpoint) || shared.needs_no_spares(&request.attachment.network);
             if shared.occupy(node, request).is_err() && may_reserve {

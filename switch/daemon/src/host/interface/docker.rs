@@ -13,8 +13,8 @@ use vswitch_proto::id::{ContainerId, MacAddr, PortId};
 
 use super::identity::{self, Mark, Wanted};
 use super::{
-    InterfaceError, create, has_pair, host_endpoint, link_config, remove_foreign_pair, remove_left, set_up,
-    update,
+    InterfaceError, create, dead, has_pair, host_endpoint, link_config, remove_foreign_pair, remove_left,
+    set_up, update,
 };
 use crate::config::Config;
 use crate::fabric::NewInterface;
@@ -137,7 +137,7 @@ fn create_or_take_over(
         if found.is_some() || has_pair(daemon, &kept) {
             // The engine has already configured the interface.
             return create(daemon, attach.endpoint, &kept, || {
-                found.into_iter().for_each(|link| update(daemon, namespace, link, attach));
+                found.map_or(Ok(()), |link| take_over(daemon, namespace, link, attach))?;
                 // The previous daemon may have stopped before the engine had moved the interface.
                 let unfinished = found.filter(|link| link.tx_queue_frames == netlink::PREPARED_QUEUE_FRAMES);
                 unfinished.map_or(Ok(()), |link| netlink::take_qdisc(namespace, link))
@@ -170,6 +170,17 @@ fn create_or_take_over(
         netlink::prepare(host, name, &LinkConfig { tx_queue_frames, ..link.clone() })?;
         Mark::new(daemon, attach).write(host, name)
     })
+}
+
+/// Updates an interface that the engine has configured in its container. If the endpoint has other addresses by now, the interface gets
+/// them, and keeps the default routes that the engine chose.
+fn take_over(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) -> Result<(), NetlinkError> {
+    if Mark::of(link).is_some_and(|mark| mark.applied.is_none()) {
+        return dead::finish(daemon, ns, link, &Attach { gateways: Vec::new(), ..attach.clone() });
+    }
+
+    update(daemon, ns, link, attach);
+    Ok(())
 }
 
 /// Returns the settings that the engine gave an interface which is missing from its container. The name is inferred from the order

@@ -43,17 +43,13 @@ pub struct Applied {
 impl Mark {
     /// Returns the mark of an interface that is completely configured.
     pub fn new(daemon: &Daemon, attach: &Attach) -> Mark {
-        Mark {
-            signature: signature(&daemon.config),
-            endpoint: attach.endpoint.short(),
-            port: attach.port,
-            applied: Some(Applied { mtu: attach.mtu, gateways: attach.gateways.clone() }),
-        }
+        let applied = Some(Applied { mtu: attach.mtu, gateways: attach.gateways.clone() });
+        Mark { applied, ..Mark::unfinished(daemon, attach.endpoint, attach.port) }
     }
 
     /// Returns the mark of an interface that is about to be configured.
-    pub fn unfinished(daemon: &Daemon, attach: &Attach) -> Mark {
-        Mark { applied: None, ..Mark::new(daemon, attach) }
+    pub fn unfinished(daemon: &Daemon, endpoint: EndpointId, port: PortId) -> Mark {
+        Mark { signature: signature(&daemon.config), endpoint: endpoint.short(), port, applied: None }
     }
 
     /// Reads the mark of an interface. Returns `None` if the user replaced the alias, or if version 0.2.0 created the interface.
@@ -172,8 +168,11 @@ pub fn use_of(daemon: &Daemon, ns: &NetNs, link: &Link) -> Use {
     if behind.is_none() && mark.is_none() {
         return Use::Unknown;
     }
-    let seen = daemon.snapshot();
-    let mut members = seen.local.endpoints().filter_map(|e| Some((e.id, seen.view().member(e)?)));
+
+    // An endpoint without a lease still needs its dead interface.
+    let state = daemon.state();
+    let interfaces = state.endpoints().filter_map(|e| Some((e.id, e.interface.as_ref()?)));
+    let mut members = interfaces.filter(|(_, interface)| !interface.is_bare);
     members.find(|(id, interface)| is_it(id, interface)).map_or(Use::Orphaned, |(id, _)| Use::Endpoint(id))
 }
 

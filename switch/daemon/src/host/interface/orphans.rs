@@ -19,8 +19,7 @@ pub async fn remove_kept(daemon: &Arc<Daemon>, interface: String) {
     }
 }
 
-/// Removes the orphaned interfaces in a container's network namespace, which remain after a crash or when an address lease ended
-/// while no daemon was running.
+/// Removes the orphaned interfaces in a container's network namespace, which remain after a crash.
 pub async fn remove_from_container(daemon: &Arc<Daemon>, namespaces: &Namespaces, container: &ContainerId) {
     let state = daemon.state();
     // The host's own interfaces are handled in `remove_from_host`.

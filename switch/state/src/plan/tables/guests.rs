@@ -2,12 +2,12 @@
 
 use std::sync::Arc;
 
-use vswitch_proto::id::PortId;
+use vswitch_proto::id::{NetworkId, PortId};
 
 use super::super::routes;
 use super::View;
 use crate::Container;
-use vswitch_datapath::tables::{Guest, Map};
+use vswitch_datapath::tables::{Guest, Map, Prefixes};
 
 /// Sets the entries for all ports of a virtual machine. Does nothing for other containers.
 pub(super) fn set(view: View<'_>, container: &Container, guests: &mut Map<PortId, Arc<Guest>>) {
@@ -16,7 +16,7 @@ pub(super) fn set(view: View<'_>, container: &Container, guests: &mut Map<PortId
     }
 
     let routes = routes(view, &container.id);
-    for (_, interface) in view.interfaces_of(&container.id) {
+    for (endpoint, interface) in view.interfaces_of(&container.id) {
         let name = interface.name();
         let has_default =
             |v6| routes.iter().any(|route| route.interface == name && route.gateway.is_ipv6() == v6);
@@ -24,7 +24,16 @@ pub(super) fn set(view: View<'_>, container: &Container, guests: &mut Map<PortId
             host_name: container.hostname().into(),
             has_default_ipv4: has_default(false),
             has_default_ipv6: has_default(true),
+            encrypted_subnets: encrypted_subnets(view, container, &endpoint.network),
         };
         guests.insert(interface.port, Arc::new(guest));
     }
+}
+
+/// Returns the subnets of a virtual machine's encrypted networks other than `own`, even if this node was removed from their cluster.
+fn encrypted_subnets(view: View<'_>, container: &Container, own: &NetworkId) -> Prefixes {
+    let others = container.attachments.iter().map(|attachment| &attachment.network).filter(|id| *id != own);
+    let networks = others.filter_map(|id| view.shared.network(id).or_else(|| view.suspended.network(id)));
+    let encrypted = networks.filter(|network| network.options.encrypted);
+    encrypted.flat_map(|network| &network.pools).map(|pool| pool.subnet).collect()
 }

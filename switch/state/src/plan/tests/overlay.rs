@@ -48,7 +48,7 @@ fn a_lease_becomes_an_interface() {
 }
 
 #[test]
-fn without_its_lease_an_endpoint_has_no_interface() {
+fn without_its_lease_an_endpoint_has_a_dead_interface() {
     let mut node = ClusterNode::new();
     let blue = node.fleet.create("blue", |r| r.internal = true).unwrap();
     let c = node.run("c", vec![into(blue)]);
@@ -57,6 +57,7 @@ fn without_its_lease_an_endpoint_has_no_interface() {
     node.fleet.release(ME, endpoint).unwrap();
     let done = actions(attached.view(), node.view(), &SETTINGS);
     assert_eq!(kinds(&done), ["detach", "hosts"]);
+    assert!(matches!(&done[0], Action::Detach(detach) if detach.is_kept));
     let vni = node.fleet.shared.network(&blue).unwrap().vni;
     assert!(tables(attached.view(), &SETTINGS).networks.contains_key(&vni));
     let alone = tables(node.view(), &SETTINGS);
@@ -65,17 +66,22 @@ fn without_its_lease_an_endpoint_has_no_interface() {
     let detached = node.clone();
     node.reconcile();
     let done = actions(detached.view(), node.view(), &SETTINGS);
-    assert_eq!(kinds(&done), ["attach", "hosts"], "with the same addresses");
+    assert_eq!(kinds(&done), ["attach", "routes", "hosts"], "with the same addresses");
     assert_eq!(tables(node.view(), &SETTINGS), tables(attached.view(), &SETTINGS));
     let Action::Attach(attach) = &done[0] else { unreachable!() };
-    assert!(attach.gateways.is_empty(), "the network is internal");
+    assert!(attach.is_revived && attach.gateways.is_empty());
 
     let leased = node.clone();
     node.fleet.apply(NodeId(1), SharedChange::RemoveNode { node: ME }).unwrap();
     assert_eq!(kinds(&actions(leased.view(), node.view(), &SETTINGS)), ["detach", "hosts"]);
     let as_another = View { me: NodeId(3), ..leased.view() };
     assert_eq!(kinds(&actions(leased.view(), as_another, &SETTINGS)), ["detach", "hosts"], "a new id");
-    assert_eq!(kinds(&actions(as_another, leased.view(), &SETTINGS)), ["attach", "hosts"]);
+    assert_eq!(kinds(&actions(as_another, leased.view(), &SETTINGS)), ["attach", "routes", "hosts"]);
+
+    let removed = node.clone();
+    node.lab.disconnect(c, blue).unwrap();
+    let done = actions(removed.view(), node.view(), &SETTINGS);
+    assert!(matches!(&done[0], Action::Detach(detach) if !detach.is_kept), "{done:?}");
 }
 
 #[test]
