@@ -88,6 +88,25 @@ pub fn is_vtep(ip: &IpAddr) -> bool {
         }
 }
 
+/// Returns whether packets for `ip` may cross the internet.
+///
+/// Private addresses are those of RFC 1918, RFC 6598 and RFC 4193, link-local and loopback addresses, and the
+/// [placeholders](crate::command::NodeInfo::behind_nat) of nodes.
+pub fn is_public(ip: IpAddr) -> bool {
+    let is_private = match ip.to_canonical() {
+        IpAddr::V4(ip) => {
+            let is_shared = matches!(ip.octets(), [100, 64..=127, ..]);
+            let is_placeholder = matches!(ip.octets(), [240..=255, ..]);
+            ip.is_private() || ip.is_link_local() || ip.is_loopback() || is_shared || is_placeholder
+        }
+        IpAddr::V6(ip) => {
+            let is_placeholder = matches!(ip.segments(), [0x100, 0, 0, 0, ..]);
+            ip.is_unique_local() || ip.is_unicast_link_local() || ip.is_loopback() || is_placeholder
+        }
+    };
+    !is_private
+}
+
 /// A prefix in CIDR notation, as a user wrote it.
 ///
 /// Unlike [`IpNet`], it refuses leading zeros in an IPv4 address, which some programs read as octal.
@@ -237,6 +256,20 @@ mod tests {
     use alloc::string::ToString;
 
     use super::*;
+
+    #[test]
+    fn only_addresses_outside_the_private_ranges_are_public() {
+        let private = "10.0.0.1 172.16.0.1 172.31.255.255 192.168.0.1 100.64.0.1 100.127.255.255 169.254.0.1 127.0.0.2 \
+                       240.0.0.7 fc00::1 fd08::1 fe80::1 ::1 100::7 ::ffff:10.0.0.1";
+        for ip in private.split(' ') {
+            assert!(!is_public(ip.parse().unwrap()), "{ip}");
+        }
+
+        let public = "11.0.0.1 172.15.255.255 172.32.0.1 100.63.255.255 100.128.0.1 203.0.113.7 2001:db8::1 ::ffff:11.0.0.1";
+        for ip in public.split(' ') {
+            assert!(is_public(ip.parse().unwrap()), "{ip}");
+        }
+    }
 
     #[test]
     fn the_port_may_be_left_out() {

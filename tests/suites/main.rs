@@ -48,6 +48,7 @@ mod containers;
 mod copied_nodes;
 mod daemon;
 mod damaged_cluster;
+mod default_encryption;
 mod demo;
 mod dhcp;
 mod diagnosis;

@@ -200,7 +200,8 @@ impl Creator {
         // The receiving host coalesces TCP segments from the tunnel, which leaves their checksums incomplete. Have the switch
         // complete them.
         let checksums = network.is_overlay.then(|| (CHECKSUMS_OPTION.into(), "on".into()));
-        let encrypted = network.is_encrypted.then(|| (ENCRYPTED_OPTION.into(), "true".into()));
+        let is_decided = network.is_encrypted || network.declines_encryption;
+        let encrypted = is_decided.then(|| (ENCRYPTED_OPTION.into(), network.is_encrypted.to_string()));
         let parent = network.parent.as_ref().map(|parent| ("parent".into(), parent.to_string()));
         let mtu = network.mtu.map(|mtu| (MTU_OPTION.into(), mtu.to_string()));
 

@@ -140,15 +140,13 @@ impl Discovery {
         let named = runtimes(networks.iter().map(|network| &network.labels).chain(containers));
         let asked: BTreeSet<Runtime> = named.iter().copied().chain(wanted).collect();
 
-        let summary = |network: &Network| {
-            Some((network.name.parse().ok()?, network.labels.get(labels::NETWORK)?.clone()))
-        };
-        let links: BTreeMap<Name, String> = networks.iter().filter_map(summary).collect();
+        let links: BTreeMap<Name, String> = networks.iter().filter_map(link_summary).collect();
         let is_own = |network: &&Network| {
             let file = network.labels.get(labels::FILE);
             file.is_none_or(|file| file.strip_prefix(first).is_some_and(|file| file.starts_with(':')))
         };
-        let networks: BTreeMap<Name, String> = networks.iter().filter(is_own).filter_map(summary).collect();
+        let networks: BTreeMap<Name, String> =
+            networks.iter().filter(is_own).filter_map(link_summary).collect();
 
         let mut statuses: BTreeMap<(String, String), NodeStatus> = BTreeMap::new();
         let mut ports_of = BTreeMap::<String, Vec<&Port>>::new();
@@ -426,4 +424,9 @@ fn external_nodes(
     }
 
     found.into_values().collect()
+}
+
+/// Returns the name and the [summary](vswitch_lab::Network::summary) of a network that is a link or a bridge of a lab.
+pub fn link_summary(network: &Network) -> Option<(Name, String)> {
+    Some((network.name.parse().ok()?, network.labels.get(labels::NETWORK)?.clone()))
 }

@@ -2,18 +2,20 @@
 
 use std::collections::BTreeSet;
 
-use vswitch_cli::client::Client;
+use vswitch_cli::client::{Call, Client};
 use vswitch_cli::failure::{CONFLICT, Failure, NOT_FOUND, complain, warn};
 use vswitch_cli::interrupt::{Stop, catch_signals, never};
 use vswitch_lab::plan::{self, Hosts, Plan, Step};
 use vswitch_lab::{End, HostName, Kind, Lab, NetworkMode, Node, Problem};
+use vswitch_proto::address::is_public;
+use vswitch_proto::api;
 use vswitch_proto::command::Impairment;
 
 use crate::agent::Agent;
 use crate::artifacts;
 use crate::coordinator::{Coordinator, check, found};
 use crate::directory::{Directory, hosts_of, set_hosts};
-use crate::discovery::NodeStatus;
+use crate::discovery::{NodeStatus, link_summary};
 use crate::disk_owner::file_ids;
 use crate::engine::Runtime;
 use crate::file::{LabFile, check_path, read_env_files, read_startup_configs};
@@ -71,7 +73,12 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     if coordinator.requires_encryption(&here.hello) {
         lab.encrypt();
     }
-    lab.fit_mtus(&coordinator.tunnel_mtus(&here.hello)).iter().for_each(warn);
+    let tunnel_mtus = coordinator.tunnel_mtus(&here.hello);
+    // A lab that spans hosts without a cluster is refused later.
+    if lab.leaves_encryption_open() && !here.hello.cluster.is_empty() {
+        encrypt_if_public(&client, &mut lab, &tunnel_mtus, args.reconfigure).await?;
+    }
+    lab.fit_mtus(&tunnel_mtus).iter().for_each(warn);
     lab.netem_pitfalls().iter().for_each(warn);
 
     let claimant = Claimant::of_file(&file.shown(), &lab);
@@ -106,6 +113,31 @@ pub async fn up(client: Client, args: UpOptions) -> Result<Vec<NodeStatus>, Fail
     artifacts::write(&client, &up.lab, &up.file.directory(), &statuses).await.unwrap_or_else(warn);
     login_hint(&up.lab).iter().for_each(complain);
     Ok(statuses)
+}
+
+/// Encrypts the lab's new links between hosts if a node of the cluster has a public address. vswitchd would do so too, but the
+/// links' MTUs and summaries depend on it.
+async fn encrypt_if_public(
+    client: &Client,
+    lab: &mut Lab,
+    tunnel_mtus: &Hosts<u32>,
+    reconfigure: bool,
+) -> Result<(), Failure> {
+    let nodes: Vec<api::Node> = client.fetch(Call::get(&["nodes"])).await?;
+    let Some(public) = nodes.iter().find(|node| !node.is_behind_nat && is_public(node.vtep)) else {
+        return Ok(());
+    };
+    let cause = format!("host {} has the public address {}", public.name, public.vtep);
+
+    let kept: Vec<api::Network> =
+        if reconfigure { Vec::new() } else { client.fetch(Call::get(&["networks"])).await? };
+    let running = kept.iter().filter_map(link_summary).collect();
+
+    let encrypted = lab.encrypt_new_links(&running, tunnel_mtus);
+    if encrypted.map_err(|reason| Failure::usage(format_args!("{cause}, so {reason}")))? {
+        complain(format_args!("encrypting the new links between hosts, because {cause}"));
+    }
+    Ok(())
 }
 
 /// Says how to get into the lab's virtual machines, with one of them as the example.

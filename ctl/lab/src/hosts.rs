@@ -104,6 +104,16 @@ pub fn normalize(path: &str) -> String {
     parts.iter().map(|part| format!("/{part}")).collect()
 }
 
+/// Returns the largest MTU that all hosts of a network can tunnel without encryption, if any of them has reported one.
+fn least_tunnel_mtu(
+    network: &Network,
+    nodes: &BTreeMap<String, Node>,
+    tunnel_mtus: &Hosts<u32>,
+) -> Option<u32> {
+    let nodes = network.ends.keys().filter_map(|node| nodes.get(node));
+    nodes.filter_map(|node| tunnel_mtus.get(&node.host)).min().copied()
+}
+
 impl Lab {
     /// Returns the hosts that the lab's nodes run on, excluding the local host.
     pub fn hosts(&self) -> BTreeSet<HostName> {
@@ -145,14 +155,62 @@ impl Lab {
         self.networks.values_mut().for_each(|network| network.is_encrypted = network.is_overlay);
     }
 
+    /// Keeps the links and bridges that span hosts unencrypted, even if a host has a public address.
+    pub(crate) fn decline_encryption(&mut self) {
+        self.networks.values_mut().for_each(|network| network.declines_encryption = network.is_overlay);
+    }
+
+    /// Returns whether the encryption of a link or bridge that spans hosts is still to be decided.
+    pub fn leaves_encryption_open(&self) -> bool {
+        self.networks.values().any(Network::leaves_encryption_open)
+    }
+
+    /// Encrypts the links and bridges whose encryption is still to be decided, except those that already run unencrypted and need no
+    /// change. `running` has the [summaries](Network::summary) of the existing networks, and `tunnel_mtus` is as for
+    /// [`Lab::fit_mtus`]. Returns whether a link that does not run yet was encrypted.
+    ///
+    /// # Errors
+    /// When the MTU of a link leaves no room for the encryption.
+    pub fn encrypt_new_links(
+        &mut self,
+        running: &BTreeMap<Name, String>,
+        tunnel_mtus: &Hosts<u32>,
+    ) -> Result<bool, String> {
+        let mut unencrypted = self.clone();
+        unencrypted.fit_mtus(tunnel_mtus);
+
+        let mut has_new_link = false;
+        for (name, network) in
+            self.networks.iter_mut().filter(|(_, network)| network.leaves_encryption_open())
+        {
+            if running.get(name) == Some(&unencrypted.networks[name].summary()) {
+                continue;
+            }
+
+            network.is_encrypted = true;
+            has_new_link |= !running.contains_key(name);
+
+            let least = least_tunnel_mtu(network, &self.nodes, tunnel_mtus);
+            let limit = least.map(|least| least.saturating_sub(Encapsulation::Encrypted.added_bytes()));
+            if let Some((mtu, limit)) = network.mtu.zip(limit)
+                && mtu > limit
+            {
+                return Err(format!(
+                    "link {name} would be encrypted, which leaves an MTU of {limit}, not {mtu}: lower the link's 'mtu', or set \
+                     'encrypted' to true or false at the top level of the file"
+                ));
+            }
+        }
+        Ok(has_new_link)
+    }
+
     /// Adjusts the MTUs of the links between hosts. `tunnel_mtus` holds the largest MTU that each host can tunnel without
     /// encryption. If the topology file sets no MTU for a link, the link gets one that all of its hosts support. Returns a warning
     /// for links whose configured MTU is too large.
     pub fn fit_mtus(&mut self, tunnel_mtus: &Hosts<u32>) -> Vec<String> {
         let mut too_large: BTreeMap<(u32, u32), Vec<&str>> = BTreeMap::new();
         for (name, network) in self.networks.iter_mut().filter(|(_, network)| network.is_overlay) {
-            let nodes = network.ends.keys().filter_map(|node| self.nodes.get(node));
-            let Some(&least) = nodes.filter_map(|node| tunnel_mtus.get(&node.host)).min() else { continue };
+            let Some(least) = least_tunnel_mtu(network, &self.nodes, tunnel_mtus) else { continue };
             let added = if network.is_encrypted { Encapsulation::Encrypted.added_bytes() } else { 0 };
             let limit = least.saturating_sub(added);
 

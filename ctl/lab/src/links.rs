@@ -43,6 +43,9 @@ pub struct Network {
     /// Whether the network spans hosts and encrypts its traffic between them.
     #[serde(default)]
     pub is_encrypted: bool,
+    /// Whether the network spans hosts, and the topology file has turned its encryption off.
+    #[serde(default)]
+    pub declines_encryption: bool,
     /// The host interface whose LAN the network is connected to.
     #[serde(default)]
     pub parent: Option<InterfaceName>,
@@ -75,6 +78,7 @@ impl Network {
             has_default_mtu: false,
             is_overlay: false,
             is_encrypted: false,
+            declines_encryption: false,
             parent: None,
             host: None,
             ends: BTreeMap::new(),
@@ -94,6 +98,10 @@ impl Network {
             let mtu = self.mtu.unwrap_or(MTU);
             self.mtu = Some(if self.is_wire { mtu } else { mtu.min(MTU) });
         }
+    }
+
+    pub(crate) fn leaves_encryption_open(&self) -> bool {
+        self.is_overlay && !self.is_encrypted && !self.declines_encryption
     }
 
     /// Summarizes the network's settings, excluding its endpoints. The planner compares summaries to detect changed networks.

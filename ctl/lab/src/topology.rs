@@ -168,8 +168,10 @@ pub fn read(text: &str, environment: &Environment<'_>) -> Result<(Lab, Vec<Probl
     let endpoints = links.iter().map(|link| link.ends.clone()).collect();
     let networks = networks(&name, &nodes, links)?;
     let mut lab = Lab { name, management: file.management, nodes, networks, links: endpoints, copies: None };
-    if file.is_encrypted {
-        lab.encrypt();
+    match file.is_encrypted {
+        Some(true) => lab.encrypt(),
+        Some(false) => lab.decline_encryption(),
+        None => {}
     }
     Ok((lab, warnings))
 }
@@ -189,7 +191,7 @@ fn ignored_capabilities(node: &Node) -> Option<Problem> {
 struct File {
     name: Text,
     prefix: Option<String>,
-    is_encrypted: bool,
+    is_encrypted: Option<bool>,
     management: Management,
     topology: Topology,
 }
@@ -200,7 +202,7 @@ impl File {
     fn read(yaml: Yaml, warnings: &mut Vec<Problem>) -> Result<File, Problem> {
         let mut name = None;
         let mut prefix = None;
-        let mut is_encrypted = false;
+        let mut is_encrypted = None;
         let mut topology = None;
         let mut management = Management::read(Vec::new(), warnings)?;
 
@@ -209,7 +211,8 @@ impl File {
                 "name" => name = Some(Text { place: value.place, text: value.into_text("the lab's name")? }),
                 "prefix" => prefix = Some(value.into_text("prefix")?),
                 "encrypted" => {
-                    is_encrypted = boolean(&key, &Text { place: value.place, text: value.into_text(&key)? })?;
+                    let text = Text { place: value.place, text: value.into_text(&key)? };
+                    is_encrypted = Some(boolean(&key, &text)?);
                 }
                 "mgmt" => management = Management::read(value.into_map("mgmt")?, warnings)?,
                 "topology" => topology = Some(Topology::read(value, warnings)?),

@@ -96,6 +96,7 @@ impl Worker {
                     names: Vec::new(),
                     token: JoinToken(token),
                     discard: false,
+                    allow_unencrypted: false,
                     advertise_addr: None,
                 };
                 self.handle.join(&join, None).await?;

@@ -68,6 +68,10 @@ pub struct ClusterJoin {
     /// and has overlay networks.
     #[serde(default)]
     pub discard: bool,
+    /// Confirms that overlay networks without the option `encrypted` may send unencrypted traffic to or from a public address.
+    /// Required for the first join that has this effect, unless this node's daemon runs with `--require-encryption`.
+    #[serde(default, skip_serializing_if = "core::ops::Not::not")]
+    pub allow_unencrypted: bool,
     /// Address to advertise to other nodes: `ADDRESS[:PORT]` or `INTERFACE[:PORT]`. By default, the daemon uses its `--listen`
     /// address, or else the source address of the route to the cluster.
     #[serde(default, skip_serializing_if = "Option::is_none")]

@@ -168,7 +168,8 @@ network_options! {
     /// `on` enables BIG TCP, with frames of up to 192 KiB. Default: `off`.
     BIG_TCP_OPTION = "vswitch.big-tcp" => big_tcp: bool = false,
         level: 6, parse: parse::on_off, values: &["on", "off"], only: Some(Driver::Bridge), with_parent: Never;
-    /// `true`, or no value, encrypts and authenticates the network's traffic between hosts. Default: `false`.
+    /// `true`, or no value, encrypts and authenticates the network's traffic between hosts. Default: `true` if a node has a
+    /// public address when the network is created, and otherwise `false`.
     ENCRYPTED_OPTION = "encrypted" => encrypted: bool = false,
         level: 12, parse: parse::flag, values: &["true", "false"], only: Some(Driver::Overlay), also_in: &[Unaddressed, Wire];
     /// VXLAN network identifier (VNI), from 4096 to 16777215. Defaults to the next free VNI.
@@ -271,6 +272,13 @@ impl OptionValues {
     pub fn encapsulation(&self) -> Encapsulation {
         if self.encrypted { Encapsulation::Encrypted } else { Encapsulation::Vxlan }
     }
+}
+
+/// Whether the options of an overlay network leave it to vswitch to decide on the encryption of its tunnels.
+pub fn leaves_encryption_open(text: &BTreeMap<String, String>) -> bool {
+    // The frames of a macvlan network cross the LAN instead of a tunnel.
+    let is_macvlan = text.contains_key(LAN_OPTION) && !text.contains_key(PARENT_NODE_OPTION);
+    !is_macvlan && !text.contains_key(ENCRYPTED_OPTION) && !text.contains_key(VXLAN_REMOTE_OPTION)
 }
 
 /// Whether an option is reserved for internal use rather than set by the user.

@@ -440,7 +440,7 @@ fn cluster_wide_ports_stay_open(service: &Service<'_>) {
     let daemon = Process::spawn(router, &["vswitchd", "--data-dir=/tmp/vswitch", "--node-name=router"]);
     daemon.wait_for("ready");
     service.sh(&format!(
-        "vswitchctl cluster init --advertise-addr {ADDRESS}; vswitchctl network create -d overlay red"
+        "vswitchctl cluster init --advertise-addr {ADDRESS}; vswitchctl network create -d overlay -o encrypted=false red"
     ));
     let token = service.sh("vswitchctl cluster token show -q");
     router.ok(&["cluster", "join", "--advertise-addr", ROUTER, "--token", token.trim(), ADDRESS]);

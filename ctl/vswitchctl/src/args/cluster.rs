@@ -186,6 +186,9 @@ pub struct JoinArgs {
     /// If this node is the only member of another cluster, delete that cluster and its overlay networks
     #[arg(long)]
     pub discard: bool,
+    /// Join even if unencrypted overlay networks then start to send traffic to or from a public address
+    #[arg(long)]
+    pub allow_unencrypted: bool,
     /// Address or interface to advertise to other nodes; behind a one-to-one NAT, use the public address [default: the source address of the route to the cluster;
     /// default port: 7946]
     #[arg(long, value_name = "ADDRESS|INTERFACE[:PORT]")]

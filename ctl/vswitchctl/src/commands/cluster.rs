@@ -96,8 +96,14 @@ async fn join(client: &Client, args: JoinArgs) -> Result<u8, Failure> {
 
     let has_name = args.addresses.iter().any(|address| address.as_ip().is_none());
     let names = if has_name { args.addresses } else { Vec::new() };
-    let request =
-        ClusterJoin { addresses, names, token, discard: args.discard, advertise_addr: args.advertise_addr };
+    let request = ClusterJoin {
+        addresses,
+        names,
+        token,
+        discard: args.discard,
+        allow_unencrypted: args.allow_unencrypted,
+        advertise_addr: args.advertise_addr,
+    };
     let call = Call::post(&["cluster", "join"]).body(&request).timeout(Some(JOIN_TIMEOUT));
     let joined: ClusterJoined = client.fetch(call).await?;
 

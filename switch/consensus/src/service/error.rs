@@ -2,7 +2,7 @@
 #![forbid(unsafe_code)]
 
 use std::fmt;
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use vswitch_proto::address::NODE_PORT;
 use vswitch_proto::api::ErrorKind;
@@ -51,6 +51,16 @@ pub enum ClusterError {
         list(.0)
     )]
     HasNetworks(Vec<Name>),
+    #[error(
+        "{address} is a public address, so the unencrypted traffic of these overlay networks could cross the internet: {}: \
+         recreate them with -o encrypted, set require-encryption for this node's vswitchd, or join with --allow-unencrypted",
+        list(.networks)
+    )]
+    Unencrypted { address: IpAddr, networks: Vec<Name> },
+    #[error(
+        "this node has joined and could not leave again ({cause}), so run `vswitchctl cluster leave`: {refusal}"
+    )]
+    NotUndone { refusal: String, cause: String },
     #[error(transparent)]
     Token(#[from] TokenError),
     #[error("no join address was given: specify the address of a cluster node")]
@@ -183,7 +193,7 @@ impl ClusterError {
             Rejected(rejected) => rejected.kind(),
             NotProposed(error) => error.kind(),
             Denied(denied) => denied_kind(denied),
-            InACluster(_) | HasNetworks(_) => ErrorKind::Conflict,
+            InACluster(_) | HasNetworks(_) | Unencrypted { .. } => ErrorKind::Conflict,
             NotInACluster | NotListening | Token(_) | NoAddress => ErrorKind::Invalid,
             NoSuchNode(_) => ErrorKind::NotFound,
             Snapshot(_) => ErrorKind::Invalid,
@@ -192,6 +202,7 @@ impl ClusterError {
             | Link(_)
             | NotReached(_)
             | JoinInterrupted
+            | NotUndone { .. }
             | LeaderNotReached { .. }
             | PrivateAddress(_)
             | Identity(_)

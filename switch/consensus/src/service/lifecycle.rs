@@ -22,6 +22,7 @@ use super::cluster_thread::{GroupHandle, Thread};
 use super::contacts::{self, CONTACTS, Contacts};
 use super::duplicate_nodes::{next_start, record_start};
 use super::error::{ClusterError, Effect};
+use super::exposure::{self, UndecidedJoin};
 use super::lost_changes::{self, WITNESSES};
 use super::member::{Member, TransportSlot};
 use super::snapshot::{self, SnapshotFileError};
@@ -502,7 +503,10 @@ impl ClusterHandle {
         let info = config.info_at(own.advertised());
         let (joined, reached_at, join_attempt) = self.request_admission(request, &token, &info).await?;
         check_joined(&joined, &token)?;
+        // A node with damaged files was a member until now, so it adds no tunnel.
+        let may_expose = request.allow_unencrypted || self.damage().is_some();
         self.remove_member().await?;
+        let undecided = (!may_expose).then(|| UndecidedJoin::begin(self));
 
         let contacts = Contacts::after_join(request, &joined, reached_at);
         let Joined { cluster, recoveries, node, issued, authority, cross, trusted, nodes } = joined;
@@ -517,12 +521,32 @@ impl ClusterHandle {
         if let Err(error) = self.wait_for_state(&nodes).await {
             return Err(self.withdraw(&nodes, error).await?);
         }
+        if !may_expose && let Err(refusal) = exposure::check(&self.state(), node) {
+            return Err(self.undo_join(refusal).await?);
+        }
+        drop(undecided);
 
-        if !self.is_behind_nat() {
-            let role = self.state().node(node).map_or(token.role, |own| own.wanted);
-            return Ok(ClusterJoined { cluster, node, role, warnings: self.warn_of_alternates().await });
+        if self.is_behind_nat() {
+            let warnings = vec![self.warn_of_nat(info.address)];
+            return Ok(ClusterJoined { cluster, node, role: Role::Learner, warnings });
         }
 
+        let role = self.state().node(node).map_or(token.role, |own| own.wanted);
+        Ok(ClusterJoined { cluster, node, role, warnings: self.warn_of_alternates().await })
+    }
+
+    /// Leaves the cluster that this node has just joined, and returns the error to report. The node may be a voter by now, so it
+    /// keeps its files unless the cluster confirms the removal.
+    async fn undo_join(&self, refusal: ClusterError) -> Result<ClusterError, ClusterError> {
+        if let Err(error) = self.member()?.remove_itself().await {
+            return Ok(ClusterError::NotUndone { refusal: refusal.to_string(), cause: error.to_string() });
+        }
+        self.remove_member().await?;
+        Ok(refusal)
+    }
+
+    /// Returns the warning for a node that has joined as a node behind NAT, because nobody could connect to its `address`.
+    fn warn_of_nat(&self, address: SocketAddr) -> String {
         let remedy = match self.state().relays() {
             Some(_) => {
                 "the node then becomes an ordinary learner, but if a router translates its address, or it connects from another of its \
@@ -530,13 +554,11 @@ impl ClusterHandle {
             }
             None => "then leave the cluster and join again",
         };
-        let warning = format!(
-            "the other nodes cannot connect to {}, so this node has joined as a node behind NAT, which uses only encrypted networks; \
-             if a firewall is the cause, open TCP and UDP port {}; {remedy}",
-            info.address,
-            info.address.port()
-        );
-        Ok(ClusterJoined { cluster, node, role: Role::Learner, warnings: vec![warning] })
+        format!(
+            "the other nodes cannot connect to {address}, so this node has joined as a node behind NAT, which uses only encrypted \
+             networks; if a firewall is the cause, open TCP and UDP port {}; {remedy}",
+            address.port()
+        )
     }
 
     /// Returns a warning for each node that VXLAN cannot reach, because it answers only at an address that it does not advertise.
@@ -706,18 +728,21 @@ impl ClusterHandle {
 
         let is_last = member.state().nodes().all(|node| node.id == member.node);
         if !force && !is_last && member.fenced().is_none() {
-            let leave = ManagementRequest::Remove { node: member.node, force: true };
-            match member.manage(leave).await {
-                // Once this node is removed, the other nodes reject it, so `Fenced` also means success.
-                Ok(_) | Err(ClusterError::Fenced(_)) => {}
-                Err(error) => return Err(error),
-            }
+            member.remove_itself().await?;
         }
         self.remove_member().await
     }
 }
 
 impl Member {
+    async fn remove_itself(&self) -> Result<(), ClusterError> {
+        match self.manage(ManagementRequest::Remove { node: self.node, force: true }).await {
+            // Once this node is removed, the other nodes reject it, so `Fenced` also means success.
+            Ok(_) | Err(ClusterError::Fenced(_)) => Ok(()),
+            Err(error) => Err(error),
+        }
+    }
+
     /// Removes an entry with the applicant's name that an earlier join has left behind, because it failed and could not tell the
     /// leader. Such a node has never recorded a start, holds no addresses and is unreachable.
     pub(super) async fn remove_unfinished_join(&self, applicant: &Applicant) {

@@ -17,13 +17,14 @@
 //! show that it was lost; see `damage.rs`.
 //!
 //! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
-//! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `contacts`, `address`, `lifecycle`, `outages`,
-//! `lost_changes`, `report`, `damage`, `snapshot`.
+//! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `contacts`, `address`, `lifecycle`, `exposure`,
+//! `outages`, `lost_changes`, `report`, `damage`, `snapshot`.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::path::PathBuf;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, Mutex};
 use std::time::Duration;
 
@@ -61,6 +62,7 @@ mod discovery;
 mod duplicate_nodes;
 mod error;
 mod expired;
+mod exposure;
 mod lifecycle;
 mod lost_changes;
 mod maintenance;
@@ -215,6 +217,8 @@ struct Inner {
     running: Mutex<Option<RunningMember>>,
     /// Lock that is held while this node joins or leaves a cluster.
     membership_lock: tokio::sync::Mutex<()>,
+    /// Whether this node is joining a cluster that it may still refuse; see `exposure`.
+    is_join_undecided: AtomicBool,
     revision: watch::Sender<u64>,
     nothing: Arc<Shared>,
 }
@@ -226,6 +230,7 @@ impl ClusterHandle {
             config: Arc::new(config),
             running: Mutex::default(),
             membership_lock: tokio::sync::Mutex::default(),
+            is_join_undecided: AtomicBool::new(false),
             revision: watch::Sender::new(0),
             nothing: Arc::new(Shared::new()),
         }));
@@ -249,7 +254,12 @@ impl ClusterHandle {
         if !member.is_in_effect() {
             return None;
         }
-        Some((member.state(), member.node))
+
+        let state = member.state();
+        if self.0.is_join_undecided.load(Ordering::Relaxed) && exposure::check(&state, member.node).is_err() {
+            return None;
+        }
+        Some((state, member.node))
     }
 
     /// Returns whether this node is the leader or has recently heard from it. A node outside a cluster needs none, so the result is

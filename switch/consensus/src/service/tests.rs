@@ -179,6 +179,7 @@ fn join(at: &Host, token: &JoinToken) -> ClusterJoin {
         names: Vec::new(),
         token: token.clone(),
         discard: false,
+        allow_unencrypted: false,
         advertise_addr: None,
     }
 }

@@ -10,7 +10,7 @@ use std::time::Duration;
 use tokio::time::{MissedTickBehavior, interval};
 use vswitch_consensus::service::OwnAddress;
 use vswitch_netlink::{self as netlink, NetlinkError, StableAddress};
-use vswitch_proto::address::{HostPort, NODE_PORT};
+use vswitch_proto::address::{HostPort, NODE_PORT, is_public};
 use vswitch_proto::api::{Error, ErrorKind};
 use vswitch_sys::netns::NetNs;
 
@@ -39,6 +39,25 @@ pub async fn for_new_cluster(
     let addresses = query(netlink::stable_addresses).await?;
     let ip = only_address(&candidates(&addresses), "this host")?;
     Ok(Some(local(SocketAddr::new(ip, NODE_PORT))))
+}
+
+/// Returns a public address that is the tunnel endpoint of a node, if there is one. If this node has no address yet, any address
+/// that `cluster init` would choose or offer counts.
+pub async fn public_endpoint(daemon: &Daemon) -> Result<Option<IpAddr>, Error> {
+    if let Some(node) = daemon.cluster.state().public_nodes().next() {
+        return Ok(Some(node.info.vtep));
+    }
+    if daemon.cluster.is_behind_nat() {
+        return Ok(None);
+    }
+
+    let advertised = daemon.cluster.own_address().map(|own| own.advertised().ip());
+    if let Some(own) = daemon.config.vtep.or(advertised) {
+        return Ok(is_public(own).then_some(own));
+    }
+
+    let addresses = query(netlink::stable_addresses).await?;
+    Ok(preferred(&candidates(&addresses)).into_iter().map(|address| address.ip).find(|ip| is_public(*ip)))
 }
 
 /// Resolves and checks the value of `--advertise-addr`. Returns `None` if the node keeps its current address.
@@ -230,14 +249,19 @@ fn is_for_guests(interface: &str) -> bool {
         || interface.strip_prefix("br-").is_some_and(is_short_id)
 }
 
-/// Returns the single address in `addresses`, and fails if there are none or several. An IPv6 address is ignored if its interface
-/// also has an IPv4 address.
-fn only_address(addresses: &[&StableAddress], owner: &str) -> Result<IpAddr, Error> {
+/// Returns `addresses` without the IPv6 addresses of the interfaces that also have an IPv4 address.
+fn preferred<'a>(addresses: &[&'a StableAddress]) -> Vec<&'a StableAddress> {
     let has_ipv4 = |name: &str| addresses.iter().any(|other| other.interface == name && other.ip.is_ipv4());
-    let preferred: Vec<_> =
-        addresses.iter().filter(|address| address.ip.is_ipv4() || !has_ipv4(&address.interface)).collect();
+    addresses
+        .iter()
+        .copied()
+        .filter(|address| address.ip.is_ipv4() || !has_ipv4(&address.interface))
+        .collect()
+}
 
-    match preferred.as_slice() {
+/// Returns the single [preferred] address in `addresses`, and fails if there are none or several.
+fn only_address(addresses: &[&StableAddress], owner: &str) -> Result<IpAddr, Error> {
+    match preferred(addresses).as_slice() {
         [only] => Ok(only.ip),
         [] => Err(invalid(format!(
             "{owner} has no suitable address to advertise: specify one with --advertise-addr"

@@ -82,7 +82,14 @@ async fn attempt(daemon: &Arc<Daemon>, store: &ClusterStore) -> Result<(), Setba
     let Some(token_file) = &store.token_file else { return Ok(()) };
     let token = read_token(token_file)?;
     let addresses = look_up(&store.nodes).await?;
-    let request = ClusterJoin { addresses, names: Vec::new(), token, discard: false, advertise_addr: None };
+    let request = ClusterJoin {
+        addresses,
+        names: Vec::new(),
+        token,
+        discard: false,
+        allow_unencrypted: false,
+        advertise_addr: None,
+    };
     let joined = super::join(daemon, &request).await.map_err(|error| Setback::NoRoute(error.message))??;
     tracing::info!(cluster = %joined.cluster, node = joined.node.0, "this node has joined the cluster");
     Ok(())

@@ -88,6 +88,9 @@ pub(crate) async fn join(
     daemon: &Arc<Daemon>,
     request: &ClusterJoin,
 ) -> Result<Result<ClusterJoined, ClusterError>, Error> {
+    let allow_unencrypted = request.allow_unencrypted || daemon.config.requires_encryption;
+    let request = &ClusterJoin { allow_unencrypted, ..request.clone() };
+
     // A node that joins again because of damaged files keeps an address that the user chose.
     let cluster = &daemon.cluster;
     let keeps_address =

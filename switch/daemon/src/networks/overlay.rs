@@ -10,6 +10,7 @@ use vswitch_proto::id::{NetworkId, RequestId};
 
 use super::reclaim::adjust;
 use super::{kind, pool, subnets};
+use crate::cluster::address::public_endpoint;
 use crate::control::Control;
 use crate::control::leases::settle_soon;
 use crate::shared::engine_lists::{Listed, not_listed_yet};
@@ -17,7 +18,10 @@ use crate::shared::unanswered::Asked;
 use crate::shared::{cluster_failed, error, random_bytes, rejected};
 use vswitch_consensus::service::ClusterError;
 use vswitch_datapath::frame::headers::VLAN_TAG_BYTES;
-use vswitch_proto::command::options::{LAN_OPTION, MTU_MIN, MTU_OPTION, OptionValues};
+use vswitch_proto::command::options::{
+    ENCRYPTED_OPTION, LAN_OPTION, MTU_MIN, MTU_OPTION, OptionValues, leaves_encryption_open,
+};
+use vswitch_proto::wire::encapsulation::Encapsulation;
 use vswitch_proto::{key_exchange, stored};
 use vswitch_state::Rejected;
 use vswitch_state::shared::{Shared, SharedApplied};
@@ -43,12 +47,12 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
         cluster.ensure_cluster().await.map_err(cluster_failed)?;
     }
 
-    check_can_encrypt(&cluster.state(), &request)?;
     let unanswered = &control.daemon.unanswered;
     let (asked, mut warnings) = match unanswered.take(&request, &cluster.state()) {
         Some(before) => (before, Vec::new()),
         None => plan(control, request, id).await?,
     };
+    check_can_encrypt(&cluster.state(), &asked.command)?;
 
     let in_progress = unanswered.begin(asked.clone());
     let made = cluster.propose(SharedChange::CreateNetwork(asked.command), asked.id).await;
@@ -68,10 +72,10 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
 
 /// Checks that no node is too old for a requested encrypted network. Unlike the general check of the protocol level, this one names
 /// the nodes.
-fn check_can_encrypt(shared: &Shared, request: &NetworkCreate) -> Result<(), Error> {
+fn check_can_encrypt(shared: &Shared, command: &CreateNetwork) -> Result<(), Error> {
     let outdated = shared.nodes().filter(|node| node.info.levels.newest < key_exchange::LEVEL);
     let outdated: Vec<&str> = outdated.map(|node| node.info.name.as_str()).collect();
-    if outdated.is_empty() || !OptionValues::parse(&request.options).encrypted {
+    if outdated.is_empty() || !OptionValues::parse(&command.options).encrypted {
         return Ok(());
     }
     let message = format!(
@@ -102,14 +106,43 @@ async fn plan(
         kind,
     };
 
-    let mut warnings = Vec::new();
+    let mut warnings = Vec::from_iter(encrypt_if_public(control, &mut command).await?);
     if !kind.has_addresses() {
         store_mtu(control, &mut command);
     } else if !command.options.contains_key(LAN_OPTION) {
-        warnings = subnets::complete_overlay(&mut command, &control.snapshot()).await?;
+        warnings.extend(subnets::complete_overlay(&mut command, &control.snapshot()).await?);
     }
 
     Ok((Asked { request, id, command }, warnings))
+}
+
+/// Encrypts a new network whose options leave that open, if its traffic may cross the internet. Returns the notice for the user.
+///
+/// # Errors
+/// Fails if the requested MTU leaves no room for the encryption.
+async fn encrypt_if_public(control: &Control, command: &mut CreateNetwork) -> Result<Option<String>, Error> {
+    if !leaves_encryption_open(&command.options) {
+        return Ok(None);
+    }
+    let Some(address) = public_endpoint(&control.daemon).await? else { return Ok(None) };
+
+    let limit = control.daemon.settings().tunnel_mtu(control.snapshot().view(), Encapsulation::Encrypted);
+    if let Some(mtu) = OptionValues::parse(&command.options).mtu
+        && mtu > limit
+    {
+        let message = format!(
+            "a node has the public address {address}, so the network would be encrypted, which leaves an MTU of {limit}, not {mtu}: \
+             lower the MTU, or set the option encrypted to true or false"
+        );
+        return Err(error(ErrorKind::Invalid, message));
+    }
+
+    command.options.insert(ENCRYPTED_OPTION.into(), "true".into());
+    Ok(Some(format!(
+        "network {} is encrypted, because a node has the public address {address}; it needs the cluster port (7946 by default) \
+         open for UDP; for unencrypted VXLAN, create it with -o encrypted=false",
+        command.name
+    )))
 }
 
 /// Space reserved for two stacked VLAN tags (QinQ), in bytes.

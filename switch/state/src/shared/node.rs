@@ -3,7 +3,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
-use vswitch_proto::address::is_vtep;
+use vswitch_proto::address::{is_public, is_vtep};
 use vswitch_proto::command::{NODE_PREFIXES_MAX, NodeInfo, Role};
 use vswitch_proto::id::{EndpointId, NodeId};
 use vswitch_proto::wire::encrypted::RELAYING_LEVEL;
@@ -74,6 +74,11 @@ impl Shared {
 
     pub fn voters(&self) -> impl Iterator<Item = &Node> + Clone {
         self.nodes().filter(|node| node.role == Role::Voter)
+    }
+
+    /// Returns the nodes whose tunnel endpoint is a public address. That of a node behind NAT is a placeholder, which is private.
+    pub fn public_nodes(&self) -> impl Iterator<Item = &Node> {
+        self.nodes().filter(|node| is_public(node.info.vtep))
     }
 
     /// Returns the nodes that relay between any two others: the voters and, if those are few, the oldest learners that are not behind

@@ -110,6 +110,7 @@ async fn learner_that_answers_a_joining_voter_does_not_become_one() {
         names: Vec::new(),
         token: voters.token.clone(),
         discard: false,
+        allow_unencrypted: false,
         advertise_addr: None,
     };
     let (_, own_key) = new_key().unwrap();
@@ -176,6 +177,7 @@ async fn joiner_reveals_no_token_and_trusts_only_voters() {
         names: Vec::new(),
         token: voters.token,
         discard: false,
+        allow_unencrypted: false,
         advertise_addr: None,
     };
 

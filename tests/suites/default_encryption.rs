@@ -1,0 +1,194 @@
+//! Overlay networks are encrypted by default if a node has a public address.
+
+use vswitch_proto::api::Membership;
+use vswitch_tests::ctl::{assert_says, only_line};
+use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::nat::Router;
+use vswitch_tests::packet::{Packet, holds};
+use vswitch_tests::process::Output;
+use vswitch_tests::ssh::Ssh;
+use vswitch_tests::{Cluster, Host, Lab};
+
+use crate::encryption::{MARKER, deliver};
+
+const TOPOLOGY: &str = "/tmp/far.clab.yml";
+
+/// Adds a machine that has both a private and a public address, and whose daemon has no cluster address yet.
+fn add_machine(cluster: &mut Cluster, arguments: &[&str]) {
+    let index = cluster.labs.len();
+    let host = cluster.plug(index);
+    host.sh(&format!("ip address add 203.0.113.{}/24 dev u0", index + 1));
+    let name = format!("--node-name=host{index}");
+    cluster.labs.push(Lab::with(host, &[&[name.as_str()], arguments].concat()));
+}
+
+/// Creates machines, of which the first has founded a cluster at the address `founder`.
+fn founded_at(founder: &str, machines: usize) -> Cluster {
+    let mut cluster = Cluster::without_daemons();
+    (0..machines).for_each(|_| add_machine(&mut cluster, &[]));
+    cluster.labs[0].ok(&["cluster", "init", "--advertise-addr", founder]);
+    cluster
+}
+
+fn join(cluster: &Cluster, index: usize, arguments: &[&str]) -> Output {
+    cluster.labs[index]
+        .ctl_with_quorum(&[&["cluster", "join", "--token", &cluster.token()], arguments].concat())
+}
+
+fn create(lab: &Lab, name: &str, options: &[&str]) -> Output {
+    lab.ctl_with_quorum(&[&["network", "create", "-d", "overlay"], options, &[name]].concat())
+}
+
+fn encrypted_option(lab: &Lab, network: &str) -> Option<String> {
+    lab.inspect_network(network).options.get("encrypted").cloned()
+}
+
+/// Sends a datagram between the first two machines in a network, and returns whether it was readable on the cable.
+fn is_readable(cluster: &Cluster, network: &str) -> bool {
+    let cable = Packet::open(&cluster.fabric().path("/proc/1/ns/net"), "port0");
+    let names = [0, 1].map(|index| format!("{network}{index}"));
+    let [from, to] =
+        [0, 1].map(|index| Endpoint::run(&cluster.labs[index], &names[index], network).udp(false));
+
+    deliver(&from, &to, 200);
+    cable.drain().iter().any(|frame| holds(frame, MARKER))
+}
+
+#[test]
+fn traffic_between_public_addresses_is_encrypted_unless_declined() {
+    let cluster = founded_at("203.0.113.1", 2);
+    join(&cluster, 1, &["203.0.113.1"]).succeeded("the join");
+    cluster.wait_until_settled();
+    let lab = &cluster.labs[0];
+
+    let created = create(lab, "blue", &[]);
+    assert_eq!(created.code, 0, "{created:?}");
+    assert_says(&created.stderr, &["network blue is encrypted", "203.0.113.1", "-o encrypted=false"]);
+    assert_eq!(create(lab, "clear", &["-o", "encrypted=false"]).stderr, "");
+    cluster.wait_until_equal();
+    assert!(!is_readable(&cluster, "blue"));
+    assert!(is_readable(&cluster, "clear"));
+
+    create(lab, "wire", &["--wire"]).succeeded("the wire");
+    assert_eq!(lab.inspect_network("wire").options["com.docker.network.driver.mtu"], "1410");
+    create(lab, "foreign", &["-o", "vxlan.remote=203.0.113.9"]).succeeded("the network with a remote");
+    assert_eq!(encrypted_option(lab, "foreign"), None);
+}
+
+#[test]
+fn an_mtu_without_room_for_the_default_encryption_needs_a_decision() {
+    let cluster = founded_at("203.0.113.1", 1);
+    let lab = &cluster.labs[0];
+    let mtu = |bytes: u32| format!("--opt=com.docker.network.driver.mtu={bytes}");
+
+    let refused = lab.fails(&["network", "create", "-d", "overlay", &mtu(1419), "large"], 2);
+    assert_says(&refused, &["MTU of 1418, not 1419", "set the option encrypted"]);
+    create(lab, "large", &[&mtu(1419), "-o", "encrypted=false"]).succeeded("the unencrypted network");
+
+    create(lab, "small", &[&mtu(1418)]).succeeded("the encrypted network");
+    assert_eq!(encrypted_option(lab, "small").as_deref(), Some("true"));
+}
+
+#[test]
+fn a_single_host_is_judged_by_the_addresses_that_it_could_advertise() {
+    for (addresses, is_encrypted) in [
+        ("10.8.0.1/24", false),
+        ("100.64.0.1/24", false),
+        ("10.8.0.1/24 2001:db8::1/64", false),
+        ("203.0.113.1/24", true),
+        ("2001:db8::1/64", true),
+        ("10.8.0.1/24 203.0.113.1/24", true),
+    ] {
+        let host = Host::new();
+        host.sh(&format!(
+            "echo 0 >/proc/sys/net/ipv6/conf/default/accept_dad
+             ip link add u0 up type veth peer name provider; ip link set provider up
+             for address in {addresses}; do ip address add $address dev u0; done"
+        ));
+        let lab = Lab::with(host, &[]);
+
+        // The first network creates the cluster.
+        for name in ["first", "second"] {
+            create(&lab, name, &[]).succeeded(addresses);
+            assert_eq!(encrypted_option(&lab, name).is_some(), is_encrypted, "{addresses}");
+        }
+    }
+}
+
+#[test]
+fn the_first_public_node_joins_only_if_no_network_is_exposed_by_default() {
+    let mut cluster = founded_at("10.8.0.1", 3);
+    create(&cluster.labs[0], "blue", &[]).succeeded("the default network");
+    create(&cluster.labs[0], "chosen", &["-o", "encrypted=false"]).succeeded("the unencrypted network");
+    let nodes = |cluster: &Cluster| cluster.labs[0].ok(&["node", "ls", "--format={{.Hostname}}"]);
+
+    let refused = join(&cluster, 1, &["10.8.0.1", "--advertise-addr=203.0.113.2"]);
+    assert_eq!(refused.code, 4, "{refused:?}");
+    assert_says(
+        only_line(&refused.stderr).unwrap(),
+        &["203.0.113.2 is a public", ": blue: ", "--allow-unencrypted"],
+    );
+    assert_eq!(cluster.status(1).membership, Membership::Alone);
+    assert_eq!(nodes(&cluster), "host0\n");
+
+    add_machine(&mut cluster, &["--require-encryption"]);
+    join(&cluster, 3, &["10.8.0.1", "--advertise-addr=203.0.113.4"]).succeeded("the join without VXLAN");
+    cluster.labs[3].ok_again(&["cluster", "leave"]);
+
+    join(&cluster, 1, &["10.8.0.1", "--advertise-addr=203.0.113.2", "--allow-unencrypted"])
+        .succeeded("the join");
+    join(&cluster, 2, &["10.8.0.1", "--advertise-addr=203.0.113.3"]).succeeded("a further join");
+    assert_eq!(encrypted_option(&cluster.labs[2], "blue"), None);
+}
+
+#[test]
+fn a_founder_that_became_public_exposes_its_networks_only_to_nodes_that_agree() {
+    let mut cluster = founded_at("10.8.0.1", 2);
+    create(&cluster.labs[0], "blue", &[]).succeeded("the default network");
+    cluster.labs[0].ok(&["cluster", "init", "--advertise-addr=203.0.113.1"]);
+
+    assert_says(&join(&cluster, 1, &["203.0.113.1"]).stderr, &["203.0.113.1 is a public", ": blue: "]);
+
+    // A node behind NAT uses no VXLAN.
+    let router = Router::new(&cluster, 10, 1, "random");
+    router.host.sh("ip route add 203.0.113.0/24 dev u0");
+    cluster.labs.push(Lab::with(router.add_host(10), &["--node-name=home"]));
+    let joined = join(&cluster, 2, &["203.0.113.1"]);
+    assert!(joined.code == 0 && joined.stderr.contains("behind NAT"), "{joined:?}");
+}
+
+#[test]
+fn a_lab_encrypts_its_new_links_and_leaves_running_ones_alone() {
+    let cluster = founded_at("203.0.113.1", 2);
+    join(&cluster, 1, &["203.0.113.1"]).succeeded("the join");
+    cluster.wait_until_settled();
+    let ssh = Ssh::new(&cluster);
+    let first = &cluster.labs[0];
+    let up = |top: &str, more_links: &str| {
+        let text = format!(
+            "{top}\nname: far\ntopology:\n  defaults: {{network-mode: none}}\n  nodes: {{a: , b: {{host: host1}}}}\n  \
+             links: [{{endpoints: ['a:eth1', 'b:eth1']}}{more_links}]\n"
+        );
+        std::fs::write(first.path(TOPOLOGY), text).unwrap();
+        ssh.ctl(&["lab", "up", TOPOLOGY])
+    };
+    let mtus = || first.exec_ok("clab-far-a", &["sh", "-c", "cat /sys/class/net/eth*/mtu"]);
+    let links = || first.ok(&["network", "ls", "--filter=driver=overlay", "--format={{.Encrypted}} {{.ID}}"]);
+
+    up("encrypted: false", "").succeeded("the unencrypted lab");
+    let running = links();
+    assert!(running.starts_with("false "), "{running}");
+
+    let refused = up("", ", {endpoints: ['a:eth2', 'b:eth2'], mtu: 1450}");
+    assert_eq!(refused.code, 2, "{refused:?}");
+    assert_says(only_line(&refused.stderr).unwrap(), &["MTU of 1418, not 1450", "'encrypted'"]);
+
+    let second_link = ", {endpoints: ['a:eth2', 'b:eth2']}";
+    assert_says(&up("", second_link).stderr, &["encrypting the new links", "203.0.113.1"]);
+    let both = links();
+    assert!(both.contains(&running) && both.contains("true "), "{both}");
+    assert_eq!(mtus(), "1442\n1410\n");
+
+    up("", second_link).succeeded("the unchanged lab");
+    assert_eq!(links(), both);
+}
