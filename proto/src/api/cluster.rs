@@ -127,7 +127,8 @@ pub struct AuthorityRotation {
     pub authority: String,
     /// Nodes that do not yet have a certificate signed by the current CA.
     pub waiting: Vec<Name>,
-    /// Whether the previous CA is still trusted. It is trusted until every node has a new certificate, for at most one week.
+    /// Whether the previous CA is still trusted. It is trusted until every node has a new certificate, but only for the
+    /// certificates that the nodes had before the rotation.
     pub former_is_trusted: bool,
 }
 

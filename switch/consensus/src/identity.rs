@@ -133,23 +133,16 @@ pub struct Identity {
     pub authority: Vec<u8>,
     /// Certificate of the current CA, cross-signed by the previous CA. It is empty if there was no previous CA.
     pub cross: Vec<u8>,
-    /// Certificates of all trusted CAs.
+    /// Certificates of all trusted CAs, beginning with the current one.
     pub trusted: Vec<Vec<u8>>,
 }
 
 impl Identity {
     /// Returns whether the certificate names this node, and was signed by `authority` at the recorded time.
     pub fn is_signed(&self) -> bool {
-        let [own, authority] =
-            [&self.issued.certificate, &self.authority].map(|der| CertificateDer::from(&der[..]));
+        let own = CertificateDer::from(&self.issued.certificate[..]);
         let time = UnixTime::since_unix_epoch(Duration::from_millis(self.issued.issued_at_ms));
-        let verify = || {
-            let roots = [webpki::anchor_from_trusted_cert(&authority)?];
-            let usage = webpki::KeyUsage::client_auth();
-            let own = webpki::EndEntityCert::try_from(&own)?;
-            own.verify_for_usage(&[webpki::ring::ED25519], &roots, &[], time, usage, None, None).map(drop)
-        };
-        verify().is_ok() && node_of(&own, self.cluster) == Some(self.node)
+        node_of(&own, self.cluster) == Some(self.node) && leads_to(&[own], &self.authority, time)
     }
 
     pub fn load(dir: &Path) -> Result<Option<Identity>, IdentityError> {
@@ -288,6 +281,21 @@ impl Authority {
 /// Returns the SHA-256 digest of `bytes`, such as a certificate.
 pub fn digest(bytes: &[u8]) -> [u8; 32] {
     Sha256::digest(bytes).into()
+}
+
+/// Returns whether the node certificate at the start of `chain` is valid at `time`, and was signed by the CA with the certificate
+/// `authority`, or by a CA in the chain that this CA has cross-signed.
+pub(crate) fn leads_to(chain: &[CertificateDer<'_>], authority: &[u8], time: UnixTime) -> bool {
+    let Some((own, intermediates)) = chain.split_first() else { return false };
+    let authority = CertificateDer::from(authority);
+    let verify = || {
+        let roots = [webpki::anchor_from_trusted_cert(&authority)?];
+        let usage = webpki::KeyUsage::client_auth();
+        let own = webpki::EndEntityCert::try_from(own)?;
+        own.verify_for_usage(&[webpki::ring::ED25519], &roots, intermediates, time, usage, None, None)
+            .map(drop)
+    };
+    verify().is_ok()
 }
 
 /// Generates a key pair for a node and returns the private and public keys.

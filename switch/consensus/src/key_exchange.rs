@@ -13,7 +13,7 @@ type Responder = dyn Fn(NodeId, &KeyOffer) -> Option<KeyOffer> + Send + Sync;
 #[derive(Default)]
 pub struct KeyExchange {
     responder: OnceLock<Box<Responder>>,
-    dropped_authorities: AtomicU64,
+    trust_changes: AtomicU64,
 }
 
 impl KeyExchange {
@@ -25,14 +25,14 @@ impl KeyExchange {
         _ = self.responder.set(Box::new(responder));
     }
 
-    /// Returns how often this process has stopped trusting a certificate authority. When the number changes, existing keys may be
+    /// Returns how often the certificate authorities that this process trusts have changed. After a change, existing keys may be
     /// shared with a node that is not trusted.
-    pub fn dropped_authorities(&self) -> u64 {
-        self.dropped_authorities.load(Ordering::Acquire)
+    pub fn trust_changes(&self) -> u64 {
+        self.trust_changes.load(Ordering::Acquire)
     }
 
-    pub(crate) fn count_dropped_authority(&self) {
-        self.dropped_authorities.fetch_add(1, Ordering::Release);
+    pub(crate) fn count_trust_change(&self) {
+        self.trust_changes.fetch_add(1, Ordering::Release);
     }
 
     pub(crate) fn answer(&self, node: NodeId, request: &KeyOffer) -> Option<KeyOffer> {

@@ -1,7 +1,8 @@
 //! Proof that a node is a voter. The proof is a signature of the node ID with the cluster's CA key, which only voters hold.
 //!
 //! The TLS certificate identifies the sender, so no other node can use the proof. A proof does not expire. A former voter that
-//! kept the CA key is trusted until the CA is rotated, but such a node could issue certificates anyway.
+//! kept the CA key is trusted until the CA is rotated, but such a node could issue certificates anyway. During the rotation,
+//! `transport/trust.rs` limits what the old key proves.
 #![forbid(unsafe_code)]
 
 use rustls::pki_types::CertificateDer;

@@ -210,7 +210,7 @@ pub struct TokenArgs {
 pub enum CaCommand {
     /// Replace the certificate authority; nodes receive new certificates automatically
     #[command(
-        after_help = "Existing join tokens become invalid. The previous certificate authority is trusted until every node has its new certificate, for at most one week."
+        after_help = "Existing join tokens become invalid. The previous certificate authority can issue no more certificates, but nodes that are off can still return with theirs."
     )]
     Rotate {
         /// Complete a rotation immediately; nodes without a new certificate must join again

@@ -22,7 +22,7 @@ use crate::transport::wire::{
     Applicant, Denied, Join, Joined, NodeProgress, Progress, Refusal, Request, RequestStamp, Response,
 };
 use crate::transport::{Caller, Handler, LinkError, OutOfTime};
-use vswitch_state::shared::{Membership, SharedApplied};
+use vswitch_state::shared::{Membership, Shared, SharedApplied};
 
 /// Maximum time that a request for a digest of the cluster state waits for this node to apply the required log entries.
 const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
@@ -30,6 +30,10 @@ const CATCH_UP_TIMEOUT: Duration = Duration::from_secs(3);
 impl Handler for Member {
     fn level(&self) -> u8 {
         self.state().level()
+    }
+
+    fn cluster_state(&self) -> Arc<Shared> {
+        self.state()
     }
 
     fn is_learner(&self) -> bool {

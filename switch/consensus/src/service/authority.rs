@@ -8,8 +8,11 @@
 //!    and its join tokens replace the old tokens.
 //! 3. Each node that sees the change requests a new certificate and records in the cluster state that it has one. Nodes that have
 //!    not seen the change accept the new certificates too, because the old CA has cross-signed the new CA.
-//! 4. The leader drops the old CA when all nodes have new certificates, after [`TRUST_FORMER_MS`], or on request. All connections
-//!    are then reestablished. A node that was offline for the entire rotation is rejected, with instructions for rejoining.
+//! 4. The leader drops the old CA when all nodes have new certificates, or on request. A node that was offline for the entire
+//!    rotation is then rejected, with instructions for rejoining.
+//!
+//! After steps 2 and 4, each node reestablishes its connections and replaces its tunnel keys. Between them, the old CA is good only
+//! for the certificates that the cluster state records (`transport/trust.rs`), so the rotation can wait for any length of time.
 //!
 //! If the leader fails before step 2, the distributed key is never used. After step 2, a quorum of voters has the key, and the
 //! remaining voters request it.
@@ -34,8 +37,6 @@ use crate::identity::{self, Authority, AuthorityKey};
 use crate::transport::wire::{Denied, Request, RequestStamp, Response, RotationStatus};
 use vswitch_state::shared::{Authorities, Shared};
 
-/// How long the previous CA stays trusted after a rotation, so that offline nodes can still return.
-pub(super) const TRUST_FORMER_MS: u64 = 7 * 24 * 60 * 60 * 1000;
 const CALL_TIMEOUT: Duration = Duration::from_secs(2);
 
 impl Member {
@@ -62,6 +63,10 @@ impl Member {
         let next = Authority::create(self.identity().cluster, now_ms).map_err(cannot)?;
         let cross = authority.certify(&next, now_ms).map_err(cannot)?;
         next.save_as_next(&self.config.dir).map_err(cannot)?;
+
+        // The rotation locks out every node whose certificate is not recorded, which a new node does within a second.
+        let deadline = Instant::now() + STEP_TIMEOUT;
+        _ = self.wait_for(deadline, |view| are_certificates_recorded(view, self.node)).await;
 
         self.distribute_key(&next).await?;
         Ok(SharedChange::RotateAuthority { certificate: next.certificate().to_vec(), cross })
@@ -113,14 +118,11 @@ impl Member {
         }))
     }
 
-    /// Returns the current CA's generation number if the previous CA can be dropped, and `None` otherwise. The previous CA can be
-    /// dropped once no node uses it or its grace period has expired.
+    /// Returns the current CA's generation number if no node uses the previous CA anymore, so that it can be dropped.
     pub(super) fn may_drop_authority(&self) -> Option<u64> {
         let state = self.state();
         let authorities = former(&state)?;
-        let all_moved_on = state.behind_authority().next().is_none();
-        let is_over = (self.config.clock)() > authorities.rotated_at_ms.saturating_add(TRUST_FORMER_MS);
-        if all_moved_on || is_over { Some(authorities.generation) } else { None }
+        state.behind_authority().next().is_none().then_some(authorities.generation)
     }
 
     pub(super) async fn store_next_authority(&self, from: NodeId, key: &AuthorityKey) -> Response {
@@ -172,4 +174,10 @@ fn former(state: &Shared) -> Option<&Authorities> {
 /// Returns the number of reachable nodes that have no certificate from the current CA.
 fn waiting_for_reachable(view: &View, own: NodeId) -> usize {
     view.state.behind_authority().filter(|node| *node == own || is_reachable(view, *node)).count()
+}
+
+/// Returns whether all reachable nodes have recorded a certificate.
+fn are_certificates_recorded(view: &View, own: NodeId) -> bool {
+    let mut reachable = view.state.nodes().filter(|node| node.id == own || is_reachable(view, node.id));
+    reachable.all(|node| node.info.certificate.is_some())
 }

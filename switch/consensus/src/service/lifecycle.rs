@@ -526,6 +526,9 @@ impl ClusterHandle {
         }
         drop(undecided);
 
+        // A CA rotation would lock this node out until its certificate is recorded. If this fails, the maintenance task retries.
+        _ = self.member()?.update_info().await;
+
         if self.is_behind_nat() {
             let warnings = vec![self.warn_of_nat(info.address)];
             return Ok(ClusterJoined { cluster, node, role: Role::Learner, warnings });

@@ -43,8 +43,8 @@ pub(super) async fn run(member: Arc<Member>) {
             member.update_authority_key().await?;
             member.update_trust()?;
             member.renew_certificate().await?;
-            member.report_authority().await?;
-            member.update_info().await
+            member.update_info().await?;
+            member.report_authority().await
         };
         if let Err(error) = outcome.await {
             tracing::warn!("periodic cluster maintenance failed on this node: {error}");
@@ -118,14 +118,7 @@ impl Member {
             return Ok(());
         }
 
-        let has_dropped_one = before.trusted.iter().any(|certificate| !trusted.contains(certificate));
-        self.adopt_identity(Identity { trusted, cross, ..Identity::clone(&before) })?;
-        if has_dropped_one && let Some(transport) = self.transport() {
-            tracing::info!("stopped trusting the cluster's previous certificate authority");
-            transport.reconnect();
-            self.config.key_exchange.count_dropped_authority();
-        }
-        Ok(())
+        self.adopt_identity(Identity { trusted, cross, ..Identity::clone(&before) })
     }
 
     /// Generates a new key and obtains a certificate for it. This happens after two thirds of the current certificate's lifetime,
@@ -175,8 +168,14 @@ impl Member {
         let view = self.view();
         let Some(authorities) = view.state.authorities() else { return Ok(()) };
         let generation = authorities.generation;
-        let is_behind = view.state.node(self.node).is_some_and(|node| node.authority < generation);
-        if is_behind && self.identity().authority == authorities.current && self.has_leader() {
+        let Some(own) = view.state.node(self.node).filter(|own| own.authority < generation) else {
+            return Ok(());
+        };
+
+        // The next rotation may start right after this report, and would lock this node out if its certificate were not recorded.
+        let identity = self.identity();
+        let is_recorded = own.info.certificate == Some(identity.issued.digest());
+        if is_recorded && identity.authority == authorities.current && self.has_leader() {
             self.propose_if_possible(SharedChange::TakeAuthority { generation }).await?;
         }
         Ok(())
@@ -196,7 +195,18 @@ impl Member {
         if let Some(transport) = self.transport() {
             transport.set_credentials(credentials);
         }
-        *lock(&self.identity) = identity;
+        let before = std::mem::replace(&mut *lock(&self.identity), identity.clone());
+
+        // A connection or a tunnel key may be shared with somebody who has only the key of the previous CA.
+        if before.trusted != identity.trusted
+            && let Some(transport) = self.transport()
+        {
+            transport.reconnect();
+            self.config.key_exchange.count_trust_change();
+        }
+        if before.trusted.iter().any(|certificate| !identity.trusted.contains(certificate)) {
+            tracing::info!("stopped trusting the cluster's previous certificate authority");
+        }
         Ok(())
     }
 

@@ -433,7 +433,7 @@ impl ClusterHandle {
     }
 
     /// Rotates the CA that signs node certificates, which also replaces all join tokens. Nodes get new certificates
-    /// automatically. The previous CA stays trusted until all nodes have new certificates, a week has passed, or
+    /// automatically. The previous CA stays trusted until all nodes have new certificates, or
     /// [`ClusterHandle::drop_former_authority`] is called.
     pub async fn rotate_authority(&self) -> Result<AuthorityRotation, ClusterError> {
         let stamp = self.member()?.new_stamp(RequestId(rand::random()));

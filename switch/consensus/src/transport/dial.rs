@@ -152,7 +152,8 @@ pub(super) async fn connect_through(
     introduction: Introduction,
 ) -> Result<Link, LinkError> {
     let name = server_name(credentials, node);
-    let (stream, peer) = connect(socket, address, name, credentials.client.clone(), &introduction).await?;
+    let config = credentials.client.clone();
+    let (stream, peer) = connect(socket, address, name, config, Some(credentials), &introduction).await?;
     let incarnation = peer.incarnation.ok_or(LinkError::Malformed(address))?;
     Ok(Link { stream, levels: peer.levels, incarnation, address, is_relayed: false })
 }
@@ -172,8 +173,9 @@ pub(super) async fn call_for_renewal(
 ) -> Result<Response, LinkError> {
     let mut config = ClientConfig::clone(&credentials.client);
     config.alpn_protocols = vec![RENEWAL.to_vec()];
+    let name = server_name(credentials, node);
     let (mut stream, _) =
-        connect(None, address, server_name(credentials, node), Arc::new(config), introduction).await?;
+        connect(None, address, name, Arc::new(config), Some(credentials), introduction).await?;
     call_once(&mut stream, address, request).await
 }
 
@@ -214,7 +216,7 @@ pub async fn join(
 ) -> Result<Response, LinkError> {
     let config = Arc::new(joiner(token.authority, clock)?);
     let name = ServerName::try_from("vswitch.internal").expect("made of letters and a dot");
-    let (mut stream, peer) = connect(None, address, name, config, &Introduction::Joiner).await?;
+    let (mut stream, peer) = connect(None, address, name, config, None, &Introduction::Joiner).await?;
     if peer.levels.newest < PROVED_JOINS {
         return Err(LinkError::AsksForToken { address, levels: peer.levels });
     }
@@ -238,11 +240,13 @@ pub async fn join(
     }
 }
 
+/// Opens a connection. A joining host has no `credentials`, and its `config` trusts only one CA.
 async fn connect(
     socket: Option<Socket>,
     address: SocketAddr,
     name: ServerName<'static>,
     config: Arc<ClientConfig>,
+    credentials: Option<&Credentials>,
     introduction: &Introduction,
 ) -> Result<(TlsStream<Socket>, PeerInfo), LinkError> {
     let begun = Instant::now();
@@ -259,6 +263,11 @@ async fn connect(
     let connecting = async {
         let stream = TlsConnector::from(config).connect(name, socket).await;
         let mut stream = stream.map_err(|source| tls_failure(address, source))?;
+        let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+        if credentials.is_some_and(|credentials| !credentials.accepts(chain)) {
+            return Err(LinkError::Foreign(address));
+        }
+
         let peer = introduce(&mut stream, address, introduction).await?;
         Ok((stream, peer))
     };

@@ -19,11 +19,13 @@ use tokio_rustls::server::TlsStream;
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::Message;
 use vswitch_proto::stored::Leveled as _;
+use vswitch_state::shared::Membership;
 
 use super::duplicate_check::{OpenConnection, check_connecting};
 use super::frame::{self, FrameError};
 use super::liveness::{QUIET_TIMEOUT, is_quiet, watch_client};
 use super::socket::Socket;
+use super::tls::Credentials;
 use super::wire::{
     ClientFrame, Denied, FRAME_BYTES_MAX, HELLO_BYTES_MAX, Hello, Introduction, JOIN_BYTES_MAX,
     NodeIntroduction, Refusal, Request, Response, ServerFrame, Verdict, decode, encode,
@@ -38,7 +40,6 @@ use crate::identity::{Identity, digest, node_of};
 use crate::incarnations::Incarnation;
 use crate::join_proof::Channel;
 use crate::lock;
-use crate::voter_proof;
 
 /// Delay after `accept` fails, for example because no file descriptors are available.
 const ACCEPT_PAUSE: Duration = Duration::from_millis(100);
@@ -219,8 +220,8 @@ async fn introduce<S: Handler>(
     let handshake = LazyConfigAcceptor::new(Acceptor::default(), socket).await.map_err(refused)?;
     let is_renewal =
         handshake.client_hello().alpn().is_some_and(|mut names| names.any(|name| name == tls::RENEWAL));
-    let config = if is_renewal { credentials.renewal_server } else { credentials.server };
-    let mut stream = handshake.into_stream(config).await.map_err(refused)?;
+    let config = if is_renewal { &credentials.renewal_server } else { &credentials.server };
+    let mut stream = handshake.into_stream(config.clone()).await.map_err(refused)?;
 
     let theirs = frame::read(&mut stream, HELLO_BYTES_MAX, HANDSHAKE_TIMEOUT).await?;
     let theirs = Hello::decode(&theirs).ok_or(ConnectionFailure::Malformed)?;
@@ -237,7 +238,8 @@ async fn introduce<S: Handler>(
 
     let introduction = frame::read(&mut stream, HELLO_BYTES_MAX, HANDSHAKE_TIMEOUT).await?;
     let introduction = decode(&introduction).ok_or(ConnectionFailure::Malformed)?;
-    let certificate = stream.get_ref().1.peer_certificates().and_then(|chain| chain.first());
+    let chain = stream.get_ref().1.peer_certificates().unwrap_or_default();
+    let certificate = chain.first();
     let node = certificate.and_then(|der| node_of(der, credentials.identity.cluster));
     let channel =
         tls::channel(stream.get_ref().1).map_err(|error| ConnectionFailure::Refused(error.to_string()))?;
@@ -245,11 +247,13 @@ async fn introduce<S: Handler>(
     let level = transport.handler.level();
     let judged = if !theirs.levels.include(level) {
         Err(below_level(&theirs, level))
+    } else if certificate.is_some() && !credentials.accepts(chain) {
+        Err(distrust(&credentials, node))
     } else if is_renewal {
         let peer = node.zip(certificate.map(|der| digest(der)));
         judge_renewer(transport, &credentials.identity, peer, &introduction)
     } else {
-        judge(transport, &credentials.identity, node, channel, introduction).await
+        judge(transport, &credentials, node, channel, introduction).await
     };
 
     let verdict = match &judged {
@@ -272,10 +276,18 @@ async fn introduce<S: Handler>(
     }
 }
 
+/// Returns the rejection for a peer whose certificate comes from a previous CA, and is not recorded for its `node`.
+fn distrust(credentials: &Credentials, node: Option<NodeId>) -> Refusal {
+    match node {
+        Some(node) if credentials.state.membership(node) == Membership::Removed => Refusal::Removed(node),
+        _ => Refusal::Distrusted,
+    }
+}
+
 /// Identifies the peer by its certificate, and decides whether to accept its introduction.
 async fn judge<S: Handler>(
     transport: &Arc<Transport<S>>,
-    identity: &Identity,
+    credentials: &Credentials,
     node: Option<NodeId>,
     channel: Channel,
     introduction: Introduction,
@@ -305,6 +317,7 @@ async fn judge<S: Handler>(
 
     let NodeIntroduction { cluster, recoveries, address, incarnation, proof, .. } = *card;
     let node = node.ok_or(Refusal::NoCertificate)?;
+    let identity = &credentials.identity;
     if cluster != identity.cluster {
         return Err(Refusal::OtherCluster { ours: identity.cluster, theirs: cluster });
     }
@@ -323,7 +336,7 @@ async fn judge<S: Handler>(
 
     transport.book().announce(node, address);
     liveness.hurry();
-    let has_key = voter_proof::is_voter(&identity.trusted, cluster, node, &proof);
+    let has_key = credentials.is_voter(node, &proof);
     Ok(Identified { caller: Caller::Node(node), incarnation: Some(incarnation), has_key, service })
 }
 

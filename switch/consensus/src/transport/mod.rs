@@ -20,8 +20,8 @@
 //! address is preferred, because the node's address may have changed while there was no quorum to update the state. Nodes share
 //! announced addresses on request, so two nodes whose addresses both changed can find each other through a third node.
 //!
-//! Modules in reading order: `frame`, `wire`, `tls`, `dial` (establishing a connection), `liveness`, `backoff`, `outgoing`,
-//! `incoming`, `duplicate_check`, `address_book`, `locate`, `nat`, `relay`.
+//! Modules in reading order: `frame`, `wire`, `tls`, `trust`, `dial` (establishing a connection), `liveness`, `backoff`,
+//! `outgoing`, `incoming`, `duplicate_check`, `address_book`, `locate`, `nat`, `relay`.
 #![forbid(unsafe_code)]
 
 use std::collections::HashMap;
@@ -36,6 +36,7 @@ use tokio::time::Instant;
 use vswitch_proto::command::NodeStart;
 use vswitch_proto::id::NodeId;
 use vswitch_proto::peer::{Body, Message};
+use vswitch_state::shared::Shared;
 use vswitch_sys::task;
 
 pub(crate) mod address_book;
@@ -54,6 +55,7 @@ mod socket;
 #[cfg(test)]
 pub(crate) mod tests;
 pub mod tls;
+mod trust;
 pub mod wire;
 
 use super::group::Sender;
@@ -92,6 +94,9 @@ const CALLS_MAX: usize = 1024;
 pub trait Handler: Send + Sync + 'static {
     /// Returns the cluster's protocol level, as known to this node. Peers that do not support this level are rejected.
     fn level(&self) -> u8;
+
+    /// Returns the cluster state, as known to this node.
+    fn cluster_state(&self) -> Arc<Shared>;
 
     /// Returns whether this node is a learner, whose connections the cluster's quorum does not need.
     fn is_learner(&self) -> bool;
@@ -479,8 +484,8 @@ impl<S: Handler> Transport<S> {
         *lock(&self.credentials) = credentials;
     }
 
-    /// Closes all connections, so that both sides reconnect with their current credentials. This is necessary when a CA is no
-    /// longer trusted.
+    /// Closes all connections, so that both sides reconnect with their current credentials. This is necessary when the trusted
+    /// CAs change.
     pub fn reconnect(&self) {
         self.renewals.send_replace(());
         self.hurry(|_| true);
@@ -507,7 +512,8 @@ impl<S: Handler> Transport<S> {
     }
 
     fn credentials(&self) -> Credentials {
-        lock(&self.credentials).clone()
+        let state = self.handler.cluster_state();
+        Credentials { state, ..lock(&self.credentials).clone() }
     }
 
     pub(crate) fn book(&self) -> MutexGuard<'_, AddressBook> {

@@ -59,6 +59,10 @@ impl Handler for Echo {
         OLDEST
     }
 
+    fn cluster_state(&self) -> Arc<Shared> {
+        Arc::default()
+    }
+
     fn is_learner(&self) -> bool {
         false
     }

@@ -24,6 +24,7 @@ use rustls::{
     RootCertStore, ServerConfig, SignatureScheme,
 };
 use sha2::{Digest as _, Sha256};
+use vswitch_state::shared::Shared;
 
 use crate::identity::Identity;
 use crate::join_proof::Channel;
@@ -46,6 +47,10 @@ pub struct Credentials {
     pub client: Arc<ClientConfig>,
     /// Server configuration for renewal connections.
     pub renewal_server: Arc<ServerConfig>,
+    /// The cluster state that decides on the certificates of a previous CA; see `trust`. The transport fills it in for each
+    /// connection.
+    pub(super) state: Arc<Shared>,
+    pub(super) clock: Clock,
 }
 
 impl Credentials {
@@ -89,7 +94,14 @@ fn credentials(identity: Arc<Identity>, clock: &Clock) -> Result<Credentials, Er
         .with_root_certificates(roots)
         .with_client_auth_cert(chain, key())?;
     client.resumption = Resumption::disabled();
-    Ok(Credentials { identity, server, client: Arc::new(client), renewal_server })
+    Ok(Credentials {
+        identity,
+        server,
+        client: Arc::new(client),
+        renewal_server,
+        state: Arc::default(),
+        clock: clock.clone(),
+    })
 }
 
 /// Returns the TLS configuration for a joining host, which knows only the digest of the CA certificate.

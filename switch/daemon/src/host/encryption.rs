@@ -192,10 +192,10 @@ fn drive<T>(daemon: &Arc<Daemon>, work: impl FnOnce(&mut Keyring, Instant) -> T)
     state.keyring.allow_idling(seen.shared.level() >= IDLING_LEVEL);
     state.keyring.set_relays(seen.shared.relays());
 
-    let dropped = daemon.cluster.key_exchange().dropped_authorities();
+    let trust_changes = daemon.cluster.key_exchange().trust_changes();
     let suspended = time_suspended();
-    if state.dropped_authorities != dropped || suspended > state.suspended + SUSPEND_MAX {
-        (state.dropped_authorities, state.suspended) = (dropped, suspended);
+    if state.trust_changes != trust_changes || suspended > state.suspended + SUSPEND_MAX {
+        (state.trust_changes, state.suspended) = (trust_changes, suspended);
         state.keyring.drop_all(now);
     }
 

@@ -24,8 +24,8 @@ pub struct KeyState {
     pub keyring: Keyring,
     /// Whether the UDP port for encrypted packets is open, or the reason why it cannot be opened.
     pub is_open: Result<bool, String>,
-    /// Number of dropped certificate authorities for which the keys have been discarded.
-    pub dropped_authorities: u64,
+    /// Number of changes to the trusted certificate authorities for which the keys have been discarded.
+    pub trust_changes: u64,
     /// Total time that the host had spent in system suspend when the keys were last discarded.
     pub suspended: Duration,
 }
@@ -38,8 +38,7 @@ impl Default for Keys {
             limits.renew_after = limits.renew_after.min(Duration::from_millis(ms));
         }
         let keyring = Keyring::new(SystemRandom::new(), limits);
-        let state =
-            KeyState { keyring, is_open: Ok(false), dropped_authorities: 0, suspended: Duration::ZERO };
+        let state = KeyState { keyring, is_open: Ok(false), trust_changes: 0, suspended: Duration::ZERO };
         let has_aes = cpu_has_aes() && variable(PRETEND_NO_AES).is_none();
         Keys { state: Mutex::new(state), changed: Notify::new(), has_aes }
     }

@@ -1,7 +1,7 @@
 //! The cluster's certificate authority (CA): the current CA, the previous CA while it is still trusted, and which nodes have a
 //! certificate from the current CA.
 //!
-//! The state stores the certificates without parsing them, and does not store the private key. The state has no clock, so the
+//! The state stores the certificates without parsing them, and does not store the private key. The
 //! leader decides when to stop trusting the previous CA.
 
 use std::sync::Arc;

@@ -69,6 +69,7 @@ async fn learner_returns_with_an_expired_certificate() {
     pair.learner.stop().await;
     pair.pass_days(100).await;
     pair.voter.rotate_authority().await.unwrap();
+    pair.pass_days(70).await;
     pair.learner.start().await;
     pair.wait_for_certificates().await;
     wait_until_healthy(&[pair.voter, pair.learner]).await;

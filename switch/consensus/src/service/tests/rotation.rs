@@ -1,6 +1,7 @@
 //! Tests of CA rotation, including nodes that are offline during the rotation.
 
 use super::*;
+use crate::identity::{Identity, new_key};
 
 async fn rotated(hosts: &[Host], generation: u64) {
     for host in hosts {
@@ -102,6 +103,50 @@ async fn node_that_missed_a_rotation_for_too_long_learns_what_to_do() {
     let token = hosts[0].token(Role::Voter).await.unwrap().token;
     hosts[2].join(&join(&hosts[1], &token), None).await.unwrap();
     hosts[2].network("n2").await.unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn certificate_that_the_former_authority_issues_anew_gets_nothing() {
+    let mut hosts = cluster(3).await;
+    let former = hosts[0].member().unwrap().authority().unwrap();
+    hosts[2].stop().await;
+    hosts[0].rotate_authority().await.unwrap();
+    wait_for_the_others(&hosts[0], NodeId(3)).await;
+
+    let dir = hosts[2].config.dir.clone();
+    let recorded = Identity::load(&dir).unwrap().unwrap();
+    let (key, public_key) = new_key().unwrap();
+    let issued = former.sign(NodeId(3), &public_key, now_ms()).unwrap();
+    Identity { issued, key, ..recorded.clone() }.save(&dir).unwrap();
+    hosts[2].start().await;
+
+    let unrecorded = hosts[2].member().unwrap();
+    eventually("the refusal", async || unrecorded.fenced() == Some(Refusal::Distrusted)).await;
+    for voter in &hosts[..2] {
+        let voter = voter.member().unwrap();
+        assert!(unrecorded.call(voter.node, Request::Authority, LONG).await.is_err());
+        eventually("the refusal in the other direction", async || {
+            let outcome = voter.call(NodeId(3), Request::NodeReport, LONG).await;
+            outcome.unwrap_err().to_string().contains("has no certificate from this cluster")
+        })
+        .await;
+    }
+    assert_eq!(unrecorded.authority().unwrap().certificate(), former.certificate());
+
+    hosts[2].stop().await;
+    recorded.save(&dir).unwrap();
+    hosts[2].start().await;
+    rotated(&hosts, 2).await;
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn rotations_in_quick_succession_lock_no_node_out() {
+    let hosts = cluster(3).await;
+    for _ in 0..3 {
+        eventually("a rotation", async || hosts[0].rotate_authority().await.is_ok()).await;
+    }
+    rotated(&hosts, 4).await;
+    wait_until_healthy(&hosts).await;
 }
 
 #[tokio::test(flavor = "multi_thread")]
