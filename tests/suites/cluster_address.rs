@@ -166,7 +166,7 @@ fn leaving_and_removal_close_the_ports() {
     cluster.labs[0].ok(&["cluster", "init"]);
     (1..3).for_each(|index| join(&cluster, index, &["10.8.0.1"]));
     cluster.wait_until_settled();
-    cluster.labs[0].ok_again(&["node", "rm", "--force", "host2"]);
+    cluster.labs[0].ok_again(&["node", "rm", "--keep-tokens", "--force", "host2"]);
     assert_is_outside(&cluster.labs[2]);
     restart(&mut cluster.labs[2]);
     assert_is_outside(&cluster.labs[2]);
@@ -279,7 +279,7 @@ fn restore_recovery_and_joining_at_startup_need_no_address() {
     lab.ok(&["cluster", "leave"]);
     lab.ok(&["cluster", "snapshot", "restore", "--advertise-addr=u0:7000", "/tmp/snapshot"]);
     assert_eq!(lab.term(), 0);
-    lab.ok(&["cluster", "recover", "--force-new-cluster", "--data-dir", DATA_DIR]);
+    lab.ok(&["cluster", "recover", "--force-new-cluster", "--keep-tokens", "--data-dir", DATA_DIR]);
     lab.start();
     assert_eq!(listeners(lab), ["10.8.0.1:7000"]);
 

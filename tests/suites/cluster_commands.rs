@@ -361,7 +361,7 @@ fn roles_change_and_the_leadership_moves() {
 #[test]
 fn nodes_are_removed_as_far_as_the_quorum_allows() {
     let mut cluster = Cluster::joined(3);
-    let refused = cluster.labs[0].fails(&["node", "rm", "host2"], 4);
+    let refused = cluster.labs[0].fails(&["node", "rm", "--keep-tokens", "host2"], 4);
     assert!(refused.contains("is still reachable") && refused.contains("cluster leave"), "{refused}");
     cluster.labs[2].kill9();
     wait_for_node(&cluster.labs[0], "host2", |node| node.state == NodeState::Down);
@@ -377,7 +377,10 @@ fn nodes_are_removed_as_far_as_the_quorum_allows() {
         Ok(())
     });
 
-    assert_says(&cluster.labs[0].fails(&["node", "rm", "--force", "host1"], 4), &["break the quorum"]);
+    assert_says(
+        &cluster.labs[0].fails(&["node", "rm", "--keep-tokens", "--force", "host1"], 4),
+        &["break the quorum"],
+    );
     // The address is set manually; it must not belong to another node.
     assert_says(&cluster.labs[0].fails(&["cluster", "update-addr", "host2", "10.8.0.1"], 4), &["host0"]);
     cluster.labs[0].fails(&["cluster", "update-addr", "host2", "0.0.0.0"], 2);
@@ -391,10 +394,10 @@ fn nodes_are_removed_as_far_as_the_quorum_allows() {
 
     cluster.labs[2].kill9();
     wait_for_node(&cluster.labs[0], "host2", |node| node.state == NodeState::Down);
-    let removed = cluster.labs[0].ctl(&["node", "rm", "host2", "host9"]);
+    let removed = cluster.labs[0].ctl(&["node", "rm", "--keep-tokens", "host2", "host9"]);
     if removed.code == 5 {
         // On a busy machine, the cluster had no leader for a while. The node may have been removed anyway.
-        cluster.labs[0].ok_again(&["node", "rm", "host2"]);
+        cluster.labs[0].ok_again(&["node", "rm", "--keep-tokens", "host2"]);
     } else {
         assert_eq!((removed.code, removed.stdout.as_str()), (3, "host2\n"), "{removed:?}");
     }
@@ -464,7 +467,7 @@ fn without_a_quorum_the_exit_code_is_five() {
         for arguments in [
             &["cluster", "token", "show"][..],
             &["cluster", "promote", "host1"],
-            &["cluster", "remove", "--force", "host1"],
+            &["cluster", "remove", "--keep-tokens", "--force", "host1"],
             &["cluster", "update-addr", "host1", "10.8.0.9"],
             &["cluster", "snapshot", "save", "/tmp/snapshot"],
             &["cluster", "hash"],
@@ -564,7 +567,7 @@ fn snapshots_are_saved_looked_at_and_restored() {
 #[test]
 fn recovery_is_for_a_stopped_voter() {
     let mut cluster = Cluster::joined(2);
-    let recover = ["cluster", "recover", "--force-new-cluster", "--data-dir", DATA_DIR];
+    let recover = ["cluster", "recover", "--force-new-cluster", "--keep-tokens", "--data-dir", DATA_DIR];
     let token = cluster.labs[0].ok(&["cluster", "token", "show", "-q"]);
     let learner = cluster.plug(2);
     carry_token(&cluster.labs[0], &learner, "learner");
@@ -585,12 +588,17 @@ fn recovery_is_for_a_stopped_voter() {
         (&["vswitchctl", "cluster", "recover"][..], 2, "--force-new-cluster"),
         (&["vswitchd", "recover"], 2, "confirm with --force-new-cluster"),
         (
-            &["vswitchd", "recover", "--force-new-cluster", "--data-dir=/nowhere"],
+            &["vswitchctl", "cluster", "recover", "--force-new-cluster", "--data-dir", DATA_DIR],
+            2,
+            "add --lost if",
+        ),
+        (
+            &["vswitchd", "recover", "--force-new-cluster", "--keep-tokens", "--data-dir=/nowhere"],
             1,
             "no data directory /nowhere",
         ),
         (
-            &["vswitchd", "recover", "--force-new-cluster", "--data-dir=/tmp"],
+            &["vswitchd", "recover", "--force-new-cluster", "--keep-tokens", "--data-dir=/tmp"],
             1,
             "does not belong to a cluster member",
         ),
@@ -622,7 +630,8 @@ fn recovery_does_not_act_on_another_daemon_than_the_named_one() {
     lab.sh("ln -s /run /tmp/run");
     let kept = lab.path(DATA_DIR).join("cluster/log.before-recovery");
     let recover = |command: &str| {
-        let output = lab.run(&["sh", "-c", &format!("{command} cluster recover --force-new-cluster")]);
+        let output =
+            lab.run(&["sh", "-c", &format!("{command} cluster recover --force-new-cluster --keep-tokens")]);
         assert_eq!(std::fs::remove_file(&kept).is_ok(), output.code == 0, "{command}: {output:?}");
         output
     };
@@ -642,7 +651,7 @@ fn recovery_does_not_act_on_another_daemon_than_the_named_one() {
         assert_eq!(recover(same).code, 0, "{same}");
     }
     for flag in [&format!("--data-dir={DATA_DIR}"), "--config=/etc/vswitch/vswitchd.toml"] {
-        lab.ok(&["-H", "/run/two.sock", "cluster", "recover", "--force-new-cluster", flag]);
+        lab.ok(&["-H", "/run/two.sock", "cluster", "recover", "--force-new-cluster", "--keep-tokens", flag]);
     }
 }
 
@@ -717,6 +726,6 @@ fn a_node_id_takes_precedence_over_a_name_that_is_a_number() {
 
     assert_says(&lab.fails(&["cluster", "promote", "7"], 4), &["already a voter"]);
 
-    lab.ok_again(&["node", "rm", "--force", "2"]);
+    lab.ok_again(&["node", "rm", "--keep-tokens", "--force", "2"]);
     wait_until("the node with the ID 2 is gone", listed, |nodes| nodes == "1 2\n");
 }

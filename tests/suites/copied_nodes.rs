@@ -162,7 +162,7 @@ fn a_voter_that_was_put_back_from_a_backup_is_refused_and_named() {
 
     // The remedy that `cluster health` suggests works.
     let (lab, other) = (&cluster.labs[restored], &cluster.labs[others[0]]);
-    other.ok(&["node", "rm", "--force", &format!("host{restored}")]);
+    other.ok(&["node", "rm", "--keep-tokens", "--force", &format!("host{restored}")]);
     lab.ok(&["cluster", "leave", "--force"]);
     let token = other.ok(&["cluster", "token", "show", "-q"]);
     lab.ok(&["cluster", "join", "--token", token.trim_end(), &address(others[0]).to_string()]);

@@ -156,7 +156,7 @@ fn a_removed_node_that_still_sends_is_told() {
 
     // The node is cut off, so it does not learn of its removal and keeps its tunnels.
     let cut_off = Firewall::new(&cluster, 2, "ip protocol tcp");
-    one.ok_again(&["node", "rm", "--force", "host2"]);
+    one.ok_again(&["node", "rm", "--keep-tokens", "--force", "host2"]);
     let pings = Process::spawn(three, &["vswitchctl", "exec", "gone", "busybox", "ping", "-c", "120", &to]);
     let told = format!("node host0: unknown_vtep from the remote {}: ", address(2));
     wait_for(one, "doctor", &[&told, "removed from the cluster, stop its vswitchd"]);
@@ -540,7 +540,7 @@ fn faults_of_the_cluster_are_told() {
     cluster.wait_until_settled();
 
     cluster.labs[2].kill9();
-    cluster.labs[0].ok_again(&["node", "rm", "--force", "host2"]);
+    cluster.labs[0].ok_again(&["node", "rm", "--keep-tokens", "--force", "host2"]);
     cluster.labs[2].start();
     wait_until("the node is fenced", || cluster.status(2), |status| status.membership == Membership::Fenced);
     wait_for(

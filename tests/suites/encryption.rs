@@ -278,12 +278,7 @@ fn nothing_is_readable_while_the_cluster_changes() {
         let (one, three) = (&cluster.labs[0], &cluster.labs[2]);
         filter_input(three, "meta l4proto tcp drop;");
         let before = one.dropped("no_key");
-        let advice = eventually("the node is removed", || {
-            let removed = one.ctl(&["node", "rm", "--force", "host2"]);
-            ensure!(removed.code == 0, "{removed:?}");
-            Ok(removed.stderr)
-        });
-        assert_says(&advice, &["vswitchctl cluster ca rotate"]);
+        one.ok_again(&["node", "rm", "--force", "--keep-tokens", "host2"]);
         wait_for_health(one, "Encryption: 2 of 2 peers");
         wait_until("its packets are dropped", || one.dropped("no_key"), |count| *count > before + 20);
         check("a removal");

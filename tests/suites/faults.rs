@@ -281,7 +281,7 @@ fn a_wiped_host_joins_again_under_its_name() {
         });
     };
     wait_for_endpoints(3);
-    cluster.labs[0].ok(&["node", "rm", "--force", "host2"]);
+    cluster.labs[0].ok(&["node", "rm", "--keep-tokens", "--force", "host2"]);
     wait_for_endpoints(2);
     cluster.join(2);
     cluster.wait_until_settled();
@@ -296,7 +296,7 @@ fn a_removed_node_that_returns_is_fenced() {
     let addresses = with_containers(&cluster);
     cluster.labs[2].kill9();
     wait_for_state(&cluster.labs[0], "host2", NodeState::Down);
-    cluster.labs[0].ok(&["node", "rm", "--force", "host2"]);
+    cluster.labs[0].ok(&["node", "rm", "--keep-tokens", "--force", "host2"]);
     let ip = format!("--ip={}", addresses[2]);
     cluster.labs[0].run_idle("successor", &["--net=net", &ip]);
     cluster.labs[2].start();
@@ -460,11 +460,25 @@ fn one_node_of_three_recovers_alone() {
     wait_for_health(&cluster.labs[0], |health| !health.has_quorum);
     assert_says(&cluster.labs[0].fails(&["network", "create", "-d", "overlay", "more"], 5), &["no quorum"]);
     cluster.labs[0].assert_reaches("c0", &beside);
-    let running = cluster.labs[0].ctl(&["cluster", "recover", "--force-new-cluster", "--data-dir", DATA_DIR]);
+    let running = cluster.labs[0].ctl(&[
+        "cluster",
+        "recover",
+        "--force-new-cluster",
+        "--keep-tokens",
+        "--data-dir",
+        DATA_DIR,
+    ]);
     assert_ne!(running.code, 0, "{running:?}");
     assert!(running.stderr.contains("vswitchd"), "{running:?}");
     assert_eq!(cluster.labs[0].term(), 0);
-    cluster.labs[0].ok(&["cluster", "recover", "--force-new-cluster", "--data-dir", DATA_DIR]);
+    cluster.labs[0].ok(&[
+        "cluster",
+        "recover",
+        "--force-new-cluster",
+        "--keep-tokens",
+        "--data-dir",
+        DATA_DIR,
+    ]);
     cluster.labs[0].start();
     cluster.labs[0].ok(&["network", "create", "-d", "overlay", "more"]);
     cluster.labs[0].wait_until_reaches("c0", &beside);

@@ -4,27 +4,38 @@ use std::net::{Ipv4Addr, UdpSocket};
 
 use vswitch_proto::api::Membership;
 use vswitch_tests::cluster::{address, daemon};
-use vswitch_tests::ctl::assert_says;
+use vswitch_tests::ctl::{assert_says, only_line};
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::packet::{Packet, holds};
-use vswitch_tests::pages::Page;
+use vswitch_tests::process::Output;
 use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Lab};
 
 use crate::encryption::{MARKER, deliver};
-use crate::procedures::arguments;
+use crate::procedures::{arguments, commands};
 
 const SECURITY: &str = include_str!("../../docs/security.md");
 
 /// Each node logs this a moment after the end of a rotation is committed.
 const OLD_CA_DROPPED: &str = "stopped trusting the cluster's previous certificate authority";
 
-/// Returns the `vswitchctl` commands of a subsection of "Lost or stolen machines", for the node `name`.
-fn steps(heading: &str, name: &str) -> Vec<String> {
-    let (_, rest) = SECURITY.split_once(&format!("\n### {heading}\n")).expect("the page has the heading");
-    let code = Page::read(rest.split("\n#").next().unwrap()).code.into_iter().map(|piece| piece.text);
-    code.filter(|text| text.starts_with("vswitchctl ")).map(|text| text.replace("NAME", name)).collect()
+/// Runs the command of "Lost or stolen machines" for the node `name`.
+fn lock_out(voter: &Lab, name: &str) -> Output {
+    let [command] = commands(SECURITY, "Lost or stolen machines", "vswitchctl node rm ");
+    voter.ctl_with_quorum(&arguments(&command.replace("NAME", name)))
+}
+
+fn node_names(lab: &Lab) -> String {
+    lab.ok(&["node", "ls", "--format={{.Hostname}}"])
+}
+
+fn assert_admit_nobody(lab: &Lab, tokens: &[String]) {
+    for token in tokens {
+        let refused = lab.ctl_with_quorum(&["cluster", "join", "--token", token, "10.8.0.1"]);
+        assert_says(&refused.stderr, &["join token"]);
+        assert_eq!(refused.code, 1, "{refused:?}");
+    }
 }
 
 /// Adds a learner to a cluster that has an encrypted network `blue`.
@@ -63,53 +74,118 @@ fn a_stolen_voter_is_locked_out_although_another_node_is_off() {
     assert_eq!(cluster.labs[STOLEN].term(), 0);
     assert_eq!(cluster.labs[OFF].term(), 0);
 
-    let mut said = String::new();
-    for step in steps("A voter or former voter", "host2") {
-        let output = cluster.labs[0].ctl_with_quorum(&arguments(&step));
-        assert_eq!(output.code, 0, "{step}: {output:?}");
-        said += &format!("{}{}", output.stdout, output.stderr);
-    }
-    assert_says(&said, &["a former voter may have kept", "Nodes that must join again:   host3\n"]);
-    cluster.labs[..STOLEN].iter().for_each(|voter| voter.wait_for_log(OLD_CA_DROPPED));
+    let said = lock_out(&cluster.labs[0], "host2");
+    assert_eq!(said.code, 0, "{said:?}");
+    assert_says(&said.stdout, &["host2\n", "(generation 2)", "host3\n", "join tokens are invalid"]);
 
-    // The thief can sign certificates of the old CA. The node that was off has such a certificate too, and shows that it is useless.
-    cluster.labs[OFF].start();
-    assert_says(&wait_until_fenced(&cluster, OFF), &["no longer trusted"]);
     cluster.labs[STOLEN].start();
-    wait_until_fenced(&cluster, STOLEN);
+    assert_says(&wait_until_fenced(&cluster, STOLEN), &["was removed"]);
+    cluster.labs[STOLEN].ok(&["cluster", "leave", "--force"]);
+    assert_admit_nobody(&cluster.labs[STOLEN], &old_tokens);
 
-    let thief = &cluster.labs[STOLEN];
-    thief.ok(&["cluster", "leave", "--force"]);
-    for token in &old_tokens {
-        let refused = thief.ctl_with_quorum(&["cluster", "join", "--token", token, "10.8.0.1"]);
-        assert_ne!(refused.code, 0, "{refused:?}");
+    cluster.labs[OFF].start();
+    for index in [0, 1, OFF] {
+        cluster.labs[index].wait_for_log(OLD_CA_DROPPED);
     }
-
-    cluster.labs[0].ok_again(&["node", "rm", "--force", "host3"]);
-    cluster.labs[OFF].ok(&["cluster", "leave", "--force"]);
-    join_as_learner(&cluster, OFF);
-    assert_eq!(cluster.labs[0].ok(&["node", "ls", "--format={{.Hostname}}"]), "host0\nhost1\nhost3\n");
+    cluster.labs[0].run_idle("server", &["--net=blue"]);
+    cluster.labs[OFF].run_idle("laptop", &["--net=blue"]);
+    cluster.labs[OFF].wait_until_reaches("laptop", "server");
+    assert_eq!(node_names(&cluster.labs[0]), "host0\nhost1\nhost3\n");
 }
 
 #[test]
-fn a_stolen_learner_is_locked_out() {
+fn a_stolen_learner_is_locked_out_while_it_runs() {
     let cluster = with_learner(1);
     let [voter, stolen] = &cluster.labs[..] else { panic!("there are two") };
-    let old_token = learner_token(voter);
+    let old_tokens = [cluster.token(), learner_token(voter)];
 
-    let mut warnings = String::new();
-    for step in steps("A machine that was never a voter", "host1") {
-        let output = voter.ctl(&arguments(&step));
-        assert_eq!(output.code, 0, "{step}: {output:?}");
-        warnings += &output.stderr;
+    lock_out(voter, "host1").succeeded("the lock-out");
+
+    wait_until_fenced(&cluster, 1);
+    assert_says(&stolen.ctl(&["cluster", "leave", "--force"]).stderr, &["node rm --force --keep-tokens"]);
+    assert_admit_nobody(stolen, &old_tokens);
+    join_as_learner(&cluster, 1);
+}
+
+#[test]
+fn a_removal_needs_a_decision_about_the_tokens() {
+    let mut cluster = with_learner(1);
+    let token = learner_token(&cluster.labs[0]);
+    assert_eq!(cluster.labs[1].term(), 0);
+    let voter = &cluster.labs[0];
+
+    for command in ["node rm host1", "node rm --force host1", "cluster remove -f host1"] {
+        assert_says(&voter.fails(&Vec::from_iter(command.split(' ')), 2), &["--lost", "--keep-tokens"]);
     }
-    assert_says(&warnings, &["can join again with its token", "cluster token rotate --role learner"]);
-    assert!(!warnings.contains("a former voter"), "{warnings}");
+    assert_says(&voter.fails(&["node", "rm", "--lost", "1"], 4), &["host0 is this node"]);
+    let mistyped = lock_out(voter, "host9");
+    assert_eq!(mistyped.code, 3, "{mistyped:?}");
+    assert_says(&mistyped.stderr, &["were not replaced", "`vswitchctl cluster ca rotate`"]);
+    assert_eq!(node_names(voter), "host0\nhost1\n");
 
-    assert_says(&wait_until_fenced(&cluster, 1), &["was removed"]);
-    assert_says(&stolen.ctl(&["cluster", "leave", "--force"]).stderr, &["node rm --force"]);
-    let refused = stolen.ctl(&["cluster", "join", "--token", &old_token, "10.8.0.1"]);
-    assert_says(&refused.stderr, &["wrong or was rotated"]);
+    voter.ok_again(&["node", "rm", "--force", "--keep-tokens", "host1"]);
+    let host = cluster.plug(2);
+    host.sh(&format!("umask 077; echo {token} >/tmp/token"));
+    let new = daemon(host, 2, &["--cluster-store=raft://10.8.0.1", "--join-token-file=/tmp/token"]);
+    new.wait_for_log("this node has joined the cluster");
+}
+
+#[test]
+fn a_lock_out_does_not_cut_off_the_nodes_that_an_earlier_rotation_waits_for() {
+    let mut cluster = with_learner(1);
+    cluster.labs.push(daemon(cluster.plug(2), 2, &[]));
+    join_as_learner(&cluster, 2);
+    assert_eq!(cluster.labs[2].term(), 0);
+    let voter = &cluster.labs[0];
+    voter.ok(&["cluster", "ca", "rotate"]);
+    let waiting = || cluster.status(0).rotation_waits_for.unwrap();
+    wait_until("only the node that is off has an old certificate", waiting, |nodes| nodes.len() == 1);
+
+    let refused = lock_out(voter, "host1");
+    assert_eq!(refused.code, 4, "{refused:?}");
+    assert_says(only_line(&refused.stderr).unwrap(), &["waiting for host2", "cluster ca rotate --finish"]);
+    assert_eq!(node_names(voter), "host0\nhost1\nhost2\n");
+
+    // The rotation need not wait for a node that is lost itself.
+    assert_says(&lock_out(voter, "host2").stdout, &["(generation 3)"]);
+    cluster.labs[1].ok_again(&["network", "create", "-d", "overlay", "red"]);
+}
+
+#[test]
+fn a_recovery_locks_the_lost_voter_out() {
+    let mut cluster = Cluster::joined(2);
+    let old_tokens = [cluster.token(), learner_token(&cluster.labs[0])];
+    cluster.labs.iter_mut().for_each(|lab| assert_eq!(lab.term(), 0));
+
+    let said =
+        cluster.labs[0].ok(&["cluster", "recover", "--force-new-cluster", "--lost", "--data-dir", DATA_DIR]);
+    assert_says(&said, &["both join tokens were replaced"]);
+    cluster.labs.iter_mut().for_each(Lab::start);
+
+    wait_until_fenced(&cluster, 1);
+    cluster.labs[1].ok(&["cluster", "leave", "--force"]);
+    assert_admit_nobody(&cluster.labs[1], &old_tokens);
+    cluster.join(1);
+    cluster.wait_until_settled();
+}
+
+#[test]
+fn the_daemon_completes_a_recovery_that_was_interrupted_after_the_log() {
+    let mut cluster = Cluster::joined(2);
+    let old_token = cluster.token();
+    cluster.labs[1].ok_again(&["cluster", "leave"]);
+    assert_eq!(cluster.labs[0].term(), 0);
+
+    cluster.labs[0].sh(&format!(
+        "set -e; cd {DATA_DIR}/cluster; cp -p identity authority /tmp
+         /mnt/vswitchctl cluster recover --force-new-cluster --lost --data-dir {DATA_DIR}
+         mv authority authority.next; cp -p /tmp/identity /tmp/authority ."
+    ));
+    cluster.labs[0].start();
+
+    assert_admit_nobody(&cluster.labs[1], &[old_token]);
+    cluster.join(1);
+    cluster.wait_until_settled();
 }
 
 #[test]
@@ -124,7 +200,7 @@ fn a_removed_node_learns_of_it_although_its_voter_was_replaced() {
     let has_key = || cluster.labs[1].path(DATA_DIR).join("cluster/authority").exists();
     wait_until("the new voter has the CA key", has_key, |has_key| *has_key);
     cluster.labs[0].ok_again(&["cluster", "leave"]);
-    cluster.labs[1].ok_again(&["node", "rm", "--force", "host2"]);
+    cluster.labs[1].ok_again(&["node", "rm", "--keep-tokens", "--force", "host2"]);
     cluster.labs[2].start();
 
     let laptop = &cluster.labs[2];
@@ -211,7 +287,7 @@ fn the_gateway_of_a_removed_node_still_blocks_the_overlay_subnets() {
     let mut cluster = with_learner(1);
     let sender = Sender::start(&cluster);
 
-    cluster.labs[0].ok(&["node", "rm", "--force", "host1"]);
+    cluster.labs[0].ok(&["node", "rm", "--keep-tokens", "--force", "host1"]);
     sender.assert_blocked_across_a_restart(&mut cluster.labs[1]);
 }
 

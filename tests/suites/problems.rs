@@ -217,7 +217,7 @@ fn faults_of_a_member_are_reported_until_they_are_repaired() {
 
     let fault = Fault::error("fenced", InCluster, "was removed");
     cluster.labs[2].term();
-    cluster.labs[0].ok_again(&["node", "rm", "--force", "host2"]);
+    cluster.labs[0].ok_again(&["node", "rm", "--keep-tokens", "--force", "host2"]);
     let lab = &mut cluster.labs[2];
     lab.start();
     fault.assert_reported(lab, &[PROBLEM, NO_QUORUM]);

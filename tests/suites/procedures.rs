@@ -31,7 +31,7 @@ pub fn arguments(command: &str) -> Vec<&str> {
 
 #[test]
 fn a_lost_laptop_cannot_join_again_with_its_token() {
-    let [rotate, remove] = commands(HOME, "Remove a lost machine", "vswitchctl ");
+    let [remove] = commands(HOME, "Remove a lost machine", "vswitchctl ");
     let mut cluster = Cluster::joined(1);
     cluster.labs.push(Lab::with(cluster.plug(1), &["--node-name=laptop"]));
     let server = &cluster.labs[0];
@@ -41,13 +41,10 @@ fn a_lost_laptop_cannot_join_again_with_its_token() {
     let old_token = server.ok(&show_token);
     assert_eq!(join(&old_token).code, 0);
 
-    server.ok(&arguments(&rotate));
-    // The laptop is still a member between the two steps, but it cannot fetch the new token.
-    assert_ne!(laptop.ctl(&show_token).code, 0);
     server.ok(&arguments(&remove.replace("NAME", "laptop")));
 
     laptop.ok(&["cluster", "leave", "--force"]);
-    assert_says(&join(&old_token).stderr, &["wrong or was rotated"]);
+    assert_says(&join(&old_token).stderr, &["join token is current"]);
     assert_eq!(server.ok(&["node", "ls", "--format={{.Hostname}}"]), "host0\n");
 
     assert_eq!(join(&server.ok(&show_token)).code, 0, "the new token admits the laptop");

@@ -193,7 +193,7 @@ fn removing_the_learner_gives_up_its_changes() {
     restore(&mut cluster.labs[0]);
     let server = &cluster.labs[0];
     wait_for_cause(server);
-    server.ok(&["node", "rm", "--force", "home"]);
+    server.ok(&["node", "rm", "--keep-tokens", "--force", "home"]);
     wait_until_healthy(server);
     server.ok(&["start", "stopped"]);
 }
@@ -227,7 +227,7 @@ fn a_lock_out_that_the_backup_lacks_is_repeated() {
     let old_token = server.ok(&["cluster", "token", "show", "-q", "--role=learner"]);
     let lock_out = |server: &Lab| {
         server.ok_again(&["cluster", "token", "rotate", "--role=learner"]);
-        server.ok(&["node", "rm", "--force", "home"]);
+        server.ok(&["node", "rm", "--keep-tokens", "--force", "home"]);
     };
     let nodes = |server: &Lab| server.ctl(&["node", "ls", "--format={{.Hostname}} {{.Status}}"]).stdout;
 

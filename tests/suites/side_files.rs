@@ -72,7 +72,7 @@ fn start_with_each_file(fault: Fault) {
             lab.ok(&["network", "create", "new"]);
         } else {
             // This change needs a quorum, but does not wait for the absent learner.
-            lab.ok_again(&["node", "rm", "--force", "host0"]);
+            lab.ok_again(&["node", "rm", "--keep-tokens", "--force", "host0"]);
             assert_says(&lab.ok(&["cluster", "members"]), &["10.8.0.2:7946"]);
         }
 

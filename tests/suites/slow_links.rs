@@ -253,10 +253,10 @@ fn an_idle_learner_that_vanishes_is_reported_and_can_be_removed() {
     cluster.labs[0].wait_for_log("node host1 is unreachable");
     link.set(line(), line());
     cluster.wait_until_settled();
-    cluster.labs[0].fails(&["node", "rm", "host1"], 4);
+    cluster.labs[0].fails(&["node", "rm", "--keep-tokens", "host1"], 4);
     link.set(cut, cut);
     sleep(Duration::from_secs(3));
-    cluster.labs[0].ok(&["node", "rm", "host1"]);
+    cluster.labs[0].ok(&["node", "rm", "--keep-tokens", "host1"]);
 }
 
 fn uplink(queue: Duration) -> Conditions {

@@ -168,6 +168,9 @@ pub struct ClusterStatus {
     /// Whether a majority of voters has just confirmed that this state is current. Null if no confirmation was requested.
     pub confirmed: Option<bool>,
     pub certificate_expires_at_ms: Option<u64>,
+    /// Nodes for which an unfinished rotation of the CA is waiting. Null if no rotation is under way.
+    #[serde(default)]
+    pub rotation_waits_for: Option<Vec<Name>>,
 }
 
 /// Whether a node responds.

@@ -85,13 +85,19 @@ pub struct Arguments {
     name = "vswitchd recover",
     bin_name = "vswitchd recover",
     about = "Recover a cluster with this node as its only member, after a permanent loss of quorum; stop vswitchd first",
-    after_help = "Accepts all flags of vswitchd; only the data directory is needed. The node keeps its networks, the \
-                  addresses of its containers and the cluster's certificate authority. Other nodes are refused if they return: they must run 'vswitchctl cluster leave --force' and join again."
+    after_help = "Accepts all flags of vswitchd; only the data directory is needed. The node keeps its networks and the \
+                  addresses of its containers. Either --lost or --keep-tokens is required. Other nodes are refused if they return: they must run 'vswitchctl cluster leave --force' and join again."
 )]
 pub struct RecoverArguments {
     /// Confirm that the other nodes, and any state that only they hold, are discarded
     #[arg(long)]
     pub force_new_cluster: bool,
+    /// Somebody else may have another node: also replace the certificate authority and both join tokens
+    #[arg(long, conflicts_with = "keep_tokens")]
+    pub lost: bool,
+    /// The other nodes are in safe hands or wiped: keep the certificate authority and the join tokens
+    #[arg(long)]
+    pub keep_tokens: bool,
     /// The socket that the user has named in `vswitchctl -H`
     #[arg(long, value_name = "PATH", hide = true)]
     pub client_socket: Option<PathBuf>,

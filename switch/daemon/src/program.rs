@@ -10,6 +10,7 @@ use std::sync::Arc;
 use clap::CommandFactory;
 use nix::sys::signal::{SigSet, Signal};
 use nix::unistd::{dup2_stdin, dup2_stdout, setsid};
+use vswitch_consensus::service::Tokens;
 use vswitch_proto::stored::Levels;
 use vswitch_runtime::ShimExecutable;
 
@@ -135,6 +136,13 @@ fn recover(words: impl Iterator<Item = OsString>, commit: &str) -> ExitCode {
         );
     }
 
+    if !arguments.lost && !arguments.keep_tokens {
+        return usage(
+            "the other nodes could join again with their tokens: add --lost if somebody else may have one of them, which replaces \
+             the CA and both join tokens, or else --keep-tokens",
+        );
+    }
+
     let selects_daemon = arguments.daemon.selects_daemon();
     let config = match load(arguments.daemon) {
         Ok(config) => config,
@@ -154,7 +162,8 @@ fn recover(words: impl Iterator<Item = OsString>, commit: &str) -> ExitCode {
         return ExitCode::from(2);
     }
 
-    match cluster::recover_cluster(&config) {
+    let tokens = if arguments.lost { Tokens::Replace } else { Tokens::Keep };
+    match cluster::recover_cluster(&config, tokens) {
         Ok(said) => {
             // Standard output may already be closed.
             let _ = writeln!(std::io::stdout(), "{said}");

@@ -186,7 +186,7 @@ pub const GROUPS: &[(&str, &[Route])] = &[
         ("restoreSnapshot", "POST /v1/cluster/snapshot/restore?advertise_addr=string", BYTES, created::<ClusterFounded>(),
             "Create a cluster from a snapshot."),
         ("listNodes", "GET /v1/nodes", Empty, json::<Vec<Node>>(), "List nodes."),
-        ("removeNode", "DELETE /v1/nodes/{node}?force=boolean", Empty, Empty, "Remove a node from the cluster."),
+        ("removeNode", "DELETE /v1/nodes/{node}?force=boolean", Empty, Empty, "Remove a node from the cluster. To lock out a lost machine, then rotate the certificate authority."),
         ("promoteNode", "POST /v1/nodes/{node}/promote", Empty, Empty, "Promote a learner to a voter."),
         ("demoteNode", "POST /v1/nodes/{node}/demote", Empty, Empty, "Demote a voter to a learner."),
         ("setNodeAddress", "PUT /v1/nodes/{node}/address", json::<NodeAddress>(), Empty, "Change the address of a node."),

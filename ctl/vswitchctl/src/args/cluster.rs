@@ -104,10 +104,10 @@ Templates use the keys of --format json.")]
     Snapshot(SnapshotCommand),
     /// Recover the cluster with this node as its only member, after a permanent loss of quorum
     #[command(
-        after_help = "Runs 'vswitchd recover' on this host; stop vswitchd first. The node keeps the networks, the addresses of its \
-containers and the certificate authority. Lost nodes that return are refused: they must leave with --force and join \
+        after_help = "Runs 'vswitchd recover' on this host; stop vswitchd first. The node keeps the networks and the addresses of its \
+containers. Either --lost or --keep-tokens is required. Lost nodes that return are refused: they must leave with --force and join \
 again.\n\n\
-Example: systemctl stop vswitchd-docker.socket vswitchd && vswitchctl cluster recover --force-new-cluster && systemctl start vswitchd-docker.socket vswitchd"
+Example: systemctl stop vswitchd-docker.socket vswitchd && vswitchctl cluster recover --force-new-cluster --lost && systemctl start vswitchd-docker.socket vswitchd"
     )]
     Recover(RecoverArgs),
     /// Check that all nodes have the same state
@@ -140,7 +140,8 @@ Template fields: .ID .Hostname .Status .ManagerStatus .Role .Address .Endpoints 
 }
 
 const REMOVAL: &str = "Use this for permanently failed nodes. Their addresses in overlay networks are released. On a working node, run \
-'vswitchctl cluster leave' instead. A removal that would break the quorum is refused.";
+'vswitchctl cluster leave' instead. A removal that would break the quorum is refused.\n\n\
+A removed machine could join again with its token, so either --lost or --keep-tokens is required.";
 
 #[derive(Debug, Args)]
 pub struct LsArgs {
@@ -164,6 +165,12 @@ pub struct RemoveArgs {
     /// Remove nodes even if they are still reachable or have endpoints
     #[arg(short, long)]
     pub force: bool,
+    /// Somebody else may have the machine: also replace the certificate authority and both join tokens (implies --force)
+    #[arg(long, conflicts_with = "keep_tokens")]
+    pub lost: bool,
+    /// The machine is in safe hands or wiped: keep the certificate authority and the join tokens
+    #[arg(long)]
+    pub keep_tokens: bool,
     #[command(flatten)]
     pub nodes: Nodes,
 }
@@ -298,6 +305,12 @@ pub struct RecoverArgs {
     /// Confirm that the other nodes, and any state that only they hold, are discarded
     #[arg(long, required = true)]
     pub force_new_cluster: bool,
+    /// Somebody else may have another node: also replace the certificate authority and both join tokens
+    #[arg(long, conflicts_with = "keep_tokens")]
+    pub lost: bool,
+    /// The other nodes are in safe hands or wiped: keep the certificate authority and the join tokens
+    #[arg(long)]
+    pub keep_tokens: bool,
     /// Data directory of the daemon [default: taken from the configuration file]
     #[arg(long, value_name = "DIR")]
     pub data_dir: Option<PathBuf>,

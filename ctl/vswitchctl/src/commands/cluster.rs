@@ -73,7 +73,9 @@ async fn leave(client: &Client, force: bool) -> Result<u8, Failure> {
     print("This node has left the cluster.\n")?;
 
     if force {
-        warn("if another node still lists this one, remove it there with `vswitchctl node rm --force NAME`");
+        warn(
+            "if another node still lists this one, remove it there with `vswitchctl node rm --force --keep-tokens NAME`",
+        );
     }
     Ok(0)
 }
@@ -185,6 +187,7 @@ fn recover(args: &RecoverArgs, socket: &Socket) -> Failure {
     let program = beside.filter(|path| path.exists()).unwrap_or_else(|| "vswitchd".into());
     let mut command = Command::new(&program);
     command.args(["recover", "--force-new-cluster"]);
+    command.args(args.lost.then_some("--lost")).args(args.keep_tokens.then_some("--keep-tokens"));
     for (flag, value) in [("--config", &args.config), ("--data-dir", &args.data_dir)] {
         if let Some(value) = value {
             command.arg(flag).arg(value);

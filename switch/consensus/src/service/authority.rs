@@ -27,7 +27,7 @@ use std::time::Duration;
 
 use tokio::time::Instant;
 use vswitch_proto::command::SharedChange;
-use vswitch_proto::id::NodeId;
+use vswitch_proto::id::{Name, NodeId};
 
 use super::STEP_TIMEOUT;
 use super::cluster_thread::View;
@@ -169,6 +169,13 @@ impl Member {
 /// Returns the cluster's current and previous CA, or `None` if no previous CA is trusted.
 fn former(state: &Shared) -> Option<&Authorities> {
     state.authorities().filter(|authorities| !authorities.former.is_empty())
+}
+
+/// Returns the names of the nodes that have no certificate from the current CA, or `None` if no rotation is under way.
+pub(super) fn rotation_waits_for(state: &Shared) -> Option<Vec<Name>> {
+    former(state)?;
+    let behind = state.behind_authority().filter_map(|id| state.node(id));
+    Some(behind.map(|node| node.info.name.clone()).collect())
 }
 
 /// Returns the number of reachable nodes that have no certificate from the current CA.

@@ -138,9 +138,9 @@ impl ClusterHandle {
         // Only voters have the CA key. A learner's host must not be given the voter token.
         let rejoin = if config.dir.join(AUTHORITY).exists() {
             "run `vswitchctl cluster join --token TOKEN ADDRESS` with a voter token and another node's address (after \
-             `vswitchctl node rm --force` on a voter, if this node's address has changed)"
+             `vswitchctl node rm --force --keep-tokens` on a voter, if this node's address has changed)"
         } else {
-            "remove this node with `vswitchctl node rm --force` on a voter, and run `vswitchctl cluster join --token TOKEN ADDRESS` here"
+            "remove this node with `vswitchctl node rm --force --keep-tokens` on a voter, and run `vswitchctl cluster join --token TOKEN ADDRESS` here"
         };
         let remedy = match logged_state(config).map(|state| state.nodes().count()) {
             Ok(1) => "run `vswitchctl cluster init`, which keeps the networks".into(),

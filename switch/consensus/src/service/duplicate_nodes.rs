@@ -77,7 +77,7 @@ fn describe_rejection(name: &str, at: SocketAddr, refusal: &Refusal) -> String {
         ),
         _ => format!(
             "node {name} at {at} is rejected: its data directory is a copy or was restored from a backup, and is missing \
-             changes that the node acknowledged; run `vswitchctl node rm --force {name}`, then run `vswitchctl cluster \
+             changes that the node acknowledged; run `vswitchctl node rm --force --keep-tokens {name}`, then run `vswitchctl cluster \
              leave --force` on that node and join it again"
         ),
     }

@@ -1,4 +1,4 @@
-//! Lifecycle of a cluster member: creating, joining, leaving, restoring and recovering a cluster.
+//! Lifecycle of a cluster member: creating, joining, leaving and restoring a cluster.
 #![forbid(unsafe_code)]
 
 use std::collections::VecDeque;
@@ -43,7 +43,7 @@ use crate::side_file::{Codec, Scope, SideFile, list};
 use crate::state_machine::{StateMachine, decode};
 use crate::token::Token;
 use crate::transport::tls::Credentials;
-use crate::transport::wire::{Applicant, Denied, Joined, ManagementRequest, Refusal, Request, Response};
+use crate::transport::wire::{Applicant, Denied, Joined, ManagementRequest, Request, Response};
 use crate::transport::{self, LinkError, Transport};
 use vswitch_state::shared::Shared;
 use vswitch_sys::task;
@@ -900,62 +900,6 @@ fn check_joined(joined: &Joined, token: &Token) -> Result<(), ClusterError> {
     let is_pinned = digest(&joined.authority) == token.authority;
     let named = node_of(&joined.issued.certificate.as_slice().into(), joined.cluster);
     if is_pinned && named == Some(joined.node) { Ok(()) } else { Err(IdentityError::Foreign.into()) }
-}
-
-/// Recovers the cluster with this node as its only member, after the other nodes are permanently lost. The daemon must not be
-/// running.
-///
-/// All entries in this node's log are applied, even if they are not known to be committed, because they may have been
-/// acknowledged to a client. The other nodes must rejoin, and are rejected if they return with their old data. If `config` has no
-/// listen address, the node keeps its current address.
-pub fn recover(config: &Config) -> Result<NodeId, ClusterError> {
-    let dir = &config.dir;
-    let mut identity = Identity::load(dir)?.ok_or(ClusterError::NotInACluster)?;
-    let path = dir.join(LOG);
-    let mut state = replay_log(&Store::at(&path))?;
-
-    let known = state.node(identity.node).map(|node| node.info.clone());
-    let info = match (config.listen, known) {
-        (Some(_), _) => config.info(),
-        (None, Some(known)) => known,
-        (None, None) => return Err(ClusterError::Fenced(Refusal::Removed(identity.node))),
-    };
-
-    let authority = own_authority(dir, &state)?;
-    let now_ms = (config.clock)();
-    let reduced = snapshot::reduce(&mut state, Some(identity.node), &info, authority.certificate(), now_ms);
-    reduced.map_err(SnapshotFileError::Misfit)?;
-
-    authority.save(dir)?;
-    address::follow_configuration(config, identity.cluster)?;
-
-    let recovered = dir.join("log.recovered");
-    remove(&recovered)?;
-    create(&recovered, identity.node, InitialLog::founder(&state))?;
-
-    // Incrementing the recovery count locks out the other nodes.
-    identity.recoveries += 1;
-    identity.save(dir)?;
-
-    let io = |source| IdentityError::Io { path: path.clone(), source };
-    let kept = dir.join("log.before-recovery");
-    remove(&kept)?;
-    std::fs::hard_link(&path, &kept).map_err(io)?;
-    std::fs::rename(&recovered, &path).map_err(io)?;
-    remove(&dir.join(WITNESSES))?;
-    std::fs::File::open(dir).and_then(|dir| dir.sync_all()).map_err(io)?;
-    Ok(identity.node)
-}
-
-/// Loads the cluster's current CA from disk, or the previous CA if this node has only that key.
-fn own_authority(dir: &Path, state: &Shared) -> Result<Authority, ClusterError> {
-    let stored = Authority::load(dir)?;
-    if let Ok(Some(next)) = Authority::load_next(dir)
-        && state.authorities().is_some_and(|authorities| authorities.current == next.certificate())
-    {
-        return Ok(next);
-    }
-    stored.ok_or(ClusterError::NoAuthority)
 }
 
 pub(super) fn replay_log(store: &Store) -> Result<Shared, ClusterError> {

@@ -18,7 +18,7 @@
 //!
 //! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
 //! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `contacts`, `address`, `lifecycle`, `exposure`,
-//! `outages`, `lost_changes`, `report`, `damage`, `snapshot`.
+//! `outages`, `lost_changes`, `report`, `damage`, `snapshot`, `recovery`.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -72,6 +72,7 @@ mod node_report;
 mod outages;
 mod reachability;
 mod reconcile_members;
+mod recovery;
 mod refusals;
 mod report;
 mod snapshot;
@@ -82,8 +83,8 @@ pub use address::{Mobility, OwnAddress};
 pub use commit_times::CommitTimes;
 pub use error::{ClusterError, Effect};
 use lifecycle::RunningMember;
-pub use lifecycle::recover;
 use member::Member;
+pub use recovery::{Tokens, recover};
 pub use report::{HealthProblem, inspect};
 pub use snapshot::SnapshotFileError;
 

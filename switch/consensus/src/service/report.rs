@@ -22,6 +22,7 @@ use vswitch_proto::stored::Leveled as _;
 use vswitch_state::Rejected;
 use vswitch_state::shared::Shared;
 
+use super::authority::rotation_waits_for;
 use super::cluster_thread::View;
 use super::error::{ClusterError, Effect};
 use super::manage::LAG_MAX;
@@ -102,6 +103,7 @@ impl ClusterHandle {
             learners: status.members.learners.clone(),
             confirmed,
             certificate_expires_at_ms: Some(identity.issued.expires_at_ms),
+            rotation_waits_for: rotation_waits_for(&state),
         }
     }
 
@@ -209,6 +211,7 @@ fn without_member(damage: Option<String>) -> ClusterStatus {
         learners: Vec::new(),
         confirmed: None,
         certificate_expires_at_ms: None,
+        rotation_waits_for: None,
     }
 }
 
@@ -273,7 +276,7 @@ impl Member {
              port is open"
         } else {
             "too few respond: check this host's network connection, and bring the missing nodes back online; only if they \
-             are permanently lost, run `vswitchctl cluster recover --force-new-cluster`"
+             are permanently lost, run `vswitchctl cluster recover --force-new-cluster` with --lost or --keep-tokens"
         }
     }
 
@@ -513,7 +516,9 @@ fn judge_voters(nodes: &mut [Node], reports: &BTreeMap<NodeId, ParsedReport>) {
 }
 
 fn silent(name: &Name) -> String {
-    format!("node {name} does not answer: restart it, or run `vswitchctl node rm --force {name}`")
+    format!(
+        "node {name} does not answer: restart it, or run `vswitchctl node rm --force {name}` with --lost or --keep-tokens"
+    )
 }
 
 /// Copies each node's problems into the cluster-wide lists of problems and warnings, prefixed with the node's name.
@@ -562,10 +567,8 @@ fn unreachable_nodes(
 
 fn problems(member: &Member, view: &View) -> Vec<String> {
     let mut problems = Vec::new();
-    let is_rotating = view.state.authorities().is_some_and(|authorities| !authorities.former.is_empty());
-    if is_rotating {
-        let behind = view.state.behind_authority().filter_map(|id| view.state.node(id));
-        let names: Vec<&str> = behind.map(|node| node.info.name.as_str()).collect();
+    if let Some(waiting) = rotation_waits_for(&view.state) {
+        let names: Vec<&str> = waiting.iter().map(Name::as_str).collect();
         problems.push(format!(
             "the rotation of the cluster's certificate authority is waiting for {}: start the nodes that are down, or run \
              `vswitchctl cluster ca rotate --finish` and join them again",
@@ -654,7 +657,7 @@ impl Member {
                 messages.push(format!(
                     "node {0}, a learner, sent {1} messages that only a voter may send (most recently {2}); they were \
                      rejected, but its certificate may be compromised: inspect that host, or run `vswitchctl node rm \
-                     --force {0}`",
+                     --lost {0}`",
                     name_or_id(&view.state, *node),
                     violation.count,
                     violation.message
@@ -751,8 +754,8 @@ impl Member {
         {
             problems.push(HealthProblem::Other(format!(
                 "this node's certificate expired at {} and cannot be renewed: {reason}; this host's clock shows {}; if that is \
-                 right and the problem persists, run `vswitchctl node rm --force {}` on a voter and `vswitchctl cluster leave \
-                 --force` on this node, then join it again",
+                 right and the problem persists, run `vswitchctl node rm --force --keep-tokens {}` on a voter and `vswitchctl \
+                 cluster leave --force` on this node, then join it again",
                 utc(until / 1000),
                 utc(now_ms / 1000),
                 name_or_id(&state, self.node)

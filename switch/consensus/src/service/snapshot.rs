@@ -123,12 +123,21 @@ pub(super) fn reduce(
     at_ms: u64,
 ) -> Result<NodeId, Rejected> {
     let own = reduce_nodes(state, node, info, at_ms)?;
-    let before = state.authorities().cloned();
-
-    if before.as_ref().is_some_and(|before| before.current == authority) {
-        return Ok(own);
+    if state.authorities().is_none_or(|before| before.current != authority) {
+        replace_authority(state, own, authority, &[], at_ms)?;
     }
+    Ok(own)
+}
 
+/// Makes `authority` the only trusted CA in a state whose only node is `own`. `cross` is its cross-signed certificate, if any.
+pub(super) fn replace_authority(
+    state: &mut Shared,
+    own: NodeId,
+    authority: &[u8],
+    cross: &[u8],
+    at_ms: u64,
+) -> Result<(), Rejected> {
+    let before = state.authorities().cloned();
     let mut apply = |change| apply(state, own, change, at_ms);
     let generation = before.as_ref().map_or(0, |before| before.generation);
     if before.as_ref().is_some_and(|before| !before.former.is_empty()) {
@@ -136,12 +145,12 @@ pub(super) fn reduce(
     }
 
     let certificate = authority.to_vec();
-    apply(SharedChange::RotateAuthority { certificate, cross: Vec::new() })?;
+    apply(SharedChange::RotateAuthority { certificate, cross: cross.to_vec() })?;
     apply(SharedChange::TakeAuthority { generation: generation + 1 })?;
     if before.is_some() {
         apply(SharedChange::DropAuthority { generation: generation + 1 })?;
     }
-    Ok(own)
+    Ok(())
 }
 
 pub(super) fn apply(

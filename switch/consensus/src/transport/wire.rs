@@ -116,7 +116,7 @@ pub enum Refusal {
     Superseded,
     #[error(
         "this node's certificate is no longer trusted, because the cluster's CA was rotated while the node was offline: \
-         remove it with `vswitchctl node rm --force` on another node, run `vswitchctl cluster leave --force` on this node, \
+         remove it with `vswitchctl node rm --force --keep-tokens` on another node, run `vswitchctl cluster leave --force` on this node, \
          then join it again with a new token"
     )]
     Distrusted,
@@ -133,7 +133,7 @@ pub enum Refusal {
     Duplicate { node: NodeId, at: SocketAddr },
     #[error(
         "the data directory of node {} is a copy or was restored from a backup, and is missing changes that the node \
-         acknowledged: remove the node with `vswitchctl node rm --force` on another node, run `vswitchctl cluster leave \
+         acknowledged: remove the node with `vswitchctl node rm --force --keep-tokens` on another node, run `vswitchctl cluster leave \
          --force` on the affected node, then join it again", .0.0
     )]
     Restored(NodeId),

@@ -13,7 +13,7 @@ use vswitch_proto::id::Name;
 use crate::config::Config;
 use crate::shared::{Daemon, cluster_failed, error};
 use crate::socket;
-use vswitch_consensus::service::{self, ClusterError, ClusterHandle};
+use vswitch_consensus::service::{self, ClusterError, ClusterHandle, Tokens};
 use vswitch_sys::vitals::Vitals;
 
 pub(crate) mod address;
@@ -141,7 +141,7 @@ fn settings(config: &Config) -> service::Config {
 
 /// Recovers the cluster with this node as its only member, after the other nodes are permanently lost. Returns the message for
 /// the user. The daemon must not be running.
-pub fn recover_cluster(config: &Config) -> anyhow::Result<String> {
+pub fn recover_cluster(config: &Config, tokens: Tokens) -> anyhow::Result<String> {
     let dir = &config.data_dir;
     if !dir.is_dir() {
         bail!("there is no data directory {}; specify it with --data-dir", dir.display());
@@ -156,7 +156,7 @@ pub fn recover_cluster(config: &Config) -> anyhow::Result<String> {
         Err(other) => other,
     })?;
 
-    let node = match service::recover(&settings(config)) {
+    let node = match service::recover(&settings(config), tokens) {
         Err(ClusterError::NotInACluster) => {
             bail!(
                 "data directory {} does not belong to a cluster member; specify another with --data-dir",
@@ -167,8 +167,12 @@ pub fn recover_cluster(config: &Config) -> anyhow::Result<String> {
     };
 
     let kept = dir.join("cluster/log.before-recovery");
+    let replaced = match tokens {
+        Tokens::Keep => "",
+        Tokens::Replace => "The certificate authority and both join tokens were replaced.\n",
+    };
     Ok(format!(
-        "Node {node} is now the only member of its cluster. The previous log is kept in {}.\nStart vswitchd again, after vswitchd-docker.socket if you stopped it. All other nodes, including learners, are now refused: run 'vswitchctl cluster leave --force' on them, then join them again.",
+        "Node {node} is now the only member of its cluster. The previous log is kept in {}.\n{replaced}Start vswitchd again, after vswitchd-docker.socket if you stopped it. All other nodes, including learners, are now refused: run 'vswitchctl cluster leave --force' on them, then join them again.",
         kept.display()
     ))
 }

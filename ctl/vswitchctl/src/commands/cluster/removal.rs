@@ -1,68 +1,118 @@
-//! Removes and demotes nodes, and warns about the access that these nodes keep.
+//! Removes and demotes nodes, and locks lost machines out.
 
 use std::cell::Cell;
 
-use vswitch_proto::api::{Network, Node};
-use vswitch_proto::command::Role;
+use vswitch_proto::api::{AuthorityRotation, ClusterStatus, Network, Node};
 use vswitch_proto::command::options::OptionValues;
+use vswitch_proto::id::Name;
 
+use super::report::rotation_text;
 use crate::args::RemoveArgs;
 use crate::client::{Call, Client};
 use crate::commands::outcome::for_each;
-use crate::failure::{Failure, warn};
+use crate::failure::{CONFLICT, Failure, complain, print, warn};
+
+const UNDECIDED: &str = "a removed machine could join again with its token: add --lost if somebody else may have it, which \
+    replaces the CA and both join tokens, or else --keep-tokens";
 
 const FORMER_VOTER: &str = "a former voter may have kept the cluster's CA key, with which it can pose as any node in encrypted \
-    networks: run `vswitchctl cluster ca rotate`, and if somebody else may have the machine, then also \
-    `vswitchctl cluster ca rotate --finish`";
-
-const REMOVED_LEARNER: &str = "a removed node can join again with its token: if somebody else may have the machine, run \
-    `vswitchctl cluster token rotate --role learner`; if it was ever a voter, run `vswitchctl cluster ca rotate` instead, as \
-    \"Lost or stolen machines\" in the manual's security.md describes";
+    networks: run `vswitchctl cluster ca rotate`";
 
 pub async fn remove(client: &Client, args: RemoveArgs) -> Result<u8, Failure> {
-    let force = args.force.to_string();
-    let call = |node: &str| Call::delete(&["nodes", node]).query("force", &force);
-    change_nodes(client, args.nodes.nodes, call, Some(REMOVED_LEARNER)).await
+    let names = args.nodes.nodes;
+    if args.lost {
+        return lock_out(client, names).await;
+    }
+    if !args.keep_tokens {
+        return Err(Failure::usage(UNDECIDED));
+    }
+    remove_each(client, names, args.force).await
 }
 
-pub async fn demote(client: &Client, nodes: Vec<String>) -> Result<u8, Failure> {
-    change_nodes(client, nodes, |node| Call::post(&["nodes", node, "demote"]), None).await
+async fn remove_each(client: &Client, names: Vec<String>, force: bool) -> Result<u8, Failure> {
+    let force = force.to_string();
+    let call = |name: &str| Call::delete(&["nodes", name]).query("force", &force);
+    for_each(names, async |name| client.perform_warned(call(name)).await).await
 }
 
-/// Sends a request for each node. In a cluster with encrypted networks, it then prints the warning for the most powerful role among the
-/// nodes that were changed.
-async fn change_nodes(
-    client: &Client,
-    names: Vec<String>,
-    call: impl Fn(&str) -> Call,
-    learner_warning: Option<&'static str>,
-) -> Result<u8, Failure> {
-    let nodes: Vec<Node> = client.fetch(Call::get(&["nodes"])).await.unwrap_or_default();
-    let warning = Cell::new(None);
-    let change = async |name: &str| {
-        client.perform_warned(call(name)).await?;
-        if is_learner(&nodes, name) {
-            warning.set(warning.get().or(learner_warning));
-        } else {
-            warning.set(Some(FORMER_VOTER));
-        }
+/// Removes nodes, and then replaces the CA. In the other order, the nodes would get new certificates too.
+async fn lock_out(client: &Client, names: Vec<String>) -> Result<u8, Failure> {
+    let is_rotating = check_can_rotate(client, &names).await?;
+
+    let code = remove_each(client, names, true).await?;
+    if code != 0 {
+        complain(format_args!(
+            "the CA and the join tokens were not replaced: once all lost nodes are removed, run `vswitchctl cluster ca rotate`"
+        ));
+        return Ok(code);
+    }
+
+    let rotation = rotate(client, is_rotating).await.map_err(|failure| {
+        let message = format!(
+            "the nodes are removed, but not locked out until you run `vswitchctl cluster ca rotate`: {failure}"
+        );
+        Failure::new(failure.code(), message)
+    })?;
+    print(rotation_text(&rotation))?;
+    Ok(0)
+}
+
+/// Checks that this node can replace the CA once the nodes with these names or IDs are removed. Returns whether an earlier rotation
+/// is under way, which then waits for no other node.
+async fn check_can_rotate(client: &Client, names: &[String]) -> Result<bool, Failure> {
+    let nodes: Vec<Node> = client.fetch(Call::get(&["nodes"])).await?;
+    let lost: Vec<&Node> = names.iter().filter_map(|name| find(&nodes, name)).collect();
+    if let Some(own) = lost.iter().find(|node| node.is_self) {
+        let message = format!(
+            "{} is this node, which cannot lock itself out: run the command on another voter",
+            own.name
+        );
+        return Err(Failure::new(CONFLICT, message));
+    }
+
+    let status: ClusterStatus = client.fetch(Call::get(&["cluster"])).await?;
+    let Some(waiting) = status.rotation_waits_for else { return Ok(false) };
+    let others = waiting.iter().filter(|name| lost.iter().all(|node| node.name != **name));
+    let others: Vec<&str> = others.map(Name::as_str).collect();
+    if others.is_empty() {
+        return Ok(true);
+    }
+
+    let message = format!(
+        "nothing was removed, because an earlier rotation of the CA is still waiting for {}: start those nodes, or run `vswitchctl \
+         cluster ca rotate --finish` and join them again later; then repeat this command",
+        others.join(", ")
+    );
+    Err(Failure::new(CONFLICT, message))
+}
+
+/// Finds a node as vswitchd does, for which an ID takes precedence over a name.
+fn find<'a>(nodes: &'a [Node], name: &str) -> Option<&'a Node> {
+    let by_id = nodes.iter().find(|node| name.parse() == Ok(node.id.0));
+    by_id.or_else(|| nodes.iter().find(|node| node.name.as_str() == name))
+}
+
+async fn rotate(client: &Client, ends_earlier: bool) -> Result<AuthorityRotation, Failure> {
+    let call = || Call::post(&["cluster", "ca", "rotate"]);
+    if ends_earlier {
+        client.fetch::<AuthorityRotation>(call().query("finish", "true")).await?;
+    }
+    client.fetch(call()).await
+}
+
+pub async fn demote(client: &Client, names: Vec<String>) -> Result<u8, Failure> {
+    let has_demoted = Cell::new(false);
+    let demote = async |name: &str| {
+        client.perform_warned(Call::post(&["nodes", name, "demote"])).await?;
+        has_demoted.set(true);
         Ok(())
     };
-    let code = for_each(names, change).await?;
+    let code = for_each(names, demote).await?;
 
-    if let Some(warning) = warning.get()
-        && has_encrypted_network(client).await
-    {
-        warn(warning);
+    if has_demoted.get() && has_encrypted_network(client).await {
+        warn(FORMER_VOTER);
     }
     Ok(code)
-}
-
-/// Returns whether a name or an ID is known to mean a learner that is not waiting for its promotion.
-fn is_learner(nodes: &[Node], name: &str) -> bool {
-    let mut named =
-        nodes.iter().filter(|node| node.name.as_str() == name || node.id.0.to_string() == name).peekable();
-    named.peek().is_some() && named.all(|node| node.role == Role::Learner && node.wanted == Role::Learner)
 }
 
 async fn has_encrypted_network(client: &Client) -> bool {

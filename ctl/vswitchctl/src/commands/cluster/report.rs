@@ -226,12 +226,15 @@ fn finished_text(rotation: &AuthorityRotation) -> String {
     )
 }
 
-fn rotation_text(rotation: &AuthorityRotation) -> String {
+pub(super) fn rotation_text(rotation: &AuthorityRotation) -> String {
     let AuthorityRotation { generation, authority, waiting, former_is_trusted } = rotation;
     let names: Vec<&str> = waiting.iter().map(Name::as_str).collect();
     let former = match (former_is_trusted, names.is_empty()) {
         (true, true) => "still trusted, but will be removed shortly".into(),
-        (true, false) => format!("trusted until these nodes have new certificates: {}", names.join(", ")),
+        (true, false) => format!(
+            "trusted only for the old certificates of these nodes, until they renew them: {}",
+            names.join(", ")
+        ),
         (false, true) => "no longer trusted".into(),
         (false, false) => format!("no longer trusted; these nodes must join again: {}", names.join(", ")),
     };

@@ -73,6 +73,7 @@ fn a_status_says_who_leads_or_why_nobody_does() {
         learners: Vec::new(),
         confirmed: Some(true),
         certificate_expires_at_ms: Some(1_431_431_490_042),
+        rotation_waits_for: None,
     };
     let text = status_text(&status, &utc(1_431_431_490 - 7200));
     assert_eq!(
