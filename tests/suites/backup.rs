@@ -6,19 +6,22 @@ use std::process::Command;
 use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering};
 use std::thread;
 
+use vswitch_tests::cluster::daemon;
 use vswitch_tests::ctl::{assert_says, only_line};
 use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::pages::machine::{Machines, Reader};
 use vswitch_tests::pages::{Page, Step, root};
 use vswitch_tests::process::Output;
 use vswitch_tests::wait::wait_until;
-use vswitch_tests::{Lab, binary};
+use vswitch_tests::{Cluster, Lab, binary};
 
 use crate::procedures::section;
 
 const PAGE: &str = include_str!("../../docs/backup.md");
 
 const SCRIPT: &str = "/tmp/installed/usr/local/bin/vswitch-backup";
+
+const ARCHIVE: &str = "/tmp/whole.tar.gz";
 
 const BACKUPS: usize = 10;
 
@@ -77,10 +80,14 @@ fn follow(steps: Vec<Step>, reader: Reader) {
 /// Returns a machine on which vswitch is installed below `/tmp/installed`.
 fn machine() -> Lab {
     let lab = Lab::new();
+    install(&lab);
+    lab
+}
+
+fn install(lab: &Lab) {
     let mut install = Command::new(root().join("packaging/install"));
     install.arg(binary("vswitchd").parent().unwrap()).arg(lab.path("/tmp/installed"));
     Output::of(install, b"").succeeded("packaging/install");
-    lab
 }
 
 /// Runs the installed script for the data directory of the tests.
@@ -249,4 +256,106 @@ fn the_only_voter_is_restored_from_its_archive_and_a_snapshot() {
     lab.run_idle("client", &["--net=shared"]);
     lab.wait_until_reaches("client", "web");
     assert_eq!(lab.address("web", "shared"), address);
+}
+
+/// Saves the whole data directory, including the cluster files.
+fn save_all(lab: &Lab) {
+    install(lab);
+    back_up(lab, &[ARCHIVE]).succeeded("the backup");
+}
+
+/// Replaces the data directory of a stopped daemon with the archive of [`save_all`].
+fn unpack(lab: &Lab) {
+    lab.sh(&format!("rm -r {DATA_DIR}; tar -xzf {ARCHIVE} -C /tmp"));
+}
+
+fn restore_all(lab: &mut Lab) {
+    assert_eq!(lab.term(), 0);
+    unpack(lab);
+    lab.start();
+}
+
+fn marker() -> String {
+    format!("{DATA_DIR}/cluster/from-backup")
+}
+
+#[test]
+fn a_single_host_is_restored_with_its_overlay_networks() {
+    let mut cluster = Cluster::joined(1);
+    cluster.labs[0].ok(&["network", "create", "-d", "overlay", "shared"]);
+    let token = cluster.token();
+    save_all(&cluster.labs[0]);
+    let refused = back_up(&cluster.labs[0], &["/tmp/unmarked.tar.gz", "--exclude=from-*"]);
+    assert_says(&refused.stderr, &["exclude vswitch/cluster/from-backup"]);
+
+    cluster.labs[0].ok(&["network", "rm", "shared"]);
+    restore_all(&mut cluster.labs[0]);
+
+    cluster.labs[0].run_idle("web", &["--net=shared"]);
+    assert_eq!(cluster.token(), token);
+    assert!(!cluster.labs[0].path(&marker()).exists());
+}
+
+#[test]
+fn a_restored_archive_does_not_let_a_lost_machine_in_again() {
+    let mut cluster = Cluster::joined(1);
+    cluster.labs.push(daemon(cluster.plug(1), 1, &[]));
+    let token = cluster.labs[0].ok(&["cluster", "token", "show", "-q", "--role=learner"]);
+    let join = ["cluster", "join", "--token", token.trim(), "10.8.0.1"];
+    let [server, laptop] = &mut cluster.labs[..] else { panic!("there are two") };
+    laptop.ok(&join);
+    server.ok(&["network", "create", "-d", "overlay", "shared"]);
+    assert_eq!(laptop.term(), 0);
+
+    save_all(server);
+    server.ok(&["node", "rm", "--lost", "host1"]);
+    restore_all(server);
+    laptop.start();
+
+    let refused = server.fails(&["node", "ls"], 1);
+    assert_says(&refused, &["come from a backup", "cluster recover --force-new-cluster --lost", &marker()]);
+    server.run_idle("local", &[]);
+
+    assert_eq!(server.term(), 0);
+    let recover = |flag| ["cluster", "recover", "--force-new-cluster", flag, "--data-dir", DATA_DIR];
+    assert_says(&server.fails(&recover("--keep-tokens"), 1), &["use --lost"]);
+    server.ok(&recover("--lost"));
+    server.start();
+
+    server.run_idle("web", &["--net=shared"]);
+    laptop.ok(&["cluster", "leave", "--force"]);
+    assert_says(&laptop.fails(&join, 1), &["join token"]);
+    assert_eq!(server.ok(&["node", "ls", "--format={{.Hostname}}"]), "host0\n");
+}
+
+#[test]
+fn a_voter_that_is_restored_from_an_archive_joins_again() {
+    let mut cluster = Cluster::joined(3);
+    save_all(&cluster.labs[2]);
+    restore_all(&mut cluster.labs[2]);
+    assert_says(&cluster.labs[2].fails(&["node", "ls"], 1), &["come from a backup", "cluster join"]);
+
+    cluster.join(2);
+    cluster.wait_until_settled();
+    assert!(!cluster.labs[2].path(&marker()).exists());
+}
+
+#[test]
+fn a_node_that_is_moved_with_an_archive_resumes_without_the_marker() {
+    let mut cluster = Cluster::joined(2);
+    let node = cluster.status(1).node;
+    assert_eq!(cluster.labs[1].term(), 0);
+    save_all(&cluster.labs[1]);
+    unpack(&cluster.labs[1]);
+
+    cluster.labs[1].sh(&format!("mv {} /tmp/marker", marker()));
+    cluster.labs[1].start();
+    cluster.wait_until_settled();
+
+    // A version that does not know the marker leaves it in place.
+    assert_eq!(cluster.labs[1].term(), 0);
+    cluster.labs[1].sh(&format!("mv /tmp/marker {}", marker()));
+    cluster.labs[1].start();
+    cluster.wait_until_settled();
+    assert_eq!(cluster.status(1).node, node);
 }

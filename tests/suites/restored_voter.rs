@@ -193,9 +193,14 @@ fn removing_the_learner_gives_up_its_changes() {
     restore(&mut cluster.labs[0]);
     let server = &cluster.labs[0];
     wait_for_cause(server);
+    let third = Lab::with(cluster.plug(2), &["--node-name=third"]);
+    let join = ["cluster", "join", "--token", &cluster.token(), "10.8.0.1"];
+    assert_says(&third.fails(&join, 1), &["admits no nodes", CAUSE]);
+
     server.ok(&["node", "rm", "--keep-tokens", "--force", "home"]);
     wait_until_healthy(server);
     server.ok(&["start", "stopped"]);
+    third.ok(&join);
 }
 
 #[test]

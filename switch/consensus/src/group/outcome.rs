@@ -94,8 +94,8 @@ pub enum NotProposed {
     )]
     Level { needed: u8, allowed: u8 },
     #[error(
-        "the cluster assigns no addresses, because a voter's data directory was restored from a backup: see `vswitchctl cluster \
-         health`"
+        "the cluster assigns no addresses and admits no nodes, because a voter's data directory was restored from a backup: see \
+         `vswitchctl cluster health`"
     )]
     LostChanges,
 }

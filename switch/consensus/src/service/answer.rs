@@ -233,9 +233,8 @@ impl Member {
             return Err(Response::Denied(Denied::Token));
         }
 
-        // The new node could get the ID of a node that joined after a restored backup, and would be mistaken for it.
-        let view = self.view();
-        if view.status.witnesses.iter().any(|node| view.state.membership(*node) == Membership::Unknown) {
+        // The token may have been rotated after a restored backup. The new node could also get the ID of a node that joined since.
+        if !self.view().status.witnesses.is_empty() {
             return Err(self.not_proposed(Proposed::Refused(NotProposed::LostChanges)));
         }
 

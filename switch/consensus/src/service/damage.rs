@@ -16,6 +16,7 @@ use vswitch_proto::id::ClusterId;
 use vswitch_state::shared::Shared;
 
 use super::address::{ADDRESS, MOBILITY, OwnAddress};
+use super::backup_marker::{self, MARKER};
 use super::duplicate_nodes::{STARTS, next_start};
 use super::error::ClusterError;
 use super::lifecycle::{LOG, replay_log};
@@ -52,6 +53,12 @@ pub(super) fn load_checked(config: &Config) -> Result<Option<Identity>, ClusterE
 
     let start = next_start(dir)?;
     let state = logged_state(config)?;
+    if backup_marker::is_outdated(dir, &state, identity.node) {
+        let is_only_voter = state.voters().map(|voter| voter.id).eq([identity.node]);
+        return Err(ClusterError::Damaged(explain_backup(dir, is_only_voter)));
+    }
+    backup_marker::discard(dir);
+
     let is_sole_node = state.nodes().count() == 1;
     if let Err(error) = check_authority(dir, identity.cluster) {
         // A sole node would run until its certificate expires, although `cluster init` can repair it now without any loss.
@@ -78,6 +85,31 @@ pub(super) fn load_checked(config: &Config) -> Result<Option<Identity>, ClusterE
         lock(&host.mobility).is_behind_nat = node.info.is_behind_nat;
     }
     Ok(Some(identity))
+}
+
+/// Returns the problem and the remedies for a node that was restored from an archive.
+fn explain_backup(dir: &Path, is_only_voter: bool) -> String {
+    let remedy = if is_only_voter {
+        "stop vswitchd, and run `vswitchctl cluster recover --force-new-cluster --lost`"
+    } else {
+        how_to_rejoin(dir)
+    };
+    format!(
+        "the cluster files come from a backup, so this node does not vote and its overlay networks are down: {remedy}; if you have \
+         moved the node and it has not run since the backup, delete {} and restart vswitchd instead",
+        dir.join(MARKER).display()
+    )
+}
+
+fn how_to_rejoin(dir: &Path) -> &'static str {
+    // Only voters have the CA key. A learner's host must not be given the voter token.
+    if dir.join(AUTHORITY).exists() {
+        "run `vswitchctl cluster join --token TOKEN ADDRESS` with a voter token and another node's address (after \
+         `vswitchctl node rm --force --keep-tokens` on a voter, if this node's address has changed)"
+    } else {
+        "remove this node with `vswitchctl node rm --force --keep-tokens` on a voter, and run `vswitchctl cluster join --token \
+         TOKEN ADDRESS` here"
+    }
 }
 
 /// Checks the CA key, if this node has one.
@@ -132,16 +164,14 @@ impl ClusterHandle {
                 format!("{} is {}", path.display(), if path.exists() { "damaged" } else { "missing" })
             }
             Snapshot(_) => format!("{} is damaged", config.dir.join(LOG).display()),
+            ClusterError::Damaged(message) => {
+                self.report_damage(message);
+                return Ok(());
+            }
             other => return Err(other),
         };
 
-        // Only voters have the CA key. A learner's host must not be given the voter token.
-        let rejoin = if config.dir.join(AUTHORITY).exists() {
-            "run `vswitchctl cluster join --token TOKEN ADDRESS` with a voter token and another node's address (after \
-             `vswitchctl node rm --force --keep-tokens` on a voter, if this node's address has changed)"
-        } else {
-            "remove this node with `vswitchctl node rm --force --keep-tokens` on a voter, and run `vswitchctl cluster join --token TOKEN ADDRESS` here"
-        };
+        let rejoin = how_to_rejoin(&config.dir);
         let remedy = match logged_state(config).map(|state| state.nodes().count()) {
             Ok(1) => "run `vswitchctl cluster init`, which keeps the networks".into(),
             Ok(_) => rejoin.into(),
@@ -150,12 +180,15 @@ impl ClusterHandle {
             ),
         };
 
-        let message = format!(
+        self.report_damage(format!(
             "{cause}, so this node does not vote and its overlay networks are down: {first_step}{remedy}"
-        );
+        ));
+        Ok(())
+    }
+
+    fn report_damage(&self, message: String) {
         tracing::error!("{message}");
         self.problems().set_error(Source::DamagedFile, Some(message));
-        Ok(())
     }
 
     /// Renames the cluster directory if it is damaged. This node is then in no cluster.

@@ -103,6 +103,11 @@ pub enum ClusterError {
          create a new cluster from a snapshot"
     )]
     NoAuthority,
+    #[error(
+        "the cluster files come from a backup, whose join tokens and CA may have been replaced since: use --lost instead of \
+         --keep-tokens"
+    )]
+    OutdatedTokens,
     #[error("cannot listen on {address}: {source}: {}", listen_advice(*address, source))]
     Listen { address: SocketAddr, source: std::io::Error },
     #[error("cannot start the cluster thread: {0}")]
@@ -193,7 +198,7 @@ impl ClusterError {
             Rejected(rejected) => rejected.kind(),
             NotProposed(error) => error.kind(),
             Denied(denied) => denied_kind(denied),
-            InACluster(_) | HasNetworks(_) | Unencrypted { .. } => ErrorKind::Conflict,
+            InACluster(_) | HasNetworks(_) | Unencrypted { .. } | OutdatedTokens => ErrorKind::Conflict,
             NotInACluster | NotListening | Token(_) | NoAddress => ErrorKind::Invalid,
             NoSuchNode(_) => ErrorKind::NotFound,
             Snapshot(_) => ErrorKind::Invalid,

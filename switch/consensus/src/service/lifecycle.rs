@@ -18,6 +18,7 @@ use vswitch_proto::peer::Payload;
 use vswitch_proto::stored::newest;
 
 use super::address::{self, Mobility, OwnAddress};
+use super::backup_marker::MARKER;
 use super::cluster_thread::{GroupHandle, Thread};
 use super::contacts::{self, CONTACTS, Contacts};
 use super::duplicate_nodes::{next_start, record_start};
@@ -935,7 +936,7 @@ fn remove_files(dir: &Path) -> Result<(), ClusterError> {
         }
     }
 
-    for name in [LOG, "log.journal.new", "log.recovered", "log.recovered.new"] {
+    for name in [LOG, "log.journal.new", "log.recovered", "log.recovered.new", MARKER] {
         remove(&dir.join(name))?;
     }
     Ok(())

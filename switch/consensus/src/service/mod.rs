@@ -18,7 +18,7 @@
 //!
 //! Modules in reading order: `member`, `cluster_thread`, `commit_times`, `answer`, `manage`, `reconcile_members`, `maintenance`,
 //! `expired`, `authority`, `refusals`, `duplicate_nodes`, `discovery`, `contacts`, `address`, `lifecycle`, `exposure`,
-//! `outages`, `lost_changes`, `report`, `damage`, `snapshot`, `recovery`.
+//! `outages`, `lost_changes`, `report`, `damage`, `backup_marker`, `snapshot`, `recovery`.
 #![forbid(unsafe_code)]
 
 use std::collections::BTreeSet;
@@ -54,6 +54,7 @@ use vswitch_sys::vitals::Vitals;
 mod address;
 mod answer;
 mod authority;
+mod backup_marker;
 mod cluster_thread;
 mod commit_times;
 mod contacts;

@@ -6,6 +6,7 @@ use std::path::Path;
 use vswitch_proto::id::NodeId;
 use vswitch_state::shared::Shared;
 
+use super::backup_marker::{self, MARKER};
 use super::error::ClusterError;
 use super::lifecycle::{LOG, replay_log};
 use super::lost_changes::WITNESSES;
@@ -33,6 +34,9 @@ pub fn recover(config: &Config, tokens: Tokens) -> Result<NodeId, ClusterError> 
     let mut identity = Identity::load(dir)?.ok_or(ClusterError::NotInACluster)?;
     let path = dir.join(LOG);
     let mut state = replay_log(&Store::at(&path))?;
+    if tokens == Tokens::Keep && backup_marker::is_outdated(dir, &state, identity.node) {
+        return Err(ClusterError::OutdatedTokens);
+    }
 
     let known = state.node(identity.node).map(|node| node.info.clone());
     let info = match (config.listen, known) {
@@ -76,6 +80,8 @@ pub fn recover(config: &Config, tokens: Tokens) -> Result<NodeId, ClusterError> 
         Identity { recoveries: identity.recoveries, ..renewed }.save(dir)?;
         Authority::forget_next(dir)?;
     }
+
+    remove(&dir.join(MARKER))?;
     Ok(identity.node)
 }
 
