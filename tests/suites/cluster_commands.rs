@@ -636,7 +636,12 @@ fn recovery_does_not_act_on_another_daemon_than_the_named_one() {
         output
     };
 
-    for other in ["/mnt/vswitchctl -H /run/two.sock", "VSWITCH_HOST=unix:///run/two.sock /mnt/vswitchctl"] {
+    for other in [
+        "/mnt/vswitchctl -H /run/two.sock",
+        "VSWITCH_HOST=unix:///run/two.sock /mnt/vswitchctl",
+        "VSWITCH_CONFIG=/etc/vswitch/vswitchd.toml /mnt/vswitchctl -H /run/two.sock",
+        &format!("VSWITCH_DATA_DIR={DATA_DIR} /mnt/vswitchctl -H /run/two.sock"),
+    ] {
         let refused = recover(other);
         assert_eq!(refused.code, 2, "{refused:?}");
         assert_says(only_line(&refused.stderr).unwrap(), &["/run/two.sock", "--data-dir or --config"]);
@@ -646,7 +651,7 @@ fn recovery_does_not_act_on_another_daemon_than_the_named_one() {
         "/mnt/vswitchctl",
         "/mnt/vswitchctl -H /run/one/api.sock",
         "/mnt/vswitchctl -H /tmp/run/one/api.sock",
-        &format!("VSWITCH_DATA_DIR={DATA_DIR} /mnt/vswitchctl -H /run/two.sock"),
+        "VSWITCH_CONFIG=/etc/vswitch/vswitchd.toml /mnt/vswitchctl -H /run/one/api.sock",
     ] {
         assert_eq!(recover(same).code, 0, "{same}");
     }

@@ -98,7 +98,7 @@ pub struct RecoverArguments {
     /// The other nodes are in safe hands or wiped: keep the certificate authority and the join tokens
     #[arg(long)]
     pub keep_tokens: bool,
-    /// The socket that the user has named in `vswitchctl -H`
+    /// The socket that the user has named in `vswitchctl -H`, which must be that of the configured daemon
     #[arg(long, value_name = "PATH", hide = true)]
     pub client_socket: Option<PathBuf>,
     #[command(flatten)]
@@ -106,11 +106,6 @@ pub struct RecoverArguments {
 }
 
 impl Arguments {
-    /// Returns whether a flag or a variable names the data directory or the configuration file.
-    pub fn selects_daemon(&self) -> bool {
-        self.config.is_some() || self.raw.data_dir.is_some()
-    }
-
     /// Selects the system configuration file if it exists and `--config` is not set.
     pub fn or_file_of_system(mut self) -> Arguments {
         // If the file's existence cannot be checked, select it, so that reading it reports the error.

@@ -143,19 +143,17 @@ fn recover(words: impl Iterator<Item = OsString>, commit: &str) -> ExitCode {
         );
     }
 
-    let selects_daemon = arguments.daemon.selects_daemon();
     let config = match load(arguments.daemon) {
         Ok(config) => config,
         Err(error) => return fail(&format!("{error:#}")),
     };
 
     if let Some(socket) = arguments.client_socket
-        && !selects_daemon
         && resolve_links(&socket) != resolve_links(&config.socket)
     {
         complain(format_args!(
-            "vswitchd: -H or VSWITCH_HOST names {}, but the default daemon uses {}; specify the daemon to recover with --data-dir or \
-             --config",
+            "vswitchd: -H or VSWITCH_HOST names {}, but the configured daemon uses {}; specify the daemon to recover with --data-dir \
+             or --config",
             socket.display(),
             config.socket.display()
         ));

@@ -193,8 +193,8 @@ fn recover(args: &RecoverArgs, socket: &Socket) -> Failure {
             command.arg(flag).arg(value);
         }
     }
-    // Only vswitchd knows which socket its configuration names.
-    if socket.is_named {
+    // Only vswitchd knows which socket its configuration names. A variable such as VSWITCH_CONFIG may be meant for another daemon.
+    if socket.is_named && args.config.is_none() && args.data_dir.is_none() {
         command.arg("--client-socket").arg(&socket.path);
     }
 
