@@ -526,9 +526,7 @@ impl ClusterHandle {
             return Err(self.undo_join(refusal).await?);
         }
         drop(undecided);
-
-        // A CA rotation would lock this node out until its certificate is recorded. If this fails, the maintenance task retries.
-        _ = self.member()?.update_info().await;
+        self.member()?.record_certificate().await;
 
         if self.is_behind_nat() {
             let warnings = vec![self.warn_of_nat(info.address)];

@@ -238,6 +238,17 @@ impl Member {
         }
     }
 
+    /// Records the certificate of a node that has just joined, because a CA rotation would lock it out until then. Unlike
+    /// [`Member::update_info`], this does not wait for the leader's first heartbeat. After a failure, the next maintenance run retries.
+    pub(super) async fn record_certificate(&self) {
+        // The start count is on disk if there is a transport.
+        if self.transport().is_some() {
+            _ = self
+                .propose_if_possible(SharedChange::UpdateNode { node: self.node, info: self.info() })
+                .await;
+        }
+    }
+
     pub(super) fn namesake<'a>(&self, state: &'a Shared) -> Option<&'a Node> {
         let name = self.config.info().name;
         state.nodes().find(|node| node.id != self.node && node.info.name == name)

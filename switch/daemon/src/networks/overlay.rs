@@ -54,6 +54,10 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
     };
     check_can_encrypt(&cluster.state(), &asked.command)?;
 
+    let name = asked.command.name.clone();
+    let is_encrypted_by_default =
+        leaves_encryption_open(&asked.request.options) && !leaves_encryption_open(&asked.command.options);
+
     let in_progress = unanswered.begin(asked.clone());
     let made = cluster.propose(SharedChange::CreateNetwork(asked.command), asked.id).await;
     if !made.as_ref().is_err_and(ClusterError::is_open) {
@@ -62,6 +66,10 @@ pub async fn create(control: &Control, request: NetworkCreate, id: RequestId) ->
 
     match made.map_err(cluster_failed)? {
         SharedApplied::NetworkCreated { network } => {
+            // Docker, Podman and CNI runtimes show no warnings.
+            if is_encrypted_by_default {
+                tracing::info!(%name, "the new network is encrypted, because a node has a public address");
+            }
             warnings.extend(unreachable_remotes(control, &network));
             warnings.extend(oversized_mtu(control, &network));
             Ok(Created { id: network.to_string(), warnings })

@@ -108,7 +108,8 @@ async fn node_that_missed_a_rotation_for_too_long_learns_what_to_do() {
 #[tokio::test(flavor = "multi_thread")]
 async fn certificate_that_the_former_authority_issues_anew_gets_nothing() {
     let mut hosts = cluster(3).await;
-    let former = hosts[0].member().unwrap().authority().unwrap();
+    eventually("the key", async || hosts[2].member().unwrap().authority().is_some()).await;
+    let former = hosts[2].member().unwrap().authority().unwrap();
     hosts[2].stop().await;
     hosts[0].rotate_authority().await.unwrap();
     wait_for_the_others(&hosts[0], NodeId(3)).await;

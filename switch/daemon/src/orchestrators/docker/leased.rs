@@ -165,10 +165,6 @@ pub async fn make_network(
     }
     let Some(create) = docker.planned.network(name, request) else { return Ok(None) };
     let made = in_time(until, overlay::create(&docker.control, create, random_request_id())).await;
-    // Docker's protocol has no warnings.
-    for warning in made.iter().flat_map(|created| &created.warnings) {
-        tracing::warn!(network = %name, "{warning}");
-    }
     if let Err(refusal) = made {
         let is_taken = refusal == rejected(&Rejected::NetworkNameTaken(name.clone()));
         let is_there = is_taken && arrives(docker, name, until).await;
