@@ -359,7 +359,7 @@ const LEFT_OUT: [&str; 2] = ["not provided", "none was supplied"];
 /// `vswitchctl` finds no daemon and exits with a different code, and the other programs are given `--help`.
 const READ_ARGUMENTS: &str = r#"
 cd /tmp
-export PATH=/mnt:$PATH VSWITCH_HOST=unix:///tmp/nobody VSWITCH_DATA_DIR=/tmp/nothing
+export PATH=/mnt:$PATH VSWITCH_HOST=unix:///tmp/nobody VSWITCH_SOCKET=/tmp/nobody VSWITCH_DATA_DIR=/tmp/nothing
 while IFS= read -r command; do
     message=$(eval "timeout 10 $command" 2>&1 </dev/null) || [ $? != 2 ] || printf '%s: %s\n' "$command" "$message"
 done

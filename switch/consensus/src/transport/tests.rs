@@ -11,9 +11,10 @@ use tokio::net::TcpStream;
 use tokio::time::{Instant, sleep};
 use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
-use vswitch_proto::command::Role;
+use vswitch_proto::command::{NodeInfo, Role};
 use vswitch_proto::id::{ClusterId, RequestId};
 use vswitch_proto::stored::{Levels, NEWEST, OLDEST};
+use vswitch_state::shared::testing::{self, Fleet};
 
 use super::tls::Clock;
 use super::wire::{
@@ -52,6 +53,7 @@ pub(crate) struct Echo {
     refusals: StdMutex<Vec<Refusal>>,
     pub(crate) removed: StdMutex<Vec<NodeId>>,
     is_slow: AtomicBool,
+    state: StdMutex<Arc<Shared>>,
 }
 
 impl Handler for Echo {
@@ -60,7 +62,7 @@ impl Handler for Echo {
     }
 
     fn cluster_state(&self) -> Arc<Shared> {
-        Arc::default()
+        self.state.lock().unwrap().clone()
     }
 
     fn is_learner(&self) -> bool {
@@ -226,6 +228,11 @@ async fn rotated_authority_is_trusted_by_nodes_with_the_former_one() {
     let behind = host(identity(&former, 2)).await;
     a.transport.set_addresses(HashMap::from([(NodeId(2), behind.address)]));
     behind.transport.set_addresses(HashMap::from([(NodeId(1), a.address)]));
+
+    let mut fleet = Fleet::new(1);
+    let certificate = Some(behind.credentials.identity.issued.digest());
+    fleet.add(NodeInfo { certificate, ..testing::info(2) }, Role::Learner).unwrap();
+    *a.echo.state.lock().unwrap() = Arc::new(fleet.shared);
     assert!(a.transport.call(NodeId(2), digest(1), LONG).await.is_ok());
     assert!(behind.transport.call(NodeId(1), digest(1), LONG).await.is_ok());
 
