@@ -64,7 +64,7 @@ pub fn join(voter: &Lab, learner: &Lab) {
 
 /// Removes the second machine from the cluster, and waits until it has noticed.
 pub fn remove(voter: &Lab, learner: &Lab) {
-    voter.ok_again(&["node", "rm", "--force", "host1"]);
+    voter.ok_again(&["node", "rm", "--force", "--keep-tokens", "host1"]);
     let status = || learner.http("GET", "/v1/cluster?stale=true", "").parsed::<ClusterStatus>();
     wait_until("the node is fenced", status, |status| status.membership == Membership::Fenced);
 }
