@@ -40,8 +40,8 @@ pub(super) async fn run(member: Arc<Member>) {
             continue;
         }
         let outcome = async {
-            member.update_authority_key().await?;
             member.update_trust()?;
+            member.update_authority_key().await?;
             member.renew_certificate().await?;
             member.update_info().await?;
             member.report_authority().await
@@ -62,12 +62,16 @@ impl Member {
         let Some(role) = state.node(self.node).map(|node| node.role) else { return Ok(()) };
         let Some(authorities) = state.authorities() else { return Ok(()) };
 
+        // Until `update_trust` has closed them, connections may belong to somebody who has only the previous key. With the new key,
+        // this node would answer their requests for it and for certificates.
+        let has_reconnected = self.identity().trusted.first() == Some(&authorities.current);
+
         match (role, self.present_authority()) {
             (Role::Learner, _) if self.authority().is_some() || Authority::is_stored(&self.config.dir) => {
                 Authority::forget(&self.config.dir)?;
                 self.set_authority(None);
             }
-            (Role::Voter, None) => {
+            (Role::Voter, None) if has_reconnected => {
                 // If the file is damaged, another voter has the key.
                 let aside = Authority::load_next(&self.config.dir).ok().flatten();
                 let aside = aside.filter(|next| next.certificate() == authorities.current);
@@ -82,7 +86,7 @@ impl Member {
                     self.set_authority(Some(authority));
                 }
             }
-            (Role::Learner, _) | (Role::Voter, Some(_)) => {}
+            (Role::Learner | Role::Voter, _) => {}
         }
         Ok(())
     }
