@@ -359,3 +359,19 @@ fn a_node_that_is_moved_with_an_archive_resumes_without_the_marker() {
     cluster.wait_until_settled();
     assert_eq!(cluster.status(1).node, node);
 }
+
+#[test]
+fn a_marker_from_an_earlier_cluster_is_ignored() {
+    let mut cluster = Cluster::joined(1);
+    cluster.labs.push(daemon(cluster.plug(1), 1, &[]));
+    cluster.labs[1].ok(&["cluster", "init"]);
+    save_all(&cluster.labs[1]);
+    cluster.join(1);
+    cluster.wait_until_settled();
+
+    // A version that does not know the marker leaves it in place. The start count is the same in both clusters.
+    assert_eq!(cluster.labs[1].term(), 0);
+    cluster.labs[1].sh(&format!("tar -xzf {ARCHIVE} -C /tmp vswitch/cluster/from-backup"));
+    cluster.labs[1].start();
+    cluster.wait_until_settled();
+}
