@@ -94,6 +94,17 @@ fn a_stolen_voter_is_locked_out_although_another_node_is_off() {
 }
 
 #[test]
+fn a_lock_out_warns_of_a_voter_that_is_off() {
+    let mut cluster = with_learner(3);
+    assert_eq!(cluster.labs[2].term(), 0);
+
+    let said = lock_out(&cluster.labs[0], "host3");
+    assert_eq!(said.code, 0, "{said:?}");
+    assert_says(&said.stderr, &["voter host2 has missed the rotation", "cluster ca rotate --finish"]);
+    assert!(!said.stderr.contains("another version"), "{said:?}");
+}
+
+#[test]
 fn a_stolen_learner_is_locked_out_while_it_runs() {
     let cluster = with_learner(1);
     let [voter, stolen] = &cluster.labs[..] else { panic!("there are two") };

@@ -3,6 +3,7 @@
 use std::cell::Cell;
 
 use vswitch_proto::api::{AuthorityRotation, ClusterStatus, Network, Node};
+use vswitch_proto::command::Role;
 use vswitch_proto::command::options::OptionValues;
 use vswitch_proto::id::Name;
 
@@ -17,6 +18,9 @@ const UNDECIDED: &str = "a removed machine could join again with its token: add 
 
 const FORMER_VOTER: &str = "a former voter may have kept the cluster's CA key, with which it can pose as any node in encrypted \
     networks: run `vswitchctl cluster ca rotate`";
+
+const FINISH: &str = "if a lost machine was ever a voter, run `vswitchctl cluster ca rotate --finish`, after which the nodes \
+    that are off must join again";
 
 pub async fn remove(client: &Client, args: RemoveArgs) -> Result<u8, Failure> {
     let names = args.nodes.nodes;
@@ -37,7 +41,10 @@ async fn remove_each(client: &Client, names: Vec<String>, force: bool) -> Result
 
 /// Removes nodes, and then replaces the CA. In the other order, the nodes would get new certificates too.
 async fn lock_out(client: &Client, names: Vec<String>) -> Result<u8, Failure> {
-    let is_rotating = check_can_rotate(client, &names).await?;
+    let mut nodes: Vec<Node> = client.fetch(Call::get(&["nodes"])).await?;
+    let is_rotating = check_can_rotate(client, &nodes, &names).await?;
+    let lost: Vec<_> = names.iter().filter_map(|name| find(&nodes, name)).map(|node| node.id).collect();
+    nodes.retain(|node| !lost.contains(&node.id));
 
     let code = remove_each(client, names, true).await?;
     if code != 0 {
@@ -54,14 +61,34 @@ async fn lock_out(client: &Client, names: Vec<String>) -> Result<u8, Failure> {
         Failure::new(failure.code(), message)
     })?;
     print(rotation_text(&rotation))?;
+    warn_of_old_key(&nodes, &rotation);
     Ok(0)
+}
+
+/// Warns of the nodes that still accept new certificates from the previous CA, and could give their holder the new key.
+fn warn_of_old_key(nodes: &[Node], rotation: &AuthorityRotation) {
+    for node in nodes {
+        let reason = if node.version != env!("CARGO_PKG_VERSION") {
+            format!(
+                "node {} runs another version ({}), which may trust the old CA key",
+                node.name, node.version
+            )
+        } else if node.role == Role::Voter && rotation.waiting.contains(&node.name) {
+            format!(
+                "voter {} has missed the rotation, and still trusts the old CA key when it returns",
+                node.name
+            )
+        } else {
+            continue;
+        };
+        warn(format_args!("{reason}: {FINISH}"));
+    }
 }
 
 /// Checks that this node can replace the CA once the nodes with these names or IDs are removed. Returns whether an earlier rotation
 /// is under way, which then waits for no other node.
-async fn check_can_rotate(client: &Client, names: &[String]) -> Result<bool, Failure> {
-    let nodes: Vec<Node> = client.fetch(Call::get(&["nodes"])).await?;
-    let lost: Vec<&Node> = names.iter().filter_map(|name| find(&nodes, name)).collect();
+async fn check_can_rotate(client: &Client, nodes: &[Node], names: &[String]) -> Result<bool, Failure> {
+    let lost: Vec<&Node> = names.iter().filter_map(|name| find(nodes, name)).collect();
     if let Some(own) = lost.iter().find(|node| node.is_self) {
         let message = format!(
             "{} is this node, which cannot lock itself out: run the command on another voter",
