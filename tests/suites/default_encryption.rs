@@ -3,10 +3,12 @@
 use vswitch_proto::api::Membership;
 use vswitch_tests::ctl::{assert_says, only_line};
 use vswitch_tests::endpoint::Endpoint;
+use vswitch_tests::lab::DATA_DIR;
 use vswitch_tests::nat::Router;
 use vswitch_tests::packet::{Packet, holds};
 use vswitch_tests::process::Output;
 use vswitch_tests::ssh::Ssh;
+use vswitch_tests::wait::wait_until;
 use vswitch_tests::{Cluster, Host, Lab};
 
 use crate::encryption::{MARKER, deliver};
@@ -133,6 +135,10 @@ fn the_first_public_node_joins_only_if_no_network_is_exposed_by_default() {
 
     add_machine(&mut cluster, &["--require-encryption"]);
     join(&cluster, 3, &["10.8.0.1", "--advertise-addr=203.0.113.4"]).succeeded("the join without VXLAN");
+    let doctor = || cluster.labs[0].ctl(&["doctor"]).stdout;
+    wait_until("doctor sees that there is no tunnel", doctor, |report| {
+        !report.contains("cross the internet")
+    });
     cluster.labs[3].ok_again(&["cluster", "leave"]);
 
     join(&cluster, 1, &["10.8.0.1", "--advertise-addr=203.0.113.2", "--allow-unencrypted"])
@@ -155,6 +161,70 @@ fn a_founder_that_became_public_exposes_its_networks_only_to_nodes_that_agree() 
     cluster.labs.push(Lab::with(router.add_host(10), &["--node-name=home"]));
     let joined = join(&cluster, 2, &["203.0.113.1"]);
     assert!(joined.code == 0 && joined.stderr.contains("behind NAT"), "{joined:?}");
+}
+
+#[test]
+fn a_public_node_counts_although_its_firewall_makes_it_a_node_behind_nat() {
+    let cluster = founded_at("10.8.0.1", 2);
+    let [founder, public] = &cluster.labs[..] else { panic!("there are two") };
+    founder.sh("ip address del 203.0.113.1/24 dev u0; ip route add 203.0.113.0/24 dev u0");
+    public.sh("ip address del 10.8.0.2/24 dev u0; ip route add 10.8.0.0/24 dev u0
+         nft 'table ip closed { chain in { type filter hook input priority 0; iifname u0 tcp dport 7946 drop;
+             iifname u0 udp dport 7946 drop; }; }'");
+    create(founder, "blue", &[]).succeeded("the default network");
+    assert_says(&join(&cluster, 1, &["10.8.0.1"]).stderr, &["203.0.113.2 is a public", ": blue: "]);
+
+    assert_says(&join(&cluster, 1, &["10.8.0.1", "--allow-unencrypted"]).stderr, &["behind NAT"]);
+    create(founder, "red", &[]).succeeded("the new network");
+    assert_eq!(encrypted_option(founder, "red").as_deref(), Some("true"));
+}
+
+#[test]
+fn a_node_with_damaged_files_does_not_skip_the_check() {
+    let mut cluster = founded_at("10.8.0.1", 2);
+    create(&cluster.labs[0], "blue", &[]).succeeded("the default network");
+    cluster.labs[1].ok(&["cluster", "init", "--advertise-addr=10.8.0.2"]);
+    assert_eq!(cluster.labs[1].term(), 0);
+    cluster.labs[1].sh(&format!("rm {DATA_DIR}/cluster/identity"));
+    cluster.labs[1].start();
+
+    let refused = join(&cluster, 1, &["10.8.0.1", "--advertise-addr=203.0.113.2"]);
+    assert_says(&refused.stderr, &["203.0.113.2 is a public", "--allow-unencrypted"]);
+    cluster.labs[1].sh(&format!("ls {DATA_DIR}/cluster.damaged-*/log.journal"));
+}
+
+#[test]
+fn an_automatic_join_needs_the_setting_and_doctor_names_the_exposed_networks() {
+    let mut cluster = founded_at("10.8.0.1", 1);
+    create(&cluster.labs[0], "blue", &[]).succeeded("the default network");
+    create(&cluster.labs[0], "chosen", &["-o", "encrypted=false"]).succeeded("the unencrypted network");
+    cluster.labs[0].ok(&["cluster", "init", "--advertise-addr=203.0.113.1"]);
+    let token = cluster.labs[0].ok(&["cluster", "token", "show", "-q", "--role=learner"]);
+
+    let mut start = |setting: &str, log: &str| {
+        let host = cluster.plug(cluster.labs.len());
+        let number = cluster.labs.len() + 1;
+        host.sh(&format!(
+            "ip address add 203.0.113.{number}/24 dev u0; umask 077; echo {} >/tmp/token",
+            token.trim()
+        ));
+        let name = format!("--node-name=auto{number}");
+        let lab = Lab::with(
+            host,
+            &[&name, "--cluster-store=raft://203.0.113.1", "--join-token-file=/tmp/token", setting],
+        );
+        lab.wait_for_log(log);
+        cluster.labs.push(lab);
+        cluster.labs[0].ctl(&["doctor"]).stdout
+    };
+
+    let alone = start("--allow-unencrypted=false", "set allow-unencrypted for vswitchd");
+    assert!(!alone.contains("cross the internet"), "{alone}");
+
+    start("--allow-unencrypted", "this node has joined the cluster");
+    let doctor = || cluster.labs[0].ctl(&["doctor"]).stdout;
+    let report = wait_until("doctor warns", doctor, |report| report.contains("cross the internet"));
+    assert_says(&report, &["public address 203.0.113.1", ": blue: ", "-o encrypted"]);
 }
 
 #[test]

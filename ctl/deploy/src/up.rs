@@ -124,10 +124,11 @@ async fn encrypt_if_public(
     reconfigure: bool,
 ) -> Result<(), Failure> {
     let nodes: Vec<api::Node> = client.fetch(Call::get(&["nodes"])).await?;
-    let Some(public) = nodes.iter().find(|node| !node.is_behind_nat && is_public(node.vtep)) else {
+    let endpoint = |node: &api::Node| if node.is_behind_nat { node.address.ip() } else { node.vtep };
+    let Some(public) = nodes.iter().find(|node| is_public(endpoint(node))) else {
         return Ok(());
     };
-    let cause = format!("host {} has the public address {}", public.name, public.vtep);
+    let cause = format!("host {} has the public address {}", public.name, endpoint(public));
 
     let kept: Vec<api::Network> =
         if reconfigure { Vec::new() } else { client.fetch(Call::get(&["networks"])).await? };

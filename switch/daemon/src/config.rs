@@ -175,6 +175,9 @@ struct Raw {
     /// File with the join token for --cluster-store
     #[arg(long, value_name = "FILE", env = "VSWITCH_JOIN_TOKEN_FILE")]
     join_token_file: Option<PathBuf>,
+    /// Join --cluster-store even if unencrypted overlay networks would then reach a public address
+    #[arg(long, env = "VSWITCH_ALLOW_UNENCRYPTED", num_args = 0..=1, default_missing_value = "true", value_parser = BoolishValueParser::new())]
+    allow_unencrypted: Option<bool>,
     /// Number of worker threads that forward frames, 1 to 64 [default: half the CPUs, at most 4]
     #[arg(long, value_name = "N", env = "VSWITCH_WORKERS")]
     workers: Option<u32>,
@@ -580,7 +583,7 @@ impl Raw {
             pin_cpus, poll_us, mtu, default_address_pool, bip, egress_deny, fdb_ageing_s,
             fdb_capacity, storm_limit, no_tso, no_uso, docker_plugin, docker_host, docker_grace_s,
             no_udp_gso, no_udp_gro, no_coalesce, metrics_listen, log_format, log_level, no_cluster_ports,
-            no_dns_proxy
+            no_dns_proxy, allow_unencrypted
         }
     }
 }

@@ -53,7 +53,8 @@ pub enum ClusterError {
     HasNetworks(Vec<Name>),
     #[error(
         "{address} is a public address, so the unencrypted traffic of these overlay networks could cross the internet: {}: \
-         recreate them with -o encrypted, set require-encryption for this node's vswitchd, or join with --allow-unencrypted",
+         recreate them with -o encrypted, set require-encryption for this node's vswitchd, or join with --allow-unencrypted \
+         (for an automatic join, set allow-unencrypted for vswitchd)",
         list(.networks)
     )]
     Unencrypted { address: IpAddr, networks: Vec<Name> },

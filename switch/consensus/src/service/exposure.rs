@@ -8,7 +8,7 @@ use std::sync::atomic::Ordering;
 
 use vswitch_proto::command::options::leaves_encryption_open;
 use vswitch_proto::id::NodeId;
-use vswitch_state::shared::Shared;
+use vswitch_state::shared::{Node, Shared};
 
 use super::ClusterHandle;
 use super::error::ClusterError;
@@ -32,22 +32,22 @@ impl Drop for UndecidedJoin<'_> {
 
 /// Fails if the node `joiner` gives the cluster its first VXLAN tunnel with a public end, and a network has not chosen VXLAN.
 pub(super) fn check(state: &Shared, joiner: NodeId) -> Result<(), ClusterError> {
-    let Some(public) = state.public_nodes().find(|node| node.id <= joiner) else { return Ok(()) };
-    if state.node(joiner).is_none_or(|node| node.info.is_behind_nat) {
-        return Ok(());
-    }
+    let Some(own) = state.node(joiner) else { return Ok(()) };
 
     // Nodes that join at the same time must not take each other for earlier members.
-    let earlier = state.nodes().filter(|node| node.id < joiner && !node.info.is_behind_nat).count();
-    let had_public_tunnel = public.id < joiner && earlier > 1;
-    if had_public_tunnel {
+    let peers = state.nodes().filter(|node| node.id < joiner && !node.info.is_behind_nat);
+    let public_peer = peers.clone().find_map(Node::public_endpoint);
+    let had_public_tunnel = public_peer.is_some() && peers.count() > 1;
+    let is_behind_router = own.info.is_behind_nat && own.public_endpoint().is_none();
+    if had_public_tunnel || is_behind_router {
         return Ok(());
     }
+    let Some(address) = public_peer.or(own.public_endpoint()) else { return Ok(()) };
 
     let exposed = state.networks().filter(|network| leaves_encryption_open(network.options.text()));
     let networks: Vec<_> = exposed.map(|network| network.name.clone()).collect();
     if networks.is_empty() {
         return Ok(());
     }
-    Err(ClusterError::Unencrypted { address: public.info.vtep, networks })
+    Err(ClusterError::Unencrypted { address, networks })
 }

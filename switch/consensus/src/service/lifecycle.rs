@@ -504,10 +504,8 @@ impl ClusterHandle {
         let info = config.info_at(own.advertised());
         let (joined, reached_at, join_attempt) = self.request_admission(request, &token, &info).await?;
         check_joined(&joined, &token)?;
-        // A node with damaged files was a member until now, so it adds no tunnel.
-        let may_expose = request.allow_unencrypted || self.damage().is_some();
         self.remove_member().await?;
-        let undecided = (!may_expose).then(|| UndecidedJoin::begin(self));
+        let undecided = (!request.allow_unencrypted).then(|| UndecidedJoin::begin(self));
 
         let contacts = Contacts::after_join(request, &joined, reached_at);
         let Joined { cluster, recoveries, node, issued, authority, cross, trusted, nodes } = joined;
@@ -522,7 +520,9 @@ impl ClusterHandle {
         if let Err(error) = self.wait_for_state(&nodes).await {
             return Err(self.withdraw(&nodes, error).await?);
         }
-        if !may_expose && let Err(refusal) = exposure::check(&self.state(), node) {
+        if !request.allow_unencrypted
+            && let Err(refusal) = exposure::check(&self.state(), node)
+        {
             return Err(self.undo_join(refusal).await?);
         }
         drop(undecided);

@@ -12,6 +12,7 @@ use vswitch_consensus::service::OwnAddress;
 use vswitch_netlink::{self as netlink, NetlinkError, StableAddress};
 use vswitch_proto::address::{HostPort, NODE_PORT, is_public};
 use vswitch_proto::api::{Error, ErrorKind};
+use vswitch_state::shared::Node;
 use vswitch_sys::netns::NetNs;
 
 use crate::control::Control;
@@ -44,8 +45,8 @@ pub async fn for_new_cluster(
 /// Returns a public address that is the tunnel endpoint of a node, if there is one. If this node has no address yet, any address
 /// that `cluster init` would choose or offer counts.
 pub async fn public_endpoint(daemon: &Daemon) -> Result<Option<IpAddr>, Error> {
-    if let Some(node) = daemon.cluster.state().public_nodes().next() {
-        return Ok(Some(node.info.vtep));
+    if let Some(address) = daemon.cluster.state().nodes().find_map(Node::public_endpoint) {
+        return Ok(Some(address));
     }
     if daemon.cluster.is_behind_nat() {
         return Ok(None);

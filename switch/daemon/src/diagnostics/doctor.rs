@@ -26,7 +26,7 @@ use crate::read::faults::{self, Fault, FaultKind};
 use crate::read::locations::Locations;
 use crate::read::{switch, vm};
 use crate::shared::{Daemon, error, random_bytes};
-use findings::{NodeProbes, from_probes, vxlan_severity};
+use findings::{NodeProbes, exposure, from_probes, vxlan_severity};
 use vswitch_datapath::forward::DropReason;
 use vswitch_datapath::frame::summary::Summary;
 use vswitch_dataplane::drop_samples::{DropPlace, DropSample};
@@ -106,6 +106,7 @@ pub async fn doctor(control: &Control, all_paths: bool) -> Result<Diagnosis, Err
     let probed = probe_cluster(control, run_id, Scope::All, query::others(daemon), all_paths);
     let (health, (mut all, results)) = tokio::join!(of_cluster(daemon), probed);
     all.findings.extend(from_probes(&results, vxlan_severity(&daemon.cluster.state())));
+    all.findings.extend(exposure(&daemon.cluster.state(), &results));
 
     let mut known = health.findings;
     for node in health.nodes {

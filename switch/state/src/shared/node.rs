@@ -41,6 +41,13 @@ impl Node {
         if is_known { Some(self.info.vtep) } else { None }
     }
 
+    /// Returns the node's tunnel endpoint if it is a public address. For a node behind NAT, its own address counts: the cause may
+    /// be a firewall, and the node starts to use VXLAN when that is opened.
+    pub fn public_endpoint(&self) -> Option<IpAddr> {
+        let endpoint = if self.info.is_behind_nat { self.info.address.ip() } else { self.info.vtep };
+        is_public(endpoint).then_some(endpoint)
+    }
+
     /// Returns the node's cluster address, unless it is unknown.
     pub fn known_address(&self) -> Option<SocketAddr> {
         let is_known = self.info.address.ip() != self.placeholder();
@@ -74,11 +81,6 @@ impl Shared {
 
     pub fn voters(&self) -> impl Iterator<Item = &Node> + Clone {
         self.nodes().filter(|node| node.role == Role::Voter)
-    }
-
-    /// Returns the nodes whose tunnel endpoint is a public address. That of a node behind NAT is a placeholder, which is private.
-    pub fn public_nodes(&self) -> impl Iterator<Item = &Node> {
-        self.nodes().filter(|node| is_public(node.info.vtep))
     }
 
     /// Returns the nodes that relay between any two others: the voters and, if those are few, the oldest learners that are not behind

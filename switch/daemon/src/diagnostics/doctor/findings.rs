@@ -7,16 +7,17 @@ use std::net::IpAddr;
 
 use nix::errno::Errno;
 use vswitch_proto::api::{Finding, Severity};
+use vswitch_proto::command::options::leaves_encryption_open;
 use vswitch_proto::id::{Name, NodeId};
 use vswitch_proto::wire::encapsulation::Encapsulation;
-use vswitch_state::shared::Shared;
+use vswitch_state::shared::{Node, Shared};
 
 use crate::host::underlay_probe::{Arrived, Sent, Underlay};
 
 /// Minimum value that `--underlay-mtu` accepts, which is the minimum MTU of IPv6.
 const UNDERLAY_MTU_MIN: u32 = 1280;
 
-/// Maximum number of node-to-node paths that one finding lists.
+/// Maximum number of node-to-node paths or networks that one finding lists.
 const NAMED_MAX: usize = 6;
 
 /// A node and its probe results.
@@ -41,6 +42,31 @@ struct Path<'a> {
 pub fn vxlan_severity(shared: &Shared) -> Severity {
     let has_vxlan = shared.networks().any(|network| network.encapsulation() == Some(Encapsulation::Vxlan));
     if shared.has_encrypted_network() && !has_vxlan { Severity::Warning } else { Severity::Error }
+}
+
+/// Returns a warning if networks that have not chosen VXLAN use it on a tunnel with a public end. A join is refused for this reason,
+/// but addresses, firewalls and `--require-encryption` can change later.
+pub fn exposure(shared: &Shared, nodes: &[NodeProbes]) -> Option<Finding> {
+    let has_no_socket = |id| nodes.iter().any(|node| node.node == id && node.underlay.vtep.is_none());
+    let ends = shared.nodes().filter(|node| !node.info.is_behind_nat && !has_no_socket(node.id));
+    let address = ends.clone().find_map(Node::public_endpoint)?;
+
+    let exposed = shared.networks().filter(|network| leaves_encryption_open(network.options.text()));
+    let mut names: Vec<&str> = exposed.map(|network| network.name.as_str()).collect();
+    if ends.count() < 2 || names.is_empty() {
+        return None;
+    }
+
+    if names.len() > NAMED_MAX {
+        names.truncate(NAMED_MAX);
+        names.push("...");
+    }
+    let message = format!(
+        "a node has the public address {address}, so the unencrypted traffic of these overlay networks can cross the internet: {}: \
+         recreate them with -o encrypted, or with -o encrypted=false if you trust the path between the hosts",
+        names.join(", ")
+    );
+    Some(Finding { node: None, severity: Severity::Warning, message })
 }
 
 /// Derives findings from the probe results. Paths with the same fault are combined into one finding. `severity` applies to the faults
