@@ -62,9 +62,10 @@ pub const PROBE_FABRIC: &[&str] = &["python3", "-c", include_str!("foreign_names
 /// Output of [`PROBE_FABRIC`] if the kernel refuses both attempts.
 pub const REFUSED: &str = "read: EACCES, change: EPERM\n";
 
-/// Checks that a container has a veth interface, and that it has no power over the namespace at the other end.
+/// Checks that a container has a veth interface, and that it has no power over the namespaces at the other ends.
 pub fn assert_fabric_is_refused(host: &Host, container: &str) {
-    assert_eq!(host.exec_ok(container, PROBE_FABRIC), REFUSED, "{container}");
+    let output = host.exec_ok(container, PROBE_FABRIC);
+    assert_eq!(output, REFUSED.repeat(output.lines().count().max(1)), "{container}");
 }
 
 /// Whether this test run uses rootless daemons.
