@@ -293,7 +293,7 @@ fn a_single_host_is_restored_with_its_overlay_networks() {
 
     cluster.labs[0].run_idle("web", &["--net=shared"]);
     assert_eq!(cluster.token(), token);
-    assert!(!cluster.labs[0].path(&marker()).exists());
+    assert!(!cluster.labs[0].path(marker()).exists());
 }
 
 #[test]
@@ -337,7 +337,7 @@ fn a_voter_that_is_restored_from_an_archive_joins_again() {
 
     cluster.join(2);
     cluster.wait_until_settled();
-    assert!(!cluster.labs[2].path(&marker()).exists());
+    assert!(!cluster.labs[2].path(marker()).exists());
 }
 
 #[test]

@@ -25,8 +25,7 @@ fn up(lab: &Lab, path: &str) -> String {
     let up = lab.ctl(&["lab", "up", "--strict", &format!("/tmp/{path}")]);
 
     // A node may publish a port, and a busy machine may make a command slow.
-    let stderr = &up.stderr;
-    let stderr = without_warning(&stderr, "waiting for a command in node");
+    let stderr = without_warning(&up.stderr, "waiting for a command in node");
     assert_eq!((up.code, stderr.as_str()), (0, ""), "{up:?}");
     up.stdout
 }

@@ -147,7 +147,7 @@ fn other_directories_are_absent_and_nothing_of_the_host_is_writable() {
         assert_eq!(run(&lab, root, write), "/tmp\n/run\n");
         assert_eq!(run(&lab, &[root, &["--read-only"]].concat(), write), "");
     }
-    assert_eq!(run(&lab, &["--rootfs=/"], &format!("ls -A {} 2>/dev/null || true", DATA_DIR)), "");
+    assert_eq!(run(&lab, &["--rootfs=/"], &format!("ls -A {DATA_DIR} 2>/dev/null || true")), "");
 }
 
 #[test]

@@ -109,12 +109,7 @@ fn containers_of_a_users_docker_are_in_networks_of_the_cluster() {
         Ok(())
     });
 
-    // RootlessKit replaces the files in /etc with links into another mount.
-    let use_etc = "awk 'BEGIN { print 1 }'; id -un; head -n 1 /etc/ssl/certs/ca-certificates.crt";
-    for root in [&[][..], &["--rootfs=/"]] {
-        let output = user.ok(&[&["run", "--rm", "--user=nobody"], root, &["sh", "-ec", use_etc]].concat());
-        assert_eq!(output, "1\nnobody\n-----BEGIN CERTIFICATE-----\n");
-    }
+    files_in_etc_are_readable(&user);
 
     // Labs can use images from this Docker Engine.
     let file = user.home("own.clab.yml");
@@ -147,4 +142,13 @@ fn ports_veth_gives_the_fast_path(user: &User<'_>) {
     run(&["-d", "--name=fast", "busybox", "sleep", "100000"]);
     user.waits_for_fast_ports(1);
     run(&["--rm", "busybox", "ping", "-c", "1", "-W", "30", "fast"]);
+}
+
+/// RootlessKit replaces the files in /etc with links into another mount.
+fn files_in_etc_are_readable(user: &User<'_>) {
+    let use_etc = "awk 'BEGIN { print 1 }'; id -un; head -n 1 /etc/ssl/certs/ca-certificates.crt";
+    for root in [&[][..], &["--rootfs=/"]] {
+        let output = user.ok(&[&["run", "--rm", "--user=nobody"], root, &["sh", "-ec", use_etc]].concat());
+        assert_eq!(output, "1\nnobody\n-----BEGIN CERTIFICATE-----\n");
+    }
 }
