@@ -2,12 +2,14 @@
 
 use std::fs;
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream, UdpSocket};
+use std::path::Path;
 use std::thread::sleep;
 use std::time::{Duration, Instant};
 
 use anyhow::ensure;
 use rustix::net::sockopt::{self, Ipv4PathMtuDiscovery, Ipv6PathMtuDiscovery};
 use vswitch_tests::cluster::{address, address_v6, daemon};
+use vswitch_tests::ctl::assert_says;
 use vswitch_tests::endpoint::Endpoint;
 use vswitch_tests::internet::Conditions;
 use vswitch_tests::lan::netns;
@@ -144,6 +146,42 @@ fn running_containers_keep_ipv6_while_the_route_is_too_small_for_it() {
     }
 }
 
+/// Runs `ip` in a network namespace, and returns its output.
+fn run_ip(netns: &Path, arguments: &str) -> String {
+    let run = || std::process::Command::new("ip").args(arguments.split(' ')).output();
+    let output = inside(netns, run).unwrap();
+    assert!(output.status.success(), "{output:?}");
+    String::from_utf8(output.stdout).unwrap()
+}
+
+#[test]
+fn a_small_mtu_spares_routes_that_expire_or_have_a_nexthop_object() {
+    let mut cluster = Cluster::joined(2);
+    cluster.labs[0].ok(&["network", "create", "-d", "overlay", "-o", "encrypted=false", "--ipv6", "net"]);
+    cluster.wait_until_equal();
+    cluster.labs[0].run_idle("c", &["--net=bridge", "--net=net"]);
+    cluster.labs[0].sh("ip link set u0 mtu 1280");
+    assert_eq!(cluster.labs[0].term(), 0);
+    cluster.labs[0].start();
+    cluster.wait_until_settled();
+
+    let lab = &cluster.labs[0];
+    let netns = lab.netns("c");
+    let ip = |arguments: &str| run_ip(&netns, arguments);
+    wait_until("the routes have the MTU", || ip("route"), |routes| routes.contains("mtu 1230"));
+    ip("nexthop add id 5 dev eth1");
+    ip("route add 192.0.2.0/24 nhid 5");
+    ip("route add 198.51.100.0/24 dev eth1");
+    ip("route add 2001:db8::/64 dev eth1 expires 5000");
+
+    lab.ok(&["network", "disconnect", "bridge", "c"]);
+    lab.ok(&["network", "connect", "bridge", "c"]);
+    assert_says(&ip("route show 192.0.2.0/24"), &["nhid 5"]);
+    assert_says(&ip("route show 198.51.100.0/24"), &["mtu 1230"]);
+    assert_says(&ip("-6 route show 2001:db8::/64"), &["expires"]);
+    assert!(!lab.log().contains("cannot change the MTU"));
+}
+
 #[test]
 fn downloads_work_if_only_the_receiver_has_a_small_route() {
     let mut cluster = Cluster::joined(2);
@@ -154,12 +192,7 @@ fn downloads_work_if_only_the_receiver_has_a_small_route() {
     }
 
     let netns = cluster.labs[0].netns("near");
-    let ip = |arguments: &str| {
-        let run = || std::process::Command::new("ip").args(arguments.split(' ')).output();
-        let output = inside(&netns, run).unwrap();
-        assert!(output.status.success(), "{output:?}");
-        String::from_utf8(output.stdout).unwrap()
-    };
+    let ip = |arguments: &str| run_ip(&netns, arguments);
     let routes = || ip("-4 route") + &ip("-6 route");
     ip("route add 192.0.2.0/24 dev eth0 mtu 1000");
     let before = routes();

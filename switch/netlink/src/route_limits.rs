@@ -6,17 +6,21 @@ use netlink_packet_route::AddressFamily;
 use netlink_packet_route::route::{
     RouteAttribute, RouteFlags, RouteMessage, RouteMetric, RouteProtocol, RouteType,
 };
+use rtnetlink::packet_core::Nla;
 use vswitch_sys::netns::NetNs;
 
 use super::{
-    Link, NetlinkError, destination_of, interface_of, is_special, list_all_routes, metric_of, request, visit,
+    Link, NetlinkError, destination_of, interface_of, is_special, list_all_routes, metric_of, visit,
 };
 
 /// Length of the IPv6 and TCP headers without options, in bytes.
 const IPV6_TCP_HEADER_BYTES: u32 = 60;
 
+/// The attribute of a route that uses a nexthop object, from `linux/rtnetlink.h`.
+const RTA_NH_ID: u16 = 30;
+
 /// Replaces the limit `old_mtu` on an interface's routes with `new_mtu`. `None` stands for no limit. A route with any other limit keeps
-/// it, because the user has set it.
+/// it, because the user has set it. If the kernel refuses to change a route, that is logged.
 pub fn limit_routes(
     ns: &NetNs,
     link: &Link,
@@ -29,20 +33,27 @@ pub fn limit_routes(
 
         for route in own.filter(|route| can_replace(route, &routes)) {
             let Some(limited) = with_limit(route, old_mtu, new_mtu) else { continue };
-            let replaced = handle.route().add(limited).replace().execute().await;
-            replaced.map_err(request(|| format!("changing the MTU of a route through {}", link.name)))?;
+            if let Err(error) = handle.route().add(limited).replace().execute().await {
+                let destination = destination_of(route);
+                tracing::warn!(interface = link.name, ?destination, %error, "cannot change the MTU of a route");
+            }
         }
         Ok(())
     })
 }
 
 /// Returns whether a route can be replaced without side effects. The kernel replaces the first route with the same destination and
-/// metric, whatever its interface. A replaced route from a router advertisement would never expire.
+/// metric, whatever its interface. A replaced route would never expire, and a route with a nexthop object belongs to a routing daemon.
 fn can_replace(route: &RouteMessage, all: &[RouteMessage]) -> bool {
     if route.header.kind != RouteType::Unicast || route.header.protocol == RouteProtocol::Ra {
         return false;
     }
     if destination_of(route).is_some_and(|destination| is_special(&destination)) {
+        return false;
+    }
+
+    let expires = attribute!(route, RouteAttribute::CacheInfo).is_some_and(|info| info.expires != 0);
+    if expires || route.attributes.iter().any(|attribute| attribute.kind() == RTA_NH_ID) {
         return false;
     }
 

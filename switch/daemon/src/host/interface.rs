@@ -244,7 +244,7 @@ pub fn update(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) {
         }
 
         if keeps_ipv6(link, attach) {
-            routes::follow_mtu(ns, link, applied.mtu, attach.mtu)?;
+            routes::follow_mtu(ns, link, applied.mtu, attach.mtu);
         }
         mark.write(ns, &link.name)
     };

@@ -64,7 +64,7 @@ pub(super) fn finish(daemon: &Daemon, ns: &NetNs, link: &Link, attach: &Attach) 
 
     set_up(daemon, ns, &link.name, &Attach { mtu: mtu_for_running(link, attach), ..attach.clone() })?;
     if keeps_ipv6(link, attach) {
-        routes::follow_mtu(ns, link, attach.mtu, attach.mtu)?;
+        routes::follow_mtu(ns, link, attach.mtu, attach.mtu);
     }
     Mark::new(daemon, attach).write(ns, &link.name)
 }

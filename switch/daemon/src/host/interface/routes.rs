@@ -51,25 +51,23 @@ pub fn set_defaults(
     by_present_name.extend(routes.into_iter().map(|route| (route.interface, route.gateway)));
     netlink::set_default_routes(ns, &by_present_name)?;
     for (link, mtu) in mtus {
-        follow_mtu(ns, link, mtu, mtu)?;
+        follow_mtu(ns, link, mtu, mtu);
     }
     marks.into_iter().try_for_each(|(mark, name)| mark.write(ns, name))
 }
 
 /// Puts the network's MTU on the routes of an interface that stays above it to keep IPv6, and removes it when the MTU has returned. The
-/// container would otherwise ask its peers for TCP segments that the tunnels cannot carry.
-pub fn follow_mtu(
-    ns: &NetNs,
-    link: &Link,
-    old_mtu: u32,
-    new_mtu: u32,
-) -> std::result::Result<(), NetlinkError> {
+/// container would otherwise ask its peers for TCP segments that the tunnels cannot carry. A failure is logged, because the routes still work.
+pub fn follow_mtu(ns: &NetNs, link: &Link, old_mtu: u32, new_mtu: u32) {
     let old_limit = Some(old_mtu).filter(|mtu| *mtu < IPV6_MTU_MIN);
     let new_limit = Some(new_mtu).filter(|mtu| *mtu < IPV6_MTU_MIN);
     if old_limit.is_none() && new_limit.is_none() {
-        return Ok(());
+        return;
     }
-    netlink::limit_routes(ns, link, old_limit, new_limit)
+
+    if let Err(error) = netlink::limit_routes(ns, link, old_limit, new_limit) {
+        tracing::warn!(interface = link.name, %error, "cannot change the MTU of an interface's routes");
+    }
 }
 
 fn file(container_dir: &Path, interface: &str) -> PathBuf {
