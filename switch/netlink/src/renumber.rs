@@ -13,7 +13,8 @@ use super::{
     interface_of, ipv6, list, list_all_routes, metric_of, replace_route, request, unless_ipv6_off, visit,
 };
 
-/// Gives an interface these addresses, in place of its other addresses in the same subnets. Its routes are kept.
+/// Gives an interface these addresses, in place of all its other addresses in the same subnets, including those that the user has added.
+/// Its routes are kept, except that the kernel deletes the IPv4 routes whose preferred source (`src`) is a removed address.
 pub fn replace_addresses(ns: &NetNs, link: &Link, addresses: &[IpNet]) -> Result<(), NetlinkError> {
     visit(ns, async |handle| {
         for &address in addresses {
