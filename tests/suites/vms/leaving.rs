@@ -78,6 +78,8 @@ fn a_guest_sends_nothing_unencrypted() {
         lab.ok(&["network", "disconnect", network, "vm"]);
     }
     lab.ok(&words("cluster leave --force"));
+    let refusal = lab.fails(&words("network connect bridge vm"), 4);
+    assert_says(&refusal, &["former cluster", "`vswitchctl network disconnect blue vm`"]);
 
     join(voter, lab);
     wait_until("the socket is back", || path.exists(), |exists| *exists);
@@ -89,4 +91,8 @@ fn a_guest_sends_nothing_unencrypted() {
     };
     wait_until("the guest is heard again", is_heard, |is_heard| *is_heard);
     assert!(!uplink.drain().iter().any(|frame| holds(frame, MARKER)));
+
+    lab.ok(&words("cluster leave --force"));
+    lab.ok(&words("network disconnect blue vm"));
+    lab.ok(&words("network connect bridge vm"));
 }

@@ -72,6 +72,8 @@ pub async fn connect(
 
     let container = found.id;
     in_turn(change, Some(Subject::Container(container)), move |turn| async move {
+        check_guest(turn.control.snapshot().view(), &container)?;
+
         let interface = attachment.interface.clone();
         keep_routes(&turn.control, container, interface.as_ref(), routes).await?;
         let attached = attach(&turn, container, attachment).await;
@@ -203,7 +205,38 @@ fn check_subnets(
     Ok(())
 }
 
-/// Checks that a container's new network does not overlap with one of its dead interfaces, which would keep the subnet's traffic.
+/// Checks that a running virtual machine has no card in a former cluster's network. That network may have been encrypted, and the node
+/// no longer knows which subnets to block in the guest's other networks.
+fn check_guest(view: View<'_>, id: &ContainerId) -> Result<(), Error> {
+    let found = view.local.container(id).filter(|guest| guest.kind.sockets().is_some() && guest.is_live());
+    let Some(guest) = found else { return Ok(()) };
+
+    let is_unknown = |old: &&Attachment| old.scope == Scope::Cluster && view.network(&old.network).is_none();
+    let Some(old) = guest.attachments.iter().find(is_unknown) else { return Ok(()) };
+
+    let message = format!(
+        "{} is still in a former cluster's network, and would send that network's traffic unencrypted through another one: first \
+         run `{}`",
+        guest.name,
+        disconnect_command(view, guest, &old.network)
+    );
+    Err(error(ErrorKind::Conflict, message))
+}
+
+/// Returns the command that disconnects a container from a network, which this node may have forgotten. It uses the network's ID if the
+/// name would select another network.
+pub fn disconnect_command(view: View<'_>, container: &Container, network: &NetworkId) -> String {
+    let selects_it =
+        |name: &&Name| view.find_attached(&container.id, name.as_str()).is_ok_and(|found| found == *network);
+    let network_name = view.local.remembered_name(network).filter(selects_it);
+    let reference = network_name.map_or_else(|| network.short(), ToString::to_string);
+
+    let name = if container.kind.is_host() { "host" } else { container.name.as_str() };
+    format!("vswitchctl network disconnect {reference} {name}")
+}
+
+/// Checks that a container's new network does not contain the address of one of its dead interfaces, which would keep the subnet's
+/// traffic. The state does not record the prefix length of such an address.
 fn check_dead_interfaces(view: View<'_>, container: &Container, new: &Attachment) -> Result<(), Error> {
     let Some(network) = view.network(&new.network).filter(|_| !new.is_bare) else { return Ok(()) };
 
@@ -216,9 +249,9 @@ fn check_dead_interfaces(view: View<'_>, container: &Container, new: &Attachment
         let name = if container.kind.is_host() { "host" } else { container.name.as_str() };
         let message = format!(
             "{name} still has the address {ip} from a former cluster's network, which overlaps with network {}: first run \
-             `vswitchctl network disconnect {} {name}`",
+             `{}`",
             network.name,
-            endpoint.network.short()
+            disconnect_command(view, container, &endpoint.network)
         );
         return Err(error(ErrorKind::Conflict, message));
     }

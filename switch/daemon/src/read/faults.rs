@@ -11,6 +11,7 @@ use vswitch_state::{Phase, Snapshot};
 use vswitch_sys::{lock, process};
 
 use super::{cluster_ports, privileges, switch, vm, waits};
+use crate::endpoints::connect::disconnect_command;
 use crate::host::encryption::names;
 use crate::host::interface::docker::engine_namespace_fault;
 use crate::networks::subnets;
@@ -323,6 +324,20 @@ fn without_leases(seen: &Snapshot, blocked: &[Shown]) -> Vec<Fault> {
         let Some(container) = running else { continue };
 
         let refused = blocked.iter().find(|shown| shown.wanted == Wanted::Lease(container.id, endpoint.id));
+        if container.kind.is_host() {
+            let cause = match (refused, seen.node) {
+                (_, None) => "this node is not a cluster member",
+                (Some(refused), Some(_)) => refused.reason.as_str(),
+                (None, Some(_)) => "the cluster has not granted its address yet",
+            };
+            faults.push(FaultKind::Waiting.error(format!(
+                "the host's traffic for an overlay network is dropped: {cause}; if you no longer need the network, remove its \
+                 interface and route with `{}`",
+                disconnect_command(seen.view(), container, &endpoint.network)
+            )));
+            continue;
+        }
+
         let reason = match (refused, seen.node) {
             (Some(refused), _) => refused.reason.as_str(),
             (None, Some(_)) => {
