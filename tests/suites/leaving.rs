@@ -27,6 +27,7 @@ use crate::procedures::arguments;
 with_each_interface! {
     containers_and_the_host_send_nothing_unencrypted,
     a_dead_interface_is_deleted_with_its_endpoint,
+    a_dead_interface_stays_if_it_cannot_be_configured,
 }
 
 const SUBNET: &str = "10.5.0.0/24";
@@ -276,6 +277,11 @@ fn a_dead_interface_is_deleted_with_its_endpoint(ports: &str) {
     lab.kill9();
     lab.start();
 
+    assert_says(
+        &lab.ctl(&["doctor"]).stdout,
+        &["the host's traffic", "`vswitchctl network disconnect blue host`"],
+    );
+
     // The host's dead interface is no foreign route, but a container cannot have the subnet twice.
     let created = lab.ctl(&["network", "create", "-d", "overlay", "--subnet", SUBNET, "green"]);
     assert_eq!((created.code, created.stderr.as_str()), (0, ""));
@@ -291,6 +297,38 @@ fn a_dead_interface_is_deleted_with_its_endpoint(ports: &str) {
         lab.ok(&["network", "connect", "green", name]);
     }
     lab.sh(&format!("busybox ping -c 1 {}", lab.address("c", "green")));
+}
+
+fn a_dead_interface_stays_if_it_cannot_be_configured(ports: &str) {
+    let mut cluster = two_nodes(&["--ports", ports]);
+    let uplink = uplink(&cluster);
+    let [voter, lab] = &mut cluster.labs[..] else { panic!("there are two") };
+    lab.ok(&["network", "connect", "blue", "host"]);
+    let sender = Sender::new("the host", netns(lab), false);
+    sender.assert_has_a_way_out(&uplink);
+    let old = sender.addresses();
+    let traffic = Traffic::new(voter, vec![sender]);
+
+    // With this route, the network's MTU is too small for IPv6.
+    lab.sh(&format!("ip route add {}/32 dev u0 mtu 1280", address(0)));
+    assert_eq!(lab.term(), 0);
+    lab.start();
+
+    traffic.during(&uplink, || {
+        traffic.assert_delivered("the start");
+        lab.ok(&["cluster", "leave", "--force"]);
+        voter.run_idle_when_free("successor", &["--net=blue", "--ip", &old[0]]);
+
+        // The kernel now refuses the interface's new IPv6 address.
+        lab.sh("ip link set vsw-blue mtu 1200");
+        join(voter, lab);
+        let problems = || lab.ports().into_iter().filter_map(|port| port.problem).collect::<String>();
+        wait_until("the interface cannot be configured", problems, |text| text.contains("that IPv6 needs"));
+        traffic.assert_secret("the failure");
+
+        lab.sh("ip link set vsw-blue mtu 1280");
+        traffic.assert_delivered("the repair");
+    });
 }
 
 #[test]

@@ -35,10 +35,16 @@ impl<'a> VethPorts<'a> {
         }
     }
 
-    pub fn detach(self, port: PortId, dataplane: &Dataplane) -> Result<(), FabricError> {
+    /// Removes a port. Its veth pair stays if `is_kept` is set, but carries no frames.
+    pub fn detach(self, port: PortId, is_kept: bool, dataplane: &Dataplane) -> Result<(), FabricError> {
         match self {
+            VethPorts::Programs(fabric) if is_kept => {
+                let withdrawn = fabric.withdraw(&[port]);
+                fabric.pairs.remove_tap(port)?;
+                withdrawn
+            }
             VethPorts::Programs(fabric) => fabric.detach(port),
-            VethPorts::Rules(fabric) => fabric.detach(&[port], false, dataplane),
+            VethPorts::Rules(fabric) => fabric.detach(&[port], is_kept, dataplane),
         }
     }
 

@@ -64,8 +64,8 @@ pub enum InterfaceError {
     MtuTooSmall { mtu: u32, remedy: String },
 }
 
-/// Creates an interface, or takes over the existing one, and configures it with `set_up`. If that fails, the interface is
-/// removed.
+/// Creates an interface, or takes over the existing one, and configures it with `set_up`. If that fails, a new interface is
+/// removed. An existing one stays without a port, like a [dead] interface, so that its traffic cannot follow the default route.
 pub fn create(
     daemon: &Daemon,
     endpoint: EndpointId,
@@ -88,6 +88,7 @@ pub fn create(
         remove_tap(new.namespace, new.name, Duration::ZERO);
     }
 
+    let is_kept = present.is_some() || has_pair(daemon, new);
     let veth = veth_ports_for(daemon, new, present.as_ref());
     let tap = match veth {
         Some(ports) => ports.attach(new, &daemon.dataplane)?,
@@ -105,7 +106,8 @@ pub fn create(
 
     // Report the original error, not a cleanup failure.
     match veth {
-        Some(ports) => drop(ports.detach(new.port, &daemon.dataplane)),
+        Some(ports) => drop(ports.detach(new.port, is_kept, &daemon.dataplane)),
+        None if is_kept => daemon.dead_taps.keep(new.port, tap),
         None => drop(tap.delete()),
     }
     Err(error.into())
@@ -195,7 +197,7 @@ fn remove_foreign_pair(daemon: &Daemon, attach: &Attach, namespaces: &[&NetNs]) 
     let port = attach.port;
     if ports.pairs().is_foreign(port, attach.endpoint, namespaces)? {
         tracing::warn!(%port, "removing an interface that has this port's number but is not in its container");
-        ports.detach(port, &daemon.dataplane)?;
+        ports.detach(port, false, &daemon.dataplane)?;
     }
     Ok(())
 }

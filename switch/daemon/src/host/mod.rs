@@ -328,7 +328,7 @@ fn give_to_workers(
     if let Err(error) = daemon.dataplane.attach_with(attach.port, device, config) {
         if let Some(ports) = daemon.veth_port(attach.port) {
             // Report the original error, not a cleanup failure.
-            let _ = ports.detach(attach.port, &daemon.dataplane);
+            let _ = ports.detach(attach.port, recovering || attach.is_revived, &daemon.dataplane);
         }
         return Err(error.into());
     }
