@@ -185,8 +185,16 @@ impl Traffic {
                 _ = socket.send_to(after.as_bytes(), receiver.local_addr().unwrap());
                 let mut buffer = [0; 100];
                 receiver.set_nonblocking(true).unwrap();
-                std::iter::from_fn(|| receiver.recv_from(&mut buffer).ok())
-                    .any(|(_, from)| from.port() == socket.local_addr().unwrap().port())
+
+                // Datagrams of an earlier step may still be in the buffer.
+                while let Ok((length, from)) = receiver.recv_from(&mut buffer) {
+                    if from.port() == socket.local_addr().unwrap().port()
+                        && buffer[..length] == *after.as_bytes()
+                    {
+                        return true;
+                    }
+                }
+                false
             };
             wait_until(&format!("{socket:?} is heard after {after}"), send, |is_heard| *is_heard);
         }
